@@ -6,7 +6,9 @@ use std::sync::OnceLock;
 use pgrx::{pg_guard, pg_sys};
 
 use crate::logical::capture::trigger_guard;
+use crate::logical::ddl::expressions;
 use crate::logical::join::gate;
+use crate::pg::error::or_raise;
 use crate::router::session;
 
 // Declared here to be called without the guard that pgrx puts around each call.
@@ -38,6 +40,9 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
         if gate::must_check(&*(*query).plannedstmt, flags) {
             check_gate(query);
         }
+        if expressions::must_check(&*(*query).plannedstmt) {
+            check_within_ddl(query);
+        }
         if trigger_guard::is_bypassed() {
             before(query);
         }
@@ -62,4 +67,12 @@ unsafe extern "C-unwind" fn before(query: *mut pg_sys::QueryDesc) {
 unsafe extern "C-unwind" fn check_gate(query: *mut pg_sys::QueryDesc) {
     // SAFETY: the caller's promise; a query has a plan.
     unsafe { gate::before_query(&*(*query).plannedstmt) };
+}
+
+/// # Safety
+/// The executor is about to start this query.
+#[pg_guard]
+unsafe extern "C-unwind" fn check_within_ddl(query: *mut pg_sys::QueryDesc) {
+    // SAFETY: the caller's promise; a query has a plan.
+    or_raise(unsafe { expressions::before_query(&*(*query).plannedstmt) });
 }

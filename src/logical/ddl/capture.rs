@@ -12,7 +12,7 @@ use pgrx::pg_sys::{self, Oid};
 
 use super::effects::{self, Created};
 use super::statement::{self, Facts};
-use super::{ON_EACH_NODE, freeze, lock, privileged, refusal, replay, sets};
+use super::{ON_EACH_NODE, expressions, freeze, lock, privileged, refusal, replay, sets};
 use crate::guc;
 use crate::logical::catalog::ddl_log::{self, Action, DEFAULT_SET, ENTRY_MESSAGE, Entry, Run, State};
 use crate::logical::catalog::{membership, schema_mode};
@@ -66,6 +66,21 @@ struct Captured {
     tables: Vec<(Oid, bool)>,
     /// Statements that send rows after the entry.
     updates: Vec<String>,
+}
+
+/// Whether a captured statement is running.
+pub(super) fn is_running() -> bool {
+    FRAMES.with_borrow(|frames| !frames.is_empty())
+}
+
+/// The relations that the innermost captured statement has created so far.
+pub(super) fn created_relations() -> Vec<Oid> {
+    FRAMES.with_borrow(|frames| {
+        frames
+            .last()
+            .map(|frame| frame.created.relations.clone())
+            .unwrap_or_default()
+    })
 }
 
 /// Whether a captured statement is running that names this table or may create a partition of it.
@@ -161,7 +176,7 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
     let mut converted = Vec::new();
     if let (Some(alter), Some(table)) = (statement.node::<pg_sys::AlterTableStmt>(), facts.table) {
         // SAFETY: the statement is about to run.
-        let columns = unsafe { statement::volatile_conversions(alter, table) };
+        let columns = unsafe { expressions::mutable_conversions(alter, table) };
         converted.extend(columns.into_iter().map(|column| (table, column)));
     }
     let entry = entry(tag, command, Action::Run(Box::default()))?;
@@ -276,15 +291,15 @@ fn is_local_by_text(tag: &str, command: &str) -> SqlResult<bool> {
     }
     if text::names_temporary_schema(command) && !matches!(object, "TABLE AS" | "INTO") {
         return match tag {
-            "ALTER TABLE" => Err(refusal(
-                "ALTER TABLE that uses a temporary object",
+            "CREATE TABLE" | "ALTER TABLE" => Err(refusal(
+                &format!("{tag} that uses a temporary object"),
                 "Other nodes do not have that object.",
                 "Create the object in an ordinary schema, and drop it afterwards.",
             )),
             _ => Ok(true),
         };
     }
-    if matches!(object, "USER MAPPING" | "SERVER") && text::has_word(command, "password") {
+    if object == "SERVER" && text::has_word(command, "password") {
         let what = format!("{tag} with a password");
         return Err(refusal(
             &what,
@@ -346,18 +361,28 @@ fn complete(
     created: &Created,
     converted: &[(Oid, String)],
 ) -> SqlResult<Option<Captured>> {
-    let relations = created.existing_relations()?;
+    // Event triggers and extension scripts may create temporary tables within any statement.
+    let (temporary, relations): (Vec<_>, Vec<_>) = created
+        .existing_relations()?
+        .into_iter()
+        .partition(|relation| relation.persistence == 't');
+    let creates_relation = matches!(
+        entry.tag.as_str(),
+        "CREATE TABLE"
+            | "CREATE VIEW"
+            | "CREATE MATERIALIZED VIEW"
+            | "CREATE SEQUENCE"
+            | "CREATE FOREIGN TABLE"
+            | "CREATE TYPE"
+    );
     // A view of a temporary table is temporary, and so is what a search path puts into pg_temp.
-    if relations.first().is_some_and(|first| first.persistence == 't') && entry.tag.starts_with("CREATE") {
+    if creates_relation && relations.is_empty() && !temporary.is_empty() {
         return Ok(None);
     }
     let mut updates = effects::filled_columns(created, converted, &mut run)?;
     match (entry.tag.as_str(), relations.first()) {
         ("CREATE TABLE AS" | "SELECT INTO" | "CREATE INDEX", None) => return Ok(None),
         ("CREATE TABLE AS" | "SELECT INTO", Some(table)) => {
-            if table.persistence == 't' {
-                return Ok(None);
-            }
             entry.command = effects::definition(table)?;
             if table.persistence == 'p' && server::holds_rows(table.oid) {
                 if !schema_mode::is_automatic() {

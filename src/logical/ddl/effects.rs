@@ -4,7 +4,7 @@ use pg_ha_replication::ddl::text;
 use pgrx::pg_sys::Oid;
 use pgrx::spi::{quote_identifier, quote_literal, quote_qualified_identifier};
 
-use super::{refusal, statement};
+use super::{expressions, refusal};
 use crate::logical::catalog::ddl_log::{self, ConcurrentIndex, Run, TableName};
 use crate::logical::catalog::membership;
 use crate::pg::error::SqlResult;
@@ -130,7 +130,7 @@ pub(super) fn filled_columns(
 ) -> SqlResult<Vec<String>> {
     let mut columns: Vec<(Oid, i32, bool)> = Vec::new();
     for (table, column) in &created.columns {
-        if membership::of(*table).is_some() && statement::has_mutable_default(*table, *column) {
+        if membership::of(*table).is_some() && expressions::has_mutable_default(*table, *column) {
             columns.push((*table, *column, true));
         }
     }

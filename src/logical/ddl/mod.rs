@@ -6,6 +6,7 @@
 
 pub(crate) mod capture;
 mod effects;
+pub(crate) mod expressions;
 mod freeze;
 pub(crate) mod links;
 pub(crate) mod lock;

@@ -5,8 +5,8 @@ use std::ffi::{CStr, c_char, c_void};
 
 use pgrx::pg_sys::{self, AlterTableType as Command, NodeTag, ObjectType as Object, Oid};
 
-use super::refusal;
 use super::targets::Scope;
+use super::{ON_EACH_NODE, refusal};
 use crate::pg::datum;
 use crate::pg::error::SqlResult;
 use crate::pg::lock::TableLock;
@@ -143,6 +143,8 @@ pub(super) unsafe fn examine(node: *mut pg_sys::Node) -> SqlResult<Facts> {
                 facts.is_local |= is_local_kind(grant.objtype);
             }
             NodeTag::T_AlterRoleSetStmt => facts.is_local = !node!(AlterRoleSetStmt).database.is_null(),
+            NodeTag::T_CreateUserMappingStmt => require_no_secret(node!(CreateUserMappingStmt).options)?,
+            NodeTag::T_AlterUserMappingStmt => require_no_secret(node!(AlterUserMappingStmt).options)?,
             NodeTag::T_CreateExtensionStmt => {
                 facts.extension(
                     node!(CreateExtensionStmt).extname,
@@ -165,7 +167,11 @@ pub(super) unsafe fn examine(node: *mut pg_sys::Node) -> SqlResult<Facts> {
 impl Facts {
     unsafe fn creates(&mut self, name: *mut pg_sys::RangeVar) {
         // SAFETY: the caller's promise.
-        self.is_local = unsafe { (*name).relpersistence } as u8 == pg_sys::RELPERSISTENCE_TEMP;
+        self.is_local = unsafe {
+            let schema = (*name).schemaname;
+            (*name).relpersistence as u8 == pg_sys::RELPERSISTENCE_TEMP
+                || !schema.is_null() && CStr::from_ptr(schema) == c"pg_temp"
+        };
     }
 
     /// The relation that the statement is about.
@@ -527,6 +533,29 @@ unsafe fn option(options: *mut pg_sys::List, name: &CStr) -> Option<*mut pg_sys:
     }
 }
 
+/// Fails if an option of a user mapping may be a secret. Each wrapper has its own names for those.
+///
+/// # Safety
+/// `options` is a list of DefElem.
+unsafe fn require_no_secret(options: *mut pg_sys::List) -> SqlResult<()> {
+    // SAFETY: the caller's promise.
+    for option in unsafe { members(options) } {
+        // SAFETY: the caller's promise.
+        let (name, has_value) = unsafe {
+            let option = &*option.cast::<pg_sys::DefElem>();
+            (datum::identifier(option.defname), !option.arg.is_null())
+        };
+        if has_value && !matches!(name.as_str(), "user" | "password_required") {
+            return Err(refusal(
+                &format!("a user mapping with option \"{name}\""),
+                "Its value may be a secret, and would appear in ha.ddl_history.",
+                ON_EACH_NODE,
+            ));
+        }
+    }
+    Ok(())
+}
+
 pub(super) fn is_temporary(relation: Oid) -> bool {
     // SAFETY: catalog lookups, which give no schema for a relation that is gone.
     unsafe { pg_sys::isAnyTempNamespace(pg_sys::get_rel_namespace(relation)) }
@@ -613,57 +642,6 @@ pub(super) unsafe fn clear_concurrently(node: *mut pg_sys::Node) {
             }
             _ => {}
         }
-    }
-}
-
-/// The columns to which an ALTER TABLE of `table` gives values by a volatile USING expression.
-///
-/// # Safety
-/// As [`examine`].
-pub(super) unsafe fn volatile_conversions(alter: &pg_sys::AlterTableStmt, table: Oid) -> Vec<String> {
-    let mut columns = Vec::new();
-    // SAFETY: as the server prepares the command, on a copy of the expression.
-    unsafe {
-        for command in members(alter.cmds).map(|command| &*command.cast::<pg_sys::AlterTableCmd>()) {
-            if command.subtype != Command::AT_AlterColumnType {
-                continue;
-            }
-            let using = (*command.def.cast::<pg_sys::ColumnDef>()).raw_default;
-            if using.is_null() {
-                continue;
-            }
-            let relation = pg_sys::relation_open(table, pg_sys::AccessExclusiveLock as i32);
-            let state = pg_sys::make_parsestate(std::ptr::null_mut());
-            let lock = pg_sys::AccessShareLock as i32;
-            let item = pg_sys::addRangeTableEntryForRelation(
-                state,
-                relation,
-                lock,
-                std::ptr::null_mut(),
-                false,
-                true,
-            );
-            pg_sys::addNSItemToQuery(state, item, false, true, true);
-            let copy = pg_sys::copyObjectImpl(using.cast_const().cast()).cast();
-            let expression =
-                pg_sys::transformExpr(state, copy, pg_sys::ParseExprKind::EXPR_KIND_ALTER_COL_TRANSFORM);
-            if pg_sys::contain_volatile_functions(expression) {
-                columns.push(datum::identifier(command.name));
-            }
-            pg_sys::relation_close(relation, pg_sys::NoLock as i32);
-        }
-    }
-    columns
-}
-
-/// Whether a column's default could have another value on another node.
-pub(super) fn has_mutable_default(table: Oid, column: i32) -> bool {
-    // SAFETY: the statement has locked the table and added the column.
-    unsafe {
-        let relation = pg_sys::relation_open(table, pg_sys::NoLock as i32);
-        let default = pg_sys::build_column_default(relation, column);
-        pg_sys::relation_close(relation, pg_sys::NoLock as i32);
-        !default.is_null() && pg_sys::contain_mutable_functions(default)
     }
 }
 

@@ -75,6 +75,16 @@ fn refusals(cluster: &Cluster) -> Result<()> {
             "CREATE USER MAPPING FOR app SERVER s OPTIONS (password 'x')",
             "each node",
         ),
+        (
+            "ALTER USER MAPPING FOR app SERVER s OPTIONS (sslpassword 'x')",
+            "sslpassword",
+        ),
+        ("ALTER TABLE a ADD hit int DEFAULT hit()", "counters"),
+        ("CREATE MATERIALIZED VIEW hits AS SELECT hit()", "counters"),
+        (
+            "CREATE FUNCTION pg_temp.one() RETURNS int RETURN 1; CREATE TABLE u (id int DEFAULT pg_temp.one())",
+            "temporary",
+        ),
         ("CREATE TABLE prepared (); PREPARE TRANSACTION 'p'", "COMMIT"),
     ];
     for (statement, word) in cases {

@@ -35,6 +35,8 @@ ALTER TABLE a ADD token uuid DEFAULT gen_random_uuid() NOT NULL, ADD number seri
 
 ALTER TABLE drawn ALTER t TYPE float8 USING random()
 
+SET my.key = 'origin'; ALTER TABLE drawn ALTER t TYPE text USING current_setting('my.key', true)
+
 CREATE TABLE history (version text NOT NULL); INSERT INTO history VALUES ('1');
 ALTER TABLE history ADD CONSTRAINT history_pk PRIMARY KEY (version); UPDATE history SET version = '2'
 
@@ -81,6 +83,13 @@ SET ROLE app; CREATE TABLE own (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY)
 CREATE MATERIALIZED VIEW own_ids AS TABLE own; CREATE UNIQUE INDEX ON own_ids (id); INSERT INTO own DEFAULT VALUES;
 REFRESH MATERIALIZED VIEW CONCURRENTLY own_ids; CREATE TABLE own_copy AS TABLE own; RESET ROLE
 
+-- The check passes for no other role.
+SET ROLE app; CREATE DOMAIN mine AS int CHECK (current_user = 'app');
+CREATE FUNCTION fill() RETURNS mine[] STABLE LANGUAGE plpgsql AS $$ BEGIN RETURN '{1}'; END $$;
+CREATE TABLE checked (id int PRIMARY KEY); ALTER TABLE checked ADD list mine[] DEFAULT fill(); RESET ROLE
+
+CREATE TABLE pg_temp.qualified (id int); DROP TABLE qualified
+
 SET search_path = ''; CREATE TABLE public.no_path (id int PRIMARY KEY); RESET search_path
 
 CREATE SCHEMA moved CREATE TABLE inner_table (id int PRIMARY KEY); ALTER TABLE c SET SCHEMA moved;
@@ -90,12 +99,17 @@ CREATE EXTENSION citext; CREATE DOMAIN email AS citext; ALTER TABLE b ADD email 
 ALTER DOMAIN email ADD CHECK (VALUE <> ''); COMMENT ON TABLE b IS 'children'
 
 CREATE FUNCTION secure() RETURNS event_trigger LANGUAGE plpgsql AS $$
-BEGIN ALTER TABLE watched ENABLE ROW LEVEL SECURITY; END $$;
+BEGIN ALTER TABLE watched ENABLE ROW LEVEL SECURITY; UPDATE a SET n = n + 1; END $$;
 CREATE EVENT TRIGGER secure ON ddl_command_end WHEN TAG IN ('CREATE TABLE') EXECUTE FUNCTION secure();
 CREATE TABLE watched (id int PRIMARY KEY); DROP EVENT TRIGGER secure
 
+CREATE FUNCTION note() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN CREATE TEMP TABLE notes (); END $$;
+CREATE EVENT TRIGGER note ON ddl_command_start WHEN TAG IN ('CREATE SCHEMA', 'CREATE VIEW') EXECUTE FUNCTION note();
+CREATE SCHEMA noted; DROP TABLE notes; CREATE VIEW noted.one AS SELECT 1; DROP EVENT TRIGGER note
+
 CREATE TABLE counters (id int PRIMARY KEY, n int NOT NULL); ALTER TABLE counters ALTER n SET (LOG_OLD_VALUE = true);
-ALTER TABLE counters RENAME n TO hits; INSERT INTO counters VALUES (1, 1)
+ALTER TABLE counters RENAME n TO hits; INSERT INTO counters VALUES (1, 1);
+CREATE FUNCTION hit() RETURNS int LANGUAGE sql AS 'UPDATE public.counters SET hits = hits + 1 RETURNING hits'
 
 BEGIN ISOLATION LEVEL SERIALIZABLE; ALTER TABLE b DROP email; DROP DOMAIN email CASCADE; COMMIT
 

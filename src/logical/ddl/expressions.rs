@@ -1,0 +1,138 @@
+//! The expressions that a statement evaluates for existing rows, and that each other node evaluates again.
+#![allow(unsafe_code)]
+
+use std::ffi::c_void;
+
+use pgrx::pg_guard;
+use pgrx::pg_sys::{self, AlterTableType as Command, NodeTag, Oid};
+
+use super::{capture, refusal};
+use crate::logical::catalog::membership;
+use crate::pg::error::SqlResult;
+use crate::pg::utility::members;
+use crate::pg::{datum, relation};
+
+/// The columns to which an ALTER TABLE of `table` gives values by a USING expression that may have another
+/// value on another node.
+///
+/// # Safety
+/// The statement is about to run.
+pub(super) unsafe fn mutable_conversions(alter: &pg_sys::AlterTableStmt, table: Oid) -> Vec<String> {
+    let mut columns = Vec::new();
+    // SAFETY: as the server prepares the command, on a copy of the expression.
+    unsafe {
+        for command in members(alter.cmds).map(|command| &*command.cast::<pg_sys::AlterTableCmd>()) {
+            if command.subtype != Command::AT_AlterColumnType {
+                continue;
+            }
+            let using = (*command.def.cast::<pg_sys::ColumnDef>()).raw_default;
+            if using.is_null() {
+                continue;
+            }
+            let relation = pg_sys::relation_open(table, pg_sys::AccessExclusiveLock as i32);
+            let state = pg_sys::make_parsestate(std::ptr::null_mut());
+            let lock = pg_sys::AccessShareLock as i32;
+            let item = pg_sys::addRangeTableEntryForRelation(
+                state,
+                relation,
+                lock,
+                std::ptr::null_mut(),
+                false,
+                true,
+            );
+            pg_sys::addNSItemToQuery(state, item, false, true, true);
+            let copy = pg_sys::copyObjectImpl(using.cast_const().cast()).cast();
+            let expression =
+                pg_sys::transformExpr(state, copy, pg_sys::ParseExprKind::EXPR_KIND_ALTER_COL_TRANSFORM);
+            if pg_sys::contain_volatile_functions(expression)
+                || calls_mutable_function(expression, std::ptr::null_mut())
+            {
+                columns.push(datum::identifier(command.name));
+            }
+            pg_sys::relation_close(relation, pg_sys::NoLock as i32);
+        }
+    }
+    columns
+}
+
+/// Whether a column's default could have another value on another node.
+pub(super) fn has_mutable_default(table: Oid, column: i32) -> bool {
+    // SAFETY: the statement has locked the table and added the column.
+    unsafe {
+        let relation = pg_sys::relation_open(table, pg_sys::NoLock as i32);
+        let default = pg_sys::build_column_default(relation, column);
+        pg_sys::relation_close(relation, pg_sys::NoLock as i32);
+        !default.is_null() && pg_sys::contain_mutable_functions(default)
+    }
+}
+
+/// Whether an expression calls a function that is not immutable. Casts and operators do not count: the settings that
+/// they depend on are sent.
+#[pg_guard]
+unsafe extern "C-unwind" fn calls_mutable_function(node: *mut pg_sys::Node, context: *mut c_void) -> bool {
+    if node.is_null() {
+        return false;
+    }
+    // SAFETY: a node of an analyzed expression, whose tag gives its type.
+    unsafe {
+        if (*node).type_ == NodeTag::T_FuncExpr {
+            let call = &*node.cast::<pg_sys::FuncExpr>();
+            if call.funcformat == pg_sys::CoercionForm::COERCE_EXPLICIT_CALL
+                && pg_sys::func_volatile(call.funcid) as u8 != pg_sys::PROVOLATILE_IMMUTABLE
+            {
+                return true;
+            }
+        }
+        pg_sys::expression_tree_walker(node, Some(calls_mutable_function), context)
+    }
+}
+
+/// Whether [`before_query`] must see this plan. Raises no error.
+pub(crate) fn must_check(plan: &pg_sys::PlannedStmt) -> bool {
+    !plan.resultRelations.is_null() && capture::is_running()
+}
+
+/// Fails if a function changes a replicated table while a captured statement fills a table or a materialized view.
+/// Other nodes would receive that change, and then make it again.
+///
+/// # Safety
+/// The executor is about to start this plan.
+pub(crate) unsafe fn before_query(plan: &pg_sys::PlannedStmt) -> SqlResult<()> {
+    // SAFETY: reads a flag of this process.
+    let is_restricted = unsafe { pg_sys::InSecurityRestrictedOperation() };
+    // Event triggers run before and after these phases. They do not fire on other nodes, so they may write.
+    if !is_restricted && !capture::created_relations().into_iter().any(is_new_storage) {
+        return Ok(());
+    }
+    // SAFETY: the caller's promise; a range table is a list of its entries.
+    let mut entries = unsafe { members(plan.rtable).map(|entry| &*entry.cast::<pg_sys::RangeTblEntry>()) };
+    let written = entries.find(|entry| {
+        entry.rtekind == pg_sys::RTEKind::RTE_RELATION
+            && entry.rellockmode == pg_sys::RowExclusiveLock as i32
+            && membership::of(entry.relid).is_some()
+    });
+    match written {
+        None => Ok(()),
+        Some(entry) => Err(refusal(
+            &format!(
+                "DDL that calls a function which changes table \"{}\"",
+                relation::label(entry.relid)
+            ),
+            "Other nodes would receive the change, and then call the function again.",
+            "Call the function from UPDATE or INSERT. Add a column without its default, fill it, and then set the default.",
+        )),
+    }
+}
+
+/// Whether this is the transient table of a rewrite that is running.
+fn is_new_storage(relation: Oid) -> bool {
+    // SAFETY: this transaction created the relation. Its entry is null once it is dropped, and otherwise closed again.
+    unsafe {
+        let relation = pg_sys::RelationIdGetRelation(relation);
+        !relation.is_null() && {
+            let replaces = (*(*relation).rd_rel).relrewrite;
+            pg_sys::RelationClose(relation);
+            replaces != pg_sys::InvalidOid
+        }
+    }
+}
