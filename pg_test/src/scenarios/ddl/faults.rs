@@ -10,6 +10,7 @@ use crate::harness::node::Stop;
 use crate::harness::sql;
 use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::scenarios::quarantine::basic::{await_value, expect};
+use crate::scenarios::replication::mesh;
 use crate::scenarios::support::{disable, enable, refused};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -23,6 +24,13 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "DDL of a lost node stays on one survivor",
         origin_parted,
     )
+    .full_only(),
+    Scenario::new(
+        "ddl_failover",
+        "a failover loses a vote, or leaves the lock taken",
+        failover,
+    )
+    .weight(2)
     .full_only(),
     Scenario::new(
         "ddl_replay_fails",
@@ -151,6 +159,33 @@ fn origin_parted(stage: &Stage) -> Result<()> {
         await_value(node, &cluster, "SELECT sum(n) FROM last", "3")?;
     }
     Ok(())
+}
+
+fn failover(stage: &Stage) -> Result<()> {
+    let cluster = mesh::start(stage)?;
+    let (db, two, third) = (&cluster.database, cluster.node(2)?, cluster.node(3)?);
+    run(&cluster, 1, SCHEMA)?;
+    // The first group has voted for node 2, and is frozen, when its primary dies.
+    let mut holder = two.session(db)?;
+    holder.exec("BEGIN; ALTER TABLE t RENAME v TO lost")?;
+    let promoted = mesh::fail_over(&cluster)?;
+    await_value(promoted, &cluster, "SELECT holder FROM ha.ddl_vote", "n2")?;
+    promoted.exec(db, "INSERT INTO t (id, v) VALUES (3, 3)")?;
+    let rival = "SET LOCAL ha.ddl_lock_timeout = '300ms'; CREATE TABLE rival ()";
+    refused(promoted, db, rival, &["55P03"], &["n2"])?;
+    let state = holder
+        .exec("COMMIT")
+        .err()
+        .as_ref()
+        .and_then(sql::server_error)
+        .map(|error| error.sqlstate);
+    ensure!(
+        state.as_deref() == Some("40001"),
+        "the commit without its freeze ended with {state:?}"
+    );
+    holder.exec("ALTER TABLE t RENAME v TO w")?;
+    promoted.exec(db, "ALTER TABLE t ALTER w SET NOT NULL")?;
+    mesh::wait_equal(&cluster, &[promoted, two, third])
 }
 
 fn replay_fails(stage: &Stage) -> Result<()> {
