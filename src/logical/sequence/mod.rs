@@ -1,6 +1,5 @@
 //! Ids that never collide. An interleaved sequence is an ordinary sequence whose increment is multiplied by the stride,
 //! and which each group keeps on the values of its own slot; see [`pg_ha_replication::interleave`].
-#![allow(dead_code, unused_imports, reason = "the join does not call its part yet")]
 
 mod catalog;
 mod convert;
