@@ -73,6 +73,7 @@ fn verdict(method: Method) -> LoginVerdict {
         secret: Secret::default(),
         mock_seed: Secret(catalog::mock_seed()),
         refusal: None,
+        role_id: 0,
         role_limit: None,
         database_limit: None,
         local_route: LocalRoute::Tls,
@@ -132,6 +133,7 @@ unsafe fn examine(question: &LoginQuestion) -> Result<LoginVerdict, Refusal> {
         return Ok(verdict);
     };
     verdict.secret = Secret(role.password.clone());
+    verdict.role_id = role.oid.to_u32();
     // SAFETY: the caller's promise.
     unsafe {
         verdict.local_route = local_route(question, &user, &database, &verdict);

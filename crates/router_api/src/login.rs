@@ -107,6 +107,9 @@ pub struct LoginVerdict {
     pub mock_seed: Secret,
     /// Why the client is refused after it has authenticated, and only then.
     pub refusal: Option<Refusal>,
+    /// The role's OID; 0 if there is no such role.
+    #[serde(default)]
+    pub role_id: u32,
     /// The role's connection limit.
     pub role_limit: Option<u32>,
     /// The database's connection limit.

@@ -74,6 +74,7 @@ fn log_in(
         secret: Secret(SECRET.to_owned()),
         mock_seed: Secret::default(),
         refusal: None,
+        role_id: 0,
         role_limit: None,
         database_limit: None,
         local_route: LocalRoute::Socket,

@@ -23,7 +23,7 @@ unsafe extern "C-unwind" {
 pub(super) struct RowTooLarge;
 
 pub(super) struct Role {
-    oid: Oid,
+    pub(super) oid: Oid,
     pub(super) is_superuser: bool,
     pub(super) can_log_in: bool,
     pub(super) limit: Option<u32>,

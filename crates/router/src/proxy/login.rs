@@ -486,8 +486,15 @@ fn join(
             user: user.clone(),
             database: database.clone(),
             created_at: now,
+            role_id: verdict.role_id.into(),
             ..PoolData::default()
         })
     };
-    Ok(Arc::clone(state.data.entry(id).or_insert_with(new)))
+    let pool = Arc::clone(state.data.entry(id).or_insert_with(new));
+    // The open backends are those of a role that has been dropped or renamed.
+    if pool.role_id.swap(verdict.role_id, Relaxed) != verdict.role_id {
+        state.pools.reconnect(Some(database), now);
+        lock(&pool.greetings).clear();
+    }
+    Ok(pool)
 }

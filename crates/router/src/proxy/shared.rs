@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::RawFd;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -112,6 +112,8 @@ pub(super) struct PoolData {
     pub(super) user: Vec<u8>,
     pub(super) database: Vec<u8>,
     pub(super) created_at: u64,
+    /// The OID that the role's name had at the last login.
+    pub(super) role_id: AtomicU32,
     pub(super) access: Mutex<Access>,
     pub(super) greetings: Mutex<VecDeque<Greeting>>,
     /// The end of the latest commit of any of its clients.

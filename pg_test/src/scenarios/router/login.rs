@@ -76,6 +76,7 @@ fn scenario(stage: &Stage) -> Result<()> {
     ))?;
     matrix(&cluster, node)?;
     changes(&cluster, node)?;
+    replaced_role(&cluster, node)?;
     bad_packets(&cluster, node)?;
     real_address(&cluster, node)?;
     directory(&cluster, node)?;
@@ -239,6 +240,15 @@ fn changes(cluster: &Cluster, node: &Node) -> Result<()> {
     })?;
     node.write_file("postgresql.conf", &settings)?;
     node.write_file("pg_hba.conf", HBA)
+}
+
+/// A new role with an old name does not get the old role's backends.
+fn replaced_role(cluster: &Cluster, node: &Node) -> Result<()> {
+    let trusted = || Wire::connect(node.router_port(), "trusted", &cluster.database, &[]);
+    let mut warm = trusted()?;
+    warm.run("SELECT")?;
+    cluster.everywhere("ALTER ROLE trusted RENAME TO former; CREATE ROLE trusted LOGIN")?;
+    trusted()?.check("SELECT current_user", "trusted").map(drop)
 }
 
 fn bad_packets(cluster: &Cluster, node: &Node) -> Result<()> {
