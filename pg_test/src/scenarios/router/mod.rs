@@ -6,6 +6,7 @@ mod login;
 mod pooling;
 mod reads;
 mod session;
+mod wagtail;
 mod wire;
 
 use std::process::Command;
@@ -23,6 +24,7 @@ use crate::runner::scenario::{Scenario, Stage};
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     failover::SCENARIOS,
+    wagtail::SCENARIOS,
     pooling::SCENARIOS,
     reads::SCENARIOS,
     drivers::SCENARIOS,
