@@ -220,8 +220,8 @@ mod tests {
     #[test]
     fn a_new_subject_needs_a_row() {
         assert_eq!(
-            messages("src/backup/mod.rs", "use crate::pg;"),
-            ["module backup has no row in the import rule"]
+            messages("src/reports/mod.rs", "use crate::pg;"),
+            ["module reports has no row in the import rule"]
         );
         assert!(messages("src/logical/mod.rs", "pub(crate) mod apply;").is_empty());
     }
