@@ -15,7 +15,7 @@ use super::trial::Trial;
 use super::{entries, rejoin, restart};
 use crate::node::state_dir;
 use crate::pg::error::{Report, SqlResult, sentence};
-use crate::pg::{config, encoding, latch, parameter as pg_parameter, server};
+use crate::pg::{config, encoding, latch, parameter as pg_parameter, server, spi};
 use crate::shmem::mailbox::request;
 
 /// What the keys of their entries begin with.
@@ -113,7 +113,8 @@ fn try_change(name: &str, value: Option<&str>, members: usize) -> SqlResult<()> 
     let fails = |error| rejected(format!("The server would not start: {error}"));
     let trial = Trial::new(&[(name, value)]);
     let slots = std::fs::read_dir(server::data_directory().join("pg_replslot")).map_or(0, Iterator::count);
-    if let Some(requirement) = Requirement::of(name, members, slots) {
+    let prepared = spi::read("SELECT FROM pg_catalog.pg_prepared_xacts", &[], |_| Ok(()))?.len();
+    if let Some(requirement) = Requirement::of(name, members, slots, prepared) {
         let current = server::setting(name).unwrap_or_default();
         requirement
             .check(&current, &trial.show(name).map_err(fails)?)

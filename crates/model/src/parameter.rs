@@ -68,8 +68,9 @@ pub enum Requirement {
 }
 
 impl Requirement {
-    /// The requirement of a parameter in a group of `members`, whose server has `slots` replication slots.
-    pub fn of(name: &str, members: usize, slots: usize) -> Option<Requirement> {
+    /// The requirement of a parameter in a group of `members`, whose server has `slots` replication slots and
+    /// `prepared` prepared transactions.
+    pub fn of(name: &str, members: usize, slots: usize, prepared: usize) -> Option<Requirement> {
         Some(match name {
             "output_plugin_libraries" | "shared_preload_libraries" => Requirement::NamesLibrary,
             "wal_level" => Requirement::Keep("logical"),
@@ -80,6 +81,8 @@ impl Requirement {
             "max_connections" => Requirement::AtLeast(members + 8),
             "max_wal_senders" => Requirement::AtLeast(slots.max(members) + 1),
             "max_replication_slots" => Requirement::AtLeast(slots.max(members)),
+            // A server that cannot restore them does not start.
+            "max_prepared_transactions" => Requirement::AtLeast(prepared),
             // The controller, the supervisor, PostgreSQL's launcher, and one more.
             "max_worker_processes" => Requirement::AtLeast(4),
             "wal_receiver_status_interval" => Requirement::AtLeast(1),
@@ -145,7 +148,7 @@ mod tests {
 
     #[test]
     fn a_change_may_not_take_away_what_a_member_needs() {
-        let check = |name, current, next| Requirement::of(name, 3, 5).unwrap().check(current, next);
+        let check = |name, current, next| Requirement::of(name, 3, 5, 2).unwrap().check(current, next);
         assert_eq!(
             check("wal_level", "logical", "replica"),
             Err("stay \"logical\"".to_owned())
@@ -156,6 +159,10 @@ mod tests {
             Err("be at least 5".to_owned())
         );
         assert_eq!(check("max_replication_slots", "10", "5"), Ok(()));
+        assert_eq!(
+            check("max_prepared_transactions", "10", "0"),
+            Err("be at least 2".to_owned())
+        );
         assert_eq!(check("max_wal_senders", "2", "3"), Ok(()), "it gets better");
         assert!(check("shared_preload_libraries", "pg_ha", "pg_hash").is_err());
         assert!(check("shared_preload_libraries", "pg_ha", "a, \"$libdir/pg_ha\"").is_ok());
