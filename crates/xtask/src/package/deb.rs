@@ -109,6 +109,8 @@ fn command(tree: &Tree, work: &Path) -> Result<Package> {
     )? {
         compress(&page)?;
     }
+    let monitoring = root.join("usr/share/pg-ha/monitoring");
+    copy_files(&tree.root.join("monitoring"), &monitoring, |_| true)?;
     // Debian 13 has moved /lib into /usr, and its packages must say so. Before that they must not.
     let merged = fs::read_to_string("/etc/debian_version").is_ok_and(|version| !version.starts_with("12."));
     let units = root.join(if merged {

@@ -131,7 +131,13 @@ impl Tree {
             put(&self.root.join("share").join(file), &generate(&[shell])?)?;
         }
         let repository = layout::repository();
-        for file in ["packaging/install.sh", "packaging/pg_ha@.service", "README.md"] {
+        for file in [
+            "packaging/install.sh",
+            "packaging/pg_ha@.service",
+            "README.md",
+            "monitoring/alerts.yml",
+            "monitoring/grafana_dashboard.json",
+        ] {
             copy(
                 &repository.join(file),
                 &self.root.join(file.trim_start_matches("packaging/")),
