@@ -78,7 +78,7 @@ fn run(arguments: &RunArguments) -> Result<bool> {
     let install = Arc::new(Install::find(arguments.keep)?);
     if !install.is_packaged() && arguments.only.is_empty() {
         // There is nothing of that kind to be tested with this version.
-        let is_of_host = |need: &Need| matches!(need, Need::Debian | Need::BackupTools);
+        let is_of_host = |need: &Need| matches!(need, Need::Debian | Need::BackupTools | Need::Repack);
         chosen.retain(|scenario| !scenario.needs.iter().any(is_of_host));
     }
     let options = runner::Options {
