@@ -78,10 +78,12 @@ pub(crate) fn join(options: &MemberOptions) -> Result<()> {
             let connection = local.server()?.connect(&source.database)?;
             roles::require_superuser(&connection)?;
             let (existing, own) = (source.link.to_conninfo(), source.dsn_of(&local)?);
-            connection.execute(
-                "SELECT ha.node_join($1, $2, $3, $4)",
-                &[&existing, &common.name, &own, &common.region],
-            )?;
+            if !roles::is_node(&connection)? {
+                let sql = "SELECT ha.node_join($1, $2, $3, $4)";
+                connection.cancelable(|connection| {
+                    connection.execute(sql, &[&existing, &common.name, &own, &common.region])
+                })?;
+            }
             wait_for_join(&connection, &common.name)
         },
     )?;
@@ -130,6 +132,10 @@ fn create_server<'a>(
 
 /// Creates the superuser, the link role and the database as the cluster has them.
 fn copy_logins(local: &Local<'_>, source: &Source) -> Result<()> {
+    // The last statement of an interrupted run may have committed after this run looked.
+    if Found::inspect(local.options)?.is_member {
+        return Ok(());
+    }
     let server = local.server()?;
     let (here, there) = (server.connect("postgres")?, source.connection());
     roles::require_superuser(&here)?;
