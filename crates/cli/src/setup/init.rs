@@ -34,13 +34,16 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> Result<()> {
     let common = &options.server;
     let found = Found::inspect(common)?;
-    if let Some((server, connection)) = found.resume_member(common)? {
+    let finished = found.resume_member(common, |server, connection| {
         // A crash during the last step can leave the identity without the node.
-        if roles::is_node(&connection)? {
+        let is_node = roles::is_node(&connection)?;
+        if is_node {
             configure_backups(options, &connection)?;
-            return local::show(server, connection);
+            local::show(server, connection)?;
         }
-    } else if found.is_member {
+        Ok(is_node)
+    })?;
+    if finished.unwrap_or(found.is_member) {
         return Ok(());
     }
     if found.path.join("standby.signal").exists() {

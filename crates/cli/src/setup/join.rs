@@ -57,12 +57,13 @@ pub(crate) fn witness(options: &MemberOptions) -> Result<()> {
 pub(crate) fn join(options: &MemberOptions) -> Result<()> {
     let common = &options.server;
     let found = Found::inspect(common)?;
-    if let Some((server, connection)) = found.resume_member(common)? {
-        common.step("wait until the join is complete", || {
-            wait_for_join(&connection, &common.name)
+    if found.is_member {
+        found.resume_member(common, |server, connection| {
+            common.step("wait until the join is complete", || {
+                wait_for_join(&connection, &common.name)
+            })?;
+            local::show(server, connection)
         })?;
-        return local::show(server, connection);
-    } else if found.is_member {
         return Ok(());
     }
     let source = Source::open(&options.from)?;

@@ -7,7 +7,7 @@ use super::ServerOptions;
 use super::source::Source;
 use crate::connection::Connection;
 use crate::directory::{self, Contents, NewDirectory};
-use crate::error::{Context, Error, Result};
+use crate::error::{Cause, Context, Error, Result};
 use crate::output::{self, shell_word};
 use crate::programs::{self, Programs};
 use crate::server::Server;
@@ -24,6 +24,8 @@ const SERVICE_PORTS: [(&str, &str, u16); 3] = [
 
 /// How long a member that has just started gets to find its role.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A replaced primary restarts to become a standby, then to be rewound, and once more if it needs a new base backup.
+const MAX_RESTARTS: u32 = 3;
 
 /// What was found at the path of the data directory.
 pub(super) struct Found {
@@ -105,8 +107,13 @@ impl Found {
         })
     }
 
-    /// Starts a server that is a member already, and connects to it. `None` in a dry run or for any other server.
-    pub(super) fn resume_member(&self, options: &ServerOptions) -> Result<Option<(&Server, Connection)>> {
+    /// Starts a server that is a member already, and runs `finish` with a connection to it; again if the member restarts
+    /// meanwhile. `None` in a dry run or for any other server.
+    pub(super) fn resume_member<T>(
+        &self,
+        options: &ServerOptions,
+        finish: impl Fn(&Server, Connection) -> Result<T>,
+    ) -> Result<Option<T>> {
         let Some(server) = self.server.as_ref().filter(|_| self.is_member) else {
             return Ok(None);
         };
@@ -121,8 +128,19 @@ impl Found {
             return Ok(None);
         }
         let database = server.setting("ha.database").filter(|name| !name.is_empty());
-        let connection = connect_when_settled(server, database.as_deref().unwrap_or("postgres"))?;
-        Ok(Some((server, connection)))
+        let mut restarts = 0;
+        loop {
+            let connection = connect_when_settled(server, database.as_deref().unwrap_or("postgres"))?;
+            match finish(server, connection) {
+                Err(error)
+                    if restarts < MAX_RESTARTS
+                        && (error.cause == Cause::ConnectionLost || !server.accepts_connections()) =>
+                {
+                    restarts += 1
+                }
+                result => return result.map(Some),
+            }
+        }
     }
 }
 

@@ -81,15 +81,15 @@ pub(crate) fn run(options: &Options) -> Result<()> {
 
 /// Continues with a server that is a member already. It needs no `--from`, which may be down by now.
 pub(super) fn resume(found: &Found, options: &MemberOptions) -> Result<()> {
-    let Some((server, connection)) = found.resume_member(&options.server)? else {
-        return Ok(());
-    };
-    let mut session = Session::on(
-        connection,
-        server.parameters(&server.setting("ha.database").unwrap_or_default())?,
-    )?;
-    wait_for_member(&mut session, &options.server.name)?;
-    show_group(&session, server)
+    found.resume_member(&options.server, |server, connection| {
+        let mut session = Session::on(
+            connection,
+            server.parameters(&server.setting("ha.database").unwrap_or_default())?,
+        )?;
+        wait_for_member(&mut session, &options.server.name)?;
+        show_group(&session, server)
+    })?;
+    Ok(())
 }
 
 pub(super) fn show_group(session: &Session, server: &Server) -> Result<()> {
