@@ -246,6 +246,19 @@ impl Controller {
         Ok(())
     }
 
+    /// Whether the other voters have noticed that this primary writes again. The leader stops waiting for it when its
+    /// step is done, and would replace it on reports from the time of the restart.
+    fn is_seen_writing(&self, state: &GroupState) -> bool {
+        let reports: Vec<PrimaryHealth> = state
+            .voters()
+            .filter(|member| member.id.node != self.me && self.is_up(member.id.node))
+            .filter_map(|member| self.peers.get(&member.id.node))
+            .map(|peer| peer.status.primary_health)
+            .collect();
+        reports.len() + 1 >= state.majority()
+            && reports.iter().all(|health| *health == PrimaryHealth::Writing)
+    }
+
     /// Whether this member does its part again after a restart.
     fn is_back(&self, state: &GroupState) -> bool {
         let (Some(primary), Some(rule)) = (state.confirmed(), state.coverage.last()) else {
@@ -253,7 +266,7 @@ impl Controller {
         };
         if primary == self.me {
             let streams = |node: &NodeId| self.server.standbys.iter().any(|standby| standby.node == *node);
-            return self.opened.is_some() && rule.standbys.iter().all(streams);
+            return self.opened.is_some() && rule.standbys.iter().all(streams) && self.is_seen_writing(state);
         }
         let is_witness = state
             .members

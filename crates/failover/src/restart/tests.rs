@@ -125,6 +125,26 @@ fn a_restarting_primary_is_replaced_only_when_it_stays_away() {
 }
 
 #[test]
+fn a_restarted_primary_is_back_only_when_the_others_see_it_write() {
+    use PrimaryHealth::{Gone, Writing};
+    let is_seen = |reports: &[(u32, PrimaryHealth)]| {
+        let mut primary = controller(3, 1, &plan(&[1]).restarting(7, 0));
+        let known = std::mem::take(&mut primary.peers);
+        for (member, health) in reports {
+            let mut peer = known[&node(*member)].clone();
+            peer.status.primary_health = *health;
+            primary.peers.insert(node(*member), peer);
+        }
+        primary.is_seen_writing(primary.state.as_ref().unwrap())
+    };
+    assert!(!is_seen(&[]));
+    assert!(!is_seen(&[(2, Gone), (3, Gone)]));
+    assert!(!is_seen(&[(2, Writing), (3, Gone)]));
+    assert!(is_seen(&[(2, Writing), (3, Writing)]));
+    assert!(is_seen(&[(2, Writing)]), "n3 is down");
+}
+
+#[test]
 fn commits_wait_for_a_restarting_standby_that_has_no_replacement() {
     let expected = |size, restarts: u32, present: &[u32], now| {
         let mut primary = controller(size, 1, &plan(&[restarts]).restarting(7, 0));
