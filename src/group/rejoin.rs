@@ -482,7 +482,7 @@ fn reject_recovery_target() -> SqlResult<()> {
     ))
     .hint(format!(
         "To return this server to its group and replay all WAL, remove the setting. To recover it as a separate \
-         server, unset ha.node_name and remove standby.signal and the state directory \"{}\", or use \
+         server, unset ha.node_name and remove the state directory \"{}\" and standby.signal, or use \
          \"pg_ha restore\".",
         state_dir::directory().display()
     )))
