@@ -150,12 +150,10 @@ fn mixed(stage: &Stage) -> Result<()> {
         two.exec(database, "ALTER SYSTEM RESET shared_preload_libraries")?;
 
         three.stop(Stop::Fast)?;
-        wait_for_text(
-            one,
-            database,
-            "SELECT state FROM ha.status WHERE node_name = 'n3'",
-            "unreachable",
-        )?;
+        // ha.status shows a closed connection sooner than the member counts as down.
+        let silent = "SELECT last_seen + value::interval < now() FROM ha.status, ha.config \
+                      WHERE node_name = 'n3' AND option = 'lease_duration'";
+        wait_for_text(one, database, silent, "t")?;
         refused(
             one,
             database,
