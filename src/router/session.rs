@@ -51,7 +51,7 @@ static POSITION: AtomicU64 = AtomicU64::new(0);
 static SERVERS_METHODS: OnceLock<CommMethods> = OnceLock::new();
 static OWN_METHODS: OnceLock<CommMethods> = OnceLock::new();
 
-/// What the router has been told.
+/// What has been reported to the router.
 #[derive(Default)]
 struct Reported {
     /// The last report, without the parts that are sent once.

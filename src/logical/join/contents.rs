@@ -33,7 +33,7 @@ fn access() -> SqlResult<Access> {
     query(include_str!("access.sql"))
 }
 
-/// A sequence in a replication set counts as used up to the value that subscribers were told.
+/// A sequence in a replication set counts as used up to the value that was sent to subscribers.
 pub(crate) fn sequence_values() -> SqlResult<Vec<SequenceValue>> {
     query(
         "WITH used AS MATERIALIZED ( \

@@ -122,7 +122,7 @@ pub(crate) fn after_restart() {
 }
 
 /// `setval`. For an interleaved sequence the value is raised to one of this group's that no column holds yet, and the
-/// other groups are told. Returns the value that was set.
+/// other groups are notified. Returns the value that was set.
 pub(crate) fn setval(oid: Oid, value: i64, is_called: bool) -> SqlResult<i64> {
     let asked = Position { value, is_called };
     let rounded = as_extension_owner(|| -> SqlResult<_> {

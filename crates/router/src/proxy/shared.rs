@@ -73,7 +73,7 @@ struct Mailbox {
     registry: Registry,
 }
 
-/// What a new client is told about its session.
+/// The session parameters that are reported to a new client.
 #[derive(Clone)]
 pub(super) struct Greeting {
     pub(super) is_read_only: bool,

@@ -89,7 +89,7 @@ fn longest_pause(cluster: &Cluster, writers: &[Writer]) -> Result<Duration> {
     Ok(longest)
 }
 
-/// Parts node 4, gives it an empty database, and lets the writers number their transactions anew.
+/// Parts node 4, gives it an empty database, and restarts the writers' transaction numbers.
 fn start_afresh(cluster: &Cluster) -> Result<()> {
     let (new, database) = (cluster.node(4)?, &cluster.database);
     new.exec(database, "SELECT ha.node_part('n4')")?;
