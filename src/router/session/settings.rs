@@ -235,7 +235,7 @@ unsafe fn restore_defaults(startup: &Startup) {
             };
             set(&old.name, old.value.as_deref(), old.context, source);
         }
-        // A reload has passed over the settings while they were replaced.
+        // A reload skipped the settings while they were replaced.
         if !startup.replaced.is_empty() && server::reloaded_at() != startup.reload_time {
             pg_sys::ConfigReloadPending = 1;
         }
