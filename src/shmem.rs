@@ -41,6 +41,13 @@ pub(crate) fn local_node() -> Option<LocalNode> {
         .filter(LocalNode::is_node)
 }
 
+/// Waits up to `timeout` for the supervisor to publish or reject this server's identity.
+pub(crate) fn wait_for_local_node(timeout: Duration) -> Option<LocalNode> {
+    let area = area()?;
+    wait_until(timeout, || area.local.read(|local| local.node_id != 0));
+    local_node()
+}
+
 /// Notifies the supervisor and the controller that a committed transaction changed the ha.* catalogs.
 pub(crate) fn catalog_changed() {
     if let Some(area) = area() {

@@ -7,6 +7,7 @@ mod streaming;
 
 use std::collections::HashMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use pg_ha_model::{Lsn, NodeId, PgTimestamp};
 use pg_ha_replication::conflict::Death;
@@ -23,13 +24,18 @@ use super::origin_filter::OriginFilter;
 use super::relation::Published;
 use crate::logical::catalog::ddl_log;
 use crate::logical::catalog::messages::SYNCHRONOUS_MESSAGE;
+use crate::node::identity;
 use crate::pg::error::Report;
 use crate::pg::{server, slot};
+use crate::shmem::layout::LocalNode;
 use crate::shmem::{self, watermarks};
 use streaming::Streams;
 
 /// Frames are sent when they pass this size, in bytes; a transaction that fits goes in one.
 const FRAME_LIMIT: usize = 64 * 1024;
+
+/// How long a walsender waits for the supervisor after a start or a promotion.
+const SUPERVISOR_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Prefix of the logical messages that belong to pg_ha; others are applications' own and are not sent.
 pub(crate) const MESSAGE_PREFIX: &str = "pg_ha.";
@@ -82,11 +88,20 @@ pub(crate) struct Session {
     synchronous: bool,
 }
 
+/// This server's identity. Subscribers can connect before the supervisor has published it, and a refusal would mark
+/// their subscriptions as failed.
+fn started_node() -> Option<LocalNode> {
+    shmem::local_node().or_else(|| {
+        identity::on_disk().ok()??;
+        shmem::wait_for_local_node(SUPERVISOR_TIMEOUT)
+    })
+}
+
 impl Session {
     /// Reads the options of START_REPLICATION and agrees on a version.
     pub(crate) fn start(pairs: &[(String, String)], converts_text: bool) -> Result<Session, Report> {
         let invalid = |message: String| Report::new(PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE, message);
-        let Some(local) = shmem::local_node() else {
+        let Some(local) = started_node() else {
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                 "this server is not a pg_ha node, or its supervisor has not started yet",
