@@ -270,7 +270,8 @@ fn switchover(stage: &Stage) -> Result<()> {
     test.set_writable(true)?;
     test.write(two, 1)?;
     test.wait_archived(two)?;
-    let skipped = "SELECT details->>'file' FROM ha.events WHERE kind = 'archive_file_skipped'";
+    // The segment before these is skipped too, if the standby had not yet heard that it was archived.
+    let skipped = "SELECT max(details->>'file') FROM ha.events WHERE kind = 'archive_file_skipped'";
     test.expect(two, skipped, &segments[3])?;
     // The former primary would send its own queue again after its next promotion.
     test.expect(
