@@ -291,6 +291,21 @@ impl Cluster {
         node.value(&self.database, &sql)
     }
 
+    /// Waits until the subscription has failed with an error that contains all `words`. Other errors may come first.
+    pub(crate) fn wait_failed(&self, node: &Node, subscription: &str, words: &[&str]) -> Result<()> {
+        let what = format!(
+            "subscription {subscription} on {} fails with {words:?}",
+            node.name
+        );
+        wait::until(&what, TIMEOUT, || {
+            let seen = self
+                .status_of(node, subscription, "concat(status, ': ', last_error)")?
+                .unwrap_or_default();
+            let failed = seen.starts_with("failed: ") && words.iter().all(|word| seen.contains(word));
+            Ok(Probe::when(failed, seen))
+        })
+    }
+
     pub(crate) fn wait_status(&self, node: &Node, subscription: &str, wanted: &str) -> Result<()> {
         let what = format!("subscription {subscription} on {} has status {wanted}", node.name);
         let sql = format!(

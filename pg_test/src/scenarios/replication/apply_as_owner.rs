@@ -328,14 +328,7 @@ fn names(stage: &Stage) -> Result<()> {
 /// The subscription stops with this error, and resumes by itself after `fix`.
 fn stops_until(cluster: &Cluster, words: &[&str], fix: &str) -> Result<()> {
     let two = cluster.node(2)?;
-    wait::until(&format!("the subscription says {words:?}"), TIMEOUT, || {
-        let last_error = cluster.status_of(two, NAME, "last_error")?.unwrap_or_default();
-        Ok(Probe::when(
-            words.iter().all(|word| last_error.contains(word)),
-            last_error,
-        ))
-    })?;
-    cluster.wait_status(two, NAME, "failed")?;
+    cluster.wait_failed(two, NAME, words)?;
     two.exec(&cluster.database, fix)?;
     cluster.sync(1, 2)
 }

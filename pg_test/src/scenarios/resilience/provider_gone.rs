@@ -177,12 +177,7 @@ fn slot(stage: &Stage) -> Result<()> {
     )?;
     let since = two.log_position();
     enable(&cluster, one, two)?;
-    cluster.wait_status(two, &name, "failed")?;
-    let error = cluster.status_of(two, &name, "last_error")?.unwrap_or_default();
-    ensure!(
-        error.contains(&slot),
-        "last_error does not name the slot {slot}: {error:?}"
-    );
+    cluster.wait_failed(two, &name, &[&slot])?;
     expect_quiet_outage(&cluster, two, since, Duration::from_secs(5), 3)?;
     let slots = format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{slot}'");
     let count = one.number(&cluster.database, &slots)?;
@@ -254,18 +249,15 @@ fn back_in_time(stage: &Stage) -> Result<()> {
     let since = two.log_position();
     one.start()?;
 
-    cluster.wait_status(two, &name, "failed")?;
-    let error = cluster.status_of(two, &name, "last_error")?.unwrap_or_default();
-    for word in [
-        "but the provider's WAL ends at",
-        "restored to an earlier state",
-        "Re-create the subscription",
-    ] {
-        ensure!(
-            error.contains(word),
-            "last_error does not mention {word:?}: {error}"
-        );
-    }
+    cluster.wait_failed(
+        two,
+        &name,
+        &[
+            "but the provider's WAL ends at",
+            "restored to an earlier state",
+            "Re-create the subscription",
+        ],
+    )?;
     one.exec(&cluster.database, "INSERT INTO t VALUES (30000, 'new')")?;
     wait::holds(
         "nothing is applied, and the log stays quiet",

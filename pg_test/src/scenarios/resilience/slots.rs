@@ -218,14 +218,7 @@ fn restored(stage: &Stage) -> Result<()> {
     copy_tree(&saved, &two.data())?;
     let since = two.log_position();
     two.start()?;
-    cluster.wait_status(two, &name, "failed")?;
-    let error = cluster.status_of(two, &name, "last_error")?.unwrap_or_default();
-    for word in ["gap in the stream", &slot, "ha.sub_resync_table"] {
-        ensure!(
-            error.contains(word),
-            "last_error does not mention {word:?}: {error}"
-        );
-    }
+    cluster.wait_failed(two, &name, &["gap in the stream", &slot, "ha.sub_resync_table"])?;
     one.exec(&cluster.database, "INSERT INTO t VALUES (3, 'after the gap')")?;
     wait::holds(
         "nothing is applied behind the gap, and the log stays quiet",
@@ -267,9 +260,7 @@ fn origin_dropped(stage: &Stage) -> Result<()> {
     let since = two.log_position();
     enable(&cluster, one, two)?;
     let name = Cluster::subscription_name(one, two);
-    cluster.wait_status(two, &name, "failed")?;
-    let error = cluster.status_of(two, &name, "last_error")?.unwrap_or_default();
-    ensure!(error.contains("gap in the stream"), "last_error is {error}");
+    cluster.wait_failed(two, &name, &["gap in the stream"])?;
     let log = two.log_since(since)?;
     ensure!(log.contains("was dropped"), "the log does not say why:\n{log}");
     recover_from_gap(&cluster)
@@ -372,19 +363,16 @@ fn retained(stage: &Stage) -> Result<()> {
 
     one.exec(&cluster.database, "INSERT INTO t VALUES (2, 'never sent')")?;
     enable(&cluster, one, two)?;
-    cluster.wait_status(two, &name, "failed")?;
-    let error = cluster.status_of(two, &name, "last_error")?.unwrap_or_default();
-    for word in [
-        slot.as_str(),
-        "ha.max_slot_retained",
-        "ha.sub_create",
-        "ha.sub_resync_table",
-    ] {
-        ensure!(
-            error.contains(word),
-            "last_error does not mention {word:?}: {error}"
-        );
-    }
+    cluster.wait_failed(
+        two,
+        &name,
+        &[
+            slot.as_str(),
+            "ha.max_slot_retained",
+            "ha.sub_create",
+            "ha.sub_resync_table",
+        ],
+    )?;
     // It stays so over restarts of both.
     one.restart()?;
     two.restart()?;

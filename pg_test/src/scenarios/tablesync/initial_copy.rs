@@ -312,9 +312,7 @@ fn cannot(stage: &Stage) -> Result<()> {
             });
         Ok(Probe::when(as_expected, sql::show(&rows)))
     })?;
-    cluster.wait_status(second, NAME, "failed")?;
-    let error = cluster.status_of(second, NAME, "last_error")?.unwrap_or_default();
-    ensure!(error.contains("copy of table public."), "last_error is {error:?}");
+    cluster.wait_failed(second, NAME, &["copy of table public."])?;
 
     // The stream continues meanwhile.
     first.exec(
