@@ -434,16 +434,7 @@ impl<'j> StreamResolver<'j> {
     }
 
     fn tombstone_of(&mut self, (commit, step): (CommitInfo, u32)) -> Death {
-        Death {
-            version: match self.version(commit) {
-                RowVersion::Known(version) => version,
-                RowVersion::NotAfter(bound) => Version {
-                    timestamp: bound,
-                    origin: NodeId::MAX,
-                },
-            },
-            step,
-        }
+        Death::of(self.version(commit), step)
     }
 }
 

@@ -18,6 +18,7 @@
 
 pub mod clock_floor;
 pub mod commit_ts_cache;
+pub mod early;
 pub mod frozen;
 pub mod key_text;
 mod merge;
@@ -29,7 +30,7 @@ mod tests;
 pub mod types;
 mod unique;
 
-use pg_ha_model::PgTimestamp;
+use pg_ha_model::{NodeId, PgTimestamp};
 
 use types::{Conflict, ConflictType, Version};
 
@@ -50,6 +51,18 @@ pub struct Death {
 }
 
 impl Death {
+    /// The tombstone with this version. Of an upper bound, the greatest version that it allows is taken.
+    pub fn of(version: RowVersion, step: u32) -> Death {
+        let version = match version {
+            RowVersion::Known(version) => version,
+            RowVersion::NotAfter(timestamp) => Version {
+                timestamp,
+                origin: NodeId::MAX,
+            },
+        };
+        Death { version, step }
+    }
+
     /// The step of a TRUNCATE, given the step of the previous one (`before`) of the same table and transaction. It is
     /// greater than the step of any delete in between. This distinguishes 2,046 TRUNCATEs, and a million deletes of one
     /// key between two of them.
