@@ -4,6 +4,7 @@
 use pgrx::{pg_guard, pg_sys};
 
 use crate::group::controller;
+use crate::logical::apply::early::worker as early_worker;
 use crate::logical::apply::quarantine::retry_worker;
 use crate::logical::apply::{unpark_worker, worker as apply_worker};
 use crate::logical::clock;
@@ -59,6 +60,13 @@ pub extern "C-unwind" fn pg_ha_receiver_main(argument: pg_sys::Datum) {
 pub extern "C-unwind" fn pg_ha_applier_main(argument: pg_sys::Datum) {
     initialize();
     apply_worker::run(argument.value() & 0xFFFF, (argument.value() as u64 >> 16) as u32);
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_early_applier_main(argument: pg_sys::Datum) {
+    initialize();
+    early_worker::run(argument.value() & 0xFFFF, (argument.value() as u64 >> 16) as u32);
 }
 
 #[pg_guard]

@@ -4,6 +4,7 @@ use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting};
 
 static RECEIVER_QUEUE_SIZE: GucSetting<i32> = GucSetting::<i32>::new(4096);
 static COMMIT_TIME_CACHE: GucSetting<i32> = GucSetting::<i32>::new(32_768);
+static EARLY_APPLY_THRESHOLD: GucSetting<i32> = GucSetting::<i32>::new(-1);
 static SPOOL_MEM: GucSetting<i32> = GucSetting::<i32>::new(65_536);
 static SPOOL_MAX_SIZE: GucSetting<i32> = GucSetting::<i32>::new(65_536);
 
@@ -26,6 +27,16 @@ pub(super) fn define() {
         &RECEIVER_QUEUE_SIZE,
         64,
         1024 * 1024,
+        GucContext::Sighup,
+        GucFlags::UNIT_KB,
+    );
+    GucRegistry::define_int_guc(
+        c"ha.early_apply_threshold",
+        c"Sets the size from which a transaction is applied while it is still in progress on the provider.",
+        c"-1 applies every transaction at its commit.",
+        &EARLY_APPLY_THRESHOLD,
+        -1,
+        i32::MAX,
         GucContext::Sighup,
         GucFlags::UNIT_KB,
     );
@@ -59,6 +70,13 @@ pub(crate) fn receiver_queue_size() -> usize {
 /// `ha.commit_time_cache` in bytes.
 pub(crate) fn commit_time_cache() -> usize {
     COMMIT_TIME_CACHE.get().unsigned_abs() as usize * 1024
+}
+
+/// `ha.early_apply_threshold` in bytes; None if early apply is off.
+pub(crate) fn early_apply_threshold() -> Option<u64> {
+    u64::try_from(EARLY_APPLY_THRESHOLD.get())
+        .ok()
+        .map(|kilobytes| kilobytes * 1024)
 }
 
 /// `ha.spool_mem` in bytes.

@@ -84,6 +84,12 @@ pub(crate) fn start_applier(index: usize, queue: u32) -> Option<DynamicBackgroun
     start("pg_ha applier", "pg_ha_applier_main", index, queue)
 }
 
+/// Starts an early applier fed by the queue with this number.
+pub(crate) fn start_early_applier(index: usize, queue: u32) -> Option<WorkerGuard> {
+    start("pg_ha early applier", "pg_ha_early_applier_main", index, queue)
+        .map(|worker| WorkerGuard(Some(worker)))
+}
+
 /// Starts a tablesync worker for the copy at this index.
 pub(crate) fn start_tablesync_worker(index: usize) -> Option<DynamicBackgroundWorker> {
     start("pg_ha copier", "pg_ha_copier_main", index, 0)

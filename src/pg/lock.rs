@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use pgrx::pg_sys::{self, LOCKMODE, LockAcquireResult, Oid};
 
-use super::{bgworker, server};
+use super::{bgworker, server, spi};
 
 /// A lock of this database. `pg_locks` shows it as an object of class `pg_extension`, with `key` as `objid` and `kind`
 /// as `objsubid`. Users cannot take it, and an abort releases it even if it belongs to the session.
@@ -131,6 +131,30 @@ pub(crate) fn lock_for_rows(table: Oid, wait: bool) -> bool {
         }
         wait || pg_sys::ConditionalLockRelationOid(table, mode)
     }
+}
+
+/// A process that waits for a lock of this one, if any. Cheap while no process waits for any lock. In a transaction.
+pub(crate) fn waiter_for_this_process() -> Result<Option<i32>, spi::Error> {
+    // SAFETY: process entries are never freed. The fields are read without a lock and only select candidates.
+    let waiting: Vec<i32> = unsafe {
+        let (entries, count) = ((*pg_sys::ProcGlobal).allProcs, (*pg_sys::ProcGlobal).allProcCount);
+        (0..count as usize)
+            .map(|number| entries.add(number))
+            .filter(|entry| !(&raw const (**entry).waitLock).read_volatile().is_null())
+            .map(|entry| (&raw const (*entry).pid).read_volatile())
+            .collect()
+    };
+    if waiting.is_empty() {
+        return Ok(None);
+    }
+    bgworker::with_latest_snapshot(|| {
+        spi::read_one(
+            "SELECT pid FROM pg_catalog.unnest($1) AS pid \
+              WHERE pg_catalog.pg_backend_pid() = ANY (pg_catalog.pg_blocking_pids(pid)) LIMIT 1",
+            &[waiting.into()],
+            |row| row.get(1),
+        )
+    })
 }
 
 /// The session's `lock_timeout`, if it has one.

@@ -11,13 +11,13 @@ use super::compat;
 thread_local! {
     /// The origin that this process has set up.
     static SET_UP: Cell<Option<Origin>> = const { Cell::new(None) };
+    static MARKS_WITHOUT_SETUP: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Releases the session's origin, if any.
-fn leave_session() {
-    if SET_UP.take().is_some() {
-        // SAFETY: there is one.
-        unsafe { pg_sys::replorigin_session_reset() };
+/// Keeps the abort of a subtransaction from advancing an origin that is not set up, see [`Origin::mark_without_setup`].
+pub(super) fn subtransaction_starts() {
+    if MARKS_WITHOUT_SETUP.get() && SET_UP.get().is_none() {
+        Origin::clear_session_origin();
     }
 }
 
@@ -80,7 +80,7 @@ impl Origin {
         if SET_UP.get() == Some(self) {
             return;
         }
-        leave_session();
+        Origin::leave_session();
         // SAFETY: no origin is set up; commits carry exactly the origin that is set up.
         unsafe { compat::origin_session_setup(self.0) };
         SET_UP.set(Some(self));
@@ -101,13 +101,32 @@ impl Origin {
         unsafe { pg_sys::replorigin_session_origin = self.0 };
     }
 
+    /// As [`Self::set_session_origin`], while another process has the origin set up. It must be set up here before the
+    /// commit. Call it once, after connecting to the database.
+    ///
+    /// From PostgreSQL 16 on, an abort with this mark would crash the server. The mark is therefore removed at exit,
+    /// by [`super::xact::abort`] and when a subtransaction starts. The caller must check [`of_changes`] for the last.
+    pub(crate) fn mark_without_setup(self) {
+        MARKS_WITHOUT_SETUP.set(true);
+        super::bgworker::at_exit(|_| Origin::clear_session_origin(), 0);
+        self.set_session_origin();
+    }
+
+    /// Releases the session's origin, if any, so that another process can set it up.
+    pub(crate) fn leave_session() {
+        if SET_UP.take().is_some() {
+            // SAFETY: there is one.
+            unsafe { pg_sys::replorigin_session_reset() };
+        }
+    }
+
     /// Advances the origin to `position` without a commit, and returns the end of the WAL record. Once that is flushed,
     /// the position and all earlier commits are durable. Call between transactions. Raises if another process has the
     /// origin set up.
     pub(crate) fn record(self, position: u64) -> u64 {
         // Not even this process may have it set up; the next transaction sets it up again.
         if SET_UP.get() == Some(self) {
-            leave_session();
+            Origin::leave_session();
         }
         // SAFETY: outside a transaction. The first call writes the record and moves the position under one lock, which a
         // checkpoint takes too; XactLastRecEnd is then the end of that record. The second one stores that end, which is

@@ -164,6 +164,7 @@ pub(crate) fn on_subtransaction_event(
     parent: pg_sys::SubTransactionId,
 ) {
     match event {
+        pg_sys::SubXactEvent::SUBXACT_EVENT_START_SUB => super::origin::subtransaction_starts(),
         pg_sys::SubXactEvent::SUBXACT_EVENT_COMMIT_SUB => ENTRIES.with_borrow_mut(|entries| {
             for entry in entries
                 .iter_mut()

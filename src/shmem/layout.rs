@@ -319,6 +319,9 @@ pub(crate) struct Subscription {
     pub(crate) failed_in_applier: AtomicU32,
     pub(crate) receiver_pid: AtomicI32,
     pub(crate) applier_pid: AtomicI32,
+    pub(crate) early_applier_pid: AtomicI32,
+    /// The queue of the early applier whose work the applier still wants; 0 = none.
+    pub(crate) early_queue: AtomicU32,
     /// The catalog generation (`Area::catalog_generation`) as of which the running applier knows which tables are
     /// being copied; 0 before it has read them.
     pub(crate) sync_state_generation: AtomicU64,

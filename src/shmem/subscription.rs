@@ -170,9 +170,23 @@ impl Subscription {
         self.wanted.load(Acquire) == 1
     }
 
-    /// Whether the receiver or the applier runs.
+    /// The position of this entry in shared memory.
+    pub(crate) fn index(&self) -> Option<usize> {
+        let mut entries = super::area()?.subscriptions.iter();
+        entries.position(|entry| std::ptr::eq(entry, self))
+    }
+
+    /// Tells the early applier, if there is one, to roll back and exit.
+    pub(crate) fn cancel_early_apply(&self) {
+        self.early_queue.store(0, Release);
+        latch::wake(self.early_applier_pid.load(Acquire));
+    }
+
+    /// Whether the receiver, the applier or the early applier runs.
     pub(crate) fn has_stream(&self) -> bool {
-        self.receiver_pid.load(Acquire) != 0 || self.applier_pid.load(Acquire) != 0
+        [&self.receiver_pid, &self.applier_pid, &self.early_applier_pid]
+            .iter()
+            .any(|pid| pid.load(Acquire) != 0)
     }
 
     /// Whether any worker runs: of the stream, or one that copies a table.
@@ -180,10 +194,11 @@ impl Subscription {
         self.has_stream() || tablesync::of(self.id.load(Acquire)).next().is_some()
     }
 
-    /// Asks the receiver and the applier to end.
+    /// Asks those to end.
     pub(crate) fn terminate_stream(&self) {
         latch::terminate(self.receiver_pid.load(Acquire));
         latch::terminate(self.applier_pid.load(Acquire));
+        latch::terminate(self.early_applier_pid.load(Acquire));
     }
 
     /// Asks all workers to end.

@@ -2,6 +2,7 @@
 
 mod ddl;
 mod dedup;
+mod early;
 mod quarantine;
 mod row;
 mod state;
@@ -45,9 +46,10 @@ use crate::pg::bgworker;
 use crate::pg::error::Report;
 use crate::pg::origin::Origin;
 use crate::shmem::{self, layout, seen_history, tombstone_hints, watermarks};
-use dedup::row_change;
+pub(super) use dedup::row_change;
 use state::{AttemptState, OpenTransaction, StreamState, TransactionState};
 use two_phase::open_transaction;
+pub(super) use two_phase::runs_triggers;
 
 /// Receives the stream's progress from the dispatcher.
 pub(crate) trait Progress {

@@ -3,6 +3,7 @@
 pub(crate) mod conflict;
 mod delay;
 mod dispatch;
+pub(crate) mod early;
 pub(crate) mod error;
 pub(crate) mod exec;
 mod feedback;

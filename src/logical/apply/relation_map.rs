@@ -114,6 +114,11 @@ impl Tables {
         self.sync_states = sync_states;
     }
 
+    /// Whether any table is being copied.
+    pub(super) fn has_sync_states(&self) -> bool {
+        !self.sync_states.is_empty()
+    }
+
     /// Makes the stream skip one table until the sync states are replaced.
     pub(super) fn mark_copy_pending(&mut self, schema: String, name: String) {
         let mut sync_states = core::mem::take(&mut self.sync_states);

@@ -64,6 +64,10 @@ impl SkipRequest {
         Ok(action)
     }
 
+    pub(super) fn is_pending(&self) -> bool {
+        self.wanted.is_some()
+    }
+
     /// A hint on how to skip the transaction.
     pub(super) fn hint(&self, end_lsn: u64) -> String {
         format!(

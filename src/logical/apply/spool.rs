@@ -14,6 +14,7 @@ use pg_ha_replication::protocol::codec::{CodecError, Decoder, Message, StreamCom
 use pgrx::PgSqlErrorCode;
 
 use super::dispatch::Dispatcher;
+use super::early::Feeder;
 use super::error::{ApplierError, out_of_order, undecodable};
 use super::feedback::Positions;
 use super::retry::{Streamed, attempt};
@@ -31,6 +32,17 @@ pub(super) struct SpooledTransaction {
     file: Option<SpoolFile>,
     /// The frames in memory; empty if there is a file.
     frames: Vec<Box<[u8]>>,
+    /// The size of all chunks.
+    bytes: u64,
+}
+
+/// A reader's position in a transaction that is still growing, and may move to disk.
+#[derive(Default)]
+pub(super) struct Cursor {
+    frames: usize,
+    /// The same position in the file, whether or not there is one yet.
+    offset: u64,
+    buffer: Vec<u8>,
 }
 
 /// The invalid xid under which a failed, unstreamed transaction is spooled.
@@ -51,16 +63,22 @@ pub(super) struct Spool {
     spooled: HashMap<u32, SpooledTransaction>,
     /// An unstreamed transaction of several frames that failed before: its end LSN and its frames so far.
     unstreamed: Option<(u64, SpooledTransaction)>,
+    early: Feeder,
 }
 
 impl Spool {
-    pub(super) fn new(shared: &'static layout::Subscription, subscription_id: i32) -> Spool {
+    pub(super) fn new(
+        shared: &'static layout::Subscription,
+        subscription_id: i32,
+        applies_early: bool,
+    ) -> Spool {
         let spool = Spool {
             shared,
             subscription_id,
             index: SpoolIndex::new(),
             spooled: HashMap::new(),
             unstreamed: None,
+            early: Feeder::new(shared, applies_early),
         };
         spool.publish_size();
         spool
@@ -83,14 +101,19 @@ impl Spool {
                 // The rest of the frame is the chunk.
                 Message::StreamStart(start) => {
                     self.store(start.xid, frame)?;
+                    let spooled = self.spooled.entry(start.xid).or_default();
+                    spooled.bytes += frame.len() as u64;
+                    self.early.grew(start.xid, spooled.bytes);
                     break;
                 }
                 Message::StreamAbortSub(abort) => {
-                    self.index.aborted(abort.xid, abort.subxid).map_err(unknown)?
+                    self.index.aborted(abort.xid, abort.subxid).map_err(unknown)?;
+                    self.early.subtransaction_aborted(abort.xid);
                 }
                 Message::StreamAbort(abort) => {
                     self.index.ended(abort.xid).map_err(unknown)?;
                     self.spooled.remove(&abort.xid);
+                    self.early.ended(abort.xid);
                 }
                 Message::StreamCommit(commit) => self.committed(&commit, apply, positions, optimistic)?,
                 Message::Prepare(prepare) => self.prepared(&prepare, apply, positions, optimistic)?,
@@ -110,6 +133,11 @@ impl Spool {
         }
         self.publish_size();
         Ok(())
+    }
+
+    /// See [`Feeder::advance`].
+    pub(super) fn advance_early(&mut self, apply: &Dispatcher) -> Result<(), Report> {
+        self.early.advance(apply, |xid| self.spooled.get(&xid))
     }
 
     /// Stores a chunk in memory or on disk.
@@ -159,10 +187,18 @@ impl Spool {
         positions: &mut Positions,
         optimistic: &mut OptimisticInsert,
     ) -> Result<(), Report> {
+        self.shared.set_action("applying a large transaction");
+        let is_applied = match self.spooled.get(&commit.begin.xid) {
+            Some(spooled) => self.early.commit(commit, spooled, apply, positions)?,
+            None => false,
+        };
         let (spooled, aborted) = self
             .take(commit.begin.xid)
             .ok_or_else(|| unknown(UnknownTransaction(commit.begin.xid)))?;
-        self.shared.set_action("applying a large transaction");
+        if is_applied {
+            self.shared.set_action("streaming");
+            return Ok(());
+        }
         let whole = Streamed {
             begin: &commit.begin,
             wal_end: commit.wal_end,
@@ -207,7 +243,7 @@ impl Spool {
         let file = SpoolFile::create(self.subscription_id, UNSTREAMED_XID)?;
         let spooled = SpooledTransaction {
             file: Some(file),
-            frames: Vec::new(),
+            ..SpooledTransaction::default()
         };
         self.index.spilled(UNSTREAMED_XID);
         self.unstreamed = Some((wanted, spooled));
@@ -267,6 +303,7 @@ impl Spool {
 
     /// Removes a transaction from the spool. Returns its frames and its aborted subtransactions.
     pub(super) fn take(&mut self, xid: u32) -> Option<(SpooledTransaction, HashSet<u32>)> {
+        self.early.ended(xid);
         let aborted = self.index.ended(xid).ok()?;
         Some((self.spooled.remove(&xid).unwrap_or_default(), aborted))
     }
@@ -305,6 +342,20 @@ impl SpooledTransaction {
     /// Whether there are no frames.
     pub(super) fn is_empty(&self) -> bool {
         self.file.is_none() && self.frames.is_empty()
+    }
+
+    /// The frame at the cursor, which moves past it. None at the present end.
+    pub(super) fn next<'f>(&'f self, cursor: &'f mut Cursor) -> Result<Option<&'f [u8]>, Report> {
+        if let Some(file) = &self.file {
+            let found = file.read(&mut cursor.offset, &mut cursor.buffer)?;
+            return Ok(found.then_some(&cursor.buffer));
+        }
+        let frame = self.frames.get(cursor.frames);
+        if let Some(frame) = frame {
+            cursor.frames += 1;
+            cursor.offset += SpoolFile::size_of(frame);
+        }
+        Ok(frame.map(|frame| &**frame))
     }
 
     /// Visits all frames in order of arrival.

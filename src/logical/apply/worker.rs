@@ -117,6 +117,9 @@ pub(crate) fn clear_shared_state(index: usize) {
         ] {
             use_of_spool.store(0, Relaxed);
         }
+        shared.cancel_early_apply();
+        // It may be in a function that does not return.
+        latch::terminate(shared.early_applier_pid.load(Acquire));
         shared.applier_pid.store(0, Release);
         latch::wake(shared.receiver_pid.load(Acquire));
         latch::wake(area.supervisor_pid.load(Acquire));
@@ -159,7 +162,7 @@ fn serve(shared: &'static layout::Subscription, mut queue: Receiver) -> Result<(
     let mut optimistic = OptimisticInsert::default();
     let mut saved = Instant::now();
     let mut sync_states = SyncStates::new(shared, id);
-    let mut spool = Spool::new(shared, id);
+    let mut spool = Spool::new(shared, id, subscription.allows_early_apply());
     let mut delay = Delay::new(shared, subscription.apply_delay);
     let mut clock = Clock::new();
     let mut published = clock.now;
@@ -184,6 +187,7 @@ fn serve(shared: &'static layout::Subscription, mut queue: Receiver) -> Result<(
                 };
             }
         }
+        spool.advance_early(&apply)?;
         match queue.take() {
             ReceiveResult::Message(message) => {
                 if !apply.in_transaction()

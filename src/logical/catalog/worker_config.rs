@@ -60,6 +60,11 @@ pub(crate) struct PlannedSubscription {
 }
 
 impl PlannedSubscription {
+    /// Whether its options allow early apply. The origin of a forwarded transaction is known only at its commit.
+    pub(crate) fn allows_early_apply(&self) -> bool {
+        self.options.streaming() && self.forward_origins.is_empty() && self.apply_delay.is_zero()
+    }
+
     /// Where the stream starts after so much progress of its origin: an origin outlives subscriptions, and what was
     /// committed between two of them is not sent.
     pub(crate) fn start_after(&self, progress: u64) -> u64 {

@@ -13,6 +13,7 @@ use pg_ha_replication::apply::timeline_history::TimelineHistory;
 use pgrx::prelude::*;
 
 use super::{StreamEnd, mask_secrets};
+use crate::guc;
 use crate::logical::catalog::worker_config::{self, PlannedSubscription};
 use crate::logical::catalog::{join_state, subscription_tables, subscriptions};
 use crate::node::catalog::{self, Node};
@@ -64,7 +65,23 @@ pub(super) fn connect(
             .provider_node
             .store(node.node_id.unsigned_abs(), Ordering::Relaxed);
     }
+    if let Some(threshold) = guc::early_apply_threshold().filter(|_| subscription.allows_early_apply()) {
+        stream_from(&dsn, &mut connection, threshold)?;
+    }
     Ok(connection)
+}
+
+/// Has the walsender stream transactions from this size on. It would otherwise hold back what could be applied early.
+fn stream_from(dsn: &str, connection: &mut Connection, bytes: u64) -> Result<(), StreamEnd> {
+    let lower = format!(
+        "SELECT pg_catalog.set_config(name, GREATEST({0}, min_val::bigint)::text, false) FROM pg_catalog.pg_settings \
+          WHERE name = 'logical_decoding_work_mem' AND setting::bigint > {0}",
+        bytes / 1024
+    );
+    bgworker::in_transaction(|| connection.query(&lower, 1))
+        .map_err(|caught| StreamEnd::Lost(caught.into()))?
+        .map_err(|error| StreamEnd::Refused(mask_secrets(dsn, &error)))?;
+    Ok(())
 }
 
 /// The members of the provider's group that have data.

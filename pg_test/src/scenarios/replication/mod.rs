@@ -4,6 +4,7 @@ pub(crate) mod applications;
 pub(crate) mod apply_as_owner;
 pub(crate) mod apply_errors;
 pub(crate) mod delay_and_skip;
+pub(crate) mod early;
 pub(crate) mod interleaved;
 pub(crate) mod many_tables;
 pub(crate) mod mesh;
@@ -47,5 +48,6 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     replica_semantics::SCENARIOS,
     toast::SCENARIOS,
     streamed::SCENARIOS,
+    early::SCENARIOS,
     two_phase::SCENARIOS,
 ];

@@ -25,7 +25,7 @@ pub(super) fn remainder<'t, 'a>(result: DedupResult, change: RowChange<'t, 'a>) 
 }
 
 /// The table and row change in a message, if it has one.
-pub(super) fn row_change<'t, 'a>(
+pub(crate) fn row_change<'t, 'a>(
     message: &'t Message<'a>,
     mode: InsertMode,
 ) -> Option<(u32, RowChange<'t, 'a>)> {

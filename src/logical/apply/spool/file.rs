@@ -38,6 +38,11 @@ impl SpoolFile {
         })
     }
 
+    /// The space that a frame takes in a file.
+    pub(crate) fn size_of(frame: &[u8]) -> u64 {
+        (size_of::<u32>() + frame.len()) as u64
+    }
+
     /// Appends a frame. After an error the file is of no use any more.
     pub(crate) fn append(&mut self, frame: &[u8]) -> Result<(), Error> {
         let length = u32::try_from(frame.len())
