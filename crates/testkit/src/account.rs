@@ -50,6 +50,15 @@ impl ServerUser {
         self.ids
     }
 
+    /// The account's name, which initdb gives to the superuser by default.
+    pub fn name(&self) -> Result<String> {
+        if self.ids.is_some() {
+            return Ok("postgres".to_owned());
+        }
+        let user = nix::unistd::User::from_uid(nix::unistd::geteuid())?;
+        Ok(user.context("the current user has no name")?.name)
+    }
+
     pub fn chroot(&self) -> Option<&Path> {
         self.chroot.as_deref()
     }

@@ -95,6 +95,8 @@ pub struct Server {
     pub port: u16,
     pub paths: Paths,
     pub user: ServerUser,
+    /// The role that clients and other servers connect as.
+    pub superuser: String,
     /// The scenario whose time limit kills it.
     pub scenario: String,
     /// Additional environment of the postmaster.
@@ -111,6 +113,7 @@ impl Server {
             port,
             paths,
             user,
+            superuser: "postgres".to_owned(),
             scenario: String::new(),
             environment: Vec::new(),
             running: Mutex::default(),
@@ -124,8 +127,8 @@ impl Server {
     /// The connection string by which other servers reach it.
     pub fn dsn(&self, database: &str) -> String {
         format!(
-            "host={} port={} dbname={database} user=postgres",
-            self.address, self.port
+            "host={} port={} dbname={database} user={}",
+            self.address, self.port, self.superuser
         )
     }
 
@@ -135,7 +138,7 @@ impl Server {
         command
             .env("PGHOST", self.user.inside(&self.paths.socket_directory))
             .env("PGPORT", self.port.to_string())
-            .env("PGUSER", "postgres");
+            .env("PGUSER", &self.superuser);
         command
     }
 

@@ -1,10 +1,11 @@
-//! The failover group of the demo and the benchmarks, set up as in the tutorial.
+//! A failover group of the demo or a benchmark.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use testkit::group::{self, Member, Status};
+use testkit::process;
 use testkit::server::config_lines;
 
 use crate::instance::{Instance, free_port};
@@ -149,7 +150,13 @@ impl Group {
 
     /// kill -9 of all processes of a member.
     pub(crate) fn kill(&self, member: usize) -> Result<()> {
-        self.members.get(member).context("no such member")?.kill_server()
+        let member = self.members.get(member).context("no such member")?;
+        if member.is_running() {
+            return member.kill_server();
+        }
+        // The `pg_ha` command has started it, so it is not our child.
+        let postmaster = member.postmaster().context("the member is not running")?;
+        process::wait_until_gone(&process::kill_tree(postmaster))
     }
 
     /// Host and port of each member, for a client's connection string.

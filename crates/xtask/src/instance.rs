@@ -61,7 +61,8 @@ impl Instance {
         Ok(instance)
     }
 
-    fn new(bin: &Path, user: &ServerUser, directory: &Path, name: &str) -> Self {
+    /// Describes a server under `directory`; nothing is created.
+    pub(crate) fn new(bin: &Path, user: &ServerUser, directory: &Path, name: &str) -> Self {
         let paths = Paths {
             bin: bin.to_owned(),
             data: directory.join(name),

@@ -8,20 +8,18 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use testkit::cleanup::{self, Guard, Resource};
 
+use super::operator::Operator;
 use crate::console::Step;
 use crate::instance::Instance;
 use crate::process::{self, ServerUser};
 use crate::server::Prefix;
 
 pub(super) const DATABASE: &str = "demo";
-pub(super) const NODES: usize = 3;
+const NODES: usize = 3;
 const SCALE: usize = 10;
-pub(super) const FIRST_PORT: u16 = 5501;
+const FIRST_PORT: u16 = 5501;
 /// Transactions per second and node: enough to see, and bearable where all three share two cores.
 const RATE: usize = 250;
-
-/// The longest that a join may take.
-const JOIN_SECONDS: f64 = 600.0;
 
 /// TPC-B, on all branches from every node: the same rows at once. The history's filler is the node's number.
 const SCRIPT: &str = "\
@@ -54,29 +52,17 @@ const BALANCES: [(&str, &str); 3] = [
 pub(super) struct Cluster {
     nodes: Vec<Instance>,
     directory: PathBuf,
+    operator: Operator,
 }
 
 impl Cluster {
+    /// Starts the first node.
     pub(super) fn start(prefix: &Prefix, user: &ServerUser, directory: &Path) -> Result<Self> {
-        let mut step = Step::begin("starting three servers");
-        let mut nodes = Vec::new();
-        let mut port = FIRST_PORT;
-        for number in 1..=NODES {
-            step.progress(&format!("n{number}"));
-            let settings = "shared_preload_libraries = 'pg_ha'\n";
-            let mut node = Instance::create(prefix, user, directory, &format!("n{number}"), settings)?;
-            node.start(port)?;
-            port = node.port + 1;
-            nodes.push(node);
-        }
-        let ports: Vec<String> = nodes
-            .iter()
-            .map(|node| format!("{} on {}", node.name, node.port))
-            .collect();
-        step.done(&ports.join(", "));
+        let mut operator = Operator::new(prefix, user, directory, FIRST_PORT);
         Ok(Self {
-            nodes,
+            nodes: vec![operator.init("n1")?],
             directory: directory.to_owned(),
+            operator,
         })
     }
 
@@ -88,28 +74,12 @@ impl Cluster {
         self.nodes.first().context("there is at least one node")
     }
 
-    /// The first server gets the data, as an existing database would have it.
+    /// The first server gets the data before the others join.
     pub(super) fn load(&self) -> Result<()> {
         let step = Step::begin("loading a million accounts on n1");
-        for node in &self.nodes {
-            node.sql("postgres", &format!("CREATE DATABASE {DATABASE}"))?;
-            node.sql(DATABASE, "CREATE EXTENSION pg_ha")?;
-        }
         let mut command = self.first()?.client("pgbench");
         process::trimmed_output(command.args(["-i", "-q", "-s", &SCALE.to_string(), DATABASE]))?;
         step.done(&format!("pgbench -i -s {SCALE}"));
-        Ok(())
-    }
-
-    pub(super) fn create(&self) -> Result<()> {
-        let (step, first) = (Step::begin("making n1 a cluster"), self.first()?);
-        let call = format!(
-            "SELECT ha.cluster_create('{}', '{}')",
-            first.name,
-            first.dsn(DATABASE)
-        );
-        first.sql(DATABASE, &call)?;
-        step.done("SELECT ha.cluster_create('n1', 'host=… dbname=demo')");
         Ok(())
     }
 
@@ -124,30 +94,17 @@ impl Cluster {
         Ok(())
     }
 
-    pub(super) fn join_others(&self) -> Result<()> {
-        let existing = self.first()?.dsn(DATABASE);
-        for node in self.nodes.iter().skip(1) {
-            let (name, own) = (&node.name, node.dsn(DATABASE));
-            let mut step = Step::begin(&format!("joining {name}"));
-            node.sql(
-                DATABASE,
-                &format!("SELECT ha.node_join('{existing}', '{name}', '{own}')"),
-            )?;
-            while node.sql(DATABASE, "SELECT ha.wait_for_join('300 ms')")? != "t" {
-                let progress = node.sql(
-                    DATABASE,
-                    "SELECT concat_ws(', ', step, percent || '%', last_error) FROM ha.status_join",
-                )?;
-                if step.seconds() > JOIN_SECONDS {
-                    bail!("{name} had not joined after {JOIN_SECONDS} s: {progress}");
-                }
-                step.progress(&progress);
-            }
-            step.done(&format!(
-                "SELECT ha.node_join('host=… dbname=demo', '{name}', 'host=… dbname=demo')"
-            ));
+    pub(super) fn join_others(&mut self) -> Result<()> {
+        for number in 2..=NODES {
+            let first = self.nodes.first().context("there is at least one node")?;
+            let node = self.operator.add("join", &format!("n{number}"), first)?;
+            self.nodes.push(node);
         }
         Ok(())
+    }
+
+    pub(super) fn show_status(&self) -> Result<()> {
+        self.operator.show_status(self.first()?)
     }
 
     /// Creates a table on the last node, and inserts into it on all.
@@ -353,9 +310,7 @@ impl Cluster {
     }
 
     pub(super) fn keep(self) {
-        for node in self.nodes {
-            node.detach();
-        }
+        self.operator.keep();
     }
 }
 

@@ -3,9 +3,11 @@
 
 mod cluster;
 mod live;
+mod operator;
 mod state;
 mod takeover;
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Error, Result, bail};
@@ -43,9 +45,9 @@ pub(crate) fn run(arguments: &DemoArguments) -> Result<()> {
         "\n{}",
         bold("Part 1: three servers that all accept writes and converge")
     );
-    let cluster = Cluster::start(&prefix, &user, &directory.path)?;
+    let mut cluster = Cluster::start(&prefix, &user, &directory.path)?;
     let length = Duration::from_secs(arguments.seconds);
-    tour(&cluster, length).map_err(|error| with_logs(error, cluster.nodes()))?;
+    tour(&mut cluster, length).map_err(|error| with_logs(error, cluster.nodes()))?;
     let kept = arguments.keep.then_some(cluster);
     // Unless it is kept it has stopped by now: the second act needs the processor.
 
@@ -53,17 +55,18 @@ pub(crate) fn run(arguments: &DemoArguments) -> Result<()> {
         "\n{}",
         bold("Part 2: a primary with two standbys, and the primary is killed")
     );
-    let group = takeover::start(&prefix, &user, &directory.path)?;
+    let (group, operator) = takeover::start(&prefix, &user, &directory.path)?;
     takeover::play(&group, &prefix, &user).map_err(|error| with_logs(error, &group.members))?;
     say!("");
     if let Some(cluster) = kept {
-        look_around(&prefix, cluster.nodes(), &group.members);
+        look_around(&prefix, &directory.path, cluster.nodes(), &group.members);
         if let Some(member) = group.members.first() {
-            say!("The group's status page: {}", bold(&takeover::page(member)?));
+            say!("The group's status page: {}", bold(&takeover::page(member)));
         }
         let servers = cluster.nodes().iter().chain(&group.members);
         let state = state::record(&directory.path, servers)?;
         cluster.keep();
+        operator.keep();
         for member in group.members {
             member.detach();
         }
@@ -100,12 +103,12 @@ fn with_logs(error: Error, nodes: &[Instance]) -> Error {
     }
 }
 
-fn tour(cluster: &Cluster, length: Duration) -> Result<()> {
+fn tour(cluster: &mut Cluster, length: Duration) -> Result<()> {
     cluster.load()?;
-    cluster.create()?;
     cluster.merge_balances()?;
     cluster.join_others()?;
     cluster.create_table()?;
+    cluster.show_status()?;
 
     say!(
         "\n{}",
@@ -136,8 +139,12 @@ fn tour(cluster: &Cluster, length: Duration) -> Result<()> {
     Ok(())
 }
 
-fn look_around(prefix: &Prefix, nodes: &[Instance], members: &[Instance]) {
+fn look_around(prefix: &Prefix, directory: &Path, nodes: &[Instance], members: &[Instance]) {
     say!("{}", bold("Look around:"));
+    say!(
+        "  export PGPASSFILE={}",
+        operator::password_file(directory).display()
+    );
     let program = prefix.program("psql");
     for (node, what) in nodes
         .iter()
@@ -145,8 +152,9 @@ fn look_around(prefix: &Prefix, nodes: &[Instance], members: &[Instance]) {
         .chain(members.iter().map(|member| (member, "of the group")))
     {
         say!(
-            "  {} -h 127.0.0.1 -U postgres -p {} {DATABASE}    {}",
+            "  {} -h 127.0.0.1 -U {} -p {} {DATABASE}    {}",
             program.display(),
+            node.superuser,
             node.port,
             dim(&format!("# {}: {what}", node.name))
         );

@@ -7,66 +7,39 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
-use super::cluster::{DATABASE, FIRST_PORT, NODES};
+use super::cluster::DATABASE;
 use super::live;
+use super::operator::{self, Operator};
 use crate::console::{self, Drawing, Step, bold, dim, green, yellow};
-use crate::group::{Group, MemberLocation};
-use crate::instance::{Instance, free_port};
+use crate::group::Group;
+use crate::instance::Instance;
 use crate::process::ServerUser;
 use crate::server::Prefix;
 use crate::writer::{self, Writer};
 
-const MEMBERS: usize = 3;
+const FIRST_PORT: u16 = 5601;
 /// How long a new state is displayed before the next phase begins.
 const DISPLAY_TIME: Duration = Duration::from_secs(4);
 /// After so long something is broken.
 const LIMIT: Duration = Duration::from_secs(90);
 
-pub(super) fn start(prefix: &Prefix, user: &ServerUser, directory: &Path) -> Result<Group> {
-    let mut step = Step::begin("starting a primary with two standbys");
-    let location = MemberLocation {
-        user: user.clone(),
-        address: None,
-    };
-    let group = Group::start(
-        prefix,
-        &vec![location; MEMBERS],
-        directory,
-        ("g", DATABASE),
-        FIRST_PORT + NODES as u16,
-        &mut |what| step.progress(what),
-    )?;
-    let first = group.members.first().context("a group has members")?;
+/// The group, and the operator that stops it.
+pub(super) fn start(prefix: &Prefix, user: &ServerUser, directory: &Path) -> Result<(Group, Operator)> {
+    let mut operator = Operator::new(prefix, user, directory, FIRST_PORT);
+    let first = operator.init("g1")?;
     first.sql(DATABASE, writer::TABLE)?;
-    step.progress("routers");
-    start_routers(&group)?;
-    let ports: Vec<String> = group
-        .members
-        .iter()
-        .map(|member| format!("{} on {}", member.name, member.port))
-        .collect();
-    step.done(&ports.join(", "));
-    say!(
-        "    {}",
-        dim("for each standby: SELECT ha.standby_create('g2', 'host=… dbname=demo'), and a pg_basebackup")
-    );
-    Ok(group)
-}
-
-/// The members' ports are consecutive, so the routers' default ports would overlap.
-fn start_routers(group: &Group) -> Result<()> {
-    let mut port = FIRST_PORT + 1000;
-    for member in &group.members {
-        for setting in ["router_port", "router_read_port", "http_port"] {
-            port = free_port(port + 1)?;
-            member.configure(&format!("ha.{setting} = {port}\n"))?;
-        }
-        member.configure("ha.router = transaction\nha.http = on\n")?;
-        member.sql(DATABASE, "SELECT pg_reload_conf()")?;
-    }
+    let second = operator.add("standby", "g2", &first)?;
+    let third = operator.add("standby", "g3", &first)?;
+    let group = Group {
+        members: vec![first, second, third],
+        database: DATABASE.to_owned(),
+    };
+    group.wait_until_complete(LIMIT)?;
     let listening = "SELECT count(*) = 3 FROM ha.doctor() WHERE ok AND check_name LIKE 'ha.%\\_port'";
-    let mut members = group.members.iter();
-    members.try_for_each(|member| member.wait_for(DATABASE, "its router", listening, LIMIT))
+    for member in &group.members {
+        member.wait_for(DATABASE, "its router", listening, LIMIT)?;
+    }
+    Ok((group, operator))
 }
 
 /// The phases of the demo, in order.
@@ -82,16 +55,13 @@ enum Phase {
 }
 
 /// The address of a member's status page.
-pub(super) fn page(member: &Instance) -> Result<String> {
-    Ok(format!(
-        "http://localhost:{}/ui",
-        member.sql(DATABASE, "SHOW ha.http_port")?
-    ))
+pub(super) fn page(member: &Instance) -> String {
+    format!("http://localhost:{}/ui", member.port + operator::HTTP_OFFSET)
 }
 
 pub(super) fn play(group: &Group, prefix: &Prefix, user: &ServerUser) -> Result<()> {
     let entry = group.members.last().context("a group has members")?;
-    let port = entry.sql(DATABASE, "SHOW ha.router_port")?;
+    let port = entry.port + operator::ROUTER_OFFSET;
     say!(
         "\n{}",
         bold("A client writes a row every 5 ms; then the primary is killed")
@@ -103,11 +73,16 @@ pub(super) fn play(group: &Group, prefix: &Prefix, user: &ServerUser) -> Result<
             entry.name
         ))
     );
-    say!("Watch it at {}", bold(&page(entry)?));
+    say!("Watch it at {}", bold(&page(entry)));
     let (psql, user) = (prefix.program("psql"), user.clone());
+    let passwords = operator::password_file(&entry.paths.socket_directory);
     let client = Writer::start_patient(
-        move || user.command(&psql),
-        format!("host=127.0.0.1 port={port} dbname={DATABASE} user=postgres application_name=writer"),
+        move || {
+            let mut command = user.command(&psql);
+            command.env("PGPASSFILE", &passwords);
+            command
+        },
+        format!("host=127.0.0.1 port={port} dbname={DATABASE} application_name=writer"),
     );
     let old = group.primary().context("the group has no primary")?;
     let name = |member: usize| {
