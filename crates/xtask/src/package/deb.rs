@@ -9,7 +9,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use super::{Tree, copy, normalize_modes, put};
+use super::{Tree, copy, normalize_modes, notices, put};
 use crate::extension::Profile;
 use crate::process::trimmed_output;
 use crate::server::Major;
@@ -176,6 +176,8 @@ fn symbols(release: &Release, tree: &Tree, work: &Path, package: &Package) -> Re
 fn add_documentation(release: &Release, tree: &Tree, package: &Package) -> Result<()> {
     let directory = package.root.join("usr/share/doc").join(&package.name);
     copy(&tree.root.join("LICENSE"), &directory.join("copyright"))?;
+    copy(&tree.root.join(notices::FILE), &directory.join(notices::FILE))?;
+    compress(&directory.join(notices::FILE))?;
     copy(
         &crate::layout::repository().join("CHANGELOG.md"),
         &directory.join("changelog"),

@@ -1,6 +1,7 @@
 //! `cargo xtask package`: Debian packages and an archive for other systems, with the debug symbols apart.
 
 mod deb;
+mod notices;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -147,6 +148,7 @@ impl Tree {
             &self.root.join("LICENSE"),
             &fs::read_to_string(repository.join("LICENSE"))?,
         )?;
+        put(&self.root.join(notices::FILE), &notices::text()?)?;
         put(&self.root.join("PG_MAJOR"), &format!("{major}\n"))
     }
 
