@@ -251,6 +251,9 @@ impl Store for PgBackRest {
             .args([
                 "--target-timeline=current",
                 "--no-link-all",
+                // In the user's configuration, these would send files outside the destination.
+                "--reset-link-map",
+                "--reset-tablespace-map",
                 "--set",
                 &backup.label,
             ])

@@ -151,7 +151,8 @@ fn foreign_retention(stage: &Stage) -> Result<()> {
     let mut test = Backed::start(stage, PGBACKREST, plan(1))?;
     let text = format!(
         "[global]\nrepo1-path={}\nlock-path={}\nlog-level-file=off\ncompress-type=zst\n\
-         repo1-retention-diff=1\nrepo1-retention-archive=1\nrepo1-retention-archive-type=incr\n[shop]\n",
+         repo1-retention-diff=1\nrepo1-retention-archive=1\nrepo1-retention-archive-type=incr\n\
+         tablespace-map=other=/nonexistent\nlink-map=pg_wal=/nonexistent\n[shop]\n",
         test.install.inside(&test.repository).display(),
         test.install.inside(&test.work).display()
     );
