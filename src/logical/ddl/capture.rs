@@ -259,7 +259,7 @@ fn select(statement: &Statement) -> SqlResult<Option<(&'static str, Vec<String>)
     match class {
         Some(Class::Replicated) => Ok(Some((tag, sets))),
         // SAFETY: the statement is about to run.
-        Some(Class::Local) if !unsafe { statement::explains_creation(statement.tree()) } => Ok(None),
+        Some(Class::Local) if !unsafe { super::unsupported::explains_creation(statement.tree()) } => Ok(None),
         Some(Class::Local) => Err(refusal(
             "EXPLAIN ANALYZE of a statement that creates or refreshes a relation",
             "Other nodes would not run the statement.",

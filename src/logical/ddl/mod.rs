@@ -16,6 +16,7 @@ pub(crate) mod serve;
 pub(crate) mod sets;
 mod statement;
 mod targets;
+mod unsupported;
 mod waits;
 
 use crate::pg::error::{Report, SqlResult};

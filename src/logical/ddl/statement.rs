@@ -5,8 +5,9 @@ use std::ffi::{CStr, c_char, c_void};
 
 use pgrx::pg_sys::{self, AlterTableType as Command, NodeTag, ObjectType as Object, Oid};
 
+use super::refusal;
 use super::targets::Scope;
-use super::{ON_EACH_NODE, refusal};
+use super::unsupported::{require_named_value, require_named_values, require_no_secret};
 use crate::pg::datum;
 use crate::pg::error::SqlResult;
 use crate::pg::lock::TableLock;
@@ -33,29 +34,6 @@ pub(super) struct Facts {
     pub(super) builds_concurrently: bool,
     /// The extension that it creates or updates without naming a version.
     pub(super) unpinned_extension: Option<String>,
-}
-
-/// Whether this is EXPLAIN ANALYZE of a statement that creates a table or a materialized view.
-///
-/// # Safety
-/// `node` is a utility statement that is about to run.
-pub(super) unsafe fn explains_creation(node: *mut pg_sys::Node) -> bool {
-    // SAFETY: the tags give the types; parse analysis has made the explained statement a Query.
-    unsafe {
-        if (*node).type_ != NodeTag::T_ExplainStmt {
-            return false;
-        }
-        let explain = &*node.cast::<pg_sys::ExplainStmt>();
-        let inner = (*explain.query.cast::<pg_sys::Query>()).utilityStmt;
-        option(explain.options, c"analyze").is_some_and(|analyze| pg_sys::defGetBoolean(analyze))
-            && inner.as_ref().is_some_and(|inner| {
-                matches!(
-                    inner.type_,
-                    NodeTag::T_CreateTableAsStmt | NodeTag::T_RefreshMatViewStmt
-                )
-            })
-            && examine(inner).is_ok_and(|facts| !facts.is_local)
-    }
 }
 
 /// Takes no lock on tables. Objects that do not exist, or that the user may not change, are left to the server.
@@ -142,7 +120,12 @@ pub(super) unsafe fn examine(node: *mut pg_sys::Node) -> SqlResult<Facts> {
                 facts.names_all("GRANT or REVOKE", relations.map(<*mut c_void>::cast))?;
                 facts.is_local |= is_local_kind(grant.objtype);
             }
-            NodeTag::T_AlterRoleSetStmt => facts.is_local = !node!(AlterRoleSetStmt).database.is_null(),
+            NodeTag::T_AlterRoleSetStmt if !node!(AlterRoleSetStmt).database.is_null() => {
+                facts.is_local = true
+            }
+            NodeTag::T_AlterRoleSetStmt => require_named_value(&*node!(AlterRoleSetStmt).setstmt)?,
+            NodeTag::T_CreateFunctionStmt => require_named_values(node!(CreateFunctionStmt).options)?,
+            NodeTag::T_AlterFunctionStmt => require_named_values(node!(AlterFunctionStmt).actions)?,
             NodeTag::T_CreateUserMappingStmt => require_no_secret(node!(CreateUserMappingStmt).options)?,
             NodeTag::T_AlterUserMappingStmt => require_no_secret(node!(AlterUserMappingStmt).options)?,
             NodeTag::T_CreateExtensionStmt => {
@@ -516,14 +499,14 @@ unsafe fn relation_of(kind: Object::Type, name: *mut c_void) -> Option<*mut pg_s
 
 /// # Safety
 /// `node` is a node.
-unsafe fn tag_of(node: *mut c_void) -> NodeTag {
+pub(super) unsafe fn tag_of(node: *mut c_void) -> NodeTag {
     // SAFETY: the caller's promise.
     unsafe { (*node.cast::<pg_sys::Node>()).type_ }
 }
 
 /// # Safety
 /// `options` is a list of DefElem.
-unsafe fn option(options: *mut pg_sys::List, name: &CStr) -> Option<*mut pg_sys::DefElem> {
+pub(super) unsafe fn option(options: *mut pg_sys::List, name: &CStr) -> Option<*mut pg_sys::DefElem> {
     // SAFETY: the caller's promise.
     unsafe {
         let options = members(options).map(<*mut c_void>::cast::<pg_sys::DefElem>);
@@ -531,29 +514,6 @@ unsafe fn option(options: *mut pg_sys::List, name: &CStr) -> Option<*mut pg_sys:
             .filter(|option| CStr::from_ptr((**option).defname) == name)
             .last()
     }
-}
-
-/// Fails if an option of a user mapping may be a secret. Each wrapper has its own names for those.
-///
-/// # Safety
-/// `options` is a list of DefElem.
-unsafe fn require_no_secret(options: *mut pg_sys::List) -> SqlResult<()> {
-    // SAFETY: the caller's promise.
-    for option in unsafe { members(options) } {
-        // SAFETY: the caller's promise.
-        let (name, has_value) = unsafe {
-            let option = &*option.cast::<pg_sys::DefElem>();
-            (datum::identifier(option.defname), !option.arg.is_null())
-        };
-        if has_value && !matches!(name.as_str(), "user" | "password_required") {
-            return Err(refusal(
-                &format!("a user mapping with option \"{name}\""),
-                "Its value may be a secret, and would appear in ha.ddl_history.",
-                ON_EACH_NODE,
-            ));
-        }
-    }
-    Ok(())
 }
 
 pub(super) fn is_temporary(relation: Oid) -> bool {

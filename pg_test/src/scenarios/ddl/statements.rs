@@ -66,6 +66,16 @@ fn refusals(cluster: &Cluster) -> Result<()> {
             "without a default",
         ),
         ("EXPLAIN ANALYZE CREATE TABLE explained AS SELECT 1", "EXPLAIN"),
+        (
+            "PREPARE p AS SELECT 1 INTO explained; EXPLAIN ANALYZE EXECUTE p",
+            "EXPLAIN",
+        ),
+        ("ALTER ROLE app SET work_mem FROM CURRENT", "work_mem"),
+        ("ALTER FUNCTION hit SET work_mem FROM CURRENT", "work_mem"),
+        (
+            "CREATE FUNCTION one() RETURNS int SET work_mem FROM CURRENT RETURN 1",
+            "work_mem",
+        ),
         ("CREATE TEMP TABLE t (); DROP TABLE t, b", "temporary"),
         ("CREATE TEMP TABLE t (); CREATE TABLE u (LIKE t)", "temporary"),
         ("ALTER TABLE scratch SET LOGGED", "has rows"),

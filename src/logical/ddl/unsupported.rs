@@ -1,0 +1,106 @@
+//! Statements and clauses that other nodes could not replay with the same result.
+#![allow(unsafe_code)]
+
+use pgrx::pg_sys::{self, NodeTag};
+
+use super::statement::{examine, option, tag_of};
+use super::{ON_EACH_NODE, refusal};
+use crate::pg::datum;
+use crate::pg::error::SqlResult;
+use crate::pg::utility::members;
+
+/// Whether this is EXPLAIN ANALYZE of a statement that creates a table or a materialized view.
+///
+/// # Safety
+/// `node` is a utility statement that is about to run.
+pub(super) unsafe fn explains_creation(node: *mut pg_sys::Node) -> bool {
+    // SAFETY: the tags give the types; parse analysis has made the explained statement a Query, and a prepared
+    // statement holds a list of them.
+    unsafe {
+        if (*node).type_ != NodeTag::T_ExplainStmt {
+            return false;
+        }
+        let explain = &*node.cast::<pg_sys::ExplainStmt>();
+        if !option(explain.options, c"analyze").is_some_and(|analyze| pg_sys::defGetBoolean(analyze)) {
+            return false;
+        }
+        let inner = (*explain.query.cast::<pg_sys::Query>()).utilityStmt;
+        if inner.is_null() || (*inner).type_ != NodeTag::T_ExecuteStmt {
+            return creates_relation(inner);
+        }
+        let prepared = pg_sys::FetchPreparedStatement((*inner.cast::<pg_sys::ExecuteStmt>()).name, true);
+        members((*(*prepared).plansource).query_list)
+            .any(|query| creates_relation((*query.cast::<pg_sys::Query>()).utilityStmt))
+    }
+}
+
+/// # Safety
+/// `node` is null or an analyzed utility statement.
+unsafe fn creates_relation(node: *mut pg_sys::Node) -> bool {
+    // SAFETY: the caller's promise.
+    unsafe {
+        !node.is_null()
+            && matches!(
+                (*node).type_,
+                NodeTag::T_CreateTableAsStmt | NodeTag::T_RefreshMatViewStmt
+            )
+            && examine(node).is_ok_and(|facts| !facts.is_local)
+    }
+}
+
+/// Fails for `SET … FROM CURRENT`, unless of the search path, which is sent with every statement.
+///
+/// # Safety
+/// `set` is from a parse tree.
+pub(super) unsafe fn require_named_value(set: &pg_sys::VariableSetStmt) -> SqlResult<()> {
+    if set.kind != pg_sys::VariableSetKind::VAR_SET_CURRENT {
+        return Ok(());
+    }
+    // SAFETY: this kind has a name.
+    let name = unsafe { datum::identifier(set.name) };
+    if name.eq_ignore_ascii_case("search_path") {
+        return Ok(());
+    }
+    Err(refusal(
+        &format!("SET FROM CURRENT of \"{name}\""),
+        "Each node would store its own value.",
+        "Name the value.",
+    ))
+}
+
+/// The same for the SET clauses of a function.
+///
+/// # Safety
+/// `options` is a list of DefElem.
+pub(super) unsafe fn require_named_values(options: *mut pg_sys::List) -> SqlResult<()> {
+    // SAFETY: the caller's promise; the tag gives the argument's type.
+    unsafe {
+        members(options)
+            .map(|option| (*option.cast::<pg_sys::DefElem>()).arg)
+            .filter(|argument| !argument.is_null() && tag_of(argument.cast()) == NodeTag::T_VariableSetStmt)
+            .try_for_each(|set| require_named_value(&*set.cast()))
+    }
+}
+
+/// Fails if an option of a user mapping may be a secret. Each wrapper has its own names for those.
+///
+/// # Safety
+/// `options` is a list of DefElem.
+pub(super) unsafe fn require_no_secret(options: *mut pg_sys::List) -> SqlResult<()> {
+    // SAFETY: the caller's promise.
+    for option in unsafe { members(options) } {
+        // SAFETY: the caller's promise.
+        let (name, has_value) = unsafe {
+            let option = &*option.cast::<pg_sys::DefElem>();
+            (datum::identifier(option.defname), !option.arg.is_null())
+        };
+        if has_value && !matches!(name.as_str(), "user" | "password_required") {
+            return Err(refusal(
+                &format!("a user mapping with option \"{name}\""),
+                "Its value may be a secret, and would appear in ha.ddl_history.",
+                ON_EACH_NODE,
+            ));
+        }
+    }
+    Ok(())
+}
