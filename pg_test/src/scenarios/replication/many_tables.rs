@@ -20,7 +20,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
          ten times as much",
     run,
 )
-.weight(2)];
+.weight(2)
+.full_only()];
 
 /// Linear work costs ten times as much, and quadratic work a hundred times. Caches that are too small for many tables
 /// account for the rest.

@@ -19,7 +19,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
          the backlog",
     run,
 )
-.weight(2)];
+.weight(2)
+.full_only()];
 
 const BACKLOG: i64 = 1 << 30;
 /// Kilobytes that a process of the replication may hold for itself, whatever waits.
