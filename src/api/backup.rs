@@ -1,17 +1,17 @@
-//! SQL functions for backups. They change the group's ledger; the backup workers do the rest.
+//! SQL functions for backups. They change the group's registry; the backup workers do the rest.
 
 use std::time::{Duration, Instant};
 
 use pg_ha_backup_policy::config::{self, Config, DISCARD_COMMAND, Driver, Repository};
 use pg_ha_backup_policy::job::{Action, Message, Outcome};
-use pg_ha_backup_policy::ledger::{MAX_JOBS, State, Task};
+use pg_ha_backup_policy::registry::{MAX_JOBS, State, Task};
 use pg_ha_backup_policy::schedule::Schedule;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::json;
 
 use super::{arguments, reject_in_recovery, require_local_node};
-use crate::backup::ledger::{self, Ledger};
 use crate::backup::program::{LocalNode, Run};
+use crate::backup::registry::{self, Registry};
 use crate::backup::{self, archive};
 use crate::group::parameters;
 use crate::node::events::{self, Severity};
@@ -139,7 +139,7 @@ fn start_archiving(repository: &Repository) -> SqlResult<()> {
     let start = pg::current_wal() / wal::segment_size() * wal::segment_size();
     // A backup of a standby begins at the last checkpoint, whose WAL must be in this archive.
     spi::execute("CHECKPOINT", &[])?;
-    ledger::update_queue(|_, queue| {
+    registry::update_queue(|_, queue| {
         queue.wal_start = start;
         Ok(())
     })
@@ -171,14 +171,14 @@ pub(crate) fn configure(new: NewConfig) -> SqlResult<()> {
         retention: i64::try_from(retention.as_micros()).unwrap_or(i64::MAX),
         configured_at: backup::now(),
     };
-    if Ledger::load()
+    if Registry::load()
         .config
         .is_none_or(|old| old.repository != config.repository)
     {
-        ledger::clear()?;
+        registry::clear()?;
     }
     start_archiving(&config.repository)?;
-    ledger::set_config(Some(&config))?;
+    registry::set_config(Some(&config))?;
     let Repository { driver, location } = &config.repository;
     let message = format!("backups go to \"{location}\" with driver {}", driver.name());
     events::record(
@@ -193,13 +193,13 @@ pub(crate) fn configure(new: NewConfig) -> SqlResult<()> {
 /// Turns backups off. False if they were not configured.
 pub(crate) fn disable() -> SqlResult<bool> {
     reject_in_recovery("disable backups")?;
-    if Ledger::load().config.is_none() {
+    if Registry::load().config.is_none() {
         return Ok(false);
     }
     if own_archive_command().is_some() {
         parameters::set("archive_command", Some(DISCARD_COMMAND))?;
     }
-    ledger::clear()?;
+    registry::clear()?;
     events::record(
         "backup_disabled",
         Severity::Warning,
@@ -209,8 +209,8 @@ pub(crate) fn disable() -> SqlResult<bool> {
     Ok(true)
 }
 
-fn require_configured(ledger: &Ledger) -> SqlResult<()> {
-    match ledger.config {
+fn require_configured(registry: &Registry) -> SqlResult<()> {
+    match registry.config {
         Some(_) => Ok(()),
         None => Err(not_ready("backups are not configured")
             .detail("This server's group has no backup location.")
@@ -238,17 +238,17 @@ fn unknown(id: i64) -> Report {
 
 /// Queues a backup, and returns its id.
 pub(crate) fn start() -> SqlResult<i64> {
-    ledger::update_queue(|ledger, queue| {
-        require_configured(ledger)?;
+    registry::update_queue(|registry, queue| {
+        require_configured(registry)?;
         queue.request_backup().ok_or_else(queue_is_full)
     })
 }
 
 /// Queues the verification of a backup, by default the newest completed one, and returns that backup's id.
 pub(crate) fn verify(backup_id: Option<i64>) -> SqlResult<i64> {
-    ledger::update_queue(|ledger, queue| {
-        require_configured(ledger)?;
-        let newest = ledger
+    registry::update_queue(|registry, queue| {
+        require_configured(registry)?;
+        let newest = registry
             .records
             .iter()
             .rfind(|record| record.state == State::Completed);
@@ -257,7 +257,7 @@ pub(crate) fn verify(backup_id: Option<i64>) -> SqlResult<i64> {
                 .detail("No row of ha.backups is in the state completed.")
                 .hint("Take one: SELECT ha.backup_wait(ha.backup_start())")
         })?;
-        match ledger.record(id).map(|record| record.state) {
+        match registry.record(id).map(|record| record.state) {
             Some(State::Completed) => {}
             None if queue.find(Task::Backup, id).is_some() => {}
             None => return Err(unknown(id)),
@@ -279,10 +279,10 @@ pub(crate) fn verify(backup_id: Option<i64>) -> SqlResult<i64> {
 pub(crate) fn wait(backup_id: Option<i64>, timeout: Option<Duration>) -> SqlResult<bool> {
     let (id, started) = (arguments::required("backup_id", backup_id)?, Instant::now());
     loop {
-        let ledger = Ledger::load();
-        require_configured(&ledger)?;
-        if ledger.queue.jobs.iter().all(|job| job.backup_id != id) {
-            let record = ledger.record(id).ok_or_else(|| unknown(id))?;
+        let registry = Registry::load();
+        require_configured(&registry)?;
+        if registry.queue.jobs.iter().all(|job| job.backup_id != id) {
+            let record = registry.record(id).ok_or_else(|| unknown(id))?;
             let Some(error) = &record.error else {
                 return Ok(true);
             };

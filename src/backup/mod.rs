@@ -1,8 +1,8 @@
 //! Backups of a group. The policy is [`pg_ha_backup_policy`]; the program `pg_ha_backup` does the work.
 
 pub(crate) mod archive;
-pub(crate) mod ledger;
 pub(crate) mod program;
+pub(crate) mod registry;
 pub(crate) mod status;
 pub(crate) mod worker;
 

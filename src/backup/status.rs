@@ -1,14 +1,14 @@
 //! The rows of `ha.backups` and `ha.status_archive`, as JSON objects with the views' column names.
 
 use pg_ha_backup_policy::job::Outcome;
-use pg_ha_backup_policy::ledger::summary::{self, Summary};
-use pg_ha_backup_policy::ledger::{Job, Record, State, Task};
+use pg_ha_backup_policy::registry::summary::{self, Summary};
+use pg_ha_backup_policy::registry::{Job, Record, State, Task};
 use pg_ha_backup_policy::time;
 use pg_ha_model::Lsn;
 use serde_json::{Value, json};
 
 use super::archive;
-use super::ledger::Ledger;
+use super::registry::Registry;
 use crate::pg::error::SqlResult;
 use crate::pg::wal::{self, files::archiver};
 
@@ -59,10 +59,10 @@ fn finished_row(record: &Record, verification: Option<&Job>) -> Value {
 
 /// The rows of `ha.backups`.
 pub(crate) fn backups() -> Vec<Value> {
-    let ledger = Ledger::load();
-    let verification = |id| ledger.queue.find(Task::Verify, id);
-    let is_unfinished = |job: &&Job| job.task == Task::Backup && ledger.record(job.backup_id).is_none();
-    let unfinished = ledger.queue.jobs.iter().filter(is_unfinished).map(|job| {
+    let registry = Registry::load();
+    let verification = |id| registry.queue.find(Task::Verify, id);
+    let is_unfinished = |job: &&Job| job.task == Task::Backup && registry.record(job.backup_id).is_none();
+    let unfinished = registry.queue.jobs.iter().filter(is_unfinished).map(|job| {
         json!({
             "backup_id": job.backup_id,
             "node_name": job.runner.as_ref().map(|(name, _)| name),
@@ -72,7 +72,7 @@ pub(crate) fn backups() -> Vec<Value> {
             "progress": progress(job),
         })
     });
-    let finished = ledger
+    let finished = registry
         .records
         .iter()
         .map(|record| finished_row(record, verification(record.id)));
@@ -80,13 +80,13 @@ pub(crate) fn backups() -> Vec<Value> {
 }
 
 /// None if backups are not configured.
-pub(crate) fn summarize(ledger: &Ledger) -> Option<Summary> {
-    let config = ledger.config.as_ref()?;
+pub(crate) fn summarize(registry: &Registry) -> Option<Summary> {
+    let config = registry.config.as_ref()?;
     let last_commit = archive::last_commit().filter(|_| archive::feeds(&config.repository));
     Some(summary::summarize(
         config,
-        &ledger.queue,
-        &ledger.records,
+        &registry.queue,
+        &registry.records,
         last_commit,
         super::now(),
     ))
@@ -97,8 +97,8 @@ pub(crate) fn archive() -> SqlResult<Option<Value>> {
     if !archiver::is_enabled() {
         return Ok(None);
     }
-    let (ledger, position, size) = (Ledger::load(), archive::position(), wal::segment_size());
-    let (config, summary) = (ledger.config.as_ref(), summarize(&ledger));
+    let (registry, position, size) = (Registry::load(), archive::position(), wal::segment_size());
+    let (config, summary) = (registry.config.as_ref(), summarize(&registry));
     let time = |pick: fn(Summary) -> Option<i64>| summary.and_then(pick).map(time::format);
     // The first segment of a cluster has the number 1.
     let last = position

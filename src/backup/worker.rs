@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use pg_ha_backup_policy::config::Config;
 use pg_ha_backup_policy::job::{Action, Message, Outcome};
-use pg_ha_backup_policy::ledger::coordinator::{self, Facts};
-use pg_ha_backup_policy::ledger::{Job, Mark, Record, Task, unusable};
+use pg_ha_backup_policy::registry::coordinator::{self, Facts};
+use pg_ha_backup_policy::registry::{Job, Mark, Record, Task, unusable};
 use pg_ha_model::Lsn;
 use serde_json::json;
 
 use super::archive::{self, Position};
-use super::ledger::{self, Ledger};
 use super::program::{LocalNode, Run};
+use super::registry::{self, Registry};
 use crate::group::backup_launcher::LOCK;
 use crate::guc;
 use crate::node::events::{self, Severity};
@@ -65,16 +65,16 @@ pub(crate) fn run() {
     let mut errors = LastLogged::default();
     loop {
         bgworker::handle_interrupts(0);
-        let ledger = Ledger::load();
-        let Some(config) = &ledger.config else { return };
-        match worker.step(config, &ledger) {
+        let registry = Registry::load();
+        let Some(config) = &registry.config else { return };
+        match worker.step(config, &registry) {
             Ok(()) => errors.clear(),
             Err(report) => {
                 errors.log("pg_ha backup", report);
                 latch::wait(Duration::from_secs(1));
             }
         }
-        latch::wait(if ledger.queue.jobs.is_empty() {
+        latch::wait(if registry.queue.jobs.is_empty() {
             IDLE_INTERVAL
         } else {
             BUSY_INTERVAL
@@ -98,8 +98,8 @@ fn scratch_directory() -> PathBuf {
 }
 
 impl Worker {
-    fn step(&mut self, config: &Config, ledger: &Ledger) -> SqlResult<()> {
-        self.run_job(config, ledger)?;
+    fn step(&mut self, config: &Config, registry: &Registry) -> SqlResult<()> {
+        self.run_job(config, registry)?;
         let position = archive::position();
         let (seen, searched_at) = self.searched;
         if let Some(next) = position
@@ -111,21 +111,21 @@ impl Worker {
         }
         let may_commit = shmem::area().is_some_and(|area| fence::closed(&area.fence).is_none());
         if may_commit && !server::in_recovery() {
-            self.coordinate(config, ledger, position)?;
+            self.coordinate(config, registry, position)?;
         }
         Ok(())
     }
 
     /// Starts, follows or ends the job that is assigned to this member.
-    fn run_job(&mut self, config: &Config, ledger: &Ledger) -> SqlResult<()> {
+    fn run_job(&mut self, config: &Config, registry: &Registry) -> SqlResult<()> {
         let is_mine = |job: &&Job| {
             job.outcome.is_none() && job.runner.as_ref().is_some_and(|(name, _)| *name == self.name)
         };
-        let assigned = ledger.queue.jobs.first().filter(is_mine);
+        let assigned = registry.queue.jobs.first().filter(is_mine);
         self.active
             .take_if(|active| assigned.is_none_or(|job| !job.continues(&active.job)));
         let Some(job) = assigned else { return Ok(()) };
-        let active = self.active.get_or_insert_with(|| start(config, ledger, job));
+        let active = self.active.get_or_insert_with(|| start(config, registry, job));
         let mut progress = job.progress.clone().or_else(|| Some("starting".to_owned()));
         match active.run.as_mut().and_then(Run::poll) {
             Some(Message::Done(outcome)) => (active.run, active.outcome) = (None, Some(outcome)),
@@ -136,7 +136,7 @@ impl Worker {
         }
         // The signal that shuts this server down also ends the program. That is no failure of the job.
         bgworker::handle_interrupts(0);
-        ledger::update_queue(|_, queue| {
+        registry::update_queue(|_, queue| {
             if let Some(stored) = queue.jobs.first_mut().filter(|stored| stored.continues(job)) {
                 (stored.progress, stored.outcome) = (progress.clone(), active.outcome.clone());
             }
@@ -144,9 +144,9 @@ impl Worker {
         })
     }
 
-    fn coordinate(&self, config: &Config, ledger: &Ledger, position: Position) -> SqlResult<()> {
+    fn coordinate(&self, config: &Config, registry: &Registry, position: Position) -> SqlResult<()> {
         let (healthy, reachable) = standbys();
-        let is_waiting = ledger.queue.jobs.first().is_some_and(|job| job.mark.is_some());
+        let is_waiting = registry.queue.jobs.first().is_some_and(|job| job.mark.is_some());
         let facts = Facts {
             now: super::now(),
             primary: self.name.clone(),
@@ -162,12 +162,12 @@ impl Worker {
             has_gap: position.gaps > 0,
             history: position.history,
         };
-        let mut step = coordinator::step(config, &ledger.queue, &ledger.records, &facts);
+        let mut step = coordinator::step(config, &registry.queue, &registry.records, &facts);
         if let Some(job) = step.queue.jobs.first_mut().filter(|_| step.mark) {
             job.mark = Some(mark(facts.history.timeline)?);
         }
-        step.records.iter().try_for_each(ledger::store)?;
-        if ledger.replace_queue(&step.queue)?
+        step.records.iter().try_for_each(registry::store)?;
+        if registry.replace_queue(&step.queue)?
             && let Some((task, record)) = step.ended.zip(step.records.first())
         {
             record_event(task, record);
@@ -176,17 +176,17 @@ impl Worker {
     }
 }
 
-fn start(config: &Config, ledger: &Ledger, job: &Job) -> Active {
-    let (retention, unusable) = (config.retention, unusable(&ledger.records));
+fn start(config: &Config, registry: &Registry, job: &Job) -> Active {
+    let (retention, unusable) = (config.retention, unusable(&registry.records));
     let action = match job.task {
         Task::Backup => Action::Backup {
-            wal_start: ledger.queue.wal_start,
+            wal_start: registry.queue.wal_start,
             retention,
             unusable,
         },
         Task::Expire => Action::Expire { retention, unusable },
         Task::Verify => {
-            let backup = ledger
+            let backup = registry
                 .record(job.backup_id)
                 .and_then(|record| record.backup.as_ref());
             Action::Verify {

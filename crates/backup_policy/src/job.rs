@@ -53,7 +53,7 @@ pub struct Request {
     pub action: Action,
 }
 
-/// How a job ended. It is also stored in the ledger.
+/// How a job ended. It is also stored in the registry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     Initialized {

@@ -2,7 +2,7 @@
 //!
 //! - [`config`]: the arguments of `ha.backup_configure`.
 //! - [`schedule`]: cron schedules.
-//! - [`ledger`]: the group's queue of jobs, and the primary's decisions about it.
+//! - [`registry`]: the group's queue of jobs, and the primary's decisions about it.
 //! - [`job`]: the messages between the backup worker and the program `pg_ha_backup`.
 //! - [`plan`]: retention, and the choice of a backup for a recovery target.
 //! - [`wal`], [`scan`]: timelines, file names, and the few WAL records that a restore must know.
@@ -12,8 +12,8 @@
 
 pub mod config;
 pub mod job;
-pub mod ledger;
 pub mod plan;
+pub mod registry;
 pub mod scan;
 pub mod schedule;
 pub mod time;

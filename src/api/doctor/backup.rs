@@ -1,22 +1,22 @@
 //! Checks of the group's backups. A group that has not configured any has none.
 
-use pg_ha_backup_policy::ledger::State;
+use pg_ha_backup_policy::registry::State;
 use pg_ha_backup_policy::time;
 
 use super::server::Check;
-use crate::backup::ledger::Ledger;
+use crate::backup::registry::Registry;
 use crate::backup::{archive, status};
 use crate::pg::server;
 
 pub(super) fn all() -> Vec<Check> {
-    let ledger = Ledger::load();
+    let registry = Registry::load();
     // The primary shows the findings of its standbys too, and these would be the same.
-    let known = ledger.config.as_ref().zip(status::summarize(&ledger));
+    let known = registry.config.as_ref().zip(status::summarize(&registry));
     let Some((config, summary)) = known.filter(|_| !server::in_recovery()) else {
         return Vec::new();
     };
     let failure = |state: State| {
-        let record = ledger
+        let record = registry
             .records
             .iter()
             .rfind(|record| record.state == state && record.error.is_some())?;
@@ -73,7 +73,7 @@ pub(super) fn all() -> Vec<Check> {
             ),
         ),
     ];
-    checks.extend(ledger.queue.expire_error.iter().map(|error| {
+    checks.extend(registry.queue.expire_error.iter().map(|error| {
         Check::new(
             "backup: retention",
             false,

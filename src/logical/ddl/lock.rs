@@ -201,7 +201,7 @@ fn ask_for_votes(ballot: &mut Ballot, links: &mut [Link]) -> SqlResult<Option<St
             .hint("DDL needs a majority of groups. Remove a group that is permanently lost with ha.node_part()."));
     }
     let holder = busy
-        .or_else(|| ballot.rival().map(str::to_owned))
+        .or_else(|| ballot.competitor().map(str::to_owned))
         .unwrap_or_default();
     let obstacle = match failures.iter().any(|(group, _)| *group == holder) {
         true => {

@@ -128,13 +128,13 @@ pub(super) fn lock_tables(tables: &mut [TableLock], limit: Duration) -> SqlResul
         return Ok(Some(*busy));
     }
     let deadline = Deadline::after(limit);
-    let mut patience = Duration::from_millis(20);
+    let mut timeout = Duration::from_millis(20);
     loop {
         let mut at = 0;
         let outcome = subxact::run(|| {
             for (position, table) in tables.iter().enumerate() {
                 at = position;
-                table.lock(if position == 0 { deadline.left() } else { patience });
+                table.lock(if position == 0 { deadline.left() } else { timeout });
             }
             SqlResult::Ok(())
         });
@@ -147,6 +147,6 @@ pub(super) fn lock_tables(tables: &mut [TableLock], limit: Duration) -> SqlResul
         if deadline.left().is_zero() {
             return Ok(tables.first().copied());
         }
-        patience = (patience * 2).min(Duration::from_millis(500));
+        timeout = (timeout * 2).min(Duration::from_millis(500));
     }
 }

@@ -56,7 +56,7 @@ pub struct Ballot {
     groups: usize,
     own_holder: Option<Attempt>,
     /// Other attempts that hold votes, and may be running.
-    rivals: Vec<Attempt>,
+    competitors: Vec<Attempt>,
     granted: Vec<String>,
 }
 
@@ -75,7 +75,7 @@ impl Ballot {
             },
             groups,
             own_holder: own.holder.clone(),
-            rivals: Vec::new(),
+            competitors: Vec::new(),
             granted: Vec::new(),
         };
         if let Some(holder) = own.holder {
@@ -94,8 +94,11 @@ impl Ballot {
     pub fn count(&mut self, group: &str, vote: Vote) {
         self.request.position = self.request.position.max(vote.position);
         // Only the attempts that were seen before this answer: the group may start another at any time.
-        let (ended, rivals) = self.rivals.drain(..).partition(|rival| rival.group == group);
-        self.rivals = rivals;
+        let (ended, competitors) = self
+            .competitors
+            .drain(..)
+            .partition(|competitor| competitor.group == group);
+        self.competitors = competitors;
         self.request.ended.extend::<Vec<_>>(ended);
         match vote.holder {
             Some(holder) if holder != self.request.attempt => self.note(holder),
@@ -110,7 +113,7 @@ impl Ballot {
         // A group runs one attempt at a time.
         let list = match holder.group == self.request.attempt.group {
             true => &mut self.request.ended,
-            false => &mut self.rivals,
+            false => &mut self.competitors,
         };
         if !list.contains(&holder) {
             list.push(holder);
@@ -129,7 +132,9 @@ impl Ballot {
 
     /// A group that holds votes and may be running.
     #[must_use]
-    pub fn rival(&self) -> Option<&str> {
-        self.rivals.first().map(|rival| rival.group.as_str())
+    pub fn competitor(&self) -> Option<&str> {
+        self.competitors
+            .first()
+            .map(|competitor| competitor.group.as_str())
     }
 }

@@ -57,13 +57,13 @@ impl Connection {
         }
     }
 
-    /// A TCP connection whose peer is given up after it has been silent for about twice `patience`.
-    pub(super) fn tcp(socket: Socket, patience: Duration) -> io::Result<Connection> {
+    /// A TCP connection whose peer is given up after it has been silent for about twice `timeout`.
+    pub(super) fn tcp(socket: Socket, timeout: Duration) -> io::Result<Connection> {
         socket.set_tcp_nodelay(true)?;
         socket.set_tcp_keepalive(
             &TcpKeepalive::new()
-                .with_time(patience)
-                .with_interval(patience / 3)
+                .with_time(timeout)
+                .with_interval(timeout / 3)
                 .with_retries(3),
         )?;
         Ok(Connection::new(socket))

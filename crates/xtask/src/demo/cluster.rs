@@ -110,7 +110,7 @@ impl Cluster {
     /// Creates a table on the last node, and inserts into it on all.
     pub(super) fn create_table(&self) -> Result<()> {
         const CREATE: &str = "CREATE TABLE notes (id serial PRIMARY KEY, written_on text)";
-        const PATIENCE: Duration = Duration::from_secs(60);
+        const TIMEOUT: Duration = Duration::from_secs(60);
         let last = self.nodes.last().context("there is at least one node")?;
         let step = Step::begin(&format!("creating a table on {} alone", last.name));
         last.sql(DATABASE, CREATE)?;
@@ -119,7 +119,7 @@ impl Cluster {
                 DATABASE,
                 "the table",
                 "SELECT to_regclass('notes') IS NOT NULL",
-                PATIENCE,
+                TIMEOUT,
             )?;
         }
         step.done(CREATE);
@@ -136,7 +136,7 @@ impl Cluster {
                 DATABASE,
                 "all rows",
                 &format!("SELECT count(*) = {NODES} FROM notes"),
-                PATIENCE,
+                TIMEOUT,
             )?;
         }
         let rows = "SELECT string_agg(format('id %s from %s', id, written_on), ', ' ORDER BY id) FROM notes";

@@ -238,7 +238,7 @@ fn interrupted(stage: &Stage) -> Result<()> {
         ("witness", "w", Some("n1")),
         ("join", "eu1", Some("n1")),
     ] {
-        let mut patience = Duration::from_millis(stage.random(100..300));
+        let mut delay = Duration::from_millis(stage.random(100..300));
         loop {
             let mut command = user.setup(verb, name, from)?;
             command.args(
@@ -248,7 +248,7 @@ fn interrupted(stage: &Stage) -> Result<()> {
                     .flatten(),
             );
             let child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
-            wait::let_run(patience)?;
+            wait::let_run(delay)?;
             testkit::process::signal(child.id(), Signal::SIGINT);
             let output = child.wait_with_output()?;
             if output.status.success() {
@@ -260,8 +260,8 @@ fn interrupted(stage: &Stage) -> Result<()> {
                 message.contains("pg_ha: interrupted") || output.status.code().is_none(),
                 "{verb}: {message}"
             );
-            patience = patience.mul_f64(1.3);
-            ensure!(patience < wait::TIMEOUT, "{verb} never ends: {message}");
+            delay = delay.mul_f64(1.3);
+            ensure!(delay < wait::TIMEOUT, "{verb} never ends: {message}");
         }
     }
     user.sql(&application(&user, "n2")?, ORDERS)

@@ -1,14 +1,14 @@
 //! The backup configuration, queue and records, as they are stored in the group's entries.
 
 use pg_ha_backup_policy::config::{self, Config};
-use pg_ha_backup_policy::ledger::{self, MAX_RECORD_BYTES, QUEUE_ENTRY, Queue, RECORD_PREFIX, Record};
+use pg_ha_backup_policy::registry::{self, MAX_RECORD_BYTES, QUEUE_ENTRY, Queue, RECORD_PREFIX, Record};
 use serde::Serialize;
 
 use crate::group::entries;
 use crate::pg::error::SqlResult;
 
 /// The entries at one moment.
-pub(crate) struct Ledger {
+pub(crate) struct Registry {
     pub(crate) config: Option<Config>,
     pub(crate) queue: Queue,
     /// In the order of their ids.
@@ -26,8 +26,8 @@ fn record_key(id: i64) -> String {
     format!("{RECORD_PREFIX}{id}")
 }
 
-impl Ledger {
-    pub(crate) fn load() -> Ledger {
+impl Registry {
+    pub(crate) fn load() -> Registry {
         let mut all = entries::all();
         let stored_queue = all.remove(QUEUE_ENTRY);
         let stored = all.iter().filter(|(key, _)| key.starts_with(RECORD_PREFIX));
@@ -38,7 +38,7 @@ impl Ledger {
         let queue = stored_queue
             .as_ref()
             .and_then(|text| serde_json::from_str(text).ok());
-        Ledger {
+        Registry {
             config: all
                 .get(config::ENTRY)
                 .and_then(|text| serde_json::from_str(text).ok()),
@@ -62,12 +62,12 @@ impl Ledger {
 }
 
 /// Changes the queue. `change` is called again if another process has changed it meanwhile.
-pub(crate) fn update_queue<T>(mut change: impl FnMut(&Ledger, &mut Queue) -> SqlResult<T>) -> SqlResult<T> {
+pub(crate) fn update_queue<T>(mut change: impl FnMut(&Registry, &mut Queue) -> SqlResult<T>) -> SqlResult<T> {
     loop {
-        let ledger = Ledger::load();
-        let mut queue = ledger.queue.clone();
-        let result = change(&ledger, &mut queue)?;
-        if ledger.replace_queue(&queue)? {
+        let registry = Registry::load();
+        let mut queue = registry.queue.clone();
+        let result = change(&registry, &mut queue)?;
+        if registry.replace_queue(&queue)? {
             return Ok(result);
         }
         crate::pg::latch::wait(std::time::Duration::from_millis(20));
@@ -77,9 +77,9 @@ pub(crate) fn update_queue<T>(mut change: impl FnMut(&Ledger, &mut Queue) -> Sql
 /// Stores a record, and drops others if they take too much space.
 pub(super) fn store(record: &Record) -> SqlResult<()> {
     entries::set(&record_key(record.id), Some(&encode(record)))?;
-    let mut records = Ledger::load().records;
+    let mut records = Registry::load().records;
     while encode(&records).len() > MAX_RECORD_BYTES
-        && let Some(id) = ledger::least_useful(&records)
+        && let Some(id) = registry::least_useful(&records)
     {
         entries::set(&record_key(id), None)?;
         records.retain(|record| record.id != id);
@@ -101,7 +101,7 @@ pub(crate) fn clear() -> SqlResult<()> {
         };
         Ok(())
     })?;
-    let records = Ledger::load().records;
+    let records = Registry::load().records;
     records
         .iter()
         .try_for_each(|record| entries::set(&record_key(record.id), None))

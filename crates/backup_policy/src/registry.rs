@@ -1,4 +1,4 @@
-//! The ledger: a group's queue of backup jobs, and one [`Record`] per backup. Both are group entries.
+//! The registry: a group's queue of backup jobs, and one [`Record`] per backup. Both are group entries.
 //!
 //! One job runs at a time. The primary assigns it to a *runner* and files its outcome ([`coordinator`]); the runner
 //! writes only its progress and the outcome. Every change of the queue is a compare-and-set, so a runner that has been

@@ -263,10 +263,10 @@ fn describe(outcome: Outcome) -> String {
 pub(super) mod tests {
     use super::*;
     use crate::config::{Driver, Repository};
-    use crate::ledger::Mark;
     use crate::plan::tests::backup;
+    use crate::registry::Mark;
 
-    pub(in crate::ledger) fn config(schedule: Option<&str>) -> Config {
+    pub(in crate::registry) fn config(schedule: Option<&str>) -> Config {
         Config {
             repository: Repository {
                 driver: Driver::Directory,
@@ -365,7 +365,7 @@ pub(super) mod tests {
         group.facts.archive_error = Some("disk full".to_owned());
         assert_eq!(group.run(65), None);
         assert_eq!(group.records[0].state, State::Failed);
-        assert_eq!(crate::ledger::unusable(&group.records), ["50"]);
+        assert_eq!(crate::registry::unusable(&group.records), ["50"]);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The summary of a ledger: the recoverable window, and whether a backup or a verification is overdue.
+//! The summary of a registry: the recoverable window, and whether a backup or a verification is overdue.
 
 use super::{Queue, Record, State, Task};
 use crate::config::{Config, next_run};
@@ -72,9 +72,9 @@ pub fn summarize(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ledger::coordinator::tests::config;
-    use crate::ledger::least_useful;
     use crate::plan::tests::backup;
+    use crate::registry::coordinator::tests::config;
+    use crate::registry::least_useful;
 
     fn record(id: i64) -> Record {
         Record {
