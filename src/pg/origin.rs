@@ -237,6 +237,12 @@ pub(crate) fn unsent<R>(work: impl FnOnce() -> R) -> R {
     work()
 }
 
+/// Whether the caller runs within [`unsent`]. Raises nothing.
+pub(crate) fn is_unsent() -> bool {
+    // SAFETY: a variable of this process.
+    (unsafe { pg_sys::replorigin_session_origin }) == pg_sys::DoNotReplicateId as u16
+}
+
 /// Runs `work` with its writes replicated, in a transaction marked by [`mark_unsent`].
 pub(crate) fn unmarked<R>(work: impl FnOnce() -> R) -> R {
     // SAFETY: a variable of this process; after an error the transaction is aborted, and what follows it is local.

@@ -8,11 +8,13 @@ use serde::{Deserialize, Serialize};
 use super::read_rows::{as_owner, invalid, permitted_shape};
 use super::shape::{Column, Shape, value_from};
 use crate::api::arguments::required;
+use crate::api::require_origin;
+use crate::guc;
 use crate::logical::apply::conflict::tombstones;
 use crate::logical::catalog::trust::IS_TRUSTED;
 use crate::pg::error::SqlResult;
 use crate::pg::run_as::Operation;
-use crate::pg::{origin, server, spi};
+use crate::pg::{self, origin, server, spi};
 
 /// One row to repair. Key and values are JSON objects of texts.
 #[derive(Debug, Serialize, Deserialize)]
@@ -43,6 +45,9 @@ pub(crate) fn repair_rows(table: Option<String>, changes: Option<String>) -> Sql
         )));
     }
     let [insert, update, delete] = statements(&shape);
+    // Not the commit time: an insert that the source commits after its last read, and before this commit, must win.
+    let skew = i64::try_from(guc::max_clock_skew().as_micros()).unwrap_or(0);
+    let deleted_at = (pg::now() - skew, require_origin()?.node_id as u16);
     let mut flags = String::new();
     for change in changes {
         server::check_for_interrupts();
@@ -62,12 +67,17 @@ pub(crate) fn repair_rows(table: Option<String>, changes: Option<String>) -> Sql
             })
         };
         let written = origin::unsent(|| as_owner(&shape, operation, write))?;
-        for (table, digest) in written.iter().filter(|_| change.values.is_some()) {
+        for (table, digest) in &written {
+            let root = Oid::from(shape.root);
+            if change.values.is_none() {
+                tombstones::record_tombstone(root, digest, 0, Some(deleted_at));
+                continue;
+            }
             // A row of unknown version is older than any change that can still arrive.
             let (time, node) = change
                 .version
                 .map_or((0, None), |(time, node)| (time, Some(node)));
-            tombstones::record_version((Oid::from(shape.root), *table), digest, time, node, Vec::new());
+            tombstones::record_version((root, *table), digest, time, node, Vec::new());
         }
         flags.push(if written.is_empty() { 'f' } else { 't' });
     }

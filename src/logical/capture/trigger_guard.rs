@@ -45,12 +45,14 @@ pub(crate) fn in_own_worker() -> bool {
     crate::pg::bgworker::is_own()
 }
 
-/// Whether a user's session has switched triggers off with `session_replication_role = replica`. Raises nothing.
+/// Whether a user's session has switched triggers off with `session_replication_role = replica`. A repair has too, but
+/// records versions and tombstones itself. Raises nothing.
 #[inline]
 pub(crate) fn is_bypassed() -> bool {
     // SAFETY: reads a setting of this process.
     (unsafe { pg_sys::SessionReplicationRole }) == pg_sys::SESSION_REPLICATION_ROLE_REPLICA as i32
         && !in_own_worker()
+        && !crate::pg::origin::is_unsent()
 }
 
 /// Makes our triggers fire for a query although [`is_bypassed`].
