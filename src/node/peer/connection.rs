@@ -88,6 +88,14 @@ impl Peer {
     ) -> Result<Peer, PeerError> {
         let mut conninfo = parse_dsn(dsn)?;
         conninfo.set_default("application_name", "pg_ha")?;
+        // A comparison waits for a scan without a deadline. These notice within a minute that the host is gone.
+        for (keyword, value) in [
+            ("keepalives_idle", "30"),
+            ("keepalives_interval", "5"),
+            ("keepalives_count", "6"),
+        ] {
+            conninfo.set_default(keyword, value)?;
+        }
         pinned_settings::pin_connection(&mut conninfo)?;
         if purpose == Purpose::Replication {
             conninfo.set("replication", "database")?;
