@@ -954,10 +954,11 @@ GRANT SELECT ON ha.backups, ha.status_archive TO pg_monitor;
 
 -- Compare and repair ------------------------------------------------------------------------------------------
 
-CREATE FUNCTION ha.orphans_query(constraint_oid oid, leaf regclass, from_block bigint) RETURNS text
+CREATE FUNCTION ha.orphans_query(constraint_oid oid, leaf regclass) RETURNS text
     LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp
     AS $$
-    SELECT format('SELECT jsonb_build_object(%s) FROM ONLY %s c WHERE %s%s AND NOT EXISTS (SELECT FROM %s%s p WHERE %s)',
+    SELECT format('SELECT jsonb_build_object(%s) AS key, c.ctid AS place FROM ONLY %s c '
+                  'WHERE %s AND NOT EXISTS (SELECT FROM %s%s p WHERE %s)',
                   (SELECT string_agg(format('%L, c.%I', a.attname, a.attname), ', ')
                      FROM pg_attribute a
                     WHERE a.attrelid = k.conrelid
@@ -966,7 +967,6 @@ CREATE FUNCTION ha.orphans_query(constraint_oid oid, leaf regclass, from_block b
                   leaf,
                   -- With MATCH FULL, a key that is partly NULL has no parent either.
                   format(CASE k.confmatchtype WHEN 'f' THEN 'num_nonnulls(%s) > 0' ELSE 'num_nulls(%s) = 0' END, m.columns),
-                  CASE WHEN from_block > 0 THEN format(' AND c.ctid >= ''(%s,0)''', from_block) END,
                   CASE WHEN parent.relkind <> 'p' THEN 'ONLY ' END, k.confrelid::regclass, m.conditions)
       FROM pg_constraint k
       JOIN pg_class parent ON parent.oid = k.confrelid
@@ -984,8 +984,8 @@ CREATE FUNCTION ha.orphans_query(constraint_oid oid, leaf regclass, from_block b
              JOIN pg_operator o ON o.oid = u.equality) m (columns, conditions)
      WHERE k.oid = constraint_oid
     $$;
-COMMENT ON FUNCTION ha.orphans_query(oid, regclass, bigint) IS
-    'internal: returns the query for the rows of a table or partition, from a block on, that violate a foreign key';
+COMMENT ON FUNCTION ha.orphans_query(oid, regclass) IS
+    'internal: returns the query for the rows of a table or partition that violate a foreign key';
 
 CREATE FUNCTION ha.foreign_keys(OUT constraint_oid oid, OUT leaf regclass) RETURNS SETOF record
     LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp
@@ -1002,7 +1002,7 @@ COMMENT ON FUNCTION ha.foreign_keys() IS 'internal: returns each foreign key wit
 
 CREATE FUNCTION ha.orphans(query text) RETURNS SETOF jsonb
     LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp SET row_security = off
-    AS $$ BEGIN RETURN QUERY EXECUTE query; END $$;
+    AS $$ BEGIN RETURN QUERY EXECUTE format('SELECT key FROM (%s) o', query); END $$;
 COMMENT ON FUNCTION ha.orphans(text) IS 'internal: runs a query of ha.orphans_query() with the caller''s privileges';
 
 CREATE FUNCTION ha.check_foreign_keys(relation regclass DEFAULT NULL)
@@ -1010,7 +1010,7 @@ CREATE FUNCTION ha.check_foreign_keys(relation regclass DEFAULT NULL)
     LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp
     AS $$
     WITH wanted AS MATERIALIZED (
-        SELECT k.conrelid, k.conname, ha.orphans_query(k.oid, f.leaf, 0) AS query
+        SELECT k.conrelid, k.conname, ha.orphans_query(k.oid, f.leaf) AS query
           FROM ha.foreign_keys() f JOIN pg_constraint k ON k.oid = f.constraint_oid
          WHERE $1 IS NULL OR $1 IN (k.conrelid, k.confrelid, f.leaf)
          ORDER BY k.conrelid::regclass::text, k.conname)
@@ -1020,10 +1020,97 @@ COMMENT ON FUNCTION ha.check_foreign_keys(regclass) IS
     'returns the rows of this node that violate a foreign key from or to the relation (NULL: of any table). key has the '
     'row''s primary key and its foreign key. It reads the tables with the caller''s privileges';
 
-REVOKE ALL ON FUNCTION ha.orphans_query(oid, regclass, bigint), ha.foreign_keys(), ha.orphans(text),
+REVOKE ALL ON FUNCTION ha.orphans_query(oid, regclass), ha.foreign_keys(), ha.orphans(text),
     ha.check_foreign_keys(regclass) FROM PUBLIC;
-GRANT EXECUTE ON FUNCTION ha.orphans_query(oid, regclass, bigint), ha.foreign_keys(), ha.orphans(text),
+GRANT EXECUTE ON FUNCTION ha.orphans_query(oid, regclass), ha.foreign_keys(), ha.orphans(text),
     ha.check_foreign_keys(regclass) TO pg_monitor;
+
+CREATE TABLE ha.orphan_places (
+    constraint_oid oid,
+    leaf           oid,
+    places         tid[],
+    checked_at     timestamptz NOT NULL,
+    PRIMARY KEY (constraint_oid, leaf)
+);
+COMMENT ON TABLE ha.orphan_places IS
+    'internal: where the last scheduled comparison found orphans in large tables. ha.doctor() checks these rows again';
+
+CREATE TABLE ha.comparison_results (
+    node_id     integer REFERENCES ha.node_catalog (node_id) ON DELETE CASCADE,
+    relation    oid,
+    differences bigint NOT NULL,
+    undecided   bigint NOT NULL,
+    error       text,
+    compared_at timestamptz NOT NULL,
+    PRIMARY KEY (node_id, relation)
+);
+COMMENT ON TABLE ha.comparison_results IS
+    'internal: the last comparison of each table with each group; relation 0 is a failed run. Use ha.comparisons instead';
+
+CREATE FUNCTION ha.compare_record(node_id integer, relation text, differences bigint, undecided bigint, error text)
+    RETURNS void
+    LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS $$
+    DELETE FROM ha.comparison_results r WHERE r.node_id = $1 AND r.relation = 0;
+    INSERT INTO ha.comparison_results
+    SELECT n.node_id, t.oid, $3, $4, $5, now()
+      FROM ha.node_catalog n, (SELECT CASE WHEN $2 IS NULL THEN 0 ELSE to_regclass($2)::oid END) t (oid)
+     WHERE n.node_id = $1 AND t.oid IS NOT NULL
+        ON CONFLICT ON CONSTRAINT comparison_results_pkey
+        DO UPDATE SET differences = $3, undecided = $4, error = $5, compared_at = now()
+    $$;
+COMMENT ON FUNCTION ha.compare_record(integer, text, bigint, bigint, text) IS
+    'internal, called by a comparison on its own node: stores the result for a table, or for NULL that of a failed run';
+
+CREATE VIEW ha.comparisons AS
+    SELECT c.oid::regclass AS relation, n.group_name AS node_name,
+           CASE WHEN r.differences > 0 THEN 'different' WHEN r.error IS NOT NULL THEN 'failed'
+                WHEN r.undecided > 0 THEN 'undecided' ELSE 'equal' END AS state,
+           r.differences, r.undecided, r.compared_at, r.error
+      FROM ha.comparison_results r
+      JOIN ha.node_catalog n USING (node_id)
+      LEFT JOIN pg_catalog.pg_class c ON c.oid = r.relation
+     WHERE c.oid IS NOT NULL OR r.relation = 0;
+COMMENT ON VIEW ha.comparisons IS
+    'the result of this node''s last comparison of each replicated table with each other group, by ha.table_diff(), a '
+    'join or ha.compare_schedule';
+COMMENT ON COLUMN ha.comparisons.relation IS 'NULL for a scheduled run that failed as a whole';
+COMMENT ON COLUMN ha.comparisons.state IS
+    'equal, different, undecided (no row is known to differ, but some kept changing) or failed (see error)';
+
+CREATE FUNCTION ha.compare_progress() RETURNS jsonb
+    LANGUAGE c VOLATILE
+    AS 'MODULE_PATHNAME', 'compare_progress_wrapper';
+COMMENT ON FUNCTION ha.compare_progress() IS 'internal: returns the rows of ha.status_compare';
+
+CREATE VIEW ha.status_compare AS
+    SELECT p.pid, p.purpose, nullif(p.relation, 0)::regclass AS relation, n.group_name AS node_name, p.phase,
+           CASE WHEN p.phase IN ('scanning', 'listing') AND p.total_bytes > 0
+                THEN least(100, pg_catalog.round(100.0 * p.scanned_bytes / p.total_bytes, 1)) END AS percent,
+           p.tables_done, p.tables_total, p.differences, pg_catalog.to_timestamp(p.started_at / 1e6) AS started_at
+      FROM pg_catalog.jsonb_to_recordset(ha.compare_progress())
+           AS p (pid integer, purpose text, relation oid, node_id integer, phase text, scanned_bytes bigint,
+                 total_bytes bigint, tables_done bigint, tables_total bigint, differences bigint, started_at float8)
+      LEFT JOIN ha.node_catalog n USING (node_id);
+COMMENT ON VIEW ha.status_compare IS 'the comparisons and repairs that this server runs now. pg_cancel_backend(pid) ends one';
+COMMENT ON COLUMN ha.status_compare.purpose IS 'diff, repair, join, part or schedule';
+COMMENT ON COLUMN ha.status_compare.phase IS
+    'preparing, scanning (the first scan), listing (the second, if anything differs) or confirming';
+COMMENT ON COLUMN ha.status_compare.percent IS 'how far this node''s scan of the table is';
+COMMENT ON COLUMN ha.status_compare.tables_total IS 'a table counts once for each group that it is compared with';
+COMMENT ON COLUMN ha.status_compare.differences IS 'the confirmed differences so far, in all tables';
+
+-- Scans run as the table's owner, so every role may call this.
+CREATE FUNCTION ha.compare_pace(place tid) RETURNS boolean
+    LANGUAGE c VOLATILE
+    AS 'MODULE_PATHNAME', 'compare_pace_wrapper';
+COMMENT ON FUNCTION ha.compare_pace(tid) IS 'internal: throttles the scan of a comparison, and does nothing outside one';
+
+REVOKE ALL ON FUNCTION ha.compare_record(integer, text, bigint, bigint, text), ha.compare_progress() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.compare_pace(tid) TO PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.compare_record(integer, text, bigint, bigint, text) TO ha_replication;
+GRANT EXECUTE ON FUNCTION ha.compare_progress() TO pg_monitor;
+GRANT SELECT ON ha.comparisons, ha.status_compare TO pg_monitor;
 
 -- JSON is returned as text and converted here, so that numbers keep all their digits.
 CREATE FUNCTION ha.compare_tables(relation regclass, node_name name)

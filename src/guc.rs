@@ -1,6 +1,7 @@
 //! The settings (GUCs) of the extension, one file for each subject. Other code calls the readers, never the statics.
 
 mod backup;
+mod compare;
 mod conflict;
 mod ddl;
 mod group;
@@ -16,6 +17,7 @@ use std::time::Duration;
 use pgrx::guc::GucSetting;
 
 pub(crate) use backup::*;
+pub(crate) use compare::*;
 pub(crate) use conflict::*;
 pub(crate) use ddl::*;
 pub(crate) use group::*;
@@ -28,6 +30,7 @@ pub(crate) use subscription::*;
 /// Defines all settings. Called while the server preloads the library.
 pub(crate) fn register() {
     backup::define();
+    compare::define();
     conflict::define();
     ddl::define();
     group::define();

@@ -1,6 +1,7 @@
 //! The cluster view in shared memory: what workers publish and `ha.status*` shows. Reading it never blocks on a
 //! worker, needs no transaction and works on a standby.
 
+pub(crate) mod compare;
 pub(crate) mod fence;
 pub(crate) mod holdback;
 pub(crate) mod layout;

@@ -3,6 +3,7 @@
 
 use pgrx::{pg_guard, pg_sys};
 
+use crate::api::compare::background;
 use crate::group::controller;
 use crate::logical::apply::early::worker as early_worker;
 use crate::logical::apply::quarantine::retry_worker;
@@ -87,7 +88,14 @@ pub extern "C-unwind" fn pg_ha_cleaner_main(_argument: pg_sys::Datum) {
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_ha_joiner_main(_argument: pg_sys::Datum) {
     initialize();
-    join_worker::run();
+    join_worker::run(background::compare_for_join);
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_compare_main(_argument: pg_sys::Datum) {
+    initialize();
+    background::run_scheduled();
 }
 
 #[pg_guard]

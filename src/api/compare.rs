@@ -1,12 +1,17 @@
 //! `ha.table_diff` and `ha.table_repair`. The calling backend connects to every group, its own included, and works
 //! through one table and one pair of groups at a time. It returns rows batch by batch, so its memory is bounded.
 
+pub(crate) mod background;
 mod cluster;
 mod comparison;
+pub(crate) mod pace;
+pub(crate) mod progress;
 pub(crate) mod read_rows;
 pub(crate) mod repair;
 pub(crate) mod repair_rows;
+pub(crate) mod results;
 mod shape;
+pub(crate) mod survivors;
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -16,8 +21,9 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use crate::node::peer::connection::literal;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::spi;
-use cluster::{Cluster, LOCAL};
+use cluster::{Cluster, LOCAL, Reach};
 use comparison::{Comparison, Difference};
+use progress::Purpose;
 
 /// The caller's role, whatever a `SECURITY DEFINER` function has switched to.
 const CALLER: &str = "coalesce(nullif(current_setting('role'), 'none'), session_user)::name";
@@ -30,9 +36,20 @@ const SEES_ALL_ROWS: &str = "(NOT c.relrowsecurity OR r.rolsuper OR r.rolbypassr
 struct Run {
     cluster: Cluster,
     comparisons: VecDeque<Comparison>,
+    total: usize,
 }
 
 impl Run {
+    fn new(cluster: Cluster, comparisons: VecDeque<Comparison>) -> Run {
+        let total = comparisons.len();
+        cluster.progress.set_tables(0, total);
+        Run {
+            cluster,
+            comparisons,
+            total,
+        }
+    }
+
     /// Passes the next batch of differences to `each`. `None`: all comparisons are finished.
     fn next<T>(
         &mut self,
@@ -42,7 +59,14 @@ impl Run {
             if let Some(differences) = comparison.next_batch(&mut self.cluster)? {
                 return each(&mut self.cluster, comparison, differences).map(Some);
             }
+            if !comparison.for_repair && comparison.shapes.iter().any(|shape| shape.is_replicated) {
+                let (other, table) = (comparison.groups[1], &comparison.shapes[0].name);
+                results::record(&mut self.cluster, other, table, &comparison.outcome)?;
+            }
             self.comparisons.pop_front();
+            self.cluster
+                .progress
+                .set_tables(self.total - self.comparisons.len(), self.total);
         }
         Ok(None)
     }
@@ -65,7 +89,8 @@ pub(crate) fn table_diff(
     let named = relation
         .map(|relation| readable_table(relation, &["SELECT"]))
         .transpose()?;
-    let mut cluster = Cluster::connect(node_name.as_deref())?;
+    let group = node_name.as_deref().map(cluster::group_name).transpose()?;
+    let mut cluster = Cluster::connect(group.as_deref().map_or(Reach::All, Reach::Group), Purpose::Diff)?;
     let others = match &node_name {
         Some(name) => vec![cluster.other_group(name)?],
         None => cluster.all_except(LOCAL),
@@ -87,7 +112,7 @@ pub(crate) fn table_diff(
             }
         }
     }
-    let mut run = Run { cluster, comparisons };
+    let mut run = Run::new(cluster, comparisons);
     Ok(std::iter::from_fn(move || {
         let batch = run.next(|cluster, comparison, differences| {
             let row = |difference: Difference| DiffRow {

@@ -3,9 +3,10 @@
 
 mod archive;
 mod backup;
+mod compare;
 pub(crate) mod connection;
 mod divergence;
-mod foreign_keys;
+pub(super) mod foreign_keys;
 pub(crate) mod group;
 mod join;
 mod member;
@@ -136,6 +137,7 @@ fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
     if !pg_server::in_recovery() {
         checks.extend(join::checks()?);
         checks.extend(replication::checks()?);
+        checks.extend(compare::checks()?);
         checks.extend(schema::checks(scope >= Scope::Connections)?);
     }
     // The watermarks are kept by the supervisor, which does not run on a standby.

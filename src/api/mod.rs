@@ -4,7 +4,7 @@
 mod arguments;
 mod backup;
 mod cluster;
-mod compare;
+pub(crate) mod compare;
 pub(crate) mod conflict;
 mod doctor;
 mod entry;

@@ -11,6 +11,7 @@
 
 mod announce_members;
 pub(crate) mod cleanup_worker;
+mod compare_launcher;
 mod join_launcher;
 mod member_dsns;
 mod prune_history;
@@ -111,6 +112,8 @@ pub(crate) fn run() {
     let mut retention = slot_retention::SlotRetention::default();
     let mut subscribers = announce_members::MemberAnnouncer::default();
     let mut join = join_launcher::JoinLauncher::default();
+    let mut comparisons = compare_launcher::CompareLauncher::default();
+    let mut is_member = false;
     let mut dsns = member_dsns::MemberDsns::default();
     let mut flush = wal_flush::WalFlusher::new();
     let mut history = prune_history::HistoryPruner::new();
@@ -144,6 +147,7 @@ pub(crate) fn run() {
                         shmem::tombstone_hints::reset_scope();
                     }
                     join.plan(found.join_step);
+                    is_member = found.join_step.is_none_or(|step| step.accepts_writes());
                     planned = found.subscriptions;
                     pending = found.pending;
                     published = found.sequences;
@@ -178,6 +182,7 @@ pub(crate) fn run() {
         let next = next.min(subscribers.maintain().unwrap_or(POLL_INTERVAL));
         let next = next.min(dsns.maintain(current).unwrap_or(POLL_INTERVAL));
         let next = next.min(join.maintain(area).unwrap_or(POLL_INTERVAL));
+        let next = next.min(comparisons.maintain(is_member).unwrap_or(POLL_INTERVAL));
         let next = next.min(flush.maintain().unwrap_or(POLL_INTERVAL));
         let next = match NodeId::new(identity.group_id as u32) {
             Ok(here) if generation.is_some() => next.min(gc.maintain(here, &planned)),

@@ -105,6 +105,11 @@ pub(crate) fn start_join_worker() -> Option<DynamicBackgroundWorker> {
     start("pg_ha joiner", "pg_ha_joiner_main", 0, 0)
 }
 
+/// Starts a worker that does one scheduled comparison, and exits.
+pub(crate) fn start_compare_worker() -> Option<WorkerGuard> {
+    start("pg_ha compare", "pg_ha_compare_main", 0, 0).map(|worker| WorkerGuard(Some(worker)))
+}
+
 /// Starts a worker that reinserts parked rows, and runs while there are any.
 pub(crate) fn start_unpark_worker() -> Option<DynamicBackgroundWorker> {
     start("pg_ha returner", "pg_ha_returner_main", 0, 0)

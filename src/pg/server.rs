@@ -216,6 +216,12 @@ pub(crate) fn port() -> u16 {
     setting("port").and_then(|port| port.parse().ok()).unwrap_or(5432)
 }
 
+/// The blocks that this process has read into shared buffers so far.
+pub(crate) fn blocks_read() -> u64 {
+    // SAFETY: a variable of this process.
+    unsafe { pg_sys::pgBufferUsage.shared_blks_read }.unsigned_abs()
+}
+
 /// Whether a process of this number is one of the server's with access to its data.
 pub(crate) fn is_backend(process_id: i32) -> bool {
     // SAFETY: looks through shared memory under its lock.

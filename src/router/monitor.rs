@@ -60,6 +60,12 @@ const VIEWS: &[Section] = &[
         "SELECT extract(epoch FROM started_at) AS at, backup_id, kind, state, bytes, verification, error \
            FROM ha.backups WHERE state <> 'expired' ORDER BY backup_id DESC LIMIT 5",
     ),
+    (
+        "comparisons",
+        "SELECT node_name, count(relation) AS tables, sum(differences) AS differences, sum(undecided) AS undecided, \
+                count(*) FILTER (WHERE state = 'failed') AS failed, extract(epoch FROM min(compared_at)) AS at \
+           FROM ha.comparisons GROUP BY node_name ORDER BY node_name",
+    ),
     // Without the rows' values and the error's DETAIL, which quotes them.
     (
         "exceptions",

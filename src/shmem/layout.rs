@@ -81,6 +81,7 @@ pub(crate) struct Area {
     pub(crate) fence: Fence,
     pub(crate) streams: super::streams::Streams,
     pub(crate) router: super::router::RouterState,
+    pub(crate) comparisons: [super::compare::ComparisonProgress; super::compare::MAX_COMPARISONS],
     pub(crate) group: Guarded<GroupView>,
     pub(crate) slots: Guarded<SlotsView>,
     pub(crate) holds: Guarded<HoldsView>,

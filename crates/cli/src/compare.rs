@@ -1,13 +1,20 @@
 //! `pg_ha diff` and `pg_ha repair`: compare tables between groups, and make them equal.
 
 use std::collections::BTreeSet;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::connection::Connection;
-use crate::error::Result;
-use crate::output;
+use crate::connection::{Connection, Parameter};
+use crate::error::{Context, Result};
+use crate::output::{self, Progress};
 use crate::session::Session;
+
+/// The most rows that a table shows. The others are only counted, so that memory stays bounded.
+const SHOWN: usize = 1000;
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(300);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct DiffOptions {
@@ -19,6 +26,9 @@ pub(crate) struct DiffOptions {
     /// Print JSON, with both versions of each row
     #[arg(long)]
     json: bool,
+    /// How much each node may read per second, such as 50MB [default: ha.compare_max_rate]
+    #[arg(long, value_name = "SIZE")]
+    max_rate: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -34,49 +44,105 @@ pub(crate) struct RepairOptions {
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
+    /// How much each node may read per second, such as 50MB [default: ha.compare_max_rate]
+    #[arg(long, value_name = "SIZE")]
+    max_rate: Option<String>,
+}
+
+/// The first rows of a result, and counts of all.
+#[derive(Default)]
+struct Tally {
+    shown: Vec<Value>,
+    total: usize,
+    /// The rows that are undecided or skipped.
+    open: usize,
+}
+
+impl Tally {
+    fn add(&mut self, row: Value) {
+        self.total += 1;
+        self.open +=
+            usize::from(row["kind"] == "undecided" || output::text(&row["action"]).starts_with("skip"));
+        if self.shown.len() < SHOWN {
+            self.shown.push(row);
+        }
+    }
+
+    fn print(&self, columns: &[(&str, &str)], none: &str) {
+        output::print_rows(&self.shown, false, columns, none);
+        if self.total > self.shown.len() {
+            say!(
+                "... and {} more, {} in all.",
+                self.total - self.shown.len(),
+                self.total
+            );
+        }
+    }
 }
 
 /// Returns whether no difference is confirmed.
 pub(crate) fn diff(session: Session, options: &DiffOptions) -> Result<bool> {
-    let connection = session.into_primary()?.connection;
-    let table = qualify(&connection, options.table.as_deref())?;
-    let rows = differences(&connection, table, options.node.as_deref())?;
+    let session = prepare(session, &options.max_rate)?;
+    let table = qualify(&session.connection, options.table.as_deref())?;
+    let mut tally = Tally::default();
+    // A row is printed when it is known whether a comma follows it.
+    let mut previous: Option<String> = None;
+    each_row(
+        &session,
+        "SELECT * FROM ha.table_diff($1, $2)",
+        &[&table, &options.node],
+        |row| {
+            if options.json {
+                match previous.replace(row.to_string()) {
+                    Some(previous) => say!("  {previous},"),
+                    None => say!("["),
+                }
+            }
+            tally.add(row);
+        },
+    )?;
     let columns = [
         ("relation", "Table"),
         ("node_name", "Compared with"),
         ("kind", "Difference"),
         ("key", "Key"),
     ];
-    output::print_rows(&rows, options.json, &columns, "No differences.");
-    Ok(rows.iter().all(|row| row["kind"] == "undecided"))
+    match previous {
+        Some(last) => say!("  {last}\n]"),
+        None if options.json => say!("[]"),
+        None => tally.print(&columns, "No differences."),
+    }
+    Ok(tally.open == tally.total)
 }
 
 /// Returns whether nothing is left to repair.
 pub(crate) fn repair(session: Session, options: &RepairOptions) -> Result<bool> {
-    let connection = session.into_primary()?.connection;
-    let tables: BTreeSet<String> = match qualify(&connection, options.table.as_deref())? {
-        Some(table) => BTreeSet::from([table]),
-        None => differences(&connection, None, None)?
-            .iter()
-            .map(|row| output::text(&row["relation"]))
-            .collect(),
-    };
-    let run = |dry_run: bool| -> Result<Vec<Value>> {
+    let session = prepare(session, &options.max_rate)?;
+    let mut tables: BTreeSet<String> = qualify(&session.connection, options.table.as_deref())?
+        .into_iter()
+        .collect();
+    if tables.is_empty() {
+        each_row(
+            &session,
+            "SELECT DISTINCT relation FROM ha.table_diff()",
+            &[],
+            |row| {
+                tables.insert(output::text(&row["relation"]));
+            },
+        )?;
+    }
+    let run = |dry_run: bool| -> Result<Tally> {
         let sql = "SELECT $1::text AS relation, * FROM ha.table_repair($1::text::regclass, $2, $3)";
-        let mut rows = Vec::new();
+        let mut tally = Tally::default();
         for table in &tables {
-            let dry_run = dry_run.to_string();
-            rows.extend(
-                connection
-                    .cancelable(|connection| connection.objects(sql, &[table, &options.source, &dry_run]))?,
-            );
+            each_row(
+                &session,
+                sql,
+                &[table, &options.source, &dry_run.to_string()],
+                |row| tally.add(row),
+            )?;
         }
-        Ok(rows)
-    };
-    let changes = |rows: &[Value]| {
-        rows.iter()
-            .filter(|row| !output::text(&row["action"]).starts_with("skip"))
-            .count()
+        Ok(tally)
     };
     let plan = run(true)?;
     let columns = [
@@ -85,9 +151,9 @@ pub(crate) fn repair(session: Session, options: &RepairOptions) -> Result<bool> 
         ("key", "Key"),
         ("action", "Action"),
     ];
-    output::print_rows(&plan, false, &columns, "Nothing to repair.");
-    if options.dry_run || changes(&plan) == 0 {
-        return Ok(plan.is_empty());
+    plan.print(&columns, "Nothing to repair.");
+    if options.dry_run || plan.open == plan.total {
+        return Ok(plan.total == 0);
     }
     output::confirm(
         "The rows above will be changed or deleted. That cannot be undone.",
@@ -96,15 +162,92 @@ pub(crate) fn repair(session: Session, options: &RepairOptions) -> Result<bool> 
     let done = run(false)?;
     say!(
         "\nRows repaired: {}. Rows skipped: {}.",
-        changes(&done),
-        done.len() - changes(&done)
+        done.total - done.open,
+        done.open
     );
-    Ok(changes(&done) == done.len())
+    // This replaces the results that the doctor reports.
+    let mut left = false;
+    for table in &tables {
+        let sql = "SELECT count(*) AS rows FROM ha.table_diff($1::text::regclass) WHERE kind <> 'undecided'";
+        each_row(&session, sql, &[table], |row| {
+            if row["rows"] != 0 {
+                say!(
+                    "Rows of {} that still differ: {}.",
+                    output::printable(table),
+                    row["rows"]
+                );
+                left = true;
+            }
+        })?;
+    }
+    Ok(done.open == 0 && !left)
 }
 
-fn differences(connection: &Connection, table: Option<String>, node: Option<&str>) -> Result<Vec<Value>> {
-    connection
-        .cancelable(|connection| connection.objects("SELECT * FROM ha.table_diff($1, $2)", &[&table, &node]))
+/// A session with the primary, with this rate limit.
+fn prepare(session: Session, max_rate: &Option<String>) -> Result<Session> {
+    let session = session.into_primary()?;
+    if let Some(rate) = max_rate {
+        let sql = "SELECT set_config('ha.compare_max_rate', $1, false)";
+        session.connection.execute(sql, &[rate])?;
+    }
+    Ok(session)
+}
+
+/// Runs a comparison or repair, shows its progress, and then passes each row to `each` as a JSON object.
+fn each_row(
+    session: &Session,
+    sql: &str,
+    parameters: &[&dyn Parameter],
+    mut each: impl FnMut(Value),
+) -> Result<()> {
+    let connection = &session.connection;
+    let declare =
+        format!("DECLARE found NO SCROLL CURSOR WITH HOLD FOR SELECT to_json(q) AS object FROM ({sql}) q");
+    with_progress(session, || {
+        connection.cancelable(|connection| connection.execute(&declare, parameters))
+    })?;
+    loop {
+        let rows = connection.query("FETCH 1000 FROM found", &[])?;
+        if rows.iter().next().is_none() {
+            return connection.execute("CLOSE found", &[]);
+        }
+        for row in rows.iter() {
+            each(
+                serde_json::from_str(row.text("object"))
+                    .context(|| "could not read the server's answer".to_owned())?,
+            );
+        }
+    }
+}
+
+/// Runs `work`, and meanwhile shows the progress of the session's comparison, which it reads on a second connection.
+fn with_progress(session: &Session, work: impl FnOnce() -> Result<()>) -> Result<()> {
+    const QUERY: &str = "SELECT percent, concat_ws(', ', phase || coalesce(' ' || relation || ' with ' || node_name, ''), \
+                                CASE WHEN tables_total > 1 THEN format('%s of %s done', tables_done, tables_total) END, \
+                                'differences: ' || nullif(differences, 0)) AS detail \
+                           FROM ha.status_compare WHERE pid = $1";
+    let pid = session.connection.value("SELECT pg_backend_pid()", &[])?;
+    let (login, node) = (&session.login, session.node(&session.name)?);
+    let (running, ended) = mpsc::channel::<()>();
+    let watch = move || -> Result<()> {
+        let goes_on = || ended.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout);
+        if !goes_on() {
+            return Ok(());
+        }
+        let (connection, mut progress) = (login.connect(node)?, Progress::new("comparing"));
+        while goes_on() {
+            for row in connection.query(QUERY, &[&pid])?.iter() {
+                progress.update(row.text("percent").parse().ok(), row.text("detail"));
+            }
+        }
+        Ok(())
+    };
+    thread::scope(|scope| {
+        // The comparison goes on without its progress, if that cannot be read.
+        scope.spawn(move || drop(watch()));
+        let _until_done = running;
+        work()
+    })
 }
 
 /// The table's name with its schema, looked up on the user's own search path.

@@ -17,6 +17,8 @@ pub enum Step {
     CatchUp,
     /// Statistics and materialized views.
     Analyze,
+    /// Compares the tables with the source's. What it finds does not hold up the join.
+    Compare,
     /// Every group subscribes to this node.
     Subscribe,
     Sequences,
@@ -43,7 +45,7 @@ pub enum Step {
 use Step::*;
 
 /// The stored names. They are a format.
-const NAMES: [(Step, &str); 19] = [
+const NAMES: [(Step, &str); 20] = [
     (Queue, "queue"),
     (Roles, "roles"),
     (Slots, "slots"),
@@ -51,6 +53,7 @@ const NAMES: [(Step, &str); 19] = [
     (Copy, "copy"),
     (CatchUp, "catch up"),
     (Analyze, "analyze"),
+    (Compare, "compare"),
     (Subscribe, "subscribe"),
     (Sequences, "sequences"),
     (Verify, "verify"),
@@ -85,7 +88,8 @@ impl Step {
             Structure => Some(Copy),
             Copy => Some(CatchUp),
             CatchUp => Some(Analyze),
-            Analyze => Some(Subscribe),
+            Analyze => Some(Compare),
+            Compare => Some(Subscribe),
             Subscribe => Some(Sequences),
             Sequences => Some(Verify),
             Verify => Some(Release),
@@ -101,7 +105,7 @@ impl Step {
         match self {
             Queue => "waiting",
             Roles | Slots | Structure | Copy | CatchUp | Analyze | Subscribe | Sequences | Verify | Reset
-            | Release => "joining",
+            | Compare | Release => "joining",
             Done => "ready",
             Withdraw | Abandon | Erase => "canceling",
             Drain => "parting",

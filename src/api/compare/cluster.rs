@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
+use super::progress::{self, Progress};
 use crate::api::{reject_in_recovery, require_local_node, require_origin};
 use crate::node::catalog;
 use crate::node::peer::connection::{Peer, Purpose, literal};
@@ -20,18 +21,36 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Group {
-    /// The id of the node that created it.
+    /// The id and name of the node that created it.
     id: i32,
+    founder: String,
     name: String,
     peer: Peer,
+}
+
+/// The groups that must be reachable.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Reach<'a> {
+    All,
+    /// Without the others, no difference can be confirmed.
+    Group(&'a str),
+    /// This group was parted, and sends no more changes.
+    AllExcept(&'a str),
 }
 
 /// The groups, by number.
 pub(super) struct Cluster {
     groups: Vec<Group>,
     /// Why no barrier is possible. Then no difference can be confirmed.
-    obstacle: Option<String>,
+    pub(super) obstacle: Option<String>,
     warned: bool,
+    pub(super) progress: Progress,
+}
+
+/// The name of a node's group.
+pub(super) fn group_name(node_name: &str) -> SqlResult<String> {
+    let node = catalog::by_name(node_name)?.ok_or_else(|| no_such_node(node_name))?;
+    Ok(node.group_name)
 }
 
 fn no_such_node(name: &str) -> Report {
@@ -49,28 +68,36 @@ pub(super) fn single_value(rows: Rows) -> Option<String> {
 }
 
 impl Cluster {
-    /// Connects to all groups. If `only` names a node, the groups of others may be unreachable.
-    pub(super) fn connect(only: Option<&str>) -> SqlResult<Cluster> {
+    /// Connects to all groups. Only this needs a transaction.
+    pub(super) fn connect(reach: Reach<'_>, purpose: progress::Purpose) -> SqlResult<Cluster> {
         reject_in_recovery("compare tables")?;
-        let local = require_local_node()?;
-        let needed = only.map(|name| catalog::by_name(name)?.ok_or_else(|| no_such_node(name)));
-        let needed = needed.transpose()?.map(|node| node.group_name);
+        let (local, founder) = (require_local_node()?, require_origin()?);
         let mut cluster = Cluster {
             groups: vec![Group {
-                id: require_origin()?.node_id,
+                id: founder.node_id,
+                founder: founder.node_name,
                 peer: Peer::connect(&local.dsn, Purpose::Sql, InterruptMode::Interruptible)?,
                 name: local.group_name,
             }],
             obstacle: None,
             warned: false,
+            progress: Progress::begin(purpose),
         };
         for node in groups::others()? {
-            match groups::connect(&node) {
-                Ok(groups::OtherGroup { id, name, peer }) => cluster.groups.push(Group { id, name, peer }),
-                Err(report) if needed.as_ref().is_none_or(|name| *name == node.group_name) => {
-                    return Err(report);
+            if matches!(reach, Reach::AllExcept(parted) if parted == node.group_name) {
+                continue;
+            }
+            match (groups::connect(&node), reach) {
+                (Ok(groups::OtherGroup { id, name, peer }), _) => cluster.groups.push(Group {
+                    id,
+                    founder: node.node_name,
+                    name,
+                    peer,
+                }),
+                (Err(_), Reach::Group(needed)) if needed != node.group_name => {
+                    cluster.obstacle = Some(format!("Group \"{}\" is unreachable.", node.group_name));
                 }
-                Err(_) => cluster.obstacle = Some(format!("Group \"{}\" is unreachable.", node.group_name)),
+                (Err(report), _) => return Err(report),
             }
         }
         if cluster.groups.len() == 1 {
@@ -82,11 +109,11 @@ impl Cluster {
             .hint("See ha.nodes. The standbys of a group are physical copies, and are not compared."));
         }
         for group in 0..cluster.groups.len() {
-            // A scan ends when the caller is canceled, and fails rather than skip hidden rows.
+            // A scan ends when the caller is canceled, fails rather than skip hidden rows, and starts at the first block.
             cluster.query(
                 group,
                 "SET statement_timeout = 0; SET client_connection_check_interval = 1000; SET row_security = off; \
-                 SET work_mem = '32MB'; SET cursor_tuple_fraction = 1",
+                 SET work_mem = '32MB'; SET cursor_tuple_fraction = 1; SET synchronize_seqscans = off",
             )?;
         }
         Ok(cluster)
@@ -95,6 +122,20 @@ impl Cluster {
     /// Runs statements on a group's primary.
     pub(super) fn query(&mut self, group: usize, sql: &str) -> SqlResult<Rows> {
         Ok(self.groups[group].peer.simple_within(sql, QUERY_TIMEOUT)?)
+    }
+
+    /// Runs a statement on each of two groups at the same time.
+    pub(super) fn query_both(&mut self, groups: [usize; 2], sql: [String; 2]) -> SqlResult<[Rows; 2]> {
+        for (group, sql) in groups.into_iter().zip(&sql) {
+            self.groups[group].peer.send(sql)?;
+        }
+        let [one, other] = groups.map(|group| self.groups[group].peer.finish(QUERY_TIMEOUT));
+        Ok([one?, other?])
+    }
+
+    /// Ends what an unfinished comparison or repair has left open. Fails if a connection is lost.
+    pub(super) fn reset(&mut self) -> SqlResult<()> {
+        (0..self.groups.len()).try_for_each(|group| self.query(group, "ROLLBACK; CLOSE ALL").map(drop))
     }
 
     pub(super) fn name(&self, group: usize) -> &str {
@@ -106,11 +147,14 @@ impl Cluster {
         self.groups[group].id
     }
 
+    pub(super) fn number_of(&self, group_name: &str) -> SqlResult<usize> {
+        let found = self.groups.iter().position(|group| group.name == group_name);
+        found.ok_or_else(|| no_such_node(group_name))
+    }
+
     /// The group of a node.
     pub(super) fn group_of(&self, node_name: &str) -> SqlResult<usize> {
-        let node = catalog::by_name(node_name)?;
-        node.and_then(|node| self.groups.iter().position(|group| group.name == node.group_name))
-            .ok_or_else(|| no_such_node(node_name))
+        self.number_of(&group_name(node_name)?)
     }
 
     /// Like [`Cluster::group_of`], but not the local group.
@@ -139,6 +183,24 @@ impl Cluster {
             tables.extend(self.query(group, TABLES)?.into_iter().flatten().flatten());
         }
         Ok(tables)
+    }
+
+    /// The qualified names of the tables whose rows a group sends in these sets.
+    pub(super) fn tables_of_sets(&mut self, group: usize, sets: &[String]) -> SqlResult<Vec<String>> {
+        let sets: Vec<String> = sets.iter().map(|set| literal(set)).collect();
+        let query = format!(
+            "SELECT DISTINCT m.relation::text \
+               FROM ha.replication_set_tables m JOIN ha.replication_sets s USING (set_id) JOIN pg_class c ON c.oid = m.relation \
+              WHERE s.replicate_insert AND s.set_name = ANY (ARRAY[{}]::name[]) AND c.relnamespace <> 'ha'::regnamespace \
+              ORDER BY 1",
+            sets.join(", ")
+        );
+        Ok(self
+            .query(group, &query)?
+            .into_iter()
+            .flatten()
+            .flatten()
+            .collect())
     }
 
     /// Waits until these groups have applied everything that any group has committed so far. Returns false, with a
@@ -174,7 +236,7 @@ impl Cluster {
                 // It returns at once on a node that does not receive this origin's changes.
                 let wait = format!(
                     "SELECT ha.pass_sync_event({}, {}, '1s', '{{}}')",
-                    literal(self.name(origin)),
+                    literal(&self.groups[origin].founder),
                     literal(&markers[origin])
                 );
                 while single_value(self.query(receiver, &wait)?).is_none() {

@@ -1,21 +1,26 @@
 //! The comparison of one table on two groups: sums per bucket, then listings of the buckets that differ, then repeated
 //! reads of the suspect rows.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
 use pg_ha_replication::compare::{self, Finding, MAX_READS, RowHash, Sighting, Suspect};
 use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
-use super::cluster::{Cluster, single_value};
-use super::read_rows::Request;
+use super::cluster::{Cluster, LOCAL, single_value};
+use super::progress::Phase;
+use super::read_rows::{Request, Scan};
+use super::results::Outcome;
 use super::shape::{Column, Shape};
+use crate::guc;
 use crate::pg::error::{Report, SqlResult};
+use crate::pg::libpq::Rows;
 
 /// The most suspect rows, and bytes of them, that are read together.
 const BATCH_ROWS: usize = 5000;
 const BATCH_BYTES: usize = 8 << 20;
-const FETCH: &str = "FETCH 10000 FROM listing";
+/// Each row has up to 1000 lines.
+const FETCH: &str = "FETCH 5 FROM listing";
 
 /// A row on one node. All texts are JSON.
 #[derive(Debug, Clone)]
@@ -74,6 +79,10 @@ pub(super) struct Comparison {
     /// A column list leaves out some columns.
     pub(super) is_partial: bool,
     pub(super) for_repair: bool,
+    /// After this many reads, a row that keeps changing is undecided.
+    pub(super) max_reads: u32,
+    /// What it has found so far.
+    pub(super) outcome: Outcome,
     listings: Option<[Listing; 2]>,
 }
 
@@ -96,12 +105,13 @@ impl Comparison {
                 .detail(detail)
                 .hint("See ha.schema_diff(), and give the table the same definition on both nodes.")
         };
-        let mut load = |group| {
-            let json = single_value(cluster.query(group, &Request::Shape.query(table, 1))?);
+        let [one, other] = cluster.query_both(groups, groups.map(|_| Request::Shape.query(table, 1)))?;
+        let load = |group, answer| {
+            let json = single_value(answer);
             let missing = || format!("It does not exist on \"{}\".", cluster.name(group));
             Shape::parse(&json.ok_or_else(|| refuse(Code::ERRCODE_UNDEFINED_TABLE, missing()))?)
         };
-        let mut shapes = [load(groups[0])?, load(groups[1])?];
+        let mut shapes = [load(groups[0], one)?, load(groups[1], other)?];
         let all = shapes.iter().flat_map(|shape| &shape.columns);
         let unsent: BTreeSet<String> = all
             .filter(|column| !column.is_sent)
@@ -129,6 +139,8 @@ impl Comparison {
             shapes,
             is_partial: !unsent.is_empty(),
             for_repair: false,
+            max_reads: MAX_READS,
+            outcome: Outcome::default(),
             listings: None,
         })
     }
@@ -138,12 +150,13 @@ impl Comparison {
         Oid::from(self.shapes[0].oid)
     }
 
-    fn columns(&self) -> Vec<String> {
-        self.shapes[0]
-            .columns
-            .iter()
-            .map(|column| column.name.clone())
-            .collect()
+    fn scan(&self, cluster: &Cluster, side: usize) -> Scan {
+        let columns = self.shapes[0].columns.iter();
+        Scan {
+            columns: columns.map(|column| column.name.clone()).collect(),
+            max_rate: guc::compare_max_rate(),
+            progress: cluster.progress.index().filter(|_| self.groups[side] == LOCAL),
+        }
     }
 
     pub(super) fn reject_filtered(&self) -> SqlResult<()> {
@@ -156,35 +169,35 @@ impl Comparison {
             .hint("Compare the filtered rows with a query of your own."))
     }
 
-    /// Opens the listings of the buckets whose sums differ.
+    /// Opens the listings of the buckets whose sums differ. Both nodes scan at the same time, so their snapshots differ by
+    /// little more than the changes in flight, however long the scans take.
     fn open(&self, cluster: &mut Cluster) -> SqlResult<[Listing; 2]> {
-        let mut sums = [BTreeMap::new(), BTreeMap::new()];
-        for (side, sums) in sums.iter_mut().enumerate() {
-            let query = Request::Sums(self.columns()).query(&self.shapes[side].name, 2);
-            for row in cluster.query(self.groups[side], &query)? {
-                let mut values = row.into_iter();
-                sums.insert(
-                    number::<u32>(values.next()).ok_or_else(unreadable)?,
-                    values.next(),
-                );
-            }
+        let local = self.groups.iter().position(|group| *group == LOCAL);
+        let (relation, bytes) = local.map_or((0, 0), |side| (self.shapes[side].oid, self.shapes[side].bytes));
+        let other = self.groups[usize::from(local != Some(1))];
+        cluster.progress.set_table(relation, cluster.origin(other), bytes);
+        cluster.progress.set_phase(Phase::Scanning);
+        let queries =
+            [0, 1].map(|side| Request::Sums(self.scan(cluster, side)).query(&self.shapes[side].name, 1));
+        let sums = cluster.query_both(self.groups, queries)?;
+        let [one, other] = sums.map(|answer| single_value(answer).unwrap_or_default());
+        let buckets = compare::differing_buckets([&one, &other]).ok_or_else(unreadable)?;
+        if buckets.is_empty() {
+            return Ok(Default::default());
         }
-        let all = sums.iter().flat_map(BTreeMap::keys);
-        let differing: BTreeSet<&u32> = all
-            .filter(|bucket| sums[0].get(*bucket) != sums[1].get(*bucket))
-            .collect();
-        let buckets: Vec<u32> = differing.into_iter().copied().collect();
-        let mut listings: [Listing; 2] = Default::default();
-        for (side, listing) in listings.iter_mut().enumerate().filter(|_| !buckets.is_empty()) {
+        cluster.progress.set_phase(Phase::Listing);
+        let queries = [0, 1].map(|side| {
+            let query =
+                Request::Listing(self.scan(cluster, side), buckets.clone()).query(&self.shapes[side].name, 1);
             // A held cursor keeps neither a snapshot nor a lock.
-            let query = Request::Listing(self.columns(), buckets.clone()).query(&self.shapes[side].name, 4);
-            cluster.query(
-                self.groups[side],
-                &format!("DECLARE listing NO SCROLL CURSOR WITH HOLD FOR {query}"),
-            )?;
-            listing.is_open = true;
-        }
-        Ok(listings)
+            format!("DECLARE listing NO SCROLL CURSOR WITH HOLD FOR {query}")
+        });
+        cluster.query_both(self.groups, queries)?;
+        cluster.progress.set_phase(Phase::Confirming);
+        Ok([(); 2].map(|()| Listing {
+            rows: VecDeque::new(),
+            is_open: true,
+        }))
     }
 
     /// The next differences, possibly none. `None`: the comparison is finished.
@@ -221,7 +234,15 @@ impl Comparison {
         if keys.is_empty() {
             return Ok(None);
         }
-        self.confirm(cluster, keys).map(Some)
+        let differences = self.confirm(cluster, keys)?;
+        let confirmed = differences.iter().filter(|found| found.is_confirmed).count();
+        cluster.progress.add_differences(confirmed as u64);
+        self.outcome.differences += confirmed as u64;
+        if confirmed < differences.len() {
+            self.outcome.undecided += (differences.len() - confirmed) as u64;
+            self.outcome.error.clone_from(&cluster.obstacle);
+        }
+        Ok(Some(differences))
     }
 
     /// Reads the suspect rows until each is equal, confirmed, or has used up its reads.
@@ -229,13 +250,16 @@ impl Comparison {
         let mut open: Vec<(String, Suspect)> =
             keys.into_iter().map(|key| (key, Suspect::default())).collect();
         let mut differences = Vec::new();
-        for read in 1..=MAX_READS {
+        for read in 1..=self.max_reads {
             if open.is_empty() {
                 break;
             }
-            let has_barrier = read == 1 || cluster.barrier(&self.groups)?;
+            // Without a key each read is a scan, so the first one waits for the changes in flight too.
+            let has_barrier = read == 1 && !self.shapes[0].key.is_empty() || cluster.barrier(&self.groups)?;
             let keys: Vec<&str> = open.iter().map(|(key, _)| key.as_str()).collect();
-            let (here, there) = (self.read(cluster, 0, &keys)?, self.read(cluster, 1, &keys)?);
+            let queries = [0, 1].map(|side| self.read_query(cluster, side, &keys));
+            let [here, there] = cluster.query_both(self.groups, queries)?;
+            let (here, there) = (rows_by_key(here, keys.len())?, rows_by_key(there, keys.len())?);
             for (((key, mut suspect), here), there) in
                 std::mem::take(&mut open).into_iter().zip(here).zip(there)
             {
@@ -245,7 +269,7 @@ impl Comparison {
                         .map(|row| row.as_ref().map(|row| row.sighting.clone())),
                 ) {
                     Finding::Equal => {}
-                    Finding::Open if has_barrier && read < MAX_READS => open.push((key, suspect)),
+                    Finding::Open if has_barrier && read < self.max_reads => open.push((key, suspect)),
                     finding => differences.push(Difference {
                         key,
                         rows,
@@ -264,36 +288,48 @@ impl Comparison {
         side: usize,
         keys: &[&str],
     ) -> SqlResult<Vec<Option<Row>>> {
-        let group = self.groups[side];
-        let shape = &self.shapes[side];
-        let request = Request::Read(self.columns(), format!("[{}]", keys.join(",")), self.for_repair);
-        let query = match self.for_repair {
-            true => shape.with_versions(&request.call(&shape.name), cluster.origin(group)),
-            false => request.query(&shape.name, 5),
-        };
-        let mut rows = vec![None; keys.len()];
-        for found in cluster.query(group, &query)? {
-            let mut values = found.into_iter();
-            let position = number::<usize>(values.next()).and_then(|position| position.checked_sub(1));
-            let mut parse = || {
-                Some(Row {
-                    sighting: Sighting {
-                        writer: values.next()??,
-                        content: number(values.next())?,
-                    },
-                    shown: values.next()??,
-                    shown_key: values.next().flatten(),
-                    values: values.next().flatten(),
-                    version: number(values.next()).zip(number(values.next())),
-                })
-            };
-            let row = parse().ok_or_else(unreadable)?;
-            *position
-                .and_then(|position| rows.get_mut(position))
-                .ok_or_else(unreadable)? = Some(row);
-        }
-        Ok(rows)
+        let query = self.read_query(cluster, side, keys);
+        rows_by_key(cluster.query(self.groups[side], &query)?, keys.len())
     }
+
+    fn read_query(&self, cluster: &Cluster, side: usize, keys: &[&str]) -> String {
+        let shape = &self.shapes[side];
+        let request = Request::Read(
+            self.scan(cluster, side),
+            format!("[{}]", keys.join(",")),
+            self.for_repair,
+        );
+        match self.for_repair {
+            true => shape.with_versions(&request.call(&shape.name), cluster.origin(self.groups[side])),
+            false => request.query(&shape.name, 5),
+        }
+    }
+}
+
+/// The row of each of `count` keys, from the answer to a read.
+fn rows_by_key(answer: Rows, count: usize) -> SqlResult<Vec<Option<Row>>> {
+    let mut rows = vec![None; count];
+    for found in answer {
+        let mut values = found.into_iter();
+        let position = number::<usize>(values.next()).and_then(|position| position.checked_sub(1));
+        let mut parse = || {
+            Some(Row {
+                sighting: Sighting {
+                    writer: values.next()??,
+                    content: number(values.next())?,
+                },
+                shown: values.next()??,
+                shown_key: values.next().flatten(),
+                values: values.next().flatten(),
+                version: number(values.next()).zip(number(values.next())),
+            })
+        };
+        let row = parse().ok_or_else(unreadable)?;
+        *position
+            .and_then(|position| rows.get_mut(position))
+            .ok_or_else(unreadable)? = Some(row);
+    }
+    Ok(rows)
 }
 
 impl Listing {
@@ -302,16 +338,20 @@ impl Listing {
         if !self.rows.is_empty() || !self.is_open {
             return Ok(());
         }
-        for row in cluster.query(group, FETCH)? {
-            let mut values = row.into_iter();
-            let mut parse = || {
-                Some(Listed {
-                    hash: (number(values.next())?, number(values.next())?),
-                    key: values.next()??,
-                    bytes: number(values.next())?,
-                })
-            };
-            self.rows.push_back(parse().ok_or_else(unreadable)?);
+        let parse = |line: &str| {
+            let (key_hash, line) = line.split_once(' ')?;
+            let (row_hash, line) = line.split_once(' ')?;
+            let (bytes, key) = line.split_once(' ')?;
+            Some(Listed {
+                hash: (key_hash.parse().ok()?, row_hash.parse().ok()?),
+                key: key.to_owned(),
+                bytes: bytes.parse().ok()?,
+            })
+        };
+        for lines in cluster.query(group, FETCH)?.into_iter().flatten().flatten() {
+            for line in lines.split('\n') {
+                self.rows.push_back(parse(line).ok_or_else(unreadable)?);
+            }
         }
         if self.rows.is_empty() {
             self.is_open = false;

@@ -7,29 +7,42 @@ use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 
+use super::pace::Pace;
 use super::shape::Shape;
 use crate::api::arguments::required;
 use crate::node::peer::connection::literal;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::run_as::{self, Operation};
-use crate::pg::spi;
+use crate::pg::{server, spi};
 
 const FETCH_ROWS: i64 = 1000;
 
 /// A row of the answer.
 type Texts = Vec<Option<String>>;
 
-/// What a node is asked. Each but the first names the columns to compare.
+/// How a node reads its table.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Scan {
+    /// The columns to compare.
+    pub(super) columns: Vec<String>,
+    /// In bytes per second; 0 is no limit.
+    #[serde(default)]
+    pub(super) max_rate: u64,
+    /// The comparison's entry in the shared memory of the node that is asked.
+    pub(super) progress: Option<usize>,
+}
+
+/// What a node is asked.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Request {
     /// [`Shape::query`]
     Shape,
     /// [`Shape::sums`]
-    Sums(Vec<String>),
-    /// [`Shape::listing`] of these buckets.
-    Listing(Vec<String>, Vec<u32>),
+    Sums(Scan),
+    /// [`Shape::listing`] of these buckets. Each row of the answer has many lines.
+    Listing(Scan, Vec<u32>),
     /// [`Shape::read`] of this JSON array of keys, and whether it is for a repair.
-    Read(Vec<String>, String, bool),
+    Read(Scan, String, bool),
 }
 
 impl Request {
@@ -99,40 +112,60 @@ pub(super) fn as_owner<T>(
     Ok(outcome?)
 }
 
-/// Answers a request, in batches of rows.
-pub(crate) fn compare_rows(
-    table: Option<String>,
-    request: Option<String>,
-) -> SqlResult<Box<dyn Iterator<Item = SqlResult<Vec<Texts>>>>> {
+/// The batches of an answer's rows.
+type Answer = Box<dyn Iterator<Item = SqlResult<Vec<Texts>>>>;
+
+/// Answers a request.
+pub(crate) fn compare_rows(table: Option<String>, request: Option<String>) -> SqlResult<Answer> {
     let table = required("relation", table)?;
     let request: Request =
         serde_json::from_str(&required("request", request)?).map_err(|error| invalid(error.to_string()))?;
-    let shape_with = |columns: Vec<String>| -> SqlResult<Shape> {
+    let one_text = |text| -> Answer { Box::new(std::iter::once(Ok(vec![vec![text]]))) };
+    let begin = |scan: Scan| -> SqlResult<(Shape, Pace)> {
         let mut shape = permitted_shape(&table, "SELECT", "true")?;
-        shape.columns.retain(|column| columns.contains(&column.name));
-        Ok(shape)
+        shape.columns.retain(|column| scan.columns.contains(&column.name));
+        Ok((shape, Pace::begin(scan.max_rate, scan.progress)))
     };
-    let (query, shape) = match request {
-        Request::Shape => {
-            let rows = shape_json(&table)?
-                .into_iter()
-                .map(|json| vec![Some(json)])
-                .collect();
-            return Ok(Box::new(std::iter::once(Ok(rows))));
+    match request {
+        Request::Shape => Ok(one_text(shape_json(&table)?)),
+        Request::Sums(scan) => {
+            let (shape, _pace) = begin(scan)?;
+            // The planner expects a group for each row. It would sort the table, or allocate a large hash table.
+            let settings = [(c"enable_sort", c"off"), (c"work_mem", c"4MB")];
+            let read = || spi::read_one(&shape.sums(), &[], |row| row.maybe::<String>(1));
+            let sums = server::with_settings(&settings, || as_owner(&shape, Operation::Read, read))?;
+            Ok(one_text(sums.flatten()))
         }
-        Request::Sums(columns) => shape_with(columns).map(|shape| (shape.sums(), shape))?,
-        Request::Listing(columns, buckets) => {
-            shape_with(columns).map(|shape| (shape.listing(&buckets), shape))?
+        Request::Listing(scan, buckets) => {
+            let (shape, pace) = begin(scan)?;
+            let lines = batches::<String>(shape.listing(&buckets), shape, pace)?;
+            Ok(Box::new(
+                lines.map(|lines| Ok(vec![vec![Some(lines?.join("\n"))]])),
+            ))
         }
-        Request::Read(columns, keys, for_repair) => {
-            shape_with(columns).map(|shape| (shape.read(&keys, for_repair), shape))?
+        Request::Read(scan, keys, for_repair) => {
+            let (shape, pace) = begin(scan)?;
+            Ok(Box::new(batches::<Texts>(
+                shape.read(&keys, for_repair),
+                shape,
+                pace,
+            )?))
         }
-    };
+    }
+}
+
+/// The first column of a query, in batches of rows.
+fn batches<T: pgrx::FromDatum + pgrx::IntoDatum + 'static>(
+    query: String,
+    shape: Shape,
+    pace: Pace,
+) -> SqlResult<impl Iterator<Item = SqlResult<Vec<T>>>> {
     let cursor = as_owner(&shape, Operation::Read, || spi::Cursor::open(&query))?;
-    Ok(Box::new(std::iter::from_fn(move || {
+    Ok(std::iter::from_fn(move || {
+        let _until_done = &pace;
         let rows = as_owner(&shape, Operation::Read, || {
-            cursor.fetch(FETCH_ROWS, |row| row.get::<Texts>(1))
+            cursor.fetch(FETCH_ROWS, |row| row.get::<T>(1))
         });
         Some(rows).filter(|rows| !rows.as_ref().is_ok_and(Vec::is_empty))
-    })))
+    }))
 }

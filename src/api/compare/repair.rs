@@ -9,8 +9,9 @@ use pg_ha_replication::compare;
 use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
-use super::cluster::{Cluster, LOCAL, single_value};
+use super::cluster::{Cluster, LOCAL, Reach, single_value};
 use super::comparison::{Comparison, Difference, Row};
+use super::progress::Purpose;
 use super::repair_rows::Change;
 use super::{Run, readable_table};
 use crate::api::arguments::required;
@@ -37,7 +38,7 @@ pub(crate) fn table_repair(
         required("relation", relation)?,
         &["SELECT", "INSERT", "UPDATE", "DELETE"],
     )?;
-    let mut cluster = Cluster::connect(None)?;
+    let mut cluster = Cluster::connect(Reach::All, Purpose::Repair)?;
     let source = source.map(|name| cluster.group_of(&name)).transpose()?;
     let first = source.unwrap_or(LOCAL);
     let mut others = cluster.all_except(first);
@@ -53,7 +54,7 @@ pub(crate) fn table_repair(
         comparison.for_repair = true;
         comparisons.push_back(comparison);
     }
-    let mut run = Run { cluster, comparisons };
+    let mut run = Run::new(cluster, comparisons);
     let has_source = source.is_some();
     Ok(std::iter::from_fn(move || {
         let batch = run.next(|cluster, comparison, differences| {
@@ -63,7 +64,7 @@ pub(crate) fn table_repair(
     }))
 }
 
-fn reject_unsupported(comparison: &Comparison) -> SqlResult<()> {
+pub(super) fn reject_unsupported(comparison: &Comparison) -> SqlResult<()> {
     let detail = if comparison.shapes[0].key.is_empty() {
         "It has neither a primary key nor a replica identity index."
     } else if comparison.shapes.iter().any(|shape| shape.has_merge_rules) {
@@ -79,7 +80,8 @@ fn reject_unsupported(comparison: &Comparison) -> SqlResult<()> {
         .hint("Copy it again with ha.sub_resync_table()."))
 }
 
-fn repair(
+/// With a source, the rows of the comparison's first group win.
+pub(super) fn repair(
     cluster: &mut Cluster,
     comparison: &Comparison,
     differences: Vec<Difference>,

@@ -1,9 +1,11 @@
 //! A table's shape on one node, and the SQL that hashes and reads its rows there. In all statements the table is `t`.
 
+use pg_ha_replication::compare::hash_expression;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use pgrx::spi::quote_identifier;
 use serde::Deserialize;
 
+use super::pace;
 use crate::node::peer::connection::literal;
 use crate::pg::error::{Report, SqlResult};
 
@@ -38,6 +40,10 @@ pub(super) struct Shape {
     /// The table under which its row versions are recorded.
     pub(super) root: u32,
     is_partitioned: bool,
+    /// The size of its heap, or of its partitions'.
+    pub(super) bytes: u64,
+    /// It, or a table of its partition tree, is in a replication set.
+    pub(super) is_replicated: bool,
     pub(super) has_row_filter: bool,
     pub(super) has_merge_rules: bool,
     /// Ordered by name, since the nodes may have them in different orders.
@@ -71,10 +77,6 @@ fn listed(names: &[&str]) -> String {
     columns.join(", ")
 }
 
-fn hash(names: &[&str]) -> String {
-    format!("hashtextextended(ROW({})::text COLLATE \"C\", 0)", listed(names))
-}
-
 /// These columns as users see them.
 fn shown(names: &[&str]) -> String {
     format!("(SELECT to_jsonb(r.*) FROM (SELECT {}) r)::text", listed(names))
@@ -91,6 +93,8 @@ impl Shape {
         format!(
             "SELECT jsonb_build_object( \
                 'name', c.oid::regclass::text, 'oid', c.oid::bigint, 'root', r.oid::bigint, 'is_partitioned', c.relkind = 'p', \
+                'bytes', coalesce((SELECT sum(pg_relation_size(relid)) FROM pg_partition_tree(c.oid)), pg_relation_size(c.oid), 0), \
+                'is_replicated', EXISTS (SELECT FROM ha.replication_set_tables m WHERE m.relation = ANY (f.family)), \
                 'has_row_filter', EXISTS (SELECT FROM ha.replication_set_tables m \
                                            WHERE m.relation = ANY (f.family) AND m.row_filter IS NOT NULL), \
                 'has_merge_rules', EXISTS (SELECT FROM ha.column_merge_rules m WHERE m.relation = ANY (f.family)), \
@@ -129,6 +133,11 @@ impl Shape {
         Ok(shape)
     }
 
+    /// The table and its WHERE clause, for a throttled scan.
+    fn paced(&self) -> String {
+        format!("{} WHERE {}", self.only(), pace::CONDITION)
+    }
+
     /// The table for a FROM clause, without tables that inherit from it.
     pub(super) fn only(&self) -> String {
         format!(
@@ -149,14 +158,29 @@ impl Shape {
         names
     }
 
+    /// The hash of these columns, each a name and a type.
+    fn hash(mut columns: Vec<(&String, &String)>) -> String {
+        columns.sort_unstable();
+        let quoted = columns
+            .iter()
+            .map(|(name, r#type)| (quote_identifier(name), r#type.as_str()));
+        hash_expression(&quoted.collect::<Vec<_>>())
+    }
+
     fn row_hash(&self) -> String {
-        hash(&self.names())
+        let columns = self.columns.iter();
+        Shape::hash(columns.map(|column| (&column.name, &column.r#type)).collect())
     }
 
     fn key_hash(&self) -> String {
         match self.key.is_empty() {
             true => self.row_hash(),
-            false => hash(&self.key_names()),
+            false => Shape::hash(
+                self.key
+                    .iter()
+                    .map(|column| (&column.name, &column.r#type))
+                    .collect(),
+            ),
         }
     }
 
@@ -184,39 +208,48 @@ impl Shape {
         format!("substr(sha256(convert_to({text}, getdatabaseencoding())), 1, 16)")
     }
 
-    /// Returns each bucket with the sum of its rows' hashes. Like the next two, it returns each row as an array of texts.
+    /// Returns one text: each bucket with the sum of its rows' hashes, as `bucket:sum`, in order and between spaces.
     pub(super) fn sums(&self) -> String {
+        let (hash, table) = (self.row_hash(), self.paced());
+        let sums = match self.key.is_empty() {
+            // OFFSET keeps the hash from being computed twice.
+            true => format!(
+                "hash & {}, sum(hash) FROM (SELECT {hash} FROM {table} OFFSET 0) h (hash)",
+                BUCKETS - 1
+            ),
+            false => format!("{}, sum({hash}) FROM {table}", self.bucket()),
+        };
         format!(
-            "SELECT ARRAY[bucket::text, total::text] FROM (SELECT {}, sum({}) FROM {} GROUP BY 1) s (bucket, total)",
-            self.bucket(),
-            self.row_hash(),
-            self.only()
+            "SELECT string_agg(bucket::text || ':' || total::text, ' ' ORDER BY bucket) \
+               FROM (SELECT {sums} GROUP BY 1) s (bucket, total)"
         )
     }
 
-    /// Returns the rows of these buckets in order: both hashes, the key for [`Shape::read`], and the size.
+    /// Returns a line for each row of these buckets, in order: both hashes, the size, and the key for [`Shape::read`].
     pub(super) fn listing(&self, buckets: &[u32]) -> String {
         let key = match self.key.is_empty() {
             true => self.row_hash(),
             false => texts_of(&self.key_names()),
         };
         let buckets: Vec<String> = buckets.iter().map(ToString::to_string).collect();
+        // CASE makes the scan pace all rows, not only those of the buckets.
         format!(
-            "SELECT ARRAY[key_hash::text, row_hash::text, key::text, bytes::text] \
-               FROM (SELECT {}, {}, {key}, octet_length(ROW({})::text) FROM {} WHERE {} = ANY ('{{{}}}'::bigint[]) OFFSET 0) \
-                    l (key_hash, row_hash, key, bytes) \
+            "SELECT concat_ws(' ', key_hash, row_hash, bytes, key) \
+               FROM (SELECT {}, {}, ({key})::text, octet_length(ROW({})::text) FROM {} \
+                      WHERE CASE WHEN {} THEN {} = ANY ('{{{}}}'::bigint[]) END OFFSET 0) l (key_hash, row_hash, key, bytes) \
               ORDER BY key_hash, row_hash",
             self.key_hash(),
             self.row_hash(),
             listed(&self.names()),
             self.only(),
+            pace::CONDITION,
             self.bucket(),
             buckets.join(",")
         )
     }
 
-    /// Returns the rows with the keys of this JSON array: the key's position from 1, the writer, the content, and the row
-    /// and the key as shown. For a repair also the texts of the values, the partition, and the digest.
+    /// Returns an array of texts for each row with a key of this JSON array: the key's position from 1, the writer, the
+    /// content, and the row and the key as shown. For a repair also the texts of the values, the partition, and the digest.
     pub(super) fn read(&self, keys: &str, for_repair: bool) -> String {
         let from = format!(
             "jsonb_array_elements({}::jsonb) WITH ORDINALITY k (key, n) JOIN {}",
@@ -227,7 +260,8 @@ impl Shape {
         if self.key.is_empty() {
             return format!(
                 "SELECT ARRAY[k.n::text, sum(t.xmin::text::bigint)::text, count(*)::text, min({row})] \
-                   FROM {from} ON {hash} = k.key::bigint GROUP BY k.n"
+                   FROM {from} ON {hash} = k.key::bigint WHERE {} GROUP BY k.n",
+                pace::CONDITION
             );
         }
         let more = match for_repair {

@@ -5,14 +5,15 @@
     reason = "pg_extern reads the columns from the signature itself"
 )]
 
+use pgrx::itemptr::item_pointer_get_block_number_no_check;
 use pgrx::iter::{SetOfIterator, TableIterator};
-use pgrx::pg_sys::Oid;
+use pgrx::pg_sys::{ItemPointerData, Oid};
 use pgrx::{name, pg_extern};
 
 use super::text;
 use crate::api::compare;
 use crate::pg::error::or_raise;
-use crate::pg::text::{Name, Text, TextArray};
+use crate::pg::text::{Json, Name, Text, TextArray};
 
 #[pg_extern(sql = false)]
 fn compare_tables(
@@ -80,4 +81,18 @@ fn repair_rows(relation: Option<Text>, changes: Option<Text>) -> Text {
 fn compare_rows(relation: Option<Text>, request: Option<Text>) -> SetOfIterator<'static, TextArray> {
     let batches = or_raise(compare::read_rows::compare_rows(text(relation), text(request)));
     SetOfIterator::new(batches.flat_map(or_raise).map(TextArray))
+}
+
+#[pg_extern(sql = false)]
+fn compare_pace(place: Option<ItemPointerData>) -> bool {
+    if let Some(place) = place {
+        // SAFETY: it only reads the fields of the value.
+        compare::pace::reached(unsafe { item_pointer_get_block_number_no_check(place) });
+    }
+    true
+}
+
+#[pg_extern(sql = false)]
+fn compare_progress() -> Json {
+    Json(compare::progress::running())
 }

@@ -16,6 +16,7 @@ use pgrx::PgSqlErrorCode as Code;
 
 use super::tell_on_abort;
 use super::wait::require_own_transaction;
+use crate::api::compare::survivors::repair_survivor;
 use crate::api::{arguments, reject_in_recovery, require_origin};
 use crate::guc;
 use crate::logical::catalog::join_state;
@@ -274,7 +275,8 @@ fn require_settled(target: &Group, survivors: &mut [Member]) -> SqlResult<()> {
     Ok(())
 }
 
-/// Has each survivor that lacks transactions of the parted group copy its tables from one that has them.
+/// Repairs each survivor that lacks transactions of the parted group from one that has them, and has it copy the tables
+/// that cannot be repaired.
 fn even_out_rows(target: &Group, survivors: &mut [Member]) -> SqlResult<()> {
     survivors.iter_mut().try_for_each(Member::refresh)?;
     for resync in even_out(&descriptions(survivors), &target.node_uid) {
@@ -286,7 +288,7 @@ fn even_out_rows(target: &Group, survivors: &mut [Member]) -> SqlResult<()> {
         };
         let (ours, theirs): (Inventory, Inventory) =
             (behind.ask(&Request::Inventory)?, source.ask(&Request::Inventory)?);
-        let (tables, kept) = replaceable((&behind.about, &ours), (&source.about, &theirs));
+        let (mut tables, kept) = replaceable((&behind.about, &ours), (&source.about, &theirs));
         let lack = format!(
             "node \"{}\" lacks changes of node \"{}\"",
             behind.name(),
@@ -306,6 +308,21 @@ fn even_out_rows(target: &Group, survivors: &mut [Member]) -> SqlResult<()> {
             ))
             .hint("Compare those tables, and repair them with ha.sub_resync_table() or by hand.")
             .warn();
+        }
+        // A table that is being copied has no rows to compare.
+        let mut subscriptions = behind.about.providers.iter().chain(&source.about.providers);
+        if !tables.is_empty() && subscriptions.all(|subscription| subscription.pending_copies == 0) {
+            let repaired = repair_survivor(&target.group_name, [source.name(), behind.name()], &tables);
+            tables.retain(|table| !repaired.tables.contains(table));
+            if !repaired.tables.is_empty() {
+                let message = format!(
+                    "{lack}; compared {} with node \"{}\", and repaired {}",
+                    count(repaired.tables.len(), "table", "tables"),
+                    source.name(),
+                    count(repaired.rows, "row", "rows")
+                );
+                Report::new(Code::ERRCODE_SUCCESSFUL_COMPLETION, message).notice();
+            }
         }
         if !tables.is_empty() {
             let copied = count(tables.len(), "table", "tables");

@@ -7,11 +7,12 @@ use pg_ha_join::request::Request;
 use pg_ha_join::step::Step;
 use pgrx::PgSqlErrorCode as Code;
 
+use crate::api::compare::results;
 use crate::api::{reject_in_recovery, require_local_node};
 use crate::logical::catalog::join_state::{self, JoinState};
 use crate::logical::join::member::Member;
 use crate::node::catalog;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::{Report, SqlResult, sentence};
 use crate::pg::{bgworker, latch, xact};
 use crate::shmem;
 
@@ -54,7 +55,7 @@ pub(crate) fn wait_for_join(timeout: Option<Duration>) -> SqlResult<bool> {
             Some(state)
                 if state.step == Step::Done || state.step == Step::Release && state.error.is_some() =>
             {
-                return Ok(true);
+                return warn_of_differences().map(|()| true);
             }
             Some(state) if state.step.is_joining() || state.step == Step::Release => state,
             other => {
@@ -83,6 +84,19 @@ pub(crate) fn wait_for_join(timeout: Option<Duration>) -> SqlResult<bool> {
         }
         latch::pause(POLL_INTERVAL);
     }
+}
+
+fn warn_of_differences() -> SqlResult<()> {
+    for summary in bgworker::with_latest_snapshot(results::summaries)? {
+        if !summary.is_ok {
+            let message = format!("this node may differ from node \"{}\"", summary.node_name);
+            Report::new(Code::ERRCODE_WARNING, message)
+                .detail(sentence(&summary.text))
+                .hint(results::ADVICE)
+                .warn();
+        }
+    }
+    Ok(())
 }
 
 /// Cancels the local join, and waits until the worker has undone it.

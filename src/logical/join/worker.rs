@@ -105,7 +105,10 @@ pub(super) fn transaction<R>(work: impl FnOnce() -> SqlResult<R>) -> SqlResult<R
     Ok(bgworker::in_transaction(|| or_raise(work()))?)
 }
 
-pub(crate) fn run() {
+/// Compares this node's tables with those of a group. It is passed in, because it belongs to the SQL functions.
+pub(crate) type Compare = fn(&str) -> SqlResult<()>;
+
+pub(crate) fn run(compare: Compare) {
     let (Some(area), Some(local)) = (shmem::area(), shmem::local_node()) else {
         bgworker::exit(0)
     };
@@ -127,7 +130,7 @@ pub(crate) fn run() {
         };
         let step = attempt.state.step;
         let is_repeated = last_step.replace(step) == Some(step);
-        let outcome = bgworker::catch(|| perform(&attempt))
+        let outcome = bgworker::catch(|| perform(&attempt, compare))
             .map_err(Report::from)
             .flatten();
         // If this cannot be written, the server is fenced, and the next attempt says so.
@@ -165,7 +168,7 @@ pub(crate) fn run() {
 }
 
 /// Works on the step. Returns without having finished it if there is something to wait for.
-fn perform(attempt: &Attempt) -> SqlResult<()> {
+fn perform(attempt: &Attempt, compare: Compare) -> SqlResult<()> {
     match attempt.state.step {
         Step::Queue => steps::queue(attempt),
         Step::Roles => steps::roles(attempt),
@@ -174,6 +177,7 @@ fn perform(attempt: &Attempt) -> SqlResult<()> {
         Step::Copy => steps::copy(attempt),
         Step::CatchUp => steps::catch_up(attempt),
         Step::Analyze => steps::analyze(attempt),
+        Step::Compare => compare(attempt.source_name()).and_then(|()| attempt.finish(|| Ok(()))),
         Step::Subscribe => steps::subscribe(attempt),
         Step::Sequences => steps::sequences(attempt),
         Step::Verify => steps::verify(attempt),

@@ -186,7 +186,8 @@ fn wait_for_join(connection: &Connection, name: &str) -> Result<()> {
     loop {
         let rows = connection.query("SELECT * FROM ha.status_join WHERE node_name = $1", &[&name])?;
         let Some(row) = rows.iter().next().filter(|row| row.text("state") != "ready") else {
-            return Ok(());
+            progress.finish();
+            return show_comparison(connection);
         };
         let error = row.text("last_error");
         let retrying = row.text("state") == "failed" && started.elapsed() < RETRY_TIME;
@@ -208,7 +209,35 @@ fn wait_for_join(connection: &Connection, name: &str) -> Result<()> {
         if let (Some(done), Some(total)) = (row.get("tables_done"), row.get("tables_total")) {
             detail.push_str(&format!(", {done} of {total} tables"));
         }
-        progress.update(row.text("percent").parse().ok(), &detail);
+        let mut percent = row.get("percent").map(str::to_owned);
+        if row.text("step") == "compare" {
+            let sql =
+                "SELECT tables_done, tables_total, percent FROM ha.status_compare WHERE purpose = 'join'";
+            for row in connection.query(sql, &[])?.iter() {
+                detail = format!(
+                    "compare, {} of {} tables",
+                    row.text("tables_done"),
+                    row.text("tables_total")
+                );
+                percent = row.get("percent").map(str::to_owned);
+            }
+        }
+        progress.update(percent.and_then(|percent| percent.parse().ok()), &detail);
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Says what the join's comparison has found.
+fn show_comparison(connection: &Connection) -> Result<()> {
+    let sql = "SELECT severity, message FROM ha.events WHERE kind = 'compare' ORDER BY at DESC LIMIT 1";
+    for row in connection.query(sql, &[])?.iter() {
+        let message = output::printable(row.text("message"));
+        match row.text("severity") {
+            "info" => output::step(&format!("  {message}")),
+            _ => output::warn(&format!(
+                "{message}\n    See \"pg_ha diff\" and \"pg_ha repair\"."
+            )),
+        }
+    }
+    Ok(())
 }

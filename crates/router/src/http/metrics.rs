@@ -34,6 +34,14 @@ const SLOT: &[Column] = &[
 ];
 
 #[rustfmt::skip]
+const COMPARISON: &[Column] = &[
+    ("differences", "differences", "Rows that differed from the node's at the last comparison."),
+    ("undecided", "undecided", "Rows that kept changing during the last comparison with the node."),
+    ("failures", "failed", "Tables that could not be compared with the node, and a run that failed."),
+    ("oldest_timestamp_seconds", "at", "The Unix time of the oldest result of a comparison with the node."),
+];
+
+#[rustfmt::skip]
 const ARCHIVE: &[Column] = &[
     ("archive_segments_waiting", "segments_waiting", "WAL segments that are not archived yet."),
     ("archive_gaps", "gaps", "Ranges that are missing from the WAL archive."),
@@ -244,6 +252,9 @@ fn add_replication(out: &mut Exposition, snapshot: &Snapshot) {
         out.add("pg_ha_subscription_up", "1 unless the subscription is down, failed or disabled.", &pairs, is_up);
         out.add("pg_ha_subscription_enabled", "1 unless the subscription is disabled.", &pairs, flag(status != "disabled"));
         out.add_columns("pg_ha_subscription", SUBSCRIPTION, &pairs, row);
+    }
+    for row in snapshot.rows("comparisons") {
+        out.add_columns("pg_ha_compare", COMPARISON, &[("node", text(row, "node_name"))], row);
     }
     for row in snapshot.rows("slots") {
         let pairs = [("slot", text(row, "slot_name")), ("type", text(row, "slot_type"))];

@@ -164,6 +164,14 @@ fn regions(stage: &Stage) -> Result<()> {
     ]);
     trimmed_output(psql.args(["-c", hidden, "-c", "INSERT INTO orders (item) VALUES ('stray')"]))?;
     refused(&mut user.on("eu2", &["diff", "orders"])?, 1, "")?;
+    let json = user
+        .on("n1", &["diff", "--json", "--max-rate", "1GB"])?
+        .output()?;
+    let rows: serde_json::Value = serde_json::from_slice(&json.stdout)?;
+    ensure!(
+        rows[0]["remote_row"]["item"] == "stray",
+        "pg_ha diff --json printed {rows}"
+    );
     refused(&mut user.on("n1", &["repair", "--source", "n1"])?, 1, "--yes")?;
     ensure!(
         user.run("n1", &["repair", "--source", "n1", "--yes"])?

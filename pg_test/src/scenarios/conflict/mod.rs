@@ -17,6 +17,8 @@ pub(crate) mod random;
 pub(crate) mod rewrite;
 pub(crate) mod special_cases;
 pub(crate) mod table_diff;
+pub(crate) mod table_diff_scale;
+pub(crate) mod table_diff_schedule;
 pub(crate) mod tombstones;
 pub(crate) mod unique;
 pub(crate) mod wraparound;
@@ -34,6 +36,8 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     equal_keys::SCENARIOS,
     local_changes::SCENARIOS,
     tombstones::SCENARIOS,
+    table_diff_scale::SCENARIOS,
+    table_diff_schedule::SCENARIOS,
     table_diff::SCENARIOS,
     preimage::SCENARIOS,
     unique::SCENARIOS,

@@ -28,14 +28,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
 ];
 
-fn expect(cluster: &Cluster, node: &Node, query: &str, wanted: &str) -> Result<()> {
+pub(super) fn expect(cluster: &Cluster, node: &Node, query: &str, wanted: &str) -> Result<()> {
     let seen = sql::show(&node.rows(&cluster.database, query)?);
     ensure!(seen == wanted, "{query} on {} gave:\n{seen}", node.name);
     Ok(())
 }
 
 /// Makes changes that stay on this node, since no subscription forwards other origins.
-fn plant(cluster: &Cluster, node: &Node, changes: &str) -> Result<()> {
+pub(crate) fn plant(cluster: &Cluster, node: &Node, changes: &str) -> Result<()> {
     let mut session = node.session(&cluster.database)?;
     session.exec(
         "SELECT pg_replication_origin_create('damage') WHERE pg_replication_origin_oid('damage') IS NULL",
@@ -267,6 +267,29 @@ fn write(cluster: &Cluster, node: &Node, seed: u64, stop: &AtomicBool) -> Result
     Ok(increments)
 }
 
+/// Runs `work` while these nodes write to table `accounts`. Returns the increments.
+pub(crate) fn with_writers(
+    stage: &Stage,
+    cluster: &Cluster,
+    nodes: &[&Node],
+    work: impl FnOnce() -> Result<()>,
+) -> Result<i64> {
+    let stop = AtomicBool::new(false);
+    thread::scope(|scope| {
+        let (seed, stop) = (stage.seed, &stop);
+        let writers: Vec<_> = nodes
+            .iter()
+            .map(|node| scope.spawn(move || write(cluster, node, seed, stop)))
+            .collect();
+        let worked = work();
+        stop.store(true, Ordering::Relaxed);
+        let joined = writers
+            .into_iter()
+            .map(|writer| writer.join().map_err(|_| anyhow!("a writer panicked"))?);
+        worked.and(joined.sum::<Result<i64>>())
+    })
+}
+
 fn under_load(stage: &Stage) -> Result<()> {
     let table = "CREATE TABLE accounts (id int PRIMARY KEY, n int, filler text);
                  INSERT INTO accounts SELECT g, 0, '' FROM generate_series(1, 100000) g;
@@ -282,7 +305,6 @@ fn under_load(stage: &Stage) -> Result<()> {
         "two idle comparisons of 100,000 rows: {} ms",
         start.elapsed().as_millis()
     ));
-    let stop = AtomicBool::new(false);
     let work = || -> Result<()> {
         for _ in 0..3 {
             expect(&cluster, one, confirmed, "(no rows)")?;
@@ -314,19 +336,7 @@ fn under_load(stage: &Stage) -> Result<()> {
         ));
         Ok(())
     };
-    let increments = thread::scope(|scope| {
-        let start = |node| {
-            let (cluster, seed, stop) = (&cluster, stage.seed, &stop);
-            scope.spawn(move || write(cluster, node, seed, stop))
-        };
-        let writers: Vec<_> = cluster.nodes.iter().map(start).collect();
-        let worked = work();
-        stop.store(true, Ordering::Relaxed);
-        let joined = writers
-            .into_iter()
-            .map(|writer| writer.join().map_err(|_| anyhow!("a writer panicked"))?);
-        worked.and(joined.sum::<Result<i64>>())
-    })?;
+    let increments = with_writers(stage, &cluster, &[one, two, cluster.node(3)?], work)?;
     cluster.sync_all()?;
     compare::identical(&cluster, &["accounts"])?;
     let totals = "SELECT sum(n), count(*) FILTER (WHERE filler <> '') FROM accounts";

@@ -57,13 +57,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
 ];
 
-const STEPS: [&str; 10] = [
+const STEPS: [&str; 11] = [
     "roles",
     "slots",
     "structure",
     "copy",
     "catch up",
     "analyze",
+    "compare",
     "subscribe",
     "sequences",
     "verify",

@@ -1,6 +1,7 @@
 //! Joining and parting: adding a group to a cluster in one call, and removing one.
 
 pub(crate) mod automatic;
+pub(crate) mod compare;
 pub(crate) mod contents;
 pub(crate) mod interrupted;
 pub(crate) mod load;
@@ -15,5 +16,6 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     load::SCENARIOS,
     automatic::SCENARIOS,
     part::SCENARIOS,
+    compare::SCENARIOS,
     contents::SCENARIOS,
 ];

@@ -70,7 +70,7 @@ const SCHEMA: Schema = Schema {
 };
 
 /// Node 1 with the tables of TPC-B: balances are counters, and the history has no key.
-pub(super) fn bank(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
+pub(crate) fn bank(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
     let cluster = stage.cluster(plan.with("ha.retry_max", "1s"))?;
     let first = cluster.node(1)?;
     template::use_ready_database(first, &cluster.database)?;
@@ -87,7 +87,7 @@ pub(super) fn bank(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
 }
 
 /// A client on all branches, so that the nodes' changes conflict.
-pub(super) fn writer(stage: &Stage, cluster: &Cluster, number: usize, limit: Option<u64>) -> Result<Writer> {
+pub(crate) fn writer(stage: &Stage, cluster: &Cluster, number: usize, limit: Option<u64>) -> Result<Writer> {
     let all = Branches::share(1, 1, SCHEMA)?;
     Ok(Writer::start(
         cluster.node(number)?,
@@ -99,7 +99,7 @@ pub(super) fn writer(stage: &Stage, cluster: &Cluster, number: usize, limit: Opt
 }
 
 /// These nodes have equal tables, every acknowledged transaction once, and no change in quarantine.
-pub(super) fn books_agree(
+pub(crate) fn books_agree(
     cluster: &Cluster,
     numbers: &[usize],
     accounts: &[(usize, &Account)],

@@ -24,6 +24,7 @@ pub(super) fn render(snapshot: &Snapshot, samples: &[Sample], router: Option<&St
         chart::all(samples),
         tables::subscriptions(snapshot),
         tables::exceptions(snapshot),
+        tables::comparisons(snapshot),
         tables::pools(router),
         tables::backups(snapshot),
         tables::events(snapshot),

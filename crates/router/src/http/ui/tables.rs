@@ -1,4 +1,5 @@
-//! The page's lists: findings, subscriptions, exceptions, pools, backups and events. An empty one is left out.
+//! The page's lists: findings, subscriptions, exceptions, comparisons, pools, backups and events. An empty one is
+//! left out.
 
 use pg_ha_router_api::statistics::Statistics;
 use serde_json::Value;
@@ -114,6 +115,28 @@ pub(super) fn exceptions(snapshot: &Snapshot) -> Html {
         ["Id", "When", "Subscription", "Change", "Error"],
         rows,
     )
+}
+
+pub(super) fn comparisons(snapshot: &Snapshot) -> Html {
+    let rows = snapshot.rows("comparisons").iter().map(|row| {
+        [
+            cell(&row["node_name"]),
+            ago(&row["at"], snapshot),
+            quantity(&row["tables"], format::count),
+            quantity(&row["differences"], format::count),
+            quantity(&row["undecided"], format::count),
+            quantity(&row["failed"], format::count),
+        ]
+    });
+    let headings = [
+        "Compared with",
+        "Oldest result",
+        "Tables",
+        "Rows that differ",
+        "Undecided",
+        "Failed",
+    ];
+    table("Comparisons", headings, rows)
 }
 
 pub(super) fn pools(router: Option<&Statistics>) -> Html {

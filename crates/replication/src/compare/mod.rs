@@ -2,16 +2,36 @@
 //!
 //! `docs/internals/compare.md` has the reasoning.
 
+mod hash;
+mod throttle;
+
 use std::cmp::Ordering;
+use std::collections::BTreeSet;
+
+pub use hash::hash_expression;
+pub use throttle::Throttle;
 
 /// A difference is confirmed when this many reads in a row, with barriers between them, find the same on both nodes.
 /// Two are too few: a row may arrive on one node and be deleted there between them.
 const CONFIRMING_READS: u32 = 3;
 /// After this many reads, a row that keeps changing is undecided.
 pub const MAX_READS: u32 = 8;
+/// The same in a worker, where each read of a hot row would only prolong a join.
+pub const BACKGROUND_READS: u32 = CONFIRMING_READS + 1;
 
 /// The hashes of a row's key and of its values. Each node lists its rows in this order.
 pub type RowHash = (i64, i64);
+
+/// The buckets whose sums differ, given each node's `bucket:sum` entries between spaces. `None` if one is malformed.
+pub fn differing_buckets(sums: [&str; 2]) -> Option<Vec<u32>> {
+    if sums[0] == sums[1] {
+        return Some(Vec::new());
+    }
+    let [one, other] = sums.map(|sums| sums.split_terminator(' ').collect::<BTreeSet<_>>());
+    let bucket = |entry: &&str| entry.split_once(':')?.0.parse().ok();
+    let buckets: Option<BTreeSet<u32>> = one.symmetric_difference(&other).map(bucket).collect();
+    Some(buckets?.into_iter().collect())
+}
 
 /// Which of two ordered listings advance, given their next rows. A row that advances alone is suspect.
 pub fn advance(next: [Option<RowHash>; 2]) -> [bool; 2] {
@@ -102,6 +122,17 @@ mod tests {
         assert_eq!(findings(&[missing, [(9, 1), (5, 1)]]), [Open, Equal]);
         let rewritten = [(0, 0), (6, 1)];
         assert_eq!(findings(&[missing, missing, rewritten, rewritten]), [Open; 4]);
+    }
+
+    #[test]
+    fn a_bucket_differs_by_its_sum_or_its_absence() {
+        assert_eq!(
+            differing_buckets(["1:5 2:-7 10:3", "2:-7 3:0 10:4"]),
+            Some(vec![1, 3, 10])
+        );
+        assert_eq!(differing_buckets(["", "2:1"]), Some(vec![2]));
+        assert_eq!(differing_buckets(["2:1", "2:1"]), Some(vec![]));
+        assert_eq!(differing_buckets(["", "x"]), None);
     }
 
     #[test]

@@ -1,0 +1,115 @@
+//! Failure story: a node joins with other rows than its source, and nothing says so; or a survivor that lacks a few changes
+//! of a dead node copies all its tables, which stops writes to them.
+
+use anyhow::Result;
+
+use super::support::{await_hold, call, hold_before, join, prepare_holds, wait_ready};
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::{sql, template};
+use crate::runner::scenario::{Scenario, Stage};
+use crate::scenarios::conflict::table_diff::{plant, with_writers};
+use crate::scenarios::quarantine::basic::expect;
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "join_compared",
+        "a join hides that the new node differs from its source, or never ends because of that",
+        joined,
+    ),
+    Scenario::new(
+        "part_dead_repaired",
+        "a survivor copies a table that a repair could make equal, or stays different",
+        parted,
+    )
+    .full_only(),
+];
+
+fn found(cluster: &Cluster, tables: &str) -> Result<()> {
+    let first = cluster.node(1)?;
+    template::use_ready_database(first, &cluster.database)?;
+    cluster.create_node(first)?;
+    first.exec(
+        &cluster.database,
+        &format!("{tables}; SELECT * FROM ha.repset_add_tables('default', 'public.*')"),
+    )
+}
+
+fn joined(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(2))?;
+    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    found(
+        &cluster,
+        "CREATE TABLE damaged (id int PRIMARY KEY); INSERT INTO damaged VALUES (1), (2);
+         CREATE TABLE intact AS TABLE damaged; ALTER TABLE intact ADD PRIMARY KEY (id)",
+    )?;
+    prepare_holds(&cluster, two)?;
+    hold_before(&cluster, two, "compare")?;
+    two.exec(database, &call(&cluster, 2, 1)?)?;
+    await_hold(&cluster, two, "compare")?;
+    plant(&cluster, one, "INSERT INTO damaged VALUES (3)")?;
+    hold_before(&cluster, two, "")?;
+    wait_ready(&cluster, two)?;
+
+    let on_two = |query: &str, wanted: &str| expect(two, &cluster, query, wanted);
+    on_two(
+        "SELECT relation, node_name, state, differences FROM ha.comparisons ORDER BY relation::text",
+        "damaged | n1 | different | 1\nintact | n1 | equal | 0",
+    )?;
+    on_two(
+        "SELECT DISTINCT severity, message FROM ha.events WHERE kind = 'compare'",
+        "warning | compared with node \"n1\": 1 row differs in public.damaged",
+    )?;
+    let finding = "SELECT ok, found FROM ha.doctor() WHERE check_name = 'node n1: rows'";
+    on_two(finding, "f | 1 row differs in public.damaged")?;
+    on_two(
+        "SELECT action FROM ha.table_repair('damaged', 'n1', false)",
+        "insert",
+    )?;
+    on_two("SELECT count(*) FROM ha.table_diff('damaged')", "0")?;
+    on_two(finding, "t | no differences in 2 tables")
+}
+
+fn parted(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(3))?;
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    let database = cluster.database.as_str();
+    found(
+        &cluster,
+        "CREATE TABLE accounts (id int PRIMARY KEY, n int, filler text);
+         INSERT INTO accounts SELECT g, 0, '' FROM generate_series(1, 8000) g;
+         CREATE TABLE notes (id int PRIMARY KEY, account int REFERENCES accounts);
+         CREATE TABLE log (line text);
+         CREATE TABLE names (id int PRIMARY KEY, name text UNIQUE); INSERT INTO names VALUES (1, 'a'), (2, 'b')",
+    )?;
+    join(&cluster, 2, 1)?;
+    join(&cluster, 3, 1)?;
+    two.exec(database, "SELECT ha.sub_disable('from_n3')")?;
+    // The writers use the first 6000 keys. Swapped unique values cannot be repaired row by row.
+    three.exec(
+        database,
+        "UPDATE accounts SET filler = 'late' WHERE id BETWEEN 7001 AND 7100; DELETE FROM accounts WHERE id > 7900;
+         INSERT INTO accounts VALUES (9000, 0, 'late'); INSERT INTO notes VALUES (1, 9000); INSERT INTO log VALUES ('late');
+         UPDATE names SET name = 'c' WHERE id = 1; UPDATE names SET name = 'a' WHERE id = 2;
+         UPDATE names SET name = 'b' WHERE id = 1",
+    )?;
+    cluster.sync(3, 1)?;
+    three.kill_server()?;
+    let increments = with_writers(stage, &cluster, &[one, two], || {
+        two.exec(database, "SELECT ha.node_part('n3', force => true)")
+    })?;
+    cluster.sync(1, 2)?;
+    cluster.sync(2, 1)?;
+    for table in ["accounts", "notes", "log", "names"] {
+        let checksum = format!("SELECT count(*), sum(hashtext(t::text)) FROM {table} t");
+        expect(
+            two,
+            &cluster,
+            &checksum,
+            &sql::show(&one.rows(database, &checksum)?),
+        )?;
+    }
+    let totals = "SELECT sum(n), count(*) FILTER (WHERE filler = 'late'), count(*) FILTER (WHERE id > 7900) FROM accounts";
+    expect(two, &cluster, totals, &format!("{increments} | 101 | 1"))?;
+    let copied = "SELECT string_agg(relname, ' ' ORDER BY relname) FROM ha.subscription_tables WHERE existing_rows = 'truncate'";
+    expect(two, &cluster, copied, "log names")
+}
