@@ -12,6 +12,7 @@
 
 mod backup;
 mod cluster;
+mod compare;
 mod copy;
 mod cpu;
 mod drain;
@@ -229,16 +230,18 @@ enum StandaloneBench {
     Router,
     Backup,
     Cluster,
+    Compare,
 }
 
 impl StandaloneBench {
-    const ALL: [(&'static str, StandaloneBench); 6] = [
+    const ALL: [(&'static str, StandaloneBench); 7] = [
         ("failover", StandaloneBench::Failover),
         ("overhead", StandaloneBench::Overhead),
         ("idle", StandaloneBench::Idle),
         ("router", StandaloneBench::Router),
         ("backup", StandaloneBench::Backup),
         ("cluster", StandaloneBench::Cluster),
+        ("compare", StandaloneBench::Compare),
     ];
 }
 
@@ -265,6 +268,12 @@ fn measure_standalone(arguments: &BenchArguments, parts: &[StandaloneBench]) -> 
                 overhead::run(&prefix, &user, &directory.path, rounds)?
             }
             StandaloneBench::Cluster => cluster::run(&prefix, &user, &directory.path)?,
+            StandaloneBench::Compare => compare::run(
+                &prefix,
+                &user,
+                &directory.path,
+                arguments.rounds.unwrap_or(ROUNDS),
+            )?,
             StandaloneBench::Router => router::run(
                 &prefix,
                 &user,
