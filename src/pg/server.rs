@@ -269,6 +269,39 @@ pub(crate) fn holds_rows(table: pg_sys::Oid) -> bool {
     }
 }
 
+/// The number of blocks of an ordinary table. The lock is kept, as a query's would be.
+pub(crate) fn blocks_of(table: pg_sys::Oid) -> u32 {
+    // SAFETY: in a transaction; raises if there is no such table.
+    unsafe {
+        let relation = pg_sys::table_open(table, pg_sys::AccessShareLock as i32);
+        let blocks = pg_sys::RelationGetNumberOfBlocksInFork(relation, pg_sys::ForkNumber::MAIN_FORKNUM);
+        pg_sys::table_close(relation, pg_sys::NoLock as i32);
+        blocks
+    }
+}
+
+/// Whether a relation has no partitions and no deferrable index. The lock is kept, as a query's would be.
+pub(crate) fn has_only_immediate_indexes(table: pg_sys::Oid) -> bool {
+    let lock = pg_sys::AccessShareLock as i32;
+    // SAFETY: in a transaction; raises if there is no such table. The list is a copy, and each index is read while it
+    // is open.
+    unsafe {
+        let relation = pg_sys::table_open(table, lock);
+        let list = pg_sys::RelationGetIndexList(relation);
+        let count = list.as_ref().map_or(0, |list| list.length);
+        let only = (*(*relation).rd_rel).relkind as u8 == pg_sys::RELKIND_RELATION
+            && (0..count).all(|position| {
+                let index = pg_sys::index_open(pg_sys::list_nth_oid(list, position), lock);
+                let immediate = (*(*index).rd_index).indimmediate;
+                pg_sys::index_close(index, lock);
+                immediate
+            });
+        pg_sys::list_free(list);
+        pg_sys::table_close(relation, pg_sys::NoLock as i32);
+        only
+    }
+}
+
 /// Makes every process, and with the commit every running decoding session at the same WAL position, look at the
 /// table's definition again. The relation must exist.
 pub(crate) fn invalidate_relation(relation: pg_sys::Oid) {

@@ -42,9 +42,9 @@ pub(crate) fn published(
               WHERE ($1 = '' AND $2 = '' OR n.nspname = $1 AND c.relname = $2) \
                 AND EXISTS (SELECT FROM wanted w WHERE w.relid = c.oid AND w.replicate_insert \
                                AND (w.include_partitions OR c.relkind <> 'p')) \
-                AND NOT EXISTS (SELECT FROM pg_catalog.pg_partition_ancestors(c.oid) a \
-                                  JOIN wanted w ON w.relid = a.relid \
-                                 WHERE a.relid <> c.oid AND w.include_partitions) \
+                AND NOT (c.relispartition AND EXISTS (SELECT FROM pg_catalog.pg_partition_ancestors(c.oid) a \
+                                                        JOIN wanted w ON w.relid = a.relid \
+                                                       WHERE a.relid <> c.oid AND w.include_partitions)) \
               ORDER BY 1, 2",
             tables::wanted(sets)
         ),
@@ -67,9 +67,7 @@ pub(crate) fn published(
 
 /// Requests the initial copy of these tables.
 pub(super) fn request_copies(subscription_id: i32, found: &[NewTable]) -> SqlResult<()> {
-    for table in found {
-        tables::request_copy(subscription_id, table, ExistingRows::Refuse, None)?;
-    }
+    tables::request_copies(subscription_id, found, ExistingRows::Refuse, None)?;
     Ok(())
 }
 

@@ -38,23 +38,24 @@ pub(crate) fn here() -> Result<Vec<NodeProgress>, Error> {
     )
 }
 
-/// Records, in the transaction that copies a table, how far the copy includes other nodes' changes.
-pub(crate) fn record(table_id: i32, progress: &[NodeProgress]) -> Result<(), Error> {
+/// Records, in the transaction that copies these tables, how far the copy includes other nodes' changes.
+pub(crate) fn record(table_ids: &[i32], progress: &[NodeProgress]) -> Result<(), Error> {
     execute(
-        "DELETE FROM ha.copied_progress WHERE table_id = $1",
-        &[table_id.into()],
+        "DELETE FROM ha.copied_progress WHERE table_id = ANY ($1)",
+        &[table_ids.to_vec().into()],
     )?;
     execute(
         "DELETE FROM ha.subscription_tables old USING ha.subscription_tables new \
-          WHERE new.table_id = $1 AND old.subscription_id IS NULL AND (old.nspname, old.relname) = (new.nspname, new.relname)",
-        &[table_id.into()],
+          WHERE new.table_id = ANY ($1) AND old.subscription_id IS NULL \
+            AND (old.nspname, old.relname) = (new.nspname, new.relname)",
+        &[table_ids.to_vec().into()],
     )?;
     for known in progress {
         execute(
             "INSERT INTO ha.copied_progress (table_id, node_id, node_uid, lsn, replication_sets) \
-             VALUES ($1, $2, $3::uuid, '0/0'::pg_lsn + $4::numeric, $5::text[])",
+             SELECT pg_catalog.unnest($1), $2, $3::uuid, '0/0'::pg_lsn + $4::numeric, $5::text[]",
             &[
-                table_id.into(),
+                table_ids.to_vec().into(),
                 known.node_id.into(),
                 known.node_uid.as_str().into(),
                 known.lsn.cast_signed().into(),

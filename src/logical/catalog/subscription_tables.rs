@@ -142,23 +142,30 @@ pub(crate) fn set_ready(table_ids: &[i32]) -> Result<usize, Error> {
     )
 }
 
-/// Marks the table as copied up to `lsn`, in the transaction that copies its rows. False if the copy is no longer
-/// wanted.
-pub(crate) fn set_copied(table_id: i32, lsn: u64, rows: u64, bytes: u64) -> Result<bool, Error> {
+/// The size of a table's finished copy.
+pub(crate) struct CopiedTable {
+    pub(crate) table_id: i32,
+    pub(crate) rows: u64,
+    pub(crate) bytes: u64,
+}
+
+/// Marks the tables as copied up to `lsn`, in the transaction that copies their rows. False if one of the copies is no
+/// longer wanted.
+pub(crate) fn set_copied(tables: &[CopiedTable], lsn: u64) -> Result<bool, Error> {
+    let ids: Vec<i32> = tables.iter().map(|table| table.table_id).collect();
+    let rows: Vec<i64> = tables.iter().map(|table| table.rows.cast_signed()).collect();
+    let bytes: Vec<i64> = tables.iter().map(|table| table.bytes.cast_signed()).collect();
     let touched = execute(
         "UPDATE ha.subscription_tables \
-            SET state = 'catchup', sync_lsn = '0/0'::pg_lsn + $2::numeric, copy_rows = $3, copy_bytes = $4, \
+            SET state = 'catchup', sync_lsn = '0/0'::pg_lsn + $2::numeric, \
+                copy_rows = $3[pg_catalog.array_position($1, table_id)], \
+                copy_bytes = $4[pg_catalog.array_position($1, table_id)], \
                 copied_at = pg_catalog.clock_timestamp(), copied_lsn = '0/0'::pg_lsn + $2::numeric, failed = false, \
                 last_error = NULL \
-          WHERE table_id = $1 AND state = 'init'",
-        &[
-            table_id.into(),
-            lsn.cast_signed().into(),
-            rows.cast_signed().into(),
-            bytes.cast_signed().into(),
-        ],
+          WHERE table_id = ANY ($1) AND state = 'init'",
+        &[ids.into(), lsn.cast_signed().into(), rows.into(), bytes.into()],
     )?;
-    Ok(touched == 1)
+    Ok(touched == tables.len())
 }
 
 /// Records a failed copy. `failed`: the error is permanent, as opposed to a provider that cannot be reached. True if
@@ -250,18 +257,20 @@ pub(crate) struct CopiedMessage {
     pub(crate) name: String,
 }
 
-/// Announces that the current transaction copied a table which other nodes may receive from here. A partition is
+/// Announces that the current transaction copied tables which other nodes may receive from here. A partition is
 /// announced under the names of its ancestors too.
-pub(crate) fn emit_copied(table: &PendingTable) -> Result<(), Error> {
+pub(crate) fn emit_copied(tables: &[&PendingTable]) -> Result<(), Error> {
+    let names: Vec<String> = tables.iter().map(|table| table.qualified_name()).collect();
     let messages = read(
-        "SELECT n.nspname::text, c.relname::text, pg_catalog.array_agg(s.set_name::text) \
+        "WITH copied AS (SELECT pg_catalog.to_regclass(name) AS relid FROM pg_catalog.unnest($1) name) \
+         SELECT n.nspname::text, c.relname::text, pg_catalog.array_agg(s.set_name::text) \
            FROM ha.replication_set_tables t JOIN ha.replication_sets s USING (set_id) \
            JOIN pg_catalog.pg_class c ON c.oid = t.relation \
            JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
-          WHERE t.relation = ANY (ARRAY(SELECT pg_catalog.to_regclass($1) \
-                                  UNION SELECT relid FROM pg_catalog.pg_partition_ancestors(pg_catalog.to_regclass($1)))) \
+          WHERE t.relation = ANY (ARRAY(SELECT relid FROM copied \
+                                  UNION SELECT a.relid FROM copied, pg_catalog.pg_partition_ancestors(copied.relid) a)) \
           GROUP BY 1, 2",
-        &[table.qualified_name().into()],
+        &[names.into()],
         |row| {
             Ok(CopiedMessage {
                 schema: row.get(1)?,
@@ -297,29 +306,41 @@ pub(crate) fn request_copy(
     existing: ExistingRows,
     since: Option<u64>,
 ) -> Result<bool, Error> {
-    let asked = write(
+    Ok(request_copies(subscription_id, std::slice::from_ref(table), existing, since)? > 0)
+}
+
+/// As [`request_copy`], for distinct tables. Returns how many were requested.
+pub(crate) fn request_copies(
+    subscription_id: i32,
+    tables: &[NewTable],
+    existing: ExistingRows,
+    since: Option<u64>,
+) -> Result<usize, Error> {
+    let schemas: Vec<String> = tables.iter().map(|table| table.schema.clone()).collect();
+    let names: Vec<String> = tables.iter().map(|table| table.name.clone()).collect();
+    let rows: Vec<i64> = tables.iter().map(|table| table.expected_rows).collect();
+    let bytes: Vec<i64> = tables.iter().map(|table| table.expected_bytes).collect();
+    execute(
         "INSERT INTO ha.subscription_tables AS t \
-             (subscription_id, nspname, relname, existing_rows, expected_rows, expected_bytes) \
-         VALUES ($1, $2::text::name, $3::text::name, $4, $5, $6) \
+             (subscription_id, existing_rows, nspname, relname, expected_rows, expected_bytes) \
+         SELECT $1, $4, * FROM ROWS FROM (pg_catalog.unnest($2::name[]), pg_catalog.unnest($3::name[]), \
+                                          pg_catalog.unnest($5), pg_catalog.unnest($6)) wanted \
          ON CONFLICT (subscription_id, nspname, relname) DO UPDATE \
             SET state = 'init', existing_rows = excluded.existing_rows, sync_lsn = NULL, copy_rows = 0, \
                 copy_bytes = 0, expected_rows = excluded.expected_rows, expected_bytes = excluded.expected_bytes, \
                 asked_at = pg_catalog.now(), attempts = 0, failed = false, last_error = NULL \
           WHERE $7::bigint IS NULL \
-             OR t.state <> 'init' AND (t.copied_lsn IS NULL OR t.copied_lsn < '0/0'::pg_lsn + $7::numeric) \
-         RETURNING true",
+             OR t.state <> 'init' AND (t.copied_lsn IS NULL OR t.copied_lsn < '0/0'::pg_lsn + $7::numeric)",
         &[
             subscription_id.into(),
-            table.schema.as_str().into(),
-            table.name.as_str().into(),
+            schemas.into(),
+            names.into(),
             existing.as_str().into(),
-            table.expected_rows.into(),
-            table.expected_bytes.into(),
+            rows.into(),
+            bytes.into(),
             since.map(u64::cast_signed).into(),
         ],
-        |_| Ok(()),
-    )?;
-    Ok(!asked.is_empty())
+    )
 }
 
 /// Invalidates positions after `fork`, where the timeline of the provider's next primary begins: its new changes would

@@ -33,7 +33,7 @@ pub(super) fn copy_row_versions(
         bgworker::with_latest_snapshot(|| row_versions::remove_all(key.relation))?;
         bgworker::with_latest_snapshot(|| parked_rows::remove_all(key.relation))?;
     }
-    let has_parked_rows = copy_parked_rows(described, &key, connection)?;
+    let has_parked_rows = described.has_parked_rows && copy_parked_rows(described, &key, connection)?;
     // Tombstones distinguish the row generations of merge columns, even between two nodes.
     if snapshot.others || !target.merges.is_empty() {
         copy_tombstones(work, described, &key, connection, snapshot)?;

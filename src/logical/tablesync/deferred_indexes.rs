@@ -63,6 +63,9 @@ pub(crate) fn defer(table: Oid) -> Result<Vec<Oid>, Error> {
 /// The deferrable unique and exclusion constraints of a table and its partitions, each with whether [`duplicate`] can
 /// check it. The server checks them with triggers, which do not fire for copied rows. [`build`] checks all of them.
 pub(crate) fn unchecked(table: Oid) -> Result<Vec<(Oid, bool)>, Error> {
+    if server::has_only_immediate_indexes(table) {
+        return Ok(Vec::new());
+    }
     read(
         &format!(
             "SELECT i.indexrelid, NOT i.indisexclusion \

@@ -5,6 +5,7 @@ mod catchup;
 mod conflict_metadata;
 mod copy;
 mod deferred_indexes;
+mod describe;
 mod provider;
 pub(crate) mod schema_dump;
 mod wait_for_provider;

@@ -1,22 +1,20 @@
 //! The queries that the tablesync worker runs on the provider.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use pg_ha_model::NodeId;
 use pg_ha_replication::origin::dedup::TableShape;
 use pg_ha_replication::origin::sync_progress::{self, AppliedAfter};
-use pgrx::pg_sys;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 
 use super::copy::Format;
 use super::worker::Failure;
 use crate::logical::apply::conflict::row_versions::KeyExpression;
-use crate::logical::apply::exec::target::{RemoteColumn, RemoteTable, Target};
+use crate::logical::apply::exec::target::{RemoteTable, Target};
 use crate::logical::catalog::copied_progress::{self, NodeProgress};
 use crate::logical::catalog::origins;
-use crate::logical::catalog::subscription_tables::{PendingTable, wanted};
 use crate::logical::catalog::tombstones::{ForcePruned, micros};
 use crate::node::peer::connection::literal;
 use crate::pg::relation::with_partitions;
@@ -26,10 +24,11 @@ use crate::pg::walreceiver::{Connection, StreamError};
 pub(super) struct ProviderTable {
     pub(super) table: Rc<RemoteTable>,
     /// An ordinary table, whose children by inheritance are tables of their own.
-    only: bool,
-    oid: u32,
+    pub(super) only: bool,
+    pub(super) oid: u32,
     /// Which rows are sent; None: all.
-    condition: Option<String>,
+    pub(super) condition: Option<String>,
+    pub(super) has_parked_rows: bool,
     pub(super) server_version: u32,
 }
 
@@ -205,117 +204,6 @@ pub(super) fn progress_at(
     Ok(progress)
 }
 
-/// Describes the table as of the snapshot, with the columns and rows that the stream sends.
-pub(super) fn describe(
-    connection: &mut Connection,
-    table: &PendingTable,
-    sets: &[String],
-) -> Result<ProviderTable, Failure> {
-    let query = format!(
-        "SELECT c.oid::bigint::text, c.relkind::text, pg_catalog.current_setting('server_version_num') \
-           FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
-          WHERE n.nspname = {} AND c.relname = {}",
-        literal(&table.schema),
-        literal(&table.name)
-    );
-    let mut rows = connection.query(&query, 3).map_err(Failure::Refused)?;
-    let row = rows.pop().ok_or(Failure::TableMissing)?;
-    let (oid, kind, server_version) = (number::<u32>(&row, 0)?, text(&row, 1)?, number(&row, 2)?);
-    if !matches!(kind, "r" | "p") {
-        return Err(Failure::NoTable);
-    }
-    let wanted = wanted(sets);
-    // An ancestor that is published with its partitions.
-    let above = format!(
-        "WITH {wanted} SELECT a.relid::regclass::text FROM pg_catalog.pg_partition_ancestors({oid}) a \
-           JOIN wanted w ON w.relid = a.relid WHERE a.relid <> {oid} AND w.include_partitions LIMIT 1"
-    );
-    if let Some(row) = connection.query(&above, 1).map_err(Failure::Refused)?.pop() {
-        return Err(Failure::PartOf(text(&row, 0)?.to_owned()));
-    }
-    Ok(ProviderTable {
-        condition: condition(connection, &wanted, oid)?,
-        table: Rc::new(RemoteTable {
-            namespace: table.schema.clone(),
-            name: table.name.clone(),
-            full_identity: false,
-            columns: columns(connection, &wanted, oid)?,
-        }),
-        only: kind == "r",
-        oid,
-        server_version,
-    })
-}
-
-/// The row filter: a row is sent if it passes the filter of any set that contains the table or the row's partition.
-/// None means all rows.
-fn condition(connection: &mut Connection, wanted: &str, oid: u32) -> Result<Option<String>, Failure> {
-    let query = format!(
-        "WITH {wanted} SELECT w.relid::bigint::text, w.row_filter FROM wanted w JOIN pg_catalog.pg_class c ON c.oid = w.relid \
-          WHERE w.replicate_insert AND (w.include_partitions OR c.relkind <> 'p') \
-            AND w.relid = ANY ({})",
-        with_partitions(&oid.to_string())
-    );
-    let memberships = connection.query(&query, 2).map_err(Failure::Refused)?;
-    let mut conditions = Vec::new();
-    let mut published = false;
-    for membership in &memberships {
-        let whole = number::<u32>(membership, 0)? == oid;
-        let filter = membership.get(1).and_then(Option::as_deref);
-        published |= whole;
-        match (whole, filter) {
-            (true, None) => return Ok(None),
-            (true, Some(filter)) => conditions.push(format!("({filter})")),
-            (false, filter) => conditions.push(format!(
-                "(tableoid IN (SELECT relid FROM pg_catalog.pg_partition_tree({})) AND ({}))",
-                text(membership, 0)?,
-                filter.unwrap_or("true")
-            )),
-        }
-    }
-    if published {
-        Ok(Some(conditions.join(" OR ")))
-    } else {
-        Err(Failure::NotPublished)
-    }
-}
-
-/// The columns that the sets send: those of the lists, with the key where rows have to be found again.
-fn columns(connection: &mut Connection, wanted: &str, oid: u32) -> Result<Vec<RemoteColumn>, Failure> {
-    let query = format!(
-        "WITH {wanted} \
-         SELECT a.attname::text, a.atttypid::bigint::text, n.nspname || '.' || t.typname, a.atttypmod::text \
-           FROM pg_catalog.pg_attribute a JOIN pg_catalog.pg_class c ON c.oid = a.attrelid \
-           JOIN pg_catalog.pg_type t ON t.oid = a.atttypid \
-           JOIN pg_catalog.pg_namespace n ON n.oid = t.typnamespace \
-          WHERE a.attrelid = {oid} AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = '' \
-            AND EXISTS (SELECT FROM wanted w \
-                         WHERE w.relid = a.attrelid \
-                           AND (w.columns IS NULL OR a.attname::text = ANY (w.columns) \
-                                OR w.needs_key AND (c.relreplident = 'f' OR EXISTS \
-                                   (SELECT FROM pg_catalog.pg_index i \
-                                     WHERE i.indrelid = c.oid AND a.attnum = ANY (i.indkey) \
-                                       AND (c.relreplident = 'd' AND i.indisprimary \
-                                            OR c.relreplident = 'i' AND i.indisreplident))))) \
-          ORDER BY a.attnum"
-    );
-    connection
-        .query(&query, 4)
-        .map_err(Failure::Refused)?
-        .into_iter()
-        .map(|row| {
-            Ok(RemoteColumn {
-                name: text(&row, 0)?.to_owned(),
-                type_oid: pg_sys::Oid::from_u32(number(&row, 1)?),
-                type_name: text(&row, 2)?.to_owned(),
-                typmod: number(&row, 3)?,
-                key: false,
-                counted: true,
-            })
-        })
-        .collect()
-}
-
 impl ProviderTable {
     /// Fails if the provider has quarantined changes of the table, from any origin. They count as applied there, so
     /// neither the copy nor a stream would deliver them.
@@ -370,25 +258,6 @@ impl ProviderTable {
         rows.iter()
             .map(|row| Ok((number(row, 0)?, text(row, 1)?.to_owned())))
             .collect()
-    }
-
-    /// The table or partitions that were rewritten or truncated since the snapshot, and an LSN before which that was
-    /// committed (the server flushes such a commit before it is visible). Rewritten rows are invisible to the snapshot,
-    /// so the copy has none of them. Call this while the copy has the table locked.
-    pub(super) fn rewritten(&self, connection: &mut Connection) -> Result<(HashSet<String>, u64), Failure> {
-        let query = format!(
-            "SELECT pg_catalog.format('%I.%I', n.nspname, c.relname), pg_catalog.pg_current_wal_flush_lsn()::text \
-               FROM pg_catalog.unnest({}) o \
-               JOIN pg_catalog.pg_class c ON c.oid = o JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
-              WHERE c.relkind = 'r' AND c.relfilenode <> pg_catalog.pg_relation_filenode(c.oid)",
-            with_partitions(&self.oid.to_string())
-        );
-        let (mut names, mut before) = (HashSet::new(), 0);
-        for row in &connection.query(&query, 2).map_err(Failure::Refused)? {
-            names.insert(text(row, 0)?.to_owned());
-            before = before.max(position(row, 1)?);
-        }
-        Ok((names, before))
     }
 
     /// The COPY that sends up to `limit` versions of the newest rows within the horizon, as rows of `ha.row_versions`.
@@ -552,29 +421,29 @@ fn tombstones_subquery(provider: NodeId) -> String {
     )
 }
 
-type Row = Vec<Option<String>>;
+pub(super) type Row = Vec<Option<String>>;
 
-fn one(rows: Vec<Row>) -> Result<Row, Failure> {
+pub(super) fn one(rows: Vec<Row>) -> Result<Row, Failure> {
     rows.into_iter()
         .next()
         .ok_or_else(|| Failure::InvalidResponse("the query returned no rows".to_owned()))
 }
 
-fn text(row: &Row, column: usize) -> Result<&str, Failure> {
+pub(super) fn text(row: &Row, column: usize) -> Result<&str, Failure> {
     row.get(column)
         .and_then(Option::as_deref)
         .ok_or_else(|| Failure::InvalidResponse(format!("column {column} is null or missing")))
 }
 
 /// A position in the WAL.
-fn position(row: &Row, column: usize) -> Result<u64, Failure> {
+pub(super) fn position(row: &Row, column: usize) -> Result<u64, Failure> {
     let parsed = text(row, column)?.parse::<pg_ha_model::Lsn>();
     parsed
         .map(|lsn| lsn.0)
         .map_err(|error| Failure::InvalidResponse(error.to_string()))
 }
 
-fn number<T: std::str::FromStr>(row: &Row, column: usize) -> Result<T, Failure> {
+pub(super) fn number<T: std::str::FromStr>(row: &Row, column: usize) -> Result<T, Failure> {
     let text = text(row, column)?;
     text.parse()
         .map_err(|_| Failure::InvalidResponse(format!("\"{text}\" is not a number")))

@@ -64,7 +64,7 @@ pub(crate) fn dump(dsn: &str, roles: &[String]) -> Result<String, DumpError> {
         if let Some(status) = running.try_wait().map_err(DumpError::Output)? {
             break status;
         }
-        latch::pause(Duration::from_millis(20));
+        latch::pause(Duration::from_millis(5));
     };
     if !status.success() {
         let stderr = read_all(&mut errors)?;

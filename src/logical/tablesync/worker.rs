@@ -22,8 +22,8 @@ use pgrx::prelude::*;
 
 use super::catchup::CatchUp;
 use super::copy::{self as copy_in, Format};
-use super::provider::{self, SnapshotInfo};
-use super::{conflict_metadata, deferred_indexes, wait_for_provider};
+use super::provider::{self, ProviderTable, SnapshotInfo};
+use super::{conflict_metadata, deferred_indexes, describe, wait_for_provider};
 use crate::guc;
 use crate::logical::apply::conflict::row_versions;
 use crate::logical::apply::error::context_sentence;
@@ -32,7 +32,9 @@ use crate::logical::apply::exec::target::Target;
 use crate::logical::apply::exec::truncate::delete_rows;
 use crate::logical::apply::exec::{self, ApplyError};
 use crate::logical::apply::toast_fetch::ToastFetchError;
-use crate::logical::catalog::subscription_tables::{self as catalog, ExistingRows, PendingTable};
+use crate::logical::catalog::subscription_tables::{
+    self as catalog, CopiedTable, ExistingRows, PendingTable,
+};
 use crate::logical::catalog::worker_config::{self, PlannedSubscription};
 use crate::logical::catalog::worker_errors::{not_a_node, origin_not_created};
 use crate::logical::catalog::{copied_progress, origins};
@@ -394,11 +396,7 @@ fn sync_tables(work: &SyncJob, connection: &mut Connection) -> Result<(), Failur
     let start = snapshot.start;
     let mut progress =
         wait_for_provider::of_third_nodes(work, provider::progress_at(connection, start, &before)?);
-    for (number, piece) in work.pieces.iter().enumerate() {
-        work.at.set(Some(number));
-        copy_rows(work, piece, connection, &snapshot)?;
-    }
-    work.at.set(None);
+    copy_tables(work, connection, &snapshot)?;
     connection.command("COMMIT").map_err(Failure::Refused)?;
 
     let end = CatchUp::new(work, &snapshot, &mut progress).run(connection, &slot)?;
@@ -406,22 +404,20 @@ fn sync_tables(work: &SyncJob, connection: &mut Connection) -> Result<(), Failur
     clock::raise(snapshot.now);
     // The applier is waiting now: restart rather than wait for a session that has locked the catalog row.
     bgworker::set(c"lock_timeout", c"2s");
-    for piece in &work.pieces {
-        let (rows, bytes) = (piece.copy.rows.load(Relaxed), piece.copy.bytes.load(Relaxed));
-        let noted =
-            bgworker::with_latest_snapshot(|| catalog::set_copied(piece.table.table_id, end, rows, bytes))?;
-        if !noted {
-            return Err(Failure::Canceled);
-        }
-        bgworker::with_latest_snapshot(|| copied_progress::record(piece.table.table_id, &progress))?;
+    let copied = work.pieces.iter().map(|piece| CopiedTable {
+        table_id: piece.table.table_id,
+        rows: piece.copy.rows.load(Relaxed),
+        bytes: piece.copy.bytes.load(Relaxed),
+    });
+    let copied: Vec<CopiedTable> = copied.collect();
+    if !bgworker::with_latest_snapshot(|| catalog::set_copied(&copied, end))? {
+        return Err(Failure::Canceled);
     }
+    let ids: Vec<i32> = copied.iter().map(|table| table.table_id).collect();
+    bgworker::with_latest_snapshot(|| copied_progress::record(&ids, &progress))?;
     bgworker::set(c"lock_timeout", c"0");
     commit(work, snapshot.horizon)?;
-    let rows: u64 = work
-        .pieces
-        .iter()
-        .map(|piece| piece.copy.rows.load(Relaxed))
-        .sum();
+    let rows: u64 = copied.iter().map(|table| table.rows).sum();
     log!(
         "pg_ha copied {} of subscription \"{}\": {rows} rows as of {}, with changes up to {}",
         work.describe(),
@@ -432,14 +428,32 @@ fn sync_tables(work: &SyncJob, connection: &mut Connection) -> Result<(), Failur
     Ok(())
 }
 
+/// The rows of all tables, as of the snapshot.
+fn copy_tables(work: &SyncJob, connection: &mut Connection, snapshot: &SnapshotInfo) -> Result<(), Failure> {
+    let described = describe::describe(connection, &work.tables(), &work.subscription.replication_sets)?;
+    let mut oids = Vec::new();
+    for (number, (piece, described)) in work.pieces.iter().zip(described).enumerate() {
+        work.at.set(Some(number));
+        let described = described?;
+        copy_rows(work, piece, &described, connection, snapshot)?;
+        oids.push(described.oid);
+    }
+    work.at.set(None);
+    for (piece, (rewritten, before)) in work.pieces.iter().zip(describe::rewritten(connection, &oids)?) {
+        piece.rewritten.replace(rewritten);
+        piece.rewritten_before.set(before);
+    }
+    Ok(())
+}
+
 /// The rows of one table, as of the snapshot.
 fn copy_rows(
     work: &SyncJob,
     piece: &SyncTable,
+    described: &ProviderTable,
     connection: &mut Connection,
     snapshot: &SnapshotInfo,
 ) -> Result<(), Failure> {
-    let described = provider::describe(connection, &piece.table, &work.subscription.replication_sets)?;
     if snapshot.quarantine {
         described.require_applied(connection)?;
     }
@@ -453,7 +467,7 @@ fn copy_rows(
         // Processes that wait for this table must reload its conflict metadata.
         server::invalidate_relation(target.oid);
     }
-    prepare_table(&piece.table)?;
+    prepare_table(&piece.table, &target)?;
     let deferred = if piece.table.expected_bytes >= MIN_BYTES_TO_DEFER_INDEXES {
         bgworker::with_latest_snapshot(|| deferred_indexes::defer(target.oid))?
     } else {
@@ -481,10 +495,7 @@ fn copy_rows(
         piece.copy.bytes.fetch_add(bytes as u64, Relaxed);
     })?;
     piece.copy.rows.store(rows, Relaxed);
-    let (rewritten, before) = described.rewritten(connection)?;
-    piece.rewritten.replace(rewritten);
-    piece.rewritten_before.set(before);
-    conflict_metadata::copy_row_versions(work, piece, &described, &target, connection, snapshot)?;
+    conflict_metadata::copy_row_versions(work, piece, described, &target, connection, snapshot)?;
     drop(target);
     if !unchecked.is_empty() || !deferred.is_empty() {
         piece.copy.set_phase(SyncPhase::Indexing);
@@ -508,9 +519,11 @@ fn copy_rows(
 }
 
 /// Handles the rows that the table already has.
-fn prepare_table(table: &PendingTable) -> Result<(), Failure> {
+fn prepare_table(table: &PendingTable, target: &Target) -> Result<(), Failure> {
     let name = table.qualified_name();
     bgworker::with_latest_snapshot(|| match table.existing_rows {
+        // A new table needs no query.
+        ExistingRows::Refuse if !target.partitioned && server::blocks_of(target.oid) == 0 => Ok(()),
         ExistingRows::Refuse if catalog::holds_rows(&name)? || !delete_rows::shrink(&name)? => {
             Err(Failure::NotEmpty)
         }
@@ -523,9 +536,7 @@ fn prepare_table(table: &PendingTable) -> Result<(), Failure> {
 /// Commits under the provider's tablesync origin with the conflict horizon as commit time: rows without a recorded
 /// version are older. Workers serialize here, since only one process at a time can set up a replication origin.
 pub(crate) fn commit(work: &SyncJob, horizon: i64) -> Result<(), Failure> {
-    for piece in &work.pieces {
-        origin::unmarked(|| bgworker::with_latest_snapshot(|| catalog::emit_copied(&piece.table)))?;
-    }
+    origin::unmarked(|| bgworker::with_latest_snapshot(|| catalog::emit_copied(&work.tables())))?;
     let number = work.origin.0;
     exec::lock_sync_commit(number);
     work.origin.commit_once(horizon);
@@ -540,7 +551,7 @@ pub(crate) fn report_failure(work: &SyncJob, failure: &Failure) {
     }
     let failed: Vec<&PendingTable> = match work.at.get() {
         Some(number) if !failure.is_transient() => vec![&work.pieces[number].table],
-        _ => work.pieces.iter().map(|piece| &piece.table).collect(),
+        _ => work.tables(),
     };
     let subscription = &work.subscription.name;
     let why = failure
@@ -604,6 +615,10 @@ fn mask_secrets(dsn: &str, text: &str) -> String {
 }
 
 impl SyncJob {
+    fn tables(&self) -> Vec<&PendingTable> {
+        self.pieces.iter().map(|piece| &piece.table).collect()
+    }
+
     /// For messages: the table, or the first one and how many others.
     pub(crate) fn describe(&self) -> String {
         let first = self.pieces[0].table.qualified_name();
