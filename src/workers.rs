@@ -12,7 +12,8 @@ use crate::logical::clock;
 use crate::logical::join::worker as join_worker;
 use crate::logical::receiver;
 use crate::logical::supervisor::{self, cleanup_worker};
-use crate::logical::tablesync::worker as tablesync_worker;
+use crate::logical::tablesync::{ranges, worker as tablesync_worker};
+use crate::pg::parallel::ParallelWorker;
 use crate::pg::{compat, latch};
 use crate::router::{agent, monitor};
 
@@ -75,6 +76,18 @@ pub extern "C-unwind" fn pg_ha_early_applier_main(argument: pg_sys::Datum) {
 pub extern "C-unwind" fn pg_ha_copier_main(argument: pg_sys::Datum) {
     initialize();
     tablesync_worker::run(argument.value() & 0xFFFF);
+}
+
+/// # Safety
+/// The server calls this in a parallel worker, whose signals and transaction it has set up.
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub unsafe extern "C-unwind" fn pg_ha_range_worker_main(
+    segment: *mut pg_sys::dsm_segment,
+    toc: *mut pg_sys::shm_toc,
+) {
+    // SAFETY: only `parallel::gather` starts this function.
+    ranges::run(&unsafe { ParallelWorker::attach(segment, toc) });
 }
 
 #[pg_guard]

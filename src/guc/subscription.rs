@@ -19,6 +19,7 @@ static MAX_TRACKED_TABLES: GucSetting<i32> = GucSetting::<i32>::new(4096);
 static RETRY_MIN: GucSetting<i32> = GucSetting::<i32>::new(500);
 static RETRY_MAX: GucSetting<i32> = GucSetting::<i32>::new(30_000);
 static SYNC_WORKERS: GucSetting<i32> = GucSetting::<i32>::new(2);
+static SYNC_RANGE_WORKERS: GucSetting<i32> = GucSetting::<i32>::new(-1);
 static DUPLICATE_RETENTION: GucSetting<i32> = GucSetting::<i32>::new(24 * 60);
 static SEQUENCE_STRIDE: GucSetting<i32> = GucSetting::<i32>::new(16);
 static SEQUENCE_BUFFER: GucSetting<i32> = GucSetting::<i32>::new(1000);
@@ -82,6 +83,16 @@ pub(super) fn define() {
         &SYNC_WORKERS,
         1,
         64,
+        GucContext::Sighup,
+        GucFlags::default(),
+    );
+    GucRegistry::define_int_guc(
+        c"ha.sync_range_workers",
+        c"Sets the maximum number of parallel workers for the copy of one large table.",
+        c"-1 means half of the cores, at most 4, and none with fewer than 4 cores. 0 disables them.",
+        &SYNC_RANGE_WORKERS,
+        -1,
+        32,
         GucContext::Sighup,
         GucFlags::default(),
     );
@@ -172,6 +183,11 @@ pub(crate) fn sequence_buffer() -> i64 {
 /// The number of sequence slots of a new cluster.
 pub(crate) fn sequence_stride() -> i32 {
     SEQUENCE_STRIDE.get()
+}
+
+/// The most range workers for one table; None if the number of cores decides.
+pub(crate) fn sync_range_workers() -> Option<usize> {
+    usize::try_from(SYNC_RANGE_WORKERS.get()).ok()
 }
 
 /// How many tables of a subscription are copied at once.

@@ -4,6 +4,7 @@
 
 pub(crate) mod bgworker;
 pub(crate) mod boottime;
+pub(crate) mod bulk_insert;
 pub(crate) mod comm;
 pub(crate) mod compat;
 pub(crate) mod config;
@@ -18,6 +19,7 @@ pub(crate) mod libpq;
 pub(crate) mod lock;
 pub(crate) mod message_encoding;
 pub(crate) mod origin;
+pub(crate) mod parallel;
 pub(crate) mod parameter;
 pub(crate) mod pinned_settings;
 pub(crate) mod postmaster;

@@ -9,13 +9,14 @@ use pgrx::prelude::*;
 
 use crate::logical::apply::exec::ApplyError;
 use crate::logical::apply::exec::target::Target;
+use crate::pg::bulk_insert::TupleBatch;
 use crate::pg::compat;
 use crate::pg::error::Report;
 use crate::pg::run_as::Operation;
 use crate::pg::walreceiver::{Connection, StreamError};
 
 /// The format of the copied values.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub(crate) enum Format {
     Text,
     Binary,
@@ -41,7 +42,7 @@ struct Source<'a> {
 }
 
 thread_local! {
-    // Set while `into` runs; the callback has no argument that could carry it.
+    // Set while `with_source` runs; the callback has no argument that could carry it.
     static SOURCE: Cell<*mut Source<'static>> = const { Cell::new(core::ptr::null_mut()) };
 }
 
@@ -134,6 +135,89 @@ pub(crate) fn into_columns(
     connection: &mut Connection,
     on_chunk: &mut dyn FnMut(usize),
 ) -> u64 {
+    // SAFETY: in a transaction; the lists and nodes live in its memory. The relation is closed with its lock kept until
+    // the end of the transaction, after the copy that uses it.
+    with_source(connection, on_chunk, || unsafe {
+        let relation = pg_sys::table_open(table, pg_sys::RowExclusiveLock as i32);
+        pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
+        let (state, copy) = begin(relation, columns, format);
+        let noted = ErrorContextGuard::new();
+        let rows = pg_sys::CopyFrom(copy);
+        drop(noted);
+        pg_sys::EndCopyFrom(copy);
+        pg_sys::free_parsestate(state);
+        pg_sys::PopActiveSnapshot();
+        pg_sys::table_close(relation, pg_sys::NoLock as i32);
+        pg_sys::CommandCounterIncrement();
+        rows
+    })
+}
+
+/// Parses the connection's started COPY and checks the table's constraints, but inserts nothing. Passes the rows to
+/// `on_batch` as heap tuples, never in an empty batch. `columns` must include every column of the table.
+///
+/// # Errors
+/// PostgreSQL's own, as panics.
+pub(super) fn into_batches(
+    table: pg_sys::Oid,
+    columns: &[usize],
+    format: Format,
+    connection: &mut Connection,
+    on_chunk: &mut dyn FnMut(usize),
+    on_batch: &mut dyn FnMut(&TupleBatch),
+) {
+    /// As much as COPY FROM buffers for one multi-insert.
+    const BATCH_BYTES: usize = 64 * 1024;
+    let mut batch = TupleBatch::default();
+    // SAFETY: in a transaction. Everything is allocated in the executor state's memory, and each row in its per-tuple
+    // memory, from which the batch copies it. Input functions return no external values.
+    with_source(connection, on_chunk, || unsafe {
+        let relation = pg_sys::table_open(table, pg_sys::RowExclusiveLock as i32);
+        let descriptor = (*relation).rd_att;
+        let estate = compat::executor_state(relation);
+        let previous = pg_sys::MemoryContextSwitchTo((*estate).es_query_cxt);
+        let result = PgBox::<pg_sys::ResultRelInfo>::alloc_node(pg_sys::NodeTag::T_ResultRelInfo).into_pg();
+        pg_sys::InitResultRelInfo(result, relation, 1, core::ptr::null_mut(), 0);
+        let slot = pg_sys::MakeSingleTupleTableSlot(descriptor, &raw const pg_sys::TTSOpsVirtual);
+        (*slot).tts_tableOid = table;
+        let context = pg_sys::MakePerTupleExprContext(estate);
+        let (_, copy) = begin(relation, columns, format);
+        pg_sys::MemoryContextSwitchTo((*context).ecxt_per_tuple_memory);
+        while pg_sys::NextCopyFrom(copy, context, (*slot).tts_values, (*slot).tts_isnull) {
+            if !(*descriptor).constr.is_null() {
+                pg_sys::ExecStoreVirtualTuple(slot);
+                pg_sys::ExecConstraints(result, slot, estate);
+                pg_sys::ExecClearTuple(slot);
+            }
+            batch.push(&*pg_sys::heap_form_tuple(
+                descriptor,
+                (*slot).tts_values,
+                (*slot).tts_isnull,
+            ));
+            pg_sys::MemoryContextReset((*context).ecxt_per_tuple_memory);
+            if batch.bytes().len() >= BATCH_BYTES {
+                on_batch(&batch);
+                batch.clear();
+                pgrx::check_for_interrupts!();
+            }
+        }
+        pg_sys::MemoryContextSwitchTo(previous);
+        pg_sys::EndCopyFrom(copy);
+        pg_sys::ExecDropSingleTupleTableSlot(slot);
+        pg_sys::FreeExecutorState(estate);
+        pg_sys::table_close(relation, pg_sys::NoLock as i32);
+    });
+    if !batch.bytes().is_empty() {
+        on_batch(&batch);
+    }
+}
+
+/// Runs `work` with the connection as the source that [`read`] uses.
+fn with_source<R>(
+    connection: &mut Connection,
+    on_chunk: &mut dyn FnMut(usize),
+    work: impl FnOnce() -> R,
+) -> R {
     let mut source = Source {
         connection,
         rest: (core::ptr::null(), 0),
@@ -141,11 +225,22 @@ pub(crate) fn into_columns(
     };
     // On an error the pointer stays behind, but the callback that would use it runs within this function only.
     SOURCE.set((&raw mut source).cast());
-    // SAFETY: in a transaction; the lists and nodes live in its memory. The relation is closed with its lock kept until
-    // the end of the transaction, after the copy that uses it.
-    let rows = unsafe {
-        let relation = pg_sys::table_open(table, pg_sys::RowExclusiveLock as i32);
-        pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
+    let result = work();
+    SOURCE.set(core::ptr::null_mut());
+    result
+}
+
+/// Begins a COPY FROM that takes its data from [`read`].
+///
+/// # Safety
+/// Within [`with_source`], with the relation open. The result lives in the current memory context.
+unsafe fn begin(
+    relation: pg_sys::Relation,
+    columns: &[usize],
+    format: Format,
+) -> (*mut pg_sys::ParseState, pg_sys::CopyFromState) {
+    // SAFETY: the caller's promise.
+    unsafe {
         let state = pg_sys::make_parsestate(core::ptr::null_mut());
         pg_sys::addRangeTableEntryForRelation(
             state,
@@ -182,18 +277,8 @@ pub(crate) fn into_columns(
             names,
             list,
         );
-        let noted = ErrorContextGuard::new();
-        let rows = pg_sys::CopyFrom(copy);
-        drop(noted);
-        pg_sys::EndCopyFrom(copy);
-        pg_sys::free_parsestate(state);
-        pg_sys::PopActiveSnapshot();
-        pg_sys::table_close(relation, pg_sys::NoLock as i32);
-        pg_sys::CommandCounterIncrement();
-        rows
-    };
-    SOURCE.set(core::ptr::null_mut());
-    rows
+        (state, copy)
+    }
 }
 
 /// A String node, of text without zero bytes.
@@ -209,7 +294,7 @@ unsafe fn string_node(text: &str) -> *mut pg_sys::String {
 /// Fills COPY FROM's buffer with at least `min_bytes` bytes, fewer only at the end.
 #[pg_guard]
 unsafe extern "C-unwind" fn read(buffer: *mut core::ffi::c_void, min_bytes: i32, max_bytes: i32) -> i32 {
-    // SAFETY: set by `into`, whose frame is still there while the server calls this.
+    // SAFETY: set by `with_source`, whose frame is still there while the server calls this.
     let Some(source) = (unsafe { SOURCE.get().as_mut() }) else {
         return 0;
     };
@@ -237,6 +322,7 @@ unsafe extern "C-unwind" fn read(buffer: *mut core::ffi::c_void, min_bytes: i32,
     filled as i32
 }
 
-fn raise(error: &StreamError) -> ! {
+/// Raises the error of a connection that fails during a COPY.
+pub(super) fn raise(error: &StreamError) -> ! {
     Report::new(PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE, error.to_string()).raise()
 }

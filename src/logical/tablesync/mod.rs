@@ -7,6 +7,7 @@ mod copy;
 mod deferred_indexes;
 mod describe;
 mod provider;
+pub(crate) mod ranges;
 pub(crate) mod schema_dump;
 mod wait_for_provider;
 pub(crate) mod worker;

@@ -60,20 +60,9 @@ pub(super) fn open_snapshot(
     here: NodeId,
     provider: NodeId,
 ) -> Result<SnapshotInfo, Failure> {
-    // The provider must also notice when it cannot send, or it would keep the slot until the kernel's TCP timeout.
-    let set_timeout = "SELECT pg_catalog.set_config('tcp_user_timeout', setting || unit, false) FROM pg_catalog.pg_settings \
-                    WHERE name = 'wal_sender_timeout' AND pg_catalog.current_setting('tcp_user_timeout') IN ('0', '0ms')";
-    connection.query(set_timeout, 1).map_err(Failure::Refused)?;
+    limit_send_time(connection).map_err(Failure::Refused)?;
     let helper_slot = helper_slot(connection, slot)?;
-    for command in [
-        // Rather an error than rows that row security hides.
-        "SET row_security = off",
-        // Keys are compared as text.
-        "SET TimeZone = 'UTC'",
-        "BEGIN READ ONLY ISOLATION LEVEL REPEATABLE READ",
-    ] {
-        connection.command(command).map_err(Failure::Refused)?;
-    }
+    begin_reading(connection).map_err(Failure::Refused)?;
     let command = format!("CREATE_REPLICATION_SLOT \"{slot}\" TEMPORARY LOGICAL pg_ha USE_SNAPSHOT");
     let row = one(connection.query(&command, 4).map_err(Failure::Refused)?)?;
     // From here on only table locks are awaited, and their holder may be waiting for a table of ours.
@@ -119,6 +108,26 @@ pub(super) fn open_snapshot(
         quarantine: text(&row, 5)? == "t",
         copying: text(&row, 6)? == "t",
     })
+}
+
+/// Makes the provider notice when it cannot send, or it would keep its slot and snapshot until the kernel's TCP timeout.
+pub(super) fn limit_send_time(connection: &mut Connection) -> Result<(), StreamError> {
+    let set_timeout = "SELECT pg_catalog.set_config('tcp_user_timeout', setting || unit, false) FROM pg_catalog.pg_settings \
+                    WHERE name = 'wal_sender_timeout' AND pg_catalog.current_setting('tcp_user_timeout') IN ('0', '0ms')";
+    connection.query(set_timeout, 1).map(drop)
+}
+
+/// Begins a transaction for reading rows. It has no snapshot yet.
+pub(super) fn begin_reading(connection: &mut Connection) -> Result<(), StreamError> {
+    [
+        // Rather an error than rows that row security hides.
+        "SET row_security = off",
+        // Keys are compared as text.
+        "SET TimeZone = 'UTC'",
+        "BEGIN READ ONLY ISOLATION LEVEL REPEATABLE READ",
+    ]
+    .into_iter()
+    .try_for_each(|command| connection.command(command))
 }
 
 /// Reads pairs of a node and a time.
@@ -388,15 +397,24 @@ impl ProviderTable {
             .collect()
     }
 
-    /// The statement by which the provider sends the rows.
-    pub(super) fn copy_command(&self, format: Format) -> String {
-        let columns: Vec<String> = self
-            .table
-            .columns
-            .iter()
+    fn column_list(&self) -> String {
+        let columns = self.table.columns.iter();
+        let names: Vec<String> = columns
             .map(|column| pgrx::spi::quote_identifier(&column.name))
             .collect();
-        let (name, columns) = (self.table.qualified_name(), columns.join(", "));
+        names.join(", ")
+    }
+
+    /// The query for the rows of an ordinary table, to which a range's condition is appended.
+    pub(super) fn range_query(&self) -> String {
+        let (name, columns) = (self.table.qualified_name(), self.column_list());
+        let condition = self.condition.as_deref().unwrap_or("true");
+        format!("SELECT {columns} FROM ONLY {name} WHERE ({condition})")
+    }
+
+    /// The statement by which the provider sends the rows.
+    pub(super) fn copy_command(&self, format: Format) -> String {
+        let (name, columns) = (self.table.qualified_name(), self.column_list());
         let source = match &self.condition {
             None if self.only && !columns.is_empty() => format!("{name} ({columns})"),
             None if self.only => name,

@@ -23,7 +23,7 @@ use pgrx::prelude::*;
 use super::catchup::CatchUp;
 use super::copy::{self as copy_in, Format};
 use super::provider::{self, ProviderTable, SnapshotInfo};
-use super::{conflict_metadata, deferred_indexes, describe, wait_for_provider};
+use super::{conflict_metadata, deferred_indexes, describe, ranges, wait_for_provider};
 use crate::guc;
 use crate::logical::apply::conflict::row_versions;
 use crate::logical::apply::error::context_sentence;
@@ -192,7 +192,7 @@ pub(crate) struct SyncJob {
 
 /// One of the tables.
 pub(crate) struct SyncTable {
-    copy: &'static layout::RunningCopy,
+    pub(super) copy: &'static layout::RunningCopy,
     pub(super) table: PendingTable,
     /// Qualified names of tables rewritten since the snapshot, which shows none of their rows. The copy is correct if
     /// the stream delivers a TRUNCATE for each.
@@ -487,13 +487,18 @@ fn copy_rows(
     } else {
         Format::Text
     };
-    connection
-        .start_copy(&described.copy_command(format))
-        .map_err(Failure::Refused)?;
-    let rows = copy_in::into(&target, format, connection, &mut |bytes| {
-        piece.copy.rows.fetch_add(1, Relaxed);
-        piece.copy.bytes.fetch_add(bytes as u64, Relaxed);
-    })?;
+    let rows = match ranges::copy(work, piece, (described, &target), format, connection)? {
+        Some(rows) => rows,
+        None => {
+            connection
+                .start_copy(&described.copy_command(format))
+                .map_err(Failure::Refused)?;
+            copy_in::into(&target, format, connection, &mut |bytes| {
+                piece.copy.rows.fetch_add(1, Relaxed);
+                piece.copy.bytes.fetch_add(bytes as u64, Relaxed);
+            })?
+        }
+    };
     piece.copy.rows.store(rows, Relaxed);
     conflict_metadata::copy_row_versions(work, piece, described, &target, connection, snapshot)?;
     drop(target);
@@ -602,7 +607,7 @@ pub(crate) fn report_failure(work: &SyncJob, failure: &Failure) {
 }
 
 /// Without the secrets that libpq might have repeated from the connection string.
-fn mask_secrets(dsn: &str, text: &str) -> String {
+pub(super) fn mask_secrets(dsn: &str, text: &str) -> String {
     match pg_ha_model::Conninfo::parse(dsn) {
         Ok(parsed) => parsed
             .iter()

@@ -1,5 +1,6 @@
 //! Policy of the applier: feedback, retries, spooling, quarantine, skipping and timeline checks.
 
+pub mod copy_ranges;
 pub mod feedback;
 pub mod quarantine;
 pub mod retry;

@@ -41,6 +41,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         killed,
     ),
     scenario(
+        "copies_ranges",
+        "range workers lose or repeat rows that change meanwhile, skip constraints, or leave half a table",
+        ranges,
+    )
+    .full_only(),
+    scenario(
         "copies_given_up",
         "the provider drops a table whose copy is due, and the subscription is failed for ever",
         given_up,
@@ -338,6 +344,94 @@ fn killed(stage: &Stage) -> Result<()> {
         "the table takes {here} bytes here, {there} there"
     );
     Ok(())
+}
+
+/// A check constraint holds each range worker early in its first range, while the provider changes rows of all ranges.
+fn ranges(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(2).with("ha.sync_range_workers", "2"))?;
+    cluster.create_nodes()?;
+    let (first, second) = (cluster.node(1)?, cluster.node(2)?);
+    let db = &cluster.database;
+    first.exec(
+        db,
+        "CREATE TABLE big (id int PRIMARY KEY, v text, long text, j jsonb);
+         INSERT INTO big SELECT g, repeat('v', 900) || g, CASE WHEN g % 5000 = 0 THEN
+                (SELECT string_agg(md5(g || ' ' || n), '') FROM generate_series(1, 3000) n) END,
+                jsonb_build_object('id', g)
+           FROM generate_series(1, 40000) g;
+         SELECT ha.repset_add_table('default', 'big', row_filter => 'id > 10 OR id = 1')",
+    )?;
+    second.exec(
+        db,
+        "CREATE TABLE big (j jsonb, gone int, long text, v text, id int PRIMARY KEY
+                           CHECK (CASE id % 500 WHEN 0 THEN pg_advisory_xact_lock_shared(1) IS NOT NULL END));
+         ALTER TABLE big DROP gone",
+    )?;
+    let await_held = || {
+        let held = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'parallel worker' AND wait_event = 'advisory'";
+        await_value(second, &cluster, held, "2")
+    };
+    let await_copy = |attempts: &str| {
+        wait_for_sync(&cluster)?;
+        cluster.sync(1, 2)?;
+        let digest = "SELECT count(*), sum(hashtext(ROW(id, v, long, j)::text)) FROM big";
+        let there = sql::show(&first.rows(db, &format!("{digest} WHERE id > 10 OR id = 1"))?);
+        let here = sql::show(&second.rows(db, digest)?);
+        ensure!(here == there, "the table has {here} here, {there} there");
+        let found = second.text(db, &format!("SELECT attempts {attempts} FROM ha.copied_tables"))?;
+        ensure!(found == "t", "the number of failed attempts is not {attempts}");
+        all_usable(second, db)
+    };
+    let resync = format!("SELECT ha.sub_resync_table({}, 'big')", literal(NAME));
+    let mut holder = second.session(db)?;
+
+    holder.exec("SELECT pg_advisory_lock(1)")?;
+    subscribe_with_copy(&cluster)?;
+    await_held()?;
+    await_value(
+        second,
+        &cluster,
+        "SELECT copy_rows > 0 FROM ha.copied_tables",
+        "t",
+    )?;
+    let visible = second.number(db, "SELECT count(*) FROM big")?;
+    ensure!(
+        visible == 0,
+        "a reader sees {visible} rows of the unfinished copy"
+    );
+    first.exec(
+        db,
+        "UPDATE big SET v = v || '!' WHERE id % 50 = 1; DELETE FROM big WHERE id % 50 = 2;
+         INSERT INTO big (id) SELECT generate_series(40001, 40100)",
+    )?;
+    holder.exec("SELECT pg_advisory_unlock(1)")?;
+    await_copy("= 0").context("with concurrent changes")?;
+    let copied = second.number(db, "SELECT copy_rows FROM ha.copied_tables")?;
+    ensure!(
+        copied == 39_991,
+        "{copied} rows were copied, not those of the snapshot"
+    );
+
+    holder.exec("SELECT pg_advisory_lock(1)")?;
+    second.exec(db, &resync)?;
+    await_held()?;
+    first.exec(
+        db,
+        "SELECT pg_terminate_backend(min(pid), 60000) FROM pg_stat_activity WHERE application_name LIKE '% ranges %'",
+    )?;
+    holder.exec("SELECT pg_advisory_unlock(1)")?;
+    await_copy("> 0").context("after a range worker lost its connection")?;
+
+    second.exec(
+        db,
+        "ALTER TABLE big ADD CONSTRAINT rejects CHECK (id <> 30003) NOT VALID",
+    )?;
+    second.exec(db, &resync)?;
+    // Only the serial attempt that follows knows the line.
+    let failed = "SELECT status, last_error LIKE '%rejects%line%' FROM ha.copied_tables";
+    await_value(second, &cluster, failed, "failed | t")?;
+    second.exec(db, "ALTER TABLE big DROP CONSTRAINT rejects")?;
+    await_copy("> 1").context("after a constraint violation")
 }
 
 fn given_up(stage: &Stage) -> Result<()> {
