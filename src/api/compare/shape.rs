@@ -44,6 +44,8 @@ pub(super) struct Shape {
     pub(super) bytes: u64,
     /// It, or a table of its partition tree, is in a replication set.
     pub(super) is_replicated: bool,
+    /// It is partitioned, and in a set without its partitions. That set sends none of its rows.
+    pub(super) omits_partitions: bool,
     pub(super) has_row_filter: bool,
     pub(super) has_merge_rules: bool,
     /// Ordered by name, since the nodes may have them in different orders.
@@ -95,6 +97,8 @@ impl Shape {
                 'name', c.oid::regclass::text, 'oid', c.oid::bigint, 'root', r.oid::bigint, 'is_partitioned', c.relkind = 'p', \
                 'bytes', coalesce((SELECT sum(pg_relation_size(relid)) FROM pg_partition_tree(c.oid)), pg_relation_size(c.oid), 0), \
                 'is_replicated', EXISTS (SELECT FROM ha.replication_set_tables m WHERE m.relation = ANY (f.family)), \
+                'omits_partitions', c.relkind = 'p' AND EXISTS (SELECT FROM ha.replication_set_tables m \
+                                                                 WHERE m.relation = c.oid AND NOT m.include_partitions), \
                 'has_row_filter', EXISTS (SELECT FROM ha.replication_set_tables m \
                                            WHERE m.relation = ANY (f.family) AND m.row_filter IS NOT NULL), \
                 'has_merge_rules', EXISTS (SELECT FROM ha.column_merge_rules m WHERE m.relation = ANY (f.family)), \

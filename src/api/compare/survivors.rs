@@ -63,6 +63,10 @@ fn make_equal(cluster: &mut Cluster, groups: [usize; 2], table: &str) -> SqlResu
     let mut repaired = 0;
     for _ in 0..MAX_PASSES {
         let mut comparison = Comparison::prepare(cluster, table, groups)?;
+        // Its partitions may hold local rows. The copy takes only what is published.
+        if comparison.shapes.iter().any(|shape| shape.omits_partitions) {
+            return Ok(None);
+        }
         // Also if no row differs: a counter that lacks one increment and has another in flight looks equal.
         if comparison
             .reject_filtered()
