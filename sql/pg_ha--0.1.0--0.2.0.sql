@@ -1074,7 +1074,7 @@ CREATE VIEW ha.comparisons AS
 COMMENT ON VIEW ha.comparisons IS
     'the result of this node''s last comparison of each replicated table with each other group, by ha.table_diff(), a '
     'join or ha.compare_schedule';
-COMMENT ON COLUMN ha.comparisons.relation IS 'NULL for a scheduled run that failed as a whole';
+COMMENT ON COLUMN ha.comparisons.relation IS 'NULL for a run that failed as a whole';
 COMMENT ON COLUMN ha.comparisons.state IS
     'equal, different, undecided (no row is known to differ, but some kept changing) or failed (see error)';
 

@@ -49,10 +49,24 @@ fn providers() -> SqlResult<Vec<Provider>> {
 /// compared, must not hold up the join.
 pub(crate) fn compare_for_join(source: &str) -> SqlResult<()> {
     let found = providers()?.into_iter().find(|provider| provider.name == source);
-    match found.filter(|_| guc::compare_on_join()) {
-        Some(provider) => compare_with(&provider, Purpose::Join),
-        None => Ok(()),
+    let Some(provider) = found.filter(|_| guc::compare_on_join()) else {
+        return Ok(());
+    };
+    match compare_with(&provider, Purpose::Join) {
+        Err(error) if !is_transient(&sqlstate_text(error.code())) => record_failure(&provider, error),
+        outcome => outcome,
     }
+}
+
+/// Stores and logs that a run has failed as a whole.
+fn record_failure(provider: &Provider, error: Report) -> SqlResult<()> {
+    let arguments = || [provider.id.into(), reason(&error).into()];
+    bgworker::read(|| spi::execute("SELECT ha.compare_record($1, NULL, 0, 0, $2)", &arguments()))?;
+    error.log_as(&format!(
+        "pg_ha could not compare with node \"{}\"",
+        provider.name
+    ));
+    Ok(())
 }
 
 /// The main function of the compare worker, which does one scheduled run and exits.
@@ -75,16 +89,7 @@ fn scheduled() -> SqlResult<()> {
     for provider in &providers {
         match compare_with(provider, Purpose::Schedule) {
             Err(error) if error.code() == Code::ERRCODE_QUERY_CANCELED => return Err(error),
-            Err(error) => {
-                let arguments = || [provider.id.into(), reason(&error).into()];
-                bgworker::read(|| {
-                    spi::execute("SELECT ha.compare_record($1, NULL, 0, 0, $2)", &arguments())
-                })?;
-                error.log_as(&format!(
-                    "pg_ha could not compare with node \"{}\"",
-                    provider.name
-                ));
-            }
+            Err(error) => record_failure(provider, error)?,
             Ok(()) => {}
         }
     }
