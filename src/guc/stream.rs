@@ -1,15 +1,34 @@
-//! Settings that limit the memory and disk space of a subscription's stream.
+//! Settings of a subscription's stream: its memory, its disk space and prefetch.
 
-use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting};
+use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting, PostgresGucEnum};
 
+static APPLY_PREFETCH: GucSetting<PrefetchSetting> =
+    GucSetting::<PrefetchSetting>::new(PrefetchSetting::auto);
 static RECEIVER_QUEUE_SIZE: GucSetting<i32> = GucSetting::<i32>::new(4096);
 static COMMIT_TIME_CACHE: GucSetting<i32> = GucSetting::<i32>::new(32_768);
 static EARLY_APPLY_THRESHOLD: GucSetting<i32> = GucSetting::<i32>::new(-1);
 static SPOOL_MEM: GucSetting<i32> = GucSetting::<i32>::new(65_536);
 static SPOOL_MAX_SIZE: GucSetting<i32> = GucSetting::<i32>::new(65_536);
 
+/// The values of `ha.apply_prefetch`.
+#[derive(Clone, Copy, PostgresGucEnum)]
+#[allow(non_camel_case_types, reason = "as users write them")]
+pub(crate) enum PrefetchSetting {
+    auto,
+    on,
+    off,
+}
+
 /// Defines these settings.
 pub(super) fn define() {
+    GucRegistry::define_enum_guc(
+        c"ha.apply_prefetch",
+        c"Sets when an applier requests the pages of queued changes in advance.",
+        c"With auto, it does so while it has a backlog and reads from storage. With on, a backlog is enough.",
+        &APPLY_PREFETCH,
+        GucContext::Sighup,
+        GucFlags::default(),
+    );
     GucRegistry::define_int_guc(
         c"ha.commit_time_cache",
         c"Sets the maximum memory that a subscription uses to cache pg_commit_ts.",
@@ -60,6 +79,11 @@ pub(super) fn define() {
         GucContext::Sighup,
         GucFlags::UNIT_MB,
     );
+}
+
+/// `ha.apply_prefetch`.
+pub(crate) fn apply_prefetch() -> PrefetchSetting {
+    APPLY_PREFETCH.get()
 }
 
 /// `ha.receiver_queue_size` in bytes.

@@ -3,6 +3,7 @@
 pub(crate) mod abi;
 pub(crate) mod activity;
 pub(crate) mod guc;
+pub(crate) mod partition;
 pub(crate) mod session;
 pub(crate) mod slot;
 

@@ -23,6 +23,7 @@ pub(crate) mod parallel;
 pub(crate) mod parameter;
 pub(crate) mod pinned_settings;
 pub(crate) mod postmaster;
+pub(crate) mod prefetch;
 pub(crate) mod random;
 pub(crate) mod relation;
 pub(crate) mod run_as;

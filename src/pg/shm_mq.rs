@@ -130,6 +130,11 @@ impl Receiver {
 
     /// The next message, if there is one; valid until the next call.
     pub(crate) fn take(&mut self) -> ReceiveResult<'_> {
+        self.take_up_to(usize::MAX)
+    }
+
+    /// As [`Self::take`], but a message of more than `bytes` stays in the queue, which then counts as empty.
+    pub(crate) fn take_up_to(&mut self, bytes: usize) -> ReceiveResult<'_> {
         if self.rest.1 == 0 {
             let (mut length, mut data) = (0, core::ptr::null_mut());
             // SAFETY: the handle is attached.
@@ -142,6 +147,9 @@ impl Receiver {
         // SAFETY: `data` stays readable until the next receive, which comes only once nothing is left of it.
         let rest = unsafe { core::slice::from_raw_parts(self.rest.0, self.rest.1) };
         let (message, rest) = first(rest);
+        if message.len() > bytes {
+            return ReceiveResult::Empty;
+        }
         self.rest = (rest.as_ptr(), rest.len());
         ReceiveResult::Message(message)
     }

@@ -9,6 +9,7 @@ pub mod cleanup;
 pub mod command;
 pub mod group;
 pub mod network;
+pub mod page_cache;
 pub mod process;
 pub mod server;
 

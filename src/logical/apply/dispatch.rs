@@ -23,6 +23,7 @@ use super::exec;
 use super::exec::table::InsertMode;
 use super::log_conflict::{self, ConflictLog};
 use super::paths::{OverlappingSubscriptions, PathError, PathOrigin, PathOrigins};
+use super::prefetch::Prefetcher;
 use super::preimage::OwnedPreImage;
 use super::quarantine::{self as ward, QuarantineState};
 use super::relation_map::Tables;
@@ -71,6 +72,7 @@ pub(crate) struct Dispatcher {
     context: exec::ApplyContext,
     // These keep caches across transactions, and reset their own transaction state.
     tables: Tables,
+    prefetcher: Prefetcher,
     toast_fetcher: ToastFetcher,
     quarantine: QuarantineState,
     conflicts: ConflictLog,
@@ -122,6 +124,7 @@ impl Dispatcher {
             },
             context: exec::ApplyContext::default(),
             tables: Tables::new(subscription.id),
+            prefetcher: Prefetcher::new(),
             toast_fetcher: ToastFetcher::new(&subscription.dsn, provider),
             quarantine: QuarantineState::new(
                 shared,

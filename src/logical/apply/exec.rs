@@ -14,6 +14,7 @@ pub(crate) mod estate_cache;
 pub(crate) mod lookup;
 mod merge;
 pub(crate) mod partition;
+pub(crate) mod prefetch;
 pub(crate) mod relay;
 mod rules;
 pub(crate) mod table;

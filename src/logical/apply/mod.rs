@@ -9,6 +9,7 @@ pub(crate) mod exec;
 mod feedback;
 mod log_conflict;
 mod paths;
+mod prefetch;
 pub(crate) mod preimage;
 pub(crate) mod quarantine;
 pub(crate) mod relation_map;

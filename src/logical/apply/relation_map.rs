@@ -8,6 +8,7 @@ use pg_ha_replication::protocol::codec;
 use rustc_hash::FxHashMap;
 
 use super::exec::estate_cache::CachedEState;
+use super::exec::prefetch::MappedTargets;
 use super::exec::target::{LookupKey, RemoteTable, Target};
 use super::exec::{self, ApplyError, OpenTarget};
 use crate::logical::catalog::{copied_progress, subscription_tables};
@@ -357,6 +358,16 @@ impl Tables {
                 self.outdated.push(*id);
             }
         }
+    }
+}
+
+impl MappedTargets for Tables {
+    fn mapped(&self, relation: u32) -> Option<&Target> {
+        self.known.get(&relation)?.target.as_ref()
+    }
+
+    fn drop_invalidated(&mut self) {
+        self.process_invalidations();
     }
 }
 

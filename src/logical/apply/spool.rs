@@ -380,6 +380,7 @@ pub(super) fn chunk(
     apply: &mut Dispatcher,
     positions: &mut Positions,
 ) -> Result<(), ApplierError> {
+    apply.prefetch([frame]);
     each_of_chunk(frame, aborted, &mut |message| apply.next(message, positions))
 }
 

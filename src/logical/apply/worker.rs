@@ -21,6 +21,7 @@ use super::delay::Delay;
 use super::dispatch::Dispatcher;
 use super::exec::table::InsertMode;
 use super::feedback::Positions;
+use super::prefetch::Lookahead;
 use super::retry;
 use super::spool::Spool;
 use super::sync_gate::SyncStates;
@@ -135,7 +136,8 @@ pub(crate) fn configure_session() {
 }
 
 /// Applies messages until the receiver exits.
-fn serve(shared: &'static layout::Subscription, mut queue: Receiver) -> Result<(), Report> {
+fn serve(shared: &'static layout::Subscription, queue: Receiver) -> Result<(), Report> {
+    let mut queue = Lookahead::new(queue);
     let id = shared.id.load(Acquire);
     let subscription = bgworker::read(|| worker_config::subscriptions(Some(id)))?
         .pop()
@@ -188,7 +190,7 @@ fn serve(shared: &'static layout::Subscription, mut queue: Receiver) -> Result<(
             }
         }
         spool.advance_early(&apply)?;
-        match queue.take() {
+        match queue.take(&mut apply) {
             ReceiveResult::Message(message) => {
                 if !apply.in_transaction()
                     && let Some(due) = due(&delay, message)

@@ -12,6 +12,7 @@ pub(crate) mod mixed_sets;
 pub(crate) mod mixed_versions;
 pub(crate) mod one_way;
 pub(crate) mod other_tools;
+pub(crate) mod prefetch;
 pub(crate) mod provider_settings;
 pub(crate) mod random_changes;
 pub(crate) mod replica_semantics;
@@ -36,6 +37,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     apply_as_owner::SCENARIOS,
     other_tools::SCENARIOS,
     search_path::SCENARIOS,
+    prefetch::SCENARIOS,
     delay_and_skip::SCENARIOS,
     apply_errors::SCENARIOS,
     one_way::SCENARIOS,

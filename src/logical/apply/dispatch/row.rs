@@ -13,6 +13,16 @@ use crate::logical::apply::resolve::{CausalContext, StreamResolver};
 use crate::shmem::watermarks;
 
 impl Dispatcher {
+    /// See [`Prefetcher::is_wanted`](crate::logical::apply::prefetch::Prefetcher::is_wanted).
+    pub(in crate::logical::apply) fn wants_prefetch(&self) -> bool {
+        self.prefetcher.is_wanted()
+    }
+
+    /// Requests the pages for frames that are next to be applied, if that pays.
+    pub(in crate::logical::apply) fn prefetch<'a>(&mut self, frames: impl IntoIterator<Item = &'a [u8]>) {
+        self.prefetcher.run(&mut self.tables, frames);
+    }
+
     pub(super) fn row(&mut self, relation: u32, change: RowChange<'_, '_>) -> Result<(), ApplierError> {
         self.count_skipped();
         let owned_pre_image = self.transaction.pre_image.take();
@@ -43,6 +53,7 @@ impl Dispatcher {
             return Ok(());
         };
         open.changes += 1;
+        self.prefetcher.count_change();
         let (remote, path) = (open.version, open.path_info(owned_pre_image.is_some()));
         let origin_lsn = open.origin_lsn;
         let (target, table, counters) = self.tables.open(relation)?;
