@@ -210,13 +210,16 @@ pub(crate) struct BenchArguments {
     /// Use the unoptimised build, to test a benchmark itself
     #[arg(long)]
     debug: bool,
+    /// Use a tenth of the data, to test a benchmark itself
+    #[arg(long)]
+    pub(crate) small: bool,
     /// Rounds of each workload
     #[arg(long, value_name = "N")]
     pub(crate) rounds: Option<usize>,
     /// Size of the TPC-B backlog
     #[arg(long, value_name = "N")]
     pub(crate) transactions: Option<usize>,
-    /// Only these workloads; backup, cluster, failover, overhead, idle and router run only when named
+    /// Only these parts; targets, backup, cluster, failover, overhead, idle and router run only when named
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub(crate) parts: Option<Vec<String>>,
     /// Only these systems, for example native,pg_ha
@@ -225,7 +228,7 @@ pub(crate) struct BenchArguments {
     /// Failover groups of the other systems at once
     #[arg(long, value_name = "N")]
     pub(crate) jobs: Option<usize>,
-    /// Write the tables to docs/benchmarks.md
+    /// Write the tables to docs/benchmarks.md and docs/benchmarks/
     #[arg(long)]
     pub(crate) write: bool,
 }

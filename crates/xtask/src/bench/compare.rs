@@ -9,9 +9,8 @@ use testkit::group::literal;
 
 use super::DATABASE;
 use super::kind::Kind;
-use super::report::{Section, median};
+use super::report::{Page, Section, median};
 use super::session::Session;
-use crate::console;
 use crate::instance::Instance;
 use crate::process::ServerUser;
 use crate::server::Prefix;
@@ -101,16 +100,14 @@ pub(super) fn run(prefix: &Prefix, user: &ServerUser, directory: &Path, rounds: 
         ]);
     }
     let header = ["table", "COPY TO ms", "diff ms", "ratio", "traffic kB"];
-    for line in console::table(&header, &rows, &[1, 2, 3, 4]) {
-        say!("{line}");
-    }
     Ok(Section {
-        name: "compare",
-        title: "Comparing equal tables",
+        page: Page::Cluster,
+        name: "compare".to_owned(),
+        title: "Comparing equal tables".to_owned(),
         preface: "`cargo bench-peers --parts compare`: `ha.table_diff()` on two idle nodes, against `COPY TO '/dev/null'` \
                   on one. Each table has 1,000,000 rows. `accounts` is like pgbench's; `orders` has a uuid, a timestamp, a \
                   number, a text and a jsonb. The traffic is all that crossed the loopback interface meanwhile, which \
-                  includes the answers of both nodes. The targets are a ratio of at most 2, and under 1000 kB.",
+                  includes the answers of both nodes. The targets are a ratio of at most 2, and under 1000 kB.".to_owned(),
         header: header.map(str::to_owned).to_vec(),
         rows,
         names: 1,

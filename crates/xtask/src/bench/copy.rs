@@ -1,7 +1,6 @@
 //! The initial copy, as a user sees it: an empty database subscribes, and is ready once every table has its structure
 //! and rows and replicates. Native replication leaves the structure to pg_dump, which is counted in.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -9,48 +8,49 @@ use anyhow::{Context, Result, bail};
 use super::cpu;
 use super::kind::Kind;
 use super::pair::Pair;
+use super::replication::Measure;
 use super::session::Session;
-use super::{DATABASE, LIMIT, Measure};
+use super::{DATABASE, LIMIT, Site};
 use crate::console::Step;
-use crate::process::{self, ServerUser};
-use crate::server::Prefix;
+use crate::process;
 
 const BIG_ROWS: usize = 5_000_000;
-const SMALL_TABLES: usize = 200;
 const SMALL_ROWS: usize = 1000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TableSet {
     Big,
-    Many,
+    /// So many small tables.
+    Many(usize),
 }
 
 impl TableSet {
     fn set(self) -> &'static str {
         match self {
             Self::Big => "big",
-            Self::Many => "many",
+            Self::Many(_) => "many",
+        }
+    }
+
+    fn limit(self) -> Duration {
+        match self {
+            Self::Big => LIMIT,
+            Self::Many(_) => super::mesh::LIMIT,
         }
     }
 
     fn rows(self) -> usize {
         match self {
             Self::Big => BIG_ROWS,
-            Self::Many => SMALL_TABLES * SMALL_ROWS,
+            Self::Many(tables) => tables * SMALL_ROWS,
         }
     }
 }
 
 /// A provider with the rows, and a subscriber without.
-pub(super) fn prepare(
-    kind: Kind,
-    what: TableSet,
-    prefix: &Prefix,
-    user: &ServerUser,
-    directory: &Path,
-) -> Result<Pair> {
+pub(super) fn prepare(site: &Site<'_>, kind: Kind, what: TableSet) -> Result<Pair> {
     let mut step = Step::begin(&format!("preparing rows to copy for {}", kind.name()));
-    let pair = Pair::start(kind, &format!("{}_", what.set()), prefix, user, directory)?;
+    let pair = Pair::start(site, kind, &format!("{}_", what.set()))?;
     let provider = &pair.provider;
     provider.sql("postgres", &format!("CREATE DATABASE {DATABASE}"))?;
     step.progress("");
@@ -59,8 +59,8 @@ pub(super) fn prepare(
             "CREATE TABLE big (id bigint PRIMARY KEY, part integer NOT NULL, filler text); \
              INSERT INTO big SELECT i, i % 1000, repeat('x', 40) FROM generate_series(1, {BIG_ROWS}) i"
         ),
-        TableSet::Many => format!(
-            "DO $$ BEGIN FOR t IN 1..{SMALL_TABLES} LOOP \
+        TableSet::Many(tables) => format!(
+            "DO $$ BEGIN FOR t IN 1..{tables} LOOP \
                EXECUTE format('CREATE TABLE small_%s (id integer PRIMARY KEY, part integer NOT NULL, filler text)', t); \
                EXECUTE format('INSERT INTO small_%s SELECT i, i %% 7, repeat(''x'', 40) \
                                  FROM generate_series(1, {SMALL_ROWS}) i', t); \
@@ -97,7 +97,7 @@ pub(super) fn run(pair: &Pair, what: TableSet, round: usize) -> Result<Measure> 
     pair.kind
         .subscribe_with_rows(subscriber, &database, &provider.dsn(DATABASE), what.set())?;
     session
-        .wait_for(pair.kind.is_copied(), Duration::from_millis(20), LIMIT)
+        .wait_for(pair.kind.is_copied(), Duration::from_millis(20), what.limit())
         .context("the copy did not end")?;
     let seconds = started.elapsed().as_secs_f64();
     let used = cpu::server(provider)? + cpu::server(subscriber)? - before;
@@ -130,20 +130,20 @@ fn copy_structure(pair: &Pair, database: &str) -> Result<()> {
 }
 
 fn check(pair: &Pair, what: TableSet, database: &str) -> Result<()> {
-    let (question, wanted) = match what {
-        TableSet::Big => (
-            "SELECT count(*) = 5000000 AND sum(id) = 12500002500000 FROM big",
-            "5,000,000 rows",
-        ),
-        TableSet::Many => (
-            "SELECT count(*) = 200 AND bool_and((xpath('/row/c/text()', query_to_xml( \
-               format('SELECT count(*) AS c FROM %s', oid::regclass), false, true, '')))[1]::text = '1000') \
-               FROM pg_class WHERE relkind = 'r' AND relname LIKE 'small%'",
-            "200 tables of 1,000 rows",
+    let question = match what {
+        TableSet::Big => "SELECT count(*) = 5000000 AND sum(id) = 12500002500000 FROM big".to_owned(),
+        TableSet::Many(tables) => format!(
+            "SELECT count(*) = {tables} AND bool_and((xpath('/row/c/text()', query_to_xml( \
+               format('SELECT count(*) AS c FROM %s', oid::regclass), false, true, '')))[1]::text = '{SMALL_ROWS}') \
+               FROM pg_class WHERE relkind = 'r' AND relname LIKE 'small%'"
         ),
     };
-    if pair.subscriber.sql(database, question)? != "t" {
-        bail!("{}: the subscriber does not have {wanted}", pair.kind.name());
+    if pair.subscriber.sql(database, &question)? != "t" {
+        bail!(
+            "{}: the subscriber does not have all {} rows",
+            pair.kind.name(),
+            what.rows()
+        );
     }
     Ok(())
 }

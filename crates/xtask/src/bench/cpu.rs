@@ -23,6 +23,16 @@ pub(super) fn seconds(pid: u32) -> Result<f64> {
     Ok(time.as_secs_f64())
 }
 
+/// The CPU seconds so far of all threads of a process and of its living children.
+pub(super) fn family(parent: u32) -> f64 {
+    let threads = |pid: u32| fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten();
+    std::iter::once(parent)
+        .chain(process::children(parent))
+        .flat_map(threads)
+        .filter_map(|thread| seconds(thread.ok()?.file_name().to_str()?.parse().ok()?).ok())
+        .sum()
+}
+
 /// The CPU seconds of a whole server so far.
 pub(super) fn server(server: &Server) -> Result<f64> {
     Ok(server.processor_time()?.as_secs_f64())

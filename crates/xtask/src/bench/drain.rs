@@ -8,8 +8,9 @@ use anyhow::{Context, Result};
 use super::cpu::Meter;
 use super::memory::Sampler;
 use super::pair::Pair;
+use super::replication::Measure;
 use super::session::Session;
-use super::{DATABASE, LIMIT, MARKER, Measure};
+use super::{DATABASE, LIMIT, MARKER};
 use crate::console::Step;
 use crate::process;
 

@@ -8,8 +8,8 @@ use anyhow::{Context, Result};
 use super::DATABASE;
 use super::cpu::Meter;
 use super::pair::pids;
-use super::report::Section;
-use crate::console::{self, Step};
+use super::report::{Page, Section};
+use crate::console::Step;
 use crate::group::{Group, MemberLocation};
 use crate::instance::Instance;
 use crate::process::ServerUser;
@@ -61,14 +61,14 @@ pub(super) fn run(prefix: &Prefix, user: &ServerUser, directory: &Path) -> Resul
         step.done("");
     }
     let header = ["", "controller %", "others %"];
-    for line in console::table(&header, &rows, &[1, 2]) {
-        say!("{line}");
-    }
     Ok(Section {
-        name: "idle",
-        title: "Idle CPU use",
-        preface: "`cargo bench-peers --parts idle`: CPU time of pg_ha's processes over a minute, in percent of a \
-                  core. Others are the supervisor and the sessions that serve the other members' controllers.",
+        page: Page::Failover,
+        name: "idle".to_owned(),
+        title: "Idle CPU use".to_owned(),
+        preface:
+            "`cargo bench-peers --parts idle`: CPU time of pg_ha's processes over a minute, in percent of a \
+                  core. Others are the supervisor and the sessions that serve the other members' controllers."
+                .to_owned(),
         header: header.map(str::to_owned).to_vec(),
         rows,
         names: 1,

@@ -102,30 +102,28 @@ impl Kind {
     }
 
     /// Subscribes to a set, without its rows; the tables are there.
-    pub(super) fn subscribe(self, subscriber: &Instance, dsn: &str, set: &str) -> Result<()> {
+    pub(super) fn subscribe(self, subscriber: &Instance, name: &str, dsn: &str, set: &str) -> Result<()> {
         let sql = match self {
             Self::Native => {
                 format!(
-                    "CREATE SUBSCRIPTION bench CONNECTION '{dsn}' PUBLICATION {set} WITH (copy_data = false)"
+                    "CREATE SUBSCRIPTION {name} CONNECTION '{dsn}' PUBLICATION {set} WITH (copy_data = false)"
                 )
             }
             Self::Pglogical => format!(
-                "SELECT pglogical.create_subscription('bench', '{dsn}', '{{{set},default_insert_only}}', \
+                "SELECT pglogical.create_subscription('{name}', '{dsn}', '{{{set},default_insert_only}}', \
                                                       synchronize_structure := false, synchronize_data := false)"
             ),
-            Self::PgHa => format!("SELECT ha.sub_create('bench', '{dsn}', '{{{set},default_insert_only}}')"),
+            Self::PgHa => format!("SELECT ha.sub_create('{name}', '{dsn}', '{{{set},default_insert_only}}')"),
         };
         subscriber.sql(DATABASE, &sql).map(drop)
     }
 
-    pub(super) fn enable(self, on: bool) -> &'static str {
-        match (self, on) {
-            (Self::Native, true) => "ALTER SUBSCRIPTION bench ENABLE",
-            (Self::Native, false) => "ALTER SUBSCRIPTION bench DISABLE",
-            (Self::Pglogical, true) => "SELECT pglogical.alter_subscription_enable('bench', true)",
-            (Self::Pglogical, false) => "SELECT pglogical.alter_subscription_disable('bench', true)",
-            (Self::PgHa, true) => "SELECT ha.sub_enable('bench')",
-            (Self::PgHa, false) => "SELECT ha.sub_disable('bench')",
+    pub(super) fn enable(self, subscription: &str, on: bool) -> String {
+        let verb = if on { "enable" } else { "disable" };
+        match self {
+            Self::Native => format!("ALTER SUBSCRIPTION {subscription} {verb}"),
+            Self::Pglogical => format!("SELECT pglogical.alter_subscription_{verb}('{subscription}', true)"),
+            Self::PgHa => format!("SELECT ha.sub_{verb}('{subscription}')"),
         }
     }
 
@@ -135,7 +133,8 @@ impl Kind {
             Self::Native => "SELECT pid FROM pg_stat_subscription WHERE pid IS NOT NULL",
             Self::Pglogical => "SELECT pid FROM pg_stat_activity WHERE backend_type LIKE 'pglogical apply%'",
             Self::PgHa => {
-                "SELECT pid FROM pg_stat_activity WHERE backend_type IN ('pg_ha receiver', 'pg_ha applier')"
+                "SELECT pid FROM pg_stat_activity WHERE backend_type LIKE 'pg_ha %' \
+                   AND backend_type NOT IN ('pg_ha supervisor', 'pg_ha controller')"
             }
         }
     }

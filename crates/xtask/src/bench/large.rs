@@ -7,8 +7,9 @@ use anyhow::{Context, Result};
 use super::cpu::Meter;
 use super::memory::Sampler;
 use super::pair::Pair;
+use super::replication::Measure;
 use super::session::Session;
-use super::{DATABASE, LIMIT, Measure};
+use super::{DATABASE, LIMIT};
 use crate::console::Step;
 
 const ROWS: usize = 1_000_000;

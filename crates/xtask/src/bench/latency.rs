@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 
 use super::pair::Pair;
+use super::replication::Measure;
 use super::session::Session;
-use super::{DATABASE, LIMIT, Measure};
+use super::{DATABASE, LIMIT};
 use crate::console::Step;
 
 const TRANSACTIONS: usize = 1000;

@@ -6,9 +6,9 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-use super::report::{Section, median};
+use super::report::{Page, Section, median};
 use super::{DATABASE, LIMIT, cpu};
-use crate::console::{self, Step, bold};
+use crate::console::{Step, bold};
 use crate::group::{Group, MemberLocation};
 use crate::instance::Instance;
 use crate::process::{self, ServerUser};
@@ -162,16 +162,15 @@ pub(super) fn run(prefix: &Prefix, user: &ServerUser, directory: &Path, rounds: 
         "least",
     ];
     let rows: Vec<_> = subjects.chunks(2).flat_map(table).collect();
-    for line in console::table(&header, &rows, &[1, 2, 3, 4]) {
-        say!("{line}");
-    }
     Ok(Section {
-        name: "overhead",
-        title: "Overhead for local sessions",
+        page: Page::Failover,
+        name: "overhead".to_owned(),
+        title: "Overhead for local sessions".to_owned(),
         preface: "`cargo bench-peers --parts overhead`: pgbench's TPC-B (scale 10, 2 clients, 10,000 transactions \
                   a run), alternately on a server without the extension and on a node with its workers and commit \
                   fence. Each runs alone, and as a primary whose commits wait for one of two standbys. CPU is \
-                  that of the primary. Figures are medians and the best run.",
+                  that of the primary. Figures are medians and the best run."
+.to_owned(),
         header: header.map(str::to_owned).to_vec(),
         rows,
         names: 1,

@@ -1,22 +1,16 @@
 //! A provider and a subscriber, connected by one kind of replication; everything else is the same.
 
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 
 use super::kind::{self, Kind};
-use super::{DATABASE, MARKER};
+use super::{DATABASE, MARKER, Site};
 use crate::console::Step;
 use crate::instance::Instance;
-use crate::process::{self, ServerUser};
-use crate::server::Prefix;
+use crate::process;
 
 const SCALE: &str = "10";
-
-/// fsync and synchronous_commit keep their defaults: on. What happens now and then of itself must not happen to one
-/// of them only.
-const SETTINGS: &str = "autovacuum = off\nmax_wal_size = 16GB\ncheckpoint_timeout = 1h\n";
 
 pub(super) struct Pair {
     pub(super) kind: Kind,
@@ -26,26 +20,8 @@ pub(super) struct Pair {
 
 impl Pair {
     /// Two servers; the subscriber without a database of its own.
-    pub(super) fn start(
-        kind: Kind,
-        purpose: &str,
-        prefix: &Prefix,
-        user: &ServerUser,
-        directory: &Path,
-    ) -> Result<Self> {
-        let make = |number: usize| -> Result<Instance> {
-            // The number it ends in becomes the node's.
-            let name = format!("{}_{purpose}{number}", kind.name());
-            let settings = format!("{SETTINGS}{}", kind.settings());
-            let mut server = Instance::create(prefix, user, directory, &name, &settings)?;
-            if let Some(plugin) = kind.output_plugin()
-                && server.has_setting("output_plugin_libraries")
-            {
-                server.configure(&format!("output_plugin_libraries = 'pgoutput, {plugin}'\n"))?;
-            }
-            server.start(7700)?;
-            Ok(server)
-        };
+    pub(super) fn start(site: &Site<'_>, kind: Kind, purpose: &str) -> Result<Self> {
+        let make = |number: usize| site.start(kind, &format!("{}_{purpose}{number}", kind.name()), "");
         Ok(Self {
             kind,
             provider: make(1)?,
@@ -54,14 +30,9 @@ impl Pair {
     }
 
     /// A pair that streams, with the tables of all workloads.
-    pub(super) fn streaming(
-        kind: Kind,
-        prefix: &Prefix,
-        user: &ServerUser,
-        directory: &Path,
-    ) -> Result<Self> {
+    pub(super) fn streaming(site: &Site<'_>, kind: Kind) -> Result<Self> {
         let mut step = Step::begin(&format!("preparing a pair of servers for {}", kind.name()));
-        let pair = Self::start(kind, "stream", prefix, user, directory)?;
+        let pair = Self::start(site, kind, "stream")?;
         for server in [&pair.provider, &pair.subscriber] {
             step.progress(&server.name);
             server.sql("postgres", &format!("CREATE DATABASE {DATABASE}"))?;
@@ -84,7 +55,7 @@ impl Pair {
         }
         kind.publish(&pair.provider, DATABASE, "bench", &kind::stream_tables())?;
         kind.publish_inserts(&pair.provider, "pgbench_history")?;
-        kind.subscribe(&pair.subscriber, &pair.provider.dsn(DATABASE), "bench")?;
+        kind.subscribe(&pair.subscriber, "bench", &pair.provider.dsn(DATABASE), "bench")?;
         pair.wait_for_stream(true)?;
         step.done("");
         Ok(pair)
@@ -106,7 +77,9 @@ impl Pair {
     }
 
     pub(super) fn enable(&self, on: bool) -> Result<()> {
-        self.subscriber.sql(DATABASE, self.kind.enable(on)).map(drop)
+        self.subscriber
+            .sql(DATABASE, &self.kind.enable("bench", on))
+            .map(drop)
     }
 
     pub(super) fn senders(&self) -> Result<Vec<u32>> {

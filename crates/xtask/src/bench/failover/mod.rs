@@ -15,12 +15,11 @@ use anyhow::{Context, Result, bail};
 use nix::sys::signal::Signal;
 use testkit::process;
 
-use super::report::{Section, median};
-use crate::console::{self, Step};
-use crate::process::ServerUser;
-use crate::server::{self, Prefix, Server};
+use super::report::{Page, Section, median};
+use super::verdict::Samples;
+use crate::console::Step;
 use crate::writer::pause_after;
-use crate::{layout, prerequisites};
+use crate::{layout, prerequisites, server};
 use network::Network;
 use standing::{HaManager, MEMBERS, ManagedGroup, Site, Testbed};
 
@@ -91,41 +90,24 @@ struct Line {
     outcomes: Vec<Outcome>,
 }
 
-pub(super) fn run(
-    server: &Server,
-    prefix: &Prefix,
-    user: &ServerUser,
-    directory: &Path,
-    only: Option<&str>,
-    rounds: usize,
-    jobs: usize,
-) -> Result<Section> {
+pub(super) fn run(bench: &super::Site<'_>, only: Option<&str>, jobs: usize) -> Result<Section> {
+    let rounds = bench.rounds;
     let managers = chosen(only)?;
-    let major = server.major.to_string();
+    let major = bench.server.major.to_string();
     if managers.contains(&HaManager::Patroni) {
         prerequisites::install(&patroni::PACKAGES)?;
     }
     if managers.contains(&HaManager::AutoFailover) {
         prerequisites::install(&auto_failover::packages(&major))?;
     }
-    let networks = user.ids().is_some();
+    let networks = bench.user.ids().is_some();
     if networks {
         prerequisites::install(&["iproute2"])?;
     } else if jobs > 1 {
         bail!("--jobs needs root: groups that run side by side need networks of their own");
     }
     let sites = (0..jobs.max(1))
-        .map(|number| {
-            Ok(Site {
-                number,
-                prefix: prefix.clone(),
-                host: server::on_host(server.major)
-                    .and_then(|host| host.pg_config.parent().map(PathBuf::from)),
-                user: user.clone(),
-                directory: directory.join(number.to_string()),
-                network: networks.then(|| Network::create(number, MEMBERS)).transpose()?,
-            })
-        })
+        .map(|number| site(bench, number, networks))
         .collect::<Result<Vec<Site>>>()?;
     let mut lines = Vec::new();
     for fault in faults()? {
@@ -163,17 +145,55 @@ pub(super) fn run(
         "rounds",
     ];
     let rows = table(&lines);
-    for line in console::table(&header, &rows, &[2, 3, 4, 5, 6, 7]) {
-        say!("{line}");
-    }
     Ok(Section {
-        name: "failover",
-        title: "Failover, against Patroni and pg_auto_failover",
-        preface: PREFACE,
+        page: Page::Failover,
+        name: "failover".to_owned(),
+        title: "Failover, against Patroni and pg_auto_failover".to_owned(),
+        preface: PREFACE.to_owned(),
         header: header.map(str::to_owned).to_vec(),
         rows,
         names: 2,
     })
+}
+
+fn site(bench: &super::Site<'_>, number: usize, network: bool) -> Result<Site> {
+    Ok(Site {
+        number,
+        prefix: bench.prefix.clone(),
+        host: server::on_host(bench.server.major).and_then(|host| host.pg_config.parent().map(PathBuf::from)),
+        user: bench.user.clone(),
+        directory: bench.directory.join(number.to_string()),
+        network: network.then(|| Network::create(number, MEMBERS)).transpose()?,
+    })
+}
+
+/// The write gaps of Patroni and pg_ha in alternating switchovers, on loopback.
+pub(super) fn switchover_gaps(bench: &super::Site<'_>) -> Result<Samples> {
+    prerequisites::install(&patroni::PACKAGES)?;
+    let site = site(bench, 0, false)?;
+    let directory = |manager: HaManager| site.directory.join(manager.name());
+    let managers = [HaManager::Patroni, HaManager::PgHa];
+    let mut testbeds = Vec::new();
+    for manager in managers {
+        testbeds.push(start(&site, manager, &directory(manager))?);
+    }
+    let switch = |index: usize, number: usize| {
+        // Neither group may still be busy with its start or its last switchover.
+        let primaries = [
+            testbeds[0].wait_until_ready(LIMIT)?,
+            testbeds[1].wait_until_ready(LIMIT)?,
+        ];
+        let outcome = round(&testbeds[index], Fault::Switchover, primaries[index], number)?;
+        if outcome.back.is_none() || outcome.lost > 0 {
+            bail!("the switchover failed: {outcome:?}");
+        }
+        Ok([outcome.gap])
+    };
+    let [gaps] = bench.alternate([0, 1], |index, number| {
+        let manager = managers[index];
+        switch(index, number).map_err(|error| with_logs(error, &directory(manager), manager))
+    })?;
+    Ok(gaps)
 }
 
 const PREFACE: &str = "`cargo bench-peers --parts failover`: a primary and two standbys on one machine, with default \

@@ -15,8 +15,7 @@ use super::{Workload, pgbench};
 use crate::bench::DATABASE;
 use crate::instance::Instance;
 
-const TRACED_QUERIES: &str = "5000";
-const IDLE_CLIENTS: usize = 10_000;
+const TRACED_QUERIES: usize = 3000;
 
 /// Reads, writes, receives and sends for each query of one client. None where tracing is not permitted.
 pub(super) fn system_calls(server: &Instance, pooler: &Pooler, workload: &Workload) -> Result<Option<f64>> {
@@ -42,27 +41,27 @@ pub(super) fn system_calls(server: &Instance, pooler: &Pooler, workload: &Worklo
         .next()
         .and_then(Result::ok)
         .is_some_and(|line| line.contains("attached"));
-    let ran = attached.then(|| pgbench(server, pooler, workload, 1, ["-t", TRACED_QUERIES]));
+    let ran = attached.then(|| pgbench(server, pooler, workload, 1, TRACED_QUERIES));
     testkit::process::signal(strace.id(), Signal::SIGINT);
     strace.wait()?;
-    let Some((_, queries)) = ran.transpose()? else {
+    if ran.transpose()?.is_none() {
         return Ok(None);
-    };
+    }
     let summary = fs::read_to_string(&summary)?;
     let total = summary
         .lines()
         .find_map(|line| line.strip_suffix("total")?.trim().parse::<f64>().ok());
     Ok(Some(
-        total.with_context(|| format!("no total in:\n{summary}"))? / queries,
+        total.with_context(|| format!("no total in:\n{summary}"))? / TRACED_QUERIES as f64,
     ))
 }
 
-/// The pooler's resident memory with 10,000 clients that have logged in.
-pub(super) fn idle_megabytes(pooler: &Pooler) -> Result<Option<f64>> {
+/// The pooler's resident memory with so many clients that have logged in.
+pub(super) fn idle_megabytes(pooler: &Pooler, clients: usize) -> Result<Option<f64>> {
     if !pooler.multiplexes {
         return Ok(None);
     }
-    let clients: Result<Vec<TcpStream>> = (0..IDLE_CLIENTS).map(|_| log_in(pooler.port)).collect();
+    let clients: Result<Vec<TcpStream>> = (0..clients).map(|_| log_in(pooler.port)).collect();
     let _clients = clients.with_context(|| format!("connecting to {}", pooler.name))?;
     let status = fs::read_to_string(format!("/proc/{}/status", pooler.pid))?;
     let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));

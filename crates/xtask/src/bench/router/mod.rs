@@ -4,20 +4,17 @@
 mod footprint;
 mod poolers;
 
-use std::path::Path;
-
 use anyhow::{Context, Result};
-use testkit::process::processor_time;
 
-use super::DATABASE;
-use super::report::{Section, median};
-use crate::console::{self, Step, bold};
+use super::report::{self, Page, Section, median};
+use super::verdict::Target;
+use super::{DATABASE, Site, cpu};
+use crate::console::{Step, bold};
 use crate::instance::Instance;
-use crate::process::{self, ServerUser};
-use crate::server::Prefix;
+use crate::process;
 use poolers::Pooler;
 
-const SECONDS: &str = "3";
+const IDLE_CLIENTS: usize = 10_000;
 const CLIENTS: [usize; 3] = [1, 32, 200];
 
 struct Workload {
@@ -25,15 +22,46 @@ struct Workload {
     options: &'static [&'static str],
     /// Statements in one of pgbench's transactions.
     queries: f64,
+    /// Of all clients together in one run, which then takes about half a second.
+    transactions: usize,
 }
 
 #[rustfmt::skip]
 const WORKLOADS: [Workload; 4] = [
-    Workload { name: "select, simple", options: &["-S"], queries: 1.0 },
-    Workload { name: "select, prepared", options: &["-S", "-M", "prepared"], queries: 1.0 },
-    Workload { name: "TPC-B", options: &[], queries: 7.0 },
-    Workload { name: "select, new connection", options: &["-S", "-C"], queries: 1.0 },
+    Workload { name: "select, simple", options: &["-S"], queries: 1.0, transactions: 8000 },
+    Workload { name: "select, prepared", options: &["-S", "-M", "prepared"], queries: 1.0, transactions: 8000 },
+    Workload { name: "TPC-B", options: &[], queries: 7.0, transactions: 1000 },
+    Workload { name: "select, new connection", options: &["-S", "-C"], queries: 1.0, transactions: 1000 },
 ];
+
+/// A figure, and its targets against PgBouncer over TCP, PgBouncer over a Unix socket, and Pgpool-II.
+struct Figure {
+    unit: &'static str,
+    digits: usize,
+    targets: [Target; 3],
+}
+
+const THROUGHPUT: Figure = Figure {
+    unit: "transactions/s",
+    digits: 0,
+    targets: [Target::AtLeast(1.0), Target::AtLeast(1.0), Target::AtLeast(2.0)],
+};
+const CPU: Figure = Figure {
+    unit: "CPU us/query",
+    digits: 1,
+    targets: [Target::AtMost(0.7), Target::AtMost(0.95), Target::None],
+};
+const SYSTEM_CALLS: Figure = Figure {
+    unit: "data system calls/query",
+    digits: 1,
+    // The login adds a few.
+    targets: [Target::OursAtMost(4.04), Target::None, Target::None],
+};
+const MEMORY: Figure = Figure {
+    unit: "resident MB",
+    digits: 1,
+    targets: [Target::OursAtMost(40.0), Target::None, Target::None],
+};
 
 impl Workload {
     fn runs_on(&self, pooler: &Pooler) -> bool {
@@ -44,24 +72,22 @@ impl Workload {
 /// One run: transactions a second, and microseconds of the pooler's CPU a query.
 type Figures = [f64; 2];
 
-pub(super) fn run(prefix: &Prefix, user: &ServerUser, directory: &Path, rounds: usize) -> Result<Section> {
+pub(super) fn run(site: &Site<'_>) -> Result<Section> {
+    let rounds = site.rounds;
     poolers::install()?;
     let step = Step::begin("starting a server and its poolers");
-    let server = poolers::start_server(prefix, user, directory)?;
+    let server = poolers::start_server(site.prefix, site.user, site.directory)?;
     let poolers = poolers::start_all(&server)?;
     step.done(&poolers::versions()?);
     say!("{}", bold(&format!("pgbench, {rounds} rounds in turn")));
     let mut rows = Vec::new();
     for workload in &WORKLOADS {
         for clients in CLIENTS {
-            let medians = compare(&server, &poolers, workload, clients, rounds)?;
+            let medians = compare(site, &server, &poolers, workload, clients)?;
             let name = format!("{}, {clients}", workload.name);
-            for (index, (unit, digits)) in [("transactions/s", 0), ("CPU us/query", 1)]
-                .into_iter()
-                .enumerate()
-            {
+            for (index, figure) in [THROUGHPUT, CPU].iter().enumerate() {
                 let figures: Vec<Option<f64>> = medians.iter().map(|run| run.map(|run| run[index])).collect();
-                rows.push(row(&name, unit, &figures, digits));
+                rows.push(row(&name, figure, &figures));
             }
         }
     }
@@ -70,56 +96,64 @@ pub(super) fn run(prefix: &Prefix, user: &ServerUser, directory: &Path, rounds: 
             .iter()
             .map(|pooler| footprint::system_calls(&server, pooler, workload));
         let name = format!("{}, 1", workload.name);
-        rows.push(row(
-            &name,
-            "data system calls/query",
-            &calls.collect::<Result<Vec<_>>>()?,
-            1,
-        ));
+        rows.push(row(&name, &SYSTEM_CALLS, &calls.collect::<Result<Vec<_>>>()?));
     }
-    let memory: Result<Vec<_>> = poolers.iter().map(footprint::idle_megabytes).collect();
-    rows.push(row("idle, 10000", "resident MB", &memory?, 1));
+    let idle = site.size(IDLE_CLIENTS);
+    let memory: Result<Vec<_>> = poolers
+        .iter()
+        .map(|pooler| footprint::idle_megabytes(pooler, idle))
+        .collect();
+    rows.push(row(&format!("idle, {idle}"), &MEMORY, &memory?));
 
     let names = poolers.iter().map(|pooler| pooler.name);
-    let header: Vec<&str> = ["workload, clients", "figure"].into_iter().chain(names).collect();
-    for line in console::table(&header, &rows, &[2, 3, 4, 5]) {
-        say!("{line}");
-    }
+    let header: Vec<&str> = ["workload, clients", "figure"]
+        .into_iter()
+        .chain(names)
+        .chain(["targets"])
+        .collect();
     Ok(Section {
-        name: "router",
-        title: "Router against PgBouncer and Pgpool-II",
-        preface: "`cargo bench-peers --parts router`: pgbench (scale 10, 3 s a run, no TLS, trust) through each \
-                  pooler in turn, in front of one server. Figures are medians; pg_ha's figure divided by the other's \
+        page: Page::Router,
+        name: "router".to_owned(),
+        title: "Router against PgBouncer and Pgpool-II".to_owned(),
+        preface: "`cargo bench-peers --parts router`: pgbench (scale 10, no TLS, trust) through each \
+                  pooler in turn, in front of one server. A run is 8,000 selects, or 1,000 TPC-B transactions or new \
+                  connections. Figures are medians; pg_ha's figure divided by the other's \
                   is in parentheses. pg_ha and PgBouncer pool transactions on 20 backends; Pgpool-II gives each \
                   client its own. PgBouncer reaches the server once by TCP and once by a Unix socket, the others by \
-                  a Unix socket. CPU is the pooler's. PgBouncer before 1.21 cannot pool prepared statements; the \
-                  variable `PGBOUNCER` names another build than Debian's.",
-        header: header.into_iter().map(str::to_owned).collect(),
+                  a Unix socket. CPU is the pooler's, with the logins. PgBouncer before 1.21 cannot pool prepared statements; the \
+                  variable `PGBOUNCER` names another build than Debian's."
+.to_owned(),
+        header: report::strings(header),
         rows,
-        names: 2,
+        names: 0,
     })
 }
 
 /// The medians of each pooler; None for one that cannot run the workload.
 fn compare(
+    site: &Site<'_>,
     server: &Instance,
     poolers: &[Pooler],
     workload: &Workload,
     clients: usize,
-    rounds: usize,
 ) -> Result<Vec<Option<Figures>>> {
     let mut step = Step::begin(&format!("{}, {clients} clients", workload.name));
     let mut runs: Vec<Vec<Figures>> = vec![Vec::new(); poolers.len()];
-    for round in 0..rounds {
+    let each = site.size(workload.transactions).div_ceil(clients);
+    let queries = (each * clients) as f64 * workload.queries;
+    for round in 0..site.rounds {
         // Rotate the order: a later run finds a warmer machine.
         for index in (0..poolers.len()).map(|index| (index + round) % poolers.len()) {
             let pooler = &poolers[index];
             if workload.runs_on(pooler) {
                 step.progress(pooler.name);
-                let before = processor_time(pooler.pid);
-                let (speed, count) = pgbench(server, pooler, workload, clients, ["-T", SECONDS])?;
-                let used = processor_time(pooler.pid).saturating_sub(before);
-                runs[index].push([speed, used.as_secs_f64() * 1e6 / (count * workload.queries)]);
+                if round == 0 && clients > 1 {
+                    // The pooler opens its backends.
+                    pgbench(server, pooler, workload, clients, 1)?;
+                }
+                let before = cpu::family(pooler.pid);
+                let speed = pgbench(server, pooler, workload, clients, each)?;
+                runs[index].push([speed, (cpu::family(pooler.pid) - before) * 1e6 / queries]);
             }
         }
     }
@@ -131,14 +165,14 @@ fn compare(
         .collect())
 }
 
-/// Returns the transactions a second, and their number.
+/// Runs `each` transactions per client, and returns the transactions a second.
 fn pgbench(
     server: &Instance,
     pooler: &Pooler,
     workload: &Workload,
     clients: usize,
-    length: [&str; 2],
-) -> Result<(f64, f64)> {
+    each: usize,
+) -> Result<f64> {
     let output = process::trimmed_output(
         server
             .client("pgbench")
@@ -153,37 +187,67 @@ fn pgbench(
                 &clients.to_string(),
             ])
             .args(workload.options)
-            .args(length)
+            .args(["-t", &each.to_string()])
             .arg(DATABASE),
     )?;
-    let figure = |prefix: &str| {
-        let number = |line: &str| line.strip_prefix(prefix)?.split([' ', '/']).next()?.parse().ok();
-        output
-            .lines()
-            .find_map(number)
-            .with_context(|| format!("pgbench did not report {prefix:?}"))
-    };
-    Ok((
-        figure("tps = ")?,
-        figure("number of transactions actually processed: ")?,
-    ))
+    output
+        .lines()
+        .find_map(|line| line.strip_prefix("tps = ")?.split(' ').next()?.parse().ok())
+        .context("pgbench reported no tps")
 }
 
-/// Ours is the first figure. Each other one is followed by ours divided by it.
-fn row(name: &str, unit: &str, figures: &[Option<f64>], digits: usize) -> Vec<String> {
-    let ours = figures.first().copied().flatten();
-    let cells = figures
-        .iter()
-        .enumerate()
-        .map(|(index, figure)| match (figure, ours) {
-            (Some(theirs), Some(ours)) if index > 0 && *theirs > 0.0 => {
-                format!("{theirs:.digits$} ({:.2})", ours / theirs)
+/// Ours is the first value. Each other one is followed by ours divided by it, in bold if that misses its target.
+fn row(name: &str, figure: &Figure, values: &[Option<f64>]) -> Vec<String> {
+    let digits = figure.digits;
+    let ours = values.first().copied().flatten();
+    let plain =
+        |value: Option<f64>| value.map_or_else(|| "-".to_owned(), |value| format!("{value:.digits$}"));
+    let mut cells = vec![name.to_owned(), figure.unit.to_owned(), plain(ours)];
+    let mut verdicts = Vec::new();
+    for (theirs, target) in values.iter().skip(1).zip(figure.targets) {
+        let mut cell = plain(*theirs);
+        match (ours, *theirs, target) {
+            (Some(ours), theirs, Target::OursAtMost(_)) => {
+                verdicts.push(target.is_met(ours, 0.0));
+                cell.extend(theirs.map(|theirs| format!(" ({:.2})", ours / theirs)));
             }
-            (Some(figure), _) => format!("{figure:.digits$}"),
-            (None, _) => "-".to_owned(),
-        });
-    [name.to_owned(), unit.to_owned()]
-        .into_iter()
-        .chain(cells)
-        .collect()
+            (Some(ours), Some(theirs), _) => {
+                let met = target.is_met(ours, theirs);
+                let mark = if met { "" } else { "**" };
+                verdicts.extend((target != Target::None).then_some(met));
+                cell += &format!(" ({mark}{:.2}{mark})", ours / theirs);
+            }
+            _ => {}
+        }
+        cells.push(cell);
+    }
+    let verdict = match verdicts.iter().min() {
+        Some(true) => "met",
+        Some(false) => "**missed**",
+        None => "-",
+    };
+    cells.push(verdict.to_owned());
+    cells
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_row_is_judged_against_the_poolers_that_ran() {
+        let cells = |figure, values: [Option<f64>; 4]| row("w", figure, &values)[2..].join("|");
+        assert_eq!(
+            cells(&THROUGHPUT, [Some(30.0), Some(20.0), None, Some(20.0)]),
+            "30|20 (1.50)|-|20 (**1.50**)|**missed**"
+        );
+        assert_eq!(
+            cells(&CPU, [Some(3.0), None, None, Some(1.0)]),
+            "3.0|-|-|1.0 (3.00)|-"
+        );
+        assert_eq!(
+            cells(&SYSTEM_CALLS, [Some(4.0), None, None, None]),
+            "4.0|-|-|-|met"
+        );
+    }
 }

@@ -1,0 +1,86 @@
+//! The cost of single-row deletes outside the session: WAL on the writing node, and CPU of the workers that apply them.
+
+use std::time::Duration;
+
+use anyhow::Result;
+
+use super::{COLUMNS, Row, Target, insert, one_by_one};
+use crate::bench::kind::Kind;
+use crate::bench::mesh::Mesh;
+use crate::bench::{DATABASE, Site, usage};
+use crate::instance::Instance;
+
+/// Background work on the deletes has ended when a pause this long adds less WAL than a page.
+const QUIET_TIME: Duration = Duration::from_millis(300);
+const PAGE: f64 = 8192.0;
+
+pub(super) fn run(site: &Site<'_>) -> Result<Vec<Row>> {
+    let rows = site.size(30_000);
+    let (mut wal_rows, mut cpu_rows) = (Vec::new(), Vec::new());
+    // With one peer, an applied delete needs no tombstone.
+    for (nodes, word) in [(2, "two"), (3, "three")] {
+        let start = |kind| Mesh::start(site, kind, word, nodes, "", &format!("CREATE TABLE t {COLUMNS}"));
+        let (native, ours) = (start(Kind::Native)?, start(Kind::PgHa)?);
+        let [wal, cpu, rate] =
+            site.alternate([&native, &ours], |mesh, round| measure(mesh, round * rows, rows))?;
+        let work = format!("WAL of single-row deletes, {word} nodes");
+        wal_rows.push(Row::new(work, "bytes/row", "native", wal, Target::AtMost(1.2)));
+        let work = format!("Applier CPU for single-row deletes, {word} nodes");
+        cpu_rows.push(Row::new(work, "µs/row", "native", cpu, Target::AtMost(0.9)));
+        if nodes == 3 {
+            cpu_rows.push(Row::new(
+                "The same, speed",
+                "rows/s",
+                "native",
+                rate,
+                Target::None,
+            ));
+        }
+    }
+    Ok(wal_rows.into_iter().chain(cpu_rows).collect())
+}
+
+fn measure(mesh: &Mesh, first: usize, rows: usize) -> Result<[f64; 3]> {
+    let writer = &mesh.nodes[0];
+    writer.sql(DATABASE, &insert("t", first, rows))?;
+    mesh.settle()?;
+    for node in &mesh.nodes {
+        node.sql(DATABASE, "VACUUM ANALYZE t")?;
+    }
+    mesh.enable(1, false)?;
+    let before = wal_position(writer)?;
+    writer.sql(DATABASE, &one_by_one("DELETE FROM t WHERE id = i", first, rows))?;
+    (2..mesh.nodes.len()).try_for_each(|node| mesh.catch_up(node))?;
+    let mut seconds = 0.0;
+    let used = usage::of_workers(&mesh.nodes[1], || {
+        mesh.enable(1, true)?;
+        mesh.catch_up(1)?;
+        seconds = mesh.stream_age(1)?;
+        quiet_wal_position(&mesh.nodes[1]).map(drop)
+    })?;
+    let wal = quiet_wal_position(writer)? - before;
+    mesh.check_all("SELECT count(*) FROM t")?;
+    Ok([
+        wal / rows as f64,
+        used.seconds * 1e6 / rows as f64,
+        rows as f64 / seconds,
+    ])
+}
+
+fn wal_position(server: &Instance) -> Result<f64> {
+    Ok(server
+        .sql(DATABASE, "SELECT pg_current_wal_insert_lsn() - '0/0'")?
+        .parse()?)
+}
+
+fn quiet_wal_position(server: &Instance) -> Result<f64> {
+    let mut position = wal_position(server)?;
+    for _ in 0..100 {
+        std::thread::sleep(QUIET_TIME);
+        let earlier = std::mem::replace(&mut position, wal_position(server)?);
+        if position - earlier < PAGE {
+            return Ok(position);
+        }
+    }
+    anyhow::bail!("{} does not stop writing WAL", server.name)
+}
