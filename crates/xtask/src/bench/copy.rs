@@ -84,6 +84,14 @@ pub(super) fn run(pair: &Pair, what: TableSet, round: usize) -> Result<Measure> 
     let database = format!("copy{round}");
     subscriber.sql("postgres", &format!("CREATE DATABASE {database}"))?;
     pair.kind.join(subscriber, &database)?;
+    if pair.kind == Kind::Pglogical {
+        // A manager that is still starting can miss the new subscription, and then sleeps for minutes.
+        let waits = format!(
+            "SELECT count(*) = 1 FROM pg_stat_activity \
+             WHERE datname = '{database}' AND backend_type LIKE 'pglogical manager%' AND wait_event = 'Extension'"
+        );
+        subscriber.wait_for(&database, "pglogical's manager", &waits, what.limit())?;
+    }
     for server in [provider, subscriber] {
         server.sql("postgres", "CHECKPOINT")?;
     }
@@ -98,7 +106,7 @@ pub(super) fn run(pair: &Pair, what: TableSet, round: usize) -> Result<Measure> 
         .subscribe_with_rows(subscriber, &database, &provider.dsn(DATABASE), what.set())?;
     session
         .wait_for(pair.kind.is_copied(), Duration::from_millis(20), what.limit())
-        .context("the copy did not end")?;
+        .with_context(|| format!("the copy on {} did not end:\n{}", subscriber.name, subscriber.log_tail(20)))?;
     let seconds = started.elapsed().as_secs_f64();
     let used = cpu::server(provider)? + cpu::server(subscriber)? - before;
     step.erase();
