@@ -106,7 +106,13 @@ pub(super) fn run(pair: &Pair, what: TableSet, round: usize) -> Result<Measure> 
         .subscribe_with_rows(subscriber, &database, &provider.dsn(DATABASE), what.set())?;
     session
         .wait_for(pair.kind.is_copied(), Duration::from_millis(20), what.limit())
-        .with_context(|| format!("the copy on {} did not end:\n{}", subscriber.name, subscriber.log_tail(20)))?;
+        .with_context(|| {
+            format!(
+                "the copy on {} did not end:\n{}",
+                subscriber.name,
+                subscriber.log_tail(20)
+            )
+        })?;
     let seconds = started.elapsed().as_secs_f64();
     let used = cpu::server(provider)? + cpu::server(subscriber)? - before;
     step.erase();

@@ -120,7 +120,7 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
                   connections. Figures are medians; pg_ha's figure divided by the other's \
                   is in parentheses. pg_ha and PgBouncer pool transactions on 20 backends; Pgpool-II gives each \
                   client its own. PgBouncer reaches the server once by TCP and once by a Unix socket, the others by \
-                  a Unix socket. CPU is the pooler's, with the logins. PgBouncer before 1.21 cannot pool prepared statements; the \
+                  a Unix socket. CPU is the pooler's, without each client's first login. PgBouncer before 1.21 cannot pool prepared statements; the \
                   variable `PGBOUNCER` names another build than Debian's."
 .to_owned(),
         header: report::strings(header),
@@ -147,17 +147,22 @@ fn compare(
             let pooler = &poolers[index];
             if workload.runs_on(pooler) {
                 step.progress(pooler.name);
-                if round == 0 && clients > 1 {
+                let run = |each| {
+                    let before = cpu::family(pooler.pid);
+                    let speed = pgbench(server, pooler, workload, clients, each)?;
+                    anyhow::Ok((speed, cpu::family(pooler.pid) - before))
+                };
+                if round == 0 {
                     // The pooler opens its backends.
-                    pgbench(server, pooler, workload, clients, 1)?;
+                    run(1)?;
                 }
-                let before = cpu::family(pooler.pid);
-                let speed = pgbench(server, pooler, workload, clients, each)?;
-                runs[index].push([speed, (cpu::family(pooler.pid) - before) * 1e6 / queries]);
+                // The difference between the two runs leaves out the first login of each client.
+                let ((_, logins), (speed, used)) = (run(1)?, run(each + 1)?);
+                runs[index].push([speed, (used - logins) * 1e6 / queries]);
             }
         }
     }
-    step.erase();
+    step.done("");
     let medians = |runs: &Vec<Figures>| [0, 1].map(|index| median(runs.iter().map(|run| run[index])));
     Ok(runs
         .iter()
