@@ -64,12 +64,13 @@ unsafe extern "C-unwind" fn plan(
 /// # Safety
 /// In the transaction that made the plan.
 unsafe fn reject_user_code(plan: &pg_sys::PlannedStmt) {
-    // SAFETY: one list holds oids, the other what else the plan depends on that is not built in.
+    // Not `relationOids`: that also lists every oid constant, and the subscriber's oid of a table may be a view's here.
+    // SAFETY: one list holds range table entries, the other what else the plan depends on that is not built in.
     let has_code = unsafe {
         let positions = |list: *mut pg_sys::List| 0..list.as_ref().map_or(0, |list| list.length);
-        positions(plan.relationOids).any(|position| {
-            pg_sys::get_rel_relkind(pg_sys::list_nth_oid(plan.relationOids, position)) as u8
-                == pg_sys::RELKIND_VIEW
+        positions(plan.rtable).any(|position| {
+            let entry: *mut pg_sys::RangeTblEntry = pg_sys::list_nth(plan.rtable, position).cast();
+            pg_sys::get_rel_relkind((*entry).relid) as u8 == pg_sys::RELKIND_VIEW
         }) || positions(plan.invalItems).any(|position| {
             let item: *mut pg_sys::PlanInvalItem = pg_sys::list_nth(plan.invalItems, position).cast();
             (*item).cacheId == pg_sys::SysCacheIdentifier::PROCOID as c_int
