@@ -259,6 +259,7 @@ impl OpenTable {
                 deferred,
                 rules: RewriteRules::of(target, relation),
                 direct_updates: !has_triggers
+                    && !defers
                     && !generates
                     && !target.partitioned
                     && matches!(target.key, LookupKey::Index { .. }),
