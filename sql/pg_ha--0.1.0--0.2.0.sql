@@ -282,6 +282,26 @@ CREATE EVENT TRIGGER ha_check_dropped_tables ON sql_drop WHEN TAG IN ('DROP TABL
 REVOKE ALL ON FUNCTION ha.hide_triggers(oid[]), ha.maintain_triggers(), ha.create_missing_triggers(),
     ha.restore_triggers(), ha.warn_of_replaced_tables() FROM PUBLIC;
 
+-- Tombstone batches -------------------------------------------------------------------------------------------
+
+-- Digests do not compress, and a batch fits into a page.
+ALTER TABLE ha.dead_row_entries ADD keys bytea, ALTER keys SET STORAGE PLAIN;
+COMMENT ON COLUMN ha.dead_row_entries.keys IS
+    'in a batch, the digests of many deleted keys, 16 bytes each; key then only locates the batch in the index';
+
+CREATE OR REPLACE VIEW ha.dead_rows AS
+    SELECT d.relation::regclass AS relation, CASE WHEN d.key <> '' THEN d.key END AS key,
+           coalesce(d.committed_at, pg_catalog.pg_xact_commit_timestamp(d.writer)) AS deleted_at,
+           CASE WHEN d.committed_at IS NOT NULL THEN d.origin
+                ELSE (SELECT o.node_id FROM ha.origin_ids o
+                       WHERE o.roident = (pg_catalog.pg_xact_commit_timestamp_origin(d.writer)).roident) END AS origin
+      FROM (SELECT e.relation, e.key, e.committed_at, e.origin, e.xmin AS writer
+              FROM ha.dead_row_entries e WHERE e.keys IS NULL
+            UNION ALL
+            SELECT e.relation, pg_catalog.substr(e.keys, p.start, 16), e.committed_at, e.origin, e.xmin
+              FROM ha.dead_row_entries e, pg_catalog.generate_series(1, pg_catalog.octet_length(e.keys), 16) p (start)
+             WHERE e.keys IS NOT NULL) d;
+
 -- Changes that stay on one node -------------------------------------------------------------------------------
 
 -- Without a unique index, so that sessions that add the same row do not wait for each other.

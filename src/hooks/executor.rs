@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 
 use pgrx::{pg_guard, pg_sys};
 
-use crate::logical::capture::trigger_guard;
+use crate::logical::capture::{trigger_filter, trigger_guard};
 use crate::logical::ddl::expressions;
 use crate::logical::join::gate;
 use crate::pg::error::or_raise;
@@ -50,7 +50,18 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
             session::before_query(&*(*query).plannedstmt);
         }
         next(query, flags);
+        if trigger_filter::applies(&*query, flags) {
+            filter_triggers(query);
+        }
     }
+}
+
+/// # Safety
+/// The executor has started this query, which updates or deletes.
+#[pg_guard]
+unsafe extern "C-unwind" fn filter_triggers(query: *mut pg_sys::QueryDesc) {
+    // SAFETY: the caller's promise.
+    unsafe { trigger_filter::install(&*query) };
 }
 
 /// # Safety

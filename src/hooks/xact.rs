@@ -8,7 +8,7 @@ use pgrx::pg_sys::XactEvent::{
 use pgrx::{pg_guard, pg_sys};
 
 use crate::group::fence;
-use crate::logical::apply::conflict::parked_rows;
+use crate::logical::apply::conflict::{delete_buffer, parked_rows};
 use crate::logical::capture::insert_recheck;
 use crate::logical::{clock, sequence};
 use crate::pg::xact;
@@ -48,6 +48,10 @@ const FEATURES: &[Feature] = &[
     Feature {
         wants: |event| event == XACT_EVENT_ABORT,
         run: |_| insert_recheck::reset(),
+    },
+    Feature {
+        wants: delete_buffer::awaits,
+        run: delete_buffer::on_transaction_event,
     },
     Feature {
         wants: sequence::awaits,
@@ -96,5 +100,6 @@ extern "C-unwind" fn on_subtransaction_event(
     parent: pg_sys::SubTransactionId,
     _argument: *mut c_void,
 ) {
+    delete_buffer::on_subtransaction_event(event, subtransaction, parent);
     xact::on_subtransaction_event(event, subtransaction, parent);
 }

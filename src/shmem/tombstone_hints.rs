@@ -73,6 +73,29 @@ pub(crate) fn count_tombstone(relation: u32) {
     }
 }
 
+/// Counts tombstone batches that are about to be recorded. They share the counters of tombstones, under another number.
+pub(crate) fn count_batch(relation: u32) {
+    count_tombstone(!relation);
+}
+
+/// Whether the table may have tombstone batches.
+pub(crate) fn has_batches(relation: u32) -> bool {
+    tombstone_count(!relation) != 0
+}
+
+/// The cluster watermark has passed the batches of all transactions before this 64-bit id. Like the tombstones of a
+/// cleared counter, they need no lookup.
+pub(crate) fn oldest_batch_writer() -> u64 {
+    hints().map_or(0, |hints| hints.oldest_batch_writer.load(Acquire))
+}
+
+/// Sets [`oldest_batch_writer`].
+pub(crate) fn set_oldest_batch_writer(transaction: u64) {
+    if let Some(hints) = hints() {
+        hints.oldest_batch_writer.store(transaction, Release);
+    }
+}
+
 /// Counts a row version that is about to be recorded.
 pub(crate) fn count_version(relation: u32) {
     if let Some(counter) = hints().and_then(|hints| hints.versions.get(bucket(relation))) {
@@ -156,6 +179,7 @@ pub(crate) fn has_unpark_worker() -> bool {
 pub(crate) fn init_counts(tombstones: &[u32], versions: &[u32], parked: &[u32]) {
     let Some(hints) = hints() else { return };
     tombstones.iter().for_each(|relation| count_tombstone(*relation));
+    tombstones.iter().for_each(|relation| count_batch(*relation));
     versions.iter().for_each(|relation| count_version(*relation));
     parked.iter().for_each(|relation| count_parked(*relation));
     hints.counted.store(1, Release);

@@ -20,7 +20,7 @@ pub extern "C" fn pg_finfo_ha_remember_delete() -> &'static pg_sys::Pg_finfo_rec
 
 /// `ha.remember_delete()`, AFTER DELETE OR UPDATE FOR EACH ROW. An update that changes the key deletes the old key. The
 /// trigger has no column list, which would prevent altering the key columns' types. It does not fire during apply,
-/// because appliers record their own tombstones.
+/// because appliers record their own tombstones. Most rows never get here, see [`super::trigger_filter`].
 ///
 /// # Safety
 /// Called by PostgreSQL.

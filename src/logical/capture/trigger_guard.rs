@@ -40,6 +40,11 @@ impl Trigger {
     }
 }
 
+/// Whether this function is `ha.remember_delete()`. In a transaction.
+pub(super) fn is_delete_function(function: pg_sys::Oid) -> bool {
+    Trigger::calling(function) == Some(Trigger::Delete)
+}
+
 /// Whether this process is one of pg_ha's workers. They record tombstones themselves, and fire none of these triggers.
 pub(crate) fn in_own_worker() -> bool {
     crate::pg::bgworker::is_own()

@@ -49,6 +49,12 @@ pub(crate) fn extension_relation(name: &CStr) -> Option<pg_sys::Oid> {
     (oid != pg_sys::InvalidOid).then_some(oid)
 }
 
+/// Whether a table in schema `ha` has this column in the installed version of the extension. In a transaction.
+pub(crate) fn extension_has_column(table: &CStr, column: &CStr) -> bool {
+    // SAFETY: a lookup by a nul-terminated name.
+    extension_relation(table).is_some_and(|table| unsafe { pg_sys::get_attnum(table, column.as_ptr()) } != 0)
+}
+
 fn read(table: pg_sys::Oid) -> Option<Membership> {
     let sets = extension_relation(c"replication_sets")?;
     let members = extension_relation(c"replication_set_tables")?;

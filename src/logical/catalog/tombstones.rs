@@ -7,13 +7,14 @@ use pg_ha_model::{NodeId, PgTimestamp};
 use pg_ha_replication::conflict::types::Version;
 use pgrx::pg_sys::Oid;
 
+use super::membership::extension_has_column;
 use crate::pg::server;
 use crate::pg::spi::{Error, execute, read, read_one};
 use crate::shmem::{tombstone_hints, watermarks};
 
 /// The result of [`purge`].
 pub(crate) struct Purged {
-    /// How many tombstones were pruned.
+    /// How many entries were pruned.
     pub(crate) count: usize,
     /// For each origin, the newest tombstone that was pruned although older changes may still arrive.
     pub(crate) force_pruned: Vec<ForcePruned>,
@@ -34,6 +35,76 @@ pub(crate) fn table() -> Result<pgrx::pg_sys::Oid, Error> {
         row.get(1)
     })?
     .ok_or(Error::Null { column: 1 })
+}
+
+/// Whether the installed catalog can store batches; that of 0.1.0 cannot.
+fn has_batches() -> bool {
+    extension_has_column(c"dead_row_entries", c"keys")
+}
+
+/// SQL for a table like `ha.dead_row_entries`, with its `xmin`, in which each key of a batch is a row. In a transaction.
+pub(crate) fn entries() -> &'static str {
+    if !has_batches() {
+        return "ha.dead_row_entries";
+    }
+    "(SELECT e.relation, e.key, e.step, e.committed_at, e.origin, e.xmin FROM ha.dead_row_entries e WHERE e.keys IS NULL \
+      UNION ALL \
+      SELECT e.relation, pg_catalog.substr(e.keys, p.start, 16), e.step, e.committed_at, e.origin, e.xmin \
+        FROM ha.dead_row_entries e, pg_catalog.generate_series(1, pg_catalog.octet_length(e.keys), 16) p (start) \
+       WHERE e.keys IS NOT NULL)"
+}
+
+/// SQL for the number of tombstones in the entry `d`.
+fn tombstones_in_entry() -> &'static str {
+    match has_batches() {
+        true => "coalesce(pg_catalog.octet_length(d.keys) / 16, 1)",
+        false => "1",
+    }
+}
+
+/// A query for the distinct values of `relation` in a table of metadata. The server has no other way to skip to the
+/// next distinct key of an index.
+fn relations_of(table: &str) -> String {
+    format!(
+        "WITH RECURSIVE found AS ( \
+             (SELECT relation FROM {table} ORDER BY relation LIMIT 1) \
+             UNION ALL \
+             SELECT (SELECT n.relation FROM {table} n WHERE n.relation > f.relation ORDER BY n.relation LIMIT 1) \
+               FROM found f WHERE f.relation IS NOT NULL) \
+         SELECT f.relation FROM found f WHERE f.relation IS NOT NULL"
+    )
+}
+
+/// The number of tombstones, or 0 if the table is too small to hold more than `limit`.
+fn count_above(limit: i64) -> Result<i64, Error> {
+    let number = |query: &str| -> Result<i64, Error> {
+        let found = read_one(query, &[], |row| row.maybe::<i64>(1))?;
+        Ok(found.flatten().unwrap_or_default())
+    };
+    let each = tombstones_in_entry();
+    let bytes = number("SELECT pg_catalog.pg_relation_size('ha.dead_row_entries')")?;
+    // A tombstone takes at least 16 bytes in a batch, and 60 alone. Batches are few, and adjacent in the index.
+    if bytes / 16 <= limit {
+        return Ok(0);
+    }
+    let batched = number(&format!(
+        "SELECT sum((SELECT sum({each}) FROM ha.dead_row_entries d \
+                      WHERE d.relation = r.relation AND d.key > pg_catalog.int8send(0) \
+                        AND d.key < pg_catalog.int8send(1)))::bigint \
+           FROM ({}) r",
+        relations_of("ha.dead_row_entries")
+    ))?;
+    if (bytes - 16 * batched) / 60 + batched <= limit {
+        return Ok(0);
+    }
+    number(&format!("SELECT sum({each}) FROM ha.dead_row_entries d"))
+}
+
+/// The 64-bit id before which all transactions have ended.
+pub(crate) fn oldest_running_transaction() -> Result<u64, Error> {
+    let query = "SELECT pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::text::bigint";
+    let found = read_one(query, &[], |row| row.get::<i64>(1))?;
+    Ok(found.unwrap_or_default().unsigned_abs())
 }
 
 /// The time of an entry; of one whose transaction's time the server does not know any more, the oldest there is.
@@ -64,14 +135,7 @@ pub(crate) fn purge(
     batch: usize,
 ) -> Result<Purged, Error> {
     let batch = i64::try_from(batch).unwrap_or(i64::MAX);
-    let count: i64 = read_one(
-        // Count only if the table is large enough to hold that many rows.
-        "SELECT CASE WHEN pg_catalog.pg_relation_size('ha.dead_row_entries') / 80 <= $1 THEN 0 \
-                     ELSE (SELECT count(*) FROM ha.dead_row_entries) END",
-        &[max_rows.into()],
-        |row| row.get(1),
-    )?
-    .unwrap_or_default();
+    let (count, each) = (count_above(max_rows)?, tombstones_in_entry());
     let (watermark_text, expired_text) = (time(watermark), time(expired));
     let prunable = time(watermark.min(keep_after));
     // If there are too many, the watermark is not enough: also prune the oldest of the examined entries.
@@ -85,8 +149,8 @@ pub(crate) fn purge(
     let chosen: Vec<String> = read(
         &format!(
             "SELECT o.ctid::text \
-               FROM (SELECT n.ctid, n.at, row_number() OVER (ORDER BY n.at) AS place \
-                       FROM (SELECT d.ctid, {AT} AS at FROM ha.dead_row_entries d LIMIT $1) n) o \
+               FROM (SELECT n.ctid, n.at, sum(n.held) OVER (ORDER BY n.at ROWS UNBOUNDED PRECEDING) - n.held + 1 AS place \
+                       FROM (SELECT d.ctid, {AT} AS at, {each} AS held FROM ha.dead_row_entries d LIMIT $1) n) o \
               WHERE o.at <= {prunable} OR o.at <= {expired_text} {crowded}"
         ),
         &[batch.into(), max_rows.into()],
@@ -215,8 +279,8 @@ pub(crate) fn later_generations(root: Oid, version: Version, step: u32) -> Resul
     let origin = i32::from(version.origin.get());
     let keys = read(
         &format!(
-            "SELECT DISTINCT d.key FROM ha.dead_row_entries d \
-              WHERE d.relation = $1 AND d.key <> '' AND {later}"
+            "SELECT DISTINCT d.key FROM {} d WHERE d.relation = $1 AND d.key <> '' AND {later}",
+            entries()
         ),
         &[root.into(), origin.into()],
         |row| row.get(1),
@@ -235,29 +299,18 @@ pub(crate) fn later_generations(root: Oid, version: Version, step: u32) -> Resul
 
 /// Initializes the tombstone hints from the metadata that existed before the server started.
 pub(crate) fn init_hints() -> Result<(), Error> {
-    // The server has no way to skip to the next distinct key of an index but this.
-    let of = |table: &str| {
-        format!(
-            "WITH RECURSIVE found AS ( \
-                 (SELECT relation FROM {table} ORDER BY relation LIMIT 1) \
-                 UNION ALL \
-                 SELECT (SELECT n.relation FROM {table} n WHERE n.relation > f.relation ORDER BY n.relation LIMIT 1) \
-                   FROM found f WHERE f.relation IS NOT NULL) \
-             SELECT f.relation FROM found f WHERE f.relation IS NOT NULL"
-        )
-    };
     let number = |row: &crate::pg::spi::Row<'_>| Ok(row.get::<pgrx::pg_sys::Oid>(1)?.to_u32());
-    let tombstones = read(&of("ha.dead_row_entries"), &[], number)?;
+    let tombstones = read(&relations_of("ha.dead_row_entries"), &[], number)?;
     let versions = read(
         &format!(
             "WITH named AS ({}) SELECT relation FROM named \
               UNION SELECT t.relid::oid FROM named, pg_catalog.pg_partition_tree(relation) t",
-            of("ha.row_versions")
+            relations_of("ha.row_versions")
         ),
         &[],
         number,
     )?;
-    let parked = read(&of("ha.waiting_row_entries"), &[], number)?;
+    let parked = read(&relations_of("ha.waiting_row_entries"), &[], number)?;
     tombstone_hints::init_counts(&tombstones, &versions, &parked);
     Ok(())
 }

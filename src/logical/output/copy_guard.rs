@@ -5,13 +5,16 @@
 //! the current user, often a superuser. A tablesync session therefore plans such queries as a role without privileges.
 //! It must not use the owner: the replication role writes the query and would gain the owner's privileges. The executor
 //! checks read access later.
+//!
+//! The same hook expands tombstone batches for the copy of tombstones.
 #![allow(unsafe_code)]
 
-use std::ffi::{CStr, c_char, c_int};
+use std::ffi::{CStr, CString, c_char, c_int};
 use std::sync::OnceLock;
 
 use pgrx::{PgSqlErrorCode, pg_guard, pg_sys};
 
+use crate::logical::catalog::tombstones;
 use crate::pg::error::Report;
 use crate::pg::run_as::ApplyUser;
 
@@ -41,20 +44,52 @@ unsafe extern "C-unwind" fn plan(
 ) -> *mut pg_sys::PlannedStmt {
     // SAFETY: the server's arguments, passed on to whom they are meant for; an error's abort gives the user back.
     unsafe {
-        let next = || match PREVIOUS.get() {
+        let next = |query| match PREVIOUS.get() {
             Some((Some(previous), _)) => {
                 pg_sys::ffi::pg_guard_ffi_boundary(|| previous(query, text, options, parameters))
             }
             _ => pg_sys::standard_planner(query, text, options, parameters),
         };
         if text.is_null() || !CStr::from_ptr(text).to_bytes().starts_with(b"COPY ") {
-            return next();
+            return next(query);
         }
+        let query = with_single_tombstones(CStr::from_ptr(text)).unwrap_or(query);
         let saved_user = ApplyUser::NOBODY.begin();
-        let planned = next();
+        let planned = next(query);
         saved_user.end();
         reject_user_code(&*planned);
         planned
+    }
+}
+
+/// For the COPY of a table's tombstones: its query, changed to return a row for each key of a batch. This is done on the
+/// provider because a subscriber with 0.1.0 sends the same command, and would silently miss those keys.
+///
+/// # Safety
+/// In a transaction with an active snapshot.
+unsafe fn with_single_tombstones(command: &CStr) -> Option<*mut pg_sys::Query> {
+    const JOIN: &str = " d LEFT JOIN ha.origin_ids o ";
+    let (before, after) = command
+        .to_str()
+        .ok()?
+        .split_once(&format!(" FROM ha.dead_row_entries{JOIN}"))?;
+    let command = CString::new(format!("{before} FROM {}{JOIN}{after}", tombstones::entries())).ok()?;
+    // SAFETY: the caller's promise; the parser returns raw statements, and a node's tag identifies its type.
+    unsafe {
+        let only = |list: *mut pg_sys::List| (list.as_ref()?.length == 1).then(|| pg_sys::list_nth(list, 0));
+        let statement: *mut pg_sys::RawStmt = only(pg_sys::pg_parse_query(command.as_ptr()))?.cast();
+        if (*(*statement).stmt).type_ != pg_sys::NodeTag::T_CopyStmt {
+            return None;
+        }
+        (*statement).stmt = (*(*statement).stmt.cast::<pg_sys::CopyStmt>()).query.as_mut()?;
+        let queries = pg_sys::pg_analyze_and_rewrite_fixedparams(
+            statement,
+            command.as_ptr(),
+            core::ptr::null(),
+            0,
+            core::ptr::null_mut(),
+        );
+        Some(only(queries)?.cast())
     }
 }
 

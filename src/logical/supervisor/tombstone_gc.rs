@@ -51,6 +51,8 @@ pub(super) struct TombstoneGc {
     last_floor: i64,
     /// A time, and the hint counters that cover all metadata up to it.
     counts: Option<(i64, tombstone_hints::Counts)>,
+    /// A time, and a transaction id before which all tombstones were committed by then.
+    finished: Option<(i64, u64)>,
     /// The groups that are known here.
     origins: Vec<i32>,
     /// One of these groups sends no watermark to this node: it only subscribes, or is joining.
@@ -72,6 +74,7 @@ impl TombstoneGc {
             force_pruned_loaded: false,
             last_floor: 0,
             counts: None,
+            finished: None,
             origins: Vec::new(),
             any_without_watermark: true,
             last_logged: LastLogged::default(),
@@ -249,6 +252,7 @@ impl TombstoneGc {
             // That group may lack deletes that all others have, so changes must keep mentioning them.
             known = known.min(pg::now().saturating_sub(micros(guc::conflict_horizon())));
         }
+        self.skip_old_batches(known)?;
         match &self.counts {
             Some((at, _)) if known < *at => return Ok(()),
             // The origins that the new subscription delivers are not known yet.
@@ -262,8 +266,24 @@ impl TombstoneGc {
         }
         let counts = bgworker::read(tombstones::counts)?;
         // Everything counted so far has been committed by this time, here or at its origin.
-        let newest = watermarks::newest_reached().0.max(clock::floor()).max(pg::now());
+        let newest = newest_commit_time();
         self.counts = counts.map(|counts| (newest, counts));
+        Ok(())
+    }
+
+    /// Lets lookups skip the batches that all nodes have known since `known`. A table whose rows are deleted all the
+    /// time never has its hint cleared.
+    fn skip_old_batches(&mut self, known: i64) -> Result<(), Report> {
+        match self.finished {
+            Some((at, _)) if known < at || tombstone_hints::subscription_is_beginning() => return Ok(()),
+            Some((_, transaction)) => tombstone_hints::set_oldest_batch_writer(transaction),
+            None => {}
+        }
+        self.finished = None;
+        if tombstone_hints::any_tombstone() {
+            let transaction = bgworker::read(tombstones::oldest_running_transaction)?;
+            self.finished = Some((newest_commit_time(), transaction));
+        }
         Ok(())
     }
 
@@ -309,6 +329,11 @@ impl TombstoneGc {
             serde_json::json!({ "up_to": pg::time_text(at) }),
         );
     }
+}
+
+/// No commit so far, local or applied, has a later timestamp.
+fn newest_commit_time() -> i64 {
+    watermarks::newest_reached().0.max(clock::floor()).max(pg::now())
 }
 
 fn micros(duration: Duration) -> i64 {

@@ -429,7 +429,8 @@ impl ProviderTable {
 /// A TRUNCATE: the table's schema and name, the time (TimestampTz) and node, and the step.
 type Truncated = ((String, String), (i64, u16), u32);
 
-/// A subquery for the provider's tombstones, each with its version.
+/// A subquery for the provider's tombstones, each with its version. The provider's copy guard recognizes its FROM clause
+/// and expands the batches.
 fn tombstones_subquery(provider: NodeId) -> String {
     format!(
         "(SELECT d.relation, d.key, d.step, coalesce(d.committed_at, pg_catalog.pg_xact_commit_timestamp(d.xmin)) AS at, \

@@ -27,6 +27,7 @@ mod resolver;
 mod seen;
 #[cfg(test)]
 mod tests;
+pub mod tombstone_batch;
 pub mod types;
 mod unique;
 

@@ -1,5 +1,6 @@
 //! Conflict resolution and convergence.
 
+pub(crate) mod bulk_deletes;
 pub(crate) mod clock_floor;
 pub(crate) mod convergence;
 pub(crate) mod equal_keys;
@@ -38,6 +39,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     tombstones::SCENARIOS,
     table_diff_scale::SCENARIOS,
     table_diff_schedule::SCENARIOS,
+    bulk_deletes::SCENARIOS,
     table_diff::SCENARIOS,
     preimage::SCENARIOS,
     unique::SCENARIOS,

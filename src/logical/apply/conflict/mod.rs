@@ -1,6 +1,7 @@
 //! Conflict metadata stored beside the rows: tombstones, row versions, parked rows and the conflict history.
 
 pub(crate) mod commit_ts_cache;
+pub(crate) mod delete_buffer;
 pub(crate) mod frozen;
 pub(crate) mod history;
 pub(crate) mod json;
@@ -8,4 +9,5 @@ mod normal_key;
 pub(crate) mod parked_rows;
 pub(crate) mod row_versions;
 pub(crate) mod sync_versions;
+mod tombstone_table;
 pub(crate) mod tombstones;

@@ -237,9 +237,27 @@ impl KeyType {
 /// Appends one part of a key, or of a container, so that its end is unambiguous. None is a NULL.
 pub(super) fn append_part(text: &mut Vec<u8>, part: Option<&[u8]>) {
     let Some(part) = part else { return text.push(b'-') };
-    text.extend_from_slice(part.len().to_string().as_bytes());
+    text.extend_from_slice(decimal(part.len() as i64, &mut [0; 20]));
     text.push(b':');
     text.extend_from_slice(part);
+}
+
+/// Prints a number at the end of `digits`, without allocating.
+pub(super) fn decimal(number: i64, digits: &mut [u8; 20]) -> &[u8] {
+    let (mut rest, mut start) = (number.unsigned_abs(), digits.len());
+    loop {
+        start -= 1;
+        digits[start] = b'0' + (rest % 10) as u8;
+        rest /= 10;
+        if rest == 0 {
+            break;
+        }
+    }
+    if number < 0 {
+        start -= 1;
+        digits[start] = b'-';
+    }
+    &digits[start..]
 }
 
 /// # Safety

@@ -13,12 +13,14 @@ use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::rc::Rc;
 
+use pg_ha_replication::conflict::tombstone_batch::DIGEST_BYTES;
 use pg_ha_replication::protocol::codec::{OldKind, Tuple};
 use pgrx::pg_sys;
+use rustc_hash::FxHashMap;
 use sha2::{Digest, Sha256};
 
-use super::normal_key::{KeyType, append_part};
-use super::{sync_versions, tombstones};
+use super::normal_key::{KeyType, append_part, decimal};
+use super::{delete_buffer, sync_versions, tombstones};
 use crate::logical::apply::exec::build_tuple::datum_of;
 use crate::logical::apply::exec::target::Target;
 use crate::logical::apply::exec::{ApplyError, CommitInfo, KeyTombstones, lookup};
@@ -27,8 +29,8 @@ use crate::pg::systable::get_partition_ancestors;
 use crate::pg::{compat, datum, inval, server};
 use crate::shmem::tombstone_hints;
 
-/// Bytes of a digest that are kept.
-const DIGEST_BYTES: usize = 16;
+/// The first microsecond of the year 1. Earlier times are printed with "BC" after the zone.
+const FIRST_AD: i64 = -63_082_281_600_000_000;
 
 /// The digests of a row's key.
 #[derive(Clone)]
@@ -52,7 +54,6 @@ impl KeyDigest {
 }
 
 /// The texts that a [`KeyDigest`] is computed from.
-#[derive(Default)]
 struct KeyText {
     exact: Vec<u8>,
     /// None as long as it equals `exact`.
@@ -60,13 +61,42 @@ struct KeyText {
 }
 
 impl KeyText {
+    fn new() -> KeyText {
+        KeyText {
+            exact: Vec::with_capacity(64),
+            normal: None,
+        }
+    }
+
+    /// Appends a column's text and its normal form.
+    fn append(&mut self, printed: &[u8], normal: Option<&[u8]>) {
+        if self.normal.is_some() || normal.is_some_and(|normal| normal != printed) {
+            append_part(
+                self.normal.get_or_insert_with(|| self.exact.clone()),
+                Some(normal.unwrap_or(printed)),
+            );
+        }
+        append_part(&mut self.exact, Some(printed));
+    }
+
+    /// [`KeyDigest::identity`] alone.
+    fn identity(&self) -> [u8; DIGEST_BYTES] {
+        hash(self.normal.as_ref().unwrap_or(&self.exact))
+    }
+
     fn digest(self) -> KeyDigest {
-        let digest = |text: Vec<u8>| Sha256::digest(text)[..DIGEST_BYTES].to_vec();
+        let digest = |text: Vec<u8>| hash(&text).to_vec();
         KeyDigest {
             exact: digest(self.exact),
             normal: self.normal.map(digest),
         }
     }
+}
+
+fn hash(text: &[u8]) -> [u8; DIGEST_BYTES] {
+    let mut digest = [0; DIGEST_BYTES];
+    digest.copy_from_slice(&Sha256::digest(text)[..DIGEST_BYTES]);
+    digest
 }
 
 /// The columns that identify a table's rows.
@@ -92,7 +122,7 @@ thread_local! {
     static SYNC_ORIGINS: RefCell<HashMap<u16, bool>> = RefCell::new(HashMap::new());
     /// The most recent origin that is not a table sync origin.
     static ORDINARY: Cell<u16> = const { Cell::new(0) };
-    static KEYS: RefCell<HashMap<pg_sys::Oid, Option<Rc<KeyColumns>>>> = RefCell::new(HashMap::new());
+    static KEYS: RefCell<FxHashMap<pg_sys::Oid, Option<Rc<KeyColumns>>>> = RefCell::default();
     /// The invalidation generation of `KEYS`.
     static GENERATION: Cell<u64> = const { Cell::new(0) };
 }
@@ -189,7 +219,7 @@ pub(crate) fn name_as_owner(
             return Ok(None);
         };
         let values: Vec<_> = row.columns().collect();
-        let mut text = KeyText::default();
+        let mut text = KeyText::new();
         for column in &key.columns {
             let col_idx = target
                 .columns
@@ -248,15 +278,17 @@ pub(crate) unsafe fn record_local_delete(
     // SAFETY: the caller's promise; the table is locked by the statement that deletes.
     unsafe {
         if let Some(key) = key_columns(table)
-            && let Some(name) = key.digest_of_row(row)
+            && let Some(text) = key.text_of_row(row)
         {
+            if !has_generations {
+                return delete_buffer::record(key.root, text.identity());
+            }
+            let name = text.digest();
             let step = name
                 .all()
                 .map(|digest| (key.root, digest))
                 .chain([(table, tombstones::WHOLE_TABLE)])
-                .filter(|(relation, _)| {
-                    has_generations && tombstone_hints::tombstone_count(relation.to_u32()) != 0
-                })
+                .filter(|(relation, _)| tombstone_hints::tombstone_count(relation.to_u32()) != 0)
                 .filter_map(|(relation, key)| tombstones::own_tombstone_step(relation, key))
                 .max()
                 .map_or(0, |step| step.saturating_add(1));
@@ -315,6 +347,11 @@ pub(crate) unsafe fn changes_key(
 }
 
 impl KeyColumns {
+    /// Their attribute numbers in the table itself.
+    pub(crate) fn numbers(&self) -> impl Iterator<Item = i16> {
+        self.columns.iter().map(|column| column.number)
+    }
+
     /// Whether two rows have the same bytes in all columns of the key.
     ///
     /// # Safety
@@ -337,7 +374,14 @@ impl KeyColumns {
     /// # Safety
     /// In a transaction; `row` holds a row of the table.
     pub(crate) unsafe fn digest_of_row(&self, row: *mut pg_sys::TupleTableSlot) -> Option<KeyDigest> {
-        let mut text = KeyText::default();
+        // SAFETY: the caller's promise.
+        unsafe { self.text_of_row(row) }.map(KeyText::digest)
+    }
+
+    /// # Safety
+    /// In a transaction; `row` holds a row of the table.
+    unsafe fn text_of_row(&self, row: *mut pg_sys::TupleTableSlot) -> Option<KeyText> {
+        let mut text = KeyText::new();
         // SAFETY: the columns are the table's.
         unsafe {
             for column in &self.columns {
@@ -348,7 +392,7 @@ impl KeyColumns {
                 }
                 column.append(value, &mut text);
             }
-            Some(text.digest())
+            Some(text)
         }
     }
 }
@@ -394,27 +438,35 @@ impl KeyColumn {
     /// # Safety
     /// The value is one of the column's type.
     unsafe fn append(&self, value: pg_sys::Datum, text: &mut KeyText) {
-        // SAFETY: the output function of the value's own type; it returns nul-terminated text.
-        let print = || unsafe {
-            let printed = core::ffi::CStr::from_ptr(pg_sys::OidOutputFunctionCall(self.output, value));
-            (
-                printed.to_bytes(),
-                self.variants.map(|compared| compared.normalize(value)),
-            )
+        // SAFETY: an output function for the value's type; it returns nul-terminated text.
+        let print = |output| unsafe {
+            core::ffi::CStr::from_ptr(pg_sys::OidOutputFunctionCall(output, value)).to_bytes()
         };
-        let (printed, normal) = if self.zoned {
-            server::with_canonical(print)
-        } else {
-            print()
-        };
-        let normal = normal.as_deref().unwrap_or(printed);
-        if text.normal.is_some() || normal != printed {
-            append_part(
-                text.normal.get_or_insert_with(|| text.exact.clone()),
-                Some(normal),
-            );
+        // SAFETY: reads a setting of this process.
+        let is_iso = unsafe { pg_sys::DateStyle } == pg_sys::USE_ISO_DATES as i32;
+        let number = value.value() as i64;
+        let mut digits = [0; 20];
+        // The common types have no variants. Their canonical text costs a fraction if no setting is changed for it.
+        match self.output.to_u32() {
+            pg_sys::F_INT2OUT => text.append(decimal(i64::from(number as i16), &mut digits), None),
+            pg_sys::F_INT4OUT => text.append(decimal(i64::from(number as i32), &mut digits), None),
+            pg_sys::F_INT8OUT => text.append(decimal(number, &mut digits), None),
+            pg_sys::F_DATE_OUT | pg_sys::F_TIMESTAMP_OUT if is_iso => text.append(print(self.output), None),
+            pg_sys::F_TIMESTAMPTZ_OUT if is_iso && (FIRST_AD..i64::MAX).contains(&number) => {
+                text.append(&[print(pg_sys::F_TIMESTAMP_OUT.into()), b"+00"].concat(), None);
+            }
+            _ => {
+                // SAFETY: the caller's promise.
+                let normalize = |compared: KeyType| unsafe { compared.normalize(value) };
+                let both = || (print(self.output), self.variants.map(normalize));
+                let (printed, normal) = if self.zoned {
+                    server::with_canonical(both)
+                } else {
+                    both()
+                };
+                text.append(printed, normal.as_deref());
+            }
         }
-        append_part(&mut text.exact, Some(printed));
     }
 }
 
@@ -426,7 +478,7 @@ pub(crate) unsafe fn key_columns(table: pg_sys::Oid) -> Option<Rc<KeyColumns>> {
     inval::register();
     let generation = inval::generation();
     if GENERATION.replace(generation) != generation {
-        KEYS.with_borrow_mut(HashMap::clear);
+        KEYS.with_borrow_mut(FxHashMap::clear);
     }
     if let Some(known) = KEYS.with_borrow(|known| known.get(&table).cloned()) {
         return known;

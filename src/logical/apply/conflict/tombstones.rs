@@ -12,7 +12,8 @@ use pg_ha_replication::conflict::Death;
 use pgrx::{FromDatum, IntoDatum, pg_sys};
 
 use super::row_versions::KeyDigest;
-use super::sync_versions;
+use super::tombstone_table::{self, EntryWriter};
+use super::{delete_buffer, sync_versions};
 use crate::logical::apply::exec::lookup::{commit_info_of, writer_of};
 use crate::logical::apply::exec::{CommitInfo, KeyTombstones};
 use crate::pg::compat;
@@ -71,69 +72,115 @@ pub(super) unsafe fn each(
     }
 }
 
-/// Waits for all transactions that are inserting an entry for this key: only then are its existence and commit time
-/// known. Returns false if there was none.
+/// Like [`each`], for tombstones. The second argument of `visit` is true for a batch.
 ///
 /// # Safety
-/// In a transaction.
-unsafe fn await_writers(entries: (pg_sys::Oid, pg_sys::Oid), relation: pg_sys::Oid, key: &[u8]) -> bool {
-    let (mut busy, mut waited) = (true, false);
-    while busy {
-        let mut dirty = pg_sys::SnapshotData {
-            snapshot_type: pg_sys::SnapshotType::SNAPSHOT_DIRTY,
-            ..Default::default()
-        };
+/// As for [`each`].
+unsafe fn each_tombstone(
+    entries: (pg_sys::Oid, pg_sys::Oid),
+    relation: pg_sys::Oid,
+    key: &[u8],
+    mut visit: impl FnMut(*mut pg_sys::TupleTableSlot, bool),
+) {
+    // SAFETY: the snapshot outlives the scan.
+    unsafe {
+        pg_sys::PushActiveSnapshot(pg_sys::GetLatestSnapshot());
+        let snapshot = pg_sys::GetActiveSnapshot();
+        tombstone_table::scan_key(entries, relation, key, snapshot, |slot, is_batch| {
+            visit(slot, is_batch);
+            true
+        });
+        pg_sys::PopActiveSnapshot();
+    }
+}
+
+/// A snapshot that also sees the rows of transactions in progress.
+pub(super) fn dirty_snapshot() -> pg_sys::SnapshotData {
+    pg_sys::SnapshotData {
+        snapshot_type: pg_sys::SnapshotType::SNAPSHOT_DIRTY,
+        ..Default::default()
+    }
+}
+
+/// The result of [`await_writers`].
+#[derive(Default)]
+struct Awaited {
+    /// A transaction was inserting an entry.
+    waited: bool,
+    /// The key has or had an entry.
+    found: bool,
+}
+
+/// Waits for all transactions that are inserting a tombstone for this key: only then are its existence and commit time
+/// known. In a transaction.
+fn await_writers(root: pg_sys::Oid, key: &KeyDigest) -> Awaited {
+    let mut awaited = Awaited::default();
+    while let Some(entries) = tombstone_table::find() {
+        let mut dirty = dirty_snapshot();
         let snapshot = &raw mut dirty;
         let mut writer = pg_sys::InvalidTransactionId;
         // SAFETY: the snapshot outlives the scan, which stores the current row's in-progress writer in it.
         unsafe {
-            scan(entries, relation, key, snapshot, |_| {
+            tombstone_table::scan_key(entries, root, key.identity(), snapshot, |_, _| {
+                awaited.found = true;
                 writer = (*snapshot).xmin;
                 writer == pg_sys::InvalidTransactionId
             });
-            busy = writer != pg_sys::InvalidTransactionId;
-            if busy {
-                waited = true;
-                let none = core::ptr::null_mut();
-                pg_sys::XactLockTableWait(writer, none, none.cast(), pg_sys::XLTW_Oper::XLTW_None);
+            if writer == pg_sys::InvalidTransactionId {
+                break;
             }
+            awaited.waited = true;
+            let none = core::ptr::null_mut();
+            pg_sys::XactLockTableWait(writer, none, none.cast(), pg_sys::XLTW_Oper::XLTW_None);
         }
     }
-    waited
+    awaited
 }
 
 /// Visits the entries for one key that a snapshot sees, until `visit` returns false.
 ///
 /// # Safety
 /// In a transaction. `visit` reads the slot's columns with the table's types; the snapshot is valid.
-unsafe fn scan(
-    (heap, index): (pg_sys::Oid, pg_sys::Oid),
+pub(super) unsafe fn scan(
+    entries: (pg_sys::Oid, pg_sys::Oid),
     relation: pg_sys::Oid,
     key: &[u8],
+    snapshot: pg_sys::Snapshot,
+    visit: impl FnMut(*mut pg_sys::TupleTableSlot) -> bool,
+) {
+    let equal = (pg_sys::BTEqualStrategyNumber, pg_sys::F_BYTEAEQ, key);
+    // SAFETY: the caller's promise.
+    unsafe { scan_where(entries, relation, &[equal], snapshot, visit) }
+}
+
+/// Like [`scan`], with up to two conditions on the key: a B-tree strategy, its function and a value.
+///
+/// # Safety
+/// As for [`scan`].
+pub(super) unsafe fn scan_where(
+    (heap, index): (pg_sys::Oid, pg_sys::Oid),
+    relation: pg_sys::Oid,
+    conditions: &[(u32, u32, &[u8])],
     snapshot: pg_sys::Snapshot,
     mut visit: impl FnMut(*mut pg_sys::TupleTableSlot) -> bool,
 ) {
     // SAFETY: relations are locked while they are open.
     unsafe {
-        let Some(key) = key.into_datum() else { return };
+        let mut keys: [pg_sys::ScanKeyData; 3] = core::mem::zeroed();
+        let equal = pg_sys::BTEqualStrategyNumber as u16;
+        pg_sys::ScanKeyInit(&mut keys[0], 1, equal, pg_sys::F_OIDEQ.into(), relation.into());
+        let mut count = 1;
+        for (key, &(strategy, function, value)) in keys[1..].iter_mut().zip(conditions) {
+            let Some(value) = value.into_datum() else { return };
+            pg_sys::ScanKeyInit(key, 2, strategy as u16, function.into(), value);
+            count += 1;
+        }
         let lock = pg_sys::AccessShareLock as i32;
         let heap = pg_sys::table_open(heap, lock);
         let index = pg_sys::index_open(index, lock);
         let slot = pg_sys::table_slot_create(heap, core::ptr::null_mut());
-        let scan = compat::index_beginscan(heap, index, snapshot, 2);
-        let mut keys: [pg_sys::ScanKeyData; 2] = core::mem::zeroed();
-        let equal = pg_sys::BTEqualStrategyNumber as u16;
-        for (position, (function, value)) in [
-            (pg_sys::F_OIDEQ, pg_sys::Datum::from(relation)),
-            (pg_sys::F_BYTEAEQ, key),
-        ]
-        .into_iter()
-        .enumerate()
-        {
-            let function = pg_sys::Oid::from(function);
-            pg_sys::ScanKeyInit(&mut keys[position], position as i16 + 1, equal, function, value);
-        }
-        pg_sys::index_rescan(scan, keys.as_mut_ptr(), 2, core::ptr::null_mut(), 0);
+        let scan = compat::index_beginscan(heap, index, snapshot, count);
+        pg_sys::index_rescan(scan, keys.as_mut_ptr(), count, core::ptr::null_mut(), 0);
         while pg_sys::index_getnext_slot(scan, pg_sys::ScanDirection::ForwardScanDirection, slot)
             && visit(slot)
         {}
@@ -173,16 +220,41 @@ pub(crate) fn newest_tombstone(
     key: &KeyDigest,
     newer: &mut dyn FnMut((CommitInfo, u32), (CommitInfo, u32)) -> (CommitInfo, u32),
 ) -> Option<KeyTombstones> {
-    let (mut newest, mut own) = (None, None);
+    newest_of(root, table, key, true, newer)
+}
+
+/// Like [`newest_tombstone`], after waiting for transactions that are recording one for this key.
+pub(crate) fn newest_after_wait(
+    root: pg_sys::Oid,
+    table: pg_sys::Oid,
+    key: &KeyDigest,
+    newer: &mut dyn FnMut((CommitInfo, u32), (CommitInfo, u32)) -> (CommitInfo, u32),
+) -> Option<KeyTombstones> {
+    newest_of(root, table, key, await_writers(root, key).found, newer)
+}
+
+/// `is_stored`: the table may have entries for the key's identity.
+fn newest_of(
+    root: pg_sys::Oid,
+    table: pg_sys::Oid,
+    digests: &KeyDigest,
+    is_stored: bool,
+    newer: &mut dyn FnMut((CommitInfo, u32), (CommitInfo, u32)) -> (CommitInfo, u32),
+) -> Option<KeyTombstones> {
+    let mut own = delete_buffer::contains(root, digests.identity()).then_some(0);
+    let mut newest = own.map(|step| (CommitInfo::Own, step));
     // SAFETY: columns are those of the extension's table.
     unsafe {
-        let entries = find(c"dead_row_entries", c"dead_row_entries_key")?;
-        for (relation, key) in key.all().map(|key| (root, key)).chain([(table, WHOLE_TABLE)]) {
+        let keys = digests
+            .all()
+            .filter(|key| is_stored || *key != digests.identity());
+        for (relation, key) in keys.map(|key| (root, key)).chain([(table, WHOLE_TABLE)]) {
             if tombstone_hints::tombstone_count(relation.to_u32()) == 0 {
                 continue;
             }
+            let entries = tombstone_table::find()?;
             let (mut last, mut earlier) = (None, Vec::new());
-            each(entries, relation, key, |slot| {
+            each_tombstone(entries, relation, key, |slot, is_batch| {
                 let step = column::<i32>(slot, 3).unwrap_or_default().unsigned_abs();
                 let time = column::<i64>(slot, 4);
                 let commit = match (time, column::<i32>(slot, 5)) {
@@ -196,7 +268,7 @@ pub(crate) fn newest_tombstone(
                 let (tombstone, tid) = ((commit, step), (*slot).tts_tid);
                 if matches!(commit, CommitInfo::Own) {
                     own = own.max(Some(step));
-                } else if !pg_sys::TransactionIdIsCurrentTransactionId(writer_of(slot)) {
+                } else if !is_batch && !pg_sys::TransactionIdIsCurrentTransactionId(writer_of(slot)) {
                     last = Some(match last {
                         None => (tombstone, tid),
                         Some((known, at)) => {
@@ -221,11 +293,10 @@ pub(crate) fn newest_tombstone(
 
 /// The step of the current transaction's last delete of a key, if any. In a transaction.
 pub(super) fn own_tombstone_step(root: pg_sys::Oid, key: &[u8]) -> Option<u32> {
-    let mut own = None;
+    let mut own = delete_buffer::contains(root, key).then_some(0);
     // SAFETY: columns are those of the extension's table.
     unsafe {
-        let entries = find(c"dead_row_entries", c"dead_row_entries_key")?;
-        each(entries, root, key, |slot| {
+        each_tombstone(tombstone_table::find()?, root, key, |slot, _| {
             if column::<i64>(slot, 4).is_none() && matches!(writer(slot), CommitInfo::Own) {
                 own = own.max(Some(column::<i32>(slot, 3).unwrap_or_default().unsigned_abs()));
             }
@@ -237,31 +308,19 @@ pub(super) fn own_tombstone_step(root: pg_sys::Oid, key: &[u8]) -> Option<u32> {
 /// Waits for transactions that are recording a tombstone for this key; false if there was none. In a transaction.
 /// Deadlocks are detected.
 pub(crate) fn wait_for_tombstones(root: pg_sys::Oid, key: &KeyDigest) -> bool {
-    // SAFETY: in a transaction.
-    unsafe {
-        find(c"dead_row_entries", c"dead_row_entries_key")
-            .is_some_and(|entries| await_writers(entries, root, key.identity()))
-    }
+    await_writers(root, key).waited
 }
 
 /// Records a tombstone. `version`: commit time and node, if they differ from the current transaction's. In a
 /// transaction.
 pub(crate) fn record_tombstone(root: pg_sys::Oid, key: &[u8], step: u32, version: Option<(i64, u16)>) {
-    // SAFETY: as below.
+    // SAFETY: in a transaction.
     unsafe {
-        let (time, node) = match version {
-            Some((time, node)) => (time.into_datum(), i32::from(node).into_datum()),
-            None => (None, None),
-        };
-        let fields = [
-            Some(pg_sys::Datum::from(root)),
-            key.into_datum(),
-            step.cast_signed().into_datum(),
-            time,
-            node,
-        ];
-        if let Some((table, _)) = find(c"dead_row_entries", c"dead_row_entries_key") {
-            add(table, fields, || tombstone_hints::count_tombstone(root.to_u32()));
+        if let Some(writer) = EntryWriter::open(pg_sys::GetCurrentCommandId(true)) {
+            // Count while the lock is held, before the entry is visible.
+            tombstone_hints::count_tombstone(root.to_u32());
+            writer.insert(root, key, step, version, None);
+            writer.close();
             // Count again now that the entry can be found, so that a process that read the counter earlier rechecks.
             tombstone_hints::count_tombstone(root.to_u32());
         }
@@ -472,7 +531,7 @@ pub(crate) fn record_version_of(
     null_columns: Vec<i16>,
     writer: pg_sys::TransactionId,
 ) {
-    // SAFETY: as in `record_tombstone`.
+    // SAFETY: in a transaction; the values have the types of the table's columns.
     unsafe {
         let fields = [
             Some(pg_sys::Datum::from(root)),

@@ -10,7 +10,7 @@ use super::table::{InsertMode, KeyChange, OpenTable, UpdateResult, is_incomplete
 use super::target::{LookupKey, Target};
 use super::{ApplyError, ConflictResolver, LookupResult};
 use crate::logical::apply::conflict::parked_rows::{self, RowIdentity};
-use crate::logical::apply::conflict::{row_versions, sync_versions, tombstones};
+use crate::logical::apply::conflict::{delete_buffer, row_versions, sync_versions, tombstones};
 use crate::pg::error::Report;
 use crate::pg::run_as::Operation;
 use crate::shmem::tombstone_hints;
@@ -186,9 +186,28 @@ impl OpenTable {
             search,
             new: None,
         };
+        let direct = self.direct_updates
+            && self.rules.is_none()
+            && target.merges.is_empty()
+            && !self.has_parked()
+            && !resolver.apply_context().precheck;
         // SAFETY: the slots belong to the open table.
         unsafe {
-            let mut found = self.find_for(target, search, true, Some(resolver))?;
+            let mut found = self.find_for(target, search, !direct, Some(resolver))?;
+            if direct && found.exists() {
+                let outcome = resolver.resolve(kind, found, false);
+                if let Outcome::Execute(plan) = outcome
+                    && plan.write == WriteAction::Delete
+                    && plan.conflict.is_none()
+                    && self.parked.is_none()
+                    && self.delete_row()
+                {
+                    self.record_metadata(target, &plan, change, resolver)?;
+                    return Ok(outcome);
+                }
+                // There is a conflict, or the row has changed: lock it and resolve again.
+                found = self.find_for(target, search, true, Some(resolver))?;
+            }
             found = self.with_tombstones(target, found, search, resolver)?;
             self.resolve_and_execute(target, change, found, None, resolver)
         }
@@ -422,7 +441,16 @@ impl OpenTable {
         {
             let version = (tombstone.version != own || resolver.apply_context().catching_up)
                 .then(|| (tombstone.version.timestamp.0, tombstone.version.origin.get()));
-            tombstones::record_tombstone(root, key.identity(), tombstone.step, version);
+            // Only the lock on a row in the table makes others wait for a buffered tombstone.
+            let may_buffer = plan.write == WriteAction::Delete
+                && self.parked.is_none()
+                && !self.has_parked()
+                && target.merges.is_empty()
+                && (tombstone.step, version) == (0, None);
+            match key.identity().try_into() {
+                Ok(digest) if may_buffer => delete_buffer::record(root, digest),
+                _ => tombstones::record_tombstone(root, key.identity(), tombstone.step, version),
+            }
         }
         if let (Some(version), Some(new)) = (version, change.new)
             && let Some((root, key)) = match (plan.write, plan.plain) {

@@ -59,7 +59,7 @@ pub(crate) struct OpenTable {
     pub(super) deferred: Option<DeferredTriggers>,
     /// The rewrite rules; for a partition, those of the table that it was opened through.
     pub(super) rules: Option<Rc<RewriteRules>>,
-    /// Updates need no prior row lock, because no trigger or generated column needs the row first.
+    /// Updates and deletes need no prior row lock, because no trigger or generated column needs the row first.
     pub(super) direct_updates: bool,
     pub(super) indexes_open: bool,
     /// The state has its own memory context and can be cached, see `estate_cache.rs`.
@@ -583,9 +583,8 @@ impl OpenTable {
             return Ok(LookupResult::Missing);
         };
         // Another stream may be recording a tombstone, whose time is known only after its commit.
-        tombstones::wait_for_tombstones(root, &key);
         let mut newest = |one, other| resolver.newest(one, other);
-        let tombstone = tombstones::newest_tombstone(root, target.oid, &key, &mut newest);
+        let tombstone = tombstones::newest_after_wait(root, target.oid, &key, &mut newest);
         Ok(tombstone.map_or(LookupResult::Missing, LookupResult::Deleted))
     }
 }

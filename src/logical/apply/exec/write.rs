@@ -163,6 +163,30 @@ impl OpenTable {
         }
     }
 
+    /// Deletes the row without locking it first, which saves a WAL record and a visit of the page. False when the row is
+    /// no longer the one that was found.
+    ///
+    /// # Safety
+    /// Within [`Self::apply`]; `local_row` holds a row of a table without triggers.
+    pub(super) unsafe fn delete_row(&mut self) -> bool {
+        let mut failure = pg_sys::TM_FailureData::default();
+        // SAFETY: the relation is open and the slot belongs to it.
+        unsafe {
+            pg_sys::CheckCmdReplicaIdentity(self.relation, pg_sys::CmdType::CMD_DELETE);
+            let result = pg_sys::table_tuple_delete(
+                self.relation,
+                &raw mut (*self.local_row).tts_tid,
+                pg_sys::GetCurrentCommandId(true),
+                core::ptr::null_mut(),
+                core::ptr::null_mut(),
+                true,
+                &mut failure,
+                false,
+            );
+            result == pg_sys::TM_Result::TM_Ok
+        }
+    }
+
     /// Updates the row without locking it first, which saves a WAL record and a visit of the page, and without opening
     /// the indexes when none of their columns changes. False when the row is no longer the one that was found.
     ///

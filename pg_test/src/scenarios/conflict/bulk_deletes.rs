@@ -1,0 +1,277 @@
+//! Failure story: a transaction buffers its tombstones or stores them in batches, one of them is lost or not found, and
+//! an older change brings the row back.
+
+use anyhow::{Result, ensure};
+
+use super::special_cases::{all_show, cut_all, heal_all, prepare};
+use crate::harness::cluster::Plan;
+use crate::harness::compare;
+use crate::harness::node::{Node, Stop};
+use crate::harness::wait::{self, Probe, TIMEOUT};
+use crate::runner::scenario::{Scenario, Stage};
+use crate::scenarios::support::{disable, enable};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "bulk_delete_converges",
+        "older updates bring back rows of a large delete, after savepoints, a crash or a table copy",
+        converges,
+    ),
+    Scenario::new(
+        "bulk_delete_prepared",
+        "an older insert arrives while a large delete is prepared, and its row stays",
+        prepared,
+    )
+    .full_only(),
+    Scenario::new(
+        "bulk_delete_statements",
+        "a kind of statement or key leaves no tombstone, or one under another digest",
+        statements,
+    )
+    .full_only(),
+    Scenario::new(
+        "bulk_delete_limits",
+        "batches pile up until every lookup is slow, or a full buffer loses tombstones",
+        limits,
+    )
+    .full_only(),
+];
+
+const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, v text)";
+
+const BATCHES: &str = "SELECT count(*) FROM ha.dead_row_entries WHERE keys IS NOT NULL";
+
+/// Checks that a table has tombstones for exactly the keys that a query returns.
+fn expect_tombstones(node: &Node, database: &str, table: &str, keys: &str) -> Result<()> {
+    let query = format!(
+        "SET LOCAL TimeZone = 'UTC'; SET LOCAL DateStyle = 'ISO';
+         SELECT count(*) FILTER (WHERE found.key IS NULL) || ' missing, ' || count(*) FILTER (WHERE wanted.key IS NULL) || ' extra'
+           FROM (SELECT key FROM ha.dead_rows WHERE relation = '{table}'::regclass) found
+           FULL JOIN (SELECT substr(sha256(convert_to(length(k::text) || ':' || k::text, 'UTF8')), 1, 16) AS key
+                        FROM ({keys}) keys (k)) wanted ON found.key = wanted.key"
+    );
+    let found = node.text(database, &query)?;
+    ensure!(
+        found == "0 missing, 0 extra",
+        "tombstones of {table} on {}: {found}",
+        node.name
+    );
+    Ok(())
+}
+
+fn converges(stage: &Stage) -> Result<()> {
+    let cluster = prepare(stage, Plan::nodes(3), TABLE, &["t"])?;
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    let db = cluster.database.as_str();
+    one.exec(
+        db,
+        "INSERT INTO t SELECT g, 'start' FROM generate_series(1, 2000) g",
+    )?;
+    cluster.sync_all()?;
+    for (from, to) in [(three, one), (three, two), (one, three)] {
+        disable(&cluster, from, to)?;
+    }
+    three.exec(db, "UPDATE t SET v = 'older' WHERE id % 20 = 0")?;
+    one.exec(
+        db,
+        "BEGIN; DELETE FROM t WHERE id <= 600;
+         SAVEPOINT undone; DELETE FROM t WHERE id BETWEEN 601 AND 1000; ROLLBACK TO undone;
+         SAVEPOINT kept; DELETE FROM t WHERE id BETWEEN 1001 AND 1600; RELEASE kept;
+         INSERT INTO t VALUES (500, 'again'), (520, 'again'); DELETE FROM t WHERE id = 520;
+         UPDATE t SET id = -id WHERE id > 1900; COMMIT",
+    )?;
+    three.exec(db, "UPDATE t SET v = 'newer' WHERE id = 300")?;
+    cluster.sync(1, 2)?;
+    let deleted =
+        "SELECT g FROM generate_series(1, 2000) g WHERE g <= 600 OR g BETWEEN 1001 AND 1600 OR g > 1900";
+    for node in [one, two] {
+        ensure!(node.number(db, BATCHES)? > 0, "{} has no batches", node.name);
+        expect_tombstones(node, db, "t", deleted)?;
+    }
+    one.stop(Stop::Immediate)?;
+    one.start()?;
+    heal_all(&cluster)?;
+    compare::identical(&cluster, &["t"])?;
+    all_show(
+        &cluster,
+        "SELECT string_agg(v || ' ' || n, ', ' ORDER BY v) FROM (SELECT v, count(*) AS n FROM t GROUP BY v) counts",
+        "again 1, newer 1, older 35, start 765",
+    )?;
+
+    two.exec(db, "DELETE FROM ha.dead_row_entries")?;
+    two.exec(db, "SELECT ha.sub_resync_table('sub_n2_n1', 't')")?;
+    let copied = two.text(db, "SELECT ha.sub_wait_for_sync('sub_n2_n1', '60 s')")?;
+    ensure!(copied == "t", "the table is not copied");
+    expect_tombstones(two, db, "t", deleted)
+}
+
+fn prepared(stage: &Stage) -> Result<()> {
+    let plan = Plan::nodes(2).with("max_prepared_transactions", "5");
+    let cluster = prepare(stage, plan, TABLE, &["t"])?;
+    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    cut_all(&cluster)?;
+    two.exec(
+        db,
+        "INSERT INTO t SELECT g, 'older' FROM generate_series(1001, 900, -1) g",
+    )?;
+    one.exec(
+        db,
+        "BEGIN; INSERT INTO t SELECT g, 'newer' FROM generate_series(1, 1000) g; DELETE FROM t;
+         PREPARE TRANSACTION 'bulk'",
+    )?;
+    one.stop(Stop::Immediate)?;
+    one.start()?;
+    enable(&cluster, two, one)?;
+    wait::until("the applier waits for the delete", TIMEOUT, || {
+        let waiting = one.number(
+            db,
+            "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'transactionid'",
+        )?;
+        Ok(Probe::when(waiting > 0, "no process waits"))
+    })?;
+    one.exec(db, "COMMIT PREPARED 'bulk'")?;
+    ensure!(one.number(db, BATCHES)? > 0, "n1 has no batches");
+    heal_all(&cluster)?;
+    all_show(&cluster, "SELECT string_agg(id::text, ' ') FROM t", "1001")
+}
+
+/// A statement on a table with the keys 1 to 5, and the keys that it frees.
+const STATEMENTS: &[(&str, &str)] = &[
+    ("UPDATE $t SET v = 'x'; UPDATE $t SET id = id; UPDATE $t SET id = 9 WHERE id = 1", "1"),
+    ("WITH gone AS (DELETE FROM $t WHERE id < 3 RETURNING id) SELECT * FROM gone LIMIT 1", "1, 2"),
+    ("WITH gone AS (DELETE FROM $t WHERE id = 1) UPDATE $t SET v = 'x' WHERE id = 2", "1"),
+    ("WITH moved AS (UPDATE $t SET id = 8 WHERE id = 1) INSERT INTO $t VALUES (9)", "1"),
+    ("INSERT INTO $t VALUES (1), (7) ON CONFLICT (id) DO UPDATE SET id = 9", "1"),
+    (
+        "MERGE INTO $t USING generate_series(1, 3) g ON id = g WHEN MATCHED AND g = 1 THEN DELETE
+          WHEN MATCHED AND g = 2 THEN UPDATE SET id = 9 WHEN MATCHED THEN UPDATE SET v = 'x'",
+        "1, 2",
+    ),
+    (
+        "MERGE INTO $t USING generate_series(1, 2) g ON id = g WHEN MATCHED AND g = 1 THEN DELETE
+          WHEN MATCHED THEN UPDATE SET v = 'x'",
+        "1",
+    ),
+    ("CREATE VIEW $t_view AS SELECT v, id AS k FROM $t; UPDATE $t_view SET k = 9 WHERE k = 2", "2"),
+    (
+        "CREATE TRIGGER shift BEFORE UPDATE ON $t FOR EACH ROW EXECUTE FUNCTION shift();
+         UPDATE $t SET v = 'x' WHERE id = 3",
+        "3",
+    ),
+    (
+        "CREATE TABLE $t_parent (id int PRIMARY KEY); INSERT INTO $t_parent SELECT id FROM $t;
+         ALTER TABLE $t ADD FOREIGN KEY (id) REFERENCES $t_parent ON DELETE CASCADE ON UPDATE CASCADE;
+         DELETE FROM $t_parent WHERE id = 1; UPDATE $t_parent SET id = 9 WHERE id = 2",
+        "1, 2",
+    ),
+    ("SET LOCAL session_replication_role = replica; DELETE FROM $t WHERE id = 4", "4"),
+    ("EXPLAIN DELETE FROM $t; EXPLAIN ANALYZE DELETE FROM $t WHERE id = 5", "5"),
+    (
+        "DO $$ BEGIN DELETE FROM $t WHERE id = 1;
+                BEGIN DELETE FROM $t WHERE id = 2; RAISE 'undo'; EXCEPTION WHEN raise_exception THEN END; END $$",
+        "1",
+    ),
+    ("CREATE INDEX $t_extra ON ha.dead_row_entries (step); DELETE FROM $t WHERE id = 2", "2"),
+];
+
+/// A key type, and values whose digests must not depend on the session's settings.
+const KEYS: &[(&str, &str)] = &[
+    ("int2", "-32768, 0, 32767"),
+    ("int4", "-2147483648, -1, 2147483647"),
+    ("int8", "-9223372036854775808, 10, 9223372036854775807"),
+    ("date", "2020-02-03, 0044-03-15 BC, infinity"),
+    (
+        "timestamp",
+        "2020-02-03 04:05:06.7, 0044-03-15 12:00 BC, -infinity",
+    ),
+    (
+        "timestamptz",
+        "2020-02-03 04:05:06.7+02, 0001-01-01 00:00+00, 0001-12-31 23:59:59.999999+00 BC, 20000-01-01 00:00+00, infinity, -infinity",
+    ),
+];
+
+fn statements(stage: &Stage) -> Result<()> {
+    let mut tables = vec!["parts".to_owned()];
+    let mut schema = "CREATE TABLE parts (id int PRIMARY KEY, v text) PARTITION BY RANGE (id);
+        CREATE TABLE low PARTITION OF parts FOR VALUES FROM (0) TO (10);
+        CREATE TABLE high (v text, id int NOT NULL); ALTER TABLE parts ATTACH PARTITION high DEFAULT;
+        CREATE FUNCTION shift() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.id := NEW.id + 10; RETURN NEW; END';"
+        .to_owned();
+    let plain = (0..STATEMENTS.len()).map(|number| (format!("s{number}"), "int"));
+    let typed = KEYS.iter().map(|(kind, _)| (format!("of_{kind}"), *kind));
+    for (table, kind) in plain.chain(typed) {
+        schema += &format!("CREATE TABLE {table} (id {kind} PRIMARY KEY, v text);");
+        tables.push(table);
+    }
+    let tables: Vec<&str> = tables.iter().map(String::as_str).collect();
+    let cluster = prepare(stage, Plan::nodes(2), &schema, &tables)?;
+    let (one, db) = (cluster.node(1)?, cluster.database.as_str());
+    cut_all(&cluster)?;
+    for (kind, values) in KEYS {
+        let (table, keys) = (
+            format!("of_{kind}"),
+            format!("SELECT unnest('{{{values}}}'::{kind}[])"),
+        );
+        for style in ["ISO, DMY", "German"] {
+            one.exec(db, &format!("INSERT INTO {table} {keys}"))?;
+            let settings = format!("SET LOCAL TimeZone = 'Asia/Kolkata'; SET LOCAL DateStyle = '{style}'");
+            one.exec(db, &format!("{settings}; DELETE FROM {table}"))?;
+            expect_tombstones(one, db, &table, &keys)?;
+        }
+    }
+    for (number, (statement, freed)) in STATEMENTS.iter().enumerate() {
+        let table = format!("s{number}");
+        one.exec(db, &format!("INSERT INTO {table} SELECT generate_series(1, 5)"))?;
+        one.exec(db, &statement.replace("$t", &table))?;
+        expect_tombstones(one, db, &table, &format!("SELECT unnest(ARRAY[{freed}])"))?;
+    }
+    one.exec(
+        db,
+        "INSERT INTO parts VALUES (1), (2), (11), (12); UPDATE parts SET v = 'x';
+         UPDATE parts SET id = 21 WHERE id = 1; UPDATE parts SET id = 22 WHERE id = 11; DELETE FROM high WHERE id = 12",
+    )?;
+    expect_tombstones(one, db, "parts", "VALUES (1), (11), (12)")
+}
+
+fn limits(stage: &Stage) -> Result<()> {
+    // The rows are there before replication begins, and the large table's deletes are never applied.
+    let schema = format!(
+        "{TABLE}; INSERT INTO t SELECT generate_series(1, 200000);
+         CREATE TABLE large (id int PRIMARY KEY); INSERT INTO large SELECT generate_series(1, 130000)"
+    );
+    let cluster = prepare(stage, Plan::nodes(2), &schema, &["t", "large"])?;
+    let (one, db) = (cluster.node(1)?, cluster.database.as_str());
+    cut_all(&cluster)?;
+    let mut deleted = 0;
+    let mut is_batched = || -> Result<bool> {
+        let before = one.number(db, BATCHES)?;
+        deleted += 1000;
+        one.exec(
+            db,
+            &format!("DELETE FROM t WHERE id > {deleted} - 1000 AND id <= {deleted}"),
+        )?;
+        Ok(one.number(db, BATCHES)? > before)
+    };
+    let mut rounds = 0;
+    while is_batched()? {
+        rounds += 1;
+        ensure!(rounds < 100, "batches are added without a limit");
+    }
+    ensure!(rounds >= 64, "only {rounds} deletes were batched");
+    heal_all(&cluster)?;
+    wait::until("old batches no longer count", TIMEOUT, || {
+        let batched = is_batched()?;
+        cluster.sync_all()?;
+        Ok(Probe::when(batched, "tombstones are stored singly"))
+    })?;
+    expect_tombstones(one, db, "t", &format!("SELECT generate_series(1, {deleted})"))?;
+
+    // The buffer fills up in a subtransaction that is rolled back, and then in one that is not.
+    cut_all(&cluster)?;
+    one.exec(
+        db,
+        "BEGIN; DELETE FROM large WHERE id <= 1000; SAVEPOINT undone; DELETE FROM large; ROLLBACK TO undone;
+         DELETE FROM large WHERE id <= 120000; COMMIT",
+    )?;
+    expect_tombstones(one, db, "large", "SELECT generate_series(1, 120000)")
+}

@@ -1,0 +1,223 @@
+//! `ha.dead_row_entries`: writes single tombstones and batches, and finds the batches that hold a key.
+#![allow(unsafe_code)]
+
+use std::cell::Cell;
+
+use pg_ha_replication::conflict::tombstone_batch::{self, Digest};
+use pgrx::{IntoDatum, pg_sys};
+
+use super::tombstones::{self, column};
+use crate::pg::{inval, unguarded};
+use crate::shmem::tombstone_hints;
+
+/// The number of the column `keys`, which is the last one. The 0.1.0 catalog lacks it.
+const KEYS_COLUMN: i32 = 6;
+
+const LOCK: pg_sys::LOCKMODE = pg_sys::RowExclusiveLock as pg_sys::LOCKMODE;
+
+thread_local! {
+    /// An invalidation generation, and the table and its index at that time.
+    static FOUND: Cell<Option<(u64, (pg_sys::Oid, pg_sys::Oid))>> = const { Cell::new(None) };
+}
+
+/// The table and its index on (relation, key). In a transaction.
+pub(super) fn find() -> Option<(pg_sys::Oid, pg_sys::Oid)> {
+    let generation = inval::generation();
+    if let Some((_, entries)) = FOUND.get().filter(|found| found.0 == generation) {
+        return Some(entries);
+    }
+    inval::register();
+    // SAFETY: in a transaction.
+    let entries = unsafe { tombstones::find(c"dead_row_entries", c"dead_row_entries_key") }?;
+    FOUND.set(Some((generation, entries)));
+    Some(entries)
+}
+
+/// Takes a writer's lock on the table until the end of the transaction.
+pub(super) fn lock_for_writing() {
+    if let Some((table, _)) = find() {
+        // SAFETY: in a transaction.
+        unsafe { pg_sys::LockRelationOid(table, LOCK) };
+    }
+}
+
+/// The table, open for inserts. The abort of the transaction closes it too.
+pub(super) struct EntryWriter {
+    heap: pg_sys::Relation,
+    indexes: Indexes,
+    command: pg_sys::CommandId,
+}
+
+#[derive(Clone, Copy)]
+enum Indexes {
+    /// The extension's index. Preparing the executor's state for it would cost as much as the insert.
+    Own(pg_sys::Relation),
+    /// There are others, for example during REINDEX CONCURRENTLY.
+    Several(pg_sys::CatalogIndexState),
+}
+
+impl EntryWriter {
+    /// Opens the table for entries of this command; None without the extension.
+    ///
+    /// # Safety
+    /// In a transaction.
+    pub(super) unsafe fn open(command: pg_sys::CommandId) -> Option<EntryWriter> {
+        let (table, index) = find()?;
+        // SAFETY: the caller's promise; the list holds oids, and only plain values cross the guard.
+        unsafe {
+            let heap = unguarded::guarded(|| unguarded::table_open(table, LOCK));
+            if !(KEYS_COLUMN - 1..=KEYS_COLUMN).contains(&(*(*heap).rd_att).natts) {
+                pg_sys::table_close(heap, LOCK);
+                return None;
+            }
+            let all = pg_sys::RelationGetIndexList(heap);
+            let is_alone = all
+                .as_ref()
+                .is_some_and(|all| all.length == 1 && (*all.elements).oid_value == index);
+            pg_sys::list_free(all);
+            let indexes = match is_alone {
+                true => Indexes::Own(pg_sys::index_open(index, LOCK)),
+                false => Indexes::Several(pg_sys::CatalogOpenIndexes(heap)),
+            };
+            Some(EntryWriter {
+                heap,
+                indexes,
+                command,
+            })
+        }
+    }
+
+    /// Whether the installed catalog can store batches, and a page can hold one.
+    pub(super) fn takes_batches(&self) -> bool {
+        // SAFETY: the table is open.
+        pg_sys::BLCKSZ >= 8192 && unsafe { (*(*self.heap).rd_att).natts == KEYS_COLUMN }
+    }
+
+    /// Inserts an entry. `version`: commit time and node, if they differ from the current transaction's. `batch`: the
+    /// digests, if `key` is a locator.
+    ///
+    /// # Safety
+    /// In the transaction that opened the table.
+    pub(super) unsafe fn insert(
+        &self,
+        relation: pg_sys::Oid,
+        key: &[u8],
+        step: u32,
+        version: Option<(i64, u16)>,
+        batch: Option<&[u8]>,
+    ) {
+        let (key, batch) = (key.into_datum(), batch.and_then(IntoDatum::into_datum));
+        let fields = [
+            Some(pg_sys::Datum::from(relation)),
+            key,
+            step.cast_signed().into_datum(),
+            version.and_then(|(time, _)| time.into_datum()),
+            version.and_then(|(_, node)| i32::from(node).into_datum()),
+            batch,
+        ];
+        let mut values = fields.map(|field| field.unwrap_or(pg_sys::Datum::from(0)));
+        let mut nulls = fields.map(|field| field.is_none());
+        let (values, nulls) = (values.as_mut_ptr(), nulls.as_mut_ptr());
+        // SAFETY: the values have the types of the table's columns, of which the first two are those of the index. A
+        // B-tree needs no `IndexInfo`.
+        unsafe {
+            let tuple = pg_sys::heap_form_tuple((*self.heap).rd_att, values, nulls);
+            match self.indexes {
+                Indexes::Own(index) => {
+                    pg_sys::heap_insert(self.heap, tuple, self.command, 0, core::ptr::null_mut());
+                    pg_sys::index_insert(
+                        index,
+                        values,
+                        nulls,
+                        &raw mut (*tuple).t_self,
+                        self.heap,
+                        pg_sys::IndexUniqueCheck::UNIQUE_CHECK_NO,
+                        false,
+                        core::ptr::null_mut(),
+                    );
+                }
+                Indexes::Several(all) => pg_sys::CatalogTupleInsertWithInfo(self.heap, tuple, all),
+            }
+            pg_sys::heap_freetuple(tuple);
+            for copy in [key, batch].into_iter().flatten() {
+                pg_sys::pfree(copy.cast_mut_ptr());
+            }
+        }
+    }
+
+    /// Closes the table; its lock stays until the end of the transaction.
+    ///
+    /// # Safety
+    /// In the transaction that opened the table.
+    pub(super) unsafe fn close(self) {
+        // SAFETY: each relation is closed once.
+        unsafe {
+            match self.indexes {
+                Indexes::Own(index) => pg_sys::index_close(index, LOCK),
+                Indexes::Several(all) => pg_sys::CatalogCloseIndexes(all),
+            }
+            pg_sys::table_close(self.heap, pg_sys::NoLock as i32);
+        }
+    }
+}
+
+/// Visits the batches of a digest's bucket that can still matter, until `visit` returns false.
+///
+/// # Safety
+/// In a transaction; the snapshot is valid.
+pub(super) unsafe fn scan_bucket(
+    entries: (pg_sys::Oid, pg_sys::Oid),
+    root: pg_sys::Oid,
+    digest: &Digest,
+    snapshot: pg_sys::Snapshot,
+    visit: impl FnMut(*mut pg_sys::TupleTableSlot) -> bool,
+) {
+    let locators = tombstone_batch::locators(digest, tombstone_hints::oldest_batch_writer());
+    let conditions = [
+        (
+            pg_sys::BTGreaterEqualStrategyNumber,
+            pg_sys::F_BYTEAGE,
+            locators.start().as_slice(),
+        ),
+        (
+            pg_sys::BTLessEqualStrategyNumber,
+            pg_sys::F_BYTEALE,
+            locators.end().as_slice(),
+        ),
+    ];
+    // SAFETY: the caller's promise.
+    unsafe { tombstones::scan_where(entries, root, &conditions, snapshot, visit) }
+}
+
+/// Visits the entries that record a delete of one key, until `visit` returns false. Its second argument is true for a
+/// batch, which records other deletes too.
+///
+/// # Safety
+/// In a transaction. `visit` reads the slot's columns with the table's types; the snapshot is valid.
+pub(super) unsafe fn scan_key(
+    entries: (pg_sys::Oid, pg_sys::Oid),
+    relation: pg_sys::Oid,
+    key: &[u8],
+    snapshot: pg_sys::Snapshot,
+    mut visit: impl FnMut(*mut pg_sys::TupleTableSlot, bool) -> bool,
+) {
+    let mut goes_on = true;
+    // SAFETY: the caller's promise; `keys` is read only where the table has it.
+    unsafe {
+        tombstones::scan(entries, relation, key, snapshot, |slot| {
+            goes_on = visit(slot, false);
+            goes_on
+        });
+        if goes_on
+            && tombstone_hints::has_batches(relation.to_u32())
+            && let Ok(digest) = Digest::try_from(key)
+        {
+            scan_bucket(entries, relation, &digest, snapshot, |slot| {
+                let holds = (*(*slot).tts_tupleDescriptor).natts >= KEYS_COLUMN
+                    && column::<&[u8]>(slot, KEYS_COLUMN)
+                        .is_some_and(|batch| tombstone_batch::holds(batch, &digest));
+                !holds || visit(slot, true)
+            });
+        }
+    }
+}
