@@ -4,6 +4,7 @@
 mod deletes;
 mod growth;
 mod large;
+mod uncached;
 mod writes;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -27,6 +28,7 @@ const MEASUREMENTS: &[(&str, Measurement)] = &[
     ("streaming", large::run),
     (COPY_MANY, copy_many),
     ("switchover", switchover),
+    ("uncached", uncached::run),
 ];
 pub(super) const COPY_MANY: &str = "copy_many";
 const GROWTH: &str = "growth";
