@@ -25,6 +25,26 @@ pub(crate) fn find(name: &CStr) -> *mut pg_sys::config_generic {
     }
 }
 
+/// Marks a setting's value as the built-in default, so that a value of any source can replace it.
+///
+/// # Safety
+/// The record is the server's own.
+pub(crate) unsafe fn forget_source(record: &mut pg_sys::config_generic) {
+    // From 16 on the settings with another source are in a list. One that stayed there would be linked again by its next
+    // change, and RESET ALL would then loop forever.
+    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+    if record.source != pg_sys::GucSource::PGC_S_DEFAULT {
+        let (previous, next) = (record.nondef_link.prev, record.nondef_link.next);
+        // SAFETY: the record is in that circular list, so it has both neighbours.
+        unsafe {
+            (*previous).next = next;
+            (*next).prev = previous;
+        }
+    }
+    record.source = pg_sys::GucSource::PGC_S_DEFAULT;
+    record.reset_source = pg_sys::GucSource::PGC_S_DEFAULT;
+}
+
 /// Whether the record of any setting passes `test`.
 pub(crate) fn any(test: impl Fn(&pg_sys::config_generic) -> bool) -> bool {
     // SAFETY: the array has as many records as the server says. From 16 on it is a copy, which is freed here.

@@ -227,7 +227,7 @@ unsafe fn restore_defaults(startup: &Startup) {
                 continue;
             };
             // The server ignores a value from a source that ranks below the present one.
-            (record.source, record.reset_source) = (GucSource::PGC_S_DEFAULT, GucSource::PGC_S_DEFAULT);
+            compat::guc::forget_source(record);
             let source = if old.value.is_some() {
                 old.source
             } else {
