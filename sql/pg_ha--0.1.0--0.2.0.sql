@@ -741,7 +741,8 @@ CREATE FUNCTION ha.node_accept_writes() RETURNS boolean
     LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
     AS 'MODULE_PATHNAME', 'node_accept_writes_wrapper';
 COMMENT ON FUNCTION ha.node_accept_writes() IS
-    'lets a parted node accept writes again, as a cluster of its own. Returns false if it has not parted';
+    'lets a parted node accept writes again, as a cluster of its own. Also takes back clients that were moved, without '
+    'waiting for the other group''s changes. Returns false if the node has neither parted nor moved its clients';
 
 CREATE FUNCTION ha.join_request(request jsonb) RETURNS jsonb
     LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
@@ -878,6 +879,47 @@ REVOKE ALL ON FUNCTION ha.router_pools(), ha.router_clients(), ha.router_topolog
 GRANT EXECUTE ON FUNCTION ha.router_pools(), ha.router_clients() TO pg_monitor;
 GRANT EXECUTE ON FUNCTION ha.router_topology() TO ha_replication;
 GRANT SELECT ON ha.status_router, ha.status_router_clients TO pg_monitor;
+
+-- Moving clients to another group ----------------------------------------------------------------------------
+
+CREATE FUNCTION ha.move_clients(node_name name, timeout interval = '10 seconds') RETURNS boolean
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'move_clients_wrapper';
+COMMENT ON FUNCTION ha.move_clients(name, interval) IS
+    'makes the local group refuse writes, and its routers lead to the group of that node once it has applied all local '
+    'changes. timeout limits the wait for those, after the routers have drained. Returns false if the clients are there '
+    'already. A rollback does not undo it; to move them back, call it on the other group';
+
+CREATE FUNCTION ha.move_state() RETURNS jsonb
+    LANGUAGE c VOLATILE PARALLEL RESTRICTED
+    AS 'MODULE_PATHNAME', 'move_state_wrapper';
+COMMENT ON FUNCTION ha.move_state() IS 'internal: returns the row of ha.status_move';
+
+CREATE VIEW ha.status_move AS
+    SELECT * FROM pg_catalog.jsonb_to_record(ha.move_state()) AS move (moved_to name, moved_from name);
+COMMENT ON VIEW ha.status_move IS 'one row: the last ha.move_clients() that the local group took part in';
+COMMENT ON COLUMN ha.status_move.moved_to IS 'the group that serves this group''s clients; NULL if it serves them itself';
+COMMENT ON COLUMN ha.status_move.moved_from IS 'the group that moved its clients here last';
+
+CREATE FUNCTION ha.router_guest(report jsonb) RETURNS jsonb
+    LANGUAGE c VOLATILE PARALLEL RESTRICTED
+    AS 'MODULE_PATHNAME', 'router_guest_wrapper';
+COMMENT ON FUNCTION ha.router_guest(jsonb) IS
+    'internal, called by the routers of a group that has moved its clients here: returns the members of the group and '
+    'their roles';
+
+CREATE FUNCTION ha.router_try_logins(topology jsonb) RETURNS jsonb
+    LANGUAGE c VOLATILE PARALLEL RESTRICTED
+    AS 'MODULE_PATHNAME', 'router_try_logins_wrapper';
+COMMENT ON FUNCTION ha.router_try_logins(jsonb) IS
+    'internal, called by "pg_ha upgrade": has the local router log in to the primary of another group''s '
+    'ha.router_topology() as each role that has clients, and returns the failures';
+
+REVOKE ALL ON FUNCTION ha.move_clients(name, interval), ha.move_state(), ha.router_guest(jsonb),
+    ha.router_try_logins(jsonb) FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.move_state() TO pg_monitor;
+GRANT EXECUTE ON FUNCTION ha.router_guest(jsonb) TO ha_replication;
+GRANT SELECT ON ha.status_move TO pg_monitor;
 
 -- Backups ----------------------------------------------------------------------------------------------------
 

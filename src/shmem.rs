@@ -128,10 +128,12 @@ pub(crate) fn is_group_of_several() -> bool {
     area().is_some_and(|area| area.group.read(|group| group.count > 1))
 }
 
-/// Whether this process is in a database that refuses writes because its node joins or has parted.
+/// Whether this process is in a database that refuses writes because its node joins, has parted or has moved its clients.
 pub(crate) fn is_database_closed() -> bool {
-    let closed = area().map_or(0, |area| area.closed_database.load(Ordering::Acquire));
-    closed != 0 && closed == crate::pg::server::database_oid()
+    let is_ours = |closed: u32| closed != 0 && closed == crate::pg::server::database_oid();
+    area().is_some_and(|area| {
+        is_ours(area.closed_database.load(Ordering::Acquire)) || is_ours(area.router.closed_database())
+    })
 }
 
 /// Publishes what [`is_database_closed`] returns in this process's database.

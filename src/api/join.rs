@@ -1,5 +1,6 @@
 //! `ha.node_join`: checks a join, reserves the node's name and id on every group, and leaves the rest to the join worker.
 
+pub(crate) mod move_clients;
 pub(crate) mod part;
 mod retire;
 pub(crate) mod serve;

@@ -1,6 +1,7 @@
 //! Failover within a group: the controller, the commit fence, restart and rejoin.
 
 pub(crate) mod backup_launcher;
+pub(crate) mod clients;
 pub(crate) mod controller;
 pub(crate) mod entries;
 pub(crate) mod fence;

@@ -208,7 +208,7 @@ impl Agent {
                     .set_ports([open(Service::ReadWrite), open(Service::Http)]);
                 self.last_problem.clear();
             }
-            FromRouter::Statistics(_) | FromRouter::Clients(_) => {}
+            FromRouter::Statistics(_) | FromRouter::Clients(_) | FromRouter::LoginProblems(_) => {}
         }
         Ok(())
     }
@@ -226,7 +226,8 @@ impl Agent {
             in_recovery,
             writable: !in_recovery
                 && fence::closed(&self.area.fence).is_none()
-                && self.area.closed_database.load(Acquire) == 0,
+                && self.area.closed_database.load(Acquire) == 0
+                && self.area.router.closed_database() == 0,
             lease_ms: fence::lease_remaining_ms(&self.area.fence),
             stopping: server::is_stopping(),
             replay_paused: in_recovery && recovery_settings::is_replay_paused(),

@@ -1,4 +1,5 @@
 //! What the router's agent tells the controller: the open ports, and the drain requests that the router has fulfilled.
+//! Also how far `ha.move_clients` has got.
 
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64};
@@ -8,7 +9,18 @@ use crate::pg::latch;
 /// The members of a group stop one at a time, so a few recent requests are enough.
 const RECENT_DRAINS: usize = 4;
 
-/// The agent writes all of it; the controller only sets `news`.
+/// The stages of a handover, the part of `ha.move_clients` in which clients wait. It ends with the calling transaction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Handover {
+    None,
+    /// The controller drains the routers.
+    Draining,
+    /// It has done so, and goes on holding their clients.
+    Drained,
+    /// The write gate is closed too.
+    Closed,
+}
+
 #[repr(C)]
 pub(crate) struct RouterState {
     /// Process id of the agent, 0 while there is none.
@@ -19,6 +31,11 @@ pub(crate) struct RouterState {
     ports: [AtomicU32; 2],
     /// The numbers of the fulfilled requests, newest first; 0: none.
     drained: [AtomicU64; RECENT_DRAINS],
+    /// A [`Handover`], and its database.
+    handover: AtomicU32,
+    handover_database: AtomicU32,
+    /// The database whose clients were moved to another group; 0: none. The controller writes it.
+    moved_database: AtomicU32,
 }
 
 impl RouterState {
@@ -55,6 +72,50 @@ impl RouterState {
     pub(crate) fn set_ports(&self, ports: [Option<u16>; 2]) {
         for (entry, port) in self.ports.iter().zip(ports) {
             entry.store(port.unwrap_or(0).into(), Release);
+        }
+    }
+
+    pub(crate) fn is_handing_over(&self) -> bool {
+        !self.is_at(Handover::None)
+    }
+
+    pub(crate) fn is_at(&self, stage: Handover) -> bool {
+        self.handover.load(Acquire) == stage as u32
+    }
+
+    /// False if the handover is not at the stage `from`.
+    pub(crate) fn advance(&self, from: Handover, to: Handover) -> bool {
+        let exchanged = self
+            .handover
+            .compare_exchange(from as u32, to as u32, AcqRel, Acquire);
+        exchanged.is_ok()
+    }
+
+    /// False if another session has begun one.
+    pub(crate) fn begin_handover(&self, database: u32) -> bool {
+        self.handover_database.store(database, Release);
+        self.advance(Handover::None, Handover::Draining)
+    }
+
+    pub(crate) fn end_handover(&self) {
+        self.handover.store(Handover::None as u32, Release);
+    }
+
+    /// Returns whether that is a change.
+    pub(crate) fn set_moved_database(&self, database: u32) -> bool {
+        self.moved_database.swap(database, AcqRel) != database
+    }
+
+    pub(crate) fn has_moved(&self) -> bool {
+        self.moved_database.load(Acquire) != 0
+    }
+
+    /// The database that refuses writes because of a move; 0: none.
+    pub(crate) fn closed_database(&self) -> u32 {
+        // In this order, because a handover ends after the move is published.
+        match self.is_at(Handover::Closed) {
+            true => self.handover_database.load(Acquire),
+            false => self.moved_database.load(Acquire),
         }
     }
 

@@ -50,6 +50,10 @@ pub enum Request {
     Fence { closed: bool },
     /// Returns the transactions that may have written: all, or those `among` an earlier answer.
     Writers { among: Option<Vec<String>> },
+    /// Advances the local sequences past these values.
+    AdvanceSequences { values: Vec<SequenceValue> },
+    /// Accepts writes and serves its own routers' clients again, before the group `from` moves its clients here.
+    AcceptClients { from: String },
     /// Marks a group as parted, and stops its stream.
     Retire { group: Group },
     /// Records how far a retired group was applied, and drops the subscription to it.
@@ -73,6 +77,15 @@ pub enum Request {
     Cancel { force: bool },
 }
 
+/// How far a sequence of another group is. The change stream carries it too.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct SequenceValue {
+    pub schema: String,
+    pub name: String,
+    pub value: i64,
+    pub ascending: bool,
+}
+
 /// A group's place in the cluster.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -81,6 +94,8 @@ pub struct Description {
     pub server_version: u32,
     /// The name of its [`crate::step::Step`], if it has ever joined or parted.
     pub step: Option<String>,
+    /// The group that it has moved its clients to.
+    pub moved_to: Option<String>,
     pub providers: Vec<Provider>,
     pub sets: Vec<String>,
     pub slots: Vec<Slot>,

@@ -14,6 +14,7 @@ use pg_ha_router_api::config::PoolMode;
 use pg_ha_router_api::message::{PortStatus, SOCKET_FILE};
 use pg_ha_router_api::topology::Topology;
 
+use crate::guest::Visit;
 use crate::host::{Host, lock};
 use crate::http::observed::Observed;
 use crate::listeners::Listeners;
@@ -32,6 +33,7 @@ pub(crate) struct App {
     pub(crate) observed: Mutex<Observed>,
     pub(crate) ports: Mutex<Vec<PortStatus>>,
     pub(crate) watch: Watch,
+    pub(crate) visit: Visit,
     pub(crate) postmaster: Postmaster,
     stopping: AtomicBool,
     main_thread: Thread,
@@ -76,6 +78,7 @@ pub(crate) fn run(directory: &Path, postmaster: Postmaster, last_failure: Option
         observed: Mutex::default(),
         ports: Mutex::default(),
         watch: Watch::default(),
+        visit: Visit::default(),
         postmaster,
         stopping: AtomicBool::new(false),
         main_thread: thread::current(),
@@ -96,6 +99,7 @@ pub(crate) fn run(directory: &Path, postmaster: Postmaster, last_failure: Option
                 app.proxy.get_or_init(|| proxy).changed();
             }
             listeners.reconcile(&app, &config);
+            app.visit.reconcile(&app);
             lock(&app.observed).sample();
         }
         drain::report_if_only_callers_remain(&app, &last_topology);

@@ -113,6 +113,10 @@ fn serve(app: &Arc<App>, socket: UnixStream, first_version: &FirstVersion) -> io
         }
         ToRouter::Clients => FromRouter::Clients(proxy.map(Proxy::clients).unwrap_or_default()),
         ToRouter::Ports => FromRouter::Ports(lock(&app.ports).clone()),
+        ToRouter::TryLogins(database, member) => {
+            let problems = proxy.map(|proxy| proxy.try_logins(&database, &member));
+            FromRouter::LoginProblems(problems.unwrap_or_default())
+        }
         _ => return Ok(()),
     };
     connection.send(&answer)
@@ -143,7 +147,7 @@ fn serve_agent(app: &Arc<App>, mut connection: Connection) -> io::Result<()> {
     ended
 }
 
-fn follow_agent(app: &App, connection: &mut Connection) -> io::Result<()> {
+fn follow_agent(app: &Arc<App>, connection: &mut Connection) -> io::Result<()> {
     loop {
         match connection.receive()? {
             ToRouter::Config(config) => {
@@ -153,9 +157,11 @@ fn follow_agent(app: &App, connection: &mut Connection) -> io::Result<()> {
             }
             ToRouter::Status(status) => {
                 let topology = status.group.topology.clone();
+                app.visit.learn(&status.group);
                 lock(&app.observed).update(*status);
                 if app.watch.yields_to(&topology) {
                     app.route_by(topology);
+                    app.visit.reconcile(app);
                 }
             }
             ToRouter::Report(report) => lock(&app.observed).store(report),

@@ -8,7 +8,7 @@ use crate::app::App;
 /// `before` is the topology of the last tick. The proxy has applied its drain requests, so it begins no new transaction.
 pub(crate) fn report_if_only_callers_remain(app: &App, before: &Topology) {
     let Some(proxy) = app.proxy.get() else { return };
-    for member in &before.members {
+    for member in before.all_members() {
         let Some(request) = member
             .drain
             .filter(|_| member.reachable && !member.drain_ignores.is_empty())

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use pg_ha_router_api::config::Config;
 use pg_ha_router_api::login::{LoginQuestion, LoginVerdict};
 use pg_ha_router_api::message::FromRouter;
-use pg_ha_router_api::topology::Topology;
+use pg_ha_router_api::topology::{Moved, Topology};
 
 /// The most log lines that wait for an agent; the oldest are dropped.
 const MAX_WAITING_LINES: usize = 1000;
@@ -112,9 +112,30 @@ impl Host {
         *lock(&self.config) = Arc::new(config);
     }
 
-    /// Returns whether it differs from the old one.
-    pub(crate) fn set_topology(&self, new: Topology) -> bool {
+    /// The drain requests that were fulfilled last, one for each member that has made any.
+    pub(crate) fn drained_requests(&self) -> Vec<u64> {
+        lock(&self.outbox).drained.values().copied().collect()
+    }
+
+    /// Sets the view of the group that clients were moved to. Returns whether it differs from the old one.
+    pub(crate) fn set_other_group(&self, other: Topology) -> bool {
         let mut current = lock(&self.topology);
+        let is_news = |moved: &Moved| moved.to.group == other.group && moved.to != other;
+        let changes = current.moved.as_deref().is_some_and(is_news);
+        if changes && let Some(moved) = &mut Arc::make_mut(&mut current).moved {
+            moved.to = other;
+        }
+        changes
+    }
+
+    /// Sets the view of the own group. Returns whether it differs from the old one.
+    pub(crate) fn set_topology(&self, mut new: Topology) -> bool {
+        let mut current = lock(&self.topology);
+        if let (Some(moved), Some(known)) = (&mut new.moved, &current.moved)
+            && moved.to.group == known.to.group
+        {
+            moved.to.clone_from(&known.to);
+        }
         let changes = **current != new;
         if changes {
             *current = Arc::new(new);

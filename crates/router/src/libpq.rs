@@ -17,7 +17,16 @@ unsafe extern "C" {
     fn PQstatus(connection: *const c_void) -> c_int;
     fn PQerrorMessage(connection: *const c_void) -> *const c_char;
     fn PQfinish(connection: *mut c_void);
-    fn PQexec(connection: *mut c_void, query: *const c_char) -> *mut c_void;
+    fn PQexecParams(
+        connection: *mut c_void,
+        query: *const c_char,
+        count: c_int,
+        types: *const c_void,
+        values: *const *const c_char,
+        lengths: *const c_int,
+        formats: *const c_int,
+        result_format: c_int,
+    ) -> *mut c_void;
     fn PQresultStatus(result: *const c_void) -> c_int;
     fn PQntuples(result: *const c_void) -> c_int;
     fn PQgetvalue(result: *const c_void, row: c_int, column: c_int) -> *const c_char;
@@ -63,11 +72,24 @@ impl Connection {
     }
 
     /// The first value of a query's result.
-    pub(crate) fn value(&mut self, query: &CStr) -> Result<String, String> {
-        // SAFETY: the connection is valid, and these functions accept a null result. The value exists if there is a row,
-        // and is copied before the result is freed.
+    pub(crate) fn value(&mut self, query: &CStr, parameter: Option<&CStr>) -> Result<String, String> {
+        let (count, values) = (
+            c_int::from(parameter.is_some()),
+            [parameter.map_or(null(), CStr::as_ptr)],
+        );
+        // SAFETY: the connection is valid, `values` has `count` strings, and these functions accept a null result. The
+        // value exists if there is a row, and is copied before the result is freed.
         let value = unsafe {
-            let result = PQexec(self.0.as_ptr(), query.as_ptr());
+            let result = PQexecParams(
+                self.0.as_ptr(),
+                query.as_ptr(),
+                count,
+                null(),
+                values.as_ptr(),
+                null(),
+                null(),
+                0,
+            );
             let has_row = PQresultStatus(result) == PGRES_TUPLES_OK && PQntuples(result) > 0;
             let value = NonNull::new(if has_row { PQgetvalue(result, 0, 0) } else { null() }.cast_mut())
                 .map(|value| CStr::from_ptr(value.as_ptr()).to_string_lossy().into_owned());

@@ -9,6 +9,7 @@
 mod app;
 mod control;
 mod drain;
+mod guest;
 mod host;
 mod http;
 mod keeper;

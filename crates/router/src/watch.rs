@@ -80,7 +80,7 @@ fn poll(app: &App, round: u64, member: u32, dsn: &str) {
 
 fn fetch(kept: &mut Option<Connection>, dsn: &str) -> Result<Topology, String> {
     let mut connection = kept.take().map_or_else(|| Connection::open(dsn), Ok)?;
-    let answer = connection.value(c"SELECT ha.router_topology()")?;
+    let answer = connection.value(c"SELECT ha.router_topology()", None)?;
     *kept = Some(connection);
     serde_json::from_str(&answer).map_err(|error| error.to_string())
 }

@@ -10,6 +10,7 @@ use crate::config::Config;
 use crate::login::{LoginQuestion, LoginVerdict};
 use crate::statistics::{ClientRow, Statistics};
 use crate::status::{Report, Status};
+use crate::topology::Member;
 
 /// The version of this protocol. `Hello` and `Log` must keep their form in all versions.
 pub const PROTOCOL: u32 = 1;
@@ -46,6 +47,9 @@ pub enum ToRouter {
     Clients,
     /// Asks for [`FromRouter::Ports`].
     Ports,
+    /// Logs in to another group's member as each role that has clients in this database. Asks for
+    /// [`FromRouter::LoginProblems`].
+    TryLogins(Vec<u8>, Box<Member>),
 }
 
 /// A message from the router.
@@ -63,6 +67,8 @@ pub enum FromRouter {
     Statistics(Box<Statistics>),
     /// The clients.
     Clients(Vec<ClientRow>),
+    /// Why logins have failed.
+    LoginProblems(Vec<String>),
 }
 
 /// What a port is for.

@@ -89,12 +89,76 @@ pub struct Topology {
     pub paused: bool,
     /// The members, by id.
     pub members: Vec<Member>,
+    /// Set while another group serves the clients of the node's database.
+    pub moved: Option<Box<Moved>>,
+    /// The commits that clients made before they were moved to this group end before this position.
+    pub arrival_lsn: u64,
+    /// The group of each [`Guest`].
+    pub guests: Vec<String>,
 }
 
+/// Where the clients of one database were moved to.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Moved {
+    /// The database. Clients of all others stay.
+    pub database: Vec<u8>,
+    /// The other group. The controller gives only its name, and the router fills in the rest.
+    pub to: Topology,
+}
+
+/// A router that sends its clients to another group, as it introduces itself there.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Guest {
+    /// Its own group.
+    pub group: String,
+    /// Its own member.
+    pub name: String,
+    /// The drain requests that it has fulfilled.
+    pub drained: Vec<u64>,
+}
+
+/// Added to the ids of another group's members. Once a group has parted, its ids can be in use there.
+const OTHER_GROUP: u32 = 1 << 16;
+
 impl Topology {
-    /// The member with this id.
+    /// The member with this id, which may be in the group that clients were moved to.
     pub fn member(&self, id: u32) -> Option<&Member> {
-        self.members.iter().find(|member| member.id == id)
+        self.all_members().find(|member| member.id == id)
+    }
+
+    /// The members, and those of the group that clients were moved to.
+    pub fn all_members(&self) -> impl Iterator<Item = &Member> {
+        let others = self.moved.iter().flat_map(|moved| &moved.to.members);
+        self.members.iter().chain(others)
+    }
+
+    /// The other group, if the clients of this database were moved.
+    pub fn moved_to(&self, database: &[u8]) -> Option<&Topology> {
+        let moved = self.moved.as_ref().filter(|moved| moved.database == database)?;
+        Some(&moved.to)
+    }
+
+    /// The group that serves the clients of this database.
+    pub fn serving(&self, database: &[u8]) -> &Topology {
+        self.moved_to(database).unwrap_or(self)
+    }
+
+    /// Turns another group's own view into the value of [`Moved::to`].
+    pub fn into_foreign(mut self) -> Topology {
+        let foreign = |id: u32| id.saturating_add(OTHER_GROUP);
+        self.local = foreign(self.local);
+        self.primary = self.primary.map(foreign);
+        for member in &mut self.members {
+            member.id = foreign(member.id);
+        }
+        // That group is handing its clients back, and this router has yet to hear of it.
+        if self.moved.take().is_some() {
+            self.primary = None;
+            self.members.iter_mut().for_each(|member| member.readable = false);
+        }
+        self
     }
 
     /// The member on this machine.
@@ -119,5 +183,54 @@ impl Topology {
             // All standbys detach during a change of primary, and miss nothing meanwhile.
             member.readable = member.state == "streaming" || member.state == "detached" && !has_primary;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn group(name: &str) -> Topology {
+        let member = |id| Member {
+            id,
+            name: format!("{name}{id}"),
+            readable: id == 2,
+            ..Member::default()
+        };
+        Topology {
+            group: name.to_owned(),
+            local: 1,
+            primary: Some(1),
+            members: vec![member(1), member(2)],
+            ..Topology::default()
+        }
+    }
+
+    fn moved(from: &str, to: Topology) -> Topology {
+        let database = b"shop".to_vec();
+        Topology {
+            moved: Some(Box::new(Moved { database, to })),
+            ..group(from)
+        }
+    }
+
+    #[test]
+    fn only_the_moved_database_leads_to_the_other_group_even_if_ids_are_equal() {
+        let topology = moved("old", group("new").into_foreign());
+        let primary = |database: &[u8]| {
+            &topology
+                .member(topology.serving(database).primary.unwrap())
+                .unwrap()
+                .name
+        };
+        assert_eq!(primary(b"shop"), "new1");
+        assert_eq!(primary(b"postgres"), "old1");
+        assert_eq!(topology.local_member().unwrap().name, "old1");
+    }
+
+    #[test]
+    fn a_group_that_has_moved_its_clients_serves_no_guest() {
+        let foreign = moved("new", group("old")).into_foreign();
+        assert!(foreign.primary.is_none() && foreign.all_members().all(|member| !member.readable));
     }
 }

@@ -71,6 +71,8 @@ pub struct Routes {
     pub standbys: Vec<u32>,
     /// The servers that are about to stop.
     pub draining: Vec<u32>,
+    /// A database whose clients were moved to another group, and the routes there.
+    pub moved: Option<(Vec<u8>, Box<Routes>)>,
 }
 
 /// What the pools must know about a backend.
@@ -291,11 +293,22 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
 
     /// Whether a client may begin a transaction on a lane. A pinned client may stay on a standby that takes no reads.
     pub fn may_begin(&self, key: LaneKey, is_pinned: bool) -> bool {
-        let is_routed = match key.access {
-            Access::Primary => self.routes.primary == Some(key.node),
-            Access::Standby | Access::Guarded => is_pinned || self.routes.standbys.contains(&key.node),
+        let routes = match &self.routes.moved {
+            Some((database, routes))
+                if self
+                    .pools
+                    .get(&key.pool)
+                    .is_some_and(|pool| pool.database == *database) =>
+            {
+                routes
+            }
+            _ => &self.routes,
         };
-        is_routed && !self.routes.draining.contains(&key.node) && !self.is_paused(key.pool)
+        let is_routed = match key.access {
+            Access::Primary => routes.primary == Some(key.node),
+            Access::Standby | Access::Guarded => is_pinned || routes.standbys.contains(&key.node),
+        };
+        is_routed && !routes.draining.contains(&key.node) && !self.is_paused(key.pool)
     }
 
     /// Whether a lane gives out backends.

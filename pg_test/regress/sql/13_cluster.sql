@@ -32,6 +32,15 @@ SELECT ha.replicate_ddl(NULL);
 SELECT ha.replicate_ddl('DROP TABLE later', '{missing}');
 SELECT ha.replicate_ddl('DROP TABLE later; COMMIT');
 SELECT ha.set_schema_mode('auto');
+-- Clients move only to another group.
+TABLE ha.status_move;
+SELECT ha.move_clients(NULL);
+SELECT ha.move_clients('n1', NULL);
+SELECT ha.move_clients('n9');
+SELECT ha.move_clients('n1');
+SELECT ha.node_accept_writes();
+SELECT ha.router_guest('7');
+SELECT ha.router_try_logins('{}');
 -- A join suspends DDL.
 SET ha.ddl_lock_timeout = '100ms';
 SELECT ha.ddl_suspend('n2'), ha.ddl_suspend('n2') AS again;

@@ -41,6 +41,19 @@ fn node_part(node_name: Option<Name>, force: Option<bool>) {
 }
 
 #[pg_extern(sql = false)]
+fn move_clients(node_name: Option<Name>, timeout: Option<Interval>) -> bool {
+    or_raise(join::move_clients::move_clients(
+        text(node_name),
+        timeout.map(duration),
+    ))
+}
+
+#[pg_extern(sql = false)]
+fn move_state() -> Json {
+    Json(join::move_clients::state())
+}
+
+#[pg_extern(sql = false)]
 fn node_accept_writes() -> bool {
     or_raise(part::node_accept_writes())
 }

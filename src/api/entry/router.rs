@@ -4,6 +4,7 @@
 use pg_ha_router_api::message::ToRouter;
 use pgrx::pg_extern;
 
+use crate::api::arguments::required;
 use crate::api::router;
 use crate::pg::error::or_raise;
 use crate::pg::text::Json;
@@ -21,4 +22,18 @@ fn router_clients() -> Json {
 #[pg_extern(sql = false)]
 fn router_topology() -> Json {
     Json(or_raise(router::topology()))
+}
+
+#[pg_extern(sql = false)]
+fn router_guest(report: Option<Json>) -> Json {
+    Json(or_raise(
+        required("report", report).and_then(|Json(report)| router::guest(report)),
+    ))
+}
+
+#[pg_extern(sql = false)]
+fn router_try_logins(topology: Option<Json>) -> Json {
+    Json(or_raise(
+        required("topology", topology).and_then(|Json(topology)| router::try_logins(topology)),
+    ))
 }

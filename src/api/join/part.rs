@@ -14,8 +14,8 @@ use pg_ha_join::step::Step;
 use pg_ha_model::text::count;
 use pgrx::PgSqlErrorCode as Code;
 
-use super::tell_on_abort;
 use super::wait::require_own_transaction;
+use super::{move_clients, tell_on_abort};
 use crate::api::compare::survivors::repair_survivor;
 use crate::api::{arguments, reject_in_recovery, require_origin};
 use crate::guc;
@@ -43,6 +43,9 @@ pub(crate) fn node_part(node_name: Option<String>, force: Option<bool>) -> SqlRe
         return Ok(());
     }
     let mut survivors = connect_survivors(&nodes, target.as_ref(), force)?;
+    if !force {
+        move_clients::require_no_guests(&group, &survivors)?;
+    }
     if let Some(target) = target {
         part(&target, &nodes, &mut survivors, force)?;
     }
@@ -363,12 +366,12 @@ fn even_out_rows(target: &Group, survivors: &mut [Member]) -> SqlResult<()> {
     Ok(())
 }
 
-/// Opens a parted node for writes.
+/// Opens a node for writes that has parted, or has moved its clients.
 pub(crate) fn node_accept_writes() -> SqlResult<bool> {
     reject_in_recovery("accept writes")?;
     let has_parted = join_state::lock()? == Some(Step::Parted);
     if has_parted {
         join_state::delete()?;
     }
-    Ok(has_parted)
+    Ok(move_clients::take_back()? || has_parted)
 }

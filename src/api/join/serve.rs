@@ -9,7 +9,7 @@ use pgrx::PgSqlErrorCode as Code;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::retire;
+use super::{move_clients, retire};
 use crate::api::subscription::alter;
 use crate::api::wait::sync_event;
 use crate::api::{arguments, reject_in_recovery, require_origin};
@@ -56,6 +56,8 @@ pub(crate) fn join_request(request: Value) -> SqlResult<Value> {
         Request::Await { group, lsn } => json(await_marker(&group, lsn)),
         Request::Fence { closed } => json(fence(&local, closed)),
         Request::Writers { among } => json(writers(among)),
+        Request::AdvanceSequences { values } => json(move_clients::advance_sequences(values)),
+        Request::AcceptClients { from } => json(move_clients::accept(from)),
         Request::Retire { group } => json(retire::retire(&group, &local)),
         Request::Detach { uid } => json(retire::detach(&uid)),
         Request::Resync {
@@ -84,6 +86,7 @@ fn describe(local: &Node) -> SqlResult<Description> {
     Ok(Description {
         group: local.as_group(),
         server_version: server::version_number(),
+        moved_to: move_clients::moved_to(),
         capacity: contents::capacity()?,
         ..contents::query(include_str!("describe.sql"))?
     })

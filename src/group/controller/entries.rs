@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::requests::{self, Goal};
 use super::{Controller, LocalMember};
-use crate::group::entries;
+use crate::group::{clients, entries};
 use crate::pg::wal;
 use crate::shmem::mailbox::Taken;
 use crate::shmem::mailbox::request::RequestError;
@@ -112,9 +112,12 @@ impl Controller {
 
     /// Writes the entries to the state directory if they have changed.
     pub(super) fn mirror_entries(&mut self) {
-        if let Some(state) = self.local.as_ref().and_then(LocalMember::state)
-            && let Err(error) = entries::mirror(&state.entries)
-        {
+        let Some(state) = self.local.as_ref().and_then(LocalMember::state) else {
+            return;
+        };
+        let mirrored = entries::mirror(&state.entries);
+        clients::publish(clients::of(&state.entries).as_ref());
+        if let Err(error) = mirrored {
             self.log_once(error.to_string());
         }
     }

@@ -323,6 +323,7 @@ impl Controller {
         {
             self.log_once(error.to_string());
         }
+        crate::group::clients::publish(None);
         self.drop_copies();
         for slot in wal::standby_slots()
             .iter()

@@ -106,6 +106,7 @@ impl Requests {
                 | Request::RepairDsn { .. }
                 | Request::SetEntry { .. }
                 | Request::GroupStatus
+                | Request::Guest(_)
                 | Request::PlanRestart { .. }
                 | Request::Members
                 | Request::Explain(_)
@@ -473,6 +474,7 @@ fn begin(request: Request, core: Option<&RaftDriver>) -> RequestPlan {
         | Request::RepairDsn { .. }
         | Request::SetEntry { .. }
         | Request::GroupStatus
+        | Request::Guest(_)
         | Request::PlanRestart { .. }
         | Request::Members
         | Request::Explain(_) => RequestPlan::Done(Err(no_member())),

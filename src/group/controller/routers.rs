@@ -2,7 +2,8 @@
 //! members' routers before this server stops.
 //!
 //! A drain request is a random number in this member's status. Each member passes it to its router, and adds the number
-//! to its own status once that router has no transaction open here.
+//! to its own status once that router has no transaction open here. A guest, the router of a group that has moved its
+//! clients to this one, reports to each member directly.
 
 use std::time::{Duration, Instant};
 
@@ -11,23 +12,28 @@ use pg_ha_model::Conninfo;
 use pg_ha_model::group::{Entries, GroupState, Member, MemberKind};
 use pg_ha_router_api::message::SOCKET_FILE;
 use pg_ha_router_api::status::GroupStatus;
-use pg_ha_router_api::topology::{self, Role, Topology};
+use pg_ha_router_api::topology::{self, Guest, Moved, Role, Topology};
 use pgrx::prelude::*;
 
 use super::transport::packet::{MemberStatus, RouterReport};
 use super::{Controller, LocalMember, observe};
+use crate::group::clients::{self, Clients};
 use crate::guc;
 use crate::node::events::{self, Severity};
 use crate::node::{peer, state_dir};
 use crate::pg::standby_worker::StandbyWorker;
 use crate::pg::{self, random, server};
 use crate::shmem::layout::MemberView;
+use crate::shmem::router::Handover;
 use crate::shmem::{self, fence};
 
 /// Between two starts of the agent.
 const START_INTERVAL: Duration = Duration::from_secs(1);
 /// A drain request that is not repeated for this long is withdrawn.
 const DRAIN_EXPIRY: Duration = Duration::from_secs(1);
+/// A guest that is silent for this long is not waited for.
+const GUEST_EXPIRY: Duration = Duration::from_secs(2);
+const MAX_GUESTS: usize = 128;
 /// A member's share of reads, unless `ha.node_set` has changed it.
 const DEFAULT_WEIGHT: u32 = 100;
 
@@ -38,6 +44,10 @@ pub(super) struct Routers {
     /// Whether this controller has looked for a router that outlived a restart.
     looked_for_survivor: bool,
     drain: Option<Drain>,
+    /// The drain was requested for `ha.move_clients`.
+    is_handing_over: bool,
+    /// Each guest's last report, and when it came.
+    guests: Vec<(Guest, Instant)>,
     /// The primary, and the members' reports, when the agent was last woken.
     announced: (Option<u16>, Vec<(bool, Option<RouterReport>)>),
 }
@@ -118,7 +128,23 @@ impl Controller {
                 })
             })
             .map(|member| member.name.clone())
+            .chain(self.routers.guests.iter().filter_map(|(guest, _)| {
+                let is_busy = request.is_none_or(|number| !guest.drained.contains(&number));
+                is_busy.then(|| guest.name.clone())
+            }))
             .collect()
+    }
+
+    pub(super) fn note_guest(&mut self, guest: Guest) {
+        let guests = &mut self.routers.guests;
+        let known = guests
+            .iter()
+            .position(|(known, _)| (&known.group, &known.name) == (&guest.group, &guest.name));
+        match known {
+            Some(index) => guests[index] = (guest, Instant::now()),
+            None if guests.len() < MAX_GUESTS => guests.push((guest, Instant::now())),
+            None => {}
+        }
     }
 
     /// Keeps the agent running, and passes on at once what routers wait for.
@@ -127,16 +153,24 @@ impl Controller {
         if !area.router.has_agent() {
             self.start_agent();
         }
+        self.routers.guests.retain(|(_, at)| at.elapsed() < GUEST_EXPIRY);
+        let is_handing_over = area.router.is_handing_over();
+        if is_handing_over && self.drain_routers() {
+            area.router.advance(Handover::Draining, Handover::Drained);
+        }
+        let has_handed_over =
+            std::mem::replace(&mut self.routers.is_handing_over, is_handing_over) && !is_handing_over;
         if !self.is_stopping() {
             self.routers
                 .drain
-                .take_if(|drain| drain.repeated_at.elapsed() > DRAIN_EXPIRY);
+                .take_if(|drain| has_handed_over || drain.repeated_at.elapsed() > DRAIN_EXPIRY);
         }
         let [port, http_port] = area.router.ports();
         let report = Some(RouterReport {
             port,
             http_port,
             writable: self.status.role == ServerRole::Primary && fence::closed(&area.fence).is_none(),
+            moved: area.router.has_moved(),
             drain: self.routers.drain.as_ref().map(|drain| drain.number),
             drain_ignores: self.requests.awaiting_new_primary(),
             drained: area.router.drained(),
@@ -189,11 +223,13 @@ impl Controller {
             .as_ref()
             .and_then(|local| Some((local, local.state()?)));
         let (Some((local, state)), Some(area)) = (known, shmem::area()) else {
-            return without_group(&own);
+            return with_clients(without_group(&own), clients::stored());
         };
         let views = area.group.read(|group| group.members);
         let mut group = GroupStatus::default();
         let mut primary = None;
+        let clients = clients::of(&state.entries);
+        let moved = clients.as_ref().and_then(Clients::moved_to).is_some();
         for (member, view) in state.members.values().zip(&views) {
             let id = u32::from(member.id.node.get());
             let is_local = member.id == local.me;
@@ -211,8 +247,9 @@ impl Controller {
                 .and_then(|weight| weight.parse().ok())
                 .unwrap_or(DEFAULT_WEIGHT);
             described.noloadbalance |= state.is_delayed(member.id.node);
-            // Release 0.1.0 does not report its fence.
-            let writable = report.is_none_or(|report| report.writable);
+            // Release 0.1.0 does not report its fence. Members apply a move at different moments, and until this one
+            // agrees with the primary, its router could send a write to a closed gate.
+            let writable = report.is_none_or(|report| report.writable && report.moved == moved);
             if state.confirmed() == Some(member.id.node) && described.state == "running" && writable {
                 primary = Some(id);
             }
@@ -227,7 +264,13 @@ impl Controller {
             local: local.me.node.get().into(),
             primary,
             paused: state.paused,
-            members: group.topology.members,
+            guests: self
+                .routers
+                .guests
+                .iter()
+                .map(|(guest, _)| guest.group.clone())
+                .collect(),
+            ..group.topology
         };
         group.topology.assess_standbys();
         group.schedule = state.schedule.map(|schedule| {
@@ -237,8 +280,26 @@ impl Controller {
                 target.map(|member| member.name.clone()),
             )
         });
-        group
+        with_clients(group, clients)
     }
+}
+
+fn with_clients(mut group: GroupStatus, clients: Option<Clients>) -> GroupStatus {
+    match clients {
+        Some(Clients::Moved {
+            to, database, dsns, ..
+        }) => {
+            let to = Topology {
+                group: to,
+                ..Topology::default()
+            };
+            group.topology.moved = Some(Box::new(Moved { database, to }));
+            group.moved_dsns = dsns;
+        }
+        Some(Clients::Arrived { lsn, .. }) => group.topology.arrival_lsn = lsn,
+        None => {}
+    }
+    group
 }
 
 fn describe(

@@ -155,6 +155,10 @@ impl Controller {
                         Some(Request::GroupStatus) => {
                             requests::reply(taken, &Ok(serde_json::json!(self.group_status())))
                         }
+                        Some(Request::Guest(guest)) => {
+                            self.note_guest(guest);
+                            requests::reply(taken, &Ok(serde_json::json!(self.group_status().topology)))
+                        }
                         Some(Request::Members) => requests::reply(taken, &self.member_infos()),
                         Some(Request::Explain(faults)) => requests::reply(taken, &self.candidates(faults)),
                         Some(Request::RepairDsn { node_id, dsn }) => {

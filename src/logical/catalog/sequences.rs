@@ -1,6 +1,7 @@
 //! `ha.replication_set_sequences` and `ha.sequence_states`: the sequences in replication sets, and their announced
 //! values.
 
+pub(crate) use pg_ha_join::request::SequenceValue;
 use pg_ha_replication::sequence::{self, Announcement, DirectionMismatch, SequenceParams};
 use pgrx::pg_sys::Oid;
 
@@ -17,15 +18,6 @@ pub(crate) struct SequenceMessage {
     pub(crate) set_names: Vec<String>,
     #[serde(flatten)]
     pub(crate) value: SequenceValue,
-}
-
-/// How far a sequence of the provider is, with a buffer.
-#[derive(serde::Serialize, serde::Deserialize)]
-pub(crate) struct SequenceValue {
-    pub(crate) schema: String,
-    pub(crate) name: String,
-    pub(crate) value: i64,
-    pub(crate) ascending: bool,
 }
 
 /// Why a sequence could not be set.

@@ -49,7 +49,7 @@ pub(crate) fn sequence_values() -> SqlResult<Vec<SequenceValue>> {
 }
 
 /// Advances the local sequences to at least these values. Another group may have sequences of its own.
-pub(super) fn advance_sequences(values: &[SequenceValue]) -> SqlResult<()> {
+pub(crate) fn advance_sequences(values: &[SequenceValue]) -> SqlResult<()> {
     for value in values {
         if let Err(SetError::Catalog(error)) = sequences::set(value) {
             return Err(error.into());

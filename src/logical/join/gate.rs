@@ -1,7 +1,7 @@
-//! The write gate: refuses the writes of sessions while the node joins, parts or has parted.
+//! The write gate: refuses the writes of sessions while the node joins, parts, has parted or has moved its clients.
 //!
-//! The step in `ha.join_state` decides, so the gate holds from the first connection after a crash or failover. A process
-//! that found it open does not look again until the catalog generation changes.
+//! The step in `ha.join_state` and the group's entries decide, so the gate holds from the first connection after a crash
+//! or failover. A process that found it open does not look again until the catalog generation changes.
 #![allow(unsafe_code)]
 
 use std::ffi::c_int;
@@ -12,6 +12,7 @@ use pg_ha_join::step::Step;
 use pgrx::pg_sys::NodeTag::*;
 use pgrx::{PgSqlErrorCode, pg_sys};
 
+use crate::group::clients::{self, Clients};
 use crate::logical::capture::trigger_guard::in_own_worker;
 use crate::pg::error::Report;
 use crate::pg::utility::{AfterStep, Statement, members};
@@ -55,7 +56,7 @@ pub(crate) fn must_check(plan: &pg_sys::PlannedStmt, flags: c_int) -> bool {
 /// # Safety
 /// The executor is about to start this plan.
 pub(crate) unsafe fn before_query(plan: &pg_sys::PlannedStmt) {
-    let Some(step) = closed_by() else { return };
+    let Some(reason) = closed_by() else { return };
     // SAFETY: the caller's promise; a range table is a list of its entries, and the lookups are in a transaction.
     let writes = unsafe {
         let ours = pg_sys::get_namespace_oid(c"ha".as_ptr(), true);
@@ -67,7 +68,7 @@ pub(crate) unsafe fn before_query(plan: &pg_sys::PlannedStmt) {
         })
     };
     if writes {
-        refusal(step).raise();
+        refusal(reason).raise();
     }
 }
 
@@ -87,14 +88,24 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     None
 }
 
-/// The step that closes the gate for this process, if any. In a transaction.
-fn closed_by() -> Option<Step> {
+#[derive(Clone, Copy)]
+enum Reason {
+    Step(Step),
+    ClientsMoved,
+}
+
+/// What closes the gate for this process, if anything. In a transaction.
+fn closed_by() -> Option<Reason> {
     let generation = unchecked_generation()?;
     // A standby refuses writes itself, and its generation does not follow the table.
     if server::in_recovery() {
         return None;
     }
-    let closing = if in_own_worker() { None } else { stored_step() }.filter(|step| !step.accepts_writes());
+    let reason = || match stored_step().filter(|step| !step.accepts_writes()) {
+        Some(step) => Some(Reason::Step(step)),
+        None => clients::have_left(server::database_oid()).then_some(Reason::ClientsMoved),
+    };
+    let closing = if in_own_worker() { None } else { reason() };
     if closing.is_none() {
         OPEN_AT.store(generation, Relaxed);
     }
@@ -122,7 +133,17 @@ fn stored_step() -> Option<Step> {
     step
 }
 
-fn refusal(step: Step) -> Report {
+fn refusal(reason: Reason) -> Report {
+    let Reason::Step(step) = reason else {
+        let detail = match clients::stored().as_ref().and_then(Clients::moved_to) {
+            Some(group) => format!("Group \"{group}\" serves them now."),
+            None => "ha.move_clients() is running.".to_owned(),
+        };
+        let message = "cannot write on a node whose clients were moved to another group";
+        return Report::new(PgSqlErrorCode::ERRCODE_READ_ONLY_SQL_TRANSACTION, message)
+            .detail(detail)
+            .hint("Connect to that group or through a router. To move the clients back, call ha.move_clients() there.");
+    };
     let (message, hint) = match step {
         Step::Drain => (
             "cannot write on a node that is parting from its cluster",

@@ -18,8 +18,8 @@ pub(crate) fn is_installed() -> bool {
 /// A sequence's name, which is the same on all nodes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Name {
-    schema: String,
-    name: String,
+    pub(super) schema: String,
+    pub(super) name: String,
 }
 
 impl std::fmt::Display for Name {

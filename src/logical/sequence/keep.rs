@@ -175,11 +175,30 @@ pub(crate) fn apply_floor(floor: &Floor) -> Result<(), Error> {
     )
 }
 
+/// Advances an interleaved sequence past a value that another group has drawn, without reading any table. False if there
+/// is no such sequence.
+pub(crate) fn pass_value(schema: &str, name: &str, value: i64) -> SqlResult<bool> {
+    let name = Name {
+        schema: schema.to_owned(),
+        name: name.to_owned(),
+    };
+    let Some((found, share)) = with_share(catalog::by_name(&name)?)? else {
+        return Ok(false);
+    };
+    advance_to(&found, share, Position::after(value))?;
+    Ok(true)
+}
+
 /// Moves a sequence forward, never back: to its share, past `floor` and past its share's values in its columns.
 fn advance(found: &Sequence, share: Share, floor: Option<Position>) -> Result<(), Error> {
+    let floor = floor.map_or_else(|| found.position(), Ok)?;
+    advance_to(found, share, found.past_rows(floor, Some(share))?)
+}
+
+fn advance_to(found: &Sequence, share: Share, floor: Position) -> Result<(), Error> {
     let beyond = |a: Position, b: Position| share.round(a.furthest(b, found.increment), found.end());
     let from = found.position()?;
-    let to = beyond(from, found.past_rows(floor.unwrap_or(from), Some(share))?);
+    let to = beyond(from, floor);
     if to == from {
         return Ok(());
     }

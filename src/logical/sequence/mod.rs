@@ -12,5 +12,5 @@ pub(crate) use convert::{Kind, check_free_slot, interleave_all, join, set_kind, 
 pub(crate) use exchange::respond;
 pub(crate) use keep::{
     FLOOR_MESSAGE, after_restart, apply_floor, awaits, before_utility, function_called, misplaced,
-    on_transaction_event, setval,
+    on_transaction_event, pass_value, setval,
 };

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pg_ha_failover::Impairment;
+use pg_ha_router_api::topology::Guest;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -124,6 +125,8 @@ pub(crate) enum Request {
     Explain(Vec<(u32, MemberFault)>),
     /// The group, as the router needs it.
     GroupStatus,
+    /// The report of another group's router. The response is the topology.
+    Guest(Guest),
     /// A list of [`MemberInfo`].
     Members,
     /// Changes a member's DSN here at once, and in the group when it has a quorum.

@@ -56,6 +56,16 @@ impl Backend {
         _ = self.connection.send(b"X\0\0\0\x04");
     }
 
+    /// Ends a backend that has served nobody, and waits until its connection slot is free.
+    pub(super) fn close(mut self: Box<Self>) {
+        self.terminate();
+        if self.connection.socket().set_nonblocking(false).is_ok()
+            && set_timeout(self.connection.socket(), CANCEL_INTERVAL).is_ok()
+        {
+            self.await_exit(false, Some(CANCEL_INTERVAL));
+        }
+    }
+
     /// Takes it from its event loop, for use on a thread that blocks.
     fn detach(&mut self, shared: &Shared) -> io::Result<()> {
         if let Some(thread) = self.thread.take() {
@@ -279,16 +289,12 @@ pub(super) fn encrypt(
 fn log_in(
     mut connection: Connection,
     address: &SockAddr,
-    lane: LaneKey,
+    usage: Access,
     pool: &PoolData,
     access: &shared::Access,
     now: u64,
 ) -> Result<Box<Backend>, SqlError> {
-    let kind: &[u8] = if lane.access == Access::Guarded {
-        b"2"
-    } else {
-        b"1"
-    };
+    let kind: &[u8] = if usage == Access::Guarded { b"2" } else { b"1" };
     let mut out =
         startup::startup_message(&[("user", &pool.user), ("database", &pool.database), (MARKER, kind)]);
     let binding = connection
@@ -334,7 +340,7 @@ fn log_in(
             "the server has not loaded a version of pg_ha that supports the router",
         ));
     }
-    if lane.access == Access::Primary && link.is_standby() {
+    if usage == Access::Primary && link.is_standby() {
         return Err(SqlError::new("57P03", "the server is a standby"));
     }
     if !connection.input.is_empty() {
@@ -372,9 +378,9 @@ fn hba_hint(connection: &Connection, pool: &PoolData) -> String {
     )
 }
 
-fn try_open(
+pub(super) fn try_open(
     shared: &Shared,
-    lane: LaneKey,
+    usage: Access,
     pool: &PoolData,
     member: &Member,
     is_local: bool,
@@ -395,7 +401,7 @@ fn try_open(
         };
         let hint = hba_hint(&connection, pool);
         let result = encrypt(connection, mode, || client_tls(member, is_local))
-            .and_then(|connection| log_in(connection, &address, lane, pool, &access, shared.now()));
+            .and_then(|connection| log_in(connection, &address, usage, pool, &access, shared.now()));
         match result {
             // Another line of pg_hba.conf may apply to the next way.
             Err(error) if error.code == "28000" => {
@@ -420,7 +426,7 @@ pub(super) fn open(shared: &Arc<Shared>, lane: LaneKey, pool: &PoolData, evicted
     let topology = shared.host.topology();
     let member = topology.member(lane.node).cloned().unwrap_or_default();
     let result = match topology.member(lane.node) {
-        Some(member) => try_open(shared, lane, pool, member, member.id == topology.local),
+        Some(member) => try_open(shared, lane.access, pool, member, member.id == topology.local),
         None => Err(unreachable("it is no longer a member of the group")),
     };
     let mut error = match result {

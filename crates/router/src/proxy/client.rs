@@ -87,6 +87,7 @@ impl Client {
         let mut tail = Vec::new();
         wire::put(&mut tail, b'K', &[&cancel_pid.to_be_bytes(), key]);
         wire::put_ready(&mut tail, b'I');
+        let primary = context.topology.serving(&pool.database).primary;
         let client = Box::new(Client {
             peer,
             connection,
@@ -97,7 +98,7 @@ impl Client {
             welcome: Some(Box::new(Welcome { head, tail })),
             is_session_mode: context.config.mode == PoolMode::Session,
             needs_primary: false,
-            node: context.topology.primary.unwrap_or(context.topology.local),
+            node: primary.unwrap_or(context.topology.local),
             cancel_pid,
         });
         client.serve(Cause::Again, context)
@@ -144,7 +145,7 @@ impl Client {
                 if self
                     .lease
                     .as_ref()
-                    .is_some_and(|lease| lease.is_deposed(&context.topology))
+                    .is_some_and(|lease| lease.is_deposed(context.topology.serving(&self.pool.database)))
                 {
                     // Its last answer may be there already.
                     self.relay_replies(buffer, context)?;
@@ -230,7 +231,13 @@ impl Client {
         // Before the client hears of its commit, so that its next read on any connection waits for it.
         match std::mem::take(&mut backend.link.position) {
             0 => {}
-            position if lease.is_on_primary() => _ = self.pool.last_commit.fetch_max(position, Relaxed),
+            position if lease.is_on_primary() => {
+                // A late answer of the group that the client has left has a position in another WAL.
+                let topology = context.topology.serving(&self.pool.database);
+                if topology.member(lease.lane.node).is_some() {
+                    self.pool.last_commit.fetch_max(position, Relaxed);
+                }
+            }
             position => lease.backend.replayed = position,
         }
         self.account(context);

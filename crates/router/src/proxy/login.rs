@@ -22,7 +22,7 @@ use super::console::Console;
 use super::directory::{self, Way};
 use super::event_loop::{Cause, EventLoop, Slot};
 use super::shared::{self, Address, Letter, Mail, PoolData, Shared, State, lossy};
-use super::{cancel, certificate};
+use super::{cancel, certificate, other_group};
 use crate::host::{PortKind, lock};
 
 /// The connections that may be logging in beyond `ha.router_max_clients`, which leaves room for cancel requests.
@@ -82,6 +82,8 @@ enum Stage {
     Password(Box<LoginVerdict>, Box<Challenge>),
     /// The server checks the password; the way is there until the check has started.
     Directory(Box<LoginVerdict>, Box<Credentials>, Option<Way>),
+    /// The group that the clients were moved to checks the login too; true while that is under way.
+    OtherGroup(Box<LoginVerdict>, Box<Credentials>, bool),
 }
 
 /// The result of a step.
@@ -90,7 +92,10 @@ enum Step {
     Wait,
     StartTls(Ssl),
     Cancel(u32, Vec<u8>),
+    /// The router's own server admits the client.
     Authenticated(Box<LoginVerdict>, Credentials),
+    /// So does the group that serves it.
+    Accepted(Box<LoginVerdict>, Credentials),
     Close,
 }
 
@@ -165,12 +170,7 @@ impl Login {
                 Ok(Step::Continue)
             }
             Cause::Letter(Letter::Verdict(verdict)) => self.challenge(verdict, &mut out),
-            Cause::Letter(Letter::Checked(result)) => result.map(|()| match &self.stage {
-                Stage::Directory(verdict, credentials, _) => {
-                    Step::Authenticated(verdict.clone(), (**credentials).clone())
-                }
-                _ => Step::Close,
-            }),
+            Cause::Letter(Letter::Checked(result)) => self.on_checked(result),
             _ => self.check_time(context),
         };
         loop {
@@ -198,7 +198,14 @@ impl Login {
                     cancel::receive(&context.shared, pid, key, self.connection);
                     return Slot::Empty;
                 }
-                Ok(Step::Authenticated(verdict, credentials)) => {
+                Ok(Step::Authenticated(verdict, credentials))
+                    if verdict.refusal.is_none()
+                        && context.topology.moved_to(&self.startup.database).is_some() =>
+                {
+                    self.stage = Stage::OtherGroup(verdict, Box::new(credentials), false);
+                    Ok(Step::Continue)
+                }
+                Ok(Step::Authenticated(verdict, credentials) | Step::Accepted(verdict, credentials)) => {
                     authentication::put_ok(&mut out);
                     match self.admit(&verdict, credentials, context) {
                         Ok(admitted) => {
@@ -235,6 +242,24 @@ impl Login {
         }
     }
 
+    fn on_checked(&mut self, result: Result<(), SqlError>) -> Result<Step, SqlError> {
+        match (&mut self.stage, result) {
+            (Stage::OtherGroup(_, _, is_under_way), Err(error)) if other_group::is_transient(&error) => {
+                // The next tick tries again.
+                *is_under_way = false;
+                Ok(Step::Wait)
+            }
+            (_, Err(error)) => Err(error),
+            (Stage::Directory(verdict, credentials, _), _) => {
+                Ok(Step::Authenticated(verdict.clone(), (**credentials).clone()))
+            }
+            (Stage::OtherGroup(verdict, credentials, _), _) => {
+                Ok(Step::Accepted(verdict.clone(), (**credentials).clone()))
+            }
+            _ => Ok(Step::Close),
+        }
+    }
+
     fn check_time(&self, context: &EventLoop) -> Result<Step, SqlError> {
         let (age, limit) = (
             context.now.saturating_sub(self.began),
@@ -249,8 +274,13 @@ impl Login {
                 "the router's server is not accepting connections",
             )
             .detail("The router needs its own server to check a login.")),
+            Stage::OtherGroup(..) if age >= limit => Err(SqlError::new(
+                "57P03",
+                "the group that the clients were moved to is not accepting connections",
+            )
+            .detail("The router needs its primary to check a login.")),
             _ if age >= limit => Err(SqlError::new("57014", "canceling authentication due to timeout")),
-            Stage::Directory(_, _, Some(_)) => Ok(Step::Continue),
+            Stage::Directory(_, _, Some(_)) | Stage::OtherGroup(_, _, false) => Ok(Step::Continue),
             _ => Ok(Step::Wait),
         }
     }
@@ -317,6 +347,17 @@ impl Login {
                 way.take_if(|way| {
                     directory::start(&context.shared, *way, &self.startup, claimed, self.peer.address)
                 });
+                return Ok(Step::Wait);
+            }
+            Stage::OtherGroup(verdict, credentials, is_under_way) => {
+                let Some(group) = context.topology.moved_to(&self.startup.database) else {
+                    return Ok(Step::Accepted(verdict.clone(), (**credentials).clone()));
+                };
+                if !*is_under_way && let Some(primary) = group.primary.and_then(|id| group.member(id)) {
+                    let (shared, client) = (&context.shared, self.peer.address);
+                    *is_under_way =
+                        other_group::start_check(shared, primary, &self.startup, credentials, client);
+                }
                 return Ok(Step::Wait);
             }
             Stage::Verdict if self.connection.input.len() >= MAX_INPUT => return Ok(Step::Wait),

@@ -13,6 +13,7 @@ mod console;
 mod directory;
 mod event_loop;
 mod login;
+mod other_group;
 mod shared;
 mod statistics;
 
@@ -21,6 +22,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 
 use pg_ha_router_api::statistics::{ClientRow, Statistics};
+use pg_ha_router_api::topology::Member;
 
 use self::event_loop::EventLoop;
 use self::shared::Shared;
@@ -56,6 +58,11 @@ impl Proxy {
 
     pub(crate) fn statistics(&self) -> Statistics {
         statistics::statistics(&self.0)
+    }
+
+    /// Why the clients of a database could not be moved to this member of another group.
+    pub(crate) fn try_logins(&self, database: &[u8], member: &Member) -> Vec<String> {
+        other_group::try_logins(&self.0, database, member)
     }
 
     pub(crate) fn clients(&self) -> Vec<ClientRow> {

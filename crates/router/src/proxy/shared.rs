@@ -14,7 +14,7 @@ use mio::{Poll, Registry, Token, Waker};
 use openssl::ssl::SslContext;
 use pg_ha_router_api::config::Config;
 use pg_ha_router_api::login::{LocalRoute, LoginVerdict, Secret};
-use pg_ha_router_api::topology::{Role, Topology};
+use pg_ha_router_api::topology::{Member, Role, Topology};
 use pg_ha_routing::authentication::Credentials;
 use pg_ha_routing::pool::{Action, LaneKey, Limits, PoolId, Pools, Routes};
 use pg_ha_routing::session::{self, Preferences};
@@ -131,6 +131,35 @@ pub(super) struct State {
     pub(super) data: BTreeMap<PoolId, Arc<PoolData>>,
     /// The servers that wait for their transactions to end, with their requests.
     drains: Vec<(u32, u64)>,
+    /// The database whose clients were moved last, the group that serves it, and that group's `arrival_lsn`.
+    arrival: Option<(Vec<u8>, String, u64)>,
+}
+
+impl State {
+    /// A position means nothing in another group's WAL. Reads there wait for the commits from before the move instead.
+    fn follow_move(&mut self, topology: &Topology) {
+        let moved = topology.moved.as_ref().map(|moved| &moved.database);
+        let Some(database) = moved.or(self.arrival.as_ref().map(|(database, ..)| database)) else {
+            return;
+        };
+        let serving = topology.serving(database);
+        let (is_same_group, known) = match &self.arrival {
+            Some((_, group, position)) => (*group == serving.group, *position),
+            None => (false, 0),
+        };
+        if is_same_group && known == serving.arrival_lsn {
+            return;
+        }
+        for pool in self.data.values().filter(|pool| pool.database == *database) {
+            if is_same_group {
+                pool.last_commit.fetch_max(serving.arrival_lsn, Relaxed);
+            } else {
+                pool.last_commit.store(serving.arrival_lsn, Relaxed);
+                lock(&pool.greetings).clear();
+            }
+        }
+        self.arrival = Some((database.clone(), serving.group.clone(), serving.arrival_lsn));
+    }
 }
 
 /// The TLS context for clients, and the reload at which it was made.
@@ -255,7 +284,9 @@ impl Shared {
     ) -> R {
         let mut guard = lock(&self.state);
         let result = change(&mut guard);
-        let State { pools, data, drains } = &mut *guard;
+        let State {
+            pools, data, drains, ..
+        } = &mut *guard;
         let (mut opening, mut closing) = (Vec::new(), Vec::new());
         for action in pools.actions.drain(..) {
             match action {
@@ -301,20 +332,11 @@ impl Shared {
             // Read under the lock, so that the later of two callers applies the later topology.
             let (config, topology) = (self.host.config(), self.host.topology());
             state.drains = topology
-                .members
-                .iter()
+                .all_members()
                 .filter_map(|member| Some((member.id, member.drain?)))
                 .collect();
-            let routes = Routes {
-                primary: topology.primary,
-                standbys: topology
-                    .members
-                    .iter()
-                    .filter(|member| balance::takes_reads(member))
-                    .map(|member| member.id)
-                    .collect(),
-                draining: state.drains.iter().map(|(node, _)| *node).collect(),
-            };
+            state.follow_move(&topology);
+            let routes = routes(&topology);
             state.pools.limits = limits(&config, &topology);
             let is_rerouted = std::mem::replace(&mut state.pools.routes, routes) != state.pools.routes;
             if is_rerouted {
@@ -344,13 +366,27 @@ impl Shared {
     }
 }
 
+fn routes(topology: &Topology) -> Routes {
+    let ids = |wanted: fn(&Member) -> bool| {
+        let members = topology.members.iter().filter(|member| wanted(member));
+        members.map(|member| member.id).collect()
+    };
+    let moved = topology.moved.as_ref();
+    Routes {
+        primary: topology.primary,
+        standbys: ids(balance::takes_reads),
+        draining: ids(|member| member.drain.is_some()),
+        moved: moved.map(|moved| (moved.database.clone(), Box::new(routes(&moved.to)))),
+    }
+}
+
 fn limits(config: &Config, topology: &Topology) -> Limits {
     // Every member with data may run a router, and all of them may turn to one server.
-    let routers = topology
-        .members
-        .iter()
-        .filter(|member| member.role != Role::Witness)
-        .count();
+    let routers = |group: &Topology| {
+        let members = group.members.iter().filter(|member| member.role != Role::Witness);
+        members.count() + group.guests.len()
+    };
+    let routers = routers(topology).max(topology.moved.as_ref().map_or(0, |moved| routers(&moved.to)));
     let available = config.max_connections.saturating_sub(config.reserved_connections);
     let available = available - SPARE_CONNECTIONS.min(available / 2);
     Limits {

@@ -52,7 +52,10 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("logical::apply::conflict", &[BASE, EXECUTOR]),
     ("logical::capture", &[BASE, &[CATALOG, APPLY]]),
     ("logical::tablesync", &[BASE, &[CATALOG, CLOCK, APPLY]]),
-    ("logical::join", &[BASE, &[CATALOG, "logical::capture", SEQUENCE]]),
+    (
+        "logical::join",
+        &[BASE, &[CATALOG, "logical::capture", SEQUENCE, "group::clients"]],
+    ),
     ("logical::supervisor", &[BASE, &[CATALOG, CLOCK]]),
     ("backup", &[BASE, &["group"]]),
     ("api", &[BASE, FEATURES]),

@@ -78,6 +78,8 @@ pub(crate) struct RouterReport {
     pub(crate) http_port: Option<u16>,
     /// It is a primary whose fence is open.
     pub(crate) writable: bool,
+    /// It refuses writes because the clients were moved to another group.
+    pub(crate) moved: bool,
     /// Its request to begin no more transactions on it.
     pub(crate) drain: Option<u64>,
     /// Its backends that wait for the switchover themselves, and so cannot be waited for.

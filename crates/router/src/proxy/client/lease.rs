@@ -70,9 +70,14 @@ impl Lease {
         self.lane.access == Access::Primary
     }
 
-    /// Whether another server has become the primary.
+    /// Whether another server has become the primary, or its standby is not in the group that serves the client.
     pub(super) fn is_deposed(&self, topology: &Topology) -> bool {
-        self.is_on_primary() && topology.primary.is_some_and(|primary| primary != self.lane.node)
+        topology
+            .primary
+            .is_some_and(|primary| match self.is_on_primary() {
+                true => primary != self.lane.node,
+                false => matches!(self.stage, Stage::Parked) && topology.member(self.lane.node).is_none(),
+            })
     }
 
     fn is_clean(&self) -> bool {
@@ -263,10 +268,11 @@ impl Client {
         let Some(lease) = &mut self.lease else {
             return Ok(());
         };
-        let member = context.topology.member(lease.lane.node);
+        let topology = context.topology.serving(&self.pool.database);
+        let member = topology.member(lease.lane.node);
         let loss = Loss {
             is_server_leaving: member.is_none_or(|member| member.drain.is_some())
-                || (lease.is_on_primary() && context.topology.primary != Some(lease.lane.node)),
+                || (lease.is_on_primary() && topology.primary != Some(lease.lane.node)),
             was_standby: lease.backend.link.is_standby(),
         };
         let (lane, link) = (lease.lane, &mut lease.backend.link);

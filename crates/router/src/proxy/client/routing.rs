@@ -52,6 +52,7 @@ impl Client {
     /// The lane for a request. None if there is no primary.
     fn choose_lane(&self, request: &[u8], context: &mut EventLoop) -> Option<LaneKey> {
         let (pool, is_split) = (self.pool.id, self.split_read(request).is_some());
+        let topology = context.topology.serving(&self.pool.database);
         if self.peer.is_read_only || is_split {
             let demand = Demand {
                 max_lag: context.config.max_lag_bytes,
@@ -59,7 +60,7 @@ impl Client {
                 prefers_near_primary: is_split,
             };
             context.reads += 1;
-            let standby = balance::choose(&context.topology, demand, context.reads, |member| {
+            let standby = balance::choose(topology, demand, context.reads, |member| {
                 let mut avoided = context.avoided.iter();
                 !avoided.any(|avoided| {
                     (avoided.pool, avoided.node) == (pool, member.id) && member.replay_lsn < avoided.position
@@ -79,7 +80,7 @@ impl Client {
         }
         Some(LaneKey {
             pool,
-            node: context.topology.primary?,
+            node: topology.primary?,
             access: Access::Primary,
         })
     }
@@ -203,7 +204,15 @@ impl Client {
                 "57P03",
                 "The database is paused in the router's console.".to_owned(),
             )
-        } else if context.topology.primary.is_none() {
+        } else if let Some(group) = context.topology.moved_to(&self.pool.database)
+            && group.primary.is_none()
+        {
+            let detail = format!(
+                "The clients were moved to group \"{}\", whose primary is not known.",
+                group.group
+            );
+            ("57P03", detail)
+        } else if context.topology.serving(&self.pool.database).primary.is_none() {
             ("57P03", "No primary accepts commits.".to_owned())
         } else if !problem.is_empty() {
             ("57P03", format!("The {problem}."))

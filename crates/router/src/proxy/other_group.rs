@@ -1,0 +1,98 @@
+//! Logins to the group that clients are moved to: the trial before a move, and the check of each new client after it.
+//!
+//! That group's roles can differ from those of the router's own server, and do not reach it at all once it has parted. A
+//! pooled backend proves nothing about a new client, so each client's own credentials are tried there.
+
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use pg_ha_router_api::topology::Member;
+use pg_ha_routing::authentication::Credentials;
+use pg_ha_routing::pool;
+use pg_ha_routing::startup::Startup;
+use pg_ha_routing::wire::SqlError;
+
+use super::backend;
+use super::shared::{Access, Address, Letter, PoolData, Shared, lossy};
+
+/// Each check takes one of the server's connections.
+const MAX_CHECKS: usize = 8;
+static CHECKS: AtomicUsize = AtomicUsize::new(0);
+/// A trial begins no login after this time, so that its caller still gets the answer.
+const TRIAL_TIME: Duration = Duration::from_secs(3);
+
+fn log_in(shared: &Shared, pool: &PoolData, member: &Member) -> Result<(), SqlError> {
+    backend::try_open(shared, pool::Access::Standby, pool, member, false).map(backend::Backend::close)
+}
+
+/// Whether the server may answer otherwise in a moment.
+pub(super) fn is_transient(error: &SqlError) -> bool {
+    error.code.starts_with("08") || error.code.starts_with("57")
+}
+
+/// Starts the check of a client, whose result goes to it. False means that too many are under way.
+pub(super) fn start_check(
+    shared: &Arc<Shared>,
+    member: &Member,
+    startup: &Startup,
+    credentials: &Credentials,
+    client: Address,
+) -> bool {
+    let add = |count: usize| (count < MAX_CHECKS).then_some(count + 1);
+    if CHECKS.fetch_update(Relaxed, Relaxed, add).is_err() {
+        return false;
+    }
+    let alone = PoolData {
+        user: startup.user.clone(),
+        database: startup.database.clone(),
+        access: Mutex::new(Access {
+            credentials: credentials.clone(),
+            ..Access::default()
+        }),
+        ..PoolData::default()
+    };
+    let member = member.clone();
+    shared.spawn(move |shared| {
+        let result = log_in(shared, &alone, &member).map_err(|mut error| {
+            if error.code == "28P01" {
+                let user = lossy(&alone.user);
+                return SqlError::new(
+                    "28P01",
+                    format!("password authentication failed for user \"{user}\""),
+                )
+                .detail(format!(
+                    "Node \"{}\", which serves this router's clients, has another password.",
+                    member.name
+                ))
+                .hint("Connect to a router of that node's group.");
+            }
+            error.message = format!(
+                "router could not connect to node \"{}\": {}",
+                member.name, error.message
+            );
+            error
+        });
+        CHECKS.fetch_sub(1, Relaxed);
+        shared.send(client, Letter::Checked(result));
+    });
+    true
+}
+
+/// Logs in as each role that has clients in the database. Returns a line for each failure.
+pub(super) fn try_logins(shared: &Arc<Shared>, database: &[u8], member: &Member) -> Vec<String> {
+    let pools: Vec<Arc<PoolData>> = shared.with_state(|state| {
+        let pools = state.pools.pools().iter();
+        let used = pools.filter(|(_, pool)| pool.clients > 0 && pool.database == database);
+        used.filter_map(|(id, _)| state.data.get(id).cloned()).collect()
+    });
+    let began = Instant::now();
+    let in_time = pools.iter().take_while(|_| began.elapsed() < TRIAL_TIME);
+    in_time
+        .filter_map(|pool| {
+            let error = log_in(shared, pool, member).err()?;
+            Some(format!("role \"{}\": {}", lossy(&pool.user), error.message))
+        })
+        .collect()
+}
