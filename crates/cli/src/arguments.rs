@@ -7,7 +7,7 @@ use clap::{ArgAction, CommandFactory, Parser, Subcommand};
 use crate::error::{Context, Result};
 use crate::hba::Network;
 use crate::session::Target;
-use crate::{backup, compare, restore, setup, status};
+use crate::{backup, compare, restore, setup, status, upgrade};
 
 const EXAMPLES: &str = "Examples:
   pg_ha init    -D data --name n1 --host db1.example.com --dbname shop
@@ -182,6 +182,13 @@ pub(crate) enum ClientCommand {
         #[command(flatten)]
         target: Target,
     },
+    /// Upgrade a group to a new major version of PostgreSQL without downtime; run it again after each step
+    Upgrade {
+        #[command(flatten)]
+        options: upgrade::Options,
+        #[command(flatten)]
+        target: Target,
+    },
     /// Take a backup now, or list or verify backups
     Backup {
         #[command(subcommand)]
@@ -213,6 +220,7 @@ impl ClientCommand {
             | Part { target, .. }
             | Diff { target, .. }
             | Repair { target, .. }
+            | Upgrade { target, .. }
             | Allow { target, .. } => vec![target],
         }
     }

@@ -353,6 +353,13 @@ unsafe fn read_report(result: *const pq::PGresult) -> Option<Error> {
     let mut report = Error::new(field(b'M')?);
     report.detail = field(b'D');
     report.hint = field(b'H');
+    if field(b'C').is_some_and(|code| {
+        ["08", "57P", "25006"]
+            .iter()
+            .any(|prefix| code.starts_with(prefix))
+    }) {
+        report.cause = Cause::Unavailable;
+    }
     // An undefined function or table in the command's own statements.
     if matches!(field(b'C').as_deref(), Some("42883" | "42P01"))
         && [" ha.", "\"ha."]

@@ -11,6 +11,8 @@ pub(crate) enum Cause {
     PasswordNeeded,
     /// The connection broke, so the statement's outcome is unknown.
     ConnectionLost,
+    /// The server, or one that it needs, is stopping, starting or fenced.
+    Unavailable,
     Other,
 }
 

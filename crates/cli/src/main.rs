@@ -23,6 +23,7 @@ mod session;
 mod settings;
 mod setup;
 mod status;
+mod upgrade;
 
 use std::process::ExitCode;
 
@@ -112,6 +113,7 @@ fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
         ClientCommand::Allow { networks, .. } => hba::allow_everywhere(&session()?, networks)?,
         ClientCommand::Diff { options, .. } => return compare::diff(session()?, options),
         ClientCommand::Repair { options, .. } => return compare::repair(session()?, options),
+        ClientCommand::Upgrade { options, .. } => return upgrade::run(&session()?, options),
         ClientCommand::Backup { action, .. } => backup::run(session()?, action.as_ref())?,
     }
     Ok(true)

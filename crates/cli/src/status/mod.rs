@@ -221,6 +221,14 @@ fn read_group(connection: &Connection) -> Result<(String, Report)> {
             Some("See ha.status_join there."),
         ));
     }
+    if let Ok(Some(other)) = connection.value("SELECT moved_to FROM ha.status_move", &[]) {
+        report.findings.push(finding(
+            &name,
+            &format!("group {}", local["group_name"]),
+            &format!("takes no writes: its clients were moved to group \"{other}\""),
+            Some("\"pg_ha upgrade --dry-run\" shows the next step."),
+        ));
+    }
     Ok((name, report))
 }
 

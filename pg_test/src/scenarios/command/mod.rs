@@ -6,8 +6,14 @@ mod hosts;
 mod operator;
 mod page;
 mod setup;
+mod upgrade;
 
 use crate::runner::scenario::Scenario;
 
 /// In starting order: list long families first.
-pub(super) const FAMILIES: &[&[Scenario]] = &[guides::SCENARIOS, setup::SCENARIOS, bad_input::SCENARIOS];
+pub(super) const FAMILIES: &[&[Scenario]] = &[
+    guides::SCENARIOS,
+    upgrade::SCENARIOS,
+    setup::SCENARIOS,
+    bad_input::SCENARIOS,
+];

@@ -46,14 +46,14 @@ const ORDER: &str = "INSERT INTO orders (item) VALUES ('tea')";
 const COUNT: &str = "SELECT count(*) FROM orders";
 
 /// The application's login through a member's router, with the password that the command has saved.
-fn application(user: &Operator<'_>, name: &str) -> Result<String> {
+pub(super) fn application(user: &Operator<'_>, name: &str) -> Result<String> {
     Ok(format!(
         "host=127.0.0.1 port={} user=shop",
         user.port(name)? + 1000
     ))
 }
 
-fn init(user: &Operator<'_>, options: &[&str]) -> Result<String> {
+pub(super) fn init(user: &Operator<'_>, options: &[&str]) -> Result<String> {
     trimmed_output(
         user.setup("init", "n1", None)?
             .args(["--dbname", "shop"])

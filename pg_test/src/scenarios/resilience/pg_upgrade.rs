@@ -1,4 +1,4 @@
-//! Failure story: pg_upgrade rejects a cluster with pg_ha, or the procedure in docs/guides/major-upgrade.md leaves a
+//! Failure story: pg_upgrade rejects a cluster with pg_ha, or the procedure in docs/guides/pg-upgrade.md leaves a
 //! group that cannot fail over, or that no longer replicates with its peer.
 
 use std::fs;

@@ -1,0 +1,555 @@
+//! Failure story: a major upgrade loses an acknowledged row, repeats an id, gives clients errors, admits a login that was
+//! revoked, or is interrupted and leaves no group that takes writes.
+
+use std::fs;
+use std::io::Write;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
+use testkit::command::trimmed_output;
+
+use super::operator::{Operator, refused};
+use super::setup::{application, init};
+use crate::harness::wait::{self, Probe, TIMEOUT};
+use crate::runner::scenario::{Need, Scenario, Stage};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "command_upgrade_manual",
+        "an upgrade in schema mode manual leaves tables behind or repeats ids, or an old router admits a revoked login",
+        manual,
+    )
+    .full_only(),
+    Scenario::new(
+        "command_upgrade_versions",
+        "clients under TPC-B lose a row or get an error while they move to a new major version and back",
+        versions,
+    )
+    .needs(&[Need::OtherVersion])
+    .weight(2)
+    .full_only(),
+    Scenario::new(
+        "command_upgrade_faults",
+        "after Ctrl-C or a failover of either group, no group takes the clients' writes, or both do",
+        faults,
+    )
+    .weight(2)
+    .full_only(),
+];
+
+const PORT: &str = "SELECT current_setting('port')";
+const MOVED: &str = "clients were moved";
+const MOVE: &[&str] = &["upgrade", "--to", "m1", "--yes", "--no-compare"];
+
+fn superuser(user: &Operator<'_>, name: &str) -> Result<String> {
+    Ok(format!("{} dbname=shop", user.dsn(name)?))
+}
+
+fn psql(user: &Operator<'_>, dsn: &str, statement: &str) -> Command {
+    let mut command = user.program("psql");
+    command.args(["-XqAtw", "-d", dsn, "-c", statement]);
+    command
+}
+
+/// Waits until the application's login at each of these routers leads to `server`.
+fn await_route(user: &Operator<'_>, routers: &[&str], server: &str) -> Result<()> {
+    let port = user.port(server)?.to_string();
+    routers
+        .iter()
+        .try_for_each(|router| user.wait_for_value(&application(user, router)?, PORT, &port))
+}
+
+/// Waits until `pg_ha upgrade` has no objection. A subscription may still be starting.
+fn await_ready(user: &Operator<'_>, name: &str, more: &[&str]) -> Result<()> {
+    let words = [&["upgrade", "--to", "m1", "--dry-run", "--no-compare"], more].concat();
+    user.wait_for(name, &words, "can be moved")
+}
+
+/// Waits until `pg_ha upgrade` fails with this text among its findings.
+fn await_objection(user: &Operator<'_>, words: &[&str], wanted: &str) -> Result<()> {
+    wait::until(&format!("pg_ha {words:?} objects: {wanted}"), TIMEOUT, || {
+        let output = user.on("n1", words)?.output()?;
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        Ok(Probe::when(
+            output.status.code() == Some(1) && text.contains(wanted),
+            text,
+        ))
+    })
+}
+
+/// A child process that does not outlive a failed scenario.
+struct Background(Child);
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        _ = self.0.kill();
+        _ = self.0.wait();
+    }
+}
+
+impl Background {
+    /// A session that has run these statements and stays connected.
+    fn session(user: &Operator<'_>, dsn: &str, statements: &str) -> Result<Background> {
+        let mut command = user.program("psql");
+        command.args(["-Xqw", "-v", "ON_ERROR_STOP=1", "-d", dsn]);
+        let command = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
+        let mut session = Background(command.spawn()?);
+        let mark = format!("ready{}", session.0.id());
+        session.send(&format!("{statements}\n\\! touch {mark}"))?;
+        wait::until("the session has begun", TIMEOUT, || {
+            Ok(Probe::when(user.home.join(&mark).exists(), statements))
+        })?;
+        Ok(session)
+    }
+
+    fn send(&mut self, line: &str) -> Result<()> {
+        Ok(writeln!(self.0.stdin.as_mut().context("no input")?, "{line}")?)
+    }
+
+    fn succeeds(&mut self) -> Result<bool> {
+        drop(self.0.stdin.take());
+        Ok(self.0.wait()?.success())
+    }
+}
+
+/// TPC-B through routers. Each row of its history has an id from a sequence.
+struct Load<'a> {
+    user: &'a Operator<'a>,
+    clients: Vec<Background>,
+}
+
+const HISTORY: &str = "SELECT count(*) FROM pgbench_history";
+const BALANCED: &str = "SELECT sum(delta) = ALL (ARRAY[(SELECT sum(abalance) FROM pgbench_accounts), \
+                        (SELECT sum(tbalance) FROM pgbench_tellers), (SELECT sum(bbalance) FROM pgbench_branches)]) \
+                        FROM pgbench_history";
+
+impl<'a> Load<'a> {
+    fn create_tables(user: &Operator<'_>) -> Result<()> {
+        let login = application(user, "n1")?;
+        trimmed_output(user.program("pgbench").args(["-iq", "-Idtp", &login]))?;
+        let rows = "ALTER TABLE pgbench_history ADD id bigserial PRIMARY KEY; CREATE TABLE stop (id serial PRIMARY KEY); \
+                    INSERT INTO pgbench_branches VALUES (1, 0); \
+                    INSERT INTO pgbench_tellers SELECT generate_series(1, 10), 1, 0; \
+                    INSERT INTO pgbench_accounts SELECT generate_series(1, 1000), 1, 0";
+        // pgbench ends, with its log complete, at the only error that this script can raise.
+        let script = "SELECT count(*) AS stop FROM stop \\gset\n\\if :stop\n\\shell false\n\\endif\n";
+        fs::write(user.home.join("load.sql"), format!("{script}{TPCB}"))?;
+        user.sql(&login, rows).map(drop)
+    }
+
+    fn start(user: &'a Operator<'a>, routers: &[(&str, &str)]) -> Result<Load<'a>> {
+        let mut clients = Vec::new();
+        for (router, mode) in routers {
+            user.wait_for_value(&application(user, router)?, "SELECT count(*) FROM stop", "0")?;
+            let mut pgbench = user.program("pgbench");
+            pgbench.args([
+                "-nlc2",
+                "-R40",
+                "-T900",
+                "-fload.sql",
+                "--log-prefix=commits",
+                "-M",
+                mode,
+            ]);
+            pgbench.arg(application(user, router)?).stdout(Stdio::null());
+            pgbench.stderr(fs::File::create(user.home.join(format!("errors.{router}")))?);
+            clients.push(Background(pgbench.spawn()?));
+        }
+        Ok(Load { user, clients })
+    }
+
+    /// Waits for more commits on a server.
+    fn await_progress(&self, server: &str) -> Result<()> {
+        let dsn = superuser(self.user, server)?;
+        let before = self.user.sql(&dsn, HISTORY)?;
+        let more = format!("SELECT count(*) > {before} + 20 FROM pgbench_history");
+        self.user
+            .wait_for_value(&dsn, &more, "t")
+            .with_context(|| self.read("errors.").unwrap_or_default())
+    }
+
+    fn read(&self, prefix: &str) -> Result<String> {
+        let mut text = String::new();
+        for entry in fs::read_dir(&self.user.home)? {
+            let entry = entry?;
+            if entry.file_name().to_string_lossy().starts_with(prefix) {
+                text += &fs::read_to_string(entry.path())?;
+            }
+        }
+        Ok(text)
+    }
+
+    /// Ends the load, and checks that no client saw an error and that `server` has each commit once. Returns their times.
+    fn finish(mut self, server: &str) -> Result<Vec<Duration>> {
+        let dsn = superuser(self.user, server)?;
+        self.user.sql(&dsn, "INSERT INTO stop DEFAULT VALUES")?;
+        for client in &mut self.clients {
+            client.succeeds()?;
+        }
+        let errors = self.read("errors.")?;
+        let is_planned = |line: &str| {
+            ["(shell)", "Run was aborted", "launch shell"]
+                .iter()
+                .any(|text| line.contains(text))
+        };
+        ensure!(
+            errors.matches("(shell)").count() == 2 * self.clients.len() && errors.lines().all(is_planned),
+            "clients saw errors: {errors}"
+        );
+        let mut times = Vec::new();
+        for line in self.read("commits.")?.lines() {
+            let fields: Vec<u64> = line.split(' ').map(str::parse).collect::<Result<_, _>>()?;
+            let time = fields.get(4..6).context("a short line in pgbench's log")?;
+            times.push(Duration::from_secs(time[0]) + Duration::from_micros(time[1]));
+        }
+        times.sort();
+        // Of two rows with one id, one would be gone.
+        let rows = self.user.sql(&dsn, HISTORY)?;
+        ensure!(
+            rows == times.len().to_string(),
+            "{} commits left {rows} rows",
+            times.len()
+        );
+        ensure!(self.user.sql(&dsn, BALANCED)? == "t", "an update was lost");
+        Ok(times)
+    }
+}
+
+/// pgbench's own script, for a thousand accounts.
+const TPCB: &str = "\\set aid random(1, 1000)\n\\set tid random(1, 10)\n\\set delta random(-5000, 5000)\nBEGIN;\n\
+    UPDATE pgbench_accounts SET abalance = abalance + :delta WHERE aid = :aid;\n\
+    SELECT abalance FROM pgbench_accounts WHERE aid = :aid;\n\
+    UPDATE pgbench_tellers SET tbalance = tbalance + :delta WHERE tid = :tid;\n\
+    UPDATE pgbench_branches SET bbalance = bbalance + :delta WHERE bid = 1;\n\
+    INSERT INTO pgbench_history (tid, bid, aid, delta, mtime) VALUES (:tid, 1, :aid, :delta, now());\nEND;\n";
+
+fn now() -> Result<Duration> {
+    Ok(SystemTime::now().duration_since(UNIX_EPOCH)?)
+}
+
+fn versions(stage: &Stage) -> Result<()> {
+    let mut installs = [
+        &stage.install,
+        stage.install.other.as_ref().context("no other version")?,
+    ];
+    installs.sort_by_key(|install| install.major);
+    let [old, new] = installs.map(|install| install.bin.to_string_lossy().into_owned());
+    let user = Operator::new(stage)?;
+    let add = |verb, name, from, bindir: &str| {
+        trimmed_output(user.setup(verb, name, Some(from))?.args(["--bindir", bindir]))
+    };
+    // A loaded machine must not cut the drain short.
+    init(
+        &user,
+        &["--bindir", &old, "-c", "ha.switchover_drain_timeout=60s"],
+    )?;
+    add("standby", "n2", "n1", &old)?;
+    Load::create_tables(&user)?;
+    user.sql(&application(&user, "n1")?, "CREATE UNLOGGED TABLE cache (id int)")?;
+    let load = Load::start(&user, &[("n1", "prepared"), ("n2", "simple")])?;
+
+    let plan = user.run("n2", &["upgrade"])?;
+    ensure!(
+        plan.contains("unlogged tables: public.cache") && plan.contains("pg_ha join"),
+        "{plan}"
+    );
+    add("join", "m1", "n1", &new)?;
+    await_objection(&user, &["upgrade", "--yes"], "too few working members")?;
+    add("standby", "m2", "m1", &new)?;
+    await_ready(&user, "n1", &[])?;
+    refused(
+        &mut user.on("n1", &["upgrade", "--finish", "--yes"])?,
+        1,
+        "still serves",
+    )?;
+    refused(&mut user.on("n1", &["upgrade", "--no-compare"])?, 1, "--yes")?;
+
+    let mut moves = Vec::new();
+    for (through, option, from, to) in [
+        ("n2", None, "n1", "m1"),
+        ("n1", Some("--back"), "m1", "n1"),
+        ("m2", Some("--no-compare"), "n1", "m1"),
+    ] {
+        let began = now()?;
+        user.run(
+            through,
+            &["upgrade", "--yes"].into_iter().chain(option).collect::<Vec<_>>(),
+        )?;
+        load.await_progress(to)?;
+        moves.push((to, began, now()?));
+        await_route(&user, &["n1", "n2", "m1", "m2"], to)?;
+        let drawn = "SELECT nextval('pgbench_history_id_seq') > max(id) FROM pgbench_history";
+        ensure!(
+            user.sql(&application(&user, "n1")?, drawn)? == "t",
+            "ids have gone back"
+        );
+        refused(
+            &mut psql(&user, &superuser(&user, from)?, "DELETE FROM cache"),
+            1,
+            MOVED,
+        )?;
+        // The way home stays open for DDL too.
+        let table = format!("t{}", moves.len());
+        let create = format!(
+            "CREATE TABLE {table} (id serial PRIMARY KEY); ALTER TABLE {table} ADD n int UNIQUE; INSERT INTO {table} DEFAULT VALUES"
+        );
+        user.sql(&application(&user, "n2")?, &create)?;
+        user.wait_for_value(
+            &superuser(&user, from)?,
+            &format!("SELECT count(*) FROM {table}"),
+            "1",
+        )?;
+    }
+    user.wait_for("n1", &["status"], "its clients were moved to group \"m1\"")?;
+    refused(
+        &mut user.on("n1", &["part", "m1", "--yes"])?,
+        1,
+        "serves the clients",
+    )?;
+    for name in ["n1", "n1", "m1"] {
+        ensure!(
+            user.run(name, &["upgrade", "--finish", "--yes"])?
+                .contains("is finished")
+        );
+    }
+    refused(
+        &mut user.on("n1", &["upgrade", "--back", "--yes"])?,
+        1,
+        "cannot go back",
+    )?;
+    load.await_progress("m1")?;
+    let times = load.finish("m1")?;
+    for (to, began, ended) in moves {
+        let during = times.windows(2).filter(|pair| pair[1] > began && pair[0] < ended);
+        let gap = during.map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
+        stage.measured(format!(
+            "longest time without a commit in the move to {to}: {gap:.2?}"
+        ));
+    }
+    Ok(())
+}
+
+fn faults(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    init(&user, &["-c", "ha.switchover_drain_timeout=60s"])?;
+    for (verb, name, from) in [
+        ("standby", "n2", "n1"),
+        ("witness", "v", "n1"),
+        ("join", "m1", "n1"),
+        ("standby", "m2", "m1"),
+        ("witness", "w", "m1"),
+    ] {
+        user.add(verb, name, from)?;
+    }
+    Load::create_tables(&user)?;
+    let (direct, write) = (
+        superuser(&user, "n1")?,
+        "UPDATE pgbench_accounts SET filler = '' WHERE aid = 1",
+    );
+    await_ready(&user, "n1", &[])?;
+    // An open transaction keeps each move at the point where clients wait and writes are refused.
+    let _writer = Background::session(&user, &direct, "BEGIN; INSERT INTO stop DEFAULT VALUES;")?;
+    let start_move = || {
+        let child = user
+            .on("n2", MOVE)?
+            .stdout(Stdio::null())
+            .stderr(fs::File::create(user.home.join("move.log"))?)
+            .spawn()?;
+        let child = Background(child);
+        user.wait_for_value(&direct, "SHOW transaction_read_only", "on")
+            .map(|()| child)
+    };
+    let await_writes = || {
+        user.wait_for_value(
+            &application(&user, "n2")?,
+            &format!("{write} RETURNING current_setting('port')"),
+            &user.port("n1")?.to_string(),
+        )
+    };
+    let mut command = start_move()?;
+    testkit::process::signal(command.0.id(), Signal::SIGINT);
+    ensure!(!command.succeeds()?);
+    await_writes().context("after Ctrl-C")?;
+
+    let mut command = start_move()?;
+    testkit::process::signal(command.0.id(), Signal::SIGKILL);
+    command.succeeds()?;
+    user.sql(
+        &direct,
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query LIKE 'SELECT ha.move_clients%'",
+    )?;
+    await_writes().context("after the backend's end")?;
+    refused(
+        &mut psql(&user, &direct, "SELECT ha.move_clients('m2', '100 ms')"),
+        1,
+        "open or prepared transaction",
+    )?;
+    await_writes().context("after a timeout")?;
+
+    // The command carries on with the next primary, which has no open transaction.
+    let mut command = start_move()?;
+    user.crash("n1")?;
+    ensure!(
+        command.succeeds()?,
+        "{}",
+        fs::read_to_string(user.home.join("move.log"))?
+    );
+    await_route(&user, &["n2"], "m1")?;
+    init(&user, &[])?;
+    await_route(&user, &["n1"], "m1")?;
+
+    // Neither group's switchover is noticed by the old routers' clients.
+    let load = Load::start(&user, &[("n1", "extended"), ("n2", "prepared")])?;
+    for primary in ["n1", "m2"] {
+        // A member that has just returned is not eligible at once.
+        wait::until(&format!("{primary} is the primary"), TIMEOUT, || {
+            let answer = user.run(primary, &["switchover", primary]);
+            let is_standby = user.sql(&superuser(&user, primary)?, "SELECT pg_is_in_recovery()")?;
+            Ok(Probe::when(is_standby == "f", format!("{answer:?}")))
+        })?;
+        load.await_progress("m2")?;
+    }
+    await_route(&user, &["n1", "n2"], "m2")?;
+    refused(&mut psql(&user, &direct, write), 1, MOVED)?;
+    load.finish("m2")?;
+
+    // The read port leads to the new group's standby.
+    let reader = format!("host=127.0.0.1 port={} user=shop", user.port("n2")? + 1001);
+    user.wait_for_value(&reader, PORT, &user.port("m1")?.to_string())?;
+    user.wait_for_value(
+        &superuser(&user, "m2")?,
+        "SELECT eligible FROM ha.explain_failover() WHERE node_name = 'm1'",
+        "t",
+    )?;
+    user.crash("m2")?;
+    user.wait_for_value(
+        &application(&user, "n2")?,
+        &format!("{write} RETURNING current_setting('port')"),
+        &user.port("m1")?.to_string(),
+    )?;
+    user.wait_for("n2", &["upgrade", "--back", "--yes"], "serves the clients")?;
+    await_route(&user, &["n1", "n2", "m1"], "n1")?;
+    ensure!(user.sql(&direct, BALANCED)? == "t", "an update did not come home");
+    Ok(())
+}
+
+fn manual(stage: &Stage) -> Result<()> {
+    const ORDER: &str = "INSERT INTO orders DEFAULT VALUES RETURNING id || ' on ' || current_setting('port')";
+    let user = Operator::new(stage)?;
+    init(&user, &["--manual-schema"])?;
+    let (old, new, routed) = (
+        superuser(&user, "n1")?,
+        superuser(&user, "m1")?,
+        application(&user, "n1")?,
+    );
+    let on = |id: u32, name: &str| user.port(name).map(|port| format!("{id} on {port}"));
+    user.sql(&routed, "CREATE TABLE orders (id serial PRIMARY KEY)")?;
+    for wanted in [
+        "in no replication set: public.orders",
+        "GRANT EXECUTE ON FUNCTION ha.node_join TO ha_link",
+    ] {
+        await_objection(&user, &["upgrade"], wanted)?;
+    }
+    refused(
+        &mut user.on("n1", &["upgrade", "--back"])?,
+        1,
+        "no upgrade is under way",
+    )?;
+    user.sql(
+        &old,
+        "SELECT ha.repset_add_table('default', 'orders'); GRANT EXECUTE ON FUNCTION ha.node_join TO ha_link",
+    )?;
+    ensure!(
+        user.run("n1", &["upgrade"])?
+            .contains("the schema mode is manual")
+    );
+    user.add("join", "m1", "n1")?;
+    ensure!(user.sql(&routed, ORDER)? == on(1, "n1")?);
+
+    // Each of these would break the application on the new group.
+    let _client = Background::session(&user, &routed, "SELECT;")?;
+    let hidden =
+        "SELECT pg_replication_origin_create('other'), pg_replication_origin_session_setup('other');";
+    user.wait_for_value(&new, "SELECT count(*) FROM orders", "1")?;
+    for (damage, objection, cure) in [
+        (
+            "ALTER TABLE orders ADD note text",
+            "schema of group",
+            "ALTER TABLE orders DROP note",
+        ),
+        (
+            "ALTER ROLE shop NOLOGIN",
+            "same stored password: shop",
+            "ALTER ROLE shop LOGIN",
+        ),
+        (
+            "ALTER ROLE shop CONNECTION LIMIT 0",
+            "Routers cannot log their clients in",
+            "ALTER ROLE shop CONNECTION LIMIT -1",
+        ),
+        (
+            "SELECT lo_create(7)",
+            "large objects differ",
+            "SELECT lo_unlink(7)",
+        ),
+        (
+            &format!("{hidden} INSERT INTO orders VALUES (-1)"),
+            "Rows differ in tables: public.orders (1)",
+            "DELETE FROM orders WHERE id < 0",
+        ),
+    ] {
+        user.sql(&new, damage)?;
+        await_objection(&user, &["upgrade", "--to", "m1", "--dry-run"], objection)?;
+        user.sql(&new, cure)?;
+    }
+    refused(&mut user.on("m1", &["upgrade", "--to", "n1"])?, 1, "is older")?;
+    user.wait_for("n1", MOVE, "serves the clients")?;
+
+    // A sequence that is not interleaved goes on where the other group has stopped.
+    ensure!(user.sql(&routed, ORDER)? == on(2, "m1")?);
+    let either = format!(
+        "host=127.0.0.1,127.0.0.1 port={},{} user=shop target_session_attrs=read-write",
+        user.port("n1")?,
+        user.port("m1")?
+    );
+    ensure!(user.sql(&either, ORDER)? == on(3, "m1")?);
+    ensure!(
+        user.sql(&format!("{routed} dbname=postgres"), PORT)? == user.port("n1")?.to_string(),
+        "another database has moved"
+    );
+    user.wait_for("n1", &["upgrade", "--back", "--yes"], "serves the clients")?;
+    ensure!(user.sql(&either, ORDER)? == on(4, "n1")?);
+    user.wait_for("m1", MOVE, "serves the clients")?;
+
+    // The move outlasts a crash.
+    user.crash("n1")?;
+    init(&user, &["--manual-schema"])?;
+    refused(&mut psql(&user, &old, ORDER), 1, MOVED)?;
+    await_route(&user, &["n1"], "m1")?;
+    user.wait_for("n1", &["upgrade", "--finish", "--yes"], "is finished")?;
+
+    // The old group hears of none of these, and its router has a warm pool.
+    let _client = Background::session(&user, &routed, "SELECT;")?;
+    ensure!(user.sql(&routed, ORDER)? == on(5, "m1")?);
+    for (revoke, error) in [
+        (
+            "REVOKE CONNECT ON DATABASE shop FROM PUBLIC, shop",
+            "permission denied for database",
+        ),
+        ("ALTER ROLE shop NOLOGIN", "not permitted to log in"),
+        (
+            "ALTER ROLE shop PASSWORD 'another'",
+            "password authentication failed",
+        ),
+    ] {
+        user.sql(&new, revoke)?;
+        refused(&mut psql(&user, &routed, PORT), 2, error)?;
+    }
+    ensure!(user.sql(&old, "SELECT ha.node_accept_writes()")? == "t");
+    await_route(&user, &["n1"], "n1")
+}
