@@ -1,6 +1,6 @@
 //! Candidate selection: chooses the next primary and explains each member's eligibility.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pg_ha_model::group::{Command, GroupState, Member, MemberKind, PrimaryState, SyncRule, WalEnd};
 use pg_ha_model::{Lsn, Millis, NodeId, Timeline};
@@ -250,7 +250,10 @@ impl FailoverView<'_> {
             )
         };
         candidates.sort_by_key(|(member, end)| rank(member, *end));
-        self.check_grace_period(wanted)?;
+        let needless = candidates
+            .first()
+            .and_then(|(member, _)| self.needless_report(member.id.node));
+        self.check_grace_period(wanted, needless)?;
         let (member, end) = *candidates.first().ok_or(Obstacle::NoneEligible)?;
         let node = member.id.node;
         let holder = self
@@ -331,7 +334,7 @@ impl FailoverView<'_> {
     }
 
     /// Waits for live members that are about to report, since they may be better candidates.
-    fn check_grace_period(&self, wanted: Option<NodeId>) -> Result<(), Obstacle> {
+    fn check_grace_period(&self, wanted: Option<NodeId>, needless: Option<NodeId>) -> Result<(), Obstacle> {
         let heartbeat = self.state.settings.heartbeat_interval;
         let grace_end = |node: NodeId| {
             let beats = if wanted == Some(node) { 40 } else { 4 };
@@ -344,6 +347,7 @@ impl FailoverView<'_> {
                 member.data_voter()
                     && self.is_fresh(member.id.node)
                     && !self.refuses(member.id.node)
+                    && needless != Some(member.id.node)
                     && self.report(member.id.node).is_none()
             })
             .map(|member| grace_end(member.id.node))
@@ -352,16 +356,37 @@ impl FailoverView<'_> {
             .map_or(Ok(()), |until| Err(Obstacle::Grace { until }))
     }
 
-    /// The chosen node's first sync rule. It names the members that have reported, since they are known to be alive.
-    pub(crate) fn first_rule(&self, node: NodeId) -> SyncRule {
-        let present = self
+    /// The old primary of a switchover, if the choice of `chosen` need not wait for its restart. A reporting member has
+    /// all its WAL, and commits will wait for as many standbys without it as with it.
+    fn needless_report(&self, chosen: NodeId) -> Option<NodeId> {
+        let PrimaryState::Vacant { clean, wanted } = self.state.primary_state else {
+            return None;
+        };
+        let (stopped, old) = (clean?, self.state.coverage.last()?.primary);
+        let drained = self
             .state
+            .members
+            .values()
+            .any(|member| self.drained(member, stopped));
+        let mut with_old = self.present();
+        with_old.insert(old);
+        let required = sync_set::desired(self.state, chosen, &with_old).required;
+        (drained && wanted != Some(old) && self.first_rule(chosen).required == required).then_some(old)
+    }
+
+    /// The members that have reported, and so are known to be alive.
+    fn present(&self) -> BTreeSet<NodeId> {
+        self.state
             .members
             .values()
             .filter(|member| self.end(member).is_some() && self.is_fresh(member.id.node))
             .map(|member| member.id.node)
-            .collect();
-        sync_set::desired(self.state, node, &present)
+            .collect()
+    }
+
+    /// The chosen node's first sync rule.
+    pub(crate) fn first_rule(&self, node: NodeId) -> SyncRule {
+        sync_set::desired(self.state, node, &self.present())
     }
 
     /// Checks, by the last statuses, that a failover could finish. Otherwise deposing the primary would only do harm.

@@ -167,6 +167,46 @@ pub(crate) fn with_view<T>(
 }
 
 #[test]
+fn a_switchover_waits_for_the_old_primary_only_if_commits_or_wal_depend_on_it() {
+    let group = [member(1, "", 100), member(2, "", 100), member(3, "", 100)];
+    let vacant = PrimaryState::Vacant {
+        clean: Some(WalEnd {
+            timeline: Timeline(1),
+            lsn: Lsn(400),
+        }),
+        wanted: Some(node(2)),
+    };
+    let waits = |members: usize, sync_count: u32, drained: bool| {
+        with_view(&group[..members], vacant.clone(), &[], |view| {
+            let (mut state, mut heard) = (view.state.clone(), view.peers.clone());
+            state.settings.sync_count = sync_count;
+            for report in heard.values_mut().filter_map(|peer| peer.status.report.as_mut()) {
+                report.drained = drained;
+            }
+            // The old primary was heard a moment ago, and is restarting.
+            let mut old = heard[&node(2)].clone();
+            old.status.report = None;
+            heard.insert(node(1), old);
+            let view = FailoverView {
+                state: &state,
+                peers: &heard,
+                since: view.now,
+                ..*view
+            };
+            match view.choose() {
+                Ok(_) => false,
+                Err(Obstacle::Grace { .. }) => true,
+                Err(other) => panic!("{other:?}"),
+            }
+        })
+    };
+    assert!(!waits(3, 1, true));
+    assert!(waits(3, 1, false), "it may have more WAL");
+    assert!(waits(3, 2, true), "it is the second standby");
+    assert!(waits(2, 1, true), "it is the only standby");
+}
+
+#[test]
 fn slot_copies_are_preferred_but_not_required() {
     let group = [member(1, "eu", 100), member(2, "eu", 101), member(3, "eu", 100)];
     assert_eq!(chosen(&group, &[]), node(2));
