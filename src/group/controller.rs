@@ -212,9 +212,15 @@ impl Controller {
         self.fast_poll_until = Instant::now() + FAST_POLL_DURATION;
     }
 
+    /// Whether the primary has stopped accepting commits for a switchover, and its epoch has not ended yet.
+    fn is_switchover_fenced(&self) -> bool {
+        let state = self.local.as_ref().and_then(LocalMember::state);
+        state.and_then(|state| state.switchover?.fenced).is_some()
+    }
+
     /// How long to wait for an event.
     fn poll_timeout(&self) -> Duration {
-        if Instant::now() < self.fast_poll_until {
+        if Instant::now() < self.fast_poll_until || self.is_switchover_fenced() {
             return FAST_POLL_INTERVAL;
         }
         let others = self.local.as_ref().is_some_and(LocalMember::has_others);

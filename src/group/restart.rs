@@ -240,9 +240,10 @@ pub(crate) fn withdraw_promotion() {
     let _ = std::fs::remove_file(server::data_directory().join("promote"));
 }
 
-/// Promotes this standby: the request file and the signal, as pg_promote does it.
+/// Promotes this standby: the request file and the signal, as pg_promote does it. The file need not be durable,
+/// because a starting postmaster removes it.
 pub(crate) fn promote() -> std::io::Result<()> {
-    std::fs::File::create(server::data_directory().join("promote"))?.sync_all()?;
+    std::fs::File::create(server::data_directory().join("promote"))?;
     signal_postmaster(libc::SIGUSR1);
     Ok(())
 }

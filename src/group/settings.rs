@@ -10,16 +10,17 @@ mod legacy;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::SeqCst;
 
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 
 use super::rejoin::journal::{read_json, write_json};
 use super::{membership, restart, run_id};
-use crate::guc;
 use crate::node::state_dir;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{config, encoding, server};
+use crate::{guc, shmem};
 
 pub(crate) use legacy::clean_auto_conf;
 
@@ -101,6 +102,20 @@ pub(crate) fn detach() -> SqlResult<()> {
     change(|stored| stored.primary_conninfo = Some(String::new()))
 }
 
+/// Makes a primary start as a detached standby, with one write.
+pub(crate) fn step_down() -> SqlResult<()> {
+    change(|stored| {
+        stored.primary_conninfo = Some(String::new());
+        stored.synchronous_standby_names = Some(String::new());
+    })
+}
+
+/// Whether the startup process has applied [`detach`], and so starts no walreceiver. False if that is not known. Ask
+/// this after the change and before looking for a walreceiver.
+pub(crate) fn is_startup_detached() -> bool {
+    shmem::area().is_some_and(|area| area.startup_detached.load(SeqCst) != 0)
+}
+
 /// Sets `synchronous_standby_names`.
 pub(crate) fn set_synchronous_standby_names(names: &str) -> SqlResult<()> {
     change(|stored| stored.synchronous_standby_names = Some(names.to_owned()))
@@ -128,6 +143,12 @@ pub(crate) fn stored_conninfo() -> Option<String> {
 
 /// Applies the file to this process. If it cannot be read, the overrides stay as they are.
 fn apply() {
+    let flag = server::is_startup_process()
+        .then(shmem::area)
+        .flatten()
+        .map(|area| &area.startup_detached);
+    // Cleared before the file is read: while the flag is set, the next values are those of a later read.
+    flag.inspect(|flag| flag.store(0, SeqCst));
     let Some(stored) = load() else { return };
     let exists = |name: &str| server::data_directory().join(name).exists();
     // A restored backup may need the archive for its first checkpoint, and the controller can do nothing before that.
@@ -145,6 +166,7 @@ fn apply() {
     ] {
         config::set_override(name, value);
     }
+    flag.inspect(|flag| flag.store(u32::from(detached), SeqCst));
 }
 
 /// Puts the settings in force in a postmaster that starts, and at every reload from then on.

@@ -228,6 +228,25 @@ pub(crate) fn is_backend(process_id: i32) -> bool {
     unsafe { !pg_sys::BackendPidGetProc(process_id).is_null() }
 }
 
+/// Whether the backend has exited, or waits for its client outside a transaction. It has then sent all its results.
+pub(crate) fn is_idle_or_gone(process_id: i32) -> bool {
+    const CLIENT_READ: u32 = 0x0600_0000;
+    // SAFETY: null or an entry of an array that lives as long as the server. What a process waits for is one word, which
+    // it writes without a lock.
+    unsafe {
+        let process = pg_sys::BackendPidGetProc(process_id);
+        process.is_null()
+            || (std::ptr::read_volatile(&raw const (*process).wait_event_info) == CLIENT_READ
+                && !super::compat::activity::is_in_transaction(process))
+    }
+}
+
+/// Whether this is the startup process, which replays WAL and starts the walreceiver.
+pub(crate) fn is_startup_process() -> bool {
+    // SAFETY: a plain global of this process.
+    unsafe { pg_sys::MyBackendType == pg_sys::BackendType::B_STARTUP }
+}
+
 /// Whether the postmaster is alive. Where the system signals its exit, this makes no system call until then.
 pub(crate) fn postmaster_is_alive() -> bool {
     unsafe extern "C-unwind" {

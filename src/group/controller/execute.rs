@@ -138,6 +138,9 @@ impl Controller {
             fence::open(&area.fence);
             return;
         }
+        if reason == FenceReason::Switchover {
+            self.poll_fast();
+        }
         let reason = match reason {
             FenceReason::Starting => ClosedReason::Starting,
             FenceReason::LeaseLapsed => ClosedReason::LeaseLapsed,
@@ -293,8 +296,7 @@ impl Controller {
 
     /// Restarts this server as a detached standby. `deposed`: no standby needs its remaining WAL.
     fn restart_as_standby(&mut self, deposed: bool) -> SqlResult<()> {
-        settings::detach()?;
-        settings::set_synchronous_standby_names("")?;
+        settings::step_down()?;
         rejoin::make_standby()?;
         let kept = if deposed {
             Vec::new()
@@ -440,6 +442,10 @@ impl Controller {
     /// Begins the scheduled restart when it is due.
     pub(super) fn stop_if_due(&mut self) {
         self.watch_restart_command();
+        // Clients cannot write meanwhile.
+        if self.stop_at.is_some() && self.is_switchover_fenced() && self.requests.are_delivered() {
+            self.stop_at = self.stop_at.min(Some(Instant::now()));
+        }
         let Some(late) = self
             .stop_at
             .and_then(|at| Instant::now().checked_duration_since(at))

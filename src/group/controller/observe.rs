@@ -23,7 +23,7 @@ const FILE_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the oldest WAL segment is looked up.
 const OLDEST_WAL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a standby must have had no stream before it counts as detached: the startup process reloads the
-/// configuration a moment after this process.
+/// configuration a moment after this process. After a primary's shutdown, its confirmation ends this wait.
 const QUIET: Duration = Duration::from_millis(60);
 
 /// A stream that lasts this long resets the backoff.
@@ -158,11 +158,11 @@ impl Observer {
                 if wal::recovery_waits_for_delay() {
                     self.delaying_at = Some(Instant::now());
                 }
-                status.upstream = self.upstream(known);
                 status.replayed = wal::replayed();
                 status.streams = wal::receiver_is_connected();
                 status.ends_in_shutdown =
                     role == ServerRole::Standby && status.replayed == end.lsn && self.ends_in_shutdown(end);
+                status.upstream = self.upstream(known, status.ends_in_shutdown.then_some(end));
             }
             ServerRole::Primary => {
                 status.segment = Lsn(wal::end_of_records() / wal::segment_size() * wal::segment_size());
@@ -253,7 +253,8 @@ impl Observer {
     }
 
     /// The member that this standby is configured to stream from. Unknown until the stored setting is in force.
-    fn upstream(&mut self, known: Option<(&GroupState, MemberId)>) -> Upstream {
+    /// `drained_at` is the end of the WAL, if the last record is a shutdown checkpoint and has been replayed.
+    fn upstream(&mut self, known: Option<(&GroupState, MemberId)>, drained_at: Option<WalEnd>) -> Upstream {
         let read = server::setting("primary_conninfo").unwrap_or_default();
         let Some((in_force, _)) = self.upstream_text.clone().filter(|(_, wanted)| *wanted == read) else {
             self.quiet_since = None;
@@ -261,12 +262,14 @@ impl Observer {
         };
         if in_force.is_empty() {
             let archive = server::setting("restore_command").is_some_and(|command| !command.is_empty());
+            let confirmed = settings::is_startup_detached();
             if wal::receiver_runs() || archive {
                 self.quiet_since = None;
                 return Upstream::Unknown;
             }
             let since = *self.quiet_since.get_or_insert_with(Instant::now);
-            return if since.elapsed() >= QUIET {
+            // The end is read again, since a walreceiver may have advanced it just before it exited.
+            return if since.elapsed() >= QUIET || (confirmed && drained_at == Some(wal::end())) {
                 Upstream::Detached
             } else {
                 Upstream::Unknown

@@ -21,7 +21,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time a session gets to send its response to its client before a shutdown.
 const RESPONSE_GRACE: Duration = Duration::from_millis(50);
 /// The same for a request that was answered before the shutdown was decided, such as `ha.rejoin`. It can be longer,
-/// because no switchover waits for it.
+/// because a switchover waits only until the response is sent.
 const ANSWERED_GRACE: Duration = Duration::from_millis(500);
 /// Between two attempts to propose: a proposal may be lost, or the group may have no leader.
 const PROPOSAL_INTERVAL: Duration = Duration::from_millis(500);
@@ -79,6 +79,8 @@ struct PendingRequest {
 pub(super) struct Requests {
     pending: Vec<PendingRequest>,
     last_answered: Option<Instant>,
+    /// The sessions that were answered within [`ANSWERED_GRACE`], and when.
+    answered: Vec<(i32, Instant)>,
 }
 
 impl Requests {
@@ -169,6 +171,9 @@ impl Requests {
         self.pending = kept;
         if !answered.is_empty() {
             self.last_answered = Some(Instant::now());
+            self.answered.retain(|(_, at)| at.elapsed() < ANSWERED_GRACE);
+            let sessions = answered.iter().filter_map(|(taken, _)| mailbox::sender(*taken));
+            self.answered.extend(sessions.map(|pid| (pid, Instant::now())));
         }
         answered
     }
@@ -181,6 +186,15 @@ impl Requests {
         } else {
             RESPONSE_GRACE
         }
+    }
+
+    /// Whether every session has sent its response, so that the rest of [`Self::response_grace`] is not needed.
+    pub(super) fn are_delivered(&self) -> bool {
+        self.pending.is_empty()
+            && self
+                .answered
+                .iter()
+                .all(|(pid, _)| pg::server::is_idle_or_gone(*pid))
     }
 
     /// Whether a request is pending, so that the controller should poll often.

@@ -1,10 +1,26 @@
-//! The `pg_stat_activity` row of a process without a database, on PostgreSQL 15 to 18.
+//! The activity of processes on PostgreSQL 15 to 18: transactions, and the `pg_stat_activity` row of a process without
+//! a database.
 
 use pgrx::pg_sys;
 
 #[cfg(any(feature = "pg15", feature = "pg16"))]
 unsafe extern "C-unwind" {
     fn SharedInvalBackendInit(send_only: bool);
+}
+
+/// Whether another process has a transaction open.
+///
+/// # Safety
+/// `process` points into the server's array of processes.
+pub(crate) unsafe fn is_in_transaction(process: *const pg_sys::PGPROC) -> bool {
+    // SAFETY: the caller's promise; the local transaction id is one word, which others may read without a lock.
+    unsafe {
+        #[cfg(any(feature = "pg15", feature = "pg16"))]
+        let id = &raw const (*process).lxid;
+        #[cfg(any(feature = "pg17", feature = "pg18"))]
+        let id = &raw const (*process).vxid.lxid;
+        id.read_volatile() != 0
+    }
 }
 
 /// Does the part of connecting that needs no catalogs, so that it works during recovery too. The row goes with the process.
