@@ -9,6 +9,7 @@ mod divergence;
 pub(super) mod foreign_keys;
 pub(crate) mod group;
 mod join;
+mod large_objects;
 mod member;
 mod rejoin;
 mod replication;
@@ -138,6 +139,7 @@ fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
         checks.extend(join::checks()?);
         checks.extend(replication::checks()?);
         checks.extend(compare::checks()?);
+        checks.extend(large_objects::check()?);
         checks.extend(schema::checks(scope >= Scope::Connections)?);
     }
     // The watermarks are kept by the supervisor, which does not run on a standby.

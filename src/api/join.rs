@@ -20,6 +20,7 @@ use super::{arguments, local_node, reject_in_recovery};
 use crate::logical::catalog::join_state;
 use crate::logical::join::contents;
 use crate::logical::join::member::{self, Member, descriptions};
+use crate::logical::large_object::storage;
 use crate::logical::sequence;
 use crate::node::catalog::Node;
 use crate::node::peer::connection::{Peer, Purpose, parse_dsn};
@@ -77,7 +78,13 @@ fn require_empty() -> SqlResult<()> {
         .detail("ha.node_join() creates the node itself.")
         .hint("If it is joining, see ha.status_join. Otherwise drop it first with ha.node_drop()."));
     }
-    let objects = contents::user_objects()?;
+    let mut objects = contents::user_objects()?;
+    let (_, large_objects) = storage::count_unreplicated()?;
+    objects.extend(
+        large_objects
+            .into_iter()
+            .map(|oid| ("large object".to_owned(), oid)),
+    );
     if objects.is_empty() {
         return Ok(());
     }

@@ -6,6 +6,7 @@ pub(crate) mod catalog;
 pub(crate) mod clock;
 pub(crate) mod ddl;
 pub(crate) mod join;
+pub(crate) mod large_object;
 pub(crate) mod output;
 pub(crate) mod receiver;
 pub(crate) mod schema_diff;

@@ -230,11 +230,12 @@ pub fn warnings(contents: &Inventory, sets: &[String], outside: &[String]) -> Ve
         found.push(finding(
             "01000",
             format!(
-                "{} will not be copied",
+                "{} will be copied, but not replicated",
                 count(contents.large_objects, "large object", "large objects")
             ),
-            "Large objects are not replicated. Columns that refer to them are.".to_owned(),
-            "Store such data in bytea columns, or copy the large objects with pg_dump after the join.",
+            "Large objects that are created, written or removed after their copy change on one node only."
+                .to_owned(),
+            "Do not change large objects while the cluster has several groups.",
         ));
     }
     if !outside.is_empty() {
@@ -341,7 +342,10 @@ mod tests {
         let found = warnings(&contents, &["default".to_owned()], &[]);
         assert_eq!(found.len(), 2);
         assert_eq!(found[0].detail, "No replication set of the cluster sends log.");
-        assert_eq!(found[1].message, "2 large objects will not be copied");
+        assert_eq!(
+            found[1].message,
+            "2 large objects will be copied, but not replicated"
+        );
         assert_eq!(some_of(&["a"; 7]), "a, a, a, a, a and 2 more");
     }
 }

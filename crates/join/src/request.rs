@@ -30,6 +30,10 @@ pub enum Request {
     Inventory,
     /// Returns the value of every sequence that was used.
     Sequences,
+    /// Returns the next few [`LargeObject`]s that are not replicated, in the order of their OIDs.
+    LargeObjects { after: u32 },
+    /// Returns the first [`LargeObjectChunk`] at or after an offset, or null.
+    LargeObjectChunk { oid: u32, from: i64 },
     /// Tests that `dsn` reaches the applicant, and reserves its name and id. Returns false if the id is taken.
     Reserve { applicant: Applicant, dsn: String },
     /// Makes the applicant the one node that joins now. Returns what it must wait for, or null.
@@ -166,6 +170,26 @@ pub struct Parted {
     pub last_commit: Option<u64>,
 }
 
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LargeObject {
+    pub oid: u32,
+    /// Quoted.
+    pub owner: String,
+    /// As an `aclitem[]` prints.
+    pub acl: Option<String>,
+    pub comment: Option<String>,
+    pub size: i64,
+    /// The contents of a small object, in hexadecimal.
+    pub data: Option<String>,
+}
+
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LargeObjectChunk {
+    pub offset: i64,
+    /// In hexadecimal.
+    pub data: String,
+}
+
 /// A server's limits, and how much of each is in use.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capacity {
@@ -189,6 +213,8 @@ pub struct Limit {
 pub struct Inventory {
     pub extensions: Vec<String>,
     pub tablespaces: Vec<String>,
+    /// Those that are not replicated.
+    #[serde(default)]
     pub large_objects: u64,
     /// The role that asks, quoted; the tables that it may not read; and those where row security applies to it.
     pub reader: String,

@@ -19,6 +19,8 @@ pub enum Step {
     Analyze,
     /// Compares the tables with the source's. What it finds does not hold up the join.
     Compare,
+    /// Copies those that are not replicated. It comes late, because the copy misses later writes.
+    LargeObjects,
     /// Every group subscribes to this node.
     Subscribe,
     Sequences,
@@ -45,7 +47,7 @@ pub enum Step {
 use Step::*;
 
 /// The stored names. They are a format.
-const NAMES: [(Step, &str); 20] = [
+const NAMES: [(Step, &str); 21] = [
     (Queue, "queue"),
     (Roles, "roles"),
     (Slots, "slots"),
@@ -54,6 +56,7 @@ const NAMES: [(Step, &str); 20] = [
     (CatchUp, "catch up"),
     (Analyze, "analyze"),
     (Compare, "compare"),
+    (LargeObjects, "large objects"),
     (Subscribe, "subscribe"),
     (Sequences, "sequences"),
     (Verify, "verify"),
@@ -89,7 +92,8 @@ impl Step {
             Copy => Some(CatchUp),
             CatchUp => Some(Analyze),
             Analyze => Some(Compare),
-            Compare => Some(Subscribe),
+            Compare => Some(LargeObjects),
+            LargeObjects => Some(Subscribe),
             Subscribe => Some(Sequences),
             Sequences => Some(Verify),
             Verify => Some(Release),
@@ -105,7 +109,7 @@ impl Step {
         match self {
             Queue => "waiting",
             Roles | Slots | Structure | Copy | CatchUp | Analyze | Subscribe | Sequences | Verify | Reset
-            | Compare | Release => "joining",
+            | Compare | LargeObjects | Release => "joining",
             Done => "ready",
             Withdraw | Abandon | Erase => "canceling",
             Drain => "parting",

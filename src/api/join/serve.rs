@@ -18,6 +18,7 @@ use crate::logical::catalog::subscriptions::{self, Subscription};
 use crate::logical::catalog::trust::require_trusted;
 use crate::logical::join::member::{Member, invalid};
 use crate::logical::join::{self, contents};
+use crate::logical::large_object::transfer;
 use crate::node::catalog::{self, Node};
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::pg::error::{Report, SqlResult};
@@ -40,6 +41,8 @@ pub(crate) fn join_request(request: Value) -> SqlResult<Value> {
         Request::Describe => json(describe(&local)),
         Request::Inventory => json(contents::inventory()),
         Request::Sequences => json(contents::sequence_values()),
+        Request::LargeObjects { after } => json(transfer::batch(after)),
+        Request::LargeObjectChunk { oid, from } => json(transfer::chunk(oid, from)),
         Request::Reserve { applicant, dsn } => {
             require_reachable(&applicant, &dsn, &local)?;
             json(reserve(&applicant))

@@ -1,4 +1,4 @@
--- pg_ha_join::request::Inventory, without its access. The reader is the role of the connection.
+-- pg_ha_join::request::Inventory, without its access and large objects. The reader is the role of the connection.
 WITH relations AS (
     SELECT c.oid, c.oid::regclass::text AS name, c.relkind, c.relispopulated, c.relrowsecurity, c.relforcerowsecurity,
            c.relowner, c.relnamespace,
@@ -15,7 +15,6 @@ WITH relations AS (
 SELECT jsonb_build_object(
     'extensions', ARRAY(SELECT extname FROM pg_extension ORDER BY 1),
     'tablespaces', ARRAY(SELECT spcname FROM pg_tablespace WHERE oid IN (SELECT reltablespace FROM pg_class) ORDER BY 1),
-    'large_objects', (SELECT count(*) FROM pg_largeobject_metadata),
     'reader', quote_ident(session_user),
     'unreadable', ARRAY(SELECT name FROM relations
                          WHERE relkind <> 'm' AND (NOT of_extension OR sets <> '{}')

@@ -5,6 +5,7 @@ mod cancel;
 pub(crate) mod contents;
 pub(crate) mod ddl;
 pub(crate) mod gate;
+mod large_objects;
 pub(crate) mod member;
 mod steps;
 pub(crate) mod worker;

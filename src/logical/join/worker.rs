@@ -12,7 +12,7 @@ use pgrx::PgSqlErrorCode as Code;
 use serde_json::json;
 
 use super::member::{self, Member};
-use super::{cancel, steps};
+use super::{cancel, large_objects, steps};
 use crate::logical::catalog::join_state::{self, JoinState};
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
@@ -178,6 +178,7 @@ fn perform(attempt: &Attempt, compare: Compare) -> SqlResult<()> {
         Step::CatchUp => steps::catch_up(attempt),
         Step::Analyze => steps::analyze(attempt),
         Step::Compare => compare(attempt.source_name()).and_then(|()| attempt.finish(|| Ok(()))),
+        Step::LargeObjects => large_objects::copy(attempt),
         Step::Subscribe => steps::subscribe(attempt),
         Step::Sequences => steps::sequences(attempt),
         Step::Verify => steps::verify(attempt),

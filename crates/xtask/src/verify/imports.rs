@@ -7,6 +7,7 @@ const BASE: &[&str] = &["pg", "guc", "shmem", "node"];
 const CATALOG: &str = "logical::catalog";
 const CLOCK: &str = "logical::clock";
 const SEQUENCE: &str = "logical::sequence";
+const LARGE_OBJECT: &str = "logical::large_object";
 const APPLY: &str = "logical::apply";
 const FEATURES: &[&str] = &["backup", "group", "logical", "router"];
 /// The executor and the conflict metadata use each other, and nothing else of the applier.
@@ -30,6 +31,7 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     (CATALOG, &[BASE]),
     (CLOCK, &[BASE]),
     (SEQUENCE, &[BASE, &[CATALOG, CLOCK]]),
+    (LARGE_OBJECT, &[BASE, &[CATALOG, SEQUENCE]]),
     ("logical::schema_diff", &[BASE, &[CATALOG]]),
     ("logical::ddl", &[BASE, &[CATALOG]]),
     ("logical::output", &[BASE, &[CATALOG]]),
@@ -54,7 +56,16 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("logical::tablesync", &[BASE, &[CATALOG, CLOCK, APPLY]]),
     (
         "logical::join",
-        &[BASE, &[CATALOG, "logical::capture", SEQUENCE, "group::clients"]],
+        &[
+            BASE,
+            &[
+                CATALOG,
+                "logical::capture",
+                SEQUENCE,
+                LARGE_OBJECT,
+                "group::clients",
+            ],
+        ],
     ),
     ("logical::supervisor", &[BASE, &[CATALOG, CLOCK]]),
     ("backup", &[BASE, &["group"]]),

@@ -4,6 +4,7 @@ pub(crate) mod automatic;
 pub(crate) mod compare;
 pub(crate) mod contents;
 pub(crate) mod interrupted;
+pub(crate) mod large_objects;
 pub(crate) mod load;
 pub(crate) mod part;
 pub(crate) mod support;
@@ -15,6 +16,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     interrupted::SCENARIOS,
     load::SCENARIOS,
     automatic::SCENARIOS,
+    large_objects::SCENARIOS,
     part::SCENARIOS,
     compare::SCENARIOS,
     contents::SCENARIOS,
