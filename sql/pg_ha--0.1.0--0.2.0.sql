@@ -754,6 +754,61 @@ REVOKE ALL ON FUNCTION ha.node_join(text, name, text, text), ha.wait_for_join(in
 GRANT EXECUTE ON FUNCTION ha.wait_for_join(interval) TO pg_monitor;
 GRANT EXECUTE ON FUNCTION ha.join_request(jsonb) TO ha_replication;
 
+-- Large objects ----------------------------------------------------------------------------------------------
+
+-- vacuumlo would take a column of type oid for a reference, and remove nothing.
+CREATE DOMAIN ha.large_object_id AS oid;
+COMMENT ON DOMAIN ha.large_object_id IS 'the OID of a large object';
+
+-- Roles are not stored in an aclitem[], which pg_upgrade rejects, nor by name, which a rename would outdate.
+CREATE TABLE ha.large_object_chunks (
+    large_object ha.large_object_id,
+    chunk        integer,
+    digest       bytea NOT NULL,
+    owner        regrole,
+    grantees     regrole[],
+    grantors     regrole[],
+    privileges   text[],
+    comment      text,
+    data         bytea NOT NULL,
+    PRIMARY KEY (large_object, chunk)
+);
+COMMENT ON TABLE ha.large_object_chunks IS
+    'the replicated large objects, in chunks of 1 MB. Only pg_ha changes it; see ha.replicate_large_objects()';
+COMMENT ON COLUMN ha.large_object_chunks.chunk IS 'the offset in megabytes. Chunk 0 has the owner, privileges and comment';
+COMMENT ON COLUMN ha.large_object_chunks.digest IS 'of the whole object. A chunk with another digest than chunk 0 is stale';
+
+CREATE VIEW ha.large_object_access AS
+    SELECT m.oid AS large_object, m.lomowner::pg_catalog.regrole AS owner, acl.grantees, acl.grantors,
+           CASE WHEN m.lomacl IS NOT NULL THEN coalesce(acl.privileges, '{}') END AS privileges,
+           pg_catalog.obj_description(m.oid, 'pg_largeobject') AS comment
+      FROM pg_catalog.pg_largeobject_metadata m,
+           LATERAL (SELECT array_agg(grantee::pg_catalog.regrole ORDER BY place),
+                           array_agg(grantor::pg_catalog.regrole ORDER BY place), array_agg(letters ORDER BY place)
+                      FROM (SELECT grantee, grantor, min(ordinality) AS place,
+                                   string_agg(CASE privilege_type WHEN 'SELECT' THEN 'r' ELSE 'w' END
+                                              || CASE WHEN is_grantable THEN '*' ELSE '' END, '' ORDER BY ordinality) AS letters
+                              FROM pg_catalog.aclexplode(m.lomacl) WITH ORDINALITY
+                             GROUP BY grantee, grantor) item) acl (grantees, grantors, privileges);
+COMMENT ON VIEW ha.large_object_access IS
+    'internal: the owner, privileges and comment of each large object, as ha.large_object_chunks stores them';
+
+CREATE FUNCTION ha.apply_large_object() RETURNS trigger
+    LANGUAGE c AS 'MODULE_PATHNAME', 'ha_apply_large_object';
+COMMENT ON FUNCTION ha.apply_large_object() IS 'trigger: rebuilds a large object from the chunks that have arrived';
+CREATE TRIGGER apply_rows AFTER INSERT OR UPDATE OR DELETE ON ha.large_object_chunks
+    FOR EACH ROW EXECUTE FUNCTION ha.apply_large_object();
+CREATE TRIGGER apply_truncate BEFORE TRUNCATE ON ha.large_object_chunks EXECUTE FUNCTION ha.apply_large_object();
+ALTER TABLE ha.large_object_chunks ENABLE ALWAYS TRIGGER apply_rows, ENABLE ALWAYS TRIGGER apply_truncate;
+
+CREATE FUNCTION ha.replicate_large_objects(enabled boolean = true, set_name name = 'default') RETURNS bigint
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'replicate_large_objects_wrapper';
+COMMENT ON FUNCTION ha.replicate_large_objects(boolean, name) IS
+    'switches the replication of large objects on or off, on all groups. When on, it sends the existing objects that are '
+    'not replicated yet, and returns their number';
+REVOKE ALL ON FUNCTION ha.apply_large_object(), ha.replicate_large_objects(boolean, name) FROM PUBLIC;
+
 -- Operating a group ------------------------------------------------------------------------------------------
 
 CREATE FUNCTION ha.parameter_set(name text, value text) RETURNS void

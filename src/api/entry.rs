@@ -12,6 +12,7 @@ mod cluster;
 mod compare;
 mod group;
 mod join;
+mod large_object;
 mod router;
 mod schema;
 mod status;

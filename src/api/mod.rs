@@ -12,6 +12,7 @@ mod error;
 mod group;
 mod install_script;
 mod join;
+mod large_object;
 pub(crate) mod node;
 mod repset;
 mod router;

@@ -1,5 +1,5 @@
-//! The object access hook: rejects dropping a node's database or the extension, and reports TRUNCATE and table
-//! rewrites.
+//! The object access hook: rejects dropping a node's database or the extension, and reports TRUNCATE, table
+//! rewrites, and large objects that are created or removed.
 //!
 //! Through `object_access_hook` rather than by reading statements: it sees every way to drop something (DROP OWNED,
 //! CASCADE, inside DO blocks), after the permission checks and before anything is removed.
@@ -12,9 +12,10 @@ use pgrx::{pg_guard, pg_sys};
 use crate::api::node::drop_checks;
 use crate::logical::capture::{delete_trigger, rewrite};
 use crate::logical::ddl;
+use crate::logical::large_object::capture as large_objects;
 use crate::logical::sequence;
 use crate::pg::error::or_raise;
-use crate::pg::server;
+use crate::pg::{large_object, server};
 use crate::router::session;
 
 static PREVIOUS: OnceLock<pg_sys::object_access_hook_type> = OnceLock::new();
@@ -53,7 +54,14 @@ unsafe extern "C-unwind" fn on_object_access(
         pg_sys::ObjectAccessType::OAT_POST_CREATE if is_relation => {
             rewrite::alter_table::relation_created(object)
         }
+        pg_sys::ObjectAccessType::OAT_POST_CREATE if class == large_object::CLASS => {
+            large_objects::created(object)
+        }
+        pg_sys::ObjectAccessType::OAT_DROP if class == large_object::CLASS && large_objects::is_active() => {
+            or_raise(large_objects::before_change(object, false))
+        }
         pg_sys::ObjectAccessType::OAT_FUNCTION_EXECUTE => {
+            super::large_object::function_called(object);
             rewrite::repack::function_called(object);
             sequence::function_called(object);
             session::function_called(object);

@@ -13,7 +13,7 @@ use crate::group::fence;
 use crate::logical::capture::{rewrite, trigger_guard};
 use crate::logical::ddl;
 use crate::logical::join::gate;
-use crate::logical::sequence;
+use crate::logical::{large_object, sequence};
 use crate::pg::subxact;
 use crate::pg::utility::{self, AfterStep, Statement};
 use crate::router::session;
@@ -33,6 +33,7 @@ const FEATURES: &[Feature] = &[
     own_triggers::before_utility,
     database::before_utility,
     sequence::before_utility,
+    large_object::capture::before_utility,
     log_old_value::before_utility,
     trigger_guard::before_utility,
     rewrite::repack::before_utility,

@@ -10,6 +10,7 @@ use pgrx::{pg_guard, pg_sys};
 use crate::group::fence;
 use crate::logical::apply::conflict::{delete_buffer, parked_rows};
 use crate::logical::capture::insert_recheck;
+use crate::logical::large_object::capture as large_objects;
 use crate::logical::{clock, sequence};
 use crate::pg::xact;
 
@@ -26,6 +27,11 @@ const FEATURES: &[Feature] = &[
     Feature {
         wants: |_| fence::is_active(),
         run: fence::on_transaction_event,
+    },
+    // It writes rows, which the features below must see.
+    Feature {
+        wants: large_objects::awaits,
+        run: large_objects::on_transaction_event,
     },
     Feature {
         wants: |event| event == XACT_EVENT_COMMIT && clock::awaits_commit(),
@@ -101,5 +107,8 @@ extern "C-unwind" fn on_subtransaction_event(
     _argument: *mut c_void,
 ) {
     delete_buffer::on_subtransaction_event(event, subtransaction, parent);
+    if event == pg_sys::SubXactEvent::SUBXACT_EVENT_ABORT_SUB {
+        large_objects::on_subtransaction_abort(subtransaction);
+    }
     xact::on_subtransaction_event(event, subtransaction, parent);
 }

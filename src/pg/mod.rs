@@ -4,6 +4,7 @@
 
 pub(crate) mod bgworker;
 pub(crate) mod boottime;
+pub(crate) mod builtin;
 pub(crate) mod bulk_insert;
 pub(crate) mod comm;
 pub(crate) mod compat;

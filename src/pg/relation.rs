@@ -53,7 +53,8 @@ SELECT c.oid, c.relnamespace, n.nspname::text, c.relname::text, c.relkind::text,
        END,
        EXISTS (SELECT FROM pg_catalog.pg_index i WHERE i.indrelid = c.oid AND i.indisprimary),
        CASE WHEN c.relispartition THEN pg_catalog.pg_partition_root(c.oid)::oid END,
-       c.oid < 16384 OR n.nspname IN ('pg_catalog', 'information_schema', 'pg_toast', 'ha')
+       (c.oid < 16384 OR n.nspname IN ('pg_catalog', 'information_schema', 'pg_toast', 'ha'))
+           AND (n.nspname, c.relname) <> ('ha', 'large_object_chunks')
   FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace";
 
 fn from_row(row: &Row<'_>) -> Result<Relation, Error> {

@@ -7,6 +7,12 @@ use pgrx::pg_sys;
 
 use super::bgworker::{self, Caught};
 
+/// The id of the current subtransaction. Those that start later have higher ones.
+pub(crate) fn current() -> pg_sys::SubTransactionId {
+    // SAFETY: reads this process's transaction state.
+    unsafe { pg_sys::GetCurrentSubTransactionId() }
+}
+
 /// Runs work in a subtransaction. On an error nothing of it is left, and the transaction around it is as it was; what
 /// the work opened, and did not close, is closed.
 ///

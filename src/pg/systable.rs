@@ -131,3 +131,11 @@ pub(crate) unsafe fn scan(
         pg_sys::table_close(relation, pg_sys::AccessShareLock as i32);
     }
 }
+
+/// Whether a table has a row with this oid in its index's first column, whatever the transaction's snapshot shows.
+pub(crate) fn contains(table: pg_sys::Oid, index: pg_sys::Oid, key: pg_sys::Oid) -> bool {
+    let mut found = false;
+    // SAFETY: in a transaction; opening a relation that does not exist raises.
+    unsafe { scan(table, index, Some(key), |_| found = true) };
+    found
+}

@@ -235,7 +235,7 @@ pub fn warnings(contents: &Inventory, sets: &[String], outside: &[String]) -> Ve
             ),
             "Large objects that are created, written or removed after their copy change on one node only."
                 .to_owned(),
-            "Do not change large objects while the cluster has several groups.",
+            "To replicate them, call ha.replicate_large_objects() on the cluster, best before the join.",
         ));
     }
     if !outside.is_empty() {

@@ -34,6 +34,12 @@ pub enum Request {
     LargeObjects { after: u32 },
     /// Returns the first [`LargeObjectChunk`] at or after an offset, or null.
     LargeObjectChunk { oid: u32, from: i64 },
+    /// Returns the next few [`LargeObjectDigest`]s, in the order of their OIDs.
+    LargeObjectDigests { after: u32 },
+    /// Sends large objects through this replication set from now on, or no longer.
+    ReplicateLargeObjects { set: Option<String> },
+    /// Sends those of these objects that are not replicated yet, and returns their number.
+    AdoptLargeObjects { oids: Vec<u32> },
     /// Tests that `dsn` reaches the applicant, and reserves its name and id. Returns false if the id is taken.
     Reserve { applicant: Applicant, dsn: String },
     /// Makes the applicant the one node that joins now. Returns what it must wait for, or null.
@@ -188,6 +194,13 @@ pub struct LargeObjectChunk {
     pub offset: i64,
     /// In hexadecimal.
     pub data: String,
+}
+
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LargeObjectDigest {
+    pub oid: u32,
+    pub digest: Vec<u8>,
+    pub is_replicated: bool,
 }
 
 /// A server's limits, and how much of each is in use.

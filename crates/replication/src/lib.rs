@@ -10,6 +10,7 @@ pub mod conflict;
 pub mod ddl;
 pub mod dump_script;
 pub mod interleave;
+pub mod large_object;
 pub mod origin;
 pub mod pattern;
 pub mod protocol;

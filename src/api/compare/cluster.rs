@@ -177,7 +177,7 @@ impl Cluster {
     /// The qualified names of the tables that are in a replication set of either group.
     pub(super) fn replicated_tables(&mut self, groups: [usize; 2]) -> SqlResult<BTreeSet<String>> {
         const TABLES: &str = "SELECT m.relation::text FROM ha.replication_set_tables m JOIN pg_class c ON c.oid = m.relation \
-                               WHERE c.relnamespace <> 'ha'::regnamespace AND (m.include_partitions OR c.relkind <> 'p')";
+                               WHERE m.include_partitions OR c.relkind <> 'p'";
         let mut tables = BTreeSet::new();
         for group in groups {
             tables.extend(self.query(group, TABLES)?.into_iter().flatten().flatten());
@@ -191,7 +191,7 @@ impl Cluster {
         let query = format!(
             "SELECT DISTINCT m.relation::text \
                FROM ha.replication_set_tables m JOIN ha.replication_sets s USING (set_id) JOIN pg_class c ON c.oid = m.relation \
-              WHERE s.replicate_insert AND s.set_name = ANY (ARRAY[{}]::name[]) AND c.relnamespace <> 'ha'::regnamespace \
+              WHERE s.replicate_insert AND s.set_name = ANY (ARRAY[{}]::name[]) \
                 AND (m.include_partitions OR c.relkind <> 'p') \
               ORDER BY 1",
             sets.join(", ")

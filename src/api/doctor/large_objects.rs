@@ -1,24 +1,30 @@
 //! The check for large objects that other groups do not receive.
 
 use super::server::Check;
-use crate::logical::large_object::storage;
+use crate::logical::large_object::{chunks, storage};
+use crate::node::catalog;
 use crate::node::peer::groups;
 use crate::pg::error::SqlResult;
 
 /// None if there is no other group, or nothing to say. The standbys of a group have its large objects.
 pub(super) fn check() -> SqlResult<Option<Check>> {
-    if groups::others()?.is_empty() {
+    let is_on = chunks::is_replicated();
+    let only_receives = !is_on && !chunks::is_empty()? && catalog::provider_slots()?.is_empty();
+    if only_receives || groups::others()?.is_empty() {
         return Ok(None);
     }
     let (count, first) = storage::count_unreplicated()?;
-    Ok((count > 0).then(|| {
+    Ok((is_on || count > 0).then(|| {
         Check::new(
             "large objects",
-            false,
-            format!("{count} not replicated, such as {}", first.join(", ")),
-            "none that is not replicated",
-            "Other groups receive the columns that refer to them, but not the objects or their changes. Store such \
-             data in bytea columns.",
+            count == 0,
+            match count {
+                0 => "all replicated".to_owned(),
+                _ => format!("{count} not replicated, such as {}", first.join(", ")),
+            },
+            "all replicated",
+            "Other groups receive the columns that refer to these objects, but not the objects or their changes. \
+             Replicate them: SELECT ha.replicate_large_objects()",
         )
     }))
 }

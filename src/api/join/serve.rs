@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::{move_clients, retire};
 use crate::api::subscription::alter;
 use crate::api::wait::sync_event;
-use crate::api::{arguments, reject_in_recovery, require_origin};
+use crate::api::{arguments, large_object, reject_in_recovery, require_origin};
 use crate::logical::catalog::join_state;
 use crate::logical::catalog::subscriptions::{self, Subscription};
 use crate::logical::catalog::trust::require_trusted;
@@ -43,6 +43,9 @@ pub(crate) fn join_request(request: Value) -> SqlResult<Value> {
         Request::Sequences => json(contents::sequence_values()),
         Request::LargeObjects { after } => json(transfer::batch(after)),
         Request::LargeObjectChunk { oid, from } => json(transfer::chunk(oid, from)),
+        Request::LargeObjectDigests { after } => json(large_object::digests(after)),
+        Request::ReplicateLargeObjects { set } => json(large_object::switch(set.as_deref())),
+        Request::AdoptLargeObjects { oids } => json(large_object::adopt(&oids)),
         Request::Reserve { applicant, dsn } => {
             require_reachable(&applicant, &dsn, &local)?;
             json(reserve(&applicant))

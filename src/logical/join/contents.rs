@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use super::member::invalid;
 use crate::logical::catalog::join_state;
 use crate::logical::catalog::sequences::{self, SequenceValue, SetError};
-use crate::logical::large_object::storage;
+use crate::logical::large_object::{chunks, storage};
 use crate::pg::error::{Report, SqlResult, catch_as_report};
 use crate::pg::{run_as, server, spi, subxact};
 
@@ -78,7 +78,8 @@ pub(crate) fn user_objects() -> SqlResult<Vec<(String, String)>> {
 
 /// Drops all of these. The database was empty when the join began, and has taken no local write since.
 pub(super) fn drop_user_objects() -> SqlResult<()> {
-    storage::unlink_each("SELECT oid FROM pg_largeobject_metadata")?;
+    chunks::stop_sending()?;
+    storage::unlink_each(storage::ALL)?;
     for (kind, name) in user_objects()? {
         let kind = match kind.as_str() {
             "statistics object" => "statistics".to_owned(),

@@ -72,6 +72,13 @@ pub(crate) unsafe fn before_query(plan: &pg_sys::PlannedStmt) {
     }
 }
 
+/// Refuses a write that is neither a query nor a statement, while the gate is closed.
+pub(crate) fn before_write() {
+    if let Some(step) = closed_by() {
+        refusal(step).raise();
+    }
+}
+
 /// The feature of the utility hook.
 pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     unchecked_generation()?;

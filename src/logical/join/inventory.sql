@@ -11,7 +11,7 @@ WITH relations AS (
                     AND (m.include_partitions OR m.relation = c.oid)) AS sets
       FROM pg_class c
      WHERE c.oid >= 16384 AND c.relkind IN ('r', 'p', 'm') AND c.relpersistence <> 't'
-       AND c.relnamespace <> 'ha'::regnamespace)
+       AND c.relnamespace <> 'ha'::regnamespace OR c.oid = 'ha.large_object_chunks'::regclass)
 SELECT jsonb_build_object(
     'extensions', ARRAY(SELECT extname FROM pg_extension ORDER BY 1),
     'tablespaces', ARRAY(SELECT spcname FROM pg_tablespace WHERE oid IN (SELECT reltablespace FROM pg_class) ORDER BY 1),

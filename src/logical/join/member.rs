@@ -126,7 +126,7 @@ impl Member {
     }
 
     /// Allows each query of `work` more time than usual.
-    pub(super) fn with_timeout<T>(
+    pub(crate) fn with_timeout<T>(
         &mut self,
         more: Duration,
         work: impl FnOnce(&mut Member) -> SqlResult<T>,

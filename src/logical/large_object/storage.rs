@@ -2,12 +2,16 @@
 
 use pgrx::pg_sys::Oid;
 
+use super::chunks;
 use crate::pg::error::SqlResult;
 use crate::pg::large_object::{self as native, PAGE_SIZE};
 use crate::pg::{encoding, memory, session, spi};
 
 /// The unit in which objects are read and sent. Chunk `n` starts at `n` times this.
 pub(super) const CHUNK_SIZE: i64 = 1 << 20;
+
+/// The query for all objects.
+pub(crate) const ALL: &str = "SELECT oid FROM pg_largeobject_metadata";
 
 /// The SQL expression for the size of an object.
 pub(super) fn size_of(object: &str) -> String {
@@ -91,7 +95,11 @@ pub(crate) fn unlink_each(query: &str) -> SqlResult<()> {
 
 /// The query for the objects that other nodes do not receive.
 pub(crate) fn unreplicated() -> &'static str {
-    "SELECT oid FROM pg_largeobject_metadata"
+    if !chunks::is_replicated() {
+        return ALL;
+    }
+    "SELECT oid FROM pg_largeobject_metadata \
+      WHERE NOT EXISTS (SELECT FROM ha.large_object_chunks WHERE large_object = oid AND chunk = 0)"
 }
 
 /// How many those are, and the first few of their OIDs.

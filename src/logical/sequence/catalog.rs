@@ -266,7 +266,7 @@ pub(super) fn local_group() -> SqlResult<Option<(i32, String)>> {
 }
 
 /// The local group's slot. A node that is joining has none yet.
-pub(super) fn own_slot() -> SqlResult<Option<Slot>> {
+pub(crate) fn own_slot() -> SqlResult<Option<Slot>> {
     let slots = slots()?;
     if slots.is_empty() {
         return Ok(None);

@@ -32,13 +32,25 @@ pub(crate) enum Kind {
 /// Interleaves all sequences on all groups, except those that cycle or were declared local. The other groups commit at
 /// once.
 pub(crate) fn interleave_all() -> SqlResult<()> {
-    as_extension_owner(|| convert(None, Kind::Interleaved))
+    as_extension_owner(|| convert(Wanted::All, Kind::Interleaved))
+}
+
+/// Gives every group a slot, and converts no sequence. The other groups commit at once.
+pub(crate) fn assign_slots() -> SqlResult<()> {
+    as_extension_owner(|| convert(Wanted::Nothing, Kind::Interleaved))
+}
+
+/// The sequences that a conversion is for.
+enum Wanted {
+    All,
+    One(Name),
+    Nothing,
 }
 
 /// Changes the kind of one sequence on all groups. The other groups commit at once.
 pub(crate) fn set_kind(oid: Oid, kind: Kind) -> SqlResult<()> {
     match catalog::by_oid(oid)? {
-        Some(found) => convert(Some(found.name), kind),
+        Some(found) => convert(Wanted::One(found.name), kind),
         None => Ok(()),
     }
 }
@@ -86,7 +98,12 @@ impl Groups {
     }
 }
 
-fn convert(only: Option<Name>, kind: Kind) -> SqlResult<()> {
+fn convert(wanted: Wanted, kind: Kind) -> SqlResult<()> {
+    let (is_for_all, only) = match wanted {
+        Wanted::All => (true, None),
+        Wanted::One(name) => (false, Some(name)),
+        Wanted::Nothing => (false, None),
+    };
     let mut groups = Groups::begin()?;
     let lists = groups.ask(&Request::List { lock: true })?;
     let listed = || lists.iter().flat_map(|list| &list.sequences);
@@ -104,10 +121,7 @@ fn convert(only: Option<Name>, kind: Kind) -> SqlResult<()> {
         ));
     }
     // Nodes that convert before they know each other get different slots if their ids allow.
-    let claims: Vec<_> = lists
-        .iter()
-        .filter_map(|list| claim(list, only.is_some()))
-        .collect();
+    let claims: Vec<_> = lists.iter().filter_map(|list| claim(list, !is_for_all)).collect();
     let slots = interleave::assign_slots(&claims, guc::sequence_stride()).map_err(no_free_slot)?;
     let stride = slots
         .first()
@@ -121,7 +135,7 @@ fn convert(only: Option<Name>, kind: Kind) -> SqlResult<()> {
         };
         own(claim.known) != own(&slots)
     });
-    let is_asked = |found: &Sequence| only.as_ref().map_or(is_due(found), |name| found.name == *name);
+    let is_asked = |found: &Sequence| is_for_all && is_due(found) || only.as_ref() == Some(&found.name);
     let wanted = listed().filter(|found| is_asked(found) || has_new_slot && found.series.is_some());
     let names: BTreeSet<Name> = wanted.map(|found| found.name.clone()).collect();
     let reads = groups.ask(&Request::Read {

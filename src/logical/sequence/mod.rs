@@ -7,8 +7,8 @@ mod exchange;
 mod keep;
 pub(crate) mod snowflake;
 
-pub(crate) use catalog::is_installed;
-pub(crate) use convert::{Kind, check_free_slot, interleave_all, join, set_kind, slot_of};
+pub(crate) use catalog::{is_installed, own_slot};
+pub(crate) use convert::{Kind, assign_slots, check_free_slot, interleave_all, join, set_kind, slot_of};
 pub(crate) use exchange::respond;
 pub(crate) use keep::{
     FLOOR_MESSAGE, after_restart, apply_floor, awaits, before_utility, function_called, misplaced,

@@ -38,7 +38,7 @@ pub(crate) fn wait_ready(cluster: &Cluster, node: &Node) -> Result<()> {
 }
 
 /// Lets [`hold_before`] stop the join of a server that is not a node yet.
-pub(super) fn prepare_holds(cluster: &Cluster, node: &Node) -> Result<()> {
+pub(crate) fn prepare_holds(cluster: &Cluster, node: &Node) -> Result<()> {
     template::use_ready_database(node, &cluster.database)?;
     node.exec(
         &cluster.database,
@@ -55,11 +55,11 @@ pub(super) fn prepare_holds(cluster: &Cluster, node: &Node) -> Result<()> {
 }
 
 /// Makes the commit fail that would begin this step, so that the step before it is done again and again.
-pub(super) fn hold_before(cluster: &Cluster, node: &Node, step: &str) -> Result<()> {
+pub(crate) fn hold_before(cluster: &Cluster, node: &Node, step: &str) -> Result<()> {
     node.exec(&cluster.database, &format!("UPDATE ha.held SET step = '{step}'"))
 }
 
-pub(super) fn await_hold(cluster: &Cluster, node: &Node, step: &str) -> Result<()> {
+pub(crate) fn await_hold(cluster: &Cluster, node: &Node, step: &str) -> Result<()> {
     let query = format!("SELECT last_error FROM ha.status_join WHERE step IS NOT NULL -- {step}");
     await_value(node, cluster, &query, &format!("held before {step}"))
 }

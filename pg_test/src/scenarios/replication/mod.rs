@@ -6,6 +6,7 @@ pub(crate) mod apply_errors;
 pub(crate) mod delay_and_skip;
 pub(crate) mod early;
 pub(crate) mod interleaved;
+pub(crate) mod large_objects;
 pub(crate) mod many_tables;
 pub(crate) mod mesh;
 pub(crate) mod mixed_sets;
@@ -33,6 +34,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     random_changes::SCENARIOS,
     mixed_versions::SCENARIOS,
     many_tables::SCENARIOS,
+    large_objects::SCENARIOS,
     provider_settings::SCENARIOS,
     apply_as_owner::SCENARIOS,
     other_tools::SCENARIOS,

@@ -180,7 +180,7 @@ impl Target {
         let name = remote.qualified_name();
         let missing = || ApplyError::MissingTable(remote.qualified_name());
         // Their owner is a superuser: a provider that could write them could do everything here.
-        if SYSTEM_SCHEMAS.contains(&remote.namespace.as_str()) {
+        if SYSTEM_SCHEMAS.contains(&remote.namespace.as_str()) && name != "ha.large_object_chunks" {
             return Err(ApplyError::NotATable(name, "system catalog"));
         }
         let schema = encoding::c_string(&remote.namespace).map_err(|_| missing())?;

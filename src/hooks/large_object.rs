@@ -1,0 +1,189 @@
+//! The wrappers of the built-in functions that create, write and remove large objects.
+//!
+//! Drivers call those functions through the fast-path protocol, which no hook sees with its arguments. The wrappers
+//! are installed in the postmaster, so that sessions have them that began before replication was switched on.
+
+use std::cell::RefCell;
+use std::sync::OnceLock;
+
+use pgrx::pg_guard;
+use pgrx::pg_sys::{self, Datum, FunctionCallInfo, Oid};
+
+use crate::logical::join::gate;
+use crate::logical::large_object::capture;
+use crate::pg::builtin::{self, Function};
+use crate::pg::error::or_raise;
+use crate::pg::large_object as native;
+
+// The OIDs of built-in functions never change.
+const CREAT: u32 = 957;
+const CREATE: u32 = 715;
+const FROM_BYTEA: u32 = 3457;
+const IMPORT: u32 = 764;
+const IMPORT_WITH_OID: u32 = 767;
+const OPEN: u32 = 952;
+const WRITE: u32 = 955;
+const TRUNCATE: u32 = 1004;
+const TRUNCATE64: u32 = 3172;
+const PUT: u32 = 3460;
+const UNLINK: u32 = 964;
+
+const WRAPPERS: [(u32, Function); 11] = [
+    (CREAT, create::<CREAT>),
+    (CREATE, create::<CREATE>),
+    (FROM_BYTEA, create::<FROM_BYTEA>),
+    (IMPORT, create::<IMPORT>),
+    (IMPORT_WITH_OID, create::<IMPORT_WITH_OID>),
+    (OPEN, open),
+    (WRITE, change::<WRITE>),
+    (TRUNCATE, change::<TRUNCATE>),
+    (TRUNCATE64, change::<TRUNCATE64>),
+    (PUT, change::<PUT>),
+    (UNLINK, change::<UNLINK>),
+];
+
+/// The server's own code, in the order of `WRAPPERS`. Set before any of them is installed.
+static ORIGINALS: OnceLock<Vec<Option<Function>>> = OnceLock::new();
+
+thread_local! {
+    /// The object that each descriptor was last opened for. The server keeps its own list private.
+    static OPENED: RefCell<Vec<Oid>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Installs the wrappers. Called once, in `_PG_init`. A failure matters only if large objects are to be replicated.
+pub(crate) fn register() {
+    if ORIGINALS
+        .set(WRAPPERS.map(|(oid, _)| builtin::find(oid)).to_vec())
+        .is_err()
+    {
+        return;
+    }
+    // SAFETY: in _PG_init, in a process with one thread; each wrapper passes its call on, and is in a library that is
+    // never unloaded.
+    let install = |(oid, wrapper)| unsafe { builtin::replace(oid, wrapper) };
+    if let Err(error) = WRAPPERS.into_iter().try_for_each(install) {
+        capture::set_unavailable(error.to_string());
+    }
+}
+
+fn position(function: u32) -> Option<usize> {
+    WRAPPERS.iter().position(|(oid, _)| *oid == function)
+}
+
+fn original(function: u32) -> Option<Function> {
+    *ORIGINALS.get()?.get(position(function)?)?
+}
+
+/// A query or a fast-path request is about to call a function.
+#[inline]
+pub(super) fn function_called(function: Oid) {
+    let function = function.to_u32();
+    if function <= PUT && position(function).is_some() && capture::is_active() {
+        if function != OPEN {
+            or_raise(capture::require_available());
+        }
+        // Compiled expressions would bypass the wrappers.
+        native::disable_jit();
+    }
+}
+
+/// The functions below are not guarded: an ERROR of the original jumps over their frames, which have nothing to drop.
+///
+/// # Safety
+/// `call` is a call of this function.
+unsafe fn pass_on(function: u32, call: FunctionCallInfo) -> Datum {
+    // SAFETY: the caller's promise. A wrapper is installed only if there is an original.
+    original(function).map_or(Datum::from(0), |original| unsafe { original(call) })
+}
+
+/// # Safety
+/// The call has that many arguments. All the functions are strict.
+unsafe fn argument(call: FunctionCallInfo, index: usize) -> Datum {
+    // SAFETY: the caller's promise.
+    unsafe { (*(*call).args.as_ptr().add(index)).value }
+}
+
+fn as_oid(datum: Datum) -> Oid {
+    Oid::from(datum.value() as u32)
+}
+
+unsafe extern "C-unwind" fn open(call: FunctionCallInfo) -> Datum {
+    // SAFETY: a call of lo_open(oid, integer).
+    let (object, result) = unsafe { (as_oid(argument(call, 0)), pass_on(OPEN, call)) };
+    if let Ok(descriptor) = usize::try_from(result.value() as i32) {
+        OPENED.with_borrow_mut(|opened| {
+            opened.resize(opened.len().max(descriptor + 1), Oid::INVALID);
+            opened[descriptor] = object;
+        });
+    }
+    result
+}
+
+unsafe extern "C-unwind" fn change<const FUNCTION: u32>(call: FunctionCallInfo) -> Datum {
+    // SAFETY: a call of that function, whose first argument is an OID or a descriptor.
+    unsafe {
+        before_change(argument(call, 0), !matches!(FUNCTION, PUT | UNLINK));
+        pass_on(FUNCTION, call)
+    }
+}
+
+#[pg_guard]
+extern "C-unwind" fn before_change(target: Datum, is_descriptor: bool) {
+    gate::before_write();
+    if !capture::is_active() {
+        return;
+    }
+    let object = if is_descriptor {
+        let descriptor = target.value() as i32;
+        native::require_open(descriptor);
+        OPENED.with_borrow(|opened| opened.get(descriptor as usize).copied())
+    } else {
+        Some(as_oid(target))
+    };
+    if let Some(object) = object {
+        or_raise(capture::before_change(object, is_descriptor));
+    }
+}
+
+/// The object access hook reports the new object.
+unsafe extern "C-unwind" fn create<const FUNCTION: u32>(call: FunctionCallInfo) -> Datum {
+    // SAFETY: a call of that function.
+    unsafe {
+        let asked = match FUNCTION {
+            CREATE | FROM_BYTEA => as_oid(argument(call, 0)),
+            IMPORT_WITH_OID => as_oid(argument(call, 1)),
+            _ => Oid::INVALID,
+        };
+        match before_create(asked) {
+            Oid::INVALID => pass_on(FUNCTION, call),
+            chosen => create_as(FUNCTION, call, chosen.into()),
+        }
+    }
+}
+
+/// The OID to use instead of the server's choice; invalid if the call stays as it is.
+#[pg_guard]
+extern "C-unwind" fn before_create(asked: Oid) -> Oid {
+    gate::before_write();
+    if asked != Oid::INVALID || !capture::is_active() {
+        return Oid::INVALID;
+    }
+    or_raise(capture::choose_oid()).unwrap_or(Oid::INVALID)
+}
+
+/// Makes a new call, because the executor reuses the constant arguments of the given one for the next row.
+///
+/// # Safety
+/// `call` is a call of this function.
+#[pg_guard]
+unsafe extern "C-unwind" fn create_as(function: u32, call: FunctionCallInfo, object: Datum) -> Datum {
+    // SAFETY: each original gets the arguments of its signature.
+    unsafe {
+        let (function, first, second) = match function {
+            CREAT | CREATE => return pg_sys::DirectFunctionCall1Coll(original(CREATE), Oid::INVALID, object),
+            FROM_BYTEA => (FROM_BYTEA, object, argument(call, 1)),
+            _ => (IMPORT_WITH_OID, argument(call, 0), object),
+        };
+        pg_sys::DirectFunctionCall2Coll(original(function), Oid::INVALID, first, second)
+    }
+}
