@@ -261,6 +261,7 @@ impl OpenTable {
                 direct_updates: !has_triggers
                     && !defers
                     && !generates
+                    && (*(*relation).rd_rel).relam == pg_sys::HEAP_TABLE_AM_OID
                     && !target.partitioned
                     && matches!(target.key, LookupKey::Index { .. }),
                 indexes_open: false,
