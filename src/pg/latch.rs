@@ -9,6 +9,16 @@ pub(crate) fn wake(pid: i32) {
     signal(pid, libc::SIGUSR1);
 }
 
+/// Runs `work`, which must end by itself, and only then acts on a request to cancel or terminate.
+pub(crate) fn uninterrupted<T>(work: impl FnOnce() -> T) -> T {
+    // SAFETY: HOLD_INTERRUPTS() and RESUME_INTERRUPTS(), on the backend's only thread. An ERROR resets the counter.
+    unsafe { pg_sys::InterruptHoldoffCount += 1 };
+    let result = work();
+    // SAFETY: as above.
+    unsafe { pg_sys::InterruptHoldoffCount = pg_sys::InterruptHoldoffCount.saturating_sub(1) };
+    result
+}
+
 /// The SIGUSR1 handler that makes [`wake`] work in a worker to which the server sends no such signals.
 pub(crate) unsafe extern "C-unwind" fn on_wake(_signal: libc::c_int) {
     unsafe extern "C-unwind" {

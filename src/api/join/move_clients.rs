@@ -1,7 +1,7 @@
 //! `ha.move_clients`: hands the writes and the routers' clients of this group over to another group.
 //!
 //! Until its last step the call only holds clients and closes the write gate in shared memory, and both end with it. So
-//! whatever interrupts it, one of the two groups takes writes.
+//! whatever interrupts it, at least one of the two groups takes writes.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, HashSet};
@@ -128,7 +128,8 @@ pub(crate) fn move_clients(node_name: Option<String>, timeout: Option<Duration>)
     there.tell(&Request::AcceptClients {
         from: local.group_name.clone(),
     })?;
-    clients::store(Some(&destination))?;
+    // If the hold ended first, writes would resume and the entry could still commit, without their sequence values.
+    latch::uninterrupted(|| clients::store(Some(&destination)))?;
     drop(hold);
 
     let (to, held) = (there.name(), began.elapsed().as_millis());
