@@ -136,6 +136,10 @@ impl Controller {
     }
 
     pub(super) fn note_guest(&mut self, guest: Guest) {
+        // Switchovers wait for guests, so a group to which no clients were moved accepts none.
+        if !matches!(clients::stored(), Some(Clients::Arrived { .. })) {
+            return;
+        }
         let guests = &mut self.routers.guests;
         let known = guests
             .iter()
