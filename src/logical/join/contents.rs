@@ -37,6 +37,34 @@ fn access() -> SqlResult<Access> {
 
 /// A sequence in a replication set counts as used up to the value that was sent to subscribers.
 pub(crate) fn sequence_values() -> SqlResult<Vec<SequenceValue>> {
+    let mut values = called_sequences()?;
+    values.extend(restarted_sequences()?);
+    Ok(values)
+}
+
+/// After RESTART WITH or `setval(…, false)`, `pg_sequence_last_value()` is null until the next call. The values before
+/// the new position count as used.
+fn restarted_sequences() -> SqlResult<Vec<SequenceValue>> {
+    let queries: Vec<String> = query(
+        "WITH own AS MATERIALIZED ( \
+             SELECT n.nspname, c.relname, s.* FROM pg_sequence s \
+               JOIN pg_class c ON c.oid = s.seqrelid AND c.relpersistence = 'p' \
+               JOIN pg_namespace n ON n.oid = c.relnamespace AND n.nspname <> 'ha') \
+         SELECT coalesce(jsonb_agg(format( \
+                    'SELECT coalesce(jsonb_agg(used), ''[]'') FROM ( \
+                         SELECT %1$L AS schema, %2$L AS name, %3$s > 0 AS ascending, last_value - (%3$s) AS value \
+                           FROM %1$I.%2$I WHERE (last_value::numeric - (%4$s)) / (%3$s) >= 1) used', \
+                    nspname, relname, seqincrement, seqstart)), '[]') \
+           FROM own WHERE pg_sequence_last_value(seqrelid) IS NULL",
+    )?;
+    let mut values = Vec::new();
+    for sql in queries {
+        values.extend(query::<Vec<SequenceValue>>(&sql)?);
+    }
+    Ok(values)
+}
+
+fn called_sequences() -> SqlResult<Vec<SequenceValue>> {
     query(
         "WITH used AS MATERIALIZED ( \
              SELECT n.nspname AS schema, c.relname AS name, s.seqincrement > 0 AS ascending, \

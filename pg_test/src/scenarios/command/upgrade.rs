@@ -448,7 +448,10 @@ fn manual(stage: &Stage) -> Result<()> {
         application(&user, "n1")?,
     );
     let on = |id: u32, name: &str| user.port(name).map(|port| format!("{id} on {port}"));
-    user.sql(&routed, "CREATE TABLE orders (id serial PRIMARY KEY)")?;
+    user.sql(
+        &routed,
+        "CREATE TABLE orders (id serial PRIMARY KEY); CREATE SEQUENCE reset",
+    )?;
     for wanted in [
         "in no replication set: public.orders",
         "GRANT EXECUTE ON FUNCTION ha.node_join TO ha_link",
@@ -508,10 +511,12 @@ fn manual(stage: &Stage) -> Result<()> {
         user.sql(&new, cure)?;
     }
     refused(&mut user.on("m1", &["upgrade", "--to", "n1"])?, 1, "is older")?;
+    user.sql(&routed, "SELECT setval('reset', 50, false)")?;
     user.wait_for("n1", MOVE, "serves the clients")?;
 
     // A sequence that is not interleaved goes on where the other group has stopped.
     ensure!(user.sql(&routed, ORDER)? == on(2, "m1")?);
+    ensure!(user.sql(&routed, "SELECT nextval('reset')")? == "50");
     let either = format!(
         "host=127.0.0.1,127.0.0.1 port={},{} user=shop target_session_attrs=read-write",
         user.port("n1")?,
