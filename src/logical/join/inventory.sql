@@ -25,7 +25,8 @@ SELECT jsonb_build_object(
                              AND relrowsecurity AND (relforcerowsecurity OR NOT pg_has_role(r.oid, relowner, 'USAGE'))
                            ORDER BY 1),
     'tables', ARRAY(SELECT jsonb_build_object('name', name, 'sets', sets) FROM relations
-                     WHERE relkind = 'r' AND NOT of_extension ORDER BY name),
+                     WHERE relkind = 'r' AND (NOT of_extension OR relnamespace = 'ha'::regnamespace AND sets <> '{}')
+                     ORDER BY name),
     'populated_views', ARRAY(SELECT name FROM relations WHERE relkind = 'm' AND relispopulated),
     'sets', ARRAY(SELECT jsonb_build_object('name', set_name, 'actions',
                              ARRAY[replicate_insert, replicate_update, replicate_delete, replicate_truncate])
