@@ -224,7 +224,8 @@ pub(super) fn large_objects(old: &Group, new: &Group) -> Result<Option<Problem>>
     Ok((old.list(sql, &[])? != new.list(sql, &[])?).then(|| {
         problem(
             "The large objects differ".to_owned(),
-            "Stop changing them, and copy them to the new group with pg_dump.",
+            "Run SELECT ha.replicate_large_objects() on the old primary. If it lists objects that differ, \
+             remove the outdated copy of each with lo_unlink(), and run it again.",
         )
     }))
 }

@@ -25,7 +25,8 @@ items (position, blocks, what, name) AS (
     SELECT DISTINCT 6, false, 'Rows and columns that a replication set filters out', relation::text
       FROM ha.replication_set_tables WHERE row_filter IS NOT NULL OR columns IS NOT NULL
      UNION ALL
-    SELECT 7, false, 'Large objects, or their changes after the join', objects || ' are not replicated'
+    SELECT 7, false, 'Changes of large objects after the join',
+           objects || ' not replicated; run SELECT ha.replicate_large_objects(), best before the join'
       FROM CAST(ha.join_request('{"request": "inventory"}') -> 'large_objects' AS bigint) objects WHERE objects > 0
      UNION ALL
     SELECT 8, false, 'Publications', quote_ident(pubname) FROM pg_publication

@@ -28,7 +28,7 @@ pub(crate) struct Options {
     /// Remove the old group from the cluster; there is no way back afterwards
     #[arg(long)]
     finish: bool,
-    /// Do not compare the rows before the move
+    /// Do not compare the rows and large objects before the move
     #[arg(long)]
     no_compare: bool,
     /// Move the clients although a check has failed
