@@ -25,7 +25,7 @@ use super::log_conflict::{self, ConflictLog};
 use super::paths::{OverlappingSubscriptions, PathError, PathOrigin, PathOrigins};
 use super::prefetch::Prefetcher;
 use super::preimage::OwnedPreImage;
-use super::quarantine::{self as ward, QuarantineState};
+use super::quarantine::{QuarantineState, is_change};
 use super::relation_map::Tables;
 use super::resolve::OriginNodes;
 use super::skip::{SkipRequest, SkippedTransaction};
@@ -239,9 +239,7 @@ impl Dispatcher {
             open.dedup_results.clear();
             may_be_hazardous = open.path_id != 0 && open.dedup.is_some();
         }
-        if (self.attempt.by_rows || may_be_hazardous || !self.quarantine.is_empty())
-            && ward::is_change(message)
-        {
+        if (self.attempt.by_rows || may_be_hazardous || !self.quarantine.is_empty()) && is_change(message) {
             return self.apply_or_quarantine(message, progress);
         }
         self.dispatch(message, progress)
