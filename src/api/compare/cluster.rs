@@ -41,9 +41,8 @@ pub(super) enum Reach<'a> {
 /// The groups, by number.
 pub(super) struct Cluster {
     groups: Vec<Group>,
-    /// Why no barrier is possible. Then no difference can be confirmed.
-    pub(super) obstacle: Option<String>,
-    warned: bool,
+    /// Why no barrier is possible. It is kept, so that a retry does not wait again.
+    obstacle: Option<String>,
     pub(super) progress: Progress,
 }
 
@@ -80,7 +79,6 @@ impl Cluster {
                 name: local.group_name,
             }],
             obstacle: None,
-            warned: false,
             progress: Progress::begin(purpose),
         };
         for node in groups::others()? {
@@ -95,7 +93,7 @@ impl Cluster {
                     peer,
                 }),
                 (Err(_), Reach::Group(needed)) if needed != node.group_name => {
-                    cluster.obstacle = Some(format!("Group \"{}\" is unreachable.", node.group_name));
+                    cluster.obstacle = Some(format!("group \"{}\" is unreachable", node.group_name));
                 }
                 (Err(report), _) => return Err(report),
             }
@@ -204,25 +202,22 @@ impl Cluster {
             .collect())
     }
 
-    /// Waits until these groups have applied everything that any group has committed so far. Returns false, with a
-    /// warning the first time, if that is not possible.
-    pub(super) fn barrier(&mut self, receivers: &[usize]) -> SqlResult<bool> {
+    /// Waits until these groups have applied everything that any group has committed so far. If that is not possible, the
+    /// comparison fails: a result without confirmed differences would read as "equal".
+    pub(super) fn barrier(&mut self, receivers: &[usize]) -> SqlResult<()> {
         if self.obstacle.is_none() {
             self.obstacle = self.pass_markers(receivers)?;
         }
         let Some(obstacle) = &self.obstacle else {
-            return Ok(true);
+            return Ok(());
         };
-        if !std::mem::replace(&mut self.warned, true) {
-            Report::new(
-                Code::ERRCODE_WARNING,
-                "could not tell differences from changes in flight",
-            )
-            .detail(obstacle.clone())
-            .hint("See ha.status_subscriptions on each node, and try again when replication has caught up.")
-            .warn();
-        }
-        Ok(false)
+        Err(
+            Report::new(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, obstacle.clone())
+                .detail("The comparison cannot tell differences from changes in flight.")
+                .hint(
+                    "See ha.status_subscriptions on each node, and try again when replication has caught up.",
+                ),
+        )
     }
 
     /// Returns the obstacle, if there is one.
@@ -243,7 +238,7 @@ impl Cluster {
                 while single_value(self.query(receiver, &wait)?).is_none() {
                     if Instant::now() > deadline {
                         return Ok(Some(format!(
-                            "\"{}\" has not applied the changes of \"{}\" within {} s.",
+                            "group \"{}\" has not applied the changes of group \"{}\" within {} s",
                             self.name(receiver),
                             self.name(origin),
                             BARRIER_TIMEOUT.as_secs()

@@ -238,10 +238,7 @@ impl Comparison {
         let confirmed = differences.iter().filter(|found| found.is_confirmed).count();
         cluster.progress.add_differences(confirmed as u64);
         self.outcome.differences += confirmed as u64;
-        if confirmed < differences.len() {
-            self.outcome.undecided += (differences.len() - confirmed) as u64;
-            self.outcome.error.clone_from(&cluster.obstacle);
-        }
+        self.outcome.undecided += (differences.len() - confirmed) as u64;
         Ok(Some(differences))
     }
 
@@ -255,7 +252,9 @@ impl Comparison {
                 break;
             }
             // Without a key each read is a scan, so the first one waits for the changes in flight too.
-            let has_barrier = read == 1 && !self.shapes[0].key.is_empty() || cluster.barrier(&self.groups)?;
+            if read > 1 || self.shapes[0].key.is_empty() {
+                cluster.barrier(&self.groups)?;
+            }
             let keys: Vec<&str> = open.iter().map(|(key, _)| key.as_str()).collect();
             let queries = [0, 1].map(|side| self.read_query(cluster, side, &keys));
             let [here, there] = cluster.query_both(self.groups, queries)?;
@@ -269,11 +268,11 @@ impl Comparison {
                         .map(|row| row.as_ref().map(|row| row.sighting.clone())),
                 ) {
                     Finding::Equal => {}
-                    Finding::Open if has_barrier && read < self.max_reads => open.push((key, suspect)),
+                    Finding::Open if read < self.max_reads => open.push((key, suspect)),
                     finding => differences.push(Difference {
                         key,
                         rows,
-                        is_confirmed: has_barrier && finding == Finding::Confirmed,
+                        is_confirmed: finding == Finding::Confirmed,
                     }),
                 }
             }

@@ -166,7 +166,6 @@ fn write(
                 // A shorter transaction meets fewer concurrent writes.
                 size = rows.len().div_ceil(4);
             }
-            Attempt::NoBarrier => break,
         }
     }
     Ok(written)
@@ -177,7 +176,6 @@ enum Attempt {
     Committed(String),
     /// Rolled back, because rows changed on the source. True for those that did not.
     Outdated(Vec<bool>),
-    NoBarrier,
 }
 
 /// One transaction on the target. After an error the connection is closed, which rolls it back.
@@ -206,10 +204,7 @@ fn attempt(
     cluster.query(target, "BEGIN")?;
     let call = format!("SELECT ha.repair_rows({table}, {})", literal(&changes));
     let flags = single_value(cluster.query(target, &call)?).unwrap_or_default();
-    if !cluster.barrier(&[comparison.groups[source]])? {
-        cluster.query(target, "ROLLBACK")?;
-        return Ok(Attempt::NoBarrier);
-    }
+    cluster.barrier(&[comparison.groups[source]])?;
     let keys: Vec<&str> = rows.iter().map(|difference| difference.key.as_str()).collect();
     let is_same = |(difference, now): (&&Difference, Option<Row>)| {
         difference.rows[source].as_ref().map(|row| &row.sighting) == now.as_ref().map(|row| &row.sighting)

@@ -14,7 +14,7 @@ use crate::pg::spi;
 pub(super) struct Outcome {
     pub(super) differences: u64,
     pub(super) undecided: u64,
-    /// Why it could not decide. Roles that may not read the table see this, so it quotes no row.
+    /// Why it failed. Roles that may not read the table see this, so it quotes no row.
     pub(super) error: Option<String>,
 }
 

@@ -28,9 +28,7 @@ pub(crate) fn repair_survivor(parted: &str, [source, behind]: [&str; 2], tables:
         let mut cluster = Cluster::connect(Reach::AllExcept(parted), Purpose::Part)?;
         let groups = [cluster.number_of(source)?, cluster.number_of(behind)?];
         // A change that is older than the parted group's last ones could make equal rows differ afterwards.
-        if !cluster.barrier(&groups)? {
-            return Ok(());
-        }
+        cluster.barrier(&groups)?;
         for (done, table) in tables.iter().enumerate() {
             cluster.progress.set_tables(done, tables.len());
             match make_equal(&mut cluster, groups, table) {
@@ -79,7 +77,7 @@ fn make_equal(cluster: &mut Cluster, groups: [usize; 2], table: &str) -> SqlResu
         let mut found = 0;
         while let Some(differences) = comparison.next_batch(cluster)? {
             found += differences.len();
-            if found > MAX_ROWS || comparison.outcome.error.is_some() {
+            if found > MAX_ROWS {
                 return Ok(None);
             }
             let done = repair(cluster, &comparison, differences, true, false)?;

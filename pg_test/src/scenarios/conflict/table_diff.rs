@@ -26,6 +26,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         under_load,
     )
     .full_only(),
+    Scenario::new(
+        "table_diff_without_barrier",
+        "nodes that differ pass as equal while replication lags or a third node is down",
+        without_barrier,
+    )
+    .full_only(),
 ];
 
 pub(super) fn expect(cluster: &Cluster, node: &Node, query: &str, wanted: &str) -> Result<()> {
@@ -245,6 +251,32 @@ fn orphans(cluster: &Cluster) -> Result<()> {
             r#"{"id": 7, "parent": 1}"#,
         )
     })
+}
+
+fn without_barrier(stage: &Stage) -> Result<()> {
+    let tables = "CREATE TABLE same (id int PRIMARY KEY); CREATE TABLE damaged (id int PRIMARY KEY);
+                  SELECT ha.repset_add_table('default', t) FROM unnest('{same, damaged}'::regclass[]) t";
+    let cluster = mesh(stage, 3, |_| tables.to_owned())?;
+    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    plant(&cluster, two, "INSERT INTO damaged VALUES (1)")?;
+    let diff = "SELECT kind FROM ha.table_diff('damaged', 'n2')";
+    expect(&cluster, one, diff, "missing_local")?;
+
+    disable(&cluster, one, two)?;
+    refused(one, database, diff, &["55000"], &["has not applied the changes"])?;
+    enable(&cluster, one, two)?;
+
+    cluster.node(3)?.kill_server()?;
+    refused(one, database, diff, &["55000"], &["group \"n3\" is unreachable"])?;
+    expect(
+        &cluster,
+        one,
+        "SELECT count(*) FROM ha.table_diff('same', 'n2')",
+        "0",
+    )?;
+    // The last result that is known stays.
+    let states = "SELECT relation, state FROM ha.comparisons ORDER BY state";
+    expect(&cluster, one, states, "damaged | different\nsame | equal")
 }
 
 /// Increments counters, and deletes and inserts rows, in this node's third of the first 3000 keys. Returns the increments.
