@@ -28,9 +28,13 @@ use progress::Purpose;
 /// The caller's role, whatever a `SECURITY DEFINER` function has switched to.
 const CALLER: &str = "coalesce(nullif(current_setting('role'), 'none'), session_user)::name";
 
-/// The condition that row security hides no row of table `c` from role `r`.
-const SEES_ALL_ROWS: &str = "(NOT c.relrowsecurity OR r.rolsuper OR r.rolbypassrls \
-                             OR pg_has_role(r.oid, c.relowner, 'USAGE') AND NOT c.relforcerowsecurity)";
+/// The condition that role `r` has these privileges on table `c`, and that row security hides no row from it.
+fn has_on_all_rows(privileges: &[&str]) -> String {
+    let has = |privilege: &&str| format!("has_table_privilege(r.oid, c.oid, '{privilege}') AND ");
+    privileges.iter().map(has).collect::<String>()
+        + "(NOT c.relrowsecurity OR r.rolsuper OR r.rolbypassrls \
+            OR pg_has_role(r.oid, c.relowner, 'USAGE') AND NOT c.relforcerowsecurity)"
+}
 
 /// Comparisons that are still to be finished.
 struct Run {
@@ -103,8 +107,7 @@ pub(crate) fn table_diff(
         };
         for table in tables {
             let comparison = Comparison::prepare(&mut cluster, &table, [LOCAL, other])?;
-            readable_table(comparison.relation(), &["SELECT"])?;
-            require_readable_there(&mut cluster, &comparison)?;
+            require_privileges(&mut cluster, &comparison, &["SELECT"])?;
             match comparison.reject_filtered() {
                 Ok(()) => comparisons.push_back(comparison),
                 Err(report) if named.is_none() => report.warn(),
@@ -128,46 +131,45 @@ pub(crate) fn table_diff(
     }))
 }
 
-/// Fails unless the role of the caller's name may read the other node's table. Otherwise a caller could read any table there
-/// by creating one of the same name here.
-fn require_readable_there(cluster: &mut Cluster, comparison: &Comparison) -> SqlResult<()> {
+/// Fails unless the role of the caller's name has these privileges on the table of both groups. Otherwise a caller could
+/// reach any table there by creating one of the same name here.
+fn require_privileges(cluster: &mut Cluster, comparison: &Comparison, privileges: &[&str]) -> SqlResult<()> {
     let query = format!("SELECT rolname::text FROM pg_roles WHERE rolname = {CALLER} AND NOT rolsuper");
     let Some(caller) = spi::read_one(&query, &[], |row| row.get::<String>(1))? else {
         return Ok(());
     };
-    let (group, shape) = (comparison.groups[1], &comparison.shapes[1]);
-    let query = format!(
-        "SELECT 1 FROM pg_class c, pg_roles r \
-          WHERE c.oid = {} AND r.rolname = {} AND has_table_privilege(r.oid, c.oid, 'SELECT') AND {SEES_ALL_ROWS}",
-        shape.oid,
-        literal(&caller)
-    );
-    if !cluster.query(group, &query)?.is_empty() {
-        return Ok(());
+    for (group, shape) in comparison.groups.into_iter().zip(&comparison.shapes) {
+        let query = format!(
+            "SELECT 1 FROM pg_class c, pg_roles r WHERE c.oid = {} AND r.rolname = {} AND {}",
+            shape.oid,
+            literal(&caller),
+            has_on_all_rows(privileges)
+        );
+        if cluster.query(group, &query)?.is_empty() {
+            let message = format!(
+                "permission denied for table {} on \"{}\"",
+                shape.name,
+                cluster.name(group)
+            );
+            return Err(Report::new(Code::ERRCODE_INSUFFICIENT_PRIVILEGE, message)
+                .detail(format!(
+                    "Role \"{caller}\" needs {} on all rows of the table on each node.",
+                    privileges.join(", ")
+                ))
+                .hint("Grant it there, or call it as a superuser."));
+        }
     }
-    Err(Report::new(
-        Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
-        format!(
-            "permission denied for table {} on \"{}\"",
-            shape.name,
-            cluster.name(group)
-        ),
-    )
-    .detail(format!(
-        "Role \"{caller}\" needs SELECT on all rows of the table on both nodes."
-    ))
-    .hint("Grant it there, or call it as a superuser."))
+    Ok(())
 }
 
 /// The qualified name of a table on all of whose rows the caller has these privileges.
 fn readable_table(relation: Oid, privileges: &[&str]) -> SqlResult<String> {
     let query = format!(
-        "SELECT c.oid::regclass::text, c.relkind IN ('r', 'p'), \
-                (SELECT bool_and(has_table_privilege(r.oid, c.oid, p)) FROM unnest(string_to_array($2, ',')) p) \
-                AND {SEES_ALL_ROWS} \
-           FROM pg_class c, pg_roles r WHERE c.oid = $1 AND r.rolname = {CALLER}"
+        "SELECT c.oid::regclass::text, c.relkind IN ('r', 'p'), {} \
+           FROM pg_class c, pg_roles r WHERE c.oid = $1 AND r.rolname = {CALLER}",
+        has_on_all_rows(privileges)
     );
-    let found = spi::read_one(&query, &[relation.into(), privileges.join(",").into()], |row| {
+    let found = spi::read_one(&query, &[relation.into()], |row| {
         Ok((row.get::<String>(1)?, row.get::<bool>(2)?, row.get::<bool>(3)?))
     })?;
     match found {

@@ -13,12 +13,14 @@ use super::cluster::{Cluster, LOCAL, Reach, single_value};
 use super::comparison::{Comparison, Difference, Row};
 use super::progress::Purpose;
 use super::repair_rows::Change;
-use super::{Run, readable_table};
+use super::{Run, readable_table, require_privileges};
 use crate::api::arguments::required;
 use crate::node::peer::connection::literal;
 use crate::pg::error::{Report, SqlResult};
 
 const CHANGED: &str = "skip: changed meanwhile";
+/// What the caller needs on each node, also for a dry run.
+const PRIVILEGES: &[&str] = &["SELECT", "INSERT", "UPDATE", "DELETE"];
 
 /// A row of `ha.table_repair`.
 pub(crate) struct RepairRow {
@@ -34,10 +36,7 @@ pub(crate) fn table_repair(
     dry_run: Option<bool>,
 ) -> SqlResult<impl Iterator<Item = SqlResult<Vec<RepairRow>>>> {
     let dry_run = required("dry_run", dry_run)?;
-    let table = readable_table(
-        required("relation", relation)?,
-        &["SELECT", "INSERT", "UPDATE", "DELETE"],
-    )?;
+    let table = readable_table(required("relation", relation)?, PRIVILEGES)?;
     let mut cluster = Cluster::connect(Reach::All, Purpose::Repair)?;
     let source = source.map(|name| cluster.group_of(&name)).transpose()?;
     let first = source.unwrap_or(LOCAL);
@@ -49,6 +48,7 @@ pub(crate) fn table_repair(
     let mut comparisons = VecDeque::new();
     for other in others {
         let mut comparison = Comparison::prepare(&mut cluster, &table, [first, other])?;
+        require_privileges(&mut cluster, &comparison, PRIVILEGES)?;
         comparison.reject_filtered()?;
         reject_unsupported(&comparison)?;
         comparison.for_repair = true;

@@ -214,6 +214,12 @@ fn needs_privileges(cluster: &Cluster) -> Result<()> {
     refused(one, database, diff, &["42501"], &["salary on \"n2\""])?;
     two.exec(database, "GRANT SELECT ON salary TO watcher")?;
     one.exec(database, diff)?;
+    one.exec(database, "GRANT EXECUTE ON FUNCTION ha.table_repair TO watcher")?;
+    cluster.everywhere("ALTER TABLE salary ADD PRIMARY KEY (n)")?;
+    let repair = "SET LOCAL ROLE watcher; SELECT ha.table_repair('salary', 'n2')";
+    refused(one, database, repair, &["42501"], &["salary on \"n2\""])?;
+    two.exec(database, "GRANT ALL ON salary TO watcher")?;
+    one.exec(database, repair)?;
 
     one.exec(database, "CREATE ROLE link IN ROLE ha_replication")?;
     let repair = "SET LOCAL SESSION AUTHORIZATION link; SELECT ha.repair_rows('public.parent', '[]')";
