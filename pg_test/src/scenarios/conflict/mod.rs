@@ -20,6 +20,7 @@ pub(crate) mod special_cases;
 pub(crate) mod table_diff;
 pub(crate) mod table_diff_scale;
 pub(crate) mod table_diff_schedule;
+pub(crate) mod table_repair;
 pub(crate) mod tombstones;
 pub(crate) mod unique;
 pub(crate) mod wraparound;
@@ -39,6 +40,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     tombstones::SCENARIOS,
     table_diff_scale::SCENARIOS,
     table_diff_schedule::SCENARIOS,
+    table_repair::SCENARIOS,
     bulk_deletes::SCENARIOS,
     table_diff::SCENARIOS,
     preimage::SCENARIOS,

@@ -51,7 +51,11 @@ pub(crate) fn plant(cluster: &Cluster, node: &Node, changes: &str) -> Result<()>
     session.exec("SELECT pg_replication_origin_session_reset()")
 }
 
-fn mesh(stage: &Stage, nodes: usize, tables: impl Fn(&Node) -> String + Sync) -> Result<Arc<Cluster>> {
+pub(super) fn mesh(
+    stage: &Stage,
+    nodes: usize,
+    tables: impl Fn(&Node) -> String + Sync,
+) -> Result<Arc<Cluster>> {
     let cluster = stage.cluster(Plan::nodes(nodes))?;
     cluster.create_nodes()?;
     cluster.on_all(|node| node.exec(&cluster.database, &tables(node)))?;
