@@ -41,6 +41,9 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 const PORT: &str = "SELECT current_setting('port')";
 const MOVED: &str = "clients were moved";
+/// Keeps the session's changes from being replicated.
+const HIDDEN: &str =
+    "SELECT pg_replication_origin_create('other'), pg_replication_origin_session_setup('other');";
 const MOVE: &[&str] = &["upgrade", "--to", "m1", "--yes", "--no-compare"];
 
 fn superuser(user: &Operator<'_>, name: &str) -> Result<String> {
@@ -135,7 +138,7 @@ impl<'a> Load<'a> {
         let rows = "ALTER TABLE pgbench_history ADD id bigserial PRIMARY KEY; CREATE TABLE stop (id serial PRIMARY KEY); \
                     INSERT INTO pgbench_branches VALUES (1, 0); \
                     INSERT INTO pgbench_tellers SELECT generate_series(1, 10), 1, 0; \
-                    INSERT INTO pgbench_accounts SELECT generate_series(1, 1000), 1, 0";
+                    INSERT INTO pgbench_accounts SELECT generate_series(0, 1000), 1, 0";
         // pgbench ends, with its log complete, at the only error that this script can raise.
         let script = "SELECT count(*) AS stop FROM stop \\gset\n\\if :stop\n\\shell false\n\\endif\n";
         fs::write(user.home.join("load.sql"), format!("{script}{TPCB}"))?;
@@ -268,6 +271,18 @@ fn versions(stage: &Stage) -> Result<()> {
         "still serves",
     )?;
     refused(&mut user.on("n1", &["upgrade", "--no-compare"])?, 1, "--yes")?;
+    // A difference between the two versions is found, and repaired.
+    let damage = format!("{HIDDEN} UPDATE pgbench_accounts SET filler = '' WHERE aid = 0");
+    user.sql(&superuser(&user, "m1")?, &damage)?;
+    await_objection(
+        &user,
+        &["upgrade", "--dry-run"],
+        "Rows differ in tables: public.pgbench_accounts (1)",
+    )?;
+    let repair = "SELECT key ->> 'aid', action FROM ha.table_repair('pgbench_accounts', 'n1', false) \
+                   WHERE action <> 'skip: undecided'";
+    let repaired = user.sql(&superuser(&user, "n1")?, repair)?;
+    ensure!(repaired == "0|update", "{repaired}");
 
     let mut moves = Vec::new();
     for (through, option, from, to) in [
@@ -452,7 +467,15 @@ fn manual(stage: &Stage) -> Result<()> {
         &routed,
         "CREATE TABLE orders (id serial PRIMARY KEY); CREATE SEQUENCE reset",
     )?;
+    user.sql(&old, "CREATE DATABASE reports")?;
+    user.sql(
+        &old,
+        "CREATE TABLE log (line text); SELECT ha.repset_add_table('default_insert_only', 'log'), lo_create(5)",
+    )?;
     for wanted in [
+        "stay on the old group: reports",
+        "tables without a key: public.log",
+        "large objects after the join: 1 not replicated",
         "in no replication set: public.orders",
         "GRANT EXECUTE ON FUNCTION ha.node_join TO ha_link",
     ] {
@@ -476,8 +499,6 @@ fn manual(stage: &Stage) -> Result<()> {
 
     // Each of these would break the application on the new group.
     let _client = Background::session(&user, &routed, "SELECT;")?;
-    let hidden =
-        "SELECT pg_replication_origin_create('other'), pg_replication_origin_session_setup('other');";
     user.wait_for_value(&new, "SELECT count(*) FROM orders", "1")?;
     for (damage, objection, cure) in [
         (
@@ -501,7 +522,7 @@ fn manual(stage: &Stage) -> Result<()> {
             "SELECT lo_unlink(7)",
         ),
         (
-            &format!("{hidden} INSERT INTO orders VALUES (-1)"),
+            &format!("{HIDDEN} INSERT INTO orders VALUES (-1)"),
             "Rows differ in tables: public.orders (1)",
             "DELETE FROM orders WHERE id < 0",
         ),
