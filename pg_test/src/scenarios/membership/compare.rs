@@ -83,6 +83,12 @@ fn parted(stage: &Stage) -> Result<()> {
     )?;
     join(&cluster, 2, 1)?;
     join(&cluster, 3, 1)?;
+    // No set sends the rows of this table's partition, so they must survive the repair.
+    cluster.everywhere(
+        "CREATE TABLE local (id int PRIMARY KEY) PARTITION BY LIST (id); CREATE TABLE leaf PARTITION OF local DEFAULT;
+         SELECT ha.repset_add_table('default', 'local', include_partitions => false)",
+    )?;
+    two.exec(database, "INSERT INTO local VALUES (2)")?;
     two.exec(database, "SELECT ha.sub_disable('from_n3')")?;
     // The writers use the first 6000 keys. Swapped unique values cannot be repaired row by row.
     three.exec(
@@ -110,6 +116,7 @@ fn parted(stage: &Stage) -> Result<()> {
     }
     let totals = "SELECT sum(n), count(*) FILTER (WHERE filler = 'late'), count(*) FILTER (WHERE id > 7900) FROM accounts";
     expect(two, &cluster, totals, &format!("{increments} | 101 | 1"))?;
+    expect(two, &cluster, "TABLE local", "2")?;
     let copied = "SELECT string_agg(relname, ' ' ORDER BY relname) FROM ha.subscription_tables WHERE existing_rows = 'truncate'";
     expect(two, &cluster, copied, "log names")
 }

@@ -466,6 +466,16 @@ fn deferred(stage: &Stage) -> Result<()> {
     let found = rows("SELECT string_agg(id::text, ',' ORDER BY id) FROM swap")?;
     ensure!(found == "1,7,8", "swap holds {found}");
 
+    // A deferred trigger also fires when it is the only one.
+    two.exec(
+        database,
+        "ALTER TABLE swap DROP CONSTRAINT swap_v_key, DROP CONSTRAINT swap_w_key; DROP TRIGGER keep ON swap",
+    )?;
+    one.exec(database, "UPDATE swap SET w = 0 WHERE id = 8")?;
+    cluster.sync(1, 2)?;
+    let found = rows("SELECT count(*) FROM seen WHERE what = 'UPDATE 8'")?;
+    ensure!(found == "1", "the deferred trigger fired {found} times");
+
     // Two owners in one transaction: run as each, or a clear error where the server cannot distinguish them.
     one.exec(
         database,
