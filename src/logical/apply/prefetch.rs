@@ -46,7 +46,7 @@ impl Prefetcher {
         }
     }
 
-    /// Counts a change that is being applied.
+    /// Counts a change, also one that is skipped: it has been looked up too.
     pub(super) fn count_change(&mut self) {
         self.changes += 1;
         if self.changes >= SAMPLE_CHANGES {

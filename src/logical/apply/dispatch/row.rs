@@ -25,6 +25,7 @@ impl Dispatcher {
 
     pub(super) fn row(&mut self, relation: u32, change: RowChange<'_, '_>) -> Result<(), ApplierError> {
         self.count_skipped();
+        self.prefetcher.count_change();
         let owned_pre_image = self.transaction.pre_image.take();
         let Some(open) = &self.transaction.open else {
             return Ok(());
@@ -53,7 +54,6 @@ impl Dispatcher {
             return Ok(());
         };
         open.changes += 1;
-        self.prefetcher.count_change();
         let (remote, path) = (open.version, open.path_info(owned_pre_image.is_some()));
         let origin_lsn = open.origin_lsn;
         let (target, table, counters) = self.tables.open(relation)?;
