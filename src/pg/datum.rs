@@ -255,7 +255,7 @@ fn has_incomplete_receive(type_oid: pg_sys::Oid) -> bool {
 }
 
 /// OID alias types. Their numbers differ between servers, while their text form is a name.
-fn is_oid_alias(type_oid: pg_sys::Oid) -> bool {
+pub(crate) fn is_oid_alias(type_oid: pg_sys::Oid) -> bool {
     matches!(
         type_oid,
         pg_sys::REGPROCOID

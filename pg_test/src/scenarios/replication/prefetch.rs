@@ -123,7 +123,9 @@ const SHAPES: &str = "
     CREATE FUNCTION counted(int) RETURNS int IMMUTABLE LANGUAGE plpgsql
         AS $$ BEGIN PERFORM nextval('public.calls'); RETURN $1; END $$;
     CREATE DOMAIN checked AS int CHECK (counted(VALUE) > 0);
-    CREATE TABLE coded (id int PRIMARY KEY, d checked, n int);
+    CREATE SCHEMA private; CREATE TABLE private.named ();
+    CREATE TABLE coded (id int PRIMARY KEY, d checked, n int, named regclass DEFAULT 'private.named');
+    CREATE INDEX ON coded (named);
     CREATE INDEX ON coded (d);
     CREATE INDEX ON coded (counted(n));
     CREATE INDEX ON coded (n) WHERE counted(n) > 0;

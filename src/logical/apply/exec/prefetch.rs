@@ -20,7 +20,7 @@ use crate::pg::run_as::ApplyUser;
 use crate::pg::subxact;
 use table::{PrefetchTable, RemoteRow};
 
-/// The most tables and partitions that one batch opens. Each takes entries in the shared lock table.
+/// The most tables that one batch opens, and the most partitions. Each takes entries in the shared lock table.
 const MAX_TABLES: usize = 64;
 
 /// The applier's mapping of remote tables.

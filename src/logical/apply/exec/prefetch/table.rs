@@ -269,17 +269,20 @@ unsafe fn remote_column(
 }
 
 /// Whether a type's input cannot reach a domain's constraints: a built-in type, an enum, or an extension's base type.
+/// OID alias types are left out, because their input needs privileges on schemas.
 ///
 /// # Safety
 /// In a transaction; the type exists.
 unsafe fn has_plain_input(type_oid: pg_sys::Oid) -> bool {
+    if type_oid.to_u32() < pg_sys::FirstGenbkiObjectId {
+        return !datum::is_oid_alias(type_oid);
+    }
     // SAFETY: catalog look-ups.
-    type_oid.to_u32() < pg_sys::FirstGenbkiObjectId
-        || unsafe {
-            match pg_sys::get_typtype(type_oid) as u8 {
-                pg_sys::TYPTYPE_ENUM => true,
-                pg_sys::TYPTYPE_BASE => pg_sys::get_element_type(type_oid) == pg_sys::InvalidOid,
-                _ => false,
-            }
+    unsafe {
+        match pg_sys::get_typtype(type_oid) as u8 {
+            pg_sys::TYPTYPE_ENUM => true,
+            pg_sys::TYPTYPE_BASE => pg_sys::get_element_type(type_oid) == pg_sys::InvalidOid,
+            _ => false,
         }
+    }
 }
