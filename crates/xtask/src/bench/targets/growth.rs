@@ -50,11 +50,22 @@ fn tables(site: &Site<'_>) -> Result<Vec<String>> {
 
 fn rows(site: &Site<'_>) -> Result<Vec<String>> {
     let few = site.size(50_000);
-    let schema = format!("CREATE TABLE few {COLUMNS}; CREATE TABLE many {COLUMNS}");
-    let mesh = Mesh::start(site, Kind::PgHa, "rows", 3, "", &schema)?;
-    let figures = site.alternate([("few", few), ("many", few * FACTOR)], |(table, rows), round| {
-        let figures = drain(&mesh, 1, |_| insert(table, round * rows, rows))?;
-        expect_rows(&mesh, table, round * rows)?;
+    // A walsender that starts decodes the previous transaction again, so the two sizes must not share their nodes.
+    let start = |purpose| {
+        Mesh::start(
+            site,
+            Kind::PgHa,
+            purpose,
+            3,
+            "",
+            &format!("CREATE TABLE t {COLUMNS}"),
+        )
+    };
+    let meshes = [start("short")?, start("long")?];
+    let subjects = [(&meshes[0], few), (&meshes[1], few * FACTOR)];
+    let figures = site.alternate(subjects, |(mesh, rows), round| {
+        let figures = drain(mesh, 1, |_| insert("t", round * rows, rows))?;
+        expect_rows(mesh, "t", round * rows)?;
         Ok(figures)
     })?;
     Ok(row("Rows in one transaction", few, figures))
