@@ -251,6 +251,8 @@ impl Controller {
         if let Some(rule) = rule {
             self.publish(&rule)?;
         }
+        // A promotion can end before the next periodic update, and its first writers would see the old epoch.
+        self.publish_status();
         wal::reserve_timeline(current, timeline).map_err(failed)?;
         restart::promote().map_err(failed)?;
         self.promoting = Some(Promotion {
