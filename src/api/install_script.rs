@@ -9,3 +9,8 @@ pgrx::extension_sql_file!(
     name = "v0_2_0",
     requires = ["v0_1_0"]
 );
+pgrx::extension_sql_file!(
+    "../../sql/pg_ha--0.2.0--0.3.0.sql",
+    name = "v0_3_0",
+    requires = ["v0_2_0"]
+);
