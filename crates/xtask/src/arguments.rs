@@ -34,6 +34,13 @@ pub(crate) enum Command {
     Docs(BuildArguments),
     /// Check the source rules, the dependency policy, and the manual's links and page sizes
     Rules,
+    /// Build an earlier release for the upgrade scenarios, and print the value for PG_HA_RELEASES
+    OldRelease {
+        version: String,
+        /// PostgreSQL major version [default: the host's newest]
+        #[arg(long, value_name = "N")]
+        pg: Option<Major>,
+    },
     /// Install the missing system packages
     Prerequisites {
         /// PostgreSQL major version [default: the host's newest]

@@ -83,6 +83,10 @@ fn run() -> Result<bool> {
         Command::Build(arguments) => drop(extension::build(&arguments.server.find()?, arguments.profile())?),
         Command::Install(arguments) => extension::install_into_system(&arguments)?,
         Command::Package(arguments) => package::run(&arguments)?,
+        Command::OldRelease { version, pg } => {
+            let server = server::prepare(server::chosen(pg))?;
+            say!("{}", verify::release::files(&server, &version)?.display());
+        }
         Command::Prerequisites { pg } => prerequisites::ensure(server::chosen(pg))?,
     }
     Ok(true)

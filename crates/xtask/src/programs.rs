@@ -1,7 +1,7 @@
 //! The programs that are installed with the extension: every crate under `crates/` with a `src/main.rs`, except xtask.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
@@ -9,6 +9,7 @@ use anyhow::{Context, Result};
 pub(crate) struct Program {
     pub(crate) package: String,
     pub(crate) binary: String,
+    pub(crate) manifest: PathBuf,
 }
 
 /// Whether the folder `crates/<name>` holds a program.
@@ -25,14 +26,14 @@ pub(crate) fn list(repository: &Path) -> Result<Vec<Program>> {
             continue;
         }
         let path = entry.path().join("Cargo.toml");
-        let program = from_manifest(&fs::read_to_string(&path)?);
+        let program = from_manifest(&path, &fs::read_to_string(&path)?);
         programs.push(program.with_context(|| format!("cannot read {}", path.display()))?);
     }
     programs.sort_by(|left, right| left.package.cmp(&right.package));
     Ok(programs)
 }
 
-fn from_manifest(text: &str) -> Result<Program> {
+fn from_manifest(path: &Path, text: &str) -> Result<Program> {
     let manifest: toml::Table = text.parse()?;
     let name = |table: Option<&toml::Value>| Some(table?.get("name")?.as_str()?.to_owned());
     let package = name(manifest.get("package")).context("the package has no name")?;
@@ -40,6 +41,7 @@ fn from_manifest(text: &str) -> Result<Program> {
     Ok(Program {
         binary: binary.unwrap_or_else(|| package.clone()),
         package,
+        manifest: path.to_owned(),
     })
 }
 
@@ -49,7 +51,7 @@ mod tests {
 
     #[test]
     fn a_binary_is_named_after_its_package_unless_the_manifest_names_it() {
-        let binary = |text: &str| from_manifest(text).unwrap().binary;
+        let binary = |text: &str| from_manifest(Path::new(""), text).unwrap().binary;
         assert_eq!(binary("[package]\nname = 'pg_ha_router'"), "pg_ha_router");
         assert_eq!(
             binary("[package]\nname = 'pg_ha_cli'\n[[bin]]\nname = 'pg_ha'"),

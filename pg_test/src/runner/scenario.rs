@@ -37,8 +37,8 @@ pub(crate) enum Need {
     Locales,
     /// A second server, of another major version.
     OtherVersion,
-    /// The files of the previous release of pg_ha.
-    Release,
+    /// The files of this earlier release of pg_ha.
+    Release(&'static str),
     /// Debian's way of starting its servers.
     Debian,
     /// pgBackRest and Barman. Those of the host know only the host's versions of PostgreSQL.
@@ -79,7 +79,7 @@ impl Need {
             Need::Repack => install.outside(&install.bin.join("pg_repack")).exists(),
             Need::Locales => Path::new("/usr/share/i18n/locales/ja_JP").exists(),
             Need::OtherVersion => install.other.is_some(),
-            Need::Release => private_copy::release_files().is_ok(),
+            Need::Release(version) => private_copy::release_files(version).is_ok(),
             Need::Debian => install.is_packaged() && Path::new(PG_CTLCLUSTER).exists(),
             Need::BackupTools => {
                 install.is_packaged() && answers("pgbackrest", "version") && answers("barman", "--version")
@@ -102,7 +102,7 @@ impl Need {
             Need::Repack => "needs pg_repack for this server (Debian package: postgresql-N-repack)",
             Need::Locales => "needs the sources of locales (Debian package: locales)",
             Need::OtherVersion => "needs a second server, of another major version, in PG_HA_INSTALL_OTHER",
-            Need::Release => "needs the files of the previous release in PG_HA_RELEASE",
+            Need::Release(_) => "needs an earlier release in PG_HA_RELEASES (see cargo xtask old-release)",
             Need::Debian => "needs Debian's pg_ctlcluster and its PostgreSQL of this version",
             Need::BackupTools => "needs the host's pgbackrest and barman, and its PostgreSQL of this version",
             Need::S3Server => "needs weed in the path or in PG_HA_WEED (conda-forge package: seaweedfs)",

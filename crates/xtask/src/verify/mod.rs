@@ -10,7 +10,7 @@ mod parts;
 mod pgrx_package;
 mod program;
 mod regress;
-mod release;
+pub(crate) mod release;
 mod report;
 mod scenarios;
 mod simulation;

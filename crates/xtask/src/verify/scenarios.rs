@@ -71,9 +71,11 @@ impl Run {
         if full_only_need(selection, "s3server")? {
             command.env("PG_HA_WEED", prerequisites::s3_server()?);
         }
-        if full_only_need(selection, "release")? {
-            let server = self.server(major).map_err(anyhow::Error::msg)?;
-            command.env("PG_HA_RELEASE", release::files(&server)?);
+        for (version, _) in release::RELEASES {
+            if full_only_need(selection, &format!("release({version:?})"))? {
+                let server = self.server(major).map_err(anyhow::Error::msg)?;
+                command.env("PG_HA_RELEASES", release::files(&server, version)?);
+            }
         }
         if prerequisites::offered_by_host(major) && full_only_need(selection, "packages")? {
             command.env("PG_HA_DEBIAN", self.debian(major)?);

@@ -9,13 +9,13 @@ use anyhow::{Context, Result};
 
 use super::{Install, run};
 
-/// Names a directory with the library, control file and script of the previous release.
-const RELEASE: &str = "PG_HA_RELEASE";
+/// Names a directory with a subdirectory for each earlier release.
+const RELEASES: &str = "PG_HA_RELEASES";
 
-/// The files of the previous release, if the environment names them.
-pub(crate) fn release_files() -> Result<Vec<PathBuf>> {
-    let directory = std::env::var_os(RELEASE).with_context(|| format!("{RELEASE} is not set"))?;
-    extension_files_in(Path::new(&directory))
+/// The library, programs, control file and scripts of an earlier release, if the environment names them.
+pub(crate) fn release_files(version: &str) -> Result<Vec<PathBuf>> {
+    let directory = std::env::var_os(RELEASES).with_context(|| format!("{RELEASES} is not set"))?;
+    extension_files_in(&Path::new(&directory).join(version))
 }
 
 fn extension_files_in(directory: &Path) -> Result<Vec<PathBuf>> {
@@ -23,7 +23,11 @@ fn extension_files_in(directory: &Path) -> Result<Vec<PathBuf>> {
     for entry in fs::read_dir(directory).with_context(|| format!("reading {}", directory.display()))? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        if name.starts_with("pg_ha.") || name.starts_with("pg_ha--") {
+        if name == "pg_ha"
+            || ["pg_ha.", "pg_ha--", "pg_ha_"]
+                .iter()
+                .any(|start| name.starts_with(start))
+        {
             files.push(entry.path());
         }
     }
@@ -66,10 +70,11 @@ impl Install {
         Ok((ask("--pkglibdir")?, ask("--sharedir")?.join("extension")))
     }
 
-    /// The library, control file and scripts of pg_ha.
+    /// The library, programs, control file and scripts of pg_ha.
     pub(crate) fn extension_files(&self) -> Result<Vec<PathBuf>> {
         let (libraries, scripts) = self.extension_directories()?;
-        Ok([extension_files_in(&libraries)?, extension_files_in(&scripts)?].concat())
+        let all = [&libraries, &self.bin, &scripts].map(|directory| extension_files_in(directory));
+        Ok(all.into_iter().collect::<Result<Vec<_>>>()?.concat())
     }
 
     /// Replaces pg_ha in a private copy. A running server keeps its library until it restarts.
@@ -80,8 +85,11 @@ impl Install {
             fs::remove_file(old)?;
         }
         for file in files {
-            let is_library = file.extension().is_some_and(|extension| extension == "so");
-            let directory = if is_library { &libraries } else { &scripts };
+            let directory = match file.extension() {
+                None => &self.bin,
+                Some(extension) if extension == "so" => &libraries,
+                Some(_) => &scripts,
+            };
             let to = directory.join(file.file_name().context("a file without a name")?);
             fs::hard_link(file, &to).or_else(|_| fs::copy(file, &to).map(drop))?;
         }

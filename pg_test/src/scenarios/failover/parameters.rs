@@ -20,7 +20,7 @@ Scenario::new(
     "group_old_member_entries",
     "a member that runs 0.1.0 is sent a log that it cannot read, or never gets the parameters after its upgrade",
     beside_release,
-).needs(&[Need::Release]).full_only(),
+).needs(&[Need::Release("0.1.0")]).full_only(),
 ];
 
 pub(super) fn set(node: &Node, database: &str, name: &str, value: &str) -> Result<()> {
@@ -107,7 +107,10 @@ fn parameters(stage: &Stage) -> Result<()> {
 }
 
 fn beside_release(stage: &Stage) -> Result<()> {
-    let cluster = group::bootstrap(stage, group::plan(3).private_copies(Some(release_files()?)))?;
+    let cluster = group::bootstrap(
+        stage,
+        group::plan(3).private_copies(Some(release_files("0.1.0")?)),
+    )?;
     let database = cluster.database.as_str();
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     let files = stage.install.extension_files()?;

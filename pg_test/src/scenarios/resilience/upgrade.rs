@@ -26,7 +26,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
          quarantined changes are lost",
         rolling,
     )
-    .needs(&[Need::Release])
+    .needs(&[Need::Release("0.1.0")])
     .weight(2)
     .full_only(),
 ];
@@ -112,7 +112,7 @@ const SETTINGS: &str = "SELECT concat_ws(' ', name, vartype, unit, value)
 
 /// A group of three (n1 to n3) and two single nodes (n4, n5) in a mesh.
 fn rolling(stage: &Stage) -> Result<()> {
-    let release = release_files()?;
+    let release = release_files("0.1.0")?;
     let regions = region::start_as(stage, &[3, 1, 1], |plan| plan.private_copies(Some(release)))?;
     let [group, early, late] = regions.as_slice() else {
         bail!("three regions were asked for")
