@@ -29,6 +29,7 @@ pub(crate) struct Plan {
     namespaces: bool,
     private_copies: bool,
     extension_files: Option<Vec<PathBuf>>,
+    database: Option<&'static str>,
 }
 
 impl Plan {
@@ -59,6 +60,12 @@ impl Plan {
     pub(crate) fn private_copies(mut self, extension_files: Option<Vec<PathBuf>>) -> Self {
         self.private_copies = true;
         self.extension_files = extension_files;
+        self
+    }
+
+    /// Another name than `demo` for the cluster's database.
+    pub(crate) fn database(mut self, name: &'static str) -> Self {
+        self.database = Some(name);
         self
     }
 
@@ -119,7 +126,7 @@ impl Cluster {
         let cluster = Self {
             nodes,
             network,
-            database: "demo".to_owned(),
+            database: plan.database.unwrap_or("demo").to_owned(),
             _directory: directory,
         };
         cluster.on_all(|node| {

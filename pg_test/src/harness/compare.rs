@@ -44,7 +44,7 @@ pub(crate) fn identical(cluster: &Cluster, tables: &[&str]) -> Result<()> {
 const SHOWN: usize = 5;
 
 /// Both tables in the order of their text, side by side like `comm`.
-fn differing_rows(left: &Node, right: &Node, database: &str, table: &str) -> Result<String> {
+pub(crate) fn differing_rows(left: &Node, right: &Node, database: &str, table: &str) -> Result<String> {
     let sql = format!("SELECT t::text FROM {table} AS t ORDER BY t::text COLLATE \"C\"");
     let text = |node: &Node| -> Result<Vec<String>> {
         let rows = node.rows(database, &sql)?;

@@ -10,6 +10,7 @@ mod failover;
 mod forwarding;
 mod http;
 pub(crate) mod membership;
+mod oracle;
 mod quarantine;
 mod replication;
 mod resilience;
@@ -30,6 +31,7 @@ const SUBJECTS: &[&[&[Scenario]]] = &[
     forwarding::FAMILIES,
     membership::FAMILIES,
     http::FAMILIES,
+    oracle::FAMILIES,
     quarantine::FAMILIES,
     replication::FAMILIES,
     resilience::FAMILIES,
@@ -56,7 +58,7 @@ pub(crate) fn all() -> Vec<Scenario> {
 pub(crate) fn first_of_each() -> Vec<Scenario> {
     families()
         .filter_map(|family| family.first())
-        .filter(|scenario| !["many_tables", "backlog"].contains(&scenario.name))
+        .filter(|scenario| !["many_tables", "backlog", "postgresql_suite"].contains(&scenario.name))
         .filter(|scenario| !scenario.needs.contains(&Need::Packages))
         .filter(|scenario| !scenario.needs.contains(&Need::Python))
         .copied()

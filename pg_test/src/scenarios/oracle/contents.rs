@@ -1,0 +1,141 @@
+//! The contents of a database, in a form that can be compared between servers: object definitions and row checksums.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::Result;
+use testkit::command;
+
+use crate::harness::node::Node;
+use crate::harness::sql::{self, Session};
+
+/// A text for each object, by the object's name.
+pub(super) type Contents = BTreeMap<String, String>;
+
+/// The names that only one side has, or whose texts differ.
+pub(super) fn differing<'a>(left: &'a Contents, right: &'a Contents) -> BTreeSet<&'a String> {
+    let names = left.keys().chain(right.keys());
+    names.filter(|name| left.get(*name) != right.get(*name)).collect()
+}
+
+/// The definitions of the roles, the database and its objects. Publications and subscriptions are each node's own.
+pub(super) fn definitions(node: &Node, database: &str) -> Result<Contents> {
+    let options = [
+        "--schema-only",
+        "--create",
+        "--no-publications",
+        "--no-subscriptions",
+    ];
+    let mut all = split_dump(&command::run(node.client("pg_dump").args(options).arg(database))?);
+    let roles = "SELECT 'role ' || quote_ident(rolname),
+                        concat_ws(' ', to_jsonb(r) - 'oid',
+                            ARRAY(SELECT (roleid::regrole, admin_option)::text FROM pg_auth_members
+                                   WHERE member = r.oid ORDER BY 1),
+                            (SELECT setconfig FROM pg_db_role_setting WHERE setrole = r.oid AND setdatabase = 0))
+                   FROM pg_authid r";
+    all.extend(pairs(&mut node.session(database)?, roles)?);
+    Ok(all)
+}
+
+/// Splits the output of pg_dump at the comments that name its entries.
+fn split_dump(dump: &str) -> Contents {
+    let mut all = Contents::new();
+    let mut name = "";
+    for line in dump.lines() {
+        if let Some(header) = line.strip_prefix("-- Name: ") {
+            name = header.split("; Owner: ").next().unwrap_or(header);
+        }
+        // `\restrict` has a random key. A `SET` belongs to the next entry, whose header has the tablespace too.
+        let is_noise = ["\\restrict ", "\\unrestrict ", "SET default_tablespace "]
+            .iter()
+            .any(|start| line.starts_with(start));
+        let is_frame = ["", "--", "-- PostgreSQL database dump complete"].contains(&line);
+        if !is_noise && !is_frame {
+            let text = all.entry(name.to_owned()).or_default();
+            text.push_str(line);
+            text.push('\n');
+        }
+    }
+    all
+}
+
+fn pairs(session: &mut Session, query: &str) -> Result<Contents> {
+    let rows = session.rows(query)?.into_iter();
+    Ok(rows
+        .map(|row| {
+            let mut cells = row.into_iter().map(Option::unwrap_or_default);
+            (cells.next().unwrap_or_default(), cells.next().unwrap_or_default())
+        })
+        .collect())
+}
+
+/// The tables and materialized views whose rows must be equal, each with a text that changes when its rows do. The
+/// text lags behind sessions that are still connected. The rows of an unlogged table are each node's own.
+pub(super) fn change_marks(node: &Node, database: &str) -> Result<Contents> {
+    pairs(
+        &mut node.session(database)?,
+        "SELECT format('%I.%I', n.nspname, c.relname),
+                concat_ws(' ', c.relfilenode, c.xmin, pg_relation_size(c.oid), pg_stat_get_tuples_inserted(c.oid),
+                          pg_stat_get_tuples_updated(c.oid), pg_stat_get_tuples_deleted(c.oid))
+           FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+          WHERE c.relkind IN ('r', 'm') AND c.relpersistence = 'p' AND c.relispopulated
+            AND n.nspname NOT IN ('pg_catalog', 'information_schema', 'ha')",
+    )
+}
+
+/// A subquery that has a table's own rows, without those of its children, and all its columns whatever their names.
+pub(super) fn own_rows(table: &str) -> String {
+    format!("(SELECT ROW(own_row.*) FROM ONLY {table} AS own_row)")
+}
+
+/// The row count and a checksum of each table. A table that cannot be read has the error instead.
+pub(super) fn checksums<'a>(
+    node: &Node,
+    database: &str,
+    tables: impl IntoIterator<Item = &'a String>,
+) -> Result<Contents> {
+    let mut session = node.session(database)?;
+    session.exec("SET jit = off; SET max_parallel_workers_per_gather = 0")?;
+    let mut all = Contents::new();
+    for table in tables {
+        let query = format!(
+            "SELECT count(*) || ' rows, checksum ' || coalesce(sum(hashtextextended(t::text, 0)), 0) FROM {} AS t",
+            own_rows(table)
+        );
+        let checksum = match session.text(&query) {
+            Ok(checksum) => checksum,
+            Err(error) => sql::server_error(&error).ok_or(error)?.message,
+        };
+        all.insert(table.clone(), checksum);
+    }
+    Ok(all)
+}
+
+/// The owner, privileges and a checksum of each large object.
+pub(super) fn large_objects(node: &Node, database: &str) -> Result<Contents> {
+    pairs(
+        &mut node.session(database)?,
+        "SELECT 'large object ' || m.oid, concat_ws(' ', lomowner::regrole, lomacl, obj_description(m.oid, 'pg_largeobject'),
+                (SELECT sum(hashtext(pageno || data::text)) FROM pg_largeobject WHERE loid = m.oid))
+           FROM pg_largeobject_metadata m",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dumps_differ_only_in_the_entries_that_differ() {
+        let entry = |name: &str, owner: &str| {
+            format!(
+                "--\n-- Name: {name}; Type: TABLE; Schema: s; Owner: {owner}\n--\n\nCREATE TABLE {name} ();\n"
+            )
+        };
+        let left = split_dump(&format!("\\restrict x\n{}{}", entry("a", "u"), entry("b", "u")));
+        let right = split_dump(&format!("\\restrict y\n{}{}", entry("b", "v"), entry("a", "u")));
+        assert_eq!(
+            Vec::from_iter(differing(&left, &right)),
+            ["b; Type: TABLE; Schema: s"]
+        );
+    }
+}

@@ -1,0 +1,11 @@
+//! A plain PostgreSQL server as the oracle: a cluster gives the same results, or refuses the statement.
+
+mod contents;
+mod pair;
+mod refusals;
+mod suite;
+
+use crate::runner::scenario::Scenario;
+
+/// In starting order: list long families first.
+pub(super) const FAMILIES: &[&[Scenario]] = &[suite::SCENARIOS];

@@ -1,0 +1,284 @@
+//! Guards against statements that nobody here has thought of: runs PostgreSQL's own regression suite on one node of
+//! a pair, file by file, and on a plain server.
+//!
+//! `PG_HA_SUITE_FILES="matview rules"` runs only these files, after those that they depend on.
+
+mod source;
+mod transcript;
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+
+use super::pair::{DATABASE, Finding, Pair, Tables};
+use super::refusals;
+use crate::harness::node::Node;
+use crate::harness::wait::{self, Probe, TIMEOUT};
+use crate::runner::scenario::{Need, Scenario, Stage};
+
+pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "postgresql_suite",
+    "a statement of PostgreSQL's regression suite stops a stream, leaves the nodes different or has another result",
+    suite,
+)
+.needs(&[Need::Debian, Need::Compiler])
+.weight(2)
+.full_only()];
+
+/// The files print ids, which equal a plain server's only if they are not interleaved.
+const SETTINGS: &[(&str, &str)] = &[("max_prepared_transactions", "10"), ("ha.sequence_stride", "1")];
+
+/// The report and the transcripts, below the working directory.
+const LOGS: &str = "target/logs/postgresql_suite";
+
+fn suite(stage: &Stage) -> Result<()> {
+    let source = source::directory(stage.install.major)?;
+    let schedule = fs::read_to_string(source.join("parallel_schedule"))?;
+    let wanted = std::env::var("PG_HA_SUITE_FILES").unwrap_or_default();
+    let files = select(&schedule, &wanted)?;
+    let mut run = Run::start(stage, source)?;
+    let report_path = run.logs.join("report.txt");
+    let (mut report, mut failed) = (String::new(), Vec::new());
+    for (index, file) in files.iter().enumerate() {
+        let started = Instant::now();
+        let tables = if index + 1 == files.len() {
+            Tables::All
+        } else {
+            Tables::Changed
+        };
+        let mut findings = Vec::new();
+        let outcome = run.file(file, tables, &mut findings);
+        findings.splice(..0, run.pair.take_findings());
+        let verdict = if findings.is_empty() && outcome.is_ok() {
+            "ok"
+        } else {
+            "FAILED"
+        };
+        writeln!(
+            report,
+            "== {verdict} {file} {:.1}s",
+            started.elapsed().as_secs_f64()
+        )?;
+        for finding in &findings {
+            writeln!(report, "{finding}")?;
+        }
+        fs::write(&report_path, &report)?;
+        outcome.with_context(|| format!("the run ended in {file}; see {}", report_path.display()))?;
+        if !findings.is_empty() {
+            let kinds: BTreeSet<&str> = findings.iter().map(|finding| finding.kind).collect();
+            failed.push(format!("{file}: {}", Vec::from_iter(kinds).join(", ")));
+        }
+    }
+    ensure!(
+        failed.is_empty(),
+        "{} of {} files failed; see {}\n{}",
+        failed.len(),
+        files.len(),
+        report_path.display(),
+        failed.join("\n")
+    );
+    stage.measured(format!(
+        "{} files, {} statements refused",
+        files.len(),
+        run.refused
+    ));
+    refusals::check_manual()
+}
+
+/// The files of the schedule in its order: all, or the wanted ones and those that they depend on.
+fn select<'a>(schedule: &'a str, wanted: &'a str) -> Result<Vec<&'a str>> {
+    let groups = schedule.lines().filter_map(|line| line.strip_prefix("test:"));
+    let mut files: Vec<&str> = groups.flat_map(str::split_whitespace).collect();
+    let words = |text: &'a str| text.split([' ', ',']).filter(|word| !word.is_empty());
+    let mut needed: BTreeSet<&str> = words(wanted).collect();
+    if needed.is_empty() {
+        return Ok(files);
+    }
+    for name in &needed {
+        ensure!(files.contains(name), "the suite has no file {name}");
+    }
+    needed.insert("test_setup");
+    for file in files.iter().rev() {
+        let comment = format!("# {file} depends on ");
+        if needed.contains(file) {
+            let lists = schedule.lines().filter_map(|line| line.strip_prefix(&comment));
+            needed.extend(lists.flat_map(words));
+        }
+    }
+    files.retain(|file| needed.contains(file));
+    Ok(files)
+}
+
+struct Run {
+    pair: Pair,
+    source: PathBuf,
+    /// The servers' directory for the files that the suite writes, and for the plain server's scripts.
+    scratch: PathBuf,
+    logs: PathBuf,
+    refused: usize,
+}
+
+impl Run {
+    fn start(stage: &Stage, source: PathBuf) -> Result<Self> {
+        let pair = Pair::start(stage, SETTINGS)?;
+        pair.cluster
+            .node(1)?
+            .exec(DATABASE, "SELECT ha.replicate_large_objects()")?;
+        // Tablespaces are each server's own, so an administrator creates the suite's on the other node.
+        let mut session = pair.cluster.node(2)?.session(DATABASE)?;
+        session.exec("SET allow_in_place_tablespaces = on")?;
+        session.exec("CREATE TABLESPACE regress_tblspace LOCATION ''")?;
+        let scratch = stage.install.base.join(stage.name).join("scratch");
+        stage.install.private_directory(&scratch)?;
+        stage.install.private_directory(&scratch.join("results"))?;
+        let logs = std::path::absolute(LOGS)?;
+        if logs.exists() {
+            fs::remove_dir_all(&logs)?;
+        }
+        fs::create_dir_all(&logs)?;
+        Ok(Self {
+            pair,
+            source,
+            scratch,
+            logs,
+            refused: 0,
+        })
+    }
+
+    /// Runs a file on the cluster and then on the plain server. An error means that the run cannot go on.
+    fn file(&mut self, name: &str, tables: Tables, findings: &mut Vec<Finding>) -> Result<()> {
+        let (cluster, plain) = (Arc::clone(&self.pair.cluster), Arc::clone(&self.pair.plain));
+        let (scripts, script_name) = (self.source.join("sql"), format!("{name}.sql"));
+        let script = fs::read(scripts.join(&script_name))?;
+        let paths = ["plain", "cluster"].map(|side| self.logs.join(format!("{name}.{side}")));
+
+        let found = self.psql(cluster.node(1)?, &scripts, name, &paths[1])?;
+        let refused = transcript::refusals(&found);
+        self.refused += refused.len();
+        fs::write(
+            self.scratch.join(&script_name),
+            transcript::with_failures(&script, &refused),
+        )?;
+        let expected = self.psql(plain.node(1)?, &self.scratch.clone(), name, &paths[0])?;
+
+        let script = String::from_utf8_lossy(&script);
+        let mut listing = String::new();
+        for refusal in &refused {
+            let statement = script.lines().nth(refusal.line - 1).unwrap_or_default();
+            let text = format!("{script_name}:{}: {}\n{statement}", refusal.line, refusal.message);
+            writeln!(listing, "{text}")?;
+            if !refusals::is_listed(&refusal.message) {
+                findings.push(Finding {
+                    kind: "refusal not listed",
+                    text,
+                });
+            }
+        }
+        if !listing.is_empty() {
+            fs::write(self.logs.join(format!("{name}.refused")), listing)?;
+        }
+        let normal = [expected, found].map(|text| transcript::normalize(&text, &script, &refused));
+        if normal[0] == normal[1] {
+            paths.iter().try_for_each(fs::remove_file)?;
+        } else {
+            for (path, text) in paths.iter().zip(&normal) {
+                fs::write(path, text)?;
+            }
+            findings.push(Finding {
+                kind: "output differs",
+                text: difference(&paths)?,
+            });
+        }
+        self.pair.compare(tables)
+    }
+
+    /// Runs a file in the environment that pg_regress gives it, and returns the transcript.
+    fn psql(&mut self, node: &Node, directory: &Path, name: &str, transcript: &Path) -> Result<String> {
+        let output = File::create(transcript)?;
+        let mut child = node
+            .client("psql")
+            .args([
+                "-X",
+                "-a",
+                "-q",
+                "-v",
+                "HIDE_TABLEAM=on",
+                "-v",
+                "HIDE_TOAST_COMPRESSION=on",
+            ])
+            .args(["-d", DATABASE, "-f", &format!("{name}.sql")])
+            .envs([
+                ("LC_ALL", "C"),
+                ("PGAPPNAME", &format!("pg_regress/{name}")),
+                ("PGTZ", "America/Los_Angeles"),
+                ("PGDATESTYLE", "Postgres, MDY"),
+                ("PGOPTIONS", "-c intervalstyle=postgres_verbose"),
+                ("PG_DLSUFFIX", ".so"),
+            ])
+            .env("PG_ABS_SRCDIR", &self.source)
+            .env("PG_LIBDIR", &self.source)
+            .env("PG_ABS_BUILDDIR", &self.scratch)
+            .current_dir(directory)
+            .stdout(output.try_clone()?)
+            .stderr(output)
+            .spawn()?;
+        let mut polls = 0;
+        let ended = wait::until(&format!("psql has run {name}"), 5 * TIMEOUT, || {
+            polls += 1;
+            // DDL waits for the other node, so a stopped stream would hold up the rest of the file.
+            if polls % 10 == 0 {
+                self.pair.unblock(2)?;
+            }
+            Ok(Probe::when(child.try_wait()?.is_some(), "it still runs"))
+        });
+        if ended.is_err() {
+            child.kill()?;
+        }
+        child.wait()?;
+        ended?;
+        // A backend drops its temporary objects and reports its statistics as it exits.
+        let left =
+            "SELECT count(*) FROM pg_stat_get_activity(NULL) WHERE application_name LIKE 'pg_regress/%'";
+        wait::until("the sessions of psql have ended", TIMEOUT, || {
+            Ok(Probe::when(node.number("postgres", left)? == 0, "some remain"))
+        })?;
+        Ok(String::from_utf8_lossy(&fs::read(transcript)?).into_owned())
+    }
+}
+
+/// The start of the difference between two files.
+fn difference(paths: &[PathBuf; 2]) -> Result<String> {
+    const SHOWN: usize = 60;
+    let output = Command::new("diff")
+        .args(["--text", "--unified"])
+        .args(paths)
+        .output()?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let mut lines: Vec<&str> = text.lines().collect();
+    let more = format!("… and {} more lines", lines.len().saturating_sub(SHOWN));
+    if lines.len() > SHOWN {
+        lines.truncate(SHOWN);
+        lines.push(&more);
+    }
+    Ok(lines.join("\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chosen_files_run_after_those_that_they_depend_on() {
+        let schedule =
+            "test: test_setup\ntest: a b c\n# d depends on a, b\ntest: d\n# e depends on d\ntest: e f";
+        assert_eq!(select(schedule, "e").unwrap(), ["test_setup", "a", "b", "d", "e"]);
+        assert_eq!(select(schedule, "").unwrap().len(), 7);
+        assert!(select(schedule, "g").is_err());
+    }
+}

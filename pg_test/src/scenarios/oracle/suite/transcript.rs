@@ -1,0 +1,115 @@
+//! The transcript of a file: the output of `psql --echo-all --file`, whose messages name the line of their statement.
+//!
+//! A refused statement changes the results of many after it. So the plain server gets a copy of the file in which
+//! just those statements fail, and the two transcripts must then be equal but for these errors.
+
+use crate::scenarios::oracle::refusals::PREFIX;
+
+/// An empty identifier is a syntax error wherever it stands.
+const POISON: &str = " \"\" /* refused */";
+/// A commit that fails has ended its transaction, unlike a syntax error.
+const POISON_AT_COMMIT: &str = " \"\" /* refused */; ROLLBACK";
+
+/// A statement that the cluster has refused.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Refusal {
+    /// The line on which it ends, from 1.
+    pub(super) line: usize,
+    pub(super) message: String,
+}
+
+/// The line number and the text of a message such as `psql:x.sql:12: ERROR:  …`.
+fn message(line: &str) -> Option<(usize, &str)> {
+    let (_, rest) = line.strip_prefix("psql:")?.split_once(':')?;
+    let (number, text) = rest.split_once(": ")?;
+    Some((number.parse().ok()?, text))
+}
+
+pub(super) fn refusals(transcript: &str) -> Vec<Refusal> {
+    let refusal = |(line, text): (usize, &str)| {
+        let message = text.strip_prefix("ERROR:  ")?.to_owned();
+        message.starts_with(PREFIX).then_some(Refusal { line, message })
+    };
+    transcript
+        .lines()
+        .filter_map(message)
+        .filter_map(refusal)
+        .collect()
+}
+
+/// The file in which the refused statements fail on any server. Some files are not in UTF-8.
+pub(super) fn with_failures(script: &[u8], refusals: &[Refusal]) -> Vec<u8> {
+    let mut edited = Vec::new();
+    for (number, line) in (1..).zip(script.split_inclusive(|byte| *byte == b'\n')) {
+        let is_refused = refusals.iter().any(|refusal| refusal.line == number);
+        match std::str::from_utf8(line) {
+            Ok(line) if is_refused => edited.extend(poisoned(line).bytes()),
+            _ => edited.extend(line),
+        }
+    }
+    edited
+}
+
+fn poisoned(line: &str) -> String {
+    let ends_line = |at: &usize| {
+        let rest = line[at + 1..].trim();
+        rest.is_empty() || rest.starts_with("--") || rest.starts_with("/*")
+    };
+    let Some(at) = line.match_indices(';').map(|(at, _)| at).find(ends_line) else {
+        return line.to_owned();
+    };
+    let statement = line.trim_start().to_uppercase();
+    let commits = ["COMMIT", "END;", "PREPARE TRANSACTION"]
+        .iter()
+        .any(|start| statement.starts_with(start));
+    let poison = if commits { POISON_AT_COMMIT } else { POISON };
+    format!("{}{poison}{}", &line[..at], &line[at..])
+}
+
+/// Reduces all that the refused statements have printed to one line each.
+pub(super) fn normalize(transcript: &str, script: &str, refusals: &[Refusal]) -> String {
+    let transcript = transcript.replace(POISON_AT_COMMIT, "").replace(POISON, "");
+    let mut normal = String::new();
+    let mut lines = transcript.lines().peekable();
+    while let Some(line) = lines.next() {
+        match message(line) {
+            Some((number, _)) if refusals.iter().any(|refusal| refusal.line == number) => {
+                normal.push_str("(refused)");
+                // The messages end where psql echoes the next line of the file.
+                let next = script.lines().skip(number).find(|line| !line.is_empty());
+                while lines.next_if(|line| Some(*line) != next).is_some() {}
+            }
+            _ => normal.push_str(line),
+        }
+        normal.push('\n');
+    }
+    normal
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SCRIPT: &str = "DROP\n t; -- a; b\n\nSELECT 1;\n";
+    const CLUSTER: &str =
+        "DROP\n t; -- a; b\npsql:x.sql:2: ERROR:  cannot replicate it\nHINT:  No.\nSELECT 1;\n1\n";
+
+    #[test]
+    fn a_refused_statement_fails_on_the_plain_server_too() {
+        let edited = with_failures(SCRIPT.as_bytes(), &refusals(CLUSTER));
+        assert_eq!(
+            edited,
+            format!("DROP\n t{POISON}; -- a; b\n\nSELECT 1;\n").as_bytes()
+        );
+        assert_eq!(poisoned("commit;\n"), format!("commit{POISON_AT_COMMIT};\n"));
+    }
+
+    #[test]
+    fn only_the_messages_of_refused_statements_are_left_out() {
+        let normal = |transcript: &str| normalize(transcript, SCRIPT, &refusals(CLUSTER));
+        let plain =
+            format!("DROP\n t{POISON}; -- a; b\npsql:x.sql:2: ERROR:  syntax\nLINE 2: t\n  ^\nSELECT 1;\n");
+        assert_eq!(normal(CLUSTER), normal(&format!("{plain}1\n")));
+        assert_ne!(normal(CLUSTER), normal(&format!("{plain}2\n")));
+    }
+}
