@@ -235,8 +235,20 @@ pub(crate) fn has_binary_form(type_oid: pg_sys::Oid) -> bool {
         }
         let form: *const pg_sys::FormData_pg_type = pg_sys::GETSTRUCT(tuple).cast();
         let both = (*form).typsend != pg_sys::InvalidOid && (*form).typreceive != pg_sys::InvalidOid;
+        let is_composite = (*form).typtype as u8 == pg_sys::TYPTYPE_COMPOSITE;
         pg_sys::ReleaseSysCache(tuple);
-        both
+        // The functions of arrays and of the catalogs' row types call those of their parts, which may have none.
+        let element = pg_sys::get_element_type(type_oid);
+        both && !is_composite && (element == pg_sys::InvalidOid || has_binary_form(element))
+    }
+}
+
+/// The type whose functions read the values of a type. A copy of a catalog can have columns of `pg_node_tree`, which
+/// is stored and written as text, and which refuses all input.
+pub(crate) fn read_as(type_oid: pg_sys::Oid) -> pg_sys::Oid {
+    match type_oid {
+        pg_sys::PG_NODE_TREEOID => pg_sys::TEXTOID,
+        other => other,
     }
 }
 
@@ -247,10 +259,7 @@ fn has_incomplete_receive(type_oid: pg_sys::Oid) -> bool {
         type_oid,
         pg_sys::INT2VECTOROID
             | pg_sys::OIDVECTOROID
-            | pg_sys::INT2VECTORARRAYOID
-            | pg_sys::OIDVECTORARRAYOID
             | pg_sys::TSQUERYOID
-            | pg_sys::TSQUERYARRAYOID
     )
 }
 

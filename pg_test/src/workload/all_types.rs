@@ -279,6 +279,7 @@ const SAMPLES: &[Sample] = &[
         NO_KEY,
         &["postgres=arwdDxt/postgres", "=r/postgres"],
     ),
+    sample("aclitems", "aclitem[]", NO_KEY, &["{postgres=r/postgres,NULL}"]),
     sample("int2vector", "int2vector", NO_KEY, &["", "1 -2 3"]),
     sample("oidvector", "oidvector", KEY, &["", "1 2 3"]),
     // Numbers of objects, which differ from server to server; their names do not.

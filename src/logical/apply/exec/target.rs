@@ -441,7 +441,7 @@ impl LocalColumn {
         let (mut input, mut io_param) = (pg_sys::InvalidOid, pg_sys::InvalidOid);
         // SAFETY: look-ups of an existing type; function descriptions live in the target's memory.
         unsafe {
-            pg_sys::getTypeInputInfo(local_type, &mut input, &mut io_param);
+            pg_sys::getTypeInputInfo(datum::read_as(local_type), &mut input, &mut io_param);
             let input_call = function(input, memory);
             let (mut local_output, mut varlena) = (pg_sys::InvalidOid, false);
             pg_sys::getTypeOutputInfo(local_type, &mut local_output, &mut varlena);
@@ -452,7 +452,7 @@ impl LocalColumn {
             let binary = datum::has_binary_form(remote.type_oid);
             let receive_call = |memory| {
                 let (mut receive, mut io_param) = (pg_sys::InvalidOid, pg_sys::InvalidOid);
-                pg_sys::getTypeBinaryInputInfo(remote.type_oid, &mut receive, &mut io_param);
+                pg_sys::getTypeBinaryInputInfo(datum::read_as(remote.type_oid), &mut receive, &mut io_param);
                 (function(receive, memory), io_param)
             };
             let remote_plain = Plain::of(remote.type_oid);
