@@ -2,6 +2,7 @@
 
 pub(crate) mod cluster;
 pub(crate) mod compare;
+pub(crate) mod contents;
 pub(crate) mod group;
 pub(crate) mod http;
 pub(crate) mod install;

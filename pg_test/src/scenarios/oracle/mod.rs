@@ -1,6 +1,6 @@
 //! A plain PostgreSQL server as the oracle: a cluster gives the same results, or refuses the statement.
 
-mod contents;
+mod migrations;
 mod pair;
 mod refusals;
 mod suite;
@@ -8,4 +8,4 @@ mod suite;
 use crate::runner::scenario::Scenario;
 
 /// In starting order: list long families first.
-pub(super) const FAMILIES: &[&[Scenario]] = &[suite::SCENARIOS];
+pub(super) const FAMILIES: &[&[Scenario]] = &[suite::SCENARIOS, migrations::SCENARIOS];

@@ -6,9 +6,9 @@ use std::thread;
 
 use anyhow::{Result, anyhow};
 
-use super::contents::{self, Contents, differing};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare::differing_rows;
+use crate::harness::contents::{self, Contents, differing};
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::template;
@@ -82,6 +82,12 @@ impl Pair {
         })
     }
 
+    /// Lets the servers stop.
+    pub(super) fn release(&self, stage: &Stage) {
+        stage.release(&self.cluster);
+        stage.release(&self.plain);
+    }
+
     /// The findings since the last call.
     pub(super) fn take_findings(&mut self) -> Vec<Finding> {
         std::mem::take(&mut self.findings)
@@ -95,23 +101,24 @@ impl Pair {
         is_new
     }
 
-    /// Reports a stream to this node that has stopped, and skips the transaction so that the run can go on.
-    pub(super) fn unblock(&mut self, number: usize) -> Result<()> {
+    /// Reports a stream to this node that has stopped, and skips the transaction so that the run can go on. Returns
+    /// false if that is not possible.
+    pub(super) fn unblock(&mut self, number: usize) -> Result<bool> {
         let cluster = Arc::clone(&self.cluster);
         let node = cluster.node(number)?;
         let stopped = "SELECT last_error, substring(last_error FROM 'SELECT ha.sub_skip_lsn[^)]*[)]')
-                         FROM ha.status_subscriptions WHERE status = 'failed'";
-        for row in node.rows(DATABASE, stopped)? {
-            let [Some(error), skip] = row.as_slice() else {
-                continue;
-            };
-            let subject = skip.as_ref().unwrap_or(error);
-            self.report("stream stopped", subject, || format!("{}: {error}", node.name));
-            if let Some(skip) = skip {
-                node.exec(DATABASE, skip)?;
-            }
+                         FROM ha.status_subscriptions
+                        WHERE status = 'failed' OR status = 'down' AND last_error LIKE '%output plugin%'";
+        let rows = node.rows(DATABASE, stopped)?;
+        let Some([Some(error), skip]) = rows.first().map(Vec::as_slice) else {
+            return Ok(true);
+        };
+        let subject = skip.as_ref().unwrap_or(error);
+        self.report("stream stopped", subject, || format!("{}: {error}", node.name));
+        match skip {
+            Some(skip) => node.exec(DATABASE, skip).map(|()| true),
+            None => Ok(false),
         }
-        Ok(())
     }
 
     /// Waits until `to` has applied all that `from` has committed.
@@ -124,12 +131,14 @@ impl Pair {
         let arrived = format!("SELECT ha.wait_for_sync_event('n{from}', '{lsn}', '200 ms')");
         wait::until(&format!("n{to} has caught up with n{from}"), 3 * TIMEOUT, || {
             if node.text(DATABASE, &arrived)? == "t" {
-                return Ok(Probe::Ready(()));
+                return Ok(Probe::Ready(Ok(())));
             }
-            self.unblock(to)?;
+            if !self.unblock(to)? {
+                return Ok(Probe::Ready(Err(anyhow!("the stream to n{to} cannot go on"))));
+            }
             let status = "SELECT status, current_action, last_error FROM ha.status_subscriptions";
             Ok(Probe::NotYet(sql::show(&node.rows(DATABASE, status)?)))
-        })
+        })?
     }
 
     /// Waits for both streams, and reports what is new: crashes, quarantined changes, conflicts and differences.
@@ -156,8 +165,8 @@ impl Pair {
         self.compare_rows(tables)
     }
 
-    /// The nodes write in turn, so each conflict is a change that has not found its row.
-    fn check_records(&mut self, node: &Node) -> Result<()> {
+    /// Reports a node's crashes, quarantine and conflicts. The nodes write in turn, so each conflict is a change that has not found its row.
+    pub(super) fn check_records(&mut self, node: &Node) -> Result<()> {
         let log = node.log_since(0)?;
         for line in log
             .lines()

@@ -5,7 +5,7 @@ use anyhow::{Result, ensure};
 /// The start of every refusal's message.
 pub(super) const PREFIX: &str = "cannot replicate ";
 
-/// Words of the message, and the words by which the manual's list of refused statements states the same.
+/// Words of the message, and the words by which the manual states the same.
 const LISTED: &[(&str, &str)] = &[
     ("EXPLAIN ANALYZE", "`EXPLAIN ANALYZE`"),
     ("temporary", "temporary"),
@@ -16,20 +16,43 @@ const LISTED: &[(&str, &str)] = &[
     ("a prepared transaction", "`PREPARE TRANSACTION`"),
 ];
 
+/// Errors of PostgreSQL that count as refusals: words of the statement, of the message and of the manual.
+const OTHER_ERRORS: &[(&str, &str, &str)] = &[
+    (
+        "CREATE RULE",
+        "to a view because it has triggers",
+        "`CREATE RULE \"_RETURN\"`",
+    ),
+    (
+        "UNIQUE INDEX CONCURRENTLY",
+        "could not create unique index",
+        "no invalid index",
+    ),
+];
+
 const MANUAL: &str = include_str!("../../../../docs/reference/ddl.md");
 
-/// Whether an error message is a refusal from the list.
-pub(super) fn is_listed(message: &str) -> bool {
+/// Whether an error is a refusal, from the list or not.
+pub(super) fn is_refusal(statement: &str, message: &str) -> bool {
+    message.starts_with(PREFIX) || is_listed(statement, message)
+}
+
+/// Whether an error is a refusal from the list.
+pub(super) fn is_listed(statement: &str, message: &str) -> bool {
+    let is_other = |(of_statement, of_message, _): &(&str, &str, &str)| {
+        statement.to_uppercase().contains(of_statement) && message.contains(of_message)
+    };
     message.starts_with(PREFIX) && LISTED.iter().any(|(words, _)| message.contains(words))
+        || OTHER_ERRORS.iter().any(is_other)
 }
 
 /// Fails unless the manual states each refusal of the list.
 pub(super) fn check_manual() -> Result<()> {
-    let (_, section) = MANUAL.split_once("## Refused statements").unwrap_or_default();
-    for (_, words) in LISTED {
+    let others = OTHER_ERRORS.iter().map(|(.., words)| words);
+    for words in LISTED.iter().map(|(_, words)| words).chain(others) {
         ensure!(
-            section.contains(words),
-            "docs/reference/ddl.md does not list {words} among the refused statements"
+            MANUAL.contains(words),
+            "docs/reference/ddl.md does not mention {words}"
         );
     }
     Ok(())

@@ -14,11 +14,15 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Instant;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 
+use self::transcript::Refusal;
 use super::pair::{DATABASE, Finding, Pair, Tables};
 use super::refusals;
+use crate::harness::cleanup;
+use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
+use crate::harness::template;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
@@ -34,15 +38,28 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
 /// The files print ids, which equal a plain server's only if they are not interleaved.
 const SETTINGS: &[(&str, &str)] = &[("max_prepared_transactions", "10"), ("ha.sequence_stride", "1")];
 
+/// These files list whatever in the catalogs is unlike PostgreSQL's built-in objects, and so list any extension's. Their
+/// oracle is a server on which the extension is created, but which is no node.
+const CATALOG_FILES: &[&str] = &["type_sanity", "opr_sanity"];
+
 /// The report and the transcripts, below the working directory.
 const LOGS: &str = "target/logs/postgresql_suite";
+
+/// How often a run goes on with new servers after a stream has stopped for good.
+const MAX_RESTARTS: usize = 5;
 
 fn suite(stage: &Stage) -> Result<()> {
     let source = source::directory(stage.install.major)?;
     let schedule = fs::read_to_string(source.join("parallel_schedule"))?;
     let wanted = std::env::var("PG_HA_SUITE_FILES").unwrap_or_default();
     let files = select(&schedule, &wanted)?;
-    let mut run = Run::start(stage, source)?;
+    let logs = std::path::absolute(LOGS)?;
+    if logs.exists() {
+        fs::remove_dir_all(&logs)?;
+    }
+    fs::create_dir_all(&logs)?;
+    let mut run = Run::start(stage, &source, &logs)?;
+    let mut restarts = 0;
     let report_path = run.logs.join("report.txt");
     let (mut report, mut failed) = (String::new(), Vec::new());
     for (index, file) in files.iter().enumerate() {
@@ -55,11 +72,13 @@ fn suite(stage: &Stage) -> Result<()> {
         let mut findings = Vec::new();
         let outcome = run.file(file, tables, &mut findings);
         findings.splice(..0, run.pair.take_findings());
-        let verdict = if findings.is_empty() && outcome.is_ok() {
-            "ok"
-        } else {
-            "FAILED"
-        };
+        if let Err(error) = &outcome {
+            findings.push(Finding {
+                kind: "cluster unusable",
+                text: format!("{error:#}"),
+            });
+        }
+        let verdict = if findings.is_empty() { "ok" } else { "FAILED" };
         writeln!(
             report,
             "== {verdict} {file} {:.1}s",
@@ -69,7 +88,15 @@ fn suite(stage: &Stage) -> Result<()> {
             writeln!(report, "{finding}")?;
         }
         fs::write(&report_path, &report)?;
-        outcome.with_context(|| format!("the run ended in {file}; see {}", report_path.display()))?;
+        if outcome.is_err() && restarts < MAX_RESTARTS && !cleanup::interrupted() {
+            restarts += 1;
+            run.pair.release(stage);
+            stage.release(&run.standalone);
+            run = Run::start(stage, &source, &logs)?;
+            run.file("test_setup", Tables::Changed, &mut Vec::new())?;
+        } else {
+            outcome.with_context(|| format!("the run ended in {file}; see {}", report_path.display()))?;
+        }
         if !findings.is_empty() {
             let kinds: BTreeSet<&str> = findings.iter().map(|finding| finding.kind).collect();
             failed.push(format!("{file}: {}", Vec::from_iter(kinds).join(", ")));
@@ -117,6 +144,8 @@ fn select<'a>(schedule: &'a str, wanted: &'a str) -> Result<Vec<&'a str>> {
 
 struct Run {
     pair: Pair,
+    /// The server for [`CATALOG_FILES`].
+    standalone: Arc<Cluster>,
     source: PathBuf,
     /// The servers' directory for the files that the suite writes, and for the plain server's scripts.
     scratch: PathBuf,
@@ -125,7 +154,7 @@ struct Run {
 }
 
 impl Run {
-    fn start(stage: &Stage, source: PathBuf) -> Result<Self> {
+    fn start(stage: &Stage, source: &Path, logs: &Path) -> Result<Self> {
         let pair = Pair::start(stage, SETTINGS)?;
         pair.cluster
             .node(1)?
@@ -134,24 +163,22 @@ impl Run {
         let mut session = pair.cluster.node(2)?.session(DATABASE)?;
         session.exec("SET allow_in_place_tablespaces = on")?;
         session.exec("CREATE TABLESPACE regress_tblspace LOCATION ''")?;
+        let standalone = stage.cluster(Plan::nodes(1))?;
+        template::use_ready_database(standalone.node(1)?, DATABASE)?;
         let scratch = stage.install.base.join(stage.name).join("scratch");
         stage.install.private_directory(&scratch)?;
         stage.install.private_directory(&scratch.join("results"))?;
-        let logs = std::path::absolute(LOGS)?;
-        if logs.exists() {
-            fs::remove_dir_all(&logs)?;
-        }
-        fs::create_dir_all(&logs)?;
         Ok(Self {
             pair,
-            source,
+            standalone,
+            source: source.to_owned(),
             scratch,
-            logs,
+            logs: logs.to_owned(),
             refused: 0,
         })
     }
 
-    /// Runs a file on the cluster and then on the plain server. An error means that the run cannot go on.
+    /// Runs a file on the cluster and then on the plain server. An error means that these servers cannot go on.
     fn file(&mut self, name: &str, tables: Tables, findings: &mut Vec<Finding>) -> Result<()> {
         let (cluster, plain) = (Arc::clone(&self.pair.cluster), Arc::clone(&self.pair.plain));
         let (scripts, script_name) = (self.source.join("sql"), format!("{name}.sql"));
@@ -159,21 +186,33 @@ impl Run {
         let paths = ["plain", "cluster"].map(|side| self.logs.join(format!("{name}.{side}")));
 
         let found = self.psql(cluster.node(1)?, &scripts, name, &paths[1])?;
-        let refused = transcript::refusals(&found);
+        let text = String::from_utf8_lossy(&script);
+        let refused = transcript::refusals(&found, &text);
         self.refused += refused.len();
         fs::write(
             self.scratch.join(&script_name),
             transcript::with_failures(&script, &refused),
         )?;
-        let expected = self.psql(plain.node(1)?, &self.scratch.clone(), name, &paths[0])?;
+        let scratch = self.scratch.clone();
+        let mut expected = self.psql(plain.node(1)?, &scratch, name, &paths[0])?;
+        if name == "test_setup" || CATALOG_FILES.contains(&name) {
+            let standalone = Arc::clone(&self.standalone);
+            let with_extension = self.psql(standalone.node(1)?, &scratch, name, &paths[0])?;
+            if name != "test_setup" {
+                expected = with_extension;
+            }
+        }
 
-        let script = String::from_utf8_lossy(&script);
         let mut listing = String::new();
-        for refusal in &refused {
-            let statement = script.lines().nth(refusal.line - 1).unwrap_or_default();
-            let text = format!("{script_name}:{}: {}\n{statement}", refusal.line, refusal.message);
+        for Refusal {
+            line,
+            statement,
+            message,
+        } in &refused
+        {
+            let text = format!("{script_name}:{line}: {message}\n{statement}");
             writeln!(listing, "{text}")?;
-            if !refusals::is_listed(&refusal.message) {
+            if !refusals::is_listed(statement, message) {
                 findings.push(Finding {
                     kind: "refusal not listed",
                     text,
@@ -183,7 +222,7 @@ impl Run {
         if !listing.is_empty() {
             fs::write(self.logs.join(format!("{name}.refused")), listing)?;
         }
-        let normal = [expected, found].map(|text| transcript::normalize(&text, &script, &refused));
+        let normal = [expected, found].map(|side| transcript::normalize(&side, &text, &refused));
         if normal[0] == normal[1] {
             paths.iter().try_for_each(fs::remove_file)?;
         } else {
@@ -207,11 +246,11 @@ impl Run {
                 "-X",
                 "-a",
                 "-q",
-                "-v",
-                "HIDE_TABLEAM=on",
-                "-v",
-                "HIDE_TOAST_COMPRESSION=on",
+                "-vHIDE_TABLEAM=on",
+                "-vHIDE_TOAST_COMPRESSION=on",
             ])
+            // Without padding and row counts, a row that is left out changes no other line.
+            .args(["--no-align", "--pset=footer=off"])
             .args(["-d", DATABASE, "-f", &format!("{name}.sql")])
             .envs([
                 ("LC_ALL", "C"),
@@ -232,11 +271,15 @@ impl Run {
         let ended = wait::until(&format!("psql has run {name}"), 5 * TIMEOUT, || {
             polls += 1;
             // DDL waits for the other node, so a stopped stream would hold up the rest of the file.
-            if polls % 10 == 0 {
-                self.pair.unblock(2)?;
+            if polls % 10 == 0 && !self.pair.unblock(2)? {
+                return Ok(Probe::Ready(Err(anyhow!("the stream to n2 cannot go on"))));
             }
-            Ok(Probe::when(child.try_wait()?.is_some(), "it still runs"))
-        });
+            Ok(match child.try_wait()? {
+                Some(_) => Probe::Ready(Ok(())),
+                None => Probe::NotYet("it still runs".to_owned()),
+            })
+        })
+        .flatten();
         if ended.is_err() {
             child.kill()?;
         }

@@ -3,18 +3,22 @@
 //! A refused statement changes the results of many after it. So the plain server gets a copy of the file in which
 //! just those statements fail, and the two transcripts must then be equal but for these errors.
 
-use crate::scenarios::oracle::refusals::PREFIX;
+use crate::scenarios::oracle::refusals::is_refusal;
 
 /// An empty identifier is a syntax error wherever it stands.
 const POISON: &str = " \"\" /* refused */";
 /// A commit that fails has ended its transaction, unlike a syntax error.
 const POISON_AT_COMMIT: &str = " \"\" /* refused */; ROLLBACK";
 
+/// Each replicated table has a trigger whose name begins so. Queries on `pg_trigger` return it.
+const OWN_TRIGGER: &str = "ha_remember_delete";
+
 /// A statement that the cluster has refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Refusal {
-    /// The line on which it ends, from 1.
+    /// The line on which it ends, from 1, and that line's text.
     pub(super) line: usize,
+    pub(super) statement: String,
     pub(super) message: String,
 }
 
@@ -25,10 +29,15 @@ fn message(line: &str) -> Option<(usize, &str)> {
     Some((number.parse().ok()?, text))
 }
 
-pub(super) fn refusals(transcript: &str) -> Vec<Refusal> {
+pub(super) fn refusals(transcript: &str, script: &str) -> Vec<Refusal> {
     let refusal = |(line, text): (usize, &str)| {
         let message = text.strip_prefix("ERROR:  ")?.to_owned();
-        message.starts_with(PREFIX).then_some(Refusal { line, message })
+        let statement = script.lines().nth(line.checked_sub(1)?)?.to_owned();
+        is_refusal(&statement, &message).then_some(Refusal {
+            line,
+            statement,
+            message,
+        })
     };
     transcript
         .lines()
@@ -66,7 +75,7 @@ fn poisoned(line: &str) -> String {
     format!("{}{poison}{}", &line[..at], &line[at..])
 }
 
-/// Reduces all that the refused statements have printed to one line each.
+/// Reduces all that the refused statements have printed to one line each, and leaves out pg_ha's own trigger.
 pub(super) fn normalize(transcript: &str, script: &str, refusals: &[Refusal]) -> String {
     let transcript = transcript.replace(POISON_AT_COMMIT, "").replace(POISON, "");
     let mut normal = String::new();
@@ -78,6 +87,10 @@ pub(super) fn normalize(transcript: &str, script: &str, refusals: &[Refusal]) ->
                 // The messages end where psql echoes the next line of the file.
                 let next = script.lines().skip(number).find(|line| !line.is_empty());
                 while lines.next_if(|line| Some(*line) != next).is_some() {}
+            }
+            _ if line.contains(OWN_TRIGGER) => {
+                lines.next_if(|next| line.contains("NOTICE") && next.starts_with("DETAIL"));
+                continue;
             }
             _ => normal.push_str(line),
         }
@@ -96,7 +109,7 @@ mod tests {
 
     #[test]
     fn a_refused_statement_fails_on_the_plain_server_too() {
-        let edited = with_failures(SCRIPT.as_bytes(), &refusals(CLUSTER));
+        let edited = with_failures(SCRIPT.as_bytes(), &refusals(CLUSTER, SCRIPT));
         assert_eq!(
             edited,
             format!("DROP\n t{POISON}; -- a; b\n\nSELECT 1;\n").as_bytes()
@@ -106,7 +119,7 @@ mod tests {
 
     #[test]
     fn only_the_messages_of_refused_statements_are_left_out() {
-        let normal = |transcript: &str| normalize(transcript, SCRIPT, &refusals(CLUSTER));
+        let normal = |transcript: &str| normalize(transcript, SCRIPT, &refusals(CLUSTER, SCRIPT));
         let plain =
             format!("DROP\n t{POISON}; -- a; b\npsql:x.sql:2: ERROR:  syntax\nLINE 2: t\n  ^\nSELECT 1;\n");
         assert_eq!(normal(CLUSTER), normal(&format!("{plain}1\n")));

@@ -6,19 +6,19 @@ use anyhow::Result;
 use testkit::command;
 
 use crate::harness::node::Node;
-use crate::harness::sql::{self, Session};
+use crate::harness::sql;
 
 /// A text for each object, by the object's name.
-pub(super) type Contents = BTreeMap<String, String>;
+pub(crate) type Contents = BTreeMap<String, String>;
 
 /// The names that only one side has, or whose texts differ.
-pub(super) fn differing<'a>(left: &'a Contents, right: &'a Contents) -> BTreeSet<&'a String> {
+pub(crate) fn differing<'a>(left: &'a Contents, right: &'a Contents) -> BTreeSet<&'a String> {
     let names = left.keys().chain(right.keys());
     names.filter(|name| left.get(*name) != right.get(*name)).collect()
 }
 
 /// The definitions of the roles, the database and its objects. Publications and subscriptions are each node's own.
-pub(super) fn definitions(node: &Node, database: &str) -> Result<Contents> {
+pub(crate) fn definitions(node: &Node, database: &str) -> Result<Contents> {
     let options = [
         "--schema-only",
         "--create",
@@ -32,7 +32,7 @@ pub(super) fn definitions(node: &Node, database: &str) -> Result<Contents> {
                                    WHERE member = r.oid ORDER BY 1),
                             (SELECT setconfig FROM pg_db_role_setting WHERE setrole = r.oid AND setdatabase = 0))
                    FROM pg_authid r";
-    all.extend(pairs(&mut node.session(database)?, roles)?);
+    all.extend(pairs(node, database, roles)?);
     Ok(all)
 }
 
@@ -58,8 +58,8 @@ fn split_dump(dump: &str) -> Contents {
     all
 }
 
-fn pairs(session: &mut Session, query: &str) -> Result<Contents> {
-    let rows = session.rows(query)?.into_iter();
+fn pairs(node: &Node, database: &str, query: &str) -> Result<Contents> {
+    let rows = node.rows(database, query)?.into_iter();
     Ok(rows
         .map(|row| {
             let mut cells = row.into_iter().map(Option::unwrap_or_default);
@@ -68,27 +68,29 @@ fn pairs(session: &mut Session, query: &str) -> Result<Contents> {
         .collect())
 }
 
-/// The tables and materialized views whose rows must be equal, each with a text that changes when its rows do. The
-/// text lags behind sessions that are still connected. The rows of an unlogged table are each node's own.
-pub(super) fn change_marks(node: &Node, database: &str) -> Result<Contents> {
-    pairs(
-        &mut node.session(database)?,
+/// The tables and materialized views whose rows must be equal. The rows of an unlogged table are each node's own.
+const COMPARED_TABLES: &str = "pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+    WHERE c.relkind IN ('r', 'm') AND c.relpersistence = 'p' AND c.relispopulated
+      AND n.nspname NOT IN ('pg_catalog', 'information_schema', 'ha')";
+
+/// For each table a text that changes when its rows do. It lags behind sessions that are still connected.
+pub(crate) fn change_marks(node: &Node, database: &str) -> Result<Contents> {
+    let query = format!(
         "SELECT format('%I.%I', n.nspname, c.relname),
                 concat_ws(' ', c.relfilenode, c.xmin, pg_relation_size(c.oid), pg_stat_get_tuples_inserted(c.oid),
                           pg_stat_get_tuples_updated(c.oid), pg_stat_get_tuples_deleted(c.oid))
-           FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-          WHERE c.relkind IN ('r', 'm') AND c.relpersistence = 'p' AND c.relispopulated
-            AND n.nspname NOT IN ('pg_catalog', 'information_schema', 'ha')",
-    )
+           FROM {COMPARED_TABLES}"
+    );
+    pairs(node, database, &query)
 }
 
 /// A subquery that has a table's own rows, without those of its children, and all its columns whatever their names.
-pub(super) fn own_rows(table: &str) -> String {
+pub(crate) fn own_rows(table: &str) -> String {
     format!("(SELECT ROW(own_row.*) FROM ONLY {table} AS own_row)")
 }
 
 /// The row count and a checksum of each table. A table that cannot be read has the error instead.
-pub(super) fn checksums<'a>(
+pub(crate) fn checksums<'a>(
     node: &Node,
     database: &str,
     tables: impl IntoIterator<Item = &'a String>,
@@ -110,10 +112,32 @@ pub(super) fn checksums<'a>(
     Ok(all)
 }
 
+/// The rows of each table, sorted and counted, without the columns whose names begin with `hidden`.
+pub(crate) fn rows(node: &Node, database: &str, hidden: &str) -> Result<Contents> {
+    let queries = format!(
+        "SELECT format($$SELECT %L, (SELECT string_agg(n || ' x ' || r, E'\\n' ORDER BY r)
+                                       FROM (SELECT (to_jsonb(own_row) - %L::text[])::text AS r, count(*) AS n
+                                               FROM ONLY %1$s own_row GROUP BY 1) counted)$$,
+                       format('%I.%I', n.nspname, c.relname),
+                       ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = c.oid AND starts_with(attname, '{hidden}')))
+           FROM {COMPARED_TABLES}"
+    );
+    let queries: Vec<String> = node
+        .rows(database, &queries)?
+        .into_iter()
+        .flatten()
+        .flatten()
+        .collect();
+    if queries.is_empty() {
+        return Ok(Contents::new());
+    }
+    pairs(node, database, &queries.join(" UNION ALL "))
+}
+
 /// The owner, privileges and a checksum of each large object.
-pub(super) fn large_objects(node: &Node, database: &str) -> Result<Contents> {
+pub(crate) fn large_objects(node: &Node, database: &str) -> Result<Contents> {
     pairs(
-        &mut node.session(database)?,
+        node, database,
         "SELECT 'large object ' || m.oid, concat_ws(' ', lomowner::regrole, lomacl, obj_description(m.oid, 'pg_largeobject'),
                 (SELECT sum(hashtext(pageno || data::text)) FROM pg_largeobject WHERE loid = m.oid))
            FROM pg_largeobject_metadata m",

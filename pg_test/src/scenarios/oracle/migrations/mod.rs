@@ -1,0 +1,287 @@
+//! Guards against faults that need several features at once: ordinary roles run seeded random migrations on the two
+//! nodes of a pair in turn, and on a plain server.
+//!
+//! `PG_HA_MIGRATION_SEEDS="7 8"` runs the migrations with these seeds.
+
+mod generator;
+mod twin;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::fs;
+use std::sync::Arc;
+
+use anyhow::{Result, bail, ensure};
+
+use self::generator::Generator;
+use self::twin::{Outcome, Twin};
+use super::pair::{DATABASE, Pair, Tables};
+use crate::harness::contents::{self, differing};
+use crate::harness::sql::SessionCacheGuard;
+use crate::runner::scenario::{Scenario, Stage};
+
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "migrations_fixed",
+        "a migration of an ordinary role stops a stream, or ends otherwise than on a plain server",
+        |stage| run(stage, vec![1, 2, 3]),
+    )
+    .full_only(),
+    Scenario::new("migrations_random", "the same with new seeds", |stage| {
+        let count = stage.repetitions(20, 200);
+        run(
+            stage,
+            (0..count).map(|_| stage.random(1..1_000_000_000)).collect(),
+        )
+    })
+    .full_only(),
+];
+
+/// The sessions of a migration, one after the other.
+const SESSIONS: usize = 24;
+/// pg_dump takes longer than a session.
+const SESSIONS_PER_DUMP: usize = 8;
+const MAX_FAILURES: usize = 10;
+
+/// The scripts of failed migrations, below the working directory.
+const LOGS: &str = "target/logs/migrations";
+
+const SET_UP: &[&str] = &[
+    "CREATE ROLE app LOGIN; CREATE ROLE owner LOGIN IN ROLE app; CREATE ROLE deployer LOGIN IN ROLE owner",
+    "ALTER DATABASE regression OWNER TO owner",
+    "CREATE SCHEMA admin; CREATE SCHEMA other AUTHORIZATION owner; GRANT ALL ON SCHEMA public, other TO app",
+    "CREATE TABLE journal (k int, what text); GRANT ALL ON journal TO PUBLIC",
+];
+
+const CLEAN_UP: &[&str] = &[
+    "SET client_min_messages = error; DROP SCHEMA admin CASCADE",
+    "ALTER DATABASE regression OWNER TO postgres; ALTER DATABASE regression RESET ALL",
+    "DROP OWNED BY app, owner, deployer CASCADE; DROP TABLE journal",
+    "DROP ROLE app, owner, deployer",
+];
+
+fn run(stage: &Stage, mut seeds: Vec<u64>) -> Result<()> {
+    if let Ok(chosen) = std::env::var("PG_HA_MIGRATION_SEEDS") {
+        seeds = chosen
+            .split_whitespace()
+            .map(str::parse)
+            .collect::<Result<_, _>>()?;
+    }
+    let _sessions = SessionCacheGuard::new();
+    let (mut failures, mut outcomes) = (Vec::new(), BTreeMap::new());
+    let mut pair = Pair::start(stage, &[])?;
+    for (index, seed) in seeds.iter().enumerate() {
+        let mut migration = Migration {
+            pair: &mut pair,
+            generator: Generator::new(*seed)?,
+            script: format!(
+                "-- Seed {seed}: psql -v n1=DSN -v n2=DSN -f FILE, as postgres in database {DATABASE}\n"
+            ),
+            session_start: 0,
+            outcomes: &mut outcomes,
+        };
+        let Err(error) = migration.run() else { continue };
+        fs::create_dir_all(LOGS)?;
+        let path = std::path::absolute(format!("{LOGS}/{seed}.sql"))?;
+        fs::write(&path, &migration.script)?;
+        let last = &migration.script[migration.session_start..];
+        failures.push(format!(
+            "PG_HA_MIGRATION_SEEDS={seed}: {error:#}\nThe script is {}. Its last session:\n{last}",
+            path.display()
+        ));
+        if failures.len() == MAX_FAILURES || index + 1 == seeds.len() {
+            break;
+        }
+        pair.release(stage);
+        pair = Pair::start(stage, &[])?;
+    }
+    ensure!(failures.is_empty(), "{}", failures.join("\n"));
+    let count = |outcome| outcomes.get(&outcome).copied().unwrap_or(0);
+    ensure!(
+        count(Outcome::Done) > count(Outcome::Failed),
+        "most statements failed: {outcomes:?}"
+    );
+    stage.measured(format!(
+        "{} migrations, generated statements: {outcomes:?}",
+        seeds.len()
+    ));
+    Ok(())
+}
+
+struct Migration<'a> {
+    pair: &'a mut Pair,
+    generator: Generator,
+    /// All that has run, for psql.
+    script: String,
+    /// Where the last session begins in the script.
+    session_start: usize,
+    outcomes: &'a mut BTreeMap<Outcome, usize>,
+}
+
+impl Migration<'_> {
+    fn run(&mut self) -> Result<()> {
+        self.administer(SET_UP)?;
+        for index in 1..=SESSIONS {
+            let number = self.generator.random.usize(1..=2);
+            let role = match self.generator.random.u32(0..12) {
+                0 => "postgres",
+                1..=2 => "app",
+                3..=6 => "deployer",
+                _ => "owner",
+            };
+            self.session(number, role, |this, twin| match role {
+                "postgres" => this.generated(twin, "superuser").map(drop),
+                _ => this.work(twin, index),
+            })?;
+            if index % SESSIONS_PER_DUMP == 0 {
+                self.pair.compare(Tables::All)?;
+                self.no_findings()?;
+            }
+        }
+        self.administer(CLEAN_UP)
+    }
+
+    fn administer(&mut self, statements: &[&str]) -> Result<()> {
+        self.session(1, "postgres", |this, twin| {
+            for statement in statements {
+                ensure!(
+                    this.send(twin, statement)? == Outcome::Done,
+                    "this has failed: {statement}"
+                );
+            }
+            Ok(())
+        })
+    }
+
+    /// Runs a session on one node, waits for the other, and compares the rows of both with the plain server's.
+    fn session(
+        &mut self,
+        number: usize,
+        role: &str,
+        work: impl FnOnce(&mut Self, &mut Twin) -> Result<()>,
+    ) -> Result<()> {
+        let (cluster, plain, other) = (
+            Arc::clone(&self.pair.cluster),
+            Arc::clone(&self.pair.plain),
+            3 - number,
+        );
+        self.session_start = self.script.len();
+        writeln!(self.script, "\\connect :n{number}\n\\connect - {role}")?;
+        let mut twin = Twin::connect(cluster.node(number)?, plain.node(1)?, role)?;
+        let worked = work(self, &mut twin);
+        drop(twin);
+        writeln!(
+            self.script,
+            "\\connect - postgres\nSELECT ha.sync_event() AS lsn \\gset\n\\connect :n{other}\n\
+             SELECT ha.wait_for_sync_event('n{number}', :'lsn', '10 s');\n"
+        )?;
+        // A stopped stream explains a statement that has timed out.
+        let synced = self.pair.sync(number, other);
+        self.pair.check_records(cluster.node(other)?)?;
+        self.no_findings().and(worked).and(synced)?;
+        let expected = contents::rows(plain.node(1)?, DATABASE, "drawn")?;
+        for node in &cluster.nodes {
+            let found = contents::rows(node, DATABASE, "drawn")?;
+            if let Some(table) = differing(&expected, &found).first() {
+                let [expected, found] =
+                    [&expected, &found].map(|all| all.get(*table).map_or("(none)", String::as_str));
+                bail!(
+                    "[rows differ] {table}\nonly on {}: {}\nonly on the plain server: {}",
+                    node.name,
+                    lines_missing_from(expected, found),
+                    lines_missing_from(found, expected)
+                );
+            }
+        }
+        Ok(())
+    }
+
+    fn no_findings(&mut self) -> Result<()> {
+        let findings: Vec<String> = self
+            .pair
+            .take_findings()
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+        ensure!(findings.is_empty(), "{}", findings.join("\n"));
+        Ok(())
+    }
+
+    fn work(&mut self, twin: &mut Twin, session: usize) -> Result<()> {
+        if session <= 3 || self.generator.random.u32(0..5) == 0 {
+            self.generated(twin, "tables")?;
+        }
+        for _ in 0..self.generator.random.u32(3..9) {
+            match self.generator.random.u32(0..4) {
+                0 => self.transaction(twin)?,
+                _ => drop(self.generated(twin, "statements")?),
+            }
+        }
+        Ok(())
+    }
+
+    fn transaction(&mut self, twin: &mut Twin) -> Result<()> {
+        let begin = match self.generator.random.u32(0..6) {
+            0 => "BEGIN ISOLATION LEVEL REPEATABLE READ",
+            1 => "BEGIN ISOLATION LEVEL SERIALIZABLE",
+            _ => "BEGIN",
+        };
+        self.send(twin, begin)?;
+        let mut has_savepoint = false;
+        for _ in 0..self.generator.random.u32(2..8) {
+            if self.generator.random.u32(0..3) > 0 {
+                self.send(twin, "SAVEPOINT s")?;
+                has_savepoint = true;
+            }
+            let has_failed = self.generated(twin, "statements")? != Outcome::Done;
+            if has_savepoint && (has_failed || self.generator.random.u32(0..8) == 0) {
+                self.send(twin, "ROLLBACK TO s")?;
+            } else if has_failed {
+                break;
+            }
+        }
+        let end = if self.generator.random.u32(0..8) == 0 {
+            "ROLLBACK"
+        } else {
+            "COMMIT"
+        };
+        self.send(twin, end).map(drop)
+    }
+
+    fn generated(&mut self, twin: &mut Twin, section: &str) -> Result<Outcome> {
+        let statement = self
+            .generator
+            .statement(section, &mut |query| twin.look_up(query))?;
+        let outcome = self.send(twin, &statement)?;
+        *self.outcomes.entry(outcome).or_default() += 1;
+        Ok(outcome)
+    }
+
+    fn send(&mut self, twin: &mut Twin, statement: &str) -> Result<Outcome> {
+        let outcome = twin.run(statement);
+        let remark = match &outcome {
+            Ok(Outcome::Done) => "",
+            Ok(Outcome::Failed) => " -- fails",
+            Ok(Outcome::Refused) => " -- refused",
+            Err(_) => " -- HERE",
+        };
+        writeln!(self.script, "{};{remark}", as_one_query(statement))?;
+        outcome
+    }
+}
+
+/// Escapes the semicolons outside of dollar quotes, so that psql sends the statements as one query.
+fn as_one_query(statements: &str) -> String {
+    let escape = |(index, part): (usize, &str)| match index % 2 {
+        0 => part.replace(';', "\\;"),
+        _ => part.to_owned(),
+    };
+    Vec::from_iter(statements.split("$$").enumerate().map(escape)).join("$$")
+}
+
+/// The start of the first lines of `text` that `other` lacks.
+fn lines_missing_from(other: &str, text: &str) -> String {
+    let known: BTreeSet<&str> = other.lines().collect();
+    let missing = text.lines().filter(|line| !known.contains(line));
+    missing.take(4).map(|line| format!("\n    {line:.200}")).collect()
+}
