@@ -257,9 +257,7 @@ pub(crate) fn read_as(type_oid: pg_sys::Oid) -> pg_sys::Oid {
 fn has_incomplete_receive(type_oid: pg_sys::Oid) -> bool {
     matches!(
         type_oid,
-        pg_sys::INT2VECTOROID
-            | pg_sys::OIDVECTOROID
-            | pg_sys::TSQUERYOID
+        pg_sys::INT2VECTOROID | pg_sys::OIDVECTOROID | pg_sys::TSQUERYOID
     )
 }
 

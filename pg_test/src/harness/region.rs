@@ -2,7 +2,6 @@
 //! primary and record the acknowledged rows.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::thread::{self, JoinHandle};
@@ -280,11 +279,18 @@ pub(crate) struct Writer {
 impl Writer {
     /// Writes rows whose numbers have the remainder `share` by 10.
     pub(crate) fn start(region: &Region, share: i64) -> Result<Self> {
-        let hosts: Vec<(PathBuf, u16)> = region
-            .nodes()?
-            .iter()
-            .map(|node| (node.directory.clone(), node.port))
-            .collect();
+        Self::start_at(region, share, |node| {
+            (node.directory.display().to_string(), node.port)
+        })
+    }
+
+    /// The same through the members' routers.
+    pub(crate) fn start_routed(region: &Region, share: i64) -> Result<Self> {
+        Self::start_at(region, share, |node| (node.address.clone(), node.router_port()))
+    }
+
+    fn start_at(region: &Region, share: i64, host: fn(&Node) -> (String, u16)) -> Result<Self> {
+        let hosts: Vec<(String, u16)> = region.nodes()?.into_iter().map(host).collect();
         let (stop, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicI64::new(0)));
         let (database, stopped, count) = (
             region.database().to_owned(),
@@ -341,9 +347,9 @@ impl Drop for Writer {
     }
 }
 
-fn connect((directory, port): &(PathBuf, u16), database: &str) -> Result<Client> {
+fn connect((host, port): &(String, u16), database: &str) -> Result<Client> {
     let mut client = Config::new()
-        .host_path(directory)
+        .host(host)
         .port(*port)
         .user("postgres")
         .dbname(database)

@@ -1,5 +1,7 @@
-//! Failure story: a cluster that runs 0.1.0 is upgraded node by node, as docs/guides/upgrade.md says, and loses rows,
+//! Failure story: a cluster that runs an earlier release is upgraded node by node, as docs/guides/upgrade.md says, and loses rows,
 //! stops replicating, cannot fail over, or ends with other definitions than a new installation.
+
+mod automatic;
 
 use std::collections::BTreeSet;
 
@@ -17,8 +19,8 @@ use crate::runner::scenario::{Need, Scenario, Stage};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "upgrade_catalog",
-        "an updated extension differs from a new one, or lacks something that programs for 0.1.0 use",
-        catalog,
+        "an updated extension differs from a new one, or lacks something that programs for a release use",
+        |stage| ["0.1.0", "0.2.0"].into_iter().try_for_each(|release| catalog(stage, release)),
     ),
     Scenario::new(
         "upgrade_rolling",
@@ -27,6 +29,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         rolling,
     )
     .needs(&[Need::Release("0.1.0")])
+    .weight(2)
+    .full_only(),
+    Scenario::new(
+        "upgrade_automatic",
+        "a cluster in schema mode automatic is upgraded from 0.2.0 under load, and DDL, routers, backups, tombstone \
+         batches or large objects fail",
+        automatic::rolling,
+    )
+    .needs(&[Need::Release("0.2.0")])
     .weight(2)
     .full_only(),
 ];
@@ -66,16 +77,24 @@ fn equals_new_installation(node: &Node) -> Result<()> {
     nothing_missing("a new installation", &updated, &fresh)
 }
 
-fn catalog(stage: &Stage) -> Result<()> {
+fn catalog(stage: &Stage, release: &str) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(1).private_copies(None))?;
     let node = cluster.node(1)?;
     // A package made by cargo-pgrx has no install scripts of earlier versions.
     let script = include_str!("../../../../sql/pg_ha--0.1.0.sql");
     node.install.add_extension_file("pg_ha--0.1.0.sql", script)?;
     cluster.create_database()?;
-    node.exec(DB, "CREATE EXTENSION pg_ha VERSION '0.1.0'")?;
+    node.exec(DB, &format!("CREATE EXTENSION pg_ha VERSION '{release}'"))?;
     cluster.create_node(node)?;
     node.exec(DB, RULES)?;
+    if release != "0.1.0" {
+        node.exec(DB, "SELECT ha.set_schema_mode('automatic')")?;
+        node.exec(
+            DB,
+            "CREATE TABLE numbered (id serial PRIMARY KEY); SELECT ha.replicate_large_objects()",
+        )?;
+        node.exec(DB, "SELECT lo_from_bytea(0, 'kept')")?;
+    }
     let contract = describe(node, DB, "contract")?;
     let rules = lines(node, DB, SHOW_RULES)?;
     // With this publication, 0.1.0's event triggers fail on every ALTER TABLE.
@@ -87,7 +106,9 @@ fn catalog(stage: &Stage) -> Result<()> {
     nothing_missing("the SQL interface", &contract, &describe(node, DB, "contract")?)?;
     nothing_missing("the list of rules", &rules, &lines(node, DB, SHOW_RULES)?)?;
     equals_new_installation(node)?;
-    node.exec(DB, "SELECT ha.node_drop('n1'); DROP EXTENSION pg_ha")
+    node.exec(DB, "SELECT ha.node_drop('n1'); DROP EXTENSION pg_ha")?;
+    stage.release(&cluster);
+    Ok(())
 }
 
 /// Tables for conflicts, tombstones and the quarantine, with a merge rule and a resolver function.
@@ -114,16 +135,7 @@ const SETTINGS: &str = "SELECT concat_ws(' ', name, vartype, unit, value)
 fn rolling(stage: &Stage) -> Result<()> {
     let release = release_files("0.1.0")?;
     let regions = region::start_as(stage, &[3, 1, 1], |plan| plan.private_copies(Some(release)))?;
-    let [group, early, late] = regions.as_slice() else {
-        bail!("three regions were asked for")
-    };
-    let &[n1, n2, n3] = group.nodes()?.as_slice() else {
-        bail!("three members were asked for")
-    };
-    let (n4, n5) = (early.first_member()?, late.first_member()?);
-    let version = n1.text(DB, "SELECT extension_version FROM ha.node_info()")?;
-    ensure!(version == "0.1.0", "the cluster starts with {version}");
-    let settings = lines(n1, DB, SETTINGS)?;
+    let settings = starts_with(&regions, "0.1.0")?;
     for region in &regions {
         region.primary()?.exec(DB, RULES)?;
     }
@@ -136,13 +148,37 @@ fn rolling(stage: &Stage) -> Result<()> {
         .collect::<Result<Vec<_>>>()?;
     let stored = store_state(&regions)?;
     let mut round = 0;
-    let mut all_write = |step: &str| {
+    upgrade_in_turn(stage, &regions, |step| {
         round += 1;
         let progress = writers.iter().try_for_each(|writer| writer.wait_for_more(10));
         progress
             .and_then(|()| conflict(&regions, round))
             .with_context(|| format!("after {step}"))
+    })?;
+    let acknowledged = finish(stage, writers)?;
+    use_stored_state(&regions, &stored)?;
+    check_end(&regions, &acknowledged, &settings)
+}
+
+/// Checks the version that the cluster runs, and returns its list of settings.
+fn starts_with(regions: &[Region], release: &str) -> Result<BTreeSet<String>> {
+    expect(regions, "SELECT extension_version FROM ha.node_info()", release)?;
+    lines(regions[0].primary()?, DB, SETTINGS)
+}
+
+/// Upgrades one server at a time, with changes of primary between the versions. Calls `all_write` after each step.
+fn upgrade_in_turn(
+    stage: &Stage,
+    regions: &[Region],
+    mut all_write: impl FnMut(&str) -> Result<()>,
+) -> Result<()> {
+    let [group, early, late] = regions else {
+        bail!("three regions were asked for")
     };
+    let &[n1, n2, n3] = group.nodes()?.as_slice() else {
+        bail!("three members were asked for")
+    };
+    let (n4, n5) = (early.first_member()?, late.first_member()?);
     all_write("the start")?;
 
     let files = stage.install.extension_files()?;
@@ -159,15 +195,15 @@ fn rolling(stage: &Stage) -> Result<()> {
     group::switch_over(DB, group.primary()?, n2)?;
     group.primary_except(Some(n1))?;
     group.wait_complete()?;
-    all_write("a switchover from 0.1.0 to the new version")?;
+    all_write("a switchover from the old version to the new")?;
 
-    // Only members with 0.1.0 are left to elect a primary.
+    // Only members with the old version are left to elect a primary.
     group.wait_copied()?;
     n2.kill_server()?;
     group.primary_except(Some(n2))?;
     n2.start()?;
     group.wait_complete()?;
-    all_write("a failover from the new version to 0.1.0")?;
+    all_write("a failover from the new version to the old")?;
 
     let last = group.primary()?;
     upgrade(if last.number == n1.number { n3 } else { n1 })?;
@@ -178,30 +214,37 @@ fn rolling(stage: &Stage) -> Result<()> {
     last.install.replace_extension(&files)?;
     last.start()?;
     group.wait_complete()?;
-    all_write("a failover from 0.1.0 to the new version")?;
+    all_write("a failover from the old version to the new")?;
 
     for region in [group, early] {
         region.primary()?.exec(DB, "ALTER EXTENSION pg_ha UPDATE")?;
     }
-    all_write("the update of the catalogs while a peer runs 0.1.0")?;
+    all_write("the update of the catalogs while a peer runs the old version")?;
     n5.rows(DB, "SELECT * FROM ha.doctor()")?;
     upgrade(n5)?;
     n5.exec(DB, "ALTER EXTENSION pg_ha UPDATE")?;
-    all_write("the last upgrade")?;
+    all_write("the last upgrade")
+}
 
+/// Ends the writers, and returns the rows that were acknowledged.
+fn finish(stage: &Stage, writers: Vec<Writer>) -> Result<BTreeSet<i64>> {
     let mut acknowledged = BTreeSet::new();
     for writer in writers {
         acknowledged.extend(writer.finish()?);
     }
     stage.measured(format!("{} rows acknowledged", acknowledged.len()));
-    use_stored_state(&regions, &stored)?;
-    for region in &regions {
-        region.check(&acknowledged)?;
-        ensure!(region.sum()? == group.sum()?, "the regions differ");
+    Ok(acknowledged)
+}
+
+fn check_end(regions: &[Region], acknowledged: &BTreeSet<i64>, settings: &BTreeSet<String>) -> Result<()> {
+    for region in regions {
+        region.check(acknowledged)?;
+        ensure!(region.sum()? == regions[0].sum()?, "the regions differ");
         wait_healthy(region.primary()?)?;
     }
-    nothing_missing("the list of settings", &settings, &lines(n5, DB, SETTINGS)?)?;
-    equals_new_installation(n5)
+    let last = regions.last().context("no regions")?.primary()?;
+    nothing_missing("the list of settings", settings, &lines(last, DB, SETTINGS)?)?;
+    equals_new_installation(last)
 }
 
 fn pairs(regions: &[Region]) -> impl Iterator<Item = (&Region, &Region)> {

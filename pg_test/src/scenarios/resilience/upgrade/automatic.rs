@@ -1,0 +1,211 @@
+//! The upgrade of a cluster that uses what 0.2.0 added: replicated DDL, interleaved sequences, routers, backups,
+//! tombstone batches and large objects.
+
+use anyhow::{Context, Result, bail, ensure};
+
+use super::{DB, check_end, expect, finish, pairs, starts_with, sync_all, upgrade_in_turn};
+use crate::harness::contents::{self, Contents, differing};
+use crate::harness::install::private_copy::release_files;
+use crate::harness::node::Node;
+use crate::harness::region::{self, Region, Writer};
+use crate::harness::sql::{self, literal};
+use crate::harness::wait::{self, Probe, TIMEOUT};
+use crate::runner::scenario::Stage;
+
+const RELEASE: &str = "0.2.0";
+
+const SCHEMA: &str = "
+    CREATE ROLE app; GRANT CREATE ON SCHEMA public TO app;
+    SET ROLE app;
+    CREATE TABLE numbered (id serial PRIMARY KEY, object oid);
+    CREATE TABLE keyless AS SELECT n % 2 AS n FROM generate_series(1, 4) n;
+    CREATE TABLE purged AS SELECT id, 0 AS amount FROM generate_series(1, 2000) id;
+    ALTER TABLE purged ADD PRIMARY KEY (id)";
+
+/// A group of three (n1 to n3) with backups, and two single nodes (n4, n5). Clients write through the routers.
+pub(super) fn rolling(stage: &Stage) -> Result<()> {
+    let release = release_files(RELEASE)?;
+    let regions = region::start_as(stage, &[3, 1, 1], |plan| {
+        let plan = plan
+            .private_copies(Some(release))
+            .with("ha.router", "transaction");
+        (1..=3).fold(plan, |plan, number| {
+            plan.node(number, |spec| {
+                spec.settings.push(("archive_mode".to_owned(), "on".to_owned()))
+            })
+        })
+    })?;
+    let settings = starts_with(&regions, RELEASE)?;
+    for (here, from) in pairs(&regions) {
+        here.subscribe(from)?;
+    }
+    sync_all(&regions)?;
+    let group = &regions[0];
+    for statement in [
+        "SELECT ha.set_schema_mode('automatic')",
+        SCHEMA,
+        "SELECT ha.replicate_large_objects()",
+    ] {
+        group.primary()?.exec(DB, statement)?;
+    }
+    let backup = first_backup(group.primary()?)?;
+    store_tombstones(&regions)?;
+    let writers = (1..)
+        .zip(&regions)
+        .map(|(share, region)| Writer::start_routed(region, share))
+        .collect::<Result<Vec<_>>>()?;
+
+    let mut rounds = 0;
+    upgrade_in_turn(stage, &regions, |step| {
+        rounds += 1;
+        let progress = writers.iter().try_for_each(|writer| writer.wait_for_more(10));
+        progress
+            .and_then(|()| all_migrate(&regions, rounds))
+            .with_context(|| format!("after {step}"))
+    })?;
+    let acknowledged = finish(stage, writers)?;
+
+    // No two groups have drawn the same id or OID.
+    let drawn = "SELECT count(*), count(DISTINCT lo_get(object)) FROM numbered";
+    expect(&regions, drawn, &format!("{0} | {0}", rounds * regions.len()))?;
+    use_tombstones(&regions)?;
+    equal(&regions, |node| contents::definitions(node, DB))?;
+    // This restores the old version's backup, and replays the WAL of both versions.
+    run_job(group.primary()?, &format!("ha.backup_verify({backup})"))?;
+    run_job(group.primary()?, "ha.backup_start()")?;
+    check_end(&regions, &acknowledged, &settings)
+}
+
+fn first_backup(primary: &Node) -> Result<String> {
+    let repository = primary.directory.with_file_name("repository");
+    primary.install.private_directory(&repository)?;
+    let location = literal(&repository.display().to_string());
+    primary.exec(
+        DB,
+        &format!("SELECT ha.backup_configure('directory', {location}, NULL, verify_schedule => NULL)"),
+    )?;
+    run_job(primary, "ha.backup_start()")
+}
+
+/// Starts a backup or a verification, waits for its success, and returns the backup's id.
+fn run_job(primary: &Node, call: &str) -> Result<String> {
+    let id = primary.text(DB, &format!("SELECT {call}"))?;
+    wait::until(&format!("{call} has succeeded"), 2 * TIMEOUT, || {
+        let done = primary.text(DB, &format!("SELECT ha.backup_wait({id}, '1 s')"))?;
+        Ok(Probe::when(
+            done == "t",
+            sql::show(&primary.rows(DB, "TABLE ha.backups")?),
+        ))
+    })?;
+    Ok(id)
+}
+
+/// Leaves in the group a quarantined update of a row that a large delete removes afterwards. Only the tombstone batch
+/// keeps a retry from restoring that row.
+fn store_tombstones(regions: &[Region]) -> Result<()> {
+    let (here, there) = (regions[0].primary()?, regions[1].primary()?);
+    sync_all(regions)?;
+    here.exec(
+        DB,
+        "SET ha.replicate_ddl = off; ALTER TABLE purged ADD CONSTRAINT small CHECK (amount < 100)",
+    )?;
+    there.exec(DB, "UPDATE purged SET amount = 100 WHERE id = 700")?;
+    sync_all(regions)?;
+    here.exec(DB, "DELETE FROM purged WHERE id > 1")?;
+    sync_all(regions)?;
+    let stored = "SELECT (SELECT count(*) FROM ha.exceptions WHERE state = 'pending'),
+                         EXISTS (SELECT FROM ha.dead_row_entries WHERE keys IS NOT NULL)";
+    expect(&regions[..1], stored, "1 | t")
+}
+
+fn use_tombstones(regions: &[Region]) -> Result<()> {
+    let here = regions[0].primary()?;
+    here.exec(
+        DB,
+        "SET ha.replicate_ddl = off; ALTER TABLE purged DROP CONSTRAINT small",
+    )?;
+    expect(&regions[..1], "SELECT ok FROM ha.exception_retry()", "t")?;
+    sync_all(regions)?;
+    expect(regions, "SELECT id FROM purged", "1")
+}
+
+/// Each region in turn changes the schema and writes a large object.
+fn all_migrate(regions: &[Region], round: usize) -> Result<()> {
+    sync_all(regions)?;
+    let updated = format!(
+        "SELECT extversion = '{}' FROM pg_extension WHERE extname = 'pg_ha'",
+        env!("CARGO_PKG_VERSION")
+    );
+    let is_upgraded = expect(regions, &updated, "t").is_ok();
+    for (index, region) in regions.iter().enumerate() {
+        migrate(region.primary()?, &format!("t{round}_{index}"), is_upgraded)?;
+        for other in regions.iter().filter(|other| !std::ptr::eq(*other, region)) {
+            other.sync(region)?;
+        }
+    }
+    equal(regions, |node| {
+        let mut tables = contents::change_marks(node, DB)?;
+        tables
+            .retain(|name, _| !["public.written", "public.noted", "public.counted"].contains(&name.as_str()));
+        let mut all = contents::checksums(node, DB, tables.keys())?;
+        all.extend(contents::large_objects(node, DB)?);
+        Ok(all)
+    })
+}
+
+fn migrate(node: &Node, table: &str, is_upgraded: bool) -> Result<()> {
+    let mut session = node.session(DB)?;
+    // This freezes a table that the clients of all regions are writing.
+    session.exec("ALTER TABLE written ADD CHECK (id > 0)")?;
+    session.exec(&format!(
+        "SET ROLE app;
+         CREATE TABLE {table} (id serial PRIMARY KEY, n int);
+         INSERT INTO {table} (n) VALUES (1), (2);
+         CREATE TABLE {table}_copy AS SELECT n FROM {table};
+         INSERT INTO numbered (object) VALUES (lo_from_bytea(0, '{table}'));
+         SELECT lo_put(min(object), 20, '{table}') FROM numbered"
+    ))?;
+    for statement in [
+        format!("ALTER TABLE {table} ALTER n TYPE bigint, ADD at timestamptz DEFAULT now()"),
+        format!("ALTER TABLE {table} ADD chance float8 DEFAULT random()"),
+        format!("CREATE MATERIALIZED VIEW {table}_sum AS SELECT sum(n) FROM {table}"),
+        format!("CREATE INDEX CONCURRENTLY ON {table} (n)"),
+        format!("GRANT SELECT ON {table} TO PUBLIC"),
+    ] {
+        session.exec(&statement)?;
+    }
+    // 0.2.0 refuses these. Until all groups are upgraded, they may be refused still.
+    for statement in [
+        "UPDATE keyless SET n = n + 1".to_owned(),
+        format!("DELETE FROM {table}_copy WHERE n = 1"),
+        format!("ALTER TABLE {table}_copy ADD id bigserial PRIMARY KEY"),
+        format!("CREATE TABLE {table}_small (id smallserial); INSERT INTO {table}_small DEFAULT VALUES"),
+    ] {
+        if let Err(error) = session.exec(&statement) {
+            let is_refusal = sql::server_error(&error).is_some_and(|error| {
+                ["0A000", "55000", "2200H"].contains(&error.sqlstate.as_str()) && !error.hint.is_empty()
+            });
+            ensure!(is_refusal && !is_upgraded, "{error:#}");
+        }
+    }
+    Ok(())
+}
+
+/// Fails unless the primaries of all regions have the same contents.
+fn equal(regions: &[Region], read: impl Fn(&Node) -> Result<Contents>) -> Result<()> {
+    let first = regions[0].primary()?;
+    let expected = read(first)?;
+    for region in &regions[1..] {
+        let node = region.primary()?;
+        let found = read(node)?;
+        if let Some(name) = differing(&expected, &found).first() {
+            let (here, there) = (expected.get(*name), found.get(*name));
+            bail!(
+                "{name} is {here:?} on {}, and {there:?} on {}",
+                first.name,
+                node.name
+            );
+        }
+    }
+    Ok(())
+}
