@@ -3,7 +3,7 @@
 use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
-use super::repset::sequences::require_sequence;
+use super::repset::sequences::require_user_sequence;
 use super::{arguments, reject_in_recovery, require_local_node};
 use crate::logical::schema_diff::{self, Difference};
 use crate::logical::sequence::{self, Kind, snowflake};
@@ -15,7 +15,7 @@ use crate::pg::utility::as_extension_owner;
 use crate::shmem;
 
 pub(crate) fn sequence_set_kind(relation: Option<Oid>, kind: Option<String>) -> SqlResult<()> {
-    let relation = require_sequence(Some(arguments::required("sequence", relation)?))?;
+    let relation = require_user_sequence(Some(arguments::required("sequence", relation)?))?;
     let kind = match arguments::required("kind", kind)?.as_str() {
         "local" => Kind::Local,
         "interleaved" => Kind::Interleaved,

@@ -120,9 +120,9 @@ pub(super) fn define() {
     GucRegistry::define_int_guc(
         c"ha.sequence_stride",
         c"Sets the maximum number of groups that draw from an interleaved sequence.",
-        c"A cluster keeps the value with which its first sequence was interleaved.",
+        c"A cluster keeps the value with which its first sequence was interleaved. With 1, only one group at a time may insert.",
         &SEQUENCE_STRIDE,
-        2,
+        1,
         1024,
         GucContext::Suset,
         GucFlags::default(),

@@ -32,7 +32,7 @@ const FEATURES: &[Feature] = &[
     utility::track,
     own_triggers::before_utility,
     database::before_utility,
-    sequence::before_utility,
+    |statement| sequence::before_utility(statement, ddl::is_replaying()),
     large_object::capture::before_utility,
     log_old_value::before_utility,
     trigger_guard::before_utility,

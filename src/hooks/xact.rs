@@ -64,6 +64,10 @@ const FEATURES: &[Feature] = &[
         run: sequence::on_transaction_event,
     },
     Feature {
+        wants: sequence::may_have_drawn,
+        run: sequence::announce_draws,
+    },
+    Feature {
         wants: |_| xact::has_closures(),
         run: xact::run_closures,
     },

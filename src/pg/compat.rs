@@ -2,6 +2,7 @@
 
 pub(crate) mod abi;
 pub(crate) mod activity;
+pub(crate) mod fast_path;
 pub(crate) mod guc;
 pub(crate) mod partition;
 pub(crate) mod session;

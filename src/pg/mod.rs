@@ -14,6 +14,7 @@ pub(crate) mod encoding;
 pub(crate) mod error;
 pub(crate) mod external_fd;
 pub(crate) mod fatal_error;
+pub(crate) mod held_locks;
 pub(crate) mod inval;
 pub(crate) mod large_object;
 pub(crate) mod latch;

@@ -2,9 +2,11 @@
 
 use std::ffi::{CStr, c_void};
 
+use pg_ha_replication::interleave::Position;
 use pgrx::{IntoDatum, pg_guard, pg_sys};
 
-use super::utility::{Statement, find_table};
+use super::systable;
+use super::utility::{Statement, find_table, members};
 
 unsafe extern "C-unwind" {
     fn AlterSequence(
@@ -14,10 +16,131 @@ unsafe extern "C-unwind" {
     fn nextval_internal(sequence: pg_sys::Oid, check_permissions: bool) -> i64;
 }
 
+/// A sequence's row in `pg_sequence`.
+#[derive(Clone, Copy)]
+pub(crate) struct Definition {
+    pub(crate) increment: i64,
+    pub(crate) min: i64,
+    pub(crate) max: i64,
+    pub(crate) cache: i64,
+    pub(crate) cycles: bool,
+}
+
+impl Definition {
+    /// The bound towards which it counts.
+    pub(crate) fn end(self) -> i64 {
+        if self.increment > 0 { self.max } else { self.min }
+    }
+
+    pub(crate) fn contains(self, value: i64) -> bool {
+        (self.min..=self.max).contains(&value)
+    }
+}
+
+/// None if the relation is not a sequence.
+pub(crate) fn definition(sequence: pg_sys::Oid) -> Option<Definition> {
+    /// `pg_sequence` and its primary key.
+    const CATALOG: (u32, u32) = (2224, 5002);
+    let mut found = None;
+    systable::each_with(CATALOG.0.into(), CATALOG.1.into(), sequence, |row| {
+        found = Some(Definition {
+            increment: row.bigint(c"seqincrement"),
+            min: row.bigint(c"seqmin"),
+            max: row.bigint(c"seqmax"),
+            cache: row.bigint(c"seqcache"),
+            cycles: row.boolean(c"seqcycle"),
+        });
+    });
+    found
+}
+
+/// None unless a relation exists, and is a sequence that is not temporary.
+pub(crate) fn is_logged(relation: pg_sys::Oid) -> Option<bool> {
+    // SAFETY: in a transaction. The second lookup raises for a missing relation, but finds what the first has cached.
+    let persistence = unsafe {
+        (pg_sys::get_rel_relkind(relation) as u8 == pg_sys::RELKIND_SEQUENCE)
+            .then(|| pg_sys::get_rel_persistence(relation) as u8)?
+    };
+    (persistence != pg_sys::RELPERSISTENCE_TEMP).then_some(persistence == pg_sys::RELPERSISTENCE_PERMANENT)
+}
+
+/// Whether an extension's script has created the sequence.
+pub(crate) fn belongs_to_extension(sequence: pg_sys::Oid) -> bool {
+    // SAFETY: a scan of pg_depend, in a transaction.
+    unsafe { pg_sys::getExtensionOfObject(pg_sys::RelationRelationId, sequence) != pg_sys::InvalidOid }
+}
+
+/// Calls one of the server's sequence functions without a check of privileges.
+fn as_superuser<R>(call: impl FnOnce() -> R) -> R {
+    let (mut user, mut context) = (pg_sys::InvalidOid, 0);
+    // SAFETY: assignments of this process; an abort of the (sub)transaction puts back what was there.
+    unsafe {
+        pg_sys::GetUserIdAndSecContext(&mut user, &mut context);
+        pg_sys::SetUserIdAndSecContext(
+            pg_sys::BOOTSTRAP_SUPERUSERID.into(),
+            context | pg_sys::SECURITY_LOCAL_USERID_CHANGE as i32,
+        );
+    }
+    let result = call();
+    // SAFETY: as above.
+    unsafe { pg_sys::SetUserIdAndSecContext(user, context) };
+    result
+}
+
+/// The furthest value that any session has drawn or cached. None if none was drawn since the position was set.
+pub(crate) fn last_value(sequence: pg_sys::Oid) -> Option<i64> {
+    // SAFETY: the function takes a regclass and returns a bigint; it raises if the relation is not a sequence.
+    as_superuser(|| unsafe {
+        pgrx::direct_function_call(pg_sys::pg_sequence_last_value, &[Some(sequence.into())])
+    })
+}
+
+/// `currval`, without a check of privileges. Raises if this session has not drawn from the sequence.
+pub(crate) fn current(sequence: pg_sys::Oid) -> Option<i64> {
+    // SAFETY: the function takes a regclass and returns a bigint.
+    as_superuser(|| unsafe { pgrx::direct_function_call(pg_sys::currval_oid, &[Some(sequence.into())]) })
+}
+
+/// Where a sequence is. Locks it as `nextval` does.
+pub(crate) fn position(sequence: pg_sys::Oid) -> Position {
+    if let Some(value) = last_value(sequence) {
+        return Position::after(value);
+    }
+    let mut unused = None;
+    systable::each(sequence, |row| {
+        unused = Some(row.bigint(c"last_value")).filter(|_| !row.boolean(c"is_called"));
+    });
+    match unused {
+        Some(value) => Position {
+            value,
+            is_called: false,
+        },
+        // A session has just drawn, and a scan can see the value that it logs in advance.
+        None => position(sequence),
+    }
+}
+
+/// `setval`, without a check of privileges.
+pub(crate) fn set_position(sequence: pg_sys::Oid, to: Position) {
+    as_superuser(|| set(sequence, to.value, to.is_called));
+}
+
 /// Waits for the transactions that have used the sequence, and blocks `nextval` until this one ends.
 pub(crate) fn lock(sequence: pg_sys::Oid) {
     // SAFETY: in a transaction; locking an oid that is gone is harmless.
     unsafe { pg_sys::LockRelationOid(sequence, pg_sys::ShareRowExclusiveLock as i32) }
+}
+
+/// [`lock`], if that is possible at once.
+pub(crate) fn try_lock(sequence: pg_sys::Oid) -> bool {
+    // SAFETY: in a transaction; locking an oid that is gone is harmless.
+    unsafe { pg_sys::ConditionalLockRelationOid(sequence, pg_sys::ShareRowExclusiveLock as i32) }
+}
+
+/// Undoes one [`lock`] or [`try_lock`] of the caller.
+pub(crate) fn unlock(sequence: pg_sys::Oid) {
+    // SAFETY: warns if the lock is not held.
+    unsafe { pg_sys::UnlockRelationOid(sequence, pg_sys::ShareRowExclusiveLock as i32) }
 }
 
 /// `nextval`, without a check of privileges.
@@ -67,12 +190,12 @@ pub(crate) fn set_increment(sequence: pg_sys::Oid, increment: i64) {
 pub(crate) struct NewSequence(*const pg_sys::RangeVar);
 
 impl NewSequence {
-    /// None for other statements, and for temporary and unlogged sequences.
+    /// None for other statements, and for temporary sequences.
     pub(crate) fn of(statement: &Statement) -> Option<NewSequence> {
         let name = statement.node::<pg_sys::CreateSeqStmt>()?.sequence;
         // SAFETY: the statement has a name.
         let persistence = unsafe { (*name).relpersistence };
-        (persistence as u8 == pg_sys::RELPERSISTENCE_PERMANENT).then_some(NewSequence(name))
+        (persistence as u8 != pg_sys::RELPERSISTENCE_TEMP).then_some(NewSequence(name))
     }
 
     /// The relation of this name in the schema where the statement creates it.
@@ -90,6 +213,42 @@ impl NewSequence {
 pub(crate) fn altered_by(statement: &Statement) -> Option<pg_sys::Oid> {
     // SAFETY: the name is from a parse tree.
     unsafe { find_table(statement.node::<pg_sys::AlterSeqStmt>()?.sequence) }
+}
+
+/// Adds `RESTART` to an `ALTER SEQUENCE` that can change a bound and has none, so that the server does not compare the
+/// new bounds with the position. Returns whether it did.
+pub(crate) fn restart_with_new_bounds(statement: &mut Statement) -> bool {
+    let Some(alter) = statement.node::<pg_sys::AlterSeqStmt>() else {
+        return false;
+    };
+    // SAFETY: the grammar makes the options a list of DefElem, each with a name.
+    let has = |names: &[&CStr]| unsafe {
+        members(alter.options)
+            .any(|option| names.contains(&CStr::from_ptr((*option.cast::<pg_sys::DefElem>()).defname)))
+    };
+    if !has(&[c"as", c"minvalue", c"maxvalue"]) || has(&[c"restart"]) {
+        return false;
+    }
+    statement.make_writable();
+    // SAFETY: our own copy of an AlterSeqStmt; the grammar builds this node for RESTART without a value.
+    unsafe {
+        let alter = statement.tree().cast::<pg_sys::AlterSeqStmt>();
+        let option = pg_sys::makeDefElem(pg_sys::pstrdup(c"restart".as_ptr()), std::ptr::null_mut(), -1);
+        (*alter).options = pg_sys::lappend((*alter).options, option.cast());
+    }
+    true
+}
+
+/// Whether this is `SET LOGGED`, of a sequence or of a table with the sequences that it owns.
+pub(crate) fn sets_logged(statement: &Statement) -> bool {
+    // SAFETY: the grammar makes `cmds` a list of AlterTableCmd.
+    statement
+        .node::<pg_sys::AlterTableStmt>()
+        .is_some_and(|alter| unsafe {
+            members(alter.cmds).any(|command| {
+                (*command.cast::<pg_sys::AlterTableCmd>()).subtype == pg_sys::AlterTableType::AT_SetLogged
+            })
+        })
 }
 
 /// Whether this is one of the server's two `setval` functions.

@@ -132,6 +132,23 @@ pub(crate) unsafe fn scan(
     }
 }
 
+/// Visits a table's rows, whatever the transaction's snapshot shows.
+pub(crate) fn each(table: pg_sys::Oid, visit: impl FnMut(CatalogRow)) {
+    // SAFETY: in a transaction; opening a relation that does not exist raises.
+    unsafe { scan(table, pg_sys::InvalidOid, None, visit) };
+}
+
+/// The same for the rows with this oid in the first column of an index.
+pub(crate) fn each_with(
+    table: pg_sys::Oid,
+    index: pg_sys::Oid,
+    key: pg_sys::Oid,
+    visit: impl FnMut(CatalogRow),
+) {
+    // SAFETY: in a transaction; opening a relation that does not exist raises.
+    unsafe { scan(table, index, Some(key), visit) };
+}
+
 /// Whether a table has a row with this oid in its index's first column, whatever the transaction's snapshot shows.
 pub(crate) fn contains(table: pg_sys::Oid, index: pg_sys::Oid, key: pg_sys::Oid) -> bool {
     let mut found = false;

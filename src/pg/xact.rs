@@ -91,6 +91,12 @@ pub(crate) fn abort() {
     }
 }
 
+/// Whether the open transaction has written WAL.
+pub(crate) fn wrote_wal() -> bool {
+    // SAFETY: a variable of this process.
+    unsafe { pg_sys::XactLastRecEnd != 0 }
+}
+
 /// Whether the open transaction has written anything.
 pub(crate) fn wrote() -> bool {
     unsafe extern "C-unwind" {

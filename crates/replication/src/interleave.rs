@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 /// A sequence is not converted once this much of its range is used, and a converted one is reported from here on.
 pub const CROWDED_PERCENT: i128 = 75;
 
+/// The stride of a cluster that interleaves nothing. Its groups share the one slot, and take turns at inserting.
+pub const NO_STRIDE: i32 = 1;
+
 /// The values that all groups together draw from a sequence: `base + step * n`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Series {
@@ -51,6 +54,19 @@ impl Position {
         Position {
             value,
             is_called: true,
+        }
+    }
+
+    /// This position for a sequence with new bounds. Beyond the end it is exhausted, and before the beginning unused.
+    #[must_use]
+    pub fn within(self, min: i64, max: i64, increment: i64) -> Position {
+        let value = self.value.max(min).min(max);
+        match value.cmp(&self.value) {
+            std::cmp::Ordering::Equal => self,
+            moved => Position {
+                value,
+                is_called: moved == 0.cmp(&increment),
+            },
         }
     }
 
@@ -163,6 +179,13 @@ pub struct Slot {
     pub group_uid: String,
 }
 
+impl Slot {
+    /// Whether the group that this node created draws in it.
+    pub fn is_for(&self, group_uid: &str) -> bool {
+        self.stride == NO_STRIDE || self.group_uid == group_uid
+    }
+}
+
 /// A group that needs a slot.
 #[derive(Debug, Clone, Copy)]
 pub struct Claim<'a> {
@@ -192,13 +215,21 @@ pub fn assign_slots(claims: &[Claim<'_>], default_stride: i32) -> Result<Vec<Slo
         claim
             .known
             .iter()
-            .find(|slot| slot.group_uid == claim.group_uid)
+            .find(|slot| slot.is_for(claim.group_uid))
             .cloned()
     };
     let stride = claims
         .iter()
         .find_map(own)
         .map_or(default_stride, |slot| slot.stride);
+    if stride == NO_STRIDE {
+        let first = claims.first().map(|claim| Slot {
+            slot: 0,
+            stride,
+            group_uid: claim.group_uid.to_owned(),
+        });
+        return Ok(claims.iter().find_map(own).or(first).into_iter().collect());
+    }
     let has = |slots: &[Slot], number: i32| slots.iter().any(|slot| slot.slot == number);
     let (mut slots, mut waiting) = (Vec::new(), Vec::new());
     for claim in claims {
@@ -282,6 +313,16 @@ mod tests {
     }
 
     #[test]
+    fn new_bounds_exhaust_or_restart_a_position_outside_them() {
+        assert_eq!(Position::after(50).within(1, 40, 16), Position::after(40));
+        assert_eq!(before(50).within(1, 40, 16), Position::after(40));
+        assert_eq!(Position::after(2).within(10, 40, 16), before(10));
+        assert_eq!(before(20).within(10, 40, 16), before(20));
+        assert_eq!(before(-50).within(-40, -10, -16), Position::after(-40));
+        assert_eq!(Position::after(-2).within(-40, -10, -16), before(-10));
+    }
+
+    #[test]
     fn a_short_distance_is_drawn() {
         let up = share(1, 1, 2);
         assert_eq!(up.last_draw(before(3), Position::after(3), 10), Some(3));
@@ -322,6 +363,13 @@ mod tests {
         assert_eq!(owners(&full), "dbc");
         let more = assign(&[("b", &full), ("c", &full), ("d", &full), ("e", &[])], 16);
         assert_eq!(more, Err(NoFreeSlot { stride: 3 }));
+    }
+
+    #[test]
+    fn without_a_stride_all_groups_share_one_slot() {
+        let two = assign(&[("a", &[]), ("b", &[])], NO_STRIDE).unwrap();
+        assert!(two.len() == 1 && two[0].is_for("b"));
+        assert_eq!(assign(&[("b", &two), ("c", &[])], 16), Ok(two));
     }
 
     #[test]

@@ -88,6 +88,7 @@ fn local_keys() -> SqlResult<Check> {
         "SELECT DISTINCT format('%s.%I uses %s', c.relation, c.column_name, c.sequence) \
            FROM ha.sequence_columns c JOIN pg_attribute a ON a.attrelid = c.relation AND a.attname = c.column_name \
           WHERE c.sequence NOT IN (SELECT relation FROM ha.sequence_kinds) \
+            AND NOT EXISTS (SELECT FROM ha.sequence_slots WHERE stride = 1) \
             AND c.relation IN (SELECT relation FROM ha.tables WHERE replicated) \
             AND EXISTS (SELECT FROM pg_index i WHERE i.indrelid = c.relation AND i.indisunique \
                            AND a.attnum = ANY (i.indkey)) \

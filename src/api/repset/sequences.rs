@@ -12,7 +12,22 @@ use crate::pg::relation::{self, Relation};
 use crate::pg::xact;
 use crate::shmem;
 
-pub(crate) fn require_sequence(relation: Option<Oid>) -> SqlResult<Relation> {
+fn require_sequence(relation: Option<Oid>) -> SqlResult<Relation> {
+    let relation = require_user_sequence(relation)?;
+    if relation.persistence != 'u' {
+        return Ok(relation);
+    }
+    let name = relation.quoted();
+    Err(Report::new(
+        Code::ERRCODE_WRONG_OBJECT_TYPE,
+        format!("cannot replicate unlogged sequence {name}"),
+    )
+    .detail("It is reset after a crash.")
+    .hint(format!("ALTER SEQUENCE {name} SET LOGGED")))
+}
+
+/// The same, but it may be unlogged.
+pub(crate) fn require_user_sequence(relation: Option<Oid>) -> SqlResult<Relation> {
     let oid = arguments::required("relation", relation)?;
     let relation = relation::by_oid(oid)?.ok_or_else(|| {
         Report::new(
@@ -48,11 +63,6 @@ pub(crate) fn require_sequence(relation: Option<Oid>) -> SqlResult<Relation> {
             format!("cannot replicate temporary sequence {name}"),
             "It exists in one session only.",
             "Make it an ordinary sequence.",
-        ),
-        'u' => reject(
-            format!("cannot replicate unlogged sequence {name}"),
-            "It is reset after a crash.",
-            &format!("ALTER SEQUENCE {name} SET LOGGED"),
         ),
         _ => Ok(relation),
     }

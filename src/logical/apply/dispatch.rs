@@ -2,6 +2,7 @@
 
 mod ddl;
 mod dedup;
+mod drawn;
 mod early;
 mod quarantine;
 mod row;
@@ -272,6 +273,8 @@ impl Dispatcher {
             Message::Logical(logical) => {
                 if logical.transactional && ddl_log::is_message(logical.prefix) {
                     self.ddl(logical)?;
+                } else if logical.prefix == sequence::DRAWN_MESSAGE {
+                    self.pass_drawn(logical, progress)?;
                 } else if logical.transactional {
                     self.handle_transactional(logical)?;
                 } else if ddl_log::is_message(logical.prefix) && self.transaction.open.is_none() {

@@ -592,6 +592,7 @@ pub(super) fn is_change(message: &Message<'_>) -> bool {
             logical.transactional
                 && logical.prefix.starts_with("pg_ha.")
                 && logical.prefix != RETRIED_MESSAGE
+                && logical.prefix != crate::logical::sequence::DRAWN_MESSAGE
                 && !ddl_log::is_message(logical.prefix)
         }
         _ => false,

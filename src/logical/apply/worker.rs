@@ -30,6 +30,7 @@ use crate::guc;
 use crate::logical::catalog::worker_errors::{not_a_node, origin_not_created, subscription_dropped};
 use crate::logical::catalog::{origins, seen_origins, worker_config};
 use crate::logical::receiver::{HEADER, KIND_DATA, KIND_REPLY_REQUESTED};
+use crate::logical::sequence;
 use crate::node::events::{self, Severity};
 use crate::pg::error::Report;
 use crate::pg::fatal_error::{self, FatalError};
@@ -46,6 +47,9 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The same if the last pruning left some.
 const PRUNE_BATCH_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Longest time between attempts to advance a sequence that local DDL has locked.
+const SEQUENCE_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) fn run(index: usize, queue: u32) {
     let Some(area) = shmem::area() else {
@@ -178,6 +182,9 @@ fn serve(shared: &'static layout::Subscription, queue: Receiver) -> Result<(), R
             apply.refresh_paths()?;
             apply.refresh_quarantine()?;
             apply.build_index()?;
+            if sequence::has_deferred() {
+                bgworker::in_transaction(sequence::pass_deferred)?;
+            }
             if clock.since(pruned_at) >= prune_interval {
                 let retention = guc::duplicate_retention().as_micros() as i64;
                 let more = apply.prune_digests(PgTimestamp(clock.now.saturating_sub(retention)))?;
@@ -248,6 +255,9 @@ fn serve(shared: &'static layout::Subscription, queue: Receiver) -> Result<(), R
                     && let Some(left) = statistics.write()
                 {
                     next = next.min(left);
+                }
+                if sequence::has_deferred() {
+                    next = next.min(SEQUENCE_RETRY_INTERVAL);
                 }
                 latch::wait(next);
                 clock.now = pg::now();

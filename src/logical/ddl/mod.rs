@@ -33,6 +33,11 @@ pub(crate) fn privileged<R>(work: impl FnOnce() -> SqlResult<R>) -> SqlResult<R>
     })
 }
 
+/// Whether another node's statement is being replayed.
+pub(crate) fn is_replaying() -> bool {
+    replay::is_running()
+}
+
 /// The error for a statement that cannot be replicated.
 fn refusal(what: &str, detail: impl Into<String>, hint: impl Into<String>) -> Report {
     Report::new(

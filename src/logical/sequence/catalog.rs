@@ -1,6 +1,6 @@
 //! `ha.sequence_slots` and `ha.sequence_kinds`, and what the server's catalogs say about a sequence.
 
-use pg_ha_replication::interleave::{Position, Series, Share, Slot};
+use pg_ha_replication::interleave::{NO_STRIDE, Position, Series, Share, Slot};
 use pgrx::pg_sys::Oid;
 use serde::{Deserialize, Serialize};
 
@@ -8,7 +8,7 @@ use crate::logical::catalog::membership::extension_relation;
 use crate::node::identity;
 use crate::pg::error::SqlResult;
 use crate::pg::spi::{Error, execute, read, read_one};
-use crate::pg::{sequence, server};
+use crate::pg::{held_locks, sequence, server, systable};
 
 /// False without the extension, and on the 0.1.0 catalog.
 pub(crate) fn is_installed() -> bool {
@@ -28,7 +28,7 @@ impl std::fmt::Display for Name {
     }
 }
 
-/// A user's permanent sequence.
+/// A user's sequence that is not temporary.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Sequence {
     /// Meaningless on another node.
@@ -45,6 +45,9 @@ pub(super) struct Sequence {
     pub(super) series: Option<Series>,
     /// The user has declared it local, or it belongs to an extension.
     pub(super) stays_local: bool,
+    /// Release 0.2.0 lists no unlogged sequences, and does not send this.
+    #[serde(default)]
+    pub(super) is_unlogged: bool,
 }
 
 /// An integer column whose default is drawn from a sequence.
@@ -63,10 +66,11 @@ fn select(condition: &str, arguments: &[pgrx::datum::DatumWithOid<'_>]) -> Resul
         "SELECT c.oid, n.nspname::text, c.relname::text, s.seqincrement, s.seqstart, s.seqmin, s.seqmax, s.seqcycle, \
                 t.typlen, k.step, k.base, \
                 coalesce(k.kind = 'local', EXISTS (SELECT FROM pg_depend d WHERE d.classid = 'pg_class'::regclass \
-                                                      AND d.objid = c.oid AND d.deptype = 'e')) \
+                                                      AND d.objid = c.oid AND d.deptype = 'e')), \
+                c.relpersistence = 'u' \
            FROM pg_sequence s JOIN pg_class c ON c.oid = s.seqrelid JOIN pg_namespace n ON n.oid = c.relnamespace \
            JOIN pg_type t ON t.oid = s.seqtypid LEFT JOIN ha.sequence_kinds k ON k.relation = c.oid \
-          WHERE c.relpersistence = 'p' AND n.nspname <> 'ha' AND {condition} ORDER BY n.nspname, c.relname"
+          WHERE c.relpersistence <> 't' AND n.nspname <> 'ha' AND {condition} ORDER BY n.nspname, c.relname"
     );
     read(&query, arguments, |row| {
         Ok(Sequence {
@@ -86,6 +90,7 @@ fn select(condition: &str, arguments: &[pgrx::datum::DatumWithOid<'_>]) -> Resul
                 .zip(row.maybe(11)?)
                 .map(|(step, base)| Series { step, base }),
             stays_local: row.get(12)?,
+            is_unlogged: row.get(13)?,
         })
     })
 }
@@ -104,6 +109,27 @@ pub(super) fn is_interleaved(oid: Oid) -> Result<bool, Error> {
     Ok(is_installed() && read_one(query, &[oid.into()], |_| Ok(()))?.is_some())
 }
 
+/// Whether the groups follow each other's draws from a sequence: it is interleaved, or the cluster interleaves none and
+/// it would be otherwise. Needs no privilege and no snapshot.
+pub(super) fn is_followed(oid: Oid) -> bool {
+    let tables = [c"sequence_kinds", c"sequence_kinds_pkey", c"sequence_slots"].map(extension_relation);
+    let [Some(kinds), Some(index), Some(slots)] = tables else {
+        return false;
+    };
+    if !server::has_extension() {
+        return false;
+    }
+    let mut is_interleaved = None;
+    systable::each_with(kinds, index, oid, |row| {
+        is_interleaved = Some(row.bigint(c"step") != 0)
+    });
+    is_interleaved.unwrap_or_else(|| {
+        let mut is_shared = false;
+        systable::each(slots, |row| is_shared |= row.integer(c"stride") == NO_STRIDE);
+        is_shared && !sequence::belongs_to_extension(oid)
+    })
+}
+
 pub(super) fn by_name(name: &Name) -> Result<Option<Sequence>, Error> {
     let arguments = [name.schema.as_str().into(), name.name.as_str().into()];
     Ok(select(
@@ -113,13 +139,10 @@ pub(super) fn by_name(name: &Name) -> Result<Option<Sequence>, Error> {
     .pop())
 }
 
-/// The interleaved sequences on which this transaction holds a lock of this mode, as `pg_locks` names it.
-pub(super) fn locked(mode: &str) -> Result<Vec<Sequence>, Error> {
-    select(
-        "k.step IS NOT NULL AND c.oid = ANY (ARRAY(SELECT l.relation FROM pg_locks l \
-                                                    WHERE l.pid = pg_backend_pid() AND l.mode = $1))",
-        &[mode.into()],
-    )
+/// The sequences on which this transaction holds a lock of this mode.
+pub(super) fn locked(mode: u32) -> Result<Vec<Sequence>, Error> {
+    let oids = held_locks::relations(mode, |_| true);
+    select("c.oid = ANY ($1)", &[oids.into()])
 }
 
 impl Sequence {
@@ -130,6 +153,11 @@ impl Sequence {
     /// The bound towards which it counts.
     pub(super) fn end(&self) -> i64 {
         if self.increment > 0 { self.max } else { self.min }
+    }
+
+    /// Whether schema mode `automatic` interleaves it.
+    pub(super) fn is_due(&self) -> bool {
+        !self.cycles && !self.stays_local
     }
 
     /// None unless it is interleaved.
@@ -201,6 +229,8 @@ impl Sequence {
 
     /// Records it as interleaved with this series, or as local.
     pub(super) fn record(&self, series: Option<Series>) -> Result<(), Error> {
+        // Backends cache `is_followed`.
+        server::invalidate_relation(self.oid());
         execute(
             "INSERT INTO ha.sequence_kinds (relation, kind, step, base) \
              VALUES ($1::oid::regclass, CASE WHEN $2 IS NULL THEN 'local' ELSE 'interleaved' END, $2, $3) \
@@ -238,6 +268,10 @@ pub(super) fn replace_slots(new: &[Slot]) -> Result<(), Error> {
     if slots()? == new {
         return Ok(());
     }
+    // Backends cache `is_followed`.
+    if let Some(table) = extension_relation(c"sequence_slots") {
+        server::invalidate_relation(table);
+    }
     execute("DELETE FROM ha.sequence_slots", &[])?;
     for slot in new {
         execute(
@@ -272,5 +306,5 @@ pub(crate) fn own_slot() -> SqlResult<Option<Slot>> {
         return Ok(None);
     }
     let group = local_group()?;
-    Ok(group.and_then(|(_, uid)| slots.into_iter().find(|slot| slot.group_uid == uid)))
+    Ok(group.and_then(|(_, uid)| slots.into_iter().find(|slot| slot.is_for(&uid))))
 }

@@ -5,7 +5,9 @@
 
 use std::collections::BTreeSet;
 
-use pg_ha_replication::interleave::{self, Claim, NoFreeSlot, Position, Room, Series, Share, Slot};
+use pg_ha_replication::interleave::{
+    self, Claim, NO_STRIDE, NoFreeSlot, Position, Room, Series, Share, Slot,
+};
 use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
@@ -53,10 +55,6 @@ pub(crate) fn set_kind(oid: Oid, kind: Kind) -> SqlResult<()> {
         Some(found) => convert(Wanted::One(found.name), kind),
         None => Ok(()),
     }
-}
-
-fn is_due(found: &Sequence) -> bool {
-    !found.cycles && !found.stays_local
 }
 
 /// The groups of a conversion, in the order of their ids so that two conversions cannot deadlock. None is the local one.
@@ -126,6 +124,14 @@ fn convert(wanted: Wanted, kind: Kind) -> SqlResult<()> {
     let stride = slots
         .first()
         .map_or_else(guc::sequence_stride, |slot| slot.stride);
+    if stride == NO_STRIDE && only.is_some() && kind == Kind::Interleaved {
+        return Err(Report::new(
+            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "cannot interleave a sequence in this cluster",
+        )
+        .detail("The cluster's \"ha.sequence_stride\" is 1, so all groups draw the same values.")
+        .hint("Insert on one group at a time, or use ha.snowflake_nextval() as the column's default."));
+    }
     let has_new_slot = claims.iter().any(|claim| {
         let own = |slots: &[Slot]| {
             slots
@@ -135,7 +141,9 @@ fn convert(wanted: Wanted, kind: Kind) -> SqlResult<()> {
         };
         own(claim.known) != own(&slots)
     });
-    let is_asked = |found: &Sequence| is_for_all && is_due(found) || only.as_ref() == Some(&found.name);
+    let is_asked = |found: &Sequence| {
+        is_for_all && stride != NO_STRIDE && found.is_due() || only.as_ref() == Some(&found.name)
+    };
     let wanted = listed().filter(|found| is_asked(found) || has_new_slot && found.series.is_some());
     let names: BTreeSet<Name> = wanted.map(|found| found.name.clone()).collect();
     let reads = groups.ask(&Request::Read {
@@ -225,6 +233,10 @@ pub(super) fn apply(
     // When Hibernate's pooled optimizer draws 1, it takes all values up to the next one that it draws.
     floor.is_called |= series.step > 1 && floor.value == 1;
     found.set_position(share.round(floor, found.end()));
+    if found.is_unlogged {
+        // A crash or a failover resets it to the position at which its storage was created.
+        sequence::set_increment(found.oid(), share.increment);
+    }
     if found.series != Some(series) {
         found.record(Some(series))?;
     }
@@ -243,19 +255,28 @@ pub(super) fn reject_cycle(found: &Sequence) -> SqlResult<()> {
     .hint(format!("Use NO CYCLE, or keep it local: {}", keep_local(found))))
 }
 
-fn keep_local(found: &Sequence) -> String {
+pub(super) fn keep_local(found: &Sequence) -> String {
     let name = pgrx::spi::quote_literal(found.name.to_string());
     format!("SELECT ha.sequence_set_kind({name}, 'local')")
 }
 
-/// What a sequence has left for each group, going by its narrowest column. Fails if that is too little.
-pub(super) fn require_room(
+/// The [`room`] of a sequence that is converted. Fails if that is too little.
+fn require_room(
     found: &Sequence,
     columns: &[Column],
     at: Position,
     series: Series,
     stride: i32,
 ) -> SqlResult<Room> {
+    let room = room(found, columns, at, series, stride);
+    match room.is_crowded() {
+        true => Err(too_small(found, columns, room.per_group)),
+        false => Ok(room),
+    }
+}
+
+/// What a sequence has left for each group, going by the narrowest of these columns.
+pub(super) fn room(found: &Sequence, columns: &[Column], at: Position, series: Series, stride: i32) -> Room {
     let bytes = columns
         .iter()
         .map(|column| column.bytes)
@@ -267,11 +288,7 @@ pub(super) fn require_room(
     };
     let (min, max) = (found.min.max(-largest - 1), found.max.min(largest));
     let (begin, end) = if series.step > 0 { (min, max) } else { (max, min) };
-    let room = Room::of(begin, end, at.value, series.step.saturating_mul(stride.into()));
-    if bytes == 2 || room.is_crowded() {
-        return Err(too_small(found, columns, room.per_group));
-    }
-    Ok(room)
+    Room::of(begin, end, at.value, series.step.saturating_mul(stride.into()))
 }
 
 fn too_small(found: &Sequence, columns: &[Column], left: i128) -> Report {
@@ -289,8 +306,8 @@ fn too_small(found: &Sequence, columns: &[Column], left: i128) -> Report {
         format!("sequence {} has too few values left to interleave it", found.name),
     )
     .detail(format!(
-        "Each group could draw {left} more values. A sequence and its columns must be wider than smallint, and less \
-         than {}% of their range may be used.",
+        "Each group could draw {left} more values. Less than {}% of the range of a sequence and its columns may be \
+         used.",
         interleave::CROWDED_PERCENT
     ))
     .hint(format!(
@@ -327,7 +344,7 @@ fn plan_join(peers: &mut [Peer], joiner: &str) -> SqlResult<Option<(Vec<Response
     }
     let mut claims: Vec<_> = lists.iter().filter_map(|list| claim(list, false)).collect();
     // A group without a slot gets one when its sequences are converted.
-    claims.retain(|claim| claim.known.iter().any(|slot| slot.group_uid == claim.group_uid));
+    claims.retain(|claim| claim.known.iter().any(|slot| slot.is_for(claim.group_uid)));
     claims.push(Claim {
         group_uid: joiner,
         known: &known,
@@ -367,6 +384,12 @@ pub(crate) fn join(peers: &mut [Peer]) -> SqlResult<()> {
             slots,
             changes: Vec::new(),
         };
+        // The appliers then keep what the peers draw after this read, until the sequences are interleaved.
+        for name in &names {
+            if let Some(found) = catalog::by_name(name)? {
+                sequence::lock(found.oid());
+            }
+        }
         let mut reads = Vec::new();
         for peer in peers {
             exchange::ask(peer, &record)?;
@@ -413,6 +436,6 @@ pub(crate) fn slot_of(peer: Option<&mut Peer>) -> SqlResult<Option<(i32, i32)>> 
         },
     };
     let uid = list.group.map(|(_, uid)| uid).unwrap_or_default();
-    let slot = list.slots.into_iter().find(|slot| slot.group_uid == uid);
+    let slot = list.slots.into_iter().find(|slot| slot.is_for(&uid));
     Ok(slot.map(|slot| (slot.slot, slot.stride)))
 }

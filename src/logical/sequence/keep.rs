@@ -1,29 +1,24 @@
-//! Keeps interleaved sequences on their group's values through everything that moves them: `CREATE` and `ALTER SEQUENCE`,
-//! `TRUNCATE … RESTART IDENTITY` and `setval`.
+//! Keeps interleaved sequences on their group's values through `setval`, and corrects at commit what could not be
+//! corrected earlier.
 
 use std::cell::RefCell;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-use pg_ha_replication::interleave::{Position, Series, Share};
+use pg_ha_replication::interleave::{Position, Share};
 use pgrx::pg_sys::{self, Oid, XactEvent};
 use serde::{Deserialize, Serialize};
 
+use super::advance::advance_to;
 use super::catalog::{self, Name, Sequence, is_installed};
-use super::convert;
-use crate::logical::catalog::schema_mode;
+use super::follow;
 use crate::pg::error::{Report, SqlResult, or_raise};
-use crate::pg::sequence::{self, NewSequence};
 use crate::pg::spi::Error;
-use crate::pg::utility::{AfterStep, Statement, as_extension_owner};
-use crate::pg::{bgworker, origin, server};
+use crate::pg::utility::as_extension_owner;
+use crate::pg::{bgworker, origin, sequence};
 
 /// Prefix of the message that carries a [`Floor`]. Release 0.1.0 ignores it, and has no interleaved sequence to move.
 pub(crate) const FLOOR_MESSAGE: &str = "pg_ha.sequence_floor";
-
-/// A sequence is advanced by calls of `nextval` if this many suffice. Unlike `setval`, they need no lock to be safe beside
-/// other sessions.
-const MAX_DRAWS: i64 = 100_000;
 
 /// Tells the other groups that values up to a position may be in use, because rows with explicit ids were loaded.
 #[derive(Serialize, Deserialize)]
@@ -40,85 +35,14 @@ static SET_BEFORE_ABORT: AtomicBool = AtomicBool::new(false);
 static HAS_NEW_SERIES: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
-    /// Sequences whose step this transaction has changed. Their tables cannot be read in the middle of an ALTER TABLE.
+    /// Sequences whose columns may hold values beyond their position. Their tables cannot be read in the middle of an ALTER TABLE.
     static NEW_SERIES: RefCell<Vec<Oid>> = const { RefCell::new(Vec::new()) };
 }
 
-/// The feature of the utility hook. Serial and identity columns arrive as subcommands.
-pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
-    let is_active = || !server::runs_extension_script() && is_installed();
-    if let Some(new) = NewSequence::of(statement) {
-        return (is_active() && new.find().is_none()).then(|| {
-            AfterStep::new(move || {
-                if let Some(oid) = new.find() {
-                    or_raise(as_extension_owner(|| created(oid)));
-                }
-            })
-        });
-    }
-    if let Some(oid) = sequence::altered_by(statement) {
-        return is_installed().then(|| AfterStep::new(move || or_raise(as_extension_owner(|| altered(oid)))));
-    }
-    let restarts = statement.node::<pg_sys::TruncateStmt>()?.restart_seqs;
-    restarts.then(|| AfterStep::new(after_restart))
-}
-
-fn created(oid: Oid) -> SqlResult<()> {
-    if !schema_mode::is_automatic() {
-        return Ok(());
-    }
-    let (Some(slot), Some(new)) = (catalog::own_slot()?, catalog::by_oid(oid)?) else {
-        return Ok(());
-    };
-    if new.cycles {
-        return Ok(());
-    }
-    let series = Series::of(new.increment, new.start, slot.stride);
-    let position = new.position()?;
-    convert::require_room(&new, &[], position, series, slot.stride).map_err(|error| {
-        error.hint("Use integer or bigint (serial or bigserial), with a range that the groups can share.")
-    })?;
-    convert::apply(&new, Some(series), position, &slot)
-}
-
-fn altered(oid: Oid) -> SqlResult<()> {
-    let Some((altered, old)) = catalog::by_oid(oid)?.and_then(|found| found.series.map(|old| (found, old)))
-    else {
-        return Ok(());
-    };
-    let Some(slot) = catalog::own_slot()? else {
-        return Ok(());
-    };
-    convert::reject_cycle(&altered)?;
-    let asked = Series::of(altered.increment, altered.start, slot.stride);
-    let is_same =
-        asked.step == old.step || old.step.checked_mul(slot.stride.into()) == Some(altered.increment);
-    if !is_same {
-        NEW_SERIES.with_borrow_mut(|sequences| sequences.push(oid));
-        HAS_NEW_SERIES.store(true, Relaxed);
-    }
-    convert::apply(
-        &altered,
-        Some(if is_same { old } else { asked }),
-        altered.position()?,
-        &slot,
-    )
-}
-
-/// After `TRUNCATE … RESTART IDENTITY`, which sets a sequence to the same value on all nodes and keeps it locked.
-pub(crate) fn after_restart() {
-    let restore = || -> SqlResult<()> {
-        let Some(slot) = catalog::own_slot()? else {
-            return Ok(());
-        };
-        for restarted in catalog::locked("AccessExclusiveLock")? {
-            convert::apply(&restarted, restarted.series, restarted.position()?, &slot)?;
-        }
-        Ok(())
-    };
-    if is_installed() {
-        or_raise(as_extension_owner(restore));
-    }
+/// Has the commit move a sequence past the values in its columns.
+pub(super) fn pass_rows_at_commit(sequence: Oid) {
+    NEW_SERIES.with_borrow_mut(|sequences| sequences.push(sequence));
+    HAS_NEW_SERIES.store(true, Relaxed);
 }
 
 /// `setval`. For an interleaved sequence the value is raised to one of this group's that no column holds yet, and the
@@ -185,37 +109,21 @@ pub(crate) fn pass_value(schema: &str, name: &str, value: i64) -> SqlResult<bool
     let Some((found, share)) = with_share(catalog::by_name(&name)?)? else {
         return Ok(false);
     };
-    advance_to(&found, share, Position::after(value))?;
+    move_to(&found, share, Position::after(value));
     Ok(true)
 }
 
 /// Moves a sequence forward, never back: to its share, past `floor` and past its share's values in its columns.
 fn advance(found: &Sequence, share: Share, floor: Option<Position>) -> Result<(), Error> {
     let floor = floor.map_or_else(|| found.position(), Ok)?;
-    advance_to(found, share, found.past_rows(floor, Some(share))?)
+    move_to(found, share, found.past_rows(floor, Some(share))?);
+    Ok(())
 }
 
-fn advance_to(found: &Sequence, share: Share, floor: Position) -> Result<(), Error> {
-    let beyond = |a: Position, b: Position| share.round(a.furthest(b, found.increment), found.end());
-    let from = found.position()?;
-    let to = beyond(from, floor);
-    if to == from {
-        return Ok(());
+fn move_to(found: &Sequence, share: Share, floor: Position) {
+    if let Some(definition) = sequence::definition(found.oid()) {
+        advance_to(found.oid(), definition, share, floor);
     }
-    // Other sessions draw too, and must not make this one hit the end.
-    let spare = share.increment.saturating_mul(MAX_DRAWS);
-    let is_far_from_end = to
-        .value
-        .checked_add(spare)
-        .is_some_and(|value| (found.min..=found.max).contains(&value));
-    match share.last_draw(from, to, MAX_DRAWS).filter(|_| is_far_from_end) {
-        Some(last) => while sequence::next(found.oid()).cmp(&last) == 0.cmp(&share.increment) {},
-        None => {
-            sequence::lock(found.oid());
-            found.set_position(beyond(found.position()?, to));
-        }
-    }
-    Ok(())
 }
 
 /// A query is about to call a function.
@@ -224,6 +132,7 @@ pub(crate) fn function_called(function: Oid) {
     if sequence::is_setval(function) {
         SET_DIRECTLY.store(true, Relaxed);
     }
+    follow::function_called(function);
 }
 
 /// Whether [`on_transaction_event`] has anything to do. Cannot raise or panic.
@@ -250,10 +159,13 @@ pub(crate) fn on_transaction_event(event: XactEvent::Type) {
     let correct = || -> SqlResult<()> {
         let mut moved = Vec::new();
         for oid in new_series {
-            moved.extend(catalog::by_oid(oid)?);
+            if let Some((found, share)) = with_share(catalog::by_oid(oid)?)? {
+                move_to(&found, share, found.past_rows(found.position()?, None)?);
+                moved.push(found);
+            }
         }
         if set_directly {
-            moved.extend(catalog::locked("RowExclusiveLock")?);
+            moved.extend(catalog::locked(pg_sys::RowExclusiveLock)?);
         }
         if set_before_abort {
             moved.extend(off_share()?);

@@ -123,17 +123,21 @@ fn manual(stage: &Stage) -> Result<()> {
     n2.exec(db, "TRUNCATE orders RESTART IDENTITY")?;
     cluster.sync_all()?;
     cluster.everywhere("ALTER SEQUENCE tickets RESTART")?;
-    cluster.everywhere("INSERT INTO orders (ticket) VALUES (nextval('tickets'))")?;
+    // The first restarts at its first value, and the others continue above it.
+    for node in [n3, n2, n1] {
+        node.exec(db, INSERT)?;
+        cluster.sync_all()?;
+    }
     expect_rows(&cluster, 3)?;
     let firsts = "SELECT id, always, ticket FROM orders ORDER BY 1";
-    expect(n1, &cluster, firsts, "1 | 1 | 1\n2 | 2 | 2\n3 | 3 | 3")?;
+    expect(n1, &cluster, firsts, "3 | 3 | 3\n34 | 34 | 34\n65 | 65 | 65")?;
 
     // A value that arrives through a replication set is recorded as set, or each node would send it on for ever.
     n1.exec(db, "SELECT ha.repset_add_seq('default', 'tickets', true)")?;
     cluster.sync(1, 2)?;
     let received =
         "SELECT last_value, received_value FROM ha.status_sequences WHERE relation = 'tickets'::regclass";
-    expect(n2, &cluster, received, "16002 | 16002")?;
+    expect(n2, &cluster, received, "16066 | 16066")?;
 
     schemas_differ(&cluster, findings)
 }
@@ -237,6 +241,11 @@ fn automatic(stage: &Stage) -> Result<()> {
     let mut rows = 0;
     let mut write_on = |nodes: &[&Node]| -> Result<()> {
         mesh::wait_equal(&cluster, nodes)?;
+        let ahead = "SELECT nextval('orders_id_seq') > coalesce(max(id), 0) AND nextval('tickets') > coalesce(max(ticket), 0)
+                       FROM orders";
+        nodes
+            .iter()
+            .try_for_each(|node| expect(node, &cluster, ahead, "t"))?;
         nodes.iter().try_for_each(|node| node.exec(db, WRITE))?;
         mesh::wait_equal(&cluster, nodes)?;
         rows += 100 * nodes.len();
@@ -247,13 +256,6 @@ fn automatic(stage: &Stage) -> Result<()> {
             &rows.to_string(),
         )
     };
-    refused(
-        n2,
-        db,
-        "CREATE TABLE small (id smallserial PRIMARY KEY)",
-        &["2200H"],
-        &["smallint"],
-    )?;
     // The first value is safe already, in the transaction that creates the sequence.
     let first = "CREATE TABLE early (id serial PRIMARY KEY); INSERT INTO early DEFAULT VALUES RETURNING id";
     expect(n3, &cluster, first, "3")?;
@@ -309,7 +311,7 @@ fn reused_slot(stage: &Stage) -> Result<()> {
         .try_for_each(|node| template::use_ready_database(node, db))?;
     n1.exec(
         db,
-        &format!("{SCHEMA}; {WRITE}; CREATE TABLE small (id smallserial PRIMARY KEY)"),
+        &format!("{SCHEMA}; {WRITE}; CREATE TABLE small (id smallserial PRIMARY KEY); INSERT INTO small VALUES (30000)"),
     )?;
     let create = format!("SELECT ha.cluster_create('n1', {})", sql::literal(&n1.dsn(db)));
     refused(

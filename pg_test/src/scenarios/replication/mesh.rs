@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use testkit::command;
 use testkit::group::{Member, SYNCHRONOUS};
 
-use crate::harness::cluster::Cluster;
+use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, Probe, TIMEOUT};
@@ -23,11 +23,7 @@ pub(crate) fn start(stage: &Stage) -> Result<Arc<Cluster>> {
     });
     let cluster = stage.cluster(plan)?;
     let (db, first) = (&cluster.database, cluster.node(1)?);
-    template::use_ready_database(first, db)?;
-    first.exec(
-        db,
-        &format!("SELECT ha.cluster_create('n1', {})", literal(&first.dsn(db))),
-    )?;
+    create(&cluster)?;
     for number in &FIRST_GROUP[1..] {
         group::join(&cluster, cluster.node(*number)?)?;
     }
@@ -38,6 +34,24 @@ pub(crate) fn start(stage: &Stage) -> Result<Arc<Cluster>> {
     join(&cluster, 2, 1)?;
     join(&cluster, 3, 2)?;
     Ok(cluster)
+}
+
+/// Only two groups, of one node each.
+pub(crate) fn pair(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
+    let cluster = stage.cluster(plan)?;
+    create(&cluster)?;
+    join(&cluster, 2, 1)?;
+    Ok(cluster)
+}
+
+/// Makes node 1 a cluster.
+fn create(cluster: &Cluster) -> Result<()> {
+    let (db, first) = (&cluster.database, cluster.node(1)?);
+    template::use_ready_database(first, db)?;
+    first.exec(
+        db,
+        &format!("SELECT ha.cluster_create('n1', {})", literal(&first.dsn(db))),
+    )
 }
 
 /// A connection string that leads to the primary of the first group, whichever member that is.

@@ -18,6 +18,7 @@ pub(crate) mod provider_settings;
 pub(crate) mod random_changes;
 pub(crate) mod replica_semantics;
 pub(crate) mod search_path;
+pub(crate) mod sequence_order;
 pub(crate) mod sequences;
 pub(crate) mod shapes;
 pub(crate) mod stream_and_ddl;
@@ -45,6 +46,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     one_way::SCENARIOS,
     mixed_sets::SCENARIOS,
     interleaved::SCENARIOS,
+    sequence_order::SCENARIOS,
     sequences::SCENARIOS,
     shapes::SCENARIOS,
     stream_and_ddl::SCENARIOS,

@@ -16,6 +16,7 @@ use crate::logical::apply::preimage::OwnedPreImage;
 use crate::logical::apply::quarantine::{QuarantineInfo, Replay, TransactionHeader, is_change};
 use crate::logical::catalog::exceptions::ApplyFailure;
 use crate::logical::catalog::messages::RETRIED_MESSAGE;
+use crate::logical::sequence::DRAWN_MESSAGE;
 use crate::pg::error::Report;
 use crate::pg::origin::Origin;
 use crate::pg::subxact;
@@ -255,6 +256,11 @@ impl Dispatcher {
                 }
                 Message::Logical(logical) if logical.transactional && logical.prefix == RETRIED_MESSAGE => {
                     self.handle_transactional(logical)?;
+                }
+                Message::Logical(logical)
+                    if logical.prefix == DRAWN_MESSAGE && self.transaction.open.is_some() =>
+                {
+                    self.pass_drawn(logical, progress)?;
                 }
                 Message::Prior(prior) if self.transaction.open.is_some() => {
                     self.transaction.pre_image = Some(OwnedPreImage::new(prior)?)

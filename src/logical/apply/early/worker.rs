@@ -25,6 +25,7 @@ use crate::logical::apply::stats::Counts;
 use crate::logical::apply::{exec, worker};
 use crate::logical::catalog::worker_errors::{not_a_node, origin_not_created, subscription_dropped};
 use crate::logical::catalog::{origins, worker_config};
+use crate::logical::sequence;
 use crate::pg::error::Report;
 use crate::pg::origin::{self, Origin};
 use crate::pg::shm_mq::{ReceiveResult, Receiver};
@@ -212,6 +213,13 @@ impl EarlyApplier {
             (Message::Relation(relation), _) => self.describe(relation),
             (Message::Prior(_), _) => refuse("it changes a table with merge columns"),
             (Message::Truncate(_), _) => refuse("it truncates a table"),
+            (Message::Logical(logical), _) if logical.prefix == sequence::DRAWN_MESSAGE => {
+                sequence::pass_drawn(logical.content).map_err(ApplierError::Message)?;
+                match sequence::has_deferred() {
+                    true => refuse("a sequence is locked"),
+                    false => Ok(()),
+                }
+            }
             _ => refuse("it has DDL or a logical message"),
         }
     }

@@ -1,0 +1,177 @@
+//! Groups follow each other's draws, so that a group's next id exceeds every id that it has applied.
+//!
+//! No hook sees `nextval`, but it locks its sequence until the transaction ends. A committing backend therefore finds
+//! the sequences among its locks, and sends their positions. An applier advances its own past them before it commits.
+
+use std::cell::{Cell, RefCell};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use pg_ha_replication::interleave::{Position, Share};
+use pgrx::pg_sys::{self, Oid, XactEvent};
+use rustc_hash::FxHashMap;
+
+use super::advance::advance_to;
+use super::catalog;
+use crate::pg::sequence::{self, Definition};
+use crate::pg::{bgworker, held_locks, inval, lock, origin, server, session, subxact, xact};
+
+/// Prefix of the message that carries a JSON array of [`Drawn`]. Releases before 0.3.0 ignore it.
+pub(crate) const DRAWN_MESSAGE: &str = "pg_ha.drawn";
+
+/// Schema, name and `last_value` of a sequence.
+type Drawn = (String, String, i64);
+
+/// This transaction has called `nextval`. An identity column does not call it, but its row needs a transaction id.
+static CALLED_NEXTVAL: AtomicBool = AtomicBool::new(false);
+/// This transaction has read positions, as `pg_sequences` does, which takes the same locks as a draw.
+static READ_POSITIONS: AtomicBool = AtomicBool::new(false);
+/// Whether `ABORTED` has entries.
+static HAS_ABORTED: AtomicBool = AtomicBool::new(false);
+/// Whether `DEFERRED` has entries.
+static HAS_DEFERRED: AtomicBool = AtomicBool::new(false);
+
+thread_local! {
+    /// The relations that aborted transactions may have drawn from. The application can still use those values.
+    static ABORTED: RefCell<Vec<Oid>> = const { RefCell::new(Vec::new()) };
+    /// Values that could not be passed yet, because DDL has locked their sequences.
+    static DEFERRED: RefCell<FxHashMap<Oid, [i64; 2]>> = RefCell::default();
+    /// The results of [`followed`]. No catalog is read while it is borrowed.
+    static CACHE: RefCell<FxHashMap<Oid, Option<Definition>>> = RefCell::default();
+    static GENERATION: Cell<u64> = const { Cell::new(0) };
+}
+
+/// The definition of a relation, if it is a sequence whose draws the groups follow.
+fn followed(relation: Oid) -> Option<Definition> {
+    let generation = inval::generation();
+    if GENERATION.replace(generation) != generation {
+        CACHE.with_borrow_mut(FxHashMap::clear);
+    }
+    if let Some(cached) = CACHE.with_borrow(|cache| cache.get(&relation).copied()) {
+        return cached;
+    }
+    inval::register();
+    let found = (sequence::is_logged(relation).is_some() && catalog::is_followed(relation))
+        .then(|| sequence::definition(relation))
+        .flatten()
+        .filter(|definition| !definition.cycles);
+    CACHE.with_borrow_mut(|cache| cache.insert(relation, found));
+    found
+}
+
+/// A query is about to call a function.
+#[inline]
+pub(super) fn function_called(function: Oid) {
+    match function.to_u32() {
+        pg_sys::F_NEXTVAL => CALLED_NEXTVAL.store(true, Relaxed),
+        pg_sys::F_PG_SEQUENCE_LAST_VALUE => READ_POSITIONS.store(true, Relaxed),
+        _ => {}
+    }
+}
+
+/// Whether [`announce_draws`] has anything to do. Cannot raise or panic.
+pub(crate) fn may_have_drawn(event: XactEvent::Type) -> bool {
+    let is_flagged = || CALLED_NEXTVAL.load(Relaxed) || READ_POSITIONS.load(Relaxed);
+    match event {
+        XactEvent::XACT_EVENT_ABORT => is_flagged(),
+        // An applier's draws only follow those of others.
+        XactEvent::XACT_EVENT_PRE_COMMIT | XactEvent::XACT_EVENT_PRE_PREPARE => {
+            is_flagged() || HAS_ABORTED.load(Relaxed) || xact::wrote() && origin::of_changes().is_none()
+        }
+        _ => false,
+    }
+}
+
+/// Before a commit, sends the positions of the sequences that the transaction has drawn from.
+pub(crate) fn announce_draws(event: XactEvent::Type) {
+    let called_nextval = CALLED_NEXTVAL.swap(false, Relaxed);
+    let read_positions = READ_POSITIONS.swap(false, Relaxed);
+    if event == XactEvent::XACT_EVENT_ABORT {
+        if called_nextval && !read_positions {
+            let locked = held_locks::relations(pg_sys::RowExclusiveLock, |_| true);
+            ABORTED.with_borrow_mut(|aborted| {
+                aborted.retain(|relation| !locked.contains(relation));
+                aborted.extend(locked);
+            });
+            HAS_ABORTED.store(true, Relaxed);
+        }
+        return;
+    }
+    let aborted = match HAS_ABORTED.swap(false, Relaxed) {
+        true => ABORTED.take(),
+        false => Vec::new(),
+    };
+    if origin::of_changes().is_some() || bgworker::is_own() || server::in_recovery() {
+        return;
+    }
+    let mut sequences = Vec::new();
+    if called_nextval || xact::wrote() {
+        sequences = held_locks::relations(pg_sys::RowExclusiveLock, |oid| followed(oid).is_some());
+    }
+    if read_positions {
+        // Otherwise monitoring on two groups would make each advance past the other for ever.
+        sequences.retain(|oid| subxact::run(|| Ok::<_, ()>(sequence::current(*oid))).is_ok());
+    }
+    // Taking the lock accepts invalidations, so the second look sees a DROP.
+    let is_usable =
+        |oid: &Oid| followed(*oid).is_some() && lock::lock_for_rows(*oid, false) && followed(*oid).is_some();
+    sequences.extend(aborted.into_iter().filter(is_usable));
+    if !xact::wrote_wal() {
+        // Writes to unlogged tables stay free of WAL.
+        sequences.retain(|oid| sequence::is_logged(*oid) == Some(true));
+    }
+    let describe = |oid: Oid| {
+        let (schema, name) = server::relation_name(oid)?;
+        Some((schema, name, sequence::last_value(oid)?))
+    };
+    let drawn: Vec<Drawn> = sequences.into_iter().filter_map(describe).collect();
+    if !drawn.is_empty()
+        && let Ok(content) = serde_json::to_string(&drawn)
+    {
+        // A transactional message would give a bare nextval() a transaction id, and make it wait for a WAL flush.
+        origin::log_message(DRAWN_MESSAGE, &content, xact::wrote());
+    }
+}
+
+/// Advances the local sequences past the values in a [`DRAWN_MESSAGE`]. In a transaction; needs no snapshot.
+///
+/// A sequence that local DDL has locked is left to [`pass_deferred`]: that transaction may be waiting for this stream.
+pub(crate) fn pass_drawn(content: &[u8]) -> Result<(), serde_json::Error> {
+    for (schema, name, value) in serde_json::from_slice::<Vec<Drawn>>(content)? {
+        if let Some(oid) = session::find_relation(&schema, &name) {
+            pass_or_defer(oid, value);
+        }
+    }
+    Ok(())
+}
+
+fn pass_or_defer(oid: Oid, value: i64) {
+    if !lock::lock_for_rows(oid, false) {
+        DEFERRED.with_borrow_mut(|deferred| {
+            // Its direction may be changing, so keep both extremes.
+            let values = deferred.entry(oid).or_insert([value; 2]);
+            *values = [values[0].min(value), values[1].max(value)];
+        });
+        HAS_DEFERRED.store(true, Relaxed);
+    } else if let Some(definition) = followed(oid) {
+        // The position of an interleaved sequence is one of its group's values.
+        let share = Share {
+            increment: definition.increment,
+            offset: sequence::position(oid).value,
+        };
+        advance_to(oid, definition, share, Position::after(value));
+    }
+}
+
+/// Whether [`pass_deferred`] has anything to do.
+pub(crate) fn has_deferred() -> bool {
+    HAS_DEFERRED.load(Relaxed)
+}
+
+/// Tries again to pass the values whose sequences were locked. In a transaction.
+pub(crate) fn pass_deferred() {
+    HAS_DEFERRED.store(false, Relaxed);
+    for (oid, values) in DEFERRED.take() {
+        values.into_iter().for_each(|value| pass_or_defer(oid, value));
+    }
+}

@@ -1,0 +1,188 @@
+//! The feature of the utility hook: interleaves new sequences, and keeps them on their group's values through `ALTER
+//! SEQUENCE` and `TRUNCATE … RESTART IDENTITY`.
+//!
+//! Positions differ between groups, so only a statement's origin may refuse it. Its replay always succeeds.
+
+use pg_ha_replication::interleave::{NO_STRIDE, Position, Series, Share, Slot};
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+use pgrx::pg_sys::{self, Oid};
+
+use super::catalog::{self, Sequence, is_installed};
+use super::{convert, keep};
+use crate::logical::catalog::schema_mode;
+use crate::pg::error::{Report, SqlResult, or_raise};
+use crate::pg::sequence::{self, Definition, NewSequence};
+use crate::pg::server;
+use crate::pg::utility::{AfterStep, Statement, as_extension_owner};
+use crate::shmem;
+
+/// Serial and identity columns arrive as subcommands. `is_replay`: another node has accepted the statement.
+pub(crate) fn before_utility(statement: &mut Statement, is_replay: bool) -> Option<AfterStep> {
+    fn after(work: impl FnOnce() -> SqlResult<()> + 'static) -> AfterStep {
+        AfterStep::new(move || or_raise(as_extension_owner(work)))
+    }
+    if let Some(new) = NewSequence::of(statement) {
+        let is_active = !server::runs_extension_script() && is_installed() && new.find().is_none();
+        // Its name is resolved with the user's search path.
+        return is_active.then(|| {
+            AfterStep::new(move || {
+                if let Some(oid) = new.find() {
+                    or_raise(as_extension_owner(|| created(oid, is_replay)));
+                }
+            })
+        });
+    }
+    if let Some(oid) = sequence::altered_by(statement) {
+        let before = is_installed().then(|| sequence::definition(oid)).flatten()?;
+        let restarted = (is_replay && sequence::restart_with_new_bounds(statement)).then(|| {
+            sequence::lock(oid);
+            sequence::position(oid)
+        });
+        return Some(after(move || {
+            if let (Some(old), Some(new)) = (restarted, sequence::definition(oid)) {
+                sequence::set_position(oid, old.within(new.min, new.max, new.increment));
+            }
+            altered(oid, before, is_replay)
+        }));
+    }
+    if sequence::sets_logged(statement) {
+        return is_installed().then(|| after(move || made_logged(is_replay)));
+    }
+    let restarts = statement.node::<pg_sys::TruncateStmt>()?.restart_seqs;
+    restarts.then(|| AfterStep::new(after_restart))
+}
+
+/// The local slot, if schema mode `automatic` interleaves this sequence and has not done so yet.
+fn slot_if_due(found: &Sequence) -> SqlResult<Option<Slot>> {
+    if found.series.is_some()
+        || !found.is_due()
+        || !schema_mode::is_automatic()
+        || found.is_unlogged && node_before_0_3().is_some()
+    {
+        return Ok(None);
+    }
+    Ok(catalog::own_slot()?.filter(|slot| slot.stride != NO_STRIDE))
+}
+
+/// A node that is known to run release 0.2.0, which leaves unlogged sequences local and fails to replay the creation of
+/// a small one.
+fn node_before_0_3() -> Option<u32> {
+    let nodes = shmem::nodes();
+    let is_older = |version: &str| version.starts_with("0.2.");
+    let found = nodes
+        .iter()
+        .find(|node| is_older(node.extension_version.as_str()));
+    found.map(|node| node.node_id)
+}
+
+fn created(oid: Oid, is_replay: bool) -> SqlResult<()> {
+    match catalog::by_oid(oid)? {
+        Some(new) => interleave_if_due(&new, is_replay).map(drop),
+        None => Ok(()),
+    }
+}
+
+/// Returns whether it was due.
+fn interleave_if_due(found: &Sequence, is_replay: bool) -> SqlResult<bool> {
+    let Some(slot) = slot_if_due(found)? else {
+        return Ok(false);
+    };
+    let series = Series::of(found.increment, found.start, slot.stride);
+    let position = found.position()?;
+    if !is_replay {
+        require_room(found, position, series, slot.stride)?;
+    } else if Share::new(series, slot.slot, slot.stride).is_none() {
+        return Ok(false);
+    }
+    convert::apply(found, Some(series), position, &slot)?;
+    Ok(true)
+}
+
+fn require_room(found: &Sequence, position: Position, series: Series, stride: i32) -> SqlResult<()> {
+    let room = convert::room(found, &[], position, series, stride);
+    let refusal = || {
+        Report::new(
+            Code::ERRCODE_SEQUENCE_GENERATOR_LIMIT_EXCEEDED,
+            format!("sequence {} has too few values left to interleave it", found.name),
+        )
+    };
+    if room.per_group == 0 {
+        return Err(refusal()
+            .detail(format!("Its range must have a value for each of {stride} groups."))
+            .hint(format!(
+                "Give it a wider range. If only one group draws from it, create it with CYCLE, run {}, and then set \
+                 NO CYCLE.",
+                convert::keep_local(found)
+            )));
+    }
+    match node_before_0_3().filter(|_| found.bytes == 2 || room.is_crowded()) {
+        Some(node) => Err(refusal()
+            .detail(format!(
+                "Node {node} runs pg_ha 0.2.0, which needs a wider range."
+            ))
+            .hint("Upgrade that node, or use integer or bigint (serial or bigserial).")),
+        None => Ok(()),
+    }
+}
+
+/// Interleaves a sequence from which each group has drawn on its own, because it cycled or was unlogged.
+fn adopt(found: &Sequence, is_replay: bool) -> SqlResult<()> {
+    if interleave_if_due(found, is_replay)? {
+        keep::pass_rows_at_commit(found.oid());
+    }
+    Ok(())
+}
+
+/// `SET LOGGED` keeps the sequences that it has changed locked.
+fn made_logged(is_replay: bool) -> SqlResult<()> {
+    let changed = catalog::locked(pg_sys::AccessExclusiveLock)?;
+    changed.iter().try_for_each(|found| adopt(found, is_replay))
+}
+
+fn altered(oid: Oid, before: Definition, is_replay: bool) -> SqlResult<()> {
+    let Some(altered) = catalog::by_oid(oid)? else {
+        return Ok(());
+    };
+    let Some(old) = altered.series else {
+        return match before.cycles {
+            true => adopt(&altered, is_replay),
+            false => Ok(()),
+        };
+    };
+    let Some(slot) = catalog::own_slot()? else {
+        return Ok(());
+    };
+    let asked = Series::of(altered.increment, altered.start, slot.stride);
+    let is_same =
+        asked.step == old.step || old.step.checked_mul(slot.stride.into()) == Some(altered.increment);
+    let series = if is_same { old } else { asked };
+    let position = altered.position()?;
+    if is_replay && (altered.cycles || Share::new(series, slot.slot, slot.stride).is_none()) {
+        // The origin has accepted this, so the sequence is local there.
+        return convert::apply(&altered, None, position, &slot);
+    }
+    convert::reject_cycle(&altered)?;
+    // A replayed bound may have stopped it short of values that this group had drawn.
+    let was_exhausted = position == Position::after(before.end()) && altered.end() != before.end();
+    if !is_same || was_exhausted {
+        keep::pass_rows_at_commit(oid);
+    }
+    convert::apply(&altered, Some(series), position, &slot)
+}
+
+/// After `TRUNCATE … RESTART IDENTITY`, which sets a sequence to the same value on all nodes and keeps it locked.
+pub(crate) fn after_restart() {
+    let restore = || -> SqlResult<()> {
+        let Some(slot) = catalog::own_slot()? else {
+            return Ok(());
+        };
+        let locked = catalog::locked(pg_sys::AccessExclusiveLock)?;
+        for restarted in locked.iter().filter(|found| found.series.is_some()) {
+            convert::apply(restarted, restarted.series, restarted.position()?, &slot)?;
+        }
+        Ok(())
+    };
+    if is_installed() {
+        or_raise(as_extension_owner(restore));
+    }
+}

@@ -1,0 +1,61 @@
+//! The relation locks that this process holds. `pg_locks` has them too, but stops every other process's locking while it
+//! is read.
+
+use std::mem::offset_of;
+
+use pgrx::pg_sys::{self, Oid};
+
+use super::compat::fast_path;
+use super::server;
+
+/// The relations of this database that `wanted` accepts, and that are locked in this mode. In the order of their oids.
+/// Reads no catalog, unless `wanted` does.
+pub(crate) fn relations(mode: u32, mut wanted: impl FnMut(Oid) -> bool) -> Vec<Oid> {
+    let is_held = |relation: Oid| {
+        let tag = pg_sys::LOCKTAG {
+            locktag_field1: server::database_oid(),
+            locktag_field2: relation.to_u32(),
+            locktag_field3: 0,
+            locktag_field4: 0,
+            locktag_type: pg_sys::LockTagType::LOCKTAG_RELATION as u8,
+            locktag_lockmethodid: pg_sys::DEFAULT_LOCKMETHOD as u8,
+        };
+        fast_path::is_held(&tag, mode as pg_sys::LOCKMODE)
+    };
+    // In this order: another process can move a lock from a slot to the shared table, but never back.
+    let mut found: Vec<Oid> = fast_path::relations().collect();
+    add_from_shared_table(&mut found);
+    found.retain(|relation| wanted(*relation) && is_held(*relation));
+    found.sort_unstable_by_key(|relation| relation.to_u32());
+    found.dedup();
+    found
+}
+
+/// Adds the relations of this process's entries in the shared lock table.
+fn add_from_shared_table(found: &mut Vec<Oid>) {
+    for partition in 0..pg_sys::NUM_LOCK_PARTITIONS as usize {
+        // SAFETY: as LockReleaseAll() walks these lists: it tests for an empty one without a lock, and holds the
+        // partition's lock otherwise. The SHM_QUEUE of PostgreSQL 15 is a ring with the layout of a dlist_node.
+        unsafe {
+            let head = (&raw mut (*pg_sys::MyProc).myProcLocks[partition]).cast::<pg_sys::dlist_node>();
+            if (&raw const (*head).next).read_volatile() == head {
+                continue;
+            }
+            let number = pg_sys::LOCK_MANAGER_LWLOCK_OFFSET as usize + partition;
+            let lock = &raw mut (*pg_sys::MainLWLockArray.add(number)).lock;
+            pg_sys::LWLockAcquire(lock, pg_sys::LWLockMode::LW_SHARED);
+            let mut link = (*head).next;
+            while link != head {
+                let entry = link
+                    .byte_sub(offset_of!(pg_sys::PROCLOCK, procLink))
+                    .cast::<pg_sys::PROCLOCK>();
+                let tag = (*(*entry).tag.myLock).tag;
+                if tag.locktag_type == pg_sys::LockTagType::LOCKTAG_RELATION as u8 {
+                    found.push(tag.locktag_field2.into());
+                }
+                link = (*link).next;
+            }
+            pg_sys::LWLockRelease(lock);
+        }
+    }
+}
