@@ -13,6 +13,34 @@
 
 -- Tables without a key ----------------------------------------------------------------------------------------
 
+-- The schema mode decides what identifies a row, so decoding must read it as it was at each change.
+ALTER TABLE ha.schema_state SET (user_catalog_table = true);
+
+CREATE FUNCTION ha.assign_keyless_tables() RETURNS void
+    LANGUAGE c VOLATILE SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'assign_keyless_tables_wrapper';
+COMMENT ON FUNCTION ha.assign_keyless_tables() IS
+    'internal: moves tables without a key to the set default in schema mode automatic, and otherwise to default_insert_only';
+
+CREATE FUNCTION ha.follow_schema_mode() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS $$
+BEGIN
+    -- Not where the library is not loaded.
+    IF current_setting('ha.node_name', true) IS NOT NULL THEN
+        PERFORM ha.assign_keyless_tables();
+    END IF;
+    RETURN NULL;
+END
+$$;
+COMMENT ON FUNCTION ha.follow_schema_mode() IS 'trigger: moves tables without a key to the set that fits the new schema mode';
+CREATE TRIGGER follow_schema_mode AFTER UPDATE OF automatic ON ha.schema_state
+    FOR EACH ROW WHEN (OLD.automatic <> NEW.automatic) EXECUTE FUNCTION ha.follow_schema_mode();
+ALTER TABLE ha.schema_state ENABLE ALWAYS TRIGGER follow_schema_mode;
+REVOKE ALL ON FUNCTION ha.assign_keyless_tables(), ha.follow_schema_mode() FROM PUBLIC;
+
+SELECT ha.assign_keyless_tables() FROM ha.schema_state WHERE automatic;
+
 -- Sequences ---------------------------------------------------------------------------------------------------
 
 -- Joins -------------------------------------------------------------------------------------------------------

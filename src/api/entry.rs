@@ -274,6 +274,11 @@ fn repset_check_table(set_id: Option<i32>, relation: Option<Oid>) {
     or_raise(set_tables::repset_check_table(set_id, relation))
 }
 
+#[pg_extern(sql = false)]
+fn assign_keyless_tables() {
+    or_raise(crate::logical::ddl::sets::assign_keyless_tables())
+}
+
 // Subscriptions
 
 #[pg_extern(sql = false)]

@@ -7,6 +7,7 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::{arguments, quoted_list, reject_in_recovery};
 use crate::logical::catalog::repsets::{self, Actions, ReplicationSet};
+use crate::logical::catalog::schema_mode;
 use crate::logical::catalog::{repset_tables, sequences as catalog_sequences};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::relation;
@@ -95,7 +96,7 @@ fn require_keys(set: &ReplicationSet) -> SqlResult<()> {
             keyless.push(relation.quoted());
         }
     }
-    if keyless.is_empty() {
+    if keyless.is_empty() || schema_mode::covers_keyless_tables() {
         return Ok(());
     }
     Err(Report::new(

@@ -2,6 +2,7 @@
 
 pub(crate) mod abi;
 pub(crate) mod activity;
+pub(crate) mod column;
 pub(crate) mod fast_path;
 pub(crate) mod guc;
 pub(crate) mod partition;

@@ -328,6 +328,12 @@ pub(crate) fn invalidate_relation(relation: pg_sys::Oid) {
     unsafe { pg_sys::CacheInvalidateRelcacheByRelid(relation) }
 }
 
+/// As [`invalidate_relation`], for all relations of the database.
+pub(crate) fn invalidate_all_relations() {
+    // SAFETY: in a transaction, whose commit sends the message.
+    unsafe { pg_sys::CacheInvalidateRelcacheAll() };
+}
+
 /// The schemas that the current `search_path` names, in order, as far as they exist and may be used.
 pub(crate) fn search_path() -> Vec<u32> {
     let mut schemas = [pg_sys::InvalidOid; 64];

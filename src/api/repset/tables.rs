@@ -10,6 +10,7 @@ use super::{INSERT_ONLY, require};
 use crate::api::{arguments, quoted_list, reject_in_recovery};
 use crate::logical::catalog::repset_tables::{self as members, Member};
 use crate::logical::catalog::repsets::{self, Actions, ReplicationSet};
+use crate::logical::catalog::schema_mode;
 use crate::logical::catalog::{row_filter, subscription_tables};
 use crate::logical::ddl;
 use crate::pg::error::{Report, SqlResult, replace_error, sentence};
@@ -224,7 +225,8 @@ fn unlogged(tables: &[Relation]) -> Option<Report> {
 }
 
 /// Checks that the set can replicate the table and each of its partitions. It must be logged. For updates and deletes
-/// it needs a replica identity, which the column list must include and to which the row filter is limited.
+/// it needs a replica identity, which the column list must include and to which the row filter is limited. In schema
+/// mode `automatic` the whole row stands in for a missing one.
 pub(super) fn require_replicable(
     relation: &Relation,
     member: &Member,
@@ -245,15 +247,19 @@ pub(super) fn require_replicable(
     if !actions.need_key() {
         return Ok(());
     }
+    let covers_keyless = schema_mode::covers_keyless_tables();
     let sends = format!("Set \"{set_name}\" replicates updates or deletes");
     for table in tables {
-        if !table.has_identity {
+        if !table.has_identity && !covers_keyless {
             return Err(keyless(&table, set_name));
         }
         let name = table.quoted();
-        let key = relation::identity_columns(table.oid)?;
+        let mut key = relation::identity_columns(table.oid)?;
         let list = |columns: &[String]| quoted_list(columns.iter().map(String::as_str));
         let sent = relation::columns(table.oid)?;
+        if covers_keyless && !(table.has_identity && key.iter().all(|column| sent.contains(column))) {
+            key.clone_from(&sent);
+        }
         if let Some(generated) = key.iter().find(|column| !sent.contains(column)) {
             return Err(Report::new(
                 Code::ERRCODE_FEATURE_NOT_SUPPORTED,
@@ -427,7 +433,7 @@ fn add_all(set: &ReplicationSet, tables: Vec<Relation>, synchronize: bool) -> Sq
             continue;
         }
         let has_key = table.has_identity && partitions.iter().all(|partition| partition.has_identity);
-        let lacks_key = set.actions.need_key() && !has_key;
+        let lacks_key = set.actions.need_key() && !has_key && !schema_mode::covers_keyless_tables();
         let target = match (&fallback, lacks_key) {
             (_, false) => set,
             (Some(fallback), true) if !fallback.actions.need_key() => fallback,

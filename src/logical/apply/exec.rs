@@ -23,6 +23,7 @@ mod tid_cache;
 mod triggers;
 pub(crate) mod truncate;
 pub(crate) mod unique_conflict;
+mod whole_row;
 mod write;
 
 pub(crate) use super::conflict::tombstones::step_of_truncate;

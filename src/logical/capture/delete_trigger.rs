@@ -4,9 +4,9 @@
 
 use pgrx::{pg_guard, pg_sys};
 
-use super::{trigger_guard, unsent};
+use super::{row_log, trigger_filter, trigger_guard, unsent};
 use crate::logical::apply::conflict::{parked_rows, row_versions, tombstones};
-use crate::logical::catalog::{membership, merge_columns};
+use crate::logical::catalog::{membership, merge_columns, row_identity};
 use crate::pg::server;
 use crate::shmem::tombstone_hints;
 
@@ -46,6 +46,13 @@ pub unsafe extern "C-unwind" fn ha_remember_delete(fcinfo: pg_sys::FunctionCallI
                 match event {
                     pg_sys::TRIGGER_EVENT_DELETE if !sets.delete => unsent::report(sets.member, "DELETE"),
                     pg_sys::TRIGGER_EVENT_UPDATE if !sets.update => unsent::report(sets.member, "UPDATE"),
+                    pg_sys::TRIGGER_EVENT_DELETE | pg_sys::TRIGGER_EVENT_UPDATE
+                        if row_identity::has_row_log_cached(relation)
+                            && trigger_filter::is_first(relation, &*(*data).tg_trigger) =>
+                    {
+                        let is_update = event == pg_sys::TRIGGER_EVENT_UPDATE;
+                        row_log::log_late(relation, old, if is_update { new } else { core::ptr::null_mut() });
+                    }
                     _ => {}
                 }
                 if !needs_tombstones(relation) {

@@ -3,6 +3,8 @@
 //! A queued event costs a second fetch of the row and a function call. The executor has its own copy of a table's
 //! triggers, so the filter gives that copy a WHEN condition. The condition records an ordinary tombstone by itself and
 //! is then false. In all other cases it is true, and the trigger fires as it would without the filter.
+//!
+//! The condition also writes the [`row_log`], because it runs directly after each change.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -10,9 +12,9 @@ use std::ffi::{CStr, c_int};
 
 use pgrx::{pg_guard, pg_sys};
 
-use super::trigger_guard;
+use super::{row_log, trigger_guard};
 use crate::logical::apply::conflict::row_versions;
-use crate::logical::catalog::{membership, merge_columns};
+use crate::logical::catalog::{membership, merge_columns, row_identity};
 use crate::pg::utility::members;
 use crate::pg::{compat, inval, server};
 use crate::shmem::tombstone_hints;
@@ -32,6 +34,8 @@ thread_local! {
 struct Condition {
     state: pg_sys::ExprState,
     relation: pg_sys::Relation,
+    /// A partition can have several such triggers, and only the first writes the row log.
+    is_first: bool,
     /// Read at the first row.
     facts: Option<TableFacts>,
 }
@@ -41,6 +45,7 @@ struct TableFacts {
     sends_update: bool,
     sends_delete: bool,
     has_merge_columns: bool,
+    has_row_log: bool,
 }
 
 /// Whether a query that has been started may update or delete rows. Raises nothing.
@@ -88,10 +93,10 @@ pub(crate) unsafe fn install(query: &pg_sys::QueryDesc) {
             for position in 0..(*all).numtriggers as usize {
                 let trigger = &mut *(*all).triggers.add(position);
                 if is_delete_trigger(trigger) {
-                    has_ours = true;
                     // The executor parses this text only if it has no compiled condition.
                     trigger.tgqual = c"".as_ptr().cast_mut();
-                    *(*result).ri_TrigWhenExprs.add(position) = new_condition(estate, relation);
+                    *(*result).ri_TrigWhenExprs.add(position) = new_condition(estate, relation, !has_ours);
+                    has_ours = true;
                 } else {
                     has_others |= trigger.tgtype as u32 & AFTER_ROW_UPDATE == AFTER_ROW_UPDATE;
                 }
@@ -107,12 +112,8 @@ pub(crate) unsafe fn install(query: &pg_sys::QueryDesc) {
 /// # Safety
 /// In a transaction; the trigger is from a relation's descriptor.
 unsafe fn is_delete_trigger(trigger: &pg_sys::Trigger) -> bool {
-    // SAFETY: a trigger has a nul-terminated name.
-    let name = unsafe { CStr::from_ptr(trigger.tgname) }.to_bytes();
-    if trigger.tgtype as u32 != AFTER_ROW_UPDATE | pg_sys::TRIGGER_TYPE_DELETE
-        || !trigger.tgqual.is_null()
-        || !name.starts_with(b"ha_remember_delete_")
-    {
+    // SAFETY: the trigger is valid.
+    if !unsafe { has_delete_shape(trigger) } {
         return false;
     }
     let current = Some((inval::generation(), trigger.tgfoid));
@@ -127,6 +128,38 @@ unsafe fn is_delete_trigger(trigger: &pg_sys::Trigger) -> bool {
     true
 }
 
+/// # Safety
+/// The trigger is from a relation's descriptor, or a copy of one.
+unsafe fn has_delete_shape(trigger: &pg_sys::Trigger) -> bool {
+    // SAFETY: the name is nul-terminated, and so is the condition. The filter's own condition has an empty text.
+    unsafe {
+        trigger.tgtype as u32 == AFTER_ROW_UPDATE | pg_sys::TRIGGER_TYPE_DELETE
+            && (trigger.tgqual.is_null() || *trigger.tgqual == 0)
+            && trigger.tgnattr == 0
+            && CStr::from_ptr(trigger.tgname)
+                .to_bytes()
+                .starts_with(b"ha_remember_delete_")
+    }
+}
+
+/// Whether this is the first delete trigger of the relation.
+///
+/// # Safety
+/// In a transaction; the relation is open and locked.
+pub(super) unsafe fn is_first(relation: pg_sys::Relation, fired: &pg_sys::Trigger) -> bool {
+    // SAFETY: the array has as many triggers as the descriptor says. After the first test, no catalog is read for a
+    // trigger with the same function, so that no invalidation replaces the array.
+    unsafe {
+        is_delete_trigger(fired)
+            && (*relation).trigdesc.as_ref().is_some_and(|all| {
+                let mut triggers = core::slice::from_raw_parts(all.triggers, all.numtriggers as usize).iter();
+                let first =
+                    triggers.find(|trigger| trigger.tgfoid == fired.tgfoid && has_delete_shape(trigger));
+                first.is_some_and(|first| first.tgoid == fired.tgoid)
+            })
+    }
+}
+
 /// Whether the trigger has nothing to do for any row that the query updates, provided that no other trigger changes
 /// rows. A row that is parked while the query runs is found by the unpark worker's next scan.
 ///
@@ -136,7 +169,10 @@ unsafe fn ignores_updates(estate: *mut pg_sys::EState, result: *mut pg_sys::Resu
     // SAFETY: the caller's promise; the relation is open and locked, and the key's columns are its own.
     unsafe {
         let relation = &*(*result).ri_RelationDesc;
-        if tombstone_hints::any_parked() || !membership::of(relation.rd_id).is_some_and(|sets| sets.update) {
+        if tombstone_hints::any_parked()
+            || !membership::of(relation.rd_id).is_some_and(|sets| sets.update)
+            || row_identity::has_row_log_cached((*result).ri_RelationDesc)
+        {
             return false;
         }
         let assigned = pg_sys::ExecGetUpdatedCols(result, estate);
@@ -152,7 +188,11 @@ unsafe fn ignores_updates(estate: *mut pg_sys::EState, result: *mut pg_sys::Resu
 
 /// # Safety
 /// The relation stays open as long as `estate` runs.
-unsafe fn new_condition(estate: *mut pg_sys::EState, relation: pg_sys::Relation) -> *mut pg_sys::ExprState {
+unsafe fn new_condition(
+    estate: *mut pg_sys::EState,
+    relation: pg_sys::Relation,
+    is_first: bool,
+) -> *mut pg_sys::ExprState {
     let condition = Condition {
         state: pg_sys::ExprState {
             type_: pg_sys::NodeTag::T_ExprState,
@@ -161,6 +201,7 @@ unsafe fn new_condition(estate: *mut pg_sys::EState, relation: pg_sys::Relation)
             ..Default::default()
         },
         relation,
+        is_first,
         facts: None,
     };
     // SAFETY: the allocation has the size of the value, which needs no destructor.
@@ -207,6 +248,7 @@ unsafe fn handle(
                 sends_update: sets.is_some_and(|sets| sets.update),
                 sends_delete: sets.is_some_and(|sets| sets.delete),
                 has_merge_columns: !merge_columns::of(relation).is_empty(),
+                has_row_log: sets.is_some() && row_identity::has_row_log_cached(relation),
             }
         });
         let is_sent = if new.is_null() {
@@ -214,9 +256,27 @@ unsafe fn handle(
         } else {
             facts.sends_update
         };
-        if !is_sent || tombstone_hints::any_parked() {
-            return false;
+        let is_handled =
+            is_sent && !tombstone_hints::any_parked() && record_tombstone(table, facts, old, new);
+        if is_sent && facts.has_row_log && condition.is_first {
+            row_log::log_now(relation, old, new, !is_handled);
         }
+        is_handled
+    }
+}
+
+/// Records the tombstone that a change needs, if any; false if that is left to the trigger.
+///
+/// # Safety
+/// The table is locked, and the slots hold rows of it; `new` is null for a delete.
+unsafe fn record_tombstone(
+    table: pg_sys::Oid,
+    facts: TableFacts,
+    old: *mut pg_sys::TupleTableSlot,
+    new: *mut pg_sys::TupleTableSlot,
+) -> bool {
+    // SAFETY: the slots hold rows of the locked table.
+    unsafe {
         if !new.is_null() && !row_versions::changes_key(table, old, new) {
             return true;
         }

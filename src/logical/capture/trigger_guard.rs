@@ -68,6 +68,13 @@ pub(crate) unsafe fn before_query(plan: &pg_sys::PlannedStmt) {
     if plan.resultRelations.is_null() {
         return;
     }
+    // SAFETY: a node's tag identifies its type.
+    let may_upsert = plan.hasModifyingCTE
+        || unsafe {
+            (*plan.planTree).type_ == pg_sys::NodeTag::T_ModifyTable
+                && (*plan.planTree.cast::<pg_sys::ModifyTable>()).onConflictAction
+                    == pg_sys::OnConflictAction::ONCONFLICT_UPDATE
+        };
     // SAFETY: the caller's promise; a range table is a list of its entries.
     for entry in unsafe { members(plan.rtable) } {
         // SAFETY: as above.
@@ -75,18 +82,19 @@ pub(crate) unsafe fn before_query(plan: &pg_sys::PlannedStmt) {
         if entry.rtekind == pg_sys::RTEKind::RTE_RELATION
             && entry.rellockmode == pg_sys::RowExclusiveLock as i32
         {
-            fire_always(entry.relid);
+            fire_always(entry.relid, may_upsert);
         }
     }
 }
 
 /// Marks our triggers `ENABLE ALWAYS` in this process's relation cache, from which the executor copies them. In the
 /// catalog the mark would make them fire in appliers too, and would reach other servers through dumps.
-fn fire_always(table: pg_sys::Oid) {
+/// `may_upsert`: rows that are routed to a partition may update others there.
+fn fire_always(table: pg_sys::Oid, may_upsert: bool) {
     let lock = pg_sys::RowExclusiveLock as i32;
-    // Returns whether the table routes inserts to partitions that have the merge trigger.
+    // Returns whether the table routes inserts to partitions where one of our triggers can fire for them.
     let mark = |table| {
-        let mut merges = false;
+        let mut routes = false;
         // SAFETY: the relation is open, and has as many triggers as its descriptor says.
         unsafe {
             let relation = pg_sys::relation_open(table, lock);
@@ -103,13 +111,13 @@ fn fire_always(table: pg_sys::Oid) {
             for trigger in triggers() {
                 if let Some((_, kind)) = ours.iter().find(|(function, _)| *function == trigger.tgfoid) {
                     trigger.tgenabled = pg_sys::TRIGGER_FIRES_ALWAYS as c_char;
-                    merges |= *kind == Trigger::Merge;
+                    routes |= may_upsert || *kind == Trigger::Merge;
                 }
             }
-            merges &= (*(*relation).rd_rel).relkind as u8 == pg_sys::RELKIND_PARTITIONED_TABLE;
+            routes &= (*(*relation).rd_rel).relkind as u8 == pg_sys::RELKIND_PARTITIONED_TABLE;
             pg_sys::relation_close(relation, pg_sys::NoLock as i32);
         }
-        merges
+        routes
     };
     if server::has_extension() && mark(table) {
         for partition in inheritors(table, lock) {
@@ -127,7 +135,7 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
             return after_enable_or_disable(alter);
         } else if let Some(copy) = statement.node::<pg_sys::CopyStmt>() {
             if copy.is_from && is_bypassed() && !pg_sys::XactReadOnly {
-                fire_always(find_table(copy.relation)?);
+                fire_always(find_table(copy.relation)?, false);
             }
         } else if let Some(drop) = statement.node::<pg_sys::DropStmt>() {
             for names in members(drop.objects).filter(|_| drop.removeType == OBJECT_TRIGGER) {

@@ -1,5 +1,6 @@
 //! Changes of a replicated table that none of its sets sends: a warning for the session, and a row in
-//! `ha.unsent_changes` for `ha.doctor()`. In schema mode `automatic`, an error if the table has no key.
+//! `ha.unsent_changes` for `ha.doctor()`. In schema mode `automatic` on the 0.2.0 catalog, an error if the table has no
+//! key.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -39,7 +40,7 @@ pub(super) fn report(table: pg_sys::Oid, operation: &'static str) {
     if !first {
         return;
     }
-    if operation != "TRUNCATE" && schema_mode::is_automatic() {
+    if operation != "TRUNCATE" && schema_mode::is_automatic() && !schema_mode::covers_keyless_tables() {
         or_raise(server::with_fixed_search_path(|| require_key(table, operation)));
     }
     WARNED.with_borrow_mut(|(_, changes)| changes.push((table, operation)));
@@ -75,7 +76,8 @@ fn require_key(table: pg_sys::Oid, operation: &str) -> SqlResult<()> {
     )
     .detail("Other nodes could not identify the rows.")
     .hint(format!(
-        "Add a primary key that is not deferrable, or run: ALTER TABLE {name} REPLICA IDENTITY FULL"
+        "Run ALTER EXTENSION pg_ha UPDATE, add a primary key that is not deferrable, or run: \
+         ALTER TABLE {name} REPLICA IDENTITY FULL"
     )))
 }
 

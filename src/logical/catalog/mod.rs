@@ -18,6 +18,7 @@ pub(crate) mod prepared;
 pub(crate) mod repset_tables;
 pub(crate) mod repsets;
 pub(crate) mod row_filter;
+pub(crate) mod row_identity;
 pub(crate) mod row_versions;
 pub(crate) mod schema_mode;
 pub(crate) mod seen_origins;

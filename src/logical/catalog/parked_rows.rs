@@ -41,41 +41,41 @@ pub(crate) fn any() -> Result<bool, Error> {
 
 /// The tables with parked rows, except those that no longer have a key.
 pub(crate) fn tables() -> Result<Vec<ParkedTable>, Error> {
-    let found = read(
-        "SELECT c.oid, n.nspname::text, c.relname::text, k.names, k.types, k.modifiers \
+    let mut tables = read(
+        "SELECT c.oid, n.nspname::text, c.relname::text \
            FROM (SELECT DISTINCT relation FROM ha.waiting_row_entries) w \
            JOIN pg_catalog.pg_class c ON c.oid = w.relation \
-           JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
-          CROSS JOIN LATERAL ( \
-                SELECT i.indkey, i.indnkeyatts FROM pg_catalog.pg_index i \
-                 WHERE i.indrelid = c.oid AND (i.indisprimary OR c.relreplident = 'i' AND i.indisreplident) \
-                 ORDER BY c.relreplident = 'i' AND i.indisreplident DESC LIMIT 1) i \
-          CROSS JOIN LATERAL ( \
-                SELECT array_agg(a.attname::text ORDER BY p.place) AS names, \
-                       array_agg(a.atttypid ORDER BY p.place) AS types, \
-                       array_agg(a.atttypmod ORDER BY p.place) AS modifiers \
-                  FROM pg_catalog.generate_series(0, i.indnkeyatts - 1) p (place) \
-                  JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid AND a.attnum = i.indkey[p.place]) k",
+           JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace",
         &[],
         |row| {
-            let (names, types): (Vec<String>, Vec<Oid>) = (row.get(4)?, row.get(5)?);
-            let modifiers: Vec<i32> = row.get(6)?;
-            let columns = names.into_iter().zip(types).zip(modifiers);
             Ok(ParkedTable {
                 relation: row.get(1)?,
                 namespace: row.get(2)?,
                 name: row.get(3)?,
-                columns: columns
-                    .map(|((name, type_oid), typmod)| KeyColumn {
-                        name,
-                        type_oid,
-                        typmod,
-                    })
-                    .collect(),
+                columns: Vec::new(),
             })
         },
     )?;
-    Ok(found)
+    for table in &mut tables {
+        table.columns = read(
+            "SELECT a.attname::text, a.atttypid, a.atttypmod \
+               FROM pg_catalog.unnest($2::int2[]) WITH ORDINALITY k (attnum, place) \
+               JOIN pg_catalog.pg_attribute a ON a.attrelid = $1 AND a.attnum = k.attnum ORDER BY k.place",
+            &[
+                table.relation.into(),
+                super::row_identity::key_numbers(table.relation).into(),
+            ],
+            |row| {
+                Ok(KeyColumn {
+                    name: row.get(1)?,
+                    type_oid: row.get(2)?,
+                    typmod: row.get(3)?,
+                })
+            },
+        )?;
+    }
+    tables.retain(|table| !table.columns.is_empty());
+    Ok(tables)
 }
 
 /// The keys of a table's parked rows, from the newest row to the oldest: the values of the columns, as text in the

@@ -23,6 +23,29 @@ pub(crate) fn is_automatic() -> bool {
     automatic
 }
 
+/// Whether tables without a key replicate their updates and deletes: in mode `automatic`, from the 0.3.0 catalog on.
+/// Only there is the mode in a user catalog table, so that decoding can read it too. In a database with the extension.
+pub(crate) fn covers_keyless_tables() -> bool {
+    let Some(table) = extension_relation(c"schema_state") else {
+        return false;
+    };
+    let (lock, mut automatic) = (pg_sys::AccessShareLock as i32, false);
+    // SAFETY: in a transaction; the options of a plain table are the standard ones, and are read while it is open.
+    unsafe {
+        let relation = pg_sys::relation_open(table, lock);
+        let options = (*relation).rd_options.cast::<pg_sys::StdRdOptions>();
+        if (*(*relation).rd_rel).relkind as u8 == pg_sys::RELKIND_RELATION
+            && options.as_ref().is_some_and(|options| options.user_catalog_table)
+        {
+            scan(table, pg_sys::InvalidOid, None, |row| {
+                automatic = row.boolean(c"automatic");
+            });
+        }
+        pg_sys::relation_close(relation, lock);
+    }
+    automatic
+}
+
 /// Sets the mode of this node alone.
 pub(crate) fn set(automatic: bool) -> Result<(), Error> {
     execute("UPDATE ha.schema_state SET automatic = $1", &[automatic.into()]).map(drop)

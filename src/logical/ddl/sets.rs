@@ -1,14 +1,16 @@
-//! The replication set of each table in schema mode `automatic`: `default` with a key, else `default_insert_only`.
+//! The replication set of each table in schema mode `automatic`: `default`. On the 0.2.0 catalog, and after a switch to
+//! mode `manual`, a table without a key is in `default_insert_only`.
 //!
 //! A table that the user has given a column list or a row filter, or has taken out of both sets, is left alone.
 
+use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::Oid;
 
 use crate::logical::catalog::repset_tables::{self as members, Member};
 use crate::logical::catalog::{membership, schema_mode};
-use crate::pg::error::SqlResult;
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::relation::{self, Relation};
-use crate::pg::spi;
+use crate::pg::{server, spi};
 
 /// The ids of the predefined sets.
 const DEFAULT: i32 = 1;
@@ -37,6 +39,41 @@ pub(crate) fn add_all_tables() -> SqlResult<Vec<Oid>> {
     Ok(added)
 }
 
+/// Moves the tables without a key to the predefined set that fits the schema mode, which has changed.
+pub(crate) fn assign_keyless_tables() -> SqlResult<()> {
+    let is_covered = schema_mode::covers_keyless_tables();
+    let tables: Vec<(Oid, bool)> = spi::read(
+        "SELECT t.relation::oid, bool_or(t.set_id NOT IN ($1, $2) AND (s.replicate_update OR s.replicate_delete)) \
+           FROM ha.replication_set_tables t JOIN ha.replication_sets s USING (set_id) GROUP BY 1 ORDER BY 1",
+        &[DEFAULT.into(), INSERT_ONLY.into()],
+        |row| Ok((row.get(1)?, row.get(2)?)),
+    )?;
+    for (oid, is_in_own_set) in tables {
+        let Some(table) = relation::by_oid(oid)? else {
+            continue;
+        };
+        if has_key(&table)? {
+            continue;
+        }
+        assign(oid, false)?;
+        if !is_covered && (is_in_own_set || members::contains(DEFAULT, oid)?) {
+            Report::new(
+                PgSqlErrorCode::ERRCODE_WARNING,
+                format!(
+                    "updates and deletes of table {} are no longer replicated",
+                    table.quoted()
+                ),
+            )
+            .detail("In schema mode manual they need a primary key or a replica identity.")
+            .hint("Add a primary key, or set REPLICA IDENTITY using ALTER TABLE.")
+            .warn();
+        }
+    }
+    // The mode decides what identifies a row, also in tables that stay in their sets.
+    server::invalidate_all_relations();
+    Ok(())
+}
+
 /// Puts a table into the set that fits its definition. Unless `is_new`, it must be in one of the two already.
 pub(super) fn assign(table: Oid, is_new: bool) -> SqlResult<()> {
     let Some(table) = relation::by_oid(table)?.filter(is_user_table) else {
@@ -62,7 +99,11 @@ pub(super) fn assign(table: Oid, is_new: bool) -> SqlResult<()> {
     if present.is_empty() && (!is_new || members::extension_of(table.oid)?.is_some()) {
         return Ok(());
     }
-    let wanted = if has_key(&table)? { DEFAULT } else { INSERT_ONLY };
+    let wanted = if schema_mode::covers_keyless_tables() || has_key(&table)? {
+        DEFAULT
+    } else {
+        INSERT_ONLY
+    };
     // Added first, so that the table keeps its trigger.
     if !present.contains(&wanted) {
         members::insert(wanted, &Member::whole(table.oid))?;

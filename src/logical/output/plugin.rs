@@ -177,8 +177,18 @@ unsafe extern "C-unwind" fn change(
             relation,
             kind,
             compat::change_rows(change),
+            Source::Record,
         );
     }
+}
+
+/// Where in the WAL a change was found.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    /// The server's own record of it.
+    Record,
+    /// A relay message.
+    Message,
 }
 
 /// # Safety
@@ -189,6 +199,7 @@ unsafe fn row_change(
     relation: pg_sys::Relation,
     kind: Change,
     (old, new): (pg_sys::HeapTuple, pg_sys::HeapTuple),
+    source: Source,
 ) {
     // SAFETY: the caller's promise; memory is the plugin's own scratch context.
     unsafe {
@@ -218,7 +229,9 @@ unsafe fn row_change(
             ..
         } = plugin;
         let mut sent = false;
-        if let Some(published) = relations.get_mut(&oid) {
+        let is_in_row_log =
+            |table: &Published| table.has_row_log && kind != Change::Insert && source == Source::Record;
+        if let Some(published) = relations.get_mut(&oid).filter(|table| !is_in_row_log(table)) {
             let desc = (*relation).rd_att;
             let pre_image = pre_images.take(xid, oid.to_u32(), kind);
             let kind = if !published.lets_through(kind, !old.is_null()) {

@@ -13,6 +13,7 @@ use super::relation::{Column, Membership, Published};
 use super::session::{ColumnForm, Session};
 use crate::logical::catalog::conflict_rules::TRIGGER;
 use crate::logical::catalog::row_filter::RowFilter;
+use crate::logical::catalog::row_identity;
 use crate::pg::systable::{get_partition_ancestors, scan};
 use crate::pg::{compat, datum};
 
@@ -126,8 +127,6 @@ unsafe fn published(
     // SAFETY: the relations' own descriptors and catalogs, read with the server's functions.
     unsafe {
         let (desc, order) = ((*relation).rd_att, (*named).rd_att);
-        let identity = (*(*relation).rd_rel).relreplident as u8;
-        let full = identity == pg_sys::REPLICA_IDENTITY_FULL;
         let key = pg_sys::RelationGetIdentityKeyBitmap(relation);
         let entries = &found.entries;
         let any = |action: fn(&Membership) -> bool| entries.iter().any(|entry| action(&entry.actions));
@@ -147,6 +146,12 @@ unsafe fn published(
         let counted = counted_columns(relation, found.above.last().copied());
         // Without its key a row would not be found: a column that became part of it is sent though no list has it.
         let needs_key = membership.update || membership.delete;
+        let has_row_log = needs_key && row_identity::has_row_log(relation);
+        let identity = match has_row_log {
+            true => pg_sys::REPLICA_IDENTITY_FULL,
+            false => (*(*relation).rd_rel).relreplident as u8,
+        };
+        let full = identity == pg_sys::REPLICA_IDENTITY_FULL;
         let mut columns = Vec::with_capacity((*order).natts as usize);
         for position in 0..(*order).natts as usize {
             let wanted = compat::attribute(order, position);
@@ -166,7 +171,7 @@ unsafe fn published(
             let member = i32::from(attribute.attnum) - pg_sys::FirstLowInvalidHeapAttributeNumber;
             let key = full || pg_sys::bms_is_member(member, key);
             let name = datum::identifier(attribute.attname.data.as_ptr());
-            if !(all_columns || listed(&name) || key && needs_key) {
+            if !(all_columns || listed(&name) || key && needs_key && !has_row_log) {
                 continue;
             }
             columns.push(Column {
@@ -193,6 +198,7 @@ unsafe fn published(
             name: datum::identifier(form.relname.data.as_ptr()),
             replica_identity: identity,
             full,
+            has_row_log,
             columns,
             membership,
             filter: RowFilter::prepare(relation, filters(entries)),

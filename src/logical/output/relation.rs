@@ -17,6 +17,8 @@ pub(crate) struct Published {
     pub(crate) replica_identity: u8,
     /// Old rows are complete, not just keys.
     pub(crate) full: bool,
+    /// Updates and deletes are sent from its row log, not from the server's records.
+    pub(crate) has_row_log: bool,
     pub(crate) columns: Vec<Column>,
     pub(crate) membership: Membership,
     pub(crate) filter: Option<RowFilter>,
@@ -37,7 +39,9 @@ impl Published {
     pub(crate) fn lets_through(&self, change: Change, has_old: bool) -> bool {
         match change {
             Change::Insert => self.membership.insert,
-            Change::Update => self.membership.update && self.columns.iter().any(|column| column.key),
+            Change::Update => {
+                self.membership.update && (self.full || self.columns.iter().any(|column| column.key))
+            }
             Change::Delete => self.membership.delete && has_old,
         }
     }

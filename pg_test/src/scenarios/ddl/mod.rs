@@ -1,6 +1,7 @@
 //! Replicated DDL: statements of every kind, under load, and with nodes that fail.
 
 mod faults;
+mod keyless;
 mod load;
 mod statements;
 mod support;
@@ -8,4 +9,9 @@ mod support;
 use crate::runner::scenario::Scenario;
 
 /// In starting order: list long families first.
-pub(super) const FAMILIES: &[&[Scenario]] = &[faults::SCENARIOS, load::SCENARIOS, statements::SCENARIOS];
+pub(super) const FAMILIES: &[&[Scenario]] = &[
+    faults::SCENARIOS,
+    load::SCENARIOS,
+    keyless::SCENARIOS,
+    statements::SCENARIOS,
+];

@@ -120,16 +120,7 @@ fn refusals(cluster: &Cluster) -> Result<()> {
     let locks =
         "SELECT count(*) FROM pg_locks WHERE classid = 'pg_extension'::regclass AND objsubid = 4 AND granted";
     await_value(cluster.node(2)?, cluster, locks, "0")?;
-    session.exec("ROLLBACK")?;
-    let keyless = "DELETE FROM selected";
-    refused(
-        cluster.node(1)?,
-        &cluster.database,
-        keyless,
-        &["55000"],
-        &["REPLICA IDENTITY FULL"],
-    )
-    .map(drop)
+    session.exec("ROLLBACK")
 }
 
 /// A statement that fails on a node stops its stream until it is repaired or skipped. A role gains no rights.

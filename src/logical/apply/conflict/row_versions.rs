@@ -5,7 +5,7 @@
 //! most rows need no lookup.
 //!
 //! A row is identified by the oid of its table (the root, for a partition) and a [`KeyDigest`]. The digest covers,
-//! for each column of the replica identity or primary key, the value's length in bytes, a colon and the value as text.
+//! for each column of the key ([`row_identity::key_index`]), the value's length in bytes, a colon and the value as text.
 //! Every server computes the same digest; [`key_expression`] computes the exact one in SQL for the provider of a copy.
 #![allow(unsafe_code)]
 
@@ -24,6 +24,7 @@ use super::{delete_buffer, sync_versions, tombstones};
 use crate::logical::apply::exec::build_tuple::datum_of;
 use crate::logical::apply::exec::target::Target;
 use crate::logical::apply::exec::{ApplyError, CommitInfo, KeyTombstones, lookup};
+use crate::logical::catalog::row_identity;
 use crate::pg::origin::Origin;
 use crate::pg::systable::get_partition_ancestors;
 use crate::pg::{compat, datum, inval, server};
@@ -506,10 +507,7 @@ unsafe fn read_key_columns(table: pg_sys::Oid) -> Option<KeyColumns> {
             table
         };
         let relation = pg_sys::table_open(root, pg_sys::AccessShareLock as i32);
-        let mut index = pg_sys::RelationGetReplicaIndex(relation);
-        if index == pg_sys::InvalidOid {
-            index = compat::primary_key_index(relation);
-        }
+        let index = row_identity::key_index(relation);
         let mut names = Vec::new();
         if index != pg_sys::InvalidOid {
             let index = pg_sys::index_open(index, pg_sys::AccessShareLock as i32);

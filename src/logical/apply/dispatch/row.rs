@@ -69,7 +69,7 @@ impl Dispatcher {
             return Err(ApplierError::may_count_twice(&target.name));
         }
         if is_prepare {
-            two_phase::check_preparable(target)?;
+            two_phase::check_preparable(target, target.is_mirrored && operation == Operation::Insert)?;
         }
         let pre_image = owned_pre_image.as_ref().and_then(OwnedPreImage::pre_image);
         let context = CausalContext::Stream {

@@ -167,13 +167,17 @@ impl Dispatcher {
         for id in &ids {
             self.tables.resolve(*id)?;
             if is_prepare {
-                check_preparable(self.tables.target(*id)?)?;
+                check_preparable(self.tables.target(*id)?, false)?;
             }
         }
         let targets = ids
             .iter()
             .map(|id| self.tables.target(*id))
             .collect::<Result<Vec<_>, _>>()?;
+        if targets.iter().any(|target| target.is_mirrored) {
+            // TRUNCATE rejects tables with pending trigger events, of which there can be more here than on the provider.
+            crate::pg::run_as::fire_deferred();
+        }
         if ids.len() < all || exec::is_referenced_by_others(&targets) {
             for target in targets {
                 bgworker::with_latest_snapshot(|| match delete_rows::is_referenced(&target.name)? {

@@ -222,7 +222,7 @@ pub(crate) fn runs_triggers(target: &Target) -> Result<bool, ApplierError> {
 /// Without a key, the row locked here may be another of several equal rows than on the provider. A later change
 /// could wait for it, while its commit comes after that change. Triggers may likewise write rows that are not locked
 /// on the provider, such as totals.
-pub(super) fn check_preparable(target: &Target) -> Result<(), ApplierError> {
+pub(super) fn check_preparable(target: &Target, only_inserts: bool) -> Result<(), ApplierError> {
     if runs_triggers(target)? {
         return Err(ApplierError::NotBeforeCommit(format!(
             "it fires triggers or rules of table \"{}\"",
@@ -230,11 +230,11 @@ pub(super) fn check_preparable(target: &Target) -> Result<(), ApplierError> {
         )));
     }
     match target.key {
-        LookupKey::Full => Err(ApplierError::NotBeforeCommit(format!(
+        LookupKey::Full if !only_inserts => Err(ApplierError::NotBeforeCommit(format!(
             "table \"{}\" has no key",
             target.name
         ))),
-        LookupKey::Index { .. } | LookupKey::None => Ok(()),
+        _ => Ok(()),
     }
 }
 

@@ -55,6 +55,29 @@ pub(super) unsafe fn pin_deferral(triggers: *mut pg_sys::TriggerDesc) -> bool {
     any
 }
 
+/// Whether the deferred triggers can run code of the table's owner. The check of a unique constraint cannot, so it does
+/// not matter as whom that fires.
+///
+/// # Safety
+/// As [`pin_deferral`]; not null, and of a table that is locked.
+pub(super) unsafe fn run_code(triggers: *const pg_sys::TriggerDesc) -> bool {
+    // SAFETY: the array has as many members as the descriptor says; a recheck trigger has the index of its constraint.
+    unsafe {
+        let is_exclusion = |index| {
+            let index = pg_sys::index_open(index, pg_sys::AccessShareLock as i32);
+            let found = (*(*index).rd_index).indisexclusion;
+            pg_sys::index_close(index, pg_sys::AccessShareLock as i32);
+            found
+        };
+        let all = core::slice::from_raw_parts((*triggers).triggers, (*triggers).numtriggers as usize);
+        all.iter()
+            .filter(|trigger| trigger.tginitdeferred && fires(trigger))
+            .any(|trigger| {
+                trigger.tgfoid.to_u32() != pg_sys::F_UNIQUE_KEY_RECHECK || is_exclusion(trigger.tgconstrindid)
+            })
+    }
+}
+
 impl DeferredTriggers {
     /// Takes the deferred triggers out of a table's own copy of its triggers.
     ///

@@ -13,7 +13,8 @@
 use pgrx::pg_sys;
 
 use super::table::OpenTable;
-use super::target::{LookupKey, Target};
+use super::target::Target;
+use super::whole_row::RowFinder;
 use crate::logical::apply::conflict::parked_rows;
 use crate::pg::{inval, unguarded};
 
@@ -74,7 +75,6 @@ pub(super) unsafe fn is_cacheable(target: &Target, relation: pg_sys::Relation) -
         plain
             && !target.partitioned
             && target.defaulted.is_empty()
-            && !matches!(target.key, LookupKey::Full)
             && !triggers_matter((*relation).trigdesc)
             && !(*(*relation).rd_rel).relispartition
     }
@@ -106,6 +106,7 @@ impl OpenTable {
         if self.has_parked() {
             parked_rows::mark_may_unpark();
         }
+        self.finder = RowFinder::default();
         // SAFETY: what belongs to the transaction is closed once, and the rest is looked at before it is kept.
         unsafe {
             let memory = (*self.estate).es_query_cxt;

@@ -2,7 +2,7 @@
 //!
 //! Every partition is a target of its own, with its own columns, indexes and triggers. The server's tuple routing
 //! chooses the partition of a new row. A usable unique index includes the partition key, so a row's key also determines
-//! its partition. Without such an index, the partitions are searched in turn.
+//! its partition. So does a whole row in schema mode `automatic`. Otherwise the partitions are searched in turn.
 #![allow(unsafe_code)]
 
 pub(crate) mod tuple_map;
@@ -542,7 +542,8 @@ impl PartitionedTable {
     ) -> Result<Option<usize>, ApplyError> {
         // SAFETY: slots and partitions belong to the open table.
         unsafe {
-            if matches!(target.key, LookupKey::Index { .. }) {
+            let is_whole = target.is_mirrored && matches!(target.key, LookupKey::Full);
+            if is_whole || matches!(target.key, LookupKey::Index { .. }) {
                 self.root.fill_key(target, kind, row)?;
                 return match self.find_partition() {
                     Some(oid) => self.leaf(target, oid).map(Some),

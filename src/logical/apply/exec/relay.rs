@@ -4,6 +4,8 @@
 //! when a counter was merged, a delete found no row, a row was parked, or a TRUNCATE spared newer rows. A [`Relay`]
 //! then gives the output plugin the rest. It is written even if nothing is forwarded now, because a subscription may
 //! later request forwarding from an earlier position.
+//!
+//! The row log of a table without a key (`catalog/row_identity.rs`) consists of the same messages.
 #![allow(unsafe_code)]
 
 use pg_ha_replication::conflict::types::Operation;
@@ -16,15 +18,27 @@ use super::{ApplyError, ConflictResolver, truncate};
 use crate::logical::apply::conflict::row_versions;
 use crate::logical::catalog::messages::RELAY_MESSAGE;
 use crate::pg::error::Report;
-use crate::pg::{compat, origin};
+use crate::pg::relation::label;
+use crate::pg::{compat, datum, memory, origin};
+
+/// PostgreSQL can neither replay nor decode a WAL record of 1 GB.
+const MAX_ROW_LOG_BYTES: usize = 1000 << 20;
+
+// Exported by the server and not bound by pgrx.
+unsafe extern "C-unwind" {
+    fn detoast_external_attr(value: *mut pg_sys::varlena) -> *mut pg_sys::varlena;
+}
 
 /// Writes a relay message, unless this process's changes are never sent.
 fn log(relay: &Relay<'_>) {
-    let Some(origin) = origin::of_changes() else {
-        return;
-    };
+    if let Some(origin) = origin::of_changes() {
+        log_as(origin.0, relay);
+    }
+}
+
+fn log_as(origin: u16, relay: &Relay<'_>) {
     let mut content = Vec::with_capacity(64);
-    if let Err(error) = relay.write(origin.0, &mut content) {
+    if let Err(error) = relay.write(origin, &mut content) {
         Report::new(
             PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
             format!("could not encode change for forwarding: {error}"),
@@ -35,6 +49,90 @@ fn log(relay: &Relay<'_>) {
     origin::as_local(|| compat::log_message(RELAY_MESSAGE, &content, true));
 }
 
+/// Writes an update or delete that has just been made to its table's row log.
+///
+/// # Safety
+/// In a transaction that may write; the slots hold rows of the open relation, and `new` is null for a delete.
+pub(crate) unsafe fn log_row(
+    relation: pg_sys::Relation,
+    old: *mut pg_sys::TupleTableSlot,
+    new: *mut pg_sys::TupleTableSlot,
+) {
+    // SAFETY: the rows are copied into the message before their memory is freed.
+    unsafe {
+        // CREATE TABLE AS sends its rows by deleting and inserting them.
+        let is_resent = new.is_null() && crate::pg::spi::is_running();
+        if is_resent || origin::is_unsent() || !compat::is_logically_logged(relation) {
+            return;
+        }
+        memory::with_temporary(|| {
+            let before = inlined(old, core::ptr::null_mut());
+            let (operation, after) = match new.is_null() {
+                true => (Operation::Delete, &[][..]),
+                false => (Operation::Update, inlined(new, old)),
+            };
+            if before.len() + after.len() > MAX_ROW_LOG_BYTES {
+                Report::new(
+                    PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
+                    format!("row of table \"{}\" is too large to replicate", label((*relation).rd_id)),
+                )
+                .detail("The table has no primary key, so the old and the new row are logged. They exceed 1000 MB.")
+                .hint("Add a primary key.")
+                .raise();
+            }
+            let relay = Relay::Row {
+                operation,
+                relation: (*relation).rd_id.to_u32(),
+                old: before,
+                new: after,
+            };
+            log_as(origin::of_changes().map_or(0, |origin| origin.0), &relay);
+        });
+    }
+}
+
+/// A row with its TOAST values inside, as the server logs it for REPLICA IDENTITY FULL. Those that it shares with
+/// `old`, unless that is null, stay pointers, and are sent as unchanged.
+///
+/// # Safety
+/// The slots hold rows of one table; the bytes are not used after the current memory context is reset.
+unsafe fn inlined<'a>(row: *mut pg_sys::TupleTableSlot, old: *mut pg_sys::TupleTableSlot) -> &'a [u8] {
+    // SAFETY: the arrays have a member for each column; a TOAST pointer has the size that its header says.
+    unsafe {
+        pg_sys::slot_getallattrs(row);
+        let desc = (*row).tts_tupleDescriptor;
+        let count = (*desc).natts as usize;
+        let (mut values, mut nulls) = (vec![pg_sys::Datum::null(); count], vec![true; count]);
+        let pointer = |value: pg_sys::Datum| {
+            datum::is_external_ondisk(value).then(|| {
+                core::slice::from_raw_parts(
+                    value.cast_mut_ptr::<u8>(),
+                    pgrx::varsize_any(value.cast_mut_ptr()),
+                )
+            })
+        };
+        for index in 0..count {
+            let (column, mut value) = (compat::attribute(desc, index), *(*row).tts_values.add(index));
+            if column.attisdropped || *(*row).tts_isnull.add(index) {
+                continue;
+            }
+            if column.attlen == -1 && pgrx::varatt_is_1b_e(value.cast_mut_ptr()) {
+                let mut null = true;
+                let before = (!old.is_null()).then(|| pg_sys::slot_getattr(old, index as i32 + 1, &mut null));
+                let before = before.filter(|_| !null).and_then(pointer);
+                if before.is_none() || before != pointer(value) {
+                    value =
+                        pg_sys::ffi::pg_guard_ffi_boundary(|| detoast_external_attr(value.cast_mut_ptr()))
+                            .into();
+                }
+            }
+            (values[index], nulls[index]) = (value, false);
+        }
+        let tuple = &*pg_sys::heap_form_tuple(desc, values.as_mut_ptr(), nulls.as_mut_ptr());
+        core::slice::from_raw_parts(tuple.t_data.cast(), tuple.t_len as usize)
+    }
+}
+
 /// Runs `delete` in place of a TRUNCATE, but forwards the TRUNCATE: other nodes must also remove rows that have not
 /// arrived here. `partial`: it spares newer rows. In an apply transaction.
 pub(crate) fn as_truncate<T, E>(
@@ -42,8 +140,8 @@ pub(crate) fn as_truncate<T, E>(
     partial: bool,
     delete: impl FnOnce() -> Result<T, E>,
 ) -> Result<T, E> {
-    // A table without a key has no tombstones, so the local deletes are the whole effect.
-    if !matches!(table.key, LookupKey::Index { .. }) {
+    // A table without a key has no tombstones, so the local deletes are the whole effect. But they bypass a row log.
+    if !matches!(table.key, LookupKey::Index { .. }) && !table.is_mirrored {
         return delete();
     }
     log(&Relay::TruncateBegin {
@@ -136,6 +234,17 @@ impl OpenTable {
         }
     }
 
+    /// Writes the update of `local_row` to `new`, or its delete if that is null, to the table's row log.
+    ///
+    /// # Safety
+    /// Within [`Self::apply`]; the slots hold these rows.
+    pub(super) unsafe fn relay_write(&self, new: *mut pg_sys::TupleTableSlot) {
+        if self.has_row_log && origin::of_changes().is_some() {
+            // SAFETY: the relation is open, and the slots are its own.
+            unsafe { log_row(self.relation, self.local_row, new) };
+        }
+    }
+
     /// Relays the delete of a row that is not in the table.
     ///
     /// # Safety
@@ -178,7 +287,8 @@ impl OpenTable {
 
     fn has_full_identity(&self) -> bool {
         // SAFETY: the relation is open.
-        unsafe { (*(*self.relation).rd_rel).relreplident as u8 == pg_sys::REPLICA_IDENTITY_FULL }
+        self.has_row_log
+            || unsafe { (*(*self.relation).rd_rel).relreplident as u8 == pg_sys::REPLICA_IDENTITY_FULL }
     }
 }
 

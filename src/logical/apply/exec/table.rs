@@ -17,7 +17,8 @@ use super::rules::RewriteRules;
 use super::target::{LookupKey, Target};
 use super::tid_cache::RowSearch;
 use super::triggers::{fire_as_replica, fires, look_up_trigger_functions};
-use super::{ApplyError, ConflictResolver, LookupResult, estate_cache};
+use super::whole_row::RowFinder;
+use super::{ApplyError, CommitInfo, ConflictResolver, LookupResult, estate_cache};
 use crate::logical::apply::conflict::parked_rows::{self, ParkedRow, RowIdentity};
 use crate::logical::apply::conflict::{commit_ts_cache, row_versions, tombstones};
 use crate::pg::run_as::{ApplyUser, SavedUserContext};
@@ -37,6 +38,9 @@ pub(crate) struct OpenTable {
     pub(crate) local_row: *mut pg_sys::TupleTableSlot,
     /// The row to search for, when whole rows are compared.
     pub(super) search_row: *mut pg_sys::TupleTableSlot,
+    pub(super) finder: RowFinder,
+    /// See [`Target::has_row_log`].
+    pub(super) has_row_log: bool,
     /// The lookup index, opened by the first search.
     pub(crate) index: Option<OpenIndex>,
     /// The last index search.
@@ -187,14 +191,17 @@ impl OpenTable {
                 pg_sys::palloc0(core::mem::size_of::<pg_sys::ResultRelInfo>()).cast();
             (*result).type_ = pg_sys::NodeTag::T_ResultRelInfo;
             pg_sys::InitResultRelInfo(result, relation, 1, core::ptr::null_mut(), 0);
-            fire_as_replica((*result).ri_TrigDesc);
+            fire_as_replica(
+                (*result).ri_TrigDesc,
+                target.is_mirrored && matches!(target.key, LookupKey::Full),
+            );
             look_up_trigger_functions(result);
             let defers = !target.partitioned && deferred_triggers::pin_deferral((*result).ri_TrigDesc);
-            let deferred = (defers && target.apply_user.restricted)
-                .then(|| DeferredTriggers::take_from((*result).ri_TrigDesc));
-            if defers {
+            if defers && (!target.is_mirrored || deferred_triggers::run_code((*result).ri_TrigDesc)) {
                 target.apply_user.may_defer(&target.name)?;
             }
+            let deferred = (defers && target.apply_user.restricted)
+                .then(|| DeferredTriggers::take_from((*result).ri_TrigDesc));
             // Triggers that fire at the end of the statement find the table here instead of opening it again.
             (*estate).es_opened_result_relations =
                 pg_sys::lappend((*estate).es_opened_result_relations, result.cast());
@@ -246,6 +253,8 @@ impl OpenTable {
                 new_row,
                 local_row,
                 search_row,
+                finder: RowFinder::default(),
+                has_row_log: target.has_row_log,
                 index: None,
                 search: RowSearch::default(),
                 defaults,
@@ -261,6 +270,7 @@ impl OpenTable {
                 direct_updates: !has_triggers
                     && !defers
                     && !generates
+                    && !target.has_row_log
                     && (*(*relation).rd_rel).relam == pg_sys::HEAP_TABLE_AM_OID
                     && !target.partitioned
                     && matches!(target.key, LookupKey::Index { .. }),
@@ -469,7 +479,17 @@ impl OpenTable {
                 }
                 LookupKey::Full => {
                     self.fill(target, row, self.search_row, false)?;
-                    lookup::by_whole_row(self.relation, self.search_row, self.local_row, &target.columns)
+                    let found = self.finder.find(
+                        self.relation,
+                        &target.search_plan,
+                        self.search_row,
+                        self.local_row,
+                    );
+                    // Identical rows are counted: the change applies whoever wrote this one, and when.
+                    return Ok(match found {
+                        true => LookupResult::Row(CommitInfo::Own),
+                        false => LookupResult::Missing,
+                    });
                 }
                 _ => return Err(target.no_key()),
             };

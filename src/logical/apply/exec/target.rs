@@ -12,9 +12,10 @@ use pg_ha_replication::protocol::codec::{self, OldKind, ReplicaIdentity};
 use pgrx::pg_sys;
 
 use super::merge::{self, MappedMergeColumn};
+use super::whole_row::SearchPlan;
 use super::{ApplyError, build_tuple, lookup};
-use crate::logical::catalog::ddl_log;
 use crate::logical::catalog::merge_columns::{self, TableResolvers};
+use crate::logical::catalog::{ddl_log, row_identity, schema_mode};
 use crate::pg::datum::{self, Plain};
 use crate::pg::run_as::{ApplyUser, Operation, SavedUserContext, TablePrivileges};
 use crate::pg::{compat, encoding, inval};
@@ -51,6 +52,12 @@ pub(crate) struct Target {
     /// Columns that were added after the provider made its changes, with the value that its rows get from that DDL.
     pub(super) late: Vec<(LocalColumn, Option<CString>)>,
     pub(crate) key: LookupKey,
+    /// For [`LookupKey::Full`].
+    pub(super) search_plan: SearchPlan,
+    /// This node is in schema mode `automatic`, so the table is the same as on the provider.
+    pub(crate) is_mirrored: bool,
+    /// See [`row_identity::has_row_log`].
+    pub(super) has_row_log: bool,
     /// Which of the remote columns a key row has, in order.
     pub(crate) key_columns: Vec<usize>,
     pub(crate) partitioned: bool,
@@ -241,6 +248,9 @@ impl Target {
                 defaulted: Vec::new(),
                 late: Vec::new(),
                 key: LookupKey::None,
+                search_plan: SearchPlan::default(),
+                is_mirrored: schema_mode::covers_keyless_tables(),
+                has_row_log: row_identity::has_row_log(relation),
                 key_columns: (0..remote.columns.len())
                     .filter(|col_idx| remote.columns[*col_idx].key)
                     .collect(),
@@ -303,6 +313,9 @@ impl Target {
                 })
                 .collect();
             target.key = key_of(relation, remote, &columns, memory);
+            if matches!(target.key, LookupKey::Full) && !partitioned {
+                target.search_plan = SearchPlan::new(relation, &columns, !target.is_mirrored);
+            }
             target.merges = merge::map_columns(
                 relation,
                 columns.iter().map(|column| (column.index, column.typmod)),
@@ -542,8 +555,8 @@ unsafe fn format_type(type_oid: pg_sys::Oid) -> String {
     unsafe { datum::identifier(pg_sys::format_type_be(type_oid)) }
 }
 
-/// How rows of the table are found with what the provider sends of them: by the replica identity index, else by the
-/// primary key, else by any other unique index of key columns alone; the two nodes need not have chosen the same one.
+/// How rows of the table are found with what the provider sends of them: by [`row_identity::key_index`], the replica
+/// identity index or the primary key, else by any other unique index of key columns alone; the two nodes need not have chosen the same one.
 ///
 /// # Safety
 /// `relation` is open and locked.
@@ -556,6 +569,7 @@ unsafe fn key_of(
     // SAFETY: the relation's own list of indexes, a copy that is freed again.
     unsafe {
         let mut candidates = vec![
+            row_identity::key_index(relation),
             pg_sys::RelationGetReplicaIndex(relation),
             compat::primary_key_index(relation),
         ];

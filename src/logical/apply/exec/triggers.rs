@@ -5,11 +5,12 @@ use pgrx::pg_sys;
 
 /// Adapts a private copy of a table's triggers to remote changes. Column-specific triggers fire on every update,
 /// because the SET list is unknown. Deferrable unique constraints are checked even under `session_replication_role =
-/// replica`, since a unique index could otherwise get duplicates.
+/// replica`, since a unique index could otherwise get duplicates. `defers_unique`: they are checked at the commit,
+/// because the end of the provider's statement is unknown. In a table with a key, a row is parked until then.
 ///
 /// # Safety
 /// `triggers` is null or a copy that nobody else uses (InitResultRelInfo makes one).
-pub(super) unsafe fn fire_as_replica(triggers: *mut pg_sys::TriggerDesc) {
+pub(super) unsafe fn fire_as_replica(triggers: *mut pg_sys::TriggerDesc, defers_unique: bool) {
     // SAFETY: the caller's promise; the array has as many members as the descriptor says.
     unsafe {
         if triggers.is_null() {
@@ -20,6 +21,7 @@ pub(super) unsafe fn fire_as_replica(triggers: *mut pg_sys::TriggerDesc) {
             trigger.tgnattr = 0;
             if trigger.tgfoid.to_u32() == pg_sys::F_UNIQUE_KEY_RECHECK {
                 trigger.tgenabled = pg_sys::TRIGGER_FIRES_ALWAYS as core::ffi::c_char;
+                trigger.tginitdeferred |= defers_unique;
             }
         }
     }

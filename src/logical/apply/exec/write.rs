@@ -19,7 +19,7 @@ impl OpenTable {
     ///
     /// # Safety
     /// Within [`Self::apply`]; `new_row` holds a row.
-    unsafe fn insert_after(&mut self, log_pre_image: impl FnOnce(&mut Self)) {
+    unsafe fn insert_after(&mut self, target: &Target, log_pre_image: impl FnOnce(&mut Self)) {
         // SAFETY: the slots belong to the open table.
         unsafe {
             self.by_rules(Operation::Insert, |table| {
@@ -27,6 +27,7 @@ impl OpenTable {
                 table.open_indexes();
                 let (result, estate, row) = (table.result, table.estate, table.new_row);
                 unguarded::guarded(|| unguarded::ExecSimpleRelationInsert(result, estate, row));
+                table.finder.note_written(&target.search_plan, row);
                 table.queue_deferred(QueuedEvent::Insert);
             });
         }
@@ -47,12 +48,12 @@ impl OpenTable {
         unsafe {
             let in_table = self.resolve_unique_conflicts(target, change, version, false, resolver)?;
             if in_table && self.null_columns.is_empty() {
-                self.insert_after(|table| table.relay_pre_image(target, false, resolver));
+                self.insert_after(target, |table| table.relay_pre_image(target, false, resolver));
                 return Ok(());
             }
             self.relay_row(target, false, resolver);
             if in_table {
-                origin::unsent(|| self.insert_after(|_| ()));
+                origin::unsent(|| self.insert_after(target, |_| ()));
             }
         }
         Ok(())
@@ -95,16 +96,16 @@ impl OpenTable {
                 self.parked.is_some(),
             );
             if in_table && !was_parked && self.null_columns.is_empty() {
-                self.update_after(|table| table.relay_pre_image(target, true, resolver));
+                self.update_after(target, |table| table.relay_pre_image(target, true, resolver));
                 return Ok(());
             }
             // Each node determines parked rows and counter values by itself.
             self.relay_row(target, true, resolver);
             origin::unsent(|| match (in_table, was_parked) {
-                (true, false) => self.update_after(|_| ()),
+                (true, false) => self.update_after(target, |_| ()),
                 (true, true) => {
                     self.remove();
-                    self.insert_after(|_| ());
+                    self.insert_after(target, |_| ());
                 }
                 (false, false) => self.delete_locked_row(),
                 (false, true) => {}
@@ -137,7 +138,7 @@ impl OpenTable {
     ///
     /// # Safety
     /// Within [`Self::apply`]; `local_row` holds a locked row, `new_row` what it becomes.
-    unsafe fn update_after(&mut self, log_pre_image: impl FnOnce(&mut Self)) {
+    unsafe fn update_after(&mut self, target: &Target, log_pre_image: impl FnOnce(&mut Self)) {
         // SAFETY: the slots belong to the open table.
         unsafe {
             self.by_rules(Operation::Update, |table| {
@@ -145,6 +146,9 @@ impl OpenTable {
                 table.open_indexes();
                 let (old, new) = (table.local_row, table.new_row);
                 pg_sys::ExecSimpleRelationUpdate(table.result, table.estate, table.epq, old, new);
+                table.relay_write(new);
+                table.finder.note_removed();
+                table.finder.note_written(&target.search_plan, new);
                 table.queue_deferred(QueuedEvent::Update);
             });
         }
@@ -158,6 +162,8 @@ impl OpenTable {
             self.by_rules(Operation::Delete, |table| {
                 table.open_indexes();
                 pg_sys::ExecSimpleRelationDelete(table.result, table.estate, table.epq, table.local_row);
+                table.relay_write(core::ptr::null_mut());
+                table.finder.note_removed();
                 table.queue_deferred(QueuedEvent::Delete);
             });
         }

@@ -1,11 +1,11 @@
-//! Relay decoding: sends an applier's relay message (see `apply/exec/relay.rs`) as the change that it represents.
+//! Relay decoding: sends a relay message (see `apply/exec/relay.rs`) as the change that it represents.
 #![allow(unsafe_code)]
 
 use pg_ha_replication::conflict::types::Operation;
 use pg_ha_replication::protocol::codec::{Relay, Truncate};
 use pgrx::{PgSqlErrorCode, pg_sys};
 
-use super::{encode_or_raise, plugin, row_change, truncated};
+use super::{Source, encode_or_raise, plugin, row_change, truncated};
 use crate::logical::catalog::messages::RETRIED_MESSAGE;
 use crate::logical::output::session::Change;
 use crate::pg::error::Report;
@@ -29,7 +29,14 @@ pub(super) unsafe fn take(ctx: *mut pg_sys::LogicalDecodingContext, xid: u32, co
                     Operation::Delete => Change::Delete,
                 };
                 let (relation, memory) = (open(relation), plugin(ctx).scratch);
-                row_change(ctx, xid, relation, kind, (row(old, memory), row(new, memory)));
+                row_change(
+                    ctx,
+                    xid,
+                    relation,
+                    kind,
+                    (row(old, memory), row(new, memory)),
+                    Source::Message,
+                );
                 pg_sys::RelationClose(relation);
             }
             Relay::TruncateBegin {

@@ -4,7 +4,7 @@
 //! `origin u16, tag u8`, then by the tag: `N` a [`PreImageMessage`]; `I`, `U`, `D` relation u32 and two byte strings,
 //! the old and the new row, empty where there is none; `T` subtransaction u32, partial u8, varint count and the
 //! relations u32; `E` nothing; `R` position u64. Numbers are little-endian. Rows are as the server has them in memory,
-//! without values out of line.
+//! without values out of line, except those that an update left alone.
 
 use super::PreImageMessage;
 use super::error::{DecodeFault, EncodeError};
@@ -16,7 +16,8 @@ use crate::conflict::types::Operation;
 pub enum Relay<'a> {
     /// The pre-image of the next change to its table, like one that a trigger writes.
     PreImage(PreImageMessage<'a>),
-    /// A change that is not written to its table: a delete that found no row, or a parked row.
+    /// A change that the WAL does not show: a delete that found no row, a parked row, or an update or delete in a table
+    /// without a key. A backend writes the last kind too.
     Row {
         /// The operation.
         operation: Operation,

@@ -1,0 +1,153 @@
+//! Guards against updates and deletes of tables without a primary key that are refused, lost, or applied to another row.
+
+use anyhow::{Result, ensure};
+
+use super::support::{all_equal, run, three};
+use crate::harness::cluster::{Cluster, Plan};
+use crate::runner::scenario::{Scenario, Stage};
+use crate::scenarios::quarantine::basic::{await_value, expect};
+use crate::scenarios::support::{disable, enable, refused};
+
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "keyless_bulk",
+        "a bulk change of a table without a key takes quadratic time",
+        bulk,
+    )
+    .full_only(),
+    Scenario::new(
+        "keyless_changes",
+        "a change of a table without a key leaves the nodes with different rows",
+        changes,
+    ),
+];
+
+fn everywhere(cluster: &Cluster, query: &str, expected: &str) -> Result<()> {
+    cluster.on_all(|node| expect(node, cluster, query, expected))
+}
+
+/// Runs a statement on n1, then one on n2, before either node has seen the other's.
+fn concurrently(cluster: &Cluster, first: &str, second: &str) -> Result<()> {
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    disable(cluster, one, two)?;
+    disable(cluster, two, one)?;
+    run(cluster, 1, first)?;
+    run(cluster, 2, second)?;
+    enable(cluster, one, two)?;
+    enable(cluster, two, one)?;
+    cluster.sync_all()
+}
+
+fn changes(stage: &Stage) -> Result<()> {
+    let before = "CREATE ROLE app; GRANT ALL ON SCHEMA public TO app;
+                  CREATE TABLE older (v int); INSERT INTO older VALUES (1), (1)";
+    let cluster = three(stage, Plan::nodes(2), before)?;
+    for paragraph in include_str!("keyless.sql").split("\n\n").skip(1) {
+        let node = if paragraph.starts_with("-- n1") { 1 } else { 2 };
+        run(
+            &cluster,
+            node,
+            &format!("SET ROLE app; BEGIN; {paragraph}; COMMIT"),
+        )?;
+        cluster.sync_all()?;
+    }
+    run(
+        &cluster,
+        2,
+        "SET session_replication_role = replica; DELETE FROM older WHERE ctid = '(0,1)';
+         INSERT INTO upserted VALUES (1, 0) ON CONFLICT (k) DO UPDATE SET v = 9",
+    )?;
+    let moves_key = "INSERT INTO upserted VALUES (1, 0) ON CONFLICT (k) DO UPDATE SET k = 7";
+    refused(
+        cluster.node(1)?,
+        &cluster.database,
+        moves_key,
+        &["0A000"],
+        &["MERGE"],
+    )?;
+    all_equal(&cluster)?;
+    everywhere(
+        &cluster,
+        "SELECT (SELECT count(*) FROM plain), (SELECT count(*) FROM typed), (SELECT count(*) FROM nothing),
+                (SELECT sum(step) FROM chained), (SELECT count(*) FROM link), (SELECT count(*) FROM parts),
+                (SELECT sum(v) FROM upserted), (SELECT count(*) FROM whole), (SELECT count(*) FROM older),
+                (SELECT count(*) FROM ha.conflicts),
+                (SELECT relreplident FROM pg_class WHERE oid = 'plain'::regclass)",
+        "24 | 8 | 3 | 10 | 3 | 10 | 20 | 7 | 1 | 0 | d",
+    )?;
+    conflicts(&cluster)?;
+    back_to_manual(&cluster)
+}
+
+fn conflicts(cluster: &Cluster) -> Result<()> {
+    // A unique index on NOT NULL columns is a key like any other.
+    concurrently(
+        cluster,
+        "UPDATE accounts SET v = 1; INSERT INTO accounts VALUES ('new', NULL, 1), ('loser', 'taken', 1)",
+        "UPDATE accounts SET v = 2; DELETE FROM accounts WHERE name = 'deleted';
+         INSERT INTO accounts VALUES ('new', NULL, 2), ('winner', 'taken', 2)",
+    )?;
+    let accounts = "SELECT string_agg(name || v, ' ' ORDER BY name) FROM accounts";
+    everywhere(cluster, accounts, "both2 new2 winner2")?;
+    run(cluster, 1, "DELETE FROM accounts WHERE name = 'winner'")?;
+    cluster.on_all(|node| await_value(node, cluster, accounts, "both2 loser1 new2"))?;
+    // Without one, identical rows are counted, whichever is newer.
+    let shared = "SELECT string_agg(v::text, ' ' ORDER BY v) FROM shared";
+    concurrently(
+        cluster,
+        "DELETE FROM shared WHERE v = 1",
+        "UPDATE shared SET v = v; INSERT INTO shared VALUES (1)",
+    )?;
+    everywhere(cluster, shared, "1 2")?;
+    concurrently(
+        cluster,
+        "UPDATE shared SET v = 3 WHERE v = 2",
+        "UPDATE shared SET v = 4 WHERE v = 2",
+    )?;
+    expect(cluster.node(1)?, cluster, shared, "1 3")?;
+    expect(cluster.node(2)?, cluster, shared, "1 4")?;
+    everywhere(
+        cluster,
+        "SELECT count(*) > 0, (SELECT count(*) FROM ha.exceptions) FROM ha.conflicts
+          WHERE conflict_type = 'update_missing'",
+        "t | 0",
+    )?;
+    let differences = "SELECT count(*) FROM ha.table_diff('shared')";
+    expect(cluster.node(1)?, cluster, differences, "2")
+}
+
+fn back_to_manual(cluster: &Cluster) -> Result<()> {
+    let set = "SELECT set_name FROM ha.tables WHERE relation = 'older'::regclass";
+    everywhere(cluster, set, "default")?;
+    run(cluster, 1, "SELECT ha.set_schema_mode('manual')")?;
+    everywhere(cluster, set, "default_insert_only")?;
+    run(cluster, 1, "DELETE FROM older; INSERT INTO older VALUES (2)")?;
+    cluster.sync_all()?;
+    expect(cluster.node(2)?, cluster, "SELECT sum(v) FROM older", "3")
+}
+
+fn bulk(stage: &Stage) -> Result<()> {
+    let cluster = three(stage, Plan::nodes(2), "SELECT")?;
+    run(
+        &cluster,
+        1,
+        "CREATE TABLE distinct_rows (n int, v numeric); CREATE TABLE same_rows (n int); CREATE INDEX ON same_rows (n)",
+    )?;
+    for statement in [
+        "INSERT INTO distinct_rows SELECT n, n FROM generate_series(1, 100000) n",
+        "INSERT INTO same_rows SELECT 1 FROM generate_series(1, 100000)",
+        "UPDATE distinct_rows SET n = -n; DELETE FROM distinct_rows WHERE n % 2 = 0",
+        "DELETE FROM same_rows WHERE ctid > '(10,0)'",
+    ] {
+        run(&cluster, 1, statement)?;
+        cluster.sync_all()?;
+    }
+    // A row that is missing must not cost a scan either.
+    let cleanup = "DELETE FROM distinct_rows WHERE n > -10000";
+    concurrently(&cluster, cleanup, cleanup)?;
+    all_equal(&cluster)?;
+    let scans = "SELECT seq_scan FROM pg_stat_user_tables WHERE relname = 'distinct_rows'";
+    let scans = cluster.node(2)?.number(&cluster.database, scans)?;
+    ensure!(scans < 2000, "n2 scanned the table {scans} times");
+    everywhere(&cluster, "SELECT count(*) FROM distinct_rows", "45000")
+}
