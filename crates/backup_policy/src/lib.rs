@@ -6,6 +6,7 @@
 //! - [`job`]: the messages between the backup worker and the program `pg_ha_backup`.
 //! - [`plan`]: retention, and the choice of a backup for a recovery target.
 //! - [`wal`], [`scan`]: timelines, file names, and the few WAL records that a restore must know.
+//! - [`stop`]: the record before which a recovery ends.
 //!
 //! Times are microseconds since 1970 in UTC. `docs/internals/backups.md` describes the design.
 #![forbid(unsafe_code)]
@@ -16,5 +17,6 @@ pub mod plan;
 pub mod registry;
 pub mod scan;
 pub mod schedule;
+pub mod stop;
 pub mod time;
 pub mod wal;

@@ -29,7 +29,7 @@ pub struct Backup {
 }
 
 /// Where a recovery stops.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Target {
     /// The end of the archive.
     End,

@@ -4,19 +4,30 @@
 //! Checksums are not verified: a recovery does that, and nothing here replaces one.
 
 use pg_ha_model::PgTimestamp;
+use serde::{Deserialize, Serialize};
 
 const RECORD_HEADER: usize = 24;
 /// Only this much of a record is kept. The records of interest have their data in it.
 const KEPT: usize = 1200;
 const RM_XLOG: u8 = 0;
 const RM_XACT: u8 = 1;
+const RM_DATABASE: u8 = 4;
 const RM_TABLESPACE: u8 = 5;
+const RM_HEAP: u8 = 10;
+const RM_SEQUENCE: u8 = 15;
 
 /// A record of interest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Record {
     /// A commit, with its time.
     Commit(i64),
+    /// An abort, with its time.
+    Abort(i64),
+    /// `PREPARE TRANSACTION`, with its time.
+    Prepare(i64),
+    /// A change that stays whether or not its transaction commits: the removal of a database or a tablespace, an update
+    /// of a catalog in place, or a new state of a sequence.
+    Irreversible,
     /// `pg_create_restore_point()`, with the name.
     RestorePoint(Vec<u8>),
     /// `CREATE TABLESPACE`.
@@ -24,7 +35,7 @@ pub enum Record {
 }
 
 /// Reads consecutive segments.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Scanner {
     /// The start of the record that is being read.
     head: Vec<u8>,
@@ -102,12 +113,17 @@ impl Scanner {
 
 fn decode(record: &[u8]) -> Option<Record> {
     let text = |data: &[u8]| data.iter().copied().take_while(|byte| *byte != 0).collect();
-    match (*record.get(17)?, record.get(16)? & 0xF0) {
-        (RM_XACT, kind) if matches!(kind & 0x70, 0x00 | 0x30) => {
-            let time = PgTimestamp(i64::from_ne_bytes(bytes(main_data(record)?, 0)?));
-            Some(Record::Commit(time.unix_micros()))
+    let time = |at| Some(PgTimestamp(i64::from_ne_bytes(bytes(main_data(record)?, at)?)).unix_micros());
+    match (*record.get(17)?, record.get(16)? & 0x70) {
+        (RM_XACT, 0x00 | 0x30) => time(0).map(Record::Commit),
+        (RM_XACT, 0x20 | 0x40) => time(0).map(Record::Abort),
+        (RM_XACT, 0x10) => time(16).map(Record::Prepare),
+        (RM_DATABASE, 0x20) | (RM_TABLESPACE, 0x10) | (RM_HEAP, 0x70) | (RM_SEQUENCE, _) => {
+            Some(Record::Irreversible)
         }
-        (RM_XLOG, 0x70) => Some(Record::RestorePoint(text(main_data(record)?.get(8..)?))),
+        (RM_XLOG, 0x70) if record.get(16)? & 0x80 == 0 => {
+            Some(Record::RestorePoint(text(main_data(record)?.get(8..)?)))
+        }
         (RM_TABLESPACE, 0x00) => {
             let data = main_data(record)?;
             Some(Record::Tablespace {
@@ -186,8 +202,11 @@ mod tests {
                 records.push(record(10, 0, &vec![0xFF; filler]));
                 records.push(record(RM_TABLESPACE, 0, &[&7u32.to_ne_bytes()[..], b"/ts\0"].concat()));
                 records.push(record(RM_XACT, 0x80, &5i64.to_ne_bytes()));
+                records.push(record(RM_HEAP, 0x70, &[0; 2]));
+                records.push(record(RM_XACT, 0x10, &[&[0; 16][..], &6i64.to_ne_bytes()].concat()));
                 wanted.push(Record::Tablespace { oid: 7, path: b"/ts".to_vec() });
                 wanted.push(Record::Commit(PgTimestamp(5).unix_micros()));
+                wanted.extend([Record::Irreversible, Record::Prepare(PgTimestamp(6).unix_micros())]);
             }
             let wal = write(&records);
             let mut scanner = Scanner::default();
