@@ -49,6 +49,13 @@ SELECT ha.assign_keyless_tables() FROM ha.schema_state WHERE automatic;
 
 -- Backups -----------------------------------------------------------------------------------------------------
 
+COMMENT ON COLUMN ha.backups.state IS
+    'pending, running, completed, failed, expired or missing. A backup is completed once its WAL is archived, and '
+    'missing while the repository does not have its files';
+COMMENT ON COLUMN ha.backups.error IS 'why the backup or its last verification failed, or what the repository lacks for it';
+COMMENT ON COLUMN ha.status_archive.recoverable_from IS
+    'the end of the oldest good backup from which the repository has all WAL';
+
 -- Router ------------------------------------------------------------------------------------------------------
 
 -- Privileges --------------------------------------------------------------------------------------------------

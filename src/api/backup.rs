@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use pg_ha_backup_policy::config::{self, Config, DISCARD_COMMAND, Driver, Repository};
-use pg_ha_backup_policy::job::{Action, Message, Outcome};
+use pg_ha_backup_policy::job::{Action, Message, Outcome, OwnWal};
 use pg_ha_backup_policy::registry::{MAX_JOBS, State, Task};
 use pg_ha_backup_policy::schedule::Schedule;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
@@ -13,7 +13,7 @@ use super::{arguments, reject_in_recovery, require_local_node};
 use crate::backup::program::{LocalNode, Run};
 use crate::backup::registry::{self, Registry};
 use crate::backup::{self, archive};
-use crate::group::parameters;
+use crate::group::{entries, parameters};
 use crate::node::events::{self, Severity};
 use crate::pg::error::{Report, SqlResult, sentence};
 use crate::pg::wal::{self, files::archiver};
@@ -86,7 +86,17 @@ fn validate_repository(driver: Option<String>, location: Option<String>) -> SqlR
 
 /// Has the driver check and prepare the repository. Returns whether standbys can take backups.
 fn initialize(repository: &Repository) -> SqlResult<bool> {
-    let mut run = Run::start(repository, &LocalNode::read()?, Action::Initialize)?;
+    let mut node = LocalNode::read()?;
+    if (Registry::load().config).is_none_or(|old| old.repository != *repository) {
+        let first = "SELECT timeline FROM ha.history WHERE timeline > 0 ORDER BY epoch LIMIT 1";
+        entries::await_controller();
+        let first = spi::read_one(first, &[], |row| row.get::<i32>(1))?;
+        node.own_wal = Some(OwnWal {
+            first_timeline: first.map_or(wal::end().timeline.0, i32::cast_unsigned),
+            end: pg::current_wal(),
+        });
+    }
+    let mut run = Run::start(repository, &node, Action::Initialize)?;
     loop {
         match run.poll() {
             Some(Message::Done(Outcome::Initialized { on_standby })) => return Ok(on_standby),
@@ -131,14 +141,25 @@ fn start_archiving(repository: &Repository) -> SqlResult<()> {
     if current == wanted {
         return Ok(());
     }
+    // The command refuses to run on a server whose group has no queue.
+    record_archive_start(archive_start())?;
     parameters::set("archive_command", Some(&wanted))?;
     // Else the last commits of a quiet server would wait for a full segment.
     if server::setting("archive_timeout").is_some_and(|timeout| timeout == "0") {
         parameters::set("archive_timeout", Some("1min"))?;
     }
-    let start = pg::current_wal() / wal::segment_size() * wal::segment_size();
+    let start = archive_start();
     // A backup of a standby begins at the last checkpoint, whose WAL must be in this archive.
     spi::execute("CHECKPOINT", &[])?;
+    record_archive_start(start)
+}
+
+/// The start of the segment that is being written.
+fn archive_start() -> u64 {
+    pg::current_wal() / wal::segment_size() * wal::segment_size()
+}
+
+fn record_archive_start(start: u64) -> SqlResult<()> {
     registry::update_queue(|_, queue| {
         queue.wal_start = start;
         Ok(())

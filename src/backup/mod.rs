@@ -1,6 +1,7 @@
 //! Backups of a group. The policy is [`pg_ha_backup_policy`]; the program `pg_ha_backup` does the work.
 
 pub(crate) mod archive;
+mod auditor;
 pub(crate) mod program;
 pub(crate) mod registry;
 pub(crate) mod status;

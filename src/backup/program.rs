@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use pg_ha_backup_policy::config::{BINDIR_VARIABLE, Driver, PROGRAM, Repository, STATE_VARIABLE};
-use pg_ha_backup_policy::job::{Action, Member, Message, Outcome, Request};
+use pg_ha_backup_policy::job::{Action, Member, Message, Outcome, OwnWal, Request};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::archive;
@@ -21,6 +21,18 @@ const GRACE: Duration = Duration::from_secs(1);
 /// Messages are cut to this length, since they become part of group entries.
 const MAX_MESSAGE_BYTES: usize = 700;
 
+/// The settings that name files which a restored server needs.
+const FILE_SETTINGS: [&str; 8] = [
+    "config_file",
+    "hba_file",
+    "ident_file",
+    "ssl_cert_file",
+    "ssl_key_file",
+    "ssl_ca_file",
+    "ssl_crl_file",
+    "ssl_dh_params_file",
+];
+
 /// Publishes the directories that `archive_command` refers to. Called in a postmaster that starts.
 pub(crate) fn publish_environment() {
     let program = server::own_program();
@@ -32,6 +44,8 @@ pub(crate) fn publish_environment() {
 pub(crate) struct LocalNode {
     dsn: String,
     group: String,
+    /// For a repository that the group does not use yet.
+    pub(crate) own_wal: Option<OwnWal>,
 }
 
 impl LocalNode {
@@ -43,6 +57,7 @@ impl LocalNode {
             Some((local, origin)) => Ok(LocalNode {
                 dsn: local.dsn,
                 group: origin.node_uid,
+                own_wal: None,
             }),
             None => Err(Report::new(
                 Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
@@ -88,6 +103,12 @@ impl Run {
             .split(',')
             .map(|path| path.trim().trim_matches('"'))
             .find(|path| !path.is_empty());
+        let file = |name: &&str| {
+            Some((
+                (*name).to_owned(),
+                server::setting(name).filter(|path| !path.is_empty())?,
+            ))
+        };
         let request = Request {
             repository: repository.clone(),
             member: Member {
@@ -102,6 +123,8 @@ impl Run {
                 conninfo,
                 history: archive::position().history,
                 archives_here: archive::feeds(repository),
+                files: FILE_SETTINGS.iter().filter_map(file).collect(),
+                own_wal: node.own_wal,
             },
             action,
         };

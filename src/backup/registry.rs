@@ -1,6 +1,7 @@
-//! The backup configuration, queue and records, as they are stored in the group's entries.
+//! The backup configuration, queue, records and audit, as they are stored in the group's entries.
 
 use pg_ha_backup_policy::config::{self, Config};
+use pg_ha_backup_policy::registry::audit::{self, Audit};
 use pg_ha_backup_policy::registry::{self, MAX_RECORD_BYTES, QUEUE_ENTRY, Queue, RECORD_PREFIX, Record};
 use serde::Serialize;
 
@@ -13,6 +14,7 @@ pub(crate) struct Registry {
     pub(crate) queue: Queue,
     /// In the order of their ids.
     pub(crate) records: Vec<Record>,
+    pub(crate) audit: Audit,
     /// The queue's entry as it was read.
     stored_queue: Option<String>,
 }
@@ -38,7 +40,11 @@ impl Registry {
         let queue = stored_queue
             .as_ref()
             .and_then(|text| serde_json::from_str(text).ok());
+        let audit = all
+            .get(audit::ENTRY)
+            .and_then(|text| serde_json::from_str(text).ok());
         Registry {
+            audit: audit.unwrap_or_default(),
             config: all
                 .get(config::ENTRY)
                 .and_then(|text| serde_json::from_str(text).ok()),
@@ -91,9 +97,15 @@ pub(crate) fn set_config(config: Option<&Config>) -> SqlResult<()> {
     entries::set(config::ENTRY, config.map(encode).as_deref())
 }
 
+pub(super) fn set_audit(audit: &Audit) -> SqlResult<()> {
+    let text = (*audit != Audit::default()).then(|| encode(audit));
+    entries::set(audit::ENTRY, text.as_deref())
+}
+
 /// Forgets the configuration, the jobs and the records. Ids are not used again.
 pub(crate) fn clear() -> SqlResult<()> {
     set_config(None)?;
+    set_audit(&Audit::default())?;
     update_queue(|_, queue| {
         *queue = Queue {
             last_id: queue.last_id,

@@ -1,6 +1,7 @@
 //! The rows of `ha.backups` and `ha.status_archive`, as JSON objects with the views' column names.
 
 use pg_ha_backup_policy::job::Outcome;
+use pg_ha_backup_policy::registry::audit::Audit;
 use pg_ha_backup_policy::registry::summary::{self, Summary};
 use pg_ha_backup_policy::registry::{Job, Record, State, Task};
 use pg_ha_backup_policy::time;
@@ -26,13 +27,23 @@ fn progress(job: &Job) -> Option<&str> {
     }
 }
 
-fn finished_row(record: &Record, verification: Option<&Job>) -> Value {
+fn finished_row(record: &Record, audit: &Audit, verification: Option<&Job>) -> Value {
     let backup = record.backup.as_ref();
+    let loss = match &audit.absent_wal {
+        _ if audit.is_missing(record) => {
+            (audit.error.clone()).or_else(|| Some("its files are missing from the repository".to_owned()))
+        }
+        Some(name) if record.state == State::Completed && audit.cut_off.contains(&record.id) => Some(
+            format!("it does not lead to the present: the archive lacks \"{name}\""),
+        ),
+        _ => None,
+    };
     json!({
         "backup_id": record.id,
         "node_name": record.node,
         "kind": backup.map(|backup| if backup.parent.is_some() { "incremental" } else { "full" }),
         "state": match record.state {
+            _ if audit.is_missing(record) => "missing",
             State::Completed => "completed",
             State::Failed => "failed",
             State::Expired => "expired",
@@ -45,7 +56,7 @@ fn finished_row(record: &Record, verification: Option<&Job>) -> Value {
         "bytes": backup.and_then(|backup| backup.bytes),
         "verified_at": record.verified.map(|(at, _)| time::format(at)),
         "restore_time": record.verified.map(|(_, took)| interval(took)),
-        "error": record.error,
+        "error": record.error.clone().or(loss),
         "label": backup.map(|backup| &backup.label),
         "verification": match verification {
             Some(job) if job.runner.is_some() => Some("running"),
@@ -75,7 +86,7 @@ pub(crate) fn backups() -> Vec<Value> {
     let finished = registry
         .records
         .iter()
-        .map(|record| finished_row(record, verification(record.id)));
+        .map(|record| finished_row(record, &registry.audit, verification(record.id)));
     finished.chain(unfinished).collect()
 }
 
@@ -87,6 +98,7 @@ pub(crate) fn summarize(registry: &Registry) -> Option<Summary> {
         config,
         &registry.queue,
         &registry.records,
+        &registry.audit,
         last_commit,
         super::now(),
     ))

@@ -1,10 +1,10 @@
 //! The backup worker. It runs on every member with data while backups are configured, and runs the jobs that are
-//! assigned to its member. On the primary it is also the [coordinator].
+//! assigned to its member. On the primary it is also the [coordinator] and the [`Auditor`].
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use pg_ha_backup_policy::config::Config;
+use pg_ha_backup_policy::config::{Config, SAVED_CONFIGURATION};
 use pg_ha_backup_policy::job::{Action, Message, Outcome};
 use pg_ha_backup_policy::registry::coordinator::{self, Facts};
 use pg_ha_backup_policy::registry::{Job, Mark, Record, Task, unusable};
@@ -12,6 +12,7 @@ use pg_ha_model::Lsn;
 use serde_json::json;
 
 use super::archive::{self, Position};
+use super::auditor::Auditor;
 use super::program::{LocalNode, Run};
 use super::registry::{self, Registry};
 use crate::group::backup_launcher::LOCK;
@@ -43,6 +44,8 @@ struct Active {
 struct Worker {
     name: String,
     active: Option<Active>,
+    /// Runs only while no job does: a process has one child at a time.
+    auditor: Auditor,
     /// The first segment that was not searched for commits, and when the last search was.
     searched: (u64, Instant),
 }
@@ -55,11 +58,17 @@ pub(crate) fn run() {
         return;
     };
     bgworker::connect(identity.database_oid);
-    // Left by a verification that was killed.
-    let _usually_absent = std::fs::remove_dir_all(scratch_directory());
+    // Left by a job that was killed.
+    for path in [
+        scratch_directory(),
+        server::data_directory().join(SAVED_CONFIGURATION),
+    ] {
+        let _usually_absent = std::fs::remove_dir_all(path);
+    }
     let mut worker = Worker {
         name: identity.node_name,
         active: None,
+        auditor: Auditor::default(),
         searched: (0, Instant::now()),
     };
     let mut errors = LastLogged::default();
@@ -110,10 +119,14 @@ impl Worker {
             archive::record_last_commit(&position, seen)?;
         }
         let may_commit = shmem::area().is_some_and(|area| fence::closed(&area.fence).is_none());
-        if may_commit && !server::in_recovery() {
-            self.coordinate(config, registry, position)?;
+        if !may_commit || server::in_recovery() {
+            self.auditor.cancel();
+            return Ok(());
         }
-        Ok(())
+        if self.active.is_none() {
+            self.auditor.step(config, registry, position.next)?;
+        }
+        self.coordinate(config, registry, position)
     }
 
     /// Starts, follows or ends the job that is assigned to this member.
@@ -125,6 +138,7 @@ impl Worker {
         self.active
             .take_if(|active| assigned.is_none_or(|job| !job.continues(&active.job)));
         let Some(job) = assigned else { return Ok(()) };
+        self.auditor.cancel();
         let active = self.active.get_or_insert_with(|| start(config, registry, job));
         let mut progress = job.progress.clone().or_else(|| Some("starting".to_owned()));
         match active.run.as_mut().and_then(Run::poll) {

@@ -21,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 fn path() -> PathBuf {
-    state_dir::directory().join("entries")
+    state_dir::directory().join(pg_ha_backup_policy::config::ENTRIES_FILE)
 }
 
 /// All entries; none on a server that is in no group.

@@ -4,6 +4,7 @@ mod command;
 mod directory;
 mod pgbackrest;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use fs_err as fs;
@@ -14,6 +15,7 @@ use pg_ha_backup_policy::wal;
 
 use crate::error::{Error, Result};
 use crate::files::{self, Temporary};
+use crate::owner::Owner;
 use crate::progress::Progress;
 
 /// Where a backup is unpacked.
@@ -38,6 +40,12 @@ pub(crate) trait Store {
     /// Checks the repository, and prepares it if it is new. Returns whether standbys can take backups.
     fn initialize(&self, member: &Member) -> Result<bool>;
 
+    /// The group that the repository names as its owner.
+    fn owner(&self) -> Result<Option<Owner>>;
+
+    /// Names the owner of a repository that has none.
+    fn claim(&self, owner: &Owner, member: &Member) -> Result<()>;
+
     /// Stores a WAL file durably. Succeeds if the same file is there already.
     fn push(&self, path: &Path) -> Result<()>;
 
@@ -56,6 +64,21 @@ pub(crate) trait Store {
 
     /// The name of the last segment of the newest timeline, if there is one and the driver can tell.
     fn newest_segment(&self) -> Result<Option<String>>;
+
+    /// The names of all archived files, if the driver can tell.
+    fn archived(&self) -> Result<Option<BTreeSet<String>>> {
+        Ok(None)
+    }
+
+    /// The size of a WAL segment, if the driver can tell without a data directory.
+    fn segment_size(&self) -> Result<Option<u64>> {
+        Ok(None)
+    }
+
+    /// The labels of those listed backups whose files are gone.
+    fn damaged(&self, _backups: &[Backup]) -> Result<Vec<String>> {
+        Ok(Vec::new())
+    }
 
     /// The finished backups.
     fn list(&self) -> Result<Vec<Backup>>;
@@ -102,7 +125,7 @@ pub(crate) fn recognize(location: &str, driver: Option<Driver>) -> Result<Reposi
         Some(driver) => driver,
         None if pgbackrest::split_config(location).is_some() => Driver::Pgbackrest,
         None if path.join(directory::MARKER).exists() => Driver::Directory,
-        None if path.join("archive").is_dir() && path.join("backup").is_dir() => Driver::Pgbackrest,
+        None if pgbackrest::is_repository(&path) => Driver::Pgbackrest,
         None if path.is_file() => Driver::Command,
         None => {
             let problem = match files::if_exists(fs::read_dir(&path))? {

@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use fs_err::{self as fs, os::unix::fs::OpenOptionsExt};
 
@@ -107,7 +108,13 @@ pub(crate) struct Temporary(PathBuf);
 impl Temporary {
     /// In the system's directory for temporary files, where a path is short enough for a socket.
     pub(crate) fn new() -> Result<Temporary> {
-        let name = format!("pg_ha_{}_{}", std::process::id(), process::now() % 1_000_000);
+        static COUNT: AtomicU32 = AtomicU32::new(0);
+        let count = COUNT.fetch_add(1, Ordering::Relaxed);
+        let name = format!(
+            "pg_ha_{}_{}_{count}",
+            std::process::id(),
+            process::now() % 1_000_000
+        );
         let directory = Some(std::env::temp_dir()).filter(|path| path.as_os_str().len() < 60);
         Temporary::at(directory.unwrap_or_else(|| "/tmp".into()).join(name))
     }

@@ -1,12 +1,15 @@
 //! Jobs of the backup worker and of `ha.backup_configure`.
 
+use std::path::Path;
+
 use pg_ha_backup_policy::job::{Action, Message, Outcome, Request};
-use pg_ha_backup_policy::plan::Inventory;
+use pg_ha_backup_policy::plan::{Backup, Inventory};
 
 use crate::driver::{self, Order};
 use crate::error::{Error, Result};
 use crate::progress::{self, Progress};
-use crate::{process, verify};
+use crate::survey::{self, Archive};
+use crate::{config_files, owner, process, verify};
 
 /// Runs a job and prints its outcome. An interrupted job has none.
 pub(crate) fn run(request: &str) -> Result<bool> {
@@ -24,16 +27,34 @@ pub(crate) fn run(request: &str) -> Result<bool> {
 fn perform(request: &Request) -> Result<Outcome> {
     let (store, member) = (driver::open(&request.repository)?, &request.member);
     let (history, progress) = (&member.history, Progress::new(true));
+    let data = Path::new(&member.data_directory);
+    let require_own = || owner::require(&*store, &request.repository.location, member);
+    let with_damaged = |backups: &[Backup], unusable: &[String]| -> Result<Vec<String>> {
+        Ok([unusable, &survey::damaged(&*store, backups)?].concat())
+    };
     match &request.action {
-        Action::Initialize => Ok(Outcome::Initialized {
-            on_standby: store.initialize(member)?,
-        }),
+        Action::Initialize => {
+            let on_standby = store.initialize(member)?;
+            require_own().map(|()| Outcome::Initialized { on_standby })
+        }
+        Action::Survey { archived } => {
+            require_own()?;
+            let archive = archived.filter(|_| member.archives_here).map(|end| Archive {
+                history,
+                segment_size: member.segment_size,
+                end,
+                data,
+            });
+            survey::run(&*store, &store.list()?, archive.as_ref()).map(Outcome::Surveyed)
+        }
         Action::Backup {
             wal_start,
             retention,
             unusable,
         } => {
+            require_own()?;
             let backups = &store.list()?;
+            let unusable = &with_damaged(backups, unusable)?;
             let order = Order {
                 member,
                 parent: Inventory {
@@ -44,6 +65,7 @@ fn perform(request: &Request) -> Result<Outcome> {
                 .parent(process::now(), *retention),
                 wal_start: *wal_start,
             };
+            let _configuration = config_files::save(data, &member.files)?;
             store.backup(&order, &progress)?;
             let mut added = store.list()?;
             added.retain(|backup| backups.iter().all(|known| known.label != backup.label));
@@ -52,7 +74,9 @@ fn perform(request: &Request) -> Result<Outcome> {
             newest.map(Outcome::Copied).ok_or_else(missing)
         }
         Action::Expire { retention, unusable } => {
+            require_own()?;
             let backups = &store.list()?;
+            let unusable = &with_damaged(backups, unusable)?;
             let cutoff = process::now().saturating_sub(*retention);
             store.expire(
                 &Inventory {

@@ -3,14 +3,18 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command-line program")]
 
+mod config_files;
 mod driver;
 mod error;
 mod files;
 mod job;
+mod owner;
 mod process;
 mod progress;
 mod recovery;
 mod restore;
+mod survey;
+mod timeline;
 mod verify;
 
 use std::path::PathBuf;
@@ -73,6 +77,14 @@ enum Command {
     },
     /// Restores a backup to a point in time, and starts it as a server of its own
     Restore(restore::Options),
+    /// Prints the backups of a repository as JSON, for pg_ha backup list
+    #[command(hide = true)]
+    List {
+        #[arg(long)]
+        from: String,
+        #[arg(long, value_parser = driver::parse)]
+        driver: Option<Driver>,
+    },
     /// Runs a job of the backup worker
     #[command(hide = true)]
     Job { request: String },
@@ -80,14 +92,16 @@ enum Command {
 
 fn push(place: Place, path: PathBuf) -> Result<bool> {
     let path = std::path::absolute(path)?;
-    let pushed = place.open().and_then(|store| store.push(&path));
-    if let (Err(error), Some(state)) = (&pushed, std::env::var_os(STATE_VARIABLE)) {
+    let state = std::env::var_os(STATE_VARIABLE).map(PathBuf::from);
+    let is_allowed = state.as_deref().map_or(Ok(()), owner::require_configured);
+    let pushed = is_allowed.and_then(|()| place.open()?.push(&path));
+    if let (Err(error), Some(state)) = (&pushed, state) {
         let text = format!(
             "{}\n{}",
             path.file_name().unwrap_or_default().display(),
             error.message
         );
-        let _also_in_the_log = std::fs::write(PathBuf::from(state).join(ARCHIVE_ERROR_FILE), text);
+        let _also_in_the_log = std::fs::write(state.join(ARCHIVE_ERROR_FILE), text);
     }
     pushed.map(|()| true)
 }
@@ -104,6 +118,12 @@ fn fetch(place: Place, name: &str, path: PathBuf, recovery: Option<PathBuf>) -> 
     }
 }
 
+fn list(location: &str, driver: Option<Driver>) -> Result<bool> {
+    let store = driver::open(&driver::recognize(location, driver)?)?;
+    println!("{}", serde_json::Value::from(survey::rows(&*store)?));
+    Ok(true)
+}
+
 fn main() -> ExitCode {
     let (result, failure) = match Arguments::parse().command {
         Command::WalPush { place, path } => (push(place, path), 1),
@@ -114,6 +134,7 @@ fn main() -> ExitCode {
             recovery,
         } => (fetch(place, &name, path, recovery), ABORT_RECOVERY),
         Command::Restore(options) => (restore::run(&options).map(|()| true), 1),
+        Command::List { from, driver } => (list(&from, driver), 1),
         Command::Job { request } => (job::run(&request), 1),
     };
     match result {

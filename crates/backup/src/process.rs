@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use nix::sys::signal::{self, Signal};
 use nix::unistd::Pid;
 use pg_ha_backup_policy::config::BINDIR_VARIABLE;
+use pg_ha_backup_policy::time;
 
 use crate::error::{Context, Error, Result};
 
@@ -32,6 +33,14 @@ pub(crate) fn now() -> i64 {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |since| since.as_micros() as i64)
+}
+
+/// The current time as a part of a file name: 2026-03-01 14:05:09.250000+00 becomes 20260301-140509-250.
+pub(crate) fn timestamp() -> String {
+    let text = time::format(now())
+        .replace(['-', ':'], "")
+        .replace([' ', '.'], "-");
+    text.get(..19).unwrap_or_default().to_owned()
 }
 
 /// The directory of PostgreSQL's programs: the one that the server names, or else that of this program.

@@ -4,15 +4,17 @@
 pub(crate) mod fetch;
 pub(crate) mod server;
 
+use std::cell::RefCell;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use fs_err as fs;
 use pg_ha_backup_policy::config::{self, Repository};
-use pg_ha_backup_policy::plan::{self, Backup, NoBackup, Target};
+use pg_ha_backup_policy::plan::{self, Backup, Target};
 use pg_ha_backup_policy::scan::{Record, Scanner};
+use pg_ha_backup_policy::stop::{Search, Stop};
 use pg_ha_backup_policy::time;
-use pg_ha_backup_policy::wal::{self, History, Segment};
+use pg_ha_backup_policy::wal::{History, Segment};
 use pg_ha_model::Lsn;
 
 use self::fetch::Journal;
@@ -20,8 +22,9 @@ use self::server::{Control, Server};
 use crate::driver::{Destination, Store};
 use crate::error::{Error, Result};
 use crate::files::{self, Temporary};
-use crate::process;
 use crate::progress::Progress;
+use crate::timeline::{self, no_backup};
+use crate::{config_files, process, survey};
 
 /// If a driver cannot name its newest segment, a recovery looks this many segments past its end for a gap.
 const LOOKAHEAD: u64 = 8;
@@ -41,6 +44,8 @@ pub(crate) struct Recovery<'a> {
     /// A verification, which may write nowhere but in its destination.
     pub(crate) is_trial: bool,
     pub(crate) progress: &'a Progress,
+    /// The tablespaces that the WAL creates at their original locations, which were unused.
+    pub(crate) replayed_tablespaces: RefCell<Vec<(u32, PathBuf)>>,
 }
 
 /// A server that has reached its target and left recovery.
@@ -48,15 +53,8 @@ pub(crate) struct Recovered {
     pub(crate) server: Server,
     /// The end of the replayed WAL.
     pub(crate) lsn: u64,
-}
-
-fn no_backup(reason: NoBackup) -> Error {
-    let error = Error::new(reason.to_string());
-    match reason {
-        NoBackup::Empty => error.hint("A backup counts once the WAL up to its end is archived."),
-        NoBackup::OtherTimeline(_) => error.hint("Choose another timeline with --target-timeline."),
-        NoBackup::TooEarly { .. } => error.hint("Choose a later target."),
-    }
+    /// The transactions from this one on began after the backup.
+    pub(crate) first_xid: u32,
 }
 
 /// Where a recovered server's new timeline begins. The server itself forgets that position when it restarts.
@@ -80,11 +78,21 @@ impl Recovery<'_> {
             if backups.is_empty() {
                 let message =
                     format!("backup {label} is not in the repository, or its WAL is not in the archive");
-                return Err(Error::new(message));
+                return Err(Error::new(message).hint("\"pg_ha backup list --from\" shows the labels."));
+            }
+        } else {
+            let damaged = survey::damaged(self.store, &backups)?;
+            // If none is whole, unpacking one names the file.
+            if damaged.len() < backups.len() {
+                backups.retain(|backup| !damaged.contains(&backup.label));
+                for label in damaged {
+                    self.progress
+                        .step(&format!("warning: files of backup {label} are missing"));
+                }
             }
         }
         let newest = self.store.newest_segment()?;
-        let history = self.history(&backups, timeline, newest.as_deref())?;
+        let history = timeline::history(self.store, &backups, timeline, newest.as_deref())?;
         let choose = |target| plan::choose(&backups, &history, target).map_err(no_backup);
         let (target, unpacked) = match goal {
             Goal::Target(target) => (*target, None),
@@ -103,49 +111,6 @@ impl Recovery<'_> {
             self.unpack(backup)?;
         }
         self.replay(backup, history, target, newest.as_deref())
-    }
-
-    /// The wanted timeline, or else the newest one that has WAL or a backup. PostgreSQL's `latest` would also take a
-    /// timeline that was reserved and never used.
-    fn history(&self, backups: &[Backup], wanted: Option<u32>, newest: Option<&str>) -> Result<History> {
-        let load = |timeline| {
-            Ok::<_, Error>(
-                self.store
-                    .history(timeline)?
-                    .map(|text| History::parse(timeline, &text)),
-            )
-        };
-        let known = backups
-            .iter()
-            .map(|backup| backup.timeline)
-            .chain(newest.and_then(wal::timeline_of));
-        let timeline = wanted.or(known.max()).ok_or_else(|| no_backup(NoBackup::Empty))?;
-        let mut history = match if timeline > 1 { load(timeline)? } else { None } {
-            Some(history) => history,
-            // Archiving may have begun on this timeline.
-            None if backups.is_empty() || backups.iter().any(|backup| backup.timeline == timeline) => {
-                History::parse(timeline, "")
-            }
-            None => {
-                let message = format!(
-                    "history file \"{}\" is missing from the archive",
-                    wal::history_name(timeline)
-                );
-                return Err(
-                    Error::new(message).hint("To restore an earlier timeline, pass --target-timeline.")
-                );
-            }
-        };
-        if wanted.is_none() && newest.is_none() {
-            let mut next = timeline + 1;
-            while let Some(later) = load(next)? {
-                if !later.past.is_empty() {
-                    history = later;
-                }
-                next += 1;
-            }
-        }
-        Ok(history)
     }
 
     fn unpack(&self, backup: &Backup) -> Result<()> {
@@ -184,6 +149,19 @@ impl Recovery<'_> {
             "backup_manifest",
         ] {
             files::remove(&data.join(name))?;
+        }
+        config_files::install(data)
+    }
+
+    /// Removes what the replay has written outside the destination. It would make the next restore fail.
+    pub(crate) fn remove_replayed_tablespaces(&self) -> Result<()> {
+        for (oid, location) in self.replayed_tablespaces.take() {
+            let link = fs::read_link(self.destination.data.join(format!("pg_tblspc/{oid}")));
+            if link.is_ok_and(|link| link == location) {
+                let names = files::names(&location)?;
+                let mut own = names.iter().filter(|name| name.starts_with("PG_"));
+                own.try_for_each(|name| files::remove(&location.join(name)))?;
+            }
         }
         Ok(())
     }
@@ -240,11 +218,9 @@ impl Recovery<'_> {
         let mut journal = Journal {
             segment_size: size,
             start_lsn: backup.start_lsn,
-            target_lsn: if let Target::Lsn(lsn) = target {
-                lsn
-            } else {
-                u64::MAX
-            },
+            search: Search::new(target, backup.stop_lsn, size),
+            stop_before: None,
+            tablespaces: Vec::new(),
             is_trial: self.is_trial,
             is_history_complete: newest.is_some_and(|newest| newest.timeline >= history.timeline),
             history,
@@ -252,7 +228,6 @@ impl Recovery<'_> {
             last_commit: None,
             error: None,
         };
-        journal.save(private.path())?;
         let restore_command = format!(
             "{} wal-fetch {} %f %p --recovery {}",
             config::command_word(&std::env::current_exe()?.to_string_lossy()),
@@ -263,24 +238,37 @@ impl Recovery<'_> {
             [] => "current".to_owned(),
             _ => journal.history.timeline.to_string(),
         };
-        let mut settings = vec![
-            ("restore_command", restore_command),
-            ("recovery_target_timeline", timeline),
-        ];
-        settings.extend(match target {
-            Target::End => None,
-            Target::Time(time) => Some(("recovery_target_time", time::format(time))),
-            Target::Lsn(lsn) => Some(("recovery_target_lsn", Lsn(lsn).to_string())),
-        });
         fs::write(data.join("recovery.signal"), "")?;
         self.progress
             .step(&format!("replaying WAL to timeline {}", journal.history.timeline));
-        let started = Server::start(data, self.log, &control, &settings, || {
-            let describe = || Journal::load(private.path()).map(|journal| journal.describe(newest));
-            self.progress.update(|| describe().unwrap_or_default());
-        });
-        process::check_interrupt()?;
-        journal = Journal::load(private.path())?;
+        let started = loop {
+            let mut settings = vec![
+                ("restore_command", restore_command.clone()),
+                ("recovery_target_timeline", timeline.clone()),
+            ];
+            let at = |lsn| ("recovery_target_lsn", Lsn(lsn).to_string());
+            match (journal.stop_before, target) {
+                (Some(lsn), _) => settings.extend([at(lsn), ("recovery_target_inclusive", "off".to_owned())]),
+                (None, Target::Time(time)) => settings.push(("recovery_target_time", time::format(time))),
+                (None, Target::Lsn(lsn)) => settings.push(at(lsn)),
+                (None, Target::End) => {}
+            }
+            journal.save(private.path())?;
+            let started = Server::start(data, self.log, &control, &settings, || {
+                let describe = || Journal::load(private.path()).map(|journal| journal.describe(newest));
+                self.progress.update(|| describe().unwrap_or_default());
+            });
+            journal = Journal::load(private.path())?;
+            self.replayed_tablespaces.replace(journal.tablespaces.clone());
+            process::check_interrupt()?;
+            // A server reads its target only when it starts. It goes on from its last restartpoint.
+            match journal.search.stop {
+                Some(Stop::Before(lsn)) if journal.stop_before.is_none() => {
+                    (journal.stop_before, journal.error) = (Some(lsn), None);
+                }
+                _ => break started,
+            }
+        };
         if let Some(error) = journal.error.take() {
             return Err(error);
         }
@@ -299,7 +287,11 @@ impl Recovery<'_> {
                 );
             }
         }
-        Ok(Recovered { server, lsn })
+        Ok(Recovered {
+            server,
+            lsn,
+            first_xid: control.next_xid,
+        })
     }
 
     /// Fails if the archive goes on after the first segment that the recovery did not get.

@@ -2,24 +2,25 @@
 //! its target leaves nothing that could be started.
 
 mod configuration;
+mod debian;
+mod directory;
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use clap::Args;
-use fs_err as fs;
 use pg_ha_backup_policy::config::Driver;
 use pg_ha_backup_policy::plan::Target;
 use pg_ha_backup_policy::time::{self, SECOND, Written};
 use pg_ha_model::Lsn;
 
-use crate::driver::{self, Destination};
+use self::directory::NewDirectory;
 use crate::error::{Error, Result};
 use crate::progress::Progress;
 use crate::recovery::server::{self, Server};
 use crate::recovery::{Goal, Recovery};
-use crate::{files, process};
+use crate::{config_files, driver, files, process};
 
 #[derive(Args)]
 pub(crate) struct Options {
@@ -50,6 +51,9 @@ pub(crate) struct Options {
     /// The new server's port [default: that of the backup, or the next free one]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     port: Option<u16>,
+    /// Makes the server this cluster of Debian's, for example 15/main
+    #[arg(long, hide = true, value_parser = debian::parse)]
+    debian_cluster: Option<debian::Cluster>,
 }
 
 /// A time without an offset is in this host's time zone.
@@ -73,13 +77,6 @@ fn is_free(port: u16) -> bool {
     TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
 }
 
-fn require_empty(directory: &Path, hint: &str) -> Result<()> {
-    match files::names(directory)?.iter().all(|name| name == "lost+found") {
-        true => Ok(()),
-        false => Err(Error::new(format!("directory \"{}\" is not empty", directory.display())).hint(hint)),
-    }
-}
-
 pub(crate) fn run(options: &Options) -> Result<()> {
     if nix::unistd::geteuid().is_root() {
         return Err(Error::new("cannot be run as root").hint("Run it as the user that will own the server."));
@@ -91,19 +88,6 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         return Err(Error::new(format!("cannot use the path \"{}\"", data.display()))
             .hint("PostgreSQL's programs cannot handle \", $, `, \\ or control characters in a path."));
     }
-    let destination = Destination {
-        tablespaces: files::with_suffix(&data, ".tablespaces"),
-        data: data.clone(),
-    };
-    require_empty(&data, "Restore into a new directory, or move the old data away.")?;
-    require_empty(
-        &destination.tablespaces,
-        "The tablespaces are restored there. Move its contents away.",
-    )?;
-    require_empty(
-        &files::with_suffix(&data, ".ha"),
-        "It is the state directory of a former member, which the restored server is not. Move it away.",
-    )?;
     if let Some(port) = options.port.filter(|port| !is_free(*port)) {
         return Err(Error::new(format!("port {port} is in use")).hint("Pass another one with --port."));
     }
@@ -121,39 +105,24 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         _ => Goal::Target(Target::End),
     };
     let (log, progress) = (files::with_suffix(&data, ".log"), Progress::new(false));
+    let store = driver::open(&repository)?;
+    process::catch_signals()?;
+    let mut directory = NewDirectory::claim(&data)?;
     let recovery = Recovery {
         repository: &repository,
-        store: &*driver::open(&repository)?,
-        destination: &destination,
+        store: &*store,
+        destination: &directory.staging,
         log: &log,
         is_trial: false,
         progress: &progress,
+        replayed_tablespaces: Default::default(),
     };
-    process::catch_signals()?;
-    let existed = data.exists();
-    fs::create_dir_all(&data)?;
-    // Another restore into the same directory would remove this one's files.
-    let lock = fs::File::open(&data)?.into_parts().0;
-    if matches!(lock.try_lock(), Err(std::fs::TryLockError::WouldBlock)) {
-        return Err(Error::new(format!(
-            "another restore is writing to \"{}\"",
-            data.display()
-        )));
-    }
-    match recover(&recovery, &goal, options) {
-        Ok(restored) => start(&data, &log, &restored),
-        Err(error) => {
-            let _best_effort = (
-                files::remove(&destination.tablespaces),
-                if existed {
-                    files::empty(&data)
-                } else {
-                    files::remove(&data)
-                },
-            );
-            Err(error)
-        }
-    }
+    let restored = recover(&recovery, &goal, options, &data).inspect_err(|_| {
+        let _best_effort = recovery.remove_replayed_tablespaces();
+    })?;
+    directory.commit()?;
+    start(&data, &log, &restored, options.debian_cluster.as_ref())?;
+    directory.release()
 }
 
 /// A data directory that is ready to start.
@@ -162,10 +131,13 @@ struct Restored {
     position: String,
     superuser: String,
     port: u16,
+    /// The options of `pg_ha init` that make it a node as the original was.
+    init_options: String,
 }
 
-fn recover(recovery: &Recovery<'_>, goal: &Goal, options: &Options) -> Result<Restored> {
-    let data = &recovery.destination.data;
+/// `path` is where the data directory will be.
+fn recover(recovery: &Recovery<'_>, goal: &Goal, options: &Options, path: &Path) -> Result<Restored> {
+    let (data, progress) = (&recovery.destination.data, recovery.progress);
     let recovered = recovery.run(goal, options.target_timeline, options.backup.as_deref())?;
     let server = recovered.server;
     let last = server.query(
@@ -174,9 +146,18 @@ fn recover(recovery: &Recovery<'_>, goal: &Goal, options: &Options) -> Result<Re
     )?;
     let last = Some(last).filter(|last| !last.is_empty());
     let last = last.map(|last| format!("; the last transaction is of {last}"));
-    separate(&server, recovery.progress)?;
+    check_databases(
+        &server,
+        recovered.first_xid,
+        options.target_time.is_some(),
+        progress,
+    )?;
+    let init_options = separate(&server, progress)?;
     let superuser = server.superuser().to_owned();
     server.stop()?;
+    if let Some(cluster) = &options.debian_cluster {
+        cluster.lend_files(data, progress)?;
+    }
     let original = server::configured(data, "port")
         .and_then(|port| port.parse().ok())
         .unwrap_or(5432);
@@ -184,17 +165,60 @@ fn recover(recovery: &Recovery<'_>, goal: &Goal, options: &Options) -> Result<Re
         .port
         .or_else(|| (original..=u16::MAX).find(|port| is_free(*port)))
         .unwrap_or(original);
-    configuration::rewrite(data, port, recovery.progress)?;
+    configuration::rewrite(data, port, progress)?;
+    if let Some(cluster) = &options.debian_cluster {
+        cluster.register(data, path, port, progress)?;
+    }
+    files::remove(&data.join(config_files::SAVED))?;
     Ok(Restored {
         position: format!("LSN {}{}", Lsn(recovered.lsn), last.unwrap_or_default()),
         superuser,
         port,
+        init_options,
     })
 }
 
+fn rows(text: &str) -> Vec<String> {
+    text.split_terminator('\0').map(str::to_owned).collect()
+}
+
+/// `DROP DATABASE` makes a database invalid long before it commits, so a target can be in the middle of it. One that an
+/// interrupted drop has left before the backup must not prevent every restore.
+fn check_databases(server: &Server, first_xid: u32, is_time: bool, progress: &Progress) -> Result<()> {
+    let invalid = format!(
+        "SELECT (xmax <> '0'::xid AND age(xmax) <= age('{first_xid}'::xid))::text || ' ' || datname \
+           FROM pg_database WHERE datconnlimit = -2"
+    );
+    for row in rows(&server.query("template1", &invalid)?) {
+        let (is_recent, name) = row.split_once(' ').unwrap_or_default();
+        let message =
+            format!("database \"{name}\" is invalid: DROP DATABASE had begun before the recovery target");
+        if is_time && is_recent == "true" {
+            return Err(Error::new(message).hint(
+                "Choose a time before that statement began. With --target-lsn or no target, the other databases are \
+                 restored regardless.",
+            ));
+        }
+        progress.step(&format!("warning: {message}"));
+    }
+    Ok(())
+}
+
+/// A word as a shell reads it back.
+fn shell_word(word: &str) -> String {
+    match word
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "_-./".contains(c))
+    {
+        true => word.to_owned(),
+        false => format!("'{}'", word.replace('\'', r"'\''")),
+    }
+}
+
 /// Makes the copy forget the nodes and subscriptions of the original, which may still be running. Nothing here contacts
-/// another server.
-fn separate(server: &Server, progress: &Progress) -> Result<()> {
+/// another server. Returns [`Restored::init_options`].
+fn separate(server: &Server, progress: &Progress) -> Result<String> {
+    const IS_AUTOMATIC: &str = "SELECT automatic FROM ha.schema_state";
     const DISABLE: &str = "UPDATE pg_subscription SET subenabled = false WHERE subenabled RETURNING subname";
     // What ha.node_drop() does on a node. Foreign keys cascade only in the role origin, and the catalog of 0.1.0 has
     // neither a schema mode nor joins.
@@ -203,7 +227,7 @@ fn separate(server: &Server, progress: &Progress) -> Result<()> {
         DO $$ BEGIN IF to_regclass('ha.schema_state') IS NOT NULL THEN \
             PERFORM ha.ddl_start_at(0, 'manual'); DELETE FROM ha.joins; \
         END IF; END $$";
-    let rows = |text: &str| text.split_terminator('\0').map(str::to_owned).collect::<Vec<_>>();
+    let mut init_options = String::new();
     for name in rows(&server.query("template1", DISABLE)?) {
         progress.step(&format!(
             "disabled subscription \"{name}\", whose slot belongs to the original server"
@@ -211,11 +235,18 @@ fn separate(server: &Server, progress: &Progress) -> Result<()> {
     }
     let databases = "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2";
     for database in rows(&server.query("template1", databases)?) {
-        let forget =
-            || match server.query(&database, "SELECT oid FROM pg_extension WHERE extname = 'pg_ha'")? {
-                found if found.is_empty() => Ok(found),
-                _ => server.query(&database, FORGET),
-            };
+        let query = |sql| server.query(&database, sql);
+        let mut forget = || {
+            if query("SELECT oid FROM pg_extension WHERE extname = 'pg_ha'")?.is_empty() {
+                return Ok(());
+            }
+            if !query("SELECT 1 FROM ha.node_catalog LIMIT 1")?.is_empty() {
+                let is_automatic = query(IS_AUTOMATIC).is_ok_and(|value| value == "t");
+                let mode = if is_automatic { "" } else { " --manual-schema" };
+                init_options = format!(" --dbname {}{mode}", shell_word(&database));
+            }
+            query(FORGET).map(drop)
+        };
         // The data are restored, and without a state directory the server is no node in any case.
         if let Err(Error { message, .. }) = forget() {
             progress.step(&format!(
@@ -223,42 +254,48 @@ fn separate(server: &Server, progress: &Progress) -> Result<()> {
             ));
         }
     }
-    process::check_interrupt()
+    process::check_interrupt().map(|()| init_options)
 }
 
-fn start(data: &Path, log: &Path, restored: &Restored) -> Result<()> {
+fn start(data: &Path, log: &Path, restored: &Restored, cluster: Option<&debian::Cluster>) -> Result<()> {
     let Restored {
         position,
         superuser,
         port,
+        init_options,
     } = restored;
     println!("Restored to {position}.");
-    let mut command = Command::new(process::bindir().join("pg_ctl"));
-    server::clear_environment(&mut command).args([
-        "start",
-        "--wait",
-        "--silent",
-        "--timeout=3600",
-        "--pgdata",
-    ]);
-    if process::run(command.arg(data).arg("--log").arg(log)).is_err() {
-        let message = format!(
-            "the data are restored, but the server did not start: {}",
-            server::last_errors(log)
-        );
+    let pg_ctl = || {
+        let mut command = Command::new(process::bindir().join("pg_ctl"));
+        command.args(["start", "--wait", "--silent", "--timeout=3600", "--pgdata"]);
+        command.arg(data).arg("--log").arg(log);
+        command
+    };
+    let (mut command, offset) = (
+        cluster.map_or_else(pg_ctl, debian::Cluster::start_command),
+        files::size(log),
+    );
+    if let Err(error) = process::run(server::clear_environment(&mut command)) {
+        let (reason, configuration) = match cluster {
+            Some(cluster) => (error.message, cluster.directory()),
+            None => (server::last_errors(log, offset), data.to_owned()),
+        };
+        let message = format!("the data are restored, but the server did not start: {reason}");
         return Err(Error::new(message).hint(format!(
-            "Correct the configuration in \"{}\", and start the server with pg_ctl.",
-            data.display()
+            "Correct the configuration in \"{}\", and start the server with \"pg_ha start\". Until then, another \
+             restore replaces it.",
+            configuration.display()
         )));
     }
     println!("The server runs on port {port} of localhost, as a server of its own and with archiving off.");
+    let files = match cluster {
+        Some(cluster) => format!("its configuration is in \"{}\"", cluster.directory().display()),
+        None => format!("its log is \"{}\"", log.display()),
+    };
+    println!("Its superuser is \"{superuser}\", and {files}.");
     println!(
-        "Its superuser is \"{superuser}\", and its log is \"{}\".",
-        log.display()
-    );
-    println!(
-        "To make it the first member of a new group: pg_ha init -D {} --name NAME",
-        data.display()
+        "To make it the first member of a new group: pg_ha init -D {} --name NAME{init_options}",
+        shell_word(&data.to_string_lossy())
     );
     Ok(())
 }

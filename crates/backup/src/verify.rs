@@ -41,6 +41,7 @@ pub(crate) fn run(
         log: &scratch.path().join("log"),
         is_trial: true,
         progress,
+        replayed_tablespaces: Default::default(),
     };
     let goal = Goal::Target(target.map_or(Target::End, |(_, lsn)| Target::Lsn(lsn)));
     let recovered = recovery.run(&goal, target.map(|(timeline, _)| timeline), Some(label))?;

@@ -21,6 +21,12 @@ pub const STATE_VARIABLE: &str = "PG_HA_STATE_DIRECTORY";
 /// reason. PostgreSQL keeps only the name.
 pub const ARCHIVE_ERROR_FILE: &str = "archive-error";
 
+/// The file of the state directory in which a member has its group's entries.
+pub const ENTRIES_FILE: &str = "entries";
+
+/// The subdirectory in which a data directory has copies of the outside configuration files, for the time of a backup.
+pub const SAVED_CONFIGURATION: &str = "pg_ha_configuration";
+
 /// The `archive_command` after `ha.backup_disable()`. With an empty one the server would keep all WAL.
 pub const DISCARD_COMMAND: &str = "true # pg_ha: backups are disabled";
 

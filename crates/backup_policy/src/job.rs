@@ -1,5 +1,6 @@
 //! The messages between a server and the program `pg_ha_backup` of the same installation. The server passes a
-//! [`Request`] as an argument, and the program prints one [`Message`] per line.
+//! [`Request`] as an argument, and the program prints one [`Message`] per line. Between an upgrade of the files and the
+//! restart, the server is of the previous release, so later fields have defaults.
 
 use serde::{Deserialize, Serialize};
 
@@ -22,6 +23,32 @@ pub struct Member {
     pub history: History,
     /// Whether `archive_command` stores WAL in the repository.
     pub archives_here: bool,
+    /// The settings that name a configuration or TLS file, with their values.
+    #[serde(default)]
+    pub files: Vec<(String, String)>,
+    /// Set unless the group is known to use this repository already.
+    #[serde(default)]
+    pub own_wal: Option<OwnWal>,
+}
+
+/// The part of a member's history that its group has written. What comes before may be shared with other groups.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnWal {
+    pub first_timeline: u32,
+    pub end: u64,
+}
+
+impl OwnWal {
+    /// Whether an archive may be this group's, if its newest timeline is `archive` and has WAL up to `archived`.
+    #[must_use]
+    pub fn covers(self, own: &History, archive: &History, archived: u64) -> bool {
+        // A deposed primary may have archived WAL beyond the fork.
+        let is_written = match archive.timeline == own.timeline {
+            true => archived <= self.end,
+            false => own.contains(archive.timeline, 0),
+        };
+        archive.timeline >= self.first_timeline && is_written && own.past.starts_with(&archive.past)
+    }
 }
 
 /// What the program is to do.
@@ -43,6 +70,19 @@ pub enum Action {
         target: Option<(u32, u64)>,
         scratch: String,
     },
+    /// Looks for the backups' files, and for the WAL from their start up to the segment with this number.
+    Survey { archived: Option<u64> },
+}
+
+/// What a repository has.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Survey {
+    /// The labels of the backups whose files are there.
+    pub intact: Vec<String>,
+    /// Those from which the archive does not lead to its end.
+    pub cut_off: Vec<String>,
+    /// The newest file that the archive lacks.
+    pub absent_wal: Option<String>,
 }
 
 /// A job.
@@ -69,6 +109,8 @@ pub enum Outcome {
     Verified {
         restore_time: i64,
     },
+    /// Never stored, so members of earlier releases need not know it.
+    Surveyed(Survey),
     Failed {
         message: String,
         hint: Option<String>,
@@ -82,4 +124,24 @@ pub enum Outcome {
 pub enum Message {
     Progress(String),
     Done(Outcome),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restored_copy_does_not_cover_the_archive_of_its_original() {
+        let covers = |first_timeline, own: &History, archive: &History, archived| {
+            let end = 0x500;
+            OwnWal { first_timeline, end }.covers(own, archive, archived)
+        };
+        let (first, second) = (History::parse(1, ""), History::parse(2, "1 0/100"));
+        assert!(covers(1, &first, &first, 0x500) && covers(2, &second, &second, 0x200));
+        // After a failover, and after a restore.
+        assert!(covers(1, &second, &first, 0x200) && !covers(2, &second, &first, 0x100));
+        // The original has gone on: on the same timeline, on a later one, or on one with the copy's number.
+        assert!(!covers(1, &first, &first, 0x600) && !covers(1, &first, &second, 0x200));
+        assert!(!covers(2, &second, &History::parse(2, "1 0/180"), 0x200));
+    }
 }

@@ -4,6 +4,7 @@
 //! writes only its progress and the outcome. Every change of the queue is a compare-and-set, so a runner that has been
 //! replaced cannot report.
 
+pub mod audit;
 pub mod coordinator;
 pub mod summary;
 

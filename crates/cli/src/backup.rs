@@ -1,8 +1,14 @@
 //! `pg_ha backup`: take, list and verify the group's backups.
 
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use serde_json::Value;
+
 use crate::connection::Connection;
-use crate::error::Result;
+use crate::error::{Context, Result};
 use crate::output::{self, Progress};
+use crate::restore;
 use crate::session::{Session, Target};
 
 #[derive(Debug, clap::Subcommand)]
@@ -12,6 +18,15 @@ pub(crate) enum Action {
         /// Print JSON
         #[arg(long)]
         json: bool,
+        /// Read this repository instead of asking a server
+        #[arg(long, value_name = "LOCATION", conflicts_with = "Target")]
+        from: Option<String>,
+        /// Driver of the location [default: recognized from the location]
+        #[arg(long, requires = "from", value_parser = restore::DRIVERS)]
+        driver: Option<String>,
+        /// Directory of PostgreSQL's programs [default: the first installation that has pg_ha]
+        #[arg(long, requires = "from", value_name = "DIR")]
+        bindir: Option<PathBuf>,
         #[command(flatten)]
         target: Target,
     },
@@ -31,21 +46,31 @@ impl Action {
     }
 }
 
-pub(crate) fn run(session: Session, action: Option<&Action>) -> Result<()> {
+/// Returns false if a failure was reported already.
+pub(crate) fn run(session: impl FnOnce() -> Result<Session>, action: Option<&Action>) -> Result<bool> {
     match action {
-        Some(Action::List { json, .. }) => return list(&session.connection, *json),
+        Some(Action::List {
+            json,
+            from: Some(location),
+            driver,
+            bindir,
+            ..
+        }) => {
+            return list_repository(location, driver.as_deref(), bindir.as_deref(), *json);
+        }
+        Some(Action::List { json, .. }) => list(&session()?.connection, *json)?,
         Some(Action::Verify { id, .. }) => {
-            let connection = session.into_primary()?.connection;
+            let connection = session()?.into_primary()?.connection;
             let id = connection.value("SELECT ha.backup_verify($1)", &[&id.map(|id| id.to_string())])?;
             say!("Backup {} passed its verification.", wait(&connection, id)?);
         }
         None => {
-            let connection = session.into_primary()?.connection;
+            let connection = session()?.into_primary()?.connection;
             let id = connection.value("SELECT ha.backup_start()", &[])?;
             say!("Backup {} is complete.", wait(&connection, id)?);
         }
     }
-    Ok(())
+    Ok(true)
 }
 
 fn wait(connection: &Connection, id: Option<String>) -> Result<String> {
@@ -61,12 +86,13 @@ fn list(connection: &Connection, json: bool) -> Result<()> {
     let sql = match json {
         true => "SELECT * FROM ha.backups ORDER BY backup_id",
         false => {
-            "SELECT backup_id, node_name, kind, state, finished_at::timestamptz(0)::text, \
+            "SELECT backup_id, label, node_name, kind, state, finished_at::timestamptz(0)::text, \
                     pg_size_pretty(bytes) AS size, verification, error FROM ha.backups ORDER BY backup_id"
         }
     };
     let columns = [
         ("backup_id", "Backup"),
+        ("label", "Label"),
         ("node_name", "Node"),
         ("kind", "Kind"),
         ("state", "State"),
@@ -87,4 +113,35 @@ fn list(connection: &Connection, json: bool) -> Result<()> {
         say!("\nAny time from {span} can be restored.");
     }
     Ok(())
+}
+
+fn list_repository(location: &str, driver: Option<&str>, bindir: Option<&Path>, json: bool) -> Result<bool> {
+    let (mut command, _) = restore::program(location, bindir, None)?;
+    command.args(["list", &format!("--from={location}")]);
+    command.args(driver.map(|driver| format!("--driver={driver}")));
+    let listed = command.stderr(Stdio::inherit()).output();
+    let listed = listed.map_err(|error| restore::could_not_run(&command, &error))?;
+    if !listed.status.success() {
+        return Ok(false);
+    }
+    let mut rows: Vec<Value> =
+        serde_json::from_slice(&listed.stdout).context(|| "could not read the list of backups".to_owned())?;
+    for row in rows.iter_mut().filter(|_| !json) {
+        row["size"] = row["bytes"].as_i64().map(output::bytes).into();
+    }
+    let columns = [
+        ("label", "Label"),
+        ("kind", "Kind"),
+        ("state", "State"),
+        ("finished_at", "Finished"),
+        ("timeline", "Timeline"),
+        ("size", "Size"),
+        ("error", "Error"),
+    ];
+    output::print_rows(&rows, json, &columns, "There are no backups.");
+    if let Some(first) = rows.iter().find(|row| row["reaches_end"] == true && !json) {
+        let from = output::text(&first["finished_at"]);
+        say!("\nAny time from {from} to the last archived commit can be restored.");
+    }
+    Ok(true)
 }

@@ -22,13 +22,12 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// The registered cluster that has this data directory.
     pub(crate) fn find(data_directory: &Path, major: u32) -> Option<Cluster> {
-        let wanted = data_directory.canonicalize().ok()?;
+        let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        let wanted = real(data_directory);
         let entries = fs::read_dir(format!("{CONFIGURATION}/{major}")).ok()?;
         entries.flatten().find_map(|entry| {
             let text = raw_text::decode(&fs::read(entry.path().join("postgresql.conf")).ok()?);
-            let found = Path::new(&auto_conf::value(&text, "data_directory")?)
-                .canonicalize()
-                .ok()?;
+            let found = real(Path::new(&auto_conf::value(&text, "data_directory")?));
             let name = entry.file_name().into_string().ok()?;
             (found == wanted).then_some(Cluster { major, name })
         })

@@ -114,7 +114,7 @@ fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
         ClientCommand::Diff { options, .. } => return compare::diff(session()?, options),
         ClientCommand::Repair { options, .. } => return compare::repair(session()?, options),
         ClientCommand::Upgrade { options, .. } => return upgrade::run(&session()?, options),
-        ClientCommand::Backup { action, .. } => backup::run(session()?, action.as_ref())?,
+        ClientCommand::Backup { action, .. } => return backup::run(session, action.as_ref()),
     }
     Ok(true)
 }

@@ -2,9 +2,14 @@
 
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
+use crate::debian::Cluster;
 use crate::error::{Error, Result};
 use crate::programs::Programs;
+use crate::{directory, host};
+
+pub(crate) const DRIVERS: [&str; 3] = ["directory", "pgbackrest", "command"];
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
@@ -30,7 +35,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "LABEL")]
     backup: Option<String>,
     /// Driver of the location [default: recognized from the location]
-    #[arg(long, value_parser = ["directory", "pgbackrest", "command"])]
+    #[arg(long, value_parser = DRIVERS)]
     driver: Option<String>,
     /// Port of the new server [default: that of the backup, or the next free one]
     #[arg(long)]
@@ -47,13 +52,32 @@ fn major_version(location: &str) -> Option<u32> {
     u32::try_from(marker.get("major_version")?.as_u64()?).ok()
 }
 
+/// `pg_ha_backup` of an installation that fits the repository, and that installation's major version.
+pub(crate) fn program(location: &str, bindir: Option<&Path>, major: Option<u32>) -> Result<(Command, u32)> {
+    let programs = Programs::find(bindir, major_version(location).or(major))?;
+    // In the caller's directory, since the paths may be relative.
+    let mut command = Command::new(programs.bindir.join("pg_ha_backup"));
+    command.env_remove("PG_HA_BINDIR");
+    Ok((command, programs.major))
+}
+
+pub(crate) fn could_not_run(command: &Command, error: &std::io::Error) -> Error {
+    Error::new(format!(
+        "could not run \"{}\": {error}",
+        command.get_program().display()
+    ))
+    .hint("The program is installed with the extension.")
+}
+
 /// Returns only if the program cannot be started.
 pub(crate) fn run(options: &Options) -> Result<()> {
-    let programs = Programs::find(options.bindir.as_deref(), major_version(&options.from))?;
-    let program = programs.bindir.join("pg_ha_backup");
-    // In the caller's directory, since the paths may be relative.
-    let mut command = std::process::Command::new(&program);
-    command.env_remove("PG_HA_BINDIR").arg("restore");
+    let path = directory::absolute(&options.data_directory)?;
+    let (mut command, major) = program(&options.from, options.bindir.as_deref(), Cluster::major_in(&path))?;
+    let registered =
+        Cluster::find(&path, major).filter(|found| host::is_writable(&found.configuration_directory()));
+    let cluster = registered.or_else(|| Cluster::suggested_by(&path, major));
+    let cluster = cluster.map(|cluster| format!("{major}/{}", cluster.name));
+    command.arg("restore");
     command.arg("--pgdata").arg(&options.data_directory);
     for (name, value) in [
         ("from", Some(&options.from)),
@@ -64,13 +88,10 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         ("backup", options.backup.as_ref()),
         ("driver", options.driver.as_ref()),
         ("port", options.port.as_ref()),
+        ("debian-cluster", cluster.as_ref()),
     ] {
         command.args(value.map(|value| format!("--{name}={value}")));
     }
-    Err(Error::new(format!(
-        "could not run \"{}\": {}",
-        program.display(),
-        command.exec()
-    ))
-    .hint("The program is installed with the extension."))
+    let error = command.exec();
+    Err(could_not_run(&command, &error))
 }

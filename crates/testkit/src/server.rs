@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
@@ -325,8 +325,10 @@ impl Drop for Server {
 pub fn postmaster(data: &Path) -> Option<u32> {
     let text = fs::read_to_string(data.join("postmaster.pid")).ok()?;
     let pid: u32 = text.lines().next()?.trim().parse().ok()?;
-    let directory = fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
-    (directory == fs::canonicalize(data).ok()? && process::is_alive(pid)).then_some(pid)
+    // In another mount namespace the directory has another path.
+    let identity = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
+    (identity(format!("/proc/{pid}/cwd").as_ref())? == identity(data)? && process::is_alive(pid))
+        .then_some(pid)
 }
 
 /// Stops the server of a data directory that is no longer needed.

@@ -34,7 +34,16 @@ pub(super) fn all() -> Vec<Check> {
             .join("; ")
     };
     let feeds = archive::feeds(&config.repository);
+    let loss = registry.audit.finding(&registry.queue, &registry.records);
     let mut checks = vec![
+        Check::new(
+            "backup: repository",
+            loss.is_none(),
+            loss.as_deref().unwrap_or("has the backups and their WAL"),
+            "has the backups and their WAL",
+            "Check that the location is mounted, and that nothing else removes files from it. Put the files back, or \
+             run SELECT ha.backup_start().",
+        ),
         Check::new(
             "backup: age",
             !summary.backup_overdue,

@@ -11,8 +11,13 @@ use pg_ha_model::Lsn;
 
 use super::{Destination, Order, Store};
 use crate::error::{Error, Result};
+use crate::files::Temporary;
+use crate::owner::Owner;
 use crate::progress::{Progress, megabytes};
 use crate::{files, process};
+
+/// Names the owner. A history file is what every tool accepts and keeps, and no recovery asks for timeline 0.
+const OWNER_FILE: &str = "00000000.history";
 
 pub(super) struct Program(PathBuf);
 
@@ -65,6 +70,23 @@ impl Store for Program {
         let output = process::run(&mut self.on("init", member))?;
         self.list()?;
         Ok(output.lines().any(|line| line.trim() == "standby"))
+    }
+
+    fn owner(&self) -> Result<Option<Owner>> {
+        let private = Temporary::new()?;
+        let path = private.path().join(OWNER_FILE);
+        match self.fetch(private.path(), OWNER_FILE, &path) {
+            Ok(true) => Ok(Owner::parse(&fs_err::read_to_string(path)?)),
+            // Some tools have no archive to read before their first file.
+            Err(error) if !self.list()?.is_empty() => Err(error),
+            _ => Ok(None),
+        }
+    }
+
+    fn claim(&self, owner: &Owner, _member: &Member) -> Result<()> {
+        // A program need not have wal-push if archive_command is the user's. If it is not, the archiver fails too.
+        let _tried_again_by_the_next_job = owner.push(OWNER_FILE, |path| self.push(path));
+        Ok(())
     }
 
     fn push(&self, path: &Path) -> Result<()> {

@@ -10,6 +10,7 @@
 mod archive;
 mod base;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use fs_err as fs;
@@ -20,6 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Destination, Order, Store};
 use crate::error::{Context, Error, Result};
+use crate::owner::{self, Owner};
 use crate::progress::Progress;
 use crate::{files, process};
 
@@ -36,6 +38,15 @@ struct Marker {
     group: String,
     major_version: u32,
     segment_size: u64,
+}
+
+impl Marker {
+    fn owner(self) -> Owner {
+        Owner {
+            system_identifier: self.system_identifier,
+            group: self.group,
+        }
+    }
 }
 
 pub(super) struct Directory {
@@ -73,22 +84,7 @@ impl Directory {
     }
 
     fn foreign(&self, owner: &str) -> Error {
-        Error::new(format!("location \"{}\" belongs to {owner}", self.root.display())).hint(
-            "Use an empty directory. Each group needs its own, also after a restore or a major upgrade.",
-        )
-    }
-
-    fn require_own(&self, member: &Member) -> Result<()> {
-        let marker = self.marker()?;
-        if marker.system_identifier != member.system_identifier {
-            let identifier = marker.system_identifier;
-            return Err(self.foreign(&format!("another cluster, with system identifier {identifier}")));
-        }
-        // Two groups from one backup would give different WAL the same timeline numbers.
-        if marker.group != member.group {
-            return Err(self.foreign("another group with a copy of the same data"));
-        }
-        Ok(())
+        owner::foreign(&self.root.to_string_lossy(), owner)
     }
 }
 
@@ -104,7 +100,12 @@ impl Store for Directory {
         }
         let marker = self.root.join(MARKER);
         if marker.exists() {
-            self.require_own(member)?;
+            self.marker()?
+                .owner()
+                .admit(&self.root.to_string_lossy(), member)?;
+        } else if super::pgbackrest::is_repository(&self.root) {
+            // A restore would take it for this driver's from then on.
+            return Err(self.foreign("pgBackRest"));
         } else if let Some(name) = ["base", "wal"].iter().find(|name| self.root.join(name).exists()) {
             // Retention would remove files from it.
             return Err(self.foreign(&format!(
@@ -126,6 +127,14 @@ impl Store for Directory {
         Ok(true)
     }
 
+    fn owner(&self) -> Result<Option<Owner>> {
+        Ok(Some(self.marker()?.owner()))
+    }
+
+    fn claim(&self, _owner: &Owner, member: &Member) -> Result<()> {
+        self.initialize(member).map(drop)
+    }
+
     fn push(&self, path: &Path) -> Result<()> {
         archive::push(self, path)
     }
@@ -141,6 +150,19 @@ impl Store for Directory {
 
     fn newest_segment(&self) -> Result<Option<String>> {
         archive::newest(self)
+    }
+
+    fn archived(&self) -> Result<Option<BTreeSet<String>>> {
+        archive::names(self).map(Some)
+    }
+
+    fn segment_size(&self) -> Result<Option<u64>> {
+        Ok(Some(self.marker()?.segment_size.max(1)))
+    }
+
+    fn damaged(&self, backups: &[Backup]) -> Result<Vec<String>> {
+        let damaged = backups.iter().filter(|backup| base::is_damaged(self, backup));
+        Ok(damaged.map(|backup| backup.label.clone()).collect())
     }
 
     fn list(&self) -> Result<Vec<Backup>> {
@@ -160,7 +182,6 @@ impl Store for Directory {
     }
 
     fn backup(&self, order: &Order<'_>, progress: &Progress) -> Result<()> {
-        self.require_own(order.member)?;
         base::take(self, order, progress)
     }
 

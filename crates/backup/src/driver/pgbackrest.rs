@@ -4,6 +4,8 @@
 //! - a configuration file, `/path/name.conf`, optionally followed by `:STANZA`;
 //! - a directory, which becomes a repository without any configuration file.
 
+use std::cell::OnceCell;
+use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::Path;
 use std::process::Command;
@@ -11,22 +13,33 @@ use std::process::Command;
 use pg_ha_backup_policy::job::Member;
 use pg_ha_backup_policy::plan::Backup;
 use pg_ha_backup_policy::time::SECOND;
-use pg_ha_backup_policy::wal;
+use pg_ha_backup_policy::wal::{self, Segment};
 use pg_ha_model::Lsn;
 use serde_json::Value;
 
 use super::{Destination, Order, Store};
 use crate::error::{Error, Result};
+use crate::owner::{self, Owner};
 use crate::progress::{Progress, megabytes};
 use crate::{files, process};
 
 const DEFAULT_STANZA: &str = "pg_ha";
+/// Names the owner. pgBackRest stores any file that is archived, and expires only those with the names of WAL files.
+const OWNER_FILE: &str = "pg_ha.owner";
 
 pub(super) struct PgBackRest {
     stanza: String,
     arguments: Vec<String>,
     /// Options in the environment. Unlike arguments, they are ignored by the commands that do not know them.
     options: Vec<(&'static str, String)>,
+    /// The location, if it is a directory.
+    directory: Option<String>,
+    archive: OnceCell<String>,
+}
+
+/// Whether a directory has pgBackRest's layout.
+pub(super) fn is_repository(path: &Path) -> bool {
+    path.join("archive").is_dir() && path.join("backup").is_dir()
 }
 
 /// The file and the stanza of a location that names a configuration file.
@@ -56,7 +69,7 @@ fn only_stanza(file: &str) -> Result<String> {
 
 impl PgBackRest {
     pub(super) fn new(location: &str) -> Result<PgBackRest> {
-        let (mut arguments, mut options) = (Vec::new(), Vec::new());
+        let (mut arguments, mut options, mut directory) = (Vec::new(), Vec::new(), None);
         let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
         let stanza = match split_config(location) {
             _ if !location.is_empty() && location.chars().all(is_name) => location.to_owned(),
@@ -73,6 +86,7 @@ impl PgBackRest {
             }
             None => {
                 super::require_directory(Path::new(location))?;
+                directory = Some(location.to_owned());
                 // Locks are named after the stanza, which all such repositories share.
                 let mut hasher = DefaultHasher::new();
                 (location, nix::unistd::geteuid()).hash(&mut hasher);
@@ -92,6 +106,8 @@ impl PgBackRest {
             stanza,
             arguments,
             options,
+            directory,
+            archive: OnceCell::new(),
         })
     }
 
@@ -121,6 +137,35 @@ impl PgBackRest {
                     .map(|path| format!("--pg1-socket-path={path}")),
             );
         command
+    }
+
+    /// The path of the present cluster's WAL within the repository.
+    fn archive(&self) -> Result<Option<&str>> {
+        if self.archive.get().is_none() {
+            let info = self.info()?;
+            if let Some(id) = current(&info, "archive").find_map(|archive| archive["id"].as_str()) {
+                self.archive
+                    .get_or_init(|| format!("archive/{}/{id}", self.stanza));
+            }
+        }
+        Ok(self.archive.get().map(String::as_str))
+    }
+
+    /// An archived file that is not a segment.
+    fn read(&self, name: &str) -> Result<Option<String>> {
+        let Some(archive) = self.archive()? else {
+            return Ok(None);
+        };
+        unless_missing(
+            self.command("repo-get")
+                .args(["--ignore-missing", &format!("{archive}/{name}")]),
+        )
+    }
+
+    /// The entries of a path within the repository.
+    fn names(&self, path: &str, options: &[&str]) -> Result<Vec<String>> {
+        let text = process::run(self.command("repo-ls").args(options).arg(path))?;
+        Ok(text.lines().map(str::to_owned).collect())
     }
 
     /// The stanza's entry in the output of `info`.
@@ -187,9 +232,28 @@ impl Store for PgBackRest {
     fn initialize(&self, member: &Member) -> Result<bool> {
         process::run(Command::new("pgbackrest").arg("version"))
             .map_err(|error| error.hint("Install pgBackRest on every member."))?;
+        if let Some(location) = &self.directory
+            && Path::new(location).join(super::directory::MARKER).exists()
+            && !is_repository(Path::new(location))
+        {
+            return Err(owner::foreign(location, "the driver directory"));
+        }
         process::run(&mut self.on("stanza-create", member))?;
         // On a standby it needs SSH or its TLS server on the primary.
         Ok(false)
+    }
+
+    fn owner(&self) -> Result<Option<Owner>> {
+        Ok(self.read(OWNER_FILE)?.and_then(|text| Owner::parse(&text)))
+    }
+
+    fn claim(&self, owner: &Owner, member: &Member) -> Result<()> {
+        let mut command = self.command("archive-push");
+        command.args([
+            "--no-archive-async",
+            &format!("--pg1-path={}", member.data_directory),
+        ]);
+        owner.push(OWNER_FILE, |path| process::run(command.arg(path)).map(drop))
     }
 
     fn push(&self, path: &Path) -> Result<()> {
@@ -213,17 +277,57 @@ impl Store for PgBackRest {
     }
 
     fn history(&self, timeline: u32) -> Result<Option<String>> {
-        let info = self.info()?;
-        let Some(id) = current(&info, "archive").find_map(|archive| archive["id"].as_str()) else {
-            return Ok(None);
-        };
-        let path = format!("archive/{}/{id}/{}", self.stanza, wal::history_name(timeline));
-        unless_missing(self.command("repo-get").args(["--ignore-missing", &path]))
+        self.read(&wal::history_name(timeline))
     }
 
     fn newest_segment(&self) -> Result<Option<String>> {
         let info = self.info()?;
         Ok(current(&info, "archive").find_map(|archive| archive["max"].as_str().map(str::to_owned)))
+    }
+
+    fn archived(&self) -> Result<Option<BTreeSet<String>>> {
+        let paths = self.archive()?.map(|archive| self.names(archive, &["--recurse"]));
+        // A segment's name is followed by its checksum.
+        let name = |path: &String| Some(path.rsplit('/').next()?.split('-').next()?.to_owned());
+        Ok(Some(
+            paths.transpose()?.iter().flatten().filter_map(name).collect(),
+        ))
+    }
+
+    /// The repository does not say it. It is the one under which the backups' positions are in their segments.
+    fn segment_size(&self) -> Result<Option<u64>> {
+        let info = self.info()?;
+        let fits = |size: &u64| {
+            current(&info, "backup").all(|entry| {
+                let first = entry["archive"]["start"]
+                    .as_str()
+                    .and_then(|name| Segment::parse(name, *size));
+                (parse_backup(entry).zip(first))
+                    .is_none_or(|(backup, first)| backup.start_lsn / size == first.number)
+            })
+        };
+        Ok([24].into_iter().chain(20..=30).map(|bits| 1 << bits).find(fits))
+    }
+
+    /// `info` reads only the repository's own record of its backups.
+    fn damaged(&self, backups: &[Backup]) -> Result<Vec<String>> {
+        let root = format!("backup/{}", self.stanza);
+        let (labels, newest) = (
+            self.names(&root, &[])?,
+            backups.iter().map(|backup| backup.finished_at).max(),
+        );
+        let mut damaged = Vec::new();
+        for backup in backups {
+            let mut is_there = labels.contains(&backup.label);
+            // Each look inside costs a process and a request.
+            if is_there && (backup.parent.is_none() || Some(backup.finished_at) == newest) {
+                let names = self.names(&format!("{root}/{}", backup.label), &[])?;
+                let has = |wanted: &str| names.iter().any(|name| name == wanted);
+                is_there = has("backup.manifest") && (has("pg_data") || has("bundle"));
+            }
+            damaged.extend((!is_there).then(|| backup.label.clone()));
+        }
+        Ok(damaged)
     }
 
     fn list(&self) -> Result<Vec<Backup>> {

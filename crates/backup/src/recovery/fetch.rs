@@ -1,12 +1,13 @@
 //! The `restore_command` of a recovery. Besides fetching a file, it records how far the recovery has come, and stops it
-//! before a record that would write into another server's files.
+//! before a record that would write into another server's files or is [past the target](pg_ha_backup_policy::stop).
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use fs_err as fs;
 use pg_ha_backup_policy::scan::{Record, Scanner};
+use pg_ha_backup_policy::stop::{Search, Stop};
 use pg_ha_backup_policy::time;
 use pg_ha_backup_policy::wal::{History, Segment};
 use pg_ha_model::Lsn;
@@ -24,7 +25,11 @@ pub(super) struct Journal {
     pub(super) is_history_complete: bool,
     pub(super) segment_size: u64,
     pub(super) start_lsn: u64,
-    pub(super) target_lsn: u64,
+    pub(super) search: Search,
+    /// The result of the search, once the server has it as its target.
+    pub(super) stop_before: Option<u64>,
+    /// The tablespaces that the server was allowed to create.
+    pub(super) tablespaces: Vec<(u32, PathBuf)>,
     pub(super) is_trial: bool,
     /// The highest number of a segment that the server has got.
     pub(super) last_segment: Option<u64>,
@@ -88,8 +93,31 @@ fn fetch(store: &dyn Store, journal: &mut Journal, data: &Path, name: &str, path
     if is_discarded || !store.fetch(data, name, path)? {
         return Ok(false);
     }
+    let (content, ahead) = (fs::read(path)?, files::with_suffix(path, ".next"));
+    let read_other = |history: &History, number| -> Result<Option<Vec<u8>>> {
+        let is_archived = store.fetch(data, &history.segment(number, size).name(size), &ahead)?;
+        let content = is_archived.then(|| fs::read(&ahead)).transpose()?;
+        files::remove(&ahead).map(|()| content)
+    };
+    while let Some(number) = journal.search.wants(segment.number) {
+        if number == segment.number {
+            journal.search.feed(&content);
+            continue;
+        }
+        match read_other(&journal.history, number)? {
+            None if number > segment.number => break,
+            // An earlier one may have come with the backup.
+            other => journal.search.feed(&other.unwrap_or_default()),
+        }
+    }
+    if let (Some(Stop::Before(lsn)), None) = (journal.search.stop, journal.stop_before) {
+        return Err(Error::new(format!(
+            "the recovery must start again, to stop before {}",
+            Lsn(lsn)
+        )));
+    }
     let mut scanner = Scanner::default();
-    let mut records = scanner.feed(&fs::read(path)?);
+    let mut records = scanner.feed(&content);
     // The backup's first checkpoint is read before the segments in front of it.
     if segment.number <= journal.next_segment() {
         journal.last_segment = journal.last_segment.max(Some(segment.number));
@@ -99,17 +127,14 @@ fn fetch(store: &dyn Store, journal: &mut Journal, data: &Path, name: &str, path
         });
         journal.last_commit = journal.last_commit.max(commits.max());
     }
-    if scanner.may_be_in_tablespace_record() {
-        let next = journal.history.segment(segment.number + 1, size).name(size);
-        let ahead = files::with_suffix(path, ".next");
-        if store.fetch(data, &next, &ahead)? {
-            records.extend(scanner.feed(&fs::read(&ahead)?).into_iter().take(1));
-            files::remove(&ahead)?;
-        }
+    if scanner.may_be_in_tablespace_record()
+        && let Some(next) = read_other(&journal.history, segment.number + 1)?
+    {
+        records.extend(scanner.feed(&next).into_iter().take(1));
     }
     for (lsn, record) in records {
         if let Record::Tablespace { oid, path } = record
-            && (journal.start_lsn..=journal.target_lsn).contains(&lsn)
+            && (journal.start_lsn..=journal.search.limit()).contains(&lsn)
         {
             check_tablespace(journal, data, oid, Path::new(OsStr::from_bytes(&path)), lsn)?;
         }
@@ -118,7 +143,7 @@ fn fetch(store: &dyn Store, journal: &mut Journal, data: &Path, name: &str, path
 }
 
 /// PostgreSQL replays `CREATE TABLESPACE` at the original location, even if a running server has its files there.
-fn check_tablespace(journal: &Journal, data: &Path, oid: u32, location: &Path, lsn: u64) -> Result<()> {
+fn check_tablespace(journal: &mut Journal, data: &Path, oid: u32, location: &Path, lsn: u64) -> Result<()> {
     let is_in_place = location.as_os_str().is_empty();
     let is_replayed = fs::read_link(data.join(format!("pg_tblspc/{oid}"))).is_ok_and(|link| link == location);
     if is_in_place || is_replayed {
@@ -137,7 +162,8 @@ fn check_tablespace(journal: &Journal, data: &Path, oid: u32, location: &Path, l
         return Err(Error::new(format!(
             "{message}, and that directory has another server's files"
         ))
-        .hint("Restore on another host, or pass an earlier --target-lsn."));
+        .hint("Restore on another host, or pass an earlier target. Remove the files if they are an earlier restore's."));
     }
+    journal.tablespaces.push((oid, location.to_owned()));
     Ok(())
 }

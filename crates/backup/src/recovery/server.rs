@@ -21,6 +21,7 @@ const PORT: &str = "5432";
 /// What a recovery needs from the control file.
 pub(super) struct Control {
     pub(super) segment_size: u64,
+    pub(super) next_xid: u32,
     /// Settings that must be at least those of the original server.
     settings: Vec<(&'static str, String)>,
 }
@@ -38,7 +39,9 @@ impl Control {
         };
         // The WAL may raise it.
         let prepared = value("max_prepared_xacts setting")?.parse::<u32>()?.max(200);
+        let next_xid = value("Latest checkpoint's NextXID")?.rsplit(':').next();
         Ok(Control {
+            next_xid: next_xid.unwrap_or_default().parse()?,
             segment_size: value("Bytes per WAL segment")?.parse::<u64>()?.max(1),
             settings: vec![
                 ("max_prepared_transactions", prepared.to_string()),
@@ -78,10 +81,10 @@ pub(crate) fn clear_environment(command: &mut Command) -> &mut Command {
     command
 }
 
-/// The errors at the end of a server's log.
-pub(crate) fn last_errors(log: &Path) -> String {
+/// The errors at the end of a server's log, behind its first `offset` bytes.
+pub(crate) fn last_errors(log: &Path, offset: u64) -> String {
     let content = fs::read(log).unwrap_or_default();
-    let text = String::from_utf8_lossy(&content);
+    let text = String::from_utf8_lossy(content.get(offset as usize..).unwrap_or_default());
     let recent: Vec<&str> = text.lines().rev().take(30).collect();
     let is_error = |line: &&&str| ["FATAL:", "PANIC:"].iter().any(|level| line.contains(level));
     let errors: Vec<&str> = recent.iter().rev().filter(is_error).copied().collect();
@@ -96,6 +99,8 @@ pub(crate) struct Server {
     postmaster: Option<Guard>,
     data: PathBuf,
     log: PathBuf,
+    /// The size of the log before this server wrote to it.
+    log_offset: u64,
     /// Its configuration and its socket.
     private: Temporary,
     superuser: String,
@@ -110,6 +115,8 @@ impl Server {
         recovery: &[(&'static str, String)],
         tick: impl FnMut(),
     ) -> Result<Server> {
+        // An earlier start has set it aside.
+        files::if_exists(fs::rename(data.join(SAVED_AUTO_CONF), data.join(AUTO_CONF)))?;
         // Other libraries may have WAL records or access methods of their own.
         let libraries = configured(data, "shared_preload_libraries").unwrap_or_else(|| "pg_ha".to_owned());
         files::if_exists(fs::rename(data.join(AUTO_CONF), data.join(SAVED_AUTO_CONF)))?;
@@ -149,6 +156,7 @@ impl Server {
             postmaster: None,
             data: data.to_owned(),
             log: log.to_owned(),
+            log_offset: files::size(log),
             private,
             superuser: "postgres".to_owned(),
         };
@@ -190,7 +198,10 @@ impl Server {
         })?;
         match exited {
             None => Ok(()),
-            Some(_) => Err(Error::new(format!("recovery failed: {}", last_errors(&self.log)))),
+            Some(_) => Err(Error::new(format!(
+                "recovery failed: {}",
+                last_errors(&self.log, self.log_offset)
+            ))),
         }
     }
 
@@ -275,7 +286,7 @@ impl Server {
             Some(status) if status.success() => Ok(()),
             _ => Err(Error::new(format!(
                 "the server did not shut down cleanly: {}",
-                last_errors(&self.log)
+                last_errors(&self.log, self.log_offset)
             ))),
         }
     }

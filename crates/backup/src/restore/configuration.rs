@@ -5,8 +5,9 @@ use std::path::{Component, Path};
 
 use fs_err as fs;
 use nix::unistd::{AccessFlags, access};
-use pg_ha_model::{auto_conf, raw_text};
+use pg_ha_model::raw_text;
 
+use crate::config_files::{self, MAX_DEPTH, SAVED};
 use crate::error::Result;
 use crate::files;
 use crate::progress::Progress;
@@ -38,17 +39,47 @@ const ORIGINAL_ONLY: &[&str] = &[
     "synchronous_standby_names",
 ];
 
-/// For a backup of a server whose configuration is outside its data directory, as on Debian.
-const MINIMAL: &str = "shared_preload_libraries = 'pg_ha'\nwal_level = logical\ntrack_commit_timestamp = on\n\
+/// For a backup without configuration files: one of another tool's, or of release 0.2.0 on Debian.
+pub(super) const MINIMAL: &str = "shared_preload_libraries = 'pg_ha'\nwal_level = logical\ntrack_commit_timestamp = on\n\
                        max_prepared_transactions = 200\n";
 const MINIMAL_HBA: &str = "local all all peer\nhost all all samehost scram-sha-256\n";
 
-/// PostgreSQL's own limit for nested includes.
-const MAX_DEPTH: usize = 10;
+/// The settings that name TLS files. A certificate fits only its own key, so those two are replaced together.
+const TLS_FILES: [&[&str]; 4] = [
+    &["ssl_cert_file", "ssl_key_file"],
+    &["ssl_ca_file"],
+    &["ssl_crl_file"],
+    &["ssl_dh_params_file"],
+];
 
 fn is_usable_socket_directory(directory: &str) -> bool {
     let directory = directory.trim().trim_matches('"');
     directory.is_empty() || directory.starts_with('@') || access(directory, AccessFlags::W_OK).is_ok()
+}
+
+/// Takes the backup's copies of the TLS files that this host lacks. Returns their settings with the new values.
+fn restore_tls_files(data: &Path, progress: &Progress) -> Result<Vec<(&'static str, String)>> {
+    let mut changed = Vec::new();
+    for settings in TLS_FILES {
+        let saved = settings
+            .iter()
+            .filter(|name| data.join(SAVED).join(name).exists());
+        // A relative path may have led out of the original's data directory.
+        let is_here = |name: &&&str| {
+            server::configured(data, name)
+                .is_some_and(|path| access(&data.join(path), AccessFlags::R_OK).is_ok())
+        };
+        if saved.clone().all(|name| is_here(&name)) {
+            continue;
+        }
+        for name in saved.collect::<Vec<_>>() {
+            let file = format!("restored_{name}");
+            progress.step(&format!("taking {name} from the backup, as \"{file}\""));
+            files::write_durably(&data.join(&file), &fs::read(data.join(SAVED).join(name))?)?;
+            changed.push((*name, file));
+        }
+    }
+    Ok(changed)
 }
 
 pub(super) fn rewrite(data: &Path, port: u16, progress: &Progress) -> Result<()> {
@@ -63,10 +94,13 @@ pub(super) fn rewrite(data: &Path, port: u16, progress: &Progress) -> Result<()>
         }
     }
     let main = data.join("postgresql.conf");
-    clean(&main, 0, progress)?;
-    clean(&data.join("postgresql.auto.conf"), 0, progress)?;
+    let tls = restore_tls_files(data, progress)?;
+    let replaced: Vec<&str> = tls.iter().map(|(name, _)| *name).collect();
+    clean(&main, 0, &replaced, progress)?;
+    clean(&data.join("postgresql.auto.conf"), 0, &replaced, progress)?;
     // At the top, so that whatever is configured later takes precedence.
     let mut own = format!("# Set by pg_ha restore.\nport = {port}\n");
+    own.extend(tls.iter().map(|(name, file)| format!("{name} = '{file}'\n")));
     let sockets = server::configured(data, "unix_socket_directories").unwrap_or_default();
     if !sockets.split(',').all(is_usable_socket_directory) {
         own.push_str("unix_socket_directories = '/tmp'\n");
@@ -74,25 +108,24 @@ pub(super) fn rewrite(data: &Path, port: u16, progress: &Progress) -> Result<()>
     files::write_durably(&main, &[own.as_bytes(), b"\n", &fs::read(&main)?].concat())
 }
 
-/// Rewrites a file and those that it includes.
-fn clean(path: &Path, depth: usize, progress: &Progress) -> Result<()> {
+/// Rewrites a file and those that it includes. The `replaced` settings are turned off too.
+fn clean(path: &Path, depth: usize, replaced: &[&str], progress: &Progress) -> Result<()> {
     let Some(content) = files::if_exists(fs::read(path))?.filter(|_| depth <= MAX_DEPTH) else {
         return Ok(());
     };
     let mut cleaned = String::new();
     for line in raw_text::decode(&content).lines() {
-        let name = line
-            .trim_start()
-            .split([' ', '\t', '='])
-            .next()
-            .unwrap_or_default()
-            .to_ascii_lowercase();
-        let value = auto_conf::value(line, &name).unwrap_or_default();
+        let (name, value) = config_files::setting(line);
         let keep = match name.as_str() {
-            "include" | "include_if_exists" | "include_dir" => include(path, &value, depth, progress)?,
+            "include" | "include_if_exists" | "include_dir" => {
+                include(path, &value, depth, replaced, progress)?
+            }
             "unix_socket_directories" => value.split(',').all(is_usable_socket_directory),
             "log_directory" => !value.starts_with('/'),
-            name => !ORIGINAL_ONLY.iter().any(|prefix| name.starts_with(prefix)),
+            name => !ORIGINAL_ONLY
+                .iter()
+                .chain(replaced)
+                .any(|prefix| name.starts_with(prefix)),
         };
         cleaned.extend([if keep { "" } else { "# pg_ha restore: " }, line, "\n"]);
     }
@@ -100,7 +133,7 @@ fn clean(path: &Path, depth: usize, progress: &Progress) -> Result<()> {
 }
 
 /// Rewrites an included file or directory. False if it is not part of the backup: it may then be another server's.
-fn include(from: &Path, name: &str, depth: usize, progress: &Progress) -> Result<bool> {
+fn include(from: &Path, name: &str, depth: usize, replaced: &[&str], progress: &Progress) -> Result<bool> {
     let is_below = Path::new(name)
         .components()
         .all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
@@ -112,10 +145,10 @@ fn include(from: &Path, name: &str, depth: usize, progress: &Progress) -> Result
         return Ok(false);
     }
     if !path.is_dir() {
-        return clean(&path, depth + 1, progress).map(|()| true);
+        return clean(&path, depth + 1, replaced, progress).map(|()| true);
     }
     for name in files::names(&path)?.iter().filter(|name| name.ends_with(".conf")) {
-        clean(&path.join(name), depth + 1, progress)?;
+        clean(&path.join(name), depth + 1, replaced, progress)?;
     }
     Ok(true)
 }

@@ -1,5 +1,6 @@
 //! The summary of a registry: the recoverable window, and whether a backup or a verification is overdue.
 
+use super::audit::Audit;
 use super::{Queue, Record, State, Task};
 use crate::config::{Config, next_run};
 use crate::time::DAY;
@@ -22,14 +23,19 @@ pub fn summarize(
     config: &Config,
     queue: &Queue,
     records: &[Record],
+    audit: &Audit,
     last_commit: Option<i64>,
     now: i64,
 ) -> Summary {
-    let good = || records.iter().filter(|record| record.is_good());
+    let good = || {
+        records
+            .iter()
+            .filter(|record| record.is_good() && !audit.is_missing(record))
+    };
     let last_backup_at = good().map(|record| record.finished_at).max();
     let last_verified_at = good().filter_map(|record| Some(record.verified?.0)).max();
     let from = good()
-        .filter(|record| Some(record.started_at) >= queue.gap_at)
+        .filter(|record| Some(record.started_at) >= queue.gap_at && !audit.cut_off.contains(&record.id))
         .filter(|record| record.backup.as_ref().is_some_and(|backup| !backup.has_wal))
         .map(|record| record.finished_at)
         .min();
@@ -70,20 +76,20 @@ pub fn summarize(
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::plan::tests::backup;
     use crate::registry::coordinator::tests::config;
     use crate::registry::least_useful;
 
-    fn record(id: i64) -> Record {
+    pub(in crate::registry) fn record(id: i64) -> Record {
         Record {
             id,
             state: State::Completed,
             node: "n1".to_owned(),
             started_at: id * 10 - 5,
             finished_at: id * 10,
-            backup: Some(backup(1, 10, None)),
+            backup: Some(backup(1, id.cast_unsigned() * 10, None)),
             verified: None,
             error: None,
             is_untested: false,
@@ -98,7 +104,7 @@ mod tests {
                 gap_at,
                 ..Queue::default()
             };
-            summarize(&config(None), &queue, &records, Some(100), 200).window
+            summarize(&config(None), &queue, &records, &Audit::default(), Some(100), 200).window
         };
         assert_eq!(window(None), Some((10, 99)));
         assert_eq!(window(Some(12)), Some((20, 99)));
@@ -108,7 +114,14 @@ mod tests {
     #[test]
     fn stale_and_unverified_backups_are_overdue() {
         let overdue = |records: &[Record], now| {
-            let summary = summarize(&config(Some("@daily")), &Queue::default(), records, None, now);
+            let summary = summarize(
+                &config(Some("@daily")),
+                &Queue::default(),
+                records,
+                &Audit::default(),
+                None,
+                now,
+            );
             (summary.backup_overdue, summary.verification_overdue)
         };
         let verified = Record {

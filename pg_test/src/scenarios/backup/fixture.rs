@@ -21,6 +21,34 @@ use crate::workload::client;
 
 pub(super) const DIRECTORY: &str = "directory";
 pub(super) const PGBACKREST: &str = "pgbackrest";
+pub(super) const COMMAND: &str = "command";
+
+/// The smallest program for [`COMMAND`]: plain copies, in the directory `repository` beside it.
+const PROGRAM: &str = r#"#!/bin/sh
+set -eu
+home=$(dirname "$0")/repository
+field() { sed -n "s/.*\"$2\": \"\{0,1\}\([0-9A-F/]*\).*/\1/p" "$home/base/$1/backup_manifest" | tail -n 1; }
+
+case $1 in
+init) mkdir -p "$home/wal" "$home/base" ;;
+wal-push)
+    cmp -s "$2" "$home/wal/$3" ||
+        { test ! -e "$home/wal/$3" && cp "$2" "$home/new$$" && mv "$home/new$$" "$home/wal/$3"; } ;;
+wal-fetch) cp "$home/wal/$2" "$3" 2>/dev/null ;;
+backup)
+    "$PG_HA_BINDIR/pg_basebackup" -d "$PG_HA_CONNINFO" -D "$home/partial" -X none -c fast --no-sync
+    date -u '+%FT%T.%6NZ' >"$home/partial/finished"
+    mv "$home/partial" "$home/base/$(date +%s%N)" ;;
+list)
+    for label in $(ls "$home/base"); do
+        echo "$label $(field "$label" Timeline) $(field "$label" Start-LSN) $(field "$label" End-LSN) -" \
+            "$(cat "$home/base/$label/finished")"
+    done ;;
+restore) cp -a "$home/base/$2/." "$3" ;;
+expire) rm -r "$home/base/$2" ;;
+*) exit 2 ;;
+esac
+"#;
 
 /// A group with WAL segments of 1 MB and the tables `t` and `acknowledged`.
 pub(super) struct Backed {
@@ -40,6 +68,8 @@ pub(super) struct Restored {
     pub(super) session: Session,
     pub(super) data: PathBuf,
     pub(super) port: u16,
+    /// What the command has printed.
+    pub(super) output: String,
     _server: Guard,
 }
 
@@ -50,6 +80,18 @@ pub(super) fn plan(members: usize) -> Plan {
 impl Backed {
     /// Starts the group. Backups are not configured yet.
     pub(super) fn start(stage: &Stage, driver: &'static str, plan: Plan) -> Result<Backed> {
+        Backed::start_with(stage, driver, plan, |one| {
+            template::use_ready_database(one, "demo")
+        })
+    }
+
+    /// `create` gives the first member the database with the extension.
+    pub(super) fn start_with(
+        stage: &Stage,
+        driver: &'static str,
+        plan: Plan,
+        create: impl FnOnce(&Node) -> Result<()>,
+    ) -> Result<Backed> {
         let cluster = stage.cluster(plan.node(1, |spec| spec.later = true))?;
         let one = cluster.node(1)?;
         let (install, work) = (Arc::clone(&one.install), one.directory.with_file_name("work"));
@@ -66,7 +108,7 @@ impl Backed {
             .arg("--wal-segsize=1")
             .arg(install.inside(&one.data())))?;
         one.start()?;
-        template::use_ready_database(one, &cluster.database)?;
+        create(one)?;
         cluster.create_node(one)?;
         one.exec(
             &cluster.database,
@@ -78,7 +120,7 @@ impl Backed {
         if cluster.nodes.len() > 1 {
             group::wait_complete(&cluster)?;
         }
-        Ok(Backed {
+        let mut test = Backed {
             location: install.inside(&repository).display().to_string(),
             _work: cleanup::guard(Resource::Directory(work.clone())),
             restores: Cell::new(0),
@@ -87,7 +129,11 @@ impl Backed {
             work,
             repository,
             driver,
-        })
+        };
+        if driver == COMMAND {
+            test.location = test.write_file("program.sh", PROGRAM)?;
+        }
+        Ok(test)
     }
 
     /// Starts the group, configures backups without a schedule, and takes the first.
@@ -234,7 +280,7 @@ impl Backed {
         Ok(())
     }
 
-    fn restore_command(&self, data: &Path, port: u16, options: &[&str]) -> Command {
+    pub(super) fn restore_command(&self, data: &Path, port: u16, options: &[&str]) -> Command {
         let mut command = self.install.command("pg_ha", None);
         command.args([
             "restore",
@@ -258,20 +304,26 @@ impl Backed {
     pub(super) fn restore(&self, options: &[&str]) -> Result<Restored> {
         let (data, port) = (self.new_directory(), free_port()?);
         let server = cleanup::guard(Resource::Server(data.clone()));
-        run(&mut self.restore_command(&data, port, options))?;
-        let lock_file = fs::read_to_string(data.join("postmaster.pid"))?;
-        let sockets = lock_file.lines().nth(4).context("the server has no socket")?;
+        let output = run(&mut self.restore_command(&data, port, options))?;
         Ok(Restored {
-            session: Session::connect(
-                &self.install.outside(Path::new(sockets)),
-                port,
-                self.database(),
-                "restored",
-            )?,
+            session: self.connect(&data, port)?,
+            output,
             data,
             port,
             _server: server,
         })
+    }
+
+    /// A session with the restored server in `data`.
+    pub(super) fn connect(&self, data: &Path, port: u16) -> Result<Session> {
+        let lock_file = fs::read_to_string(data.join("postmaster.pid"))?;
+        let sockets = lock_file.lines().nth(4).context("the server has no socket")?;
+        Session::connect(
+            &self.install.outside(Path::new(sockets)),
+            port,
+            self.database(),
+            "restored",
+        )
     }
 
     /// Restores, and compares the number of rows of `t`.

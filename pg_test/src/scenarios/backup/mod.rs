@@ -3,6 +3,8 @@
 pub(crate) mod archive;
 mod failover;
 mod fixture;
+mod recovery;
+mod repository;
 mod restore;
 mod tools;
 
@@ -12,6 +14,8 @@ use crate::runner::scenario::Scenario;
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     failover::SCENARIOS,
     restore::SCENARIOS,
+    repository::SCENARIOS,
+    recovery::SCENARIOS,
     tools::SCENARIOS,
     archive::SCENARIOS,
 ];

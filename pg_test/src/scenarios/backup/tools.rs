@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 
-use super::fixture::{Backed, PGBACKREST, plan};
+use super::fixture::{Backed, COMMAND, PGBACKREST, plan};
 use crate::harness::cleanup::{self, Guard, Resource};
 use crate::harness::group;
 use crate::harness::install::run;
@@ -57,9 +57,10 @@ fn exercise(test: &Backed) -> Result<()> {
 }
 
 fn barman(stage: &Stage) -> Result<()> {
-    let mut test = Backed::start(stage, "command", plan(2))?;
+    let mut test = Backed::start(stage, COMMAND, plan(2))?;
     let recipe = include_str!("../../../../docs/recipes/barman.sh");
-    test.location = test.write_file("barman.sh", &recipe.replace("/mnt/backup/barman", &test.location))?;
+    let home = test.install.inside(&test.repository).display().to_string();
+    test.location = test.write_file("barman.sh", &recipe.replace("/mnt/backup/barman", &home))?;
     exercise(&test)
 }
 

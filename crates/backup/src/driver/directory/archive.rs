@@ -1,5 +1,6 @@
 //! The WAL archive of a repository directory. Each file is one zstd frame with a checksum.
 
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
@@ -81,6 +82,24 @@ fn subdirectories(directory: &Directory) -> Result<Vec<PathBuf>> {
     let names = files::names(&root)?.into_iter();
     let own = names.filter(|name| name.len() == 16 && name.bytes().all(|digit| digit.is_ascii_hexdigit()));
     Ok(own.map(|name| root.join(name)).collect())
+}
+
+/// The names of all archived files.
+pub(super) fn names(directory: &Directory) -> Result<BTreeSet<String>> {
+    let mut found = BTreeSet::new();
+    for path in subdirectories(directory)?
+        .into_iter()
+        .chain([directory.root.join("wal")])
+    {
+        let names = files::names(&path)?;
+        found.extend(
+            names
+                .iter()
+                .filter_map(|name| name.strip_suffix(SUFFIX))
+                .map(str::to_owned),
+        );
+    }
+    Ok(found)
 }
 
 pub(super) fn newest(directory: &Directory) -> Result<Option<String>> {

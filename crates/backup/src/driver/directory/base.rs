@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 
 use fs_err as fs;
 use pg_ha_backup_policy::plan::Backup;
-use pg_ha_backup_policy::time;
 use pg_ha_model::Lsn;
 use serde::Deserialize;
 
@@ -46,6 +45,12 @@ pub(super) fn list(directory: &Directory) -> Result<Vec<Backup>> {
     labels.filter(|label| is_label(label)).map(read).collect()
 }
 
+/// Whether its files are fewer or shorter than when it was taken.
+pub(super) fn is_damaged(directory: &Directory, backup: &Backup) -> bool {
+    let path = path_of(directory, &backup.label);
+    Some(files::size(&path).saturating_sub(files::size(&path.join(DESCRIPTION)))) < backup.bytes
+}
+
 fn is_label(name: &str) -> bool {
     name.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-')
 }
@@ -66,11 +71,7 @@ pub(super) fn remove(directory: &Directory, expired: &[&Backup]) -> Result<()> {
 
 pub(super) fn take(directory: &Directory, order: &Order<'_>, progress: &Progress) -> Result<()> {
     remove(directory, &[])?;
-    // 2026-03-01 14:05:09.250000+00 becomes 20260301-140509-250.
-    let label = time::format(process::now())
-        .replace(['-', ':'], "")
-        .replace([' ', '.'], "-");
-    let label = label.get(..19).unwrap_or_default().to_owned();
+    let label = process::timestamp();
     let path = path_of(directory, &label);
     let partial = Temporary::at(files::with_suffix(&path, PARTIAL))?;
     let has_tablespaces =

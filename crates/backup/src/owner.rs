@@ -1,0 +1,134 @@
+//! The owner of a repository: the one group that may write to it. Two groups from one backup have the same system
+//! identifier, so no backup tool tells them apart. Their WAL would mix, and each would expire the other's backups.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use fs_err as fs;
+use pg_ha_backup_policy::config::{self, ENTRIES_FILE};
+use pg_ha_backup_policy::job::{Member, OwnWal};
+use pg_ha_backup_policy::registry::QUEUE_ENTRY;
+use pg_ha_backup_policy::wal::Segment;
+use pg_ha_model::record;
+use serde::{Deserialize, Serialize};
+
+use crate::driver::Store;
+use crate::error::{Error, Result};
+use crate::files::{self, Temporary};
+use crate::timeline;
+
+/// Makes the stored form a comment, and so a valid history file.
+const PREFIX: &str = "# pg_ha repository of ";
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Owner {
+    pub(crate) system_identifier: u64,
+    pub(crate) group: String,
+}
+
+/// The error for a location that is not this group's.
+pub(crate) fn foreign(location: &str, owner: &str) -> Error {
+    Error::new(format!("location \"{location}\" belongs to {owner}"))
+        .hint("Use an empty location. Each group needs its own, also after a restore or a major upgrade.")
+}
+
+impl Owner {
+    fn of(member: &Member) -> Owner {
+        Owner {
+            system_identifier: member.system_identifier,
+            group: member.group.clone(),
+        }
+    }
+
+    pub(crate) fn parse(text: &str) -> Option<Owner> {
+        serde_json::from_str(text.strip_prefix(PREFIX)?).ok()
+    }
+
+    /// Calls `push` with a file of this name that names the owner. Like a WAL file, it is in a `pg_wal`.
+    pub(crate) fn push(&self, name: &str, push: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+        let private = Temporary::new()?;
+        fs::create_dir_all(private.path().join("pg_wal/archive_status"))?;
+        let path: PathBuf = private.path().join("pg_wal").join(name);
+        fs::write(&path, format!("{PREFIX}{}\n", serde_json::to_string(self)?))?;
+        push(&path)
+    }
+
+    /// Fails unless the member is of this group.
+    pub(crate) fn admit(&self, location: &str, member: &Member) -> Result<()> {
+        match self.system_identifier {
+            identifier if identifier != member.system_identifier => Err(foreign(
+                location,
+                &format!("another cluster, with system identifier {identifier}"),
+            )),
+            _ if self.group != member.group => {
+                Err(foreign(location, "another group with a copy of the same data"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Fails unless the repository is that of the member's group. One that names no owner becomes the group's, unless its
+/// contents are another's.
+pub(crate) fn require(store: &dyn Store, location: &str, member: &Member) -> Result<()> {
+    if let Some(owner) = store.owner()? {
+        return owner.admit(location, member);
+    }
+    if let Some(own) = member.own_wal {
+        require_own_contents(store, location, member, own)?;
+    }
+    let claimed = store.claim(&Owner::of(member), member);
+    // Another group may have been faster.
+    store
+        .owner()?
+        .map_or(claimed, |owner| owner.admit(location, member))
+}
+
+/// For a repository that was written without pg_ha, or by release 0.2.0.
+fn require_own_contents(store: &dyn Store, location: &str, member: &Member, own: OwnWal) -> Result<()> {
+    let (backups, newest, size) = (store.list()?, store.newest_segment()?, member.segment_size);
+    if backups.is_empty() && newest.is_none() {
+        return Ok(());
+    }
+    let history = timeline::history(store, &backups, None, newest.as_deref())?;
+    let segment = newest.and_then(|name| Segment::parse(&name, size));
+    let ends = backups.iter().map(|backup| (backup.timeline, backup.stop_lsn));
+    let ends = ends.chain(segment.map(|segment| (segment.timeline, segment.number * size)));
+    let archived = ends.filter(|(timeline, _)| *timeline == history.timeline).max();
+    if !own.covers(&member.history, &history, archived.map_or(0, |(_, lsn)| lsn)) {
+        let timeline = history.timeline;
+        let owner = format!("another group: this one has not written its WAL of timeline {timeline}");
+        return Err(foreign(location, &owner));
+    }
+    let Some(backup) = backups.iter().max_by_key(|backup| backup.finished_at) else {
+        return Ok(());
+    };
+    let private = Temporary::new()?;
+    let (name, path) = (
+        history.segment(backup.start_lsn / size, size).name(size),
+        private.path().join("segment"),
+    );
+    let is_archived = store.fetch(Path::new(&member.data_directory), &name, &path)?;
+    match is_archived && fs::read(path)?.get(24..32) != Some(&member.system_identifier.to_ne_bytes()) {
+        true => Err(foreign(location, "another cluster")),
+        false => Ok(()),
+    }
+}
+
+/// Fails on a server whose group has never configured backups. It is a copy that another tool has made, and has
+/// inherited the original's `archive_command`.
+pub(crate) fn require_configured(state_directory: &Path) -> Result<()> {
+    let is_configured = |file: Vec<u8>| {
+        let entries = record::unseal(&file).ok();
+        let entries = entries.and_then(|json| serde_json::from_slice::<BTreeMap<String, String>>(json).ok());
+        // The controller replaces a damaged file.
+        entries.is_none_or(|entries| entries.contains_key(config::ENTRY) || entries.contains_key(QUEUE_ENTRY))
+    };
+    match files::if_exists(fs::read(state_directory.join(ENTRIES_FILE)))?.is_some_and(is_configured) {
+        true => Ok(()),
+        false => Err(Error::new(
+            "this server's group has not configured backups, so the location may belong to another group",
+        )
+        .hint("On a copy of a server, turn archive_mode off, or call ha.backup_configure() with a new location.")),
+    }
+}

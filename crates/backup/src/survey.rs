@@ -1,0 +1,150 @@
+//! The survey of a repository: which backups have their files, and how far their WAL leads. It reads listings, not
+//! contents; those are for a [verification](crate::verify).
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use pg_ha_backup_policy::job::Survey;
+use pg_ha_backup_policy::plan::Backup;
+use pg_ha_backup_policy::time;
+use pg_ha_backup_policy::wal::{self, History, Segment};
+use pg_ha_model::Lsn;
+use serde_json::{Value, json};
+
+use crate::driver::Store;
+use crate::error::Result;
+use crate::files::Temporary;
+use crate::timeline;
+
+/// The part of the archive that must be there.
+pub(crate) struct Archive<'a> {
+    pub(crate) history: &'a History,
+    pub(crate) segment_size: u64,
+    /// The number of the first segment that is not archived.
+    pub(crate) end: u64,
+    /// A data directory, which some drivers need to fetch WAL.
+    pub(crate) data: &'a Path,
+}
+
+/// The labels of the listed backups whose files, or those of their full backup, are gone.
+pub(crate) fn damaged(store: &dyn Store, backups: &[Backup]) -> Result<Vec<String>> {
+    let damaged = store.damaged(backups)?;
+    let is_intact =
+        |label: &String| !damaged.contains(label) && backups.iter().any(|backup| backup.label == *label);
+    let is_damaged =
+        |backup: &&Backup| !is_intact(&backup.label) || !backup.parent.as_ref().is_none_or(is_intact);
+    Ok(backups
+        .iter()
+        .filter(is_damaged)
+        .map(|backup| backup.label.clone())
+        .collect())
+}
+
+pub(crate) fn run(store: &dyn Store, backups: &[Backup], archive: Option<&Archive<'_>>) -> Result<Survey> {
+    let damaged = damaged(store, backups)?;
+    let mut intact: Vec<&Backup> = backups
+        .iter()
+        .filter(|backup| !damaged.contains(&backup.label))
+        .collect();
+    let labels = |backups: &[&Backup]| backups.iter().map(|backup| backup.label.clone()).collect();
+    let mut survey = Survey {
+        intact: labels(&intact),
+        ..Survey::default()
+    };
+    let Some(archive) = archive else { return Ok(survey) };
+    intact.retain(|backup| !backup.has_wal);
+    let (on_history, mut cut_off): (Vec<&Backup>, _) = intact
+        .into_iter()
+        .partition(|backup| archive.history.contains(backup.timeline, backup.stop_lsn));
+    if let Some((name, behind)) = newest_absent(store, &on_history, archive)? {
+        cut_off.extend(on_history.iter().filter(|backup| backup.start_lsn < behind));
+        survey.absent_wal = Some(name);
+    }
+    survey.cut_off = labels(&cut_off);
+    Ok(survey)
+}
+
+/// The newest file that these backups need and the archive lacks, and the position behind it.
+fn newest_absent(
+    store: &dyn Store,
+    backups: &[&Backup],
+    archive: &Archive<'_>,
+) -> Result<Option<(String, u64)>> {
+    let (history, size) = (archive.history, archive.segment_size);
+    let starts: BTreeSet<u64> = backups.iter().map(|backup| backup.start_lsn / size).collect();
+    let (Some(&first), Some(last)) = (starts.first(), archive.end.checked_sub(1)) else {
+        return Ok(None);
+    };
+    let listed = store.archived()?;
+    // Without a listing, each segment costs a download.
+    let is_sampled =
+        |number: &u64| listed.is_some() || [first, last].contains(number) || starts.last() == Some(number);
+    let segment = |number| (history.segment(number, size).name(size), (number + 1) * size);
+    let mut needed: Vec<(String, u64)> = (first..=last).filter(is_sampled).map(segment).collect();
+    // A restore reads the history file of the timeline on which the archive ends.
+    let timeline = history.segment(last, size).timeline;
+    let fork = history.past.iter().rfind(|(past, _)| *past < timeline);
+    let fork = fork.filter(|_| backups.iter().any(|backup| backup.timeline < timeline));
+    needed.extend(fork.map(|(_, lsn)| (wal::history_name(timeline), *lsn)));
+    needed.sort_by_key(|(_, behind)| std::cmp::Reverse(*behind));
+    for (name, behind) in needed {
+        let is_there = match &listed {
+            Some(names) => names.contains(&name),
+            None => store.fetch(archive.data, &name, &Temporary::new()?.path().join("file"))?,
+        };
+        if !is_there {
+            return Ok(Some((name, behind)));
+        }
+    }
+    Ok(None)
+}
+
+/// The rows of `pg_ha backup list --from`, oldest first, with the column names of `ha.backups`.
+pub(crate) fn rows(store: &dyn Store) -> Result<Vec<Value>> {
+    let (mut backups, newest) = (store.list()?, store.newest_segment()?);
+    if backups.is_empty() {
+        return Ok(Vec::new());
+    }
+    backups.sort_by_key(|backup| backup.finished_at);
+    let (restorable, private) = (store.restorable()?, Temporary::new()?);
+    let history = timeline::history(store, &backups, None, newest.as_deref());
+    // If only its history file is missing, the last timeline still says which backups lead to it.
+    let last = newest.as_deref().and_then(wal::timeline_of).unwrap_or(1);
+    let history = history.unwrap_or_else(|_| History::parse(last, ""));
+    let archive = store.segment_size()?.map(|size| Archive {
+        history: &history,
+        segment_size: size,
+        end: (newest.as_deref().and_then(|name| Segment::parse(name, size)))
+            .map_or(0, |last| last.number + 1),
+        data: private.path(),
+    });
+    let survey = run(store, &backups, archive.as_ref())?;
+    let row = |backup: &Backup| {
+        let (is_intact, is_cut_off) = (
+            survey.intact.contains(&backup.label),
+            survey.cut_off.contains(&backup.label),
+        );
+        let error = match &survey.absent_wal {
+            _ if !is_intact => Some("its files are missing from the repository".to_owned()),
+            _ if !restorable.contains(backup) => Some("its WAL is not in the archive".to_owned()),
+            _ if !is_cut_off => None,
+            Some(name) if history.contains(backup.timeline, backup.stop_lsn) => Some(format!(
+                "it does not lead to the end: the archive lacks \"{name}\""
+            )),
+            _ => Some(format!("it does not lead to timeline {}", history.timeline)),
+        };
+        json!({
+            "label": backup.label,
+            "kind": if backup.parent.is_some() { "incremental" } else { "full" },
+            "state": if is_intact { "completed" } else { "missing" },
+            "finished_at": time::format(backup.finished_at),
+            "timeline": backup.timeline,
+            "start_lsn": Lsn(backup.start_lsn).to_string(),
+            "stop_lsn": Lsn(backup.stop_lsn).to_string(),
+            "bytes": backup.bytes,
+            "reaches_end": archive.as_ref().map(|_| error.is_none() && !backup.has_wal),
+            "error": error,
+        })
+    };
+    Ok(backups.iter().map(row).collect())
+}

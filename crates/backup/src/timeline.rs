@@ -1,0 +1,63 @@
+//! The timeline that a repository leads to.
+
+use pg_ha_backup_policy::plan::{Backup, NoBackup};
+use pg_ha_backup_policy::wal::{self, History};
+
+use crate::driver::Store;
+use crate::error::{Error, Result};
+
+/// The error for a target that no backup leads to.
+pub(crate) fn no_backup(reason: NoBackup) -> Error {
+    let error = Error::new(reason.to_string());
+    match reason {
+        NoBackup::Empty => error.hint("A backup counts once the WAL up to its end is archived."),
+        NoBackup::OtherTimeline(_) => error.hint("Choose another timeline with --target-timeline."),
+        NoBackup::TooEarly { .. } => error.hint("Choose a later target."),
+    }
+}
+
+/// The wanted timeline, or else the newest one that has WAL or a backup. PostgreSQL's `latest` would also take a
+/// timeline that was reserved and never used.
+pub(crate) fn history(
+    store: &dyn Store,
+    backups: &[Backup],
+    wanted: Option<u32>,
+    newest: Option<&str>,
+) -> Result<History> {
+    let load = |timeline| {
+        Ok::<_, Error>(
+            store
+                .history(timeline)?
+                .map(|text| History::parse(timeline, &text)),
+        )
+    };
+    let known = backups
+        .iter()
+        .map(|backup| backup.timeline)
+        .chain(newest.and_then(wal::timeline_of));
+    let timeline = wanted.or(known.max()).ok_or_else(|| no_backup(NoBackup::Empty))?;
+    let mut history = match if timeline > 1 { load(timeline)? } else { None } {
+        Some(history) => history,
+        // Archiving may have begun on this timeline.
+        None if backups.is_empty() || backups.iter().any(|backup| backup.timeline == timeline) => {
+            History::parse(timeline, "")
+        }
+        None => {
+            let message = format!(
+                "history file \"{}\" is missing from the archive",
+                wal::history_name(timeline)
+            );
+            return Err(Error::new(message).hint("To restore an earlier timeline, pass --target-timeline."));
+        }
+    };
+    if wanted.is_none() && newest.is_none() {
+        let mut next = timeline + 1;
+        while let Some(later) = load(next)? {
+            if !later.past.is_empty() {
+                history = later;
+            }
+            next += 1;
+        }
+    }
+    Ok(history)
+}
