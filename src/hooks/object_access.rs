@@ -11,7 +11,7 @@ use pgrx::{pg_guard, pg_sys};
 
 use crate::api::node::drop_checks;
 use crate::logical::capture::{delete_trigger, rewrite};
-use crate::logical::ddl;
+use crate::logical::ddl::{self, observed::Access};
 use crate::logical::large_object::capture as large_objects;
 use crate::logical::sequence;
 use crate::pg::error::or_raise;
@@ -44,10 +44,14 @@ unsafe extern "C-unwind" fn on_object_access(
         unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| previous(access, class, object, sub_id, arg)) };
     }
     let is_relation = class == pg_sys::RelationRelationId && sub_id == 0;
-    if access == pg_sys::ObjectAccessType::OAT_POST_CREATE
-        || access == pg_sys::ObjectAccessType::OAT_POST_ALTER && class == pg_sys::AuthIdRelationId
-    {
-        ddl::capture::object_changed(class, object, sub_id);
+    match access {
+        pg_sys::ObjectAccessType::OAT_POST_CREATE => {
+            ddl::capture::note(Access::Created(class, object, sub_id))
+        }
+        pg_sys::ObjectAccessType::OAT_POST_ALTER => ddl::capture::note(Access::Altered(class, object)),
+        pg_sys::ObjectAccessType::OAT_DROP => ddl::capture::note(Access::Dropped(class, object)),
+        pg_sys::ObjectAccessType::OAT_FUNCTION_EXECUTE => ddl::capture::note(Access::Called(object)),
+        _ => {}
     }
     match access {
         pg_sys::ObjectAccessType::OAT_TRUNCATE if is_relation => delete_trigger::on_truncate(object),

@@ -8,6 +8,7 @@ pub(crate) mod guc;
 pub(crate) mod partition;
 pub(crate) mod session;
 pub(crate) mod slot;
+pub(crate) mod storage;
 
 use pgrx::pg_sys;
 

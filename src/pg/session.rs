@@ -74,19 +74,25 @@ pub(crate) fn start_times() -> (i64, i64) {
     }
 }
 
-/// Runs `work` with other values of `now()` and `statement_timestamp()`. After an error the transaction must abort.
+/// Runs `work` with other values of `now()` and `statement_timestamp()`.
 pub(crate) fn with_start_times<R>(times: (i64, i64), work: impl FnOnce() -> R) -> R {
-    // SAFETY: the function assigns two variables, and asserts only that the process is a parallel worker.
-    let set = |(transaction, statement)| unsafe {
-        let number = (&raw mut pg_sys::ParallelWorkerNumber).replace(0);
-        pg_sys::SetParallelStartTimestamps(transaction, statement);
-        pg_sys::ParallelWorkerNumber = number;
-    };
-    let before = start_times();
+    fn set((transaction, statement): (i64, i64)) {
+        // SAFETY: the function assigns two variables, and asserts only that the process is a parallel worker.
+        unsafe {
+            let number = (&raw mut pg_sys::ParallelWorkerNumber).replace(0);
+            pg_sys::SetParallelStartTimestamps(transaction, statement);
+            pg_sys::ParallelWorkerNumber = number;
+        }
+    }
+    struct Restore((i64, i64));
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            set(self.0);
+        }
+    }
+    let _restore = Restore(start_times());
     set(times);
-    let result = work();
-    set(before);
-    result
+    work()
 }
 
 /// Runs `work` under settings that may need a superuser. Afterwards all settings are as before.
@@ -132,6 +138,100 @@ pub(crate) fn as_role<R>(role: Oid, restricted: bool, work: impl FnOnce() -> R) 
     // SAFETY: as above.
     unsafe { pg_sys::SetUserIdAndSecContext(user, context) };
     result
+}
+
+/// Runs `work` as a role that counts as the session's own, so that it could change the user. No user's code may run.
+pub(crate) fn as_outer_user<R>(role: Oid, work: impl FnOnce() -> R) -> R {
+    let (mut user, mut context) = (pg_sys::InvalidOid, 0);
+    // SAFETY: assignments of this process; an abort puts back what was there.
+    unsafe {
+        pg_sys::GetUserIdAndSecContext(&mut user, &mut context);
+        pg_sys::SetUserIdAndSecContext(role, 0);
+    }
+    let result = work();
+    // SAFETY: as above.
+    unsafe { pg_sys::SetUserIdAndSecContext(user, context) };
+    result
+}
+
+/// The name of the session user. In a transaction.
+pub(crate) fn session_user() -> String {
+    // SAFETY: a catalog lookup, which raises rather than return null.
+    unsafe { datum::identifier(pg_sys::GetUserNameFromId(pg_sys::GetSessionUserId(), false)) }
+}
+
+/// Runs `work` with another value of `session_user`. The current user stays.
+pub(crate) fn with_session_user<R>((role, superuser): (Oid, bool), work: impl FnOnce() -> R) -> R {
+    /// Also after an error: a worker has no value of `session_authorization` that an abort could put back.
+    struct Switch(Oid, bool);
+    impl Switch {
+        fn apply(&self) {
+            // SAFETY: assigns variables of this process. It requires that the user is not switched.
+            as_outer_user(self.0, || unsafe {
+                pg_sys::SetSessionAuthorization(self.0, self.1)
+            });
+        }
+    }
+    struct Restore(Switch);
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            self.0.apply();
+        }
+    }
+    // SAFETY: a variable of this process, and a catalog lookup.
+    let before = unsafe {
+        Switch(
+            pg_sys::GetSessionUserId(),
+            pg_sys::superuser_arg(pg_sys::GetSessionUserId()),
+        )
+    };
+    let _restore = Restore(before);
+    Switch(role, superuser).apply();
+    work()
+}
+
+/// Whether the value of a setting comes from the session, its role or its database, rather than from the server.
+pub(crate) fn has_own_value(name: &CStr) -> bool {
+    // SAFETY: null, or a record that lives as long as the process.
+    let record = unsafe { super::compat::guc::find(name).as_ref() };
+    record.is_some_and(|record| record.source > pg_sys::GucSource::PGC_S_ARGV)
+}
+
+/// The settings that the session has and that no library defines, such as `app.tenant`.
+pub(crate) fn custom_settings() -> Vec<(String, String)> {
+    // SAFETY: no setting is defined while the records are read, and each has a terminated name.
+    let names: Vec<String> = unsafe {
+        let records = super::compat::session::all_settings()
+            .iter()
+            .map(|record| &**record);
+        let custom = records.filter(|record| record.flags & pg_sys::GUC_CUSTOM_PLACEHOLDER as c_int != 0);
+        custom.map(|record| datum::identifier(record.name)).collect()
+    };
+    let with_value = |name: String| server::setting(&name).map(|value| (name, value));
+    names.into_iter().filter_map(with_value).collect()
+}
+
+/// Runs `work` under those of these settings that any user may make. Afterwards all settings are as before.
+pub(crate) fn with_user_settings<R>(settings: &[(&str, &str)], work: impl FnOnce() -> R) -> R {
+    server::with_settings_restored(|| {
+        for (name, value) in settings {
+            let (name, value) = (encoding::c_string(name), encoding::c_string(value));
+            // SAFETY: copies both texts, and only logs a refusal. The enclosing nest level takes the change back.
+            unsafe {
+                pg_sys::set_config_option(
+                    name.unwrap_or_default().as_ptr(),
+                    value.unwrap_or_default().as_ptr(),
+                    pg_sys::GucContext::PGC_USERSET,
+                    pg_sys::GucSource::PGC_S_SESSION,
+                    pg_sys::GucAction::GUC_ACTION_SAVE,
+                    true,
+                    pg_sys::DEBUG5 as c_int,
+                    false,
+                );
+            }
+        }
+        work()
+    })
 }
 
 /// Runs a user's SQL as it is, under the session's settings. Unlike those of [`super::spi`], its statements do not count

@@ -40,6 +40,7 @@ parse_nodes! {
     AlterDatabaseStmt: T_AlterDatabaseStmt,
     AlterSeqStmt: T_AlterSeqStmt,
     AlterTableStmt: T_AlterTableStmt,
+    ClusterStmt: T_ClusterStmt,
     CopyStmt: T_CopyStmt,
     CreatedbStmt: T_CreatedbStmt,
     CreateSeqStmt: T_CreateSeqStmt,

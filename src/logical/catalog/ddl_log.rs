@@ -23,9 +23,12 @@ pub(crate) const END_MESSAGE: &str = "pg_ha.ddl_end";
 /// is the DDL position. It is not transactional.
 pub(crate) const POSITION_MESSAGE: &str = "pg_ha.ddl_position";
 
+/// The prefix of the transactional messages with the rows of a materialized view, which follow its entry.
+pub(crate) const ROWS_MESSAGE: &str = "pg_ha.ddl_rows";
+
 /// Whether a logical message is one of these.
 pub(crate) fn is_message(prefix: &str) -> bool {
-    [ENTRY_MESSAGE, END_MESSAGE, POSITION_MESSAGE].contains(&prefix)
+    [ENTRY_MESSAGE, END_MESSAGE, POSITION_MESSAGE, ROWS_MESSAGE].contains(&prefix)
 }
 
 /// The replication set that carries DDL unless `ha.replicate_ddl()` names others.
@@ -93,6 +96,33 @@ pub(crate) struct Run {
     /// The statement with the password's verifier. It is sent, but not stored.
     pub(crate) with_verifier: Option<String>,
     pub(crate) concurrent_index: Option<ConcurrentIndex>,
+    pub(crate) session_user: Option<String>,
+    /// The search path as the session has written it, for `SET search_path FROM CURRENT`.
+    pub(crate) written_search_path: Option<String>,
+    /// The origin has evaluated its CHECK constraints, for the rows that all nodes have.
+    pub(crate) is_validated: bool,
+    /// The bound of its partition, with constants in the place of expressions.
+    pub(crate) partition_bound: Option<String>,
+    /// A table that leaves its replication set first.
+    pub(crate) made_unlogged: Option<TableName>,
+    /// They are sent, but not stored: they may be secrets.
+    pub(crate) custom_settings: BTreeMap<String, String>,
+    /// They are sent, but not stored: they need the rows that follow in the stream.
+    pub(crate) results: Results,
+}
+
+/// What the origin has computed for existing rows, so that other nodes evaluate nothing. Release 0.2.0 ignores it.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Results {
+    /// Tables that are emptied before the statement. Their rows follow as inserts.
+    pub(crate) emptied: Vec<TableName>,
+    /// New columns, and the constant that takes the place of their default while they are added.
+    pub(crate) fill_values: Vec<(String, Option<String>)>,
+    /// Its USING expressions name temporary objects, and are only needed for the emptied tables.
+    pub(crate) skips_conversions: bool,
+    /// A materialized view whose rows follow in messages.
+    pub(crate) view: Option<TableName>,
 }
 
 /// An index that was built with CREATE INDEX CONCURRENTLY.
@@ -188,7 +218,7 @@ pub(crate) fn set_suspended_by(node: Option<&str>) -> Result<(), Error> {
 pub(crate) fn append(id: Option<i64>, entry: &Entry, state: State) -> Result<(), Error> {
     let mut stored = entry.clone();
     if let Action::Run(run) = &mut stored.action {
-        run.with_verifier = None;
+        (run.with_verifier, run.custom_settings, run.results) = Default::default();
     }
     execute(
         "WITH moved AS (UPDATE ha.schema_state SET ddl_position = $1 WHERE $1 IS NOT NULL), \

@@ -10,15 +10,19 @@ use pg_ha_replication::ddl::tags::{self, Class};
 use pg_ha_replication::ddl::text;
 use pgrx::pg_sys::{self, Oid};
 
-use super::effects::{self, Created};
+use super::effects::{Finished, Rows};
+use super::observed::{Access, Observed};
+use super::requirements::{self, Requirement};
 use super::statement::{self, Facts};
-use super::{ON_EACH_NODE, expressions, freeze, lock, privileged, refusal, replay, sets};
+use super::{
+    ON_EACH_NODE, address, expressions, freeze, lock, privileged, refusal, replay, rerun, rows, sets,
+};
 use crate::guc;
 use crate::logical::catalog::ddl_log::{self, Action, DEFAULT_SET, ENTRY_MESSAGE, Entry, Run, State};
 use crate::logical::catalog::{membership, schema_mode};
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::utility::{AfterStep, Statement};
-use crate::pg::{bgworker, origin, relation, server, session, spi, xact};
+use crate::pg::{bgworker, origin, server, session, spi, xact};
 
 /// The settings that change the meaning of DDL. The search path is sent in its resolved form.
 const SETTINGS: &[&str] = &[
@@ -36,7 +40,15 @@ const SETTINGS: &[&str] = &[
     "default_toast_compression",
     "default_text_search_config",
     "createrole_self_grant",
+    "timezone_abbreviations",
+    "lc_numeric",
+    "lc_time",
+    "xmlbinary",
+    "backslash_quote",
+    "allow_system_table_mods",
 ];
+
+const DEFAULT_TABLESPACE: &str = "default_tablespace";
 
 /// A captured statement that is running.
 #[derive(Default)]
@@ -45,16 +57,18 @@ struct Frame {
     tables: Vec<Oid>,
     /// It runs on all nodes, and the rows of those tables are replicated already.
     has_replicated_tables: bool,
-    created: Created,
-    /// The statements that event triggers ran within it. They are logged after it.
+    /// Rows that were written before it might not fit afterwards.
+    needs_freeze: bool,
+    observed: Observed,
+    /// The statements that event triggers and functions ran within it. They are logged with it.
     nested: Vec<Captured>,
 }
 
 thread_local! {
     static FRAMES: RefCell<Vec<Frame>> = const { RefCell::new(Vec::new()) };
-    /// The relations that were created since CREATE INDEX CONCURRENTLY began. A frame would outlast its errors, which
-    /// happen in later transactions.
-    static CONCURRENT: RefCell<Option<Created>> = const { RefCell::new(None) };
+    /// What was reported since CREATE INDEX CONCURRENTLY began. A frame would outlast its errors, which happen in later
+    /// transactions.
+    static CONCURRENT: RefCell<Option<Observed>> = const { RefCell::new(None) };
     /// The replication sets of the running `ha.replicate_ddl()`.
     static EXPLICIT_SETS: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
 }
@@ -62,10 +76,20 @@ thread_local! {
 /// A statement that has run.
 struct Captured {
     entry: Entry,
-    /// The tables whose replication set may change, and whether each needs its first one.
-    tables: Vec<(Oid, bool)>,
-    /// Statements that send rows after the entry.
-    updates: Vec<String>,
+    rows: Rows,
+    /// The tables whose rows may not fit their earlier definition, and the columns that it has added.
+    changed: Vec<Oid>,
+    columns: Vec<(Oid, i32)>,
+    /// It ran within a statement that had done nothing yet.
+    is_early: bool,
+}
+
+impl Frame {
+    fn changed_tables(&self) -> Vec<Oid> {
+        let mut changed = self.observed.of_class(pg_sys::RelationRelationId);
+        changed.retain(|table| self.needs_freeze || self.observed.relations.contains(table));
+        changed
+    }
 }
 
 /// Whether a captured statement is running.
@@ -78,7 +102,7 @@ pub(super) fn created_relations() -> Vec<Oid> {
     FRAMES.with_borrow(|frames| {
         frames
             .last()
-            .map(|frame| frame.created.relations.clone())
+            .map(|frame| frame.observed.relations.clone())
             .unwrap_or_default()
     })
 }
@@ -86,6 +110,15 @@ pub(super) fn created_relations() -> Vec<Oid> {
 /// Whether a captured statement is running that names this table or may create a partition of it.
 pub(super) fn is_altering(table: Oid) -> bool {
     FRAMES.with_borrow(|frames| frames.iter().any(|frame| frame.tables.contains(&table)))
+}
+
+/// Whether a statement that is not logged yet has created a table, or changed the form of its rows.
+pub(super) fn has_unlogged_change_of(table: Oid) -> bool {
+    let has_changed = |frame: &Frame| {
+        frame.changed_tables().contains(&table)
+            || frame.nested.iter().any(|done| done.changed.contains(&table))
+    };
+    FRAMES.with_borrow(|frames| frames.iter().any(has_changed))
 }
 
 /// Whether the running ATTACH PARTITION attaches a table whose rows the other nodes have, and attach too.
@@ -105,24 +138,37 @@ pub(crate) fn explicitly<R>(sets: Vec<String>, work: impl FnOnce() -> R) -> R {
     work()
 }
 
-/// The server has created an object or a column, or has altered a role.
-pub(crate) fn object_changed(class: Oid, object: Oid, column: i32) {
-    let note = |created: &mut Created| match (class, column) {
-        (pg_sys::RelationRelationId, 0) => created.relations.push(object),
-        (pg_sys::RelationRelationId, _) => created.columns.push((object, column)),
-        (pg_sys::AuthIdRelationId, _) => created.role = Some(object),
-        _ => {}
-    };
-    if FRAMES
-        .with_borrow_mut(|frames| frames.last_mut().map(|frame| note(&mut frame.created)))
-        .is_none()
-    {
-        CONCURRENT.with_borrow_mut(|created| created.as_mut().filter(|it| it.relations.is_empty()).map(note));
+/// A report of the object access hook.
+pub(crate) fn note(access: Access) {
+    if replay::is_running() {
+        return rerun::note(access);
     }
+    if FRAMES
+        .with_borrow_mut(|frames| frames.last_mut().map(|frame| frame.observed.note(access)))
+        .is_some()
+    {
+        return;
+    }
+    CONCURRENT.with_borrow_mut(|observed| {
+        let is_wanted = |it: &&mut Observed| it.relations.is_empty() || matches!(access, Access::Called(_));
+        observed
+            .as_mut()
+            .filter(is_wanted)
+            .map(|observed| observed.note(access))
+    });
 }
 
 /// The feature of the utility hook.
 pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
+    // CLUSTER is local, but the index that it remembers is a part of the schema.
+    if let Some(mark) = statement
+        .node::<pg_sys::ClusterStmt>()
+        .and_then(address::cluster_mark)
+        && is_users()
+        && is_automatic_for_session()
+    {
+        or_raise(session::run_sql(&mark));
+    }
     or_raise(before(statement)).map(|after| AfterStep::new(move || or_raise(after())))
 }
 
@@ -133,25 +179,21 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
     // SAFETY: the statement is about to run.
     let examine = |statement: &Statement| unsafe { statement::examine(statement.tree()) };
     let mut command = statement.text();
-    if examine(statement)?.is_local || is_local_by_text(tag, &command)? {
+    let first_look = examine(statement)?;
+    if first_look.is_local || is_local_by_text(tag, &command)? {
         return Ok(None);
     }
     let automatic = schema_mode::is_automatic();
     // Elsewhere the server rejects CONCURRENTLY.
     let commits = statement.may_commit();
     let mut across_commits = None;
-    if automatic && commits && examine(statement)?.builds_concurrently {
+    if automatic && commits && first_look.builds_concurrently {
         across_commits = Some(lock::acquire_across_commits()?);
     } else if automatic {
         lock::acquire(None)?;
     }
     // The lock may have waited for DDL of other nodes.
     let mut facts = examine(statement)?;
-    let mut run = Run {
-        sets,
-        settings: settings(),
-        ..Run::default()
-    };
     if facts.concurrently && commits {
         command = text::without_concurrently(&command);
     }
@@ -161,7 +203,17 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
         // SAFETY: our own copy.
         unsafe { statement::clear_concurrently(statement.tree()) };
     }
+    let mut run = context(tag, &command, sets);
+    let mut entry = entry(tag, command, Action::Run(Box::default()))?;
+    let is_current = automatic && privileged(requirements::outdated_providers)?.is_empty();
+    if !is_current {
+        require_no_session_user(&entry)?;
+    }
     let mut is_late = false;
+    if automatic {
+        let held = across_commits.clone().or_else(lock::held);
+        privileged(|| check_requirements(held.as_ref(), &entry, &run, &facts))?;
+    }
     if automatic && across_commits.is_none() && (commits || !facts.concurrently) {
         run.needs_freeze = privileged(|| {
             facts.scope.complete()?;
@@ -173,54 +225,139 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
             Ok(facts.scope.needs_freeze && !targets.is_empty())
         })?;
     }
-    let mut converted = Vec::new();
-    if let (Some(alter), Some(table)) = (statement.node::<pg_sys::AlterTableStmt>(), facts.table) {
-        // SAFETY: the statement is about to run.
-        let columns = unsafe { expressions::mutable_conversions(alter, table) };
-        converted.extend(columns.into_iter().map(|column| (table, column)));
+    if let Some(table) = facts.made_unlogged.filter(|_| is_current) {
+        run.made_unlogged = server::relation_name(table);
+        privileged(|| rows::stop_sending(table))?;
     }
-    let entry = entry(tag, command, Action::Run(Box::default()))?;
-    let has_replicated_tables =
-        automatic && facts.altered.iter().all(|table| membership::of(*table).is_some());
+    let converted = match (statement.node::<pg_sys::AlterTableStmt>(), facts.table) {
+        // SAFETY: the statement is about to run.
+        (Some(alter), Some(table)) => unsafe { expressions::mutable_conversions(alter, table) },
+        _ => Vec::new(),
+    };
     let depth = FRAMES.with_borrow(Vec::len);
     if across_commits.is_some() {
-        CONCURRENT.set(Some(Created::default()));
+        CONCURRENT.set(Some(Observed::begin()));
     } else {
-        FRAMES.with_borrow_mut(|frames| {
-            frames.push(Frame {
-                has_replicated_tables,
-                tables: facts.altered.iter().copied().chain(facts.scope.parent).collect(),
-                ..Frame::default()
-            })
-        });
+        let frame = Frame {
+            has_replicated_tables: automatic
+                && facts.altered.iter().all(|table| membership::of(*table).is_some()),
+            tables: facts.altered.iter().copied().chain(facts.scope.parent).collect(),
+            needs_freeze: facts.scope.needs_freeze || is_late,
+            observed: Observed::begin(),
+            nested: Vec::new(),
+        };
+        FRAMES.with_borrow_mut(|frames| frames.push(frame));
         xact::on_abort(move || FRAMES.with_borrow_mut(|frames| frames.truncate(depth)));
     }
+    let tree = statement.tree();
     Ok(Some(move || {
         let frame = match across_commits {
             Some(held) => {
                 lock::resume(held);
                 Frame {
-                    created: CONCURRENT.take().unwrap_or_default(),
+                    observed: CONCURRENT.take().unwrap_or_default(),
                     ..Frame::default()
                 }
             }
             None => FRAMES.with_borrow_mut(Vec::pop).unwrap_or_default(),
         };
         session::next_command();
-        let own = privileged(|| {
-            if is_late {
-                effects::late_columns(&frame.created, &mut run)?;
-                replay::record_late_columns(&run)?;
-            }
-            complete(entry, run, &facts, &frame.created, &converted)
-        })?;
-        let mut all = own.into_iter().chain(frame.nested);
-        if depth == 0 {
-            return all.try_for_each(log);
-        }
-        FRAMES.with_borrow_mut(|frames| frames.last_mut().map(|outer| outer.nested.extend(all)));
-        Ok(())
+        let finished = Finished {
+            facts: &facts,
+            observed: &frame.observed,
+            converted: &converted,
+            // SAFETY: the hook's caller keeps the tree until the hook returns.
+            unreported: &unsafe { address::unreported(tree) },
+            nested_columns: &frame
+                .nested
+                .iter()
+                .flat_map(|done| done.columns.clone())
+                .collect::<Vec<_>>(),
+            is_late,
+            is_current,
+        };
+        let rows = privileged(|| finished.describe(&mut entry, &mut run))?;
+        entry.action = Action::Run(Box::new(run));
+        let own = rows.map(|rows| Captured {
+            entry,
+            rows,
+            changed: frame.changed_tables(),
+            columns: frame.observed.columns.clone(),
+            is_early: false,
+        });
+        // An event trigger at the start may have prepared what the statement needs.
+        let has_begun = frame.observed.has_begun;
+        let (early, late): (Vec<_>, Vec<_>) = frame
+            .nested
+            .into_iter()
+            .partition(|done| done.is_early && has_begun);
+        finish(early.into_iter().chain(own).chain(late).collect())
     }))
+}
+
+/// Logs statements that have run, or leaves that to the statement that they ran in.
+fn finish(mut all: Vec<Captured>) -> SqlResult<()> {
+    FRAMES.with_borrow_mut(|frames| {
+        if let Some(outer) = frames.last_mut() {
+            all.iter_mut()
+                .for_each(|done| done.is_early = !outer.observed.has_begun);
+            outer.nested.append(&mut all);
+        }
+    });
+    let (mut tables, mut updates) = (Vec::new(), Vec::new());
+    for Captured { entry, rows, .. } in all {
+        privileged(|| {
+            append(entry)?;
+            let mut assigned = rows.assigned.iter().filter(|_| schema_mode::is_automatic());
+            assigned.try_for_each(|(table, is_new)| sets::assign(*table, *is_new))
+        })?;
+        rows.view.map(rows::send_view).transpose()?;
+        tables.extend(rows.tables);
+        updates.extend(rows.updates);
+    }
+    // Last, since the rows have the form that the last statement has given them.
+    tables.sort_unstable_by_key(|table| table.to_u32());
+    tables.dedup();
+    tables.into_iter().try_for_each(rows::send_table)?;
+    // As the user, since constraints and index expressions run. Triggers must not see a change.
+    let settings = [("session_replication_role", "replica"), ("row_security", "off")];
+    for update in &updates {
+        session::with_any_settings(&settings, || {
+            server::with_settings(&[(c"extra_float_digits", c"3"), (c"datestyle", c"ISO")], || {
+                spi::execute(update, &[])
+            })
+        })
+        .map_err(Report::from)?;
+    }
+    Ok(())
+}
+
+fn check_requirements(held: Option<&lock::Held>, entry: &Entry, run: &Run, facts: &Facts) -> SqlResult<()> {
+    let Some(held) = held.filter(|held| held.groups > 0) else {
+        return Ok(());
+    };
+    let mut needed = requirements::of_statement(entry, run)?;
+    needed.extend(
+        facts
+            .made_logged
+            .and_then(server::relation_name)
+            .map(Requirement::NoOwnRows),
+    );
+    requirements::check(held, &entry.tag, needed)
+}
+
+/// Whether a user's session runs the statement, rather than an extension script or pg_ha itself.
+fn is_users() -> bool {
+    !(server::runs_extension_script()
+        || spi::is_running()
+        || replay::is_running()
+        || bgworker::is_own()
+        || session::is_read_only()
+        || !server::is_ordinary())
+}
+
+fn is_automatic_for_session() -> bool {
+    guc::replicate_ddl() && schema_mode::is_automatic() && !is_repack()
 }
 
 /// The tag and the replication sets of a statement that is to be replicated.
@@ -238,22 +375,12 @@ fn select(statement: &Statement) -> SqlResult<Option<(&'static str, Vec<String>)
     }
     let tag = statement.tag();
     let class = tags::class(tag);
-    if class == Some(Class::Local) && tag != "EXPLAIN"
-        || statement.is_subcommand()
-        || server::runs_extension_script()
-        || spi::is_running()
-        || replay::is_running()
-        || bgworker::is_own()
-        || session::is_read_only()
-        || !server::is_ordinary()
-    {
+    if class == Some(Class::Local) && tag != "EXPLAIN" || statement.is_subcommand() || !is_users() {
         return Ok(None);
     }
     let sets = match EXPLICIT_SETS.with_borrow(Clone::clone) {
         Some(sets) => sets,
-        None if guc::replicate_ddl() && schema_mode::is_automatic() && !is_repack() => {
-            vec![DEFAULT_SET.to_owned()]
-        }
+        None if is_automatic_for_session() => vec![DEFAULT_SET.to_owned()],
         None => return Ok(None),
     };
     match class {
@@ -289,16 +416,6 @@ fn is_local_by_text(tag: &str, command: &str) -> SqlResult<bool> {
     {
         return Ok(true);
     }
-    if text::names_temporary_schema(command) && !matches!(object, "TABLE AS" | "INTO") {
-        return match tag {
-            "CREATE TABLE" | "ALTER TABLE" => Err(refusal(
-                &format!("{tag} that uses a temporary object"),
-                "Other nodes do not have that object.",
-                "Create the object in an ordinary schema, and drop it afterwards.",
-            )),
-            _ => Ok(true),
-        };
-    }
     if object == "SERVER" && text::has_word(command, "password") {
         let what = format!("{tag} with a password");
         return Err(refusal(
@@ -313,19 +430,49 @@ fn is_local_by_text(tag: &str, command: &str) -> SqlResult<bool> {
         let detail = "The statement has a backslash, and standard_conforming_strings is off.";
         return Err(refusal(tag, detail, "Turn standard_conforming_strings on."));
     }
-    let names_roles = matches!(
-        object,
-        "GRANT" | "REVOKE" | "ROLE" | "OWNED" | "SCHEMA" | "DEFAULT PRIVILEGES" | "USER MAPPING"
-    );
-    if (names_roles || text::has_word(command, "owner")) && text::has_word(command, "session_user") {
-        let detail = "Other nodes run the statement in a session of another user.";
-        return Err(refusal(
-            "SESSION_USER as a role name",
-            detail,
-            "Name the role, or use CURRENT_USER.",
-        ));
-    }
     Ok(false)
+}
+
+/// Release 0.2.0 replays a statement in a session of another user.
+fn require_no_session_user(entry: &Entry) -> SqlResult<()> {
+    if !text::possible_roles(&entry.tag, &entry.command)
+        .iter()
+        .any(|role| role == "session_user")
+    {
+        return Ok(());
+    }
+    Err(refusal(
+        "SESSION_USER as a role name",
+        "Other nodes may run the statement in a session of another user.",
+        "Name the role, or use CURRENT_USER.",
+    ))
+}
+
+/// The state of the session that gives a statement its meaning.
+fn context(tag: &str, command: &str, sets: Vec<String>) -> Run {
+    let mut settings = settings();
+    let creates_storage = matches!(
+        tag,
+        "CREATE TABLE"
+            | "CREATE TABLE AS"
+            | "SELECT INTO"
+            | "ALTER TABLE"
+            | "CREATE INDEX"
+            | "CREATE MATERIALIZED VIEW"
+            | "CREATE SCHEMA"
+    );
+    // A server's own default may differ between nodes.
+    if creates_storage && session::has_own_value(c"default_tablespace") {
+        settings
+            .extend(server::setting(DEFAULT_TABLESPACE).map(|name| (DEFAULT_TABLESPACE.to_owned(), name)));
+    }
+    Run {
+        sets,
+        settings,
+        session_user: Some(session::session_user()),
+        written_search_path: server::setting("search_path").filter(|_| text::has_word(command, "current")),
+        ..Run::default()
+    }
 }
 
 fn settings() -> std::collections::BTreeMap<String, String> {
@@ -353,133 +500,6 @@ pub(crate) fn entry(tag: &str, command: String, action: Action) -> SqlResult<Ent
     })
 }
 
-/// Adds what the statement has done to its entry. None if other nodes have nothing to do.
-fn complete(
-    mut entry: Entry,
-    mut run: Run,
-    facts: &Facts,
-    created: &Created,
-    converted: &[(Oid, String)],
-) -> SqlResult<Option<Captured>> {
-    // Event triggers and extension scripts may create temporary tables within any statement.
-    let (temporary, relations): (Vec<_>, Vec<_>) = created
-        .existing_relations()?
-        .into_iter()
-        .partition(|relation| relation.persistence == 't');
-    let creates_relation = matches!(
-        entry.tag.as_str(),
-        "CREATE TABLE"
-            | "CREATE VIEW"
-            | "CREATE MATERIALIZED VIEW"
-            | "CREATE SEQUENCE"
-            | "CREATE FOREIGN TABLE"
-            | "CREATE TYPE"
-    );
-    // A view of a temporary table is temporary, and so is what a search path puts into pg_temp.
-    if creates_relation && relations.is_empty() && !temporary.is_empty() {
-        return Ok(None);
-    }
-    let mut updates = effects::filled_columns(created, converted, &mut run)?;
-    match (entry.tag.as_str(), relations.first()) {
-        ("CREATE TABLE AS" | "SELECT INTO" | "CREATE INDEX", None) => return Ok(None),
-        ("CREATE TABLE AS" | "SELECT INTO", Some(table)) => {
-            entry.command = effects::definition(table)?;
-            if table.persistence == 'p' && server::holds_rows(table.oid) {
-                if !schema_mode::is_automatic() {
-                    let detail = "In schema mode manual the new table is in no replication set, so its rows are not sent.";
-                    return Err(refusal(
-                        &entry.tag,
-                        detail,
-                        "Create the table, add it to a set, and then fill it.",
-                    ));
-                }
-                updates.push(effects::reinsert(table));
-            }
-        }
-        ("CREATE INDEX", Some(index)) if facts.builds_concurrently => {
-            run.concurrent_index = effects::concurrent_index(index)?;
-            // A failed build leaves an index on this node only, so other nodes could choose another name.
-            entry.command = text::name_index(&entry.command, &pgrx::spi::quote_identifier(&index.name));
-        }
-        ("DROP INDEX", _) => entry.command = text::drop_index_if_exists(&entry.command),
-        ("CREATE ROLE" | "ALTER ROLE", _) => {
-            entry.command = effects::hide_password(&entry.command, &entry.tag, created.role, &mut run)?;
-        }
-        _ => {}
-    }
-    if let Some(extension) = &facts.unpinned_extension {
-        entry.command = effects::pin_version(&entry.command, &entry.tag, extension)?;
-    }
-    if let Some(table) = facts
-        .made_logged
-        .map(relation::by_oid)
-        .transpose()?
-        .flatten()
-        .filter(|it| it.kind == 'r')
-    {
-        require_empty(table.oid)?;
-        run.empty_tables.push(effects::name_of(&table));
-    }
-    let new = relations
-        .iter()
-        .filter(|relation| matches!(relation.kind, 'r' | 'p'));
-    let new = new
-        .map(|table| table.oid)
-        .chain(facts.detached)
-        .chain(facts.made_logged);
-    let mut tables: Vec<(Oid, bool)> = new.map(|table| (table, true)).collect();
-    tables.extend(facts.altered.iter().map(|table| (*table, false)));
-    let named = tables
-        .iter()
-        .filter_map(|(table, is_new)| Some((server::relation_name(*table)?, *is_new)));
-    run.tables = named.collect();
-    entry.action = Action::Run(Box::new(run));
-    Ok(Some(Captured {
-        entry,
-        tables,
-        updates,
-    }))
-}
-
-/// Fails if a table that was unlogged has rows, which no other node has.
-pub(super) fn require_empty(table: Oid) -> SqlResult<()> {
-    if !server::holds_rows(table) {
-        return Ok(());
-    }
-    Err(refusal(
-        &format!(
-            "SET LOGGED of table \"{}\" because it has rows",
-            relation::label(table)
-        ),
-        "Each node has its own rows in an unlogged table.",
-        "Empty it on every node, or copy its rows into a new table.",
-    ))
-}
-
-fn log(captured: Captured) -> SqlResult<()> {
-    privileged(|| {
-        append(captured.entry)?;
-        match schema_mode::is_automatic() {
-            true => captured
-                .tables
-                .iter()
-                .try_for_each(|(table, is_new)| sets::assign(*table, *is_new)),
-            false => Ok(()),
-        }
-    })?;
-    // As the user, since constraints and index expressions run. Triggers must not see a change.
-    let settings = [("session_replication_role", "replica"), ("row_security", "off")];
-    for update in &captured.updates {
-        session::with_any_settings(&settings, || {
-            server::with_settings(&[(c"extra_float_digits", c"3"), (c"datestyle", c"ISO")], || {
-                spi::execute(update, &[])
-            })
-        })
-        .map_err(Report::from)?;
-    }
-    Ok(())
-}
-
 /// Gives an entry its place in the log, stores it and sends it. Returns its id. Needs a superuser.
 pub(crate) fn append(mut entry: Entry) -> SqlResult<i64> {
     let held = lock::held();
@@ -494,5 +514,7 @@ pub(crate) fn append(mut entry: Entry) -> SqlResult<i64> {
 
 /// Whether an entry may set this setting, and this server has it.
 pub(super) fn is_sent_setting(name: &str) -> bool {
-    name == "search_path" || SETTINGS.contains(&name) && server::setting(name).is_some()
+    name == "search_path"
+        || name == DEFAULT_TABLESPACE
+        || SETTINGS.contains(&name) && server::setting(name).is_some()
 }

@@ -1,85 +1,78 @@
 //! What a statement has done that its text would not repeat on another node, and how that is sent along.
 
+use std::collections::BTreeMap;
+
 use pg_ha_replication::ddl::text;
-use pgrx::pg_sys::Oid;
+use pgrx::pg_sys::{self, Oid};
 use pgrx::spi::{quote_identifier, quote_literal, quote_qualified_identifier};
 
-use super::{expressions, refusal};
-use crate::logical::catalog::ddl_log::{self, ConcurrentIndex, Run, TableName};
-use crate::logical::catalog::membership;
+use super::observed::{Object, Observed};
+use super::statement::Facts;
+use super::{expressions, refusal, requirements, rows, temporary};
+use crate::logical::catalog::ddl_log::{self, ConcurrentIndex, Entry, Run, TableName};
+use crate::logical::catalog::{membership, schema_mode};
 use crate::pg::error::SqlResult;
 use crate::pg::relation::{self, Relation};
-use crate::pg::{server, spi};
+use crate::pg::{server, session, spi};
 
-/// What the server reported while a statement ran.
-#[derive(Default)]
-pub(super) struct Created {
-    pub(super) relations: Vec<Oid>,
-    /// Columns that were added, by table and number.
-    pub(super) columns: Vec<(Oid, i32)>,
-    /// The role that was created or altered.
-    pub(super) role: Option<Oid>,
+/// A captured statement that has run.
+pub(super) struct Finished<'a> {
+    pub(super) facts: &'a Facts,
+    pub(super) observed: &'a Observed,
+    /// The columns whose USING expression may have another value on another node.
+    pub(super) converted: &'a [String],
+    /// The objects that it names, and of which nothing is observed.
+    pub(super) unreported: &'a [Object],
+    /// The columns that statements within it have added, by table and number.
+    pub(super) nested_columns: &'a [(Oid, i32)],
+    /// It has added columns while a group was down.
+    pub(super) is_late: bool,
+    /// The mode is automatic, and no group is known to run 0.2.0.
+    pub(super) is_current: bool,
 }
 
-impl Created {
-    /// Those that still exist. A rewrite creates transient tables.
-    pub(super) fn existing_relations(&self) -> SqlResult<Vec<Relation>> {
-        let mut found = Vec::new();
-        for oid in &self.relations {
-            found.extend(relation::by_oid(*oid)?.filter(|relation| !relation.schema.starts_with("pg_toast")));
-        }
-        Ok(found)
-    }
+/// What follows a statement's entry.
+pub(super) struct Rows {
+    /// The tables whose replication set may change, and whether each needs its first one.
+    pub(super) assigned: Vec<(Oid, bool)>,
+    /// Tables that are empty on the other nodes, and a materialized view that is.
+    pub(super) tables: Vec<Oid>,
+    pub(super) view: Option<Oid>,
+    /// Statements that send one column of all rows.
+    pub(super) updates: Vec<String>,
 }
 
 pub(super) fn name_of(relation: &Relation) -> TableName {
     (relation.schema.clone(), relation.name.clone())
 }
 
-/// The CREATE TABLE for a table that CREATE TABLE AS has made. Its query must not run a second time.
-pub(super) fn definition(table: &Relation) -> SqlResult<String> {
+/// The CREATE TABLE for a table that CREATE TABLE AS has made. Its query must not run a second time. `columns`: how
+/// many it had before event triggers added theirs.
+fn definition(table: &Relation, columns: i32) -> SqlResult<String> {
     let definition: Option<String> = spi::read_one(
-        "SELECT format('CREATE %sTABLE %s (%s) USING %I%s', CASE relpersistence WHEN 'u' THEN 'UNLOGGED ' END, \
+        "SELECT format('CREATE %sTABLE %s (%s) USING %I%s%s', CASE relpersistence WHEN 'u' THEN 'UNLOGGED ' END, \
                        c.oid::regclass, \
                        (SELECT string_agg(format('%I %s%s', attname, format_type(atttypid, atttypmod), \
                                                  CASE WHEN attcollation <> typcollation \
                                                       THEN ' COLLATE ' || attcollation::regcollation END), \
                                           ', ' ORDER BY attnum) \
-                          FROM pg_attribute JOIN pg_type t ON t.oid = atttypid WHERE attrelid = c.oid AND attnum > 0), \
+                          FROM pg_attribute JOIN pg_type t ON t.oid = atttypid WHERE attrelid = c.oid AND attnum > 0 \
+                           AND attnum <= $2), \
                        amname, \
                        (SELECT ' WITH (' || string_agg(format('%s = %L', name, option_value), ', ') || ')' \
                           FROM (SELECT option_name, option_value FROM pg_options_to_table(reloptions) UNION ALL \
                                 SELECT 'toast.' || option_name, option_value \
                                   FROM pg_class t, pg_options_to_table(t.reloptions) \
-                                 WHERE t.oid = c.reltoastrelid) o (name, option_value))) \
+                                 WHERE t.oid = c.reltoastrelid) o (name, option_value)), \
+                       (SELECT format(' TABLESPACE %I', spcname) FROM pg_tablespace WHERE oid = reltablespace)) \
            FROM pg_class c JOIN pg_am m ON m.oid = relam WHERE c.oid = $1",
-        &[table.oid.into()],
+        &[table.oid.into(), columns.into()],
         |row| row.get(1),
     )?;
-    let definition = definition.unwrap_or_default();
-    let has_temporary_type = spi::read_one(
-        "SELECT FROM pg_attribute JOIN pg_type t ON t.oid = atttypid \
-          WHERE attrelid = $1 AND typnamespace = pg_my_temp_schema()",
-        &[table.oid.into()],
-        |_| Ok(()),
-    )?;
-    match has_temporary_type {
-        None => Ok(definition),
-        Some(()) => Err(refusal(
-            "a table with a column of a temporary type",
-            "Other nodes do not have that type.",
-            "Cast the column.",
-        )),
-    }
+    Ok(definition.unwrap_or_default())
 }
 
-/// The statement that writes the rows of such a table again, now that they are sent. Its deletes are not.
-pub(super) fn reinsert(table: &Relation) -> String {
-    let name = table.quoted();
-    format!("WITH moved AS (DELETE FROM {name} RETURNING *) INSERT INTO {name} SELECT * FROM moved")
-}
-
-pub(super) fn concurrent_index(index: &Relation) -> SqlResult<Option<ConcurrentIndex>> {
+fn concurrent_index(index: &Relation) -> SqlResult<Option<ConcurrentIndex>> {
     let table: Option<Oid> = spi::read_one(
         "SELECT indrelid FROM pg_index WHERE indexrelid = $1",
         &[index.oid.into()],
@@ -94,7 +87,7 @@ pub(super) fn concurrent_index(index: &Relation) -> SqlResult<Option<ConcurrentI
 }
 
 /// Names the version that CREATE EXTENSION or ALTER EXTENSION UPDATE chose. Other nodes may have another default.
-pub(super) fn pin_version(command: &str, tag: &str, extension: &str) -> SqlResult<String> {
+fn pin_version(command: &str, tag: &str, extension: &str) -> SqlResult<String> {
     let version: Option<String> = spi::read_one(
         "SELECT extversion FROM pg_extension WHERE extname::text = $1",
         &[extension.into()],
@@ -112,7 +105,7 @@ pub(super) fn pin_version(command: &str, tag: &str, extension: &str) -> SqlResul
 }
 
 /// Replaces the password of CREATE or ALTER ROLE: by its verifier in what is sent, and by asterisks in what is stored.
-pub(super) fn hide_password(command: &str, tag: &str, role: Option<Oid>, run: &mut Run) -> SqlResult<String> {
+fn hide_password(command: &str, tag: &str, role: Option<Oid>, run: &mut Run) -> SqlResult<String> {
     let (name, verifier) = role.map(ddl_log::role).transpose()?.flatten().unzip();
     run.new_role = name.filter(|_| tag == "CREATE ROLE");
     let verifier = verifier.flatten().map_or("NULL".to_owned(), quote_literal);
@@ -121,47 +114,264 @@ pub(super) fn hide_password(command: &str, tag: &str, role: Option<Oid>, run: &m
     Ok(text::replace_password(command, "'********'").unwrap_or_else(|| command.to_owned()))
 }
 
-/// Handles the columns whose values depend on where they are computed: added ones with such a default, and those in
-/// `converted`. One value for all rows goes into `run`. For a value per row, returns the statements that send the rows.
-pub(super) fn filled_columns(
-    created: &Created,
-    converted: &[(Oid, String)],
-    run: &mut Run,
-) -> SqlResult<Vec<String>> {
-    let mut columns: Vec<(Oid, i32, bool)> = Vec::new();
-    for (table, column) in &created.columns {
-        if membership::of(*table).is_some() && expressions::has_mutable_default(*table, *column) {
-            columns.push((*table, *column, true));
+impl Finished<'_> {
+    /// Whether other nodes can take the origin's results: they are frozen and drained, and none runs 0.2.0.
+    fn sends_results(&self) -> bool {
+        self.is_current && !self.is_late
+    }
+
+    /// The columns whose values depend on where they are computed, by table and number, and whether each is new.
+    fn mutable_columns(&self) -> SqlResult<Vec<(Oid, i32, bool)>> {
+        let added = self.observed.columns.iter().copied();
+        let mut columns: Vec<(Oid, i32, bool)> = Vec::new();
+        for (table, column) in added {
+            // An event trigger may have added it to a temporary table, and dropped that.
+            if relation::by_oid(table)?.is_some() && expressions::has_mutable_default(table, column) {
+                columns.push((table, column, true));
+            }
+        }
+        for name in self.converted {
+            columns.extend(spi::read(
+                "WITH RECURSIVE family (oid) AS (SELECT $1 UNION SELECT inhrelid FROM family JOIN pg_inherits ON inhparent = oid) \
+                 SELECT attrelid, attnum::integer FROM family JOIN pg_attribute ON attrelid = oid AND attname::text = $2",
+                &[self.facts.table.into(), name.as_str().into()],
+                |row| Ok((row.get(1)?, row.get(2)?, false)),
+            )?);
+        }
+        Ok(columns)
+    }
+
+    /// Handles those columns in the tables that are not `emptied`. One value for all rows goes into `run`. For a value per
+    /// row, returns the statements that send the rows.
+    fn fill(&self, columns: &[(Oid, i32, bool)], emptied: &[Oid], run: &mut Run) -> SqlResult<Vec<String>> {
+        let (mut updates, mut constants, mut computed) = (Vec::new(), BTreeMap::new(), Vec::new());
+        for (table, number, is_added) in columns.iter().copied() {
+            let Some(table) = relation::by_oid(table)?.filter(|it| it.kind == 'r' && it.persistence != 't')
+            else {
+                continue;
+            };
+            let Some(column) = server::with_canonical(|| filled_column(table.oid, number))? else {
+                continue;
+            };
+            let has_one_value = is_added
+                && !self.observed.rewritten.contains(&table.oid)
+                && (self.is_current || column.missing_value.is_some());
+            if has_one_value || emptied.contains(&table.oid) {
+                let (array, value) = column.missing_value.unzip();
+                run.missing_values
+                    .extend(array.map(|array| (name_of(&table), column.name.clone(), array)));
+                let constant = constants.entry(column.name).or_insert(None);
+                *constant = value.or(constant.take());
+                continue;
+            }
+            if let Some(sends) = membership::of(table.oid).filter(|_| server::holds_rows(table.oid)) {
+                updates.push(resend(&table, &column, sends.update)?);
+            }
+            computed.push(column.name);
+        }
+        constants.retain(|name, _| !computed.contains(name));
+        run.results.fill_values = constants.into_iter().collect();
+        Ok(updates)
+    }
+
+    /// Whether the statement has only changed temporary objects. Fails if it mixes them with permanent ones.
+    fn stays_local(&self, tag: &str) -> SqlResult<bool> {
+        if temporary::are_all(tag, self.unreported)? {
+            return Ok(true);
+        }
+        // DROP was decided before it ran. The temporary objects that it has dropped are dependents.
+        Ok(!tag.starts_with("DROP ") && temporary::has_changed_only_temporary(tag, &self.observed.objects)?)
+    }
+
+    /// Turns CREATE TABLE AS into CREATE TABLE, and pins what else the text leaves to the node.
+    fn edit_command(&self, entry: &mut Entry, run: &mut Run, created: Option<&Relation>) -> SqlResult<()> {
+        match (entry.tag.as_str(), created) {
+            ("CREATE TABLE AS" | "SELECT INTO", Some(table)) => {
+                let added = self.nested_columns.iter().filter(|(of, _)| *of == table.oid);
+                entry.command = definition(
+                    table,
+                    added.map(|(_, number)| number - 1).min().unwrap_or(i32::MAX),
+                )?;
+                if table.persistence == 'p' && !schema_mode::is_automatic() && server::holds_rows(table.oid) {
+                    return Err(refusal(
+                        &entry.tag,
+                        "In schema mode manual the new table is in no replication set, so its rows are not sent.",
+                        "Create the table, add it to a set, and then fill it.",
+                    ));
+                }
+            }
+            ("CREATE INDEX", Some(index)) if self.facts.builds_concurrently => {
+                // A later build reads the stored entry, which lacks the custom settings.
+                run.concurrent_index = concurrent_index(index)?.filter(|_| run.custom_settings.is_empty());
+                // A failed build leaves an index on this node only, so other nodes could choose another name.
+                entry.command = text::name_index(&entry.command, &quote_identifier(&index.name));
+            }
+            ("DROP INDEX", _) => entry.command = text::drop_index_if_exists(&entry.command),
+            ("CREATE ROLE" | "ALTER ROLE", _) => {
+                entry.command = hide_password(&entry.command, &entry.tag, self.observed.role, run)?;
+            }
+            _ => {}
+        }
+        if let Some(extension) = &self.facts.unpinned_extension {
+            entry.command = pin_version(&entry.command, &entry.tag, extension)?;
+        }
+        Ok(())
+    }
+
+    /// The materialized view that the statement has filled, if its rows are sent.
+    fn filled_view(&self, tag: &str, run: &Run) -> SqlResult<Option<Relation>> {
+        let view = match tag {
+            "CREATE MATERIALIZED VIEW" => self.observed.relations.first().copied(),
+            "REFRESH MATERIALIZED VIEW" => self.facts.subjects.first().map(|(_, view)| *view),
+            _ => None,
+        };
+        let Some(view) = view.filter(|_| schema_mode::is_automatic() && run.sets == [ddl_log::DEFAULT_SET])
+        else {
+            return Ok(None);
+        };
+        let sql = "SELECT FROM pg_class WHERE oid = $1 AND relkind = 'm' AND relispopulated";
+        match spi::read_one(sql, &[view.into()], |_| Ok(()))? {
+            Some(()) => Ok(relation::by_oid(view)?),
+            None => Ok(None),
         }
     }
-    for (table, name) in converted {
-        columns.extend(spi::read(
-            "WITH RECURSIVE family (oid) AS (SELECT $1 UNION SELECT inhrelid FROM family JOIN pg_inherits ON inhparent = oid) \
-             SELECT attrelid, attnum::integer FROM family JOIN pg_attribute ON attrelid = oid AND attname::text = $2",
-            &[(*table).into(), name.as_str().into()],
-            |row| Ok((row.get(1)?, row.get(2)?, false)),
-        )?);
-    }
-    let mut updates = Vec::new();
-    for (table, number, is_added) in columns {
-        let Some(table) = relation::by_oid(table)?.filter(|table| table.kind == 'r') else {
-            continue;
-        };
-        let Some(column) = server::with_canonical(|| filled_column(table.oid, number))? else {
-            continue;
-        };
-        let sends = membership::of(table.oid);
-        if let Some(value) = column.missing_value.clone().filter(|_| is_added) {
-            run.missing_values.push((name_of(&table), column.name, value));
-        } else if sends.is_some() && server::holds_rows(table.oid) {
-            updates.push(resend(&table, &column, sends.is_some_and(|sends| sends.update))?);
+
+    /// Adds what the statement has done to its entry. None if other nodes have nothing to do. Needs a superuser.
+    pub(super) fn describe(&self, entry: &mut Entry, run: &mut Run) -> SqlResult<Option<Rows>> {
+        let (tag, facts, observed) = (entry.tag.clone(), self.facts, self.observed);
+        let mut created = observed.existing_relations()?;
+        // Event triggers and extension scripts may create temporary tables within any statement.
+        created.retain(|relation| relation.persistence != 't');
+        // With IF NOT EXISTS.
+        let has_done_nothing = matches!(
+            tag.as_str(),
+            "CREATE TABLE AS" | "SELECT INTO" | "CREATE INDEX" | "CREATE MATERIALIZED VIEW"
+        ) && created.is_empty();
+        if self.stays_local(&tag)? || has_done_nothing {
+            return Ok(None);
         }
+        let extensions = observed.of_class(pg_sys::ExtensionRelationId);
+        if let Some(held) = super::lock::held().filter(|_| !extensions.is_empty()) {
+            requirements::check(&held, &tag, requirements::of_extensions(extensions)?)?;
+        }
+        if self.is_late {
+            late_columns(observed, run)?;
+            super::replay::record_late_columns(run)?;
+        }
+        let dependence = observed.dependence()?;
+        let is_query =
+            matches!(tag.as_str(), "CREATE TABLE AS" | "SELECT INTO") || tag.ends_with("MATERIALIZED VIEW");
+        if dependence.on_settings && !is_query {
+            let is_ours = |name: &str| name.starts_with("ha.") || name.starts_with("pg_ha.");
+            run.custom_settings = session::custom_settings()
+                .into_iter()
+                .filter(|(name, _)| !is_ours(name))
+                .collect();
+        }
+        run.is_validated = dependence.is_possible && self.sends_results();
+        if dependence.is_possible {
+            let created = created
+                .first()
+                .map(|table| table.oid)
+                .filter(|_| facts.scope.parent.is_some());
+            run.partition_bound = facts
+                .attached
+                .or(created)
+                .map(partition_bound)
+                .transpose()?
+                .flatten();
+        }
+        self.edit_command(entry, run, created.first())?;
+
+        let names_temporary = !tag.starts_with("DROP ") && temporary::is_named_in(&entry.command)?;
+        let columns = self.mutable_columns()?;
+        let is_mutable = !columns.is_empty() || dependence.is_declared || names_temporary;
+        let mut emptied = match is_mutable && self.sends_results() {
+            true => rows::rewritten_tables(observed)?,
+            false => Vec::new(),
+        };
+        let updates = self.fill(&columns, &emptied, run)?;
+        if names_temporary && run.partition_bound.is_none() {
+            let is_toast =
+                |table: &Oid| server::relation_name(*table).is_none_or(|(schema, _)| schema == "pg_toast");
+            if emptied.is_empty()
+                || !observed
+                    .rewritten
+                    .iter()
+                    .all(|it| emptied.contains(it) || is_toast(it))
+            {
+                return Err(temporary::uses_one(&tag));
+            }
+            run.results.skips_conversions = true;
+        }
+        if let Some(table) = facts
+            .made_logged
+            .map(relation::by_oid)
+            .transpose()?
+            .flatten()
+            .filter(|it| it.kind == 'r')
+        {
+            if self.sends_results() {
+                emptied.push(table.oid);
+            } else {
+                require_empty(table.oid)?;
+                run.empty_tables.push(name_of(&table));
+            }
+        }
+        run.results.emptied = emptied
+            .iter()
+            .filter_map(|table| server::relation_name(*table))
+            .collect();
+        let view = self.filled_view(&tag, run)?;
+        run.results.view = view.as_ref().map(name_of);
+
+        let new = created
+            .iter()
+            .filter(|relation| matches!(relation.kind, 'r' | 'p'));
+        let new: Vec<Oid> = new.map(|table| table.oid).collect();
+        let joining = new.iter().copied().chain(facts.detached).chain(facts.made_logged);
+        let mut assigned: Vec<(Oid, bool)> = joining.map(|table| (table, true)).collect();
+        assigned.extend(facts.altered.iter().map(|table| (*table, false)));
+        let named = assigned
+            .iter()
+            .filter_map(|(table, is_new)| Some((server::relation_name(*table)?, *is_new)));
+        run.tables = named.collect();
+        // A new partition is in its root's set from the start, so its rows were sent as they were written.
+        emptied.extend(new.into_iter().filter(|table| membership::of(*table).is_none()));
+        Ok(Some(Rows {
+            assigned,
+            tables: emptied,
+            view: view.map(|view| view.oid),
+            updates,
+        }))
     }
-    Ok(updates)
+}
+
+fn partition_bound(partition: Oid) -> SqlResult<Option<String>> {
+    let sql = "SELECT pg_get_expr(relpartbound, oid) FROM pg_class WHERE oid = $1 AND relispartition";
+    let exact = [(c"datestyle", c"ISO"), (c"extra_float_digits", c"3")];
+    Ok(server::with_settings(&exact, || {
+        spi::read_one(sql, &[partition.into()], |row| row.get(1))
+    })?)
+}
+
+/// Fails if a table that was unlogged has rows, which no other node has.
+pub(super) fn require_empty(table: Oid) -> SqlResult<()> {
+    if !server::holds_rows(table) {
+        return Ok(());
+    }
+    Err(refusal(
+        &format!(
+            "SET LOGGED of table \"{}\" because it has rows",
+            relation::label(table)
+        ),
+        "Each node has its own rows in an unlogged table.",
+        "Empty it on every node, or copy its rows into a new table.",
+    ))
 }
 
 /// Adds the fill values of the columns that a statement added without a freeze to `run`. Fails unless each is one value.
-pub(super) fn late_columns(created: &Created, run: &mut Run) -> SqlResult<()> {
+fn late_columns(created: &Observed, run: &mut Run) -> SqlResult<()> {
     for (table, number) in created
         .columns
         .iter()
@@ -195,7 +405,8 @@ pub(super) fn late_columns(created: &Created, run: &mut Run) -> SqlResult<()> {
 struct FilledColumn {
     name: String,
     type_name: String,
-    missing_value: Option<String>,
+    /// The value of the rows that were there before, as an array of one element and by itself.
+    missing_value: Option<(String, String)>,
     is_identity: bool,
     /// It is part of a unique or exclusion constraint.
     is_unique: bool,
@@ -207,14 +418,15 @@ fn filled_column(table: Oid, number: i32) -> Result<Option<FilledColumn>, spi::E
         "SELECT attname::text, format_type(atttypid, atttypmod), CASE WHEN atthasmissing THEN attmissingval::text END, \
                 attidentity = 'a', \
                 EXISTS (SELECT FROM pg_index WHERE indrelid = $1 AND (indisunique OR indisexclusion) \
-                                               AND (attnum = ANY (indkey) OR indexprs IS NOT NULL)) \
+                                               AND (attnum = ANY (indkey) OR indexprs IS NOT NULL)), \
+                (attmissingval::text::text[])[1] \
            FROM pg_attribute WHERE attrelid = $1 AND attnum = $2 AND attgenerated = ''",
         &[table.into(), number.into()],
         |row| {
             Ok(FilledColumn {
                 name: row.get(1)?,
                 type_name: row.get(2)?,
-                missing_value: row.maybe(3)?,
+                missing_value: row.maybe(3)?.zip(row.maybe(6)?),
                 is_identity: row.get(4)?,
                 is_unique: row.get(5)?,
             })
@@ -232,10 +444,10 @@ fn resend(table: &Relation, column: &FilledColumn, sends_updates: bool) -> SqlRe
                 column.name,
                 table.quoted()
             ),
-            "Each node would compute other values for the existing rows. They can be sent only if the table has a \
-             primary key, and the column is not unique or GENERATED ALWAYS.",
-            "Add the column without a default, fill it with UPDATE, and then add the default and the constraints. A \
-             table without a key needs REPLICA IDENTITY FULL for that UPDATE.",
+            "Each node would compute other values for the existing rows. In schema mode manual, beside release 0.2.0, \
+             or with a row filter or column list, they can be sent only if the table has a primary key, and the column \
+             is not unique or GENERATED ALWAYS.",
+            "Add the column without a default, fill it with UPDATE, and then add the default and the constraints.",
         ));
     }
     let name = quote_identifier(&column.name);

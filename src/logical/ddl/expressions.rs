@@ -6,11 +6,11 @@ use std::ffi::c_void;
 use pgrx::pg_guard;
 use pgrx::pg_sys::{self, AlterTableType as Command, NodeTag, Oid};
 
-use super::{capture, refusal};
+use super::{capture, observed, refusal, replay};
 use crate::logical::catalog::membership;
 use crate::pg::error::SqlResult;
 use crate::pg::utility::members;
-use crate::pg::{datum, relation};
+use crate::pg::{datum, relation, server, spi};
 
 /// The columns to which an ALTER TABLE of `table` gives values by a USING expression that may have another
 /// value on another node.
@@ -89,50 +89,59 @@ unsafe extern "C-unwind" fn calls_mutable_function(node: *mut pg_sys::Node, cont
 
 /// Whether [`before_query`] must see this plan. Raises no error.
 pub(crate) fn must_check(plan: &pg_sys::PlannedStmt) -> bool {
-    !plan.resultRelations.is_null() && capture::is_running()
+    !plan.resultRelations.is_null() && (capture::is_running() || replay::is_running())
 }
 
-/// Fails if a function changes a replicated table while a captured statement fills a table or a materialized view.
-/// Other nodes would receive that change, and then make it again.
+/// Fails if a function or an event trigger changes a replicated table within a statement, in a way that other nodes could
+/// not follow.
 ///
 /// # Safety
 /// The executor is about to start this plan.
 pub(crate) unsafe fn before_query(plan: &pg_sys::PlannedStmt) -> SqlResult<()> {
-    // SAFETY: reads a flag of this process.
-    let is_restricted = unsafe { pg_sys::InSecurityRestrictedOperation() };
-    // Event triggers run before and after these phases. They do not fire on other nodes, so they may write.
-    if !is_restricted && !capture::created_relations().into_iter().any(is_new_storage) {
-        return Ok(());
-    }
-    // SAFETY: the caller's promise; a range table is a list of its entries.
-    let mut entries = unsafe { members(plan.rtable).map(|entry| &*entry.cast::<pg_sys::RangeTblEntry>()) };
-    let written = entries.find(|entry| {
+    // SAFETY: a range table is a list of its entries.
+    let entries = unsafe { members(plan.rtable).map(|entry| &*entry.cast::<pg_sys::RangeTblEntry>()) };
+    let written = entries.filter(|entry| {
         entry.rtekind == pg_sys::RTEKind::RTE_RELATION
             && entry.rellockmode == pg_sys::RowExclusiveLock as i32
             && membership::of(entry.relid).is_some()
     });
-    match written {
-        None => Ok(()),
-        Some(entry) => Err(refusal(
-            &format!(
-                "DDL that calls a function which changes table \"{}\"",
-                relation::label(entry.relid)
-            ),
-            "Other nodes would receive the change, and then call the function again.",
-            "Call the function from UPDATE or INSERT. Add a column without its default, fill it, and then set the default.",
-        )),
-    }
-}
-
-/// Whether this is the transient table of a rewrite that is running.
-fn is_new_storage(relation: Oid) -> bool {
-    // SAFETY: this transaction created the relation. Its entry is null once it is dropped, and otherwise closed again.
-    unsafe {
-        let relation = pg_sys::RelationIdGetRelation(relation);
-        !relation.is_null() && {
-            let replaces = (*(*relation).rd_rel).relrewrite;
-            pg_sys::RelationClose(relation);
-            replaces != pg_sys::InvalidOid
+    for table in written.map(|entry| entry.relid) {
+        if is_evaluating()? {
+            return Err(refusal(
+                &format!(
+                    "DDL that calls a function which changes table \"{}\"",
+                    relation::label(table)
+                ),
+                "Other nodes would receive the change, and then call the function again.",
+                "Call the function from UPDATE or INSERT. Add a column without its default, fill it, and then set the default.",
+            ));
+        }
+        if capture::has_unlogged_change_of(table) {
+            return Err(refusal(
+                &format!(
+                    "a change of rows in table \"{}\" within the DDL that alters it",
+                    relation::label(table)
+                ),
+                "Other nodes would receive the rows before the DDL.",
+                "Disable the event trigger that writes to the table while you alter it.",
+            ));
         }
     }
+    Ok(())
+}
+
+/// Whether the caller is a function in an expression that a statement evaluates on each node.
+fn is_evaluating() -> SqlResult<bool> {
+    if replay::is_running() {
+        // Nothing else writes in a replay, unless a superuser has enabled an event trigger for replicas.
+        let sql = "SELECT FROM pg_event_trigger e JOIN pg_proc p ON p.oid = evtfoid \
+                    WHERE evtenabled IN ('A', 'R') AND pronamespace <> 'ha'::regnamespace";
+        let has_trigger = || super::privileged(|| Ok(spi::read_one(sql, &[], |_| Ok(()))?.is_some()));
+        return Ok(!server::runs_extension_script() && !spi::is_running() && !has_trigger()?);
+    }
+    // Event triggers run before and after these phases. They do not fire on other nodes, so they may write.
+    // SAFETY: reads a flag of this process.
+    let is_restricted = unsafe { pg_sys::InSecurityRestrictedOperation() };
+    let mut created = capture::created_relations().into_iter();
+    Ok(is_restricted || created.any(|relation| observed::replaced_by(relation).is_some()))
 }

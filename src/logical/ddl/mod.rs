@@ -4,18 +4,26 @@
 //! that [`statement`] names, and logs the statement with its [`effects`]. On the other nodes a backend [`serve`]s those
 //! requests, and the applier [`replay`]s the log.
 
+mod address;
 pub(crate) mod capture;
 mod effects;
 pub(crate) mod expressions;
 mod freeze;
 pub(crate) mod links;
 pub(crate) mod lock;
+pub(crate) mod observed;
+mod obstacles;
+mod privileges;
 pub(crate) mod protocol;
 pub(crate) mod replay;
+mod requirements;
+mod rerun;
+mod rows;
 pub(crate) mod serve;
 pub(crate) mod sets;
 mod statement;
 mod targets;
+mod temporary;
 mod unsupported;
 mod waits;
 

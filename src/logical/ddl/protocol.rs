@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use pg_ha_replication::ddl::ballot::{Vote, VoteRequest};
 use serde::{Deserialize, Serialize};
 
+use super::requirements::Requirement;
 use crate::logical::catalog::ddl_log::{Entry, TableName};
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -39,6 +40,8 @@ pub(crate) enum Request {
     },
     /// Answered by [`Reply::Entries`].
     Entries { after: i64 },
+    /// Answered by [`Reply::Unmet`] with the first that does not hold. Release 0.2.0 does not know it.
+    Check(Vec<Requirement>),
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -73,4 +76,5 @@ pub(crate) enum Reply {
         tables: Vec<TableName>,
     },
     Entries(Vec<Entry>),
+    Unmet(Requirement),
 }

@@ -6,13 +6,16 @@ use pg_ha_replication::ddl::text;
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::spi::quote_qualified_identifier;
 
-use super::{capture, privileged, sets};
+use super::obstacles::{self, Obstacles};
+use super::rerun::Rerun;
+use super::{capture, effects, privileged, rows, sets};
 use crate::logical::catalog::ddl_locks::{self, REPLAY};
 use crate::logical::catalog::ddl_log::{self, Action, Entry, POSITION_MESSAGE, Run, State, TableName};
 use crate::logical::catalog::schema_mode;
 use crate::node::events::{self, Severity};
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::{bgworker, encoding, origin, server, session, spi, xact};
+use crate::pg::run_as::search_path;
+use crate::pg::{bgworker, encoding, origin, relation, server, session, spi, storage, xact};
 
 /// An index of a smaller table is built at once, which blocks its writers for a moment.
 const CONCURRENT_BUILD_MIN_BYTES: i64 = 4 << 20;
@@ -40,6 +43,7 @@ pub(crate) fn replay(entry: &Entry, subscribed: bool) -> SqlResult<Option<State>
         )
         .hint("Run ALTER EXTENSION pg_ha UPDATE."));
     }
+    rows::await_rows(None);
     let is_first = REPLAY.lock(false);
     privileged(|| {
         let automatic = schema_mode::is_automatic();
@@ -62,7 +66,11 @@ pub(crate) fn replay(entry: &Entry, subscribed: bool) -> SqlResult<Option<State>
         // A build that was interrupted, or has not begun yet.
         if let Some((id, unfinished)) = ddl_log::building()? {
             drop_unfinished(&unfinished)?;
-            run_as_on_origin(&unfinished)?;
+            running(|| {
+                unfinished
+                    .run()
+                    .map_or(Ok(()), |run| run_as_on_origin(&unfinished, run))
+            })?;
             ddl_log::set_applied(id)?;
         }
         let state = match &entry.action {
@@ -163,8 +171,20 @@ fn run_statement(entry: &Entry, run: &Run, automatic: bool) -> SqlResult<State> 
             return Ok(State::Building);
         }
     }
-    run_as_on_origin(entry)?;
-    bgworker::with_latest_snapshot(|| finish_statement(run, role, automatic))?;
+    let run = &without_unusable_results(run, automatic)?;
+    running(|| {
+        if let Some(table) = &run.made_unlogged {
+            rows::stop_sending(find_table(table)?)?;
+        }
+        for table in &run.results.emptied {
+            storage::empty(find_table(table)?);
+        }
+        match &run.results.view {
+            Some(view) => prepare_view(entry, run, view)?,
+            None => run_as_on_origin(entry, run)?,
+        }
+        bgworker::with_latest_snapshot(|| finish_statement(run, role, automatic))
+    })?;
     if automatic && run.needs_freeze && !HAS_FREEZE.get() {
         let message = format!(
             "{} of node \"{}\" was applied after its freeze had ended; rows that were written meanwhile may differ \
@@ -184,25 +204,45 @@ fn settings_of(entry: &Entry) -> Vec<(&str, &str)> {
         .collect()
 }
 
-/// Runs an entry's statement as its role, under its settings and at its time.
-fn run_as_on_origin(entry: &Entry) -> SqlResult<()> {
-    let role = require_role(entry)?;
-    let command = entry
-        .run()
-        .and_then(|run| run.with_verifier.as_ref())
-        .unwrap_or(&entry.command);
-    let mut settings = settings_of(entry);
-    // The origin has checked the body, perhaps against temporary tables. Parallel workers could not pass the freeze.
-    let is_function = matches!(entry.tag.as_str(), "CREATE FUNCTION" | "CREATE PROCEDURE");
-    settings.push(("check_function_bodies", if is_function { "off" } else { "on" }));
-    settings.extend([
-        ("max_parallel_maintenance_workers", "0"),
-        ("session_replication_role", "replica"),
-    ]);
-    // REFRESH restricts the owner's code by itself, and CONCURRENTLY needs a temporary table.
-    let refreshes_concurrently =
-        entry.tag == "REFRESH MATERIALIZED VIEW" && text::has_word(&entry.command, "concurrently");
-    let restricted = !entry.superuser && !refreshes_concurrently;
+/// A subscriber outside the cluster was not frozen, and may have rows of its own. Where the rows that follow replace its
+/// rows by their key, it keeps its tables and evaluates the statement by itself.
+fn without_unusable_results(run: &Run, automatic: bool) -> SqlResult<Run> {
+    let mut run = run.clone();
+    let mut keeps_rows = !automatic && !run.results.emptied.is_empty() && !run.results.skips_conversions;
+    for table in run.results.emptied.iter().filter(|_| !automatic) {
+        keeps_rows &= relation::by_oid(find_table(table)?)?.is_some_and(|table| table.has_primary_key);
+    }
+    if keeps_rows {
+        run.results = Default::default();
+    }
+    run.is_validated &= automatic;
+    Ok(run)
+}
+
+/// Creates or empties a materialized view whose rows follow.
+fn prepare_view(entry: &Entry, run: &Run, name: &TableName) -> SqlResult<()> {
+    if entry.tag != "REFRESH MATERIALIZED VIEW" {
+        run_as_on_origin(entry, run)?;
+    } else if text::has_word(&entry.command, "concurrently") {
+        storage::delete_all(find_table(name)?);
+    } else {
+        storage::empty(find_table(name)?);
+    }
+    let view = find_table(name)?;
+    storage::set_populated(view);
+    rows::await_rows(Some((
+        view,
+        run.settings.get("search_path").cloned().unwrap_or_default(),
+    )));
+    Ok(())
+}
+
+/// Applies a message with rows of the materialized view of the last entry.
+pub(crate) fn receive_rows(message: &[u8]) {
+    running(|| bgworker::with_latest_snapshot(|| rows::receive(message)));
+}
+
+fn running<R>(work: impl FnOnce() -> R) -> R {
     struct Running;
     impl Drop for Running {
         fn drop(&mut self) {
@@ -210,15 +250,61 @@ fn run_as_on_origin(entry: &Entry) -> SqlResult<()> {
         }
     }
     RUNNING.set(true);
-    let running = Running;
-    session::with_any_settings(&settings, || {
-        session::with_start_times(entry.times, || {
-            session::as_role(role, restricted, || session::run_sql(command))
-        })
-    })?;
-    drop(running);
-    session::next_command();
+    let _running = Running;
+    work()
+}
+
+/// Runs an entry's statement. If it fails, and this node has obstacles of its own, it runs again without them.
+fn run_as_on_origin(entry: &Entry, run: &Run) -> SqlResult<()> {
+    let rerun = Rerun {
+        command: run.with_verifier.as_ref().unwrap_or(&entry.command),
+        run,
+        role: require_role(entry)?,
+        // REFRESH restricts the owner's code by itself, and CONCURRENTLY needs a temporary table.
+        restricted: !entry.superuser && entry.tag != "REFRESH MATERIALIZED VIEW",
+    };
+    let execute = || in_session_of(entry, run, || rerun.execute());
+    let obstacles = match obstacles::may_exist()? {
+        true => Obstacles::find(&in_session_of(entry, run, || rerun.subjects())?)?,
+        false => Obstacles::default(),
+    };
+    let removed = obstacles.overcome(execute)?;
+    if !removed.is_empty() {
+        let message = format!(
+            "{}, so that {} of node \"{}\" could run",
+            removed.join(", "),
+            entry.tag,
+            entry.origin
+        );
+        warn(entry, message, State::Applied);
+    }
     Ok(())
+}
+
+/// Runs `work` with the session user and the settings of an entry, and at its time.
+fn in_session_of<R>(entry: &Entry, run: &Run, work: impl FnOnce() -> R) -> R {
+    let mut settings = settings_of(entry);
+    // The origin has checked the body, perhaps against temporary tables.
+    let is_function = matches!(entry.tag.as_str(), "CREATE FUNCTION" | "CREATE PROCEDURE");
+    settings.push(("check_function_bodies", if is_function { "off" } else { "on" }));
+    settings.extend([
+        ("max_parallel_maintenance_workers", "0"),
+        ("session_replication_role", "replica"),
+    ]);
+    let custom: Vec<_> = run
+        .custom_settings
+        .iter()
+        .map(|(name, value)| (name.as_str(), value.as_str()))
+        .collect();
+    // A login role may exist on the origin alone.
+    let names = run.session_user.iter().chain([&entry.role]);
+    let session_user = names.into_iter().find_map(|name| session::find_role(name));
+    let work = || search_path::disabled_for(work);
+    let work = || session::with_user_settings(&custom, || session::with_start_times(entry.times, work));
+    session::with_any_settings(&settings, || match session_user {
+        Some(user) => session::with_session_user(user, work),
+        None => work(),
+    })
 }
 
 pub(super) fn record_late_columns(run: &Run) -> SqlResult<()> {
@@ -237,7 +323,7 @@ fn finish_statement(run: &Run, role: pgrx::pg_sys::Oid, automatic: bool) -> SqlR
     }
     record_late_columns(run)?;
     for table in &run.empty_tables {
-        capture::require_empty(find_table(table)?)?;
+        effects::require_empty(find_table(table)?)?;
     }
     for ((schema, name), is_new) in run.tables.iter().filter(|_| automatic) {
         if let Some(table) = session::find_relation(schema, name) {
@@ -330,7 +416,11 @@ pub(crate) fn build_index() -> SqlResult<()> {
         let role = bgworker::read(|| require_role(&entry))?;
         let statement = encoding::c_string(&text::with_concurrently(&entry.command)).unwrap_or_default();
         // As the role, since even parsing a constant can run its code. After an error the applier exits.
-        let build = || session::as_role(role, !entry.superuser, || session::run_at_top_level(&statement));
+        let build = || {
+            search_path::disabled_for(|| {
+                session::as_role(role, !entry.superuser, || session::run_at_top_level(&statement))
+            })
+        };
         bgworker::catch(|| with_lasting_settings(&settings_of(&entry), &build)).map_err(|caught| {
             Report::from(caught).prefixed(&format!("could not build the index of DDL {id}"))
         })?;

@@ -34,6 +34,7 @@ pub(crate) fn serve(request: Request) -> SqlResult<Reply> {
             position,
             timeout_ms,
         } => hold(&attempt, position, Duration::from_millis(timeout_ms)),
+        Request::Check(requirements) => super::requirements::serve(requirements),
         Request::Entries { after } => Ok(Reply::Entries(ddl_log::after(after)?)),
     }
 }

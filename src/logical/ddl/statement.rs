@@ -5,13 +5,15 @@ use std::ffi::{CStr, c_char, c_void};
 
 use pgrx::pg_sys::{self, AlterTableType as Command, NodeTag, ObjectType as Object, Oid};
 
-use super::refusal;
+use super::observed::Object as Address;
+use super::privileges::{acts_as, may_change, may_reference, owns_schema};
 use super::targets::Scope;
 use super::unsupported::{require_named_value, require_named_values, require_no_secret};
-use crate::pg::datum;
+use super::{address, privileged, refusal, temporary};
 use crate::pg::error::SqlResult;
 use crate::pg::lock::TableLock;
 use crate::pg::utility::{find_table, members};
+use crate::pg::{datum, server, spi};
 
 /// The facts about one statement.
 #[derive(Default)]
@@ -19,14 +21,18 @@ pub(super) struct Facts {
     /// Its object is temporary, or belongs to the server rather than the database.
     pub(super) is_local: bool,
     pub(super) scope: Scope,
+    /// The existing relations that it is about, and the other objects that it drops.
+    pub(super) subjects: Vec<Address>,
     /// The tables that it may give a key or take one from.
     pub(super) altered: Vec<Oid>,
     /// The table of an ALTER TABLE.
     pub(super) table: Option<Oid>,
     /// A partition that it detaches.
     pub(super) detached: Option<Oid>,
-    /// An unlogged table that it makes logged.
+    pub(super) attached: Option<Oid>,
+    /// An unlogged table that it makes logged, and the reverse.
     pub(super) made_logged: Option<Oid>,
+    pub(super) made_unlogged: Option<Oid>,
     /// It needs the freeze only for columns that it adds, and they have no constraint but NOT NULL.
     pub(super) only_adds_columns: bool,
     pub(super) concurrently: bool,
@@ -56,6 +62,7 @@ pub(super) unsafe fn examine(node: *mut pg_sys::Node) -> SqlResult<Facts> {
             NodeTag::T_CreateTableAsStmt => facts.creates((*node!(CreateTableAsStmt).into).rel),
             NodeTag::T_ViewStmt => facts.creates(node!(ViewStmt).view),
             NodeTag::T_CreateSeqStmt => facts.creates(node!(CreateSeqStmt).sequence),
+            NodeTag::T_RefreshMatViewStmt => drop(facts.names(node!(RefreshMatViewStmt).relation)),
             NodeTag::T_AlterSeqStmt => drop(facts.names(node!(AlterSeqStmt).sequence)),
             NodeTag::T_AlterTableStmt => facts.alter_table(node!(AlterTableStmt)),
             NodeTag::T_DropStmt => facts.drop(node!(DropStmt))?,
@@ -68,6 +75,7 @@ pub(super) unsafe fn examine(node: *mut pg_sys::Node) -> SqlResult<Facts> {
             }
             NodeTag::T_RenameStmt => {
                 let rename = node!(RenameStmt);
+                facts.is_local = rename.renameType == Object::OBJECT_DATABASE;
                 facts.scope.needs_freeze = !matches!(
                     rename.renameType,
                     Object::OBJECT_TRIGGER
@@ -87,6 +95,17 @@ pub(super) unsafe fn examine(node: *mut pg_sys::Node) -> SqlResult<Facts> {
                 let moved = node!(AlterObjectSchemaStmt);
                 facts.scope.needs_freeze = true;
                 facts.locks(moved.relation, true);
+                let schema = datum::identifier(moved.newschema);
+                if !facts.scope.tables.is_empty()
+                    && matches!(schema.as_str(), "pg_catalog" | "information_schema" | "ha")
+                {
+                    let detail = "Tables in that schema are not replicated.";
+                    return Err(refusal(
+                        "the move of a table into a system schema",
+                        detail,
+                        "Choose another schema.",
+                    ));
+                }
                 facts.changes_named(moved.objectType, moved.object);
             }
             NodeTag::T_AlterEnumStmt if !node!(AlterEnumStmt).oldVal.is_null() => {
@@ -118,13 +137,29 @@ pub(super) unsafe fn examine(node: *mut pg_sys::Node) -> SqlResult<Facts> {
                 let relations =
                     members(grant.objects).filter(|object| tag_of(*object) == NodeTag::T_RangeVar);
                 facts.names_all("GRANT or REVOKE", relations.map(<*mut c_void>::cast))?;
-                facts.is_local |= is_local_kind(grant.objtype);
+                facts.is_local |=
+                    members(grant.objects).all(|object| is_local_object(grant.objtype, object.cast()));
             }
-            NodeTag::T_AlterRoleSetStmt if !node!(AlterRoleSetStmt).database.is_null() => {
-                facts.is_local = true
+            NodeTag::T_AlterOwnerStmt => {
+                facts.is_local =
+                    is_local_object(node!(AlterOwnerStmt).objectType, node!(AlterOwnerStmt).object)
             }
-            NodeTag::T_AlterRoleSetStmt => require_named_value(&*node!(AlterRoleSetStmt).setstmt)?,
-            NodeTag::T_CreateFunctionStmt => require_named_values(node!(CreateFunctionStmt).options)?,
+            NodeTag::T_AlterDatabaseStmt | NodeTag::T_AlterDatabaseRefreshCollStmt => facts.is_local = true,
+            NodeTag::T_AlterDatabaseSetStmt => facts.stores_setting(
+                node!(AlterDatabaseSetStmt).dbname,
+                node!(AlterDatabaseSetStmt).setstmt,
+            )?,
+            NodeTag::T_AlterRoleSetStmt => {
+                facts.stores_setting(node!(AlterRoleSetStmt).database, node!(AlterRoleSetStmt).setstmt)?
+            }
+            NodeTag::T_CreateFunctionStmt => {
+                facts.creates(pg_sys::makeRangeVarFromNameList(
+                    node!(CreateFunctionStmt).funcname,
+                ));
+                if !facts.is_local {
+                    require_named_values(node!(CreateFunctionStmt).options)?;
+                }
+            }
             NodeTag::T_AlterFunctionStmt => require_named_values(node!(AlterFunctionStmt).actions)?,
             NodeTag::T_CreateUserMappingStmt => require_no_secret(node!(CreateUserMappingStmt).options)?,
             NodeTag::T_AlterUserMappingStmt => require_no_secret(node!(AlterUserMappingStmt).options)?,
@@ -142,6 +177,9 @@ pub(super) unsafe fn examine(node: *mut pg_sys::Node) -> SqlResult<Facts> {
             }
             _ => {}
         }
+        // A concurrent build that has failed leaves its index on this node alone.
+        facts.is_local |= (*node).type_ != NodeTag::T_DropStmt
+            && facts.subjects.iter().any(|(_, index)| is_invalid_index(*index));
     }
     Ok(facts)
 }
@@ -162,6 +200,7 @@ impl Facts {
         // SAFETY: the caller's promise.
         let relation = unsafe { find_table(name) }?;
         self.is_local |= is_temporary(relation);
+        self.subjects.push((pg_sys::RelationRelationId, relation));
         Some(relation)
     }
 
@@ -173,11 +212,7 @@ impl Facts {
         // SAFETY: the caller's promise.
         let found: Vec<Oid> = names.filter_map(|name| unsafe { self.names(name) }).collect();
         if self.is_local && !found.iter().all(|relation| is_temporary(*relation)) {
-            return Err(refusal(
-                &format!("{what} of both temporary and permanent objects"),
-                "Other nodes do not have the temporary ones.",
-                "Use one statement for each kind.",
-            ));
+            return Err(temporary::mixed(what));
         }
         Ok(found)
     }
@@ -242,11 +277,29 @@ impl Facts {
     }
 
     unsafe fn labels(&mut self, kind: Object::Type, name: *mut pg_sys::Node) {
-        self.is_local = is_local_kind(kind);
-        // SAFETY: the caller's promise.
-        if let Some(relation) = unsafe { relation_of(kind, name.cast()) } {
-            // SAFETY: as above.
-            unsafe { self.names(relation) };
+        // SAFETY: the grammar gives each kind of object its own form of name.
+        unsafe {
+            self.is_local = is_local_object(kind, name);
+            if let Some(relation) = relation_of(kind, name.cast()) {
+                self.names(relation);
+            }
+        }
+    }
+
+    /// ALTER ROLE or ALTER DATABASE with SET. `database` is null for all databases.
+    unsafe fn stores_setting(
+        &mut self,
+        database: *const c_char,
+        set: *mut pg_sys::VariableSetStmt,
+    ) -> SqlResult<()> {
+        // SAFETY: both statements always have their SET statement.
+        unsafe {
+            self.is_local = !database.is_null() && !is_this_database(database);
+            if self.is_local {
+                Ok(())
+            } else {
+                require_named_value(&*set)
+            }
         }
     }
 
@@ -316,19 +369,19 @@ impl Facts {
                     Command::AT_DropColumn | Command::AT_DropConstraint | Command::AT_AlterColumnType => {
                         self.scope.parts.push((table, datum::identifier(command.name)));
                     }
-                    Command::AT_SetLogged => {
-                        let is_unlogged =
-                            pg_sys::get_rel_persistence(table) as u8 == pg_sys::RELPERSISTENCE_UNLOGGED;
-                        self.made_logged = is_unlogged.then_some(table);
-                    }
+                    Command::AT_SetLogged => self.made_logged = is_unlogged(table).then_some(table),
+                    Command::AT_SetUnLogged => self.made_unlogged = (!is_unlogged(table)).then_some(table),
                     Command::AT_AttachPartition
                     | Command::AT_DetachPartition
                     | Command::AT_DetachPartitionFinalize => {
                         let command = (command.subtype, &*command.def.cast::<pg_sys::PartitionCmd>());
                         let partition = self.locks(command.1.name, true);
                         self.altered.extend(partition);
-                        if command.0 != Command::AT_AttachPartition {
-                            (self.detached, self.concurrently) = (partition, command.1.concurrent);
+                        if command.0 == Command::AT_AttachPartition {
+                            self.attached = partition;
+                        } else {
+                            (self.detached, self.concurrently) =
+                                (partition, command.1.concurrent && !has_default_partition(table));
                             level = pg_sys::AccessExclusiveLock;
                         }
                     }
@@ -353,18 +406,33 @@ impl Facts {
 
     unsafe fn drop(&mut self, drop: &pg_sys::DropStmt) -> SqlResult<()> {
         let kind = drop.removeType;
-        self.concurrently = drop.concurrent;
+        // The server rejects the other forms.
+        // SAFETY: a DROP names at least one object.
+        let is_single = unsafe { (*drop.objects).length } == 1;
+        self.concurrently =
+            drop.concurrent && is_single && drop.behavior != pg_sys::DropBehavior::DROP_CASCADE;
         // SAFETY: the caller's promise; the kind gives the type of the names.
         unsafe {
             let names = members(drop.objects).filter_map(|name| relation_of(kind, name));
             let found = self.names_all("DROP", names)?;
-            // Functions do this before they create a temporary table, and must not need the other groups for it.
-            self.is_local |= found.is_empty() && drop.missing_ok && kind == Object::OBJECT_TABLE;
+            let others: Vec<Address> = members(drop.objects)
+                .filter_map(|name| address::find(kind, name.cast()))
+                .collect();
+            self.is_local |= !others.is_empty() && privileged(|| temporary::are_all("DROP", &others))?;
+            self.subjects.extend(others);
+            // Functions do this before they create a temporary object, and must not need the other groups for it.
+            self.is_local |= self.subjects.is_empty()
+                && drop.missing_ok
+                && (kind == Object::OBJECT_TABLE
+                    || kind == Object::OBJECT_VIEW
+                    || address::may_be_temporary(kind));
             for relation in found.into_iter().filter(|found| may_change(*found)) {
                 let table = match kind {
                     Object::OBJECT_INDEX => pg_sys::IndexGetRelation(relation, true),
                     _ => relation,
                 };
+                self.concurrently &=
+                    pg_sys::get_rel_relkind(relation) as u8 != pg_sys::RELKIND_PARTITIONED_INDEX;
                 self.lock(table, true);
                 if kind == Object::OBJECT_TABLE {
                     self.scope.needs_freeze = true;
@@ -461,16 +529,46 @@ unsafe fn adds_plain_column(command: &pg_sys::AlterTableCmd) -> bool {
         }
 }
 
-/// Whether objects of this kind differ between nodes.
-fn is_local_kind(kind: Object::Type) -> bool {
-    matches!(
-        kind,
-        Object::OBJECT_DATABASE
-            | Object::OBJECT_TABLESPACE
-            | Object::OBJECT_LARGEOBJECT
-            | Object::OBJECT_PUBLICATION
-            | Object::OBJECT_SUBSCRIPTION
-    )
+/// Whether an object belongs to this node alone. The replicated database does not.
+///
+/// # Safety
+/// `name` is the name of an object of this kind in a parse tree.
+unsafe fn is_local_object(kind: Object::Type, name: *mut pg_sys::Node) -> bool {
+    match kind {
+        // SAFETY: a database is named by a String.
+        Object::OBJECT_DATABASE => unsafe { !is_this_database((*name.cast::<pg_sys::String>()).sval) },
+        Object::OBJECT_TABLESPACE
+        | Object::OBJECT_LARGEOBJECT
+        | Object::OBJECT_PUBLICATION
+        | Object::OBJECT_SUBSCRIPTION => true,
+        _ => false,
+    }
+}
+
+/// # Safety
+/// `name` is terminated.
+unsafe fn is_this_database(name: *const c_char) -> bool {
+    // SAFETY: a catalog lookup, which gives 0 for an unknown name.
+    unsafe { pg_sys::get_database_oid(name, true) }.to_u32() == server::database_oid()
+}
+
+/// The server does not detach concurrently then.
+fn has_default_partition(table: Oid) -> bool {
+    let sql = "SELECT FROM pg_partitioned_table WHERE partrelid = $1 AND partdefid <> 0";
+    privileged(|| Ok(spi::read_one(sql, &[table.into()], |_| Ok(()))?)).is_ok_and(|found| found.is_some())
+}
+
+fn is_invalid_index(relation: Oid) -> bool {
+    // SAFETY: catalog lookups; the second is made only for an index.
+    unsafe {
+        pg_sys::get_rel_relkind(relation) as u8 == pg_sys::RELKIND_INDEX
+            && !pg_sys::get_index_isvalid(relation)
+    }
+}
+
+fn is_unlogged(table: Oid) -> bool {
+    // SAFETY: a catalog lookup, which raises for a table that is gone.
+    unsafe { pg_sys::get_rel_persistence(table) as u8 == pg_sys::RELPERSISTENCE_UNLOGGED }
 }
 
 /// The relation in an object's name, if it is a relation or a part of one.
@@ -479,7 +577,12 @@ fn is_local_kind(kind: Object::Type) -> bool {
 /// `name` is the name of an object of this kind in a parse tree.
 unsafe fn relation_of(kind: Object::Type, name: *mut c_void) -> Option<*mut pg_sys::RangeVar> {
     let own_parts = match kind {
-        Object::OBJECT_TABLE | Object::OBJECT_VIEW | Object::OBJECT_INDEX | Object::OBJECT_SEQUENCE => 0,
+        Object::OBJECT_TABLE
+        | Object::OBJECT_VIEW
+        | Object::OBJECT_MATVIEW
+        | Object::OBJECT_FOREIGN_TABLE
+        | Object::OBJECT_INDEX
+        | Object::OBJECT_SEQUENCE => 0,
         Object::OBJECT_COLUMN
         | Object::OBJECT_TABCONSTRAINT
         | Object::OBJECT_TRIGGER
@@ -519,67 +622,6 @@ pub(super) unsafe fn option(options: *mut pg_sys::List, name: &CStr) -> Option<*
 pub(super) fn is_temporary(relation: Oid) -> bool {
     // SAFETY: catalog lookups, which give no schema for a relation that is gone.
     unsafe { pg_sys::isAnyTempNamespace(pg_sys::get_rel_namespace(relation)) }
-}
-
-fn acts_as(role: Oid) -> bool {
-    // SAFETY: catalog lookups.
-    unsafe { pg_sys::has_privs_of_role(pg_sys::GetUserId(), role) }
-}
-
-/// An object's owner, from this column of its catalog row. None if there is no such object.
-fn owner(cache: pg_sys::SysCacheIdentifier::Type, object: Oid, column: u32) -> Option<Oid> {
-    // SAFETY: a catalog lookup, released again; the owner is a column of type oid that is never null.
-    unsafe {
-        let tuple = pg_sys::SearchSysCache1(cache as i32, object.into());
-        (!tuple.is_null()).then(|| {
-            let owner = pg_sys::SysCacheGetAttr(cache as i32, tuple, column as i16, &mut false);
-            pg_sys::ReleaseSysCache(tuple);
-            Oid::from(owner.value() as u32)
-        })
-    }
-}
-
-fn owns_schema(schema: Oid) -> bool {
-    owner(
-        pg_sys::SysCacheIdentifier::NAMESPACEOID,
-        schema,
-        pg_sys::Anum_pg_namespace_nspowner,
-    )
-    .is_some_and(acts_as)
-}
-
-fn has_privilege(relation: Oid, privilege: u32) -> bool {
-    // SAFETY: catalog lookups.
-    unsafe {
-        pg_sys::pg_class_aclcheck(relation, pg_sys::GetUserId(), pg_sys::AclMode::from(privilege))
-            == pg_sys::AclResult::ACLCHECK_OK
-    }
-}
-
-/// Whether the user owns the relation or its schema, or may create triggers on it. Others must not be able to freeze it.
-fn may_change(relation: Oid) -> bool {
-    owner(
-        pg_sys::SysCacheIdentifier::RELOID,
-        relation,
-        pg_sys::Anum_pg_class_relowner,
-    )
-    .is_some_and(|role| {
-        // SAFETY: a catalog lookup.
-        acts_as(role)
-            || owns_schema(unsafe { pg_sys::get_rel_namespace(relation) })
-            || has_privilege(relation, pg_sys::ACL_TRIGGER)
-    })
-}
-
-/// Whether the user may create a foreign key to some column of the table.
-fn may_reference(table: Oid) -> bool {
-    let (privilege, any) = (
-        pg_sys::AclMode::from(pg_sys::ACL_REFERENCES),
-        pg_sys::AclMaskHow::ACLMASK_ANY,
-    );
-    has_privilege(table, pg_sys::ACL_REFERENCES)
-        // SAFETY: catalog lookups.
-        || unsafe { pg_sys::pg_attribute_aclcheck_all(table, pg_sys::GetUserId(), privilege, any) } == pg_sys::AclResult::ACLCHECK_OK
 }
 
 /// Makes a statement with CONCURRENTLY an ordinary one.

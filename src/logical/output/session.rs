@@ -462,7 +462,13 @@ impl Session {
         prefix: &str,
         content: &[u8],
     ) -> Result<bool, EncodeError> {
-        if !prefix.starts_with(MESSAGE_PREFIX) {
+        let takes_ddl = || {
+            self.options
+                .replication_sets
+                .iter()
+                .any(|set| set == ddl_log::DEFAULT_SET)
+        };
+        if !prefix.starts_with(MESSAGE_PREFIX) || prefix == ddl_log::ROWS_MESSAGE && !takes_ddl() {
             return Ok(false);
         }
         if transactional {

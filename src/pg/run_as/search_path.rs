@@ -56,16 +56,26 @@ pub(super) fn enable() {
     ENABLED.set(true);
 }
 
+/// Puts back whether users' functions get their path.
+struct Restore(bool);
+
+impl Drop for Restore {
+    fn drop(&mut self) {
+        ENABLED.set(self.0);
+    }
+}
+
 /// Gives users' functions their path while a backend runs `work`.
 pub(crate) fn enabled_for<R>(work: impl FnOnce() -> R) -> R {
-    struct Restore(bool);
-    impl Drop for Restore {
-        fn drop(&mut self) {
-            ENABLED.set(self.0);
-        }
-    }
     let _restore = Restore(ENABLED.get());
     enable();
+    work()
+}
+
+/// Runs `work`, which sets a path of its own, with users' functions treated as in a session. The planner then inlines
+/// them, which decides whether an index or a partition key accepts them.
+pub(crate) fn disabled_for<R>(work: impl FnOnce() -> R) -> R {
+    let _restore = Restore(ENABLED.replace(false));
     work()
 }
 

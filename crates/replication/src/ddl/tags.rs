@@ -62,8 +62,9 @@ pub const LOCAL_OBJECTS: &[&str] = &[
     "TABLESPACE",
 ];
 
-/// The other replicated tags.
+/// The other replicated tags. They take precedence over [`LOCAL_OBJECTS`].
 pub const REPLICATED: &[&str] = &[
+    "ALTER DATABASE",
     "ALTER DEFAULT PRIVILEGES",
     "COMMENT",
     "CREATE TABLE AS",

@@ -33,6 +33,71 @@ pub fn names_temporary_schema(text: &str) -> bool {
     })
 }
 
+/// The name that a token stands for, if it is an identifier or a keyword.
+fn identifier(token: &str) -> Option<String> {
+    match token.strip_prefix('"') {
+        Some(quoted) => Some(quoted.strip_suffix('"')?.replace("\"\"", "\"")),
+        None => {
+            let first = token.chars().next()?;
+            let is_word =
+                (first.is_alphabetic() || first == '_' || !first.is_ascii()) && !token.ends_with('\'');
+            is_word.then(|| token.to_ascii_lowercase())
+        }
+    }
+}
+
+/// The names that directly follow one of these keywords or signs.
+#[must_use]
+pub fn names_after(text: &str, before: &[&str]) -> Vec<String> {
+    let name = |pair: &[(Range<usize>, &str)]| match pair {
+        [(_, first), (_, second)] if before.iter().any(|word| first.eq_ignore_ascii_case(word)) => {
+            identifier(second)
+        }
+        _ => None,
+    };
+    tokens(text).windows(2).filter_map(name).collect()
+}
+
+/// Every role that a statement with this tag names, and some names of other things.
+#[must_use]
+pub fn possible_roles(tag: &str, text: &str) -> Vec<String> {
+    let object = tag.split_once(' ').map_or(tag, |(_, object)| object);
+    let before: &[&str] = match object {
+        "ROLE" => &[
+            ",", "admin", "by", "exists", "from", "grant", "group", "for", "revoke", "role", "to", "user",
+        ],
+        "GRANT" | "REVOKE" | "OWNED" | "SCHEMA" | "DEFAULT PRIVILEGES" | "USER MAPPING" | "POLICY" => &[
+            ",",
+            "authorization",
+            "by",
+            "for",
+            "from",
+            "group",
+            "role",
+            "to",
+            "user",
+        ],
+        "COMMENT" | "LABEL" => &["role"],
+        _ if tag.starts_with("ALTER ") && has_word(text, "owner") => &["to"],
+        _ => &[],
+    };
+    names_after(text, before)
+}
+
+/// The tables that the text names without a schema in `table.column%TYPE`.
+#[must_use]
+pub fn tables_of_column_types(text: &str) -> Vec<String> {
+    let table = |part: &[(Range<usize>, &str)]| match part {
+        [(_, before), (_, table), (_, "."), _, (_, "%"), (_, word)]
+            if *before != "." && word.eq_ignore_ascii_case("type") =>
+        {
+            identifier(table)
+        }
+        _ => None,
+    };
+    tokens(text).windows(6).filter_map(table).collect()
+}
+
 /// The statement without the keyword CONCURRENTLY.
 #[must_use]
 pub fn without_concurrently(text: &str) -> String {
@@ -143,6 +208,31 @@ mod tests {
     }
 
     #[test]
+    fn names_are_folded_as_the_server_does() {
+        assert_eq!(
+            possible_roles(
+                "GRANT",
+                "GRANT SELECT ON t TO Web, \"A \"\"b\"\"\" GRANTED BY lead -- to x"
+            ),
+            ["web", "A \"b\"", "lead"]
+        );
+        assert_eq!(possible_roles("GRANT ROLE", "GRANT a, b TO c"), ["a", "b", "c"]);
+        assert_eq!(possible_roles("ALTER TABLE", "ALTER TABLE t OWNER TO o"), ["o"]);
+        assert_eq!(
+            possible_roles("ALTER TABLE", "ALTER TABLE t RENAME TO o"),
+            [""; 0]
+        );
+        assert_eq!(
+            names_after("TABLESPACE E'x' TABLESPACE Fast", &["tablespace"]),
+            ["fast"]
+        );
+        assert_eq!(
+            tables_of_column_types("CREATE FUNCTION f(a T.id%TYPE, b s.u.id%type) RETURNS \"V\".x % TYPE"),
+            ["t", "V"]
+        );
+    }
+
+    #[test]
     fn if_exists_is_added_once() {
         assert_eq!(
             drop_index_if_exists("drop index\"i\""),
@@ -161,6 +251,7 @@ mod tests {
         for (end, _) in text.char_indices() {
             let part = &text[..end];
             assert_eq!(without_concurrently(part), part);
+            assert!(possible_roles("CREATE ROLE", part).iter().all(|role| role == "é"));
             assert!(replace_password(part, "NULL").is_none_or(|masked| !masked.contains('ä')));
         }
     }

@@ -3,6 +3,7 @@
 mod faults;
 mod keyless;
 mod load;
+mod results;
 mod statements;
 mod support;
 
@@ -13,5 +14,6 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     faults::SCENARIOS,
     load::SCENARIOS,
     keyless::SCENARIOS,
+    results::SCENARIOS,
     statements::SCENARIOS,
 ];

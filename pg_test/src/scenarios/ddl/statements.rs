@@ -33,7 +33,10 @@ fn statements(stage: &Stage) -> Result<()> {
     let failed = session.exec("CREATE INDEX CONCURRENTLY ON zeros ((1 / v))");
     ensure!(failed.is_err(), "the index was built");
     session.exec("CREATE INDEX CONCURRENTLY ON zeros ((v + 1))")?;
-    session.exec("DROP INDEX zeros_expr_idx")?;
+    session.exec("COMMENT ON INDEX zeros_expr_idx IS 'invalid'; DROP INDEX zeros_expr_idx")?;
+    let failed = session.exec("CREATE INDEX CONCURRENTLY again ON zeros ((1 / v))");
+    ensure!(failed.is_err(), "the index was built");
+    run(&cluster, 2, "CREATE INDEX again ON zeros (v)")?;
     refusals(&cluster)?;
     all_equal(&cluster)?;
     let verifier = "SELECT rolpassword FROM pg_authid WHERE rolname = 'app'";
@@ -57,14 +60,6 @@ fn statements(stage: &Stage) -> Result<()> {
 
 fn refusals(cluster: &Cluster) -> Result<()> {
     let cases = [
-        (
-            "ALTER TABLE a ADD code uuid UNIQUE DEFAULT gen_random_uuid()",
-            "code",
-        ),
-        (
-            "ALTER TABLE selected ADD id serial PRIMARY KEY",
-            "without a default",
-        ),
         ("EXPLAIN ANALYZE CREATE TABLE explained AS SELECT 1", "EXPLAIN"),
         (
             "PREPARE p AS SELECT 1 INTO explained; EXPLAIN ANALYZE EXECUTE p",
@@ -78,8 +73,6 @@ fn refusals(cluster: &Cluster) -> Result<()> {
         ),
         ("CREATE TEMP TABLE t (); DROP TABLE t, b", "temporary"),
         ("CREATE TEMP TABLE t (); CREATE TABLE u (LIKE t)", "temporary"),
-        ("ALTER TABLE scratch SET LOGGED", "has rows"),
-        ("GRANT SELECT ON b TO SESSION_USER", "CURRENT_USER"),
         ("IMPORT FOREIGN SCHEMA s FROM SERVER s INTO public", "each node"),
         (
             "CREATE USER MAPPING FOR app SERVER s OPTIONS (password 'x')",
@@ -130,12 +123,12 @@ fn failed_replay(cluster: &Cluster) -> Result<()> {
         let query = format!("SELECT count(*) FROM ha.status_subscriptions WHERE last_error LIKE '%{words}%'");
         await_value(second, cluster, &query, "1")
     };
+    // After the origin has compared the roles.
+    let mut session = cluster.node(1)?.session(db)?;
+    session
+        .exec("SET ROLE app; BEGIN; CREATE TABLE later (id int PRIMARY KEY); INSERT INTO later VALUES (1)")?;
     run(cluster, 2, "SET ha.replicate_ddl = off; ALTER ROLE app SUPERUSER")?;
-    run(
-        cluster,
-        1,
-        "SET ROLE app; CREATE TABLE later (id int PRIMARY KEY); INSERT INTO later VALUES (1)",
-    )?;
+    session.exec("COMMIT")?;
     stopped("is a superuser here")?;
     run(
         cluster,

@@ -31,6 +31,10 @@ impl Dispatcher {
             }
             return bgworker::with_latest_snapshot(|| release_vote(logical)).map_err(Into::into);
         }
+        if logical.prefix == ddl_log::ROWS_MESSAGE {
+            replay::receive_rows(logical.content);
+            return Ok(());
+        }
         let entry: Entry = serde_json::from_slice(logical.content).map_err(ApplierError::Message)?;
         if open.skip {
             self.transaction.skipped_ddl.push(entry);

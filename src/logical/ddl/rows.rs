@@ -1,0 +1,128 @@
+//! Rows that a statement has computed, and that other nodes receive instead of computing their own.
+//!
+//! A table's rows are inserted again on the origin, so that they follow the entry as ordinary changes. The other nodes
+//! empty the table before they run the statement. Appliers do not write to materialized views, so their rows follow the
+//! entry in messages: each row in its text form, with a zero byte after it.
+
+use std::cell::RefCell;
+use std::ffi::CStr;
+
+use pgrx::pg_sys::Oid;
+
+use super::observed::{CONSTRAINTS, Observed};
+use crate::logical::catalog::ddl_log::ROWS_MESSAGE;
+use crate::logical::catalog::{membership, repset_tables};
+use crate::pg::error::SqlResult;
+use crate::pg::{compat, relation, server, session, spi, storage, xact};
+
+/// The size from which a message is written.
+const MESSAGE_BYTES: usize = 256 << 10;
+
+/// The ids of the sets `default` and `default_insert_only`.
+const AUTOMATIC_SETS: [i32; 2] = [1, 2];
+
+thread_local! {
+    /// The view whose entry was replayed last, and the search path of that entry.
+    static AWAITED: RefCell<Option<(Oid, String)>> = const { RefCell::new(None) };
+}
+
+/// Whether all other groups receive all of a table's inserts, with all columns.
+fn is_sent_whole(table: Oid) -> SqlResult<bool> {
+    let is_table = relation::by_oid(table)?.is_some_and(|table| table.kind == 'r');
+    let Some(membership) = membership::of(table).filter(|_| is_table) else {
+        return Ok(false);
+    };
+    for set in AUTOMATIC_SETS {
+        if let Some(member) = repset_tables::member(set, membership.member)? {
+            return Ok(member.columns.is_none() && member.row_filter.is_none());
+        }
+    }
+    Ok(false)
+}
+
+/// The tables that a statement has rewritten, as far as their rows can be sent. With them come the tables whose foreign
+/// keys it has checked against one of those, since that check would fail while only the referenced table is empty.
+pub(super) fn rewritten_tables(observed: &Observed) -> SqlResult<Vec<Oid>> {
+    let candidates: Vec<Oid> = spi::read(
+        "WITH RECURSIVE sent (oid) AS ( \
+             SELECT unnest($1) UNION \
+             SELECT coalesce(relid, conrelid) \
+               FROM sent JOIN pg_constraint c ON confrelid = sent.oid LEFT JOIN pg_partition_tree(conrelid) ON true \
+              WHERE c.oid = ANY ($2)) \
+         TABLE sent",
+        &[
+            observed.rewritten.clone().into(),
+            observed.of_class(CONSTRAINTS).into(),
+        ],
+        |row| row.get(1),
+    )?;
+    let mut tables = Vec::new();
+    for table in candidates {
+        tables.extend(is_sent_whole(table)?.then_some(table));
+    }
+    Ok(tables)
+}
+
+/// Takes a table that is about to become unlogged out of the sets that schema mode `automatic` manages.
+pub(super) fn stop_sending(table: Oid) -> SqlResult<()> {
+    for set in AUTOMATIC_SETS {
+        repset_tables::delete(set, table)?;
+    }
+    Ok(())
+}
+
+/// Sends the rows of a table, after its entry.
+pub(super) fn send_table(table: Oid) -> SqlResult<()> {
+    if super::privileged(|| Ok(is_sent_whole(table)? && server::holds_rows(table)))? {
+        storage::insert_again(table);
+    }
+    Ok(())
+}
+
+/// Sends the rows of a materialized view, right after its entry.
+pub(super) fn send_view(view: Oid) -> SqlResult<()> {
+    // Reading a value of these types may fail: it checks the domains within it, or the type has no input.
+    let sql = "SELECT FROM pg_attribute JOIN pg_type t ON t.oid = atttypid \
+                WHERE attrelid = $1 AND attnum > 0 \
+                  AND (t.oid >= 10000 AND typtype <> 'e' OR typcategory IN ('Z', 'C', 'P'))";
+    let verify = super::privileged(|| Ok(spi::read_one(sql, &[view.into()], |_| Ok(()))?))?.is_some();
+    let prefix = std::ffi::CString::new(ROWS_MESSAGE).unwrap_or_default();
+    let mut message = Vec::new();
+    let flush = |message: &mut Vec<u8>| {
+        compat::log_message(&prefix, message, true);
+        message.clear();
+    };
+    server::with_canonical(|| {
+        storage::each_row_text(view, verify, |row| {
+            message.extend_from_slice(row.to_bytes_with_nul());
+            if message.len() >= MESSAGE_BYTES {
+                flush(&mut message);
+            }
+        });
+    });
+    if !message.is_empty() {
+        flush(&mut message);
+    }
+    Ok(())
+}
+
+/// Names the view that the next messages fill. With None they are ignored, because their entry was not replayed.
+pub(super) fn await_rows(view: Option<(Oid, String)>) {
+    if view.is_some() {
+        xact::after_commit(|| AWAITED.set(None));
+        xact::on_abort(|| AWAITED.set(None));
+    }
+    AWAITED.set(view);
+}
+
+/// Inserts the rows of a message of [`send_view`].
+pub(super) fn receive(message: &[u8]) {
+    let Some((view, search_path)) = AWAITED.with_borrow(Clone::clone) else {
+        return;
+    };
+    let rows = message.split_inclusive(|byte| *byte == 0);
+    let rows = rows.filter_map(|row| CStr::from_bytes_with_nul(row).ok());
+    session::with_any_settings(&[("search_path", &search_path)], || {
+        server::with_canonical(|| storage::insert_texts(view, rows));
+    });
+}

@@ -1,0 +1,50 @@
+//! A relation's files and index entries.
+
+use pgrx::pg_sys;
+
+/// Gives a relation a new, empty file. The old one is removed at the commit.
+///
+/// # Safety
+/// The relation is open, and locked exclusively.
+pub(crate) unsafe fn replace_file(relation: pg_sys::Relation) {
+    // SAFETY: an open relation has its pg_class row, and the lock keeps others away from the old file.
+    unsafe {
+        let persistence = (*(*relation).rd_rel).relpersistence;
+        #[cfg(feature = "pg15")]
+        pg_sys::RelationSetNewRelfilenode(relation, persistence);
+        #[cfg(not(feature = "pg15"))]
+        pg_sys::RelationSetNewRelfilenumber(relation, persistence);
+    }
+}
+
+/// Rebuilds the indexes of a table and of its TOAST table.
+pub(crate) fn reindex(table: pg_sys::Oid) {
+    let mut options = pg_sys::ReindexParams::default();
+    let flags = pg_sys::REINDEX_REL_PROCESS_TOAST as i32;
+    // SAFETY: as TRUNCATE calls it. It takes its own locks, and raises if there is no such table.
+    unsafe {
+        #[cfg(any(feature = "pg15", feature = "pg16"))]
+        pg_sys::reindex_relation(table, flags, &raw mut options);
+        #[cfg(any(feature = "pg17", feature = "pg18"))]
+        pg_sys::reindex_relation(core::ptr::null(), table, flags, &raw mut options);
+    }
+}
+
+/// Makes the index entries of a new row. Deferred constraints are not checked.
+///
+/// # Safety
+/// The indexes of `result` are open, and `row` has just been inserted into its table.
+pub(crate) unsafe fn index_new_row(
+    result: *mut pg_sys::ResultRelInfo,
+    row: *mut pg_sys::TupleTableSlot,
+    estate: *mut pg_sys::EState,
+) {
+    let (conflict, arbiters) = (core::ptr::null_mut(), core::ptr::null_mut());
+    // SAFETY: the row has its TID, and without speculation the two null arguments are not used.
+    unsafe {
+        #[cfg(feature = "pg15")]
+        pg_sys::ExecInsertIndexTuples(result, row, estate, false, false, conflict, arbiters);
+        #[cfg(not(feature = "pg15"))]
+        pg_sys::ExecInsertIndexTuples(result, row, estate, false, false, conflict, arbiters, false);
+    }
+}

@@ -1,0 +1,262 @@
+//! All rows of a table or a materialized view at once, below SQL: no user's trigger, rule, policy or constraint takes part.
+//!
+//! Index expressions and domain checks run as the relation's owner, in a security-restricted operation.
+
+use std::ffi::CStr;
+use std::ptr::null_mut;
+
+use pgrx::pg_sys::{self, Oid, TupleTableSlot};
+
+use super::{compat, memory, server, session};
+
+unsafe extern "C-unwind" {
+    // Exported by the server and not bound by pgrx.
+    fn SetMatViewPopulatedState(relation: pg_sys::Relation, populated: bool);
+}
+
+const FORWARD: pg_sys::ScanDirection::Type = pg_sys::ScanDirection::ForwardScanDirection;
+
+/// An open relation. It exists only within [`with_open`].
+#[derive(Clone, Copy)]
+struct Open(pg_sys::Relation);
+
+/// Runs `work` as the owner of a relation, which stays locked until the end of the transaction.
+fn with_open<R>(relation: Oid, lock: u32, work: impl FnOnce(Open) -> R) -> R {
+    // SAFETY: raises if there is no such table. After an error the abort closes it.
+    let (open, owner) = unsafe {
+        let open = pg_sys::table_open(relation, lock as i32);
+        (open, (*(*open).rd_rel).relowner)
+    };
+    let result = session::as_role(owner, true, || {
+        server::with_settings_restored(|| work(Open(open)))
+    });
+    // SAFETY: opened above, and `Open` does not leave `work`.
+    unsafe { pg_sys::table_close(open, pg_sys::NoLock as i32) };
+    session::next_command();
+    result
+}
+
+impl Open {
+    /// Visits the rows that are committed now or written by this transaction, until `visit` returns false.
+    fn scan(self, mut visit: impl FnMut(*mut TupleTableSlot, pg_sys::Snapshot) -> bool) {
+        // SAFETY: the relation is open; the snapshot, the slot and the scan are released below, or by the abort.
+        unsafe {
+            let snapshot = pg_sys::RegisterSnapshot(pg_sys::GetLatestSnapshot());
+            let slot = pg_sys::table_slot_create(self.0, null_mut());
+            // Not a synchronized scan, so that the rows keep their order.
+            let scan = pg_sys::table_beginscan_strat(self.0, snapshot, 0, null_mut(), true, false);
+            while pg_sys::table_scan_getnextslot(scan, FORWARD, slot)
+                && memory::with_temporary(|| visit(slot, snapshot))
+            {
+                server::check_for_interrupts();
+            }
+            pg_sys::table_endscan(scan);
+            pg_sys::ExecDropSingleTupleTableSlot(slot);
+            pg_sys::UnregisterSnapshot(snapshot);
+        }
+    }
+
+    /// Needs an exclusive lock.
+    fn empty(self) {
+        // SAFETY: as TRUNCATE replaces the files of an open and locked table.
+        unsafe {
+            pg_sys::CheckTableNotInUse(self.0, c"rewrite".as_ptr());
+            compat::storage::replace_file(self.0);
+            let toast = (*(*self.0).rd_rel).reltoastrelid;
+            if toast != pg_sys::InvalidOid {
+                let toast = pg_sys::table_open(toast, pg_sys::AccessExclusiveLock as i32);
+                compat::storage::replace_file(toast);
+                pg_sys::table_close(toast, pg_sys::NoLock as i32);
+            }
+            compat::storage::reindex((*self.0).rd_id);
+            pg_sys::pgstat_count_truncate(self.0);
+        }
+    }
+
+    /// Inserts the rows that `next` stores in a slot of this kind, until it returns false. Of the BEFORE triggers, only
+    /// the internal ones fire.
+    fn insert(
+        self,
+        kind: *const pg_sys::TupleTableSlotOps,
+        mut next: impl FnMut(*mut TupleTableSlot) -> bool,
+    ) {
+        // SAFETY: the relation is open. The slot has its row type, and is cleared before a row's memory is freed.
+        unsafe {
+            let estate = compat::executor_state(self.0);
+            let result =
+                pgrx::PgBox::<pg_sys::ResultRelInfo>::alloc_node(pg_sys::NodeTag::T_ResultRelInfo).into_pg();
+            pg_sys::InitResultRelInfo(result, self.0, 1, null_mut(), 0);
+            pg_sys::ExecOpenIndices(result, false);
+            // The result relation has its own copy of the triggers.
+            let triggers = (*result)
+                .ri_TrigDesc
+                .as_ref()
+                .filter(|triggers| triggers.trig_insert_before_row);
+            if let Some(triggers) = triggers {
+                let all = std::slice::from_raw_parts_mut(triggers.triggers, triggers.numtriggers as usize);
+                for trigger in all.iter_mut().filter(|trigger| !trigger.tgisinternal) {
+                    trigger.tgenabled = pg_sys::TRIGGER_DISABLED as std::ffi::c_char;
+                }
+            }
+            let source = pg_sys::MakeSingleTupleTableSlot((*self.0).rd_att, kind);
+            let row = pg_sys::table_slot_create(self.0, null_mut());
+            let row_memory = (*pg_sys::MakePerTupleExprContext(estate)).ecxt_per_tuple_memory;
+            loop {
+                server::check_for_interrupts();
+                let previous = pg_sys::MemoryContextSwitchTo(row_memory);
+                let found = next(source);
+                pg_sys::MemoryContextSwitchTo(previous);
+                if !found {
+                    break;
+                }
+                pg_sys::ExecCopySlot(row, source);
+                pg_sys::ExecClearTuple(source);
+                if triggers.is_some() {
+                    pg_sys::ExecBRInsertTriggers(estate, result, row);
+                }
+                pg_sys::simple_table_tuple_insert(self.0, row);
+                if (*result).ri_NumIndices > 0 {
+                    compat::storage::index_new_row(result, row, estate);
+                }
+                pg_sys::MemoryContextReset(row_memory);
+            }
+            pg_sys::ExecDropSingleTupleTableSlot(row);
+            pg_sys::ExecDropSingleTupleTableSlot(source);
+            pg_sys::ExecCloseIndices(result);
+            pg_sys::FreeExecutorState(estate);
+        }
+    }
+
+    /// The type modifier of a record with this relation's columns, in which each domain is replaced by its base type.
+    /// The stored form is the same, and reading a value checks no constraint of such a domain.
+    fn base_record(self) -> i32 {
+        // SAFETY: changes a copy of the descriptor, which the server copies again as it registers it.
+        unsafe {
+            let columns = pg_sys::CreateTupleDescCopy((*self.0).rd_att);
+            for index in 0..(*columns).natts as usize {
+                let column = compat::attribute(columns, index);
+                let mut modifier = column.atttypmod;
+                let base = pg_sys::getBaseTypeAndTypmod(column.atttypid, &raw mut modifier);
+                pg_sys::TupleDescInitEntry(columns, index as i16 + 1, std::ptr::null(), base, modifier, 0);
+            }
+            ((*columns).tdtypeid, (*columns).tdtypmod) = (pg_sys::RECORDOID, -1);
+            (*pg_sys::BlessTupleDesc(columns)).tdtypmod
+        }
+    }
+}
+
+fn parse_record(text: &CStr, modifier: i32) -> pg_sys::Datum {
+    // SAFETY: record_in only reads the text, and raises unless it is a record of the registered type.
+    unsafe {
+        pg_sys::OidInputFunctionCall(
+            pg_sys::F_RECORD_IN.into(),
+            text.as_ptr().cast_mut(),
+            pg_sys::RECORDOID,
+            modifier,
+        )
+    }
+}
+
+/// Removes all rows as TRUNCATE does, but tells no subscriber.
+pub(crate) fn empty(relation: Oid) {
+    with_open(relation, pg_sys::AccessExclusiveLock, Open::empty);
+}
+
+/// Deletes all rows of a materialized view. Readers go on, and see the old rows until the commit.
+pub(crate) fn delete_all(view: Oid) {
+    with_open(view, pg_sys::ExclusiveLock, |open| {
+        open.scan(|row, snapshot| {
+            // SAFETY: the row was read from this relation, and the lock keeps other writers out.
+            unsafe { pg_sys::simple_table_tuple_delete(open.0, &raw mut (*row).tts_tid, snapshot) };
+            true
+        });
+    });
+}
+
+/// Writes a table's rows into a new file, in their order, so that logical decoding sees each as an INSERT.
+pub(crate) fn insert_again(table: Oid) {
+    with_open(table, pg_sys::AccessExclusiveLock, |open| {
+        // SAFETY: the store belongs to the transaction, and spills to disk.
+        let store = unsafe { pg_sys::tuplestore_begin_heap(false, false, pg_sys::work_mem) };
+        open.scan(|row, _| {
+            // SAFETY: as a datum, the row has no pointer into the old TOAST table. The store copies it.
+            unsafe {
+                let header =
+                    pg_sys::ExecFetchSlotHeapTupleDatum(row).cast_mut_ptr::<pg_sys::HeapTupleHeaderData>();
+                let mut tuple = pg_sys::HeapTupleData {
+                    t_len: pgrx::varsize(header.cast()) as u32,
+                    t_data: header,
+                    ..Default::default()
+                };
+                pg_sys::tuplestore_puttuple(store, &raw mut tuple);
+            }
+            true
+        });
+        open.empty();
+        // SAFETY: a store gives minimal tuples, here of the slot's row type.
+        open.insert(&raw const pg_sys::TTSOpsMinimalTuple, |slot| unsafe {
+            pg_sys::tuplestore_gettupleslot(store, true, false, slot)
+        });
+        // SAFETY: made above, and no slot refers to it any longer.
+        unsafe { pg_sys::tuplestore_end(store) };
+    });
+}
+
+/// Visits each row of a materialized view in its text form. With `verify`, raises unless that can be read again.
+pub(crate) fn each_row_text(view: Oid, verify: bool, mut visit: impl FnMut(&CStr)) {
+    with_open(view, pg_sys::AccessShareLock, |open| {
+        let record = open.base_record();
+        open.scan(|row, _| {
+            // SAFETY: the datum is a record, and its text lives until the next row.
+            let text = unsafe {
+                let row = pg_sys::ExecFetchSlotHeapTupleDatum(row);
+                CStr::from_ptr(pg_sys::OidOutputFunctionCall(pg_sys::F_RECORD_OUT.into(), row))
+            };
+            if verify {
+                parse_record(text, record);
+            }
+            visit(text);
+            true
+        });
+    });
+}
+
+/// Inserts rows that [`each_row_text`] gave for a view with the same columns.
+pub(crate) fn insert_texts<'a>(view: Oid, mut rows: impl Iterator<Item = &'a CStr>) {
+    with_open(view, pg_sys::ExclusiveLock, |open| {
+        let record = open.base_record();
+        open.insert(&raw const pg_sys::TTSOpsVirtual, |slot| {
+            let row = rows.next().map(|text| parse_record(text, record));
+            // SAFETY: the record's columns are stored as those of the slot are.
+            row.map(|row| unsafe { pg_sys::ExecStoreHeapTupleDatum(row, slot) })
+                .is_some()
+        });
+    });
+}
+
+/// Marks a materialized view as filled.
+pub(crate) fn set_populated(view: Oid) {
+    // SAFETY: the view is open and locked, as REFRESH has it.
+    with_open(view, pg_sys::ExclusiveLock, |open| unsafe {
+        pg_sys::ffi::pg_guard_ffi_boundary(|| SetMatViewPopulatedState(open.0, true));
+    });
+}
+
+/// Whether a table has a row that a local transaction other than `except` wrote, rather than an applier.
+pub(crate) fn has_local_rows(table: Oid, except: u32) -> bool {
+    let mut found = false;
+    with_open(table, pg_sys::AccessShareLock, |open| {
+        open.scan(|row, _| {
+            let (mut time, mut origin) = (0, 0);
+            // SAFETY: the tuple belongs to the slot; the lookup leaves the origin at 0 if it no longer knows it.
+            unsafe {
+                let header = (*pg_sys::ExecFetchSlotHeapTuple(row, false, null_mut())).t_data;
+                let writer = (*header).t_choice.t_heap.t_xmin;
+                pg_sys::TransactionIdGetCommitTsData(writer, &raw mut time, &raw mut origin);
+                found = origin == 0 && writer.into_inner() != except;
+            }
+            !found
+        });
+    });
+    found
+}
