@@ -32,6 +32,8 @@ pub(crate) enum Command {
     Regress(RegressArguments),
     /// Generate docs/reference/sql.md, and check docs/reference/settings.md
     Docs(BuildArguments),
+    /// Build the manual as a web site, in target/site
+    Site,
     /// Check the source rules, the dependency policy, and the manual's links and page sizes
     Rules,
     /// Build an earlier release for the upgrade scenarios, and print the value for PG_HA_RELEASES

@@ -73,6 +73,10 @@ fn run() -> Result<bool> {
         Command::Rules => return Ok(verify::rules_alone()),
         Command::Regress(arguments) => return Ok(verify::regress_alone(arguments)),
         Command::Docs(build) => return docs::generate(build),
+        Command::Site => say!(
+            "Built {}\nIts search needs a web server: python3 -m http.server --bind 127.0.0.1 --directory target/site",
+            docs::site::build()?.display()
+        ),
         Command::Demo(arguments) => demo::run(&arguments)?,
         Command::BenchPeers(arguments) => bench::run(&arguments)?,
         Command::Stage(build) => {

@@ -2,6 +2,7 @@
 
 mod markdown;
 mod settings;
+pub(crate) mod site;
 mod sql_reference;
 
 use std::fs;

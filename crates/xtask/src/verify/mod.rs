@@ -160,6 +160,7 @@ pub(crate) fn run(arguments: &VerifyArguments) -> bool {
         }
     }
     if tier > Tier::Quick {
+        run.part("site", Run::site);
         run.part("harness", Run::harness);
     }
     if let Some(simulation) = simulation {

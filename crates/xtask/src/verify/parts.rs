@@ -267,6 +267,10 @@ impl Run {
         Ok(outcome_of(&docs::check_reference(&prefix, &self.directory()?)?))
     }
 
+    pub(crate) fn site(&mut self) -> Result<PartOutcome> {
+        docs::site::build().map(|_| outcome_of(&[]))
+    }
+
     pub(crate) fn regression(&mut self, major: Major) -> Result<PartOutcome> {
         let prefix = self.installed(major)?;
         let directory = self.directory()?;
