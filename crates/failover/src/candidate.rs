@@ -397,18 +397,8 @@ impl FailoverView<'_> {
             .voters()
             .filter(|member| present(member.id.node))
             .count();
-        let voters = self.state.voters().count();
         if votes < self.state.majority() {
-            return Err(if voters == 2 {
-                "a group of two voters has no majority without its primary: add a witness or a third member, or, if the \
-                 primary does not come back, call ha.promote(force => true) on the standby"
-                    .to_owned()
-            } else {
-                format!(
-                    "a majority is not reachable ({votes} of {voters} voters): if the others do not return, call \
-                     ha.promote(force => true) on the member that should become primary"
-                )
-            });
+            return Err(self.describe_missing_majority(without, votes));
         }
         let data = |node: NodeId| {
             present(node)
@@ -443,6 +433,30 @@ impl FailoverView<'_> {
             return Err(Obstacle::BelowFloor.describe(self.state));
         }
         Ok(())
+    }
+
+    /// Why the `votes` voters that respond cannot replace `primary`. A forced promotion is advised only if the group has
+    /// no majority with its primary either: beside a working primary it would start a second one.
+    fn describe_missing_majority(&self, primary: NodeId, votes: usize) -> String {
+        let voters: Vec<NodeId> = self.state.voters().map(|member| member.id.node).collect();
+        if voters.len() == 2 {
+            return "a group of two voters has no majority without its primary: add a witness or a third member, or, if \
+                    the primary does not come back, call ha.promote(force => true) on the standby"
+                .to_owned();
+        }
+        let votes = votes + usize::from(self.is_fresh(primary) && !self.refuses(primary));
+        if votes < self.state.majority() {
+            return format!(
+                "a majority is not reachable ({votes} of {} voters): bring the others back. Only if they are stopped \
+                 for good, call ha.promote(force => true) on the member that should become primary; that can lose commits",
+                voters.len()
+            );
+        }
+        let absent: Vec<NodeId> = voters.into_iter().filter(|node| !self.is_fresh(*node)).collect();
+        format!(
+            "no majority would be left without the primary: bring back or replace {}",
+            member_names(self.state, &absent)
+        )
     }
 
     /// Every member's eligibility, with the reason.

@@ -254,10 +254,15 @@ fn group_findings(local: &Value, nodes: &[Value], candidates: &[Value]) -> Vec<V
         .filter_map(reason)
         .collect::<Vec<_>>()
         .join("\n");
-    if local["state"] == "fenced" || local["state"] == "isolated" {
+    // A primary is also fenced during a switchover, and while it has too few synchronous standbys.
+    let is_absent = |node: &&&Value| node["state"] == "unreachable" || node["state"] == "unknown";
+    let is_cut_off =
+        local["state"] == "fenced" && 2 * members.iter().filter(is_absent).count() >= members.len();
+    if is_cut_off || local["state"] == "isolated" {
         add(
             &format!("{name} cannot reach a majority; the other rows show what it heard last"),
-            "Run pg_ha status on another member. If the others are gone for good: pg_ha promote --force",
+            "The others may work without it: run pg_ha status on one of them.\n\
+             Only if they are stopped for good: pg_ha promote --force, which can lose commits.",
         );
     } else if !members
         .iter()

@@ -228,3 +228,32 @@ fn failover_stays_in_the_region_unless_a_priority_says_otherwise() {
     let away = [member(1, "eu", 100), member(2, "us", 100), member(3, "eu", 0)];
     assert_eq!(chosen(&away, &[]), node(2), "better there than nowhere");
 }
+
+#[test]
+fn force_is_advised_only_where_the_group_has_no_majority() {
+    let reason = |size: u32, absent: &[u32]| {
+        let group: Vec<_> = (1..=size).map(|number| member(number, "", 100)).collect();
+        let confirmed = PrimaryState::Confirmed {
+            node: node(1),
+            timeline: Timeline(1),
+        };
+        with_view(&group, confirmed, &[], |view| {
+            let mut peers = view.peers.clone();
+            peers.insert(node(1), peers[&node(2)].clone());
+            peers.retain(|member, _| !absent.contains(&u32::from(member.get())));
+            let peers = &peers;
+            FailoverView { peers, ..*view }.explain().remove(1).reason
+        })
+    };
+    let with_primary = "no majority would be left without the primary: bring back or replace";
+    assert_eq!(reason(3, &[3]), format!("{with_primary} \"n3\""));
+    assert_eq!(reason(5, &[4, 5]), format!("{with_primary} \"n4\", \"n5\""));
+    for (size, absent, votes) in [(3, &[1, 3][..], "1 of 3"), (5, &[3, 4, 5], "2 of 5")] {
+        let reason = reason(size, absent);
+        assert!(
+            reason.contains(votes) && reason.contains("force => true"),
+            "{reason}"
+        );
+        assert!(reason.ends_with("can lose commits"), "{reason}");
+    }
+}

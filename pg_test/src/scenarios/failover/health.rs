@@ -52,12 +52,17 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
 ];
 
-const FINDINGS: &str = "SELECT check_name, found FROM ha.doctor() WHERE NOT ok";
+pub(super) const FINDINGS: &str = "SELECT check_name, found FROM ha.doctor() WHERE NOT ok";
 const ELIGIBLE: &str = "SELECT string_agg(node_name, ',' ORDER BY node_name) FILTER (WHERE eligible), 'eligible' \
                         FROM ha.explain_failover()";
 
 /// Waits until the rows of a query, as text, are accepted.
-fn wait_rows(cluster: &Cluster, node: &Node, query: &str, accept: impl Fn(&str) -> bool) -> Result<()> {
+pub(super) fn wait_rows(
+    cluster: &Cluster,
+    node: &Node,
+    query: &str,
+    accept: impl Fn(&str) -> bool,
+) -> Result<()> {
     wait::until(
         &format!("{} answers as expected: {query}", node.name),
         TIMEOUT,
@@ -73,11 +78,11 @@ fn wait_rows(cluster: &Cluster, node: &Node, query: &str, accept: impl Fn(&str) 
     )
 }
 
-fn wait_finding(cluster: &Cluster, node: &Node, finding: &str) -> Result<()> {
+pub(super) fn wait_finding(cluster: &Cluster, node: &Node, finding: &str) -> Result<()> {
     wait_rows(cluster, node, FINDINGS, |seen| seen.contains(finding))
 }
 
-fn wait_healthy(cluster: &Cluster, node: &Node) -> Result<()> {
+pub(super) fn wait_healthy(cluster: &Cluster, node: &Node) -> Result<()> {
     wait_rows(cluster, node, FINDINGS, str::is_empty)
 }
 
@@ -258,7 +263,19 @@ fn findings(stage: &Stage) -> Result<()> {
     let reason = "SELECT eligible, reason FROM ha.explain_failover() WHERE node_name = 'n3'";
     wait_rows(&cluster, one, reason, |seen| {
         seen.starts_with("t |") && seen.contains("hot_standby_feedback (off)")
-    })
+    })?;
+
+    // A forced promotion beside a working primary would lose commits.
+    three.stop(Stop::Fast)?;
+    let advice = "n2: no majority would be left without the primary: bring back or replace \"n3\"";
+    wait_finding(&cluster, one, advice)?;
+    let everything = "SELECT found, hint FROM ha.doctor() WHERE NOT ok \
+                      UNION ALL SELECT reason, NULL FROM ha.explain_failover()";
+    for node in [one, two] {
+        let seen = sql::show(&node.rows(database, everything)?);
+        ensure!(!seen.contains("force"), "{} says:\n{seen}", node.name);
+    }
+    Ok(())
 }
 
 /// A DSN of `length` bytes that leads to the node.
