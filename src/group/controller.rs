@@ -105,6 +105,7 @@ struct Controller {
     /// Failover messages queued for each peer.
     outbox: BTreeMap<NodeId, VecDeque<Vec<u8>>>,
     peer_status: BTreeMap<NodeId, ReceivedStatus>,
+    names: applied_events::MemberNames,
     last_request: BTreeMap<NodeId, Instant>,
     resolver: DnsResolver,
     requests: Requests,
@@ -171,6 +172,7 @@ impl Controller {
             peers: BTreeMap::new(),
             outbox: BTreeMap::new(),
             peer_status: BTreeMap::new(),
+            names: applied_events::MemberNames::default(),
             last_request: BTreeMap::new(),
             resolver: DnsResolver::default(),
             requests: Requests::default(),
@@ -461,6 +463,7 @@ impl Controller {
     fn members_changed(&mut self) {
         let Some(local) = &self.local else { return };
         let Some(state) = local.state() else { return };
+        self.names.update(state);
         let me = local.me.node;
         let wanted: BTreeMap<NodeId, (MemberId, String)> = state
             .members
@@ -527,7 +530,7 @@ impl Controller {
         let applied = local.core.take_applied();
         if !applied.is_empty() {
             for decided in &applied {
-                applied_events::record_event(decided);
+                applied_events::record_event(decided, &mut self.names);
             }
             self.fast_poll_until = Instant::now() + FAST_POLL_DURATION;
             // A removed member sees a group without itself.

@@ -1,12 +1,33 @@
 //! Events for the commands that the group has applied.
 
+use std::collections::BTreeMap;
+
 use pg_ha_consensus::Applied;
-use pg_ha_model::group::{Command, RestartPlan, StepState};
+use pg_ha_model::NodeId;
+use pg_ha_model::group::{Command, GroupState, RestartPlan, StepState};
 
 use crate::node::events::{self, Severity};
 
+/// The members' names, for messages. A name outlasts its member's removal, which is reported too.
+#[derive(Default)]
+pub(super) struct MemberNames(BTreeMap<NodeId, String>);
+
+impl MemberNames {
+    pub(super) fn update(&mut self, state: &GroupState) {
+        let members = state.members.iter();
+        self.0
+            .extend(members.map(|(node, member)| (*node, member.name.clone())));
+    }
+
+    /// The name in quotes; the id of a member that this controller has never seen.
+    pub(super) fn of(&self, node: NodeId) -> String {
+        let name = self.0.get(&node);
+        name.map_or_else(|| format!("with id {node}"), |name| format!("\"{name}\""))
+    }
+}
+
 /// Records the applied commands that matter to operators in `ha.events`.
-pub(super) fn record_event(decided: &Applied) {
+pub(super) fn record_event(decided: &Applied, names: &mut MemberNames) {
     let Applied::Command {
         command,
         rejected: None,
@@ -22,7 +43,11 @@ pub(super) fn record_event(decided: &Applied) {
         ),
         Command::Choose { epoch, node, .. } => (
             "primary_chosen",
-            format!("node {node} was chosen as primary of epoch {}", epoch.number),
+            format!(
+                "node {} was chosen as primary of epoch {}",
+                names.of(*node),
+                epoch.number
+            ),
         ),
         Command::Confirm {
             epoch,
@@ -32,16 +57,29 @@ pub(super) fn record_event(decided: &Applied) {
         } => (
             "primary_confirmed",
             format!(
-                "node {node} is primary of epoch {} on timeline {timeline}",
+                "node {} is primary of epoch {} on timeline {timeline}",
+                names.of(*node),
                 epoch.number
             ),
         ),
-        Command::AddLearner(member) => ("member_added", format!("member \"{}\" was added", member.name)),
-        Command::PromoteLearner(id) => ("member_votes", format!("node {} is now a voter", id.node)),
-        Command::RemoveMember(id) => ("member_removed", format!("node {} was removed", id.node)),
+        Command::AddLearner(member) => {
+            names.0.insert(member.id.node, member.name.clone());
+            ("member_added", format!("member \"{}\" was added", member.name))
+        }
+        Command::PromoteLearner(id) => (
+            "member_votes",
+            format!("node {} is now a voter", names.of(id.node)),
+        ),
+        Command::RemoveMember(id) => (
+            "member_removed",
+            format!("node {} was removed", names.of(id.node)),
+        ),
         Command::RenewMember(id) => (
             "member_renewed",
-            format!("node {} has lost its state and rejoins as a learner", id.node),
+            format!(
+                "node {} has lost its state and rejoins as a learner",
+                names.of(id.node)
+            ),
         ),
         Command::FinishSync { rule, .. } => (
             "sync_changed",
@@ -56,7 +94,7 @@ pub(super) fn record_event(decided: &Applied) {
             format!(
                 "switchover is scheduled for {}{}",
                 crate::pg::time_text(at.0),
-                target.map_or_else(String::new, |node| format!(", to node {node}"))
+                target.map_or_else(String::new, |node| format!(", to node {}", names.of(node)))
             ),
         ),
         Command::SetSchedule(None) => (
@@ -69,7 +107,7 @@ pub(super) fn record_event(decided: &Applied) {
                 "starting switchover {}",
                 target.map_or_else(
                     || "to another member".to_owned(),
-                    |node| format!("to node {node}")
+                    |node| format!("to node {}", names.of(node))
                 )
             ),
         ),
@@ -84,19 +122,19 @@ pub(super) fn record_event(decided: &Applied) {
             value: Some(plan),
             ..
         } if key == RestartPlan::KEY => {
-            return record_restart_failure(plan);
+            return record_restart_failure(plan, names);
         }
         _ => return,
     };
     events::record(kind, Severity::Info, &message, serde_json::json!({}));
 }
 
-fn record_restart_failure(plan: &str) {
+fn record_restart_failure(plan: &str, names: &MemberNames) {
     let steps = RestartPlan::parse(plan)
         .map(|plan| plan.steps)
         .unwrap_or_default();
     if let Some(step) = steps.iter().find(|step| step.state == StepState::Failed) {
-        let message = format!("could not restart node {}: {}", step.node, step.detail);
+        let message = format!("could not restart node {}: {}", names.of(step.node), step.detail);
         events::record("restart_failed", Severity::Error, &message, serde_json::json!({}));
     }
 }

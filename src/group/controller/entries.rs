@@ -104,7 +104,8 @@ impl Controller {
         let status = &self.peer_status.get(&node)?.member_status;
         (in_use && !status.keeps_entries).then(|| {
             format!(
-                "node {node} runs pg_ha {}, which cannot read this group's state; upgrade that member",
+                "node {} runs pg_ha {}, which cannot read this group's state; upgrade that member",
+                self.names.of(node),
                 status.extension_version
             )
         })

@@ -205,7 +205,7 @@ impl Controller {
         let unknown = || {
             Report::new(
                 PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT,
-                format!("cannot follow node {node}"),
+                format!("cannot follow node {}", self.names.of(node)),
             )
             .detail("Its connection string is unknown or invalid.")
         };

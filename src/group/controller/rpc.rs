@@ -94,7 +94,7 @@ impl Controller {
         if consensus.is_none() {
             self.log_once(format!(
                 "node {} cannot catch up: the group's state is too large for pg_ha 0.1.0; upgrade that member",
-                to.node
+                self.names.of(to.node)
             ));
         }
         let mut consensus = consensus.unwrap_or_default();
@@ -263,7 +263,10 @@ impl Controller {
                 verdict,
                 ..
             }) => {
-                self.log_once(format!("node {} rejected a request: {why}", id.node));
+                self.log_once(format!(
+                    "node {} rejected a request: {why}",
+                    self.names.of(id.node)
+                ));
                 if let Some(peer) = self.peers.get_mut(&id.node) {
                     peer.last_error = Some(why.clone());
                 }
@@ -281,11 +284,12 @@ impl Controller {
             }
             Ok(packet) => self.log_once(format!(
                 "the DSN of node {} leads to \"{}\"",
-                id.node, packet.from_name
+                self.names.of(id.node),
+                packet.from_name
             )),
             Err(error) => self.log_once(format!(
                 "could not decode the response of node {}: {error}",
-                id.node
+                self.names.of(id.node)
             )),
         }
     }

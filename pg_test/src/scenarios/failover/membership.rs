@@ -125,7 +125,7 @@ fn witness(stage: &Stage) -> Result<()> {
     third.exec("postgres", "CREATE EXTENSION pg_ha")?;
     primary.exec(database, &create)?;
     wait_witness(&cluster, "running")?;
-    wait_event(primary, database, "node 3 is now a voter")?;
+    wait_event(primary, database, "node \"w\" is now a voter")?;
 
     // It is there, and the primary goes.
     let writer = Writer::start(&cluster);

@@ -49,8 +49,7 @@ fn regions(stage: &Stage) -> Result<()> {
     ensure!(answer.contains("\"n1\""), "the answer was {answer}");
     let shown = next.text(database, "SHOW transaction_read_only")?;
     ensure!(shown == "off", "the change did not wait for its time");
-    let reported =
-        "SELECT count(*) FROM ha.events WHERE kind = 'switchover_scheduled' AND message LIKE '%, to node 1'";
+    let reported = "SELECT count(*) FROM ha.events WHERE kind = 'switchover_scheduled' AND message LIKE '%, to node \"n1\"'";
     ensure!(
         next.number(database, reported)? == 1,
         "ha.events does not report the scheduled switchover"

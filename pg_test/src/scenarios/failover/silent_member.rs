@@ -53,7 +53,7 @@ fn wait_whole(cluster: &Cluster) -> Result<()> {
         )?);
         let votes = cluster.node(1)?.number(
             &cluster.database,
-            "SELECT count(*) FROM ha.events WHERE message LIKE 'node 3 is now a voter%'",
+            "SELECT count(*) FROM ha.events WHERE message LIKE 'node \"w\" is now a voter%'",
         )?;
         // As the server itself sees it.
         let waits = cluster.node(1)?.number(

@@ -39,11 +39,11 @@ pub(super) fn render(snapshot: &Snapshot, samples: &[Sample], router: Option<&St
          <script src=\"ui/refresh.js\" defer></script></head><body>\
          <p id=\"offline\" role=\"alert\" hidden>This node does not respond. The page shows its last state.</p>\
          <main><header><span class=\"brand\">pg_ha</span><h1>{}</h1>{}\
-         <span class=\"seen\">seen from {} at {} UTC</span></header>{}{}</main></body></html>",
+         <span class=\"seen\">member of group {}, at {} UTC</span></header>{}{}</main></body></html>",
         name,
-        group,
+        name,
         pill(tone, &verdict),
-        name,
+        group,
         time.get(11..19).unwrap_or_default(),
         summary(snapshot, router),
         content,
@@ -101,6 +101,16 @@ mod tests {
 
     use super::super::observed::tests::{NASTY, snapshot};
     use super::*;
+
+    #[test]
+    fn the_page_is_titled_with_its_node() {
+        let page = render(&snapshot(2), &[], None);
+        assert!(
+            page.contains("<title>n2 ·") && page.contains("<h1>n2</h1>"),
+            "{page}"
+        );
+        assert!(page.contains("member of group g,"), "{page}");
+    }
 
     #[test]
     fn no_text_becomes_markup() {
