@@ -10,6 +10,7 @@
 
 mod error;
 mod provider;
+mod slot_takeover;
 
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 use std::time::{Duration, Instant};
@@ -169,6 +170,7 @@ fn stream(
     let local = shmem::local_node().ok_or_else(|| StreamEnd::Catalog(not_a_node()))?;
     let start = subscription.start_after(origin.durable_progress());
     let mut connection = provider::connect(shared, subscription, start)?;
+    slot_takeover::release_slot(&mut connection, &subscription.slot_name);
     let options = PluginOptions {
         proto_min: PROTOCOL_MIN,
         proto_max: PROTOCOL_MAX,
