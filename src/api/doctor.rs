@@ -11,6 +11,7 @@ pub(crate) mod group;
 mod join;
 mod large_objects;
 mod member;
+mod other_groups;
 mod rejoin;
 mod replication;
 mod router;
@@ -55,6 +56,7 @@ enum Scope {
 pub(crate) fn doctor() -> SqlResult<Vec<Check>> {
     let mut checks = checks(Scope::Group)?;
     checks.extend(group::checks(&checks));
+    other_groups::merge_findings(&mut checks)?;
     Ok(checks)
 }
 
@@ -121,7 +123,7 @@ fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
                 checks.push(member::same_capacity(peer));
             }
         } else if peer.has_data() && scope >= Scope::Connections {
-            checks.extend(peer_checks(peer));
+            checks.extend(peer_checks(peer, &known));
         }
     }
     if shmem::is_group_of_several() {
@@ -269,8 +271,8 @@ fn own_dsn(local: &Node) -> Check {
     }
 }
 
-fn peer_checks(node: &Node) -> Vec<Check> {
-    let name = |what: &str| format!("node {}: {what}", node.node_name);
+fn peer_checks(node: &Node, known: &[Node]) -> Vec<Check> {
+    let name = |what: &str| other_groups::check_name(node, what);
     let mut checks = Vec::new();
     let mut peer = match Peer::connect(&node.dsn, Purpose::Sql, InterruptMode::Interruptible) {
         Ok(peer) => peer,
@@ -320,6 +322,7 @@ fn peer_checks(node: &Node) -> Vec<Check> {
                 format!("{PROTOCOL_MIN} to {PROTOCOL_MAX}"),
                 "Upgrade the older node. Versions one release apart are compatible.",
             ));
+            checks.extend(other_groups::duplicates(&answer, known));
         }
     }
     checks.push(rules::check_against(
@@ -358,7 +361,7 @@ fn clock(peer: &mut Peer, name: String) -> Option<Check> {
 
 /// Checks that a subscription's slot exists on the provider.
 fn slot_check(subscription: &Subscription) -> Check {
-    let slot = format!("subscription {}: slot", subscription.name);
+    let slot = replication::check_name(&subscription.name, "slot");
     let wanted = format!("slot \"{}\" on the provider", subscription.slot_name);
     match Peer::connect(
         &subscription.provider_dsn,

@@ -1,6 +1,7 @@
 //! SQL functions for the local group: members, settings and changes of primary. The backend sends a request to the
 //! controller and waits for the response.
 
+pub(super) mod member_id;
 pub(crate) mod parameters;
 pub(crate) mod restart;
 pub(crate) mod witness;
@@ -66,14 +67,30 @@ pub(crate) fn standby_create(new: NewStandby) -> SqlResult<i32> {
     parse_dsn(&dsn)?;
     reject_in_recovery("create a standby")?;
     let local = require_local_node()?;
+    let region = arguments::region(new.region)?;
+    let elsewhere = member_id::ask_other_groups(&local)?;
     catalog::lock()?;
+    // The node that created the group returns with its id and uid, which the group's changes and backups carry.
+    let is_founder = |node: &Node| node.kind == "former" && node.group_name == local.group_name;
+    if let Some(founder) = catalog::by_name(&name)?.filter(is_founder) {
+        let node = Node {
+            kind: "data".to_owned(),
+            dsn,
+            region,
+            priority: priority as i32,
+            options: json!({}),
+            ..founder
+        };
+        catalog::update_settings(&node)?;
+        return register(&local, &node, "standby");
+    }
     let node = Node {
-        node_id: super::node::choose_id(&name, None)?,
+        node_id: member_id::choose(&name, &elsewhere)?,
         node_name: name,
         group_name: local.group_name.clone(),
         kind: "standby".to_owned(),
         dsn,
-        region: arguments::region(new.region)?,
+        region,
         priority: priority as i32,
         options: json!({}),
         info: None,
@@ -81,7 +98,8 @@ pub(crate) fn standby_create(new: NewStandby) -> SqlResult<i32> {
         node_uid: spi::new_uid()?,
         system_identifier: server::system_identifier().to_string(),
     };
-    register(&local, &node)
+    catalog::insert(&node)?;
+    register(&local, &node, "standby")
 }
 
 /// Registers a witness of the local group. Its server must be running.
@@ -98,9 +116,10 @@ pub(crate) fn witness_create(
     let local = require_local_node()?;
     // Before the lock: this waits for another server.
     let system_identifier = witness::validate_server(&name, &dsn)?;
+    let elsewhere = member_id::ask_other_groups(&local)?;
     catalog::lock()?;
     let node = Node {
-        node_id: super::node::choose_id(&name, None)?,
+        node_id: member_id::choose(&name, &elsewhere)?,
         node_name: name,
         group_name: local.group_name.clone(),
         kind: "witness".to_owned(),
@@ -113,12 +132,12 @@ pub(crate) fn witness_create(
         node_uid: spi::new_uid()?,
         system_identifier,
     };
-    register(&local, &node)
+    catalog::insert(&node)?;
+    register(&local, &node, "witness")
 }
 
-/// Adds a node to the catalog and to the local group.
-fn register(local: &Node, node: &Node) -> SqlResult<i32> {
-    catalog::insert(node)?;
+/// Adds a node of the catalog to the local group.
+fn register(local: &Node, node: &Node, kind: &'static str) -> SqlResult<i32> {
     let id = node.node_id.unsigned_abs();
     // A group of one is bootstrapped without these, because no other member had to reach it.
     set(local.node_id, "dsn", local.dsn.clone())?;
@@ -146,7 +165,7 @@ fn register(local: &Node, node: &Node) -> SqlResult<i32> {
             report.log();
         }
     });
-    let (kind, name) = (node.kind.clone(), node.node_name.clone());
+    let name = node.node_name.clone();
     xact::after_commit(move || {
         events::record(
             &format!("{kind}_created"),

@@ -197,9 +197,8 @@ fn require_no_node() -> SqlResult<()> {
     }
 }
 
-/// The requested id, or a free one. Fails if the name or the id is in use.
-pub(super) fn choose_id(name: &str, wanted: Option<i32>) -> SqlResult<i32> {
-    let known = catalog::all()?;
+/// Fails if no node can be added, or the name is in use.
+pub(super) fn require_room_and_name(known: &[Node], name: &str) -> SqlResult<()> {
     if known.len() >= usize::try_from(guc::max_nodes()).unwrap_or_default() {
         return Err(
             Report::new(Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED, "too many nodes")
@@ -211,22 +210,33 @@ pub(super) fn choose_id(name: &str, wanted: Option<i32>) -> SqlResult<i32> {
                 .hint("Raise ha.max_nodes in postgresql.conf and restart the server."),
         );
     }
-    if let Some(node) = known.iter().find(|node| node.node_name == name) {
-        return Err(Report::new(
-            Code::ERRCODE_DUPLICATE_OBJECT,
-            format!("node name \"{name}\" is already in use"),
-        )
-        .detail(format!("It belongs to the node with id {}.", node.node_id))
-        .hint(match node.kind.as_str() {
-            "former" => {
-                "Pass another name. That node created this group, whose changes permanently carry its id."
-            }
-            _ => {
-                "Pass another name. If this server is that node and has lost its state directory, call \
-                 ha.rejoin() instead. If that node is permanently lost, remove it with ha.node_drop()."
-            }
-        }));
-    }
+    let named = known.iter().find(|node| node.node_name == name);
+    named.map_or(Ok(()), |node| Err(name_in_use(node)))
+}
+
+pub(super) fn name_in_use(node: &Node) -> Report {
+    Report::new(
+        Code::ERRCODE_DUPLICATE_OBJECT,
+        format!("node name \"{}\" is already in use", node.node_name),
+    )
+    .detail(format!("It belongs to the node with id {}.", node.node_id))
+    .hint(match node.kind.as_str() {
+        "former" => "Pass another name. That node created a group, and only a standby of that group can take its place.",
+        _ => {
+            "Pass another name. If this server is that node and has lost its state directory, call \
+             ha.rejoin() instead. If that node is permanently lost, remove it with ha.node_drop()."
+        }
+    })
+}
+
+pub(super) fn ids_exhausted() -> Report {
+    Report::new(Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED, "all node ids are in use")
+}
+
+/// The requested id for the first node of a group, or a free one. Fails if the name or the id is in use.
+fn choose_id(name: &str, wanted: Option<i32>) -> SqlResult<i32> {
+    let known = catalog::all()?;
+    require_room_and_name(&known, name)?;
     let taken = |id: i32| known.iter().find(|node| node.node_id == id);
     if let Some(id) = wanted {
         return match taken(id) {
@@ -245,7 +255,7 @@ pub(super) fn choose_id(name: &str, wanted: Option<i32>) -> SqlResult<i32> {
         .into_iter()
         .chain(first..=last)
         .find(|id| taken(*id).is_none())
-        .ok_or_else(|| Report::new(Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED, "all node ids are in use"))
+        .ok_or_else(ids_exhausted)
 }
 
 /// Drops the local node, or removes another node from the catalog.
@@ -414,11 +424,11 @@ fn drop_other(node: &Node) -> SqlResult<bool> {
             .filter(|slot| slot.starts_with(&prefix))
             .collect(),
     )?;
-    let is_member = local_node()?.is_some_and(|local| local.group_name == node.group_name);
-    if is_member {
+    let fellow_member = local_node()?.filter(|local| local.group_name == node.group_name);
+    if fellow_member.is_some() {
         group::remove_member(node)?;
     }
-    if is_member && node.is_origin() {
+    if fellow_member.is_some() && node.is_origin() {
         // The row stays, because the group's changes carry this node's id permanently.
         catalog::update_settings(&Node {
             kind: "former".to_owned(),
@@ -430,6 +440,9 @@ fn drop_other(node: &Node) -> SqlResult<bool> {
                 catalog::delete(other.node_id)?;
             }
         }
+    }
+    if let Some(Err(report)) = fellow_member.as_ref().map(group::member_id::learn_other_groups) {
+        report.log();
     }
     let (id, name) = (node.node_id, name.clone());
     xact::after_commit(move || {

@@ -45,6 +45,36 @@ impl NodeId {
     pub fn suggested_by(name: &str) -> Option<NodeId> {
         trailing_number(name).and_then(|number| NodeId::new(number).ok())
     }
+
+    /// The id for a new member of group `own`, which knows `groups`; each group is given by its origin. None if the
+    /// group's share is used up.
+    ///
+    /// Every id belongs to the group with the highest weight for it (rendezvous hashing). So two groups that know each
+    /// other never choose the same id, whichever further groups each of them knows. Beside other groups the search
+    /// starts at the top, since nodes that join and earlier releases start at the bottom.
+    pub fn for_member(
+        name: &str,
+        own: NodeId,
+        groups: &[NodeId],
+        is_taken: impl Fn(NodeId) -> bool,
+    ) -> Option<NodeId> {
+        let mut all: Vec<NodeId> = (Self::MIN.0..=Self::MAX.0).map(NodeId).collect();
+        if groups.iter().any(|group| *group != own) {
+            all.reverse();
+        }
+        let is_own = |id: NodeId| groups.iter().all(|group| group.weight(id) <= own.weight(id));
+        let mut candidates = NodeId::suggested_by(name).into_iter().chain(all);
+        candidates.find(|id| is_own(*id) && !is_taken(*id))
+    }
+
+    /// This group's weight for an id. SplitMix64's finalizer is a bijection, so no two groups tie. All releases must agree
+    /// on it.
+    fn weight(self, id: NodeId) -> u64 {
+        let mut bits = u64::from(self.0) << 16 | u64::from(id.0);
+        bits = (bits ^ (bits >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+        bits ^ (bits >> 31)
+    }
 }
 
 impl fmt::Display for NodeId {
@@ -120,6 +150,8 @@ pub fn trailing_number(name: &str) -> Option<u32> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
     use proptest::prelude::*;
 
@@ -147,6 +179,31 @@ mod tests {
         assert_eq!(NodeId::suggested_by("eu-3"), NodeId::new(3).ok());
         assert_eq!(NodeId::suggested_by("n0"), None);
         assert_eq!(NodeId::suggested_by("n2024"), None);
+    }
+
+    /// All ids that a group can give to members.
+    fn share(own: u16, groups: &[u16]) -> BTreeSet<NodeId> {
+        let groups: Vec<NodeId> = groups.iter().copied().map(NodeId).collect();
+        let mut taken = BTreeSet::new();
+        while let Some(id) = NodeId::for_member("s2", NodeId(own), &groups, |id| taken.contains(&id)) {
+            taken.insert(id);
+        }
+        taken
+    }
+
+    #[test]
+    fn a_group_on_its_own_follows_the_name() {
+        let choose = |name| NodeId::for_member(name, NodeId(1), &[NodeId(1)], |id| id.0 < 3);
+        assert_eq!(choose("n7"), Some(NodeId(7)));
+        assert_eq!(choose("n2"), Some(NodeId(3)));
+    }
+
+    #[test]
+    fn groups_that_know_each_other_never_choose_the_same_id() {
+        let many: Vec<u16> = (1..=16).collect();
+        assert!(share(1, &[1, 3]).is_disjoint(&share(3, &[1, 3])));
+        assert!(share(1, &[1, 3]).is_disjoint(&share(3, &many)));
+        assert!(many.iter().all(|own| share(*own, &many).len() >= 32));
     }
 
     #[test]

@@ -85,6 +85,10 @@ impl Region {
         }
     }
 
+    pub(crate) fn cluster(&self) -> &Cluster {
+        &self.cluster
+    }
+
     fn database(&self) -> &str {
         &self.cluster.database
     }

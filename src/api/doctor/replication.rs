@@ -1,4 +1,4 @@
-//! Checks of logical replication: subscriptions, the quarantine and replication origins.
+//! Checks of logical replication: subscriptions, the quarantine, parked rows and replication origins.
 
 use pgrx::spi::quote_literal;
 
@@ -9,8 +9,13 @@ use crate::pg::spi;
 /// The checks of a primary. A standby runs no subscriptions, and its catalogs are the primary's.
 pub(super) fn checks() -> SqlResult<Vec<Check>> {
     let mut checks = subscriptions()?;
+    checks.push(parked_rows()?);
     checks.extend(dropped_origins()?);
     Ok(checks)
+}
+
+pub(super) fn check_name(subscription: &str, what: &str) -> String {
+    format!("subscription {subscription}: {what}")
 }
 
 fn subscriptions() -> SqlResult<Vec<Check>> {
@@ -35,7 +40,7 @@ fn status(name: &str, status: &str, error: Option<String>) -> Check {
         _ => false,
     };
     Check::new(
-        format!("subscription {name}: status"),
+        check_name(name, "status"),
         ok,
         error.filter(|_| !ok).map_or_else(|| status.to_owned(), |error| format!("{status}: {error}")),
         "replicating",
@@ -53,13 +58,29 @@ fn status(name: &str, status: &str, error: Option<String>) -> Check {
 
 fn exceptions(name: &str, pending: i64) -> Check {
     Check::new(
-        format!("subscription {name}: exceptions"),
+        check_name(name, "exceptions"),
         pending == 0,
         format!("{pending} pending in quarantine"),
         "no pending exceptions",
         "This node lacks these changes. Find the cause in ha.exceptions and fix it, then run \
          ha.exception_retry(), or discard them with ha.exception_discard().",
     )
+}
+
+fn parked_rows() -> SqlResult<Check> {
+    let tables = spi::read(
+        "SELECT pg_catalog.format('%s in %s', count(*), relation) FROM ha.waiting_rows \
+          GROUP BY relation ORDER BY count(*) DESC, relation::text",
+        &[],
+        |row| row.get(1),
+    )?;
+    Ok(super::schema::none_of(
+        "tables: parked rows",
+        &tables,
+        "no row that is parked outside its table",
+        "Queries do not see these rows, because newer rows hold one of their unique values. Find them in ha.waiting_rows. \
+         A row returns when the newer one is changed or deleted.",
+    ))
 }
 
 /// PostgreSQL reuses the number of a dropped origin, so the name has to match as well.

@@ -51,7 +51,12 @@ fn texts(query: &str) -> SqlResult<Vec<String>> {
 }
 
 /// A check that passes if nothing was found.
-fn none_of(name: impl Into<String>, found: &[String], wanted: &str, hint: impl Into<String>) -> Check {
+pub(super) fn none_of(
+    name: impl Into<String>,
+    found: &[String],
+    wanted: &str,
+    hint: impl Into<String>,
+) -> Check {
     let listed = match found.split_at_checked(SHOWN) {
         _ if found.is_empty() => "none".to_owned(),
         Some((first, rest)) if !rest.is_empty() => format!("{}; and {} more", first.join("; "), rest.len()),

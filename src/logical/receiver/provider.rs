@@ -18,7 +18,6 @@ use crate::logical::catalog::worker_config::{self, PlannedSubscription};
 use crate::logical::catalog::{join_state, subscription_tables, subscriptions};
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
-use crate::node::identity;
 use crate::node::peer::find_primary::{self, FindPrimaryError};
 use crate::node::peer::handshake::{self, Response};
 use crate::pg::bgworker::read;
@@ -42,18 +41,31 @@ pub(super) fn connect(
     start: u64,
 ) -> Result<Connection, StreamEnd> {
     let members = read(|| members(subscription)).map_err(StreamEnd::Catalog)?;
-    let (dsn, response) = match members.len() {
+    let (mut dsn, response) = match members.len() {
         0 | 1 => (subscription.dsn.clone(), None),
         _ => find(subscription, &members).map(|(dsn, answer)| (dsn, Some(answer)))?,
     };
     // As native logical replication does: it is what synchronous_standby_names knows the subscription by, unless the
     // connection string says otherwise.
-    let mut connection = Connection::open(&dsn, &subscription.name)
-        .map_err(|error| StreamEnd::Unreachable(mask_secrets(&dsn, &error)))?;
-    let answer = match response {
+    let open = |dsn: &str| {
+        Connection::open(dsn, &subscription.name)
+            .map_err(|error| StreamEnd::Unreachable(mask_secrets(dsn, &error)))
+    };
+    let mut connection = open(&dsn)?;
+    let mut answer = match response {
         Some(answer) => answer,
         None => identify(&dsn, &mut connection)?,
     };
+    // The only member that is known here may know others, one of which has taken over.
+    if answer
+        .standing
+        .as_ref()
+        .is_some_and(|standing| !standing.accepts_writes)
+        && answer.members().len() > 1
+    {
+        (dsn, answer) = find(subscription, &members)?;
+        connection = open(&dsn)?;
+    }
     refuse_if_parted(&answer)?;
     check(subscription, &answer, start)?;
     if read(|| record_provider(subscription, &dsn, &answer)).map_err(StreamEnd::Catalog)? {
@@ -61,9 +73,12 @@ pub(super) fn connect(
         shmem::catalog_changed();
     }
     if let Some(node) = &answer.node {
-        shared
-            .provider_node
-            .store(node.node_id.unsigned_abs(), Ordering::Relaxed);
+        let known = read(catalog::all).map_err(StreamEnd::Catalog)?;
+        let id = match handshake::rival(&known, node) {
+            Some(_) => subscription.provider_node,
+            None => node.node_id,
+        };
+        shared.provider_node.store(id.unsigned_abs(), Ordering::Relaxed);
     }
     if let Some(threshold) = guc::early_apply_threshold().filter(|_| subscription.allows_early_apply()) {
         stream_from(&dsn, &mut connection, threshold)?;
@@ -198,20 +213,8 @@ fn record_provider(subscription: &PlannedSubscription, dsn: &str, answer: &Respo
     let (Some(node), Some(standing)) = (&answer.node, &answer.standing) else {
         return Ok(false);
     };
-    let identity = identity::on_disk()?;
-    let known = catalog::all()?;
-    let local = catalog::local(identity.as_ref())?;
-    let theirs = format!("node \"{}\"", node.node_name);
-    let news = handshake::plan(&known, &answer.nodes, Some(&node.node_uid), &theirs);
-    let merged = match (news, &local) {
-        (Ok(plan), Some(local)) if !plan.is_empty() => {
-            handshake::merge(&answer.nodes, Some(&node.node_uid), local, &theirs).map(drop)
-        }
-        (Ok(_), _) => Ok(()),
-        (Err(report), _) => Err(report),
-    };
-    if let Err(report) = merged {
-        // Two groups may have given one number to new standbys: that must not end the stream.
+    if let Err(report) = handshake::merge_group(&answer.nodes, Some(node)) {
+        // The stream does not depend on it.
         report.log();
     }
     let present = subscriptions::CurrentProvider {

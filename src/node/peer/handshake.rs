@@ -110,6 +110,13 @@ impl Response {
         let origin = self.origin?;
         self.nodes.iter().find(|node| node.node_id == origin)
     }
+
+    /// The members of the responding node's group.
+    pub(crate) fn members(&self) -> Vec<Node> {
+        let group = self.node.as_ref().map(|node| &node.group_name);
+        let members = self.nodes.iter().filter(|node| Some(&node.group_name) == group);
+        members.cloned().collect()
+    }
 }
 
 /// Calls the function on a peer.
@@ -320,15 +327,33 @@ pub(crate) fn parted_error(group: &str) -> Report {
 /// Merges the content of a [`MEMBERS_MESSAGE`]. In a transaction.
 pub(crate) fn merge_members_message(content: &[u8]) -> SqlResult<()> {
     let members: Vec<Node> = serde_json::from_slice(content).map_err(|error| invalid("message", &error))?;
-    let local = catalog::local(identity::on_disk()?.as_ref())?;
-    let (Some(first), Some(local)) = (members.first(), local) else {
+    merge_group(&members, members.first())
+}
+
+/// Merges what a group of the cluster knows; `from` is one of its members. A standby or witness whose id or name is taken
+/// is left out, so that the others are still learned. `ha.doctor()` reports it. In a transaction.
+pub(crate) fn merge_group(incoming: &[Node], from: Option<&Node>) -> SqlResult<()> {
+    let (Some(from), Some(local)) = (from, catalog::local(identity::current()?.as_ref())?) else {
         return Ok(());
     };
-    let theirs = format!("group \"{}\"", first.group_name);
-    if plan(&catalog::all()?, &members, Some(&first.node_uid), &theirs)?.is_empty() {
+    let known = catalog::all()?;
+    let is_usable = |node: &&Node| node.is_origin() || rival(&known, node).is_none();
+    let usable: Vec<Node> = incoming.iter().filter(is_usable).cloned().collect();
+    let sender = usable.iter().find(|node| node.group_name == from.group_name);
+    let sender = sender.map(|node| node.node_uid.as_str());
+    let theirs = format!("group \"{}\"", from.group_name);
+    if plan(&known, &usable, sender, &theirs)?.is_empty() {
         return Ok(());
     }
-    merge(&members, Some(&first.node_uid), &local, &theirs).map(drop)
+    merge(&usable, sender, &local, &theirs).map(drop)
+}
+
+/// The known node of another group that has this node's id or name.
+pub(crate) fn rival<'k>(known: &'k [Node], node: &Node) -> Option<&'k Node> {
+    known.iter().find(|other| {
+        other.group_name != node.group_name
+            && (other.node_id == node.node_id || other.node_name == node.node_name)
+    })
 }
 
 fn announce(node: &Node) {

@@ -12,6 +12,7 @@ pub(crate) mod least_privilege;
 pub(crate) mod membership;
 pub(crate) mod no_false_failover;
 pub(crate) mod operator_actions;
+pub(crate) mod other_region;
 pub(crate) mod own_files;
 pub(crate) mod pair;
 pub(crate) mod parameters;
@@ -38,6 +39,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     single_member::SCENARIOS,
     slot_sync::SCENARIOS,
     regions::SCENARIOS,
+    other_region::SCENARIOS,
     fence::SCENARIOS,
     copies::SCENARIOS,
     edited_settings::SCENARIOS,
