@@ -7,7 +7,7 @@ use clap::{ArgAction, CommandFactory, Parser, Subcommand};
 use crate::error::{Context, Result};
 use crate::hba::Network;
 use crate::session::Target;
-use crate::{backup, compare, restore, setup, status, upgrade};
+use crate::{backup, compare, part, restore, setup, status, upgrade};
 
 const EXAMPLES: &str = "Examples:
   pg_ha init    -D data --name n1 --host db1.example.com --dbname shop
@@ -103,7 +103,7 @@ pub(crate) enum ClientCommand {
         #[command(flatten)]
         target: Target,
     },
-    /// Change the primary without losing anything
+    /// Change the primary without losing a commit; unlogged tables are emptied
     Switchover {
         /// The new primary [default: the best standby]
         node: Option<String>,
@@ -149,14 +149,8 @@ pub(crate) enum ClientCommand {
     },
     /// Remove a standby or witness, or a primary with its whole group
     Part {
-        /// The node
-        node: String,
-        /// The node's group is gone for good; this can lose its last changes
-        #[arg(long)]
-        force: bool,
-        /// Do not ask for confirmation
-        #[arg(short, long)]
-        yes: bool,
+        #[command(flatten)]
+        options: part::Options,
         #[command(flatten)]
         target: Target,
     },

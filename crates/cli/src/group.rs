@@ -2,15 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use crate::connection::{Connection, Parameter};
+use crate::connection::Parameter;
 use crate::error::{Cause, Error, Result};
 use crate::output::{self, Progress};
-use crate::session::{POLL_INTERVAL, Session};
+use crate::session::Session;
 
 /// How long a new primary may take to appear after the connection to the old one broke.
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long the group may take to stop waiting for a member's confirmations.
-const SYNC_SET_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn history(session: &Session, json: bool) -> Result<()> {
     let sql = "SELECT epoch, node_name, timeline, start_lsn, started_at::timestamptz(0)::text, reason, generation \
@@ -148,82 +146,4 @@ fn run_plan(mut session: Session, sql: &str, node: Option<&str>) -> Result<()> {
         }
         Ok(Some(()))
     })
-}
-
-/// Removes a standby or witness from its group, or a primary's whole group from the cluster.
-pub(crate) fn part(session: Session, name: &str, force: bool, yes: bool) -> Result<()> {
-    let node = session.node(name)?.clone();
-    let alone = session
-        .nodes
-        .iter()
-        .filter(|other| other.group == node.group)
-        .count()
-        == 1;
-    // Only the node's own group knows for sure who its primary is.
-    let whole_group = alone || (force && node.group != session.group);
-    let session = if whole_group {
-        session
-    } else {
-        session.into_group(&node.group)?
-    }
-    .into_primary()?;
-    if !whole_group && session.name != name {
-        output::confirm(
-            &format!("Node \"{name}\" will be removed from group \"{}\".", node.group),
-            yes,
-        )?;
-        drop_member(&session.connection, name)?;
-        say!("Node \"{name}\" was removed. Stop its server; its files are still there.");
-        return Ok(());
-    }
-    if session.nodes.iter().all(|other| other.group == node.group) {
-        return Err(Error::new(format!(
-            "cannot remove \"{name}\": it is the primary of the only group"
-        ))
-        .hint("To remove this member alone, run \"pg_ha switchover\" first."));
-    }
-    let lost = match force {
-        true => "Its changes that no other group has received are lost, and it can never return.",
-        false => "It will take no more writes.",
-    };
-    output::confirm(
-        &format!(
-            "The whole group \"{}\" will leave the cluster. {lost}",
-            node.group
-        ),
-        yes,
-    )?;
-    let sql = "SELECT ha.node_part($1, $2)";
-    session
-        .connection
-        .cancelable(|connection| connection.execute(sql, &[&node.group, &force.to_string()]))?;
-    say!(
-        "Group \"{}\" has left the cluster. Its files are still there.",
-        node.group
-    );
-    Ok(())
-}
-
-fn drop_member(primary: &Connection, name: &str) -> Result<()> {
-    // A member cannot be dropped while commits wait for it.
-    primary.execute("SELECT ha.node_set($1, 'nosync', 'on')", &[&name])?;
-    let deadline = Instant::now() + SYNC_SET_TIMEOUT;
-    loop {
-        match primary.execute("SELECT ha.node_drop($1)", &[&name]) {
-            Err(error)
-                if error
-                    .detail
-                    .as_ref()
-                    .is_some_and(|detail| detail.contains("sync set")) =>
-            {
-                if Instant::now() > deadline {
-                    return Err(error.hint(
-                        "Check sync_count and sync_strict in ha.config. The member's option nosync stays on.",
-                    ));
-                }
-                std::thread::sleep(POLL_INTERVAL);
-            }
-            result => return result,
-        }
-    }
 }

@@ -15,6 +15,7 @@ mod group;
 mod hba;
 mod host;
 mod interrupt;
+mod part;
 mod password;
 mod programs;
 mod restore;
@@ -109,7 +110,7 @@ fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
         ClientCommand::Resume(_) => group::set_paused(&session()?, false)?,
         ClientCommand::Restart { node, .. } => group::restart(session()?, node.as_deref())?,
         ClientCommand::Reinit { node, yes, .. } => group::reinit(session()?, node, *yes)?,
-        ClientCommand::Part { node, force, yes, .. } => group::part(session()?, node, *force, *yes)?,
+        ClientCommand::Part { options, .. } => part::run(session()?, options)?,
         ClientCommand::Allow { networks, .. } => hba::allow_everywhere(&session()?, networks)?,
         ClientCommand::Diff { options, .. } => return compare::diff(session()?, options),
         ClientCommand::Repair { options, .. } => return compare::repair(session()?, options),

@@ -195,9 +195,14 @@ impl Session {
 
     /// A session with the first member of `group` that answers, unless this one is in it.
     pub(crate) fn into_group(self, group: &str) -> Result<Session> {
-        if self.group == group {
-            return Ok(self);
+        match self.group == group {
+            true => Ok(self),
+            false => self.move_to_group(group),
         }
+    }
+
+    /// A new session with the first member of `group` that answers.
+    pub(crate) fn move_to_group(&self, group: &str) -> Result<Session> {
         let mut failure = Error::new(format!("group \"{group}\" has no member"));
         for node in self
             .nodes

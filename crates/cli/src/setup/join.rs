@@ -110,7 +110,7 @@ fn create_server<'a>(
     let major =
         (common.bindir.is_none() && debian::Cluster::major_in(&found.path).is_none()).then_some(source.major);
     let local = Local::plan(common, found, &source.database, Some(source), major, inherited)?;
-    let registered = source.check_newcomer(&local)?;
+    let registered = source.check_newcomer(&local, false)?;
     let networks = source.admit(&local)?;
     let fill = |staging: &Path| {
         local.initdb(staging)?;

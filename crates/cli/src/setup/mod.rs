@@ -35,7 +35,7 @@ pub(crate) struct ServerOptions {
     #[arg(short, long, value_parser = clap::value_parser!(u16).range(1..))]
     port: Option<u16>,
     /// Region of the new node
-    #[arg(long)]
+    #[arg(long, value_parser = parse_region)]
     region: Option<String>,
     /// Admit members and clients from this network; can be repeated [default for init: the subnet of --host]
     #[arg(long, value_name = "NETWORK", value_parser = Network::parse)]
@@ -77,6 +77,13 @@ impl ServerOptions {
 fn parse_node_name(name: &str) -> std::result::Result<String, String> {
     pg_ha_model::validate_node_name(name).map_err(|error| error.to_string())?;
     Ok(name.to_owned())
+}
+
+fn parse_region(region: &str) -> std::result::Result<String, String> {
+    match region.len() {
+        ..=256 => Ok(region.to_owned()),
+        _ => Err("expected at most 256 bytes".to_owned()),
+    }
 }
 
 /// The name of a database or role. pg_hba.conf would take a leading slash for a regular expression.

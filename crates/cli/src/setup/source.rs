@@ -98,8 +98,9 @@ impl Source {
         Ok(self.link.with_address_of(&address).to_conninfo())
     }
 
-    /// Checks the new server's name and address. Returns whether an earlier run has registered it.
-    pub(super) fn check_newcomer(&self, local: &Local<'_>) -> Result<bool> {
+    /// Checks the new server's name and address, before anything is copied. Returns whether an earlier run has registered
+    /// it.
+    pub(super) fn check_newcomer(&self, local: &Local<'_>, is_standby: bool) -> Result<bool> {
         if host::is_loopback(&local.host) != host::is_loopback(self.node.host()) {
             return Err(
                 Error::new("loopback and other addresses cannot be mixed in one cluster")
@@ -115,14 +116,42 @@ impl Source {
         let name = &local.options.name;
         let mut nodes = self.session.nodes.iter();
         match nodes.find(|node| node.name == *name || node.address() == local.address()) {
-            None => Ok(false),
+            None => self.check_catalog(name, is_standby).map(|()| false),
             Some(node) if node.name == *name && node.address() == local.address() => Ok(true),
             Some(node) => Err(Error::new(format!(
                 "the cluster has a node \"{}\" at {}",
                 node.name,
                 node.address()
             ))
-            .hint("Choose another --name and address, or remove that node with \"pg_ha part\".")),
+            .hint(format!(
+                "Choose another --name and address. If that server is lost, run \"pg_ha part {}\" and then this \
+                 command again.",
+                output::shell_word(&node.name)
+            ))),
+        }
+    }
+
+    /// Checks that there is room for another node, and that the name does not belong to a group. A standby may take the
+    /// place of the removed node that created its group.
+    fn check_catalog(&self, name: &str, is_standby: bool) -> Result<()> {
+        let sql = "SELECT group_name FROM ha.nodes WHERE node_name = $1";
+        match self.connection().value(sql, &[&name])? {
+            Some(group) if is_standby && group == self.session.group => return Ok(()),
+            Some(group) => {
+                return Err(Error::new(format!("node name \"{name}\" is already in use"))
+                    .detail(format!("A node of that name created group \"{group}\"."))
+                    .hint("Choose another --name. Only a standby of that group can have this one."));
+            }
+            None => {}
+        }
+        let sql = "SELECT count(*) FROM ha.nodes HAVING count(*) >= current_setting('ha.max_nodes')::integer";
+        match self.connection().value(sql, &[])? {
+            None => Ok(()),
+            Some(count) => Err(Error::new("too many nodes")
+                .detail(format!(
+                    "The cluster has {count}, and ha.max_nodes allows no more."
+                ))
+                .hint("Raise ha.max_nodes on all members and restart them.")),
         }
     }
 

@@ -45,7 +45,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         Some(source.major),
         inherited,
     )?;
-    let registered = source.check_newcomer(&local)?;
+    let registered = source.check_newcomer(&local, true)?;
     let networks = source.admit(&local)?;
     local.prepare(
         &format!("take a base backup of \"{}\"", source.node.name),

@@ -141,7 +141,7 @@ fn finish(session: &Session, old: &Group, new: &Group, options: &Options) -> Res
     if !old.has_moved_to(new) {
         return Err(
             Error::new(format!("group {} still serves its clients", old.label())).hint(format!(
-                "Move them with \"pg_ha upgrade\" first. To give the upgrade up, run \"pg_ha part {}\".",
+                "Move them with \"pg_ha upgrade\" first. To give the upgrade up, run \"pg_ha part --group {}\".",
                 new.name
             )),
         );
@@ -242,7 +242,7 @@ fn report_moved(from: &Group, to: &Group, options: &Options) {
     );
     match options.back {
         true => say!(
-            "  To move them again: pg_ha upgrade\n  To give up: pg_ha part {}",
+            "  To move them again: pg_ha upgrade\n  To give up: pg_ha part --group {}",
             from.name
         ),
         false => say!("  To go back: pg_ha upgrade --back\n  When you are satisfied: pg_ha upgrade --finish"),

@@ -3,6 +3,7 @@
 mod bad_input;
 mod guides;
 mod hosts;
+mod members;
 mod operator;
 mod page;
 mod setup;
@@ -15,5 +16,6 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     guides::SCENARIOS,
     upgrade::SCENARIOS,
     setup::SCENARIOS,
+    members::SCENARIOS,
     bad_input::SCENARIOS,
 ];

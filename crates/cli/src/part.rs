@@ -1,0 +1,129 @@
+//! `pg_ha part`: removes a member from its group, or a group from the cluster.
+//!
+//! The node's role decides which, not `--force` or the member that the user is connected to. The name of a standby or
+//! witness never stands for its group.
+
+use std::time::{Duration, Instant};
+
+use crate::connection::Connection;
+use crate::error::{Error, Result};
+use crate::output::{self, shell_word};
+use crate::session::{POLL_INTERVAL, Session};
+
+/// How long the group may take to stop waiting for a member's confirmations.
+const SYNC_SET_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    /// The node; with --group also the name of a group
+    node: String,
+    /// Remove the node's whole group, whatever the node's role is
+    #[arg(long)]
+    group: bool,
+    /// Remove a group even if it does not answer; this can lose its last changes
+    #[arg(long)]
+    force: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+}
+
+pub(crate) fn run(session: Session, options: &Options) -> Result<()> {
+    let name = options.node.as_str();
+    if options.group && session.nodes.iter().any(|node| node.group == name) {
+        return remove_group(session, name, options);
+    }
+    let group = session.node(name)?.group.clone();
+    if options.group {
+        return remove_group(session, &group, options);
+    }
+    if group == session.group {
+        let primary = session.into_primary()?;
+        return match primary.name == name {
+            true => remove_group(primary, &group, options),
+            false => remove_member(&primary, options),
+        };
+    }
+    // Only the node's own group knows for sure who its primary is.
+    match session.move_to_group(&group).and_then(Session::into_primary) {
+        Ok(primary) if primary.name == name => remove_group(session, &group, options),
+        Ok(primary) => remove_member(&primary, options),
+        Err(error) => {
+            let session = session.into_primary()?;
+            let was_primary = "SELECT FROM ha.status WHERE node_name = $1 AND role = 'primary'";
+            let is_alone = session.nodes.iter().filter(|node| node.group == group).count() == 1;
+            if is_alone || options.force && session.connection.exists(was_primary, &[&name])? {
+                return remove_group(session, &group, options);
+            }
+            Err(Error::new(format!("could not reach the primary of group \"{group}\""))
+                .detail(error.message)
+                .hint(format!(
+                    "Only that primary can remove a member. If the whole group is gone for good, run: pg_ha part --group \
+                     --force {}",
+                    shell_word(&group)
+                )))
+        }
+    }
+}
+
+fn remove_group(session: Session, group: &str, options: &Options) -> Result<()> {
+    if session.nodes.iter().all(|node| node.group == group) {
+        return Err(
+            Error::new(format!("cannot remove group \"{group}\": it is the only group"))
+                .hint("To remove its primary alone, run \"pg_ha switchover\" first."),
+        );
+    }
+    let session = session.into_primary()?;
+    let lost = match options.force {
+        true => "Its changes that no other group has received are lost, and it can never return.",
+        false => "It will take no more writes.",
+    };
+    output::confirm(
+        &format!("The whole group \"{group}\" will leave the cluster. {lost}"),
+        options.yes,
+    )?;
+    let sql = "SELECT ha.node_part($1, $2)";
+    session
+        .connection
+        .cancelable(|connection| connection.execute(sql, &[&group, &options.force.to_string()]))?;
+    say!("Group \"{group}\" has left the cluster. Its files are still there.");
+    Ok(())
+}
+
+fn remove_member(primary: &Session, options: &Options) -> Result<()> {
+    let name = &options.node;
+    output::confirm(
+        &format!(
+            "Node \"{name}\" will be removed from group \"{}\".",
+            primary.group
+        ),
+        options.yes,
+    )?;
+    drop_member(&primary.connection, name)?;
+    say!("Node \"{name}\" was removed. Stop its server; its files are still there.");
+    Ok(())
+}
+
+fn drop_member(primary: &Connection, name: &str) -> Result<()> {
+    // A member cannot be dropped while commits wait for it.
+    primary.execute("SELECT ha.node_set($1, 'nosync', 'on')", &[&name])?;
+    let deadline = Instant::now() + SYNC_SET_TIMEOUT;
+    loop {
+        match primary.execute("SELECT ha.node_drop($1)", &[&name]) {
+            Err(error)
+                if error
+                    .detail
+                    .as_ref()
+                    .is_some_and(|detail| detail.contains("sync set")) =>
+            {
+                if Instant::now() > deadline {
+                    return Err(error.hint(
+                        "Check sync_count and sync_strict in ha.config. The member's option nosync stays on.",
+                    ));
+                }
+                std::thread::sleep(POLL_INTERVAL);
+            }
+            result => return result,
+        }
+    }
+}
