@@ -2,6 +2,9 @@
 //!
 //! They never stop an automatic failover, which has nothing to lose by trying. An impaired member is chosen last, is
 //! rejected as the target of a switchover, and is shown as not eligible.
+//!
+//! A primary that cannot serve hands over by letting its lease expire. Unlike a switchover, that needs nothing from its
+//! disk, and the failover that follows is as safe as any other.
 
 use std::collections::BTreeMap;
 
@@ -10,6 +13,9 @@ use pg_ha_model::NodeId;
 use crate::candidate::{Explanation, FailoverView, member_names};
 use crate::controller::Controller;
 
+/// The history is part of every snapshot, so it keeps only the start of a long reason.
+const REASON_MAX_CHARS: usize = 200;
+
 /// Why a member may fail to take over.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Impairment {
@@ -17,12 +23,34 @@ pub struct Impairment {
     pub reason: String,
     /// The member cannot persist Raft's log, so it does not count towards the majority that a failover needs.
     pub cannot_vote: bool,
+    /// The server cannot store data or start sessions.
+    pub cannot_serve: bool,
 }
 
 /// The impaired members.
 pub type Impairments = BTreeMap<NodeId, Impairment>;
 
 impl Controller {
+    /// Why this primary stops renewing its lease: it cannot serve, and the group would promote a member that can. With
+    /// no such member it carries on, since the sessions that it has may still work.
+    pub(crate) fn reason_to_hand_over(&self) -> Option<&str> {
+        let own = self.impairments.get(&self.me).filter(|own| own.cannot_serve)?;
+        let view = self.view()?;
+        let is_due = view.state.confirmed() == Some(self.me) && self.now >= self.damped_until(view.state);
+        (is_due && view.explain().iter().any(|row| row.eligible)).then_some(own.reason.as_str())
+    }
+
+    /// Why the primary is deposed, for the history.
+    pub(crate) fn reason_to_depose(&self, primary: NodeId) -> String {
+        match self.impairments.get(&primary).filter(|found| found.cannot_serve) {
+            Some(found) => {
+                let reason: String = found.reason.chars().take(REASON_MAX_CHARS).collect();
+                format!("the primary could not serve: {reason}")
+            }
+            None => "a majority saw the primary no longer writing".to_owned(),
+        }
+    }
+
     /// Like [`Controller::explain`], with further impairments that the caller has found.
     pub fn explain_with(&self, mut impairments: Impairments) -> Vec<Explanation> {
         for (node, known) in &self.impairments {
@@ -82,7 +110,7 @@ mod tests {
             .map(|n| member(n, "", if n == 2 { 200 } else { 100 }))
             .collect();
         let reason = "it is impaired".to_owned();
-        let impairment = Impairment { reason, cannot_vote };
+        let impairment = Impairment { reason, cannot_vote, cannot_serve: false };
         let impairments = &impaired.iter().map(|n| (node(*n), impairment.clone())).collect();
         with_view(&group, primary_state, &[], |view| {
             test(&FailoverView { impairments, ..*view })
@@ -100,6 +128,32 @@ mod tests {
         assert_eq!(eligible(3, false), [node(3)]);
         assert_eq!(eligible(3, true), []);
         assert_eq!(eligible(5, true), [node(3), node(4), node(5)]);
+    }
+
+    #[test]
+    fn a_primary_that_cannot_serve_hands_over_only_to_a_member_that_can() {
+        let hands_over = |size, impaired: &[u32], change: fn(&mut Controller)| {
+            with(size, confirmed(), impaired, false, |view| {
+                let mut primary = Controller::new(node(1), 1, view.now);
+                primary.state = Some(view.state.clone());
+                primary.peers = view.peers.clone();
+                primary.impairments = view.impairments.clone();
+                primary.impairments.values_mut().for_each(|found| found.cannot_serve = true);
+                change(&mut primary);
+                primary.reason_to_hand_over().is_some()
+            })
+        };
+        assert!(hands_over(3, &[1], |_| {}));
+        assert!(hands_over(3, &[1, 2], |_| {}));
+        assert!(!hands_over(3, &[2], |_| {}));
+        assert!(!hands_over(3, &[1, 2, 3], |_| {}), "nobody is better off");
+        assert!(!hands_over(2, &[1], |_| {}), "two cannot fail over");
+        assert!(!hands_over(3, &[1], |primary| drop(primary.peers.remove(&node(3)))));
+        assert!(!hands_over(3, &[1], |primary| primary.state.as_mut().unwrap().paused = true));
+        assert!(!hands_over(3, &[1], |primary| primary.deposed = vec![primary.now; 3]));
+        assert!(!hands_over(3, &[1], |primary| {
+            primary.impairments.get_mut(&node(1)).unwrap().cannot_serve = false;
+        }));
     }
 
     #[test]

@@ -106,7 +106,7 @@ impl Controller {
             Some(Ok(())) => self.propose(Command::Depose {
                 epoch: state.epoch,
                 wanted: None,
-                reason: "a majority saw the primary no longer writing".to_owned(),
+                reason: self.reason_to_depose(primary),
             }),
             Some(Err(why)) => self.log_once(format!("no automatic failover: {why}")),
             None => {}
@@ -139,7 +139,7 @@ impl Controller {
     }
 
     /// Damping: after several changes of primary the next one waits, each time twice as long.
-    fn damped_until(&self, state: &GroupState) -> Millis {
+    pub(crate) fn damped_until(&self, state: &GroupState) -> Millis {
         let recent: Vec<Millis> = self
             .deposed
             .iter()

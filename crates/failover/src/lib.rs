@@ -13,6 +13,7 @@
 //! - [`rejoin`]: rewind or re-clone of a diverged server.
 //! - [`restart`]: planned restarts of the members.
 //! - [`diverged_wal`]: the WAL that a rejoin discards.
+//! - [`wal_space`]: giving up a slot before the disk is full.
 //!
 //! Time is a number that the caller takes from a clock that never stops and never jumps back (CLOCK_BOOTTIME).
 //! `docs/internals/failover.md` describes the design and its assumptions.
@@ -40,6 +41,7 @@ pub mod state_table;
 pub mod stream_owner;
 mod switchover;
 pub mod sync_set;
+pub mod wal_space;
 
 pub use candidate::{Explanation, Obstacle};
 pub use controller::Controller;

@@ -106,6 +106,9 @@ impl Controller {
         if !due || !self.server.working || is_sole_voter(state, self.me) {
             return;
         }
+        if let Some(reason) = self.reason_to_hand_over() {
+            return self.log_once(format!("this primary hands over because {reason}"));
+        }
         let (epoch, duration) = (state.epoch, state.settings.lease_duration);
         let holding = self.holder.until(epoch) > self.now;
         let sequence = self.holder.request(epoch, duration, self.now);

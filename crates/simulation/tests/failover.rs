@@ -104,6 +104,7 @@ fn everything_happens() {
         ("members without their records", sum(|summary| summary.lost)),
         ("foreign standbys", sum(|summary| summary.foreign_standbys)),
         ("edited settings", sum(|summary| summary.edited_settings)),
+        ("handovers", sum(|summary| summary.handovers)),
         ("rejoined servers", sum(|summary| summary.rejoined)),
         (
             "commits stopped by the second fence check",

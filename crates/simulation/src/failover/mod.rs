@@ -21,6 +21,7 @@ mod breakage;
 mod check;
 mod disk;
 mod faults;
+mod impairments;
 mod network;
 mod node;
 mod server;
@@ -75,6 +76,8 @@ pub struct Summary {
     pub foreign_standbys: usize,
     /// Edits of `synchronous_standby_names` on a primary.
     pub edited_settings: usize,
+    /// Primaries that could not serve, and were replaced while they ran.
+    pub handovers: usize,
     /// Milliseconds from the end of the faults until everything was as it should.
     pub recovery: u64,
 }
@@ -93,6 +96,7 @@ impl Summary {
         self.second_check += other.second_check;
         self.foreign_standbys += other.foreign_standbys;
         self.edited_settings += other.edited_settings;
+        self.handovers += other.handovers;
         self.recovery = self.recovery.max(other.recovery);
     }
 }
@@ -307,6 +311,7 @@ impl World {
                 self.revert_operator_changes();
             }
             self.expire_faults();
+            self.impair_at_random(calm_from);
             self.step();
             if let Some(what) = self.checks.violation.take() {
                 return Err(what);
@@ -314,7 +319,7 @@ impl World {
             if healed && self.now > calm_from + 1_000 && self.has_recovered(calm_from) {
                 self.summary.recovery = self.now - calm_from;
                 self.summarize();
-                return Ok(());
+                return self.check_handover();
             }
         }
         Err(format!(

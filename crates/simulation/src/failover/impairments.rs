@@ -1,0 +1,104 @@
+//! Members that cannot serve although their controllers run, as with a full disk. One history in four has them.
+
+use pg_ha_failover::{Impairment, Impairments, Input};
+use pg_ha_model::NodeId;
+
+use super::{BOUND, STEP, World};
+use crate::random::Random;
+
+/// Milliseconds between two reports to a member.
+const REPORT_INTERVAL: u64 = 100;
+/// Milliseconds for which the same members are impaired.
+const PERIOD: u64 = 4_000;
+/// How much later each further member hears of a change, so that they disagree for a while.
+const HEARSAY_DELAY: u64 = 150;
+
+impl World {
+    fn has_impairments(&self) -> bool {
+        self.settings.faults_for.is_multiple_of(4)
+    }
+
+    /// Impairs some members beside the other faults, until `calm_from`.
+    pub(super) fn impair_at_random(&mut self, calm_from: u64) {
+        if !self.has_impairments() {
+            return;
+        }
+        let (now, seed, ids) = (self.now, self.settings.faults_for, self.ids());
+        self.report_impairments(|hearer| {
+            let time = now.saturating_sub(HEARSAY_DELAY * u64::from(hearer.get()));
+            let mut random = Random::new(seed << 16 | (time / PERIOD));
+            let ids = ids.iter().copied();
+            ids.filter(|_| now < calm_from && random.percent(30)).collect()
+        });
+    }
+
+    /// Tells each member which ones cannot serve.
+    fn report_impairments(&mut self, failing: impl Fn(NodeId) -> Vec<NodeId>) {
+        if !self.now.is_multiple_of(REPORT_INTERVAL) {
+            return;
+        }
+        for id in self.ids() {
+            let impairment = Impairment {
+                reason: "its disk is full".to_owned(),
+                cannot_vote: false,
+                cannot_serve: true,
+            };
+            let impairments: Impairments = failing(id).into_iter().map(|node| (node, impairment.clone())).collect();
+            self.with(id, |node, env| {
+                if node.runs(env.now) && node.controller_paused_until <= env.now && node.pending.is_none() {
+                    node.step(Input::Impaired(impairments), env);
+                }
+            });
+        }
+    }
+
+    /// On a group that has recovered: the primary keeps serving while no member is better off, and is replaced once
+    /// one is.
+    pub(super) fn check_handover(&mut self) -> Result<(), String> {
+        if !self.has_impairments() {
+            return Ok(());
+        }
+        let (all, start) = (self.ids(), self.now);
+        let last_ack = |world: &World| world.checks.acks.last().map(|ack| (ack.node, ack.at));
+        let mut primary = None;
+        self.run_impaired(&all, "no commits although no member is better off", |world| {
+            primary = last_ack(world).filter(|(_, at)| *at > start + 6_000).map(|(node, _)| node);
+            primary.is_some()
+        })?;
+        let history = self.checks.global.iter().flat_map(|(_, state)| &state.history);
+        let mut later = history.filter(|row| row.started_at.0 > (start as i64 + 3_000) * 1000);
+        if later.any(|row| row.reason.contains("could not serve")) {
+            return Err("the primary handed over although no member was better off".to_owned());
+        }
+        let failing: Vec<NodeId> = primary.into_iter().collect();
+        self.run_impaired(&failing, "a primary that cannot serve was not replaced", |world| {
+            last_ack(world).is_some_and(|(node, _)| Some(node) != primary)
+        })?;
+        self.summary.handovers += 1;
+        Ok(())
+    }
+
+    /// Runs without other faults until `is_done`, which must happen in time.
+    fn run_impaired(
+        &mut self,
+        failing: &[NodeId],
+        otherwise: &str,
+        mut is_done: impl FnMut(&World) -> bool,
+    ) -> Result<(), String> {
+        let end = self.now + BOUND;
+        while !is_done(self) {
+            if self.now > end {
+                return Err(format!("{otherwise}:\n{}", self.describe()));
+            }
+            self.now += STEP;
+            self.revert_operator_changes();
+            self.expire_faults();
+            self.report_impairments(|_| failing.to_vec());
+            self.step();
+            if let Some(what) = self.checks.violation.take() {
+                return Err(what);
+            }
+        }
+        Ok(())
+    }
+}
