@@ -18,6 +18,7 @@ mod router;
 mod runtime;
 mod schema;
 pub(crate) mod server;
+mod slots;
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -79,7 +80,7 @@ fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
     if !is_witness {
         checks.extend(backup::all());
     }
-    checks.push(runtime::library());
+    checks.extend([runtime::library(), runtime::data_directory()]);
     checks.extend(router::checks());
     let local = match local_node() {
         Ok(local) => local,
@@ -140,6 +141,7 @@ fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
     if !pg_server::in_recovery() {
         checks.extend(join::checks()?);
         checks.extend(replication::checks()?);
+        checks.extend(slots::checks());
         checks.extend(compare::checks()?);
         checks.extend(large_objects::check()?);
         checks.extend(schema::checks(scope >= Scope::Connections)?);
@@ -190,10 +192,15 @@ fn member(node: &Node) -> Check {
         .into_iter()
         .find(|row| row.node_name == node.node_name);
     let state = row.as_ref().map_or("unknown", |row| row.state);
-    let found = match row.and_then(|row| row.last_error) {
+    let mut found = match row.and_then(|row| row.last_error) {
         Some(error) => format!("{state}: {error}"),
         None => state.to_owned(),
     };
+    if state == "unreachable"
+        && let Some(retention) = slots::describe_member(node)
+    {
+        found.push_str(&format!(". Its slot {retention}"));
+    }
     Check::new(
         format!("member \"{}\"", node.node_name),
         matches!(state, "streaming" | "running" | "delayed"),

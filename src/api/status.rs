@@ -119,8 +119,9 @@ fn members() -> Vec<NodeRow> {
 
 /// Maps a state from shared memory to its static name.
 fn state_name(state: &str) -> &'static str {
-    const STATES: [&str; 11] = [
+    const STATES: [&str; 12] = [
         "running",
+        "failing",
         "delayed",
         "streaming",
         "fenced",
@@ -213,7 +214,8 @@ fn remote_row(view: &layout::NodeView, known: &[layout::NodeView]) -> NodeRow {
             Status::Initializing | Status::Disabled | Status::Failed => "unknown",
         },
         lsn: (provider_lsn != 0).then_some(provider_lsn),
-        lag_bytes: (provider_lsn != 0).then(|| lag(entry)),
+        // Without a stream it is not known how far the provider has got.
+        lag_bytes: (provider_lsn != 0 && entry.status() != Status::Down).then(|| lag(entry)),
         last_seen: (seen != 0).then_some(seen),
         clock_skew: (entry.clock_measured.load(Relaxed) != 0).then(|| entry.clock_skew.load(Relaxed)),
         ..catalog_row(view)

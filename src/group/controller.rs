@@ -30,6 +30,7 @@ mod role_change;
 mod routers;
 mod rpc;
 mod self_check;
+mod session_probe;
 mod slot_sync;
 mod status;
 mod streams;
@@ -247,6 +248,7 @@ impl Controller {
         let sockets: Vec<_> = order
             .iter()
             .filter_map(|node| self.peers.get(node)?.socket())
+            .chain(self.monitor.sessions.socket())
             .collect();
         let woken = wait_event_set::wait(&sockets, self.poll_timeout());
         if woken.postmaster_gone {
@@ -259,6 +261,7 @@ impl Controller {
             .collect();
         let mut actions = Vec::new();
         self.step_peers(&ready, &mut actions);
+        self.probe_sessions(woken.sockets.contains(&order.len()));
         self.leave_if_dropped();
         if self.local.is_none() {
             self.load_or_bootstrap();
@@ -300,7 +303,10 @@ impl Controller {
                             PeerHealth::Refused => Some(Probe::Refused),
                             PeerHealth::Silent => Some(Probe::Silent),
                             PeerHealth::Starting => Some(Probe::Starting),
-                            PeerHealth::Accepting | PeerHealth::Rejected | PeerHealth::Unknown => None,
+                            PeerHealth::Accepting
+                            | PeerHealth::Rejected
+                            | PeerHealth::Failing
+                            | PeerHealth::Unknown => None,
                         };
                         if let Some(probe) = probe {
                             let input = Input::Probed { node: id.node, probe };

@@ -14,3 +14,4 @@ mod run_id;
 pub(crate) mod settings;
 pub(crate) mod slot_sync;
 mod trial;
+pub(crate) mod wal_space;

@@ -14,6 +14,7 @@ static ROLE_CHANGE_COMMAND: GucSetting<Option<CString>> = GucSetting::<Option<CS
 static STOP_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(60_000);
 static HOLD_BACK_SUBSCRIBERS: GucSetting<bool> = GucSetting::<bool>::new(true);
 static MAX_ARCHIVE_RETAINED: GucSetting<i32> = GucSetting::<i32>::new(4096);
+static MIN_FREE_SPACE: GucSetting<i32> = GucSetting::<i32>::new(0);
 static DISCARDED_WAL_MAX_SIZE: GucSetting<i32> = GucSetting::<i32>::new(1024);
 
 /// The values of `ha.restart_method`.
@@ -86,6 +87,16 @@ pub(super) fn define() {
         GucFlags::UNIT_MB,
     );
     GucRegistry::define_int_guc(
+        c"ha.min_free_space",
+        c"Sets the free space on the disk of pg_wal below which the slot that retains the most WAL is invalidated.",
+        c"At most a quarter of the disk is kept free. 0 lets slots fill the disk.",
+        &MIN_FREE_SPACE,
+        0,
+        i32::MAX,
+        GucContext::Sighup,
+        GucFlags::UNIT_MB,
+    );
+    GucRegistry::define_int_guc(
         c"ha.discarded_wal_max_size",
         c"Sets the maximum amount of diverged WAL that this server saves when it rejoins its group.",
         c"The WAL is saved in the state directory, and the oldest is removed first. 0 saves none.",
@@ -130,6 +141,12 @@ pub(crate) fn discarded_wal_max_bytes() -> u64 {
 /// Whether logical subscribers wait for standbys.
 pub(crate) fn holds_back_subscribers() -> bool {
     HOLD_BACK_SUBSCRIBERS.get()
+}
+
+/// `ha.min_free_space` in bytes; None: slots may fill the disk.
+pub(crate) fn min_free_space() -> Option<u64> {
+    let megabytes = u64::from(MIN_FREE_SPACE.get().unsigned_abs());
+    (megabytes > 0).then_some(megabytes << 20)
 }
 
 /// `ha.max_archive_retained` in bytes.

@@ -3,6 +3,7 @@
 pub(crate) mod catalog;
 pub(crate) mod events;
 pub(crate) mod identity;
+pub(crate) mod lost_slot;
 pub(crate) mod peer;
 pub(crate) mod session_limits;
 pub(crate) mod state_dir;

@@ -10,6 +10,7 @@ pub(crate) mod comm;
 pub(crate) mod compat;
 pub(crate) mod config;
 pub(crate) mod datum;
+pub(crate) mod disk;
 pub(crate) mod encoding;
 pub(crate) mod error;
 pub(crate) mod external_fd;

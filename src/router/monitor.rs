@@ -30,7 +30,9 @@ const VIEWS: &[Section] = &[
     ),
     (
         "slots",
-        "SELECT slot_name, slot_type, active, retained_bytes, wal_status FROM ha.status_slots ORDER BY slot_name",
+        // Catalogs before 0.3.0 lack the last columns.
+        "SELECT s.*, extract(epoch FROM (to_jsonb(s) ->> 'time_left')::interval) AS seconds_left \
+           FROM ha.status_slots s ORDER BY slot_name",
     ),
     (
         "senders",

@@ -89,6 +89,8 @@ pub(crate) struct Area {
     pub(crate) mailboxes: [Mailbox; MAILBOXES],
     /// Process id of the controller, 0 while there is none.
     pub(crate) controller_pid: AtomicI32,
+    /// The bytes of WAL written per second, recently. Written by the controller.
+    pub(crate) wal_rate: AtomicU64,
     /// 1 if the startup process was a detached standby's at its last reload. Written by that process alone.
     pub(crate) startup_detached: AtomicU32,
     /// Whether the postmaster notifies a service manager of its state, see [`crate::group::restart::systemd`].

@@ -3,6 +3,7 @@
 use std::io::{self, BufRead, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
+pub(crate) use pg_ha_model::text::{bytes, duration};
 use serde_json::Value;
 
 use crate::error::{Context, Error, Result};
@@ -102,28 +103,6 @@ pub(crate) fn text(value: &Value) -> String {
         Value::Null => String::new(),
         Value::String(text) => text.clone(),
         other => other.to_string(),
-    }
-}
-
-/// A size in PostgreSQL's units.
-pub(crate) fn bytes(count: i64) -> String {
-    let mut value = count;
-    for unit in ["B", "kB", "MB", "GB"] {
-        if value.unsigned_abs() < 10 * 1024 {
-            return format!("{value} {unit}");
-        }
-        value /= 1024;
-    }
-    format!("{value} TB")
-}
-
-pub(crate) fn duration(seconds: f64) -> String {
-    match seconds {
-        ..1.0 => format!("{:.0} ms", seconds.max(0.0) * 1000.0),
-        ..120.0 => format!("{seconds:.0} s"),
-        ..7200.0 => format!("{:.0} min", seconds / 60.0),
-        ..172_800.0 => format!("{:.0} h", seconds / 3600.0),
-        _ => format!("{:.0} days", seconds / 86_400.0),
     }
 }
 

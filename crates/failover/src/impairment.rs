@@ -110,7 +110,11 @@ mod tests {
             .map(|n| member(n, "", if n == 2 { 200 } else { 100 }))
             .collect();
         let reason = "it is impaired".to_owned();
-        let impairment = Impairment { reason, cannot_vote, cannot_serve: false };
+        let impairment = Impairment {
+            reason,
+            cannot_vote,
+            cannot_serve: false,
+        };
         let impairments = &impaired.iter().map(|n| (node(*n), impairment.clone())).collect();
         with_view(&group, primary_state, &[], |view| {
             test(&FailoverView { impairments, ..*view })
@@ -138,7 +142,10 @@ mod tests {
                 primary.state = Some(view.state.clone());
                 primary.peers = view.peers.clone();
                 primary.impairments = view.impairments.clone();
-                primary.impairments.values_mut().for_each(|found| found.cannot_serve = true);
+                primary
+                    .impairments
+                    .values_mut()
+                    .for_each(|found| found.cannot_serve = true);
                 change(&mut primary);
                 primary.reason_to_hand_over().is_some()
             })
@@ -148,8 +155,14 @@ mod tests {
         assert!(!hands_over(3, &[2], |_| {}));
         assert!(!hands_over(3, &[1, 2, 3], |_| {}), "nobody is better off");
         assert!(!hands_over(2, &[1], |_| {}), "two cannot fail over");
-        assert!(!hands_over(3, &[1], |primary| drop(primary.peers.remove(&node(3)))));
-        assert!(!hands_over(3, &[1], |primary| primary.state.as_mut().unwrap().paused = true));
+        assert!(!hands_over(3, &[1], |primary| drop(
+            primary.peers.remove(&node(3))
+        )));
+        assert!(!hands_over(3, &[1], |primary| primary
+            .state
+            .as_mut()
+            .unwrap()
+            .paused = true));
         assert!(!hands_over(3, &[1], |primary| primary.deposed = vec![primary.now; 3]));
         assert!(!hands_over(3, &[1], |primary| {
             primary.impairments.get_mut(&node(1)).unwrap().cannot_serve = false;

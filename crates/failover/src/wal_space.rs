@@ -76,7 +76,11 @@ impl DiskGuard {
         let retained_from = oldest.map_or(kept, |(_, slot)| slot.restart.min(kept));
         let released = retained_from.bytes_since(wal.oldest) / self.segment * self.segment;
         if let Some((index, slot)) = oldest
-            && self.threatens(self.free.saturating_add(released), kept.bytes_since(slot.restart), slot.advances)
+            && self.threatens(
+                self.free.saturating_add(released),
+                kept.bytes_since(slot.restart),
+                slot.advances,
+            )
         {
             return Some(Relief::GiveUp(index));
         }
@@ -122,7 +126,11 @@ impl WalRate {
 
     /// Takes the end of the WAL, and returns the bytes per second.
     pub fn update(&mut self, now: Millis, end: Lsn) -> u64 {
-        if self.samples.back().is_none_or(|(at, _)| now.since(*at) >= Self::INTERVAL) {
+        if self
+            .samples
+            .back()
+            .is_none_or(|(at, _)| now.since(*at) >= Self::INTERVAL)
+        {
             self.samples.retain(|(at, _)| now.since(*at) <= Self::WINDOW);
             self.samples.push_back((now, end));
         }
@@ -168,23 +176,47 @@ mod tests {
 
     #[test]
     fn a_slot_stays_if_its_loss_would_not_help() {
-        assert_eq!(relief(3000, [0, 100, 200], &[(0, false)]), None, "it retains little");
-        assert_eq!(relief(0, [0, 10, 20], &[(0, false)]), None, "something else has filled the disk");
-        assert_eq!(relief(100, [0, 50_000, 0], &[(0, false)]), None, "the archiver needs that WAL too");
+        assert_eq!(
+            relief(3000, [0, 100, 200], &[(0, false)]),
+            None,
+            "it retains little"
+        );
+        assert_eq!(
+            relief(0, [0, 10, 20], &[(0, false)]),
+            None,
+            "something else has filled the disk"
+        );
+        assert_eq!(
+            relief(100, [0, 50_000, 0], &[(0, false)]),
+            None,
+            "the archiver needs that WAL too"
+        );
         let after_another = relief(3000, [0, 50_000, 50_000], &[(40_000, false)]);
         assert_eq!(after_another, Some(Relief::Checkpoint));
-        assert_eq!(relief(100, [0, 0, 500], &[(0, false)]), Some(Relief::Checkpoint), "it may advance then");
+        assert_eq!(
+            relief(100, [0, 0, 500], &[(0, false)]),
+            Some(Relief::Checkpoint),
+            "it may advance then"
+        );
     }
 
     #[test]
     fn the_forecast_is_where_the_slot_goes() {
-        for (free, held, advances) in [(50_000, 0, false), (3000, 100, false), (3000, 100, true), (9000, 20_000, true)] {
+        for (free, held, advances) in [
+            (50_000, 0, false),
+            (3000, 100, false),
+            (3000, 100, true),
+            (9000, 20_000, true),
+        ] {
             let left = guard(free).bytes_left(held * MB, advances).unwrap() / MB;
             let goes = |written: u64| {
                 let end = held + written;
                 relief(free - written, [0, end, end], &[(0, advances)]) == Some(Relief::GiveUp(0))
             };
-            assert!(!goes(left - 1) && goes(left + 1), "{free} {held} {advances}: {left}");
+            assert!(
+                !goes(left - 1) && goes(left + 1),
+                "{free} {held} {advances}: {left}"
+            );
         }
         assert_eq!(guard(10).bytes_left(0, false), None);
     }

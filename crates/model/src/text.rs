@@ -9,6 +9,29 @@ pub fn count(number: impl Display, one: &str, many: &str) -> String {
     format!("{number} {noun}")
 }
 
+/// A size in PostgreSQL's units.
+pub fn bytes(count: i64) -> String {
+    let mut value = count;
+    for unit in ["B", "kB", "MB", "GB"] {
+        if value.unsigned_abs() < 10 * 1024 {
+            return format!("{value} {unit}");
+        }
+        value /= 1024;
+    }
+    format!("{value} TB")
+}
+
+/// A duration in one unit.
+pub fn duration(seconds: f64) -> String {
+    match seconds {
+        ..1.0 => format!("{:.0} ms", seconds.max(0.0) * 1000.0),
+        ..120.0 => format!("{seconds:.0} s"),
+        ..7200.0 => format!("{:.0} min", seconds / 60.0),
+        ..172_800.0 => format!("{:.0} h", seconds / 3600.0),
+        _ => format!("{:.0} days", seconds / 86_400.0),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

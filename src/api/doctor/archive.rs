@@ -191,7 +191,11 @@ fn idle_slots() -> SqlResult<Vec<Check>> {
             _ if physical::is_internal(&name) || copies.contains(&name) => return None,
             true => "idle, and has lost the WAL that its client needs".to_owned(),
             false if retained > wal::segment_size() => {
-                format!("idle, and retains {} MB of WAL", retained >> 20)
+                let retention = super::slots::describe(&name);
+                format!(
+                    "idle, and {}",
+                    retention.unwrap_or_else(|| format!("retains {} MB of WAL", retained >> 20))
+                )
             }
             false => return None,
         };

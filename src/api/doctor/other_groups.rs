@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use pg_ha_model::text::count;
 
-use super::replication;
 use super::server::Check;
+use super::{replication, slots};
 use crate::logical::catalog::subscriptions;
 use crate::node::catalog::{self, Node};
 use crate::node::peer::groups;
@@ -82,12 +82,31 @@ fn merge_if_unreachable(checks: &mut Vec<Check>, origin: &Node) -> SqlResult<()>
         }
     }
     let group = &origin.group_name;
+    let mut advice = format!(
+        "It catches up by itself when it is back. If it is gone for good: SELECT ha.node_part({}, force => true)",
+        pgrx::spi::quote_literal(group)
+    );
+    let prefix = slots::name_prefix(origin);
+    let is_its_slot = |check: &&Check| {
+        prefix
+            .as_ref()
+            .is_some_and(|prefix| check.name.starts_with(prefix))
+    };
+    for slot in checks.iter().filter(is_its_slot) {
+        merged.found = format!(
+            "{}. Its slot here {}",
+            merged.found.trim_end_matches('.'),
+            slot.found
+        );
+        if slots::is_lost(slot) {
+            advice.clone_from(&slot.hint);
+        }
+        names.push(slot.name.clone());
+    }
     merged.hint = format!(
-        "No member of group \"{group}\" can be reached ({} tried). {} It catches up by itself when it is back. If it is \
-         gone for good: SELECT ha.node_part({}, force => true)",
+        "No member of group \"{group}\" can be reached ({} tried). {} {advice}",
         count(members.len(), "address", "addresses"),
         connection.hint,
-        pgrx::spi::quote_literal(group)
     );
     checks.retain(|check| check.ok || !names.contains(&check.name));
     checks.push(merged);

@@ -1,10 +1,10 @@
-//! Checks on the running server: the build of the library, WAL replay, and limits of a group.
+//! Checks on the running server: the build of the library, its disks, WAL replay, and limits of a group.
 
 use super::server::Check;
 use crate::group::recovery_settings;
 use crate::pg::compat::abi;
-use crate::pg::server;
 use crate::pg::slot::logical;
+use crate::pg::{disk, server};
 use crate::shmem::layout::MAX_SLOTS;
 
 /// The name of the check for paused replay.
@@ -28,6 +28,18 @@ pub(super) fn library() -> Check {
         "a build for a minor release with the same structs",
         "The library can misread or overwrite the server's memory. Build pg_ha against this release, install it and restart \
          the server.",
+    )
+}
+
+pub(super) fn data_directory() -> Check {
+    let probed = disk::probe(&server::data_directory());
+    Check::new(
+        "data directory",
+        probed.is_ok(),
+        probed.err().unwrap_or_else(|| "writable".to_owned()),
+        "room for new files in base and pg_wal",
+        "Free some space, or repair the file system. Never remove files from pg_wal; ha.status_slots shows what retains \
+         them.",
     )
 }
 

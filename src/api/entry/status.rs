@@ -7,6 +7,7 @@ use pgrx::prelude::*;
 use crate::api::status;
 use crate::api::subscription::fetch_row as asked_row_api;
 use crate::api::wait::sync_event;
+use crate::group::wal_space;
 use crate::pg::error::{self, Report};
 use crate::pg::text::{Name, Text, TextArray};
 
@@ -229,6 +230,32 @@ fn applied_after(start: i64) -> TableIterator<'static, (name!(roident, i32), nam
             .into_iter()
             .map(|(origin, lsn)| (i32::from(origin), lsn.cast_signed())),
     )
+}
+
+#[pg_extern(sql = false)]
+#[allow(clippy::type_complexity)]
+fn slot_outlooks() -> TableIterator<
+    'static,
+    (
+        name!(slot_name, Name),
+        name!(behind, bool),
+        name!(bytes_left, i64),
+        name!(time_left, Option<Interval>),
+        name!(limited_by, Text),
+    ),
+> {
+    TableIterator::new(wal_space::outlooks().into_iter().map(|outlook| {
+        let micros = outlook
+            .time_left
+            .and_then(|time| i64::try_from(time.as_micros()).ok());
+        (
+            Name(outlook.slot.name),
+            outlook.is_behind,
+            i64::try_from(outlook.bytes_left).unwrap_or(i64::MAX),
+            micros.and_then(|micros| Interval::new(0, 0, micros).ok()),
+            Text(outlook.limited_by.to_owned()),
+        )
+    }))
 }
 
 #[pg_extern(sql = false)]

@@ -1,5 +1,5 @@
-//! The controller's checks for faults that would keep this member from taking over: a state directory that cannot be
-//! written, and paused replay. The result travels with every packet.
+//! The controller's checks for faults that keep this member from serving or from taking over: directories that cannot be
+//! written, sessions that cannot start, and paused replay. The result travels with every packet.
 
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -8,16 +8,19 @@ use pg_ha_failover::{Impairment, Impairments};
 use pg_ha_model::group::MemberKind;
 use pgrx::prelude::*;
 
+use super::session_probe::SessionProbe;
 use super::{Controller, LocalMember};
 use crate::group::recovery_settings;
 use crate::node::events::{self, Severity};
 use crate::node::state_dir;
-use crate::pg::thread;
+use crate::pg::{disk, server, thread};
 use crate::shmem::mailbox::request::MemberFault;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// A probe that takes this long means that the disk hangs.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A query's temporary files can fill the disk for a moment, so one failed probe is no reason to hand over.
+const FAILED_PROBES: u32 = 3;
 /// Standbys restart this far apart, so that the primary keeps its majority.
 const RESTART_STAGGER: Duration = Duration::from_secs(2);
 /// The time after which a restart that did not happen is tried again.
@@ -26,33 +29,57 @@ const RESTART_RETRY: Duration = Duration::from_secs(10);
 /// The state of the checks.
 #[derive(Default)]
 pub(super) struct Monitor {
-    /// The probe in progress. It runs in a thread, because the disk may hang.
-    probe: Option<JoinHandle<Result<(), state_dir::Error>>>,
-    probed_at: Option<Instant>,
-    write_error: Option<String>,
+    state_directory: DiskProbe,
+    data_directory: DiskProbe,
+    pub(super) sessions: SessionProbe,
     /// Since when replay has been waiting for higher settings.
     shortfall_since: Option<Instant>,
     restarted_at: Option<Instant>,
 }
 
-impl Monitor {
-    fn probe_state_directory(&mut self) {
-        if let Some(probe) = self.probe.take_if(|probe| probe.is_finished()) {
-            self.write_error = probe
-                .join()
-                .ok()
-                .and_then(Result::err)
-                .map(|error| error.to_string());
+/// A repeated probe of a directory. It runs in a thread, because the disk may hang.
+#[derive(Default)]
+struct DiskProbe {
+    running: Option<JoinHandle<Result<(), String>>>,
+    started_at: Option<Instant>,
+    error: Option<String>,
+    /// How many probes in a row have failed.
+    failures: u32,
+}
+
+impl DiskProbe {
+    /// Takes the last probe's result, and starts the one that `next` returns if that is due.
+    fn poll<P>(&mut self, next: impl FnOnce() -> P)
+    where
+        P: FnOnce() -> Result<(), String> + Send + 'static,
+    {
+        if let Some(probe) = self.running.take_if(|probe| probe.is_finished()) {
+            self.error = probe.join().ok().and_then(Result::err);
+            self.failures = self.error.as_ref().map_or(0, |_| self.failures.saturating_add(1));
         }
-        let age = self.probed_at.map_or(Duration::MAX, |at| at.elapsed());
-        if self.probe.is_some() {
+        let age = self.started_at.map_or(Duration::MAX, |at| at.elapsed());
+        if self.running.is_some() {
             if age >= PROBE_TIMEOUT {
-                self.write_error = Some("the disk does not respond".to_owned());
+                (self.error, self.failures) = (Some("the disk does not respond".to_owned()), FAILED_PROBES);
             }
         } else if age >= PROBE_INTERVAL {
-            let directory = state_dir::directory();
-            self.probed_at = Some(Instant::now());
-            self.probe = thread::spawn(move || state_dir::probe_at(&directory)).ok();
+            self.started_at = Some(Instant::now());
+            self.running = thread::spawn(next()).ok();
+        }
+    }
+}
+
+impl Monitor {
+    /// Why the server cannot serve.
+    fn check_server(&mut self) -> Option<String> {
+        let data = &mut self.data_directory;
+        data.poll(|| {
+            let directory = server::data_directory();
+            move || disk::probe(&directory)
+        });
+        match data.error.as_ref().filter(|_| data.failures >= FAILED_PROBES) {
+            Some(error) => Some(format!("its data directory is not writable: {error}")),
+            None => Some(format!("it cannot start sessions: {}", self.sessions.error()?)),
         }
     }
 }
@@ -69,18 +96,26 @@ impl Controller {
             self.observer.fault = None;
             return Impairments::new();
         };
-        self.monitor.probe_state_directory();
+        self.monitor.state_directory.poll(|| {
+            let directory = state_dir::directory();
+            move || state_dir::probe_at(&directory).map_err(|error| error.to_string())
+        });
         let paused = recovery_settings::is_replay_paused();
         self.restart_for_settings(paused);
-        let fault = match &self.monitor.write_error {
+        let mut fault = match &self.monitor.state_directory.error {
             Some(error) => Some(MemberFault::state_directory(error)),
             None => paused.then(MemberFault::paused_replay),
         };
+        if !self.observer.witness
+            && let Some(reason) = self.monitor.check_server()
+        {
+            fault = Some(MemberFault::not_serving(reason, fault.as_ref()));
+        }
         if let Some(fault) = fault.as_ref().filter(|_| fault != self.observer.fault) {
-            self.log_once(format!(
-                "this member may be unable to take over: {}",
-                fault.reason
-            ));
+            self.log_once(match fault.cannot_serve {
+                true => format!("this member cannot serve: {}", fault.reason),
+                false => format!("this member may be unable to take over: {}", fault.reason),
+            });
         }
         self.observer.fault = fault;
         let others = self

@@ -1,6 +1,7 @@
 //! Periodic maintenance: slots, the first checkpoint of a new timeline, stalled streams and the status view.
 
 mod archive;
+mod disk_guard;
 mod physical_slots;
 
 use std::thread::JoinHandle;
@@ -69,6 +70,7 @@ pub(super) struct Maintenance {
     /// The thread that is writing the position.
     writer: Option<JoinHandle<Result<DataPosition, state_dir::Error>>>,
     archive: archive::ArchiveTask,
+    disk_guard: disk_guard::DiskGuardTask,
     physical_slots: physical_slots::PhysicalSlotTask,
 }
 
@@ -144,6 +146,7 @@ impl Controller {
         if due(&mut self.maintenance.slots, SLOT_INTERVAL) {
             self.maintain_slots();
         }
+        self.guard_disk();
         self.publish_holdback();
         self.sync_slots();
         self.maintain_physical_slots();

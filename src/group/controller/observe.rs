@@ -43,6 +43,10 @@ pub(super) struct Observer {
     pub(super) incomplete: Option<Incomplete>,
     /// Why this member may fail to take over.
     pub(super) fault: Option<MemberFault>,
+    /// The disk guard has let go of the WAL before this position, so no copy of a slot may take hold of it again.
+    pub(super) released: Lsn,
+    /// This standby needs a checkpoint of the primary to remove WAL.
+    pub(super) wants_checkpoint: bool,
     /// What this member reports to routers.
     pub(super) router: Option<RouterReport>,
     /// See [`wal::end_is_known`].
@@ -79,6 +83,8 @@ impl Observer {
             wal_gone: None,
             incomplete: journal::incomplete(),
             fault: None,
+            released: Lsn(0),
+            wants_checkpoint: false,
             router: None,
             end_known: false,
             oldest: (None, Lsn(0)),
@@ -352,6 +358,7 @@ pub(super) fn member_status(status: &ServerStatus, observer: &mut Observer) -> M
         reassembles: true,
         keeps_entries: true,
         limits: observer.limits,
+        wants_checkpoint: observer.wants_checkpoint,
         pending_restart: Some(observer.pending_restart),
     }
 }

@@ -254,7 +254,9 @@ impl Controller {
             // Release 0.1.0 does not report its fence. Members apply a move at different moments, and until this one
             // agrees with the primary, its router could send a write to a closed gate.
             let writable = report.is_none_or(|report| report.writable && report.moved == moved);
-            if state.confirmed() == Some(member.id.node) && described.state == "running" && writable {
+            // A failing primary that keeps its lease has no better successor.
+            let runs = matches!(described.state.as_str(), "running" | "failing");
+            if state.confirmed() == Some(member.id.node) && runs && writable {
                 primary = Some(id);
             }
             if !is_local && peer::set_keepalives(&mut conninfo).is_ok() {

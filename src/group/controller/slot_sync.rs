@@ -8,6 +8,7 @@
 mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::ServerRole;
@@ -486,7 +487,7 @@ impl Controller {
                 slots.waiting.remove(&name);
                 continue;
             }
-            match slots.follow_one(&name, replayed, marked) {
+            match slots.follow_one(&name, self.observer.released..replayed, marked) {
                 Ok(()) => {}
                 Err(SlotSyncError::NoWal) => lacks_wal = true,
                 Err(SlotSyncError::Other(why)) => slots.log_once(&name, why),
@@ -577,7 +578,8 @@ enum SlotSyncError {
 }
 
 impl SlotSync {
-    fn follow_one(&mut self, name: &str, replayed: Lsn, marked: bool) -> Result<(), SlotSyncError> {
+    /// `wal`: from the oldest position that a new copy may retain, to the replay position.
+    fn follow_one(&mut self, name: &str, wal: Range<Lsn>, marked: bool) -> Result<(), SlotSyncError> {
         // A retry starts from scratch, since it may need another snapshot.
         if let Some(waiting) = self.waiting.get_mut(name) {
             waiting.not_before.take_if(|at| *at <= Instant::now());
@@ -605,7 +607,7 @@ impl SlotSync {
             .as_ref()
             .is_some_and(|ours| ours.position.restart == theirs.position.restart);
         let input = SlotSyncInput {
-            replayed,
+            replayed: wal.end,
             guarded: waiting.guarded,
             has_snapshot: same_start || snapshot.is_none_or(|lsn| self.has_snapshot(lsn)),
         };
@@ -628,7 +630,7 @@ impl SlotSync {
             SlotSyncStep::Advance if same_start => logical::follow(&theirs, marked),
             SlotSyncStep::Advance => complete().and_then(|()| logical::follow(&theirs, marked)),
             SlotSyncStep::Create => logical::make(&theirs, marked, || {
-                if !snapshots::has_wal(theirs.position.restart) {
+                if theirs.position.restart < wal.start || !snapshots::has_wal(theirs.position.restart) {
                     lacks_wal = true;
                     return Err(Report::new(
                         PgSqlErrorCode::ERRCODE_UNDEFINED_FILE,

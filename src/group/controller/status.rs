@@ -88,6 +88,7 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
     } else {
         peer.map(|peer| &peer.member_status)
     };
+    let failure = member_status.and_then(|status| status.fault.as_ref().filter(|fault| fault.cannot_serve));
     let mut view = MemberView {
         node_id: u32::from(node.get()),
         is_local,
@@ -109,6 +110,7 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
             _ if is_local && input.state.primary() != Some(node) && is_isolated(input) => "isolated",
             (None, _) => "unknown",
             (Some(_), false) => "unreachable",
+            (Some(_), true) if failure.is_some() => "failing",
             (Some(member_status), true) => member_status.state.as_str(),
         });
     if let Some(member_status) = member_status {
@@ -134,8 +136,8 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
     view.clock_measured = ahead.is_some();
     view.clock_skew = ahead.unwrap_or_default();
     view.sync_state.set(sync_state(input, node));
-    view.last_error
-        .set(input.errors.get(&node).map_or("", String::as_str));
+    let error = failure.map(|fault| &fault.reason).or(input.errors.get(&node));
+    view.last_error.set(error.map_or("", String::as_str));
     view
 }
 

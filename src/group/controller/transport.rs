@@ -44,12 +44,15 @@ pub(super) enum PeerHealth {
     Silent,
     /// The server responds, but rejects the connection.
     Rejected,
+    /// The server responds, but lacks the resources for a session, or cannot read its files.
+    Failing,
 }
 
 /// The connection to one other member.
 pub(super) struct Peer {
     pub(super) id: MemberId,
     pub(super) dsn: String,
+    pub(super) connect_timeout: Duration,
     link: Option<NonblockingConnection>,
     /// When the connection attempt or the request began.
     since: Instant,
@@ -91,6 +94,7 @@ impl Peer {
         Peer {
             id,
             dsn: dsn.to_owned(),
+            connect_timeout: CONNECT_TIMEOUT,
             link: None,
             since: now,
             connected: false,
@@ -123,10 +127,19 @@ impl Peer {
     pub(super) fn deadline(&self) -> Instant {
         match &self.link {
             None => self.next_attempt,
-            Some(_) if !self.connected => self.since + CONNECT_TIMEOUT,
+            Some(_) if !self.connected => self.since + self.connect_timeout,
             Some(link) if link.is_idle() => Instant::now() + Duration::from_secs(60),
             Some(_) => self.since + RESPONSE_TIMEOUT,
         }
+    }
+
+    /// Closes the connection, and makes the next attempt after `pause`.
+    pub(super) fn hang_up(&mut self, pause: Duration) {
+        self.link = None;
+        if std::mem::take(&mut self.connected) {
+            (self.attempts, self.accepted) = (0, Instant::now());
+        }
+        self.next_attempt = Instant::now() + pause;
     }
 
     /// Sends a request to the peer's controller.
@@ -183,7 +196,7 @@ impl Peer {
             && self.disconnect(&Error::Timeout(if self.connected {
                 RESPONSE_TIMEOUT
             } else {
-                CONNECT_TIMEOUT
+                self.connect_timeout
             }))
         {
             events.push(PeerEvent::Down(self.id, self.health));
@@ -286,14 +299,19 @@ fn classify(error: &Error) -> (PeerHealth, Duration) {
         {
             (PeerHealth::Refused, REFUSED_PAUSE)
         }
+        // The postmaster sends this without a SQLSTATE.
+        Error::Connect { message, .. } if message.contains("could not fork") => (PeerHealth::Failing, PAUSE),
         _ => (PeerHealth::Rejected, PAUSE),
     }
 }
 
-/// Class 57P means that the server is starting, stopping or recovering.
+/// Class 57P means that the server is starting, stopping or recovering. Classes 53, 58 and XX are insufficient resources,
+/// system errors and internal errors; 53300 is "too many connections".
 fn of_sqlstate(sqlstate: &str) -> (PeerHealth, Duration) {
     if sqlstate.starts_with("57P") {
         (PeerHealth::Starting, REFUSED_PAUSE)
+    } else if ["53", "58", "XX"].iter().any(|class| sqlstate.starts_with(class)) && sqlstate != "53300" {
+        (PeerHealth::Failing, PAUSE)
     } else {
         (PeerHealth::Rejected, PAUSE)
     }

@@ -5,8 +5,9 @@ use std::sync::atomic::Ordering::Acquire;
 use pg_ha_model::Lsn;
 use pgrx::PgSqlErrorCode;
 
+use crate::node::lost_slot;
 use crate::pg::error::Report;
-use crate::shmem::{Status, layout};
+use crate::shmem::{self, Status, layout};
 
 /// The reason why a stream ended.
 #[derive(Debug)]
@@ -53,7 +54,13 @@ impl StreamEnd {
             StreamEnd::SlotMissing(slot) => broken(format!("replication slot \"{slot}\" does not exist on the provider"))
                 .detail("The changes that it retained can no longer be sent."),
             StreamEnd::LostSlot(slot) => broken(format!("replication slot \"{slot}\" was invalidated on the provider"))
-                .detail("It retained more WAL than \"ha.max_slot_retained\" or \"max_slot_wal_keep_size\" allows."),
+                .detail(
+                    "It retained more WAL than \"ha.max_slot_retained\", \"ha.min_free_space\" or \"max_slot_wal_keep_size\" allows.",
+                )
+                .hint(match shmem::local_node() {
+                    Some(local) => lost_slot::advice_for_group(local.group_name.as_str()),
+                    None => RECREATE.to_owned(),
+                }),
             StreamEnd::Forked { node, applied, timeline, fork } => {
                 broken(format!("gap in the stream from new primary \"{node}\"")).detail(format!(
                     "The changes applied here end at {applied} on timeline {timeline}, but the new primary's WAL \

@@ -8,6 +8,7 @@ use pgrx::prelude::*;
 
 use crate::guc;
 use crate::node::events::{self, Severity};
+use crate::node::lost_slot;
 use crate::pg::bgworker;
 use crate::pg::error::Report;
 use crate::pg::latch;
@@ -94,10 +95,9 @@ fn report_invalidated(slot: &Retaining, limit: u64) {
         slot.name, slot.retained
     );
     let hint = if slot.temporary {
-        "The table copy that used this slot will restart."
+        "The table copy that used this slot will restart.".to_owned()
     } else {
-        "Re-create the subscription on its node and resynchronize its tables. Until then the subscription fails, and \
-         ha.status_slots shows the slot as lost."
+        lost_slot::advice_for_slot(&slot.name)
     };
     Report::new(PgSqlErrorCode::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED, what.clone())
         .detail(format!(

@@ -53,6 +53,9 @@ pub(crate) struct MemberInfo {
 pub(crate) struct MemberFault {
     pub(crate) reason: String,
     cannot_vote: bool,
+    /// Releases before 0.3.0 neither send nor read it.
+    #[serde(default)]
+    pub(crate) cannot_serve: bool,
 }
 
 impl MemberFault {
@@ -60,6 +63,7 @@ impl MemberFault {
         MemberFault {
             reason: format!("its state directory is not writable: {error}"),
             cannot_vote: true,
+            cannot_serve: false,
         }
     }
 
@@ -67,13 +71,27 @@ impl MemberFault {
         MemberFault {
             reason: "its WAL replay is paused".to_owned(),
             cannot_vote: false,
+            cannot_serve: false,
+        }
+    }
+
+    /// A server that cannot serve for this reason, and may have another fault besides.
+    pub(crate) fn not_serving(reason: String, other: Option<&MemberFault>) -> MemberFault {
+        MemberFault {
+            reason,
+            cannot_vote: other.is_some_and(|other| other.cannot_vote),
+            cannot_serve: true,
         }
     }
 }
 
 impl From<MemberFault> for Impairment {
-    fn from(MemberFault { reason, cannot_vote }: MemberFault) -> Impairment {
-        Impairment { reason, cannot_vote }
+    fn from(fault: MemberFault) -> Impairment {
+        Impairment {
+            reason: fault.reason,
+            cannot_vote: fault.cannot_vote,
+            cannot_serve: fault.cannot_serve,
+        }
     }
 }
 

@@ -322,6 +322,15 @@ impl<'a> Local<'a> {
             let value = current(name).unwrap_or_else(|| default.to_owned());
             settings.set(name, &value);
         }
+        // A server that has loaded the library reports its default, 0, as if somebody had chosen it.
+        let reserve = "ha.min_free_space";
+        let given = self
+            .chosen
+            .get(reserve)
+            .or(self.inherited.get(reserve))
+            .map(str::to_owned);
+        let value = given.or_else(|| server.setting(reserve).filter(|value| value != "0"));
+        settings.set(reserve, value.as_deref().unwrap_or("4GB"));
         // Only recent minor releases have the second list, and only PostgreSQL 18 the last minimum.
         for name in ["shared_preload_libraries", "output_plugin_libraries"] {
             if let Some(list) = current(name) {

@@ -32,6 +32,8 @@ pub(crate) struct Options {
 struct Report {
     nodes: Vec<Value>,
     subscriptions: Vec<Value>,
+    /// Those that are behind or lost.
+    slots: Vec<Value>,
     findings: Vec<Value>,
 }
 
@@ -76,7 +78,8 @@ fn print(session: &Session, options: &Options) -> Result<()> {
     }
     if options.json {
         let object = json!({"connected_to": name, "at": now, "nodes": report.nodes,
-                            "subscriptions": report.subscriptions, "findings": report.findings});
+                            "subscriptions": report.subscriptions, "slots": report.slots,
+                            "findings": report.findings});
         match options.watch {
             Some(_) => say!("{object}"),
             None => say!("{object:#}"),
@@ -125,6 +128,7 @@ fn collect(session: &Session) -> Result<(String, Report)> {
                     node
                 }));
                 report.subscriptions.extend(other.subscriptions);
+                report.slots.extend(other.slots);
                 report.findings.extend(other.findings);
             }
             Err(error) => report.findings.push(finding(
@@ -203,6 +207,12 @@ fn read_group(connection: &Connection) -> Result<(String, Report)> {
             subscription["node_name"] = json!(name);
         }
     }
+    // An older catalog lacks these columns.
+    report.slots = rows(
+        "SELECT to_jsonb(s) || jsonb_build_object('time_left', extract(epoch FROM time_left)) AS row \
+           FROM ha.status_slots s WHERE behind OR wal_status = 'lost' ORDER BY slot_name",
+    )
+    .unwrap_or_default();
     // The controller answers these; while it restarts, the tables are still worth showing.
     let candidates = connection
         .objects("SELECT * FROM ha.explain_failover()", &[])

@@ -10,6 +10,9 @@ pub(super) fn tables(report: &Report) -> String {
     if !report.subscriptions.is_empty() {
         tables.push_str(&format!("\n\n{}", subscriptions(&report.subscriptions)));
     }
+    if !report.slots.is_empty() {
+        tables.push_str(&format!("\n\n{}", slots(&report.slots)));
+    }
     tables
 }
 
@@ -92,7 +95,11 @@ fn subscriptions(subscriptions: &[Value]) -> String {
             text(&row["node_name"]),
             text(&row["provider_node"]),
             status,
-            lag(&row["lag_bytes"], &row["lag"]),
+            // Without a stream it is not known how far the provider has got.
+            match row["status"].as_str() {
+                Some("down" | "failed" | "disabled") if row["lag_bytes"] == 0 => "unknown".to_owned(),
+                _ => lag(&row["lag_bytes"], &row["lag"]),
+            },
             text(&row["conflicts"]),
             text(&row["exceptions"]),
             if row["status"] == "replicating" {
@@ -110,6 +117,37 @@ fn subscriptions(subscriptions: &[Value]) -> String {
         "Conflicts",
         "Quarantined",
         "Error",
+    ];
+    output::table(&headings, &rows.collect::<Vec<_>>())
+}
+
+fn slots(slots: &[Value]) -> String {
+    let size = |value: &Value| value.as_i64().map(output::bytes).unwrap_or_default();
+    let rows = slots.iter().map(|row| {
+        vec![
+            text(&row["member"]),
+            text(&row["slot_name"]),
+            text(&row["subscriber"]),
+            match row["wal_status"] == "lost" {
+                true => "LOST".to_owned(),
+                false => size(&row["retained_bytes"]),
+            },
+            size(&row["bytes_left"]),
+            row["time_left"]
+                .as_f64()
+                .map(output::duration)
+                .unwrap_or_default(),
+            text(&row["limited_by"]),
+        ]
+    });
+    let headings = [
+        "Node",
+        "Slot",
+        "Subscriber",
+        "Retained WAL",
+        "Room left",
+        "Time left",
+        "Limited by",
     ];
     output::table(&headings, &rows.collect::<Vec<_>>())
 }

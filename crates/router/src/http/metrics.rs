@@ -31,6 +31,8 @@ const SUBSCRIPTION: &[Column] = &[
 const SLOT: &[Column] = &[
     ("active", "active", "1 if a consumer reads from the slot."),
     ("retained_bytes", "retained_bytes", "The WAL that the slot retains."),
+    ("left_bytes", "bytes_left", "The WAL that can be written until the slot is invalidated or the disk is full."),
+    ("time_left_seconds", "seconds_left", "How long that takes at the recent rate, while the slot is behind."),
 ];
 
 #[rustfmt::skip]

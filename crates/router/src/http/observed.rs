@@ -278,6 +278,7 @@ pub(super) mod tests {
             "check_name": NASTY, "ok": false, "found": NASTY, "hint": NASTY, "message": NASTY, "relation": NASTY,
             "subscription_name": NASTY, "status": NASTY, "last_error": NASTY, "lag_bytes": 1, "slot_name": NASTY,
             "kind": NASTY, "severity": NASTY, "node_name": NASTY, "region": NASTY, "state": NASTY, "error": NASTY,
+            "behind": true, "subscriber": NASTY,
         }]);
         let sections = [
             "doctor",

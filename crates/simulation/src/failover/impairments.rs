@@ -43,7 +43,10 @@ impl World {
                 cannot_vote: false,
                 cannot_serve: true,
             };
-            let impairments: Impairments = failing(id).into_iter().map(|node| (node, impairment.clone())).collect();
+            let impairments: Impairments = failing(id)
+                .into_iter()
+                .map(|node| (node, impairment.clone()))
+                .collect();
             self.with(id, |node, env| {
                 if node.runs(env.now) && node.controller_paused_until <= env.now && node.pending.is_none() {
                     node.step(Input::Impaired(impairments), env);
@@ -62,7 +65,9 @@ impl World {
         let last_ack = |world: &World| world.checks.acks.last().map(|ack| (ack.node, ack.at));
         let mut primary = None;
         self.run_impaired(&all, "no commits although no member is better off", |world| {
-            primary = last_ack(world).filter(|(_, at)| *at > start + 6_000).map(|(node, _)| node);
+            primary = last_ack(world)
+                .filter(|(_, at)| *at > start + 6_000)
+                .map(|(node, _)| node);
             primary.is_some()
         })?;
         let history = self.checks.global.iter().flat_map(|(_, state)| &state.history);
@@ -71,9 +76,11 @@ impl World {
             return Err("the primary handed over although no member was better off".to_owned());
         }
         let failing: Vec<NodeId> = primary.into_iter().collect();
-        self.run_impaired(&failing, "a primary that cannot serve was not replaced", |world| {
-            last_ack(world).is_some_and(|(node, _)| Some(node) != primary)
-        })?;
+        self.run_impaired(
+            &failing,
+            "a primary that cannot serve was not replaced",
+            |world| last_ack(world).is_some_and(|(node, _)| Some(node) != primary),
+        )?;
         self.summary.handovers += 1;
         Ok(())
     }

@@ -26,7 +26,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 const NODES: &str = "SELECT string_agg(node_name, ' ' ORDER BY node_name) FROM ha.nodes";
 
-fn superuser(user: &Operator<'_>, name: &str) -> Result<String> {
+pub(super) fn superuser(user: &Operator<'_>, name: &str) -> Result<String> {
     Ok(format!("{} dbname=shop", user.dsn(name)?))
 }
 

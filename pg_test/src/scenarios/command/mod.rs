@@ -1,6 +1,7 @@
 //! The `pg_ha` command, on loopback and from its packages on clean Debian hosts.
 
 mod bad_input;
+mod dead_region;
 mod guides;
 mod hosts;
 mod members;
@@ -17,5 +18,6 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     upgrade::SCENARIOS,
     setup::SCENARIOS,
     members::SCENARIOS,
+    dead_region::SCENARIOS,
     bad_input::SCENARIOS,
 ];

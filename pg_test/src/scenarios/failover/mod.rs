@@ -4,6 +4,7 @@ pub(crate) mod copies;
 pub(crate) mod delayed_standby;
 pub(crate) mod drain;
 pub(crate) mod edited_settings;
+pub(crate) mod failing_primary;
 pub(crate) mod fence;
 pub(crate) mod health;
 pub(crate) mod incomplete_rewind;
@@ -40,6 +41,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     slot_sync::SCENARIOS,
     regions::SCENARIOS,
     other_region::SCENARIOS,
+    failing_primary::SCENARIOS,
     fence::SCENARIOS,
     copies::SCENARIOS,
     edited_settings::SCENARIOS,

@@ -128,7 +128,7 @@ impl Controller {
         follow_primary(
             local,
             &slots,
-            &(self.observer.oldest_wal()..=wal::replayed()),
+            &(self.observer.oldest_wal().max(self.observer.released)..=wal::replayed()),
             shared,
         )
     }

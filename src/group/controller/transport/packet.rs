@@ -58,6 +58,9 @@ pub(crate) struct MemberStatus {
     pub(crate) pending_restart: Option<bool>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) limits: Option<LimitsReport>,
+    /// The standby is short of space, and needs a checkpoint to remove WAL. Releases before 0.3.0 ignore it.
+    #[serde(default)]
+    pub(crate) wants_checkpoint: bool,
 }
 
 /// A member's [`Limits`](pg_ha_failover::restart::Limits), from which the order of a restart follows.

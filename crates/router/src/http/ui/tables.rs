@@ -1,5 +1,5 @@
-//! The page's lists: findings, subscriptions, exceptions, comparisons, pools, backups and events. An empty one is
-//! left out.
+//! The page's lists: findings, subscriptions, retained WAL, exceptions, comparisons, pools, backups and events. An
+//! empty one is left out.
 
 use pg_ha_router_api::statistics::Statistics;
 use serde_json::Value;
@@ -82,7 +82,11 @@ pub(super) fn subscriptions(snapshot: &Snapshot) -> Html {
             cell(&row["subscription_name"]),
             cell(&row["provider_node"]),
             with_note(state(&row["status"]), &row["last_error"]),
-            quantity(&row["lag_bytes"], format::bytes),
+            // Without a stream it is not known how far the provider has got.
+            match row["status"].as_str() {
+                Some("down" | "failed" | "disabled") if row["lag_bytes"] == 0 => cell("unknown"),
+                _ => quantity(&row["lag_bytes"], format::bytes),
+            },
             quantity(&row["rows_applied"], format::count),
             quantity(&row["conflicts"], format::count),
             quantity(&row["exceptions"], format::count),
@@ -98,6 +102,34 @@ pub(super) fn subscriptions(snapshot: &Snapshot) -> Html {
         "Exceptions",
     ];
     table("Subscriptions", headings, rows)
+}
+
+/// The slots that are behind or lost.
+pub(super) fn slots(snapshot: &Snapshot) -> Html {
+    let rows = snapshot.rows("slots").iter();
+    let rows = rows.filter(|row| row["behind"] == true || row["wal_status"] == "lost");
+    let rows = rows.map(|row| {
+        [
+            cell(&row["slot_name"]),
+            cell(&row["subscriber"]),
+            match row["wal_status"] == "lost" {
+                true => state(&row["wal_status"]),
+                false => quantity(&row["retained_bytes"], format::bytes),
+            },
+            quantity(&row["bytes_left"], format::bytes),
+            quantity(&row["seconds_left"], format::duration),
+            cell(&row["limited_by"]),
+        ]
+    });
+    let headings = [
+        "Slot",
+        "Subscriber",
+        "Retained",
+        "Room left",
+        "Time left",
+        "Limited by",
+    ];
+    table("Retained WAL", headings, rows)
 }
 
 pub(super) fn exceptions(snapshot: &Snapshot) -> Html {

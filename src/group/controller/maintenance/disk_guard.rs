@@ -1,0 +1,165 @@
+//! The task that gives up slots before the disk is full, by [`pg_ha_failover::wal_space`]. Each member guards its own disk.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use pg_ha_failover::ServerRole;
+use pg_ha_failover::slots::archive::{FileStatus, WalFile};
+use pg_ha_failover::wal_space::{Relief, SlotHold, WalExtent, WalRate};
+use pg_ha_model::{Lsn, text};
+use pgrx::prelude::*;
+
+use super::due;
+use crate::group::controller::{Controller, now};
+use crate::group::slot_sync::archive::ARCHIVE_SLOT;
+use crate::group::slot_sync::physical::is_internal;
+use crate::group::wal_space;
+use crate::node::events::{self, Severity};
+use crate::node::lost_slot;
+use crate::pg::error::Report;
+use crate::pg::slot::holders::{self, Holder};
+use crate::pg::wal::files::{self, archiver};
+use crate::pg::{latch, server, slot, wal};
+use crate::shmem;
+
+/// Between two checks.
+const INTERVAL: Duration = Duration::from_millis(200);
+/// Between two requests for a checkpoint.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Default)]
+pub(super) struct DiskGuardTask {
+    checked_at: Option<Instant>,
+    checkpoint_at: Option<Instant>,
+    rate: WalRate,
+    /// A slot was given up since the last request for a checkpoint.
+    has_released: bool,
+}
+
+impl Controller {
+    pub(super) fn guard_disk(&mut self) {
+        let task = &mut self.maintenance.disk_guard;
+        let is_primary = self.status.role == ServerRole::Primary;
+        let has_wal = is_primary || self.status.role == ServerRole::Standby;
+        if !has_wal || self.local.is_none() || !due(&mut task.checked_at, INTERVAL) {
+            return;
+        }
+        let rate = task.rate.update(now(), self.status.end.lsn);
+        if let Some(area) = shmem::area() {
+            area.wal_rate.store(rate, Relaxed);
+        }
+        let wants_checkpoint = self.relieve_disk();
+        // A standby removes WAL at a restartpoint, and each one needs a new checkpoint of the primary.
+        self.observer.wants_checkpoint = wants_checkpoint && !is_primary;
+        let mut peers = self.peer_status.iter();
+        let is_asked =
+            peers.any(|(node, peer)| peer.member_status.wants_checkpoint && self.is_responsive(*node));
+        let written = self.status.end.lsn.bytes_since(self.observer.checkpoint().redo);
+        let task = &mut self.maintenance.disk_guard;
+        let helps = task.has_released || written >= wal::segment_size();
+        if (wants_checkpoint || is_primary && is_asked)
+            && helps
+            && due(&mut task.checkpoint_at, CHECKPOINT_INTERVAL)
+        {
+            task.has_released = false;
+            wal::request_checkpoint();
+            self.observer.await_checkpoint();
+        }
+    }
+
+    /// Gives up a slot if that is due. Returns whether a checkpoint is needed.
+    fn relieve_disk(&mut self) -> bool {
+        let Some(space) = crate::guc::min_free_space().and_then(|_| wal_space::space()) else {
+            return false;
+        };
+        let Some(guard) = wal_space::guard(space).filter(|guard| guard.is_low()) else {
+            return false;
+        };
+        // The members' slots must not look older than they are.
+        self.maintenance.advancing = None;
+        self.maintain_slots();
+        let mut slots = holders::all();
+        slots.retain(|slot| slot.name != ARCHIVE_SLOT);
+        let hold = |slot: &Holder| SlotHold {
+            restart: slot.restart,
+            advances: wal_space::advances(slot),
+        };
+        let holds: Vec<SlotHold> = slots.iter().map(hold).collect();
+        match self.wal_extent().and_then(|wal| guard.relief(wal, &holds)) {
+            None => false,
+            Some(Relief::Checkpoint) => true,
+            Some(Relief::GiveUp(index)) => {
+                self.give_up(&slots.swap_remove(index), space.free);
+                false
+            }
+        }
+    }
+
+    fn wal_extent(&self) -> Option<WalExtent> {
+        let segment = wal::segment_size();
+        let end = match self.status.role {
+            ServerRole::Primary => self.status.end.lsn,
+            _ => self.status.replayed,
+        };
+        let kept = Lsn(end
+            .0
+            .saturating_sub(wal_space::size_setting("wal_keep_size").unwrap_or(0)));
+        let unarchived = archiver::files().ok()?.into_iter().filter_map(|file| match file {
+            (WalFile::Segment { number, .. }, FileStatus::Ready) => Some(Lsn(number * segment)),
+            _ => None,
+        });
+        let archive_slot = Some(wal::slot_position(ARCHIVE_SLOT)).filter(|position| position.is_valid());
+        Some(WalExtent {
+            oldest: files::oldest(&server::data_directory().join("pg_wal"), segment)?,
+            redo: self.observer.checkpoint().redo,
+            needed: unarchived.chain(archive_slot).fold(kept, Ord::min),
+        })
+    }
+
+    fn give_up(&mut self, holder: &Holder, free: u64) {
+        let name = &holder.name;
+        if let Some(reader) = holder.reader {
+            latch::terminate(reader);
+            if !holder.temporary {
+                // The slot must be caught before its reader reconnects.
+                self.maintenance.disk_guard.checked_at = None;
+                return self.poll_fast();
+            }
+        } else if let Err(error) = slot::invalidate(name) {
+            wal::release_after_error();
+            return self.log_once(format!(
+                "could not invalidate replication slot \"{name}\": {error}"
+            ));
+        }
+        self.maintenance.disk_guard.has_released = true;
+        self.observer.released = self.observer.released.max(Lsn(holder.restart.0 + 1));
+        self.poll_fast();
+        let retained = self.status.end.lsn.bytes_since(holder.restart);
+        let [shown_retained, shown_free] = [retained, free].map(|bytes| text::bytes(bytes.cast_signed()));
+        let message = format!(
+            "replication slot \"{name}\" was invalidated because it retained {shown_retained} of WAL, and only \
+             {shown_free} of the disk were free (ha.min_free_space)"
+        );
+        let advice = if holder.temporary {
+            "The copy that used this slot has to start again.".to_owned()
+        } else if is_internal(name) {
+            "A member that needs this WAL is re-created from a base backup by itself.".to_owned()
+        } else if server::in_recovery() {
+            "The primary's slot is not affected, and is copied here again once it has advanced.".to_owned()
+        } else {
+            lost_slot::advice_for_slot(name)
+        };
+        let details = serde_json::json!({
+            "slot": name, "retained_bytes": retained, "free_bytes": free, "temporary": holder.temporary,
+        });
+        events::record(
+            "slot_ended",
+            Severity::Error,
+            &format!("{message}. {advice}"),
+            details,
+        );
+        Report::new(PgSqlErrorCode::ERRCODE_DISK_FULL, message)
+            .hint(advice)
+            .warn();
+    }
+}
