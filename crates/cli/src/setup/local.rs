@@ -534,6 +534,12 @@ impl<'a> Local<'a> {
 
 /// Prints the cluster as the new server sees it.
 pub(super) fn show(server: &Server, connection: Connection) -> Result<()> {
+    // A node that was created just now shows in the view once the supervisor has published it.
+    let since = Instant::now();
+    while !connection.exists("SELECT FROM ha.status WHERE is_local", &[])? && since.elapsed() < SETTLE_TIMEOUT
+    {
+        std::thread::sleep(session::POLL_INTERVAL);
+    }
     let parameters = server.parameters(&connection.database())?;
     show_session(server, &Session::on(connection, parameters)?)
 }
