@@ -106,7 +106,8 @@ impl Tone {
 pub(super) fn tone(state: &str) -> Tone {
     match state {
         "running" | "streaming" | "delayed" | "replicating" | "completed" | "passed" => Tone::Good,
-        "unreachable" | "failing" | "fenced" | "isolated" | "down" | "failed" | "lost" | "missing" | "error" => Tone::Bad,
+        "unreachable" | "failing" | "fenced" | "isolated" | "down" | "failed" | "lost" | "missing"
+        | "error" => Tone::Bad,
         "info" | "unknown" | "disabled" | "expired" => Tone::Neutral,
         _ => Tone::Warning,
     }
