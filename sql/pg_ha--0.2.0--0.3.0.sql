@@ -41,6 +41,9 @@ REVOKE ALL ON FUNCTION ha.assign_keyless_tables(), ha.follow_schema_mode() FROM 
 
 SELECT ha.assign_keyless_tables() FROM ha.schema_state WHERE automatic;
 
+COMMENT ON COLUMN ha.tables.replica_identity IS
+    'primary key, index, full or nothing; in schema mode automatic, rows are found without one too';
+
 -- Sequences ---------------------------------------------------------------------------------------------------
 
 -- Joins -------------------------------------------------------------------------------------------------------

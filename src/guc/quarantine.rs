@@ -9,6 +9,7 @@ use super::milliseconds;
 
 static EXCEPTION_BEHAVIOUR: GucSetting<BehaviourSetting> =
     GucSetting::<BehaviourSetting>::new(BehaviourSetting::quarantine_transaction);
+static APPLY_FUNCTION_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(30_000);
 static EXCEPTION_ATTEMPTS: GucSetting<i32> = GucSetting::<i32>::new(3);
 static EXCEPTION_AUTO_RETRY: GucSetting<bool> = GucSetting::<bool>::new(true);
 static EXCEPTION_RETRY_DELAY: GucSetting<i32> = GucSetting::<i32>::new(100);
@@ -27,6 +28,16 @@ enum BehaviourSetting {
 }
 
 pub(super) fn define() {
+    GucRegistry::define_int_guc(
+        c"ha.apply_function_timeout",
+        c"Sets the maximum duration of one call of a table owner's function while a change is applied.",
+        c"It applies in schema mode automatic, and not to superusers' tables. 0 turns it off.",
+        &APPLY_FUNCTION_TIMEOUT,
+        0,
+        i32::MAX,
+        GucContext::Sighup,
+        GucFlags::UNIT_MS,
+    );
     GucRegistry::define_enum_guc(
         c"ha.exception_behaviour",
         c"Sets the action for a transaction that cannot be applied.",
@@ -105,6 +116,11 @@ pub(super) fn define() {
         GucContext::Sighup,
         GucFlags::UNIT_MB,
     );
+}
+
+/// `ha.apply_function_timeout` in milliseconds.
+pub(crate) fn apply_function_timeout() -> i32 {
+    APPLY_FUNCTION_TIMEOUT.get()
 }
 
 /// `ha.exception_behaviour`.

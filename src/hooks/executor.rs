@@ -5,10 +5,12 @@ use std::sync::OnceLock;
 
 use pgrx::{pg_guard, pg_sys};
 
+use crate::logical::apply::exec::foreign_writes;
 use crate::logical::capture::{trigger_filter, trigger_guard};
 use crate::logical::ddl::expressions;
 use crate::logical::join::gate;
 use crate::pg::error::or_raise;
+use crate::pg::run_as::{self, confinement};
 use crate::router::session;
 
 // Declared here to be called without the guard that pgrx puts around each call.
@@ -42,6 +44,9 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
         }
         if expressions::must_check(&*(*query).plannedstmt) {
             check_within_ddl(query);
+        }
+        if run_as::supplies_privileges() || confinement::owner().is_some() {
+            before_owners_query(query);
         }
         if trigger_guard::is_bypassed() {
             before(query);
@@ -86,4 +91,17 @@ unsafe extern "C-unwind" fn check_gate(query: *mut pg_sys::QueryDesc) {
 unsafe extern "C-unwind" fn check_within_ddl(query: *mut pg_sys::QueryDesc) {
     // SAFETY: the caller's promise; a query has a plan.
     or_raise(unsafe { expressions::before_query(&*(*query).plannedstmt) });
+}
+
+/// # Safety
+/// The executor is about to start this query.
+#[pg_guard]
+unsafe extern "C-unwind" fn before_owners_query(query: *mut pg_sys::QueryDesc) {
+    // SAFETY: the query has a plan, and has not been started.
+    unsafe {
+        foreign_writes::before_query(&*(*query).plannedstmt);
+        if run_as::supplies_privileges() {
+            run_as::supply_privileges(query);
+        }
+    }
 }

@@ -3,6 +3,7 @@
 pub(crate) mod abi;
 pub(crate) mod activity;
 pub(crate) mod column;
+pub(crate) mod executor;
 pub(crate) mod fast_path;
 pub(crate) mod guc;
 pub(crate) mod partition;

@@ -14,17 +14,21 @@
 //! the commit, as the owner.
 //!
 //! Row security policies cannot be applied to changes that arrive row by row. If they apply to the apply user, the
-//! change is rejected, as in native replication.
+//! change is rejected, as in native replication, and so is one for which it lacks a privilege. That is not so for
+//! [mirrored](set_mirrored) tables.
 
+pub(crate) mod confinement;
 pub(crate) mod search_path;
 
 use std::cell::Cell;
 use std::ffi::c_int;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 
 use pg_ha_replication::subscription_options::RunAs;
 use pgrx::pg_sys;
 
-use super::{compat, datum, unguarded};
+use super::{bgworker, compat, datum, unguarded};
 
 // Assignments that cannot fail: declared here to be called without the guard that pgrx puts around each call, which
 // costs more than they do, once for each row.
@@ -41,6 +45,15 @@ thread_local! {
     /// The users for which the open transaction may have queued deferred triggers.
     static DEFERRED: Cell<Deferred> = const { Cell::new(Deferred::Nothing) };
 }
+
+// Read for each row or query, for which a static is faster than a thread-local.
+static MIRRORED: AtomicBool = AtomicBool::new(false);
+static CONFINES: AtomicBool = AtomicBool::new(false);
+/// The table on which [`as_owner_of`] supplies a privilege that the owner lacks, or 0.
+static EXEMPT: AtomicU32 = AtomicU32::new(0);
+
+/// The OID of the role that initdb creates.
+const BOOTSTRAP_SUPERUSER: u32 = 10;
 
 /// Why a table cannot be changed as its owner.
 #[derive(Debug, thiserror::Error)]
@@ -146,6 +159,15 @@ pub(crate) struct SavedUserContext {
     user: pg_sys::Oid,
     context: c_int,
     settings: c_int,
+    confined: pg_sys::Oid,
+}
+
+/// Says whether this database's tables are *mirrored*: they have the same definitions, privileges and policies on all
+/// nodes, so the origin of a change has already applied those. Neither forced row security nor a privilege that the owner
+/// has revoked from itself then stands in the way, and a worker puts owners' code under [`confinement`].
+pub(crate) fn set_mirrored(is_mirrored: bool) {
+    MIRRORED.store(is_mirrored, Relaxed);
+    CONFINES.store(is_mirrored && bgworker::is_own(), Relaxed);
 }
 
 /// Sets the role as which this worker applies changes.
@@ -182,8 +204,7 @@ impl ApplyUser {
     /// The worker itself.
     fn worker() -> ApplyUser {
         ApplyUser {
-            // SAFETY: a variable of this process.
-            user: unsafe { pg_sys::GetSessionUserId() },
+            user: confinement::own_session_user(),
             restricted: false,
         }
     }
@@ -218,7 +239,13 @@ impl ApplyUser {
                 0
             };
             SetUserIdAndSecContext(self.user, restriction);
+            let is_confined = self.restricted && CONFINES.load(Relaxed);
             SavedUserContext {
+                confined: confinement::replace_owner(if is_confined {
+                    self.user
+                } else {
+                    pg_sys::InvalidOid
+                }),
                 user,
                 context,
                 settings: NewGUCNestLevel(),
@@ -289,6 +316,7 @@ impl SavedUserContext {
     /// # Safety
     /// Pairs with [`ApplyUser::begin`], in the same transaction; within [`unguarded::guarded`].
     pub(crate) unsafe fn end_unguarded(self) {
+        confinement::replace_owner(self.confined);
         // SAFETY: the caller's promise.
         unsafe {
             AtEOXact_GUC(false, self.settings);
@@ -300,15 +328,10 @@ impl SavedUserContext {
 impl TablePrivileges {
     /// Checks that the apply user may perform this operation on the table, and that no policy applies to it.
     pub(crate) fn check(self, apply_user: ApplyUser, table: &str, operation: Operation) -> Result<(), Error> {
-        let (wanted, what) = match operation {
-            Operation::Read => (pg_sys::ACL_SELECT, "SELECT"),
-            Operation::Insert => (pg_sys::ACL_INSERT | pg_sys::ACL_SELECT, "INSERT and SELECT"),
-            Operation::Update => (pg_sys::ACL_UPDATE | pg_sys::ACL_SELECT, "UPDATE and SELECT"),
-            Operation::Delete => (pg_sys::ACL_DELETE | pg_sys::ACL_SELECT, "DELETE and SELECT"),
-            Operation::Truncate => (pg_sys::ACL_TRUNCATE, "TRUNCATE"),
-        };
-        let wanted = pg_sys::AclMode::from(wanted);
-        if self.held & wanted != wanted {
+        if MIRRORED.load(Relaxed) {
+            return Ok(());
+        }
+        if let Some(what) = self.lacks(operation) {
             return Err(Error::NotAllowed {
                 table: table.to_owned(),
                 user: apply_user.name(),
@@ -323,6 +346,19 @@ impl TablePrivileges {
         }
         Ok(())
     }
+
+    /// The privileges that the operation needs, unless all are held.
+    fn lacks(self, operation: Operation) -> Option<&'static str> {
+        let (wanted, what) = match operation {
+            Operation::Read => (pg_sys::ACL_SELECT, "SELECT"),
+            Operation::Insert => (pg_sys::ACL_INSERT | pg_sys::ACL_SELECT, "INSERT and SELECT"),
+            Operation::Update => (pg_sys::ACL_UPDATE | pg_sys::ACL_SELECT, "UPDATE and SELECT"),
+            Operation::Delete => (pg_sys::ACL_DELETE | pg_sys::ACL_SELECT, "DELETE and SELECT"),
+            Operation::Truncate => (pg_sys::ACL_TRUNCATE, "TRUNCATE"),
+        };
+        let wanted = pg_sys::AclMode::from(wanted);
+        (self.held & wanted != wanted).then_some(what)
+    }
 }
 
 /// Runs something as the owner of a table that is there, or as the worker where the subscription is set so. In a
@@ -336,11 +372,58 @@ pub(crate) fn as_owner_of<T>(
     // SAFETY: a catalog look-up.
     let owner = unsafe { owner_of(relation) }.ok_or_else(|| Error::MissingTable(table.to_owned()))?;
     let apply_user = ApplyUser::for_owner(owner);
-    apply_user.rights(relation).check(apply_user, table, operation)?;
+    let rights = apply_user.rights(relation);
+    rights.check(apply_user, table, operation)?;
+    /// Also after an error.
+    struct Restore(u32);
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            EXEMPT.store(self.0, Relaxed);
+        }
+    }
+    let _restore = Restore(EXEMPT.swap(rights.lacks(operation).map_or(0, |_| relation.to_u32()), Relaxed));
     let saved_user = apply_user.begin();
+    if MIRRORED.load(Relaxed) {
+        let (mut user, mut context) = (pg_sys::InvalidOid, 0);
+        // SAFETY: assignments that `end` or an abort takes back. The checks of foreign keys use the same flag.
+        unsafe {
+            GetUserIdAndSecContext(&mut user, &mut context);
+            SetUserIdAndSecContext(user, context | pg_sys::SECURITY_NOFORCE_RLS as c_int);
+        }
+    }
     let result = work();
     saved_user.end();
     Ok(result)
+}
+
+/// Whether [`as_owner_of`] can run TRUNCATE, or refuses it by itself. A privilege can be supplied only to a query.
+pub(crate) fn can_truncate(relation: pg_sys::Oid) -> bool {
+    // SAFETY: a catalog look-up, in the caller's transaction.
+    let owner = unsafe { owner_of(relation) }.map(ApplyUser::for_owner);
+    !MIRRORED.load(Relaxed)
+        || owner.is_none_or(|owner| owner.rights(relation).lacks(Operation::Truncate).is_none())
+}
+
+/// Whether queries must go through [`supply_privileges`]. Raises nothing.
+#[inline]
+pub(crate) fn supplies_privileges() -> bool {
+    EXEMPT.load(Relaxed) != 0
+}
+
+/// Lets a query use the table of [`as_owner_of`]. Its owner could grant itself as much.
+///
+/// # Safety
+/// The executor is about to start this query.
+pub(crate) unsafe fn supply_privileges(query: *mut pg_sys::QueryDesc) {
+    // SAFETY: the plan may be cached, so a copy is changed; it is in the memory in which the query was described.
+    unsafe {
+        (*query).plannedstmt = pg_sys::copyObjectImpl((*query).plannedstmt.cast()).cast();
+        compat::executor::check_as(
+            (*query).plannedstmt,
+            EXEMPT.load(Relaxed).into(),
+            BOOTSTRAP_SUPERUSER.into(),
+        );
+    }
 }
 
 /// # Safety
@@ -367,8 +450,9 @@ pub(crate) fn defers() -> bool {
     !matches!(DEFERRED.get(), Deferred::Nothing)
 }
 
-/// Resets the deferred trigger state. Called for every new transaction.
+/// Resets what an abort has left of the deferred triggers and the confined owner. Called for every new transaction.
 pub(crate) fn reset_deferred() {
+    confinement::replace_owner(pg_sys::InvalidOid);
     DEFERRED.set(Deferred::Nothing);
 }
 
@@ -401,7 +485,7 @@ pub(crate) unsafe fn unrestricted(work: impl FnOnce()) {
     // SAFETY: given back right after; an abort would do it too.
     unsafe {
         GetUserIdAndSecContext(&mut user, &mut context);
-        SetUserIdAndSecContext(pg_sys::GetSessionUserId(), 0);
+        SetUserIdAndSecContext(confinement::own_session_user(), 0);
         work();
         SetUserIdAndSecContext(user, context);
     }

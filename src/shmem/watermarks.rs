@@ -58,6 +58,11 @@ pub(crate) fn has_applied(origin: NodeId, time: PgTimestamp) -> bool {
         && held_back(origin).is_none_or(|oldest| time < oldest)
 }
 
+/// Whether an origin's stream has got as far as a commit, which may have been quarantined.
+pub(crate) fn has_received(origin: NodeId, time: PgTimestamp) -> bool {
+    time <= read(of_node(|area| &area.reached, origin)).max(reported_watermark(origin))
+}
+
 /// The commit time of an origin's oldest quarantined transaction, in any subscription.
 pub(crate) fn held_back(origin: NodeId) -> Option<PgTimestamp> {
     let area = super::area()?;

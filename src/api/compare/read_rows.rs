@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::pace::Pace;
 use super::shape::Shape;
 use crate::api::arguments::required;
+use crate::logical::catalog::schema_mode;
 use crate::node::peer::connection::literal;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::run_as::{self, Operation};
@@ -103,6 +104,7 @@ pub(super) fn as_owner<T>(
     operation: Operation,
     work: impl FnOnce() -> Result<T, spi::Error>,
 ) -> SqlResult<T> {
+    run_as::set_mirrored(schema_mode::covers_keyless_tables());
     let outcome =
         run_as::as_owner_of(Oid::from(shape.oid), &shape.name, operation, work).map_err(|error| {
             Report::new(Code::ERRCODE_INSUFFICIENT_PRIVILEGE, error.to_string())

@@ -6,6 +6,7 @@ use pgrx::spi::quote_identifier;
 use serde::Deserialize;
 
 use super::pace;
+use crate::logical::catalog::schema_mode;
 use crate::node::peer::connection::literal;
 use crate::pg::error::{Report, SqlResult};
 
@@ -92,6 +93,17 @@ pub(super) fn value_from(object: &str, name: &str, r#type: &str) -> String {
 impl Shape {
     /// The query that returns a table's shape as JSON, or no row.
     pub(super) fn query(table: &str) -> String {
+        const KEY_COLUMNS: &str = "FROM unnest((x.indkey::int2[])[:x.indnkeyatts - 1]) WITH ORDINALITY k (attnum, place) \
+                                   JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum = k.attnum";
+        // The same choice as that of `row_identity::key_index`, made in SQL because the other node makes it too.
+        let is_key = match schema_mode::covers_keyless_tables() {
+            true => format!(
+                "NOT c.relispartition AND x.indisunique AND NOT x.indisexclusion AND x.indimmediate AND x.indisvalid \
+                 AND x.indpred IS NULL AND x.indexprs IS NULL \
+                 AND (SELECT bool_and(a.attnotnull AND a.attgenerated = '') {KEY_COLUMNS})"
+            ),
+            false => "false".to_owned(),
+        };
         format!(
             "SELECT jsonb_build_object( \
                 'name', c.oid::regclass::text, 'oid', c.oid::bigint, 'root', r.oid::bigint, 'is_partitioned', c.relkind = 'p', \
@@ -112,8 +124,9 @@ impl Shape {
                 'key', to_jsonb(ARRAY( \
                     SELECT jsonb_build_object('name', a.attname, 'type', format_type(a.atttypid, a.atttypmod), \
                                               'operators', o.opcnamespace::regnamespace::text) \
-                      FROM (SELECT * FROM pg_index x WHERE x.indrelid = c.oid AND (x.indisreplident OR x.indisprimary) \
-                             ORDER BY x.indisreplident DESC LIMIT 1) x \
+                      FROM (SELECT * FROM pg_index x WHERE x.indrelid = c.oid AND (x.indisreplident OR x.indisprimary OR {is_key}) \
+                             ORDER BY x.indisreplident DESC, x.indisprimary DESC, x.indnkeyatts, \
+                                      ARRAY(SELECT a.attname {KEY_COLUMNS} ORDER BY k.place) LIMIT 1) x \
                      CROSS JOIN LATERAL unnest(x.indkey::int2[], x.indclass::oid[]) WITH ORDINALITY u (attnum, opclass, n) \
                       JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum = u.attnum \
                       JOIN pg_opclass o ON o.oid = u.opclass ORDER BY u.n)))::text \

@@ -1,12 +1,41 @@
-//! Checks for causes of permanent differences between nodes: missing triggers, and changes that were not sent.
+//! Checks for causes of permanent differences between nodes: missing triggers, and changes that were not sent or not applied.
 
 use super::server::Check;
 use crate::logical::catalog::membership::{self, extension_relation};
+use crate::logical::catalog::schema_mode;
 use crate::pg::error::SqlResult;
 use crate::pg::spi::read;
 
 pub(super) fn checks() -> SqlResult<Vec<Check>> {
-    Ok(vec![delete_triggers()?, unsent_changes()?])
+    let mut checks = vec![delete_triggers()?, unsent_changes()?];
+    if schema_mode::covers_keyless_tables() {
+        checks.push(skipped_updates()?);
+    }
+    Ok(checks)
+}
+
+/// Only a table without a key skips an update whose row is missing. A later comparison tells whether that did harm.
+fn skipped_updates() -> SqlResult<Check> {
+    let tables: Vec<String> = read(
+        "SELECT h.relation::text \
+           FROM ha.conflict_history h JOIN pg_catalog.pg_class c ON c.oid = h.relation \
+          WHERE h.conflict_type = 'update_missing' AND h.resolution = 'skip' GROUP BY h.relation \
+         HAVING NOT EXISTS (SELECT FROM ha.comparison_results r WHERE r.relation = h.relation AND r.compared_at > max(h.at)) \
+          ORDER BY 1",
+        &[],
+        |row| row.get(1),
+    )?;
+    Ok(Check::new(
+        "tables without a key: skipped updates",
+        tables.is_empty(),
+        match tables.as_slice() {
+            [] => "none".to_owned(),
+            tables => tables.join(", "),
+        },
+        "no table without a key whose rows two nodes have changed at the same time",
+        "These tables may differ between nodes. Run ha.table_diff() for each, which clears this finding. To prevent it, \
+         give them a primary key or a unique index on NOT NULL columns.",
+    ))
 }
 
 fn delete_triggers() -> SqlResult<Check> {

@@ -7,6 +7,7 @@ use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::server::Check;
+use crate::logical::catalog::schema_mode;
 use crate::node::peer::connection::literal;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::run_as::{self, Operation};
@@ -80,6 +81,7 @@ impl ForeignKey {
              SELECT place::text FROM found LIMIT {PLACES}"
         );
         let run = || read(&query, &[], |row| row.get::<String>(1));
+        run_as::set_mirrored(schema_mode::covers_keyless_tables());
         // Planning a query may run code of the table's owner. One that the owner may not run must not fail the doctor.
         match subxact::run(|| run_as::as_owner_of(self.table, &self.name, Operation::Read, run))
             .map_err(Report::from)

@@ -1,5 +1,6 @@
 //! The dispatcher: turns the messages of a change stream into local transactions.
 
+pub(super) mod causality;
 mod ddl;
 mod dedup;
 mod drawn;
@@ -110,6 +111,7 @@ impl Dispatcher {
             seen,
             seen_changed: false,
             // A build may have been interrupted.
+            causality: causality::Causality::default(),
             has_index_to_build: true,
             // A watermark reported to an earlier applier precedes everything that this one will receive.
             provider_watermark: watermarks::reported_watermark(provider),

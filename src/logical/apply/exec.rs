@@ -6,11 +6,13 @@
 
 pub(crate) mod build_tuple;
 mod change;
+mod checks;
 mod context;
 mod deferred_triggers;
 mod error;
 pub(crate) mod error_context;
 pub(crate) mod estate_cache;
+pub(crate) mod foreign_writes;
 pub(crate) mod lookup;
 mod merge;
 pub(crate) mod partition;

@@ -37,6 +37,11 @@ impl OriginNodes {
         }
     }
 
+    /// The local group.
+    pub(crate) fn here(&self) -> NodeId {
+        self.here
+    }
+
     /// A row written without an origin, or with one that is not pg_ha's, belongs to the local group.
     fn node(&mut self, origin: u16) -> NodeId {
         if origin == 0 {

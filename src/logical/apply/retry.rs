@@ -12,6 +12,7 @@ use pg_ha_replication::apply::retry::{
 use pg_ha_replication::protocol::codec::{Begin, Decoder, Message};
 
 use super::dispatch::Dispatcher;
+use super::dispatch::causality::Dependency;
 use super::error::{ApplierError, ClassifiedError, context_sentence};
 use super::exec::error_context;
 use super::exec::table::InsertMode;
@@ -22,10 +23,13 @@ use super::worker::OptimisticInsert;
 use crate::guc;
 use crate::logical::catalog::ddl_log::ENTRY_MESSAGE;
 use crate::pg::error::Report;
+use crate::pg::run_as::confinement;
 use crate::pg::{bgworker, latch, xact};
 
 /// Longest time between checks for signals while waiting for the next attempt.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The time between two looks at what another subscription has applied.
+const DEPENDENCY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A transaction, or a part of one, in a single frame.
 pub(super) struct OneFrame<'f>(pub(super) &'f [u8]);
@@ -113,9 +117,22 @@ pub(super) fn attempts(
         } else {
             InsertMode::LookupFirst
         };
-        let Err((source, classified)) = run(|| work(apply, again, mode, positions)) else {
+        let outcome = run(|| work(apply, again, mode, positions));
+        let (is_owners, unmet) = (confinement::take_failed(), apply.take_unmet_dependency());
+        let Err((source, mut classified)) = outcome else {
             return Ok(());
         };
+        if let Some((dependency, deadline)) = unmet.filter(|_| repeatable) {
+            again = true;
+            error_context::take_context();
+            apply.reset_transaction();
+            await_dependency(apply, dependency, deadline, positions)
+                .map_err(|report| ClassifiedError::of(&ApplierError::Bookkeeping(report)))?;
+            continue;
+        }
+        if is_owners && source != ErrorSource::Applier {
+            classified.class = Some(state.class_of_owners_error(&classified.sqlstate));
+        }
         let error = AttemptError {
             source,
             class: classified.class,
@@ -215,6 +232,26 @@ fn quarantine(
             .more_detail(&format!("The transaction failed with: {}", classified.report)),
         sqlstate: classified.sqlstate,
     })
+}
+
+/// Waits until another subscription has brought what the transaction needs, or until the deadline.
+fn await_dependency(
+    apply: &mut Dispatcher,
+    dependency: Dependency,
+    deadline: Instant,
+    positions: &mut Positions,
+) -> Result<(), Report> {
+    positions
+        .shared()
+        .set_action(&format!("waiting for changes of node {}", dependency.origin));
+    while !dependency.is_met() && Instant::now() < deadline {
+        pause(DEPENDENCY_POLL_INTERVAL, positions)?;
+    }
+    positions.shared().set_action("streaming");
+    if dependency.is_met() {
+        apply.reset_dependency_wait();
+    }
+    Ok(())
 }
 
 /// Waits, and meanwhile reports the progress of earlier transactions.

@@ -6,6 +6,7 @@ use pgrx::{pg_guard, pg_sys};
 
 use super::{row_log, trigger_filter, trigger_guard, unsent};
 use crate::logical::apply::conflict::{parked_rows, row_versions, tombstones};
+use crate::logical::apply::exec::foreign_writes;
 use crate::logical::catalog::{membership, merge_columns, row_identity};
 use crate::pg::server;
 use crate::shmem::tombstone_hints;
@@ -81,6 +82,7 @@ pub unsafe extern "C-unwind" fn ha_remember_delete(fcinfo: pg_sys::FunctionCallI
 
 /// A relation is about to be truncated.
 pub(crate) fn on_truncate(relation: pg_sys::Oid) {
+    foreign_writes::before_truncate(relation);
     // The hook runs in all databases. Without the extension, a schema `ha` may belong to any user and hold anything.
     if !server::has_extension() || trigger_guard::in_own_worker() {
         return;

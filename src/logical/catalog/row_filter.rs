@@ -419,6 +419,16 @@ unsafe extern "C-unwind" fn column(
     }
 }
 
+/// Whether an expression could be a filter, so that its value depends on nothing but the row.
+///
+/// # Safety
+/// In a transaction; the expression has been analysed.
+pub(crate) unsafe fn is_self_contained(expression: *mut pg_sys::Node) -> bool {
+    let mut problem: Option<&'static str> = None;
+    // SAFETY: the walker gets the kind of pointer that it writes to.
+    !unsafe { check_node(expression, (&raw mut problem).cast()) }
+}
+
 /// Looks for what a filter may not contain, as check_simple_rowfilter_expr of PostgreSQL does; `problem` points to an
 /// Option of what is wrong.
 #[pg_guard]

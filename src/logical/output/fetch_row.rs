@@ -5,6 +5,7 @@
 
 use pgrx::pg_sys::Oid;
 
+use crate::logical::catalog::schema_mode;
 use crate::pg::run_as::{self, Operation};
 use crate::pg::spi::{Error, read_one};
 
@@ -113,6 +114,7 @@ pub(crate) fn find(
             AND (tableoid = {oid} OR tableoid IN (SELECT relid FROM pg_catalog.pg_partition_tree({oid})))"
     );
     let after = columns.len();
+    run_as::set_mirrored(schema_mode::covers_keyless_tables());
     let found = run_as::as_owner_of(source.relation, table, Operation::Read, || {
         read_one(&statement, &[], |row| {
             Ok(FetchedRow {

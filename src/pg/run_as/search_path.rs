@@ -111,6 +111,7 @@ unsafe extern "C-unwind" fn on_call(
     private: *mut pg_sys::Datum,
 ) {
     if event != FmgrHookEventType::FHET_START {
+        super::confinement::end_call(event == FmgrHookEventType::FHET_ABORT);
         // After an error, the abort of the (sub)transaction closes the level.
         let level = CALLS.with_borrow_mut(Vec::pop).flatten();
         if let (Some(level), FmgrHookEventType::FHET_END) = (level, event) {
@@ -128,6 +129,7 @@ unsafe extern "C-unwind" fn on_call(
         let is_empty = unsafe { *pg_sys::namespace_search_path == 0 };
         let level = (ENABLED.get() && is_empty).then(|| set_path(&current_users_path()));
         CALLS.with_borrow_mut(|calls| calls.push(level));
+        super::confinement::start_call();
     }
 }
 

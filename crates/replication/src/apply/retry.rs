@@ -8,6 +8,7 @@ use super::quarantine::{self, ErrorClass, ExceptionBehaviour, RetryAction, Retry
 pub const MAX_TRANSIENT_RETRIES: u32 = 5;
 
 const UNIQUE_VIOLATION: &str = "23505";
+const QUERY_CANCELED: &str = "57014";
 const EXCLUSION_VIOLATION: &str = "23P01";
 
 /// How the next attempt is made, and how many have failed.
@@ -35,6 +36,16 @@ impl Attempts {
             by_rows: false,
             transient_failures: 0,
             permanent_failures: 0,
+        }
+    }
+
+    /// The class of an error that came out of a table owner's function, which can raise any SQLSTATE. It gets the
+    /// retries of a transient error, unless the function was canceled, but it never ends the stream.
+    pub fn class_of_owners_error(&self, sqlstate: &str) -> ErrorClass {
+        match self.repeatable && self.transient_failures < MAX_TRANSIENT_RETRIES && sqlstate != QUERY_CANCELED
+        {
+            true => quarantine::classify(sqlstate),
+            false => ErrorClass::Permanent,
         }
     }
 }
@@ -192,6 +203,22 @@ mod tests {
             class: Some(quarantine::classify(sqlstate)),
             sqlstate,
         }
+    }
+
+    #[test]
+    fn an_owners_error_ends_as_a_permanent_one() {
+        let mut attempts = Attempts::new(true, false);
+        assert_eq!(attempts.class_of_owners_error("40P01"), ErrorClass::Transient);
+        assert_eq!(
+            attempts.class_of_owners_error(QUERY_CANCELED),
+            ErrorClass::Permanent
+        );
+        attempts.transient_failures = MAX_TRANSIENT_RETRIES;
+        assert_eq!(attempts.class_of_owners_error("40P01"), ErrorClass::Permanent);
+        assert_eq!(
+            Attempts::new(false, false).class_of_owners_error("53100"),
+            ErrorClass::Permanent
+        );
     }
 
     /// The actions if every attempt fails with the same error.

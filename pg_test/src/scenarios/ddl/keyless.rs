@@ -16,6 +16,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     )
     .full_only(),
     Scenario::new(
+        "keyless_three_groups",
+        "a change of a table without a key is lost because it arrives before its row, or is not forwarded",
+        three_groups,
+    )
+    .full_only(),
+    Scenario::new(
         "keyless_changes",
         "a change of a table without a key leaves the nodes with different rows",
         changes,
@@ -112,8 +118,14 @@ fn conflicts(cluster: &Cluster) -> Result<()> {
           WHERE conflict_type = 'update_missing'",
         "t | 0",
     )?;
-    let differences = "SELECT count(*) FROM ha.table_diff('shared')";
-    expect(cluster.node(1)?, cluster, differences, "2")
+    let (one, finding) = (
+        cluster.node(1)?,
+        "SELECT found FROM ha.doctor() WHERE check_name ~ 'skipped updates'",
+    );
+    expect(one, cluster, finding, "public.shared")?;
+    expect(one, cluster, "SELECT count(*) FROM ha.table_diff('shared')", "2")?;
+    expect(one, cluster, finding, "none")?;
+    Ok(())
 }
 
 fn back_to_manual(cluster: &Cluster) -> Result<()> {
@@ -150,4 +162,36 @@ fn bulk(stage: &Stage) -> Result<()> {
     let scans = cluster.node(2)?.number(&cluster.database, scans)?;
     ensure!(scans < 2000, "n2 scanned the table {scans} times");
     everywhere(&cluster, "SELECT count(*) FROM distinct_rows", "45000")
+}
+
+fn three_groups(stage: &Stage) -> Result<()> {
+    let cluster = three(stage, Plan::nodes(3), "SELECT")?;
+    let (one, third) = (cluster.node(1)?, cluster.node(3)?);
+    run(&cluster, 1, "CREATE TABLE t (v int)")?;
+    cluster.sync_all()?;
+    disable(&cluster, one, third)?;
+    run(&cluster, 1, "INSERT INTO t VALUES (1), (2), (2)")?;
+    cluster.sync(1, 2)?;
+    run(
+        &cluster,
+        2,
+        "UPDATE t SET v = 3 WHERE v = 1; DELETE FROM t WHERE ctid = '(0,2)'",
+    )?;
+    let waits = "SELECT current_action FROM ha.status_subscriptions WHERE provider_node = 'n2'";
+    await_value(third, &cluster, waits, "waiting for changes of node 1")?;
+    enable(&cluster, one, third)?;
+    all_equal(&cluster)?;
+    let rows = "SELECT string_agg(v::text, ' ' ORDER BY v), (SELECT count(*) FROM ha.conflicts) FROM t";
+    everywhere(&cluster, rows, "2 3 | 0")?;
+    // When a group is lost, a survivor forwards what only it has received.
+    disable(&cluster, one, third)?;
+    run(
+        &cluster,
+        1,
+        "UPDATE t SET v = 4 WHERE v = 2; DELETE FROM t WHERE v = 3",
+    )?;
+    cluster.sync(1, 2)?;
+    one.kill_server()?;
+    run(&cluster, 2, "SELECT ha.node_part('n1', force => true)")?;
+    await_value(third, &cluster, rows, "4 | 0")
 }

@@ -1,5 +1,6 @@
 //! Replicated DDL: statements of every kind, under load, and with nodes that fail.
 
+mod committed;
 mod faults;
 mod keyless;
 mod load;
@@ -14,6 +15,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     faults::SCENARIOS,
     load::SCENARIOS,
     keyless::SCENARIOS,
+    committed::SCENARIOS,
     results::SCENARIOS,
     statements::SCENARIOS,
 ];

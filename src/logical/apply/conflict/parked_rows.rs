@@ -21,6 +21,7 @@ use crate::guc;
 use crate::logical::apply::exec::{CommitInfo, origin_lock_tag};
 use crate::pg::compat;
 use crate::pg::error::Report;
+use crate::pg::stored_value;
 use crate::shmem::tombstone_hints;
 
 const TABLE: &CStr = c"waiting_row_entries";
@@ -469,9 +470,7 @@ unsafe fn fill(
                 .position(|other| other.is_some_and(|other| CStr::from_ptr(other) == name));
             match position.and_then(|position| texts.get(position)) {
                 Some(Some(text)) => {
-                    let (mut input, mut io_param) = (pg_sys::InvalidOid, pg_sys::InvalidOid);
-                    pg_sys::getTypeInputInfo(attribute.atttypid, &mut input, &mut io_param);
-                    values[index] = pg_sys::OidInputFunctionCall(input, *text, io_param, attribute.atttypmod);
+                    values[index] = stored_value::input(attribute.atttypid, attribute.atttypmod, *text);
                     nulls[index] = false;
                 }
                 Some(None) => {}

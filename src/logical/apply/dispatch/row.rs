@@ -1,13 +1,14 @@
 //! Row changes in the dispatcher: filters a change, resolves its conflicts, applies it and records the outcome.
 
 use pg_ha_model::{Lsn, PgTimestamp};
-use pg_ha_replication::conflict::types::Operation;
+use pg_ha_replication::conflict::types::{Conflict, ConflictType, Operation};
 use pg_ha_replication::conflict::{Outcome, WriteAction};
 use pg_ha_replication::origin::dedup::{DedupAction, MergeHazard};
 
 use super::{ApplierError, Dispatcher, dedup, two_phase};
 use crate::logical::apply::conflict::parked_rows;
 use crate::logical::apply::exec::table::RowChange;
+use crate::logical::apply::exec::target::LookupKey;
 use crate::logical::apply::preimage::OwnedPreImage;
 use crate::logical::apply::resolve::{CausalContext, StreamResolver};
 use crate::shmem::watermarks;
@@ -39,7 +40,7 @@ impl Dispatcher {
                 false => self.skip_for_copy(relation),
             };
         }
-        let is_prepare = open.is_prepare;
+        let (is_prepare, end_lsn) = (open.is_prepare, open.end_lsn);
         let (operation, dedup_result) = (
             change.operation(),
             self.check_duplicate_row(relation, change, owned_pre_image.is_some())?,
@@ -56,6 +57,18 @@ impl Dispatcher {
         open.changes += 1;
         let (remote, path) = (open.version, open.path_info(owned_pre_image.is_some()));
         let origin_lsn = open.origin_lsn;
+        let searches_whole_row = operation != Operation::Insert && self.stream.retry.is_none() && {
+            let target = self.tables.open(relation)?.0;
+            target.is_mirrored && matches!(target.key, LookupKey::Full)
+        };
+        let dependency = if searches_whole_row {
+            self.dependency(end_lsn)?
+        } else {
+            None
+        };
+        let Some(open) = &self.transaction.open else {
+            return Ok(());
+        };
         let (target, table, counters) = self.tables.open(relation)?;
         if target.sync_progress.covers(remote.origin, Lsn(origin_lsn)) {
             self.counts.skipped();
@@ -125,6 +138,15 @@ impl Dispatcher {
             Outcome::Reject(refusal) => return Err(ApplierError::unresolvable(target, refusal)),
             Outcome::CallResolver(kind) => return Err(ApplierError::resolver_unavailable(target, kind)),
         };
+        let is_missing = |conflict: Conflict| {
+            matches!(
+                conflict.kind,
+                ConflictType::UpdateMissing | ConflictType::DeleteMissing
+            )
+        };
+        if let Some(dependency) = dependency.filter(|_| plan.conflict.is_some_and(is_missing)) {
+            return Err(self.stream.causality.missing_row(dependency, &target.name));
+        }
         let applied_as_sent = match operation {
             Operation::Insert => matches!(plan.write, WriteAction::Insert | WriteAction::Update),
             Operation::Update => plan.write == WriteAction::Update,

@@ -39,6 +39,7 @@ pub(super) struct StreamState {
     /// The provider's version vector: how far it has applied each other origin.
     pub(super) seen: VersionVector,
     pub(super) seen_changed: bool,
+    pub(super) causality: super::causality::Causality,
     /// The DDL log may end with an index that is still to be built.
     pub(super) has_index_to_build: bool,
     /// The provider's applied watermark, as last reported.

@@ -180,9 +180,9 @@ impl Dispatcher {
         }
         if ids.len() < all || exec::is_referenced_by_others(&targets) {
             for target in targets {
-                bgworker::with_latest_snapshot(|| match delete_rows::is_referenced(&target.name)? {
-                    true => as_truncate(target, false, || delete_rows::delete_all(&target.name)),
-                    false => delete_rows::delete_all(&target.name),
+                bgworker::with_latest_snapshot(|| match delete_rows::can_truncate(&target.name)? {
+                    false => as_truncate(target, false, || delete_rows::delete_all(&target.name)),
+                    true => delete_rows::delete_all(&target.name),
                 })?;
             }
             return Ok(());

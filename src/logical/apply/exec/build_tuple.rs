@@ -10,7 +10,7 @@ use super::table::{OpenTable, per_tuple_context};
 use super::target::{LocalColumn, Target};
 use crate::pg::datum::identifier;
 use crate::pg::error::Report;
-use crate::pg::unguarded;
+use crate::pg::{stored_value, unguarded};
 
 impl OpenTable {
     /// Builds the new row in its slot. With `over` it starts from the local row, which preserves unsent columns and
@@ -288,6 +288,13 @@ unsafe fn input(target: &Target, column: &LocalColumn, text: *mut core::ffi::c_c
             abbreviate(&value)
         )
     });
+    if let Some(type_oid) = column
+        .with_domains
+        .filter(|type_oid| stored_value::has_domain(*type_oid))
+    {
+        // SAFETY: the column's own type, and nul-terminated text.
+        return unsafe { stored_value::input(type_oid, column.typmod, text) };
+    }
     // SAFETY: the type's own input function with its own parameters, kept in the target's memory.
     unsafe { pg_sys::InputFunctionCall(column.input, text, column.io_param, column.typmod) }
 }

@@ -60,9 +60,7 @@ pub(crate) unsafe fn log_row(
 ) {
     // SAFETY: the rows are copied into the message before their memory is freed.
     unsafe {
-        // CREATE TABLE AS sends its rows by deleting and inserting them.
-        let is_resent = new.is_null() && crate::pg::spi::is_running();
-        if is_resent || origin::is_unsent() || !compat::is_logically_logged(relation) {
+        if origin::is_unsent() || !compat::is_logically_logged(relation) {
             return;
         }
         memory::with_temporary(|| {

@@ -18,9 +18,11 @@ use super::target::{LookupKey, Target};
 use super::tid_cache::RowSearch;
 use super::triggers::{fire_as_replica, fires, look_up_trigger_functions};
 use super::whole_row::RowFinder;
-use super::{ApplyError, CommitInfo, ConflictResolver, LookupResult, estate_cache};
+use super::{ApplyError, CommitInfo, ConflictResolver, LookupResult, checks, estate_cache};
+use crate::guc;
 use crate::logical::apply::conflict::parked_rows::{self, ParkedRow, RowIdentity};
 use crate::logical::apply::conflict::{commit_ts_cache, row_versions, tombstones};
+use crate::pg::run_as::confinement::{self, OwnerSession};
 use crate::pg::run_as::{ApplyUser, SavedUserContext};
 use crate::pg::{compat, inval, unguarded};
 use crate::shmem::tombstone_hints;
@@ -149,6 +151,8 @@ pub(crate) struct KeyChange<'c, 't, 'a> {
 pub(super) struct ChangeScope {
     memory: pg_sys::MemoryContext,
     saved_user: SavedUserContext,
+    /// For the conditions of triggers and the actions of rules, which run outside any function.
+    session: Option<OwnerSession>,
 }
 
 impl OpenTable {
@@ -158,6 +162,7 @@ impl OpenTable {
     /// # Errors
     /// The table and one of another owner both have deferred triggers, which the server cannot separate.
     pub(crate) fn open(target: &Target, locked: bool) -> Result<OpenTable, ApplyError> {
+        confinement::set_time_limit(guc::apply_function_timeout());
         let saved_user = target.apply_user.begin();
         let opened = Self::open_as_owner(target, locked);
         saved_user.end();
@@ -195,6 +200,7 @@ impl OpenTable {
                 (*result).ri_TrigDesc,
                 target.is_mirrored && matches!(target.key, LookupKey::Full),
             );
+            checks::restrict(result, estate, &target.checks);
             look_up_trigger_functions(result);
             let defers = !target.partitioned && deferred_triggers::pin_deferral((*result).ri_TrigDesc);
             if defers && (!target.is_mirrored || deferred_triggers::run_code((*result).ri_TrigDesc)) {
@@ -371,7 +377,12 @@ impl OpenTable {
                 }
                 previous
             });
-            ChangeScope { memory, saved_user }
+            let runs_code = has_triggers || self.rules.is_some();
+            ChangeScope {
+                memory,
+                saved_user,
+                session: runs_code.then(OwnerSession::begin).flatten(),
+            }
         }
     }
 
@@ -384,7 +395,11 @@ impl OpenTable {
         unsafe {
             let (estate, has_triggers) = (self.estate, self.has_triggers);
             let (local_row, new_row) = (self.local_row, self.new_row);
-            let ChangeScope { memory, saved_user } = entered;
+            let ChangeScope {
+                memory,
+                saved_user,
+                session: _until_done,
+            } = entered;
             unguarded::guarded(|| {
                 if has_triggers {
                     unguarded::AfterTriggerEndQuery(estate);

@@ -13,12 +13,12 @@ use pgrx::pg_sys;
 
 use super::merge::{self, MappedMergeColumn};
 use super::whole_row::SearchPlan;
-use super::{ApplyError, build_tuple, lookup};
+use super::{ApplyError, build_tuple, checks, lookup};
 use crate::logical::catalog::merge_columns::{self, TableResolvers};
 use crate::logical::catalog::{ddl_log, row_identity, schema_mode};
 use crate::pg::datum::{self, Plain};
-use crate::pg::run_as::{ApplyUser, Operation, SavedUserContext, TablePrivileges};
-use crate::pg::{compat, encoding, inval};
+use crate::pg::run_as::{self, ApplyUser, Operation, SavedUserContext, TablePrivileges};
+use crate::pg::{compat, encoding, inval, stored_value};
 
 /// A table as the provider described it.
 pub(crate) struct RemoteTable {
@@ -56,6 +56,8 @@ pub(crate) struct Target {
     pub(super) search_plan: SearchPlan,
     /// This node is in schema mode `automatic`, so the table is the same as on the provider.
     pub(crate) is_mirrored: bool,
+    /// For a mirrored table: which of its CHECK constraints are evaluated.
+    pub(super) checks: Vec<bool>,
     /// See [`row_identity::has_row_log`].
     pub(super) has_row_log: bool,
     /// Which of the remote columns a key row has, in order.
@@ -97,6 +99,8 @@ pub(crate) struct LocalColumn {
     pub(crate) input: *mut pg_sys::FmgrInfo,
     pub(crate) receive: Option<*mut pg_sys::FmgrInfo>,
     pub(crate) io_param: pg_sys::Oid,
+    /// Its type, if the table is mirrored and the type may have domains, whose constraints the origin has checked.
+    pub(super) with_domains: Option<pg_sys::Oid>,
     /// For a local type that differs: how the provider's built-in type is read and turned into text.
     pub(super) foreign: Option<RemoteType>,
 }
@@ -239,6 +243,8 @@ impl Target {
                 pg_sys::ALLOCSET_SMALL_INITSIZE as usize,
                 pg_sys::ALLOCSET_SMALL_MAXSIZE as usize,
             );
+            let is_mirrored = schema_mode::covers_keyless_tables();
+            run_as::set_mirrored(is_mirrored);
             let apply_user = ApplyUser::for_owner(form.relowner);
             let mut target = Target {
                 memory,
@@ -249,7 +255,12 @@ impl Target {
                 late: Vec::new(),
                 key: LookupKey::None,
                 search_plan: SearchPlan::default(),
-                is_mirrored: schema_mode::covers_keyless_tables(),
+                is_mirrored,
+                checks: if is_mirrored {
+                    checks::select(relation)
+                } else {
+                    Vec::new()
+                },
                 has_row_log: row_identity::has_row_log(relation),
                 key_columns: (0..remote.columns.len())
                     .filter(|col_idx| remote.columns[*col_idx].key)
@@ -300,6 +311,10 @@ impl Target {
                         .late
                         .push((LocalColumn::new(attribute, index, &column, &name, memory)?, value));
                 }
+            }
+            for column in columns.iter_mut().filter(|_| is_mirrored) {
+                let type_oid = compat::attribute(desc, column.index).atttypid;
+                column.with_domains = stored_value::may_have_domain(type_oid).then_some(type_oid);
             }
             target.defaulted = (0..natts)
                 .filter(|index| {
@@ -500,6 +515,7 @@ impl LocalColumn {
                 input: input_call,
                 receive: (as_is && binary).then(|| receive_call(memory).0),
                 io_param,
+                with_domains: None,
                 foreign,
             })
         }

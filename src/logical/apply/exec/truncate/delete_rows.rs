@@ -31,6 +31,11 @@ pub(crate) fn is_referenced(qualified_name: &str) -> Result<bool, Error> {
     .ok_or(Error::Null { column: 1 })
 }
 
+/// Whether the table's owner can truncate it alone.
+pub(crate) fn can_truncate(qualified_name: &str) -> Result<bool, Error> {
+    Ok(!is_referenced(qualified_name)? && oid_of(qualified_name)?.is_none_or(run_as::can_truncate))
+}
+
 /// Why a table could not be emptied.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DeleteRowsError {
@@ -50,7 +55,7 @@ impl From<run_as::Error> for DeleteRowsError {
 /// foreign keys of other tables lead to it and TRUNCATE would take these along.
 pub(crate) fn delete_all(qualified_name: &str) -> Result<(), DeleteRowsError> {
     let rows = rows_of(qualified_name)?;
-    let (operation, statement) = if is_referenced(qualified_name)? {
+    let (operation, statement) = if !can_truncate(qualified_name)? {
         (Operation::Delete, format!("DELETE FROM {rows}"))
     } else {
         (Operation::Truncate, format!("TRUNCATE {rows}"))
@@ -68,7 +73,7 @@ pub(crate) fn shrink(qualified_name: &str) -> Result<bool, DeleteRowsError> {
         &[qualified_name.into()],
         |row| row.get::<bool>(1),
     )?;
-    if large == Some(true) && !is_referenced(qualified_name)? {
+    if large == Some(true) && can_truncate(qualified_name)? {
         // TRUNCATE would wait for its writers and then remove what they wrote.
         execute(
             &format!("LOCK TABLE ONLY {qualified_name} IN ACCESS EXCLUSIVE MODE"),

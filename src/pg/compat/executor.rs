@@ -1,0 +1,39 @@
+//! Fields of the executor's structures.
+
+use pgrx::pg_sys;
+
+use crate::pg::utility::members;
+
+/// Gives a result relation its compiled CHECK constraints, which the server would otherwise compile at the first row.
+///
+/// # Safety
+/// `checks` has a member for each constraint of the relation, null for one that always holds, and outlives `result`.
+pub(crate) unsafe fn set_checks(result: *mut pg_sys::ResultRelInfo, checks: *mut *mut pg_sys::ExprState) {
+    #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17"))]
+    // SAFETY: an assignment to a live structure.
+    unsafe {
+        (*result).ri_ConstraintExprs = checks;
+    }
+    #[cfg(feature = "pg18")]
+    // SAFETY: an assignment to a live structure.
+    unsafe {
+        (*result).ri_CheckConstraintExprs = checks;
+    }
+}
+
+/// Has a plan's privileges on one relation checked as `user`, as those of a view are checked as its owner.
+///
+/// # Safety
+/// The plan is the caller's own copy.
+pub(crate) unsafe fn check_as(plan: *mut pg_sys::PlannedStmt, relation: pg_sys::Oid, user: pg_sys::Oid) {
+    #[cfg(feature = "pg15")]
+    // SAFETY: a range table is a list of its entries.
+    let entries = unsafe { members((*plan).rtable).map(|entry| &mut *entry.cast::<pg_sys::RangeTblEntry>()) };
+    #[cfg(not(feature = "pg15"))]
+    // SAFETY: that list holds such nodes.
+    let entries =
+        unsafe { members((*plan).permInfos).map(|entry| &mut *entry.cast::<pg_sys::RTEPermissionInfo>()) };
+    for entry in entries.filter(|entry| entry.relid == relation) {
+        entry.checkAsUser = user;
+    }
+}
