@@ -224,8 +224,9 @@ mod tests {
     #[test]
     fn the_rate_forgets_the_distant_past() {
         let mut rate = WalRate::default();
-        let mut at = |second: u64| rate.update(Millis(second * 1000), Lsn(second.min(100) * 500));
-        assert_eq!((0..=100).map(&mut at).last(), Some(500));
-        assert_eq!((101..=400).map(&mut at).last(), Some(0));
+        let rates: Vec<u64> = (0..=400)
+            .map(|second: u64| rate.update(Millis(second * 1000), Lsn(second.min(100) * 500)))
+            .collect();
+        assert_eq!((rates[100], rates[400]), (500, 0));
     }
 }
