@@ -58,7 +58,9 @@ pub(crate) fn all() -> Vec<Scenario> {
 pub(crate) fn first_of_each() -> Vec<Scenario> {
     families()
         .filter_map(|family| family.first())
-        .filter(|scenario| !["many_tables", "backlog", "postgresql_suite"].contains(&scenario.name))
+        .filter(|scenario| {
+            !["all_features_1", "many_tables", "backlog", "postgresql_suite"].contains(&scenario.name)
+        })
         .filter(|scenario| !scenario.needs.contains(&Need::Packages))
         .filter(|scenario| !scenario.needs.contains(&Need::Python))
         .copied()

@@ -1,5 +1,6 @@
 //! Replication under crashes, network partitions and exhausted resources.
 
+mod all_features;
 pub(crate) mod backlog;
 pub(crate) mod crash_anything;
 pub(crate) mod crash_apply;
@@ -15,6 +16,7 @@ use crate::runner::scenario::Scenario;
 
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
+    all_features::SCENARIOS,
     upgrade::SCENARIOS,
     pg_upgrade::SCENARIOS,
     crash_anything::SCENARIOS,
