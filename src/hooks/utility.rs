@@ -16,7 +16,7 @@ use crate::logical::join::gate;
 use crate::logical::{large_object, sequence};
 use crate::pg::subxact;
 use crate::pg::utility::{self, AfterStep, Statement};
-use crate::router::session;
+use crate::router::{password, session};
 
 /// One feature's look at a statement before the server runs it. It may raise, change the statement, and ask for a step
 /// afterwards.
@@ -28,6 +28,7 @@ const FEATURES: &[Feature] = &[
     fence::before_utility,
     gate::before_utility,
     session::before_utility,
+    password::before_utility,
     ddl::capture::before_utility,
     utility::track,
     own_triggers::before_utility,

@@ -1,9 +1,11 @@
 //! The router's configuration, from the settings of this process.
 
+use std::ffi::CStr;
+
 use pg_ha_router_api::config::{Config, TlsConfig};
 
 use crate::guc;
-use crate::pg::{bgworker, server};
+use crate::pg::{bgworker, config, server};
 
 pub(super) fn current() -> Config {
     let port = server::port();
@@ -14,7 +16,10 @@ pub(super) fn current() -> Config {
     // A name that begins with "@" is in the abstract namespace.
     let directories = guc::split_list(&text("unix_socket_directories"));
     let directory = directories.iter().find(|directory| !directory.starts_with('@'));
+    let files = config::read_files();
     Config {
+        log_connections: is_on_for_new_sessions(c"log_connections", &files),
+        log_disconnections: is_on_for_new_sessions(c"log_disconnections", &files),
         reload: server::reloaded_at()
             .cast_unsigned()
             .wrapping_add(bgworker::reloads()),
@@ -27,6 +32,16 @@ pub(super) fn current() -> Config {
         tls: (text("ssl") == "on").then(tls),
         ..config
     }
+}
+
+/// A running process ignores a reload of such a setting, so the files are asked. `log_connections` can be a list.
+fn is_on_for_new_sessions(name: &CStr, files: &config::Files) -> bool {
+    let value = match config::comes_from_command_line(name) || !files.errors.is_empty() {
+        true => Some(text(&name.to_string_lossy())),
+        false => files.values.get(&*name.to_string_lossy()).cloned(),
+    };
+    let value = value.unwrap_or_default().to_ascii_lowercase();
+    !(matches!(&*value, "0" | "of" | "off") || "false".starts_with(&value) || "no".starts_with(&value))
 }
 
 fn tls() -> TlsConfig {

@@ -39,8 +39,7 @@ fn with_hint(refusal: Refusal, hint: &str) -> Refusal {
 
 impl From<RowTooLarge> for Refusal {
     fn from(_: RowTooLarge) -> Refusal {
-        let message =
-            "the router cannot check this login, because its role or database has an oversized catalog row";
+        let message = "the router cannot check this login, because its role has an oversized catalog row";
         with_hint(refusal("0A000", message.to_owned()), DIRECT_HINT)
     }
 }
@@ -74,6 +73,7 @@ fn verdict(method: Method) -> LoginVerdict {
         mock_seed: Secret(catalog::mock_seed()),
         refusal: None,
         role_id: 0,
+        is_connect_unchecked: false,
         role_limit: None,
         database_limit: None,
         local_route: LocalRoute::Tls,
@@ -221,7 +221,7 @@ unsafe fn authorize(
     let name = database.to_string_lossy();
     let denied = || refusal("42501", format!("permission denied for database \"{name}\""));
     // SAFETY: the caller's promise.
-    match unsafe { catalog::database(database, role) }? {
+    match unsafe { catalog::database(database, role) } {
         None if database.to_bytes() != CONSOLE_DATABASE => {
             return Err(refusal("3D000", format!("database \"{name}\" does not exist")));
         }
@@ -239,9 +239,12 @@ unsafe fn authorize(
                 format!("database \"{name}\" is not currently accepting connections"),
             ));
         }
-        Some(database) if !database.admits_role => return Err(denied()),
+        Some(database) if database.admits_role == Some(false) => return Err(denied()),
         Some(_) if role.is_superuser => {}
-        Some(database) => (verdict.role_limit, verdict.database_limit) = (role.limit, database.limit),
+        Some(database) => {
+            (verdict.role_limit, verdict.database_limit) = (role.limit, database.limit);
+            verdict.is_connect_unchecked = database.admits_role.is_none();
+        }
     }
     Ok(())
 }

@@ -5,4 +5,5 @@ mod config;
 pub(crate) mod link;
 pub(crate) mod login;
 pub(crate) mod monitor;
+pub(crate) mod password;
 pub(crate) mod session;

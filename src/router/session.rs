@@ -4,50 +4,60 @@
 //! rollbacks, SET LOCAL and changes inside functions all come out right. Other backends pay one test of a flag.
 #![allow(unsafe_code)]
 
+mod directive;
 mod guard;
+mod login;
 mod pins;
+mod sequences;
 mod settings;
+mod statements;
 
 use std::cell::RefCell;
 use std::ffi::{CStr, c_char, c_int, c_void};
-use std::ptr::null_mut;
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
-use std::time::{Duration, Instant};
 
 use pg_ha_router_api::backend::{
-    BackendReport, COMMAND_PREFIX, Command, EMPTY_STATE, Pin, Pins, REPORT, STATEMENT_PREFIX,
+    BackendReport, COMMAND_PREFIX, EMPTY_STATE, Pin, Pins, REPORT, STATEMENT_PREFIX,
 };
+use pg_ha_router_api::directive::TEXT_BETWEEN;
 use pgrx::pg_catalog::pg_proc::{PgProc, ProVolatile};
-use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::{pg_guard, pg_sys};
 
 use crate::guc;
 use crate::pg::comm::{CommMethods, METHODS};
 use crate::pg::error::Report;
-use crate::pg::utility::{self, AfterStep, Statement};
-use crate::pg::{self, server};
+use crate::pg::utility::{AfterStep, Statement};
+use crate::pg::{self, compat, large_object, server};
 
 /// The value of `ha.router_backend` for a backend that runs split reads; 1 is any other backend of a router.
 const GUARDED: c_int = 2;
-/// How long a standby waits for a client's own writes, before the read goes to the primary.
-const AWAIT_LIMIT: Duration = Duration::from_millis(100);
 
 /// What must be examined at the end of the transaction.
 const SETTINGS: u8 = 1;
 const LISTENS: u8 = 2;
 const LOCKS: u8 = 4;
 const TEMPORARY: u8 = 8;
-static CHANGED: AtomicU8 = AtomicU8::new(0);
+const START: u8 = 16;
+static CHANGED: AtomicU8 = AtomicU8::new(START);
 
+/// For a router of release 0.2.0, which then discards the sequences before the next client.
 static USED_SEQUENCES: AtomicBool = AtomicBool::new(false);
 static DROPPED_STATEMENTS: AtomicBool = AtomicBool::new(false);
 /// The process has state that nothing resets.
 static IS_ALTERED: AtomicBool = AtomicBool::new(false);
 /// A position to report, other than that of a plain commit.
 static POSITION: AtomicU64 = AtomicU64::new(0);
+/// A digest of a login to report.
+static LOGIN: AtomicU64 = AtomicU64::new(0);
+/// The plan that the executor has started last is compiled.
+static IS_COMPILED: AtomicBool = AtomicBool::new(false);
 
+static PREVIOUS_HOOKS: OnceLock<(
+    pg_sys::post_parse_analyze_hook_type,
+    pg_sys::ExecutorEnd_hook_type,
+)> = OnceLock::new();
 static SERVERS_METHODS: OnceLock<CommMethods> = OnceLock::new();
 static OWN_METHODS: OnceLock<CommMethods> = OnceLock::new();
 
@@ -58,14 +68,30 @@ struct Reported {
     lasting: Option<BackendReport<'static>>,
     state: Option<String>,
     commit: u64,
+    /// A buffer for the changes of sequence values.
+    sequences: String,
 }
 
 thread_local! {
     static REPORTED: RefCell<Reported> = RefCell::default();
 }
 
-/// Defines the startup parameter by which a router marks its backends. Called once, in `_PG_init`.
+// Declared here to be called without the guard that pgrx puts around each call.
+unsafe extern "C-unwind" {
+    fn standard_ExecutorEnd(query: *mut pg_sys::QueryDesc);
+}
+
+/// Defines the startup parameter by which a router marks its backends, and wraps the functions that show session state.
+/// Called once, in `_PG_init`.
 pub(crate) fn register() {
+    if let Err(error) = sequences::register().and_then(|()| statements::register()) {
+        Report::io(error)
+            .prefixed("could not wrap built-in functions")
+            .detail(
+                "currval(), lastval() and pg_prepared_statements will not follow the clients of a router.",
+            )
+            .warn();
+    }
     static mut KIND: c_int = 0;
     let flags = pg_sys::GUC_NO_SHOW_ALL | pg_sys::GUC_NOT_IN_SAMPLE | pg_sys::GUC_DISALLOW_IN_FILE;
     // SAFETY: the variable and the texts are static, and only the server touches the variable.
@@ -97,8 +123,12 @@ unsafe extern "C-unwind" fn activate(kind: c_int, _extra: *mut c_void) {
         {
             METHODS = OWN_METHODS.get_or_init(|| CommMethods {
                 put_message,
+                flush,
                 ..*METHODS
             });
+            PREVIOUS_HOOKS.get_or_init(|| (pg_sys::post_parse_analyze_hook, pg_sys::ExecutorEnd_hook));
+            pg_sys::post_parse_analyze_hook = Some(after_analysis);
+            pg_sys::ExecutorEnd_hook = Some(on_executor_end);
             if kind == GUARDED {
                 guard::install();
             }
@@ -130,23 +160,101 @@ unsafe extern "C-unwind" fn put_message(tag: c_char, body: *const c_char, length
     let Some(methods) = SERVERS_METHODS.get() else {
         return libc::EOF;
     };
-    // SAFETY: the server's own function in its place, and flags that its signal handlers set too.
+    // SAFETY: the server's own function in its place, with a body of this length; flags that its signal handlers set too.
     unsafe {
-        if tag as u8 == b'Z' {
-            report(methods);
-        } else if tag as u8 == b'E' && client_statement().starts_with(COMMAND_PREFIX.as_bytes()) {
-            // The client's query follows the failed command, and must not run in another client's state.
-            pg_sys::ProcDiePending = 1;
-            pg_sys::InterruptPending = 1;
+        let bytes = || match length {
+            0 => &[][..],
+            _ => std::slice::from_raw_parts(body.cast::<u8>(), length),
+        };
+        match tag as u8 {
+            b'Z' => report(),
+            b'1' if directive::is_carrier(client_statement()) => directive::receive(),
+            b'T' | b'n' if statements::take_preparing() => statements::end_prepare(&bytes()),
+            b'E' => {
+                statements::take_preparing();
+                directive::after_error();
+                if client_statement().starts_with(COMMAND_PREFIX.as_bytes()) {
+                    // The client's query follows the failed command, and must not run in another client's state.
+                    pg_sys::ProcDiePending = 1;
+                    pg_sys::InterruptPending = 1;
+                } else if bytes().split(|byte| *byte == 0).any(|field| field == b"C57P01") {
+                    report_termination(&bytes());
+                }
+            }
+            _ => {}
         }
         (methods.put_message)(tag, body, length)
     }
 }
 
-fn send(methods: &CommMethods, report: &BackendReport<'_>) {
-    let body = format!("{REPORT}\0{}\0", report.encode());
-    // SAFETY: the server's own function, which copies the bytes and reports a failure by its result.
-    unsafe { (methods.put_message)(b'S' as c_char, body.as_ptr().cast(), body.len()) };
+/// Not guarded, like [`put_message`].
+unsafe extern "C-unwind" fn flush() -> c_int {
+    match SERVERS_METHODS.get() {
+        // SAFETY: the server's own function in its place.
+        Some(methods) if !directive::take_held_flush() => unsafe { (methods.flush)() },
+        _ => 0,
+    }
+}
+
+/// Not guarded: an ERROR of the previous hook jumps over this frame, which has nothing to drop.
+unsafe extern "C-unwind" fn after_analysis(
+    state: *mut pg_sys::ParseState,
+    query: *mut pg_sys::Query,
+    jumble: *mut pg_sys::JumbleState,
+) {
+    // SAFETY: the hook's own arguments, passed on to the previous hook.
+    unsafe {
+        if (*query).commandType == pg_sys::CmdType::CMD_UTILITY
+            && client_statement() == TEXT_BETWEEN.as_bytes()
+        {
+            directive::before_parse_ends();
+        }
+        statements::after_analysis((*state).p_sourcetext);
+        if let Some((Some(previous), _)) = PREVIOUS_HOOKS.get() {
+            previous(state, query, jumble);
+        }
+    }
+}
+
+/// Not guarded: an ERROR of the executor jumps over this frame, which has nothing to drop.
+unsafe extern "C-unwind" fn on_executor_end(query: *mut pg_sys::QueryDesc) {
+    let next = PREVIOUS_HOOKS.get().and_then(|previous| previous.1);
+    // SAFETY: the hook's own argument, which has a plan, passed on to the previous hook or to the server.
+    unsafe {
+        if !(*(*query).plannedstmt).resultRelations.is_null() && directive::is_used() {
+            sequences::after_change(&*query);
+        }
+        next.unwrap_or(standard_ExecutorEnd)(query);
+    }
+}
+
+/// Sends a ParameterStatus message that only the router reads.
+fn send_parameter(name: &str, value: &str) {
+    let body = [name, "\0", value, "\0"].concat();
+    if let Some(methods) = SERVERS_METHODS.get() {
+        // SAFETY: the server's own function, which copies the bytes and reports a failure by its result.
+        unsafe { (methods.put_message)(b'S' as c_char, body.as_ptr().cast(), body.len()) };
+    }
+}
+
+fn send(report: &BackendReport<'_>) {
+    send_parameter(REPORT, &report.encode());
+}
+
+/// Tells the router if this error comes from `pg_terminate_backend()`. A shutdown sends the same one.
+#[pg_guard]
+extern "C-unwind" fn report_termination(error: &&[u8]) {
+    if error
+        .split(|byte| *byte == 0)
+        .any(|field| field == b"RProcessInterrupts")
+        && !server::is_stopping()
+        && let Some(lasting) = REPORTED.with_borrow(|reported| reported.lasting)
+    {
+        send(&BackendReport {
+            is_terminated: true,
+            ..lasting
+        });
+    }
 }
 
 /// Tells the router that this statement waits for a switchover. The drain would otherwise wait for the statement.
@@ -154,13 +262,10 @@ pub(crate) fn exempt_from_drain() {
     if let Some(methods) = SERVERS_METHODS.get()
         && let Some(lasting) = REPORTED.with_borrow(|reported| reported.lasting)
     {
-        send(
-            methods,
-            &BackendReport {
-                awaits_switchover: true,
-                ..lasting
-            },
-        );
+        send(&BackendReport {
+            awaits_switchover: true,
+            ..lasting
+        });
         // SAFETY: the server's own function, as after a notice.
         unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| (methods.flush)()) };
     }
@@ -168,19 +273,31 @@ pub(crate) fn exempt_from_drain() {
 
 /// Sends the report, if there is anything new.
 #[pg_guard]
-extern "C-unwind" fn report(methods: &CommMethods) {
+extern "C-unwind" fn report() {
     let mut reported = REPORTED.take();
     let mut pins = reported.lasting.map_or_else(Pins::default, |report| report.pins);
     let mut state = None;
     // SAFETY: a test of this process's own state.
     if !unsafe { pg_sys::IsTransactionOrTransactionBlock() } {
+        statements::set_list(Vec::new());
         state = examine(&mut pins).filter(|state| state != reported.state.as_deref().unwrap_or(EMPTY_STATE));
     }
     pins.set(Pin::Process, IS_ALTERED.load(Relaxed));
     pins.set(Pin::Requested, guc::router_pin());
+    // SAFETY: a setting of this process.
+    let idle_timeout_ms = unsafe { pg_sys::IdleSessionTimeout }.unsigned_abs().into();
+    // It is the client that idles, and the router that counts its time.
+    if idle_timeout_ms > 0 && directive::is_used() {
+        compat::session::disable_idle_timeout();
+    }
+    sequences::take_changes(&mut reported.sequences);
     let lasting = BackendReport {
         pins,
-        used_sequences: USED_SEQUENCES.load(Relaxed),
+        catalog: reported
+            .lasting
+            .map_or_else(server::system_identifier, |report| report.catalog),
+        idle_timeout_ms,
+        used_sequences: USED_SEQUENCES.load(Relaxed) && !directive::is_used(),
         split_reads: guc::router_split_reads(),
         read_your_writes: guc::router_read_your_writes(),
         ..BackendReport::default()
@@ -194,15 +311,18 @@ extern "C-unwind" fn report(methods: &CommMethods) {
             .swap(0, Relaxed)
             .max(if commit > reported.commit { commit } else { 0 }),
         state: state.as_deref(),
+        login: LOGIN.swap(0, Relaxed),
+        sequences: &reported.sequences,
         ..lasting
     };
     if reported.lasting != Some(report) {
-        send(methods, &report);
+        send(&report);
     }
     reported = Reported {
         lasting: Some(lasting),
         state: state.or(reported.state),
         commit: commit.max(reported.commit),
+        sequences: reported.sequences,
     };
     REPORTED.set(reported);
 }
@@ -211,7 +331,7 @@ extern "C-unwind" fn report(methods: &CommMethods) {
 fn examine(pins: &mut Pins) -> Option<String> {
     pins::examine_names(pins);
     let changed = CHANGED.swap(0, Relaxed);
-    if changed == 0 {
+    if changed == 0 && !sequences::has_unread() {
         return None;
     }
     // If an error comes between, the state is unknown and the backend must stay with its client.
@@ -220,8 +340,15 @@ fn examine(pins: &mut Pins) -> Option<String> {
     // because the client's statement has ended; an error resets that count.
     unsafe {
         let context = pg_sys::CurrentMemoryContext;
-        pg_sys::InterruptHoldoffCount += 1;
+        let held = pg_sys::InterruptHoldoffCount;
+        pg_sys::InterruptHoldoffCount = held + 1;
         pg_sys::StartTransactionCommand();
+        compat::session::disable_statement_timeouts();
+        sequences::read_remaining();
+        pg_sys::InterruptHoldoffCount = held + 1;
+        if changed & START != 0 {
+            LOGIN.store(login::digest(), Relaxed);
+        }
         if changed & LISTENS != 0 {
             pins.set(Pin::Listen, pins::listens());
         }
@@ -233,7 +360,7 @@ fn examine(pins: &mut Pins) -> Option<String> {
         }
         let settings = (changed & SETTINGS != 0).then(|| settings::read());
         pg_sys::CommitTransactionCommand();
-        pg_sys::InterruptHoldoffCount -= 1;
+        pg_sys::InterruptHoldoffCount = held;
         pg_sys::CurrentMemoryContext = context;
         IS_ALTERED.store(
             was_altered || settings.as_ref().is_some_and(|read| read.has_seed),
@@ -286,72 +413,29 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
                 DiscardMode::DISCARD_SEQUENCES => {
                     return Some(AfterStep::new(|| {
                         USED_SEQUENCES.store(false, Relaxed);
-                        run_command();
+                        sequences::discard();
+                        directive::run_command();
                     }));
                 }
                 DiscardMode::DISCARD_ALL => {
                     note(SETTINGS | LISTENS | LOCKS | TEMPORARY);
                     DROPPED_STATEMENTS.store(true, Relaxed);
+                    return Some(AfterStep::new(sequences::discard));
                 }
                 _ => note(TEMPORARY),
             },
             // COPY and rewrites advance identity columns, and the script of an extension can change anything.
-            _ => {
+            other => {
+                let copy = node.cast::<pg_sys::CopyStmt>();
+                if other == NodeTag::T_CopyStmt && (*copy).is_from {
+                    sequences::before_copy((*copy).relation);
+                }
                 note(TEMPORARY | SETTINGS);
                 USED_SEQUENCES.store(true, Relaxed);
             }
         }
     }
     None
-}
-
-/// Runs the router's command, if the statement carries one. A client can send one too, and so a command must do no more
-/// than a login could, and leave nothing that the next report lacks.
-fn run_command() {
-    const STATEMENT_TIMEOUT: c_int = 3;
-    unsafe extern "C-unwind" {
-        fn disable_timeout(id: c_int, keep_indicator: bool);
-    }
-    let Some(command) = Command::decode(client_statement()) else {
-        return;
-    };
-    // A rollback would take back only a part of a command. After a simple query outside a block none can follow, unless
-    // an error ends the process. Only the portal of a simple query is invisible.
-    // SAFETY: this process's own state; the active portal is null or alive.
-    if unsafe {
-        pg_sys::IsTransactionBlock() || { pg_sys::ActivePortal }
-            .as_ref()
-            .is_none_or(|portal| portal.visible)
-    } {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
-            "a command of the router must be a simple query outside a transaction block",
-        )
-        .raise();
-    }
-    // The limit is the previous client's, and is meant for its own statements.
-    // SAFETY: removes a timer if it is set; it cannot raise.
-    unsafe { disable_timeout(STATEMENT_TIMEOUT, false) };
-    match command {
-        Command::Adopt(state) => {
-            note(SETTINGS);
-            // SAFETY: within a utility statement.
-            unsafe { settings::adopt(state) };
-        }
-        Command::Await(position) => {
-            let began = Instant::now();
-            let replayed = || match server::in_recovery() {
-                // SAFETY: reads shared memory under its spinlock.
-                true => unsafe { pg_sys::GetXLogReplayRecPtr(null_mut()) },
-                // The router takes a primary's position for the last commit of the whole pool.
-                false => pg::flushed_wal(),
-            };
-            while replayed() < position && began.elapsed() < AWAIT_LIMIT {
-                std::thread::sleep((began.elapsed() / 4).max(Duration::from_micros(100)));
-            }
-            POSITION.store(replayed(), Relaxed);
-        }
-    }
 }
 
 /// This module's part of the object access hook: a function is about to be used.
@@ -364,8 +448,12 @@ pub(crate) fn function_called(function: pg_sys::Oid) {
         _ if !is_active() => {}
         pg_sys::F_SET_CONFIG => note(SETTINGS),
         pg_sys::F_SETSEED | pg_sys::F_PG_REPLICATION_ORIGIN_SESSION_SETUP => IS_ALTERED.store(true, Relaxed),
-        pg_sys::F_NEXTVAL | pg_sys::F_SETVAL_REGCLASS_INT8 | pg_sys::F_SETVAL_REGCLASS_INT8_BOOL => {
+        other if sequences::is_wrapped(other) => {
             USED_SEQUENCES.store(true, Relaxed);
+            // Compiled expressions would bypass the wrapper.
+            if IS_COMPILED.load(Relaxed) {
+                large_object::disable_jit();
+            }
         }
         other if ADVISORY.contains(&other) => note(LOCKS),
         // Such as set_limit() of pg_trgm, which changes a setting without any statement.
@@ -383,32 +471,11 @@ pub(crate) fn function_called(function: pg_sys::Oid) {
 /// This module's part of the executor hook: identity columns advance their sequences without a function call.
 ///
 /// # Safety
-/// The executor is about to start this plan, so its tables are locked.
-#[pg_guard]
-pub(crate) unsafe extern "C-unwind" fn before_query(plan: &pg_sys::PlannedStmt) {
-    if plan.resultRelations.is_null() || USED_SEQUENCES.load(Relaxed) {
-        return;
+/// The plan comes from the planner.
+pub(crate) unsafe fn before_query(plan: &pg_sys::PlannedStmt) {
+    IS_COMPILED.store(plan.jitFlags != 0, Relaxed);
+    // SAFETY: it reads only the plan, and calls nothing that can raise.
+    if !plan.resultRelations.is_null() && unsafe { sequences::before_change(plan) } {
+        USED_SEQUENCES.store(true, Relaxed);
     }
-    // SAFETY: the caller's promise; the range table is a list of RangeTblEntry.
-    let has_identity = unsafe {
-        utility::members(plan.rtable).any(|entry| {
-            let entry = &*entry.cast::<pg_sys::RangeTblEntry>();
-            let is_target = entry.rtekind == pg_sys::RTEKind::RTE_RELATION
-                && entry.rellockmode == pg_sys::RowExclusiveLock as c_int;
-            let table = if is_target {
-                pg_sys::RelationIdGetRelation(entry.relid)
-            } else {
-                null_mut()
-            };
-            if table.is_null() {
-                return false;
-            }
-            let columns = (*table).rd_att;
-            let found = (0..(*columns).natts as usize)
-                .any(|index| pg::compat::attribute(columns, index).attidentity != 0);
-            pg_sys::RelationClose(table);
-            found
-        })
-    };
-    USED_SEQUENCES.store(has_identity, Relaxed);
 }

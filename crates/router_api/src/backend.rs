@@ -1,9 +1,9 @@
 //! The exchange between the router and a backend that it has opened.
 //!
 //! The backend reports its session state in a ParameterStatus message just before ReadyForQuery. The router sends
-//! commands as comments of a harmless statement, which works in every database and on standbys.
+//! [directives](crate::directive). Release 0.2.0 knows only commands, which are comments of a harmless statement.
 
-use std::fmt::Write;
+use std::fmt::{self, Write};
 
 /// The startup parameter that marks a backend as the router's.
 pub const MARKER: &str = "ha.router_backend";
@@ -34,7 +34,7 @@ impl SessionState {
         let list = |settings: &[Setting]| {
             let pairs = settings
                 .iter()
-                .map(|(name, value)| format!("{}={}", escape(name), escape(value)));
+                .map(|(name, value)| format!("{}={}", Escaped(name), Escaped(value)));
             pairs.collect::<Vec<_>>().join(",")
         };
         format!("{};{}", list(&self.startup), list(&self.session))
@@ -70,18 +70,20 @@ fn is_plain(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'.' | b'-')
 }
 
-fn escape(bytes: &[u8]) -> String {
-    let mut text = String::new();
-    for byte in bytes {
-        match is_plain(*byte) {
-            true => text.push(char::from(*byte)),
-            false => _ = write!(text, "%{byte:02x}"),
-        }
+/// Shows bytes as letters, digits and `_.-%`.
+pub struct Escaped<'a>(pub &'a [u8]);
+
+impl fmt::Display for Escaped<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|byte| match is_plain(*byte) {
+            true => formatter.write_char(char::from(*byte)),
+            false => write!(formatter, "%{byte:02x}"),
+        })
     }
-    text
 }
 
-fn unescape(text: &str) -> Option<Vec<u8>> {
+/// The reverse of [`Escaped`]. The result has no zero byte.
+pub fn unescape(text: &str) -> Option<Vec<u8>> {
     let (mut bytes, mut rest) = (Vec::new(), text.bytes());
     while let Some(byte) = rest.next() {
         let mut digit = || char::from(rest.next()?).to_digit(16);
@@ -93,7 +95,7 @@ fn unescape(text: &str) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// A command to a backend.
+/// A command between a router and a backend of which one is of release 0.2.0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Command<'a> {
     /// Take on this encoded [`SessionState`]. The backend exits if it cannot.
@@ -209,6 +211,16 @@ pub struct BackendReport<'a> {
     pub position: u64,
     /// The encoded [`SessionState`], if it may have changed.
     pub state: Option<&'a str>,
+    /// An administrator ends this backend, and its server goes on.
+    pub is_terminated: bool,
+    /// The server's system identifier, within which OIDs keep their meaning; 0 from release 0.2.0.
+    pub catalog: u64,
+    /// The session's `idle_session_timeout`.
+    pub idle_timeout_ms: u64,
+    /// A digest of what a login takes from the catalogs. It is sent at the start and after the check of a login; else 0.
+    pub login: u64,
+    /// Changes of the session's [`crate::sequences::SequenceValues`].
+    pub sequences: &'a str,
 }
 
 impl<'a> BackendReport<'a> {
@@ -221,14 +233,18 @@ impl<'a> BackendReport<'a> {
             self.needs_primary,
             self.dropped_statements,
             self.awaits_switchover,
+            self.is_terminated,
         ];
         let flags = flags.iter().rfold(0u8, |bits, flag| bits << 1 | u8::from(*flag));
-        format!(
-            "{:x} {flags:x} {:x} {}",
-            self.pins.0,
-            self.position,
-            self.state.unwrap_or_default()
-        )
+        let state = self.state.unwrap_or_default();
+        let mut text = String::with_capacity(128 + state.len() + self.sequences.len());
+        // Writing to a string cannot fail.
+        _ = write!(text, "{:x} {flags:x} {:x} {state}", self.pins.0, self.position);
+        if self.catalog != 0 {
+            let (catalog, timeout, login) = (self.catalog, self.idle_timeout_ms, self.login);
+            _ = write!(text, " {catalog:x} {timeout:x} {login:x} {}", self.sequences);
+        }
+        text
     }
 
     /// The reverse of [`BackendReport::encode`]. Later versions may add flags, and fields at the end.
@@ -236,6 +252,13 @@ impl<'a> BackendReport<'a> {
         let mut fields = str::from_utf8(value).ok()?.split(' ');
         let mut number = || u64::from_str_radix(fields.next()?, 16).ok();
         let (pins, flags, position) = (number()?, number()?, number()?);
+        let state = Some(fields.next()?).filter(|state| !state.is_empty());
+        let mut optional = || {
+            fields
+                .next()
+                .map_or(Some(0), |field| u64::from_str_radix(field, 16).ok())
+        };
+        let (catalog, idle_timeout_ms, login) = (optional()?, optional()?, optional()?);
         Some(BackendReport {
             pins: Pins(pins.try_into().ok()?),
             used_sequences: flags & 1 != 0,
@@ -245,7 +268,12 @@ impl<'a> BackendReport<'a> {
             dropped_statements: flags & 16 != 0,
             awaits_switchover: flags & 32 != 0,
             position,
-            state: Some(fields.next()?).filter(|state| !state.is_empty()),
+            state,
+            is_terminated: flags & 64 != 0,
+            catalog,
+            idle_timeout_ms,
+            login,
+            sequences: fields.next().unwrap_or_default(),
         })
     }
 }
@@ -284,5 +312,8 @@ mod tests {
         assert_eq!(report.encode(), "5 2 ff ;a=1");
         assert_eq!(BackendReport::decode(b"5 2 ff ;a=1"), Some(report));
         assert_eq!(report.pins.describe().unwrap(), "LISTEN, temporary object");
+        (report.state, report.catalog, report.login, report.sequences) = (None, 10, 11, "-");
+        assert_eq!(report.encode(), "5 2 ff  a 0 b -");
+        assert_eq!(BackendReport::decode(b"5 2 ff  a 0 b -"), Some(report));
     }
 }

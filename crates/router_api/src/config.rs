@@ -88,6 +88,10 @@ pub struct Config {
     pub read_your_writes: bool,
     /// The server's `authentication_timeout`.
     pub authentication_timeout_ms: u64,
+    /// The server's `log_connections`.
+    pub log_connections: bool,
+    /// The server's `log_disconnections`.
+    pub log_disconnections: bool,
     /// The server's `max_connections`.
     pub max_connections: u32,
     /// The server's `superuser_reserved_connections` plus `reserved_connections`.

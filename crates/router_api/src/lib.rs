@@ -3,8 +3,10 @@
 
 pub mod backend;
 pub mod config;
+pub mod directive;
 pub mod login;
 pub mod message;
+pub mod sequences;
 pub mod statistics;
 pub mod status;
 pub mod topology;

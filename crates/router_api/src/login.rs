@@ -110,6 +110,9 @@ pub struct LoginVerdict {
     /// The role's OID; 0 if there is no such role.
     #[serde(default)]
     pub role_id: u32,
+    /// The agent could not read the database's privileges, so a backend must check CONNECT.
+    #[serde(default)]
+    pub is_connect_unchecked: bool,
     /// The role's connection limit.
     pub role_limit: Option<u32>,
     /// The database's connection limit.

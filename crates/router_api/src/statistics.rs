@@ -70,6 +70,8 @@ pub struct PoolRow {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClientRow {
+    /// Its number in the console.
+    pub id: u64,
     /// Its IP address.
     pub client_addr: String,
     /// Its TCP port.

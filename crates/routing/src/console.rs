@@ -47,6 +47,10 @@ pub enum ConsoleCommand {
     Resume(Option<Vec<u8>>),
     /// Replace the backends.
     Reconnect(Option<Vec<u8>>),
+    /// Disconnect the clients, close the backends, and pause.
+    Kill(Option<Vec<u8>>),
+    /// Disconnect the client with this id.
+    KillClient(u64),
     /// A SET of the kind that drivers send when they connect. It changes nothing.
     DriverSetting,
 }
@@ -75,6 +79,10 @@ impl ConsoleCommand {
         ]
         .iter()
         .any(|name| argument.starts_with(name.as_bytes()));
+        let id = str::from_utf8(&argument).ok().and_then(|id| id.parse().ok());
+        if let Some(id) = id.filter(|_| verb.eq_ignore_ascii_case(b"kill_client")) {
+            return Ok(ConsoleCommand::KillClient(id));
+        }
         Ok(match (&*verb.to_ascii_lowercase(), &*argument) {
             (b"", _) => ConsoleCommand::Empty,
             (b"show", b"pools") => ConsoleCommand::Show(Subject::Pools),
@@ -88,11 +96,12 @@ impl ConsoleCommand {
             (b"pause", _) => ConsoleCommand::Pause(database),
             (b"resume", _) => ConsoleCommand::Resume(database),
             (b"reconnect", _) => ConsoleCommand::Reconnect(database),
+            (b"kill", _) => ConsoleCommand::Kill(database),
             (b"set", _) if is_driver_setting => ConsoleCommand::DriverSetting,
             _ => {
                 return Err(SqlError::new("42601", format!("invalid console command \"{}\"", String::from_utf8_lossy(text))).hint(
                     "The commands are SHOW POOLS, CLIENTS, SERVERS, STATS, DATABASES, LISTS, CONFIG or VERSION, \
-                     and PAUSE, RESUME or RECONNECT with an optional database.",
+                     PAUSE, RESUME, RECONNECT or KILL with an optional database, and KILL_CLIENT with an id.",
                 ));
             }
         })
@@ -100,9 +109,9 @@ impl ConsoleCommand {
 
     /// Whether only a superuser may give it.
     pub fn needs_admin(&self) -> bool {
-        matches!(
+        !matches!(
             self,
-            ConsoleCommand::Pause(_) | ConsoleCommand::Resume(_) | ConsoleCommand::Reconnect(_)
+            ConsoleCommand::Empty | ConsoleCommand::Show(_) | ConsoleCommand::DriverSetting
         )
     }
 }
@@ -278,7 +287,7 @@ pub fn show(subject: Subject, snapshot: &Snapshot, config: &Config, out: &mut Ve
             out,
         ),
         Subject::Clients => put_table(
-            "type user database state addr #port #remote_pid tls application_name pinned",
+            "type user database state addr #port #remote_pid tls application_name pinned #id",
             snapshot.clients.iter().map(|client| {
                 vec![
                     text("C"),
@@ -295,6 +304,7 @@ pub fn show(subject: Subject, snapshot: &Snapshot, config: &Config, out: &mut Ve
                     text(if client.ssl { "on" } else { "" }),
                     text(&client.application_name),
                     text(client.pinned.as_deref().unwrap_or_default()),
+                    Number(client.id),
                 ]
             }),
             out,
@@ -421,6 +431,8 @@ mod tests {
             parse("pause \"My db\""),
             Ok(ConsoleCommand::Pause(Some(b"My db".to_vec())))
         );
+        assert_eq!(parse("KILL_CLIENT 7;"), Ok(ConsoleCommand::KillClient(7)));
+        assert_eq!(parse("kill_client all").unwrap_err().code, "42601");
         assert_eq!(parse(";"), Ok(ConsoleCommand::Empty));
         assert_eq!(parse("set max_client_conn = 1").unwrap_err().code, "42601");
     }

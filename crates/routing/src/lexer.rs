@@ -1,5 +1,7 @@
 //! The kind of a SQL text, by its first words. The router parses no SQL: what it cannot tell is [`Kind::Other`].
 
+pub mod uses;
+
 /// What a text of SQL does to a transaction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Kind {
@@ -13,8 +15,6 @@ pub enum Kind {
     Commit,
     /// ROLLBACK or ABORT of the whole transaction.
     Rollback,
-    /// DEALLOCATE.
-    Deallocate,
     /// Anything else, and several statements in one text.
     #[default]
     Other,
@@ -98,6 +98,7 @@ pub fn kind_of_statement(text: &[u8]) -> Kind {
             "savepoint",
             "release",
             "set",
+            "deallocate",
         ],
     ) {
         Kind::Plain
@@ -107,28 +108,8 @@ pub fn kind_of_statement(text: &[u8]) -> Kind {
         Kind::Commit
     } else if is_any(first, &["rollback", "abort"]) && is_whole() {
         Kind::Rollback
-    } else if is_any(first, &["deallocate"]) {
-        Kind::Deallocate
     } else {
         Kind::Other
-    }
-}
-
-/// The name in a statement of [`Kind::Deallocate`]; None for DEALLOCATE ALL.
-pub fn deallocated_name(text: &[u8]) -> Option<Vec<u8>> {
-    let mut rest = word(trim(text)).1;
-    if let (second, after) = word(rest)
-        && is_any(second, &["prepare"])
-        && !skip_space(after).is_empty()
-    {
-        rest = after;
-    }
-    match word(rest) {
-        (b"", [b'"', name @ .., b'"']) if !name.contains(&b'"') => Some(name.to_vec()),
-        (name, rest) if skip_space(rest).is_empty() && !is_any(name, &["all", ""]) => {
-            Some(name.to_ascii_lowercase())
-        }
-        _ => None,
     }
 }
 
@@ -151,19 +132,6 @@ mod tests {
             ("/* select", Kind::Other),
         ] {
             assert_eq!(kind_of_query(text.as_bytes()), kind, "{text}");
-        }
-    }
-
-    #[test]
-    fn deallocate_names_its_statement() {
-        for (text, name) in [
-            ("DEALLOCATE S_1;", Some("s_1")),
-            ("deallocate prepare \"S_1\"", Some("S_1")),
-            ("deallocate prepare", Some("prepare")),
-            ("deallocate prepare all", None),
-            ("deallocate a b", None),
-        ] {
-            assert_eq!(deallocated_name(text.as_bytes()), name.map(Vec::from), "{text}");
         }
     }
 }

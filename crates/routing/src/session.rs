@@ -7,18 +7,25 @@
 //! The session keeps a queue of the replies that the backend owes. With it, it hides the replies to its own messages,
 //! takes back what a failed pipeline has skipped, and knows when the backend is free.
 
+mod aliases;
+mod link;
 mod replies;
 mod requests;
+mod shape;
 mod statements;
 mod unattached;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-use pg_ha_router_api::backend::{BackendReport, Command, EMPTY_STATE, Pins, REPORT, Setting};
+use pg_ha_router_api::backend::{Command, EMPTY_STATE};
+use pg_ha_router_api::directive::{Directive, TEXT_BETWEEN, TEXT_WITHIN};
+use pg_ha_router_api::sequences::SequenceValues;
 
+pub use self::link::{Link, Parameters};
+use self::shape::{Shape, SharedShape};
 pub use self::statements::Registry;
-use self::statements::{Named, Prepared, Statement, StatementId, Unnamed};
+use self::statements::{Named, Statement, StatementId, Unnamed};
 pub use self::unattached::{Need, ReadRequest};
 use crate::lexer::Kind;
 use crate::wire::{self, SqlError};
@@ -29,87 +36,15 @@ const FAILED: u8 = b'E';
 /// Leaves a backend in a failed transaction block. Its error in the server log names the reason.
 const FAIL_TRANSACTION: &str = "BEGIN; ROLLBACK TO SAVEPOINT transaction_lost_with_its_server";
 
-/// A session's settings for load balancing, as its backend reports them.
+/// A session's settings that the router acts on, as its backend reports them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Preferences {
     /// `ha.router_split_reads`.
     pub split_reads: bool,
     /// `ha.router_read_your_writes`.
     pub read_your_writes: bool,
-}
-
-/// What the router knows about one backend's session.
-pub struct Link {
-    /// The latest value of each setting that the server reports.
-    pub parameters: Vec<Setting>,
-    /// What ties a client to it.
-    pub pins: Pins,
-    /// It must not serve another client.
-    pub is_tainted: bool,
-    /// The position of its latest report, until the caller takes it.
-    pub position: u64,
-    /// The error that has ended it.
-    pub fatal: Option<SqlError>,
-    state: Arc<str>,
-    preferences: Preferences,
-    last_client: u64,
-    used_sequences: bool,
-    statements: HashMap<StatementId, Prepared>,
-}
-
-impl Default for Link {
-    fn default() -> Link {
-        Link {
-            parameters: Vec::new(),
-            pins: Pins::default(),
-            is_tainted: false,
-            position: 0,
-            fatal: None,
-            state: EMPTY_STATE.into(),
-            preferences: Preferences::default(),
-            last_client: 0,
-            used_sequences: false,
-            statements: HashMap::new(),
-        }
-    }
-}
-
-impl Link {
-    /// Takes note of a ParameterStatus message. Gives the report if it is one.
-    pub fn note_parameter<'a>(&mut self, body: &'a [u8]) -> Result<Option<BackendReport<'a>>, SqlError> {
-        let invalid = || SqlError::protocol("invalid ParameterStatus message from the server");
-        let (name, rest) = wire::string(body).ok_or_else(invalid)?;
-        let (value, _) = wire::string(rest).ok_or_else(invalid)?;
-        if name != REPORT.as_bytes() {
-            self.parameters.retain(|(known, _)| known != name);
-            self.parameters.push((name.to_vec(), value.to_vec()));
-            return Ok(None);
-        }
-        let report = BackendReport::decode(value).ok_or_else(invalid)?;
-        self.pins = report.pins;
-        self.used_sequences = report.used_sequences;
-        self.preferences = Preferences {
-            split_reads: report.split_reads,
-            read_your_writes: report.read_your_writes,
-        };
-        self.position = self.position.max(report.position);
-        if let Some(state) = report.state.filter(|state| **state != *self.state) {
-            self.state = state.into();
-        }
-        if report.dropped_statements {
-            self.statements
-                .values_mut()
-                .for_each(|prepared| *prepared = Prepared::STALE);
-        }
-        Ok(Some(report))
-    }
-
-    /// Whether the server has reported that it is a standby.
-    pub fn is_standby(&self) -> bool {
-        self.parameters
-            .iter()
-            .any(|(name, value)| name == b"in_hot_standby" && value == b"on")
-    }
+    /// `idle_session_timeout`.
+    pub idle_timeout_ms: u64,
 }
 
 /// The message that completes a request.
@@ -130,17 +65,23 @@ enum Reply {
     Command,
     /// ReadyForQuery, after [`FAIL_TRANSACTION`].
     FailingCommand,
+    /// ReadyForQuery, after [`Directive::Handover`]. The backend holds it back until it answers the client.
+    Handover,
 }
 
-/// What to take back if the server fails or skips a request.
+/// What to take back if the server fails or skips a request, or to record if it succeeds.
 enum Undo {
     Nothing,
     /// The backend's unnamed statement is not the client's.
     Unnamed,
-    /// The backend may still have this statement.
+    /// The client has no unnamed statement, unless its [`Unnamed::serial`] has moved on from this.
+    UnnamedParse(u64),
+    /// The description is the shape of the unnamed statement with this serial.
+    UnnamedShape(u64),
+    /// The description is this shape.
+    Shape(SharedShape),
+    /// The backend may have a copy of this statement, of any age.
     Closed(StatementId),
-    /// The backend lacks this statement.
-    Parsed(StatementId),
     /// The client's name still has its previous meaning.
     Name {
         name: Box<[u8]>,
@@ -199,9 +140,16 @@ pub struct Loss {
     pub was_standby: bool,
 }
 
+/// What a backend found when it checked a client's login, and when that was.
+#[derive(Clone, Copy)]
+struct CheckedLogin {
+    digest: u64,
+    time: u64,
+}
+
 /// One client's session.
 pub struct Session {
-    /// Its settings for load balancing.
+    /// Its settings that the router acts on.
     pub preferences: Preferences,
     /// It has sent Terminate.
     pub is_terminated: bool,
@@ -209,9 +157,23 @@ pub struct Session {
     /// Names its role and database, within which statements are shared.
     scope: u64,
     state: Arc<str>,
+    login: Option<CheckedLogin>,
+    /// The settings as the client has heard of them.
+    parameters: Parameters,
+    sequences: SequenceValues,
+    /// Counts the changes of `sequences`.
+    sequences_version: u64,
+    /// The catalog that their OIDs belong to.
+    sequences_catalog: u64,
     named: HashMap<Box<[u8]>, Named>,
     named_bytes: usize,
     unnamed: Unnamed,
+    /// The shape that the backend is describing.
+    described: Shape,
+    /// The names in the DEALLOCATE statements of the running text that have not completed.
+    deallocating: VecDeque<Vec<u8>>,
+    /// The client's next message depends on the outcome of those before it.
+    awaits_replies: bool,
     status: u8,
     pending: VecDeque<Pending>,
     request: Remainder,
@@ -241,6 +203,14 @@ impl Session {
             id,
             scope,
             state,
+            login: None,
+            parameters: Parameters::default(),
+            sequences: SequenceValues::default(),
+            sequences_version: 0,
+            sequences_catalog: 0,
+            described: Shape::default(),
+            deallocating: VecDeque::new(),
+            awaits_replies: false,
             named: HashMap::new(),
             named_bytes: 0,
             unnamed: Unnamed::default(),
@@ -265,11 +235,51 @@ impl Session {
         &self.state
     }
 
+    /// Writes the settings with which the client is greeted.
+    pub fn greet(&mut self, parameters: &Parameters, to_client: &mut Vec<u8>) {
+        parameters.put(to_client);
+        self.parameters.clone_from(parameters);
+    }
+
+    /// Whether a backend has checked its login. Until then [`Session::attach`] asks for that, and no request may follow.
+    pub fn is_checked(&self) -> bool {
+        self.login.is_some()
+    }
+
+    /// Takes the result of that check. False means that the backend is older than a change of the role or its settings,
+    /// and that another must check the login.
+    pub fn accept_check(&mut self, link: &Link, now: u64) -> bool {
+        self.login = (link.first_login == link.last_login).then_some(CheckedLogin {
+            digest: link.last_login,
+            time: now,
+        });
+        self.is_checked()
+    }
+
+    /// Whether a backend has rights or defaults that had ended when this client logged in.
+    pub fn is_outdated(&self, link: &Link, opened_at: u64) -> bool {
+        self.login.is_some_and(|login| {
+            opened_at < login.time
+                && login.digest != link.first_login
+                && login.digest != 0
+                && link.takes_directives()
+        })
+    }
+
+    /// What [`Link::sequences`] is on a backend that has this session's values.
+    fn sequences_stamp(&self) -> Option<(u64, u64)> {
+        (!self.sequences.is_empty()).then_some((self.id, self.sequences_version))
+    }
+
     /// How well a free backend suits it; higher is better.
     pub fn affinity(&self, link: &Link) -> u8 {
-        match (link.state == self.state, link.last_client == self.id) {
-            (true, true) => 3,
-            (true, false) if !link.used_sequences => 2,
+        let is_own = link.last_client == self.id;
+        let has_sequences = match link.takes_directives() {
+            true => link.sequences == self.sequences_stamp(),
+            false => is_own || !link.used_sequences,
+        };
+        match (link.state == self.state, has_sequences) {
+            (true, true) => 2 + u8::from(is_own),
             (true, false) => 1,
             (false, _) => 0,
         }
@@ -277,31 +287,77 @@ impl Session {
 
     /// Makes a backend its own. What that takes goes in front of the client's request, without a round trip.
     pub fn attach(&mut self, link: &mut Link, to_server: &mut Vec<u8>) {
-        if self.affinity(link) < 2 {
-            let adopt = Command::Adopt(&self.state).encode();
-            self.command(&adopt, Reply::Command, to_server);
-        } else {
+        if std::mem::replace(&mut self.sequences_catalog, link.catalog) != link.catalog {
+            self.sequences.replace("");
+        }
+        let (affinity, has_aliases) = (self.affinity(link), !link.aliases.is_empty());
+        // The replies count as those of the command that follows.
+        for name in link.aliases.drain() {
+            wire::put(to_server, b'C', &[b"S", &name, b"\0"]);
+        }
+        let (state, sequences) = (&*self.state, self.sequences.as_str());
+        if !link.takes_directives() {
+            if affinity < 2 || has_aliases || !self.is_checked() {
+                self.command(&Command::Adopt(state).encode(), Reply::Command, to_server);
+            }
+        } else if affinity == 0 || link.last_client == 0 || !self.is_checked() {
+            let adopt = Directive::Adopt {
+                state,
+                sequences,
+                is_login: !self.is_checked(),
+            };
+            put_between(&adopt, to_server);
+            self.expect(Reply::Command, false, Undo::Nothing);
+        } else if affinity == 1 || has_aliases {
+            put_between(&Directive::Handover(sequences), to_server);
+            self.expect(Reply::Handover, false, Undo::Nothing);
+        }
+        if affinity > 0 {
             self.preferences = link.preferences;
         }
         if self.status == FAILED {
             self.command(FAIL_TRANSACTION, Reply::FailingCommand, to_server);
         }
-        link.last_client = self.id;
+        (link.last_client, link.sequences) = (self.id, self.sequences_stamp());
+        link.settled_batch = link.batch;
         self.unnamed.is_on_backend = false;
     }
 
     /// Asks a standby to wait for a position. Its answer is [`Link::position`].
-    pub fn await_position(&mut self, position: u64, to_server: &mut Vec<u8>) {
-        self.command(&Command::Await(position).encode(), Reply::Command, to_server);
+    pub fn await_position(&mut self, link: &Link, position: u64, to_server: &mut Vec<u8>) {
+        if !link.takes_directives() {
+            return self.command(&Command::Await(position).encode(), Reply::Command, to_server);
+        }
+        put_between(&Directive::Await(position), to_server);
+        self.expect(Reply::Command, false, Undo::Nothing);
     }
 
     /// Ends the transaction of a client that has left, and with `discard` its session. The backend must owe nothing.
-    pub fn reset(&mut self, discard: bool, to_server: &mut Vec<u8>) {
+    pub fn reset(&mut self, link: &mut Link, discard: bool, to_server: &mut Vec<u8>) {
         if std::mem::replace(&mut self.status, IDLE) != IDLE {
             self.command("ROLLBACK", Reply::Command, to_server);
         }
-        if discard {
-            self.command("DISCARD ALL", Reply::Command, to_server);
+        if !discard {
+            return;
+        }
+        // DISCARD ALL must not run with the client's timeouts and isolation level.
+        if link.takes_directives() {
+            let adopt = Directive::Adopt {
+                state: EMPTY_STATE,
+                sequences: "",
+                is_login: false,
+            };
+            put_between(&adopt, to_server);
+            self.expect(Reply::Command, false, Undo::Nothing);
+        }
+        self.command("DISCARD ALL", Reply::Command, to_server);
+        link.aliases.clear();
+    }
+
+    /// Sends a directive among the client's messages.
+    fn direct_within(&mut self, directive: &Directive<'_>, to_server: &mut Vec<u8>) {
+        for _ in 0..directive.put(TEXT_WITHIN, to_server) {
+            self.expect(Reply::Parsed, false, Undo::Nothing);
         }
     }
 
@@ -321,10 +377,21 @@ impl Session {
 
     /// Whether the backend owes nothing and no message is under way.
     pub fn is_quiet(&self) -> bool {
-        self.pending.iter().all(|pending| pending.reply == Reply::CopyEnd)
-            && !(self.is_unsynced || self.is_skipping)
-            && self.request.length == 0
-            && self.reply.length == 0
+        self.pending.iter().all(|pending| pending.reply == Reply::CopyEnd) && self.is_between_requests()
+    }
+
+    fn is_between_requests(&self) -> bool {
+        !(self.is_unsynced || self.is_skipping) && self.request.length == 0 && self.reply.length == 0
+    }
+
+    /// Whether the backend owes a reply to a request of the client's.
+    fn has_open_request(&self) -> bool {
+        self.pending.iter().any(|pending| {
+            !matches!(
+                pending.reply,
+                Reply::CopyEnd | Reply::Command | Reply::FailingCommand | Reply::Handover
+            )
+        })
     }
 
     /// Whether it is between two transactions.
@@ -363,7 +430,8 @@ impl Session {
         self.is_terminated = false;
         (self.is_unsynced, self.is_skipping, self.is_copying_in) = (false, false, false);
         (self.has_ignored_sync, self.has_begun, self.may_commit) = (false, false, false);
-        self.unnamed.awaits_bind = false;
+        (self.unnamed.awaits_bind, self.awaits_replies) = (false, false);
+        self.deallocating.clear();
     }
 
     /// Handles the loss of the backend. An error ends the client's connection. Nothing is ever sent again.
@@ -371,14 +439,16 @@ impl Session {
         let is_unaffected = self.is_idle() && !link.pins.any();
         if let Some(fatal) = link.fatal.take() {
             let is_stop = matches!(&*fatal.code, "57P01" | "57P02");
-            if !(is_stop && (loss.is_server_leaving || is_unaffected)) {
+            if !(is_stop && (loss.is_server_leaving || (is_unaffected && !link.is_terminated))) {
                 return Err(fatal);
             }
         }
         if is_unaffected {
             return Ok(());
         }
-        let ends = |pending: &&Pending| matches!(pending.reply, Reply::Synced | Reply::Ready);
+        let ends = |pending: &&Pending| {
+            pending.is_for_client && matches!(pending.reply, Reply::Synced | Reply::Ready)
+        };
         let owed = self.pending.iter().filter(ends).count();
         if self.may_commit && !loss.was_standby {
             return Err(SqlError::new(
@@ -421,4 +491,10 @@ impl Session {
         }
         Ok(())
     }
+}
+
+/// Writes a directive that is a transaction of its own.
+fn put_between(directive: &Directive<'_>, to_server: &mut Vec<u8>) {
+    directive.put(TEXT_BETWEEN, to_server);
+    wire::put(to_server, b'S', &[]);
 }

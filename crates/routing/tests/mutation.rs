@@ -1,7 +1,9 @@
 //! Seeded mutations of valid input. No parser may panic, and no damaged password exchange may succeed.
 
 use pg_ha_router_api::backend::{BackendReport, Command, SessionState};
+use pg_ha_router_api::directive::{self, Directive};
 use pg_ha_router_api::login::{LocalRoute, LoginVerdict, Method, Secret};
+use pg_ha_router_api::sequences::SequenceValues;
 use pg_ha_routing::authentication::{Challenge, Credentials, Responder};
 use pg_ha_routing::console::ConsoleCommand;
 use pg_ha_routing::session::{Link, Loss, Registry, Session};
@@ -41,7 +43,10 @@ fn parsers_consume_no_more_than_they_get() {
         b"PROXY TCP6 ::1 ::2 7 9\r\n".to_vec(),
         b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c............".to_vec(),
         b"/* a */ deallocate prepare \"x\" -- b".to_vec(),
-        b"5 2 ff a=%20;b=1".to_vec(),
+        b"select $a$;$a$, e'\\'', $1; execute \"x\"\"\"".to_vec(),
+        b"list s;select%201;5;17,19,;17, t;;0;;".to_vec(),
+        b"-0000400000000000000000010000400000000000000000ff".to_vec(),
+        b"5 2 ff a=%20;b=1 a 0 b -".to_vec(),
         Command::Adopt("a=%20;b=1").encode().into_bytes(),
     ];
     for seed in 0..30_000 {
@@ -58,7 +63,12 @@ fn parsers_consume_no_more_than_they_get() {
             assert_eq!(SessionState::decode(&state.encode()), Some(state), "seed {seed}");
         }
         assert_eq!(SqlError::parse(&input).code.len(), 5, "seed {seed}");
-        _ = (lexer::kind_of_query(&input), lexer::deallocated_name(&input));
+        _ = (
+            lexer::kind_of_query(&input),
+            lexer::uses::uses(&input, seed % 2 == 0),
+        );
+        _ = (Directive::decode(&input), directive::result_digest(&input));
+        SequenceValues::default().apply(&String::from_utf8_lossy(&input));
         _ = (ConsoleCommand::parse(&input), BackendReport::decode(&input));
     }
 }
@@ -75,6 +85,7 @@ fn log_in(
         mock_seed: Secret::default(),
         refusal: None,
         role_id: 0,
+        is_connect_unchecked: false,
         role_limit: None,
         database_limit: None,
         local_route: LocalRoute::Socket,
@@ -124,7 +135,7 @@ fn requests() -> Vec<u8> {
         (b'B', b"\0s\0\0\0\0\0\0\0"),
         (b'E', b"\0\0\0\0\0"),
         (b'S', b""),
-        (b'Q', b"deallocate s\0"),
+        (b'Q', b"select 1; commit\0"),
         (b'd', b"row"),
         (b'c', b""),
         (b'C', b"Sother\0"),
@@ -136,7 +147,8 @@ fn requests() -> Vec<u8> {
 }
 
 fn replies() -> Vec<u8> {
-    let messages: [(u8, &[u8]); 11] = [
+    let messages: [(u8, &[u8]); 10] = [
+        (b'Z', b"I"),
         (b'3', b""),
         (b'1', b""),
         (b'T', b"\0\0"),
@@ -144,8 +156,6 @@ fn replies() -> Vec<u8> {
         (b'C', b"SELECT 0\0"),
         (b'S', b"ha.router\x000 4 0 ;a=1\0"),
         (b'Z', b"I"),
-        (b'3', b""),
-        (b'1', b""),
         (b'E', b"VERROR\0C25P02\0\0"),
         (b'Z', b"I"),
     ];
@@ -167,7 +177,9 @@ fn relay(requests: &[u8], replies: &[u8], size: usize) -> Result<(Vec<u8>, Vec<u
     _ = session.read_request(requests);
     for piece in requests.chunks(size) {
         input.extend_from_slice(piece);
-        input.drain(..session.requests(&mut link, &registry, &input, 1, &mut to_server)?);
+        if !session.is_congested() {
+            input.drain(..session.requests(&mut link, &registry, &input, 1, &mut to_server)?);
+        }
     }
     input.clear();
     for piece in replies.chunks(size) {

@@ -1,6 +1,47 @@
 //! The settings and privileges of a session.
 
+use std::ffi::c_int;
+
 use pgrx::pg_sys;
+
+// Values of TimeoutId, which pgrx does not bind.
+const STATEMENT_TIMEOUT: c_int = 3;
+#[cfg(any(feature = "pg17", feature = "pg18"))]
+const TRANSACTION_TIMEOUT: c_int = 8;
+#[cfg(any(feature = "pg15", feature = "pg16"))]
+const IDLE_SESSION_TIMEOUT: c_int = 8;
+#[cfg(any(feature = "pg17", feature = "pg18"))]
+const IDLE_SESSION_TIMEOUT: c_int = 9;
+
+unsafe extern "C-unwind" {
+    /// Removes a timer if it is set. It cannot raise.
+    safe fn disable_timeout(id: c_int, keep_indicator: bool);
+}
+
+/// Stops the timers of `statement_timeout` and `transaction_timeout`.
+pub(crate) fn disable_statement_timeouts() {
+    disable_timeout(STATEMENT_TIMEOUT, false);
+    #[cfg(any(feature = "pg17", feature = "pg18"))]
+    disable_timeout(TRANSACTION_TIMEOUT, false);
+}
+
+/// Stops the timer of `idle_session_timeout`.
+pub(crate) fn disable_idle_timeout() {
+    disable_timeout(IDLE_SESSION_TIMEOUT, false);
+}
+
+/// Whether a role may SET ROLE to another.
+///
+/// # Safety
+/// In a transaction.
+pub(crate) unsafe fn may_set_role(member: pg_sys::Oid, role: pg_sys::Oid) -> bool {
+    #[cfg(feature = "pg15")]
+    use pg_sys::is_member_of_role as test;
+    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+    use pg_sys::member_can_set_role as test;
+    // SAFETY: cache lookups in the caller's transaction; an OID of no role has no members.
+    unsafe { test(member, role) }
+}
 
 /// The server's records of all settings, placeholders included, sorted by name.
 ///

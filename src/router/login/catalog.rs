@@ -35,19 +35,16 @@ pub(super) struct Role {
 pub(super) struct Database {
     pub(super) accepts_connections: bool,
     pub(super) limit: Option<u32>,
-    /// The role has the privilege CONNECT.
-    pub(super) admits_role: bool,
+    /// The role has the privilege CONNECT. None if the privileges are a TOAST value, which only a backend can read.
+    pub(super) admits_role: Option<bool>,
 }
 
 /// Reads the fixed part of the row with this name in its second column. No index can be opened without a database.
+/// Also tells whether the row has TOAST values.
 ///
 /// # Safety
 /// In a transaction; `Row` is the struct of the table's rows, and `read` touches only its fixed-size columns.
-unsafe fn by_name<Row, T>(
-    table: Oid,
-    name: &CStr,
-    read: impl Fn(&Row) -> T,
-) -> Result<Option<T>, RowTooLarge> {
+unsafe fn by_name<Row, T>(table: Oid, name: &CStr, read: impl Fn(&Row) -> T) -> Option<(T, bool)> {
     let lock = pg_sys::AccessShareLock as i32;
     // SAFETY: the caller's promise; this is how the server finds a database by name, without its caches.
     unsafe {
@@ -58,14 +55,15 @@ unsafe fn by_name<Row, T>(
         let scan = pg_sys::systable_beginscan(relation, pg_sys::InvalidOid, false, null_mut(), 1, &mut key);
         let found = pg_sys::systable_getnext(scan).as_ref().map(|tuple| {
             let header = &*tuple.t_data;
-            match u32::from(header.t_infomask) & pg_sys::HEAP_HASEXTERNAL {
-                0 => Ok(read(&*tuple.t_data.byte_add(header.t_hoff.into()).cast::<Row>())),
-                _ => Err(RowTooLarge),
-            }
+            let row = &*tuple.t_data.byte_add(header.t_hoff.into()).cast::<Row>();
+            (
+                read(row),
+                u32::from(header.t_infomask) & pg_sys::HEAP_HASEXTERNAL != 0,
+            )
         });
         pg_sys::systable_endscan(scan);
         pg_sys::table_close(relation, lock);
-        found.transpose()
+        found
     }
 }
 
@@ -82,8 +80,11 @@ pub(super) unsafe fn role(name: &CStr) -> Result<Option<Role>, RowTooLarge> {
     let read = |row: &pg_sys::FormData_pg_authid| (row.oid, row.rolsuper, row.rolcanlogin, row.rolconnlimit);
     // SAFETY: the caller's promise; the password is null or a text in the transaction's memory.
     unsafe {
-        let row = by_name(pg_sys::AuthIdRelationId, name, read)?;
-        Ok(row.map(|(oid, is_superuser, can_log_in, limit)| {
+        let row = by_name(pg_sys::AuthIdRelationId, name, read);
+        if row.is_some_and(|(_, is_toasted)| is_toasted) {
+            return Err(RowTooLarge);
+        }
+        Ok(row.map(|((oid, is_superuser, can_log_in, limit), _)| {
             let mut detail = std::ptr::null();
             let password = pg_guard_ffi_boundary(|| get_role_password(name.as_ptr(), &raw mut detail));
             Role {
@@ -103,16 +104,16 @@ pub(super) unsafe fn role(name: &CStr) -> Result<Option<Role>, RowTooLarge> {
 
 /// # Safety
 /// In a transaction.
-pub(super) unsafe fn database(name: &CStr, role: &Role) -> Result<Option<Database>, RowTooLarge> {
+pub(super) unsafe fn database(name: &CStr, role: &Role) -> Option<Database> {
     let read = |row: &pg_sys::FormData_pg_database| (row.oid, row.datallowconn, row.datconnlimit);
-    // SAFETY: the caller's promise; the row has no TOAST values.
+    // SAFETY: in the caller's transaction; the privileges are read only from a row without TOAST values.
     unsafe {
-        let row = by_name(pg_sys::DatabaseRelationId, name, read)?;
-        Ok(row.map(|(oid, allows, limit)| Database {
+        let row = by_name(pg_sys::DatabaseRelationId, name, read);
+        row.map(|((oid, allows, limit), is_toasted)| Database {
             accepts_connections: allows && limit != INVALID_DATABASE,
             limit: limit.try_into().ok(),
-            admits_role: compat::session::may_connect(role.oid, oid),
-        }))
+            admits_role: (!is_toasted).then(|| compat::session::may_connect(role.oid, oid)),
+        })
     }
 }
 

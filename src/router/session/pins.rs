@@ -43,7 +43,11 @@ pub(super) fn examine_names(pins: &mut Pins) {
         !names.is_empty()
     };
     // SAFETY: a lookup in a hash table of this process.
-    let statement = |name: &CStr| unsafe { !pg_sys::FetchPreparedStatement(name.as_ptr(), false).is_null() };
+    let statement = |name: &CStr| unsafe {
+        pg_sys::FetchPreparedStatement(name.as_ptr(), false)
+            .as_ref()
+            .is_some_and(|found| found.from_sql)
+    };
     // SAFETY: as above.
     let cursor = |name: &CStr| unsafe { !pg_sys::GetPortalByName(name.as_ptr()).is_null() };
     pins.set(

@@ -46,9 +46,8 @@ pub(super) struct Settings {
     pub(super) has_seed: bool,
 }
 
-/// # Safety
-/// In a transaction.
-unsafe fn value(name: &CStr) -> Option<CString> {
+/// A setting's present value.
+pub(super) fn value(name: &CStr) -> Option<CString> {
     // SAFETY: null or a text that is valid until the next call.
     unsafe {
         pg_sys::GetConfigOption(name.as_ptr(), true, false)
@@ -130,10 +129,11 @@ pub(super) unsafe fn read() -> Settings {
 }
 
 /// Replaces all of the session's settings, with the privileges of the role that logged in. Any error ends the process.
+/// For a login the startup values are checked again even if the last client had the same.
 ///
 /// # Safety
 /// In a transaction.
-pub(super) unsafe fn adopt(state: &str) {
+pub(super) unsafe fn adopt(state: &str, is_login: bool) {
     let Some(state) = SessionState::decode(state) else {
         Report::new(
             PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
@@ -156,7 +156,7 @@ pub(super) unsafe fn adopt(state: &str) {
             GucContext::PGC_USERSET
         };
         let mut startup = STARTUP.take();
-        if startup.settings != state.startup {
+        if is_login || startup.settings != state.startup {
             restore_defaults(&startup);
             startup = Startup {
                 settings: state.startup,

@@ -11,7 +11,7 @@ use pg_ha_router_api::config::Config;
 use pg_ha_router_api::login::LocalRoute;
 use pg_ha_router_api::topology::Member;
 use pg_ha_routing::authentication::Responder;
-use pg_ha_routing::pool::{Access, LaneKey, Pooled};
+use pg_ha_routing::pool::{Access, LaneKey, PoolId, Pooled};
 use pg_ha_routing::session::{Link, Session};
 use pg_ha_routing::startup;
 use pg_ha_routing::wire::{self, HEADER, SqlError};
@@ -40,7 +40,10 @@ pub(super) struct Backend {
     pub(super) thread: Option<usize>,
     /// How far its standby is known to have replayed.
     pub(super) replayed: u64,
-    opened_at: u64,
+    /// The client whose request it ran last; 0 if there was none.
+    pub(super) last_user: u64,
+    pub(super) pool: PoolId,
+    pub(super) opened_at: u64,
 }
 
 impl Pooled for Box<Backend> {
@@ -54,6 +57,21 @@ impl Backend {
     pub(super) fn terminate(&mut self) {
         // If this fails, closing the socket does the same.
         _ = self.connection.send(b"X\0\0\0\x04");
+    }
+
+    /// Reads the last words of a free backend. Returns whether an administrator has ended it.
+    pub(super) fn was_terminated(&mut self, buffer: &mut [u8]) -> bool {
+        self.connection.wake(true);
+        while let Received::Bytes(_) = self.connection.fill(buffer) {}
+        let mut rest = &self.connection.input[..];
+        while let Ok(Some((tag, body))) = wire::message(rest, MAX_MESSAGE) {
+            if tag == b'S' {
+                // The backend is closed whatever it has sent.
+                _ = self.link.note_parameter(body);
+            }
+            rest = &rest[HEADER + body.len()..];
+        }
+        self.link.is_terminated
     }
 
     /// Ends a backend that has served nobody, and waits until its connection slot is free.
@@ -96,7 +114,7 @@ impl Backend {
     /// Rolls back a session's transaction and with `discard` resets it. Returns whether it can serve another client.
     fn reset(&mut self, session: &mut Session, discard: bool) -> bool {
         let (mut bytes, began) = (Vec::new(), Instant::now());
-        session.reset(discard, &mut bytes);
+        session.reset(&mut self.link, discard, &mut bytes);
         let mut is_alive = self.connection.send(&bytes).is_ok();
         while is_alive && !session.is_quiet() && began.elapsed() < CLEANUP_TIMEOUT {
             is_alive = self.connection.fill_blocking() != Received::Closed;
@@ -353,6 +371,8 @@ fn log_in(
         target: Arc::new(target),
         thread: None,
         replayed: 0,
+        last_user: 0,
+        pool: pool.id,
         opened_at: now,
     }))
 }

@@ -3,8 +3,10 @@
 //! A query costs one read and one write in each direction, through the event loop's buffers. A side is not read while
 //! the other has bytes waiting, which bounds the memory for any message and any slow reader.
 
+mod eviction;
 mod lease;
 mod routing;
+mod welcome;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,11 +18,13 @@ use pg_ha_routing::session::{Need, Session};
 use pg_ha_routing::startup::Startup;
 use pg_ha_routing::wire::{self, SqlError};
 
+pub(super) use self::eviction::Admission;
 use self::lease::{Lease, Stage};
 use self::routing::Wait;
+use self::welcome::Welcome;
 use super::connection::{Connection, READ_SIZE, Received};
 use super::event_loop::{Cause, EventLoop, Slot};
-use super::login::Peer;
+use super::login::{Admitted, Peer};
 use super::shared::{Letter, PoolData, lossy};
 use super::statistics::Census;
 
@@ -40,13 +44,6 @@ impl From<SqlError> for End {
     }
 }
 
-/// The end of a login, which waits for the values of the session's settings.
-struct Welcome {
-    /// The messages before and after those values.
-    head: Vec<u8>,
-    tail: Vec<u8>,
-}
-
 pub(super) struct Client {
     pub(super) peer: Peer,
     connection: Connection,
@@ -62,6 +59,9 @@ pub(super) struct Client {
     /// The server that it used last.
     node: u32,
     cancel_pid: u32,
+    admission: Box<Admission>,
+    /// When bytes last moved between it and the router.
+    active_at: u64,
 }
 
 impl Client {
@@ -70,11 +70,16 @@ impl Client {
         connection: Connection,
         peer: Peer,
         startup: Startup,
-        pool: Arc<PoolData>,
-        key: &[u8],
+        (pool, key): Admitted,
+        admission: Admission,
         head: Vec<u8>,
         context: &mut EventLoop,
     ) -> Slot {
+        let is_identity = |name: &[u8]| {
+            name.eq_ignore_ascii_case(b"role") || name.eq_ignore_ascii_case(b"session_authorization")
+        };
+        let needs_backend =
+            admission.is_connect_unchecked || startup.settings.iter().any(|(name, _)| is_identity(name));
         let state = SessionState {
             startup: startup.settings,
             session: Vec::new(),
@@ -83,9 +88,9 @@ impl Client {
         let cancel_pid = context
             .shared
             .cancel_keys
-            .add(context.topology.local, key, peer.address);
+            .add(context.topology.local, &key, peer.address);
         let mut tail = Vec::new();
-        wire::put(&mut tail, b'K', &[&cancel_pid.to_be_bytes(), key]);
+        wire::put(&mut tail, b'K', &[&cancel_pid.to_be_bytes(), &key]);
         wire::put_ready(&mut tail, b'I');
         let primary = context.topology.serving(&pool.database).primary;
         let client = Box::new(Client {
@@ -95,11 +100,17 @@ impl Client {
             pool,
             lease: None,
             wait: None,
-            welcome: Some(Box::new(Welcome { head, tail })),
+            welcome: Some(Box::new(Welcome {
+                head,
+                tail,
+                needs_backend,
+            })),
             is_session_mode: context.config.mode == PoolMode::Session,
             needs_primary: false,
             node: primary.unwrap_or(context.topology.local),
             cancel_pid,
+            admission: Box::new(admission),
+            active_at: context.now,
         });
         client.serve(Cause::Again, context)
     }
@@ -141,6 +152,14 @@ impl Client {
             Cause::Letter(Letter::Failed(lane, error)) => self.on_failure(lane, error, context)?,
             Cause::Letter(Letter::Cancel(requester)) => self.on_cancel(requester, context),
             Cause::Letter(Letter::Cancelled(pid, is_delivered)) => self.on_cancelled(pid, is_delivered),
+            Cause::Letter(Letter::Evict) => return Err(eviction::terminated().into()),
+            Cause::Letter(Letter::Recheck) => self.recheck(context),
+            Cause::Letter(Letter::Verdict(verdict)) => self.on_recheck(&verdict)?,
+            Cause::Tick(_) if self.has_idled_out(context.now) => {
+                return Err(
+                    SqlError::new("57P05", "terminating connection due to idle-session timeout").into(),
+                );
+            }
             Cause::Tick(is_rerouted) => {
                 if self
                     .lease
@@ -153,7 +172,7 @@ impl Client {
                 }
                 self.check_wait(is_rerouted, context)?;
             }
-            Cause::Letter(Letter::Verdict(_) | Letter::Checked(_) | Letter::Output(_)) | Cause::Again => {}
+            Cause::Letter(Letter::Checked(_) | Letter::Output(_)) | Cause::Again => {}
         }
         Ok(())
     }
@@ -177,6 +196,7 @@ impl Client {
             if !has_moved {
                 break;
             }
+            self.active_at = context.now;
             if turn == TURN {
                 context.again.push(self.peer.address.fd);
             }
@@ -260,7 +280,7 @@ impl Client {
     /// Whether the client's next message must wait.
     fn is_blocked(&self) -> bool {
         let is_held_up = |lease: &Lease| match lease.stage {
-            Stage::Probing(_) | Stage::Trying(_) => true,
+            Stage::Checking | Stage::Probing(_) | Stage::Trying(_) => true,
             Stage::Running => lease.backend.connection.is_stalled() || self.welcome.is_some(),
             Stage::Granted | Stage::Ready | Stage::Parked => self.connection.is_stalled(),
         };
@@ -354,6 +374,7 @@ impl Client {
         );
         let sent = sent.inspect_err(|_| link.is_tainted = true)?;
         lease.usage.received += sent as u64;
+        lease.backend.last_user = self.peer.address.id;
         let result = lease.backend.connection.send(&context.to_server);
         context.to_server.clear();
         match result {
@@ -381,11 +402,31 @@ impl Client {
             }
             _ = self.connection.send(&context.to_client);
         }
+        self.log_disconnection(context);
         context.shared.cancel_keys.remove(self.cancel_pid);
         self.stop_waiting(context);
         let (pool, now) = (self.pool.id, context.now);
         context.with_state(|state| state.pools.leave(pool, now));
         self.retire(context);
+    }
+
+    fn log_disconnection(&self, context: &EventLoop) {
+        if context.config.log_disconnections {
+            let time = self.peer.connected_at.elapsed().unwrap_or_default();
+            let (seconds, remote) = (time.as_secs(), self.peer.remote);
+            let line = format!(
+                "disconnection: session time: {}:{:02}:{:02}.{:03} user={} database={} host={} port={}",
+                seconds / 3600,
+                seconds / 60 % 60,
+                seconds % 60,
+                time.subsec_millis(),
+                lossy(&self.pool.user),
+                lossy(&self.pool.database),
+                remote.ip(),
+                remote.port()
+            );
+            context.shared.host.log(line.replace(char::is_control, " "));
+        }
     }
 
     /// Adds it to its thread's statistics.

@@ -10,7 +10,7 @@ use pg_ha_routing::wire::{self, HEADER, SqlError};
 
 use super::connection::{Connection, Received};
 use super::event_loop::{Cause, EventLoop, Slot};
-use super::shared::{Address, Letter, Mail, Shared, State, lossy};
+use super::shared::{Address, Eviction, Letter, Mail, Shared, State, lossy};
 use super::statistics;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -109,7 +109,7 @@ fn run(
     if command.needs_admin() && access != ConsoleAccess::Admin {
         return Err(SqlError::new(
             "42501",
-            "must be superuser to pause, resume or reconnect",
+            "must be superuser to pause, resume, reconnect or kill",
         ));
     }
     let log = |verb: &str, database: &Option<Vec<u8>>| {
@@ -163,9 +163,35 @@ fn run(
             });
             b"RECONNECT"
         }
+        ConsoleCommand::Kill(database) => {
+            log("killing", &database);
+            shared.with_state(|state| {
+                state.pools.paused.insert(database.clone());
+                state.pools.reconnect(database.as_deref(), shared.now());
+            });
+            evict(shared, &Eviction::Database(database));
+            b"KILL"
+        }
+        ConsoleCommand::KillClient(id) => {
+            let clients = statistics::snapshot(shared).clients;
+            if !clients.iter().any(|client| client.id == id) {
+                return Err(SqlError::new("42704", format!("client {id} does not exist"))
+                    .hint("SHOW CLIENTS has the ids."));
+            }
+            shared.host.log(format!("console: killing client {id}"));
+            evict(shared, &Eviction::Client(id));
+            b"KILL_CLIENT"
+        }
     };
     wire::put(out, b'C', &[tag, b"\0"]);
     Ok(())
+}
+
+/// Returns when the clients are disconnected.
+fn evict(shared: &Arc<Shared>, eviction: &Eviction) {
+    shared.broadcast(|| Mail::Evict(eviction.clone()));
+    // Each event loop reads its mail in order.
+    statistics::statistics(shared);
 }
 
 /// Returns when no transaction is open.

@@ -14,7 +14,7 @@ use super::client::Client;
 use super::connection::READ_SIZE;
 use super::console::Console;
 use super::login::Login;
-use super::shared::{Address, Letter, MAILBOX, Mail, Shared, State};
+use super::shared::{Address, Eviction, Letter, MAILBOX, Mail, Shared, State};
 use super::statistics::{Census, Timings};
 
 /// The interval at which timeouts are checked, in microseconds. No query sets a timer.
@@ -140,11 +140,20 @@ impl EventLoop {
         match self.slots.get(fd as usize) {
             Some(&Slot::Backend(client)) => self.serve(client, Cause::Socket(fd, has_hung_up)),
             // A free backend has nothing to say, unless it is exiting.
-            Some(Slot::Empty) | None => drop(self.with_state(|state| {
-                state
-                    .pools
-                    .remove_idle(|backend| backend.connection.fd() == fd && backend.connection.has_news())
-            })),
+            Some(Slot::Empty) | None => {
+                let exiting = self.with_state(|state| {
+                    state
+                        .pools
+                        .remove_idle(|backend| backend.connection.fd() == fd && backend.connection.has_news())
+                });
+                if let Some(mut backend) = exiting
+                    && backend.was_terminated(&mut self.buffer)
+                {
+                    let (pool, last_user) = (backend.pool, backend.last_user);
+                    self.shared
+                        .broadcast(|| Mail::Evict(Eviction::Backend { pool, last_user }));
+                }
+            }
             Some(_) => self.serve(fd, Cause::Socket(fd, has_hung_up)),
         }
     }
@@ -199,6 +208,15 @@ impl EventLoop {
                         self.serve_all(true);
                     }
                 }
+                Mail::Evict(eviction) => {
+                    for fd in 0..self.slots.len() {
+                        if let Slot::Client(client) = &self.slots[fd]
+                            && let Some(letter) = client.letter_for(&eviction)
+                        {
+                            self.serve(fd as RawFd, Cause::Letter(letter));
+                        }
+                    }
+                }
                 // The asker may have stopped waiting.
                 Mail::Census(with_rows, reply) => _ = reply.send(self.census(with_rows)),
             }
@@ -209,7 +227,11 @@ impl EventLoop {
         for fd in 0..self.slots.len() {
             let is_due = match &self.slots[fd] {
                 Slot::Login(_) => true,
-                Slot::Client(client) => client.is_waiting() || (is_rerouted && client.has_backend()),
+                Slot::Client(client) => {
+                    client.is_waiting()
+                        || (is_rerouted && client.has_backend())
+                        || client.has_idled_out(self.now)
+                }
                 _ => false,
             };
             if is_due {

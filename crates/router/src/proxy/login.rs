@@ -16,7 +16,7 @@ use pg_ha_routing::startup::{self, Packet, Startup};
 use pg_ha_routing::wire::{self, HEADER, SqlError};
 use pg_ha_routing::{pool::Pool, proxy_header};
 
-use super::client::Client;
+use super::client::{Admission, Client};
 use super::connection::{Connection, Received};
 use super::console::Console;
 use super::directory::{self, Way};
@@ -40,7 +40,7 @@ pub(super) struct Peer {
     /// Its real address.
     pub(super) remote: SocketAddr,
     pub(super) is_read_only: bool,
-    connected_at: SystemTime,
+    pub(super) connected_at: SystemTime,
 }
 
 impl Peer {
@@ -51,6 +51,7 @@ impl Peer {
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default();
         ClientRow {
+            id: self.address.id,
             client_addr: self.remote.ip().to_string(),
             client_port: self.remote.port(),
             read_only: self.is_read_only,
@@ -63,7 +64,7 @@ impl Peer {
 }
 
 /// A client's pool and cancel key.
-type Admitted = (Arc<PoolData>, Vec<u8>);
+pub(super) type Admitted = (Arc<PoolData>, Vec<u8>);
 
 /// Counts a connection while it logs in.
 struct Ticket(Arc<AtomicUsize>);
@@ -210,6 +211,8 @@ impl Login {
                     match self.admit(&verdict, credentials, context) {
                         Ok(admitted) => {
                             context.shared.logins.fetch_add(1, Relaxed);
+                            self.log_connection(context);
+                            let admission = Admission::new(self.question(context), &verdict, context.now);
                             let Login {
                                 connection,
                                 peer,
@@ -217,9 +220,9 @@ impl Login {
                                 ..
                             } = *self;
                             return match (admitted, verdict.console) {
-                                (Some((pool, key)), _) => {
-                                    Client::start(connection, peer, startup, pool, &key, out, context)
-                                }
+                                (Some(admitted), _) => Client::start(
+                                    connection, peer, startup, admitted, admission, out, context,
+                                ),
                                 (None, Some(access)) => {
                                     Console::start(connection, peer.address, access, out, context)
                                 }
@@ -430,9 +433,35 @@ impl Login {
         }
     }
 
-    fn ask(&mut self, context: &EventLoop) {
+    /// The server sees only the logins of the router's backends.
+    fn log_connection(&self, context: &EventLoop) {
+        if !context.config.log_connections {
+            return;
+        }
+        let Startup {
+            user,
+            database,
+            settings,
+            ..
+        } = &self.startup;
+        let mut line = format!(
+            "connection authorized: user={} database={}",
+            lossy(user),
+            lossy(database)
+        );
+        if let Some((_, name)) = settings.iter().rfind(|(name, _)| name == b"application_name") {
+            line += &format!(" application_name={}", lossy(&name[..name.len().min(63)]));
+        }
+        line += &format!(" host={} port={}", self.peer.remote.ip(), self.peer.remote.port());
+        if let Some(tls) = self.connection.tls() {
+            line += &format!(" SSL enabled (protocol={})", tls.version_str());
+        }
+        context.shared.host.log(line.replace(char::is_control, " "));
+    }
+
+    fn question(&self, context: &EventLoop) -> LoginQuestion {
         let tls = self.connection.tls();
-        let question = LoginQuestion {
+        LoginQuestion {
             address: self.peer.remote.ip(),
             user: self.startup.user.clone(),
             database: self.startup.database.clone(),
@@ -442,10 +471,13 @@ impl Login {
                 .and_then(|tls| tls.peer_certificate())
                 .map(|certificate| certificate::subject(&certificate)),
             own_address: self.own_address(context),
-        };
+        }
+    }
+
+    fn ask(&mut self, context: &EventLoop) {
         let (shared, address) = (Arc::clone(&context.shared), self.peer.address);
         let answer = move |verdict| shared.send(address, Letter::Verdict(Box::new(verdict)));
-        context.shared.host.ask(question, Box::new(answer));
+        context.shared.host.ask(self.question(context), Box::new(answer));
         self.stage = Stage::Verdict;
     }
 

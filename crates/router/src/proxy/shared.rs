@@ -17,7 +17,7 @@ use pg_ha_router_api::login::{LocalRoute, LoginVerdict, Secret};
 use pg_ha_router_api::topology::{Member, Role, Topology};
 use pg_ha_routing::authentication::Credentials;
 use pg_ha_routing::pool::{Action, LaneKey, Limits, PoolId, Pools, Routes};
-use pg_ha_routing::session::{self, Preferences};
+use pg_ha_routing::session::{self, Parameters, Preferences};
 use pg_ha_routing::wire::SqlError;
 use pg_ha_routing::{balance, proxy_header};
 
@@ -55,6 +55,21 @@ pub(super) enum Letter {
     Cancelled(u32, bool),
     /// The output of a console command.
     Output(Vec<u8>),
+    /// An administrator ends its connection.
+    Evict,
+    /// It must be disconnected if its login would fail now.
+    Recheck,
+}
+
+/// The clients that an administrator ends.
+#[derive(Clone)]
+pub(super) enum Eviction {
+    /// The one with this id.
+    Client(u64),
+    /// Those of one database, or of all.
+    Database(Option<Vec<u8>>),
+    /// A backend of this pool was terminated: its last client, and those that could not log in again.
+    Backend { pool: PoolId, last_user: u64 },
 }
 
 /// A message to an event loop.
@@ -63,6 +78,7 @@ pub(super) enum Mail {
     To(Address, Letter),
     /// The settings or the topology have changed; true if waiting clients may now go elsewhere.
     Changed(bool),
+    Evict(Eviction),
     /// Asks for its statistics; true if also for a row for each client.
     Census(bool, Sender<Census>),
 }
@@ -78,10 +94,8 @@ struct Mailbox {
 pub(super) struct Greeting {
     pub(super) is_read_only: bool,
     pub(super) state: Arc<str>,
-    /// ParameterStatus messages.
-    pub(super) parameters: Arc<[u8]>,
+    pub(super) parameters: Parameters,
     pub(super) preferences: Preferences,
-    pub(super) made_at: u64,
 }
 
 /// How a pool's backends log in. It comes from the pool's clients and is never written anywhere.

@@ -2,6 +2,9 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
+use pg_ha_router_api::directive::PARSE_REPORT;
+
+use super::statements::text_of;
 use super::{IDLE, Link, Remainder, Reply, Session, Undo};
 use crate::wire::{self, HEADER, SqlError};
 
@@ -29,7 +32,10 @@ impl Session {
             let Some((tag, length)) = wire::header(rest)? else {
                 break;
             };
-            let is_read = matches!(tag, b'Z' | b'S' | b'E' | b'C') && length <= MAX_READ;
+            let is_read = match tag {
+                b't' | b'T' => self.awaits_shape(),
+                _ => matches!(tag, b'Z' | b'S' | b'E' | b'C') && length <= MAX_READ,
+            };
             let Some(body) = rest.get(HEADER..HEADER + if is_read { length } else { 0 }) else {
                 break;
             };
@@ -40,7 +46,7 @@ impl Session {
             {
                 self.pending.pop_front();
             }
-            let is_forwarded = match self.runs_command() {
+            let is_forwarded = match self.runs_command() || self.next_reply() == Some(Reply::Handover) {
                 true => self.receive_for_command(link, tag, body)?,
                 false => self.receive(link, tag, body, to_client)?,
             };
@@ -59,12 +65,36 @@ impl Session {
         self.pending.front().map(|first| first.reply)
     }
 
+    /// Whether the next description is a statement's shape.
+    fn awaits_shape(&self) -> bool {
+        let next = self.pending.iter().find(|next| next.reply != Reply::CopyEnd);
+        next.is_some_and(|next| matches!(next.undo, Undo::Shape(_) | Undo::UnnamedShape(_)))
+    }
+
+    /// Takes RowDescription or NoData, which ends a description.
+    fn receive_shape(&mut self, link: &Link, body: &[u8]) {
+        match self.pending.front().map(|first| &first.undo) {
+            Some(Undo::Shape(shape)) => {
+                self.described.complete(body, link.catalog);
+                // The first description is the one that counts.
+                _ = shape.set(std::mem::take(&mut self.described));
+            }
+            Some(Undo::UnnamedShape(serial))
+                if *serial == self.unnamed.serial && self.unnamed.shape.catalog == 0 =>
+            {
+                self.described.settings.clear();
+                self.described.complete(body, link.catalog);
+                std::mem::swap(&mut self.described, &mut self.unnamed.shape);
+            }
+            _ => {}
+        }
+    }
+
     /// Handles a reply to the router's own query. Returns whether the client gets it.
     fn receive_for_command(&mut self, link: &mut Link, tag: u8, body: &[u8]) -> Result<bool, SqlError> {
         match tag {
-            // The client already believes in the values that the backend now reports.
             b'S' => _ = self.receive_parameter(link, body)?,
-            b'E' if self.next_reply() == Some(Reply::Command) || is_fatal(body) => {
+            b'E' if self.next_reply() != Some(Reply::FailingCommand) || is_fatal(body) => {
                 link.fatal = Some(SqlError::parse(body));
             }
             b'Z' => _ = self.pending.pop_front(),
@@ -86,13 +116,26 @@ impl Session {
             (b'1', Some(Reply::Parsed))
             | (b'2', Some(Reply::Bound))
             | (b'3', Some(Reply::Closed))
-            | (b'T' | b'n', Some(Reply::Described))
             | (b'I' | b's', Some(Reply::Executed)) => return Ok(self.complete()),
+            (b't', Some(Reply::Described)) => {
+                self.described.set_parameters(body);
+                return Ok(self.pending.front().is_some_and(|first| first.is_for_client));
+            }
+            (b'T' | b'n', Some(Reply::Described)) => {
+                self.receive_shape(link, body);
+                return Ok(self.complete());
+            }
+            // The client has had the notices about a statement when it prepared it.
+            (b'N', Some(Reply::Parsed)) => {
+                return Ok(self.pending.front().is_some_and(|first| first.is_for_client));
+            }
             (b'1' | b'2' | b'3', _) => return Err(unexpected(tag)),
             (b'C', _) => {
                 self.has_ignored_sync = false;
-                if matches!(body, b"DEALLOCATE ALL\0" | b"DISCARD ALL\0") {
-                    self.undefine_all();
+                match body {
+                    b"DEALLOCATE ALL\0" | b"DISCARD ALL\0" => self.undefine_all(),
+                    b"DEALLOCATE\0" => self.note_deallocation(link),
+                    _ => {}
                 }
                 if next == Some(Reply::Executed) {
                     self.complete();
@@ -103,18 +146,29 @@ impl Session {
             (b'E', _) if is_fatal(body) => link.fatal = Some(SqlError::parse(body)),
             (b'E', _) => return Ok(self.receive_error(link, body, to_client)),
             (b'Z', _) => {
-                match next {
-                    Some(Reply::Synced | Reply::Ready) => _ = self.complete(),
-                    _ if link.is_tainted => (self.is_unsynced, self.is_skipping) = (false, false),
+                let is_for_client = match next {
+                    Some(Reply::Synced | Reply::Ready) => self.complete(),
+                    _ if link.is_tainted => {
+                        (self.is_unsynced, self.is_skipping) = (false, false);
+                        true
+                    }
                     _ => return Err(unexpected(tag)),
-                }
+                };
                 self.status = *body.first().ok_or_else(|| unexpected(tag))?;
-                self.progress.queries += 1;
-                self.progress.transactions += u64::from(self.status == IDLE);
                 if self.pending.iter().all(|pending| pending.reply == Reply::CopyEnd) && !self.is_unsynced {
                     self.pending.clear();
                     (self.has_begun, self.may_commit) = (false, false);
+                    link.settled_batch = link.batch;
+                    if self.status == IDLE {
+                        self.deallocating.clear();
+                    }
                 }
+                if is_for_client {
+                    self.progress.queries += 1;
+                    self.progress.transactions += u64::from(self.status == IDLE);
+                    self.parameters.follow(&link.parameters, to_client);
+                }
+                return Ok(is_for_client);
             }
             _ => {}
         }
@@ -139,9 +193,21 @@ impl Session {
         if body.is_empty() {
             return Ok(true);
         }
+        if let Some((name, value)) = wire::string(body)
+            && name == PARSE_REPORT.as_bytes()
+        {
+            self.described.settings = String::from_utf8_lossy(text_of(value)).into_owned();
+            return Ok(false);
+        }
+        // The client hears of changed settings just before ReadyForQuery.
         let Some(report) = link.note_parameter(body)? else {
-            return Ok(true);
+            return Ok(false);
         };
+        if !report.sequences.is_empty() {
+            self.sequences.apply(report.sequences);
+            self.sequences_version += 1;
+            link.sequences = self.sequences_stamp();
+        }
         if report.state.is_some() {
             self.state = link.state.clone();
         }
@@ -187,6 +253,10 @@ impl Session {
                     .position(|pending| pending.reply == Reply::Synced);
                 self.is_skipping = sync.is_none();
                 let skipped: Vec<_> = self.pending.drain(..sync.unwrap_or(self.pending.len())).collect();
+                // The router's own Sync stands in for the query that it follows.
+                if let Some(sync) = self.pending.front_mut() {
+                    sync.is_for_client = true;
+                }
                 for pending in skipped.into_iter().rev() {
                     self.undo(link, pending.undo);
                 }

@@ -2,7 +2,8 @@
 
 use pg_ha_router_api::backend::STATEMENT_PREFIX;
 
-use super::statements::{DEALLOCATE_PLACEHOLDER, PLACEHOLDER, text_of};
+use super::aliases::References;
+use super::statements::{Named, PLACEHOLDER, text_of};
 use super::{IDLE, Link, Registry, Remainder, Reply, Session, Undo};
 use crate::lexer::{self, Kind};
 use crate::wire::{self, HEADER, SqlError};
@@ -97,8 +98,22 @@ impl Session {
             let Some(request) = Request::read(rest)? else {
                 break;
             };
+            let (references, is_dependent) = self.dependencies(link, &request);
+            self.awaits_replies = is_dependent;
+            if self.is_congested() {
+                continue;
+            }
+            self.awaits_replies = false;
             self.request = request.remainder(false);
-            if let Some(sent) = self.send(link, registry, &request, now, to_server)? {
+            let may_fail =
+                references.is_some_and(|references| self.provide(link, references, now, to_server));
+            let sent = self.send(link, registry, &request, now, to_server)?;
+            if may_fail && request.tag == b'Q' {
+                // After an error in what was provided, the server skips the query and waits for a Sync.
+                to_server.extend_from_slice(&rest[..HEADER + request.length]);
+                wire::put(to_server, b'S', &[]);
+                self.expect(Reply::Synced, false, Undo::Nothing);
+            } else if let Some(sent) = sent {
                 rest = &rest[sent..];
                 self.request = Remainder {
                     length: HEADER + request.length - sent,
@@ -111,7 +126,35 @@ impl Session {
 
     /// Whether the backend must answer before [`Session::requests`] is called again.
     pub fn is_congested(&self) -> bool {
-        self.pending.len() >= MAX_PENDING && self.request.length == 0
+        (self.pending.len() >= MAX_PENDING && self.request.length == 0)
+            || (self.awaits_replies && !self.is_copying_in && self.has_open_request())
+    }
+
+    /// What a message needs on the backend, and whether its handling depends on the outcome of earlier messages.
+    fn dependencies(&self, link: &Link, request: &Request<'_>) -> (Option<References>, bool) {
+        let second = || wire::string(request.head).map_or(&[][..], |(_, rest)| rest);
+        let (name, text) = match (request.tag, request.head) {
+            _ if self.is_skipping || self.named.is_empty() => return (None, false),
+            (b'Q', text) => (&[][..], Some(text)),
+            (b'P', head) => (text_of(head), Some(second())),
+            (b'B', _) => (text_of(second()), None),
+            (b'D' | b'C', [b'S', name @ ..]) => (text_of(name), None),
+            _ => return (None, false),
+        };
+        let named = (!name.is_empty()).then(|| self.named.get(name)).flatten();
+        let text = match (request.tag, named) {
+            (b'B' | b'D', Some(named)) => named.statement.may_refer.then_some(&*named.statement.definition),
+            (b'B' | b'D', None) => name.is_empty().then_some(&*self.unnamed.definition),
+            _ => text,
+        };
+        let references = text.and_then(|text| self.references(link, text_of(text)));
+        let is_dependent = named.is_some_and(|named| match request.tag {
+            b'P' => true,
+            b'C' => !self.deallocating.is_empty(),
+            _ => !self.deallocating.is_empty() || Session::is_unsettled(link, named),
+        });
+        let has_references = references.is_some();
+        (references, is_dependent || has_references)
     }
 
     /// Handles one message. Returns the offset from which it is forwarded, or None if it is dropped or replaced.
@@ -131,6 +174,11 @@ impl Session {
             }
             b'S' if self.is_copying_in => return Ok(None),
             b'S' => {
+                if std::mem::take(&mut self.unnamed.is_unused) && !self.is_skipping && link.takes_directives()
+                {
+                    self.describe_hidden(b"", Undo::UnnamedShape(self.unnamed.serial), out);
+                }
+                link.batch += 1;
                 (self.is_unsynced, self.is_skipping) = (false, false);
                 self.expect(Reply::Synced, true, Undo::Nothing);
                 return Ok(UNCHANGED);
@@ -143,7 +191,7 @@ impl Session {
                 }
                 return Ok(UNCHANGED);
             }
-            b'Q' | b'F' => return Ok(self.send_query(request, out)),
+            b'Q' | b'F' => return Ok(self.send_query(request)),
             _ => self.is_unsynced = true,
         }
         Ok(match (request.tag, request.head) {
@@ -152,14 +200,7 @@ impl Session {
                 let (portal, rest) = string(head)?;
                 let (name, _) = string(rest)?;
                 let (target, kind) = self.resolve(link, name, now, out);
-                let mut undo = Undo::Nothing;
-                if name.is_empty() {
-                    self.unnamed.awaits_bind = false;
-                    if let Some(removed) = self.unnamed.deallocates.take() {
-                        self.prepare_placeholder(out);
-                        undo = self.undefine(&removed);
-                    }
-                }
+                self.unnamed.awaits_bind &= !name.is_empty();
                 if portal.is_empty() {
                     self.portal = kind;
                 }
@@ -167,20 +208,24 @@ impl Session {
                 for part in [portal, b"\0", target.name()] {
                     out.extend_from_slice(part);
                 }
-                self.expect(Reply::Bound, true, undo);
+                self.expect(Reply::Bound, true, Undo::Nothing);
                 Some(HEADER + portal.len() + 1 + name.len())
             }
             (b'D', [b'S', name @ ..]) => {
                 let (target, _) = self.resolve(link, string(name)?.0, now, out);
                 wire::put(out, b'D', &[b"S", target.name(), b"\0"]);
-                self.expect(Reply::Described, true, Undo::Nothing);
+                let undo = match target.name() {
+                    b"" => Undo::UnnamedShape(self.unnamed.serial),
+                    _ => Undo::Nothing,
+                };
+                self.expect(Reply::Described, true, undo);
                 None
             }
             (b'D', _) => {
                 self.expect(Reply::Described, true, Undo::Nothing);
                 UNCHANGED
             }
-            (b'C', [b'S', name @ ..]) => self.send_close(string(name)?.0, out),
+            (b'C', [b'S', name @ ..]) => self.send_close(link, string(name)?.0, out),
             (b'C', _) => {
                 self.expect(Reply::Closed, true, Undo::Nothing);
                 UNCHANGED
@@ -206,29 +251,14 @@ impl Session {
         }
     }
 
-    /// The client's statement that this text deallocates.
-    fn deallocated(&self, kind: Kind, text: &[u8]) -> Option<Vec<u8>> {
-        let name = (kind == Kind::Deallocate).then(|| lexer::deallocated_name(text))??;
-        self.named.contains_key(&*name).then_some(name)
-    }
-
-    fn send_query(&mut self, request: &Request<'_>, out: &mut Vec<u8>) -> Option<usize> {
-        let text = text_of(request.head);
-        let kind = lexer::kind_of_query(text);
-        self.note_execution(kind);
+    fn send_query(&mut self, request: &Request<'_>) -> Option<usize> {
+        self.note_execution(lexer::kind_of_query(text_of(request.head)));
         self.is_unsynced = false;
         if request.tag == b'Q' {
             self.unnamed.clear();
         }
-        let Some(name) = self.deallocated(kind, text) else {
-            self.expect(Reply::Ready, true, Undo::Unnamed);
-            return Some(0);
-        };
-        self.prepare_placeholder(out);
-        wire::put(out, b'Q', &[DEALLOCATE_PLACEHOLDER]);
-        let undo = self.undefine(&name);
-        self.expect(Reply::Ready, true, undo);
-        None
+        self.expect(Reply::Ready, true, Undo::Unnamed);
+        Some(0)
     }
 
     fn send_parse(
@@ -240,40 +270,42 @@ impl Session {
         out: &mut Vec<u8>,
     ) -> Result<Option<usize>, SqlError> {
         let (name, definition) = string(request.head)?;
-        if !name.is_empty() {
-            let statement = self.statement(registry, definition);
-            let undo = self.define(name, &statement, now)?;
-            self.prepare(link, &statement, now, out);
-            self.expect(Reply::Parsed, true, undo);
-            return Ok(None);
-        }
-        self.expect(Reply::Parsed, true, Undo::Unnamed);
-        self.unnamed.clear();
-        self.unnamed.awaits_bind = !request.is_whole();
-        self.unnamed.kind = lexer::kind_of_statement(text_of(definition));
-        self.unnamed.deallocates = self.deallocated(self.unnamed.kind, text_of(definition));
-        if self.unnamed.deallocates.is_none() {
-            self.unnamed.definition.extend_from_slice(definition);
+        if self.named.contains_key(name) && !name.starts_with(STATEMENT_PREFIX.as_bytes()) {
+            // The server refuses the second statement of this name, after any error in its text.
+            self.put_empty_alias(link, name, out);
+            self.expect(Reply::Parsed, true, Undo::Nothing);
             return Ok(Some(0));
         }
-        self.unnamed
-            .definition
-            .extend([DEALLOCATE_PLACEHOLDER, b"\0\0"].concat());
-        wire::put(out, b'P', &[b"\0", &self.unnamed.definition]);
-        Ok(None)
+        if !name.is_empty() {
+            let named = Named::new(self.statement(registry, definition), now);
+            let undo = self.define(name, &named)?;
+            let copy = self.add_copy(link, &named, now, out);
+            self.prepare_first(link, &copy.0, &named, (true, undo), out);
+            return Ok(None);
+        }
+        self.unnamed.clear();
+        self.expect(Reply::Parsed, true, Undo::UnnamedParse(self.unnamed.serial));
+        (self.unnamed.awaits_bind, self.unnamed.is_unused) = (!request.is_whole(), true);
+        self.unnamed.kind = lexer::kind_of_statement(text_of(definition));
+        self.unnamed.definition.extend_from_slice(definition);
+        Ok(Some(0))
     }
 
-    fn send_close(&mut self, name: &[u8], out: &mut Vec<u8>) -> Option<usize> {
+    fn send_close(&mut self, link: &mut Link, name: &[u8], out: &mut Vec<u8>) -> Option<usize> {
         if name.is_empty() {
             self.unnamed.clear();
-        }
-        if !self.named.contains_key(name) && !name.starts_with(STATEMENT_PREFIX.as_bytes()) {
             self.expect(Reply::Closed, true, Undo::Unnamed);
             return Some(0);
         }
         // The backend keeps its copy for other clients.
-        wire::put(out, b'C', &[b"S", PLACEHOLDER, b"\0"]);
+        let is_reserved = name.starts_with(STATEMENT_PREFIX.as_bytes());
+        wire::put(
+            out,
+            b'C',
+            &[b"S", if is_reserved { PLACEHOLDER } else { name }, b"\0"],
+        );
         let undo = self.undefine(name);
+        link.aliases.remove(name);
         self.expect(Reply::Closed, true, undo);
         None
     }

@@ -3,15 +3,18 @@
 //! On a backend a statement is named after a hash of its text, its parameter types and the settings that affect
 //! parsing. A client's Parse always reaches the server, so errors appear when they would without the router. A backend's
 //! copy that is older than the client's Parse is prepared again, so it cannot be staler than the client's own would be.
+//! So is a copy with another [shape](super::shape); the backend then refuses it unless it gets the client's shape.
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use pg_ha_router_api::backend::{STATEMENT_PREFIX, SessionState};
+use pg_ha_router_api::directive::{Directive, PARSE_SETTINGS};
 use sha2::{Digest, Sha256};
 
-use super::{Link, Reply, Session, Undo};
+use super::shape::{Shape, SharedShape};
+use super::{Link, Reply, Session, Undo, aliases};
 use crate::lexer::{self, Kind};
 use crate::wire::{self, SqlError};
 
@@ -22,25 +25,8 @@ const MAX_CLIENT_BYTES: usize = 64 << 20;
 const OVERHEAD: usize = 256;
 /// A name that stands for no client's statement.
 pub(super) const PLACEHOLDER: &[u8] = b"pg_ha_router_unused";
-pub(super) const DEALLOCATE_PLACEHOLDER: &[u8] = b"DEALLOCATE pg_ha_router_unused\0";
-/// The settings that change the meaning of a statement's text.
-const PARSE_SETTINGS: [&str; 15] = [
-    "array_nulls",
-    "backslash_quote",
-    "client_encoding",
-    "DateStyle",
-    "escape_string_warning",
-    "IntervalStyle",
-    "lc_monetary",
-    "role",
-    "search_path",
-    "session_authorization",
-    "standard_conforming_strings",
-    "TimeZone",
-    "timezone_abbreviations",
-    "transform_null_equals",
-    "xmloption",
-];
+/// The settings by which a statement's names are looked up.
+const LOOKUP_SETTINGS: [&str; 3] = ["role", "search_path", "session_authorization"];
 
 pub(super) type StatementId = [u8; 16];
 
@@ -50,6 +36,8 @@ pub(super) struct Statement {
     /// The part of Parse after the name: the text and the parameter types.
     pub(super) definition: Box<[u8]>,
     pub(super) kind: Kind,
+    /// Its text may refer to other prepared statements.
+    pub(super) may_refer: bool,
     /// A server has accepted it.
     pub(super) is_valid: AtomicBool,
 }
@@ -58,22 +46,35 @@ pub(super) struct Statement {
 #[derive(Clone)]
 pub(super) struct Named {
     pub(super) statement: Arc<Statement>,
-    parsed_at: u64,
+    pub(super) parsed_at: u64,
+    pub(super) shape: SharedShape,
 }
 
 /// A backend's copy of a statement.
-#[derive(Clone, Copy)]
+#[derive(Default)]
 pub(super) struct Prepared {
+    /// 0 for a copy that may exist, and must be replaced before it is used.
     parsed_at: u64,
     used_at: u64,
+    shape: SharedShape,
+    /// The [`Link::batch`] in which it was sent.
+    batch: u64,
 }
 
 impl Prepared {
-    /// A copy that may exist, and must be replaced before it is used.
-    pub(super) const STALE: Prepared = Prepared {
-        parsed_at: 0,
-        used_at: 0,
-    };
+    pub(super) fn make_stale(&mut self) {
+        (self.parsed_at, self.used_at) = (0, 0);
+    }
+
+    /// Whether it means what the client's statement means. Release 0.2.0 reports no shapes.
+    fn serves(&self, named: &Named, has_shapes: bool) -> bool {
+        let is_alike = || match (self.shape.get(), named.shape.get()) {
+            (Some(own), Some(wanted)) => own.identity == wanted.identity,
+            _ => false,
+        };
+        self.parsed_at >= named.parsed_at
+            && (!has_shapes || Arc::ptr_eq(&self.shape, &named.shape) || is_alike())
+    }
 }
 
 /// A client's unnamed statement.
@@ -82,8 +83,11 @@ pub(super) struct Unnamed {
     /// As in [`Statement`]; empty if there is none, or it was too large to keep.
     pub(super) definition: Vec<u8>,
     pub(super) kind: Kind,
-    /// The client's statement that it deallocates.
-    pub(super) deallocates: Option<Vec<u8>>,
+    pub(super) shape: Shape,
+    /// Tells it from the client's earlier ones.
+    pub(super) serial: u64,
+    /// The client has neither bound nor described it, so its shape must be asked for before the backend is given up.
+    pub(super) is_unused: bool,
     pub(super) is_on_backend: bool,
     /// It was too large to keep, so the client keeps the backend until it has used it.
     pub(super) awaits_bind: bool,
@@ -94,8 +98,9 @@ impl Unnamed {
     pub(super) fn clear(&mut self) {
         self.definition.clear();
         self.definition.shrink_to(4096);
-        (self.kind, self.deallocates) = (Kind::Other, None);
-        (self.is_on_backend, self.awaits_bind) = (true, false);
+        self.shape.clear();
+        (self.kind, self.serial) = (Kind::Other, self.serial + 1);
+        (self.is_on_backend, self.awaits_bind, self.is_unused) = (true, false, false);
     }
 }
 
@@ -124,6 +129,7 @@ impl Interned {
             id,
             definition: definition.into(),
             kind: lexer::kind_of_statement(text_of(definition)),
+            may_refer: aliases::may_refer(text_of(definition)),
             is_valid: AtomicBool::new(false),
         });
         self.statements.insert(id, Arc::downgrade(&statement));
@@ -138,7 +144,7 @@ pub(super) fn text_of(definition: &[u8]) -> &[u8] {
 
 /// A statement's name on a backend.
 #[derive(Clone, Copy)]
-pub(super) struct ServerName([u8; STATEMENT_PREFIX.len() + 32]);
+pub(super) struct ServerName(pub(super) [u8; STATEMENT_PREFIX.len() + 32]);
 
 impl ServerName {
     fn of(id: &StatementId) -> ServerName {
@@ -169,6 +175,16 @@ impl Target<'_> {
     }
 }
 
+impl Named {
+    pub(super) fn new(statement: Arc<Statement>, now: u64) -> Named {
+        Named {
+            statement,
+            parsed_at: now.max(1),
+            shape: SharedShape::default(),
+        }
+    }
+}
+
 fn cost(name: &[u8], named: &Named) -> usize {
     OVERHEAD + name.len() + named.statement.definition.len()
 }
@@ -178,7 +194,7 @@ impl Session {
     pub(super) fn statement(&self, registry: &Registry, definition: &[u8]) -> Arc<Statement> {
         let state = SessionState::decode(&self.state).unwrap_or_default();
         let mut hash = Sha256::new().chain_update(self.scope.to_be_bytes());
-        for name in PARSE_SETTINGS {
+        for name in PARSE_SETTINGS.into_iter().chain(LOOKUP_SETTINGS) {
             hash.update(state.get(name).unwrap_or(b"\x01"));
             hash.update([0]);
         }
@@ -199,19 +215,8 @@ impl Session {
     }
 
     /// Records a client's Parse. Returns how to take it back.
-    pub(super) fn define(
-        &mut self,
-        name: &[u8],
-        statement: &Arc<Statement>,
-        now: u64,
-    ) -> Result<Undo, SqlError> {
-        let previous = self.set_name(
-            name,
-            Some(Named {
-                statement: statement.clone(),
-                parsed_at: now.max(1),
-            }),
-        );
+    pub(super) fn define(&mut self, name: &[u8], named: &Named) -> Result<Undo, SqlError> {
+        let previous = self.set_name(name, Some(named.clone()));
         if self.named_bytes > MAX_CLIENT_BYTES {
             return Err(SqlError::new("54000", "too many prepared statements")
                 .detail("The router keeps at most 64 MB of statements for one client.")
@@ -220,7 +225,7 @@ impl Session {
         Ok(Undo::Name {
             name: name.into(),
             previous,
-            parsed: Some(statement.clone()),
+            parsed: Some(named.statement.clone()),
         })
     }
 
@@ -245,15 +250,22 @@ impl Session {
         self.named_bytes = self.named.iter().map(|(name, named)| cost(name, named)).sum();
     }
 
-    fn close_hidden(&mut self, name: &[u8], undo: Undo, out: &mut Vec<u8>) {
+    pub(super) fn close_hidden(&mut self, name: &[u8], undo: Undo, out: &mut Vec<u8>) {
         wire::put(out, b'C', &[b"S", name, b"\0"]);
         self.expect(Reply::Closed, false, undo);
     }
 
-    /// Sends a statement to the backend. The caller expects the ParseComplete.
-    pub(super) fn prepare(&mut self, link: &mut Link, statement: &Statement, now: u64, out: &mut Vec<u8>) {
+    /// Enters a new copy of a statement in the backend's list, and makes room for it.
+    pub(super) fn add_copy(
+        &mut self,
+        link: &mut Link,
+        named: &Named,
+        now: u64,
+        out: &mut Vec<u8>,
+    ) -> ServerName {
+        let id = named.statement.id;
         if link.statements.len() >= MAX_ON_BACKEND
-            && !link.statements.contains_key(&statement.id)
+            && !link.statements.contains_key(&id)
             && let Some((&oldest, _)) = link
                 .statements
                 .iter()
@@ -262,35 +274,90 @@ impl Session {
             link.statements.remove(&oldest);
             self.close_hidden(&ServerName::of(&oldest).0, Undo::Closed(oldest), out);
         }
-        // Closing a statement that does not exist is no error, so a wrong belief about the backend cannot hurt.
-        let name = ServerName::of(&statement.id);
-        let was_known = link
-            .statements
-            .insert(
-                statement.id,
-                Prepared {
-                    parsed_at: now.max(1),
-                    used_at: now,
-                },
-            )
-            .is_some();
-        self.close_hidden(
-            &name.0,
-            if was_known {
-                Undo::Closed(statement.id)
-            } else {
-                Undo::Nothing
-            },
-            out,
-        );
-        wire::put(out, b'P', &[&name.0, b"\0", &statement.definition]);
+        let copy = Prepared {
+            parsed_at: now.max(named.parsed_at),
+            used_at: now,
+            shape: named.shape.clone(),
+            batch: link.batch,
+        };
+        link.statements.insert(id, copy);
+        ServerName::of(&id)
     }
 
-    /// Prepares the statement that a rewritten DEALLOCATE removes.
-    pub(super) fn prepare_placeholder(&mut self, out: &mut Vec<u8>) {
-        self.close_hidden(PLACEHOLDER, Undo::Nothing, out);
-        wire::put(out, b'P', &[PLACEHOLDER, b"\0\0\0\0"]);
+    /// Sends a statement whose shape is not known, and asks for that. `parsed` is the entry for its ParseComplete.
+    pub(super) fn prepare_first(
+        &mut self,
+        link: &Link,
+        name: &[u8],
+        named: &Named,
+        parsed: (bool, Undo),
+        out: &mut Vec<u8>,
+    ) {
+        // Closing a statement that does not exist is no error, so a wrong belief about the backend cannot hurt.
+        self.close_hidden(name, Undo::Nothing, out);
+        if link.takes_directives() {
+            let (name, expected) = (name.to_vec(), None);
+            self.direct_within(&Directive::Prepare { name, expected }, out);
+        }
+        wire::put(out, b'P', &[name, b"\0", &named.statement.definition]);
+        self.expect(Reply::Parsed, parsed.0, parsed.1);
+        if link.takes_directives() {
+            self.describe_hidden(name, Undo::Shape(named.shape.clone()), out);
+        }
+    }
+
+    /// Sends a statement that the backend must refuse unless it gets this shape.
+    fn prepare_as(&mut self, name: &[u8], definition: &[u8], shape: &Shape, undo: Undo, out: &mut Vec<u8>) {
+        self.close_hidden(name, Undo::Nothing, out);
+        let prepare = Directive::Prepare {
+            name: name.to_vec(),
+            expected: Some((shape.result, &shape.settings)),
+        };
+        self.direct_within(&prepare, out);
+        let [text, end, types] = shape.definition(definition);
+        wire::put(out, b'P', &[name, b"\0", text, end, types]);
         self.expect(Reply::Parsed, false, Undo::Nothing);
+        self.describe_hidden(name, undo, out);
+    }
+
+    /// Sends a statement that the client has prepared before.
+    pub(super) fn prepare_again(
+        &mut self,
+        link: &Link,
+        name: &[u8],
+        named: &Named,
+        undo: Undo,
+        out: &mut Vec<u8>,
+    ) {
+        match named.shape.get().filter(|shape| shape.holds_in(link.catalog)) {
+            Some(shape) => self.prepare_as(name, &named.statement.definition, shape, undo, out),
+            None => self.prepare_first(link, name, named, (false, undo), out),
+        }
+    }
+
+    pub(super) fn describe_hidden(&mut self, name: &[u8], undo: Undo, out: &mut Vec<u8>) {
+        wire::put(out, b'D', &[b"S", name, b"\0"]);
+        self.expect(Reply::Described, false, undo);
+    }
+
+    /// Whether the backend's copy of a statement was sent in an earlier batch, which may yet fail.
+    pub(super) fn is_unsettled(link: &Link, named: &Named) -> bool {
+        link.settled_batch < link.batch
+            && (link.statements.get(&named.statement.id))
+                .is_some_and(|copy| (link.settled_batch..link.batch).contains(&copy.batch))
+    }
+
+    fn restore_unnamed(&mut self, link: &Link, out: &mut Vec<u8>) {
+        let unnamed = std::mem::take(&mut self.unnamed);
+        if unnamed.definition.is_empty() {
+            self.close_hidden(b"", Undo::Unnamed, out);
+        } else if unnamed.shape.holds_in(link.catalog) {
+            self.prepare_as(b"", &unnamed.definition, &unnamed.shape, Undo::Unnamed, out);
+        } else {
+            wire::put(out, b'P', &[b"\0", &unnamed.definition]);
+            self.expect(Reply::Parsed, false, Undo::Unnamed);
+        }
+        self.unnamed = unnamed;
     }
 
     /// Makes sure that the backend has the statement that the client names, and no other under that name.
@@ -302,17 +369,13 @@ impl Session {
         out: &mut Vec<u8>,
     ) -> (Target<'a>, Kind) {
         if name.is_empty() {
+            self.unnamed.is_unused = false;
             if !std::mem::replace(&mut self.unnamed.is_on_backend, true) {
-                if self.unnamed.definition.is_empty() {
-                    self.close_hidden(b"", Undo::Unnamed, out);
-                } else {
-                    wire::put(out, b'P', &[b"\0", &self.unnamed.definition]);
-                    self.expect(Reply::Parsed, false, Undo::Unnamed);
-                }
+                self.restore_unnamed(link, out);
             }
             return (Target::Literal(name), self.unnamed.kind);
         }
-        let Some(named) = self.named.get(name) else {
+        let Some(named) = self.named.get_mut(name) else {
             // A statement made by PREPARE, or none at all; but never one of another client.
             let is_reserved = name.starts_with(STATEMENT_PREFIX.as_bytes());
             return (
@@ -320,13 +383,23 @@ impl Session {
                 Kind::Other,
             );
         };
+        // After a move to another group, the same types have other OIDs.
+        let has_shapes = link.takes_directives();
+        if has_shapes
+            && named
+                .shape
+                .get()
+                .is_some_and(|shape| shape.catalog != link.catalog)
+        {
+            named.shape = SharedShape::default();
+        }
         let (id, kind) = (named.statement.id, named.statement.kind);
         match link.statements.get_mut(&id) {
-            Some(prepared) if prepared.parsed_at >= named.parsed_at => prepared.used_at = now,
+            Some(prepared) if prepared.serves(named, has_shapes) => prepared.used_at = now,
             _ => {
-                let (statement, parsed_at) = (named.statement.clone(), named.parsed_at);
-                self.prepare(link, &statement, now.max(parsed_at), out);
-                self.expect(Reply::Parsed, false, Undo::Parsed(id));
+                let named = named.clone();
+                let copy = self.add_copy(link, &named, now, out);
+                self.prepare_again(link, &copy.0, &named, Undo::Closed(id), out);
             }
         }
         (Target::Shared(ServerName::of(&id)), kind)
@@ -334,19 +407,26 @@ impl Session {
 
     pub(super) fn undo(&mut self, link: &mut Link, undo: Undo) {
         match undo {
-            Undo::Nothing => {}
+            Undo::Nothing | Undo::Shape(_) | Undo::UnnamedShape(_) => {}
             Undo::Unnamed => self.unnamed.is_on_backend = false,
-            Undo::Closed(id) => _ = link.statements.insert(id, Prepared::STALE),
-            Undo::Parsed(id) => _ = link.statements.remove(&id),
+            Undo::UnnamedParse(serial) if serial != self.unnamed.serial => {}
+            Undo::UnnamedParse(_) => {
+                self.unnamed.clear();
+                self.unnamed.is_on_backend = false;
+            }
+            Undo::Closed(id) => link.statements.entry(id).or_default().make_stale(),
             Undo::Name {
                 name,
                 previous,
                 parsed,
             } => {
-                self.set_name(&name, previous);
-                if let Some(statement) = parsed {
-                    link.statements.remove(&statement.id);
+                match parsed {
+                    Some(statement) => self.undo(link, Undo::Closed(statement.id)),
+                    // The skipped Close would have removed an alias too.
+                    None if previous.is_some() => _ = link.aliases.insert(name.clone()),
+                    None => {}
                 }
+                self.set_name(&name, previous);
             }
         }
     }

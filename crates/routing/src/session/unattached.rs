@@ -2,10 +2,12 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
+use pg_ha_router_api::directive::digest;
+
 use super::requests::{Request, string};
-use super::statements::text_of;
+use super::statements::{Named, text_of};
 use super::{FAILED, IDLE, Registry, Session};
-use crate::lexer::{self, Kind};
+use crate::lexer::{self, Kind, uses};
 use crate::wire::{self, HEADER, SqlError};
 
 /// A longer request is not tried on a standby, because it must be kept for a second attempt.
@@ -89,7 +91,12 @@ impl Session {
 
     /// The request at the start of `input`, if it is a read that a standby may be able to run.
     pub fn read_request(&self, input: &[u8]) -> Option<ReadRequest> {
-        if !self.is_idle() {
+        // The router's own commands may be in front of it.
+        if self.status != IDLE
+            || self.has_open_request()
+            || !self.is_between_requests()
+            || self.unnamed.awaits_bind
+        {
             return None;
         }
         let (mut length, mut parse, mut text, mut previous) = (0, None, None, 0);
@@ -106,7 +113,7 @@ impl Session {
                     text = Some(text_of(body));
                     break;
                 }
-                (0, b'P') => parse = Some(body),
+                (0, b'P') if !self.named.contains_key(text_of(body)) => parse = Some(body),
                 (0 | b'P', b'B') => text = self.text(&request, parse),
                 (b'P', b'D') => continue,
                 (b'B', b'D') | (b'B' | b'D', b'E') => {}
@@ -116,13 +123,20 @@ impl Session {
             previous = tag;
         }
         let text = text.filter(|text| {
-            length.max(text.len()) <= MAX_READ_REQUEST && lexer::kind_of_statement(text) == Kind::Read
+            length.max(text.len()) <= MAX_READ_REQUEST
+                && lexer::kind_of_statement(text) == Kind::Read
+                && !uses::lists_statements(text)
+                && !uses::may_have_uses(text)
         })?;
-        let letters = text.iter().filter(|byte| !byte.is_ascii_digit());
-        let fingerprint = letters.fold(0xcbf2_9ce4_8422_2325u64, |hash, byte| {
-            (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
-        });
+        let fingerprint = digest(text.iter().filter(|byte| !byte.is_ascii_digit()));
         Some(ReadRequest { length, fingerprint })
+    }
+
+    /// Takes back the Parse of a [`ReadRequest`] that has failed on a standby, so that it can be sent again.
+    pub fn retract(&mut self, request: &[u8]) {
+        if let [b'P', _, _, _, _, name @ ..] = request {
+            self.set_name(text_of(name), None);
+        }
     }
 
     /// Answers a request that only prepares a statement which a server has accepted before. Returns its length.
@@ -142,14 +156,18 @@ impl Session {
         };
         let length = HEADER + request.length;
         let (name, definition) = string(request.head)?;
-        if name.is_empty() || self.status != IDLE || !input[length..].starts_with(b"S\0\0\0\x04") {
+        if name.is_empty()
+            || self.named.contains_key(name)
+            || self.status != IDLE
+            || !input[length..].starts_with(b"S\0\0\0\x04")
+        {
             return Ok(None);
         }
         let statement = self.statement(registry, definition);
         if !statement.is_valid.load(Relaxed) {
             return Ok(None);
         }
-        self.define(name, &statement, now)?;
+        self.define(name, &Named::new(statement, now))?;
         wire::put(to_client, b'1', &[]);
         wire::put_ready(to_client, IDLE);
         Ok(Some(length + HEADER))

@@ -241,17 +241,20 @@ fn session_mode(stage: &Stage) -> Result<()> {
     a.check("SELECT pg_backend_pid()", &pid)?;
     drop(a);
     b.expect(&format!("{pid}|4MB|"))?;
-    // An idle session without pins outlives its backend.
+    // An idle session without pins outlives its backend, unless an administrator has ended that.
     b.run("SET work_mem = '7MB'")?;
+    let mut admin = Wire::connect(node.router_port(), "postgres", "pgbouncer", &[])?;
+    admin.run("PAUSE")?;
+    b.send(&[&query("SHOW work_mem")])?;
+    await_value(&cluster, node, WAITING, "1")?;
+    admin.run("RESUME")?;
+    b.expect("7MB")?;
+    let other = b.run("SELECT pg_backend_pid()")?;
+    ensure!(other != pid, "the pause has kept the backend");
     node.exec(
         &cluster.database,
-        &format!("SELECT pg_terminate_backend({pid}, 60000)"),
+        &format!("SELECT pg_terminate_backend({other})"),
     )?;
-    await_value(
-        &cluster,
-        node,
-        "SELECT sum(backends_active) FROM ha.status_router",
-        "0",
-    )?;
-    b.check("SHOW work_mem", "7MB").map(drop)
+    ensure!(b.expect("ERROR 57P01")?.status.is_none());
+    Ok(())
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, ensure};
 
-use super::wire::{Wire, execute, parse};
+use super::wire::{Wire, execute, parse, query};
 use super::{await_value, connect, reconfigure, trio};
 use crate::harness::cluster::Cluster;
 use crate::harness::node::Node;
@@ -47,6 +47,20 @@ fn scenario(stage: &Stage) -> Result<()> {
     await_servers(&mut reader, &[two, three])?;
     await_servers(&mut splitter, &[two, three])?;
     await_servers(&mut connect(&cluster, two)?, &[primary])?;
+    // The standby's backend must first take on this client's settings.
+    let mut named = Wire::connect(
+        primary.router_port(),
+        "app",
+        database,
+        &[("application_name", "psql")],
+    )?;
+    await_servers(&mut named, &[two, three])?;
+    // A standby refuses this level, but only to the client that has asked for it.
+    let mut strict = Wire::connect(primary.router_read_port(), "postgres", database, &[])?;
+    for _ in 0..4 {
+        strict.ask(&[&query("SET default_transaction_isolation = serializable")])?;
+        reader.check("SELECT 1", "1")?;
+    }
     reader.check("INSERT INTO t VALUES (1)", "ERROR 25006")?;
     primary.exec(database, "SELECT ha.node_set('n2', 'weight', '0')")?;
     await_servers(&mut reader, &[three])?;

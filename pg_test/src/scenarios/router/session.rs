@@ -208,7 +208,8 @@ fn statements(cluster: &Cluster, node: &Node) -> Result<()> {
         .collect();
     ensure!(a.ask(&[&many, SYNC])?.tags.len() == 701);
     a.check_batch(&[&execute("n0"), &execute("n699")], "2DC2DCZ", "0\n699")?;
-    a.check("SELECT count(*) <= 501 FROM pg_prepared_statements", "t")?;
+    a.check("SELECT count(*) FROM pg_prepared_statements", "701")?;
+    a.check("SELECT count(*) <= 510 FROM pg_backend_memory_contexts WHERE name = 'CachedPlanSource' AND ident ~ '^SELECT [0-9]+$'", "t")?;
     a.send(&[
         &query("SET TimeZone = 'Asia/Tokyo'"),
         &query("SET TimeZone = 'Europe/Oslo'"),

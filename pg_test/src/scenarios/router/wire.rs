@@ -22,6 +22,28 @@ pub(super) fn parse(name: &str, sql: &str) -> Vec<u8> {
     message(b'P', &[name.as_bytes(), b"\0", sql.as_bytes(), &[0; 3]])
 }
 
+/// Bind, with at most one parameter, which is binary or else text.
+pub(super) fn bind(name: &str, parameter: Option<(bool, &[u8])>, has_binary_results: bool) -> Vec<u8> {
+    let parameters = parameter.map_or(vec![0; 4], |(is_binary, value)| {
+        [
+            &[0, 1, 0, is_binary.into(), 0, 1][..],
+            &(value.len() as u32).to_be_bytes(),
+            value,
+        ]
+        .concat()
+    });
+    message(
+        b'B',
+        &[
+            b"\0",
+            name.as_bytes(),
+            b"\0",
+            &parameters,
+            &[0, 1, 0, has_binary_results.into()],
+        ],
+    )
+}
+
 /// Bind and Execute.
 pub(super) fn execute(name: &str) -> Vec<u8> {
     [

@@ -13,7 +13,7 @@ use crate::proxy::backend::Backend;
 use crate::proxy::cancel;
 use crate::proxy::connection::{Connection, READ_SIZE};
 use crate::proxy::event_loop::{EventLoop, Slot};
-use crate::proxy::shared::Letter;
+use crate::proxy::shared::{Eviction, Letter, Mail};
 
 /// The refused reads that a pool remembers.
 const MAX_REFUSED: usize = 4096;
@@ -40,6 +40,8 @@ impl Trial {
 pub(super) enum Stage {
     /// The backend still has another client's session.
     Granted,
+    /// The backend checks the login of a client that was greeted without one.
+    Checking,
     /// The standby waits for this position.
     Probing(u64),
     /// The client's request may be sent.
@@ -97,6 +99,13 @@ impl Client {
             is_usable = backend.connection.register(context.registry()).is_ok();
         }
         context.set_slot(backend.connection.fd(), Slot::Backend(self.peer.address.fd));
+        // A server of release 0.2.0 checks CONNECT only as a backend starts.
+        let is_unchecked = self.admission.is_connect_unchecked
+            && !self.session.is_checked()
+            && !backend.link.takes_directives()
+            && backend.opened_at < self.admission.time;
+        backend.link.is_tainted |= is_unchecked || self.session.is_outdated(&backend.link, backend.opened_at);
+        let is_outdated = backend.link.is_tainted;
         self.node = lane.node;
         self.lease = Some(Lease {
             backend,
@@ -109,8 +118,8 @@ impl Client {
             cancels: 0,
             deferred_cancel: None,
         });
-        if !is_usable {
-            self.release(false, context);
+        if !is_usable || is_outdated {
+            self.release(is_usable, context);
         }
     }
 
@@ -199,6 +208,7 @@ impl Client {
             return Ok(false);
         }
         match lease.stage {
+            Stage::Checking => self.finish_check(context)?,
             Stage::Probing(position)
                 if lease.backend.replayed >= position || lease.backend.link.pins.any() =>
             {
@@ -212,18 +222,16 @@ impl Client {
             Stage::Trying(_) => {
                 let is_reusable = !lease.backend.link.pins.any();
                 self.needs_primary = true;
+                self.session.retract(&self.connection.input);
                 self.release(is_reusable, context);
             }
-            Stage::Running if self.session.is_idle() => {
-                self.finish_welcome(context)?;
-                self.end_transaction(context)?;
-            }
+            Stage::Running if self.session.is_idle() => self.end_transaction(context)?,
             _ => return Ok(false),
         }
         Ok(true)
     }
 
-    fn end_transaction(&mut self, context: &mut EventLoop) -> Result<(), End> {
+    pub(super) fn end_transaction(&mut self, context: &mut EventLoop) -> Result<(), End> {
         let Some(lease) = &mut self.lease else {
             return Ok(());
         };
@@ -276,6 +284,12 @@ impl Client {
             was_standby: lease.backend.link.is_standby(),
         };
         let (lane, link) = (lease.lane, &mut lease.backend.link);
+        if link.is_terminated && !loss.is_server_leaving {
+            let (pool, last_user) = (lane.pool, lease.backend.last_user);
+            context
+                .shared
+                .broadcast(|| Mail::Evict(Eviction::Backend { pool, last_user }));
+        }
         let is_refused = link
             .fatal
             .as_ref()
@@ -285,10 +299,13 @@ impl Client {
             // Nothing of the client's has run, or nothing that it has heard of.
             Stage::Trying(_) | Stage::Probing(_) if !link.pins.any() => {
                 self.session.abandon(link);
+                if matches!(lease.stage, Stage::Trying(_)) {
+                    self.session.retract(&self.connection.input);
+                }
                 self.avoid(lane, u64::MAX, context);
                 Ok(())
             }
-            _ if self.welcome.is_some() && !is_refused => {
+            Stage::Checking if !is_refused => {
                 self.session.abandon(link);
                 Ok(())
             }
@@ -301,7 +318,7 @@ impl Client {
 
     pub(super) fn on_cancel(&mut self, requester: Connection, context: &mut EventLoop) {
         let is_unsent = match self.lease.as_ref().map(|lease| &lease.stage) {
-            Some(Stage::Granted | Stage::Probing(_) | Stage::Ready) => true,
+            Some(Stage::Granted | Stage::Checking | Stage::Probing(_) | Stage::Ready) => true,
             _ => self.wait.is_some(),
         };
         if is_unsent && self.welcome.is_none() {

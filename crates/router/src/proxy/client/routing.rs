@@ -1,11 +1,10 @@
 //! Routing: how a client gets a backend on the right server, and how it waits for one.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_routing::balance::{self, Demand};
 use pg_ha_routing::pool::{Access, Hold, LaneKey, Usage};
-use pg_ha_routing::session::{ReadRequest, Session};
+use pg_ha_routing::session::ReadRequest;
 use pg_ha_routing::wire::{self, SqlError};
 
 use super::lease::{Stage, Trial};
@@ -13,14 +12,9 @@ use super::{Client, End};
 use crate::host::lock;
 use crate::proxy::backend::Backend;
 use crate::proxy::event_loop::{Avoided, EventLoop};
-use crate::proxy::shared::Greeting;
 
 /// How long a pool's reads keep away from a standby that was behind or could not be reached.
 const AVOID_FOR: u64 = 1_000_000;
-/// A greeting that is older is made again, if a backend is free.
-const GREETING_LIFETIME: u64 = 1_000_000;
-/// The greetings that a pool keeps, one for each startup packet.
-const MAX_GREETINGS: usize = 64;
 
 /// A client's wait for a backend, or for the end of a pause.
 #[derive(Clone, Copy)]
@@ -44,13 +38,14 @@ impl Client {
     /// The request, if it is a read that may be tried on a standby.
     fn split_read(&self, request: &[u8]) -> Option<ReadRequest> {
         let may_split = self.session.preferences.split_reads
+            && self.session.is_checked()
             && !(self.is_session_mode || self.needs_primary || self.peer.is_read_only);
         let read = may_split.then(|| self.session.read_request(request))??;
         (!lock(&self.pool.refused).contains(&read.fingerprint)).then_some(read)
     }
 
     /// The lane for a request. None if there is no primary.
-    fn choose_lane(&self, request: &[u8], context: &mut EventLoop) -> Option<LaneKey> {
+    pub(super) fn choose_lane(&self, request: &[u8], context: &mut EventLoop) -> Option<LaneKey> {
         let (pool, is_split) = (self.pool.id, self.split_read(request).is_some());
         let topology = context.topology.serving(&self.pool.database);
         if self.peer.is_read_only || is_split {
@@ -98,7 +93,7 @@ impl Client {
     }
 
     /// Takes a free backend, or else with `queues` joins the lane's queue. Returns whether it has one.
-    fn request_backend(&mut self, lane: LaneKey, queues: bool, context: &mut EventLoop) -> bool {
+    pub(super) fn request_backend(&mut self, lane: LaneKey, queues: bool, context: &mut EventLoop) -> bool {
         let (thread, address, now) = (Some(context.index), self.peer.address, context.now);
         // A backend of another event loop costs two system calls, and another client's session a statement.
         let score = |backend: &Backend| {
@@ -121,7 +116,7 @@ impl Client {
         self.lease.is_some()
     }
 
-    fn begin_waiting(&mut self, lane: Option<LaneKey>, context: &EventLoop) {
+    pub(super) fn begin_waiting(&mut self, lane: Option<LaneKey>, context: &EventLoop) {
         self.node = lane.map_or(self.node, |lane| lane.node);
         self.wait = Some(Wait {
             since: self.wait.map_or(context.now, |wait| wait.since),
@@ -255,11 +250,7 @@ impl Client {
 
     /// Lets a standby wait for the pool's last commit, unless it is known to have it.
     fn check_position(&mut self, context: &mut EventLoop) {
-        let position = if self.welcome.is_some() {
-            0
-        } else {
-            self.required_position()
-        };
+        let position = self.required_position();
         let Some(lease) = &mut self.lease else { return };
         let reported = || {
             context
@@ -270,13 +261,14 @@ impl Client {
         if lease.is_on_primary() || position <= lease.backend.replayed.max(reported()) {
             lease.stage = Stage::Ready;
         } else {
-            self.session.await_position(position, &mut context.to_server);
+            self.session
+                .await_position(&lease.backend.link, position, &mut context.to_server);
             lease.stage = Stage::Probing(position);
         }
     }
 
     /// Sends the router's own commands where no request of the client goes with them.
-    fn send_commands(&mut self, context: &mut EventLoop) -> Result<(), End> {
+    pub(super) fn send_commands(&mut self, context: &mut EventLoop) -> Result<(), End> {
         let is_sent = self
             .lease
             .as_mut()
@@ -326,7 +318,10 @@ impl Client {
         {
             self.session
                 .attach(&mut lease.backend.link, &mut context.to_server);
-            self.check_position(context);
+            match self.session.is_checked() {
+                true => self.check_position(context),
+                false => lease.stage = Stage::Checking,
+            }
         }
         let Some(lease) = self
             .lease
@@ -356,77 +351,5 @@ impl Client {
         context.timings.wait.record(waited);
         self.needs_primary = false;
         Ok(true)
-    }
-
-    /// Greets a new client with the values that the last client with the same startup packet got, or else asks a
-    /// backend, which also checks the packet's settings.
-    pub(super) fn begin_welcome(&mut self, context: &mut EventLoop) -> Result<(), End> {
-        if self.lease.is_none() {
-            let is_same = |known: &&Greeting| {
-                known.is_read_only == self.peer.is_read_only && known.state == *self.session.state()
-            };
-            let known = lock(&self.pool.greetings).iter().find(is_same).cloned();
-            let is_fresh = known
-                .as_ref()
-                .is_some_and(|known| context.now < known.made_at + GREETING_LIFETIME);
-            let lane = if is_fresh {
-                None
-            } else {
-                self.choose_lane(&[], context)
-            };
-            if !lane.is_some_and(|lane| self.request_backend(lane, known.is_none(), context)) {
-                return match known {
-                    Some(known) => {
-                        self.session = Session::new(self.peer.address.id, self.pool.id, known.state);
-                        self.session.preferences = known.preferences;
-                        self.greet(&known.parameters, context)
-                    }
-                    None => {
-                        self.begin_waiting(lane, context);
-                        Ok(())
-                    }
-                };
-            }
-        }
-        if let Some(lease) = &mut self.lease {
-            self.session
-                .attach(&mut lease.backend.link, &mut context.to_server);
-            (lease.stage, self.wait) = (Stage::Running, None);
-        }
-        self.send_commands(context)
-    }
-
-    /// Greets a new client whose backend has taken on its settings.
-    pub(super) fn finish_welcome(&mut self, context: &mut EventLoop) -> Result<(), End> {
-        let Some(lease) = self.lease.as_ref().filter(|_| self.welcome.is_some()) else {
-            return Ok(());
-        };
-        let mut parameters = Vec::new();
-        for (name, value) in &lease.backend.link.parameters {
-            wire::put_parameter(&mut parameters, name, value);
-        }
-        let (is_read_only, state) = (self.peer.is_read_only, Arc::clone(self.session.state()));
-        let mut greetings = lock(&self.pool.greetings);
-        greetings.retain(|known| known.is_read_only != is_read_only || known.state != state);
-        greetings.truncate(MAX_GREETINGS - 1);
-        greetings.push_front(Greeting {
-            is_read_only,
-            state,
-            parameters: parameters.as_slice().into(),
-            preferences: self.session.preferences,
-            made_at: context.now,
-        });
-        drop(greetings);
-        self.greet(&parameters, context)
-    }
-
-    fn greet(&mut self, parameters: &[u8], context: &mut EventLoop) -> Result<(), End> {
-        self.wait = None;
-        if let Some(welcome) = self.welcome.take() {
-            context
-                .to_client
-                .extend([&welcome.head, parameters, &welcome.tail].concat());
-        }
-        self.send_to_client(context)
     }
 }

@@ -1,0 +1,94 @@
+//! Eviction: the ways in which an administrator or a timeout ends a client that may have no backend.
+
+use std::sync::Arc;
+
+use pg_ha_router_api::login::{LoginQuestion, LoginVerdict, Method, Secret};
+use pg_ha_routing::wire::SqlError;
+
+use super::{Client, End};
+use crate::proxy::event_loop::EventLoop;
+use crate::proxy::shared::{Eviction, Letter};
+
+/// The grounds on which a client was admitted.
+pub(in crate::proxy) struct Admission {
+    question: LoginQuestion,
+    /// The stored password that it has proved to know, if it had to.
+    secret: Option<Secret>,
+    pub(super) is_connect_unchecked: bool,
+    pub(super) time: u64,
+    is_rechecking: bool,
+}
+
+impl Admission {
+    pub(in crate::proxy) fn new(question: LoginQuestion, verdict: &LoginVerdict, now: u64) -> Admission {
+        let has_proved = matches!(verdict.method, Method::Password | Method::Md5 | Method::Scram);
+        Admission {
+            question,
+            secret: has_proved.then(|| verdict.secret.clone()),
+            is_connect_unchecked: verdict.is_connect_unchecked,
+            time: now,
+            is_rechecking: false,
+        }
+    }
+}
+
+pub(super) fn terminated() -> SqlError {
+    SqlError::new("57P01", "terminating connection due to administrator command")
+}
+
+impl Client {
+    /// What an eviction means for this client.
+    pub(in crate::proxy) fn letter_for(&self, eviction: &Eviction) -> Option<Letter> {
+        let id = self.peer.address.id;
+        match eviction {
+            Eviction::Client(wanted) => (*wanted == id).then_some(Letter::Evict),
+            Eviction::Database(name) => {
+                let is_meant = name.as_ref().is_none_or(|name| *name == self.pool.database);
+                is_meant.then_some(Letter::Evict)
+            }
+            Eviction::Backend { last_user, .. } if *last_user == id => Some(Letter::Evict),
+            Eviction::Backend { pool, .. } => (*pool == self.pool.id).then_some(Letter::Recheck),
+        }
+    }
+
+    /// Asks the agent whether the client could log in now.
+    pub(super) fn recheck(&mut self, context: &EventLoop) {
+        if !std::mem::replace(&mut self.admission.is_rechecking, true) {
+            let (shared, address) = (Arc::clone(&context.shared), self.peer.address);
+            let answer = move |verdict| shared.send(address, Letter::Verdict(Box::new(verdict)));
+            context
+                .shared
+                .host
+                .ask(self.admission.question.clone(), Box::new(answer));
+        }
+    }
+
+    pub(super) fn on_recheck(&mut self, verdict: &LoginVerdict) -> Result<(), End> {
+        self.admission.is_rechecking = false;
+        let is_refused = match &verdict.method {
+            // Other classes mean that the agent could not decide.
+            Method::Reject(refusal) => refusal.code.starts_with("28"),
+            _ => {
+                let secret = self.admission.secret.as_ref();
+                verdict.refusal.is_some() || secret.is_some_and(|secret| *secret != verdict.secret)
+            }
+        };
+        if is_refused {
+            let detail = "A backend of this role was terminated, and this client's login is no longer valid.";
+            return Err(terminated().detail(detail).into());
+        }
+        Ok(())
+    }
+
+    /// Whether its `idle_session_timeout` has passed.
+    pub(in crate::proxy) fn has_idled_out(&self, now: u64) -> bool {
+        let limit = self.session.preferences.idle_timeout_ms * 1000;
+        limit > 0
+            && now >= self.active_at + limit
+            && self.session.is_idle()
+            && self.wait.is_none()
+            && self.welcome.is_none()
+            && self.connection.input.is_empty()
+            && !self.connection.is_stalled()
+    }
+}

@@ -1,0 +1,104 @@
+//! The end of a login: a backend checks the client's startup packet and rights, and the client gets its settings.
+
+use std::sync::Arc;
+
+use pg_ha_routing::session::Parameters;
+
+use super::lease::Stage;
+use super::{Client, End};
+use crate::host::lock;
+use crate::proxy::event_loop::EventLoop;
+use crate::proxy::shared::Greeting;
+
+/// The greetings that a pool keeps, one for each startup packet.
+const MAX_GREETINGS: usize = 64;
+
+/// The messages before and after the values of the session's settings.
+pub(super) struct Welcome {
+    pub(super) head: Vec<u8>,
+    pub(super) tail: Vec<u8>,
+    /// Only a backend can tell whether the client may log in.
+    pub(super) needs_backend: bool,
+}
+
+impl Client {
+    /// Has a backend check the login. If none is free, the client gets the values of the last one with the same startup
+    /// packet, and is checked before its first request.
+    pub(super) fn begin_welcome(&mut self, context: &mut EventLoop) -> Result<(), End> {
+        if self.lease.is_none() {
+            let is_same = |known: &&Greeting| {
+                known.is_read_only == self.peer.is_read_only && known.state == *self.session.state()
+            };
+            let known = lock(&self.pool.greetings).iter().find(is_same).cloned();
+            let known = known.filter(|_| {
+                self.welcome
+                    .as_ref()
+                    .is_some_and(|welcome| !welcome.needs_backend)
+            });
+            let lane = self.choose_lane(&[], context);
+            if !lane.is_some_and(|lane| self.request_backend(lane, known.is_none(), context)) {
+                if let Some(known) = known {
+                    self.session.preferences = known.preferences;
+                    return self.greet(&known.parameters, context);
+                }
+                if lane.is_none() {
+                    self.begin_waiting(None, context);
+                }
+                return Ok(());
+            }
+        }
+        if let Some(lease) = &mut self.lease {
+            self.session
+                .attach(&mut lease.backend.link, &mut context.to_server);
+            (lease.stage, self.wait) = (Stage::Checking, None);
+        }
+        self.send_commands(context)
+    }
+
+    /// The backend has checked the login, and has taken on the client's settings.
+    pub(super) fn finish_check(&mut self, context: &mut EventLoop) -> Result<(), End> {
+        let Some(lease) = &mut self.lease else {
+            return Ok(());
+        };
+        let link = &mut lease.backend.link;
+        if !self.session.accept_check(link, context.now) {
+            link.is_tainted = true;
+            lock(&self.pool.greetings).clear();
+            self.release(true, context);
+            return Ok(());
+        }
+        if self.welcome.is_none() {
+            lease.stage = Stage::Granted;
+            return Ok(());
+        }
+        let (parameters, is_pinned) = (link.parameters.clone(), link.pins.any());
+        let (is_read_only, state) = (self.peer.is_read_only, Arc::clone(self.session.state()));
+        let mut greetings = lock(&self.pool.greetings);
+        greetings.retain(|known| known.is_read_only != is_read_only || known.state != state);
+        greetings.truncate(MAX_GREETINGS - 1);
+        greetings.push_front(Greeting {
+            is_read_only,
+            state,
+            parameters: parameters.clone(),
+            preferences: self.session.preferences,
+        });
+        drop(greetings);
+        lease.backend.last_user = self.peer.address.id;
+        self.greet(&parameters, context)?;
+        if is_pinned {
+            return self.end_transaction(context);
+        }
+        self.release(true, context);
+        Ok(())
+    }
+
+    fn greet(&mut self, parameters: &Parameters, context: &mut EventLoop) -> Result<(), End> {
+        self.wait = None;
+        if let Some(welcome) = self.welcome.take() {
+            context.to_client.extend(welcome.head);
+            self.session.greet(parameters, &mut context.to_client);
+            context.to_client.extend(welcome.tail);
+        }
+        self.send_to_client(context)
+    }
+}

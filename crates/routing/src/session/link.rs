@@ -1,0 +1,181 @@
+//! A link: what the router knows about one backend's session.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+use pg_ha_router_api::backend::{BackendReport, EMPTY_STATE, Pins, REPORT, Setting};
+use pg_ha_router_api::directive::digest;
+
+use super::Preferences;
+use super::statements::{Prepared, StatementId};
+use crate::wire::{self, SqlError};
+
+/// These describe a server. A client keeps the values that it got at its login.
+const SERVER_PARAMETERS: [&[u8]; 2] = [b"in_hot_standby", b"server_version"];
+/// A group's standbys have it on, which means nothing to a client of its primary, and the reverse.
+const READ_ONLY: &[u8] = b"default_transaction_read_only";
+
+/// The latest value of each setting that a server reports.
+#[derive(Clone, Default)]
+pub struct Parameters {
+    values: Arc<Vec<Setting>>,
+    /// Equal for equal values, in any order, without those that depend on the server.
+    digest: u64,
+    is_standby: bool,
+    is_read_only: bool,
+}
+
+impl Parameters {
+    fn get(&self, name: &[u8]) -> Option<&[u8]> {
+        let found = self.values.iter().find(|(known, _)| known == name);
+        found.map(|(_, value)| &value[..])
+    }
+
+    fn set(&mut self, name: &[u8], value: &[u8]) {
+        if name == b"in_hot_standby" {
+            self.is_standby = value == b"on";
+        } else if name == READ_ONLY {
+            self.is_read_only = value == b"on";
+        } else if !SERVER_PARAMETERS.contains(&name) {
+            let of = |value: &[u8]| digest([name, b"=", value].into_iter().flatten());
+            self.digest ^= self.get(name).map_or(0, of) ^ of(value);
+        }
+        let values = Arc::make_mut(&mut self.values);
+        match values.iter_mut().find(|(known, _)| known == name) {
+            Some((_, known)) => *known = value.to_vec(),
+            None => values.push((name.to_vec(), value.to_vec())),
+        }
+    }
+
+    /// Writes a ParameterStatus message for each.
+    pub(super) fn put(&self, out: &mut Vec<u8>) {
+        for (name, value) in self.values.iter() {
+            wire::put_parameter(out, name, value);
+        }
+    }
+
+    /// Tells a client that has heard of these values what differs in `actual`.
+    pub(super) fn follow(&mut self, actual: &Parameters, out: &mut Vec<u8>) {
+        let is_alike = self.is_standby == actual.is_standby;
+        if self.digest == actual.digest && (!is_alike || self.is_read_only == actual.is_read_only) {
+            return;
+        }
+        for (name, value) in actual.values.iter() {
+            let is_servers = SERVER_PARAMETERS.contains(&&name[..]) || (name == READ_ONLY && !is_alike);
+            if self.get(name) != Some(value) && !is_servers {
+                wire::put_parameter(out, name, value);
+                self.set(name, value);
+            }
+        }
+        // Another version of PostgreSQL reports other settings.
+        self.digest = actual.digest;
+    }
+}
+
+/// What the router knows about one backend's session.
+pub struct Link {
+    /// The settings that the server reports.
+    pub parameters: Parameters,
+    /// What ties a client to it.
+    pub pins: Pins,
+    /// It must not serve another client.
+    pub is_tainted: bool,
+    /// The position of its latest report, until the caller takes it.
+    pub position: u64,
+    /// The error that has ended it.
+    pub fatal: Option<SqlError>,
+    /// An administrator has ended it, and not its whole server.
+    pub is_terminated: bool,
+    /// [`BackendReport::login`] as the backend started, and at the last check of a login.
+    pub(super) first_login: u64,
+    pub(super) last_login: u64,
+    /// [`BackendReport::catalog`].
+    pub(super) catalog: u64,
+    pub(super) state: Arc<str>,
+    pub(super) preferences: Preferences,
+    pub(super) last_client: u64,
+    pub(super) used_sequences: bool,
+    /// The client whose sequence values it has, and their version. None if it has no values.
+    pub(super) sequences: Option<(u64, u64)>,
+    pub(super) statements: HashMap<StatementId, Prepared>,
+    /// The names that may exist as aliases.
+    pub(super) aliases: HashSet<Box<[u8]>>,
+    /// Counts the Sync messages. No batch before `settled_batch` can still fail.
+    pub(super) batch: u64,
+    pub(super) settled_batch: u64,
+}
+
+impl Default for Link {
+    fn default() -> Link {
+        Link {
+            parameters: Parameters::default(),
+            pins: Pins::default(),
+            is_tainted: false,
+            position: 0,
+            fatal: None,
+            is_terminated: false,
+            first_login: 0,
+            last_login: 0,
+            catalog: 0,
+            state: EMPTY_STATE.into(),
+            preferences: Preferences::default(),
+            last_client: 0,
+            used_sequences: false,
+            sequences: None,
+            statements: HashMap::new(),
+            aliases: HashSet::new(),
+            batch: 0,
+            settled_batch: 0,
+        }
+    }
+}
+
+impl Link {
+    /// Takes note of a ParameterStatus message. Gives the report if it is one.
+    pub fn note_parameter<'a>(&mut self, body: &'a [u8]) -> Result<Option<BackendReport<'a>>, SqlError> {
+        let invalid = || SqlError::protocol("invalid ParameterStatus message from the server");
+        let (name, rest) = wire::string(body).ok_or_else(invalid)?;
+        let (value, _) = wire::string(rest).ok_or_else(invalid)?;
+        if name != REPORT.as_bytes() {
+            self.parameters.set(name, value);
+            return Ok(None);
+        }
+        let report = BackendReport::decode(value).ok_or_else(invalid)?;
+        (self.pins, self.catalog) = (report.pins, report.catalog);
+        self.used_sequences = report.used_sequences;
+        self.is_terminated |= report.is_terminated;
+        self.preferences = Preferences {
+            split_reads: report.split_reads,
+            read_your_writes: report.read_your_writes,
+            idle_timeout_ms: report.idle_timeout_ms,
+        };
+        self.position = self.position.max(report.position);
+        if report.login != 0 {
+            self.last_login = report.login;
+            if self.first_login == 0 {
+                self.first_login = report.login;
+            }
+        }
+        if let Some(state) = report.state.filter(|state| **state != *self.state) {
+            self.state = state.into();
+        }
+        if report.dropped_statements {
+            self.statements.values_mut().for_each(Prepared::make_stale);
+        }
+        Ok(Some(report))
+    }
+
+    pub(super) fn parameter(&self, name: &[u8]) -> Option<&[u8]> {
+        self.parameters.get(name)
+    }
+
+    /// Whether the server has reported that it is a standby.
+    pub fn is_standby(&self) -> bool {
+        self.parameters.is_standby
+    }
+
+    /// Whether its server runs release 0.3.0 or later.
+    pub fn takes_directives(&self) -> bool {
+        self.catalog != 0
+    }
+}

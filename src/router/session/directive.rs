@@ -1,0 +1,165 @@
+//! Directives and commands: the router's orders to a backend.
+//!
+//! Whoever opens a backend can send them. So each does no more than a login could, and leaves nothing that the next
+//! report lacks.
+#![allow(unsafe_code)]
+
+use std::cell::RefCell;
+use std::ffi::CString;
+use std::ptr::null_mut;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use pg_ha_router_api::backend::Command;
+use pg_ha_router_api::directive::{CARRIER, Directive, TEXT_BETWEEN, TEXT_WITHIN};
+use pgrx::pg_sys::errcodes::PgSqlErrorCode;
+use pgrx::{pg_guard, pg_sys};
+
+use super::{LOGIN, POSITION, SETTINGS, client_statement, login, note, sequences, settings, statements};
+use crate::pg::error::Report;
+use crate::pg::{self, compat, server};
+
+/// How long a standby waits for a client's own writes, before the read goes to the primary.
+const AWAIT_LIMIT: Duration = Duration::from_millis(100);
+
+static IS_USED: AtomicBool = AtomicBool::new(false);
+static HOLDS_FLUSH: AtomicBool = AtomicBool::new(false);
+
+thread_local! {
+    /// The parts of a directive that have arrived.
+    static PAYLOAD: RefCell<Vec<u8>> = RefCell::default();
+    static CARRIER_NAME: CString = CString::new(CARRIER).unwrap_or_default();
+}
+
+/// Whether the router is of release 0.3.0 or later. Such a router begins with a directive.
+pub(super) fn is_used() -> bool {
+    IS_USED.load(Relaxed)
+}
+
+/// Whether the next flush is left out, because the client's request has arrived with the directive.
+pub(super) fn take_held_flush() -> bool {
+    HOLDS_FLUSH.swap(false, Relaxed)
+}
+
+/// Whether the text is that of a statement which carries a directive.
+pub(super) fn is_carrier(text: &[u8]) -> bool {
+    text == TEXT_BETWEEN.as_bytes() || text == TEXT_WITHIN.as_bytes()
+}
+
+/// Forgets the parts of a directive whose rest the server skips.
+pub(super) fn after_error() {
+    PAYLOAD.with_borrow_mut(Vec::clear);
+}
+
+/// Called before the server first checks for interrupts: the timeouts are the previous client's.
+pub(super) fn before_parse_ends() {
+    compat::session::disable_statement_timeouts();
+    // SAFETY: a flag of this process, which a timer may have set since the message arrived.
+    unsafe { pg_sys::QueryCancelPending = 0 };
+}
+
+fn refuse(message: &str) -> ! {
+    Report::new(PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION, message).raise()
+}
+
+/// Runs the directive in the statement that the server has just prepared.
+#[pg_guard]
+pub(super) extern "C-unwind" fn receive() {
+    let name = CARRIER_NAME.with(|name| name.as_ptr());
+    let mut payload = PAYLOAD.take();
+    // SAFETY: a prepared statement has as many types as it says. The server does not look at it again after
+    // ParseComplete, so it may be dropped.
+    let is_complete = unsafe {
+        let found = pg_sys::FetchPreparedStatement(name, false).as_ref();
+        let Some(source) = found
+            .filter(|found| !found.from_sql)
+            .map(|found| &*found.plansource)
+        else {
+            return;
+        };
+        let types = (0..source.num_params as usize).map(|index| (*source.param_types.add(index)).to_u32());
+        let is_complete = Directive::receive(types, &mut payload);
+        pg_sys::DropPreparedStatement(name, false);
+        is_complete
+    };
+    if is_complete {
+        IS_USED.store(true, Relaxed);
+        run(Directive::decode(&payload).unwrap_or_else(|| refuse("invalid directive from the router")));
+        payload.clear();
+        payload.shrink_to(4096);
+    }
+    PAYLOAD.set(payload);
+}
+
+fn run(directive: Directive<'_>) {
+    match directive {
+        Directive::Adopt {
+            state,
+            sequences,
+            is_login,
+        } => {
+            // SAFETY: reads this process's transaction state.
+            if unsafe { pg_sys::IsTransactionBlock() } {
+                refuse("a session cannot be adopted within a transaction block");
+            }
+            note(SETTINGS);
+            sequences::adopt(sequences);
+            // SAFETY: the Parse message has started a transaction, and it is no block, so it has not failed.
+            unsafe {
+                if is_login {
+                    login::check_connect();
+                    LOGIN.store(login::digest(), Relaxed);
+                }
+                settings::adopt(state, is_login);
+            }
+        }
+        Directive::Handover(values) => {
+            sequences::adopt(values);
+            HOLDS_FLUSH.store(true, Relaxed);
+        }
+        Directive::Await(position) => await_position(position),
+        Directive::Prepare { name, expected } => statements::begin_prepare(name, expected),
+        Directive::List(list) => statements::set_list(list),
+    }
+}
+
+/// Runs the command of a router of release 0.2.0, if the running statement carries one.
+pub(super) fn run_command() {
+    let Some(command) = Command::decode(client_statement()) else {
+        return;
+    };
+    // A rollback would take back only a part of a command. After a simple query outside a block none can follow, unless
+    // an error ends the process. Only the portal of a simple query is invisible.
+    // SAFETY: this process's own state; the active portal is null or alive.
+    if unsafe {
+        pg_sys::IsTransactionBlock() || { pg_sys::ActivePortal }
+            .as_ref()
+            .is_none_or(|portal| portal.visible)
+    } {
+        refuse("a command of the router must be a simple query outside a transaction block");
+    }
+    compat::session::disable_statement_timeouts();
+    match command {
+        Command::Adopt(state) => {
+            note(SETTINGS);
+            // SAFETY: within a utility statement.
+            unsafe { settings::adopt(state, false) };
+        }
+        Command::Await(position) => await_position(position),
+    }
+}
+
+fn await_position(position: u64) {
+    let began = Instant::now();
+    let replayed = || match server::in_recovery() {
+        // SAFETY: reads shared memory under its spinlock.
+        true => unsafe { pg_sys::GetXLogReplayRecPtr(null_mut()) },
+        // The router takes a primary's position for the last commit of the whole pool.
+        false => pg::flushed_wal(),
+    };
+    while replayed() < position && began.elapsed() < AWAIT_LIMIT {
+        std::thread::sleep((began.elapsed() / 4).max(Duration::from_micros(100)));
+    }
+    POSITION.store(replayed(), Relaxed);
+}
