@@ -1,11 +1,15 @@
 //! The router: logins, pooled sessions, changes of primary, and reads on standbys.
 
+mod differential;
 mod drivers;
+mod eviction;
 mod failover;
 mod login;
 mod pooling;
 mod reads;
 mod session;
+mod sharing;
+mod upgrade;
 mod wagtail;
 mod wire;
 
@@ -25,11 +29,15 @@ use crate::runner::scenario::{Scenario, Stage};
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     failover::SCENARIOS,
     wagtail::SCENARIOS,
+    upgrade::SCENARIOS,
+    differential::SCENARIOS,
     pooling::SCENARIOS,
     reads::SCENARIOS,
     drivers::SCENARIOS,
     session::SCENARIOS,
     login::SCENARIOS,
+    sharing::SCENARIOS,
+    eviction::SCENARIOS,
 ];
 
 /// A client that waits for itself must fail before the scenario's own time is over.
