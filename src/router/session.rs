@@ -44,6 +44,7 @@ static CHANGED: AtomicU8 = AtomicU8::new(START);
 
 /// For a router of release 0.2.0, which then discards the sequences before the next client.
 static USED_SEQUENCES: AtomicBool = AtomicBool::new(false);
+static HAS_SHOWN_PID: AtomicBool = AtomicBool::new(false);
 static DROPPED_STATEMENTS: AtomicBool = AtomicBool::new(false);
 /// The process has state that nothing resets.
 static IS_ALTERED: AtomicBool = AtomicBool::new(false);
@@ -311,6 +312,7 @@ extern "C-unwind" fn report() {
             .swap(0, Relaxed)
             .max(if commit > reported.commit { commit } else { 0 }),
         state: state.as_deref(),
+        has_shown_pid: HAS_SHOWN_PID.swap(false, Relaxed),
         login: LOGIN.swap(0, Relaxed),
         sequences: &reported.sequences,
         ..lasting
@@ -446,6 +448,7 @@ pub(crate) fn function_called(function: pg_sys::Oid) {
         pg_sys::F_PG_ADVISORY_LOCK_INT8..=pg_sys::F_PG_ADVISORY_UNLOCK_ALL;
     match function.to_u32() {
         _ if !is_active() => {}
+        pg_sys::F_PG_BACKEND_PID => HAS_SHOWN_PID.store(true, Relaxed),
         pg_sys::F_SET_CONFIG => note(SETTINGS),
         pg_sys::F_SETSEED | pg_sys::F_PG_REPLICATION_ORIGIN_SESSION_SETUP => IS_ALTERED.store(true, Relaxed),
         other if sequences::is_wrapped(other) => {

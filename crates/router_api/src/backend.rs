@@ -213,6 +213,8 @@ pub struct BackendReport<'a> {
     pub state: Option<&'a str>,
     /// An administrator ends this backend, and its server goes on.
     pub is_terminated: bool,
+    /// The last request has called `pg_backend_pid()`.
+    pub has_shown_pid: bool,
     /// The server's system identifier, within which OIDs keep their meaning; 0 from release 0.2.0.
     pub catalog: u64,
     /// The session's `idle_session_timeout`.
@@ -234,6 +236,7 @@ impl<'a> BackendReport<'a> {
             self.dropped_statements,
             self.awaits_switchover,
             self.is_terminated,
+            self.has_shown_pid,
         ];
         let flags = flags.iter().rfold(0u8, |bits, flag| bits << 1 | u8::from(*flag));
         let state = self.state.unwrap_or_default();
@@ -270,6 +273,7 @@ impl<'a> BackendReport<'a> {
             position,
             state,
             is_terminated: flags & 64 != 0,
+            has_shown_pid: flags & 128 != 0,
             catalog,
             idle_timeout_ms,
             login,

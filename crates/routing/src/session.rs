@@ -153,6 +153,8 @@ pub struct Session {
     pub preferences: Preferences,
     /// It has sent Terminate.
     pub is_terminated: bool,
+    /// The process id that the client got at its login, while it knows no other.
+    pub login_pid: Option<u32>,
     id: u64,
     /// Names its role and database, within which statements are shared.
     scope: u64,
@@ -200,6 +202,7 @@ impl Session {
         Session {
             preferences: Preferences::default(),
             is_terminated: false,
+            login_pid: None,
             id,
             scope,
             state,

@@ -352,6 +352,7 @@ fn log_in(
             break;
         }
     }
+    link.pid = target.pid;
     if !has_reported {
         return Err(SqlError::new(
             "55000",

@@ -93,10 +93,12 @@ impl Client {
         wire::put(&mut tail, b'K', &[&cancel_pid.to_be_bytes(), &key]);
         wire::put_ready(&mut tail, b'I');
         let primary = context.topology.serving(&pool.database).primary;
+        let mut session = Session::new(peer.address.id, pool.id, state.into());
+        session.login_pid = Some(cancel_pid);
         let client = Box::new(Client {
             peer,
             connection,
-            session: Session::new(peer.address.id, pool.id, state.into()),
+            session,
             pool,
             lease: None,
             wait: None,

@@ -76,6 +76,8 @@ impl Parameters {
 pub struct Link {
     /// The settings that the server reports.
     pub parameters: Parameters,
+    /// Its process id.
+    pub pid: u32,
     /// What ties a client to it.
     pub pins: Pins,
     /// It must not serve another client.
@@ -109,6 +111,7 @@ impl Default for Link {
     fn default() -> Link {
         Link {
             parameters: Parameters::default(),
+            pid: 0,
             pins: Pins::default(),
             is_tainted: false,
             position: 0,

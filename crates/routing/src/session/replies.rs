@@ -34,7 +34,7 @@ impl Session {
             };
             let is_read = match tag {
                 b't' | b'T' => self.awaits_shape(),
-                _ => matches!(tag, b'Z' | b'S' | b'E' | b'C') && length <= MAX_READ,
+                _ => matches!(tag, b'Z' | b'S' | b'E' | b'C' | b'A') && length <= MAX_READ,
             };
             let Some(body) = rest.get(HEADER..HEADER + if is_read { length } else { 0 }) else {
                 break;
@@ -142,6 +142,13 @@ impl Session {
                 }
             }
             (b'S', _) => return self.receive_parameter(link, body),
+            // A client tells its own notifications by the process id that it knows.
+            (b'A', _) if link.takes_directives() => {
+                if let Some((pid, rest)) = self.login_pid.zip(body.strip_prefix(&link.pid.to_be_bytes())) {
+                    wire::put(to_client, b'A', &[&pid.to_be_bytes(), rest]);
+                    return Ok(false);
+                }
+            }
             (b'G', _) => self.begin_copy_in(),
             (b'E', _) if is_fatal(body) => link.fatal = Some(SqlError::parse(body)),
             (b'E', _) => return Ok(self.receive_error(link, body, to_client)),
@@ -211,6 +218,7 @@ impl Session {
         if report.state.is_some() {
             self.state = link.state.clone();
         }
+        self.login_pid.take_if(|_| report.has_shown_pid);
         self.preferences = link.preferences;
         self.progress.needs_primary |= report.needs_primary;
         self.progress.awaits_switchover |= report.awaits_switchover;

@@ -57,6 +57,7 @@ fn scenario(stage: &Stage) -> Result<()> {
     rights(&pool).context("rights")?;
     leftovers(&pool).context("what the previous client has left")?;
     sequences(&pool).context("sequences")?;
+    own_notifications(&pool).context("notifications")?;
     many_grants(&pool).context("many grants")
 }
 
@@ -254,6 +255,24 @@ fn sequences(pool: &Pool<'_>) -> Result<()> {
     a.run("DISCARD SEQUENCES")?;
     b.check("SELECT lastval()", "3")?;
     a.check("SELECT lastval()", "ERROR 55000").map(drop)
+}
+
+/// They carry the process id that the client knows as its own.
+fn own_notifications(pool: &Pool<'_>) -> Result<()> {
+    let sender = |client: &mut Wire| {
+        client.send(&[&query("NOTIFY n")])?;
+        loop {
+            if let (b'A', body) = client.receive()?.context("the connection ended")? {
+                return client.answer().map(|_| body[..4].to_vec());
+            }
+        }
+    };
+    let mut client = pool.connect("postgres", &[])?;
+    client.run("LISTEN n")?;
+    ensure!(sender(&mut client)? == client.key[..4]);
+    let pid: u32 = client.run("SELECT pg_backend_pid()")?.parse()?;
+    ensure!(sender(&mut client)? == pid.to_be_bytes());
+    Ok(())
 }
 
 /// The privileges of the database become a TOAST value.
