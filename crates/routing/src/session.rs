@@ -169,6 +169,8 @@ pub struct Session {
     sequences_catalog: u64,
     named: HashMap<Box<[u8]>, Named>,
     named_bytes: usize,
+    /// The time of its latest named Parse. No two have the same.
+    parsed_at: u64,
     unnamed: Unnamed,
     /// The shape that the backend is describing.
     described: Shape,
@@ -216,6 +218,7 @@ impl Session {
             awaits_replies: false,
             named: HashMap::new(),
             named_bytes: 0,
+            parsed_at: 0,
             unnamed: Unnamed::default(),
             status: IDLE,
             pending: VecDeque::new(),

@@ -3,7 +3,7 @@
 use pg_ha_router_api::backend::STATEMENT_PREFIX;
 
 use super::aliases::References;
-use super::statements::{Named, PLACEHOLDER, text_of};
+use super::statements::{PLACEHOLDER, text_of};
 use super::{IDLE, Link, Registry, Remainder, Reply, Session, Undo};
 use crate::lexer::{self, Kind};
 use crate::wire::{self, HEADER, SqlError};
@@ -277,7 +277,8 @@ impl Session {
             return Ok(Some(0));
         }
         if !name.is_empty() {
-            let named = Named::new(self.statement(registry, definition), now);
+            let statement = self.statement(registry, definition);
+            let named = self.new_meaning(statement, now);
             let undo = self.define(name, &named)?;
             let copy = self.add_copy(link, &named, now, out);
             self.prepare_first(link, &copy.0, &named, (true, undo), out);

@@ -175,16 +175,6 @@ impl Target<'_> {
     }
 }
 
-impl Named {
-    pub(super) fn new(statement: Arc<Statement>, now: u64) -> Named {
-        Named {
-            statement,
-            parsed_at: now.max(1),
-            shape: SharedShape::default(),
-        }
-    }
-}
-
 fn cost(name: &[u8], named: &Named) -> usize {
     OVERHEAD + name.len() + named.statement.definition.len()
 }
@@ -201,6 +191,16 @@ impl Session {
         let digest = hash.chain_update(definition).finalize();
         let mut interned = registry.0.lock().unwrap_or_else(PoisonError::into_inner);
         interned.intern(std::array::from_fn(|index| digest[index]), definition)
+    }
+
+    /// The meaning that a Parse of this statement gives its name.
+    pub(super) fn new_meaning(&mut self, statement: Arc<Statement>, now: u64) -> Named {
+        self.parsed_at = now.max(self.parsed_at + 1);
+        Named {
+            statement,
+            parsed_at: self.parsed_at,
+            shape: SharedShape::default(),
+        }
     }
 
     /// Gives a name its meaning, or removes it. Returns the previous meaning.

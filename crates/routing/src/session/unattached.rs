@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use pg_ha_router_api::directive::digest;
 
 use super::requests::{Request, string};
-use super::statements::{Named, text_of};
+use super::statements::text_of;
 use super::{FAILED, IDLE, Registry, Session};
 use crate::lexer::{self, Kind, uses};
 use crate::wire::{self, HEADER, SqlError};
@@ -167,7 +167,8 @@ impl Session {
         if !statement.is_valid.load(Relaxed) {
             return Ok(None);
         }
-        self.define(name, &Named::new(statement, now))?;
+        let named = self.new_meaning(statement, now);
+        self.define(name, &named)?;
         wire::put(to_client, b'1', &[]);
         wire::put_ready(to_client, IDLE);
         Ok(Some(length + HEADER))
