@@ -1,5 +1,6 @@
-//! Real applications from PyPI, unmodified and at pinned versions: a Wagtail site (Django migrations) and "I hate money"
-//! (Alembic migrations). Each has a virtual environment in the cache, which its first use creates.
+//! Real applications from PyPI, unmodified and at pinned versions: a Wagtail site (Django migrations), "I hate money"
+//! (Alembic migrations) and Synapse. Each has a virtual environment in the cache, which its first use creates. Redmine
+//! and MediaWiki are Debian's.
 
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -17,6 +18,38 @@ pub const PACKAGE: &str = "python3-venv";
 /// Whether Python can create virtual environments.
 pub fn is_available() -> bool {
     succeeds(Command::new("python3").args(["-c", "import ensurepip, venv"]))
+}
+
+/// Where Debian installs Redmine.
+pub const REDMINE: &str = "/usr/share/redmine";
+/// Where Debian installs MediaWiki.
+pub const MEDIAWIKI: &str = "/usr/share/mediawiki";
+
+/// The Debian packages that [`has_web_applications`] needs. With `dbconfig-no-thanks`, Redmine creates no database.
+pub const WEB_PACKAGES: &[&str] = &[
+    "curl",
+    "dbconfig-no-thanks",
+    "redmine-pgsql",
+    "redmine",
+    "ruby-webrick",
+    "mediawiki",
+    "php-cli",
+    "php-pgsql",
+    // MediaWiki depends on it. It is named so that it is known as a service, and not started.
+    "apache2",
+];
+
+/// Whether Redmine and MediaWiki are installed, with their drivers for PostgreSQL and a client.
+pub fn has_web_applications() -> bool {
+    [REDMINE, MEDIAWIKI].iter().all(|root| Path::new(root).exists())
+        && succeeds(Command::new("/usr/bin/ruby").args(["-rpg", "-rwebrick", "-e", ""]))
+        && succeeds(Command::new("php").args(["--ri", "pgsql"]))
+        && succeeds(Command::new("curl").arg("--version"))
+}
+
+/// The Python that has Synapse.
+pub fn synapse() -> Result<PathBuf> {
+    Ok(environment("synapse", include_str!("../applications/synapse.txt"))?.join("python"))
 }
 
 /// Returns the environment's `bin` directory.

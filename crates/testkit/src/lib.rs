@@ -12,6 +12,7 @@ pub mod network;
 pub mod page_cache;
 pub mod process;
 pub mod server;
+pub mod service;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

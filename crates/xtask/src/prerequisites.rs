@@ -29,12 +29,14 @@ pub(crate) const DRIVERS: &[&str] = &[
     "prometheus-pgbouncer-exporter",
 ];
 
-/// Packages that would start a service of the same name. The tests run their programs themselves.
+/// Packages that would start a service. The tests run their programs themselves.
 const SERVICES: &[&str] = &[
     "prometheus",
     "haproxy",
     "pgbouncer",
     "pgpool2",
+    "apache2",
+    "mediawiki",
     "prometheus-pgbouncer-exporter",
 ];
 
@@ -187,7 +189,11 @@ pub(crate) fn install(wanted: &[impl AsRef<str>]) -> Result<()> {
             process::tail(&log, 15)
         );
     }
-    for service in &services {
+    for package in &services {
+        let service = match *package {
+            "mediawiki" => "mediawiki-jobrunner",
+            same_name => same_name,
+        };
         // Nor at the next boot. A container may have no service manager.
         process::succeeds(as_root("systemctl").args(["disable", service]));
     }

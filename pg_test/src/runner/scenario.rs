@@ -31,6 +31,8 @@ pub(crate) enum Need {
     Drivers,
     /// Python, to install real applications from PyPI.
     Python,
+    /// Redmine and MediaWiki as Debian installs them, and curl.
+    WebApplications,
     /// pg_repack, installed for this server.
     Repack,
     /// The sources of locales.
@@ -76,6 +78,7 @@ impl Need {
                         .all(|path| Path::new(path).exists())
             }
             Need::Python => testkit::application::is_available(),
+            Need::WebApplications => testkit::application::has_web_applications(),
             Need::Repack => install.outside(&install.bin.join("pg_repack")).exists(),
             Need::Locales => Path::new("/usr/share/i18n/locales/ja_JP").exists(),
             Need::OtherVersion => install.other.is_some(),
@@ -99,6 +102,9 @@ impl Need {
                 "needs python3-psycopg, a JDK, libpostgresql-jdbc-java and prometheus-pgbouncer-exporter"
             }
             Need::Python => "needs python3 with venv (Debian package: python3-venv)",
+            Need::WebApplications => {
+                "needs the Debian packages curl, redmine-pgsql, redmine, mediawiki, php-cli and php-pgsql"
+            }
             Need::Repack => "needs pg_repack for this server (Debian package: postgresql-N-repack)",
             Need::Locales => "needs the sources of locales (Debian package: locales)",
             Need::OtherVersion => "needs a second server, of another major version, in PG_HA_INSTALL_OTHER",

@@ -66,7 +66,7 @@ fn ensure_stored(node: &Node, database: &str, names: &[String], stored: &str) ->
     Ok(())
 }
 
-fn ensure_no_finding(node: &Node, database: &str) -> Result<()> {
+pub(super) fn ensure_no_finding(node: &Node, database: &str) -> Result<()> {
     let query = "SELECT check_name, found FROM ha.doctor() WHERE NOT ok AND check_name ~ 'sequence|schema|table|unsent'
                   UNION ALL SELECT object, difference FROM ha.schema_diff()";
     let findings = node.rows(database, query)?;

@@ -26,11 +26,13 @@ pub(crate) mod streamed;
 pub(crate) mod toast;
 pub(crate) mod two_phase;
 pub(crate) mod types;
+pub(crate) mod web_applications;
 
 use crate::runner::scenario::Scenario;
 
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
+    web_applications::SCENARIOS,
     applications::SCENARIOS,
     random_changes::SCENARIOS,
     mixed_versions::SCENARIOS,
