@@ -7,6 +7,137 @@
 
 \echo Use "ALTER EXTENSION pg_ha UPDATE" to load this file. \quit
 
+-- Default privileges ------------------------------------------------------------------------------------------
+
+-- Keep this section before all grants and new objects.
+
+-- The earlier scripts created their objects under the installing role's default privileges. This takes back what those
+-- gave. pg_init_privs tells it from an administrator's later grants, but has only the objects that a script named in a
+-- GRANT or REVOKE. The other tables lose what the same role got on any of those.
+DO $revoke$
+DECLARE
+    held record;
+    roles text[] := '{}';
+BEGIN
+    FOR held IN
+        WITH objects (kind, name, short_name, class, oid, owner, acl) AS (
+            SELECT 'SCHEMA', 'ha', 'ha', tableoid, oid, nspowner, nspacl FROM pg_namespace WHERE nspname = 'ha'
+            UNION ALL
+            SELECT CASE relkind WHEN 'S' THEN 'SEQUENCE' ELSE 'TABLE' END, oid::regclass::text, relname::text, tableoid, oid,
+                   relowner, relacl
+              FROM pg_class WHERE relnamespace = 'ha'::regnamespace
+            UNION ALL
+            SELECT 'ROUTINE', oid::regprocedure::text, proname::text, tableoid, oid, proowner, proacl
+              FROM pg_proc WHERE pronamespace = 'ha'::regnamespace
+            UNION ALL
+            SELECT 'TYPE', oid::regtype::text, typname::text, tableoid, oid, typowner, typacl
+              FROM pg_type WHERE typnamespace = 'ha'::regnamespace
+        ), released (grantee, kind, privilege, names) AS (VALUES
+            (0::oid, 'SCHEMA', 'USAGE', '{ha}'::text[]),
+            (0, 'TYPE', 'USAGE', '{large_object_id}'),
+            (0, 'ROUTINE', 'EXECUTE',
+             '{compare_pace, mask_dsn, merge_columns, remember_delete, setval, snowflake_nextval, snowflake_node,
+               snowflake_timestamp}'),
+            ('pg_monitor'::regrole, 'TABLE', 'SELECT',
+             '{backups, column_merge_rules, comparisons, config, conflict_resolvers, conflicts, copied_progress,
+               copied_tables, ddl_history, ddl_vote, dead_rows, events, exceptions, forgotten_deletes, history, nodes,
+               parameters, parted_nodes, prepared_transactions, replication_set_sequences, replication_set_tables,
+               replication_sets, resolver_catalog, row_versions, schema_state, sequence_columns, sequence_kinds,
+               sequence_slots, sequence_states, status, status_archive, status_compare, status_join, status_move,
+               status_restart, status_router, status_router_clients, status_sequences, status_slots, status_subscriptions,
+               status_tables, subscription_tables, subscriptions, tables, unsent_changes, waiting_rows}'),
+            ('pg_monitor'::regrole, 'ROUTINE', 'EXECUTE',
+             '{archive_read, backup_wait, backups_read, check_foreign_keys, compare_progress, config_read, copy_states,
+               ddl_position, doctor, events_read, explain_failover, foreign_keys, history_read, is_restart_pending,
+               move_state, node_info, node_states, orphans, orphans_query, parameters_read, restart_states,
+               router_clients, router_pools, schema_diff, schema_mode, slot_states, sub_show_status, sub_show_table,
+               subscription_states, table_diff, table_states, wait_for_join}'),
+            ('ha_replication'::regrole, 'TABLE', 'SELECT',
+             '{column_merge_rules, conflict_resolvers, ddl_vote, dead_row_entries, forgotten_deletes, nodes, origin_ids,
+               replication_set_tables, replication_sets, resolver_catalog, row_versions, schema_state, subscriptions,
+               waiting_row_entries}'),
+            ('ha_replication'::regrole, 'ROUTINE', 'EXECUTE',
+             '{applied_after, applied_progress, asked_row, compare_record, compare_rows, control, ddl_catch_up, ddl_forget,
+               ddl_position, ddl_request, ddl_resume, ddl_suspend, join_request, node_exchange, node_info,
+               pass_sync_event, repair_rows, router_guest, router_topology, rules_of, schema_mode, sequence_exchange,
+               sequence_values, sync_event}')
+        ), grants AS MATERIALIZED (
+            SELECT o.kind, o.name, a.grantee, a.privilege_type, a.is_grantable, i.initprivs IS NOT NULL AS is_recorded,
+                   (a.grantee, a.privilege_type) IN (SELECT grantee, privilege_type FROM aclexplode(i.initprivs)) AS is_initial,
+                   EXISTS (SELECT FROM released r
+                            WHERE (r.grantee, r.kind, r.privilege) = (a.grantee, o.kind, a.privilege_type)
+                              AND o.short_name = ANY (r.names)) AS is_released
+              FROM objects o
+              JOIN pg_depend d ON (d.classid, d.objid, d.deptype) = (o.class, o.oid, 'e')
+                               OR o.kind = 'SEQUENCE' AND (d.classid, d.objid, d.deptype) = (o.class, o.oid, 'i')
+              LEFT JOIN pg_init_privs i ON (i.classoid, i.objoid, i.objsubid) = (o.class, o.oid, 0),
+                   aclexplode(o.acl) a
+             WHERE a.grantee <> o.owner AND a.grantor = o.owner
+        )
+        SELECT kind, is_released, privilege_type, string_agg(DISTINCT name, ', ') AS names,
+               CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END AS grantee
+          FROM grants g
+         WHERE (is_grantable OR NOT is_released)
+           AND CASE WHEN is_recorded THEN is_initial
+                    ELSE kind <> 'TABLE' OR grantee IN (SELECT grantee FROM released)
+                         OR (grantee, privilege_type) IN (SELECT grantee, privilege_type FROM grants
+                                                           WHERE kind = 'TABLE' AND is_initial) END
+         GROUP BY kind, is_released, privilege_type, g.grantee
+    LOOP
+        EXECUTE format('REVOKE %s %s ON %s %s FROM %s CASCADE', CASE WHEN held.is_released THEN 'GRANT OPTION FOR' END,
+                       held.privilege_type, held.kind, held.names, held.grantee);
+        roles := roles || held.grantee;
+    END LOOP;
+    IF roles <> '{}' AND EXISTS (SELECT FROM ha.node_catalog) THEN
+        RAISE WARNING 'revoked privileges in schema "ha" from %', (SELECT string_agg(DISTINCT r, ', ') FROM unnest(roles) r)
+            USING DETAIL = 'They were not meant for these roles, and came from ALTER DEFAULT PRIVILEGES or were on internal objects.',
+                  HINT = 'If those roles are not trusted, change the passwords in the nodes'' connection strings.';
+    END IF;
+END
+$revoke$;
+
+-- A REVOKE on a table takes the privileges on its columns along, and default privileges may have left PUBLIC out.
+GRANT SELECT (transaction_id, remote_origin, state) ON ha.exception_transactions TO ha_replication;
+GRANT SELECT (exception_id, transaction_id, table_digests) ON ha.exception_changes TO ha_replication;
+GRANT SELECT (subscription_id, nspname, relname, state) ON ha.subscription_tables TO ha_replication;
+GRANT EXECUTE ON FUNCTION ha.setval(regclass, bigint), ha.setval(regclass, bigint, boolean), ha.snowflake_nextval(),
+    ha.snowflake_timestamp(bigint), ha.snowflake_node(bigint) TO PUBLIC;
+GRANT USAGE ON DOMAIN ha.large_object_id TO PUBLIC;
+
+-- This script creates its objects under PostgreSQL's own defaults. Its last section restores the role's.
+DO $suspend$
+DECLARE
+    entry record;
+    restore text := '';
+BEGIN
+    FOR entry IN
+        SELECT CASE WHEN d.defaclnamespace <> 0 THEN 'IN SCHEMA ha' END AS scope, k.objects, a.*,
+               CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END AS role
+          FROM pg_default_acl d
+          JOIN (VALUES ('r', 'r', 'TABLES'), ('S', 's', 'SEQUENCES'), ('f', 'f', 'ROUTINES'), ('T', 'T', 'TYPES'))
+               k (type, acl_type, objects) ON k.type::"char" = d.defaclobjtype,
+               LATERAL (SELECT CASE d.defaclnamespace WHEN 0 THEN acldefault(k.acl_type::"char", d.defaclrole) END) b (builtin),
+               LATERAL ((SELECT true, * FROM aclexplode(d.defaclacl) EXCEPT SELECT true, * FROM aclexplode(b.builtin))
+                        UNION ALL
+                        (SELECT false, * FROM aclexplode(b.builtin) EXCEPT SELECT false, * FROM aclexplode(d.defaclacl)))
+               a (is_added)
+         WHERE pg_get_userbyid(d.defaclrole) = current_user AND d.defaclnamespace IN (0, 'ha'::regnamespace)
+           AND a.grantee <> d.defaclrole
+    LOOP
+        DECLARE
+            add text := format('ALTER DEFAULT PRIVILEGES %s GRANT %s ON %s TO %s %s;', entry.scope, entry.privilege_type,
+                               entry.objects, entry.role, CASE WHEN entry.is_grantable THEN 'WITH GRANT OPTION' END);
+            remove text := format('ALTER DEFAULT PRIVILEGES %s REVOKE %s ON %s FROM %s;', entry.scope,
+                                  entry.privilege_type, entry.objects, entry.role);
+        BEGIN
+            EXECUTE CASE WHEN entry.is_added THEN remove ELSE add END;
+            restore := restore || CASE WHEN entry.is_added THEN add ELSE remove END;
+        END;
+    END LOOP;
+    PERFORM set_config('pg_ha_script.default_privileges', restore, true);
+END
+$suspend$;
+
 -- Replicated DDL ----------------------------------------------------------------------------------------------
 
 -- The freeze --------------------------------------------------------------------------------------------------
@@ -105,3 +236,44 @@ COMMENT ON COLUMN ha.status_archive.recoverable_from IS
 -- Router ------------------------------------------------------------------------------------------------------
 
 -- Privileges --------------------------------------------------------------------------------------------------
+
+-- Keep this section last.
+
+DO $privileges$
+DECLARE
+    extension pg_extension := (SELECT e FROM pg_extension e WHERE extname = 'pg_ha');
+    secret record;
+BEGIN
+    -- pg_dump reads these, whoever runs it. Like pg_publication, they hold only names and rules.
+    EXECUTE format('GRANT SELECT ON %s TO PUBLIC', array_to_string(extension.extconfig::regclass[], ', '));
+
+    -- The library keeps these columns from pg_read_all_data (src/node/catalog_access.rs). Statistics would show them.
+    FOR secret IN
+        SELECT a.attrelid::regclass AS relation, a.attname, a.attnum
+          FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid
+         WHERE c.relnamespace = 'ha'::regnamespace AND c.relkind = 'r'
+           AND (a.attname LIKE '%dsn' OR (c.relname, a.attname) = ('join_state', 'nodes'))
+    LOOP
+        EXECUTE format('ALTER TABLE %s ALTER %I SET STATISTICS 0', secret.relation, secret.attname);
+        DELETE FROM pg_statistic WHERE starelid = secret.relation AND staattnum = secret.attnum;
+    END LOOP;
+
+    EXECUTE current_setting('pg_ha_script.default_privileges');
+
+    -- A GRANT in a script records all privileges on the object as the extension's own. pg_dump would then leave out
+    -- those that an administrator has granted. From PostgreSQL 17 on, the record depends on its roles.
+    UPDATE pg_init_privs i
+       SET initprivs = ARRAY(SELECT item FROM unnest(i.initprivs) item
+                              WHERE EXISTS (SELECT FROM aclexplode(ARRAY[item]) a
+                                             WHERE a.grantee IN (0, a.grantor, 'pg_monitor'::regrole, 'ha_replication'::regrole)))
+      FROM pg_depend d
+     WHERE (d.classid, d.objid, d.refobjid, d.deptype) = (i.classoid, i.objoid, extension.oid, 'e')
+       AND EXISTS (SELECT FROM aclexplode(i.initprivs) a
+                    WHERE a.grantee NOT IN (0, a.grantor, 'pg_monitor'::regrole, 'ha_replication'::regrole));
+    DELETE FROM pg_shdepend s USING pg_depend d, pg_init_privs i
+     WHERE s.deptype = 'i' AND s.dbid = (SELECT oid FROM pg_database WHERE datname = current_database())
+       AND (d.classid, d.objid, d.refobjid, d.deptype) = (s.classid, s.objid, extension.oid, 'e')
+       AND (i.classoid, i.objoid, i.objsubid) = (s.classid, s.objid, s.objsubid)
+       AND NOT EXISTS (SELECT FROM aclexplode(i.initprivs) a WHERE s.refobjid IN (a.grantor, a.grantee));
+END
+$privileges$;

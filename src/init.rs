@@ -6,7 +6,9 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use crate::group::fence::{self, reads};
 use crate::group::{recovery_settings, rejoin, restart, settings};
 use crate::guc;
-use crate::hooks::{executor, large_object, object_access, planner, redact_log, shmem, utility, xact};
+use crate::hooks::{
+    executor, large_object, object_access, permissions, planner, redact_log, shmem, utility, xact,
+};
 use crate::logical::clock;
 use crate::logical::output::holdback;
 use crate::pg::error::{self, Report};
@@ -51,6 +53,7 @@ extern "C-unwind" fn _PG_init() {
     utility::register();
     planner::register();
     executor::register();
+    permissions::register();
     fence::register();
     holdback::register();
     reads::register();

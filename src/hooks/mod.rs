@@ -3,6 +3,7 @@
 pub(crate) mod executor;
 pub(crate) mod large_object;
 pub(crate) mod object_access;
+pub(crate) mod permissions;
 pub(crate) mod planner;
 pub(crate) mod redact_log;
 pub(crate) mod shmem;

@@ -1,6 +1,7 @@
 //! The local node: its identity, state directory, event log and connections to peers.
 
 pub(crate) mod catalog;
+pub(crate) mod catalog_access;
 pub(crate) mod events;
 pub(crate) mod identity;
 pub(crate) mod lost_slot;

@@ -7,6 +7,7 @@ pub(crate) mod executor;
 pub(crate) mod fast_path;
 pub(crate) mod guc;
 pub(crate) mod partition;
+pub(crate) mod permissions;
 pub(crate) mod session;
 pub(crate) mod slot;
 pub(crate) mod storage;

@@ -26,6 +26,7 @@ pub(crate) mod message_encoding;
 pub(crate) mod origin;
 pub(crate) mod parallel;
 pub(crate) mod parameter;
+pub(crate) mod permissions;
 pub(crate) mod pinned_settings;
 pub(crate) mod postmaster;
 pub(crate) mod prefetch;

@@ -1,5 +1,7 @@
 //! Checks of what an application on several writable groups needs: safe sequences, replicated tables and equal schemas.
 
+mod privileges;
+
 use pg_ha_model::{NodeId, slot_name};
 use pg_ha_replication::interleave::CROWDED_PERCENT;
 
@@ -20,6 +22,7 @@ pub(super) fn checks(with_connections: bool) -> SqlResult<Vec<Check>> {
         return Ok(Vec::new());
     }
     let mut checks = vec![room()?, misplaced()?];
+    checks.extend(privileges::check()?);
     let (is_automatic, writers) = (schema_mode::is_automatic(), other_writers()?);
     if is_automatic || !writers.is_empty() {
         checks.extend([local_keys()?, tables_in_no_set()?]);

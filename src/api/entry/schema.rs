@@ -30,11 +30,16 @@ fn sequence_exchange(request: Option<Text>) -> Text {
 
 #[pg_extern(sql = false)]
 fn setval(sequence: Oid, value: i64) -> i64 {
-    or_raise(sequence::setval(sequence, value, true))
+    setval_unless_ours(sequence, value, true)
 }
 
 #[pg_extern(sql = false)]
 fn setval_is_called(sequence: Oid, value: i64, is_called: bool) -> i64 {
+    setval_unless_ours(sequence, value, is_called)
+}
+
+fn setval_unless_ours(sequence: Oid, value: i64, is_called: bool) -> i64 {
+    or_raise(crate::node::catalog_access::check_write(sequence));
     or_raise(sequence::setval(sequence, value, is_called))
 }
 

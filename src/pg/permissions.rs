@@ -1,0 +1,139 @@
+//! Permissions: what a statement wants to do with a relation, and as which role.
+
+use std::ffi::{CStr, c_int};
+
+use pgrx::pg_sys::{self, Oid};
+
+use super::datum;
+
+/// A statement's use of one relation.
+pub(crate) struct Access {
+    pub(crate) relation: Oid,
+    /// Invalid for the current user.
+    user: Oid,
+    required: pg_sys::AclMode,
+    selected: *const pg_sys::Bitmapset,
+}
+
+impl Access {
+    /// # Safety
+    /// `selected` is null, or a set of columns that outlives the result.
+    pub(super) unsafe fn new(
+        relation: Oid,
+        user: Oid,
+        required: pg_sys::AclMode,
+        selected: *const pg_sys::Bitmapset,
+    ) -> Access {
+        Access {
+            relation,
+            user,
+            required,
+            selected,
+        }
+    }
+
+    /// A change by the current user.
+    pub(crate) fn update(relation: Oid) -> Access {
+        Access {
+            relation,
+            user: pg_sys::InvalidOid,
+            required: pg_sys::AclMode::from(pg_sys::ACL_UPDATE),
+            selected: std::ptr::null(),
+        }
+    }
+
+    /// Whether it changes or locks rows.
+    pub(crate) fn writes(&self) -> bool {
+        self.required & !pg_sys::AclMode::from(pg_sys::ACL_SELECT) != 0
+    }
+
+    /// The names of the columns that it reads. A reference to the whole row reads all of them.
+    pub(crate) fn columns(&self) -> Vec<String> {
+        // SAFETY: the set is alive (see `new`), and an empty one is null.
+        let selects = |number: c_int| unsafe {
+            pg_sys::bms_is_member(number - pg_sys::FirstLowInvalidHeapAttributeNumber, self.selected)
+        };
+        let name = |number: i16| {
+            // SAFETY: a catalog look-up, which returns null after the last column and a nul-terminated name before.
+            unsafe {
+                let name = pg_sys::get_attname(self.relation, number, true);
+                (!name.is_null()).then(|| (number, datum::identifier(name)))
+            }
+        };
+        (1..)
+            .map_while(name)
+            .filter(|(number, _)| selects(0) || selects(c_int::from(*number)))
+            .map(|(_, name)| name)
+            .collect()
+    }
+
+    /// Whether its role is a superuser, or has the privileges of the relation's owner.
+    pub(crate) fn is_by_owner(&self) -> bool {
+        // SAFETY: catalog look-ups within the statement's transaction.
+        unsafe {
+            let user = match self.user == pg_sys::InvalidOid {
+                true => pg_sys::GetUserId(),
+                false => self.user,
+            };
+            owner_of(self.relation).is_some_and(|owner| pg_sys::has_privs_of_role(user, owner))
+        }
+    }
+}
+
+fn owner_of(relation: Oid) -> Option<Oid> {
+    // SAFETY: a catalog look-up, whose row is read before it is released.
+    unsafe {
+        let tuple = pg_sys::SearchSysCache1(pg_sys::SysCacheIdentifier::RELOID as i32, relation.into());
+        if tuple.is_null() {
+            return None;
+        }
+        let owner = (*pg_sys::GETSTRUCT(tuple).cast::<pg_sys::FormData_pg_class>()).relowner;
+        pg_sys::ReleaseSysCache(tuple);
+        Some(owner)
+    }
+}
+
+/// The relation itself if it is in this schema, or the table in it whose TOAST table it is. In a transaction.
+pub(crate) fn relation_in(schema: &CStr, relation: Oid) -> Option<Oid> {
+    // SAFETY: catalog look-ups, which return an invalid OID or null for what does not exist.
+    unsafe {
+        let found = pg_sys::get_rel_namespace(relation);
+        if found.to_u32() == pg_sys::PG_TOAST_NAMESPACE {
+            // The server names it after its table, also after a rewrite.
+            let name = datum::identifier(pg_sys::get_rel_name(relation).as_ref()?);
+            let table = Oid::from_u32(name.strip_prefix("pg_toast_")?.parse().ok()?);
+            return relation_in(schema, table);
+        }
+        (found != pg_sys::InvalidOid && found == pg_sys::get_namespace_oid(schema.as_ptr(), true))
+            .then_some(relation)
+    }
+}
+
+/// Whether a relation is a member of an extension. In a transaction.
+pub(crate) fn belongs_to(extension: &CStr, relation: Oid) -> bool {
+    // SAFETY: catalog look-ups, which return an invalid OID for what does not exist.
+    unsafe {
+        let found = pg_sys::getExtensionOfObject(pg_sys::RelationRelationId, relation);
+        found != pg_sys::InvalidOid && found == pg_sys::get_extension_oid(extension.as_ptr(), true)
+    }
+}
+
+/// Whether a relation is an ordinary table. In a transaction.
+pub(crate) fn is_table(relation: Oid) -> bool {
+    // SAFETY: a catalog look-up, which returns zero for what does not exist.
+    unsafe { pg_sys::get_rel_relkind(relation) as u8 == pg_sys::RELKIND_RELATION }
+}
+
+/// Runs `work` with the privileges of a role, as a `SECURITY DEFINER` function of that role would. In a transaction.
+pub(crate) fn as_role<R>(role: Oid, work: impl FnOnce() -> R) -> R {
+    let (mut user, mut context) = (pg_sys::InvalidOid, 0);
+    // SAFETY: variables of this process, which the abort of the (sub)transaction restores if `work` raises.
+    unsafe {
+        pg_sys::GetUserIdAndSecContext(&mut user, &mut context);
+        pg_sys::SetUserIdAndSecContext(role, context | pg_sys::SECURITY_LOCAL_USERID_CHANGE as c_int);
+    }
+    let result = work();
+    // SAFETY: the values that were read above.
+    unsafe { pg_sys::SetUserIdAndSecContext(user, context) };
+    result
+}
