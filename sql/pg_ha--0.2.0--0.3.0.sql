@@ -179,6 +179,11 @@ COMMENT ON COLUMN ha.tables.replica_identity IS
 
 -- Joins -------------------------------------------------------------------------------------------------------
 
+COMMENT ON FUNCTION ha.schema_diff(name) IS
+    'returns the objects that differ between this database and the group of a node, or all other groups. Compares '
+    'names, types, kinds, owners, privileges, comments and options, and within one major version of PostgreSQL also '
+    'definitions';
+
 -- Groups and slots --------------------------------------------------------------------------------------------
 
 CREATE FUNCTION ha.slot_outlooks(

@@ -8,13 +8,14 @@ use crate::logical::catalog::ddl_log::{self, Action, Entry};
 use crate::logical::catalog::{repsets, schema_mode, worker_config};
 use crate::logical::ddl::protocol::{Reply, Request};
 use crate::logical::ddl::{capture, links, lock, privileged, replay, serve, sets};
+use crate::logical::schema_diff::Aspect;
 use crate::logical::sequence;
 use crate::node::catalog;
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::{bgworker, relation, server, session, spi, xact};
+use crate::pg::{bgworker, relation, server, session, xact};
 
 /// How many differences an error lists.
-const LISTED_DIFFERENCES: i32 = 5;
+const LISTED_DIFFERENCES: usize = 5;
 
 /// Makes this database the first node of a cluster in schema mode `automatic`.
 pub(crate) fn cluster_create(
@@ -107,11 +108,12 @@ fn require_mesh(own_group: String) -> SqlResult<Vec<String>> {
 }
 
 fn require_equal_schemas() -> SqlResult<()> {
-    let differences: Vec<String> = spi::read(
-        "SELECT format('Node \"%s\": %s %s.', node_name, object, difference) FROM ha.schema_diff() LIMIT $1",
-        &[LISTED_DIFFERENCES.into()],
-        |row| row.get(1),
-    )?;
+    let differences: Vec<String> = super::schema::schema_diff(None)?
+        .into_iter()
+        .filter(|(_, found)| found.aspect != Aspect::Detail)
+        .take(LISTED_DIFFERENCES)
+        .map(|(node, found)| format!("Node \"{node}\": {} {}.", found.object, found.difference))
+        .collect();
     if differences.is_empty() {
         return Ok(());
     }

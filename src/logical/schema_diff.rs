@@ -20,85 +20,150 @@ pub(crate) struct Difference {
     pub(crate) difference: String,
     /// The object that contains it: `table public.orders`.
     pub(crate) parent: Option<String>,
+    pub(crate) aspect: Aspect,
 }
 
+/// What a difference can do to replication.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Aspect {
+    /// An object is missing or has another definition, so rows or DDL may not fit.
+    Structure,
+    /// Roles have other rights, so DDL that one node allows may fail on another.
+    Access,
+    /// Nothing: comments, settings, storage options and the order of columns.
+    Detail,
+}
+
+#[derive(Default)]
 struct Object {
     parent: Option<String>,
-    summary: String,
+    /// `None` for what exists on every server.
+    summary: Option<String>,
     definition: Option<String>,
+    /// `owner`, `privileges`, `comment` and so on, each with its entries.
+    properties: BTreeMap<String, Vec<String>>,
 }
 
 type Objects = BTreeMap<String, Object>;
 
-/// Compares names, types and kinds, and within one major version definitions too.
+/// Compares everything, but the text of definitions only within one major version.
 pub(crate) fn against(peer: &mut Peer) -> SqlResult<Vec<Difference>> {
-    let same_major = "SELECT 1 WHERE current_setting('server_version_num')::int / 10000 = $1::int / 10000";
-    let definitions = !peer
-        .query(same_major, &[&pgrx::pg_sys::PG_VERSION_NUM.to_string()])?
-        .is_empty();
-    compare(peer, definitions)
+    compare(peer, true)
 }
 
 /// Leaves out `definitions` on request: to deparse them takes a lock on each table.
 pub(crate) fn compare(peer: &mut Peer, definitions: bool) -> SqlResult<Vec<Difference>> {
+    let query = "SELECT 1 WHERE current_setting('server_version_num')::int / 10000 = $1::int / 10000";
+    let same_major = !peer
+        .query(query, &[&server::version_number().to_string()])?
+        .is_empty();
+    let definitions = definitions && same_major;
     let local = server::with_canonical(|| {
         server::with_settings(&[(c"jit", c"off")], || {
-            spi::read(QUERY, &[definitions.into()], |row| {
-                (1..=4).map(|column| row.maybe(column)).collect()
+            spi::read(QUERY, &[definitions.into(), same_major.into()], |row| {
+                (1..=5).map(|column| row.maybe(column)).collect()
             })
         })
     })?;
     let (here, there) = (
         objects(local),
-        objects(peer.query(QUERY, &[&definitions.to_string()])?),
+        objects(peer.query(QUERY, &[&definitions.to_string(), &same_major.to_string()])?),
     );
     let names: BTreeSet<&String> = here.keys().chain(there.keys()).collect();
     Ok(names
         .into_iter()
-        .filter_map(|name| difference(name, &here, &there))
+        .flat_map(|name| differences(name, &here, &there))
         .collect())
 }
 
 fn objects(rows: Vec<Vec<Option<String>>>) -> Objects {
     let object = |row: Vec<Option<String>>| {
-        let [name, parent, summary, definition] = row.try_into().ok()?;
-        let summary = summary?;
+        let [name, parent, summary, definition, properties] = row.try_into().ok()?;
         Some((
             name?,
             Object {
                 parent,
                 summary,
                 definition,
+                properties: serde_json::from_str(properties.as_deref()?).ok()?,
             },
         ))
     };
     rows.into_iter().filter_map(object).collect()
 }
 
-fn difference(name: &str, here: &Objects, there: &Objects) -> Option<Difference> {
-    // The columns of a missing table are not listed as well.
+fn differences(name: &str, here: &Objects, there: &Objects) -> Vec<Difference> {
+    // The columns of a missing table are not listed as well. A server may have roles for its other databases.
     let missing = |object: &Object, has: &Objects, lacks: &Objects, place: &str| {
         let with_parent = |parent: &String| has.contains_key(parent) && !lacks.contains_key(parent);
-        let is_table = name.starts_with("table ");
-        (is_table || !object.parent.as_ref().is_some_and(with_parent)).then(|| format!("is missing {place}"))
+        let is_listed = name.starts_with("table ")
+            || !name.starts_with("role ") && !object.parent.as_ref().is_some_and(with_parent);
+        Vec::from_iter(is_listed.then(|| (Aspect::Structure, format!("is missing {place}"))))
     };
-    let (object, difference) = match (here.get(name), there.get(name)) {
-        (Some(object), None) => (object, missing(object, here, there, "there")?),
-        (None, Some(object)) => (object, missing(object, there, here, "here")?),
-        (Some(a), Some(b)) if a.summary != b.summary => {
-            (a, format!("is {} here, but {} there", a.summary, b.summary))
-        }
-        (Some(a), Some(b)) if comparable(a) != comparable(b) => (
-            a,
-            format!("is defined as {} here, but as {} there", shown(a), shown(b)),
-        ),
-        _ => return None,
+    let (ours, theirs, plain) = (here.get(name), there.get(name), Object::default());
+    let found = match (ours, theirs) {
+        (Some(object), None) if object.summary.is_some() => missing(object, here, there, "there"),
+        (None, Some(object)) if object.summary.is_some() => missing(object, there, here, "here"),
+        _ => between(ours.unwrap_or(&plain), theirs.unwrap_or(&plain)),
     };
-    Some(Difference {
+    let difference = |(aspect, difference)| Difference {
         object: name.to_owned(),
         difference,
-        parent: object.parent.clone(),
-    })
+        parent: ours.or(theirs).and_then(|object| object.parent.clone()),
+        aspect,
+    };
+    found.into_iter().map(difference).collect()
+}
+
+fn between(a: &Object, b: &Object) -> Vec<(Aspect, String)> {
+    let structure = match (&a.summary, &b.summary) {
+        (Some(a), Some(b)) if a != b => Some(format!("is {a} here, but {b} there")),
+        _ if comparable(a) != comparable(b) => {
+            let [a, b] = [a, b].map(|object| shown(object.definition.as_deref().unwrap_or("nothing")));
+            Some(format!("is defined as {a} here, but as {b} there"))
+        }
+        _ => None,
+    };
+    let names: BTreeSet<&String> = a.properties.keys().chain(b.properties.keys()).collect();
+    let properties = names.into_iter().filter_map(|name| {
+        let [a, b] = [a, b].map(|object| object.properties.get(name).map_or(&[][..], Vec::as_slice));
+        let aspect = match name.as_str() {
+            "owner" | "privileges" | "roles" | "memberships" => Aspect::Access,
+            _ => Aspect::Detail,
+        };
+        Some((aspect, property(name, a, b)?))
+    });
+    structure
+        .map(|text| (Aspect::Structure, text))
+        .into_iter()
+        .chain(properties)
+        .collect()
+}
+
+/// Names the entries that only one side has.
+fn property(name: &str, a: &[String], b: &[String]) -> Option<String> {
+    let only = |own: &[String], other: &[String]| -> Vec<String> {
+        let (own, other) = (BTreeSet::from_iter(own), BTreeSet::from_iter(other));
+        own.difference(&other).map(|entry| (*entry).clone()).collect()
+    };
+    let (only_a, only_b) = (only(a, b), only(b, a));
+    let list = |entries: &[String]| shown(&entries.join(", "));
+    match (name, only_a.is_empty(), only_b.is_empty()) {
+        ("column order", true, true) if a != b => Some(format!(
+            "has column order {} here, but {} there",
+            list(a),
+            list(b)
+        )),
+        // A missing column is a difference of its own.
+        ("column order", ..) | (_, true, true) => None,
+        (_, false, true) => Some(format!("has {name} {} only here", list(&only_a))),
+        (_, true, false) => Some(format!("has {name} {} only there", list(&only_b))),
+        (_, false, false) => Some(format!(
+            "has {name} {} here, but {} there",
+            list(&only_a),
+            list(&only_b)
+        )),
+    }
 }
 
 /// A dump and restore moves the cast of `varchar_column IN (…)` from the array to its elements.
@@ -112,13 +177,8 @@ fn comparable(object: &Object) -> Option<String> {
     Some(without_casts.replace("((ARRAY[", "(ARRAY["))
 }
 
-fn shown(object: &Object) -> String {
-    let words: Vec<&str> = object
-        .definition
-        .as_deref()
-        .unwrap_or("nothing")
-        .split_whitespace()
-        .collect();
+fn shown(text: &str) -> String {
+    let words: Vec<&str> = text.split_whitespace().collect();
     let text = words.join(" ");
     match text.char_indices().nth(SHOWN_CHARACTERS) {
         Some((end, _)) => format!("{}...", &text[..end]),

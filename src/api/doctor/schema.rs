@@ -7,7 +7,8 @@ use pg_ha_replication::interleave::CROWDED_PERCENT;
 
 use super::server::Check;
 use crate::logical::catalog::{schema_mode, subscriptions};
-use crate::logical::{schema_diff, sequence};
+use crate::logical::schema_diff::{self, Aspect};
+use crate::logical::sequence;
 use crate::node::catalog::{self, Node};
 use crate::node::peer::groups;
 use crate::pg::error::SqlResult;
@@ -130,6 +131,8 @@ fn against(node: &Node, is_automatic: bool) -> SqlResult<Vec<Check>> {
     let mut peer = groups::connect(node)?.peer;
     let name = |what: &str| format!("node {}: {what}", node.node_name);
     let mut differences = schema_diff::compare(&mut peer, false)?;
+    differences
+        .retain(|found| found.aspect == Aspect::Structure || is_automatic && found.aspect == Aspect::Access);
     if !is_automatic {
         // Only what sends changes to quarantine: everything else is each node's own business in this mode.
         let tables = texts("SELECT 'table ' || relation FROM ha.tables WHERE replicated")?;
