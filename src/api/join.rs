@@ -159,7 +159,8 @@ fn check(members: &mut [Member], nodes: &[Node]) -> SqlResult<Vec<Report>> {
         .filter(|node| node.is_origin())
         .map(|node| node.group_name.clone());
     let outside: Vec<String> = groups.filter(|group| !takes_part(group)).collect();
-    let warnings = checks::warnings(&inventory, &plan::sets_of(source, &described), &outside);
+    let mut warnings = checks::warnings(&inventory, &plan::sets_of(source, &described), &outside);
+    warnings.extend(checks::other_locale(&contents::locale()?, &inventory));
     Ok(warnings.into_iter().map(Report::from).collect())
 }
 

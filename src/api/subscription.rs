@@ -122,6 +122,10 @@ pub(crate) fn sub_create(new: NewSubscription) -> SqlResult<i32> {
         _ => sequences::fetch(&mut peer, &sets, synchronize_data && synchronize_structure)?,
     };
     let their_rules = rules::fetch(&mut peer)?;
+    let extensions = match synchronize_structure {
+        true => crate::logical::tablesync::schema_restore::extensions(&mut peer)?,
+        false => Vec::new(),
+    };
     drop(peer);
     // DDL is not replicated, so dump the schema as late as possible, but before the first local write.
     let structure = if synchronize_structure {
@@ -131,7 +135,7 @@ pub(crate) fn sub_create(new: NewSubscription) -> SqlResult<i32> {
     };
 
     if let Some(script) = structure {
-        tablesync::restore_schema(&script)?;
+        tablesync::restore_schema(&script, extensions)?;
         rules::adopt(&their_rules)?;
     }
     let theirs = format!("node \"{}\"", provider.node_name);

@@ -123,17 +123,3 @@ pub(crate) fn is_table(relation: Oid) -> bool {
     // SAFETY: a catalog look-up, which returns zero for what does not exist.
     unsafe { pg_sys::get_rel_relkind(relation) as u8 == pg_sys::RELKIND_RELATION }
 }
-
-/// Runs `work` with the privileges of a role, as a `SECURITY DEFINER` function of that role would. In a transaction.
-pub(crate) fn as_role<R>(role: Oid, work: impl FnOnce() -> R) -> R {
-    let (mut user, mut context) = (pg_sys::InvalidOid, 0);
-    // SAFETY: variables of this process, which the abort of the (sub)transaction restores if `work` raises.
-    unsafe {
-        pg_sys::GetUserIdAndSecContext(&mut user, &mut context);
-        pg_sys::SetUserIdAndSecContext(role, context | pg_sys::SECURITY_LOCAL_USERID_CHANGE as c_int);
-    }
-    let result = work();
-    // SAFETY: the values that were read above.
-    unsafe { pg_sys::SetUserIdAndSecContext(user, context) };
-    result
-}

@@ -206,6 +206,17 @@ pub fn require_copyable(
     }
 }
 
+/// Warns of a database that sorts or classifies text otherwise than the source's.
+pub fn other_locale(here: &str, contents: &Inventory) -> Option<Finding> {
+    let theirs = contents.locale.as_deref().filter(|theirs| *theirs != here)?;
+    Some(finding(
+        "01000",
+        "this database has another locale than the cluster's".to_owned(),
+        format!("It has {here}. Queries may sort and compare text differently on this node."),
+        &format!("To avoid that, cancel the join and create the database with TEMPLATE template0 {theirs}."),
+    ))
+}
+
 /// What does not come along. `sets` are those that the new node subscribes to, and `outside` the known groups that take
 /// no part.
 pub fn warnings(contents: &Inventory, sets: &[String], outside: &[String]) -> Vec<Finding> {
@@ -213,7 +224,13 @@ pub fn warnings(contents: &Inventory, sets: &[String], outside: &[String]) -> Ve
     let unsent = contents
         .tables
         .iter()
-        .filter(|table| !table.sets.iter().any(|set| sets.contains(set)));
+        .filter(|table| !table.sets.iter().any(|set| sets.contains(set)))
+        .filter(|table| {
+            !contents
+                .unreplicated
+                .iter()
+                .any(|copied| copied.name == table.name)
+        });
     let unsent: Vec<&str> = unsent.map(|table| table.name.as_str()).collect();
     if !unsent.is_empty() {
         found.push(finding(
@@ -223,7 +240,7 @@ pub fn warnings(contents: &Inventory, sets: &[String], outside: &[String]) -> Ve
                 count(unsent.len(), "table", "tables")
             ),
             format!("No replication set of the cluster sends {}.", some_of(&unsent)),
-            "Such tables are created empty. Unlogged tables are never replicated.",
+            "Such tables are created empty. In schema mode manual, that includes unlogged tables.",
         ));
     }
     if contents.large_objects > 0 {
@@ -326,6 +343,18 @@ mod tests {
                 accepted
             );
         }
+    }
+
+    #[test]
+    fn only_another_locale_is_named() {
+        let contents = Inventory {
+            locale: Some("LC_COLLATE 'C'".to_owned()),
+            ..Inventory::default()
+        };
+        assert_eq!(other_locale("LC_COLLATE 'C'", &contents), None);
+        assert_eq!(other_locale("LC_COLLATE 'C'", &Inventory::default()), None);
+        let warning = other_locale("LC_COLLATE 'de_DE'", &contents).unwrap();
+        assert!(warning.hint.ends_with("TEMPLATE template0 LC_COLLATE 'C'."));
     }
 
     #[test]

@@ -10,4 +10,5 @@ pub mod part;
 pub mod plan;
 pub mod request;
 pub mod roles;
+pub mod shared_objects;
 pub mod step;

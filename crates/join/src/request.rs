@@ -241,6 +241,39 @@ pub struct Inventory {
     pub set_sequences: Vec<SetSequence>,
     #[serde(default)]
     pub access: crate::roles::Access,
+    /// The rest is missing from the answers of 0.2.0.
+    #[serde(default)]
+    pub unreplicated: Vec<UnreplicatedTable>,
+    #[serde(default)]
+    pub user_mappings: Vec<UserMapping>,
+    /// How the database sorts and classifies text, as options of CREATE DATABASE.
+    #[serde(default)]
+    pub locale: Option<String>,
+}
+
+/// A table whose rows a join copies although no replication set sends them.
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnreplicatedTable {
+    pub name: String,
+    /// Quoted, and without generated ones.
+    pub columns: Vec<String>,
+    /// Set for an extension's configuration table: the WHERE clause for its users' rows, or nothing for all rows.
+    pub filter: Option<String>,
+}
+
+/// The options of a user mapping, which pg_dump sees only as a superuser.
+#[derive(Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UserMapping {
+    /// `FOR role SERVER server`
+    pub name: String,
+    /// As in `OPTIONS (…)`.
+    pub options: String,
+}
+
+impl std::fmt::Debug for UserMapping {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "UserMapping({})", self.name)
+    }
 }
 
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,6 +1,8 @@
-//! Roles and the database's own privileges and settings: the statements that give them to a new node, and take them back.
+//! Roles, their memberships and settings: the statements that give them to a new node, and take them back.
 
 use serde::{Deserialize, Serialize};
+
+use crate::shared_objects::{self, Privilege, SharedObject};
 
 /// Who may use a database, and how. pg_dump leaves all of this out.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,6 +15,15 @@ pub struct Access {
     /// The privileges on the database, except its owner's.
     pub grants: Vec<Grant>,
     pub settings: Vec<Setting>,
+    /// The rest is missing from the answers of 0.2.0, which reads `memberships`, `owner` and `grants` instead.
+    #[serde(default)]
+    pub memberships_by_grantor: Vec<Membership>,
+    #[serde(default)]
+    pub objects: Vec<SharedObject>,
+    #[serde(default)]
+    pub connection_limit: Option<i32>,
+    #[serde(default)]
+    pub server_version: u32,
 }
 
 #[derive(Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,6 +61,9 @@ pub struct Membership {
     /// These two exist from PostgreSQL 16 on.
     pub inherit: Option<bool>,
     pub set: Option<bool>,
+    /// `None` is the bootstrap superuser, or a role that was dropped.
+    #[serde(default)]
+    pub grantor: Option<String>,
 }
 
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,15 +71,6 @@ pub struct Grant {
     /// `None` is PUBLIC.
     pub grantee: Option<String>,
     pub privilege: Privilege,
-}
-
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "UPPERCASE")]
-pub enum Privilege {
-    #[default]
-    Connect,
-    Create,
-    Temporary,
 }
 
 /// A row's element of `pg_db_role_setting`.
@@ -83,83 +88,107 @@ pub struct Setting {
 pub struct Change {
     pub statement: String,
     pub undo: Option<String>,
+    /// The role that must run the statement, quoted, if it is not the superuser.
+    pub grantor: Option<String>,
 }
 
-fn identifier(name: &str) -> String {
+impl Change {
+    pub(crate) fn new(statement: String, undo: String) -> Change {
+        Change {
+            statement,
+            undo: Some(undo),
+            grantor: None,
+        }
+    }
+}
+
+pub(crate) fn identifier(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-fn literal(text: &str) -> String {
+pub(crate) fn literal(text: &str) -> String {
     format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
 }
 
-/// The changes that give `here` what the source has. Roles and settings that exist here stay as they are.
+/// Orders grants so that each follows those that entitle its grantor. `may_follow` says whether one can be made after the
+/// earlier ones. Each comes with that answer, which is false for those that no order allows.
+pub(crate) fn in_grant_order<T>(
+    mut waiting: Vec<&T>,
+    may_follow: impl Fn(&T, &[(&T, bool)]) -> bool,
+) -> Vec<(&T, bool)> {
+    let mut ordered = Vec::new();
+    while !waiting.is_empty() {
+        let next = waiting.iter().position(|grant| may_follow(grant, &ordered));
+        ordered.push((waiting.remove(next.unwrap_or(0)), next.is_some()));
+    }
+    ordered
+}
+
+/// The changes that give `here` what the source has. Roles, memberships and settings that exist here stay as they are.
 pub fn changes(source: &Access, here: &Access) -> Vec<Change> {
-    let mut changes = Vec::new();
-    let mut add = |statement: String, undo: Option<String>| changes.push(Change { statement, undo });
-    let database = identifier(&here.database);
-    for role in &source.roles {
-        if !here.roles.iter().any(|known| known.name == role.name) {
-            let name = identifier(&role.name);
-            let undo =
-                format!("REASSIGN OWNED BY {name} TO CURRENT_USER; DROP OWNED BY {name}; DROP ROLE {name}");
-            add(create_role(role), Some(undo));
-        }
-    }
-    for granted in &source.memberships {
-        let is_same = |known: &Membership| known.role == granted.role && known.member == granted.member;
-        if !here.memberships.iter().any(is_same) {
-            let (role, member) = (identifier(&granted.role), identifier(&granted.member));
-            let options = match (granted.inherit, granted.set) {
-                (Some(inherit), Some(set)) => {
-                    format!(" WITH ADMIN {}, INHERIT {inherit}, SET {set}", granted.admin)
-                }
-                _ if granted.admin => " WITH ADMIN OPTION".to_owned(),
-                _ => String::new(),
-            };
-            add(
-                format!("GRANT {role} TO {member}{options}"),
-                Some(format!("REVOKE {role} FROM {member}")),
-            );
-        }
-    }
-    if source.owner != here.owner {
-        let to = |owner: &str| format!("ALTER DATABASE {database} OWNER TO {}", identifier(owner));
-        add(to(&source.owner), Some(to(&here.owner)));
-    }
-    let grant_and_revoke = |grant: &Grant| {
-        let privilege = format!("{:?}", grant.privilege).to_uppercase();
-        let grantee = grant.grantee.as_deref().map_or("PUBLIC".to_owned(), identifier);
-        (
-            format!("GRANT {privilege} ON DATABASE {database} TO {grantee}"),
-            format!("REVOKE {privilege} ON DATABASE {database} FROM {grantee}"),
+    let is_new = |role: &&Role| !here.roles.iter().any(|known| known.name == role.name);
+    let create = |role: &Role| {
+        let name = identifier(&role.name);
+        let undo =
+            format!("REASSIGN OWNED BY {name} TO CURRENT_USER; DROP OWNED BY {name}; DROP ROLE {name}");
+        Change::new(create_role(role), undo)
+    };
+    let mut changes: Vec<Change> = source.roles.iter().filter(is_new).map(create).collect();
+    changes.extend(memberships(source, here));
+    changes.extend(shared_objects::changes(source, here));
+    changes.extend(settings(source, here));
+    changes
+}
+
+fn memberships(source: &Access, here: &Access) -> Vec<Change> {
+    let listed = match source.memberships_by_grantor.is_empty() {
+        true => &source.memberships,
+        false => &source.memberships_by_grantor,
+    };
+    let existing = || here.memberships.iter().chain(&here.memberships_by_grantor);
+    let is_new = |granted: &&Membership| {
+        !existing().any(|known| known.role == granted.role && known.member == granted.member)
+    };
+    // From PostgreSQL 16 on, a grantor must have the admin option itself.
+    let may_follow = |granted: &Membership, earlier: &[(&Membership, bool)]| {
+        let entitles = |known: &Membership| {
+            known.admin && known.role == granted.role && Some(&known.member) == granted.grantor.as_ref()
+        };
+        here.server_version < 160_000
+            || granted.grantor.is_none()
+            || existing()
+                .chain(earlier.iter().map(|(known, _)| *known))
+                .any(entitles)
+    };
+    let grant = |(granted, keeps_grantor): (&Membership, bool)| {
+        let (role, member) = (identifier(&granted.role), identifier(&granted.member));
+        let options = match (granted.inherit, granted.set) {
+            (Some(inherit), Some(set)) => {
+                format!(" WITH ADMIN {}, INHERIT {inherit}, SET {set}", granted.admin)
+            }
+            _ if granted.admin => " WITH ADMIN OPTION".to_owned(),
+            _ => String::new(),
+        };
+        let grantor = granted.grantor.as_deref().filter(|_| keeps_grantor);
+        let by = grantor.map_or(String::new(), |grantor| {
+            format!(" GRANTED BY {}", identifier(grantor))
+        });
+        Change::new(
+            format!("GRANT {role} TO {member}{options}{by}"),
+            format!("REVOKE {role} FROM {member}{by}"),
         )
     };
-    let revoked: Vec<&Grant> = here
-        .grants
-        .iter()
-        .filter(|grant| grant.grantee.is_none() && !source.grants.contains(grant))
-        .collect();
-    // The role in this node's connection string need not be one that the source knows.
-    let link = Grant {
-        grantee: Some("ha_replication".to_owned()),
-        privilege: Privilege::Connect,
-    };
-    let link = revoked
-        .iter()
-        .any(|grant| grant.privilege == Privilege::Connect)
-        .then_some(&link);
-    for grant in source
-        .grants
-        .iter()
-        .chain(link)
-        .filter(|grant| !here.grants.contains(grant))
+    let ordered = in_grant_order(listed.iter().filter(is_new).collect(), may_follow);
+    ordered.into_iter().map(grant).collect()
+}
+
+fn settings(source: &Access, here: &Access) -> Vec<Change> {
+    let (mut changes, database) = (Vec::new(), identifier(&here.database));
+    if let (Some(wanted), Some(present)) = (source.connection_limit, here.connection_limit)
+        && wanted != present
     {
-        let (grant, revoke) = grant_and_revoke(grant);
-        add(grant, Some(revoke));
-    }
-    for (grant, revoke) in revoked.into_iter().map(grant_and_revoke) {
-        add(revoke, Some(grant));
+        let limit = |limit: i32| format!("ALTER DATABASE {database} CONNECTION LIMIT {limit}");
+        changes.push(Change::new(limit(wanted), limit(present)));
     }
     for setting in &source.settings {
         let is_same = |known: &Setting| {
@@ -175,13 +204,13 @@ pub fn changes(source: &Access, here: &Access) -> Vec<Change> {
                 String::new()
             };
             let name = identifier(&setting.name);
-            add(
+            changes.push(Change::new(
                 format!(
                     "ALTER ROLE {role}{scope} SET {name} TO {}",
                     setting_value(setting)
                 ),
-                Some(format!("ALTER ROLE {role}{scope} RESET {name}")),
-            );
+                format!("ALTER ROLE {role}{scope} RESET {name}"),
+            ));
         }
     }
     changes
@@ -274,17 +303,37 @@ mod tests {
     }
 
     #[test]
-    fn other_nodes_can_connect_when_public_cannot() {
-        let here = Access {
-            database: "d".to_owned(),
-            grants: vec![Grant::default()],
+    fn a_grantor_gets_its_admin_option_first() {
+        let granted = |member: &str, grantor: Option<&str>, admin| Membership {
+            role: "r".to_owned(),
+            member: member.to_owned(),
+            grantor: grantor.map(str::to_owned),
+            admin,
+            ..Membership::default()
+        };
+        let source = Access {
+            memberships_by_grantor: vec![
+                granted("a", Some("former"), false),
+                granted("b", Some("c"), false),
+                granted("c", None, true),
+            ],
             ..Access::default()
         };
-        let expected = [
-            "GRANT CONNECT ON DATABASE \"d\" TO \"ha_replication\"",
-            "REVOKE CONNECT ON DATABASE \"d\" FROM PUBLIC",
-        ];
-        assert_eq!(statements(&Access::default(), &here), expected);
+        let on = |server_version| {
+            let here = Access {
+                server_version,
+                ..Access::default()
+            };
+            statements(&source, &here).join("; ").replace('"', "")
+        };
+        assert_eq!(
+            on(150_000),
+            "GRANT r TO a GRANTED BY former; GRANT r TO b GRANTED BY c; GRANT r TO c WITH ADMIN OPTION"
+        );
+        assert_eq!(
+            on(160_000),
+            "GRANT r TO c WITH ADMIN OPTION; GRANT r TO b GRANTED BY c; GRANT r TO a"
+        );
     }
 
     #[test]

@@ -15,7 +15,7 @@ pub enum Step {
     Copy,
     /// Enables the other subscriptions, and applies what they have retained.
     CatchUp,
-    /// Statistics and materialized views.
+    /// Unlogged tables, materialized views and statistics.
     Analyze,
     /// Compares the tables with the source's. What it finds does not hold up the join.
     Compare,

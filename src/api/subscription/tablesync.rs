@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::Acquire;
 use std::time::{Duration, Instant};
 
 use pg_ha_model::Lsn;
+use pg_ha_replication::dump_script::Extension;
 use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::json;
@@ -13,7 +14,7 @@ use super::alter;
 use crate::api::{arguments, quoted_list, reject_in_recovery};
 use crate::logical::catalog::subscription_tables::{self as tables, ExistingRows, NewTable};
 use crate::logical::catalog::subscriptions::{self, Subscription};
-use crate::logical::tablesync::schema_dump;
+use crate::logical::tablesync::{schema_dump, schema_restore};
 use crate::node::events::{self, Severity};
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::pg::error::{Report, SqlResult, catch_as_report};
@@ -73,8 +74,7 @@ pub(super) fn request_copies(subscription_id: i32, found: &[NewTable]) -> SqlRes
 
 /// Dumps the schema of the provider's database.
 pub(super) fn dump_schema(dsn: &str) -> SqlResult<String> {
-    let roles = crate::pg::spi::roles()?;
-    schema_dump::dump(dsn, &roles).map_err(|error| {
+    schema_dump::dump(dsn).map_err(|error| {
         Report::new(
             Code::ERRCODE_EXTERNAL_ROUTINE_EXCEPTION,
             "could not dump the schema of the provider's database",
@@ -88,7 +88,7 @@ pub(super) fn dump_schema(dsn: &str) -> SqlResult<String> {
 }
 
 /// Restores the provider's schema. This is atomic, because it runs in the caller's transaction.
-pub(super) fn restore_schema(script: &str) -> SqlResult<()> {
+pub(super) fn restore_schema(script: &str, extensions: Vec<Extension>) -> SqlResult<()> {
     catch_as_report(
         |code, words| {
             Report::new(code, "could not restore the schema of the provider's database")
@@ -98,9 +98,8 @@ pub(super) fn restore_schema(script: &str) -> SqlResult<()> {
                  extensions, or create the schema manually.",
                 )
         },
-        || crate::pg::run_as::search_path::enabled_for(|| crate::pg::spi::run_script(script)),
-    )??;
-    Ok(())
+        || schema_restore::restore(script, extensions),
+    )?
 }
 
 /// Requests a new copy of a table.

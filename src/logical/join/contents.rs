@@ -1,17 +1,19 @@
 //! The contents of the local database, as a join describes, fills and empties it.
 
 use pg_ha_join::checks::Installation;
-use pg_ha_join::request::{Capacity, Inventory};
+use pg_ha_join::request::{Capacity, Inventory, UserMapping};
 use pg_ha_join::roles::{self, Access};
-use pgrx::JsonB;
+use pg_ha_replication::dump_script::Part;
+use pgrx::{JsonB, pg_sys};
 use serde::de::DeserializeOwned;
 
-use super::member::invalid;
+use super::member::{Member, invalid};
 use crate::logical::catalog::join_state;
 use crate::logical::catalog::sequences::{self, SequenceValue, SetError};
 use crate::logical::large_object::{chunks, storage};
+use crate::logical::tablesync::{schema_restore, unreplicated};
 use crate::pg::error::{Report, SqlResult, catch_as_report};
-use crate::pg::{run_as, server, spi, subxact};
+use crate::pg::{run_as, server, session, spi, subxact};
 
 /// Runs a query that returns one JSON value.
 pub(crate) fn query<T: DeserializeOwned>(sql: &str) -> SqlResult<T> {
@@ -27,8 +29,16 @@ pub(crate) fn inventory() -> SqlResult<Inventory> {
     Ok(Inventory {
         access: access()?,
         large_objects: storage::count_unreplicated()?.0.unsigned_abs(),
+        locale: Some(locale()?),
         ..query(include_str!("inventory.sql"))?
     })
+}
+
+/// See [`Inventory::locale`].
+pub(crate) fn locale() -> SqlResult<String> {
+    query(
+        "SELECT to_jsonb(format('LC_COLLATE %L LC_CTYPE %L', datcollate, datctype) || CASE datlocprovider                     WHEN 'i' THEN format(' LOCALE_PROVIDER icu ICU_LOCALE %L', coalesce(j ->> 'datlocale', j ->> 'daticulocale'))                     WHEN 'b' THEN format(' LOCALE_PROVIDER builtin BUILTIN_LOCALE %L', j ->> 'datlocale') ELSE '' END)            FROM pg_database d, to_jsonb(d) j WHERE datname = current_database()",
+    )
 }
 
 fn access() -> SqlResult<Access> {
@@ -48,7 +58,7 @@ fn restarted_sequences() -> SqlResult<Vec<SequenceValue>> {
     let queries: Vec<String> = query(
         "WITH own AS MATERIALIZED ( \
              SELECT n.nspname, c.relname, s.* FROM pg_sequence s \
-               JOIN pg_class c ON c.oid = s.seqrelid AND c.relpersistence = 'p' \
+               JOIN pg_class c ON c.oid = s.seqrelid AND c.relpersistence <> 't' \
                JOIN pg_namespace n ON n.oid = c.relnamespace AND n.nspname <> 'ha') \
          SELECT coalesce(jsonb_agg(format( \
                     'SELECT coalesce(jsonb_agg(used), ''[]'') FROM ( \
@@ -71,7 +81,7 @@ fn called_sequences() -> SqlResult<Vec<SequenceValue>> {
                     CASE WHEN s.seqincrement > 0 THEN greatest(pg_sequence_last_value(c.oid), t.told_value) \
                          ELSE least(pg_sequence_last_value(c.oid), t.told_value) END AS value \
                FROM pg_sequence s \
-               JOIN pg_class c ON c.oid = s.seqrelid AND c.relpersistence = 'p' \
+               JOIN pg_class c ON c.oid = s.seqrelid AND c.relpersistence <> 't' \
                JOIN pg_namespace n ON n.oid = c.relnamespace AND n.nspname <> 'ha' \
                LEFT JOIN ha.sequence_states t ON t.relation = c.oid) \
          SELECT coalesce(jsonb_agg(used), '[]') FROM used WHERE value IS NOT NULL",
@@ -120,13 +130,25 @@ pub(super) fn drop_user_objects() -> SqlResult<()> {
         "DELETE FROM ha.sequence_slots; DELETE FROM ha.sequence_kinds",
         &[],
     )?;
+    reset_privileges()
+}
+
+/// Gives the database the default privileges and the schema `public` of a new one, which a dump takes for granted.
+fn reset_privileges() -> SqlResult<()> {
+    let statements = spi::write(include_str!("new_database.sql"), &[], |row| row.get::<String>(1))?;
+    spi::execute(&statements.join("; "), &[])?;
     Ok(())
 }
 
 /// Creates the source's roles, and records how to remove them.
 pub(super) fn copy_access(source: &Access) -> SqlResult<()> {
+    reset_privileges()?;
     let changes = roles::changes(source, &access()?);
     for change in &changes {
+        let part = Part {
+            role: change.grantor.clone(),
+            text: change.statement.clone(),
+        };
         // The error's context would show the statement, and so a password's verifier.
         catch_as_report(
             |code, words| {
@@ -134,7 +156,7 @@ pub(super) fn copy_access(source: &Access) -> SqlResult<()> {
                     .detail(words)
                     .hint("Create that role or setting on this server yourself. The join leaves existing ones alone.")
             },
-            || spi::execute(&change.statement, &[]),
+            || schema_restore::run(&part),
         )??;
     }
     Ok(join_state::add_undo(
@@ -152,12 +174,47 @@ pub(super) fn undo_access(statements: &[String]) {
     }
 }
 
-/// Runs DDL for which the event triggers that came with the schema have fired on the source already.
-fn without_event_triggers(work: impl FnOnce() -> SqlResult<()>) -> SqlResult<()> {
+/// Makes changes for which the triggers and event triggers that came with the schema have fired on the source already.
+fn without_triggers(work: impl FnOnce() -> SqlResult<()>) -> SqlResult<()> {
     server::with_settings_restored(|| {
         spi::execute("SET LOCAL session_replication_role = replica", &[])?;
         work()
     })
+}
+
+/// Adds to the restored schema what a schema dump by the source's link role lacks.
+pub(super) fn complete_schema(source: &mut Member, inventory: &Inventory) -> SqlResult<()> {
+    let has_public = source.value("SELECT (to_regnamespace('public') IS NOT NULL)::text", &[])? == "true";
+    without_triggers(|| {
+        if !has_public {
+            spi::execute("DROP SCHEMA IF EXISTS public", &[])?;
+        }
+        for UserMapping { name, options } in &inventory.user_mappings {
+            let statement =
+                format!("DROP USER MAPPING IF EXISTS {name}; CREATE USER MAPPING {name} OPTIONS ({options})");
+            // The error's context would show the password.
+            catch_as_report(
+                |code, words| {
+                    Report::new(code, format!("could not create user mapping {name}")).detail(words)
+                },
+                || spi::execute(&statement, &[]),
+            )??;
+        }
+        unreplicated::empty_extension_tables()?;
+        let configuration = inventory
+            .unreplicated
+            .iter()
+            .filter(|table| table.filter.is_some());
+        unreplicated::copy(&source.dsn, &configuration.collect::<Vec<_>>())
+    })
+}
+
+pub(super) fn copy_unlogged_tables(source: &Member, inventory: &Inventory) -> SqlResult<()> {
+    let unlogged = inventory
+        .unreplicated
+        .iter()
+        .filter(|table| table.filter.is_none());
+    without_triggers(|| unreplicated::copy(&source.dsn, &unlogged.collect::<Vec<_>>()))
 }
 
 /// Gives this node the source's replication sets, with their tables and sequences.
@@ -176,7 +233,7 @@ pub(super) fn copy_sets(source: &Inventory) -> SqlResult<()> {
             ],
         )?;
     }
-    without_event_triggers(|| {
+    without_triggers(|| {
         for table in &source.set_tables {
             spi::execute(
                 "SELECT ha.repset_add_table($1::name, $2::regclass, false, $3, $4, $5)",
@@ -204,7 +261,7 @@ pub(super) fn copy_sets(source: &Inventory) -> SqlResult<()> {
 pub(super) fn relations_to_analyze(populated_views: &[String]) -> SqlResult<Vec<(String, bool)>> {
     Ok(spi::read(
         "SELECT c.oid::regclass::text, c.relkind = 'm' FROM pg_class c \
-          WHERE c.oid >= 16384 AND c.relnamespace <> 'ha'::regnamespace AND c.relpersistence = 'p' \
+          WHERE c.oid >= 16384 AND c.relnamespace <> 'ha'::regnamespace AND c.relpersistence <> 't' \
             AND (c.relkind IN ('r', 'p') AND NOT c.relispartition \
                  OR c.relkind = 'm' AND c.oid::regclass::text = ANY ($1)) \
           ORDER BY 2, c.oid",
@@ -215,14 +272,27 @@ pub(super) fn relations_to_analyze(populated_views: &[String]) -> SqlResult<Vec<
 
 /// Fills a materialized view, and gathers a relation's statistics.
 pub(super) fn analyze(relation: &str, is_view: bool) -> SqlResult<()> {
-    without_event_triggers(|| {
+    without_triggers(|| {
         // Functions in the view or in an index may rely on the usual search path.
         run_as::search_path::enabled_for(|| {
             if is_view {
-                spi::execute(&format!("REFRESH MATERIALIZED VIEW {relation}"), &[])?;
+                refresh(relation)?;
             }
             spi::execute(&format!("ANALYZE {relation}"), &[])?;
             Ok(())
         })
     })
+}
+
+/// The view's query runs as its owner, and must not see a superuser in `session_user` either: a policy may go by that.
+fn refresh(view: &str) -> SqlResult<()> {
+    let owner = spi::read_one(
+        "SELECT r.oid, r.rolsuper FROM pg_class c JOIN pg_roles r ON r.oid = c.relowner WHERE c.oid = $1::regclass",
+        &[view.into()],
+        |row| Ok((row.get::<pg_sys::Oid>(1)?, row.get::<bool>(2)?)),
+    )?;
+    let statement = format!("REFRESH MATERIALIZED VIEW {view}");
+    let owner = owner.ok_or(spi::Error::Null { column: 1 })?;
+    session::with_session_user(owner, || spi::execute(&statement, &[]))?;
+    Ok(())
 }

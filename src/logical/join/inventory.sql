@@ -1,7 +1,9 @@
--- pg_ha_join::request::Inventory, without its access and large objects. The reader is the role of the connection.
+-- pg_ha_join::request::Inventory, without its access, large objects and locale. The reader is the role of the connection.
 WITH relations AS (
     SELECT c.oid, c.oid::regclass::text AS name, c.relkind, c.relispopulated, c.relrowsecurity, c.relforcerowsecurity,
-           c.relowner, c.relnamespace,
+           c.relowner, c.relnamespace, config.filter,
+           c.relkind = 'r' AND c.relnamespace <> 'ha'::regnamespace
+               AND (config.filter IS NOT NULL OR c.relpersistence = 'u' AND ha.schema_mode() = 'automatic') AS is_dumped,
            EXISTS (SELECT FROM pg_depend d WHERE d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'e')
                AS of_extension,
            ARRAY(SELECT DISTINCT s.set_name
@@ -10,23 +12,38 @@ WITH relations AS (
                     AND m.relation = ANY (c.oid::regclass || ARRAY(SELECT relid FROM pg_partition_ancestors(c.oid)))
                     AND (m.include_partitions OR m.relation = c.oid)) AS sets
       FROM pg_class c
+      LEFT JOIN (SELECT relation, filter FROM pg_extension, unnest(extconfig, extcondition) x (relation, filter)) config
+             ON config.relation = c.oid
      WHERE c.oid >= 16384 AND c.relkind IN ('r', 'p', 'm') AND c.relpersistence <> 't'
-       AND c.relnamespace <> 'ha'::regnamespace OR c.oid = 'ha.large_object_chunks'::regclass)
+       AND c.relnamespace <> 'ha'::regnamespace OR c.oid = 'ha.large_object_chunks'::regclass
+), unreplicated AS (
+    SELECT * FROM relations WHERE is_dumped AND sets = '{}' AND (filter IS NOT NULL OR NOT of_extension))
 SELECT jsonb_build_object(
     'extensions', ARRAY(SELECT extname FROM pg_extension ORDER BY 1),
     'tablespaces', ARRAY(SELECT spcname FROM pg_tablespace WHERE oid IN (SELECT reltablespace FROM pg_class) ORDER BY 1),
     'reader', quote_ident(session_user),
     'unreadable', ARRAY(SELECT name FROM relations
-                         WHERE relkind <> 'm' AND (NOT of_extension OR sets <> '{}')
+                         WHERE relkind <> 'm' AND (NOT of_extension OR sets <> '{}' OR filter IS NOT NULL)
                            AND NOT (has_table_privilege(session_user, oid, 'SELECT')
                                     AND has_schema_privilege(session_user, relnamespace, 'USAGE')) ORDER BY 1),
-    'row_security', ARRAY(SELECT name FROM relations, pg_roles r
-                           WHERE r.rolname = session_user AND NOT (r.rolsuper OR r.rolbypassrls) AND sets <> '{}'
+    'row_security', ARRAY(SELECT name FROM relations t, pg_roles r
+                           WHERE r.rolname = session_user AND NOT (r.rolsuper OR r.rolbypassrls)
+                             AND (sets <> '{}' OR t.oid IN (SELECT oid FROM unreplicated))
                              AND relrowsecurity AND (relforcerowsecurity OR NOT pg_has_role(r.oid, relowner, 'USAGE'))
                            ORDER BY 1),
     'tables', ARRAY(SELECT jsonb_build_object('name', name, 'sets', sets) FROM relations
                      WHERE relkind = 'r' AND (NOT of_extension OR relnamespace = 'ha'::regnamespace AND sets <> '{}')
                      ORDER BY name),
+    'unreplicated', ARRAY(SELECT jsonb_build_object('name', name, 'filter', filter, 'columns',
+                                     ARRAY(SELECT quote_ident(attname) FROM pg_attribute
+                                            WHERE attrelid = t.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
+                                            ORDER BY attnum))
+                            FROM unreplicated t ORDER BY name),
+    'user_mappings', ARRAY(SELECT jsonb_build_object(
+                                      'name', format('FOR %s SERVER %I', coalesce(nullif(umuser, 0)::regrole::text, 'PUBLIC'), srvname),
+                                      'options', (SELECT string_agg(format('%I %L', option_name, option_value), ', ')
+                                                    FROM pg_options_to_table(umoptions)))
+                             FROM pg_user_mapping m JOIN pg_foreign_server s ON s.oid = umserver WHERE umoptions <> '{}'),
     'populated_views', ARRAY(SELECT name FROM relations WHERE relkind = 'm' AND relispopulated),
     'sets', ARRAY(SELECT jsonb_build_object('name', set_name, 'actions',
                              ARRAY[replicate_insert, replicate_update, replicate_delete, replicate_truncate])

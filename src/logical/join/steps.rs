@@ -89,7 +89,9 @@ pub(super) fn structure(attempt: &Attempt) -> SqlResult<()> {
     let source = &mut members[0];
     attempt.finish(|| {
         super::subscribe(source, &sets, true, true)?;
-        contents::copy_sets(&source.ask(&Request::Inventory)?)?;
+        let inventory: Inventory = source.ask(&Request::Inventory)?;
+        contents::complete_schema(source, &inventory)?;
+        contents::copy_sets(&inventory)?;
         let parted = serde_json::to_value(&source.about.parted).map_err(member::invalid)?;
         spi::execute(
             "INSERT INTO ha.parted_nodes (node_uid, node_id, node_name, group_name) \
@@ -164,7 +166,10 @@ pub(super) fn catch_up(attempt: &Attempt) -> SqlResult<()> {
 }
 
 pub(super) fn analyze(attempt: &Attempt) -> SqlResult<()> {
-    let inventory: Inventory = attempt.connect(attempt.source_name())?.ask(&Request::Inventory)?;
+    let mut source = attempt.connect(attempt.source_name())?;
+    let inventory: Inventory = source.ask(&Request::Inventory)?;
+    // Materialized views may read them.
+    attempt.commit(|| contents::copy_unlogged_tables(&source, &inventory))?;
     for (relation, is_view) in transaction(|| contents::relations_to_analyze(&inventory.populated_views))? {
         // A view that cannot be filled here says so when it is read, and need not hold up the join.
         if let Err(error) = transaction(|| contents::analyze(&relation, is_view)) {

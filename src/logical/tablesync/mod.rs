@@ -9,5 +9,8 @@ mod describe;
 mod provider;
 pub(crate) mod ranges;
 pub(crate) mod schema_dump;
+pub(crate) mod schema_restore;
+mod suspended_checks;
+pub(crate) mod unreplicated;
 mod wait_for_provider;
 pub(crate) mod worker;

@@ -8,7 +8,6 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use pg_ha_model::conninfo::{self, Conninfo};
-use pg_ha_replication::dump_script;
 
 use crate::node::peer::connection::{PeerError, parse_dsn};
 use crate::node::state_dir;
@@ -29,9 +28,8 @@ pub(crate) enum DumpError {
     Output(io::Error),
 }
 
-/// The statements that create the provider's schemas, tables, types, functions and so on, except this extension's.
-/// Ownership and privileges are kept only for `roles` (quoted where needed), since other roles do not exist here.
-pub(crate) fn dump(dsn: &str, roles: &[String]) -> Result<String, DumpError> {
+/// The statements that create the provider's schemas, tables, types, functions and so on.
+pub(crate) fn dump(dsn: &str) -> Result<String, DumpError> {
     let mut parameters = parse_dsn(dsn)?;
     let program = server::program("pg_dump");
     let mut command = Command::new(&program);
@@ -74,7 +72,7 @@ pub(crate) fn dump(dsn: &str, roles: &[String]) -> Result<String, DumpError> {
             stderr.trim(),
         )));
     }
-    Ok(dump_script::adapt(&read_all(&mut output)?, roles))
+    read_all(&mut output)
 }
 
 /// Opens a file and unlinks it, so that it disappears with the processes that have it open, however they exit.

@@ -23,6 +23,7 @@ use pgrx::prelude::*;
 use super::catchup::CatchUp;
 use super::copy::{self as copy_in, Format};
 use super::provider::{self, ProviderTable, SnapshotInfo};
+use super::suspended_checks::SuspendedChecks;
 use super::{conflict_metadata, deferred_indexes, describe, ranges, wait_for_provider};
 use crate::guc;
 use crate::logical::apply::conflict::row_versions;
@@ -37,7 +38,7 @@ use crate::logical::catalog::subscription_tables::{
 };
 use crate::logical::catalog::worker_config::{self, PlannedSubscription};
 use crate::logical::catalog::worker_errors::{not_a_node, origin_not_created};
-use crate::logical::catalog::{copied_progress, origins};
+use crate::logical::catalog::{copied_progress, join_state, origins};
 use crate::logical::clock;
 use crate::node::events::{self, Severity};
 use crate::pg::error::Report;
@@ -396,6 +397,11 @@ fn sync_tables(work: &SyncJob, connection: &mut Connection) -> Result<(), Failur
     let start = snapshot.start;
     let mut progress =
         wait_for_provider::of_third_nodes(work, provider::progress_at(connection, start, &before)?);
+    let checks = bgworker::with_latest_snapshot(|| {
+        let names = work.pieces.iter().map(|piece| piece.table.qualified_name());
+        let is_joining = join_state::read()?.is_some_and(|join| join.step.is_joining());
+        SuspendedChecks::of(names.collect(), is_joining)
+    })?;
     copy_tables(work, connection, &snapshot)?;
     connection.command("COMMIT").map_err(Failure::Refused)?;
 
@@ -404,6 +410,7 @@ fn sync_tables(work: &SyncJob, connection: &mut Connection) -> Result<(), Failur
     clock::raise(snapshot.now);
     // The applier is waiting now: restart rather than wait for a session that has locked the catalog row.
     bgworker::set(c"lock_timeout", c"2s");
+    bgworker::with_latest_snapshot(|| checks.resume())?;
     let copied = work.pieces.iter().map(|piece| CopiedTable {
         table_id: piece.table.table_id,
         rows: piece.copy.rows.load(Relaxed),

@@ -24,28 +24,100 @@ impl Edit {
     }
 }
 
-/// The script without psql commands and without the extension pg_ha, with settings that end with the transaction, and
-/// with the ownerships and privileges of `roles` (quoted where needed) alone: other roles do not exist here.
-#[must_use]
-pub fn adapt(script: &str, roles: &[String]) -> String {
-    let mut adapted = String::with_capacity(script.len());
-    let mut copied = 0;
-    for statement in lexer::statements(script) {
-        let replacement = match edit(script, &statement, roles) {
-            Edit::Keep => continue,
-            Edit::Drop => String::new(),
-            Edit::Replace(text) => text,
-        };
-        adapted.push_str(script.get(copied..statement.range.start).unwrap_or_default());
-        adapted.push_str(&replacement);
-        copied = statement.range.end;
-    }
-    adapted.push_str(script.get(copied..).unwrap_or_default());
-    adapted
+/// What the subscriber has. Names are quoted where needed, as pg_dump quotes them.
+#[derive(Debug, Default)]
+pub struct Subscriber {
+    pub roles: Vec<String>,
+    pub superusers: Vec<String>,
+    pub extensions: Vec<Extension>,
 }
 
-fn edit(script: &str, statement: &Statement<'_>, roles: &[String]) -> Edit {
-    let exists = |role: &str| role == "PUBLIC" || roles.iter().any(|known| known == role);
+/// What pg_dump leaves out of an extension.
+#[derive(Debug)]
+pub struct Extension {
+    pub name: String,
+    pub owner: String,
+    /// A literal, if the subscriber is to install this version rather than its default.
+    pub version: Option<String>,
+}
+
+/// Consecutive statements that run as one role.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Part {
+    /// A grantor, or the owner of an extension. `None` is the role that restores.
+    pub role: Option<String>,
+    pub text: String,
+}
+
+impl Part {
+    /// The names that qualify other names in it.
+    #[must_use]
+    pub fn schemas(&self) -> Vec<String> {
+        let tokens: Vec<&str> = lexer::statements(&self.text)
+            .flat_map(|statement| statement.tokens)
+            .collect();
+        let qualifier = |pair: &[&str]| match pair {
+            [name, "."] => Some((*name).to_owned()),
+            _ => None,
+        };
+        tokens.windows(2).filter_map(qualifier).collect()
+    }
+}
+
+/// The script without psql commands and without the extension pg_ha, with settings that end with the transaction, and
+/// with the ownerships and privileges of the subscriber's roles alone. It comes in parts, because a function that runs
+/// as its definer cannot change the session's role.
+#[must_use]
+pub fn adapt(script: &str, subscriber: &Subscriber) -> Vec<Part> {
+    let known = |role: &str| subscriber.roles.iter().find(|known| *known == role);
+    let mut parts: Vec<Part> = Vec::new();
+    let mut push = |role: Option<&String>, text: &str| match parts.last_mut() {
+        Some(last) if last.role.as_ref() == role => last.text.push_str(text),
+        _ => parts.push(Part {
+            role: role.cloned(),
+            text: text.to_owned(),
+        }),
+    };
+    let (mut copied, mut grantor) = (0, None);
+    for statement in lexer::statements(script) {
+        push(
+            grantor,
+            script.get(copied..statement.range.start).unwrap_or_default(),
+        );
+        copied = statement.range.end;
+        let text = script.get(statement.range.clone()).unwrap_or_default();
+        let created = |extension: &&Extension| {
+            let start = ["CREATE", "EXTENSION", "IF", "NOT", "EXISTS", &extension.name];
+            statement.tokens.starts_with(&start)
+        };
+        match (
+            statement.tokens.as_slice(),
+            subscriber.extensions.iter().find(created),
+        ) {
+            // The owner stands in for a grantor that does not exist here.
+            (["SET", "SESSION", "AUTHORIZATION", role, ";"], _) => grantor = known(role),
+            (["RESET", "SESSION", "AUTHORIZATION", ";"], _) => grantor = None,
+            (_, Some(extension)) => {
+                let version = extension
+                    .version
+                    .as_ref()
+                    .map(|version| format!(" VERSION {version}"));
+                let text = format!("{}{};", text.trim_end_matches(';'), version.unwrap_or_default());
+                push(known(&extension.owner), &text);
+            }
+            _ => match edit(script, &statement, subscriber) {
+                Edit::Keep => push(grantor, text),
+                Edit::Drop => {}
+                Edit::Replace(text) => push(grantor, &text),
+            },
+        }
+    }
+    push(grantor, script.get(copied..).unwrap_or_default());
+    parts
+}
+
+fn edit(script: &str, statement: &Statement<'_>, subscriber: &Subscriber) -> Edit {
+    let exists = |role: &str| role == "PUBLIC" || subscriber.roles.iter().any(|known| known == role);
     let tokens = statement.tokens.as_slice();
     let grantee_exists = || match tokens {
         [.., role, "WITH", "GRANT", "OPTION", ";"] | [.., role, ";"] => exists(role),
@@ -55,11 +127,19 @@ fn edit(script: &str, statement: &Statement<'_>, roles: &[String]) -> Edit {
     match tokens {
         [command] if command.starts_with('\\') => Edit::Drop,
         // These may belong to superusers alone, which a role of that name need not be here.
-        ["ALTER", "EVENT", "TRIGGER", .., "OWNER", "TO", _, ";"]
-        | ["ALTER", "FOREIGN", "DATA", "WRAPPER", .., "OWNER", "TO", _, ";"] => Edit::Drop,
+        ["ALTER", "EVENT", "TRIGGER", .., "OWNER", "TO", role, ";"]
+        | [
+            "ALTER",
+            "FOREIGN",
+            "DATA",
+            "WRAPPER",
+            ..,
+            "OWNER",
+            "TO",
+            role,
+            ";",
+        ] => Edit::keep_if(subscriber.superusers.iter().any(|known| known == role)),
         ["ALTER", .., "OWNER", "TO", role, ";"] => Edit::keep_if(exists(role)),
-        // Grantors are not kept: the owner grants all privileges.
-        ["SET" | "RESET", "SESSION", "AUTHORIZATION", ..] => Edit::Drop,
         ["GRANT" | "REVOKE", ..] => Edit::keep_if(grantee_exists()),
         ["ALTER", "DEFAULT", "PRIVILEGES", "FOR", "ROLE", role, ..] => {
             Edit::keep_if(exists(role) && grantee_exists())

@@ -1,6 +1,57 @@
 use proptest::prelude::*;
 
-use super::adapt;
+use super::{Extension, Subscriber};
+
+fn subscriber(roles: &[String]) -> Subscriber {
+    Subscriber {
+        roles: roles.to_vec(),
+        ..Subscriber::default()
+    }
+}
+
+/// The text of all parts.
+fn adapt(script: &str, roles: &[String]) -> String {
+    let parts = super::adapt(script, &subscriber(roles));
+    parts.into_iter().map(|part| part.text).collect()
+}
+
+#[test]
+fn grantors_and_owners_of_extensions_run_their_own_statements() {
+    let here = Subscriber {
+        superusers: vec!["root".to_owned()],
+        extensions: vec![Extension {
+            name: "\"uuid-ossp\"".to_owned(),
+            owner: "bob".to_owned(),
+            version: Some("'1.0'".to_owned()),
+        }],
+        ..subscriber(&["bob", "root"].map(str::to_owned))
+    };
+    let script = "CREATE EXTENSION IF NOT EXISTS \"uuid-ossp\" WITH SCHEMA public;\n\
+                  SET SESSION AUTHORIZATION bob;\nGRANT ALL ON FUNCTION \"S\".f(t.u) TO root;\nRESET SESSION AUTHORIZATION;\n\
+                  SET SESSION AUTHORIZATION carol;\nGRANT ALL ON s.t TO bob;\nRESET SESSION AUTHORIZATION;\
+                  ALTER EVENT TRIGGER e OWNER TO root;";
+    let mut parts = super::adapt(script, &here);
+    parts.retain(|part| !part.text.trim().is_empty());
+    let found: Vec<_> = parts
+        .iter()
+        .map(|part| (part.role.as_deref(), part.text.trim()))
+        .collect();
+    assert_eq!(
+        found,
+        [
+            (
+                Some("bob"),
+                "CREATE EXTENSION IF NOT EXISTS \"uuid-ossp\" WITH SCHEMA public VERSION '1.0';"
+            ),
+            (Some("bob"), "GRANT ALL ON FUNCTION \"S\".f(t.u) TO root;"),
+            (
+                None,
+                "GRANT ALL ON s.t TO bob;\nALTER EVENT TRIGGER e OWNER TO root;"
+            ),
+        ]
+    );
+    assert_eq!(parts[1].schemas(), ["\"S\"", "t"]);
+}
 
 /// The lines that are left, for scripts of one statement a line.
 fn left(script: &str) -> Vec<String> {

@@ -61,6 +61,7 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
             &[
                 CATALOG,
                 "logical::capture",
+                "logical::tablesync",
                 SEQUENCE,
                 LARGE_OBJECT,
                 "group::clients",

@@ -3,6 +3,7 @@
 pub(crate) mod automatic;
 pub(crate) mod compare;
 pub(crate) mod contents;
+pub(crate) mod dump;
 pub(crate) mod interrupted;
 pub(crate) mod large_objects;
 pub(crate) mod load;
@@ -20,4 +21,5 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     part::SCENARIOS,
     compare::SCENARIOS,
     contents::SCENARIOS,
+    dump::SCENARIOS,
 ];

@@ -3,6 +3,7 @@
 //!
 //! `PG_HA_SUITE_FILES="matview rules"` runs only these files, after those that they depend on.
 
+mod join;
 mod source;
 mod transcript;
 
@@ -30,6 +31,14 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "postgresql_suite",
     "a statement of PostgreSQL's regression suite stops a stream, leaves the nodes different or has another result",
     suite,
+)
+.needs(&[Need::Debian, Need::Compiler])
+.weight(2)
+.full_only(),
+Scenario::new(
+    "join_suite_database",
+    "a node that joins the database of PostgreSQL's regression suite differs from a restored dump",
+    join::join,
 )
 .needs(&[Need::Debian, Need::Compiler])
 .weight(2)
