@@ -9,6 +9,7 @@ use super::provider;
 use super::suspended_checks::SuspendedChecks;
 use super::worker::mask_secrets;
 use crate::logical::apply::exec::ApplyError;
+use crate::logical::catalog::schema_mode;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::run_as::{self, Operation};
 use crate::pg::walreceiver::{Connection, StreamError};
@@ -94,6 +95,7 @@ fn copy_command(table: &UnreplicatedTable) -> String {
 }
 
 fn as_owner<T>(oid: Oid, name: &str, operation: Operation, work: impl FnOnce() -> T) -> SqlResult<T> {
+    run_as::set_mirrored(schema_mode::covers_keyless_tables());
     run_as::search_path::enabled_for(|| run_as::as_owner_of(oid, name, operation, work))
         .map_err(|error| Report::from(&ApplyError::from(error)))
 }

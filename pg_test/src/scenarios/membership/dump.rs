@@ -8,12 +8,13 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use testkit::command::run;
 
-use super::support::wait_ready;
+use super::support::{join, wait_ready};
 use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::install::private_copy::release_files;
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::template;
-use crate::runner::scenario::{Scenario, Stage};
+use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::scenarios::quarantine::basic::expect;
 use crate::scenarios::support::{SECRET, no_secret_in_logs};
 
@@ -28,6 +29,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "the database's owner cannot dump a node, or restore the dump",
         owner_dumps,
     )
+    .full_only(),
+    Scenario::new(
+        "join_mixed_releases",
+        "a node cannot join through one of the previous release, or the other way round",
+        mixed_releases,
+    )
+    .needs(&[Need::Release("0.2.0")])
     .full_only(),
 ];
 
@@ -271,4 +279,31 @@ fn owner_dumps(stage: &Stage) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Node 2 has the current library and joins through node 1. Node 3 joins through node 2. Both of those run the release.
+fn mixed_releases(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(3).private_copies(Some(release_files("0.2.0")?)))?;
+    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
+    two.install.replace_extension(&stage.install.extension_files()?)?;
+    two.restart()?;
+    template::use_ready_database(one, database)?;
+    one.exec(
+        database,
+        "CREATE ROLE owner; CREATE ROLE app IN ROLE owner; ALTER DATABASE demo OWNER TO owner;
+         GRANT CREATE ON DATABASE demo TO app; GRANT SET ON PARAMETER log_statement TO app;
+         CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (7)",
+    )?;
+    let dsn = literal(&one.dsn(database));
+    one.exec(database, &format!("SELECT ha.cluster_create('n1', {dsn})"))?;
+    join(&cluster, 2, 1)?;
+    let differences = "SELECT object, difference FROM ha.schema_diff()";
+    let unsent = "parameter log_statement | has privileges GRANT SET TO app only there";
+    expect(two, &cluster, differences, unsent)?;
+    two.session(database)?
+        .exec("SET ha.replicate_ddl = off; GRANT SET ON PARAMETER log_statement TO app")?;
+    join(&cluster, 3, 2)?;
+    let facts = "SELECT datdba::regrole, has_database_privilege('app', oid, 'CREATE'), pg_has_role('app', 'owner', 'MEMBER'),
+                        (TABLE t) FROM pg_database WHERE datname = 'demo'";
+    cluster.on_all(|node| expect(node, &cluster, facts, "owner | t | t | 7"))
 }

@@ -69,8 +69,10 @@ ALTER TABLE vault.pay ENABLE ROW LEVEL SECURITY;
 CREATE POLICY own ON vault.pay USING (who = session_user);
 CREATE TABLE forced (id int PRIMARY KEY);
 INSERT INTO forced VALUES (1), (2);
-ALTER TABLE forced ENABLE ROW LEVEL SECURITY;
+ALTER TABLE forced ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
 CREATE POLICY nobody ON forced USING (false);
+CREATE UNLOGGED TABLE forced_unlogged AS SELECT 1 AS n;
+ALTER TABLE forced_unlogged ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
 
 -- A restore loads rows before it creates triggers.
 CREATE TABLE counted (id int PRIMARY KEY, writes int);

@@ -18,7 +18,10 @@ use crate::scenarios::quarantine::basic::expect;
 const LINK: &str = "CREATE ROLE ha_link LOGIN REPLICATION BYPASSRLS IN ROLE ha_replication, pg_read_all_data";
 
 pub(super) fn join(stage: &Stage) -> Result<()> {
-    let plan = Plan::nodes(3).database(DATABASE).with("fsync", "off").with("ha.sequence_stride", "1");
+    let plan = Plan::nodes(3)
+        .database(DATABASE)
+        .with("fsync", "off")
+        .with("ha.sequence_stride", "1");
     let cluster = stage.cluster(
         plan.with("max_prepared_transactions", "10")
             .with("max_locks_per_transaction", "256"),
