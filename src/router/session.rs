@@ -50,7 +50,8 @@ static DROPPED_STATEMENTS: AtomicBool = AtomicBool::new(false);
 static IS_ALTERED: AtomicBool = AtomicBool::new(false);
 /// A position to report, other than that of a plain commit.
 static POSITION: AtomicU64 = AtomicU64::new(0);
-/// A digest of a login to report.
+/// The digest of this backend's own login, and one to report.
+static OWN_LOGIN: AtomicU64 = AtomicU64::new(0);
 static LOGIN: AtomicU64 = AtomicU64::new(0);
 /// The plan that the executor has started last is compiled.
 static IS_COMPILED: AtomicBool = AtomicBool::new(false);
@@ -349,7 +350,8 @@ fn examine(pins: &mut Pins) -> Option<String> {
         sequences::read_remaining();
         pg_sys::InterruptHoldoffCount = held + 1;
         if changed & START != 0 {
-            LOGIN.store(login::digest(), Relaxed);
+            OWN_LOGIN.store(login::digest(), Relaxed);
+            LOGIN.store(OWN_LOGIN.load(Relaxed), Relaxed);
         }
         if changed & LISTENS != 0 {
             pins.set(Pin::Listen, pins::listens());

@@ -16,7 +16,9 @@ use pg_ha_router_api::directive::{CARRIER, Directive, TEXT_BETWEEN, TEXT_WITHIN}
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::{pg_guard, pg_sys};
 
-use super::{LOGIN, POSITION, SETTINGS, client_statement, login, note, sequences, settings, statements};
+use super::{
+    LOGIN, OWN_LOGIN, POSITION, SETTINGS, client_statement, login, note, sequences, settings, statements,
+};
 use crate::pg::error::Report;
 use crate::pg::{self, compat, server};
 
@@ -110,6 +112,10 @@ fn run(directive: Directive<'_>) {
                 if is_login {
                     login::check_connect();
                     LOGIN.store(login::digest(), Relaxed);
+                    // The router closes an outdated backend, whose rights must not refuse the client's settings.
+                    if LOGIN.load(Relaxed) != OWN_LOGIN.load(Relaxed) {
+                        return;
+                    }
                 }
                 settings::adopt(state, is_login);
             }

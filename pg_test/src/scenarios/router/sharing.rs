@@ -169,6 +169,7 @@ fn rights(pool: &Pool<'_>) -> Result<()> {
     pool.connect("x", &[])?.check(ESCALATE, "ERROR 42501")?;
     // With no backend free, the login is checked before the first query.
     administer("ALTER ROLE x SUPERUSER")?;
+    pool.connect("x", &[("session_authorization", "app")])?;
     pool.connect("x", &[])?.run(ESCALATE)?;
     warm.run("BEGIN")?;
     administer("ALTER ROLE x NOSUPERUSER")?;
