@@ -238,6 +238,11 @@ COMMENT ON COLUMN ha.backups.error IS 'why the backup or its last verification f
 COMMENT ON COLUMN ha.status_archive.recoverable_from IS
     'the end of the oldest good backup from which the repository has all WAL';
 
+-- pg_ha's own triggers ----------------------------------------------------------------------------------------
+
+-- Users' event triggers must not see the CREATE TRIGGER by which it clones a trigger to a new partition.
+ALTER FUNCTION ha.maintain_triggers() SET session_replication_role = replica;
+
 -- Router ------------------------------------------------------------------------------------------------------
 
 -- Privileges --------------------------------------------------------------------------------------------------

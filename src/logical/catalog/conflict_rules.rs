@@ -7,6 +7,7 @@ use pg_ha_replication::conflict::MergeRule;
 use pg_ha_replication::conflict::types::{ConflictType, Version};
 use pgrx::pg_sys::Oid;
 
+use super::repset_tables::own_trigger_ddl;
 use crate::pg::server;
 use crate::pg::spi::{Error, execute, read, read_one};
 use crate::shmem;
@@ -170,26 +171,21 @@ pub(crate) fn set_trigger(table: &str, delta_columns: Option<&[i16]>) -> Result<
         |row| row.get::<bool>(1),
     )?;
     if there == Some(true) {
-        execute(&format!("DROP TRIGGER {name} ON {table}"), &[])?;
+        own_trigger_ddl(&format!("DROP TRIGGER {name} ON {table}"))?;
     }
     let Some(delta_columns) = delta_columns else {
         return Ok(());
     };
     let numbers: Vec<String> = delta_columns.iter().map(i16::to_string).collect();
-    execute(
-        &format!(
-            "CREATE TRIGGER {name} BEFORE INSERT OR UPDATE ON {table} \
-             FOR EACH ROW EXECUTE FUNCTION ha.merge_columns({})",
-            numbers.join(", ")
-        ),
-        &[],
-    )?;
+    own_trigger_ddl(&format!(
+        "CREATE TRIGGER {name} BEFORE INSERT OR UPDATE ON {table} \
+         FOR EACH ROW EXECUTE FUNCTION ha.merge_columns({})",
+        numbers.join(", ")
+    ))?;
     // Otherwise it would block DROP EXTENSION.
-    execute(
-        &format!("ALTER TRIGGER {name} ON {table} DEPENDS ON EXTENSION pg_ha"),
-        &[],
-    )?;
-    Ok(())
+    own_trigger_ddl(&format!(
+        "ALTER TRIGGER {name} ON {table} DEPENDS ON EXTENSION pg_ha"
+    ))
 }
 
 /// Drops the table's own internal trigger that calls this function of schema `ha`, if it has one.

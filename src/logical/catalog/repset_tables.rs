@@ -5,8 +5,8 @@
 
 use pgrx::pg_sys::Oid;
 
-use crate::pg::server;
 use crate::pg::spi::{Error, Row, execute, read, read_one};
+use crate::pg::{server, session};
 
 /// Whether the table is in the set.
 pub(crate) fn contains(set_id: i32, relation: Oid) -> Result<bool, Error> {
@@ -126,18 +126,20 @@ fn create_delete_trigger(relation: Oid) -> Result<(), Error> {
     )?;
     let Some(table) = table else { return Ok(()) };
     let name = format!("ha_remember_delete_{}", relation.to_u32());
-    execute(
-        &format!(
-            "CREATE TRIGGER {name} AFTER DELETE OR UPDATE ON {table} FOR EACH ROW \
-             EXECUTE FUNCTION ha.remember_delete()"
-        ),
-        &[],
-    )?;
-    execute(
-        &format!("ALTER TRIGGER {name} ON {table} DEPENDS ON EXTENSION pg_ha"),
-        &[],
-    )?;
-    Ok(())
+    own_trigger_ddl(&format!(
+        "CREATE TRIGGER {name} AFTER DELETE OR UPDATE ON {table} FOR EACH ROW \
+         EXECUTE FUNCTION ha.remember_delete()"
+    ))?;
+    own_trigger_ddl(&format!(
+        "ALTER TRIGGER {name} ON {table} DEPENDS ON EXTENSION pg_ha"
+    ))
+}
+
+/// Runs DDL on one of pg_ha's triggers. Ordinary event triggers do not fire, since they could log or reject a statement
+/// that no user has sent. Ours are enabled always.
+pub(super) fn own_trigger_ddl(statement: &str) -> Result<(), Error> {
+    let as_replica = [("session_replication_role", "replica")];
+    session::with_any_settings(&as_replica, || execute(statement, &[]).map(drop))
 }
 
 /// Drops that trigger from tables that are no longer in any set. On a table that is in use it stays, and does no harm.
@@ -159,7 +161,7 @@ fn drop_delete_triggers(relations: &[Oid]) -> Result<(), Error> {
             |row| row.get(1),
         )?;
         if all.into_iter().all(server::try_lock_exclusively) {
-            execute(&drop_trigger, &[])?;
+            own_trigger_ddl(&drop_trigger)?;
         }
     }
     Ok(())
