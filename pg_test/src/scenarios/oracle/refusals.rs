@@ -9,15 +9,18 @@ pub(super) const PREFIX: &str = "cannot replicate ";
 const LISTED: &[(&str, &str)] = &[
     ("EXPLAIN ANALYZE", "`EXPLAIN ANALYZE`"),
     ("temporary", "temporary"),
-    ("SESSION_USER", "`SESSION_USER`"),
+    ("changes table", "function changes a replicated table"),
+    ("within the DDL that alters it", "event trigger writes to the table"),
+    ("system schema", "system schema"),
     ("SET FROM CURRENT", "FROM CURRENT`"),
     ("a user mapping with option", "user mapping"),
     ("IMPORT FOREIGN SCHEMA", "`IMPORT FOREIGN SCHEMA`"),
     ("a prepared transaction", "`PREPARE TRANSACTION`"),
 ];
 
-/// Errors of PostgreSQL that count as refusals: words of the statement, of the message and of the manual.
+/// Errors that count as refusals for some statements: words of the statement, of the message and of the manual.
 const OTHER_ERRORS: &[(&str, &str, &str)] = &[
+    ("TABLESPACE", PREFIX, "needs a tablespace"),
     (
         "CREATE RULE",
         "to a view because it has triggers",

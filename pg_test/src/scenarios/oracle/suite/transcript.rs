@@ -10,8 +10,14 @@ const POISON: &str = " \"\" /* refused */";
 /// A commit that fails has ended its transaction, unlike a syntax error.
 const POISON_AT_COMMIT: &str = " \"\" /* refused */; ROLLBACK";
 
-/// Each replicated table has a trigger whose name begins so. Queries on `pg_trigger` return it.
-const OWN_TRIGGER: &str = "ha_remember_delete";
+/// Words by which a line shows pg_ha's own objects: the trigger of each replicated table, the extension's event
+/// triggers, and the DDL for the former as an event trigger sees it that is enabled for replicas.
+const OWN_OBJECTS: &[&str] = &[
+    "ha_remember_delete",
+    "event trigger ha_",
+    "ddl_command_start CREATE TRIGGER",
+    "ddl_command_start ALTER TRIGGER",
+];
 
 /// A statement that the cluster has refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,6 +66,10 @@ pub(super) fn with_failures(script: &[u8], refusals: &[Refusal]) -> Vec<u8> {
 }
 
 fn poisoned(line: &str) -> String {
+    // In a transaction that is written on one line, the last statement before the commit counts as the refused one.
+    if let Some(statements) = line.strip_suffix(" COMMIT;\n").filter(|rest| rest.ends_with(';')) {
+        return format!("{} COMMIT;\n", poisoned(statements));
+    }
     let ends_line = |at: &usize| {
         let rest = line[at + 1..].trim();
         rest.is_empty() || rest.starts_with("--") || rest.starts_with("/*")
@@ -75,7 +85,7 @@ fn poisoned(line: &str) -> String {
     format!("{}{poison}{}", &line[..at], &line[at..])
 }
 
-/// Reduces all that the refused statements have printed to one line each, and leaves out pg_ha's own trigger.
+/// Reduces all that the refused statements have printed to one line each, and leaves out pg_ha's own triggers.
 pub(super) fn normalize(transcript: &str, script: &str, refusals: &[Refusal]) -> String {
     let transcript = transcript.replace(POISON_AT_COMMIT, "").replace(POISON, "");
     let mut normal = String::new();
@@ -88,7 +98,7 @@ pub(super) fn normalize(transcript: &str, script: &str, refusals: &[Refusal]) ->
                 let next = script.lines().skip(number).find(|line| !line.is_empty());
                 while lines.next_if(|line| Some(*line) != next).is_some() {}
             }
-            _ if line.contains(OWN_TRIGGER) => {
+            _ if OWN_OBJECTS.iter().any(|words| line.contains(words)) => {
                 lines.next_if(|next| line.contains("NOTICE") && next.starts_with("DETAIL"));
                 continue;
             }
