@@ -10,7 +10,10 @@ const LISTED: &[(&str, &str)] = &[
     ("EXPLAIN ANALYZE", "`EXPLAIN ANALYZE`"),
     ("temporary", "temporary"),
     ("changes table", "function changes a replicated table"),
-    ("within the DDL that alters it", "event trigger writes to the table"),
+    (
+        "within the DDL that alters it",
+        "event trigger writes to the table",
+    ),
     ("system schema", "system schema"),
     ("SET FROM CURRENT", "FROM CURRENT`"),
     ("a user mapping with option", "user mapping"),
@@ -20,6 +23,11 @@ const LISTED: &[(&str, &str)] = &[
 
 /// Errors that count as refusals for some statements: words of the statement, of the message and of the manual.
 const OTHER_ERRORS: &[(&str, &str, &str)] = &[
+    (
+        "UNLOGGED",
+        "could no longer replicate table",
+        "unlogged partition",
+    ),
     ("TABLESPACE", PREFIX, "needs a tablespace"),
     (
         "CREATE RULE",

@@ -56,7 +56,8 @@ const SET_UP: &[&str] = &[
 const CLEAN_UP: &[&str] = &[
     "SET client_min_messages = error; DROP SCHEMA admin CASCADE",
     "ALTER DATABASE regression OWNER TO postgres; ALTER DATABASE regression RESET ALL",
-    "DROP OWNED BY app, owner, deployer CASCADE; DROP TABLE journal",
+    "DROP OWNED BY app CASCADE; DROP OWNED BY deployer CASCADE; DROP OWNED BY owner CASCADE",
+    "DROP TABLE journal",
     "DROP ROLE app, owner, deployer",
 ];
 

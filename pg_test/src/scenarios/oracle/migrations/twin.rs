@@ -63,10 +63,11 @@ impl Twin {
     pub(super) fn run(&mut self, statement: &str) -> Result<Outcome> {
         let found = ask(&mut self.node, statement)?;
         if let Answer::Failed { sqlstate, message } = &found
-            && message.starts_with(refusals::PREFIX)
+            && refusals::is_refusal(statement, message)
         {
             ensure!(
-                sqlstate == "0A000" && refusals::is_listed(statement, message),
+                refusals::is_listed(statement, message)
+                    && (sqlstate == "0A000" || !message.starts_with(refusals::PREFIX)),
                 "[refusal not listed] {sqlstate}: {message}"
             );
             let instead = if statement == "COMMIT" {

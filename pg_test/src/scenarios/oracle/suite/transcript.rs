@@ -19,6 +19,9 @@ const OWN_OBJECTS: &[&str] = &[
     "ddl_command_start ALTER TRIGGER",
 ];
 
+/// The file `triggers` counts or lists the triggers of these tables without their names, in rows that begin so.
+const ROWS_ON_OWN_OBJECTS: &[&str] = &["trg_clone", "trgfire"];
+
 /// A statement that the cluster has refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Refusal {
@@ -102,6 +105,9 @@ pub(super) fn normalize(transcript: &str, script: &str, refusals: &[Refusal]) ->
                 lines.next_if(|next| line.contains("NOTICE") && next.starts_with("DETAIL"));
                 continue;
             }
+            _ if ROWS_ON_OWN_OBJECTS.iter().any(|start| line.starts_with(start)) => continue,
+            // During COPY, the line that psql has reached when a notice arrives is a matter of timing.
+            Some((_, text)) if text.starts_with("NOTICE") => normal.push_str(text),
             _ => normal.push_str(line),
         }
         normal.push('\n');
