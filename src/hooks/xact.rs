@@ -11,7 +11,7 @@ use crate::group::fence;
 use crate::logical::apply::conflict::{delete_buffer, parked_rows};
 use crate::logical::capture::insert_recheck;
 use crate::logical::large_object::capture as large_objects;
-use crate::logical::{clock, sequence};
+use crate::logical::{clock, ddl, sequence};
 use crate::pg::xact;
 
 /// One feature's part in the end of a transaction.
@@ -27,6 +27,10 @@ const FEATURES: &[Feature] = &[
     Feature {
         wants: |_| fence::is_active(),
         run: fence::on_transaction_event,
+    },
+    Feature {
+        wants: |event| event == XACT_EVENT_PRE_PREPARE,
+        run: |_| ddl::capture::before_prepare(),
     },
     // It writes rows, which the features below must see.
     Feature {

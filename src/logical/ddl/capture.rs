@@ -360,17 +360,18 @@ fn is_automatic_for_session() -> bool {
     guc::replicate_ddl() && schema_mode::is_automatic() && !is_repack()
 }
 
+/// Refuses to prepare a transaction that has run DDL. Called as it is being prepared, so that the error rolls it back
+/// as any failure of PREPARE TRANSACTION does.
+pub(crate) fn before_prepare() {
+    if lock::held().is_some() && is_users() {
+        let detail = "The DDL lock and the freeze end with this session.";
+        refusal("a prepared transaction that contains DDL", detail, "Use COMMIT.").raise();
+    }
+}
+
 /// The tag and the replication sets of a statement that is to be replicated.
 fn select(statement: &Statement) -> SqlResult<Option<(&'static str, Vec<String>)>> {
-    if let Some(control) = statement.node::<pg_sys::TransactionStmt>() {
-        if control.kind == pg_sys::TransactionStmtKind::TRANS_STMT_PREPARE && lock::held().is_some() {
-            let detail = "The DDL lock and the freeze end with this session.";
-            return Err(refusal(
-                "a prepared transaction that contains DDL",
-                detail,
-                "Use COMMIT.",
-            ));
-        }
+    if statement.node::<pg_sys::TransactionStmt>().is_some() {
         return Ok(None);
     }
     let tag = statement.tag();
