@@ -1,5 +1,6 @@
-//! Replicated DDL: which commands are replicated, edits of their text, and the lock that serializes them.
+//! Replicated DDL: which commands are replicated, edits of their text, the lock that serializes them, and the freeze.
 
 pub mod ballot;
+pub mod freeze;
 pub mod tags;
 pub mod text;
