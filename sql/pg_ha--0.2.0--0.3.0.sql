@@ -142,6 +142,54 @@ $suspend$;
 
 -- The freeze --------------------------------------------------------------------------------------------------
 
+CREATE TABLE ha.ddl_freeze (
+    subscription_id integer REFERENCES ha.subscription_catalog ON DELETE CASCADE,
+    relation        regclass,
+    exclusive       boolean NOT NULL,
+    ddl_position    bigint NOT NULL,
+    applied_lsn     pg_lsn NOT NULL,
+    since           timestamptz NOT NULL DEFAULT pg_catalog.statement_timestamp(),
+    PRIMARY KEY (subscription_id, relation)
+);
+COMMENT ON TABLE ha.ddl_freeze IS
+    'the tables that take no writes until a subscription has applied DDL that its provider may have committed';
+COMMENT ON COLUMN ha.ddl_freeze.ddl_position IS 'the freeze is over when ha.ddl_position() has reached it';
+COMMENT ON COLUMN ha.ddl_freeze.applied_lsn IS
+    'the provider''s LSN when the freeze was stored. It is also over when a DDL transaction ends after it';
+COMMENT ON COLUMN ha.ddl_freeze.exclusive IS 'whether readers wait too';
+GRANT SELECT ON ha.ddl_freeze TO pg_monitor;
+
+CREATE TABLE ha.ddl_skips (ddl_id bigint PRIMARY KEY);
+COMMENT ON TABLE ha.ddl_skips IS 'the statements that ha.ddl_skip() has named';
+GRANT SELECT ON ha.ddl_skips TO pg_monitor;
+
+CREATE FUNCTION ha.ddl_skip(ddl_id bigint) RETURNS void
+    LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS $$
+DECLARE
+    applied constant bigint := ha.ddl_position();
+BEGIN
+    -- A transaction can have many statements, so the one that fails need not be the next.
+    IF $1 IS NULL OR $1 <= applied THEN
+        RAISE invalid_parameter_value USING
+            MESSAGE = format('cannot skip DDL %s', coalesce($1::text, 'NULL')),
+            DETAIL = format('This node has applied DDL up to %s.', applied),
+            HINT = 'Pass the number that last_error in ha.status_subscriptions names.';
+    END IF;
+    IF NOT EXISTS (SELECT FROM ha.status_subscriptions WHERE strpos(last_error, format('ha.ddl_skip(%s)', $1)) > 0) THEN
+        RAISE object_not_in_prerequisite_state USING
+            MESSAGE = format('cannot skip DDL %s', $1),
+            DETAIL = 'No subscription of this node has stopped on it.',
+            HINT = 'Run the call on the node whose last_error in ha.status_subscriptions names it.';
+    END IF;
+    DELETE FROM ha.ddl_skips s WHERE s.ddl_id <= applied OR s.ddl_id = $1;
+    INSERT INTO ha.ddl_skips VALUES ($1);
+END
+$$;
+COMMENT ON FUNCTION ha.ddl_skip(bigint) IS
+    'lets a subscription that has stopped on this DDL go on without the statement. The rest of its transaction is applied';
+REVOKE ALL ON FUNCTION ha.ddl_skip(bigint) FROM PUBLIC;
+
 -- Tables without a key ----------------------------------------------------------------------------------------
 
 -- The schema mode decides what identifies a row, so decoding must read it as it was at each change.

@@ -3,6 +3,7 @@
 
 pub(crate) mod compare;
 pub(crate) mod fence;
+pub(crate) mod freeze;
 pub(crate) mod holdback;
 pub(crate) mod layout;
 pub(crate) mod mailbox;

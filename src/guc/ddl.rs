@@ -21,7 +21,7 @@ pub(super) fn define() {
     GucRegistry::define_int_guc(
         c"ha.ddl_lock_timeout",
         c"Sets the maximum time that DDL waits for other groups.",
-        c"It also limits how long other groups keep a table frozen for DDL that does not reach them.",
+        c"It also limits how long other groups keep a table frozen for a transaction whose server has fallen silent.",
         &DDL_LOCK_TIMEOUT,
         100,
         86_400_000,

@@ -10,6 +10,7 @@ use pgrx::{pg_guard, pg_sys};
 use crate::group::fence;
 use crate::logical::apply::conflict::{delete_buffer, parked_rows};
 use crate::logical::capture::insert_recheck;
+use crate::logical::ddl::{commit_check, freezer};
 use crate::logical::large_object::capture as large_objects;
 use crate::logical::{clock, ddl, sequence};
 use crate::pg::xact;
@@ -24,6 +25,15 @@ struct Feature {
 /// The order is behaviour: the fence refuses a commit before anything else is done for it, and the clock floor is
 /// checked last before the commit and raised before anything else can follow it.
 const FEATURES: &[Feature] = &[
+    // It may wait, and the fence must be checked after that.
+    Feature {
+        wants: commit_check::awaits,
+        run: |_| commit_check::check(),
+    },
+    Feature {
+        wants: |event| event == XACT_EVENT_ABORT && freezer::has_locks(),
+        run: |_| freezer::note_unlocked(),
+    },
     Feature {
         wants: |_| fence::is_active(),
         run: fence::on_transaction_event,

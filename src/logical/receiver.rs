@@ -327,6 +327,9 @@ fn pump(
             return Err(StreamEnd::ApplierGone);
         }
         let until = match feed.silence.liveness() {
+            Liveness::Alive if shmem::freeze::wants_ping(shared) => {
+                feed.reporter.ask(shared).map_err(lost)?
+            }
             Liveness::Alive => feed.reporter.report(shared, false).map_err(lost)?,
             Liveness::Ping => feed.reporter.ask(shared).map_err(lost)?,
             Liveness::CheckMembers if provider::has_moved(subscription) => return Err(StreamEnd::Moved),

@@ -12,6 +12,7 @@
 mod announce_members;
 pub(crate) mod cleanup_worker;
 mod compare_launcher;
+mod freeze_deadlocks;
 mod join_launcher;
 mod member_dsns;
 mod prune_history;
@@ -113,6 +114,7 @@ pub(crate) fn run() {
     let mut subscribers = announce_members::MemberAnnouncer::default();
     let mut join = join_launcher::JoinLauncher::default();
     let mut comparisons = compare_launcher::CompareLauncher::default();
+    let mut deadlocks = freeze_deadlocks::DeadlockWatch::default();
     let mut is_member = false;
     let mut dsns = member_dsns::MemberDsns::default();
     let mut flush = wal_flush::WalFlusher::new();
@@ -183,6 +185,7 @@ pub(crate) fn run() {
         let next = next.min(dsns.maintain(current).unwrap_or(POLL_INTERVAL));
         let next = next.min(join.maintain(area).unwrap_or(POLL_INTERVAL));
         let next = next.min(comparisons.maintain(is_member).unwrap_or(POLL_INTERVAL));
+        let next = next.min(deadlocks.maintain().unwrap_or(POLL_INTERVAL));
         let next = next.min(flush.maintain().unwrap_or(POLL_INTERVAL));
         let next = match NodeId::new(identity.group_id as u32) {
             Ok(here) if generation.is_some() => next.min(gc.maintain(here, &planned)),

@@ -6,6 +6,7 @@ pub(crate) mod column;
 pub(crate) mod executor;
 pub(crate) mod fast_path;
 pub(crate) mod guc;
+pub(crate) mod lock;
 pub(crate) mod partition;
 pub(crate) mod permissions;
 pub(crate) mod session;

@@ -1,12 +1,12 @@
-//! Heavyweight locks: named locks of pg_ha, and table locks that one process shares with another.
+//! Heavyweight locks: named locks of pg_ha, and table locks that wait for a limited time.
 
-use std::cell::Cell;
 use std::ffi::CString;
 use std::time::Duration;
 
+use pg_ha_replication::ddl::freeze::Table;
 use pgrx::pg_sys::{self, LOCKMODE, LockAcquireResult, Oid};
 
-use super::{bgworker, server, spi};
+use super::{bgworker, compat, server, spi};
 
 /// A lock of this database. `pg_locks` shows it as an object of class `pg_extension`, with `key` as `objid` and `kind`
 /// as `objsubid`. Users cannot take it, and an abort releases it even if it belongs to the session.
@@ -57,6 +57,51 @@ pub(crate) struct TableLock {
     pub(crate) exclusive: bool,
 }
 
+impl From<Table> for TableLock {
+    fn from(table: Table) -> TableLock {
+        TableLock {
+            table: Oid::from_u32(table.oid),
+            exclusive: table.exclusive,
+        }
+    }
+}
+
+impl From<TableLock> for Table {
+    fn from(lock: TableLock) -> Table {
+        Table {
+            oid: lock.table.to_u32(),
+            exclusive: lock.exclusive,
+        }
+    }
+}
+
+impl Ord for TableLock {
+    fn cmp(&self, other: &TableLock) -> std::cmp::Ordering {
+        Table::from(*self).cmp(&Table::from(*other))
+    }
+}
+
+impl PartialOrd for TableLock {
+    fn partial_cmp(&self, other: &TableLock) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+fn lock_within(table: Oid, mode: LOCKMODE, timeout: Duration) {
+    let timeout = CString::new(timeout.as_millis().max(1).to_string()).unwrap_or_default();
+    // SAFETY: in a transaction; locking an oid that is gone is harmless.
+    server::with_settings(&[(c"lock_timeout", &timeout)], || unsafe {
+        pg_sys::LockRelationOid(table, mode);
+    });
+}
+
+fn relation_id(table: Oid) -> pg_sys::LockRelId {
+    pg_sys::LockRelId {
+        relId: table,
+        dbId: Oid::from_u32(server::database_oid()),
+    }
+}
+
 impl TableLock {
     fn mode(self) -> LOCKMODE {
         match self.exclusive {
@@ -67,11 +112,26 @@ impl TableLock {
 
     /// Locks until the end of the transaction. Raises `lock_not_available` after `timeout`.
     pub(crate) fn lock(self, timeout: Duration) {
-        let timeout = CString::new(timeout.as_millis().max(1).to_string()).unwrap_or_default();
-        // SAFETY: in a transaction; locking an oid that is gone is harmless.
-        server::with_settings(&[(c"lock_timeout", &timeout)], || unsafe {
-            pg_sys::LockRelationOid(self.table, self.mode());
-        });
+        lock_within(self.table, self.mode(), timeout);
+    }
+
+    /// Keeps a lock of this transaction after its commit. An abort of any later transaction releases it.
+    pub(crate) fn keep_for_session(self) {
+        // SAFETY: the server copies the id. The lock is held, so this does not wait.
+        unsafe { pg_sys::LockRelationIdForSession(&mut relation_id(self.table), self.mode()) };
+    }
+
+    pub(crate) fn unlock_for_session(self) {
+        // SAFETY: the server copies the id, and warns if the lock is not held.
+        unsafe { pg_sys::UnlockRelationIdForSession(&mut relation_id(self.table), self.mode()) };
+    }
+
+    /// Has standbys take a lock that this process holds, until the current transaction ends.
+    pub(crate) fn log_for_standbys(self) {
+        if self.exclusive {
+            // SAFETY: in a transaction on a primary; it assigns the transaction id under which it logs the lock.
+            unsafe { pg_sys::LogAccessExclusiveLock(relation_id(self.table).dbId, self.table) };
+        }
     }
 
     /// Releases a lock that was taken in a subtransaction which has committed.
@@ -85,40 +145,43 @@ impl TableLock {
     }
 }
 
-/// Runs `request`, which asks for locks that `holder` must not be an obstacle to.
-///
-/// The lock manager ignores conflicts within a lock group, as for parallel workers, and lets its members overtake those
-/// who wait for the group. It records the group with each lock, so this process is in the holder's group only while it
-/// asks; its later requests for the same tables pass as well. The holder must not use those tables, and the caller must
-/// exclude others that do the same. Deadlocks are not detected meanwhile, so `request` must not wait without a timeout.
-pub(crate) fn in_group_of<R>(holder: i32, request: impl FnOnce() -> R) -> R {
-    thread_local! {
-        /// While this process is in another's group: the group that it had before.
-        static OWN_GROUP: Cell<Option<*mut pg_sys::PGPROC>> = const { Cell::new(None) };
-        static REGISTERED: Cell<bool> = const { Cell::new(false) };
-    }
-    fn leave(_: usize) {
-        if let Some(own) = OWN_GROUP.take() {
-            // SAFETY: this process's own entry.
-            unsafe { (*pg_sys::MyProc).lockGroupLeader = own };
-        }
-    }
-    struct Leave;
-    impl Drop for Leave {
-        fn drop(&mut self) {
-            leave(0);
-        }
-    }
-    // The holder does not list this process as a member, so it must not exit as one.
-    if !REGISTERED.replace(true) {
-        bgworker::at_exit(leave, 0);
-    }
-    // SAFETY: process entries are never freed, and null means no group.
-    OWN_GROUP.set(Some(unsafe {
-        (&raw mut (*pg_sys::MyProc).lockGroupLeader).replace(pg_sys::BackendPidGetProc(holder))
-    }));
-    let _leave = Leave;
-    request()
+/// Takes a table's ROW EXCLUSIVE for the session, until [`unpin`] or an abort. Raises `lock_not_available` after `timeout`.
+pub(crate) fn pin(table: Oid, timeout: Duration) {
+    let mode = pg_sys::RowExclusiveLock as LOCKMODE;
+    // For the transaction first: a session lock that is granted just before the timeout would stay unnoticed.
+    lock_within(table, mode, timeout);
+    // SAFETY: the server copies the id. The lock is held, so this does not wait.
+    unsafe { pg_sys::LockRelationIdForSession(&mut relation_id(table), mode) };
+}
+
+pub(crate) fn unpin(table: Oid) {
+    // SAFETY: the server copies the id, and warns if the lock is not held.
+    unsafe {
+        pg_sys::UnlockRelationIdForSession(&mut relation_id(table), pg_sys::RowExclusiveLock as LOCKMODE)
+    };
+}
+
+/// Call it at exit after [`pin`] or [`TableLock::keep_for_session`]. The server releases such locks only with an abort,
+/// so they would outlast a process that exits between two transactions.
+pub(crate) fn release_session_locks() {
+    // SAFETY: needs no transaction, and leaves the locks of an open one.
+    unsafe { pg_sys::LockReleaseSession(pg_sys::DEFAULT_LOCKMETHOD as pg_sys::LOCKMETHODID) };
+}
+
+/// Whether this process holds a table in the mode of row changes, or in that of TRUNCATE.
+pub(crate) fn is_held_for_writing(table: Oid) -> bool {
+    let tag = pg_sys::LOCKTAG {
+        locktag_field1: server::database_oid(),
+        locktag_field2: table.to_u32(),
+        locktag_field3: 0,
+        locktag_field4: 0,
+        locktag_type: pg_sys::LockTagType::LOCKTAG_RELATION as u8,
+        locktag_lockmethodid: pg_sys::DEFAULT_LOCKMETHOD as u8,
+    };
+    let modes = [pg_sys::RowExclusiveLock, pg_sys::AccessExclusiveLock];
+    modes
+        .iter()
+        .any(|mode| compat::lock::is_held(&tag, *mode as LOCKMODE))
 }
 
 /// Locks a table for row changes. Without `wait`, returns false if that is not possible at once.

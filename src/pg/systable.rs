@@ -156,3 +156,11 @@ pub(crate) fn contains(table: pg_sys::Oid, index: pg_sys::Oid, key: pg_sys::Oid)
     unsafe { scan(table, index, Some(key), |_| found = true) };
     found
 }
+
+/// Reads each row of a small table, whatever the transaction's snapshot shows.
+pub(crate) fn all<T>(table: pg_sys::Oid, read: impl Fn(&CatalogRow) -> T) -> Vec<T> {
+    let mut rows = Vec::new();
+    // SAFETY: in a transaction; opening a relation that does not exist raises.
+    unsafe { scan(table, pg_sys::InvalidOid, None, |row| rows.push(read(&row))) };
+    rows
+}

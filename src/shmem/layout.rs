@@ -79,6 +79,7 @@ pub(crate) struct Area {
     /// Recent version vectors of other nodes, see [`super::seen_history`].
     pub(crate) seen_histories: [SeenHistory; MAX_SEEN_HISTORIES],
     pub(crate) fence: Fence,
+    pub(crate) freeze: super::freeze::SharedFreeze,
     pub(crate) streams: super::streams::Streams,
     pub(crate) router: super::router::RouterState,
     pub(crate) comparisons: [super::compare::ComparisonProgress; super::compare::MAX_COMPARISONS],
@@ -413,7 +414,7 @@ pub(crate) struct RunningCopy {
 
 impl Area {
     /// Lightweight locks that the area needs.
-    pub(crate) const LOCKS: usize = 7;
+    pub(crate) const LOCKS: usize = 8;
 
     /// Gives every guarded value its lock: one for all subscriptions' text, since it is touched a few times a minute.
     pub(crate) fn attach_locks(&self, mut attach: impl FnMut(usize, &AtomicPtr<pgrx::pg_sys::LWLock>)) {
@@ -423,6 +424,7 @@ impl Area {
         attach(4, self.slots.lock_slot());
         attach(5, self.holds.lock_slot());
         attach(6, self.streams.rule.lock_slot());
+        attach(7, self.freeze.state.lock_slot());
         for subscription in &self.subscriptions {
             attach(2, subscription.text.lock_slot());
         }

@@ -271,7 +271,10 @@ impl Dispatcher {
                     self.row(relation, change)?;
                 }
             }
-            Message::Truncate(truncate) => self.truncate(truncate)?,
+            Message::Truncate(truncate) => {
+                self.lock_frozen_tables();
+                self.truncate(truncate)?;
+            }
             Message::Logical(logical) => {
                 if logical.transactional && ddl_log::is_message(logical.prefix) {
                     self.ddl(logical)?;

@@ -39,8 +39,6 @@ use pg_ha_replication::protocol::codec::Prior;
 use pgrx::pg_sys;
 
 use super::conflict::{json, parked_rows};
-use crate::logical::catalog::ddl_locks;
-use crate::pg::error::or_raise;
 use crate::pg::origin::Origin;
 use crate::pg::{run_as, unguarded, walwriter};
 
@@ -336,5 +334,5 @@ pub(crate) fn commit_local() {
 
 /// Locks a table for row changes until the end of the transaction, and so processes pending invalidations.
 pub(crate) fn lock_table(oid: pg_sys::Oid) {
-    or_raise(ddl_locks::lock_for_apply(oid).map_err(Into::into));
+    crate::pg::lock::lock_for_rows(oid, true);
 }

@@ -22,6 +22,7 @@ use super::spool::SpooledTransaction;
 use super::worker::OptimisticInsert;
 use crate::guc;
 use crate::logical::catalog::ddl_log::ENTRY_MESSAGE;
+use crate::logical::ddl::freezer;
 use crate::pg::error::Report;
 use crate::pg::run_as::confinement;
 use crate::pg::{bgworker, latch, xact};
@@ -103,14 +104,15 @@ pub(super) fn attempts(
     mut work: impl FnMut(&mut Dispatcher, bool, InsertMode, &mut Positions) -> Result<(), ApplierError>,
 ) -> Result<(), ClassifiedError> {
     let repeatable = !apply.in_transaction();
-    // An optimistic insert fails if the row exists, so only work that can be repeated may use it.
+    // An optimistic insert fails if the row exists, so only work that can be repeated may use it. The abort would
+    // also end a freeze.
     let mut state = Attempts::new(
         repeatable,
-        repeatable && optimistic.next() == InsertMode::Optimistic,
+        repeatable && !freezer::has_locks() && optimistic.next() == InsertMode::Optimistic,
     );
     let mut again = false;
     loop {
-        apply.set_precheck(state.precheck);
+        apply.set_precheck(state.precheck || freezer::has_locks());
         apply.set_by_rows(state.by_rows);
         let mode = if state.optimistic {
             InsertMode::Optimistic

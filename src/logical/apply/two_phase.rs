@@ -82,6 +82,9 @@ impl Spool {
             // may be queued behind a change that waits for them. The server detects no deadlocks with prepared
             // transactions.
             Some("this node has other subscriptions".to_owned())
+        } else if crate::logical::ddl::freezer::has_locks() {
+            // The server prepares no transaction that uses a table for which its process has a session lock.
+            Some("tables are frozen for DDL".to_owned())
         } else {
             try_prepare(prepare, &local_gid, &held, &aborted, apply, positions, optimistic)?
         };

@@ -4,7 +4,7 @@
 //! stores that progress atomically with the data, so after a crash the stream resumes exactly where the data ends.
 //! Commits are asynchronous, but only durable positions are reported as flushed.
 //!
-//! The applier blocks only on its latch and on locks of local transactions. After a transient error it retries a small
+//! The applier blocks on its latch, on locks of local transactions, and briefly on requests to its provider. After a transient error it retries a small
 //! transaction from its frame, and a streamed one from the spool. After a permanent error it quarantines the
 //! transaction ([`super::quarantine`]) or exits, and the supervisor restarts the stream from the last commit. An
 //! unstreamed transaction of several frames needs such a restart, and is spooled when it arrives again.
@@ -29,6 +29,7 @@ use crate::group::fence;
 use crate::guc;
 use crate::logical::catalog::worker_errors::{not_a_node, origin_not_created, subscription_dropped};
 use crate::logical::catalog::{origins, seen_origins, worker_config};
+use crate::logical::ddl::freezer::{self, Freezer};
 use crate::logical::receiver::{HEADER, KIND_DATA, KIND_REPLY_REQUESTED};
 use crate::logical::sequence;
 use crate::node::events::{self, Severity};
@@ -75,6 +76,7 @@ pub(crate) fn run(index: usize, queue: u32) {
     configure_session();
     fence::acknowledge_by_report();
     if let Err(error) = serve(shared, queue) {
+        freezer::give_up(&error);
         fail(shared, &error);
     }
     bgworker::exit(0);
@@ -174,8 +176,10 @@ fn serve(shared: &'static layout::Subscription, queue: Receiver) -> Result<(), R
     let mut published = clock.now;
     let mut statistics = bgworker::Statistics::new();
     let (mut pruned_at, mut prune_interval) = (clock.now, PRUNE_INTERVAL);
+    let (mut freezer, mut is_idle) = (Freezer::new(shared), false);
     loop {
         bgworker::handle_interrupts(0);
+        freezer.maintain(apply.in_transaction(), std::mem::take(&mut is_idle))?;
         if !apply.in_transaction() {
             sync_states.refresh(&mut positions, apply.tables())?;
             // Refresh now, so that a later lock on the catalogs does not delay the next transaction.
@@ -259,7 +263,8 @@ fn serve(shared: &'static layout::Subscription, queue: Receiver) -> Result<(), R
                 if sequence::has_deferred() {
                     next = next.min(SEQUENCE_RETRY_INTERVAL);
                 }
-                latch::wait(next);
+                latch::wait(next.min(freezer.interval()));
+                is_idle = true;
                 clock.now = pg::now();
                 published = clock.now;
             }

@@ -4,6 +4,7 @@ pub(crate) mod applied_changes;
 pub(crate) mod conflict_history;
 pub(crate) mod conflict_rules;
 pub(crate) mod copied_progress;
+pub(crate) mod ddl_freeze;
 pub(crate) mod ddl_locks;
 pub(crate) mod ddl_log;
 pub(crate) mod exceptions;

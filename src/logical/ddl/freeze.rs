@@ -5,6 +5,9 @@
 //! 3. Each other group applies up to all markers.
 //!
 //! Now every node has the same rows, and none can write more. The other groups thaw when they have applied the DDL.
+//!
+//! A group's locks stop the changes of a third group too. If that happens, the step is taken back, and the table gets a
+//! *queued* step of its own beforehand, which lets those changes through.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -12,9 +15,10 @@ use std::time::{Duration, Instant};
 
 use super::links::{self, Link, REQUEST_WAIT};
 use super::lock::{self, Held};
-use super::protocol::{FrozenTable, Reply, Request};
+use super::protocol::{FrozenTable, Reply, Request, Terms};
 use super::targets::Target;
 use super::waits::{self, BLOCKER_CHECK_INTERVAL, Deadline};
+use crate::guc;
 use crate::logical::catalog::ddl_log::TableName;
 use crate::pg::error::SqlResult;
 use crate::pg::lock::TableLock;
@@ -25,7 +29,7 @@ const OPTIONAL_WAIT: Duration = Duration::from_secs(2);
 const OPTIONAL_PAUSE: Duration = Duration::from_secs(30);
 
 /// How often the freeze is widened before sessions that are in its way are canceled.
-const MAX_WIDENINGS: usize = 3;
+const MAX_WIDENINGS: usize = 5;
 
 thread_local! {
     static OPTIONAL_FAILED_AT: Cell<Option<Instant>> = const { Cell::new(None) };
@@ -87,6 +91,45 @@ pub(super) fn misses_a_group(targets: &[Target]) -> bool {
     !targets.is_empty() && links::with(|links| links.iter().any(Link::has_failed_recently))
 }
 
+/// The tables of a freeze in the order of their steps, each with whether it has a queued one.
+struct Plan(Vec<(FrozenTable, bool)>);
+
+/// Why a step must be repeated; see [`Reply::Blocked`].
+struct Obstacle {
+    tables: Vec<TableName>,
+    busy: Vec<TableName>,
+}
+
+impl Plan {
+    fn take(&mut self, name: TableName) -> (FrozenTable, bool) {
+        match self.0.iter().position(|(table, _)| table.name == name) {
+            Some(index) => self.0.remove(index),
+            None => (
+                FrozenTable {
+                    name,
+                    exclusive: false,
+                },
+                false,
+            ),
+        }
+    }
+
+    fn avoid(&mut self, obstacle: Obstacle, has_third_group: bool) {
+        for name in obstacle.busy {
+            let (table, was_queued) = self.take(name);
+            // Appliers reach a partition through its root, which must then stay open until the partition is drained.
+            self.0.iter_mut().for_each(|(_, queued)| *queued |= was_queued);
+            self.0.push((table, true));
+        }
+        // A transaction that writes to a frozen table after others waits with their row locks, and stops the drain. It
+        // must wait at its first table instead.
+        for name in obstacle.tables {
+            let (table, _) = self.take(name);
+            self.0.insert(0, (table, has_third_group));
+        }
+    }
+}
+
 fn freeze_all(
     held: &Held,
     targets: &[&Target],
@@ -94,77 +137,153 @@ fn freeze_all(
     deadline: &mut Deadline,
 ) -> SqlResult<()> {
     // Outside a transaction, since an index build there would wait for it.
+    let request = Request::Await {
+        position: held.position,
+    };
     for link in links.iter_mut().filter(|link| !link.is_freezing()) {
-        link.ask_until(
-            &Request::Await {
-                position: held.position,
-            },
-            deadline,
-        )?;
+        if let Reply::Pending { .. } = link.ask(&request)? {
+            // This sends the position that the attempt has announced.
+            waits::write_marker();
+            link.ask_until(&request, deadline)?;
+        }
     }
     let frozen = |target: &&Target| FrozenTable {
         name: target.name.clone(),
         exclusive: target.lock.exclusive,
     };
-    let mut tables: Vec<FrozenTable> = targets.iter().map(frozen).collect();
+    let mut plan = Plan(targets.iter().map(|target| (frozen(target), false)).collect());
     let mut locks: Vec<TableLock> = targets.iter().map(|target| target.lock).collect();
-    for widenings in 0.. {
+    let mut widenings = 0;
+    loop {
+        let terms = Terms {
+            group: held.attempt.group.clone(),
+            timeout_ms: guc::ddl_lock_timeout().as_millis() as u64,
+            queued: false,
+            cancel: widenings >= MAX_WIDENINGS,
+        };
         let mut begun = 0;
         let outcome = links
             .iter_mut()
             .try_for_each(|link| link.begin_step().map(|()| begun += 1))
-            .and_then(|()| {
-                step(
-                    held,
-                    &tables,
-                    &mut locks,
-                    links,
-                    widenings >= MAX_WIDENINGS,
-                    deadline,
-                )
-            });
-        if let Ok(None) = outcome {
-            break;
+            .and_then(|()| steps(held, &plan, &terms, &mut locks, links, deadline));
+        if let Ok(Ok(())) = outcome {
+            return Ok(());
         }
         links.iter_mut().take(begun).for_each(Link::undo_step);
-        // A transaction that writes to a frozen table after others waits with their row locks, and stops the drain. It
-        // must wait at its first table instead.
-        for name in outcome?.unwrap_or_default() {
-            if !tables.iter().any(|table| table.name == name) {
-                tables.insert(
-                    0,
-                    FrozenTable {
-                        name,
-                        exclusive: false,
-                    },
-                );
-            }
+        if let Err(obstacle) = outcome? {
+            widenings += usize::from(obstacle.busy.is_empty() || !obstacle.tables.is_empty());
+            plan.avoid(obstacle, links.len() > 1);
         }
+        deadline.check(false, || {
+            "Transactions of other groups keep the tables busy.".to_owned()
+        })?;
     }
-    Ok(())
 }
 
-/// Returns None when all groups are frozen and drained, or the tables that must be frozen as well.
-fn step(
+/// Runs the queued steps, and then the one that locks and drains all tables.
+fn steps(
     held: &Held,
-    tables: &[FrozenTable],
+    plan: &Plan,
+    terms: &Terms,
     locks: &mut [TableLock],
     links: &mut [Link],
-    cancel: bool,
     deadline: &mut Deadline,
-) -> SqlResult<Option<Vec<TableName>>> {
+) -> SqlResult<Result<(), Obstacle>> {
+    let queued = Terms {
+        queued: true,
+        ..terms.clone()
+    };
+    for (table, _) in plan.0.iter().filter(|(_, queued)| *queued) {
+        let outcome = match stop_writers(held, vec![table.clone()], &queued, links, deadline)? {
+            Ok(markers) => drain(markers, &queued, links, deadline)?,
+            Err(obstacle) => Err(obstacle),
+        };
+        if outcome.is_err() {
+            return Ok(outcome);
+        }
+    }
+    let tables = plan.0.iter().map(|(table, _)| table.clone()).collect();
+    let mut markers = match stop_writers(held, tables, terms, links, deadline)? {
+        Ok(markers) => markers,
+        Err(obstacle) => return Ok(Err(obstacle)),
+    };
+    lock_here(locks, &markers, links, deadline)?;
+    markers.insert(held.attempt.group.clone(), waits::write_marker());
+    let outcome = drain(markers, terms, links, deadline);
+    if !matches!(outcome, Ok(Ok(()))) {
+        locks.iter().for_each(|lock| lock.unlock());
+    }
+    outcome
+}
+
+/// By group: the LSN in its stream that follows its changes of the frozen tables.
+type Markers = BTreeMap<String, u64>;
+
+fn stop_writers(
+    held: &Held,
+    tables: Vec<FrozenTable>,
+    terms: &Terms,
+    links: &mut [Link],
+    deadline: &mut Deadline,
+) -> SqlResult<Result<Markers, Obstacle>> {
     let request = Request::Freeze {
         attempt: held.attempt.id.clone(),
-        tables: tables.to_vec(),
+        tables,
+        terms: Some(terms.clone()),
     };
-    let mut markers = BTreeMap::new();
-    for link in links.iter_mut() {
-        let Reply::Frozen { marker } = link.ask_until(&request, deadline)? else {
-            return Err(link.unexpected());
-        };
-        markers.insert(link.group.clone(), marker);
+    ask_all(&request, links, deadline)
+}
+
+fn drain(
+    markers: Markers,
+    terms: &Terms,
+    links: &mut [Link],
+    deadline: &mut Deadline,
+) -> SqlResult<Result<(), Obstacle>> {
+    let request = Request::Drain {
+        markers,
+        cancel: terms.cancel,
+        terms: Some(terms.clone()),
+    };
+    Ok(ask_all(&request, links, deadline)?.map(drop))
+}
+
+/// Repeats a request until no group is pending. All are asked each time: one may wait for another that is blocked.
+fn ask_all(
+    request: &Request,
+    links: &mut [Link],
+    deadline: &mut Deadline,
+) -> SqlResult<Result<Markers, Obstacle>> {
+    loop {
+        let (mut markers, mut pending) = (Markers::new(), None);
+        for link in links.iter_mut() {
+            match (link.ask(request)?, request) {
+                (Reply::Blocked { tables, busy }, _) => return Ok(Err(Obstacle { tables, busy })),
+                (Reply::Pending { reason, .. }, _) => {
+                    pending.get_or_insert(format!("Group \"{}\" is waiting for {reason}.", link.group));
+                }
+                (Reply::Frozen { marker, .. }, Request::Freeze { .. }) => {
+                    markers.insert(link.group.clone(), marker);
+                }
+                (Reply::Done, Request::Drain { .. }) => {}
+                _ => return Err(link.unexpected()),
+            }
+        }
+        match pending {
+            Some(detail) => deadline.check(false, || detail)?,
+            None => return Ok(Ok(markers)),
+        }
     }
-    for link in links.iter() {
+}
+
+/// Applies the other groups' changes up to their markers, and then locks the tables.
+fn lock_here(
+    locks: &mut [TableLock],
+    markers: &Markers,
+    links: &[Link],
+    deadline: &mut Deadline,
+) -> SqlResult<()> {
+    for link in links {
         let is_applied = || waits::is_applied(link.subscription_id, markers[&link.group]);
         while !waits::poll(BLOCKER_CHECK_INTERVAL, is_applied) {
             waits::require_not_blocking(Some(link.subscription_id))?;
@@ -184,18 +303,5 @@ fn step(
             )
         })?;
     }
-    markers.insert(held.attempt.group.clone(), waits::write_marker());
-    let request = Request::Drain { markers, cancel };
-    let mut outcome = Ok(None);
-    for link in links.iter_mut() {
-        outcome = link.ask_until(&request, deadline).map(|reply| match reply {
-            Reply::Blocked { tables } => Some(tables),
-            _ => None,
-        });
-        if !matches!(outcome, Ok(None)) {
-            locks.iter().for_each(|lock| lock.unlock());
-            break;
-        }
-    }
-    outcome
+    Ok(())
 }

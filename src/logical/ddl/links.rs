@@ -38,12 +38,14 @@ pub(crate) struct Link {
     peer: Option<Peer>,
     phase: Phase,
     failed_at: Option<Instant>,
+    /// The group can store its freeze.
+    is_durable: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Idle,
-    /// The connection is in a transaction that holds table locks.
+    /// The connection is in a transaction that has frozen tables.
     Freezing,
     /// That transaction will end by itself. Its result has not been read.
     Holding,
@@ -65,8 +67,8 @@ pub(crate) fn with_current<R>(work: impl FnOnce(&mut [Link]) -> SqlResult<R>) ->
         let kept = old
             .iter_mut()
             .find(|link| link.subscription_id == subscription.id);
-        let (peer, phase, failed_at) = kept.map_or((None, Phase::Idle, None), |link| {
-            (link.peer.take(), link.phase, link.failed_at)
+        let (peer, phase, failed_at, is_durable) = kept.map_or((None, Phase::Idle, None, false), |link| {
+            (link.peer.take(), link.phase, link.failed_at, link.is_durable)
         });
         links.push(Link {
             group: provider.group_name.clone(),
@@ -77,6 +79,7 @@ pub(crate) fn with_current<R>(work: impl FnOnce(&mut [Link]) -> SqlResult<R>) ->
             peer,
             phase,
             failed_at,
+            is_durable,
         });
     }
     LINKS.set(links);
@@ -207,7 +210,11 @@ impl Link {
 
     pub(crate) fn ask(&mut self, request: &Request) -> SqlResult<Reply> {
         let reply = self.run(&call(request))?.unwrap_or_default();
-        serde_json::from_str(&reply).map_err(|_| self.unexpected())
+        let reply = serde_json::from_str(&reply).map_err(|_| self.unexpected())?;
+        if let Reply::Frozen { durable, .. } = reply {
+            self.is_durable = durable;
+        }
+        Ok(reply)
     }
 
     /// Repeats a request for as long as it is pending.
@@ -234,7 +241,7 @@ impl Link {
     pub(super) fn begin_step(&mut self) -> SqlResult<()> {
         self.run(match self.is_freezing() {
             true => "RELEASE step; SAVEPOINT step",
-            false => "BEGIN; SAVEPOINT step",
+            false => "BEGIN ISOLATION LEVEL READ COMMITTED; SAVEPOINT step",
         })?;
         self.phase = Phase::Freezing;
         Ok(())
@@ -246,8 +253,17 @@ impl Link {
         }
     }
 
-    /// Leaves it to the other node to end the freeze. Returns false if that has ended already.
-    pub(super) fn hand_over(&mut self, hold: &Request) -> bool {
+    /// Leaves it to the other group to end the freeze. Returns false if that has ended already. `keep` stores it first,
+    /// where the group can do that.
+    pub(super) fn hand_over(&mut self, hold: &Request, keep: Option<&Request>) -> bool {
+        if let Some(keep) = keep.filter(|_| self.is_freezing() && self.is_durable) {
+            let is_kept = self.run(&format!("{}; COMMIT", call(keep))).is_ok();
+            match is_kept {
+                true => self.phase = Phase::Idle,
+                false => self.close(),
+            }
+            return is_kept;
+        }
         let sent = self.is_freezing()
             && self.run("SELECT").is_ok()
             && (self.peer.as_mut())

@@ -4,15 +4,15 @@
 //! ([`Ballot`]). The message that ends the attempt gives the votes back.
 
 use std::cell::RefCell;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use pg_ha_replication::ddl::ballot::{Attempt, Ballot};
 use pgrx::PgSqlErrorCode as Code;
 
 use super::links::{self, Link};
-use super::privileged;
 use super::protocol::{Reply, Request};
 use super::waits::{self, BLOCKER_CHECK_INTERVAL, Deadline};
+use super::{lost, privileged, replay};
 use crate::guc;
 use crate::logical::catalog::ddl_locks::{self, ATTEMPT};
 use crate::logical::catalog::ddl_log::{self, END_MESSAGE};
@@ -21,6 +21,13 @@ use crate::node::identity::{self, Identity};
 use crate::pg::error::{Report, SqlResult, sentence};
 use crate::pg::lock::TableLock;
 use crate::pg::{self, latch, origin, server, session, spi, xact};
+
+/// How long a session may keep an applier waiting while it waits for another group's attempt. That attempt needs the
+/// applier to finish, or this one needs it afterwards.
+const DEADLOCK_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// When the holder first checks whether the DDL that it waits for is lost, and the time between later checks.
+const LOSS_CHECKS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(1));
 
 /// The lock that this transaction holds.
 #[derive(Clone)]
@@ -95,7 +102,7 @@ fn attach(held: Held) {
 
 fn collect(for_session: bool, joining: Option<&str>) -> SqlResult<Held> {
     let group = local_identity()?.group_name;
-    let mut deadline = None;
+    let (mut deadline, mut blocking_since) = (None, None);
     loop {
         ATTEMPT.lock(for_session);
         let deadline = deadline.get_or_insert_with(Deadline::configured);
@@ -111,6 +118,11 @@ fn collect(for_session: bool, joining: Option<&str>) -> SqlResult<Held> {
             Err(obstacle) => obstacle,
         };
         ATTEMPT.unlock(for_session);
+        match privileged(|| waits::require_not_blocking(None)) {
+            Ok(()) => blocking_since = None,
+            Err(_) if blocking_since.get_or_insert_with(Instant::now).elapsed() < DEADLOCK_TIMEOUT => {}
+            Err(deadlock) => return Err(deadlock),
+        }
         deadline.check(false, || obstacle)?;
         // Two groups that ask at the same time both fail. The clock's last digits separate their next attempts.
         let jitter = Duration::from_micros(pg::now().unsigned_abs() % 997 * 60);
@@ -136,14 +148,18 @@ fn try_once(
         return Ok(Err(obstacle));
     }
     let mut ballot = Ballot::new(attempt.clone(), links.len() + 1, ddl_log::vote());
-    let outcome = match ask_for_votes(&mut ballot, links) {
-        Ok(None) => catch_up(ballot.request().position, deadline).map(|()| suspension()),
+    let votes = ask_for_votes(&mut ballot, links);
+    let mut position = ballot.request().position;
+    let outcome = match votes {
+        Ok(None) => catch_up(&mut position, links, deadline).map(|()| suspension()),
         other => other,
     };
     if let Ok(None) = outcome {
+        // A group that has lost earlier DDL fetches it when it reads this.
+        replay::announce_position();
         return Ok(Ok(Held {
             attempt,
-            position: ballot.request().position,
+            position,
             frozen: Vec::new(),
             groups: links.len(),
             needs_freeze: false,
@@ -212,15 +228,23 @@ fn ask_for_votes(ballot: &mut Ballot, links: &mut [Link]) -> SqlResult<Option<St
     Ok(Some(obstacle))
 }
 
-/// Waits until the cluster's earlier DDL is applied here.
-fn catch_up(position: i64, deadline: &mut Deadline) -> SqlResult<()> {
+/// Waits until the cluster's earlier DDL is applied here. Lowers the position if that DDL is lost.
+fn catch_up(position: &mut i64, links: &mut [Link], deadline: &mut Deadline) -> SqlResult<()> {
+    let mut next_check = Instant::now() + LOSS_CHECKS.0;
     // In mode manual each node counts by itself.
     while schema_mode::is_automatic()
-        && !waits::poll(BLOCKER_CHECK_INTERVAL, || ddl_log::position() >= position)
+        && !waits::poll(BLOCKER_CHECK_INTERVAL, || ddl_log::position() >= *position)
     {
         waits::require_not_blocking(None)?;
-        let progress = ddl_locks::replay_is_running()? == Some(true);
-        deadline.check(progress, || {
+        let replay = ddl_locks::replay_is_running()?;
+        if replay.is_none() && Instant::now() >= next_check {
+            if let Some(real) = lost::real_position(*position, links, deadline)? {
+                *position = real;
+                break;
+            }
+            next_check = Instant::now() + LOSS_CHECKS.1;
+        }
+        deadline.check(replay == Some(true), || {
             format!("This node has not applied DDL {position} yet.")
         })?;
     }
@@ -234,15 +258,17 @@ fn before_commit() -> SqlResult<()> {
     if let Some(ended) = ddl_log::vote().holder {
         privileged(|| Ok(ddl_log::release_vote(&ended.id)?))?;
     }
+    let position = ddl_log::position();
+    let keep = held.needs_freeze.then_some(Request::Keep { position });
     let hold = Request::Hold {
         attempt: held.attempt.id.clone(),
-        position: ddl_log::position(),
+        position,
         timeout_ms: guc::ddl_lock_timeout().as_millis() as u64,
     };
     let frozen = links::with(|links| {
         links
             .iter_mut()
-            .map(|link| link.hand_over(&hold))
+            .map(|link| link.hand_over(&hold, keep.as_ref()))
             .filter(|sent| *sent)
             .count()
     });
@@ -257,7 +283,7 @@ fn before_commit() -> SqlResult<()> {
 pub(super) fn freeze_lost() -> Report {
     Report::new(
         Code::ERRCODE_T_R_SERIALIZATION_FAILURE,
-        "lost the connection to a group during DDL",
+        "lost the freeze of another group during DDL",
     )
     .detail("That group may have changed the tables that this transaction alters.")
     .hint("Retry the transaction.")

@@ -2,15 +2,19 @@
 //!
 //! On the node that runs a statement, [`capture`] takes the DDL [`lock`], has the other groups [`freeze`] the tables
 //! that [`statement`] names, and logs the statement with its [`effects`]. On the other nodes a backend [`serve`]s those
-//! requests, and the applier [`replay`]s the log.
+//! requests, and the applier locks the tables as the [`freezer`] and [`replay`]s the log.
 
 mod address;
 pub(crate) mod capture;
+pub(crate) mod commit_check;
 mod effects;
 pub(crate) mod expressions;
 mod freeze;
+pub(crate) mod freezer;
 pub(crate) mod links;
 pub(crate) mod lock;
+pub(crate) mod lost;
+pub(crate) mod mend;
 pub(crate) mod observed;
 mod obstacles;
 mod privileges;

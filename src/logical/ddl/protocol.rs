@@ -21,18 +21,24 @@ pub(crate) enum Request {
     Release { attempt: String },
     /// Waits until DDL is applied up to a position.
     Await { position: i64 },
-    /// Locks tables until the connection's transaction ends. Answered by [`Reply::Frozen`].
+    /// Locks tables until the connection's transaction ends. Answered by [`Reply::Frozen`] or [`Reply::Blocked`].
     Freeze {
         attempt: String,
         tables: Vec<FrozenTable>,
+        terms: Option<Terms>,
     },
     /// Waits until each group's changes are applied up to its marker. Answered by [`Reply::Blocked`] if a session that
     /// waits for the freeze is in the way, unless it may be canceled.
     Drain {
         markers: BTreeMap<String, u64>,
         cancel: bool,
+        terms: Option<Terms>,
     },
-    /// Keeps the freeze until the attempt's DDL is applied or the attempt has failed.
+    /// Stores the freeze. From the commit of the connection's transaction it stands until the attempt has ended.
+    Keep { position: i64 },
+    /// Writes the end of the group's last attempt into its stream again. Answered by [`Reply::Busy`] while it runs one.
+    End,
+    /// Keeps a freeze that is not stored, until the attempt's DDL is applied or the time is over.
     Hold {
         attempt: String,
         position: i64,
@@ -42,6 +48,19 @@ pub(crate) enum Request {
     Entries { after: i64 },
     /// Answered by [`Reply::Unmet`] with the first that does not hold. Release 0.2.0 does not know it.
     Check(Vec<Requirement>),
+}
+
+/// How a step of a freeze is done. Release 0.2.0 neither sends nor reads it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Terms {
+    /// The origin's group.
+    pub(crate) group: String,
+    /// How long the origin may be silent.
+    pub(crate) timeout_ms: u64,
+    /// The step has one table, which other groups' changes must reach while the freezer waits in its lock queue.
+    pub(crate) queued: bool,
+    /// Sessions that are in the way are canceled rather than reported.
+    pub(crate) cancel: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -70,10 +89,17 @@ pub(crate) enum Reply {
     /// The marker follows all changes of the frozen tables in the group's stream.
     Frozen {
         marker: u64,
+        /// The group can serve [`Request::Keep`].
+        #[serde(default)]
+        durable: bool,
     },
-    /// The other tables that those sessions have written to.
+    /// The step must be taken back and repeated.
     Blocked {
+        /// Tables that sessions have used before they came to wait for the freeze, and which must be frozen earlier.
         tables: Vec<TableName>,
+        /// Frozen tables for which a third group's changes wait.
+        #[serde(default)]
+        busy: Vec<TableName>,
     },
     Entries(Vec<Entry>),
     Unmet(Requirement),

@@ -9,7 +9,7 @@ use pgrx::spi::quote_qualified_identifier;
 use super::obstacles::{self, Obstacles};
 use super::rerun::Rerun;
 use super::{capture, effects, privileged, rows, sets};
-use crate::logical::catalog::ddl_locks::{self, REPLAY};
+use crate::logical::catalog::ddl_locks::REPLAY;
 use crate::logical::catalog::ddl_log::{self, Action, Entry, POSITION_MESSAGE, Run, State, TableName};
 use crate::logical::catalog::schema_mode;
 use crate::node::events::{self, Severity};
@@ -56,12 +56,7 @@ pub(crate) fn replay(entry: &Entry, subscribed: bool) -> SqlResult<Option<State>
             _ => (!automatic).then_some(position + 1),
         };
         if is_first {
-            let shared = entry
-                .attempt
-                .as_deref()
-                .map(ddl_locks::share_freeze)
-                .transpose()?;
-            HAS_FREEZE.set(shared == Some(true));
+            HAS_FREEZE.set(entry.attempt.as_deref().is_some_and(super::freezer::begin_replay));
         }
         // A build that was interrupted, or has not begun yet.
         if let Some((id, unfinished)) = ddl_log::building()? {

@@ -1,19 +1,18 @@
-//! The answers to another group's requests. The backend that holds a freeze runs here.
+//! The answers to another group's requests.
 
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+mod freeze;
+
+use std::time::Duration;
 
 use pg_ha_replication::ddl::ballot::VoteRequest;
-use pgrx::PgSqlErrorCode as Code;
 
-use super::links::{self, REQUEST_WAIT};
-use super::protocol::{FrozenTable, Reply, Request};
-use super::waits::{self, BLOCKER_CHECK_INTERVAL, Deadline};
+use super::protocol::{Reply, Request};
+use super::waits::{self, BLOCKER_CHECK_INTERVAL};
+use super::{links, replay};
 use crate::logical::catalog::ddl_locks::{self, ATTEMPT};
-use crate::logical::catalog::ddl_log;
-use crate::pg::error::{Report, SqlResult};
-use crate::pg::lock::TableLock;
-use crate::pg::{bgworker, latch, relation, session, spi};
+use crate::logical::catalog::ddl_log::{self, END_MESSAGE};
+use crate::pg::error::SqlResult;
+use crate::pg::{bgworker, latch, origin, server, session};
 
 /// How long a request polls before the sender may give up.
 const POLL_WAIT: Duration = Duration::from_millis(500);
@@ -27,16 +26,43 @@ pub(crate) fn serve(request: Request) -> SqlResult<Reply> {
         Request::Vote(request) => vote(&request),
         Request::Release { attempt } => Ok(ddl_log::release_vote(&attempt).map(|()| Reply::Done)?),
         Request::Await { position } => await_position(position),
-        Request::Freeze { attempt, tables } => freeze(&attempt, &tables),
-        Request::Drain { markers, cancel } => drain(&markers, cancel),
-        Request::Hold {
+        Request::Freeze {
             attempt,
-            position,
-            timeout_ms,
-        } => hold(&attempt, position, Duration::from_millis(timeout_ms)),
+            tables,
+            terms,
+        } => freeze::freeze(&attempt, &tables, terms.as_ref()),
+        Request::Drain {
+            markers,
+            cancel,
+            terms,
+        } => freeze::drain(&markers, cancel, terms.as_ref()),
+        Request::Keep { position } => freeze::keep(position),
+        Request::Hold {
+            position, timeout_ms, ..
+        } => freeze::hold(position, Duration::from_millis(timeout_ms)),
         Request::Check(requirements) => super::requirements::serve(requirements),
-        Request::Entries { after } => Ok(Reply::Entries(ddl_log::after(after)?)),
+        Request::End => Ok(repeat_end()),
+        Request::Entries { after } => entries(after),
     }
+}
+
+/// The message follows the commit of every attempt so far, and so proves to a subscriber that its freeze is over.
+fn repeat_end() -> Reply {
+    if !ATTEMPT.try_lock() {
+        return Reply::Busy;
+    }
+    server::flush_wal(origin::log_message(END_MESSAGE, "", false));
+    Reply::Done
+}
+
+fn entries(after: i64) -> SqlResult<Reply> {
+    let entries = ddl_log::after(after)?;
+    if !entries.is_empty() {
+        // An applier that reads the position fetches what its stream has not brought.
+        replay::announce_position();
+        waits::write_marker();
+    }
+    Ok(Reply::Entries(entries))
 }
 
 fn vote(request: &VoteRequest) -> SqlResult<Reply> {
@@ -66,113 +92,4 @@ fn await_position(position: i64) -> SqlResult<Reply> {
         reason: format!("DDL {position} to be applied"),
         progress,
     })
-}
-
-fn freeze(attempt: &str, tables: &[FrozenTable]) -> SqlResult<Reply> {
-    // First, so that appliers do not queue behind the table locks.
-    ddl_locks::freezer(attempt).lock(false);
-    session::accept_catalog_changes();
-    let mut locks = Vec::new();
-    for FrozenTable {
-        name: (schema, name),
-        exclusive,
-    } in tables
-    {
-        let table = session::find_relation(schema, name).ok_or_else(|| {
-            Report::new(
-                Code::ERRCODE_UNDEFINED_TABLE,
-                format!("table \"{schema}.{name}\" does not exist"),
-            )
-            .hint("To change a table that only some nodes have, first run SET ha.replicate_ddl = off.")
-        })?;
-        locks.push(TableLock {
-            table,
-            exclusive: *exclusive,
-        });
-    }
-    Ok(match waits::lock_tables(&mut locks, REQUEST_WAIT)? {
-        None => Reply::Frozen {
-            marker: waits::write_marker(),
-        },
-        Some(busy) => Reply::Pending {
-            reason: format!(
-                "transactions or copies that use table \"{}\"",
-                relation::label(busy.table)
-            ),
-            progress: false,
-        },
-    })
-}
-
-fn drain(markers: &BTreeMap<String, u64>, cancel: bool) -> SqlResult<Reply> {
-    let wanted: Vec<(i32, String, u64)> = links::with_current(|links| {
-        let of = |link: &links::Link| {
-            Some((
-                link.subscription_id,
-                link.group.clone(),
-                *markers.get(&link.group)?,
-            ))
-        };
-        Ok(links.iter().filter_map(of).collect())
-    })?;
-    let start = Instant::now();
-    for (subscription, group, marker) in wanted {
-        while !waits::poll(BLOCKER_CHECK_INTERVAL, || waits::is_applied(subscription, marker)) {
-            let blocked = waits::blocked_ahead_of_appliers(None)?;
-            if cancel {
-                cancel_statements(blocked)?;
-            } else if !blocked.is_empty() {
-                return written_tables(blocked).map(|tables| Reply::Blocked { tables });
-            }
-            if start.elapsed() >= POLL_WAIT {
-                return Ok(Reply::Pending {
-                    reason: format!("the changes of group \"{group}\""),
-                    progress: false,
-                });
-            }
-        }
-    }
-    Ok(Reply::Done)
-}
-
-/// The replicated tables that these processes have locked for writing.
-fn written_tables(processes: Vec<i32>) -> SqlResult<Vec<ddl_log::TableName>> {
-    Ok(spi::read(
-        "SELECT DISTINCT n.nspname::text, c.relname::text \
-           FROM pg_locks l JOIN pg_class c ON c.oid = coalesce(pg_partition_root(l.relation)::oid, l.relation) \
-           JOIN pg_namespace n ON n.oid = c.relnamespace \
-          WHERE l.pid = ANY ($1) AND l.granted AND l.mode IN ('RowExclusiveLock', 'RowShareLock') \
-            AND c.oid IN (SELECT relation FROM ha.replication_set_tables)",
-        &[processes.into()],
-        |row| Ok((row.get(1)?, row.get(2)?)),
-    )?)
-}
-
-/// Breaks the cycle of a session that waits for the freeze, which waits for an applier, which waits for the session.
-fn cancel_statements(processes: Vec<i32>) -> SqlResult<()> {
-    for process in processes {
-        pgrx::log!(
-            "pg_ha cancels the statement of process {process}: it waits for DDL of another node, and blocks it"
-        );
-        spi::read("SELECT pg_cancel_backend($1)", &[process.into()], |_| Ok(()))?;
-    }
-    Ok(())
-}
-
-fn hold(attempt: &str, position: i64, timeout: Duration) -> SqlResult<Reply> {
-    let has_vote = || ddl_log::vote().holder.is_some_and(|holder| holder.id == attempt);
-    let had_vote = has_vote();
-    let is_over = || ddl_log::position() >= position || had_vote && ddl_log::vote().holder.is_none();
-    // A replay that takes longer has the locks itself by then.
-    let deadline = Deadline::after(timeout);
-    while !waits::poll(BLOCKER_CHECK_INTERVAL, is_over) {
-        cancel_statements(waits::blocked_ahead_of_appliers(None)?)?;
-        if deadline.left().is_zero() {
-            pgrx::log!(
-                "pg_ha ends the freeze for DDL {position}, which was not applied within ha.ddl_lock_timeout"
-            );
-            break;
-        }
-    }
-    Ok(Reply::Done)
 }

@@ -7,10 +7,11 @@ use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
 use crate::guc;
+use crate::logical::catalog::ddl_locks;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::lock::{self, TableLock};
 use crate::pg::{bgworker, latch, origin, server, spi, subxact};
-use crate::shmem::{self, subscription};
+use crate::shmem::{freeze, subscription};
 
 /// The time left for a statement's waits.
 pub(super) struct Deadline {
@@ -81,27 +82,13 @@ pub(super) fn is_applied(subscription_id: i32, marker: u64) -> bool {
     subscription::find(subscription_id).is_some_and(|entry| entry.applied_lsn.load(Acquire) >= marker)
 }
 
-/// The processes that wait for this one, and are appliers or keep one waiting. `only`: that subscription's applier.
-pub(super) fn blocked_ahead_of_appliers(only: Option<i32>) -> SqlResult<Vec<i32>> {
-    let entries = shmem::area()
-        .into_iter()
-        .flat_map(|area| area.subscriptions.iter());
-    let appliers: Vec<i32> = entries
-        .filter(|entry| only.is_none_or(|id| entry.id.load(Acquire) == id))
-        .map(|entry| entry.applier_pid.load(Acquire))
-        .filter(|process| *process != 0)
-        .collect();
-    Ok(spi::read(
-        "WITH RECURSIVE chain (pid) AS (SELECT unnest($1) UNION SELECT unnest(pg_blocking_pids(pid)) FROM chain) \
-         SELECT pid FROM chain WHERE pg_backend_pid() = ANY (pg_blocking_pids(pid))",
-        &[appliers.into()],
-        |row| row.get(1),
-    )?)
-}
-
-/// Fails if this transaction waits for an applier that waits for it. The server cannot see that deadlock.
+/// Fails if this transaction keeps an applier waiting. The server cannot see that it waits for the applier too. `only`:
+/// that subscription's applier.
 pub(super) fn require_not_blocking(only: Option<i32>) -> SqlResult<()> {
-    if blocked_ahead_of_appliers(only)?.is_empty() {
+    let appliers = freeze::appliers()
+        .filter(|(entry, _)| only.is_none_or(|id| entry.id.load(Acquire) == id))
+        .map(|(entry, _)| entry.applier_pid.load(Acquire));
+    if ddl_locks::blocked_by(server::process_id(), appliers.collect())?.is_empty() {
         return Ok(());
     }
     Err(Report::new(Code::ERRCODE_T_R_DEADLOCK_DETECTED, "deadlock detected")

@@ -2,6 +2,7 @@
 
 mod committed;
 mod faults;
+mod freeze;
 mod keyless;
 mod load;
 mod results;
@@ -13,6 +14,7 @@ use crate::runner::scenario::Scenario;
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     faults::SCENARIOS,
+    freeze::SCENARIOS,
     load::SCENARIOS,
     keyless::SCENARIOS,
     committed::SCENARIOS,

@@ -11,7 +11,7 @@ use crate::harness::sql;
 use crate::runner::scenario::Stage;
 use crate::scenarios::quarantine::basic::{await_value, expect};
 
-/// Three nodes in schema mode automatic, which had this schema when they were switched.
+/// The nodes of a plan in schema mode automatic, which had this schema when they were switched.
 pub(super) fn three(stage: &Stage, plan: Plan, schema: &str) -> Result<Arc<Cluster>> {
     let cluster = stage.cluster(plan.with("ha.retry_min", "100ms").with("ha.retry_max", "500ms"))?;
     cluster.create_nodes()?;

@@ -15,7 +15,7 @@ use crate::runner::scenario::Stage;
 use crate::scenarios::membership::support::join;
 
 /// The members of the first group. Nodes 2 and 3 are the other groups, and node 4 is the spare.
-const FIRST_GROUP: [usize; 3] = [1, 5, 6];
+pub(crate) const FIRST_GROUP: [usize; 3] = [1, 5, 6];
 
 pub(crate) fn start(stage: &Stage) -> Result<Arc<Cluster>> {
     let plan = (2..=4).fold(group::plan(6), |plan, number| {
@@ -70,14 +70,19 @@ pub(crate) fn first_group_dsn(cluster: &Cluster) -> Result<String> {
 /// Kills node 1, and returns the standby that takes over.
 pub(crate) fn fail_over(cluster: &Cluster) -> Result<&Node> {
     cluster.node(1)?.kill_server()?;
+    first_primary(cluster)
+}
+
+/// Waits until a member of the first group accepts writes.
+pub(crate) fn first_primary(cluster: &Cluster) -> Result<&Node> {
     wait::until("a standby is promoted", TIMEOUT, || {
-        for number in &FIRST_GROUP[1..] {
-            let node = cluster.node(*number)?;
-            if node.accepts_writes(&cluster.database)? {
+        for number in FIRST_GROUP {
+            let node = cluster.node(number)?;
+            if node.is_running() && !node.is_frozen() && node.accepts_writes(&cluster.database)? {
                 return Ok(Probe::Ready(node));
             }
         }
-        Ok(Probe::NotYet("both are read-only".to_owned()))
+        Ok(Probe::NotYet("all are read-only".to_owned()))
     })
 }
 

@@ -1,7 +1,7 @@
 //! DDL in the dispatcher. A statement that fails stops the stream: later changes depend on it.
 
 use std::sync::atomic::Ordering::Acquire;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use pg_ha_replication::apply::quarantine::{self, ErrorClass};
 use pg_ha_replication::protocol::codec::Logical;
@@ -9,14 +9,24 @@ use pg_ha_replication::protocol::codec::Logical;
 use super::{ApplierError, Dispatcher};
 use crate::logical::catalog::ddl_log::{self, END_MESSAGE, Entry, State};
 use crate::logical::catalog::schema_mode;
-use crate::logical::ddl::replay;
+use crate::logical::ddl::{freezer, lost, mend, replay};
 use crate::pg::error::{Report, sqlstate_text};
 use crate::pg::{bgworker, latch, run_as};
 
 /// The longest time between two looks at the DDL position.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The time between two requests for DDL that has not arrived, in case a failover has lost it.
+const FETCH_INTERVAL: Duration = Duration::from_secs(1);
+
 impl Dispatcher {
+    /// See [`freezer::lock_on_standbys`].
+    pub(super) fn lock_frozen_tables(&self) {
+        if self.transaction.open.as_ref().is_some_and(|open| !open.skip) {
+            freezer::lock_on_standbys();
+        }
+    }
+
     /// Handles a transactional message with an entry, or with the end of its attempt.
     pub(super) fn ddl(&mut self, logical: &Logical<'_>) -> Result<(), ApplierError> {
         let Some(open) = &self.transaction.open else {
@@ -29,7 +39,7 @@ impl Dispatcher {
             if self.transaction.has_ddl {
                 replay::announce_position();
             }
-            return bgworker::with_latest_snapshot(|| release_vote(logical)).map_err(Into::into);
+            return bgworker::with_latest_snapshot(|| end_attempt(logical)).map_err(Into::into);
         }
         if logical.prefix == ddl_log::ROWS_MESSAGE {
             replay::receive_rows(logical.content);
@@ -45,7 +55,14 @@ impl Dispatcher {
         // DDL rejects tables that are open or have pending trigger events.
         self.tables.close();
         run_as::fire_deferred();
-        let outcome = bgworker::catch_within(|| replay::replay(&entry, subscribed));
+        let (is_skipped, hint) = (mend::is_skipped(&entry), mend::hint(&entry));
+        let outcome = bgworker::catch_within(|| {
+            let state = replay::replay(&entry, subscribed && !is_skipped)?;
+            if subscribed && is_skipped && state.is_some() {
+                mend::assign_sets(&entry)?;
+            }
+            Ok(state)
+        });
         let error = match outcome {
             Ok(Ok(state)) => {
                 self.stream.has_index_to_build |= state == Some(State::Building);
@@ -57,6 +74,7 @@ impl Dispatcher {
             }
             Err(caught) => Report::from(caught),
         };
+        let error = hint.iter().fold(error, |error, hint| error.more_hint(hint));
         let context = format!("could not apply {} of node \"{}\"", entry.tag, entry.origin);
         let statement: String = entry.command.chars().take(200).collect();
         Err(ApplierError::Bookkeeping(
@@ -78,17 +96,25 @@ impl Dispatcher {
     /// Handles the end of an attempt that was rolled back, or the provider's DDL position. Between transactions.
     pub(super) fn ddl_notice(&mut self, logical: &Logical<'_>) -> Result<(), Report> {
         if logical.prefix == END_MESSAGE {
-            return bgworker::read(|| release_vote(logical));
+            return bgworker::read(|| end_attempt(logical));
         }
         let position = String::from_utf8_lossy(logical.content).parse().unwrap_or(0);
         let mut pause = Duration::from_millis(1);
-        let mut waited = false;
+        let (mut waited, mut fetched_at) = (false, Instant::now());
         // The provider's next changes may need DDL that another subscription is about to bring.
         while bgworker::in_transaction(|| schema_mode::is_automatic() && ddl_log::position() < position)? {
             if pause == MAX_POLL_INTERVAL && !std::mem::replace(&mut waited, true) {
                 self.stream
                     .shared
                     .set_action(&format!("waiting for DDL {position} of another node"));
+            }
+            if fetched_at.elapsed() >= FETCH_INTERVAL {
+                lost::fetch(
+                    self.stream.subscription_id,
+                    &self.stream.replication_sets,
+                    position,
+                )?;
+                fetched_at = Instant::now();
             }
             latch::wait(pause);
             pause = (pause * 5 / 4).min(MAX_POLL_INTERVAL);
@@ -112,8 +138,10 @@ impl Dispatcher {
     }
 }
 
-fn release_vote(end: &Logical<'_>) -> Result<(), crate::pg::spi::Error> {
+/// Ends the freeze of an attempt, and takes back its vote.
+fn end_attempt(end: &Logical<'_>) -> Result<(), crate::pg::spi::Error> {
     let attempt = String::from_utf8_lossy(end.content);
+    freezer::end(&attempt, end.lsn.0)?;
     match ddl_log::vote().holder.is_some_and(|holder| holder.id == attempt) {
         true => ddl_log::release_vote(&attempt),
         false => Ok(()),

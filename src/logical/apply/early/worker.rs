@@ -225,7 +225,7 @@ impl EarlyApplier {
     }
 
     fn describe(&mut self, relation: &Relation<'_>) -> Result<(), ApplierError> {
-        // The executor would pass a DDL freeze, which only committed changes may do.
+        // The lock may be that of a freeze, which this transaction must not wait out.
         if let Some(table) = session::find_relation(relation.namespace, relation.name)
             && !lock::lock_for_rows(table, false)
         {
