@@ -4,6 +4,7 @@
 //! member knows it.
 
 mod render;
+mod stopped;
 
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
@@ -218,6 +219,11 @@ fn read_group(connection: &Connection) -> Result<(String, Report)> {
         .objects("SELECT * FROM ha.explain_failover()", &[])
         .unwrap_or_default();
     report.findings = group_findings(&local, &report.nodes, &candidates);
+    let stopped = report
+        .subscriptions
+        .iter()
+        .filter_map(|row| stopped::on_ddl(&name, row));
+    report.findings.extend(stopped);
     // An older catalog lacks this view.
     let sql = "SELECT concat_ws(', ', state, 'step ' || step, last_error) FROM ha.status_join \
                 WHERE node_name = $1 AND state <> 'ready'";
