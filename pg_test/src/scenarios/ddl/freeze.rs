@@ -190,6 +190,7 @@ fn same_migration(stage: &Stage, cluster: &Cluster) -> Result<()> {
         thread::scope(|scope| {
             let winner = scope.spawn(move || winner.exec(&format!("BEGIN; {case}; COMMIT")));
             await_value(two, cluster, applier_waits, "1")?;
+            await_value(two, cluster, "SELECT holder FROM ha.ddl_vote", "n1")?;
             let start = Instant::now();
             let state = sqlstate(&loser.exec("CREATE TABLE loser ()"));
             let time = start.elapsed();
