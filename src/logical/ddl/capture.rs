@@ -113,7 +113,7 @@ pub(super) fn is_altering(table: Oid) -> bool {
 }
 
 /// Whether a statement that is not logged yet has created a table, or changed the form of its rows.
-pub(super) fn has_unlogged_change_of(table: Oid) -> bool {
+pub(super) fn has_pending_change_of(table: Oid) -> bool {
     let has_changed = |frame: &Frame| {
         frame.changed_tables().contains(&table)
             || frame.nested.iter().any(|done| done.changed.contains(&table))

@@ -219,9 +219,9 @@ impl Finished<'_> {
     }
 
     /// The materialized view that the statement has filled, if its rows are sent.
-    fn filled_view(&self, tag: &str, run: &Run) -> SqlResult<Option<Relation>> {
+    fn filled_view(&self, tag: &str, run: &Run, created: Option<&Relation>) -> SqlResult<Option<Relation>> {
         let view = match tag {
-            "CREATE MATERIALIZED VIEW" => self.observed.relations.first().copied(),
+            "CREATE MATERIALIZED VIEW" => created.map(|view| view.oid),
             "REFRESH MATERIALIZED VIEW" => self.facts.subjects.first().map(|(_, view)| *view),
             _ => None,
         };
@@ -322,7 +322,7 @@ impl Finished<'_> {
             .iter()
             .filter_map(|table| server::relation_name(*table))
             .collect();
-        let view = self.filled_view(&tag, run)?;
+        let view = self.filled_view(&tag, run, created.first())?;
         run.results.view = view.as_ref().map(name_of);
 
         let new = created

@@ -116,7 +116,7 @@ pub(crate) unsafe fn before_query(plan: &pg_sys::PlannedStmt) -> SqlResult<()> {
                 "Call the function from UPDATE or INSERT. Add a column without its default, fill it, and then set the default.",
             ));
         }
-        if capture::has_unlogged_change_of(table) {
+        if capture::has_pending_change_of(table) {
             return Err(refusal(
                 &format!(
                     "a change of rows in table \"{}\" within the DDL that alters it",
