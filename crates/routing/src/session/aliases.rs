@@ -34,7 +34,12 @@ impl Session {
             let is_conforming = link.parameter(b"standard_conforming_strings") != Some(b"off");
             references.uses = uses::uses(text, is_conforming);
         }
-        references.lists_statements = link.takes_directives() && uses::lists_statements(text);
+        let executes_list = references.uses.iter().any(|(verb, name)| {
+            let named = self.named.get(&name[..]).filter(|_| *verb == Verb::Execute);
+            named.is_some_and(|named| uses::lists_statements(&named.statement.definition))
+        });
+        references.lists_statements =
+            link.takes_directives() && (executes_list || uses::lists_statements(text));
         (references.lists_statements || !references.uses.is_empty()).then_some(references)
     }
 

@@ -136,6 +136,12 @@ fn names_in_sql(pool: &Pool<'_>) -> Result<()> {
     )?;
     a.check(LIST, "_PLAN1|SELECT $1 + 1|{integer}\ns|SELECT 'a'|{}")?;
     b.check(LIST, "")?;
+    b.check_batch(
+        &[&parse("list", "SELECT name FROM pg_prepared_statements")],
+        "1Z",
+        "",
+    )?;
+    b.check("EXECUTE list", "list")?;
     a.check("EXECUTE \"_PLAN1\"(1); EXECUTE s", "2\na")?;
     b.check("EXECUTE s", "ERROR 26000")?;
     a.check_batch(&[&parse("", "EXECUTE s"), &execute("")], "12DCZ", "a")?;
