@@ -7,7 +7,7 @@ use super::{is_any, skip_space, word};
 pub enum Verb {
     /// EXECUTE, also within EXPLAIN and CREATE TABLE AS.
     Execute,
-    /// DEALLOCATE of one statement.
+    /// DEALLOCATE of one statement, or with an empty name DEALLOCATE ALL or DISCARD ALL.
     Deallocate,
     /// PREPARE.
     Prepare,
@@ -26,7 +26,7 @@ pub fn lists_statements(text: &[u8]) -> bool {
 
 /// Whether [`uses`] may find anything. It allocates nothing.
 pub fn may_have_uses(text: &[u8]) -> bool {
-    let verbs = ["execute", "deallocate", "prepare"];
+    let verbs = ["execute", "deallocate", "prepare", "discard"];
     let first = word(text).0;
     (is_any(first, &verbs) || is_any(first, &["explain", "create"]) || super::trim(text).contains(&b';'))
         && verbs.iter().any(|verb| contains(text, verb.as_bytes()))
@@ -94,7 +94,10 @@ fn token(text: &[u8], is_conforming: bool) -> Option<(Token, &[u8])> {
 fn use_in(statement: &[Token]) -> Option<(Verb, Vec<u8>)> {
     let is = |token: &Token, keyword: &str| matches!(token, Token::Word(word) if word == keyword.as_bytes());
     let (verb, name) = match statement {
-        [first, .., last] if is(first, "deallocate") && !is(last, "all") => (Verb::Deallocate, last),
+        [first, .., last] if is(last, "all") && (is(first, "deallocate") || is(first, "discard")) => {
+            return Some((Verb::Deallocate, Vec::new()));
+        }
+        [first, .., last] if is(first, "deallocate") => (Verb::Deallocate, last),
         [first, name, ..] if is(first, "prepare") => (Verb::Prepare, name),
         [first, ..] if is(first, "execute") || is(first, "explain") || is(first, "create") => {
             let pair = statement.windows(2).find(|pair| is(&pair[0], "execute"))?;
@@ -130,7 +133,7 @@ mod tests {
             ("DEALLOCATE S_1;", "Deallocate s_1"),
             ("deallocate prepare \"S\"\"1\"", "Deallocate S\"1"),
             ("deallocate prepare", "Deallocate prepare"),
-            ("deallocate prepare all", ""),
+            ("deallocate prepare all; discard all", "Deallocate ,Deallocate "),
             ("SAVEPOINT a;DEALLOCATE \"_P\";RELEASE a", "Deallocate _P"),
             (
                 "execute a(1); /* ; execute b */ explain (costs off) execute c",

@@ -133,7 +133,10 @@ impl Session {
             (b'C', _) => {
                 self.has_ignored_sync = false;
                 match body {
-                    b"DEALLOCATE ALL\0" | b"DISCARD ALL\0" => self.undefine_all(),
+                    b"DEALLOCATE ALL\0" | b"DISCARD ALL\0" => {
+                        self.note_deallocation(link);
+                        self.undefine_all();
+                    }
                     b"DEALLOCATE\0" => self.note_deallocation(link),
                     _ => {}
                 }
