@@ -6,7 +6,7 @@
 //!
 //! - a custom setting that was never set, `temp_buffers`, the process id, and what describes the server of a split read;
 //! - connected clients after a change of their role's rights or defaults: they log in again;
-//! - a Parse under the name of an SQL `PREPARE`, and Describe in a failed transaction;
+//! - a Parse under the name of an SQL `PREPARE`, and Describe where a snapshot is refused or makes a difference;
 //! - an unnamed statement that is bound again after its first use, and literals that depend on the time of parsing.
 
 mod generator;
@@ -24,13 +24,17 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "router_differential",
         "random sessions get other answers through the router than on a direct connection",
-        |stage| scenario(stage, 1, 500),
-    )
-    .full_only(),
+        |stage| scenario(stage, &[1, 2, 3], 500),
+    ),
     Scenario::new(
         "router_differential_seeds",
         "rarer sequences of messages get other answers through the router",
-        |stage| scenario(stage, stage.repetitions(8, 60), 1500),
+        |stage| {
+            let seeds: Vec<u64> = (0..stage.repetitions(24, 180))
+                .map(|_| stage.random(0..u64::MAX))
+                .collect();
+            scenario(stage, &seeds, 1000)
+        },
     )
     .full_only(),
 ];
@@ -56,7 +60,7 @@ enum Route {
     ReadPort,
 }
 
-fn scenario(stage: &Stage, seeds: usize, steps: usize) -> Result<()> {
+fn scenario(stage: &Stage, seeds: &[u64], steps: usize) -> Result<()> {
     let cluster = trio(stage, |plan| {
         plan.with("ha.router_pool_size", &POOL_SIZE.to_string())
             .with("app.key", "unset")
@@ -68,20 +72,20 @@ fn scenario(stage: &Stage, seeds: usize, steps: usize) -> Result<()> {
         primary.exec("postgres", &format!("CREATE DATABASE {database}"))?;
         primary.exec(database, SCHEMA)?;
     }
-    for _ in 0..seeds {
-        for route in [Route::Primary, Route::Split, Route::ReadPort] {
-            let seed = stage.random(0..u64::MAX);
-            let mut run = Run {
-                cluster: &cluster,
-                route,
-                generator: Generator::new(seed, primary)?,
-                history: Vec::new(),
-            };
-            run.run(steps).with_context(|| {
-                let recent = &run.history[run.history.len().saturating_sub(60)..];
-                format!("{route:?}, after:\n{}", recent.join("\n"))
-            })?;
-        }
+    let routes = [Route::Primary, Route::Split, Route::ReadPort]
+        .into_iter()
+        .cycle();
+    for (&seed, route) in seeds.iter().zip(routes) {
+        let mut run = Run {
+            cluster: &cluster,
+            route,
+            generator: Generator::new(seed, route == Route::ReadPort, primary)?,
+            history: Vec::new(),
+        };
+        run.run(steps).with_context(|| {
+            let recent = &run.history[run.history.len().saturating_sub(60)..];
+            format!("{route:?}, after:\n{}", recent.join("\n"))
+        })?;
     }
     Ok(())
 }

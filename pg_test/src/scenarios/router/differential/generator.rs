@@ -118,14 +118,16 @@ const NAMES: [&str; 4] = ["s0", "s1", "w0", "w1"];
 pub(super) struct Generator {
     pub(super) random: fastrand::Rng,
     settings: Vec<(String, String)>,
+    is_on_standby: bool,
 }
 
 impl Generator {
-    pub(super) fn new(seed: u64, node: &Node) -> Result<Generator> {
+    pub(super) fn new(seed: u64, is_on_standby: bool, node: &Node) -> Result<Generator> {
         let rows = Wire::connect(node.port, "postgres", "postgres", &[])?.run(SETTINGS)?;
         let pairs = rows.lines().filter_map(|row| row.split_once('|'));
         Ok(Generator {
             random: fastrand::Rng::with_seed(seed),
+            is_on_standby,
             settings: pairs
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
                 .collect(),
@@ -262,7 +264,7 @@ impl Generator {
                     if name.starts_with('w') { "(100)" } else { "" }
                 ));
             }
-            (_, 10) => describe(name),
+            (_, 10) if status == b'I' && !self.is_on_standby => describe(name),
             (_, 11) => {
                 *has_unnamed = true;
                 let parse = parse("", self.pick(&STATEMENTS[..2]));
