@@ -14,7 +14,7 @@ SELECT ha.schema_mode();
 TABLE members;
 INSERT INTO keyless VALUES (1);
 UPDATE keyless SET v = 2;
--- Tables join their set, and move with their key.
+-- Tables join the default set, with or without a key.
 CREATE TABLE later (v int);
 ALTER TABLE keyless REPLICA IDENTITY FULL;
 ALTER TABLE keyed DROP id;

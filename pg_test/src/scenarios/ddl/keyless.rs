@@ -1,10 +1,15 @@
 //! Guards against updates and deletes of tables without a primary key that are refused, lost, or applied to another row.
 
-use anyhow::{Result, ensure};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use anyhow::{Result, anyhow, ensure};
 
 use super::support::{all_equal, run, three};
 use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::sql::literal;
+use crate::harness::template;
 use crate::runner::scenario::{Scenario, Stage};
+use crate::scenarios::membership::support::join;
 use crate::scenarios::quarantine::basic::{await_value, expect};
 use crate::scenarios::support::{disable, enable, refused};
 
@@ -13,6 +18,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "keyless_bulk",
         "a bulk change of a table without a key takes quadratic time",
         bulk,
+    )
+    .full_only(),
+    Scenario::new(
+        "keyless_join",
+        "a node that joins applies a change of a table without a key twice, or not at all",
+        join_under_load,
     )
     .full_only(),
     Scenario::new(
@@ -194,4 +205,57 @@ fn three_groups(stage: &Stage) -> Result<()> {
     one.kill_server()?;
     run(&cluster, 2, "SELECT ha.node_part('n1', force => true)")?;
     await_value(third, &cluster, rows, "4 | 0")
+}
+
+fn join_under_load(stage: &Stage) -> Result<()> {
+    // Small enough that the transaction with the savepoint is streamed.
+    let cluster = stage.cluster(Plan::nodes(3).with("logical_decoding_work_mem", "64kB"))?;
+    let (one, database) = (cluster.node(1)?, &cluster.database);
+    template::use_ready_database(one, database)?;
+    one.exec(
+        database,
+        "CREATE TABLE bag AS SELECT n % 2 + 1 AS node, 0 AS v FROM generate_series(1, 6) n;
+         CREATE TABLE counters (node int NOT NULL UNIQUE, v int); INSERT INTO counters VALUES (1, 0), (2, 0)",
+    )?;
+    one.exec(
+        database,
+        &format!("SELECT ha.cluster_create('n1', {})", literal(&one.dsn(database))),
+    )?;
+    join(&cluster, 2, 1)?;
+    let is_done = AtomicBool::new(false);
+    let write = |node: usize| -> Result<u32> {
+        let mut session = cluster.node(node)?.session(database)?;
+        let mut count = 0;
+        while !is_done.load(Relaxed) {
+            session.exec(&format!(
+                "WITH gone AS (DELETE FROM bag WHERE ctid = (SELECT min(ctid) FROM bag WHERE node = {node}) RETURNING *)
+                 INSERT INTO bag TABLE gone;
+                 UPDATE bag SET v = v + 1 WHERE node = {node}; UPDATE counters SET v = v + 1 WHERE node = {node};
+                 SELECT pg_sleep(0.02)"
+            ))?;
+            count += 1;
+        }
+        Ok(count)
+    };
+    let written = std::thread::scope(|scope| {
+        let writers = [1, 2].map(|node| scope.spawn(move || write(node)));
+        let joined = join(&cluster, 3, 1);
+        is_done.store(true, Relaxed);
+        let counts = writers
+            .into_iter()
+            .map(|writer| writer.join().map_err(|_| anyhow!("a writer panicked"))?);
+        joined.and(counts.sum::<Result<u32>>())
+    })?;
+    let facts = "SELECT count(*), sum(v), (SELECT sum(v) FROM counters), (SELECT count(*) FROM ha.exceptions) FROM bag";
+    let expected = format!("6 | {} | {written} | 0", 3 * written);
+    cluster.on_all(|node| await_value(node, &cluster, facts, &expected))?;
+    run(
+        &cluster,
+        3,
+        "BEGIN; INSERT INTO bag SELECT 3, n FROM generate_series(1, 2000) n; UPDATE bag SET v = 1 WHERE node = 3;
+         SAVEPOINT s; UPDATE bag SET v = 5; DELETE FROM bag; SELECT pg_sleep(0.5); ROLLBACK TO s;
+         DELETE FROM bag WHERE node < 3; COMMIT",
+    )?;
+    let expected = format!("2000 | 2000 | {written} | 0");
+    cluster.on_all(|node| await_value(node, &cluster, facts, &expected))
 }

@@ -20,6 +20,9 @@ use compare::Comparison;
 /// Searches may read this many rows for each block of the table before a map is built, and [`MIN_READS`] in any case.
 const READS_PER_BLOCK: u64 = 100;
 const MIN_READS: u64 = 1000;
+/// So many searches of a transaction first try an ordinary scan. That skips dead rows quickly and prunes them, but its
+/// cost cannot be counted.
+const QUICK_SEARCHES: u32 = 16;
 /// The memory that one row takes in a map.
 const ENTRY_BYTES: usize = 24;
 
@@ -41,6 +44,7 @@ pub(crate) struct SearchPlan {
 pub(crate) struct RowFinder {
     /// The row versions that scans have read since the map was last built.
     reads: u64,
+    searches: u32,
     map: Option<RowMap>,
     /// The row that was found last.
     found: Option<Place>,
@@ -74,6 +78,8 @@ struct Scan {
     relation: Relation,
     row: *mut TupleTableSlot,
     latest: pg_sys::Snapshot,
+    /// The row versions that are read: all, or those of `latest`.
+    versions: pg_sys::Snapshot,
 }
 
 impl SearchPlan {
@@ -136,6 +142,7 @@ impl RowFinder {
                         relation,
                         row,
                         latest,
+                        versions: &raw mut pg_sys::SnapshotAnyData,
                     },
                     plan,
                     wanted,
@@ -196,6 +203,14 @@ impl RowFinder {
             }
             let identical = || plan.comparison.identical(wanted, scan.row);
             let mut search = Search::Missing;
+            self.searches = self.searches.saturating_add(1);
+            if self.searches <= QUICK_SEARCHES && self.map.is_none() {
+                let quick = Scan {
+                    versions: scan.latest,
+                    ..*scan
+                };
+                search = quick.first(plan, wanted, &mut 0, identical);
+            }
             if let Some(map) = &mut self.map {
                 self.found_hash = plan.comparison.hash(wanted);
                 search = map.probe(scan, self.found_hash, identical);
@@ -341,9 +356,14 @@ impl Scan {
     fn each_in_table(&self, visit: impl FnMut() -> bool) {
         // SAFETY: a scan of the open relation into a slot of it, ended before return.
         unsafe {
-            let any = &raw mut pg_sys::SnapshotAnyData;
-            let scan =
-                pg_sys::table_beginscan_strat(self.relation, any, 0, core::ptr::null_mut(), true, false);
+            let scan = pg_sys::table_beginscan_strat(
+                self.relation,
+                self.versions,
+                0,
+                core::ptr::null_mut(),
+                true,
+                false,
+            );
             let forward = pg_sys::ScanDirection::ForwardScanDirection;
             each(|| pg_sys::table_scan_getnextslot(scan, forward, self.row), visit);
             pg_sys::table_endscan(scan);
@@ -373,7 +393,7 @@ impl Scan {
                 }
             }
             let count = keys.len() as i32;
-            let scan = compat::index_beginscan(self.relation, index, &raw mut pg_sys::SnapshotAnyData, count);
+            let scan = compat::index_beginscan(self.relation, index, self.versions, count);
             pg_sys::index_rescan(scan, keys.as_mut_ptr(), count, core::ptr::null_mut(), 0);
             let forward = pg_sys::ScanDirection::ForwardScanDirection;
             each(|| pg_sys::index_getnext_slot(scan, forward, self.row), visit);
