@@ -68,9 +68,10 @@ fn element_of(type_oid: Oid) -> Option<Oid> {
 /// # Safety
 /// The descriptor outlives the result.
 unsafe fn fields<'a>(desc: pg_sys::TupleDesc) -> impl Iterator<Item = &'a pg_sys::FormData_pg_attribute> {
-    // SAFETY: the descriptor has that many attributes.
-    let all =
-        (0..unsafe { (*desc).natts } as usize).map(move |index| unsafe { compat::attribute(desc, index) });
+    // SAFETY: the descriptor is alive.
+    let count = unsafe { (*desc).natts } as usize;
+    // SAFETY: it has that many attributes.
+    let all = (0..count).map(move |index| unsafe { compat::attribute(desc, index) });
     all.filter(|field| !field.attisdropped)
 }
 

@@ -15,7 +15,7 @@ const IDLE_SESSION_TIMEOUT: c_int = 9;
 
 unsafe extern "C-unwind" {
     /// Removes a timer if it is set. It cannot raise.
-    safe fn disable_timeout(id: c_int, keep_indicator: bool);
+    pub(crate) safe fn disable_timeout(id: c_int, keep_indicator: bool);
 }
 
 /// Stops the timers of `statement_timeout` and `transaction_timeout`.

@@ -12,10 +12,11 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use pgrx::pg_sys::{self, Oid};
 
+use crate::pg::compat;
+
 // utils/timeout.h, which pgrx does not bind.
 unsafe extern "C-unwind" {
     fn enable_timeout_after(id: c_int, milliseconds: c_int);
-    fn disable_timeout(id: c_int, keep_indicator: bool);
 }
 /// Its handler cancels the running statement. A worker has no other use for it.
 const STATEMENT_TIMEOUT: c_int = 3;
@@ -133,8 +134,7 @@ pub(super) fn end_call(failed: bool) {
     if DEPTH.get() == 0
         && let Some(session) = CALL.take()
     {
-        // SAFETY: the timeout is registered, and need not be running.
-        unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| disable_timeout(STATEMENT_TIMEOUT, false)) };
+        compat::session::disable_timeout(STATEMENT_TIMEOUT, false);
         FAILED.set(FAILED.get() || failed);
         drop(session);
     }
