@@ -424,7 +424,7 @@ fn ranges(stage: &Stage) -> Result<()> {
 
     second.exec(
         db,
-        "ALTER TABLE big ADD CONSTRAINT rejects CHECK (id <> 30003) NOT VALID",
+        "DELETE FROM big WHERE id = 30003; ALTER TABLE big ADD CONSTRAINT rejects CHECK (id <> 30003)",
     )?;
     second.exec(db, &resync)?;
     // Only the serial attempt that follows knows the line.
