@@ -166,7 +166,7 @@ fn run_statement(entry: &Entry, run: &Run, automatic: bool) -> SqlResult<State> 
             return Ok(State::Building);
         }
     }
-    let run = &without_unusable_results(run, automatic)?;
+    let run = &without_unusable_results(run, automatic && (HAS_FREEZE.get() || !run.needs_freeze))?;
     running(|| {
         if let Some(table) = &run.made_unlogged {
             rows::stop_sending(find_table(table)?)?;
@@ -199,18 +199,18 @@ fn settings_of(entry: &Entry) -> Vec<(&str, &str)> {
         .collect()
 }
 
-/// A subscriber outside the cluster was not frozen, and may have rows of its own. Where the rows that follow replace its
-/// rows by their key, it keeps its tables and evaluates the statement by itself.
-fn without_unusable_results(run: &Run, automatic: bool) -> SqlResult<Run> {
+/// A node that is not frozen may have rows of its own: it is outside the cluster, or its freeze has ended early. Where
+/// the rows that follow replace its rows by their key, it keeps its tables and evaluates the statement by itself.
+fn without_unusable_results(run: &Run, is_frozen: bool) -> SqlResult<Run> {
     let mut run = run.clone();
-    let mut keeps_rows = !automatic && !run.results.emptied.is_empty() && !run.results.skips_conversions;
-    for table in run.results.emptied.iter().filter(|_| !automatic) {
+    let mut keeps_rows = !is_frozen && !run.results.emptied.is_empty() && !run.results.skips_conversions;
+    for table in run.results.emptied.iter().filter(|_| !is_frozen) {
         keeps_rows &= relation::by_oid(find_table(table)?)?.is_some_and(|table| table.has_primary_key);
     }
     if keeps_rows {
         run.results = Default::default();
     }
-    run.is_validated &= automatic;
+    run.is_validated &= is_frozen;
     Ok(run)
 }
 
