@@ -83,17 +83,8 @@ unsafe extern "C-unwind" {
     fn standard_ExecutorEnd(query: *mut pg_sys::QueryDesc);
 }
 
-/// Defines the startup parameter by which a router marks its backends, and wraps the functions that show session state.
-/// Called once, in `_PG_init`.
+/// Defines the startup parameter by which a router marks its backends. Called once, in `_PG_init`.
 pub(crate) fn register() {
-    if let Err(error) = sequences::register().and_then(|()| statements::register()) {
-        Report::io(error)
-            .prefixed("could not wrap built-in functions")
-            .detail(
-                "currval(), lastval() and pg_prepared_statements will not follow the clients of a router.",
-            )
-            .warn();
-    }
     static mut KIND: c_int = 0;
     let flags = pg_sys::GUC_NO_SHOW_ALL | pg_sys::GUC_NOT_IN_SAMPLE | pg_sys::GUC_DISALLOW_IN_FILE;
     // SAFETY: the variable and the texts are static, and only the server touches the variable.
@@ -131,10 +122,24 @@ unsafe extern "C-unwind" fn activate(kind: c_int, _extra: *mut c_void) {
             PREVIOUS_HOOKS.get_or_init(|| (pg_sys::post_parse_analyze_hook, pg_sys::ExecutorEnd_hook));
             pg_sys::post_parse_analyze_hook = Some(after_analysis);
             pg_sys::ExecutorEnd_hook = Some(on_executor_end);
+            wrap_functions();
             if kind == GUARDED {
                 guard::install();
             }
         }
+    }
+}
+
+/// Wraps the functions that show session state, in this process alone.
+#[pg_guard]
+extern "C-unwind" fn wrap_functions() {
+    if let Err(error) = sequences::register().and_then(|()| statements::register()) {
+        Report::io(error)
+            .prefixed("could not wrap built-in functions")
+            .detail(
+                "currval(), lastval() and pg_prepared_statements will not follow the clients of a router.",
+            )
+            .warn();
     }
 }
 

@@ -84,7 +84,7 @@ thread_local! {
     static STATE: RefCell<State> = RefCell::default();
 }
 
-/// Installs the wrappers. Called once, in `_PG_init`.
+/// Installs the wrappers. Called once, as a router's backend starts.
 pub(super) fn register() -> std::io::Result<()> {
     if ORIGINALS
         .set(WRAPPERS.map(|(oid, _)| builtin::find(oid)))
@@ -92,7 +92,7 @@ pub(super) fn register() -> std::io::Result<()> {
     {
         return Ok(());
     }
-    // SAFETY: _PG_init has one thread, and each wrapper accepts the calls of its original.
+    // SAFETY: a backend has one thread, and each wrapper accepts the calls of its original.
     let install = |(oid, wrapper)| unsafe { builtin::replace(oid, wrapper) };
     WRAPPERS.into_iter().try_for_each(install)
 }

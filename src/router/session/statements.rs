@@ -155,11 +155,11 @@ pub(super) fn set_list(list: Vec<ListedStatement>) {
     LISTED.set(list.into_iter().map(with_time).collect());
 }
 
-/// Puts a wrapper around `pg_prepared_statement()`. Called once, in `_PG_init`.
+/// Puts a wrapper around `pg_prepared_statement()`. Called once, as a router's backend starts.
 pub(super) fn register() -> std::io::Result<()> {
     let original = builtin::find(pg_sys::F_PG_PREPARED_STATEMENT);
     match original.map(|original| LISTING.set(original)) {
-        // SAFETY: _PG_init has one thread, and the wrapper passes its call on.
+        // SAFETY: a backend has one thread, and the wrapper passes its call on.
         Some(Ok(())) => unsafe { builtin::replace(pg_sys::F_PG_PREPARED_STATEMENT, list) },
         _ => Ok(()),
     }
