@@ -411,6 +411,7 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
             }
             NodeTag::T_DeallocateStmt => {
                 let name = (*node.cast::<pg_sys::DeallocateStmt>()).name;
+                statements::unlist(name.as_ref().map(|name| CStr::from_ptr(name).to_bytes()));
                 let suffix = name.as_ref().map(|name| {
                     CStr::from_ptr(name)
                         .to_bytes()

@@ -155,6 +155,11 @@ pub(super) fn set_list(list: Vec<ListedStatement>) {
     LISTED.set(list.into_iter().map(with_time).collect());
 }
 
+/// Removes the row of a statement that DEALLOCATE names, or all rows. The same query text may read the view next.
+pub(super) fn unlist(name: Option<&[u8]>) {
+    LISTED.with_borrow_mut(|list| list.retain(|(listed, _)| name.is_some_and(|name| listed.name != name)));
+}
+
 /// Puts a wrapper around `pg_prepared_statement()`. Called once, as a router's backend starts.
 pub(super) fn register() -> std::io::Result<()> {
     let original = builtin::find(pg_sys::F_PG_PREPARED_STATEMENT);

@@ -150,6 +150,8 @@ fn names_in_sql(pool: &Pool<'_>) -> Result<()> {
     a.run("BEGIN; SAVEPOINT x;DEALLOCATE \"_PLAN1\";RELEASE x; COMMIT")?;
     a.check("SELECT 1 / 0; DEALLOCATE s", "ERROR 22012")?;
     a.check(LIST, "s|SELECT 'a'|{}")?;
+    a.check_batch(&[&parse("gone", "SELECT 3")], "1Z", "")?;
+    a.check(&format!("DEALLOCATE gone; {LIST}"), "s|SELECT 'a'|{}")?;
     a.check("DEALLOCATE s; SELECT 1 / 0", "ERROR 22012")?;
     a.check_batch(&[&execute("s")], "EZ", "ERROR 26000")
 }
