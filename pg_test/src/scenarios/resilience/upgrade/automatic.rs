@@ -156,7 +156,12 @@ fn all_migrate(regions: &[Region], round: usize) -> Result<()> {
 fn migrate(node: &Node, table: &str, is_upgraded: bool) -> Result<()> {
     let mut session = node.session(DB)?;
     // This freezes a table that the clients of all regions are writing.
-    session.exec("ALTER TABLE written ADD CHECK (id > 0)")?;
+    if let Err(error) = session.exec("ALTER TABLE written ADD CHECK (id > 0)") {
+        // Only an origin that still runs 0.2.0 may be refused.
+        let version = session.text("SELECT extension_version FROM ha.status WHERE is_local")?;
+        let is_busy = sql::server_error(&error).is_some_and(|error| error.sqlstate == "55P03");
+        ensure!(is_busy && version == "0.2.0", "{error:#}");
+    }
     session.exec(&format!(
         "SET ROLE app;
          CREATE TABLE {table} (id serial PRIMARY KEY, n int);
