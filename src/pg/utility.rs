@@ -47,6 +47,7 @@ parse_nodes! {
     CreateTrigStmt: T_CreateTrigStmt,
     DropStmt: T_DropStmt,
     LockStmt: T_LockStmt,
+    ReindexStmt: T_ReindexStmt,
     RenameStmt: T_RenameStmt,
     TransactionStmt: T_TransactionStmt,
     TruncateStmt: T_TruncateStmt,

@@ -169,6 +169,12 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     {
         or_raise(session::run_sql(&mark));
     }
+    if let Some(reindex) = statement.node::<pg_sys::ReindexStmt>()
+        && is_users()
+        && is_automatic_for_session()
+    {
+        or_raise(super::unsupported::require_valid_index(reindex));
+    }
     or_raise(before(statement)).map(|after| AfterStep::new(move || or_raise(after())))
 }
 

@@ -250,6 +250,14 @@ impl Finished<'_> {
         if self.stays_local(&tag)? || has_done_nothing {
             return Ok(None);
         }
+        if tag == "CREATE INDEX" || tag == "ALTER INDEX" {
+            let indexes = created
+                .first()
+                .map(|index| index.oid)
+                .into_iter()
+                .chain(facts.table);
+            super::unsupported::require_valid_partitions(indexes.collect())?;
+        }
         let extensions = observed.of_class(pg_sys::ExtensionRelationId);
         if let Some(held) = super::lock::held().filter(|_| !extensions.is_empty()) {
             requirements::check(&held, &tag, requirements::of_extensions(extensions)?)?;

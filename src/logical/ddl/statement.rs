@@ -179,6 +179,7 @@ pub(super) unsafe fn examine(node: *mut pg_sys::Node) -> SqlResult<Facts> {
         }
         // A concurrent build that has failed leaves its index on this node alone.
         facts.is_local |= (*node).type_ != NodeTag::T_DropStmt
+            && facts.attached.is_none()
             && facts.subjects.iter().any(|(_, index)| is_invalid_index(*index));
     }
     Ok(facts)
@@ -561,7 +562,7 @@ fn has_default_partition(table: Oid) -> bool {
     privileged(|| Ok(spi::read_one(sql, &[table.into()], |_| Ok(()))?)).is_ok_and(|found| found.is_some())
 }
 
-fn is_invalid_index(relation: Oid) -> bool {
+pub(super) fn is_invalid_index(relation: Oid) -> bool {
     // SAFETY: catalog lookups; the second is made only for an index.
     unsafe {
         pg_sys::get_rel_relkind(relation) as u8 == pg_sys::RELKIND_INDEX

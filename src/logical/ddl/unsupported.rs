@@ -1,13 +1,13 @@
 //! Statements and clauses that other nodes could not replay with the same result.
 #![allow(unsafe_code)]
 
-use pgrx::pg_sys::{self, NodeTag};
+use pgrx::pg_sys::{self, NodeTag, Oid};
 
-use super::statement::{examine, option, tag_of};
+use super::statement::{examine, is_invalid_index, option, tag_of};
 use super::{ON_EACH_NODE, refusal};
-use crate::pg::datum;
-use crate::pg::error::SqlResult;
-use crate::pg::utility::members;
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::utility::{find_table, members};
+use crate::pg::{datum, relation, spi};
 
 /// Whether this is EXPLAIN ANALYZE of a statement that creates a table or a materialized view.
 ///
@@ -45,6 +45,33 @@ unsafe fn creates_relation(node: *mut pg_sys::Node) -> bool {
                 NodeTag::T_CreateTableAsStmt | NodeTag::T_RefreshMatViewStmt
             )
             && examine(node).is_ok_and(|facts| !facts.is_local)
+    }
+}
+
+fn invalid_index(index: Oid) -> Report {
+    refusal(
+        &format!("the use of invalid index \"{}\"", relation::label(index)),
+        "A concurrent build that has failed leaves its index on this node only.",
+        "Drop that index, and create it again.",
+    )
+}
+
+/// Fails for REINDEX of an invalid index, which would then be valid on this node and missing on the others.
+pub(super) fn require_valid_index(reindex: &pg_sys::ReindexStmt) -> SqlResult<()> {
+    // SAFETY: the statement is about to run, so there is a transaction; its relation is null or a name.
+    match unsafe { find_table(reindex.relation) }.filter(|index| is_invalid_index(*index)) {
+        Some(index) => Err(invalid_index(index)),
+        None => Ok(()),
+    }
+}
+
+/// Fails if an invalid index has become a partition of one of these. Other nodes would have to build it.
+pub(super) fn require_valid_partitions(indexes: Vec<Oid>) -> SqlResult<()> {
+    let sql = "SELECT indexrelid FROM unnest($1) parent, pg_partition_tree(parent) JOIN pg_index ON indexrelid = relid \
+                WHERE level > 0 AND isleaf AND NOT indisvalid";
+    match spi::read_one(sql, &[indexes.into()], |row| row.get(1))? {
+        Some(index) => Err(invalid_index(index)),
+        None => Ok(()),
     }
 }
 

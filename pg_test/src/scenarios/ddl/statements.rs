@@ -33,6 +33,14 @@ fn statements(stage: &Stage) -> Result<()> {
     let failed = session.exec("CREATE INDEX CONCURRENTLY ON zeros ((1 / v))");
     ensure!(failed.is_err(), "the index was built");
     session.exec("CREATE INDEX CONCURRENTLY ON zeros ((v + 1))")?;
+    let reindex = "REINDEX INDEX zeros_expr_idx";
+    refused(
+        cluster.node(1)?,
+        &cluster.database,
+        reindex,
+        &["0A000"],
+        &["Drop that index"],
+    )?;
     session.exec("COMMENT ON INDEX zeros_expr_idx IS 'invalid'; DROP INDEX zeros_expr_idx")?;
     let failed = session.exec("CREATE INDEX CONCURRENTLY again ON zeros ((1 / v))");
     ensure!(failed.is_err(), "the index was built");

@@ -14,6 +14,7 @@ const LISTED: &[(&str, &str)] = &[
         "within the DDL that alters it",
         "event trigger writes to the table",
     ),
+    ("invalid index", "`REINDEX INDEX` of the invalid index"),
     ("system schema", "system schema"),
     ("SET FROM CURRENT", "FROM CURRENT`"),
     ("a user mapping with option", "user mapping"),
@@ -30,7 +31,7 @@ const OTHER_ERRORS: &[(&str, &str, &str)] = &[
     ),
     ("TABLESPACE", PREFIX, "needs a tablespace"),
     (
-        "CREATE RULE",
+        "SELECT",
         "to a view because it has triggers",
         "`CREATE RULE \"_RETURN\"`",
     ),
