@@ -22,6 +22,30 @@ const OWN_OBJECTS: &[&str] = &[
 /// The file `triggers` counts or lists the triggers of these tables without their names, in rows that begin so.
 const ROWS_ON_OWN_OBJECTS: &[&str] = &["trg_clone", "trgfire"];
 
+/// The file `alter_table` lists the locks of its transactions. These are the beginnings of our catalogs' names there.
+const OWN_CATALOGS: &[&str] = &[
+    "column_merge_rules",
+    "ddl_log",
+    "node_catalog",
+    "replication_set",
+    "schema_state",
+    "subscription_",
+    "waiting_row_entries",
+];
+
+/// The differences that docs/reference/ddl.md states, as a plain server and a cluster print them: the lock of VALIDATE
+/// CONSTRAINT, and the constraint that DETACH PARTITION CONCURRENTLY adds.
+const STATED_DIFFERENCES: &[(&str, &str)] = &[
+    (
+        "alterlock2|ShareUpdateExclusiveLock",
+        "alterlock2|ShareRowExclusiveLock",
+    ),
+    (
+        "Check constraints:\n    \"part_rp_a_check\" CHECK (a IS NOT NULL AND a >= 0 AND a < 100)\n",
+        "",
+    ),
+];
+
 /// A statement that the cluster has refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Refusal {
@@ -91,6 +115,9 @@ fn poisoned(line: &str) -> String {
 /// Reduces all that the refused statements have printed to one line each, and leaves out pg_ha's own triggers.
 pub(super) fn normalize(transcript: &str, script: &str, refusals: &[Refusal]) -> String {
     let transcript = transcript.replace(POISON_AT_COMMIT, "").replace(POISON, "");
+    let transcript = STATED_DIFFERENCES
+        .iter()
+        .fold(transcript, |text, (plain, cluster)| text.replace(plain, cluster));
     let mut normal = String::new();
     let mut lines = transcript.lines().peekable();
     while let Some(line) = lines.next() {
@@ -106,6 +133,16 @@ pub(super) fn normalize(transcript: &str, script: &str, refusals: &[Refusal]) ->
                 continue;
             }
             _ if ROWS_ON_OWN_OBJECTS.iter().any(|start| line.starts_with(start)) => continue,
+            _ if line.ends_with("Lock") && OWN_CATALOGS.iter().any(|name| line.starts_with(name)) => continue,
+            // The file `rules` shows an OID and a transaction id of the table that it could not turn into a view.
+            _ if line == "reltoastrelid|relkind|relfrozenxid" => {
+                normal.push_str(
+                    lines
+                        .next()
+                        .and_then(|row| row.split('|').nth(1))
+                        .unwrap_or_default(),
+                );
+            }
             // During COPY, the line that psql has reached when a notice arrives is a matter of timing.
             Some((_, text)) if text.starts_with("NOTICE") => normal.push_str(text),
             _ => normal.push_str(line),
