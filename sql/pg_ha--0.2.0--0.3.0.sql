@@ -302,7 +302,7 @@ DECLARE
     extension pg_extension := (SELECT e FROM pg_extension e WHERE extname = 'pg_ha');
     secret record;
 BEGIN
-    -- pg_dump reads these, whoever runs it. Like pg_publication, they hold only names and rules.
+    -- pg_dump reads these, as any role. Like pg_publication, they hold only names and rules.
     EXECUTE format('GRANT SELECT ON %s TO PUBLIC', array_to_string(extension.extconfig::regclass[], ', '));
 
     -- The library keeps these columns from pg_read_all_data (src/node/catalog_access.rs). Statistics would show them.

@@ -322,7 +322,7 @@ impl<'a> Local<'a> {
             let value = current(name).unwrap_or_else(|| default.to_owned());
             settings.set(name, &value);
         }
-        // A server that has loaded the library reports its default, 0, as if somebody had chosen it.
+        // A server that has loaded the library reports its default, 0, as if the user had chosen it.
         let reserve = "ha.min_free_space";
         let given = self
             .chosen

@@ -98,7 +98,7 @@ fn dead_region(stage: &Stage) -> Result<()> {
         );
     }
 
-    // The region returns, and its operator does as told.
+    // The region returns, and its operator follows the hint.
     run(user.program("pg_ha").args(["start", "-D", "eu1"]))?;
     user.wait_for("eu1", &["status"], "pg_ha part --group --force eu1")?;
     user.run("n1", &["part", "--group", "--force", "eu1", "--yes"])?;

@@ -25,7 +25,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
     Scenario::new(
         "regions_duplicate_id",
-        "two groups have a member of the same id: nobody is told, and the stream does not follow a switchover",
+        "two groups have a member of the same id: nothing reports it, and the stream does not follow a switchover",
         duplicate_id,
     )
     .full_only(),

@@ -9,7 +9,7 @@ use pg_ha_replication::protocol::codec::Logical;
 use super::{ApplierError, Dispatcher};
 use crate::logical::catalog::ddl_log::{self, END_MESSAGE, Entry, State};
 use crate::logical::catalog::schema_mode;
-use crate::logical::ddl::{freezer, lost, mend, replay};
+use crate::logical::ddl::{freezer, lost, replay, skip};
 use crate::pg::error::{Report, sqlstate_text};
 use crate::pg::{bgworker, latch, run_as};
 
@@ -55,11 +55,11 @@ impl Dispatcher {
         // DDL rejects tables that are open or have pending trigger events.
         self.tables.close();
         run_as::fire_deferred();
-        let (is_skipped, hint) = (mend::is_skipped(&entry), mend::hint(&entry));
+        let (is_skipped, hint) = (skip::is_skipped(&entry), skip::hint(&entry));
         let outcome = bgworker::catch_within(|| {
             let state = replay::replay(&entry, subscribed && !is_skipped)?;
             if subscribed && is_skipped && state.is_some() {
-                mend::assign_sets(&entry)?;
+                skip::assign_sets(&entry)?;
             }
             Ok(state)
         });

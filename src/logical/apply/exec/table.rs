@@ -500,7 +500,7 @@ impl OpenTable {
                         self.search_row,
                         self.local_row,
                     );
-                    // Identical rows are counted: the change applies whoever wrote this one, and when.
+                    // Identical rows are counted: the change applies whatever version this one has.
                     return Ok(match found {
                         true => LookupResult::Row(CommitInfo::Own),
                         false => LookupResult::Missing,

@@ -1,4 +1,4 @@
-//! The way out of a statement that cannot be replayed: `ha.ddl_skip`, and the hint that names it.
+//! Skipping a statement that cannot be replayed: `ha.ddl_skip`, and the hint that names it.
 
 use super::{privileged, sets};
 use crate::logical::catalog::ddl_log::Entry;
