@@ -192,6 +192,11 @@ fn member(node: &Node) -> Check {
         .into_iter()
         .find(|row| row.node_name == node.node_name);
     let state = row.as_ref().map_or("unknown", |row| row.state);
+    // For a primary that command removes the whole group.
+    let if_lost = match state == "unreachable" && row.as_ref().is_some_and(|row| row.role != "primary") {
+        true => " If it is gone for good, remove it with \"pg_ha part\" and add another.",
+        false => "",
+    };
     let mut found = match row.and_then(|row| row.last_error) {
         Some(error) => format!("{state}: {error}"),
         None => state.to_owned(),
@@ -206,8 +211,11 @@ fn member(node: &Node) -> Check {
         matches!(state, "streaming" | "running" | "delayed"),
         found,
         "a streaming standby, the primary, or a witness",
-        "Check that member's log and its ha.status. It needs its own ha.node_name, a base backup of this \
-         group (unless it is a witness), and connections in both directions.",
+        format!(
+            "Start its server if that is stopped; otherwise its log and its ha.status have the cause.{if_lost} A new \
+             member needs its own ha.node_name, a base backup of this group (unless it is a witness), and \
+             connections in both directions."
+        ),
     )
 }
 

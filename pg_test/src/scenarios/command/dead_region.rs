@@ -101,6 +101,7 @@ fn dead_region(stage: &Stage) -> Result<()> {
     // The region returns, and its operator follows the hint.
     run(user.program("pg_ha").args(["start", "-D", "eu1"]))?;
     user.wait_for("eu1", &["status"], "pg_ha part --group --force eu1")?;
+    user.wait_for("eu1", &["status"], "Follow the HINT in the error.")?;
     user.run("n1", &["part", "--group", "--force", "eu1", "--yes"])?;
     run(user.program("pg_ha").args(["stop", "-D", "eu1"]))?;
     for directory in ["eu1", "eu1.ha"] {
