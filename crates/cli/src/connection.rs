@@ -376,6 +376,12 @@ unsafe fn read_report(result: *const pq::PGresult) -> Option<Error> {
 }
 
 unsafe extern "C" fn print_notice(_argument: *mut c_void, result: *const pq::PGresult) {
+    // SAFETY: libpq passes a valid result, which owns the field's string.
+    let severity = unsafe { copy(pq::PQresultErrorField(result, c_int::from(b'V'))) };
+    // The server has ended an idle session, as a switchover does. If that matters, the next statement fails.
+    if severity.as_deref() == Some("FATAL") {
+        return;
+    }
     // SAFETY: libpq passes a valid result.
     if let Some(report) = unsafe { read_report(result) } {
         let parts: Vec<String> = [Some(report.message), report.detail, report.hint]
