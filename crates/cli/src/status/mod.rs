@@ -1,7 +1,7 @@
 //! `pg_ha status`: the whole cluster, as each group sees itself.
 //!
 //! It only reads, so it works on a fenced or isolated member. A group that cannot be asked is shown as the connected
-//! member knows it.
+//! member knows it. A standby knows neither the subscriptions nor the other groups' state, so its primary is asked too.
 
 mod render;
 mod stopped;
@@ -38,6 +38,12 @@ struct Report {
     findings: Vec<Value>,
 }
 
+/// The primary of the connected standby.
+struct Primary {
+    name: String,
+    connection: Connection,
+}
+
 pub(crate) fn run(parameters: &Conninfo, options: &Options) -> Result<()> {
     let mut session = Session::open(parameters)?;
     let Some(seconds) = options.watch else {
@@ -60,7 +66,7 @@ pub(crate) fn nodes_table(session: &Session) -> Result<String> {
 }
 
 fn print(session: &Session, options: &Options) -> Result<()> {
-    let (name, mut report) = collect(session)?;
+    let (name, mut report, primary) = collect(session)?;
     let now = session
         .connection
         .value("SELECT now()::timestamptz(0)", &[])?
@@ -75,7 +81,15 @@ fn print(session: &Session, options: &Options) -> Result<()> {
     }
     // After the tables, and not while watching: the checks wait for each node that is down.
     if options.watch.is_none() {
-        report.findings.extend(checks(&session.connection, &name));
+        let of_primary = primary
+            .as_ref()
+            .map(|primary| checks(&primary.connection, &primary.name));
+        // A primary's checks include those of the standbys that follow it.
+        let follows = |node: &Value| node["is_local"] == true && node["state"] == "streaming";
+        if of_primary.is_none() || !report.nodes.iter().any(follows) {
+            report.findings.extend(checks(&session.connection, &name));
+        }
+        add_new(&mut report.findings, of_primary.unwrap_or_default());
     }
     if options.json {
         let object = json!({"connected_to": name, "at": now, "nodes": report.nodes,
@@ -93,16 +107,21 @@ fn print(session: &Session, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// The connected member's name, and the report without the results of `ha.doctor()`.
-fn collect(session: &Session) -> Result<(String, Report)> {
+/// The connected member's name, the report without the results of `ha.doctor()`, and a standby's primary.
+fn collect(session: &Session) -> Result<(String, Report, Option<Primary>)> {
     let (name, mut report) = read_group(&session.connection)?;
-    let groups: BTreeSet<&str> = report
-        .nodes
-        .iter()
-        .filter_map(|node| node["group_name"].as_str())
-        .collect();
     // In watch mode nodes come and go.
     let nodes = crate::session::read_nodes(&session.connection)?;
+    let primary = ask_primary(session, &nodes, &mut report).unwrap_or_else(|error| {
+        report.findings.push(finding(
+            &name,
+            &format!("group \"{}\"", session.group),
+            &format!("its primary could not be asked: {}", error.message),
+            Some("Its subscriptions and checks are missing here. Run pg_ha status on the primary."),
+        ));
+        None
+    });
+    let groups: BTreeSet<&str> = nodes.iter().map(|node| node.group.as_str()).collect();
     let others = groups.into_iter().filter(|group| *group != session.group);
     let answers: Vec<(String, Result<Report>)> = std::thread::scope(|scope| {
         let (login, nodes) = (&session.login, &nodes);
@@ -128,6 +147,9 @@ fn collect(session: &Session) -> Result<(String, Report)> {
                     node["is_local"] = json!(false);
                     node
                 }));
+                // The checks, which report these, run in the connected group only.
+                let troubled = other.subscriptions.iter().filter_map(stopped::in_other_group);
+                report.findings.extend(troubled);
                 report.subscriptions.extend(other.subscriptions);
                 report.slots.extend(other.slots);
                 report.findings.extend(other.findings);
@@ -150,7 +172,46 @@ fn collect(session: &Session) -> Result<(String, Report)> {
     report
         .nodes
         .sort_by_key(|node| ["group_name", "node_name"].map(|key| node[key].as_str().map(str::to_owned)));
-    Ok((name, report))
+    Ok((name, report, primary))
+}
+
+/// On a standby that sees a primary, adds what only that knows. The group's own rows stay as the standby sees them.
+fn ask_primary(session: &Session, nodes: &[Node], report: &mut Report) -> Result<Option<Primary>> {
+    let is_primary = |row: &&Value| {
+        row["group_name"] == session.group
+            && row["role"] == "primary"
+            && row["is_local"] != true
+            && !is_absent(row)
+    };
+    let row = report.nodes.iter().find(is_primary);
+    let Some(node) = row.and_then(|row| nodes.iter().find(|node| row["node_name"] == node.name)) else {
+        return Ok(None);
+    };
+    let connection = session.login.connect(node)?;
+    let (name, known) = read_group(&connection)?;
+    let is_member = |row: &Value| row["group_name"] == session.group;
+    report.nodes.retain(is_member);
+    report
+        .nodes
+        .extend(known.nodes.into_iter().filter(|row| !is_member(row)));
+    report.subscriptions.extend(known.subscriptions);
+    report.slots.extend(known.slots);
+    add_new(&mut report.findings, known.findings);
+    Ok(Some(Primary { name, connection }))
+}
+
+/// Adds the findings of a second member, without those that both have made.
+fn add_new(findings: &mut Vec<Value>, mut more: Vec<Value>) {
+    more.retain(|new| {
+        !findings
+            .iter()
+            .any(|old| old["check_name"] == new["check_name"] && old["found"] == new["found"])
+    });
+    findings.extend(more);
+}
+
+fn is_absent(node: &Value) -> bool {
+    node["state"] == "unreachable" || node["state"] == "unknown"
 }
 
 /// Another group's report on itself, from its primary if that answers.
@@ -271,9 +332,8 @@ fn group_findings(local: &Value, nodes: &[Value], candidates: &[Value]) -> Vec<V
         .collect::<Vec<_>>()
         .join("\n");
     // A primary is also fenced during a switchover, and while it has too few synchronous standbys.
-    let is_absent = |node: &&&Value| node["state"] == "unreachable" || node["state"] == "unknown";
-    let is_cut_off =
-        local["state"] == "fenced" && 2 * members.iter().filter(is_absent).count() >= members.len();
+    let absent = members.iter().filter(|node| is_absent(node)).count();
+    let is_cut_off = local["state"] == "fenced" && 2 * absent >= members.len();
     if is_cut_off || local["state"] == "isolated" {
         add(
             &format!("{name} cannot reach a majority; the other rows show what it heard last"),
@@ -333,6 +393,13 @@ pub(crate) fn doctor(connection: &Connection, all: bool, json: bool) -> Result<b
         match failed {
             0 => say!("All {total} checks passed."),
             _ => say!("{failed} of {total} checks failed."),
+        }
+        let is_standby = "SELECT FROM ha.status WHERE is_local AND role = 'standby'";
+        if connection.exists(is_standby, &[]).unwrap_or(false) {
+            say!(
+                "This is a standby. Only the primary checks subscriptions, slots and failover; \
+                 \"pg_ha status\" includes its findings."
+            );
         }
     }
     Ok(failed == 0)

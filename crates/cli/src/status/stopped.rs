@@ -1,4 +1,4 @@
-//! The finding for a subscription that has stopped on DDL, with the command that lets it go on.
+//! Findings for subscriptions that have stopped; for one that has stopped on DDL, with the command that lets it go on.
 
 use serde_json::Value;
 
@@ -27,6 +27,26 @@ pub(super) fn on_ddl(node: &str, subscription: &Value) -> Option<Value> {
     ))
 }
 
+/// None unless this subscription of another group needs attention, and [`on_ddl`] has no finding for it.
+pub(super) fn in_other_group(subscription: &Value) -> Option<Value> {
+    let node = subscription["node_name"].as_str()?;
+    let found = match (
+        subscription["status"].as_str()?,
+        subscription["exceptions"].as_i64(),
+    ) {
+        _ if on_ddl(node, subscription).is_some() => return None,
+        (status @ ("down" | "failed" | "disabled"), _) => status.to_owned(),
+        (_, Some(pending @ 1..)) => format!("{pending} pending in quarantine"),
+        _ => return None,
+    };
+    Some(finding(
+        node,
+        &format!("subscription {} on {node}", subscription["subscription_name"]),
+        &found,
+        Some(&format!("pg_ha doctor on {node} says what to do.")),
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -34,6 +54,22 @@ mod tests {
     fn advice(error: &str) -> Option<String> {
         let row = serde_json::json!({"subscription_name": "s", "status": "failed", "last_error": error});
         Some(on_ddl("n2", &row)?["hint"].as_str()?.to_owned())
+    }
+
+    #[test]
+    fn another_group_has_a_finding_if_it_lacks_changes() {
+        let found = |status: &str, exceptions: i64, error: &str| {
+            let row = serde_json::json!({"subscription_name": "s", "node_name": "n2", "status": status,
+                                         "exceptions": exceptions, "last_error": error});
+            Some(in_other_group(&row)?["found"].as_str()?.to_owned())
+        };
+        assert_eq!(found("replicating", 0, ""), None);
+        assert_eq!(
+            found("replicating", 3, "").as_deref(),
+            Some("3 pending in quarantine")
+        );
+        assert_eq!(found("failed", 0, "no slot").as_deref(), Some("failed"));
+        assert_eq!(found("failed", 0, "failed HINT: Run SELECT ha.ddl_skip(1)"), None);
     }
 
     #[test]

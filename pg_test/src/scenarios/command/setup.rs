@@ -108,11 +108,18 @@ fn group(stage: &Stage) -> Result<()> {
         "1",
     )?;
     user.wait_for("n3", &["status"], "standby UNREACHABLE")?;
+    user.wait_for("n3", &["status"], "remove it with \"pg_ha part\"")?;
     user.wait_for("n3", &["status", "--json"], "\"state\": \"unreachable\"")?;
     // The same command again starts a member, whatever its role has become.
     init(&user, &[])?;
     user.wait_for("n2", &["doctor"], "checks passed")?;
-    ensure!(user.run("n2", &["switchover", "n1"])? == "Node \"n1\" is the primary.");
+    let switchover = user.on("n2", &["switchover", "n1"])?.output()?;
+    let steps = String::from_utf8_lossy(&switchover.stderr);
+    ensure!(
+        switchover.status.success() && switchover.stdout == b"Node \"n1\" is the primary.\n",
+        "{steps}"
+    );
+    ensure!(!steps.contains("terminating connection"), "{steps}");
     ensure!(
         user.run("n1", &["history"])?.lines().count() == 4,
         "three epochs and a heading"
@@ -150,6 +157,7 @@ fn regions(stage: &Stage) -> Result<()> {
     // Only the other groups themselves know these rows.
     user.wait_for("n1", &["status"], "standby streaming")?;
     user.wait_for("n1", &["status"], "ap1 eu1 replicating")?;
+    a_stopped_stream_shows_everywhere(&user)?;
     user.add("join", "ap1", "n1")?;
 
     // A change under a replication origin of its own is not sent.
@@ -189,6 +197,20 @@ fn regions(stage: &Stage) -> Result<()> {
     let status = user.run("n1", &["status"])?;
     ensure!(!status.contains("ap1") && !status.contains("eu1"), "{status}");
     Ok(())
+}
+
+/// Neither a standby nor another group may report that all is well.
+fn a_stopped_stream_shows_everywhere(user: &Operator<'_>) -> Result<()> {
+    let subscriber = format!("{} dbname=shop", user.dsn("eu1")?);
+    user.sql(&subscriber, "SELECT ha.sub_disable('from_n1')")?;
+    user.wait_for("eu2", &["status"], "SELECT ha.sub_enable('from_n1')")?;
+    user.wait_for("eu2", &["status"], "eu1 n1 DISABLED")?;
+    user.wait_for("eu2", &["status"], "n1 ap1 replicating")?;
+    user.wait_for("n1", &["status"], "subscription \"from_n1\" on eu1: disabled")?;
+    let doctor = user.on("eu2", &["doctor"])?.output()?;
+    ensure!(String::from_utf8_lossy(&doctor.stdout).contains("This is a standby."));
+    user.sql(&subscriber, "SELECT ha.sub_enable('from_n1')")?;
+    user.wait_for("eu2", &["status"], "eu1 n1 replicating")
 }
 
 fn maintenance(stage: &Stage) -> Result<()> {
