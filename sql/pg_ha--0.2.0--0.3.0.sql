@@ -140,6 +140,39 @@ $suspend$;
 
 -- Replicated DDL ----------------------------------------------------------------------------------------------
 
+CREATE OR REPLACE FUNCTION ha.warn_of_replaced_tables() RETURNS event_trigger
+    LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS $$
+DECLARE
+    dropped record;
+BEGIN
+    -- Dumps turn check_function_bodies off.
+    IF current_setting('check_function_bodies')::boolean OR NOT EXISTS (SELECT FROM ha.node_catalog) THEN
+        RETURN;
+    END IF;
+    FOR dropped IN
+        SELECT d.objid, d.object_identity FROM pg_event_trigger_dropped_objects() d
+         WHERE d.object_type = 'table' AND d.objid IN (SELECT relation FROM ha.replication_set_tables)
+    LOOP
+        IF (ha.schema_mode() = 'automatic' AND current_setting('ha.replicate_ddl', true)::boolean) IS NOT TRUE THEN
+            RAISE WARNING 'table % is no longer replicated', dropped.object_identity
+                USING DETAIL = 'A dropped table leaves its replication sets and loses its merge rules and resolvers.',
+                      HINT = 'If the restore creates it again, add it with ha.repset_add_table() and set its rules.';
+        ELSIF dropped.objid IN (
+            SELECT t.relation FROM ha.replication_set_tables t JOIN ha.replication_sets s USING (set_id)
+             WHERE s.set_name <> 'default' OR t.columns IS NOT NULL OR t.row_filter IS NOT NULL OR NOT t.include_partitions
+            UNION ALL SELECT relation FROM ha.column_merge_rules
+            UNION ALL SELECT relation FROM ha.resolver_catalog)
+        THEN
+            RAISE WARNING 'table % loses its replication rules', dropped.object_identity
+                USING DETAIL = 'If the restore creates it again, it is in the set "default" only, without a row filter, '
+                               'a column list, merge rules or resolvers.',
+                      HINT = 'Set them again on each node.';
+        END IF;
+    END LOOP;
+END
+$$;
+
 -- The freeze --------------------------------------------------------------------------------------------------
 
 CREATE TABLE ha.ddl_freeze (

@@ -20,6 +20,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         dump,
     ),
     Scenario::new(
+        "tools_restore_automatic",
+        "pg_restore --clean calls a replicated table unreplicated, or is silent about the rules that it loses",
+        restore_automatic,
+    )
+    .full_only(),
+    Scenario::new(
         "tools_publication",
         "with a publication FOR ALL TABLES, DDL fails and tombstones are never pruned",
         publication,
@@ -131,6 +137,41 @@ fn dump(stage: &Stage) -> Result<()> {
         "CREATE ROLE loader; ALTER TABLE parts OWNER TO loader; ALTER TABLE parts_1 OWNER TO loader; SET ROLE loader;
          ALTER TABLE parts DISABLE TRIGGER ALL; ALTER TABLE parts ENABLE TRIGGER ALL",
     )
+}
+
+fn restore_automatic(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(1))?;
+    let node = cluster.node(1)?;
+    cluster.create_database()?;
+    node.exec(DB, "CREATE EXTENSION pg_ha")?;
+    let dsn = sql::literal(&node.dsn(DB));
+    node.exec(DB, &format!("SELECT ha.cluster_create('n1', {dsn})"))?;
+    node.exec(
+        DB,
+        "CREATE TABLE plain (id int PRIMARY KEY); CREATE TABLE keyless (n int);
+         CREATE TABLE counter (id int PRIMARY KEY, n int); CREATE TABLE listed (id int PRIMARY KEY);
+         CREATE TABLE resolved (id int PRIMARY KEY)",
+    )?;
+    node.exec(
+        DB,
+        "SELECT ha.column_set_merge('counter', 'n', 'delta'), ha.repset_create('more');
+         SELECT ha.repset_add_table('more', 'listed'), ha.table_set_conflict('resolved', 'insert_exists', 'keep_local')",
+    )?;
+    let file = node.directory.join("tables");
+    client(node, "pg_dump", DB, &["-t", "public.*"], &file)?;
+    client(node, "pg_restore", DB, &["--clean"], &file)?;
+    let sets = "SELECT set_name, count(*) FROM ha.tables GROUP BY 1";
+    expect(node, DB, sets, "default | 5")?;
+    let log = node.log_since(0)?;
+    let mut warnings: Vec<&str> = log
+        .lines()
+        .filter_map(|line| Some(line.split_once("WARNING:  table public.")?.1))
+        .collect();
+    warnings.sort_unstable();
+    let wanted =
+        ["counter", "listed", "resolved"].map(|table| format!("{table} loses its replication rules"));
+    ensure!(warnings == wanted, "the restore warned: {warnings:?}");
+    Ok(())
 }
 
 fn publication(stage: &Stage) -> Result<()> {
