@@ -185,7 +185,11 @@ fn without_triggers(work: impl FnOnce() -> SqlResult<()>) -> SqlResult<()> {
 /// Adds to the restored schema what a schema dump by the source's link role lacks.
 pub(super) fn complete_schema(source: &mut Member, inventory: &Inventory) -> SqlResult<()> {
     let has_public = source.value("SELECT (to_regnamespace('public') IS NOT NULL)::text", &[])? == "true";
+    let identity_types = source.value(include_str!("identity_types.sql"), &[])?;
     without_triggers(|| {
+        if !identity_types.is_empty() {
+            spi::execute(&identity_types, &[])?;
+        }
         if !has_public {
             spi::execute("DROP SCHEMA IF EXISTS public", &[])?;
         }

@@ -186,8 +186,8 @@ fn equals_dump(stage: &Stage) -> Result<()> {
         two,
         &cluster,
         "SELECT (TABLE mine), (TABLE cached), (SELECT count(*) FROM settings), (SELECT sum(id) FROM settings_shared),
-                nextval('cache_id_seq') > 2, nextval('settings_log_id_seq') > 2",
-        "2 | 6 | 2 | 3 | t | t",
+                nextval('cache_id_seq') > 2, nextval('settings_log_id_seq') > 2, nextval('\"Numbered too_id_seq\"') > 1",
+        "2 | 6 | 2 | 3 | t | t | t",
     )?;
 
     let mut session = two.session(database)?;
