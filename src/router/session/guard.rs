@@ -22,6 +22,9 @@ const STANDBY_ERRORS: [PgSqlErrorCode; 3] = [
     PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
 ];
 
+/// The relations that are read on the primary. A standby's sequence is ahead, because values are logged early.
+const PRIMARY_KINDS: [u8; 2] = [pg_sys::RELKIND_FOREIGN_TABLE, pg_sys::RELKIND_SEQUENCE];
+
 static PREVIOUS: OnceLock<(pg_sys::planner_hook_type, pg_sys::emit_log_hook_type)> = OnceLock::new();
 static HAS_REFUSED: AtomicBool = AtomicBool::new(false);
 
@@ -98,16 +101,16 @@ unsafe extern "C-unwind" fn check_query(query: *mut pg_sys::Query) {
 #[pg_guard]
 unsafe extern "C-unwind" fn check_plan(plan: &pg_sys::PlannedStmt) {
     // SAFETY: the range table is a list of RangeTblEntry.
-    let has_effect = unsafe {
+    let needs_primary = unsafe {
         utility::members(plan.rtable)
             .map(|entry| &*entry.cast::<pg_sys::RangeTblEntry>())
             .any(|entry| {
                 entry.rtekind == pg_sys::RTEKind::RTE_RELATION
                     && (entry.rellockmode != pg_sys::AccessShareLock as c_int
-                        || entry.relkind as u8 == pg_sys::RELKIND_FOREIGN_TABLE)
+                        || PRIMARY_KINDS.contains(&(entry.relkind as u8)))
             })
     };
-    if has_effect {
+    if needs_primary {
         refuse();
     }
 }

@@ -120,6 +120,7 @@ fn splitting(cluster: &Cluster, client: &mut Wire) -> Result<()> {
         ),
         ("SELECT a FROM t FOR UPDATE", "0"),
         ("SELECT nextval > 0 FROM numbering", "t"),
+        ("SELECT last_value FROM s", "2"),
         ("SELECT * FROM unlogged", "1"),
         ("SELECT txid_current() > 0", "t"),
         ("SELECT quiet()", "1"),
