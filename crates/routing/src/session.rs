@@ -63,7 +63,7 @@ enum Reply {
     Ready,
     /// ReadyForQuery, after a query of the router's that must succeed.
     Command,
-    /// ReadyForQuery, after [`FAIL_TRANSACTION`].
+    /// ReadyForQuery, after a message of the router's whose error does not matter, such as [`FAIL_TRANSACTION`].
     FailingCommand,
     /// ReadyForQuery, after [`Directive::Handover`]. The backend holds it back until it answers the client.
     Handover,
@@ -184,6 +184,8 @@ pub struct Session {
     reply: Remainder,
     /// Messages of the extended protocol were sent after the last Sync.
     is_unsynced: bool,
+    /// All of them were Parse, Describe or Close.
+    only_prepares: bool,
     /// After an error, messages are dropped until Sync.
     is_skipping: bool,
     is_copying_in: bool,
@@ -225,6 +227,7 @@ impl Session {
             request: Remainder::default(),
             reply: Remainder::default(),
             is_unsynced: false,
+            only_prepares: false,
             is_skipping: false,
             is_copying_in: false,
             has_ignored_sync: false,
@@ -336,6 +339,24 @@ impl Session {
         }
         put_between(&Directive::Await(position), to_server);
         self.expect(Reply::Command, false, Undo::Nothing);
+    }
+
+    /// Whether it needs its backend only because it has prepared statements with Flush and no Sync, as asyncpg does.
+    pub fn has_only_prepared(&self) -> bool {
+        self.is_unsynced
+            && self.only_prepares
+            && self.status == IDLE
+            && self.pending.is_empty()
+            && (self.request.length, self.reply.length) == (0, 0)
+            && !(self.is_skipping || self.unnamed.is_unused || self.unnamed.awaits_bind)
+    }
+
+    /// Ends the implicit transaction of a client that [has only prepared](Session::has_only_prepared).
+    pub fn end_preparation(&mut self, to_server: &mut Vec<u8>) {
+        wire::put(to_server, b'S', &[]);
+        // A `statement_timeout` that has run since the Parse is raised now.
+        self.expect(Reply::FailingCommand, false, Undo::Nothing);
+        (self.is_unsynced, self.has_begun, self.may_commit) = (false, false, false);
     }
 
     /// Ends the transaction of a client that has left, and with `discard` its session. The backend must owe nothing.

@@ -172,6 +172,10 @@ impl Client {
                     self.relay_replies(buffer, context)?;
                     self.lose_backend(context)?;
                 }
+                if self.rests_after_preparing(context.now) {
+                    self.session.end_preparation(&mut context.to_server);
+                    self.send_commands(context)?;
+                }
                 self.check_wait(is_rerouted, context)?;
             }
             Cause::Letter(Letter::Checked(_) | Letter::Output(_)) | Cause::Again => {}

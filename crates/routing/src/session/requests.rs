@@ -192,7 +192,10 @@ impl Session {
                 return Ok(UNCHANGED);
             }
             b'Q' | b'F' => return Ok(self.send_query(request)),
-            _ => self.is_unsynced = true,
+            tag => {
+                self.only_prepares = (self.only_prepares || !self.is_unsynced) && !matches!(tag, b'B' | b'E');
+                self.is_unsynced = true;
+            }
         }
         Ok(match (request.tag, request.head) {
             (b'P', _) => self.send_parse(link, registry, request, now, out)?,

@@ -53,6 +53,7 @@ fn scenario(stage: &Stage) -> Result<()> {
     };
     changed_types(&pool).context("changed types")?;
     parse_settings(&pool).context("settings that affect parsing")?;
+    prepared_without_sync(&pool).context("statements prepared without Sync")?;
     names_in_sql(&pool).context("names of statements in SQL")?;
     rights(&pool).context("rights")?;
     leftovers(&pool).context("what the previous client has left")?;
@@ -102,6 +103,54 @@ fn changed_types(pool: &Pool<'_>) -> Result<()> {
     ])?;
     a.expect("ERROR 26000")?;
     a.expect("ERROR 0A000").map(drop)
+}
+
+/// asyncpg's `prepare()` ends with Flush. The pool's only backend must serve others afterwards.
+fn prepared_without_sync(pool: &Pool<'_>) -> Result<()> {
+    fn flush(client: &mut Wire, messages: &[&[u8]], tags: &str) -> Result<()> {
+        client.send(&[&messages.concat(), &message(b'H', &[])])?;
+        for wanted in tags.bytes() {
+            let seen = client.receive()?;
+            ensure!(
+                seen.as_ref().is_some_and(|(tag, _)| *tag == wanted),
+                "expected the messages {tags}, got {seen:?}"
+            );
+        }
+        Ok(())
+    }
+    let prepare = |name: &str| {
+        let describe = message(b'D', &[b"S", name.as_bytes(), b"\0"]);
+        [parse(name, "SELECT count(*) FROM flushed"), describe].concat()
+    };
+    let (mut a, mut b) = pool.two()?;
+    a.run("CREATE TABLE flushed ()")?;
+    for name in ["named", ""] {
+        flush(&mut a, &[&prepare(name)], "1tT")?;
+        b.check_batch(&[&parse("", "SELECT 7"), &execute("")], "12DCZ", "7")?;
+        a.check_batch(&[&execute(name)], "2DCZ", "0")?;
+    }
+    // What has run, or is part of a block, is not committed in the client's place.
+    let insert = [parse("", "INSERT INTO flushed DEFAULT VALUES"), execute("")].concat();
+    for is_block in [false, true] {
+        if is_block {
+            a.run("BEGIN")?;
+        }
+        flush(&mut a, &[&insert], "12C")?;
+        if is_block {
+            a.check_batch(&[], "Z", "")?;
+        }
+        flush(&mut a, &[&prepare("")], "1tT")?;
+        b.send(&[&query("SELECT count(*) FROM flushed")])?;
+        let waiting = "SELECT count(*) FROM pg_stat_activity
+            WHERE query LIKE '%FROM flushed' AND xact_start < now() - interval '400 ms'";
+        await_value(pool.cluster, pool.node, waiting, "1")?;
+        a.check_batch(&[&execute("missing")], "EZ", "ERROR 26000")?;
+        if is_block {
+            a.run("ROLLBACK")?;
+        }
+        b.expect("0")?;
+    }
+    Ok(())
 }
 
 fn parse_settings(pool: &Pool<'_>) -> Result<()> {

@@ -19,6 +19,8 @@ use crate::proxy::shared::{Eviction, Letter, Mail};
 const MAX_REFUSED: usize = 4096;
 /// The cancel requests that may be on their way to one backend.
 const MAX_CANCELS: u8 = 4;
+/// How long a backend waits for the Bind of a client that has prepared a statement without Sync.
+const AWAIT_BIND_FOR: u64 = 100_000;
 
 /// A read that a standby is trying. Its answer is held back, so that the primary can take over.
 pub(super) struct Trial {
@@ -259,6 +261,17 @@ impl Client {
         }
         (lease.hold, lease.stage) = (to, Stage::Parked);
         Ok(())
+    }
+
+    /// Whether it holds a backend for statements that it has prepared and does not run.
+    pub(in crate::proxy) fn rests_after_preparing(&self, now: u64) -> bool {
+        self.session.has_only_prepared()
+            && now >= self.active_at + AWAIT_BIND_FOR
+            && self.connection.input.is_empty()
+            && self
+                .lease
+                .as_ref()
+                .is_some_and(|lease| matches!(lease.stage, Stage::Running))
     }
 
     /// The request for which the client wanted a backend has been answered without one.
