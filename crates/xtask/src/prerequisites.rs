@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 
 use crate::console::Step;
 use crate::server::{self, Major};
@@ -88,21 +88,24 @@ pub(crate) fn s3_server() -> Result<PathBuf> {
     if process::succeeds(Command::new("weed").arg("version")) {
         return Ok("weed".into());
     }
-    let prefix = layout::cache()?.join("seaweedfs");
-    let program = prefix.join("bin/weed");
-    let mut create = Command::new("micromamba");
-    create.args([
-        "create",
-        "--yes",
-        "--channel=conda-forge",
-        "seaweedfs",
-        "--prefix",
-    ]);
-    if !program.exists() && !process::succeeds(create.arg(&prefix)) {
-        // The scenario is then skipped, with the reason.
-        say!("could not install seaweedfs from conda-forge; install micromamba, or put weed into the path");
+    let prefix = from_conda_forge("seaweedfs").context("the S3 scenario needs weed in the path")?;
+    Ok(prefix.join("bin/weed"))
+}
+
+/// Installs a package, given as `name` or `name=version`, into the cache. Returns its prefix.
+pub(crate) fn from_conda_forge(package: &str) -> Result<PathBuf> {
+    let prefix = layout::cache()?.join(format!("conda-{}", package.replace('=', "-")));
+    let complete = prefix.join("complete");
+    if !complete.exists() {
+        let step = Step::begin(&format!("fetching {package} from conda-forge"));
+        let mut create = Command::new("micromamba");
+        create.args(["create", "--yes", "--override-channels", "--channel=conda-forge"]);
+        process::trimmed_output(create.arg(package).arg("--prefix").arg(&prefix))
+            .with_context(|| format!("micromamba, which must be in the path, could not fetch {package}"))?;
+        std::fs::write(complete, "")?;
+        step.done("");
     }
-    Ok(program)
+    Ok(prefix)
 }
 
 /// Whether the host's own package archive has this version of the server.

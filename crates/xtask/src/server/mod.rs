@@ -1,9 +1,9 @@
 //! Sources of PostgreSQL versions: the host's packages, another Debian release's packages with their own C library, or
-//! a pinned archive. Each source yields server files that can be copied to a private prefix and run there, and a
+//! conda-forge. Each source yields server files that can be copied to a private prefix and run there, and a
 //! `pg_config` to build against.
 
+mod conda;
 mod release;
-mod wheel;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -146,7 +146,7 @@ pub(crate) fn prepare(major: Major) -> Result<Server> {
     }
     match release::codename(major) {
         Some(codename) => release::prepare(major, codename),
-        None => wheel::prepare(major),
+        None => conda::prepare(major),
     }
     .with_context(|| format!("PostgreSQL {major} is not on this machine and could not be fetched"))
 }
