@@ -63,13 +63,15 @@ pub enum Directive<'a> {
     List(Vec<ListedStatement>),
 }
 
-/// A client's row of `pg_prepared_statements`. The texts are in the client's encoding.
+/// A client's row of `pg_prepared_statements`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ListedStatement {
     /// The client's name for it.
     pub name: Vec<u8>,
     /// Its SQL.
     pub text: Vec<u8>,
+    /// The `client_encoding` of its name and text. Empty if the server has not described it yet.
+    pub encoding: Vec<u8>,
     /// The microseconds since it was prepared.
     pub age: u64,
     /// The types of its parameters.
@@ -99,7 +101,8 @@ impl<'a> Directive<'a> {
                 write!(out, "list")?;
                 for statement in statements {
                     let (name, text) = (Escaped(&statement.name), Escaped(&statement.text));
-                    write!(out, " {name};{text};{:x}", statement.age)?;
+                    let encoding = Escaped(&statement.encoding);
+                    write!(out, " {name};{text};{encoding};{:x}", statement.age)?;
                     for types in [&statement.parameters, &statement.columns] {
                         write!(out, ";")?;
                         types.iter().try_for_each(|oid| write!(out, "{oid:x},"))?;
@@ -178,6 +181,7 @@ impl<'a> Directive<'a> {
             Some(ListedStatement {
                 name: unescape(fields.next()?)?,
                 text: unescape(fields.next()?)?,
+                encoding: unescape(fields.next()?)?,
                 age: number(fields.next()?)?,
                 parameters: types(fields.next()?)?,
                 columns: types(fields.next()?)?,
@@ -203,6 +207,12 @@ impl<'a> Directive<'a> {
             _ => return None,
         })
     }
+}
+
+/// The `client_encoding` among the values of a [`PARSE_REPORT`].
+pub fn client_encoding(settings: &str) -> Option<Vec<u8>> {
+    let mut values = PARSE_SETTINGS.into_iter().zip(settings.split(','));
+    unescape(values.find(|(name, _)| *name == "client_encoding")?.1)
 }
 
 /// FNV-1a, which is the same in every build.
@@ -236,6 +246,7 @@ mod tests {
         let long = ListedStatement {
             name: b"a b".to_vec(),
             text: b"SELECT 1 ++++ 2;".repeat(20_000),
+            encoding: b"LATIN1".to_vec(),
             age: 7,
             parameters: vec![23, 25],
             columns: Vec::new(),

@@ -203,9 +203,13 @@ unsafe extern "C-unwind" fn replace_rows(call: FunctionCallInfo) {
         }
         pg_sys::ExecDropSingleTupleTableSlot(slot);
         pg_sys::tuplestore_end(all);
-        let text = |bytes: &[u8]| {
-            let bytes = CString::new(bytes).unwrap_or_default();
-            let converted = pg_sys::pg_client_to_server(bytes.as_ptr(), bytes.count_bytes() as c_int);
+        let text = |bytes: &[u8], encoding: &[u8]| {
+            let [bytes, encoding] = [bytes, encoding].map(|text| CString::new(text).unwrap_or_default());
+            let encoding = match pg_sys::pg_valid_client_encoding(encoding.as_ptr()) {
+                ..0 => pg_sys::pg_get_client_encoding(),
+                known => known,
+            };
+            let converted = pg_sys::pg_any_to_server(bytes.as_ptr(), bytes.count_bytes() as c_int, encoding);
             Some(Datum::from(pg_sys::cstring_to_text(converted)))
         };
         let types = |oids: &[u32]| {
@@ -222,8 +226,8 @@ unsafe extern "C-unwind" fn replace_rows(call: FunctionCallInfo) {
         };
         for (statement, time) in LISTED.with_borrow(Vec::clone) {
             let mut row = vec![
-                text(&statement.name),
-                text(&statement.text),
+                text(&statement.name, &statement.encoding),
+                text(&statement.text, &statement.encoding),
                 Some(Datum::from(time)),
                 Some(types(&statement.parameters)),
             ];

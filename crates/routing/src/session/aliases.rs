@@ -4,7 +4,7 @@
 //! it, or complains about it, by itself. Aliases are closed before the backend serves its next transaction.
 
 use pg_ha_router_api::backend::STATEMENT_PREFIX;
-use pg_ha_router_api::directive::{Directive, ListedStatement};
+use pg_ha_router_api::directive::{self, Directive, ListedStatement};
 
 use super::statements::text_of;
 use super::{Link, Reply, Session, Undo};
@@ -102,6 +102,11 @@ impl Session {
         let rows = all.into_iter().map(|(name, named)| ListedStatement {
             name: name.to_vec(),
             text: text_of(&named.statement.definition).to_vec(),
+            encoding: named
+                .shape
+                .get()
+                .and_then(|shape| directive::client_encoding(&shape.settings))
+                .unwrap_or_default(),
             age: now.saturating_sub(named.parsed_at),
             parameters: named
                 .shape

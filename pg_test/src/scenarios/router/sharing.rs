@@ -202,7 +202,11 @@ fn names_in_sql(pool: &Pool<'_>) -> Result<()> {
     a.check_batch(&[&parse("gone", "SELECT 3")], "1Z", "")?;
     a.check(&format!("DEALLOCATE gone; {LIST}"), "s|SELECT 'a'|{}")?;
     a.check("DEALLOCATE s; SELECT 1 / 0", "ERROR 22012")?;
-    a.check_batch(&[&execute("s")], "EZ", "ERROR 26000")
+    a.check_batch(&[&execute("s")], "EZ", "ERROR 26000")?;
+    a.check_batch(&[&parse("accent", "SELECT 'é'")], "1Z", "")?;
+    a.run("SET client_encoding = LATIN1")?;
+    a.check("SELECT length(statement) FROM pg_prepared_statements", "10")?;
+    Ok(())
 }
 
 fn rights(pool: &Pool<'_>) -> Result<()> {
