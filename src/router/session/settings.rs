@@ -196,6 +196,10 @@ pub(super) unsafe fn adopt(state: &str, is_login: bool) {
         session.sort_by_key(|(name, _)| IDENTITIES.iter().position(|identity| **identity == **name));
         for (name, value) in session {
             set(&name, Some(&value), context, GucSource::PGC_S_SESSION);
+            if name.as_c_str() == c"session_authorization" {
+                // That has set the role to none. If the session's role is still none, it is the next in the list.
+                set(c"role", None, context, GucSource::PGC_S_SESSION);
+            }
         }
         pg_sys::ExitOnAnyError = false;
     }

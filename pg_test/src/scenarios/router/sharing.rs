@@ -226,6 +226,10 @@ fn rights(pool: &Pool<'_>) -> Result<()> {
     pool.connect("app", &[])?.check(DEFAULTS, "app|7MB")?;
 
     let mut warm = pool.connect("x", &[])?;
+    let mut returning = pool.connect("x", AS_ADMIN)?;
+    returning.run(&format!("{ESCALATE}; RESET ROLE"))?;
+    warm.check("SELECT current_user", "x")?;
+    returning.check("SELECT session_user, current_user", "postgres|admin")?;
     administer("ALTER ROLE x NOSUPERUSER")?;
     pool.connect("x", &[])?.check(ESCALATE, "ERROR 42501")?;
     // With no backend free, the login is checked before the first query.
