@@ -167,8 +167,7 @@ fn minor_upgrade(stage: &Stage) -> Result<()> {
     hosts.until(1, &all_write("0"))?;
 
     // There is no newer PostgreSQL to be had, so the same one replaces its files.
-    let text =
-        include_str!("../../../../docs/guides/minor-upgrade.md").replace("--only-upgrade", "--reinstall");
+    let text = include_str!("../../../../docs/guides/upgrade.md").replace("--only-upgrade", "--reinstall");
     let mut page = Page::parse(&text)?;
     for heading in ["Check the group", "Install PostgreSQL", "Install pg_ha"] {
         page.section(&hosts, heading)?;
@@ -211,7 +210,7 @@ fn minor_upgrade(stage: &Stage) -> Result<()> {
 
 fn three_regions(stage: &Stage) -> Result<()> {
     let (hosts, _) = installed(stage, &["10.1.0.11", "10.2.0.11", "10.3.0.11"])?;
-    let mut page = Page::parse(include_str!("../../../../docs/guides/three-regions.md"))?;
+    let mut page = Page::parse(include_str!("../../../../docs/guides/multi-region.md"))?;
     page.section(&hosts, "Create the primary")?;
     page.section(&hosts, "Add the standbys")?;
     let early = format!("pg_ha standby -D {DATA} --name n3 --from db1.example.com");

@@ -21,7 +21,9 @@ impl Page {
         let (mut blocks, mut heading) = (VecDeque::new(), "");
         let mut lines = text.lines();
         while let Some(line) = lines.next() {
-            heading = line.strip_prefix("## ").unwrap_or(heading);
+            if line.starts_with("##") {
+                heading = line.trim_start_matches('#').trim();
+            }
             if line != "```sh" {
                 continue;
             }
