@@ -237,7 +237,7 @@ pub(crate) struct BenchArguments {
     /// Failover groups of the other systems at once
     #[arg(long, value_name = "N")]
     pub(crate) jobs: Option<usize>,
-    /// Write the tables to docs/benchmarks.md and docs/benchmarks/
+    /// Write the tables into the manual
     #[arg(long)]
     pub(crate) write: bool,
 }

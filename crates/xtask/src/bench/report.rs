@@ -67,7 +67,7 @@ pub(super) enum Page {
 impl Page {
     fn path(self) -> &'static str {
         match self {
-            Self::Targets => "docs/benchmarks.md",
+            Self::Targets => "docs/internals/targets.md",
             Self::Replication => "docs/benchmarks/replication.md",
             Self::Failover => "docs/benchmarks/failover.md",
             Self::Router => "docs/benchmarks/router.md",
