@@ -30,7 +30,7 @@ pub(crate) enum Command {
     Package(PackageArguments),
     /// Run the SQL regression files
     Regress(RegressArguments),
-    /// Generate docs/reference/sql.md, and check docs/reference/settings.md
+    /// Generate the SQL reference, and check docs/reference/settings.md
     Docs(BuildArguments),
     /// Build the manual as a web site, in target/site
     Site,

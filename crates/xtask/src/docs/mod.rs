@@ -18,7 +18,6 @@ use crate::{arguments::BuildArguments, extension};
 
 pub(crate) use markdown::check as check_pages;
 
-const SQL_REFERENCE: &str = "docs/reference/sql.md";
 const SETTINGS_REFERENCE: &str = "docs/reference/settings.md";
 const DATABASE: &str = "postgres";
 
@@ -29,12 +28,11 @@ pub(crate) fn generate(build: BuildArguments) -> Result<bool> {
     let directory = RunDirectory::create("docs", &ServerUser::find()?)?;
     let prefix = extension::private_copy(&server, &library, &directory.path.join("server"))?;
     let instance = start(&prefix, &directory.path)?;
-    fs::write(
-        layout::repository().join(SQL_REFERENCE),
-        sql_reference::render(&instance)?,
-    )
-    .with_context(|| format!("could not write {SQL_REFERENCE}"))?;
-    say!("wrote {SQL_REFERENCE}");
+    for (path, page) in sql_reference::render(&instance)? {
+        fs::write(layout::repository().join(&path), page)
+            .with_context(|| format!("could not write {path}"))?;
+        say!("wrote {path}");
+    }
     let problems = check_settings(&instance)?;
     for problem in &problems {
         say!("{problem}");
@@ -42,15 +40,16 @@ pub(crate) fn generate(build: BuildArguments) -> Result<bool> {
     Ok(problems.is_empty())
 }
 
-/// Compares both reference pages with a running server. Returns one line per difference.
+/// Compares the reference pages with a running server. Returns one line per difference.
 pub(crate) fn check_reference(prefix: &Prefix, directory: &Path) -> Result<Vec<String>> {
     let instance = start(prefix, directory)?;
     let mut problems = check_settings(&instance)?;
-    let committed = fs::read_to_string(layout::repository().join(SQL_REFERENCE)).unwrap_or_default();
-    if committed != sql_reference::render(&instance)? {
-        problems.push(format!(
-            "{SQL_REFERENCE}: differs from the catalog; run `cargo xtask docs`"
-        ));
+    for (path, page) in sql_reference::render(&instance)? {
+        if fs::read_to_string(layout::repository().join(&path)).unwrap_or_default() != page {
+            problems.push(format!(
+                "{path}: differs from the catalog; run `cargo xtask docs`"
+            ));
+        }
     }
     Ok(problems)
 }

@@ -10,7 +10,11 @@ use crate::prerequisites;
 pub(super) fn prepare(major: Major) -> Result<Server> {
     let root = prerequisites::from_conda_forge(&format!("postgresql={major}"))?;
     // The programs find their libraries and shared files relative to themselves.
-    let trees = ["bin", "lib", "share"]
-        .map(|tree| (root.join(tree), PathBuf::from(format!("lib/postgresql/{major}/{tree}"))));
+    let trees = ["bin", "lib", "share"].map(|tree| {
+        (
+            root.join(tree),
+            PathBuf::from(format!("lib/postgresql/{major}/{tree}")),
+        )
+    });
     Server::new(major, "conda-forge", root.join("bin/pg_config"), trees.into())
 }
