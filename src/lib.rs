@@ -3,6 +3,7 @@
 
 mod api;
 mod backup;
+mod doctor;
 mod group;
 mod guc;
 #[allow(unsafe_code)]
@@ -14,4 +15,6 @@ mod node;
 mod pg;
 mod router;
 mod shmem;
+mod status;
+mod topology;
 mod workers;

@@ -3,16 +3,15 @@
 
 use pgrx::{pg_guard, pg_sys};
 
-use crate::api::compare::background;
 use crate::group::controller;
 use crate::logical::apply::early::worker as early_worker;
 use crate::logical::apply::quarantine::retry_worker;
 use crate::logical::apply::{unpark_worker, worker as apply_worker};
-use crate::logical::clock;
+use crate::logical::compare::background;
 use crate::logical::join::worker as join_worker;
-use crate::logical::receiver;
 use crate::logical::supervisor::{self, cleanup_worker};
 use crate::logical::tablesync::{ranges, worker as tablesync_worker};
+use crate::logical::{clock, receiver};
 use crate::pg::parallel::ParallelWorker;
 use crate::pg::{compat, latch};
 use crate::router::{agent, monitor};

@@ -1,328 +1,62 @@
-//! SQL functions for backups. They change the group's registry; the backup workers do the rest.
+//! Backups.
+#![allow(unsafe_code)]
 
-use std::time::{Duration, Instant};
+use pgrx::datum::Interval;
+use pgrx::pg_extern;
+use serde_json::Value;
 
-use pg_ha_backup_policy::config::{self, Config, DISCARD_COMMAND, Driver, Repository};
-use pg_ha_backup_policy::job::{Action, Message, Outcome, OwnWal};
-use pg_ha_backup_policy::registry::{MAX_JOBS, State, Task};
-use pg_ha_backup_policy::schedule::Schedule;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
-use serde_json::json;
+use super::arguments::{duration, optional, required, text};
+use crate::backup::commands::{self, NewConfig};
+use crate::backup::status;
+use crate::pg::error::or_raise;
+use crate::pg::text::{Json, Text};
 
-use super::{arguments, reject_in_recovery, require_local_node};
-use crate::backup::program::{LocalNode, Run};
-use crate::backup::registry::{self, Registry};
-use crate::backup::{self, archive};
-use crate::group::{entries, parameters};
-use crate::node::events::{self, Severity};
-use crate::pg::error::{Report, SqlResult, sentence};
-use crate::pg::wal::{self, files::archiver};
-use crate::pg::{self, latch, server, spi};
-
-const MAX_LOCATION_BYTES: usize = 512;
-const MAX_SCHEDULE_BYTES: usize = 256;
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// The arguments of `ha.backup_configure`.
-pub(crate) struct NewConfig {
-    pub(crate) driver: Option<String>,
-    pub(crate) location: Option<String>,
-    pub(crate) schedule: Option<String>,
-    pub(crate) retention: Option<Duration>,
-    pub(crate) verify_schedule: Option<String>,
+#[pg_extern(sql = false)]
+fn backup_configure(
+    driver: Option<Text>,
+    location: Option<Text>,
+    schedule: Option<Text>,
+    retention: Option<Interval>,
+    verify_schedule: Option<Text>,
+) {
+    or_raise(commands::configure(NewConfig {
+        driver: text("driver", driver),
+        location: text("location", location),
+        schedule: optional(schedule),
+        retention: duration(required("retention", retention)),
+        verify_schedule: optional(verify_schedule),
+    }));
 }
 
-fn invalid(message: impl Into<String>) -> Report {
-    Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, message.into())
+#[pg_extern(sql = false)]
+fn backup_disable() -> bool {
+    or_raise(commands::disable())
 }
 
-fn not_ready(message: impl Into<String>) -> Report {
-    Report::new(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message.into())
+#[pg_extern(sql = false)]
+fn backup_start() -> i64 {
+    or_raise(commands::start())
 }
 
-fn validate_schedule(argument: &str, text: Option<&str>) -> SqlResult<()> {
-    let Some(text) = text else { return Ok(()) };
-    if text.len() > MAX_SCHEDULE_BYTES {
-        return Err(invalid(format!("{argument} is too long"))
-            .detail(format!("The limit is {MAX_SCHEDULE_BYTES} bytes."))
-            .hint("Use ranges and steps instead of lists."));
-    }
-    text.parse::<Schedule>().map(drop).map_err(|error| {
-        invalid(format!("invalid {argument} \"{text}\""))
-            .detail(sentence(&error.to_string()))
-            .hint("Use cron syntax in UTC, for example '0 2 * * *' or '@daily'.")
-    })
+#[pg_extern(sql = false)]
+fn backup_verify(backup_id: Option<i64>) -> i64 {
+    or_raise(commands::verify(backup_id))
 }
 
-fn validate_repository(driver: Option<String>, location: Option<String>) -> SqlResult<Repository> {
-    let (name, location) = (
-        arguments::required("driver", driver)?,
-        arguments::required("location", location)?,
-    );
-    let driver = Driver::parse(&name).ok_or_else(|| {
-        invalid(format!("unknown backup driver \"{name}\""))
-            .detail("The drivers are directory, pgbackrest and command.")
-            .hint("Use directory for storage that all members mount, and pgbackrest for S3.")
-    })?;
-    // The text is not repeated: a URL may contain a secret.
-    let fault = match &location {
-        text if text.len() > MAX_LOCATION_BYTES => format!("It is longer than {MAX_LOCATION_BYTES} bytes."),
-        text if text.contains(char::is_control) => "It contains a control character.".to_owned(),
-        text if driver != Driver::Pgbackrest && !text.starts_with('/') => {
-            "It is not an absolute path.".to_owned()
-        }
-        _ => return Ok(Repository { driver, location }),
-    };
-    Err(invalid("invalid backup location")
-        .detail(fault)
-        .hint(match driver {
-            Driver::Directory => {
-                "Pass a directory that all members share. For S3, use the driver pgbackrest."
-            }
-            Driver::Pgbackrest => "Pass a stanza, the path of a configuration file, or a directory.",
-            Driver::Command => "Pass the path of a program, without arguments.",
-        }))
+#[pg_extern(sql = false)]
+fn backup_wait(backup_id: Option<i64>, timeout: Option<Interval>) -> bool {
+    or_raise(commands::wait(
+        required("backup_id", backup_id),
+        timeout.map(duration),
+    ))
 }
 
-/// Has the driver check and prepare the repository. Returns whether standbys can take backups.
-fn initialize(repository: &Repository) -> SqlResult<bool> {
-    let mut node = LocalNode::read()?;
-    if (Registry::load().config).is_none_or(|old| old.repository != *repository) {
-        let first = "SELECT timeline FROM ha.history WHERE timeline > 0 ORDER BY epoch LIMIT 1";
-        entries::await_controller();
-        let first = spi::read_one(first, &[], |row| row.get::<i32>(1))?;
-        node.own_wal = Some(OwnWal {
-            first_timeline: first.map_or(wal::end().timeline.0, i32::cast_unsigned),
-            end: pg::current_wal(),
-        });
-    }
-    let mut run = Run::start(repository, &node, Action::Initialize)?;
-    loop {
-        match run.poll() {
-            Some(Message::Done(Outcome::Initialized { on_standby })) => return Ok(on_standby),
-            Some(Message::Done(Outcome::Failed { message, hint })) => {
-                let report = not_ready(message).detail("The backup configuration was not changed.");
-                return Err(report
-                    .hint(hint.unwrap_or_else(|| "Correct the location, or its permissions.".to_owned())));
-            }
-            Some(Message::Done(Outcome::Prevented(message))) => return Err(not_ready(message)),
-            Some(Message::Done(other)) => return Err(not_ready(format!("unexpected result {other:?}"))),
-            _ => latch::wait(POLL_INTERVAL),
-        }
-    }
+#[pg_extern(sql = false)]
+fn backups_read() -> Json {
+    Json(Value::Array(status::backups()))
 }
 
-/// The archiver's command, unless it is the user's.
-fn own_archive_command() -> Option<String> {
-    let setting = |name| server::setting(name).unwrap_or_default();
-    // A session reads its files again only between statements.
-    let command = parameters::get("archive_command").unwrap_or_else(|| setting("archive_command"));
-    let is_own = command.is_empty() || config::is_own_command(&command);
-    (is_own && setting("archive_library").is_empty()).then_some(command)
-}
-
-/// Makes the members archive into the repository, unless the user has an archiver.
-fn start_archiving(repository: &Repository) -> SqlResult<()> {
-    let wanted = repository.archive_command();
-    let Some(current) = own_archive_command() else {
-        if !archive::feeds(repository) {
-            Report::new(
-                Code::ERRCODE_WARNING,
-                "archive_command does not store WAL in the backup location",
-            )
-            .detail("It was left unchanged. Each backup includes its own WAL, and restores only to its end.")
-            .hint(format!(
-                "For point-in-time recovery, make archive_command also run: {wanted}"
-            ))
-            .warn();
-        }
-        return Ok(());
-    };
-    if current == wanted {
-        return Ok(());
-    }
-    // The command refuses to run on a server whose group has no queue.
-    record_archive_start(archive_start())?;
-    parameters::set("archive_command", Some(&wanted))?;
-    // Else the last commits of a quiet server would wait for a full segment.
-    if server::setting("archive_timeout").is_some_and(|timeout| timeout == "0") {
-        parameters::set("archive_timeout", Some("1min"))?;
-    }
-    let start = archive_start();
-    // A backup of a standby begins at the last checkpoint, whose WAL must be in this archive.
-    spi::execute("CHECKPOINT", &[])?;
-    record_archive_start(start)
-}
-
-/// The start of the segment that is being written.
-fn archive_start() -> u64 {
-    pg::current_wal() / wal::segment_size() * wal::segment_size()
-}
-
-fn record_archive_start(start: u64) -> SqlResult<()> {
-    registry::update_queue(|_, queue| {
-        queue.wal_start = start;
-        Ok(())
-    })
-}
-
-/// Turns backups on for the group, or changes their configuration.
-pub(crate) fn configure(new: NewConfig) -> SqlResult<()> {
-    let repository = validate_repository(new.driver, new.location)?;
-    validate_schedule("schedule", new.schedule.as_deref())?;
-    validate_schedule("verify_schedule", new.verify_schedule.as_deref())?;
-    let retention = arguments::required("retention", new.retention)?;
-    if retention.is_zero() {
-        return Err(invalid("retention must be positive")
-            .detail("The value given is zero or negative.")
-            .hint("Pass how far back restores must be able to go."));
-    }
-    reject_in_recovery("configure backups")?;
-    require_local_node()?;
-    if !archiver::is_enabled() {
-        return Err(not_ready("backups require \"archive_mode\" to be on")
-            .detail("Without archived WAL a backup cannot be restored to a point in time.")
-            .hint("Run SELECT ha.parameter_set('archive_mode', 'on'), and then SELECT ha.restart()."));
-    }
-    let config = Config {
-        on_standby: initialize(&repository)?,
-        repository,
-        schedule: new.schedule,
-        verify_schedule: new.verify_schedule,
-        retention: i64::try_from(retention.as_micros()).unwrap_or(i64::MAX),
-        configured_at: backup::now(),
-    };
-    if Registry::load()
-        .config
-        .is_none_or(|old| old.repository != config.repository)
-    {
-        registry::clear()?;
-    }
-    start_archiving(&config.repository)?;
-    registry::set_config(Some(&config))?;
-    let Repository { driver, location } = &config.repository;
-    let message = format!("backups go to \"{location}\" with driver {}", driver.name());
-    events::record(
-        "backup_configured",
-        Severity::Info,
-        &message,
-        json!({"schedule": config.schedule}),
-    );
-    Ok(())
-}
-
-/// Turns backups off. False if they were not configured.
-pub(crate) fn disable() -> SqlResult<bool> {
-    reject_in_recovery("disable backups")?;
-    if Registry::load().config.is_none() {
-        return Ok(false);
-    }
-    if own_archive_command().is_some() {
-        parameters::set("archive_command", Some(DISCARD_COMMAND))?;
-    }
-    registry::clear()?;
-    events::record(
-        "backup_disabled",
-        Severity::Warning,
-        "backups were turned off",
-        json!({}),
-    );
-    Ok(true)
-}
-
-fn require_configured(registry: &Registry) -> SqlResult<()> {
-    match registry.config {
-        Some(_) => Ok(()),
-        None => Err(not_ready("backups are not configured")
-            .detail("This server's group has no backup location.")
-            .hint("Call ha.backup_configure() first.")),
-    }
-}
-
-fn queue_is_full() -> Report {
-    Report::new(
-        Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
-        "too many backup jobs are waiting",
-    )
-    .detail(format!("The limit is {MAX_JOBS}."))
-    .hint("See their progress in ha.backups.")
-}
-
-fn unknown(id: i64) -> Report {
-    Report::new(
-        Code::ERRCODE_UNDEFINED_OBJECT,
-        format!("backup {id} does not exist"),
-    )
-    .detail("The group has no record of a backup with this id.")
-    .hint("See ha.backups.")
-}
-
-/// Queues a backup, and returns its id.
-pub(crate) fn start() -> SqlResult<i64> {
-    registry::update_queue(|registry, queue| {
-        require_configured(registry)?;
-        queue.request_backup().ok_or_else(queue_is_full)
-    })
-}
-
-/// Queues the verification of a backup, by default the newest completed one, and returns that backup's id.
-pub(crate) fn verify(backup_id: Option<i64>) -> SqlResult<i64> {
-    registry::update_queue(|registry, queue| {
-        require_configured(registry)?;
-        let newest = registry
-            .records
-            .iter()
-            .rfind(|record| record.state == State::Completed);
-        let id = backup_id.or(newest.map(|record| record.id)).ok_or_else(|| {
-            not_ready("there is no completed backup to verify")
-                .detail("No row of ha.backups is in the state completed.")
-                .hint("Take one: SELECT ha.backup_wait(ha.backup_start())")
-        })?;
-        match registry.record(id).map(|record| record.state) {
-            Some(State::Completed) => {}
-            None if queue.find(Task::Backup, id).is_some() => {}
-            None => return Err(unknown(id)),
-            Some(_) => {
-                let message = format!("cannot verify backup {id} because it has failed or expired");
-                return Err(not_ready(message)
-                    .detail("Only a completed backup can be restored.")
-                    .hint("See ha.backups."));
-            }
-        }
-        queue
-            .request_verification(id)
-            .ok_or_else(queue_is_full)
-            .map(|()| id)
-    })
-}
-
-/// Waits until a backup has no job left. False: the timeout has passed. Fails if the backup or its verification has.
-pub(crate) fn wait(backup_id: Option<i64>, timeout: Option<Duration>) -> SqlResult<bool> {
-    let (id, started) = (arguments::required("backup_id", backup_id)?, Instant::now());
-    loop {
-        let registry = Registry::load();
-        require_configured(&registry)?;
-        if registry.queue.jobs.iter().all(|job| job.backup_id != id) {
-            let record = registry.record(id).ok_or_else(|| unknown(id))?;
-            let Some(error) = &record.error else {
-                return Ok(true);
-            };
-            let what = if record.state == State::Failed {
-                "failed"
-            } else {
-                "failed verification"
-            };
-            let hint = match record.is_untested {
-                true => "Remove the cause, and run ha.backup_verify() again.",
-                false => "Remove the cause, and take a new backup with ha.backup_start().",
-            };
-            return Err(not_ready(format!("backup {id} {what}"))
-                .detail(sentence(error))
-                .hint(hint));
-        }
-        if timeout.is_some_and(|timeout| started.elapsed() >= timeout) {
-            return Ok(false);
-        }
-        latch::wait(POLL_INTERVAL);
-    }
+#[pg_extern(sql = false)]
+fn archive_read() -> Json {
+    Json(or_raise(status::archive()).into_iter().collect())
 }

@@ -1,97 +1,24 @@
-//! The SQL functions, one module per subject: validate, act, return. Errors are values ([`Report`]) until the entry
-//! points in [`entry`] raise them.
+//! Entry points of the SQL functions, one module per subject. Each converts its arguments, calls its feature and raises
+//! any error. The SQL declarations, with argument names, comments and grants, are written by hand in `sql/`. Text
+//! arguments and results use the types of [`crate::pg::text`].
+#![allow(
+    clippy::type_complexity,
+    reason = "pg_extern reads the columns from the signature itself"
+)]
 
 mod arguments;
 mod backup;
-mod cluster;
-pub(crate) mod compare;
-pub(crate) mod conflict;
-mod doctor;
-mod entry;
-mod error;
+mod compare;
+mod conflict;
+mod ddl;
 mod group;
 mod install_script;
 mod join;
 mod large_object;
-pub(crate) mod node;
+mod node;
 mod repset;
 mod router;
-mod schema;
+mod sequence;
 mod status;
 mod subscription;
 mod wait;
-
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
-
-use crate::node::catalog::{self as node_catalog, Node};
-use crate::node::identity;
-use crate::pg::error::{Report, SqlResult};
-use crate::pg::server;
-
-/// The local node, if this database is one.
-pub(crate) fn local_node() -> SqlResult<Option<Node>> {
-    Ok(node_catalog::local(identity::current()?.as_ref())?)
-}
-
-/// The node that created the local group. Its id identifies the group's changes and slots, whichever member is primary.
-pub(crate) fn require_origin() -> SqlResult<Node> {
-    let local = require_local_node()?;
-    match identity::current()? {
-        Some(identity) if identity.group_id != local.node_id => node_catalog::by_id(identity.group_id)?
-            .ok_or_else(|| {
-                Report::new(
-                    Code::ERRCODE_DATA_CORRUPTED,
-                    format!(
-                        "could not find the node that created group \"{}\"",
-                        local.group_name
-                    ),
-                )
-                .detail(format!(
-                    "There is no node with id {} in ha.nodes.",
-                    identity.group_id
-                ))
-                .hint("Its row was deleted from ha.node_catalog manually. Restore the row from another node.")
-            }),
-        _ => Ok(local),
-    }
-}
-
-/// Like [`local_node`], but fails if this database is not a node.
-pub(crate) fn require_local_node() -> SqlResult<Node> {
-    local_node()?.ok_or_else(|| {
-        Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "this database is not a node",
-        )
-        .detail(match server::database_name(server::database_oid()) {
-            Some(database) => format!("No node was created in database \"{database}\" of this server."),
-            None => "No node was created here.".to_owned(),
-        })
-        .hint(
-            "Create the node first: SELECT ha.node_create('<name>', '<connection string of this database>'). \
-             If it was a node and has lost its state directory, run: SELECT ha.rejoin('<name>')",
-        )
-    })
-}
-
-/// Fails on a standby.
-pub(crate) fn reject_in_recovery(what: &str) -> SqlResult<()> {
-    if server::in_recovery() {
-        return Err(Report::new(
-            Code::ERRCODE_READ_ONLY_SQL_TRANSACTION,
-            format!("cannot {what} on a standby"),
-        )
-        .detail("The server is in recovery.")
-        .hint("Run it on the primary."));
-    }
-    Ok(())
-}
-
-/// For lists in messages: `"a", "b"`.
-pub(crate) fn quoted_list<'s>(names: impl IntoIterator<Item = &'s str>) -> String {
-    names
-        .into_iter()
-        .map(|name| format!("\"{name}\""))
-        .collect::<Vec<_>>()
-        .join(", ")
-}

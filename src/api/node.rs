@@ -1,615 +1,95 @@
-//! `ha.node_create`, `ha.node_drop`, `ha.node_set`, `ha.node_info`.
+//! Nodes.
+#![allow(unsafe_code)]
 
-pub(crate) mod drop_checks;
-pub(crate) mod handshake;
-pub(crate) mod recover_identity;
-mod standby_slots;
+use pgrx::iter::TableIterator;
+use pgrx::{JsonB, name, pg_extern};
 
-use pg_ha_model::NodeId;
-use pgrx::JsonB;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
-use serde_json::json;
+use super::arguments::{new_node_name, optional, region_name, required, text};
+use crate::doctor;
+use crate::pg::error::or_raise;
+use crate::pg::text::{Json, Name, Text};
+use crate::topology::node::{self, NewNode};
+use crate::topology::{exchange, options};
 
-use super::doctor::{connection, server as doctor_server};
-use super::group::{self, witness};
-use super::subscription::slots;
-use super::{arguments, local_node, quoted_list, reject_in_recovery, require_local_node};
-use crate::logical::catalog::{
-    conflict_rules, schema_mode, subscription_names, subscriptions, worker_config,
-};
-use crate::node::catalog::{self, Node};
-use crate::node::events::{self, Severity};
-use crate::node::identity::{self, Identity};
-use crate::node::peer::connection::{Peer, Purpose, parse_dsn};
-use crate::node::peer::{find_primary, handshake as peer_handshake};
-use crate::pg::error::{Report, SqlResult};
-use crate::pg::libpq::InterruptMode;
-use crate::pg::{server, spi, xact};
-use crate::{guc, shmem};
-
-/// The arguments of `ha.node_create`.
-pub(crate) struct NewNode {
-    pub(crate) node_name: Option<String>,
-    pub(crate) dsn: Option<String>,
-    pub(crate) group_name: Option<String>,
-    pub(crate) node_id: Option<i32>,
-    pub(crate) region: Option<String>,
-    pub(crate) info: Option<JsonB>,
+#[pg_extern(sql = false)]
+fn mask_dsn(dsn: Text) -> Text {
+    Text(pg_ha_model::conninfo::mask(&dsn.0))
 }
 
-/// Makes this server and database a node.
-pub(crate) fn node_create(new: NewNode) -> SqlResult<i32> {
-    let name = arguments::node_name("node_name", new.node_name)?;
-    let dsn = arguments::required("dsn", new.dsn)?;
-    let group_name = match new.group_name {
-        Some(group) => arguments::node_name("group_name", Some(group))?,
-        None => name.clone(),
-    };
-    let wanted_id = new.node_id.map(arguments::node_id).transpose()?;
-    parse_dsn(&dsn)?;
-    reject_in_recovery("create a node")?;
-    let load = doctor_server::ReplicationLoad {
-        subscriptions: 0,
-        subscribers: 0,
-        origins: 0,
-    };
-    doctor_server::require(doctor_server::server_checks(load), None)?;
-    require_configured(&name)?;
-
-    if identity::is_pending() {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "local node was already created or dropped in this transaction",
-        )
-        .detail("A server's identity can change only once per transaction.")
-        .hint("Commit first."));
-    }
-    let lock = identity::lock_for_change()?;
-    require_no_node()?;
-    choose_id(&name, wanted_id)?;
-    connection::require_local_dsn(&dsn)?;
-
-    catalog::lock()?;
-    let node_id = choose_id(&name, wanted_id)?;
-    require_new_group(&group_name)?;
-    let database_oid = server::database_oid();
-    let node = Node {
-        node_id,
-        node_name: name.clone(),
-        group_name: group_name.clone(),
-        kind: "data".to_owned(),
-        dsn,
-        region: arguments::region(new.region)?,
-        priority: 100,
-        options: json!({}),
-        info: new.info.map(|JsonB(info)| info),
-        created_at: spi::now_text()?,
-        node_uid: spi::new_uid()?,
-        system_identifier: server::system_identifier().to_string(),
-    };
-    catalog::insert(&node)?;
-    // This may be a database that was restored from a dump, or upgraded by pg_upgrade.
-    conflict_rules::fix_triggers()?;
-    let identity = Identity {
-        format: identity::FORMAT,
-        node_name: name.clone(),
-        node_id,
-        node_uid: node.node_uid,
-        group_id: node_id,
-        group_name,
-        database: server::database_name(database_oid).unwrap_or_default(),
-        database_oid,
-        system_identifier: node.system_identifier,
-        created_at: node.created_at,
-        regained: false,
-    };
-    identity::create_at_commit(identity, lock);
-    xact::after_commit(move || {
-        subscription_names::clear();
-        events::record_for(
-            Some(name.clone()),
-            "node_created",
-            Severity::Info,
-            &format!("node \"{name}\" was created"),
-            json!({"node_id": node_id}),
-        );
-        shmem::catalog_changed();
-    });
-    Ok(node_id)
+#[pg_extern(sql = false)]
+fn node_create(
+    node_name: Option<Name>,
+    dsn: Option<Text>,
+    group_name: Option<Name>,
+    node_id: Option<i32>,
+    region: Option<Text>,
+    info: Option<Json>,
+) -> i32 {
+    or_raise(node::node_create(NewNode {
+        name: new_node_name("node_name", node_name),
+        dsn: text("dsn", dsn),
+        group_name: group_name.map(|name| new_node_name("group_name", Some(name))),
+        node_id: node_id.map(|id| or_raise(options::node_id(id))),
+        region: region_name(region),
+        info: info.map(|Json(value)| JsonB(value)),
+    }))
 }
 
-/// Only the first member creates a group. Further members are registered on its primary.
-fn require_new_group(name: &str) -> SqlResult<()> {
-    match catalog::all()?.into_iter().find(|node| node.group_name == name) {
-        None => Ok(()),
-        Some(member) => Err(Report::new(
-            Code::ERRCODE_DUPLICATE_OBJECT,
-            format!("group \"{name}\" already exists"),
-        )
-        .detail(format!("Node \"{}\" is a member of it.", member.node_name))
-        .hint("Pass another group_name. To add a standby to that group, run ha.standby_create() on its primary.")),
-    }
+#[pg_extern(sql = false)]
+fn node_drop(node_name: Option<Name>, if_exists: Option<bool>) -> bool {
+    or_raise(node::node_drop(
+        text("node_name", node_name),
+        required("if_exists", if_exists),
+    ))
 }
 
-/// Checks the name and the database against `ha.node_name` and `ha.database`, if those are set.
-fn require_configured(name: &str) -> SqlResult<()> {
-    if let Some(configured) = guc::node_name().filter(|configured| configured != name) {
-        return Err(Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!("this server is configured to be node \"{configured}\""),
-        )
-        .detail(format!(
-            "ha.node_name is \"{configured}\", the name given is \"{name}\"."
-        ))
-        .hint("Pass that name, or change ha.node_name in postgresql.conf and restart the server."));
-    }
-    let database = server::database_name(server::database_oid()).unwrap_or_default();
-    if let Some(configured) = guc::database().filter(|configured| *configured != database) {
-        return Err(Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!("this server is configured to replicate database \"{configured}\""),
-        )
-        .detail(format!(
-            "ha.database is \"{configured}\", this is database \"{database}\"."
-        ))
-        .hint("Run the command in that database, or change ha.database in postgresql.conf and restart the server."));
-    }
-    Ok(())
+#[pg_extern(sql = false)]
+fn node_set(node_name: Option<Name>, option: Option<Text>, value: Option<Text>) {
+    or_raise(node::node_set(
+        text("node_name", node_name),
+        text("option", option),
+        optional(value),
+    ));
 }
 
-/// A server can be only one node. An identity file without a catalog row was left by a crash and is ignored.
-fn require_no_node() -> SqlResult<()> {
-    let Some(identity) = identity::on_disk()? else {
-        return Ok(());
-    };
-    if identity.system_identifier != server::system_identifier().to_string() {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "state directory belongs to another server",
-        )
-        .detail(format!(
-            "It contains the identity of node \"{}\" with system identifier {}.",
-            identity.node_name, identity.system_identifier
-        ))
-        .hint("Give each server its own ha.state_directory, or remove this directory if no other server uses it."));
-    }
-    if identity.database_oid == server::database_oid() {
-        return match catalog::local(Some(&identity))? {
-            None => Ok(()),
-            Some(node) => Err(Report::new(
-                Code::ERRCODE_DUPLICATE_OBJECT,
-                format!("this database is already node \"{}\"", node.node_name),
-            )
-            .detail(format!("Its id is {}.", node.node_id))
-            .hint("Drop that node first with ha.node_drop().")),
-        };
-    }
-    match server::database_name(identity.database_oid) {
-        None => Ok(()),
-        Some(database) => Err(Report::new(
-            Code::ERRCODE_DUPLICATE_OBJECT,
-            format!("this server is already node \"{}\"", identity.node_name),
-        )
-        .detail(format!(
-            "The node is in database \"{database}\". A server can have only one node, in one database."
-        ))
-        .hint("Use that database, or drop the node there with ha.node_drop().")),
-    }
+#[pg_extern(sql = false)]
+fn node_info() -> TableIterator<
+    'static,
+    (
+        name!(node_id, i32),
+        name!(node_name, Name),
+        name!(group_name, Name),
+        name!(system_identifier, Text),
+        name!(dbname, Name),
+        name!(extension_version, Text),
+        name!(protocol_version, i32),
+    ),
+> {
+    let info = or_raise(node::node_info());
+    TableIterator::once((
+        info.node.node_id,
+        Name(info.node.node_name),
+        Name(info.node.group_name),
+        Text(info.node.system_identifier),
+        Name(info.dbname),
+        Text(info.extension_version),
+        info.protocol_version,
+    ))
 }
 
-/// Fails if no node can be added, or the name is in use.
-pub(super) fn require_room_and_name(known: &[Node], name: &str) -> SqlResult<()> {
-    if known.len() >= usize::try_from(guc::max_nodes()).unwrap_or_default() {
-        return Err(
-            Report::new(Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED, "too many nodes")
-                .detail(format!(
-                    "The number of known nodes is {}, and ha.max_nodes is {}.",
-                    known.len(),
-                    guc::max_nodes()
-                ))
-                .hint("Raise ha.max_nodes in postgresql.conf and restart the server."),
-        );
-    }
-    let named = known.iter().find(|node| node.node_name == name);
-    named.map_or(Ok(()), |node| Err(name_in_use(node)))
+#[pg_extern(sql = false)]
+fn node_exchange(nodes: Option<Json>) -> Json {
+    let Json(request) = required("nodes", nodes);
+    // The primary asks for a member's findings through the same function.
+    let findings = or_raise(doctor::group::respond(&request));
+    Json(findings.unwrap_or_else(|| or_raise(exchange::node_exchange(JsonB(request))).0))
 }
 
-pub(super) fn name_in_use(node: &Node) -> Report {
-    Report::new(
-        Code::ERRCODE_DUPLICATE_OBJECT,
-        format!("node name \"{}\" is already in use", node.node_name),
-    )
-    .detail(format!("It belongs to the node with id {}.", node.node_id))
-    .hint(match node.kind.as_str() {
-        "former" => "Pass another name. That node created a group, and only a standby of that group can take its place.",
-        _ => {
-            "Pass another name. If this server is that node and has lost its state directory, call \
-             ha.rejoin() instead. If that node is permanently lost, remove it with ha.node_drop()."
-        }
-    })
-}
-
-pub(super) fn ids_exhausted() -> Report {
-    Report::new(Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED, "all node ids are in use")
-}
-
-/// The requested id for the first node of a group, or a free one. Fails if the name or the id is in use.
-fn choose_id(name: &str, wanted: Option<i32>) -> SqlResult<i32> {
-    let known = catalog::all()?;
-    require_room_and_name(&known, name)?;
-    let taken = |id: i32| known.iter().find(|node| node.node_id == id);
-    if let Some(id) = wanted {
-        return match taken(id) {
-            None => Ok(id),
-            Some(node) => Err(Report::new(
-                Code::ERRCODE_DUPLICATE_OBJECT,
-                format!("node id {id} is already in use"),
-            )
-            .detail(format!("It is the id of node \"{}\".", node.node_name))
-            .hint("Pass another node_id, or omit it to have an id chosen automatically.")),
-        };
-    }
-    let suggested = NodeId::suggested_by(name).map(|id| i32::from(id.get()));
-    let (first, last) = (i32::from(NodeId::MIN.get()), i32::from(NodeId::MAX.get()));
-    suggested
-        .into_iter()
-        .chain(first..=last)
-        .find(|id| taken(*id).is_none())
-        .ok_or_else(ids_exhausted)
-}
-
-/// Drops the local node, or removes another node from the catalog.
-pub(crate) fn node_drop(node_name: Option<String>, if_exists: Option<bool>) -> SqlResult<bool> {
-    let name = arguments::required("node_name", node_name)?;
-    let if_exists = arguments::required("if_exists", if_exists)?;
-    reject_in_recovery("drop a node")?;
-    let local = local_node()?;
-    if local.as_ref().is_some_and(|local| local.node_name == name) {
-        return drop_local(name);
-    }
-    let Some(node) = catalog::by_name(&name)? else {
-        if drop_stale_identity(&name)? {
-            return Ok(true);
-        }
-        let report = Report::new(
-            Code::ERRCODE_UNDEFINED_OBJECT,
-            format!("node \"{name}\" does not exist"),
-        )
-        .detail("No node of that name is known in this database.");
-        if if_exists {
-            report.notice();
-            return Ok(false);
-        }
-        return Err(report.hint("See ha.nodes for the known nodes."));
-    };
-    drop_other(&node)
-}
-
-fn drop_local(name: String) -> SqlResult<bool> {
-    if identity::is_pending() {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "cannot drop the local node in the transaction that created it",
-        )
-        .detail("A server's identity can change only once per transaction.")
-        .hint("Commit or roll back first."));
-    }
-    let lock = identity::lock_for_change()?;
-    catalog::lock()?;
-    let own = require_local_node()?;
-    let members: Vec<Node> = catalog::all()?
-        .into_iter()
-        .filter(|node| node.group_name == own.group_name && node.node_uid != own.node_uid)
-        .filter(|node| node.kind != "former")
-        .collect();
-    if let Some(first) = members.first() {
-        return Err(Report::new(
-            Code::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
-            format!("group of node \"{name}\" still has other members"),
-        )
-        .detail(format!(
-            "Members of its group: {}.",
-            quoted_list(members.iter().map(|node| node.node_name.as_str()))
-        ))
-        .hint(format!(
-            "Drop them first: SELECT ha.node_set({0}, 'nosync', 'on'), and a moment later SELECT ha.node_drop({0})",
-            pgrx::spi::quote_literal(&first.node_name)
-        )));
-    }
-    let subscriptions = subscriptions::all()?;
-    if let Some(first) = subscriptions.first() {
-        return Err(Report::new(
-            Code::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
-            format!("node \"{name}\" still has subscriptions"),
-        )
-        .detail(format!(
-            "Subscriptions: {}.",
-            quoted_list(
-                subscriptions
-                    .iter()
-                    .map(|subscription| subscription.name.as_str())
-            )
-        ))
-        .hint(format!(
-            "Drop them first: SELECT ha.sub_drop({})",
-            pgrx::spi::quote_literal(&first.name)
-        )));
-    }
-    require_no_slots(
-        &format!("other nodes still subscribe to node \"{name}\""),
-        catalog::provider_slots()?
-            .into_iter()
-            .map(|(slot, _)| slot)
-            .collect(),
-    )?;
-    standby_slots::wait_for_dropped_members()?;
-    standby_slots::drop_all()?;
-    catalog::delete_all()?;
-    schema_mode::reset()?;
-    identity::drop_at_commit(lock);
-    xact::after_commit(move || {
-        subscription_names::clear();
-        events::record_for(
-            Some(name.clone()),
-            "node_dropped",
-            Severity::Info,
-            &format!("node \"{name}\" was dropped"),
-            json!({}),
-        );
-        shmem::catalog_changed();
-        if !shmem::stop_all(guc::connect_timeout()) {
-            Report::new(
-                Code::ERRCODE_WARNING,
-                "workers of the dropped node are still stopping",
-            )
-            .warn();
-        }
-    });
-    Ok(true)
-}
-
-fn require_no_slots(message: &str, slots: Vec<String>) -> SqlResult<()> {
-    let Some(first) = slots.first() else {
-        return Ok(());
-    };
-    Err(Report::new(Code::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST, message)
-        .detail(format!(
-            "Their replication slots: {}.",
-            quoted_list(slots.iter().map(String::as_str))
-        ))
-        .hint(format!(
-            "Drop the subscriptions on those nodes with ha.sub_drop(). If a node is permanently lost, drop \
-             its slot here: SELECT pg_drop_replication_slot({})",
-            pgrx::spi::quote_literal(first)
-        )))
-}
-
-/// Removes an identity file that has no catalog row, which a crash during `node_create` can leave.
-fn drop_stale_identity(name: &str) -> SqlResult<bool> {
-    if identity::is_pending() {
-        return Ok(false);
-    }
-    let stale = identity::on_disk()?.is_some_and(|identity| {
-        identity.node_name == name && identity.database_oid == server::database_oid()
-    });
-    if stale {
-        identity::drop_at_commit(identity::lock_for_change()?);
-    }
-    Ok(stale)
-}
-
-fn drop_other(node: &Node) -> SqlResult<bool> {
-    catalog::lock()?;
-    let name = &node.node_name;
-    if let Some(subscription) = subscriptions::all()?
-        .into_iter()
-        .find(|subscription| subscription.provider_node_id == node.node_id)
-    {
-        return Err(Report::new(
-            Code::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
-            format!("node \"{name}\" is the provider of a subscription"),
-        )
-        .detail(format!("Subscription: \"{}\".", subscription.name))
-        .hint(format!(
-            "Drop it first: SELECT ha.sub_drop({})",
-            pgrx::spi::quote_literal(&subscription.name)
-        )));
-    }
-    let prefix = slots::prefix(node.node_id);
-    require_no_slots(
-        &format!("node \"{name}\" still subscribes to this node"),
-        catalog::provider_slots()?
-            .into_iter()
-            .map(|(slot, _)| slot)
-            .filter(|slot| slot.starts_with(&prefix))
-            .collect(),
-    )?;
-    let fellow_member = local_node()?.filter(|local| local.group_name == node.group_name);
-    if fellow_member.is_some() {
-        group::remove_member(node)?;
-    }
-    if fellow_member.is_some() && node.is_origin() {
-        // The row stays, because the group's changes carry this node's id permanently.
-        catalog::update_settings(&Node {
-            kind: "former".to_owned(),
-            ..node.clone()
-        })?;
-    } else {
-        for other in catalog::all()? {
-            if other.node_id == node.node_id || node.is_origin() && other.group_name == node.group_name {
-                catalog::delete(other.node_id)?;
-            }
-        }
-    }
-    if let Some(Err(report)) = fellow_member.as_ref().map(group::member_id::learn_other_groups) {
-        report.log();
-    }
-    let (id, name) = (node.node_id, name.clone());
-    xact::after_commit(move || {
-        events::record(
-            "node_forgotten",
-            Severity::Info,
-            &format!("node \"{name}\" was removed from the catalog"),
-            json!({"node_id": id, "node_name": name}),
-        );
-        shmem::catalog_changed();
-    });
-    Ok(true)
-}
-
-/// Changes one option of a node.
-pub(crate) fn node_set(
-    node_name: Option<String>,
-    option: Option<String>,
-    value: Option<String>,
-) -> SqlResult<()> {
-    let name = arguments::required("node_name", node_name)?;
-    let option = arguments::required("option", option)?;
-    if option != "dsn" || !shmem::is_group_of_several() {
-        reject_in_recovery("change a node")?;
-    }
-    let local = require_local_node()?;
-    let mut node = catalog::by_name(&name)?.ok_or_else(|| {
-        Report::new(
-            Code::ERRCODE_UNDEFINED_OBJECT,
-            format!("node \"{name}\" does not exist"),
-        )
-        .detail("No node of that name is known in this database.")
-        .hint("See ha.nodes for the known nodes.")
-    })?;
-    match option.as_str() {
-        "dsn" => {
-            let dsn = arguments::required("value", value)?;
-            if node.node_uid == local.node_uid {
-                connection::require_local_dsn(&dsn)?;
-            } else {
-                require_dsn_reaches(&dsn, &node)?;
-            }
-            node.dsn = dsn;
-            if group::needs_dsn_repair(&node) {
-                return group::repair_dsn(&node);
-            }
-            reject_in_recovery("change a node")?;
-        }
-        "region" => node.region = arguments::region(value)?,
-        "priority" => node.priority = priority_of(value)?,
-        "weight" => {
-            let weight = weight_of(value)?;
-            if let Some(options) = node.options.as_object_mut() {
-                options.insert(option.clone(), weight.into());
-            }
-        }
-        "nofailover" | "noloadbalance" | "nosync" => {
-            let on = arguments::boolean(&option, value)?;
-            if let Some(options) = node.options.as_object_mut() {
-                options.insert(option.clone(), on.into());
-            }
-        }
-        _ => {
-            return Err(Report::new(
-                Code::ERRCODE_INVALID_PARAMETER_VALUE,
-                format!("unrecognized node option \"{option}\""),
-            )
-            .detail(format!("Node \"{name}\" was not changed."))
-            .hint("Valid options are dsn, region, priority, nofailover, nosync, noloadbalance and weight."));
-        }
-    }
-    catalog::lock()?;
-    catalog::update_settings(&node)?;
-    group::set_member(&node, &option)?;
-    if option == "dsn" {
-        update_subscription_dsn(&node)?;
-    }
-    xact::after_commit(move || {
-        events::record(
-            "node_changed",
-            Severity::Info,
-            &format!("{option} of node \"{name}\" was changed"),
-            json!({"node_name": name, "option": option}),
-        );
-        shmem::catalog_changed();
-    });
-    Ok(())
-}
-
-/// Gives the subscription to a node's group, if there is one, that node's new connection string.
-///
-/// The subscription's DSN is replaced unconditionally. A node's row in `ha.node_catalog` changes with each handshake
-/// from that node, so a comparison with the row would depend on timing.
-fn update_subscription_dsn(node: &Node) -> SqlResult<()> {
-    for subscription in worker_config::subscriptions(None)? {
-        let provider = catalog::by_id(subscription.provider_node)?;
-        if node.has_data() && provider.is_some_and(|provider| provider.group_name == node.group_name) {
-            // Table sync must keep connecting to the member that the changes come from.
-            let elsewhere = subscription
-                .present_node
-                .is_some_and(|name| name != node.node_name);
-            let present =
-                find_primary::with_member_address(&node.dsn, &subscription.dsn).filter(|_| elsewhere);
-            subscriptions::set_dsn(subscription.id, &node.dsn, present)?;
-        }
-    }
-    Ok(())
-}
-
-fn priority_of(value: Option<String>) -> SqlResult<i32> {
-    let text = arguments::required("value", value)?;
-    let number = text.trim().parse().unwrap_or(-1);
-    Ok(arguments::priority(number)? as i32)
-}
-
-fn weight_of(value: Option<String>) -> SqlResult<u32> {
-    let text = arguments::required("value", value)?;
-    text.trim()
-        .parse()
-        .ok()
-        .filter(|weight| *weight <= 1000)
-        .ok_or_else(|| {
-            Report::new(
-                Code::ERRCODE_INVALID_PARAMETER_VALUE,
-                "weight must be between 0 and 1000",
-            )
-            .detail(format!("The value given is \"{text}\"."))
-            .hint(
-                "A standby's share of the router's reads is proportional to its weight. The default is 100.",
-            )
-        })
-}
-
-fn require_dsn_reaches(dsn: &str, node: &Node) -> SqlResult<()> {
-    if node.kind == "witness" {
-        return witness::require_dsn_reaches(node, dsn);
-    }
-    let mut peer = Peer::connect(dsn, Purpose::Sql, InterruptMode::Interruptible)?;
-    let response = peer_handshake::ask(&mut peer, &peer_handshake::Request::default())?;
-    match response.node {
-        Some(found) if found.node_uid == node.node_uid => Ok(()),
-        found => Err(Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!("DSN does not point to node \"{}\"", node.node_name),
-        )
-        .detail(match found {
-            Some(found) => format!("{} is node \"{}\".", peer.name(), found.node_name),
-            None => format!("{} is not a node.", peer.name()),
-        })
-        .hint("Pass the connection string that this server uses to reach that node.")),
-    }
-}
-
-/// The row of `ha.node_info`.
-pub(crate) struct NodeInfo {
-    pub(crate) node: Node,
-    pub(crate) dbname: String,
-    pub(crate) extension_version: String,
-    pub(crate) protocol_version: i32,
-}
-
-/// Describes the local node.
-pub(crate) fn node_info() -> SqlResult<NodeInfo> {
-    Ok(NodeInfo {
-        node: require_local_node()?,
-        dbname: server::database_name(server::database_oid()).unwrap_or_default(),
-        extension_version: catalog::extension_version()?.unwrap_or_default(),
-        protocol_version: i32::from(pg_ha_replication::protocol::codec::PROTOCOL_MAX),
-    })
+#[pg_extern(sql = false)]
+fn cluster_create(node_name: Option<Name>, dsn: Option<Text>, region: Option<Text>) -> i32 {
+    or_raise(node::cluster_create(
+        new_node_name("node_name", node_name),
+        text("dsn", dsn),
+        region_name(region),
+    ))
 }

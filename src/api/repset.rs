@@ -1,135 +1,161 @@
-//! `ha.repset_create`, `ha.repset_alter`, `ha.repset_drop`.
+//! Replication sets.
+#![allow(unsafe_code)]
 
-pub(crate) mod sequences;
-pub(crate) mod tables;
+use pgrx::iter::TableIterator;
+use pgrx::pg_sys::Oid;
+use pgrx::{name, pg_extern};
 
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+use super::arguments::{names, nonempty, optional, required, text};
+use crate::logical::catalog::repsets::Actions;
+use crate::logical::ddl::{capture, sets};
+use crate::logical::repset::tables::{self, NewSetTable};
+use crate::logical::repset::{self, sequences};
+use crate::pg::error::or_raise;
+use crate::pg::text::{Name, Text, TextArray};
+use crate::pg::{server, utility};
 
-use super::{arguments, quoted_list, reject_in_recovery};
-use crate::logical::catalog::repsets::{self, Actions, ReplicationSet};
-use crate::logical::catalog::schema_mode;
-use crate::logical::catalog::{repset_tables, sequences as catalog_sequences};
-use crate::pg::error::{Report, SqlResult};
-use crate::pg::relation;
-use tables::require_replicable;
+#[pg_extern(sql = false)]
+fn repset_create(
+    set_name: Option<Name>,
+    replicate_insert: Option<bool>,
+    replicate_update: Option<bool>,
+    replicate_delete: Option<bool>,
+    replicate_truncate: Option<bool>,
+) -> i32 {
+    or_raise(repset::repset_create(
+        &nonempty("set_name", set_name),
+        Actions {
+            insert: required("replicate_insert", replicate_insert),
+            update: required("replicate_update", replicate_update),
+            delete: required("replicate_delete", replicate_delete),
+            truncate: required("replicate_truncate", replicate_truncate),
+        },
+    ))
+}
 
-/// The set for tables without a key.
-pub(crate) const INSERT_ONLY: &str = "default_insert_only";
-const PREDEFINED: [&str; 3] = ["default", INSERT_ONLY, "ddl_sql"];
+#[pg_extern(sql = false)]
+fn repset_alter(
+    set_name: Option<Name>,
+    replicate_insert: Option<bool>,
+    replicate_update: Option<bool>,
+    replicate_delete: Option<bool>,
+    replicate_truncate: Option<bool>,
+) -> i32 {
+    or_raise(repset::repset_alter(
+        &nonempty("set_name", set_name),
+        [
+            replicate_insert,
+            replicate_update,
+            replicate_delete,
+            replicate_truncate,
+        ],
+    ))
+}
 
-fn missing(name: &str) -> Report {
-    Report::new(
-        Code::ERRCODE_UNDEFINED_OBJECT,
-        format!("replication set \"{name}\" does not exist"),
+#[pg_extern(sql = false)]
+fn repset_drop(set_name: Option<Name>, if_exists: Option<bool>) -> bool {
+    or_raise(repset::repset_drop(
+        &nonempty("set_name", set_name),
+        required("if_exists", if_exists),
+    ))
+}
+
+#[pg_extern(sql = false)]
+fn repset_add_table(
+    set_name: Option<Name>,
+    relation: Option<Oid>,
+    synchronize_data: Option<bool>,
+    columns: Option<TextArray>,
+    row_filter: Option<Text>,
+    include_partitions: Option<bool>,
+) -> bool {
+    or_raise(tables::repset_add_table(NewSetTable {
+        set_name: nonempty("set_name", set_name),
+        relation: required("relation", relation),
+        synchronize: required("synchronize_data", synchronize_data),
+        include_partitions: required("include_partitions", include_partitions),
+        columns: columns.map(|columns| names("columns", Some(columns))),
+        row_filter: optional(row_filter),
+    }))
+}
+
+#[pg_extern(sql = false)]
+fn repset_add_tables(
+    set_name: Option<Name>,
+    pattern: Option<Text>,
+) -> TableIterator<
+    'static,
+    (
+        name!(relation, Oid),
+        name!(set_name, Option<Name>),
+        name!(reason, Text),
+    ),
+> {
+    let path = server::search_path();
+    let outcomes = or_raise(server::with_fixed_search_path(|| {
+        tables::repset_add_tables(&nonempty("set_name", set_name), &text("pattern", pattern), &path)
+    }));
+    TableIterator::new(
+        outcomes
+            .into_iter()
+            .map(|outcome| (outcome.relation, outcome.set_name.map(Name), Text(outcome.reason))),
     )
 }
 
-/// The set of this name, which must exist.
-pub(super) fn require(name: Option<String>) -> SqlResult<ReplicationSet> {
-    let name = arguments::required_name("set_name", name)?;
-    repsets::by_name(&name)?.ok_or_else(|| {
-        let known = repsets::names().unwrap_or_default();
-        missing(&name)
-            .detail(format!(
-                "This node has replication sets {}.",
-                quoted_list(known.iter().map(String::as_str))
-            ))
-            .hint("Create it first with ha.repset_create().")
-    })
+#[pg_extern(sql = false)]
+fn repset_add_all_tables(
+    set_name: Option<Name>,
+    schema_names: Option<TextArray>,
+    synchronize_data: Option<bool>,
+) -> bool {
+    or_raise(tables::repset_add_all_tables(
+        &nonempty("set_name", set_name),
+        &names("schema_names", schema_names),
+        required("synchronize_data", synchronize_data),
+    ))
 }
 
-/// Creates a set. `actions` are the operations that it replicates: insert, update, delete, truncate.
-pub(crate) fn repset_create(name: Option<String>, actions: [Option<bool>; 4]) -> SqlResult<i32> {
-    let name = arguments::required_name("set_name", name)?;
-    let [insert, update, delete, truncate] = actions;
-    let actions = Actions {
-        insert: arguments::required("replicate_insert", insert)?,
-        update: arguments::required("replicate_update", update)?,
-        delete: arguments::required("replicate_delete", delete)?,
-        truncate: arguments::required("replicate_truncate", truncate)?,
-    };
-    reject_in_recovery("create a replication set")?;
-    if repsets::by_name(&name)?.is_some() {
-        return Err(Report::new(
-            Code::ERRCODE_DUPLICATE_OBJECT,
-            format!("replication set \"{name}\" already exists"),
-        )
-        .detail("Names of replication sets are unique within a node.")
-        .hint("Choose another name, or change the existing set with ha.repset_alter()."));
-    }
-    Ok(repsets::insert(&name, actions)?)
+#[pg_extern(sql = false)]
+fn repset_remove_table(set_name: Option<Name>, relation: Option<Oid>) -> bool {
+    or_raise(tables::repset_remove_table(
+        &nonempty("set_name", set_name),
+        required("relation", relation),
+    ))
 }
 
-/// Changes the operations that a set replicates. Null leaves an operation unchanged.
-pub(crate) fn repset_alter(name: Option<String>, actions: [Option<bool>; 4]) -> SqlResult<i32> {
-    let set = require(name)?;
-    reject_in_recovery("change a replication set")?;
-    let [insert, update, delete, truncate] = actions;
-    let actions = Actions {
-        insert: insert.unwrap_or(set.actions.insert),
-        update: update.unwrap_or(set.actions.update),
-        delete: delete.unwrap_or(set.actions.delete),
-        truncate: truncate.unwrap_or(set.actions.truncate),
-    };
-    if actions == set.actions {
-        return Ok(set.id);
-    }
-    if actions.need_key() && !set.actions.need_key() {
-        require_keys(&set)?;
-        for member in repset_tables::members(set.id)? {
-            if let Some(relation) = relation::by_oid(member.relation)? {
-                require_replicable(&relation, &member, &set.name, actions)?;
-            }
-        }
-    }
-    repsets::update(set.id, actions)?;
-    repset_tables::invalidate_set(set.id)?;
-    Ok(set.id)
+#[pg_extern(sql = false)]
+fn repset_add_seq(set_name: Option<Name>, relation: Option<Oid>, synchronize_data: Option<bool>) -> bool {
+    or_raise(sequences::repset_add_seq(
+        &nonempty("set_name", set_name),
+        required("relation", relation),
+        required("synchronize_data", synchronize_data),
+    ))
 }
 
-fn require_keys(set: &ReplicationSet) -> SqlResult<()> {
-    let mut keyless = Vec::new();
-    for oid in repset_tables::of_set(set.id)? {
-        if let Some(relation) = relation::by_oid(oid)?
-            && !relation.has_identity
-        {
-            keyless.push(relation.quoted());
-        }
-    }
-    if keyless.is_empty() || schema_mode::covers_keyless_tables() {
-        return Ok(());
-    }
-    Err(Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!(
-            "replication set \"{}\" has tables without a primary key or replica identity",
-            set.name
-        ),
-    )
-    .detail(format!("Tables: {}.", keyless.join(", ")))
-    .hint("Updates and deletes need a key. Add primary keys to these tables, or remove them from the set."))
+#[pg_extern(sql = false)]
+fn repset_remove_seq(set_name: Option<Name>, relation: Option<Oid>) -> bool {
+    or_raise(sequences::repset_remove_seq(
+        &nonempty("set_name", set_name),
+        required("relation", relation),
+    ))
 }
 
-/// Drops a set.
-pub(crate) fn repset_drop(name: Option<String>, if_exists: Option<bool>) -> SqlResult<bool> {
-    let name = arguments::required_name("set_name", name)?;
-    let if_exists = arguments::required("if_exists", if_exists)?;
-    reject_in_recovery("drop a replication set")?;
-    if PREDEFINED.contains(&name.as_str()) {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            format!("cannot drop predefined replication set \"{name}\""),
-        )
-        .detail("It belongs to the extension, and subscriptions receive it by default.")
-        .hint("Remove its tables with ha.repset_remove_table()."));
-    }
-    if if_exists && repsets::by_name(&name)?.is_none() {
-        missing(&name).notice();
-        return Ok(false);
-    }
-    let set = require(Some(name))?;
-    repset_tables::delete_set(set.id)?;
-    catalog_sequences::delete_set(set.id)?;
-    repsets::delete(set.id)?;
-    Ok(true)
+#[pg_extern(sql = false)]
+fn repset_check_table(set_id: Option<i32>, relation: Option<Oid>) {
+    or_raise(tables::repset_check_table(required("set_id", set_id), relation))
+}
+
+#[pg_extern(sql = false)]
+fn sync_seq(relation: Option<Oid>) -> bool {
+    or_raise(sequences::sync_seq(required("relation", relation)))
+}
+
+#[pg_extern(sql = false)]
+fn attaches_partition() -> bool {
+    utility::attaches_partition() && !capture::attaches_replicated_table()
+}
+
+#[pg_extern(sql = false)]
+fn assign_keyless_tables() {
+    or_raise(sets::assign_keyless_tables())
 }

@@ -9,14 +9,14 @@ use std::sync::OnceLock;
 
 use pgrx::{pg_guard, pg_sys};
 
-use crate::api::node::drop_checks;
 use crate::logical::capture::{delete_trigger, rewrite};
-use crate::logical::ddl::{self, observed::Access};
+use crate::logical::ddl::observed::Access;
 use crate::logical::large_object::capture as large_objects;
-use crate::logical::sequence;
+use crate::logical::{ddl, sequence};
 use crate::pg::error::or_raise;
 use crate::pg::{large_object, server};
 use crate::router::session;
+use crate::topology::drop_checks;
 
 static PREVIOUS: OnceLock<pg_sys::object_access_hook_type> = OnceLock::new();
 

@@ -3,8 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+
+use crate::node::catalog;
+use crate::node::local::require_local_node;
 use crate::node::peer::connection::Peer;
-use crate::pg::error::SqlResult;
+use crate::node::peer::groups;
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::{server, spi};
 
 const QUERY: &str = include_str!("schema_diff.sql");
@@ -184,4 +189,30 @@ fn shown(text: &str) -> String {
         Some((end, _)) => format!("{}...", &text[..end]),
         None => text,
     }
+}
+
+/// The differences from one node's group, or from all other groups, each with the name of the node or group.
+pub(crate) fn against_nodes(node_name: Option<String>) -> SqlResult<Vec<(String, Difference)>> {
+    require_local_node()?;
+    let nodes = match node_name {
+        None => groups::others()?,
+        Some(name) => vec![catalog::by_name(&name)?.ok_or_else(|| {
+            Report::new(
+                Code::ERRCODE_UNDEFINED_OBJECT,
+                format!("node \"{name}\" does not exist"),
+            )
+            .detail("This node knows no node of that name.")
+            .hint("See ha.nodes for the known nodes.")
+        })?],
+    };
+    let mut rows = Vec::new();
+    for node in nodes {
+        let differences = against(&mut groups::connect(&node)?.peer)?;
+        rows.extend(
+            differences
+                .into_iter()
+                .map(|difference| (node.node_name.clone(), difference)),
+        );
+    }
+    Ok(rows)
 }

@@ -9,9 +9,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use pg_ha_model::record;
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::guc;
-use crate::pg::error::Report;
+use crate::pg::error::{Report, sentence};
 use crate::pg::server;
 
 /// A failed operation on a file of the state directory.
@@ -27,6 +28,38 @@ pub(crate) enum Error {
     Damaged { path: PathBuf, reason: String },
     #[error("file \"{}\" is locked by another session", path.display())]
     Locked { path: PathBuf },
+}
+
+impl From<Error> for Report {
+    fn from(error: Error) -> Report {
+        match error {
+            Error::Io { action, path, source } => {
+                let code = match source.kind() {
+                    io::ErrorKind::PermissionDenied => Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
+                    io::ErrorKind::StorageFull => Code::ERRCODE_DISK_FULL,
+                    _ => Code::ERRCODE_IO_ERROR,
+                };
+                Report::new(code, format!("could not {action} \"{}\"", path.display()))
+                    .detail(sentence(&source.to_string()))
+                    .hint(
+                        "The state directory (ha.state_directory) must be on a file system that the server's user \
+                         can write to, outside the data directory.",
+                    )
+            }
+            Error::Damaged { path, reason } => Report::new(
+                Code::ERRCODE_DATA_CORRUPTED,
+                format!("file \"{}\" is damaged", path.display()),
+            )
+            .detail(sentence(&reason))
+            .hint("Restore the file, or remove it if this server should no longer be that node."),
+            Error::Locked { path } => Report::new(
+                Code::ERRCODE_OBJECT_IN_USE,
+                "another session is changing this server's state directory",
+            )
+            .detail(format!("That session holds a lock on \"{}\".", path.display()))
+            .hint("Wait until it is done, then try again."),
+        }
+    }
 }
 
 impl Error {

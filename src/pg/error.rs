@@ -34,6 +34,16 @@ impl Report {
         }
     }
 
+    /// The error for a null argument of an SQL function that needs a value.
+    pub(crate) fn null_argument(argument: &str) -> Report {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_NULL_VALUE_NOT_ALLOWED,
+            format!("argument \"{argument}\" must not be null"),
+        )
+        .detail("The value given is null.")
+        .hint("Pass a value, or omit the argument if it has a default.")
+    }
+
     /// An I/O error, with its text as the message.
     pub(crate) fn io(error: std::io::Error) -> Report {
         Report::new(PgSqlErrorCode::ERRCODE_IO_ERROR, error.to_string())
@@ -317,4 +327,13 @@ pub(crate) fn sentence(text: &str) -> String {
     };
     let stop = if text.ends_with(['.', '?', '!']) { "" } else { "." };
     format!("{}{}{stop}", first.to_uppercase(), characters.as_str())
+}
+
+/// For lists in messages: `"a", "b"`.
+pub(crate) fn quoted_list<'s>(names: impl IntoIterator<Item = &'s str>) -> String {
+    names
+        .into_iter()
+        .map(|name| format!("\"{name}\""))
+        .collect::<Vec<_>>()
+        .join(", ")
 }

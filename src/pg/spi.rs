@@ -13,8 +13,10 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use pgrx::JsonB;
 use pgrx::datum::DatumWithOid;
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use pgrx::spi::{self, Spi, SpiHeapTupleData};
 
+use super::error::Report;
 use super::pinned_settings::with_standard_syntax;
 use super::text::{self, Json, Text, TextArray};
 use super::{encoding, server};
@@ -30,6 +32,12 @@ pub(crate) enum Error {
     ZeroByte,
     #[error("unexpected content in \"{table}\": {reason}")]
     Content { table: &'static str, reason: String },
+}
+
+impl From<Error> for Report {
+    fn from(error: Error) -> Report {
+        Report::new(Code::ERRCODE_INTERNAL_ERROR, error.to_string())
+    }
 }
 
 /// One row of a result.

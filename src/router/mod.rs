@@ -6,4 +6,5 @@ pub(crate) mod link;
 pub(crate) mod login;
 pub(crate) mod monitor;
 pub(crate) mod password;
+pub(crate) mod reports;
 pub(crate) mod session;

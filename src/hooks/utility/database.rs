@@ -4,9 +4,9 @@ use std::ffi::{CStr, c_char};
 
 use pgrx::pg_sys;
 
-use crate::api::node::drop_checks::{self, ExclusiveCommand};
 use crate::pg::error::or_raise;
 use crate::pg::utility::{AfterStep, Statement, members};
+use crate::topology::drop_checks::{self, ExclusiveCommand};
 
 /// Rejects them for the node's database.
 pub(super) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {

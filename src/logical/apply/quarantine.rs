@@ -4,6 +4,7 @@
 //! Each change is stored as a frame of the stream, preceded by the descriptions of the tables that it is the first in
 //! its transaction to use. That is enough to apply it at any later time.
 
+pub(crate) mod commands;
 mod entry;
 pub(crate) mod file;
 mod json;

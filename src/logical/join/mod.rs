@@ -7,7 +7,14 @@ pub(crate) mod ddl;
 pub(crate) mod gate;
 mod large_objects;
 pub(crate) mod member;
+pub(crate) mod move_clients;
+pub(crate) mod part;
+mod retire;
+pub(crate) mod serve;
+pub(crate) mod start;
 mod steps;
+pub(crate) mod switch_large_objects;
+pub(crate) mod wait;
 pub(crate) mod worker;
 
 use pg_ha_join::checks::Finding;

@@ -5,7 +5,13 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+
 use crate::logical::clock;
+use crate::node::local::{reject_in_recovery, require_local_node};
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::server;
+use crate::pg::utility::as_extension_owner;
 use crate::{pg, shmem};
 
 /// 2025-01-01 00:00 UTC, in milliseconds since 2000.
@@ -13,8 +19,26 @@ const EPOCH: i64 = 789_004_800_000;
 const COUNTER_BITS: u32 = 12;
 const NODE_BITS: u32 = 10;
 
+/// `ha.snowflake_nextval()`.
+pub(crate) fn nextval() -> SqlResult<i64> {
+    reject_in_recovery("draw a snowflake id")?;
+    let published = shmem::local_node().filter(|node| node.database_oid == server::database_oid());
+    let node_id = match published {
+        Some(node) => node.node_id.cast_signed(),
+        None => as_extension_owner(require_local_node)?.node_id,
+    };
+    next(node_id).ok_or_else(|| {
+        Report::new(
+            Code::ERRCODE_SEQUENCE_GENERATOR_LIMIT_EXCEEDED,
+            "snowflake id is out of range",
+        )
+        .detail("Snowflake ids end in the year 2094.")
+        .hint("Check the server's clock.")
+    })
+}
+
 /// A new id. A counter that overflows borrows from the next millisecond, and a clock that steps back is ignored.
-pub(crate) fn next(node_id: i32) -> Option<i64> {
+fn next(node_id: i32) -> Option<i64> {
     let now = (pg::now().max(clock::floor()) / 1000 - EPOCH).max(0) << COUNTER_BITS;
     let last = &shmem::area()?.snowflake;
     last.fetch_max(now, Relaxed);

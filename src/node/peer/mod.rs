@@ -2,6 +2,8 @@
 
 pub(crate) mod connection;
 pub(crate) mod dns;
+pub(crate) mod dsn_checks;
+mod error;
 pub(crate) mod find_primary;
 pub(crate) mod groups;
 pub(crate) mod handshake;

@@ -31,6 +31,8 @@ pub(crate) struct NewMember {
 
 /// How long a backend waits for what the controller knows without asking the group.
 pub(crate) const LOCAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for a decision of the group's quorum.
+pub(crate) const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A member, as the local controller reaches it.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -184,10 +184,10 @@ mod tests {
         assert!(sentences("src/group/fence.rs", block).is_empty());
         assert_eq!(sentences("src/group/fence/unlisted.rs", block).len(), 1);
         assert_eq!(
-            sentences("src/api/status.rs", "fn f() { unsafe { g() } }").len(),
+            sentences("src/status/mod.rs", "fn f() { unsafe { g() } }").len(),
             1
         );
-        assert!(sentences("src/api/status.rs", "// unsafe\nlet x = \"unsafe\";").is_empty());
+        assert!(sentences("src/status/mod.rs", "// unsafe\nlet x = \"unsafe\";").is_empty());
         assert!(sentences("src/lib.rs", "#[allow(unsafe_code)]\nmod pg;").is_empty());
         assert_eq!(sentences("src/api/mod.rs", "#![allow(unsafe_code)]").len(), 1);
     }

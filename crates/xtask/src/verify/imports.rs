@@ -9,7 +9,11 @@ const CLOCK: &str = "logical::clock";
 const SEQUENCE: &str = "logical::sequence";
 const LARGE_OBJECT: &str = "logical::large_object";
 const APPLY: &str = "logical::apply";
-const FEATURES: &[&str] = &["backup", "group", "logical", "router"];
+const REPSET: &str = "logical::repset";
+const RULES: &str = "logical::conflict";
+const WAIT: &str = "logical::wait";
+const SUBSCRIPTION: &str = "logical::subscription";
+const FEATURES: &[&str] = &["backup", "group", "logical", "router", "status", "topology"];
 /// The executor and the conflict metadata use each other, and nothing else of the applier.
 const EXECUTOR: &[&str] = &[
     "logical::apply::exec",
@@ -54,26 +58,47 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("logical::apply::conflict", &[BASE, EXECUTOR]),
     ("logical::capture", &[BASE, &[CATALOG, APPLY]]),
     ("logical::tablesync", &[BASE, &[CATALOG, CLOCK, APPLY]]),
+    ("logical::supervisor", &[BASE, &[CATALOG, CLOCK]]),
+    ("logical::compare", &[BASE, &[CATALOG, APPLY]]),
+    (
+        "logical::cluster_ddl",
+        &[BASE, &[CATALOG, SEQUENCE, "logical::ddl", "logical::schema_diff"]],
+    ),
+    (WAIT, &[BASE, &[CATALOG]]),
+    (REPSET, &[BASE, &[CATALOG, "logical::ddl"]]),
+    (RULES, &[BASE, &[CATALOG, REPSET]]),
+    (
+        SUBSCRIPTION,
+        &[
+            BASE,
+            &[CATALOG, APPLY, RULES, REPSET, WAIT],
+            &["logical::output", "logical::supervisor", "logical::tablesync"],
+        ],
+    ),
+    ("status", &[BASE, &["group"]]),
+    (
+        "topology",
+        &[
+            BASE,
+            &[CATALOG, SEQUENCE, SUBSCRIPTION],
+            &["group", "router", "status", "logical::ddl"],
+        ],
+    ),
     (
         "logical::join",
         &[
             BASE,
-            &[
-                CATALOG,
-                "logical::capture",
-                "logical::tablesync",
-                SEQUENCE,
-                LARGE_OBJECT,
-                "group::clients",
-            ],
+            &[CATALOG, SEQUENCE, LARGE_OBJECT, REPSET, SUBSCRIPTION, WAIT],
+            &["logical::capture", "logical::compare", "logical::tablesync"],
+            &["group::clients", "group::fence", "router", "topology"],
         ],
     ),
-    ("logical::supervisor", &[BASE, &[CATALOG, CLOCK]]),
     ("backup", &[BASE, &["group"]]),
-    ("api", &[BASE, FEATURES]),
-    ("hooks", &[BASE, FEATURES, &["api"]]),
-    ("workers", &[BASE, FEATURES, &["api"]]),
-    ("init", &[BASE, FEATURES, &["api", "hooks", "workers"]]),
+    ("doctor", &[BASE, FEATURES]),
+    ("api", &[BASE, FEATURES, &["doctor"]]),
+    ("hooks", &[BASE, FEATURES]),
+    ("workers", &[BASE, FEATURES]),
+    ("init", &[BASE, FEATURES, &["hooks", "workers"]]),
 ];
 
 /// The violations in one file, as (line index, message). `name` is its path from the repository's root.

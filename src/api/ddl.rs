@@ -1,0 +1,58 @@
+//! The schema mode and replicated DDL.
+#![allow(unsafe_code)]
+
+use pgrx::iter::TableIterator;
+use pgrx::{name, pg_extern};
+
+use super::arguments::{names, optional, text};
+use crate::logical::{cluster_ddl, schema_diff};
+use crate::pg::error::or_raise;
+use crate::pg::text::{Name, Text, TextArray};
+
+#[pg_extern(sql = false)]
+fn set_schema_mode(mode: Option<Text>) {
+    or_raise(cluster_ddl::set_schema_mode(text("mode", mode)));
+}
+
+#[pg_extern(sql = false)]
+fn replicate_ddl(command: Option<Text>, replication_sets: Option<TextArray>) -> bool {
+    or_raise(cluster_ddl::replicate_ddl(
+        &text("command", command),
+        names("replication_sets", replication_sets),
+    ))
+}
+
+#[pg_extern(sql = false)]
+fn ddl_suspend(node_name: Option<Name>) -> i64 {
+    or_raise(cluster_ddl::ddl_suspend(text("node_name", node_name)))
+}
+
+#[pg_extern(sql = false)]
+fn ddl_resume(node_name: Option<Name>) -> bool {
+    or_raise(cluster_ddl::ddl_resume(text("node_name", node_name)))
+}
+
+#[pg_extern(sql = false)]
+fn ddl_catch_up(group_name: Option<Name>) -> i64 {
+    or_raise(cluster_ddl::ddl_catch_up(&text("group_name", group_name)))
+}
+
+#[pg_extern(sql = false)]
+fn ddl_request(request: Option<Text>) -> Text {
+    Text(or_raise(cluster_ddl::ddl_request(&text("request", request))))
+}
+
+#[pg_extern(sql = false)]
+fn schema_diff(
+    node_name: Option<Name>,
+) -> TableIterator<
+    'static,
+    (
+        name!(node_name, Name),
+        name!(object, Text),
+        name!(difference, Text),
+    ),
+> {
+    let rows = or_raise(schema_diff::against_nodes(optional(node_name))).into_iter();
+    TableIterator::new(rows.map(|(node, found)| (Name(node), Text(found.object), Text(found.difference))))
+}

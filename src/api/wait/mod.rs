@@ -1,4 +1,0 @@
-//! SQL functions that wait until changes have reached another node.
-
-pub(crate) mod slot_confirm;
-pub(crate) mod sync_event;

@@ -1,0 +1,278 @@
+//! The findings of the other members, as the primary's `ha.doctor()` and `ha.explain_failover()` show them.
+//!
+//! The primary calls `ha.node_exchange()` on each member with the key `findings`, and the member answers with the failed
+//! checks of its own doctor. That function is used because the role of a DSN may call it on every version of the catalog.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::{Scope, runtime};
+use crate::group::membership;
+use crate::guc;
+use crate::node::peer::connection::{Peer, Purpose};
+use crate::node::peer::handshake::{FORMAT, invalid};
+use crate::node::prerequisites::{self, Check};
+use crate::pg::error::SqlResult;
+use crate::pg::libpq::InterruptMode;
+use crate::pg::server::in_recovery;
+use crate::shmem::mailbox::request::{self, LOCAL_TIMEOUT, MemberFault, MemberInfo, Request};
+
+/// How long `ha.explain_failover()` waits for each member.
+const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The value of the key `findings` in a request.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct FindingsRequest {
+    /// Whether the member is to check its connections to other groups too.
+    other_groups: bool,
+}
+
+/// A member's failed checks.
+struct Findings {
+    checks: Vec<Check>,
+    /// False for a member of release 0.1.0 whose `ha.doctor()` could not be called.
+    complete: bool,
+}
+
+/// Answers a request of `ha.node_exchange()` if it asks for this member's findings.
+pub(crate) fn respond(request: &Value) -> SqlResult<Option<Value>> {
+    let Some(asked) = request.get("findings") else {
+        return Ok(None);
+    };
+    let asked = FindingsRequest::deserialize(asked).map_err(|error| invalid("request", &error))?;
+    let mut checks = if matches!(membership::load(), Ok(Some(member)) if member.witness.is_some()) {
+        vec![prerequisites::state_directory(), runtime::library()]
+    } else if asked.other_groups {
+        super::checks(Scope::Connections)?
+    } else {
+        super::checks(Scope::Server)?
+    };
+    checks.retain(|check| !check.ok);
+    Ok(Some(json!({ "findings": checks })))
+}
+
+/// The members, if this server is the primary of a group of several.
+fn members_of_primary() -> SqlResult<Vec<MemberInfo>> {
+    if in_recovery() || !crate::shmem::is_group_of_several() {
+        return Ok(Vec::new());
+    }
+    let members = request::members()?;
+    let is_witness = members.iter().any(|member| member.is_local && member.is_witness);
+    Ok(if is_witness { Vec::new() } else { members })
+}
+
+/// The primary's checks on its group. `own` are its other checks.
+pub(super) fn checks(own: &[Check]) -> Vec<Check> {
+    group_checks(own).unwrap_or_else(|report| vec![Check::failed("controller", "an answer", &report)])
+}
+
+fn group_checks(own: &[Check]) -> SqlResult<Vec<Check>> {
+    const WANTED: &str = "no findings of the member's own doctor";
+    let members = members_of_primary()?;
+    // A member would wait for the same unreachable nodes, and report nothing new.
+    let connections = || own.iter().filter(|check| check.name.ends_with(": connection"));
+    let other_groups = connections().all(|check| check.ok);
+    let timeout = guc::connect_timeout() * (1 + 2 * connections().count() as u32);
+    let mut checks: Vec<Check> = members.iter().filter_map(dsn_check).collect();
+    let mut faults = Vec::new();
+    // An unresponsive member has already failed the check of its state.
+    for member in members.iter().filter(|member| member.responds) {
+        let name = |check: &str| format!("member \"{}\": {check}", member.name);
+        let findings = match fetch(member, FindingsRequest { other_groups }, timeout) {
+            Ok(findings) => findings,
+            Err(report) => {
+                checks.push(Check::failed(name("findings"), WANTED, &report));
+                continue;
+            }
+        };
+        faults.extend(fault(&findings.checks).map(|fault| (member.node_id, fault)));
+        if findings.checks.is_empty() {
+            let found = match findings.complete {
+                true => "none",
+                false => "not reported by pg_ha 0.1.0: run ha.doctor() on that member",
+            };
+            checks.push(Check::new(name("findings"), true, found, WANTED, ""));
+        }
+        let news = findings
+            .checks
+            .into_iter()
+            .filter(|check| !is_repetition(check, own));
+        checks.extend(news.map(|check| Check {
+            name: name(&check.name),
+            hint: format!("On member \"{}\": {}", member.name, check.hint),
+            ..check
+        }));
+    }
+    // Two members never fail over by themselves.
+    if members.len() > 2 {
+        checks.push(failover_check(&candidates(faults)?, &members));
+    }
+    Ok(checks)
+}
+
+/// Whether a member reports a fault of a third node that the primary has found too.
+fn is_repetition(check: &Check, own: &[Check]) -> bool {
+    ["member \"", "node ", "subscription "]
+        .iter()
+        .any(|prefix| check.name.starts_with(prefix))
+        && own.iter().any(|own| !own.ok && own.name == check.name)
+}
+
+fn dsn_check(member: &MemberInfo) -> Option<Check> {
+    let (found, hint) = if member.repairing {
+        (
+            "changed on this member only".to_owned(),
+            "The group adopts it once it has a quorum. Set the DSNs of the other members too.",
+        )
+    } else if member.excess_bytes > 0 {
+        (
+            format!(
+                "too long by {} bytes for \"primary_conninfo\"",
+                member.excess_bytes
+            ),
+            "No standby can stream from this member. Set a shorter DSN with ha.node_set().",
+        )
+    } else {
+        return None;
+    };
+    let name = format!("member \"{}\": dsn", member.name);
+    Some(Check::new(
+        name,
+        false,
+        found,
+        "a DSN that all members can use",
+        hint,
+    ))
+}
+
+fn failover_check(candidates: &[CandidateRow], members: &[MemberInfo]) -> Check {
+    let is_standby = |row: &&CandidateRow| {
+        members
+            .iter()
+            .any(|member| member.name == row.node_name && !member.is_local && !member.is_witness)
+    };
+    let reasons: Vec<String> = candidates
+        .iter()
+        .filter(is_standby)
+        .map(|row| format!("{}: {}", row.node_name, row.reason))
+        .collect();
+    Check::new(
+        "automatic failover",
+        candidates.iter().any(|row| row.eligible),
+        reasons.join("; "),
+        "a standby that could become primary",
+        "The group would not replace a lost primary. See ha.explain_failover().",
+    )
+}
+
+/// A row of `ha.explain_failover`.
+#[derive(Debug, serde::Deserialize)]
+pub(crate) struct CandidateRow {
+    pub(crate) node_name: String,
+    pub(crate) eligible: bool,
+    pub(crate) reason: String,
+    pub(crate) timeline: Option<i32>,
+    pub(crate) flush_lsn: Option<u64>,
+    pub(crate) bytes_behind: Option<i64>,
+    pub(crate) priority: i32,
+}
+
+/// Each member's eligibility for promotion, with the reason, given additional faults of members.
+fn candidates(faults: Vec<(u32, MemberFault)>) -> SqlResult<Vec<CandidateRow>> {
+    let rows = request::call_controller(&Request::Explain(faults), LOCAL_TIMEOUT)?;
+    serde_json::from_value(rows).map_err(request::unreadable)
+}
+
+/// Each member's eligibility for promotion, with the reason. On the primary the reason includes the member's findings.
+pub(crate) fn explain_failover() -> SqlResult<Vec<CandidateRow>> {
+    let members = members_of_primary()?;
+    let request = FindingsRequest { other_groups: false };
+    // For a member that does not respond in time, only its controller's report is used.
+    let findings: Vec<(&MemberInfo, Vec<Check>)> = members
+        .iter()
+        .filter(|member| member.responds)
+        .filter_map(|member| Some((member, fetch(member, request, EXPLAIN_TIMEOUT).ok()?.checks)))
+        .collect();
+    let faults = findings
+        .iter()
+        .filter_map(|(member, checks)| Some((member.node_id, fault(checks)?)));
+    let mut rows = candidates(faults.collect())?;
+    for (member, checks) in &findings {
+        let further: Vec<String> = checks
+            .iter()
+            // Other members have rows of their own.
+            .filter(|check| !check.name.starts_with("member \""))
+            .map(|check| format!("{} ({})", check.name, check.found))
+            .collect();
+        let row = rows.iter_mut().find(|row| row.node_name == member.name);
+        // Findings do not matter on a member that is ruled out for another reason.
+        let row = row.filter(|row| row.eligible || fault(checks).is_some());
+        if let Some(row) = row.filter(|_| !further.is_empty()) {
+            row.reason
+                .push_str(&format!("; ha.doctor() finds there: {}", further.join(", ")));
+        }
+    }
+    Ok(rows)
+}
+
+/// The finding that keeps a member from taking over, if there is one.
+fn fault(findings: &[Check]) -> Option<MemberFault> {
+    let unwritable =
+        |check: &&Check| check.name == prerequisites::STATE_DIRECTORY && check.found.starts_with("could not");
+    match findings.iter().find(unwritable) {
+        Some(check) => Some(MemberFault::state_directory(&check.found)),
+        None => findings
+            .iter()
+            .any(|check| check.name == runtime::REPLAY)
+            .then(MemberFault::paused_replay),
+    }
+}
+
+fn fetch(member: &MemberInfo, request: FindingsRequest, timeout: Duration) -> SqlResult<Findings> {
+    let mut peer = Peer::connect_within(&member.dsn, Purpose::Sql, InterruptMode::Interruptible, timeout)?;
+    let request = json!({ "format": FORMAT, "findings": request }).to_string();
+    let rows = peer.query(
+        "SELECT (ha.node_exchange($1::jsonb) -> 'findings')::text",
+        &[&request],
+    )?;
+    match rows.into_iter().flatten().flatten().next() {
+        Some(text) => Ok(Findings {
+            checks: serde_json::from_str(&text).map_err(|error| invalid("answer", &error))?,
+            complete: true,
+        }),
+        None => fetch_from_0_1_0(&mut peer, member),
+    }
+}
+
+/// Release 0.1.0 ignores the request. Its `ha.doctor()` needs the privileges of `pg_monitor` and overlooks paused replay.
+fn fetch_from_0_1_0(peer: &mut Peer, member: &MemberInfo) -> SqlResult<Findings> {
+    let rows = peer.query(
+        "SELECT (CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_is_wal_replay_paused() END)::text, \
+                pg_catalog.has_function_privilege('ha.doctor()', 'EXECUTE')::text",
+        &[],
+    )?;
+    let mut columns = rows
+        .into_iter()
+        .flatten()
+        .map(|value| value.as_deref() == Some("true"));
+    let (paused, permitted) = (columns.next() == Some(true), columns.next() == Some(true));
+    // It also checks what does not apply: tombstones on a standby, and a data node's settings on a witness.
+    let applies = |name: &str| match member.is_witness {
+        true => name == prerequisites::STATE_DIRECTORY,
+        false => !name.starts_with("deletes:") && !name.ends_with(": settings"),
+    };
+    let doctor = "SELECT check_name, found, wanted, coalesce(hint, '') FROM ha.doctor() WHERE NOT ok";
+    let rows = permitted.then(|| peer.query(doctor, &[]).ok()).flatten();
+    let complete = rows.is_some();
+    let mut checks: Vec<Check> = paused.then(|| runtime::replay(true, &[])).into_iter().collect();
+    for row in rows.into_iter().flatten() {
+        if let [Some(name), Some(found), Some(wanted), Some(hint)] = row.as_slice()
+            && applies(name)
+        {
+            checks.push(Check::new(name, false, found, wanted, hint));
+        }
+    }
+    Ok(Findings { checks, complete })
+}

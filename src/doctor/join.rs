@@ -1,0 +1,39 @@
+//! Checks for joins and parts that have not ended.
+
+use crate::logical::catalog::membership::extension_relation;
+use crate::node::prerequisites::Check;
+use crate::pg::error::SqlResult;
+use crate::pg::spi::read;
+
+/// One failed check for each node that is between two states, or has parted.
+pub(super) fn checks() -> SqlResult<Vec<Check>> {
+    // The 0.1.0 catalog has no such view.
+    if extension_relation(c"status_join").is_none() {
+        return Ok(Vec::new());
+    }
+    let check = |name: String, state: String, error: Option<String>| {
+        let hint = match state.as_str() {
+            "parting" => "If ha.node_part() is no longer running, call it again.",
+            "parted" => "This node refuses writes. To use it on its own, call ha.node_accept_writes().",
+            _ => {
+                "See ha.status_join on that node. To give its join up, call ha.node_join_cancel() there; if it is gone \
+                 for good, ha.node_part() with force => true here."
+            }
+        };
+        let found = error.map_or(state.clone(), |error| format!("{state}: {error}"));
+        Check::new(
+            format!("node \"{name}\": membership"),
+            false,
+            found,
+            "a full member",
+            hint,
+        )
+    };
+    Ok(read(
+        "SELECT node_name::text, state, last_error FROM ha.status_join WHERE step IS DISTINCT FROM 'done' \
+          UNION ALL \
+         SELECT p.node_name::text, 'parting', NULL FROM ha.parted_nodes p JOIN ha.node_catalog USING (node_uid)",
+        &[],
+        |row| Ok(check(row.get(1)?, row.get(2)?, row.maybe(3)?)),
+    )?)
+}

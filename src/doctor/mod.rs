@@ -1,0 +1,411 @@
+//! `ha.doctor`: health checks of this server and of its connection to each peer. A problem is returned as a failed
+//! check, not raised as an error.
+
+mod archive;
+mod backup;
+mod compare;
+mod divergence;
+pub(crate) mod group;
+mod join;
+mod large_objects;
+mod member;
+mod other_groups;
+mod rejoin;
+mod replication;
+mod router;
+mod runtime;
+mod schema;
+mod slots;
+
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use pg_ha_model::PgTimestamp;
+use pg_ha_replication::origin::forwarding;
+use pg_ha_replication::protocol::codec::{PROTOCOL_MAX, PROTOCOL_MIN};
+
+use crate::logical::catalog::subscriptions::{self, Subscription};
+use crate::logical::catalog::{origins, tombstones};
+use crate::logical::clock;
+use crate::logical::compare::foreign_keys;
+use crate::logical::conflict::rules;
+use crate::node::catalog::{self, Node};
+use crate::node::local::local_node;
+use crate::node::peer::connection::{Peer, Purpose};
+use crate::node::peer::dsn_checks;
+use crate::node::peer::handshake::{self, Request};
+use crate::node::prerequisites::{self, Check, ReplicationLoad};
+use crate::node::recover_identity;
+use crate::pg::error::SqlResult;
+use crate::pg::libpq::InterruptMode;
+use crate::pg::{self, server as pg_server};
+use crate::shmem::{self, watermarks};
+use crate::{guc, status};
+
+/// How far the checks reach. Each scope includes the ones before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Scope {
+    /// This server, and what its controller knows of the other members.
+    Server,
+    /// Its connections to other groups.
+    Connections,
+    /// Comparisons with other members. A member leaves them to the primary that asks for its findings.
+    Group,
+}
+
+/// All checks. On a primary they include the findings of the other members.
+pub(crate) fn doctor() -> SqlResult<Vec<Check>> {
+    let mut checks = checks(Scope::Group)?;
+    checks.extend(group::checks(&checks));
+    other_groups::merge_findings(&mut checks)?;
+    Ok(checks)
+}
+
+/// This server's own checks. A check that is added here and fails on a standby shows on its primary too.
+fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
+    let subscriptions = subscriptions::all()?;
+    let mut checks = prerequisites::server_checks(ReplicationLoad {
+        subscriptions: subscriptions.len(),
+        subscribers: catalog::provider_slots()?.len(),
+        origins: origins::count()?.max(origins_needed(&subscriptions)?),
+    });
+    if subscriptions.iter().any(|known| known.options.two_phase()) {
+        checks.push(prerequisites::can_prepare());
+    }
+    checks.extend(archive::all()?);
+    // A witness has the group's entries, but no data to back up, and it is a member without being a node.
+    let is_witness = status::nodes()
+        .iter()
+        .any(|row| row.is_local && row.role == "witness");
+    if !is_witness {
+        checks.extend(backup::all());
+    }
+    checks.extend([runtime::library(), runtime::data_directory()]);
+    checks.extend(router::checks());
+    let local = match local_node() {
+        Ok(local) => local,
+        Err(report) => {
+            checks.push(Check::failed("local node", "a node", &report));
+            return Ok(checks);
+        }
+    };
+    checks.push(match &local {
+        Some(node) => Check::new(
+            "local node",
+            true,
+            format!("\"{}\" with id {}", node.node_name, node.node_id),
+            "a node",
+            "",
+        ),
+        None if pg_server::in_recovery() => {
+            Check::new("local node", true, "a server in recovery", "a node", "")
+        }
+        None if is_witness => Check::new("local node", true, "a witness", "a node", ""),
+        None => no_node()?,
+    });
+    let Some(local) = local else {
+        return Ok(checks);
+    };
+    checks.push(rules::check_triggers()?);
+    checks.extend(divergence::checks()?);
+    checks.push(own_dsn(&local));
+    checks.push(own_clock());
+    let known = catalog::all()?;
+    for peer in known
+        .iter()
+        .filter(|node| node.node_uid != local.node_uid && node.kind != "former")
+    {
+        // The controller monitors the local group's members, and a standby cannot respond to a node's handshake.
+        if peer.group_name == local.group_name {
+            let there = member(peer);
+            let can_be_asked = there.ok && peer.has_data() && scope == Scope::Group;
+            checks.push(there);
+            if can_be_asked {
+                checks.push(member::same_capacity(peer));
+            }
+        } else if peer.has_data() && scope >= Scope::Connections {
+            checks.extend(peer_checks(peer, &known));
+        }
+    }
+    if shmem::is_group_of_several() {
+        let members = known
+            .iter()
+            .filter(|node| node.group_name == local.group_name)
+            .count();
+        checks.extend(member::all(&local, members)?);
+        checks.extend(runtime::member());
+    }
+    if scope >= Scope::Connections {
+        checks.extend(subscriptions.iter().map(slot_check));
+    }
+    if !pg_server::in_recovery() {
+        checks.extend(join::checks()?);
+        checks.extend(replication::checks()?);
+        checks.extend(slots::checks());
+        checks.extend(compare::checks()?);
+        checks.extend(large_objects::check()?);
+        checks.extend(schema::checks(scope >= Scope::Connections)?);
+    }
+    // The watermarks are kept by the supervisor, which does not run on a standby.
+    if !subscriptions.is_empty() && !pg_server::in_recovery() {
+        checks.extend(tombstone_checks()?);
+        checks.extend(foreign_keys::check()?);
+    }
+    Ok(checks)
+}
+
+/// The check for a database that is not a node. It may have lost its identity.
+fn no_node() -> SqlResult<Check> {
+    let (found, hint) = match recover_identity::former_node(None)? {
+        Some(node) => (
+            format!(
+                "none, though the catalog has node \"{}\" of this server: its state directory was lost",
+                node.node_name
+            ),
+            format!(
+                "If this server is that node and not a copy of it, run: SELECT ha.rejoin({})",
+                pgrx::spi::quote_literal(&node.node_name)
+            ),
+        ),
+        None => (
+            "none".to_owned(),
+            "Create the node: SELECT ha.node_create('<name>', '<connection string of this database>')"
+                .to_owned(),
+        ),
+    };
+    Ok(Check::new("local node", false, found, "a node", hint))
+}
+
+/// The minimum number of replication origins that the subscriptions need, including forwarded origins.
+fn origins_needed(subscriptions: &[Subscription]) -> SqlResult<usize> {
+    let others = catalog::all()?.len().saturating_sub(2);
+    let of_one = |subscription: &Subscription| match subscription.forward_origins.as_slice() {
+        names if names.iter().any(|name| name == forwarding::ALL) => 1 + others,
+        names => 1 + names.len(),
+    };
+    Ok(subscriptions.iter().map(of_one).sum())
+}
+
+/// Checks another member's state, as the controller knows it.
+fn member(node: &Node) -> Check {
+    let row = status::nodes()
+        .into_iter()
+        .find(|row| row.node_name == node.node_name);
+    let state = row.as_ref().map_or("unknown", |row| row.state);
+    // For a primary that command removes the whole group.
+    let if_lost = match state == "unreachable" && row.as_ref().is_some_and(|row| row.role != "primary") {
+        true => " If it is gone for good, remove it with \"pg_ha part\" and add another.",
+        false => "",
+    };
+    let mut found = match row.and_then(|row| row.last_error) {
+        Some(error) => format!("{state}: {error}"),
+        None => state.to_owned(),
+    };
+    if state == "unreachable"
+        && let Some(retention) = slots::describe_member(node)
+    {
+        found.push_str(&format!(". Its slot {retention}"));
+    }
+    Check::new(
+        format!("member \"{}\"", node.node_name),
+        matches!(state, "streaming" | "running" | "delayed"),
+        found,
+        "a streaming standby, the primary, or a witness",
+        format!(
+            "Start its server if that is stopped; otherwise its log and its ha.status have the cause.{if_lost} A new \
+             member needs its own ha.node_name, a base backup of this group (unless it is a witness), and \
+             connections in both directions."
+        ),
+    )
+}
+
+/// Checks that tombstones can be pruned in time, and that none was pruned too early.
+fn tombstone_checks() -> SqlResult<Vec<Check>> {
+    let acknowledged = watermarks::cluster_watermark();
+    let behind = match acknowledged {
+        PgTimestamp::BEGIN => None,
+        time => u64::try_from(pg::now().saturating_sub(time.0)).ok(),
+    };
+    let retention = guc::tombstone_retention();
+    let far = behind.is_none_or(|behind| Duration::from_micros(behind) > retention / 4);
+    let waits = far && tombstones::any()?;
+    let mut checks = vec![Check::new(
+        "deletes: remembered",
+        !waits,
+        match behind {
+            None if watermarks::any_held().is_some() => "changes wait in quarantine".to_owned(),
+            None => "not every provider has reported its watermark".to_owned(),
+            Some(_) => format!(
+                "every node has all changes up to {}",
+                pg::time_text(acknowledged.0)
+            ),
+        },
+        "every node has all changes older than ha.dead_row_retention",
+        "Tombstones stay in ha.dead_rows until then. Look for lag in ha.status_subscriptions on each node, \
+         and for pending changes in ha.exceptions. Drop the subscriptions of a node that is permanently lost.",
+    )];
+    let force_pruned = tombstones::load_force_pruned()?;
+    if let Some(force_pruned) = force_pruned.iter().map(|force_pruned| force_pruned.up_to).max() {
+        checks.push(Check::new(
+            "deletes: forgotten",
+            false,
+            format!("tombstones up to {} were pruned early", pg::time_text(force_pruned)),
+            "no tombstone pruned before every node had all older changes",
+            "A change this old is rejected if it would create a row. Re-create the subscription that delivers \
+             it, and resynchronize its tables with ha.sub_resync_table(). Raise ha.dead_row_retention or \
+             ha.max_dead_rows. Once no such change can arrive, run DELETE FROM ha.forgotten_deletes and \
+             restart the server.",
+        ));
+    }
+    Ok(checks)
+}
+
+/// Whether commits have to wait for this server's clock.
+fn own_clock() -> Check {
+    let limit = guc::max_clock_skew();
+    let behind = Duration::from_micros(u64::try_from(clock::floor() - crate::pg::now()).unwrap_or(0));
+    Check::new(
+        "local node: clock",
+        behind <= limit,
+        match behind.as_millis() {
+            0 => "ahead of all commits on this node".to_owned(),
+            behind => format!("{behind} ms behind the newest commit on this node"),
+        },
+        format!("at most {} ms behind (ha.max_clock_skew)", limit.as_millis()),
+        "Commits are rejected until the clock catches up (ha.clock_skew_action). Correct the clock here or on \
+         the node that is ahead; clock_skew in ha.status shows which.",
+    )
+}
+
+fn own_dsn(local: &Node) -> Check {
+    const NAME: &str = "local node: dsn";
+    const WANTED: &str = "a connection string that points to this database";
+    match dsn_checks::require_local_dsn(&local.dsn) {
+        Ok(()) => Check::new(NAME, true, "points to this database", WANTED, ""),
+        Err(report) => Check::failed(NAME, WANTED, &report),
+    }
+}
+
+fn peer_checks(node: &Node, known: &[Node]) -> Vec<Check> {
+    let name = |what: &str| other_groups::check_name(node, what);
+    let mut checks = Vec::new();
+    let mut peer = match Peer::connect(&node.dsn, Purpose::Sql, InterruptMode::Interruptible) {
+        Ok(peer) => peer,
+        Err(error) => return vec![Check::failed(name("connection"), "a connection", &error.into())],
+    };
+    checks.push(Check::new(
+        name("connection"),
+        true,
+        "connected",
+        "a connection",
+        "",
+    ));
+    checks.push(match dsn_checks::require_role(&mut peer) {
+        Ok(()) => Check::new(
+            name("role"),
+            true,
+            "sufficient",
+            "REPLICATION and ha_replication",
+            "",
+        ),
+        Err(report) => Check::failed(name("role"), "REPLICATION and ha_replication", &report),
+    });
+    match handshake::ask(&mut peer, &Request::default()) {
+        Err(report) => checks.push(Check::failed(name("identity"), "the node itself", &report)),
+        Ok(answer) => {
+            let found = answer.node.as_ref();
+            checks.push(Check::new(
+                name("identity"),
+                found.is_some_and(|found| found.node_uid == node.node_uid),
+                found.map_or("no node".to_owned(), |found| {
+                    format!("\"{}\" (uid {})", found.node_name, found.node_uid)
+                }),
+                format!("\"{}\" (uid {})", node.node_name, node.node_uid),
+                format!(
+                    "Correct the DSN with ha.node_set(). If the node was dropped or re-created, remove it: \
+                     SELECT ha.node_drop({})",
+                    pgrx::spi::quote_literal(&node.node_name)
+                ),
+            ));
+            checks.push(Check::new(
+                name("protocol"),
+                answer.protocol_min <= PROTOCOL_MAX && answer.protocol_max >= PROTOCOL_MIN,
+                format!(
+                    "{} to {} (pg_ha {})",
+                    answer.protocol_min, answer.protocol_max, answer.extension_version
+                ),
+                format!("{PROTOCOL_MIN} to {PROTOCOL_MAX}"),
+                "Upgrade the older node. Versions one release apart are compatible.",
+            ));
+            checks.extend(other_groups::duplicates(&answer, known));
+        }
+    }
+    checks.push(rules::check_against(
+        &mut peer,
+        &format!("node \"{}\"", node.node_name),
+        name("merge rules and resolvers"),
+    ));
+    checks.extend(clock(&mut peer, name("clock")));
+    checks
+}
+
+/// Checks a peer's clock skew, assuming that its clock was read halfway through the round trip.
+fn clock(peer: &mut Peer, name: String) -> Option<Check> {
+    let sent = Instant::now();
+    let rows = peer
+        .query(
+            "SELECT (EXTRACT(epoch FROM pg_catalog.clock_timestamp()) * 1000)::bigint::text",
+            &[],
+        )
+        .ok()?;
+    let round_trip = i64::try_from(sent.elapsed().as_millis()).ok()?;
+    let theirs: i64 = rows.into_iter().flatten().flatten().next()?.parse().ok()?;
+    let ours = i64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()?;
+    let skew = theirs - (ours - round_trip / 2);
+    let limit = i64::try_from(guc::max_clock_skew().as_millis()).ok()?;
+    Some(Check::new(
+        name,
+        skew.abs() <= limit + round_trip / 2,
+        format!("{skew} ms off, measured over a round trip of {round_trip} ms"),
+        format!("within {limit} ms"),
+        "Run a time service (NTP, chrony) on both servers. Conflicts are resolved by commit timestamp, and a \
+         node rejects commits while its clock is more than ha.max_clock_skew behind the changes that it has \
+         received.",
+    ))
+}
+
+/// Checks that a subscription's slot exists on the provider.
+fn slot_check(subscription: &Subscription) -> Check {
+    let slot = replication::check_name(&subscription.name, "slot");
+    let wanted = format!("slot \"{}\" on the provider", subscription.slot_name);
+    match Peer::connect(
+        &subscription.provider_dsn,
+        Purpose::Sql,
+        InterruptMode::Interruptible,
+    ) {
+        Err(error) => Check::failed(slot, wanted, &error.into()),
+        Ok(mut peer) => slot_of(subscription, &mut peer, slot, wanted),
+    }
+}
+
+fn slot_of(subscription: &Subscription, peer: &mut Peer, name: String, wanted: String) -> Check {
+    let found = peer.query(
+        "SELECT CASE WHEN active THEN 'in use' ELSE 'not in use' END \
+           FROM pg_catalog.pg_replication_slots WHERE slot_name = $1 AND plugin = 'pg_ha'",
+        &[&subscription.slot_name],
+    );
+    match found {
+        Err(error) => Check::failed(name, wanted, &error.into()),
+        Ok(rows) => match rows.into_iter().flatten().flatten().next() {
+            Some(state) => Check::new(name, true, state, wanted, ""),
+            None => Check::new(
+                name,
+                false,
+                "no such slot",
+                wanted,
+                "The slot was dropped, so this subscription has lost the changes since then. Drop the \
+                 subscription with ha.sub_drop(), create it again, and resynchronize its tables with \
+                 ha.sub_resync_table().",
+            ),
+        },
+    }
+}

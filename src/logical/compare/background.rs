@@ -1,0 +1,193 @@
+//! Comparisons in a worker: the one of a join, and the scheduled ones. They store counts in `ha.comparisons`.
+//!
+//! The worker is in no transaction while the nodes scan, so it holds no snapshot.
+
+use pg_ha_join::step::is_transient;
+use pg_ha_model::text::count;
+use pg_ha_replication::compare::BACKGROUND_READS;
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+use serde_json::json;
+
+use super::cluster::{Cluster, LOCAL, Reach};
+use super::comparison::Comparison;
+use super::foreign_keys;
+use super::progress::Purpose;
+use super::results::{self, Outcome};
+use crate::logical::catalog::membership::extension_relation;
+use crate::node::events::{self, Severity};
+use crate::pg::error::{Report, SqlResult, sqlstate_text};
+use crate::pg::{bgworker, spi};
+use crate::{guc, shmem};
+
+/// A group that this node subscribes to.
+struct Provider {
+    id: i32,
+    name: String,
+    sets: Vec<String>,
+}
+
+/// The providers, except those whose tables are still being copied.
+fn providers() -> SqlResult<Vec<Provider>> {
+    const QUERY: &str = "\
+        SELECT n.node_id, n.group_name::text, s.replication_sets::text[] \
+          FROM ha.subscription_catalog s JOIN ha.node_catalog n ON n.node_id = s.provider_node_id \
+         WHERE NOT EXISTS (SELECT FROM ha.subscription_tables t \
+                            WHERE t.subscription_id = s.subscription_id AND t.state <> 'ready') \
+         ORDER BY 1";
+    bgworker::read(|| {
+        spi::read(QUERY, &[], |row| {
+            Ok(Provider {
+                id: row.get(1)?,
+                name: row.get(2)?,
+                sets: row.get(3)?,
+            })
+        })
+    })
+}
+
+/// Compares a joining node with its source. Only an error that a retry can cure is returned: what differs, or cannot be
+/// compared, must not hold up the join.
+pub(crate) fn compare_for_join(source: &str) -> SqlResult<()> {
+    let found = providers()?.into_iter().find(|provider| provider.name == source);
+    let Some(provider) = found.filter(|_| guc::compare_on_join()) else {
+        return Ok(());
+    };
+    match compare_with(&provider, Purpose::Join) {
+        Err(error) if !is_transient(&sqlstate_text(error.code())) => record_failure(&provider, error),
+        outcome => outcome,
+    }
+}
+
+/// Stores and logs that a run has failed as a whole.
+fn record_failure(provider: &Provider, error: Report) -> SqlResult<()> {
+    let arguments = || [provider.id.into(), reason(&error).into()];
+    bgworker::read(|| spi::execute("SELECT ha.compare_record($1, NULL, 0, 0, $2)", &arguments()))?;
+    error.log_as(&format!(
+        "pg_ha could not compare with node \"{}\"",
+        provider.name
+    ));
+    Ok(())
+}
+
+/// The main function of the compare worker, which does one scheduled run and exits.
+pub(crate) fn run_scheduled() {
+    let Some(local) = shmem::local_node() else { return };
+    bgworker::connect(local.database_oid);
+    if let Err(error) = bgworker::catch(scheduled).map_err(Report::from).flatten() {
+        error.log_as("pg_ha could not finish the scheduled comparison");
+    }
+}
+
+fn scheduled() -> SqlResult<()> {
+    // The 0.1.0 catalog has no such view.
+    if bgworker::in_transaction(|| extension_relation(c"comparisons").is_none())? {
+        return Ok(());
+    }
+    // The results need not wait for a standby.
+    bgworker::set(c"synchronous_commit", c"off");
+    let providers = providers()?;
+    for provider in &providers {
+        match compare_with(provider, Purpose::Schedule) {
+            Err(error) if error.code() == Code::ERRCODE_QUERY_CANCELED => return Err(error),
+            Err(error) => record_failure(provider, error)?,
+            Ok(()) => {}
+        }
+    }
+    match providers.is_empty() {
+        true => Ok(()),
+        false => foreign_keys::find_orphans(),
+    }
+}
+
+/// Compares the tables that this node receives from a provider, and records an event.
+fn compare_with(provider: &Provider, purpose: Purpose) -> SqlResult<()> {
+    let reach = match purpose {
+        Purpose::Join => Reach::All,
+        _ => Reach::Group(&provider.name),
+    };
+    let (mut cluster, started) =
+        bgworker::read(|| -> SqlResult<_> { Ok((Cluster::connect(reach, purpose)?, spi::now_text()?)) })?;
+    let other = cluster.number_of(&provider.name)?;
+    let tables = cluster.tables_of_sets(other, &provider.sets)?;
+    let mut filtered = 0;
+    for (done, table) in tables.iter().enumerate() {
+        bgworker::handle_interrupts(0);
+        if purpose == Purpose::Join && !guc::compare_on_join() {
+            return Ok(());
+        }
+        cluster.progress.set_tables(done, tables.len());
+        match compare_or_explain(&mut cluster, other, table)? {
+            Some(outcome) => results::record(&mut cluster, other, table, &outcome)?,
+            None => filtered += 1,
+        }
+    }
+    let summaries = bgworker::read(|| {
+        // Results of tables that are no longer received.
+        spi::execute(
+            "DELETE FROM ha.comparison_results WHERE node_id = $1 AND compared_at < $2::timestamptz",
+            &[cluster.origin(other).into(), started.as_str().into()],
+        )?;
+        results::summaries()
+    })?;
+    let summary = summaries
+        .into_iter()
+        .find(|summary| summary.node_name == provider.name);
+    let (is_ok, mut text) = summary.map_or((true, "no table".to_owned()), |found| (found.is_ok, found.text));
+    if filtered > 0 {
+        let tables = count(filtered, "table", "tables");
+        text.push_str(&format!("; skipped {tables} with a row filter"));
+    }
+    events::record(
+        "compare",
+        if is_ok { Severity::Info } else { Severity::Warning },
+        &format!("compared with node \"{}\": {text}", provider.name),
+        json!({"node_name": provider.name, "join": purpose == Purpose::Join}),
+    );
+    Ok(())
+}
+
+/// Turns an error that concerns only this table into its outcome. `None`: the table has a row filter.
+fn compare_or_explain(cluster: &mut Cluster, other: usize, table: &str) -> SqlResult<Option<Outcome>> {
+    let mut is_retry = false;
+    loop {
+        let error = match compare_table(cluster, other, table) {
+            Ok(outcome) => return Ok(outcome),
+            Err(error) => error,
+        };
+        if error.code() != Code::ERRCODE_LOCK_NOT_AVAILABLE && is_transient(&sqlstate_text(error.code())) {
+            return Err(error);
+        }
+        cluster.reset()?;
+        if std::mem::replace(&mut is_retry, true) {
+            error.log_as(&format!("pg_ha could not compare table {table}"));
+            return Ok(Some(Outcome {
+                error: Some(reason(&error)),
+                ..Outcome::default()
+            }));
+        }
+        // DDL may have been on its way.
+        cluster.barrier(&[LOCAL, other])?;
+    }
+}
+
+fn compare_table(cluster: &mut Cluster, other: usize, table: &str) -> SqlResult<Option<Outcome>> {
+    let mut comparison = Comparison::prepare(cluster, table, [LOCAL, other])?;
+    if comparison.reject_filtered().is_err() {
+        return Ok(None);
+    }
+    comparison.max_reads = BACKGROUND_READS;
+    while comparison.next_batch(cluster)?.is_some() {
+        bgworker::handle_interrupts(0);
+    }
+    Ok(Some(comparison.outcome))
+}
+
+/// An error as `pg_monitor` may see it. Only errors about definitions and connections are known to quote no row.
+fn reason(error: &Report) -> String {
+    let sqlstate = sqlstate_text(error.code());
+    match (sqlstate.get(..2), error.detail_text()) {
+        (Some("42"), Some(detail)) => detail.to_owned(),
+        (Some("08" | "28" | "42" | "53" | "55" | "57"), _) => error.message().to_owned(),
+        _ => format!("error with SQLSTATE {sqlstate}; see the server log"),
+    }
+}

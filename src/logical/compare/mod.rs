@@ -1,0 +1,196 @@
+//! `ha.table_diff` and `ha.table_repair`. The calling backend connects to every group, its own included, and works
+//! through one table and one pair of groups at a time. It returns rows batch by batch, so its memory is bounded.
+
+pub(crate) mod background;
+mod cluster;
+mod comparison;
+pub(crate) mod foreign_keys;
+pub(crate) mod pace;
+pub(crate) mod progress;
+pub(crate) mod read_rows;
+pub(crate) mod repair;
+pub(crate) mod repair_rows;
+pub(crate) mod results;
+mod shape;
+pub(crate) mod survivors;
+
+use std::collections::{BTreeSet, VecDeque};
+
+use pgrx::pg_sys::Oid;
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+
+use self::cluster::{Cluster, LOCAL, Reach};
+use self::comparison::{Comparison, Difference};
+use self::progress::Purpose;
+use crate::node::peer::connection::literal;
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::spi;
+
+/// The caller's role, whatever a `SECURITY DEFINER` function has switched to.
+const CALLER: &str = "coalesce(nullif(current_setting('role'), 'none'), session_user)::name";
+
+/// The condition that role `r` has these privileges on table `c`, and that row security hides no row from it.
+fn has_on_all_rows(privileges: &[&str]) -> String {
+    let has = |privilege: &&str| format!("has_table_privilege(r.oid, c.oid, '{privilege}') AND ");
+    privileges.iter().map(has).collect::<String>()
+        + "(NOT c.relrowsecurity OR r.rolsuper OR r.rolbypassrls \
+            OR pg_has_role(r.oid, c.relowner, 'USAGE') AND NOT c.relforcerowsecurity)"
+}
+
+/// Comparisons that are still to be finished.
+struct Run {
+    cluster: Cluster,
+    comparisons: VecDeque<Comparison>,
+    total: usize,
+}
+
+impl Run {
+    fn new(cluster: Cluster, comparisons: VecDeque<Comparison>) -> Run {
+        let total = comparisons.len();
+        cluster.progress.set_tables(0, total);
+        Run {
+            cluster,
+            comparisons,
+            total,
+        }
+    }
+
+    /// Passes the next batch of differences to `each`. `None`: all comparisons are finished.
+    fn next<T>(
+        &mut self,
+        each: impl FnOnce(&mut Cluster, &Comparison, Vec<Difference>) -> SqlResult<T>,
+    ) -> SqlResult<Option<T>> {
+        while let Some(comparison) = self.comparisons.front_mut() {
+            if let Some(differences) = comparison.next_batch(&mut self.cluster)? {
+                return each(&mut self.cluster, comparison, differences).map(Some);
+            }
+            if !comparison.for_repair && comparison.shapes.iter().any(|shape| shape.is_replicated) {
+                let (other, table) = (comparison.groups[1], &comparison.shapes[0].name);
+                results::record(&mut self.cluster, other, table, &comparison.outcome)?;
+            }
+            self.comparisons.pop_front();
+            self.cluster
+                .progress
+                .set_tables(self.total - self.comparisons.len(), self.total);
+        }
+        Ok(None)
+    }
+}
+
+/// A row of `ha.table_diff`. Key and rows are JSON.
+pub(crate) struct DiffRow {
+    pub(crate) relation: Oid,
+    pub(crate) node_name: String,
+    pub(crate) kind: &'static str,
+    pub(crate) key: Option<String>,
+    pub(crate) rows: [Option<String>; 2],
+}
+
+/// Checks everything, and returns the batches of differences.
+pub(crate) fn table_diff(
+    relation: Option<Oid>,
+    node_name: Option<String>,
+) -> SqlResult<impl Iterator<Item = SqlResult<Vec<DiffRow>>>> {
+    let named = relation
+        .map(|relation| readable_table(relation, &["SELECT"]))
+        .transpose()?;
+    let group = node_name.as_deref().map(cluster::group_name).transpose()?;
+    let mut cluster = Cluster::connect(group.as_deref().map_or(Reach::All, Reach::Group), Purpose::Diff)?;
+    let others = match &node_name {
+        Some(name) => vec![cluster.other_group(name)?],
+        None => cluster.all_except(LOCAL),
+    };
+    let mut comparisons = VecDeque::new();
+    for other in others {
+        let tables = match &named {
+            Some(name) => BTreeSet::from([name.clone()]),
+            None => cluster.replicated_tables([LOCAL, other])?,
+        };
+        for table in tables {
+            let comparison = Comparison::prepare(&mut cluster, &table, [LOCAL, other])?;
+            require_privileges(&mut cluster, &comparison, &["SELECT"])?;
+            match comparison.reject_filtered() {
+                Ok(()) => comparisons.push_back(comparison),
+                Err(report) if named.is_none() => report.warn(),
+                Err(report) => return Err(report),
+            }
+        }
+    }
+    let mut run = Run::new(cluster, comparisons);
+    Ok(std::iter::from_fn(move || {
+        let batch = run.next(|cluster, comparison, differences| {
+            let row = |difference: Difference| DiffRow {
+                relation: comparison.relation(),
+                node_name: cluster.name(comparison.groups[1]).to_owned(),
+                kind: difference.kind(comparison),
+                key: difference.shown_key(),
+                rows: difference.rows.map(|row| row.map(|row| row.shown)),
+            };
+            Ok(differences.into_iter().map(row).collect())
+        });
+        batch.transpose()
+    }))
+}
+
+/// Fails unless the role of the caller's name has these privileges on the table of both groups. Otherwise a caller could
+/// reach any table there by creating one of the same name here.
+fn require_privileges(cluster: &mut Cluster, comparison: &Comparison, privileges: &[&str]) -> SqlResult<()> {
+    let query = format!("SELECT rolname::text FROM pg_roles WHERE rolname = {CALLER} AND NOT rolsuper");
+    let Some(caller) = spi::read_one(&query, &[], |row| row.get::<String>(1))? else {
+        return Ok(());
+    };
+    for (group, shape) in comparison.groups.into_iter().zip(&comparison.shapes) {
+        let query = format!(
+            "SELECT 1 FROM pg_class c, pg_roles r WHERE c.oid = {} AND r.rolname = {} AND {}",
+            shape.oid,
+            literal(&caller),
+            has_on_all_rows(privileges)
+        );
+        if cluster.query(group, &query)?.is_empty() {
+            let message = format!(
+                "permission denied for table {} on \"{}\"",
+                shape.name,
+                cluster.name(group)
+            );
+            return Err(Report::new(Code::ERRCODE_INSUFFICIENT_PRIVILEGE, message)
+                .detail(format!(
+                    "Role \"{caller}\" needs {} on all rows of the table on each node.",
+                    privileges.join(", ")
+                ))
+                .hint("Grant it there, or call it as a superuser."));
+        }
+    }
+    Ok(())
+}
+
+/// The qualified name of a table on all of whose rows the caller has these privileges.
+fn readable_table(relation: Oid, privileges: &[&str]) -> SqlResult<String> {
+    let query = format!(
+        "SELECT c.oid::regclass::text, c.relkind IN ('r', 'p'), {} \
+           FROM pg_class c, pg_roles r WHERE c.oid = $1 AND r.rolname = {CALLER}",
+        has_on_all_rows(privileges)
+    );
+    let found = spi::read_one(&query, &[relation.into()], |row| {
+        Ok((row.get::<String>(1)?, row.get::<bool>(2)?, row.get::<bool>(3)?))
+    })?;
+    match found {
+        Some((name, true, true)) => Ok(name),
+        Some((name, true, false)) => Err(Report::new(
+            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
+            format!("permission denied for table {name}"),
+        )
+        .detail(format!(
+            "The caller needs {} on all rows of the table.",
+            privileges.join(", ")
+        ))
+        .hint("Call it as the table's owner, or name another table.")),
+        _ => {
+            let name = found.map_or_else(|| relation.to_u32().to_string(), |(name, ..)| name);
+            Err(
+                Report::new(Code::ERRCODE_WRONG_OBJECT_TYPE, format!("{name} is not a table"))
+                    .detail("Only tables are replicated.")
+                    .hint("See ha.tables."),
+            )
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! `ha.compare_rows`: the part of a comparison that runs on each node.
+//!
+//! A table is read as its owner, because planning a query and converting its values can run the owner's functions. The
+//! connecting role sends a request and never SQL, or it would gain the owner's privileges.
+
+use pgrx::pg_sys::Oid;
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+use serde::{Deserialize, Serialize};
+
+use super::pace::Pace;
+use super::shape::Shape;
+use crate::logical::catalog::schema_mode;
+use crate::node::peer::connection::literal;
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::run_as::{self, Operation};
+use crate::pg::{server, spi};
+
+const FETCH_ROWS: i64 = 1000;
+
+/// A row of the answer.
+type Texts = Vec<Option<String>>;
+
+/// How a node reads its table.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Scan {
+    /// The columns to compare.
+    pub(super) columns: Vec<String>,
+    /// In bytes per second; 0 is no limit.
+    #[serde(default)]
+    pub(super) max_rate: u64,
+    /// The comparison's entry in the shared memory of the node that is asked.
+    pub(super) progress: Option<usize>,
+}
+
+/// What a node is asked.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Request {
+    /// [`Shape::query`]
+    Shape,
+    /// [`Shape::sums`]
+    Sums(Scan),
+    /// [`Shape::listing`] of these buckets. Each row of the answer has many lines.
+    Listing(Scan, Vec<u32>),
+    /// [`Shape::read`] of this JSON array of keys, and whether it is for a repair.
+    Read(Scan, String, bool),
+}
+
+impl Request {
+    /// The query that makes this request, and returns the first `width` texts of each row `r` as columns.
+    pub(super) fn query(&self, table: &str, width: usize) -> String {
+        let columns: Vec<String> = (1..=width).map(|position| format!("r[{position}]")).collect();
+        format!("SELECT {} FROM {}", columns.join(", "), self.call(table))
+    }
+
+    /// The FROM item that makes this request.
+    pub(super) fn call(&self, table: &str) -> String {
+        let request = serde_json::to_string(self).unwrap_or_default();
+        format!("ha.compare_rows({}, {}) r", literal(table), literal(&request))
+    }
+}
+
+pub(super) fn invalid(detail: String) -> Report {
+    Report::new(
+        Code::ERRCODE_INVALID_PARAMETER_VALUE,
+        "invalid request of a comparison",
+    )
+    .detail(detail)
+}
+
+/// The shape of a local table as JSON, if there is such a table.
+fn shape_json(table: &str) -> SqlResult<Option<String>> {
+    Ok(spi::read_one(&Shape::query(table), &[], |row| {
+        row.get::<String>(1)
+    })?)
+}
+
+/// The shape of a local table. The connecting role must have all of `privileges` on it, unless the table is in a
+/// replication set and `trusted`, an SQL condition, holds.
+pub(super) fn permitted_shape(table: &str, privileges: &str, trusted: &str) -> SqlResult<Shape> {
+    let json = shape_json(table)?.ok_or_else(|| invalid(format!("Table {table} does not exist.")))?;
+    let shape = Shape::parse(&json)?;
+    let query = format!(
+        "SELECT EXISTS (SELECT FROM ha.replication_set_tables \
+                         WHERE relation = $1 OR relation IN (SELECT relid FROM pg_partition_ancestors($1)) AND include_partitions) \
+                AND {trusted} \
+             OR (SELECT bool_and(has_table_privilege(session_user, $1, p)) FROM unnest(string_to_array($2, ', ')) p)"
+    );
+    let arguments = [Oid::from(shape.oid).into(), privileges.into()];
+    if spi::read_one(&query, &arguments, |row| row.get::<bool>(1))? != Some(true) {
+        return Err(Report::new(
+            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
+            format!("permission denied for table {table}"),
+        )
+        .detail("The connection's role needs privileges of its own on this table.")
+        .hint(format!("Grant {privileges} on it to the role of the node's DSN.")));
+    }
+    Ok(shape)
+}
+
+/// Runs `work` as the table's owner.
+pub(super) fn as_owner<T>(
+    shape: &Shape,
+    operation: Operation,
+    work: impl FnOnce() -> Result<T, spi::Error>,
+) -> SqlResult<T> {
+    run_as::set_mirrored(schema_mode::covers_keyless_tables());
+    let outcome =
+        run_as::as_owner_of(Oid::from(shape.oid), &shape.name, operation, work).map_err(|error| {
+            Report::new(Code::ERRCODE_INSUFFICIENT_PRIVILEGE, error.to_string())
+                .detail(error.detail().unwrap_or_default())
+                .hint("Tables are compared and repaired as their owners, who must have access to all rows.")
+        })?;
+    Ok(outcome?)
+}
+
+/// The batches of an answer's rows.
+type Answer = Box<dyn Iterator<Item = SqlResult<Vec<Texts>>>>;
+
+/// Answers a request.
+pub(crate) fn compare_rows(table: String, request: &str) -> SqlResult<Answer> {
+    let request: Request = serde_json::from_str(request).map_err(|error| invalid(error.to_string()))?;
+    let one_text = |text| -> Answer { Box::new(std::iter::once(Ok(vec![vec![text]]))) };
+    let begin = |scan: Scan| -> SqlResult<(Shape, Pace)> {
+        let mut shape = permitted_shape(&table, "SELECT", "true")?;
+        shape.columns.retain(|column| scan.columns.contains(&column.name));
+        Ok((shape, Pace::begin(scan.max_rate, scan.progress)))
+    };
+    match request {
+        Request::Shape => Ok(one_text(shape_json(&table)?)),
+        Request::Sums(scan) => {
+            let (shape, _pace) = begin(scan)?;
+            // The planner expects a group for each row. It would sort the table, or allocate a large hash table.
+            let settings = [(c"enable_sort", c"off"), (c"work_mem", c"4MB")];
+            let read = || spi::read_one(&shape.sums(), &[], |row| row.maybe::<String>(1));
+            let sums = server::with_settings(&settings, || as_owner(&shape, Operation::Read, read))?;
+            Ok(one_text(sums.flatten()))
+        }
+        Request::Listing(scan, buckets) => {
+            let (shape, pace) = begin(scan)?;
+            let lines = batches::<String>(shape.listing(&buckets), shape, pace)?;
+            Ok(Box::new(
+                lines.map(|lines| Ok(vec![vec![Some(lines?.join("\n"))]])),
+            ))
+        }
+        Request::Read(scan, keys, for_repair) => {
+            let (shape, pace) = begin(scan)?;
+            Ok(Box::new(batches::<Texts>(
+                shape.read(&keys, for_repair),
+                shape,
+                pace,
+            )?))
+        }
+    }
+}
+
+/// The first column of a query, in batches of rows.
+fn batches<T: pgrx::FromDatum + pgrx::IntoDatum + 'static>(
+    query: String,
+    shape: Shape,
+    pace: Pace,
+) -> SqlResult<impl Iterator<Item = SqlResult<Vec<T>>>> {
+    let cursor = as_owner(&shape, Operation::Read, || spi::Cursor::open(&query))?;
+    Ok(std::iter::from_fn(move || {
+        let _until_done = &pace;
+        let rows = as_owner(&shape, Operation::Read, || {
+            cursor.fetch(FETCH_ROWS, |row| row.get::<T>(1))
+        });
+        Some(rows).filter(|rows| !rows.as_ref().is_ok_and(Vec::is_empty))
+    }))
+}

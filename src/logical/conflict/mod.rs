@@ -1,0 +1,3 @@
+//! How conflicts on a table are resolved.
+
+pub(crate) mod rules;

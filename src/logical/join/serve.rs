@@ -1,0 +1,275 @@
+//! `ha.join_request`: this group's side of a join or part. [`Request`] says what each request does.
+
+use std::sync::atomic::Ordering::Acquire;
+use std::time::Duration;
+
+use pg_ha_join::request::{Applicant, Description, Request};
+use pg_ha_join::step::Step;
+use pgrx::PgSqlErrorCode as Code;
+use serde::Serialize;
+use serde_json::Value;
+
+use super::member::{Member, invalid};
+use super::{contents, move_clients, retire, switch_large_objects};
+use crate::logical::catalog::join_state;
+use crate::logical::catalog::subscriptions::{self, Subscription};
+use crate::logical::catalog::trust::require_trusted;
+use crate::logical::join;
+use crate::logical::large_object::transfer;
+use crate::logical::subscription::alter;
+use crate::logical::wait::sync_event;
+use crate::node::catalog::{self, Node};
+use crate::node::local::{reject_in_recovery, require_origin};
+use crate::node::peer::connection::{Peer, Purpose};
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::libpq::InterruptMode;
+use crate::pg::{latch, server, spi, xact};
+use crate::shmem;
+use crate::topology::options;
+
+/// The longest wait for a marker in one request, which holds a snapshot meanwhile.
+const AWAIT: Duration = Duration::from_millis(500);
+
+pub(crate) fn join_request(request: Value) -> SqlResult<Value> {
+    fn json(answer: SqlResult<impl Serialize>) -> SqlResult<Value> {
+        serde_json::to_value(answer?).map_err(invalid)
+    }
+    let request: Request = serde_json::from_value(request).map_err(invalid)?;
+    reject_in_recovery("take part in a join or part")?;
+    let local = require_origin()?;
+    require_trusted("add or remove a node")?;
+    match request {
+        Request::Describe => json(describe(&local)),
+        Request::Inventory => json(contents::inventory()),
+        Request::Sequences => json(contents::sequence_values()),
+        Request::LargeObjects { after } => json(transfer::batch(after)),
+        Request::LargeObjectChunk { oid, from } => json(transfer::chunk(oid, from)),
+        Request::LargeObjectDigests { after } => json(switch_large_objects::digests(after)),
+        Request::ReplicateLargeObjects { set } => json(switch_large_objects::switch(set.as_deref())),
+        Request::AdoptLargeObjects { oids } => json(switch_large_objects::adopt(&oids)),
+        Request::Reserve { applicant, dsn } => {
+            require_reachable(&applicant, &dsn, &local)?;
+            json(reserve(&applicant))
+        }
+        Request::TakeTurn { applicant } => json(take_turn(&applicant, &local)),
+        Request::YieldTurn { name } => json(change(
+            "UPDATE ha.joins SET has_turn = false WHERE node_name = $1::name AND has_turn",
+            &name,
+        )),
+        Request::Release { name } => json(change("DELETE FROM ha.joins WHERE node_name = $1::name", &name)),
+        Request::Subscribe { group, sets } => json(subscribe(&local, &group, &sets)),
+        Request::Unsubscribe { group } => json(unsubscribe(&local, &group)),
+        Request::Marker => json(sync_event::sync_event()),
+        Request::Await { group, lsn } => json(await_marker(&group, lsn)),
+        Request::Fence { closed } => json(fence(&local, closed)),
+        Request::Writers { among } => json(writers(among)),
+        Request::AdvanceSequences { values } => json(move_clients::advance_sequences(values)),
+        Request::AcceptClients { from } => json(move_clients::accept(from)),
+        Request::Retire { group } => json(retire::retire(&group, &local)),
+        Request::Detach { uid } => json(retire::detach(&uid)),
+        Request::Resync {
+            uid,
+            source,
+            lsn,
+            tables,
+        } => json(retire::resync(&uid, &source, lsn, &tables)),
+        Request::HastyCopies { uid } => json(retire::hasty_copies(&uid)),
+        Request::Forget { uid } => json(retire::forget(&uid)),
+        Request::Purge { uid } => json(change(
+            "DELETE FROM ha.parted_nodes WHERE node_uid = $1::uuid",
+            &uid,
+        )),
+        Request::Isolate => json(retire::isolate(&local)),
+        Request::Cancel { force } => json(cancel(&local, force)),
+    }
+}
+
+fn change(sql: &str, argument: &str) -> SqlResult<()> {
+    spi::execute(sql, &[argument.into()])?;
+    Ok(())
+}
+
+fn describe(local: &Node) -> SqlResult<Description> {
+    Ok(Description {
+        group: local.as_group(),
+        server_version: server::version_number(),
+        moved_to: move_clients::moved_to(),
+        capacity: contents::capacity()?,
+        ..contents::query(include_str!("describe.sql"))?
+    })
+}
+
+fn require_reachable(applicant: &Applicant, dsn: &str, local: &Node) -> SqlResult<()> {
+    let context = format!(
+        "group \"{}\" cannot reach the new node through local_dsn",
+        local.group_name
+    );
+    let found = Peer::connect(dsn, Purpose::Sql, InterruptMode::Interruptible)
+        .and_then(|mut peer| {
+            peer.query(
+                "SELECT system_identifier::text FROM pg_catalog.pg_control_system()",
+                &[],
+            )
+        })
+        .map_err(|error| Report::from(error).prefixed(&context))?;
+    if found.into_iter().flatten().flatten().next().as_ref() == Some(&applicant.system_identifier) {
+        return Ok(());
+    }
+    Err(Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, context)
+        .detail("From there, the connection string leads to another server.")
+        .hint("Pass an address that is valid on all nodes."))
+}
+
+/// An applicant's earlier reservation is replaced: its transaction may have been lost in a crash.
+fn reserve(applicant: &Applicant) -> SqlResult<bool> {
+    let Applicant {
+        name,
+        id,
+        system_identifier,
+    } = applicant;
+    options::node_name(name)?;
+    options::node_id(*id)?;
+    catalog::lock()?;
+    let known = catalog::all()?;
+    let joins = spi::read(
+        "SELECT node_name::text, node_id, system_identifier FROM ha.joins",
+        &[],
+        |row| Ok((row.get::<String>(1)?, row.get::<i32>(2)?, row.get::<String>(3)?)),
+    )?;
+    if known
+        .iter()
+        .any(|node| node.node_name == *name || node.group_name == *name)
+        || joins
+            .iter()
+            .any(|(other, _, server)| other == name && server != system_identifier)
+    {
+        return Err(Report::new(Code::ERRCODE_DUPLICATE_OBJECT, format!("node name \"{name}\" is already in use"))
+            .detail("The cluster has a node or group of that name, or one is joining.")
+            .hint("Pass another name. If that node is gone for good, remove it with ha.node_part(..., force => true)."));
+    }
+    if known.iter().any(|node| node.node_id == *id)
+        || joins.iter().any(|(other, taken, _)| other != name && taken == id)
+    {
+        return Ok(false);
+    }
+    spi::execute(
+        "INSERT INTO ha.joins (node_name, node_id, system_identifier) VALUES ($1::name, $2, $3) \
+         ON CONFLICT (node_name) DO UPDATE SET node_id = $2",
+        &[
+            name.as_str().into(),
+            (*id).into(),
+            system_identifier.as_str().into(),
+        ],
+    )?;
+    Ok(true)
+}
+
+fn take_turn(applicant: &Applicant, local: &Node) -> SqlResult<Option<String>> {
+    // This group may have joined after the applicant made its reservations.
+    if !reserve(applicant)? {
+        return Err(Report::new(
+            Code::ERRCODE_DUPLICATE_OBJECT,
+            format!("node id {} is already in use", applicant.id),
+        )
+        .detail("Another node has taken it since the join began.")
+        .hint("Cancel the join with ha.node_join_cancel(), and start it again."));
+    }
+    let reason = spi::read_one(
+        "SELECT format('waiting until node \"%s\" has joined', node_name) FROM ha.joins \
+          WHERE has_turn AND node_name <> $1::name \
+          UNION ALL \
+         SELECT format('waiting until node \"%s\" has parted', p.node_name) \
+           FROM ha.parted_nodes p JOIN ha.node_catalog USING (node_uid) \
+          UNION ALL \
+         SELECT format('waiting for node \"%s\", which is %s', $2, state) FROM ha.join_state WHERE step <> 'done'",
+        &[applicant.name.as_str().into(), local.node_name.as_str().into()],
+        |row| row.get::<String>(1),
+    )?;
+    if reason.is_none() {
+        change(
+            "UPDATE ha.joins SET has_turn = true WHERE node_name = $1::name",
+            &applicant.name,
+        )?;
+    }
+    Ok(reason)
+}
+
+/// The subscription to a group.
+pub(super) fn subscription_to(group: &str) -> SqlResult<Option<Subscription>> {
+    let nodes = catalog::all()?;
+    let is_provider = |subscription: &Subscription| {
+        let mut providers = nodes
+            .iter()
+            .filter(|node| node.node_id == subscription.provider_node_id);
+        providers.any(|node| node.group_name == group)
+    };
+    Ok(subscriptions::all()?.into_iter().find(is_provider))
+}
+
+/// Subscriptions are made and dropped on request only for the node that is joining.
+fn subscribe(local: &Node, group: &str, sets: &[String]) -> SqlResult<()> {
+    describe(local)?.require_turn(group)?;
+    if subscription_to(group)?.is_none() {
+        join::subscribe(&Member::connect(&catalog::all()?, group)?, sets, false, true)?;
+        // That may have waited for running transactions, and the join may have been canceled meanwhile.
+        describe(local)?.require_turn(group)?;
+    }
+    Ok(())
+}
+
+fn unsubscribe(local: &Node, group: &str) -> SqlResult<()> {
+    describe(local)?.require_turn(group)?;
+    if let Some(subscription) = subscription_to(group)? {
+        alter::sub_drop(&subscription.name, false)?;
+    }
+    Ok(())
+}
+
+fn await_marker(group: &str, lsn: u64) -> SqlResult<bool> {
+    let founder = catalog::all()?
+        .into_iter()
+        .find(|node| node.group_name == group && node.is_origin());
+    let name = founder.map_or(group.to_owned(), |node| node.node_name);
+    sync_event::wait_for_sync_event(&name, lsn, Some(AWAIT))
+}
+
+fn fence(local: &Node, closed: bool) -> SqlResult<()> {
+    match (join_state::lock()?, closed) {
+        (None | Some(Step::Done), true) => join_state::set_step(local.node_id, Step::Drain)?,
+        (Some(Step::Drain), false) => join_state::set_step(local.node_id, Step::Done)?,
+        _ => {}
+    }
+    Ok(())
+}
+
+/// A statement locks its table before it passes the write gate, and may get a transaction id much later. A transaction
+/// changes its name when it is prepared, so those are always included.
+fn writers(among: Option<Vec<String>>) -> SqlResult<Vec<String>> {
+    Ok(spi::read(
+        "SELECT DISTINCT l.virtualtransaction FROM pg_locks l LEFT JOIN pg_stat_activity a USING (pid) \
+          WHERE CASE l.locktype \
+                WHEN 'relation' THEN l.database = (SELECT oid FROM pg_database WHERE datname = current_database()) \
+                     AND l.mode NOT IN ('AccessShareLock', 'RowShareLock', 'ShareUpdateExclusiveLock') \
+                WHEN 'transactionid' THEN a.datname = current_database() END \
+            AND (l.pid IS NULL OR a.backend_type !~ '^(pg_ha |autovacuum)' \
+                                  AND coalesce(l.virtualtransaction = ANY ($1), true))",
+        &[among.into()],
+        |row| row.get(1),
+    )?)
+}
+
+fn cancel(local: &Node, force: bool) -> SqlResult<bool> {
+    match join_state::lock()? {
+        Some(Step::Erase) => return Ok(true),
+        Some(step) if step.is_joining() || step.is_canceling() => {}
+        _ => return Ok(false),
+    }
+    join_state::set_step(local.node_id, if force { Step::Abandon } else { Step::Withdraw })?;
+    xact::after_commit(|| {
+        // Its step may take hours. The supervisor starts another worker.
+        if let Some(area) = shmem::area() {
+            latch::terminate(area.join_worker_pid.load(Acquire));
+        }
+    });
+    Ok(true)
+}

@@ -1,0 +1,227 @@
+//! `ha.node_join`: checks a join, reserves the node's name and id on every group, and leaves the rest to the join worker.
+
+use std::collections::BTreeSet;
+
+use pg_ha_join::checks::{self, some_of};
+use pg_ha_join::plan;
+use pg_ha_join::request::{Applicant, Inventory, Request};
+use pg_ha_join::step::Step;
+use pgrx::PgSqlErrorCode as Code;
+
+use super::contents;
+use super::member::{self, Member, descriptions};
+use crate::logical::catalog::join_state;
+use crate::logical::large_object::storage;
+use crate::logical::sequence;
+use crate::node::catalog::Node;
+use crate::node::local::{local_node, reject_in_recovery};
+use crate::node::peer::connection::{Peer, Purpose, parse_dsn};
+use crate::node::peer::dsn_checks;
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::libpq::InterruptMode;
+use crate::pg::{server, xact};
+use crate::topology::node::{self, NewNode};
+
+/// The arguments of `ha.node_join`.
+pub(crate) struct NewJoin {
+    pub(crate) existing_dsn: String,
+    pub(crate) name: String,
+    pub(crate) dsn: String,
+    pub(crate) region: Option<String>,
+}
+
+/// Creates the local node in the first step of a join, and returns its id.
+pub(crate) fn node_join(new: NewJoin) -> SqlResult<i32> {
+    let NewJoin {
+        existing_dsn,
+        name,
+        dsn,
+        region,
+    } = new;
+    parse_dsn(&existing_dsn)?;
+    parse_dsn(&dsn)?;
+    reject_in_recovery("join a cluster")?;
+    require_empty()?;
+    dsn_checks::require_local_dsn(&dsn)?;
+
+    let first = first_contact(&existing_dsn)?;
+    checks::require_member(&first.about)?;
+    let mut nodes = first.response.nodes.clone();
+    let mut members = member::discover(&mut nodes, first.name())?;
+    drop(first);
+    let warnings = check(&mut members, &nodes)?;
+    let node_id = reserve(&mut members, &nodes, &name, &dsn)?;
+    node::node_create(NewNode {
+        name,
+        dsn,
+        group_name: None,
+        node_id: Some(node_id),
+        region,
+        info: None,
+    })?;
+    join_state::set_step(node_id, Step::Queue)?;
+    join_state::set_groups(&member::names(&members), &nodes)?;
+    warnings.into_iter().for_each(Report::warn);
+    Ok(node_id)
+}
+
+fn require_empty() -> SqlResult<()> {
+    if let Some(node) = local_node()? {
+        return Err(Report::new(
+            Code::ERRCODE_DUPLICATE_OBJECT,
+            format!("this database is already node \"{}\"", node.node_name),
+        )
+        .detail("ha.node_join() creates the node itself.")
+        .hint("If it is joining, see ha.status_join. Otherwise drop it first with ha.node_drop()."));
+    }
+    let mut objects = contents::user_objects()?;
+    let (_, large_objects) = storage::count_unreplicated()?;
+    objects.extend(
+        large_objects
+            .into_iter()
+            .map(|oid| ("large object".to_owned(), oid)),
+    );
+    if objects.is_empty() {
+        return Ok(());
+    }
+    let names: Vec<String> = objects
+        .iter()
+        .map(|(kind, name)| format!("{kind} {name}"))
+        .collect();
+    Err(Report::new(
+        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "cannot join a cluster from a database that is not empty",
+    )
+    .detail(format!("It contains {}.", some_of(&names)))
+    .hint("Create a database from template0, and run CREATE EXTENSION pg_ha in it. The join copies the cluster's schema."))
+}
+
+/// The primary of the group that the caller named.
+fn first_contact(dsn: &str) -> SqlResult<Member> {
+    let mut peer = Peer::connect(dsn, Purpose::Sql, InterruptMode::Interruptible)?;
+    if peer
+        .query("SELECT FROM pg_catalog.pg_extension WHERE extname = 'pg_ha'", &[])?
+        .is_empty()
+    {
+        return Err(Report::new(
+            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            format!("{} is not a node", peer.name()),
+        )
+        .detail("Extension \"pg_ha\" is not installed in that database.")
+        .hint("Check dbname in existing_dsn."));
+    }
+    dsn_checks::require_role(&mut peer)?;
+    Member::find(dsn, &[], InterruptMode::Interruptible)
+}
+
+/// Refuses a join that could not finish. Returns warnings about what it will leave behind.
+fn check(members: &mut [Member], nodes: &[Node]) -> SqlResult<Vec<Report>> {
+    if let Some(other) = members
+        .iter()
+        .find(|member| member.response.encoding != server::encoding())
+    {
+        let theirs = &other.response.encoding;
+        return Err(Report::new(
+            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
+            "cannot join a cluster from a database with another encoding",
+        )
+        .detail(format!(
+            "Node \"{}\" has {theirs}, and this database has {}.",
+            other.name(),
+            server::encoding()
+        ))
+        .hint(format!(
+            "Create the database with TEMPLATE template0 ENCODING '{theirs}'."
+        )));
+    }
+    let Some(source) = members.first_mut() else {
+        return Ok(Vec::new());
+    };
+    let inventory: Inventory = source.ask(&Request::Inventory)?;
+    let described = descriptions(members);
+    let source = described[0];
+    checks::require_mesh(&described)?;
+    checks::require_room(&contents::capacity()?, &described)?;
+    checks::require_copyable(&contents::installation()?, source, &inventory)?;
+    let connect = |member: &Member| Peer::connect(&member.dsn, Purpose::Sql, InterruptMode::Interruptible);
+    sequence::check_free_slot(&mut members.iter().map(connect).collect::<Result<Vec<_>, _>>()?)?;
+    let takes_part = |group: &String| {
+        described
+            .iter()
+            .any(|member| member.name() == group || member.is_joining(group))
+    };
+    let groups = nodes
+        .iter()
+        .filter(|node| node.is_origin())
+        .map(|node| node.group_name.clone());
+    let outside: Vec<String> = groups.filter(|group| !takes_part(group)).collect();
+    let mut warnings = checks::warnings(&inventory, &plan::sets_of(source, &described), &outside);
+    warnings.extend(checks::other_locale(&contents::locale()?, &inventory));
+    Ok(warnings.into_iter().map(Report::from).collect())
+}
+
+/// Reserves the name and a free id on all groups, until the transaction rolls back or the join ends.
+fn reserve(members: &mut [Member], nodes: &[Node], name: &str, dsn: &str) -> SqlResult<i32> {
+    let mut taken: BTreeSet<i32> = nodes.iter().map(|node| node.node_id).collect();
+    for member in members.iter() {
+        // A parted node that returns would take the slots of its successor for its own.
+        taken.extend(member.about.parted.iter().map(|parted| parted.group.node_id));
+        let others = member.about.joins.iter().filter(|join| join.name != name);
+        taken.extend(others.map(|join| join.id));
+    }
+    // Two nodes that want the same name or id then meet on the first group.
+    let mut in_order: Vec<&mut Member> = members.iter_mut().collect();
+    in_order.sort_by_key(|member| member.about.group.node_id);
+    let mut reserved = BTreeSet::new();
+    'ids: while let Some(id) = plan::choose_id(name, &taken) {
+        let applicant = Applicant {
+            name: name.to_owned(),
+            id,
+            system_identifier: server::system_identifier().to_string(),
+        };
+        let request = Request::Reserve {
+            applicant,
+            dsn: dsn.to_owned(),
+        };
+        for member in &mut in_order {
+            if !member.ask::<bool>(&request)? {
+                taken.insert(id);
+                continue 'ids;
+            }
+            if reserved.insert(member.name().to_owned()) {
+                tell_on_abort(
+                    nodes,
+                    member.name(),
+                    || true,
+                    Request::Release {
+                        name: name.to_owned(),
+                    },
+                );
+            }
+        }
+        return Ok(id);
+    }
+    Err(Report::new(
+        Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
+        "all node ids are in use",
+    ))
+}
+
+/// Sends a request to a group if the transaction rolls back and `is_due` then.
+pub(super) fn tell_on_abort(
+    nodes: &[Node],
+    group: &str,
+    is_due: impl Fn() -> bool + 'static,
+    request: Request,
+) {
+    let (nodes, group) = (nodes.to_vec(), group.to_owned());
+    xact::on_abort(move || {
+        let tell = || Member::connect_as(&nodes, &group, InterruptMode::Held)?.tell(&request);
+        if let Some(Err(error)) = is_due().then(tell) {
+            error
+                .prefixed(&format!("could not undo the changes on group \"{group}\""))
+                .hint("See ha.status_join there, and repeat the call.")
+                .warn();
+        }
+    });
+}

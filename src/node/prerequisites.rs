@@ -1,0 +1,227 @@
+//! Server prerequisites of a node. `ha.doctor` lists all checks; `ha.node_create` and `ha.sub_create` fail at the first
+//! one that does not pass.
+
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+
+use super::state_dir;
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::server;
+
+/// The name of the check on the state directory.
+pub(crate) const STATE_DIRECTORY: &str = "ha.state_directory";
+
+/// The result of one check. Members send their failed checks to the primary in this form.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub(crate) struct Check {
+    pub(crate) name: String,
+    pub(crate) ok: bool,
+    pub(crate) found: String,
+    pub(crate) wanted: String,
+    /// Empty if the check passed.
+    pub(crate) hint: String,
+}
+
+impl Check {
+    pub(crate) fn new(
+        name: impl Into<String>,
+        ok: bool,
+        found: impl Into<String>,
+        wanted: impl Into<String>,
+        hint: impl Into<String>,
+    ) -> Check {
+        Check {
+            name: name.into(),
+            ok,
+            found: found.into(),
+            wanted: wanted.into(),
+            hint: if ok { String::new() } else { hint.into() },
+        }
+    }
+
+    /// A failed check, built from an error.
+    pub(crate) fn failed(name: impl Into<String>, wanted: impl Into<String>, report: &Report) -> Check {
+        let found = match report.detail_text() {
+            Some(detail) => format!("{}: {detail}", report.message()),
+            None => report.message().to_owned(),
+        };
+        Check::new(name, false, found, wanted, report.hint_text().unwrap_or_default())
+    }
+}
+
+/// The replication load that the server's settings must allow for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ReplicationLoad {
+    /// Streams from other nodes to this one.
+    pub(crate) subscriptions: usize,
+    /// Streams from this node to others.
+    pub(crate) subscribers: usize,
+    /// Replication origins: one per replication path, and one per provider for table sync.
+    pub(crate) origins: usize,
+}
+
+/// All checks on this server's settings and state directory.
+pub(crate) fn server_checks(load: ReplicationLoad) -> Vec<Check> {
+    let here = SettingLookup(&server::setting);
+    let origins = load.origins.max(load.subscriptions);
+    let has_setting = server::version_number() >= 180_000;
+    // Before PostgreSQL 18, max_replication_slots limits slots and origins, each separately.
+    let slots = load.subscribers.max(if has_setting { 0 } else { origins });
+    let mut checks = provider_checks(&here, slots, load.subscribers);
+    if has_setting {
+        let wanted = origins.max(2 * load.subscriptions).max(2);
+        checks.push(here.at_least("max_active_replication_origins", wanted));
+    }
+    // The controller, the supervisor and PostgreSQL's own launcher, then a receiver and an applier for each subscription.
+    // The router adds its agent.
+    let fixed = 3 + usize::from(crate::guc::router_is_wanted());
+    checks.push(here.at_least("max_worker_processes", fixed + 2 * load.subscriptions.max(1)));
+    checks.push(state_directory());
+    checks
+}
+
+/// The additional prerequisites in a group with several members.
+pub(crate) fn member_checks() -> Vec<Check> {
+    let here = SettingLookup(&server::setting);
+    let rewinds = ["wal_log_hints", "data_checksums"]
+        .iter()
+        .any(|name| here.found(name) == "on");
+    let mut checks = vec![
+        here.exactly("hot_standby", "on"),
+        here.exactly("hot_standby_feedback", "on"),
+        Check::new(
+            "wal_log_hints",
+            rewinds,
+            here.found("wal_log_hints"),
+            "on, or data checksums",
+            "Add this line to postgresql.conf and restart the server: wal_log_hints = on. Without it, a \
+             former primary cannot be rewound and must be re-cloned.",
+        ),
+    ];
+    checks.push(Check::new(
+        "ha.node_name",
+        crate::guc::node_name().is_some(),
+        here.found("ha.node_name"),
+        "the member's name",
+        "Set it in postgresql.conf and restart the server. A standby that is cloned from this server uses the \
+         setting to identify itself.",
+    ));
+    checks
+}
+
+/// The prerequisite of the subscription option `two_phase`.
+pub(crate) fn can_prepare() -> Check {
+    SettingLookup(&server::setting).at_least("max_prepared_transactions", 1)
+}
+
+/// The prerequisites of a provider. The settings are this server's or a peer's.
+pub(crate) fn provider_checks(settings: &SettingLookup<'_>, slots: usize, senders: usize) -> Vec<Check> {
+    let mut checks = vec![
+        settings.exactly("wal_level", "logical"),
+        settings.exactly("track_commit_timestamp", "on"),
+    ];
+    checks.extend(settings.output_plugin());
+    checks.push(settings.at_least("max_replication_slots", slots.max(1)));
+    checks.push(settings.at_least("max_wal_senders", senders.max(1)));
+    checks
+}
+
+/// Returns the first failed check as an error. `provider` names the checked server if it is not this one.
+pub(crate) fn require(checks: Vec<Check>, provider: Option<&str>) -> SqlResult<()> {
+    match checks.into_iter().find(|check| !check.ok) {
+        None => Ok(()),
+        Some(check) => Err(Report::new(
+            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            match provider {
+                None => format!("{} must be {}", check.name, check.wanted),
+                Some(_) => format!("on the provider, {} must be {}", check.name, check.wanted),
+            },
+        )
+        .detail(match provider {
+            None => format!("It is {}.", check.found),
+            Some(provider) => format!("It is {} on {provider}.", check.found),
+        })
+        .hint(check.hint)),
+    }
+}
+
+fn line_to_set(name: &str, value: &str) -> String {
+    // A standby stops replaying if its value is lower than the primary's.
+    let order = if matches!(name, "max_worker_processes" | "max_wal_senders") {
+        " (in a group: each member, standbys first)"
+    } else {
+        ""
+    };
+    format!("Add this line to postgresql.conf and restart the server{order}: {name} = {value}")
+}
+
+/// A lookup of a server's settings by name. It returns `None` for an unknown setting.
+pub(crate) struct SettingLookup<'s>(pub(crate) &'s dyn Fn(&str) -> Option<String>);
+
+impl SettingLookup<'_> {
+    fn found(&self, name: &str) -> String {
+        (self.0)(name).unwrap_or_else(|| "missing".to_owned())
+    }
+
+    fn exactly(&self, name: &'static str, wanted: &'static str) -> Check {
+        let found = self.found(name);
+        Check::new(name, found == wanted, found, wanted, line_to_set(name, wanted))
+    }
+
+    fn at_least(&self, name: &'static str, wanted: usize) -> Check {
+        let found = self.found(name);
+        let ok = found.parse::<usize>().is_ok_and(|found| found >= wanted);
+        let line = line_to_set(name, &wanted.max(10).to_string());
+        Check::new(name, ok, found, format!("at least {wanted}"), line)
+    }
+
+    /// Some minor versions let only listed output plugins run; the administrator has to list ours.
+    fn output_plugin(&self) -> Option<Check> {
+        const NAME: &str = "output_plugin_libraries";
+        let found = (self.0)(NAME)?;
+        let listed = found
+            .split(',')
+            .map(|library| library.trim().trim_matches('"'))
+            .any(|library| matches!(library, "pg_ha" | "$libdir/pg_ha"));
+        let complete = match found.trim() {
+            "" => "pg_ha".to_owned(),
+            others => format!("{others}, pg_ha"),
+        };
+        Some(Check::new(
+            NAME,
+            listed,
+            format!("'{found}'"),
+            "a list that includes pg_ha",
+            line_to_set(NAME, &format!("'{complete}'")),
+        ))
+    }
+}
+
+pub(crate) fn state_directory() -> Check {
+    const WANTED: &str = "a directory outside the data directory that the server can write to";
+    const HINT: &str =
+        "Set ha.state_directory in postgresql.conf to such a directory and restart the server.";
+    let path = state_dir::directory();
+    if path.starts_with(server::data_directory()) {
+        let found = format!("\"{}\", inside the data directory", path.display());
+        return Check::new(STATE_DIRECTORY, false, found, WANTED, HINT);
+    }
+    match state_dir::probe() {
+        Ok(()) => Check::new(
+            STATE_DIRECTORY,
+            true,
+            format!("\"{}\"", path.display()),
+            WANTED,
+            "",
+        ),
+        Err(error) => Check::new(
+            STATE_DIRECTORY,
+            false,
+            error.to_string(),
+            WANTED,
+            format!(
+                "Check the free space, owner and permissions of \"{}\". A member that cannot write there cannot vote. To move it, set ha.state_directory and restart the server.",
+                path.display()
+            ),
+        ),
+    }
+}

@@ -1,0 +1,427 @@
+//! Rows of the `ha.status*` views. They are read from shared memory, so they never block and work on every server.
+
+pub(crate) mod events;
+
+use std::sync::atomic::Ordering::{Acquire, Relaxed};
+
+use crate::group::slot_sync::state;
+use crate::pg::slot::logical;
+use crate::pg::{self, server, wal};
+use crate::shmem::{self, Status, fence, holdback, layout, table_stats, tablesync};
+
+/// One row of `ha.status`.
+pub(crate) struct NodeRow {
+    pub(crate) node_name: String,
+    pub(crate) group_name: String,
+    pub(crate) region: Option<String>,
+    pub(crate) role: String,
+    pub(crate) state: &'static str,
+    pub(crate) is_local: bool,
+    pub(crate) epoch: Option<i64>,
+    pub(crate) timeline: Option<i32>,
+    pub(crate) lsn: Option<u64>,
+    pub(crate) lag_bytes: Option<i64>,
+    pub(crate) last_seen: Option<i64>,
+    /// How far its clock is ahead of this server's, in microseconds.
+    pub(crate) clock_skew: Option<i64>,
+    pub(crate) version_num: Option<u32>,
+    pub(crate) extension_version: Option<String>,
+    /// Microseconds.
+    pub(crate) replay_lag: Option<i64>,
+    pub(crate) sync_state: Option<String>,
+    /// Microseconds.
+    pub(crate) lease_remaining: Option<i64>,
+    /// Why a member of the local group cannot be reached.
+    pub(crate) last_error: Option<String>,
+}
+
+/// One row per known node, the local one included.
+pub(crate) fn nodes() -> Vec<NodeRow> {
+    let local = shmem::local_node().map(|local| local.node_id);
+    let members = members();
+    let is_member = |view: &layout::NodeView| {
+        members
+            .iter()
+            .any(|member| member.node_name == view.node_name.as_str())
+    };
+    let known = shmem::nodes();
+    // No node counts as detached until the controller has published the membership.
+    let own_group = known
+        .iter()
+        .find(|view| Some(view.node_id) == local && epoch().is_some())
+        .map(|view| view.group_name);
+    let others: Vec<NodeRow> = known
+        .iter()
+        .filter(|view| !is_member(view) && view.kind.as_str() != "former")
+        .map(|view| {
+            if Some(view.node_id) == local {
+                local_row(view)
+            } else if own_group.is_some_and(|own| own.as_str() == view.group_name.as_str()) {
+                detached_row(view)
+            } else {
+                remote_row(view, &known)
+            }
+        })
+        .collect();
+    members.into_iter().chain(others).collect()
+}
+
+/// The members of the local group, as the controller last saw them. Empty for a group of one.
+fn members() -> Vec<NodeRow> {
+    let Some(area) = shmem::area() else {
+        return Vec::new();
+    };
+    // Copied out: nothing is allocated under the lock.
+    let group = area.group.read(|group| *group);
+    let count = group.count as usize;
+    if count < 2 {
+        return Vec::new();
+    }
+    let group_name = group.group_name.as_str().to_owned();
+    let views = || group.members.iter().take(count);
+    let primary_lsn = views()
+        .find(|view| view.role.as_str() == "primary")
+        .map(|view| view.lsn)
+        .filter(|lsn| *lsn != 0);
+    let fenced = fence::closed(&area.fence).is_some();
+    let lease = fence::lease_remaining_ms(&area.fence).map(|left| left as i64 * 1000);
+    views()
+        .map(|view| NodeRow {
+            node_name: view.node_name.as_str().to_owned(),
+            group_name: group_name.clone(),
+            region: view.region.to_option(),
+            role: view.role.as_str().to_owned(),
+            // The fence closes when the lease expires, possibly before the controller publishes that.
+            state: match state_name(view.state.as_str()) {
+                "running" if view.is_local && fenced => "fenced",
+                state => state,
+            },
+            is_local: view.is_local,
+            epoch: i64::try_from(group.epoch).ok(),
+            timeline: i32::try_from(view.timeline)
+                .ok()
+                .filter(|timeline| *timeline != 0),
+            lsn: (view.lsn != 0).then_some(view.lsn),
+            lag_bytes: primary_lsn.filter(|_| view.lsn != 0).map(|lsn| {
+                i64::try_from(lsn.saturating_sub(view.replay_lsn.min(view.lsn))).unwrap_or(i64::MAX)
+            }),
+            last_seen: (view.last_seen != 0).then_some(view.last_seen),
+            clock_skew: view.clock_measured.then_some(view.clock_skew),
+            version_num: (view.server_version_num != 0).then_some(view.server_version_num),
+            extension_version: view.extension_version.to_option(),
+            replay_lag: (view.replay_lag >= 0).then_some(view.replay_lag),
+            sync_state: view.sync_state.to_option(),
+            lease_remaining: lease.filter(|_| view.is_local),
+            last_error: view.last_error.to_option(),
+        })
+        .collect()
+}
+
+/// Maps a state from shared memory to its static name.
+fn state_name(state: &str) -> &'static str {
+    const STATES: [&str; 12] = [
+        "running",
+        "failing",
+        "delayed",
+        "streaming",
+        "fenced",
+        "starting",
+        "stopping",
+        "detached",
+        "promoting",
+        "unreachable",
+        "catching up",
+        "isolated",
+    ];
+    STATES
+        .iter()
+        .find(|word| **word == state)
+        .copied()
+        .unwrap_or("unknown")
+}
+
+/// The current epoch, once the controller has published it.
+fn epoch() -> Option<i64> {
+    let epoch = shmem::area()?.group.read(|group| group.epoch);
+    i64::try_from(epoch).ok().filter(|epoch| *epoch != 0)
+}
+
+fn local_row(view: &layout::NodeView) -> NodeRow {
+    NodeRow {
+        // The node may have been registered as a standby and promoted since.
+        role: match view.kind.as_str() {
+            "witness" => "witness",
+            _ if server::in_recovery() => "standby",
+            _ => "primary",
+        }
+        .to_owned(),
+        state: "running",
+        is_local: true,
+        // Until the controller publishes the epoch: a group of one starts in epoch 1.
+        epoch: epoch().or(Some(1)),
+        timeline: pg::timeline(),
+        lsn: Some(pg::current_wal()),
+        lag_bytes: Some(0),
+        last_seen: Some(pg::now()),
+        clock_skew: Some(0),
+        version_num: Some(server::running_version()),
+        extension_version: Some(env!("CARGO_PKG_VERSION").to_owned()),
+        ..catalog_row(view)
+    }
+}
+
+/// The row of a node that the catalog lists in the local group but that is no longer a member.
+fn detached_row(view: &layout::NodeView) -> NodeRow {
+    NodeRow {
+        role: match view.kind.as_str() {
+            "witness" => "witness",
+            _ => "standby",
+        }
+        .to_owned(),
+        state: "detached",
+        ..catalog_row(view)
+    }
+}
+
+/// The subscription that currently streams from this node.
+fn subscription_from(view: &layout::NodeView) -> Option<&'static layout::Subscription> {
+    shmem::area()?
+        .subscriptions
+        .iter()
+        .find(|entry| entry.id.load(Acquire) != 0 && entry.provider_node.load(Relaxed) == view.node_id)
+}
+
+fn remote_row(view: &layout::NodeView, known: &[layout::NodeView]) -> NodeRow {
+    let Some(entry) = subscription_from(view) else {
+        // If changes come from another member of its group, that member is the primary.
+        let is_standby = view.kind.as_str() != "witness"
+            && known.iter().any(|other| {
+                other.group_name.as_str() == view.group_name.as_str() && subscription_from(other).is_some()
+            });
+        let mut row = catalog_row(view);
+        if is_standby {
+            "standby".clone_into(&mut row.role);
+        }
+        return row;
+    };
+    let seen = entry.last_message.load(Relaxed);
+    let provider_lsn = entry.provider_lsn.load(Relaxed);
+    NodeRow {
+        role: "primary".to_owned(),
+        state: match entry.status() {
+            Status::Replicating => "running",
+            Status::Down => "unreachable",
+            Status::Initializing | Status::Disabled | Status::Failed => "unknown",
+        },
+        lsn: (provider_lsn != 0).then_some(provider_lsn),
+        // Without a stream it is not known how far the provider has got.
+        lag_bytes: (provider_lsn != 0 && entry.status() != Status::Down).then(|| lag(entry)),
+        last_seen: (seen != 0).then_some(seen),
+        clock_skew: (entry.clock_measured.load(Relaxed) != 0).then(|| entry.clock_skew.load(Relaxed)),
+        ..catalog_row(view)
+    }
+}
+
+/// A row with only the facts from the catalog and from handshakes, and no measurements.
+fn catalog_row(view: &layout::NodeView) -> NodeRow {
+    NodeRow {
+        node_name: view.node_name.as_str().to_owned(),
+        group_name: view.group_name.as_str().to_owned(),
+        region: view.region.to_option(),
+        role: role(view),
+        state: "unknown",
+        is_local: false,
+        epoch: None,
+        timeline: None,
+        lsn: None,
+        lag_bytes: None,
+        last_seen: None,
+        clock_skew: None,
+        version_num: (view.server_version_num != 0).then_some(view.server_version_num),
+        extension_version: view.extension_version.to_option(),
+        replay_lag: None,
+        sync_state: None,
+        lease_remaining: None,
+        last_error: None,
+    }
+}
+
+fn role(view: &layout::NodeView) -> String {
+    match view.kind.as_str() {
+        "witness" => "witness".to_owned(),
+        "standby" => "standby".to_owned(),
+        _ => "primary".to_owned(),
+    }
+}
+
+fn lag(entry: &layout::Subscription) -> i64 {
+    let provider = entry.provider_lsn.load(Acquire);
+    i64::try_from(provider.saturating_sub(entry.applied_lsn.load(Acquire))).unwrap_or(i64::MAX)
+}
+
+/// One row of `ha.subscription_states()`.
+pub(crate) struct SubscriptionRow {
+    pub(crate) id: i32,
+    pub(crate) status: &'static str,
+    pub(crate) received_lsn: Option<u64>,
+    pub(crate) applied_lsn: Option<u64>,
+    pub(crate) lag_bytes: i64,
+    /// Age of the last applied commit while changes are pending, in microseconds; otherwise 0.
+    pub(crate) lag: Option<i64>,
+    pub(crate) counts: [i64; 7],
+    pub(crate) workers: i32,
+    /// Transactions in progress: how many, their bytes in memory and on disk.
+    pub(crate) spool: [i64; 3],
+    pub(crate) action: Option<String>,
+    pub(crate) last_error: Option<String>,
+    pub(crate) receiver_pid: Option<i32>,
+    pub(crate) applier_pid: Option<i32>,
+}
+
+/// One row per subscription that the supervisor knows.
+pub(crate) fn subscriptions() -> Vec<SubscriptionRow> {
+    let entries = shmem::area()
+        .map(|area| &area.subscriptions)
+        .into_iter()
+        .flatten();
+    entries
+        .filter(|entry| entry.id.load(Acquire) != 0)
+        .map(|entry| {
+            let text = entry.text.read(|text| *text);
+            let position = |position: &std::sync::atomic::AtomicU64| {
+                let value = position.load(Acquire);
+                (value != 0).then_some(value)
+            };
+            let count = |count: &std::sync::atomic::AtomicU64| count.load(Relaxed) as i64;
+            let lag_bytes = lag(entry);
+            let applied_commit = entry.applied_commit.load(Relaxed);
+            let lag = match lag_bytes {
+                0 => Some(0),
+                _ => (applied_commit != 0).then(|| (pg::now() - applied_commit).max(0)),
+            };
+            let [receiver_pid, applier_pid] = [&entry.receiver_pid, &entry.applier_pid]
+                .map(|pid| Some(pid.load(Acquire)).filter(|pid| *pid != 0));
+            SubscriptionRow {
+                id: entry.id.load(Acquire),
+                status: entry.status().as_str(),
+                received_lsn: position(&entry.received_lsn),
+                applied_lsn: position(&entry.applied_lsn),
+                lag_bytes,
+                lag,
+                counts: [
+                    count(&entry.transactions),
+                    count(&entry.inserted),
+                    count(&entry.updated),
+                    count(&entry.deleted),
+                    count(&entry.conflicts),
+                    count(&entry.skipped),
+                    count(&entry.retries),
+                ],
+                workers: ([receiver_pid, applier_pid].iter().flatten().count()
+                    + tablesync::of(entry.id.load(Acquire))
+                        .filter(|copy| copy.leads())
+                        .count()) as i32,
+                spool: [
+                    count(&entry.spool_transactions),
+                    count(&entry.spool_memory),
+                    count(&entry.spool_disk),
+                ],
+                receiver_pid,
+                applier_pid,
+                action: text.action.to_option(),
+                last_error: text.last_error.to_option(),
+            }
+        })
+        .collect()
+}
+
+/// One row of `ha.slot_states()`.
+pub(crate) struct SlotRow {
+    pub(crate) slot_name: String,
+    /// This server is a standby and the slot a copy of the primary's.
+    pub(crate) copied: bool,
+    /// On a primary: the members that have a copy.
+    pub(crate) copied_to: Vec<String>,
+    /// The standbys that its reader is held back for.
+    pub(crate) waits_for: Vec<String>,
+}
+
+/// One row per persistent logical slot.
+pub(crate) fn slots() -> Vec<SlotRow> {
+    let Some(area) = shmem::area() else {
+        return Vec::new();
+    };
+    let group = area.group.read(|group| *group);
+    let name = |node: u32| {
+        let mut members = group.members.iter().take(group.count as usize);
+        members
+            .find(|member| member.node_id == node)
+            .map_or_else(|| node.to_string(), |member| member.node_name.as_str().to_owned())
+    };
+    let views = area.slots.read(|view| *view);
+    let copies = if server::in_recovery() && group.count > 1 {
+        state::list().unwrap_or_default()
+    } else {
+        Vec::new()
+    };
+    logical::logical_slots()
+        .into_iter()
+        .map(|slot| {
+            let view = views.slots.iter().take(views.count as usize);
+            let copied_to = view
+                .filter(|view| view.name.as_str() == slot.name)
+                .flat_map(|view| view.copies)
+                .filter(|node| *node != 0)
+                .map(name)
+                .collect();
+            let reader = wal::slot_reader(&slot.name).unwrap_or(0);
+            let awaited = holdback::awaited(area, reader);
+            SlotRow {
+                copied: copies.contains(&slot.name),
+                copied_to,
+                waits_for: awaited.iter().map(|node| name(node.get().into())).collect(),
+                slot_name: slot.name,
+            }
+        })
+        .collect()
+}
+
+/// One row per subscription and table with changes since the server started.
+pub(crate) fn tables() -> Vec<(i32, u32, [i64; 4])> {
+    table_stats::all()
+        .into_iter()
+        .map(|(id, relation, inserted, updated, deleted, conflicts)| {
+            (
+                id,
+                relation,
+                [inserted as i64, updated as i64, deleted as i64, conflicts as i64],
+            )
+        })
+        .collect()
+}
+
+/// One row of `ha.copy_states()`.
+pub(crate) struct CopyRow {
+    pub(crate) subscription_id: i32,
+    pub(crate) table_id: i32,
+    pub(crate) phase: &'static str,
+    pub(crate) rows: i64,
+    pub(crate) bytes: i64,
+    pub(crate) started_at: i64,
+    pub(crate) pid: Option<i32>,
+}
+
+/// One row per running table copy.
+pub(crate) fn copies() -> Vec<CopyRow> {
+    tablesync::all()
+        .map(|copy| CopyRow {
+            subscription_id: copy.subscription_id(),
+            table_id: copy.table_id(),
+            phase: copy.phase().as_str(),
+            rows: copy.rows.load(Relaxed) as i64,
+            bytes: copy.bytes.load(Relaxed) as i64,
+            started_at: copy.started_at.load(Relaxed),
+            pid: Some(copy.pid.load(Acquire)).filter(|pid| *pid != 0),
+        })
+        .collect()
+}

@@ -1,0 +1,141 @@
+//! What a session can ask of the local group's controller: changes of primary, settings and history.
+
+pub(crate) mod parameters;
+pub(crate) mod restart;
+
+use std::time::Duration;
+
+use pgrx::datum::TimestampWithTimeZone;
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+use serde_json::Value;
+
+use crate::node::recover_identity;
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::{latch, server};
+use crate::router::session;
+use crate::shmem::mailbox::request::{self, FROM_PEER, LOCAL_TIMEOUT, QUORUM_TIMEOUT, Request, unreadable};
+use crate::shmem::mailbox::{self};
+use crate::shmem::{self};
+use crate::{guc, status};
+
+/// Timeout for a change of primary, which may first need slot sync and a checkpoint.
+const PRIMARY_CHANGE_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// Passes a message from another member's controller to the local controller and returns the response.
+pub(crate) fn control(message: &[u8]) -> SqlResult<Vec<u8>> {
+    let mut content = Vec::with_capacity(message.len() + 1);
+    content.push(FROM_PEER);
+    content.extend_from_slice(message);
+    if server::is_stopping() {
+        // `pg_ctl stop -m smart` waits for all sessions, and this one would never end.
+        latch::terminate(server::process_id());
+    }
+    mailbox::call(&content, LOCAL_TIMEOUT).map_err(request::no_response)
+}
+
+/// Makes a standby the primary.
+pub(crate) fn promote(node_name: Option<String>, force: bool) -> SqlResult<String> {
+    let node_name = match node_name {
+        Some(name) => Some(name),
+        // A forced promotion always applies to this server.
+        None if force => None,
+        None => Some(guc::node_name().ok_or_else(|| {
+            Report::new(
+                Code::ERRCODE_NULL_VALUE_NOT_ALLOWED,
+                "could not determine which node to promote",
+            )
+            .detail("No name was given, and ha.node_name is not set on this server.")
+            .hint("Name a standby: SELECT ha.promote('<name>').")
+        })?),
+    };
+    session::exempt_from_drain();
+    text(request::call_controller(
+        &Request::Promote { node_name, force },
+        PRIMARY_CHANGE_TIMEOUT,
+    )?)
+}
+
+/// Performs or schedules a switchover.
+pub(crate) fn switchover(target: Option<String>, at: Option<TimestampWithTimeZone>) -> SqlResult<String> {
+    session::exempt_from_drain();
+    text(request::call_controller(
+        &Request::Switchover {
+            target,
+            at: at.map(i64::from),
+        },
+        PRIMARY_CHANGE_TIMEOUT,
+    )?)
+}
+
+/// Pauses or resumes automatic failover.
+pub(crate) fn set_paused(paused: bool) -> SqlResult<bool> {
+    request::call_controller(&Request::SetPaused(paused), QUORUM_TIMEOUT)
+        .map(|changed| changed.as_bool().unwrap_or(true))
+}
+
+/// Rejoins a detached member, or recovers the identity of a node that lost its state directory.
+pub(crate) fn rejoin(node_name: Option<String>) -> SqlResult<String> {
+    if let Some(node) = recover_identity::former_node(node_name.as_deref())? {
+        return recover_identity::recover(&node);
+    }
+    text(request::call_controller(
+        &Request::Rejoin { node_name },
+        PRIMARY_CHANGE_TIMEOUT,
+    )?)
+}
+
+/// Changes a setting of the group.
+pub(crate) fn config_set(name: String, value: String) -> SqlResult<()> {
+    request::call_controller(&Request::SetSetting { name, value }, QUORUM_TIMEOUT).map(drop)
+}
+
+/// The column `pending_restart` of `ha.status`. It is not known of other groups.
+pub(crate) fn is_restart_pending(node_name: &str) -> Option<bool> {
+    let member = shmem::area()?.group.read(|group| {
+        let mut members = group.members.iter().take(group.count as usize);
+        members
+            .find(|member| member.node_name.as_str() == node_name)
+            .copied()
+    });
+    match member {
+        Some(member) if !member.is_local => member.reports_restart.then_some(member.pending_restart),
+        None if !status::nodes()
+            .iter()
+            .any(|row| row.is_local && row.node_name == node_name) =>
+        {
+            None
+        }
+        _ => Some(crate::group::recovery_settings::is_restart_pending()),
+    }
+}
+
+/// A row of `ha.config`: option, value, default, description.
+pub(crate) type SettingRow = (String, Option<String>, String, String);
+
+/// The group's settings.
+pub(crate) fn config_read() -> SqlResult<Vec<SettingRow>> {
+    let rows = request::call_controller(&Request::Settings, LOCAL_TIMEOUT)?;
+    serde_json::from_value(rows).map_err(unreadable)
+}
+
+/// A row of `ha.history`.
+#[derive(Debug, serde::Deserialize)]
+pub(crate) struct HistoryRow {
+    pub(crate) epoch: i64,
+    pub(crate) node_name: String,
+    pub(crate) timeline: i32,
+    pub(crate) start_lsn: u64,
+    pub(crate) started_at: i64,
+    pub(crate) reason: String,
+    pub(crate) generation: i32,
+}
+
+/// The epochs of the group, oldest first.
+pub(crate) fn history_read() -> SqlResult<Vec<HistoryRow>> {
+    let rows = request::call_controller(&Request::History, LOCAL_TIMEOUT)?;
+    serde_json::from_value(rows).map_err(unreadable)
+}
+
+fn text(value: Value) -> SqlResult<String> {
+    Ok(value.as_str().unwrap_or_default().to_owned())
+}

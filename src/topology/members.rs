@@ -1,0 +1,255 @@
+//! Registers, changes and removes the members of the local group, in the catalog and in the group's state.
+
+use std::sync::atomic::Ordering::Acquire;
+
+use pg_ha_model::NodeId;
+use pg_ha_model::group::Entries;
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+use serde_json::{Value, json};
+
+use super::{member_id, witness};
+use crate::group::entries;
+use crate::node::catalog::{self, Node};
+use crate::node::events::{self, Severity};
+use crate::node::local::{local_node, reject_in_recovery, require_local_node};
+use crate::node::peer::connection::parse_dsn;
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::{server, spi, xact};
+use crate::shmem::mailbox::request::{self, NewMember, QUORUM_TIMEOUT, Request};
+use crate::shmem::{self, fence};
+use crate::status;
+
+/// The arguments of `ha.standby_create`.
+pub(crate) struct NewStandby {
+    pub(crate) name: String,
+    pub(crate) dsn: String,
+    pub(crate) priority: u32,
+    pub(crate) region: Option<String>,
+}
+
+/// Registers a physical standby of the local group. The standby need not exist yet.
+pub(crate) fn standby_create(new: NewStandby) -> SqlResult<i32> {
+    let NewStandby {
+        name,
+        dsn,
+        priority,
+        region,
+    } = new;
+    parse_dsn(&dsn)?;
+    reject_in_recovery("create a standby")?;
+    let local = require_local_node()?;
+    let elsewhere = member_id::ask_other_groups(&local)?;
+    catalog::lock()?;
+    // The node that created the group returns with its id and uid, which the group's changes and backups carry.
+    let is_founder = |node: &Node| node.kind == "former" && node.group_name == local.group_name;
+    if let Some(founder) = catalog::by_name(&name)?.filter(is_founder) {
+        let node = Node {
+            kind: "data".to_owned(),
+            dsn,
+            region,
+            priority: priority as i32,
+            options: json!({}),
+            ..founder
+        };
+        catalog::update_settings(&node)?;
+        return register(&local, &node, "standby");
+    }
+    let node = Node {
+        node_id: member_id::choose(&name, &elsewhere)?,
+        node_name: name,
+        group_name: local.group_name.clone(),
+        kind: "standby".to_owned(),
+        dsn,
+        region,
+        priority: priority as i32,
+        options: json!({}),
+        info: None,
+        created_at: spi::now_text()?,
+        node_uid: spi::new_uid()?,
+        system_identifier: server::system_identifier().to_string(),
+    };
+    catalog::insert(&node)?;
+    register(&local, &node, "standby")
+}
+
+/// Registers a witness of the local group. Its server must be running.
+pub(crate) fn witness_create(name: String, dsn: String, region: Option<String>) -> SqlResult<i32> {
+    parse_dsn(&dsn)?;
+    reject_in_recovery("create a witness")?;
+    let local = require_local_node()?;
+    // Before the lock: this waits for another server.
+    let system_identifier = witness::validate_server(&name, &dsn)?;
+    let elsewhere = member_id::ask_other_groups(&local)?;
+    catalog::lock()?;
+    let node = Node {
+        node_id: member_id::choose(&name, &elsewhere)?,
+        node_name: name,
+        group_name: local.group_name.clone(),
+        kind: "witness".to_owned(),
+        dsn,
+        region,
+        priority: 0,
+        options: json!({}),
+        info: None,
+        created_at: spi::now_text()?,
+        node_uid: spi::new_uid()?,
+        system_identifier,
+    };
+    catalog::insert(&node)?;
+    register(&local, &node, "witness")
+}
+
+/// Adds a node of the catalog to the local group.
+fn register(local: &Node, node: &Node, kind: &'static str) -> SqlResult<i32> {
+    let id = node.node_id.unsigned_abs();
+    // A group of one is bootstrapped without these, because no other member had to reach it.
+    set(local.node_id, "dsn", local.dsn.clone())?;
+    set(local.node_id, "region", local.region.clone().unwrap_or_default())?;
+    // The group may have this member although the catalog does not: an earlier registration was decided late, or never
+    // committed. If it is in the sync set already it cannot be removed, so set nosync first.
+    set(node.node_id, "nosync", "true".to_owned())?;
+    request::call_controller(&Request::RemoveMember { node_id: id }, QUORUM_TIMEOUT)?;
+    request::call_controller(
+        &Request::AddMember(NewMember {
+            node_id: id,
+            node_name: node.node_name.clone(),
+            node_uid: node.node_uid.clone(),
+            dsn: node.dsn.clone(),
+            region: node.region.clone().unwrap_or_default(),
+            priority: node.priority.unsigned_abs(),
+            witness: node.kind == "witness",
+        }),
+        QUORUM_TIMEOUT,
+    )?;
+    // The group has the member before this transaction commits, so a rollback must remove it.
+    xact::on_abort(move || {
+        if let Err(report) = request::call_controller(&Request::RemoveMember { node_id: id }, QUORUM_TIMEOUT)
+        {
+            report.log();
+        }
+    });
+    let name = node.node_name.clone();
+    xact::after_commit(move || {
+        events::record(
+            &format!("{kind}_created"),
+            Severity::Info,
+            &format!("{kind} \"{name}\" was registered"),
+            json!({"node_id": id, "node_name": name}),
+        );
+        shmem::catalog_changed();
+    });
+    Ok(node.node_id)
+}
+
+/// Removes a member from the local group, for `ha.node_drop`.
+pub(crate) fn remove_member(node: &Node) -> SqlResult<()> {
+    if node.kind == "former" {
+        return Ok(());
+    }
+    request::call_controller(
+        &Request::RemoveMember {
+            node_id: node.node_id.unsigned_abs(),
+        },
+        QUORUM_TIMEOUT,
+    )
+    .map(drop)
+}
+
+/// Sends a changed option to the group, for `ha.node_set`. Does nothing for a node of another group.
+pub(crate) fn set_member(node: &Node, option: &str) -> SqlResult<()> {
+    if option == "weight" {
+        return set_weight(node);
+    }
+    if !is_member(node) {
+        // A group of one needs its DSN once members rejoin after a forced promotion. It may not be bootstrapped yet.
+        if option == "dsn"
+            && !shmem::is_group_of_several()
+            && local_node()?.is_some_and(|local| local.node_id == node.node_id)
+        {
+            let _best_effort = set(node.node_id, option, node.dsn.clone());
+        }
+        return Ok(());
+    }
+    let value = match option {
+        "dsn" => node.dsn.clone(),
+        "region" => node.region.clone().unwrap_or_default(),
+        "priority" => node.priority.to_string(),
+        other => node
+            .options
+            .get(other)
+            .and_then(Value::as_bool)
+            .unwrap_or_default()
+            .to_string(),
+    };
+    set(node.node_id, option, value)
+}
+
+/// The weight is an entry, because release 0.1.0 could not read it in a member's record.
+fn set_weight(node: &Node) -> SqlResult<()> {
+    let is_ours = node.kind != "former" && require_local_node()?.group_name == node.group_name;
+    match NodeId::new(node.node_id.unsigned_abs()).ok().filter(|_| is_ours) {
+        Some(id) => entries::set(
+            &Entries::member_key(id, "weight"),
+            Some(&node.options["weight"].to_string()),
+        ),
+        None => Ok(()),
+    }
+}
+
+/// Whether `node` is a member whose DSN has to be changed without a commit: on a standby, and on a primary that lacks its
+/// quorum or the standbys that commits wait for.
+pub(crate) fn needs_dsn_repair(node: &Node) -> bool {
+    let Some(area) = shmem::area().filter(|_| is_member(node)) else {
+        return false;
+    };
+    let mut members = status::nodes();
+    members.retain(|row| row.group_name == node.group_name && row.epoch.is_some());
+    let count = |states: &[&str]| members.iter().filter(|row| states.contains(&row.state)).count();
+    server::in_recovery()
+        || fence::closed(&area.fence).is_some()
+        || 2 * count(&["unknown", "unreachable"]) >= members.len()
+        || area.fence.commits_wait.load(Acquire) != 0 && count(&["streaming"]) == 0
+}
+
+/// Gives the local controller a member's new DSN. The group and the catalog get it when they can.
+pub(crate) fn repair_dsn(node: &Node) -> SqlResult<()> {
+    let (node_id, dsn) = (node.node_id.unsigned_abs(), node.dsn.clone());
+    request::call_controller(&Request::RepairDsn { node_id, dsn }, QUORUM_TIMEOUT)?;
+    let name = &node.node_name;
+    let message = format!("DSN of node \"{name}\" was changed on this member");
+    let details = json!({"node_name": name, "option": "dsn"});
+    events::record("node_changed", Severity::Info, &message, details);
+    Report::new(Code::ERRCODE_SUCCESSFUL_COMPLETION, message)
+        .detail(
+            "The change reaches the other members and ha.nodes once the group has a quorum. A rollback does \
+             not undo it.",
+        )
+        .notice();
+    Ok(())
+}
+
+fn set(node_id: i32, option: &str, value: String) -> SqlResult<()> {
+    request::call_controller(
+        &Request::SetMember {
+            node_id: node_id.unsigned_abs(),
+            option: option.to_owned(),
+            value,
+        },
+        QUORUM_TIMEOUT,
+    )
+    .map(drop)
+}
+
+/// Whether the node is a member of the local group and that group has several members.
+fn is_member(node: &Node) -> bool {
+    shmem::area().is_some_and(|area| {
+        area.group.read(|group| {
+            group.count > 1
+                && group
+                    .members
+                    .iter()
+                    .take(group.count as usize)
+                    .any(|member| member.node_id == node.node_id.unsigned_abs())
+        })
+    })
+}
