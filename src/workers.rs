@@ -100,7 +100,7 @@ pub extern "C-unwind" fn pg_ha_cleaner_main(_argument: pg_sys::Datum) {
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_ha_joiner_main(_argument: pg_sys::Datum) {
     initialize();
-    join_worker::run(background::compare_for_join);
+    join_worker::run();
 }
 
 #[pg_guard]

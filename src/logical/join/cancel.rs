@@ -2,25 +2,28 @@
 
 use pg_ha_join::request::Request;
 use pg_ha_join::step::Step;
-use pgrx::JsonB;
 use serde_json::json;
 
-use super::member::{self, tell_all};
+use super::member::tell_all;
 use super::worker::{Attempt, transaction};
-use super::{contents, ddl, steps};
-use crate::logical::catalog::{join_state, schema_mode};
+use super::{contents, ddl, retire, steps};
+use crate::logical::catalog::{join_state, repsets, schema_mode, subscriptions};
+use crate::logical::repset;
+use crate::logical::subscription::alter;
 use crate::node::catalog;
 use crate::node::events::{self, Severity};
+use crate::node::local::require_origin;
 use crate::pg::error::SqlResult;
 use crate::pg::spi;
+use crate::pg::utility::as_extension_owner;
+use crate::topology::node;
 
 pub(super) fn reset(attempt: &Attempt) -> SqlResult<()> {
     // The workers stop at this commit, and would hold locks on the tables until then.
     attempt.commit(|| {
-        spi::execute(
-            "SELECT ha.sub_drop(subscription_name) FROM ha.subscription_catalog",
-            &[],
-        )?;
+        for subscription in subscriptions::all()? {
+            as_extension_owner(|| alter::sub_drop(&subscription.name, false))?;
+        }
         Ok(())
     })?;
     attempt.finish(contents::drop_user_objects)
@@ -28,11 +31,7 @@ pub(super) fn reset(attempt: &Attempt) -> SqlResult<()> {
 
 /// Drops the subscriptions, slots and nodes of all other groups.
 pub(super) fn isolate() -> SqlResult<()> {
-    let request = serde_json::to_value(Request::Isolate).map_err(member::invalid)?;
-    transaction(|| {
-        spi::execute("SELECT ha.join_request($1)", &[JsonB(request).into()])?;
-        Ok(())
-    })
+    transaction(|| as_extension_owner(|| retire::isolate(&require_origin()?)))
 }
 
 pub(super) fn withdraw(attempt: &Attempt) -> SqlResult<()> {
@@ -66,9 +65,13 @@ pub(super) fn erase(attempt: &Attempt) -> SqlResult<()> {
     transaction(|| {
         contents::drop_user_objects()?;
         contents::undo_access(&attempt.state.undo);
+        for name in repsets::names()? {
+            if !repset::PREDEFINED.contains(&name.as_str()) {
+                as_extension_owner(|| repset::repset_drop(&name, false))?;
+            }
+        }
         spi::execute(
-            "SELECT ha.repset_drop(set_name) FROM ha.replication_sets WHERE set_id > 100; \
-             DELETE FROM ha.parted_nodes; DELETE FROM ha.forgotten_deletes",
+            "DELETE FROM ha.parted_nodes; DELETE FROM ha.forgotten_deletes",
             &[],
         )?;
         // No row carries the origins any more.
@@ -81,7 +84,7 @@ pub(super) fn erase(attempt: &Attempt) -> SqlResult<()> {
         join_state::delete()?;
         // A node that has got standbys meanwhile stays, as a group of its own.
         if catalog::all()?.len() == 1 {
-            spi::execute("SELECT ha.node_drop($1::name)", &[name.as_str().into()])?;
+            as_extension_owner(|| node::node_drop(name.clone(), false))?;
         }
         Ok(())
     })?;

@@ -9,10 +9,14 @@ use serde::de::DeserializeOwned;
 
 use super::member::{Member, invalid};
 use crate::logical::catalog::join_state;
+use crate::logical::catalog::repsets::{self, Actions};
 use crate::logical::catalog::sequences::{self, SequenceValue, SetError};
 use crate::logical::large_object::{chunks, storage};
+use crate::logical::repset;
+use crate::logical::repset::tables::{self, NewSetTable};
 use crate::logical::tablesync::{schema_restore, unreplicated};
 use crate::pg::error::{Report, SqlResult, catch_as_report};
+use crate::pg::utility::as_extension_owner;
 use crate::pg::{run_as, server, session, spi, subxact};
 
 /// Runs a query that returns one JSON value.
@@ -225,39 +229,41 @@ pub(super) fn copy_unlogged_tables(source: &Member, inventory: &Inventory) -> Sq
 pub(super) fn copy_sets(source: &Inventory) -> SqlResult<()> {
     for set in &source.sets {
         let [insert, update, delete, truncate] = set.actions;
-        spi::execute(
-            "SELECT CASE WHEN EXISTS (SELECT FROM ha.replication_sets WHERE set_name = $1::name) \
-                    THEN ha.repset_alter($1::name, $2, $3, $4, $5) ELSE ha.repset_create($1::name, $2, $3, $4, $5) END",
-            &[
-                set.name.as_str().into(),
-                insert.into(),
-                update.into(),
-                delete.into(),
-                truncate.into(),
-            ],
-        )?;
+        let actions = Actions {
+            insert,
+            update,
+            delete,
+            truncate,
+        };
+        as_extension_owner(|| match repsets::by_name(&set.name)? {
+            Some(_) => repset::repset_alter(&set.name, set.actions.map(Some)),
+            None => repset::repset_create(&set.name, actions),
+        })?;
     }
     without_triggers(|| {
         for table in &source.set_tables {
-            spi::execute(
-                "SELECT ha.repset_add_table($1::name, $2::regclass, false, $3, $4, $5)",
-                &[
-                    table.set.as_str().into(),
-                    table.relation.as_str().into(),
-                    table.columns.clone().into(),
-                    table.row_filter.clone().into(),
-                    table.include_partitions.into(),
-                ],
-            )?;
+            let new = NewSetTable {
+                set_name: table.set.clone(),
+                relation: oid_of(&table.relation)?,
+                synchronize: false,
+                columns: table.columns.clone(),
+                row_filter: table.row_filter.clone(),
+                include_partitions: table.include_partitions,
+            };
+            as_extension_owner(|| tables::repset_add_table(new))?;
         }
         for sequence in &source.set_sequences {
-            spi::execute(
-                "SELECT ha.repset_add_seq($1::name, $2::regclass)",
-                &[sequence.set.as_str().into(), sequence.relation.as_str().into()],
-            )?;
+            let oid = oid_of(&sequence.relation)?;
+            as_extension_owner(|| repset::sequences::repset_add_seq(&sequence.set, oid, false))?;
         }
         Ok(())
     })
+}
+
+/// Raises an error if there is no such relation.
+fn oid_of(relation: &str) -> SqlResult<pg_sys::Oid> {
+    let found = spi::read_one("SELECT $1::regclass::oid", &[relation.into()], |row| row.get(1))?;
+    Ok(found.unwrap_or_default())
 }
 
 /// The relations that [`analyze`] is for, in the order of their creation, and whether each is a materialized view. pg_dump

@@ -1,5 +1,5 @@
-//! Joining a cluster: the join worker, its connections to the other groups, and the refusal of local writes meanwhile.
-//! The rules are in `pg_ha_join`, and the other groups' side is `ha.join_request`.
+//! Joining and parting. A join begins in [`start`], and the [`worker`] performs its [`steps`]. [`serve`] is the other
+//! groups' side. The rules are in `pg_ha_join`.
 
 mod cancel;
 pub(crate) mod contents;
@@ -22,8 +22,9 @@ use pg_ha_join::plan;
 
 use self::member::Member;
 use crate::logical::catalog::subscriptions;
+use crate::logical::subscription::{self, NewSubscription};
 use crate::pg::error::{Report, SqlResult, code_of_sqlstate};
-use crate::pg::spi;
+use crate::pg::utility::as_extension_owner;
 
 impl From<Finding> for Report {
     fn from(finding: Finding) -> Report {
@@ -38,17 +39,16 @@ pub(crate) fn subscribe(provider: &Member, sets: &[String], copy: bool, enabled:
     let existing = subscriptions::all()?;
     let names: Vec<&str> = existing.iter().map(|known| known.name.as_str()).collect();
     let name = plan::subscription_name(provider.name(), provider.about.group.node_id, &names);
-    // Not `execute`, which would assign a transaction id.
-    spi::read(
-        "SELECT ha.sub_create($1::name, $2, $3, synchronize_structure => $4, synchronize_data => $4, enabled => $5)",
-        &[
-            name.into(),
-            provider.dsn.as_str().into(),
-            sets.to_vec().into(),
-            copy.into(),
-            enabled.into(),
-        ],
-        |_| Ok(()),
-    )?;
+    let new = NewSubscription {
+        name,
+        dsn: provider.dsn.clone(),
+        sets: sets.to_vec(),
+        synchronize_structure: copy,
+        synchronize_data: copy,
+        forwarded: Vec::new(),
+        apply_delay: 0,
+        enabled,
+    };
+    as_extension_owner(|| subscription::sub_create(new))?;
     Ok(())
 }

@@ -13,12 +13,14 @@ use super::member::{self, Member, descriptions, require_running};
 use super::worker::{Attempt, transaction};
 use super::{contents, ddl};
 use crate::guc;
-use crate::logical::catalog::join_state;
 use crate::logical::catalog::sequences::SequenceValue;
+use crate::logical::catalog::{join_state, subscriptions};
 use crate::logical::sequence;
+use crate::logical::subscription::alter;
 use crate::node::catalog;
 use crate::node::events::{self, Severity};
 use crate::pg::error::{Report, SqlResult};
+use crate::pg::utility::as_extension_owner;
 use crate::pg::{bgworker, latch, spi};
 
 /// The node has caught up when a marker takes less than this,
@@ -155,10 +157,9 @@ fn catch_up_with_all(here: &mut Member, members: &mut [Member]) -> SqlResult<()>
 
 pub(super) fn catch_up(attempt: &Attempt) -> SqlResult<()> {
     attempt.commit(|| {
-        spi::execute(
-            "SELECT ha.sub_enable(subscription_name) FROM ha.subscription_catalog",
-            &[],
-        )?;
+        for subscription in subscriptions::all()? {
+            as_extension_owner(|| alter::sub_enable(&subscription.name))?;
+        }
         Ok(())
     })?;
     catch_up_with_all(&mut attempt.connect_here()?, &mut attempt.connect_all()?)?;

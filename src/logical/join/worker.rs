@@ -14,6 +14,7 @@ use serde_json::json;
 use super::member::{self, Member};
 use super::{cancel, large_objects, steps};
 use crate::logical::catalog::join_state::{self, JoinState};
+use crate::logical::compare::background::compare_for_join;
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
 use crate::pg::error::{LastLogged, Report, SqlResult, or_raise, sqlstate_text};
@@ -105,10 +106,7 @@ pub(super) fn transaction<R>(work: impl FnOnce() -> SqlResult<R>) -> SqlResult<R
     Ok(bgworker::in_transaction(|| or_raise(work()))?)
 }
 
-/// Compares this node's tables with those of a group. It is passed in, because it belongs to the SQL functions.
-pub(crate) type Compare = fn(&str) -> SqlResult<()>;
-
-pub(crate) fn run(compare: Compare) {
+pub(crate) fn run() {
     let (Some(area), Some(local)) = (shmem::area(), shmem::local_node()) else {
         bgworker::exit(0)
     };
@@ -130,7 +128,7 @@ pub(crate) fn run(compare: Compare) {
         };
         let step = attempt.state.step;
         let is_repeated = last_step.replace(step) == Some(step);
-        let outcome = bgworker::catch(|| perform(&attempt, compare))
+        let outcome = bgworker::catch(|| perform(&attempt))
             .map_err(Report::from)
             .flatten();
         // If this cannot be written, the server is fenced, and the next attempt says so.
@@ -168,7 +166,7 @@ pub(crate) fn run(compare: Compare) {
 }
 
 /// Works on the step. Returns without having finished it if there is something to wait for.
-fn perform(attempt: &Attempt, compare: Compare) -> SqlResult<()> {
+fn perform(attempt: &Attempt) -> SqlResult<()> {
     match attempt.state.step {
         Step::Queue => steps::queue(attempt),
         Step::Roles => steps::roles(attempt),
@@ -177,7 +175,7 @@ fn perform(attempt: &Attempt, compare: Compare) -> SqlResult<()> {
         Step::Copy => steps::copy(attempt),
         Step::CatchUp => steps::catch_up(attempt),
         Step::Analyze => steps::analyze(attempt),
-        Step::Compare => compare(attempt.source_name()).and_then(|()| attempt.finish(|| Ok(()))),
+        Step::Compare => compare_for_join(attempt.source_name()).and_then(|()| attempt.finish(|| Ok(()))),
         Step::LargeObjects => large_objects::copy(attempt),
         Step::Subscribe => steps::subscribe(attempt),
         Step::Sequences => steps::sequences(attempt),

@@ -14,7 +14,8 @@ use crate::pg::relation;
 
 /// The set for tables without a key.
 pub(crate) const INSERT_ONLY: &str = "default_insert_only";
-const PREDEFINED: [&str; 3] = ["default", INSERT_ONLY, "ddl_sql"];
+/// The sets that belong to the extension.
+pub(crate) const PREDEFINED: [&str; 3] = ["default", INSERT_ONLY, "ddl_sql"];
 
 fn missing(name: &str) -> Report {
     Report::new(
