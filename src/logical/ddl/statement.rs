@@ -370,9 +370,9 @@ impl Facts {
                     Command::AT_DropColumn | Command::AT_DropConstraint | Command::AT_AlterColumnType => {
                         self.scope.parts.push((table, datum::identifier(command.name)));
                     }
-                    // A sequence has no rows to send, and is in no set of tables.
+                    // A sequence is in no set of tables, and on a partitioned table the command does nothing.
                     Command::AT_SetLogged | Command::AT_SetUnLogged
-                        if pg_sys::get_rel_relkind(table) as u8 == pg_sys::RELKIND_SEQUENCE => {}
+                        if pg_sys::get_rel_relkind(table) as u8 != pg_sys::RELKIND_RELATION => {}
                     Command::AT_SetLogged => self.made_logged = is_unlogged(table).then_some(table),
                     Command::AT_SetUnLogged => self.made_unlogged = (!is_unlogged(table)).then_some(table),
                     Command::AT_AttachPartition

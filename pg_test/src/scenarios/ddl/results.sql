@@ -73,9 +73,9 @@ CREATE MATERIALIZED VIEW mine AS SELECT * FROM pay; GRANT SELECT ON t TO SESSION
 CREATE FUNCTION sneak(int) RETURNS boolean LANGUAGE plpgsql AS
     $$ BEGIN INSERT INTO public.guarded VALUES ($1); RETURN true; EXCEPTION WHEN OTHERS THEN RETURN true; END $$;
 ALTER TABLE t ADD CONSTRAINT sneak CHECK (sneak(id)); ALTER TABLE t DROP CONSTRAINT sneak;
-CREATE FUNCTION disguised(int) RETURNS boolean IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN sneak($1); END';
+CREATE FUNCTION disguised(int) RETURNS boolean IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN public.sneak($1); END';
 CREATE INDEX disguised ON t (disguised(id)); DROP INDEX disguised;
-CREATE FUNCTION total(numeric) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN (SELECT sum(amount) FROM pay); END';
+CREATE FUNCTION total(numeric) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN (SELECT sum(amount) FROM public.pay); END';
 ALTER TABLE t ALTER v TYPE int USING total(v)
 -- all show (app,1) | 0 | 3
 SELECT string_agg(mine::text, ' '), (SELECT count(*) FROM guarded), (SELECT sum(v) FROM t) FROM mine
@@ -138,6 +138,15 @@ SELECT count(*), count(*) FILTER (WHERE line = 'changed') FROM log
 ALTER TABLE cache SET LOGGED
 -- n1 as app
 ALTER TABLE cache ADD PRIMARY KEY (k)
+-- n1 as app
+CREATE TABLE parted (k int) PARTITION BY RANGE (k); CREATE TABLE parted_rest PARTITION OF parted DEFAULT;
+DO $$ BEGIN ALTER TABLE parted SET UNLOGGED; EXCEPTION WHEN wrong_object_type THEN /* PostgreSQL 18 */ END $$
+-- n1 as app
+INSERT INTO parted VALUES (1)
+-- n2 as app
+INSERT INTO parted VALUES (2)
+-- all show 3
+SELECT sum(k) FROM parted
 
 /* Temporary objects. */
 -- n1 as web
