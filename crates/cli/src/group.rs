@@ -89,6 +89,8 @@ fn change_primary(mut session: Session, sql: &str, parameters: &[&dyn Parameter]
         }
     })?;
     say!("Node \"{primary}\" is the primary.");
+    // A former primary restarts as a standby, and the user's next command goes to it.
+    session.await_own_server();
     Ok(())
 }
 

@@ -268,6 +268,14 @@ impl Session {
         }
     }
 
+    /// Gives the server that the user named some time to accept connections again.
+    pub(crate) fn await_own_server(&self) {
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while Connection::open(&self.login.parameters).is_err() && Instant::now() < deadline {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
     /// Connects again, to the same member or to another one of its group.
     pub(crate) fn reconnect(&mut self) -> Result<()> {
         let mut members = self
