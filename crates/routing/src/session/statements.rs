@@ -426,7 +426,22 @@ impl Session {
                     None if previous.is_some() => _ = link.aliases.insert(name.clone()),
                     None => {}
                 }
-                self.set_name(&name, previous);
+                // A later batch that changes the name again is still to be answered.
+                let later = self
+                    .pending
+                    .iter_mut()
+                    .find_map(|pending| match &mut pending.undo {
+                        Undo::Name {
+                            name: other,
+                            previous,
+                            ..
+                        } if *other == name => Some(previous),
+                        _ => None,
+                    });
+                match later {
+                    Some(later) => *later = previous,
+                    None => _ = self.set_name(&name, previous),
+                }
             }
         }
     }

@@ -102,7 +102,14 @@ fn changed_types(pool: &Pool<'_>) -> Result<()> {
         SYNC,
     ])?;
     a.expect("ERROR 26000")?;
-    a.expect("ERROR 0A000").map(drop)
+    a.expect("ERROR 0A000")?;
+    // A Parse that fails leaves its name to the next batch.
+    let close = message(b'C', &[b"Sagain\0"]);
+    let [wrong, right] = ["SELEC", "SELECT 5"].map(|text| parse("again", text));
+    a.send(&[&wrong, SYNC, &close, &right, SYNC])?;
+    a.expect("ERROR 42601")?;
+    a.expect("")?;
+    a.check_batch(&[&execute("again")], "2DCZ", "5").map(drop)
 }
 
 /// asyncpg's `prepare()` ends with Flush. The pool's only backend must serve others afterwards.
