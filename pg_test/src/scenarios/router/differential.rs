@@ -30,9 +30,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "router_differential_seeds",
         "rarer sequences of messages get other answers through the router",
         |stage| {
-            let seeds: Vec<u64> = (0..stage.repetitions(24, 180))
-                .map(|_| stage.random(0..u64::MAX))
-                .collect();
+            let new = (0..stage.repetitions(0, 180)).map(|_| stage.random(0..u64::MAX));
+            let seeds: Vec<u64> = (101..=124).chain(new).collect();
             scenario(stage, &seeds, 1000)
         },
     )
@@ -82,10 +81,16 @@ fn scenario(stage: &Stage, seeds: &[u64], steps: usize) -> Result<()> {
             generator: Generator::new(seed, route == Route::ReadPort, primary)?,
             history: Vec::new(),
         };
-        run.run(steps).with_context(|| {
-            let recent = &run.history[run.history.len().saturating_sub(60)..];
-            format!("{route:?}, after:\n{}", recent.join("\n"))
-        })?;
+        if let Err(error) = run.run(steps) {
+            std::fs::create_dir_all("target/logs")?;
+            let path = std::path::absolute(format!("target/logs/{}.txt", stage.name))?;
+            std::fs::write(&path, run.history.join("\n"))?;
+            let last = run.history.last().cloned().unwrap_or_default();
+            return Err(error.context(format!(
+                "{route:?}, after the steps in {}, at {last}",
+                path.display()
+            )));
+        }
     }
     Ok(())
 }

@@ -25,17 +25,16 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "migrations_fixed",
         "a migration of an ordinary role stops a stream, or ends otherwise than on a plain server",
         |stage| run(stage, vec![1, 2, 3]),
-    )
-    .full_only(),
-    Scenario::new("migrations_random", "the same with new seeds", |stage| {
-        let count = stage.repetitions(20, 200);
-        run(
-            stage,
-            (0..count).map(|_| stage.random(1..1_000_000_000)).collect(),
-        )
+    ),
+    Scenario::new("migrations_random", "the same with more seeds", |stage| {
+        let new = (0..stage.repetitions(0, 200)).map(|_| stage.random(1..1_000_000_000));
+        run(stage, (4..=16).chain(ONCE_FAILED).chain(new).collect())
     })
     .full_only(),
 ];
+
+/// Seeds that have found a fault.
+const ONCE_FAILED: [u64; 2] = [187_689_681, 733_286_876];
 
 /// The sessions of a migration, one after the other.
 const SESSIONS: usize = 24;
