@@ -87,7 +87,7 @@ const DRIFT: [(&str, &str); 17] = [
         "database has owner admin here, but owner there",
     ),
     (
-        "REVOKE team FROM app",
+        "SET ROLE lead; REVOKE team FROM app; RESET ROLE",
         "role app has memberships team granted by lead only there",
     ),
     (
