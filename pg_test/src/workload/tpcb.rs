@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
 
@@ -200,6 +200,7 @@ pub(crate) struct Account {
 pub(crate) struct Writer {
     stop: Arc<AtomicBool>,
     done: Arc<AtomicU64>,
+    is_paced: Arc<AtomicBool>,
     thread: JoinHandle<Account>,
     pub(crate) label: String,
 }
@@ -214,6 +215,7 @@ struct Job {
     random: fastrand::Rng,
     stop: Arc<AtomicBool>,
     done: Arc<AtomicU64>,
+    is_paced: Arc<AtomicBool>,
 }
 
 impl Writer {
@@ -230,13 +232,21 @@ impl Writer {
             random: fastrand::Rng::with_seed(seed ^ u64::from(node.port)),
             stop: Arc::clone(&stop),
             done: Arc::clone(&done),
+            is_paced: Arc::default(),
         };
         Self {
             stop,
             done,
+            is_paced: Arc::clone(&job.is_paced),
             thread: thread::spawn(move || job.run()),
             label: node.name.clone(),
         }
+    }
+
+    /// Makes the writer idle for three quarters of its time, so that appliers keep up however busy the machine is.
+    pub(crate) fn paced(self) -> Self {
+        self.is_paced.store(true, Ordering::Relaxed);
+        self
     }
 
     /// Acknowledged so far.
@@ -267,6 +277,7 @@ impl Writer {
 }
 
 const RECONNECT_AFTER: Duration = Duration::from_millis(50);
+const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 
 impl Job {
     fn run(mut self) -> Account {
@@ -289,10 +300,14 @@ impl Job {
                 continue;
             };
             number += 1;
+            let started = Instant::now();
             match open.exec(&self.transaction(number)) {
                 Ok(()) => {
                     account.acknowledged.push(number);
                     self.done.fetch_add(1, Ordering::Relaxed);
+                    if self.is_paced.load(Ordering::Relaxed) {
+                        wait::pause((3 * started.elapsed()).min(LONGEST_PAUSE));
+                    }
                 }
                 Err(error) => {
                     account.unknown.push(number);

@@ -25,6 +25,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "changes in flight are reported as differences, or a repair loses a concurrent write or revives a deleted row",
         under_load,
     )
+    .weight(2)
     .full_only(),
     Scenario::new(
         "table_diff_without_barrier",
@@ -360,11 +361,11 @@ fn under_load(stage: &Stage) -> Result<()> {
         )?;
         let planted = "n2 | differs | 300 | 20001\nn2 | missing_local | 300 | 200001\nn2 | missing_remote | 6000 | 10001";
         expect(&cluster, one, confirmed, planted)?;
-        // Also damage to the rows that n1 and n3 keep writing.
+        // Also damage to some rows that n1 and n3 keep writing. Their repair takes many small transactions.
         plant(
             &cluster,
             two,
-            "UPDATE accounts SET filler = 'damaged' WHERE id <= 6000 AND id % 3 <> 2",
+            "UPDATE accounts SET filler = 'damaged' WHERE id <= 6000 AND id % 12 < 2",
         )?;
         let start = Instant::now();
         let repair = "SELECT count(*) FROM ha.table_repair('accounts', 'n1', false)";

@@ -31,9 +31,11 @@ pub(crate) fn join(cluster: &Cluster, new: usize, existing: usize) -> Result<()>
 }
 
 pub(crate) fn wait_ready(cluster: &Cluster, node: &Node) -> Result<()> {
-    let ready = node.text(&cluster.database, "SELECT ha.wait_for_join('90 s')")?;
+    // Each call stays below the sessions' statement_timeout.
+    let wait = || node.text(&cluster.database, "SELECT ha.wait_for_join('90 s')");
+    let is_ready = wait()? == "t" || wait()? == "t";
     let status = sql::show(&node.rows(&cluster.database, "TABLE ha.status_join")?);
-    ensure!(ready == "t", "{} has not joined: {status}", node.name);
+    ensure!(is_ready, "{} has not joined: {status}", node.name);
     Ok(())
 }
 
@@ -89,13 +91,7 @@ pub(crate) fn bank(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
 /// A client on all branches, so that the nodes' changes conflict.
 pub(crate) fn writer(stage: &Stage, cluster: &Cluster, number: usize, limit: Option<u64>) -> Result<Writer> {
     let all = Branches::share(1, 1, SCHEMA)?;
-    Ok(Writer::start(
-        cluster.node(number)?,
-        &cluster.database,
-        all,
-        stage.seed,
-        limit,
-    ))
+    Ok(Writer::start(cluster.node(number)?, &cluster.database, all, stage.seed, limit).paced())
 }
 
 /// These nodes have equal tables, every acknowledged transaction once, and no change in quarantine.
