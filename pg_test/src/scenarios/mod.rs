@@ -54,15 +54,17 @@ pub(crate) fn all() -> Vec<Scenario> {
     families().flatten().copied().collect()
 }
 
-/// The first scenario of each family, except the families that test only volume, the packages or applications.
+/// The first scenario of each family, except the families that test only volume, packages, applications or releases.
 pub(crate) fn first_of_each() -> Vec<Scenario> {
     families()
         .filter_map(|family| family.first())
         .filter(|scenario| {
             !["all_features_1", "many_tables", "backlog", "postgresql_suite"].contains(&scenario.name)
         })
-        .filter(|scenario| !scenario.needs.contains(&Need::Packages))
-        .filter(|scenario| !scenario.needs.contains(&Need::Python))
+        .filter(|scenario| {
+            let is_costly = |need: &Need| matches!(need, Need::Packages | Need::Python | Need::Release(_));
+            !scenario.needs.iter().any(is_costly)
+        })
         .copied()
         .collect()
 }

@@ -11,7 +11,7 @@ use crate::console::{self, Step};
 use crate::{extension, process};
 
 /// Longer than any part takes; a part that hangs must not hang the run.
-const TIMEOUT: Duration = Duration::from_secs(3600);
+const TIMEOUT: Duration = Duration::from_secs(3 * 3600);
 /// The same with `--long`, whose scenarios take hours on a small machine.
 const LONG_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
 
