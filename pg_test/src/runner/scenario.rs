@@ -123,7 +123,7 @@ impl Need {
 pub(crate) enum Tier {
     /// `--quick`: one or two short scenarios per subject.
     Smoke,
-    /// A run without flags: at least one scenario of every family, and every regression test for lost data.
+    /// A run without flags: the main scenarios of each subject, and the short regression tests.
     Default,
     /// `--full`: long scenarios and further variants.
     Full,

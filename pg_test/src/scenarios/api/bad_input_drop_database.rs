@@ -29,12 +29,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "bad_input_drop_database",
         "DROP DATABASE with subscriptions hangs, or leaves slots behind",
         drop_database,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "bad_input_drop_extension",
         "DROP EXTENSION with subscriptions leaves slots behind and workers that fail for ever",
         drop_extension,
-    ),
+    )
+    .full_only(),
 ];
 
 fn prepare(stage: &Stage) -> Result<Arc<Cluster>> {

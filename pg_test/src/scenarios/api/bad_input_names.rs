@@ -17,7 +17,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "bad_input_names",
         "two nodes have the same name or id, directly or through a third node, and changes are mixed up",
         names,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "bad_input_provider",
         "a provider without the extension, or with another version of it, is accepted",

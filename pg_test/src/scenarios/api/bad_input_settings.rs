@@ -14,7 +14,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "a missing server setting shows up hours later in a log instead of at once in an error with the \
          line to add",
     run,
-)];
+)
+.full_only()];
 
 /// object_not_in_prerequisite_state: the server is not set up for this.
 const NOT_READY: &[&str] = &["55000"];

@@ -30,7 +30,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         network,
     )
     .needs(&[Need::Root])
-    .stock(),
+    .stock()
+    .full_only(),
     Scenario::new(
         "self_check_clock",
         "a wrong clock that is right after all makes every clock test pass for nothing",

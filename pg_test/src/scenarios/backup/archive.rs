@@ -20,7 +20,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "archive_two_failovers",
         "two primaries are lost while the archiver lags, and their segments never reach the archive",
         two_failovers,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "archive_switchover",
         "the archive is away during a switchover, and a segment that is sent twice blocks the archiver",
@@ -40,22 +41,26 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "archive_limit",
         "a failing archive fills the disks of the standbys, or leaves an unreported gap",
         limit,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "archive_gap_and_backup",
         "a gap stays a finding although a new base backup has made it harmless",
         gap_and_backup,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "archive_truncated",
         "a truncated segment in the archive blocks the new primary's archiver, or counts as archived",
         truncated,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "archive_physical_slot",
         "a backup tool's slot is missing on the new primary and retains WAL on the old one",
         physical_slot,
-    ),
+    )
+    .full_only(),
 ];
 
 /// The archive, as seen from any server's data directory.

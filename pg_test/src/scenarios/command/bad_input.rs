@@ -17,7 +17,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "bad input to the command changes a directory, or odd names break a statement or a configuration file",
     bad_input,
 )
-.needs(&[Need::Root])];
+.needs(&[Need::Root])
+.full_only()];
 
 const NODE: &str = "it's n 1";
 const DATABASE: &str = "a \"b\" 'c' \\ $(d) #e:f=ü";

@@ -24,7 +24,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "converges_c12_clock_behind",
         "a change made on a node whose clock is behind loses against what it was made from",
         behind,
-    ),
+    )
+    .full_only(),
     scenario(
         "clock_floor_set_back",
         "after a clock steps backwards, or a restart with a wrong clock, new changes lose against old ones",

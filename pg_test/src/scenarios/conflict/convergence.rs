@@ -77,12 +77,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "three nodes that change rows alternately, each having seen the others' changes, report false \
          conflicts",
         alternating,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_joins",
         "a node that copies its tables gets rows back from another node's stream that were deleted before",
         joins,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_crash",
         "a crash loses tombstones, and an older change brings a deleted row back",
@@ -92,7 +94,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "converges_forgets",
         "tombstones are kept for ever, or so briefly that a node that was cut off brings deleted rows back",
         prunes,
-    ),
+    )
+    .full_only(),
 ];
 
 const TABLE: &str =

@@ -12,12 +12,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "equal_keys_share_tombstones",
         "a row is deleted under another spelling of its key, and comes back on one node",
         tombstones,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "equal_keys_in_other_metadata",
         "counters, parked rows or tombstones of version 0.1.0 are missed under another spelling of the key",
         other_metadata,
-    ),
+    )
+    .full_only(),
 ];
 
 const TYPES: &str = "CREATE EXTENSION citext;

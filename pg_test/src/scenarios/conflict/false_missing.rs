@@ -22,7 +22,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
          thrown away",
         run,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
     Scenario::new(
         "false_place",
         "a row is looked for where it was left, and another one stands there, or the table does not \

@@ -30,7 +30,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "conflict_history_transactions",
         "a conflict of a repeated, streamed or prepared transaction is written twice, or not at all",
         transactions,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "conflict_history_burst",
         "many conflicts at once make the stream fall behind, or the history grow without end",

@@ -28,7 +28,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "with three nodes the order of arrival decides who wins",
         three_nodes,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
 ];
 
 const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, v text, n int DEFAULT 0)";

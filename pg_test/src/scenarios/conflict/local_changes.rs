@@ -14,7 +14,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "triggers_stay_on",
         "a row is deleted or counted with triggers switched off, and nodes differ afterwards",
         switched_off,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "unsent_changes_are_reported",
         "a DELETE on an insert-only table silently stays on one node",

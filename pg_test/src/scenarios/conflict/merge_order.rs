@@ -34,41 +34,48 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a change stays quarantined until all nodes have a delete that its writer had not seen, and \
          brings the row back",
         retried,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "merge_order_truncated",
         "one transaction deletes a row and truncates its table, and the row generations before and after \
          the TRUNCATE are summed",
         truncated,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "merge_order_partition_emptied",
         "a row moves to a key whose partition was truncated after its delete, and the stream stalls \
          permanently",
         partition_truncated,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "merge_order_split",
         "a transaction deletes and reinserts a row, only the insert is quarantined, and its retry treats \
          the row as deleted",
         split,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "merge_order_rival",
         "a retried change takes a unique value from a newer row of its own origin",
         unique_conflict,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "merge_order_gaps",
         "a node with changes in quarantine leaves a large value alone, and another one takes its own \
          for the same",
         gaps,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "merge_order_successor",
         "a row gets another key, and the large value of the next row at its old one, which was asked for",
         successor,
-    ),
+    )
+    .full_only(),
 ];
 
 enum Step {

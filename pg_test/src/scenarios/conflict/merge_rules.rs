@@ -18,7 +18,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
          everywhere",
         sums,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
     Scenario::new(
         "merge_bounds",
         "a greatest or least value goes back, or differs between nodes",
@@ -31,7 +32,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
          order, or by a copy",
         shapes,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
     Scenario::new(
         "merge_refused",
         "two nodes sell the last item at once, and they disagree for ever, or nothing is reported",
@@ -42,7 +44,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a counter comes from its writer and forwarded by another node, and counts twice",
         two_paths,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
     Scenario::new(
         "merge_switched_on",
         "a column becomes a counter on one node after the other, and what the last one has written \
@@ -55,7 +58,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
          lost",
         generations,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
 ];
 
 /// Runs `work` while no change travels, then lets everything through, by the pairs in this order, and waits until it has

@@ -16,7 +16,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a table's resolver is not asked, or asked about changes made in turn, or loses a change in \
          silence",
         resolvers,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "merge_resolvers_by_side",
         "apply_remote, keep_local or skip go by the times after all, spare deletes, or merge what they \
@@ -33,7 +34,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "two nodes merge by different rules, and their rows differ without a warning; or a dump loses the \
          rules",
         rules_differ,
-    ),
+    )
+    .full_only(),
 ];
 
 fn resolvers(stage: &Stage) -> Result<()> {

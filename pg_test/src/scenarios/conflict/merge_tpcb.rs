@@ -19,7 +19,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
          say",
         tpcb,
     )
-    .weight(3),
+    .weight(3)
+    .full_only(),
     Scenario::new(
         "merge_tpcb_in_turn",
         "nodes that update counters alternately, each having seen the others' updates, report false \

@@ -31,7 +31,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "converges_told_comes_again",
         "a restarted stream brings back a row that was deleted before it arrived",
         not_reapplied,
-    ),
+    )
+    .full_only(),
 ];
 
 /// Rows arrive after a delete whose writer had seen them, and are skipped silently. They must not be applied when the

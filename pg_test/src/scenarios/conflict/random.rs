@@ -17,7 +17,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "random writes on three nodes through partitions, crashes, a wrong clock and VACUUM FREEZE end \
          differently",
         |stage| run(stage, Setup { counting: 0, ..PLAIN }),
-    ),
+    )
+    .full_only(),
     random(
         "converges_random_counters",
         "counters that all nodes update, delete and reinsert through the same faults end differently",
@@ -30,7 +31,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
                 },
             )
         },
-    ),
+    )
+    .full_only(),
     random(
         "converges_random_pair",
         "both end differently on two nodes, which keep less conflict metadata than three",

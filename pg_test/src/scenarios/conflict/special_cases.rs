@@ -61,13 +61,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a column gets another type on every node, and changes that were in transit are lost on some",
         rewrite,
         &[],
-    ),
+    )
+    .full_only(),
     scenario(
         "converges_after_forgetting",
         "tombstones were once pruned too early, and every restarted stream has its counter changes rejected",
         after_pruning,
         &[],
-    ),
+    )
+    .full_only(),
 ];
 
 pub(crate) fn prepare(stage: &Stage, plan: Plan, schema: &str, tables: &[&str]) -> Result<Arc<Cluster>> {

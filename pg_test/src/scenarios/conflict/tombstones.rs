@@ -27,7 +27,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a node is down for so long that tombstones are pruned, and the other nodes reject one another's \
          changes",
         absent_node,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_lost_node",
         "a node is lost for good, its last changes had reached some of the others, and these differ for \
@@ -39,7 +40,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a node stops sending a tombstone before its watermark covers it, and the row that it reinserts \
          is lost elsewhere",
         next_generation,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_second_direction",
         "a node that sent its changes begins to get others', and a row that it was deleting at that \
@@ -63,13 +65,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a change of one node waits in quarantine, and changes that others make in turn are reported as \
          conflicts",
         with_quarantine,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_old_life",
         "a restarted node sends a tombstone that another node pruned long ago, and a counter starts over \
          there",
         old_generation,
-    ),
+    )
+    .full_only(),
 ];
 
 fn second_direction(stage: &Stage) -> Result<()> {

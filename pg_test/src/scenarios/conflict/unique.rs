@@ -32,18 +32,21 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "converges_unique_swaps",
         "values that rows pass on to each other end elsewhere on each node",
         swaps,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_unique_kinds",
         "exclusion constraints, partial and expression indexes, partitions and prepared transactions are \
          overlooked",
         kinds,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_unique_truncated",
         "a row that has waited and returned outlives a TRUNCATE that comes late, on one node",
         truncated,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_unique_bound",
         "more rows are parked than ha.max_waiting_rows allows, or the row that exceeds the limit is lost",
@@ -53,7 +56,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "converges_unique_crash",
         "rows that wait are lost with a crash, or missing in a copy",
         crash,
-    ),
+    )
+    .full_only(),
 ];
 
 fn prepare(stage: &Stage, plan: Plan, schema: &str, tables: &[&str]) -> Result<Arc<Cluster>> {

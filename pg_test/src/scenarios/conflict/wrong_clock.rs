@@ -15,7 +15,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     run,
 )
 .needs(&[Need::Compiler])
-.weight(2)];
+.weight(2)
+.full_only()];
 
 fn run(stage: &Stage) -> Result<()> {
     let clock = Clock::off_by(&stage.install, 5.0)?;

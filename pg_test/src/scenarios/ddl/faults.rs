@@ -23,8 +23,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "ddl_origin_parted",
         "DDL of a lost node stays on one survivor",
         origin_parted,
-    )
-    .full_only(),
+    ),
     Scenario::new(
         "ddl_failover",
         "a failover loses a vote, or leaves the lock taken",
@@ -36,9 +35,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "ddl_replay_fails",
         "a replay that keeps failing keeps its table frozen",
         replay_fails,
-    )
-    .full_only(),
-    Scenario::new("ddl_race", "conflicting DDL succeeds on two nodes", race).full_only(),
+    ),
+    Scenario::new("ddl_race", "conflicting DDL succeeds on two nodes", race),
     Scenario::new(
         "ddl_holder_cut_off",
         "a freeze outlives the link to its origin",

@@ -42,8 +42,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "ddl_freeze_origin_crashes",
         "a stored freeze stays although its DDL was never committed",
         origin_crashes,
-    )
-    .full_only(),
+    ),
     Scenario::new(
         "ddl_freeze_busy_partitions",
         "writers of a third group keep tables from being frozen",

@@ -25,8 +25,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "ddl_index_build",
         "CREATE INDEX CONCURRENTLY blocks writers or stays invalid",
         index_build,
-    )
-    .full_only(),
+    ),
 ];
 
 const SCHEMA: &str = "CREATE TABLE hot (id int PRIMARY KEY, n int); INSERT INTO hot VALUES (1, 0);

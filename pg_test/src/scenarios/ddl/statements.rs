@@ -19,8 +19,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "ddl_modes",
         "the schema mode changes although the nodes are not ready for it",
         modes,
-    )
-    .full_only(),
+    ),
 ];
 
 fn statements(stage: &Stage) -> Result<()> {

@@ -32,7 +32,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "encoding_failover",
         "LATIN1 text in a configuration file prevents a failover, or is changed by one",
         failover,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "encoding_every",
         "characters of a server encoding are lost in replication",

@@ -22,7 +22,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "awkward_settings_failover",
         "a setting of the database fences the primary, or prevents a failover or a rejoin",
         failover,
-    ),
+    )
+    .full_only(),
 ];
 
 /// `sample` is the same row under all settings. The domain makes values travel as text.

@@ -20,22 +20,22 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "group_reporting_copy",
         "a base backup of a standby confirms commits in that standby's name, and a failover loses them",
         reporting_copy,
-    ),
+    ).full_only(),
     Scenario::new(
         "group_foreign_standby",
         "a server that has a member's name and slot confirms commits, or keeps the member from streaming",
         foreign_standby,
-    ),
+    ).full_only(),
     Scenario::new(
         "group_backup_on_its_own",
         "a backup of a primary, or a dropped member, hangs at its first commit or ignores its restore_command",
         on_its_own,
-    ),
+    ).full_only(),
     Scenario::new(
         "group_legacy_auto_conf",
         "what 0.1.0 wrote into postgresql.auto.conf still acts in members and in their copies",
         legacy_auto_conf,
-    ),
+    ).full_only(),
 ];
 
 const AUTO_CONF: &str = "postgresql.auto.conf";

@@ -32,7 +32,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a cancel request, or synchronous_commit of the session, makes a success of a commit that no \
          standby has",
         cancel,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_fence_early_cancel",
         "a cancel request that comes as a commit begins makes a success of one that no standby has",

@@ -19,22 +19,26 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "group_health_settings",
         "settings that recovery compares are raised on the primary first, and the standbys stop replaying",
         settings,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_health_settings_failed_recovery",
         "a standby that meets higher settings where recovery cannot pause shuts down",
         failed_recovery,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_health_backlog",
         "a member that missed many Raft entries, or needs a large snapshot, never catches up",
         backlog,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_health_findings",
         "a standby's paused replay, or its full or read-only state directory, is not seen on the primary",
         findings,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_health_dsn_length",
         "a DSN that PostgreSQL truncates is accepted and never streams",
@@ -44,7 +48,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "group_health_dsn_repair",
         "after a change of password, correcting the DSNs needs the quorum that it is meant to restore",
         dsn_repair,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "doctor_replication",
         "ha.doctor() overlooks pending exceptions, a subscription that does not run, or a dropped origin",

@@ -23,7 +23,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "group_half_rewound",
         "a rewind ends after it has begun to replace files, and the member never starts again",
         half_rewound,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_half_rewound_full",
         "the disk of a half-rewound server has no space for a second copy of the data, and the server \

@@ -23,7 +23,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "the next primary dies as it takes over, and the one after it begins a history with the same \
          number, or none does",
         promotion,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_interrupted_rejoin",
         "a deposed primary is killed during a rewind or re-clone, and cannot start any more",

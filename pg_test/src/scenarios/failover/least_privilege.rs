@@ -16,7 +16,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
          replace a primary, do not take it back, or write the password to a log",
     scenario,
 )
-.weight(2)];
+.weight(2)
+.full_only()];
 
 /// The harness itself comes by the socket.
 const HBA: &str = "local all all trust\nlocal replication all trust\nhost demo link 127.0.0.1/32 scram-sha-256\n\

@@ -21,7 +21,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "two members with data and a witness do not fail over by themselves, or stop when the witness \
          is lost",
         witness,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_forced",
         "all but one member are lost and the group cannot continue, or returning members take part as if \
@@ -39,18 +40,21 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a member without its state directory votes a second time, goes on as a primary of its own, or \
          stays out",
         state_lost,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_state_damaged",
         "a primary of which only the group's records are damaged or gone founds a group of its own, and \
          there are two",
         state_damaged,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_state_lost_crash",
         "a primary that has lost its membership acts as a standalone server after its processes restart",
         state_lost_crash,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_forced_restart",
         "the last member is restarted before its forced promotion is through, and never gets past its \

@@ -22,7 +22,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "group_calm_standbys",
         "standbys are lost, damaged or restarted, and clients of the primary notice, or it is replaced",
         standbys,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_calm_clock",
         "setting the clock of a member affects leases or timeouts, or causes a failover",

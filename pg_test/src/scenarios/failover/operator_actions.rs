@@ -24,13 +24,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a member's disk is put back as it was yesterday, and it goes on with a history of its own, or \
          never follows again",
         snapshot,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_disk_put_back",
         "the whole disk of a primary is put back as it was yesterday, with all that it knew, and it \
          goes on without the rows of today",
         whole_disk,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_cloned_machine",
         "a member's machine is cloned with all that is on it, and two servers vote, or stream, as one \

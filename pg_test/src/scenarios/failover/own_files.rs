@@ -24,7 +24,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a re-clone puts a stale tablespace back, removes the member's logs, or stops at lost+found",
         |stage| rejoin(stage, Method::Reclone),
     )
-    .needs(&[Need::Root]),
+    .needs(&[Need::Root])
+    .full_only(),
 ];
 
 #[derive(Clone, Copy, PartialEq)]

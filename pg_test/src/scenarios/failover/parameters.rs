@@ -15,7 +15,7 @@ Scenario::new(
     "group_parameters",
     "a parameter of the group is missing on a member that was down or new, or a bad value keeps members from starting",
     parameters,
-),
+).full_only(),
 Scenario::new(
     "group_old_member_entries",
     "a member that runs 0.1.0 is sent a log that it cannot read, or never gets the parameters after its upgrade",

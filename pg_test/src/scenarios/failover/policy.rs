@@ -18,7 +18,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "a commit is acknowledged with fewer copies than asked for, or a member becomes primary that \
          never should, or while failover is paused",
     run,
-)];
+)
+.full_only()];
 
 fn run(stage: &Stage) -> Result<()> {
     let fault_run = FaultRun::start(stage, group::plan(3))?;

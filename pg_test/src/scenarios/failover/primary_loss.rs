@@ -35,7 +35,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "under async a primary that was frozen acknowledges what the next one does not have, or more is \
          lost than the setting allows",
         asynchronous,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_failover_async_cut",
         "under async a primary that is cut off from the other members keeps serving the clients that \

@@ -13,7 +13,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "a failover leaves the region without need, or a scheduled change of primary does not happen at \
          its time",
     regions,
-)];
+)
+.full_only()];
 
 fn regions(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(3))?;

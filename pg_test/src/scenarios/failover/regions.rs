@@ -29,7 +29,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
          the group has lost",
         copy_beyond,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
     Scenario::new(
         "regions_new_string",
         "the first member of a provider's group is gone, and the subscription's password can no longer be \
@@ -44,14 +45,16 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
          quarantined or lost",
         fenced,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
     Scenario::new(
         "regions_both_fail_over",
         "two regions that both write lose their primaries one after the other, and changes are lost or \
          applied twice",
         both_fail_over,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
     Scenario::new(
         "regions_clock",
         "the promoted standby's clock is behind, and what is written there loses against the older rows \
@@ -59,7 +62,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         clock,
     )
     .needs(&[Need::Compiler])
-    .weight(2),
+    .weight(2)
+    .full_only(),
 ];
 
 /// Both regions have all that was acknowledged, once, and are equal.

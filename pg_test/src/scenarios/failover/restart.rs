@@ -39,7 +39,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "pg_ctlcluster reports a failure for a server that rewinds and then comes up",
         rewind_under_pg_ctlcluster,
     )
-    .needs(&[Need::Debian]),
+    .needs(&[Need::Debian])
+    .full_only(),
     Scenario::new(
         "group_restart_relative",
         "a server that was started with a relative PGDATA does not find its data when it restarts itself",

@@ -25,7 +25,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a single server that recovers from its archive is cut off from it, and ends without its last \
          commits",
         recovers,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_one_grows",
         "a server in use gets its first standbys, and refuses commits for a moment",

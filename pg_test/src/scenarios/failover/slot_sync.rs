@@ -22,12 +22,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "after a change of primary a subscriber of another server has lost its slot, misses rows, or \
          got some twice",
         failover,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_slots_held",
         "a subscriber gets a row that no standby has, and keeps it when the group has lost it",
         held,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_slots_stopped",
         "a primary without standbys cannot be stopped, since a subscriber waits for them",
@@ -59,7 +61,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a slot copy advances to the dead primary's position, past the fork, and skips changes of the new \
          primary",
         beyond_fork,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_slots_members",
         "copies stand still on a standby that lost its state or was dropped, and a lost standby holds \

@@ -30,7 +30,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "all members lose power, the primary stays away, and the standby that has not yet replayed what \
          it acknowledged counts as behind",
         replays_late,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_wal_gone",
         "a standby was away until its WAL was gone, and never comes back",
@@ -56,7 +57,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a cluster was once recovered to a point in time, and its standbys stop there again and lose all \
          later changes",
         recovery_target,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_wrong_server",
         "a server that cannot be the member that was registered is taken for it, or refused without a \

@@ -28,12 +28,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "forwarding_cascade_crash",
         "a process or a server on the path A -> B -> C dies, and C lacks rows of A or has them twice",
         cascade_crash,
-    ),
+    )
+    .full_only(),
     scenario(
         "forwarding_ring",
         "in a ring changes circle for ever, come twice, or are taken for conflicts",
         ring,
-    ),
+    )
+    .full_only(),
     scenario(
         "forwarding_cascade",
         "what passes through a third node loses its time, its origin or its large values",

@@ -22,12 +22,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "counts, deletes of missing rows, rows that wait and a TRUNCATE that spares some do not get \
          past the node in the middle",
         conflicts,
-    ),
+    )
+    .full_only(),
     scenario(
         "forwarding_copied_counters",
         "what a copy holds of a counter is forwarded afterwards, and counts again",
         copied,
-    ),
+    )
+    .full_only(),
     scenario(
         "forwarding_turn_comes_late",
         "one of two paths gets its turn just as it stops waiting for it and keeps it for ever, and the \
@@ -40,13 +42,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "changes after a row that the forwarder quarantines are not forwarded, or an increment that it \
          retries is added twice",
         quarantined,
-    ),
+    )
+    .full_only(),
     scenario(
         "forwarding_whole_rows",
         "a forwarder deletes another old row than the writer did, and that takes away the next row with \
          its key",
         whole_rows,
-    ),
+    )
+    .full_only(),
 ];
 
 const TABLES: [&str; 3] = ["plain", "counters", "emptied"];

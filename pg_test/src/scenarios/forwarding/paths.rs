@@ -22,7 +22,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "forwarding_diamond_crash",
         "changes that reach a node by two paths are applied twice, or not at all, when one path fails",
         diamond_crash,
-    ),
+    )
+    .full_only(),
     scenario(
         "forwarding_diamond_copy",
         "a table that is copied from one of two providers never gets there under load, or lacks what \
@@ -33,7 +34,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "forwarding_narrow",
         "one of two paths delivers fewer changes, and those that it omits are taken as applied",
         narrow,
-    ),
+    )
+    .full_only(),
     scenario(
         "forwarding_late_truncate",
         "a TRUNCATE that only the slower of two paths delivers removes later rows from the faster one",

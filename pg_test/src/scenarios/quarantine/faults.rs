@@ -18,12 +18,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "quarantine_large",
         "a streamed or prepared transaction cannot be quarantined",
         large,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "quarantine_bound",
         "the quarantine fills the disk, or drops changes that exceed its limit",
         bound,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "quarantine_crash",
         "a crash loses a quarantined change, or applies it twice",
@@ -38,7 +40,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "quarantine_deleted",
         "a row that was deleted since comes back when what waits for it is retried",
         deleted,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "quarantine_many",
         "while many exceptions are retried the stream stands still",

@@ -18,7 +18,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "quarantine_frames",
         "a streamed transaction is quarantined only in part, or stops the stream for ever",
         frames,
-    ),
+    )
+    .full_only(),
 ];
 
 fn counters(stage: &Stage) -> Result<()> {

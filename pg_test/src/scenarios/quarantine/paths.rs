@@ -23,7 +23,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a change that waits behind a counter's change, or for a missing column, is quarantined by each \
          path and counts twice",
         counted,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "quarantine_ways_overtaken",
         "a counter's delete is quarantined on one path, and its retry removes the next row with that key, \
@@ -35,19 +36,22 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a change that a forwarder quarantined arrives long after its direct copy, and rows without a key \
          are duplicated",
         forwarded,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "quarantine_ways_dead",
         "a forwarder delivers only a transaction's delete, and the quarantined change before it brings \
          the row back",
         tombstone,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "quarantine_ways_dropped",
         "one of two paths is dropped, and the other one repeats its changes, or omits those that it had \
          quarantined",
         dropped,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "quarantine_ways_apart",
         "a subscription with changes in quarantine cannot be dropped, although no other one brings \
@@ -60,7 +64,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a forwarder without the rule for a counter comes first, and its useless change stands for the \
          writer's",
         not_merged,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "quarantine_ways_emptied_in_part",
         "one path has truncated one of two tables, the other path quarantines the TRUNCATE, and its retry \

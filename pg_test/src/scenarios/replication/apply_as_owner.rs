@@ -24,7 +24,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "who may create functions in public has them run by a worker, as a superuser, in place of the \
          server's own",
         names,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "apply_as_owner_rights",
         "changes are applied past row security and past rights that were taken away",

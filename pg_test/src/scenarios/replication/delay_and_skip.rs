@@ -19,7 +19,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "apply_held_skip",
         "skipping a transaction leaves out another one too, or it comes back after a crash",
         skip,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "apply_held_taken_back",
         "a transaction is skipped although the request was cancelled",
@@ -41,7 +42,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "apply_held_large",
         "a large or a prepared transaction is applied although it was to be skipped, or before its time",
         large,
-    ),
+    )
+    .full_only(),
 ];
 
 const NAME: &str = "sub_n2_n1";

@@ -22,7 +22,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "interleaved_manual",
         "groups draw the same ids after a conversion, setval or restart, or nothing reports that schemas differ",
         manual,
-    ),
+    ).full_only(),
     Scenario::new(
         "interleaved_automatic",
         "groups draw the same ids from a new sequence, or after a restore, a failover or a join",

@@ -39,7 +39,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "tools_uninstall",
         "standbys that were dropped and still run keep their slots on a server without pg_ha",
         uninstall,
-    ),
+    ).full_only(),
 ];
 
 const DB: &str = "demo";

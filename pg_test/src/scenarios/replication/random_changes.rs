@@ -18,7 +18,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
          subscriber",
         one_way,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
     Scenario::new(
         "random_changes_three_nodes",
         "random changes on three nodes at once leave some row different on one of them, or run in circles",

@@ -14,7 +14,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "sequences_take_over",
         "a subscriber that takes over gives numbers that the provider gave already",
         take_over,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "sequences_mended",
         "a sequence that a subscriber lacks is silently skipped, or stops the stream permanently",

@@ -47,7 +47,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "stream_and_ddl_restored",
         "a provider restored to an earlier state reuses old positions, and its new changes are skipped",
         restored,
-    ),
+    )
+    .full_only(),
 ];
 
 fn prepare(stage: &Stage) -> Result<Arc<Cluster>> {

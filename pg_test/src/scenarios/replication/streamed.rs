@@ -20,7 +20,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
          until the system kills it",
         memory,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
     Scenario::new(
         "streamed_ends",
         "rows of a large transaction are seen before it commits or after it rolled back, or others wait \
@@ -45,7 +46,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
          leaves half of it",
         crash,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
     Scenario::new(
         "streamed_forwarded",
         "a large transaction that is passed on to a third node is lost there, comes twice or counts as \

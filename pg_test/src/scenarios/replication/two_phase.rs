@@ -30,7 +30,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
          it twice",
         crash,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
     Scenario::new(
         "two_phase_existing",
         "two-phase is switched on, or a subscription dropped, while transactions are prepared, and those \

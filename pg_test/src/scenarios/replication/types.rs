@@ -19,7 +19,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a value of some type arrives changed, or its row is not found again, under other settings on \
          either side",
         every,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "types_every_version",
         "a value of some type arrives changed at a server of another major version, or from one",
@@ -31,12 +32,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "money arrives a hundred times as much, or cannot be read, where the servers have other locales",
         locales,
     )
-    .needs(&[Need::Locales]),
+    .needs(&[Need::Locales])
+    .full_only(),
     Scenario::new(
         "types_convert",
         "columns of other types lose or mistake values, or a value that does not convert is not named",
         convert,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "types_enum",
         "labels of an enum that come later, or that the subscriber lacks, end as other ones",

@@ -30,7 +30,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
          missing, or a slot is left",
         copying,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
 ];
 
 #[derive(Debug, Clone, Copy)]

@@ -20,7 +20,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
          comes back",
         kill_workers,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
     Scenario::new(
         "crash_apply_terminate",
         "a worker ended by pg_terminate_backend does not come back, or takes the whole instance with it",
@@ -34,7 +35,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
          up different",
         kill_servers,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
 ];
 
 const SCHEMA: (u64, usize) = (3, 3);

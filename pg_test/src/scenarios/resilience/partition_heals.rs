@@ -20,7 +20,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     run,
 )
 .needs(&[Need::Root])
-.weight(2)];
+.weight(2)
+.full_only()];
 
 fn run(stage: &Stage) -> Result<()> {
     let plan = Plan::nodes(3)

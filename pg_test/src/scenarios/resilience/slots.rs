@@ -23,12 +23,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "slots_idle",
         "a provider that writes nothing for its subscribers keeps all its WAL for them",
         idle,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "slots_restored",
         "a subscriber restored to an older state goes on as if nothing were missing",
         restored,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "slots_origin_dropped",
         "a subscription's replication origin is dropped, and it continues from the progress of the next \
@@ -45,7 +47,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "slots_synchronous",
         "a commit is acknowledged as replicated and is lost with the subscriber, or waits for a clock",
         synchronous,
-    ),
+    )
+    .full_only(),
 ];
 
 const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, v text); CREATE TABLE elsewhere (v text)";

@@ -20,7 +20,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "over a link with 100 ms and little bandwidth every transaction waits for a round trip, or the \
          stream times out",
         slow_link,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "disk_full",
         "a subscriber whose disk is full drops changes, or never resumes once there is space",

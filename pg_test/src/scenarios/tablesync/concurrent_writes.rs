@@ -46,7 +46,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
                 &[],
             )
         },
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "copies_meanwhile_unchanged",
         "a large value that an update left alone is taken from the copy, which has an older one",
@@ -58,7 +59,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
                 &[(3, "UPDATE t SET big = big || 'y'"), (1, "UPDATE t SET n = 2")],
             )
         },
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "copies_meanwhile_reborn",
         "a counter is reinserted during a copy, and the increments of its new generation are lost",
@@ -76,7 +78,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
                 ],
             )
         },
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "copies_meanwhile_restart",
         "the subscriber dies right after a copy, and the stream brings once more what that had brought",

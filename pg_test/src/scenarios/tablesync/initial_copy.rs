@@ -34,7 +34,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a tablesync worker, the process that feeds it or a whole server dies during a copy, and rows are \
          lost or duplicated",
         crash,
-    ),
+    )
+    .full_only(),
     scenario(
         "copies_shapes",
         "a copy brings rows or columns that the stream would not, or leaves out what it would bring",

@@ -28,24 +28,28 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a node that only subscribes mixes up the generations of a counter whose delete the others \
          applied long ago",
         unheard,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "copies_joining_passed",
         "a table is copied from a node that lacks what a disabled subscription here has brought, or one \
          without its set has passed",
         passed,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "copies_joining_due_there",
         "a table is replaced by that of a node which leaves its changes out, since it has yet to copy it",
         due_there,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "copies_joining_dropped",
         "the subscription that made a copy is dropped, and the copied changes count again when they \
          arrive from their writer",
         dropped,
-    ),
+    )
+    .full_only(),
 ];
 
 /// Three nodes with `t`, of which the first two subscribe to each other.

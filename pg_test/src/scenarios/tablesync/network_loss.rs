@@ -17,7 +17,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
      leaves a slot on the provider",
     run,
 )
-.needs(&[Need::Root])];
+.needs(&[Need::Root])
+.full_only()];
 
 const NAME: &str = "sub_n2_n1";
 

@@ -22,7 +22,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "copies_indexes",
         "an index that a copy built late lacks rows, lets duplicates in, or stays unusable",
         indexes,
-    ),
+    )
+    .full_only(),
     scenario(
         "copies_progress",
         "the status views show nothing of a copy that runs, or that it is done when it is not",
@@ -33,13 +34,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "copies_many_tables",
         "small tables that are brought together wait for a bad one among them, or come half",
         many_tables,
-    ),
+    )
+    .full_only(),
     scenario(
         "copies_killed",
         "a tablesync worker dies while it builds indexes or copies many tables, and leaves incomplete \
          indexes, or half of the tables",
         killed,
-    ),
+    )
+    .full_only(),
     scenario(
         "copies_ranges",
         "range workers lose or repeat rows that change meanwhile, skip constraints, or leave half a table",

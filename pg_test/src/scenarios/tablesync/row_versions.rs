@@ -20,19 +20,22 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "copies_versions",
         "a change that was in transit while its row was copied wins or loses by the time of the copy",
         versions,
-    ),
+    )
+    .full_only(),
     scenario(
         "copies_third_node",
         "a copy replaces what a third node has changed here with what its provider has not got from it \
          yet",
         third_node,
-    ),
+    )
+    .full_only(),
     scenario(
         "copies_deleted",
         "a row that the provider had deleted before the copy comes back with an older change of a third \
          node",
         deleted,
-    ),
+    )
+    .full_only(),
     scenario(
         "copies_keyless",
         "rows without a key that a third node wrote come with the copy, and once more from that node",
@@ -43,7 +46,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "what a third node has counted comes with the copy, and is added once more when it comes from \
          that node",
         counters,
-    ),
+    )
+    .full_only(),
 ];
 
 const TABLES: [&str; 3] = ["rows", "parted", "odd"];

@@ -20,7 +20,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
          either side",
     run,
 )
-.weight(2)];
+.weight(2)
+.full_only()];
 
 fn run(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2))?;

@@ -29,7 +29,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a step of the failover tutorial fails, or its result is not the one on the page",
         failover,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
 ];
 
 /// Where the pages expect PostgreSQL's programs.
