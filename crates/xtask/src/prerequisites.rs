@@ -98,14 +98,19 @@ pub(crate) fn from_conda_forge(package: &str) -> Result<PathBuf> {
     let complete = prefix.join("complete");
     if !complete.exists() {
         let step = Step::begin(&format!("fetching {package} from conda-forge"));
-        let mut create = Command::new("micromamba");
-        create.args(["create", "--yes", "--override-channels", "--channel=conda-forge"]);
-        process::trimmed_output(create.arg(package).arg("--prefix").arg(&prefix))
-            .with_context(|| format!("micromamba, which must be in the path, could not fetch {package}"))?;
+        conda_environment(package, &prefix)?;
         std::fs::write(complete, "")?;
         step.done("");
     }
     Ok(prefix)
+}
+
+pub(crate) fn conda_environment(package: &str, prefix: &std::path::Path) -> Result<()> {
+    let mut create = Command::new("micromamba");
+    create.args(["create", "--yes", "--override-channels", "--channel=conda-forge"]);
+    process::trimmed_output(create.arg(package).arg("--prefix").arg(prefix))
+        .with_context(|| format!("micromamba, which must be in the path, could not fetch {package}"))
+        .map(drop)
 }
 
 /// Whether the host's own package archive has this version of the server.

@@ -190,6 +190,9 @@ pub(crate) fn copy_to(server: &Server, root: &Path) -> Result<Prefix> {
         std::fs::remove_dir_all(root)?;
     }
     layout::make_readable(root)?;
+    if server.origin == conda::ORIGIN {
+        conda::install_below(server, root)?;
+    }
     for (from, to) in &server.trees {
         let to = root.join(to);
         layout::make_readable(&to)?;
