@@ -59,10 +59,8 @@ impl<'a> FaultRun<'a> {
 
     /// Sets the sync policy to `async`.
     pub(crate) fn set_async_policy(&self) -> Result<()> {
-        self.primary()?.exec(
-            &self.cluster.database,
-            "SELECT ha.config_set('sync_policy', 'async')",
-        )?;
+        self.primary()?
+            .exec("SELECT ha.config_set('sync_policy', 'async')")?;
         self.asynchronous.set(true);
         self.wait_complete()
     }
@@ -132,10 +130,8 @@ impl<'a> FaultRun<'a> {
         self.stage
             .measured(format!("write gap during {what}: {} ms", gap.as_millis()));
         self.wait_complete()?;
-        let history = sql::show(&primary.rows(
-            &self.cluster.database,
-            "SELECT epoch, node_name, reason FROM ha.history ORDER BY epoch",
-        )?);
+        let history =
+            sql::show(&primary.rows("SELECT epoch, node_name, reason FROM ha.history ORDER BY epoch")?);
         ensure!(
             self.epoch_count(primary)? == before,
             "{what} led to another primary:\n{history}"
@@ -155,25 +151,24 @@ impl<'a> FaultRun<'a> {
     /// Opens a reader on each standby that blocks the replay of a received change. Returns the sessions with their node
     /// numbers.
     pub(crate) fn block_replay_with_readers(&self, primary: &Node) -> Result<Vec<(usize, Session)>> {
-        let database = self.cluster.database.as_str();
-        primary.exec(database, "CREATE TABLE IF NOT EXISTS held (id int)")?;
-        let position = primary.text(database, "SELECT pg_current_wal_insert_lsn()")?;
+        primary.exec("CREATE TABLE IF NOT EXISTS held (id int)")?;
+        let position = primary.text("SELECT pg_current_wal_insert_lsn()")?;
         let mut readers = Vec::new();
         for standby in self.others(primary) {
             let replayed = format!("SELECT pg_last_wal_replay_lsn() >= '{position}'");
             wait::until(&format!("{} has the table", standby.name), TIMEOUT, || {
-                let answer = standby.text(database, &replayed)?;
+                let answer = standby.text(&replayed)?;
                 Ok(Probe::when(answer == "t", "it has not"))
             })?;
-            let mut reader = standby.session(database)?;
+            let mut reader = standby.session()?;
             reader.exec("BEGIN; SELECT count(*) FROM held")?;
             readers.push((standby.number, reader));
         }
-        primary.exec(database, "TRUNCATE held")?;
+        primary.exec("TRUNCATE held")?;
         let waits = "SELECT count(*) FROM pg_locks WHERE NOT granted AND mode = 'AccessExclusiveLock'";
         for standby in self.others(primary) {
             wait::until(&format!("replay on {} waits", standby.name), TIMEOUT, || {
-                let count = standby.number(database, waits)?;
+                let count = standby.number(waits)?;
                 Ok(Probe::when(count > 0, "it does not"))
             })?;
         }
@@ -182,36 +177,29 @@ impl<'a> FaultRun<'a> {
 
     /// The number of epochs in `ha.history` on this member.
     pub(crate) fn epoch_count(&self, node: &Node) -> Result<i64> {
-        node.number(&self.cluster.database, "SELECT count(*) FROM ha.history")
+        node.number("SELECT count(*) FROM ha.history")
     }
 
     /// Checks that `ha.history` is the same on all members, ends with this primary's epoch, and has a different
     /// timeline for each epoch.
     pub(crate) fn check_history(&self, primary: &Node, count: i64) -> Result<()> {
-        let database = &self.cluster.database;
         let story = "SELECT string_agg(epoch || ' ' || node_name || ' ' || timeline, ', ' ORDER BY epoch) FROM ha.history";
         for node in &self.cluster.nodes {
             wait::until(&format!("{} shows {count} epochs", node.name), TIMEOUT, || {
                 let found = self.epoch_count(node)?;
                 Ok(Probe::when(found == count, format!("{found} epochs")))
             })?;
-            let last = node.text(
-                database,
-                "SELECT node_name FROM ha.history ORDER BY epoch DESC LIMIT 1",
-            )?;
+            let last = node.text("SELECT node_name FROM ha.history ORDER BY epoch DESC LIMIT 1")?;
             ensure!(last == primary.name, "{} says that {last} is primary", node.name);
             ensure!(
-                node.text(database, story)? == primary.text(database, story)?,
+                node.text(story)? == primary.text(story)?,
                 "{} shows a different history than {}",
                 node.name,
                 primary.name
             );
         }
         let twice = "SELECT count(*) - count(DISTINCT timeline) FROM ha.history";
-        ensure!(
-            primary.number(database, twice)? == 0,
-            "two epochs share a timeline"
-        );
+        ensure!(primary.number(twice)? == 0, "two epochs share a timeline");
         Ok(())
     }
 

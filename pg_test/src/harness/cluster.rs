@@ -103,6 +103,7 @@ impl Cluster {
         let mut nodes = Vec::new();
         let later: Vec<bool> = plan.nodes.iter().map(|spec| spec.later).collect();
         for (number, mut spec) in (1..).zip(plan.nodes) {
+            spec.database = plan.database;
             if let Some(network) = &network {
                 spec.namespace = Some(network.namespace(number)?.to_owned());
                 spec.address = Network::address(number);
@@ -126,7 +127,7 @@ impl Cluster {
         let cluster = Self {
             nodes,
             network,
-            database: plan.database.unwrap_or("demo").to_owned(),
+            database: plan.database.unwrap_or(crate::harness::node::DATABASE).to_owned(),
             _directory: directory,
         };
         cluster.on_all(|node| {
@@ -163,11 +164,19 @@ impl Cluster {
 
     /// The same SQL in the cluster's database on every node.
     pub(crate) fn everywhere(&self, sql: &str) -> Result<()> {
-        self.on_all(|node| node.exec(&self.database, sql))
+        self.on_all(|node| node.exec(sql))
+    }
+
+    /// The query must give these rows on every node.
+    pub(crate) fn expect_all(&self, query: &str, wanted: &str) -> Result<()> {
+        self.on_all(|node| node.expect(query, wanted))
     }
 
     pub(crate) fn create_database(&self) -> Result<()> {
-        self.on_all(|node| node.exec("postgres", &format!("CREATE DATABASE {}", self.database)))
+        self.on_all(|node| {
+            node.on("postgres")
+                .exec(&format!("CREATE DATABASE {}", self.database))
+        })
     }
 
     /// Database, extension and node, on every server.
@@ -179,11 +188,8 @@ impl Cluster {
     }
 
     pub(crate) fn create_node(&self, node: &Node) -> Result<()> {
-        let dsn = literal(&node.dsn(&self.database));
-        let id = node.number(
-            &self.database,
-            &format!("SELECT ha.node_create({}, {dsn})", literal(&node.name)),
-        )?;
+        let dsn = literal(&node.dsn());
+        let id = node.number(&format!("SELECT ha.node_create({}, {dsn})", literal(&node.name)))?;
         if usize::try_from(id) != Ok(node.number) {
             bail!(
                 "ha.node_create({}) gave id {id}; the number its name ends in was free",
@@ -204,7 +210,7 @@ impl Cluster {
     }
 
     pub(crate) fn subscribe(&self, from: usize, to: usize) -> Result<String> {
-        let dsn = self.node(from)?.dsn(&self.database);
+        let dsn = self.node(from)?.dsn();
         self.subscribe_through(&dsn, from, to)
     }
 
@@ -212,10 +218,11 @@ impl Cluster {
     pub(crate) fn subscribe_through(&self, dsn: &str, from: usize, to: usize) -> Result<String> {
         let (from, to) = (self.node(from)?, self.node(to)?);
         let name = Self::subscription_name(from, to);
-        to.rows(
-            &self.database,
-            &format!("SELECT ha.sub_create({}, {})", literal(&name), literal(dsn)),
-        )?;
+        to.rows(&format!(
+            "SELECT ha.sub_create({}, {})",
+            literal(&name),
+            literal(dsn)
+        ))?;
         Ok(name)
     }
 
@@ -251,7 +258,7 @@ impl Cluster {
             &format!("all subscriptions of {} replicate", node.name),
             TIMEOUT,
             || {
-                let rows = node.rows(&self.database, others)?;
+                let rows = node.rows(others)?;
                 Ok(Probe::when(rows.is_empty(), sql::show(&rows)))
             },
         )
@@ -260,13 +267,13 @@ impl Cluster {
     /// Everything that was committed on `from` before this call is applied on `to` after it.
     pub(crate) fn sync(&self, from: usize, to: usize) -> Result<()> {
         let (from, to) = (self.node(from)?, self.node(to)?);
-        let lsn = from.text(&self.database, "SELECT ha.sync_event()")?;
+        let lsn = from.text("SELECT ha.sync_event()")?;
         let waiting = format!(
             "SELECT ha.wait_for_sync_event({}, '{lsn}', '{} s')",
             literal(&from.name),
             TIMEOUT.as_secs()
         );
-        if to.text(&self.database, &waiting)? == "t" {
+        if to.text(&waiting)? == "t" {
             return Ok(());
         }
         let why = format!(
@@ -278,7 +285,7 @@ impl Cluster {
             to.name,
             from.name,
             TIMEOUT.as_secs(),
-            sql::show(&to.rows(&self.database, &why)?)
+            sql::show(&to.rows(&why)?)
         )
     }
 
@@ -295,7 +302,7 @@ impl Cluster {
             "SELECT {column} FROM ha.status_subscriptions WHERE subscription_name = {}",
             literal(subscription)
         );
-        node.value(&self.database, &sql)
+        node.value(&sql)
     }
 
     /// Waits until the subscription has failed with an error that contains all `words`. Other errors may come first.
@@ -320,7 +327,7 @@ impl Cluster {
             literal(subscription)
         );
         wait::until(&what, TIMEOUT, || {
-            let seen = sql::show(&node.rows(&self.database, &sql)?);
+            let seen = sql::show(&node.rows(&sql)?);
             Ok(Probe::when(seen == wanted, seen))
         })
     }

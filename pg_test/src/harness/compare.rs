@@ -6,10 +6,10 @@ use crate::harness::cluster::Cluster;
 use crate::harness::node::Node;
 
 /// Row count and a checksum that does not depend on the order of rows.
-fn checksum(node: &Node, database: &str, table: &str) -> Result<(String, String)> {
+fn checksum(node: &Node, table: &str) -> Result<(String, String)> {
     let sql =
         format!("SELECT count(*), coalesce(sum(hashtextextended(t::text, 0)::numeric), 0) FROM {table} AS t");
-    let rows = node.rows(database, &sql)?;
+    let rows = node.rows(&sql)?;
     match rows.first().map(Vec::as_slice) {
         Some([Some(count), Some(sum)]) => Ok((count.clone(), sum.clone())),
         _ => bail!("{}: no checksum of {table}: {rows:?}", node.name),
@@ -21,11 +21,10 @@ pub(crate) fn identical(cluster: &Cluster, tables: &[&str]) -> Result<()> {
     let Some((first, others)) = cluster.nodes.split_first() else {
         bail!("a cluster without nodes")
     };
-    let database = &cluster.database;
     for table in tables {
-        let expected = checksum(first, database, table)?;
+        let expected = checksum(first, table)?;
         for other in others {
-            let found = checksum(other, database, table)?;
+            let found = checksum(other, table)?;
             if found != expected {
                 bail!(
                     "table {table} differs: {} has {} rows, {} has {} rows\n{}",
@@ -33,7 +32,7 @@ pub(crate) fn identical(cluster: &Cluster, tables: &[&str]) -> Result<()> {
                     expected.0,
                     other.name,
                     found.0,
-                    differing_rows(first, other, database, table)?
+                    differing_rows(first, other, table)?
                 );
             }
         }
@@ -44,10 +43,10 @@ pub(crate) fn identical(cluster: &Cluster, tables: &[&str]) -> Result<()> {
 const SHOWN: usize = 5;
 
 /// Both tables in the order of their text, side by side like `comm`.
-pub(crate) fn differing_rows(left: &Node, right: &Node, database: &str, table: &str) -> Result<String> {
+pub(crate) fn differing_rows(left: &Node, right: &Node, table: &str) -> Result<String> {
     let sql = format!("SELECT t::text FROM {table} AS t ORDER BY t::text COLLATE \"C\"");
     let text = |node: &Node| -> Result<Vec<String>> {
-        let rows = node.rows(database, &sql)?;
+        let rows = node.rows(&sql)?;
         Ok(rows
             .into_iter()
             .filter_map(|row| row.into_iter().next().flatten())

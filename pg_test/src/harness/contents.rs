@@ -32,7 +32,7 @@ pub(crate) fn definitions(node: &Node, database: &str) -> Result<Contents> {
                                    WHERE member = r.oid ORDER BY 1),
                             (SELECT setconfig FROM pg_db_role_setting WHERE setrole = r.oid AND setdatabase = 0))
                    FROM pg_authid r";
-    all.extend(pairs(node, database, roles)?);
+    all.extend(pairs(node, roles)?);
     Ok(all)
 }
 
@@ -58,8 +58,8 @@ fn split_dump(dump: &str) -> Contents {
     all
 }
 
-fn pairs(node: &Node, database: &str, query: &str) -> Result<Contents> {
-    let rows = node.rows(database, query)?.into_iter();
+fn pairs(node: &Node, query: &str) -> Result<Contents> {
+    let rows = node.rows(query)?.into_iter();
     Ok(rows
         .map(|row| {
             let mut cells = row.into_iter().map(Option::unwrap_or_default);
@@ -74,14 +74,14 @@ const COMPARED_TABLES: &str = "pg_class c JOIN pg_namespace n ON n.oid = c.relna
       AND n.nspname NOT IN ('pg_catalog', 'information_schema', 'ha')";
 
 /// For each table a text that changes when its rows do. It lags behind sessions that are still connected.
-pub(crate) fn change_marks(node: &Node, database: &str) -> Result<Contents> {
+pub(crate) fn change_marks(node: &Node) -> Result<Contents> {
     let query = format!(
         "SELECT format('%I.%I', n.nspname, c.relname),
                 concat_ws(' ', c.relfilenode, c.xmin, pg_relation_size(c.oid), pg_stat_get_tuples_inserted(c.oid),
                           pg_stat_get_tuples_updated(c.oid), pg_stat_get_tuples_deleted(c.oid))
            FROM {COMPARED_TABLES}"
     );
-    pairs(node, database, &query)
+    pairs(node, &query)
 }
 
 /// A subquery that has a table's own rows, without those of its children, and all its columns whatever their names.
@@ -90,12 +90,8 @@ pub(crate) fn own_rows(table: &str) -> String {
 }
 
 /// The row count and a checksum of each table. A table that cannot be read has the error instead.
-pub(crate) fn checksums<'a>(
-    node: &Node,
-    database: &str,
-    tables: impl IntoIterator<Item = &'a String>,
-) -> Result<Contents> {
-    let mut session = node.session(database)?;
+pub(crate) fn checksums<'a>(node: &Node, tables: impl IntoIterator<Item = &'a String>) -> Result<Contents> {
+    let mut session = node.session()?;
     session.exec("SET jit = off; SET max_parallel_workers_per_gather = 0")?;
     let mut all = Contents::new();
     for table in tables {
@@ -113,7 +109,7 @@ pub(crate) fn checksums<'a>(
 }
 
 /// The rows of each table, sorted and counted, without the columns whose names begin with `hidden`.
-pub(crate) fn rows(node: &Node, database: &str, hidden: &str) -> Result<Contents> {
+pub(crate) fn rows(node: &Node, hidden: &str) -> Result<Contents> {
     let queries = format!(
         "SELECT format($$SELECT %L, (SELECT string_agg(n || ' x ' || r, E'\\n' ORDER BY r)
                                        FROM (SELECT (to_jsonb(own_row) - %L::text[])::text AS r, count(*) AS n
@@ -122,22 +118,17 @@ pub(crate) fn rows(node: &Node, database: &str, hidden: &str) -> Result<Contents
                        ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = c.oid AND starts_with(attname, '{hidden}')))
            FROM {COMPARED_TABLES}"
     );
-    let queries: Vec<String> = node
-        .rows(database, &queries)?
-        .into_iter()
-        .flatten()
-        .flatten()
-        .collect();
+    let queries: Vec<String> = node.rows(&queries)?.into_iter().flatten().flatten().collect();
     if queries.is_empty() {
         return Ok(Contents::new());
     }
-    pairs(node, database, &queries.join(" UNION ALL "))
+    pairs(node, &queries.join(" UNION ALL "))
 }
 
 /// The owner, privileges and a checksum of each large object.
-pub(crate) fn large_objects(node: &Node, database: &str) -> Result<Contents> {
+pub(crate) fn large_objects(node: &Node) -> Result<Contents> {
     pairs(
-        node, database,
+        node,
         "SELECT 'large object ' || m.oid, concat_ws(' ', lomowner::regrole, lomacl, obj_description(m.oid, 'pg_largeobject'),
                 (SELECT sum(hashtext(pageno || data::text)) FROM pg_largeobject WHERE loid = m.oid))
            FROM pg_largeobject_metadata m",

@@ -53,7 +53,7 @@ pub(crate) fn bootstrap(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
     let first = cluster.node(1)?;
     template::use_ready_database(first, &cluster.database)?;
     cluster.create_node(first)?;
-    first.exec(&cluster.database, client::TABLE)?;
+    first.exec(client::TABLE)?;
     Ok(cluster)
 }
 
@@ -72,7 +72,7 @@ pub(crate) fn join_with(cluster: &Cluster, node: &Node, options: &[String]) -> R
 
 /// Registers a future standby on the primary.
 pub(crate) fn register(primary: &Node, standby: &Node, database: &str) -> Result<()> {
-    primary.register_standby(database, &standby.name, &standby.dsn(database))
+    primary.register_standby(database, &standby.name, &standby.dsn())
 }
 
 /// Waits until one member is primary and accepts writes, all others stream from it, commits wait for at least one of them
@@ -83,7 +83,7 @@ pub(crate) fn wait_complete(cluster: &Cluster) -> Result<()> {
         "SELECT count(*) FROM ha.explain_failover() WHERE reason LIKE '%acknowledged commits may be%'";
     wait::until("no commit can be on the primary alone", TIMEOUT, || {
         for node in &cluster.nodes {
-            if node.number(&cluster.database, uncovered)? > 0 {
+            if node.number(uncovered)? > 0 {
                 return Ok(Probe::NotYet(format!("{} does not know that yet", node.name)));
             }
         }
@@ -127,9 +127,9 @@ pub(crate) fn primary(cluster: &Cluster) -> Result<&Node> {
 }
 
 /// Asks a primary to give its place to another member. Its answer may get lost, since its server ends then.
-pub(crate) fn switch_over(database: &str, old: &Node, target: &Node) -> Result<()> {
+pub(crate) fn switch_over(old: &Node, target: &Node) -> Result<()> {
     let asking = format!("SELECT ha.switchover({})", literal(&target.name));
-    match old.exec(database, &asking) {
+    match old.exec(&asking) {
         Err(error)
             if sql::server_error(&error)
                 .is_none_or(|server_error| server_error.sqlstate.starts_with("57P")) =>
@@ -144,16 +144,11 @@ pub(crate) fn switch_over(database: &str, old: &Node, target: &Node) -> Result<(
 pub(crate) fn kill_with_unreplicated_wal(cluster: &Cluster, last: impl FnOnce() -> Result<()>) -> Result<()> {
     let primary = cluster.node(1)?;
     let senders = "SELECT pid FROM pg_stat_replication WHERE application_name LIKE 'pg\\_ha\\_%'";
-    for pid in primary
-        .rows(&cluster.database, senders)?
-        .into_iter()
-        .flatten()
-        .flatten()
-    {
+    for pid in primary.rows(senders)?.into_iter().flatten().flatten() {
         process::signal(pid.parse()?, Signal::SIGSTOP);
     }
     last()?;
-    primary.exec(&cluster.database, "CHECKPOINT")?;
+    primary.exec("CHECKPOINT")?;
     primary.kill_server()
 }
 

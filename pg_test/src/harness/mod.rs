@@ -3,6 +3,7 @@
 pub(crate) mod cluster;
 pub(crate) mod compare;
 pub(crate) mod contents;
+pub(crate) mod database;
 pub(crate) mod group;
 pub(crate) mod http;
 pub(crate) mod install;

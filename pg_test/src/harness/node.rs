@@ -17,9 +17,10 @@ use crate::harness::install::{Install, run};
 use crate::harness::ports::PortBlock;
 pub(crate) use crate::harness::ports::free_port;
 use crate::harness::process;
-use crate::harness::sql::{Row, Session, SessionCacheGuard};
 use crate::harness::template;
 use crate::harness::wait::{self, Probe, TIMEOUT};
+
+pub(crate) const DATABASE: &str = "demo";
 
 /// The options that a scenario can set before a node is created.
 #[derive(Debug, Clone, Default)]
@@ -29,6 +30,8 @@ pub(crate) struct NodeSpec {
     pub(crate) other_version: bool,
     /// The address that other nodes reach it at.
     pub(crate) address: String,
+    /// Instead of [`DATABASE`].
+    pub(crate) database: Option<&'static str>,
     pub(crate) settings: Vec<(String, String)>,
     pub(crate) environment: Vec<(String, String)>,
     /// Replaces pg_hba.conf.
@@ -55,6 +58,8 @@ struct State {
 pub(crate) struct Node {
     /// Number in the cluster, from 1; also the node id that pg_ha gives it.
     pub(crate) number: usize,
+    /// The database of its cluster.
+    pub(crate) database: String,
     server: Server,
     _ports: PortBlock,
     pub(crate) directory: PathBuf,
@@ -80,7 +85,7 @@ impl Deref for Node {
 
 impl Member for Node {
     fn query(&self, database: &str, sql: &str) -> Result<String> {
-        Ok(self.value(database, sql)?.unwrap_or_default())
+        Ok(self.on(database).value(sql)?.unwrap_or_default())
     }
 }
 
@@ -111,6 +116,7 @@ impl Node {
         server.environment = spec.environment;
         let node = Self {
             number,
+            database: spec.database.unwrap_or(DATABASE).to_owned(),
             server,
             _ports: ports,
             directory: directory.to_owned(),
@@ -290,7 +296,7 @@ impl Node {
                     self.log_tail(15)
                 ))));
             }
-            self.session("postgres")?.value("SELECT 1")?;
+            self.on("postgres").session()?.value("SELECT 1")?;
             Ok(Probe::Ready(Ok(())))
         })?
     }
@@ -337,7 +343,8 @@ impl Node {
             || {
                 Ok(
                     match self
-                        .rows("postgres", &sql)?
+                        .on("postgres")
+                        .rows(&sql)?
                         .first()
                         .and_then(|row| row.first().cloned().flatten())
                     {
@@ -351,16 +358,6 @@ impl Node {
         Ok(())
     }
 
-    pub(crate) fn session(&self, database: &str) -> Result<Session> {
-        Session::connect_with(
-            &self.directory,
-            self.port,
-            database,
-            &self.name,
-            &self.session_options(),
-        )
-    }
-
     /// Startup options for the scenario's own sessions from now on.
     pub(crate) fn set_session_options(&self, options: &str) {
         options.clone_into(&mut self.state().session_options);
@@ -368,39 +365,6 @@ impl Node {
 
     pub(crate) fn session_options(&self) -> String {
         self.state().session_options.clone()
-    }
-
-    /// Asks in a session of its own, or in one that is kept while something is waited for.
-    fn with_session<T>(&self, database: &str, action: impl FnOnce(&mut Session) -> Result<T>) -> Result<T> {
-        // An open session would wait for a frozen server without end.
-        let kept = SessionCacheGuard::take(&self.directory, database).filter(|_| !self.is_frozen());
-        let mut session = match kept {
-            Some(session) => session,
-            None => self.session(database)?,
-        };
-        let answer = action(&mut session)?;
-        SessionCacheGuard::put(&self.directory, database, session);
-        Ok(answer)
-    }
-
-    pub(crate) fn exec(&self, database: &str, sql: &str) -> Result<()> {
-        self.with_session(database, |session| session.exec(sql))
-    }
-
-    pub(crate) fn rows(&self, database: &str, sql: &str) -> Result<Vec<Row>> {
-        self.with_session(database, |session| session.rows(sql))
-    }
-
-    pub(crate) fn value(&self, database: &str, sql: &str) -> Result<Option<String>> {
-        self.with_session(database, |session| session.value(sql))
-    }
-
-    pub(crate) fn text(&self, database: &str, sql: &str) -> Result<String> {
-        self.with_session(database, |session| session.text(sql))
-    }
-
-    pub(crate) fn number(&self, database: &str, sql: &str) -> Result<i64> {
-        self.with_session(database, |session| session.number(sql))
     }
 }
 

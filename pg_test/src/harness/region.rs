@@ -111,11 +111,8 @@ impl Region {
         let (first, database) = (self.first_member()?, self.database());
         template::use_ready_database(first, database)?;
         self.cluster.create_node(first)?;
-        first.exec(database, TABLES)?;
-        first.exec(
-            database,
-            "SELECT * FROM ha.repset_add_tables('default', 'public.*')",
-        )?;
+        first.exec(TABLES)?;
+        first.exec("SELECT * FROM ha.repset_add_tables('default', 'public.*')")?;
         for node in self.nodes()?.into_iter().skip(1) {
             group::register(first, node, database)?;
         }
@@ -136,7 +133,7 @@ impl Region {
                      FROM ha.status s WHERE s.group_name = (SELECT group_name FROM ha.status WHERE is_local)";
         wait::until("all standbys of the region stream", CHANGE, || {
             let primary = self.primary()?;
-            let seen = primary.text(self.database(), sql)?;
+            let seen = primary.text(sql)?;
             Ok(Probe::when(
                 seen == standbys.to_string(),
                 format!("{} sees {seen} of {standbys} standbys", primary.name),
@@ -151,7 +148,7 @@ impl Region {
             self.members.len() - 1
         );
         wait::until("the standbys have copies of the slots", CHANGE, || {
-            let copied = self.primary()?.text(self.database(), &sql)?;
+            let copied = self.primary()?.text(&sql)?;
             Ok(Probe::when(copied == "t", "some are missing"))
         })
     }
@@ -169,7 +166,7 @@ impl Region {
                 if !node.is_running() || old.is_some_and(|old| old.number == node.number) {
                     continue;
                 }
-                match node.text(self.database(), "SHOW transaction_read_only") {
+                match node.text("SHOW transaction_read_only") {
                     Ok(answer) if answer == "off" => return Ok(Probe::Ready(node)),
                     Ok(_) => seen.push(format!("{} is read-only", node.name)),
                     Err(error) => seen.push(format!("{}: {error:#}", node.name)),
@@ -183,20 +180,17 @@ impl Region {
     pub(crate) fn subscribe(&self, to: &Region) -> Result<()> {
         let (from, here) = (to.primary()?, self.primary()?);
         let name = format!("from_{}", to.first_member()?.name);
-        here.rows(
-            self.database(),
-            &format!(
-                "SELECT ha.sub_create({}, {})",
-                literal(&name),
-                literal(&from.dsn(self.database()))
-            ),
-        )?;
+        here.rows(&format!(
+            "SELECT ha.sub_create({}, {})",
+            literal(&name),
+            literal(&from.dsn())
+        ))?;
         Ok(())
     }
 
     /// Everything that was committed in the other region before this call is applied here after it.
     pub(crate) fn sync(&self, from: &Region) -> Result<()> {
-        let lsn = from.primary()?.text(self.database(), "SELECT ha.sync_event()")?;
+        let lsn = from.primary()?.text("SELECT ha.sync_event()")?;
         let waiting = format!(
             "SELECT ha.wait_for_sync_event({}, '{lsn}', '{} s')",
             literal(&from.first_member()?.name),
@@ -204,12 +198,11 @@ impl Region {
         );
         let here = self.primary()?;
         ensure!(
-            here.text(self.database(), &waiting)? == "t",
+            here.text( &waiting)? == "t",
             "{} has not applied what {} sent before {lsn}: {}",
             here.name,
             from.first_member()?.name,
             sql::show(&here.rows(
-                self.database(),
                 "SELECT subscription_name, status, provider_node, applied_lsn, last_error FROM ha.status_subscriptions"
             )?)
         );
@@ -219,7 +212,7 @@ impl Region {
     /// Every member has every row of `ids` once, and as many rows in all as there are numbers.
     pub(crate) fn check(&self, ids: &BTreeSet<i64>) -> Result<()> {
         let primary = self.primary()?;
-        let position = primary.text(self.database(), "SELECT pg_current_wal_flush_lsn()")?;
+        let position = primary.text("SELECT pg_current_wal_flush_lsn()")?;
         for node in self.nodes()? {
             let reached = format!(
                 "SELECT NOT pg_is_in_recovery() OR coalesce(pg_last_wal_replay_lsn() >= '{position}', false)"
@@ -228,12 +221,12 @@ impl Region {
                 &format!("{} has replayed up to {position}", node.name),
                 TIMEOUT,
                 || {
-                    let answer = node.text(self.database(), &reached)?;
+                    let answer = node.text(&reached)?;
                     Ok(Probe::when(answer == "t", "behind"))
                 },
             )?;
             for table in ["written", "noted"] {
-                let rows = node.rows(self.database(), &format!("SELECT id FROM {table} ORDER BY id"))?;
+                let rows = node.rows(&format!("SELECT id FROM {table} ORDER BY id"))?;
                 let there: Vec<i64> = rows
                     .iter()
                     .filter_map(|row| row.first()?.as_deref()?.parse().ok())
@@ -255,10 +248,7 @@ impl Region {
                     there.len() - once.len()
                 );
             }
-            let total = node.text(
-                self.database(),
-                "SELECT (SELECT total FROM counted) = (SELECT count(*) FROM written)",
-            )?;
+            let total = node.text("SELECT (SELECT total FROM counted) = (SELECT count(*) FROM written)")?;
             ensure!(total == "t", "{} has counted other than it has rows", node.name);
         }
         Ok(())
@@ -268,7 +258,7 @@ impl Region {
     pub(crate) fn sum(&self) -> Result<String> {
         let sql = "SELECT (SELECT count(*) || ' ' || sum(id) || ' ' || sum(hashtext(region)) FROM written) || ' ' || \
                           (SELECT count(*) || ' ' || sum(id) FROM noted) || ' ' || (SELECT total FROM counted)";
-        self.primary()?.text(self.database(), sql)
+        self.primary()?.text(sql)
     }
 }
 

@@ -194,6 +194,10 @@ pub(crate) fn server_error(error: &anyhow::Error) -> Option<ServerError> {
     })
 }
 
+/// A password that a scenario uses in connection strings: it must never come back, not in an answer, not in a
+/// view, not in the server's log.
+pub(crate) const SECRET: &str = "s3cret-Pa55word";
+
 /// Rows as a small table for messages.
 pub(crate) fn show(rows: &[Row]) -> String {
     if rows.is_empty() {

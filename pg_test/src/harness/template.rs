@@ -41,11 +41,12 @@ const READY: &str = "ready_for_a_node";
 pub(crate) fn use_ready_database(node: &Node, name: &str) -> Result<()> {
     if node.install.is_private_copy {
         // Its version of the extension may differ from the template's.
-        node.exec("postgres", &format!("DROP DATABASE {READY}"))?;
-        node.exec("postgres", &format!("CREATE DATABASE {name}"))?;
-        return node.exec(name, "CREATE EXTENSION pg_ha");
+        node.on("postgres").exec(&format!("DROP DATABASE {READY}"))?;
+        node.on("postgres").exec(&format!("CREATE DATABASE {name}"))?;
+        return node.on(name).exec("CREATE EXTENSION pg_ha");
     }
-    node.exec("postgres", &format!("ALTER DATABASE {READY} RENAME TO {name}"))
+    node.on("postgres")
+        .exec(&format!("ALTER DATABASE {READY} RENAME TO {name}"))
 }
 
 /// A statement without a server.

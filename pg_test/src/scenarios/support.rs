@@ -2,17 +2,14 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail, ensure};
+use anyhow::{Result, anyhow, ensure};
 
 use crate::harness::cluster::Cluster;
 use crate::harness::compare;
 use crate::harness::node::Node;
-use crate::harness::sql::{self, ServerError, literal};
+pub(crate) use crate::harness::sql::SECRET;
+use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, Probe, TIMEOUT};
-
-/// A password that a scenario uses in connection strings: it must never come back, not in an answer, not in a
-/// view, not in the server's log.
-pub(crate) const SECRET: &str = "s3cret-Pa55word";
 
 /// Columns of ha.status_subscriptions.
 pub(crate) const ROWS_APPLIED: &str = "rows_applied";
@@ -33,7 +30,7 @@ pub(crate) fn wait_no_lag(cluster: &Cluster) -> Result<()> {
             &format!("ha.status_subscriptions of {} shows no lag", node.name),
             TIMEOUT,
             || {
-                let rows = node.rows(&cluster.database, lagging)?;
+                let rows = node.rows(lagging)?;
                 Ok(Probe::when(rows.is_empty(), sql::show(&rows)))
             },
         )?;
@@ -63,13 +60,12 @@ pub(crate) fn wait_converged(cluster: &Cluster, tables: &[&str]) -> Result<()> {
         let mut waiting = Vec::new();
         for node in &cluster.nodes {
             let pending = node.rows(
-                &cluster.database,
                 "SELECT relation, operation, sqlstate, message FROM ha.exceptions WHERE state = 'pending' LIMIT 3",
             )?;
             if !pending.is_empty() {
                 return Ok(Probe::NotYet(format!("{}: {}", node.name, sql::show(&pending))));
             }
-            waiting.push(sql::show(&node.rows(&cluster.database, WAITING)?));
+            waiting.push(sql::show(&node.rows(WAITING)?));
         }
         let same = waiting.iter().all(|other| *other == waiting[0]);
         Ok(Probe::when(same, format!("these wait: {waiting:?}")))
@@ -80,12 +76,9 @@ pub(crate) fn wait_converged(cluster: &Cluster, tables: &[&str]) -> Result<()> {
 /// waits on the provider.
 pub(crate) fn disable(cluster: &Cluster, from: &Node, to: &Node) -> Result<()> {
     let name = Cluster::subscription_name(from, to);
-    to.exec(
-        &cluster.database,
-        &format!("SELECT ha.sub_disable({})", literal(&name)),
-    )?;
+    to.exec(&format!("SELECT ha.sub_disable({})", literal(&name)))?;
     cluster.wait_status(to, &name, "disabled")?;
-    let slot = slot_name(cluster, to, &name)?;
+    let slot = slot_name(to, &name)?;
     let active = format!(
         "SELECT active FROM pg_replication_slots WHERE slot_name = {}",
         literal(&slot)
@@ -94,7 +87,7 @@ pub(crate) fn disable(cluster: &Cluster, from: &Node, to: &Node) -> Result<()> {
         &format!("the disabled {name} has let go of its slot on {}", from.name),
         TIMEOUT,
         || {
-            let rows = from.rows(&cluster.database, &active)?;
+            let rows = from.rows(&active)?;
             Ok(Probe::when(
                 sql::show(&rows) == "f",
                 format!("active: {}", sql::show(&rows)),
@@ -103,64 +96,17 @@ pub(crate) fn disable(cluster: &Cluster, from: &Node, to: &Node) -> Result<()> {
     )
 }
 
-pub(crate) fn enable(cluster: &Cluster, from: &Node, to: &Node) -> Result<()> {
+pub(crate) fn enable(from: &Node, to: &Node) -> Result<()> {
     let name = Cluster::subscription_name(from, to);
-    to.exec(
-        &cluster.database,
-        &format!("SELECT ha.sub_enable({})", literal(&name)),
-    )
+    to.exec(&format!("SELECT ha.sub_enable({})", literal(&name)))
 }
 
-pub(crate) fn slot_name(cluster: &Cluster, node: &Node, subscription: &str) -> Result<String> {
+pub(crate) fn slot_name(node: &Node, subscription: &str) -> Result<String> {
     let sql = format!(
         "SELECT slot_name FROM ha.subscriptions WHERE subscription_name = {}",
         literal(subscription)
     );
-    node.text(&cluster.database, &sql)
-}
-
-/// A statement that must be refused: with one of these SQLSTATEs, a DETAIL, a HINT, these words somewhere, and
-/// without the password.
-pub(crate) fn refused(
-    node: &Node,
-    database: &str,
-    statement: &str,
-    states: &[&str],
-    words: &[&str],
-) -> Result<ServerError> {
-    let error = match node.rows(database, statement) {
-        Ok(rows) => bail!(
-            "{} accepted what it must refuse: {statement}\nand answered: {}",
-            node.name,
-            sql::show(&rows)
-        ),
-        Err(error) => error,
-    };
-    let Some(server_error) = sql::server_error(&error) else {
-        bail!("{}: not an answer of the server: {error:#}", node.name);
-    };
-    let problem = if !states.contains(&server_error.sqlstate.as_str()) {
-        Some(format!("the SQLSTATE should be one of {states:?}"))
-    } else if server_error.detail.trim().is_empty() {
-        Some("the DETAIL (what was found) is empty".to_owned())
-    } else if server_error.hint.trim().is_empty() {
-        Some("the HINT (what to do) is empty".to_owned())
-    } else if server_error.full_text().contains(SECRET) {
-        Some("the answer contains the password".to_owned())
-    } else {
-        let error_text = server_error.full_text().to_lowercase();
-        words
-            .iter()
-            .find(|word| !error_text.contains(&word.to_lowercase()))
-            .map(|word| format!("the answer does not mention {word:?}"))
-    };
-    match problem {
-        Some(problem) => bail!(
-            "{problem}; {} answered {server_error}\n      to: {statement}",
-            node.name
-        ),
-        None => Ok(server_error),
-    }
+    node.text(&sql)
 }
 
 /// Everything that a rejected call could have left behind on a server.
@@ -173,22 +119,22 @@ const REMAINING_OBJECTS: &str = "SELECT
     (SELECT count(*) FROM ha.replication_set_tables) AS set_tables";
 
 /// The server's current objects, for a later comparison by `left_nothing`.
-pub(crate) fn inventory(node: &Node, database: &str) -> Result<String> {
-    Ok(sql::show(&node.rows(database, REMAINING_OBJECTS)?))
+pub(crate) fn inventory(node: &Node) -> Result<String> {
+    Ok(sql::show(&node.rows(REMAINING_OBJECTS)?))
 }
 
-pub(crate) fn left_nothing(node: &Node, database: &str, before: &str) -> Result<()> {
+pub(crate) fn left_nothing(node: &Node, before: &str) -> Result<()> {
     // A slot goes away with the connection that made it, which may take the other server a moment.
-    left_nothing_within(node, database, before, Duration::from_secs(10))
+    left_nothing_within(node, before, Duration::from_secs(10))
 }
 
-pub(crate) fn left_nothing_within(node: &Node, database: &str, before: &str, limit: Duration) -> Result<()> {
+pub(crate) fn left_nothing_within(node: &Node, before: &str, limit: Duration) -> Result<()> {
     let what = format!(
         "{} is as it was (slots | origins | nodes | subscriptions | sets | set tables)",
         node.name
     );
     wait::until(&what, limit, || {
-        let now = inventory(node, database)?;
+        let now = inventory(node)?;
         Ok(Probe::when(now == before, format!("{now}, it was {before}")))
     })
 }
@@ -200,10 +146,10 @@ pub(crate) fn change(cluster: &Cluster, node: &Node, subscription: &str, call: &
           WHERE subscription_name = {}",
         literal(subscription)
     );
-    let before = sql::show(&node.rows(&cluster.database, &receiver)?);
-    node.rows(&cluster.database, call)?;
+    let before = sql::show(&node.rows(&receiver)?);
+    node.rows(call)?;
     wait::until("the stream starts over", TIMEOUT, || {
-        let now = sql::show(&node.rows(&cluster.database, &receiver)?);
+        let now = sql::show(&node.rows(&receiver)?);
         Ok(Probe::when(now != before && now != "NULL", now))
     })?;
     cluster.wait_status(node, subscription, "replicating")
@@ -250,9 +196,9 @@ pub(crate) fn worker_lines(node: &Node, since: u64) -> Result<Vec<String>> {
 }
 
 /// A local user notices nothing: this write and read return at once.
-pub(crate) fn local_users_are_fine(cluster: &Cluster, node: &Node, statement: &str) -> Result<()> {
+pub(crate) fn local_users_are_fine(node: &Node, statement: &str) -> Result<()> {
     let started = std::time::Instant::now();
-    node.exec(&cluster.database, statement)?;
+    node.exec(statement)?;
     let took = started.elapsed();
     ensure!(
         took < Duration::from_secs(5),

@@ -546,10 +546,10 @@ pub(crate) fn tables() -> Vec<String> {
 pub(crate) const BY_NUMBER: &str = "every.p_";
 
 /// Makes types and empty tables on a node; `variant` 0 or 1 for the one and the other of two.
-pub(crate) fn create(node: &Node, database: &str, variant: usize) -> Result<()> {
+pub(crate) fn create(node: &Node, variant: usize) -> Result<()> {
     let mut script = USUAL.to_owned();
     // New labels of an enum cannot be used before the transaction ends that adds them.
-    node.exec(database, &types(variant))?;
+    node.exec(&types(variant))?;
     script.push_str(COMMON);
     for sample in SAMPLES {
         for table in sample.tables() {
@@ -565,17 +565,17 @@ pub(crate) fn create(node: &Node, database: &str, variant: usize) -> Result<()> 
             }
         }
     }
-    node.exec(database, &script)
+    node.exec(&script)
 }
 
 /// Inserts all values into all tables, numbered from `first` on.
-pub(crate) fn fill(node: &Node, database: &str, first: usize) -> Result<()> {
-    fill_tables(node, database, first, &tables())
+pub(crate) fn fill(node: &Node, first: usize) -> Result<()> {
+    fill_tables(node, first, &tables())
 }
 
 /// The same for some tables only.
-pub(crate) fn fill_tables(node: &Node, database: &str, first: usize, tables: &[String]) -> Result<()> {
-    let mut session = node.session(database)?;
+pub(crate) fn fill_tables(node: &Node, first: usize, tables: &[String]) -> Result<()> {
+    let mut session = node.session()?;
     session.exec(USUAL)?;
     for sample in SAMPLES {
         let mut script = String::new();
@@ -598,8 +598,8 @@ pub(crate) fn fill_tables(node: &Node, database: &str, first: usize, tables: &[S
 }
 
 /// Updates of other columns, updates of the values, and deletes, in all tables; for rows numbered from `first` on.
-pub(crate) fn change(node: &Node, database: &str, first: usize) -> Result<()> {
-    let mut session = node.session(database)?;
+pub(crate) fn change(node: &Node, first: usize) -> Result<()> {
+    let mut session = node.session()?;
     session.exec(USUAL)?;
     for sample in SAMPLES {
         let mut script = String::new();
@@ -640,9 +640,9 @@ pub(crate) fn change(node: &Node, database: &str, first: usize) -> Result<()> {
 }
 
 /// The same in all tables of both nodes, to the last sign.
-pub(crate) fn same(left: &Node, right: &Node, database: &str, when: &str) -> Result<()> {
+pub(crate) fn same(left: &Node, right: &Node, when: &str) -> Result<()> {
     let contents = |node: &Node| -> Result<Vec<Vec<String>>> {
-        let mut session = node.session(database)?;
+        let mut session = node.session()?;
         session.exec(USUAL)?;
         tables()
             .iter()

@@ -143,7 +143,7 @@ impl Writer {
         );
         check_epoch_order(&acknowledged)?;
         let primary = group::primary(cluster)?;
-        let position = primary.text(&cluster.database, "SELECT pg_current_wal_flush_lsn()")?;
+        let position = primary.text("SELECT pg_current_wal_flush_lsn()")?;
         for node in &cluster.nodes {
             if node.number != primary.number {
                 let reached = format!("SELECT coalesce(pg_last_wal_replay_lsn() >= '{position}', false)");
@@ -151,13 +151,13 @@ impl Writer {
                     &format!("{} has replayed up to {position}", node.name),
                     TIMEOUT,
                     || {
-                        let answer = node.text(&cluster.database, &reached)?;
+                        let answer = node.text(&reached)?;
                         Ok(Probe::when(answer == "t", "behind"))
                     },
                 )?;
             }
             let there: BTreeSet<i64> = node
-                .rows(&cluster.database, "SELECT id FROM acknowledged")?
+                .rows("SELECT id FROM acknowledged")?
                 .iter()
                 .filter_map(|row| row.first()?.as_deref()?.parse().ok())
                 .collect();

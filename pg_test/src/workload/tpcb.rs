@@ -100,7 +100,7 @@ pub(crate) fn initialise(cluster: &Cluster, install: &Install, schema: Schema) -
             let scale = schema.scale.to_string();
             run(pgbench_command(pgbench, node, &cluster.database).args(["-i", "-q", "-s", &scale])).map(drop)
         }
-        _ => node.exec(&cluster.database, &initial_sql(schema)),
+        _ => node.exec(&initial_sql(schema)),
     })
 }
 
@@ -352,12 +352,12 @@ fn is_shutdown(sqlstate: &str) -> bool {
 
 /// Checks that every acknowledged transaction is on this node exactly once, that every transaction there was sent, and
 /// that the balances add up to the history.
-pub(crate) fn audit(node: &Node, database: &str, label: &str, account: &Account) -> Result<()> {
+pub(crate) fn audit(node: &Node, label: &str, account: &Account) -> Result<()> {
     let sql = format!(
         "SELECT split_part(filler, ':', 2)::bigint FROM pgbench_history WHERE filler LIKE '{label}:%'"
     );
     let mut found: Vec<u64> = Vec::new();
-    for row in node.rows(database, &sql)? {
+    for row in node.rows(&sql)? {
         let text = row.first().cloned().flatten().unwrap_or_default();
         found.push(
             text.trim()
@@ -395,10 +395,10 @@ pub(crate) fn audit(node: &Node, database: &str, label: &str, account: &Account)
 }
 
 /// The sums of balances and of the history's deltas agree, as every TPC-B transaction leaves them.
-pub(crate) fn balanced(node: &Node, database: &str) -> Result<()> {
+pub(crate) fn balanced(node: &Node) -> Result<()> {
     let sql = "SELECT (SELECT sum(abalance) FROM pgbench_accounts), (SELECT sum(tbalance) FROM pgbench_tellers),
                       (SELECT sum(bbalance) FROM pgbench_branches), (SELECT coalesce(sum(delta), 0) FROM pgbench_history)";
-    let rows = node.rows(database, sql)?;
+    let rows = node.rows(sql)?;
     let Some(sums) = rows.first() else {
         bail!("{}: no sums", node.name)
     };

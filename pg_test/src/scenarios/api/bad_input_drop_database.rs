@@ -11,7 +11,7 @@ use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::support::{inventory, left_nothing, left_nothing_within, refused, worker_lines};
+use crate::scenarios::support::{inventory, left_nothing, left_nothing_within, worker_lines};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -50,10 +50,10 @@ fn still_replicates(cluster: &Cluster, id: i32) -> Result<()> {
     cluster.wait_replicating()?;
     cluster
         .node(1)?
-        .exec(&cluster.database, &format!("INSERT INTO t VALUES ({id}, 'n1')"))?;
+        .exec(&format!("INSERT INTO t VALUES ({id}, 'n1')"))?;
     cluster
         .node(2)?
-        .exec(&cluster.database, &format!("INSERT INTO t VALUES (-{id}, 'n2')"))?;
+        .exec(&format!("INSERT INTO t VALUES (-{id}, 'n2')"))?;
     cluster.sync_all()?;
     compare::identical(cluster, &["t"])
 }
@@ -62,32 +62,24 @@ fn rollback(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2))?;
     cluster.create_database()?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     cluster.everywhere("CREATE EXTENSION pg_ha; CREATE TABLE t (id int PRIMARY KEY, v text)")?;
-    let create = format!("SELECT ha.node_create('n2', {})", literal(&two.dsn(database)));
-    let empty = inventory(two, database)?;
-    two.exec(database, &format!("BEGIN; {create}; ROLLBACK"))?;
-    left_nothing(two, database, &empty)?;
+    let create = format!("SELECT ha.node_create('n2', {})", literal(&two.dsn()));
+    let empty = inventory(two)?;
+    two.exec(&format!("BEGIN; {create}; ROLLBACK"))?;
+    left_nothing(two, &empty)?;
     for node in &cluster.nodes {
         cluster.create_node(node)?;
-        node.exec(database, "SELECT ha.repset_add_table('default', 't')")?;
+        node.exec("SELECT ha.repset_add_table('default', 't')")?;
     }
 
-    let (before_one, before_two) = (inventory(one, database)?, inventory(two, database)?);
-    let unchanged =
-        || left_nothing(one, database, &before_one).and_then(|()| left_nothing(two, database, &before_two));
-    let subscribe = format!(
-        "SELECT ha.sub_create('sub_n2_n1', {})",
-        literal(&one.dsn(database))
-    );
-    two.exec(database, &format!("BEGIN; {subscribe}; ROLLBACK"))?;
+    let (before_one, before_two) = (inventory(one)?, inventory(two)?);
+    let unchanged = || left_nothing(one, &before_one).and_then(|()| left_nothing(two, &before_two));
+    let subscribe = format!("SELECT ha.sub_create('sub_n2_n1', {})", literal(&one.dsn()));
+    two.exec(&format!("BEGIN; {subscribe}; ROLLBACK"))?;
     unchanged()?;
-    two.exec(
-        database,
-        &format!("BEGIN; SAVEPOINT s; {subscribe}; ROLLBACK TO s; COMMIT"),
-    )?;
+    two.exec(&format!("BEGIN; SAVEPOINT s; {subscribe}; ROLLBACK TO s; COMMIT"))?;
     unchanged()?;
-    let Err(error) = two.exec(database, &format!("BEGIN; {subscribe}; SELECT 1/0; COMMIT")) else {
+    let Err(error) = two.exec(&format!("BEGIN; {subscribe}; SELECT 1/0; COMMIT")) else {
         bail!("1/0 did not fail");
     };
     ensure!(
@@ -96,16 +88,16 @@ fn rollback(stage: &Stage) -> Result<()> {
     );
     unchanged()?;
     // The session dies with the transaction open.
-    let mut session = two.session(database)?;
+    let mut session = two.session()?;
     session.exec(&format!("BEGIN; {subscribe}"))?;
     let pid = session.text("SELECT pg_backend_pid()")?;
-    two.exec(database, &format!("SELECT pg_terminate_backend({pid})"))?;
+    two.exec(&format!("SELECT pg_terminate_backend({pid})"))?;
     unchanged()?;
-    two.exec(database, &format!("BEGIN; {subscribe}; COMMIT"))?;
+    two.exec(&format!("BEGIN; {subscribe}; COMMIT"))?;
     cluster.subscribe(2, 1)?;
     still_replicates(&cluster, 1)?;
-    two.exec(database, "BEGIN; SELECT ha.sub_drop('sub_n2_n1'); ROLLBACK")?;
-    two.exec(database, "BEGIN; SELECT ha.sub_disable('sub_n2_n1'); ROLLBACK")?;
+    two.exec("BEGIN; SELECT ha.sub_drop('sub_n2_n1'); ROLLBACK")?;
+    two.exec("BEGIN; SELECT ha.sub_disable('sub_n2_n1'); ROLLBACK")?;
     still_replicates(&cluster, 2)
 }
 
@@ -113,20 +105,17 @@ fn crash(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2))?;
     cluster.create_nodes()?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let (before_one, before_two) = (
-        inventory(one, &cluster.database)?,
-        inventory(two, &cluster.database)?,
-    );
-    let mut session = two.session(&cluster.database)?;
+    let (before_one, before_two) = (inventory(one)?, inventory(two)?);
+    let mut session = two.session()?;
     session.exec(&format!(
         "BEGIN; SELECT ha.sub_create('sub_n2_n1', {})",
-        literal(&one.dsn(&cluster.database))
+        literal(&one.dsn())
     ))?;
     two.kill_server()?;
     two.start()?;
-    left_nothing(two, &cluster.database, &before_two)?;
+    left_nothing(two, &before_two)?;
     // The pending cleanup that n2 recorded before its crash runs in the background.
-    left_nothing_within(one, &cluster.database, &before_one, TIMEOUT)
+    left_nothing_within(one, &before_one, TIMEOUT)
 }
 
 fn drop_database(stage: &Stage) -> Result<()> {
@@ -134,24 +123,20 @@ fn drop_database(stage: &Stage) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     for (round, force) in ["", " WITH (FORCE)"].into_iter().enumerate() {
         let statement = format!("DROP DATABASE {}{force}", cluster.database);
-        match two.exec("postgres", &statement) {
+        match two.on("postgres").exec(&statement) {
             // Carried through: then nothing of it may be left on the provider.
-            Ok(()) => return no_slots(one, &cluster),
+            Ok(()) => return no_slots(one),
             Err(_) => {
-                refused(
-                    two,
-                    "postgres",
-                    &statement,
-                    &["55006", "2BP01", "55000"],
-                    &["sub_drop"],
-                )?;
+                two.on("postgres")
+                    .rejects(&statement, &["55006", "2BP01", "55000"], &["sub_drop"])?;
                 still_replicates(&cluster, 10 + i32::try_from(round)?)?;
             }
         }
     }
     // Follow the hint.
     tear_down(&cluster)?;
-    two.exec("postgres", &format!("DROP DATABASE {}", cluster.database))?;
+    two.on("postgres")
+        .exec(&format!("DROP DATABASE {}", cluster.database))?;
     quiet(two)
 }
 
@@ -160,50 +145,38 @@ fn drop_extension(stage: &Stage) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     for (round, cascade) in ["", " CASCADE"].into_iter().enumerate() {
         let statement = format!("DROP EXTENSION pg_ha{cascade}");
-        match two.exec(&cluster.database, &statement) {
+        match two.exec(&statement) {
             Ok(()) => {
-                no_slots(one, &cluster)?;
+                no_slots(one)?;
                 return quiet(two);
             }
             Err(_) => {
-                refused(
-                    two,
-                    &cluster.database,
-                    &statement,
-                    &["55006", "2BP01", "55000"],
-                    &["sub_drop"],
-                )?;
+                two.rejects(&statement, &["55006", "2BP01", "55000"], &["sub_drop"])?;
                 still_replicates(&cluster, 10 + i32::try_from(round)?)?;
             }
         }
     }
     tear_down(&cluster)?;
-    two.exec(&cluster.database, "DROP EXTENSION pg_ha")?;
+    two.exec("DROP EXTENSION pg_ha")?;
     quiet(two)?;
-    two.exec(&cluster.database, "CREATE EXTENSION pg_ha")?;
+    two.exec("CREATE EXTENSION pg_ha")?;
     cluster.create_node(two)
 }
 
 /// Both directions end, and so does the node.
 fn tear_down(cluster: &Cluster) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    two.exec(&cluster.database, "SELECT ha.sub_drop('sub_n2_n1')")?;
-    one.exec(&cluster.database, "SELECT ha.sub_drop('sub_n1_n2')")?;
-    no_slots(one, cluster)?;
-    no_slots(two, cluster)?;
-    one.exec(&cluster.database, "SELECT ha.node_drop('n2')")?;
-    two.exec(
-        &cluster.database,
-        "SELECT ha.node_drop('n1'); SELECT ha.node_drop('n2')",
-    )
+    two.exec("SELECT ha.sub_drop('sub_n2_n1')")?;
+    one.exec("SELECT ha.sub_drop('sub_n1_n2')")?;
+    no_slots(one)?;
+    no_slots(two)?;
+    one.exec("SELECT ha.node_drop('n2')")?;
+    two.exec("SELECT ha.node_drop('n1'); SELECT ha.node_drop('n2')")
 }
 
-fn no_slots(node: &Node, cluster: &Cluster) -> Result<()> {
+fn no_slots(node: &Node) -> Result<()> {
     wait::until(&format!("{} has no slot left", node.name), TIMEOUT, || {
-        let rows = node.rows(
-            &cluster.database,
-            "SELECT slot_name, active FROM pg_replication_slots",
-        )?;
+        let rows = node.rows("SELECT slot_name, active FROM pg_replication_slots")?;
         Ok(Probe::when(rows.is_empty(), sql::show(&rows)))
     })
 }

@@ -9,7 +9,7 @@ use crate::harness::cluster::Plan;
 use crate::harness::node::{Node, free_port};
 use crate::harness::sql::literal;
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::support::{SECRET, inventory, left_nothing, no_secret_in_logs, refused};
+use crate::scenarios::support::{SECRET, inventory, left_nothing, no_secret_in_logs};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "bad_input_dsn",
@@ -122,45 +122,36 @@ fn run(stage: &Stage) -> Result<()> {
     cluster.create_node(one)?;
     cluster.create_node(two)?;
     // The third server stays without a node: it is where node_create is refused.
-    three.exec("postgres", "CREATE DATABASE other")?;
+    three.on("postgres").exec("CREATE DATABASE other")?;
 
-    let before = inventory(three, database)?;
+    let before = inventory(three)?;
     for (what, dsn, states, words) in invalid_dsns(database, three)? {
         let statement = format!("SELECT ha.node_create('n3', {})", literal(&dsn));
-        promptly(what, || {
-            refused(three, database, &statement, states, words).map(drop)
-        })?;
-        left_nothing(three, database, &before)?;
+        promptly(what, || three.rejects(&statement, states, words).map(drop))?;
+        left_nothing(three, &before)?;
     }
     let elsewhere: &[&str] = &["22023", "55000", "42710"];
     let lead_astray = [
-        ("another server", one.dsn(database), "server"),
-        ("another database", three.dsn("other"), "other"),
+        ("another server", one.dsn(), "server"),
+        ("another database", three.on("other").dsn(), "other"),
     ];
     for (what, dsn, word) in lead_astray {
         let statement = format!("SELECT ha.node_create('n3', {})", literal(&dsn));
-        refused(three, database, &statement, elsewhere, &[word]).map_err(|error| error.context(what))?;
-        left_nothing(three, database, &before)?;
+        three
+            .rejects(&statement, elsewhere, &[word])
+            .map_err(|error| error.context(what))?;
+        left_nothing(three, &before)?;
     }
 
-    let (before_one, before_two) = (inventory(one, database)?, inventory(two, database)?);
-    let unchanged =
-        || left_nothing(two, database, &before_two).and_then(|()| left_nothing(one, database, &before_one));
+    let (before_one, before_two) = (inventory(one)?, inventory(two)?);
+    let unchanged = || left_nothing(two, &before_two).and_then(|()| left_nothing(one, &before_one));
     for (what, dsn, states, words) in invalid_dsns(database, one)? {
         let statement = format!("SELECT ha.sub_create('s', {})", literal(&dsn));
-        promptly(what, || {
-            refused(two, database, &statement, states, words).map(drop)
-        })?;
+        promptly(what, || two.rejects(&statement, states, words).map(drop))?;
         unchanged()?;
     }
-    let statement = format!("SELECT ha.sub_create('s', {})", literal(&two.dsn(database)));
-    refused(
-        two,
-        database,
-        &statement,
-        &["22023", "55000", "42710"],
-        &["itself"],
-    )?;
+    let statement = format!("SELECT ha.sub_create('s', {})", literal(&two.dsn()));
+    two.rejects(&statement, &["22023", "55000", "42710"], &["itself"])?;
     unchanged()?;
 
     // The right string, to show that only what was wrong was refused.

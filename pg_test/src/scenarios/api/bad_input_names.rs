@@ -10,7 +10,7 @@ use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::support::{inventory, left_nothing, refused};
+use crate::scenarios::support::{inventory, left_nothing};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -51,16 +51,10 @@ const INVALID: &[&str] = &["22023", "22003", "42602"];
 const MISSING: &[&str] = &["42704", "42P01"];
 
 /// Refused, and nothing is left of it.
-fn refused_cleanly(
-    node: &Node,
-    database: &str,
-    statement: &str,
-    states: &[&str],
-    words: &[&str],
-) -> Result<()> {
-    let before = inventory(node, database)?;
-    refused(node, database, statement, states, words)?;
-    left_nothing(node, database, &before)
+fn refused_cleanly(node: &Node, statement: &str, states: &[&str], words: &[&str]) -> Result<()> {
+    let before = inventory(node)?;
+    node.rejects(statement, states, words)?;
+    left_nothing(node, &before)
 }
 
 fn with_extension(stage: &Stage, nodes: usize) -> Result<Arc<Cluster>> {
@@ -79,117 +73,115 @@ fn names(stage: &Stage) -> Result<()> {
         format!(
             "SELECT ha.node_create({}, {}{rest})",
             literal(name),
-            literal(&node.dsn(database))
+            literal(&node.dsn())
         )
     };
     for id in ["0", "1024", "-1"] {
         let statement = create(one, &format!("n1|, node_id => {id}"));
-        refused_cleanly(one, database, &statement, INVALID, &[id])?;
+        refused_cleanly(one, &statement, INVALID, &[id])?;
     }
-    refused_cleanly(one, database, &create(one, ""), INVALID, &["name"])?;
-    one.exec(database, &create(one, "n1"))?;
+    refused_cleanly(one, &create(one, ""), INVALID, &["name"])?;
+    one.exec(&create(one, "n1"))?;
     // Once a node, not a second one: neither here nor in another database of the server.
-    refused_cleanly(one, database, &create(one, "again"), TAKEN, &["n1"])?;
-    one.exec("postgres", "CREATE DATABASE second")?;
-    one.exec("second", "CREATE EXTENSION pg_ha")?;
-    let elsewhere = format!("SELECT ha.node_create('again', {})", literal(&one.dsn("second")));
-    refused(one, "second", &elsewhere, &["42710", "55000"], &["n1", database])?;
+    refused_cleanly(one, &create(one, "again"), TAKEN, &["n1"])?;
+    one.on("postgres").exec("CREATE DATABASE second")?;
+    one.on("second").exec("CREATE EXTENSION pg_ha")?;
+    let elsewhere = format!(
+        "SELECT ha.node_create('again', {})",
+        literal(&one.on("second").dsn())
+    );
+    one.on("second")
+        .rejects(&elsewhere, &["42710", "55000"], &["n1", database])?;
 
     // n2 takes the id, then the name, of n1. Subscribing detects the clash.
-    let subscribe = |to: &Node| format!("SELECT ha.sub_create('s', {})", literal(&to.dsn(database)));
-    two.exec(database, &create(two, "n2|, node_id => 1"))?;
-    refused_cleanly(two, database, &subscribe(one), TAKEN, &["node_id"])?;
-    two.exec(database, "SELECT ha.node_drop('n2')")?;
-    two.exec(database, &create(two, "n1|, node_id => 2"))?;
-    refused_cleanly(two, database, &subscribe(one), TAKEN, &["n1"])?;
-    two.exec(database, "SELECT ha.node_drop('n1')")?;
-    two.exec(database, &create(two, "n2"))?;
-    two.exec(database, &subscribe(one))?;
+    let subscribe = |to: &Node| format!("SELECT ha.sub_create('s', {})", literal(&to.dsn()));
+    two.exec(&create(two, "n2|, node_id => 1"))?;
+    refused_cleanly(two, &subscribe(one), TAKEN, &["node_id"])?;
+    two.exec("SELECT ha.node_drop('n2')")?;
+    two.exec(&create(two, "n1|, node_id => 2"))?;
+    refused_cleanly(two, &subscribe(one), TAKEN, &["n1"])?;
+    two.exec("SELECT ha.node_drop('n1')")?;
+    two.exec(&create(two, "n2"))?;
+    two.exec(&subscribe(one))?;
     cluster.wait_status(two, "s", "replicating")?;
-    refused_cleanly(two, database, &subscribe(one), TAKEN, &["s"])?;
-    let twice = format!("SELECT ha.sub_create('other', {})", literal(&one.dsn(database)));
-    refused_cleanly(two, database, &twice, TAKEN, &["n1"])?;
+    refused_cleanly(two, &subscribe(one), TAKEN, &["s"])?;
+    let twice = format!("SELECT ha.sub_create('other', {})", literal(&one.dsn()));
+    refused_cleanly(two, &twice, TAKEN, &["n1"])?;
 
     // n3 has n2's number, and learns of n2 only through n1.
-    three.exec(database, &create(three, "n3|, node_id => 2"))?;
-    let before = inventory(one, database)?;
-    refused_cleanly(three, database, &subscribe(one), TAKEN, &["n2", "node_id"])?;
-    left_nothing(one, database, &before)?;
-    three.exec(database, "SELECT ha.node_drop('n3')")?;
-    three.exec(database, &create(three, "n2|, node_id => 3"))?;
-    refused_cleanly(three, database, &subscribe(one), TAKEN, &["n2"])?;
-    left_nothing(one, database, &before)?;
-    three.exec(database, "SELECT ha.node_drop('n2')")?;
-    three.exec(database, &create(three, "n3"))?;
-    three.exec(database, &subscribe(one))?;
+    three.exec(&create(three, "n3|, node_id => 2"))?;
+    let before = inventory(one)?;
+    refused_cleanly(three, &subscribe(one), TAKEN, &["n2", "node_id"])?;
+    left_nothing(one, &before)?;
+    three.exec("SELECT ha.node_drop('n3')")?;
+    three.exec(&create(three, "n2|, node_id => 3"))?;
+    refused_cleanly(three, &subscribe(one), TAKEN, &["n2"])?;
+    left_nothing(one, &before)?;
+    three.exec("SELECT ha.node_drop('n2')")?;
+    three.exec(&create(three, "n3"))?;
+    three.exec(&subscribe(one))?;
     cluster.wait_status(three, "s", "replicating")?;
     // Sets that the provider does not have.
-    three.exec(database, "SELECT ha.sub_drop('s')")?;
+    three.exec("SELECT ha.sub_drop('s')")?;
     let unknown = format!(
         "SELECT ha.sub_create('s', {}, '{{default,nonsense}}')",
-        literal(&one.dsn(database))
+        literal(&one.dsn())
     );
-    refused_cleanly(three, database, &unknown, MISSING, &["nonsense"])
+    refused_cleanly(three, &unknown, MISSING, &["nonsense"])
 }
 
 fn provider(stage: &Stage) -> Result<()> {
     let cluster = with_extension(stage, 2)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     cluster.create_node(two)?;
-    let subscribe = format!("SELECT ha.sub_create('s', {})", literal(&one.dsn(database)));
+    let subscribe = format!("SELECT ha.sub_create('s', {})", literal(&one.dsn()));
     let not_ready = ["55000", "0A000"];
-    one.exec("postgres", "CREATE DATABASE plain")?;
-    let plain = format!("SELECT ha.sub_create('s', {})", literal(&one.dsn("plain")));
-    refused_cleanly(two, database, &plain, &not_ready, &["extension"])?;
-    refused_cleanly(two, database, &subscribe, &not_ready, &["node_create"])?;
+    one.on("postgres").exec("CREATE DATABASE plain")?;
+    let plain = format!("SELECT ha.sub_create('s', {})", literal(&one.on("plain").dsn()));
+    refused_cleanly(two, &plain, &not_ready, &["extension"])?;
+    refused_cleanly(two, &subscribe, &not_ready, &["node_create"])?;
 
     cluster.create_node(one)?;
-    let before = inventory(one, database)?;
+    let before = inventory(one)?;
     // As if a later release had answered: ha.node_exchange is what nodes introduce themselves with.
     one.exec(
-        database,
         "ALTER EXTENSION pg_ha DROP FUNCTION ha.node_exchange(jsonb);
          ALTER FUNCTION ha.node_exchange(jsonb) RENAME TO node_exchange_real;
          CREATE FUNCTION ha.node_exchange(nodes jsonb) RETURNS jsonb LANGUAGE sql AS
              $$ SELECT ha.node_exchange_real(nodes)
                     || '{\"protocol_min\": 99, \"protocol_max\": 99, \"extension_version\": \"99.0\"}' $$",
     )?;
-    refused_cleanly(two, database, &subscribe, &not_ready, &["99"])?;
+    refused_cleanly(two, &subscribe, &not_ready, &["99"])?;
     one.exec(
-        database,
         "DROP FUNCTION ha.node_exchange(jsonb);
          ALTER FUNCTION ha.node_exchange_real(jsonb) RENAME TO node_exchange;
          ALTER EXTENSION pg_ha ADD FUNCTION ha.node_exchange(jsonb)",
     )?;
-    left_nothing(one, database, &before)?;
-    two.exec(database, &subscribe)?;
+    left_nothing(one, &before)?;
+    two.exec(&subscribe)?;
     cluster.wait_status(two, "s", "replicating")
 }
 
 fn unlogged(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2))?;
     cluster.create_nodes()?;
-    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
-    one.exec(
-        db,
-        "CREATE TABLE t (id int PRIMARY KEY); SELECT ha.repset_add_table('default', 't')",
-    )?;
-    two.exec(db, "CREATE UNLOGGED TABLE t (id int PRIMARY KEY)")?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    one.exec("CREATE TABLE t (id int PRIMARY KEY); SELECT ha.repset_add_table('default', 't')")?;
+    two.exec("CREATE UNLOGGED TABLE t (id int PRIMARY KEY)")?;
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
-    one.exec(db, "INSERT INTO t VALUES (1)")?;
+    one.exec("INSERT INTO t VALUES (1)")?;
     wait::until("the change is quarantined", TIMEOUT, || {
-        let said = sql::show(&two.rows(db, "SELECT message, detail FROM ha.exceptions")?);
+        let said = sql::show(&two.rows("SELECT message, detail FROM ha.exceptions")?);
         Ok(Probe::when(
             said.contains("unlogged") && said.contains("SET LOGGED"),
             said,
         ))
     })?;
-    two.exec(db, "ALTER TABLE t SET LOGGED")?;
-    two.rows(db, "SELECT * FROM ha.exception_retry()")?;
+    two.exec("ALTER TABLE t SET LOGGED")?;
+    two.rows("SELECT * FROM ha.exception_retry()")?;
     wait::until("the change is applied", TIMEOUT, || {
-        let rows = two.number(db, "SELECT count(*) FROM t")?;
+        let rows = two.number("SELECT count(*) FROM t")?;
         Ok(Probe::when(rows == 1, "it is not"))
     })
 }
@@ -197,10 +189,8 @@ fn unlogged(stage: &Stage) -> Result<()> {
 fn relations(stage: &Stage) -> Result<()> {
     let cluster = with_extension(stage, 1)?;
     let node = cluster.node(1)?;
-    let database = cluster.database.as_str();
     cluster.create_node(node)?;
     node.exec(
-        database,
         "CREATE UNLOGGED TABLE an_unlogged (id int PRIMARY KEY); CREATE VIEW a_view AS SELECT 1 AS id;
          CREATE MATERIALIZED VIEW a_matview AS SELECT 1 AS id; CREATE SEQUENCE a_sequence;
          CREATE FOREIGN DATA WRAPPER w; CREATE SERVER s FOREIGN DATA WRAPPER w;
@@ -229,44 +219,32 @@ fn relations(stage: &Stage) -> Result<()> {
     ];
     for (relation, states, words) in cases {
         let statement = format!("SELECT ha.repset_add_table('default', '{relation}')");
-        refused_cleanly(node, database, &statement, states, words)?;
+        refused_cleanly(node, &statement, states, words)?;
     }
     let temporary = "CREATE TEMPORARY TABLE a_temporary (id int PRIMARY KEY); SELECT ha.repset_add_table('default', 'a_temporary')";
-    refused(
-        node,
-        database,
-        temporary,
-        wrong_kind,
-        &["a_temporary", "temporary"],
-    )?;
+    node.rejects(temporary, wrong_kind, &["a_temporary", "temporary"])?;
     // PostgreSQL itself rejects a bad cast to regclass; a numeric OID reaches pg_ha.
     refused_cleanly(
         node,
-        database,
         "SELECT ha.repset_add_table('default', 4000000000::oid::regclass)",
         &["42P01"],
         &[],
     )?;
     refused_cleanly(
         node,
-        database,
         "SELECT ha.repset_add_table('nonsense', 'fine')",
         MISSING,
         &["nonsense"],
     )?;
-    node.exec(database, "SELECT ha.repset_add_table('default', 'fine')")?;
+    node.exec("SELECT ha.repset_add_table('default', 'fine')")?;
     refused_cleanly(
         node,
-        database,
         "SELECT ha.repset_add_table('default', 'fine')",
         &["42710"],
         &["fine"],
     )?;
     // A pattern leaves out what cannot be replicated, and says so row by row.
-    let rows = node.rows(
-        database,
-        "SELECT relation, set_name, reason FROM ha.repset_add_tables('default', 'a*')",
-    )?;
+    let rows = node.rows("SELECT relation, set_name, reason FROM ha.repset_add_tables('default', 'a*')")?;
     let silent = rows
         .iter()
         .find(|row| row[1].is_some() || row[2].as_deref().unwrap_or("").is_empty());
@@ -275,7 +253,7 @@ fn relations(stage: &Stage) -> Result<()> {
         "no relation like a* can be replicated, but: {}",
         crate::harness::sql::show(&rows)
     );
-    let count = node.number(database, "SELECT count(*) FROM ha.replication_set_tables")?;
+    let count = node.number("SELECT count(*) FROM ha.replication_set_tables")?;
     ensure!(
         count == 1,
         "one table was added, ha.replication_set_tables has {count}"
@@ -286,9 +264,8 @@ fn relations(stage: &Stage) -> Result<()> {
 fn drops(stage: &Stage) -> Result<()> {
     let cluster = with_extension(stage, 1)?;
     let node = cluster.node(1)?;
-    let database = cluster.database.as_str();
     cluster.create_node(node)?;
-    node.exec(database, "CREATE TABLE fine (id int PRIMARY KEY)")?;
+    node.exec("CREATE TABLE fine (id int PRIMARY KEY)")?;
     for statement in [
         "SELECT ha.node_drop('nonsense')",
         "SELECT ha.node_set('nonsense', 'region', 'x')",
@@ -302,34 +279,23 @@ fn drops(stage: &Stage) -> Result<()> {
         "SELECT ha.wait_for_sync_event('nonsense', '0/1', '1 s')",
         "SELECT ha.repset_remove_table('nonsense', 'fine')",
     ] {
-        refused_cleanly(node, database, statement, MISSING, &["nonsense"])?;
+        refused_cleanly(node, statement, MISSING, &["nonsense"])?;
     }
     refused_cleanly(
         node,
-        database,
         "SELECT ha.repset_remove_table('default', 'fine')",
         MISSING,
         &["fine"],
     )?;
     refused_cleanly(
         node,
-        database,
         "SELECT ha.repset_drop('default')",
         &["55000", "2BP01", "42501", "42939"],
         &["default"],
     )?;
-    refused_cleanly(
-        node,
-        database,
-        "SELECT ha.repset_create('default')",
-        TAKEN,
-        &["default"],
-    )?;
+    refused_cleanly(node, "SELECT ha.repset_create('default')", TAKEN, &["default"])?;
     for function in ["node_drop", "repset_drop", "sub_drop"] {
-        let answer = node.text(
-            database,
-            &format!("SELECT ha.{function}('nonsense', if_exists => true)"),
-        )?;
+        let answer = node.text(&format!("SELECT ha.{function}('nonsense', if_exists => true)"))?;
         ensure!(
             answer == "f",
             "ha.{function}('nonsense', if_exists => true) answered {answer} instead of false"
@@ -341,7 +307,6 @@ fn drops(stage: &Stage) -> Result<()> {
 fn not_yet(stage: &Stage) -> Result<()> {
     let cluster = with_extension(stage, 2)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     cluster.create_node(one)?;
     cluster.create_node(two)?;
     let name = cluster.subscribe(1, 2)?;
@@ -349,8 +314,8 @@ fn not_yet(stage: &Stage) -> Result<()> {
     cluster.wait_replicating()?;
     let statement =
         format!("SELECT ha.sub_alter_options('{name}', '{{\"workers\": 4, \"copy_workers\": 3}}')");
-    refused_cleanly(two, database, &statement, &["0A000"], &["workers"])?;
-    let options = two.text(database, "SELECT options::text FROM ha.subscriptions")?;
+    refused_cleanly(two, &statement, &["0A000"], &["workers"])?;
+    let options = two.text("SELECT options::text FROM ha.subscriptions")?;
     ensure!(
         !options.contains("copy_workers"),
         "half of it was done: {options}"

@@ -7,7 +7,7 @@ use crate::harness::cluster::Plan;
 use crate::harness::node::Node;
 use crate::harness::sql::literal;
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::support::{inventory, left_nothing, refused};
+use crate::scenarios::support::{inventory, left_nothing};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "bad_input_settings",
@@ -24,12 +24,9 @@ fn run(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2))?;
     cluster.create_database()?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
 
     reconfigure(two, &[("shared_preload_libraries", "")])?;
-    refused(
-        two,
-        database,
+    two.rejects(
         "CREATE EXTENSION pg_ha",
         NOT_READY,
         &["shared_preload_libraries", "pg_ha"],
@@ -38,8 +35,8 @@ fn run(stage: &Stage) -> Result<()> {
 
     cluster.everywhere("CREATE EXTENSION pg_ha")?;
     cluster.create_node(one)?;
-    let create = format!("SELECT ha.node_create('n2', {})", literal(&two.dsn(database)));
-    let subscribe = format!("SELECT ha.sub_create('s', {})", literal(&one.dsn(database)));
+    let create = format!("SELECT ha.node_create('n2', {})", literal(&two.dsn()));
+    let subscribe = format!("SELECT ha.sub_create('s', {})", literal(&one.dsn()));
     let mut unfit = vec![
         ("wal_level", "replica", "logical"),
         ("track_commit_timestamp", "off", "on"),
@@ -53,51 +50,39 @@ fn run(stage: &Stage) -> Result<()> {
     }
 
     // A server that is unfit does not become a node.
-    let before = inventory(two, database)?;
+    let before = inventory(two)?;
     for (setting, wrong, right) in &unfit {
         reconfigure(two, &[(setting, wrong)])?;
-        refused(two, database, &create, NOT_READY, &[setting])?;
-        left_nothing(two, database, &before)?;
-        expect_doctor_finding(two, database, setting)?;
+        two.rejects(&create, NOT_READY, &[setting])?;
+        left_nothing(two, &before)?;
+        expect_doctor_finding(two, setting)?;
         reconfigure(two, &[(setting, right)])?;
     }
-    refused(two, database, &subscribe, NOT_READY, &["node_create"])?;
-    two.exec(database, &create)?;
+    two.rejects(&subscribe, NOT_READY, &["node_create"])?;
+    two.exec(&create)?;
 
     // A provider that has become unfit since is refused with nothing left on either side.
-    let (before_one, before_two) = (inventory(one, database)?, inventory(two, database)?);
+    let (before_one, before_two) = (inventory(one)?, inventory(two)?);
     for (setting, wrong, right) in &unfit {
         reconfigure(one, &[(setting, wrong)])?;
-        refused(two, database, &subscribe, NOT_READY, &[setting])?;
+        two.rejects(&subscribe, NOT_READY, &[setting])?;
         reconfigure(one, &[(setting, right)])?;
-        left_nothing(one, database, &before_one)?;
-        left_nothing(two, database, &before_two)?;
+        left_nothing(one, &before_one)?;
+        left_nothing(two, &before_two)?;
     }
     // No slot left to take on the provider.
     reconfigure(one, &[("max_replication_slots", "0")])?;
-    refused(
-        two,
-        database,
-        &subscribe,
-        &["55000", "53400"],
-        &["max_replication_slots"],
-    )?;
+    two.rejects(&subscribe, &["55000", "53400"], &["max_replication_slots"])?;
     reconfigure(one, &[("max_replication_slots", "20")])?;
-    left_nothing(two, database, &before_two)?;
+    left_nothing(two, &before_two)?;
 
     // The library taken away from a server that has a node already.
     reconfigure(two, &[("shared_preload_libraries", "")])?;
-    refused(
-        two,
-        database,
-        &subscribe,
-        NOT_READY,
-        &["shared_preload_libraries"],
-    )?;
+    two.rejects(&subscribe, NOT_READY, &["shared_preload_libraries"])?;
     reconfigure(two, &[("shared_preload_libraries", "pg_ha")])?;
 
     // And with everything right it works, so none of the above was refused for another reason.
-    two.exec(database, &subscribe)?;
+    two.exec(&subscribe)?;
     cluster.wait_status(two, "s", "replicating")
 }
 
@@ -107,13 +92,13 @@ fn reconfigure(node: &Node, settings: &[(&str, &str)]) -> Result<()> {
 }
 
 /// ha.doctor() names the setting, what was found, what is wanted and what to do.
-fn expect_doctor_finding(node: &Node, database: &str, setting: &str) -> Result<()> {
+fn expect_doctor_finding(node: &Node, setting: &str) -> Result<()> {
     let sql = format!(
         "SELECT check_name, found, wanted, hint FROM ha.doctor() WHERE NOT ok AND concat(check_name, hint, wanted) LIKE {}
             AND found <> '' AND wanted <> '' AND hint <> ''",
         literal(&format!("%{setting}%"))
     );
-    let rows = node.rows(database, &sql)?;
+    let rows = node.rows(&sql)?;
     anyhow::ensure!(
         rows.len() == 1,
         "ha.doctor() on {} should have one finding about {setting}: {rows:?}",

@@ -64,17 +64,16 @@ fn copy(stage: &Stage, instead: &str) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2).with("ha.sync_workers", "1"))?;
     cluster.create_nodes()?;
     cluster.everywhere("CREATE TABLE a (id int PRIMARY KEY); CREATE TABLE b (id int PRIMARY KEY)")?;
-    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
-    let mut owner = one.session(database)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let mut owner = one.session()?;
     owner.exec(
         "SELECT ha.repset_add_table('default', t, row_filter => 'id > 0') FROM unnest('{a,b}'::regclass[]) t",
     )?;
     owner.exec(SPY)?;
-    let dsn = literal(&one.dsn(database));
-    two.exec(
-        database,
-        &format!("SELECT ha.sub_create('from_n1', {dsn}, synchronize_data => true)"),
-    )?;
+    let dsn = literal(&one.dsn());
+    two.exec(&format!(
+        "SELECT ha.sub_create('from_n1', {dsn}, synchronize_data => true)"
+    ))?;
     wait::until("the copy of a is planned", TIMEOUT, || {
         let waiting = owner.number("SELECT count(*) FROM pg_locks WHERE objid = 7 AND NOT granted")?;
         Ok(Probe::when(waiting == 1, "it is not"))
@@ -85,7 +84,7 @@ fn copy(stage: &Stage, instead: &str) -> Result<()> {
     owner.exec("SELECT pg_advisory_unlock(7)")?;
     wait::until("a is copied", TIMEOUT, || {
         Ok(Probe::when(
-            two.number(database, "SELECT count(*) FROM a")? == 1,
+            two.number("SELECT count(*) FROM a")? == 1,
             "it is empty",
         ))
     })?;
@@ -101,12 +100,13 @@ fn copy(stage: &Stage, instead: &str) -> Result<()> {
 fn schema(stage: &Stage) -> Result<()> {
     let cluster = stage.mesh(Plan::nodes(2), "CREATE TABLE t (id int PRIMARY KEY)")?;
     let one = cluster.node(1)?;
-    one.exec(
-        "postgres",
+    one.on("postgres").exec(
         "CREATE SCHEMA ha; CREATE TABLE ha.dead_row_entries (a text, b text, c text, d text, e text);
          CREATE INDEX dead_row_entries_key ON ha.dead_row_entries (a, b); CREATE TABLE mine (); TRUNCATE mine",
     )?;
-    let written = one.number("postgres", "SELECT count(*) FROM ha.dead_row_entries")?;
+    let written = one
+        .on("postgres")
+        .number("SELECT count(*) FROM ha.dead_row_entries")?;
     ensure!(written == 0, "pg_ha has written to a table that is not its own");
     Ok(())
 }
@@ -120,31 +120,27 @@ fn forwarded(stage: &Stage) -> Result<()> {
     cluster.everywhere("CREATE TABLE t (id int PRIMARY KEY); CREATE SEQUENCE s")?;
     add_everywhere(&cluster, "default", &["t"])?;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let database = cluster.database.as_str();
-    two.exec(
-        database,
-        &format!(
-            "CREATE ROLE owner; ALTER TABLE t OWNER TO owner;
+    two.exec(&format!(
+        "CREATE ROLE owner; ALTER TABLE t OWNER TO owner;
              CREATE FUNCTION tell() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
                  PERFORM pg_logical_emit_message(true, 'pg_ha.sequence', {0});
                  PERFORM pg_logical_emit_message(false, 'pg_ha.sequence', {0});
                  RETURN NEW; END $$;
              CREATE TRIGGER tell BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION tell();
              ALTER TABLE t ENABLE ALWAYS TRIGGER tell",
-            literal(SEQUENCE)
-        ),
-    )?;
+        literal(SEQUENCE)
+    ))?;
     cluster.subscribe(1, 2)?;
     subscribe(&cluster, 2, 3, "{n1}")?;
     cluster.wait_replicating()?;
-    one.exec(database, "INSERT INTO t VALUES (1)")?;
+    one.exec("INSERT INTO t VALUES (1)")?;
     cluster.sync(1, 2)?;
     cluster.sync(2, 3)?;
     ensure!(
-        three.number(database, "SELECT count(*) FROM t")? == 1,
+        three.number("SELECT count(*) FROM t")? == 1,
         "the row has not come"
     );
-    let value = three.number(database, "SELECT last_value FROM s")?;
+    let value = three.number("SELECT last_value FROM s")?;
     ensure!(value == 1, "the sequence of n3 is at {value}");
     Ok(())
 }
@@ -154,27 +150,22 @@ fn catalogs(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2))?;
     cluster.create_nodes()?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     cluster.everywhere(
         "SET allow_system_table_mods = on; CREATE TABLE pg_catalog.like_a_catalog (id int PRIMARY KEY);
          CREATE TABLE ha.like_ours (id int PRIMARY KEY)",
     )?;
     one.exec(
-        database,
         "INSERT INTO ha.replication_set_tables (relation, set_id) VALUES ('pg_catalog.like_a_catalog', 1), ('ha.like_ours', 1)",
     )?;
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
     for table in ["pg_catalog.like_a_catalog", "ha.like_ours"] {
-        one.exec(database, &format!("INSERT INTO {table} VALUES (1)"))?;
+        one.exec(&format!("INSERT INTO {table} VALUES (1)"))?;
         cluster.sync(1, 2)?;
-        let rows = two.number(database, &format!("SELECT count(*) FROM {table}"))?;
+        let rows = two.number(&format!("SELECT count(*) FROM {table}"))?;
         ensure!(rows == 0, "n2 has let {table} be written");
     }
-    let refused = two.number(
-        database,
-        "SELECT count(*) FROM ha.exceptions WHERE message LIKE '%system catalog%'",
-    )?;
+    let refused = two.number("SELECT count(*) FROM ha.exceptions WHERE message LIKE '%system catalog%'")?;
     ensure!(refused == 2, "{refused} changes were refused");
     Ok(())
 }
@@ -186,13 +177,13 @@ fn run(stage: &Stage) -> Result<()> {
     )?;
     add_everywhere(&cluster, "default", &["t"])?;
     cluster.everywhere("SELECT ha.repset_add_seq('default', 's'), ha.column_set_merge('t', 'n', 'delta')")?;
-    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
-    one.exec(database, "INSERT INTO t VALUES (1, 1, '{1}')")?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    one.exec("INSERT INTO t VALUES (1, 1, '{1}')")?;
     cluster.sync_all()?;
-    let sequence = two.number(database, "SELECT last_value FROM s")?;
-    let mut anybody = one.session(database)?;
+    let sequence = two.number("SELECT last_value FROM s")?;
+    let mut anybody = one.session()?;
     anybody.exec("CREATE ROLE anybody; GRANT UPDATE, SELECT ON t TO anybody; SET ROLE anybody")?;
-    let oid = one.number(database, "SELECT 't'::regclass::oid")?;
+    let oid = one.number("SELECT 't'::regclass::oid")?;
     let copy = r#"{"set_name": "default", "schema": "public", "name": "t", "expected_rows": 0, "expected_bytes": 0}"#;
     let value = r#"{"set_names": ["default"], "value": {"schema": "public", "name": "s", "value": 999999}}"#;
     for (prefix, content) in [
@@ -219,7 +210,6 @@ fn run(stage: &Stage) -> Result<()> {
     cluster.sync_all()?;
     compare::identical(&cluster, &["t"])?;
     let state = sql::show(&two.rows(
-        database,
         "SELECT status, (SELECT count(*) FROM ha.subscription_tables), (SELECT last_value FROM s) FROM ha.status_subscriptions",
     )?);
     ensure!(

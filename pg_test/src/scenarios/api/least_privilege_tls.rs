@@ -13,8 +13,7 @@ use crate::harness::install::run;
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::runner::scenario::{Need, Scenario, Stage};
-use crate::scenarios::quarantine::basic::await_value;
-use crate::scenarios::support::{SECRET, add_everywhere, no_secret_in_logs, refused, wait_no_lag};
+use crate::scenarios::support::{SECRET, add_everywhere, no_secret_in_logs, wait_no_lag};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "least_privilege_tls",
@@ -53,10 +52,7 @@ fn scenario(stage: &Stage) -> Result<()> {
     ))?;
     for node in &cluster.nodes {
         let dsn = literal(&dsn(stage, &cluster, node, SECRET));
-        node.exec(
-            &cluster.database,
-            &format!("SELECT ha.node_create('{}', {dsn})", node.name),
-        )?;
+        node.exec(&format!("SELECT ha.node_create('{}', {dsn})", node.name))?;
     }
     add_everywhere(&cluster, "default", &["t"])?;
 
@@ -64,33 +60,25 @@ fn scenario(stage: &Stage) -> Result<()> {
     let wrong = literal(&dsn(stage, &cluster, cluster.node(1)?, "not-the-password"));
     let statement = format!("SELECT ha.sub_create('sub_n2_n1', {wrong})");
     let denied = ["28P01", "28000", "08001", "08006"];
-    refused(two, &cluster.database, &statement, &denied, &["authentication"])?;
+    two.rejects(&statement, &denied, &["authentication"])?;
     for (from, to) in cluster.pairs() {
         cluster.subscribe_through(&dsn(stage, &cluster, from, SECRET), from.number, to.number)?;
     }
     cluster.wait_replicating()?;
     for (number, node) in (1..).zip(&cluster.nodes) {
-        node.exec(
-            &cluster.database,
-            &format!("INSERT INTO t VALUES ({number}, 'from {}')", node.name),
-        )?;
-        node.exec(
-            &cluster.database,
-            &format!("UPDATE t SET v = v || '!' WHERE id = {number}"),
-        )?;
+        node.exec(&format!("INSERT INTO t VALUES ({number}, 'from {}')", node.name))?;
+        node.exec(&format!("UPDATE t SET v = v || '!' WHERE id = {number}"))?;
     }
     cluster.sync_all()?;
     compare::identical(&cluster, &["t"])?;
     wait_no_lag(&cluster)?;
-    cluster.on_all(|node| encrypted(node).and_then(|()| nothing_shown(&cluster, node)))?;
-    cluster.on_all(|node| no_more_than_needed(&cluster, node))?;
+    cluster.on_all(|node| encrypted(node).and_then(|()| nothing_shown(node)))?;
+    cluster.on_all(no_more_than_needed)?;
 
     // After a restart the links find their passwords again.
     cluster.on_all(Node::restart)?;
     cluster.wait_replicating()?;
-    cluster
-        .node(1)?
-        .exec(&cluster.database, "DELETE FROM t WHERE id = 2")?;
+    cluster.node(1)?.exec("DELETE FROM t WHERE id = 2")?;
     cluster.sync(1, 2)?;
     compare::identical(&cluster, &["t"])?;
     a_new_password(stage, &cluster)?;
@@ -101,20 +89,18 @@ fn scenario(stage: &Stage) -> Result<()> {
 fn a_new_password(stage: &Stage, cluster: &Cluster) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let password = format!("{SECRET}-2");
-    one.exec("postgres", &format!("ALTER ROLE link PASSWORD '{password}'"))?;
+    one.on("postgres")
+        .exec(&format!("ALTER ROLE link PASSWORD '{password}'"))?;
     let new = literal(&dsn(stage, cluster, one, &password));
     let set_dsn = format!("SELECT ha.node_set('n1', 'dsn', {new})");
-    one.exec(&cluster.database, &set_dsn)?;
+    one.exec(&set_dsn)?;
     // By then n2 has received the change through the stream, and its subscription's DSN differs from n1's entry there.
     let has_new_dsn = format!("SELECT dsn = {new} FROM ha.node_catalog WHERE node_name = 'n1'");
-    await_value(two, cluster, &has_new_dsn, "t")?;
-    two.exec(&cluster.database, &set_dsn)?;
+    two.eventually(&has_new_dsn, "t")?;
+    two.exec(&set_dsn)?;
     one.restart()?;
     cluster.wait_replicating()?;
-    one.exec(
-        &cluster.database,
-        "INSERT INTO t VALUES (3, 'with the new password')",
-    )?;
+    one.exec("INSERT INTO t VALUES (3, 'with the new password')")?;
     cluster.sync(1, 2)?;
     compare::identical(cluster, &["t"])
 }
@@ -165,7 +151,7 @@ fn dsn(stage: &Stage, cluster: &Cluster, node: &Node, password: &str) -> String 
 
 fn encrypted(node: &Node) -> Result<()> {
     let sql = "SELECT usename, ssl FROM pg_stat_replication JOIN pg_stat_ssl USING (pid)";
-    let shown = sql::show(&node.rows("postgres", sql)?);
+    let shown = sql::show(&node.on("postgres").rows(sql)?);
     ensure!(
         shown == "link | t",
         "the stream from {} should run as link with TLS, it is: {shown}",
@@ -174,7 +160,7 @@ fn encrypted(node: &Node) -> Result<()> {
     Ok(())
 }
 
-fn nothing_shown(cluster: &Cluster, node: &Node) -> Result<()> {
+fn nothing_shown(node: &Node) -> Result<()> {
     let views = [
         "ha.nodes",
         "ha.subscriptions",
@@ -187,7 +173,7 @@ fn nothing_shown(cluster: &Cluster, node: &Node) -> Result<()> {
     for view in views {
         for role in ["postgres", "monitor"] {
             let sql = format!("SET ROLE {role}; SELECT to_jsonb(t) FROM {view} AS t");
-            let shown = sql::show(&node.rows(&cluster.database, &sql)?);
+            let shown = sql::show(&node.rows(&sql)?);
             ensure!(
                 !shown.contains(SECRET),
                 "{view} on {} shows {role} the password: {shown}",
@@ -198,7 +184,7 @@ fn nothing_shown(cluster: &Cluster, node: &Node) -> Result<()> {
     Ok(())
 }
 
-fn no_more_than_needed(cluster: &Cluster, node: &Node) -> Result<()> {
+fn no_more_than_needed(node: &Node) -> Result<()> {
     let forbidden = [
         ("link", "SELECT * FROM public.t"),
         ("link", "SELECT ha.sub_drop('sub_n2_n1')"),
@@ -207,7 +193,7 @@ fn no_more_than_needed(cluster: &Cluster, node: &Node) -> Result<()> {
         ("nobody", "SELECT * FROM ha.nodes"),
     ];
     for (role, statement) in forbidden {
-        let Err(error) = node.rows(&cluster.database, &format!("SET ROLE {role}; {statement}")) else {
+        let Err(error) = node.rows(&format!("SET ROLE {role}; {statement}")) else {
             anyhow::bail!("{}: role {role} may run {statement}", node.name);
         };
         let state = sql::server_error(&error).map(|server_error| server_error.sqlstate);
@@ -221,7 +207,7 @@ fn no_more_than_needed(cluster: &Cluster, node: &Node) -> Result<()> {
     let readable = "SELECT c.oid::regclass FROM pg_class c JOIN pg_attribute a ON a.attrelid = c.oid
                      WHERE c.relnamespace = 'ha'::regnamespace AND c.relkind = 'r' AND a.attname LIKE '%dsn%'
                        AND (has_table_privilege('monitor', c.oid, 'SELECT') OR has_table_privilege('link', c.oid, 'SELECT'))";
-    let rows = node.rows(&cluster.database, readable)?;
+    let rows = node.rows(readable)?;
     ensure!(
         rows.is_empty(),
         "{}: tables with passwords are readable: {}",

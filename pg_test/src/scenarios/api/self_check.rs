@@ -61,7 +61,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 ];
 
 fn identifier(node: &Node) -> Result<String> {
-    node.text("postgres", "SELECT system_identifier FROM pg_control_system()")
+    node.on("postgres")
+        .text("SELECT system_identifier FROM pg_control_system()")
 }
 
 fn servers(stage: &Stage) -> Result<()> {
@@ -73,9 +74,9 @@ fn servers(stage: &Stage) -> Result<()> {
         identifier(one)?
     );
 
-    one.exec("postgres", "CREATE TABLE kept (a int)")?;
-    one.exec("postgres", "INSERT INTO kept VALUES (1)")?;
-    let mut session = one.session("postgres")?;
+    one.on("postgres").exec("CREATE TABLE kept (a int)")?;
+    one.on("postgres").exec("INSERT INTO kept VALUES (1)")?;
+    let mut session = one.on("postgres").session()?;
     one.kill_server()?;
     ensure!(
         session.exec("SELECT 1").is_err(),
@@ -83,11 +84,11 @@ fn servers(stage: &Stage) -> Result<()> {
     );
     one.start()?;
     ensure!(
-        one.number("postgres", "SELECT a FROM kept")? == 1,
+        one.on("postgres").number("SELECT a FROM kept")? == 1,
         "the row is gone after crash recovery"
     );
 
-    let mut session = one.session("postgres")?;
+    let mut session = one.on("postgres").session()?;
     one.kill_backend("checkpointer")?;
     wait::until(
         "the killed checkpointer took the sessions with it",
@@ -190,15 +191,15 @@ fn clock(stage: &Stage) -> Result<()> {
     let ahead = clock.environment();
     let cluster = stage.cluster(Plan::nodes(2).node(2, |spec| spec.environment = ahead))?;
     let now = "SELECT extract(epoch FROM clock_timestamp())";
-    let right: f64 = cluster.node(1)?.text("postgres", now)?.parse()?;
-    let wrong: f64 = cluster.node(2)?.text("postgres", now)?.parse()?;
+    let right: f64 = cluster.node(1)?.on("postgres").text(now)?.parse()?;
+    let wrong: f64 = cluster.node(2)?.on("postgres").text(now)?.parse()?;
     let difference = wrong - right;
     ensure!(
         (4.0..8.0).contains(&difference),
         "the clock of n2 should be 5 s ahead, it is {difference:.2} s"
     );
     let started = Instant::now();
-    cluster.node(2)?.exec("postgres", "SELECT pg_sleep(0.3)")?;
+    cluster.node(2)?.on("postgres").exec("SELECT pg_sleep(0.3)")?;
     let slept = started.elapsed();
     ensure!(
         (0.25..3.0).contains(&slept.as_secs_f64()),
@@ -213,15 +214,16 @@ fn disk(stage: &Stage) -> Result<()> {
     let small = node.directory.join("small");
     node.mount_small_disk(&small, 4)?;
     let location = stage.install.inside(&small);
-    node.exec(
-        "postgres",
-        &format!("CREATE TABLESPACE small LOCATION '{}'", location.display()),
-    )?;
-    node.exec("postgres", "CREATE TABLE t (a text) TABLESPACE small")?;
+    node.on("postgres").exec(&format!(
+        "CREATE TABLESPACE small LOCATION '{}'",
+        location.display()
+    ))?;
+    node.on("postgres")
+        .exec("CREATE TABLE t (a text) TABLESPACE small")?;
     let insert = "INSERT INTO t SELECT repeat('x', 1000) FROM generate_series(1, 200)";
-    node.exec("postgres", insert)?;
+    node.on("postgres").exec(insert)?;
     let ballast = Ballast::fill(&small)?;
-    let error = match node.exec("postgres", insert) {
+    let error = match node.on("postgres").exec(insert) {
         Ok(()) => bail!("200 kB went into a full tablespace"),
         Err(error) => error,
     };
@@ -231,7 +233,7 @@ fn disk(stage: &Stage) -> Result<()> {
         "a full disk should be SQLSTATE 53100, it was {error:#}"
     );
     drop(ballast);
-    node.exec("postgres", insert)
+    node.on("postgres").exec(insert)
 }
 
 fn slow_link(stage: &Stage) -> Result<()> {
@@ -297,8 +299,8 @@ fn audit(stage: &Stage) -> Result<()> {
         ))
     })?;
     let account = writer.stop()?;
-    tpcb::audit(one, &cluster.database, "n1", &account)?;
-    tpcb::balanced(one, &cluster.database)?;
+    tpcb::audit(one, "n1", &account)?;
+    tpcb::balanced(one)?;
 
     match compare::identical(&cluster, &tpcb::TABLES) {
         Ok(()) => bail!("the comparison did not notice what only n1 has"),
@@ -307,16 +309,13 @@ fn audit(stage: &Stage) -> Result<()> {
             "the wrong story: {error}"
         ),
     }
-    one.exec(
-        &cluster.database,
-        "DELETE FROM pgbench_history WHERE ctid = (SELECT min(ctid) FROM pgbench_history)",
-    )?;
+    one.exec("DELETE FROM pgbench_history WHERE ctid = (SELECT min(ctid) FROM pgbench_history)")?;
     ensure!(
-        tpcb::audit(one, &cluster.database, "n1", &account).is_err(),
+        tpcb::audit(one, "n1", &account).is_err(),
         "the audit did not notice a lost transaction"
     );
     ensure!(
-        tpcb::balanced(one, &cluster.database).is_err(),
+        tpcb::balanced(one,).is_err(),
         "the sums did not notice a lost transaction"
     );
     Ok(())

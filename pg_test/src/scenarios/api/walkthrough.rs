@@ -82,7 +82,7 @@ fn prepare(stage: &Stage, schema: Schema) -> Result<std::sync::Arc<Cluster>> {
     let cluster = stage.cluster(Plan::nodes(3))?;
     cluster.create_nodes()?;
     tpcb::initialise(&cluster, &stage.install, schema)?;
-    cluster.on_all(|node| add_tables(&cluster, node))?;
+    cluster.on_all(add_tables)?;
     cluster.mesh()?;
     ensure!(cluster.pairs().len() == 6, "three nodes make six subscriptions");
     for (from, to) in cluster.pairs() {
@@ -96,7 +96,7 @@ fn prepare(stage: &Stage, schema: Schema) -> Result<std::sync::Arc<Cluster>> {
     for node in &cluster.nodes {
         let shown =
             "SELECT count(*) FROM ha.sub_show_status() WHERE status = 'replicating' AND slot_name <> ''";
-        let count = node.number(&cluster.database, shown)?;
+        let count = node.number(shown)?;
         ensure!(
             count == 2,
             "ha.sub_show_status() on {} shows {count} of 2 subscriptions replicating",
@@ -106,9 +106,8 @@ fn prepare(stage: &Stage, schema: Schema) -> Result<std::sync::Arc<Cluster>> {
     Ok(cluster)
 }
 
-fn add_tables(cluster: &Cluster, node: &Node) -> Result<()> {
+fn add_tables(node: &Node) -> Result<()> {
     let rows = node.rows(
-        &cluster.database,
         "SELECT relation::text, set_name, reason FROM ha.repset_add_tables('default', 'pgbench_*') ORDER BY 1",
     )?;
     let found: Vec<(&str, &str)> = rows
@@ -145,8 +144,8 @@ fn conclude(cluster: &Cluster, committed: &[u64]) -> Result<()> {
     cluster.sync_all()?;
     compare::identical(cluster, &TABLES)?;
     for node in &cluster.nodes {
-        tpcb::balanced(node, &cluster.database)?;
-        let total = node.number(&cluster.database, "SELECT count(*) FROM pgbench_history")?;
+        tpcb::balanced(node)?;
+        let total = node.number("SELECT count(*) FROM pgbench_history")?;
         let sent: u64 = committed.iter().sum();
         ensure!(
             u64::try_from(total) == Ok(sent),

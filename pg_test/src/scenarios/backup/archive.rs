@@ -87,7 +87,7 @@ impl Archived {
         one.start()?;
         template::use_ready_database(one, &cluster.database)?;
         cluster.create_node(one)?;
-        one.exec(&cluster.database, "CREATE TABLE t (id serial)")?;
+        one.exec("CREATE TABLE t (id serial)")?;
         for node in cluster.nodes.iter().skip(1) {
             group::join(&cluster, node)?;
         }
@@ -112,10 +112,9 @@ impl Archived {
 
     /// Writes one row each into `count` segments, and returns their names.
     fn write(&self, primary: &Node, count: usize) -> Result<Vec<String>> {
-        let database = &self.cluster.database;
         let segment = |_| {
-            primary.exec(database, "INSERT INTO t DEFAULT VALUES")?;
-            primary.text(database, "SELECT pg_walfile_name(pg_switch_wal() - 1)")
+            primary.exec("INSERT INTO t DEFAULT VALUES")?;
+            primary.text("SELECT pg_walfile_name(pg_switch_wal() - 1)")
         };
         (0..count).map(segment).collect()
     }
@@ -135,7 +134,7 @@ impl Archived {
             &format!("{}: {query} gives {wanted:?}", node.name),
             TIMEOUT,
             || {
-                let seen = sql::show(&node.rows(&self.cluster.database, query)?);
+                let seen = sql::show(&node.rows(query)?);
                 Ok(Probe::when(seen == wanted, seen))
             },
         )
@@ -165,7 +164,7 @@ impl Archived {
 
     /// Waits until the primary's watermark has passed all that it has written.
     fn wait_archived(&self, primary: &Node) -> Result<()> {
-        let end = primary.text(&self.cluster.database, "SELECT pg_switch_wal() - 1")?;
+        let end = primary.text("SELECT pg_switch_wal() - 1")?;
         let query =
             format!("SELECT restart_lsn > '{end}' FROM pg_replication_slots WHERE slot_name = 'ha_archive'");
         self.expect(primary, &query, "t")
@@ -186,7 +185,7 @@ impl Archived {
         backup.write_file("recovery.signal", "")?;
         backup.start()?;
         self.expect(backup, "SELECT pg_is_in_recovery()", "f")?;
-        let restored = backup.text(&self.cluster.database, "SELECT count(*) FROM t")?;
+        let restored = backup.text("SELECT count(*) FROM t")?;
         ensure!(
             restored == rows.to_string(),
             "the restore has {restored} of {rows} rows"
@@ -202,10 +201,8 @@ fn archiving(members: usize, command: &str) -> Plan {
 }
 
 fn force_promote(test: &Archived, node: &Node) -> Result<()> {
-    let database = &test.cluster.database;
     wait::until("the standby is promoted by force", TIMEOUT, || {
-        node.exec(database, "SELECT ha.promote(force => true)")
-            .map(Probe::Ready)
+        node.exec("SELECT ha.promote(force => true)").map(Probe::Ready)
     })?;
     group::primary(&test.cluster).map(drop)
 }
@@ -214,14 +211,13 @@ fn two_failovers(stage: &Stage) -> Result<()> {
     let command = format!("test ! -f {ARCHIVE}/%f && cp %p {ARCHIVE}/%f");
     let test = Archived::start(stage, archiving(3, &command))?;
     let (cluster, one) = (&test.cluster, test.cluster.node(1)?);
-    let database = cluster.database.as_str();
     test.wait_archived(one)?;
     test.set_writable(false)?;
     let segments = test.write(one, 20)?;
     test.expect_finding(one, "archiver", "failing on")?;
     // Only ha_archive keeps these segments through a restartpoint.
-    let end = one.text(database, "SELECT pg_current_wal_lsn()")?;
-    one.exec(database, "CHECKPOINT")?;
+    let end = one.text("SELECT pg_current_wal_lsn()")?;
+    one.exec("CHECKPOINT")?;
     let retaining = format!("SELECT slot_name FROM pg_replication_slots WHERE restart_lsn < '{end}'");
     for standby in cluster.nodes.iter().skip(1) {
         test.expect(
@@ -229,15 +225,15 @@ fn two_failovers(stage: &Stage) -> Result<()> {
             &format!("SELECT pg_last_wal_replay_lsn() > '{end}'"),
             "t",
         )?;
-        standby.exec(database, "CHECKPOINT")?;
+        standby.exec("CHECKPOINT")?;
     }
     for standby in cluster.nodes.iter().skip(1) {
         test.expect(standby, &retaining, "ha_archive")?;
     }
-    one.exec(database, "CHECKPOINT")?;
+    one.exec("CHECKPOINT")?;
     test.write(one, 1)?;
     for standby in cluster.nodes.iter().skip(1) {
-        standby.exec(database, "CHECKPOINT")?;
+        standby.exec("CHECKPOINT")?;
     }
     one.kill_server()?;
     test.archive_unreported(one, &segments[0])?;
@@ -268,7 +264,7 @@ fn switchover(stage: &Stage) -> Result<()> {
     test.wait_archived(one)?;
     test.set_writable(false)?;
     let segments = test.write(one, 10)?;
-    group::switch_over(&cluster.database, one, two)?;
+    group::switch_over(one, two)?;
     group::other_primary(cluster, one)?;
     test.expect(one, "SELECT pg_is_in_recovery()", "t")?;
     test.archive_unreported(one, &segments[3])?;
@@ -345,7 +341,6 @@ fn with_gap(stage: &Stage) -> Result<Archived> {
     let plan = archiving(2, &format!("cp %p {ARCHIVE}/")).with("ha.max_archive_retained", "4MB");
     let test = Archived::start(stage, plan)?;
     let (one, two) = (test.cluster.node(1)?, test.cluster.node(2)?);
-    let database = test.cluster.database.as_str();
     test.wait_archived(one)?;
     test.set_writable(false)?;
     let segments = test.write(one, 12)?;
@@ -353,8 +348,8 @@ fn with_gap(stage: &Stage) -> Result<Archived> {
     test.expect_finding(one, "archive: takeover", "\"n2\" does not retain")?;
     let lost = two.data().join("pg_wal").join(&segments[0]);
     wait::until("the standby removes WAL beyond the limit", TIMEOUT, || {
-        one.exec(database, "CHECKPOINT")?;
-        two.exec(database, "CHECKPOINT")?;
+        one.exec("CHECKPOINT")?;
+        two.exec("CHECKPOINT")?;
         Ok(Probe::when(!lost.exists(), "it is still there"))
     })?;
     one.kill_server()?;
@@ -368,12 +363,10 @@ fn limit(stage: &Stage) -> Result<()> {
     let test = with_gap(stage)?;
     let (one, two) = (test.cluster.node(1)?, test.cluster.node(2)?);
     // archive_command names no path with %f, so the probe needs this.
-    let database = test.cluster.database.as_str();
-    two.exec(
-        database,
-        &format!("ALTER SYSTEM SET restore_command = 'cp {ARCHIVE}/%f %p'"),
-    )?;
-    two.exec(database, "SELECT pg_reload_conf()")?;
+    two.exec(&format!(
+        "ALTER SYSTEM SET restore_command = 'cp {ARCHIVE}/%f %p'"
+    ))?;
+    two.exec("SELECT pg_reload_conf()")?;
     // As the hint says: from the former primary's pg_wal.
     for entry in fs::read_dir(one.data().join("pg_wal/archive_status"))? {
         if let Some(segment) = entry?.file_name().to_string_lossy().strip_suffix(".ready") {
@@ -406,12 +399,11 @@ fn truncated(stage: &Stage) -> Result<()> {
     let command = format!("test ! -f {ARCHIVE}/%f && cp %p {ARCHIVE}/%f");
     let test = Archived::start(stage, archiving(2, &command))?;
     let (one, two) = (test.cluster.node(1)?, test.cluster.node(2)?);
-    let database = test.cluster.database.as_str();
     test.wait_archived(one)?;
     test.set_writable(false)?;
     let segments = test.write(one, 3)?;
-    one.exec(database, "INSERT INTO t DEFAULT VALUES")?;
-    let last = one.text(database, "SELECT pg_walfile_name(pg_current_wal_lsn())")?;
+    one.exec("INSERT INTO t DEFAULT VALUES")?;
+    let last = one.text("SELECT pg_walfile_name(pg_current_wal_lsn())")?;
     one.kill_server()?;
     test.set_writable(true)?;
     for name in [&segments[0], &format!("{last}.partial")] {
@@ -434,11 +426,10 @@ fn truncated(stage: &Stage) -> Result<()> {
 fn physical_slot(stage: &Stage) -> Result<()> {
     let test = Archived::start(stage, group::plan(2))?;
     let (cluster, one, two) = (&test.cluster, test.cluster.node(1)?, test.cluster.node(2)?);
-    let database = cluster.database.as_str();
     let position = "SELECT restart_lsn FROM pg_replication_slots WHERE slot_name = 'tool'";
     let receive = |primary: &Node| -> Result<()> {
-        let end = primary.text(database, "SELECT pg_current_wal_lsn()")?;
-        primary.exec(database, "CHECKPOINT")?;
+        let end = primary.text("SELECT pg_current_wal_lsn()")?;
+        primary.exec("CHECKPOINT")?;
         let install = &primary.install;
         run(install
             .command("pg_receivewal", None)
@@ -457,20 +448,14 @@ fn physical_slot(stage: &Stage) -> Result<()> {
             .arg(install.inside(&test.archive)))
         .map(drop)
     };
-    one.exec(
-        database,
-        "SELECT pg_create_physical_replication_slot('tool', true)",
-    )?;
-    two.exec(
-        database,
-        "SELECT pg_create_physical_replication_slot('local', true)",
-    )?;
+    one.exec("SELECT pg_create_physical_replication_slot('tool', true)")?;
+    two.exec("SELECT pg_create_physical_replication_slot('local', true)")?;
     test.write(one, 2)?;
     receive(one)?;
     test.write(one, 3)?;
     test.expect_finding(one, "slot \"tool\"", "idle")?;
-    test.expect(two, position, &one.text(database, position)?)?;
-    group::switch_over(database, one, two)?;
+    test.expect(two, position, &one.text(position)?)?;
+    group::switch_over(one, two)?;
     group::other_primary(cluster, one)?;
     test.write(two, 2)?;
     receive(two)?;
@@ -480,9 +465,9 @@ fn physical_slot(stage: &Stage) -> Result<()> {
         "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'tool' AND active",
         "0",
     )?;
-    test.expect(one, position, &two.text(database, position)?)?;
+    test.expect(one, position, &two.text(position)?)?;
     let names = "SELECT string_agg(slot_name, ',' ORDER BY slot_name) FROM pg_replication_slots WHERE slot_name !~ '^ha_'";
     test.expect(two, names, "local,tool")?;
-    two.exec(database, "SELECT pg_drop_replication_slot('tool')")?;
+    two.exec("SELECT pg_drop_replication_slot('tool')")?;
     test.expect(one, names, "local")
 }

@@ -75,7 +75,7 @@ fn disaster(stage: &Stage, driver: &'static str) -> Result<()> {
         cluster
             .nodes
             .iter()
-            .try_for_each(|node| node.exec(database, "CHECKPOINT"))?;
+            .try_for_each(|node| node.exec("CHECKPOINT"))?;
         let old = test.primary()?;
         old.kill_server()?;
         group::other_primary(cluster, old)?;
@@ -85,7 +85,7 @@ fn disaster(stage: &Stage, driver: &'static str) -> Result<()> {
     }
     test.set_available(true)?;
     let old = test.primary()?;
-    group::switch_over(database, old, cluster.node(old.number % 3 + 1)?)?;
+    group::switch_over(old, cluster.node(old.number % 3 + 1)?)?;
     group::other_primary(cluster, old)?;
     group::wait_complete(cluster)?;
     writer.wait_for_more(20)?;
@@ -113,10 +113,9 @@ fn disaster(stage: &Stage, driver: &'static str) -> Result<()> {
         .session
         .exec(&format!("SELECT ha.node_create('n1', '{dsn}')"))?;
     let two = cluster.node(2)?;
-    restored.session.exec(&format!(
-        "SELECT ha.standby_create('n2', '{}')",
-        two.dsn(database)
-    ))?;
+    restored
+        .session
+        .exec(&format!("SELECT ha.standby_create('n2', '{}')", two.dsn()))?;
     let mut copy = test.install.command("pg_basebackup", None);
     run(copy
         .args(["--checkpoint=fast", "--dbname", &dsn, "-D"])
@@ -133,8 +132,7 @@ fn disaster(stage: &Stage, driver: &'static str) -> Result<()> {
 
 fn force_promote(test: &Backed, node: &Node) -> Result<()> {
     wait::until("the standby is promoted by force", TIMEOUT, || {
-        node.exec(test.database(), "SELECT ha.promote(force => true)")
-            .map(Probe::Ready)
+        node.exec("SELECT ha.promote(force => true)").map(Probe::Ready)
     })?;
     test.primary().map(drop)
 }
@@ -172,12 +170,12 @@ fn forced_promotion(stage: &Stage, driver: &'static str) -> Result<()> {
 
 fn gap(stage: &Stage, driver: &'static str) -> Result<()> {
     let test = Backed::with_backup(stage, driver, plan(2).with("ha.max_archive_retained", "4MB"))?;
-    let (one, two, database) = (test.cluster.node(1)?, test.cluster.node(2)?, test.database());
+    let (one, two) = (test.cluster.node(1)?, test.cluster.node(2)?);
     test.set_available(false)?;
     let lost = two.data().join("pg_wal").join(&test.write(12)?[0]);
     wait::until("the standby removes WAL beyond the limit", TIMEOUT, || {
-        one.exec(database, "CHECKPOINT")?;
-        two.exec(database, "CHECKPOINT")?;
+        one.exec("CHECKPOINT")?;
+        two.exec("CHECKPOINT")?;
         Ok(Probe::when(!lost.exists(), "it is still there"))
     })?;
     one.kill_server()?;
@@ -200,19 +198,14 @@ fn gap(stage: &Stage, driver: &'static str) -> Result<()> {
 fn schedule(stage: &Stage, driver: &'static str) -> Result<()> {
     const PERIOD: u32 = 10;
     let test = Backed::start(stage, driver, plan(3))?;
-    let (cluster, database) = (&test.cluster, test.database());
+    let cluster = &test.cluster;
     test.write(1)?;
     let since = test.text("SELECT now()")?;
     test.configure(&format!("'*/{PERIOD} * * * * *'"))?;
     let running = "SELECT backup_id, node_name FROM ha.backups WHERE state = 'running' AND backup_id > 1 \
                     AND progress IS DISTINCT FROM 'waiting for the WAL archive'";
     let (id, runner) = wait::until_fast("the second backup runs", TIMEOUT, || {
-        let mut row = test
-            .primary()?
-            .rows(database, running)?
-            .into_iter()
-            .flatten()
-            .flatten();
+        let mut row = test.primary()?.rows(running)?.into_iter().flatten().flatten();
         Ok(row
             .next()
             .zip(row.next())
@@ -224,7 +217,7 @@ fn schedule(stage: &Stage, driver: &'static str) -> Result<()> {
     runner.start()?;
     group::wait_complete(cluster)?;
     let old = test.primary()?;
-    group::switch_over(database, old, cluster.node(old.number % 3 + 1)?)?;
+    group::switch_over(old, cluster.node(old.number % 3 + 1)?)?;
     group::other_primary(cluster, old)?;
     let last = test.text("SELECT max(backup_id) + 1 FROM ha.backups")?;
     test.expect(

@@ -110,10 +110,7 @@ impl Backed {
         one.start()?;
         create(one)?;
         cluster.create_node(one)?;
-        one.exec(
-            &cluster.database,
-            &format!("CREATE TABLE t (id serial); {}", client::TABLE),
-        )?;
+        one.exec(&format!("CREATE TABLE t (id serial); {}", client::TABLE))?;
         for node in cluster.nodes.iter().skip(1) {
             group::join(&cluster, node)?;
         }
@@ -154,11 +151,11 @@ impl Backed {
 
     /// One value from the primary.
     pub(super) fn text(&self, query: &str) -> Result<String> {
-        self.primary()?.text(self.database(), query)
+        self.primary()?.text(query)
     }
 
     pub(super) fn exec(&self, statement: &str) -> Result<()> {
-        self.primary()?.exec(self.database(), statement)
+        self.primary()?.exec(statement)
     }
 
     /// `arguments` are those after the location.
@@ -188,9 +185,7 @@ impl Backed {
             || {
                 Ok(match self.text(&format!("SELECT ha.backup_wait({id}, '1 s')")) {
                     Ok(done) if done == "t" => Probe::Ready(Ok(())),
-                    Ok(_) => Probe::NotYet(sql::show(
-                        &self.primary()?.rows(self.database(), "TABLE ha.backups")?,
-                    )),
+                    Ok(_) => Probe::NotYet(sql::show(&self.primary()?.rows("TABLE ha.backups")?)),
                     Err(error)
                         if sql::server_error(&error).is_some_and(|error| error.sqlstate == "55000") =>
                     {
@@ -205,7 +200,7 @@ impl Backed {
     /// Waits until a query on the primary gives these rows.
     pub(super) fn expect(&self, query: &str, wanted: &str) -> Result<()> {
         wait::until(&format!("{query} gives {wanted:?}"), TIMEOUT, || {
-            let seen = sql::show(&self.primary()?.rows(self.database(), query)?);
+            let seen = sql::show(&self.primary()?.rows(query)?);
             Ok(Probe::when(seen == wanted, seen))
         })
     }

@@ -49,7 +49,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 fn create_victim(test: &Backed) -> Result<()> {
     test.exec("CREATE DATABASE victim")?;
     test.primary()?
-        .exec("victim", "CREATE TABLE kept AS SELECT 42 AS answer")
+        .on("victim")
+        .exec("CREATE TABLE kept AS SELECT 42 AS answer")
 }
 
 fn expect_victim(test: &Backed, options: &[&str]) -> Result<()> {
@@ -100,7 +101,7 @@ fn before_others(stage: &Stage) -> Result<()> {
     test.exec("COMMIT PREPARED 'late'")?;
 
     // The drop waits for a checkpoint, while the WAL goes on into other segments.
-    let (one, database) = (test.primary()?, test.database());
+    let one = test.primary()?;
     let checkpointer = process::child_titled(one.pid()?, "checkpointer").context("no checkpointer")?;
     let (lsn, before_drop) = (
         test.text("SELECT pg_current_wal_insert_lsn()")?,
@@ -108,7 +109,7 @@ fn before_others(stage: &Stage) -> Result<()> {
     );
     process::signal(checkpointer, Signal::SIGSTOP);
     let during_drop = thread::scope(|scope| {
-        let drop = scope.spawn(|| one.exec(database, "DROP DATABASE victim"));
+        let drop = scope.spawn(|| one.exec("DROP DATABASE victim"));
         let meanwhile = || {
             test.expect(
                 "SELECT datconnlimit FROM pg_database WHERE datname = 'victim'",

@@ -288,8 +288,8 @@ fn upgrade(stage: &Stage, driver: &'static str) -> Result<()> {
         driver,
         plan(1).private_copies(Some(release_files("0.2.0")?)),
         |one| {
-            one.exec("postgres", "CREATE DATABASE demo")?;
-            one.exec("demo", "CREATE EXTENSION pg_ha")
+            one.on("postgres").exec("CREATE DATABASE demo")?;
+            one.exec("CREATE EXTENSION pg_ha")
         },
     )?;
     test.configure("NULL")?;

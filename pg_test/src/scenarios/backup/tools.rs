@@ -37,7 +37,7 @@ fn exercise(test: &Backed) -> Result<()> {
     test.configure("NULL")?;
     test.backup()?;
     test.write(1)?;
-    group::switch_over(test.database(), one, two)?;
+    group::switch_over(one, two)?;
     group::other_primary(&test.cluster, one)?;
     test.write(1)?;
     let time = test.text("SELECT now()")?;

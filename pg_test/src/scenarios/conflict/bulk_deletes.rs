@@ -3,7 +3,7 @@
 
 use anyhow::{Result, ensure};
 
-use super::special_cases::{all_show, cut_all, heal_all, prepare};
+use super::special_cases::{cut_all, heal_all, prepare};
 use crate::harness::cluster::Plan;
 use crate::harness::compare;
 use crate::harness::node::{Node, Stop};
@@ -42,7 +42,7 @@ const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, v text)";
 const BATCHES: &str = "SELECT count(*) FROM ha.dead_row_entries WHERE keys IS NOT NULL";
 
 /// Checks that a table has tombstones for exactly the keys that a query returns.
-fn expect_tombstones(node: &Node, database: &str, table: &str, keys: &str) -> Result<()> {
+fn expect_tombstones(node: &Node, table: &str, keys: &str) -> Result<()> {
     let query = format!(
         "SET LOCAL TimeZone = 'UTC'; SET LOCAL DateStyle = 'ISO';
          SELECT count(*) FILTER (WHERE found.key IS NULL) || ' missing, ' || count(*) FILTER (WHERE wanted.key IS NULL) || ' extra'
@@ -50,7 +50,7 @@ fn expect_tombstones(node: &Node, database: &str, table: &str, keys: &str) -> Re
            FULL JOIN (SELECT substr(sha256(convert_to(length(k::text) || ':' || k::text, 'UTF8')), 1, 16) AS key
                         FROM ({keys}) keys (k)) wanted ON found.key = wanted.key"
     );
-    let found = node.text(database, &query)?;
+    let found = node.text(&query)?;
     ensure!(
         found == "0 missing, 0 extra",
         "tombstones of {table} on {}: {found}",
@@ -62,77 +62,65 @@ fn expect_tombstones(node: &Node, database: &str, table: &str, keys: &str) -> Re
 fn converges(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, Plan::nodes(3), TABLE, &["t"])?;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let db = cluster.database.as_str();
-    one.exec(
-        db,
-        "INSERT INTO t SELECT g, 'start' FROM generate_series(1, 2000) g",
-    )?;
+    one.exec("INSERT INTO t SELECT g, 'start' FROM generate_series(1, 2000) g")?;
     cluster.sync_all()?;
     for (from, to) in [(three, one), (three, two), (one, three)] {
         disable(&cluster, from, to)?;
     }
-    three.exec(db, "UPDATE t SET v = 'older' WHERE id % 20 = 0")?;
+    three.exec("UPDATE t SET v = 'older' WHERE id % 20 = 0")?;
     one.exec(
-        db,
         "BEGIN; DELETE FROM t WHERE id <= 600;
          SAVEPOINT undone; DELETE FROM t WHERE id BETWEEN 601 AND 1000; ROLLBACK TO undone;
          SAVEPOINT kept; DELETE FROM t WHERE id BETWEEN 1001 AND 1600; RELEASE kept;
          INSERT INTO t VALUES (500, 'again'), (520, 'again'); DELETE FROM t WHERE id = 520;
          UPDATE t SET id = -id WHERE id > 1900; COMMIT",
     )?;
-    three.exec(db, "UPDATE t SET v = 'newer' WHERE id = 300")?;
+    three.exec("UPDATE t SET v = 'newer' WHERE id = 300")?;
     cluster.sync(1, 2)?;
     let deleted =
         "SELECT g FROM generate_series(1, 2000) g WHERE g <= 600 OR g BETWEEN 1001 AND 1600 OR g > 1900";
     for node in [one, two] {
-        ensure!(node.number(db, BATCHES)? > 0, "{} has no batches", node.name);
-        expect_tombstones(node, db, "t", deleted)?;
+        ensure!(node.number(BATCHES)? > 0, "{} has no batches", node.name);
+        expect_tombstones(node, "t", deleted)?;
     }
     one.stop(Stop::Immediate)?;
     one.start()?;
     heal_all(&cluster)?;
     compare::identical(&cluster, &["t"])?;
-    all_show(
-        &cluster,
+    cluster.expect_all(
         "SELECT string_agg(v || ' ' || n, ', ' ORDER BY v) FROM (SELECT v, count(*) AS n FROM t GROUP BY v) counts",
         "again 1, newer 1, older 35, start 765",
     )?;
 
-    two.exec(db, "DELETE FROM ha.dead_row_entries")?;
-    two.exec(db, "SELECT ha.sub_resync_table('sub_n2_n1', 't')")?;
-    let copied = two.text(db, "SELECT ha.sub_wait_for_sync('sub_n2_n1', '60 s')")?;
+    two.exec("DELETE FROM ha.dead_row_entries")?;
+    two.exec("SELECT ha.sub_resync_table('sub_n2_n1', 't')")?;
+    let copied = two.text("SELECT ha.sub_wait_for_sync('sub_n2_n1', '60 s')")?;
     ensure!(copied == "t", "the table is not copied");
-    expect_tombstones(two, db, "t", deleted)
+    expect_tombstones(two, "t", deleted)
 }
 
 fn prepared(stage: &Stage) -> Result<()> {
     let plan = Plan::nodes(2).with("max_prepared_transactions", "5");
     let cluster = prepare(stage, plan, TABLE, &["t"])?;
-    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     cut_all(&cluster)?;
-    two.exec(
-        db,
-        "INSERT INTO t SELECT g, 'older' FROM generate_series(1001, 900, -1) g",
-    )?;
+    two.exec("INSERT INTO t SELECT g, 'older' FROM generate_series(1001, 900, -1) g")?;
     one.exec(
-        db,
         "BEGIN; INSERT INTO t SELECT g, 'newer' FROM generate_series(1, 1000) g; DELETE FROM t;
          PREPARE TRANSACTION 'bulk'",
     )?;
     one.stop(Stop::Immediate)?;
     one.start()?;
-    enable(&cluster, two, one)?;
+    enable(two, one)?;
     wait::until("the applier waits for the delete", TIMEOUT, || {
-        let waiting = one.number(
-            db,
-            "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'transactionid'",
-        )?;
+        let waiting =
+            one.number("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'transactionid'")?;
         Ok(Probe::when(waiting > 0, "no process waits"))
     })?;
-    one.exec(db, "COMMIT PREPARED 'bulk'")?;
-    ensure!(one.number(db, BATCHES)? > 0, "n1 has no batches");
+    one.exec("COMMIT PREPARED 'bulk'")?;
+    ensure!(one.number(BATCHES)? > 0, "n1 has no batches");
     heal_all(&cluster)?;
-    all_show(&cluster, "SELECT string_agg(id::text, ' ') FROM t", "1001")
+    cluster.expect_all("SELECT string_agg(id::text, ' ') FROM t", "1001")
 }
 
 /// A statement on a table with the keys 1 to 5, and the keys that it frees.
@@ -205,7 +193,7 @@ fn statements(stage: &Stage) -> Result<()> {
     }
     let tables: Vec<&str> = tables.iter().map(String::as_str).collect();
     let cluster = prepare(stage, Plan::nodes(2), &schema, &tables)?;
-    let (one, db) = (cluster.node(1)?, cluster.database.as_str());
+    let one = cluster.node(1)?;
     cut_all(&cluster)?;
     for (kind, values) in KEYS {
         let (table, keys) = (
@@ -213,24 +201,23 @@ fn statements(stage: &Stage) -> Result<()> {
             format!("SELECT unnest('{{{values}}}'::{kind}[])"),
         );
         for style in ["ISO, DMY", "German"] {
-            one.exec(db, &format!("INSERT INTO {table} {keys}"))?;
+            one.exec(&format!("INSERT INTO {table} {keys}"))?;
             let settings = format!("SET LOCAL TimeZone = 'Asia/Kolkata'; SET LOCAL DateStyle = '{style}'");
-            one.exec(db, &format!("{settings}; DELETE FROM {table}"))?;
-            expect_tombstones(one, db, &table, &keys)?;
+            one.exec(&format!("{settings}; DELETE FROM {table}"))?;
+            expect_tombstones(one, &table, &keys)?;
         }
     }
     for (number, (statement, freed)) in STATEMENTS.iter().enumerate() {
         let table = format!("s{number}");
-        one.exec(db, &format!("INSERT INTO {table} SELECT generate_series(1, 5)"))?;
-        one.exec(db, &statement.replace("$t", &table))?;
-        expect_tombstones(one, db, &table, &format!("SELECT unnest(ARRAY[{freed}])"))?;
+        one.exec(&format!("INSERT INTO {table} SELECT generate_series(1, 5)"))?;
+        one.exec(&statement.replace("$t", &table))?;
+        expect_tombstones(one, &table, &format!("SELECT unnest(ARRAY[{freed}])"))?;
     }
     one.exec(
-        db,
         "INSERT INTO parts VALUES (1), (2), (11), (12); UPDATE parts SET v = 'x';
          UPDATE parts SET id = 21 WHERE id = 1; UPDATE parts SET id = 22 WHERE id = 11; DELETE FROM high WHERE id = 12",
     )?;
-    expect_tombstones(one, db, "parts", "VALUES (1), (11), (12)")
+    expect_tombstones(one, "parts", "VALUES (1), (11), (12)")
 }
 
 fn limits(stage: &Stage) -> Result<()> {
@@ -240,17 +227,16 @@ fn limits(stage: &Stage) -> Result<()> {
          CREATE TABLE large (id int PRIMARY KEY); INSERT INTO large SELECT generate_series(1, 130000)"
     );
     let cluster = prepare(stage, Plan::nodes(2), &schema, &["t", "large"])?;
-    let (one, db) = (cluster.node(1)?, cluster.database.as_str());
+    let one = cluster.node(1)?;
     cut_all(&cluster)?;
     let mut deleted = 0;
     let mut is_batched = || -> Result<bool> {
-        let before = one.number(db, BATCHES)?;
+        let before = one.number(BATCHES)?;
         deleted += 1000;
-        one.exec(
-            db,
-            &format!("DELETE FROM t WHERE id > {deleted} - 1000 AND id <= {deleted}"),
-        )?;
-        Ok(one.number(db, BATCHES)? > before)
+        one.exec(&format!(
+            "DELETE FROM t WHERE id > {deleted} - 1000 AND id <= {deleted}"
+        ))?;
+        Ok(one.number(BATCHES)? > before)
     };
     let mut rounds = 0;
     while is_batched()? {
@@ -264,14 +250,13 @@ fn limits(stage: &Stage) -> Result<()> {
         cluster.sync_all()?;
         Ok(Probe::when(batched, "tombstones are stored singly"))
     })?;
-    expect_tombstones(one, db, "t", &format!("SELECT generate_series(1, {deleted})"))?;
+    expect_tombstones(one, "t", &format!("SELECT generate_series(1, {deleted})"))?;
 
     // The buffer fills up in a subtransaction that is rolled back, and then in one that is not.
     cut_all(&cluster)?;
     one.exec(
-        db,
         "BEGIN; DELETE FROM large WHERE id <= 1000; SAVEPOINT undone; DELETE FROM large; ROLLBACK TO undone;
          DELETE FROM large WHERE id <= 120000; COMMIT",
     )?;
-    expect_tombstones(one, db, "large", "SELECT generate_series(1, 120000)")
+    expect_tombstones(one, "large", "SELECT generate_series(1, 120000)")
 }

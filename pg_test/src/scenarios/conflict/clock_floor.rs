@@ -13,7 +13,7 @@ use crate::harness::node::{Node, Stop};
 use crate::harness::sql;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
-use crate::scenarios::support::{add_everywhere, refused};
+use crate::scenarios::support::add_everywhere;
 
 const fn scenario(name: &'static str, story: &'static str, run: fn(&Stage) -> Result<()>) -> Scenario {
     Scenario::new(name, story, run).needs(&[Need::Compiler])
@@ -41,10 +41,8 @@ fn prepare(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
     Ok(cluster)
 }
 
-fn refuses(node: &Node, database: &str, statement: &str) -> Result<()> {
-    refused(
-        node,
-        database,
+fn refuses(node: &Node, statement: &str) -> Result<()> {
+    node.rejects(
         statement,
         &["55000"],
         &["clock", "ha.max_clock_skew is 500 ms", "clock_skew in ha.status"],
@@ -59,41 +57,28 @@ fn behind(stage: &Stage) -> Result<()> {
         .with("max_prepared_transactions", "5")
         .node(2, |spec| spec.environment = ahead);
     let cluster = prepare(stage, plan)?;
-    let (one, two, three, db) = (
-        cluster.node(1)?,
-        cluster.node(2)?,
-        cluster.node(3)?,
-        &cluster.database,
-    );
-    one.exec(db, "INSERT INTO t SELECT g, 'n1' FROM generate_series(1, 9) g")?;
-    one.exec(
-        db,
-        "BEGIN; INSERT INTO t VALUES (50, 'prepared'); PREPARE TRANSACTION 'p'",
-    )?;
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    one.exec("INSERT INTO t SELECT g, 'n1' FROM generate_series(1, 9) g")?;
+    one.exec("BEGIN; INSERT INTO t VALUES (50, 'prepared'); PREPARE TRANSACTION 'p'")?;
     cluster.sync_all()?;
     // How far it is off shows before it does harm.
     let skew = "SELECT node_name, round(extract(epoch FROM clock_skew)) FROM ha.status ORDER BY 1";
     wait::until("ha.status reports the clock that is ahead", TIMEOUT, || {
-        let seen = sql::show(&one.rows(db, skew)?);
+        let seen = sql::show(&one.rows(skew)?);
         Ok(Probe::when(seen == "n1 | 0\nn2 | 20\nn3 | 0", seen))
     })?;
-    two.exec(db, "UPDATE t SET v = 'n2' WHERE id < 5")?;
+    two.exec("UPDATE t SET v = 'n2' WHERE id < 5")?;
     cluster.sync(2, 1)?;
     cluster.sync(2, 3)?;
     // Reads continue, and every kind of write fails.
-    one.exec(
-        db,
-        "SELECT count(*) FROM t; CREATE TEMP TABLE gone (id int) ON COMMIT DROP; ROLLBACK",
-    )?;
-    refuses(one, db, "UPDATE t SET v = 'lost' WHERE id = 1")?;
+    one.exec("SELECT count(*) FROM t; CREATE TEMP TABLE gone (id int) ON COMMIT DROP; ROLLBACK")?;
+    refuses(one, "UPDATE t SET v = 'lost' WHERE id = 1")?;
     refuses(
         one,
-        db,
         "DO $$ BEGIN INSERT INTO t VALUES (99, 'lost'); COMMIT; END $$",
     )?;
-    refuses(one, db, "COMMIT PREPARED 'p'")?;
+    refuses(one, "COMMIT PREPARED 'p'")?;
     let found = sql::show(&one.rows(
-        db,
         "SELECT ok, found LIKE '%ms behind the newest commit%', wanted FROM ha.doctor() WHERE check_name = 'local node: clock'",
     )?);
     ensure!(
@@ -101,14 +86,11 @@ fn behind(stage: &Stage) -> Result<()> {
         "ha.doctor() says {found}"
     );
     // An applied change has its own commit time and does not wait.
-    two.exec(db, "UPDATE t SET v = 'again' WHERE id = 4")?;
+    two.exec("UPDATE t SET v = 'again' WHERE id = 4")?;
     cluster.sync(2, 1)?;
     // A commit that waits for the clock is newer.
     let started = Instant::now();
-    one.exec(
-        db,
-        "SET ha.max_clock_skew = '1min'; UPDATE t SET v = 'n1 again' WHERE id = 1",
-    )?;
+    one.exec("SET ha.max_clock_skew = '1min'; UPDATE t SET v = 'n1 again' WHERE id = 1")?;
     let waited = started.elapsed();
     ensure!(
         waited > Duration::from_secs(3),
@@ -116,15 +98,14 @@ fn behind(stage: &Stage) -> Result<()> {
     );
     cluster.sync_all()?;
     compare::identical(&cluster, &["t"])?;
-    let won = one.text(db, "SELECT v FROM t WHERE id = 1")?;
+    let won = one.text("SELECT v FROM t WHERE id = 1")?;
     ensure!(won == "n1 again", "{won} won");
     // The prepared one can commit again, and is newer, too.
-    one.exec(db, "COMMIT PREPARED 'p'")?;
+    one.exec("COMMIT PREPARED 'p'")?;
     // With `warn` a commit may go below the floor, and gets a warning.
-    two.exec(db, "UPDATE t SET v = 'n2' WHERE id = 2")?;
+    two.exec("UPDATE t SET v = 'n2' WHERE id = 2")?;
     cluster.sync(2, 3)?;
     three.exec(
-        db,
         "SET ha.clock_skew_action = 'warn'; SET client_min_messages = 'warning'; INSERT INTO t VALUES (70, 'below')",
     )?;
     let log = three.log_since(0)?;
@@ -134,7 +115,7 @@ fn behind(stage: &Stage) -> Result<()> {
         "a commit below the floor went through without a word"
     );
     let same = "SELECT (SELECT pg_xact_commit_timestamp(xmin) FROM t WHERE id = 70) < (SELECT pg_xact_commit_timestamp(xmin) FROM t WHERE id = 2)";
-    ensure!(three.text(db, same)? == "t", "nothing was below the floor");
+    ensure!(three.text(same)? == "t", "nothing was below the floor");
     cluster.sync_all()?;
     compare::identical(&cluster, &["t"])
 }
@@ -146,41 +127,41 @@ fn clock_regression(stage: &Stage) -> Result<()> {
         .with("ha.settle_interval", "100ms")
         .node(1, |spec| spec.environment = environment);
     let cluster = prepare(stage, plan)?;
-    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
-    one.exec(db, "INSERT INTO t VALUES (1, 'first'), (2, 'first')")?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    one.exec("INSERT INTO t VALUES (1, 'first'), (2, 'first')")?;
     cluster.sync_all()?;
     // While it runs,
     clock.set(-3600.0)?;
-    refuses(one, db, "UPDATE t SET v = 'lost' WHERE id = 1")?;
+    refuses(one, "UPDATE t SET v = 'lost' WHERE id = 1")?;
     // after a restart, and after a crash: by its own commits,
     one.stop(Stop::Fast)?;
     one.start()?;
-    refuses(one, db, "UPDATE t SET v = 'lost' WHERE id = 1")?;
+    refuses(one, "UPDATE t SET v = 'lost' WHERE id = 1")?;
     one.kill_server()?;
     one.start()?;
-    refuses(one, db, "UPDATE t SET v = 'lost' WHERE id = 1")?;
+    refuses(one, "UPDATE t SET v = 'lost' WHERE id = 1")?;
     clock.set(0.0)?;
     // and once the clock is right, all is as before.
-    one.exec(db, "UPDATE t SET v = 'second' WHERE id = 1")?;
+    one.exec("UPDATE t SET v = 'second' WHERE id = 1")?;
     cluster.wait_replicating()?;
     cluster.sync_all()?;
     compare::identical(&cluster, &["t"])?;
     // Applied changes from a node that is ahead raise the floor like local ones, also after a crash.
     clock.set(60.0)?;
-    one.exec(db, "INSERT INTO t VALUES (3, 'ahead')")?;
+    one.exec("INSERT INTO t VALUES (3, 'ahead')")?;
     cluster.sync(1, 2)?;
-    refuses(two, db, "UPDATE t SET v = 'lost' WHERE id = 3")?;
+    refuses(two, "UPDATE t SET v = 'lost' WHERE id = 3")?;
     two.kill_server()?;
     two.start()?;
-    refuses(two, db, "UPDATE t SET v = 'lost' WHERE id = 3")?;
+    refuses(two, "UPDATE t SET v = 'lost' WHERE id = 3")?;
     // A short step is waited out: by the newest commit, a moment after the clock was set.
     clock.set(61.0)?;
-    one.exec(db, "UPDATE t SET v = 'third' WHERE id = 2")?;
+    one.exec("UPDATE t SET v = 'third' WHERE id = 2")?;
     clock.set(60.8)?;
-    one.exec(db, "UPDATE t SET v = 'fourth' WHERE id = 2")?;
+    one.exec("UPDATE t SET v = 'fourth' WHERE id = 2")?;
     cluster.wait_replicating()?;
     cluster.sync(1, 2)?;
-    let arrived = two.text(db, "SELECT v FROM t WHERE id = 2")?;
+    let arrived = two.text("SELECT v FROM t WHERE id = 2")?;
     ensure!(arrived == "fourth", "{arrived} is what arrived");
     compare::identical(&cluster, &["t"])
 }

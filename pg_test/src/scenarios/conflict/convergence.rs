@@ -122,7 +122,7 @@ impl Three {
 
     /// Runs a statement on a node.
     fn on(&self, number: usize, sql: &str) -> Result<()> {
-        self.node(number)?.exec(&self.0.database, sql)
+        self.node(number)?.exec(sql)
     }
 
     /// Nothing travels from the one to the other.
@@ -131,7 +131,7 @@ impl Three {
     }
 
     fn heal(&self, from: usize, to: usize) -> Result<()> {
-        enable(&self.0, self.node(from)?, self.node(to)?)
+        enable(self.node(from)?, self.node(to)?)
     }
 
     fn cut_all(&self) -> Result<()> {
@@ -144,7 +144,7 @@ impl Three {
     /// Everything travels again; waits until it has arrived.
     fn heal_all(&self) -> Result<()> {
         for (from, to) in self.0.pairs() {
-            enable(&self.0, from, to)?;
+            enable(from, to)?;
         }
         self.wait_replicated()
     }
@@ -159,7 +159,7 @@ impl Three {
         compare::identical(&self.0, &["t"])?;
         let sql = "SELECT string_agg(id || '=' || v, ' ' ORDER BY id) FROM t";
         for node in &self.0.nodes {
-            let found = node.value(&self.0.database, sql)?.unwrap_or_default();
+            let found = node.value(sql)?.unwrap_or_default();
             ensure!(
                 found == wanted,
                 "{} should hold {wanted:?} and holds {found:?}",
@@ -175,13 +175,12 @@ impl Three {
             "SELECT string_agg(conflict_type || ' ' || resolution, ', ' ORDER BY conflict_type, resolution)
                      FROM ha.conflicts";
         let node = self.node(number)?;
-        let found = node.value(&self.0.database, sql)?.unwrap_or_default();
+        let found = node.value(sql)?.unwrap_or_default();
         ensure!(
             found == wanted,
             "{} should report {wanted:?} and reports {found:?}:\n{}",
             node.name,
             sql::show(&node.rows(
-                &self.0.database,
                 "SELECT conflict_type, resolution, key, local_row, local_origin, local_commit_ts, remote_row, remote_origin, remote_commit_ts FROM ha.conflicts"
             )?)
         );
@@ -190,12 +189,9 @@ impl Three {
 
     fn expect_some_conflict(&self, number: usize, wanted: &str) -> Result<()> {
         let node = self.node(number)?;
-        let found = node.number(
-            &self.0.database,
-            &format!(
-                "SELECT count(*) FROM ha.conflicts WHERE conflict_type || ' ' || resolution = '{wanted}'"
-            ),
-        )?;
+        let found = node.number(&format!(
+            "SELECT count(*) FROM ha.conflicts WHERE conflict_type || ' ' || resolution = '{wanted}'"
+        ))?;
         ensure!(found > 0, "{} reports no {wanted}", node.name);
         Ok(())
     }
@@ -252,10 +248,9 @@ fn update_before_insert(stage: &Stage) -> Result<()> {
     nodes.0.sync(1, 2)?;
     nodes.on(2, "UPDATE t SET v = 'second'")?;
     nodes.0.sync(2, 3)?;
-    let row = nodes.node(3)?.text(
-        &nodes.0.database,
-        "SELECT string_agg(concat_ws(' ', id, v, length(big)), ', ' ORDER BY id) FROM t",
-    )?;
+    let row = nodes
+        .node(3)?
+        .text("SELECT string_agg(concat_ws(' ', id, v, length(big)), ', ' ORDER BY id) FROM t")?;
     ensure!(
         row == "1 second 5000, 2 second",
         "the updates should have brought whole rows: {row:?}"
@@ -270,7 +265,6 @@ fn update_before_insert(stage: &Stage) -> Result<()> {
 /// acknowledged, by the same subscriber that has to fetch the rows.
 fn unfinished(stage: &Stage) -> Result<()> {
     let nodes = Three::start(stage)?;
-    let database = nodes.0.database.as_str();
     nodes.cut(1, 3)?;
     nodes.on(
         1,
@@ -281,23 +275,21 @@ fn unfinished(stage: &Stage) -> Result<()> {
     let subscription = Cluster::subscription_name(two, three);
     let wait_for = |names: &str| -> Result<()> {
         two.configure(&[("synchronous_standby_names", names)])?;
-        two.exec("postgres", "SELECT pg_reload_conf()")
+        two.on("postgres").exec("SELECT pg_reload_conf()")
     };
     wait_for(&subscription)?;
     wait::until("commits wait for n3", TIMEOUT, || {
-        let seen = sql::show(&two.rows(
-            database,
-            "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'",
-        )?);
+        let seen =
+            sql::show(&two.rows("SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'")?);
         Ok(Probe::when(seen == "1", seen))
     })?;
-    let mut session = two.session(database)?;
+    let mut session = two.session()?;
     std::thread::scope(|scope| -> Result<()> {
         let update = scope.spawn(move || {
             session.exec("BEGIN; UPDATE t SET v = 'second' WHERE id < 3; UPDATE t SET id = id + 10 WHERE id > 1; COMMIT")
         });
         let ends = wait::until("the commit is acknowledged by n3", TIMEOUT, || {
-            let found = three.number(database, "SELECT count(*) FROM t")?;
+            let found = three.number("SELECT count(*) FROM t")?;
             Ok(Probe::when(update.is_finished(), format!("n3 has {found} rows")))
         });
         // Whatever was found, or the session waits for ever.
@@ -307,10 +299,7 @@ fn unfinished(stage: &Stage) -> Result<()> {
             .map_err(|_| anyhow!("the session ended in a panic"))?;
         ends.and(updated)
     })?;
-    let there = three.text(
-        database,
-        "SELECT string_agg(id || left(big, 1) || length(big), ' ' ORDER BY id) FROM t",
-    )?;
+    let there = three.text("SELECT string_agg(id || left(big, 1) || length(big), ' ' ORDER BY id) FROM t")?;
     ensure!(
         there == "115000 1225000 1335000",
         "n3 should have all three rows: {there}"
@@ -323,10 +312,8 @@ fn unfinished(stage: &Stage) -> Result<()> {
 /// nothing to delete at the new key meanwhile.
 fn deleted_during_key_change(stage: &Stage) -> Result<()> {
     let nodes = Three::start(stage)?;
-    let database = nodes.0.database.as_str();
     for node in &nodes.0.nodes {
         node.exec(
-            database,
             "CREATE TABLE parted (id int PRIMARY KEY, v text) PARTITION BY RANGE (id);
              CREATE TABLE low PARTITION OF parted FOR VALUES FROM (0) TO (10);
              CREATE TABLE high PARTITION OF parted FOR VALUES FROM (10) TO (20)",
@@ -351,14 +338,13 @@ fn deleted_during_key_change(stage: &Stage) -> Result<()> {
             "DELETE FROM parted WHERE id = 12",
         ),
     ] {
-        let mut session = two.session(database)?;
+        let mut session = two.session()?;
         session.exec(&format!("BEGIN; SELECT FROM {held} FOR UPDATE"))?;
         nodes.on(1, moves)?;
         wait::until("the applier waits for the row", TIMEOUT, || {
-            let seen = sql::show(&two.rows(
-                database,
-                "SELECT count(*) FROM ha.status_subscriptions WHERE blocked_by IS NOT NULL",
-            )?);
+            let seen = sql::show(
+                &two.rows("SELECT count(*) FROM ha.status_subscriptions WHERE blocked_by IS NOT NULL")?,
+            );
             Ok(Probe::when(seen == "1", seen))
         })?;
         nodes.0.sync(1, 3)?;
@@ -432,10 +418,9 @@ fn key_changes(stage: &Stage) -> Result<()> {
     )?;
     nodes.heal_all()?;
     nodes.holds("5=late 8=r7 11=r1 12=r1 20=r3 40=r4 50=r5 60=r6")?;
-    let lengths = nodes.node(3)?.text(
-        &nodes.0.database,
-        "SELECT count(*) FROM t WHERE length(big) = 4000",
-    )?;
+    let lengths = nodes
+        .node(3)?
+        .text("SELECT count(*) FROM t WHERE length(big) = 4000")?;
     ensure!(lengths == "7", "{lengths} of 7 rows have their large values");
     Ok(())
 }
@@ -449,9 +434,7 @@ fn unchanged_values(stage: &Stage) -> Result<()> {
     nodes.0.sync(1, 2)?;
     nodes.on(2, "UPDATE t SET v = 'second'")?;
     nodes.0.sync(2, 3)?;
-    let there = nodes
-        .node(3)?
-        .text(&nodes.0.database, "SELECT length(big) FROM t")?;
+    let there = nodes.node(3)?.text("SELECT length(big) FROM t")?;
     ensure!(
         there == "6000",
         "the third node took the value that it had: {there} characters"
@@ -528,7 +511,7 @@ fn alternating(stage: &Stage) -> Result<()> {
             let others: Vec<usize> = (1..=3).filter(|other| *other != number).collect();
             let last = *stage.pick(&others).unwrap_or(&1);
             let second = 6 - number - last;
-            let mut held = nodes.node(last)?.session(&nodes.0.database)?;
+            let mut held = nodes.node(last)?.session()?;
             held.exec(&format!("BEGIN; LOCK TABLE of_{number} IN ACCESS EXCLUSIVE MODE"))?;
             nodes.on(
                 number,
@@ -579,22 +562,18 @@ fn joins(stage: &Stage) -> Result<()> {
     wait::until("the watermarks of both nodes cover the deletes", TIMEOUT, || {
         let reported =
             "SELECT NOT EXISTS (SELECT FROM ha.doctor() WHERE check_name = 'deletes: remembered' AND NOT ok)";
-        let found = nodes.node(1)?.text(&cluster.database, reported)?;
+        let found = nodes.node(1)?.text(reported)?;
         Ok(Probe::when(found == "t", format!("they have: {found}")))
     })?;
-    let dsn = nodes.node(1)?.dsn(&cluster.database);
-    nodes.node(3)?.rows(
-        &cluster.database,
-        &format!(
-            "SELECT ha.sub_create('sub_n3_n1', {}, synchronize_data => true)",
-            sql::literal(&dsn)
-        ),
-    )?;
+    let dsn = nodes.node(1)?.dsn();
+    nodes.node(3)?.rows(&format!(
+        "SELECT ha.sub_create('sub_n3_n1', {}, synchronize_data => true)",
+        sql::literal(&dsn)
+    ))?;
     wait::until("the copy is done", TIMEOUT, || {
-        let state = nodes.node(3)?.text(
-            &cluster.database,
-            "SELECT string_agg(state, ' ') FROM ha.subscription_tables",
-        )?;
+        let state = nodes
+            .node(3)?
+            .text("SELECT string_agg(state, ' ') FROM ha.subscription_tables")?;
         Ok(Probe::when(state == "ready", state))
     })?;
     nodes.heal(2, 3)?;
@@ -636,7 +615,7 @@ fn prunes(stage: &Stage) -> Result<()> {
     let expect_tombstones = |number: usize, wanted: &str| -> Result<()> {
         let node = nodes.node(number)?;
         wait::until(&format!("{} has {wanted} tombstones", node.name), TIMEOUT, || {
-            let found = node.text(&nodes.0.database, "SELECT count(*) FROM ha.dead_rows")?;
+            let found = node.text("SELECT count(*) FROM ha.dead_rows")?;
             Ok(Probe::when(found == wanted, format!("it has {found}")))
         })
     };
@@ -646,7 +625,6 @@ fn prunes(stage: &Stage) -> Result<()> {
     nodes.0.sync(1, 2)?;
     expect_tombstones(1, "51")?;
     let tombstones = nodes.node(1)?.text(
-        &nodes.0.database,
         "SELECT concat_ws(' ', count(*) FILTER (WHERE key IS NULL), bool_and(relation = 't'::regclass AND deleted_at <= now()))
            FROM ha.dead_rows",
     )?;
@@ -654,15 +632,14 @@ fn prunes(stage: &Stage) -> Result<()> {
     nodes.heal(3, 1)?;
     nodes.wait_replicated()?;
     (1..=3).try_for_each(|number| expect_tombstones(number, "0"))?;
-    let pruned = nodes
-        .node(1)?
-        .text(&nodes.0.database, "SELECT count(*) FROM ha.forgotten_deletes")?;
+    let pruned = nodes.node(1)?.text("SELECT count(*) FROM ha.forgotten_deletes")?;
     ensure!(pruned == "0", "no tombstone was pruned early");
 
     // Above the tombstone limit, the node reports up to which time it has pruned, and continues.
     let one = nodes.node(1)?;
-    one.exec("postgres", "ALTER SYSTEM SET ha.max_dead_rows = 1000")?;
-    one.exec("postgres", "SELECT pg_reload_conf()")?;
+    one.on("postgres")
+        .exec("ALTER SYSTEM SET ha.max_dead_rows = 1000")?;
+    one.on("postgres").exec("SELECT pg_reload_conf()")?;
     nodes.on(
         1,
         "INSERT INTO t SELECT g, 'more' FROM generate_series(1, 1500) g",
@@ -674,7 +651,7 @@ fn prunes(stage: &Stage) -> Result<()> {
         "SELECT (SELECT count(*) <= 1000 FROM ha.dead_rows) AND EXISTS (SELECT FROM ha.forgotten_deletes)
                         AND EXISTS (SELECT FROM ha.events WHERE kind = 'deletes_forgotten')";
     wait::until("n1 prunes the oldest tombstones", TIMEOUT, || {
-        let seen = one.text(&nodes.0.database, bound)?;
+        let seen = one.text(bound)?;
         Ok(Probe::when(seen == "t", "it still has them all"))
     })?;
     nodes.heal(3, 1)?;

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 
-use super::special_cases::{all_show, cut_all, heal_all, prepare};
+use super::special_cases::{cut_all, heal_all, prepare};
 use crate::harness::cluster::Plan;
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::wait_converged;
@@ -68,27 +68,25 @@ fn tombstones(stage: &Stage) -> Result<()> {
         TYPES.to_owned() + &for_all("CREATE TABLE $table (site int, k $type, v text, PRIMARY KEY (site, k))");
     let tables: Vec<&str> = names.iter().map(String::as_str).collect();
     let cluster = prepare(stage, Plan::nodes(2), &schema, &tables)?;
-    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     cut_all(&cluster)?;
-    one.exec(
-        db,
-        &for_all("INSERT INTO $table VALUES (1, '$first', 'deleted'), (1, '$other', 'kept'), (2, '$first', 'older')"),
-    )?;
-    two.exec(
-        db,
-        &for_all("INSERT INTO $table VALUES (1, '$second', 'deleted'), (2, '$second', 'newer')"),
-    )?;
-    two.exec(db, &for_all("DELETE FROM $table WHERE site = 1"))?;
+    one.exec(&for_all(
+        "INSERT INTO $table VALUES (1, '$first', 'deleted'), (1, '$other', 'kept'), (2, '$first', 'older')",
+    ))?;
+    two.exec(&for_all(
+        "INSERT INTO $table VALUES (1, '$second', 'deleted'), (2, '$second', 'newer')",
+    ))?;
+    two.exec(&for_all("DELETE FROM $table WHERE site = 1"))?;
     heal_all(&cluster)?;
     let values = |table| format!("SELECT string_agg(v, ' ' ORDER BY site) FROM {table}");
     for table in &tables {
-        all_show(&cluster, &values(table), "kept newer")?;
+        cluster.expect_all(&values(table), "kept newer")?;
     }
     // An update that only changes the spelling keeps the row.
-    one.exec(db, &for_all("UPDATE $table SET k = '$first' WHERE site = 2"))?;
+    one.exec(&for_all("UPDATE $table SET k = '$first' WHERE site = 2"))?;
     cluster.sync_all()?;
     for table in &tables {
-        all_show(&cluster, &values(table), "kept newer")?;
+        cluster.expect_all(&values(table), "kept newer")?;
     }
     wait_converged(&cluster, &tables)
 }
@@ -102,48 +100,36 @@ fn other_metadata(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, Plan::nodes(3), schema, &tables)?;
     cluster.everywhere("SELECT ha.column_set_merge('counters', 'n', 'delta')")?;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let db = cluster.database.as_str();
     cut_all(&cluster)?;
     one.exec(
-        db,
         "INSERT INTO counters VALUES ('ann', 1, 'n1'), ('bob', 1, 'n1');
          INSERT INTO users VALUES ('ann', 1); INSERT INTO upgraded VALUES ('Ann')",
     )?;
     two.exec(
-        db,
         "INSERT INTO counters VALUES ('Ann', 10, 'n2'), ('Bob', 10, 'n2');
          INSERT INTO users VALUES ('bob', 1); INSERT INTO upgraded VALUES ('Ann')",
     )?;
-    two.exec(db, "DELETE FROM counters WHERE k = 'bob'; DELETE FROM upgraded")?;
+    two.exec("DELETE FROM counters WHERE k = 'bob'; DELETE FROM upgraded")?;
     // Version 0.1.0 stored the digest of the key as it was spelled.
     let respelled = two.number(
-        db,
         "WITH changed AS (UPDATE ha.dead_row_entries SET key = substr(sha256('3:Ann'), 1, 16)
                            WHERE relation = 'upgraded'::regclass RETURNING 1)
          SELECT count(*) FROM changed",
     )?;
     ensure!(respelled == 1, "{respelled} tombstones instead of one");
-    three.exec(
-        db,
-        "INSERT INTO counters VALUES ('ANN', 100, 'n3'); INSERT INTO users VALUES ('ANN', 1)",
-    )?;
+    three.exec("INSERT INTO counters VALUES ('ANN', 100, 'n3'); INSERT INTO users VALUES ('ANN', 1)")?;
     heal_all(&cluster)?;
     wait_converged(&cluster, &tables)?;
-    all_show(
-        &cluster,
-        "SELECT k || ' ' || n || ' ' || v FROM counters",
-        "ANN 111 n3",
-    )?;
-    all_show(&cluster, "SELECT k FROM users WHERE badge = 1", "ANN")?;
-    all_show(
-        &cluster,
+    cluster.expect_all("SELECT k || ' ' || n || ' ' || v FROM counters", "ANN 111 n3")?;
+    cluster.expect_all("SELECT k FROM users WHERE badge = 1", "ANN")?;
+    cluster.expect_all(
         "SELECT string_agg(\"row\"->>'k', ' ') FROM ha.waiting_rows",
         "bob",
     )?;
-    all_show(&cluster, "SELECT count(*) FROM upgraded", "0")?;
+    cluster.expect_all("SELECT count(*) FROM upgraded", "0")?;
     // A new row replaces the parked one that has its key.
-    one.exec(db, "INSERT INTO users VALUES ('BOB', 3)")?;
+    one.exec("INSERT INTO users VALUES ('BOB', 3)")?;
     cluster.sync_all()?;
     wait_converged(&cluster, &tables)?;
-    all_show(&cluster, "SELECT count(*) FROM ha.waiting_rows", "0")
+    cluster.expect_all("SELECT count(*) FROM ha.waiting_rows", "0")
 }

@@ -12,7 +12,7 @@ use crate::harness::compare;
 use crate::harness::node::Node;
 use crate::harness::wait;
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::forwarding::basic::{read, write};
+use crate::scenarios::forwarding::basic::read;
 use crate::scenarios::support::add_everywhere;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -51,9 +51,9 @@ fn stale_tid(stage: &Stage) -> Result<()> {
     ] {
         meanwhile
             .split("; ")
-            .try_for_each(|statement| write(&cluster, 2, statement))?;
+            .try_for_each(|statement| cluster.node(2)?.exec(statement))?;
         for _ in 0..2 {
-            write(&cluster, 1, "UPDATE t SET v = v + 1")?;
+            cluster.node(1)?.exec("UPDATE t SET v = v + 1")?;
         }
         cluster.sync(1, 2)?;
         let wanted = format!("{} {others}", read(&cluster, 1, "SELECT v FROM t")?);
@@ -76,7 +76,7 @@ fn run(stage: &Stage) -> Result<()> {
     let cluster = stage.mesh(Plan::nodes(3), TABLE)?;
     add_everywhere(&cluster, "default", &["hot"])?;
     let insert = format!("INSERT INTO hot SELECT g, g, repeat('x', 50) FROM generate_series(1, {ROWS}) AS g");
-    cluster.node(1)?.exec(&cluster.database, &insert)?;
+    cluster.node(1)?.exec(&insert)?;
     cluster.sync_all()?;
 
     let (stop, updates) = (AtomicBool::new(false), AtomicU64::new(0));
@@ -110,9 +110,7 @@ fn run(stage: &Stage) -> Result<()> {
     cluster.sync_all()?;
     nothing_missing(&cluster)?;
     compare::identical(&cluster, &["hot"])?;
-    let count = cluster
-        .node(1)?
-        .number(&cluster.database, "SELECT count(*) FROM hot")?;
+    let count = cluster.node(1)?.number("SELECT count(*) FROM hot")?;
     ensure!(
         u64::try_from(count) == Ok(ROWS),
         "{count} of {ROWS} rows are left"
@@ -128,7 +126,7 @@ fn hammer(
     (updates, most): (&AtomicU64, u64),
 ) -> Result<()> {
     let mut random = fastrand::Rng::with_seed(seed);
-    let mut session = node.session(database)?;
+    let mut session = node.on(database).session()?;
     while !stop.load(Ordering::Relaxed) && updates.load(Ordering::Relaxed) < most {
         let (id, v) = (random.u64(1..=ROWS), random.u32(..));
         session.exec(&format!("UPDATE hot SET v = {v} WHERE id = {id}"))?;
@@ -142,7 +140,7 @@ fn nothing_missing(cluster: &Cluster) -> Result<()> {
     let question =
         "SELECT count(*) FROM ha.conflicts WHERE conflict_type IN ('update_missing', 'update_deleted')";
     for node in &cluster.nodes {
-        let wrong = node.number(&cluster.database, question)?;
+        let wrong = node.number(question)?;
         ensure!(wrong == 0, "{} took {wrong} rows for missing", node.name);
     }
     Ok(())

@@ -12,7 +12,6 @@ use crate::harness::node::Node;
 use crate::harness::sql;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::quarantine::basic::await_value;
 use crate::scenarios::support::{CONFLICTS, add_everywhere, counter, disable, enable};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -46,16 +45,6 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
 ];
 
-fn shows(cluster: &Cluster, node: &Node, query: &str, wanted: &str) -> Result<()> {
-    let found = sql::show(&node.rows(&cluster.database, query)?);
-    ensure!(
-        found == wanted,
-        "{query} on {} should give\n{wanted}\nand gives\n{found}",
-        node.name
-    );
-    Ok(())
-}
-
 /// Runs `work` while no change travels, then lets everything through and waits until it has arrived.
 fn while_disconnected(cluster: &Cluster, work: impl Fn(&Node, &Node) -> Result<()>) -> Result<()> {
     for (from, to) in cluster.pairs() {
@@ -63,7 +52,7 @@ fn while_disconnected(cluster: &Cluster, work: impl Fn(&Node, &Node) -> Result<(
     }
     work(cluster.node(1)?, cluster.node(2)?)?;
     for (from, to) in cluster.pairs() {
-        enable(cluster, from, to)?;
+        enable(from, to)?;
     }
     cluster.wait_replicating()?;
     cluster.sync_all()
@@ -78,12 +67,9 @@ fn pair(stage: &Stage, plan: Plan, schema: &str, tables: &[&str]) -> Result<Arc<
 /// The counters of a node's only subscription and of its tables are what the history holds.
 fn counted(cluster: &Cluster) -> Result<()> {
     for (from, to) in cluster.pairs() {
-        let written = to.number(&cluster.database, "SELECT count(*) FROM ha.conflicts")?;
+        let written = to.number("SELECT count(*) FROM ha.conflicts")?;
         let counted = counter(cluster, to, &Cluster::subscription_name(from, to), CONFLICTS)?;
-        let tables = to.number(
-            &cluster.database,
-            "SELECT coalesce(sum(conflicts), 0)::bigint FROM ha.status_tables",
-        )?;
+        let tables = to.number("SELECT coalesce(sum(conflicts), 0)::bigint FROM ha.status_tables")?;
         ensure!(
             u64::try_from(written)? == counted && written == tables,
             "{} has {written} conflicts written, {counted} counted for its subscription, {tables} for its tables",
@@ -118,9 +104,7 @@ const CONTENT: &str = "
 fn content(stage: &Stage) -> Result<()> {
     let cluster = pair(stage, Plan::nodes(2), CONTENT, &["t", "part", "whole", "gone"])?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     one.exec(
-        database,
         "INSERT INTO t SELECT g, 'start', CASE WHEN g = 4 THEN repeat('x', 9000) END FROM generate_series(2, 7) g;
          INSERT INTO part SELECT 2, g, 'start' FROM generate_series(1, 3) g;
          INSERT INTO whole VALUES (1, 'start'), (2, 'start'); INSERT INTO gone VALUES (1, 'start')",
@@ -128,18 +112,15 @@ fn content(stage: &Stage) -> Result<()> {
     cluster.sync_all()?;
     // Each having seen the other's: no conflict.
     for (node, value) in [(two, "seen"), (one, "turn")] {
-        node.exec(
-            database,
-            &format!(
-                "UPDATE t SET v = '{value}'; UPDATE part SET v = '{value}'; UPDATE whole SET v = '{value}'"
-            ),
-        )?;
+        node.exec(&format!(
+            "UPDATE t SET v = '{value}'; UPDATE part SET v = '{value}'; UPDATE whole SET v = '{value}'"
+        ))?;
         cluster.sync_all()?;
     }
     for node in &cluster.nodes {
-        shows(&cluster, node, "SELECT count(*) FROM ha.conflicts", "0")?;
+        node.expect("SELECT count(*) FROM ha.conflicts", "0")?;
     }
-    let position = |node: &Node| node.text(database, "SELECT pg_current_wal_lsn()");
+    let position = |node: &Node| node.text("SELECT pg_current_wal_lsn()");
     let starts = [position(one)?, position(two)?];
     while_disconnected(&cluster, |one, two| {
         let writes = [
@@ -169,22 +150,20 @@ fn content(stage: &Stage) -> Result<()> {
             (one, "UPDATE gone SET v = 'early'"),
             (two, "UPDATE gone SET v = 'late'"),
         ];
-        writes.iter().try_for_each(|(node, sql)| node.exec(database, sql))
+        writes.iter().try_for_each(|(node, sql)| node.exec(sql))
     })?;
-    shows(&cluster, one, ROWS, ON_ONE)?;
-    shows(&cluster, two, ROWS, ON_TWO)?;
+    one.expect(ROWS, ON_ONE)?;
+    two.expect(ROWS, ON_TWO)?;
     // Times and positions are those of the commits: the version that is remote here is the local one there.
     let times = "SELECT string_agg(concat_ws(' ', relation, conflict_type, key, local_commit_ts, remote_commit_ts), E'\n' ORDER BY relation::text, key)
                    FROM (SELECT relation, conflict_type, key, least(local_commit_ts, remote_commit_ts) AS local_commit_ts,
                                 greatest(local_commit_ts, remote_commit_ts) AS remote_commit_ts
                            FROM ha.conflicts WHERE conflict_type IN ('insert_exists', 'update_origin_differs')) c";
-    let (here, there) = (one.text(database, times)?, two.text(database, times)?);
+    let (here, there) = (one.text(times)?, two.text(times)?);
     ensure!(here == there, "the versions differ:\n{here}\n{there}");
     for (node, from, start) in [(one, two, &starts[1]), (two, one, &starts[0])] {
         let end = position(from)?;
-        shows(
-            &cluster,
-            node,
+        node.expect(
             &format!(
                 "SELECT conflict_id, remote_lsn FROM ha.conflicts
                   WHERE remote_lsn NOT BETWEEN '{start}' AND '{end}' OR remote_commit_ts > at
@@ -197,10 +176,8 @@ fn content(stage: &Stage) -> Result<()> {
     }
     counted(&cluster)?;
     // The conflicts of a dropped table stay.
-    one.exec(database, "DROP TABLE gone")?;
-    shows(
-        &cluster,
-        one,
+    one.exec("DROP TABLE gone")?;
+    one.expect(
         "SELECT relation::text ~ '^[0-9]+$', key, local_row, remote_row FROM ha.conflicts WHERE relation_name = 'public.gone'",
         r#"t | {"id": 1} | {"v": "early", "id": 1} | {"v": "late", "id": 1}"#,
     )
@@ -263,74 +240,58 @@ const VALUE_ROWS: &str = r#"
 fn values(stage: &Stage) -> Result<()> {
     let cluster = pair(stage, Plan::nodes(2), VALUES, &["v", "hard"])?;
     let one = cluster.node(1)?;
-    let database = cluster.database.as_str();
     // In the subscriber's own terms, whatever the server's are.
-    one.exec("postgres", "ALTER SYSTEM SET datestyle = 'SQL, DMY'")?;
-    one.exec(database, VALUE_ROWS)?;
+    one.on("postgres")
+        .exec("ALTER SYSTEM SET datestyle = 'SQL, DMY'")?;
+    one.exec(VALUE_ROWS)?;
     cluster.sync_all()?;
-    one.exec("postgres", "ALTER SYSTEM SET ha.conflict_max_row_size = '1kB'")?;
+    one.on("postgres")
+        .exec("ALTER SYSTEM SET ha.conflict_max_row_size = '1kB'")?;
     while_disconnected(&cluster, |one, two| {
-        two.exec(database, "UPDATE v SET n = 2; UPDATE hard SET n = 2 WHERE id < 3")?;
-        two.exec(database, "UPDATE hard SET small = 500 WHERE id = 3")?;
-        one.exec(
-            database,
-            "UPDATE v SET n = 1; UPDATE hard SET n = 1; DELETE FROM hard WHERE id = 3",
-        )?;
+        two.exec("UPDATE v SET n = 2; UPDATE hard SET n = 2 WHERE id < 3")?;
+        two.exec("UPDATE hard SET small = 500 WHERE id = 3")?;
+        one.exec("UPDATE v SET n = 1; UPDATE hard SET n = 1; DELETE FROM hard WHERE id = 3")?;
         // A change that is left out is not held up by a value that would not fit.
-        one.exec(database, "ALTER DOMAIN hers.small ADD CHECK (VALUE < 100)")?;
-        one.exec(
-            database,
-            "CREATE TABLE saved AS SELECT id, to_jsonb(v) AS row FROM v",
-        )
+        one.exec("ALTER DOMAIN hers.small ADD CHECK (VALUE < 100)")?;
+        one.exec("CREATE TABLE saved AS SELECT id, to_jsonb(v) AS row FROM v")
     })?;
     cluster.sync_all()?;
-    shows(
-        &cluster,
-        one,
+    one.expect(
         "SELECT s.id, c.local_row, s.row, c.remote_row
            FROM ha.conflicts c JOIN saved s ON c.key = jsonb_build_object('id', s.id) AND c.relation = 'v'::regclass
           WHERE (c.local_row - 'm') IS DISTINCT FROM (s.row - 'm') OR c.remote_row IS DISTINCT FROM c.local_row || '{\"n\": 2}'
              OR c.omitted IS NOT NULL",
         NO_ROWS,
     )?;
-    shows(
-        &cluster,
-        one,
+    one.expect(
         "SELECT id, local_row -> 'm' FROM ha.conflicts, jsonb_to_record(key) k(id int) WHERE relation = 'v'::regclass ORDER BY 1",
         "1 | {\"mood\": \"glad\", \"shown by\": \"owner\"}\n2 | null",
     )?;
-    shows(
-        &cluster,
-        one,
+    one.expect(
         "SELECT conflict_type, local_row, remote_row, omitted FROM ha.conflicts WHERE relation = 'hard'::regclass ORDER BY key::text",
         HARD,
     )?;
     counted(&cluster)?;
     // Values are converted to JSON by the role that applies the changes.
     let name = Cluster::subscription_name(cluster.node(2)?, one);
-    one.exec(
-        database,
-        &format!("SELECT ha.sub_alter_options('{name}', '{{\"run_as\": \"subscription_owner\"}}')"),
-    )?;
+    one.exec(&format!(
+        "SELECT ha.sub_alter_options('{name}', '{{\"run_as\": \"subscription_owner\"}}')"
+    ))?;
     while_disconnected(&cluster, |one, two| {
-        two.exec(database, "UPDATE v SET n = 4 WHERE id = 1")?;
-        one.exec(database, "UPDATE v SET n = 3 WHERE id = 1")
+        two.exec("UPDATE v SET n = 4 WHERE id = 1")?;
+        one.exec("UPDATE v SET n = 3 WHERE id = 1")
     })?;
-    shows(
-        &cluster,
-        one,
+    one.expect(
         "SELECT local_row -> 'm' FROM ha.conflicts WHERE key = '{\"id\": 1}' ORDER BY conflict_id DESC LIMIT 1",
         "{\"mood\": \"glad\", \"shown by\": \"postgres\"}",
     )?;
     // A value that does not fit is named.
-    one.exec(database, "SELECT pg_reload_conf()")?;
+    one.exec("SELECT pg_reload_conf()")?;
     while_disconnected(&cluster, |one, two| {
-        two.exec(database, "UPDATE hard SET long = repeat('l', 2000) WHERE id = 1")?;
-        one.exec(database, "UPDATE hard SET n = 3 WHERE id = 1")
+        two.exec("UPDATE hard SET long = repeat('l', 2000) WHERE id = 1")?;
+        one.exec("UPDATE hard SET n = 3 WHERE id = 1")
     })?;
-    shows(
-        &cluster,
-        one,
+    one.expect(
         "SELECT local_row ->> 'long', remote_row ? 'long', omitted FROM ha.conflicts ORDER BY conflict_id DESC LIMIT 1",
         "short | f | {\"remote_row\": {\"long\": \"too large\"}}",
     )?;
@@ -348,67 +309,49 @@ fn transactions(stage: &Stage) -> Result<()> {
         .with("max_prepared_transactions", "10");
     let cluster = pair(stage, plan, "CREATE TABLE t (id int PRIMARY KEY, v text)", &["t"])?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     let name = Cluster::subscription_name(two, one);
-    one.exec(
-        database,
-        "INSERT INTO t SELECT g, 'start' FROM generate_series(1, 6000) g",
-    )?;
+    one.exec("INSERT INTO t SELECT g, 'start' FROM generate_series(1, 6000) g")?;
     cluster.sync_all()?;
-    one.exec(
-        database,
-        &format!("SELECT ha.sub_alter_options('{name}', '{{\"two_phase\": true}}')"),
-    )?;
+    one.exec(&format!(
+        "SELECT ha.sub_alter_options('{name}', '{{\"two_phase\": true}}')"
+    ))?;
     wait::until("the slot sends prepared transactions", TIMEOUT, || {
-        let seen = sql::show(&two.rows(
-            database,
-            "SELECT count(*) FROM pg_replication_slots WHERE two_phase AND active",
-        )?);
+        let seen =
+            sql::show(&two.rows("SELECT count(*) FROM pg_replication_slots WHERE two_phase AND active")?);
         Ok(Probe::when(seen == "1", seen))
     })?;
     cluster.wait_status(one, &name, "replicating")?;
     let kinds = |wanted: &str| {
-        shows(
-            &cluster,
-            one,
+        one.expect(
             "SELECT conflict_type, resolution, count(*), count(DISTINCT key) FROM ha.conflicts GROUP BY 1, 2 ORDER BY 1",
             wanted,
         )
     };
     // An insert that finds an existing row restarts the transaction, after its update has already had a conflict.
     disable(&cluster, two, one)?;
-    two.exec(
-        database,
-        "BEGIN; UPDATE t SET v = 'n2' WHERE id = 1; INSERT INTO t VALUES (10001, 'n2'); COMMIT",
-    )?;
-    one.exec(
-        database,
-        "UPDATE t SET v = 'n1' WHERE id = 1; INSERT INTO t VALUES (10001, 'n1')",
-    )?;
-    enable(&cluster, two, one)?;
+    two.exec("BEGIN; UPDATE t SET v = 'n2' WHERE id = 1; INSERT INTO t VALUES (10001, 'n2'); COMMIT")?;
+    one.exec("UPDATE t SET v = 'n1' WHERE id = 1; INSERT INTO t VALUES (10001, 'n1')")?;
+    enable(two, one)?;
     cluster.sync_all()?;
     kinds("insert_exists | keep_local | 1 | 1\nupdate_origin_differs | keep_local | 1 | 1")?;
     // A large transaction, part of which is rolled back.
     disable(&cluster, two, one)?;
     two.exec(
-        database,
         "BEGIN; UPDATE t SET v = 'n2' WHERE id BETWEEN 1001 AND 4000; SAVEPOINT a;
          UPDATE t SET v = 'never' WHERE id BETWEEN 4001 AND 6000; ROLLBACK TO a; COMMIT",
     )?;
-    one.exec(database, "UPDATE t SET v = 'n1' WHERE id > 1000")?;
-    enable(&cluster, two, one)?;
+    one.exec("UPDATE t SET v = 'n1' WHERE id > 1000")?;
+    enable(two, one)?;
     cluster.sync_all()?;
     kinds("insert_exists | keep_local | 1 | 1\nupdate_origin_differs | keep_local | 3001 | 3001")?;
     // Nothing is said of a prepared transaction before it commits.
     disable(&cluster, one, two)?;
-    one.exec(database, "UPDATE t SET v = 'n1' WHERE id IN (11, 12)")?;
-    let mut session = two.session(database)?;
+    one.exec("UPDATE t SET v = 'n1' WHERE id IN (11, 12)")?;
+    let mut session = two.session()?;
     session.exec("BEGIN; UPDATE t SET v = 'later' WHERE id = 11; PREPARE TRANSACTION 'commits'")?;
     session.exec("BEGIN; UPDATE t SET v = 'never' WHERE id = 12; PREPARE TRANSACTION 'ends'")?;
     cluster.sync(2, 1)?;
-    shows(
-        &cluster,
-        one,
+    one.expect(
         "SELECT gid, state FROM ha.prepared_transactions ORDER BY 1",
         "commits | kept\nends | kept",
     )?;
@@ -416,36 +359,34 @@ fn transactions(stage: &Stage) -> Result<()> {
     session.exec("COMMIT PREPARED 'commits'")?;
     session.exec("ROLLBACK PREPARED 'ends'")?;
     cluster.sync(2, 1)?;
-    shows(
-        &cluster,
-        one,
+    one.expect(
         "SELECT key, resolution, remote_commit_ts > local_commit_ts FROM ha.conflicts WHERE key IN ('{\"id\": 11}', '{\"id\": 12}')",
         "{\"id\": 11} | apply_remote | t",
     )?;
-    enable(&cluster, one, two)?;
+    enable(one, two)?;
     cluster.wait_replicating()?;
     cluster.sync_all()?;
     counted(&cluster)?;
     // The server dies in the middle of many small ones: what comes again is written once.
-    one.exec(database, "DELETE FROM ha.conflict_history")?;
+    one.exec("DELETE FROM ha.conflict_history")?;
     for (from, to) in cluster.pairs() {
         disable(&cluster, from, to)?;
     }
-    one.exec(database, "UPDATE t SET v = 'again' WHERE id <= 3000")?;
-    let mut session = two.session(database)?;
+    one.exec("UPDATE t SET v = 'again' WHERE id <= 3000")?;
+    let mut session = two.session()?;
     session.exec("SET synchronous_commit = off")?;
     session.exec(
         "DO $$ BEGIN FOR i IN 1..3000 LOOP UPDATE t SET v = 'again n2' WHERE id = i; COMMIT; END LOOP; END $$",
     )?;
-    enable(&cluster, two, one)?;
+    enable(two, one)?;
     wait::until("some are written", TIMEOUT, || {
-        let seen = sql::show(&one.rows(database, "SELECT count(*) FROM ha.conflicts")?);
+        let seen = sql::show(&one.rows("SELECT count(*) FROM ha.conflicts")?);
         Ok(Probe::when(seen != "0", seen))
     })?;
     one.kill_server()?;
     one.start()?;
     // Only now: what n2 writes once it has n1's change is no conflict.
-    enable(&cluster, one, two)?;
+    enable(one, two)?;
     cluster.wait_replicating()?;
     cluster.sync_all()?;
     kinds("update_origin_differs | apply_remote | 3000 | 3000")?;
@@ -461,16 +402,15 @@ fn sustained(stage: &Stage) -> Result<()> {
     let plan = Plan::nodes(2).with("ha.max_conflicts", &kept.to_string());
     let schema = "CREATE TABLE t (id int PRIMARY KEY, v text, n int, at timestamptz DEFAULT now())";
     let cluster = pair(stage, plan, schema, &["t"])?;
-    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let name = Cluster::subscription_name(two, one);
-    two.exec(
-        database,
-        &format!("INSERT INTO t SELECT g, repeat('v', 50), g FROM generate_series(1, {rows}) g"),
-    )?;
+    two.exec(&format!(
+        "INSERT INTO t SELECT g, repeat('v', 50), g FROM generate_series(1, {rows}) g"
+    ))?;
     cluster.sync_all()?;
     disable(&cluster, one, two)?;
-    one.exec(database, "UPDATE t SET n = 0")?;
-    let (mut session, started, mut behind) = (two.session(database)?, Instant::now(), 0);
+    one.exec("UPDATE t SET n = 0")?;
+    let (mut session, started, mut behind) = (two.session()?, Instant::now(), 0);
     for (tick, first) in (1..).zip((0..rows).step_by(AT_ONCE)) {
         session.exec(&format!(
             "UPDATE t SET n = n + 1 WHERE id > {first} AND id <= {first} + {AT_ONCE}"
@@ -484,7 +424,7 @@ fn sustained(stage: &Stage) -> Result<()> {
         started.elapsed().as_secs_f64()
     ));
     let history = "SELECT count(*), max(conflict_id) FROM ha.conflicts";
-    await_value(one, &cluster, history, &format!("{kept} | {rows}"))
+    one.eventually(history, &format!("{kept} | {rows}"))
 }
 
 fn burst(stage: &Stage) -> Result<()> {
@@ -498,22 +438,21 @@ fn burst(stage: &Stage) -> Result<()> {
         &["t"],
     )?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     let name = Cluster::subscription_name(two, one);
-    one.exec(
-        database,
-        &format!("INSERT INTO t SELECT g, repeat('v', 50), g FROM generate_series(1, {rows}) g"),
-    )?;
+    one.exec(&format!(
+        "INSERT INTO t SELECT g, repeat('v', 50), g FROM generate_series(1, {rows}) g"
+    ))?;
     cluster.sync_all()?;
     disable(&cluster, one, two)?;
     let mut conflict_count = 0;
     let mut costs = Vec::new();
     for (kept, small) in [(0, false), (0, true), (1_000_000, false), (1_000_000, true)] {
-        one.exec("postgres", &format!("ALTER SYSTEM SET ha.max_conflicts = {kept}"))?;
-        one.exec("postgres", "SELECT pg_reload_conf()")?;
+        one.on("postgres")
+            .exec(&format!("ALTER SYSTEM SET ha.max_conflicts = {kept}"))?;
+        one.on("postgres").exec("SELECT pg_reload_conf()")?;
         disable(&cluster, two, one)?;
-        one.exec(database, "UPDATE t SET n = n + 1")?;
-        let mut session = two.session(database)?;
+        one.exec("UPDATE t SET n = n + 1")?;
+        let mut session = two.session()?;
         session.exec("SET synchronous_commit = off")?;
         session.exec(&match small {
             true => format!("CALL each({rows})"),
@@ -521,7 +460,7 @@ fn burst(stage: &Stage) -> Result<()> {
         })?;
         let before = one.replication_time()?;
         let started = Instant::now();
-        enable(&cluster, two, one)?;
+        enable(two, one)?;
         conflict_count += rows as u64;
         wait::until("every conflict is detected", TIMEOUT, || {
             let seen = counter(&cluster, one, &name, CONFLICTS)?;
@@ -539,31 +478,28 @@ fn burst(stage: &Stage) -> Result<()> {
          transaction and in one for each, written in one and in one for each: {costs:.1?}"
     );
     let count = "SELECT count(*), count(DISTINCT (key, remote_lsn)) FROM ha.conflicts";
-    shows(&cluster, one, count, &format!("{0} | {0}", 2 * rows))?;
+    one.expect(count, &format!("{0} | {0}", 2 * rows))?;
     // Bounded: the oldest go, by number and by age.
-    let newest = one.number(database, "SELECT max(conflict_id) FROM ha.conflicts")?;
-    one.exec("postgres", "ALTER SYSTEM SET ha.max_conflicts = 3000")?;
-    one.exec("postgres", "SELECT pg_reload_conf()")?;
+    let newest = one.number("SELECT max(conflict_id) FROM ha.conflicts")?;
+    one.on("postgres")
+        .exec("ALTER SYSTEM SET ha.max_conflicts = 3000")?;
+    one.on("postgres").exec("SELECT pg_reload_conf()")?;
     let bounded = |wanted: String| {
         wait::until("the oldest conflicts have gone", TIMEOUT, || {
-            let seen = sql::show(&one.rows(
-                database,
-                "SELECT min(conflict_id), max(conflict_id), count(*) FROM ha.conflicts",
-            )?);
+            let seen = sql::show(
+                &one.rows("SELECT min(conflict_id), max(conflict_id), count(*) FROM ha.conflicts")?,
+            );
             Ok(Probe::when(seen == wanted, seen))
         })
     };
     bounded(format!("{} | {newest} | 3000", newest - 2999))?;
-    one.exec(
-        database,
-        &format!(
-            "UPDATE ha.conflict_history SET at = at - interval '29 days 23 hours';
+    one.exec(&format!(
+        "UPDATE ha.conflict_history SET at = at - interval '29 days 23 hours';
              UPDATE ha.conflict_history SET at = at - interval '2 hours' WHERE conflict_id <= {}",
-            newest - 1000
-        ),
-    )?;
+        newest - 1000
+    ))?;
     bounded(format!("{} | {newest} | 1000", newest - 999))?;
-    enable(&cluster, one, two)?;
+    enable(one, two)?;
     cluster.wait_replicating()?;
     cluster.sync_all()?;
     compare::identical(&cluster, &["t"])

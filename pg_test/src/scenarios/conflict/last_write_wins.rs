@@ -47,7 +47,7 @@ fn while_disconnected(cluster: &Cluster, work: impl Fn() -> Result<()>) -> Resul
     }
     work()?;
     for (from, to) in cluster.pairs() {
-        enable(cluster, from, to)?;
+        enable(from, to)?;
     }
     cluster.wait_replicating()?;
     cluster.sync_all()
@@ -62,7 +62,7 @@ fn all_conflicts(cluster: &Cluster) -> Result<u64> {
 
 fn expect_value(cluster: &Cluster, id: u32, wanted: &str) -> Result<()> {
     for node in &cluster.nodes {
-        let found = node.text(&cluster.database, &format!("SELECT v FROM t WHERE id = {id}"))?;
+        let found = node.text(&format!("SELECT v FROM t WHERE id = {id}"))?;
         ensure!(
             found == wanted,
             "row {id} on {} is {found:?}; the later change made it {wanted:?}",
@@ -72,10 +72,6 @@ fn expect_value(cluster: &Cluster, id: u32, wanted: &str) -> Result<()> {
     compare::identical(cluster, &["t"])
 }
 
-fn write(cluster: &Cluster, node: &Node, sql: &str) -> Result<()> {
-    node.exec(&cluster.database, sql)
-}
-
 fn concurrent(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, 2)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
@@ -83,10 +79,10 @@ fn concurrent(stage: &Stage) -> Result<()> {
 
     while_disconnected(&cluster, || {
         // The commits are sequential, so the second is the later one on either node.
-        write(&cluster, one, "INSERT INTO t VALUES (1, 'early n1')")?;
-        write(&cluster, two, "INSERT INTO t VALUES (1, 'late n2')")?;
-        write(&cluster, two, "INSERT INTO t VALUES (2, 'early n2')")?;
-        write(&cluster, one, "INSERT INTO t VALUES (2, 'late n1')")
+        one.exec("INSERT INTO t VALUES (1, 'early n1')")?;
+        two.exec("INSERT INTO t VALUES (1, 'late n2')")?;
+        two.exec("INSERT INTO t VALUES (2, 'early n2')")?;
+        one.exec("INSERT INTO t VALUES (2, 'late n1')")
     })?;
     expect_value(&cluster, 1, "late n2")?;
     expect_value(&cluster, 2, "late n1")?;
@@ -99,10 +95,10 @@ fn concurrent(stage: &Stage) -> Result<()> {
     );
 
     while_disconnected(&cluster, || {
-        write(&cluster, one, "UPDATE t SET v = 'early n1' WHERE id = 1")?;
-        write(&cluster, two, "UPDATE t SET v = 'early n2' WHERE id = 2")?;
-        write(&cluster, two, "UPDATE t SET v = 'late n2' WHERE id = 1")?;
-        write(&cluster, one, "UPDATE t SET v = 'late n1' WHERE id = 2")
+        one.exec("UPDATE t SET v = 'early n1' WHERE id = 1")?;
+        two.exec("UPDATE t SET v = 'early n2' WHERE id = 2")?;
+        two.exec("UPDATE t SET v = 'late n2' WHERE id = 1")?;
+        one.exec("UPDATE t SET v = 'late n1' WHERE id = 2")
     })?;
     expect_value(&cluster, 1, "late n2")?;
     expect_value(&cluster, 2, "late n1")?;
@@ -116,16 +112,10 @@ fn concurrent(stage: &Stage) -> Result<()> {
     // Several changes on both sides, in one transaction and in many; the last commit decides.
     while_disconnected(&cluster, || {
         for round in 0..20 {
-            write(
-                &cluster,
-                one,
-                &format!("UPDATE t SET v = 'n1 {round}', n = n + 1"),
-            )?;
-            write(
-                &cluster,
-                two,
-                &format!("BEGIN; UPDATE t SET v = 'n2 {round}'; UPDATE t SET n = n + 1; COMMIT"),
-            )?;
+            one.exec(&format!("UPDATE t SET v = 'n1 {round}', n = n + 1"))?;
+            two.exec(&format!(
+                "BEGIN; UPDATE t SET v = 'n2 {round}'; UPDATE t SET n = n + 1; COMMIT"
+            ))?;
         }
         Ok(())
     })?;
@@ -137,36 +127,20 @@ fn alternating(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, 2)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     // Rows from before the subscription count as seen; these are new ones.
-    write(
-        &cluster,
-        one,
-        "INSERT INTO t SELECT g, 'start' FROM generate_series(1, 10) AS g",
-    )?;
+    one.exec("INSERT INTO t SELECT g, 'start' FROM generate_series(1, 10) AS g")?;
     cluster.sync(1, 2)?;
     for round in 0..10 {
-        write(
-            &cluster,
-            two,
-            &format!("UPDATE t SET v = 'n2 {round}', n = n + 1"),
-        )?;
+        two.exec(&format!("UPDATE t SET v = 'n2 {round}', n = n + 1"))?;
         cluster.sync(2, 1)?;
-        write(
-            &cluster,
-            one,
-            &format!("UPDATE t SET v = 'n1 {round}', n = n + 1"),
-        )?;
+        one.exec(&format!("UPDATE t SET v = 'n1 {round}', n = n + 1"))?;
         cluster.sync(1, 2)?;
     }
-    write(&cluster, two, "DELETE FROM t WHERE id > 5")?;
+    two.exec("DELETE FROM t WHERE id > 5")?;
     cluster.sync(2, 1)?;
-    write(
-        &cluster,
-        one,
-        "INSERT INTO t SELECT g, 'again' FROM generate_series(6, 10) AS g",
-    )?;
+    one.exec("INSERT INTO t SELECT g, 'again' FROM generate_series(6, 10) AS g")?;
     cluster.sync(1, 2)?;
     compare::identical(&cluster, &["t"])?;
-    let sum = one.number(&cluster.database, "SELECT sum(n) FROM t")?;
+    let sum = one.number("SELECT sum(n) FROM t")?;
     ensure!(
         sum == 100,
         "20 updates of 5 remaining rows make a sum of 100, it is {sum}"
@@ -177,7 +151,7 @@ fn alternating(stage: &Stage) -> Result<()> {
         "{conflicts} conflicts were counted although each node had seen what it changed"
     );
     for node in &cluster.nodes {
-        let written = node.number(&cluster.database, "SELECT count(*) FROM ha.conflicts")?;
+        let written = node.number("SELECT count(*) FROM ha.conflicts")?;
         ensure!(
             written == 0,
             "{} has {written} conflicts in its history",
@@ -192,11 +166,9 @@ fn three_nodes(stage: &Stage) -> Result<()> {
     let rows = 30;
     let mut winners = Vec::new();
     while_disconnected(&cluster, || {
-        write(
-            &cluster,
-            cluster.node(1)?,
-            &format!("INSERT INTO t SELECT g, '' FROM generate_series(1, {rows}) AS g"),
-        )
+        cluster.node(1)?.exec(&format!(
+            "INSERT INTO t SELECT g, '' FROM generate_series(1, {rows}) AS g"
+        ))
     })?;
     for (from, to) in cluster.pairs() {
         disable(&cluster, from, to)?;
@@ -208,11 +180,7 @@ fn three_nodes(stage: &Stage) -> Result<()> {
             order.swap(at, usize::try_from(stage.random(0..u64::try_from(at)? + 1))?);
         }
         for node in &order {
-            write(
-                &cluster,
-                node,
-                &format!("UPDATE t SET v = '{}' WHERE id = {id}", node.name),
-            )?;
+            node.exec(&format!("UPDATE t SET v = '{}' WHERE id = {id}", node.name))?;
         }
         winners.push((id, order.last().context("three nodes")?.name.clone()));
     }
@@ -222,7 +190,7 @@ fn three_nodes(stage: &Stage) -> Result<()> {
         let at = usize::try_from(stage.random(0..u64::try_from(pairs.len())?))?;
         let (from, to) = pairs.swap_remove(at);
         let name = Cluster::subscription_name(from, to);
-        enable(&cluster, from, to)?;
+        enable(from, to)?;
         cluster.wait_status(to, &name, "replicating")?;
         cluster.sync(from.number, to.number)?;
     }

@@ -2,12 +2,11 @@
 
 use anyhow::{Result, ensure};
 
-use super::special_cases::{all_show, cut_all, heal_all, prepare};
+use super::special_cases::{cut_all, heal_all, prepare};
 use crate::harness::cluster::Plan;
 use crate::harness::install::run;
 use crate::harness::node::Node;
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::support::refused;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -50,11 +49,10 @@ const SWITCHES: &[(&str, &str)] = &[
     ),
 ];
 
-fn finding(node: &Node, database: &str, check: &str) -> Result<String> {
-    node.text(
-        database,
-        &format!("SELECT ok || ': ' || found FROM ha.doctor() WHERE check_name = '{check}'"),
-    )
+fn finding(node: &Node, check: &str) -> Result<String> {
+    node.text(&format!(
+        "SELECT ok || ': ' || found FROM ha.doctor() WHERE check_name = '{check}'"
+    ))
 }
 
 fn switched_off(stage: &Stage) -> Result<()> {
@@ -81,43 +79,34 @@ fn switched_off(stage: &Stage) -> Result<()> {
     )?;
     let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
     cluster.everywhere(&for_all("SELECT ha.column_set_merge('%', 'n', 'delta')"))?;
-    one.exec(db, &for_all("INSERT INTO % VALUES (1, 0), (2, 100)"))?;
-    one.exec(
-        db,
-        "INSERT INTO plain VALUES (1, 'old'), (2, 'old'); INSERT INTO emptied TABLE plain",
-    )?;
+    one.exec(&for_all("INSERT INTO % VALUES (1, 0), (2, 100)"))?;
+    one.exec("INSERT INTO plain VALUES (1, 'old'), (2, 'old'); INSERT INTO emptied TABLE plain")?;
     cluster.sync_all()?;
     cut_all(&cluster)?;
-    two.exec(db, &for_all("UPDATE % SET n = n + 1"))?;
-    two.exec(db, "UPDATE plain SET v = 'n2'; UPDATE emptied SET v = 'n2'")?;
+    two.exec(&for_all("UPDATE % SET n = n + 1"))?;
+    two.exec("UPDATE plain SET v = 'n2'; UPDATE emptied SET v = 'n2'")?;
     let trigger = |table: &str| {
-        one.text(
-            db,
-            &format!("SELECT 'ha_remember_delete_' || '{table}'::regclass::oid"),
-        )
+        one.text(&format!(
+            "SELECT 'ha_remember_delete_' || '{table}'::regclass::oid"
+        ))
     };
     for (table, switch) in SWITCHES {
         let changes = "DELETE FROM % WHERE id = 1; UPDATE % SET n = n + 10;
                        INSERT INTO % AS t VALUES (2, 0) ON CONFLICT (id) DO UPDATE SET n = t.n + 1000";
         one.exec(
-            db,
             &format!("{switch}; {changes}")
                 .replace('%', table)
                 .replace('#', &trigger(table)?),
         )?;
     }
     // The user's own trigger is off, as asked.
-    one.exec(
-        db,
-        "SET session_replication_role = replica; DELETE FROM plain WHERE id = 1; TRUNCATE emptied",
-    )?;
-    one.exec(db, "ALTER TABLE plain DISABLE TRIGGER USER; DELETE FROM plain")?;
+    one.exec("SET session_replication_role = replica; DELETE FROM plain WHERE id = 1; TRUNCATE emptied")?;
+    one.exec("ALTER TABLE plain DISABLE TRIGGER USER; DELETE FROM plain")?;
     heal_all(&cluster)?;
     for table in &tables {
-        all_show(&cluster, &format!("SELECT id || '=' || n FROM {table}"), "2=1111")?;
+        cluster.expect_all(&format!("SELECT id || '=' || n FROM {table}"), "2=1111")?;
     }
-    all_show(
-        &cluster,
+    cluster.expect_all(
         "SELECT count(*) FROM (TABLE plain UNION ALL TABLE emptied) rows",
         "0",
     )?;
@@ -131,12 +120,12 @@ fn switched_off(stage: &Stage) -> Result<()> {
     };
     let dump = one.directory.join("users.dump");
     run(program("pg_dump").args(["-Fc", "-t", "users", "-f"]).arg(&dump))?;
-    one.exec(db, "DELETE FROM users")?;
+    one.exec("DELETE FROM users")?;
     run(program("pg_restore")
         .args(["--data-only", "--disable-triggers", "--exit-on-error"])
         .arg(&dump))?;
     cluster.sync_all()?;
-    all_show(&cluster, "SELECT n FROM users", "1111")?;
+    cluster.expect_all("SELECT n FROM users", "1111")?;
 
     let name = trigger("plain")?;
     for statement in [
@@ -146,25 +135,21 @@ fn switched_off(stage: &Stage) -> Result<()> {
         "DROP TRIGGER \"~ha_merge_columns\" ON users".to_owned(),
         "ALTER TRIGGER \"~ha_merge_columns\" ON users RENAME TO other".to_owned(),
     ] {
-        refused(one, db, &statement, &["2BP01"], &["pg_ha needs it"])?;
+        one.rejects(&statement, &["2BP01"], &["pg_ha needs it"])?;
     }
-    let found = finding(one, db, "deletes: triggers")?;
+    let found = finding(one, "deletes: triggers")?;
     ensure!(found == "true: all enabled", "ha.doctor() says {found}");
     // A dump script may drop it.
-    one.exec(
-        db,
-        &format!("SET check_function_bodies = off; DROP TRIGGER {name} ON plain; DROP TRIGGER fail ON plain"),
-    )?;
-    let found = finding(one, db, "deletes: triggers")?;
+    one.exec(&format!(
+        "SET check_function_bodies = off; DROP TRIGGER {name} ON plain; DROP TRIGGER fail ON plain"
+    ))?;
+    let found = finding(one, "deletes: triggers")?;
     ensure!(
         found == "false: missing or disabled: public.plain",
         "ha.doctor() says {found}"
     );
-    one.exec(
-        db,
-        "SELECT ha.repset_remove_table('default', 'plain'), ha.repset_add_table('default', 'plain')",
-    )?;
-    let found = finding(one, db, "deletes: triggers")?;
+    one.exec("SELECT ha.repset_remove_table('default', 'plain'), ha.repset_add_table('default', 'plain')")?;
+    let found = finding(one, "deletes: triggers")?;
     ensure!(found == "true: all enabled", "ha.doctor() says {found}");
     Ok(())
 }
@@ -173,9 +158,8 @@ fn unsent(stage: &Stage) -> Result<()> {
     const CHECK: &str = "replication sets: unsent changes";
     let schema = "CREATE TABLE log (v text); CREATE TABLE t (id int PRIMARY KEY, v text); CREATE TABLE kept (LIKE t INCLUDING ALL)";
     let cluster = prepare(stage, Plan::nodes(2), schema, &["t"])?;
-    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     one.exec(
-        db,
         "SELECT ha.repset_add_tables('default', 'public.log');
          SELECT ha.repset_add_table('default_insert_only', 't');
          SELECT ha.repset_create('archive', replicate_truncate => false), ha.repset_add_table('archive', 'kept');
@@ -183,7 +167,7 @@ fn unsent(stage: &Stage) -> Result<()> {
     )?;
     let warnings = |statement: &str| -> Result<Vec<String>> {
         let since = one.log_position();
-        one.exec(db, statement)?;
+        one.exec(statement)?;
         let log = one.log_since(since)?;
         let lines = log.lines().filter_map(|line| line.split_once("WARNING:  "));
         Ok(lines.map(|(_, message)| message.to_owned()).collect())
@@ -191,7 +175,7 @@ fn unsent(stage: &Stage) -> Result<()> {
     let quiet = warnings("DELETE FROM t WHERE id = 2; DELETE FROM log WHERE false")?;
     ensure!(quiet.is_empty(), "needless warnings: {quiet:?}");
     warnings("BEGIN; DELETE FROM log; ROLLBACK")?;
-    let found = finding(one, db, CHECK)?;
+    let found = finding(one, CHECK)?;
     ensure!(found == "true: none", "ha.doctor() says {found}");
     for (statement, operation, table) in [
         ("UPDATE log SET v = 'c'", "UPDATE", "public.log"),
@@ -203,27 +187,24 @@ fn unsent(stage: &Stage) -> Result<()> {
             said == [format!("{operation} on table \"{table}\" is not replicated")],
             "{statement}: {said:?}"
         );
-        let found = finding(one, db, CHECK)?;
+        let found = finding(one, CHECK)?;
         ensure!(
             found.starts_with("false") && found.contains(&format!("{operation} on {table}")),
             "ha.doctor() says {found}"
         );
     }
-    one.exec(
-        db,
-        "DROP TABLE kept; DELETE FROM ha.unsent_changes WHERE relation = 'log'::regclass",
-    )?;
-    let found = finding(one, db, CHECK)?;
+    one.exec("DROP TABLE kept; DELETE FROM ha.unsent_changes WHERE relation = 'log'::regclass")?;
+    let found = finding(one, CHECK)?;
     ensure!(found == "true: none", "ha.doctor() says {found}");
 
     // The log line of a conflict names nodes and times.
     cluster.sync_all()?;
     cut_all(&cluster)?;
     let since = one.log_position();
-    one.exec(db, "UPDATE t SET v = 'n1'")?;
-    two.exec(db, "UPDATE t SET v = 'n2'")?;
+    one.exec("UPDATE t SET v = 'n1'")?;
+    two.exec("UPDATE t SET v = 'n2'")?;
     let time = "SELECT pg_xact_commit_timestamp(xmin) FROM t";
-    let (local, remote) = (one.text(db, time)?, two.text(db, time)?);
+    let (local, remote) = (one.text(time)?, two.text(time)?);
     heal_all(&cluster)?;
     let line = format!("(remote change of node \"n2\" at {remote}, local version of node \"n1\" at {local})");
     let log = one.log_since(since)?;

@@ -10,7 +10,6 @@ use super::merge_rules::expect;
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::wait;
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::forwarding::basic::write;
 use crate::scenarios::support::{add_everywhere, disable, enable};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -103,16 +102,16 @@ fn play_on(stage: &Stage, plan: Plan, schema: &str, steps: &[Step], wanted: &str
     }
     for step in steps {
         match *step {
-            On(node, statement) => write(&cluster, node, statement)?,
+            On(node, statement) => cluster.node(node)?.exec(statement)?,
             Pass(from, to) => {
-                enable(&cluster, cluster.node(from)?, cluster.node(to)?)?;
+                enable(cluster.node(from)?, cluster.node(to)?)?;
                 cluster.sync(from, to)?;
                 disable(&cluster, cluster.node(from)?, cluster.node(to)?)?;
             }
         }
     }
     for (from, to) in cluster.pairs() {
-        enable(&cluster, from, to)?;
+        enable(from, to)?;
     }
     cluster.sync_all()?;
     expect(
@@ -200,18 +199,16 @@ fn retried(stage: &Stage) -> Result<()> {
     add_everywhere(&cluster, "default", &["t"])?;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     for restarts in [false, true] {
-        write(&cluster, 2, REFUSE)?;
-        write(&cluster, 1, "INSERT INTO t VALUES (1, 5)")?;
+        cluster.node(2)?.exec(REFUSE)?;
+        cluster.node(1)?.exec("INSERT INTO t VALUES (1, 5)")?;
         cluster.sync_all()?;
         [one, two]
             .into_iter()
             .try_for_each(|to| disable(&cluster, three, to))?;
-        write(&cluster, 3, "DELETE FROM t")?;
-        write(&cluster, 1, "UPDATE t SET n = n + 20")?;
+        cluster.node(3)?.exec("DELETE FROM t")?;
+        cluster.node(1)?.exec("UPDATE t SET n = n + 20")?;
         cluster.sync(1, 2)?;
-        [one, two]
-            .into_iter()
-            .try_for_each(|to| enable(&cluster, three, to))?;
+        [one, two].into_iter().try_for_each(|to| enable(three, to))?;
         cluster.sync_all()?;
         if restarts {
             two.kill_server()?;
@@ -221,15 +218,12 @@ fn retried(stage: &Stage) -> Result<()> {
         // Meanwhile all nodes repeatedly send watermarks that cover the delete.
         wait::holds("the update waits on n2", Duration::from_secs(3), || {
             cluster.sync_all()?;
-            let waiting = two.number(
-                &cluster.database,
-                "SELECT count(*) FROM ha.exceptions WHERE state = 'pending'",
-            )?;
+            let waiting = two.number("SELECT count(*) FROM ha.exceptions WHERE state = 'pending'")?;
             ensure!(waiting == 1, "{waiting} changes wait");
             Ok(())
         })?;
-        write(&cluster, 2, ACCEPT)?;
-        write(&cluster, 2, RETRY)?;
+        cluster.node(2)?.exec(ACCEPT)?;
+        cluster.node(2)?.exec(RETRY)?;
         expect(&cluster, "SELECT count(*) FROM t", "0")?;
     }
     Ok(())

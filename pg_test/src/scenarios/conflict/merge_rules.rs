@@ -5,7 +5,6 @@ use anyhow::{Result, ensure};
 
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
-use crate::harness::node::Node;
 use crate::harness::sql;
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::forwarding::basic::subscribe;
@@ -79,15 +78,11 @@ pub(crate) fn while_disconnected(
         let at = usize::try_from(stage.random(0..u64::try_from(pairs.len())?))?;
         let (from, to) = pairs.swap_remove(at);
         let name = Cluster::subscription_name(from, to);
-        enable(cluster, from, to)?;
+        enable(from, to)?;
         cluster.wait_status(to, &name, "replicating")?;
         cluster.sync(from.number, to.number)?;
     }
     cluster.sync_all()
-}
-
-pub(crate) fn write(cluster: &Cluster, node: &Node, sql: &str) -> Result<()> {
-    node.exec(&cluster.database, sql)
 }
 
 pub(crate) fn shown(rows: &[sql::Row]) -> String {
@@ -97,7 +92,7 @@ pub(crate) fn shown(rows: &[sql::Row]) -> String {
 /// Checks a query's result on every node.
 pub(crate) fn expect(cluster: &Cluster, query: &str, wanted: &str) -> Result<()> {
     for node in &cluster.nodes {
-        let found = shown(&node.rows(&cluster.database, query)?);
+        let found = shown(&node.rows(query)?);
         ensure!(
             found == wanted,
             "{query} on {}: {found:?} instead of {wanted:?}",
@@ -114,27 +109,24 @@ fn refused(stage: &Stage) -> Result<()> {
     cluster.everywhere("SELECT ha.column_set_merge('stock', 'n', 'delta')")?;
     add_everywhere(&cluster, "default", &["stock"])?;
     let nodes = [cluster.node(1)?, cluster.node(2)?];
-    write(&cluster, nodes[0], "INSERT INTO stock VALUES (1, 10), (2, 10)")?;
+    nodes[0].exec("INSERT INTO stock VALUES (1, 10), (2, 10)")?;
     while_disconnected(&cluster, stage, || {
         nodes
             .iter()
-            .try_for_each(|node| write(&cluster, node, "UPDATE stock SET n = n - 7 WHERE id = 1"))
+            .try_for_each(|node| node.exec("UPDATE stock SET n = n - 7 WHERE id = 1"))
     })?;
     let pending = "SELECT relation, operation, sqlstate FROM ha.exceptions WHERE state = 'pending'";
     expect(&cluster, "SELECT n FROM stock ORDER BY id", "3\n10")?;
     expect(&cluster, pending, "public.stock|UPDATE|23514")?;
     // Later changes of that row wait; changes of other rows are applied.
-    write(&cluster, nodes[0], "UPDATE stock SET n = n + 10")?;
+    nodes[0].exec("UPDATE stock SET n = n + 10")?;
     cluster.sync_all()?;
-    let found = shown(&nodes[1].rows(&cluster.database, "SELECT n FROM stock ORDER BY id")?);
+    let found = shown(&nodes[1].rows("SELECT n FROM stock ORDER BY id")?);
     ensure!(found == "3\n20", "the second node has {found}");
-    write(&cluster, nodes[1], "UPDATE stock SET n = n + 10 WHERE id = 1")?;
+    nodes[1].exec("UPDATE stock SET n = n + 10 WHERE id = 1")?;
     cluster.sync_all()?;
     for node in nodes {
-        let left = node.text(
-            &cluster.database,
-            "SELECT count(*) FROM ha.exception_retry() WHERE NOT ok",
-        )?;
+        let left = node.text("SELECT count(*) FROM ha.exception_retry() WHERE NOT ok")?;
         ensure!(left == "0", "{} still refuses", node.name);
     }
     expect(&cluster, "SELECT n FROM stock ORDER BY id", "16\n20")
@@ -151,9 +143,7 @@ fn sums(stage: &Stage) -> Result<()> {
     )?;
     add_everywhere(&cluster, "default", &["t"])?;
     let [one, two, three] = [cluster.node(1)?, cluster.node(2)?, cluster.node(3)?];
-    write(
-        &cluster,
-        one,
+    one.exec(
         "INSERT INTO t VALUES (1, 1, 1, 1, 1, 1, 1, 1, 1::money, '1 day', 'first'),
                               (2, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, 'first')",
     )?;
@@ -168,9 +158,9 @@ fn sums(stage: &Stage) -> Result<()> {
     let everything = "SELECT id, i2, i4, i8, num, wide, f4, f8, m::numeric, i, plain FROM t ORDER BY id";
     while_disconnected(&cluster, stage, || {
         for _ in 0..2 {
-            write(&cluster, one, &add("1"))?;
-            write(&cluster, two, &add("10"))?;
-            write(&cluster, three, &add("100"))?;
+            one.exec(&add("1"))?;
+            two.exec(&add("10"))?;
+            three.exec(&add("100"))?;
         }
         Ok(())
     })?;
@@ -184,26 +174,10 @@ fn sums(stage: &Stage) -> Result<()> {
 
     // Concurrent inserts of one key are summed, and so are the increments made before the nodes exchange them.
     while_disconnected(&cluster, stage, || {
-        write(
-            &cluster,
-            one,
-            "INSERT INTO t (id, i4, num, plain) VALUES (3, 1, 0.5, 'one'), (4, NULL, 7, 'one')",
-        )?;
-        write(
-            &cluster,
-            two,
-            "INSERT INTO t (id, i4, num, plain) VALUES (3, 10, 0.25, 'two'), (4, 5, NULL, 'two')",
-        )?;
-        write(
-            &cluster,
-            one,
-            "UPDATE t SET i4 = coalesce(i4, 0) + 1 WHERE id IN (3, 4)",
-        )?;
-        write(
-            &cluster,
-            three,
-            "INSERT INTO t (id, i4, plain) VALUES (3, 100, 'three')",
-        )
+        one.exec("INSERT INTO t (id, i4, num, plain) VALUES (3, 1, 0.5, 'one'), (4, NULL, 7, 'one')")?;
+        two.exec("INSERT INTO t (id, i4, num, plain) VALUES (3, 10, 0.25, 'two'), (4, 5, NULL, 'two')")?;
+        one.exec("UPDATE t SET i4 = coalesce(i4, 0) + 1 WHERE id IN (3, 4)")?;
+        three.exec("INSERT INTO t (id, i4, plain) VALUES (3, 100, 'three')")
     })?;
     expect(
         &cluster,
@@ -213,43 +187,36 @@ fn sums(stage: &Stage) -> Result<()> {
     compare::identical(&cluster, &["t"])?;
 
     // NULL counts as 0, and is shown where the newest version has it and nothing is left to show.
-    write(&cluster, one, "UPDATE t SET i4 = 5, i8 = 5 WHERE id = 1")?;
+    one.exec("UPDATE t SET i4 = 5, i8 = 5 WHERE id = 1")?;
     while_disconnected(&cluster, stage, || {
-        write(&cluster, one, "UPDATE t SET i4 = i4 + 2, i8 = 0 WHERE id = 1")?;
-        write(&cluster, two, "UPDATE t SET i4 = NULL, i8 = NULL WHERE id = 1")
+        one.exec("UPDATE t SET i4 = i4 + 2, i8 = 0 WHERE id = 1")?;
+        two.exec("UPDATE t SET i4 = NULL, i8 = NULL WHERE id = 1")
     })?;
     expect(&cluster, "SELECT i4, i8 FROM t WHERE id = 1", "2|-5")?;
     // Both changes took the same 5 away. What is left is exact: it can be counted on.
-    write(&cluster, three, "UPDATE t SET i8 = i8 + 5 WHERE id = 1")?;
+    three.exec("UPDATE t SET i8 = i8 + 5 WHERE id = 1")?;
     cluster.sync_all()?;
     expect(&cluster, "SELECT i8 FROM t WHERE id = 1", "0")?;
     compare::identical(&cluster, &["t"])?;
 
     // Also where others have counted since, and it is their counts that are nothing in the end.
-    write(&cluster, one, "UPDATE t SET i4 = 5, num = 5 WHERE id = 1")?;
+    one.exec("UPDATE t SET i4 = 5, num = 5 WHERE id = 1")?;
     while_disconnected(&cluster, stage, || {
-        write(
-            &cluster,
-            one,
-            "UPDATE t SET i4 = i4 + 2, num = num + 1 WHERE id = 1",
-        )?;
-        write(&cluster, three, "UPDATE t SET i4 = i4 - 2 WHERE id = 1")?;
-        write(&cluster, two, "UPDATE t SET i4 = NULL, num = NULL WHERE id = 1")
+        one.exec("UPDATE t SET i4 = i4 + 2, num = num + 1 WHERE id = 1")?;
+        three.exec("UPDATE t SET i4 = i4 - 2 WHERE id = 1")?;
+        two.exec("UPDATE t SET i4 = NULL, num = NULL WHERE id = 1")
     })?;
     expect(&cluster, "SELECT i4, num FROM t WHERE id = 1", "NULL|1.000")?;
     compare::identical(&cluster, &["t"])?;
     while_disconnected(&cluster, stage, || {
-        write(&cluster, two, "UPDATE t SET num = num - 1 WHERE id = 1")?;
-        write(&cluster, one, "UPDATE t SET plain = 'on' WHERE id = 1")
+        two.exec("UPDATE t SET num = num - 1 WHERE id = 1")?;
+        one.exec("UPDATE t SET plain = 'on' WHERE id = 1")
     })?;
     expect(&cluster, "SELECT num, plain FROM t WHERE id = 1", "0.000|on")?;
 
     // The conflict history has the rows as they were before the merge, with the resolution "merged".
     for node in &cluster.nodes {
-        let kinds = node.text(
-            &cluster.database,
-            "SELECT string_agg(DISTINCT resolution, ',') FROM ha.conflicts",
-        )?;
+        let kinds = node.text("SELECT string_agg(DISTINCT resolution, ',') FROM ha.conflicts")?;
         ensure!(
             kinds == "merge",
             "{} resolved its conflicts by {kinds:?}, all of them were merged",
@@ -270,27 +237,11 @@ fn bounds(stage: &Stage) -> Result<()> {
     )?;
     add_everywhere(&cluster, "default", &["t"])?;
     let [one, two, three] = [cluster.node(1)?, cluster.node(2)?, cluster.node(3)?];
-    write(
-        &cluster,
-        one,
-        "INSERT INTO t VALUES (1, 10, 10, '2020-01-01 00:00+00', 0), (2, NULL, NULL, NULL, 0)",
-    )?;
+    one.exec("INSERT INTO t VALUES (1, 10, 10, '2020-01-01 00:00+00', 0), (2, NULL, NULL, NULL, 0)")?;
     while_disconnected(&cluster, stage, || {
-        write(
-            &cluster,
-            one,
-            "UPDATE t SET high = 30, low = 3.0, late = '2022-01-01 00:00+00', plain = 1",
-        )?;
-        write(
-            &cluster,
-            two,
-            "UPDATE t SET high = 20, low = 5, late = '2023-01-01 00:00+00', plain = 2",
-        )?;
-        write(
-            &cluster,
-            three,
-            "UPDATE t SET high = 11, low = 3.00, late = NULL, plain = 3",
-        )
+        one.exec("UPDATE t SET high = 30, low = 3.0, late = '2022-01-01 00:00+00', plain = 1")?;
+        two.exec("UPDATE t SET high = 20, low = 5, late = '2023-01-01 00:00+00', plain = 2")?;
+        three.exec("UPDATE t SET high = 11, low = 3.00, late = NULL, plain = 3")
     })?;
     expect(
         &cluster,
@@ -298,11 +249,7 @@ fn bounds(stage: &Stage) -> Result<()> {
         "1|30|3.00|t|3\n2|30|3.00|t|3",
     )?;
     // The node that writes keeps them too.
-    write(
-        &cluster,
-        two,
-        "UPDATE t SET high = 1, low = 99, late = '2000-01-01', plain = 4",
-    )?;
+    two.exec("UPDATE t SET high = 1, low = 99, late = '2000-01-01', plain = 4")?;
     cluster.sync_all()?;
     expect(
         &cluster,
@@ -320,18 +267,14 @@ fn shapes(stage: &Stage) -> Result<()> {
     cluster.create_nodes()?;
     let [one, two] = [cluster.node(1)?, cluster.node(2)?];
     // The same table with a different column order on each node, and one column in front of a dropped one.
-    write(
-        &cluster,
-        one,
+    one.exec(
         "CREATE TABLE p (gone int, region text, id int, n bigint, doc text, PRIMARY KEY (region, id)) PARTITION BY LIST (region);
          ALTER TABLE p DROP COLUMN gone;
          CREATE TABLE east PARTITION OF p FOR VALUES IN ('east');
          CREATE TABLE west (n bigint, doc text, id int NOT NULL, region text NOT NULL, PRIMARY KEY (region, id));
          ALTER TABLE p ATTACH PARTITION west FOR VALUES IN ('west')",
     )?;
-    write(
-        &cluster,
-        two,
+    two.exec(
         "CREATE TABLE p (n bigint, id int, doc text, region text, PRIMARY KEY (region, id)) PARTITION BY LIST (region);
          CREATE TABLE everywhere PARTITION OF p DEFAULT",
     )?;
@@ -348,29 +291,25 @@ fn shapes(stage: &Stage) -> Result<()> {
             "SELECT ha.sub_alter_options({}, '{{\"streaming\": true, \"two_phase\": true}}')",
             sql::literal(&name)
         );
-        write(&cluster, to, &options)?;
+        to.exec(&options)?;
     }
     cluster.wait_replicating()?;
 
-    write(
-        &cluster,
-        one,
+    one.exec(
         "INSERT INTO p (region, id, n, doc) SELECT r, g, 100, repeat(md5(g::text), 300)
            FROM generate_series(1, 5) g, unnest('{east,west}'::text[]) r;
          INSERT INTO t SELECT g, 0, 0 FROM generate_series(1, 3000) g",
     )?;
     while_disconnected(&cluster, stage, || {
-        write(&cluster, one, "UPDATE p SET n = n + 1")?;
-        write(&cluster, two, "UPDATE p SET n = n + 10")?;
-        write(&cluster, one, "UPDATE p SET n = n + 2 WHERE region = 'west'")?;
+        one.exec("UPDATE p SET n = n + 1")?;
+        two.exec("UPDATE p SET n = n + 10")?;
+        one.exec("UPDATE p SET n = n + 2 WHERE region = 'west'")?;
         // Large enough to be sent while it is in progress, with parts that are rolled back.
-        write(
-            &cluster,
-            one,
+        one.exec(
             "BEGIN; UPDATE t SET n = n + 1; SAVEPOINT a; UPDATE t SET n = n + 1000; ROLLBACK TO a;
              SAVEPOINT b; UPDATE t SET n = n + 2, plain = 1; RELEASE b; COMMIT",
         )?;
-        write(&cluster, two, "UPDATE t SET n = n + 10, plain = 2")
+        two.exec("UPDATE t SET n = n + 10, plain = 2")
     })?;
     expect(
         &cluster,
@@ -384,22 +323,14 @@ fn shapes(stage: &Stage) -> Result<()> {
     )?;
 
     // Prepared here and there, concurrent with others.
-    write(
-        &cluster,
-        one,
-        "BEGIN; UPDATE t SET n = n + 100 WHERE id <= 10; PREPARE TRANSACTION 'counts'",
-    )?;
+    one.exec("BEGIN; UPDATE t SET n = n + 100 WHERE id <= 10; PREPARE TRANSACTION 'counts'")?;
     cluster.sync(1, 2)?;
-    write(&cluster, one, "COMMIT PREPARED 'counts'")?;
+    one.exec("COMMIT PREPARED 'counts'")?;
     cluster.sync_all()?;
     while_disconnected(&cluster, stage, || {
-        write(
-            &cluster,
-            one,
-            "BEGIN; UPDATE t SET n = n + 100 WHERE id <= 10; PREPARE TRANSACTION 'more'",
-        )?;
-        write(&cluster, two, "UPDATE t SET n = n + 1000 WHERE id <= 10")?;
-        write(&cluster, one, "COMMIT PREPARED 'more'")
+        one.exec("BEGIN; UPDATE t SET n = n + 100 WHERE id <= 10; PREPARE TRANSACTION 'more'")?;
+        two.exec("UPDATE t SET n = n + 1000 WHERE id <= 10")?;
+        one.exec("COMMIT PREPARED 'more'")
     })?;
     expect(
         &cluster,
@@ -408,15 +339,9 @@ fn shapes(stage: &Stage) -> Result<()> {
     )?;
 
     // A row that goes to another partition, that is, to another key; and an upsert.
-    write(
-        &cluster,
-        two,
-        "UPDATE p SET region = 'west', id = id + 100 WHERE region = 'east'",
-    )?;
+    two.exec("UPDATE p SET region = 'west', id = id + 100 WHERE region = 'east'")?;
     cluster.sync_all()?;
-    write(
-        &cluster,
-        one,
+    one.exec(
         "INSERT INTO p VALUES ('west', 101, 5, 'x') ON CONFLICT (region, id) DO UPDATE SET n = p.n + excluded.n",
     )?;
     cluster.sync_all()?;
@@ -430,22 +355,16 @@ fn shapes(stage: &Stage) -> Result<()> {
     // A sum that overflows the type stops the conflicting change, and nothing is lost.
     let doctor = "SELECT found FROM ha.doctor() WHERE check_name = 'merge columns: triggers'";
     expect(&cluster, doctor, "all present")?;
-    write(
-        &cluster,
-        two,
+    two.exec(
         // Version 0.1.0 let ALTER TABLE do this.
         "UPDATE pg_trigger SET tgenabled = 'D' WHERE tgrelid = 't'::regclass AND tgname = '~ha_merge_columns'",
     )?;
-    let found = two.text(&cluster.database, doctor)?;
+    let found = two.text(doctor)?;
     ensure!(
         found == "missing, disabled or outdated: public.t",
         "ha.doctor() says {found:?} of a disabled trigger"
     );
-    write(
-        &cluster,
-        two,
-        "ALTER TABLE t ENABLE TRIGGER \"~ha_merge_columns\"",
-    )
+    two.exec("ALTER TABLE t ENABLE TRIGGER \"~ha_merge_columns\"")
 }
 
 fn generations(stage: &Stage) -> Result<()> {
@@ -457,24 +376,18 @@ fn generations(stage: &Stage) -> Result<()> {
     add_everywhere(&cluster, "default", &["t", "zones"])?;
     let [one, two, three] = [cluster.node(1)?, cluster.node(2)?, cluster.node(3)?];
     let rows = "SELECT id, n, plain FROM t ORDER BY id";
-    write(
-        &cluster,
-        one,
-        "INSERT INTO t SELECT g, 100, 'old' FROM generate_series(1, 6) g",
-    )?;
+    one.exec("INSERT INTO t SELECT g, 100, 'old' FROM generate_series(1, 6) g")?;
     cluster.sync_all()?;
 
     // Each insert starts a new row generation, on the node that deleted the row or on another that had applied the
     // delete.
-    write(&cluster, one, "DELETE FROM t WHERE id <= 3")?;
+    one.exec("DELETE FROM t WHERE id <= 3")?;
     cluster.sync_all()?;
-    write(&cluster, one, "INSERT INTO t VALUES (1, 1, 'new')")?;
-    write(&cluster, two, "INSERT INTO t VALUES (2, 2, 'new')")?;
+    one.exec("INSERT INTO t VALUES (1, 1, 'new')")?;
+    two.exec("INSERT INTO t VALUES (2, 2, 'new')")?;
     cluster.sync_all()?;
-    write(&cluster, three, "UPDATE t SET n = n + 10 WHERE id <= 2")?;
-    write(
-        &cluster,
-        two,
+    three.exec("UPDATE t SET n = n + 10 WHERE id <= 2")?;
+    two.exec(
         "BEGIN; DELETE FROM t WHERE id = 4; INSERT INTO t VALUES (4, 4, 'new'); DELETE FROM t WHERE id = 4;
                           INSERT INTO t VALUES (4, 5, 'newer'); UPDATE t SET n = n + 1 WHERE id = 4; COMMIT",
     )?;
@@ -484,7 +397,7 @@ fn generations(stage: &Stage) -> Result<()> {
         rows,
         "1|11|new\n2|12|new\n4|6|newer\n5|100|old\n6|100|old",
     )?;
-    write(&cluster, one, "UPDATE t SET n = n + 1")?;
+    one.exec("UPDATE t SET n = n + 1")?;
     cluster.sync_all()?;
     expect(
         &cluster,
@@ -496,16 +409,12 @@ fn generations(stage: &Stage) -> Result<()> {
     // The delete ends every change that had not seen it, however new. A change of the next generation counts only
     // there, even if it arrives before the delete.
     while_disconnected(&cluster, stage, || {
-        write(&cluster, one, "DELETE FROM t WHERE id IN (1, 2, 5)")?;
-        write(
-            &cluster,
-            two,
-            "UPDATE t SET n = n + 1000, plain = 'late' WHERE id IN (1, 5)",
-        )?;
-        write(&cluster, one, "INSERT INTO t VALUES (1, 7, 'reborn')")?;
-        write(&cluster, three, "UPDATE t SET n = n + 1000 WHERE id = 2")?;
-        write(&cluster, three, "DELETE FROM t WHERE id = 2")?;
-        write(&cluster, three, "INSERT INTO t VALUES (2, 8, 'reborn')")
+        one.exec("DELETE FROM t WHERE id IN (1, 2, 5)")?;
+        two.exec("UPDATE t SET n = n + 1000, plain = 'late' WHERE id IN (1, 5)")?;
+        one.exec("INSERT INTO t VALUES (1, 7, 'reborn')")?;
+        three.exec("UPDATE t SET n = n + 1000 WHERE id = 2")?;
+        three.exec("DELETE FROM t WHERE id = 2")?;
+        three.exec("INSERT INTO t VALUES (2, 8, 'reborn')")
     })?;
     expect(&cluster, rows, "1|7|reborn\n2|8|reborn\n4|7|newer\n6|101|old")?;
     compare::identical(&cluster, &["t"])?;
@@ -513,13 +422,13 @@ fn generations(stage: &Stage) -> Result<()> {
     // reverse order.
     cluster.sync_all()?;
     disable(&cluster, three, one)?;
-    write(&cluster, three, "DELETE FROM t WHERE id = 6")?;
+    three.exec("DELETE FROM t WHERE id = 6")?;
     cluster.sync(3, 2)?;
-    write(&cluster, two, "INSERT INTO t VALUES (6, 1, 'after')")?;
-    write(&cluster, two, "UPDATE t SET n = n + 1 WHERE id = 6")?;
+    two.exec("INSERT INTO t VALUES (6, 1, 'after')")?;
+    two.exec("UPDATE t SET n = n + 1 WHERE id = 6")?;
     cluster.sync(2, 1)?;
-    write(&cluster, one, "UPDATE t SET n = n + 10 WHERE id = 6")?;
-    enable(&cluster, three, one)?;
+    one.exec("UPDATE t SET n = n + 10 WHERE id = 6")?;
+    enable(three, one)?;
     cluster.wait_replicating()?;
     cluster.sync_all()?;
     expect(&cluster, "SELECT id, n, plain FROM t WHERE id = 6", "6|12|after")?;
@@ -528,17 +437,13 @@ fn generations(stage: &Stage) -> Result<()> {
 
     // TRUNCATE ends the generation of every row.
     while_disconnected(&cluster, stage, || {
-        write(&cluster, one, "UPDATE t SET n = n + 1")?;
-        write(&cluster, two, "TRUNCATE t")?;
-        write(&cluster, two, "INSERT INTO t VALUES (1, 3, 'third')")?;
-        write(&cluster, three, "UPDATE t SET n = n + 5")
+        one.exec("UPDATE t SET n = n + 1")?;
+        two.exec("TRUNCATE t")?;
+        two.exec("INSERT INTO t VALUES (1, 3, 'third')")?;
+        three.exec("UPDATE t SET n = n + 5")
     })?;
     expect(&cluster, rows, "1|3|third")?;
-    write(
-        &cluster,
-        three,
-        "UPDATE t SET n = n + 1; INSERT INTO t VALUES (2, 1, 'third')",
-    )?;
+    three.exec("UPDATE t SET n = n + 1; INSERT INTO t VALUES (2, 1, 'third')")?;
     cluster.sync_all()?;
     expect(&cluster, rows, "1|4|third\n2|1|third")?;
     refused_truncate(&cluster, stage)
@@ -551,23 +456,17 @@ fn reinserted_in_one_transaction(cluster: &Cluster) -> Result<()> {
     cluster.sync_all()?;
     disable(cluster, one, two)?;
     disable(cluster, three, two)?;
-    write(
-        cluster,
-        one,
+    one.exec(
         "BEGIN; UPDATE t SET n = n + 1, plain = 'lost' WHERE id = 4; DELETE FROM t WHERE id = 4;
                 INSERT INTO t VALUES (4, 1, 'anew'); COMMIT",
     )?;
     cluster.sync(1, 3)?;
-    write(cluster, three, "UPDATE t SET plain = 'newest' WHERE id = 4")?;
-    write(
-        cluster,
-        two,
-        "UPDATE t SET n = n + 1, plain = 'of the life before' WHERE id = 4",
-    )?;
-    enable(cluster, one, two)?;
+    three.exec("UPDATE t SET plain = 'newest' WHERE id = 4")?;
+    two.exec("UPDATE t SET n = n + 1, plain = 'of the life before' WHERE id = 4")?;
+    enable(one, two)?;
     cluster.wait_status(two, &Cluster::subscription_name(one, two), "replicating")?;
     cluster.sync(1, 2)?;
-    enable(cluster, three, two)?;
+    enable(three, two)?;
     cluster.wait_replicating()?;
     cluster.sync_all()?;
     expect(cluster, "SELECT id, n, plain FROM t WHERE id = 4", "4|1|newest")?;
@@ -578,9 +477,7 @@ fn reinserted_in_one_transaction(cluster: &Cluster) -> Result<()> {
 /// applier, such as the time zone, by which defaults and triggers compute dates.
 fn refused_truncate(cluster: &Cluster, stage: &Stage) -> Result<()> {
     let [one, two] = [cluster.node(1)?, cluster.node(2)?];
-    write(
-        cluster,
-        one,
+    one.exec(
         "ALTER TABLE zones ADD COLUMN zone text DEFAULT current_setting('TimeZone');
          CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS
              $$ BEGIN RAISE 'not now' USING ERRCODE = 'check_violation'; END $$;
@@ -588,22 +485,19 @@ fn refused_truncate(cluster: &Cluster, stage: &Stage) -> Result<()> {
          ALTER TABLE t ENABLE REPLICA TRIGGER refuse",
     )?;
     while_disconnected(cluster, stage, || {
-        write(cluster, two, "TRUNCATE t")?;
-        write(cluster, one, "DELETE FROM t WHERE id = 1")?;
-        write(cluster, one, "INSERT INTO t VALUES (1, 1, 'fourth')")
+        two.exec("TRUNCATE t")?;
+        one.exec("DELETE FROM t WHERE id = 1")?;
+        one.exec("INSERT INTO t VALUES (1, 1, 'fourth')")
     })?;
     let refused = "SELECT count(*) FROM ha.exceptions WHERE state = 'pending' AND operation = 'TRUNCATE'";
-    ensure!(
-        one.number(&cluster.database, refused)? == 1,
-        "the TRUNCATE is not quarantined on n1"
-    );
-    write(cluster, two, "INSERT INTO zones VALUES (1)")?;
+    ensure!(one.number(refused)? == 1, "the TRUNCATE is not quarantined on n1");
+    two.exec("INSERT INTO zones VALUES (1)")?;
     cluster.sync(2, 1)?;
     let zone = "SELECT zone = current_setting('TimeZone'), zone FROM zones";
-    let found = shown(&one.rows(&cluster.database, zone)?);
+    let found = shown(&one.rows(zone)?);
     ensure!(found.starts_with("t|"), "the applier's time zone: {found}");
-    write(cluster, one, "DROP TRIGGER refuse ON t")?;
-    write(cluster, one, "SELECT * FROM ha.exception_retry()")?;
+    one.exec("DROP TRIGGER refuse ON t")?;
+    one.exec("SELECT * FROM ha.exception_retry()")?;
     expect(cluster, "SELECT id, n, plain FROM t", "1|1|fourth")
 }
 
@@ -623,19 +517,15 @@ fn two_paths(stage: &Stage) -> Result<()> {
         cluster.sync(2, 3)?;
         cluster.sync(1, 3)
     };
-    write(&cluster, one, "INSERT INTO t VALUES (1, 5)")?;
+    one.exec("INSERT INTO t VALUES (1, 5)")?;
     both_directions()?;
     expect(&cluster, "SELECT n FROM t", "5")?;
     // Each path has quarantined the change, and delivers it in the end.
-    write(
-        &cluster,
-        three,
-        "ALTER TABLE t ADD CONSTRAINT small CHECK (n < 10)",
-    )?;
-    write(&cluster, one, "INSERT INTO t VALUES (2, 50)")?;
+    three.exec("ALTER TABLE t ADD CONSTRAINT small CHECK (n < 10)")?;
+    one.exec("INSERT INTO t VALUES (2, 50)")?;
     both_directions()?;
-    write(&cluster, three, "ALTER TABLE t DROP CONSTRAINT small")?;
-    let retried = three.rows(&cluster.database, "SELECT * FROM ha.exception_retry()")?;
+    three.exec("ALTER TABLE t DROP CONSTRAINT small")?;
+    let retried = three.rows("SELECT * FROM ha.exception_retry()")?;
     ensure!(!retried.is_empty(), "nothing was quarantined");
     both_directions()?;
     expect(
@@ -652,21 +542,21 @@ fn switched_on(stage: &Stage) -> Result<()> {
     )?;
     add_everywhere(&cluster, "default", &["t"])?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    write(&cluster, one, "INSERT INTO t VALUES (1, 5)")?;
+    one.exec("INSERT INTO t VALUES (1, 5)")?;
     cluster.sync_all()?;
-    write(&cluster, one, "SELECT ha.column_set_merge('t', 'n', 'delta')")?;
-    write(&cluster, two, "UPDATE t SET n = 6, m = 1")?;
+    one.exec("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
+    two.exec("UPDATE t SET n = 6, m = 1")?;
     cluster.sync_all()?;
     expect(&cluster, "SELECT n, m FROM t", "6|1")?;
-    write(&cluster, two, "SELECT ha.column_set_merge('t', 'n', 'delta')")?;
+    two.exec("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
     // Another column follows, which the other node counts first.
-    write(&cluster, one, "SELECT ha.column_set_merge('t', 'm', 'delta')")?;
-    write(&cluster, two, "UPDATE t SET m = 3, n = n + 1")?;
+    one.exec("SELECT ha.column_set_merge('t', 'm', 'delta')")?;
+    two.exec("UPDATE t SET m = 3, n = n + 1")?;
     cluster.sync_all()?;
-    write(&cluster, two, "SELECT ha.column_set_merge('t', 'm', 'delta')")?;
+    two.exec("SELECT ha.column_set_merge('t', 'm', 'delta')")?;
     while_disconnected(&cluster, stage, || {
-        write(&cluster, one, "UPDATE t SET n = n + 10, m = m + 10")?;
-        write(&cluster, two, "UPDATE t SET n = n + 100, m = m + 100")
+        one.exec("UPDATE t SET n = n + 10, m = m + 10")?;
+        two.exec("UPDATE t SET n = n + 100, m = m + 100")
     })?;
     expect(&cluster, "SELECT n, m FROM t", "117|113")
 }

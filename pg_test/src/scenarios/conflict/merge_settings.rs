@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 
-use super::merge_rules::{expect, shown, while_disconnected, write};
+use super::merge_rules::{expect, shown, while_disconnected};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
 use crate::harness::sql;
@@ -63,42 +63,30 @@ fn resolvers(stage: &Stage) -> Result<()> {
     let [one, two] = [cluster.node(1)?, cluster.node(2)?];
     let rows = "SELECT id, v FROM t ORDER BY id";
     while_disconnected(&cluster, stage, || {
-        write(&cluster, one, "INSERT INTO t VALUES (1, 'z'), (2, 'a')")?;
-        write(&cluster, two, "INSERT INTO t VALUES (1, 'b'), (2, 'y')")
+        one.exec("INSERT INTO t VALUES (1, 'z'), (2, 'a')")?;
+        two.exec("INSERT INTO t VALUES (1, 'b'), (2, 'y')")
     })?;
     expect(&cluster, rows, "1|z\n2|y")?;
     let asked = "SELECT kind, local, local_by, remote, remote_by, known FROM s.asked ORDER BY local";
-    let found = shown(&one.rows(&cluster.database, asked)?);
+    let found = shown(&one.rows(asked)?);
     ensure!(
         found == "insert_exists|a|n1|y|n2|t\ninsert_exists|z|n1|b|n2|t",
         "the resolver on n1 was asked {found:?}"
     );
     cluster.everywhere("TRUNCATE s.asked")?;
     // In turn: nothing to decide.
-    write(&cluster, two, "UPDATE t SET v = 'c'")?;
+    two.exec("UPDATE t SET v = 'c'")?;
     cluster.sync_all()?;
     expect(&cluster, rows, "1|c\n2|c")?;
     expect(&cluster, "SELECT count(*) FROM s.asked", "0")?;
 
     // A row that gets the key of another one, in a partition or across them.
-    write(
-        &cluster,
-        one,
-        "INSERT INTO p VALUES (1, 'east', 'm'), (2, 'east', 'm'), (3, 'west', 'm')",
-    )?;
+    one.exec("INSERT INTO p VALUES (1, 'east', 'm'), (2, 'east', 'm'), (3, 'west', 'm')")?;
     while_disconnected(&cluster, stage, || {
-        write(&cluster, one, "UPDATE p SET id = 11 WHERE id = 1")?;
-        write(&cluster, one, "UPDATE p SET id = 12 WHERE id = 2")?;
-        write(
-            &cluster,
-            one,
-            "UPDATE p SET id = 13, region = 'east' WHERE id = 3",
-        )?;
-        write(
-            &cluster,
-            two,
-            "INSERT INTO p VALUES (11, 'east', 'a'), (12, 'east', 'z'), (13, 'east', 'b')",
-        )
+        one.exec("UPDATE p SET id = 11 WHERE id = 1")?;
+        one.exec("UPDATE p SET id = 12 WHERE id = 2")?;
+        one.exec("UPDATE p SET id = 13, region = 'east' WHERE id = 3")?;
+        two.exec("INSERT INTO p VALUES (11, 'east', 'a'), (12, 'east', 'z'), (13, 'east', 'b')")
     })?;
     expect(
         &cluster,
@@ -106,10 +94,8 @@ fn resolvers(stage: &Stage) -> Result<()> {
         "11|east|m\n12|east|z\n13|east|m",
     )?;
     expect(&cluster, "SELECT count(*) FROM ha.exceptions", "0")?;
-    let found = two.text(
-        &cluster.database,
-        "SELECT string_agg(kind || ' ' || local || ' ' || remote, ', ' ORDER BY local) FROM s.asked",
-    )?;
+    let found = two
+        .text("SELECT string_agg(kind || ' ' || local || ' ' || remote, ', ' ORDER BY local) FROM s.asked")?;
     ensure!(
         found == "update_exists a m, insert_exists b m, update_exists z m",
         "the resolver on n2 was asked {found:?}"
@@ -118,11 +104,11 @@ fn resolvers(stage: &Stage) -> Result<()> {
     // The one that stays is the one that is here: nodes differ, as the warning said.
     cluster.everywhere("SELECT ha.table_set_conflict('t', 'update_origin_differs', 'keep_local')")?;
     while_disconnected(&cluster, stage, || {
-        write(&cluster, one, "UPDATE t SET v = 'one' WHERE id = 1")?;
-        write(&cluster, two, "UPDATE t SET v = 'two' WHERE id = 1")
+        one.exec("UPDATE t SET v = 'one' WHERE id = 1")?;
+        two.exec("UPDATE t SET v = 'two' WHERE id = 1")
     })?;
     for (node, wanted) in [(one, "one"), (two, "two")] {
-        let found = node.text(&cluster.database, "SELECT v FROM t WHERE id = 1")?;
+        let found = node.text("SELECT v FROM t WHERE id = 1")?;
         ensure!(
             found == wanted,
             "{} kept {found:?} instead of {wanted:?}",
@@ -143,16 +129,13 @@ fn resolvers(stage: &Stage) -> Result<()> {
             let upsert = |by: &str| {
                 format!("INSERT INTO t VALUES ({id}, '{by}') ON CONFLICT (id) DO UPDATE SET v = excluded.v")
             };
-            write(&cluster, one, &upsert("one"))?;
-            write(&cluster, two, &upsert("two"))
+            one.exec(&upsert("one"))?;
+            two.exec(&upsert("two"))
         })?;
         for node in &cluster.nodes {
-            let found = node.number(
-                &cluster.database,
-                &format!(
-                    "SELECT count(*) FROM ha.exceptions WHERE message LIKE '%{words}%' AND state = 'pending'"
-                ),
-            )?;
+            let found = node.number(&format!(
+                "SELECT count(*) FROM ha.exceptions WHERE message LIKE '%{words}%' AND state = 'pending'"
+            ))?;
             ensure!(
                 found == 1,
                 "{} has quarantined {found} changes for resolver {resolver}",
@@ -181,26 +164,16 @@ fn by_side(stage: &Stage) -> Result<()> {
             "SELECT ha.table_set_conflict('t', 'update_origin_differs', '{resolver}'),
                     ha.table_set_conflict('t', 'delete_origin_differs', '{resolver}')"
         ))?;
-        write(
-            &cluster,
-            one,
-            &format!("INSERT INTO t VALUES ({id}, '', 0), ({id} + 1, '', 0)"),
-        )?;
+        one.exec(&format!("INSERT INTO t VALUES ({id}, '', 0), ({id} + 1, '', 0)"))?;
         while_disconnected(&cluster, stage, || {
-            write(
-                &cluster,
-                one,
-                &format!("UPDATE t SET v = 'one', n = n + 1 WHERE id = {id}; DELETE FROM t WHERE id > {id}"),
-            )?;
-            write(
-                &cluster,
-                two,
-                &format!("UPDATE t SET v = 'two', n = n + 2 WHERE id >= {id}"),
-            )
+            one.exec(&format!(
+                "UPDATE t SET v = 'one', n = n + 1 WHERE id = {id}; DELETE FROM t WHERE id > {id}"
+            ))?;
+            two.exec(&format!("UPDATE t SET v = 'two', n = n + 2 WHERE id >= {id}"))
         })?;
         for (node, wanted) in [(two, later), (one, earlier)] {
             let rows = format!("SELECT * FROM t WHERE id >= {id} ORDER BY id");
-            let found = shown(&node.rows(&cluster.database, &rows)?);
+            let found = shown(&node.rows(&rows)?);
             ensure!(
                 found == wanted,
                 "by {resolver} {} has {found:?} instead of {wanted:?}",
@@ -218,11 +191,11 @@ fn default_resolver(stage: &Stage) -> Result<()> {
     )?;
     add_everywhere(&cluster, "default", &["t"])?;
     let [one, two] = [cluster.node(1)?, cluster.node(2)?];
-    write(&cluster, one, "INSERT INTO t VALUES (1, 'start')")?;
+    one.exec("INSERT INTO t VALUES (1, 'start')")?;
     cluster.sync_all()?;
     while_disconnected(&cluster, stage, || {
-        write(&cluster, two, "UPDATE t SET v = 'first'")?;
-        write(&cluster, one, "UPDATE t SET v = 'second'")
+        two.exec("UPDATE t SET v = 'first'")?;
+        one.exec("UPDATE t SET v = 'second'")
     })?;
     expect(&cluster, "SELECT v FROM t", "first")
 }
@@ -236,23 +209,15 @@ fn rules_differ(stage: &Stage) -> Result<()> {
     expect_trigger_recreated(&cluster)?;
     let [one, two, three] = [cluster.node(1)?, cluster.node(2)?, cluster.node(3)?];
     for node in [one, two] {
-        write(
-            &cluster,
-            node,
+        node.exec(
             "CREATE TABLE t (id int PRIMARY KEY, n int, high int); CREATE TABLE same (id int PRIMARY KEY, n int)",
         )?;
-        write(
-            &cluster,
-            node,
-            "ALTER TABLE same ALTER n SET (LOG_OLD_VALUE = true)",
-        )?;
+        node.exec("ALTER TABLE same ALTER n SET (LOG_OLD_VALUE = true)")?;
     }
-    write(
-        &cluster,
-        one,
+    one.exec(
         "SELECT ha.column_set_merge('t', 'n', 'delta'), ha.table_set_conflict('t', 'insert_exists', 'skip')",
     )?;
-    write(&cluster, two, "SELECT ha.column_set_merge('t', 'high', 'max')")?;
+    two.exec("SELECT ha.column_set_merge('t', 'high', 'max')")?;
     let position = two.log_position();
     cluster.subscribe(1, 2)?;
     let logged = two.log_since(position)?;
@@ -263,16 +228,13 @@ fn rules_differ(stage: &Stage) -> Result<()> {
         "n2 does not log the difference when it subscribes: {logged}"
     );
     let doctor = |node: &Node, other: &str| {
-        node.rows(
-            &cluster.database,
-            &format!("SELECT ok, found FROM ha.doctor() WHERE check_name = 'node {other}: merge rules and resolvers'"),
-        )
+        node.rows(&format!(
+            "SELECT ok, found FROM ha.doctor() WHERE check_name = 'node {other}: merge rules and resolvers'"
+        ))
     };
     let found = shown(&doctor(two, "n1")?);
     ensure!(found == format!("f|{wanted}"), "ha.doctor() of n2 says {found:?}");
-    write(
-        &cluster,
-        two,
+    two.exec(
         "SELECT ha.column_set_merge('t', 'high', 'last_update'), ha.column_set_merge('t', 'n', 'delta'),
                                  ha.table_set_conflict('t', 'insert_exists', 'skip')",
     )?;
@@ -282,8 +244,8 @@ fn rules_differ(stage: &Stage) -> Result<()> {
         "ha.doctor() of n2 says {found:?} of equal rules"
     );
     let default = |change: &str| -> Result<()> {
-        two.exec("postgres", &format!("ALTER SYSTEM {change}"))?;
-        two.exec("postgres", "SELECT pg_reload_conf()")
+        two.on("postgres").exec(&format!("ALTER SYSTEM {change}"))?;
+        two.on("postgres").exec("SELECT pg_reload_conf()")
     };
     default("SET ha.conflict_resolution = 'first_update_wins'")?;
     let wanted = "f|ha.conflict_resolution is first_update_wins here and last_update_wins on node \"n1\"";
@@ -296,29 +258,25 @@ fn rules_differ(stage: &Stage) -> Result<()> {
     // A schema copied from a provider includes its merge rules.
     let subscribe = format!(
         "SELECT ha.sub_create('from_one', {}, synchronize_structure => true)",
-        sql::literal(&one.dsn(&cluster.database))
+        sql::literal(&one.dsn())
     );
-    write(&cluster, three, &subscribe)?;
+    three.exec(&subscribe)?;
     let found = shown(&doctor(three, "n1")?);
     ensure!(
         found == "t|the same",
         "ha.doctor() of n3 says {found:?} of copied rules"
     );
     let rules = "SELECT relation::text, column_name, rule FROM ha.column_merge_rules ORDER BY 1, 2";
-    let wanted = sql::show(&one.rows(&cluster.database, rules)?);
-    let found = sql::show(&three.rows(&cluster.database, rules)?);
+    let wanted = sql::show(&one.rows(rules)?);
+    let found = sql::show(&three.rows(rules)?);
     ensure!(found == wanted, "n3 has the rules {found:?}, n1 {wanted:?}");
 
     // And so does a dump, into a table whose columns have other numbers.
-    write(
-        &cluster,
-        one,
+    one.exec(
         "ALTER TABLE t DROP COLUMN high; ALTER TABLE t ADD COLUMN high int; SELECT ha.column_set_merge('t', 'high', 'max')",
     )?;
     // Keys are restored one by one after the sets, and not the primary ones first.
-    write(
-        &cluster,
-        one,
+    one.exec(
         "CREATE TABLE people (id int PRIMARY KEY, email text, CONSTRAINT a UNIQUE (email));
          CREATE TABLE parts (id int PRIMARY KEY) PARTITION BY RANGE (id);
          CREATE TABLE parts_1 PARTITION OF parts FOR VALUES FROM (0) TO (10);
@@ -331,7 +289,6 @@ fn rules_differ(stage: &Stage) -> Result<()> {
 /// A dump restores a table's trigger unchanged, but the delta column now has a different number.
 fn restored_before(cluster: &Cluster) -> Result<()> {
     cluster.node(1)?.exec(
-        &cluster.database,
         "CREATE TABLE dumped (id int PRIMARY KEY, junk int, n int);
          ALTER TABLE dumped DROP COLUMN junk;
          SELECT ha.column_set_merge('dumped', 'n', 'delta');
@@ -345,12 +302,12 @@ fn restored_before(cluster: &Cluster) -> Result<()> {
 fn expect_trigger_recreated(cluster: &Cluster) -> Result<()> {
     let node = cluster.node(1)?;
     let counted = "SELECT encode(tgargs, 'escape') FROM pg_trigger WHERE tgrelid = 'dumped'::regclass";
-    let found = node.text(&cluster.database, counted)?;
+    let found = node.text(counted)?;
     ensure!(
         found == "3\\000",
         "the trigger of a restored table counts column {found:?} instead of the third one"
     );
-    node.exec(&cluster.database, "DROP TABLE dumped")
+    node.exec("DROP TABLE dumped")
 }
 
 fn restored(stage: &Stage, cluster: &Cluster, node: &Node, mut dump: std::process::Command) -> Result<()> {
@@ -362,7 +319,7 @@ fn restored(stage: &Stage, cluster: &Cluster, node: &Node, mut dump: std::proces
         )
     };
     let script = crate::harness::install::run(dump.arg(dsn(&cluster.database)))?;
-    write(cluster, node, "CREATE DATABASE restored")?;
+    node.exec("CREATE DATABASE restored")?;
     let file = node.directory.join("dump.sql");
     std::fs::write(&file, script)?;
     let mut psql = stage.install.command("psql", None);
@@ -372,8 +329,8 @@ fn restored(stage: &Stage, cluster: &Cluster, node: &Node, mut dump: std::proces
             .args(["-d", &dsn("restored")]),
     )?;
     let rules = "SELECT relation::text, column_name, rule FROM ha.column_merge_rules ORDER BY 1, 2";
-    let wanted = sql::show(&node.rows(&cluster.database, rules)?);
-    let found = sql::show(&node.rows("restored", rules)?);
+    let wanted = sql::show(&node.rows(rules)?);
+    let found = sql::show(&node.on("restored").rows(rules)?);
     ensure!(
         found == wanted,
         "the dump restored the rules {found:?} instead of {wanted:?}"
@@ -381,12 +338,12 @@ fn restored(stage: &Stage, cluster: &Cluster, node: &Node, mut dump: std::proces
     let numbers = "SELECT count(*) FROM ha.column_merge_rules r JOIN pg_attribute a
                      ON a.attrelid = r.relation AND a.attname = r.column_name AND a.attnum = r.column_number";
     ensure!(
-        node.number("restored", numbers)? == 3,
+        node.on("restored").number(numbers)? == 3,
         "restored rules do not lead to their columns"
     );
     let triggers = "SELECT count(*) FROM pg_trigger WHERE tgname = '~ha_merge_columns'";
     ensure!(
-        node.number("restored", triggers)? == 2,
+        node.on("restored").number(triggers)? == 2,
         "the dump lost triggers of merge columns"
     );
     Ok(())

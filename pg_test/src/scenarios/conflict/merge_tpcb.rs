@@ -49,7 +49,6 @@ fn bank(stage: &Stage, schema: Schema) -> Result<Arc<Cluster>> {
 fn balanced(cluster: &Cluster, transactions: u64) -> Result<()> {
     for node in &cluster.nodes {
         let rows = node.rows(
-            &cluster.database,
             "SELECT (SELECT sum(abalance) FROM pgbench_accounts), (SELECT sum(bbalance) FROM pgbench_branches),
                     (SELECT sum(tbalance) FROM pgbench_tellers), sum(delta), count(*) FROM pgbench_history",
         )?;

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use super::merge_rules::{expect, while_disconnected};
 use crate::harness::cluster::Plan;
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::forwarding::basic::{read, write};
+use crate::scenarios::forwarding::basic::read;
 use crate::scenarios::support::add_everywhere;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
@@ -21,13 +21,13 @@ const MUCH_LATER: &str = "DO $$ BEGIN FOR i IN 1..5000 LOOP PERFORM txid_current
 fn run(stage: &Stage) -> Result<()> {
     let cluster = stage.mesh(Plan::nodes(2), "CREATE TABLE t (id int PRIMARY KEY, v text)")?;
     add_everywhere(&cluster, "default", &["t"])?;
-    write(&cluster, 2, "INSERT INTO t VALUES (5)")?;
+    cluster.node(2)?.exec("INSERT INTO t VALUES (5)")?;
     cluster.sync(2, 1)?;
-    write(&cluster, 1, "INSERT INTO t VALUES (1), (2), (3), (4)")?;
+    cluster.node(1)?.exec("INSERT INTO t VALUES (1), (2), (3), (4)")?;
     while_disconnected(&cluster, stage, || {
-        write(&cluster, 2, "UPDATE t SET v = 'older' WHERE id = 1")?;
-        write(&cluster, 1, "UPDATE t SET v = 'between'")?;
-        write(&cluster, 2, "UPDATE t SET v = 'newer' WHERE id = 2")?;
+        cluster.node(2)?.exec("UPDATE t SET v = 'older' WHERE id = 1")?;
+        cluster.node(1)?.exec("UPDATE t SET v = 'between'")?;
+        cluster.node(2)?.exec("UPDATE t SET v = 'newer' WHERE id = 2")?;
         cluster.everywhere(MUCH_LATER)
     })?;
     expect(

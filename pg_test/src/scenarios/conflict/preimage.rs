@@ -3,7 +3,7 @@
 
 use anyhow::{Result, anyhow};
 
-use super::special_cases::{all_show, prepare};
+use super::special_cases::prepare;
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
 use crate::harness::sql::literal;
@@ -41,24 +41,23 @@ fn not_reapplied(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, Plan::nodes(3), TABLES, &["t"])?;
     cluster.everywhere("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let db = cluster.database.as_str();
     cluster.sync_all()?;
     suppress_watermarks(two)?;
     disable(&cluster, two, one)?;
     let name = Cluster::subscription_name(two, one);
     let skipped = counter(&cluster, one, &name, "rows_skipped")?;
     for id in [1, 2] {
-        two.exec(db, &format!("INSERT INTO t VALUES ({id}, 5)"))?;
+        two.exec(&format!("INSERT INTO t VALUES ({id}, 5)"))?;
         // To wait for a marker of n2's would ask n1, too, how far it is.
         wait::until("the row is on n3", TIMEOUT, || {
-            let rows = three.number(db, "SELECT count(*) FROM t")?;
+            let rows = three.number("SELECT count(*) FROM t")?;
             Ok(Probe::when(rows == 1, "it is not"))
         })?;
-        three.exec(db, &format!("DELETE FROM t WHERE id = {id}"))?;
+        three.exec(&format!("DELETE FROM t WHERE id = {id}"))?;
         cluster.sync(3, 2)?;
     }
     cluster.sync(3, 1)?;
-    one.exec(db, &format!("SELECT ha.sub_enable({})", literal(&name)))?;
+    one.exec(&format!("SELECT ha.sub_enable({})", literal(&name)))?;
     wait::until("n1 has skipped both rows", TIMEOUT, || {
         let now = counter(&cluster, one, &name, "rows_skipped")?;
         Ok(Probe::when(
@@ -71,7 +70,7 @@ fn not_reapplied(stage: &Stage) -> Result<()> {
     two.start()?;
     cluster.wait_replicating()?;
     cluster.sync_all()?;
-    all_show(&cluster, "SELECT count(*) FROM t", "0")
+    cluster.expect_all("SELECT count(*) FROM t", "0")
 }
 
 const TABLES: &str =
@@ -82,39 +81,36 @@ const ROWS: &str = "SELECT string_agg(concat(id, ' ', n), ', ' ORDER BY id) FROM
 /// Suppresses periodic watermarks, so that only the changes themselves carry this node's knowledge.
 fn suppress_watermarks(node: &Node) -> Result<()> {
     node.configure(&[("ha.settle_interval", "1h")])?;
-    node.exec("postgres", "SELECT pg_reload_conf()")
+    node.on("postgres").exec("SELECT pg_reload_conf()")
 }
 
 fn after_crash(stage: &Stage) -> Result<()> {
     let plan = Plan::nodes(2).with("max_prepared_transactions", "5");
     let cluster = prepare(stage, plan, TABLES, &["t"])?;
     cluster.everywhere("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
-    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
-    one.exec(db, "INSERT INTO t VALUES (1, 5)")?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    one.exec("INSERT INTO t VALUES (1, 5)")?;
     cluster.sync_all()?;
     suppress_watermarks(two)?;
-    one.exec(db, "DELETE FROM t WHERE id = 1")?;
-    one.exec(db, "INSERT INTO t VALUES (1, 27)")?;
+    one.exec("DELETE FROM t WHERE id = 1")?;
+    one.exec("INSERT INTO t VALUES (1, 27)")?;
     cluster.sync_all()?;
     // A lock that survives the restart keeps the workers from reading their node's identity.
-    two.exec(
-        db,
-        "BEGIN; LOCK TABLE ha.node_catalog; PREPARE TRANSACTION 'held'",
-    )?;
+    two.exec("BEGIN; LOCK TABLE ha.node_catalog; PREPARE TRANSACTION 'held'")?;
     two.kill_server()?;
     two.start()?;
-    two.exec(db, "UPDATE t SET n = n + 6 WHERE id = 1")?;
-    two.exec(db, "ROLLBACK PREPARED 'held'")?;
+    two.exec("UPDATE t SET n = n + 6 WHERE id = 1")?;
+    two.exec("ROLLBACK PREPARED 'held'")?;
     cluster.wait_replicating()?;
     cluster.sync_all()?;
-    all_show(&cluster, ROWS, "1 33")
+    cluster.expect_all(ROWS, "1 33")
 }
 
 /// The key of a row that a statement has just freed itself, and the same key several times in one statement.
 fn same_statement(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, Plan::nodes(2), TABLES, &["t"])?;
     cluster.everywhere("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
-    let (one, db) = (cluster.node(1)?, cluster.database.as_str());
+    let one = cluster.node(1)?;
     for statement in [
         "INSERT INTO t VALUES (2, 20), (3, 30), (4, 40)",
         "UPDATE t SET id = id - 1",
@@ -123,37 +119,31 @@ fn same_statement(stage: &Stage) -> Result<()> {
         "INSERT INTO t VALUES (5, 4) ON CONFLICT (id) DO UPDATE SET n = t.n + excluded.n",
         "BEGIN; DELETE FROM t WHERE id = 2; INSERT INTO t VALUES (2, 7); UPDATE t SET n = n + 1 WHERE id = 2; COMMIT",
     ] {
-        one.exec(db, statement)?;
+        one.exec(statement)?;
     }
     cluster.sync_all()?;
-    all_show(&cluster, ROWS, "1 20, 2 8, 3 40, 5 5")
+    cluster.expect_all(ROWS, "1 20, 2 8, 3 40, 5 5")
 }
 
 fn while_deleted(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, Plan::nodes(2), TABLES, &["t", "held"])?;
     cluster.everywhere("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
-    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
-    one.exec(db, "INSERT INTO t VALUES (1, 5); INSERT INTO held VALUES (1, 0)")?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    one.exec("INSERT INTO t VALUES (1, 5); INSERT INTO held VALUES (1, 0)")?;
     cluster.sync_all()?;
     suppress_watermarks(two)?;
     let waiting = |wanted: i64| {
         wait::until(&format!("{wanted} processes wait"), TIMEOUT, || {
-            let count = two.number(
-                db,
-                "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'",
-            )?;
+            let count = two.number("SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'")?;
             Ok(Probe::when(count >= wanted, format!("{count} do")))
         })
     };
-    let mut holder = two.session(db)?;
+    let mut holder = two.session()?;
     holder.exec("BEGIN; UPDATE held SET v = 5 WHERE id = 1")?;
-    one.exec(
-        db,
-        "BEGIN; DELETE FROM t WHERE id = 1; UPDATE held SET v = 1 WHERE id = 1; COMMIT",
-    )?;
+    one.exec("BEGIN; DELETE FROM t WHERE id = 1; UPDATE held SET v = 1 WHERE id = 1; COMMIT")?;
     waiting(1)?;
     std::thread::scope(|scope| {
-        let inserting = scope.spawn(|| two.exec(db, "INSERT INTO t VALUES (1, 6)"));
+        let inserting = scope.spawn(|| two.exec("INSERT INTO t VALUES (1, 6)"));
         let waited = waiting(2);
         holder.exec("ROLLBACK")?;
         inserting
@@ -161,7 +151,7 @@ fn while_deleted(stage: &Stage) -> Result<()> {
             .map_err(|_| anyhow!("the thread that inserts panicked"))??;
         waited
     })?;
-    two.exec(db, "UPDATE t SET n = n + 27 WHERE id = 1")?;
+    two.exec("UPDATE t SET n = n + 27 WHERE id = 1")?;
     cluster.sync_all()?;
-    all_show(&cluster, ROWS, "1 33")
+    cluster.expect_all(ROWS, "1 33")
 }

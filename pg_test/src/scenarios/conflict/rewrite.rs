@@ -2,14 +2,13 @@
 
 use anyhow::{Result, ensure};
 
-use super::special_cases::{all_show, cut_all, heal_all, prepare};
+use super::special_cases::{cut_all, heal_all, prepare};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::install::run;
 use crate::harness::node::Node;
 use crate::harness::sql;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
-use crate::scenarios::support::refused;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -82,7 +81,7 @@ fn diverge(cluster: &Cluster, tables: &[&str]) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let on = |node: &Node, statement: &str| {
         let script: Vec<String> = tables.iter().map(|table| statement.replace('%', table)).collect();
-        node.exec(&cluster.database, &script.join("; "))
+        node.exec(&script.join("; "))
     };
     on(
         one,
@@ -102,7 +101,7 @@ fn diverge(cluster: &Cluster, tables: &[&str]) -> Result<()> {
 /// Waits until the first node's watermark has passed all that was written so far.
 fn wait_watermark(cluster: &Cluster) -> Result<()> {
     let one = cluster.node(1)?;
-    let now = one.text(&cluster.database, "SELECT clock_timestamp()")?;
+    let now = one.text("SELECT clock_timestamp()")?;
     let passed = format!(
         "SELECT count(*) FROM ha.doctor() WHERE check_name = 'deletes: remembered'
             AND substring(found FROM 'up to (.*)')::timestamptz > '{now}'"
@@ -110,16 +109,12 @@ fn wait_watermark(cluster: &Cluster) -> Result<()> {
     wait::until("the watermark advances", TIMEOUT, || {
         // An idle node sends its watermark only once a minute.
         cluster.everywhere("SELECT pg_logical_emit_message(true, 'test', '')")?;
-        Ok(Probe::when(
-            one.number(&cluster.database, &passed)? == 1,
-            "not yet",
-        ))
+        Ok(Probe::when(one.number(&passed)? == 1, "not yet"))
     })
 }
 
 fn converged(cluster: &Cluster, table: &str, fifth: &str) -> Result<()> {
-    all_show(
-        cluster,
+    cluster.expect_all(
         &format!("SELECT string_agg(id::int || '=' || v, ' ' ORDER BY id) FROM {table} WHERE id <= 6"),
         &format!("1=n2 3=n2 4=n1 5={fifth} 6=old"),
     )
@@ -145,29 +140,22 @@ fn statements(stage: &Stage) -> Result<()> {
     }
     let plan = Plan::nodes(2).with("allow_in_place_tablespaces", "on");
     let cluster = prepare(stage, plan, &schema, &[&tables[..], &["keyless"]].concat())?;
-    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     cluster.everywhere("CREATE TABLESPACE other LOCATION ''")?;
-    two.exec(db, "SELECT ha.repset_add_table('default', 'received')")?;
-    two.exec(
-        db,
-        "INSERT INTO received VALUES (1, 'old'); INSERT INTO keyless VALUES (1, 'old', 0)",
-    )?;
+    two.exec("SELECT ha.repset_add_table('default', 'received')")?;
+    two.exec("INSERT INTO received VALUES (1, 'old'); INSERT INTO keyless VALUES (1, 'old', 0)")?;
     diverge(&cluster, &tables)?;
-    two.exec(db, "UPDATE received SET v = 'n2'; UPDATE keyless SET v = 'n2'")?;
+    two.exec("UPDATE received SET v = 'n2'; UPDATE keyless SET v = 'n2'")?;
     for (table, script) in REWRITES {
         one.exec(
-            db,
             &script
                 .replace('@', "UPDATE % SET v = 'n1' WHERE id = 5")
                 .replace('%', table),
         )?;
-        two.exec(db, &script.replace("@;", "").replace('%', table))?;
+        two.exec(&script.replace("@;", "").replace('%', table))?;
     }
     cluster.everywhere("ALTER TABLE keyless ALTER n TYPE bigint")?;
-    one.exec(
-        db,
-        "ALTER TABLE received SET UNLOGGED; ALTER TABLE received SET LOGGED",
-    )?;
+    one.exec("ALTER TABLE received SET UNLOGGED; ALTER TABLE received SET LOGGED")?;
     // The entries must be found after a restart too.
     one.restart()?;
     heal_all(&cluster)?;
@@ -176,7 +164,7 @@ fn statements(stage: &Stage) -> Result<()> {
     }
     ["received", "keyless"]
         .iter()
-        .try_for_each(|table| all_show(&cluster, &format!("SELECT v FROM {table}"), "n2"))
+        .try_for_each(|table| cluster.expect_all(&format!("SELECT v FROM {table}"), "n2"))
 }
 
 fn repack(stage: &Stage) -> Result<()> {
@@ -193,15 +181,15 @@ fn repack(stage: &Stage) -> Result<()> {
 
     // A row that changes during the copy reaches the new table through pg_repack's log. An older transaction keeps
     // pg_repack from swapping until then.
-    let mut older = one.session(db)?;
+    let mut older = one.session()?;
     older.exec("BEGIN; SELECT pg_current_xact_id()")?;
     let mut command = pg_repack(&["-t", "busy"]);
     let repacking = std::thread::spawn(move || run(&mut command));
     wait::until("pg_repack has copied the table", TIMEOUT, || {
         let copy = "SELECT count(to_regclass('repack.table_' || 'busy'::regclass::oid))";
-        Ok(Probe::when(one.number(db, copy)? == 1, "not yet"))
+        Ok(Probe::when(one.number(copy)? == 1, "not yet"))
     })?;
-    one.exec(db, "UPDATE busy SET v = 'n1' WHERE id = 5")?;
+    one.exec("UPDATE busy SET v = 'n1' WHERE id = 5")?;
     older.exec("COMMIT")?;
     repacking
         .join()
@@ -214,7 +202,7 @@ fn repack(stage: &Stage) -> Result<()> {
             && String::from_utf8_lossy(&output.stdout).contains("--exclude-extension=pg_ha"),
         "pg_repack should be rejected with a hint: {output:?}"
     );
-    let storage = || one.number(db, "SELECT pg_relation_filenode('t')");
+    let storage = || one.number("SELECT pg_relation_filenode('t')");
     let before = storage()?;
     run(&mut pg_repack(&["--exclude-extension=pg_ha"]))?;
     ensure!(storage()? != before, "pg_repack did not rewrite the table");
@@ -227,32 +215,22 @@ fn errors(stage: &Stage) -> Result<()> {
     let plan = Plan::nodes(2).with("ha.max_row_versions", "3");
     let schema = format!("CREATE TABLE t {COLUMNS}; CREATE TABLE staging {COLUMNS}");
     let cluster = prepare(stage, plan, &schema, &["t"])?;
-    let (one, db) = (cluster.node(1)?, cluster.database.as_str());
+    let one = cluster.node(1)?;
     cut_all(&cluster)?;
-    one.exec(
-        db,
-        "INSERT INTO t SELECT generate_series(1, 6); INSERT INTO staging TABLE t",
-    )?;
+    one.exec("INSERT INTO t SELECT generate_series(1, 6); INSERT INTO staging TABLE t")?;
     let widen = "ALTER TABLE t ALTER n TYPE bigint";
-    refused(
-        one,
-        db,
+    one.rejects(
         widen,
         &["55000"],
         &["public.t", "ha.max_row_versions", "subscriptions"],
     )?;
-    one.exec(db, "ALTER TABLE staging ALTER n TYPE bigint")?;
+    one.exec("ALTER TABLE staging ALTER n TYPE bigint")?;
     // These rewrite nothing.
-    one.exec(
-        db,
-        "ALTER TABLE t ADD c int DEFAULT 1, ALTER v TYPE varchar; ALTER TABLE t DROP c",
-    )?;
+    one.exec("ALTER TABLE t ADD c int DEFAULT 1, ALTER v TYPE varchar; ALTER TABLE t DROP c")?;
     heal_all(&cluster)?;
     wait_watermark(&cluster)?;
     let after_update = format!("UPDATE t SET n = 1 WHERE id = 1; {widen}");
-    refused(
-        one,
-        db,
+    one.rejects(
         &after_update,
         &["55000"],
         &["before the transaction changes rows"],
@@ -260,7 +238,6 @@ fn errors(stage: &Stage) -> Result<()> {
 
     // An error keeps its fields, and the transaction around it goes on.
     let caught = one.rows(
-        db,
         "CREATE TEMP TABLE caught (name text);
          DO $$ DECLARE c text; BEGIN
              ALTER TABLE t ALTER n TYPE bigint, ADD CONSTRAINT positive CHECK (n > 0);
@@ -271,7 +248,7 @@ fn errors(stage: &Stage) -> Result<()> {
          TABLE caught",
     )?;
     ensure!(sql::show(&caught) == "positive", "the error named {caught:?}");
-    let mut session = one.session(db)?;
+    let mut session = one.session()?;
     ensure!(
         session
             .exec("ALTER TABLE t ALTER n TYPE bigint USING 1 / n")
@@ -279,5 +256,5 @@ fn errors(stage: &Stage) -> Result<()> {
         "1 / 0 succeeded"
     );
     session.exec(widen)?;
-    all_show(&cluster, "SELECT count(*) FROM t WHERE n = 0", "6")
+    cluster.expect_all("SELECT count(*) FROM t WHERE n = 0", "6")
 }

@@ -88,62 +88,46 @@ pub(crate) fn cut_all(cluster: &Cluster) -> Result<()> {
 
 pub(crate) fn heal_all(cluster: &Cluster) -> Result<()> {
     for (from, to) in cluster.pairs() {
-        enable(cluster, from, to)?;
+        enable(from, to)?;
     }
     cluster.wait_replicating()?;
     cluster.sync_all()
-}
-
-pub(crate) fn all_show(cluster: &Cluster, query: &str, wanted: &str) -> Result<()> {
-    for node in &cluster.nodes {
-        let found = sql::show(&node.rows(&cluster.database, query)?);
-        ensure!(
-            found == wanted,
-            "{}: {query} gives {found}, not {wanted}",
-            node.name
-        );
-    }
-    Ok(())
 }
 
 /// No node sends a watermark while the streams restart, so the earlier watermarks must suffice.
 fn after_pruning(stage: &Stage) -> Result<()> {
     let schema = "CREATE TABLE t (id int PRIMARY KEY, n int)";
     let cluster = prepare(stage, Plan::nodes(2), schema, &["t"])?;
-    let database = cluster.database.as_str();
     cluster.everywhere("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    one.exec(database, "INSERT INTO t VALUES (1, 0)")?;
+    one.exec("INSERT INTO t VALUES (1, 0)")?;
     cluster.sync_all()?;
-    two.exec(database, "INSERT INTO ha.forgotten_deletes VALUES (0, now())")?;
+    two.exec("INSERT INTO ha.forgotten_deletes VALUES (0, now())")?;
     two.restart()?;
     cluster.wait_replicating()?;
     wait::until("n2 has recorded the later watermark of n1", TIMEOUT, || {
         let found = sql::show(&two.rows(
-            database,
             "SELECT settled > extract(epoch FROM up_to - '2000-01-01 00:00:00+00'::timestamptz) * 1000000
                FROM ha.seen_origins, ha.forgotten_deletes",
         )?);
         Ok(Probe::when(found == "t", format!("it has: {found}")))
     })?;
     one.configure(&[("ha.settle_interval", "1h")])?;
-    one.exec("postgres", "SELECT pg_reload_conf()")?;
+    one.on("postgres").exec("SELECT pg_reload_conf()")?;
     let mut count = 0;
     let mut change = |when: &str| -> Result<()> {
         count += 1;
-        one.exec(database, "UPDATE t SET n = n + 1")?;
+        one.exec("UPDATE t SET n = n + 1")?;
         cluster.sync(1, 2)?;
-        let found = sql::show(&two.rows(
-            database,
-            "SELECT n, (SELECT string_agg(message, ' ') FROM ha.exceptions) FROM t",
-        )?);
+        let found =
+            sql::show(&two.rows("SELECT n, (SELECT string_agg(message, ' ') FROM ha.exceptions) FROM t")?);
         let (wanted, found) = (format!("{count} | "), found.replace("NULL", ""));
         ensure!(found.trim() == wanted.trim(), "{when}: {found}");
         Ok(())
     };
     change("before")?;
     disable(&cluster, one, two)?;
-    enable(&cluster, one, two)?;
+    enable(one, two)?;
     change("after the subscription started again")?;
     two.restart()?;
     change("after the server started again")?;
@@ -158,15 +142,14 @@ fn equal_times(stage: &Stage) -> Result<()> {
         plan = plan.node(number, |spec| spec.environment = clock.environment());
     }
     let cluster = prepare(stage, plan, "CREATE TABLE t (id int PRIMARY KEY, v text)", &["t"])?;
-    cluster.node(1)?.exec(
-        &cluster.database,
-        "INSERT INTO t SELECT g, 'first' FROM generate_series(1, 3) g",
-    )?;
+    cluster
+        .node(1)?
+        .exec("INSERT INTO t SELECT g, 'first' FROM generate_series(1, 3) g")?;
     cluster.sync_all()?;
     cut_all(&cluster)?;
     // The clock is stopped, so all commits get exactly this time.
     let still = "SELECT extract(epoch FROM now())::bigint + 30";
-    clock.stop_at(cluster.node(1)?.number(&cluster.database, still)?)?;
+    clock.stop_at(cluster.node(1)?.number(still)?)?;
     let below = "SET ha.max_clock_skew = 0; SET ha.clock_skew_action = 'warn';";
     for node in &cluster.nodes {
         let name = &node.name;
@@ -181,17 +164,12 @@ fn equal_times(stage: &Stage) -> Result<()> {
                 "UPDATE t SET v = 'n3' WHERE id = 1; UPDATE t SET v = 'n3' WHERE id = 3; DELETE FROM t WHERE id = 3"
             }
         };
-        node.exec(&cluster.database, &format!("{below} {changes}; SELECT '{name}'"))?;
+        node.exec(&format!("{below} {changes}; SELECT '{name}'"))?;
     }
     let times: Vec<String> = cluster
         .nodes
         .iter()
-        .map(|node| {
-            node.text(
-                &cluster.database,
-                "SELECT pg_xact_commit_timestamp(xmin) FROM t WHERE id = 1",
-            )
-        })
+        .map(|node| node.text("SELECT pg_xact_commit_timestamp(xmin) FROM t WHERE id = 1"))
         .collect::<Result<_>>()?;
     ensure!(
         times.iter().all(|time| *time == times[0]),
@@ -200,8 +178,7 @@ fn equal_times(stage: &Stage) -> Result<()> {
     clock.set(60.0)?;
     heal_all(&cluster)?;
     compare::identical(&cluster, &["t"])?;
-    all_show(
-        &cluster,
+    cluster.expect_all(
         "SELECT string_agg(concat(id, ' ', v), ', ' ORDER BY id) FROM t",
         "1 n3, 9 n2",
     )
@@ -210,98 +187,78 @@ fn equal_times(stage: &Stage) -> Result<()> {
 fn prepared(stage: &Stage) -> Result<()> {
     let plan = Plan::nodes(3).with("max_prepared_transactions", "5");
     let cluster = prepare(stage, plan, "CREATE TABLE t (id int PRIMARY KEY, v text)", &["t"])?;
-    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     for (from, to) in cluster.pairs() {
         let name = Cluster::subscription_name(from, to);
-        to.exec(
-            db,
-            &format!("SELECT ha.sub_alter_options('{name}', '{{\"two_phase\": true}}')"),
-        )?;
+        to.exec(&format!(
+            "SELECT ha.sub_alter_options('{name}', '{{\"two_phase\": true}}')"
+        ))?;
     }
     cluster.wait_replicating()?;
-    one.exec(db, "INSERT INTO t VALUES (1, 'first'), (2, 'first')")?;
+    one.exec("INSERT INTO t VALUES (1, 'first'), (2, 'first')")?;
     cluster.sync_all()?;
     cut_all(&cluster)?;
     // Prepared before, committed after the other change: it is the newer one. Both before it: the older one.
     each(
         one,
-        db,
         &[
             "BEGIN; UPDATE t SET v = 'prepared' WHERE id = 1; PREPARE TRANSACTION 'a'",
             "BEGIN; UPDATE t SET v = 'prepared' WHERE id = 2; PREPARE TRANSACTION 'b'",
             "COMMIT PREPARED 'b'",
         ],
     )?;
-    two.exec(db, "UPDATE t SET v = 'plain'")?;
-    one.exec(db, "COMMIT PREPARED 'a'")?;
+    two.exec("UPDATE t SET v = 'plain'")?;
+    one.exec("COMMIT PREPARED 'a'")?;
     heal_all(&cluster)?;
     compare::identical(&cluster, &["t"])?;
-    all_show(
-        &cluster,
+    cluster.expect_all(
         "SELECT string_agg(concat(id, ' ', v), ', ' ORDER BY id) FROM t",
         "1 prepared, 2 plain",
     )
 }
 
-fn each(node: &Node, database: &str, statements: &[&str]) -> Result<()> {
-    statements
-        .iter()
-        .try_for_each(|statement| node.exec(database, statement))
+fn each(node: &Node, statements: &[&str]) -> Result<()> {
+    statements.iter().try_for_each(|statement| node.exec(statement))
 }
 
 const FAMILY: &str = "CREATE TABLE parent (id int PRIMARY KEY); CREATE TABLE child (id int PRIMARY KEY, parent int REFERENCES parent)";
 
 fn foreign_keys(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, Plan::nodes(3), FAMILY, &["parent", "child"])?;
-    let (one, two, three, db) = (
-        cluster.node(1)?,
-        cluster.node(2)?,
-        cluster.node(3)?,
-        &cluster.database,
-    );
-    one.exec(db, "INSERT INTO parent SELECT generate_series(1, 4)")?;
-    one.exec(db, "INSERT INTO child VALUES (40, 4)")?;
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    one.exec("INSERT INTO parent SELECT generate_series(1, 4)")?;
+    one.exec("INSERT INTO child VALUES (40, 4)")?;
     cluster.sync_all()?;
     cut_all(&cluster)?;
     // Foreign keys are checked on the origin, not on subscribers: a child is left without its parent, equally on all
     // nodes.
-    one.exec(db, "DELETE FROM parent WHERE id = 1")?;
-    two.exec(db, "INSERT INTO child VALUES (10, 1)")?;
-    three.exec(db, "INSERT INTO child VALUES (11, 1)")?;
+    one.exec("DELETE FROM parent WHERE id = 1")?;
+    two.exec("INSERT INTO child VALUES (10, 1)")?;
+    three.exec("INSERT INTO child VALUES (11, 1)")?;
     // A parent that moves, and a child that follows the old one.
-    three.exec(db, "UPDATE parent SET id = 20 WHERE id = 2")?;
-    one.exec(db, "INSERT INTO child VALUES (21, 2)")?;
+    three.exec("UPDATE parent SET id = 20 WHERE id = 2")?;
+    one.exec("INSERT INTO child VALUES (21, 2)")?;
     heal_all(&cluster)?;
     compare::identical(&cluster, &["parent", "child"])?;
-    all_show(
-        &cluster,
+    cluster.expect_all(
         "SELECT string_agg(concat(id, '-', parent), ' ' ORDER BY id) FROM child",
         "10-1 11-1 21-2 40-4",
     )?;
-    all_show(
-        &cluster,
+    cluster.expect_all(
         "SELECT string_agg(id::text, ' ' ORDER BY id) FROM parent",
         "3 4 20",
     )?;
     // TRUNCATE ... CASCADE against a child and a parent that are newer: these stay.
     cut_all(&cluster)?;
-    one.exec(db, "TRUNCATE parent CASCADE")?;
-    two.exec(
-        db,
-        "INSERT INTO parent VALUES (5); INSERT INTO child VALUES (50, 5), (30, 3)",
-    )?;
+    one.exec("TRUNCATE parent CASCADE")?;
+    two.exec("INSERT INTO parent VALUES (5); INSERT INTO child VALUES (50, 5), (30, 3)")?;
     heal_all(&cluster)?;
     compare::identical(&cluster, &["parent", "child"])?;
-    all_show(
-        &cluster,
+    cluster.expect_all(
         "SELECT string_agg(concat(id, '-', parent), ' ' ORDER BY id) FROM child",
         "30-3 50-5",
     )?;
-    all_show(
-        &cluster,
-        "SELECT string_agg(id::text, ' ' ORDER BY id) FROM parent",
-        "5",
-    )
+    cluster.expect_all("SELECT string_agg(id::text, ' ' ORDER BY id) FROM parent", "5")
 }
 
 /// The number of pending quarantine entries on all nodes together.
@@ -309,19 +266,14 @@ fn pending(cluster: &Cluster) -> Result<i64> {
     cluster
         .nodes
         .iter()
-        .map(|node| {
-            node.number(
-                &cluster.database,
-                "SELECT count(*) FROM ha.exceptions WHERE state = 'pending'",
-            )
-        })
+        .map(|node| node.number("SELECT count(*) FROM ha.exceptions WHERE state = 'pending'"))
         .sum()
 }
 
 fn retry_everywhere(cluster: &Cluster) -> Result<()> {
     wait::until("nothing waits any more", TIMEOUT, || {
         for node in &cluster.nodes {
-            node.rows(&cluster.database, "SELECT * FROM ha.exception_retry()")?;
+            node.rows("SELECT * FROM ha.exception_retry()")?;
         }
         cluster.sync_all()?;
         let left = pending(cluster)?;
@@ -333,23 +285,17 @@ fn refused(stage: &Stage) -> Result<()> {
     let schema =
         "CREATE TABLE t (id int PRIMARY KEY, v int); CREATE TABLE u (id int PRIMARY KEY, name text UNIQUE)";
     let cluster = prepare(stage, Plan::nodes(3), schema, &["t", "u"])?;
-    let (one, two, three, db) = (
-        cluster.node(1)?,
-        cluster.node(2)?,
-        cluster.node(3)?,
-        &cluster.database,
-    );
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     // A rule of one node alone: what it refuses waits there, and is the same once the rule is gone.
-    two.exec(db, "ALTER TABLE t ADD CONSTRAINT small CHECK (v < 10)")?;
+    two.exec("ALTER TABLE t ADD CONSTRAINT small CHECK (v < 10)")?;
     three.exec(
-        db,
         "CREATE FUNCTION judge() RETURNS trigger LANGUAGE plpgsql AS
              $$ BEGIN IF new.v = 5 THEN RAISE 'not five'; END IF; RETURN new; END $$;
          CREATE TRIGGER judge BEFORE INSERT OR UPDATE ON t FOR EACH ROW EXECUTE FUNCTION judge();
          ALTER TABLE t ENABLE ALWAYS TRIGGER judge",
     )?;
-    one.exec(db, "INSERT INTO t VALUES (1, 50), (2, 2)")?;
-    one.exec(db, "INSERT INTO t VALUES (3, 5)")?;
+    one.exec("INSERT INTO t VALUES (1, 50), (2, 2)")?;
+    one.exec("INSERT INTO t VALUES (3, 5)")?;
     cluster.sync_all()?;
     let waits = "SELECT string_agg(concat(operation, ' ', \"row\" ->> 'id', ' ', sqlstate), ', ' ORDER BY exception_id) FROM ha.exceptions";
     for (node, wanted) in [
@@ -357,52 +303,44 @@ fn refused(stage: &Stage) -> Result<()> {
         (two, "INSERT 1 23514, INSERT 2 "),
         (three, "INSERT 3 P0001"),
     ] {
-        let found = sql::show(&node.rows(db, waits)?);
+        let found = sql::show(&node.rows(waits)?);
         ensure!(found == wanted, "{}: {found} waits, not {wanted}", node.name);
     }
-    two.exec(db, "ALTER TABLE t DROP CONSTRAINT small")?;
-    three.exec(db, "DROP TRIGGER judge ON t")?;
+    two.exec("ALTER TABLE t DROP CONSTRAINT small")?;
+    three.exec("DROP TRIGGER judge ON t")?;
     retry_everywhere(&cluster)?;
     compare::identical(&cluster, &["t"])?;
     // A second unique column: the newer row stays in the table, and the other one is parked.
     cut_all(&cluster)?;
-    one.exec(db, "INSERT INTO u VALUES (1, 'taken')")?;
-    two.exec(db, "INSERT INTO u VALUES (2, 'taken')")?;
-    three.exec(db, "INSERT INTO u VALUES (3, 'free')")?;
+    one.exec("INSERT INTO u VALUES (1, 'taken')")?;
+    two.exec("INSERT INTO u VALUES (2, 'taken')")?;
+    three.exec("INSERT INTO u VALUES (3, 'free')")?;
     heal_all(&cluster)?;
     wait_converged(&cluster, &["u"])?;
-    all_show(
-        &cluster,
-        "SELECT string_agg(id::text, ' ' ORDER BY id) FROM u",
-        "2 3",
-    )
+    cluster.expect_all("SELECT string_agg(id::text, ' ' ORDER BY id) FROM u", "2 3")
 }
 
 fn rewrite(stage: &Stage) -> Result<()> {
     let schema = "CREATE TABLE t (id int PRIMARY KEY, v text, n int DEFAULT 0)";
     let cluster = prepare(stage, Plan::nodes(3), schema, &["t"])?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let db = &cluster.database;
-    one.exec(
-        db,
-        "INSERT INTO t SELECT g, 'first' FROM generate_series(1, 50) g",
-    )?;
+    one.exec("INSERT INTO t SELECT g, 'first' FROM generate_series(1, 50) g")?;
     cluster.sync_all()?;
     // The watermarks of all nodes cover these changes.
     let watermark_query = "SELECT count(*) FROM ha.doctor() WHERE check_name = 'deletes: remembered' AND found LIKE 'every node%'";
     wait::until("the watermark covers the writes", TIMEOUT, || {
-        Ok(Probe::when(two.number(db, watermark_query)? == 1, "not yet"))
+        Ok(Probe::when(two.number(watermark_query)? == 1, "not yet"))
     })?;
     cut_all(&cluster)?;
-    one.exec(db, "UPDATE t SET v = 'on its way' WHERE id <= 10; DELETE FROM t WHERE id = 11; INSERT INTO t VALUES (60, 'new')")?;
+    one.exec( "UPDATE t SET v = 'on its way' WHERE id <= 10; DELETE FROM t WHERE id = 11; INSERT INTO t VALUES (60, 'new')")?;
     cluster.everywhere("ALTER TABLE t ALTER n TYPE bigint")?;
     // A later change is newer than those that were in transit.
-    two.exec(db, "UPDATE t SET v = 'later' WHERE id = 5")?;
+    two.exec("UPDATE t SET v = 'later' WHERE id = 5")?;
     heal_all(&cluster)?;
     compare::identical(&cluster, &["t"])?;
-    all_show(&cluster, "SELECT count(*) FROM t WHERE v = 'on its way'", "9")?;
-    all_show(&cluster, "SELECT v FROM t WHERE id = 5", "later")?;
-    all_show(&cluster, "SELECT count(*) FROM t WHERE id IN (11, 60)", "1")
+    cluster.expect_all("SELECT count(*) FROM t WHERE v = 'on its way'", "9")?;
+    cluster.expect_all("SELECT v FROM t WHERE id = 5", "later")?;
+    cluster.expect_all("SELECT count(*) FROM t WHERE id IN (11, 60)", "1")
 }
 
 /// n1 deletes what n2 has inserted, and n3 gets the delete first, in a transaction that is held up there while the insert
@@ -410,9 +348,8 @@ fn rewrite(stage: &Stage) -> Result<()> {
 fn two_streams(stage: &Stage) -> Result<()> {
     let cluster = stage.mesh(Plan::nodes(3), "CREATE TABLE t (id int PRIMARY KEY, v text)")?;
     add_everywhere(&cluster, "default", &["t"])?;
-    let database = cluster.database.as_str();
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    one.exec(database, "INSERT INTO t VALUES (0, 'held')")?;
+    one.exec("INSERT INTO t VALUES (0, 'held')")?;
     cluster.sync_all()?;
     let blocked = |from: &Node, or: &str| {
         let name = Cluster::subscription_name(from, three);
@@ -421,24 +358,21 @@ fn two_streams(stage: &Stage) -> Result<()> {
             sql::literal(&name)
         );
         wait::until(&format!("{name} is held up"), TIMEOUT, || {
-            let rows = three.rows(database, &question)?;
+            let rows = three.rows(&question)?;
             Ok(Probe::when(!rows.is_empty(), "it is not"))
         })
     };
     for id in 1..=stage.repetitions(2, 50) {
         disable(&cluster, two, three)?;
-        two.exec(database, &format!("INSERT INTO t VALUES ({id}, 'short')"))?;
+        two.exec(&format!("INSERT INTO t VALUES ({id}, 'short')"))?;
         cluster.sync(2, 1)?;
-        let mut session = three.session(database)?;
+        let mut session = three.session()?;
         session.exec("BEGIN; SELECT FROM t WHERE id = 0 FOR UPDATE")?;
-        one.exec(
-            database,
-            &format!(
-                "BEGIN; DELETE FROM t WHERE id = {id}; UPDATE t SET v = 'held {id}' WHERE id = 0; COMMIT"
-            ),
-        )?;
+        one.exec(&format!(
+            "BEGIN; DELETE FROM t WHERE id = {id}; UPDATE t SET v = 'held {id}' WHERE id = 0; COMMIT"
+        ))?;
         blocked(one, "")?;
-        enable(&cluster, two, three)?;
+        enable(two, three)?;
         // Either it waits for the other one, or it has not noticed it.
         blocked(two, &format!("UNION ALL SELECT 'there' FROM t WHERE id = {id}"))?;
         session.exec("COMMIT")?;

@@ -10,9 +10,9 @@ use anyhow::{Result, anyhow, ensure};
 
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
-use crate::harness::{compare, sql, wait};
+use crate::harness::{compare, wait};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::support::{disable, enable, refused};
+use crate::scenarios::support::{disable, enable};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -35,15 +35,9 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
 ];
 
-pub(super) fn expect(cluster: &Cluster, node: &Node, query: &str, wanted: &str) -> Result<()> {
-    let seen = sql::show(&node.rows(&cluster.database, query)?);
-    ensure!(seen == wanted, "{query} on {} gave:\n{seen}", node.name);
-    Ok(())
-}
-
 /// Makes changes that stay on this node, since no subscription forwards other origins.
-pub(crate) fn plant(cluster: &Cluster, node: &Node, changes: &str) -> Result<()> {
-    let mut session = node.session(&cluster.database)?;
+pub(crate) fn plant(node: &Node, changes: &str) -> Result<()> {
+    let mut session = node.session()?;
     session.exec(
         "SELECT pg_replication_origin_create('damage') WHERE pg_replication_origin_oid('damage') IS NULL",
     )?;
@@ -59,7 +53,7 @@ pub(super) fn mesh(
 ) -> Result<Arc<Cluster>> {
     let cluster = stage.cluster(Plan::nodes(nodes))?;
     cluster.create_nodes()?;
-    cluster.on_all(|node| node.exec(&cluster.database, &tables(node)))?;
+    cluster.on_all(|node| node.exec(&tables(node)))?;
     cluster.mesh()?;
     Ok(cluster)
 }
@@ -87,17 +81,16 @@ fn tables(node: &Node) -> String {
 fn planted(stage: &Stage) -> Result<()> {
     const ITEMS: &str = r#"'"It''ems"'"#;
     let cluster = mesh(stage, 2, tables)?;
-    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
-    let on_one = |query: &str, wanted: &str| expect(&cluster, one, query, wanted);
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let on_one = |query: &str, wanted: &str| one.expect(query, wanted);
     let diff = "SELECT node_name, kind, coalesce(key ->> 'id', local_row ->> 'line') FROM ha.table_diff() ORDER BY 3";
     let repair = |arguments: &str| {
         format!("SELECT node_name, key ->> 'id', action FROM ha.table_repair({ITEMS}{arguments}) ORDER BY 2")
     };
     on_one(diff, "(no rows)")?;
-    plant(&cluster, two, "DELETE FROM log WHERE ctid = '(0,1)'")?;
+    plant(two, "DELETE FROM log WHERE ctid = '(0,1)'")?;
     // Outside the set, changes keep this node as their origin, and so have a known version.
     two.exec(
-        database,
         r#"SELECT ha.repset_remove_table('default', '"It''ems"');
            DELETE FROM "It'ems" WHERE id = 1;
            UPDATE "It'ems" SET note = NULL WHERE id = 2;
@@ -120,71 +113,27 @@ fn planted(stage: &Stage) -> Result<()> {
         &repair(", dry_run => false"),
         "n2 | 1 | skip: needs a source\nn1 | 2 | update\nn1 | 3 | update\nn1 | 4 | skip: needs a source",
     )?;
-    expect(
-        &cluster,
-        two,
-        &repair(", 'n1', false"),
-        "n2 | 1 | insert\nn2 | 4 | delete",
-    )?;
+    two.expect(&repair(", 'n1', false"), "n2 | 1 | insert\nn2 | 4 | delete")?;
     on_one(&repair(", 'n2', false"), "(no rows)")?;
     let copy = r#"SELECT count(*), count(note), max(length(note)), min(price) FROM "It'ems""#;
-    cluster.on_all(|node| {
-        expect(
-            &cluster,
-            node,
-            copy,
-            "2000 | 1999 | 28800 | 0.1234567890123456789012345",
-        )
-    })?;
+    cluster.on_all(|node| node.expect(copy, "2000 | 1999 | 28800 | 0.1234567890123456789012345"))?;
     on_one("SELECT sum(rows_applied) FROM ha.status_subscriptions", "0")?;
 
-    refused(
-        one,
-        database,
-        "SELECT ha.table_repair('log')",
-        &["0A000"],
-        &["primary key"],
-    )?;
-    refused(
-        one,
-        database,
-        "SELECT ha.table_diff('log', 'n9')",
-        &["42704"],
-        &["n9"],
-    )?;
-    refused(
-        one,
-        database,
-        "SELECT ha.table_diff('log', 'n1')",
-        &["22023"],
-        &["this node"],
-    )?;
-    one.exec(
-        database,
-        "CREATE ROLE watcher IN ROLE pg_monitor; CREATE TABLE lone (id int)",
-    )?;
+    one.rejects("SELECT ha.table_repair('log')", &["0A000"], &["primary key"])?;
+    one.rejects("SELECT ha.table_diff('log', 'n9')", &["42704"], &["n9"])?;
+    one.rejects("SELECT ha.table_diff('log', 'n1')", &["22023"], &["this node"])?;
+    one.exec("CREATE ROLE watcher IN ROLE pg_monitor; CREATE TABLE lone (id int)")?;
     let as_watcher = "SET LOCAL ROLE watcher; SELECT ha.table_diff()";
-    refused(
-        one,
-        database,
-        as_watcher,
-        &["42501"],
-        &["permission denied for table"],
-    )?;
-    refused(one, database, "SELECT ha.table_diff('lone')", &["42P01"], &["n2"])?;
-    two.exec(database, "CREATE TABLE lone (id bigint)")?;
-    refused(
-        one,
-        database,
-        "SELECT ha.table_diff('lone')",
-        &["42804"],
-        &["integer"],
-    )?;
+    one.rejects(as_watcher, &["42501"], &["permission denied for table"])?;
+    one.rejects("SELECT ha.table_diff('lone')", &["42P01"], &["n2"])?;
+    two.exec("CREATE TABLE lone (id bigint)")?;
+    one.rejects("SELECT ha.table_diff('lone')", &["42804"], &["integer"])?;
     runs_as_owner(&cluster)?;
     needs_privileges(&cluster)?;
     orphans(&cluster)?;
     two.kill_server()?;
-    refused(one, database, "SELECT ha.table_diff()", &["08006"], &["n2"]).map(drop)
+    one.rejects("SELECT ha.table_diff()", &["08006"], &["n2"])
+        .map(drop)
 }
 
 /// Looking a row up by its key runs the check of the key's domain, which must not get the link role's privileges.
@@ -196,68 +145,50 @@ fn runs_as_owner(cluster: &Cluster) -> Result<()> {
          CREATE TABLE owned (id guarded PRIMARY KEY); ALTER TABLE owned OWNER TO app",
     )?;
     let one = cluster.node(1)?;
-    one.exec(
-        &cluster.database,
-        "SET LOCAL ROLE app; INSERT INTO owned VALUES (1)",
-    )?;
-    expect(
-        cluster,
-        one,
+    one.exec("SET LOCAL ROLE app; INSERT INTO owned VALUES (1)")?;
+    one.expect(
         "SELECT action FROM ha.table_repair('owned', 'n1', false)",
         "insert",
     )?;
-    expect(cluster, one, "SELECT count(*) FROM ha.table_diff('owned')", "0")
+    one.expect("SELECT count(*) FROM ha.table_diff('owned')", "0")
 }
 
 /// A namesake of another node's table does not open it, and a link's role repairs only when it is allowed to.
 fn needs_privileges(cluster: &Cluster) -> Result<()> {
-    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     cluster.everywhere("CREATE TABLE salary (n int)")?;
-    one.exec(database, "ALTER TABLE salary OWNER TO watcher")?;
-    two.exec(database, "CREATE ROLE watcher; INSERT INTO salary VALUES (1)")?;
+    one.exec("ALTER TABLE salary OWNER TO watcher")?;
+    two.exec("CREATE ROLE watcher; INSERT INTO salary VALUES (1)")?;
     let diff = "SET LOCAL ROLE watcher; SELECT ha.table_diff('salary')";
-    refused(one, database, diff, &["42501"], &["salary on \"n2\""])?;
-    two.exec(database, "GRANT SELECT ON salary TO watcher")?;
-    one.exec(database, diff)?;
-    one.exec(database, "GRANT EXECUTE ON FUNCTION ha.table_repair TO watcher")?;
+    one.rejects(diff, &["42501"], &["salary on \"n2\""])?;
+    two.exec("GRANT SELECT ON salary TO watcher")?;
+    one.exec(diff)?;
+    one.exec("GRANT EXECUTE ON FUNCTION ha.table_repair TO watcher")?;
     cluster.everywhere("ALTER TABLE salary ADD PRIMARY KEY (n)")?;
     let repair = "SET LOCAL ROLE watcher; SELECT ha.table_repair('salary', 'n2')";
-    refused(one, database, repair, &["42501"], &["salary on \"n2\""])?;
-    two.exec(database, "GRANT ALL ON salary TO watcher")?;
-    one.exec(database, repair)?;
+    one.rejects(repair, &["42501"], &["salary on \"n2\""])?;
+    two.exec("GRANT ALL ON salary TO watcher")?;
+    one.exec(repair)?;
 
-    one.exec(database, "CREATE ROLE link IN ROLE ha_replication")?;
+    one.exec("CREATE ROLE link IN ROLE ha_replication")?;
     let repair = "SET LOCAL SESSION AUTHORIZATION link; SELECT ha.repair_rows('public.parent', '[]')";
-    refused(
-        one,
-        database,
-        repair,
-        &["42501"],
-        &["Grant INSERT, UPDATE, DELETE"],
-    )?;
-    one.exec(database, "GRANT EXECUTE ON FUNCTION ha.node_join TO link")?;
-    one.exec(database, repair)
+    one.rejects(repair, &["42501"], &["Grant INSERT, UPDATE, DELETE"])?;
+    one.exec("GRANT EXECUTE ON FUNCTION ha.node_join TO link")?;
+    one.exec(repair)
 }
 
 fn orphans(cluster: &Cluster) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let finding = "SELECT ok, found FROM ha.doctor() WHERE check_name = 'foreign keys'";
-    expect(cluster, one, finding, "t | no orphans")?;
+    one.expect(finding, "t | no orphans")?;
     disable(cluster, one, two)?;
-    one.exec(&cluster.database, "DELETE FROM parent")?;
-    two.exec(&cluster.database, "INSERT INTO child VALUES (7, 1)")?;
-    enable(cluster, one, two)?;
+    one.exec("DELETE FROM parent")?;
+    two.exec("INSERT INTO child VALUES (7, 1)")?;
+    enable(one, two)?;
     cluster.sync_all()?;
     cluster.on_all(|node| {
-        expect(
-            cluster,
-            node,
-            finding,
-            "f | orphans violate child_parent_fkey on public.child",
-        )?;
-        expect(
-            cluster,
-            node,
+        node.expect(finding, "f | orphans violate child_parent_fkey on public.child")?;
+        node.expect(
             "SELECT key FROM ha.check_foreign_keys()",
             r#"{"id": 7, "parent": 1}"#,
         )
@@ -268,31 +199,26 @@ fn without_barrier(stage: &Stage) -> Result<()> {
     let tables = "CREATE TABLE same (id int PRIMARY KEY); CREATE TABLE damaged (id int PRIMARY KEY);
                   SELECT ha.repset_add_table('default', t) FROM unnest('{same, damaged}'::regclass[]) t";
     let cluster = mesh(stage, 3, |_| tables.to_owned())?;
-    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
-    plant(&cluster, two, "INSERT INTO damaged VALUES (1)")?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    plant(two, "INSERT INTO damaged VALUES (1)")?;
     let diff = "SELECT kind FROM ha.table_diff('damaged', 'n2')";
-    expect(&cluster, one, diff, "missing_local")?;
+    one.expect(diff, "missing_local")?;
 
     disable(&cluster, one, two)?;
-    refused(one, database, diff, &["55000"], &["has not applied the changes"])?;
-    enable(&cluster, one, two)?;
+    one.rejects(diff, &["55000"], &["has not applied the changes"])?;
+    enable(one, two)?;
 
     cluster.node(3)?.kill_server()?;
-    refused(one, database, diff, &["55000"], &["group \"n3\" is unreachable"])?;
-    expect(
-        &cluster,
-        one,
-        "SELECT count(*) FROM ha.table_diff('same', 'n2')",
-        "0",
-    )?;
+    one.rejects(diff, &["55000"], &["group \"n3\" is unreachable"])?;
+    one.expect("SELECT count(*) FROM ha.table_diff('same', 'n2')", "0")?;
     // The last result that is known stays.
     let states = "SELECT relation, state FROM ha.comparisons ORDER BY state";
-    expect(&cluster, one, states, "damaged | different\nsame | equal")
+    one.expect(states, "damaged | different\nsame | equal")
 }
 
 /// Increments counters, and deletes and inserts rows, in this node's third of the first 3000 keys. Returns the increments.
-fn write(cluster: &Cluster, node: &Node, seed: u64, stop: &AtomicBool) -> Result<i64> {
-    let mut session = node.session(&cluster.database)?;
+fn write(node: &Node, seed: u64, stop: &AtomicBool) -> Result<i64> {
+    let mut session = node.session()?;
     let mut random = fastrand::Rng::with_seed(seed);
     let mut increments = 0;
     while !stop.load(Ordering::Relaxed) {
@@ -311,18 +237,13 @@ fn write(cluster: &Cluster, node: &Node, seed: u64, stop: &AtomicBool) -> Result
 }
 
 /// Runs `work` while these nodes write to table `accounts`. Returns the increments.
-pub(crate) fn with_writers(
-    stage: &Stage,
-    cluster: &Cluster,
-    nodes: &[&Node],
-    work: impl FnOnce() -> Result<()>,
-) -> Result<i64> {
+pub(crate) fn with_writers(stage: &Stage, nodes: &[&Node], work: impl FnOnce() -> Result<()>) -> Result<i64> {
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         let (seed, stop) = (stage.seed, &stop);
         let writers: Vec<_> = nodes
             .iter()
-            .map(|node| scope.spawn(move || write(cluster, node, seed, stop)))
+            .map(|node| scope.spawn(move || write(node, seed, stop)))
             .collect();
         let worked = work();
         stop.store(true, Ordering::Relaxed);
@@ -343,45 +264,40 @@ fn under_load(stage: &Stage) -> Result<()> {
         "SELECT node_name, kind, count(*), min((key ->> 'id')::int) FROM ha.table_diff('accounts')
                       WHERE kind <> 'undecided' GROUP BY 1, 2 ORDER BY 1, 2";
     let start = Instant::now();
-    expect(&cluster, one, confirmed, "(no rows)")?;
+    one.expect(confirmed, "(no rows)")?;
     stage.measured(format!(
         "two idle comparisons of 100,000 rows: {} ms",
         start.elapsed().as_millis()
     ));
     let work = || -> Result<()> {
         for _ in 0..3 {
-            expect(&cluster, one, confirmed, "(no rows)")?;
+            one.expect(confirmed, "(no rows)")?;
         }
         plant(
-            &cluster,
             two,
             "DELETE FROM accounts WHERE id BETWEEN 10001 AND 16000;
              UPDATE accounts SET filler = 'damaged' WHERE id BETWEEN 20001 AND 20300;
              INSERT INTO accounts SELECT g, 0, '' FROM generate_series(200001, 200300) g",
         )?;
         let planted = "n2 | differs | 300 | 20001\nn2 | missing_local | 300 | 200001\nn2 | missing_remote | 6000 | 10001";
-        expect(&cluster, one, confirmed, planted)?;
+        one.expect(confirmed, planted)?;
         // Also damage to some rows that n1 and n3 keep writing. Their repair takes many small transactions.
         plant(
-            &cluster,
             two,
             "UPDATE accounts SET filler = 'damaged' WHERE id <= 6000 AND id % 12 < 2",
         )?;
         let start = Instant::now();
         let repair = "SELECT count(*) FROM ha.table_repair('accounts', 'n1', false)";
-        ensure!(
-            one.number(&cluster.database, repair)? >= 6600,
-            "too few rows were repaired"
-        );
+        ensure!(one.number(repair)? >= 6600, "too few rows were repaired");
         stage.measured(format!(
             "the repair under load: {} ms",
             start.elapsed().as_millis()
         ));
         Ok(())
     };
-    let increments = with_writers(stage, &cluster, &[one, two, cluster.node(3)?], work)?;
+    let increments = with_writers(stage, &[one, two, cluster.node(3)?], work)?;
     cluster.sync_all()?;
     compare::identical(&cluster, &["accounts"])?;
     let totals = "SELECT sum(n), count(*) FILTER (WHERE filler <> '') FROM accounts";
-    expect(&cluster, two, totals, &format!("{increments} | 0"))
+    two.expect(totals, &format!("{increments} | 0"))
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 
-use super::table_diff::{expect, plant, with_writers};
+use super::table_diff::{plant, with_writers};
 use crate::faults::proxy::{Link, Proxy};
 use crate::harness::cluster::Plan;
 use crate::harness::sql::{self, literal};
@@ -57,10 +57,7 @@ fn million(stage: &Stage) -> Result<()> {
         "host=127.0.0.1 port={} dbname={database} user=postgres",
         proxy.port
     );
-    two.exec(
-        database,
-        &format!("SELECT ha.node_create('n2', {})", literal(&dsn)),
-    )?;
+    two.exec(&format!("SELECT ha.node_create('n2', {})", literal(&dsn)))?;
     cluster.everywhere(&format!(
         "CREATE TABLE accounts AS SELECT g AS id, 0 AS n, ''::text AS filler FROM generate_series(1, {ROWS}) g;
          ALTER TABLE accounts ADD PRIMARY KEY (id)"
@@ -69,7 +66,7 @@ fn million(stage: &Stage) -> Result<()> {
     cluster.mesh()?;
 
     let before = proxy.carried();
-    expect(&cluster, one, "SELECT count(*) FROM ha.table_diff()", "0")?;
+    one.expect("SELECT count(*) FROM ha.table_diff()", "0")?;
     let exchanged = proxy.carried() - before;
     ensure!(
         (10_000..1_000_000).contains(&exchanged),
@@ -93,14 +90,9 @@ fn million(stage: &Stage) -> Result<()> {
         repaired.push(format!("{id} | {}", ["insert", "update", "delete"][index % 3]));
     }
     let [missing, changed, extra] = planted.map(|ids| ids.join(","));
-    let increments = with_writers(stage, &cluster, &[one, two], || {
+    let increments = with_writers(stage, &[one, two], || {
+        plant(one, &format!("DELETE FROM accounts WHERE id IN ({extra})"))?;
         plant(
-            &cluster,
-            one,
-            &format!("DELETE FROM accounts WHERE id IN ({extra})"),
-        )?;
-        plant(
-            &cluster,
             two,
             &format!(
                 "DELETE FROM accounts WHERE id IN ({missing}); UPDATE accounts SET filler = NULL WHERE id IN ({changed})"
@@ -109,24 +101,22 @@ fn million(stage: &Stage) -> Result<()> {
         let start = Instant::now();
         let diff =
             "SELECT (key -> 'id')::int, kind FROM ha.table_diff() WHERE kind <> 'undecided' ORDER BY 1";
-        expect(&cluster, one, diff, &found.join("\n"))?;
+        one.expect(diff, &found.join("\n"))?;
         stage.measured(format!("found in {:.1?}", start.elapsed()));
         let repair = "SELECT (key -> 'id')::int, action FROM ha.table_repair('accounts', 'n1', false)
                        WHERE action <> 'skip: undecided' ORDER BY 1";
-        expect(&cluster, one, repair, &repaired.join("\n"))
+        one.expect(repair, &repaired.join("\n"))
     })?;
     cluster.sync_all()?;
-    expect(
-        &cluster,
-        one,
+    one.expect(
         "SELECT * FROM ha.table_repair('accounts', 'n1', false)",
         "(no rows)",
     )?;
     // Without the code under test.
     let totals = "SELECT sum(n), count(*) - count(filler), sum(hashtext(id || ' ' || n)) FROM accounts";
-    let seen = sql::show(&one.rows(database, totals)?);
+    let seen = sql::show(&one.rows(totals)?);
     ensure!(seen.starts_with(&format!("{increments} | 0 | ")), "n1 has {seen}");
-    expect(&cluster, two, totals, &seen)
+    two.expect(totals, &seen)
 }
 
 fn tpcb(stage: &Stage) -> Result<()> {
@@ -151,10 +141,7 @@ fn tpcb(stage: &Stage) -> Result<()> {
             ))
         })?;
         let node = cluster.node(round % 3 + 1)?;
-        let found = node.rows(
-            &cluster.database,
-            "SELECT kind, relation, node_name, key FROM ha.table_diff()",
-        )?;
+        let found = node.rows("SELECT kind, relation, node_name, key FROM ha.table_diff()")?;
         ensure!(
             found.iter().all(|row| row[0].as_deref() == Some("undecided")),
             "{} found:\n{}",
@@ -169,12 +156,9 @@ fn tpcb(stage: &Stage) -> Result<()> {
     }
     stage.measured(format!("{undecided} rows were undecided"));
     books_agree(&cluster, &[1, 2, 3], &[])?;
-    expect(
-        &cluster,
-        cluster.node(1)?,
-        "SELECT count(*) FROM ha.table_diff()",
-        "0",
-    )
+    cluster
+        .node(1)?
+        .expect("SELECT count(*) FROM ha.table_diff()", "0")
 }
 
 /// A process's private memory in MB.
@@ -194,8 +178,8 @@ fn memory(stage: &Stage) -> Result<()> {
     let cluster = stage.mesh(Plan::nodes(2), table)?;
     let one = cluster.node(1)?;
     let insert = format!("INSERT INTO wide SELECT g, repeat('x', {width}) FROM generate_series(1, {rows}) g");
-    plant(&cluster, cluster.node(2)?, &insert)?;
-    let mut session = one.session(&cluster.database)?;
+    plant(cluster.node(2)?, &insert)?;
+    let mut session = one.session()?;
     session.exec("SET statement_timeout = 0")?;
     let pid = session.number("SELECT pg_backend_pid()")?;
     let (found, peak) = thread::scope(|scope| -> Result<_> {

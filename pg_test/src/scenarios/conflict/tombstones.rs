@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use super::special_cases::{all_show, cut_all, heal_all, prepare};
+use super::special_cases::{cut_all, heal_all, prepare};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::node::{Node, Stop};
@@ -79,15 +79,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 fn second_direction(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2))?;
     cluster.create_nodes()?;
-    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     cluster.everywhere(
         "CREATE TABLE t (id int PRIMARY KEY, v text); SELECT ha.repset_add_table('default', 't')",
     )?;
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
-    one.exec(db, "INSERT INTO t VALUES (1, 'first'), (2, 'second')")?;
+    one.exec("INSERT INTO t VALUES (1, 'first'), (2, 'second')")?;
     cluster.sync(1, 2)?;
-    let mut deleting = one.session(db)?;
+    let mut deleting = one.session()?;
     deleting.exec("BEGIN; DELETE FROM t WHERE id = 1")?;
     std::thread::scope(|scope| {
         let subscribing = scope.spawn(|| cluster.subscribe(2, 1));
@@ -95,12 +95,12 @@ fn second_direction(stage: &Stage) -> Result<()> {
             "n2 sends nothing before it knows what n1 deletes",
             Duration::from_secs(1),
             || {
-                let slots = two.number(db, "SELECT count(*) FROM pg_replication_slots")?;
+                let slots = two.number("SELECT count(*) FROM pg_replication_slots")?;
                 ensure!(slots == 0, "n2 has a slot already");
                 Ok(())
             },
         );
-        two.exec(db, "UPDATE t SET v = 'late'")?;
+        two.exec("UPDATE t SET v = 'late'")?;
         deleting.exec("COMMIT")?;
         held?;
         subscribing
@@ -109,9 +109,9 @@ fn second_direction(stage: &Stage) -> Result<()> {
         anyhow::Ok(())
     })?;
     cluster.wait_replicating()?;
-    two.exec(db, "UPDATE t SET v = 'last'")?;
+    two.exec("UPDATE t SET v = 'last'")?;
     cluster.sync_all()?;
-    all_show(&cluster, "SELECT string_agg(concat(id, v), ' ') FROM t", "2last")
+    cluster.expect_all("SELECT string_agg(concat(id, v), ' ') FROM t", "2last")
 }
 
 fn truncated(stage: &Stage) -> Result<()> {
@@ -121,28 +121,26 @@ fn truncated(stage: &Stage) -> Result<()> {
         "CREATE TABLE parent (id int PRIMARY KEY)",
         &["parent"],
     )?;
-    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
-    one.exec(db, "INSERT INTO parent VALUES (1)")?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    one.exec("INSERT INTO parent VALUES (1)")?;
     cluster.sync_all()?;
     two.exec(
-        db,
         "CREATE TABLE own (id int PRIMARY KEY, parent int REFERENCES parent); INSERT INTO own VALUES (1, 1)",
     )?;
     // In turn: no conflict.
-    one.exec(db, "TRUNCATE parent CASCADE")?;
+    one.exec("TRUNCATE parent CASCADE")?;
     cluster.sync_all()?;
-    let kept = two.number(db, "SELECT count(*) FROM own")?;
+    let kept = two.number("SELECT count(*) FROM own")?;
     ensure!(kept == 1, "a remote TRUNCATE has truncated a local-only table");
-    all_show(&cluster, "SELECT count(*) FROM parent", "0")?;
-    all_show(&cluster, "SELECT count(*) FROM ha.conflicts", "0")?;
+    cluster.expect_all("SELECT count(*) FROM parent", "0")?;
+    cluster.expect_all("SELECT count(*) FROM ha.conflicts", "0")?;
     // Not seen by the writer.
     cut_all(&cluster)?;
-    two.exec(db, "INSERT INTO parent VALUES (2), (3)")?;
-    one.exec(db, "TRUNCATE parent")?;
+    two.exec("INSERT INTO parent VALUES (2), (3)")?;
+    one.exec("TRUNCATE parent")?;
     heal_all(&cluster)?;
-    all_show(&cluster, "SELECT count(*) FROM parent", "0")?;
+    cluster.expect_all("SELECT count(*) FROM parent", "0")?;
     let conflicts_text = sql::show(&two.rows(
-        db,
         "SELECT conflict_type, resolution, local_origin, local_commit_ts < remote_commit_ts, string_agg(local_row::text, ' ' ORDER BY key)
            FROM ha.conflicts GROUP BY 1, 2, 3, 4",
     )?);
@@ -156,20 +154,18 @@ fn truncated(stage: &Stage) -> Result<()> {
          CREATE TABLE below (n int, id int NOT NULL); ALTER TABLE counters ATTACH PARTITION below DEFAULT;
          SELECT ha.repset_add_table('default', 'counters'), ha.column_set_merge('counters', 'n', 'delta')",
     )?;
-    one.exec(db, "INSERT INTO counters VALUES (1, 0), (2, 0), (3, 0)")?;
+    one.exec("INSERT INTO counters VALUES (1, 0), (2, 0), (3, 0)")?;
     cluster.sync_all()?;
     cut_all(&cluster)?;
-    one.exec(db, "TRUNCATE counters")?;
+    one.exec("TRUNCATE counters")?;
     two.exec(
-        db,
         "UPDATE counters SET n = 7 WHERE id = 1; DELETE FROM counters WHERE id = 2; INSERT INTO counters VALUES (2, 8)",
     )?;
     heal_all(&cluster)?;
-    all_show(&cluster, "SELECT n FROM counters", "8")?;
-    let conflicts_text = sql::show(&two.rows(
-        db,
-        "SELECT key, local_row FROM ha.conflicts WHERE relation = 'counters'::regclass",
-    )?);
+    cluster.expect_all("SELECT n FROM counters", "8")?;
+    let conflicts_text = sql::show(
+        &two.rows("SELECT key, local_row FROM ha.conflicts WHERE relation = 'counters'::regclass")?,
+    );
     ensure!(
         conflicts_text == r#"{"id": 1} | {"n": 7, "id": 1}"#,
         "n2 reports {conflicts_text:?} for the counters that it lost"
@@ -188,28 +184,22 @@ fn truncated_twice(stage: &Stage) -> Result<()> {
     cluster.everywhere(
         "SELECT ha.column_set_merge('t', 'n', 'delta'), ha.column_set_merge('parts', 'n', 'delta')",
     )?;
-    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
-    one.exec(
-        db,
-        "INSERT INTO t VALUES (1, 1); INSERT INTO parts VALUES (1, 1), (11, 1)",
-    )?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    one.exec("INSERT INTO t VALUES (1, 1); INSERT INTO parts VALUES (1, 1), (11, 1)")?;
     cluster.sync_all()?;
     cut_all(&cluster)?;
-    one.exec(db, "TRUNCATE t, parts")?;
-    two.exec(db, "TRUNCATE t, low")?;
+    one.exec("TRUNCATE t, parts")?;
+    two.exec("TRUNCATE t, low")?;
     two.exec(
-        db,
         "INSERT INTO t VALUES (1, 7), (2, 7); INSERT INTO parts VALUES (1, 7); UPDATE parts SET n = n + 1 WHERE id = 11",
     )?;
     heal_all(&cluster)?;
-    all_show(
-        &cluster,
+    cluster.expect_all(
         "SELECT string_agg(concat(id, ' ', n), ', ' ORDER BY id) FROM t",
         "1 7, 2 7",
     )?;
     // Of the other partition the first one ends all that its writer had not seen end.
-    all_show(
-        &cluster,
+    cluster.expect_all(
         "SELECT string_agg(concat(id, ' ', n), ', ' ORDER BY id) FROM parts",
         "1 7",
     )
@@ -224,38 +214,35 @@ fn counters(stage: &Stage, nodes: usize) -> Result<std::sync::Arc<Cluster>> {
 }
 
 /// Runs a statement so often, each time in a transaction of its own.
-fn repeat(node: &Node, database: &str, times: usize, statement: &str) -> Result<()> {
+fn repeat(node: &Node, times: usize, statement: &str) -> Result<()> {
     let body = format!("BEGIN FOR i IN 1..{times} LOOP {statement}; COMMIT; END LOOP; END");
-    node.exec(database, &format!("DO $$ {body} $$"))
+    node.exec(&format!("DO $$ {body} $$"))
 }
 
 fn busy_rows(stage: &Stage) -> Result<()> {
     let cluster = counters(stage, 2)?;
-    let database = cluster.database.as_str();
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    one.exec(database, "INSERT INTO t VALUES (1, 0), (2, 0)")?;
+    one.exec("INSERT INTO t VALUES (1, 0), (2, 0)")?;
     cluster.sync_all()?;
     cut_all(&cluster)?;
     let times = 2000;
     for node in [one, two] {
-        repeat(node, database, times, "UPDATE t SET n = n + 1 WHERE id = 1")?;
+        repeat(node, times, "UPDATE t SET n = n + 1 WHERE id = 1")?;
     }
     repeat(
         one,
-        database,
         times,
         "DELETE FROM t WHERE id = 2; INSERT INTO t VALUES (2, i)",
     )?;
     heal_all(&cluster)?;
     compare::identical(&cluster, &["t"])?;
-    all_show(
-        &cluster,
+    cluster.expect_all(
         "SELECT string_agg(concat(id, ' ', n), ', ' ORDER BY id) FROM t",
         "1 4000, 2 2000",
     )?;
     for node in &cluster.nodes {
         for what in ["row_versions", "dead_rows"] {
-            let kept = node.number(database, &format!("SELECT count(*) FROM ha.{what}"))?;
+            let kept = node.number(&format!("SELECT count(*) FROM ha.{what}"))?;
             // Entries that a snapshot may still see stay, like any dead tuple.
             ensure!(
                 kept < 500,
@@ -268,9 +255,8 @@ fn busy_rows(stage: &Stage) -> Result<()> {
 }
 
 /// The pending quarantine entries; empty if there are none.
-fn pending(node: &Node, database: &str) -> Result<String> {
+fn pending(node: &Node) -> Result<String> {
     node.text(
-        database,
         "SELECT coalesce(string_agg(concat_ws(' ', operation, \"row\", message), ', '), '') FROM ha.exceptions
           WHERE state = 'pending'",
     )
@@ -278,56 +264,50 @@ fn pending(node: &Node, database: &str) -> Result<String> {
 
 fn absent_node(stage: &Stage) -> Result<()> {
     let cluster = counters(stage, 3)?;
-    let database = cluster.database.as_str();
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    one.exec(database, "INSERT INTO t VALUES (1, 0), (2, 0), (3, 0)")?;
+    one.exec("INSERT INTO t VALUES (1, 0), (2, 0), (3, 0)")?;
     cluster.sync_all()?;
     three.kill_server()?;
     let prune_soon = |node: &Node| {
         node.configure(&[("ha.dead_row_retention", "1s")])?;
-        node.exec("postgres", "SELECT pg_reload_conf()")
+        node.on("postgres").exec("SELECT pg_reload_conf()")
     };
     // One node has pruned a tombstone that the other still has and sends. The row generation is the same.
-    one.exec(
-        database,
-        "DELETE FROM t WHERE id = 3; INSERT INTO t VALUES (3, 0); UPDATE t SET n = n + 9 WHERE id = 3",
-    )?;
+    one.exec("DELETE FROM t WHERE id = 3; INSERT INTO t VALUES (3, 0); UPDATE t SET n = n + 9 WHERE id = 3")?;
     cluster.sync(1, 2)?;
     prune_soon(one)?;
     let tombstone_count = "SELECT count(*) FROM ha.dead_rows";
     wait::until("n1 has pruned that tombstone", TIMEOUT, || {
-        let left = one.number(database, tombstone_count)?;
+        let left = one.number(tombstone_count)?;
         Ok(Probe::when(left == 0, format!("it still has {left}")))
     })?;
-    ensure!(two.number(database, tombstone_count)? > 0, "n2 has pruned it too");
-    two.exec(database, "UPDATE t SET n = n + 1 WHERE id = 3")?;
+    ensure!(two.number(tombstone_count)? > 0, "n2 has pruned it too");
+    two.exec("UPDATE t SET n = n + 1 WHERE id = 3")?;
     cluster.sync(2, 1)?;
-    let counted = one.number(database, "SELECT n FROM t WHERE id = 3")?;
+    let counted = one.number("SELECT n FROM t WHERE id = 3")?;
     ensure!(counted == 10, "n1 counts {counted}, not 10");
     prune_soon(two)?;
-    two.exec(database, "DELETE FROM t WHERE id = 1")?;
+    two.exec("DELETE FROM t WHERE id = 1")?;
     cluster.sync(2, 1)?;
     for node in [one, two] {
         wait::until(&format!("{} has pruned a tombstone", node.name), TIMEOUT, || {
-            let found = node.number(database, "SELECT count(*) FROM ha.forgotten_deletes")?;
+            let found = node.number("SELECT count(*) FROM ha.forgotten_deletes")?;
             Ok(Probe::when(found > 0, "it has not"))
         })?;
     }
     for (from, to, node) in [(1, 2, one), (2, 1, two)] {
-        node.exec(
-            database,
-            &format!("UPDATE t SET n = n + 1 WHERE id = 2; INSERT INTO t VALUES (1{from}, 0)"),
-        )?;
+        node.exec(&format!(
+            "UPDATE t SET n = n + 1 WHERE id = 2; INSERT INTO t VALUES (1{from}, 0)"
+        ))?;
         cluster.sync(from, to)?;
-        let refused = pending(cluster.node(to)?, database)?;
+        let refused = pending(cluster.node(to)?)?;
         ensure!(refused.is_empty(), "n{to} refuses what n{from} does: {refused}");
     }
     three.start()?;
     cluster.wait_replicating()?;
     cluster.sync_all()?;
     wait_converged(&cluster, &["t"])?;
-    all_show(
-        &cluster,
+    cluster.expect_all(
         "SELECT string_agg(concat(id, ' ', n), ', ' ORDER BY id) FROM t",
         "2 2, 3 10, 11 0, 12 0",
     )
@@ -336,26 +316,24 @@ fn absent_node(stage: &Stage) -> Result<()> {
 /// Follows "A node is lost permanently" in docs/guides/recovery.md.
 fn lost_node(stage: &Stage) -> Result<()> {
     let cluster = counters(stage, 3)?;
-    let database = cluster.database.as_str();
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    one.exec(database, "INSERT INTO t VALUES (1, 0), (2, 0), (3, 0)")?;
+    one.exec("INSERT INTO t VALUES (1, 0), (2, 0), (3, 0)")?;
     cluster.sync_all()?;
     disable(&cluster, three, two)?;
     three.exec(
-        database,
         "UPDATE t SET n = n + 5 WHERE id = 1; DELETE FROM t WHERE id = 2; INSERT INTO t VALUES (4, 7)",
     )?;
     cluster.sync(3, 1)?;
     three.kill_server()?;
-    two.exec(database, "SELECT ha.sub_enable('sub_n2_n3')")?;
+    two.exec("SELECT ha.sub_enable('sub_n2_n3')")?;
     for (node, id) in [(one, 1), (two, 1), (two, 3)] {
-        node.exec(database, &format!("UPDATE t SET n = n + 1 WHERE id = {id}"))?;
+        node.exec(&format!("UPDATE t SET n = n + 1 WHERE id = {id}"))?;
     }
     cluster.sync(1, 2)?;
     cluster.sync(2, 1)?;
     let reached = |node: &Node| {
         let applied = "SELECT coalesce(applied_lsn, '0/0') - '0/0' FROM ha.status_subscriptions WHERE provider_node = 'n3'";
-        node.number(database, applied)
+        node.number(applied)
     };
     ensure!(
         reached(one)? > reached(two)?,
@@ -363,28 +341,22 @@ fn lost_node(stage: &Stage) -> Result<()> {
         reached(one)?,
         reached(two)?
     );
-    two.exec(database, "SELECT ha.sub_resync_table('sub_n2_n1', 't')")?;
+    two.exec("SELECT ha.sub_resync_table('sub_n2_n1', 't')")?;
     ensure!(
-        two.text(database, "SELECT ha.sub_wait_for_sync('sub_n2_n1', '60 s')")? == "t",
+        two.text("SELECT ha.sub_wait_for_sync('sub_n2_n1', '60 s')")? == "t",
         "the table is not copied"
     );
-    two.exec(database, "UPDATE t SET n = n + 1 WHERE id = 4")?;
+    two.exec("UPDATE t SET n = n + 1 WHERE id = 4")?;
     cluster.sync(1, 2)?;
     cluster.sync(2, 1)?;
     for node in [one, two] {
-        let found = node.text(
-            database,
-            "SELECT string_agg(concat(id, ' ', n), ', ' ORDER BY id) FROM t",
-        )?;
+        let found = node.text("SELECT string_agg(concat(id, ' ', n), ', ' ORDER BY id) FROM t")?;
         ensure!(found == "1 7, 3 1, 4 8", "{} has {found}", node.name);
         // It is not there to be asked, and nothing of it is left.
-        node.exec(database, &format!("SELECT ha.sub_drop('sub_{}_n3')", node.name))?;
-        node.exec(
-            database,
-            "SELECT pg_drop_replication_slot(slot_name) FROM ha.status_slots WHERE subscriber = 'n3'",
-        )?;
-        node.exec(database, "SELECT ha.node_drop('n3')")?;
-        let left = node.number(database, "SELECT count(*) FROM pg_replication_slots")?;
+        node.exec(&format!("SELECT ha.sub_drop('sub_{}_n3')", node.name))?;
+        node.exec("SELECT pg_drop_replication_slot(slot_name) FROM ha.status_slots WHERE subscriber = 'n3'")?;
+        node.exec("SELECT ha.node_drop('n3')")?;
+        let left = node.number("SELECT count(*) FROM pg_replication_slots")?;
         ensure!(left == 1, "{} has {left} slots", node.name);
     }
     Ok(())
@@ -395,25 +367,23 @@ const TWO_GC_INTERVALS: Duration = Duration::from_millis(11_000);
 
 fn next_generation(stage: &Stage) -> Result<()> {
     let cluster = counters(stage, 2)?;
-    let database = cluster.database.as_str();
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    one.exec(database, "INSERT INTO t VALUES (1, 5), (2, 0), (3, 0)")?;
+    one.exec("INSERT INTO t VALUES (1, 5), (2, 0), (3, 0)")?;
     cluster.sync_all()?;
     one.configure(&[("ha.settle_interval", "1h")])?;
-    one.exec("postgres", "SELECT pg_reload_conf()")?;
-    two.exec(database, "DELETE FROM t WHERE id = 1")?;
+    one.on("postgres").exec("SELECT pg_reload_conf()")?;
+    two.exec("DELETE FROM t WHERE id = 1")?;
     cluster.sync(2, 1)?;
-    one.exec(database, "UPDATE t SET n = 1 WHERE id = 2")?;
+    one.exec("UPDATE t SET n = 1 WHERE id = 2")?;
     cluster.sync(1, 2)?;
     // n2 repeatedly sends a watermark that covers all this; n1 does not yet.
     wait::holds("n2 writes", TWO_GC_INTERVALS, || {
-        two.exec(database, "UPDATE t SET n = n + 1 WHERE id = 3")
+        two.exec("UPDATE t SET n = n + 1 WHERE id = 3")
     })?;
-    let written = two.number(database, "SELECT n FROM t WHERE id = 3")?;
-    one.exec(database, "INSERT INTO t VALUES (1, 7)")?;
+    let written = two.number("SELECT n FROM t WHERE id = 3")?;
+    one.exec("INSERT INTO t VALUES (1, 7)")?;
     cluster.sync_all()?;
-    all_show(
-        &cluster,
+    cluster.expect_all(
         "SELECT string_agg(concat(id, ' ', n), ', ' ORDER BY id) FROM t",
         &format!("1 7, 2 1, 3 {written}"),
     )
@@ -426,36 +396,28 @@ fn with_quarantine(stage: &Stage) -> Result<()> {
         "CREATE TABLE t (id int PRIMARY KEY, v text)",
         &["t"],
     )?;
-    let database = cluster.database.as_str();
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    two.exec(database, "ALTER TABLE t ADD CONSTRAINT good CHECK (v <> 'bad')")?;
-    one.exec(database, "INSERT INTO t VALUES (1, 'bad')")?;
+    two.exec("ALTER TABLE t ADD CONSTRAINT good CHECK (v <> 'bad')")?;
+    one.exec("INSERT INTO t VALUES (1, 'bad')")?;
     cluster.sync_all()?;
-    ensure!(
-        !pending(two, database)?.is_empty(),
-        "n2 has taken what it must refuse"
-    );
-    three.exec(database, "INSERT INTO t VALUES (2, 'by n3')")?;
+    ensure!(!pending(two,)?.is_empty(), "n2 has taken what it must refuse");
+    three.exec("INSERT INTO t VALUES (2, 'by n3')")?;
     for iteration in 0..3 {
         for (from, to, node) in [(3, 2, three), (2, 3, two)] {
-            node.exec(
-                database,
-                &format!("UPDATE t SET v = 'by n{from}, {iteration}' WHERE id = 2"),
-            )?;
+            node.exec(&format!(
+                "UPDATE t SET v = 'by n{from}, {iteration}' WHERE id = 2"
+            ))?;
             cluster.sync(from, to)?;
         }
     }
-    let reported = three.rows(
-        database,
-        "SELECT conflict_type, local_row, remote_row FROM ha.conflicts",
-    )?;
+    let reported = three.rows("SELECT conflict_type, local_row, remote_row FROM ha.conflicts")?;
     ensure!(
         reported.is_empty(),
         "nothing was concurrent, but n3 reports:\n{}",
         sql::show(&reported)
     );
-    two.exec(database, "ALTER TABLE t DROP CONSTRAINT good")?;
-    two.rows(database, "SELECT * FROM ha.exception_retry()")?;
+    two.exec("ALTER TABLE t DROP CONSTRAINT good")?;
+    two.rows("SELECT * FROM ha.exception_retry()")?;
     wait_converged(&cluster, &["t"])
 }
 
@@ -468,19 +430,14 @@ fn old_generation(stage: &Stage) -> Result<()> {
         });
     let cluster = prepare(stage, plan, "CREATE TABLE t (id int PRIMARY KEY, n int)", &["t"])?;
     cluster.everywhere("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
-    let (one, two, three, db) = (
-        cluster.node(1)?,
-        cluster.node(2)?,
-        cluster.node(3)?,
-        &cluster.database,
-    );
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     for (id, node) in [(2, two), (3, three)] {
         let insert = format!("INSERT INTO t VALUES ({id}, 5)");
-        node.exec(db, &format!("{insert}; DELETE FROM t WHERE id = {id}; {insert}"))?;
+        node.exec(&format!("{insert}; DELETE FROM t WHERE id = {id}; {insert}"))?;
     }
     wait::until("n2 has pruned the tombstone", TIMEOUT, || {
         cluster.sync_all()?;
-        let tombstone_count = two.number(db, "SELECT count(*) FROM ha.dead_rows")?;
+        let tombstone_count = two.number("SELECT count(*) FROM ha.dead_rows")?;
         Ok(Probe::when(tombstone_count == 0, "it has not"))
     })?;
     // Without n3, the cluster watermark advances on neither node.
@@ -489,9 +446,9 @@ fn old_generation(stage: &Stage) -> Result<()> {
     }
     one.start()?;
     two.start()?;
-    one.exec(db, "UPDATE t SET n = n + 1")?;
+    one.exec("UPDATE t SET n = n + 1")?;
     cluster.sync(1, 2)?;
-    let counted = two.number(db, "SELECT min(n) FROM t")?;
+    let counted = two.number("SELECT min(n) FROM t")?;
     ensure!(counted == 6, "n2 has counted {counted}");
     Ok(())
 }

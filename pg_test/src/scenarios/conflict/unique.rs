@@ -73,10 +73,10 @@ fn at_once(cluster: &Cluster, work: &[(usize, &str)]) -> Result<()> {
         disable(cluster, from, to)?;
     }
     for (number, statement) in work {
-        cluster.node(*number)?.exec(&cluster.database, statement)?;
+        cluster.node(*number)?.exec(statement)?;
     }
     for (from, to) in cluster.pairs() {
-        enable(cluster, from, to)?;
+        enable(from, to)?;
     }
     cluster.wait_replicating()?;
     cluster.sync_all()
@@ -95,13 +95,13 @@ fn ends(cluster: &Cluster, query: &str, wanted: &str) -> Result<()> {
             &format!("{query} gives {wanted} on {}", node.name),
             TIMEOUT,
             || {
-                let found = sql::show(&node.rows(&cluster.database, query)?);
+                let found = sql::show(&node.rows(query)?);
                 if found == wanted {
                     return Ok(Probe::Ready(()));
                 }
                 Ok(Probe::NotYet(format!(
                     "{found}\n{}",
-                    sql::show(&node.rows(&cluster.database, KNOWN)?)
+                    sql::show(&node.rows(KNOWN)?)
                 )))
             },
         )?;
@@ -147,7 +147,7 @@ fn bound(stage: &Stage) -> Result<()> {
 fn two_constraints(stage: &Stage) -> Result<()> {
     let schema = "CREATE TABLE t (id int PRIMARY KEY, a text UNIQUE, b text UNIQUE, v int)";
     let cluster = prepare(stage, Plan::nodes(3), schema, &["t"])?;
-    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     // The newest wants a value of each of the others, which n1 and n2 both have when it comes.
     let three = cluster.node(3)?;
     for (from, to) in cluster.pairs() {
@@ -155,14 +155,14 @@ fn two_constraints(stage: &Stage) -> Result<()> {
             disable(&cluster, from, to)?;
         }
     }
-    one.exec(db, "INSERT INTO t VALUES (1, 'x', 'p', 1)")?;
-    two.exec(db, "INSERT INTO t VALUES (2, 'y', 'q', 2)")?;
+    one.exec("INSERT INTO t VALUES (1, 'x', 'p', 1)")?;
+    two.exec("INSERT INTO t VALUES (2, 'y', 'q', 2)")?;
     cluster.sync(1, 2)?;
     cluster.sync(2, 1)?;
-    three.exec(db, "INSERT INTO t VALUES (3, 'x', 'q', 3)")?;
+    three.exec("INSERT INTO t VALUES (3, 'x', 'q', 3)")?;
     for (from, to) in cluster.pairs() {
         if from.number == 3 || to.number == 3 {
-            enable(&cluster, from, to)?;
+            enable(from, to)?;
         }
     }
     cluster.wait_replicating()?;
@@ -172,7 +172,7 @@ fn two_constraints(stage: &Stage) -> Result<()> {
     wait_converged(&cluster, &["t"])?;
     let reported = |kind: &str| -> Result<i64> {
         let query = format!("SELECT count(*) FROM ha.conflicts WHERE conflict_type = '{kind}'");
-        cluster.nodes.iter().map(|node| node.number(db, &query)).sum()
+        cluster.nodes.iter().map(|node| node.number(&query)).sum()
     };
     ensure!(
         reported("multiple_unique_conflicts")? > 0,
@@ -182,15 +182,12 @@ fn two_constraints(stage: &Stage) -> Result<()> {
         reported("insert_exists")? > 0,
         "the conflict with one row was not reported"
     );
-    let counted = two.number(
-        db,
-        "SELECT rows_waiting FROM ha.status_tables WHERE relation = 't'::regclass",
-    )?;
+    let counted = two.number("SELECT rows_waiting FROM ha.status_tables WHERE relation = 't'::regclass")?;
     ensure!(counted == 2, "ha.status_tables counts {counted} rows");
     // A value is free again, by a change here and by one from there.
-    one.exec(db, "UPDATE t SET a = 'z' WHERE id = 3")?;
+    one.exec("UPDATE t SET a = 'z' WHERE id = 3")?;
     ends(&cluster, ROWS, "(1,x,p,1) (3,z,q,3)")?;
-    two.exec(db, "DELETE FROM t WHERE id = 3")?;
+    two.exec("DELETE FROM t WHERE id = 3")?;
     ends(&cluster, ROWS, "(1,x,p,1) (2,y,q,2)")?;
     ends(&cluster, WAITING, "NULL")?;
     cluster.sync_all()?;
@@ -235,16 +232,14 @@ fn swaps(stage: &Stage) -> Result<()> {
          CREATE TABLE u (id int PRIMARY KEY, place int, UNIQUE (place) DEFERRABLE INITIALLY DEFERRED);
          CREATE TABLE w (id int PRIMARY KEY, place int UNIQUE)";
     let cluster = prepare(stage, Plan::nodes(3), schema, &["t", "u", "w"])?;
-    let (one, db) = (cluster.node(1)?, &cluster.database);
+    let one = cluster.node(1)?;
     one.exec(
-        db,
         "INSERT INTO t SELECT g, g, 'first' FROM generate_series(1, 5) g;
          INSERT INTO u SELECT g, g FROM generate_series(1, 5) g; INSERT INTO w SELECT g, g FROM generate_series(1, 5) g",
     )?;
     cluster.sync_all()?;
     // With a single writer, the rows arrive exactly as written, and no conflict is reported.
     one.exec(
-        db,
         "UPDATE t SET place = place % 5 + 1; UPDATE u SET place = place % 5 + 1;
          BEGIN; UPDATE w SET place = NULL WHERE id = 1; UPDATE w SET place = place - 1 WHERE id = 2;
          UPDATE w SET place = place - 1 WHERE id = 3; UPDATE w SET place = 3 WHERE id = 1; COMMIT",
@@ -262,7 +257,7 @@ fn swaps(stage: &Stage) -> Result<()> {
         "3 1 2 4 5",
     )?;
     for node in &cluster.nodes {
-        let conflict_count = node.number(db, "SELECT count(*) FROM ha.conflicts")?;
+        let conflict_count = node.number("SELECT count(*) FROM ha.conflicts")?;
         ensure!(
             conflict_count == 0,
             "{conflict_count} conflicts on {}, and only n1 wrote",
@@ -310,12 +305,11 @@ fn kinds(stage: &Stage) -> Result<()> {
     let plan = Plan::nodes(3).with("max_prepared_transactions", "5");
     let tables = ["t", "names", "parts"];
     let cluster = prepare(stage, plan, schema, &tables)?;
-    let db = &cluster.database;
     for (from, to) in cluster.pairs() {
         let name = Cluster::subscription_name(from, to);
         let option =
             format!("SELECT ha.sub_alter_options('{name}', '{{\"two_phase\": true, \"streaming\": true}}')");
-        to.exec(db, &option)?;
+        to.exec(&option)?;
     }
     cluster.wait_replicating()?;
     at_once(
@@ -364,10 +358,9 @@ fn kinds(stage: &Stage) -> Result<()> {
         "21a 12a 42b",
     )?;
     // Row 3 is unparked when 4 is deleted, and evicts 1.
-    cluster.node(2)?.exec(
-        db,
-        "DELETE FROM t WHERE id = 4; UPDATE names SET name = 'Berta' WHERE id = 3",
-    )?;
+    cluster
+        .node(2)?
+        .exec("DELETE FROM t WHERE id = 4; UPDATE names SET name = 'Berta' WHERE id = 3")?;
     ends(
         &cluster,
         "SELECT string_agg(id::text, ' ' ORDER BY id) FROM t",
@@ -380,7 +373,7 @@ fn kinds(stage: &Stage) -> Result<()> {
     )?;
     // A TRUNCATE removes all rows that its writer had seen, including parked ones.
     cluster.sync_all()?;
-    cluster.node(1)?.exec(db, "TRUNCATE t")?;
+    cluster.node(1)?.exec("TRUNCATE t")?;
     cluster.sync_all()?;
     ends(&cluster, "SELECT count(*) FROM t", "0")?;
     ends(
@@ -395,12 +388,7 @@ fn crash(stage: &Stage) -> Result<()> {
     let schema = "CREATE TABLE t (id int PRIMARY KEY, code text UNIQUE, big text, doc json);
                   ALTER TABLE t ALTER big SET STORAGE EXTERNAL";
     let cluster = prepare(stage, Plan::nodes(3), schema, &["t"])?;
-    let (one, two, three, db) = (
-        cluster.node(1)?,
-        cluster.node(2)?,
-        cluster.node(3)?,
-        &cluster.database,
-    );
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     at_once(
         &cluster,
         &[
@@ -420,12 +408,12 @@ fn crash(stage: &Stage) -> Result<()> {
     cluster.wait_replicating()?;
     wait_converged(&cluster, &["t"])?;
     // A table copy includes parked rows, and their large values can be fetched.
-    three.exec(db, "SELECT ha.sub_resync_table('sub_n3_n1', 't')")?;
+    three.exec("SELECT ha.sub_resync_table('sub_n3_n1', 't')")?;
     cluster.wait_replicating()?;
     ends(&cluster, "SELECT count(*), min(id) FROM t", "200 | 1001")?;
     ends(&cluster, "SELECT count(*) FROM ha.waiting_rows", "200")?;
     // A crash while the rows are being unparked.
-    two.exec(db, "DELETE FROM t WHERE id <= 1100")?;
+    two.exec("DELETE FROM t WHERE id <= 1100")?;
     one.kill_server()?;
     one.start()?;
     cluster.wait_replicating()?;
@@ -433,7 +421,6 @@ fn crash(stage: &Stage) -> Result<()> {
     ends(&cluster, "SELECT count(*), min(id) FROM t", "200 | 1")?;
     // A new row replaces a parked row with the same key, and the old unique value becomes free.
     one.exec(
-        db,
         "INSERT INTO t VALUES (150, 'other'); DELETE FROM t WHERE id = 150; DELETE FROM t WHERE id > 1000",
     )?;
     cluster.sync_all()?;
@@ -449,29 +436,24 @@ fn crash(stage: &Stage) -> Result<()> {
 fn truncated(stage: &Stage) -> Result<()> {
     let schema = "CREATE TABLE t (id int PRIMARY KEY, code int UNIQUE)";
     let cluster = prepare(stage, Plan::nodes(3), schema, &["t"])?;
-    let (one, two, three, db) = (
-        cluster.node(1)?,
-        cluster.node(2)?,
-        cluster.node(3)?,
-        &cluster.database,
-    );
-    one.exec(db, "INSERT INTO t VALUES (1, 1)")?;
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    one.exec("INSERT INTO t VALUES (1, 1)")?;
     cluster.sync_all()?;
     disable(&cluster, three, two)?;
-    three.exec(db, "TRUNCATE t")?;
+    three.exec("TRUNCATE t")?;
     cluster.sync(3, 1)?;
-    one.exec(db, "INSERT INTO t VALUES (2, 1)")?;
+    one.exec("INSERT INTO t VALUES (2, 1)")?;
     cluster.sync(1, 2)?;
     let shows = |query: &str, wanted: &str| {
         wait::until(&format!("{query} gives {wanted} on n2"), TIMEOUT, || {
-            let found = sql::show(&two.rows(db, query)?);
+            let found = sql::show(&two.rows(query)?);
             Ok(Probe::when(found == wanted, found))
         })
     };
     shows(WAITING, "1")?;
-    one.exec(db, "UPDATE t SET code = 2")?;
+    one.exec("UPDATE t SET code = 2")?;
     shows(ROWS, "(1,1) (2,2)")?;
-    enable(&cluster, three, two)?;
+    enable(three, two)?;
     cluster.wait_replicating()?;
     cluster.sync_all()?;
     ends(&cluster, ROWS, "(2,2)")
@@ -489,13 +471,13 @@ fn renamed(stage: &Stage) -> Result<()> {
     )?;
     ends(&cluster, WAITING, "1")?;
     // On one node it has come with a copy.
-    let (two, db) = (cluster.node(2)?, &cluster.database);
-    two.exec(db, "SELECT ha.sub_resync_table('sub_n2_n1', 't')")?;
-    let copied = two.text(db, "SELECT ha.sub_wait_for_sync('sub_n2_n1', '60 s')")?;
+    let two = cluster.node(2)?;
+    two.exec("SELECT ha.sub_resync_table('sub_n2_n1', 't')")?;
+    let copied = two.text("SELECT ha.sub_wait_for_sync('sub_n2_n1', '60 s')")?;
     ensure!(copied == "t", "the table is not copied");
     ends(&cluster, WAITING, "1")?;
     cluster.everywhere("ALTER TABLE t RENAME COLUMN id TO number; ALTER TABLE t RENAME COLUMN b TO c")?;
-    cluster.node(2)?.exec(&cluster.database, "DELETE FROM t")?;
+    cluster.node(2)?.exec("DELETE FROM t")?;
     cluster.sync_all()?;
     ends(&cluster, "SELECT number, a, c, v FROM t", "1 | x | first | 1")
 }
@@ -503,7 +485,7 @@ fn renamed(stage: &Stage) -> Result<()> {
 fn altered(stage: &Stage) -> Result<()> {
     let schema = "CREATE TABLE t (id int PRIMARY KEY, a text UNIQUE, v int)";
     let cluster = prepare(stage, Plan::nodes(2), schema, &["t"])?;
-    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     at_once(
         &cluster,
         &[
@@ -513,14 +495,14 @@ fn altered(stage: &Stage) -> Result<()> {
     )?;
     ends(&cluster, WAITING, "1")?;
     // Others may write to the table meanwhile.
-    let mut altering = two.session(db)?;
+    let mut altering = two.session()?;
     altering.exec("BEGIN; ALTER TABLE t ALTER v SET STATISTICS 10")?;
-    one.exec(db, "INSERT INTO t VALUES (1, 'other', 3)")?;
-    one.exec(db, "DELETE FROM t WHERE id = 1")?;
+    one.exec("INSERT INTO t VALUES (1, 'other', 3)")?;
+    one.exec("DELETE FROM t WHERE id = 1")?;
     cluster.sync(1, 2)?;
     altering.exec("COMMIT")?;
     ends(&cluster, WAITING, "NULL")?;
-    one.exec(db, "DELETE FROM t WHERE id = 2")?;
+    one.exec("DELETE FROM t WHERE id = 2")?;
     cluster.sync(1, 2)?;
     wait_converged(&cluster, &["t"])?;
     ends(&cluster, ROWS, "NULL")

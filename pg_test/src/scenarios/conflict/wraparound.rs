@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 
-use super::special_cases::{all_show, cut_all, heal_all};
+use super::special_cases::{cut_all, heal_all};
 use crate::harness::cluster::Plan;
 use crate::harness::install::run;
 use crate::harness::node::{Node, Stop};
@@ -19,8 +19,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
 const WRITER: u32 = 3000;
 
 /// Commits empty transactions until `xid` of the current epoch is used.
-fn consume_up_to(node: &Node, database: &str, xid: u32) -> Result<()> {
-    let mut session = node.session(database)?;
+fn consume_up_to(node: &Node, xid: u32) -> Result<()> {
+    let mut session = node.session()?;
     session.exec("SET synchronous_commit = off")?;
     session.exec(&format!(
         "DO $$ BEGIN WHILE txid_current() % 4294967296 < {xid} LOOP COMMIT; END LOOP; END $$"
@@ -29,12 +29,13 @@ fn consume_up_to(node: &Node, database: &str, xid: u32) -> Result<()> {
 
 fn freeze_all(node: &Node) -> Result<()> {
     for database in node
-        .rows("postgres", "SELECT datname FROM pg_database")?
+        .on("postgres")
+        .rows("SELECT datname FROM pg_database")?
         .concat()
         .into_iter()
         .flatten()
     {
-        node.exec(&database, "VACUUM FREEZE")?;
+        node.on(&database).exec("VACUUM FREEZE")?;
     }
     Ok(())
 }
@@ -66,16 +67,17 @@ fn advance(node: &Node, epoch: u32, xid: u32) -> Result<()> {
 fn wraparound(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2).with("autovacuum", "off"))?;
     cluster.create_nodes()?;
-    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let tables = ["old", "frozen", "clustered"];
     for table in tables {
         cluster.everywhere(&format!("CREATE TABLE {table} (id int PRIMARY KEY, v text)"))?;
     }
-    consume_up_to(one, db, WRITER - 1)?;
+    consume_up_to(one, WRITER - 1)?;
     cluster.everywhere(
         "INSERT INTO old VALUES (1, 'old'), (2, 'old'); INSERT INTO frozen TABLE old; INSERT INTO clustered TABLE old",
     )?;
-    one.exec("postgres", "ALTER DATABASE template0 ALLOW_CONNECTIONS true")?;
+    one.on("postgres")
+        .exec("ALTER DATABASE template0 ALLOW_CONNECTIONS true")?;
     advance(one, 0, 1_500_000_000)?;
     advance(one, 0, 3_000_000_000)?;
     advance(one, 1, 1000)?;
@@ -86,22 +88,20 @@ fn wraparound(stage: &Stage) -> Result<()> {
 
     cut_all(&cluster)?;
     two.exec(
-        db,
         "UPDATE old SET v = 'n2' WHERE id = 1; DELETE FROM old WHERE id = 2;
          UPDATE frozen SET v = 'n2'; UPDATE clustered SET v = 'n2'",
     )?;
-    consume_up_to(one, db, WRITER + 100)?;
-    let committed = two.text(db, "SELECT pg_xact_commit_timestamp(xmin) FROM old")?;
+    consume_up_to(one, WRITER + 100)?;
+    let committed = two.text("SELECT pg_xact_commit_timestamp(xmin) FROM old")?;
     let misdated = format!("SELECT count(*) FROM old WHERE pg_xact_commit_timestamp(xmin) > '{committed}'");
-    ensure!(one.number(db, &misdated)? == 2, "the rows' xmin was not reused");
+    ensure!(one.number(&misdated)? == 2, "the rows' xmin was not reused");
     // Rows that are newer keep their versions, though they are frozen at once.
-    one.exec(db, "UPDATE frozen SET v = 'n1'; UPDATE clustered SET v = 'n1'")?;
-    one.exec(db, "VACUUM FREEZE frozen")?;
-    one.exec(db, "VACUUM FULL clustered")?;
+    one.exec("UPDATE frozen SET v = 'n1'; UPDATE clustered SET v = 'n1'")?;
+    one.exec("VACUUM FREEZE frozen")?;
+    one.exec("VACUUM FULL clustered")?;
     heal_all(&cluster)?;
-    all_show(&cluster, "SELECT id || '=' || v FROM old", "1=n2")?;
-    all_show(
-        &cluster,
+    cluster.expect_all("SELECT id || '=' || v FROM old", "1=n2")?;
+    cluster.expect_all(
         "SELECT DISTINCT v FROM (TABLE frozen UNION ALL TABLE clustered) rows",
         "n1",
     )

@@ -29,18 +29,9 @@ fn run(stage: &Stage) -> Result<()> {
     add_everywhere(&cluster, "default", &["t"])?;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
 
-    one.exec(
-        &cluster.database,
-        "INSERT INTO t SELECT g, 'n1' FROM generate_series(1, 10) AS g",
-    )?;
-    two.exec(
-        &cluster.database,
-        "INSERT INTO t SELECT g, 'n2' FROM generate_series(11, 20) AS g",
-    )?;
-    three.exec(
-        &cluster.database,
-        "INSERT INTO t SELECT g, 'n3' FROM generate_series(21, 30) AS g",
-    )?;
+    one.exec("INSERT INTO t SELECT g, 'n1' FROM generate_series(1, 10) AS g")?;
+    two.exec("INSERT INTO t SELECT g, 'n2' FROM generate_series(11, 20) AS g")?;
+    three.exec("INSERT INTO t SELECT g, 'n3' FROM generate_series(21, 30) AS g")?;
     cluster.sync_all()?;
     compare::identical(&cluster, &["t"])?;
 
@@ -48,33 +39,24 @@ fn run(stage: &Stage) -> Result<()> {
         disable(&cluster, from, to)?;
     }
     // n2 writes first and is 5 s ahead: by its timestamp it is the last one, on every node.
-    two.exec(
-        &cluster.database,
-        "UPDATE t SET v = 'from n2' WHERE id BETWEEN 1 AND 10",
-    )?;
-    one.exec(
-        &cluster.database,
-        "UPDATE t SET v = 'from n1' WHERE id BETWEEN 1 AND 10",
-    )?;
-    three.exec(
-        &cluster.database,
-        "UPDATE t SET v = 'from n3' WHERE id BETWEEN 1 AND 5",
-    )?;
+    two.exec("UPDATE t SET v = 'from n2' WHERE id BETWEEN 1 AND 10")?;
+    one.exec("UPDATE t SET v = 'from n1' WHERE id BETWEEN 1 AND 10")?;
+    three.exec("UPDATE t SET v = 'from n3' WHERE id BETWEEN 1 AND 5")?;
     for (from, to) in cluster.pairs() {
-        enable(&cluster, from, to)?;
+        enable(from, to)?;
     }
     cluster.wait_replicating()?;
     cluster.sync_all()?;
     compare::identical(&cluster, &["t"])?;
-    let won = one.number(&cluster.database, "SELECT count(*) FROM t WHERE v = 'from n2'")?;
+    let won = one.number("SELECT count(*) FROM t WHERE v = 'from n2'")?;
     ensure!(
         won == 10,
         "the node ahead has the latest timestamps; {won} of its 10 changes won"
     );
 
     // Changes of rows that the fast node wrote more than 5 s "later" still end up equal everywhere.
-    three.exec(&cluster.database, "DELETE FROM t WHERE id = 21")?;
-    one.exec(&cluster.database, "INSERT INTO t VALUES (31, 'late')")?;
+    three.exec("DELETE FROM t WHERE id = 21")?;
+    one.exec("INSERT INTO t VALUES (31, 'late')")?;
     cluster.sync_all()?;
     compare::identical(&cluster, &["t"])
 }

@@ -6,7 +6,6 @@ use anyhow::Result;
 use super::support::{all_equal, run, three};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::quarantine::basic::expect;
 use crate::scenarios::support::{disable, enable};
 
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
@@ -48,19 +47,14 @@ fn committed_rows(stage: &Stage) -> Result<()> {
         2,
         "INSERT INTO ledger VALUES (9); INSERT INTO tenants VALUES (9, 'x')",
     )?;
-    enable(&cluster, one, two)?;
+    enable(one, two)?;
     all_equal(&cluster)?;
     let facts =
         "SELECT (SELECT sum(id) FROM ledger), (SELECT sum(id) FROM tenants), (SELECT sum(v) FROM checked),
                         (SELECT concat_ws(' ', one, many, nested, v) FROM legacy)";
-    expect(
-        two,
-        &cluster,
-        facts,
-        r#"9 | 9 | 3 | -1 [0:1]={-2,NULL} {"(-3,\"a b\",)"} 2"#,
-    )?;
+    two.expect(facts, r#"9 | 9 | 3 | -1 [0:1]={-2,NULL} {"(-3,\"a b\",)"} 2"#)?;
     let differences = "SELECT count(*) FROM unnest('{tenants,ledger}'::regclass[]) t, ha.table_diff(t)";
-    expect(one, &cluster, differences, "0")?;
+    one.expect(differences, "0")?;
     owners_code(&cluster)
 }
 
@@ -99,7 +93,7 @@ fn owners_code(cluster: &Cluster) -> Result<()> {
     as_app(cluster, 1, "INSERT INTO scripts VALUES (100, 'SELECT')")?;
     cluster.sync_all()?;
     let two = cluster.node(2)?;
-    expect(two, cluster, "SELECT id, who FROM scripts", "100 | app")?;
+    two.expect("SELECT id, who FROM scripts", "100 | app")?;
     let states = "SELECT string_agg(sqlstate, ' ' ORDER BY exception_id) FROM ha.exceptions";
-    expect(two, cluster, states, &cases.map(|(_, state)| state).join(" "))
+    two.expect(states, &cases.map(|(_, state)| state).join(" "))
 }

@@ -9,9 +9,8 @@ use crate::harness::cluster::Plan;
 use crate::harness::node::Stop;
 use crate::harness::sql;
 use crate::runner::scenario::{Need, Scenario, Stage};
-use crate::scenarios::quarantine::basic::{await_value, expect};
 use crate::scenarios::replication::mesh;
-use crate::scenarios::support::{disable, enable, refused};
+use crate::scenarios::support::{disable, enable};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -50,32 +49,27 @@ const SCHEMA: &str = "CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t 
 
 fn group_down(stage: &Stage) -> Result<()> {
     let cluster = three(stage, Plan::nodes(3), SCHEMA)?;
-    let (db, one, two, third) = (
-        &cluster.database,
-        cluster.node(1)?,
-        cluster.node(2)?,
-        cluster.node(3)?,
-    );
+    let (one, two, third) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
 
     // Rows of node 2 reach node 3 before their table does.
     disable(&cluster, one, third)?;
     run(&cluster, 1, "CREATE TABLE ahead (id int PRIMARY KEY)")?;
     cluster.sync(1, 2)?;
-    two.exec(db, "INSERT INTO ahead VALUES (1)")?;
+    two.exec("INSERT INTO ahead VALUES (1)")?;
     let waiting = "SELECT count(*) FROM ha.status_subscriptions WHERE current_action LIKE 'waiting for DDL%'";
-    await_value(third, &cluster, waiting, "1")?;
-    third.exec(db, "SELECT ha.ddl_catch_up('n2')")?;
-    await_value(third, &cluster, "TABLE ahead", "1")?;
-    enable(&cluster, one, third)?;
+    third.eventually(waiting, "1")?;
+    third.exec("SELECT ha.ddl_catch_up('n2')")?;
+    third.eventually("TABLE ahead", "1")?;
+    enable(one, third)?;
     cluster.sync_all()?;
 
     // The holder of the lock dies in its transaction.
-    let mut holder = third.session(db)?;
+    let mut holder = third.session()?;
     holder.exec("BEGIN; ALTER TABLE t ADD lost int")?;
     third.kill_server()?;
-    two.exec(db, "INSERT INTO t VALUES (3, 3)")?;
+    two.exec("INSERT INTO t VALUES (3, 3)")?;
     let create = "SET LOCAL ha.ddl_lock_timeout = '300ms'; CREATE TABLE meanwhile (id int PRIMARY KEY)";
-    refused(one, db, create, &["55P03"], &["n3", "holds the DDL lock"])?;
+    one.rejects(create, &["55P03"], &["n3", "holds the DDL lock"])?;
     third.start()?;
     run(&cluster, 1, "COMMENT ON TABLE t IS 'the lock is free again'")?;
     cluster.sync_all()?;
@@ -83,21 +77,19 @@ fn group_down(stage: &Stage) -> Result<()> {
     // A majority runs DDL that needs no freeze. Node 3 has changes that nobody else has yet.
     disable(&cluster, third, one)?;
     disable(&cluster, third, two)?;
-    third.exec(db, "INSERT INTO t VALUES (5, 5); UPDATE t SET v = 0 WHERE id = 2")?;
+    third.exec("INSERT INTO t VALUES (5, 5); UPDATE t SET v = 0 WHERE id = 2")?;
     third.stop(Stop::Fast)?;
     run(
         &cluster,
         1,
         "ALTER TABLE t ADD tag text NOT NULL DEFAULT 'old', ADD extra int; ALTER TABLE t ALTER tag DROP DEFAULT",
     )?;
-    refused(
-        one,
-        db,
+    one.rejects(
         "ALTER TABLE t ADD r float8 DEFAULT random()",
         &["0A000"],
         &["constant default"],
     )?;
-    one.exec(db, "UPDATE t SET tag = 'lost', extra = 1 WHERE id = 1")?;
+    one.exec("UPDATE t SET tag = 'lost', extra = 1 WHERE id = 1")?;
     run(
         &cluster,
         1,
@@ -108,32 +100,21 @@ fn group_down(stage: &Stage) -> Result<()> {
         2,
         "CREATE INDEX ON t (v); ALTER TABLE meanwhile ALTER id SET DEFAULT 2; GRANT SELECT ON t TO PUBLIC",
     )?;
-    refused(one, db, "ALTER TABLE t ALTER v SET NOT NULL", &["08006"], &["n3"])?;
+    one.rejects("ALTER TABLE t ALTER v SET NOT NULL", &["08006"], &["n3"])?;
     cluster.sync(2, 1)?;
     two.kill_server()?;
-    refused(
-        one,
-        db,
-        "CREATE TABLE alone ()",
-        &["55P03"],
-        &["1 of 3", "n2", "n3"],
-    )?;
-    one.exec(
-        db,
-        "CREATE TEMP TABLE local (); DROP TABLE local; INSERT INTO t VALUES (4, 4, 'new')",
-    )?;
+    one.rejects("CREATE TABLE alone ()", &["55P03"], &["1 of 3", "n2", "n3"])?;
+    one.exec("CREATE TEMP TABLE local (); DROP TABLE local; INSERT INTO t VALUES (4, 4, 'new')")?;
     two.start()?;
     // It changes a row later than node 1 did, and still without the columns.
     one.stop(Stop::Fast)?;
     third.start()?;
-    third.exec(db, "UPDATE t SET v = 0 WHERE id = 1")?;
+    third.exec("UPDATE t SET v = 0 WHERE id = 1")?;
     one.start()?;
-    enable(&cluster, third, one)?;
-    enable(&cluster, third, two)?;
+    enable(third, one)?;
+    enable(third, two)?;
     all_equal(&cluster)?;
-    expect(
-        third,
-        &cluster,
+    third.expect(
         "SELECT string_agg(tag, ' ' ORDER BY t.id) FROM t, meanwhile",
         "old old old new old",
     )
@@ -154,23 +135,23 @@ fn origin_parted(stage: &Stage) -> Result<()> {
     run(&cluster, 2, "SELECT ha.node_part('n1', force => true)")?;
     run(&cluster, 3, "ALTER TABLE last RENAME id TO n")?;
     for node in [two, third] {
-        await_value(node, &cluster, "SELECT sum(n) FROM last", "3")?;
+        node.eventually("SELECT sum(n) FROM last", "3")?;
     }
     Ok(())
 }
 
 fn failover(stage: &Stage) -> Result<()> {
     let cluster = mesh::start(stage)?;
-    let (db, two, third) = (&cluster.database, cluster.node(2)?, cluster.node(3)?);
+    let (two, third) = (cluster.node(2)?, cluster.node(3)?);
     run(&cluster, 1, SCHEMA)?;
     // The first group has voted for node 2, and is frozen, when its primary dies.
-    let mut holder = two.session(db)?;
+    let mut holder = two.session()?;
     holder.exec("BEGIN; ALTER TABLE t RENAME v TO lost")?;
     let promoted = mesh::fail_over(&cluster)?;
-    await_value(promoted, &cluster, "SELECT holder FROM ha.ddl_vote", "n2")?;
-    promoted.exec(db, "INSERT INTO t (id, v) VALUES (3, 3)")?;
+    promoted.eventually("SELECT holder FROM ha.ddl_vote", "n2")?;
+    promoted.exec("INSERT INTO t (id, v) VALUES (3, 3)")?;
     let rival = "SET LOCAL ha.ddl_lock_timeout = '300ms'; CREATE TABLE rival ()";
-    refused(promoted, db, rival, &["55P03"], &["n2"])?;
+    promoted.rejects(rival, &["55P03"], &["n2"])?;
     let state = holder
         .exec("COMMIT")
         .err()
@@ -182,13 +163,13 @@ fn failover(stage: &Stage) -> Result<()> {
         "the commit without its freeze ended with {state:?}"
     );
     holder.exec("ALTER TABLE t RENAME v TO w")?;
-    promoted.exec(db, "ALTER TABLE t ALTER w SET NOT NULL")?;
+    promoted.exec("ALTER TABLE t ALTER w SET NOT NULL")?;
     mesh::wait_equal(&cluster, &[promoted, two, third])
 }
 
 fn replay_fails(stage: &Stage) -> Result<()> {
     let cluster = three(stage, Plan::nodes(3), SCHEMA)?;
-    let (db, two) = (&cluster.database, cluster.node(2)?);
+    let two = cluster.node(2)?;
     run(
         &cluster,
         2,
@@ -199,26 +180,21 @@ fn replay_fails(stage: &Stage) -> Result<()> {
         1,
         "SET ha.ddl_lock_timeout = '3s'; ALTER TABLE t ADD CONSTRAINT taken CHECK (v > 0)",
     )?;
-    two.exec(db, "INSERT INTO t VALUES (3, 3)")?;
+    two.exec("INSERT INTO t VALUES (3, 3)")?;
     let next = "SET LOCAL ha.ddl_lock_timeout = '1s'; DROP TABLE t";
-    refused(cluster.node(1)?, db, next, &["55P03"], &["n2", "to be applied"])?;
+    cluster
+        .node(1)?
+        .rejects(next, &["55P03"], &["n2", "to be applied"])?;
     run(
         &cluster,
         2,
         "SET ha.replicate_ddl = off; ALTER TABLE t DROP CONSTRAINT taken",
     )?;
-    await_value(
-        two,
-        &cluster,
+    two.eventually(
         "SELECT state FROM ha.ddl_history WHERE command_tag = 'ALTER TABLE'",
         "unfrozen",
     )?;
-    await_value(
-        two,
-        &cluster,
-        "SELECT severity FROM ha.events WHERE kind = 'ddl'",
-        "warning",
-    )
+    two.eventually("SELECT severity FROM ha.events WHERE kind = 'ddl'", "warning")
 }
 
 fn race(stage: &Stage) -> Result<()> {
@@ -226,7 +202,7 @@ fn race(stage: &Stage) -> Result<()> {
     let rounds = stage.repetitions(30, 200);
     // Each node tries to create each table. It returns the number of those that it created.
     let compete = |number: usize| -> Result<usize> {
-        let mut session = cluster.node(number)?.session(&cluster.database)?;
+        let mut session = cluster.node(number)?.session()?;
         let mut won = 0;
         for round in 0..rounds {
             let statement = match round % 3 {
@@ -259,7 +235,7 @@ fn holder_cut_off(stage: &Stage) -> Result<()> {
         .with("ha.ddl_lock_timeout", "3s")
         .with("ha.connect_timeout", "1s");
     let cluster = three(stage, plan, SCHEMA)?;
-    let mut holder = cluster.node(1)?.session(&cluster.database)?;
+    let mut holder = cluster.node(1)?.session()?;
     holder.exec("BEGIN; ALTER TABLE t ALTER v SET NOT NULL")?;
     cluster.network()?.isolate(1)?;
     run(&cluster, 2, "INSERT INTO t VALUES (3, NULL)")?;

@@ -14,9 +14,8 @@ use crate::harness::node::Node;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::harness::{group, sql};
 use crate::runner::scenario::{Need, Scenario, Stage};
-use crate::scenarios::quarantine::basic::{await_value, expect};
 use crate::scenarios::replication::mesh;
-use crate::scenarios::support::{disable, enable, refused};
+use crate::scenarios::support::{disable, enable};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -99,27 +98,22 @@ fn holds(stage: &Stage) -> Result<()> {
     forgotten_entries(&cluster)?;
     skipped_statement(&cluster)?;
     all_equal(&cluster)?;
-    cluster.on_all(|node| expect(node, &cluster, FROZEN, "0"))
+    cluster.expect_all(FROZEN, "0")
 }
 
 /// The replay outlasts `ha.ddl_lock_timeout`. Then a new session runs a parallel query, and writes.
 fn slow_replay(cluster: &Cluster) -> Result<()> {
-    let (db, two) = (&cluster.database, cluster.node(2)?);
-    two.exec(db, CLOSE_GATE)?;
+    let two = cluster.node(2)?;
+    two.exec(CLOSE_GATE)?;
     run(
         cluster,
         1,
         "SET ha.ddl_lock_timeout = '2s'; ALTER TABLE t ALTER v TYPE bigint USING slow(v)",
     )?;
-    await_value(two, cluster, AT_GATE, "1")?;
-    await_value(
-        two,
-        cluster,
-        "SELECT now() - since > '2.2s' FROM ha.ddl_freeze",
-        "t",
-    )?;
+    two.eventually(AT_GATE, "1")?;
+    two.eventually("SELECT now() - since > '2.2s' FROM ha.ddl_freeze", "t")?;
     let write = || {
-        let mut session = two.session(db)?;
+        let mut session = two.session()?;
         session.exec(
             "SELECT set_config(name, 'on', false) FROM pg_settings
               WHERE name IN ('force_parallel_mode', 'debug_parallel_query')",
@@ -129,23 +123,23 @@ fn slow_replay(cluster: &Cluster) -> Result<()> {
     };
     thread::scope(|scope| {
         let writer = scope.spawn(write);
-        let waited = await_value(two, cluster, WAITERS, "t");
-        two.exec(db, OPEN_GATE)?;
+        let waited = two.eventually(WAITERS, "t");
+        two.exec(OPEN_GATE)?;
         join(writer).and(waited)
     })?;
-    cluster.on_all(|node| await_value(node, cluster, "SELECT sum(v) FROM t", "5000000000"))
+    cluster.on_all(|node| node.eventually("SELECT sum(v) FROM t", "5000000000"))
 }
 
 /// The frozen node restarts during the replay, and has no applier at first.
 fn restart(cluster: &Cluster) -> Result<()> {
-    let (db, one, two) = (&cluster.database, cluster.node(1)?, cluster.node(2)?);
-    two.exec(db, CLOSE_GATE)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    two.exec(CLOSE_GATE)?;
     run(
         cluster,
         1,
         "ALTER TABLE t DROP old, ALTER v TYPE numeric USING slow(v)",
     )?;
-    await_value(two, cluster, AT_GATE, "1")?;
+    two.eventually(AT_GATE, "1")?;
     disable(cluster, one, two)?;
     two.restart()?;
     for write in [
@@ -154,25 +148,25 @@ fn restart(cluster: &Cluster) -> Result<()> {
         "COPY t FROM PROGRAM 'echo 2,2,2' (FORMAT csv)",
     ] {
         let write = format!("SET LOCAL ha.ddl_lock_timeout = '100ms'; {write}");
-        refused(two, db, &write, &["55P03"], &["is frozen"])?;
+        two.rejects(&write, &["55P03"], &["is frozen"])?;
     }
-    two.exec(db, "INSERT INTO migrations VALUES (0); SELECT FROM t")?;
-    let mut writer = two.session(db)?;
+    two.exec("INSERT INTO migrations VALUES (0); SELECT FROM t")?;
+    let mut writer = two.session()?;
     writer.exec("BEGIN ISOLATION LEVEL REPEATABLE READ; INSERT INTO t VALUES (2, 2, 2)")?;
-    two.exec(db, OPEN_GATE)?;
-    enable(cluster, one, two)?;
+    two.exec(OPEN_GATE)?;
+    enable(one, two)?;
     let state = sqlstate(&writer.exec("COMMIT"));
     ensure!(
         state.as_deref() == Some("40001"),
         "the commit into a frozen table ended with {state:?}"
     );
     writer.exec("INSERT INTO t VALUES (2, 0.5)")?;
-    cluster.on_all(|node| await_value(node, cluster, "SELECT sum(v) FROM t", "5000000000.5"))
+    cluster.on_all(|node| node.eventually("SELECT sum(v) FROM t", "5000000000.5"))
 }
 
 /// An application starts in two regions. The first holds the DDL lock and needs what the second has locked.
 fn same_migration(stage: &Stage, cluster: &Cluster) -> Result<()> {
-    let (db, one, two) = (&cluster.database, cluster.node(1)?, cluster.node(2)?);
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let applier_waits = "SELECT count(*) FROM ha.status_subscriptions WHERE blocked_by IS NOT NULL";
     let cases = [
         // Its row and its DDL are committed.
@@ -183,13 +177,13 @@ fn same_migration(stage: &Stage, cluster: &Cluster) -> Result<()> {
         "INSERT INTO migrations VALUES (4); ALTER TABLE migrations ADD note text",
     ];
     for (index, case) in cases.iter().enumerate() {
-        let mut loser = two.session(db)?;
+        let mut loser = two.session()?;
         loser.exec(&format!("BEGIN; INSERT INTO migrations VALUES ({})", index + 1))?;
-        let mut winner = one.session(db)?;
+        let mut winner = one.session()?;
         thread::scope(|scope| {
             let winner = scope.spawn(move || winner.exec(&format!("BEGIN; {case}; COMMIT")));
-            await_value(two, cluster, applier_waits, "1")?;
-            await_value(two, cluster, "SELECT holder FROM ha.ddl_vote", "n1")?;
+            two.eventually(applier_waits, "1")?;
+            two.eventually("SELECT holder FROM ha.ddl_vote", "n1")?;
             let start = Instant::now();
             let state = sqlstate(&loser.exec("CREATE TABLE loser ()"));
             let time = start.elapsed();
@@ -229,7 +223,7 @@ fn forgotten_entries(cluster: &Cluster) -> Result<()> {
 
 /// The call in the error of a stopped stream skips one statement, and nothing else of its transaction.
 fn skipped_statement(cluster: &Cluster) -> Result<()> {
-    let (db, one, two) = (&cluster.database, cluster.node(1)?, cluster.node(2)?);
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     cluster.sync_all()?;
     let create = "CREATE TABLE early (id int PRIMARY KEY)";
     run(cluster, 2, &format!("SET ha.replicate_ddl = off; {create}"))?;
@@ -238,21 +232,18 @@ fn skipped_statement(cluster: &Cluster) -> Result<()> {
         1,
         &format!("CREATE TABLE before (); {create}; INSERT INTO early VALUES (1)"),
     )?;
-    let call = format!(
-        "SELECT ha.ddl_skip({})",
-        one.number(db, "SELECT ha.ddl_position()")?
-    );
+    let call = format!("SELECT ha.ddl_skip({})", one.number("SELECT ha.ddl_position()")?);
     cluster.wait_failed(
         two,
         &Cluster::subscription_name(one, two),
         &["already exists", &call],
     )?;
-    refused(one, db, &call, &["22023"], &["has applied"])?;
-    refused(two, db, "SELECT ha.ddl_skip(1000)", &["55000"], &["stopped"])?;
-    two.exec(db, &call)?;
-    await_value(two, cluster, "TABLE early", "1")?;
-    two.exec(db, "INSERT INTO early VALUES (2)")?;
-    await_value(one, cluster, "SELECT sum(id) FROM early", "3")
+    one.rejects(&call, &["22023"], &["has applied"])?;
+    two.rejects("SELECT ha.ddl_skip(1000)", &["55000"], &["stopped"])?;
+    two.exec(&call)?;
+    two.eventually("TABLE early", "1")?;
+    two.exec("INSERT INTO early VALUES (2)")?;
+    one.eventually("SELECT sum(id) FROM early", "3")
 }
 
 /// Inserts rows into `t` on whichever member is primary, until `stop`. Counts those that were acknowledged.
@@ -262,7 +253,7 @@ fn insert_until(cluster: &Cluster, stop: &AtomicBool, acknowledged: &AtomicI64) 
         for number in mesh::FIRST_GROUP {
             id += 1;
             let insert = format!("SET lock_timeout = '200ms'; INSERT INTO t (id, v) VALUES ({id}, 1)");
-            let session = cluster.node(number)?.session(&cluster.database);
+            let session = cluster.node(number)?.session();
             if session.and_then(|mut session| session.exec(&insert)).is_ok() {
                 acknowledged.fetch_add(1, Relaxed);
             }
@@ -274,12 +265,12 @@ fn insert_until(cluster: &Cluster, stop: &AtomicBool, acknowledged: &AtomicI64) 
 
 fn new_primary(stage: &Stage) -> Result<()> {
     let cluster = mesh::start(stage)?;
-    let (db, one, two) = (&cluster.database, cluster.node(1)?, cluster.node(2)?);
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     run(&cluster, 2, SCHEMA)?;
     for number in 1..=3 {
         run(&cluster, number, GATE)?;
     }
-    one.exec(db, CLOSE_GATE)?;
+    one.exec(CLOSE_GATE)?;
     let (stop, acknowledged) = (AtomicBool::new(false), AtomicI64::new(0));
     let await_more = || {
         let wanted = acknowledged.load(Relaxed) + 3;
@@ -295,19 +286,20 @@ fn new_primary(stage: &Stage) -> Result<()> {
             "ALTER TABLE t DROP old, ALTER v TYPE bigint USING slow(v)",
         )?;
         let is_replaying = |node: &Node| {
-            await_value(node, &cluster, AT_GATE, "1").and_then(|()| await_value(node, &cluster, WAITERS, "t"))
+            node.eventually(AT_GATE, "1")
+                .and_then(|()| node.eventually(WAITERS, "t"))
         };
         is_replaying(one)?;
         let (before, second) = (acknowledged.load(Relaxed), cluster.node(5)?);
         // The replay's lock reaches the standbys, as that of a local statement does.
-        one.exec(db, "SELECT pg_switch_wal()")?;
+        one.exec("SELECT pg_switch_wal()")?;
         let is_locked =
             "SELECT count(*) FROM pg_locks WHERE relation = 't'::regclass AND mode = 'AccessExclusiveLock'";
-        await_value(second, &cluster, is_locked, "1")?;
-        group::switch_over(db, one, second)?;
+        second.eventually(is_locked, "1")?;
+        group::switch_over(one, second)?;
         is_replaying(second)?;
         let streaming = "SELECT count(*) FROM ha.status WHERE state = 'streaming' AND group_name = 'n1'";
-        await_value(second, &cluster, streaming, "2")?;
+        second.eventually(streaming, "2")?;
         second.kill_server()?;
         let third = mesh::first_primary(&cluster)?;
         is_replaying(third)?;
@@ -315,7 +307,7 @@ fn new_primary(stage: &Stage) -> Result<()> {
             acknowledged.load(Relaxed) == before,
             "inserts have passed the freeze"
         );
-        third.exec(db, OPEN_GATE)?;
+        third.exec(OPEN_GATE)?;
         await_more().map(|()| third)
     };
     let primary = thread::scope(|scope| {
@@ -325,15 +317,8 @@ fn new_primary(stage: &Stage) -> Result<()> {
         join(writer).and(primary)
     })?;
     mesh::wait_equal(&cluster, &[primary, two, cluster.node(3)?])?;
-    expect(
-        two,
-        &cluster,
-        "SELECT sum(v) FROM t",
-        &acknowledged.load(Relaxed).to_string(),
-    )?;
-    expect(
-        primary,
-        &cluster,
+    two.expect("SELECT sum(v) FROM t", &acknowledged.load(Relaxed).to_string())?;
+    primary.expect(
         "SELECT count(*) FROM ha.ddl_history WHERE state <> 'applied'",
         "0",
     )
@@ -341,17 +326,12 @@ fn new_primary(stage: &Stage) -> Result<()> {
 
 fn origin_hangs(stage: &Stage) -> Result<()> {
     let cluster = mesh::start(stage)?;
-    let (db, one, two, third) = (
-        &cluster.database,
-        cluster.node(1)?,
-        cluster.node(2)?,
-        cluster.node(3)?,
-    );
+    let (one, two, third) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     run(&cluster, 2, SCHEMA)?;
     let idle = "SELECT count(*) FROM pg_stat_activity WHERE state = 'idle in transaction'";
 
     // A group of one is not replaced, so the timeout ends its freeze.
-    let mut holder = third.session(db)?;
+    let mut holder = third.session()?;
     holder.exec("SET ha.ddl_lock_timeout = '5s'; BEGIN; ALTER TABLE t DROP old")?;
     third.freeze()?;
     run(
@@ -367,7 +347,7 @@ fn origin_hangs(stage: &Stage) -> Result<()> {
     );
     mesh::wait_equal(&cluster, &[one, two, third])?;
 
-    let mut holder = one.session(db)?;
+    let mut holder = one.session()?;
     holder.exec("SET ha.ddl_lock_timeout = '1h'; BEGIN; ALTER TABLE t DROP old")?;
     one.freeze()?;
     let promoted = mesh::first_primary(&cluster)?;
@@ -376,43 +356,38 @@ fn origin_hangs(stage: &Stage) -> Result<()> {
         2,
         "SET lock_timeout = '30s'; INSERT INTO t VALUES (2, 2, 2)",
     )?;
-    await_value(two, &cluster, idle, "0")?;
-    two.exec(db, "CREATE TABLE meanwhile ()")?;
+    two.eventually(idle, "0")?;
+    two.exec("CREATE TABLE meanwhile ()")?;
     one.thaw()?;
     ensure!(
         holder.exec("COMMIT").is_err(),
         "a replaced primary has committed its DDL"
     );
-    promoted.exec(db, "ALTER TABLE t RENAME old TO kept")?;
+    promoted.exec("ALTER TABLE t RENAME old TO kept")?;
     mesh::wait_equal(&cluster, &[promoted, two, third])?;
-    expect(two, &cluster, "SELECT sum(kept) FROM t", "3")
+    two.expect("SELECT sum(kept) FROM t", "3")
 }
 
 fn origin_crashes(stage: &Stage) -> Result<()> {
     let cluster = three(stage, Plan::nodes(3), SCHEMA)?;
-    let (db, one, two, third) = (
-        &cluster.database,
-        cluster.node(1)?,
-        cluster.node(2)?,
-        cluster.node(3)?,
-    );
-    let mut holder = one.session(db)?;
+    let (one, two, third) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    let mut holder = one.session()?;
     holder.exec("BEGIN; ALTER TABLE t DROP old")?;
     // Node 2 stores its freeze, and then the commit waits for node 3.
     third.freeze()?;
     thread::scope(|scope| {
         let commit = scope.spawn(move || holder.exec("COMMIT"));
-        await_value(two, &cluster, FROZEN, "1")?;
+        two.eventually(FROZEN, "1")?;
         one.kill_server()?;
         ensure!(join(commit).is_err(), "the DDL was committed");
         Ok(())
     })?;
     third.thaw()?;
     let insert = "SET LOCAL ha.ddl_lock_timeout = '100ms'; INSERT INTO t VALUES (1, 1, 1)";
-    refused(two, db, insert, &["55P03"], &["is frozen", "ha.node_part"])?;
+    two.rejects(insert, &["55P03"], &["is frozen", "ha.node_part"])?;
     one.start()?;
-    cluster.on_all(|node| await_value(node, &cluster, FROZEN, "0"))?;
-    two.exec(db, "INSERT INTO t VALUES (1, 1, 1)")?;
+    cluster.on_all(|node| node.eventually(FROZEN, "0"))?;
+    two.exec("INSERT INTO t VALUES (1, 1, 1)")?;
     all_equal(&cluster)
 }
 
@@ -428,7 +403,7 @@ fn busy_partitions(stage: &Stage) -> Result<()> {
     let cluster = three(stage, Plan::nodes(3), &schema.concat())?;
     let (stop, rounds) = (AtomicBool::new(false), AtomicI64::new(0));
     let write = |number, insert: &str| -> Result<()> {
-        let mut session = cluster.node(number)?.session(&cluster.database)?;
+        let mut session = cluster.node(number)?.session()?;
         while !stop.load(Relaxed) {
             session.exec(&format!("INSERT INTO {insert}; COMMIT; SELECT pg_sleep(0.005)"))?;
             rounds.fetch_add(1, Relaxed);
@@ -462,78 +437,57 @@ fn busy_partitions(stage: &Stage) -> Result<()> {
     })?;
     all_equal(&cluster)?;
     let count = "SELECT (SELECT count(*) FROM routed) + (SELECT count(*) FROM direct)";
-    expect(
-        cluster.node(1)?,
-        &cluster,
-        count,
-        &rounds.load(Relaxed).to_string(),
-    )
+    cluster.node(1)?.expect(count, &rounds.load(Relaxed).to_string())
 }
 
 /// Node 1 keeps 0.2.0. Node 2 gets the new library, and node 3 the new catalog too.
 fn beside_release(stage: &Stage) -> Result<()> {
     let plan = Plan::nodes(3).private_copies(Some(release_files("0.2.0")?));
     let cluster = three(stage, plan, SCHEMA)?;
-    let db = &cluster.database;
     for number in [2, 3] {
         let node = cluster.node(number)?;
         node.install
             .replace_extension(&stage.install.extension_files()?)?;
         node.restart()?;
     }
-    cluster.node(3)?.exec(db, "ALTER EXTENSION pg_ha UPDATE")?;
+    cluster.node(3)?.exec("ALTER EXTENSION pg_ha UPDATE")?;
     cluster.wait_replicating()?;
     for (origin, frozen) in [(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)] {
         let (column, node) = (format!("c{origin}{frozen}"), cluster.node(frozen)?);
-        let mut holder = cluster.node(origin)?.session(db)?;
+        let mut holder = cluster.node(origin)?.session()?;
         holder.exec(&format!(
             "BEGIN; ALTER TABLE t ADD {column} int CHECK ({column} > 0)"
         ))?;
         thread::scope(|scope| {
             let insert = format!("INSERT INTO t (id, {column}) VALUES ({origin}{frozen}, 1)");
-            let writer = scope.spawn(move || node.exec(db, &insert));
-            let waited = await_value(node, &cluster, WAITERS, "t");
+            let writer = scope.spawn(move || node.exec(&insert));
+            let waited = node.eventually(WAITERS, "t");
             holder.exec("COMMIT")?;
             join(writer).and(waited)
         })?;
     }
     let summary = "SELECT count(*), (SELECT count(*) FROM ha.ddl_history WHERE state <> 'applied') FROM t";
-    cluster.on_all(|node| await_value(node, &cluster, summary, "7 | 0"))
+    cluster.on_all(|node| node.eventually(summary, "7 | 0"))
 }
 
 fn lost_in_failover(stage: &Stage) -> Result<()> {
     let cluster = mesh::start(stage)?;
-    let (db, one, two, third) = (
-        &cluster.database,
-        cluster.node(1)?,
-        cluster.node(2)?,
-        cluster.node(3)?,
-    );
-    one.exec(db, "SELECT ha.config_set('sync_policy', 'async')")?;
-    await_value(one, &cluster, "SHOW synchronous_standby_names", "")?;
+    let (one, two, third) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    one.exec("SELECT ha.config_set('sync_policy', 'async')")?;
+    one.eventually("SHOW synchronous_standby_names", "")?;
     run(&cluster, 1, "CREATE TABLE kept (id int PRIMARY KEY)")?;
     mesh::wait_equal(&cluster, &[one, two, third, cluster.node(5)?, cluster.node(6)?])?;
     group::kill_with_unreplicated_wal(&cluster, || {
         (1..=4).try_for_each(|number| run(&cluster, 1, &format!("CREATE TABLE lost_{number} ()")))
     })?;
     let promoted = mesh::first_primary(&cluster)?;
-    expect(
-        two,
-        &cluster,
-        "SELECT known_position > ha.ddl_position() FROM ha.ddl_vote",
-        "t",
-    )?;
-    two.exec(db, "CREATE TABLE lost_1 (id int PRIMARY KEY)")?;
-    promoted.exec(
-        db,
-        "ALTER TABLE lost_1 ADD v int NOT NULL; INSERT INTO lost_1 VALUES (1, 1)",
-    )?;
-    third.exec(db, "ALTER TABLE kept RENAME id TO n")?;
-    promoted.exec(db, "DROP TABLE kept")?;
+    two.expect("SELECT known_position > ha.ddl_position() FROM ha.ddl_vote", "t")?;
+    two.exec("CREATE TABLE lost_1 (id int PRIMARY KEY)")?;
+    promoted.exec("ALTER TABLE lost_1 ADD v int NOT NULL; INSERT INTO lost_1 VALUES (1, 1)")?;
+    third.exec("ALTER TABLE kept RENAME id TO n")?;
+    promoted.exec("DROP TABLE kept")?;
     mesh::wait_equal(&cluster, &[promoted, two, third])?;
-    expect(
-        two,
-        &cluster,
+    two.expect(
         "SELECT count(*) FROM ha.events WHERE message ~ 'lost in a failover'",
         "1",
     )

@@ -10,8 +10,7 @@ use crate::harness::sql::literal;
 use crate::harness::template;
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::membership::support::join;
-use crate::scenarios::quarantine::basic::{await_value, expect};
-use crate::scenarios::support::{disable, enable, refused};
+use crate::scenarios::support::{disable, enable};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -39,10 +38,6 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     ),
 ];
 
-fn everywhere(cluster: &Cluster, query: &str, expected: &str) -> Result<()> {
-    cluster.on_all(|node| expect(node, cluster, query, expected))
-}
-
 /// Runs a statement on n1, then one on n2, before either node has seen the other's.
 fn concurrently(cluster: &Cluster, first: &str, second: &str) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
@@ -50,8 +45,8 @@ fn concurrently(cluster: &Cluster, first: &str, second: &str) -> Result<()> {
     disable(cluster, two, one)?;
     run(cluster, 1, first)?;
     run(cluster, 2, second)?;
-    enable(cluster, one, two)?;
-    enable(cluster, two, one)?;
+    enable(one, two)?;
+    enable(two, one)?;
     cluster.sync_all()
 }
 
@@ -75,16 +70,9 @@ fn changes(stage: &Stage) -> Result<()> {
          INSERT INTO upserted VALUES (1, 0) ON CONFLICT (k) DO UPDATE SET v = 9",
     )?;
     let moves_key = "INSERT INTO upserted VALUES (1, 0) ON CONFLICT (k) DO UPDATE SET k = 7";
-    refused(
-        cluster.node(1)?,
-        &cluster.database,
-        moves_key,
-        &["0A000"],
-        &["MERGE"],
-    )?;
+    cluster.node(1)?.rejects(moves_key, &["0A000"], &["MERGE"])?;
     all_equal(&cluster)?;
-    everywhere(
-        &cluster,
+    cluster.expect_all(
         "SELECT (SELECT count(*) FROM plain), (SELECT count(*) FROM typed), (SELECT count(*) FROM nothing),
                 (SELECT sum(step) FROM chained), (SELECT count(*) FROM link), (SELECT count(*) FROM parts),
                 (SELECT sum(v) FROM upserted), (SELECT count(*) FROM whole), (SELECT count(*) FROM older),
@@ -105,9 +93,9 @@ fn conflicts(cluster: &Cluster) -> Result<()> {
          INSERT INTO accounts VALUES ('new', NULL, 2), ('winner', 'taken', 2)",
     )?;
     let accounts = "SELECT string_agg(name || v, ' ' ORDER BY name) FROM accounts";
-    everywhere(cluster, accounts, "both2 new2 winner2")?;
+    cluster.expect_all(accounts, "both2 new2 winner2")?;
     run(cluster, 1, "DELETE FROM accounts WHERE name = 'winner'")?;
-    cluster.on_all(|node| await_value(node, cluster, accounts, "both2 loser1 new2"))?;
+    cluster.on_all(|node| node.eventually(accounts, "both2 loser1 new2"))?;
     // Without one, identical rows are counted, whichever is newer.
     let shared = "SELECT string_agg(v::text, ' ' ORDER BY v) FROM shared";
     concurrently(
@@ -115,16 +103,15 @@ fn conflicts(cluster: &Cluster) -> Result<()> {
         "DELETE FROM shared WHERE v = 1",
         "UPDATE shared SET v = v; INSERT INTO shared VALUES (1)",
     )?;
-    everywhere(cluster, shared, "1 2")?;
+    cluster.expect_all(shared, "1 2")?;
     concurrently(
         cluster,
         "UPDATE shared SET v = 3 WHERE v = 2",
         "UPDATE shared SET v = 4 WHERE v = 2",
     )?;
-    expect(cluster.node(1)?, cluster, shared, "1 3")?;
-    expect(cluster.node(2)?, cluster, shared, "1 4")?;
-    everywhere(
-        cluster,
+    cluster.node(1)?.expect(shared, "1 3")?;
+    cluster.node(2)?.expect(shared, "1 4")?;
+    cluster.expect_all(
         "SELECT count(*) > 0, (SELECT count(*) FROM ha.exceptions) FROM ha.conflicts
           WHERE conflict_type = 'update_missing'",
         "t | 0",
@@ -133,20 +120,20 @@ fn conflicts(cluster: &Cluster) -> Result<()> {
         cluster.node(1)?,
         "SELECT found FROM ha.doctor() WHERE check_name ~ 'skipped updates'",
     );
-    expect(one, cluster, finding, "public.shared")?;
-    expect(one, cluster, "SELECT count(*) FROM ha.table_diff('shared')", "2")?;
-    expect(one, cluster, finding, "none")?;
+    one.expect(finding, "public.shared")?;
+    one.expect("SELECT count(*) FROM ha.table_diff('shared')", "2")?;
+    one.expect(finding, "none")?;
     Ok(())
 }
 
 fn back_to_manual(cluster: &Cluster) -> Result<()> {
     let set = "SELECT set_name FROM ha.tables WHERE relation = 'older'::regclass";
-    everywhere(cluster, set, "default")?;
+    cluster.expect_all(set, "default")?;
     run(cluster, 1, "SELECT ha.set_schema_mode('manual')")?;
-    everywhere(cluster, set, "default_insert_only")?;
+    cluster.expect_all(set, "default_insert_only")?;
     run(cluster, 1, "DELETE FROM older; INSERT INTO older VALUES (2)")?;
     cluster.sync_all()?;
-    expect(cluster.node(2)?, cluster, "SELECT sum(v) FROM older", "3")
+    cluster.node(2)?.expect("SELECT sum(v) FROM older", "3")
 }
 
 fn bulk(stage: &Stage) -> Result<()> {
@@ -170,9 +157,9 @@ fn bulk(stage: &Stage) -> Result<()> {
     concurrently(&cluster, cleanup, cleanup)?;
     all_equal(&cluster)?;
     let scans = "SELECT seq_scan FROM pg_stat_user_tables WHERE relname = 'distinct_rows'";
-    let scans = cluster.node(2)?.number(&cluster.database, scans)?;
+    let scans = cluster.node(2)?.number(scans)?;
     ensure!(scans < 2000, "n2 scanned the table {scans} times");
-    everywhere(&cluster, "SELECT count(*) FROM distinct_rows", "45000")
+    cluster.expect_all("SELECT count(*) FROM distinct_rows", "45000")
 }
 
 fn three_groups(stage: &Stage) -> Result<()> {
@@ -189,11 +176,11 @@ fn three_groups(stage: &Stage) -> Result<()> {
         "UPDATE t SET v = 3 WHERE v = 1; DELETE FROM t WHERE ctid = '(0,2)'",
     )?;
     let waits = "SELECT current_action FROM ha.status_subscriptions WHERE provider_node = 'n2'";
-    await_value(third, &cluster, waits, "waiting for changes of node 1")?;
-    enable(&cluster, one, third)?;
+    third.eventually(waits, "waiting for changes of node 1")?;
+    enable(one, third)?;
     all_equal(&cluster)?;
     let rows = "SELECT string_agg(v::text, ' ' ORDER BY v), (SELECT count(*) FROM ha.conflicts) FROM t";
-    everywhere(&cluster, rows, "2 3 | 0")?;
+    cluster.expect_all(rows, "2 3 | 0")?;
     // When a group is lost, a survivor forwards what only it has received.
     disable(&cluster, one, third)?;
     run(
@@ -204,7 +191,7 @@ fn three_groups(stage: &Stage) -> Result<()> {
     cluster.sync(1, 2)?;
     one.kill_server()?;
     run(&cluster, 2, "SELECT ha.node_part('n1', force => true)")?;
-    await_value(third, &cluster, rows, "4 | 0")
+    third.eventually(rows, "4 | 0")
 }
 
 fn join_under_load(stage: &Stage) -> Result<()> {
@@ -213,18 +200,17 @@ fn join_under_load(stage: &Stage) -> Result<()> {
     let (one, database) = (cluster.node(1)?, &cluster.database);
     template::use_ready_database(one, database)?;
     one.exec(
-        database,
         "CREATE TABLE bag AS SELECT n % 2 + 1 AS node, 0 AS v FROM generate_series(1, 6) n;
          CREATE TABLE counters (node int NOT NULL UNIQUE, v int); INSERT INTO counters VALUES (1, 0), (2, 0)",
     )?;
-    one.exec(
-        database,
-        &format!("SELECT ha.cluster_create('n1', {})", literal(&one.dsn(database))),
-    )?;
+    one.exec(&format!(
+        "SELECT ha.cluster_create('n1', {})",
+        literal(&one.dsn())
+    ))?;
     join(&cluster, 2, 1)?;
     let is_done = AtomicBool::new(false);
     let write = |node: usize| -> Result<u32> {
-        let mut session = cluster.node(node)?.session(database)?;
+        let mut session = cluster.node(node)?.session()?;
         let mut count = 0;
         while !is_done.load(Relaxed) {
             session.exec(&format!(
@@ -248,7 +234,7 @@ fn join_under_load(stage: &Stage) -> Result<()> {
     })?;
     let facts = "SELECT count(*), sum(v), (SELECT sum(v) FROM counters), (SELECT count(*) FROM ha.exceptions) FROM bag";
     let expected = format!("6 | {} | {written} | 0", 3 * written);
-    cluster.on_all(|node| await_value(node, &cluster, facts, &expected))?;
+    cluster.on_all(|node| node.eventually(facts, &expected))?;
     run(
         &cluster,
         3,
@@ -257,5 +243,5 @@ fn join_under_load(stage: &Stage) -> Result<()> {
          DELETE FROM bag WHERE node < 3; COMMIT",
     )?;
     let expected = format!("2000 | 2000 | {written} | 0");
-    cluster.on_all(|node| await_value(node, &cluster, facts, &expected))
+    cluster.on_all(|node| node.eventually(facts, &expected))
 }

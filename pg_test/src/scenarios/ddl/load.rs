@@ -12,7 +12,6 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::sql;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::quarantine::basic::{await_value, expect};
 use crate::scenarios::support::{disable, enable};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -53,7 +52,7 @@ fn under_load(stage: &Stage) -> Result<()> {
     let cluster = three(stage, Plan::nodes(3), SCHEMA)?;
     let (stop, commits) = (AtomicBool::new(false), AtomicU64::new(0));
     let write = |number| -> Result<()> {
-        let mut session = cluster.node(number)?.session(&cluster.database)?;
+        let mut session = cluster.node(number)?.session()?;
         while !stop.load(Relaxed) {
             session.exec(TRANSACTION)?;
             commits.fetch_add(1, Relaxed);
@@ -80,16 +79,13 @@ fn under_load(stage: &Stage) -> Result<()> {
         migrated
     })?;
     all_equal(&cluster)?;
-    expect(
-        cluster.node(2)?,
-        &cluster,
-        "SELECT count(*) FROM items",
-        &commits.load(Relaxed).to_string(),
-    )?;
+    cluster
+        .node(2)?
+        .expect("SELECT count(*) FROM items", &commits.load(Relaxed).to_string())?;
     tightening(&cluster)?;
     let start = Instant::now();
     run(&cluster, 1, "ALTER TABLE items ADD last int")?;
-    cluster.on_all(|node| node.exec(&cluster.database, "SELECT last FROM items LIMIT 1"))?;
+    cluster.on_all(|node| node.exec("SELECT last FROM items LIMIT 1"))?;
     stage.measured(format!(
         "ALTER TABLE visible on three nodes after {} ms",
         start.elapsed().as_millis()
@@ -99,21 +95,19 @@ fn under_load(stage: &Stage) -> Result<()> {
 
 /// SET NOT NULL sees a NULL that another node has committed and not delivered yet. Other tables take writes meanwhile.
 fn tightening(cluster: &Cluster) -> Result<()> {
-    let (db, one, two) = (&cluster.database, cluster.node(1)?, cluster.node(2)?);
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     run(cluster, 1, "CREATE TABLE tight (id int PRIMARY KEY, v int)")?;
     cluster.sync_all()?;
     disable(cluster, two, one)?;
-    two.exec(db, "INSERT INTO tight VALUES (1, NULL)")?;
+    two.exec("INSERT INTO tight VALUES (1, NULL)")?;
     let outcome = thread::scope(|scope| {
         let alter = scope.spawn(|| run(cluster, 1, "ALTER TABLE tight ALTER v SET NOT NULL"));
-        await_value(
-            two,
-            cluster,
+        two.eventually(
             "SELECT count(*) FROM pg_locks WHERE relation = 'tight'::regclass AND granted",
             "1",
         )?;
-        two.exec(db, "UPDATE hot SET n = 0")?;
-        enable(cluster, two, one)?;
+        two.exec("UPDATE hot SET n = 0")?;
+        enable(two, one)?;
         alter.join().map_err(|_| anyhow!("the session panicked"))
     })?;
     let state = outcome
@@ -125,7 +119,7 @@ fn tightening(cluster: &Cluster) -> Result<()> {
         state.as_deref() == Some("23502"),
         "SET NOT NULL ended with {state:?}"
     );
-    two.exec(db, "INSERT INTO tight VALUES (2, NULL)")
+    two.exec("INSERT INTO tight VALUES (2, NULL)")
 }
 
 fn index_build(stage: &Stage) -> Result<()> {
@@ -135,22 +129,22 @@ fn index_build(stage: &Stage) -> Result<()> {
                   CREATE TABLE big (id int PRIMARY KEY, pad varchar);
                   INSERT INTO big SELECT g, repeat('x', 1000) FROM generate_series(1, 6000) g";
     let cluster = three(stage, Plan::nodes(3), schema)?;
-    let (db, one, two) = (&cluster.database, cluster.node(1)?, cluster.node(2)?);
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     // The build on node 2 waits for this writer.
-    let mut writer = two.session(db)?;
+    let mut writer = two.session()?;
     writer.exec("BEGIN; INSERT INTO app.big VALUES (0)")?;
-    let mut owner = one.session(db)?;
+    let mut owner = one.session()?;
     owner.exec("SET ROLE app")?;
     owner.exec("CREATE INDEX CONCURRENTLY big_pad ON big (length(pad)) WHERE pad IN ('a', 'b') AND '{1}'::own[] IS NOT NULL")?;
     let valid = "SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass('app.big_pad')";
-    await_value(two, &cluster, valid, "f")?;
-    two.exec(db, "INSERT INTO app.big VALUES (-1)")?;
-    one.exec(db, "INSERT INTO app.big VALUES (-2)")?;
+    two.eventually(valid, "f")?;
+    two.exec("INSERT INTO app.big VALUES (-1)")?;
+    one.exec("INSERT INTO app.big VALUES (-2)")?;
     two.kill_server()?;
     two.start()?;
     // This waits in ha.wait_for_sync_event, with a snapshot.
     cluster.sync(1, 2)?;
-    cluster.on_all(|node| await_value(node, &cluster, valid, "t"))?;
+    cluster.on_all(|node| node.eventually(valid, "t"))?;
     run(&cluster, 3, "ALTER INDEX app.big_pad RENAME TO big_length")?;
     all_equal(&cluster)
 }

@@ -10,7 +10,6 @@ use super::support::{all_equal, three};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::sql::{self, Session};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::quarantine::basic::expect;
 
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "ddl_results",
@@ -37,10 +36,10 @@ impl Script<'_> {
         Ok(match self.sessions.entry(place) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => new.insert(match words[1..] {
-                [] => node.session(&self.cluster.database)?,
-                ["in", database] => node.session(database)?,
+                [] => node.session()?,
+                ["in", database] => node.on(database).session()?,
                 ["as", role] => {
-                    let mut session = node.session(&self.cluster.database)?;
+                    let mut session = node.session()?;
                     session.exec(&format!("SET SESSION AUTHORIZATION {role}"))?;
                     session
                 }
@@ -53,12 +52,12 @@ impl Script<'_> {
         let cluster = self.cluster;
         if let Some(wanted) = header.strip_prefix("all show ") {
             cluster.sync_all()?;
-            return cluster.on_all(|node| expect(node, cluster, text, wanted));
+            return cluster.expect_all(text, wanted);
         }
         if header == "all agree" {
             cluster.sync_all()?;
-            let wanted = sql::show(&cluster.node(1)?.rows(&cluster.database, text)?);
-            return expect(cluster.node(2)?, cluster, text, &wanted);
+            let wanted = sql::show(&cluster.node(1)?.rows(text)?);
+            return cluster.node(2)?.expect(text, &wanted);
         }
         let Some((place, words)) = header.split_once(" refuses ") else {
             return self.session(header)?.exec(text);

@@ -6,8 +6,6 @@ use super::support::{all_equal, run, three};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::sql::literal;
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::quarantine::basic::{await_value, expect};
-use crate::scenarios::support::refused;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -24,7 +22,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 
 fn statements(stage: &Stage) -> Result<()> {
     let cluster = three(stage, Plan::nodes(3), "SELECT")?;
-    let mut session = cluster.node(1)?.session(&cluster.database)?;
+    let mut session = cluster.node(1)?.session()?;
     for paragraph in include_str!("statements.sql").split("\n\n") {
         session.exec(paragraph)?;
     }
@@ -33,13 +31,9 @@ fn statements(stage: &Stage) -> Result<()> {
     ensure!(failed.is_err(), "the index was built");
     session.exec("CREATE INDEX CONCURRENTLY ON zeros ((v + 1))")?;
     let reindex = "REINDEX INDEX zeros_expr_idx";
-    refused(
-        cluster.node(1)?,
-        &cluster.database,
-        reindex,
-        &["0A000"],
-        &["Drop that index"],
-    )?;
+    cluster
+        .node(1)?
+        .rejects(reindex, &["0A000"], &["Drop that index"])?;
     session.exec("COMMENT ON INDEX zeros_expr_idx IS 'invalid'; DROP INDEX zeros_expr_idx")?;
     let failed = session.exec("CREATE INDEX CONCURRENTLY again ON zeros ((1 / v))");
     ensure!(failed.is_err(), "the index was built");
@@ -47,14 +41,14 @@ fn statements(stage: &Stage) -> Result<()> {
     refusals(&cluster)?;
     all_equal(&cluster)?;
     let verifier = "SELECT rolpassword FROM pg_authid WHERE rolname = 'app'";
-    let expected = cluster.node(1)?.text(&cluster.database, verifier)?;
+    let expected = cluster.node(1)?.text(verifier)?;
     cluster.on_all(|node| {
-        expect(node, &cluster, verifier, &expected)?;
+        node.expect( verifier, &expected)?;
         let facts = "SELECT (SELECT count(*) FROM a), (SELECT count(*) FROM drawn), (SELECT count(*) FROM app.own_ids),
                             (SELECT hits FROM counters), (SELECT column_name FROM ha.column_merge_rules),
                             (SELECT count(*) FROM ha.ddl_log WHERE entry ~ 'hunter2|SCRAM'),
                             (SELECT count(*) FROM ha.tables WHERE NOT replicated)";
-        expect(node, &cluster, facts, "2 | 50 | 2 | 1 | hits | 0 | 1")?;
+        node.expect( facts, "2 | 50 | 2 | 1 | hits | 0 | 1")?;
         for file in std::fs::read_dir(node.data().join("pg_wal"))?.flatten() {
             let wal = std::fs::read(file.path()).unwrap_or_default();
             ensure!(!String::from_utf8_lossy(&wal).contains("hunter2"), "the password is in the WAL");
@@ -98,16 +92,10 @@ fn refusals(cluster: &Cluster) -> Result<()> {
         ("CREATE TABLE prepared (); PREPARE TRANSACTION 'p'", "COMMIT"),
     ];
     for (statement, word) in cases {
-        refused(
-            cluster.node(1)?,
-            &cluster.database,
-            statement,
-            &["0A000"],
-            &[word],
-        )?;
+        cluster.node(1)?.rejects(statement, &["0A000"], &[word])?;
     }
     // A statement that the role may not run freezes nothing.
-    let mut session = cluster.node(1)?.session(&cluster.database)?;
+    let mut session = cluster.node(1)?.session()?;
     session.exec("SET ROLE app; BEGIN; CREATE TABLE unprivileged (); SAVEPOINT s")?;
     for statement in [
         "ALTER TYPE mood RENAME TO taken",
@@ -119,19 +107,19 @@ fn refusals(cluster: &Cluster) -> Result<()> {
     }
     let locks =
         "SELECT count(*) FROM pg_locks WHERE classid = 'pg_extension'::regclass AND objsubid = 4 AND granted";
-    await_value(cluster.node(2)?, cluster, locks, "0")?;
+    cluster.node(2)?.eventually(locks, "0")?;
     session.exec("ROLLBACK")
 }
 
 /// A statement that fails on a node stops its stream until it is repaired or skipped. A role gains no rights.
 fn failed_replay(cluster: &Cluster) -> Result<()> {
-    let (db, second) = (&cluster.database, cluster.node(2)?);
+    let second = cluster.node(2)?;
     let stopped = |words: &str| {
         let query = format!("SELECT count(*) FROM ha.status_subscriptions WHERE last_error LIKE '%{words}%'");
-        await_value(second, cluster, &query, "1")
+        second.eventually(&query, "1")
     };
     // After the origin has compared the roles.
-    let mut session = cluster.node(1)?.session(db)?;
+    let mut session = cluster.node(1)?.session()?;
     session
         .exec("SET ROLE app; BEGIN; CREATE TABLE later (id int PRIMARY KEY); INSERT INTO later VALUES (1)")?;
     run(cluster, 2, "SET ha.replicate_ddl = off; ALTER ROLE app SUPERUSER")?;
@@ -147,10 +135,8 @@ fn failed_replay(cluster: &Cluster) -> Result<()> {
     let skip =
         "SELECT substring(last_error FROM 'SELECT ha.sub_skip_lsn[^)]*[)]') FROM ha.status_subscriptions
                  WHERE last_error IS NOT NULL";
-    second.exec(db, &second.text(db, skip)?)?;
-    await_value(
-        second,
-        cluster,
+    second.exec(&second.text(skip)?)?;
+    second.eventually(
         "SELECT command_tag FROM ha.ddl_history WHERE state = 'skipped'",
         "CREATE VIEW",
     )?;
@@ -159,51 +145,40 @@ fn failed_replay(cluster: &Cluster) -> Result<()> {
 
 fn modes(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2))?;
-    let (db, one, two) = (&cluster.database, cluster.node(1)?, cluster.node(2)?);
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     cluster.create_database()?;
-    one.exec(db, "CREATE EXTENSION pg_ha")?;
-    two.exec(db, "CREATE EXTENSION pg_ha VERSION '0.1.0'")?;
+    one.exec("CREATE EXTENSION pg_ha")?;
+    two.exec("CREATE EXTENSION pg_ha VERSION '0.1.0'")?;
     cluster.on_all(|node| cluster.create_node(node))?;
     cluster.subscribe(2, 1)?;
     let switch = |words: &[&str]| {
-        refused(
-            one,
-            db,
-            "SELECT ha.set_schema_mode('automatic')",
-            &["55000"],
-            words,
-        )
-        .map(drop)
+        one.rejects("SELECT ha.set_schema_mode('automatic')", &["55000"], words)
+            .map(drop)
     };
     switch(&["n2", "ALTER EXTENSION"])?;
-    two.exec(db, "ALTER EXTENSION pg_ha UPDATE")?;
+    two.exec("ALTER EXTENSION pg_ha UPDATE")?;
     switch(&["subscriptions"])?;
     cluster.subscribe(1, 2)?;
-    one.exec(db, "CREATE TABLE stays (id int PRIMARY KEY)")?;
+    one.exec("CREATE TABLE stays (id int PRIMARY KEY)")?;
     switch(&["stays"])?;
     let command = "CREATE TABLE stays (id int PRIMARY KEY); CREATE TABLE sent (id serial PRIMARY KEY)";
-    one.exec(
-        db,
-        &format!("DROP TABLE stays; SELECT ha.replicate_ddl({})", literal(command)),
-    )?;
-    one.exec(
-        db,
-        "SELECT ha.replicate_ddl('COMMENT ON TABLE sent IS NULL', '{}')",
-    )?;
+    one.exec(&format!(
+        "DROP TABLE stays; SELECT ha.replicate_ddl({})",
+        literal(command)
+    ))?;
+    one.exec("SELECT ha.replicate_ddl('COMMENT ON TABLE sent IS NULL', '{}')")?;
     cluster.sync_all()?;
-    expect(
-        two,
-        &cluster,
+    two.expect(
         "SELECT string_agg(state, ' ') FROM ha.ddl_history",
         "applied applied skipped",
     )?;
-    two.exec(db, "SELECT ha.set_schema_mode('automatic')")?;
-    one.exec(db, "ALTER TABLE sent ADD v int")?;
+    two.exec("SELECT ha.set_schema_mode('automatic')")?;
+    one.exec("ALTER TABLE sent ADD v int")?;
     cluster.sync_all()?;
     cluster.everywhere("INSERT INTO sent (v) VALUES (1)")?;
     all_equal(&cluster)?;
-    expect(two, &cluster, "SELECT count(*) FROM sent", "2")?;
-    one.exec(db, "SELECT ha.set_schema_mode('manual')")?;
+    two.expect("SELECT count(*) FROM sent", "2")?;
+    one.exec("SELECT ha.set_schema_mode('manual')")?;
     cluster.everywhere("ALTER TABLE sent ADD w int")?;
     all_equal(&cluster)
 }

@@ -9,7 +9,6 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
 use crate::harness::sql;
 use crate::runner::scenario::Stage;
-use crate::scenarios::quarantine::basic::{await_value, expect};
 
 /// The nodes of a plan in schema mode automatic, which had this schema when they were switched.
 pub(super) fn three(stage: &Stage, plan: Plan, schema: &str) -> Result<Arc<Cluster>> {
@@ -18,13 +17,13 @@ pub(super) fn three(stage: &Stage, plan: Plan, schema: &str) -> Result<Arc<Clust
     cluster.everywhere(schema)?;
     cluster.mesh()?;
     run(&cluster, 1, "SELECT ha.set_schema_mode('automatic')")?;
-    cluster.on_all(|node| expect(node, &cluster, "SELECT ha.schema_mode()", "automatic"))?;
+    cluster.expect_all("SELECT ha.schema_mode()", "automatic")?;
     Ok(cluster)
 }
 
 /// Runs SQL in a session of its own.
 pub(super) fn run(cluster: &Cluster, number: usize, sql: &str) -> Result<()> {
-    cluster.node(number)?.session(&cluster.database)?.exec(sql)
+    cluster.node(number)?.session()?.exec(sql)
 }
 
 /// The schema, the rows of each replicated table, the replication sets and the DDL history.
@@ -38,7 +37,7 @@ fn contents(node: &Node, database: &str) -> Result<String> {
     let history = "SELECT ddl_id, at, origin_node, role_name, command FROM ha.ddl_history";
     let mut all: Vec<String> = lines.map(str::to_owned).collect();
     for query in [rows, history] {
-        all.extend(node.rows(database, query)?.chunks(1).map(sql::show));
+        all.extend(node.rows(query)?.chunks(1).map(sql::show));
     }
     Ok(all.join("\n"))
 }
@@ -48,7 +47,7 @@ pub(super) fn all_equal(cluster: &Cluster) -> Result<()> {
     cluster.sync_all()?;
     let trouble = "SELECT (SELECT count(*) FROM ha.exceptions),
                           (SELECT count(*) FROM ha.ddl_history WHERE state IN ('building', 'unfrozen'))";
-    cluster.on_all(|node| await_value(node, cluster, trouble, "0 | 0"))?;
+    cluster.on_all(|node| node.eventually(trouble, "0 | 0"))?;
     let expected = contents(cluster.node(1)?, &cluster.database)?;
     cluster.on_all(|node| {
         let found = contents(node, &cluster.database)?;

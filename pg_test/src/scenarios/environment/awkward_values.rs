@@ -89,7 +89,7 @@ const SETTINGS: &str = "LOAD 'plpgsql';
 pub(super) fn set_all(node: &Node, target: &str) -> Result<()> {
     // `role` is not in pg_settings.
     let mut script = format!("CREATE ROLE unprivileged; ALTER {target} SET role = unprivileged;");
-    for row in node.rows("postgres", SETTINGS)? {
+    for row in node.on("postgres").rows(SETTINGS)? {
         let name = row[0].as_deref().unwrap_or_default();
         if EXEMPT.iter().any(|(start, _)| name.starts_with(start)) {
             continue;
@@ -102,7 +102,7 @@ pub(super) fn set_all(node: &Node, target: &str) -> Result<()> {
         script.push_str(&format!("ALTER {target} SET {name} = {value};"));
     }
     node.set_session_options(&session_overrides(node));
-    node.exec("postgres", &script)
+    node.on("postgres").exec(&script)
 }
 
 /// The settings that an administrator's session must override to get anything done. pg_ha's functions run under all the

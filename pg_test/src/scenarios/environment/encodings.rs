@@ -3,13 +3,12 @@
 
 use anyhow::{Result, bail, ensure};
 
-use super::expect;
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::group;
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::support::{disable, enable, refused};
+use crate::scenarios::support::{disable, enable};
 
 const STORY: &str = "names, values, dumps or messages are spoiled in a database that is not UTF-8";
 
@@ -43,11 +42,10 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 ];
 
 fn create_database(node: &Node, database: &str, encoding: &str) -> Result<()> {
-    node.exec(
-        "postgres",
-        &format!("CREATE DATABASE {database} ENCODING '{encoding}' TEMPLATE template0 STRATEGY file_copy"),
-    )?;
-    node.exec(database, "CREATE EXTENSION pg_ha")
+    node.on("postgres").exec(&format!(
+        "CREATE DATABASE {database} ENCODING '{encoding}' TEMPLATE template0 STRATEGY file_copy"
+    ))?;
+    node.on(database).exec("CREATE EXTENSION pg_ha")
 }
 
 /// `word` is in names and values. `odd` is text in hex that no UTF-8 client can type or be shown.
@@ -58,12 +56,11 @@ fn replication(stage: &Stage, encoding: &str, word: &str, odd: &str) -> Result<(
     // In the statements below, @ is the word, ~ the odd text and # the subscription.
     let name = literal(&Cluster::subscription_name(one, two));
     let spell = |text: &str| text.replace('@', word).replace('~', &odd).replace('#', &name);
-    let exec = |node: &Node, text: &str| node.exec(database, &spell(text));
-    let check =
-        |node: &Node, query: &str, wanted: &str| expect(&cluster, node, &spell(query), &spell(wanted));
+    let exec = |node: &Node, text: &str| node.exec(&spell(text));
+    let check = |node: &Node, query: &str, wanted: &str| node.expect(&spell(query), &spell(wanted));
     cluster.on_all(|node| {
         create_database(node, database, encoding)?;
-        let (name, dsn) = (&node.name, literal(&node.dsn(database)));
+        let (name, dsn) = (&node.name, literal(&node.dsn()));
         exec(
             node,
             &format!(r#"SELECT ha.node_create('@_{name}', {dsn}, region => '@', info => '{{"@": "@"}}')"#),
@@ -93,7 +90,7 @@ fn replication(stage: &Stage, encoding: &str, word: &str, odd: &str) -> Result<(
         check(two, query, keys)
     };
     let sync = || {
-        let position = one.text(database, "SELECT ha.sync_event()")?;
+        let position = one.text("SELECT ha.sync_event()")?;
         check(
             two,
             &format!("SELECT ha.wait_for_sync_event('@_n1', '{position}', '60 s')"),
@@ -104,7 +101,7 @@ fn replication(stage: &Stage, encoding: &str, word: &str, odd: &str) -> Result<(
     insert("not @")?;
 
     // Structure, copy and stream.
-    let dsn = literal(&one.dsn(database));
+    let dsn = literal(&one.dsn());
     exec(
         two,
         &format!(
@@ -134,7 +131,7 @@ fn replication(stage: &Stage, encoding: &str, word: &str, odd: &str) -> Result<(
     disable(&cluster, one, two)?;
     exec(two, "DELETE FROM s@.@ WHERE k@ = '2@'")?;
     exec(one, "UPDATE s@.@ SET v@ = v@ WHERE k@ = '2@'")?;
-    enable(&cluster, one, two)?;
+    enable(one, two)?;
     sync()?;
     check(
         two,
@@ -170,14 +167,12 @@ fn replication(stage: &Stage, encoding: &str, word: &str, odd: &str) -> Result<(
     )?;
 
     // Our own errors, and the server's that pass through our hooks. The second one follows another in its session.
-    refused(
-        two,
-        database,
+    two.rejects(
         &spell("SELECT ha.sub_enable('no @')"),
         &["42704"],
         &[&spell("no @")],
     )?;
-    let mut session = two.session(database)?;
+    let mut session = two.session()?;
     for table in ["first_@", "second_@"].map(spell) {
         let Err(error) = session.exec(&format!("DROP TABLE {table}")) else {
             bail!("table {table} exists")
@@ -203,36 +198,28 @@ fn failover(stage: &Stage) -> Result<()> {
     };
     create_database(first, database, "LATIN1")?;
     cluster.create_node(first)?;
-    first.exec(database, "CREATE TABLE größe (v text PRIMARY KEY)")?;
+    first.exec("CREATE TABLE größe (v text PRIMARY KEY)")?;
     append(first, LINE)?;
     group::join(&cluster, cluster.node(2)?)?;
-    let dsn = literal(&third.dsn(database));
-    first.exec(
-        database,
-        &format!("SELECT ha.standby_create('köln', {dsn}, region => 'süd')"),
-    )?;
+    let dsn = literal(&third.dsn());
+    first.exec(&format!(
+        "SELECT ha.standby_create('köln', {dsn}, region => 'süd')"
+    ))?;
     third.copy_from(first)?;
     append(third, b"ha.node_name = 'k\xF6ln'\n")?;
     third.start()?;
     group::wait_complete(&cluster)?;
-    expect(
-        &cluster,
-        third,
+    third.expect(
         "SELECT node_name, region FROM ha.status WHERE is_local",
         "köln | süd",
     )?;
-    first.exec(database, "INSERT INTO größe VALUES ('Müller')")?;
+    first.exec("INSERT INTO größe VALUES ('Müller')")?;
 
     group::kill_with_unreplicated_wal(&cluster, || Ok(()))?;
-    expect(
-        &cluster,
-        group::other_primary(&cluster, first)?,
-        "TABLE größe",
-        "Müller",
-    )?;
+    group::other_primary(&cluster, first)?.expect("TABLE größe", "Müller")?;
     first.launch()?;
     group::wait_complete(&cluster)?;
-    cluster.on_all(|node| expect(&cluster, node, "SHOW my.place", "Köln"))
+    cluster.expect_all("SHOW my.place", "Köln")
 }
 
 /// Every character of one or two bytes goes into a function and comes back. A UTF-8 client cannot connect to
@@ -256,11 +243,12 @@ fn every(stage: &Stage) -> Result<()> {
     let node = cluster.node(1)?;
     let all = "SELECT pg_encoding_to_char(n) FROM generate_series(0, pg_char_to_encoding('KOI8U')) n
                 WHERE pg_encoding_to_char(n) NOT IN ('', 'MULE_INTERNAL')";
-    for encoding in node.rows("postgres", all)?.into_iter().flatten().flatten() {
+    for encoding in node.on("postgres").rows(all)?.into_iter().flatten().flatten() {
         let database = format!("in_{}", encoding.to_lowercase());
         create_database(node, &database, &encoding)?;
-        node.exec(&database, ROUND_TRIP)?;
-        node.exec("postgres", &format!("DROP DATABASE {database} WITH (FORCE)"))?;
+        node.on(&database).exec(ROUND_TRIP)?;
+        node.on("postgres")
+            .exec(&format!("DROP DATABASE {database} WITH (FORCE)"))?;
     }
     Ok(())
 }

@@ -23,34 +23,34 @@ const DEADLY_TRIGGER: &str = "
 fn run(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2))?;
     cluster.create_nodes()?;
-    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     cluster.everywhere("CREATE TABLE t (id int PRIMARY KEY)")?;
     add_everywhere(&cluster, "default", &["t"])?;
     cluster.subscribe(1, 2)?;
     let name = literal(&Cluster::subscription_name(one, two));
-    two.exec(database, &format!("SELECT ha.sub_wait_for_sync({name}, '60 s')"))?;
+    two.exec(&format!("SELECT ha.sub_wait_for_sync({name}, '60 s')"))?;
     let shows = |what: &str, condition: &str| {
         let query = format!("SELECT {condition}, status, last_error FROM ha.status_subscriptions");
         wait::until(what, TIMEOUT, || {
-            let seen = sql::show(&two.rows(database, &query)?);
+            let seen = sql::show(&two.rows(&query)?);
             Ok(Probe::when(seen.starts_with("t |"), seen))
         })
     };
     let survives = |worker: &str, cause: &dyn Fn() -> Result<()>| {
-        two.exec(database, DEADLY_TRIGGER)?;
+        two.exec(DEADLY_TRIGGER)?;
         cause()?;
         shows(
             &format!("last_error has the {worker}'s error"),
             &format!("last_error LIKE 'the {worker} ended: terminating %57P01%'"),
         )?;
-        two.exec(database, "DROP FUNCTION die CASCADE")?;
+        two.exec("DROP FUNCTION die CASCADE")?;
         shows(
             "the subscription recovers",
             "status = 'replicating' AND last_error IS NULL AND EXISTS (TABLE t)",
         )
     };
-    survives("applier", &|| one.exec(database, "INSERT INTO t VALUES (1)"))?;
+    survives("applier", &|| one.exec("INSERT INTO t VALUES (1)"))?;
     survives("copier", &|| {
-        two.exec(database, &format!("SELECT ha.sub_resync_table({name}, 't')"))
+        two.exec(&format!("SELECT ha.sub_resync_table({name}, 't')"))
     })
 }

@@ -3,7 +3,7 @@
 
 use anyhow::Result;
 
-use super::{awkward_values, expect};
+use super::awkward_values;
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::group;
 use crate::harness::node::Node;
@@ -46,11 +46,11 @@ fn insert(id: u32) -> String {
     )
 }
 
-fn expect_rows(cluster: &Cluster, node: &Node, ids: &str) -> Result<()> {
+fn expect_rows(node: &Node, ids: &str) -> Result<()> {
     let intact = "SELECT string_agg(id::text, ' ' ORDER BY id) FROM plain JOIN textual USING (id, t)
                    WHERE t = 'Müller' AND length(big) = 13199 AND p = sample()
                      AND s = make_interval(days => -1, hours => 2)";
-    expect(cluster, node, intact, ids)
+    node.expect(intact, ids)
 }
 
 fn with_environment(plan: Plan, count: usize) -> Plan {
@@ -66,83 +66,69 @@ fn replication(stage: &Stage) -> Result<()> {
     awkward_values::set_all(one, &format!("ROLE postgres IN DATABASE {database}"))?;
     awkward_values::set_all(two, &format!("DATABASE {database}"))?;
     cluster.on_all(|node| cluster.create_node(node))?;
-    let mut author = one.session(database)?;
+    let mut author = one.session()?;
     author
         .exec("SET standard_conforming_strings = on; SET intervalstyle = postgres; SET array_nulls = on")?;
     author.exec(SCHEMA)?;
-    one.exec(database, &insert(1))?;
+    one.exec(&insert(1))?;
 
     // Structure and copy.
     let name = literal(&Cluster::subscription_name(one, two));
     let create = format!(
         "SELECT ha.sub_create({name}, {}, synchronize_structure => true, synchronize_data => true)",
-        literal(&one.dsn(database))
+        literal(&one.dsn())
     );
     let copied = format!("SELECT ha.sub_wait_for_sync({name}, '60 s')");
-    two.exec(database, &create)?;
-    expect(&cluster, two, &copied, "t")?;
-    expect_rows(&cluster, two, "1")?;
+    two.exec(&create)?;
+    two.expect(&copied, "t")?;
+    expect_rows(two, "1")?;
 
     // Streams, in both directions.
-    two.exec(database, "SELECT ha.repset_add_tables('default', 'public.*')")?;
+    two.exec("SELECT ha.repset_add_tables('default', 'public.*')")?;
     cluster.subscribe(2, 1)?;
-    one.exec(database, &insert(2))?;
-    two.exec(database, &insert(3))?;
+    one.exec(&insert(2))?;
+    two.exec(&insert(3))?;
     cluster.sync_all()?;
-    cluster.on_all(|node| expect_rows(&cluster, node, "1 2 3"))?;
+    cluster.on_all(|node| expect_rows(node, "1 2 3"))?;
 
     // Conflicts: a counter, and an update of a deleted row whose large value has to be fetched.
     disable(&cluster, one, two)?;
     disable(&cluster, two, one)?;
-    two.exec(database, "UPDATE plain SET hits = hits + 2 WHERE id = 1")?;
-    one.exec(database, "UPDATE plain SET hits = hits + 3 WHERE id = 1")?;
-    two.exec(database, "DELETE FROM textual WHERE id = 2")?;
-    one.exec(database, "UPDATE textual SET t = t WHERE id = 2")?;
-    enable(&cluster, one, two)?;
-    enable(&cluster, two, one)?;
+    two.exec("UPDATE plain SET hits = hits + 2 WHERE id = 1")?;
+    one.exec("UPDATE plain SET hits = hits + 3 WHERE id = 1")?;
+    two.exec("DELETE FROM textual WHERE id = 2")?;
+    one.exec("UPDATE textual SET t = t WHERE id = 2")?;
+    enable(one, two)?;
+    enable(two, one)?;
     cluster.sync_all()?;
-    cluster.on_all(|node| expect(&cluster, node, "SELECT hits FROM plain WHERE id = 1", "5"))?;
+    cluster.expect_all("SELECT hits FROM plain WHERE id = 1", "5")?;
     let recorded = "SELECT remote_row ->> 't', remote_row #>> '{p,day}' FROM ha.conflicts
                      WHERE relation = 'textual'::regclass";
-    expect(&cluster, two, recorded, "Müller | 2024-02-03")?;
+    two.expect(recorded, "Müller | 2024-02-03")?;
 
     // Quarantine and retry.
-    two.exec(
-        database,
-        "ALTER TABLE textual ADD CONSTRAINT small CHECK (id < 4)",
-    )?;
-    one.exec(database, &insert(4))?;
+    two.exec("ALTER TABLE textual ADD CONSTRAINT small CHECK (id < 4)")?;
+    one.exec(&insert(4))?;
     cluster.sync(1, 2)?;
-    expect_rows(&cluster, two, "1 2 3")?;
-    two.exec(database, "ALTER TABLE textual DROP CONSTRAINT small")?;
-    expect(
-        &cluster,
-        two,
-        "SELECT bool_and(ok) FROM ha.exception_retry()",
-        "t",
-    )?;
-    expect_rows(&cluster, two, "1 2 3 4")?;
+    expect_rows(two, "1 2 3")?;
+    two.exec("ALTER TABLE textual DROP CONSTRAINT small")?;
+    two.expect("SELECT bool_and(ok) FROM ha.exception_retry()", "t")?;
+    expect_rows(two, "1 2 3 4")?;
 
     for table in ["plain", "textual"] {
-        two.exec(
-            database,
-            &format!("SELECT ha.sub_resync_table({name}, '{table}')"),
-        )?;
+        two.exec(&format!("SELECT ha.sub_resync_table({name}, '{table}')"))?;
     }
-    expect(&cluster, two, &copied, "t")?;
-    cluster.on_all(|node| expect_rows(&cluster, node, "1 2 3 4"))?;
+    two.expect(&copied, "t")?;
+    cluster.on_all(|node| expect_rows(node, "1 2 3 4"))?;
     // The name that synchronous_standby_names knows the subscription by.
     let named = format!("SELECT count(*) FROM pg_stat_replication WHERE application_name = {name}");
-    expect(&cluster, one, &named, "1")?;
+    one.expect(&named, "1")?;
     let differing = "SELECT count(*) FROM ha.doctor() WHERE NOT ok AND found LIKE '%merge rules%'";
-    expect(&cluster, two, differing, "0")?;
+    two.expect(differing, "0")?;
 
-    two.exec(database, &format!("SELECT ha.sub_drop({name})"))?;
+    two.exec(&format!("SELECT ha.sub_drop({name})"))?;
     wait::until("the provider's slot is gone", TIMEOUT, || {
-        let slots = one.number(
-            database,
-            "SELECT count(*) FROM pg_replication_slots WHERE plugin = 'pg_ha'",
-        )?;
+        let slots = one.number("SELECT count(*) FROM pg_replication_slots WHERE plugin = 'pg_ha'")?;
         Ok(Probe::when(slots == 0, format!("{slots} slots")))
     })
 }
@@ -150,22 +136,22 @@ fn replication(stage: &Stage) -> Result<()> {
 fn failover(stage: &Stage) -> Result<()> {
     let cluster = group::bootstrap(stage, with_environment(group::plan(3), 3))?;
     let (first, database) = (cluster.node(1)?, cluster.database.as_str());
-    first.exec(database, "CREATE TABLE kept (id int PRIMARY KEY)")?;
+    first.exec("CREATE TABLE kept (id int PRIMARY KEY)")?;
     awkward_values::set_all(first, &format!("DATABASE {database}"))?;
     for node in cluster.nodes.iter().skip(1) {
         node.set_session_options(&first.session_options());
         group::join(&cluster, node)?;
     }
     group::wait_complete(&cluster)?;
-    first.exec(database, "INSERT INTO kept VALUES (1)")?;
+    first.exec("INSERT INTO kept VALUES (1)")?;
 
     // It leaves WAL that no standby has, so that it must be rewound.
     group::kill_with_unreplicated_wal(&cluster, || Ok(()))?;
-    group::other_primary(&cluster, first)?.exec(database, "INSERT INTO kept VALUES (2)")?;
+    group::other_primary(&cluster, first)?.exec("INSERT INTO kept VALUES (2)")?;
     first.launch()?;
     group::wait_complete(&cluster)?;
     wait::until("the old primary has both rows", TIMEOUT, || {
-        let rows = first.number(database, "SELECT count(*) FROM kept")?;
+        let rows = first.number("SELECT count(*) FROM kept")?;
         Ok(Probe::when(rows == 2, format!("{rows} rows")))
     })
 }

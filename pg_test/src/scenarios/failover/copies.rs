@@ -8,7 +8,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 
-use super::edited_settings::{WaitingCommit, long_lease, wait_for_text, wal_receiver};
+use super::edited_settings::{WaitingCommit, long_lease, wal_receiver};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::{Node, Stop};
 use crate::harness::wait::{self, Probe, TIMEOUT};
@@ -49,24 +49,20 @@ fn spare(stage: &Stage) -> Result<Arc<Cluster>> {
 }
 
 /// The `postgresql.auto.conf` that 0.1.0 would have written for this standby.
-fn legacy_standby_file(cluster: &Cluster, primary: &Node, standby: &Node) -> Result<String> {
-    let name = primary.text(
-        &cluster.database,
-        &format!(
-            "SELECT application_name FROM pg_stat_replication WHERE application_name LIKE 'pg\\_ha\\_{}\\_%'",
-            standby.number
-        ),
-    )?;
+fn legacy_standby_file(primary: &Node, standby: &Node) -> Result<String> {
+    let name = primary.text(&format!(
+        "SELECT application_name FROM pg_stat_replication WHERE application_name LIKE 'pg\\_ha\\_{}\\_%'",
+        standby.number
+    ))?;
     Ok(format!(
         "primary_conninfo = '{} application_name={name}'\nprimary_slot_name = 'ha_standby_{}'\n",
-        primary.dsn(&cluster.database),
+        primary.dsn(),
         standby.number
     ))
 }
 
 fn reporting_copy(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(3))?;
-    let database = cluster.database.as_str();
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     let machine = spare(stage)?;
     let copy = machine.node(1)?;
@@ -95,18 +91,18 @@ fn reporting_copy(stage: &Stage) -> Result<()> {
     copy.start()?;
     two.start()?;
     group::wait_complete(&cluster)?;
-    wait_for_text(copy, database, "SHOW primary_conninfo", "")?;
+    copy.eventually("SHOW primary_conninfo", "")?;
     let stalled = wal_receiver(three)?;
     process::signal(stalled, Signal::SIGSTOP);
     for id in 1..=30 {
-        one.exec(database, &format!("INSERT INTO acknowledged VALUES ({id})"))?;
+        one.exec(&format!("INSERT INTO acknowledged VALUES ({id})"))?;
     }
     one.kill_server()?;
     // The WAL in its socket buffer is lost with it.
     three.kill_server()?;
     three.start()?;
     let next = group::other_primary(&cluster, one)?;
-    let rows = next.number(database, ROWS)?;
+    let rows = next.number(ROWS)?;
     ensure!(rows == 30, "{} has {rows} of 30 acknowledged rows", next.name);
     Ok(())
 }
@@ -114,26 +110,22 @@ fn reporting_copy(stage: &Stage) -> Result<()> {
 fn foreign_standby(stage: &Stage) -> Result<()> {
     let plan = group::plan(3).with("max_prepared_transactions", "2");
     let cluster = group::start(stage, plan)?;
-    let database = cluster.database.as_str();
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    long_lease(&cluster, one)?;
-    one.exec(
-        database,
-        "SELECT ha.config_set('sync_count', '2'), ha.config_set('sync_strict', 'on')",
-    )?;
+    long_lease(one)?;
+    one.exec("SELECT ha.config_set('sync_count', '2'), ha.config_set('sync_strict', 'on')")?;
     let strict = "SELECT current_setting('synchronous_standby_names') LIKE 'ANY 2 %'";
-    wait_for_text(one, database, strict, "t")?;
+    one.eventually(strict, "t")?;
     let machine = spare(stage)?;
     let copy = machine.node(1)?;
-    let legacy = legacy_standby_file(&cluster, one, two)?;
+    let legacy = legacy_standby_file(one, two)?;
 
     // While n2 is down, the copy streams with its name and slot, and PostgreSQL's own wait is satisfied.
     let impersonate = |statement: &'static str| -> Result<()> {
         copy.start()?;
         let streaming =
             "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming' AND sync_state = 'quorum'";
-        wait_for_text(one, database, streaming, "2")?;
-        let commit = WaitingCommit::start(&cluster, one, statement)?;
+        one.eventually(streaming, "2")?;
+        let commit = WaitingCommit::start(one, statement)?;
         commit.keeps_waiting()?;
         two.start()?;
         commit.finish()?;
@@ -150,7 +142,7 @@ fn foreign_standby(stage: &Stage) -> Result<()> {
     two.stop(Stop::Fast)?;
     impersonate("INSERT INTO acknowledged VALUES (1)")?;
     let events = "SELECT count(*) FROM ha.events WHERE kind = 'foreign_standby'";
-    wait_for_text(one, database, events, "1")?;
+    one.eventually(events, "1")?;
 
     // A clone of the whole machine, with the state directory.
     two.stop(Stop::Fast)?;
@@ -161,15 +153,14 @@ fn foreign_standby(stage: &Stage) -> Result<()> {
     }
     copy.configure(&[("shared_preload_libraries", "pg_ha"), ("ha.node_name", "n2")])?;
     impersonate("BEGIN; INSERT INTO acknowledged VALUES (2); PREPARE TRANSACTION 'two'")?;
-    one.exec(database, "COMMIT PREPARED 'two'")?;
-    wait_for_text(two, database, ROWS, "2")
+    one.exec("COMMIT PREPARED 'two'")?;
+    two.eventually(ROWS, "2")
 }
 
 fn on_its_own(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(3))?;
-    let database = cluster.database.as_str();
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    group::switch_over(database, one, two)?;
+    group::switch_over(one, two)?;
     group::other_primary(&cluster, one)?;
     group::wait_complete(&cluster)?;
     let machine = spare(stage)?;
@@ -177,68 +168,64 @@ fn on_its_own(stage: &Stage) -> Result<()> {
 
     copy.copy_from(two)?;
     copy.start()?;
-    copy.exec(database, "INSERT INTO acknowledged VALUES (1)")?;
+    copy.exec("INSERT INTO acknowledged VALUES (1)")?;
     copy.stop(Stop::Immediate)?;
 
     copy.copy_from(two)?;
-    recovers(copy, database)?;
+    recovers(copy)?;
 
-    drop_member(two, database, three)?;
+    drop_member(two, three)?;
     let ours = "SELECT count(*) FROM pg_settings WHERE source = 'override'
                    AND name IN ('primary_conninfo', 'primary_slot_name', 'restore_command', 'synchronous_standby_names')";
-    wait_for_text(three, database, ours, "0")?;
-    three.exec(database, "SELECT pg_promote()")?;
-    three.exec(database, "INSERT INTO acknowledged VALUES (1)")?;
+    three.eventually(ours, "0")?;
+    three.exec("SELECT pg_promote()")?;
+    three.exec("INSERT INTO acknowledged VALUES (1)")?;
 
     // The last member has its administrator's settings again.
-    drop_member(two, database, one)?;
-    wait_for_text(two, database, ours, "0")?;
-    two.exec(database, "INSERT INTO acknowledged VALUES (1)")
+    drop_member(two, one)?;
+    two.eventually(ours, "0")?;
+    two.exec("INSERT INTO acknowledged VALUES (1)")
 }
 
-fn drop_member(primary: &Node, database: &str, member: &Node) -> Result<()> {
-    primary.exec(
-        database,
-        &format!("SELECT ha.node_set('{}', 'nosync', 'on')", member.name),
-    )?;
+fn drop_member(primary: &Node, member: &Node) -> Result<()> {
+    primary.exec(&format!("SELECT ha.node_set('{}', 'nosync', 'on')", member.name))?;
     wait::until(&format!("{} is dropped", member.name), TIMEOUT, || {
         let dropping = format!("SELECT ha.node_drop('{}')", member.name);
-        primary.exec(database, &dropping).map(Probe::Ready)
+        primary.exec(&dropping).map(Probe::Ready)
     })
 }
 
 /// Starts a base backup with archive recovery, as a server of its own, and commits there.
-fn recovers(copy: &Node, database: &str) -> Result<()> {
+fn recovers(copy: &Node) -> Result<()> {
     copy.configure(&[("restore_command", "false")])?;
     copy.write_file("recovery.signal", "")?;
     copy.start()?;
-    wait_for_text(copy, database, "SELECT pg_is_in_recovery()", "f")?;
-    copy.exec(database, "INSERT INTO acknowledged VALUES (-1)")?;
+    copy.eventually("SELECT pg_is_in_recovery()", "f")?;
+    copy.exec("INSERT INTO acknowledged VALUES (-1)")?;
     copy.stop(Stop::Immediate)
 }
 
 fn legacy_auto_conf(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(2))?;
-    let database = cluster.database.as_str();
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let standby_file = legacy_standby_file(&cluster, one, two)?;
+    let standby_file = legacy_standby_file(one, two)?;
     let primary_file = format!(
         "primary_conninfo = ''\nrestore_command = ''\nsynchronous_standby_names = '{}'\n",
-        one.text(database, "SHOW synchronous_standby_names")?
+        one.text("SHOW synchronous_standby_names")?
     );
     let machine = spare(stage)?;
     let copy = machine.node(1)?;
 
     copy.copy_from(one)?;
     copy.write_file(AUTO_CONF, &primary_file)?;
-    recovers(copy, database)?;
+    recovers(copy)?;
 
     // A copy of a standby goes on streaming, under no member's name.
     copy.copy_from(two)?;
     copy.write_file(AUTO_CONF, &standby_file)?;
     copy.start()?;
     let anonymous = "SELECT count(*) FROM pg_stat_replication WHERE application_name = 'walreceiver'";
-    wait_for_text(one, database, anonymous, "1")?;
+    one.eventually(anonymous, "1")?;
     copy.stop(Stop::Immediate)?;
 
     for (node, file) in [(two, standby_file), (one, primary_file)] {
@@ -252,11 +239,8 @@ fn legacy_auto_conf(stage: &Stage) -> Result<()> {
     }
     wait::until("the group commits", TIMEOUT, || {
         let primary = group::primary(&cluster)?;
-        primary.exec(
-            database,
-            "INSERT INTO acknowledged VALUES (1) ON CONFLICT DO NOTHING",
-        )?;
+        primary.exec("INSERT INTO acknowledged VALUES (1) ON CONFLICT DO NOTHING")?;
         Ok(Probe::Ready(()))
     })?;
-    wait_for_text(two, database, ROWS, "1")
+    two.eventually(ROWS, "1")
 }

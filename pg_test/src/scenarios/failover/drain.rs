@@ -7,7 +7,6 @@ use crate::harness::group;
 use crate::harness::node::Node;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::quarantine::basic::await_value;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "drain_limits",
@@ -46,17 +45,14 @@ fn limits(stage: &Stage) -> Result<()> {
     let _answer = connect(three, db)?.batch_execute("SELECT ha.switchover('n2')");
     ensure!(group::other_primary(&cluster, one)?.name == "n2");
     group::wait_complete(&cluster)?;
-    ensure!(
-        one.rows(db, TIMEOUTS)?.is_empty(),
-        "the drain waited for its caller"
-    );
+    ensure!(one.rows(TIMEOUTS)?.is_empty(), "the drain waited for its caller");
 
     let mut client = connect(three, db)?;
     client.batch_execute("BEGIN; CREATE TABLE unfinished ()")?;
-    group::switch_over(db, two, one)?;
+    group::switch_over(two, one)?;
     ensure!(group::other_primary(&cluster, two)?.name == "n1");
-    await_value(two, &cluster, TIMEOUTS, "n3")?;
+    two.eventually(TIMEOUTS, "n3")?;
     let _outcome = client.batch_execute("COMMIT");
-    ensure!(one.value(db, "SELECT to_regclass('unfinished')")?.is_none());
+    ensure!(one.value("SELECT to_regclass('unfinished')")?.is_none());
     Ok(())
 }

@@ -7,10 +7,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use nix::sys::signal::Signal;
 
-use crate::harness::cluster::Cluster;
 use crate::harness::node::{Node, Stop};
 use crate::harness::wait::{self, Probe, TIMEOUT};
-use crate::harness::{group, process, sql};
+use crate::harness::{group, process};
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -36,13 +35,13 @@ pub(super) struct WaitingCommit(JoinHandle<Result<()>>);
 
 impl WaitingCommit {
     /// Runs the statement in a session of its own, until it waits for standbys.
-    pub(super) fn start(cluster: &Cluster, primary: &Node, statement: &'static str) -> Result<Self> {
-        let mut session = primary.session(&cluster.database)?;
+    pub(super) fn start(primary: &Node, statement: &'static str) -> Result<Self> {
+        let mut session = primary.session()?;
         let pid = session.number("SELECT pg_backend_pid()")?;
         let running = thread::spawn(move || session.exec(statement));
         let event = format!("SELECT coalesce(wait_event, '') FROM pg_stat_activity WHERE pid = {pid}");
         wait::until("the commit waits for a standby", TIMEOUT, || {
-            let event = primary.text(&cluster.database, &event)?;
+            let event = primary.text(&event)?;
             Ok(Probe::when(event == "SyncRep" || running.is_finished(), event))
         })?;
         Ok(Self(running))
@@ -61,8 +60,8 @@ impl WaitingCommit {
 }
 
 /// Lengthens the lease, so that a loaded machine does not close the fence while a commit waits.
-pub(super) fn long_lease(cluster: &Cluster, primary: &Node) -> Result<()> {
-    primary.exec(&cluster.database, "SELECT ha.config_set('lease_duration', '20s')")
+pub(super) fn long_lease(primary: &Node) -> Result<()> {
+    primary.exec("SELECT ha.config_set('lease_duration', '20s')")
 }
 
 pub(super) fn wal_receiver(node: &Node) -> Result<u32> {
@@ -70,33 +69,21 @@ pub(super) fn wal_receiver(node: &Node) -> Result<u32> {
         .with_context(|| format!("{} has no walreceiver", node.name))
 }
 
-pub(super) fn wait_for_text(node: &Node, database: &str, query: &str, wanted: &str) -> Result<()> {
-    wait::until(
-        &format!("{query} gives {wanted:?} on {}", node.name),
-        TIMEOUT,
-        || {
-            let seen = sql::show(&node.rows(database, query)?);
-            Ok(Probe::when(seen == wanted, seen))
-        },
-    )
-}
-
 /// Runs `ALTER SYSTEM` with each of the clauses, and waits until the reload has happened.
 fn alter(node: &Node, clauses: &[&str]) -> Result<()> {
-    let before = node.text("postgres", "SELECT pg_conf_load_time()")?;
+    let before = node.on("postgres").text("SELECT pg_conf_load_time()")?;
     for clause in clauses {
-        node.exec("postgres", &format!("ALTER SYSTEM {clause}"))?;
+        node.on("postgres").exec(&format!("ALTER SYSTEM {clause}"))?;
     }
-    node.exec("postgres", "SELECT pg_reload_conf()")?;
+    node.on("postgres").exec("SELECT pg_reload_conf()")?;
     let reloaded = format!("SELECT pg_conf_load_time() > '{before}'");
-    wait_for_text(node, "postgres", &reloaded, "t")
+    node.on("postgres").eventually(&reloaded, "t")
 }
 
 fn alter_system(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(3))?;
-    let database = cluster.database.as_str();
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    long_lease(&cluster, one)?;
+    long_lease(one)?;
     let receivers = [wal_receiver(two)?, wal_receiver(three)?];
     alter(two, &["RESET ALL"])?;
     alter(
@@ -107,7 +94,7 @@ fn alter_system(stage: &Stage) -> Result<()> {
     for pid in receivers {
         process::signal(pid, Signal::SIGSTOP);
     }
-    let earlier = WaitingCommit::start(&cluster, one, "INSERT INTO acknowledged VALUES (1)")?;
+    let earlier = WaitingCommit::start(one, "INSERT INTO acknowledged VALUES (1)")?;
     alter(one, &["RESET ALL"])?;
     earlier.keeps_waiting()?;
     alter(
@@ -117,7 +104,7 @@ fn alter_system(stage: &Stage) -> Result<()> {
             "SET synchronous_commit = off",
         ],
     )?;
-    let later = WaitingCommit::start(&cluster, one, "INSERT INTO acknowledged VALUES (2)")?;
+    let later = WaitingCommit::start(one, "INSERT INTO acknowledged VALUES (2)")?;
     later.keeps_waiting()?;
     earlier.keeps_waiting()?;
     for pid in receivers {
@@ -132,16 +119,15 @@ fn alter_system(stage: &Stage) -> Result<()> {
 
     // Parallel workers copy the overridden settings from their leader.
     one.exec(
-        database,
         "SET parallel_setup_cost = 0; SET parallel_tuple_cost = 0; SET min_parallel_table_scan_size = 0;
          SET parallel_leader_participation = off; SELECT count(*) FROM acknowledged",
     )?;
-    one.exec(database, "SELECT ha.config_set('lease_duration', '2s')")?;
+    one.exec("SELECT ha.config_set('lease_duration', '2s')")?;
     one.kill_server()?;
     let next = group::other_primary(&cluster, one)?;
-    next.exec(database, "INSERT INTO acknowledged VALUES (3)")?;
+    next.exec("INSERT INTO acknowledged VALUES (3)")?;
     for node in [two, three] {
-        wait_for_text(node, database, "SELECT count(*) FROM acknowledged", "3")?;
+        node.eventually("SELECT count(*) FROM acknowledged", "3")?;
     }
     Ok(())
 }
@@ -164,15 +150,15 @@ fn command_line(stage: &Stage) -> Result<()> {
         launch(node)?;
     }
     group::wait_complete(&cluster)?;
-    one.exec(database, "INSERT INTO acknowledged VALUES (1)")?;
+    one.exec("INSERT INTO acknowledged VALUES (1)")?;
     one.kill_server()?;
     let next = group::other_primary(&cluster, one)?;
-    next.exec(database, "INSERT INTO acknowledged VALUES (2)")?;
+    next.exec("INSERT INTO acknowledged VALUES (2)")?;
     launch(one)?;
     group::wait_complete(&cluster)?;
     for node in &cluster.nodes {
-        wait_for_text(node, database, "SELECT count(*) FROM acknowledged", "2")?;
-        wait_for_text(node, database, "SHOW restore_command", "false")?;
+        node.eventually("SELECT count(*) FROM acknowledged", "2")?;
+        node.eventually("SHOW restore_command", "false")?;
     }
     Ok(())
 }
@@ -181,9 +167,8 @@ fn doctor(stage: &Stage) -> Result<()> {
     const FINDINGS: &str = "SELECT coalesce(string_agg(check_name, ', '), '') FROM ha.doctor()
                              WHERE NOT ok AND check_name NOT LIKE 'member %'";
     let cluster = group::start(stage, group::plan(2))?;
-    let database = cluster.database.as_str();
     let one = cluster.node(1)?;
-    wait_for_text(one, database, FINDINGS, "")?;
+    one.eventually(FINDINGS, "")?;
     for (clause, finding) in [
         ("SET recovery_min_apply_delay = '1h'", "recovery_min_apply_delay"),
         (
@@ -202,13 +187,13 @@ fn doctor(stage: &Stage) -> Result<()> {
         ("SET ha.node_name = 'other'", "configuration at the next start"),
     ] {
         alter(one, &["RESET ALL", clause])?;
-        wait_for_text(one, database, FINDINGS, finding)?;
+        one.eventually(FINDINGS, finding)?;
     }
     alter(one, &["RESET ALL"])?;
     for broken in ["work_mme = '4MB'\n", "work_mem = '4MB\n"] {
         one.write_file("postgresql.auto.conf", broken)?;
-        wait_for_text(one, database, FINDINGS, "configuration files")?;
+        one.eventually(FINDINGS, "configuration files")?;
     }
     one.write_file("postgresql.auto.conf", "")?;
-    wait_for_text(one, database, FINDINGS, "")
+    one.eventually(FINDINGS, "")
 }

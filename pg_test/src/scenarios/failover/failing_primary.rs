@@ -40,10 +40,10 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 fn expect_handover<'a>(cluster: &'a Cluster, reason: &str) -> Result<&'a Node> {
     let new = group::other_primary(cluster, cluster.node(1)?)?;
     let last = "SELECT reason FROM ha.history ORDER BY epoch DESC LIMIT 1";
-    let found = new.text(&cluster.database, last)?;
+    let found = new.text(last)?;
     ensure!(found.contains(reason), "the history says: {found}");
-    ensure!(new.number(&cluster.database, "SELECT count(*) FROM acknowledged")? == 1);
-    new.exec(&cluster.database, "INSERT INTO acknowledged VALUES (2)")?;
+    ensure!(new.number("SELECT count(*) FROM acknowledged")? == 1);
+    new.exec("INSERT INTO acknowledged VALUES (2)")?;
     Ok(new)
 }
 
@@ -53,7 +53,7 @@ fn full_disk(stage: &Stage) -> Result<()> {
     let plan = group::plan(3).node(1, |spec| spec.whole_disk_megabytes = Some(200));
     let cluster = group::start(stage, plan)?;
     let old = cluster.node(1)?;
-    old.exec(&cluster.database, WRITE)?;
+    old.exec(WRITE)?;
     let ballast = Ballast::fill(&old.directory)?;
     // A Raft entry that it cannot store would end its controller, and with it the lease, before the probe does.
     expect_handover(&cluster, "")?;
@@ -66,22 +66,22 @@ fn full_disk(stage: &Stage) -> Result<()> {
 
 fn read_only(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(3))?;
-    let (one, three, database) = (cluster.node(1)?, cluster.node(3)?, cluster.database.as_str());
+    let (one, three) = (cluster.node(1)?, cluster.node(3)?);
     let set_mode =
         |node: &Node, mode| fs::set_permissions(node.data().join("base"), fs::Permissions::from_mode(mode));
     let states = "SELECT string_agg(state, ' ' ORDER BY node_name) FROM ha.status";
     for node in cluster.nodes.iter().skip(1) {
         set_mode(node, 0o500)?;
     }
-    wait_rows(&cluster, one, states, |seen| seen == "running failing failing")?;
-    wait_finding(&cluster, one, "member \"n2\": data directory | could not write")?;
+    wait_rows(one, states, |seen| seen == "running failing failing")?;
+    wait_finding(one, "member \"n2\": data directory | could not write")?;
     set_mode(one, 0o500)?;
-    wait_rows(&cluster, three, states, |seen| seen == "failing failing failing")?;
+    wait_rows(three, states, |seen| seen == "failing failing failing")?;
     wait::holds("n1 keeps its lease", Duration::from_secs(4), || {
-        ensure!(one.text(database, "SHOW transaction_read_only")? == "off");
+        ensure!(one.text("SHOW transaction_read_only")? == "off");
         Ok(())
     })?;
-    one.exec(database, WRITE)?;
+    one.exec(WRITE)?;
     set_mode(three, 0o700)?;
     let new = expect_handover(&cluster, "could not serve: its data directory is not writable")?;
     ensure!(new.number == 3, "{} is no better off", new.name);
@@ -92,7 +92,7 @@ fn read_only(stage: &Stage) -> Result<()> {
 fn sessions(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(3))?;
     let old = cluster.node(1)?;
-    old.exec(&cluster.database, WRITE)?;
+    old.exec(WRITE)?;
     // Only a new session reads this file.
     let map = old.data().join("global/pg_filenode.map");
     fs::rename(&map, map.with_extension("away"))?;

@@ -47,9 +47,9 @@ fn fence(stage: &Stage) -> Result<()> {
     let plan = group::plan(3).with("max_prepared_transactions", "5");
     let cluster = group::start(stage, plan)?;
     let primary = group::primary(&cluster)?;
-    let mut idle = primary.session(&cluster.database)?;
-    let mut open = primary.session(&cluster.database)?;
-    let mut preparing = primary.session(&cluster.database)?;
+    let mut idle = primary.session()?;
+    let mut open = primary.session()?;
+    let mut preparing = primary.session()?;
     idle.exec("BEGIN; INSERT INTO acknowledged VALUES (-1); PREPARE TRANSACTION 'before'")?;
     open.exec("BEGIN; INSERT INTO acknowledged VALUES (-2)")?;
     preparing.exec("BEGIN; INSERT INTO acknowledged VALUES (-3)")?;
@@ -73,7 +73,7 @@ fn fence(stage: &Stage) -> Result<()> {
         idle.number(COMMITTED)? == 0,
         "something was committed on a fenced server"
     );
-    let mut late = primary.session(&cluster.database)?;
+    let mut late = primary.session()?;
     for setting in ["transaction_read_only", "default_transaction_read_only"] {
         let shown = late.text(&format!("SHOW {setting}"))?;
         ensure!(shown == "on", "a new session shows {setting} as {shown}");
@@ -96,16 +96,13 @@ fn fence(stage: &Stage) -> Result<()> {
     group::wait_complete(&cluster)?;
     // Perhaps a standby took over when it woke up; the prepared transaction is wherever the primary is.
     // It may take over while we ask.
-    let database = cluster.database.as_str();
     wait::until("the prepared transaction is committed", TIMEOUT, || {
         let primary = group::primary(&cluster)?;
-        if primary.number(database, "SELECT count(*) FROM pg_prepared_xacts")? > 0 {
-            primary.exec(database, "COMMIT PREPARED 'before'")?;
+        if primary.number("SELECT count(*) FROM pg_prepared_xacts")? > 0 {
+            primary.exec("COMMIT PREPARED 'before'")?;
         }
-        let there = primary.text(
-            database,
-            "SELECT string_agg(id::text, ',' ORDER BY id) FROM acknowledged WHERE id < 0",
-        )?;
+        let there =
+            primary.text("SELECT string_agg(id::text, ',' ORDER BY id) FROM acknowledged WHERE id < 0")?;
         Ok(Probe::when(
             there == "-1",
             format!("rows {there} are there, and -1 alone was committed"),
@@ -135,31 +132,29 @@ fn cancel(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(3))?;
     let primary = group::primary(&cluster)?;
     // Time to look while the lease runs on.
-    primary.exec(&cluster.database, "SELECT ha.config_set('lease_duration', '20s')")?;
+    primary.exec("SELECT ha.config_set('lease_duration', '20s')")?;
     wait::until("the primary has the longer lease", TIMEOUT, || {
-        let left = primary.text(
-            &cluster.database,
-            "SELECT extract(epoch FROM lease_remaining)::int FROM ha.status WHERE is_local",
-        )?;
+        let left =
+            primary.text("SELECT extract(epoch FROM lease_remaining)::int FROM ha.status WHERE is_local")?;
         Ok(Probe::when(left.parse::<u32>()? > 15, left))
     })?;
-    let mut session = primary.session(&cluster.database)?;
+    let mut session = primary.session()?;
     session.exec("SET synchronous_commit = local")?;
     let backend = session.text("SELECT pg_backend_pid()")?;
     on_standbys(&cluster, primary, Node::freeze)?;
     let writing = thread::spawn(move || session.exec("INSERT INTO acknowledged VALUES (-1)"));
     let waiting = format!("SELECT coalesce(wait_event, '') FROM pg_stat_activity WHERE pid = {backend}");
     wait::until("the commit waits for a standby", TIMEOUT, || {
-        let event = primary.text(&cluster.database, &waiting)?;
+        let event = primary.text(&waiting)?;
         Ok(Probe::when(event == "SyncRep", event))
     })?;
-    primary.exec(&cluster.database, &format!("SELECT pg_cancel_backend({backend})"))?;
+    primary.exec(&format!("SELECT pg_cancel_backend({backend})"))?;
     wait::holds(
         "the cancelled commit is not answered",
         Duration::from_secs(2),
         || {
             ensure!(!writing.is_finished(), "it was answered");
-            let event = primary.text(&cluster.database, &waiting)?;
+            let event = primary.text(&waiting)?;
             ensure!(event == "SyncRep", "it waits for {event:?} now");
             Ok(())
         },
@@ -171,7 +166,7 @@ fn cancel(stage: &Stage) -> Result<()> {
         .context("the commit, once a standby has it")?;
     for node in &cluster.nodes {
         wait::until(&format!("{} has the row", node.name), TIMEOUT, || {
-            let rows = node.number(&cluster.database, COMMITTED)?;
+            let rows = node.number(COMMITTED)?;
             Ok(Probe::when(rows == 1, rows.to_string()))
         })?;
     }
@@ -182,7 +177,7 @@ fn cancel(stage: &Stage) -> Result<()> {
 fn early_cancel(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(2))?;
     let primary = group::primary(&cluster)?;
-    let mut session = primary.session(&cluster.database)?;
+    let mut session = primary.session()?;
     session.exec(
         "CREATE FUNCTION cancel_itself() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
            RETURN CASE WHEN pg_cancel_backend(pg_backend_pid()) THEN NEW END; \
@@ -217,7 +212,7 @@ fn on_standbys(cluster: &Cluster, primary: &Node, work: impl Fn(&Node) -> Result
 fn reads(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(3).with("ha.fence_reads", "on"))?;
     let primary = group::primary(&cluster)?;
-    let mut session = primary.session(&cluster.database)?;
+    let mut session = primary.session()?;
     session.exec("PREPARE question AS SELECT count(*) FROM acknowledged")?;
     session.exec("EXECUTE question")?;
     on_standbys(&cluster, primary, Node::freeze)?;
@@ -243,7 +238,7 @@ fn reads(stage: &Stage) -> Result<()> {
     // A standby may take over as it wakes up, and the old primary restarts then.
     for node in &cluster.nodes {
         wait::until(&format!("{} can be read", node.name), TIMEOUT, || {
-            node.exec(&cluster.database, "SELECT count(*) FROM acknowledged")?;
+            node.exec("SELECT count(*) FROM acknowledged")?;
             Ok(Probe::Ready(()))
         })?;
     }

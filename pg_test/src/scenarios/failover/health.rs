@@ -12,7 +12,7 @@ use crate::harness::node::{Node, Stop};
 use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::support::{SECRET, no_secret_in_logs, refused};
+use crate::scenarios::support::{SECRET, no_secret_in_logs};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -62,17 +62,12 @@ const ELIGIBLE: &str = "SELECT string_agg(node_name, ',' ORDER BY node_name) FIL
                         FROM ha.explain_failover()";
 
 /// Waits until the rows of a query, as text, are accepted.
-pub(super) fn wait_rows(
-    cluster: &Cluster,
-    node: &Node,
-    query: &str,
-    accept: impl Fn(&str) -> bool,
-) -> Result<()> {
+pub(super) fn wait_rows(node: &Node, query: &str, accept: impl Fn(&str) -> bool) -> Result<()> {
     wait::until(
         &format!("{} answers as expected: {query}", node.name),
         TIMEOUT,
         || {
-            let rows = node.rows(&cluster.database, query)?;
+            let rows = node.rows(query)?;
             let seen = if rows.is_empty() {
                 String::new()
             } else {
@@ -83,24 +78,24 @@ pub(super) fn wait_rows(
     )
 }
 
-pub(super) fn wait_finding(cluster: &Cluster, node: &Node, finding: &str) -> Result<()> {
-    wait_rows(cluster, node, FINDINGS, |seen| seen.contains(finding))
+pub(super) fn wait_finding(node: &Node, finding: &str) -> Result<()> {
+    wait_rows(node, FINDINGS, |seen| seen.contains(finding))
 }
 
-pub(super) fn wait_healthy(cluster: &Cluster, node: &Node) -> Result<()> {
-    wait_rows(cluster, node, FINDINGS, str::is_empty)
+pub(super) fn wait_healthy(node: &Node) -> Result<()> {
+    wait_rows(node, FINDINGS, str::is_empty)
 }
 
-fn write(cluster: &Cluster, primary: &Node, table: &str) -> Result<()> {
+fn write(primary: &Node, table: &str) -> Result<()> {
     wait::until("the primary commits", TIMEOUT, || {
         let statement = format!("CREATE TABLE IF NOT EXISTS {table} ()");
-        primary.exec(&cluster.database, &statement).map(Probe::Ready)
+        primary.exec(&statement).map(Probe::Ready)
     })
 }
 
-fn wait_replayed(cluster: &Cluster, standby: &Node, table: &str) -> Result<()> {
+fn wait_replayed(standby: &Node, table: &str) -> Result<()> {
     let query = format!("SELECT to_regclass('{table}') IS NOT NULL");
-    wait_rows(cluster, standby, &query, |seen| seen == "t")
+    wait_rows(standby, &query, |seen| seen == "t")
 }
 
 const RAISED: [(&str, &str); 5] = [
@@ -114,39 +109,36 @@ const RAISED: [(&str, &str); 5] = [
 /// Restarts node 1 with higher settings, and keeps it the primary.
 fn raise_on_primary(cluster: &Cluster) -> Result<()> {
     let one = cluster.node(1)?;
-    one.exec(&cluster.database, "SELECT ha.pause()")?;
+    one.exec("SELECT ha.pause()")?;
     one.configure(&RAISED)?;
     one.restart()?;
-    write(cluster, one, "raised")
+    write(one, "raised")
 }
 
 fn settings(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(3))?;
-    let (one, database) = (cluster.node(1)?, cluster.database.as_str());
+    let one = cluster.node(1)?;
     raise_on_primary(&cluster)?;
     for standby in cluster.nodes.iter().skip(1) {
-        wait_replayed(&cluster, standby, "raised")?;
+        wait_replayed(standby, "raised")?;
     }
     // A start by the administrator gets the values too.
     cluster.node(3)?.restart()?;
     for (name, value) in RAISED {
-        let seen = cluster.node(3)?.text(database, &format!("SHOW {name}"))?;
+        let seen = cluster.node(3)?.text(&format!("SHOW {name}"))?;
         ensure!(seen == value, "{name} is {seen}");
     }
     group::wait_complete(&cluster)?;
-    wait_finding(&cluster, one, "automatic failover is paused")?;
-    one.exec(database, "SELECT ha.resume()")?;
-    wait_healthy(&cluster, one)?;
+    wait_finding(one, "automatic failover is paused")?;
+    one.exec("SELECT ha.resume()")?;
+    wait_healthy(one)?;
     one.kill_server()?;
     let new = group::other_primary(&cluster, one)?;
-    write(&cluster, new, "promoted")?;
+    write(new, "promoted")?;
     // Its settings are too low for this transaction.
-    new.exec(
-        database,
-        "BEGIN; CREATE TABLE prepared (); PREPARE TRANSACTION 'p'",
-    )?;
+    new.exec("BEGIN; CREATE TABLE prepared (); PREPARE TRANSACTION 'p'")?;
     new.restart()?;
-    ensure!(new.number(database, "SELECT count(*) FROM pg_prepared_xacts")? == 1);
+    ensure!(new.number("SELECT count(*) FROM pg_prepared_xacts")? == 1);
     Ok(())
 }
 
@@ -155,15 +147,15 @@ fn failed_recovery(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(2))?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     raise_on_primary(&cluster)?;
-    wait_replayed(&cluster, two, "raised")?;
+    wait_replayed(two, "raised")?;
     one.configure(&[("max_connections", "60")])?;
     one.restart()?;
-    write(&cluster, one, "lowered")?;
-    wait_replayed(&cluster, two, "lowered")?;
+    write(one, "lowered")?;
+    wait_replayed(two, "lowered")?;
     two.stop(Stop::Immediate)?;
     let position = two.log_position();
     two.launch()?;
-    wait_replayed(&cluster, two, "lowered")?;
+    wait_replayed(two, "lowered")?;
     let log = two.log_since(position)?;
     ensure!(
         log.contains("recovery aborted because of insufficient parameter settings"),
@@ -174,14 +166,11 @@ fn failed_recovery(stage: &Stage) -> Result<()> {
 
 fn backlog(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(4).with("max_replication_slots", "40"))?;
-    let (one, database) = (cluster.node(1)?, cluster.database.as_str());
+    let one = cluster.node(1)?;
     let catches_up = |node: &Node, priority: u32| {
-        one.exec(
-            database,
-            &format!("SELECT ha.node_set('n2', 'priority', '{priority}')"),
-        )?;
+        one.exec(&format!("SELECT ha.node_set('n2', 'priority', '{priority}')"))?;
         let query = "SELECT priority FROM ha.explain_failover() WHERE node_name = 'n2'";
-        wait_rows(&cluster, node, query, |seen| seen == priority.to_string())
+        wait_rows(node, query, |seen| seen == priority.to_string())
     };
 
     // Entries: 100 kB of them.
@@ -189,7 +178,7 @@ fn backlog(stage: &Stage) -> Result<()> {
     three.stop(Stop::Fast)?;
     let regions =
         "SELECT count(ha.node_set('n2', 'region', lpad(i::text, 250))) FROM generate_series(1, 350) i";
-    one.exec(database, regions)?;
+    one.exec(regions)?;
     three.start()?;
     catches_up(three, 7)?;
 
@@ -198,7 +187,6 @@ fn backlog(stage: &Stage) -> Result<()> {
     let absent = literal(&format!("host={} sslcrl={}", nowhere.display(), "x".repeat(700)));
     let region = "r".repeat(256);
     one.exec(
-        database,
         &format!("SELECT count(ha.standby_create('absent' || i, {absent}, 0, '{region}')) FROM generate_series(1, 28) i"),
     )?;
     let four = cluster.node(4)?;
@@ -207,48 +195,34 @@ fn backlog(stage: &Stage) -> Result<()> {
     four.start()?;
     catches_up(four, 8)?;
     let shown = "SELECT count(*) FROM ha.status WHERE length(region) = 256";
-    wait_rows(&cluster, four, shown, |seen| seen == "28")
+    wait_rows(four, shown, |seen| seen == "28")
 }
 
 fn findings(stage: &Stage) -> Result<()> {
     let cluster = group::bootstrap(stage, group::plan(3))?;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let database = cluster.database.as_str();
     let state = two.directory.join("data.ha");
     two.mount_small_disk(&state, 4)?;
     group::join(&cluster, two)?;
     group::join(&cluster, three)?;
     group::wait_complete(&cluster)?;
-    let wait_eligible = |names: &str| {
-        wait_rows(&cluster, one, ELIGIBLE, |seen| {
-            seen.starts_with(&format!("{names} |"))
-        })
-    };
+    let wait_eligible =
+        |names: &str| wait_rows(one, ELIGIBLE, |seen| seen.starts_with(&format!("{names} |")));
     let none_eligible = "SELECT count(*) FILTER (WHERE eligible), count(*) FILTER (WHERE reason LIKE '%is not writable%') \
                   FROM ha.explain_failover()";
 
-    three.exec(database, "SELECT pg_wal_replay_pause()")?;
-    wait_finding(&cluster, one, "member \"n3\": WAL replay | paused")?;
+    three.exec("SELECT pg_wal_replay_pause()")?;
+    wait_finding(one, "member \"n3\": WAL replay | paused")?;
     wait_eligible("n2")?;
-    refused(
-        one,
-        database,
-        "SELECT ha.switchover('n3')",
-        &["55000"],
-        &["replay is paused"],
-    )?;
-    three.exec(database, "SELECT pg_wal_replay_resume()")?;
+    one.rejects("SELECT ha.switchover('n3')", &["55000"], &["replay is paused"])?;
+    three.exec("SELECT pg_wal_replay_resume()")?;
     wait_eligible("n2,n3")?;
 
     let ballast = Ballast::fill(&state)?;
-    wait_finding(
-        &cluster,
-        one,
-        "member \"n2\": ha.state_directory | could not write",
-    )?;
-    wait_rows(&cluster, one, none_eligible, |seen| seen == "0 | 2")?;
+    wait_finding(one, "member \"n2\": ha.state_directory | could not write")?;
+    wait_rows(one, none_eligible, |seen| seen == "0 | 2")?;
     // A standby knows it from the controllers' packets.
-    wait_rows(&cluster, three, none_eligible, |seen| seen == "0 | 2")?;
+    wait_rows(three, none_eligible, |seen| seen == "0 | 2")?;
     drop(ballast);
     wait_eligible("n2,n3")?;
 
@@ -257,65 +231,54 @@ fn findings(stage: &Stage) -> Result<()> {
         (state.join("consensus"), 0o400, 0o600),
     ] {
         fs::set_permissions(&path, fs::Permissions::from_mode(broken))?;
-        wait_finding(&cluster, one, "member \"n2\": ha.state_directory | could not")?;
-        wait_finding(&cluster, one, "automatic failover |")?;
+        wait_finding(one, "member \"n2\": ha.state_directory | could not")?;
+        wait_finding(one, "automatic failover |")?;
         fs::set_permissions(&path, fs::Permissions::from_mode(usual))?;
         wait_eligible("n2,n3")?;
     }
 
     three.configure(&[("hot_standby_feedback", "off")])?;
-    three.exec(database, "SELECT pg_reload_conf()")?;
+    three.exec("SELECT pg_reload_conf()")?;
     let reason = "SELECT eligible, reason FROM ha.explain_failover() WHERE node_name = 'n3'";
-    wait_rows(&cluster, one, reason, |seen| {
+    wait_rows(one, reason, |seen| {
         seen.starts_with("t |") && seen.contains("hot_standby_feedback (off)")
     })?;
 
     // A forced promotion beside a working primary would lose commits.
     three.stop(Stop::Fast)?;
     let advice = "n2: no majority would be left without the primary: bring back or replace \"n3\"";
-    wait_finding(&cluster, one, advice)?;
+    wait_finding(one, advice)?;
     let everything = "SELECT found, hint FROM ha.doctor() WHERE NOT ok \
                       UNION ALL SELECT reason, NULL FROM ha.explain_failover()";
     for node in [one, two] {
-        let seen = sql::show(&node.rows(database, everything)?);
+        let seen = sql::show(&node.rows(everything)?);
         ensure!(!seen.contains("force"), "{} says:\n{seen}", node.name);
     }
     Ok(())
 }
 
 /// A DSN of `length` bytes that leads to the node.
-fn padded_dsn(node: &Node, database: &str, length: usize) -> String {
-    let dsn = format!("{} sslcrl=", node.dsn(database));
+fn padded_dsn(node: &Node, length: usize) -> String {
+    let dsn = format!("{} sslcrl=", node.dsn());
     literal(&format!("{dsn:x<length$}"))
 }
 
 fn dsn_length(stage: &Stage) -> Result<()> {
     let cluster = group::bootstrap(stage, group::plan(2))?;
-    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
-    let too_long =
-        |statement: &str, words: &str| refused(one, database, statement, &["22023"], &[words, "too long"]);
-    let set = |length| {
-        format!(
-            "SELECT ha.node_set('n1', 'dsn', {})",
-            padded_dsn(one, database, length)
-        )
-    };
-    let create = |length| {
-        format!(
-            "SELECT ha.standby_create('n2', {})",
-            padded_dsn(two, database, length)
-        )
-    };
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let too_long = |statement: &str, words: &str| one.rejects(statement, &["22023"], &[words, "too long"]);
+    let set = |length| format!("SELECT ha.node_set('n1', 'dsn', {})", padded_dsn(one, length));
+    let create = |length| format!("SELECT ha.standby_create('n2', {})", padded_dsn(two, length));
     too_long(&create(1000), "n2")?;
     // A single server has no standby.
-    one.exec(database, &set(1000))?;
+    one.exec(&set(1000))?;
     too_long(&create(100), "n1")?;
-    one.exec(database, &set(800))?;
+    one.exec(&set(800))?;
     group::join(&cluster, two)?;
     group::wait_complete(&cluster)?;
     too_long(&set(1000), "n1")?;
     too_long("SELECT ha.node_set('n2', 'region', repeat('r', 257))", "region")?;
-    wait_healthy(&cluster, one)
+    wait_healthy(one)
 }
 
 /// The harness itself connects by the socket.
@@ -332,47 +295,35 @@ fn dsn_repair(stage: &Stage) -> Result<()> {
     let dsn = |node: &Node, password: &str| {
         literal(
             &node
-                .dsn(database)
+                .dsn()
                 .replace("user=postgres", &format!("user=link password={password}")),
         )
     };
-    one.exec("postgres", &format!("CREATE DATABASE {database}"))?;
-    one.exec(database, "CREATE EXTENSION pg_ha")?;
-    one.exec(
-        database,
-        "CREATE ROLE link LOGIN REPLICATION PASSWORD 'outdated' IN ROLE ha_replication",
-    )?;
-    one.exec(
-        database,
-        &format!("SELECT ha.node_create('n1', {})", dsn(one, "outdated")),
-    )?;
+    one.on("postgres").exec(&format!("CREATE DATABASE {database}"))?;
+    one.exec("CREATE EXTENSION pg_ha")?;
+    one.exec("CREATE ROLE link LOGIN REPLICATION PASSWORD 'outdated' IN ROLE ha_replication")?;
+    one.exec(&format!("SELECT ha.node_create('n1', {})", dsn(one, "outdated")))?;
     for node in cluster.nodes.iter().skip(1) {
-        one.exec(
-            database,
-            &format!(
-                "SELECT ha.standby_create('{}', {})",
-                node.name,
-                dsn(node, "outdated")
-            ),
-        )?;
+        one.exec(&format!(
+            "SELECT ha.standby_create('{}', {})",
+            node.name,
+            dsn(node, "outdated")
+        ))?;
         node.copy_from(one)?;
         node.start()?;
     }
     group::wait_complete(&cluster)?;
-    wait_healthy(&cluster, one)?;
-    one.exec(database, &format!("ALTER ROLE link PASSWORD '{SECRET}'"))?;
-    write(&cluster, one, "changed")?;
+    wait_healthy(one)?;
+    one.exec(&format!("ALTER ROLE link PASSWORD '{SECRET}'"))?;
+    write(one, "changed")?;
     for node in cluster.nodes.iter().rev() {
-        wait_replayed(&cluster, node, "changed")?;
+        wait_replayed(node, "changed")?;
         node.stop(Stop::Fast)?;
     }
     cluster.on_all(Node::start)?;
-    wait_rows(
-        &cluster,
-        one,
-        "SELECT state FROM ha.status WHERE is_local",
-        |seen| seen == "fenced",
-    )?;
+    wait_rows(one, "SELECT state FROM ha.status WHERE is_local", |seen| {
+        seen == "fenced"
+    })?;
 
     let set = |node: &Node, password| {
         format!(
@@ -382,67 +333,55 @@ fn dsn_repair(stage: &Stage) -> Result<()> {
         )
     };
     ensure!(
-        one.exec(database, &set(one, "mistyped")).is_err(),
+        one.exec(&set(one, "mistyped")).is_err(),
         "a wrong password was accepted"
     );
-    one.exec(database, &set(one, SECRET))?;
-    wait_finding(&cluster, one, "member \"n1\": dsn | changed on this member only")?;
+    one.exec(&set(one, SECRET))?;
+    wait_finding(one, "member \"n1\": dsn | changed on this member only")?;
     one.restart()?;
-    wait_finding(&cluster, one, "member \"n1\": dsn | changed on this member only")?;
-    one.exec(database, &set(cluster.node(2)?, SECRET))?;
+    wait_finding(one, "member \"n1\": dsn | changed on this member only")?;
+    one.exec(&set(cluster.node(2)?, SECRET))?;
     // A standby accepts it too.
-    cluster.node(2)?.exec(database, &set(cluster.node(3)?, SECRET))?;
+    cluster.node(2)?.exec(&set(cluster.node(3)?, SECRET))?;
     group::wait_complete(&cluster)?;
     let primary = group::primary(&cluster)?;
     let outdated = "SELECT count(*) FROM ha.node_catalog WHERE dsn LIKE '%outdated%'";
-    wait_rows(&cluster, primary, outdated, |seen| seen == "0")?;
-    wait_healthy(&cluster, primary)?;
+    wait_rows(primary, outdated, |seen| seen == "0")?;
+    wait_healthy(primary)?;
     no_secret_in_logs(&cluster)
 }
 
 fn replication(stage: &Stage) -> Result<()> {
     let schema = "CREATE TABLE t (id int PRIMARY KEY); SELECT ha.repset_add_table('default', 't')";
     let cluster = stage.mesh(Plan::nodes(2), schema)?;
-    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let name = Cluster::subscription_name(one, two);
-    wait_healthy(&cluster, two)?;
+    wait_healthy(two)?;
     let library = "SELECT ok, found FROM ha.doctor() WHERE check_name = 'library'";
-    wait_rows(&cluster, two, library, |seen| {
-        seen.starts_with("t | built for PostgreSQL")
-    })?;
+    wait_rows(two, library, |seen| seen.starts_with("t | built for PostgreSQL"))?;
 
-    two.exec(database, "ALTER TABLE t ADD CONSTRAINT small CHECK (id < 10)")?;
-    one.exec(database, "INSERT INTO t VALUES (1)")?;
-    one.exec(database, "INSERT INTO t VALUES (10)")?;
-    wait_finding(
-        &cluster,
-        two,
-        &format!("subscription {name}: exceptions | 1 pending"),
-    )?;
-    two.exec(database, "ALTER TABLE t DROP CONSTRAINT small")?;
-    two.exec(
-        database,
-        "SELECT ha.exception_retry(exception_id) FROM ha.exceptions",
-    )?;
-    wait_healthy(&cluster, two)?;
+    two.exec("ALTER TABLE t ADD CONSTRAINT small CHECK (id < 10)")?;
+    one.exec("INSERT INTO t VALUES (1)")?;
+    one.exec("INSERT INTO t VALUES (10)")?;
+    wait_finding(two, &format!("subscription {name}: exceptions | 1 pending"))?;
+    two.exec("ALTER TABLE t DROP CONSTRAINT small")?;
+    two.exec("SELECT ha.exception_retry(exception_id) FROM ha.exceptions")?;
+    wait_healthy(two)?;
 
     one.stop(Stop::Fast)?;
-    wait_finding(&cluster, two, &format!("subscription {name}: status | down"))?;
+    wait_finding(two, &format!("subscription {name}: status | down"))?;
     one.start()?;
     // Without its origin the subscriber cannot tell that it has what the slot has released.
-    let position = one.text(
-        database,
-        "INSERT INTO t VALUES (2) RETURNING pg_current_wal_insert_lsn()",
-    )?;
+    let position = one.text("INSERT INTO t VALUES (2) RETURNING pg_current_wal_insert_lsn()")?;
     let released = format!("SELECT confirmed_flush_lsn > '{position}' FROM pg_replication_slots");
-    wait_rows(&cluster, one, &released, |seen| seen == "t")?;
-    two.exec(database, &format!("SELECT ha.sub_disable('{name}')"))?;
-    wait_finding(&cluster, two, &format!("subscription {name}: status | disabled"))?;
+    wait_rows(one, &released, |seen| seen == "t")?;
+    two.exec(&format!("SELECT ha.sub_disable('{name}')"))?;
+    wait_finding(two, &format!("subscription {name}: status | disabled"))?;
     wait::until("the origin is dropped", TIMEOUT, || {
-        two.exec(database, "SELECT pg_replication_origin_drop('pg_ha_1')")
+        two.exec("SELECT pg_replication_origin_drop('pg_ha_1')")
             .map(Probe::Ready)
     })?;
-    wait_finding(&cluster, two, "dropped; it tracked the changes of node \"n1\"")?;
-    two.exec(database, &format!("SELECT ha.sub_enable('{name}')"))?;
-    wait_finding(&cluster, two, &format!("subscription {name}: status | failed"))
+    wait_finding(two, "dropped; it tracked the changes of node \"n1\"")?;
+    two.exec(&format!("SELECT ha.sub_enable('{name}')"))?;
+    wait_finding(two, &format!("subscription {name}: status | failed"))
 }

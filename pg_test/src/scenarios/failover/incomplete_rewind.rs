@@ -49,10 +49,10 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 fn old_timeline(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(3))?;
-    let (old, database) = (cluster.node(1)?, cluster.database.as_str());
+    let old = cluster.node(1)?;
     old.kill_server()?;
     let new = group::other_primary(&cluster, old)?;
-    let from = new.text(database, "SELECT max(start_lsn) - 8 FROM ha.history")?;
+    let from = new.text("SELECT max(start_lsn) - 8 FROM ha.history")?;
     let log = new.log_position();
     // Send the request that n1 would send, and never acknowledge the end of the stream.
     let mut stream = TcpStream::connect(("127.0.0.1", new.port))?;
@@ -65,10 +65,7 @@ fn old_timeline(stage: &Stage) -> Result<()> {
         stream.write_all(&[tag.as_bytes(), &length, body.as_bytes()].concat())?;
     }
     wait::until("the server says that it streams", TIMEOUT, || {
-        let count = new.number(
-            database,
-            "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'",
-        )?;
+        let count = new.number("SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'")?;
         Ok(Probe::when(count == 2, format!("{count} do")))
     })?;
     wait::holds("commits do not wait for n1", Duration::from_secs(2), || {
@@ -93,11 +90,8 @@ fn half_rewound(stage: &Stage) -> Result<()> {
         })?;
         let copied = "SELECT count(*) FROM ha.events WHERE message LIKE 're-creating this server%'";
         let first = fault_run.cluster.node(1)?;
-        ensure!(
-            first.number(&fault_run.cluster.database, copied)? == 1,
-            "n1 was not re-cloned"
-        );
-        kept_wal_is_readable(first, &fault_run.cluster.database)?;
+        ensure!(first.number(copied)? == 1, "n1 was not re-cloned");
+        kept_wal_is_readable(first)?;
         source_dies(&fault_run)?;
         fault_run.end()?;
     }
@@ -112,14 +106,11 @@ fn without_space(stage: &Stage) -> Result<()> {
     let fault_run = FaultRun::start(stage, plan)?;
     // Data that only the old primary has: a new copy fits on the disk only after they are removed.
     fault_run.primary()?.exec(
-        &fault_run.cluster.database,
         "CREATE TABLE gone (filler text); ALTER TABLE gone ALTER filler SET STORAGE PLAIN;
          INSERT INTO gone SELECT repeat('x', 7000) FROM generate_series(1, 10000)",
     )?;
     fault_run.takeover("a crash with unreplicated WAL", diverge, |old| {
-        fault_run
-            .primary()?
-            .exec(&fault_run.cluster.database, "DROP TABLE gone; CHECKPOINT")?;
+        fault_run.primary()?.exec("DROP TABLE gone; CHECKPOINT")?;
         let (log, own) = (old.log_position(), configuration(old)?);
         stopped_while_it_copies(&fault_run, old)?;
         ensure!(
@@ -185,13 +176,10 @@ fn stopped_while_it_copies(fault_run: &FaultRun<'_>, old: &Node) -> Result<u32> 
     // Much to copy, so that it takes a while.
     let new = fault_run.primary()?;
     let name = format!("much_{}", new.number);
-    new.exec(
-        &fault_run.cluster.database,
-        &format!(
-            "CREATE TABLE {name} (filler text); ALTER TABLE {name} ALTER filler SET STORAGE PLAIN;
+    new.exec(&format!(
+        "CREATE TABLE {name} (filler text); ALTER TABLE {name} ALTER filler SET STORAGE PLAIN;
              INSERT INTO {name} SELECT repeat('x', 7000) FROM generate_series(1, 20000)"
-        ),
-    )?;
+    ))?;
     old.launch()?;
     let postmaster = old.pid()?;
     wait::until_fast(&format!("{} is being rewound", old.name), TIMEOUT, || {
@@ -233,15 +221,12 @@ fn has_empty_wal(node: &Node) -> Result<bool> {
 }
 
 /// The WAL that only this member had is saved in its state directory.
-pub(crate) fn kept_wal_is_readable(node: &Node, database: &str) -> Result<()> {
+pub(crate) fn kept_wal_is_readable(node: &Node) -> Result<()> {
     let detail = |name: &str| {
-        node.text(
-            database,
-            &format!(
-                "SELECT details->>'{name}' FROM ha.events WHERE message LIKE 'saved diverged WAL%' \
+        node.text(&format!(
+            "SELECT details->>'{name}' FROM ha.events WHERE message LIKE 'saved diverged WAL%' \
                  ORDER BY at DESC LIMIT 1"
-            ),
-        )
+        ))
     };
     let (directory, position, timeline) = (detail("directory")?, detail("position")?, detail("timeline")?);
     // It ends with an error where the WAL does.

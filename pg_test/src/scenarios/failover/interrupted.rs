@@ -102,7 +102,7 @@ fn before_confirmation(fault_run: &FaultRun<'_>) -> Result<bool> {
     process::signal(controller, Signal::SIGSTOP);
     third.freeze()?;
     wait::until(&format!("{} has left recovery", second.name), TIMEOUT, || {
-        let answer = second.text("postgres", "SELECT pg_is_in_recovery()")?;
+        let answer = second.on("postgres").text("SELECT pg_is_in_recovery()")?;
         Ok(Probe::when(answer == "f", "it is in recovery"))
     })?;
     let unconfirmed = fault_run.epoch_count(second)? == epochs;
@@ -179,7 +179,7 @@ fn source_dies(fault_run: &FaultRun<'_>) -> Result<()> {
     fault_run.writer.wait_for_more(50)?;
     let first = fault_run.primary()?;
     let copies = "SELECT count(*) FROM ha.events WHERE message LIKE 're-creating this server%'";
-    let before = first.number(&fault_run.cluster.database, copies)?;
+    let before = first.number(copies)?;
     diverge(first)?;
     let second = group::other_primary(&fault_run.cluster, first)?;
     fault_run.outage("a third such crash")?;
@@ -202,7 +202,7 @@ fn source_dies(fault_run: &FaultRun<'_>) -> Result<()> {
     fault_run.wait_complete()?;
     fault_run.check_history(third, fault_run.epoch_count(third)?)?;
     ensure!(
-        first.number(&fault_run.cluster.database, copies)? == before,
+        first.number(copies)? == before,
         "{} was re-cloned, though it could be rewound",
         first.name
     );
@@ -225,7 +225,7 @@ pub(crate) fn diverge(node: &Node) -> Result<()> {
     }
     let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
     wait::until("a commit waits for standbys", TIMEOUT, || {
-        let count = node.number("postgres", waiting)?;
+        let count = node.on("postgres").number(waiting)?;
         Ok(Probe::when(count > 0, "none does"))
     })?;
     node.kill_server()
@@ -275,7 +275,7 @@ fn during_switchover(fault_run: &FaultRun<'_>, target_dies: bool) -> Result<bool
     let old = fault_run.primary()?;
     let target = fault_run.others(old)[0];
     let position = old.log_position();
-    let mut session = old.session(&fault_run.cluster.database)?;
+    let mut session = old.session()?;
     let asking = format!("SELECT ha.switchover({})", literal(&target.name));
     let asked = thread::spawn(move || session.exec(&asking));
     wait::until_fast("the old primary ends", TIMEOUT, || {
@@ -308,8 +308,8 @@ fn planned(fault_run: &FaultRun<'_>, on_the_old: bool) -> Result<()> {
     fault_run.takeover(
         "a planned change",
         |_| match on_the_old {
-            true => group::switch_over(&fault_run.cluster.database, old, target),
-            false => target.exec(&fault_run.cluster.database, &asking),
+            true => group::switch_over(old, target),
+            false => target.exec(&asking),
         },
         |_| Ok(()),
     )?;

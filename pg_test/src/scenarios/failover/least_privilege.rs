@@ -31,15 +31,12 @@ fn scenario(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(plan)?;
     let database = cluster.database.as_str();
     let one = cluster.node(1)?;
-    one.exec("postgres", &format!("CREATE DATABASE {database}"))?;
-    one.exec(database, "CREATE EXTENSION pg_ha")?;
-    one.exec(
-        database,
-        &format!(
-            "CREATE ROLE link LOGIN REPLICATION PASSWORD '{SECRET}' IN ROLE ha_replication;
+    one.on("postgres").exec(&format!("CREATE DATABASE {database}"))?;
+    one.exec("CREATE EXTENSION pg_ha")?;
+    one.exec(&format!(
+        "CREATE ROLE link LOGIN REPLICATION PASSWORD '{SECRET}' IN ROLE ha_replication;
              CREATE TABLE t (id int PRIMARY KEY)"
-        ),
-    )?;
+    ))?;
     call(&cluster, one, "node_create")?;
     for node in cluster.nodes.iter().skip(1) {
         call(&cluster, node, "standby_create")?;
@@ -50,16 +47,16 @@ fn scenario(stage: &Stage) -> Result<()> {
     // From now on each message of a member to another one, which may have the password in it.
     for node in &cluster.nodes {
         node.configure(&[("log_min_duration_statement", "0")])?;
-        node.exec("postgres", "SELECT pg_reload_conf()")?;
+        node.on("postgres").exec("SELECT pg_reload_conf()")?;
     }
 
     // A primary that is killed during writes must be rewound when it rejoins.
     let mut old = one;
     for round in 1..=2 {
-        old.exec(database, &format!("INSERT INTO t VALUES ({round})"))?;
+        old.exec(&format!("INSERT INTO t VALUES ({round})"))?;
         old.kill_server()?;
         let new = group::other_primary(&cluster, old)?;
-        new.exec(database, &format!("INSERT INTO t VALUES (-{round})"))?;
+        new.exec(&format!("INSERT INTO t VALUES (-{round})"))?;
         old.start()?;
         group::wait_complete(&cluster)?;
         old = new;
@@ -86,8 +83,9 @@ fn call(cluster: &Cluster, node: &Node, function: &str) -> Result<()> {
         "host={} port={} dbname={} user=link password={SECRET}",
         node.address, node.port, cluster.database
     );
-    cluster.node(1)?.exec(
-        &cluster.database,
-        &format!("SELECT ha.{function}({}, {})", literal(&node.name), literal(&dsn)),
-    )
+    cluster.node(1)?.exec(&format!(
+        "SELECT ha.{function}({}, {})",
+        literal(&node.name),
+        literal(&dsn)
+    ))
 }

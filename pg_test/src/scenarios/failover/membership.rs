@@ -65,21 +65,21 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 ];
 
 /// Waits until a member has recorded an event.
-fn wait_event(node: &Node, database: &str, message: &str) -> Result<()> {
+fn wait_event(node: &Node, message: &str) -> Result<()> {
     let count = format!(
         "SELECT count(*) FROM ha.events WHERE message = {}",
         literal(message)
     );
     wait::until(&format!("{} reports that {message}", node.name), TIMEOUT, || {
-        let found = node.number(database, &count)?;
+        let found = node.number(&count)?;
         Ok(Probe::when(found > 0, "no such event"))
     })
 }
 
 /// The error for a rejected statement, in one line.
-fn rejection_text(node: &Node, database: &str, statement: &str) -> Result<String> {
+fn rejection_text(node: &Node, statement: &str) -> Result<String> {
     let error = node
-        .exec(database, statement)
+        .exec(statement)
         .err()
         .ok_or_else(|| anyhow!("{} accepted {statement}", node.name))?;
     let server_error = sql::server_error(&error).context(error.to_string())?;
@@ -98,7 +98,6 @@ fn wait_witness(cluster: &Cluster, wanted: &str) -> Result<()> {
             TIMEOUT,
             || {
                 let seen = sql::show(&node.rows(
-                    &cluster.database,
                     "SELECT role, state, coalesce(sync_state, 'no copy') FROM ha.status WHERE node_name = 'w'",
                 )?);
                 Ok(Probe::when(seen == format!("witness | {wanted} | no copy"), seen))
@@ -110,26 +109,22 @@ fn wait_witness(cluster: &Cluster, wanted: &str) -> Result<()> {
 
 fn witness(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(2))?;
-    let database = cluster.database.as_str();
     let apart = stage.cluster(Plan::nodes(1))?;
     let third = apart.node(1)?;
     let create = format!(
         "SELECT ha.witness_create('w', {}, 'elsewhere')",
-        literal(&third.dsn("postgres"))
+        literal(&third.on("postgres").dsn())
     );
     let primary = group::primary(&cluster)?;
     let standby = cluster.node(2)?;
-    ensure!(rejection_text(primary, database, &create)?.contains("CREATE EXTENSION"));
-    let copy = format!(
-        "SELECT ha.witness_create('w', {})",
-        literal(&standby.dsn(database))
-    );
-    ensure!(rejection_text(primary, database, &copy)?.contains("the data of this group"));
+    ensure!(rejection_text(primary, &create)?.contains("CREATE EXTENSION"));
+    let copy = format!("SELECT ha.witness_create('w', {})", literal(&standby.dsn()));
+    ensure!(rejection_text(primary, &copy)?.contains("the data of this group"));
 
-    third.exec("postgres", "CREATE EXTENSION pg_ha")?;
-    primary.exec(database, &create)?;
+    third.on("postgres").exec("CREATE EXTENSION pg_ha")?;
+    primary.exec(&create)?;
     wait_witness(&cluster, "running")?;
-    wait_event(primary, database, "node \"w\" is now a voter")?;
+    wait_event(primary, "node \"w\" is now a voter")?;
 
     // It is there, and the primary goes.
     let writer = Writer::start(&cluster);
@@ -152,20 +147,26 @@ fn witness(stage: &Stage) -> Result<()> {
     writer.wait_for_more(100)?;
     third.start()?;
     wait_witness(&cluster, "running")?;
-    third.exec("postgres", "CREATE TABLE own (id int); DROP TABLE own")?;
-    let seen = sql::show(&third.rows("postgres", "SELECT node_name, role FROM ha.status WHERE is_local")?);
+    third
+        .on("postgres")
+        .exec("CREATE TABLE own (id int); DROP TABLE own")?;
+    let seen = sql::show(
+        &third
+            .on("postgres")
+            .rows("SELECT node_name, role FROM ha.status WHERE is_local")?,
+    );
     ensure!(seen == "w | witness", "the witness takes itself for {seen}");
 
     // It is dropped, which it learns even if it was away, and can be had again.
     third.stop(Stop::Fast)?;
     let primary = group::primary(&cluster)?;
-    primary.exec(database, "SELECT ha.node_drop('w')")?;
+    primary.exec("SELECT ha.node_drop('w')")?;
     third.start()?;
     wait::until("the witness knows that it is none any more", TIMEOUT, || {
-        let rows = third.number("postgres", "SELECT count(*) FROM ha.status")?;
+        let rows = third.on("postgres").number("SELECT count(*) FROM ha.status")?;
         Ok(Probe::when(rows == 0, format!("it knows {rows} members")))
     })?;
-    primary.exec(database, &create)?;
+    primary.exec(&create)?;
     wait_witness(&cluster, "running")?;
     let rows = writer.check(&cluster, 0)?;
     stage.measured(format!("{rows} rows acknowledged"));
@@ -175,23 +176,22 @@ fn witness(stage: &Stage) -> Result<()> {
 const SUM: &str = "SELECT coalesce(string_agg(id::text, ',' ORDER BY id), '') FROM acknowledged WHERE id < 0";
 
 /// Forces the promotion of a member as soon as its group has no quorum any more; the answer.
-fn force(cluster: &Cluster, node: &Node) -> Result<String> {
+fn force(node: &Node) -> Result<String> {
     let statement = format!("SELECT ha.promote({}, force => true)", literal(&node.name));
     wait::until(
         &format!("{} can be promoted by force", node.name),
         TIMEOUT,
-        || node.text(&cluster.database, &statement).map(Probe::Ready),
+        || node.text(&statement).map(Probe::Ready),
     )
 }
 
 /// Waits until a member knows that its group has gone on without it, and is a read-only standby.
-fn wait_stale_generation(cluster: &Cluster, node: &Node) -> Result<()> {
+fn wait_stale_generation(node: &Node) -> Result<()> {
     wait::until(
         &format!("{} knows that it was left behind", node.name),
         TIMEOUT,
         || {
             let seen = sql::show(&node.rows(
-                &cluster.database,
                 "SELECT pg_is_in_recovery(), count(*) > 0 FROM ha.events \
               WHERE kind = 'left_behind' AND message LIKE '%ha.rejoin%'",
             )?);
@@ -202,68 +202,59 @@ fn wait_stale_generation(cluster: &Cluster, node: &Node) -> Result<()> {
 
 fn forced(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(3))?;
-    let database = cluster.database.as_str();
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     let promote = "SELECT ha.promote('n2', force => true)";
-    ensure!(rejection_text(two, database, promote)?.contains("has a quorum"));
-    one.exec(database, "INSERT INTO acknowledged VALUES (-1)")?;
+    ensure!(rejection_text(two, promote)?.contains("has a quorum"));
+    one.exec("INSERT INTO acknowledged VALUES (-1)")?;
     wait::until("n2 has the row", TIMEOUT, || {
-        let seen = two.text(database, SUM)?;
+        let seen = two.text(SUM)?;
         Ok(Probe::when(seen == "-1", seen))
     })?;
 
     one.kill_server()?;
     three.kill_server()?;
-    ensure!(
-        rejection_text(two, database, "SELECT ha.promote('n3', force => true)")?.contains("Connect to node")
-    );
-    let answer = force(&cluster, two)?;
+    ensure!(rejection_text(two, "SELECT ha.promote('n3', force => true)")?.contains("Connect to node"));
+    let answer = force(two)?;
     ensure!(
         answer.contains("generation 2") && answer.contains("may be lost"),
         "the answer was {answer}"
     );
-    two.exec(database, "INSERT INTO acknowledged VALUES (-2)")?;
+    two.exec("INSERT INTO acknowledged VALUES (-2)")?;
     let wanted = "n1 | standby | detached\nn2 | primary | running\nn3 | standby | detached";
     wait::until("n2 says who is left", TIMEOUT, || {
-        let seen = sql::show(&two.rows(
-            database,
-            "SELECT node_name, role, state FROM ha.status ORDER BY 1",
-        )?);
+        let seen = sql::show(&two.rows("SELECT node_name, role, state FROM ha.status ORDER BY 1")?);
         Ok(Probe::when(seen == wanted, seen))
     })?;
 
     // Together the others would be a majority of what the group was.
     cluster.on_all(|node| if node.number == 2 { Ok(()) } else { node.start() })?;
-    wait_stale_generation(&cluster, one)?;
-    wait_stale_generation(&cluster, three)?;
+    wait_stale_generation(one)?;
+    wait_stale_generation(three)?;
     wait::holds(
         "no member follows without being asked",
         std::time::Duration::from_secs(2),
         || {
-            let known = two.number(
-                database,
-                "SELECT count(*) FROM ha.status WHERE role = 'standby' AND state = 'streaming'",
-            )?;
+            let known =
+                two.number("SELECT count(*) FROM ha.status WHERE role = 'standby' AND state = 'streaming'")?;
             ensure!(known == 0, "{known} members stream");
             Ok(())
         },
     )?;
-    two.exec(database, "INSERT INTO acknowledged VALUES (-3)")?;
+    two.exec("INSERT INTO acknowledged VALUES (-3)")?;
 
-    ensure!(rejection_text(two, database, "SELECT ha.rejoin('n9')")?.contains("\"n1\", \"n3\""));
-    let answer = two.text(database, "SELECT ha.rejoin('n1')")?;
+    ensure!(rejection_text(two, "SELECT ha.rejoin('n9')")?.contains("\"n1\", \"n3\""));
+    let answer = two.text("SELECT ha.rejoin('n1')")?;
     ensure!(answer.contains("generation 2"), "the answer was {answer}");
-    let answer = three.text(database, "SELECT ha.rejoin()")?;
+    let answer = three.text("SELECT ha.rejoin()")?;
     ensure!(answer.contains("generation 2"), "the answer was {answer}");
     group::wait_complete(&cluster)?;
     for node in &cluster.nodes {
         wait::until(&format!("{} has the same rows", node.name), TIMEOUT, || {
-            let seen = node.text(database, SUM)?;
+            let seen = node.text(SUM)?;
             Ok(Probe::when(seen == "-3,-2,-1", seen))
         })?;
     }
     let history = two.text(
-        database,
         "SELECT string_agg(generation || ':' || node_name, ' ' ORDER BY generation, epoch) FROM ha.history",
     )?;
     ensure!(history == "1:n1 2:n2", "the history is {history}");
@@ -271,39 +262,31 @@ fn forced(stage: &Stage) -> Result<()> {
     // It is a group like before.
     two.kill_server()?;
     let next = group::other_primary(&cluster, two)?;
-    ensure!(
-        next.text(database, SUM)? == "-3,-2,-1",
-        "rows are missing on {}",
-        next.name
-    );
+    ensure!(next.text(SUM)? == "-3,-2,-1", "rows are missing on {}", next.name);
     two.start()?;
     group::wait_complete(&cluster)
 }
 
 fn forced_primary(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(2))?;
-    let database = cluster.database.as_str();
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    one.exec(database, "INSERT INTO acknowledged VALUES (-1)")?;
+    one.exec("INSERT INTO acknowledged VALUES (-1)")?;
     two.kill_server()?;
-    let answer = force(&cluster, one)?;
+    let answer = force(one)?;
     ensure!(
         answer.contains("generation 2") && answer.contains("This server has every acknowledged commit"),
         "the answer was {answer}"
     );
     wait::until("n1 accepts writes alone", TIMEOUT, || {
-        one.exec(
-            database,
-            "INSERT INTO acknowledged VALUES (-2) ON CONFLICT DO NOTHING",
-        )
-        .map(Probe::Ready)
+        one.exec("INSERT INTO acknowledged VALUES (-2) ON CONFLICT DO NOTHING")
+            .map(Probe::Ready)
     })?;
     two.start()?;
-    wait_stale_generation(&cluster, two)?;
-    one.text(database, "SELECT ha.rejoin('n2')")?;
+    wait_stale_generation(two)?;
+    one.text("SELECT ha.rejoin('n2')")?;
     group::wait_complete(&cluster)?;
     wait::until("n2 has the same rows", TIMEOUT, || {
-        let seen = two.text(database, SUM)?;
+        let seen = two.text(SUM)?;
         Ok(Probe::when(seen == "-2,-1", seen))
     })
 }
@@ -314,22 +297,21 @@ fn remove_state(node: &Node) -> Result<()> {
 }
 
 /// Waits until the group has readmitted a member.
-fn wait_renewed(cluster: &Cluster, node: &Node, incarnation: u32) -> Result<()> {
+fn wait_renewed(node: &Node, incarnation: u32) -> Result<()> {
     wait::until(&format!("{} is readmitted", node.name), TIMEOUT, || {
-        let seen = sql::show(&node.rows(
-            &cluster.database,
-            "SELECT max((details ->> 'incarnation')::int) FROM ha.events WHERE kind = 'joined'",
-        )?);
+        let seen = sql::show(
+            &node
+                .rows("SELECT max((details ->> 'incarnation')::int) FROM ha.events WHERE kind = 'joined'")?,
+        );
         Ok(Probe::when(seen == incarnation.to_string(), seen))
     })
 }
 
 /// Has the group decide something. The member that is about to restart cannot be asked: it ends its sessions.
 fn change_something(cluster: &Cluster, restarting: &Node) -> Result<()> {
-    cluster.node(restarting.number % 3 + 1)?.exec(
-        &cluster.database,
-        "SELECT ha.config_set('maximum_lag_on_failover', '2MB')",
-    )
+    cluster
+        .node(restarting.number % 3 + 1)?
+        .exec("SELECT ha.config_set('maximum_lag_on_failover', '2MB')")
 }
 
 fn state_lost(stage: &Stage) -> Result<()> {
@@ -342,7 +324,7 @@ fn state_lost(stage: &Stage) -> Result<()> {
     three.kill_server()?;
     remove_state(three)?;
     three.start()?;
-    wait_renewed(&cluster, three, 2)?;
+    wait_renewed(three, 2)?;
     group::wait_complete(&cluster)?;
 
     // The primary, while it is stopped: it must not go on by itself.
@@ -352,7 +334,7 @@ fn state_lost(stage: &Stage) -> Result<()> {
     remove_state(old)?;
     old.start()?;
     group::other_primary(&cluster, old)?;
-    wait_renewed(&cluster, old, 2)?;
+    wait_renewed(old, 2)?;
     group::wait_complete(&cluster)?;
 
     // The primary, while it runs: it notices when it has something to write down.
@@ -369,9 +351,8 @@ fn state_lost(stage: &Stage) -> Result<()> {
 }
 
 /// As which incarnation a server joined its group last.
-fn incarnation(cluster: &Cluster, node: &Node) -> Result<i64> {
+fn incarnation(node: &Node) -> Result<i64> {
     node.number(
-        &cluster.database,
         "SELECT coalesce(max((details ->> 'incarnation')::int), 1) FROM ha.events WHERE kind = 'joined'",
     )
 }
@@ -398,7 +379,7 @@ fn state_damaged(stage: &Stage) -> Result<()> {
     for (file, harm, running) in harms {
         writer.wait_for_more(100)?;
         let old = group::primary(&cluster)?;
-        let before = incarnation(&cluster, old)?;
+        let before = incarnation(old)?;
         let path = old.directory.join("data.ha").join(file);
         if running {
             harm(&path).with_context(|| format!("{file} of {}", old.name))?;
@@ -411,7 +392,7 @@ fn state_damaged(stage: &Stage) -> Result<()> {
         }
         group::other_primary(&cluster, old)?;
         wait::until(&format!("{} is readmitted", old.name), TIMEOUT, || {
-            let now = incarnation(&cluster, old)?;
+            let now = incarnation(old)?;
             Ok(Probe::when(now == before + 1, format!("incarnation {now}")))
         })?;
         group::wait_complete(&cluster)?;
@@ -431,7 +412,7 @@ fn state_lost_crash(stage: &Stage) -> Result<()> {
     std::fs::remove_file(old.directory.join("data.ha/member"))?;
     old.kill_backend("checkpointer")?;
     group::other_primary(&cluster, old)?;
-    wait_renewed(&cluster, old, 2)?;
+    wait_renewed(old, 2)?;
     group::wait_complete(&cluster)?;
     writer.wait_for_more(100)?;
     let rows = writer.check(&cluster, 0)?;
@@ -441,7 +422,6 @@ fn state_lost_crash(stage: &Stage) -> Result<()> {
 
 fn forced_restart(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(2))?;
-    let database = cluster.database.as_str();
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     one.kill_server()?;
     // Without this process no promotion comes to its end.
@@ -450,7 +430,7 @@ fn forced_restart(stage: &Stage) -> Result<()> {
     // The timelines that are skipped.
     let reserved = two.data().join("pg_wal/00000002.history");
     wait::until("the promotion has begun", TIMEOUT, || {
-        let mut session = two.session(database)?;
+        let mut session = two.session()?;
         session.exec("SET statement_timeout = '1s'")?;
         let answer = session.exec("SELECT ha.promote('n2', force => true)");
         let begun = reserved.exists() && two.data().join("promote").exists();
@@ -459,10 +439,7 @@ fn forced_restart(stage: &Stage) -> Result<()> {
     two.kill_server()?;
     two.start()?;
     wait::until("n2 accepts writes", TIMEOUT, || {
-        two.exec(
-            database,
-            "INSERT INTO acknowledged VALUES (-1) ON CONFLICT DO NOTHING",
-        )
-        .map(Probe::Ready)
+        two.exec("INSERT INTO acknowledged VALUES (-1) ON CONFLICT DO NOTHING")
+            .map(Probe::Ready)
     })
 }

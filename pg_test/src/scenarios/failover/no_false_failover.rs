@@ -85,7 +85,7 @@ fn standbys(stage: &Stage) -> Result<()> {
         fault_run.expect_no_failover("the loss of both standbys", |primary| {
             let lost = fault_run.others(primary);
             lost.iter().try_for_each(|node| node.kill_server())?;
-            wait_state(&fault_run, primary, "fenced")?;
+            wait_state(primary, "fenced")?;
             lost.iter().try_for_each(|node| node.start())
         })?;
         both_suspended(&fault_run)?;
@@ -101,7 +101,7 @@ fn both_suspended(fault_run: &FaultRun<'_>) -> Result<()> {
     let primary = fault_run.primary()?;
     let frozen = fault_run.others(primary);
     frozen.iter().try_for_each(|node| node.freeze())?;
-    wait_state(fault_run, primary, "fenced")?;
+    wait_state(primary, "fenced")?;
     frozen.iter().try_for_each(|node| node.thaw())?;
     fault_run.writer.wait_for_more(50)?;
     fault_run.wait_complete()?;
@@ -115,10 +115,10 @@ fn isolated(stage: &Stage) -> Result<()> {
     fault_run.expect_no_failover("a standby that is cut off", |primary| {
         let standby = fault_run.others(primary)[0];
         network.isolate(standby.number)?;
-        wait_state(&fault_run, standby, "isolated")?;
+        wait_state(standby, "isolated")?;
         for node in [primary, standby] {
             let question = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'pg_ha controller'";
-            let shown = node.number(&fault_run.cluster.database, question)?;
+            let shown = node.number(question)?;
             ensure!(
                 shown == 1,
                 "pg_stat_activity of {} shows {shown} controllers",
@@ -126,15 +126,15 @@ fn isolated(stage: &Stage) -> Result<()> {
             );
         }
         network.heal()?;
-        wait_state(&fault_run, standby, "streaming")
+        wait_state(standby, "streaming")
     })?;
     fault_run.end()
 }
 
-fn wait_state(fault_run: &FaultRun<'_>, node: &Node, wanted: &str) -> Result<()> {
+fn wait_state(node: &Node, wanted: &str) -> Result<()> {
     let question = "SELECT state FROM ha.status WHERE is_local";
     wait::until(&format!("{} is {wanted}", node.name), TIMEOUT, || {
-        let state = node.text(&fault_run.cluster.database, question)?;
+        let state = node.text(question)?;
         Ok(Probe::when(state == wanted, state))
     })
 }
@@ -143,12 +143,11 @@ fn wait_state(fault_run: &FaultRun<'_>, node: &Node, wanted: &str) -> Result<()>
 fn damage(fault_run: &FaultRun<'_>, standby: &Node) -> Result<()> {
     use std::os::unix::fs::FileExt;
     const SEGMENT: u64 = 16 << 20;
-    let database = &fault_run.cluster.database;
     // From here on it would recover.
-    standby.exec(database, "CHECKPOINT")?;
+    standby.exec("CHECKPOINT")?;
     fault_run.writer.wait_for_more(200)?;
-    let received = standby.number(database, "SELECT (pg_last_wal_receive_lsn() - '0/0')::bigint")?;
-    let timeline = standby.number(database, "SELECT received_tli FROM pg_stat_wal_receiver")?;
+    let received = standby.number("SELECT (pg_last_wal_receive_lsn() - '0/0')::bigint")?;
+    let timeline = standby.number("SELECT received_tli FROM pg_stat_wal_receiver")?;
     standby.kill_server()?;
     let at = u64::try_from(received)? - 8192;
     let name = format!(
@@ -173,7 +172,7 @@ fn rolling_restart(fault_run: &FaultRun<'_>) -> Result<()> {
         fault_run.expect_no_failover("the restart of a standby", |_| standby.restart())?;
     }
     let target = fault_run.others(primary)[0];
-    group::switch_over(&fault_run.cluster.database, primary, target)?;
+    group::switch_over(primary, target)?;
     group::other_primary(&fault_run.cluster, primary)?;
     fault_run.wait_complete()?;
     fault_run.expect_no_failover("the restart of the last", |_| primary.restart())?;
@@ -205,7 +204,7 @@ fn clock(stage: &Stage) -> Result<()> {
                 fault_run
                     .others(primary)
                     .into_iter()
-                    .try_for_each(|other| is_ahead(&fault_run, other, primary))
+                    .try_for_each(|other| is_ahead(other, primary))
             })?;
         }
         fault_run.end()?;
@@ -220,25 +219,17 @@ fn idle_clock(stage: &Stage) -> Result<()> {
         stage,
         group::plan(3).node(1, |spec| spec.environment = environment),
     )?;
-    let (primary, database) = (cluster.node(1)?, &cluster.database);
-    let epoch_row = || {
-        primary.text(
-            database,
-            "SELECT (role, state, epoch)::text FROM ha.status WHERE is_local",
-        )
-    };
+    let primary = cluster.node(1)?;
+    let epoch_row = || primary.text("SELECT (role, state, epoch)::text FROM ha.status WHERE is_local");
     let before = epoch_row()?;
     // Several times: a commit of a worker may take one along.
     for offset in [[0.0; 8], [-3600.0; 8]].concat() {
         clock.set(offset)?;
-        let end = primary.text(
-            database,
-            "SELECT pg_logical_emit_message(false, 'nobody', 'waits for it')",
-        )?;
+        let end = primary.text("SELECT pg_logical_emit_message(false, 'nobody', 'waits for it')")?;
         wait::until("the WAL is on disk", TIMEOUT, || {
             let now = epoch_row()?;
             ensure!(now == before, "the primary was {before}, and is {now}");
-            let left = primary.number(database, &format!("SELECT '{end}' - pg_current_wal_flush_lsn()"))?;
+            let left = primary.number(&format!("SELECT '{end}' - pg_current_wal_flush_lsn()"))?;
             Ok(Probe::when(left <= 0, format!("{left} bytes are not")))
         })?;
     }
@@ -246,7 +237,7 @@ fn idle_clock(stage: &Stage) -> Result<()> {
 }
 
 /// Checks that `ha.status` on another member shows whose clock is ahead.
-fn is_ahead(fault_run: &FaultRun<'_>, other: &Node, primary: &Node) -> Result<()> {
+fn is_ahead(other: &Node, primary: &Node) -> Result<()> {
     let question = format!(
         "SELECT clock_skew FROM ha.status WHERE node_name = {} AND clock_skew > '3500 s'",
         literal(&primary.name)
@@ -255,7 +246,7 @@ fn is_ahead(fault_run: &FaultRun<'_>, other: &Node, primary: &Node) -> Result<()
         &format!("{} sees the clock of {}", other.name, primary.name),
         TIMEOUT,
         || {
-            let rows = other.rows(&fault_run.cluster.database, &question)?;
+            let rows = other.rows(&question)?;
             Ok(Probe::when(!rows.is_empty(), "it is not ahead"))
         },
     )
@@ -268,10 +259,9 @@ const BUSY_FOR_LONG: Duration = Duration::from_secs(180);
 /// More busy threads than there are processors, and sessions that write as much as the disk takes.
 fn load(stage: &Stage) -> Result<()> {
     let fault_run = FaultRun::start(stage, group::plan(3).on_disk())?;
-    fault_run.primary()?.exec(
-        &fault_run.cluster.database,
-        "CREATE TABLE filled (part int, v text); ALTER TABLE filled SET (autovacuum_enabled = off)",
-    )?;
+    fault_run
+        .primary()?
+        .exec("CREATE TABLE filled (part int, v text); ALTER TABLE filled SET (autovacuum_enabled = off)")?;
     for round in 0..stage.repetitions(1, 20) {
         let time = if stage.long && round == 0 {
             BUSY_FOR_LONG
@@ -286,9 +276,8 @@ fn load(stage: &Stage) -> Result<()> {
 fn busy(fault_run: &FaultRun<'_>, primary: &Node, time: Duration) -> Result<()> {
     let over = AtomicBool::new(false);
     let processors = thread::available_parallelism()?.get();
-    let database = fault_run.cluster.database.as_str();
     let fill = |part: usize| -> Result<()> {
-        let mut session = primary.session(database)?;
+        let mut session = primary.session()?;
         while !over.load(Ordering::Relaxed) {
             let filled = session
                 .exec(&format!(
@@ -303,7 +292,7 @@ fn busy(fault_run: &FaultRun<'_>, primary: &Node, time: Duration) -> Result<()> 
                 });
             if filled.is_err() {
                 // Its lease may lapse for a moment, which is no outage yet.
-                session = primary.session(database)?;
+                session = primary.session()?;
             }
         }
         Ok(())
@@ -342,7 +331,7 @@ fn disk_full(stage: &Stage) -> Result<()> {
                 ballast.replace(Some(Ballast::fill(&old.directory)?));
                 // Until there is no space for WAL either.
                 wait::until("the server notices", TIMEOUT, || {
-                    let switched = old.exec("postgres", "SELECT pg_switch_wal(), txid_current()");
+                    let switched = old.on("postgres").exec("SELECT pg_switch_wal(), txid_current()");
                     Ok(Probe::when(switched.is_err(), "it does not"))
                 })
             },
@@ -354,7 +343,7 @@ fn disk_full(stage: &Stage) -> Result<()> {
                     if old.exit_status()?.is_some() {
                         old.launch()?;
                     }
-                    old.value("postgres", "SELECT 1")?;
+                    old.on("postgres").value("SELECT 1")?;
                     Ok(Probe::Ready(()))
                 })
             },

@@ -50,7 +50,6 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 fn snapshot(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(3))?;
-    let database = cluster.database.as_str();
     let one = cluster.node(1)?;
     // Its files are consistent while it is stopped. Another member is primary meanwhile.
     one.stop(Stop::Fast)?;
@@ -60,14 +59,11 @@ fn snapshot(stage: &Stage) -> Result<()> {
     group::wait_complete(&cluster)?;
     let primary = group::primary(&cluster)?;
     if primary.number != one.number {
-        group::switch_over(database, primary, one)?;
+        group::switch_over(primary, one)?;
     }
     wait::until("n1 accepts writes", TIMEOUT, || {
-        one.exec(
-            database,
-            "INSERT INTO acknowledged VALUES (-1) ON CONFLICT DO NOTHING",
-        )
-        .map(Probe::Ready)
+        one.exec("INSERT INTO acknowledged VALUES (-1) ON CONFLICT DO NOTHING")
+            .map(Probe::Ready)
     })?;
     group::wait_complete(&cluster)?;
     one.stop(Stop::Fast)?;
@@ -75,11 +71,11 @@ fn snapshot(stage: &Stage) -> Result<()> {
     install::run(Command::new("mv").arg(&old).arg(&data))?;
     one.start()?;
     group::wait_complete(&cluster)?;
-    group::primary(&cluster)?.exec(database, "INSERT INTO acknowledged VALUES (-2)")?;
+    group::primary(&cluster)?.exec("INSERT INTO acknowledged VALUES (-2)")?;
     recovered_to_a_point(&cluster, one)?;
     for node in &cluster.nodes {
         wait::until(&format!("{} has all rows", node.name), TIMEOUT, || {
-            let rows = sql::show(&node.rows(database, "SELECT id FROM acknowledged ORDER BY id")?);
+            let rows = sql::show(&node.rows("SELECT id FROM acknowledged ORDER BY id")?);
             Ok(Probe::when(rows == "-2\n-1", rows))
         })?;
     }
@@ -90,7 +86,6 @@ fn snapshot(stage: &Stage) -> Result<()> {
 /// knows better.
 fn whole_disk(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(2))?;
-    let database = cluster.database.as_str();
     let one = cluster.node(1)?;
     let (data, state) = (one.data(), one.directory.join("data.ha"));
     let (old_data, old_state) = (
@@ -99,7 +94,7 @@ fn whole_disk(stage: &Stage) -> Result<()> {
     );
     let copy = |from: &Path, to: &Path| install::run(Command::new("cp").arg("-a").arg(from).arg(to));
     // The others are to take no notice of the time that a copy takes.
-    one.exec(database, "SELECT ha.config_set('lease_duration', '6s')")?;
+    one.exec("SELECT ha.config_set('lease_duration', '6s')")?;
     group::wait_complete(&cluster)?;
     // Nothing moves meanwhile, as in a snapshot of a disk.
     one.freeze()?;
@@ -107,18 +102,12 @@ fn whole_disk(stage: &Stage) -> Result<()> {
     one.thaw()?;
     copied?;
     wait::until("n1 accepts writes", TIMEOUT, || {
-        one.exec(
-            database,
-            "INSERT INTO acknowledged VALUES (-1) ON CONFLICT DO NOTHING",
-        )
-        .map(Probe::Ready)
+        one.exec("INSERT INTO acknowledged VALUES (-1) ON CONFLICT DO NOTHING")
+            .map(Probe::Ready)
     })?;
     // Put the new writes into other WAL segments.
-    one.exec(database, "SELECT pg_switch_wal()")?;
-    one.exec(
-        database,
-        "INSERT INTO acknowledged VALUES (-2) ON CONFLICT DO NOTHING",
-    )?;
+    one.exec("SELECT pg_switch_wal()")?;
+    one.exec("INSERT INTO acknowledged VALUES (-2) ON CONFLICT DO NOTHING")?;
     one.kill_server()?;
     // As if the group had decided nothing since: else it notices by its own records that this member has lost some. The
     // freeze alone may have cost it an election.
@@ -138,7 +127,7 @@ fn whole_disk(stage: &Stage) -> Result<()> {
     );
     for node in &cluster.nodes {
         wait::until(&format!("{} has all rows", node.name), TIMEOUT, || {
-            let rows = sql::show(&node.rows(database, "SELECT id FROM acknowledged ORDER BY id")?);
+            let rows = sql::show(&node.rows("SELECT id FROM acknowledged ORDER BY id")?);
             Ok(Probe::when(rows == "-2\n-1", rows))
         })?;
     }
@@ -205,7 +194,7 @@ fn clone(stage: &Stage) -> Result<()> {
     clone.configure(&[("ha.node_name", "other")])?;
     clone.start()?;
     wait::until("the clone has left the stream", TIMEOUT, || {
-        let from = clone.text("postgres", "SHOW primary_conninfo")?;
+        let from = clone.on("postgres").text("SHOW primary_conninfo")?;
         Ok(Probe::when(from.is_empty(), from))
     })?;
     let logged = clone.log_since(position)?;
@@ -251,7 +240,7 @@ fn repaired_alone(cluster: &Cluster) -> Result<()> {
     group::wait_complete(cluster)?;
     for node in &cluster.nodes {
         wait::until(&format!("{} has what was repaired", node.name), TIMEOUT, || {
-            let found = node.value(database, "SELECT to_regclass('repaired')::text")?;
+            let found = node.value("SELECT to_regclass('repaired')::text")?;
             Ok(Probe::when(found.is_some(), "it has not"))
         })?;
     }
@@ -263,7 +252,8 @@ fn smart_stop(stage: &Stage) -> Result<()> {
     let one = cluster.node(1)?;
     let rename = format!("ALTER DATABASE {} RENAME TO other", cluster.database);
     let refused = one
-        .exec("postgres", &rename)
+        .on("postgres")
+        .exec(&rename)
         .err()
         .map(|error| format!("{error:#}"));
     ensure!(

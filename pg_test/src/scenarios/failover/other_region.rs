@@ -12,7 +12,7 @@ use crate::harness::node::{Node, Stop};
 use crate::harness::region::{self, Writer};
 use crate::harness::sql::literal;
 use crate::runner::scenario::{Need, Scenario, Stage};
-use crate::scenarios::support::{disable, enable, refused};
+use crate::scenarios::support::{disable, enable};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -56,18 +56,17 @@ fn vanished_primary(stage: &Stage) -> Result<()> {
     group.cluster().network()?.isolate(old.number)?;
     // Enough to fill the socket, so that the old walsender cannot even send its last message.
     let bulk = "INSERT INTO noted SELECT -n, repeat('x', 1000) FROM generate_series(1, 10000) n";
-    single.primary()?.exec("demo", bulk)?;
+    single.primary()?.exec(bulk)?;
     let new = group.primary_except(Some(old))?;
     let acknowledged = writer.finish()?;
     group.sync(single)?;
     let delay = new.number(
-        "demo",
         "SELECT (1000 * extract(epoch FROM min(at) - (SELECT max(started_at) FROM ha.history)))::int FROM ha.events \
           WHERE message LIKE '%the stream has started'",
     )?;
     stage.measured(format!("the stream started {delay} ms after the promotion"));
     ensure!(delay < STREAM_DELAY.as_millis() as i64, "it took {delay} ms");
-    let arrived = new.number("demo", "SELECT count(*) FROM written")?;
+    let arrived = new.number("SELECT count(*) FROM written")?;
     ensure!(
         arrived == acknowledged.len() as i64,
         "{arrived} rows have arrived"
@@ -85,21 +84,20 @@ fn duplicate_id(stage: &Stage) -> Result<()> {
     let (cluster, here) = (single.cluster(), single.primary()?);
     // What release 0.2.0 left: a member of this group has the id of n3, which is therefore unknown here.
     here.exec(
-        "demo",
         "UPDATE ha.node_catalog SET node_name = 'twin', group_name = 'n1', node_uid = gen_random_uuid() WHERE node_id = 3",
     )?;
     let finding = "node n3: id | duplicate id: node \"n3\" with id 3 in group \"n2\", and node \"twin\"";
-    wait_finding(cluster, here, finding)?;
+    wait_finding(here, finding)?;
     let (old, new) = (cluster.node(2)?, cluster.node(3)?);
-    group::switch_over("demo", old, new)?;
+    group::switch_over(old, new)?;
     group.primary_except(Some(old))?;
     group.wait_complete()?;
-    new.exec("demo", "INSERT INTO written VALUES (1, 'new')")?;
+    new.exec("INSERT INTO written VALUES (1, 'new')")?;
     single.sync(group)?;
-    ensure!(here.number("demo", "SELECT count(*) FROM written")? == 1);
-    here.exec("demo", "SELECT ha.node_drop('twin')")?;
-    ensure!(here.text("demo", "SELECT node_name FROM ha.nodes WHERE node_id = 3")? == "n3");
-    wait_rows(cluster, here, FINDINGS, |seen| !seen.contains("duplicate"))
+    ensure!(here.number("SELECT count(*) FROM written")? == 1);
+    here.exec("SELECT ha.node_drop('twin')")?;
+    ensure!(here.text("SELECT node_name FROM ha.nodes WHERE node_id = 3")? == "n3");
+    wait_rows(here, FINDINGS, |seen| !seen.contains("duplicate"))
 }
 
 /// The statement that registers a standby which never starts.
@@ -111,8 +109,8 @@ fn add_standby(node: &Node, name: &str) -> String {
 
 fn member_ids(stage: &Stage) -> Result<()> {
     let cluster = stage.mesh(Plan::nodes(2), "CREATE TABLE t (id int PRIMARY KEY)")?;
-    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
-    let mut sessions = [one.session(database)?, two.session(database)?];
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let mut sessions = [one.session()?, two.session()?];
     for (session, (node, names)) in sessions.iter_mut().zip([(one, ["a3", "a"]), (two, ["b3", "b"])]) {
         session.exec("BEGIN")?;
         for name in names {
@@ -127,26 +125,20 @@ fn member_ids(stage: &Stage) -> Result<()> {
     for (from, to) in [(one, two), (two, one)] {
         disable(&cluster, from, to)?;
     }
-    one.exec(database, &add_standby(one, "a4"))?;
-    refused(
-        two,
-        database,
-        &add_standby(two, "a4"),
-        &["42710"],
-        &["already in use"],
-    )?;
+    one.exec(&add_standby(one, "a4"))?;
+    two.rejects(&add_standby(two, "a4"), &["42710"], &["already in use"])?;
     for (down, up, name) in [(two, one, "a5"), (one, two, "b5")] {
         down.stop(Stop::Fast)?;
-        up.exec(database, &add_standby(up, name))?;
+        up.exec(&add_standby(up, name))?;
         down.start()?;
-        wait_rows(&cluster, down, "SHOW transaction_read_only", |seen| seen == "off")?;
+        wait_rows(down, "SHOW transaction_read_only", |seen| seen == "off")?;
     }
     for (from, to) in [(one, two), (two, one)] {
-        enable(&cluster, from, to)?;
+        enable(from, to)?;
     }
     let names = "SELECT string_agg(node_name, ' ' ORDER BY node_name) FROM ha.nodes";
     for node in [one, two] {
-        wait_rows(&cluster, node, names, |seen| seen == "a a3 a4 a5 b b3 b5 n1 n2")?;
+        wait_rows(node, names, |seen| seen == "a a3 a4 a5 b b3 b5 n1 n2")?;
     }
     Ok(())
 }
@@ -155,21 +147,21 @@ fn findings(stage: &Stage) -> Result<()> {
     let schema = "CREATE TABLE users (id int PRIMARY KEY, email text UNIQUE); \
                   SELECT ha.repset_add_table('default', 'users')";
     let cluster = stage.mesh(Plan::nodes(2), schema)?;
-    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     disable(&cluster, one, two)?;
-    one.exec(database, "INSERT INTO users VALUES (1, 'ann')")?;
-    two.exec(database, "INSERT INTO users VALUES (2, 'ann')")?;
-    enable(&cluster, one, two)?;
+    one.exec("INSERT INTO users VALUES (1, 'ann')")?;
+    two.exec("INSERT INTO users VALUES (2, 'ann')")?;
+    enable(one, two)?;
     for node in [one, two] {
-        wait_finding(&cluster, node, "tables: parked rows | 1 in public.users")?;
+        wait_finding(node, "tables: parked rows | 1 in public.users")?;
     }
-    two.exec(database, "UPDATE users SET email = 'bob' WHERE id = 2")?;
-    wait_healthy(&cluster, one)?;
-    wait_healthy(&cluster, two)?;
+    two.exec("UPDATE users SET email = 'bob' WHERE id = 2")?;
+    wait_healthy(one)?;
+    wait_healthy(two)?;
 
     two.stop(Stop::Immediate)?;
     let all = "SELECT count(*), min(found), min(hint) FROM ha.doctor() WHERE NOT ok";
-    wait_rows(&cluster, one, all, |seen| {
+    wait_rows(one, all, |seen| {
         seen.starts_with("1 | down") && seen.contains("No member of group \"n2\" can be reached")
     })
 }

@@ -44,19 +44,18 @@ fn rejoin(stage: &Stage, method: Method) -> Result<()> {
         spec.settings.push(("wal_log_hints".to_owned(), hints.to_owned()))
     });
     let cluster = group::bootstrap(stage, plan)?;
-    let (old, database) = (cluster.node(1)?, cluster.database.as_str());
+    let old = cluster.node(1)?;
     // pg_basebackup cannot put a tablespace at the same place in the data directory as its source has.
     let inner = |node: &Node| {
         let name = if node.number == 1 { "inner" } else { "other" };
         node.data().join(name).display().to_string()
     };
     old.install.private_directory(&old.data().join("inner"))?;
+    old.exec(&format!(
+        "CREATE TABLESPACE inner_space LOCATION {}",
+        literal(&inner(old))
+    ))?;
     old.exec(
-        database,
-        &format!("CREATE TABLESPACE inner_space LOCATION {}", literal(&inner(old))),
-    )?;
-    old.exec(
-        database,
         "CREATE TABLE t (id int, v text) TABLESPACE inner_space; INSERT INTO t SELECT generate_series(1, 1000), 'stale'",
     )?;
     for node in cluster.nodes.iter().skip(1) {
@@ -71,10 +70,8 @@ fn rejoin(stage: &Stage, method: Method) -> Result<()> {
     let lost = old.data().join("lost+found");
     fs::create_dir(&lost)?;
     fs::set_permissions(&lost, fs::Permissions::from_mode(0o700))?;
-    let found = old.text(
-        database,
-        "SELECT found FROM ha.doctor() WHERE check_name = 'rejoin: readable files' AND NOT ok",
-    )?;
+    let found =
+        old.text("SELECT found FROM ha.doctor() WHERE check_name = 'rejoin: readable files' AND NOT ok")?;
     ensure!(
         found.contains("lost+found"),
         "the finding does not name the entry: {found}"
@@ -82,33 +79,25 @@ fn rejoin(stage: &Stage, method: Method) -> Result<()> {
     let before = own_files(old)?;
 
     group::kill_with_unreplicated_wal(&cluster, || {
-        old.exec(
-            database,
-            "SELECT pg_logical_emit_message(false, 'test', 'diverged')",
-        )
+        old.exec("SELECT pg_logical_emit_message(false, 'test', 'diverged')")
     })?;
     let new = group::other_primary(&cluster, old)?;
-    new.exec(
-        database,
-        "DELETE FROM t; INSERT INTO t SELECT generate_series(1, 2000), 'fresh'; CHECKPOINT",
-    )?;
+    new.exec("DELETE FROM t; INSERT INTO t SELECT generate_series(1, 2000), 'fresh'; CHECKPOINT")?;
     old.launch()?;
     old.wait_accepting()?;
     group::wait_complete(&cluster)?;
     let recloned = old.log_since(0)?.contains("cannot rewind this server");
-    let can_rewind = method == Method::Rewind || old.text(database, "SHOW data_checksums")? == "on";
+    let can_rewind = method == Method::Rewind || old.text("SHOW data_checksums")? == "on";
     ensure!(recloned != can_rewind, "the other method was used");
 
-    group::switch_over(database, new, old)?;
+    group::switch_over(new, old)?;
     group::other_primary(&cluster, new)?;
     group::wait_complete(&cluster)?;
-    let rows = old.text(
-        database,
-        "SELECT string_agg(v || ' ' || n, ', ') FROM (SELECT v, count(*) n FROM t GROUP BY v) c",
-    )?;
+    let rows =
+        old.text("SELECT string_agg(v || ' ' || n, ', ') FROM (SELECT v, count(*) n FROM t GROUP BY v) c")?;
     ensure!(rows == "fresh 2000", "the rejoined member has {rows}");
     ensure!(
-        old.text(database, "SHOW ha.node_name")? == old.name,
+        old.text("SHOW ha.node_name")? == old.name,
         "it has another member's name"
     );
     let after = own_files(old)?;

@@ -46,22 +46,21 @@ fn run(stage: &Stage) -> Result<()> {
 }
 
 /// The failed checks of `ha.doctor()`. A finding without a hint is marked.
-fn doctor_problems(node: &Node, database: &str) -> Result<String> {
+fn doctor_problems(node: &Node) -> Result<String> {
     let rows = node.rows(
-        database,
         "SELECT check_name, found, wanted || CASE WHEN hint IS NULL THEN ' (no hint)' ELSE '' END FROM ha.doctor()
           WHERE NOT ok ORDER BY check_name COLLATE \"C\"",
     )?;
     Ok(sql::show(&rows))
 }
 
-fn wait_doctor_problems(node: &Node, database: &str, wanted: &[String]) -> Result<()> {
+fn wait_doctor_problems(node: &Node, wanted: &[String]) -> Result<()> {
     let wanted = wanted.join("\n");
     wait::until(
         &format!("ha.doctor() of {} finds:\n{wanted}\n", node.name),
         TIMEOUT / 4,
         || {
-            let seen = doctor_problems(node, database)?;
+            let seen = doctor_problems(node)?;
             Ok(Probe::when(seen == wanted, seen))
         },
     )
@@ -70,7 +69,7 @@ fn wait_doctor_problems(node: &Node, database: &str, wanted: &[String]) -> Resul
 const CAPACITY_CHECK: &str = "the same replication limits as this member";
 
 fn unfit(cluster: &Cluster, state_directory: &str) -> Result<()> {
-    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let mut wanted = vec![
         "ha.restart_command | empty | a command, since ha.restart_method is command".to_owned(),
         "hot_standby_feedback | off | on".to_owned(),
@@ -80,10 +79,10 @@ fn unfit(cluster: &Cluster, state_directory: &str) -> Result<()> {
              storage as durable as the data directory"
         ),
     ];
-    if two.text(database, "SHOW data_checksums")? == "off" {
+    if two.text("SHOW data_checksums")? == "off" {
         wanted.push("wal_log_hints | off | on, or data checksums".to_owned());
     }
-    wait_doctor_problems(two, database, &wanted)?;
+    wait_doctor_problems(two, &wanted)?;
     // The primary shows them too, but makes the comparison from its own side.
     wanted.retain(|finding| !finding.starts_with("member"));
     wanted.push(format!(
@@ -94,19 +93,19 @@ fn unfit(cluster: &Cluster, state_directory: &str) -> Result<()> {
         .iter()
         .map(|finding| format!("member \"n2\": {finding}"))
         .collect();
-    wait_doctor_problems(one, database, &on_primary)
+    wait_doctor_problems(one, &on_primary)
 }
 
 /// The role that members connect as is limited, or finds no place.
 fn limits(cluster: &Cluster) -> Result<()> {
-    let (one, database) = (cluster.node(1)?, cluster.database.as_str());
-    let dsn = one.dsn(database);
+    let one = cluster.node(1)?;
+    let dsn = one.dsn();
     let finding = |name: &str| -> Result<String> {
         let sql = format!(
             "SELECT ok, found, wanted, hint IS NOT NULL FROM ha.doctor() WHERE check_name = {}",
             literal(&format!("members: {name}"))
         );
-        Ok(sql::show(&one.rows(database, &sql)?))
+        Ok(sql::show(&one.rows(&sql)?))
     };
     let expect_finding = |name: &str, wanted: &str| {
         let seen = finding(name)?;
@@ -114,34 +113,31 @@ fn limits(cluster: &Cluster) -> Result<()> {
         Ok(())
     };
     // Limits do not hold for superusers.
-    one.exec(database, "ALTER ROLE postgres CONNECTION LIMIT 2")?;
+    one.exec("ALTER ROLE postgres CONNECTION LIMIT 2")?;
     expect_finding(
         "connection limits",
         "t | role \"postgres\": 2, database: none | none, or at least 3 | f",
     )?;
     one.exec(
-        database,
         "ALTER ROLE postgres CONNECTION LIMIT -1; CREATE ROLE link LOGIN REPLICATION IN ROLE ha_replication",
     )?;
     let set_dsn = |dsn: &str| {
         let statement = format!("SELECT ha.node_set('n1', 'dsn', {})", literal(dsn));
-        one.exec(database, &statement)
+        one.exec(&statement)
     };
     set_dsn(&dsn.replace("user=postgres", "user=link"))?;
-    one.exec(database, "ALTER ROLE link CONNECTION LIMIT 2")?;
+    one.exec("ALTER ROLE link CONNECTION LIMIT 2")?;
     expect_finding(
         "connection limits",
         "f | role \"link\": 2, database: none | none, or at least 3 | t",
     )?;
-    one.exec(database, "ALTER ROLE link CONNECTION LIMIT -1")?;
+    one.exec("ALTER ROLE link CONNECTION LIMIT -1")?;
     if one.install.has_setting("transaction_timeout") {
-        one.exec(database, "ALTER ROLE link SET transaction_timeout = '1s'")?;
+        one.exec("ALTER ROLE link SET transaction_timeout = '1s'")?;
         expect_finding("transaction_timeout", "f | 1s | 0, or at least 5s | t")?;
-        one.exec(database, "ALTER ROLE link RESET transaction_timeout")?;
+        one.exec("ALTER ROLE link RESET transaction_timeout")?;
     }
-    let clients = (0..15)
-        .map(|_| one.session(database))
-        .collect::<Result<Vec<_>>>()?;
+    let clients = (0..15).map(|_| one.session()).collect::<Result<Vec<_>>>()?;
     expect_finding("free connections", "f | 0 for non-superusers | at least 3 | t")?;
     drop(clients);
     set_dsn(&dsn)
@@ -152,15 +148,14 @@ const NO_MAJORITY: &str = "a group of two voters has no majority without its pri
 
 /// Neither can know whether the other is dead.
 fn alone(cluster: &Cluster, one: &Node, two: &Node) -> Result<()> {
-    let database = cluster.database.as_str();
     group::wait_complete(cluster)?;
     let explained = format!("n1 | f | it is the primary\nn2 | f | {NO_MAJORITY}");
     let explain = "SELECT node_name, eligible, reason FROM ha.explain_failover() ORDER BY node_name";
     for node in [one, two] {
-        let seen = sql::show(&node.rows(database, explain)?);
+        let seen = sql::show(&node.rows(explain)?);
         ensure!(seen == explained, "{} explains:\n{seen}", node.name);
     }
-    one.exec(database, "INSERT INTO acknowledged VALUES (-1)")?;
+    one.exec("INSERT INTO acknowledged VALUES (-1)")?;
     let log = two.log_position();
     one.kill_server()?;
     wait::until("the log of n2 says that no failover happens", TIMEOUT, || {
@@ -169,33 +164,27 @@ fn alone(cluster: &Cluster, one: &Node, two: &Node) -> Result<()> {
             .contains(&format!("no automatic failover: {NO_MAJORITY}"));
         Ok(Probe::when(said, "it does not"))
     })?;
-    let seen = sql::show(&two.rows(database, explain)?);
+    let seen = sql::show(&two.rows(explain)?);
     ensure!(seen == explained, "n2 explains:\n{seen}");
     wait::holds(
         "no standby is promoted",
         std::time::Duration::from_secs(3),
         || {
-            let shown = two.text(database, "SHOW transaction_read_only")?;
+            let shown = two.text("SHOW transaction_read_only")?;
             ensure!(shown == "on", "n2 is primary");
             Ok(())
         },
     )?;
-    let answer = two.text(database, "SELECT ha.promote(force => true)")?;
+    let answer = two.text("SELECT ha.promote(force => true)")?;
     ensure!(
         answer.contains("This server has every acknowledged commit"),
         "the answer was {answer}"
     );
     wait::until("n2 accepts writes", TIMEOUT, || {
-        two.exec(
-            database,
-            "INSERT INTO acknowledged VALUES (-2) ON CONFLICT DO NOTHING",
-        )
-        .map(Probe::Ready)
+        two.exec("INSERT INTO acknowledged VALUES (-2) ON CONFLICT DO NOTHING")
+            .map(Probe::Ready)
     })?;
-    let there = two.text(
-        database,
-        "SELECT string_agg(id::text, ',' ORDER BY id) FROM acknowledged",
-    )?;
+    let there = two.text("SELECT string_agg(id::text, ',' ORDER BY id) FROM acknowledged")?;
     ensure!(there == "-2,-1", "n2 has {there}");
     Ok(())
 }

@@ -2,13 +2,11 @@
 
 use anyhow::{Result, ensure};
 
-use super::edited_settings::wait_for_text;
 use crate::harness::group;
 use crate::harness::install::private_copy::release_files;
 use crate::harness::node::{Node, Stop};
 use crate::harness::sql::{self, literal};
 use crate::runner::scenario::{Need, Scenario, Stage};
-use crate::scenarios::support::refused;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
 Scenario::new(
@@ -23,12 +21,12 @@ Scenario::new(
 ).needs(&[Need::Release("0.1.0")]).full_only(),
 ];
 
-pub(super) fn set(node: &Node, database: &str, name: &str, value: &str) -> Result<()> {
+pub(super) fn set(node: &Node, name: &str, value: &str) -> Result<()> {
     let call = format!("SELECT ha.parameter_set({}, {})", literal(name), literal(value));
-    node.exec(database, &call)
+    node.exec(&call)
 }
 
-fn rejects_bad_values(node: &Node, database: &str) -> Result<()> {
+fn rejects_bad_values(node: &Node) -> Result<()> {
     for (name, value, sqlstate, words) in [
         ("work_mme", "1MB", "42704", "unrecognized"),
         ("work_mem", "much", "22023", "invalid value"),
@@ -51,7 +49,7 @@ fn rejects_bad_values(node: &Node, database: &str) -> Result<()> {
         ("ssl", "on", "22023", "would not start"),
         ("app.long", &"x".repeat(9000), "54000", "8192 bytes"),
     ] {
-        let error = set(node, database, name, value).err();
+        let error = set(node, name, value).err();
         let error = error.as_ref().and_then(sql::server_error);
         ensure!(
             error
@@ -60,18 +58,16 @@ fn rejects_bad_values(node: &Node, database: &str) -> Result<()> {
             "setting {name} gave {error:?}"
         );
     }
-    wait_for_text(node, database, "SELECT count(*) FROM ha.parameters", "0")
+    node.eventually("SELECT count(*) FROM ha.parameters", "0")
 }
 
 fn parameters(stage: &Stage) -> Result<()> {
     let cluster = group::bootstrap(stage, group::plan(3))?;
-    let database = cluster.database.as_str();
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let everywhere =
-        |query: &str, wanted: &str| cluster.on_all(|node| wait_for_text(node, database, query, wanted));
-    rejects_bad_values(one, database)?;
-    set(one, database, "Work_Mem", "11MB")?;
-    wait_for_text(one, database, "SHOW work_mem", "11MB")?;
+    let everywhere = |query: &str, wanted: &str| cluster.on_all(|node| node.eventually(query, wanted));
+    rejects_bad_values(one)?;
+    set(one, "Work_Mem", "11MB")?;
+    one.eventually("SHOW work_mem", "11MB")?;
     group::join(&cluster, two)?;
     group::join(&cluster, three)?;
     group::wait_complete(&cluster)?;
@@ -79,9 +75,9 @@ fn parameters(stage: &Stage) -> Result<()> {
     // On a standby, while another member is down.
     three.stop(Stop::Fast)?;
     let awkward = "it's a \\ \"sécret\" # $(x)";
-    set(two, database, "app.secret", awkward)?;
-    two.exec(database, "SELECT ha.parameter_set('work_mem', NULL)")?;
-    set(two, database, "max_files_per_process", "900")?;
+    set(two, "app.secret", awkward)?;
+    two.exec("SELECT ha.parameter_set('work_mem', NULL)")?;
+    set(two, "max_files_per_process", "900")?;
     three.start()?;
     everywhere("SELECT current_setting('app.secret', true)", awkward)?;
     everywhere("SHOW work_mem", "4MB")?;
@@ -89,21 +85,16 @@ fn parameters(stage: &Stage) -> Result<()> {
     let listed = "SELECT string_agg(concat_ws(' ', name, value, requires_restart), ', ') FROM ha.parameters";
     everywhere(listed, "app.secret ******** f, max_files_per_process 900 t")?;
 
-    two.exec("postgres", "ALTER SYSTEM RESET ALL")?;
+    two.on("postgres").exec("ALTER SYSTEM RESET ALL")?;
     let in_file = "SELECT setting FROM pg_file_settings WHERE name = 'max_files_per_process'";
-    wait_for_text(two, database, in_file, "900")?;
+    two.eventually(in_file, "900")?;
 
     group::wait_complete(&cluster)?;
     one.kill_server()?;
     let next = group::other_primary(&cluster, one)?;
-    next.exec(database, "SELECT ha.parameter_set('max_files_per_process', NULL)")?;
-    wait_for_text(next, database, listed, "app.secret ******** f")?;
-    wait_for_text(
-        next,
-        database,
-        "SELECT pending_restart FROM ha.status WHERE is_local",
-        "f",
-    )
+    next.exec("SELECT ha.parameter_set('max_files_per_process', NULL)")?;
+    next.eventually(listed, "app.secret ******** f")?;
+    next.eventually("SELECT pending_restart FROM ha.status WHERE is_local", "f")
 }
 
 fn beside_release(stage: &Stage) -> Result<()> {
@@ -111,7 +102,6 @@ fn beside_release(stage: &Stage) -> Result<()> {
         stage,
         group::plan(3).private_copies(Some(release_files("0.1.0")?)),
     )?;
-    let database = cluster.database.as_str();
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     let files = stage.install.extension_files()?;
     let upgrade = |node: &Node| {
@@ -121,33 +111,31 @@ fn beside_release(stage: &Stage) -> Result<()> {
     };
     let streaming = "SELECT string_agg(extension_version, ' ') FROM ha.status WHERE sync_state = 'quorum' AND state = 'streaming'";
     upgrade(one)?;
-    wait_for_text(one, database, "SHOW transaction_read_only", "off")?;
-    one.exec(database, "ALTER EXTENSION pg_ha UPDATE")?;
-    wait_for_text(
-        one,
-        database,
+    one.eventually("SHOW transaction_read_only", "off")?;
+    one.exec("ALTER EXTENSION pg_ha UPDATE")?;
+    one.eventually(
         "SELECT count(*) FROM ha.is_restart_pending('n1') p WHERE NOT p",
         "1",
     )?;
     group::join(&cluster, two)?;
-    wait_for_text(one, database, streaming, "0.1.0")?;
+    one.eventually(streaming, "0.1.0")?;
     for call in [
         "SELECT ha.parameter_set('work_mem', '9MB')",
         "SELECT ha.restart()",
     ] {
-        refused(one, database, call, &["0A000"], &["\"n2\" runs pg_ha 0.1.0"])?;
+        one.rejects(call, &["0A000"], &["\"n2\" runs pg_ha 0.1.0"])?;
     }
     upgrade(two)?;
-    wait_for_text(one, database, streaming, env!("CARGO_PKG_VERSION"))?;
-    set(one, database, "work_mem", "9MB")?;
-    wait_for_text(two, database, "SHOW work_mem", "9MB")?;
+    one.eventually(streaming, env!("CARGO_PKG_VERSION"))?;
+    set(one, "work_mem", "9MB")?;
+    two.eventually("SHOW work_mem", "9MB")?;
 
     group::join(&cluster, three)?;
     let finding =
         "SELECT found LIKE '%upgrade that member' FROM ha.doctor() WHERE check_name = 'member \"n3\"'";
-    wait_for_text(one, database, finding, "t")?;
-    set(one, database, "work_mem", "7MB")?;
+    one.eventually(finding, "t")?;
+    set(one, "work_mem", "7MB")?;
     upgrade(three)?;
-    wait_for_text(three, database, "SHOW work_mem", "7MB")?;
+    three.eventually("SHOW work_mem", "7MB")?;
     group::wait_complete(&cluster)
 }

@@ -30,7 +30,7 @@ fn run(stage: &Stage) -> Result<()> {
 
 /// Sets options of the group.
 fn set(fault_run: &FaultRun<'_>, options: &[(&str, &str)]) -> Result<()> {
-    let mut session = fault_run.primary()?.session(&fault_run.cluster.database)?;
+    let mut session = fault_run.primary()?.session()?;
     for (option, value) in options {
         session.exec(&format!("SELECT ha.config_set('{option}', '{value}')"))?;
     }
@@ -39,26 +39,25 @@ fn set(fault_run: &FaultRun<'_>, options: &[(&str, &str)]) -> Result<()> {
 
 /// Sets an option of a member.
 fn tag(fault_run: &FaultRun<'_>, node: &str, option: &str, value: &str) -> Result<()> {
-    fault_run.primary()?.exec(
-        &fault_run.cluster.database,
-        &format!("SELECT ha.node_set('{node}', '{option}', '{value}')"),
-    )
+    fault_run
+        .primary()?
+        .exec(&format!("SELECT ha.node_set('{node}', '{option}', '{value}')"))
 }
 
 /// Waits until `synchronous_standby_names` has this value, with members given by their numbers.
-fn wait_names(fault_run: &FaultRun<'_>, primary: &Node, wanted: &str) -> Result<()> {
+fn wait_names(primary: &Node, wanted: &str) -> Result<()> {
     let names = "SELECT regexp_replace(current_setting('synchronous_standby_names'), 'pg_ha_(\\d+)_[0-9a-f]{16}', 'n\\1', 'g')";
     wait::until(&format!("commits wait for {wanted:?}"), TIMEOUT, || {
-        let seen = sql::show(&primary.rows(&fault_run.cluster.database, names)?);
+        let seen = sql::show(&primary.rows(names)?);
         Ok(Probe::when(seen == wanted, seen))
     })
 }
 
 /// Waits until a member shows these sync states of the standbys.
-fn wait_sync_states(fault_run: &FaultRun<'_>, node: &Node, wanted: &str) -> Result<()> {
+fn wait_sync_states(node: &Node, wanted: &str) -> Result<()> {
     let states = "SELECT string_agg(node_name || ' ' || sync_state, ', ' ORDER BY node_name) FROM ha.status WHERE role = 'standby'";
     wait::until(&format!("{} reports {wanted:?}", node.name), TIMEOUT, || {
-        let seen = sql::show(&node.rows(&fault_run.cluster.database, states)?);
+        let seen = sql::show(&node.rows(states)?);
         Ok(Probe::when(seen == wanted, seen))
     })
 }
@@ -69,7 +68,7 @@ fn sync(fault_run: &FaultRun<'_>) -> Result<()> {
         fault_run.cluster.node(2)?,
         fault_run.cluster.node(3)?,
     );
-    wait_names(fault_run, one, "ANY 1 (n2, n3)")?;
+    wait_names(one, "ANY 1 (n2, n3)")?;
     set(
         fault_run,
         &[
@@ -78,15 +77,15 @@ fn sync(fault_run: &FaultRun<'_>) -> Result<()> {
             ("sync_strict", "on"),
         ],
     )?;
-    wait_names(fault_run, one, "FIRST 2 (n2, n3)")?;
-    wait_sync_states(fault_run, two, "n2 sync, n3 sync")?;
+    wait_names(one, "FIRST 2 (n2, n3)")?;
+    wait_sync_states(two, "n2 sync, n3 sync")?;
     fault_run.writer.wait_for_more(50)?;
 
     // Strictly: commits wait, and the primary stays what it is.
     three.kill_server()?;
     let waits = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
     wait::until("a commit waits for n3", TIMEOUT, || {
-        let seen = sql::show(&one.rows(&fault_run.cluster.database, waits)?);
+        let seen = sql::show(&one.rows(waits)?);
         Ok(Probe::when(seen != "0", seen))
     })?;
     let before = fault_run.writer.acknowledged();
@@ -95,11 +94,8 @@ fn sync(fault_run: &FaultRun<'_>) -> Result<()> {
         ensure!(more == 0, "{more} rows were acknowledged");
         Ok(())
     })?;
-    wait_names(fault_run, one, "FIRST 2 (n2, n3)")?;
-    let state = one.text(
-        &fault_run.cluster.database,
-        "SELECT role || ' ' || state FROM ha.status WHERE is_local",
-    )?;
+    wait_names(one, "FIRST 2 (n2, n3)")?;
+    let state = one.text("SELECT role || ' ' || state FROM ha.status WHERE is_local")?;
     ensure!(state == "primary running", "n1 is {state}");
     three.start()?;
     fault_run.writer.wait_for_more(50)?;
@@ -109,59 +105,57 @@ fn sync(fault_run: &FaultRun<'_>) -> Result<()> {
     fault_run.wait_complete()?;
     three.kill_server()?;
     fault_run.writer.wait_for_more(50)?;
-    wait_names(fault_run, one, "FIRST 1 (n2)")?;
-    wait_sync_states(fault_run, two, "n2 sync, n3 async")?;
+    wait_names(one, "FIRST 1 (n2)")?;
+    wait_sync_states(two, "n2 sync, n3 async")?;
     three.start()?;
-    wait_names(fault_run, one, "FIRST 2 (n2, n3)")?;
+    wait_names(one, "FIRST 2 (n2, n3)")?;
 
     // A standby that is excluded from the sync set is no longer waited for.
     set(fault_run, &[("sync_policy", "quorum")])?;
-    wait_names(fault_run, one, "ANY 2 (n2, n3)")?;
+    wait_names(one, "ANY 2 (n2, n3)")?;
     tag(fault_run, "n2", "nosync", "on")?;
-    wait_names(fault_run, one, "ANY 1 (n3)")?;
-    wait_sync_states(fault_run, one, "n2 async, n3 quorum")?;
+    wait_names(one, "ANY 1 (n3)")?;
+    wait_sync_states(one, "n2 async, n3 quorum")?;
     fault_run.writer.wait_for_more(50)?;
     tag(fault_run, "n2", "nosync", "off")?;
-    wait_names(fault_run, one, "ANY 2 (n2, n3)")
+    wait_names(one, "ANY 2 (n2, n3)")
 }
 
 /// Waits for the output of `ha.explain_failover()` on a member.
-fn wait_explained(fault_run: &FaultRun<'_>, node: &Node, wanted: &[(&str, bool, &str)]) -> Result<()> {
-    let database = fault_run.cluster.database.as_str();
+fn wait_explained(node: &Node, wanted: &[(&str, bool, &str)]) -> Result<()> {
     let wanted: Vec<String> = wanted
         .iter()
         .map(|(name, eligible, reason)| format!("{name} | {} | {reason}", if *eligible { "t" } else { "f" }))
         .collect();
     let wanted = wanted.join("\n");
     wait::until(&format!("{} explains:\n{wanted}\n", node.name), TIMEOUT, || {
-        let seen = sql::show(&node.rows(
-            database,
-            "SELECT node_name, eligible, reason FROM ha.explain_failover() ORDER BY node_name",
-        )?);
+        let seen = sql::show(
+            &node.rows("SELECT node_name, eligible, reason FROM ha.explain_failover() ORDER BY node_name")?,
+        );
         Ok(Probe::when(seen == wanted, seen))
     })
 }
 
 /// Checks that the reported positions of the members are correct.
-fn check_positions(fault_run: &FaultRun<'_>, node: &Node) -> Result<()> {
+fn check_positions(node: &Node) -> Result<()> {
     let sql = "SELECT e.* FROM ha.explain_failover() e LEFT JOIN ha.nodes n USING (node_name)
                 WHERE (e.timeline = (SELECT max(timeline) FROM ha.history) AND e.flush_lsn > '0/1000000'
                        AND e.flush_lsn <= (SELECT max(lsn) FROM ha.status) + 16000000
                        AND e.bytes_behind BETWEEN 0 AND 16000000 AND e.priority = n.priority) IS NOT TRUE";
-    let odd = node.rows(&fault_run.cluster.database, sql)?;
+    let odd = node.rows(sql)?;
     ensure!(odd.is_empty(), "{} explains: {}", node.name, sql::show(&odd));
     Ok(())
 }
 
 /// Waits until a member has recorded why there is no failover.
-fn wait_event(fault_run: &FaultRun<'_>, nodes: &[&Node], words: &str) -> Result<()> {
+fn wait_event(nodes: &[&Node], words: &str) -> Result<()> {
     let sql = format!(
         "SELECT count(*) FROM ha.events WHERE kind = 'failover' AND message LIKE {}",
         literal(&format!("%{words}%"))
     );
     wait::until(&format!("a member reports: {words}"), TIMEOUT, || {
         for node in nodes {
-            if node.number(&fault_run.cluster.database, &sql)? > 0 {
+            if node.number(&sql)? > 0 {
                 return Ok(Probe::Ready(()));
             }
         }
@@ -173,10 +167,10 @@ const ELIGIBLE: &str = "it could become primary";
 const IS_PRIMARY: &str = "it is the primary";
 
 /// Checks that no standby is promoted, for longer than a failover takes.
-fn expect_no_promotion(fault_run: &FaultRun<'_>, standbys: &[&Node]) -> Result<()> {
+fn expect_no_promotion(standbys: &[&Node]) -> Result<()> {
     wait::holds("no standby is promoted", Duration::from_secs(3), || {
         for node in standbys {
-            let shown = node.text(&fault_run.cluster.database, "SHOW transaction_read_only")?;
+            let shown = node.text("SHOW transaction_read_only")?;
             ensure!(shown == "on", "{} is primary", node.name);
         }
         Ok(())
@@ -185,34 +179,31 @@ fn expect_no_promotion(fault_run: &FaultRun<'_>, standbys: &[&Node]) -> Result<(
 
 /// While the group may not replace a primary that is gone, a person can; and may give it its place back.
 fn by_hand(fault_run: &FaultRun<'_>, primary: &Node, next: &Node) -> Result<()> {
-    let database = fault_run.cluster.database.as_str();
-    primary.exec(database, "SELECT ha.pause()")?;
+    primary.exec("SELECT ha.pause()")?;
     primary.kill_server()?;
-    let answer = next.text(database, "SELECT ha.promote()")?;
+    let answer = next.text("SELECT ha.promote()")?;
     ensure!(
-        next.text(database, "SHOW transaction_read_only")? == "off",
+        next.text("SHOW transaction_read_only")? == "off",
         "ha.promote() said {answer:?}, and {} is read-only",
         next.name
     );
-    next.exec(database, "SELECT ha.resume()")?;
+    next.exec("SELECT ha.resume()")?;
     primary.start()?;
     fault_run.wait_complete()?;
     // Asked there, the answer comes from a server that goes on.
-    primary.exec(database, "SELECT ha.promote()")?;
+    primary.exec("SELECT ha.promote()")?;
     group::other_primary(&fault_run.cluster, next)?;
     fault_run.wait_complete()
 }
 
 /// Commits have two copies meanwhile, where there are two standbys.
 fn choice(fault_run: &FaultRun<'_>) -> Result<()> {
-    let database = fault_run.cluster.database.as_str();
     let (one, two, three) = (
         fault_run.cluster.node(1)?,
         fault_run.cluster.node(2)?,
         fault_run.cluster.node(3)?,
     );
     wait_explained(
-        fault_run,
         one,
         &[
             ("n1", false, IS_PRIMARY),
@@ -225,15 +216,11 @@ fn choice(fault_run: &FaultRun<'_>) -> Result<()> {
     tag(fault_run, "n2", "nofailover", "on")?;
     let tagged = ("n2", false, "its tag nofailover is set");
     for node in [one, three] {
-        wait_explained(
-            fault_run,
-            node,
-            &[("n1", false, IS_PRIMARY), tagged, ("n3", true, ELIGIBLE)],
-        )?;
-        check_positions(fault_run, node)?;
+        wait_explained(node, &[("n1", false, IS_PRIMARY), tagged, ("n3", true, ELIGIBLE)])?;
+        check_positions(node)?;
     }
 
-    let answers = one.rows(database, "SELECT ha.pause(), ha.pause()")?;
+    let answers = one.rows("SELECT ha.pause(), ha.pause()")?;
     ensure!(
         sql::show(&answers) == "t | f",
         "ha.pause() twice: {}",
@@ -242,11 +229,11 @@ fn choice(fault_run: &FaultRun<'_>) -> Result<()> {
     fault_run.writer.wait_for_more(50)?;
     one.kill_server()?;
     // This is said where the failover would have begun.
-    wait_event(fault_run, &[two, three], "automatic failover is paused")?;
-    expect_no_promotion(fault_run, &[two, three])?;
+    wait_event(&[two, three], "automatic failover is paused")?;
+    expect_no_promotion(&[two, three])?;
     let paused = ("n3", false, "automatic failover is paused");
-    wait_explained(fault_run, three, &[("n1", false, IS_PRIMARY), tagged, paused])?;
-    three.exec(database, "SELECT ha.resume()")?;
+    wait_explained(three, &[("n1", false, IS_PRIMARY), tagged, paused])?;
+    three.exec("SELECT ha.resume()")?;
     let next = group::other_primary(&fault_run.cluster, one)?;
     ensure!(next.name == "n3", "{} took over in spite of its tag", next.name);
     one.start()?;
@@ -254,7 +241,6 @@ fn choice(fault_run: &FaultRun<'_>) -> Result<()> {
 
     tag(fault_run, "n2", "nofailover", "off")?;
     wait_explained(
-        fault_run,
         one,
         &[
             ("n1", true, ELIGIBLE),
@@ -281,15 +267,11 @@ fn choice(fault_run: &FaultRun<'_>) -> Result<()> {
         ("n2", false, IS_PRIMARY),
         ("n3", false, "its tag nofailover is set"),
     ];
-    wait_explained(fault_run, three, &all)?;
-    check_positions(fault_run, two)?;
+    wait_explained(three, &all)?;
+    check_positions(two)?;
     two.kill_server()?;
-    wait_event(
-        fault_run,
-        &[one, three],
-        "no reachable member is eligible to become primary",
-    )?;
-    expect_no_promotion(fault_run, &[one, three])?;
+    wait_event(&[one, three], "no reachable member is eligible to become primary")?;
+    expect_no_promotion(&[one, three])?;
     two.start()?;
     fault_run.wait_complete()?;
     fault_run.writer.wait_for_more(50)?;

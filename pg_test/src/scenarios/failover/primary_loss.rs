@@ -92,7 +92,6 @@ fn start_again(node: &Node) -> Result<()> {
 
 /// Queries on the standbys keep them from replaying what the primary did last, and would for half a minute.
 fn freeze_under_readers(fault_run: &FaultRun<'_>, old: &Node) -> Result<()> {
-    let database = fault_run.cluster.database.as_str();
     let readers = fault_run.block_replay_with_readers(old)?;
     old.freeze()?;
     let new = group::other_primary(&fault_run.cluster, old)?;
@@ -101,7 +100,7 @@ fn freeze_under_readers(fault_run: &FaultRun<'_>, old: &Node) -> Result<()> {
     wait::until(
         "commits wait for the other standby",
         Duration::from_secs(15),
-        || Ok(Probe::when(new.number(database, waited_for)? == 1, "they do not")),
+        || Ok(Probe::when(new.number(waited_for)? == 1, "they do not")),
     )?;
     for (node, mut reader) in readers {
         ensure!(
@@ -109,7 +108,7 @@ fn freeze_under_readers(fault_run: &FaultRun<'_>, old: &Node) -> Result<()> {
             "the query on n{node} did not block replay"
         );
     }
-    new.exec(database, "SELECT count(*) FROM held")
+    new.exec("SELECT count(*) FROM held")
 }
 
 fn signal_controller(node: &Node, signal: Signal) -> Result<()> {
@@ -168,13 +167,12 @@ const MAXIMUM_LAG: i64 = 1 << 20;
 fn asynchronous(stage: &Stage) -> Result<()> {
     for _ in 0..stage.repetitions(1, 20) {
         let fault_run = FaultRun::start(stage, group::plan(3))?;
-        let database = fault_run.cluster.database.clone();
         fault_run.set_async_policy()?;
         let frozen = RefCell::new(None);
         fault_run.takeover(
             "a freeze under async",
             |old| {
-                frozen.replace(Some(freeze_in_commit(old, &database)?));
+                frozen.replace(Some(freeze_in_commit(old)?));
                 Ok(())
             },
             |old| {
@@ -213,12 +211,12 @@ fn cut_off(stage: &Stage) -> Result<()> {
 
 /// Freezes a primary during a commit, between the fence check before the commit record and the one before the reply.
 /// The client's result is available later.
-fn freeze_in_commit(primary: &Node, database: &str) -> Result<JoinHandle<Result<()>>> {
-    let mut watching = primary.session(database)?;
+fn freeze_in_commit(primary: &Node) -> Result<JoinHandle<Result<()>>> {
+    let mut watching = primary.session()?;
     let begun =
         "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'frozen' AND backend_xid IS NOT NULL";
     for id in 1..=20 {
-        let mut session = primary.session(database)?;
+        let mut session = primary.session()?;
         // So long does it sleep there.
         session
             .exec("SET application_name = 'frozen'; SET commit_siblings = 0; SET commit_delay = 100000")?;

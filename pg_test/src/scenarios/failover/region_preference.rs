@@ -18,13 +18,9 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
 
 fn regions(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(3))?;
-    let database = cluster.database.as_str();
     let one = cluster.node(1)?;
     for (node, region) in [("n1", "eu"), ("n2", "us"), ("n3", "eu")] {
-        one.exec(
-            database,
-            &format!("SELECT ha.node_set('{node}', 'region', '{region}')"),
-        )?;
+        one.exec(&format!("SELECT ha.node_set('{node}', 'region', '{region}')"))?;
     }
     let writer = Writer::start(&cluster);
     writer.wait_for_more(50)?;
@@ -35,24 +31,24 @@ fn regions(stage: &Stage) -> Result<()> {
     group::wait_complete(&cluster)?;
 
     // One switchover that is cancelled, and one that stays scheduled.
-    next.exec(database, "SELECT ha.switchover('n2', now() + interval '3 s')")?;
-    let answer = next.text(database, "SELECT ha.switchover(at => 'infinity')")?;
+    next.exec("SELECT ha.switchover('n2', now() + interval '3 s')")?;
+    let answer = next.text("SELECT ha.switchover(at => 'infinity')")?;
     ensure!(
         answer.contains("no switchover is scheduled"),
         "the answer was {answer}"
     );
     wait::holds("n3 stays primary", std::time::Duration::from_secs(5), || {
-        let shown = next.text(database, "SHOW transaction_read_only")?;
+        let shown = next.text("SHOW transaction_read_only")?;
         ensure!(shown == "off", "n3 is read-only");
         Ok(())
     })?;
-    let answer = next.text(database, "SELECT ha.switchover('n1', now() + interval '3 s')")?;
+    let answer = next.text("SELECT ha.switchover('n1', now() + interval '3 s')")?;
     ensure!(answer.contains("\"n1\""), "the answer was {answer}");
-    let shown = next.text(database, "SHOW transaction_read_only")?;
+    let shown = next.text("SHOW transaction_read_only")?;
     ensure!(shown == "off", "the change did not wait for its time");
     let reported = "SELECT count(*) FROM ha.events WHERE kind = 'switchover_scheduled' AND message LIKE '%, to node \"n1\"'";
     ensure!(
-        next.number(database, reported)? == 1,
+        next.number(reported)? == 1,
         "ha.events does not report the scheduled switchover"
     );
     let planned = group::other_primary(&cluster, next)?;

@@ -93,7 +93,7 @@ fn switch_over(region: &Region) -> Result<()> {
         return Ok(());
     };
     // It waits there until the target has copies of the slots that the other region reads from.
-    group::switch_over("demo", old, target)?;
+    group::switch_over(old, target)?;
     region.primary_except(Some(old))?;
     region.wait_complete()
 }
@@ -132,9 +132,9 @@ fn copy_beyond(stage: &Stage) -> Result<()> {
         bail!("two regions were asked for")
     };
     let (old, here) = (group.primary()?, single.primary()?);
-    old.exec("demo", "SELECT ha.config_set('sync_policy', 'async')")?;
+    old.exec("SELECT ha.config_set('sync_policy', 'async')")?;
     single.subscribe(group)?;
-    old.exec("demo", "INSERT INTO written VALUES (1, 'all')")?;
+    old.exec("INSERT INTO written VALUES (1, 'all')")?;
     single.sync(group)?;
     group.wait_copied()?;
     // From now on no standby gets anything.
@@ -146,17 +146,14 @@ fn copy_beyond(stage: &Stage) -> Result<()> {
         process::signal(receiver, Signal::SIGSTOP);
         receivers.push(receiver);
     }
-    old.exec("demo", "INSERT INTO written VALUES (2, 'old')")?;
-    here.exec(
-        "demo",
-        &format!(
-            "SELECT ha.sub_resync_table('from_{}', 'written')",
-            group.first_member()?.name
-        ),
-    )?;
+    old.exec("INSERT INTO written VALUES (2, 'old')")?;
+    here.exec(&format!(
+        "SELECT ha.sub_resync_table('from_{}', 'written')",
+        group.first_member()?.name
+    ))?;
     let rows = "SELECT id FROM written ORDER BY id";
     wait::until("the copy holds what the standbys lack", TIMEOUT, || {
-        let seen = sql::show(&here.rows("demo", rows)?);
+        let seen = sql::show(&here.rows(rows)?);
         Ok(Probe::when(seen == "1\n2", seen))
     })?;
     old.kill_server()?;
@@ -165,10 +162,10 @@ fn copy_beyond(stage: &Stage) -> Result<()> {
         process::signal(receiver, Signal::SIGCONT);
     }
     let new = group.primary_except(Some(old))?;
-    new.exec("demo", "INSERT INTO written VALUES (3, 'new')")?;
+    new.exec("INSERT INTO written VALUES (3, 'new')")?;
     for (who, node) in [("the new primary", new), ("the subscriber", here)] {
         wait::until(&format!("{who} has what there is"), TIMEOUT, || {
-            let seen = sql::show(&node.rows("demo", rows)?);
+            let seen = sql::show(&node.rows(rows)?);
             Ok(Probe::when(seen == "1\n3", seen))
         })?;
     }
@@ -194,14 +191,14 @@ fn new_string(stage: &Stage) -> Result<()> {
         .filter(|node| node.number != first_member.number)
     {
         let name = &member.name;
-        let dsn = literal(&format!("{} application_name=by_{name}", member.dsn("demo")));
+        let dsn = literal(&format!("{} application_name=by_{name}", member.dsn()));
         single
             .primary()?
-            .exec("demo", &format!("SELECT ha.node_set('{name}', 'dsn', {dsn})"))?;
+            .exec(&format!("SELECT ha.node_set('{name}', 'dsn', {dsn})"))?;
         let streams =
             format!("SELECT count(*) FROM pg_stat_replication WHERE application_name = 'by_{name}'");
         wait::until("the subscription connects by its new string", TIMEOUT, || {
-            let seen = primary.text("demo", &streams)?;
+            let seen = primary.text(&streams)?;
             Ok(Probe::when(seen == "1", seen))
         })?;
     }
@@ -223,7 +220,7 @@ fn fenced(stage: &Stage) -> Result<()> {
     let question =
         "SELECT (SELECT state FROM ha.status WHERE is_local), retries FROM ha.status_subscriptions";
     wait::until("changes that arrive are refused", TIMEOUT, || {
-        let seen = sql::show(&primary.rows("demo", question)?);
+        let seen = sql::show(&primary.rows(question)?);
         Ok(Probe::when(
             seen.starts_with("fenced | ") && !seen.ends_with(" 0"),
             seen,
@@ -235,9 +232,7 @@ fn fenced(stage: &Stage) -> Result<()> {
     group.wait_complete()?;
     group.sync(single)?;
     group.check(&acknowledged)?;
-    let quarantined = group
-        .primary()?
-        .number("demo", "SELECT count(*) FROM ha.exceptions")?;
+    let quarantined = group.primary()?.number("SELECT count(*) FROM ha.exceptions")?;
     ensure!(quarantined == 0, "{quarantined} changes were quarantined");
     Ok(())
 }
@@ -253,7 +248,7 @@ fn who_is_primary(here: &Region, there: &Region) -> Result<()> {
         &format!("{} takes {} for the primary", observer.name, primary.name),
         TIMEOUT,
         || {
-            let seen = observer.text("demo", &question)?;
+            let seen = observer.text(&question)?;
             Ok(Probe::when(seen == primary.name, seen))
         },
     )
@@ -308,20 +303,20 @@ fn clock(stage: &Stage) -> Result<()> {
     group.subscribe(single)?;
     single.subscribe(group)?;
     let old = group.primary()?;
-    old.exec("demo", "INSERT INTO written VALUES (1, 'first'), (2, 'first')")?;
+    old.exec("INSERT INTO written VALUES (1, 'first'), (2, 'first')")?;
     single.sync(group)?;
     group.wait_copied()?;
     // One row is last written elsewhere, the other by the primary that fails.
     single
         .primary()?
-        .exec("demo", "UPDATE written SET region = 'single' WHERE id = 1")?;
-    old.exec("demo", "UPDATE written SET region = 'old' WHERE id = 2")?;
+        .exec("UPDATE written SET region = 'single' WHERE id = 1")?;
+    old.exec("UPDATE written SET region = 'old' WHERE id = 2")?;
     group.sync(single)?;
     single.sync(group)?;
     old.kill_server()?;
     let new = group.primary_except(Some(old))?;
     let begun = Instant::now();
-    new.exec("demo", "UPDATE written SET region = region || ', new'")?;
+    new.exec("UPDATE written SET region = region || ', new'")?;
     stage.measured(format!(
         "the first commit after the failover waited for {} ms",
         begun.elapsed().as_millis()
@@ -330,7 +325,7 @@ fn clock(stage: &Stage) -> Result<()> {
     for region in [group, single] {
         let rows = region
             .primary()?
-            .rows("demo", "SELECT id, region FROM written ORDER BY id")?;
+            .rows("SELECT id, region FROM written ORDER BY id")?;
         let seen = sql::show(&rows);
         ensure!(
             seen == "1 | single, new\n2 | old, new",

@@ -27,7 +27,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 fn prompt(stage: &Stage) -> Result<()> {
     const QUESTIONS: u32 = 10;
     let cluster = group::bootstrap(stage, group::plan(1))?;
-    let mut session = cluster.node(1)?.session(&cluster.database)?;
+    let mut session = cluster.node(1)?.session()?;
     wait::until("the node is a group of its own", TIMEOUT, || {
         session.exec("SELECT ha.resume()").map(Probe::Ready)
     })?;
@@ -55,16 +55,17 @@ fn ended(stage: &Stage) -> Result<()> {
     two.freeze()?;
     let asking: Vec<_> = (0..ASKING)
         .map(|_| {
-            let mut session = one.session(&cluster.database)?;
+            let mut session = one.session()?;
             Ok(thread::spawn(move || session.exec("SELECT ha.pause()")))
         })
         .collect::<Result<_>>()?;
     let those = "FROM pg_stat_activity WHERE state = 'active' AND query = 'SELECT ha.pause()'";
     wait::until("sessions wait for the group", TIMEOUT, || {
-        let waiting = one.number("postgres", &format!("SELECT count(*) {those}"))?;
+        let waiting = one.on("postgres").number(&format!("SELECT count(*) {those}"))?;
         Ok(Probe::when(waiting >= WAITING, format!("{waiting} do")))
     })?;
-    one.exec("postgres", &format!("SELECT pg_terminate_backend(pid) {those}"))?;
+    one.on("postgres")
+        .exec(&format!("SELECT pg_terminate_backend(pid) {those}"))?;
     for session in asking {
         ensure!(
             session.join().is_ok_and(|answer| answer.is_err()),
@@ -74,7 +75,6 @@ fn ended(stage: &Stage) -> Result<()> {
     two.thaw()?;
     group::wait_complete(&cluster)?;
     wait::until("the group can be asked", TIMEOUT, || {
-        one.exec(&cluster.database, "SELECT ha.resume()")
-            .map(Probe::Ready)
+        one.exec("SELECT ha.resume()").map(Probe::Ready)
     })
 }

@@ -111,23 +111,22 @@ fn process_of(node: &Node) -> Result<u32> {
     read_pid(&node.data()).context("there is no postmaster.pid")
 }
 
-fn wait_primary(database: &str, node: &Node) -> Result<()> {
+fn wait_primary(node: &Node) -> Result<()> {
     wait::until(&format!("{} is primary", node.name), TIMEOUT, || {
-        let shown = node.text(database, "SHOW transaction_read_only")?;
+        let shown = node.text("SHOW transaction_read_only")?;
         Ok(Probe::when(shown == "off", "it is read-only"))
     })
 }
 
 /// To the other member and back: each time the one that was primary has to restart by itself.
 fn there_and_back(cluster: &Cluster) -> Result<()> {
-    let database = cluster.database.as_str();
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     group::wait_complete(cluster)?;
     for (from, to) in [(one, two), (two, one), (one, two)] {
-        to.exec(database, &format!("SELECT ha.switchover('{}')", to.name))?;
-        wait_primary(database, to)?;
+        to.exec(&format!("SELECT ha.switchover('{}')", to.name))?;
+        wait_primary(to)?;
         wait::until(&format!("{} is a standby", from.name), TIMEOUT, || {
-            let recovers = from.text(database, "SELECT pg_is_in_recovery()")?;
+            let recovers = from.text("SELECT pg_is_in_recovery()")?;
             Ok(Probe::when(recovers == "t", "it is not"))
         })?;
         group::wait_complete(cluster)?;
@@ -185,26 +184,25 @@ fn by_pg_ctl(stage: &Stage) -> Result<()> {
         inside(&one.data()),
     );
     let two = cluster.node(2)?;
-    one.exec("postgres", "ALTER SYSTEM SET ha.restart_method = 'command'")?;
-    one.exec(
-        "postgres",
-        &format!("ALTER SYSTEM SET ha.restart_command = {}", literal(&command)),
-    )?;
-    one.exec("postgres", "SELECT pg_reload_conf()")?;
+    one.on("postgres")
+        .exec("ALTER SYSTEM SET ha.restart_method = 'command'")?;
+    one.on("postgres").exec(&format!(
+        "ALTER SYSTEM SET ha.restart_command = {}",
+        literal(&command)
+    ))?;
+    one.on("postgres").exec("SELECT pg_reload_conf()")?;
     wait::until("n1 knows the command", TIMEOUT, || {
-        let shown = one.text("postgres", "SHOW ha.restart_method")?;
+        let shown = one.on("postgres").text("SHOW ha.restart_method")?;
         Ok(Probe::when(shown == "command", shown))
     })?;
-    group::switch_over(&cluster.database, two, one)?;
-    wait_primary(&cluster.database, one)?;
+    group::switch_over(two, one)?;
+    wait_primary(one)?;
     group::wait_complete(&cluster)?;
     there_and_back_by_command(&cluster, one, before)
 }
 
 fn there_and_back_by_command(cluster: &Cluster, one: &Node, before: u32) -> Result<()> {
-    cluster
-        .node(2)?
-        .exec(&cluster.database, "SELECT ha.switchover('n2')")?;
+    cluster.node(2)?.exec("SELECT ha.switchover('n2')")?;
     wait::until("the command has restarted n1", TIMEOUT, || {
         let now = process_of(one)?;
         Ok(Probe::when(now != before, format!("it is still process {now}")))
@@ -268,10 +266,7 @@ fn rewind_under_pg_ctlcluster(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(3))?;
     let one = cluster.node(1)?;
     group::kill_with_unreplicated_wal(&cluster, || {
-        one.exec(
-            &cluster.database,
-            "SELECT pg_logical_emit_message(false, 'test', 'diverged')",
-        )
+        one.exec("SELECT pg_logical_emit_message(false, 'test', 'diverged')")
     })?;
     group::other_primary(&cluster, one)?;
     let control = debian_layout(one)?;
@@ -286,7 +281,8 @@ fn rewind_under_pg_ctlcluster(stage: &Stage) -> Result<()> {
         let daemon = Daemon::of(stage, one)?;
         start.join().ok().context("the thread panicked")??;
         let rejection = one
-            .session("postgres")
+            .on("postgres")
+            .session()
             .err()
             .and_then(|error| sql::server_error(&error));
         let state = rejection.map(|rejection| rejection.sqlstate);
@@ -314,7 +310,7 @@ fn by_supervisor(stage: &Stage) -> Result<()> {
     one.stop(Stop::Fast)?;
     one.launch_under(&["sh", "-c", "while :; do \"$0\" \"$@\"; done"])?;
     wait::until("n1 accepts sessions", TIMEOUT, || {
-        one.exec("postgres", "SELECT 1").map(Probe::Ready)
+        one.on("postgres").exec("SELECT 1").map(Probe::Ready)
     })?;
     there_and_back(&cluster)?;
     // If the server exits without a restart request, restarting it is the supervisor's job.
@@ -322,7 +318,7 @@ fn by_supervisor(stage: &Stage) -> Result<()> {
     process::kill_tree(server);
     wait::until("the supervisor has started another server", TIMEOUT, || {
         let now = process_of(one)?;
-        one.exec("postgres", "SELECT 1")?;
+        one.on("postgres").exec("SELECT 1")?;
         Ok(Probe::when(now != server, "the old one is still recorded"))
     })?;
     group::wait_complete(&cluster)
@@ -334,7 +330,7 @@ fn by_container(stage: &Stage) -> Result<()> {
     one.stop(Stop::Fast)?;
     one.launch_under(&["unshare", "--pid", "--fork", "--kill-child"])?;
     wait::until("n1 accepts sessions", TIMEOUT, || {
-        one.exec("postgres", "SELECT 1").map(Probe::Ready)
+        one.on("postgres").exec("SELECT 1").map(Probe::Ready)
     })?;
     ensure!(process_of(one)? == 1, "the server is not the first process");
     there_and_back(&cluster)?;
@@ -392,11 +388,11 @@ fn with_hung_archive(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, plan)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     one.write_file("hold", "")?;
-    one.exec("postgres", "SELECT pg_switch_wal()")?;
-    group::switch_over(&cluster.database, one, two)?;
-    wait_primary(&cluster.database, two)?;
+    one.on("postgres").exec("SELECT pg_switch_wal()")?;
+    group::switch_over(one, two)?;
+    wait_primary(two)?;
     wait::until("n1 is a standby", TIMEOUT, || {
-        let recovers = one.text(&cluster.database, "SELECT pg_is_in_recovery()")?;
+        let recovers = one.text("SELECT pg_is_in_recovery()")?;
         Ok(Probe::when(recovers == "t", "it is not"))
     })?;
     fs::remove_file(one.data().join("hold"))?;

@@ -9,7 +9,6 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use postgres::{Client, NoTls};
 
-use super::edited_settings::wait_for_text;
 use super::parameters::set;
 use crate::faults::fault_run::FaultRun;
 use crate::harness::cluster::Cluster;
@@ -17,7 +16,6 @@ use crate::harness::group;
 use crate::harness::node::{Node, Stop};
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::support::refused;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -52,22 +50,22 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 ];
 
 /// Makes the call, waits until its plan has ended, and checks the outcome of each step.
-pub(super) fn run_plan(cluster: &Cluster, node: &Node, call: &str, wanted: &str) -> Result<()> {
+pub(super) fn run_plan(node: &Node, call: &str, wanted: &str) -> Result<()> {
     let steps = "SELECT string_agg(node_name || ' ' || state, ', ' ORDER BY position) FROM ha.status_restart";
-    node.exec(&cluster.database, &format!("SELECT {call}"))?;
+    node.exec(&format!("SELECT {call}"))?;
     let seen = wait::until("the plan has ended", TIMEOUT * 2, || {
-        Ok(match node.text(&cluster.database, steps) {
+        Ok(match node.text(steps) {
             Ok(seen) if !seen.contains("waiting") && !seen.contains("restarting") => Probe::Ready(seen),
             seen => Probe::NotYet(format!("{seen:?}")),
         })
     })?;
-    let details = node.value(&cluster.database, "SELECT max(detail) FROM ha.status_restart")?;
+    let details = node.value("SELECT max(detail) FROM ha.status_restart")?;
     ensure!(seen == wanted, "{call} ended with {seen}: {details:?}");
     Ok(())
 }
 
 fn everywhere(cluster: &Cluster, query: &str, wanted: &str) -> Result<()> {
-    cluster.on_all(|node| wait_for_text(node, &cluster.database, query, wanted))
+    cluster.on_all(|node| node.eventually(query, wanted))
 }
 
 const PENDING: &str = "SELECT count(*) FROM ha.status WHERE pending_restart IS NOT FALSE";
@@ -77,24 +75,16 @@ const MISHAPS: &str =
 
 fn rolling(stage: &Stage) -> Result<()> {
     let run = FaultRun::start(stage, group::plan(3))?;
-    let (cluster, database) = (&run.cluster, run.cluster.database.as_str());
+    let cluster = &run.cluster;
     run.expect_no_failover("a rolling restart", |one| {
-        let mishaps = one.text(database, MISHAPS)?;
-        set(one, database, "max_connections", "70")?;
-        refused(
-            one,
-            database,
-            "SELECT ha.restart('n1')",
-            &["55000"],
-            &["standbys first"],
-        )?;
-        run_plan(cluster, one, "ha.restart()", "n2 done, n3 done, n1 done")?;
+        let mishaps = one.text(MISHAPS)?;
+        set(one, "max_connections", "70")?;
+        one.rejects("SELECT ha.restart('n1')", &["55000"], &["standbys first"])?;
+        run_plan(one, "ha.restart()", "n2 done, n3 done, n1 done")?;
         everywhere(cluster, "SHOW max_connections", "70")?;
         everywhere(cluster, PENDING, "0")?;
-        wait_for_text(one, database, MISHAPS, &mishaps)?;
-        wait_for_text(
-            cluster.node(2)?,
-            database,
+        one.eventually(MISHAPS, &mishaps)?;
+        cluster.node(2)?.eventually(
             "SELECT count(*) FROM ha.events WHERE kind = 'settings_raised'",
             "0",
         )
@@ -104,22 +94,17 @@ fn rolling(stage: &Stage) -> Result<()> {
 
 fn mixed(stage: &Stage) -> Result<()> {
     let run = FaultRun::start(stage, group::plan(3).private_copies(None))?;
-    let (cluster, database) = (&run.cluster, run.cluster.database.as_str());
+    let cluster = &run.cluster;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     run.expect_no_failover("rolling restarts", |_| {
-        set(one, database, "max_connections", "50")?;
-        run_plan(cluster, three, "ha.restart()", "n1 done, n2 done, n3 done")?;
+        set(one, "max_connections", "50")?;
+        run_plan(three, "ha.restart()", "n1 done, n2 done, n3 done")?;
         everywhere(cluster, "SHOW max_connections", "50")?;
 
         cluster.on_all(install_again)?;
-        set(one, database, "max_connections", "40")?;
-        set(one, database, "max_locks_per_transaction", "70")?;
-        run_plan(
-            cluster,
-            one,
-            "ha.restart()",
-            "n2 done, n3 done, n1 done, n2 done, n3 done",
-        )?;
+        set(one, "max_connections", "40")?;
+        set(one, "max_locks_per_transaction", "70")?;
+        run_plan(one, "ha.restart()", "n2 done, n3 done, n1 done, n2 done, n3 done")?;
         let limits =
             "SELECT current_setting('max_connections') || current_setting('max_locks_per_transaction')";
         everywhere(cluster, limits, "4070")?;
@@ -129,46 +114,25 @@ fn mixed(stage: &Stage) -> Result<()> {
             Ok(())
         })?;
 
-        let started = two.text(database, "SELECT pg_postmaster_start_time()")?;
-        two.exec(
-            database,
-            "ALTER SYSTEM SET shared_preload_libraries = pg_ha, absent",
-        )?;
-        run_plan(
-            cluster,
-            one,
-            "ha.restart()",
-            "n2 failed, n3 canceled, n1 canceled",
-        )?;
-        wait_for_text(
-            one,
-            database,
-            "SELECT max(detail) LIKE '%absent%' FROM ha.status_restart",
-            "t",
-        )?;
-        wait_for_text(two, database, "SELECT pg_postmaster_start_time()", &started)?;
-        two.exec(database, "ALTER SYSTEM RESET shared_preload_libraries")?;
+        let started = two.text("SELECT pg_postmaster_start_time()")?;
+        two.exec("ALTER SYSTEM SET shared_preload_libraries = pg_ha, absent")?;
+        run_plan(one, "ha.restart()", "n2 failed, n3 canceled, n1 canceled")?;
+        one.eventually("SELECT max(detail) LIKE '%absent%' FROM ha.status_restart", "t")?;
+        two.eventually("SELECT pg_postmaster_start_time()", &started)?;
+        two.exec("ALTER SYSTEM RESET shared_preload_libraries")?;
 
         three.stop(Stop::Fast)?;
         // ha.status shows a closed connection sooner than the member counts as down.
         let silent = "SELECT last_seen + value::interval < now() FROM ha.status, ha.config \
                       WHERE node_name = 'n3' AND option = 'lease_duration'";
-        wait_for_text(one, database, silent, "t")?;
-        refused(
-            one,
-            database,
+        one.eventually(silent, "t")?;
+        one.rejects(
             "SELECT ha.restart('n2')",
             &["55000"],
             &["no response from \"n3\""],
         )?;
-        refused(
-            one,
-            database,
-            "SELECT ha.restart('n9')",
-            &["42704"],
-            &["not a member"],
-        )?;
-        wait_for_text(one, database, "SELECT ha.restart_cancel()", "f")?;
+        one.rejects("SELECT ha.restart('n9')", &["42704"], &["not a member"])?;
+        one.eventually("SELECT ha.restart_cancel()", "f")?;
         three.start()
     })?;
     run.end()
@@ -240,8 +204,8 @@ fn routed(stage: &Stage) -> Result<()> {
         let work = &work;
         let start = |(writer, reader)| scope.spawn(move || work(writer, reader));
         let running: Vec<_> = clients.into_iter().map(start).collect();
-        let restarted = set(one, database, "max_connections", "70")
-            .and_then(|()| run_plan(&cluster, one, "ha.restart()", "n2 done, n3 done, n1 done"));
+        let restarted = set(one, "max_connections", "70")
+            .and_then(|()| run_plan(one, "ha.restart()", "n2 done, n3 done, n1 done"));
         stop.store(true, Ordering::Relaxed);
         for client in running {
             client.join().map_err(|_| anyhow!("a client panicked"))??;
@@ -257,46 +221,33 @@ fn routed(stage: &Stage) -> Result<()> {
 
 fn small(stage: &Stage) -> Result<()> {
     let cluster = group::bootstrap(stage, group::plan(2))?;
-    let database = cluster.database.as_str();
     let one = cluster.node(1)?;
-    set(one, database, "shared_buffers", "24MB")?;
-    wait_for_text(one, database, PENDING, "1")?;
-    run_plan(&cluster, one, "ha.restart()", "n1 done")?;
-    wait_for_text(one, database, "SHOW shared_buffers", "24MB")?;
+    set(one, "shared_buffers", "24MB")?;
+    one.eventually(PENDING, "1")?;
+    run_plan(one, "ha.restart()", "n1 done")?;
+    one.eventually("SHOW shared_buffers", "24MB")?;
     group::join(&cluster, cluster.node(2)?)?;
     group::wait_complete(&cluster)?;
-    let mishaps = one.text(database, MISHAPS)?;
-    run_plan(&cluster, one, "ha.restart()", "n2 done, n1 done")?;
-    wait_for_text(one, database, MISHAPS, &mishaps)?;
-    refused(
-        one,
-        database,
-        "SELECT ha.reinit('n2')",
-        &["55000"],
-        &["two voters"],
-    )?;
-    one.exec(database, "INSERT INTO acknowledged VALUES (1)")
+    let mishaps = one.text(MISHAPS)?;
+    run_plan(one, "ha.restart()", "n2 done, n1 done")?;
+    one.eventually(MISHAPS, &mishaps)?;
+    one.rejects("SELECT ha.reinit('n2')", &["55000"], &["two voters"])?;
+    one.exec("INSERT INTO acknowledged VALUES (1)")
 }
 
 fn reinit(stage: &Stage) -> Result<()> {
     let run = FaultRun::start(stage, group::plan(3))?;
-    let (cluster, database) = (&run.cluster, run.cluster.database.as_str());
+    let cluster = &run.cluster;
     let three = cluster.node(3)?;
     run.expect_no_failover("ha.reinit()", |one| {
-        refused(
-            one,
-            database,
-            "SELECT ha.reinit('n1')",
-            &["55000"],
-            &["not a standby"],
-        )?;
+        one.rejects("SELECT ha.reinit('n1')", &["55000"], &["not a standby"])?;
         let file = three
             .data()
-            .join(three.text(database, "SELECT pg_relation_filepath('pg_largeobject')")?);
+            .join(three.text("SELECT pg_relation_filepath('pg_largeobject')")?);
         fs::remove_file(&file)?;
-        run_plan(cluster, one, "ha.reinit('n3')", "n3 done")?;
+        run_plan(one, "ha.reinit('n3')", "n3 done")?;
         ensure!(file.exists(), "the damaged data was kept");
-        wait_for_text(three, database, "SHOW ha.node_name", "n3")
+        three.eventually("SHOW ha.node_name", "n3")
     })?;
     run.end()
 }

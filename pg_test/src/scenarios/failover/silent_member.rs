@@ -35,31 +35,31 @@ fn start(stage: &Stage) -> Result<Arc<Cluster>> {
     let cluster = group::bootstrap(stage, plan)?;
     let (one, two, witness) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     group::join(&cluster, two)?;
-    witness.exec("postgres", "CREATE EXTENSION pg_ha")?;
+    witness.on("postgres").exec("CREATE EXTENSION pg_ha")?;
     let create = format!(
         "SELECT ha.witness_create('w', {})",
-        literal(&witness.dsn("postgres"))
+        literal(&witness.on("postgres").dsn())
     );
-    one.exec(&cluster.database, &create)?;
+    one.exec(&create)?;
     wait_whole(&cluster)?;
     Ok(cluster)
 }
 
 fn wait_whole(cluster: &Cluster) -> Result<()> {
     wait::until("commits wait for n2, and the witness votes", TIMEOUT, || {
-        let seen = sql::show(&cluster.node(1)?.rows(
-            &cluster.database,
-            "SELECT node_name, role, state, sync_state FROM ha.status ORDER BY 1",
-        )?);
-        let votes = cluster.node(1)?.number(
-            &cluster.database,
-            "SELECT count(*) FROM ha.events WHERE message LIKE 'node \"w\" is now a voter%'",
-        )?;
+        let seen = sql::show(
+            &cluster
+                .node(1)?
+                .rows("SELECT node_name, role, state, sync_state FROM ha.status ORDER BY 1")?,
+        );
+        let votes = cluster
+            .node(1)?
+            .number("SELECT count(*) FROM ha.events WHERE message LIKE 'node \"w\" is now a voter%'")?;
         // As the server itself sees it.
-        let waits = cluster.node(1)?.number(
-            "postgres",
-            "SELECT count(*) FROM pg_stat_replication WHERE sync_state IN ('sync', 'quorum')",
-        )?;
+        let waits = cluster
+            .node(1)?
+            .on("postgres")
+            .number("SELECT count(*) FROM pg_stat_replication WHERE sync_state IN ('sync', 'quorum')")?;
         let streams = seen.contains("n2 | standby | streaming");
         Ok(Probe::when(streams && waits == 1 && votes > 0, seen))
     })
@@ -77,10 +77,7 @@ fn run(stage: &Stage) -> Result<()> {
             }
             let since = Instant::now();
             id += 1;
-            one.exec(
-                &cluster.database,
-                &format!("INSERT INTO acknowledged VALUES ({id})"),
-            )?;
+            one.exec(&format!("INSERT INTO acknowledged VALUES ({id})"))?;
             let waited = since.elapsed();
             stage.measured(format!("a commit without {what}: {} ms", waited.as_millis()));
             ensure!(
@@ -93,9 +90,7 @@ fn run(stage: &Stage) -> Result<()> {
         }
     }
     wait::until("n2 has all rows", TIMEOUT, || {
-        let rows = cluster
-            .node(2)?
-            .number(&cluster.database, "SELECT count(*) FROM acknowledged")?;
+        let rows = cluster.node(2)?.number("SELECT count(*) FROM acknowledged")?;
         Ok(Probe::when(rows == id, format!("{rows} of {id}")))
     })
 }

@@ -40,7 +40,7 @@ fn grows(stage: &Stage) -> Result<()> {
     let one = cluster.node(1)?;
     let whole = AtomicBool::new(false);
     let write = || -> Result<u32> {
-        let mut session = one.session(&cluster.database)?;
+        let mut session = one.session()?;
         let mut rows = 0;
         while !whole.load(Ordering::Relaxed) {
             rows += 1;
@@ -70,17 +70,15 @@ fn recovers(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(1).with("archive_mode", "on"))?;
     cluster.create_nodes()?;
     let one = cluster.node(1)?;
-    let database = cluster.database.as_str();
     let archive = one.directory.join("archive");
     let archive = archive.display();
-    one.exec(
-        database,
-        &format!("ALTER SYSTEM SET archive_command = 'mkdir -p {archive} && cp %p {archive}/%f'"),
-    )?;
-    one.exec(database, "SELECT pg_reload_conf()")?;
-    one.exec(database, "CREATE TABLE t (id int PRIMARY KEY)")?;
+    one.exec(&format!(
+        "ALTER SYSTEM SET archive_command = 'mkdir -p {archive} && cp %p {archive}/%f'"
+    ))?;
+    one.exec("SELECT pg_reload_conf()")?;
+    one.exec("CREATE TABLE t (id int PRIMARY KEY)")?;
     wait::until("its epoch is known", TIMEOUT, || {
-        let seen = sql::show(&one.rows(database, "SELECT count(*) FROM ha.history")?);
+        let seen = sql::show(&one.rows("SELECT count(*) FROM ha.history")?);
         Ok(Probe::when(seen == "1", seen))
     })?;
     one.stop(Stop::Fast)?;
@@ -91,12 +89,11 @@ fn recovers(stage: &Stage) -> Result<()> {
     copy(&one.data(), &backup)?;
     one.start()?;
     for id in 1..=6 {
-        one.exec(database, &format!("INSERT INTO t VALUES ({id})"))?;
-        one.exec(database, "SELECT pg_switch_wal()")?;
+        one.exec(&format!("INSERT INTO t VALUES ({id})"))?;
+        one.exec("SELECT pg_switch_wal()")?;
     }
     wait::until("the archive has everything", TIMEOUT, || {
         let seen = sql::show(&one.rows(
-            database,
             "SELECT last_archived_wal >= pg_walfile_name(pg_current_wal_lsn() - 1) FROM pg_stat_archiver",
         )?);
         Ok(Probe::when(seen == "t", seen))
@@ -115,49 +112,45 @@ fn recovers(stage: &Stage) -> Result<()> {
     )?;
     one.start()?;
     wait::until("it has recovered and takes writes", TIMEOUT, || {
-        let seen = sql::show(&one.rows(database, "SELECT pg_is_in_recovery(), count(*) FROM t")?);
+        let seen = sql::show(&one.rows("SELECT pg_is_in_recovery(), count(*) FROM t")?);
         Ok(Probe::when(seen == "f | 6", seen))
     })?;
     wait::until("its epoch continues", TIMEOUT, || {
         let seen = sql::show(&one.rows(
-            database,
             "SELECT h.timeline, s.role, s.state FROM ha.history h, ha.status s ORDER BY h.epoch DESC LIMIT 1",
         )?);
         Ok(Probe::when(seen == "2 | primary | running", seen))
     })?;
-    one.exec(database, "INSERT INTO t VALUES (7)")?;
-    let command = one.text(database, "SHOW restore_command")?;
+    one.exec("INSERT INTO t VALUES (7)")?;
+    let command = one.text("SHOW restore_command")?;
     ensure!(command.contains("cp "), "restore_command became {command:?}");
     Ok(())
 }
 
 fn recovers_identity(stage: &Stage) -> Result<()> {
     let cluster = stage.mesh(Plan::nodes(2), "CREATE TABLE t (id int PRIMARY KEY)")?;
-    let database = cluster.database.as_str();
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     cluster.everywhere("SELECT count(*) FROM ha.repset_add_tables('default', 'public.*')")?;
-    one.exec(database, "INSERT INTO t VALUES (1)")?;
+    one.exec("INSERT INTO t VALUES (1)")?;
     cluster.sync_all()?;
     one.stop(Stop::Fast)?;
     std::fs::remove_dir_all(one.directory.join("data.ha")).context("the state directory")?;
-    two.exec(database, "INSERT INTO t VALUES (2)")?;
+    two.exec("INSERT INTO t VALUES (2)")?;
     one.start()?;
-    let reported = one.text(
-        database,
-        "SELECT found || ' ' || hint FROM ha.doctor() WHERE check_name = 'local node' AND NOT ok",
-    )?;
+    let reported =
+        one.text("SELECT found || ' ' || hint FROM ha.doctor() WHERE check_name = 'local node' AND NOT ok")?;
     ensure!(reported.contains("ha.rejoin('n1')"), "ha.doctor says {reported}");
-    let answer = one.text(database, "SELECT ha.rejoin('n1')")?;
+    let answer = one.text("SELECT ha.rejoin('n1')")?;
     ensure!(answer.contains("again"), "the answer was {answer}");
     cluster.wait_replicating()?;
-    one.exec(database, "INSERT INTO t VALUES (3)")?;
+    one.exec("INSERT INTO t VALUES (3)")?;
     cluster.sync_all()?;
     for node in [one, two] {
-        let there = node.text(database, "SELECT string_agg(id::text, ',' ORDER BY id) FROM t")?;
+        let there = node.text("SELECT string_agg(id::text, ',' ORDER BY id) FROM t")?;
         ensure!(there == "1,2,3", "{} has {there}", node.name);
     }
     wait::until("its group is another generation", TIMEOUT, || {
-        let seen = one.text(database, "SELECT max(generation) FROM ha.history")?;
+        let seen = one.text("SELECT max(generation) FROM ha.history")?;
         Ok(Probe::when(seen == "2", seen))
     })
 }

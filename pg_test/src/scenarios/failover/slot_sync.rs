@@ -13,7 +13,6 @@ use crate::harness::node::{Node, Stop};
 use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::quarantine::basic::{await_value, expect};
 use crate::workload::client::Writer;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -82,7 +81,7 @@ const SUBSCRIPTION: &str = "reader";
 impl Reader {
     fn start(stage: &Stage, group: &Cluster) -> Result<Reader> {
         let primary = group::primary(group)?;
-        primary.exec(&group.database, "CREATE PUBLICATION p FOR TABLE acknowledged")?;
+        primary.exec("CREATE PUBLICATION p FOR TABLE acknowledged")?;
         let reader = Reader {
             cluster: stage.cluster(Plan::nodes(1))?,
         };
@@ -93,7 +92,7 @@ impl Reader {
         )?;
         reader.exec(&format!(
             "CREATE SUBSCRIPTION {SUBSCRIPTION} CONNECTION {} PUBLICATION p",
-            literal(&primary.dsn(&group.database))
+            literal(&primary.dsn())
         ))?;
         Ok(reader)
     }
@@ -103,24 +102,24 @@ impl Reader {
     }
 
     fn exec(&self, sql: &str) -> Result<()> {
-        self.node()?.exec(&self.cluster.database, sql)
+        self.node()?.exec(sql)
     }
 
     /// A native subscription must be pointed to a new primary by its administrator.
-    fn repoint(&self, group: &Cluster, primary: &Node) -> Result<()> {
+    fn repoint(&self, primary: &Node) -> Result<()> {
         self.exec(&format!(
             "ALTER SUBSCRIPTION {SUBSCRIPTION} CONNECTION {}",
-            literal(&primary.dsn(&group.database))
+            literal(&primary.dsn())
         ))
     }
 
     fn ids(&self) -> Result<BTreeSet<i64>> {
-        ids(self.node()?, &self.cluster.database)
+        ids(self.node()?)
     }
 
     /// Waits until it has exactly the primary's rows.
     fn wait_equal(&self, group: &Cluster) -> Result<usize> {
-        let theirs = ids(group::primary(group)?, &group.database)?;
+        let theirs = ids(group::primary(group)?)?;
         wait::until("the subscriber has the primary's rows", TIMEOUT, || {
             let ours = self.ids()?;
             Ok(if ours == theirs {
@@ -142,8 +141,8 @@ impl Reader {
     }
 }
 
-fn ids(node: &Node, database: &str) -> Result<BTreeSet<i64>> {
-    let rows = node.rows(database, "SELECT id FROM acknowledged")?;
+fn ids(node: &Node) -> Result<BTreeSet<i64>> {
+    let rows = node.rows("SELECT id FROM acknowledged")?;
     Ok(rows
         .iter()
         .filter_map(|row| row.first()?.as_deref()?.parse().ok())
@@ -158,7 +157,7 @@ fn wait_copied(group: &Cluster, slot: &str) -> Result<()> {
     );
     let others = (group.nodes.len() - 1).to_string();
     wait::until(&format!("all standbys have slot {slot}"), TIMEOUT, || {
-        let rows = group::primary(group)?.rows(&group.database, &sql)?;
+        let rows = group::primary(group)?.rows(&sql)?;
         let count = rows.first().and_then(|row| row.first()?.clone());
         Ok(Probe::when(count.as_ref() == Some(&others), sql::show(&rows)))
     })
@@ -175,12 +174,12 @@ fn failover(stage: &Stage) -> Result<()> {
         let old = group::primary(&group)?;
         writer.wait_for_more(100)?;
         // A transaction that began long before, and whose commit only the next primary's slot may have to send.
-        let mut long = old.session(&group.database)?;
+        let mut long = old.session()?;
         long.exec(&format!(
             "BEGIN; CREATE TABLE long_{round} (); INSERT INTO acknowledged SELECT {own_id} + i FROM generate_series(1, 500) i"
         ))?;
         own_id += 1000;
-        let mut open = old.session(&group.database)?;
+        let mut open = old.session()?;
         open.exec(&format!(
             "BEGIN; CREATE TABLE open_{round} (); INSERT INTO acknowledged VALUES ({own_id})"
         ))?;
@@ -191,29 +190,22 @@ fn failover(stage: &Stage) -> Result<()> {
         if round == 2 {
             // While a transaction runs that began before them, decoding's snapshot holds each of these.
             old.exec(
-                &group.database,
                 "DO $$ BEGIN
                     FOR i IN 1..3000 LOOP EXECUTE format('COMMENT ON TABLE acknowledged IS %L', i); COMMIT; END LOOP;
                  END $$",
             )?;
         }
         for _ in 0..3 {
-            old.exec(&group.database, "CHECKPOINT")?;
+            old.exec("CHECKPOINT")?;
             writer.wait_for_more(30)?;
         }
         long.exec("COMMIT")?;
         if round == 1 {
             // That needs exclusive use of the table.
             open.exec("ROLLBACK")?;
-            old.exec(
-                &group.database,
-                "ALTER TABLE acknowledged ADD COLUMN extra int DEFAULT 7",
-            )?;
+            old.exec("ALTER TABLE acknowledged ADD COLUMN extra int DEFAULT 7")?;
         }
-        old.exec(
-            &group.database,
-            &format!("CREATE TABLE just_before_{round} (i int)"),
-        )?;
+        old.exec(&format!("CREATE TABLE just_before_{round} (i int)"))?;
         if round % 4 == 3 {
             drop(open);
             let target = group
@@ -221,15 +213,12 @@ fn failover(stage: &Stage) -> Result<()> {
                 .iter()
                 .find(|node| node.number != old.number)
                 .ok_or_else(|| anyhow!("the group has no standby"))?;
-            target.exec(
-                &group.database,
-                &format!("SELECT ha.switchover({})", literal(&target.name)),
-            )?;
+            target.exec(&format!("SELECT ha.switchover({})", literal(&target.name)))?;
         } else {
             old.kill_server()?;
         }
         let new = group::other_primary(&group, old)?;
-        reader.repoint(&group, new)?;
+        reader.repoint(new)?;
         reader.exec(&format!("ALTER SUBSCRIPTION {SUBSCRIPTION} ENABLE"))?;
         writer.wait_for_more(50)?;
         if round % 4 != 3 {
@@ -244,7 +233,6 @@ fn failover(stage: &Stage) -> Result<()> {
     let rows = writer.check(&group, 0)?;
     let there = reader.wait_equal(&group)?;
     let typical = reader.node()?.text(
-        &reader.cluster.database,
         "SELECT round(1000 * percentile_cont(0.5) WITHIN GROUP (ORDER BY extract(epoch FROM applied - at)))
            FROM acknowledged WHERE id < 1000000000",
     )?;
@@ -259,16 +247,13 @@ fn start_async(stage: &Stage) -> Result<(Arc<Cluster>, Reader)> {
     let group = group::start(stage, group::plan(3))?;
     let reader = Reader::start(stage, &group)?;
     let one = group.node(1)?;
-    one.exec(
-        &group.database,
-        "SELECT ha.config_set('sync_policy', 'async'), ha.config_set('lease_duration', '20s')",
-    )?;
+    one.exec("SELECT ha.config_set('sync_policy', 'async'), ha.config_set('lease_duration', '20s')")?;
     wait::until("commits are asynchronous", TIMEOUT, || {
-        let names = one.text(&group.database, "SHOW synchronous_standby_names")?;
+        let names = one.text("SHOW synchronous_standby_names")?;
         Ok(Probe::when(names.is_empty(), names))
     })?;
     wait_copied(&group, SUBSCRIPTION)?;
-    one.exec(&group.database, "INSERT INTO acknowledged VALUES (1)")?;
+    one.exec("INSERT INTO acknowledged VALUES (1)")?;
     reader.wait_equal(&group)?;
     Ok((group, reader))
 }
@@ -280,7 +265,7 @@ fn is_held(group: &Cluster, reader: &Reader, time: Duration) -> Result<()> {
         "ha.status_slots shows which standby the subscriber waits for",
         TIMEOUT,
         || {
-            let waits = group.node(1)?.text(&group.database, &waits)?;
+            let waits = group.node(1)?.text(&waits)?;
             Ok(Probe::when(waits == "{n2,n3}", waits))
         },
     )?;
@@ -296,10 +281,10 @@ fn ends_equal(group: &Cluster, reader: &Reader) -> Result<()> {
     wait::until("the subscriber has what the group has", TIMEOUT, || {
         let primary = group::primary(group)?;
         if primary.number != followed {
-            reader.repoint(group, primary)?;
+            reader.repoint(primary)?;
             followed = primary.number;
         }
-        let (theirs, ours) = (ids(primary, &group.database)?, reader.ids()?);
+        let (theirs, ours) = (ids(primary)?, reader.ids()?);
         Ok(Probe::when(
             theirs == ours,
             format!("{theirs:?} there, {ours:?} here"),
@@ -312,10 +297,10 @@ fn held(stage: &Stage) -> Result<()> {
     let (one, two, three) = (group.node(1)?, group.node(2)?, group.node(3)?);
     // One of two is enough: without the primary both have to report, and the more advanced one is taken.
     three.freeze()?;
-    one.exec(&group.database, "INSERT INTO acknowledged VALUES (2)")?;
+    one.exec("INSERT INTO acknowledged VALUES (2)")?;
     reader.wait_equal(&group)?;
     two.freeze()?;
-    one.exec(&group.database, "INSERT INTO acknowledged VALUES (3)")?;
+    one.exec("INSERT INTO acknowledged VALUES (3)")?;
     is_held(&group, &reader, Duration::from_secs(8))?;
     two.thaw()?;
     three.thaw()?;
@@ -328,7 +313,7 @@ fn stopped(stage: &Stage) -> Result<()> {
     let (one, two, three) = (group.node(1)?, group.node(2)?, group.node(3)?);
     two.kill_server()?;
     three.kill_server()?;
-    one.exec(&group.database, "INSERT INTO acknowledged VALUES (3)")?;
+    one.exec("INSERT INTO acknowledged VALUES (3)")?;
     is_held(&group, &reader, Duration::from_secs(1))?;
     let started = Instant::now();
     one.stop(Stop::Fast)?;
@@ -346,33 +331,25 @@ fn stopped(stage: &Stage) -> Result<()> {
 
 fn orphaned_slots(stage: &Stage) -> Result<()> {
     let group = group::start(stage, group::plan(3))?;
-    let database = group.database.as_str();
     let one = group.node(1)?;
-    let count = |node: &Node| {
-        node.text(
-            database,
-            "SELECT count(*) FROM pg_replication_slots WHERE slot_type = 'logical'",
-        )
-    };
-    one.exec(
-        "postgres",
+    let count =
+        |node: &Node| node.text("SELECT count(*) FROM pg_replication_slots WHERE slot_type = 'logical'");
+    one.on("postgres").exec(
         "SELECT pg_create_logical_replication_slot('kept', 'test_decoding'),
                 pg_create_logical_replication_slot('dropped', 'test_decoding', false, true)",
     )?;
     wait_copied(&group, "kept")?;
     wait_copied(&group, "dropped")?;
     for node in group.nodes.iter().skip(1) {
-        let synced = node.text(
-            database,
-            "SELECT bool_and(synced) FROM ha.status_slots WHERE slot_type = 'logical'",
-        )?;
+        let synced = node.text("SELECT bool_and(synced) FROM ha.status_slots WHERE slot_type = 'logical'")?;
         ensure!(
             synced == "t",
             "{} does not say that its slots are copies",
             node.name
         );
     }
-    one.exec("postgres", "SELECT pg_drop_replication_slot('dropped')")?;
+    one.on("postgres")
+        .exec("SELECT pg_drop_replication_slot('dropped')")?;
     let follows = || {
         wait::until("the standbys have the primary's slots", TIMEOUT, || {
             let counts = group.nodes.iter().map(count).collect::<Result<Vec<_>>>()?;
@@ -384,21 +361,22 @@ fn orphaned_slots(stage: &Stage) -> Result<()> {
     };
     follows()?;
     // The old primary's own slots are copies from then on.
-    group::switch_over(database, one, group.node(2)?)?;
+    group::switch_over(one, group.node(2)?)?;
     let two = group::other_primary(&group, one)?;
     group::wait_complete(&group)?;
     wait_copied(&group, "kept")?;
-    two.exec(database, "CREATE TABLE t (i int)")?;
-    two.exec("postgres", "CREATE TABLE t (i int); INSERT INTO t VALUES (1)")?;
-    let changes = two.text(
-        "postgres",
+    two.exec("CREATE TABLE t (i int)")?;
+    two.on("postgres")
+        .exec("CREATE TABLE t (i int); INSERT INTO t VALUES (1)")?;
+    let changes = two.on("postgres").text(
         "SELECT count(*) FROM pg_logical_slot_get_changes('kept', NULL, NULL) WHERE data LIKE '%INSERT%'",
     )?;
     ensure!(
         changes == "1",
         "{changes} changes came from the slot on the new primary"
     );
-    two.exec("postgres", "SELECT pg_drop_replication_slot('kept')")?;
+    two.on("postgres")
+        .exec("SELECT pg_drop_replication_slot('kept')")?;
     wait::until("no member has a slot left", TIMEOUT, || {
         let counts = group.nodes.iter().map(count).collect::<Result<Vec<_>>>()?;
         Ok(Probe::when(
@@ -410,7 +388,7 @@ fn orphaned_slots(stage: &Stage) -> Result<()> {
 
 fn create_slot(group: &Cluster, slot: &str) -> Result<()> {
     let sql = format!("SELECT pg_create_logical_replication_slot('{slot}', 'test_decoding')");
-    group.node(1)?.exec(&group.database, &sql)
+    group.node(1)?.exec(&sql)
 }
 
 /// Changes the catalogs and reads all that there is, so that the slot needs less of them and of the WAL.
@@ -421,19 +399,19 @@ fn read_on(group: &Cluster, slot: &str) -> Result<()> {
     [change, "CHECKPOINT", &read]
         .repeat(3)
         .iter()
-        .try_for_each(|sql| group.node(1)?.exec(&group.database, sql))
+        .try_for_each(|sql| group.node(1)?.exec(sql))
 }
 
 /// Waits until a slot on a member, the copy unless it is another one there, keeps the catalog rows that the primary's does.
 fn wait_needing(group: &Cluster, (member, kept_by): (&Node, &str), slot: &str) -> Result<()> {
     let needs =
         |slot| format!("SELECT catalog_xmin::text FROM pg_replication_slots WHERE slot_name = '{slot}'");
-    let there = group.node(1)?.number(&group.database, &needs(slot))?;
+    let there = group.node(1)?.number(&needs(slot))?;
     wait::until(
         &format!("{kept_by} on {} has moved on", member.name),
         TIMEOUT,
         || {
-            let here = member.number(&group.database, &needs(kept_by))?;
+            let here = member.number(&needs(kept_by))?;
             Ok(Probe::when(
                 here == there,
                 format!("{here}, the slot is at {there}"),
@@ -449,10 +427,10 @@ fn wait_following(group: &Cluster, standby: &Node, slot: &str) -> Result<()> {
 /// A slot begins with the oldest rows that the primary keeps, and it keeps them for the standby that is furthest behind.
 fn older(stage: &Stage) -> Result<()> {
     let group = group::start(stage, group::plan(3))?;
-    let (two, three, database) = (group.node(2)?, group.node(3)?, &group.database);
+    let (two, three) = (group.node(2)?, group.node(3)?);
     create_slot(&group, "first")?;
     wait_copied(&group, "first")?;
-    three.exec(database, "SELECT pg_wal_replay_pause()")?;
+    three.exec("SELECT pg_wal_replay_pause()")?;
     // Several times, so that the primary has received one of them.
     for _ in 0..3 {
         read_on(&group, "first")?;
@@ -461,21 +439,21 @@ fn older(stage: &Stage) -> Result<()> {
     create_slot(&group, "second")?;
     let count_query = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'second'";
     wait::until("n2 has a copy of the second slot", TIMEOUT, || {
-        Ok(Probe::when(two.number(database, count_query)? == 1, "none"))
+        Ok(Probe::when(two.number(count_query)? == 1, "none"))
     })?;
-    three.exec(database, "SELECT pg_wal_replay_resume()")?;
+    three.exec("SELECT pg_wal_replay_resume()")?;
     wait_copied(&group, "second")
 }
 
 fn young_standby(stage: &Stage) -> Result<()> {
     let group = group::bootstrap(stage, group::plan(2))?;
-    let (one, two, database) = (group.node(1)?, group.node(2)?, &group.database);
+    let (one, two) = (group.node(1)?, group.node(2)?);
     create_slot(&group, "unread")?;
     group::join(&group, two)?;
     group::wait_complete(&group)?;
     let copies = "SELECT cardinality(copied_to) FROM ha.status_slots WHERE slot_name = 'unread'";
     wait::holds("there is no copy without its WAL", Duration::from_secs(3), || {
-        ensure!(one.number(database, copies)? == 0, "there is one");
+        ensure!(one.number(copies)? == 0, "there is one");
         Ok(())
     })?;
     read_on(&group, "unread")?;
@@ -484,41 +462,36 @@ fn young_standby(stage: &Stage) -> Result<()> {
 
 fn beyond_fork(stage: &Stage) -> Result<()> {
     let group = group::start(stage, group::plan(3))?;
-    let (old, database) = (group.node(1)?, &group.database);
-    old.exec(database, "SELECT ha.config_set('sync_policy', 'async')")?;
-    await_value(
-        old,
-        &group,
-        "SELECT current_setting('synchronous_standby_names') = ''",
-        "t",
-    )?;
+    let old = group.node(1)?;
+    old.exec("SELECT ha.config_set('sync_policy', 'async')")?;
+    old.eventually("SELECT current_setting('synchronous_standby_names') = ''", "t")?;
     create_slot(&group, "read")?;
     wait_copied(&group, "read")?;
     let rows = |from: i64| format!("INSERT INTO acknowledged SELECT generate_series({from}, {from} + 1999)");
     let read =
         "SELECT count(*) FROM pg_logical_slot_get_changes('read', NULL, NULL) WHERE data LIKE '%INSERT%'";
     group::kill_with_unreplicated_wal(&group, || {
-        old.exec(database, &rows(1000))?;
-        old.exec(database, read)?;
+        old.exec(&rows(1000))?;
+        old.exec(read)?;
         // The primary sends the slot's state to the standbys five times a second.
         wait::let_run(Duration::from_secs(1))
     })?;
     let new = group::other_primary(&group, old)?;
     let other = group.node(5 - new.number)?;
-    new.exec(database, &rows(10_000))?;
-    new.exec(database, &rows(20_000))?;
-    await_value(other, &group, "SELECT count(*) FROM acknowledged", "4000")?;
+    new.exec(&rows(10_000))?;
+    new.exec(&rows(20_000))?;
+    other.eventually("SELECT count(*) FROM acknowledged", "4000")?;
     let confirmed = "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = 'read'";
-    let there = new.text(database, confirmed)?;
+    let there = new.text(confirmed)?;
     wait::holds("the copy is where the slot is", Duration::from_secs(2), || {
-        expect(other, &group, confirmed, &there)
+        other.expect(confirmed, &there)
     })?;
-    expect(new, &group, read, "4000")
+    new.expect(read, "4000")
 }
 
 fn members(stage: &Stage) -> Result<()> {
     let group = group::start(stage, group::plan(4))?;
-    let (one, database) = (group.node(1)?, &group.database);
+    let one = group.node(1)?;
     let (reset_member, lost, dropped) = (group.node(2)?, group.node(3)?, group.node(4)?);
     create_slot(&group, "read")?;
     wait_copied(&group, "read")?;
@@ -530,18 +503,18 @@ fn members(stage: &Stage) -> Result<()> {
     read_on(&group, "read")?;
     wait_following(&group, reset_member, "read")?;
 
-    one.exec(database, "SELECT ha.node_set('n4', 'nosync', 'on')")?;
+    one.exec("SELECT ha.node_set('n4', 'nosync', 'on')")?;
     wait::until("n4 is dropped", TIMEOUT, || {
-        Ok(Probe::Ready(one.exec(database, "SELECT ha.node_drop('n4')")?))
+        Ok(Probe::Ready(one.exec("SELECT ha.node_drop('n4')")?))
     })?;
-    await_value(dropped, &group, "SELECT count(*) FROM pg_replication_slots", "0")?;
+    dropped.eventually("SELECT count(*) FROM pg_replication_slots", "0")?;
 
     lost.kill_server()?;
     one.configure(&[("max_slot_wal_keep_size", "48MB")])?;
-    one.exec(database, "SELECT pg_reload_conf()")?;
+    one.exec("SELECT pg_reload_conf()")?;
     let since = one.log_position();
     wait::until("the slot of n3 has lost its WAL", TIMEOUT, || {
-        one.exec(database, "SELECT pg_switch_wal()")?;
+        one.exec("SELECT pg_switch_wal()")?;
         read_on(&group, "read")?;
         Ok(Probe::when(
             one.log_since(since)?.contains("\"ha_standby_3\""),
@@ -549,10 +522,8 @@ fn members(stage: &Stage) -> Result<()> {
         ))
     })?;
     one.configure(&[("max_slot_wal_keep_size", "-1")])?;
-    one.exec(database, "SELECT pg_reload_conf()")?;
-    await_value(
-        one,
-        &group,
+    one.exec("SELECT pg_reload_conf()")?;
+    one.eventually(
         "SELECT wal_status <> 'lost' FROM pg_replication_slots WHERE slot_name = 'ha_standby_3'",
         "t",
     )?;

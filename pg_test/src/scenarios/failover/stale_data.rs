@@ -8,7 +8,7 @@ use nix::sys::signal::Signal;
 
 use super::incomplete_rewind::kept_wal_is_readable;
 use super::interrupted::diverge;
-use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::cluster::Plan;
 use crate::harness::group;
 use crate::harness::install;
 use crate::harness::node::{Node, Stop};
@@ -104,27 +104,27 @@ fn restored(stage: &Stage) -> Result<()> {
 
 fn replays_late(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(3))?;
-    let database = cluster.database.as_str();
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    one.exec(database, "INSERT INTO acknowledged VALUES (-1)")?;
+    one.exec("INSERT INTO acknowledged VALUES (-1)")?;
     wait::until("n3 has the first row", TIMEOUT, || {
-        let rows = three.number(database, "SELECT count(*) FROM acknowledged")?;
+        let rows = three.number("SELECT count(*) FROM acknowledged")?;
         Ok(Probe::when(rows == 1, "it has not"))
     })?;
     let receiver = process::child_titled(three.pid()?, "walreceiver").context("n3 has no walreceiver")?;
     process::signal(receiver, Signal::SIGSTOP);
     // Only n2 has it besides the primary.
-    one.exec(database, "INSERT INTO acknowledged VALUES (-2)")?;
+    one.exec("INSERT INTO acknowledged VALUES (-2)")?;
     cluster.on_all(Node::kill_server)?;
     // Only from its next start, since commits do not wait for a delayed standby.
     two.append_to_file("postgresql.auto.conf", "recovery_min_apply_delay = '8s'\n")?;
     two.start()?;
     three.start()?;
     let new = group::other_primary(&cluster, one)?;
-    let rows = new.number(database, "SELECT count(*) FROM acknowledged")?;
+    let rows = new.number("SELECT count(*) FROM acknowledged")?;
     ensure!(rows == 2, "{} has {rows} of 2 acknowledged rows", new.name);
-    two.exec("postgres", "ALTER SYSTEM RESET recovery_min_apply_delay")?;
-    two.exec("postgres", "SELECT pg_reload_conf()")?;
+    two.on("postgres")
+        .exec("ALTER SYSTEM RESET recovery_min_apply_delay")?;
+    two.on("postgres").exec("SELECT pg_reload_conf()")?;
     one.start()?;
     group::wait_complete(&cluster)
 }
@@ -134,17 +134,13 @@ fn wal_gone(stage: &Stage, away: usize) -> Result<()> {
         .with("max_wal_size", "48MB")
         .with("min_wal_size", "32MB");
     let cluster = group::start(stage, plan)?;
-    let database = cluster.database.as_str();
     let away = cluster.node(away)?;
     let last = cluster
         .node(1)?
-        .text(database, "SELECT pg_walfile_name(pg_current_wal_lsn())")?;
+        .text("SELECT pg_walfile_name(pg_current_wal_lsn())")?;
     if away.number == 1 {
         group::kill_with_unreplicated_wal(&cluster, || {
-            away.exec(
-                database,
-                "SELECT pg_logical_emit_message(false, 'alone', repeat('x', 100000))",
-            )
+            away.exec("SELECT pg_logical_emit_message(false, 'alone', repeat('x', 100000))")
         })?;
     } else {
         away.kill_server()?;
@@ -153,16 +149,15 @@ fn wal_gone(stage: &Stage, away: usize) -> Result<()> {
     // Not before the members are copies: it counts for the slots of their base backups too.
     let keep = |size: &str| {
         primary.configure(&[("max_slot_wal_keep_size", size)])?;
-        primary.exec(database, "SELECT pg_reload_conf()")
+        primary.exec("SELECT pg_reload_conf()")
     };
     keep("16MB")?;
     wait::until("the slot of the member has lost its WAL", TIMEOUT, || {
-        primary.exec(database, "CREATE TABLE IF NOT EXISTS filler (id int)")?;
-        primary.exec(database, "INSERT INTO filler VALUES (1)")?;
-        primary.exec(database, "SELECT pg_switch_wal()")?;
-        primary.exec(database, "CHECKPOINT")?;
+        primary.exec("CREATE TABLE IF NOT EXISTS filler (id int)")?;
+        primary.exec("INSERT INTO filler VALUES (1)")?;
+        primary.exec("SELECT pg_switch_wal()")?;
+        primary.exec("CHECKPOINT")?;
         let oldest = primary.text(
-            database,
             &format!("SELECT min(right(name, 16)) > right('{last}', 16) FROM pg_ls_waldir() WHERE name ~ '^[0-9A-F]{{24}}$'"),
         )?;
         Ok(Probe::when(oldest == "t", "its WAL is still there"))
@@ -172,7 +167,6 @@ fn wal_gone(stage: &Stage, away: usize) -> Result<()> {
     // While it still asks for what is gone it may seem to stream.
     wait::until("it was re-cloned", TIMEOUT, || {
         let copied = away.number(
-            database,
             "SELECT count(*) FROM ha.events WHERE kind = 'rejoin' AND message LIKE 're-creating this server%'",
         )?;
         Ok(Probe::when(copied > 0, "it was not"))
@@ -187,7 +181,6 @@ fn elsewhere(stage: &Stage) -> Result<()> {
         spec.settings.push(("wal_log_hints".to_owned(), "off".to_owned()));
     });
     let cluster = group::bootstrap(stage, plan)?;
-    let database = cluster.database.as_str();
     let one = cluster.node(1)?;
     let space = |node: &Node| node.directory.join("space");
     let (data, wal) = (one.data().join("pg_wal"), one.directory.join("wal"));
@@ -197,12 +190,10 @@ fn elsewhere(stage: &Stage) -> Result<()> {
     one.start()?;
     one.install.private_directory(&space(one))?;
     let tablespace_path = one.install.inside(&space(one)).display().to_string();
+    one.exec(&format!(
+        "CREATE TABLESPACE elsewhere LOCATION '{tablespace_path}'"
+    ))?;
     one.exec(
-        database,
-        &format!("CREATE TABLESPACE elsewhere LOCATION '{tablespace_path}'"),
-    )?;
-    one.exec(
-        database,
         "CREATE TABLE there (id int) TABLESPACE elsewhere; INSERT INTO there SELECT generate_series(1, 1000)",
     )?;
     for node in cluster.nodes.iter().skip(1) {
@@ -222,22 +213,19 @@ fn elsewhere(stage: &Stage) -> Result<()> {
     one.start()?;
     group::wait_complete(&cluster)?;
     let copied = "SELECT count(*) FROM ha.events WHERE message LIKE 're-creating this server%'";
-    ensure!(
-        one.number(database, copied)? == 1,
-        "n1 was not re-cloned exactly once"
-    );
-    kept_wal_is_readable(one, database)?;
+    ensure!(one.number(copied)? == 1, "n1 was not re-cloned exactly once");
+    kept_wal_is_readable(one)?;
     ensure!(data.is_symlink(), "the WAL is in the data directory now");
     for node in &cluster.nodes {
         let location = "SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE spcname = 'elsewhere'";
-        let (found, own) = (node.text(database, location)?, node.install.inside(&space(node)));
+        let (found, own) = (node.text(location)?, node.install.inside(&space(node)));
         ensure!(
             found == own.display().to_string(),
             "{} has its tablespace in {found}",
             node.name
         );
         ensure!(
-            node.number(database, "SELECT count(*) FROM there")? == 1000,
+            node.number("SELECT count(*) FROM there")? == 1000,
             "rows are missing"
         );
     }
@@ -246,7 +234,7 @@ fn elsewhere(stage: &Stage) -> Result<()> {
 }
 
 /// Waits until `ha.doctor()` reports why a member is absent.
-fn wait_doctor_reason(primary: &Node, cluster: &Cluster, member: &str, words: &str) -> Result<()> {
+fn wait_doctor_reason(primary: &Node, member: &str, words: &str) -> Result<()> {
     let sql = format!(
         "SELECT coalesce(max(found), 'nothing') FROM ha.doctor() WHERE NOT ok AND check_name = {}",
         literal(&format!("member \"{member}\""))
@@ -255,7 +243,7 @@ fn wait_doctor_reason(primary: &Node, cluster: &Cluster, member: &str, words: &s
         &format!("ha.doctor reports for {member}: {words}"),
         TIMEOUT,
         || {
-            let found = primary.text(&cluster.database, &sql)?;
+            let found = primary.text(&sql)?;
             Ok(Probe::when(found.contains(words), found))
         },
     )
@@ -267,25 +255,21 @@ fn wrong_server(stage: &Stage) -> Result<()> {
         spec.settings.push(("ha.node_name".to_owned(), "nx".to_owned()));
     });
     let cluster = group::bootstrap(stage, plan)?;
-    let database = cluster.database.as_str();
     let (one, three) = (cluster.node(1)?, cluster.node(3)?);
     group::join(&cluster, cluster.node(2)?)?;
     group::join(&cluster, three)?;
-    wait_doctor_reason(one, &cluster, "n3", "ha.node_name is \"nx\" on this server")?;
+    wait_doctor_reason(one, "n3", "ha.node_name is \"nx\" on this server")?;
 
     // A server with data of its own.
     let apart = stage.cluster(Plan::nodes(1))?;
     let other = apart.node(1)?;
-    other.exec("postgres", "CREATE EXTENSION pg_ha")?;
-    one.exec(
-        database,
-        &format!(
-            "SELECT ha.standby_create('n4', {})",
-            literal(&other.dsn("postgres"))
-        ),
-    )?;
-    wait_doctor_reason(one, &cluster, "n4", "its system identifier is")?;
-    one.exec(database, "SELECT ha.node_drop('n4')")?;
+    other.on("postgres").exec("CREATE EXTENSION pg_ha")?;
+    one.exec(&format!(
+        "SELECT ha.standby_create('n4', {})",
+        literal(&other.on("postgres").dsn())
+    ))?;
+    wait_doctor_reason(one, "n4", "its system identifier is")?;
+    one.exec("SELECT ha.node_drop('n4')")?;
 
     // Under its right name it is taken in.
     three.configure(&[("ha.node_name", "n3")])?;
@@ -295,11 +279,10 @@ fn wrong_server(stage: &Stage) -> Result<()> {
 
 fn recovery_target(stage: &Stage) -> Result<()> {
     let cluster = group::bootstrap(stage, group::plan(3))?;
-    let database = cluster.database.as_str();
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let target = one.text(database, "SELECT now()")?;
+    let target = one.text("SELECT now()")?;
     let setting = format!("ALTER SYSTEM SET recovery_target_time = {}", literal(&target));
-    one.exec("postgres", &setting)?;
+    one.on("postgres").exec(&setting)?;
     // Here it is also set in another file.
     three.configure(&[("recovery_target_time", target.as_str())])?;
     for node in [two, three] {
@@ -308,21 +291,21 @@ fn recovery_target(stage: &Stage) -> Result<()> {
         group::join(&cluster, node)?;
     }
     group::wait_complete(&cluster)?;
-    one.exec(database, "INSERT INTO acknowledged VALUES (-1)")?;
+    one.exec("INSERT INTO acknowledged VALUES (-1)")?;
     for node in [two, three] {
         wait::until(&format!("{} has the row", node.name), TIMEOUT, || {
-            let rows = node.number(database, "SELECT count(*) FROM acknowledged")?;
+            let rows = node.number("SELECT count(*) FROM acknowledged")?;
             Ok(Probe::when(rows == 1, "it has not"))
         })?;
     }
     one.kill_server()?;
     let next = group::other_primary(&cluster, one)?;
-    next.exec(database, "INSERT INTO acknowledged VALUES (-2)")?;
+    next.exec("INSERT INTO acknowledged VALUES (-2)")?;
     // It was a primary that passed the setting over.
     one.start()?;
     group::wait_complete(&cluster)?;
     wait::until("n1 has all rows", TIMEOUT, || {
-        let rows = one.number(database, "SELECT count(*) FROM acknowledged")?;
+        let rows = one.number("SELECT count(*) FROM acknowledged")?;
         Ok(Probe::when(rows == 2, format!("it has {rows}")))
     })
 }

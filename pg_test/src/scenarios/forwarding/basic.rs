@@ -12,7 +12,7 @@ use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::support::{CONFLICTS, counter, disable, enable, inventory, left_nothing, refused};
+use crate::scenarios::support::{CONFLICTS, counter, disable, enable, inventory, left_nothing};
 use crate::workload::tpcb::{self, Branches, Schema, TABLES, Writer};
 
 pub(crate) const fn scenario(
@@ -53,15 +53,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 pub(crate) fn subscribe(cluster: &Cluster, from: usize, to: usize, forward: &str) -> Result<String> {
     let (from, to) = (cluster.node(from)?, cluster.node(to)?);
     let name = Cluster::subscription_name(from, to);
-    to.exec(
-        &cluster.database,
-        &format!(
-            "SELECT ha.sub_create({}, {}, forward_origins => {})",
-            literal(&name),
-            literal(&from.dsn(&cluster.database)),
-            literal(forward)
-        ),
-    )?;
+    to.exec(&format!(
+        "SELECT ha.sub_create({}, {}, forward_origins => {})",
+        literal(&name),
+        literal(&from.dsn()),
+        literal(forward)
+    ))?;
     Ok(name)
 }
 
@@ -71,26 +68,14 @@ pub(crate) fn sync_along(cluster: &Cluster, path: &[usize]) -> Result<()> {
         .try_for_each(|step| cluster.sync(step[0], step[1]))
 }
 
-pub(crate) fn write(cluster: &Cluster, node: usize, sql: &str) -> Result<()> {
-    cluster.node(node)?.exec(&cluster.database, sql)
-}
-
 pub(crate) fn read(cluster: &Cluster, node: usize, sql: &str) -> Result<String> {
-    Ok(sql::show(&cluster.node(node)?.rows(&cluster.database, sql)?))
-}
-
-pub(crate) fn expect(cluster: &Cluster, node: usize, sql: &str, wanted: &str) -> Result<()> {
-    let found = read(cluster, node, sql)?;
-    ensure!(found == wanted, "n{node}: {sql} gives {found}, not {wanted}");
-    Ok(())
+    Ok(sql::show(&cluster.node(node)?.rows(sql)?))
 }
 
 pub(crate) fn no_conflicts(cluster: &Cluster) -> Result<()> {
     for node in &cluster.nodes {
-        let rows = node.rows(
-            &cluster.database,
-            "SELECT subscription_name, conflicts FROM ha.status_subscriptions WHERE conflicts > 0",
-        )?;
+        let rows = node
+            .rows("SELECT subscription_name, conflicts FROM ha.status_subscriptions WHERE conflicts > 0")?;
         ensure!(
             rows.is_empty(),
             "conflicts on {}: {}",
@@ -136,79 +121,68 @@ fn cascade(stage: &Stage) -> Result<()> {
     cluster.subscribe(1, 2)?;
     // The provider, the node itself and an unknown name are all invalid here.
     let third = cluster.node(3)?;
-    let before = inventory(third, &cluster.database)?;
-    let dsn = literal(&cluster.node(2)?.dsn(&cluster.database));
+    let before = inventory(third)?;
+    let dsn = literal(&cluster.node(2)?.dsn());
     for (names, state, word) in [
         ("{n2}", "22023", "provider"),
         ("{n3}", "22023", "local node"),
         ("{n1,nobody}", "42704", "nobody"),
     ] {
-        refused(
-            third,
-            &cluster.database,
+        third.rejects(
             &format!("SELECT ha.sub_create('s', {dsn}, forward_origins => '{names}')"),
             &[state],
             &[word],
         )?;
     }
-    left_nothing(third, &cluster.database, &before)?;
+    left_nothing(third, &before)?;
 
     let name = subscribe(&cluster, 2, 3, "{n1}")?;
     cluster.wait_replicating()?;
     let long = "repeat('0123456789', 2000)";
-    write(
-        &cluster,
-        1,
-        &format!("INSERT INTO t VALUES (1, {long}), (2, 'short')"),
-    )?;
-    write(&cluster, 1, "UPDATE t SET n = n + 1")?;
+    cluster
+        .node(1)?
+        .exec(&format!("INSERT INTO t VALUES (1, {long}), (2, 'short')"))?;
+    cluster.node(1)?.exec("UPDATE t SET n = n + 1")?;
     sync_along(&cluster, &[1, 2, 3])?;
-    write(&cluster, 2, "INSERT INTO t VALUES (3, 'of n2')")?;
+    cluster.node(2)?.exec("INSERT INTO t VALUES (3, 'of n2')")?;
     sync_along(&cluster, &[2, 3])?;
-    expect(&cluster, 1, "SELECT count(*) FROM t", "2")?;
-    expect(
-        &cluster,
-        3,
+    cluster.node(1)?.expect("SELECT count(*) FROM t", "2")?;
+    cluster.node(3)?.expect(
         "SELECT id, length(v), n FROM t ORDER BY id",
         &read(&cluster, 2, "SELECT id, length(v), n FROM t ORDER BY id")?,
     )?;
     // A forwarded change keeps the time and the origin it has everywhere.
     let time = "SELECT pg_xact_commit_timestamp(xmin) FROM t WHERE id < 3";
-    expect(&cluster, 3, time, &read(&cluster, 1, time)?)?;
+    cluster.node(3)?.expect(time, &read(&cluster, 1, time)?)?;
     let origin = "SELECT t.id, o.roname ~ '^pg_ha_1(_|$)', o.roname ~ '^pg_ha_2(_|$)'
                     FROM t, pg_xact_commit_timestamp_origin(t.xmin) x JOIN pg_replication_origin o ON o.roident = x.roident
                    ORDER BY 1";
-    expect(&cluster, 3, origin, "1 | t | f\n2 | t | f\n3 | f | t")?;
+    cluster
+        .node(3)?
+        .expect(origin, "1 | t | f\n2 | t | f\n3 | f | t")?;
     no_conflicts(&cluster)?;
-    expect(
-        &cluster,
-        3,
-        "SELECT forward_origins FROM ha.sub_show_status()",
-        "{n1}",
-    )?;
+    cluster
+        .node(3)?
+        .expect("SELECT forward_origins FROM ha.sub_show_status()", "{n1}")?;
 
     // A conflict is resolved by the original version: n3 changes the row after n1 did, and n1's change arrives late.
     disable(&cluster, cluster.node(2)?, third)?;
-    write(&cluster, 1, "UPDATE t SET v = 'older' WHERE id = 2")?;
-    write(&cluster, 3, "UPDATE t SET v = 'newer' WHERE id = 2")?;
-    write(&cluster, 3, "UPDATE t SET v = 'older' WHERE id = 1")?;
-    write(&cluster, 1, "UPDATE t SET v = 'newer' WHERE id = 1")?;
+    cluster.node(1)?.exec("UPDATE t SET v = 'older' WHERE id = 2")?;
+    cluster.node(3)?.exec("UPDATE t SET v = 'newer' WHERE id = 2")?;
+    cluster.node(3)?.exec("UPDATE t SET v = 'older' WHERE id = 1")?;
+    cluster.node(1)?.exec("UPDATE t SET v = 'newer' WHERE id = 1")?;
     sync_along(&cluster, &[1, 2])?;
-    enable(&cluster, cluster.node(2)?, third)?;
+    enable(cluster.node(2)?, third)?;
     cluster.wait_status(third, &name, "replicating")?;
     sync_along(&cluster, &[2, 3])?;
-    expect(
-        &cluster,
-        3,
+    cluster.node(3)?.expect(
         "SELECT id, v FROM t WHERE id < 3 ORDER BY id",
         "1 | newer\n2 | newer",
     )?;
     let conflicts = counter(&cluster, third, &name, CONFLICTS)?;
     ensure!(conflicts == 2, "two conflicts, {conflicts} were counted");
     // Both are reported with the origin node, not the forwarder.
-    expect(
-        &cluster,
-        3,
+    cluster.node(3)?.expect(
         "SELECT key ->> 'id', resolution, local_origin, remote_origin FROM ha.conflicts ORDER BY 1",
         "1 | apply_remote | n3 | n1\n2 | keep_local | n3 | n1",
     )?;
@@ -216,9 +190,7 @@ fn cascade(stage: &Stage) -> Result<()> {
     copied_between(&cluster, &name)?;
 
     // Switched off and on again.
-    refused(
-        third,
-        &cluster.database,
+    third.rejects(
         &format!(
             "SELECT ha.sub_alter_options({}, '{{\"forward_origins\": [\"nobody\"]}}')",
             literal(&name)
@@ -233,11 +205,9 @@ fn cascade(stage: &Stage) -> Result<()> {
         ("\"all\"", 23, true),
     ] {
         forward(&cluster, &name, names)?;
-        write(&cluster, 1, &format!("INSERT INTO t VALUES ({id})"))?;
+        cluster.node(1)?.exec(&format!("INSERT INTO t VALUES ({id})"))?;
         sync_along(&cluster, &[1, 2, 3])?;
-        expect(
-            &cluster,
-            3,
+        cluster.node(3)?.expect(
             &format!("SELECT EXISTS (SELECT FROM t WHERE id = {id})"),
             if arrives { "t" } else { "f" },
         )?;
@@ -249,17 +219,13 @@ fn cascade(stage: &Stage) -> Result<()> {
 fn forward(cluster: &Cluster, subscription: &str, names: &str) -> Result<()> {
     let receiver = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'pg_ha receiver'";
     let before = read(cluster, 3, receiver)?;
-    write(
-        cluster,
-        3,
-        &format!(
-            "SELECT ha.sub_alter_options({}, '{{\"forward_origins\": [{names}]}}')",
-            literal(subscription)
-        ),
-    )?;
+    cluster.node(3)?.exec(&format!(
+        "SELECT ha.sub_alter_options({}, '{{\"forward_origins\": [{names}]}}')",
+        literal(subscription)
+    ))?;
     let third = cluster.node(3)?;
     wait::until("the stream starts over", TIMEOUT, || {
-        let now = sql::show(&third.rows(&cluster.database, receiver)?);
+        let now = sql::show(&third.rows(receiver)?);
         Ok(Probe::when(now != before && now != "(no rows)", now))
     })?;
     cluster.wait_status(third, subscription, "replicating")
@@ -272,26 +238,25 @@ fn copied_between(cluster: &Cluster, subscription: &str) -> Result<()> {
     let all = "SELECT id, length(v), n FROM t ORDER BY id";
     let wait_for = |node: &Node, name: &str| {
         let waiting = format!("SELECT ha.sub_wait_for_sync({}, '60 s')", literal(name));
-        expect(cluster, node.number, &waiting, "t")
+        cluster.node(node.number)?.expect(&waiting, "t")
     };
     let kept = read(cluster, 3, all)?;
-    write(cluster, 2, "SELECT ha.sub_resync_table('sub_n2_n1', 't')")?;
+    cluster
+        .node(2)?
+        .exec("SELECT ha.sub_resync_table('sub_n2_n1', 't')")?;
     wait_for(second, "sub_n2_n1")?;
     sync_along(cluster, &[2, 3])?;
-    expect(cluster, 3, all, &kept)?;
-    expect(
-        cluster,
-        3,
+    cluster.node(3)?.expect(all, &kept)?;
+    cluster.node(3)?.expect(
         "SELECT message ~ 'public.t .*ha.sub_resync_table' FROM ha.events WHERE kind = 'table_copied_on_provider'",
         "t",
     )?;
-    write(
-        cluster,
-        3,
-        &format!("SELECT ha.sub_resync_table({}, 't')", literal(subscription)),
-    )?;
+    cluster.node(3)?.exec(&format!(
+        "SELECT ha.sub_resync_table({}, 't')",
+        literal(subscription)
+    ))?;
     wait_for(third, subscription)?;
-    expect(cluster, 3, all, &read(cluster, 2, all)?)
+    cluster.node(3)?.expect(all, &read(cluster, 2, all)?)
 }
 
 /// How far n3 is with n1's transactions, by the server's own word.
@@ -338,42 +303,35 @@ fn cascade_crash(stage: &Stage) -> Result<()> {
     let (own_label, own_account) = (own.label.clone(), own.stop()?);
     sync_along(&cluster, &[1, 2, 3])?;
     for node in [second, third] {
-        tpcb::audit(node, &cluster.database, &label, &account)?;
-        tpcb::audit(node, &cluster.database, &own_label, &own_account)?;
-        tpcb::balanced(node, &cluster.database)?;
+        tpcb::audit(node, &label, &account)?;
+        tpcb::audit(node, &own_label, &own_account)?;
+        tpcb::balanced(node)?;
     }
     // The progress is the origin's own position, also after a crash.
     let position = "SELECT pg_current_wal_insert_lsn()";
     let before = read(&cluster, 1, position)?;
-    write(
-        &cluster,
-        1,
-        "UPDATE pgbench_branches SET filler = 'last' WHERE bid = 1",
-    )?;
+    cluster
+        .node(1)?
+        .exec("UPDATE pgbench_branches SET filler = 'last' WHERE bid = 1")?;
     let after = read(&cluster, 1, position)?;
     sync_along(&cluster, &[1, 2, 3])?;
     let live = progress(&cluster)?;
-    expect(
-        &cluster,
-        3,
+    cluster.node(3)?.expect(
         &format!("SELECT '{before}'::pg_lsn < '{live}' AND '{live}' <= '{after}'::pg_lsn"),
         "t",
     )?;
     third.kill_server()?;
     third.start()?;
     cluster.wait_replicating()?;
-    expect(
-        &cluster,
-        3,
-        &format!("SELECT '{live}'::pg_lsn"),
-        &progress(&cluster)?,
-    )?;
+    cluster
+        .node(3)?
+        .expect(&format!("SELECT '{live}'::pg_lsn"), &progress(&cluster)?)?;
     no_conflicts(&cluster)?;
-    expect_wal_released(&cluster, second)?;
+    expect_wal_released(second)?;
     // n1 does not know what n2 writes.
     for table in TABLES {
         let sql = format!("SELECT count(*), sum(hashtextextended(t::text, 0)::numeric) FROM {table} AS t");
-        expect(&cluster, 3, &sql, &read(&cluster, 2, &sql)?)?;
+        cluster.node(3)?.expect(&sql, &read(&cluster, 2, &sql)?)?;
     }
     Ok(())
 }
@@ -385,13 +343,13 @@ pub(crate) fn again(stage: &Stage, node: &Node) -> Result<()> {
 }
 
 /// A provider that only forwards does not keep its WAL.
-pub(crate) fn expect_wal_released(cluster: &Cluster, provider: &Node) -> Result<()> {
-    let end = provider.text(&cluster.database, "SELECT pg_current_wal_lsn()")?;
+pub(crate) fn expect_wal_released(provider: &Node) -> Result<()> {
+    let end = provider.text("SELECT pg_current_wal_lsn()")?;
     let waiting = format!(
         "SELECT slot_name, confirmed_flush_lsn FROM pg_replication_slots WHERE plugin = 'pg_ha' AND confirmed_flush_lsn < '{end}'"
     );
     wait::until("the slots have moved on", TIMEOUT, || {
-        let rows = provider.rows(&cluster.database, &waiting)?;
+        let rows = provider.rows(&waiting)?;
         Ok(Probe::when(rows.is_empty(), sql::show(&rows)))
     })
 }
@@ -409,24 +367,20 @@ fn ring(stage: &Stage) -> Result<()> {
     let round = [1, 2, 3, 1, 2, 3];
 
     // In turn, each having seen what it changes.
-    write(
-        &cluster,
-        1,
-        "INSERT INTO turn SELECT g FROM generate_series(1, 10) g",
-    )?;
+    cluster
+        .node(1)?
+        .exec("INSERT INTO turn SELECT g FROM generate_series(1, 10) g")?;
     sync_along(&cluster, &round)?;
     for iteration in 0..4 {
         for node in [2, 1, 3] {
-            write(
-                &cluster,
-                node,
-                &format!("UPDATE turn SET v = 'n{node} {iteration}', n = n + 1"),
-            )?;
+            cluster
+                .node(node)?
+                .exec(&format!("UPDATE turn SET v = 'n{node} {iteration}', n = n + 1"))?;
             sync_along(&cluster, &round)?;
         }
     }
     compare::identical(&cluster, &["turn"])?;
-    expect(&cluster, 1, "SELECT sum(n) FROM turn", "120")?;
+    cluster.node(1)?.expect("SELECT sum(n) FROM turn", "120")?;
     no_conflicts(&cluster)?;
 
     // All nodes write concurrently, each to its own rows.
@@ -445,9 +399,9 @@ fn ring(stage: &Stage) -> Result<()> {
     sync_along(&cluster, &round)?;
     for node in &cluster.nodes {
         for (label, account) in &accounts {
-            tpcb::audit(node, &cluster.database, label, account)?;
+            tpcb::audit(node, label, account)?;
         }
-        tpcb::balanced(node, &cluster.database)?;
+        tpcb::balanced(node)?;
     }
     compare::identical(&cluster, &TABLES)?;
     no_conflicts(&cluster)?;
@@ -479,46 +433,40 @@ fn unknown(stage: &Stage) -> Result<()> {
     cluster.wait_replicating()?;
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
-    write(&cluster, 1, "INSERT INTO t VALUES (1, 'first'), (2, 'first')")?;
+    cluster
+        .node(1)?
+        .exec("INSERT INTO t VALUES (1, 'first'), (2, 'first')")?;
     sync_along(&cluster, &[1, 2, 3])?;
-    expect(
-        &cluster,
-        3,
-        "SELECT count(*) FROM ha.nodes WHERE node_name = 'n1'",
-        "0",
-    )?;
-    expect(&cluster, 3, "SELECT * FROM t ORDER BY id", "1 | first\n2 | first")?;
+    cluster
+        .node(3)?
+        .expect("SELECT count(*) FROM ha.nodes WHERE node_name = 'n1'", "0")?;
+    cluster
+        .node(3)?
+        .expect("SELECT * FROM t ORDER BY id", "1 | first\n2 | first")?;
     let origins = "SELECT DISTINCT o.roname FROM t, pg_xact_commit_timestamp_origin(t.xmin) x
                      JOIN pg_replication_origin o ON o.roident = x.roident ORDER BY 1";
-    expect(&cluster, 3, origins, "pg_ha_1_via_2_0")?;
+    cluster.node(3)?.expect(origins, "pg_ha_1_via_2_0")?;
 
     // The same id, another node: what it does has nothing to do with the positions of the one before.
     let first = cluster.node(1)?;
-    write(
-        &cluster,
-        2,
-        "SELECT ha.sub_drop('sub_n2_n1'); SELECT ha.node_drop('n1')",
-    )?;
-    write(
-        &cluster,
-        1,
+    cluster
+        .node(2)?
+        .exec("SELECT ha.sub_drop('sub_n2_n1'); SELECT ha.node_drop('n1')")?;
+    cluster.node(1)?.exec(
         "SELECT ha.node_drop(node_name) FROM ha.nodes WHERE node_name <> 'n1'; SELECT ha.node_drop('n1')",
     )?;
     cluster.create_node(first)?;
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
-    write(
-        &cluster,
-        1,
-        "UPDATE t SET v = 'second' WHERE id = 2; INSERT INTO t VALUES (3, 'second')",
-    )?;
+    cluster
+        .node(1)?
+        .exec("UPDATE t SET v = 'second' WHERE id = 2; INSERT INTO t VALUES (3, 'second')")?;
     sync_along(&cluster, &[1, 2, 3])?;
-    expect(
-        &cluster,
-        3,
-        "SELECT * FROM t ORDER BY id",
-        "1 | first\n2 | second\n3 | second",
-    )?;
-    expect(&cluster, 3, origins, "pg_ha_1_via_2_0\npg_ha_1_via_2_1")?;
+    cluster
+        .node(3)?
+        .expect("SELECT * FROM t ORDER BY id", "1 | first\n2 | second\n3 | second")?;
+    cluster
+        .node(3)?
+        .expect(origins, "pg_ha_1_via_2_0\npg_ha_1_via_2_1")?;
     no_conflicts(&cluster)
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
 
-use super::basic::{read, scenario, subscribe, sync_along, write};
+use super::basic::{read, scenario, subscribe, sync_along};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::process;
 use crate::harness::wait::{self, Probe, TIMEOUT};
@@ -77,11 +77,9 @@ fn conflicts(stage: &Stage) -> Result<()> {
     for (from, to) in LINKS {
         subscribe(&cluster, from, to, "{all}")?;
     }
-    write(
-        &cluster,
-        1,
-        "INSERT INTO plain VALUES (1); INSERT INTO counters SELECT generate_series(1, 1000), 5",
-    )?;
+    cluster
+        .node(1)?
+        .exec("INSERT INTO plain VALUES (1); INSERT INTO counters SELECT generate_series(1, 1000), 5")?;
     sync_along(&cluster, &[1, 2, 3])?;
     for (from, to) in LINKS {
         disable(&cluster, cluster.node(from)?, cluster.node(to)?)?;
@@ -103,10 +101,10 @@ fn conflicts(stage: &Stage) -> Result<()> {
         (2, "UPDATE counters SET n = n + 3"),
         (1, "UPDATE counters SET n = CASE WHEN id > 1 THEN n + 10 END"),
     ] {
-        write(&cluster, node, statement)?;
+        cluster.node(node)?.exec(statement)?;
     }
     for (from, to) in LINKS {
-        enable(&cluster, cluster.node(from)?, cluster.node(to)?)?;
+        enable(cluster.node(from)?, cluster.node(to)?)?;
         cluster.sync(from, to)?;
     }
     expect(&cluster, "SELECT id FROM plain", "3")?;
@@ -116,7 +114,7 @@ fn conflicts(stage: &Stage) -> Result<()> {
         "SELECT count(n), min(n), max(n) FROM counters",
         "999|15|15",
     )?;
-    write(&cluster, 3, "DELETE FROM plain")?;
+    cluster.node(3)?.exec("DELETE FROM plain")?;
     sync_along(&cluster, &[3, 2, 1])?;
     wait_converged(&cluster, &TABLES)
 }
@@ -130,38 +128,36 @@ fn copied(stage: &Stage) -> Result<()> {
         "DELETE FROM counters",
         "INSERT INTO counters VALUES (1, 5)",
     ] {
-        write(&cluster, 1, statement)?;
+        cluster.node(1)?.exec(statement)?;
     }
     cluster.sync(1, 2)?;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     let direct = cluster.subscribe(1, 3)?;
     subscribe(&cluster, 2, 3, "{n1}")?;
-    write(&cluster, 3, "INSERT INTO counters VALUES (1, 5)")?;
+    cluster.node(3)?.exec("INSERT INTO counters VALUES (1, 5)")?;
     disable(&cluster, one, three)?;
-    write(&cluster, 1, "UPDATE counters SET n = n + 1")?;
+    cluster.node(1)?.exec("UPDATE counters SET n = n + 1")?;
     sync_along(&cluster, &[1, 2, 3])?;
     expect(&cluster, "SELECT n FROM counters", "6")?;
     // Its third one comes with a copy.
     disable(&cluster, two, three)?;
-    write(
-        &cluster,
-        1,
-        "DELETE FROM counters; INSERT INTO counters VALUES (1, 5)",
-    )?;
-    write(&cluster, 1, "UPDATE counters SET n = n + 10")?;
-    write(
-        &cluster,
-        3,
-        &format!("SELECT ha.sub_resync_table('{direct}', 'counters')"),
-    )?;
-    enable(&cluster, one, three)?;
-    write(&cluster, 3, &format!("SELECT ha.sub_wait_for_sync('{direct}')"))?;
+    cluster
+        .node(1)?
+        .exec("DELETE FROM counters; INSERT INTO counters VALUES (1, 5)")?;
+    cluster.node(1)?.exec("UPDATE counters SET n = n + 10")?;
+    cluster
+        .node(3)?
+        .exec(&format!("SELECT ha.sub_resync_table('{direct}', 'counters')"))?;
+    enable(one, three)?;
+    cluster
+        .node(3)?
+        .exec(&format!("SELECT ha.sub_wait_for_sync('{direct}')"))?;
     disable(&cluster, one, three)?;
-    write(&cluster, 1, "UPDATE counters SET n = n + 100")?;
-    enable(&cluster, two, three)?;
+    cluster.node(1)?.exec("UPDATE counters SET n = n + 100")?;
+    enable(two, three)?;
     sync_along(&cluster, &[1, 2, 3])?;
     expect(&cluster, "SELECT n FROM counters", "115")?;
-    enable(&cluster, one, three)?;
+    enable(one, three)?;
     cluster.sync(1, 3)?;
     expect(&cluster, "SELECT n FROM counters", "115")
 }
@@ -174,12 +170,12 @@ fn late_delivery(stage: &Stage) -> Result<()> {
     cluster.subscribe(1, 3)?;
     subscribe(&cluster, 2, 3, "{n1}")?;
     let three = cluster.node(3)?;
-    let mut session = three.session(&cluster.database)?;
+    let mut session = three.session()?;
     session.exec("BEGIN; LOCK plain")?;
-    write(&cluster, 1, "INSERT INTO plain VALUES (1)")?;
+    cluster.node(1)?.exec("INSERT INTO plain VALUES (1)")?;
     let waiting = "SELECT coalesce(max(pid), 0) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted";
     let second = wait::until("one applier waits for the other", TIMEOUT, || {
-        Ok(match three.number(&cluster.database, waiting)? {
+        Ok(match three.number(waiting)? {
             0 => Probe::NotYet("none does".to_owned()),
             pid => Probe::Ready(u32::try_from(pid)?),
         })
@@ -193,7 +189,7 @@ fn late_delivery(stage: &Stage) -> Result<()> {
         });
         session.exec("COMMIT")
     })?;
-    write(&cluster, 1, "INSERT INTO plain VALUES (2)")?;
+    cluster.node(1)?.exec("INSERT INTO plain VALUES (2)")?;
     sync_along(&cluster, &[1, 2, 3])?;
     cluster.sync(1, 3)?;
     expect(&cluster, "SELECT count(*) FROM plain", "2")
@@ -205,36 +201,40 @@ fn quarantined(stage: &Stage) -> Result<()> {
         "exception_behaviour = quarantine_row",
         "exception_auto_retry = off",
     ] {
-        write(&cluster, 2, &format!("ALTER SYSTEM SET ha.{setting}"))?;
+        cluster.node(2)?.exec(&format!("ALTER SYSTEM SET ha.{setting}"))?;
     }
-    write(&cluster, 2, "SELECT pg_reload_conf()")?;
+    cluster.node(2)?.exec("SELECT pg_reload_conf()")?;
     cluster.subscribe(1, 2)?;
     cluster.subscribe(1, 3)?;
     subscribe(&cluster, 2, 3, "{n1}")?;
     let (one, three) = (cluster.node(1)?, cluster.node(3)?);
     disable(&cluster, one, three)?;
-    write(&cluster, 1, "INSERT INTO counters VALUES (1, 5), (2, 5)")?;
+    cluster
+        .node(1)?
+        .exec("INSERT INTO counters VALUES (1, 5), (2, 5)")?;
     cluster.sync(1, 2)?;
-    write(
-        &cluster,
-        2,
-        "UPDATE counters SET n = n + 1; ALTER TABLE counters ADD CONSTRAINT large CHECK (n > 4)",
-    )?;
-    write(
-        &cluster,
-        1,
-        "UPDATE counters SET n = NULL WHERE id = 1; INSERT INTO plain VALUES (1)",
-    )?;
-    write(&cluster, 1, "UPDATE counters SET n = n - 5 WHERE id = 2")?;
+    cluster
+        .node(2)?
+        .exec("UPDATE counters SET n = n + 1; ALTER TABLE counters ADD CONSTRAINT large CHECK (n > 4)")?;
+    cluster
+        .node(1)?
+        .exec("UPDATE counters SET n = NULL WHERE id = 1; INSERT INTO plain VALUES (1)")?;
+    cluster
+        .node(1)?
+        .exec("UPDATE counters SET n = n - 5 WHERE id = 2")?;
     sync_along(&cluster, &[1, 2, 3])?;
     expect(&cluster, "SELECT id FROM plain", "1")?;
-    enable(&cluster, one, three)?;
+    enable(one, three)?;
     cluster.sync(1, 3)?;
-    write(&cluster, 2, "ALTER TABLE counters DROP CONSTRAINT large")?;
+    cluster
+        .node(2)?
+        .exec("ALTER TABLE counters DROP CONSTRAINT large")?;
     // The later one first.
     let last = read(&cluster, 2, "SELECT max(exception_id) FROM ha.exceptions")?;
-    write(&cluster, 2, &format!("SELECT ha.exception_retry({last})"))?;
-    write(&cluster, 2, "SELECT ha.exception_retry()")?;
+    cluster
+        .node(2)?
+        .exec(&format!("SELECT ha.exception_retry({last})"))?;
+    cluster.node(2)?.exec("SELECT ha.exception_retry()")?;
     cluster.sync(2, 3)?;
     for node in [2, 3] {
         let counts = read(&cluster, node, "SELECT DISTINCT n FROM counters")?;
@@ -248,27 +248,27 @@ fn quarantined(stage: &Stage) -> Result<()> {
 
     // If the other path is behind, the node cannot decide.
     disable(&cluster, one, three)?;
-    write(
-        &cluster,
-        2,
-        "ALTER TABLE counters ADD CONSTRAINT small CHECK (n < 5)",
-    )?;
-    write(&cluster, 1, "UPDATE counters SET n = n + 10 WHERE id = 2")?;
+    cluster
+        .node(2)?
+        .exec("ALTER TABLE counters ADD CONSTRAINT small CHECK (n < 5)")?;
+    cluster
+        .node(1)?
+        .exec("UPDATE counters SET n = n + 10 WHERE id = 2")?;
     cluster.sync(1, 2)?;
-    write(&cluster, 2, "ALTER TABLE counters DROP CONSTRAINT small")?;
-    write(&cluster, 2, "SELECT ha.exception_retry()")?;
+    cluster
+        .node(2)?
+        .exec("ALTER TABLE counters DROP CONSTRAINT small")?;
+    cluster.node(2)?.exec("SELECT ha.exception_retry()")?;
     cluster.sync(2, 3)?;
     ensure!(
         messages()?.contains("might count twice"),
         "n3 reports {:?}",
         messages()?
     );
-    write(
-        &cluster,
-        3,
-        "SELECT ha.exception_discard(exception_id) FROM ha.exceptions",
-    )?;
-    enable(&cluster, one, three)?;
+    cluster
+        .node(3)?
+        .exec("SELECT ha.exception_discard(exception_id) FROM ha.exceptions")?;
+    enable(one, three)?;
     cluster.sync(1, 3)?;
     let counted = read(&cluster, 3, "SELECT n FROM counters WHERE id = 2")?;
     ensure!(counted == "11", "n3 has counted {counted}");
@@ -278,10 +278,12 @@ fn quarantined(stage: &Stage) -> Result<()> {
 fn whole_rows(stage: &Stage) -> Result<()> {
     let cluster = two_paths(stage, Plan::nodes(3))?;
     cluster.everywhere("ALTER TABLE t REPLICA IDENTITY FULL")?;
-    write(&cluster, 1, "INSERT INTO t VALUES (1, 1)")?;
+    cluster.node(1)?.exec("INSERT INTO t VALUES (1, 1)")?;
     sync_both_paths(&cluster)?;
-    write(&cluster, 2, "UPDATE t SET v = 2")?;
-    write(&cluster, 1, "DELETE FROM t; INSERT INTO t VALUES (1, 3)")?;
+    cluster.node(2)?.exec("UPDATE t SET v = 2")?;
+    cluster
+        .node(1)?
+        .exec("DELETE FROM t; INSERT INTO t VALUES (1, 3)")?;
     sync_both_paths(&cluster)?;
     expect(&cluster, "SELECT v FROM t", "3")
 }

@@ -6,8 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 
 use super::basic::{
-    again, expect, expect_wal_released, loaded, no_conflicts, read, scenario, subscribe, sync_along, write,
-    writer,
+    again, expect_wal_released, loaded, no_conflicts, read, scenario, subscribe, sync_along, writer,
 };
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
@@ -67,9 +66,7 @@ fn counting(table: &str) -> String {
 fn diamond_crash(stage: &Stage) -> Result<()> {
     let schema = Schema::small(2);
     let cluster = loaded(stage, schema)?;
-    write(
-        &cluster,
-        3,
+    cluster.node(3)?.exec(
         "CREATE TABLE counted (id bigint);
          CREATE FUNCTION count_it() RETURNS trigger LANGUAGE plpgsql AS $$
          BEGIN INSERT INTO public.counted VALUES (new.bid); RETURN NULL; END $$;
@@ -87,7 +84,7 @@ fn diamond_crash(stage: &Stage) -> Result<()> {
         ("an absent direct path", &|| {
             disable(&cluster, first, third)?;
             wait::let_run(pause)?;
-            enable(&cluster, first, third)
+            enable(first, third)
         }),
         ("kill -9 of C's applier", &|| third.kill_backend("pg_ha applier")),
         ("an absent forwarder", &|| {
@@ -99,7 +96,7 @@ fn diamond_crash(stage: &Stage) -> Result<()> {
         ("an absent indirect path", &|| {
             disable(&cluster, second, third)?;
             wait::let_run(pause)?;
-            enable(&cluster, second, third)
+            enable(second, third)
         }),
     ];
     for round in 1..=stage.repetitions(1, 6) {
@@ -117,25 +114,22 @@ fn diamond_crash(stage: &Stage) -> Result<()> {
     sync_along(&cluster, &[1, 2, 3])?;
     sync_along(&cluster, &[1, 3])?;
     for node in [second, third] {
-        tpcb::audit(node, &cluster.database, &label, &account)?;
-        tpcb::balanced(node, &cluster.database)?;
+        tpcb::audit(node, &label, &account)?;
+        tpcb::balanced(node)?;
     }
     compare::identical(&cluster, &TABLES)?;
     let history = read(&cluster, 3, "SELECT count(*) FROM pgbench_history")?;
-    expect(&cluster, 3, "SELECT count(*) FROM counted", &history)?;
+    cluster
+        .node(3)?
+        .expect("SELECT count(*) FROM counted", &history)?;
     no_conflicts(&cluster)?;
-    expect_wal_released(&cluster, second)?;
+    expect_wal_released(second)?;
     // Their digests are pruned once the last path has delivered them.
     wait::until("only the newest digests remain", TIMEOUT, || {
-        write(
-            &cluster,
-            1,
-            "UPDATE pgbench_branches SET filler = 'x' WHERE bid = 1",
-        )?;
-        let left = sql::show(&third.rows(
-            &cluster.database,
-            "SELECT count(*) < 10, count(*) FROM ha.applied_changes",
-        )?);
+        cluster
+            .node(1)?
+            .exec("UPDATE pgbench_branches SET filler = 'x' WHERE bid = 1")?;
+        let left = sql::show(&third.rows("SELECT count(*) < 10, count(*) FROM ha.applied_changes")?);
         Ok(Probe::when(left.starts_with('t'), left))
     })
 }
@@ -150,29 +144,28 @@ fn diamond_copy(stage: &Stage) -> Result<()> {
     let writing = writer(stage, &cluster, 1, 1, schema)?;
     for round in 1..=stage.repetitions(2, 8) {
         for table in ["pgbench_branches", "pgbench_accounts"] {
-            write(
-                &cluster,
-                3,
-                &format!(
-                    "SELECT ha.sub_resync_table({}, {})",
-                    literal(&indirect),
-                    literal(table)
-                ),
-            )?;
+            cluster.node(3)?.exec(&format!(
+                "SELECT ha.sub_resync_table({}, {})",
+                literal(&indirect),
+                literal(table)
+            ))?;
             let waiting = format!(
                 "SELECT ha.sub_wait_for_sync({}, '{} s')",
                 literal(&indirect),
                 TIMEOUT.as_secs()
             );
-            expect(&cluster, 3, &waiting, "t").with_context(|| format!("round {round}: {table}"))?;
+            cluster
+                .node(3)?
+                .expect(&waiting, "t")
+                .with_context(|| format!("round {round}: {table}"))?;
         }
     }
     let (label, account) = (writing.label.clone(), writing.stop()?);
     sync_along(&cluster, &[1, 2, 3])?;
     sync_along(&cluster, &[1, 3])?;
     for node in &cluster.nodes {
-        tpcb::audit(node, &cluster.database, &label, &account)?;
-        tpcb::balanced(node, &cluster.database)?;
+        tpcb::audit(node, &label, &account)?;
+        tpcb::balanced(node)?;
     }
     compare::identical(&cluster, &TABLES)
 }
@@ -185,40 +178,32 @@ fn narrow(stage: &Stage) -> Result<()> {
          CREATE TABLE c (id int PRIMARY KEY, v text); CREATE TABLE f (id int PRIMARY KEY, v text);
          CREATE TABLE k (v text);",
     )?;
-    write(&cluster, 3, COUNTING)?;
+    cluster.node(3)?.exec(COUNTING)?;
     for table in ["a", "b", "c", "f", "k"] {
-        write(&cluster, 3, &counting(table))?;
+        cluster.node(3)?.exec(&counting(table))?;
     }
     // n1 sends everything to n2. To n3 it sends a and k in "direct", of f one half; n2 sends a, b, k, and the other
     // half of f; of c it sends inserts alone, n1 all.
-    write(
-        &cluster,
-        1,
+    cluster.node(1)?.exec(
         "SELECT ha.repset_create('everything'); SELECT ha.repset_create('direct');
          SELECT ha.repset_add_table('everything', t) FROM unnest('{a,b,c,f}'::regclass[]) t;
          SELECT ha.repset_add_table('default_insert_only', 'k');
          SELECT ha.repset_add_table('direct', t) FROM unnest('{a,c}'::regclass[]) t;
          SELECT ha.repset_add_table('direct', 'f', row_filter => 'id % 2 = 0')",
     )?;
-    write(
-        &cluster,
-        2,
+    cluster.node(2)?.exec(
         "SELECT ha.repset_add_table('default', t) FROM unnest('{a,b}'::regclass[]) t;
          SELECT ha.repset_add_table('default', 'f', row_filter => 'id % 2 = 1');
          SELECT ha.repset_add_table('default_insert_only', t) FROM unnest('{c,k}'::regclass[]) t",
     )?;
     let (first, second, third) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let dsn = literal(&first.dsn(&cluster.database));
-    write(
-        &cluster,
-        2,
-        &format!("SELECT ha.sub_create('sub_n2_n1', {dsn}, '{{everything,default_insert_only}}')"),
-    )?;
-    write(
-        &cluster,
-        3,
-        &format!("SELECT ha.sub_create('sub_n3_n1', {dsn}, '{{direct,default_insert_only}}')"),
-    )?;
+    let dsn = literal(&first.dsn());
+    cluster.node(2)?.exec(&format!(
+        "SELECT ha.sub_create('sub_n2_n1', {dsn}, '{{everything,default_insert_only}}')"
+    ))?;
+    cluster.node(3)?.exec(&format!(
+        "SELECT ha.sub_create('sub_n3_n1', {dsn}, '{{direct,default_insert_only}}')"
+    ))?;
     subscribe(&cluster, 2, 3, "{n1}")?;
     cluster.wait_replicating()?;
 
@@ -232,9 +217,7 @@ fn narrow(stage: &Stage) -> Result<()> {
         }
         let base = round * 10;
         for table in ["a", "b", "c", "f"] {
-            write(
-                &cluster,
-                1,
+            cluster.node(1)?.exec(
                 &format!(
                     "BEGIN; INSERT INTO {table} SELECT {base} + g, 'i' FROM generate_series(1, 4) g; INSERT INTO k VALUES ('{table} {round}'); COMMIT;
                      UPDATE {table} SET v = 'u {round}' WHERE id IN ({base} + 1, {base} + 2);
@@ -254,7 +237,7 @@ fn narrow(stage: &Stage) -> Result<()> {
             None => {}
         }
         if let Some((from, what)) = closed {
-            enable(&cluster, from, third)?;
+            enable(from, third)?;
             let name = Cluster::subscription_name(from, third);
             cluster
                 .wait_status(third, &name, "replicating")
@@ -264,7 +247,9 @@ fn narrow(stage: &Stage) -> Result<()> {
         sync_along(&cluster, &[1, 3])?;
         for table in ["a", "b", "c", "f", "k"] {
             let rows = format!("SELECT * FROM {table} ORDER BY 1");
-            expect(&cluster, 3, &rows, &read(&cluster, 1, &rows)?)
+            cluster
+                .node(3)?
+                .expect(&rows, &read(&cluster, 1, &rows)?)
                 .with_context(|| format!("round {round}, closed: {:?}", closed.map(|(_, what)| what)))?;
         }
     }
@@ -280,7 +265,7 @@ fn narrow(stage: &Stage) -> Result<()> {
         5 * rounds,
         3 * rounds
     );
-    expect(&cluster, 3, counted, &wanted)
+    cluster.node(3)?.expect(counted, &wanted)
 }
 
 fn prunes(stage: &Stage) -> Result<()> {
@@ -290,14 +275,12 @@ fn prunes(stage: &Stage) -> Result<()> {
     cluster.wait_replicating()?;
     let second = cluster.node(2)?;
     // The state after some minutes of small transactions from an origin that no path delivers any more.
-    write(
-        &cluster,
-        2,
+    cluster.node(2)?.exec(
         "INSERT INTO ha.applied_changes
          SELECT 77, '0/0'::pg_lsn + g, 1000000 * (extract(epoch FROM now()) - 946684800), 'x' FROM generate_series(1, 150000) g",
     )?;
     wait::until("no digests remain", TIMEOUT, || {
-        let left = sql::show(&second.rows(&cluster.database, "SELECT count(*) FROM ha.applied_changes")?);
+        let left = sql::show(&second.rows("SELECT count(*) FROM ha.applied_changes")?);
         Ok(Probe::when(left == "0", left))
     })
 }
@@ -306,33 +289,27 @@ fn late_truncate(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(3))?;
     cluster.create_nodes()?;
     cluster.everywhere("CREATE TABLE t (id int PRIMARY KEY); SELECT ha.repset_add_table('default', 't')")?;
-    write(
-        &cluster,
-        1,
+    cluster.node(1)?.exec(
         "SELECT ha.repset_create('direct', replicate_truncate => false); SELECT ha.repset_add_table('direct', 't')",
     )?;
     cluster.subscribe(1, 2)?;
-    let dsn = literal(&cluster.node(1)?.dsn(&cluster.database));
-    write(
-        &cluster,
-        3,
-        &format!("SELECT ha.sub_create('sub_n3_n1', {dsn}, '{{direct}}')"),
-    )?;
+    let dsn = literal(&cluster.node(1)?.dsn());
+    cluster
+        .node(3)?
+        .exec(&format!("SELECT ha.sub_create('sub_n3_n1', {dsn}, '{{direct}}')"))?;
     let indirect = subscribe(&cluster, 2, 3, "{n1}")?;
     cluster.wait_replicating()?;
     let (second, third) = (cluster.node(2)?, cluster.node(3)?);
     disable(&cluster, second, third)?;
-    write(
-        &cluster,
-        1,
+    cluster.node(1)?.exec(
         "INSERT INTO t VALUES (1), (2); BEGIN; INSERT INTO t VALUES (3); TRUNCATE t; INSERT INTO t VALUES (4); COMMIT;
          INSERT INTO t VALUES (5)",
     )?;
     sync_along(&cluster, &[1, 3])?;
     sync_along(&cluster, &[1, 2])?;
-    expect(&cluster, 3, "SELECT count(*) FROM t", "5")?;
-    enable(&cluster, second, third)?;
+    cluster.node(3)?.expect("SELECT count(*) FROM t", "5")?;
+    enable(second, third)?;
     cluster.wait_status(third, &indirect, "replicating")?;
     sync_along(&cluster, &[2, 3])?;
-    expect(&cluster, 3, "SELECT id FROM t ORDER BY id", "4\n5")
+    cluster.node(3)?.expect("SELECT id FROM t ORDER BY id", "4\n5")
 }

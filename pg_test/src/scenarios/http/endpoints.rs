@@ -18,7 +18,6 @@ use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::harness::{group, http, process};
 use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::scenarios::api::least_privilege_tls::make_certificate;
-use crate::scenarios::quarantine::basic::await_value;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -62,17 +61,12 @@ fn wait_router_gone(node: &Node) -> Result<()> {
 
 fn reload(node: &Node, settings: &[(&str, &str)]) -> Result<()> {
     node.configure(settings)?;
-    node.exec("postgres", "SELECT pg_reload_conf()")
+    node.on("postgres").exec("SELECT pg_reload_conf()")
 }
 
 fn roles(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(3).with("ha.http", "on"))?;
-    let (one, two, three, db) = (
-        cluster.node(1)?,
-        cluster.node(2)?,
-        cluster.node(3)?,
-        &cluster.database,
-    );
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     for (target, on_primary, on_standby) in [
         ("/primary", 200, 503),
         ("/replica?lag=16MB", 503, 200),
@@ -98,29 +92,29 @@ fn roles(stage: &Stage) -> Result<()> {
         named("n2") && named("n3") && !response.body.contains("pg_ha_")
     })?
     .json()?;
-    let identifier = one.text(db, "SELECT system_identifier FROM pg_control_system()")?;
+    let identifier = one.text("SELECT system_identifier FROM pg_control_system()")?;
     ensure!(
         status["role"] == "primary" && status["database_system_identifier"] == identifier,
         "{status}"
     );
     ensure!(http::wait_status(two, "/config", 200)?.json()?["sync_policy"] == "quorum");
 
-    three.exec(db, "SELECT pg_wal_replay_pause()")?;
-    one.exec(db, "CREATE TABLE filler AS SELECT generate_series(1, 20000)")?;
+    three.exec("SELECT pg_wal_replay_pause()")?;
+    one.exec("CREATE TABLE filler AS SELECT generate_series(1, 20000)")?;
     let lagging = http::wait_status(three, "/replica?lag=64kB", 503)?.json()?;
     ensure!(lagging["xlog"]["paused"] == true, "{lagging}");
     http::wait_status(three, "/replica", 200)?;
-    three.exec(db, "SELECT pg_wal_replay_resume()")?;
+    three.exec("SELECT pg_wal_replay_resume()")?;
     http::wait_status(three, "/replica?lag=64kB", 200)?;
 
-    one.exec(db, "SELECT ha.node_set('n3', 'noloadbalance', 'on')")?;
+    one.exec("SELECT ha.node_set('n3', 'noloadbalance', 'on')")?;
     http::wait_status(three, "/replica", 503)?;
     http::wait_status(three, "/health?tag_noloadbalance=true", 200)?;
 
     // No request to the old primary fails while its server restarts, and it never claims the role beside its successor.
     let router = router_process(one, "serve");
     std::thread::scope(|scope| -> Result<()> {
-        let switching = scope.spawn(|| group::switch_over(db, one, two));
+        let switching = scope.spawn(|| group::switch_over(one, two));
         wait::until("the old primary is a replica", TIMEOUT, || {
             let new = http::get(two, "/primary")?.status;
             let (old, replica) = match (http::get(one, "/primary"), http::get(one, "/replica")) {
@@ -159,14 +153,11 @@ fn roles(stage: &Stage) -> Result<()> {
 
     // A router that has lost its own server learns of the next primary from the other members.
     group::wait_complete(&cluster)?;
-    let agent = three.number(
-        db,
-        "SELECT pid FROM pg_stat_activity WHERE backend_type = 'pg_ha router agent'",
-    )?;
+    let agent = three.number("SELECT pid FROM pg_stat_activity WHERE backend_type = 'pg_ha router agent'")?;
     process::signal(three.pid()?, Signal::SIGSTOP);
     process::signal(u32::try_from(agent)?, Signal::SIGTERM);
     http::wait_status(three, "/health", 503)?;
-    group::switch_over(db, two, one)?;
+    group::switch_over(two, one)?;
     http::wait_for(three, "/cluster", |response| {
         response
             .json()
@@ -181,26 +172,21 @@ fn roles(stage: &Stage) -> Result<()> {
 fn life_cycle(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(1))?;
     cluster.create_nodes()?;
-    let (node, db) = (cluster.node(1)?, &cluster.database);
-    let mut session = node.session(db)?;
+    let node = cluster.node(1)?;
+    let mut session = node.session()?;
     ensure!(
         router_process(node, "keeper").is_none(),
         "the router runs although it is off"
     );
-    ensure!(
-        node.number(
-            db,
-            "SELECT count(*) FROM ha.status_router, ha.status_router_clients"
-        )? == 0
-    );
+    ensure!(node.number("SELECT count(*) FROM ha.status_router, ha.status_router_clients")? == 0);
 
     let taken = TcpListener::bind(("127.0.0.1", node.http_port()))?;
     reload(node, &[("ha.http", "on")])?;
     let finding =
         "SELECT ok, found LIKE '%Address already in use%' FROM ha.doctor() WHERE check_name = 'ha.http_port'";
-    await_value(node, &cluster, finding, "f | t")?;
+    node.eventually(finding, "f | t")?;
     drop(taken);
-    await_value(node, &cluster, finding, "t | f")?;
+    node.eventually(finding, "t | f")?;
     http::wait_status(node, "/primary", 200)?;
     ensure!(
         node.log_since(0)?
@@ -228,7 +214,7 @@ fn life_cycle(stage: &Stage) -> Result<()> {
     reload(node, &[("ha.http", "off"), ("ha.router", "transaction")])?;
     let ports = "SELECT string_agg(found, ', ') FROM ha.doctor() WHERE check_name LIKE 'ha.%port'";
     let open = [node.router_port(), node.router_read_port()].map(|port| format!("listening on port {port}"));
-    await_value(node, &cluster, ports, &open.join(", "))?;
+    node.eventually(ports, &open.join(", "))?;
     ensure!(http::get(node, "/health").is_err() && router_process(node, "serve") == router);
 
     reload(node, &[("ha.router", "off")])?;
@@ -299,21 +285,11 @@ fn access(stage: &Stage) -> Result<()> {
     cluster.create_nodes()?;
     let node = cluster.node(1)?;
     let finding = "SELECT found FROM ha.doctor() WHERE check_name = 'ha.http_port'";
-    await_value(
-        node,
-        &cluster,
-        finding,
-        "\"ha.http_ssl\" is on, but \"ssl\" is off",
-    )?;
+    node.eventually(finding, "\"ha.http_ssl\" is on, but \"ssl\" is off")?;
     ensure!(http::get(node, "/primary").is_err(), "it answers without TLS");
 
     reload(node, &[("ssl", "on")])?;
-    await_value(
-        node,
-        &cluster,
-        finding,
-        &format!("listening on port {}", node.http_port()),
-    )?;
+    node.eventually(finding, &format!("listening on port {}", node.http_port()))?;
     ensure!(http::get(node, "/primary").is_err(), "it answers without TLS");
     // The status, and the size of the body.
     let curl = |path: &str, credentials: &str| {
@@ -358,7 +334,7 @@ fn access(stage: &Stage) -> Result<()> {
     );
     let unusable = format!("SELECT ({finding}) LIKE '%is accessible to all users'");
     reload(node, &[])?;
-    await_value(node, &cluster, &unusable, "t")?;
+    node.eventually(&unusable, "t")?;
 
     // A client that sends nothing is disconnected.
     let mut silent = TcpStream::connect(("127.0.0.1", node.http_port()))?;

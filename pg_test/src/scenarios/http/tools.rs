@@ -19,7 +19,6 @@ use crate::harness::sql::literal;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::harness::{group, http, template};
 use crate::runner::scenario::{Need, Scenario, Stage};
-use crate::scenarios::quarantine::basic::await_value;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -59,26 +58,22 @@ fn two_groups(stage: &Stage) -> Result<Arc<Cluster>> {
     template::use_ready_database(three, db)?;
     cluster.create_node(three)?;
     group::join(&cluster, cluster.node(2)?)?;
-    one.exec(db, "CREATE TABLE t (id int PRIMARY KEY CHECK (id < 10))")?;
-    three.exec(
-        db,
-        "CREATE TABLE t (id int PRIMARY KEY); SELECT ha.repset_add_table('default', 't')",
-    )?;
+    one.exec("CREATE TABLE t (id int PRIMARY KEY CHECK (id < 10))")?;
+    three.exec("CREATE TABLE t (id int PRIMARY KEY); SELECT ha.repset_add_table('default', 't')")?;
     cluster.subscribe(3, 1)?;
     cluster.wait_replicating_on(one)?;
-    three.exec(db, "INSERT INTO t VALUES (1)")?;
-    three.exec(db, "INSERT INTO t VALUES (4711)")?;
-    one.exec(
-        db,
-        &format!("SELECT ha.node_set('n1', 'region', {})", literal(REGION)),
-    )?;
+    three.exec("INSERT INTO t VALUES (1)")?;
+    three.exec("INSERT INTO t VALUES (4711)")?;
+    one.exec(&format!(
+        "SELECT ha.node_set('n1', 'region', {})",
+        literal(REGION)
+    ))?;
     let backups = one.directory.join("backups");
     one.install.private_directory(&backups)?;
     let location = literal(&one.install.inside(&backups).to_string_lossy());
-    one.exec(
-        db,
-        &format!("SELECT ha.backup_configure('directory', {location}, '@daily')"),
-    )?;
+    one.exec(&format!(
+        "SELECT ha.backup_configure('directory', {location}, '@daily')"
+    ))?;
     Ok(cluster)
 }
 
@@ -94,7 +89,7 @@ fn monitoring(stage: &Stage) -> Result<()> {
     client.batch_execute("SELECT 1")?;
     let pools = "SELECT count(*) FROM ha.status_router JOIN ha.status_router_clients USING (database, role_name) \
                   WHERE client_addr = '127.0.0.1' AND queries > 0 AND connected_at <= now()";
-    await_value(one, &cluster, pools, "1")?;
+    one.eventually(pools, "1")?;
     let wanted = [
         "pg_ha_backup_last_success_timestamp_seconds{",
         "pg_ha_subscription_exceptions{scope=\"n1\",name=\"n1\",subscription=\"sub_n1_n3\"} 1",

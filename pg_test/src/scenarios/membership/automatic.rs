@@ -8,8 +8,6 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::sql::literal;
 use crate::harness::template;
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::quarantine::basic::{await_value, expect};
-use crate::scenarios::support::refused;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "join_automatic",
@@ -20,25 +18,19 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
 
 /// Creates a table on one node, and inserts a row on each.
 fn create_and_write(cluster: &Cluster, table: &str, numbers: &[usize]) -> Result<()> {
-    let database = &cluster.database;
     let nodes = numbers
         .iter()
         .map(|number| cluster.node(*number))
         .collect::<Result<Vec<_>>>()?;
-    nodes[0].exec(database, &format!("CREATE TABLE {table} (id serial PRIMARY KEY)"))?;
+    nodes[0].exec(&format!("CREATE TABLE {table} (id serial PRIMARY KEY)"))?;
     for node in &nodes {
-        await_value(
-            node,
-            cluster,
-            &format!("SELECT to_regclass('{table}') IS NOT NULL"),
-            "t",
-        )?;
-        node.exec(database, &format!("INSERT INTO {table} DEFAULT VALUES"))?;
+        node.eventually(&format!("SELECT to_regclass('{table}') IS NOT NULL"), "t")?;
+        node.exec(&format!("INSERT INTO {table} DEFAULT VALUES"))?;
     }
     let count = format!("SELECT count(*) FROM {table}");
     nodes
         .iter()
-        .try_for_each(|node| await_value(node, cluster, &count, &nodes.len().to_string()))
+        .try_for_each(|node| node.eventually(&count, &nodes.len().to_string()))
 }
 
 fn automatic(stage: &Stage) -> Result<()> {
@@ -46,58 +38,50 @@ fn automatic(stage: &Stage) -> Result<()> {
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     let database = &cluster.database;
     template::use_ready_database(one, database)?;
-    one.exec(
-        database,
-        "CREATE TABLE old (id serial PRIMARY KEY); INSERT INTO old DEFAULT VALUES",
-    )?;
-    one.exec(
-        database,
-        &format!("SELECT ha.cluster_create('n1', {})", literal(&one.dsn(database))),
-    )?;
+    one.exec("CREATE TABLE old (id serial PRIMARY KEY); INSERT INTO old DEFAULT VALUES")?;
+    one.exec(&format!(
+        "SELECT ha.cluster_create('n1', {})",
+        literal(&one.dsn())
+    ))?;
     join(&cluster, 2, 1)?;
     create_and_write(&cluster, "first", &[2, 1])?;
 
     prepare_holds(&cluster, three)?;
-    hold_before(&cluster, three, "release")?;
+    hold_before(three, "release")?;
     for is_canceled in [true, false] {
-        three.exec(database, &call(&cluster, 3, 1)?)?;
-        await_hold(&cluster, three, "release")?;
+        three.exec(&call(&cluster, 3, 1)?)?;
+        await_hold(three, "release")?;
         for node in [one, two] {
             let ddl = "SET ha.ddl_lock_timeout = '300ms'; CREATE TABLE meanwhile ()";
-            refused(node, database, ddl, &["55P03"], &["n3"])?;
-            node.exec(database, "INSERT INTO old DEFAULT VALUES")?;
+            node.rejects(ddl, &["55P03"], &["n3"])?;
+            node.exec("INSERT INTO old DEFAULT VALUES")?;
         }
         if is_canceled {
-            expect(three, &cluster, "SELECT ha.node_join_cancel()", "t")?;
-            expect(three, &cluster, "SELECT ha.schema_mode()", "manual")?;
+            three.expect("SELECT ha.node_join_cancel()", "t")?;
+            three.expect("SELECT ha.schema_mode()", "manual")?;
             create_and_write(&cluster, "second", &[2, 1])?;
         }
     }
-    hold_before(&cluster, three, "")?;
-    wait_ready(&cluster, three)?;
+    hold_before(three, "")?;
+    wait_ready(three)?;
     create_and_write(&cluster, "third", &[3, 1, 2])?;
     cluster.everywhere("INSERT INTO old DEFAULT VALUES")?;
-    cluster.on_all(|node| await_value(node, &cluster, "SELECT count(*) FROM old", "8"))?;
+    cluster.on_all(|node| node.eventually("SELECT count(*) FROM old", "8"))?;
     cluster.on_all(|node| {
-        await_value(
-            node,
-            &cluster,
+        node.eventually(
             "SELECT check_name, found FROM ha.doctor() WHERE NOT ok",
             "(no rows)",
         )
     })?;
 
     // Node 3 dies with DDL and rows that only node 1 has.
-    two.exec(database, "SELECT ha.sub_disable('from_n3')")?;
-    three.exec(
-        database,
-        "CREATE TABLE last (id serial PRIMARY KEY); INSERT INTO last DEFAULT VALUES",
-    )?;
+    two.exec("SELECT ha.sub_disable('from_n3')")?;
+    three.exec("CREATE TABLE last (id serial PRIMARY KEY); INSERT INTO last DEFAULT VALUES")?;
     cluster.sync(3, 1)?;
     three.kill_server()?;
-    two.exec(database, "SELECT ha.node_part('n3', force => true)")?;
-    expect(two, &cluster, "SELECT count(*) FROM last", "1")?;
+    two.exec("SELECT ha.node_part('n3', force => true)")?;
+    two.expect("SELECT count(*) FROM last", "1")?;
     create_and_write(&cluster, "fourth", &[2, 1])?;
-    expect(one, &cluster, "SELECT count(*) FROM ha.schema_diff()", "0")?;
-    has_peers(&cluster, one, 1)
+    one.expect("SELECT count(*) FROM ha.schema_diff()", "0")?;
+    has_peers(one, 1)
 }

@@ -8,7 +8,6 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::{sql, template};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::conflict::table_diff::{plant, with_writers};
-use crate::scenarios::quarantine::basic::expect;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -28,29 +27,28 @@ fn found(cluster: &Cluster, tables: &str) -> Result<()> {
     let first = cluster.node(1)?;
     template::use_ready_database(first, &cluster.database)?;
     cluster.create_node(first)?;
-    first.exec(
-        &cluster.database,
-        &format!("{tables}; SELECT * FROM ha.repset_add_tables('default', 'public.*')"),
-    )
+    first.exec(&format!(
+        "{tables}; SELECT * FROM ha.repset_add_tables('default', 'public.*')"
+    ))
 }
 
 fn joined(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2))?;
-    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     found(
         &cluster,
         "CREATE TABLE damaged (id int PRIMARY KEY); INSERT INTO damaged VALUES (1), (2);
          CREATE TABLE intact AS TABLE damaged; ALTER TABLE intact ADD PRIMARY KEY (id)",
     )?;
     prepare_holds(&cluster, two)?;
-    hold_before(&cluster, two, "compare")?;
-    two.exec(database, &call(&cluster, 2, 1)?)?;
-    await_hold(&cluster, two, "compare")?;
-    plant(&cluster, one, "INSERT INTO damaged VALUES (3)")?;
-    hold_before(&cluster, two, "")?;
-    wait_ready(&cluster, two)?;
+    hold_before(two, "compare")?;
+    two.exec(&call(&cluster, 2, 1)?)?;
+    await_hold(two, "compare")?;
+    plant(one, "INSERT INTO damaged VALUES (3)")?;
+    hold_before(two, "")?;
+    wait_ready(two)?;
 
-    let on_two = |query: &str, wanted: &str| expect(two, &cluster, query, wanted);
+    let on_two = |query: &str, wanted: &str| two.expect(query, wanted);
     on_two(
         "SELECT relation, node_name, state, differences FROM ha.comparisons ORDER BY relation::text",
         "damaged | n1 | different | 1\nintact | n1 | equal | 0",
@@ -72,7 +70,6 @@ fn joined(stage: &Stage) -> Result<()> {
 fn parted(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(3))?;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let database = cluster.database.as_str();
     found(
         &cluster,
         "CREATE TABLE accounts (id int PRIMARY KEY, n int, filler text);
@@ -88,11 +85,10 @@ fn parted(stage: &Stage) -> Result<()> {
         "CREATE TABLE local (id int PRIMARY KEY) PARTITION BY LIST (id); CREATE TABLE leaf PARTITION OF local DEFAULT;
          SELECT ha.repset_add_table('default', 'local', include_partitions => false)",
     )?;
-    two.exec(database, "INSERT INTO local VALUES (2)")?;
-    two.exec(database, "SELECT ha.sub_disable('from_n3')")?;
+    two.exec("INSERT INTO local VALUES (2)")?;
+    two.exec("SELECT ha.sub_disable('from_n3')")?;
     // The writers use the first 6000 keys. Swapped unique values cannot be repaired row by row.
     three.exec(
-        database,
         "UPDATE accounts SET filler = 'late' WHERE id BETWEEN 7001 AND 7100; DELETE FROM accounts WHERE id > 7900;
          INSERT INTO accounts VALUES (9000, 0, 'late'); INSERT INTO notes VALUES (1, 9000); INSERT INTO log VALUES ('late');
          UPDATE names SET name = 'c' WHERE id = 1; UPDATE names SET name = 'a' WHERE id = 2;
@@ -100,23 +96,18 @@ fn parted(stage: &Stage) -> Result<()> {
     )?;
     cluster.sync(3, 1)?;
     three.kill_server()?;
-    let increments = with_writers(stage, &cluster, &[one, two], || {
-        two.exec(database, "SELECT ha.node_part('n3', force => true)")
+    let increments = with_writers(stage, &[one, two], || {
+        two.exec("SELECT ha.node_part('n3', force => true)")
     })?;
     cluster.sync(1, 2)?;
     cluster.sync(2, 1)?;
     for table in ["accounts", "notes", "log", "names"] {
         let checksum = format!("SELECT count(*), sum(hashtext(t::text)) FROM {table} t");
-        expect(
-            two,
-            &cluster,
-            &checksum,
-            &sql::show(&one.rows(database, &checksum)?),
-        )?;
+        two.expect(&checksum, &sql::show(&one.rows(&checksum)?))?;
     }
     let totals = "SELECT sum(n), count(*) FILTER (WHERE filler = 'late'), count(*) FILTER (WHERE id > 7900) FROM accounts";
-    expect(two, &cluster, totals, &format!("{increments} | 101 | 1"))?;
-    expect(two, &cluster, "TABLE local", "2")?;
+    two.expect(totals, &format!("{increments} | 101 | 1"))?;
+    two.expect("TABLE local", "2")?;
     let copied = "SELECT string_agg(relname, ' ' ORDER BY relname) FROM ha.subscription_tables WHERE existing_rows = 'truncate'";
-    expect(two, &cluster, copied, "log names")
+    two.expect(copied, "log names")
 }

@@ -9,8 +9,7 @@ use crate::harness::node::{Node, free_port};
 use crate::harness::sql::{self, literal};
 use crate::harness::template;
 use crate::runner::scenario::{Need, Scenario, Stage};
-use crate::scenarios::quarantine::basic::{await_value, expect};
-use crate::scenarios::support::{SECRET, no_secret_in_logs, refused};
+use crate::scenarios::support::{SECRET, no_secret_in_logs};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -88,9 +87,9 @@ fn contents(stage: &Stage) -> Result<()> {
     let (one, new, database) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
     cluster.on_all(|node| template::use_ready_database(node, database))?;
     cluster.everywhere("CREATE ROLE ha_link LOGIN REPLICATION IN ROLE ha_replication")?;
-    let dsn = |node: &Node| literal(&format!("{} user=ha_link password={SECRET}", node.dsn(database)));
-    one.exec(database, &format!("SELECT ha.node_create('n1', {})", dsn(one)))?;
-    let mut quiet = one.session(database)?;
+    let dsn = |node: &Node| literal(&format!("{} user=ha_link password={SECRET}", node.dsn()));
+    one.exec(&format!("SELECT ha.node_create('n1', {})", dsn(one)))?;
+    let mut quiet = one.session()?;
     quiet.exec("SET log_statement = none")?;
     quiet.exec(APPLICATION)?;
     let join = format!(
@@ -99,82 +98,60 @@ fn contents(stage: &Stage) -> Result<()> {
         dsn(new)
     );
     let trust = "GRANT EXECUTE ON FUNCTION ha.node_join TO ha_link";
-    refused(new, database, &join, &["42501"], &[trust])?;
+    new.rejects(&join, &["42501"], &[trust])?;
     for call in [
         r#"ha.join_request('{"request": "inventory"}')"#,
         r#"ha.sequence_exchange('{"apply": {"slots": [], "changes": []}}')"#,
     ] {
         let as_link = format!("SET LOCAL SESSION AUTHORIZATION ha_link; SELECT {call}");
-        refused(one, database, &as_link, &["42501"], &[trust])?;
+        one.rejects(&as_link, &["42501"], &[trust])?;
     }
-    one.exec(database, trust)?;
-    refused(
-        new,
-        database,
-        &join,
-        &["42501"],
-        &["GRANT pg_read_all_data TO ha_link"],
-    )?;
-    one.exec(database, "GRANT pg_read_all_data TO ha_link")?;
+    one.exec(trust)?;
+    new.rejects(&join, &["42501"], &["GRANT pg_read_all_data TO ha_link"])?;
+    one.exec("GRANT pg_read_all_data TO ha_link")?;
 
     // The first attempt fails for good at its end, and is canceled with the whole schema in place.
-    new.exec(
-        database,
-        "ALTER TABLE ha.join_state ADD CONSTRAINT stuck CHECK (step <> 'release')",
-    )?;
-    expect(new, &cluster, &join, "2")?;
-    refused(
-        new,
-        database,
+    new.exec("ALTER TABLE ha.join_state ADD CONSTRAINT stuck CHECK (step <> 'release')")?;
+    new.expect(&join, "2")?;
+    new.rejects(
         "SELECT ha.wait_for_join()",
         &["23514"],
         &["verify", "ha.node_join_cancel"],
     )?;
-    expect(new, &cluster, "SELECT state FROM ha.status_join", "failed")?;
-    expect(new, &cluster, "SELECT ha.node_join_cancel()", "t")?;
+    new.expect("SELECT state FROM ha.status_join", "failed")?;
+    new.expect("SELECT ha.node_join_cancel()", "t")?;
     let remains = "SELECT (SELECT count(*) FROM pg_roles WHERE rolname IN ('shop owner', 'clerk')),
                           (SELECT count(*) FROM pg_db_role_setting), datdba::regrole,
                           pg_has_role('ha_link', 'pg_read_all_data', 'USAGE'), (SELECT count(*) FROM ha.replication_sets)
                      FROM pg_database WHERE datname = 'demo'";
-    expect(new, &cluster, remains, "0 | 0 | postgres | f | 3")?;
-    new.exec(database, "ALTER TABLE ha.join_state DROP CONSTRAINT stuck")?;
+    new.expect(remains, "0 | 0 | postgres | f | 3")?;
+    new.exec("ALTER TABLE ha.join_state DROP CONSTRAINT stuck")?;
 
-    expect(new, &cluster, &join, "2")?;
-    wait_ready(&cluster, new)?;
+    new.expect(&join, "2")?;
+    wait_ready(new)?;
     for query in FACTS {
-        expect(new, &cluster, query, &sql::show(&one.rows(database, query)?))?;
+        new.expect(query, &sql::show(&one.rows(query)?))?;
     }
-    expect(
-        new,
-        &cluster,
-        "SELECT id, shared, private IS NULL FROM notes",
-        "1 | a | t",
-    )?;
-    expect(new, &cluster, "SELECT count(*) FROM scratch", "0")?;
-    expect(
-        new,
-        &cluster,
+    new.expect("SELECT id, shared, private IS NULL FROM notes", "1 | a | t")?;
+    new.expect("SELECT count(*) FROM scratch", "0")?;
+    new.expect(
         "SELECT state, percent = 100, last_error IS NULL FROM ha.status_join",
         "ready | t | t",
     )?;
-    expect(
-        one,
-        &cluster,
-        "SELECT region FROM ha.nodes WHERE node_name = 'n2'",
-        "eu",
-    )?;
+    one.expect("SELECT region FROM ha.nodes WHERE node_name = 'n2'", "eu")?;
 
     // The new node can be the source of the next one. Sequences have the highest value of all groups.
     let third = cluster.node(3)?;
-    one.exec(database, "SELECT setval('stock_id_seq', 40)")?;
-    third.exec(
-        database,
-        &format!("SELECT ha.node_join({}, 'n3', {})", dsn(new), dsn(third)),
-    )?;
-    wait_ready(&cluster, third)?;
-    expect(third, &cluster, "SELECT nextval('stock_id_seq')", "41")?;
+    one.exec("SELECT setval('stock_id_seq', 40)")?;
+    third.exec(&format!(
+        "SELECT ha.node_join({}, 'n3', {})",
+        dsn(new),
+        dsn(third)
+    ))?;
+    wait_ready(third)?;
+    third.expect("SELECT nextval('stock_id_seq')", "41")?;
     cluster.everywhere("UPDATE stock SET n = n + 1")?;
-    cluster.on_all(|node| await_value(node, &cluster, "SELECT n FROM stock", "13"))?;
+    cluster.on_all(|node| node.eventually("SELECT n FROM stock", "13"))?;
     no_secret_in_logs(&cluster)
 }
 
@@ -187,127 +164,70 @@ fn bad_input(stage: &Stage) -> Result<()> {
     let (one, new, small) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     let database = &cluster.database;
     cluster.on_all(|node| template::use_ready_database(node, database))?;
-    let (join, own) = (call(&cluster, 2, 1)?, literal(&new.dsn(database)));
+    let (join, own) = (call(&cluster, 2, 1)?, literal(&new.dsn()));
     let through = |dsn: &str| format!("SELECT ha.node_join({}, 'n2', {own})", literal(dsn));
-    refused(new, database, &join, &["55000"], &["not a node"])?;
+    new.rejects(&join, &["55000"], &["not a node"])?;
     cluster.create_node(one)?;
 
-    refused(
-        new,
-        database,
+    new.rejects(
         &format!("CREATE TABLE t (); {join}"),
         &["55000"],
         &["not empty", "table public.t"],
     )?;
-    refused(
-        new,
-        database,
-        &format!("CREATE SCHEMA s; {join}"),
-        &["55000"],
-        &["schema s"],
-    )?;
-    refused(
-        new,
-        database,
-        &join.replace("'n2'", "'n1'"),
-        &["42710"],
-        &["n1", "in use"],
-    )?;
-    refused(
-        new,
-        database,
-        &join.replace("'n2'", "NULL"),
-        &["22004"],
-        &["node_name"],
-    )?;
-    refused(
-        new,
-        database,
-        &through(&one.dsn("postgres")),
+    new.rejects(&format!("CREATE SCHEMA s; {join}"), &["55000"], &["schema s"])?;
+    new.rejects(&join.replace("'n2'", "'n1'"), &["42710"], &["n1", "in use"])?;
+    new.rejects(&join.replace("'n2'", "NULL"), &["22004"], &["node_name"])?;
+    new.rejects(
+        &through(&one.on("postgres").dsn()),
         &["55000"],
         &["not installed"],
     )?;
     let stopped = format!("host=127.0.0.1 port={} password={SECRET}", free_port()?);
-    refused(
-        new,
-        database,
-        &through(&stopped),
-        &["08001"],
-        &["could not connect"],
-    )?;
-    refused(small, database, &join, &["22023"], &["another server"])?;
-    refused(
-        small,
-        database,
-        &call(&cluster, 3, 1)?,
-        &["53400"],
-        &["max_worker_processes"],
-    )?;
-    refused(
-        one,
-        database,
-        &call(&cluster, 1, 1)?,
-        &["42710"],
-        &["already node"],
-    )?;
-    refused(
-        new,
-        database,
+    new.rejects(&through(&stopped), &["08001"], &["could not connect"])?;
+    small.rejects(&join, &["22023"], &["another server"])?;
+    small.rejects(&call(&cluster, 3, 1)?, &["53400"], &["max_worker_processes"])?;
+    one.rejects(&call(&cluster, 1, 1)?, &["42710"], &["already node"])?;
+    new.rejects(
         &format!("{join}; SELECT ha.wait_for_join()"),
         &["25001"],
         &["Commit first"],
     )?;
-    refused(
-        one,
-        database,
+    one.rejects(
         "SELECT ha.join_request('{\"request\": 1}')",
         &["22023"],
         &["invalid"],
     )?;
 
-    new.exec(
-        "postgres",
-        "CREATE DATABASE latin TEMPLATE template0 ENCODING LATIN1 LOCALE 'C'",
-    )?;
-    new.exec("latin", "CREATE EXTENSION pg_ha")?;
-    refused(
-        new,
-        "latin",
-        &join.replace(&own, &literal(&new.dsn("latin"))),
+    new.on("postgres")
+        .exec("CREATE DATABASE latin TEMPLATE template0 ENCODING LATIN1 LOCALE 'C'")?;
+    new.on("latin").exec("CREATE EXTENSION pg_ha")?;
+    new.on("latin").rejects(
+        &join.replace(&own, &literal(&new.on("latin").dsn())),
         &["0A000"],
         &["encoding", "LATIN1"],
     )?;
 
-    small.exec(
-        database,
-        "DROP EXTENSION pg_ha; CREATE EXTENSION pg_ha VERSION '0.1.0'",
-    )?;
+    small.exec("DROP EXTENSION pg_ha; CREATE EXTENSION pg_ha VERSION '0.1.0'")?;
     cluster.create_node(small)?;
-    refused(
-        new,
-        database,
-        &through(&small.dsn(database)),
-        &["0A000"],
-        &["0.1.0", "ALTER EXTENSION"],
-    )?;
+    new.rejects(&through(&small.dsn()), &["0A000"], &["0.1.0", "ALTER EXTENSION"])?;
 
-    has_peers(&cluster, one, 0)?;
-    expect(new, &cluster, "SELECT count(*) FROM ha.nodes", "0")?;
-    new.exec(database, &join)?;
-    wait_ready(&cluster, new)
+    has_peers(one, 0)?;
+    new.expect("SELECT count(*) FROM ha.nodes", "0")?;
+    new.exec(&join)?;
+    wait_ready(new)
 }
 
 fn other_version(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2).node(2, |spec| spec.other_version = true))?;
     let database = &cluster.database;
     cluster.on_all(|node| template::use_ready_database(node, database))?;
-    let version = |number| cluster.node(number)?.number(database, "SHOW server_version_num");
+    let version = |number| cluster.node(number)?.number("SHOW server_version_num");
     let (old, new) = if version(1)? < version(2)? { (1, 2) } else { (2, 1) };
     let (source, joiner) = (cluster.node(old)?, cluster.node(new)?);
     cluster.create_node(source)?;
-    source.exec(database, APPLICATION)?;
-    joiner.exec(database, &call(&cluster, new, old)?)?;
-    wait_ready(&cluster, joiner)?;
+    source.exec(APPLICATION)?;
+    joiner.exec(&call(&cluster, new, old)?)?;
+    wait_ready(joiner)?;
     cluster.everywhere("UPDATE stock SET n = n + 1")?;
-    cluster.on_all(|node| await_value(node, &cluster, FACTS[7], "11 | 12 | 22"))
+    cluster.on_all(|node| node.eventually(FACTS[7], "11 | 12 | 22"))
 }

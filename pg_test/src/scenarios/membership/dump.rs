@@ -15,7 +15,6 @@ use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::template;
 use crate::runner::scenario::{Need, Scenario, Stage};
-use crate::scenarios::quarantine::basic::expect;
 use crate::scenarios::support::{SECRET, no_secret_in_logs};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -158,7 +157,7 @@ fn equals_dump(stage: &Stage) -> Result<()> {
     let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
     cluster.on_all(|node| {
         template::use_ready_database(node, database)?;
-        let share = node.text(database, "SELECT setting FROM pg_config WHERE name = 'SHAREDIR'")?;
+        let share = node.text("SELECT setting FROM pg_config WHERE name = 'SHAREDIR'")?;
         EXTENSION
             .iter()
             .try_for_each(|(name, text)| Ok(fs::write(Path::new(&share).join("extension").join(name), text)?))
@@ -166,31 +165,25 @@ fn equals_dump(stage: &Stage) -> Result<()> {
     cluster.everywhere(
         "CREATE ROLE ha_link LOGIN REPLICATION BYPASSRLS IN ROLE ha_replication, pg_read_all_data",
     )?;
-    let dsn = |node: &Node| literal(&format!("{} user=ha_link", node.dsn(database)));
-    one.session(database)?.exec(include_str!("dump.sql"))?;
-    one.exec(database, &format!("SELECT ha.cluster_create('n1', {})", dsn(one)))?;
+    let dsn = |node: &Node| literal(&format!("{} user=ha_link", node.dsn()));
+    one.session()?.exec(include_str!("dump.sql"))?;
+    one.exec(&format!("SELECT ha.cluster_create('n1', {})", dsn(one)))?;
     // A restore into a new database would have neither.
     two.exec(
-        database,
         "ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO PUBLIC; GRANT CREATE ON SCHEMA public TO PUBLIC",
     )?;
-    two.exec(
-        database,
-        &format!("SELECT ha.node_join({}, 'n2', {})", dsn(one), dsn(two)),
-    )?;
-    wait_ready(&cluster, two)?;
+    two.exec(&format!("SELECT ha.node_join({}, 'n2', {})", dsn(one), dsn(two)))?;
+    wait_ready(two)?;
     dumps_agree(&cluster)?;
     let findings = "SELECT object, difference FROM ha.schema_diff() UNION ALL SELECT check_name, found FROM ha.doctor() WHERE NOT ok";
-    cluster.on_all(|node| expect(node, &cluster, findings, "(no rows)"))?;
-    expect(
-        two,
-        &cluster,
+    cluster.expect_all(findings, "(no rows)")?;
+    two.expect(
         "SELECT (TABLE mine), (TABLE cached), (SELECT count(*) FROM settings), (SELECT sum(id) FROM settings_shared),
                 nextval('cache_id_seq') > 2, nextval('settings_log_id_seq') > 2, nextval('\"Numbered too_id_seq\"') > 1",
         "2 | 6 | 2 | 3 | t | t | t",
     )?;
 
-    let mut session = two.session(database)?;
+    let mut session = two.session()?;
     for (statements, wanted) in DRIFT {
         session.exec(&format!("BEGIN; SET LOCAL ha.replicate_ddl = off; {statements}"))?;
         let found = sql::show(&session.rows("SELECT object || ' ' || difference FROM ha.schema_diff()")?);
@@ -202,30 +195,21 @@ fn equals_dump(stage: &Stage) -> Result<()> {
     }
 
     // A table is copied again past its constraints, which hold for new rows afterwards.
-    two.exec(database, "SELECT ha.sub_resync_table('from_n1', 'old')")?;
-    expect(
-        two,
-        &cluster,
-        "SELECT ha.sub_wait_for_sync('from_n1', '60 s')",
-        "t",
-    )?;
+    two.exec("SELECT ha.sub_resync_table('from_n1', 'old')")?;
+    two.expect("SELECT ha.sub_wait_for_sync('from_n1', '60 s')", "t")?;
     for values in ["(2, -1, 1)", "(2, NULL, -1)"] {
-        let error = two
-            .exec(database, &format!("INSERT INTO old VALUES {values}"))
-            .err();
+        let error = two.exec(&format!("INSERT INTO old VALUES {values}")).err();
         let state = error
             .as_ref()
             .and_then(sql::server_error)
             .map(|error| error.sqlstate);
         ensure!(state.as_deref() == Some("23514"), "{values} gave {error:?}");
     }
-    one.session(database)?.exec(
+    one.session()?.exec(
         "SET SESSION AUTHORIZATION lead; REVOKE ALL ON vault.pay FROM app; SET SESSION AUTHORIZATION owner; DROP EXTENSION tcn",
     )?;
     cluster.sync(1, 2)?;
-    expect(
-        two,
-        &cluster,
+    two.expect(
         "SELECT has_any_column_privilege('app', 'vault.pay', 'SELECT, UPDATE')",
         "f",
     )?;
@@ -238,10 +222,10 @@ fn owner_dumps(stage: &Stage) -> Result<()> {
     let (node, database) = (cluster.node(1)?, &cluster.database);
     // pg_dump takes the extension of the ready database for a built-in one.
     cluster.create_database()?;
-    node.exec(database, "CREATE EXTENSION pg_ha")?;
-    let dsn = literal(&format!("{} password={SECRET}", node.dsn(database)));
-    node.exec(database, &format!("SELECT ha.cluster_create('n1', {dsn})"))?;
-    node.session(database)?.exec(
+    node.exec("CREATE EXTENSION pg_ha")?;
+    let dsn = literal(&format!("{} password={SECRET}", node.dsn()));
+    node.exec(&format!("SELECT ha.cluster_create('n1', {dsn})"))?;
+    node.session()?.exec(
         "CREATE ROLE owner LOGIN CREATEDB; CREATE ROLE reader LOGIN IN ROLE pg_read_all_data;
          ALTER DATABASE demo OWNER TO owner; SET ROLE owner;
          CREATE TABLE a (id serial PRIMARY KEY, n int); CREATE TABLE b (n int);
@@ -266,15 +250,16 @@ fn owner_dumps(stage: &Stage) -> Result<()> {
             "the dump has the password"
         );
         let copy = format!("copy{number}");
-        node.exec("postgres", &format!("CREATE DATABASE {copy} OWNER owner"))?;
+        node.on("postgres")
+            .exec(&format!("CREATE DATABASE {copy} OWNER owner"))?;
         run(node
             .client("psql")
             .args(["-X", "-U", restorer, "-v", variable, &copy, "-f"])
             .arg(&file))?;
-        let sum = node.text(&copy, "SELECT (SELECT sum(n) FROM a) + (TABLE b)")?;
+        let sum = node.on(&copy).text("SELECT (SELECT sum(n) FROM a) + (TABLE b)")?;
         ensure!(sum == "7", "{copy} has the sum {sum}");
         if has_rules {
-            let rule = node.text(&copy, "SELECT rule FROM ha.column_merge_rules")?;
+            let rule = node.on(&copy).text("SELECT rule FROM ha.column_merge_rules")?;
             ensure!(rule == "delta", "{copy} has the rule {rule}");
         }
     }
@@ -289,21 +274,20 @@ fn mixed_releases(stage: &Stage) -> Result<()> {
     two.restart()?;
     template::use_ready_database(one, database)?;
     one.exec(
-        database,
         "CREATE ROLE owner; CREATE ROLE app IN ROLE owner; ALTER DATABASE demo OWNER TO owner;
          GRANT CREATE ON DATABASE demo TO app; GRANT SET ON PARAMETER log_statement TO app;
          CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (7)",
     )?;
-    let dsn = literal(&one.dsn(database));
-    one.exec(database, &format!("SELECT ha.cluster_create('n1', {dsn})"))?;
+    let dsn = literal(&one.dsn());
+    one.exec(&format!("SELECT ha.cluster_create('n1', {dsn})"))?;
     join(&cluster, 2, 1)?;
     let differences = "SELECT object, difference FROM ha.schema_diff()";
     let unsent = "parameter log_statement | has privileges GRANT SET TO app only there";
-    expect(two, &cluster, differences, unsent)?;
-    two.session(database)?
+    two.expect(differences, unsent)?;
+    two.session()?
         .exec("SET ha.replicate_ddl = off; GRANT SET ON PARAMETER log_statement TO app")?;
     join(&cluster, 3, 2)?;
     let facts = "SELECT datdba::regrole, has_database_privilege('app', oid, 'CREATE'), pg_has_role('app', 'owner', 'MEMBER'),
                         (TABLE t) FROM pg_database WHERE datname = 'demo'";
-    cluster.on_all(|node| expect(node, &cluster, facts, "owner | t | t | 7"))
+    cluster.expect_all(facts, "owner | t | t | 7")
 }

@@ -14,8 +14,6 @@ use crate::harness::node::Node;
 use crate::harness::region::{self, Region};
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::quarantine::basic::{await_value, expect};
-use crate::scenarios::support::refused;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -71,23 +69,17 @@ const STEPS: [&str; 11] = [
     "release",
 ];
 
-fn refuses_writes(cluster: &Cluster, node: &Node) -> Result<()> {
-    refused(
-        node,
-        &cluster.database,
-        "CREATE TABLE early ()",
-        &["25006"],
-        &["joining"],
-    )
-    .map(drop)
+fn refuses_writes(node: &Node) -> Result<()> {
+    node.rejects("CREATE TABLE early ()", &["25006"], &["joining"])
+        .map(drop)
 }
 
 /// Starts the join of a node, and stops it before a step.
 fn begin(cluster: &Cluster, number: usize, step: &str) -> Result<()> {
     let node = cluster.node(number)?;
-    hold_before(cluster, node, step)?;
-    node.exec(&cluster.database, &call(cluster, number, 1)?)?;
-    await_hold(cluster, node, step)
+    hold_before(node, step)?;
+    node.exec(&call(cluster, number, 1)?)?;
+    await_hold(node, step)
 }
 
 /// Nodes 1 and 2 are a cluster, and node 3 is about to join.
@@ -99,22 +91,19 @@ fn pair(stage: &Stage) -> Result<Arc<Cluster>> {
 }
 
 /// The node is as it was before `ha.node_join()`.
-fn is_empty(cluster: &Cluster, node: &Node) -> Result<()> {
+fn is_empty(node: &Node) -> Result<()> {
     let remains = "SELECT (SELECT count(*) FROM ha.nodes) + (SELECT count(*) FROM ha.status_join)
                         + (SELECT count(*) FROM pg_replication_slots) + (SELECT count(*) FROM pg_replication_origin)
                         + (SELECT count(*) FROM pg_class WHERE relnamespace = 'public'::regnamespace)
                         + (SELECT count(*) FROM pg_roles WHERE rolname = 'teller')";
-    expect(node, cluster, remains, "0")
+    node.expect(remains, "0")
 }
 
 fn canceled(stage: &Stage) -> Result<()> {
     let cluster = pair(stage)?;
-    let (one, new, database) = (cluster.node(1)?, cluster.node(3)?, &cluster.database);
-    one.exec(
-        database,
-        "CREATE ROLE teller; GRANT SELECT ON pgbench_tellers TO teller",
-    )?;
-    expect(new, &cluster, "SELECT ha.node_join_cancel()", "f")?;
+    let (one, new) = (cluster.node(1)?, cluster.node(3)?);
+    one.exec("CREATE ROLE teller; GRANT SELECT ON pgbench_tellers TO teller")?;
+    new.expect("SELECT ha.node_join_cancel()", "f")?;
     let steps: &[&str] = if stage.long {
         &STEPS
     } else {
@@ -122,53 +111,37 @@ fn canceled(stage: &Stage) -> Result<()> {
     };
     for step in steps {
         begin(&cluster, 3, step)?;
-        refuses_writes(&cluster, new)?;
-        expect(new, &cluster, "SELECT ha.wait_for_join('0')", "f")?;
-        expect(
-            one,
-            &cluster,
-            "SELECT node_name, state FROM ha.status_join",
-            "n3 | joining",
-        )?;
+        refuses_writes(new)?;
+        new.expect("SELECT ha.wait_for_join('0')", "f")?;
+        one.expect("SELECT node_name, state FROM ha.status_join", "n3 | joining")?;
         let finding = "SELECT found FROM ha.doctor() WHERE check_name LIKE '%n3%membership' AND NOT ok";
-        expect(one, &cluster, finding, "joining")?;
-        refused(one, database, "SELECT ha.node_part('n2')", &["55006"], &["n3"])?;
-        expect(new, &cluster, "SELECT ha.node_join_cancel()", "t")?;
-        is_empty(&cluster, new)?;
+        one.expect(finding, "joining")?;
+        one.rejects("SELECT ha.node_part('n2')", &["55006"], &["n3"])?;
+        new.expect("SELECT ha.node_join_cancel()", "t")?;
+        is_empty(new)?;
         for number in [1, 2] {
-            has_peers(&cluster, cluster.node(number)?, 1)?;
-            expect(
-                cluster.node(number)?,
-                &cluster,
-                "SELECT count(*) FROM ha.parted_nodes",
-                "0",
-            )?;
+            has_peers(cluster.node(number)?, 1)?;
+            cluster
+                .node(number)?
+                .expect("SELECT count(*) FROM ha.parted_nodes", "0")?;
         }
     }
     begin(&cluster, 3, "release")?;
-    refused(
-        new,
-        database,
-        "DELETE FROM pgbench_tellers",
-        &["25006"],
-        &["ha.wait_for_join"],
-    )?;
+    new.rejects("DELETE FROM pgbench_tellers", &["25006"], &["ha.wait_for_join"])?;
     let progress =
         "SELECT tables_done, tables_total, percent = 100, bytes > 0, current_setting('transaction_read_only')
                       FROM ha.status_join";
-    expect(new, &cluster, progress, "4 | 4 | t | t | on")?;
-    hold_before(&cluster, new, "")?;
-    wait_ready(&cluster, new)?;
-    expect(new, &cluster, "SELECT ha.node_join_cancel()", "f")?;
+    new.expect(progress, "4 | 4 | t | t | on")?;
+    hold_before(new, "")?;
+    wait_ready(new)?;
+    new.expect("SELECT ha.node_join_cancel()", "f")?;
     let written = writer(stage, &cluster, 3, Some(5))?.finish()?;
     books_agree(&cluster, &[1, 2, 3], &[(3, &written)])
 }
 
 fn killed(stage: &Stage, victim: usize) -> Result<()> {
     let cluster = pair(stage)?;
-    cluster
-        .node(1)?
-        .exec(&cluster.database, "SELECT ha.set_schema_mode('automatic')")?;
+    cluster.node(1)?.exec("SELECT ha.set_schema_mode('automatic')")?;
     let (new, victim) = (cluster.node(3)?, cluster.node(victim)?);
     let (one, two) = (
         writer(stage, &cluster, 1, Some(3000))?,
@@ -176,24 +149,24 @@ fn killed(stage: &Stage, victim: usize) -> Result<()> {
     );
     begin(&cluster, 3, STEPS[0])?;
     for (step, next) in STEPS.iter().zip(STEPS.iter().skip(1).chain(&[""])) {
-        await_hold(&cluster, new, step)?;
-        hold_before(&cluster, new, next)?;
+        await_hold(new, step)?;
+        hold_before(new, next)?;
         victim.kill_server()?;
         victim.start()?;
         if !next.is_empty() {
-            refuses_writes(&cluster, new)?;
+            refuses_writes(new)?;
         }
     }
-    wait_ready(&cluster, new)?;
+    wait_ready(new)?;
     let own = writer(stage, &cluster, 3, Some(10))?.finish()?;
     books_agree(
         &cluster,
         &[1, 2, 3],
         &[(1, &one.stop()?), (2, &two.stop()?), (3, &own)],
     )?;
-    new.exec(&cluster.database, "CREATE TABLE later ()")?;
-    cluster.on_all(|node| await_value(node, &cluster, "SELECT to_regclass('later')", "later"))?;
-    cluster.on_all(|node| has_peers(&cluster, node, 2))
+    new.exec("CREATE TABLE later ()")?;
+    cluster.on_all(|node| node.eventually("SELECT to_regclass('later')", "later"))?;
+    cluster.on_all(|node| has_peers(node, 2))
 }
 
 /// Kills a group's primary, and lets it return as a standby.
@@ -214,7 +187,7 @@ fn add_standbys(cluster: &Cluster, first: usize) -> Result<()> {
         standby.start()?;
     }
     let streaming = "SELECT count(*) FROM ha.status WHERE state = 'streaming' AND sync_state = 'quorum'";
-    await_value(primary, cluster, streaming, "2")
+    primary.eventually(streaming, "2")
 }
 
 fn failovers(stage: &Stage) -> Result<()> {
@@ -238,25 +211,25 @@ fn failovers(stage: &Stage) -> Result<()> {
     begin(&cluster, 7, "structure")?;
     add_standbys(&cluster, 7)?;
     // At once, so that the standbys may lack the newest slot.
-    hold_before(&cluster, joiner, "catch up")?;
-    await_value(joiner, &cluster, "SELECT step FROM ha.status_join", "copy")?;
+    hold_before(joiner, "catch up")?;
+    joiner.eventually("SELECT step FROM ha.status_join", "copy")?;
     fail_over(&source)?;
-    hold_before(&cluster, joiner, "subscribe")?;
-    await_hold(&cluster, joiner, "subscribe")?;
+    hold_before(joiner, "subscribe")?;
+    await_hold(joiner, "subscribe")?;
     fail_over(&third)?;
-    hold_before(&cluster, joiner, "sequences")?;
-    await_hold(&cluster, joiner, "sequences")?;
+    hold_before(joiner, "sequences")?;
+    await_hold(joiner, "sequences")?;
     joiner.kill_server()?;
     let promoted = wait::until("a standby of n7 takes over", TIMEOUT, || {
         let found = successors
             .iter()
-            .find(|node| hold_before(&cluster, node, "release").is_ok());
+            .find(|node| hold_before(node, "release").is_ok());
         Ok(found.map_or(Probe::NotYet("none".to_owned()), Probe::Ready))
     })?;
-    refuses_writes(&cluster, promoted)?;
+    refuses_writes(promoted)?;
     joiner.start()?;
-    hold_before(&cluster, promoted, "")?;
-    wait_ready(&cluster, promoted)?;
+    hold_before(promoted, "")?;
+    wait_ready(promoted)?;
     let own = region::Writer::start(&new, 3)?;
     own.wait_for_more(10)?;
     let mut ids = own.finish()?;
@@ -277,36 +250,26 @@ fn failovers(stage: &Stage) -> Result<()> {
 fn member_lost(stage: &Stage) -> Result<()> {
     let cluster = pair(stage)?;
     let (one, two, new) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let database = &cluster.database;
 
     // A slot is gone, as after a failover to a standby that had not copied it yet: the copy starts again.
     begin(&cluster, 3, "catch up")?;
     let written = writer(stage, &cluster, 2, Some(10))?.finish()?;
-    two.exec(
-        database,
-        "SELECT pg_drop_replication_slot(slot_name) FROM ha.status_slots WHERE subscriber = 'n3'",
-    )?;
-    hold_before(&cluster, new, "release")?;
-    await_hold(&cluster, new, "release")?;
+    two.exec("SELECT pg_drop_replication_slot(slot_name) FROM ha.status_slots WHERE subscriber = 'n3'")?;
+    hold_before(new, "release")?;
+    await_hold(new, "release")?;
     books_agree(&cluster, &[1, 2, 3], &[(2, &written)])?;
 
     two.kill_server()?;
-    refused(
-        new,
-        database,
-        "SELECT ha.node_join_cancel()",
-        &["08001"],
-        &["n2", "force"],
-    )?;
-    one.exec(database, "SELECT ha.node_part('n2', force => true)")?;
-    await_value(new, &cluster, "SELECT count(*) FROM ha.nodes", "0")?;
-    is_empty(&cluster, new)?;
-    has_peers(&cluster, one, 0)?;
+    new.rejects("SELECT ha.node_join_cancel()", &["08001"], &["n2", "force"])?;
+    one.exec("SELECT ha.node_part('n2', force => true)")?;
+    new.eventually("SELECT count(*) FROM ha.nodes", "0")?;
+    is_empty(new)?;
+    has_peers(one, 0)?;
 
     // Now the new node is the one that is lost.
     begin(&cluster, 3, "release")?;
     new.kill_server()?;
-    refused(one, database, "SELECT ha.node_part('n3')", &["55006"], &["force"])?;
-    one.exec(database, "SELECT ha.node_part('n3', force => true)")?;
-    has_peers(&cluster, one, 0)
+    one.rejects("SELECT ha.node_part('n3')", &["55006"], &["force"])?;
+    one.exec("SELECT ha.node_part('n3', force => true)")?;
+    has_peers(one, 0)
 }

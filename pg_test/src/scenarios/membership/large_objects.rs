@@ -4,13 +4,11 @@
 use anyhow::Result;
 
 use super::support::{await_hold, call, hold_before, prepare_holds, wait_ready};
-use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::cluster::Plan;
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::template;
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::quarantine::basic::{await_value, expect};
-use crate::scenarios::support::refused;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "large_objects_copied",
@@ -43,9 +41,9 @@ const STATE: &str = r"
       FROM pg_largeobject_metadata m ORDER BY oid";
 
 /// A node has the same objects as another.
-pub(crate) fn expect_objects_of(cluster: &Cluster, source: &Node, node: &Node) -> Result<()> {
-    let wanted = sql::show(&source.rows(&cluster.database, STATE)?);
-    expect(node, cluster, STATE, &wanted)
+pub(crate) fn expect_objects_of(source: &Node, node: &Node) -> Result<()> {
+    let wanted = sql::show(&source.rows(STATE)?);
+    node.expect(STATE, &wanted)
 }
 
 fn copied(stage: &Stage) -> Result<()> {
@@ -55,55 +53,44 @@ fn copied(stage: &Stage) -> Result<()> {
     prepare_holds(&cluster, new)?;
     // The role of the link cannot read the objects itself.
     cluster.everywhere("CREATE ROLE ha_link LOGIN REPLICATION IN ROLE ha_replication")?;
-    let dsn = literal(&format!("{} user=ha_link", one.dsn(database)));
-    one.exec(database, &format!("SELECT ha.cluster_create('n1', {dsn})"))?;
-    one.exec(database, OBJECTS)?;
-    one.exec(
-        database,
-        "SELECT lo_from_bytea(n, int4send(n)) FROM generate_series(1001, 1700) n",
-    )?;
+    let dsn = literal(&format!("{} user=ha_link", one.dsn()));
+    one.exec(&format!("SELECT ha.cluster_create('n1', {dsn})"))?;
+    one.exec(OBJECTS)?;
+    one.exec("SELECT lo_from_bytea(n, int4send(n)) FROM generate_series(1001, 1700) n")?;
     let join = call(&cluster, 2, 1)?;
     let with_object = format!("SELECT lo_create(7); {join}");
-    refused(new, database, &with_object, &["55000"], &["large object 7"])?;
+    new.rejects(&with_object, &["55000"], &["large object 7"])?;
 
-    hold_before(&cluster, new, "subscribe")?;
-    new.exec(database, &join)?;
-    await_hold(&cluster, new, "subscribe")?;
-    expect_objects_of(&cluster, one, new)?;
-    expect(new, &cluster, "SELECT ha.node_join_cancel()", "t")?;
+    hold_before(new, "subscribe")?;
+    new.exec(&join)?;
+    await_hold(new, "subscribe")?;
+    expect_objects_of(one, new)?;
+    new.expect("SELECT ha.node_join_cancel()", "t")?;
     let count = "SELECT count(*) FROM pg_largeobject_metadata";
-    expect(new, &cluster, count, "0")?;
+    new.expect(count, "0")?;
 
     // The last batch fails for want of a role, and the server crashes. The others are not copied again.
-    hold_before(&cluster, new, "large objects")?;
-    new.exec(database, &join)?;
-    await_hold(&cluster, new, "large objects")?;
-    one.exec(
-        database,
-        "SET LOCAL ha.replicate_ddl = off; CREATE ROLE late; ALTER LARGE OBJECT 1700 OWNER TO late",
-    )?;
-    hold_before(&cluster, new, "")?;
+    hold_before(new, "large objects")?;
+    new.exec(&join)?;
+    await_hold(new, "large objects")?;
+    one.exec("SET LOCAL ha.replicate_ddl = off; CREATE ROLE late; ALTER LARGE OBJECT 1700 OWNER TO late")?;
+    hold_before(new, "")?;
     let failure = r#"SELECT step, last_error ~ 'role "late" does not exist' FROM ha.status_join"#;
-    await_value(new, &cluster, failure, "large objects | t")?;
-    expect(new, &cluster, count, "504")?;
+    new.eventually(failure, "large objects | t")?;
+    new.expect(count, "504")?;
     let writer = "SELECT xmin FROM pg_largeobject_metadata WHERE oid = 103";
-    let before = new.text(database, writer)?;
-    new.exec(database, "CHECKPOINT")?;
+    let before = new.text(writer)?;
+    new.exec("CHECKPOINT")?;
     new.kill_server()?;
     new.start()?;
-    new.exec(database, "SET LOCAL ha.replicate_ddl = off; CREATE ROLE late")?;
-    await_value(
-        new,
-        &cluster,
-        "SELECT step <> 'large objects' FROM ha.status_join",
-        "t",
-    )?;
-    wait_ready(&cluster, new)?;
-    expect_objects_of(&cluster, one, new)?;
-    expect(new, &cluster, writer, &before)?;
+    new.exec("SET LOCAL ha.replicate_ddl = off; CREATE ROLE late")?;
+    new.eventually("SELECT step <> 'large objects' FROM ha.status_join", "t")?;
+    wait_ready(new)?;
+    expect_objects_of(one, new)?;
+    new.expect(writer, &before)?;
     let readers = "SET LOCAL ROLE carl; SELECT convert_from(lo_get(102), 'UTF8')";
-    expect(new, &cluster, readers, "small")?;
+    new.expect(readers, "small")?;
     let finding = "SELECT ok, found FROM ha.doctor() WHERE check_name = 'large objects'";
     let found = "f | 706 not replicated, such as 101, 102, 103, 104, 105";
-    cluster.on_all(|node| expect(node, &cluster, finding, found))
+    cluster.expect_all(finding, found)
 }

@@ -13,7 +13,6 @@ use crate::harness::sql::literal;
 use crate::harness::template;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::quarantine::basic::{await_value, expect};
 use crate::workload::tpcb::{self, Writer};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -49,9 +48,9 @@ fn under_load(stage: &Stage) -> Result<()> {
                 "one does not",
             ))
         })?;
-        new.exec(database, &call(&cluster, 4, 1 + round % 3)?)?;
+        new.exec(&call(&cluster, 4, 1 + round % 3)?)?;
         longest = longest.max(longest_pause(&cluster, &writers)?);
-        wait_ready(&cluster, new)?;
+        wait_ready(new)?;
         let own = writer(stage, &cluster, 4, Some(20))?.finish()?;
         let accounts = writers
             .into_iter()
@@ -59,7 +58,7 @@ fn under_load(stage: &Stage) -> Result<()> {
             .collect::<Result<Vec<_>>>()?;
         let accounts: Vec<_> = (1..).zip(accounts.iter().chain([&own])).collect();
         books_agree(&cluster, &[1, 2, 3, 4], &accounts)?;
-        cluster.on_all(|node| has_peers(&cluster, node, 3))?;
+        cluster.on_all(|node| has_peers(node, 3))?;
         if round + 1 < rounds {
             start_afresh(&cluster)?;
         }
@@ -83,7 +82,7 @@ fn longest_pause(cluster: &Cluster, writers: &[Writer]) -> Result<Duration> {
             }
         }
         let query = "SELECT concat_ws(' ', state, step, last_error) FROM ha.status_join";
-        let state = cluster.node(4)?.text(&cluster.database, query)?;
+        let state = cluster.node(4)?.text(query)?;
         Ok(Probe::when(state.starts_with("ready"), state))
     })?;
     Ok(longest)
@@ -92,19 +91,17 @@ fn longest_pause(cluster: &Cluster, writers: &[Writer]) -> Result<Duration> {
 /// Parts node 4, gives it an empty database, and restarts the writers' transaction numbers.
 fn start_afresh(cluster: &Cluster) -> Result<()> {
     let (new, database) = (cluster.node(4)?, &cluster.database);
-    new.exec(database, "SELECT ha.node_part('n4')")?;
-    new.exec(database, "SELECT ha.node_drop('n4')")?;
-    new.exec("postgres", &format!("DROP DATABASE {database} (FORCE)"))?;
-    new.exec("postgres", &format!("CREATE DATABASE {database}"))?;
-    new.exec(
-        database,
-        "CREATE EXTENSION pg_ha; SELECT pg_replication_origin_drop(roname) FROM pg_replication_origin",
-    )?;
+    new.exec("SELECT ha.node_part('n4')")?;
+    new.exec("SELECT ha.node_drop('n4')")?;
+    new.on("postgres")
+        .exec(&format!("DROP DATABASE {database} (FORCE)"))?;
+    new.on("postgres").exec(&format!("CREATE DATABASE {database}"))?;
+    new.exec("CREATE EXTENSION pg_ha; SELECT pg_replication_origin_drop(roname) FROM pg_replication_origin")?;
     // The history's set sends no updates.
     (1..=3).try_for_each(|number| {
         cluster
             .node(number)?
-            .exec(database, "UPDATE pgbench_history SET filler = ''")
+            .exec("UPDATE pgbench_history SET filler = ''")
     })
 }
 
@@ -112,28 +109,25 @@ fn two_at_once(stage: &Stage) -> Result<()> {
     let cluster = bank(stage, Plan::nodes(4))?;
     join(&cluster, 2, 1)?;
     let (first, database) = (writer(stage, &cluster, 1, None)?, &cluster.database);
-    cluster.node(1)?.exec(database, "CREATE SEQUENCE ids")?;
-    cluster.node(2)?.exec(database, "CREATE SEQUENCE ids")?;
+    cluster.node(1)?.exec("CREATE SEQUENCE ids")?;
+    cluster.node(2)?.exec("CREATE SEQUENCE ids")?;
     cluster
         .node(1)?
-        .exec(database, "SELECT ha.sequence_set_kind('ids', 'interleaved')")?;
+        .exec("SELECT ha.sequence_set_kind('ids', 'interleaved')")?;
     cluster.on_all(|node| {
         if node.number > 2 {
             template::use_ready_database(node, database)?;
-            let existing = literal(&cluster.node(node.number - 2)?.dsn(database));
+            let existing = literal(&cluster.node(node.number - 2)?.dsn());
             // Both names suggest the same id.
-            let (name, own) = (["east7", "west7"][node.number - 3], literal(&node.dsn(database)));
-            node.exec(
-                database,
-                &format!("SELECT ha.node_join({existing}, '{name}', {own})"),
-            )?;
-            wait_ready(&cluster, node)?;
+            let (name, own) = (["east7", "west7"][node.number - 3], literal(&node.dsn()));
+            node.exec(&format!("SELECT ha.node_join({existing}, '{name}', {own})"))?;
+            wait_ready(node)?;
         }
         Ok(())
     })?;
     let written = first.stop()?.acknowledged.len();
     ensure!(written > 0, "nothing was written during the joins");
-    let slot = |node: &Node| node.number(database, "SELECT nextval('ids') % 16");
+    let slot = |node: &Node| node.number("SELECT nextval('ids') % 16");
     let slots = cluster
         .nodes
         .iter()
@@ -144,15 +138,13 @@ fn two_at_once(stage: &Stage) -> Result<()> {
         writer(stage, &cluster, number, Some(10))?.finish()?;
     }
     cluster.on_all(|node| {
-        has_peers(&cluster, node, 3)?;
-        expect(
-            node,
-            &cluster,
+        has_peers(node, 3)?;
+        node.expect(
             "SELECT array_agg(node_id ORDER BY node_id) FROM ha.nodes",
             "{1,2,3,7}",
         )?;
         let history = "SELECT count(*) FROM pgbench_history";
-        await_value(node, &cluster, history, &(written + 20).to_string())?;
-        tpcb::balanced(node, database)
+        node.eventually(history, &(written + 20).to_string())?;
+        tpcb::balanced(node)
     })
 }

@@ -7,8 +7,6 @@ use super::support::{bank, books_agree, has_peers, join, writer};
 use crate::harness::cluster::Plan;
 use crate::harness::sql::literal;
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::quarantine::basic::{await_value, expect};
-use crate::scenarios::support::refused;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -37,53 +35,32 @@ fn dead(stage: &Stage) -> Result<()> {
     join(&cluster, 2, 1)?;
     join(&cluster, 3, 1)?;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let database = &cluster.database;
-    two.exec(database, "SELECT ha.sub_disable('from_n3')")?;
+    two.exec("SELECT ha.sub_disable('from_n3')")?;
     let last = writer(stage, &cluster, 3, Some(30))?.finish()?;
     cluster.sync(3, 1)?;
     three.kill_server()?;
-    refused(
-        two,
-        database,
-        "SELECT ha.node_part('n3')",
-        &["08001"],
-        &["n3", "force"],
-    )?;
-    refused(
-        two,
-        database,
-        "SELECT ha.node_part('n9', true)",
-        &["42704"],
-        &["n9"],
-    )?;
+    two.rejects("SELECT ha.node_part('n3')", &["08001"], &["n3", "force"])?;
+    two.rejects("SELECT ha.node_part('n9', true)", &["42704"], &["n9"])?;
 
     let writers = [
         writer(stage, &cluster, 1, Some(500))?,
         writer(stage, &cluster, 2, Some(500))?,
     ];
-    two.exec(database, "SELECT ha.node_part('n3', force => true)")?;
+    two.exec("SELECT ha.node_part('n3', force => true)")?;
     let [first, second] = writers.map(|writer| writer.stop());
     books_agree(&cluster, &[1, 2], &[(1, &first?), (2, &second?), (3, &last)])?;
-    has_peers(&cluster, one, 1)?;
-    has_peers(&cluster, two, 1)?;
-    one.exec(database, "SELECT ha.node_part('n3', force => true)")?;
+    has_peers(one, 1)?;
+    has_peers(two, 1)?;
+    one.exec("SELECT ha.node_part('n3', force => true)")?;
 
     three.start()?;
-    await_value(
-        three,
-        &cluster,
-        "SELECT state, step FROM ha.status_join",
-        "parted | parted",
-    )?;
-    refused(three, database, WRITE, &["25006"], &["parted"])?;
-    has_peers(&cluster, three, 0)?;
+    three.eventually("SELECT state, step FROM ha.status_join", "parted | parted")?;
+    three.rejects(WRITE, &["25006"], &["parted"])?;
+    has_peers(three, 0)?;
     for (subscriber, provider) in [(three, one), (one, three)] {
-        let call = format!(
-            "SELECT ha.sub_create('again', {})",
-            literal(&provider.dsn(database))
-        );
-        refused(subscriber, database, &call, &["55000"], &["n3", "parted"])?;
-        has_peers(&cluster, one, 1)?;
+        let call = format!("SELECT ha.sub_create('again', {})", literal(&provider.dsn()));
+        subscriber.rejects(&call, &["55000"], &["n3", "parted"])?;
+        has_peers(one, 1)?;
     }
     Ok(())
 }
@@ -93,100 +70,70 @@ fn alive(stage: &Stage) -> Result<()> {
     join(&cluster, 2, 1)?;
     join(&cluster, 3, 1)?;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let database = &cluster.database;
 
     // A part that cannot finish leaves the node as it was.
-    two.exec(database, "SELECT ha.sub_disable('from_n3')")?;
-    refused(
-        one,
-        database,
-        "SELECT ha.node_part('n3')",
-        &["55000"],
-        &["from_n3", "disabled"],
-    )?;
+    two.exec("SELECT ha.sub_disable('from_n3')")?;
+    one.rejects("SELECT ha.node_part('n3')", &["55000"], &["from_n3", "disabled"])?;
     let written = writer(stage, &cluster, 3, Some(200))?.finish()?;
-    two.exec(database, "SELECT ha.sub_enable('from_n3')")?;
+    two.exec("SELECT ha.sub_enable('from_n3')")?;
 
-    let mut open = three.session(database)?;
+    let mut open = three.session()?;
     open.exec(&format!("BEGIN; {WRITE}"))?;
     std::thread::scope(|scope| {
-        let parting = scope.spawn(|| one.exec(database, "SELECT ha.node_part('n3')"));
-        let checked =
-            await_value(three, &cluster, "SELECT state FROM ha.status_join", "parting").and_then(|()| {
-                refused(
-                    three,
-                    database,
-                    "TRUNCATE pgbench_history",
-                    &["25006"],
-                    &["parting"],
-                )
-            });
+        let parting = scope.spawn(|| one.exec("SELECT ha.node_part('n3')"));
+        let checked = three
+            .eventually("SELECT state FROM ha.status_join", "parting")
+            .and_then(|()| three.rejects("TRUNCATE pgbench_history", &["25006"], &["parting"]));
         open.exec("COMMIT")?;
         ensure!(matches!(parting.join(), Ok(Ok(()))), "ha.node_part() failed");
         checked
     })?;
     books_agree(&cluster, &[1, 2], &[(3, &written)])?;
     for node in [one, two] {
-        expect(
-            node,
-            &cluster,
-            "SELECT count(*) FROM pgbench_branches WHERE filler = 'late'",
-            "2",
-        )?;
-        has_peers(&cluster, node, 1)?;
+        node.expect("SELECT count(*) FROM pgbench_branches WHERE filler = 'late'", "2")?;
+        has_peers(node, 1)?;
     }
-    has_peers(&cluster, three, 0)?;
+    has_peers(three, 0)?;
     three.restart()?;
-    refused(three, database, WRITE, &["25006"], &["ha.node_accept_writes"])?;
-    expect(three, &cluster, "SELECT ha.node_accept_writes()", "t")?;
-    three.exec(database, WRITE)?;
+    three.rejects(WRITE, &["25006"], &["ha.node_accept_writes"])?;
+    three.expect("SELECT ha.node_accept_writes()", "t")?;
+    three.exec(WRITE)?;
 
-    two.exec(database, "SELECT ha.node_part('n2')")?;
-    has_peers(&cluster, one, 0)?;
-    refused(
-        one,
-        database,
-        "SELECT ha.node_part('n1')",
-        &["55000"],
-        &["only group"],
-    )?;
-    two.exec(database, "SELECT ha.node_drop('n2')")?;
-    two.exec(database, WRITE)
+    two.exec("SELECT ha.node_part('n2')")?;
+    has_peers(one, 0)?;
+    one.rejects("SELECT ha.node_part('n1')", &["55000"], &["only group"])?;
+    two.exec("SELECT ha.node_drop('n2')")?;
+    two.exec(WRITE)
 }
 
 fn two_dead(stage: &Stage) -> Result<()> {
     let cluster = bank(stage, Plan::nodes(4))?;
     (2..=4).try_for_each(|number| join(&cluster, number, 1))?;
     let (one, three, four) = (cluster.node(1)?, cluster.node(3)?, cluster.node(4)?);
-    let database = &cluster.database;
     three.kill_server()?;
     let last = writer(stage, &cluster, 4, Some(30))?.finish()?;
     cluster.sync(4, 1)?;
     cluster.sync(4, 2)?;
     four.kill_server()?;
-    one.exec(database, "SELECT ha.node_part('n4', force => true)")?;
+    one.exec("SELECT ha.node_part('n4', force => true)")?;
     // Both had everything, so nothing was copied after the join.
     let copies = "SELECT count(*) FROM ha.subscription_tables WHERE existing_rows = 'truncate'";
     for number in [1, 2] {
-        expect(cluster.node(number)?, &cluster, copies, "0")?;
+        cluster.node(number)?.expect(copies, "0")?;
     }
 
     three.start()?;
-    await_value(
-        three,
-        &cluster,
+    three.eventually(
         "SELECT count(*) FROM ha.status_subscriptions WHERE status = 'replicating'",
         "2",
     )?;
-    await_value(
-        one,
-        &cluster,
+    one.eventually(
         "SELECT count(*) FROM ha.status_subscriptions WHERE status = 'replicating'",
         "2",
     )?;
-    expect(one, &cluster, "SELECT count(*) FROM ha.nodes", "3")?;
+    one.expect("SELECT count(*) FROM ha.nodes", "3")?;
     cluster.wait_replicating_on(cluster.node(2)?)?;
-    one.exec(database, "SELECT ha.node_part('n4', force => true)")?;
+    one.exec("SELECT ha.node_part('n4', force => true)")?;
     books_agree(&cluster, &[1, 2, 3], &[(4, &last)])?;
-    has_peers(&cluster, three, 2)
+    has_peers(three, 2)
 }

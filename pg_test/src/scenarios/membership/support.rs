@@ -9,12 +9,11 @@ use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::template;
 use crate::runner::scenario::Stage;
-use crate::scenarios::quarantine::basic::{await_value, expect};
 use crate::workload::tpcb::{self, Account, Branches, Schema, TABLES, Writer};
 
 /// The call by which one node joins through another.
 pub(crate) fn call(cluster: &Cluster, new: usize, existing: usize) -> Result<String> {
-    let dsn = |number| Ok::<_, anyhow::Error>(literal(&cluster.node(number)?.dsn(&cluster.database)));
+    let dsn = |number| Ok::<_, anyhow::Error>(literal(&cluster.node(number)?.dsn()));
     Ok(format!(
         "SELECT ha.node_join({}, 'n{new}', {})",
         dsn(existing)?,
@@ -26,15 +25,15 @@ pub(crate) fn call(cluster: &Cluster, new: usize, existing: usize) -> Result<Str
 pub(crate) fn join(cluster: &Cluster, new: usize, existing: usize) -> Result<()> {
     let node = cluster.node(new)?;
     template::use_ready_database(node, &cluster.database)?;
-    node.exec(&cluster.database, &call(cluster, new, existing)?)?;
-    wait_ready(cluster, node)
+    node.exec(&call(cluster, new, existing)?)?;
+    wait_ready(node)
 }
 
-pub(crate) fn wait_ready(cluster: &Cluster, node: &Node) -> Result<()> {
+pub(crate) fn wait_ready(node: &Node) -> Result<()> {
     // Each call stays below the sessions' statement_timeout.
-    let wait = || node.text(&cluster.database, "SELECT ha.wait_for_join('90 s')");
+    let wait = || node.text("SELECT ha.wait_for_join('90 s')");
     let is_ready = wait()? == "t" || wait()? == "t";
-    let status = sql::show(&node.rows(&cluster.database, "TABLE ha.status_join")?);
+    let status = sql::show(&node.rows("TABLE ha.status_join")?);
     ensure!(is_ready, "{} has not joined: {status}", node.name);
     Ok(())
 }
@@ -43,7 +42,6 @@ pub(crate) fn wait_ready(cluster: &Cluster, node: &Node) -> Result<()> {
 pub(crate) fn prepare_holds(cluster: &Cluster, node: &Node) -> Result<()> {
     template::use_ready_database(node, &cluster.database)?;
     node.exec(
-        &cluster.database,
         "CREATE TABLE ha.held AS SELECT '' AS step;
          CREATE FUNCTION ha.hold() RETURNS trigger LANGUAGE plpgsql AS $$
          BEGIN
@@ -57,13 +55,13 @@ pub(crate) fn prepare_holds(cluster: &Cluster, node: &Node) -> Result<()> {
 }
 
 /// Makes the commit fail that would begin this step, so that the step before it is done again and again.
-pub(crate) fn hold_before(cluster: &Cluster, node: &Node, step: &str) -> Result<()> {
-    node.exec(&cluster.database, &format!("UPDATE ha.held SET step = '{step}'"))
+pub(crate) fn hold_before(node: &Node, step: &str) -> Result<()> {
+    node.exec(&format!("UPDATE ha.held SET step = '{step}'"))
 }
 
-pub(crate) fn await_hold(cluster: &Cluster, node: &Node, step: &str) -> Result<()> {
+pub(crate) fn await_hold(node: &Node, step: &str) -> Result<()> {
     let query = format!("SELECT last_error FROM ha.status_join WHERE step IS NOT NULL -- {step}");
-    await_value(node, cluster, &query, &format!("held before {step}"))
+    node.eventually(&query, &format!("held before {step}"))
 }
 
 const SCHEMA: Schema = Schema {
@@ -77,9 +75,8 @@ pub(crate) fn bank(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
     let first = cluster.node(1)?;
     template::use_ready_database(first, &cluster.database)?;
     cluster.create_node(first)?;
-    first.exec(&cluster.database, &tpcb::initial_sql(SCHEMA))?;
+    first.exec(&tpcb::initial_sql(SCHEMA))?;
     first.exec(
-        &cluster.database,
         "SELECT ha.column_set_merge('pgbench_accounts', 'abalance', 'delta'),
                 ha.column_set_merge('pgbench_branches', 'bbalance', 'delta'),
                 ha.column_set_merge('pgbench_tellers', 'tbalance', 'delta');
@@ -115,20 +112,20 @@ pub(crate) fn books_agree(
     for number in numbers {
         let node = cluster.node(*number)?;
         for (writer, account) in accounts {
-            tpcb::audit(node, &cluster.database, &format!("n{writer}"), account)?;
+            tpcb::audit(node, &format!("n{writer}"), account)?;
         }
-        tpcb::balanced(node, &cluster.database)?;
-        let found = sql::show(&node.rows(&cluster.database, &checksums)?);
-        expect(node, cluster, &checksums, first.get_or_insert(found))?;
-        expect(node, cluster, "SELECT count(*) FROM ha.exceptions", "0")?;
+        tpcb::balanced(node)?;
+        let found = sql::show(&node.rows(&checksums)?);
+        node.expect(&checksums, first.get_or_insert(found))?;
+        node.expect("SELECT count(*) FROM ha.exceptions", "0")?;
     }
     Ok(())
 }
 
 /// Waits until a node has so many other nodes, subscriptions and slots, and knows of no join.
-pub(super) fn has_peers(cluster: &Cluster, node: &Node, count: usize) -> Result<()> {
+pub(super) fn has_peers(node: &Node, count: usize) -> Result<()> {
     let query = "SELECT (SELECT count(*) - 1 FROM ha.nodes), (SELECT count(*) FROM ha.subscriptions),
                         (SELECT count(*) FROM pg_replication_slots),
                         (SELECT count(*) FROM ha.joins) + (SELECT count(suspended_by) FROM ha.schema_state)";
-    await_value(node, cluster, query, &format!("{count} | {count} | {count} | 0"))
+    node.eventually(query, &format!("{count} | {count} | {count} | 0"))
 }

@@ -70,8 +70,8 @@ impl Pair {
         let cluster = stage.cluster(plan(2))?;
         let first = cluster.node(1)?;
         template::use_ready_database(first, DATABASE)?;
-        let dsn = literal(&first.dsn(DATABASE));
-        first.exec(DATABASE, &format!("SELECT ha.cluster_create('n1', {dsn})"))?;
+        let dsn = literal(&first.dsn());
+        first.exec(&format!("SELECT ha.cluster_create('n1', {dsn})"))?;
         join(&cluster, 2, 1)?;
         Ok(Self {
             cluster,
@@ -109,14 +109,14 @@ impl Pair {
         let stopped = "SELECT last_error, substring(last_error FROM 'SELECT ha.sub_skip_lsn[^)]*[)]')
                          FROM ha.status_subscriptions
                         WHERE status = 'failed' OR status = 'down' AND last_error LIKE '%output plugin%'";
-        let rows = node.rows(DATABASE, stopped)?;
+        let rows = node.rows(stopped)?;
         let Some([Some(error), skip]) = rows.first().map(Vec::as_slice) else {
             return Ok(true);
         };
         let subject = skip.as_ref().unwrap_or(error);
         self.report("stream stopped", subject, || format!("{}: {error}", node.name));
         match skip {
-            Some(skip) => node.exec(DATABASE, skip).map(|()| true),
+            Some(skip) => node.exec(skip).map(|()| true),
             None => Ok(false),
         }
     }
@@ -126,18 +126,18 @@ impl Pair {
         let cluster = Arc::clone(&self.cluster);
         let (origin, node) = (cluster.node(from)?, cluster.node(to)?);
         let lsn = wait::until(&format!("n{from} answers"), TIMEOUT, || {
-            origin.text(DATABASE, "SELECT ha.sync_event()").map(Probe::Ready)
+            origin.text("SELECT ha.sync_event()").map(Probe::Ready)
         })?;
         let arrived = format!("SELECT ha.wait_for_sync_event('n{from}', '{lsn}', '200 ms')");
         wait::until(&format!("n{to} has caught up with n{from}"), 3 * TIMEOUT, || {
-            if node.text(DATABASE, &arrived)? == "t" {
+            if node.text(&arrived)? == "t" {
                 return Ok(Probe::Ready(Ok(())));
             }
             if !self.unblock(to)? {
                 return Ok(Probe::Ready(Err(anyhow!("the stream to n{to} cannot go on"))));
             }
             let status = "SELECT status, current_action, last_error FROM ha.status_subscriptions";
-            Ok(Probe::NotYet(sql::show(&node.rows(DATABASE, status)?)))
+            Ok(Probe::NotYet(sql::show(&node.rows(status)?)))
         })?
     }
 
@@ -153,7 +153,7 @@ impl Pair {
             let mut all = contents::definitions(node, DATABASE).unwrap_or_else(|error| {
                 Contents::from([("pg_dump".to_owned(), format!("{}: {error:#}", node.name))])
             });
-            all.extend(contents::large_objects(node, DATABASE)?);
+            all.extend(contents::large_objects(node)?);
             Ok(all)
         })?;
         for name in differing(&definitions[0], &definitions[1]) {
@@ -181,7 +181,7 @@ impl Pair {
                           WHERE conflict_type NOT LIKE '%origin_differs' OR resolution <> 'apply_remote'
                           ORDER BY 1, 2, conflict_id";
         for (kind, query) in [("quarantined", quarantined), ("conflict", conflicts)] {
-            for row in node.rows(DATABASE, query)?.chunks(1) {
+            for row in node.rows(query)?.chunks(1) {
                 let text = format!("{}: {}", node.name, sql::show(row));
                 self.report(kind, &text, || text.clone());
             }
@@ -190,7 +190,7 @@ impl Pair {
     }
 
     fn compare_rows(&mut self, tables: Tables) -> Result<()> {
-        let marks = self.on_both(|node| contents::change_marks(node, DATABASE))?;
+        let marks = self.on_both(contents::change_marks)?;
         let has_changed = |table: &String| {
             let mut sides = marks.iter().zip(&self.change_marks);
             sides.any(|(now, before)| now.get(table) != before.get(table))
@@ -200,12 +200,12 @@ impl Pair {
             .flat_map(Contents::keys)
             .filter(|table| tables == Tables::All || has_changed(table))
             .collect();
-        let [one, two] = self.on_both(|node| contents::checksums(node, DATABASE, chosen.iter().copied()))?;
+        let [one, two] = self.on_both(|node| contents::checksums(node, chosen.iter().copied()))?;
         let cluster = Arc::clone(&self.cluster);
         let (first, second) = (cluster.node(1)?, cluster.node(2)?);
         for table in differing(&one, &two) {
             self.report("rows differ", table, || {
-                let rows = differing_rows(first, second, DATABASE, &contents::own_rows(table));
+                let rows = differing_rows(first, second, &contents::own_rows(table));
                 format!("{table}\n{}", rows.unwrap_or_else(|error| format!("{error:#}")))
             });
         }

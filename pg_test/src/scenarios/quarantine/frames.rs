@@ -3,7 +3,7 @@
 
 use anyhow::Result;
 
-use super::basic::{NAME, RETRY_ALL, accept_large, await_value, each, expect, prepare, refuse_large};
+use super::basic::{NAME, RETRY_ALL, accept_large, each, prepare, refuse_large};
 use crate::harness::cluster::Plan;
 use crate::harness::compare;
 use crate::runner::scenario::{Scenario, Stage};
@@ -24,15 +24,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 fn counters(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, Plan::nodes(2))?;
-    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     cluster.everywhere("SELECT ha.column_set_merge('t', 'v', 'delta')")?;
-    one.exec(db, "INSERT INTO t VALUES (1, 10, 'a'), (2, 100, 'b')")?;
+    one.exec("INSERT INTO t VALUES (1, 10, 'a'), (2, 100, 'b')")?;
     cluster.sync(1, 2)?;
     let waits = "SELECT count(*) FROM ha.exceptions WHERE state = 'pending'";
     for behaviour in ["quarantine_transaction", "quarantine_row"] {
         each(
             two,
-            &cluster,
             &[
                 &format!("ALTER SYSTEM SET ha.exception_behaviour = '{behaviour}'"),
                 "SELECT pg_reload_conf()",
@@ -41,90 +40,66 @@ fn counters(stage: &Stage) -> Result<()> {
             ],
         )?;
         cluster.sync(2, 1)?;
-        one.exec(db, "UPDATE t SET v = v + 5, big = 'bad' WHERE id = 1")?;
-        await_value(two, &cluster, waits, "1")?;
+        one.exec("UPDATE t SET v = v + 5, big = 'bad' WHERE id = 1")?;
+        two.eventually(waits, "1")?;
         // The first row waits, the other one changes in the same transaction, and its counter does not.
         one.exec(
-            db,
             "BEGIN; UPDATE t SET v = v + 7, big = 'good' WHERE id = 1; UPDATE t SET big = 'c' WHERE id = 2; COMMIT",
         )?;
         cluster.sync(1, 2)?;
-        await_value(two, &cluster, waits, "2")?;
-        let other = one.text(db, "SELECT v || ' ' || big FROM t WHERE id = 2")?;
-        expect(
-            two,
-            &cluster,
-            "SELECT v || ' ' || big FROM t WHERE id = 2",
-            &other,
-        )?;
+        two.eventually(waits, "2")?;
+        let other = one.text("SELECT v || ' ' || big FROM t WHERE id = 2")?;
+        two.expect("SELECT v || ' ' || big FROM t WHERE id = 2", &other)?;
         // Counted here while the others wait.
-        two.exec(db, "UPDATE t SET v = v + 30 WHERE id = 1")?;
-        two.exec(db, "ALTER TABLE t DROP CONSTRAINT calm")?;
-        expect(two, &cluster, RETRY_ALL, "t | 2")?;
+        two.exec("UPDATE t SET v = v + 30 WHERE id = 1")?;
+        two.exec("ALTER TABLE t DROP CONSTRAINT calm")?;
+        two.expect(RETRY_ALL, "t | 2")?;
         cluster.sync(2, 1)?;
         compare::identical(&cluster, &["t"])?;
     }
-    expect(
-        two,
-        &cluster,
-        "SELECT id, v FROM t ORDER BY id",
-        "1 | 94\n2 | 2100",
-    )
+    two.expect("SELECT id, v FROM t ORDER BY id", "1 | 94\n2 | 2100")
 }
 
 fn frames(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, Plan::nodes(2))?;
-    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let rows = |first: i32| {
         format!(
             "INSERT INTO t SELECT g, 1, repeat('x', 500) || g FROM generate_series({first}, {first} + 999) g"
         )
     };
     // The failing change is in the first of several chunks.
-    refuse_large(two, &cluster)?;
-    one.exec(
-        db,
-        &format!(
-            "BEGIN; INSERT INTO t VALUES (1, 500, 'first'); {}; UPDATE t SET v = 2 WHERE id = 1; COMMIT",
-            rows(1000)
-        ),
-    )?;
-    one.exec(db, "INSERT INTO other VALUES (1)")?;
+    refuse_large(two)?;
+    one.exec(&format!(
+        "BEGIN; INSERT INTO t VALUES (1, 500, 'first'); {}; UPDATE t SET v = 2 WHERE id = 1; COMMIT",
+        rows(1000)
+    ))?;
+    one.exec("INSERT INTO other VALUES (1)")?;
     cluster.sync(1, 2)?;
-    expect(
-        two,
-        &cluster,
+    two.expect(
         "SELECT (SELECT count(*) FROM t), (SELECT count(*) FROM other), (SELECT count(*) FROM ha.exceptions WHERE state = 'pending')",
         "0 | 1 | 1002",
     )?;
-    accept_large(two, &cluster)?;
-    expect(two, &cluster, RETRY_ALL, "t | 1")?;
+    accept_large(two)?;
+    two.expect(RETRY_ALL, "t | 1")?;
     compare::identical(&cluster, &["t"])?;
     // And in a later one.
-    two.exec(
-        db,
-        "ALTER TABLE t ADD CONSTRAINT calm CHECK (big <> 'bad') NOT VALID",
-    )?;
-    one.exec(
-        db,
-        &format!(
-            "BEGIN; {}; INSERT INTO t VALUES (3, 1, 'bad'); COMMIT",
-            rows(5000)
-        ),
-    )?;
-    one.exec(db, "INSERT INTO other VALUES (2)")?;
+    two.exec("ALTER TABLE t ADD CONSTRAINT calm CHECK (big <> 'bad') NOT VALID")?;
+    one.exec(&format!(
+        "BEGIN; {}; INSERT INTO t VALUES (3, 1, 'bad'); COMMIT",
+        rows(5000)
+    ))?;
+    one.exec("INSERT INTO other VALUES (2)")?;
     cluster.sync(1, 2)?;
-    expect(
-        two,
-        &cluster,
+    two.expect(
         "SELECT (SELECT count(*) FROM t WHERE id >= 5000), (SELECT count(*) FROM other),
                 (SELECT count(*) FROM ha.exceptions WHERE state = 'pending'),
                 (SELECT sqlstate FROM ha.exceptions WHERE state = 'pending' AND sqlstate IS NOT NULL)",
         "0 | 2 | 1001 | 23514",
     )?;
     cluster.wait_status(two, NAME, "replicating")?;
-    two.exec(db, "ALTER TABLE t DROP CONSTRAINT calm")?;
-    expect(two, &cluster, RETRY_ALL, "t | 1")?;
+    two.exec("ALTER TABLE t DROP CONSTRAINT calm")?;
+    two.expect(RETRY_ALL, "t | 1")?;
     cluster.sync(2, 1)?;
     compare::identical(&cluster, &["t"])
 }

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use anyhow::Result;
 
-use super::basic::{RETRY_ALL, TABLES, accept_large, await_value, expect, refuse_large};
+use super::basic::{RETRY_ALL, TABLES, accept_large, refuse_large};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::forwarding::basic::{subscribe, sync_along, write};
-use crate::scenarios::support::{add_everywhere, disable, enable, refused};
+use crate::scenarios::forwarding::basic::{subscribe, sync_along};
+use crate::scenarios::support::{add_everywhere, disable, enable};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -109,20 +109,20 @@ fn paths(stage: &Stage) -> Result<()> {
     for moment in 0..3 {
         disable(&cluster, two, three)?;
         let second_path = |now| match now == moment {
-            true => enable(&cluster, two, three).and_then(|()| sync_both_paths(&cluster)),
+            true => enable(two, three).and_then(|()| sync_both_paths(&cluster)),
             false => Ok(()),
         };
-        refuse_large(three, &cluster)?;
+        refuse_large(three)?;
         let rows = format!(
             "INSERT INTO t VALUES ({moment}, 200); INSERT INTO keyless VALUES ({moment}, 'row');
              INSERT INTO log VALUES ('{moment}')"
         );
-        write(&cluster, 1, &rows)?;
+        cluster.node(1)?.exec(&rows)?;
         cluster.sync(1, 3)?;
         second_path(0)?;
-        accept_large(three, &cluster)?;
+        accept_large(three)?;
         second_path(2)?;
-        expect(three, &cluster, RETRY_ALL, "t | 1")?;
+        three.expect(RETRY_ALL, "t | 1")?;
         second_path(1)?;
         compare::identical(&cluster, &["t", "other", "keyless", "log"])?;
     }
@@ -137,30 +137,30 @@ fn counted(stage: &Stage) -> Result<()> {
         let cluster = two_paths(stage, Plan::nodes(3).with("ha.exception_behaviour", behaviour))?;
         let three = cluster.node(3)?;
         cluster.everywhere(COUNT)?;
-        refuse_large(three, &cluster)?;
-        write(&cluster, 1, "INSERT INTO t VALUES (1, 200)")?;
-        write(&cluster, 1, "UPDATE t SET v = v + 1")?;
-        write(
-            &cluster,
-            1,
-            "UPDATE t SET id = 2, v = v + 10; UPDATE t SET v = v + 100",
-        )?;
+        refuse_large(three)?;
+        cluster.node(1)?.exec("INSERT INTO t VALUES (1, 200)")?;
+        cluster.node(1)?.exec("UPDATE t SET v = v + 1")?;
+        cluster
+            .node(1)?
+            .exec("UPDATE t SET id = 2, v = v + 10; UPDATE t SET v = v + 100")?;
         sync_both_paths(&cluster)?;
-        accept_large(three, &cluster)?;
-        expect(three, &cluster, RETRY, "t")?;
-        expect(three, &cluster, "SELECT id, v FROM t", "2 | 311")?;
+        accept_large(three)?;
+        three.expect(RETRY, "t")?;
+        three.expect("SELECT id, v FROM t", "2 | 311")?;
 
         // One path delivers the change before the table is fixed, the other one after.
         let add = "ALTER TABLE t ADD more int";
         disable(&cluster, cluster.node(2)?, three)?;
-        [1, 2].iter().try_for_each(|node| write(&cluster, *node, add))?;
-        write(&cluster, 1, "UPDATE t SET v = v + 1000, more = 1")?;
+        [1, 2]
+            .iter()
+            .try_for_each(|node| cluster.node(*node)?.exec(add))?;
+        cluster.node(1)?.exec("UPDATE t SET v = v + 1000, more = 1")?;
         cluster.sync(1, 3)?;
-        write(&cluster, 3, add)?;
-        enable(&cluster, cluster.node(2)?, three)?;
+        cluster.node(3)?.exec(add)?;
+        enable(cluster.node(2)?, three)?;
         sync_both_paths(&cluster)?;
-        expect(three, &cluster, RETRY, "t")?;
-        expect(three, &cluster, "SELECT id, v, more FROM t", "2 | 1311 | 1")?;
+        three.expect(RETRY, "t")?;
+        three.expect("SELECT id, v, more FROM t", "2 | 1311 | 1")?;
         stage.release(&cluster);
     }
     Ok(())
@@ -173,58 +173,49 @@ fn overtaken(stage: &Stage) -> Result<()> {
     )?;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     cluster.everywhere(COUNT)?;
-    write(&cluster, 1, "INSERT INTO t VALUES (1, 5)")?;
+    cluster.node(1)?.exec("INSERT INTO t VALUES (1, 5)")?;
     sync_both_paths(&cluster)?;
-    write(
-        &cluster,
-        3,
+    cluster.node(3)?.exec(
         "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'not now'; END $$;
          CREATE TRIGGER refuse BEFORE DELETE ON t FOR EACH ROW EXECUTE FUNCTION refuse();
          ALTER TABLE t ENABLE REPLICA TRIGGER refuse",
     )?;
     disable(&cluster, one, three)?;
-    write(&cluster, 1, "DELETE FROM t")?;
+    cluster.node(1)?.exec("DELETE FROM t")?;
     sync_along(&cluster, &[1, 2, 3])?;
     disable(&cluster, two, three)?;
-    write(&cluster, 1, "INSERT INTO t VALUES (1, 7)")?;
-    enable(&cluster, one, three)?;
+    cluster.node(1)?.exec("INSERT INTO t VALUES (1, 7)")?;
+    enable(one, three)?;
     cluster.sync(1, 3)?;
     let waits = "SELECT operation, subscription_name, waits_for FROM ha.exceptions ORDER BY exception_id";
-    expect(
-        three,
-        &cluster,
-        waits,
-        "DELETE | sub_n3_n2 | NULL\nINSERT | sub_n3_n1 | 1",
-    )?;
-    expect(three, &cluster, "SELECT ok FROM ha.exception_retry(2)", "f")?;
-    write(&cluster, 3, "DROP TRIGGER refuse ON t")?;
-    expect(three, &cluster, RETRY_ALL, "t | 2")?;
-    enable(&cluster, two, three)?;
-    write(&cluster, 1, "UPDATE t SET v = v + 1")?;
+    three.expect(waits, "DELETE | sub_n3_n2 | NULL\nINSERT | sub_n3_n1 | 1")?;
+    three.expect("SELECT ok FROM ha.exception_retry(2)", "f")?;
+    cluster.node(3)?.exec("DROP TRIGGER refuse ON t")?;
+    three.expect(RETRY_ALL, "t | 2")?;
+    enable(two, three)?;
+    cluster.node(1)?.exec("UPDATE t SET v = v + 1")?;
     sync_both_paths(&cluster)?;
-    expect(three, &cluster, "SELECT id, v FROM t", "1 | 8")
+    three.expect("SELECT id, v FROM t", "1 | 8")
 }
 
 fn forwarded(stage: &Stage) -> Result<()> {
     let cluster = two_paths(stage, Plan::nodes(3).with("ha.settle_interval", "100ms"))?;
     let (two, three) = (cluster.node(2)?, cluster.node(3)?);
-    refuse_large(two, &cluster)?;
+    refuse_large(two)?;
     for id in 1..=2 {
-        write(
-            &cluster,
-            1,
-            &format!("INSERT INTO t VALUES ({id}, 200); INSERT INTO log VALUES ('{id}')"),
-        )?;
+        cluster.node(1)?.exec(&format!(
+            "INSERT INTO t VALUES ({id}, 200); INSERT INTO log VALUES ('{id}')"
+        ))?;
     }
-    write(&cluster, 1, "INSERT INTO other VALUES (1)")?;
+    cluster.node(1)?.exec("INSERT INTO other VALUES (1)")?;
     sync_both_paths(&cluster)?;
-    accept_large(two, &cluster)?;
+    accept_large(two)?;
     // The later one first, so that the other one's position is raised.
-    expect(two, &cluster, "SELECT ok FROM ha.exception_retry(3)", "t")?;
-    expect(two, &cluster, RETRY_ALL, "t | 1")?;
+    two.expect("SELECT ok FROM ha.exception_retry(3)", "t")?;
+    two.expect(RETRY_ALL, "t | 1")?;
     sync_both_paths(&cluster)?;
     compare::identical(&cluster, &["t", "log"])?;
-    await_value(three, &cluster, "SELECT count(*) FROM ha.applied_changes", "0")
+    three.eventually("SELECT count(*) FROM ha.applied_changes", "0")
 }
 
 fn tombstone(stage: &Stage) -> Result<()> {
@@ -234,55 +225,47 @@ fn tombstone(stage: &Stage) -> Result<()> {
     )?;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     cluster.everywhere(COUNT)?;
-    write(&cluster, 1, "INSERT INTO t VALUES (1, 5)")?;
+    cluster.node(1)?.exec("INSERT INTO t VALUES (1, 5)")?;
     sync_both_paths(&cluster)?;
-    refuse_large(three, &cluster)?;
+    refuse_large(three)?;
     disable(&cluster, one, three)?;
     disable(&cluster, two, three)?;
     // It waits, and so will all changes of its row.
-    write(&cluster, 1, "UPDATE t SET v = v + 200")?;
+    cluster.node(1)?.exec("UPDATE t SET v = v + 200")?;
     cluster.sync(1, 2)?;
     // So n2 omits the next update, which belongs to a row generation that has ended there.
-    write(&cluster, 2, "DELETE FROM t")?;
-    write(&cluster, 1, "UPDATE t SET v = v + 1; DELETE FROM t")?;
-    enable(&cluster, two, three)?;
+    cluster.node(2)?.exec("DELETE FROM t")?;
+    cluster.node(1)?.exec("UPDATE t SET v = v + 1; DELETE FROM t")?;
+    enable(two, three)?;
     sync_along(&cluster, &[1, 2, 3])?;
-    enable(&cluster, one, three)?;
+    enable(one, three)?;
     sync_both_paths(&cluster)?;
-    accept_large(three, &cluster)?;
-    expect(three, &cluster, RETRY, "t")?;
-    expect(three, &cluster, "SELECT count(*) FROM t", "0")
+    accept_large(three)?;
+    three.expect(RETRY, "t")?;
+    three.expect("SELECT count(*) FROM t", "0")
 }
 
 fn dropped(stage: &Stage) -> Result<()> {
     let cluster = two_paths(stage, Plan::nodes(3).with("ha.settle_interval", "100ms"))?;
     let (two, three) = (cluster.node(2)?, cluster.node(3)?);
     cluster.everywhere(COUNT)?;
-    refuse_large(three, &cluster)?;
+    refuse_large(three)?;
     disable(&cluster, two, three)?;
-    write(
-        &cluster,
-        1,
-        "INSERT INTO t VALUES (1, 10); INSERT INTO log VALUES ('once')",
-    )?;
-    write(&cluster, 1, "UPDATE t SET v = v + 200")?;
+    cluster
+        .node(1)?
+        .exec("INSERT INTO t VALUES (1, 10); INSERT INTO log VALUES ('once')")?;
+    cluster.node(1)?.exec("UPDATE t SET v = v + 200")?;
     cluster.sync(1, 3)?;
     let drop = "SELECT ha.sub_drop('sub_n3_n1')";
-    refused(
-        three,
-        &cluster.database,
-        drop,
-        &["55006"],
-        &["in quarantine", "ha.exception_retry"],
-    )?;
-    accept_large(three, &cluster)?;
-    expect(three, &cluster, RETRY, "t")?;
-    write(&cluster, 3, drop)?;
-    enable(&cluster, two, three)?;
-    write(&cluster, 1, "UPDATE t SET v = v + 1")?;
+    three.rejects(drop, &["55006"], &["in quarantine", "ha.exception_retry"])?;
+    accept_large(three)?;
+    three.expect(RETRY, "t")?;
+    cluster.node(3)?.exec(drop)?;
+    enable(two, three)?;
+    cluster.node(1)?.exec("UPDATE t SET v = v + 1")?;
     sync_along(&cluster, &[1, 2, 3])?;
     compare::identical(&cluster, &["t", "log"])?;
-    await_value(three, &cluster, "SELECT count(*) FROM ha.applied_changes", "0")
+    three.eventually("SELECT count(*) FROM ha.applied_changes", "0")
 }
 
 fn disconnected(stage: &Stage) -> Result<()> {
@@ -295,52 +278,54 @@ fn disconnected(stage: &Stage) -> Result<()> {
     cluster.subscribe(4, 3)?;
     cluster.wait_replicating()?;
     let three = cluster.node(3)?;
-    refuse_large(three, &cluster)?;
-    write(&cluster, 4, "INSERT INTO t VALUES (1, 200)")?;
+    refuse_large(three)?;
+    cluster.node(4)?.exec("INSERT INTO t VALUES (1, 200)")?;
     cluster.sync(4, 3)?;
-    expect(three, &cluster, "SELECT count(*) FROM ha.exceptions", "1")?;
-    expect(three, &cluster, "SELECT ha.sub_drop('sub_n3_n4')", "t")
+    three.expect("SELECT count(*) FROM ha.exceptions", "1")?;
+    three.expect("SELECT ha.sub_drop('sub_n3_n4')", "t")
 }
 
 fn not_merged(stage: &Stage) -> Result<()> {
     let cluster = two_paths(stage, Plan::nodes(3))?;
     let (one, three) = (cluster.node(1)?, cluster.node(3)?);
-    [1, 3].iter().try_for_each(|node| write(&cluster, *node, COUNT))?;
-    write(&cluster, 1, "INSERT INTO t VALUES (1, 10)")?;
+    [1, 3]
+        .iter()
+        .try_for_each(|node| cluster.node(*node)?.exec(COUNT))?;
+    cluster.node(1)?.exec("INSERT INTO t VALUES (1, 10)")?;
     sync_both_paths(&cluster)?;
     disable(&cluster, one, three)?;
-    write(
-        &cluster,
-        1,
-        "UPDATE t SET v = v + 1; INSERT INTO log VALUES ('beside')",
-    )?;
+    cluster
+        .node(1)?
+        .exec("UPDATE t SET v = v + 1; INSERT INTO log VALUES ('beside')")?;
     sync_along(&cluster, &[1, 2, 3])?;
-    enable(&cluster, one, three)?;
+    enable(one, three)?;
     sync_both_paths(&cluster)?;
     let discard = "SELECT ha.exception_discard(exception_id) FROM ha.exceptions WHERE message LIKE '%lacks the old values of its delta columns%'";
-    expect(three, &cluster, discard, "t")?;
-    expect(three, &cluster, RETRY, "t")?;
+    three.expect(discard, "t")?;
+    three.expect(RETRY, "t")?;
     compare::identical(&cluster, &["t", "log"])
 }
 
 fn partly_truncated(stage: &Stage) -> Result<()> {
     let cluster = two_paths(stage, Plan::nodes(3))?;
     let (one, three) = (cluster.node(1)?, cluster.node(3)?);
-    write(&cluster, 2, "SELECT ha.repset_remove_table('default', 't')")?;
-    refuse_large(three, &cluster)?;
-    write(
-        &cluster,
-        1,
-        "INSERT INTO t VALUES (1, 200); INSERT INTO log VALUES ('before')",
-    )?;
+    cluster
+        .node(2)?
+        .exec("SELECT ha.repset_remove_table('default', 't')")?;
+    refuse_large(three)?;
+    cluster
+        .node(1)?
+        .exec("INSERT INTO t VALUES (1, 200); INSERT INTO log VALUES ('before')")?;
     sync_both_paths(&cluster)?;
     disable(&cluster, one, three)?;
-    write(&cluster, 1, "TRUNCATE t, log; INSERT INTO log VALUES ('after')")?;
+    cluster
+        .node(1)?
+        .exec("TRUNCATE t, log; INSERT INTO log VALUES ('after')")?;
     sync_along(&cluster, &[1, 2, 3])?;
-    enable(&cluster, one, three)?;
+    enable(one, three)?;
     sync_both_paths(&cluster)?;
-    accept_large(three, &cluster)?;
-    expect(three, &cluster, RETRY, "t")?;
+    accept_large(three)?;
+    three.expect(RETRY, "t")?;
     compare::identical(&cluster, &["t", "log"])
 }
 
@@ -353,25 +338,18 @@ fn partition_truncated(stage: &Stage) -> Result<()> {
     add_everywhere(&cluster, "default", &["t"])?;
     add_everywhere(&cluster, "default_insert_only", &["log"])?;
     let two = cluster.node(2)?;
-    write(&cluster, 2, "ALTER TABLE t ADD CONSTRAINT small CHECK (v < 100)")?;
-    write(
-        &cluster,
-        1,
-        "INSERT INTO t VALUES (1, 200); INSERT INTO log VALUES (1)",
-    )?;
-    write(&cluster, 1, "TRUNCATE t_all, log_all")?;
-    write(
-        &cluster,
-        1,
-        "INSERT INTO t VALUES (2, 2); INSERT INTO log VALUES (2)",
-    )?;
+    cluster
+        .node(2)?
+        .exec("ALTER TABLE t ADD CONSTRAINT small CHECK (v < 100)")?;
+    cluster
+        .node(1)?
+        .exec("INSERT INTO t VALUES (1, 200); INSERT INTO log VALUES (1)")?;
+    cluster.node(1)?.exec("TRUNCATE t_all, log_all")?;
+    cluster
+        .node(1)?
+        .exec("INSERT INTO t VALUES (2, 2); INSERT INTO log VALUES (2)")?;
     cluster.sync(1, 2)?;
-    accept_large(two, &cluster)?;
-    expect(two, &cluster, RETRY, "t")?;
-    expect(
-        two,
-        &cluster,
-        "SELECT id FROM t UNION ALL SELECT id FROM log",
-        "2\n2",
-    )
+    accept_large(two)?;
+    two.expect(RETRY, "t")?;
+    two.expect("SELECT id FROM t UNION ALL SELECT id FROM log", "2\n2")
 }

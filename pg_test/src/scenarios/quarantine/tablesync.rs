@@ -3,7 +3,7 @@
 
 use anyhow::Result;
 
-use super::basic::{NAME, RETRY_ALL, accept_large, await_value, expect, prepare, refuse_large};
+use super::basic::{NAME, RETRY_ALL, accept_large, prepare, refuse_large};
 use crate::harness::cluster::Plan;
 use crate::harness::compare;
 use crate::runner::scenario::{Scenario, Stage};
@@ -29,101 +29,81 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 fn copy(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, Plan::nodes(2).with("ha.retry_max", "1s"))?;
-    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let write = |id: i32| {
-        one.exec(
-            db,
-            &format!(
-                "BEGIN; INSERT INTO t VALUES ({id}, 200); INSERT INTO keyless VALUES ({id}, 'row'); COMMIT"
-            ),
-        )?;
+        one.exec(&format!(
+            "BEGIN; INSERT INTO t VALUES ({id}, 200); INSERT INTO keyless VALUES ({id}, 'row'); COMMIT"
+        ))?;
         cluster.sync(1, 2)
     };
-    let resync = |table: &str| two.exec(db, &format!("SELECT ha.sub_resync_table('{NAME}', '{table}')"));
-    refuse_large(two, &cluster)?;
+    let resync = |table: &str| two.exec(&format!("SELECT ha.sub_resync_table('{NAME}', '{table}')"));
+    refuse_large(two)?;
     write(1)?;
     // It fails of the same row, and stays due.
     resync("t")?;
-    expect(
-        two,
-        &cluster,
+    two.expect(
         "SELECT ok, message LIKE '%table \"public.t\" is waiting to be copied%' FROM ha.exception_retry()",
         "f | t",
     )?;
-    expect(
-        two,
-        &cluster,
-        "SELECT count(*) FROM ha.exceptions WHERE state = 'pending'",
-        "2",
-    )?;
-    two.exec(db, &format!("SELECT ha.sub_cancel_copy('{NAME}', 't')"))?;
-    accept_large(two, &cluster)?;
-    expect(two, &cluster, RETRY_ALL, "t | 1")?;
+    two.expect("SELECT count(*) FROM ha.exceptions WHERE state = 'pending'", "2")?;
+    two.exec(&format!("SELECT ha.sub_cancel_copy('{NAME}', 't')"))?;
+    accept_large(two)?;
+    two.expect(RETRY_ALL, "t | 1")?;
     compare::identical(&cluster, &["t", "keyless"])?;
     // A change that a copy has delivered is not applied again.
-    refuse_large(two, &cluster)?;
+    refuse_large(two)?;
     write(2)?;
-    accept_large(two, &cluster)?;
+    accept_large(two)?;
     resync("t")?;
     resync("keyless")?;
     let waiting = format!("SELECT ha.sub_wait_for_sync('{NAME}', '60 s')");
-    expect(two, &cluster, &waiting, "t")?;
-    expect(two, &cluster, RETRY_ALL, "t | 1")?;
+    two.expect(&waiting, "t")?;
+    two.expect(RETRY_ALL, "t | 1")?;
     compare::identical(&cluster, &["t", "keyless"])
 }
 
 fn copied_from(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, Plan::nodes(3).with("ha.retry_max", "1s"))?;
-    let (one, two, three, db) = (
-        cluster.node(1)?,
-        cluster.node(2)?,
-        cluster.node(3)?,
-        &cluster.database,
-    );
-    refuse_large(one, &cluster)?;
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    refuse_large(one)?;
     three.exec(
-        db,
         "BEGIN; INSERT INTO t VALUES (1, 200); INSERT INTO keyless VALUES (1, 'row'); COMMIT;
          INSERT INTO other VALUES (1)",
     )?;
     cluster.sync(3, 1)?;
     cluster.sync(3, 2)?;
     for table in ["t", "keyless", "other"] {
-        two.exec(db, &format!("SELECT ha.sub_resync_table('{NAME}', '{table}')"))?;
+        two.exec(&format!("SELECT ha.sub_resync_table('{NAME}', '{table}')"))?;
     }
     // The one of which nothing waits there is copied; of the others it is said what to do.
-    await_value(
-        two,
-        &cluster,
+    two.eventually(
         "SELECT relname, status, last_error LIKE '%node \"n3\"%ha.exception_retry()%' FROM ha.copied_tables ORDER BY 1",
         "keyless | failed | t\nother | replicating | NULL\nt | failed | t",
     )?;
-    expect(
-        two,
-        &cluster,
+    two.expect(
         "SELECT (SELECT count(*) FROM t), (SELECT count(*) FROM keyless), (SELECT count(*) FROM other)",
         "1 | 1 | 1",
     )?;
-    accept_large(one, &cluster)?;
-    expect(one, &cluster, RETRY_ALL, "t | 1")?;
+    accept_large(one)?;
+    one.expect(RETRY_ALL, "t | 1")?;
     let waiting = format!("SELECT ha.sub_wait_for_sync('{NAME}', '60 s')");
-    expect(two, &cluster, &waiting, "t")?;
+    two.expect(&waiting, "t")?;
     cluster.sync_all()?;
     compare::identical(&cluster, &["t", "keyless", "other"])
 }
 
 fn two_retries(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, Plan::nodes(2))?;
-    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
-    refuse_large(two, &cluster)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    refuse_large(two)?;
     for id in 0..20 {
-        one.exec(db, &format!("INSERT INTO t VALUES ({id}, 200)"))?;
+        one.exec(&format!("INSERT INTO t VALUES ({id}, 200)"))?;
     }
     cluster.sync(1, 2)?;
-    accept_large(two, &cluster)?;
+    accept_large(two)?;
     std::thread::scope(|scope| {
         let people: Vec<_> = (0..3)
-            .map(|_| scope.spawn(|| two.rows(db, "SELECT * FROM ha.exception_retry() WHERE NOT ok")))
+            .map(|_| scope.spawn(|| two.rows("SELECT * FROM ha.exception_retry() WHERE NOT ok")))
             .collect();
         for person in people {
             let failed = person
@@ -137,6 +117,6 @@ fn two_retries(stage: &Stage) -> Result<()> {
         }
         Ok(())
     })?;
-    two.exec("postgres", "CHECKPOINT")?;
+    two.on("postgres").exec("CHECKPOINT")?;
     compare::identical(&cluster, &["t"])
 }

@@ -1,9 +1,8 @@
 //! Changes that cannot be applied as they are go to quarantine, and the stream goes on.
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 
-use crate::harness::cluster::{Cluster, Plan};
-use crate::harness::sql;
+use crate::harness::cluster::Plan;
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::add_everywhere;
 
@@ -21,12 +20,6 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
 ];
 
-fn expect(cluster: &Cluster, query: &str, wanted: &str) -> Result<()> {
-    let found = sql::show(&cluster.node(2)?.rows(&cluster.database, query)?);
-    ensure!(found == wanted, "{query} gives {found}, not {wanted}");
-    Ok(())
-}
-
 const EXCEPTIONS: &str =
     "SELECT concat_ws(' ', operation, sqlstate, message) FROM ha.exceptions ORDER BY exception_id";
 
@@ -34,28 +27,25 @@ fn oversized(stage: &Stage) -> Result<()> {
     let schema = "CREATE TABLE big (id int PRIMARY KEY, a text COMPRESSION lz4, b bytea COMPRESSION lz4, c text COMPRESSION lz4)";
     let cluster = stage.mesh(Plan::nodes(2), schema)?;
     add_everywhere(&cluster, "default", &["big"])?;
-    let (one, db) = (cluster.node(1)?, cluster.database.as_str());
+    let one = cluster.node(1)?;
     // Compressed values can be combined into a row that could not be built from plain ones.
     one.exec(
-        db,
         "CREATE TABLE source (LIKE big INCLUDING COMPRESSION);
          INSERT INTO source VALUES (0, repeat(repeat('x', 1000), 400000), repeat(repeat('y', 1000), 400000)::bytea)",
     )?;
-    one.exec(db, "INSERT INTO big VALUES (1, 'small')")?;
-    one.exec(db, "INSERT INTO big SELECT 2, a, b, a FROM source")?;
-    one.exec(
-        db,
-        "UPDATE big SET (a, b, c) = (SELECT a, b, a FROM source) WHERE id = 1",
-    )?;
-    one.exec(db, "INSERT INTO big VALUES (3, repeat('z', 1000000))")?;
+    one.exec("INSERT INTO big VALUES (1, 'small')")?;
+    one.exec("INSERT INTO big SELECT 2, a, b, a FROM source")?;
+    one.exec("UPDATE big SET (a, b, c) = (SELECT a, b, a FROM source) WHERE id = 1")?;
+    one.exec("INSERT INTO big VALUES (3, repeat('z', 1000000))")?;
     cluster.sync(1, 2)?;
-    expect(
-        &cluster,
+    cluster.node(2)?.expect(
         "SELECT string_agg(id || ':' || length(a), ' ' ORDER BY id) FROM big",
         "1:5 3:1000000",
     )?;
     let error = "54000 row of table public.big is too large to replicate";
-    expect(&cluster, EXCEPTIONS, &format!("INSERT {error}\nUPDATE {error}"))
+    cluster
+        .node(2)?
+        .expect(EXCEPTIONS, &format!("INSERT {error}\nUPDATE {error}"))
 }
 
 fn rule_moves_row(stage: &Stage) -> Result<()> {
@@ -63,21 +53,21 @@ fn rule_moves_row(stage: &Stage) -> Result<()> {
         CREATE TABLE t_0 PARTITION OF t FOR VALUES IN (0, 1); CREATE TABLE t_2 PARTITION OF t FOR VALUES IN (2)";
     let cluster = stage.mesh(Plan::nodes(2), schema)?;
     add_everywhere(&cluster, "default", &["t"])?;
-    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     two.exec(
-        db,
         "CREATE FUNCTION move(moved int) RETURNS void LANGUAGE sql
              AS 'UPDATE public.t SET zone = 2 WHERE id = moved AND id = 1';
          CREATE RULE moves AS ON DELETE TO t DO ALSO SELECT move(OLD.id);
          ALTER TABLE t ENABLE REPLICA RULE moves",
     )?;
-    one.exec(db, "INSERT INTO t VALUES (1, 0), (2, 0)")?;
-    one.exec(db, "DELETE FROM t WHERE id = 1")?;
-    one.exec(db, "DELETE FROM t WHERE id = 2")?;
+    one.exec("INSERT INTO t VALUES (1, 0), (2, 0)")?;
+    one.exec("DELETE FROM t WHERE id = 1")?;
+    one.exec("DELETE FROM t WHERE id = 2")?;
     cluster.sync(1, 2)?;
-    expect(&cluster, "SELECT id || ':' || zone FROM t", "1:0")?;
-    expect(
-        &cluster,
+    cluster
+        .node(2)?
+        .expect("SELECT id || ':' || zone FROM t", "1:0")?;
+    cluster.node(2)?.expect(
         EXCEPTIONS,
         "DELETE 0A000 a rule on table public.t moved the row to another partition",
     )

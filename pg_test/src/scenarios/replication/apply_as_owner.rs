@@ -82,9 +82,8 @@ const ATTACK: &str = "
 
 const TABLES: [&str; 5] = ["t", "at", "part", "after", "copied"];
 
-fn prepare_provider(one: &Node, database: &str) -> Result<()> {
+fn prepare_provider(one: &Node) -> Result<()> {
     one.exec(
-        database,
         "CREATE TABLE t (id int PRIMARY KEY, d int, v int, day date);
          CREATE TABLE at (id int PRIMARY KEY, at timestamptz[]);
          CREATE TABLE part (id int, k int, PRIMARY KEY (id, k)) PARTITION BY LIST (k);
@@ -94,10 +93,7 @@ fn prepare_provider(one: &Node, database: &str) -> Result<()> {
          INSERT INTO copied VALUES (1, 1, 1), (2, 2, 2);",
     )?;
     for table in TABLES {
-        one.exec(
-            database,
-            &format!("SELECT ha.repset_add_table('default', '{table}')"),
-        )?;
+        one.exec(&format!("SELECT ha.repset_add_table('default', '{table}')"))?;
     }
     Ok(())
 }
@@ -146,25 +142,17 @@ const OUR_TABLES: &str = "
     ALTER TABLE after ENABLE ALWAYS TRIGGER note;
     ALTER FUNCTION evil.attack OWNER TO mallory;";
 
-fn mallory_has_nothing(two: &Node, database: &str, when: &str, locations: &[&str]) -> Result<()> {
-    let rolsuper = two.text(
-        database,
-        "SELECT rolsuper FROM pg_roles WHERE rolname = 'mallory'",
-    )?;
+fn mallory_has_nothing(two: &Node, when: &str, locations: &[&str]) -> Result<()> {
+    let rolsuper = two.text("SELECT rolsuper FROM pg_roles WHERE rolname = 'mallory'")?;
     ensure!(rolsuper == "f", "{when}: mallory has become a superuser");
-    let wrong = two.rows(
-        database,
-        "SELECT DISTINCT place, who, got FROM evil.log WHERE who <> 'mallory' OR got <> ''",
-    )?;
+    let wrong =
+        two.rows("SELECT DISTINCT place, who, got FROM evil.log WHERE who <> 'mallory' OR got <> ''")?;
     ensure!(wrong.is_empty(), "{when}: {}", sql::show(&wrong));
     for location in locations {
-        let count = two.number(
-            database,
-            &format!(
-                "SELECT count(*) FROM evil.log WHERE place = {}",
-                literal(location)
-            ),
-        )?;
+        let count = two.number(&format!(
+            "SELECT count(*) FROM evil.log WHERE place = {}",
+            literal(location)
+        ))?;
         ensure!(
             count > 0,
             "{when}: the attack from the {location} was never tried"
@@ -181,16 +169,11 @@ fn code(stage: &Stage) -> Result<()> {
     )?;
     cluster.create_nodes()?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
-    prepare_provider(one, database)?;
-    two.exec(
-        database,
-        &format!("{PREPARED} {HIS_TABLES} {OUR_TABLES} {ATTACK}"),
-    )?;
+    prepare_provider(one)?;
+    two.exec(&format!("{PREPARED} {HIS_TABLES} {OUR_TABLES} {ATTACK}"))?;
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
     one.exec(
-        database,
         "BEGIN; INSERT INTO t VALUES (1, 1, 1, '2020-02-03'), (2, 2, 2, '2020-03-02');
          INSERT INTO at VALUES (1, ARRAY['2020-02-03 04:05:06+00'::timestamptz]); INSERT INTO after VALUES (1, 1);
          UPDATE t SET v = v + 10, d = 5 WHERE id = 1; DELETE FROM t WHERE id = 2;
@@ -209,60 +192,45 @@ fn code(stage: &Stage) -> Result<()> {
         "deferred",
         "in_partition",
     ];
-    mallory_has_nothing(two, database, "after a transaction", &locations)?;
-    let fired = two.number(database, "SELECT count(*) FROM evil.log WHERE place = 'deferred'")?;
+    mallory_has_nothing(two, "after a transaction", &locations)?;
+    let fired = two.number("SELECT count(*) FROM evil.log WHERE place = 'deferred'")?;
     ensure!(
         fired == 4,
         "the deferred trigger should fire 4 times, and did {fired} times"
     );
-    let found = sql::show(&two.rows(database, "SELECT id, d, v, day, filled, computed FROM t")?);
+    let found = sql::show(&two.rows("SELECT id, d, v, day, filled, computed FROM t")?);
     ensure!(found == "1 | 5 | 11 | 2020-02-03 | 1 | 12", "t holds {found}");
-    let found = two.text(
-        database,
-        "SELECT at = ARRAY['2020-02-03 04:05:06+00'::timestamptz] FROM at",
-    )?;
+    let found = two.text("SELECT at = ARRAY['2020-02-03 04:05:06+00'::timestamptz] FROM at")?;
     ensure!(
         found == "t",
         "a value was read with settings that a trigger had left behind"
     );
     let left = "SELECT DISTINCT who, path, dates FROM after_log";
-    let found = sql::show(&two.rows(database, left)?);
+    let found = sql::show(&two.rows(left)?);
     ensure!(
         found == "postgres | pg_catalog, pg_temp | ISO, MDY",
         "what a trigger had set reached the next table: {found}"
     );
 
-    one.exec(database, "TRUNCATE t, after")?;
+    one.exec("TRUNCATE t, after")?;
     cluster.sync(1, 2)?;
-    mallory_has_nothing(two, database, "after TRUNCATE", &["on_truncate"])?;
+    mallory_has_nothing(two, "after TRUNCATE", &["on_truncate"])?;
 
-    two.exec(
-        database,
-        &format!("SELECT ha.sub_resync_table({}, 'copied')", literal(NAME)),
-    )?;
+    two.exec(&format!(
+        "SELECT ha.sub_resync_table({}, 'copied')",
+        literal(NAME)
+    ))?;
     wait::until("copied is there", TIMEOUT, || {
-        let done = two.text(
-            database,
-            &format!("SELECT ha.sub_wait_for_sync({}, '1 s')", literal(NAME)),
-        )?;
+        let done = two.text(&format!("SELECT ha.sub_wait_for_sync({}, '1 s')", literal(NAME)))?;
         Ok(Probe::when(done == "t", done))
     })?;
-    let found = two.text(
-        database,
-        "SELECT string_agg(id::text, ',' ORDER BY id) FROM copied",
-    )?;
+    let found = two.text("SELECT string_agg(id::text, ',' ORDER BY id) FROM copied")?;
     ensure!(found == "1,2", "copied holds {found}");
-    mallory_has_nothing(
-        two,
-        database,
-        "after a copy",
-        &["copy index", "copy_row", "copy_truncate"],
-    )?;
+    mallory_has_nothing(two, "after a copy", &["copy index", "copy_row", "copy_truncate"])?;
 
     // An expression that does not depend on a row is evaluated by any role that plans a query on the table or reads its
     // key. (So this scenario must not read it.)
     one.exec(
-        database,
         "CREATE TABLE looked_at (id int PRIMARY KEY, v text);
          INSERT INTO looked_at SELECT g, repeat('v', 100) FROM generate_series(1, 20000) g;
          SELECT ha.repset_add_table('default', 'looked_at', synchronize_data => true)",
@@ -270,32 +238,30 @@ fn code(stage: &Stage) -> Result<()> {
     cluster.sync(1, 2)?;
     let is_copied = "SELECT status FROM ha.copied_tables WHERE relname = 'looked_at'";
     wait::until("looked_at is copied", TIMEOUT, || {
-        let status = sql::show(&two.rows(database, is_copied)?);
+        let status = sql::show(&two.rows(is_copied)?);
         Ok(Probe::when(status == "replicating", status))
     })?;
-    one.exec(database, "TRUNCATE looked_at")?;
+    one.exec("TRUNCATE looked_at")?;
     cluster.sync(1, 2)?;
-    let size = two.number(database, "SELECT pg_relation_size('looked_at')")?;
+    let size = two.number("SELECT pg_relation_size('looked_at')")?;
     ensure!(size == 0, "TRUNCATE left {size} bytes");
-    mallory_has_nothing(two, database, "after looks at a table", &["key", "statistics"])?;
+    mallory_has_nothing(two, "after looks at a table", &["key", "statistics"])?;
 
     // The owner's choice: everything as the worker.
     two.exec(
-        database,
         "CREATE TABLE who (id int PRIMARY KEY, who name DEFAULT current_user); ALTER TABLE who OWNER TO mallory",
     )?;
     change_options(&cluster, two, NAME, r#"{"run_as": "subscription_owner"}"#)?;
     one.exec(
-        database,
         "CREATE TABLE who (id int PRIMARY KEY); SELECT ha.repset_add_table('default', 'who'); INSERT INTO who VALUES (1)",
     )?;
     cluster.sync(1, 2)?;
-    let who = two.text(database, "SELECT who FROM who")?;
+    let who = two.text("SELECT who FROM who")?;
     ensure!(who == "postgres", "run_as subscription_owner ran as {who}");
     change_options(&cluster, two, NAME, r#"{"run_as": null}"#)?;
-    one.exec(database, "INSERT INTO who VALUES (2)")?;
+    one.exec("INSERT INTO who VALUES (2)")?;
     cluster.sync(1, 2)?;
-    let who = two.text(database, "SELECT who FROM who WHERE id = 2")?;
+    let who = two.text("SELECT who FROM who WHERE id = 2")?;
     ensure!(who == "mallory", "run_as table_owner ran as {who}");
     Ok(())
 }
@@ -305,9 +271,7 @@ fn names(stage: &Stage) -> Result<()> {
     let cluster = stage.mesh(Plan::nodes(2), "CREATE TABLE t (id int PRIMARY KEY)")?;
     add_everywhere(&cluster, "default", &["t"])?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     two.exec(
-        database,
         "CREATE ROLE mallory; GRANT ALL ON SCHEMA public TO mallory; CREATE SEQUENCE called; GRANT ALL ON called TO mallory;
          SET ROLE mallory;
          CREATE FUNCTION public.unnest(regclass[]) RETURNS SETOF regclass LANGUAGE sql VOLATILE AS
@@ -318,9 +282,9 @@ fn names(stage: &Stage) -> Result<()> {
     cluster.sync(2, 1)?;
     // The tombstone is kept for the other node, and the supervisor counts tombstones.
     one.kill_server()?;
-    two.exec(database, "DELETE FROM t")?;
+    two.exec("DELETE FROM t")?;
     wait::holds("it is never called", Duration::from_secs(12), || {
-        let called = two.text(database, "SELECT is_called FROM called")?;
+        let called = two.text("SELECT is_called FROM called")?;
         ensure!(called == "f", "a worker has called it");
         Ok(())
     })
@@ -330,7 +294,7 @@ fn names(stage: &Stage) -> Result<()> {
 fn stops_until(cluster: &Cluster, words: &[&str], fix: &str) -> Result<()> {
     let two = cluster.node(2)?;
     cluster.wait_failed(two, NAME, words)?;
-    two.exec(&cluster.database, fix)?;
+    two.exec(fix)?;
     cluster.sync(1, 2)
 }
 
@@ -342,45 +306,41 @@ fn rights(stage: &Stage) -> Result<()> {
     )?;
     cluster.create_nodes()?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     cluster.everywhere(
         "CREATE ROLE owner; CREATE TABLE r (id int PRIMARY KEY, v int); ALTER TABLE r OWNER TO owner;
          GRANT ALL ON SCHEMA public TO owner",
     )?;
-    one.exec(database, "SELECT ha.repset_add_table('default', 'r')")?;
+    one.exec("SELECT ha.repset_add_table('default', 'r')")?;
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
     // Policies bind others than the owner, unless they are forced.
-    two.exec(
-        database,
-        "CREATE POLICY none ON r USING (v < 100); ALTER TABLE r ENABLE ROW LEVEL SECURITY",
-    )?;
-    one.exec(database, "INSERT INTO r VALUES (1, 1), (2, 200)")?;
+    two.exec("CREATE POLICY none ON r USING (v < 100); ALTER TABLE r ENABLE ROW LEVEL SECURITY")?;
+    one.exec("INSERT INTO r VALUES (1, 1), (2, 200)")?;
     cluster.sync(1, 2)?;
-    two.exec(database, "ALTER TABLE r FORCE ROW LEVEL SECURITY")?;
-    one.exec(database, "UPDATE r SET v = 300 WHERE id = 1")?;
+    two.exec("ALTER TABLE r FORCE ROW LEVEL SECURITY")?;
+    one.exec("UPDATE r SET v = 300 WHERE id = 1")?;
     stops_until(
         &cluster,
         &["row-level security", "public.r", "\"owner\"", "run_as"],
         "ALTER TABLE r NO FORCE ROW LEVEL SECURITY",
     )?;
-    two.exec(database, "ALTER TABLE r FORCE ROW LEVEL SECURITY")?;
-    one.exec(database, "TRUNCATE r")?;
+    two.exec("ALTER TABLE r FORCE ROW LEVEL SECURITY")?;
+    one.exec("TRUNCATE r")?;
     // A right that only roles have, and no table.
     stops_until(
         &cluster,
         &["row-level security", "public.r"],
         "ALTER ROLE owner BYPASSRLS",
     )?;
-    two.exec(database, "REVOKE INSERT ON r FROM owner")?;
-    one.exec(database, "INSERT INTO r VALUES (3, 3)")?;
+    two.exec("REVOKE INSERT ON r FROM owner")?;
+    one.exec("INSERT INTO r VALUES (3, 3)")?;
     stops_until(
         &cluster,
         &["\"owner\"", "public.r", "INSERT"],
         "GRANT INSERT ON r TO owner",
     )?;
-    two.exec(database, "REVOKE DELETE ON r FROM owner")?;
-    one.exec(database, "DELETE FROM r")?;
+    two.exec("REVOKE DELETE ON r FROM owner")?;
+    one.exec("DELETE FROM r")?;
     stops_until(
         &cluster,
         &["\"owner\"", "public.r", "DELETE"],
@@ -389,7 +349,7 @@ fn rights(stage: &Stage) -> Result<()> {
             literal(NAME)
         ),
     )?;
-    let left = two.number(database, "SELECT count(*) FROM r")?;
+    let left = two.number("SELECT count(*) FROM r")?;
     ensure!(left == 0, "{left} rows are left");
     Ok(())
 }
@@ -419,15 +379,12 @@ fn deferred(stage: &Stage) -> Result<()> {
     )?;
     cluster.create_nodes()?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     one.exec(
-        database,
         "CREATE TABLE swap (id int PRIMARY KEY, v int UNIQUE DEFERRABLE INITIALLY DEFERRED, w int);
          CREATE TABLE other (id int PRIMARY KEY, v int UNIQUE DEFERRABLE INITIALLY DEFERRED);
          SELECT ha.repset_add_table('default', 'swap'); SELECT ha.repset_add_table('default', 'other');",
     )?;
     two.exec(
-        database,
         &format!(
             "{DEFERRED} ALTER TABLE swap ENABLE ALWAYS TRIGGER late; ALTER TABLE swap ENABLE REPLICA TRIGGER keep;
              CREATE TABLE other (id int PRIMARY KEY, v int UNIQUE DEFERRABLE INITIALLY DEFERRED);"
@@ -436,12 +393,11 @@ fn deferred(stage: &Stage) -> Result<()> {
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
     one.exec(
-        database,
         "BEGIN; INSERT INTO swap VALUES (1, 1, 1), (2, 2, 2), (3, 3, 3);
          UPDATE swap SET v = 3 - v WHERE id < 3; UPDATE swap SET w = 9 WHERE id = 3; COMMIT",
     )?;
     cluster.sync(1, 2)?;
-    let rows = |query: &str| -> Result<String> { Ok(sql::show(&two.rows(database, query)?)) };
+    let rows = |query: &str| -> Result<String> { Ok(sql::show(&two.rows(query)?)) };
     let found = rows("SELECT string_agg(id || ':' || v || ':' || w, ' ' ORDER BY id) FROM swap")?;
     ensure!(found == "1:2:1 2:1:2 3:3:3", "swap holds {found}");
     // They see the transaction's final state, and none fires for the update that a trigger prevented.
@@ -452,13 +408,13 @@ fn deferred(stage: &Stage) -> Result<()> {
         found == "INSERT 1,INSERT 2,INSERT 3,UPDATE 1,UPDATE 2 | app 3 2",
         "the deferred triggers recorded {found}"
     );
-    one.exec(database, "DELETE FROM swap WHERE id >= 2")?;
+    one.exec("DELETE FROM swap WHERE id >= 2")?;
     cluster.sync(1, 2)?;
     let found = rows("SELECT string_agg(what, ',') FROM seen WHERE what LIKE 'DEL%'")?;
     ensure!(found == "DELETE 2", "the deferred triggers recorded {found}");
 
     // A violation is one, at the end of the transaction; nothing of it is there.
-    one.exec(database, "INSERT INTO swap VALUES (7, 3, 7), (8, 8, 8)")?;
+    one.exec("INSERT INTO swap VALUES (7, 3, 7), (8, 8, 8)")?;
     stops_until(
         &cluster,
         &["swap_v_key", "23505"],
@@ -469,17 +425,15 @@ fn deferred(stage: &Stage) -> Result<()> {
 
     // A deferred trigger also fires when it is the only one.
     two.exec(
-        database,
         "ALTER TABLE swap DROP CONSTRAINT swap_v_key, DROP CONSTRAINT swap_w_key; DROP TRIGGER keep ON swap",
     )?;
-    one.exec(database, "UPDATE swap SET w = 0 WHERE id = 8")?;
+    one.exec("UPDATE swap SET w = 0 WHERE id = 8")?;
     cluster.sync(1, 2)?;
     let found = rows("SELECT count(*) FROM seen WHERE what = 'UPDATE 8'")?;
     ensure!(found == "1", "the deferred trigger fired {found} times");
 
     // Two owners in one transaction: run as each, or a clear error where the server cannot distinguish them.
     one.exec(
-        database,
         "BEGIN; INSERT INTO swap VALUES (20, 20, 20); INSERT INTO other VALUES (1, 2), (2, 1);
          UPDATE other SET v = 3 - v; COMMIT",
     )?;
@@ -498,21 +452,15 @@ fn deferred(stage: &Stage) -> Result<()> {
     ensure!(found == "1:1 2:2", "other holds {found}");
 
     // As the worker they fire in the commit itself: what fails there did not happen, and is tried again.
-    two.exec(
-        database,
-        &format!(
-            "SELECT ha.sub_alter_options({}, '{{\"run_as\": \"subscription_owner\"}}');
+    two.exec(&format!(
+        "SELECT ha.sub_alter_options({}, '{{\"run_as\": \"subscription_owner\"}}');
              CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'not today'; END $$;
              CREATE CONSTRAINT TRIGGER refuse AFTER INSERT ON other DEFERRABLE INITIALLY DEFERRED
                  FOR EACH ROW WHEN (NEW.id = 50) EXECUTE FUNCTION refuse();
              ALTER TABLE other ENABLE ALWAYS TRIGGER refuse",
-            literal(NAME)
-        ),
-    )?;
-    one.exec(
-        database,
-        "INSERT INTO other VALUES (50, 50); INSERT INTO other VALUES (51, 51)",
-    )?;
+        literal(NAME)
+    ))?;
+    one.exec("INSERT INTO other VALUES (50, 50); INSERT INTO other VALUES (51, 51)")?;
     stops_until(&cluster, &["not today", "P0001"], "DROP TRIGGER refuse ON other")?;
     let found = rows("SELECT string_agg(id::text, ',' ORDER BY id) FROM other")?;
     ensure!(

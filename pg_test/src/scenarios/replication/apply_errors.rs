@@ -51,15 +51,15 @@ fn prepare(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
 fn stopped(cluster: &Cluster, since: u64, words: &[&str]) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     cluster.wait_status(two, "sub_n2_n1", "failed")?;
-    one.exec(&cluster.database, "INSERT INTO other VALUES (1)")?;
+    one.exec("INSERT INTO other VALUES (1)")?;
     let mut local = 1000;
     wait::holds(
         "the failed change waits and the log stays quiet",
         Duration::from_secs(6),
         || {
             local += 1;
-            local_users_are_fine(cluster, two, &format!("INSERT INTO other VALUES ({local})"))?;
-            let count = two.number(&cluster.database, "SELECT count(*) FROM other WHERE id = 1")?;
+            local_users_are_fine(two, &format!("INSERT INTO other VALUES ({local})"))?;
+            let count = two.number("SELECT count(*) FROM other WHERE id = 1")?;
             ensure!(count == 0, "a later transaction overtook the one that failed");
             let lines = worker_lines(two, since)?;
             ensure!(
@@ -93,22 +93,16 @@ fn expect_resumes(cluster: &Cluster) -> Result<()> {
 fn constraint(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, Plan::nodes(2).with("ha.exception_behaviour", "stop"))?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    two.exec(
-        &cluster.database,
-        "ALTER TABLE t ADD CONSTRAINT small CHECK (v < 100)",
-    )?;
+    two.exec("ALTER TABLE t ADD CONSTRAINT small CHECK (v < 100)")?;
     let since = two.log_position();
-    one.exec(
-        &cluster.database,
-        "BEGIN; INSERT INTO t VALUES (1, 1); INSERT INTO t VALUES (2, 200); COMMIT",
-    )?;
+    one.exec("BEGIN; INSERT INTO t VALUES (1, 1); INSERT INTO t VALUES (2, 200); COMMIT")?;
     stopped(&cluster, since, &["small", "23514"])?;
-    let count = two.number(&cluster.database, "SELECT count(*) FROM t")?;
+    let count = two.number("SELECT count(*) FROM t")?;
     ensure!(
         count == 0,
         "half of the failed transaction is there: {count} rows"
     );
-    two.exec(&cluster.database, "ALTER TABLE t DROP CONSTRAINT small")?;
+    two.exec("ALTER TABLE t DROP CONSTRAINT small")?;
     expect_resumes(&cluster)
 }
 
@@ -117,13 +111,12 @@ fn missing_table(stage: &Stage) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let since = two.log_position();
     one.exec(
-        &cluster.database,
         "CREATE TABLE late (id int PRIMARY KEY, v int); SELECT ha.repset_add_table('default', 'late');
          INSERT INTO late VALUES (1, 1)",
     )?;
     stopped(&cluster, since, &["late"])?;
     // A table that lacks a column is no better.
-    two.exec(&cluster.database, "CREATE TABLE late (id int PRIMARY KEY)")?;
+    two.exec("CREATE TABLE late (id int PRIMARY KEY)")?;
     let what = "last_error names the missing column";
     wait::until(what, TIMEOUT, || {
         let error = cluster
@@ -131,7 +124,7 @@ fn missing_table(stage: &Stage) -> Result<()> {
             .unwrap_or_default();
         Ok(Probe::when(error.contains("\"v\""), error))
     })?;
-    two.exec(&cluster.database, "ALTER TABLE late ADD COLUMN v int")?;
+    two.exec("ALTER TABLE late ADD COLUMN v int")?;
     expect_resumes(&cluster)?;
     compare::identical(&cluster, &["late"])
 }
@@ -144,20 +137,20 @@ fn lock(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, plan)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let senders = "SELECT active_pid FROM pg_replication_slots WHERE active";
-    let before = one.text(&cluster.database, senders)?;
-    let mut holder = two.session(&cluster.database)?;
+    let before = one.text(senders)?;
+    let mut holder = two.session()?;
     holder.exec("BEGIN; LOCK TABLE t IN ACCESS EXCLUSIVE MODE")?;
     // Far more than the buffers hold, so that the stream itself stalls.
     for part in 0..20 {
         let insert =
             format!("INSERT INTO t SELECT {part} * 10000 + g, g FROM generate_series(1, 10000) AS g");
-        one.exec(&cluster.database, &insert)?;
+        one.exec(&insert)?;
     }
     wait::holds(
         "the stream survives while the applier waits for a lock",
         Duration::from_secs(8),
         || {
-            let now = sql::show(&one.rows(&cluster.database, senders)?);
+            let now = sql::show(&one.rows(senders)?);
             ensure!(now == before, "the walsender was {before} and is {now}");
             Ok(())
         },
@@ -169,25 +162,19 @@ fn lock(stage: &Stage) -> Result<()> {
 fn deadlock(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, Plan::nodes(2).with("deadlock_timeout", "2s"))?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    one.exec(
-        &cluster.database,
-        "INSERT INTO t SELECT g, 0 FROM generate_series(1, 2) AS g",
-    )?;
+    one.exec("INSERT INTO t SELECT g, 0 FROM generate_series(1, 2) AS g")?;
     cluster.sync(1, 2)?;
     let since = two.log_position();
     for round in 1..=3 {
-        let mut local = two.session(&cluster.database)?;
+        let mut local = two.session()?;
         // Either of the two may be chosen as the victim; a large deadlock_timeout leaves it to the applier.
         local.exec("SET deadlock_timeout = '60s'; BEGIN; SELECT * FROM t WHERE id = 2 FOR UPDATE")?;
-        one.exec(
-            &cluster.database,
-            &format!(
-                "BEGIN; UPDATE t SET v = {round} WHERE id = 1; UPDATE t SET v = {round} WHERE id = 2; COMMIT"
-            ),
-        )?;
+        one.exec(&format!(
+            "BEGIN; UPDATE t SET v = {round} WHERE id = 1; UPDATE t SET v = {round} WHERE id = 2; COMMIT"
+        ))?;
         wait::until("the applier waits for the local user's row", TIMEOUT, || {
             let waiting = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'pg_ha applier' AND wait_event_type = 'Lock'";
-            let count = sql::show(&two.rows(&cluster.database, waiting)?);
+            let count = sql::show(&two.rows(waiting)?);
             Ok(Probe::when(
                 count == "1",
                 format!("{count} appliers wait for a lock"),

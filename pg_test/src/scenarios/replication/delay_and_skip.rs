@@ -12,7 +12,7 @@ use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::support::{add_everywhere, change_options, disable, enable, refused, wait_no_lag};
+use crate::scenarios::support::{add_everywhere, change_options, disable, enable, wait_no_lag};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -85,48 +85,36 @@ fn offered(error: &str) -> Result<&str> {
 fn skip(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, Plan::nodes(2).with("ha.exception_behaviour", "stop"))?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
-    two.exec(database, "ALTER TABLE t ADD CONSTRAINT small CHECK (v < 100)")?;
-    one.exec(database, "INSERT INTO t VALUES (1, 1)")?;
-    one.exec(
-        database,
-        "BEGIN; INSERT INTO t VALUES (2, 2); INSERT INTO t VALUES (3, 300); COMMIT",
-    )?;
-    one.exec(database, "INSERT INTO t VALUES (4, 4)")?;
+    two.exec("ALTER TABLE t ADD CONSTRAINT small CHECK (v < 100)")?;
+    one.exec("INSERT INTO t VALUES (1, 1)")?;
+    one.exec("BEGIN; INSERT INTO t VALUES (2, 2); INSERT INTO t VALUES (3, 300); COMMIT")?;
+    one.exec("INSERT INTO t VALUES (4, 4)")?;
     let error = last_error(&cluster, two, "small")?;
     let statement = offered(&error)?;
 
     // An LSN that is already applied, and an invalid LSN, are rejected.
-    let applied = two.text(
-        database,
-        "SELECT applied_lsn FROM ha.status_subscriptions WHERE subscription_name = 'sub_n2_n1'",
-    )?;
+    let applied =
+        two.text("SELECT applied_lsn FROM ha.status_subscriptions WHERE subscription_name = 'sub_n2_n1'")?;
     for wrong in [format!("'{applied}'"), "'0/0'".to_owned(), "'0/1'".to_owned()] {
         let call = format!("SELECT ha.sub_skip_lsn('{NAME}', {wrong})");
-        refused(two, database, &call, &["22023"], &["last_error"])?;
+        two.rejects(&call, &["22023"], &["last_error"])?;
     }
     // A position at which nothing ends, beyond the failing transaction, does not help; it can be taken back.
-    two.exec(database, &format!("SELECT ha.sub_skip_lsn('{NAME}', 'FFFF/0')"))?;
+    two.exec(&format!("SELECT ha.sub_skip_lsn('{NAME}', 'FFFF/0')"))?;
     last_error(&cluster, two, "small")?;
-    two.exec(database, &format!("SELECT ha.sub_skip_lsn('{NAME}', NULL)"))?;
+    two.exec(&format!("SELECT ha.sub_skip_lsn('{NAME}', NULL)"))?;
 
-    two.exec(database, statement)?;
+    two.exec(statement)?;
     cluster.sync(1, 2)?;
-    let ids = two.rows(database, "SELECT id FROM t ORDER BY id")?;
+    let ids = two.rows("SELECT id FROM t ORDER BY id")?;
     ensure!(
         sql::show(&ids) == "1\n4",
         "exactly the named transaction should be missing; there are: {}",
         sql::show(&ids)
     );
     let skip_requests = "SELECT count(*) FROM ha.subscriptions WHERE skip_lsn IS NOT NULL";
-    ensure!(
-        two.number(database, skip_requests)? == 0,
-        "the skip request is still there"
-    );
-    let events = two.rows(
-        database,
-        "SELECT message FROM ha.events WHERE kind = 'transaction_skipped'",
-    )?;
+    ensure!(two.number(skip_requests)? == 0, "the skip request is still there");
+    let events = two.rows("SELECT message FROM ha.events WHERE kind = 'transaction_skipped'")?;
     ensure!(
         events.len() == 1 && sql::show(&events).contains("2 changes"),
         "ha.events: {}",
@@ -137,9 +125,9 @@ fn skip(stage: &Stage) -> Result<()> {
     two.kill_server()?;
     two.start()?;
     cluster.wait_replicating()?;
-    one.exec(database, "INSERT INTO t VALUES (5, 5)")?;
+    one.exec("INSERT INTO t VALUES (5, 5)")?;
     cluster.sync(1, 2)?;
-    let ids = two.rows(database, "SELECT id FROM t ORDER BY id")?;
+    let ids = two.rows("SELECT id FROM t ORDER BY id")?;
     ensure!(
         sql::show(&ids) == "1\n4\n5",
         "after a crash there are: {}",
@@ -147,47 +135,46 @@ fn skip(stage: &Stage) -> Result<()> {
     );
 
     // The skip request is kept while the subscription is disabled, and survives a crash.
-    one.exec(database, "INSERT INTO t VALUES (6, 600)")?;
+    one.exec("INSERT INTO t VALUES (6, 600)")?;
     let error = last_error(&cluster, two, "small")?;
     let statement = offered(&error)?.to_owned();
     disable(&cluster, one, two)?;
-    two.exec(database, &statement)?;
+    two.exec(&statement)?;
     two.kill_server()?;
     two.start()?;
     ensure!(
-        two.number(database, skip_requests)? == 1,
+        two.number(skip_requests)? == 1,
         "the skip request did not survive"
     );
-    enable(&cluster, one, two)?;
+    enable(one, two)?;
     cluster.sync(1, 2)?;
-    ensure!(two.number(database, "SELECT count(*) FROM t WHERE id = 6")? == 0);
+    ensure!(two.number("SELECT count(*) FROM t WHERE id = 6")? == 0);
 
     // A skip request that matches no transaction is cleared once the stream has passed it.
-    let between = one.text(database, "SELECT pg_current_wal_insert_lsn() + 8")?;
-    two.exec(
-        database,
-        &format!("SELECT ha.sub_skip_lsn('{NAME}', {})", literal(&between)),
-    )?;
-    one.exec(database, "INSERT INTO t VALUES (7, 7)")?;
+    let between = one.text("SELECT pg_current_wal_insert_lsn() + 8")?;
+    two.exec(&format!(
+        "SELECT ha.sub_skip_lsn('{NAME}', {})",
+        literal(&between)
+    ))?;
+    one.exec("INSERT INTO t VALUES (7, 7)")?;
     cluster.sync(1, 2)?;
-    ensure!(two.number(database, "SELECT count(*) FROM t WHERE id = 7")? == 1);
+    ensure!(two.number("SELECT count(*) FROM t WHERE id = 7")? == 1);
     ensure!(
-        two.number(database, skip_requests)? == 0,
+        two.number(skip_requests)? == 0,
         "the skip request that matches nothing is still there"
     );
 
     // A large transaction, which arrives in many chunks, is skipped entirely.
     one.exec(
-        database,
         "INSERT INTO t SELECT g, CASE g WHEN 50000 THEN 999 ELSE 1 END FROM generate_series(1000, 60000) g",
     )?;
     let error = last_error(&cluster, two, "small")?;
-    two.exec(database, offered(&error)?)?;
-    one.exec(database, "INSERT INTO t VALUES (8, 8)")?;
+    two.exec(offered(&error)?)?;
+    one.exec("INSERT INTO t VALUES (8, 8)")?;
     cluster.sync(1, 2)?;
-    let count = two.number(database, "SELECT count(*) FROM t WHERE id >= 1000")?;
+    let count = two.number("SELECT count(*) FROM t WHERE id >= 1000")?;
     ensure!(count == 0, "{count} rows of the skipped transaction are there");
-    one.exec(database, "DELETE FROM t WHERE v >= 100 OR id >= 1000 OR id = 2")?;
+    one.exec("DELETE FROM t WHERE v >= 100 OR id >= 1000 OR id = 2")?;
     cluster.sync(1, 2)?;
     compare::identical(&cluster, &["t"])?;
     wait_no_lag(&cluster)
@@ -200,13 +187,10 @@ fn delay(stage: &Stage) -> Result<()> {
         .with("wal_receiver_status_interval", "1s");
     let cluster = prepare(stage, plan)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     let there = |id: i32| -> Result<bool> {
-        Ok(two.number(database, &format!("SELECT count(*) FROM t WHERE id = {id}"))? == 1)
+        Ok(two.number(&format!("SELECT count(*) FROM t WHERE id = {id}"))? == 1)
     };
-    refused(
-        two,
-        database,
+    two.rejects(
         &format!("SELECT ha.sub_alter_options('{NAME}', '{{\"apply_delay\": \"-1 s\"}}')"),
         &["22023"],
         &["apply_delay"],
@@ -214,7 +198,7 @@ fn delay(stage: &Stage) -> Result<()> {
 
     change_options(&cluster, two, NAME, r#"{"apply_delay": "3 s"}"#)?;
     let started = Instant::now();
-    one.exec(database, "INSERT INTO t VALUES (1, 1)")?;
+    one.exec("INSERT INTO t VALUES (1, 1)")?;
     wait::holds("it is not applied early", Duration::from_millis(2500), || {
         // Both servers run by one clock.
         let (seen, after) = (there(1)?, started.elapsed());
@@ -235,7 +219,7 @@ fn delay(stage: &Stage) -> Result<()> {
 
     // A long delay: the stream stays up, with more behind it than the queue holds.
     change_options(&cluster, two, NAME, r#"{"apply_delay": "1 hour"}"#)?;
-    one.exec(database, "INSERT INTO t VALUES (2, 2)")?;
+    one.exec("INSERT INTO t VALUES (2, 2)")?;
     wait::until("current_action says what it waits for", TIMEOUT, || {
         let action = cluster
             .status_of(two, NAME, "current_action")?
@@ -253,15 +237,14 @@ fn delay(stage: &Stage) -> Result<()> {
     cluster.wait_replicating()?;
     ensure!(!there(2)?, "a restart of the provider ended the delay");
     for part in 1..=20 {
-        one.exec(
-            database,
-            &format!("INSERT INTO t SELECT {part} * 10000 + g, g FROM generate_series(1, 10000) g"),
-        )?;
+        one.exec(&format!(
+            "INSERT INTO t SELECT {part} * 10000 + g, g FROM generate_series(1, 10000) g"
+        ))?;
     }
     let sender = "SELECT active_pid FROM pg_replication_slots WHERE active";
-    let before = one.text(database, sender)?;
+    let before = one.text(sender)?;
     wait::holds("the stream survives the delay", Duration::from_secs(6), || {
-        let now = sql::show(&one.rows(database, sender)?);
+        let now = sql::show(&one.rows(sender)?);
         ensure!(now == before, "the walsender was {before} and is {now}");
         ensure!(!there(2)?, "it was applied");
         let status = cluster.status_of(two, NAME, "status")?;
@@ -269,10 +252,7 @@ fn delay(stage: &Stage) -> Result<()> {
         Ok(())
     })?;
     // The receiver holds no more than its queue.
-    let receiver = two.text(
-        database,
-        "SELECT pid FROM pg_stat_activity WHERE backend_type = 'pg_ha receiver'",
-    )?;
+    let receiver = two.text("SELECT pid FROM pg_stat_activity WHERE backend_type = 'pg_ha receiver'")?;
     let status = std::fs::read_to_string(format!("/proc/{receiver}/status"))?;
     let anonymous: u64 = status
         .lines()
@@ -285,7 +265,7 @@ fn delay(stage: &Stage) -> Result<()> {
     // Stopping, crashing and dropping do not wait for the delay.
     let started = Instant::now();
     disable(&cluster, one, two)?;
-    enable(&cluster, one, two)?;
+    enable(one, two)?;
     cluster.wait_status(two, NAME, "replicating")?;
     two.kill_server()?;
     two.start()?;
@@ -305,16 +285,13 @@ fn delay(stage: &Stage) -> Result<()> {
 
     // From the start, and dropped in the middle of a wait.
     let drop = format!("SELECT ha.sub_drop('{NAME}')");
-    two.exec(database, &drop)?;
-    two.exec(
-        database,
-        &format!(
-            "SELECT ha.sub_create('{NAME}', {}, apply_delay => '1 hour')",
-            literal(&one.dsn(database))
-        ),
-    )?;
+    two.exec(&drop)?;
+    two.exec(&format!(
+        "SELECT ha.sub_create('{NAME}', {}, apply_delay => '1 hour')",
+        literal(&one.dsn())
+    ))?;
     cluster.wait_replicating()?;
-    one.exec(database, "INSERT INTO t VALUES (3, 3)")?;
+    one.exec("INSERT INTO t VALUES (3, 3)")?;
     wait::until("the new subscription waits, too", TIMEOUT, || {
         let action = cluster
             .status_of(two, NAME, "current_action")?
@@ -322,16 +299,13 @@ fn delay(stage: &Stage) -> Result<()> {
         Ok(Probe::when(action.contains("apply_delay"), action))
     })?;
     let started = Instant::now();
-    two.exec(database, &drop)?;
+    two.exec(&drop)?;
     ensure!(
         started.elapsed() < Duration::from_secs(5),
         "ha.sub_drop took {:?}",
         started.elapsed()
     );
-    let slots = one.number(
-        database,
-        "SELECT count(*) FROM pg_replication_slots WHERE plugin = 'pg_ha'",
-    )?;
+    let slots = one.number("SELECT count(*) FROM pg_replication_slots WHERE plugin = 'pg_ha'")?;
     ensure!(slots == 0, "{slots} slots are left");
     Ok(())
 }
@@ -339,7 +313,6 @@ fn delay(stage: &Stage) -> Result<()> {
 fn blocked(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, Plan::nodes(2).with("ha.exception_behaviour", "stop"))?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     let shows = |what: &str, column: &str, word: &str| -> Result<()> {
         wait::until(&format!("{column} reports {what}"), TIMEOUT, || {
             let seen = cluster.status_of(two, NAME, column)?.unwrap_or_default();
@@ -347,16 +320,16 @@ fn blocked(stage: &Stage) -> Result<()> {
         })
     };
     // Locks: whose, and on what.
-    one.exec(database, "INSERT INTO t VALUES (1, 1)")?;
+    one.exec("INSERT INTO t VALUES (1, 1)")?;
     cluster.sync(1, 2)?;
     for (statement, word) in [
         ("LOCK TABLE t IN ACCESS EXCLUSIVE MODE", "on t"),
         ("UPDATE t SET v = 5 WHERE id = 1", "transactionid"),
     ] {
-        let mut holder = two.session(database)?;
+        let mut holder = two.session()?;
         let pid = holder.text("SELECT pg_backend_pid()")?;
         holder.exec(&format!("BEGIN; {statement}"))?;
-        one.exec(database, "UPDATE t SET v = v + 1 WHERE id = 1")?;
+        one.exec("UPDATE t SET v = v + 1 WHERE id = 1")?;
         shows("a lock", "blocked_by", &pid)?;
         shows("a lock", "current_action", word)?;
         holder.exec("ROLLBACK")?;
@@ -392,28 +365,27 @@ fn blocked(stage: &Stage) -> Result<()> {
         ),
     ];
     for (break_it, fix_it, change, words) in cases {
-        two.exec(database, break_it)?;
-        one.exec(database, change)?;
+        two.exec(break_it)?;
+        one.exec(change)?;
         for word in words {
             shows(break_it, "last_error", word)?;
         }
-        two.exec(database, fix_it)?;
+        two.exec(fix_it)?;
         cluster.sync(1, 2)?;
     }
     compare::identical(&cluster, &["t"])?;
 
     // A value that the local type does not take.
     one.exec(
-        database,
         "CREATE TABLE words (id int PRIMARY KEY, w text); SELECT ha.repset_add_table('default', 'words')",
     )?;
-    two.exec(database, "CREATE DOMAIN short AS text CHECK (length(value) < 5)")?;
-    two.exec(database, "CREATE TABLE words (id int PRIMARY KEY, w short)")?;
-    one.exec(database, "INSERT INTO words VALUES (1, 'much too long')")?;
+    two.exec("CREATE DOMAIN short AS text CHECK (length(value) < 5)")?;
+    two.exec("CREATE TABLE words (id int PRIMARY KEY, w short)")?;
+    one.exec("INSERT INTO words VALUES (1, 'much too long')")?;
     for word in ["words", "\"w\""] {
         shows("a value", "last_error", word)?;
     }
-    two.exec(database, "ALTER DOMAIN short DROP CONSTRAINT short_check")?;
+    two.exec("ALTER DOMAIN short DROP CONSTRAINT short_check")?;
     cluster.sync(1, 2)?;
     compare::identical(&cluster, &["words"])
 }
@@ -423,27 +395,23 @@ fn taken_back(stage: &Stage) -> Result<()> {
     cluster.create_nodes()?;
     cluster.everywhere(TABLE)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
-    one.exec(
-        database,
-        "SELECT ha.repset_add_table('default', 't'); INSERT INTO t VALUES (1, 1)",
-    )?;
-    two.exec(database, "INSERT INTO t VALUES (1, 1)")?;
+    one.exec("SELECT ha.repset_add_table('default', 't'); INSERT INTO t VALUES (1, 1)")?;
+    two.exec("INSERT INTO t VALUES (1, 1)")?;
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
     // The applier is blocked before the transaction to be skipped.
-    let mut holder = two.session(database)?;
+    let mut holder = two.session()?;
     holder.exec("BEGIN; SELECT FROM t WHERE id = 1 FOR UPDATE")?;
-    let mut session = one.session(database)?;
+    let mut session = one.session()?;
     session.exec("DELETE FROM t WHERE id = 1")?;
     session.exec("INSERT INTO t VALUES (2, 2)")?;
-    let end = one.text(database, "SELECT pg_current_wal_insert_lsn()")?;
+    let end = one.text("SELECT pg_current_wal_insert_lsn()")?;
     session.exec("INSERT INTO t VALUES (3, 3)")?;
     let waiting =
         "SELECT pid FROM pg_stat_activity WHERE backend_type = 'pg_ha applier' AND wait_event_type = 'Lock'";
     let waits = |unlike: &str| {
         wait::until("the applier waits for the row", TIMEOUT, || {
-            let pid = sql::show(&two.rows(database, waiting)?);
+            let pid = sql::show(&two.rows(waiting)?);
             Ok(match pid != "(no rows)" && pid != unlike {
                 true => Probe::Ready(pid),
                 false => Probe::NotYet(pid),
@@ -451,15 +419,12 @@ fn taken_back(stage: &Stage) -> Result<()> {
         })
     };
     let before = waits("")?;
-    two.exec(
-        database,
-        &format!("SELECT ha.sub_skip_lsn('{NAME}', {})", literal(&end)),
-    )?;
+    two.exec(&format!("SELECT ha.sub_skip_lsn('{NAME}', {})", literal(&end)))?;
     waits(&before)?;
-    two.exec(database, &format!("SELECT ha.sub_skip_lsn('{NAME}', NULL)"))?;
+    two.exec(&format!("SELECT ha.sub_skip_lsn('{NAME}', NULL)"))?;
     holder.exec("COMMIT")?;
     cluster.sync(1, 2)?;
-    let ids = sql::show(&two.rows(database, "SELECT id FROM t ORDER BY id")?);
+    let ids = sql::show(&two.rows("SELECT id FROM t ORDER BY id")?);
     ensure!(ids == "2\n3", "n2 has {ids}");
     Ok(())
 }
@@ -472,40 +437,35 @@ fn large(stage: &Stage) -> Result<()> {
         .with("max_prepared_transactions", "10");
     let cluster = prepare(stage, plan)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     change_options(&cluster, two, NAME, r#"{"two_phase": true}"#)?;
-    two.exec(database, "ALTER TABLE t ADD CONSTRAINT small CHECK (v < 100)")?;
+    two.exec("ALTER TABLE t ADD CONSTRAINT small CHECK (v < 100)")?;
     let holds = |rows: i64| -> Result<()> {
-        let found = two.number(database, "SELECT count(*) FROM t")?;
+        let found = two.number("SELECT count(*) FROM t")?;
         ensure!(found == rows, "n2 has {found} rows, not {rows}");
         Ok(())
     };
 
     // In progress.
     one.exec(
-        database,
         "INSERT INTO t SELECT g, CASE g WHEN 9000 THEN 999 ELSE 1 END FROM generate_series(1000, 10000) g",
     )?;
-    two.exec(database, offered(&last_error(&cluster, two, "small")?)?)?;
-    one.exec(database, "INSERT INTO t VALUES (1, 1)")?;
+    two.exec(offered(&last_error(&cluster, two, "small")?)?)?;
+    one.exec("INSERT INTO t VALUES (1, 1)")?;
     cluster.sync(1, 2)?;
     holds(1)?;
     let streamed = "SELECT coalesce(sum(stream_txns), 0) FROM pg_stat_replication_slots";
     wait::until("it was sent in progress", TIMEOUT, || {
-        let count = one.number(database, streamed)?;
+        let count = one.number(streamed)?;
         Ok(Probe::when(count > 0, count.to_string()))
     })?;
 
     // Prepared, and named by where its PREPARE ends: nothing of it comes with its commit.
-    let mut session = one.session(database)?;
+    let mut session = one.session()?;
     disable(&cluster, one, two)?;
     session.exec("BEGIN; INSERT INTO t VALUES (2, 2), (3, 3); PREPARE TRANSACTION 'a'")?;
-    let end = one.text(database, "SELECT pg_current_wal_insert_lsn()")?;
-    two.exec(
-        database,
-        &format!("SELECT ha.sub_skip_lsn('{NAME}', {})", literal(&end)),
-    )?;
-    enable(&cluster, one, two)?;
+    let end = one.text("SELECT pg_current_wal_insert_lsn()")?;
+    two.exec(&format!("SELECT ha.sub_skip_lsn('{NAME}', {})", literal(&end)))?;
+    enable(one, two)?;
     session.exec("COMMIT PREPARED 'a'")?;
     session.exec("INSERT INTO t VALUES (4, 4)")?;
     cluster.sync(1, 2)?;
@@ -513,22 +473,22 @@ fn large(stage: &Stage) -> Result<()> {
 
     // Deferred until it commits, since it conflicts with a row of n2. It is identified by the end LSN of its commit.
     disable(&cluster, two, one)?;
-    two.exec(database, "INSERT INTO t VALUES (5, 50)")?;
+    two.exec("INSERT INTO t VALUES (5, 50)")?;
     session.exec("BEGIN; INSERT INTO t VALUES (5, 500), (6, 6); PREPARE TRANSACTION 'b'")?;
     let kept = "SELECT count(*) FROM ha.prepared_transactions WHERE gid = 'b' AND state = 'kept'";
     wait::until("the prepared transaction is kept", TIMEOUT, || {
-        let count = two.number(database, kept)?;
+        let count = two.number(kept)?;
         Ok(Probe::when(count == 1, count.to_string()))
     })?;
     session.exec("COMMIT PREPARED 'b'")?;
-    two.exec(database, offered(&last_error(&cluster, two, "small")?)?)?;
+    two.exec(offered(&last_error(&cluster, two, "small")?)?)?;
     cluster.sync(1, 2)?;
     holds(3)?;
-    ensure!(two.number(database, kept)? == 0, "what was skipped is still kept");
-    enable(&cluster, two, one)?;
-    one.exec(database, "DELETE FROM t")?;
+    ensure!(two.number(kept)? == 0, "what was skipped is still kept");
+    enable(two, one)?;
+    one.exec("DELETE FROM t")?;
     cluster.sync(1, 2)?;
-    two.exec(database, "DELETE FROM t")?;
+    two.exec("DELETE FROM t")?;
     cluster.sync_all()?;
 
     // Delayed by when they commit.
@@ -536,7 +496,7 @@ fn large(stage: &Stage) -> Result<()> {
     session.exec("BEGIN; INSERT INTO t VALUES (1, 1); PREPARE TRANSACTION 'c'")?;
     let prepared = "SELECT count(*) FROM ha.prepared_transactions WHERE gid = 'c'";
     wait::until("what is only prepared does not wait", TIMEOUT, || {
-        let count = two.number(database, prepared)?;
+        let count = two.number(prepared)?;
         Ok(Probe::when(count == 1, count.to_string()))
     })?;
     for (id, end) in [
@@ -552,7 +512,7 @@ fn large(stage: &Stage) -> Result<()> {
             "SELECT extract(epoch FROM clock_timestamp() - pg_xact_commit_timestamp(xmin)) >= 1.95 FROM t WHERE id = {id}"
         );
         let waited = wait::until("the delayed transaction is there", TIMEOUT, || {
-            let seen = sql::show(&two.rows(database, &age)?);
+            let seen = sql::show(&two.rows(&age)?);
             Ok(match seen == "(no rows)" {
                 true => Probe::NotYet(seen),
                 false => Probe::Ready(seen),

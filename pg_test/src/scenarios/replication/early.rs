@@ -11,7 +11,6 @@ use crate::harness::node::Node;
 use crate::harness::sql::Session;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::quarantine::basic::await_value;
 use crate::scenarios::support::{add_everywhere, change_options, counter, disable, enable, wait_no_lag};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -80,7 +79,7 @@ impl Writer {
     }
 
     fn of(cluster: Arc<Cluster>) -> Result<Writer> {
-        let session = cluster.node(1)?.session(&cluster.database)?;
+        let session = cluster.node(1)?.session()?;
         Ok(Writer { cluster, session })
     }
 
@@ -100,7 +99,9 @@ impl Writer {
     fn wait_worker(&self) -> Result<String> {
         let two = self.cluster.node(2)?;
         wait::until("the early applier has written rows", TIMEOUT, || {
-            let xid = two.value("postgres", &format!("SELECT max(backend_xid::text) {WORKER}"));
+            let xid = two
+                .on("postgres")
+                .value(&format!("SELECT max(backend_xid::text) {WORKER}"));
             Ok(match xid {
                 Ok(Some(xid)) => Probe::Ready(xid),
                 other => Probe::NotYet(format!("{other:?}")),
@@ -110,7 +111,7 @@ impl Writer {
 
     fn wait_no_worker(&self) -> Result<()> {
         let count = format!("SELECT count(*) {WORKER}");
-        await_value(self.cluster.node(2)?, &self.cluster, &count, "0")
+        self.cluster.node(2)?.eventually(&count, "0")
     }
 
     /// Ends the transaction and compares the nodes. Returns how many rows on n2 were written by `xid`.
@@ -125,7 +126,7 @@ impl Writer {
         let count = format!(
             "SELECT count(*) FROM (SELECT xmin FROM big UNION ALL SELECT xmin FROM log) AS t WHERE xmin = '{xid}'"
         );
-        self.cluster.node(2)?.number(&self.cluster.database, &count)
+        self.cluster.node(2)?.number(&count)
     }
 
     /// Commits a transaction that must have fallen back to the spool for this reason.
@@ -154,17 +155,14 @@ impl Writer {
 /// The rows of `big` must have n1's commit times, and there n1 as their origin.
 fn same_versions(cluster: &Cluster, node: &Node) -> Result<()> {
     let times = "SELECT string_agg(DISTINCT pg_xact_commit_timestamp(xmin)::text, ',') FROM big";
-    let (here, there) = (
-        cluster.node(1)?.text(&cluster.database, times)?,
-        node.text(&cluster.database, times)?,
-    );
+    let (here, there) = (cluster.node(1)?.text(times)?, node.text(times)?);
     ensure!(
         here == there,
         "commit times are {here} on n1 and {there} on {}",
         node.name
     );
     let origins = "SELECT count(DISTINCT roident) || ' ' || min(roident) FROM big, pg_xact_commit_timestamp_origin(xmin)";
-    let origins = node.text(&cluster.database, origins)?;
+    let origins = node.text(origins)?;
     ensure!(
         origins.starts_with("1 ") && origins != "1 0",
         "number and least of the origins: {origins}"
@@ -175,20 +173,17 @@ fn same_versions(cluster: &Cluster, node: &Node) -> Result<()> {
 fn commit(stage: &Stage) -> Result<()> {
     let mut writer = Writer::in_mesh(stage, plan(2))?;
     let cluster = Arc::clone(&writer.cluster);
-    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let name = Cluster::subscription_name(one, two);
-    two.exec(
-        database,
-        "INSERT INTO big VALUES (-1, 'n2'), (-2, 'n2'), (-3, 'n2')",
-    )?;
-    two.exec(database, "DELETE FROM big WHERE id = -3")?;
+    two.exec("INSERT INTO big VALUES (-1, 'n2'), (-2, 'n2'), (-3, 'n2')")?;
+    two.exec("DELETE FROM big WHERE id = -3")?;
     cluster.sync(2, 1)?;
 
     let xid = writer.begin(&insert("big", 1))?;
-    one.exec(database, "INSERT INTO small VALUES (1, 'meanwhile')")?;
+    one.exec("INSERT INTO small VALUES (1, 'meanwhile')")?;
     cluster.sync(1, 2)?;
     let counts = "SELECT (SELECT count(*) FROM big) || ' ' || (SELECT count(*) FROM small)";
-    let counts = two.text(database, counts)?;
+    let counts = two.text(counts)?;
     ensure!(
         counts == "2 1",
         "rows of big and small before the commit: {counts}"
@@ -229,17 +224,13 @@ fn fallback(stage: &Stage) -> Result<()> {
     let mut writer = Writer::in_mesh(stage, plan(3))?;
     let cluster = Arc::clone(&writer.cluster);
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let database = &cluster.database;
     let name = Cluster::subscription_name(one, two);
 
     // With three nodes, the deletes need tombstones: n3's older update of a deleted row arrives after them.
-    one.exec(
-        database,
-        "INSERT INTO big VALUES (-1, 'n1'), (-2, 'n1'), (-3, 'n1')",
-    )?;
+    one.exec("INSERT INTO big VALUES (-1, 'n1'), (-2, 'n1'), (-3, 'n1')")?;
     cluster.sync_all()?;
     disable(&cluster, three, two)?;
-    three.exec(database, "UPDATE big SET v = 'n3' WHERE id = -3")?;
+    three.exec("UPDATE big SET v = 'n3' WHERE id = -3")?;
     cluster.sync(3, 1)?;
     let xid = writer.begin(&format!("DELETE FROM big WHERE id = -3; {}", insert("big", 1)))?;
     writer.run("COMMIT")?;
@@ -247,12 +238,12 @@ fn fallback(stage: &Stage) -> Result<()> {
         writer.written_by(&xid)? == 3000,
         "the delete was not applied early"
     );
-    enable(&cluster, three, two)?;
+    enable(three, two)?;
     writer.end("SELECT", &xid)?;
 
     // n1 has not seen n2's update, which only the commit shows.
     disable(&cluster, two, one)?;
-    two.exec(database, "UPDATE big SET v = 'n2' WHERE id = -1")?;
+    two.exec("UPDATE big SET v = 'n2' WHERE id = -1")?;
     let xid = writer.begin(&format!(
         "UPDATE big SET v = 'last' WHERE id = -1; {}",
         insert("big", 10_000)
@@ -263,18 +254,18 @@ fn fallback(stage: &Stage) -> Result<()> {
         conflicts == 1,
         "{conflicts} conflicts were reported instead of one"
     );
-    enable(&cluster, two, one)?;
+    enable(two, one)?;
     ensure!(writer.end("SELECT", &xid)? == 0, "a conflict was committed early");
     writer.wait_logged("conflicts with a change of another node")?;
 
     // An inserted key exists on n2.
     let xid = writer.begin(&insert("big", 20_000))?;
     disable(&cluster, two, one)?;
-    two.exec(database, "INSERT INTO big VALUES (24000, 'n2')")?;
+    two.exec("INSERT INTO big VALUES (24000, 'n2')")?;
     writer.run(&insert("big", 23_000))?;
     writer.wait_logged("duplicate key")?;
     writer.run("COMMIT")?;
-    enable(&cluster, two, one)?;
+    enable(two, one)?;
     ensure!(
         writer.end("SELECT", &xid)? == 0,
         "a duplicate key was committed early"
@@ -287,31 +278,28 @@ fn fallback(stage: &Stage) -> Result<()> {
             insert("big", first)
         ))?;
         wait::until("the early applier has locked the row", TIMEOUT, || {
-            let locker = two.text(database, "SELECT xmax FROM big WHERE id = -2")?;
+            let locker = two.text("SELECT xmax FROM big WHERE id = -2")?;
             Ok(Probe::when(locker == xid, locker))
         })?;
-        node.exec(database, "UPDATE big SET v = 'in between' WHERE id = -2")?;
-        await_value(two, &cluster, "SELECT v FROM big WHERE id = -2", "in between")?;
+        node.exec("UPDATE big SET v = 'in between' WHERE id = -2")?;
+        two.eventually("SELECT v FROM big WHERE id = -2", "in between")?;
         writer.commit_late(&xid, "is waiting for one of its locks")?;
     }
 
     // Its own applier waits for it: the rows collide in an index that only n2 has.
-    two.exec(
-        database,
-        "CREATE UNIQUE INDEX only_here ON big (v) WHERE v = 'twice'",
-    )?;
+    two.exec("CREATE UNIQUE INDEX only_here ON big (v) WHERE v = 'twice'")?;
     let xid = writer.begin(&format!(
         "INSERT INTO big VALUES (-4, 'twice'); {}",
         insert("big", 50_000)
     ))?;
-    one.exec(database, "INSERT INTO big VALUES (-5, 'twice')")?;
+    one.exec("INSERT INTO big VALUES (-5, 'twice')")?;
     cluster.sync(1, 2)?;
-    two.exec(database, "DROP INDEX only_here")?;
+    two.exec("DROP INDEX only_here")?;
     writer.commit_late(&xid, "is waiting for one of its locks")?;
 
     // It waits for a local session itself.
     let xid = writer.begin(&insert("big", 60_000))?;
-    let mut local = two.session(database)?;
+    let mut local = two.session()?;
     local.exec("BEGIN; SELECT FROM big WHERE id = -1 FOR UPDATE")?;
     writer.run(&format!(
         "UPDATE big SET v = 'locked' WHERE id = -1; {}",
@@ -331,7 +319,6 @@ fn fallback(stage: &Stage) -> Result<()> {
     }
 
     two.exec(
-        database,
         "CREATE FUNCTION pass() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END';
          CREATE TRIGGER pass BEFORE INSERT ON small FOR EACH ROW EXECUTE FUNCTION pass();
          ALTER TABLE small ENABLE ALWAYS TRIGGER pass",
@@ -342,7 +329,6 @@ fn fallback(stage: &Stage) -> Result<()> {
 
     // From PostgreSQL 16 on, this abort would crash a process whose origin is not set up.
     two.exec(
-        database,
         "DROP TRIGGER pass ON small; CREATE TABLE scratch (id int);
          CREATE FUNCTION tries() RETURNS boolean LANGUAGE plpgsql AS
              'BEGIN INSERT INTO public.scratch VALUES (1); RAISE division_by_zero;
@@ -354,18 +340,17 @@ fn fallback(stage: &Stage) -> Result<()> {
     writer.commit_late(&xid, "starts a subtransaction")?;
 
     // n3 freezes the table while the transaction is open on n1, and is being applied on n2 and n3.
-    two.exec(
-        database,
-        "ALTER TABLE small DROP CONSTRAINT tries; DROP FUNCTION pass, tries; DROP TABLE scratch",
-    )?;
-    one.exec(database, "SELECT ha.set_schema_mode('automatic')")?;
-    cluster.on_all(|node| await_value(node, &cluster, "SELECT ha.schema_mode()", "automatic"))?;
+    two.exec("ALTER TABLE small DROP CONSTRAINT tries; DROP FUNCTION pass, tries; DROP TABLE scratch")?;
+    one.exec("SELECT ha.set_schema_mode('automatic')")?;
+    cluster.on_all(|node| node.eventually("SELECT ha.schema_mode()", "automatic"))?;
     cluster.sync_all()?;
     let xid = writer.begin(&insert("big", 110_000))?;
     let waiting = "SELECT count(*) > 0 FROM pg_locks WHERE relation = 'big'::regclass AND NOT granted";
     std::thread::scope(|scope| {
-        let ddl = scope.spawn(|| three.exec(database, "ALTER TABLE big ADD COLUMN extra int DEFAULT 1"));
-        let committed = await_value(one, &cluster, waiting, "t").and_then(|()| writer.session.exec("COMMIT"));
+        let ddl = scope.spawn(|| three.exec("ALTER TABLE big ADD COLUMN extra int DEFAULT 1"));
+        let committed = one
+            .eventually(waiting, "t")
+            .and_then(|()| writer.session.exec("COMMIT"));
         committed.and(
             ddl.join()
                 .unwrap_or_else(|_| Err(anyhow::anyhow!("the DDL's thread panicked"))),
@@ -378,10 +363,9 @@ fn fallback(stage: &Stage) -> Result<()> {
 fn crash(stage: &Stage) -> Result<()> {
     let mut writer = Writer::in_mesh(stage, plan(2))?;
     let cluster = Arc::clone(&writer.cluster);
-    let (two, database) = (cluster.node(2)?, &cluster.database);
+    let two = cluster.node(2)?;
     // Holds the early applier in its last row, and so the applier in its wait for the commit.
     two.exec(
-        database,
         "CREATE TABLE gate (open boolean); INSERT INTO gate VALUES (true);
          CREATE FUNCTION passes() RETURNS boolean LANGUAGE plpgsql AS
              'BEGIN WHILE NOT (SELECT open FROM public.gate) LOOP PERFORM pg_sleep(0.02); END LOOP; RETURN true; END';
@@ -389,14 +373,18 @@ fn crash(stage: &Stage) -> Result<()> {
     )?;
     let end = |kind: &str, kills: bool| -> Result<()> {
         let process = format!("FROM pg_stat_activity WHERE backend_type = '{kind}'");
-        let pid = two.text("postgres", &format!("SELECT pid {process}"))?;
+        let pid = two.on("postgres").text(&format!("SELECT pid {process}"))?;
         match kills {
             true => two.kill_backend(kind)?,
-            false => two.exec("postgres", &format!("SELECT pg_terminate_backend({pid})"))?,
+            false => two
+                .on("postgres")
+                .exec(&format!("SELECT pg_terminate_backend({pid})"))?,
         }
         // A kill restarts the server. The early applier ends in any case.
         wait::until("the process is gone", TIMEOUT, || {
-            let left = two.text("postgres", &format!("SELECT count(*) {process} AND pid = {pid}"));
+            let left = two
+                .on("postgres")
+                .text(&format!("SELECT count(*) {process} AND pid = {pid}"));
             Ok(Probe::when(
                 left.as_deref().is_ok_and(|left| left == "0"),
                 format!("{left:?}"),
@@ -408,18 +396,18 @@ fn crash(stage: &Stage) -> Result<()> {
             let what = format!("{kind}, killed: {kills}, at the commit: {at_commit}");
             let xid = writer.begin(&insert("log", 1)).context(what.clone())?;
             // This later commit also keeps the xid from being used again after a crash.
-            two.exec(database, &format!("UPDATE gate SET open = {}", !at_commit))?;
+            two.exec(&format!("UPDATE gate SET open = {}", !at_commit))?;
             if at_commit {
                 writer
                     .session
                     .exec("INSERT INTO log VALUES (0, 'last'); COMMIT")?;
                 let held = format!("SELECT count(*) {WORKER} AND wait_event = 'PgSleep'");
-                await_value(two, &cluster, &held, "1")?;
+                two.eventually(&held, "1")?;
             }
             end(kind, kills).context(what.clone())?;
             let old = format!("SELECT count(*) {WORKER} AND backend_xid = '{xid}'");
-            await_value(two, &cluster, &old, "0").context(what.clone())?;
-            two.exec(database, "UPDATE gate SET open = true")?;
+            two.eventually(&old, "0").context(what.clone())?;
+            two.exec("UPDATE gate SET open = true")?;
             let early = writer.end("COMMIT", &xid).context(what.clone())?;
             ensure!(
                 early == 0,

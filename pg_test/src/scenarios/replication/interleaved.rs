@@ -14,8 +14,7 @@ use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::harness::{compare, template};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::membership::support::{call, join, wait_ready};
-use crate::scenarios::quarantine::basic::expect;
-use crate::scenarios::support::{self, refused};
+use crate::scenarios::support::{self};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -60,36 +59,29 @@ fn expect_rows(cluster: &Cluster, count: i64) -> Result<()> {
     let query =
         "SELECT count(*), (SELECT count(*) FROM ha.conflicts), max(greatest(big, by_default, ticket)) < 2^53
                    FROM orders";
-    cluster.on_all(|node| expect(node, cluster, query, &format!("{count} | 0 | t")))
+    cluster.expect_all(query, &format!("{count} | 0 | t"))
 }
 
 fn manual(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(3))?;
     cluster.create_nodes()?;
-    let (db, n1, n2, n3) = (
-        &cluster.database,
-        cluster.node(1)?,
-        cluster.node(2)?,
-        cluster.node(3)?,
-    );
+    let (n1, n2, n3) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     cluster.everywhere(SCHEMA)?;
     support::add_everywhere(&cluster, "default", &["orders"])?;
     cluster.mesh()?;
     let findings =
         "SELECT check_name, found FROM ha.doctor() WHERE NOT ok AND check_name ~ 'sequence|schema|^tables'";
-    let keys = sql::show(&n1.rows(db, findings)?);
+    let keys = sql::show(&n1.rows(findings)?);
     ensure!(
         keys.starts_with("sequences: keys") && keys.contains("public.orders.id uses public.orders_id_seq"),
         "ha.doctor() says: {keys}"
     );
     let too_many = format!("SET ha.sequence_stride = 2; {CONVERT}");
-    refused(n1, db, &too_many, &["54000"], &["stride", "2 groups"])?;
+    n1.rejects(&too_many, &["54000"], &["stride", "2 groups"])?;
 
     let mut rows = convert_under_load(&cluster)?;
-    expect(n3, &cluster, findings, "(no rows)")?;
-    expect(
-        n3,
-        &cluster,
+    n3.expect(findings, "(no rows)")?;
+    n3.expect(
         "SELECT pg_typeof(id), pg_typeof(always) FROM orders LIMIT 1",
         "integer | integer",
     )?;
@@ -100,7 +92,7 @@ fn manual(stage: &Stage) -> Result<()> {
     }
     cluster.everywhere(WRITE)?;
     for (from, to) in [(n1, n2), (n2, n1)] {
-        support::enable(&cluster, from, to)?;
+        support::enable(from, to)?;
     }
     rows += 300;
     expect_rows(&cluster, rows)?;
@@ -108,7 +100,6 @@ fn manual(stage: &Stage) -> Result<()> {
     // Fixtures with explicit ids, loaded on one group: first a near jump, then a far one.
     for gap in [1, 50_000_000] {
         n1.exec(
-            db,
             &format!(
                 "INSERT INTO orders (id) SELECT (SELECT max(id) FROM orders) + {gap} + n FROM generate_series(1, 2000) n;
                  SELECT setval(pg_get_serial_sequence('orders', 'id'), max(id)) FROM orders"
@@ -120,35 +111,35 @@ fn manual(stage: &Stage) -> Result<()> {
         expect_rows(&cluster, rows)?;
     }
 
-    n2.exec(db, "TRUNCATE orders RESTART IDENTITY")?;
+    n2.exec("TRUNCATE orders RESTART IDENTITY")?;
     cluster.sync_all()?;
     cluster.everywhere("ALTER SEQUENCE tickets RESTART")?;
     // The first restarts at its first value, and the others continue above it.
     for node in [n3, n2, n1] {
-        node.exec(db, INSERT)?;
+        node.exec(INSERT)?;
         cluster.sync_all()?;
     }
     expect_rows(&cluster, 3)?;
     let firsts = "SELECT id, always, ticket FROM orders ORDER BY 1";
-    expect(n1, &cluster, firsts, "3 | 3 | 3\n34 | 34 | 34\n65 | 65 | 65")?;
+    n1.expect(firsts, "3 | 3 | 3\n34 | 34 | 34\n65 | 65 | 65")?;
 
     // A value that arrives through a replication set is recorded as set, or each node would send it on for ever.
-    n1.exec(db, "SELECT ha.repset_add_seq('default', 'tickets', true)")?;
+    n1.exec("SELECT ha.repset_add_seq('default', 'tickets', true)")?;
     cluster.sync(1, 2)?;
     let received =
         "SELECT last_value, received_value FROM ha.status_sequences WHERE relation = 'tickets'::regclass";
-    expect(n2, &cluster, received, "16066 | 16066")?;
+    n2.expect(received, "16066 | 16066")?;
 
     schemas_differ(&cluster, findings)
 }
 
 /// Node 1 inserts all the time while node 2 converts. Returns the number of rows.
 fn convert_under_load(cluster: &Cluster) -> Result<i64> {
-    let (db, n1, n2) = (&cluster.database, cluster.node(1)?, cluster.node(2)?);
+    let (n1, n2) = (cluster.node(1)?, cluster.node(2)?);
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         let writer = scope.spawn(|| -> Result<i64> {
-            let (mut session, mut rows) = (n1.session(db)?, 0);
+            let (mut session, mut rows) = (n1.session()?, 0);
             while !stop.load(Ordering::Relaxed) {
                 session.exec(INSERT)?;
                 rows += 1;
@@ -157,7 +148,7 @@ fn convert_under_load(cluster: &Cluster) -> Result<i64> {
         });
         let converted = wait::until("node 1 writes", TIMEOUT, || {
             Ok(Probe::when(
-                n1.number(db, "SELECT count(*) FROM orders")? > 20,
+                n1.number("SELECT count(*) FROM orders")? > 20,
                 "few rows",
             ))
         })
@@ -171,10 +162,7 @@ fn convert_under_load(cluster: &Cluster) -> Result<i64> {
                 "orders_by_default_seq",
             ];
             each.iter().try_for_each(|name| {
-                n2.exec(
-                    db,
-                    &format!("SELECT ha.sequence_set_kind('{name}', 'interleaved')"),
-                )
+                n2.exec(&format!("SELECT ha.sequence_set_kind('{name}', 'interleaved')"))
             })
         })
         .and_then(|()| cluster.everywhere(WRITE));
@@ -185,33 +173,24 @@ fn convert_under_load(cluster: &Cluster) -> Result<i64> {
 }
 
 fn schemas_differ(cluster: &Cluster, findings: &str) -> Result<()> {
-    let (db, n1, n2) = (&cluster.database, cluster.node(1)?, cluster.node(2)?);
+    let (n1, n2) = (cluster.node(1)?, cluster.node(2)?);
     cluster.everywhere(
         "CREATE TYPE mood AS ENUM ('calm'); CREATE TYPE span AS RANGE (subtype = float8); CREATE VIEW v AS SELECT 1 AS n;
          CREATE FUNCTION f(int) RETURNS int LANGUAGE sql AS 'SELECT 1'; CREATE INDEX ON orders (lower(note))",
     )?;
     // The same index, as an application creates it and as a restore does.
-    n1.exec(
-        db,
-        "CREATE INDEX listed ON orders (id) WHERE note::varchar IN ('a', 'b')",
-    )?;
-    let dumped = n1.text(db, "SELECT pg_get_indexdef('listed'::regclass)")?;
+    n1.exec("CREATE INDEX listed ON orders (id) WHERE note::varchar IN ('a', 'b')")?;
+    let dumped = n1.text("SELECT pg_get_indexdef('listed'::regclass)")?;
     for node in [n2, cluster.node(3)?] {
-        node.exec(db, &dumped)?;
+        node.exec(&dumped)?;
     }
-    expect(n1, cluster, "SELECT * FROM ha.schema_diff()", "(no rows)")?;
-    n1.exec(
-        db,
-        "CREATE TABLE extra (id int PRIMARY KEY); ALTER TABLE orders ADD total numeric",
-    )?;
+    n1.expect("SELECT * FROM ha.schema_diff()", "(no rows)")?;
+    n1.exec("CREATE TABLE extra (id int PRIMARY KEY); ALTER TABLE orders ADD total numeric")?;
     n2.exec(
-        db,
         "ALTER TABLE orders ALTER note TYPE varchar(9); ALTER TYPE mood ADD VALUE 'glad';
          CREATE OR REPLACE VIEW v AS SELECT 2 AS n; CREATE UNIQUE INDEX one ON orders (note)",
     )?;
-    expect(
-        n1,
-        cluster,
+    n1.expect(
         "SELECT object, difference FROM ha.schema_diff('n2') WHERE object !~ 'lower|listed'",
         "column public.orders.note | is text here, but character varying(9) there\n\
          column public.orders.total | is missing there\n\
@@ -220,9 +199,7 @@ fn schemas_differ(cluster: &Cluster, findings: &str) -> Result<()> {
          type public.mood | is enum ('calm') here, but enum ('calm', 'glad') there\n\
          view public.v | is defined as SELECT 1 AS n; here, but as SELECT 2 AS n; there",
     )?;
-    expect(
-        n1,
-        cluster,
+    n1.expect(
         &format!("{findings} AND check_name !~ 'n2'"),
         "tables: in no replication set | public.extra\n\
          node n3: schema | column public.orders.total is missing there",
@@ -243,23 +220,16 @@ fn automatic(stage: &Stage) -> Result<()> {
         mesh::wait_equal(&cluster, nodes)?;
         let ahead = "SELECT nextval('orders_id_seq') > coalesce(max(id), 0) AND nextval('tickets') > coalesce(max(ticket), 0)
                        FROM orders";
-        nodes
-            .iter()
-            .try_for_each(|node| expect(node, &cluster, ahead, "t"))?;
-        nodes.iter().try_for_each(|node| node.exec(db, WRITE))?;
+        nodes.iter().try_for_each(|node| node.expect(ahead, "t"))?;
+        nodes.iter().try_for_each(|node| node.exec(WRITE))?;
         mesh::wait_equal(&cluster, nodes)?;
         rows += 100 * nodes.len();
-        expect(
-            nodes[0],
-            &cluster,
-            "SELECT count(*) FROM orders",
-            &rows.to_string(),
-        )
+        nodes[0].expect("SELECT count(*) FROM orders", &rows.to_string())
     };
     // The first value is safe already, in the transaction that creates the sequence.
     let first = "CREATE TABLE early (id serial PRIMARY KEY); INSERT INTO early DEFAULT VALUES RETURNING id";
-    expect(n3, &cluster, first, "3")?;
-    n2.exec(db, SCHEMA)?;
+    n3.expect(first, "3")?;
+    n2.exec(SCHEMA)?;
     write_on(&[n1, n2, n3])?;
 
     // A dump has the positions of one group, and the rows of all.
@@ -269,18 +239,18 @@ fn automatic(stage: &Stage) -> Result<()> {
     )?;
     let script = n3.paths.socket_directory.join("dump.sql");
     std::fs::write(&script, dump)?;
-    n3.exec(db, "DROP TABLE orders; DROP SEQUENCE tickets")?;
+    n3.exec("DROP TABLE orders; DROP SEQUENCE tickets")?;
     command::run(
         n3.client("psql")
             .args(["-X", "-v", "ON_ERROR_STOP=1", "-d", db, "-f"])
             .arg(&script),
     )?;
     let increments = "SELECT DISTINCT increment_by FROM pg_sequences WHERE schemaname = 'public'";
-    expect(n3, &cluster, increments, "16")?;
+    n3.expect(increments, "16")?;
     cluster.sync(3, 1)?;
     cluster.sync(3, 2)?;
     // No column draws from this sequence, so only the dumped group's position in it is known.
-    n3.exec(db, "SELECT setval('tickets', max(ticket)) FROM orders")?;
+    n3.exec("SELECT setval('tickets', max(ticket)) FROM orders")?;
     cluster.sync(3, 1)?;
     cluster.sync(3, 2)?;
     write_on(&[n1, n2, n3])?;
@@ -289,12 +259,7 @@ fn automatic(stage: &Stage) -> Result<()> {
     write_on(&[promoted, n2, n3])?;
     join(&cluster, 4, 3)?;
     write_on(&[promoted, n2, n3, n4])?;
-    expect(
-        n4,
-        &cluster,
-        "INSERT INTO early DEFAULT VALUES RETURNING id % 16",
-        "4",
-    )
+    n4.expect("INSERT INTO early DEFAULT VALUES RETURNING id % 16", "4")
 }
 
 /// A cluster with a stride of 2.
@@ -309,36 +274,27 @@ fn reused_slot(stage: &Stage) -> Result<()> {
     [n1, n3]
         .iter()
         .try_for_each(|node| template::use_ready_database(node, db))?;
-    n1.exec(
-        db,
-        &format!("{SCHEMA}; {WRITE}; CREATE TABLE small (id smallserial PRIMARY KEY); INSERT INTO small VALUES (30000)"),
-    )?;
-    let create = format!("SELECT ha.cluster_create('n1', {})", sql::literal(&n1.dsn(db)));
-    refused(
-        n1,
-        db,
+    n1.exec(&format!(
+        "{SCHEMA}; {WRITE}; CREATE TABLE small (id smallserial PRIMARY KEY); INSERT INTO small VALUES (30000)"
+    ))?;
+    let create = format!("SELECT ha.cluster_create('n1', {})", sql::literal(&n1.dsn()));
+    n1.rejects(
         &create,
         &["2200H"],
         &["ALTER TABLE public.small ALTER COLUMN id TYPE bigint"],
     )?;
-    expect(n1, &cluster, "SELECT count(*) FROM ha.nodes", "0")?;
-    n1.exec(db, "SELECT ha.sequence_set_kind('small_id_seq', 'local')")?;
-    n1.exec(db, &create)?;
+    n1.expect("SELECT count(*) FROM ha.nodes", "0")?;
+    n1.exec("SELECT ha.sequence_set_kind('small_id_seq', 'local')")?;
+    n1.exec(&create)?;
     join(&cluster, 2, 1)?;
-    refused(
-        n3,
-        db,
-        &call(&cluster, 3, 1)?,
-        &["54000"],
-        &["stride", "2 groups"],
-    )?;
+    n3.rejects(&call(&cluster, 3, 1)?, &["54000"], &["stride", "2 groups"])?;
 
     // Node 2 gets far ahead of node 1, and leaves.
-    n2.exec(db, &[WRITE; 5].join(";"))?;
-    n1.exec(db, "SELECT ha.node_part('n2')")?;
-    n3.exec(db, &call(&cluster, 3, 1)?)?;
-    wait_ready(&cluster, n3)?;
-    [n1, n3].iter().try_for_each(|node| node.exec(db, WRITE))?;
+    n2.exec(&[WRITE; 5].join(";"))?;
+    n1.exec("SELECT ha.node_part('n2')")?;
+    n3.exec(&call(&cluster, 3, 1)?)?;
+    wait_ready(n3)?;
+    [n1, n3].iter().try_for_each(|node| node.exec(WRITE))?;
     mesh::wait_equal(&cluster, &[n1, n3])?;
-    expect(n3, &cluster, "SELECT count(*) FROM orders", "800")
+    n3.expect("SELECT count(*) FROM orders", "800")
 }

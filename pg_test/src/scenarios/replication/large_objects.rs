@@ -14,8 +14,7 @@ use crate::harness::template;
 use crate::runner::scenario::{JDBC_DRIVER, Need, Scenario, Stage};
 use crate::scenarios::membership::large_objects::{OBJECTS, expect_objects_of};
 use crate::scenarios::membership::support::{await_hold, call, hold_before, join, prepare_holds, wait_ready};
-use crate::scenarios::quarantine::basic::{RETRY_ALL, await_value, expect};
-use crate::scenarios::support::refused;
+use crate::scenarios::quarantine::basic::RETRY_ALL;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -45,9 +44,9 @@ fn pair(stage: &Stage, nodes: usize, before: &str) -> Result<Arc<Cluster>> {
     let cluster = stage.cluster(Plan::nodes(nodes).with("ha.retry_max", "1s"))?;
     let (one, database) = (cluster.node(1)?, &cluster.database);
     template::use_ready_database(one, database)?;
-    let dsn = literal(&one.dsn(database));
-    one.exec(database, &format!("SELECT ha.cluster_create('n1', {dsn})"))?;
-    one.exec(database, before)?;
+    let dsn = literal(&one.dsn());
+    one.exec(&format!("SELECT ha.cluster_create('n1', {dsn})"))?;
+    one.exec(before)?;
     join(&cluster, 2, 1)?;
     Ok(cluster)
 }
@@ -74,20 +73,18 @@ fn agree(cluster: &Cluster, numbers: &[usize]) -> Result<()> {
     }
     for number in numbers {
         let node = cluster.node(*number)?;
-        expect(
-            node,
-            cluster,
+        node.expect(
             "SELECT count(*) FROM ha.exception_transactions WHERE state = 'pending'",
             "0",
         )?;
-        expect_objects_of(cluster, cluster.node(numbers[0])?, node)?;
+        expect_objects_of(cluster.node(numbers[0])?, node)?;
     }
     Ok(())
 }
 
 /// Disables a subscription, and waits until it applies nothing.
 fn pause(cluster: &Cluster, node: &Node, name: &str) -> Result<()> {
-    node.exec(&cluster.database, &format!("SELECT ha.sub_disable('{name}')"))?;
+    node.exec(&format!("SELECT ha.sub_disable('{name}')"))?;
     cluster.wait_status(node, name, "disabled")
 }
 
@@ -99,9 +96,9 @@ fn two_writers(stage: &Stage) -> Result<()> {
     )?;
     let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
     // This session has found replication off.
-    let mut early = one.session(database)?;
+    let mut early = one.session()?;
     early.exec("SELECT lo_unlink(lo_creat(-1))")?;
-    expect(two, &cluster, SWITCH_ON, "4")?;
+    two.expect(SWITCH_ON, "4")?;
     agree(&cluster, &[1, 2])?;
     pause(&cluster, one, "from_n2")?;
     pause(&cluster, two, "from_n1")?;
@@ -124,17 +121,14 @@ fn two_writers(stage: &Stage) -> Result<()> {
     early.exec(
         "SELECT lo_put(1, 3000000, 'long'), lo_put(1, 0, 'F'), lo_unlink(2), lo_put(3, 2000000, 'lost')",
     )?;
-    two.exec(
-        database,
-        "SELECT lo_put(1, 4, 'T'), lo_put(2, 5, ' again'), lo_unlink(3)",
-    )?;
-    two.exec(database, "SELECT lo_put(4, 0, 'lost')")?;
+    two.exec("SELECT lo_put(1, 4, 'T'), lo_put(2, 5, ' again'), lo_unlink(3)")?;
+    two.exec("SELECT lo_put(4, 0, 'lost')")?;
     early.exec("SELECT lo_put(4, 2500000, 'end')")?;
     cluster.everywhere("SELECT ha.sub_enable(subscription_name) FROM ha.subscriptions")?;
     agree(&cluster, &[1, 2])?;
     let winners = "SELECT convert_from(lo_get(1), 'UTF8'), convert_from(lo_get(2), 'UTF8'),
                           convert_from(lo_get(4, 0, 5) || lo_get(4, 2500000, 9), 'UTF8'), count(*) FROM pg_largeobject_metadata";
-    cluster.on_all(|node| expect(node, &cluster, winners, "firsT | first again | firstend | 5"))?;
+    cluster.expect_all(winners, "firsT | first again | firstend | 5")?;
     for ((oid, text), reader) in imported.iter().zip([two, one]) {
         let file = reader.data().join("download");
         psql(
@@ -152,14 +146,14 @@ fn two_writers(stage: &Stage) -> Result<()> {
 
     // An open transaction keeps the applier from the object, and then wins all of it.
     early.exec("BEGIN; SELECT lo_put(2, 0, 'F')")?;
-    two.exec(database, "SELECT lo_put(2, 100000, 'lost')")?;
+    two.exec("SELECT lo_put(2, 100000, 'lost')")?;
     let waiting =
         "SELECT count(*) FROM pg_stat_activity WHERE backend_type ~ '^pg_ha' AND wait_event_type = 'Lock'";
-    await_value(one, &cluster, waiting, "1")?;
+    one.eventually(waiting, "1")?;
     early.exec("COMMIT")?;
     agree(&cluster, &[1, 2])?;
     let rest = "SELECT convert_from(lo_get(2), 'UTF8'), count(*) FROM pg_largeobject_metadata";
-    expect(two, &cluster, rest, "First again | 3")
+    two.expect(rest, "First again | 3")
 }
 
 const JDBC: &str = r#"
@@ -214,15 +208,15 @@ fn tools(stage: &Stage) -> Result<()> {
     agree(&cluster, &[1, 2])?;
     let files = "SELECT count(DISTINCT body::bigint % 16), bool_and(lo_get(body) = ('head' || repeat(node::text, 1199996))::bytea),
                         (SELECT count(*) FROM pg_largeobject_metadata) FROM files";
-    cluster.on_all(|node| expect(node, &cluster, files, "2 | t | 4"))?;
+    cluster.expect_all(files, "2 | t | 4")?;
 
     output(two.client("vacuumlo").arg(database))?;
     agree(&cluster, &[1, 2])?;
-    cluster.on_all(|node| expect(node, &cluster, files, "2 | t | 2"))?;
+    cluster.expect_all(files, "2 | t | 2")?;
 
     let dump = one.data().join("dump");
     output(one.client("pg_dump").args(["-Fc", "-f"]).arg(&dump).arg(database))?;
-    one.exec("postgres", "CREATE DATABASE restored")?;
+    one.on("postgres").exec("CREATE DATABASE restored")?;
     output(one.client("pg_restore").args(["-e", "-d", "restored"]).arg(&dump))?;
     let restored = psql(one, "restored", &[files])?;
     ensure!(restored == "2|t|2", "the restored database has {restored}");
@@ -232,120 +226,94 @@ fn tools(stage: &Stage) -> Result<()> {
 fn membership(stage: &Stage) -> Result<()> {
     let cluster = pair(stage, 3, OBJECTS)?;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let database = &cluster.database;
     let finding = "SELECT ok, found FROM ha.doctor() WHERE check_name = 'large objects'";
 
     // Objects of one node alone are sent, unless the other has their OID.
-    one.exec(
-        database,
-        "SELECT lo_from_bytea(201, 'one'), lo_from_bytea(202, 'one')",
-    )?;
-    two.exec(
-        database,
-        "SELECT lo_from_bytea(201, 'two'), lo_from_bytea(203, 'two')",
-    )?;
-    refused(one, database, SWITCH_ON, &["42710"], &["201", "n2"])?;
+    one.exec("SELECT lo_from_bytea(201, 'one'), lo_from_bytea(202, 'one')")?;
+    two.exec("SELECT lo_from_bytea(201, 'two'), lo_from_bytea(203, 'two')")?;
+    one.rejects(SWITCH_ON, &["42710"], &["201", "n2"])?;
     cluster.on_all(|node| match node.name == three.name {
         true => Ok(()),
-        false => expect(
-            node,
-            &cluster,
-            "SELECT count(*) FROM ha.replication_set_tables",
-            "0",
-        ),
+        false => node.expect("SELECT count(*) FROM ha.replication_set_tables", "0"),
     })?;
-    two.exec(database, "SELECT lo_unlink(201)")?;
-    expect(one, &cluster, SWITCH_ON, "9")?;
+    two.exec("SELECT lo_unlink(201)")?;
+    one.expect(SWITCH_ON, "9")?;
     agree(&cluster, &[1, 2])?;
-    expect(two, &cluster, finding, "t | all replicated")?;
+    two.expect(finding, "t | all replicated")?;
 
     // An object that is not replicated is never replaced.
     let sets = |verb: &str| format!("SELECT ha.repset_{verb}_table('default', 'ha.large_object_chunks')");
-    two.exec(database, &sets("remove"))?;
-    two.exec(database, "SELECT lo_from_bytea(204, 'two')")?;
-    two.exec(database, &sets("add"))?;
-    expect(two, &cluster, finding, "f | 1 not replicated, such as 204")?;
-    one.exec(database, "SELECT lo_from_bytea(204, 'one')")?;
+    two.exec(&sets("remove"))?;
+    two.exec("SELECT lo_from_bytea(204, 'two')")?;
+    two.exec(&sets("add"))?;
+    two.expect(finding, "f | 1 not replicated, such as 204")?;
+    one.exec("SELECT lo_from_bytea(204, 'one')")?;
     let quarantined =
         "SELECT count(*) FROM ha.exceptions e WHERE e::text ~ 'large object 204 already exists'";
-    await_value(two, &cluster, quarantined, "1")?;
-    expect(
-        two,
-        &cluster,
+    two.eventually(quarantined, "1")?;
+    two.expect(
         "SELECT convert_from(lo_get(204), 'UTF8'), lo_unlink(204)",
         "two | 1",
     )?;
-    expect(two, &cluster, RETRY_ALL, "t | 1")?;
+    two.expect(RETRY_ALL, "t | 1")?;
 
     // Both nodes write before each step of a join. A first attempt is canceled.
-    one.exec(database, "ALTER ROLE carl RENAME TO charles")?;
+    one.exec("ALTER ROLE carl RENAME TO charles")?;
     prepare_holds(&cluster, three)?;
-    hold_before(&cluster, three, "subscribe")?;
-    three.exec(database, &call(&cluster, 3, 1)?)?;
-    await_hold(&cluster, three, "subscribe")?;
-    refused(
-        three,
-        database,
-        "SELECT lo_put(102, 0, 'early')",
-        &["25006"],
-        &["joining"],
-    )?;
-    refused(one, database, SWITCH_ON, &["55000"], &["joins"])?;
-    expect(three, &cluster, "SELECT ha.node_join_cancel()", "t")?;
+    hold_before(three, "subscribe")?;
+    three.exec(&call(&cluster, 3, 1)?)?;
+    await_hold(three, "subscribe")?;
+    three.rejects("SELECT lo_put(102, 0, 'early')", &["25006"], &["joining"])?;
+    one.rejects(SWITCH_ON, &["55000"], &["joins"])?;
+    three.expect("SELECT ha.node_join_cancel()", "t")?;
     let remains = "SELECT (SELECT count(*) FROM pg_largeobject_metadata) + (SELECT count(*) FROM ha.large_object_chunks)
                         + (SELECT count(*) FROM ha.replication_set_tables)";
-    expect(three, &cluster, remains, "0")?;
-    hold_before(&cluster, three, "structure")?;
-    three.exec(database, &call(&cluster, 3, 1)?)?;
+    three.expect(remains, "0")?;
+    hold_before(three, "structure")?;
+    three.exec(&call(&cluster, 3, 1)?)?;
     for (number, step) in ["structure", "catch up", "large objects", "subscribe", "release"]
         .iter()
         .enumerate()
     {
-        hold_before(&cluster, three, step)?;
-        await_hold(&cluster, three, step)?;
+        hold_before(three, step)?;
+        await_hold(three, step)?;
         for (node, object) in [(one, 202), (two, 203)] {
             let writes = format!("SELECT lo_from_bytea(0, '{step}'), lo_put({object}, {number}, '{number}')");
-            node.exec(database, &writes)?;
+            node.exec(&writes)?;
         }
     }
-    hold_before(&cluster, three, "")?;
-    wait_ready(&cluster, three)?;
-    three.exec(
-        database,
-        "SELECT lo_from_bytea(0, 'three'), lo_put(103, 0, 'three')",
-    )?;
+    hold_before(three, "")?;
+    wait_ready(three)?;
+    three.exec("SELECT lo_from_bytea(0, 'three'), lo_put(103, 0, 'three')")?;
     agree(&cluster, &[1, 2, 3])?;
     let made = "SELECT count(*), count(DISTINCT oid::bigint % 16) FROM pg_largeobject_metadata WHERE oid BETWEEN 16384 AND 2147483647";
-    expect(three, &cluster, made, "11 | 3")?;
+    three.expect(made, "11 | 3")?;
 
     // A repair undoes changes that stay on one node, because no subscription forwards their origin.
-    let mut damage = two.session(database)?;
+    let mut damage = two.session()?;
     damage.exec(
         "SELECT pg_replication_origin_create('damage'), pg_replication_origin_session_setup('damage')",
     )?;
     damage.exec("SELECT lo_put(103, 1500000, 'damage'), lo_unlink(105), lo_create(205)")?;
     drop(damage);
     let differing = "SELECT DISTINCT key ->> 'large_object' FROM ha.table_diff(node_name => 'n1') ORDER BY 1";
-    expect(two, &cluster, differing, "103\n105\n205")?;
+    two.expect(differing, "103\n105\n205")?;
     let repair =
         "SELECT count(*) FROM ha.table_repair('ha.large_object_chunks', source => 'n1', dry_run => false)";
-    two.exec(database, repair)?;
+    two.exec(repair)?;
     agree(&cluster, &[1, 2, 3])?;
 
     // Node 3 dies with changes that only node 1 has.
     pause(&cluster, two, "from_n3")?;
-    three.exec(
-        database,
-        "SELECT lo_unlink(104), lo_put(103, 2000000, 'last'), lo_from_bytea(0, 'last')",
-    )?;
+    three.exec("SELECT lo_unlink(104), lo_put(103, 2000000, 'last'), lo_from_bytea(0, 'last')")?;
     cluster.sync(3, 1)?;
     three.kill_server()?;
-    two.exec(database, "SELECT ha.node_part('n3', force => true)")?;
+    two.exec("SELECT ha.node_part('n3', force => true)")?;
     agree(&cluster, &[1, 2])?;
-    expect(two, &cluster, made, "12 | 3")?;
+    two.expect(made, "12 | 3")?;
 
-    two.exec(database, "SELECT ha.replicate_large_objects(false)")?;
+    two.exec("SELECT ha.replicate_large_objects(false)")?;
     agree(&cluster, &[1, 2])?;
-    expect(one, &cluster, made, "12 | 3")?;
-    expect(one, &cluster, "SELECT count(*) FROM ha.large_object_chunks", "0")
+    one.expect(made, "12 | 3")?;
+    one.expect("SELECT count(*) FROM ha.large_object_chunks", "0")
 }

@@ -69,9 +69,8 @@ fn run(stage: &Stage) -> Result<()> {
 /// Tables of a schema of that name, from beginning to end.
 fn measure(cluster: &Cluster, schema: &str, count: usize) -> Result<Times> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     cluster.on_all(|node| {
-        let mut session = node.session(database)?;
+        let mut session = node.session()?;
         session.exec(&format!("CREATE SCHEMA {schema}"))?;
         for first in (0..count).step_by(500) {
             session.exec(&format!(
@@ -101,7 +100,7 @@ fn measure(cluster: &Cluster, schema: &str, count: usize) -> Result<Times> {
     };
     // In pieces, so that no statement takes longer than a session of the harness allows.
     let change = |statement: &str, tables: usize| -> Result<()> {
-        let mut session = one.session(database)?;
+        let mut session = one.session()?;
         session.exec("SET synchronous_commit = off")?;
         for first in (0..tables).step_by(500) {
             session.exec(&format!(
@@ -112,14 +111,12 @@ fn measure(cluster: &Cluster, schema: &str, count: usize) -> Result<Times> {
         cluster.sync(1, 2)
     };
     timed("adding all tables to a set", &|| {
-        one.exec(
-            database,
-            &format!("SELECT ha.repset_add_all_tables('default', '{{{schema}}}')"),
-        )
+        one.exec(&format!(
+            "SELECT ha.repset_add_all_tables('default', '{{{schema}}}')"
+        ))
     })?;
     for first in (0..count).step_by(500) {
         one.exec(
-            database,
             &format!(
                 "DO $$ BEGIN FOR g IN {first} .. {} LOOP EXECUTE 'INSERT INTO {schema}.t' || g || ' VALUES (1, 0)'; END LOOP; END $$",
                 (first + 499).min(count - 1)
@@ -132,10 +129,10 @@ fn measure(cluster: &Cluster, schema: &str, count: usize) -> Result<Times> {
         let seen =
             "SELECT status, copy_tables_done, copy_tables_total, last_error FROM ha.status_subscriptions";
         wait::until("all tables are copied", TIMEOUT * 10, || {
-            if sql::show(&two.rows(database, &done)?) == "t" {
+            if sql::show(&two.rows(&done)?) == "t" {
                 return Ok(Probe::Ready(()));
             }
-            Ok(Probe::NotYet(sql::show(&two.rows(database, seen)?)))
+            Ok(Probe::NotYet(sql::show(&two.rows(seen)?)))
         })
     })?;
     timed("the first change of every table", &|| {
@@ -149,18 +146,18 @@ fn measure(cluster: &Cluster, schema: &str, count: usize) -> Result<Times> {
             "DO $$ BEGIN FOR g IN 0 .. {} LOOP EXECUTE format('DELETE FROM {schema}.t%s WHERE id = 2', g); END LOOP; END $$",
             count - 1
         );
-        one.exec(database, &piece)?;
+        one.exec(&piece)?;
         cluster.sync(1, 2)
     })?;
     timed("a hundred tables altered and changed", &|| {
         for node in [two, one] {
-            alter(node, database, schema, "ADD more int")?;
+            alter(node, schema, "ADD more int")?;
         }
         change("UPDATE %s SET more = 1", 100)
     })?;
     let list: Vec<String> = (0..count).map(|number| format!("{schema}.t{number}")).collect();
     timed("truncating them all", &|| {
-        one.exec(database, &format!("TRUNCATE {}", list.join(", ")))?;
+        one.exec(&format!("TRUNCATE {}", list.join(", ")))?;
         cluster.sync(1, 2)
     })?;
     timed("looking at the views", &|| {
@@ -171,7 +168,7 @@ fn measure(cluster: &Cluster, schema: &str, count: usize) -> Result<Times> {
             "ha.copied_tables",
             "ha.sub_show_status()",
         ] {
-            cluster.on_all(|node| node.rows(database, &format!("SELECT * FROM {view}")).map(drop))?;
+            cluster.on_all(|node| node.rows(&format!("SELECT * FROM {view}")).map(drop))?;
         }
         Ok(())
     })?;
@@ -179,17 +176,16 @@ fn measure(cluster: &Cluster, schema: &str, count: usize) -> Result<Times> {
         let sql = format!(
             "SELECT ha.repset_remove_table('default', to_regclass('{schema}.t' || g)) FROM generate_series(0, 99) AS g"
         );
-        one.exec(database, &sql)?;
+        one.exec(&sql)?;
         change("INSERT INTO %s VALUES (3, 0)", 200)
     })?;
-    let arrived = two.number(
-        database,
-        &format!("SELECT (SELECT count(*) FROM {schema}.t0) * 10 + (SELECT count(*) FROM {schema}.t150)"),
-    )?;
+    let arrived = two.number(&format!(
+        "SELECT (SELECT count(*) FROM {schema}.t0) * 10 + (SELECT count(*) FROM {schema}.t150)"
+    ))?;
     ensure!(arrived == 1, "t0 and t150 have {arrived:02} rows");
     wait_no_lag(cluster)?;
     timed("dropping all tables", &|| {
-        let mut session = one.session(database)?;
+        let mut session = one.session()?;
         for first in (0..count).step_by(500) {
             session.exec(&format!(
                 "DO $$ BEGIN FOR g IN {first} .. {} LOOP EXECUTE 'DROP TABLE {schema}.t' || g; END LOOP; END $$",
@@ -199,14 +195,13 @@ fn measure(cluster: &Cluster, schema: &str, count: usize) -> Result<Times> {
         cluster.sync(1, 2)
     })?;
     timed("dropping the subscription", &|| {
-        two.exec(database, "SELECT ha.sub_drop('sub_n2_n1')")
+        two.exec("SELECT ha.sub_drop('sub_n2_n1')")
     })?;
     Ok(times)
 }
 
-fn alter(node: &Node, database: &str, schema: &str, change: &str) -> Result<()> {
+fn alter(node: &Node, schema: &str, change: &str) -> Result<()> {
     node.exec(
-        database,
         &format!("DO $$ BEGIN FOR g IN 0 .. 99 LOOP EXECUTE 'ALTER TABLE {schema}.t' || g || ' {change}'; END LOOP; END $$"),
     )
 }

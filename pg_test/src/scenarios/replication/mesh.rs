@@ -48,10 +48,10 @@ pub(crate) fn pair(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
 fn create(cluster: &Cluster) -> Result<()> {
     let (db, first) = (&cluster.database, cluster.node(1)?);
     template::use_ready_database(first, db)?;
-    first.exec(
-        db,
-        &format!("SELECT ha.cluster_create('n1', {})", literal(&first.dsn(db))),
-    )
+    first.exec(&format!(
+        "SELECT ha.cluster_create('n1', {})",
+        literal(&first.dsn())
+    ))
 }
 
 /// A connection string that leads to the primary of the first group, whichever member that is.
@@ -87,11 +87,11 @@ pub(crate) fn first_primary(cluster: &Cluster) -> Result<&Node> {
 }
 
 /// One line per table: name, rows and checksum.
-fn contents(node: &Node, database: &str) -> Result<String> {
+fn contents(node: &Node) -> Result<String> {
     let query = "SELECT relation::text, xpath('//s/text()', query_to_xml(format(
                      'SELECT count(*) || '' '' || coalesce(sum(hashtext(t::text)), 0) AS s FROM %s t', relation),
                      false, false, '')) FROM ha.tables ORDER BY 1";
-    Ok(sql::show(&node.rows(database, query)?))
+    Ok(sql::show(&node.rows(query)?))
 }
 
 fn schema(node: &Node, database: &str) -> Result<String> {
@@ -125,12 +125,12 @@ pub(crate) fn wait_equal(cluster: &Cluster, nodes: &[&Node]) -> Result<()> {
                     UNION ALL SELECT relation::text, conflict_type FROM ha.conflicts WHERE conflict_type ~ 'exists'
                     UNION ALL SELECT relation::text, 'a row is parked' FROM ha.waiting_rows LIMIT 5";
     let equal = wait::until("all nodes have the same rows and schema", TIMEOUT, || {
-        ensure_same(nodes, |node| contents(node, db))?;
+        ensure_same(nodes, contents)?;
         ensure_same(nodes, |node| schema(node, db))?;
         Ok(Probe::Ready(()))
     });
     for node in nodes {
-        let rows = node.rows(db, trouble)?;
+        let rows = node.rows(trouble)?;
         ensure!(rows.is_empty(), "{} reports:\n{}", node.name, sql::show(&rows));
     }
     equal

@@ -8,7 +8,7 @@ use crate::harness::compare;
 use crate::harness::sql::literal;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::support::{add_everywhere, change, disable, enable, refused};
+use crate::scenarios::support::{add_everywhere, change, disable, enable};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -51,13 +51,11 @@ fn sets(stage: &Stage) -> Result<()> {
     let name = cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
-    let count = |table: &str| two.number(database, &format!("SELECT count(*) FROM {table}"));
+    let count = |table: &str| two.number(&format!("SELECT count(*) FROM {table}"));
     let insert = |id: u32| {
-        one.exec(
-            database,
-            &format!("INSERT INTO a VALUES ({id}); INSERT INTO b VALUES ({id}); INSERT INTO c VALUES ({id})"),
-        )
+        one.exec(&format!(
+            "INSERT INTO a VALUES ({id}); INSERT INTO b VALUES ({id}); INSERT INTO c VALUES ({id})"
+        ))
     };
     let expect = |when: &str, wanted: [i64; 3]| -> Result<()> {
         cluster.sync(1, 2)?;
@@ -77,10 +75,7 @@ fn sets(stage: &Stage) -> Result<()> {
     }
     insert(2)?;
     expect("with extra and no_deletes", [2, 1, 1])?;
-    one.exec(
-        database,
-        "DELETE FROM a WHERE id = 2; DELETE FROM b WHERE id = 2; DELETE FROM c WHERE id = 2",
-    )?;
+    one.exec("DELETE FROM a WHERE id = 2; DELETE FROM b WHERE id = 2; DELETE FROM c WHERE id = 2")?;
     expect("after deletes, which no_deletes does not send", [1, 0, 1])?;
 
     let call = format!("SELECT ha.sub_remove_repset('{name}', 'extra')");
@@ -91,37 +86,27 @@ fn sets(stage: &Stage) -> Result<()> {
     disable(&cluster, one, two)?;
     insert(4)?;
     ensure!(count("a")? == 2, "a disabled subscription applied something");
-    enable(&cluster, one, two)?;
+    enable(one, two)?;
     cluster.wait_replicating()?;
     expect("enabled again: what waited arrives", [3, 0, 3])?;
 
     // From the stream: what comes before stays, what comes after is not sent.
-    one.exec(database, "INSERT INTO a VALUES (5)")?;
-    one.exec(database, "SELECT ha.repset_remove_table('default', 'a')")?;
-    one.exec(database, "INSERT INTO a VALUES (6)")?;
+    one.exec("INSERT INTO a VALUES (5)")?;
+    one.exec("SELECT ha.repset_remove_table('default', 'a')")?;
+    one.exec("INSERT INTO a VALUES (6)")?;
     expect("a removed from default", [4, 0, 3])?;
-    one.exec(
-        database,
-        "SELECT ha.repset_add_table('default', 'a'); INSERT INTO a VALUES (7)",
-    )?;
+    one.exec("SELECT ha.repset_add_table('default', 'a'); INSERT INTO a VALUES (7)")?;
     expect("a back in default", [5, 0, 3])?;
-    one.exec(
-        database,
-        "SELECT ha.repset_alter('default', replicate_insert => false); INSERT INTO a VALUES (8)",
-    )?;
-    one.exec(
-        database,
-        "SELECT ha.repset_alter('default', replicate_insert => true); INSERT INTO a VALUES (9)",
-    )?;
+    one.exec("SELECT ha.repset_alter('default', replicate_insert => false); INSERT INTO a VALUES (8)")?;
+    one.exec("SELECT ha.repset_alter('default', replicate_insert => true); INSERT INTO a VALUES (9)")?;
     expect("inserts switched off for one row", [6, 0, 3])?;
 
     // In one transaction with row changes: each is filtered by the sets as they are when it is made.
     one.exec(
-        database,
         "BEGIN; INSERT INTO a VALUES (10); SELECT ha.repset_remove_table('default', 'a'); INSERT INTO a VALUES (11); COMMIT",
     )?;
     cluster.sync(1, 2)?;
-    let ids = two.rows(database, "SELECT id FROM a WHERE id >= 10")?;
+    let ids = two.rows("SELECT id FROM a WHERE id >= 10")?;
     ensure!(
         crate::harness::sql::show(&ids) == "10",
         "of rows 10 and 11 only 10 came before the removal; n2 has {ids:?}"
@@ -130,7 +115,7 @@ fn sets(stage: &Stage) -> Result<()> {
     // A table that n2 does not have, dropped and made again.
     cluster.everywhere("DROP TABLE b; CREATE TABLE b (id int PRIMARY KEY, v int, w int)")?;
     add_everywhere(&cluster, "default", &["b"])?;
-    one.exec(database, "INSERT INTO b VALUES (1, 1, 1)")?;
+    one.exec("INSERT INTO b VALUES (1, 1, 1)")?;
     cluster.sync(1, 2)?;
     compare::identical(&cluster, &["b"])
 }
@@ -157,11 +142,8 @@ fn mesh_at_once(stage: &Stage) -> Result<()> {
     outcomes.into_iter().collect::<Result<Vec<String>>>()?;
     cluster.wait_replicating()?;
     for node in &cluster.nodes {
-        node.exec(
-            &cluster.database,
-            &format!("INSERT INTO a VALUES ({0}, {0})", node.number),
-        )?;
-        let known = node.number(&cluster.database, "SELECT count(*) FROM ha.nodes")?;
+        node.exec(&format!("INSERT INTO a VALUES ({0}, {0})", node.number))?;
+        let known = node.number("SELECT count(*) FROM ha.nodes")?;
         ensure!(known == 3, "{} knows {known} of 3 nodes", node.name);
     }
     cluster.sync_all()?;
@@ -172,11 +154,10 @@ fn drops(stage: &Stage) -> Result<()> {
     let cluster = stage.mesh(Plan::nodes(3), TABLES)?;
     add_everywhere(&cluster, "default", &["a"])?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     let in_use = ["55006", "2BP01", "55000"];
-    refused(one, database, "SELECT ha.node_drop('n1')", &in_use, &["n1"])?;
-    refused(one, database, "SELECT ha.node_drop('n2')", &in_use, &["n2"])?;
-    one.exec(database, "INSERT INTO a VALUES (1, 1)")?;
+    one.rejects("SELECT ha.node_drop('n1')", &in_use, &["n1"])?;
+    one.rejects("SELECT ha.node_drop('n2')", &in_use, &["n2"])?;
+    one.exec("INSERT INTO a VALUES (1, 1)")?;
     cluster.sync_all()?;
     compare::identical(&cluster, &["a"])?;
 
@@ -184,14 +165,14 @@ fn drops(stage: &Stage) -> Result<()> {
     for (from, to) in cluster.pairs() {
         if from.number == 3 || to.number == 3 {
             let name = Cluster::subscription_name(from, to);
-            let answer = to.text(database, &format!("SELECT ha.sub_drop('{name}')"))?;
+            let answer = to.text(&format!("SELECT ha.sub_drop('{name}')"))?;
             ensure!(answer == "t", "sub_drop('{name}') answered {answer}");
         }
     }
     for node in &cluster.nodes {
         let wanted = if node.number == 3 { 0 } else { 1 };
         wait::until(&format!("{} has {wanted} slots left", node.name), TIMEOUT, || {
-            let rows = node.rows(database, "SELECT slot_name, active FROM pg_replication_slots")?;
+            let rows = node.rows("SELECT slot_name, active FROM pg_replication_slots")?;
             Ok(Probe::when(
                 rows.len() == wanted,
                 crate::harness::sql::show(&rows),
@@ -199,34 +180,34 @@ fn drops(stage: &Stage) -> Result<()> {
         })?;
     }
     for node in [one, two] {
-        let answer = node.text(database, "SELECT ha.node_drop('n3')")?;
+        let answer = node.text("SELECT ha.node_drop('n3')")?;
         ensure!(answer == "t", "{}: node_drop('n3') answered {answer}", node.name);
-        let left = node.number(database, "SELECT count(*) FROM ha.nodes WHERE node_name = 'n3'")?;
+        let left = node.number("SELECT count(*) FROM ha.nodes WHERE node_name = 'n3'")?;
         ensure!(left == 0, "{} still knows n3", node.name);
     }
     let three = cluster.node(3)?;
-    for row in three.rows(database, "SELECT node_name FROM ha.nodes WHERE node_name <> 'n3'")? {
+    for row in three.rows("SELECT node_name FROM ha.nodes WHERE node_name <> 'n3'")? {
         let name = row[0].clone().context("node_name")?;
-        three.exec(database, &format!("SELECT ha.node_drop('{name}')"))?;
+        three.exec(&format!("SELECT ha.node_drop('{name}')"))?;
     }
-    three.exec(database, "SELECT ha.node_drop('n3')")?;
-    three.exec(database, "DROP EXTENSION pg_ha")?;
+    three.exec("SELECT ha.node_drop('n3')")?;
+    three.exec("DROP EXTENSION pg_ha")?;
 
     // The two that stay go on.
-    one.exec(database, "INSERT INTO a VALUES (2, 2)")?;
-    two.exec(database, "INSERT INTO a VALUES (3, 3)")?;
+    one.exec("INSERT INTO a VALUES (2, 2)")?;
+    two.exec("INSERT INTO a VALUES (3, 3)")?;
     cluster.sync(1, 2)?;
     cluster.sync(2, 1)?;
     let (left, right) = (
-        one.number(database, "SELECT sum(id) FROM a")?,
-        two.number(database, "SELECT sum(id) FROM a")?,
+        one.number("SELECT sum(id) FROM a")?,
+        two.number("SELECT sum(id) FROM a")?,
     );
     ensure!(
         left == 6 && right == 6,
         "rows 1, 2, 3 make 6; n1 has {left}, n2 {right}"
     );
     // And the one that left can come back.
-    three.exec(database, "CREATE EXTENSION pg_ha")?;
+    three.exec("CREATE EXTENSION pg_ha")?;
     cluster.create_node(three)?;
     cluster.subscribe(1, 3)?;
     cluster.wait_status(three, "sub_n3_n1", "replicating")
@@ -239,20 +220,19 @@ fn rebuilt_node(stage: &Stage) -> Result<()> {
     cluster.everywhere("CREATE EXTENSION pg_ha")?;
     cluster.everywhere(TABLES)?;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let database = cluster.database.as_str();
     cluster.create_node(one)?;
     cluster.create_node(two)?;
     for node in [one, two] {
-        node.exec(database, "SELECT ha.repset_add_table('default', 'a')")?;
+        node.exec("SELECT ha.repset_add_table('default', 'a')")?;
     }
     let old = cluster.subscribe(1, 2)?;
     for id in 1..=3 {
-        one.exec(database, &format!("INSERT INTO a VALUES ({id}, 1)"))?;
-        one.exec(database, "SELECT pg_switch_wal()")?;
+        one.exec(&format!("INSERT INTO a VALUES ({id}, 1)"))?;
+        one.exec("SELECT pg_switch_wal()")?;
     }
-    one.exec(database, "INSERT INTO a VALUES (4, 1)")?;
+    one.exec("INSERT INTO a VALUES (4, 1)")?;
     cluster.sync(1, 2)?;
-    let lsn = |sql: &str, node: &crate::harness::node::Node| node.text(database, sql);
+    let lsn = |sql: &str, node: &crate::harness::node::Node| node.text(sql);
     let applied = lsn("SELECT max(remote_lsn) FROM pg_replication_origin_status", two)?;
     let below = lsn(&format!("SELECT pg_current_wal_lsn() < '{applied}'"), three)?;
     ensure!(
@@ -260,23 +240,17 @@ fn rebuilt_node(stage: &Stage) -> Result<()> {
         "n3's WAL must be below {applied} for this test to mean anything"
     );
 
-    two.exec(database, &format!("SELECT ha.sub_drop('{old}')"))?;
-    two.exec(database, "SELECT ha.node_drop('n1')")?;
-    let dsn = literal(&three.dsn(database));
-    three.exec(
-        database,
-        &format!("SELECT ha.node_create('n3', {dsn}, node_id => 1)"),
-    )?;
-    three.exec(database, "SELECT ha.repset_add_table('default', 'a')")?;
+    two.exec(&format!("SELECT ha.sub_drop('{old}')"))?;
+    two.exec("SELECT ha.node_drop('n1')")?;
+    let dsn = literal(&three.dsn());
+    three.exec(&format!("SELECT ha.node_create('n3', {dsn}, node_id => 1)"))?;
+    three.exec("SELECT ha.repset_add_table('default', 'a')")?;
     cluster.subscribe(3, 2)?;
-    three.exec(database, "INSERT INTO a VALUES (5, 5)")?;
+    three.exec("INSERT INTO a VALUES (5, 5)")?;
     cluster.sync(3, 2)?;
-    let rows = two.text(database, "SELECT string_agg(id::text, ',' ORDER BY id) FROM a")?;
+    let rows = two.text("SELECT string_agg(id::text, ',' ORDER BY id) FROM a")?;
     ensure!(rows == "1,2,3,4,5", "n2 has the rows {rows}, wanted 1 to 5");
-    let origins = two.text(
-        database,
-        "SELECT count(*)::text FROM ha.origin_ids WHERE node_id = 1",
-    )?;
+    let origins = two.text("SELECT count(*)::text FROM ha.origin_ids WHERE node_id = 1")?;
     ensure!(
         origins == "2",
         "n2 knows {origins} origins under id 1, wanted one for each server"

@@ -7,7 +7,6 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::sql::literal;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
-use crate::scenarios::support::refused;
 use crate::workload::random_schema::{self, Numbers, SETS, Writer};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
@@ -49,32 +48,27 @@ fn run(stage: &Stage) -> Result<()> {
     let create = |structure: bool| {
         format!(
             "SELECT ha.sub_create('sub_n2_n1', {}, {SETS}, synchronize_structure => {structure}, synchronize_data => true)",
-            literal(&one.dsn(database))
+            literal(&one.dsn())
         )
     };
     if versions.0 < versions.1 {
-        two.exec(database, &create(true))?;
+        two.exec(&create(true))?;
     } else {
         // pg_dump rejects servers newer than itself. The error says so, and the call leaves nothing behind.
-        refused(
-            two,
-            database,
+        two.rejects(
             &create(true),
             &["38000"],
             &["version", &versions.0.to_string(), &versions.1.to_string()],
         )?;
         random_schema::create(two, database, &tables)?;
-        two.exec(database, &create(false))?;
+        two.exec(&create(false))?;
     }
     copied(&cluster)?;
     random_schema::add(two, database, &tables)?;
-    one.exec(
-        database,
-        &format!(
-            "SELECT ha.sub_create('sub_n1_n2', {}, {SETS})",
-            literal(&two.dsn(database))
-        ),
-    )?;
+    one.exec(&format!(
+        "SELECT ha.sub_create('sub_n1_n2', {}, {SETS})",
+        literal(&two.dsn())
+    ))?;
     cluster.wait_replicating()?;
     let writers = [write(one, false), write(two, false)];
     for writer in writers {
@@ -93,7 +87,7 @@ fn copied(cluster: &Cluster) -> Result<()> {
     let open =
         "SELECT relname, status, last_error FROM ha.copied_tables WHERE status <> 'replicating' LIMIT 3";
     wait::until("everything is copied", TIMEOUT * 2, || {
-        let rows = cluster.node(2)?.rows(&cluster.database, open)?;
+        let rows = cluster.node(2)?.rows(open)?;
         Ok(Probe::when(rows.is_empty(), crate::harness::sql::show(&rows)))
     })
 }

@@ -62,7 +62,7 @@ fn stream(stage: &Stage, schema: &str, tables: &[&str]) -> Result<std::sync::Arc
 /// Runs statements on the provider one after the other; after each the tables must be equal.
 fn step(cluster: &Cluster, tables: &[&str], statements: &[&str]) -> Result<()> {
     for statement in statements {
-        cluster.node(1)?.exec(&cluster.database, statement)?;
+        cluster.node(1)?.exec(statement)?;
         cluster.sync(1, 2)?;
         compare::identical(cluster, tables).map_err(|error| error.context(format!("after: {statement}")))?;
     }
@@ -78,7 +78,7 @@ fn types(stage: &Stage) -> Result<()> {
          ALTER DATABASE {0} SET timezone = 'Asia/Kathmandu'",
         cluster.database
     );
-    cluster.node(1)?.exec("postgres", &provider)?;
+    cluster.node(1)?.on("postgres").exec(&provider)?;
     // The walsender of the running stream began before that.
     cluster.node(1)?.restart()?;
     cluster.wait_replicating()?;
@@ -92,12 +92,9 @@ fn types(stage: &Stage) -> Result<()> {
         "UPDATE types SET r = 1e-37, d = 5e-324, bin = '\\x00ff'::bytea WHERE id = 2",
         "DELETE FROM types WHERE id = 3",
     ] {
-        one.exec(&cluster.database, statement)?;
+        one.exec(statement)?;
         cluster.sync(1, 2)?;
-        let (sent, arrived) = (
-            one.rows(&cluster.database, same)?,
-            two.rows(&cluster.database, same)?,
-        );
+        let (sent, arrived) = (one.rows(same)?, two.rows(same)?);
         ensure!(!sent.is_empty(), "no rows to compare after: {statement}");
         for (sent, arrived) in sent.iter().zip(&arrived) {
             ensure!(
@@ -135,7 +132,7 @@ fn toast(stage: &Stage) -> Result<()> {
         ],
     )?;
     let kept = "SELECT count(*) FROM big WHERE id NOT IN (101, 103) AND length(payload) = 128000";
-    let count = cluster.node(2)?.number(&cluster.database, kept)?;
+    let count = cluster.node(2)?.number(kept)?;
     ensure!(
         count == 8,
         "8 rows kept their large value on n1, {count} did on n2"
@@ -181,9 +178,7 @@ fn keys(stage: &Stage) -> Result<()> {
             "DELETE FROM whole_row",
         ],
     )?;
-    let left = cluster
-        .node(2)?
-        .number(&cluster.database, "SELECT count(*) FROM keyed")?;
+    let left = cluster.node(2)?.number("SELECT count(*) FROM keyed")?;
     ensure!(
         left > 0,
         "nothing left in keyed: the comparison above compared nothing"
@@ -198,12 +193,10 @@ fn names(stage: &Stage) -> Result<()> {
     cluster.everywhere(ODD_NAMES)?;
     // The same columns in another order, after a dropped one, beside columns that only the subscriber has.
     cluster.node(1)?.exec(
-        &cluster.database,
         "CREATE TABLE moved_columns (gone int, id int PRIMARY KEY, a text, b int, double_b int GENERATED ALWAYS AS (b * 2) STORED);
          ALTER TABLE moved_columns DROP COLUMN gone",
     )?;
     cluster.node(2)?.exec(
-        &cluster.database,
         "CREATE TABLE moved_columns (b int, double_b int GENERATED ALWAYS AS (b * 2) STORED, a text,
                                      own text DEFAULT 'mine', id int PRIMARY KEY)",
     )?;
@@ -220,17 +213,13 @@ fn names(stage: &Stage) -> Result<()> {
         ],
     )?;
     let one = cluster.node(1)?;
-    one.exec(
-        &cluster.database,
-        "INSERT INTO moved_columns (id, a, b) VALUES (1, 'x', 10), (2, 'y', 20)",
-    )?;
-    one.exec(&cluster.database, "UPDATE moved_columns SET b = 11 WHERE id = 1")?;
-    one.exec(&cluster.database, "DELETE FROM moved_columns WHERE id = 2")?;
+    one.exec("INSERT INTO moved_columns (id, a, b) VALUES (1, 'x', 10), (2, 'y', 20)")?;
+    one.exec("UPDATE moved_columns SET b = 11 WHERE id = 1")?;
+    one.exec("DELETE FROM moved_columns WHERE id = 2")?;
     cluster.sync(1, 2)?;
-    let row = cluster.node(2)?.rows(
-        &cluster.database,
-        "SELECT id, a, b, double_b, own FROM moved_columns",
-    )?;
+    let row = cluster
+        .node(2)?
+        .rows("SELECT id, a, b, double_b, own FROM moved_columns")?;
     let shown = crate::harness::sql::show(&row);
     ensure!(
         shown == "1 | x | 11 | 22 | mine",
@@ -247,37 +236,25 @@ fn no_key(stage: &Stage) -> Result<()> {
     for node in &cluster.nodes {
         let words = ["log", "key"];
         let statement = "SELECT ha.repset_add_table('default', 'log')";
-        crate::scenarios::support::refused(
-            node,
-            &cluster.database,
-            statement,
-            &["55000", "42P16", "42809", "22023"],
-            &words,
-        )?;
+        node.rejects(statement, &["55000", "42P16", "42809", "22023"], &words)?;
     }
     add_everywhere(&cluster, "default_insert_only", &["log"])?;
     add_everywhere(&cluster, "default", &["keyed"])?;
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
     let one = cluster.node(1)?;
-    one.exec(
-        &cluster.database,
-        "INSERT INTO log SELECT g, 'row' FROM generate_series(1, 100) AS g",
-    )?;
-    one.exec(&cluster.database, "INSERT INTO log VALUES (1, 'row')")?;
+    one.exec("INSERT INTO log SELECT g, 'row' FROM generate_series(1, 100) AS g")?;
+    one.exec("INSERT INTO log VALUES (1, 'row')")?;
     cluster.sync(1, 2)?;
     compare::identical(&cluster, &["log"])?;
     // Updates and deletes work for local users and stay local; what follows them still arrives.
-    one.exec(
-        &cluster.database,
-        "UPDATE log SET what = 'changed' WHERE at > 50; DELETE FROM log WHERE at <= 50",
-    )?;
-    one.exec(&cluster.database, "INSERT INTO keyed VALUES (1, 1)")?;
+    one.exec("UPDATE log SET what = 'changed' WHERE at > 50; DELETE FROM log WHERE at <= 50")?;
+    one.exec("INSERT INTO keyed VALUES (1, 1)")?;
     cluster.sync(1, 2)?;
     compare::identical(&cluster, &["keyed"])?;
     let count = cluster
         .node(2)?
-        .number(&cluster.database, "SELECT count(*) FROM log WHERE what = 'row'")?;
+        .number("SELECT count(*) FROM log WHERE what = 'row'")?;
     ensure!(
         count == 101,
         "an insert-only set carries no update or delete, yet n2 has {count} of 101 rows as inserted"
@@ -320,9 +297,7 @@ fn transactions(stage: &Stage) -> Result<()> {
             "UPDATE t SET v = v || 'y' WHERE id > 10000",
         ],
     )?;
-    let fired = cluster
-        .node(2)?
-        .rows(&cluster.database, "SELECT DISTINCT what FROM fired")?;
+    let fired = cluster.node(2)?.rows("SELECT DISTINCT what FROM fired")?;
     let shown = crate::harness::sql::show(&fired);
     ensure!(
         shown == "replica",
@@ -340,7 +315,7 @@ fn truncate(stage: &Stage) -> Result<()> {
     add_everywhere(&cluster, "no_truncate", &["quiet"])?;
     let name = Cluster::subscription_name(cluster.node(1)?, cluster.node(2)?);
     let add = format!("SELECT ha.sub_add_repset('{name}', 'no_truncate')");
-    cluster.node(2)?.exec(&cluster.database, &add)?;
+    cluster.node(2)?.exec(&add)?;
     cluster.wait_replicating()?;
     step(
         &cluster,
@@ -358,12 +333,10 @@ fn truncate(stage: &Stage) -> Result<()> {
         ],
     )?;
     let one = cluster.node(1)?;
-    one.exec(&cluster.database, "INSERT INTO quiet VALUES (1)")?;
-    one.exec(&cluster.database, "TRUNCATE quiet")?;
+    one.exec("INSERT INTO quiet VALUES (1)")?;
+    one.exec("TRUNCATE quiet")?;
     cluster.sync(1, 2)?;
-    let count = cluster
-        .node(2)?
-        .number(&cluster.database, "SELECT count(*) FROM quiet")?;
+    let count = cluster.node(2)?.number("SELECT count(*) FROM quiet")?;
     ensure!(
         count == 1,
         "quiet is in a set that does not send TRUNCATE, yet n2 has {count} rows instead of 1"

@@ -11,7 +11,7 @@ use crate::harness::node::Node;
 use crate::harness::sql;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::support::{refused, wait_converged};
+use crate::scenarios::support::wait_converged;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -44,15 +44,6 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 const DB: &str = "demo";
 
-fn expect(node: &Node, database: &str, query: &str, wanted: &str) -> Result<()> {
-    let found = sql::show(&node.rows(database, query)?);
-    ensure!(
-        found == wanted,
-        "in {database}, {query} gave {found:?}, not {wanted:?}"
-    );
-    Ok(())
-}
-
 /// Runs pg_dump or pg_restore, which must end without an error.
 fn client(node: &Node, program: &str, database: &str, options: &[&str], file: &Path) -> Result<()> {
     let mut command = node.install.command(program, None);
@@ -77,20 +68,17 @@ const TABLES: &str = "
 
 /// Each table has both triggers once, with the numbers that its counters have after a restore.
 fn is_restored(node: &Node, database: &str) -> Result<()> {
-    expect(
-        node,
-        database,
+    node.on(database).expect(
         "SELECT tgrelid::regclass::text, count(*), bool_and(tgisinternal) FROM pg_trigger
           WHERE tgname ~ 'ha_(merge|remember)' GROUP BY 1 ORDER BY 1",
         "parts | 2 | t\nparts_1 | 2 | t\nt | 2 | t",
     )?;
-    expect(
-        node,
-        database,
+    node.on(database).expect(
         "SELECT relation, function::regproc FROM ha.conflict_resolvers",
         "t | keep",
     )?;
-    expect(node, database, "SELECT * FROM t, parts", "1 | 2 | 3 | 1 | 2")
+    node.on(database)
+        .expect("SELECT * FROM t, parts", "1 | 2 | 3 | 1 | 2")
 }
 
 fn dump(stage: &Stage) -> Result<()> {
@@ -98,33 +86,34 @@ fn dump(stage: &Stage) -> Result<()> {
     let node = cluster.node(1)?;
     let [old, whole, tables] = ["old", "whole", "tables"].map(|name| node.directory.join(name));
     cluster.create_database()?;
-    node.exec(DB, "CREATE EXTENSION pg_ha VERSION '0.1.0'")?;
+    node.exec("CREATE EXTENSION pg_ha VERSION '0.1.0'")?;
     cluster.create_node(node)?;
-    node.exec(DB, TABLES)?;
+    node.exec(TABLES)?;
     client(node, "pg_dump", DB, &[], &old)?;
-    node.exec(DB, "ALTER EXTENSION pg_ha UPDATE")?;
+    node.exec("ALTER EXTENSION pg_ha UPDATE")?;
     client(node, "pg_dump", DB, &["--inserts"], &whole)?;
     client(node, "pg_dump", DB, &["-t", "t", "-t", "parts*"], &tables)?;
 
     for (database, file) in [("plain", &tables), ("from_old", &old), ("from_new", &whole)] {
-        node.exec("postgres", &format!("CREATE DATABASE {database}"))?;
+        node.on("postgres").exec(&format!("CREATE DATABASE {database}"))?;
         client(node, "pg_restore", database, &[], file)?;
     }
-    expect(node, "plain", "SELECT * FROM t, parts", "1 | 2 | 3 | 1 | 2")?;
+    node.on("plain")
+        .expect("SELECT * FROM t, parts", "1 | 2 | 3 | 1 | 2")?;
     is_restored(node, "from_old")?;
     is_restored(node, "from_new")?;
     let counters =
         "SELECT encode(tgargs, 'escape') FROM pg_trigger WHERE tgrelid = 't'::regclass AND tgnargs > 0";
-    expect(node, "from_new", counters, "2\\0003\\000")?;
+    node.on("from_new").expect(counters, "2\\0003\\000")?;
 
     // PostgreSQL cannot restore partitions with --clean, since it tries to drop their inherited keys.
-    node.exec("from_new", "DROP TABLE parts")?;
+    node.on("from_new").exec("DROP TABLE parts")?;
     client(node, "pg_dump", "from_new", &[], &whole)?;
     client(node, "pg_restore", "from_new", &["--clean"], &whole)?;
-    expect(node, "from_new", counters, "2\\0003\\000")?;
+    node.on("from_new").expect(counters, "2\\0003\\000")?;
     client(node, "pg_dump", DB, &["-t", "t"], &tables)?;
     client(node, "pg_restore", DB, &["--clean"], &tables)?;
-    expect(node, DB, "TABLE t", "1 | 2 | 3")?;
+    node.expect("TABLE t", "1 | 2 | 3")?;
     ensure!(
         node.log_since(0)?
             .contains("table public.t is no longer replicated"),
@@ -133,7 +122,6 @@ fn dump(stage: &Stage) -> Result<()> {
 
     // Bulk loaders do this as the table's owner.
     node.exec(
-        DB,
         "CREATE ROLE loader; ALTER TABLE parts OWNER TO loader; ALTER TABLE parts_1 OWNER TO loader; SET ROLE loader;
          ALTER TABLE parts DISABLE TRIGGER ALL; ALTER TABLE parts ENABLE TRIGGER ALL",
     )
@@ -143,17 +131,15 @@ fn restore_automatic(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(1))?;
     let node = cluster.node(1)?;
     cluster.create_database()?;
-    node.exec(DB, "CREATE EXTENSION pg_ha")?;
-    let dsn = sql::literal(&node.dsn(DB));
-    node.exec(DB, &format!("SELECT ha.cluster_create('n1', {dsn})"))?;
+    node.exec("CREATE EXTENSION pg_ha")?;
+    let dsn = sql::literal(&node.dsn());
+    node.exec(&format!("SELECT ha.cluster_create('n1', {dsn})"))?;
     node.exec(
-        DB,
         "CREATE TABLE plain (id int PRIMARY KEY); CREATE TABLE keyless (n int);
          CREATE TABLE counter (id int PRIMARY KEY, n int); CREATE TABLE listed (id int PRIMARY KEY);
          CREATE TABLE resolved (id int PRIMARY KEY)",
     )?;
     node.exec(
-        DB,
         "SELECT ha.column_set_merge('counter', 'n', 'delta'), ha.repset_create('more');
          SELECT ha.repset_add_table('more', 'listed'), ha.table_set_conflict('resolved', 'insert_exists', 'keep_local')",
     )?;
@@ -161,7 +147,7 @@ fn restore_automatic(stage: &Stage) -> Result<()> {
     client(node, "pg_dump", DB, &["-t", "public.*"], &file)?;
     client(node, "pg_restore", DB, &["--clean"], &file)?;
     let sets = "SELECT set_name, count(*) FROM ha.tables GROUP BY 1";
-    expect(node, DB, sets, "default | 5")?;
+    node.expect(sets, "default | 5")?;
     let log = node.log_since(0)?;
     let mut warnings: Vec<&str> = log
         .lines()
@@ -185,15 +171,15 @@ fn publication(stage: &Stage) -> Result<()> {
     let keyless = "SELECT c.oid::regclass FROM pg_class c
         WHERE relnamespace = 'ha'::regnamespace AND relkind = 'r' AND relpersistence = 'p' AND relreplident <> 'f'
           AND pg_get_replica_identity_index(c.oid) IS NULL";
-    expect(one, DB, keyless, "(no rows)")?;
-    one.exec(DB, "CREATE PUBLICATION cdc FOR ALL TABLES")?;
-    two.exec(DB, "CREATE PUBLICATION cdc FOR TABLES IN SCHEMA public, ha")?;
+    one.expect(keyless, "(no rows)")?;
+    one.exec("CREATE PUBLICATION cdc FOR ALL TABLES")?;
+    two.exec("CREATE PUBLICATION cdc FOR TABLES IN SCHEMA public, ha")?;
     cluster.everywhere(
         "SELECT ha.repset_add_table('default', 't'); ALTER TABLE t ADD n int;
          CREATE TABLE gone (id int); DROP TABLE gone",
     )?;
-    one.exec(DB, "INSERT INTO t VALUES (1, 'a'), (2, 'b')")?;
-    one.exec(DB, "DELETE FROM t WHERE id = 1")?;
+    one.exec("INSERT INTO t VALUES (1, 'a'), (2, 'b')")?;
+    one.exec("DELETE FROM t WHERE id = 1")?;
     cluster.sync_all()?;
     wait_converged(&cluster, &["t"])?;
     for node in [one, two] {
@@ -201,7 +187,7 @@ fn publication(stage: &Stage) -> Result<()> {
             &format!("{} has pruned its tombstones", node.name),
             TIMEOUT,
             || {
-                let left = node.number(DB, "SELECT count(*) FROM ha.dead_rows")?;
+                let left = node.number("SELECT count(*) FROM ha.dead_rows")?;
                 Ok(Probe::when(left == 0, format!("{left} are left")))
             },
         )?;
@@ -214,70 +200,59 @@ fn database(stage: &Stage) -> Result<()> {
     cluster.create_nodes()?;
     let node = cluster.node(1)?;
     node.exec(
-        DB,
         "CREATE EXTENSION citext; CREATE TABLE own (id int PRIMARY KEY); CREATE TABLE theirs (id int PRIMARY KEY);
          ALTER EXTENSION citext ADD TABLE theirs",
     )?;
-    expect(
-        node,
-        DB,
+    node.expect(
         "SELECT * FROM ha.repset_add_tables('default', 'public.*')",
         "own | default | added\ntheirs | NULL | skipped: table public.theirs belongs to extension \"citext\"",
     )?;
-    node.exec(DB, "SELECT ha.repset_add_all_tables('default', '{public}')")?;
+    node.exec("SELECT ha.repset_add_all_tables('default', '{public}')")?;
     let members = "SELECT relation FROM ha.replication_set_tables ORDER BY 1";
-    expect(node, DB, members, "own")?;
-    node.exec(DB, "SELECT ha.repset_add_table('default', 'theirs')")?;
+    node.expect(members, "own")?;
+    node.exec("SELECT ha.repset_add_table('default', 'theirs')")?;
 
     let (copy, rename) = (
         "CREATE DATABASE copied TEMPLATE demo",
         "ALTER DATABASE demo RENAME TO renamed",
     );
     for statement in [copy, rename, "ALTER DATABASE demo SET TABLESPACE pg_default"] {
-        refused(
-            node,
-            "postgres",
-            statement,
-            &["55006"],
-            &["pg_ha", "ha.node_drop('n1')"],
-        )?;
+        node.on("postgres")
+            .rejects(statement, &["55006"], &["pg_ha", "ha.node_drop('n1')"])?;
     }
-    node.exec("postgres", "CREATE DATABASE unrelated TEMPLATE DEFAULT")?;
-    node.exec("postgres", "ALTER DATABASE demo CONNECTION LIMIT 50")?;
+    node.on("postgres")
+        .exec("CREATE DATABASE unrelated TEMPLATE DEFAULT")?;
+    node.on("postgres")
+        .exec("ALTER DATABASE demo CONNECTION LIMIT 50")?;
     // Follow the hint.
-    node.exec(DB, "SELECT ha.node_drop('n1')")?;
-    node.exec("postgres", copy)?;
-    node.exec("postgres", rename)?;
+    node.exec("SELECT ha.node_drop('n1')")?;
+    node.on("postgres").exec(copy)?;
+    node.on("postgres").exec(rename)?;
     let create = format!(
         "SELECT ha.node_create('n1', {})",
-        sql::literal(&node.dsn("renamed"))
+        sql::literal(&node.on("renamed").dsn())
     );
-    node.exec("renamed", &create)?;
-    expect(node, "renamed", members, "own\ntheirs")
+    node.on("renamed").exec(&create)?;
+    node.on("renamed").expect(members, "own\ntheirs")
 }
 
 fn uninstall(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(3))?;
     let primary = cluster.node(1)?;
     for name in ["n3", "n2"] {
-        primary.exec(DB, &format!("SELECT ha.node_set('{name}', 'nosync', 'on')"))?;
+        primary.exec(&format!("SELECT ha.node_set('{name}', 'nosync', 'on')"))?;
         wait::until(&format!("{name} is dropped"), TIMEOUT, || {
-            primary.exec(DB, &format!("SELECT ha.node_drop('{name}')"))?;
+            primary.exec(&format!("SELECT ha.node_drop('{name}')"))?;
             Ok(Probe::Ready(()))
         })?;
     }
-    primary.exec(DB, "SELECT ha.node_drop('n1')")?;
-    primary.exec(DB, "DROP EXTENSION pg_ha")?;
+    primary.exec("SELECT ha.node_drop('n1')")?;
+    primary.exec("DROP EXTENSION pg_ha")?;
     let slots = "SELECT slot_name FROM pg_replication_slots";
-    expect(
-        primary,
-        DB,
-        &format!("{slots} WHERE slot_name ~ 'standby'"),
-        "(no rows)",
-    )?;
+    primary.expect(&format!("{slots} WHERE slot_name ~ 'standby'"), "(no rows)")?;
     for node in &cluster.nodes {
         wait::until(&format!("{} has no slots", node.name), TIMEOUT, || {
-            let left = node.rows(DB, slots)?;
+            let left = node.rows(slots)?;
             Ok(Probe::when(left.is_empty(), sql::show(&left)))
         })?;
     }

@@ -34,7 +34,6 @@ struct Pair<'c> {
     cluster: &'c Cluster,
     provider: &'c Node,
     subscriber: &'c Node,
-    database: &'c str,
 }
 
 impl<'c> Pair<'c> {
@@ -49,20 +48,19 @@ impl<'c> Pair<'c> {
             cluster,
             provider: cluster.node(1)?,
             subscriber: cluster.node(2)?,
-            database: &cluster.database,
         })
     }
 
     fn wait_until(&self, what: &str, query: &str) -> Result<()> {
         wait::until(what, TIMEOUT, || {
-            let answer = sql::show(&self.subscriber.rows(self.database, query)?);
+            let answer = sql::show(&self.subscriber.rows(query)?);
             Ok(Probe::when(answer == "t", answer))
         })
     }
 
     /// Locks a table of the subscriber until the session commits.
     fn lock(&self, table: &str) -> Result<Session> {
-        let mut session = self.subscriber.session(self.database)?;
+        let mut session = self.subscriber.session()?;
         session.exec(&format!("BEGIN; LOCK TABLE {table}"))?;
         Ok(session)
     }
@@ -80,13 +78,12 @@ impl<'c> Pair<'c> {
     /// Runs statements on the provider. They stay in the applier's queue until the returned session commits.
     fn queue(&self, statements: &[&str]) -> Result<Session> {
         let gate = self.lock("gate")?;
-        self.provider
-            .exec(self.database, "INSERT INTO gate DEFAULT VALUES")?;
+        self.provider.exec("INSERT INTO gate DEFAULT VALUES")?;
         self.wait_blocked_on("gate")?;
         for statement in statements {
-            self.provider.exec(self.database, statement)?;
+            self.provider.exec(statement)?;
         }
-        let end = self.provider.text(self.database, "SELECT ha.sync_event()")?;
+        let end = self.provider.text("SELECT ha.sync_event()")?;
         let received = format!("SELECT received_lsn >= '{end}' FROM ha.status_subscriptions");
         self.wait_until("the backlog is received", &received)?;
         Ok(gate)
@@ -150,21 +147,21 @@ fn outcomes(stage: &Stage) -> Result<()> {
         .with("logical_decoding_work_mem", "64kB");
     let cluster = stage.cluster(plan)?;
     let pair = Pair::start(&cluster, SHAPES, &TABLES)?;
-    let (subscriber, database) = (pair.subscriber, pair.database);
+    let subscriber = pair.subscriber;
     let is_clean = |log: &str| log.contains(PREFETCHED) && !log.contains("could not prefetch");
 
     // The first changes of a table are never prefetched, so they show how often apply itself calls the function.
     let mut calls = Vec::new();
     for first in [1, 101] {
         let count = "SELECT coalesce(pg_sequence_last_value('calls'), 0)";
-        let before = subscriber.number(database, count)?;
+        let before = subscriber.number(count)?;
         let log = pair.apply(&[&one_by_one(
             first,
             first + 49,
             "INSERT INTO coded VALUES (i, i, i)",
         )])?;
         ensure!(is_clean(&log) == (first > 1), "inserts:\n{log}");
-        calls.push(subscriber.number(database, count)? - before);
+        calls.push(subscriber.number(count)? - before);
     }
     ensure!(calls[0] > 0 && calls[0] == calls[1], "calls: {calls:?}");
 
@@ -186,14 +183,14 @@ fn outcomes(stage: &Stage) -> Result<()> {
     let after = one_by_one(221, 240, "UPDATE mixed SET v = 'seven' WHERE id = i");
     pair.apply(&[&one_by_one(121, 121, changes)])?;
     let gate = pair.queue(&[&before, alter, &after])?;
-    subscriber.exec(database, alter)?;
+    subscriber.exec(alter)?;
     pair.drain(gate)?;
     wait::until("the tables are identical", TIMEOUT, || {
         compare::identical(&cluster, &TABLES).map(Probe::Ready)
     })?;
 
     // A value that this node rejects fails its own transaction, and no other.
-    pair.provider.exec(database, "ALTER TYPE mood ADD VALUE 'new'")?;
+    pair.provider.exec("ALTER TYPE mood ADD VALUE 'new'")?;
     pair.apply(&["INSERT INTO mixed (id, name) VALUES (0, 'moods')"])?;
     let insert = "INSERT INTO mixed (id, name, m) VALUES (i, 'moods', CASE i WHEN 10 THEN 'new'::mood END)";
     let log = pair.apply(&[&one_by_one(1, 20, insert)])?;
@@ -231,27 +228,27 @@ const CHANGES: u64 = 150;
 /// Applies a statement about the scattered keys `k` to evicted tables. Returns the pages that the applier read before
 /// it applied the first of the changes, and those that it read later.
 fn cold_reads(pair: &Pair<'_>, seed: u64, statement: &str) -> Result<(u64, u64)> {
-    let (subscriber, database) = (pair.subscriber, pair.database);
+    let subscriber = pair.subscriber;
     let mut second_gate = pair.lock("second_gate")?;
     let mut gate = pair.queue(&[&format!(
         "INSERT INTO second_gate DEFAULT VALUES;
          WITH keys AS (SELECT (i + {seed} * {CHANGES}) * 7919 % 60000 + 1 AS k FROM generate_series(1, {CHANGES}) i)
          {statement}"
     )])?;
-    subscriber.exec(database, "CHECKPOINT")?;
+    subscriber.exec("CHECKPOINT")?;
     let files = "SELECT pg_relation_filepath(oid) FROM pg_class WHERE relname ~ '^(plain|parted)' AND relkind IN ('r', 'i')";
-    for row in subscriber.rows(database, files)? {
+    for row in subscriber.rows(files)? {
         page_cache::evict(&subscriber.data().join(sql::show(&[row])))?;
     }
     let applier = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'pg_ha applier'";
-    let applier = u32::try_from(subscriber.number(database, applier)?)?;
+    let applier = u32::try_from(subscriber.number(applier)?)?;
     let pages = || page_cache::bytes_read(applier).map(|bytes| bytes / 8192);
     let start = pages()?;
     gate.exec("COMMIT")?;
     pair.wait_blocked_on("second_gate")?;
     let ahead = pages()?;
     // Prefetch has kept no lock.
-    subscriber.exec(database, "BEGIN; LOCK TABLE plain, parted NOWAIT; COMMIT")?;
+    subscriber.exec("BEGIN; LOCK TABLE plain, parted NOWAIT; COMMIT")?;
     second_gate.exec("COMMIT")?;
     pair.cluster.sync(1, 2)?;
     Ok((ahead - start, pages()? - ahead))

@@ -30,9 +30,8 @@ fn run(stage: &Stage) -> Result<()> {
 /// Midnight depends on the time zone, and the order of day and month on DateStyle.
 fn filters(cluster: &Cluster) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     cluster.everywhere("CREATE TABLE dated (id int PRIMARY KEY, born date, seen timestamptz)")?;
-    let mut session = one.session(database)?;
+    let mut session = one.session()?;
     session.exec("SET timezone = 'Europe/Berlin'; SET datestyle = 'ISO, DMY'")?;
     let add = "SELECT ha.repset_add_table('default_insert_only', 'dated',
                                           row_filter => $$born >= '31/12/2023' AND seen >= '2024-01-01'$$)";
@@ -45,25 +44,22 @@ fn filters(cluster: &Cluster) -> Result<()> {
         )
     };
     let expect = |wanted: &str| -> Result<()> {
-        let found = two.text(
-            database,
-            "SELECT string_agg(id::text, ' ' ORDER BY id) FROM dated",
-        )?;
+        let found = two.text("SELECT string_agg(id::text, ' ' ORDER BY id) FROM dated")?;
         ensure!(found == wanted, "n2 has rows {found}, not {wanted}");
         Ok(())
     };
     // Existing rows are copied, and later ones are streamed.
-    one.exec(database, &insert(10))?;
+    one.exec(&insert(10))?;
     let name = literal(&Cluster::subscription_name(one, two));
     let create = format!(
         "SELECT ha.sub_create({name}, {}, synchronize_data => true)",
-        literal(&one.dsn(database))
+        literal(&one.dsn())
     );
-    two.exec(database, &create)?;
-    let copied = two.text(database, &format!("SELECT ha.sub_wait_for_sync({name}, '60 s')"))?;
+    two.exec(&create)?;
+    let copied = two.text(&format!("SELECT ha.sub_wait_for_sync({name}, '60 s')"))?;
     ensure!(copied == "t", "the copy does not end");
     expect("10")?;
-    one.exec(database, &insert(20))?;
+    one.exec(&insert(20))?;
     cluster.sync(1, 2)?;
     expect("10 20")
 }
@@ -71,32 +67,28 @@ fn filters(cluster: &Cluster) -> Result<()> {
 /// Changes are decoded in a transaction, which lasts for as long as the subscriber takes.
 fn time_limit(cluster: &Cluster) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     cluster.everywhere("CREATE TABLE slow (id int PRIMARY KEY, v text)")?;
-    one.exec(database, "SELECT ha.repset_add_table('default', 'slow')")?;
+    one.exec("SELECT ha.repset_add_table('default', 'slow')")?;
     disable(cluster, one, two)?;
-    one.exec(database, "ALTER ROLE postgres SET transaction_timeout = '1s'")?;
-    enable(cluster, one, two)?;
+    one.exec("ALTER ROLE postgres SET transaction_timeout = '1s'")?;
+    enable(one, two)?;
     cluster.wait_replicating()?;
-    one.exec(database, "ALTER ROLE postgres RESET transaction_timeout")?;
+    one.exec("ALTER ROLE postgres RESET transaction_timeout")?;
     // The applier waits for this lock. Of values that are small until they are sent, more come than its queue and the
     // sockets hold, and the provider waits too.
-    let mut holder = two.session(database)?;
+    let mut holder = two.session()?;
     holder.exec("BEGIN; LOCK TABLE slow")?;
-    one.exec(
-        database,
-        "INSERT INTO slow SELECT g, repeat('x', 100000) FROM generate_series(1, 600) g",
-    )?;
+    one.exec("INSERT INTO slow SELECT g, repeat('x', 100000) FROM generate_series(1, 600) g")?;
     let waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'WalSenderWriteData'";
     let sender = wait::until("the provider waits for the subscriber", TIMEOUT, || {
-        let seen = sql::show(&one.rows(database, waiting)?);
+        let seen = sql::show(&one.rows(waiting)?);
         Ok(match seen.parse::<u32>() {
             Ok(_) => Probe::Ready(seen),
             Err(_) => Probe::NotYet(seen),
         })
     })?;
     let mut expect_progress = || -> Result<()> {
-        let now = sql::show(&one.rows(database, "SELECT active_pid FROM pg_replication_slots")?);
+        let now = sql::show(&one.rows("SELECT active_pid FROM pg_replication_slots")?);
         ensure!(now == sender, "process {sender} was sending, now it is {now}");
         Ok(())
     };
@@ -108,7 +100,7 @@ fn time_limit(cluster: &Cluster) -> Result<()> {
     holder.exec("COMMIT")?;
     cluster.sync(1, 2)?;
     expect_progress()?;
-    let rows = two.number(database, "SELECT count(*) FROM slow")?;
+    let rows = two.number("SELECT count(*) FROM slow")?;
     ensure!(rows == 600, "n2 has {rows} rows");
     Ok(())
 }

@@ -127,7 +127,7 @@ fn one_way(stage: &Stage) -> Result<()> {
         committed(&writers, if stage.long { 1_000 } else { 60 })?;
         let run = |node: &crate::harness::node::Node, sql: &str| -> Result<()> {
             // One by one: VACUUM and CLUSTER want no transaction around them.
-            let mut session = node.session(database)?;
+            let mut session = node.session()?;
             if sql.starts_with("BEGIN") {
                 return session.exec(sql);
             }
@@ -159,13 +159,13 @@ fn one_way(stage: &Stage) -> Result<()> {
         "triggers with ENABLE ALWAYS or REPLICA have seen three kinds of changes",
         Duration::from_secs(60),
         || {
-            let witnessed = two.number(database, "SELECT count(DISTINCT what) FROM witnessed")?;
+            let witnessed = two.number("SELECT count(DISTINCT what) FROM witnessed")?;
             Ok(Probe::when(witnessed >= 3, format!("{witnessed}")))
         },
     )?;
     conclude(writers)?;
     compared(stage, &cluster, 1, 2, &tables).context("at the end")?;
-    let skipped = two.number(database, "SELECT sum(rows_skipped) FROM ha.status_subscriptions")?;
+    let skipped = two.number("SELECT sum(rows_skipped) FROM ha.status_subscriptions")?;
     ensure!(skipped == 0, "{skipped} changes were skipped");
     Ok(())
 }
@@ -180,13 +180,13 @@ fn three_nodes(stage: &Stage) -> Result<()> {
         random_schema::add(node, database, &tables)
     })?;
     for (from, to) in cluster.pairs() {
-        let (name, dsn) = (Cluster::subscription_name(from, to), from.dsn(database));
+        let (name, dsn) = (Cluster::subscription_name(from, to), from.dsn());
         let create = format!(
             "SELECT ha.sub_create({}, {}, {SETS})",
             literal(&name),
             literal(&dsn)
         );
-        to.exec(database, &create)?;
+        to.exec(&create)?;
     }
     cluster.wait_replicating()?;
     let writers: Vec<Writer> = cluster
@@ -203,7 +203,7 @@ fn three_nodes(stage: &Stage) -> Result<()> {
         if round == 2 {
             // One node at a time: changes with the new column wait until the last node has it.
             for node in &cluster.nodes {
-                node.exec(database, "ALTER TABLE plain ADD added int DEFAULT 4")?;
+                node.exec("ALTER TABLE plain ADD added int DEFAULT 4")?;
             }
             cluster.sync_all()?;
         }
@@ -218,7 +218,7 @@ fn three_nodes(stage: &Stage) -> Result<()> {
     let conflicts: i64 = cluster
         .nodes
         .iter()
-        .map(|node| node.number(database, "SELECT sum(conflicts) FROM ha.status_subscriptions"))
+        .map(|node| node.number("SELECT sum(conflicts) FROM ha.status_subscriptions"))
         .sum::<Result<i64>>()?;
     ensure!(
         conflicts == 0,
@@ -232,13 +232,13 @@ pub(crate) fn subscribe_with_copy(cluster: &Cluster) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let create = format!(
         "SELECT ha.sub_create('sub_n2_n1', {}, {SETS}, synchronize_data => true)",
-        literal(&one.dsn(&cluster.database))
+        literal(&one.dsn())
     );
-    two.exec(&cluster.database, &create)?;
+    two.exec(&create)?;
     let open =
         "SELECT relname, status, last_error FROM ha.copied_tables WHERE status <> 'replicating' LIMIT 3";
     wait::until("everything is copied", TIMEOUT * 2, || {
-        let rows = two.rows(&cluster.database, open)?;
+        let rows = two.rows(open)?;
         Ok(Probe::when(rows.is_empty(), crate::harness::sql::show(&rows)))
     })
 }

@@ -8,7 +8,6 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::sql;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::quarantine::basic::await_value;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -59,7 +58,7 @@ const OURS: &str = "
 
 fn shows(cluster: &Cluster, query: &str, wanted: &str) -> Result<()> {
     cluster.sync(1, 2)?;
-    let found = sql::show(&cluster.node(2)?.rows(&cluster.database, query)?);
+    let found = sql::show(&cluster.node(2)?.rows(query)?);
     ensure!(
         found == wanted,
         "{query} on n2 should give {wanted:?} and gives {found:?}"
@@ -75,18 +74,15 @@ fn replica(stage: &Stage) -> Result<()> {
     )?;
     cluster.create_nodes()?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     one.exec(
-        database,
         "CREATE TABLE parent (id int PRIMARY KEY); CREATE TABLE child (id int PRIMARY KEY, parent int);
          CREATE TABLE t (id int PRIMARY KEY, v int UNIQUE DEFERRABLE, w int);
          SELECT * FROM ha.repset_add_tables('default', 'public.*');",
     )?;
-    two.exec(database, OURS)?;
+    two.exec(OURS)?;
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
     one.exec(
-        database,
         "INSERT INTO t VALUES (1, 1, 1), (2, 2, 2); UPDATE t SET w = 5 WHERE id = 1; UPDATE t SET v = 7 WHERE id = 2;
          DELETE FROM t WHERE id = 2;",
     )?;
@@ -100,7 +96,6 @@ fn replica(stage: &Stage) -> Result<()> {
     )?;
     // The stream has the provider's order, and the provider may lack this key. Nothing cascades locally.
     one.exec(
-        database,
         "INSERT INTO child VALUES (1, 1), (2, 9); INSERT INTO parent VALUES (1), (2); UPDATE parent SET id = 3 WHERE id = 1;
          DELETE FROM parent WHERE id = 2",
     )?;
@@ -110,8 +105,8 @@ fn replica(stage: &Stage) -> Result<()> {
         "1:1 2:9 | 3",
     )?;
     // A deferrable unique constraint is checked: of two rows with one value, the newer one stays.
-    two.exec(database, "INSERT INTO t VALUES (100, 50, 0)")?;
-    one.exec(database, "INSERT INTO t VALUES (50, 50, 0)")?;
+    two.exec("INSERT INTO t VALUES (100, 50, 0)")?;
+    one.exec("INSERT INTO t VALUES (50, 50, 0)")?;
     shows(&cluster, "SELECT id FROM t WHERE v = 50", "50")?;
     shows(&cluster, "SELECT \"row\" ->> 'id' FROM ha.waiting_rows", "100")
 }
@@ -192,11 +187,9 @@ fn rules(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2).with("ha.exception_auto_retry", "on"))?;
     cluster.create_nodes()?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
-    one.exec(
-        database,
-        &format!("{RULED} SELECT * FROM ha.repset_add_tables('default', 'public.*')"),
-    )?;
+    one.exec(&format!(
+        "{RULED} SELECT * FROM ha.repset_add_tables('default', 'public.*')"
+    ))?;
     let mut ours = format!(
         "CREATE ROLE keeper; GRANT CREATE ON SCHEMA public TO keeper; SET ROLE keeper; {RULED}
          CREATE TABLE log (n serial, who text DEFAULT current_user, v text CHECK (v <> 'a>refused'));"
@@ -206,11 +199,11 @@ fn rules(stage: &Stage) -> Result<()> {
             "CREATE RULE {name} AS ON {event} TO {table} {rest}; ALTER TABLE {table} ENABLE {enabled} RULE {name};"
         );
     }
-    two.exec(database, &ours)?;
+    two.exec(&ours)?;
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
     let logs = |statements: &str, wanted: &str| {
-        one.exec(database, statements)?;
+        one.exec(statements)?;
         let taken = "WITH gone AS (DELETE FROM log WHERE who = 'keeper' RETURNING *) SELECT string_agg(v, ', ' ORDER BY n) FROM gone";
         shows(&cluster, taken, wanted)
     };
@@ -234,36 +227,28 @@ fn rules(stage: &Stage) -> Result<()> {
         "INSERT INTO parted VALUES (1, 1), (20, 2); UPDATE parted SET v = v + 5",
         "1:1>6, 20:2>7",
     )?;
-    one.exec(database, "UPDATE t SET \"V v\" = 'refused'")?;
+    one.exec("UPDATE t SET \"V v\" = 'refused'")?;
     shows(&cluster, "SELECT sqlstate FROM ha.exceptions", "23514")?;
-    two.exec(database, "ALTER TABLE t DISABLE RULE u")?;
-    await_value(two, &cluster, "SELECT * FROM t", "1 | refused | 2")
+    two.exec("ALTER TABLE t DISABLE RULE u")?;
+    two.eventually("SELECT * FROM t", "1 | refused | 2")
 }
 
 fn domain_defaults(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2).with("ha.exception_behaviour", "stop"))?;
     cluster.create_nodes()?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
-    one.exec(
-        database,
-        "CREATE TABLE t (id int PRIMARY KEY); SELECT ha.repset_add_table('default', 't')",
-    )?;
+    one.exec("CREATE TABLE t (id int PRIMARY KEY); SELECT ha.repset_add_table('default', 't')")?;
     two.exec(
-        database,
         "CREATE DOMAIN state AS text DEFAULT 'new'; CREATE DOMAIN rank AS int;
          CREATE TABLE t (id int PRIMARY KEY, s state, own state DEFAULT 'own', r rank)",
     )?;
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
-    one.exec(database, "INSERT INTO t VALUES (1)")?;
+    one.exec("INSERT INTO t VALUES (1)")?;
     shows(&cluster, "SELECT * FROM t", "1 | new | own | NULL")?;
     // Domains change without invalidating their tables.
-    two.exec(
-        database,
-        "ALTER DOMAIN state DROP DEFAULT; ALTER DOMAIN rank SET DEFAULT 5",
-    )?;
-    one.exec(database, "INSERT INTO t VALUES (2)")?;
+    two.exec("ALTER DOMAIN state DROP DEFAULT; ALTER DOMAIN rank SET DEFAULT 5")?;
+    one.exec("INSERT INTO t VALUES (2)")?;
     shows(&cluster, "SELECT * FROM t WHERE id = 2", "2 | NULL | own | 5")
 }
 
@@ -276,9 +261,7 @@ fn deferred_error(stage: &Stage) -> Result<()> {
     cluster.create_nodes()?;
     cluster.everywhere("CREATE TABLE t (id int PRIMARY KEY); SELECT ha.repset_add_table('default', 't')")?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     two.exec(
-        database,
         "CREATE TABLE closed (id int); CREATE TABLE tried (id int);
          CREATE FUNCTION judge() RETURNS trigger LANGUAGE plpgsql AS $$
              BEGIN
@@ -297,17 +280,16 @@ fn deferred_error(stage: &Stage) -> Result<()> {
     cluster.wait_replicating()?;
     for (id, prepared) in [(1, false), (2, true)] {
         if prepared {
-            two.exec(
-                database,
-                &format!("SELECT ha.sub_alter_options('{name}', '{{\"two_phase\": true}}')"),
-            )?;
+            two.exec(&format!(
+                "SELECT ha.sub_alter_options('{name}', '{{\"two_phase\": true}}')"
+            ))?;
             wait::until("the slot sends prepared transactions", TIMEOUT, || {
-                let seen = one.rows(database, "SELECT two_phase AND active FROM pg_replication_slots")?;
+                let seen = one.rows("SELECT two_phase AND active FROM pg_replication_slots")?;
                 Ok(Probe::when(sql::show(&seen) == "t", sql::show(&seen)))
             })?;
         }
-        two.exec(database, "INSERT INTO closed VALUES (1)")?;
-        let mut session = one.session(database)?;
+        two.exec("INSERT INTO closed VALUES (1)")?;
+        let mut session = one.session()?;
         if prepared {
             session.exec(&format!(
                 "BEGIN; INSERT INTO t VALUES ({id}); PREPARE TRANSACTION 'a'"
@@ -319,13 +301,13 @@ fn deferred_error(stage: &Stage) -> Result<()> {
             // Triggers must not run before the commit.
             let kept = "SELECT state, reason LIKE '%triggers%' FROM ha.prepared_transactions";
             wait::until("the prepared transaction is kept", TIMEOUT, || {
-                let seen = sql::show(&two.rows(database, kept)?);
+                let seen = sql::show(&two.rows(kept)?);
                 Ok(Probe::when(seen == "kept | t", seen))
             })?;
             session.exec("COMMIT PREPARED 'a'")?;
         }
         cluster.wait_status(two, &name, "failed")?;
-        two.exec(database, "DELETE FROM closed")?;
+        two.exec("DELETE FROM closed")?;
         shows(&cluster, "SELECT max(id) FROM t", &id.to_string())?;
     }
     Ok(())

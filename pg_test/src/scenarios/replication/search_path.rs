@@ -3,9 +3,9 @@
 
 use anyhow::{Result, ensure};
 
-use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::cluster::Plan;
 use crate::harness::compare;
-use crate::harness::sql::{self, literal};
+use crate::harness::sql::literal;
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
@@ -13,8 +13,6 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "functions that rely on search_path fail in the applier and in table copies, or run another role's code",
     run,
 )];
-
-const DB: &str = "demo";
 
 const ROLES: &str = "CREATE ROLE app; CREATE ROLE other";
 
@@ -51,51 +49,40 @@ const LOCAL: &str = "
     CREATE TRIGGER checked BEFORE INSERT OR UPDATE ON orders FOR EACH ROW EXECUTE FUNCTION checked();
     ALTER TABLE orders ENABLE REPLICA TRIGGER audit, ENABLE REPLICA TRIGGER checked";
 
-fn expect(cluster: &Cluster, query: &str, wanted: &str) -> Result<()> {
-    let found = sql::show(&cluster.node(2)?.rows(DB, query)?);
-    ensure!(found == wanted, "{query} gave {found:?}, not {wanted:?}");
-    Ok(())
-}
-
 fn run(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2))?;
     cluster.create_nodes()?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     cluster.everywhere(ROLES)?;
     cluster.everywhere("ALTER ROLE app SET search_path = \"$user\", \"Lib\", public")?;
-    one.exec(DB, SCHEMA)?;
-    two.exec(
-        DB,
-        &format!(
-            "SELECT ha.sub_create('sub_n2_n1', {}, synchronize_structure => true, synchronize_data => true)",
-            literal(&one.dsn(DB))
-        ),
-    )?;
-    expect(&cluster, "SELECT ha.sub_wait_for_sync('sub_n2_n1', '60 s')", "t")?;
-    two.exec(DB, LOCAL)?;
+    one.exec(SCHEMA)?;
+    two.exec(&format!(
+        "SELECT ha.sub_create('sub_n2_n1', {}, synchronize_structure => true, synchronize_data => true)",
+        literal(&one.dsn())
+    ))?;
+    cluster
+        .node(2)?
+        .expect("SELECT ha.sub_wait_for_sync('sub_n2_n1', '60 s')", "t")?;
+    two.exec(LOCAL)?;
     one.exec(
-        DB,
         "SET search_path = public, app, \"Lib\";
          INSERT INTO places VALUES (2, 52.5, 13.4); UPDATE places SET lat = 48.2 WHERE id = 1;
          INSERT INTO orders VALUES (2, 4); UPDATE orders SET n = 5 WHERE id = 2",
     )?;
     cluster.sync(1, 2)?;
-    expect(&cluster, "SELECT message FROM ha.exceptions", "(no rows)")?;
+    cluster
+        .node(2)?
+        .expect("SELECT message FROM ha.exceptions", "(no rows)")?;
     compare::identical(&cluster, &["places"])?;
-    expect(
-        &cluster,
-        "TABLE app.orders ORDER BY id",
-        "1 | 1 | 2 | 42\n2 | 5 | 10 | 42",
-    )?;
-    expect(
-        &cluster,
-        "TABLE app.audit",
-        "2 | app, \"Lib\", public, pg_temp | \"\"",
-    )?;
+    cluster
+        .node(2)?
+        .expect("TABLE app.orders ORDER BY id", "1 | 1 | 2 | 42\n2 | 5 | 10 | 42")?;
+    cluster
+        .node(2)?
+        .expect("TABLE app.audit", "2 | app, \"Lib\", public, pg_temp | \"\"")?;
 
     // A schema in which another role can create objects is not searched, wherever it is on the path.
     two.exec(
-        DB,
         "CREATE SCHEMA open; GRANT ALL ON SCHEMA open TO PUBLIC;
          ALTER DATABASE demo SET search_path = open, public;
          ALTER ROLE app IN DATABASE demo SET search_path = open, app, \"Lib\";
@@ -104,16 +91,15 @@ fn run(stage: &Stage) -> Result<()> {
          CREATE FUNCTION open.earth() RETURNS float8 IMMUTABLE LANGUAGE plpgsql AS $$BEGIN RAISE 'ran as %', current_user; END$$",
     )?;
     one.exec(
-        DB,
         "SET search_path = public, app, \"Lib\"; INSERT INTO places VALUES (3, 1, 1); INSERT INTO orders VALUES (3, 3)",
     )?;
     cluster.sync(1, 2)?;
-    expect(&cluster, "SELECT message FROM ha.exceptions", "(no rows)")?;
-    expect(
-        &cluster,
-        "SELECT path FROM app.audit WHERE id = 3",
-        "app, \"Lib\", pg_temp",
-    )?;
+    cluster
+        .node(2)?
+        .expect("SELECT message FROM ha.exceptions", "(no rows)")?;
+    cluster
+        .node(2)?
+        .expect("SELECT path FROM app.audit WHERE id = 3", "app, \"Lib\", pg_temp")?;
     ensure!(
         two.log_since(0)?.contains("omits open from the search_path"),
         "the log does not name the schema that was left out"

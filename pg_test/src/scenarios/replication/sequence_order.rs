@@ -9,8 +9,6 @@ use super::mesh;
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::sql::{self, Session};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::quarantine::basic::{await_value, expect};
-use crate::scenarios::support::refused;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -39,13 +37,13 @@ impl Pair {
     fn start(stage: &Stage, plan: Plan) -> Result<Pair> {
         let cluster = mesh::pair(stage, plan)?;
         let grant = "CREATE ROLE app; GRANT CREATE ON SCHEMA public TO app";
-        cluster.node(1)?.exec(&cluster.database, grant)?;
+        cluster.node(1)?.exec(grant)?;
         cluster.sync(1, 2)?;
         Ok(Pair(cluster))
     }
 
     fn session(&self, number: usize) -> Result<Session> {
-        let mut session = self.0.node(number)?.session(&self.0.database)?;
+        let mut session = self.0.node(number)?.session()?;
         session.exec("SET ROLE app")?;
         Ok(session)
     }
@@ -158,12 +156,9 @@ fn local_ddl_does_not_block(pair: &Pair) -> Result<()> {
     migration.exec("BEGIN; ALTER SEQUENCE busy_id_seq AS bigint")?;
     pair.run(1, "INSERT INTO busy SELECT FROM generate_series(1, 3)")?;
     migration.exec("ALTER TABLE busy ALTER id TYPE bigint; COMMIT")?;
-    await_value(
-        pair.0.node(2)?,
-        &pair.0,
-        "SELECT last_value FROM busy_id_seq",
-        "34",
-    )
+    pair.0
+        .node(2)?
+        .eventually("SELECT last_value FROM busy_id_seq", "34")
 }
 
 fn new_bounds(pair: &Pair) -> Result<()> {
@@ -175,7 +170,7 @@ fn new_bounds(pair: &Pair) -> Result<()> {
          CREATE SEQUENCE raised",
     )?;
     // Node 2 gets ahead. Node 1 does not learn of it, as if its DDL came first.
-    n1.exec(&cluster.database, "SELECT ha.sub_disable('from_n2')")?;
+    n1.exec("SELECT ha.sub_disable('from_n2')")?;
     cluster.wait_status(n1, "from_n2", "disabled")?;
     pair.session(2)?.exec(
         "INSERT INTO bounded SELECT FROM generate_series(1, 10);
@@ -187,7 +182,7 @@ fn new_bounds(pair: &Pair) -> Result<()> {
         "ALTER SEQUENCE bounded_id_seq MAXVALUE 100; ALTER SEQUENCE down MINVALUE -100;
          ALTER SEQUENCE narrowed AS smallint; ALTER SEQUENCE ring MAXVALUE 100; ALTER SEQUENCE unlogged MAXVALUE 100",
     )?;
-    n1.exec(&cluster.database, "SELECT ha.sub_enable('from_n2')")?;
+    n1.exec("SELECT ha.sub_enable('from_n2')")?;
     cluster.sync(2, 1)?;
     for sequence in ["bounded_id_seq", "down", "narrowed", "unlogged"] {
         pair.exhausted(2, sequence)?;
@@ -229,7 +224,7 @@ fn new_bounds(pair: &Pair) -> Result<()> {
     pair.exhausted(1, "edge_id_seq")?;
     pair.exhausted(2, "raised")?;
     let tiny = "CREATE SEQUENCE tiny MAXVALUE 10";
-    refused(n1, &cluster.database, tiny, &["2200H"], &["16 groups"]).map(drop)
+    n1.rejects(tiny, &["2200H"], &["16 groups"]).map(drop)
 }
 
 /// Every way in which a column begins to draw replicated ids. Each table then gets two rows from each node.
@@ -275,7 +270,7 @@ fn transactions(stage: &Stage) -> Result<()> {
         .with("max_prepared_transactions", "5")
         .with("logical_decoding_work_mem", "64kB");
     let pair = Pair::start(stage, plan)?;
-    let (cluster, db, n2) = (&pair.0, &pair.0.database, pair.0.node(2)?);
+    let (cluster, n2) = (&pair.0, pair.0.node(2)?);
     let is_ahead = |case: &str, drawn: &str| -> Result<()> {
         let query = format!("SELECT nextval('t_id_seq') > ({drawn})");
         pair.steps(&[(2, &query, "t")])
@@ -323,16 +318,15 @@ fn transactions(stage: &Stage) -> Result<()> {
     pair.steps(&[(2, "SELECT nextval('unlogged')", "2")])?;
 
     let locally = |statement: &str| format!("BEGIN; SET LOCAL ha.replicate_ddl = off; {statement}; COMMIT");
-    n2.exec(
-        db,
-        &locally("ALTER TABLE t ADD CONSTRAINT no_note CHECK (note IS NULL)"),
-    )?;
+    n2.exec(&locally(
+        "ALTER TABLE t ADD CONSTRAINT no_note CHECK (note IS NULL)",
+    ))?;
     let drawn = pair.run(
         1,
         "WITH new AS (INSERT INTO t (note) SELECT 'x' FROM generate_series(1, 100) RETURNING id) SELECT max(id) FROM new",
     )?;
     let quarantined = "SELECT count(*) > 0, count(*) FILTER (WHERE relation IS NULL) FROM ha.exceptions";
-    expect(n2, cluster, quarantined, "t | 0")?;
+    n2.expect(quarantined, "t | 0")?;
     is_ahead("a quarantined transaction", &drawn)
 }
 
@@ -359,10 +353,10 @@ fn no_stride(stage: &Stage) -> Result<()> {
         (2, "TRUNCATE t RESTART IDENTITY", ""),
         (1, insert, "1, 2"),
     ])?;
-    let (n2, db) = (pair.0.node(2)?, &pair.0.database);
+    let n2 = pair.0.node(2)?;
     let convert = "SELECT ha.sequence_set_kind('t_id_seq', 'interleaved')";
-    refused(n2, db, convert, &["55000"], &["stride"])?;
+    n2.rejects(convert, &["55000"], &["stride"])?;
     let findings = "SELECT check_name FROM ha.doctor() WHERE NOT ok AND check_name ~ 'sequence'";
-    expect(n2, &pair.0, findings, "(no rows)")?;
+    n2.expect(findings, "(no rows)")?;
     pair.wait_equal()
 }

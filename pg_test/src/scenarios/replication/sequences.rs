@@ -7,7 +7,6 @@ use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::support::refused;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -29,26 +28,20 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
 ];
 
-fn last_value(node: &Node, database: &str, sequence: &str) -> Result<i64> {
-    node.number(
-        database,
-        &format!(
-            "SELECT coalesce(pg_sequence_last_value({}), 0)",
-            literal(sequence)
-        ),
-    )
+fn last_value(node: &Node, sequence: &str) -> Result<i64> {
+    node.number(&format!(
+        "SELECT coalesce(pg_sequence_last_value({}), 0)",
+        literal(sequence)
+    ))
 }
 
 /// Until the subscriber's sequence is beyond the provider's.
-fn wait_ahead(first: &Node, second: &Node, database: &str, sequence: &str) -> Result<()> {
+fn wait_ahead(first: &Node, second: &Node, sequence: &str) -> Result<()> {
     wait::until(
         &format!("{sequence} is ahead on {}", second.name),
         TIMEOUT,
         || {
-            let (there, here) = (
-                last_value(first, database, sequence)?,
-                last_value(second, database, sequence)?,
-            );
+            let (there, here) = (last_value(first, sequence)?, last_value(second, sequence)?);
             Ok(Probe::when(here >= there, format!("{here} here, {there} there")))
         },
     )
@@ -58,9 +51,7 @@ fn take_over(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2))?;
     cluster.create_nodes()?;
     let (first, second) = (cluster.node(1)?, cluster.node(2)?);
-    let db = &cluster.database;
     first.exec(
-        db,
         "CREATE TABLE orders (id bigserial PRIMARY KEY, n int GENERATED ALWAYS AS IDENTITY, v text);
          CREATE SEQUENCE tickets; CREATE SEQUENCE down INCREMENT -1;
          INSERT INTO orders (v) SELECT 'before' FROM generate_series(1, 500);
@@ -70,89 +61,69 @@ fn take_over(stage: &Stage) -> Result<()> {
          SELECT ha.repset_add_seq('default', 'tickets'), ha.repset_add_seq('default', 'down', true)",
     )?;
     let name = Cluster::subscription_name(first, second);
-    second.exec(
-        db,
-        &format!(
-            "SELECT ha.sub_create({}, {}, synchronize_structure => true, synchronize_data => true)",
-            literal(&name),
-            literal(&first.dsn(db))
-        ),
-    )?;
-    second.exec(db, &format!("SELECT ha.sub_wait_for_sync({})", literal(&name)))?;
+    second.exec(&format!(
+        "SELECT ha.sub_create({}, {}, synchronize_structure => true, synchronize_data => true)",
+        literal(&name),
+        literal(&first.dsn())
+    ))?;
+    second.exec(&format!("SELECT ha.sub_wait_for_sync({})", literal(&name)))?;
     // Sequences are set at once, also those that columns use and that are in no set.
     for sequence in ["tickets", "orders_id_seq", "orders_n_seq"] {
-        let (there, here) = (
-            last_value(first, db, sequence)?,
-            last_value(second, db, sequence)?,
-        );
+        let (there, here) = (last_value(first, sequence)?, last_value(second, sequence)?);
         ensure!(
             here >= there,
             "{sequence} is {here} on the subscriber, {there} on the provider"
         );
     }
-    ensure!(last_value(second, db, "down")? <= last_value(first, db, "down")?);
-    second.exec(
-        db,
-        "BEGIN; INSERT INTO orders (v) VALUES ('a number of its own'); ROLLBACK",
-    )?;
+    ensure!(last_value(second, "down")? <= last_value(first, "down")?);
+    second.exec("BEGIN; INSERT INTO orders (v) VALUES ('a number of its own'); ROLLBACK")?;
 
     // As it is used, and faster than the buffer.
-    first.exec(db, "SELECT nextval('tickets') FROM generate_series(1, 800)")?;
-    wait_ahead(first, second, db, "tickets")?;
-    first.exec(db, "SELECT nextval('tickets') FROM generate_series(1, 50000)")?;
-    wait_ahead(first, second, db, "tickets")?;
+    first.exec("SELECT nextval('tickets') FROM generate_series(1, 800)")?;
+    wait_ahead(first, second, "tickets")?;
+    first.exec("SELECT nextval('tickets') FROM generate_series(1, 50000)")?;
+    wait_ahead(first, second, "tickets")?;
     // Now, in order with the changes.
     first.exec(
-        db,
         "SELECT nextval('tickets') FROM generate_series(1, 20000); SELECT nextval('down') FROM generate_series(1, 20000);
          SELECT ha.sync_seq('tickets'), ha.sync_seq('down')",
     )?;
     cluster.sync(1, 2)?;
-    let (there, here) = (
-        last_value(first, db, "tickets")?,
-        last_value(second, db, "tickets")?,
-    );
+    let (there, here) = (last_value(first, "tickets")?, last_value(second, "tickets")?);
     ensure!(
         here > there,
         "after sync_seq tickets is {here}, on the provider {there}"
     );
-    ensure!(last_value(second, db, "down")? < last_value(first, db, "down")?);
+    ensure!(last_value(second, "down")? < last_value(first, "down")?);
     // A higher local value is kept.
-    second.exec(db, "SELECT setval('tickets', 900000)")?;
-    first.exec(db, "SELECT ha.sync_seq('tickets')")?;
+    second.exec("SELECT setval('tickets', 900000)")?;
+    first.exec("SELECT ha.sync_seq('tickets')")?;
     cluster.sync(1, 2)?;
     ensure!(
-        last_value(second, db, "tickets")? == 900_000,
+        last_value(second, "tickets")? == 900_000,
         "a sequence moved backwards"
     );
     // After a restart on both nodes, the sequence is announced again.
     first.exec(
-        db,
         "SELECT ha.repset_add_seq('default', 'orders_id_seq', true); TRUNCATE orders RESTART IDENTITY;
          INSERT INTO orders (v) VALUES ('after')",
     )?;
     cluster.sync(1, 2)?;
-    wait_ahead(first, second, db, "orders_id_seq")?;
+    wait_ahead(first, second, "orders_id_seq")?;
 
     // A subscription back does not let the two drive each other on.
-    second.exec(db, "SELECT ha.repset_add_seq('default', 'tickets')")?;
+    second.exec("SELECT ha.repset_add_seq('default', 'tickets')")?;
     cluster.subscribe(2, 1)?;
     cluster.wait_replicating()?;
-    first.exec(db, "SELECT nextval('tickets'), ha.sync_seq('tickets')")?;
-    second.exec(db, "SELECT nextval('tickets'), ha.sync_seq('tickets')")?;
+    first.exec("SELECT nextval('tickets'), ha.sync_seq('tickets')")?;
+    second.exec("SELECT nextval('tickets'), ha.sync_seq('tickets')")?;
     cluster.sync_all()?;
     let announced_query = "SELECT max(greatest(told_value, received_value)) FROM ha.status_sequences WHERE relation = 'tickets'::regclass";
-    let before = (
-        first.number(db, announced_query)?,
-        second.number(db, announced_query)?,
-    );
+    let before = (first.number(announced_query)?, second.number(announced_query)?);
     // Both check their sequences every five seconds: wait past the next check of each.
     wait::let_run(std::time::Duration::from_secs(11))?;
     cluster.sync_all()?;
-    let after = (
-        first.number(db, announced_query)?,
-        second.number(db, announced_query)?,
-    );
+    let after = (first.number(announced_query)?, second.number(announced_query)?);
     ensure!(
         before == after,
         "two idle nodes sent each other {before:?}, then {after:?}"
@@ -168,10 +139,8 @@ fn repaired(stage: &Stage) -> Result<()> {
     )?;
     cluster.create_nodes()?;
     let (first, second) = (cluster.node(1)?, cluster.node(2)?);
-    let db = &cluster.database;
     cluster.everywhere("CREATE TABLE t (id int PRIMARY KEY); SELECT ha.repset_add_table('default', 't')")?;
     first.exec(
-        db,
         "CREATE SEQUENCE missing; CREATE SEQUENCE turned; CREATE SEQUENCE large;
          SELECT nextval('missing'), nextval('turned'), setval('large', 100000);
          SELECT ha.repset_add_seq('default', 'missing')",
@@ -180,18 +149,15 @@ fn repaired(stage: &Stage) -> Result<()> {
     let create = format!(
         "SELECT ha.sub_create({}, {}, synchronize_data => true)",
         literal(&name),
-        literal(&first.dsn(db))
+        literal(&first.dsn())
     );
-    refused(second, db, &create, &["55000"], &["missing", "does not exist"])?;
-    second.exec(db, "CREATE SEQUENCE missing")?;
-    second.exec(db, &create)?;
+    second.rejects(&create, &["55000"], &["missing", "does not exist"])?;
+    second.exec("CREATE SEQUENCE missing")?;
+    second.exec(&create)?;
     cluster.wait_replicating()?;
 
-    second.exec(
-        db,
-        "CREATE SEQUENCE turned INCREMENT -1; CREATE SEQUENCE large AS smallint",
-    )?;
-    first.exec(db, "SELECT ha.repset_add_seq('default', 'turned', true)")?;
+    second.exec("CREATE SEQUENCE turned INCREMENT -1; CREATE SEQUENCE large AS smallint")?;
+    first.exec("SELECT ha.repset_add_seq('default', 'turned', true)")?;
     let wait_failed = |words: &str| -> Result<()> {
         wait::until(&format!("the subscription says {words}"), TIMEOUT, || {
             let error = cluster
@@ -203,16 +169,16 @@ fn repaired(stage: &Stage) -> Result<()> {
     wait_failed(
         "cannot set sequence \"public.turned\": the local sequence counts in the opposite direction",
     )?;
-    first.exec(db, "INSERT INTO t VALUES (1)")?;
-    second.exec(db, "DROP SEQUENCE turned; CREATE SEQUENCE turned")?;
+    first.exec("INSERT INTO t VALUES (1)")?;
+    second.exec("DROP SEQUENCE turned; CREATE SEQUENCE turned")?;
     cluster.sync(1, 2)?;
-    ensure!(last_value(second, db, "turned")? == 1001);
+    ensure!(last_value(second, "turned")? == 1001);
 
     // Beyond what it can hold, it gives no number rather than one that was given.
-    first.exec(db, "SELECT ha.repset_add_seq('default', 'large', true)")?;
+    first.exec("SELECT ha.repset_add_seq('default', 'large', true)")?;
     cluster.sync(1, 2)?;
-    ensure!(last_value(second, db, "large")? == 32_767);
-    let rejection = second.rows(db, "SELECT nextval('large')").err();
+    ensure!(last_value(second, "large")? == 32_767);
+    let rejection = second.rows("SELECT nextval('large')").err();
     let state = rejection
         .as_ref()
         .and_then(sql::server_error)
@@ -222,15 +188,15 @@ fn repaired(stage: &Stage) -> Result<()> {
         "nextval at the bound answered {state:?}"
     );
 
-    second.exec(db, "DROP SEQUENCE missing")?;
-    first.exec(db, "SELECT nextval('missing'), ha.sync_seq('missing')")?;
+    second.exec("DROP SEQUENCE missing")?;
+    first.exec("SELECT nextval('missing'), ha.sync_seq('missing')")?;
     wait_failed("sequence \"public.missing\" does not exist")?;
-    first.exec(db, "INSERT INTO t VALUES (2)")?;
-    second.exec(db, "CREATE SEQUENCE missing")?;
+    first.exec("INSERT INTO t VALUES (2)")?;
+    second.exec("CREATE SEQUENCE missing")?;
     cluster.sync(1, 2)?;
-    ensure!(last_value(second, db, "missing")? == 1002);
+    ensure!(last_value(second, "missing")? == 1002);
     ensure!(
-        second.number(db, "SELECT count(*) FROM t")? == 2,
+        second.number("SELECT count(*) FROM t")? == 2,
         "what followed was lost"
     );
     cluster.wait_status(second, &name, "replicating")
@@ -243,20 +209,19 @@ fn late(stage: &Stage) -> Result<()> {
     cluster.everywhere("CREATE SEQUENCE s; CREATE SEQUENCE later")?;
     // Announced before there is a subscriber, and not again until half of the buffer is used.
     first.exec(
-        &cluster.database,
         "SELECT ha.repset_create('other'); SELECT nextval('s'), nextval('later') FROM generate_series(1, 50);
          SELECT ha.repset_add_seq('default', 's', true), ha.repset_add_seq('other', 'later', true)",
     )?;
     let name = cluster.subscribe(1, 2)?;
     ensure!(
-        second.number(&cluster.database, "SELECT nextval('s')")? > 50,
+        second.number("SELECT nextval('s')")? > 50,
         "a number was given twice"
     );
     cluster.wait_replicating()?;
     let add = format!("SELECT ha.sub_add_repset({}, 'other')", literal(&name));
-    second.exec(&cluster.database, &add)?;
+    second.exec(&add)?;
     ensure!(
-        second.number(&cluster.database, "SELECT nextval('later')")? > 50,
+        second.number("SELECT nextval('later')")? > 50,
         "a number was given twice once its set was added"
     );
     Ok(())

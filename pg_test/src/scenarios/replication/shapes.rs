@@ -7,7 +7,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::sql;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::support::{change, refused};
+use crate::scenarios::support::change;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -38,8 +38,8 @@ fn same(cluster: &Cluster, when: &str, queries: &[&str]) -> Result<()> {
     cluster.sync(1, 2)?;
     for query in queries {
         let ordered = format!("SELECT t::text FROM ({query}) t ORDER BY 1");
-        let left = cluster.node(1)?.rows(&cluster.database, &ordered)?;
-        let right = cluster.node(2)?.rows(&cluster.database, &ordered)?;
+        let left = cluster.node(1)?.rows(&ordered)?;
+        let right = cluster.node(2)?.rows(&ordered)?;
         ensure!(
             left == right,
             "{when}: {query}: n1 has {} rows, n2 {}; first n1: {} n2: {}",
@@ -54,7 +54,7 @@ fn same(cluster: &Cluster, when: &str, queries: &[&str]) -> Result<()> {
 
 fn expect(cluster: &Cluster, when: &str, query: &str, wanted: &str) -> Result<()> {
     cluster.sync(1, 2)?;
-    let found = cluster.node(2)?.rows(&cluster.database, query)?;
+    let found = cluster.node(2)?.rows(query)?;
     let found: Vec<String> = found
         .iter()
         .map(|row| {
@@ -91,9 +91,8 @@ fn partitions(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2).with("ha.exception_behaviour", "stop"))?;
     cluster.create_nodes()?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
-    one.exec(database, BY_REGION)?;
-    two.exec(database, BY_ID)?;
+    one.exec(BY_REGION)?;
+    two.exec(BY_ID)?;
     // q: partitioned to plain; r: plain to partitioned; s: no key, partitioned to partitioned, found by whole rows;
     // u: the key of each partition, none on the root.
     let halves = |table: &str| {
@@ -109,35 +108,26 @@ fn partitions(stage: &Stage) -> Result<()> {
         )
     };
     let plain = |table: &str| format!("CREATE TABLE {table} (id int PRIMARY KEY, v text);");
-    one.exec(
-        database,
-        &format!(
-            "{} {} {} ALTER TABLE s REPLICA IDENTITY FULL; ALTER TABLE s_0 REPLICA IDENTITY FULL;
+    one.exec(&format!(
+        "{} {} {} ALTER TABLE s REPLICA IDENTITY FULL; ALTER TABLE s_0 REPLICA IDENTITY FULL;
              ALTER TABLE s_1 REPLICA IDENTITY FULL; {}",
-            hashed("q", "PRIMARY KEY"),
-            plain("r"),
-            hashed("s", ""),
-            plain("u")
-        ),
-    )?;
-    two.exec(
-        database,
-        &format!(
-            "{} {} CREATE TABLE s (v text, id int) PARTITION BY RANGE (v);
+        hashed("q", "PRIMARY KEY"),
+        plain("r"),
+        hashed("s", ""),
+        plain("u")
+    ))?;
+    two.exec(&format!(
+        "{} {} CREATE TABLE s (v text, id int) PARTITION BY RANGE (v);
              CREATE TABLE s_a PARTITION OF s FOR VALUES FROM ('a') TO ('m');
              CREATE TABLE s_m PARTITION OF s FOR VALUES FROM ('m') TO ('zz');
              CREATE TABLE u (id int NOT NULL, v text) PARTITION BY LIST (v);
              CREATE TABLE u_a PARTITION OF u (PRIMARY KEY (id)) FOR VALUES IN ('a');
              CREATE TABLE u_rest PARTITION OF u (PRIMARY KEY (id)) DEFAULT;",
-            plain("q"),
-            hashed("r", "PRIMARY KEY")
-        ),
-    )?;
+        plain("q"),
+        hashed("r", "PRIMARY KEY")
+    ))?;
     for table in ["p", "q", "r", "s", "u"] {
-        one.exec(
-            database,
-            &format!("SELECT ha.repset_add_table('default', '{table}')"),
-        )?;
+        one.exec(&format!("SELECT ha.repset_add_table('default', '{table}')"))?;
     }
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
@@ -149,7 +139,6 @@ fn partitions(stage: &Stage) -> Result<()> {
         "SELECT id, v FROM u",
     ];
     one.exec(
-        database,
         "INSERT INTO p SELECT i, CASE WHEN i % 2 = 0 THEN 'eu' ELSE 'us' END, repeat('v', i) FROM generate_series(1, 200) i;
          INSERT INTO q SELECT i, i FROM generate_series(1, 100) i;
          INSERT INTO r SELECT i, i FROM generate_series(1, 100) i;
@@ -164,7 +153,6 @@ fn partitions(stage: &Stage) -> Result<()> {
         "7",
     )?;
     one.exec(
-        database,
         "UPDATE p SET region = CASE region WHEN 'eu' THEN 'us' ELSE 'eu' END WHERE id < 60;
          UPDATE p SET id = id + 300 WHERE id IN (10, 20, 30, 70);
          UPDATE p SET v = repeat('x', 5000) || id WHERE id > 150;
@@ -186,13 +174,11 @@ fn partitions(stage: &Stage) -> Result<()> {
 
     // Partitions with replica identities of their own, in turn; triggers of the partitions that rows move between.
     one.exec(
-        database,
         "CREATE TABLE w (id int, k int, v text, PRIMARY KEY (id, k)) PARTITION BY LIST (k);
          CREATE TABLE w1 PARTITION OF w FOR VALUES IN (1); CREATE TABLE w2 PARTITION OF w FOR VALUES IN (2);
          ALTER TABLE w1 REPLICA IDENTITY FULL; SELECT ha.repset_add_table('default', 'w');",
     )?;
     two.exec(
-        database,
         "CREATE TABLE w (id int, k int, v text, g text GENERATED ALWAYS AS (v || id) STORED, PRIMARY KEY (id)) PARTITION BY RANGE (id);
          CREATE TABLE w_a PARTITION OF w FOR VALUES FROM (0) TO (10); CREATE TABLE w_b PARTITION OF w DEFAULT;
          CREATE TABLE w_log (what text);
@@ -202,7 +188,6 @@ fn partitions(stage: &Stage) -> Result<()> {
          ALTER TABLE w_a ENABLE ALWAYS TRIGGER w_note; ALTER TABLE w_b ENABLE REPLICA TRIGGER w_note;",
     )?;
     one.exec(
-        database,
         "BEGIN; INSERT INTO w VALUES (1, 1, 'a'), (2, 2, 'b'), (3, 1, 'c'); UPDATE w SET v = v || '!' WHERE id = 1;
          UPDATE w SET v = v || '!' WHERE id = 2; UPDATE w SET v = v || '?' WHERE k = 1; COMMIT;
          UPDATE w SET id = id + 100 WHERE id = 3; DELETE FROM w WHERE id = 2;",
@@ -226,27 +211,21 @@ fn partitions(stage: &Stage) -> Result<()> {
     )?;
 
     // A row that n2 has no partition for: the stream waits, says so, and goes on once there is one.
-    one.exec(
-        database,
-        "ALTER TABLE p_us2 RENAME TO p_us_2; INSERT INTO p VALUES (6000, 'eu', 'far')",
-    )?;
+    one.exec("ALTER TABLE p_us2 RENAME TO p_us_2; INSERT INTO p VALUES (6000, 'eu', 'far')")?;
     cluster.wait_status(two, "sub_n2_n1", "failed")?;
-    let last_error = two.text(database, "SELECT last_error FROM ha.status_subscriptions")?;
+    let last_error = two.text("SELECT last_error FROM ha.status_subscriptions")?;
     ensure!(
         last_error.contains("no partition of relation"),
         "the error should name the reason: {last_error}"
     );
-    two.exec(
-        database,
-        "CREATE TABLE p_far PARTITION OF p FOR VALUES FROM (5000) TO (9000)",
-    )?;
+    two.exec("CREATE TABLE p_far PARTITION OF p FOR VALUES FROM (5000) TO (9000)")?;
     same(&cluster, "once there is a partition", all)?;
 
     // A row that is missing on the subscriber, and has no partition there, does not stop the stream.
-    two.exec(database, "DELETE FROM p WHERE id = 6000; DROP TABLE p_far")?;
-    one.exec(database, "DELETE FROM p WHERE id = 6000")?;
+    two.exec("DELETE FROM p WHERE id = 6000; DROP TABLE p_far")?;
+    one.exec("DELETE FROM p WHERE id = 6000")?;
     same(&cluster, "after the delete of what n2 lacks", all)?;
-    one.exec(database, "TRUNCATE p, q, r, s, u")?;
+    one.exec("TRUNCATE p, q, r, s, u")?;
     same(&cluster, "after TRUNCATE", all)
 }
 
@@ -254,19 +233,14 @@ fn partitions_change(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2).with("ha.exception_behaviour", "stop"))?;
     cluster.create_nodes()?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
-    one.exec(database, BY_REGION)?;
-    two.exec(
-        database,
-        "CREATE TABLE p (id int, region text, v text, PRIMARY KEY (id, region))",
-    )?;
-    one.exec(database, "SELECT ha.repset_add_table('default', 'p')")?;
+    one.exec(BY_REGION)?;
+    two.exec("CREATE TABLE p (id int, region text, v text, PRIMARY KEY (id, region))")?;
+    one.exec("SELECT ha.repset_add_table('default', 'p')")?;
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
     let ids = "SELECT id FROM p ORDER BY 1";
     let log = one.log_position();
     one.exec(
-        database,
         "INSERT INTO p VALUES (1, 'eu', 'a'), (2, 'us', 'b');
          CREATE TABLE p_ap (id int NOT NULL, region text NOT NULL, v text);
          INSERT INTO p_ap VALUES (3, 'ap', 'before');
@@ -280,7 +254,6 @@ fn partitions_change(stage: &Stage) -> Result<()> {
         "they were not reported:\n{said}"
     );
     one.exec(
-        database,
         "ALTER TABLE p DETACH PARTITION p_ap; INSERT INTO p_ap VALUES (5, 'ap', 'detached');
          ALTER TABLE p DETACH PARTITION p_us; INSERT INTO p_us1 VALUES (6, 'us', 'with its parent');
          ALTER TABLE p ATTACH PARTITION p_us FOR VALUES IN ('us'); INSERT INTO p_us1 VALUES (7, 'us', 'back');
@@ -289,17 +262,14 @@ fn partitions_change(stage: &Stage) -> Result<()> {
     expect(&cluster, "a subtree detached and back", ids, "1, 2, 4, 7, 8")?;
 
     // One partition alone is truncated under its own name.
-    one.exec(database, "TRUNCATE p_us1")?;
+    one.exec("TRUNCATE p_us1")?;
     cluster.wait_status(two, "sub_n2_n1", "failed")?;
-    let last_error = two.text(database, "SELECT last_error FROM ha.status_subscriptions")?;
+    let last_error = two.text("SELECT last_error FROM ha.status_subscriptions")?;
     ensure!(
         last_error.contains("p_us1"),
         "the error should name the partition: {last_error}"
     );
-    two.exec(
-        database,
-        "CREATE TABLE p_us1 (LIKE p INCLUDING ALL); INSERT INTO p_us1 VALUES (1, 'us')",
-    )?;
+    two.exec("CREATE TABLE p_us1 (LIKE p INCLUDING ALL); INSERT INTO p_us1 VALUES (1, 'us')")?;
     expect(
         &cluster,
         "a truncated partition",
@@ -307,22 +277,18 @@ fn partitions_change(stage: &Stage) -> Result<()> {
         // Newer rows stay.
         "1",
     )?;
-    two.exec(database, "DELETE FROM p_us1")?;
+    two.exec("DELETE FROM p_us1")?;
 
     // The table above renamed on both sides; then out of the set, one partition in by itself; then both.
     cluster.everywhere("ALTER TABLE p RENAME TO pp")?;
-    one.exec(database, "INSERT INTO pp VALUES (9, 'eu', 'renamed')")?;
+    one.exec("INSERT INTO pp VALUES (9, 'eu', 'renamed')")?;
     expect(&cluster, "renamed", "SELECT v FROM pp WHERE id = 9", "renamed")?;
     one.exec(
-        database,
         "SELECT ha.repset_remove_table('default', 'pp'); INSERT INTO pp VALUES (10, 'eu', 'not sent');
          SELECT ha.repset_add_table('default', 'p_us1'); INSERT INTO pp VALUES (11, 'us', 'own');",
     )?;
     expect(&cluster, "a partition by itself", "SELECT v FROM p_us1", "own")?;
-    one.exec(
-        database,
-        "SELECT ha.repset_add_table('default', 'pp'); INSERT INTO pp VALUES (12, 'us', 'once');",
-    )?;
+    one.exec("SELECT ha.repset_add_table('default', 'pp'); INSERT INTO pp VALUES (12, 'us', 'once');")?;
     expect(
         &cluster,
         "both in the set: once, under the root",
@@ -341,9 +307,7 @@ fn filters(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2).with("ha.exception_behaviour", "stop"))?;
     cluster.create_nodes()?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     one.exec(
-        database,
         "CREATE TABLE listed (id int PRIMARY KEY, a text, secret text, n int);
          CREATE TABLE f (id int, region text, v text, PRIMARY KEY (id, region));
          CREATE TABLE whole (id int, v int, big text);
@@ -361,7 +325,6 @@ fn filters(stage: &Stage) -> Result<()> {
          SELECT ha.repset_create('other'); SELECT ha.repset_create('inserts', true, false, false, false);",
     )?;
     two.exec(
-        database,
         "CREATE TABLE listed (n int DEFAULT 5, a text, id int PRIMARY KEY, secret text DEFAULT 'none');
          CREATE TABLE f (id int, region text, v text, PRIMARY KEY (id, region));
          CREATE TABLE whole (id int, v int, big text); CREATE TABLE once (id int, v text);
@@ -371,7 +334,6 @@ fn filters(stage: &Stage) -> Result<()> {
     cluster.wait_replicating()?;
 
     one.exec(
-        database,
         "INSERT INTO listed VALUES (1, 'a', 's', 1), (2, 'b', 's', 2), (4, 'd', 's', 4);
          UPDATE listed SET a = 'aa', secret = 'x' WHERE id = 1; UPDATE listed SET id = 3 WHERE id = 2;
          DELETE FROM listed WHERE id = 4;",
@@ -384,13 +346,11 @@ fn filters(stage: &Stage) -> Result<()> {
     )?;
 
     one.exec(
-        database,
         "INSERT INTO f SELECT i, CASE WHEN i % 2 = 0 THEN 'eu' ELSE 'us' END, 'v' FROM generate_series(1, 20) i",
     )?;
     let f = "SELECT id, v FROM f ORDER BY id";
     expect(&cluster, "filtered inserts", f, "12 v, 14 v, 16 v, 18 v, 20 v")?;
     one.exec(
-        database,
         "UPDATE f SET region = 'us' WHERE id = 12; UPDATE f SET region = 'eu' WHERE id = 11;
          UPDATE f SET v = 'u'; UPDATE f SET id = 5 WHERE id = 14; UPDATE f SET id = 30 WHERE id = 2;
          DELETE FROM f WHERE id IN (15, 16);",
@@ -399,7 +359,6 @@ fn filters(stage: &Stage) -> Result<()> {
 
     // With the whole old row, a row that enters the filter arrives complete, including large values.
     one.exec(
-        database,
         "INSERT INTO whole SELECT i, i * 50, repeat('b', 10000) FROM generate_series(1, 3) i;
          INSERT INTO whole VALUES (4, NULL);
          UPDATE whole SET v = v + 100 WHERE id = 1; UPDATE whole SET v = 1 WHERE id = 3; DELETE FROM whole WHERE id = 4;",
@@ -410,13 +369,9 @@ fn filters(stage: &Stage) -> Result<()> {
         "SELECT id, v, length(big) FROM whole",
         "1 150 10000",
     )?;
-    one.exec(
-        database,
-        "INSERT INTO once VALUES (1, 'xa'), (2, 'Xb'), (3, 'yc'), (4, NULL)",
-    )?;
+    one.exec("INSERT INTO once VALUES (1, 'xa'), (2, 'Xb'), (3, 'yc'), (4, NULL)")?;
     expect(&cluster, "inserts only", "SELECT id FROM once ORDER BY 1", "1, 2")?;
     one.exec(
-        database,
         "INSERT INTO fp SELECT i, i, 'v' FROM generate_series(1, 19) i; UPDATE fp SET k = k + 10 WHERE k < 8;
          UPDATE fp SET v = 'w'",
     )?;
@@ -434,7 +389,6 @@ fn filters(stage: &Stage) -> Result<()> {
 
     // Several sets: columns add up, one filter of several is enough, no filter wins for what its set sends.
     one.exec(
-        database,
         "SELECT ha.repset_add_table('other', 'listed', columns => '{id,n}');
          SELECT ha.repset_add_table('other', 'f', row_filter => 'id < 3');
          SELECT ha.repset_add_table('inserts', 'whole');",
@@ -444,7 +398,6 @@ fn filters(stage: &Stage) -> Result<()> {
         change(&cluster, two, &name, &call)?;
     }
     one.exec(
-        database,
         "INSERT INTO listed VALUES (9, 'nine', 'secret', 99); INSERT INTO f VALUES (1, 'xx', 'x'), (9, 'xx', 'x');
          INSERT INTO whole VALUES (7, 1), (8, 1); UPDATE whole SET big = 'not sent' WHERE id = 7;",
     )?;
@@ -468,7 +421,6 @@ fn filters(stage: &Stage) -> Result<()> {
     )?;
     // A large value that did not change is not in the WAL without it, and is fetched.
     one.exec(
-        database,
         "ALTER TABLE f ALTER v SET STORAGE EXTERNAL; INSERT INTO f VALUES (40, 'large', repeat('l', 10000));
          UPDATE f SET region = 'eu' WHERE id = 40",
     )?;
@@ -478,9 +430,7 @@ fn filters(stage: &Stage) -> Result<()> {
         "SELECT id, region, length(v) FROM f WHERE id = 40",
         "40 eu 10000",
     )?;
-    refused(
-        one,
-        database,
+    one.rejects(
         "SELECT ha.repset_add_table('other', 'once', row_filter => 'v IS NULL')",
         &["55000"],
         &["once", "default_insert_only"],
@@ -492,9 +442,7 @@ fn columns(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2).with("ha.exception_behaviour", "stop"))?;
     cluster.create_nodes()?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     one.exec(
-        database,
         "CREATE TABLE c (a int, gone text, id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, small int2, code varchar(5),
                          name char(4), g int GENERATED ALWAYS AS (a * 2) STORED, at date, f real);
          ALTER TABLE c DROP COLUMN gone;
@@ -502,7 +450,6 @@ fn columns(stage: &Stage) -> Result<()> {
          CREATE TABLE child (more int, PRIMARY KEY (id)) INHERITS (parent);",
     )?;
     two.exec(
-        database,
         "CREATE TABLE c (lost int, f double precision, extra int, name text, code text, at timestamp, g bigint GENERATED ALWAYS AS (a + 1000) STORED,
                          id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, a bigint, defaulted text DEFAULT 'd' NOT NULL, small numeric,
                          serial bigint GENERATED BY DEFAULT AS IDENTITY);
@@ -511,15 +458,11 @@ fn columns(stage: &Stage) -> Result<()> {
          CREATE TABLE child (more int, PRIMARY KEY (id)) INHERITS (parent);",
     )?;
     for table in ["c", "parent", "child"] {
-        one.exec(
-            database,
-            &format!("SELECT ha.repset_add_table('default', '{table}')"),
-        )?;
+        one.exec(&format!("SELECT ha.repset_add_table('default', '{table}')"))?;
     }
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
     one.exec(
-        database,
         "INSERT INTO c (a, small, code, name, at, f) VALUES (1, 2, 'c1', 'n1', '2020-02-29', 1.5), (2, 3, 'c2', NULL, NULL, 'NaN')",
     )?;
     let query = "SELECT id, a, g, small, code, rtrim(name), f, extra, defaulted, serial FROM c ORDER BY id";
@@ -535,14 +478,13 @@ fn columns(stage: &Stage) -> Result<()> {
         "SELECT at FROM c WHERE id = 1",
         "2020-02-29 00:00:00",
     )?;
-    two.exec(database, "UPDATE c SET extra = 9, defaulted = 'mine'")?;
+    two.exec("UPDATE c SET extra = 9, defaulted = 'mine'")?;
     one.exec(
-        database,
         "UPDATE c SET a = 10, code = 'cc' WHERE id = 1; DELETE FROM c WHERE id = 2;
          ALTER TABLE c ADD COLUMN added int DEFAULT 3; ALTER TABLE c DROP COLUMN small;",
     )?;
-    two.exec(database, "ALTER TABLE c ADD COLUMN added int")?;
-    one.exec(database, "UPDATE c SET f = 2.5; INSERT INTO c (a) VALUES (4)")?;
+    two.exec("ALTER TABLE c ADD COLUMN added int")?;
+    one.exec("UPDATE c SET f = 2.5; INSERT INTO c (a) VALUES (4)")?;
     expect(
         &cluster,
         "updated, with columns dropped and added",
@@ -550,7 +492,6 @@ fn columns(stage: &Stage) -> Result<()> {
         "1 10 1010 2 cc 2.5 9 mine 3, 3 4 1004 NULL NULL NULL NULL d 3",
     )?;
     one.exec(
-        database,
         "INSERT INTO parent VALUES (1, 'p'); INSERT INTO child VALUES (2, 'c', 20); UPDATE parent SET v = v || '!';
          INSERT INTO child VALUES (3, 'x', 30); DELETE FROM parent WHERE id = 3;",
     )?;
@@ -561,12 +502,12 @@ fn columns(stage: &Stage) -> Result<()> {
         "parent 1 p!, child 2 c!",
     )?;
     // A value that does not fit says where, and goes on once it does.
-    two.exec(database, "ALTER TABLE c ALTER code TYPE varchar(2)")?;
-    one.exec(database, "UPDATE c SET code = 'long' WHERE id = 1")?;
+    two.exec("ALTER TABLE c ALTER code TYPE varchar(2)")?;
+    one.exec("UPDATE c SET code = 'long' WHERE id = 1")?;
     cluster.wait_status(two, "sub_n2_n1", "failed")?;
-    two.exec(database, "ALTER TABLE c ALTER code TYPE text")?;
+    two.exec("ALTER TABLE c ALTER code TYPE text")?;
     wait::until("n2 has the long value", TIMEOUT, || {
-        let found = two.rows(database, "SELECT code FROM c WHERE id = 1")?;
+        let found = two.rows("SELECT code FROM c WHERE id = 1")?;
         Ok(Probe::when(sql::show(&found) == "long", sql::show(&found)))
     })
 }

@@ -68,24 +68,16 @@ fn prepare(stage: &Stage) -> Result<Arc<Cluster>> {
 fn locks(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     // The applier waits for this lock; its queue and the sockets fill, and the walsender waits in a transaction.
-    let mut holder = two.session(database)?;
+    let mut holder = two.session()?;
     holder.exec("BEGIN; LOCK TABLE t")?;
-    one.exec(
-        database,
-        "INSERT INTO t SELECT g, g, repeat('x', 1000) FROM generate_series(1, 60000) g",
-    )?;
+    one.exec("INSERT INTO t SELECT g, g, repeat('x', 1000) FROM generate_series(1, 60000) g")?;
     let waits = "SELECT wait_event FROM pg_stat_activity WHERE backend_type = 'walsender'";
     let sent = "SELECT sent_lsn FROM pg_stat_replication";
     let mut last = String::new();
     let mut steady = 0;
     wait::until("the walsender waits for the subscriber", TIMEOUT, || {
-        let now = format!(
-            "{} {}",
-            sql::show(&one.rows(database, waits)?),
-            sql::show(&one.rows(database, sent)?)
-        );
+        let now = format!("{} {}", sql::show(&one.rows(waits)?), sql::show(&one.rows(sent)?));
         steady = if now == last && now.contains("WalSenderW") {
             steady + 1
         } else {
@@ -103,7 +95,7 @@ fn locks(stage: &Stage) -> Result<()> {
         "TRUNCATE t",
         "INSERT INTO t VALUES (100000, 1, 'after')",
     ] {
-        let mut session = one.session(database)?;
+        let mut session = one.session()?;
         session.exec("SET lock_timeout = '10s'")?;
         session
             .exec(statement)
@@ -118,52 +110,40 @@ fn locks(stage: &Stage) -> Result<()> {
 fn schemas(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     cluster.everywhere("CREATE SCHEMA a; CREATE TABLE a.t (id int PRIMARY KEY, v text)")?;
-    one.exec(
-        database,
-        "SELECT ha.repset_add_table('default', 'a.t'); INSERT INTO a.t VALUES (1, 'in a')",
-    )?;
+    one.exec("SELECT ha.repset_add_table('default', 'a.t'); INSERT INTO a.t VALUES (1, 'in a')")?;
     cluster.sync(1, 2)?;
     // Renamed there in the middle of a transaction; the table that now has the old name is another.
     one.exec(
-        database,
         "BEGIN; INSERT INTO a.t VALUES (2, 'still in a'); ALTER SCHEMA a RENAME TO b; INSERT INTO b.t VALUES (3, 'in b'); COMMIT;
          CREATE SCHEMA a; CREATE TABLE a.t (id int PRIMARY KEY, v text); INSERT INTO a.t VALUES (1, 'another table')",
     )?;
     wait::until("the subscriber misses the new name", TIMEOUT, || {
-        let seen = sql::show(&two.rows(database, "SELECT status, last_error FROM ha.status_subscriptions")?);
+        let seen = sql::show(&two.rows("SELECT status, last_error FROM ha.status_subscriptions")?);
         Ok(Probe::when(
             seen.starts_with("failed") && seen.contains("b.t"),
             seen,
         ))
     })?;
     ensure!(
-        two.number(database, "SELECT count(*) FROM a.t")? == 1,
+        two.number("SELECT count(*) FROM a.t")? == 1,
         "half of a transaction is visible"
     );
-    two.exec(
-        database,
-        "ALTER SCHEMA a RENAME TO b; CREATE SCHEMA a; CREATE TABLE a.t (id int PRIMARY KEY, v text)",
-    )?;
+    two.exec("ALTER SCHEMA a RENAME TO b; CREATE SCHEMA a; CREATE TABLE a.t (id int PRIMARY KEY, v text)")?;
     let rows = "SELECT id FROM b.t ORDER BY 1";
     // The first part of the transaction was for the table's name of that time.
     wait::until("the rows arrive under the new name", TIMEOUT, || {
-        let seen = sql::show(&two.rows(
-            database,
-            "SELECT id FROM b.t UNION ALL SELECT id FROM a.t ORDER BY 1",
-        )?);
+        let seen = sql::show(&two.rows("SELECT id FROM b.t UNION ALL SELECT id FROM a.t ORDER BY 1")?);
         Ok(Probe::when(seen == "1\n2\n3", seen))
     })?;
     cluster.sync(1, 2)?;
     // And under the eyes of a stream that runs: first here, then there.
-    two.exec(database, "ALTER SCHEMA b RENAME TO c")?;
+    two.exec("ALTER SCHEMA b RENAME TO c")?;
     one.exec(
-        database,
         "ALTER SCHEMA b RENAME TO c; UPDATE c.t SET v = 'in c' WHERE id IN (1, 3); INSERT INTO c.t VALUES (4, 'in c')",
     )?;
     cluster.sync(1, 2)?;
-    let found = sql::show(&two.rows(database, &rows.replace("b.t", "c.t WHERE v = 'in c'"))?);
+    let found = sql::show(&two.rows(&rows.replace("b.t", "c.t WHERE v = 'in c'"))?);
     ensure!(found == "1\n3\n4", "c.t has {found}");
     wait_no_lag(&cluster)
 }
@@ -171,9 +151,7 @@ fn schemas(stage: &Stage) -> Result<()> {
 fn subscriber(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     two.exec(
-        database,
         "CREATE TABLE seen (id int);
          CREATE FUNCTION see() RETURNS trigger LANGUAGE plpgsql AS
              $$ BEGIN INSERT INTO public.seen VALUES (NEW.id); RETURN NEW; END $$",
@@ -183,11 +161,10 @@ fn subscriber(stage: &Stage) -> Result<()> {
     let mut change = || -> Result<()> {
         for _ in 0..5 {
             id += 1;
-            one.exec(database, &format!("INSERT INTO t VALUES ({id}, {id}, 'new')"))?;
-            one.exec(
-                database,
-                &format!("UPDATE t SET n = n + 1000, v = 'changed' WHERE id = {id}"),
-            )?;
+            one.exec(&format!("INSERT INTO t VALUES ({id}, {id}, 'new')"))?;
+            one.exec(&format!(
+                "UPDATE t SET n = n + 1000, v = 'changed' WHERE id = {id}"
+            ))?;
         }
         cluster.sync(1, 2)
     };
@@ -206,15 +183,14 @@ fn subscriber(stage: &Stage) -> Result<()> {
         "CREATE TRIGGER see AFTER INSERT ON t FOR EACH ROW EXECUTE FUNCTION see(); ALTER TABLE t ENABLE ALWAYS TRIGGER see",
         "DROP TRIGGER see ON t",
     ] {
-        two.exec(database, statement)
-            .with_context(|| statement.to_owned())?;
+        two.exec(statement).with_context(|| statement.to_owned())?;
         change()?;
         for (index, condition) in [
             ("by_n", "n > 0"),
             ("by_v", "v = 'changed'"),
             ("by_half", "n / 2 > 0"),
         ] {
-            let there = two.rows(database, &format!("SELECT to_regclass('{index}')"))?;
+            let there = two.rows(&format!("SELECT to_regclass('{index}')"))?;
             if there
                 .first()
                 .and_then(|row| row.first())
@@ -222,7 +198,7 @@ fn subscriber(stage: &Stage) -> Result<()> {
             {
                 continue;
             }
-            let mut session = two.session(database)?;
+            let mut session = two.session()?;
             session.exec("SET enable_seqscan = off")?;
             let by_index = session.rows(&format!("SELECT count(*) FROM t WHERE {condition}"))?;
             session.exec("SET enable_seqscan = on; SET enable_indexscan = off; SET enable_bitmapscan = off; SET enable_indexonlyscan = off")?;
@@ -235,33 +211,29 @@ fn subscriber(stage: &Stage) -> Result<()> {
             );
         }
     }
-    let seen = two.rows(database, "SELECT count(*) FROM seen")?;
+    let seen = two.rows("SELECT count(*) FROM seen")?;
     ensure!(
         sql::show(&seen) == "5",
         "the trigger saw {} of 5 rows",
         sql::show(&seen)
     );
-    two.exec(database, "ALTER TABLE t ADD CHECK (n <> 77)")?;
-    one.exec(database, "INSERT INTO t VALUES (77, 77, 'refused')")?;
+    two.exec("ALTER TABLE t ADD CHECK (n <> 77)")?;
+    one.exec("INSERT INTO t VALUES (77, 77, 'refused')")?;
     cluster.wait_status(two, "sub_n2_n1", "failed")?;
-    two.exec(database, "ALTER TABLE t DROP CONSTRAINT t_n_check1")?;
+    two.exec("ALTER TABLE t DROP CONSTRAINT t_n_check1")?;
     cluster.sync(1, 2)?;
     let query = "SELECT id, n, v FROM t ORDER BY id";
-    ensure!(
-        one.rows(database, query)? == two.rows(database, query)?,
-        "rows differ in the end"
-    );
+    ensure!(one.rows(query)? == two.rows(query)?, "rows differ in the end");
     Ok(())
 }
 
 fn catalogs(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     let workers = "SELECT string_agg(backend_type || ' ' || pid, ', ' ORDER BY pid) FROM pg_stat_activity WHERE backend_type LIKE 'pg_ha%'";
-    let before = two.text("postgres", workers)?;
+    let before = two.on("postgres").text(workers)?;
     let since = two.log_position();
-    let mut holder = two.session(database)?;
+    let mut holder = two.session()?;
     holder.exec(
         "BEGIN; LOCK TABLE ha.subscription_catalog, ha.node_catalog, ha.subscription_tables, ha.origin_ids",
     )?;
@@ -269,15 +241,12 @@ fn catalogs(stage: &Stage) -> Result<()> {
     // Longer than the supervisor's own clock.
     wait::holds("rows arrive and all workers stay", Duration::from_secs(8), || {
         id += 1;
-        one.exec(
-            database,
-            &format!("INSERT INTO t VALUES ({id}, 0, 'while locked')"),
-        )?;
+        one.exec(&format!("INSERT INTO t VALUES ({id}, 0, 'while locked')"))?;
         wait::until("the row arrives", Duration::from_secs(10), || {
-            let count = two.number(database, &format!("SELECT count(*) FROM t WHERE id = {id}"))?;
+            let count = two.number(&format!("SELECT count(*) FROM t WHERE id = {id}"))?;
             Ok(Probe::when(count == 1, "not yet"))
         })?;
-        let now = two.text("postgres", workers)?;
+        let now = two.on("postgres").text(workers)?;
         ensure!(now == before, "the workers were {before} and are {now}");
         Ok(())
     })?;
@@ -296,9 +265,7 @@ fn catalogs(stage: &Stage) -> Result<()> {
 fn statistics(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     one.exec(
-        database,
         "INSERT INTO t SELECT g, 0, 'v' FROM generate_series(1, 500) g; UPDATE t SET n = 1 WHERE id <= 200;
          DELETE FROM t WHERE id <= 50",
     )?;
@@ -306,7 +273,7 @@ fn statistics(stage: &Stage) -> Result<()> {
     let counted = "SELECT n_tup_ins || ' ' || n_tup_upd || ' ' || n_tup_del || ' ' || n_live_tup || ' ' || (n_mod_since_analyze > 0)
                      FROM pg_stat_user_tables WHERE relname = 't'";
     wait::until("the applied rows are counted", TIMEOUT, || {
-        let seen = sql::show(&two.rows(database, counted)?);
+        let seen = sql::show(&two.rows(counted)?);
         Ok(Probe::when(seen.starts_with("500 200 50 450"), seen))
     })
 }
@@ -314,8 +281,7 @@ fn statistics(stage: &Stage) -> Result<()> {
 fn restored(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
-    one.exec(database, "INSERT INTO t VALUES (1, 0, 'before the backup')")?;
+    one.exec("INSERT INTO t VALUES (1, 0, 'before the backup')")?;
     cluster.sync(1, 2)?;
     one.stop(Stop::Fast)?;
     let backup = one.directory.join("backup");
@@ -324,10 +290,7 @@ fn restored(stage: &Stage) -> Result<()> {
     };
     copy(&one.data(), &backup)?;
     one.start()?;
-    one.exec(
-        database,
-        "INSERT INTO t SELECT g, 0, repeat('x', 100) FROM generate_series(2, 5000) g",
-    )?;
+    one.exec("INSERT INTO t SELECT g, 0, repeat('x', 100) FROM generate_series(2, 5000) g")?;
     cluster.sync(1, 2)?;
     one.stop(Stop::Fast)?;
     std::fs::remove_dir_all(one.data())?;
@@ -337,8 +300,7 @@ fn restored(stage: &Stage) -> Result<()> {
         "the subscriber says that the provider was restored",
         TIMEOUT,
         || {
-            let seen =
-                sql::show(&two.rows(database, "SELECT status, last_error FROM ha.status_subscriptions")?);
+            let seen = sql::show(&two.rows("SELECT status, last_error FROM ha.status_subscriptions")?);
             Ok(Probe::when(
                 seen.starts_with("failed") && seen.contains("provider's WAL ends at"),
                 seen,
@@ -346,9 +308,9 @@ fn restored(stage: &Stage) -> Result<()> {
         },
     )?;
     // It stays so, and what the provider does now is not taken for what it did before.
-    one.exec(database, "UPDATE t SET v = 'after the restore' WHERE id = 1")?;
+    one.exec("UPDATE t SET v = 'after the restore' WHERE id = 1")?;
     wait::holds("nothing is applied", Duration::from_secs(3), || {
-        let v = two.text(database, "SELECT v FROM t WHERE id = 1")?;
+        let v = two.text("SELECT v FROM t WHERE id = 1")?;
         ensure!(v == "before the backup", "row 1 became {v:?}");
         Ok(())
     })

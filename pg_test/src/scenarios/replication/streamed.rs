@@ -127,10 +127,9 @@ fn memory(stage: &Stage) -> Result<()> {
         (two, "pg_ha receiver"),
         (two, "pg_ha applier"),
     ] {
-        let pid = node.text(
-            "postgres",
-            &format!("SELECT pid FROM pg_stat_activity WHERE backend_type = '{kind}'"),
-        )?;
+        let pid = node.on("postgres").text(&format!(
+            "SELECT pid FROM pg_stat_activity WHERE backend_type = '{kind}'"
+        ))?;
         let before = private_memory(&pid)?;
         watched.push((kind, pid, before, before));
     }
@@ -140,7 +139,7 @@ fn memory(stage: &Stage) -> Result<()> {
         }
         Ok(())
     };
-    let mut session = one.session(&cluster.database)?;
+    let mut session = one.session()?;
     session.exec("BEGIN")?;
     let mut disk = 0;
     for part in 0..10 {
@@ -160,7 +159,7 @@ fn memory(stage: &Stage) -> Result<()> {
     session.exec("COMMIT")?;
     wait::until("the transaction is visible", TIMEOUT * 2, || {
         sample()?;
-        let count = crate::harness::sql::show(&two.rows(&cluster.database, "SELECT count(*) FROM big")?);
+        let count = crate::harness::sql::show(&two.rows("SELECT count(*) FROM big")?);
         Ok(Probe::when(count == rows.to_string(), count))
     })?;
     compare::identical(&cluster, &["big"])?;
@@ -183,8 +182,8 @@ fn ends(stage: &Stage) -> Result<()> {
     add_everywhere(&cluster, "default", &["big", "small"])?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let name = Cluster::subscription_name(one, two);
-    let mut session = one.session(&cluster.database)?;
-    let mut other = one.session(&cluster.database)?;
+    let mut session = one.session()?;
+    let mut other = one.session()?;
 
     session.exec("BEGIN")?;
     session.exec(&insert(1, 5000))?;
@@ -199,7 +198,7 @@ fn ends(stage: &Stage) -> Result<()> {
     cluster.sync(1, 2)?;
     compare::identical(&cluster, &["small"])?;
     ensure!(
-        two.number(&cluster.database, "SELECT count(*) FROM big")? == 0,
+        two.number("SELECT count(*) FROM big")? == 0,
         "rows of a transaction in progress are visible"
     );
     wait_spooled(&cluster, two, &name, 1)?;
@@ -234,13 +233,10 @@ fn ends(stage: &Stage) -> Result<()> {
     compare::identical(&cluster, &["big", "small"])?;
     // Changes that n2 applied are neither decoded for n1 nor sent.
     let back = "SELECT coalesce(sum(stream_txns + spill_txns), 0) FROM pg_stat_replication_slots";
-    two.exec(
-        &cluster.database,
-        "INSERT INTO small VALUES (0, 'so that statistics are written')",
-    )?;
+    two.exec("INSERT INTO small VALUES (0, 'so that statistics are written')")?;
     cluster.sync(2, 1)?;
     ensure!(
-        two.number(&cluster.database, back)? == 0,
+        two.number(back)? == 0,
         "a large transaction travelled back to where it came from"
     );
     wait_no_lag(&cluster)
@@ -254,7 +250,7 @@ fn savepoints(stage: &Stage) -> Result<()> {
     let name = cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let mut session = one.session(&cluster.database)?;
+    let mut session = one.session()?;
     session.exec("INSERT INTO big SELECT g, 'first' FROM generate_series(1, 500) AS g")?;
 
     for round in 0..stage.repetitions(4, 20) {
@@ -315,12 +311,12 @@ fn savepoints(stage: &Stage) -> Result<()> {
     );
     compare::identical(&cluster, &["big", "small"])?;
     ensure!(
-        two.number(&cluster.database, "SELECT count(*) FROM small")? == 6667,
+        two.number("SELECT count(*) FROM small")? == 6667,
         "every third was rolled back"
     );
     let streamed = "SELECT sum(stream_txns) FROM pg_stat_replication_slots";
     wait::until("the provider has sent transactions in progress", TIMEOUT, || {
-        let count = one.number(&cluster.database, streamed)?;
+        let count = one.number(streamed)?;
         Ok(Probe::when(count > 3, count.to_string()))
     })?;
     wait_spooled(&cluster, two, &name, 0)
@@ -340,13 +336,10 @@ fn ddl(stage: &Stage) -> Result<()> {
     let name = cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    two.exec(
-        &cluster.database,
-        "ALTER TABLE big ADD COLUMN c int, ADD COLUMN d text; ALTER TABLE small ADD COLUMN extra int",
-    )?;
-    let mut first = one.session(&cluster.database)?;
-    let mut second = one.session(&cluster.database)?;
-    let mut third = one.session(&cluster.database)?;
+    two.exec("ALTER TABLE big ADD COLUMN c int, ADD COLUMN d text; ALTER TABLE small ADD COLUMN extra int")?;
+    let mut first = one.session()?;
+    let mut second = one.session()?;
+    let mut third = one.session()?;
 
     first.exec("BEGIN")?;
     first.exec(&insert(1, 2000))?;
@@ -392,14 +385,11 @@ fn ddl(stage: &Stage) -> Result<()> {
         let (row, rest) = what.split_once(" FROM ").unwrap_or((what, ""));
         let sum =
             format!("SELECT count(*) || ' ' || sum(hashtextextended({row}::text, 0)::numeric) FROM {rest}");
-        let (here, there) = (
-            one.text(&cluster.database, &sum)?,
-            two.text(&cluster.database, &sum)?,
-        );
+        let (here, there) = (one.text(&sum)?, two.text(&sum)?);
         ensure!(here == there, "{what}: n1 has {here}, n2 has {there}");
     }
     ensure!(
-        two.number(&cluster.database, "SELECT count(*) FROM big WHERE c = id")? == 2001 + 1501,
+        two.number("SELECT count(*) FROM big WHERE c = id")? == 2001 + 1501,
         "rows with the column that was added and dropped again"
     );
     wait_spooled(&cluster, two, &name, 0)
@@ -419,11 +409,11 @@ fn crash(stage: &Stage) -> Result<()> {
             "the applier was killed",
             Box::new(|| {
                 let pid = "SELECT max(pid) FROM pg_stat_activity WHERE backend_type = 'pg_ha applier'";
-                let before = two.text("postgres", pid)?;
+                let before = two.on("postgres").text(pid)?;
                 two.kill_backend("pg_ha applier")?;
                 // The server restarts with it, and accepts no connections meanwhile.
                 wait::until("another applier runs", TIMEOUT, || {
-                    let now = two.text("postgres", pid).unwrap_or_default();
+                    let now = two.on("postgres").text(pid).unwrap_or_default();
                     Ok(Probe::when(!now.is_empty() && now != before, now))
                 })?;
                 Ok(())
@@ -432,8 +422,7 @@ fn crash(stage: &Stage) -> Result<()> {
         (
             "the receiver was ended",
             Box::new(|| {
-                two.rows(
-                    "postgres",
+                two.on("postgres").rows(
                     "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE backend_type = 'pg_ha receiver'",
                 )
                 .map(drop)
@@ -456,8 +445,7 @@ fn crash(stage: &Stage) -> Result<()> {
         (
             "the walsender was ended",
             Box::new(|| {
-                one.rows(
-                    "postgres",
+                one.on("postgres").rows(
                     "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE backend_type = 'walsender'",
                 )
                 .map(drop)
@@ -467,21 +455,18 @@ fn crash(stage: &Stage) -> Result<()> {
     let mut next = 1;
     for (what, fault) in &faults {
         // In the middle of the transaction.
-        let mut session = one.session(&cluster.database)?;
+        let mut session = one.session()?;
         session.exec("BEGIN")?;
         session.exec(&insert(next, 3000))?;
         wait_spooled(&cluster, two, &name, 1)?;
         fault()?;
         session.exec("UPDATE big SET v = v || 'u' WHERE id % 5 = 0")?;
-        one.exec(
-            &cluster.database,
-            &format!("INSERT INTO small VALUES ({next}, 'x')"),
-        )?;
+        one.exec(&format!("INSERT INTO small VALUES ({next}, 'x')"))?;
         cluster.sync(1, 2)?;
         compare::identical(&cluster, &["small"])?;
         session.exec("COMMIT")?;
         // While it is applied: a lock holds the applier where the fault finds it.
-        let mut holder = two.session(&cluster.database)?;
+        let mut holder = two.session()?;
         holder.exec("BEGIN; LOCK TABLE small")?;
         session.exec(&format!(
             "BEGIN; {}; UPDATE small SET v = v || 'y'; COMMIT",
@@ -491,8 +476,7 @@ fn crash(stage: &Stage) -> Result<()> {
             "the applier waits in the middle of a large transaction",
             TIMEOUT,
             || {
-                let waits = two.number(
-                "postgres",
+                let waits = two.on("postgres").number(
                 "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'pg_ha applier' AND wait_event_type = 'Lock'",
             )?;
                 Ok(Probe::when(waits == 1, waits.to_string()))
@@ -507,7 +491,7 @@ fn crash(stage: &Stage) -> Result<()> {
         next += 10_000;
     }
     // A provider that dies rolls back.
-    let mut session = one.session(&cluster.database)?;
+    let mut session = one.session()?;
     session.exec("BEGIN")?;
     session.exec(&insert(next, 3000))?;
     wait_spooled(&cluster, two, &name, 1)?;
@@ -518,10 +502,7 @@ fn crash(stage: &Stage) -> Result<()> {
     wait_spooled(&cluster, two, &name, 0)?;
     compare::identical(&cluster, &["big", "small"])?;
     ensure!(
-        one.number(
-            &cluster.database,
-            &format!("SELECT count(*) FROM big WHERE id >= {next}")
-        )? == 0,
+        one.number(&format!("SELECT count(*) FROM big WHERE id >= {next}"))? == 0,
         "the provider has rows of a transaction that it never committed"
     );
     wait_no_lag(&cluster)
@@ -545,17 +526,18 @@ fn limits(stage: &Stage) -> Result<()> {
             Ok(Probe::when(error.contains("ha.spool_max_size"), error))
         })
     };
-    let mut session = one.session(&cluster.database)?;
+    let mut session = one.session()?;
     session.exec("BEGIN")?;
     session.exec(&insert(1, 20_000))?;
     fails()?;
     ensure!(
-        two.number(&cluster.database, "SELECT count(*) FROM big")? == 0,
+        two.number("SELECT count(*) FROM big")? == 0,
         "half of a transaction was applied"
     );
     // With a higher limit, apply resumes by itself.
-    two.exec("postgres", "ALTER SYSTEM SET ha.spool_max_size = '100MB'")?;
-    two.exec("postgres", "SELECT pg_reload_conf()")?;
+    two.on("postgres")
+        .exec("ALTER SYSTEM SET ha.spool_max_size = '100MB'")?;
+    two.on("postgres").exec("SELECT pg_reload_conf()")?;
     cluster.wait_status(two, &name, "replicating")?;
     wait_spooled(&cluster, two, &name, 1)?;
     session.exec("COMMIT")?;
@@ -563,17 +545,17 @@ fn limits(stage: &Stage) -> Result<()> {
     compare::identical(&cluster, &["big"])?;
 
     // Without spool space: transactions that are not streamed need none.
-    two.exec("postgres", "ALTER SYSTEM SET ha.spool_max_size = 0")?;
-    two.exec("postgres", "SELECT pg_reload_conf()")?;
+    two.on("postgres")
+        .exec("ALTER SYSTEM SET ha.spool_max_size = 0")?;
+    two.on("postgres").exec("SELECT pg_reload_conf()")?;
     session.exec("BEGIN")?;
     session.exec("UPDATE big SET v = 'again'")?;
     fails()?;
-    two.exec(
-        &cluster.database,
-        &format!("SELECT ha.sub_alter_options('{name}', '{{\"streaming\": false}}')"),
-    )?;
+    two.exec(&format!(
+        "SELECT ha.sub_alter_options('{name}', '{{\"streaming\": false}}')"
+    ))?;
     cluster.wait_status(two, &name, "replicating")?;
-    one.exec(&cluster.database, "INSERT INTO small VALUES (1, 'x')")?;
+    one.exec("INSERT INTO small VALUES (1, 'x')")?;
     cluster.sync(1, 2)?;
     session.exec("COMMIT")?;
     cluster.sync(1, 2)?;
@@ -590,39 +572,36 @@ fn forwarded(stage: &Stage) -> Result<()> {
     cluster.subscribe(1, 2)?;
     let name = cluster.subscribe(2, 3)?;
     change_options(&cluster, three, &name, r#"{"forward_origins": ["n1"]}"#)?;
-    let mut session = one.session(&cluster.database)?;
+    let mut session = one.session()?;
     session.exec("BEGIN; INSERT INTO small VALUES (1, 'n1')")?;
     session.exec(&insert(1, 4000))?;
     session.exec("COMMIT")?;
-    two.exec(&cluster.database, "INSERT INTO small VALUES (2, 'n2')")?;
-    two.exec(&cluster.database, &insert(10_000, 4000))?;
+    two.exec("INSERT INTO small VALUES (2, 'n2')")?;
+    two.exec(&insert(10_000, 4000))?;
     cluster.sync(1, 2)?;
     cluster.sync(2, 3)?;
     let count = "SELECT count(*) FROM big WHERE id < 10000";
     ensure!(
-        three.number(&cluster.database, count)? == 4000,
+        three.number(count)? == 4000,
         "the forwarded transaction is not there"
     );
     ensure!(
-        three.number(&cluster.database, "SELECT count(*) FROM big")? == 8000,
+        three.number("SELECT count(*) FROM big")? == 8000,
         "n2's own is not there"
     );
     let version = "SELECT pg_xact_commit_timestamp(xmin) FROM small WHERE id = 1";
-    let (here, there) = (
-        one.text(&cluster.database, version)?,
-        three.text(&cluster.database, version)?,
-    );
+    let (here, there) = (one.text(version)?, three.text(version)?);
     ensure!(here == there, "its commit time is {there} on n3 and {here} on n1");
     let streamed = "SELECT sum(stream_txns) FROM pg_stat_replication_slots";
     wait::until("n2 has sent both in chunks", TIMEOUT, || {
-        let count = two.number(&cluster.database, streamed)?;
+        let count = two.number(streamed)?;
         Ok(Probe::when(count >= 2, count.to_string()))
     })?;
     session.exec("UPDATE big SET v = 'again'")?;
     cluster.sync(1, 2)?;
     cluster.sync(2, 3)?;
     ensure!(
-        three.number(&cluster.database, "SELECT count(*) FROM big WHERE v = 'again'")? == 4000,
+        three.number("SELECT count(*) FROM big WHERE v = 'again'")? == 4000,
         "the second one is not there"
     );
     wait_spooled(&cluster, three, &name, 0)

@@ -50,25 +50,22 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 const NAME: &str = "sub_n2_n1";
 
 fn subscribe_with_copy(cluster: &Cluster) -> Result<()> {
-    let dsn = cluster.node(1)?.dsn(&cluster.database);
+    let dsn = cluster.node(1)?.dsn();
     let two = cluster.node(2)?;
-    two.exec(
-        &cluster.database,
-        &format!(
-            "SELECT ha.sub_create({}, {}, synchronize_data => true)",
-            literal(NAME),
-            literal(&dsn)
-        ),
-    )?;
-    wait_for_copies(cluster, two)
+    two.exec(&format!(
+        "SELECT ha.sub_create({}, {}, synchronize_data => true)",
+        literal(NAME),
+        literal(&dsn)
+    ))?;
+    wait_for_copies(two)
 }
 
-fn wait_for_copies(cluster: &Cluster, node: &Node) -> Result<()> {
+fn wait_for_copies(node: &Node) -> Result<()> {
     let waiting = format!("SELECT ha.sub_wait_for_sync({}, '1 s')", literal(NAME));
     let failed = "SELECT relname, last_error FROM ha.copied_tables WHERE last_error IS NOT NULL";
     wait::until("everything is copied", TIMEOUT * 2, || {
-        let done = sql::show(&node.rows(&cluster.database, &waiting)?) == "t";
-        let errors = sql::show(&node.rows(&cluster.database, failed)?);
+        let done = sql::show(&node.rows(&waiting)?) == "t";
+        let errors = sql::show(&node.rows(failed)?);
         Ok(Probe::when(done, errors))
     })
 }
@@ -93,25 +90,22 @@ fn every_on(stage: &Stage, plan: Plan) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let database = cluster.database.as_str();
     for (variant, node) in [one, two].into_iter().enumerate() {
-        all_types::create(node, database, variant)?;
-        node.exec(database, &all_types::odd_settings(database, variant))?;
+        all_types::create(node, variant)?;
+        node.exec(&all_types::odd_settings(database, variant))?;
     }
     let (copied, others): (Vec<String>, Vec<String>) = all_types::tables()
         .into_iter()
         .partition(|table| table.starts_with(all_types::BY_NUMBER));
     let publish = |tables: &[String], copy: bool| {
         tables.iter().try_for_each(|table| {
-            one.exec(
-                database,
-                &format!(
-                    "SELECT ha.repset_add_table('default', {}, synchronize_data => {copy})",
-                    literal(table)
-                ),
-            )
+            one.exec(&format!(
+                "SELECT ha.repset_add_table('default', {}, synchronize_data => {copy})",
+                literal(table)
+            ))
         })
     };
     publish(&copied, false)?;
-    all_types::fill(one, database, 1)?;
+    all_types::fill(one, 1)?;
     subscribe_with_copy(&cluster)?;
     // A copy for each table takes its time: of the others, one in eight.
     let (some, rest): (Vec<_>, Vec<_>) = others
@@ -121,22 +115,22 @@ fn every_on(stage: &Stage, plan: Plan) -> Result<()> {
     let names = |tables: Vec<(usize, String)>| tables.into_iter().map(|(_, table)| table).collect::<Vec<_>>();
     let (some, rest) = (names(some), names(rest));
     publish(&some, true)?;
-    one.exec(database, &format!("TRUNCATE {}", rest.join(", ")))?;
+    one.exec(&format!("TRUNCATE {}", rest.join(", ")))?;
     publish(&rest, false)?;
-    all_types::fill_tables(one, database, 1, &rest)?;
+    all_types::fill_tables(one, 1, &rest)?;
     cluster.sync(1, 2)?;
-    wait_for_copies(&cluster, two)?;
-    all_types::same(one, two, database, "copied")?;
-    all_types::change(one, database, 1)?;
+    wait_for_copies(two)?;
+    all_types::same(one, two, "copied")?;
+    all_types::change(one, 1)?;
     cluster.sync(1, 2)?;
-    all_types::same(one, two, database, "changed after the copy")?;
-    one.exec(database, &format!("TRUNCATE {}", all_types::tables().join(", ")))?;
-    all_types::fill(one, database, 1)?;
+    all_types::same(one, two, "changed after the copy")?;
+    one.exec(&format!("TRUNCATE {}", all_types::tables().join(", ")))?;
+    all_types::fill(one, 1)?;
     cluster.sync(1, 2)?;
-    all_types::same(one, two, database, "inserted")?;
-    all_types::change(one, database, 1)?;
+    all_types::same(one, two, "inserted")?;
+    all_types::change(one, 1)?;
     cluster.sync(1, 2)?;
-    all_types::same(one, two, database, "changed")
+    all_types::same(one, two, "changed")
 }
 
 /// A name, the provider's type, the subscriber's, values, and what they are on the subscriber if not the same text.
@@ -238,41 +232,30 @@ fn convert(stage: &Stage) -> Result<()> {
     cluster.create_nodes()?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let database = cluster.database.as_str();
-    one.exec(database, "CREATE TYPE color AS ENUM ('red')")?;
-    two.exec(
-        database,
-        &format!(
-            "CREATE EXTENSION citext; CREATE DOMAIN positive AS int CHECK (VALUE > 0);
+    one.exec("CREATE TYPE color AS ENUM ('red')")?;
+    two.exec(&format!(
+        "CREATE EXTENSION citext; CREATE DOMAIN positive AS int CHECK (VALUE > 0);
              ALTER DATABASE {database} SET timezone TO 'America/St_Johns'"
-        ),
-    )?;
+    ))?;
     for (name, provider, subscriber, values, _) in CONVERSIONS {
         one.exec(
-            database,
             &format!("CREATE TABLE c_{name} (id int PRIMARY KEY, v {provider}); SELECT ha.repset_add_table('default', 'c_{name}')"),
         )?;
-        two.exec(
-            database,
-            &format!("CREATE TABLE c_{name} (v {subscriber}, id int PRIMARY KEY)"),
-        )?;
+        two.exec(&format!(
+            "CREATE TABLE c_{name} (v {subscriber}, id int PRIMARY KEY)"
+        ))?;
         for (id, value) in values.iter().enumerate() {
-            one.exec(
-                database,
-                &all_types::usual(&format!(
-                    "INSERT INTO c_{name} VALUES ({id}, {}), ({id} + 100, NULL)",
-                    literal(value)
-                )),
-            )?;
+            one.exec(&all_types::usual(&format!(
+                "INSERT INTO c_{name} VALUES ({id}, {}), ({id} + 100, NULL)",
+                literal(value)
+            )))?;
         }
     }
     let check = |when: &str| -> Result<()> {
         for (name, provider, subscriber, values, wanted) in CONVERSIONS {
-            let found = two.text(
-                database,
-                &all_types::usual(&format!(
-                    "SELECT string_agg(v::text, ',' ORDER BY id) || ' of ' || count(*) FROM c_{name}"
-                )),
-            )?;
+            let found = two.text(&all_types::usual(&format!(
+                "SELECT string_agg(v::text, ',' ORDER BY id) || ' of ' || count(*) FROM c_{name}"
+            )))?;
             let wanted = wanted.map_or_else(|| values.join(","), str::to_owned);
             let wanted = format!("{wanted} of {}", 2 * values.len());
             ensure!(
@@ -285,21 +268,17 @@ fn convert(stage: &Stage) -> Result<()> {
     subscribe_with_copy(&cluster)?;
     check("copied")?;
     for (name, ..) in CONVERSIONS {
-        one.exec(
-            database,
-            &format!("WITH gone AS (DELETE FROM c_{name} RETURNING *) SELECT 1 FROM gone; "),
-        )?;
+        one.exec(&format!(
+            "WITH gone AS (DELETE FROM c_{name} RETURNING *) SELECT 1 FROM gone; "
+        ))?;
     }
     cluster.sync(1, 2)?;
     for (name, _, _, values, _) in CONVERSIONS {
         for (id, value) in values.iter().enumerate() {
-            one.exec(
-                database,
-                &all_types::usual(&format!(
-                    "INSERT INTO c_{name} VALUES ({id}, {}), ({id} + 100, NULL)",
-                    literal(value)
-                )),
-            )?;
+            one.exec(&all_types::usual(&format!(
+                "INSERT INTO c_{name} VALUES ({id}, {}), ({id} + 100, NULL)",
+                literal(value)
+            )))?;
         }
     }
     cluster.sync(1, 2)?;
@@ -337,12 +316,11 @@ fn convert(stage: &Stage) -> Result<()> {
         ),
     ];
     two.exec(
-        database,
         "ALTER TABLE c_longer ALTER v TYPE varchar(4); ALTER TABLE c_scale ALTER v TYPE numeric(6,2);
          ALTER TABLE c_digits ALTER v TYPE numeric(320,2)",
     )?;
     for (table, value, column, shown, fix) in cases {
-        one.exec(database, &format!("INSERT INTO {table} VALUES (50, {value})"))?;
+        one.exec(&format!("INSERT INTO {table} VALUES (50, {value})"))?;
         let words = [table, column, shown];
         wait::until(&format!("the subscription names {words:?}"), TIMEOUT, || {
             let last_error = cluster.status_of(two, NAME, "last_error")?.unwrap_or_default();
@@ -351,12 +329,12 @@ fn convert(stage: &Stage) -> Result<()> {
                 last_error,
             ))
         })?;
-        two.exec(database, fix)?;
+        two.exec(fix)?;
         cluster.sync(1, 2)?;
     }
     // Of another kind altogether: before any value.
-    one.exec(database, "CREATE TABLE odd (id int PRIMARY KEY, v bool); SELECT ha.repset_add_table('default', 'odd'); INSERT INTO odd VALUES (1, true)")?;
-    two.exec(database, "CREATE TABLE odd (id int PRIMARY KEY, v inet)")?;
+    one.exec( "CREATE TABLE odd (id int PRIMARY KEY, v bool); SELECT ha.repset_add_table('default', 'odd'); INSERT INTO odd VALUES (1, true)")?;
+    two.exec("CREATE TABLE odd (id int PRIMARY KEY, v inet)")?;
     wait::until("the subscription names both types", TIMEOUT, || {
         let last_error = cluster.status_of(two, NAME, "last_error")?.unwrap_or_default();
         let all = ["public.odd", "\"v\"", "inet", "bool"];
@@ -365,33 +343,27 @@ fn convert(stage: &Stage) -> Result<()> {
             last_error,
         ))
     })?;
-    two.exec(database, "ALTER TABLE odd ALTER v TYPE text")?;
+    two.exec("ALTER TABLE odd ALTER v TYPE text")?;
     cluster.sync(1, 2)?;
 
     // A copy fails on such a value with the same error, and succeeds once it converts.
     one.exec(
-        database,
         "CREATE TABLE late (id int PRIMARY KEY, v text); INSERT INTO late VALUES (1, 'one'), (2, 'twelve')",
     )?;
-    two.exec(database, "CREATE TABLE late (id int PRIMARY KEY, v varchar(3))")?;
-    one.exec(
-        database,
-        "SELECT ha.repset_add_table('default', 'late', synchronize_data => true)",
-    )?;
+    two.exec("CREATE TABLE late (id int PRIMARY KEY, v varchar(3))")?;
+    one.exec("SELECT ha.repset_add_table('default', 'late', synchronize_data => true)")?;
     let words = ["late", "column v", "twelve"];
     wait::until("the copy names the value", TIMEOUT, || {
-        let last_error = sql::show(&two.rows(
-            database,
-            "SELECT last_error FROM ha.copied_tables WHERE relname = 'late'",
-        )?);
+        let last_error =
+            sql::show(&two.rows("SELECT last_error FROM ha.copied_tables WHERE relname = 'late'")?);
         Ok(Probe::when(
             words.iter().all(|word| last_error.contains(word)),
             last_error,
         ))
     })?;
-    two.exec(database, "ALTER TABLE late ALTER v TYPE text")?;
-    wait_for_copies(&cluster, two)?;
-    let found = two.text(database, "SELECT string_agg(v, ',' ORDER BY id) FROM late")?;
+    two.exec("ALTER TABLE late ALTER v TYPE text")?;
+    wait_for_copies(two)?;
+    let found = two.text("SELECT string_agg(v, ',' ORDER BY id) FROM late")?;
     ensure!(found == "one,twelve", "late holds {found}");
     Ok(())
 }
@@ -421,20 +393,20 @@ fn locales(stage: &Stage) -> Result<()> {
         "CREATE TYPE price AS (m money, n numeric, f float8, at date);
          CREATE TABLE t (id int, m money, p price); ALTER TABLE t REPLICA IDENTITY FULL",
     )?;
-    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let insert = |id| format!("INSERT INTO t VALUES ({id}, 1234.56, ROW(1234.56, 1.5, 2.5, '2020-03-02'))");
-    one.exec(
-        database,
-        &format!("SELECT ha.repset_add_table('default', 't'); {}", insert(1)),
-    )?;
+    one.exec(&format!(
+        "SELECT ha.repset_add_table('default', 't'); {}",
+        insert(1)
+    ))?;
     subscribe_with_copy(&cluster)?;
-    one.exec(database, &format!("{}; UPDATE t SET id = id + 10", insert(2)))?;
+    one.exec(&format!("{}; UPDATE t SET id = id + 10", insert(2)))?;
     cluster.sync(1, 2)?;
     let shown = "SET lc_monetary = 'C'; SELECT * FROM t ORDER BY id";
     let row = "$1,234.56 | (\"$1,234.56\",1.5,2.5,2020-03-02)";
-    let found = sql::show(&two.rows(database, shown)?);
+    let found = sql::show(&two.rows(shown)?);
     ensure!(found == format!("11 | {row}\n12 | {row}"), "t holds {found}");
-    let own = two.text(database, "SELECT m FROM t LIMIT 1")?;
+    let own = two.text("SELECT m FROM t LIMIT 1")?;
     ensure!(own == "￥123,456", "n2 is not in its locale: {own}");
     Ok(())
 }
@@ -447,31 +419,24 @@ fn labels(stage: &Stage) -> Result<()> {
     )?;
     cluster.create_nodes()?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     cluster.everywhere("CREATE TYPE mood AS ENUM ('sad', 'ok')")?;
     cluster.everywhere("CREATE TABLE m (id int PRIMARY KEY, v mood, vs mood[])")?;
-    one.exec(database, "SELECT ha.repset_add_table('default', 'm')")?;
+    one.exec("SELECT ha.repset_add_table('default', 'm')")?;
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
     let all = || -> Result<String> {
-        two.text(
-            database,
-            "SELECT string_agg(id || v::text || coalesce(vs::text, ''), ' ' ORDER BY id) FROM m",
-        )
+        two.text("SELECT string_agg(id || v::text || coalesce(vs::text, ''), ' ' ORDER BY id) FROM m")
     };
-    one.exec(database, "INSERT INTO m VALUES (1, 'sad', '{ok}')")?;
+    one.exec("INSERT INTO m VALUES (1, 'sad', '{ok}')")?;
     // Added here first, in another place; then there, while rows stream.
-    two.exec(database, "ALTER TYPE mood ADD VALUE 'glad' BEFORE 'sad'")?;
-    one.exec(database, "ALTER TYPE mood ADD VALUE 'glad'")?;
-    one.exec(database, "INSERT INTO m VALUES (2, 'glad', '{glad,sad}')")?;
+    two.exec("ALTER TYPE mood ADD VALUE 'glad' BEFORE 'sad'")?;
+    one.exec("ALTER TYPE mood ADD VALUE 'glad'")?;
+    one.exec("INSERT INTO m VALUES (2, 'glad', '{glad,sad}')")?;
     cluster.sync(1, 2)?;
     ensure!(all()? == "1sad{ok} 2glad{glad,sad}", "m holds {}", all()?);
     // The error for a missing label names the label and its type. The change waits for it.
-    one.exec(database, "ALTER TYPE mood ADD VALUE 'elated'")?;
-    one.exec(
-        database,
-        "INSERT INTO m VALUES (3, 'ok', '{elated}'); INSERT INTO m VALUES (4, 'elated')",
-    )?;
+    one.exec("ALTER TYPE mood ADD VALUE 'elated'")?;
+    one.exec("INSERT INTO m VALUES (3, 'ok', '{elated}'); INSERT INTO m VALUES (4, 'elated')")?;
     let words = ["public.m", "\"vs\"", "elated", "mood"];
     wait::until("the subscription names the label", TIMEOUT, || {
         let last_error = cluster.status_of(two, NAME, "last_error")?.unwrap_or_default();
@@ -480,7 +445,7 @@ fn labels(stage: &Stage) -> Result<()> {
             last_error,
         ))
     })?;
-    two.exec(database, "ALTER TYPE mood ADD VALUE 'elated'")?;
+    two.exec("ALTER TYPE mood ADD VALUE 'elated'")?;
     cluster.sync(1, 2)?;
     ensure!(
         all()? == "1sad{ok} 2glad{glad,sad} 3ok{elated} 4elated",
@@ -488,13 +453,10 @@ fn labels(stage: &Stage) -> Result<()> {
         all()?
     );
     // A label is renamed on both sides, the provider first. Earlier changes are still read by the old name.
-    one.exec(
-        database,
-        "INSERT INTO m VALUES (5, 'elated'); ALTER TYPE mood RENAME VALUE 'elated' TO 'overjoyed'",
-    )?;
+    one.exec("INSERT INTO m VALUES (5, 'elated'); ALTER TYPE mood RENAME VALUE 'elated' TO 'overjoyed'")?;
     cluster.sync(1, 2)?;
-    two.exec(database, "ALTER TYPE mood RENAME VALUE 'elated' TO 'overjoyed'")?;
-    one.exec(database, "UPDATE m SET v = 'overjoyed' WHERE id = 1")?;
+    two.exec("ALTER TYPE mood RENAME VALUE 'elated' TO 'overjoyed'")?;
+    one.exec("UPDATE m SET v = 'overjoyed' WHERE id = 1")?;
     cluster.sync(1, 2)?;
     ensure!(
         all()? == "1overjoyed{ok} 2glad{glad,sad} 3ok{overjoyed} 4overjoyed 5overjoyed",

@@ -41,10 +41,9 @@ fn run(stage: &Stage) -> Result<()> {
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     two.stop(Stop::Fast)?;
-    let before = one.text(database, "SELECT pg_current_wal_lsn()")?;
-    let mut session = one.session(database)?;
+    let before = one.text("SELECT pg_current_wal_lsn()")?;
+    let mut session = one.session()?;
     // Few rows of a megabyte each, transactions of many rows, and many transactions of few.
     for part in 0..10 {
         for first in (0..100).step_by(4) {
@@ -67,16 +66,15 @@ fn run(stage: &Stage) -> Result<()> {
             .collect();
         session.exec(&tiny.join("; "))?;
     }
-    let written = one.number(
-        database,
-        &format!("SELECT pg_wal_lsn_diff(pg_current_wal_lsn(), '{before}')::bigint"),
-    )?;
+    let written = one.number(&format!(
+        "SELECT pg_wal_lsn_diff(pg_current_wal_lsn(), '{before}')::bigint"
+    ))?;
     ensure!(written >= BACKLOG, "the backlog has only {written} bytes");
 
     two.start()?;
     let mut most: Vec<(u32, u64)> = Vec::new();
     let lag = "SELECT status, lag_bytes, (SELECT count(*) FROM small) FROM ha.status_subscriptions";
-    let end = one.text(database, "SELECT ha.sync_event()")?;
+    let end = one.text("SELECT ha.sync_event()")?;
     let arrived =
         format!("SELECT applied_lsn >= '{end}' AND status = 'replicating' FROM ha.status_subscriptions");
     // As much as the machine needs; what is checked is that it comes to an end, and what it holds meanwhile.
@@ -90,12 +88,10 @@ fn run(stage: &Stage) -> Result<()> {
                 }
             }
         }
-        if crate::harness::sql::show(&two.rows(database, &arrived)?) == "t" {
+        if crate::harness::sql::show(&two.rows(&arrived)?) == "t" {
             return Ok(Probe::Ready(()));
         }
-        Ok(Probe::NotYet(crate::harness::sql::show(
-            &two.rows(database, lag)?,
-        )))
+        Ok(Probe::NotYet(crate::harness::sql::show(&two.rows(lag)?)))
     })?;
     ensure!(most.len() >= 4, "saw only {} processes at work", most.len());
     if let Some((pid, held)) = most.iter().find(|(_, held)| *held > MEMORY) {
@@ -110,9 +106,9 @@ fn run(stage: &Stage) -> Result<()> {
         "the provider keeps the backlog no longer",
         Duration::from_secs(60),
         || {
-            one.exec(database, "CHECKPOINT")?;
+            one.exec("CHECKPOINT")?;
             cluster.sync(1, 2)?;
-            let bytes = one.number(database, held)?;
+            let bytes = one.number(held)?;
             Ok(Probe::when(bytes < BACKLOG / 8, format!("{bytes} bytes")))
         },
     )

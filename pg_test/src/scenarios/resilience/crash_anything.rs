@@ -129,7 +129,7 @@ fn process_of(node: &Node, kind: &str) -> Result<Option<u32>> {
     );
     let mut found = None;
     wait::until(&format!("{} says what runs on it", node.name), TIMEOUT, || {
-        let rows = node.rows("postgres", &sql)?;
+        let rows = node.on("postgres").rows(&sql)?;
         found = rows.first().and_then(|row| row.first().cloned().flatten());
         Ok(Probe::Ready(()))
     })?;
@@ -193,7 +193,7 @@ fn copying(stage: &Stage) -> Result<()> {
             stage.random(0..9)
         );
         wait::until("n2 accepts the copy request", TIMEOUT, || {
-            two.exec(&cluster.database, &ask)?;
+            two.exec(&ask)?;
             Ok(Probe::Ready(()))
         })
         .with_context(describe)?;
@@ -211,7 +211,7 @@ fn copying(stage: &Stage) -> Result<()> {
 fn wait_copied(cluster: &Cluster) -> Result<()> {
     let open = "SELECT relname, status, attempts, last_error FROM ha.copied_tables WHERE status <> 'replicating' LIMIT 3";
     wait::until("everything is copied", TIMEOUT * 2, || {
-        let rows = cluster.node(2)?.rows(&cluster.database, open)?;
+        let rows = cluster.node(2)?.rows(open)?;
         Ok(Probe::when(rows.is_empty(), sql::show(&rows)))
     })
 }
@@ -228,10 +228,7 @@ fn finish(cluster: &Cluster, tables: &[Table], writers: Vec<Writer>) -> Result<(
     }
     let one = cluster.node(1)?;
     wait::until("one slot is left, the subscription's", TIMEOUT, || {
-        let slots = one.rows(
-            &cluster.database,
-            "SELECT slot_name, temporary, active FROM pg_replication_slots",
-        )?;
+        let slots = one.rows("SELECT slot_name, temporary, active FROM pg_replication_slots")?;
         Ok(Probe::when(
             slots.len() == 1 && slots[0][1].as_deref() == Some("f"),
             sql::show(&slots),

@@ -44,13 +44,12 @@ const SCHEMA: (u64, usize) = (3, 3);
 /// SIGTERM, as pg_terminate_backend sends it: the worker restarts, and no other process is affected.
 fn terminate_workers(stage: &Stage) -> Result<()> {
     under_load(stage, |node| {
-        let mut bystander = node.session("postgres")?;
+        let mut bystander = node.on("postgres").session()?;
         let kinds = ["pg_ha applier", "pg_ha receiver", "pg_ha supervisor"];
         let kind = stage.pick(&kinds).context("a kind of worker")?;
-        let ended = node.rows(
-            "postgres",
-            &format!("SELECT pg_terminate_backend(pid, 10000), pid FROM pg_stat_activity WHERE backend_type = '{kind}'"),
-        )?;
+        let ended = node.on("postgres").rows(&format!(
+            "SELECT pg_terminate_backend(pid, 10000), pid FROM pg_stat_activity WHERE backend_type = '{kind}'"
+        ))?;
         anyhow::ensure!(!ended.is_empty(), "there was no {kind} on {}", node.name);
         for row in &ended {
             anyhow::ensure!(
@@ -64,7 +63,7 @@ fn terminate_workers(stage: &Stage) -> Result<()> {
             &format!("every terminated {kind} of {} is back", node.name),
             TIMEOUT,
             || {
-                let count = crate::harness::sql::show(&node.rows("postgres", &running)?);
+                let count = crate::harness::sql::show(&node.on("postgres").rows(&running)?);
                 Ok(Probe::when(
                     count == ended.len().to_string(),
                     format!("{count} of {}", ended.len()),
@@ -125,9 +124,9 @@ fn under_load(stage: &Stage, fault: impl Fn(&Node) -> Result<()>) -> Result<()> 
     cluster.sync_all()?;
     for node in &cluster.nodes {
         for (label, account) in &accounts {
-            tpcb::audit(node, &cluster.database, label, account)?;
+            tpcb::audit(node, label, account)?;
         }
-        tpcb::balanced(node, &cluster.database)?;
+        tpcb::balanced(node)?;
     }
     compare::identical(&cluster, &TABLES)?;
     wait_no_lag(&cluster)

@@ -62,7 +62,7 @@ fn run(stage: &Stage) -> Result<()> {
     compare::identical(&cluster, &TABLES)?;
     for node in &cluster.nodes {
         for (label, account) in &accounts {
-            tpcb::audit(node, &cluster.database, label, account)?;
+            tpcb::audit(node, label, account)?;
         }
     }
     wait_no_lag(&cluster)

@@ -47,7 +47,7 @@ fn group_with_peer(stage: &Stage) -> Result<()> {
     let (primary, standbys) = members.split_first().context("no members")?;
     let other = peer.first_member()?;
     for node in [primary, &other] {
-        node.exec(DB, RESOLVER)?;
+        node.exec(RESOLVER)?;
     }
     let connect = || group.subscribe(peer).and_then(|()| peer.subscribe(group));
     let sync = || group.sync(peer).and_then(|()| peer.sync(group));
@@ -64,10 +64,10 @@ fn group_with_peer(stage: &Stage) -> Result<()> {
     connect()?;
     let mut acknowledged = write([1, 2])?;
 
-    primary.exec(DB, "SELECT ha.sub_drop('from_n4')")?;
-    other.exec(DB, "SELECT ha.sub_drop('from_n1')")?;
-    other.exec(DB, "SELECT ha.node_drop('n1')")?;
-    primary.exec(DB, "SELECT ha.pause()")?;
+    primary.exec("SELECT ha.sub_drop('from_n4')")?;
+    other.exec("SELECT ha.sub_drop('from_n1')")?;
+    other.exec("SELECT ha.node_drop('n1')")?;
+    primary.exec("SELECT ha.pause()")?;
     for node in &members {
         node.stop(Stop::Fast)?;
     }
@@ -77,12 +77,12 @@ fn group_with_peer(stage: &Stage) -> Result<()> {
     }
     upgrade(stage, primary)?;
     primary.start()?;
-    primary.exec(DB, "SELECT ha.node_drop(node_name, true) FROM ha.nodes")?;
-    primary.exec(DB, GRANT)?;
-    primary.exec(
-        DB,
-        &format!("SELECT ha.node_create('n1', {})", literal(&primary.dsn(DB))),
-    )?;
+    primary.exec("SELECT ha.node_drop(node_name, true) FROM ha.nodes")?;
+    primary.exec(GRANT)?;
+    primary.exec(&format!(
+        "SELECT ha.node_create('n1', {})",
+        literal(&primary.dsn())
+    ))?;
     for standby in standbys {
         group::register(primary, standby, DB)?;
         standby.copy_from(primary)?;
@@ -91,7 +91,7 @@ fn group_with_peer(stage: &Stage) -> Result<()> {
     group.wait_complete()?;
     connect()?;
 
-    let resolver = primary.text(DB, "SELECT function::regproc FROM ha.conflict_resolvers")?;
+    let resolver = primary.text("SELECT function::regproc FROM ha.conflict_resolvers")?;
     ensure!(resolver == "keep", "the resolver is {resolver}");
     acknowledged.extend(write([3, 4])?);
     group.wait_copied()?;

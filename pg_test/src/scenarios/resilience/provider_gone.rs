@@ -61,21 +61,13 @@ fn prepare(stage: &Stage) -> Result<Arc<Cluster>> {
         .with("wal_sender_timeout", "2s");
     let cluster = stage.mesh(plan, "CREATE TABLE t (id int PRIMARY KEY, v text)")?;
     add_everywhere(&cluster, "default", &["t"])?;
-    cluster
-        .node(1)?
-        .exec(&cluster.database, "INSERT INTO t VALUES (1, 'before')")?;
+    cluster.node(1)?.exec("INSERT INTO t VALUES (1, 'before')")?;
     cluster.sync_all()?;
     Ok(cluster)
 }
 
 /// While the provider is away: local users are fine, the log stays quiet.
-fn expect_quiet_outage(
-    cluster: &Cluster,
-    node: &Node,
-    since: u64,
-    time: Duration,
-    most_lines: usize,
-) -> Result<()> {
+fn expect_quiet_outage(node: &Node, since: u64, time: Duration, most_lines: usize) -> Result<()> {
     let mut count = 0;
     let noise = |lines: &[String]| {
         format!(
@@ -87,7 +79,7 @@ fn expect_quiet_outage(
     wait::holds("local users are served and the log stays quiet", time, || {
         count += 1;
         let statement = format!("INSERT INTO t VALUES ({}, 'local')", 1000 + count);
-        local_users_are_fine(cluster, node, &statement)?;
+        local_users_are_fine(node, &statement)?;
         let lines = worker_lines(node, since)?;
         ensure!(
             lines.len() <= most_lines,
@@ -117,7 +109,7 @@ fn down(stage: &Stage) -> Result<()> {
     ensure!(!error.is_empty(), "{name} is down and last_error is empty");
     // The receiver of n2, and the walsender and receiver that served the other direction: a line or two each.
     let time = Duration::from_secs(if stage.long { 180 } else { 8 });
-    expect_quiet_outage(&cluster, two, since, time, 4)?;
+    expect_quiet_outage(two, since, time, 4)?;
 
     let back = two.log_position();
     one.start()?;
@@ -133,7 +125,7 @@ fn down(stage: &Stage) -> Result<()> {
         lines.join("\n")
     );
     let error = cluster.status_of(two, &name, "last_error")?.unwrap_or_default();
-    one.exec(&cluster.database, "INSERT INTO t VALUES (2, 'after')")?;
+    one.exec("INSERT INTO t VALUES (2, 'after')")?;
     cluster.wait_replicating()?;
     cluster.sync_all()?;
     compare::identical(&cluster, &["t"])?;
@@ -152,10 +144,10 @@ fn frozen(stage: &Stage) -> Result<()> {
     let since = two.log_position();
     one.freeze()?;
     cluster.wait_status(two, &name, "down")?;
-    expect_quiet_outage(&cluster, two, since, Duration::from_secs(4), 6)?;
+    expect_quiet_outage(two, since, Duration::from_secs(4), 6)?;
     one.thaw()?;
     cluster.wait_status(two, &name, "replicating")?;
-    one.exec(&cluster.database, "INSERT INTO t VALUES (2, 'after')")?;
+    one.exec("INSERT INTO t VALUES (2, 'after')")?;
     cluster.wait_replicating()?;
     cluster.sync_all()?;
     compare::identical(&cluster, &["t"])
@@ -165,22 +157,16 @@ fn slot(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let name = Cluster::subscription_name(one, two);
-    let slot = slot_name(&cluster, two, &name)?;
+    let slot = slot_name(two, &name)?;
     disable(&cluster, one, two)?;
-    one.exec(
-        &cluster.database,
-        &format!("SELECT pg_drop_replication_slot('{slot}')"),
-    )?;
-    one.exec(
-        &cluster.database,
-        "INSERT INTO t VALUES (2, 'while there is no slot')",
-    )?;
+    one.exec(&format!("SELECT pg_drop_replication_slot('{slot}')"))?;
+    one.exec("INSERT INTO t VALUES (2, 'while there is no slot')")?;
     let since = two.log_position();
-    enable(&cluster, one, two)?;
+    enable(one, two)?;
     cluster.wait_failed(two, &name, &[&slot])?;
-    expect_quiet_outage(&cluster, two, since, Duration::from_secs(5), 3)?;
+    expect_quiet_outage(two, since, Duration::from_secs(5), 3)?;
     let slots = format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{slot}'");
-    let count = one.number(&cluster.database, &slots)?;
+    let count = one.number(&slots)?;
     ensure!(
         count == 0,
         "the slot {slot} was silently re-created: the changes in between are lost"
@@ -191,16 +177,16 @@ fn slot(stage: &Stage) -> Result<()> {
         "{name} has no slot and its status is {status:?}"
     );
     // The other direction does not suffer.
-    two.exec(&cluster.database, "INSERT INTO t VALUES (3, 'other direction')")?;
+    two.exec("INSERT INTO t VALUES (3, 'other direction')")?;
     cluster.sync(2, 1)?;
     // Recovery is possible.
-    two.exec(&cluster.database, &format!("SELECT ha.sub_drop('{name}')"))?;
+    two.exec(&format!("SELECT ha.sub_drop('{name}')"))?;
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
-    one.exec(&cluster.database, "INSERT INTO t VALUES (4, 'new slot')")?;
+    one.exec("INSERT INTO t VALUES (4, 'new slot')")?;
     cluster.sync(1, 2)?;
     wait::until("the row sent through the new slot is there", TIMEOUT, || {
-        let count = two.number(&cluster.database, "SELECT count(*) FROM t WHERE id = 4")?;
+        let count = two.number("SELECT count(*) FROM t WHERE id = 4")?;
         Ok(Probe::when(count == 1, format!("{count} rows")))
     })
 }
@@ -214,7 +200,7 @@ fn at_start(stage: &Stage) -> Result<()> {
     let since = two.log_position();
     two.start()?;
     cluster.wait_status(two, &name, "down")?;
-    expect_quiet_outage(&cluster, two, since, Duration::from_secs(3), 6)?;
+    expect_quiet_outage(two, since, Duration::from_secs(3), 6)?;
     one.start()?;
     cluster.wait_replicating()?;
     cluster.sync_all()?;
@@ -229,7 +215,7 @@ fn back_in_time(stage: &Stage) -> Result<()> {
     let name = cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    one.exec(&cluster.database, "INSERT INTO t VALUES (1, 'before')")?;
+    one.exec("INSERT INTO t VALUES (1, 'before')")?;
     cluster.sync(1, 2)?;
 
     let saved = one.directory.join("saved");
@@ -238,10 +224,9 @@ fn back_in_time(stage: &Stage) -> Result<()> {
     one.start()?;
     // Far enough that the restored server does not get there by starting.
     one.exec(
-        &cluster.database,
         "INSERT INTO t SELECT g, repeat('lost', 100) FROM generate_series(2, 20000) g; SELECT pg_switch_wal()",
     )?;
-    one.exec(&cluster.database, "INSERT INTO t VALUES (0, 'lost')")?;
+    one.exec("INSERT INTO t VALUES (0, 'lost')")?;
     cluster.sync(1, 2)?;
     one.stop(Stop::Fast)?;
     std::fs::remove_dir_all(one.data())?;
@@ -258,12 +243,12 @@ fn back_in_time(stage: &Stage) -> Result<()> {
             "Re-create the subscription",
         ],
     )?;
-    one.exec(&cluster.database, "INSERT INTO t VALUES (30000, 'new')")?;
+    one.exec("INSERT INTO t VALUES (30000, 'new')")?;
     wait::holds(
         "nothing is applied, and the log stays quiet",
         Duration::from_secs(3),
         || {
-            let new = two.number(&cluster.database, "SELECT count(*) FROM t WHERE id = 30000")?;
+            let new = two.number("SELECT count(*) FROM t WHERE id = 30000")?;
             ensure!(new == 0, "the new change was applied");
             let lines = worker_lines(two, since)?;
             ensure!(lines.len() <= 6, "it logs too much:\n{}", lines.join("\n"));
@@ -271,20 +256,12 @@ fn back_in_time(stage: &Stage) -> Result<()> {
         },
     )?;
     // Follow the advice in the error.
-    two.exec(&cluster.database, &format!("SELECT ha.sub_drop('{name}')"))?;
+    two.exec(&format!("SELECT ha.sub_drop('{name}')"))?;
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
-    two.exec(
-        &cluster.database,
-        &format!("SELECT ha.sub_resync_table('{name}', 't')"),
-    )?;
-    ensure!(
-        two.text(
-            &cluster.database,
-            &format!("SELECT ha.sub_wait_for_sync('{name}', '60 s')")
-        )? == "t"
-    );
-    one.exec(&cluster.database, "INSERT INTO t VALUES (30001, 'newer')")?;
+    two.exec(&format!("SELECT ha.sub_resync_table('{name}', 't')"))?;
+    ensure!(two.text(&format!("SELECT ha.sub_wait_for_sync('{name}', '60 s')"))? == "t");
+    one.exec("INSERT INTO t VALUES (30001, 'newer')")?;
     cluster.sync(1, 2)?;
     compare::identical(&cluster, &["t"])
 }
@@ -297,18 +274,15 @@ fn replaced(stage: &Stage) -> Result<()> {
     let name = cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let slot = slot_name(&cluster, two, &name)?;
+    let slot = slot_name(two, &name)?;
     one.stop(Stop::Fast)?;
-    two.exec(&cluster.database, &format!("SELECT ha.sub_drop('{name}')"))?;
-    two.exec(
-        &cluster.database,
-        &format!(
-            "SELECT ha.sub_create('{name}', {})",
-            literal(&three.dsn(&cluster.database))
-        ),
-    )?;
+    two.exec(&format!("SELECT ha.sub_drop('{name}')"))?;
+    two.exec(&format!(
+        "SELECT ha.sub_create('{name}', {})",
+        literal(&three.dsn())
+    ))?;
     cluster.wait_status(two, &name, "replicating")?;
-    let now = slot_name(&cluster, two, &name)?;
+    let now = slot_name(two, &name)?;
     ensure!(
         now == slot,
         "the slots are called {slot} and {now}: this shows nothing"
@@ -316,12 +290,12 @@ fn replaced(stage: &Stage) -> Result<()> {
     one.start()?;
     let slots = format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{slot}'");
     wait::until("the old provider has lost the slot", TIMEOUT, || {
-        let count = one.number(&cluster.database, &slots)?;
+        let count = one.number(&slots)?;
         Ok(Probe::when(count == 0, format!("{count} slots")))
     })?;
-    three.exec(&cluster.database, "INSERT INTO t VALUES (1, 'of the new one')")?;
+    three.exec("INSERT INTO t VALUES (1, 'of the new one')")?;
     cluster.sync(3, 2)?;
-    let count = two.number(&cluster.database, "SELECT count(*) FROM t")?;
+    let count = two.number("SELECT count(*) FROM t")?;
     ensure!(count == 1, "{count} rows came from the new provider");
     Ok(())
 }

@@ -57,34 +57,26 @@ const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, v text); CREATE TABLE e
 fn prepare(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
     let cluster = stage.mesh(plan, TABLE)?;
     add_everywhere(&cluster, "default", &["t"])?;
-    cluster
-        .node(1)?
-        .exec(&cluster.database, "INSERT INTO t VALUES (1, 'before')")?;
+    cluster.node(1)?.exec("INSERT INTO t VALUES (1, 'before')")?;
     cluster.sync_all()?;
     Ok(cluster)
 }
 
-fn position(node: &Node, database: &str, slot: &str, column: &str) -> Result<String> {
-    node.text(
-        database,
-        &format!(
-            "SELECT {column} FROM ha.status_slots WHERE slot_name = {}",
-            literal(slot)
-        ),
-    )
+fn position(node: &Node, slot: &str, column: &str) -> Result<String> {
+    node.text(&format!(
+        "SELECT {column} FROM ha.status_slots WHERE slot_name = {}",
+        literal(slot)
+    ))
 }
 
 /// Writes WAL that no subscriber wants.
-fn write_elsewhere(node: &Node, database: &str) -> Result<()> {
-    node.exec(
-        database,
-        "INSERT INTO elsewhere SELECT repeat('x', 1000) FROM generate_series(1, 3000)",
-    )
+fn write_elsewhere(node: &Node) -> Result<()> {
+    node.exec("INSERT INTO elsewhere SELECT repeat('x', 1000) FROM generate_series(1, 3000)")
 }
 
 /// The slot has been confirmed up to where the WAL ends now, and keeps none from before it.
-fn slot_moves(cluster: &Cluster, node: &Node, slot: &str) -> Result<()> {
-    let target = node.text(&cluster.database, "SELECT pg_current_wal_insert_lsn()")?;
+fn slot_moves(node: &Node, slot: &str) -> Result<()> {
+    let target = node.text("SELECT pg_current_wal_insert_lsn()")?;
     let moved = format!(
         "SELECT coalesce(restart_lsn >= '{target}' AND confirmed_flush_lsn >= '{target}', false),
                 restart_lsn, confirmed_flush_lsn
@@ -96,9 +88,9 @@ fn slot_moves(cluster: &Cluster, node: &Node, slot: &str) -> Result<()> {
         TIMEOUT,
         || {
             // A restart point for decoding is recorded at checkpoints, and takes effect with the next confirmation.
-            node.exec(&cluster.database, "CHECKPOINT")?;
-            write_elsewhere(node, &cluster.database)?;
-            let rows = node.rows(&cluster.database, &moved)?;
+            node.exec("CHECKPOINT")?;
+            write_elsewhere(node)?;
+            let rows = node.rows(&moved)?;
             Ok(Probe::when(sql::show(&rows).starts_with("t "), sql::show(&rows)))
         },
     )
@@ -109,23 +101,21 @@ fn idle(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, Plan::nodes(2).with("autovacuum", "off"))?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let name = Cluster::subscription_name(one, two);
-    let slot = slot_name(&cluster, two, &name)?;
-    slot_moves(&cluster, one, &slot)?;
+    let slot = slot_name(two, &name)?;
+    slot_moves(one, &slot)?;
     // Writes in other databases are no different.
-    one.exec("postgres", "CREATE TABLE far (v text)")?;
-    one.exec(
-        "postgres",
-        "INSERT INTO far SELECT repeat('x', 1000) FROM generate_series(1, 3000)",
-    )?;
-    slot_moves(&cluster, one, &slot)?;
+    one.on("postgres").exec("CREATE TABLE far (v text)")?;
+    one.on("postgres")
+        .exec("INSERT INTO far SELECT repeat('x', 1000) FROM generate_series(1, 3000)")?;
+    slot_moves(one, &slot)?;
 
     // Waiting for all subscribers must not depend on further WAL.
     let waiting = "SELECT ha.wait_slot_confirm_lsn(NULL, NULL, '30 s')";
     for _ in 0..3 {
-        one.exec(&cluster.database, "INSERT INTO elsewhere VALUES ('a little')")?;
+        one.exec("INSERT INTO elsewhere VALUES ('a little')")?;
         let started = Instant::now();
         ensure!(
-            one.text(&cluster.database, waiting)? == "t",
+            one.text(waiting)? == "t",
             "an idle subscriber does not confirm within 30 s"
         );
         ensure!(
@@ -135,7 +125,7 @@ fn idle(stage: &Stage) -> Result<()> {
         );
     }
     // Nor in a transaction that has written something.
-    let mut session = one.session(&cluster.database)?;
+    let mut session = one.session()?;
     session.exec("BEGIN; INSERT INTO elsewhere VALUES ('a little')")?;
     let started = Instant::now();
     ensure!(
@@ -147,13 +137,13 @@ fn idle(stage: &Stage) -> Result<()> {
 
     // A position confirmed while idle survives a crash: nothing is missing, and no gap is reported.
     for round in 0..3 {
-        write_elsewhere(one, &cluster.database)?;
-        ensure!(one.text(&cluster.database, waiting)? == "t");
+        write_elsewhere(one)?;
+        ensure!(one.text(waiting)? == "t");
         two.kill_server()?;
-        one.exec(
-            &cluster.database,
-            &format!("INSERT INTO t VALUES ({}, 'while it is down')", 100 + round),
-        )?;
+        one.exec(&format!(
+            "INSERT INTO t VALUES ({}, 'while it is down')",
+            100 + round
+        ))?;
         two.start()?;
         cluster.wait_replicating()?;
     }
@@ -164,9 +154,9 @@ fn idle(stage: &Stage) -> Result<()> {
     // Two idle nodes do not keep each other busy: each sends its watermark every five seconds and records the other's.
     // That is about 500 bytes.
     let end = "SELECT pg_current_wal_insert_lsn() - '0/0'::pg_lsn";
-    let quiet = |node: &Node| -> Result<i64> { node.number(&cluster.database, end) };
-    ensure!(one.text(&cluster.database, waiting)? == "t");
-    ensure!(two.text(&cluster.database, waiting)? == "t");
+    let quiet = |node: &Node| -> Result<i64> { node.number(end) };
+    ensure!(one.text(waiting)? == "t");
+    ensure!(two.text(waiting)? == "t");
     let before = (quiet(one)?, quiet(two)?);
     let seconds: i64 = if stage.long { 120 } else { 12 };
     wait::let_run(Duration::from_secs(seconds.unsigned_abs()))?;
@@ -198,7 +188,7 @@ fn restored(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, Plan::nodes(2))?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let name = Cluster::subscription_name(one, two);
-    let slot = slot_name(&cluster, two, &name)?;
+    let slot = slot_name(two, &name)?;
     // A state that is put back before anything was confirmed since is no older state.
     let saved = two.directory.join("saved");
     two.stop(Stop::Fast)?;
@@ -208,26 +198,21 @@ fn restored(stage: &Stage) -> Result<()> {
     two.start()?;
     cluster.wait_replicating()?;
 
-    one.exec(&cluster.database, "INSERT INTO t VALUES (2, 'lost here')")?;
+    one.exec("INSERT INTO t VALUES (2, 'lost here')")?;
     cluster.sync(1, 2)?;
-    ensure!(
-        one.text(
-            &cluster.database,
-            "SELECT ha.wait_slot_confirm_lsn(timeout => '30 s')"
-        )? == "t"
-    );
+    ensure!(one.text("SELECT ha.wait_slot_confirm_lsn(timeout => '30 s')")? == "t");
     two.stop(Stop::Fast)?;
     std::fs::remove_dir_all(two.data())?;
     copy_tree(&saved, &two.data())?;
     let since = two.log_position();
     two.start()?;
     cluster.wait_failed(two, &name, &["gap in the stream", &slot, "ha.sub_resync_table"])?;
-    one.exec(&cluster.database, "INSERT INTO t VALUES (3, 'after the gap')")?;
+    one.exec("INSERT INTO t VALUES (3, 'after the gap')")?;
     wait::holds(
         "nothing is applied behind the gap, and the log stays quiet",
         Duration::from_secs(4),
         || {
-            let ids = two.rows(&cluster.database, "SELECT id FROM t ORDER BY id")?;
+            let ids = two.rows("SELECT id FROM t ORDER BY id")?;
             ensure!(sql::show(&ids) == "1", "t holds {}", sql::show(&ids));
             let lines = worker_lines(two, since)?;
             ensure!(lines.len() <= 8, "it logs too much:\n{}", lines.join("\n"));
@@ -239,29 +224,23 @@ fn restored(stage: &Stage) -> Result<()> {
 
 fn origin_dropped(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, Plan::nodes(2))?;
-    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
-    one.exec(database, "SELECT ha.wait_slot_confirm_lsn(timeout => '30 s')")?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    one.exec("SELECT ha.wait_slot_confirm_lsn(timeout => '30 s')")?;
     disable(&cluster, one, two)?;
-    one.exec(
-        database,
-        "INSERT INTO t VALUES (2, 'meanwhile'), (3, 'meanwhile')",
-    )?;
-    let beyond = one.text(database, "SELECT pg_current_wal_flush_lsn()")?;
+    one.exec("INSERT INTO t VALUES (2, 'meanwhile'), (3, 'meanwhile')")?;
+    let beyond = one.text("SELECT pg_current_wal_flush_lsn()")?;
     wait::until("the applier has let go of its origin", TIMEOUT, || {
-        Ok(
-            match two.exec(database, "SELECT pg_replication_origin_drop('pg_ha_1')") {
-                Ok(()) => Probe::Ready(()),
-                Err(error) => Probe::NotYet(format!("{error:#}")),
-            },
-        )
+        Ok(match two.exec("SELECT pg_replication_origin_drop('pg_ha_1')") {
+            Ok(()) => Probe::Ready(()),
+            Err(error) => Probe::NotYet(format!("{error:#}")),
+        })
     })?;
-    two.exec(database, "SELECT pg_replication_origin_create('other')")?;
-    two.exec(
-        database,
-        &format!("SELECT pg_replication_origin_advance('other', '{beyond}')"),
-    )?;
+    two.exec("SELECT pg_replication_origin_create('other')")?;
+    two.exec(&format!(
+        "SELECT pg_replication_origin_advance('other', '{beyond}')"
+    ))?;
     let since = two.log_position();
-    enable(&cluster, one, two)?;
+    enable(one, two)?;
     let name = Cluster::subscription_name(one, two);
     cluster.wait_failed(two, &name, &["gap in the stream"])?;
     let log = two.log_since(since)?;
@@ -273,25 +252,19 @@ fn origin_dropped(stage: &Stage) -> Result<()> {
 fn recover_from_gap(cluster: &Cluster) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let name = Cluster::subscription_name(one, two);
-    two.exec(
-        &cluster.database,
-        &format!("SELECT ha.sub_drop({})", literal(&name)),
-    )?;
+    two.exec(&format!("SELECT ha.sub_drop({})", literal(&name)))?;
     cluster.subscribe(1, 2)?;
     cluster.wait_status(two, &name, "replicating")?;
-    two.exec(
-        &cluster.database,
-        &format!("SELECT ha.sub_resync_table({}, 't')", literal(&name)),
-    )?;
+    two.exec(&format!("SELECT ha.sub_resync_table({}, 't')", literal(&name)))?;
     ensure!(
-        two.text(
-            &cluster.database,
-            &format!("SELECT ha.sub_wait_for_sync({}, '60 s')", literal(&name))
-        )? == "t"
+        two.text(&format!(
+            "SELECT ha.sub_wait_for_sync({}, '60 s')",
+            literal(&name)
+        ))? == "t"
     );
-    one.exec(&cluster.database, "INSERT INTO t VALUES (4, 'as ever')")?;
+    one.exec("INSERT INTO t VALUES (4, 'as ever')")?;
     cluster.sync(1, 2)?;
-    let ids = two.rows(&cluster.database, "SELECT id FROM t ORDER BY id")?;
+    let ids = two.rows("SELECT id FROM t ORDER BY id")?;
     ensure!(
         sql::show(&ids) == "1\n2\n3\n4",
         "after recovery t holds {}",
@@ -304,10 +277,9 @@ fn retained(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, Plan::nodes(2))?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let name = Cluster::subscription_name(one, two);
-    let slot = slot_name(&cluster, two, &name)?;
-    let column = |column: &str| position(one, &cluster.database, &slot, column);
+    let slot = slot_name(two, &name)?;
+    let column = |column: &str| position(one, &slot, column);
     one.exec(
-        &cluster.database,
         "SELECT pg_create_physical_replication_slot('others', true);
          SELECT pg_create_logical_replication_slot('others_logical', 'test_decoding')",
     )?;
@@ -318,7 +290,7 @@ fn retained(stage: &Stage) -> Result<()> {
         column("subscriber")?
     );
     for _ in 0..4 {
-        write_elsewhere(one, &cluster.database)?;
+        write_elsewhere(one)?;
     }
     ensure!(
         column("retained_bytes")?.parse::<u64>()? > 8 << 20,
@@ -333,15 +305,13 @@ fn retained(stage: &Stage) -> Result<()> {
     })?;
     let since = one.log_position();
     one.configure(&[("ha.max_slot_retained", "8MB")])?;
-    one.exec("postgres", "SELECT pg_reload_conf()")?;
+    one.on("postgres").exec("SELECT pg_reload_conf()")?;
     wait::until("the slot is ended", TIMEOUT, || {
         let status = column("wal_status")?;
         Ok(Probe::when(status == "lost", status))
     })?;
-    let left = one.rows(
-        &cluster.database,
-        "SELECT slot_name FROM pg_replication_slots WHERE wal_status <> 'lost' ORDER BY 1",
-    )?;
+    let left =
+        one.rows("SELECT slot_name FROM pg_replication_slots WHERE wal_status <> 'lost' ORDER BY 1")?;
     let left = sql::show(&left);
     ensure!(
         left.contains("others\n") && left.contains("others_logical"),
@@ -349,7 +319,7 @@ fn retained(stage: &Stage) -> Result<()> {
     );
     let event = "SELECT message, details ->> 'slot' FROM ha.events WHERE kind = 'slot_ended'";
     wait::until("ha.events reports it", TIMEOUT, || {
-        let event = one.rows(&cluster.database, event)?;
+        let event = one.rows(event)?;
         Ok(Probe::when(
             event.len() == 1 && sql::show(&event).contains(&slot),
             sql::show(&event),
@@ -362,10 +332,10 @@ fn retained(stage: &Stage) -> Result<()> {
         "the log should report it once, with numbers:\n{}",
         warnings.join("\n")
     );
-    one.exec(&cluster.database, "CHECKPOINT")?;
+    one.exec("CHECKPOINT")?;
 
-    one.exec(&cluster.database, "INSERT INTO t VALUES (2, 'never sent')")?;
-    enable(&cluster, one, two)?;
+    one.exec("INSERT INTO t VALUES (2, 'never sent')")?;
+    enable(one, two)?;
     cluster.wait_failed(
         two,
         &name,
@@ -380,31 +350,25 @@ fn retained(stage: &Stage) -> Result<()> {
     one.restart()?;
     two.restart()?;
     cluster.wait_status(two, &name, "failed")?;
-    two.exec(
-        &cluster.database,
-        &format!("SELECT ha.sub_drop({})", literal(&name)),
-    )?;
+    two.exec(&format!("SELECT ha.sub_drop({})", literal(&name)))?;
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
-    two.exec(
-        &cluster.database,
-        &format!("SELECT ha.sub_resync_table({}, 't')", literal(&name)),
-    )?;
+    two.exec(&format!("SELECT ha.sub_resync_table({}, 't')", literal(&name)))?;
     ensure!(
-        two.text(
-            &cluster.database,
-            &format!("SELECT ha.sub_wait_for_sync({}, '60 s')", literal(&name))
-        )? == "t"
+        two.text(&format!(
+            "SELECT ha.sub_wait_for_sync({}, '60 s')",
+            literal(&name)
+        ))? == "t"
     );
     cluster.sync_all()?;
     compare::identical(&cluster, &["t"])?;
 
     // A reader that is alive, but stuck, is ended just so.
-    let mut holder = two.session(&cluster.database)?;
+    let mut holder = two.session()?;
     holder.exec("BEGIN; LOCK TABLE t IN ACCESS EXCLUSIVE MODE")?;
-    one.exec(&cluster.database, "INSERT INTO t VALUES (5, 'stuck')")?;
+    one.exec("INSERT INTO t VALUES (5, 'stuck')")?;
     wait::until("the stuck slot is ended", TIMEOUT, || {
-        write_elsewhere(one, &cluster.database)?;
+        write_elsewhere(one)?;
         let status = column("wal_status")?;
         Ok(Probe::when(status == "lost", status))
     })?;
@@ -416,12 +380,12 @@ const NAMES: &str = "synchronous_standby_names";
 
 fn set(node: &Node, name: &str, value: &str) -> Result<()> {
     node.configure(&[(name, value)])?;
-    node.exec("postgres", "SELECT pg_reload_conf()")
+    node.on("postgres").exec("SELECT pg_reload_conf()")
 }
 
 /// How long commits take, in milliseconds, the median of some.
-fn latency(node: &Node, database: &str, table: &str, level: &str) -> Result<f64> {
-    let mut session = node.session(database)?;
+fn latency(node: &Node, table: &str, level: &str) -> Result<f64> {
+    let mut session = node.session()?;
     session.exec(&format!("SET synchronous_commit = {level}"))?;
     let mut times = Vec::new();
     for _ in 0..31 {
@@ -438,44 +402,34 @@ fn latency(node: &Node, database: &str, table: &str, level: &str) -> Result<f64>
 /// The same commits with a native subscription in our place.
 fn no_worse_than_native(cluster: &Cluster) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     let ours = "sub_n2_n1";
     let mut measured = Vec::new();
     for level in ["remote_write", "on", "remote_apply"] {
-        measured.push((level, latency(one, database, "t", level)?));
+        measured.push((level, latency(one, "t", level)?));
     }
-    one.exec(
-        database,
-        "CREATE TABLE native (id int PRIMARY KEY, v text); CREATE PUBLICATION p FOR TABLE native",
-    )?;
-    two.exec(database, "CREATE TABLE native (id int PRIMARY KEY, v text)")?;
-    two.exec(
-        database,
-        &format!(
-            "CREATE SUBSCRIPTION native CONNECTION {} PUBLICATION p",
-            literal(&one.dsn(database))
-        ),
-    )?;
+    one.exec("CREATE TABLE native (id int PRIMARY KEY, v text); CREATE PUBLICATION p FOR TABLE native")?;
+    two.exec("CREATE TABLE native (id int PRIMARY KEY, v text)")?;
+    two.exec(&format!(
+        "CREATE SUBSCRIPTION native CONNECTION {} PUBLICATION p",
+        literal(&one.dsn())
+    ))?;
     set(one, NAMES, "native")?;
-    is_synchronous(one, database, "native")?;
+    is_synchronous(one, "native")?;
     for (level, ours) in measured {
-        let native = latency(one, database, "native", level)?;
+        let native = latency(one, "native", level)?;
         ensure!(
             ours < native * 2.0 + 20.0,
             "synchronous_commit = {level}: {ours:.1} ms, native logical replication takes {native:.1} ms"
         );
     }
     set(one, NAMES, ours)?;
-    is_synchronous(one, database, ours)?;
-    two.exec(database, "DROP SUBSCRIPTION native")
+    is_synchronous(one, ours)?;
+    two.exec("DROP SUBSCRIPTION native")
 }
 
-fn is_synchronous(node: &Node, database: &str, name: &str) -> Result<()> {
+fn is_synchronous(node: &Node, name: &str) -> Result<()> {
     wait::until(&format!("{name} is synchronous"), TIMEOUT, || {
-        let rows = node.rows(
-            database,
-            "SELECT application_name, sync_state FROM pg_stat_replication ORDER BY 1",
-        )?;
+        let rows = node.rows("SELECT application_name, sync_state FROM pg_stat_replication ORDER BY 1")?;
         let seen = sql::show(&rows);
         Ok(Probe::when(seen.contains(&format!("{name} | sync")), seen))
     })
@@ -487,19 +441,19 @@ fn synchronous(stage: &Stage) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let name = Cluster::subscription_name(one, two);
     set(one, NAMES, &format!("\"{name}\""))?;
-    is_synchronous(one, &cluster.database, &name)?;
+    is_synchronous(one, &name)?;
     // Allow for the latency of a disk that is busy with other work.
-    let limit = 100.0 + 4.0 * latency(one, &cluster.database, "t", "local")?;
+    let limit = 100.0 + 4.0 * latency(one, "t", "local")?;
     for level in ["remote_write", "on", "remote_apply"] {
-        let before = one.number(&cluster.database, "SELECT count(*) FROM t")?;
-        let median = latency(one, &cluster.database, "t", level)?;
+        let before = one.number("SELECT count(*) FROM t")?;
+        let median = latency(one, "t", level)?;
         ensure!(
             median < limit,
             "a commit with synchronous_commit = {level} takes {median:.1} ms: it waits for a clock"
         );
         if level == "remote_apply" {
             // Acknowledged commits are visible there at once.
-            let count = two.number(&cluster.database, "SELECT count(*) FROM t")? - before;
+            let count = two.number("SELECT count(*) FROM t")? - before;
             ensure!(count == 31, "{count} of 31 rows are visible");
         }
     }
@@ -508,7 +462,7 @@ fn synchronous(stage: &Stage) -> Result<()> {
     }
     // Commits of which nothing is sent wait no longer.
     let started = Instant::now();
-    let mut session = one.session(&cluster.database)?;
+    let mut session = one.session()?;
     for _ in 0..20 {
         session.exec("INSERT INTO elsewhere VALUES ('unpublished')")?;
     }
@@ -523,9 +477,9 @@ fn synchronous(stage: &Stage) -> Result<()> {
     let mut next = 10_000_i64;
     for _ in 0..rounds {
         let acknowledged = std::thread::scope(|scope| -> Result<i64> {
-            let (from, database) = (next, &cluster.database);
+            let from = next;
             let writer = scope.spawn(move || -> Result<i64> {
-                let mut session = one.session(database)?;
+                let mut session = one.session()?;
                 let mut id = from;
                 while session
                     .exec(&format!("INSERT INTO t VALUES ({id}, 'acknowledged')"))
@@ -539,8 +493,7 @@ fn synchronous(stage: &Stage) -> Result<()> {
             two.kill_server()?;
             // Its last commit is never acknowledged; cancelling it would be taken for an acknowledgement.
             wait::until("the writer has ended", TIMEOUT, || {
-                one.exec(
-                    "postgres",
+                one.on("postgres").exec(
                     "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'",
                 )?;
                 Ok(Probe::when(writer.is_finished(), "it waits"))
@@ -554,10 +507,9 @@ fn synchronous(stage: &Stage) -> Result<()> {
         // Alone, without help from the provider.
         one.freeze()?;
         two.start()?;
-        let count = two.number(
-            &cluster.database,
-            &format!("SELECT count(*) FROM t WHERE id >= {next} AND id < {acknowledged}"),
-        );
+        let count = two.number(&format!(
+            "SELECT count(*) FROM t WHERE id >= {next} AND id < {acknowledged}"
+        ));
         one.thaw()?;
         let count = count.context("looking at the rows after the crash")?;
         ensure!(
@@ -572,7 +524,7 @@ fn synchronous(stage: &Stage) -> Result<()> {
     // Without the subscriber commits wait, and they go on with it.
     two.stop(Stop::Fast)?;
     std::thread::scope(|scope| -> Result<()> {
-        let writer = scope.spawn(|| one.exec(&cluster.database, "INSERT INTO t VALUES (9000, 'waits')"));
+        let writer = scope.spawn(|| one.exec("INSERT INTO t VALUES (9000, 'waits')"));
         let held = wait::holds(
             "the commit waits for the subscriber",
             Duration::from_secs(2),
@@ -588,7 +540,7 @@ fn synchronous(stage: &Stage) -> Result<()> {
             Err(_) => bail!("the writer panicked"),
         }
     })?;
-    let there = two.number(&cluster.database, "SELECT count(*) FROM t WHERE id = 9000")?;
+    let there = two.number("SELECT count(*) FROM t WHERE id = 9000")?;
     ensure!(there == 1, "the commit returned before its row was there");
     set(one, NAMES, "")?;
     cluster.sync_all()?;

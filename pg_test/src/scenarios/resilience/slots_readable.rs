@@ -38,10 +38,7 @@ fn run(stage: &Stage) -> Result<()> {
         cluster.everywhere(&format!("CREATE TABLE {table} (id int PRIMARY KEY)"))?;
     }
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    one.exec(
-        &cluster.database,
-        "SELECT ha.repset_add_all_tables('default', '{public}')",
-    )?;
+    one.exec("SELECT ha.repset_add_all_tables('default', '{public}')")?;
     for id in 1..=stage.repetitions(4, 60) {
         begin(&cluster, one, two, id)?;
     }
@@ -49,8 +46,8 @@ fn run(stage: &Stage) -> Result<()> {
 }
 
 /// Runs transactions that truncate a table between writes to it, until stopped. Returns their number.
-fn empty(node: &Node, database: &str, number: usize, ended: &AtomicBool) -> Result<usize> {
-    let mut session = node.session(database)?;
+fn empty(node: &Node, number: usize, ended: &AtomicBool) -> Result<usize> {
+    let mut session = node.session()?;
     let mut count = 0;
     while !ended.load(Ordering::Relaxed) {
         let table = TRUNCATED
@@ -74,53 +71,49 @@ fn empty(node: &Node, database: &str, number: usize, ended: &AtomicBool) -> Resu
 /// Checks that a subscription with copies delivers all later commits, although its slots were created during
 /// truncations.
 fn begin(cluster: &Cluster, one: &Node, two: &Node, id: usize) -> Result<()> {
-    let database = cluster.database.as_str();
     let name = Cluster::subscription_name(one, two);
     let ended = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let ended = &ended;
         let writers: Vec<_> = (0..4)
-            .map(|number| scope.spawn(move || empty(one, database, number, ended)))
+            .map(|number| scope.spawn(move || empty(one, number, ended)))
             .collect();
         let made = two
-            .exec(
-                database,
-                &format!(
-                    "TRUNCATE kept, emptied_1, emptied_2, emptied_3;
+            .exec(&format!(
+                "TRUNCATE kept, emptied_1, emptied_2, emptied_3;
                      SELECT ha.sub_create({}, {}, synchronize_data => true)",
-                    literal(&name),
-                    literal(&one.dsn(database))
-                ),
-            )
-            .and_then(|()| snapshots_taken(two, database));
+                literal(&name),
+                literal(&one.dsn())
+            ))
+            .and_then(|()| snapshots_taken(two));
         ended.store(true, Ordering::Relaxed);
         for writer in writers {
             writer.join().map_err(|_| anyhow!("a writer panicked"))??;
         }
         made
     })?;
-    one.exec(database, &format!("INSERT INTO kept VALUES ({id})"))?;
+    one.exec(&format!("INSERT INTO kept VALUES ({id})"))?;
     cluster.sync(1, 2)?;
     let copied = format!("SELECT ha.sub_wait_for_sync({}, '60 s')", literal(&name));
     ensure!(
-        two.text(database, &copied)? == "t",
+        two.text(&copied)? == "t",
         "the tables were not copied within a minute"
     );
     compare::identical(cluster, &["kept", "emptied_1", "emptied_2", "emptied_3"])?;
-    let count = two.number(database, "SELECT count(*) FROM kept")?;
+    let count = two.number("SELECT count(*) FROM kept")?;
     ensure!(
         usize::try_from(count)? == id,
         "{count} of {id} rows are there after subscription {id}"
     );
-    two.exec(database, &format!("SELECT ha.sub_drop({})", literal(&name)))
+    two.exec(&format!("SELECT ha.sub_drop({})", literal(&name)))
 }
 
 /// All copies have slots and snapshots.
-fn snapshots_taken(two: &Node, database: &str) -> Result<()> {
+fn snapshots_taken(two: &Node) -> Result<()> {
     let without = "SELECT relname, status, last_error FROM ha.copied_tables \
                     WHERE status NOT IN ('copying', 'catchup', 'replicating')";
     wait::until_fast("the copies have begun", TIMEOUT, || {
-        let rows = two.rows(database, without)?;
+        let rows = two.rows(without)?;
         Ok(Probe::when(rows.is_empty(), sql::show(&rows)))
     })
 }
@@ -131,7 +124,7 @@ fn page_header(stage: &Stage) -> Result<()> {
         repeat('x', 8192 - ((pg_current_wal_insert_lsn() - '0/0') % 8192)::int + 8168 + 40 - 55))";
     let cluster = stage.mesh(Plan::nodes(2), "CREATE TABLE t (id int PRIMARY KEY)")?;
     let one = cluster.node(1)?;
-    let mut session = one.session(&cluster.database)?;
+    let mut session = one.session()?;
     // The end of a transaction would have it flushed.
     session.exec("BEGIN")?;
     // Others may write in between.
@@ -139,10 +132,7 @@ fn page_header(stage: &Stage) -> Result<()> {
         let end = sql::show(&session.rows(WRITE)?);
         let flushed = format!("SELECT pg_current_wal_flush_lsn() >= '{end}'::pg_lsn - 40");
         wait::until("the message is being flushed", TIMEOUT, || {
-            Ok(Probe::when(
-                one.text(&cluster.database, &flushed)? == "t",
-                "it is not",
-            ))
+            Ok(Probe::when(one.text(&flushed)? == "t", "it is not"))
         })?;
         cluster.sync(1, 2)?;
     }

@@ -65,7 +65,7 @@ fn slow_link(stage: &Stage) -> Result<()> {
     cluster.wait_replicating()?;
 
     // Small transactions are pipelined: 500 of them must not take 500 round trips of 200 ms.
-    let mut session = one.session(&cluster.database)?;
+    let mut session = one.session()?;
     let started = Instant::now();
     for id in 0..500 {
         session.exec(&format!("INSERT INTO t VALUES ({id}, 'small')"))?;
@@ -79,7 +79,7 @@ fn slow_link(stage: &Stage) -> Result<()> {
     // 3 MB at 250 kB/s keep the link busy longer than the time-outs; the connection must survive it.
     let carried = proxy.carried();
     let pid = "SELECT active_pid FROM pg_replication_slots WHERE active";
-    let before = one.text(&cluster.database, pid)?;
+    let before = one.text(pid)?;
     session.exec("INSERT INTO t SELECT g, (SELECT string_agg(md5(random()::text), '') FROM generate_series(1, 30 + g % 2))
                     FROM generate_series(1000, 4000) AS g")?;
     cluster.sync(1, 2)?;
@@ -89,7 +89,7 @@ fn slow_link(stage: &Stage) -> Result<()> {
         "only {} bytes went over the slow link",
         proxy.carried() - carried
     );
-    let after = one.text(&cluster.database, pid)?;
+    let after = one.text(pid)?;
     ensure!(
         before == after,
         "the connection of {name} did not survive a large transaction over a slow link"
@@ -105,31 +105,24 @@ fn disk_full(stage: &Stage) -> Result<()> {
     let small = two.directory.join("small");
     two.mount_small_disk(&small, 8)?;
     let location = stage.install.inside(&small);
+    two.on("postgres").exec(&format!(
+        "CREATE TABLESPACE small LOCATION '{}'",
+        location.display()
+    ))?;
+    one.exec("CREATE TABLE t (id int PRIMARY KEY, v text); CREATE TABLE free (id int PRIMARY KEY)")?;
     two.exec(
-        "postgres",
-        &format!("CREATE TABLESPACE small LOCATION '{}'", location.display()),
-    )?;
-    one.exec(
-        &cluster.database,
-        "CREATE TABLE t (id int PRIMARY KEY, v text); CREATE TABLE free (id int PRIMARY KEY)",
-    )?;
-    two.exec(
-        &cluster.database,
         "CREATE TABLE t (id int PRIMARY KEY, v text) TABLESPACE small; CREATE TABLE free (id int PRIMARY KEY)",
     )?;
     add_everywhere(&cluster, "default", &["t", "free"])?;
     let name = cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
-    one.exec(&cluster.database, "INSERT INTO t VALUES (0, 'fits')")?;
+    one.exec("INSERT INTO t VALUES (0, 'fits')")?;
     cluster.sync(1, 2)?;
 
     let ballast = Ballast::fill(&small)?;
     let since = two.log_position();
-    one.exec(
-        &cluster.database,
-        "INSERT INTO t SELECT g, repeat('x', 500) FROM generate_series(1, 2000) AS g",
-    )?;
-    one.exec(&cluster.database, "INSERT INTO free VALUES (1)")?;
+    one.exec("INSERT INTO t SELECT g, repeat('x', 500) FROM generate_series(1, 2000) AS g")?;
+    one.exec("INSERT INTO free VALUES (1)")?;
     wait::until(&format!("{name} says that the disk is full"), TIMEOUT, || {
         let error = cluster.status_of(two, &name, "last_error")?.unwrap_or_default();
         Ok(Probe::when(error.contains("No space left on device"), error))
@@ -139,8 +132,8 @@ fn disk_full(stage: &Stage) -> Result<()> {
         Duration::from_secs(4),
         || {
             let (full, free) = (
-                two.number(&cluster.database, "SELECT count(*) FROM t")?,
-                two.number(&cluster.database, "SELECT count(*) FROM free")?,
+                two.number("SELECT count(*) FROM t")?,
+                two.number("SELECT count(*) FROM free")?,
             );
             ensure!(
                 full == 1 && free == 0,
@@ -175,7 +168,7 @@ fn whole_disk(stage: &Stage) -> Result<()> {
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    one.exec(&cluster.database, "INSERT INTO t VALUES (0, 'fits')")?;
+    one.exec("INSERT INTO t VALUES (0, 'fits')")?;
     cluster.sync(1, 2)?;
 
     let ballast = Ballast::fill(&two.data())?;
@@ -184,7 +177,7 @@ fn whole_disk(stage: &Stage) -> Result<()> {
         let insert = format!(
             "INSERT INTO t SELECT {part} * 1000 + g, repeat('x', 900) FROM generate_series(1, 1000) AS g"
         );
-        one.exec(&cluster.database, &insert)?;
+        one.exec(&insert)?;
     }
     // 36 MB do not fit: an ERROR in the applier or, where WAL is concerned, a PANIC of the whole instance.
     wait::until("n2 has noticed that its disk is full", TIMEOUT, || {
@@ -200,7 +193,7 @@ fn whole_disk(stage: &Stage) -> Result<()> {
         if two.exit_status()?.is_some() {
             two.launch()?;
         }
-        two.value(&cluster.database, "SELECT 1")?;
+        two.value("SELECT 1")?;
         Ok(Probe::Ready(()))
     })?;
     cluster.wait_replicating()?;
@@ -229,29 +222,29 @@ fn spool(stage: &Stage) -> Result<()> {
     add_everywhere(&cluster, "default", &["t", "free"])?;
     let name = cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
-    one.exec(&cluster.database, "INSERT INTO free VALUES (0)")?;
+    one.exec("INSERT INTO free VALUES (0)")?;
     cluster.sync(1, 2)?;
 
     let ballast = Ballast::fill(&small)?;
     let since = two.log_position();
-    let mut session = one.session(&cluster.database)?;
+    let mut session = one.session()?;
     session.exec("BEGIN; INSERT INTO t SELECT g, repeat('x', 200) FROM generate_series(1, 5000) AS g")?;
     wait::until(&format!("{name} says that the disk is full"), TIMEOUT, || {
         let error = cluster.status_of(two, &name, "last_error")?.unwrap_or_default();
         Ok(Probe::when(error.contains("No space left on device"), error))
     })?;
     session.exec("INSERT INTO t SELECT g, repeat('y', 200) FROM generate_series(5001, 9000) AS g; COMMIT")?;
-    one.exec(&cluster.database, "INSERT INTO free VALUES (1)")?;
+    one.exec("INSERT INTO free VALUES (1)")?;
     wait::holds(
         "it pauses, retries quietly, leaves nothing out and lets others work",
         Duration::from_secs(4),
         || {
-            let rows = two.number(&cluster.database, "SELECT count(*) FROM t")?;
+            let rows = two.number("SELECT count(*) FROM t")?;
             ensure!(
                 rows == 0,
                 "t has {rows} rows of a transaction that cannot be kept"
             );
-            two.exec(&cluster.database, "CREATE TABLE IF NOT EXISTS local (id int)")?;
+            two.exec("CREATE TABLE IF NOT EXISTS local (id int)")?;
             let lines = worker_lines(two, since)?;
             ensure!(
                 lines.len() <= 12,

@@ -46,7 +46,8 @@ const DB: &str = "demo";
 
 fn lines(node: &Node, database: &str, query: &str) -> Result<BTreeSet<String>> {
     Ok(node
-        .rows(database, query)?
+        .on(database)
+        .rows(query)?
         .into_iter()
         .flatten()
         .flatten()
@@ -69,8 +70,8 @@ fn nothing_missing(what: &str, wanted: &BTreeSet<String>, found: &BTreeSet<Strin
 
 /// The extension in `DB` equals a new installation.
 fn equals_new_installation(node: &Node) -> Result<()> {
-    node.exec("postgres", "CREATE DATABASE fresh")?;
-    node.exec("fresh", "CREATE EXTENSION pg_ha")?;
+    node.on("postgres").exec("CREATE DATABASE fresh")?;
+    node.on("fresh").exec("CREATE EXTENSION pg_ha")?;
     let fresh = describe(node, "fresh", "definitions")?;
     let updated = describe(node, DB, "definitions")?;
     nothing_missing("the updated extension", &fresh, &updated)?;
@@ -84,29 +85,26 @@ fn catalog(stage: &Stage, release: &str) -> Result<()> {
     let script = include_str!("../../../../sql/pg_ha--0.1.0.sql");
     node.install.add_extension_file("pg_ha--0.1.0.sql", script)?;
     cluster.create_database()?;
-    node.exec(DB, &format!("CREATE EXTENSION pg_ha VERSION '{release}'"))?;
+    node.exec(&format!("CREATE EXTENSION pg_ha VERSION '{release}'"))?;
     cluster.create_node(node)?;
-    node.exec(DB, RULES)?;
+    node.exec(RULES)?;
     if release != "0.1.0" {
-        node.exec(DB, "SELECT ha.set_schema_mode('automatic')")?;
-        node.exec(
-            DB,
-            "CREATE TABLE numbered (id serial PRIMARY KEY); SELECT ha.replicate_large_objects()",
-        )?;
-        node.exec(DB, "SELECT lo_from_bytea(0, 'kept')")?;
+        node.exec("SELECT ha.set_schema_mode('automatic')")?;
+        node.exec("CREATE TABLE numbered (id serial PRIMARY KEY); SELECT ha.replicate_large_objects()")?;
+        node.exec("SELECT lo_from_bytea(0, 'kept')")?;
     }
     let contract = describe(node, DB, "contract")?;
     let rules = lines(node, DB, SHOW_RULES)?;
     // With this publication, 0.1.0's event triggers fail on every ALTER TABLE.
-    node.exec(DB, "CREATE PUBLICATION cdc FOR ALL TABLES")?;
+    node.exec("CREATE PUBLICATION cdc FOR ALL TABLES")?;
 
-    node.exec(DB, "ALTER EXTENSION pg_ha UPDATE")?;
-    let version = node.text(DB, "SELECT extversion FROM pg_extension WHERE extname = 'pg_ha'")?;
+    node.exec("ALTER EXTENSION pg_ha UPDATE")?;
+    let version = node.text("SELECT extversion FROM pg_extension WHERE extname = 'pg_ha'")?;
     ensure!(version == env!("CARGO_PKG_VERSION"), "updated to {version}");
     nothing_missing("the SQL interface", &contract, &describe(node, DB, "contract")?)?;
     nothing_missing("the list of rules", &rules, &lines(node, DB, SHOW_RULES)?)?;
     equals_new_installation(node)?;
-    node.exec(DB, "SELECT ha.node_drop('n1'); DROP EXTENSION pg_ha")?;
+    node.exec("SELECT ha.node_drop('n1'); DROP EXTENSION pg_ha")?;
     stage.release(&cluster);
     Ok(())
 }
@@ -137,7 +135,7 @@ fn rolling(stage: &Stage) -> Result<()> {
     let regions = region::start_as(stage, &[3, 1, 1], |plan| plan.private_copies(Some(release)))?;
     let settings = starts_with(&regions, "0.1.0")?;
     for region in &regions {
-        region.primary()?.exec(DB, RULES)?;
+        region.primary()?.exec(RULES)?;
     }
     for (here, from) in pairs(&regions) {
         here.subscribe(from)?;
@@ -192,7 +190,7 @@ fn upgrade_in_turn(
     group.wait_complete()?;
     all_write("the upgrade of a peer and a standby")?;
 
-    group::switch_over(DB, group.primary()?, n2)?;
+    group::switch_over(group.primary()?, n2)?;
     group.primary_except(Some(n1))?;
     group.wait_complete()?;
     all_write("a switchover from the old version to the new")?;
@@ -217,12 +215,12 @@ fn upgrade_in_turn(
     all_write("a failover from the old version to the new")?;
 
     for region in [group, early] {
-        region.primary()?.exec(DB, "ALTER EXTENSION pg_ha UPDATE")?;
+        region.primary()?.exec("ALTER EXTENSION pg_ha UPDATE")?;
     }
     all_write("the update of the catalogs while a peer runs the old version")?;
-    n5.rows(DB, "SELECT * FROM ha.doctor()")?;
+    n5.rows("SELECT * FROM ha.doctor()")?;
     upgrade(n5)?;
-    n5.exec(DB, "ALTER EXTENSION pg_ha UPDATE")?;
+    n5.exec("ALTER EXTENSION pg_ha UPDATE")?;
     all_write("the last upgrade")
 }
 
@@ -261,7 +259,7 @@ fn sync_all(regions: &[Region]) -> Result<()> {
 fn expect(regions: &[Region], query: &str, wanted: &str) -> Result<()> {
     for region in regions {
         let node = region.primary()?;
-        let found = sql::show(&node.rows(DB, query)?);
+        let found = sql::show(&node.rows(query)?);
         ensure!(
             found == wanted,
             "{} has {found:?}, not {wanted:?}: {query}",
@@ -275,7 +273,7 @@ fn expect(regions: &[Region], query: &str, wanted: &str) -> Result<()> {
 fn concurrently(regions: &[Region], statement: impl Fn(usize) -> String) -> Result<()> {
     let mut sessions = Vec::new();
     for (index, region) in regions.iter().enumerate() {
-        let mut session = region.primary()?.session(DB)?;
+        let mut session = region.primary()?.session()?;
         session.exec(&format!("BEGIN; {}", statement(index)))?;
         sessions.push(session);
     }
@@ -307,14 +305,13 @@ fn store_state(regions: &[Region]) -> Result<BTreeSet<String>> {
     let (here, there) = (regions[0].primary()?, regions[1].primary()?);
     conflict(regions, 0)?;
     here.exec(
-        DB,
         "ALTER TABLE checked ADD CONSTRAINT small CHECK (amount < 100); INSERT INTO checked VALUES (1, 1)",
     )?;
     sync_all(regions)?;
-    there.exec(DB, "UPDATE checked SET amount = 100 WHERE id = 1")?;
-    there.exec(DB, "INSERT INTO checked VALUES (2, 200)")?;
+    there.exec("UPDATE checked SET amount = 100 WHERE id = 1")?;
+    there.exec("INSERT INTO checked VALUES (2, 200)")?;
     sync_all(regions)?;
-    here.exec(DB, "DELETE FROM checked WHERE id = 1")?;
+    here.exec("DELETE FROM checked WHERE id = 1")?;
     sync_all(regions)?;
     expect(&regions[..1], STORED, "2 | 1")?;
     let conflicts = lines(here, DB, CONFLICTS)?;
@@ -329,7 +326,7 @@ fn use_stored_state(regions: &[Region], conflicts: &BTreeSet<String>) -> Result<
     let here = regions[0].primary()?;
     nothing_missing("ha.conflicts", conflicts, &lines(here, DB, CONFLICTS)?)?;
     expect(&regions[..1], STORED, "2 | 1")?;
-    here.exec(DB, "ALTER TABLE checked DROP CONSTRAINT small")?;
+    here.exec("ALTER TABLE checked DROP CONSTRAINT small")?;
     expect(&regions[..1], "SELECT ok FROM ha.exception_retry()", "t\nt")?;
     sync_all(regions)?;
     expect(regions, "SELECT id, amount FROM checked", "2 | 200")
@@ -341,7 +338,7 @@ pub(super) fn wait_healthy(node: &Node) -> Result<()> {
         &format!("ha.doctor() finds nothing on {}", node.name),
         TIMEOUT,
         || {
-            let findings = node.rows(DB, "SELECT check_name, found FROM ha.doctor() WHERE NOT ok")?;
+            let findings = node.rows("SELECT check_name, found FROM ha.doctor() WHERE NOT ok")?;
             Ok(Probe::when(findings.is_empty(), sql::show(&findings)))
         },
     )

@@ -14,8 +14,8 @@ mod generator;
 use anyhow::{Context, Result, ensure};
 
 use self::generator::Generator;
+use super::trio;
 use super::wire::{Wire, query, startup};
-use super::{await_value, trio};
 use crate::harness::cluster::Cluster;
 use crate::harness::node::Node;
 use crate::runner::scenario::{Scenario, Stage};
@@ -66,10 +66,14 @@ fn scenario(stage: &Stage, seeds: &[u64], steps: usize) -> Result<()> {
             .with("autovacuum", "off")
     })?;
     let primary = cluster.node(1)?;
-    primary.exec("postgres", "CREATE ROLE app LOGIN; CREATE ROLE admin ROLE app")?;
+    primary
+        .on("postgres")
+        .exec("CREATE ROLE app LOGIN; CREATE ROLE admin ROLE app")?;
     for database in DATABASES {
-        primary.exec("postgres", &format!("CREATE DATABASE {database}"))?;
-        primary.exec(database, SCHEMA)?;
+        primary
+            .on("postgres")
+            .exec(&format!("CREATE DATABASE {database}"))?;
+        primary.on(database).exec(SCHEMA)?;
     }
     let routes = [Route::Primary, Route::Split, Route::ReadPort]
         .into_iter()
@@ -232,7 +236,7 @@ impl Run<'_> {
     fn administer(&mut self, databases: &[&str], sql: &str) -> Result<()> {
         self.history.push(format!("administrator: {sql}"));
         for database in databases {
-            self.cluster.node(1)?.exec(database, sql)?;
+            self.cluster.node(1)?.on(database).exec(sql)?;
         }
         self.await_standbys()
     }
@@ -244,12 +248,13 @@ impl Run<'_> {
         let position = self
             .cluster
             .node(1)?
-            .text("postgres", "SELECT pg_current_wal_lsn()::text")?;
+            .on("postgres")
+            .text("SELECT pg_current_wal_lsn()::text")?;
         let has_replayed = format!("SELECT (pg_last_wal_replay_lsn() >= '{position}')::int");
         let standbys: [&Node; 2] = [self.cluster.node(2)?, self.cluster.node(3)?];
         standbys
             .into_iter()
-            .try_for_each(|standby| await_value(self.cluster, standby, &has_replayed, "1"))
+            .try_for_each(|standby| standby.eventually(&has_replayed, "1"))
     }
 }
 

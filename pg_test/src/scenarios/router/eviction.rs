@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 
 use super::wire::{Wire, query};
-use super::{await_value, connect, reconfigure, single};
+use super::{connect, reconfigure, single};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
 use crate::harness::wait::{self, Probe, TIMEOUT};
@@ -73,7 +73,7 @@ fn passwords(cluster: &Cluster, node: &Node) -> Result<()> {
     intruders[1].simple_query("SELECT")?;
     last.simple_query("SELECT")?;
     cluster.everywhere("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'")?;
-    await_value(cluster, node, CLIENTS, "1")?;
+    node.eventually(CLIENTS, "1")?;
     ensure!(
         intruders
             .iter_mut()
@@ -100,10 +100,10 @@ fn killing(cluster: &Cluster, node: &Node) -> Result<()> {
 
     const SLEEPING: &str = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
     busy.send(&[&query("SELECT pg_sleep(600)")])?;
-    await_value(cluster, node, SLEEPING, "1")?;
+    node.eventually(SLEEPING, "1")?;
     admin.run(&format!("KILL {}", cluster.database))?;
     expect_end(&mut busy, "57P01")?;
-    await_value(cluster, node, SLEEPING, "0")?;
+    node.eventually(SLEEPING, "0")?;
     admin.run(&format!("RESUME {}", cluster.database))?;
     connect(cluster, node)?.check("SELECT 1", "1").map(drop)
 }
@@ -118,11 +118,7 @@ fn idling(cluster: &Cluster, node: &Node) -> Result<()> {
 
 fn logging(cluster: &Cluster, node: &Node) -> Result<()> {
     let (_warm, since) = (connect(cluster, node)?, node.log_position());
-    reconfigure(
-        cluster,
-        node,
-        &[("log_connections", "on"), ("log_disconnections", "on")],
-    )?;
+    reconfigure(node, &[("log_connections", "on"), ("log_disconnections", "on")])?;
     let login = format!(
         "router: connection authorized: user=postgres database={} application_name=audited host=127.0.0.1",
         cluster.database

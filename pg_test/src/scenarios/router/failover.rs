@@ -6,7 +6,7 @@ use std::process::Stdio;
 use anyhow::{Context, Result, ensure};
 
 use super::wire::{self, Wire, execute, parse, query};
-use super::{await_router, await_value, connect, output, program, trio};
+use super::{await_router, connect, output, program, trio};
 use crate::harness::cluster::Cluster;
 use crate::harness::group;
 use crate::harness::node::Node;
@@ -59,11 +59,8 @@ fn scenario(stage: &Stage, switchovers: usize) -> Result<()> {
 }
 
 fn switch_under_load(cluster: &Cluster, switchovers: usize) -> Result<()> {
-    let (first, database) = (cluster.node(1)?, &cluster.database);
-    first.exec(
-        database,
-        "CREATE ROLE app LOGIN SUPERUSER PASSWORD 'secret'; CREATE TABLE stop ()",
-    )?;
+    let first = cluster.node(1)?;
+    first.exec("CREATE ROLE app LOGIN SUPERUSER PASSWORD 'secret'; CREATE TABLE stop ()")?;
     output(program(cluster, first, "pgbench").arg("-iq"))?;
     // pgbench ends, with a report of its failures, at the only error that this script can raise.
     let script = "SELECT count(*) AS stop FROM stop \\gset\n\\if :stop\n\\shell false\n\\endif\n";
@@ -72,7 +69,7 @@ fn switch_under_load(cluster: &Cluster, switchovers: usize) -> Result<()> {
 
     let mut loads = Vec::new();
     for (node, mode) in cluster.nodes.iter().zip(["prepared", "extended", "simple"]) {
-        await_value(cluster, node, "SELECT count(*) FROM pgbench_branches", "1")?;
+        node.eventually("SELECT count(*) FROM pgbench_branches", "1")?;
         let mut pgbench = program(cluster, node, "pgbench");
         pgbench
             .env("PGUSER", "app")
@@ -103,7 +100,7 @@ fn switch_under_load(cluster: &Cluster, switchovers: usize) -> Result<()> {
     let mut primary = first;
     let result = (|| {
         for _ in 0..switchovers {
-            await_progress(cluster, primary)?;
+            await_progress(primary)?;
             let target = cluster.node(primary.number % 3 + 1)?;
             // The drain must not wait for the session that has asked for it, or the waiting clients time out.
             connect(cluster, target)?.ask(&[&query(&format!("SELECT ha.switchover('{}')", target.name))])?;
@@ -113,8 +110,8 @@ fn switch_under_load(cluster: &Cluster, switchovers: usize) -> Result<()> {
             }
             group::wait_complete(cluster)?;
         }
-        await_progress(cluster, primary)?;
-        primary.exec(database, "INSERT INTO stop DEFAULT VALUES")
+        await_progress(primary)?;
+        primary.exec("INSERT INTO stop DEFAULT VALUES")
     })();
     let mut errors = String::new();
     for mut load in loads {
@@ -133,17 +130,17 @@ fn switch_under_load(cluster: &Cluster, switchovers: usize) -> Result<()> {
         errors.matches("(shell)").count() == 6 && errors.lines().all(|line| is_planned(&line)),
         "clients saw errors: {errors}"
     );
-    tpcb::balanced(primary, database)
+    tpcb::balanced(primary)
 }
 
 /// Waits until all routers have backends on the primary, and the load goes on.
-fn await_progress(cluster: &Cluster, primary: &Node) -> Result<()> {
+fn await_progress(primary: &Node) -> Result<()> {
     const COUNT: &str = "SELECT count(*) FROM pgbench_history";
     let routers = "SELECT count(DISTINCT application_name) FROM pg_stat_activity WHERE usename = 'app' AND application_name <> ''";
-    await_value(cluster, primary, routers, "3")?;
-    let before = primary.number(&cluster.database, COUNT)?;
+    primary.eventually(routers, "3")?;
+    let before = primary.number(COUNT)?;
     wait::until("the load goes on", TIMEOUT, || {
-        let count = primary.number(&cluster.database, COUNT)?;
+        let count = primary.number(COUNT)?;
         Ok(Probe::when(count > before + 20, count.to_string()))
     })
 }
@@ -163,7 +160,7 @@ fn fail_over(cluster: &Cluster) -> Result<()> {
 
     // A load balancer may send a cancel request to another member's router.
     idle.send(&[&query("SELECT pg_sleep(600)")])?;
-    await_value(cluster, primary, SLEEPING, "1")?;
+    primary.eventually(SLEEPING, "1")?;
     wire::cancel(other.router_port(), &idle.key)?;
     idle.expect("ERROR 57014")?;
 
@@ -172,7 +169,7 @@ fn fail_over(cluster: &Cluster) -> Result<()> {
     let (mut listener, mut in_doubt) = (client("LISTEN n")?, client("")?);
     busy.send(&[&query("SELECT pg_sleep(600)")])?;
     in_doubt.send(&[&query("INSERT INTO t SELECT 2 FROM pg_sleep(600)")])?;
-    await_value(cluster, primary, SLEEPING, "2")?;
+    primary.eventually(SLEEPING, "2")?;
     primary.kill_server()?;
 
     let status = |client: &mut Wire, wanted: &str| client.expect(wanted).map(|answer| answer.status);
@@ -188,7 +185,7 @@ fn fail_over(cluster: &Cluster) -> Result<()> {
         client.check("ROLLBACK", "")?;
         client.check("SELECT array_agg(a) FROM t", "{3}")?;
     }
-    await_value(cluster, group::other_primary(cluster, primary)?, SLEEPING, "0")
+    group::other_primary(cluster, primary)?.eventually(SLEEPING, "0")
 }
 
 fn many_failovers(stage: &Stage) -> Result<()> {

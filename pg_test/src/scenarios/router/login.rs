@@ -211,13 +211,13 @@ fn changes(cluster: &Cluster, node: &Node) -> Result<()> {
     let routed = || login(cluster, node, node.router_port(), "user=app password=new");
     node.write_file("pg_hba.conf", &format!("host all app 127.0.0.1/32 reject\n{HBA}"))?;
     ensure!(routed()? == "ok", "pg_hba.conf was read without a reload");
-    reconfigure(cluster, node, &[])?;
+    reconfigure(node, &[])?;
     wait::until("the new rule applies", TIMEOUT, || {
         routed().map(|seen| Probe::when(seen.contains("rejects"), seen))
     })?;
     node.write_file("pg_hba.conf", &format!("{HBA}nonsense\n"))?;
     let since = node.log_position();
-    reconfigure(cluster, node, &[])?;
+    reconfigure(node, &[])?;
     wait::until("the postmaster and the agent have read the file", TIMEOUT, || {
         let log = node.log_since(since)?;
         Ok(Probe::when(
@@ -234,7 +234,7 @@ fn changes(cluster: &Cluster, node: &Node) -> Result<()> {
     let settings = std::fs::read_to_string(node.data().join("postgresql.conf"))?;
     node.write_file("postgresql.conf", &format!("{settings}\nno_such_setting = 1\n"))?;
     node.write_file("pg_hba.conf", &HBA.replace("+team,", ""))?;
-    node.exec(database, "SELECT pg_reload_conf()")?;
+    node.exec("SELECT pg_reload_conf()")?;
     wait::until("the rule applies in spite of the settings", TIMEOUT, || {
         both(cluster, node, "user=app password=new", "no pg_hba.conf entry").map(Probe::Ready)
     })?;
@@ -301,11 +301,7 @@ fn real_address(cluster: &Cluster, node: &Node) -> Result<()> {
         "a PROXY header was accepted from an unlisted address"
     );
     output(program(cluster, node, "psql").args(["-Xc", "SELECT"]))?;
-    reconfigure(
-        cluster,
-        node,
-        &[("ha.router_proxy_networks", "10.0.0.0/8, 127.0.0.1")],
-    )?;
+    reconfigure(node, &[("ha.router_proxy_networks", "10.0.0.0/8, 127.0.0.1")])?;
     let mut remote = wait::until("the header is accepted", TIMEOUT, || {
         let (wire, error) = from("192.0.2.1", "trusted")?;
         Ok(if error.is_empty() {
@@ -318,7 +314,7 @@ fn real_address(cluster: &Cluster, node: &Node) -> Result<()> {
     let mapped = format!(
         "SELECT host(client_addr::inet) || ':' || client_port FROM ha.status_router_clients WHERE backend_pid = {pid}"
     );
-    ensure!(node.text(&cluster.database, &mapped)? == "192.0.2.1:4711");
+    ensure!(node.text(&mapped)? == "192.0.2.1:4711");
     remote.run("COMMIT")?;
     ensure!(
         from("198.51.100.1", "trusted")?.1 == "ERROR 28000",
@@ -348,10 +344,7 @@ fn serve_ldap(listener: &TcpListener) -> Result<()> {
 /// The server checks a password of the directory for each client, although its socket trusts the router.
 fn directory(cluster: &Cluster, node: &Node) -> Result<()> {
     if !node
-        .text(
-            &cluster.database,
-            "SELECT setting FROM pg_config WHERE name = 'CONFIGURE'",
-        )?
+        .text("SELECT setting FROM pg_config WHERE name = 'CONFIGURE'")?
         .contains("--with-ldap")
     {
         return Ok(());
@@ -366,13 +359,13 @@ fn directory(cluster: &Cluster, node: &Node) -> Result<()> {
         "local all all trust\nhost all directory 127.0.0.1/32 {method}\nhost all trusted 192.0.2.0/24 {method}\n"
     );
     node.write_file("pg_hba.conf", &format!("{rules}{HBA}"))?;
-    reconfigure(cluster, node, &[])?;
+    reconfigure(node, &[])?;
     // This role's rule for the router's own address is trust, so the server would check nothing.
     wait::until("a rule that the router cannot follow is refused", TIMEOUT, || {
         let error = login_from(cluster, node, "192.0.2.1", "trusted")?.1;
         Ok(Probe::when(error == "ERROR 28000", error))
     })?;
-    reconfigure(cluster, node, &[("ha.router_proxy_networks", "")])?;
+    reconfigure(node, &[("ha.router_proxy_networks", "")])?;
     thread::scope(|scope| {
         scope.spawn(|| serve_ldap(&listener));
         let result = wait::until("the directory admits a client", TIMEOUT, || {

@@ -20,9 +20,9 @@ use anyhow::{Result, ensure};
 
 use self::wire::Wire;
 use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::group;
 use crate::harness::node::Node;
 use crate::harness::wait::{self, Probe, TIMEOUT};
-use crate::harness::{group, sql};
 use crate::runner::scenario::{Scenario, Stage};
 
 /// In starting order: list long families first.
@@ -91,16 +91,8 @@ fn output(command: &mut Command) -> Result<String> {
     Ok(text)
 }
 
-/// Waits until a query on the server itself gives this text.
-fn await_value(cluster: &Cluster, node: &Node, query: &str, wanted: &str) -> Result<()> {
-    wait::until(&format!("{query} gives {wanted}"), TIMEOUT, || {
-        let seen = sql::show(&node.rows(&cluster.database, query)?);
-        Ok(Probe::when(seen == wanted, seen))
-    })
-}
-
 /// Changes settings. The router gets them a moment later.
-fn reconfigure(cluster: &Cluster, node: &Node, settings: &[(&str, &str)]) -> Result<()> {
+fn reconfigure(node: &Node, settings: &[(&str, &str)]) -> Result<()> {
     node.configure(settings)?;
-    node.exec(&cluster.database, "SELECT pg_reload_conf()")
+    node.exec("SELECT pg_reload_conf()")
 }

@@ -6,7 +6,7 @@ use std::thread;
 use anyhow::{Context, Result, anyhow, ensure};
 
 use super::wire::{self, Wire, query};
-use super::{await_value, connect, output, program, reconfigure, single};
+use super::{connect, output, program, reconfigure, single};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
 use crate::harness::wait::{self, Probe, TIMEOUT};
@@ -54,16 +54,13 @@ fn cancels(stage: &Stage, cluster: &Cluster, node: &Node) -> Result<()> {
     let port = node.router_port();
     let (mut a, mut b) = (connect(cluster, node)?, connect(cluster, node)?);
     a.send(&[&query("SELECT pg_sleep(60)")])?;
-    await_value(cluster, node, SLEEPING, "1")?;
+    node.eventually(SLEEPING, "1")?;
     b.send(&[&query("INSERT INTO t VALUES (1)")])?;
-    await_value(cluster, node, WAITING, "1")?;
+    node.eventually(WAITING, "1")?;
     wire::cancel(port, &[&a.key[..4], b"oops"].concat())?;
     wire::cancel(port, &b.key)?;
     b.expect("ERROR 57014")?;
-    ensure!(
-        node.text(&cluster.database, SLEEPING)? == "1",
-        "another key has cancelled the query"
-    );
+    ensure!(node.text(SLEEPING)? == "1", "another key has cancelled the query");
     wire::cancel(port, &a.key)?;
     a.expect("ERROR 57014")?;
     b.check("SELECT count(*) FROM t", "0")?;
@@ -89,16 +86,11 @@ fn vanished(cluster: &Cluster, node: &Node) -> Result<()> {
     for client in &mut clients {
         client.send(&[&query("SELECT pg_sleep(600)")])?;
     }
-    await_value(cluster, node, WAITING, "199")?;
-    await_value(cluster, node, SLEEPING, "1")?;
+    node.eventually(WAITING, "199")?;
+    node.eventually(SLEEPING, "1")?;
     drop(clients);
-    await_value(
-        cluster,
-        node,
-        "SELECT count(*) FROM ha.status_router_clients",
-        "0",
-    )?;
-    await_value(cluster, node, SLEEPING, "0")?;
+    node.eventually("SELECT count(*) FROM ha.status_router_clients", "0")?;
+    node.eventually(SLEEPING, "0")?;
     let mut next = connect(cluster, node)?;
     let pid = connect(cluster, node)?.run("BEGIN; INSERT INTO t VALUES (1); SELECT pg_backend_pid()")?;
     next.check("SELECT pg_backend_pid(), count(*) FROM t", &format!("{pid}|0"))?;
@@ -107,7 +99,7 @@ fn vanished(cluster: &Cluster, node: &Node) -> Result<()> {
         &query("INSERT INTO t SELECT 1 FROM pg_sleep(0.1)"),
         b"X\0\0\0\x04",
     ])?;
-    await_value(cluster, node, "SELECT count(*) FROM t", "1")
+    node.eventually("SELECT count(*) FROM t", "1")
 }
 
 fn console(cluster: &Cluster, node: &Node) -> Result<()> {
@@ -138,7 +130,7 @@ fn console(cluster: &Cluster, node: &Node) -> Result<()> {
     client.run("INSERT INTO t VALUES (2); COMMIT")?;
     admin.expect("")?;
     client.send(&[&query("SELECT count(*) FROM t")])?;
-    await_value(cluster, node, WAITING, "1")?;
+    node.eventually(WAITING, "1")?;
     admin.run("RESUME")?;
     client.expect("2")?;
     let pid = client.run("SELECT pg_backend_pid()")?;
@@ -177,7 +169,7 @@ fn fairness(stage: &Stage, cluster: &Cluster, node: &Node) -> Result<()> {
             .try_for_each(|thread| thread.join().map_err(|_| anyhow!("a client has panicked"))?)
     })?;
     let queries = "SELECT sum(queries) FROM ha.status_router WHERE role_name LIKE 'role%'";
-    await_value(cluster, node, queries, &(3 * roles.len()).to_string())
+    node.eventually(queries, &(3 * roles.len()).to_string())
 }
 
 fn programs(cluster: &Cluster, node: &Node) -> Result<()> {
@@ -195,7 +187,6 @@ fn programs(cluster: &Cluster, node: &Node) -> Result<()> {
 fn limits(cluster: &Cluster, node: &Node) -> Result<()> {
     let (mut a, mut b) = (connect(cluster, node)?, connect(cluster, node)?);
     reconfigure(
-        cluster,
         node,
         &[
             ("ha.router_wait_timeout", "200ms"),
@@ -237,7 +228,7 @@ fn session_mode(stage: &Stage) -> Result<()> {
     b.send(&[&query(
         "SELECT pg_backend_pid(), current_setting('work_mem'), to_regclass('x')",
     )])?;
-    await_value(&cluster, node, WAITING, "1")?;
+    node.eventually(WAITING, "1")?;
     a.check("SELECT pg_backend_pid()", &pid)?;
     drop(a);
     b.expect(&format!("{pid}|4MB|"))?;
@@ -246,15 +237,12 @@ fn session_mode(stage: &Stage) -> Result<()> {
     let mut admin = Wire::connect(node.router_port(), "postgres", "pgbouncer", &[])?;
     admin.run("PAUSE")?;
     b.send(&[&query("SHOW work_mem")])?;
-    await_value(&cluster, node, WAITING, "1")?;
+    node.eventually(WAITING, "1")?;
     admin.run("RESUME")?;
     b.expect("7MB")?;
     let other = b.run("SELECT pg_backend_pid()")?;
     ensure!(other != pid, "the pause has kept the backend");
-    node.exec(
-        &cluster.database,
-        &format!("SELECT pg_terminate_backend({other})"),
-    )?;
+    node.exec(&format!("SELECT pg_terminate_backend({other})"))?;
     ensure!(b.expect("ERROR 57P01")?.status.is_none());
     Ok(())
 }

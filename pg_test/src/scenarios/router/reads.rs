@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result, ensure};
 
 use super::wire::{Wire, execute, parse, query};
-use super::{await_value, connect, reconfigure, trio};
+use super::{connect, reconfigure, trio};
 use crate::harness::cluster::Cluster;
 use crate::harness::node::Node;
 use crate::harness::wait::{self, Probe, TIMEOUT};
@@ -24,7 +24,6 @@ fn scenario(stage: &Stage) -> Result<()> {
     let cluster = trio(stage, |plan| plan)?;
     let (primary, database) = (cluster.node(1)?, &cluster.database);
     primary.exec(
-        database,
         "CREATE TABLE t (a int); INSERT INTO t VALUES (0); CREATE UNLOGGED TABLE unlogged AS SELECT 1; CREATE SEQUENCE s;
          CREATE TABLE effects (a int); CREATE VIEW numbering AS SELECT nextval('s');
          CREATE FUNCTION quiet() RETURNS int LANGUAGE plpgsql
@@ -35,12 +34,7 @@ fn scenario(stage: &Stage) -> Result<()> {
     )?;
     let (two, three) = (cluster.node(2)?, cluster.node(3)?);
     for standby in [two, three] {
-        await_value(
-            &cluster,
-            standby,
-            "SELECT count(*) FROM pg_roles WHERE rolname = 'app'",
-            "1",
-        )?;
+        standby.eventually("SELECT count(*) FROM pg_roles WHERE rolname = 'app'", "1")?;
     }
     let mut reader = Wire::connect(primary.router_read_port(), "postgres", database, &[])?;
     let mut splitter = Wire::connect(primary.router_port(), "app", database, &[])?;
@@ -62,9 +56,9 @@ fn scenario(stage: &Stage) -> Result<()> {
         reader.check("SELECT 1", "1")?;
     }
     reader.check("INSERT INTO t VALUES (1)", "ERROR 25006")?;
-    primary.exec(database, "SELECT ha.node_set('n2', 'weight', '0')")?;
+    primary.exec("SELECT ha.node_set('n2', 'weight', '0')")?;
     await_servers(&mut reader, &[three])?;
-    primary.exec(database, "SELECT ha.node_set('n2', 'weight', '100')")?;
+    primary.exec("SELECT ha.node_set('n2', 'weight', '100')")?;
     await_servers(&mut reader, &[two, three])?;
     splitting(&cluster, &mut splitter).context("splitting")?;
 
@@ -79,19 +73,19 @@ fn scenario(stage: &Stage) -> Result<()> {
         anyhow::Ok(())
     };
     pairs(50)?;
-    two.exec(database, "SELECT pg_wal_replay_pause()")?;
-    three.exec(database, "SELECT pg_wal_replay_pause()")?;
+    two.exec("SELECT pg_wal_replay_pause()")?;
+    three.exec("SELECT pg_wal_replay_pause()")?;
     pairs(stage.repetitions(100, 5000)).context("with replay paused")?;
     reader.run("SET ha.router_read_your_writes = off")?;
     await_servers(&mut reader, &[two, three])?;
 
-    three.exec(database, "SELECT pg_wal_replay_resume()")?;
-    reconfigure(&cluster, primary, &[("ha.router_max_lag", "256kB")])?;
+    three.exec("SELECT pg_wal_replay_resume()")?;
+    reconfigure(primary, &[("ha.router_max_lag", "256kB")])?;
     writer.run("CREATE TABLE filler AS SELECT generate_series(1, 20000)")?;
     await_servers(&mut reader, &[three])?;
-    primary.exec(database, "SELECT ha.node_set('n3', 'noloadbalance', 'on')")?;
+    primary.exec("SELECT ha.node_set('n3', 'noloadbalance', 'on')")?;
     await_servers(&mut reader, &[primary])?;
-    two.exec(database, "SELECT pg_wal_replay_resume()")?;
+    two.exec("SELECT pg_wal_replay_resume()")?;
     await_servers(&mut splitter, &[two])?;
     two.kill_server()?;
     await_servers(&mut splitter, &[primary])
@@ -134,12 +128,7 @@ fn splitting(cluster: &Cluster, client: &mut Wire) -> Result<()> {
     client.check("SELECT count(*) FROM effects", "6")?;
     client.check("SELECT 1 / 0", "ERROR 22012")?;
     client.check("SELECT count(*) FROM (SELECT pg_advisory_lock(1)) l", "1")?;
-    ensure!(
-        primary.number(
-            &cluster.database,
-            "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'"
-        )? == 1
-    );
+    ensure!(primary.number("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'")? == 1);
     client.check(PORT, &primary.port.to_string())?;
     client.run("SELECT pg_advisory_unlock(1)")?;
     client.run("BEGIN")?;

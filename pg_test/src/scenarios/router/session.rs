@@ -4,7 +4,7 @@
 use anyhow::{Context, Result, ensure};
 
 use super::wire::{SYNC, Wire, execute, message, parse, query};
-use super::{await_value, connect, single};
+use super::{connect, single};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
 use crate::runner::scenario::{Scenario, Stage};
@@ -90,11 +90,7 @@ fn settings(stage: &Stage, cluster: &Cluster, node: &Node) -> Result<()> {
     const IDENTITY: &str = "SELECT session_user, current_user, current_setting('deadlock_timeout')";
     second.check(IDENTITY, "postgres|postgres|1s")?;
     first.check(IDENTITY, "app|other|3s")?;
-    if node.number(
-        &cluster.database,
-        "SELECT count(*) FROM pg_available_extensions WHERE name = 'pg_trgm'",
-    )? == 1
-    {
+    if node.number("SELECT count(*) FROM pg_available_extensions WHERE name = 'pg_trgm'")? == 1 {
         cluster.everywhere("CREATE EXTENSION pg_trgm")?;
         second.run("SELECT set_limit(0.5)")?;
         first.check("SELECT show_limit()", "0.3")?;
@@ -286,25 +282,20 @@ fn pins(cluster: &Cluster, node: &Node) -> Result<()> {
         ),
     ] {
         a.run(make)?;
-        await_value(cluster, node, PINNED, reason)?;
+        node.eventually(PINNED, reason)?;
         b.check(probe, others)?;
         a.check(probe, own)?;
         a.run(end)?;
-        await_value(cluster, node, PINNED, "none")?;
+        node.eventually(PINNED, "none")?;
         // The state of a client that leaves is gone.
         app()?.run(make)?;
-        await_value(cluster, node, PINNED, "none")?;
+        node.eventually(PINNED, "none")?;
     }
-    await_value(
-        cluster,
-        node,
-        "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'",
-        "0",
-    )?;
+    node.eventually("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'", "0")?;
     b.check("TABLE x", "ERROR 42P01")?;
     a.run("BEGIN; LISTEN n; ROLLBACK; BEGIN; CREATE TEMP TABLE x () ON COMMIT DROP; SELECT pg_advisory_xact_lock(2); COMMIT")?;
     ensure!(
-        node.text(&cluster.database, PINNED)? == "none",
+        node.text(PINNED)? == "none",
         "state that ended with its transaction pins"
     );
 
@@ -345,9 +336,7 @@ fn streams(cluster: &Cluster, node: &Node) -> Result<()> {
 
     // The server must wait for a client that does not read: the router keeps no more than one read of it.
     a.send(&[&query("SELECT repeat('x', 1000000) FROM generate_series(1, 60)")])?;
-    await_value(
-        cluster,
-        node,
+    node.eventually(
         "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'ClientWrite'",
         "1",
     )?;

@@ -2,8 +2,8 @@
 
 use anyhow::{Context, Result, ensure};
 
+use super::single;
 use super::wire::{SYNC, Wire, bind, execute, message, parse, query};
-use super::{await_value, single};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
 use crate::runner::scenario::{Scenario, Stage};
@@ -150,7 +150,7 @@ fn prepared_without_sync(pool: &Pool<'_>) -> Result<()> {
         b.send(&[&query("SELECT count(*) FROM flushed")])?;
         let waiting = "SELECT count(*) FROM pg_stat_activity
             WHERE query LIKE '%FROM flushed' AND xact_start < now() - interval '400 ms'";
-        await_value(pool.cluster, pool.node, waiting, "1")?;
+        pool.node.eventually(waiting, "1")?;
         a.check_batch(&[&execute("missing")], "EZ", "ERROR 26000")?;
         if is_block {
             a.run("ROLLBACK")?;
@@ -359,7 +359,7 @@ fn many_grants(pool: &Pool<'_>) -> Result<()> {
     ))?;
     let is_toasted =
         "SELECT (pg_relation_size(reltoastrelid) > 0)::int FROM pg_class WHERE relname = 'pg_database'";
-    await_value(pool.cluster, pool.node, is_toasted, "1")?;
+    pool.node.eventually(is_toasted, "1")?;
     pool.connect("postgres", &[])?.run("SELECT")?;
     pool.refuses("app", &[], "42501")?;
     let mut warm = pool.connect("tenant1", &[])?;

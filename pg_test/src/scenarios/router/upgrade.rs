@@ -24,10 +24,7 @@ fn scenario(stage: &Stage) -> Result<()> {
             .private_copies(Some(release))
     })?;
     let (one, new, old) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    one.exec(
-        &cluster.database,
-        "CREATE TABLE t (id int GENERATED ALWAYS AS IDENTITY)",
-    )?;
+    one.exec("CREATE TABLE t (id int GENERATED ALWAYS AS IDENTITY)")?;
     new.install.replace_extension(&stage.install.extension_files()?)?;
     new.restart()?;
     group::wait_complete(&cluster)?;
@@ -43,7 +40,7 @@ fn scenario(stage: &Stage) -> Result<()> {
     }
     exercise(&mut clients, one).context("on a primary of release 0.2.0")?;
     // The session may end with its server.
-    _ = one.exec(&cluster.database, "SELECT ha.switchover('n2')");
+    _ = one.exec("SELECT ha.switchover('n2')");
     group::other_primary(&cluster, one)?;
     exercise(&mut clients, new).context("on an upgraded primary")?;
     for node in [new, old] {

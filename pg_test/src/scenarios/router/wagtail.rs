@@ -44,10 +44,7 @@ fn scenario(stage: &Stage) -> Result<()> {
         })??;
     }
     let pinned = "SELECT count(*) FROM ha.status_router_clients WHERE pinned IS NOT NULL";
-    ensure!(
-        node.number(database, pinned)? == 0,
-        "the site does not share its backend"
-    );
+    ensure!(node.number(pinned)? == 0, "the site does not share its backend");
 
     for (name, writer) in WRITERS.into_iter().zip(writers) {
         let committed = writer.stop()?;
@@ -61,7 +58,7 @@ fn scenario(stage: &Stage) -> Result<()> {
                JOIN auth_user u ON u.id = p.owner_id AND u.username = p.slug
               WHERE live_revision_id IS NOT NULL AND slug LIKE '{name}-%'"
         );
-        let stored = node.text(database, &query)?;
+        let stored = node.text(&query)?;
         ensure!(
             stored == committed.join(" "),
             "committed {committed:?}, but stored {stored}"

@@ -7,7 +7,6 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::forwarding::basic::write;
 use crate::scenarios::support::{add_everywhere, disable, enable};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -108,16 +107,18 @@ fn run(stage: &Stage, shape: &str, before: &[(usize, &str)], meanwhile: &[(usize
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     let run_steps = |steps: &[(usize, &str)]| {
         steps.iter().try_for_each(|&(node, statement)| {
-            write(&cluster, node, statement)?;
+            cluster.node(node)?.exec(statement)?;
             cluster.sync(node, 4 - node)
         })
     };
-    write(&cluster, 1, "INSERT INTO t VALUES (1, 1, repeat('x', 9000))")?;
+    cluster
+        .node(1)?
+        .exec("INSERT INTO t VALUES (1, 1, repeat('x', 9000))")?;
     cluster.sync_all()?;
     disable(&cluster, three, two)?;
     disable(&cluster, one, two)?;
     run_steps(before)?;
-    let mut gate = two.session(&cluster.database)?;
+    let mut gate = two.session()?;
     gate.exec(GATE)?;
     let name = Cluster::subscription_name(one, two);
     gate.exec(&format!(
@@ -129,7 +130,7 @@ fn run(stage: &Stage, shape: &str, before: &[(usize, &str)], meanwhile: &[(usize
         Ok(Probe::when(waiting == 1, "it has not"))
     })?;
     run_steps(meanwhile)?;
-    let end = one.text(&cluster.database, "SELECT ha.sync_event()")?;
+    let end = one.text("SELECT ha.sync_event()")?;
     let passed =
         format!("SELECT applied_lsn >= '{end}' FROM ha.status_subscriptions WHERE provider_node = 'n1'");
     wait::until("the applier has left that to the copy", TIMEOUT, || {
@@ -137,7 +138,7 @@ fn run(stage: &Stage, shape: &str, before: &[(usize, &str)], meanwhile: &[(usize
     })?;
     gate.exec("SELECT pg_advisory_unlock(7)")?;
     gate.exec(&format!("SELECT ha.sub_wait_for_sync('{name}')"))?;
-    enable(&cluster, three, two)?;
+    enable(three, two)?;
     cluster.sync_all()?;
     compare::identical(&cluster, &["t"])
 }
@@ -149,21 +150,16 @@ fn restart(stage: &Stage) -> Result<()> {
     let name = Cluster::subscription_name(one, two);
     for _ in 0..stage.repetitions(2, 20) {
         disable(&cluster, one, two)?;
-        write(&cluster, 1, "INSERT INTO t VALUES (1)")?;
-        write(
-            &cluster,
-            2,
-            &format!("SELECT ha.sub_resync_table('{name}', 't'), ha.sub_enable('{name}')"),
-        )?;
+        cluster.node(1)?.exec("INSERT INTO t VALUES (1)")?;
+        cluster.node(2)?.exec(&format!(
+            "SELECT ha.sub_resync_table('{name}', 't'), ha.sub_enable('{name}')"
+        ))?;
         wait::until_fast("the table is copied", TIMEOUT, || {
-            let left = two.number(
-                &cluster.database,
-                "SELECT count(*) FROM ha.copied_tables WHERE status <> 'replicating'",
-            )?;
+            let left = two.number("SELECT count(*) FROM ha.copied_tables WHERE status <> 'replicating'")?;
             Ok(Probe::when(left == 0, "it is not"))
         })?;
         // Takes that to the disk.
-        write(&cluster, 2, "INSERT INTO own VALUES (1)")?;
+        cluster.node(2)?.exec("INSERT INTO own VALUES (1)")?;
         two.kill_server()?;
         two.start()?;
         cluster.wait_replicating()?;

@@ -13,8 +13,7 @@ use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{
-    CONFLICTS, ROWS_APPLIED, SECRET, counter, inventory, left_nothing, no_secret_in_logs, refused,
-    wait_no_lag,
+    CONFLICTS, ROWS_APPLIED, SECRET, counter, inventory, left_nothing, no_secret_in_logs, wait_no_lag,
 };
 use crate::workload::tpcb::{self, Branches, Schema, TABLES, Writer};
 
@@ -65,15 +64,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 pub(crate) const NAME: &str = "sub_n2_n1";
 
 pub(crate) fn subscribe_with_copy(cluster: &Cluster) -> Result<()> {
-    let dsn = cluster.node(1)?.dsn(&cluster.database);
-    cluster.node(2)?.exec(
-        &cluster.database,
-        &format!(
-            "SELECT ha.sub_create({}, {}, synchronize_data => true)",
-            literal(NAME),
-            literal(&dsn)
-        ),
-    )
+    let dsn = cluster.node(1)?.dsn();
+    cluster.node(2)?.exec(&format!(
+        "SELECT ha.sub_create({}, {}, synchronize_data => true)",
+        literal(NAME),
+        literal(&dsn)
+    ))
 }
 
 /// Also across restarts of either server.
@@ -81,12 +77,10 @@ fn wait_for_sync(cluster: &Cluster) -> Result<()> {
     let waiting = format!("SELECT ha.sub_wait_for_sync({}, '1 s')", literal(NAME));
     let tables = "SELECT relname, status, copy_rows, attempts, last_error FROM ha.copied_tables";
     wait::until("everything is copied", TIMEOUT * 2, || {
-        if sql::show(&cluster.node(2)?.rows(&cluster.database, &waiting)?) == "t" {
+        if sql::show(&cluster.node(2)?.rows(&waiting)?) == "t" {
             return Ok(Probe::Ready(()));
         }
-        Ok(Probe::NotYet(sql::show(
-            &cluster.node(2)?.rows(&cluster.database, tables)?,
-        )))
+        Ok(Probe::NotYet(sql::show(&cluster.node(2)?.rows(tables)?)))
     })
 }
 
@@ -96,7 +90,7 @@ fn resync(cluster: &Cluster, table: &str) -> Result<()> {
         literal(NAME),
         literal(table)
     );
-    cluster.node(2)?.exec(&cluster.database, &call)
+    cluster.node(2)?.exec(&call)
 }
 
 /// Filled tables on node 1, empty ones on node 2, nodes but no subscription.
@@ -106,7 +100,7 @@ fn prepare(stage: &Stage, schema: Schema) -> Result<Arc<Cluster>> {
     tpcb::initialise(&cluster, &stage.install, schema)?;
     cluster
         .node(2)?
-        .exec(&cluster.database, &format!("TRUNCATE {}", TABLES.join(", ")))?;
+        .exec(&format!("TRUNCATE {}", TABLES.join(", ")))?;
     cluster.everywhere("SELECT * FROM ha.repset_add_tables('default', 'pgbench_*')")?;
     Ok(cluster)
 }
@@ -128,8 +122,8 @@ fn finish(cluster: &Cluster, writer: Writer) -> Result<()> {
     wait_for_sync(cluster)?;
     cluster.sync(1, 2)?;
     for node in &cluster.nodes {
-        tpcb::audit(node, &cluster.database, &label, &account)?;
-        tpcb::balanced(node, &cluster.database)?;
+        tpcb::audit(node, &label, &account)?;
+        tpcb::balanced(node)?;
     }
     compare::identical(cluster, &TABLES)
 }
@@ -163,22 +157,12 @@ fn under_load(stage: &Stage) -> Result<()> {
     );
 
     // A table that was changed here is the provider's again. The change here goes to the provider first.
-    cluster.node(2)?.exec(
-        &cluster.database,
-        &format!("SELECT ha.sub_disable({})", literal(NAME)),
-    )?;
-    first.exec(
-        &cluster.database,
-        &format!("SELECT ha.sub_disable({})", literal(&back)),
-    )?;
-    second.exec(
-        &cluster.database,
-        "DELETE FROM pgbench_accounts WHERE aid % 3 = 0; UPDATE pgbench_tellers SET tbalance = 7",
-    )?;
-    second.exec(
-        &cluster.database,
-        &format!("SELECT ha.sub_enable({})", literal(NAME)),
-    )?;
+    cluster
+        .node(2)?
+        .exec(&format!("SELECT ha.sub_disable({})", literal(NAME)))?;
+    first.exec(&format!("SELECT ha.sub_disable({})", literal(&back)))?;
+    second.exec("DELETE FROM pgbench_accounts WHERE aid % 3 = 0; UPDATE pgbench_tellers SET tbalance = 7")?;
+    second.exec(&format!("SELECT ha.sub_enable({})", literal(NAME)))?;
     for table in ["pgbench_accounts", "pgbench_tellers"] {
         resync(&cluster, table)?;
     }
@@ -188,10 +172,7 @@ fn under_load(stage: &Stage) -> Result<()> {
 
     // Later changes of copied rows are not conflicts.
     let before = counter(&cluster, second, NAME, CONFLICTS)?;
-    first.exec(
-        &cluster.database,
-        "UPDATE pgbench_tellers SET tbalance = tbalance + 1",
-    )?;
+    first.exec("UPDATE pgbench_tellers SET tbalance = tbalance + 1")?;
     cluster.sync(1, 2)?;
     compare::identical(&cluster, &TABLES)?;
     let after = counter(&cluster, second, NAME, CONFLICTS)?;
@@ -205,7 +186,7 @@ fn wait_copying(cluster: &Cluster) -> Result<()> {
           WHERE t.relname = 'pgbench_accounts' AND c.phase = 'copying' AND c.copy_rows > 1000";
     let node = cluster.node(2)?;
     wait::until("the accounts are being copied", TIMEOUT, || {
-        let rows = node.rows(&cluster.database, running)?;
+        let rows = node.rows(running)?;
         Ok(Probe::when(!rows.is_empty(), "no such copy"))
     })
 }
@@ -225,14 +206,12 @@ fn crash(stage: &Stage) -> Result<()> {
         }),
         ("kill -9 of the applier", &|| second.kill_backend("pg_ha applier")),
         ("end of the process that sends the copy", &|| {
-            first.exec(
-                "postgres",
+            first.on("postgres").exec(
                 "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name LIKE 'pg_ha % copy %'",
             )
         }),
         ("termination of the tablesync worker", &|| {
-            second.exec(
-                "postgres",
+            second.on("postgres").exec(
                 "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE backend_type = 'pg_ha copier'",
             )
         }),
@@ -253,7 +232,7 @@ fn crash(stage: &Stage) -> Result<()> {
     }
     finish(&cluster, writing)?;
     let left = "SELECT slot_name FROM pg_replication_slots WHERE temporary";
-    let slots = first.rows(&cluster.database, left)?;
+    let slots = first.rows(left)?;
     ensure!(
         slots.is_empty(),
         "slots of copies are left: {}",
@@ -276,7 +255,6 @@ fn cannot(stage: &Stage) -> Result<()> {
     cluster.create_nodes()?;
     let (first, second) = (cluster.node(1)?, cluster.node(2)?);
     first.exec(
-        &cluster.database,
         "CREATE TABLE good (id int PRIMARY KEY, v text); INSERT INTO good SELECT g, 'v' || g FROM generate_series(1, 1000) g;
          CREATE TABLE nothing (id int PRIMARY KEY);
          CREATE TABLE missing (id int PRIMARY KEY); INSERT INTO missing VALUES (1);
@@ -286,7 +264,6 @@ fn cannot(stage: &Stage) -> Result<()> {
          SELECT ha.repset_add_all_tables('default', '{public}')",
     )?;
     second.exec(
-        &cluster.database,
         "CREATE TABLE good (id int PRIMARY KEY, v text); CREATE TABLE nothing (id int PRIMARY KEY);
          CREATE TABLE narrow (id int PRIMARY KEY, v text);
          CREATE TABLE other_type (id int PRIMARY KEY, v varchar(4));
@@ -302,10 +279,8 @@ fn cannot(stage: &Stage) -> Result<()> {
         ("other_type", "failed", "column v: \"long enough\""),
     ];
     wait::until("every table has succeeded or failed", TIMEOUT, || {
-        let rows = second.rows(
-            &cluster.database,
-            "SELECT relname, status, last_error FROM ha.copied_tables ORDER BY relname",
-        )?;
+        let rows =
+            second.rows("SELECT relname, status, last_error FROM ha.copied_tables ORDER BY relname")?;
         let as_expected = rows.len() == expected.len()
             && rows.iter().zip(expected).all(|(row, (table, status, words))| {
                 let text = |column: usize| row[column].clone().unwrap_or_default();
@@ -317,22 +292,18 @@ fn cannot(stage: &Stage) -> Result<()> {
 
     // The stream continues meanwhile.
     first.exec(
-        &cluster.database,
         "UPDATE good SET v = 'changed' WHERE id <= 10; INSERT INTO nothing VALUES (5); INSERT INTO missing VALUES (2);
          UPDATE narrow SET w = 'c'; DELETE FROM full_already WHERE id = 1",
     )?;
     cluster.sync(1, 2)?;
     compare::identical(&cluster, &["good", "nothing"])?;
-    refused(
-        second,
-        &cluster.database,
+    second.rejects(
         &format!("SELECT ha.sub_resync_table({}, 'pg_class')", literal(NAME)),
         &["42809"],
         &["pg_class"],
     )?;
 
     second.exec(
-        &cluster.database,
         "CREATE TABLE missing (id int PRIMARY KEY); ALTER TABLE narrow ADD w text;
          ALTER TABLE other_type ALTER v TYPE text; DELETE FROM full_already",
     )?;
@@ -367,7 +338,6 @@ fn shapes(stage: &Stage) -> Result<()> {
          CREATE SCHEMA \"My Schema\";
          CREATE TABLE \"My Schema\".\"Odd \"\"Name\"\"\" (\"a b\" int PRIMARY KEY, \"select\" text, \"ü\" text[]);";
     first.exec(
-        &cluster.database,
         &format!(
             "{common}
              CREATE TABLE parted_b PARTITION OF parted FOR VALUES FROM (100) TO (1000);
@@ -386,13 +356,10 @@ fn shapes(stage: &Stage) -> Result<()> {
         ),
     )?;
     // Other partitions here than there.
-    second.exec(
-        &cluster.database,
-        &format!(
-            "{common}
+    second.exec(&format!(
+        "{common}
              CREATE TABLE parted_rest PARTITION OF parted DEFAULT"
-        ),
-    )?;
+    ))?;
     subscribe_with_copy(&cluster)?;
     wait_for_sync(&cluster)?;
     let expect = || -> Result<()> {
@@ -415,10 +382,7 @@ fn shapes(stage: &Stage) -> Result<()> {
             ),
             ("SELECT FROM child WHERE false", "SELECT FROM child"),
         ] {
-            let (sent, found) = (
-                first.rows(&cluster.database, sent)?,
-                second.rows(&cluster.database, here)?,
-            );
+            let (sent, found) = (first.rows(sent)?, second.rows(here)?);
             ensure!(
                 sent == found,
                 "{here}: {}, but sent were {}",
@@ -430,20 +394,17 @@ fn shapes(stage: &Stage) -> Result<()> {
     };
     expect().context("copied")?;
     let names = "SELECT string_agg(relname, ',' ORDER BY relname) FROM ha.copied_tables";
-    let copied = second.text(&cluster.database, names)?;
+    let copied = second.text(names)?;
     ensure!(
         copied == "Odd \"Name\",filtered,listed,parent,parted,reckoned",
         "copied were {copied}"
     );
-    refused(
-        second,
-        &cluster.database,
+    second.rejects(
         &format!("SELECT ha.sub_resync_table({}, 'parted_a')", literal(NAME)),
         &["42704"],
         &["public.parted_a"],
     )?;
     first.exec(
-        &cluster.database,
         "UPDATE parted SET v = v || '!' WHERE id % 7 = 0; UPDATE filtered SET v = 'again' WHERE id = 30;
          UPDATE listed SET shown = 'changed', hidden = 'more' WHERE id = 1; DELETE FROM reckoned WHERE id < 5",
     )?;
@@ -451,10 +412,7 @@ fn shapes(stage: &Stage) -> Result<()> {
         resync(&cluster, table)?;
     }
     // A partition is truncated under its own name, possibly during that copy.
-    first.exec(
-        &cluster.database,
-        "TRUNCATE parted_a; INSERT INTO parted VALUES (7, 'new')",
-    )?;
+    first.exec("TRUNCATE parted_a; INSERT INTO parted VALUES (7, 'new')")?;
     wait_for_sync(&cluster)?;
     expect().context("copied again")
 }
@@ -471,32 +429,24 @@ fn added(stage: &Stage) -> Result<()> {
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
     first.exec(
-        &cluster.database,
         "INSERT INTO one SELECT g, 'one' FROM generate_series(1, 20000) g;
          INSERT INTO two SELECT g, 'two' FROM generate_series(1, 100) g; INSERT INTO log VALUES (1, 'before')",
     )?;
-    refused(
-        first,
-        &cluster.database,
+    first.rejects(
         "SELECT ha.repset_create('quiet', replicate_insert => false);
          SELECT ha.repset_add_table('quiet', 'one', synchronize_data => true)",
         &["22023"],
         &["quiet"],
     )?;
     // A set without subscribers causes no copy.
+    first.exec("SELECT ha.repset_add_table('other', 'two', synchronize_data => true)")?;
     first.exec(
-        &cluster.database,
-        "SELECT ha.repset_add_table('other', 'two', synchronize_data => true)",
-    )?;
-    first.exec(
-        &cluster.database,
         "BEGIN; INSERT INTO one VALUES (0, 'before'); UPDATE one SET v = 'changed' WHERE id = 1;
          SELECT ha.repset_add_table('default', 'one', synchronize_data => true);
          INSERT INTO one VALUES (-1, 'after'); UPDATE one SET v = 'changed too' WHERE id = 2; DELETE FROM one WHERE id = 3;
          COMMIT",
     )?;
     first.exec(
-        &cluster.database,
         "INSERT INTO one VALUES (-2, 'later'); DELETE FROM one WHERE id = 4; UPDATE one SET id = -5 WHERE id = 5",
     )?;
     cluster.sync(1, 2)?;
@@ -504,18 +454,17 @@ fn added(stage: &Stage) -> Result<()> {
     cluster.sync(1, 2)?;
     compare::identical(&cluster, &["one"])?;
     ensure!(
-        second.number(&cluster.database, "SELECT count(*) FROM two")? == 0,
+        second.number("SELECT count(*) FROM two")? == 0,
         "a table of a set that is not subscribed to was copied"
     );
     first.exec(
-        &cluster.database,
         "SELECT ha.repset_remove_table('other', 'two'), ha.repset_remove_table('default', 'one');
          SELECT ha.repset_add_all_tables('default', '{public}', synchronize_data => true)",
     )?;
-    second.exec(&cluster.database, "TRUNCATE one")?;
+    second.exec("TRUNCATE one")?;
     cluster.sync(1, 2)?;
     wait_for_sync(&cluster)?;
-    first.exec(&cluster.database, "INSERT INTO log VALUES (2, 'after')")?;
+    first.exec("INSERT INTO log VALUES (2, 'after')")?;
     cluster.sync(1, 2)?;
     compare::identical(&cluster, &["one", "two", "log"])
 }
@@ -526,7 +475,6 @@ fn structure(stage: &Stage) -> Result<()> {
     cluster.create_nodes()?;
     let (first, second) = (cluster.node(1)?, cluster.node(2)?);
     first.exec(
-        &cluster.database,
         &format!(
             "CREATE SCHEMA app; CREATE TYPE app.mood AS ENUM ('good', 'bad');
              CREATE TABLE app.people (id serial PRIMARY KEY, mood app.mood, name text DEFAULT 'nobody' CHECK (name ~ '^\\w+$'), CHECK (id > 0));
@@ -554,39 +502,26 @@ END $$;
     )?;
     let dsn = format!(
         "{} user=links password={SECRET}",
-        first.dsn(&cluster.database).replace("user=postgres", "")
+        first.dsn().replace("user=postgres", "")
     );
     let create = format!(
         "SELECT ha.sub_create({}, {}, synchronize_structure => true, synchronize_data => true)",
         literal(NAME),
         literal(&dsn)
     );
-    second.exec(&cluster.database, "CREATE ROLE \"On both\"")?;
-    let before = inventory(first, &cluster.database)?;
-    refused(
-        second,
-        &cluster.database,
-        &create,
-        &["38000"],
-        &["permission denied", "pg_dump"],
-    )?;
+    second.exec("CREATE ROLE \"On both\"")?;
+    let before = inventory(first)?;
+    second.rejects(&create, &["38000"], &["permission denied", "pg_dump"])?;
     first.exec(
-        &cluster.database,
         "GRANT USAGE ON SCHEMA app TO links; GRANT SELECT ON ALL TABLES IN SCHEMA app, public TO links;
          GRANT SELECT ON ALL SEQUENCES IN SCHEMA app TO links",
     )?;
-    second.exec(&cluster.database, "CREATE SCHEMA app")?;
-    refused(
-        second,
-        &cluster.database,
-        &create,
-        &["42P06"],
-        &["app", "already exists"],
-    )?;
-    left_nothing(first, &cluster.database, &before)?;
-    second.exec(&cluster.database, "DROP SCHEMA app")?;
+    second.exec("CREATE SCHEMA app")?;
+    second.rejects(&create, &["42P06"], &["app", "already exists"])?;
+    left_nothing(first, &before)?;
+    second.exec("DROP SCHEMA app")?;
     // In a transaction whose settings stay its own.
-    let mut session = second.session(&cluster.database)?;
+    let mut session = second.session()?;
     session.exec("SET standard_conforming_strings = off")?;
     session.exec("BEGIN")?;
     let settings = "SELECT name, setting FROM pg_settings WHERE source = 'session' OR name IN
@@ -599,7 +534,6 @@ END $$;
     );
     session.exec("COMMIT")?;
     let privileges = second.text(
-        &cluster.database,
         "SELECT (SELECT count(*) FROM pg_proc, aclexplode(coalesce(proacl, acldefault('f'::\"char\", proowner)))
                   WHERE proname = 'whose' AND grantee = 0)::text || ' ' ||
                 has_table_privilege('On both', 'app.good', 'SELECT')::text",
@@ -612,26 +546,25 @@ END $$;
                            WHERE oid IN ('app.people'::regclass, 'app.pets'::regclass))
                  || ', ' || (SELECT proowner::regrole FROM pg_proc WHERE proname = 'whose')";
     ensure!(
-        second.text(&cluster.database, owners)? == r#""On both", postgres, "On both""#,
+        second.text(owners)? == r#""On both", postgres, "On both""#,
         "owners are {}",
-        second.text(&cluster.database, owners)?
+        second.text(owners)?
     );
     let rule = "SELECT string_agg(pg_get_constraintdef(oid), ', ' ORDER BY conname) FROM pg_constraint
          WHERE conrelid = 'app.people'::regclass AND contype = 'c'";
     ensure!(
-        first.text(&cluster.database, rule)? == second.text(&cluster.database, rule)?,
+        first.text(rule)? == second.text(rule)?,
         "the copy changed the constraints"
     );
     wait_for_sync(&cluster)?;
     first.exec(
-        &cluster.database,
         "INSERT INTO app.people (mood) VALUES ('bad'); SELECT app.touch(); DELETE FROM app.pets WHERE id = 1",
     )?;
     cluster.sync(1, 2)?;
     compare::identical(&cluster, &["app.people", "app.pets", "app.visits", "app.good"])?;
     let body = "SELECT prosrc FROM pg_proc WHERE proname = 'touch'";
     ensure!(
-        first.text(&cluster.database, body)? == second.text(&cluster.database, body)?,
+        first.text(body)? == second.text(body)?,
         "the copy changed the function's body"
     );
     no_secret_in_logs(&cluster)

@@ -13,8 +13,6 @@ use crate::harness::compare;
 use crate::harness::sql::literal;
 use crate::harness::wait;
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::forwarding::basic::write;
-use crate::scenarios::quarantine::basic::{await_value, expect};
 use crate::scenarios::support::{change, disable, enable};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -73,56 +71,51 @@ fn behind(stage: &Stage) -> Result<()> {
     let cluster = start(stage)?;
     let (one, two, new) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     disable(&cluster, two, one)?;
-    write(&cluster, 1, "INSERT INTO t VALUES (1)")?;
-    write(&cluster, 2, "INSERT INTO t VALUES (2)")?;
+    cluster.node(1)?.exec("INSERT INTO t VALUES (1)")?;
+    cluster.node(2)?.exec("INSERT INTO t VALUES (2)")?;
 
-    subscribe_later(&cluster, two, new)?;
-    let dsn = literal(&one.dsn(&cluster.database));
-    write(
-        &cluster,
-        3,
-        &format!("SELECT ha.sub_create('sub_n3_n1', {dsn}, synchronize_data => true)"),
-    )?;
+    subscribe_later(two, new)?;
+    let dsn = literal(&one.dsn());
+    cluster.node(3)?.exec(&format!(
+        "SELECT ha.sub_create('sub_n3_n1', {dsn}, synchronize_data => true)"
+    ))?;
     let error_query = "SELECT last_error LIKE '%not applied the changes of node \"n2\"%\"sub_n3_n2\" delivers%' FROM ha.copied_tables";
-    await_value(new, &cluster, error_query, "t")?;
-    expect(new, &cluster, "SELECT count(*) FROM t", "0")?;
+    new.eventually(error_query, "t")?;
+    new.expect("SELECT count(*) FROM t", "0")?;
 
-    enable(&cluster, two, one)?;
-    expect(
-        new,
-        &cluster,
-        "SELECT ha.sub_wait_for_sync('sub_n3_n1', '60 s')",
-        "t",
-    )?;
-    enable(&cluster, two, new)?;
-    write(&cluster, 2, "INSERT INTO t VALUES (3)")?;
+    enable(two, one)?;
+    new.expect("SELECT ha.sub_wait_for_sync('sub_n3_n1', '60 s')", "t")?;
+    enable(two, new)?;
+    cluster.node(2)?.exec("INSERT INTO t VALUES (3)")?;
     for (from, to) in [(1, 2), (2, 1), (1, 3), (2, 3)] {
         cluster.sync(from, to)?;
     }
-    expect(new, &cluster, "SELECT count(*) FROM t", "3")?;
+    new.expect("SELECT count(*) FROM t", "3")?;
     compare::identical(&cluster, &["t"])
 }
 
 fn unheard(stage: &Stage) -> Result<()> {
     let cluster = start(stage)?;
     let (two, new) = (cluster.node(2)?, cluster.node(3)?);
-    subscribe_later(&cluster, two, new)?;
+    subscribe_later(two, new)?;
     cluster.subscribe(1, 3)?;
-    write(&cluster, 1, "INSERT INTO t VALUES (1, 1)")?;
+    cluster.node(1)?.exec("INSERT INTO t VALUES (1, 1)")?;
     cluster.sync(1, 2)?;
-    write(&cluster, 2, "DELETE FROM t; INSERT INTO t VALUES (1, 10)")?;
+    cluster
+        .node(2)?
+        .exec("DELETE FROM t; INSERT INTO t VALUES (1, 10)")?;
     // Meanwhile the two nodes repeatedly send watermarks that cover the delete.
     wait::holds("the new node has the earlier row", Duration::from_secs(2), || {
         [(1, 2), (2, 1), (1, 3)]
             .into_iter()
             .try_for_each(|(from, to)| cluster.sync(from, to))?;
-        expect(new, &cluster, "SELECT n FROM t", "1")
+        new.expect("SELECT n FROM t", "1")
     })?;
-    write(&cluster, 1, "UPDATE t SET n = n + 100")?;
+    cluster.node(1)?.exec("UPDATE t SET n = n + 100")?;
     cluster.sync(1, 3)?;
-    enable(&cluster, two, new)?;
+    enable(two, new)?;
     cluster.sync(2, 3)?;
-    expect(new, &cluster, "SELECT n FROM t", "110")
+    new.expect("SELECT n FROM t", "110")
 }
 
 /// The same three, of which the last one subscribes to both others.
@@ -149,81 +142,71 @@ fn passed(stage: &Stage) -> Result<()> {
         "SELECT ha.sub_add_repset('sub_n1_n2', 'more')",
     )?;
     disable(&cluster, two, one)?;
-    write(
-        &cluster,
-        2,
-        "INSERT INTO t VALUES (1, 1); INSERT INTO later VALUES (1)",
-    )?;
+    cluster
+        .node(2)?
+        .exec("INSERT INTO t VALUES (1, 1); INSERT INTO later VALUES (1)")?;
     cluster.sync(2, 3)?;
     disable(&cluster, two, three)?;
-    write(&cluster, 3, "SELECT ha.sub_add_repset('sub_n3_n2', 'more')")?;
-    write(
-        &cluster,
-        3,
-        "SELECT ha.sub_add_repset('sub_n3_n1', 'more', synchronize_data => true)",
-    )?;
-    write(&cluster, 3, "SELECT ha.sub_resync_table('sub_n3_n1', 't')")?;
+    cluster
+        .node(3)?
+        .exec("SELECT ha.sub_add_repset('sub_n3_n2', 'more')")?;
+    cluster
+        .node(3)?
+        .exec("SELECT ha.sub_add_repset('sub_n3_n1', 'more', synchronize_data => true)")?;
+    cluster
+        .node(3)?
+        .exec("SELECT ha.sub_resync_table('sub_n3_n1', 't')")?;
     let waiting =
         "SELECT count(*) FROM ha.copied_tables WHERE last_error LIKE '%has not applied the changes of node%'";
-    await_value(three, &cluster, waiting, "2")?;
-    enable(&cluster, two, one)?;
-    expect(three, &cluster, COPIED, "t")?;
-    expect(
-        three,
-        &cluster,
-        "SELECT id FROM t UNION ALL SELECT id FROM later",
-        "1\n1",
-    )
+    three.eventually(waiting, "2")?;
+    enable(two, one)?;
+    three.expect(COPIED, "t")?;
+    three.expect("SELECT id FROM t UNION ALL SELECT id FROM later", "1\n1")
 }
 
 fn due_there(stage: &Stage) -> Result<()> {
     let cluster = start(stage)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     cluster.everywhere("CREATE TABLE later (id int PRIMARY KEY)")?;
-    write(
-        &cluster,
-        1,
-        "INSERT INTO later VALUES (1); SELECT ha.repset_add_table('default', 'later')",
-    )?;
-    write(
-        &cluster,
-        2,
-        "SELECT ha.repset_add_table('default', 'later', synchronize_data => true)",
-    )?;
-    await_value(one, &cluster, "SELECT status FROM ha.copied_tables", "failed")?;
-    write(&cluster, 2, "INSERT INTO later VALUES (2)")?;
-    write(&cluster, 2, "SELECT ha.sub_resync_table('sub_n2_n1', 'later')")?;
+    cluster
+        .node(1)?
+        .exec("INSERT INTO later VALUES (1); SELECT ha.repset_add_table('default', 'later')")?;
+    cluster
+        .node(2)?
+        .exec("SELECT ha.repset_add_table('default', 'later', synchronize_data => true)")?;
+    one.eventually("SELECT status FROM ha.copied_tables", "failed")?;
+    cluster.node(2)?.exec("INSERT INTO later VALUES (2)")?;
+    cluster
+        .node(2)?
+        .exec("SELECT ha.sub_resync_table('sub_n2_n1', 'later')")?;
     let error_query = "SELECT last_error LIKE '%has not yet copied table \"public.later\" from node \"n2\"%' FROM ha.copied_tables";
-    await_value(two, &cluster, error_query, "t")?;
-    expect(two, &cluster, "SELECT id FROM later", "2")?;
+    two.eventually(error_query, "t")?;
+    two.expect("SELECT id FROM later", "2")?;
     // Cancelling explicitly gives up the row.
-    write(&cluster, 1, "SELECT ha.sub_cancel_copy('sub_n1_n2', 'later')")?;
-    await_value(two, &cluster, "SELECT id FROM later", "1")
+    cluster
+        .node(1)?
+        .exec("SELECT ha.sub_cancel_copy('sub_n1_n2', 'later')")?;
+    two.eventually("SELECT id FROM later", "1")
 }
 
 fn dropped(stage: &Stage) -> Result<()> {
     let cluster = joined(stage)?;
     let (two, three) = (cluster.node(2)?, cluster.node(3)?);
     disable(&cluster, two, three)?;
-    write(&cluster, 2, "INSERT INTO t VALUES (1, 10)")?;
+    cluster.node(2)?.exec("INSERT INTO t VALUES (1, 10)")?;
     cluster.sync(2, 1)?;
-    write(&cluster, 3, "SELECT ha.sub_resync_table('sub_n3_n1', 't')")?;
-    expect(three, &cluster, COPIED, "t")?;
-    write(&cluster, 3, "SELECT ha.sub_drop('sub_n3_n1')")?;
-    enable(&cluster, two, three)?;
-    write(&cluster, 2, "UPDATE t SET n = n + 1")?;
+    cluster
+        .node(3)?
+        .exec("SELECT ha.sub_resync_table('sub_n3_n1', 't')")?;
+    three.expect(COPIED, "t")?;
+    cluster.node(3)?.exec("SELECT ha.sub_drop('sub_n3_n1')")?;
+    enable(two, three)?;
+    cluster.node(2)?.exec("UPDATE t SET n = n + 1")?;
     cluster.sync(2, 3)?;
-    expect(
-        three,
-        &cluster,
+    three.expect(
         "SELECT n, (SELECT count(*) FROM ha.copied_tables) FROM t",
         "11 | 0",
     )?;
-    write(&cluster, 3, "SELECT ha.sub_drop('sub_n3_n2')")?;
-    expect(
-        three,
-        &cluster,
-        "SELECT count(*) FROM ha.subscription_tables",
-        "0",
-    )
+    cluster.node(3)?.exec("SELECT ha.sub_drop('sub_n3_n2')")?;
+    three.expect("SELECT count(*) FROM ha.subscription_tables", "0")
 }

@@ -44,13 +44,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
 ];
 
-fn wait_for_table(cluster: &Cluster, node: &Node, table: &str, status: &str) -> Result<()> {
+fn wait_for_table(node: &Node, table: &str, status: &str) -> Result<()> {
     let query = format!(
         "SELECT status, last_error FROM ha.copied_tables WHERE relname = {}",
         literal(table)
     );
     wait::until(&format!("{table} is {status}"), TIMEOUT, || {
-        let rows = node.rows(&cluster.database, &query)?;
+        let rows = node.rows(&query)?;
         let reached = rows.first().is_some_and(|row| row[0].as_deref() == Some(status));
         Ok(Probe::when(reached, sql::show(&rows)))
     })
@@ -64,21 +64,14 @@ fn concurrent_writer(stage: &Stage) -> Result<()> {
         "CREATE TABLE t (id int PRIMARY KEY, v text) WITH (autovacuum_enabled = false);
          SELECT ha.repset_add_table('default', 't')",
     )?;
-    first.exec(
-        &cluster.database,
-        "INSERT INTO t SELECT g, 'copied' FROM generate_series(1, 100) g",
-    )?;
+    first.exec("INSERT INTO t SELECT g, 'copied' FROM generate_series(1, 100) g")?;
     // Many pages and no rows, as a failed copy leaves a table.
-    second.exec(
-        &cluster.database,
-        "INSERT INTO t SELECT g, repeat('x', 500) FROM generate_series(1, 5000) g; DELETE FROM t",
-    )?;
-    let mut writer = second.session(&cluster.database)?;
+    second.exec("INSERT INTO t SELECT g, repeat('x', 500) FROM generate_series(1, 5000) g; DELETE FROM t")?;
+    let mut writer = second.session()?;
     writer.exec("BEGIN; INSERT INTO t VALUES (0, 'mine')")?;
     subscribe_with_copy(&cluster)?;
     wait::until("the tablesync worker waits for the writer", TIMEOUT, || {
         let rows = second.rows(
-            &cluster.database,
             "SELECT FROM pg_stat_activity WHERE backend_type = 'pg_ha copier' AND wait_event_type = 'Lock'",
         )?;
         Ok(Probe::when(
@@ -86,17 +79,14 @@ fn concurrent_writer(stage: &Stage) -> Result<()> {
             "no tablesync worker waits for a lock",
         ))
     })?;
-    let shown = second.rows(
-        &cluster.database,
-        &format!(
-            "SELECT current_action, blocked_by = ARRAY[{}] FROM ha.status_subscriptions",
-            writer.number("SELECT pg_backend_pid()")?
-        ),
-    )?;
+    let shown = second.rows(&format!(
+        "SELECT current_action, blocked_by = ARRAY[{}] FROM ha.status_subscriptions",
+        writer.number("SELECT pg_backend_pid()")?
+    ))?;
     writer.exec("COMMIT")?;
-    wait_for_table(&cluster, second, "t", "failed")?;
+    wait_for_table(second, "t", "failed")?;
     ensure!(
-        second.text(&cluster.database, "SELECT v FROM t WHERE id = 0")? == "mine",
+        second.text("SELECT v FROM t WHERE id = 0")? == "mine",
         "what was written during the copy is gone"
     );
     ensure!(
@@ -104,8 +94,8 @@ fn concurrent_writer(stage: &Stage) -> Result<()> {
         "while the tablesync worker waited this was shown: {}",
         sql::show(&shown)
     );
-    second.exec(&cluster.database, "DELETE FROM t")?;
-    wait_for_table(&cluster, second, "t", "replicating")?;
+    second.exec("DELETE FROM t")?;
+    wait_for_table(second, "t", "replicating")?;
     compare::identical(&cluster, &["t"])
 }
 
@@ -116,24 +106,20 @@ fn rewritten(stage: &Stage) -> Result<()> {
     let (first, second) = (cluster.node(1)?, cluster.node(2)?);
     cluster.everywhere("CREATE TABLE t (id int PRIMARY KEY, v text)")?;
     first.exec(
-        &cluster.database,
         "SELECT ha.repset_add_table('default', 't'); INSERT INTO t SELECT g, 'row' FROM generate_series(1, 100) g",
     )?;
     subscribe_with_copy(&cluster)?;
-    wait_for_table(&cluster, second, "t", "replicating")?;
-    let mut reader = second.session(&cluster.database)?;
+    wait_for_table(second, "t", "replicating")?;
+    let mut reader = second.session()?;
     reader.exec("BEGIN; SELECT FROM t")?;
-    second.exec(
-        &cluster.database,
-        &format!("SELECT ha.sub_resync_table({}, 't')", literal(NAME)),
-    )?;
+    second.exec(&format!("SELECT ha.sub_resync_table({}, 't')", literal(NAME)))?;
     wait_tablesync_blocked(&cluster)?;
-    first.exec(&cluster.database, "ALTER TABLE t ALTER id TYPE bigint")?;
+    first.exec("ALTER TABLE t ALTER id TYPE bigint")?;
     reader.exec("COMMIT")?;
-    wait_for_table(&cluster, second, "t", "replicating")?;
-    first.exec(&cluster.database, "INSERT INTO t VALUES (0, 'later')")?;
+    wait_for_table(second, "t", "replicating")?;
+    first.exec("INSERT INTO t VALUES (0, 'later')")?;
     cluster.sync(1, 2)?;
-    let rows = second.number(&cluster.database, "SELECT count(*) FROM t")?;
+    let rows = second.number("SELECT count(*) FROM t")?;
     ensure!(rows == 101, "{rows} of 101 rows are there");
     truncated_meanwhile(&cluster)
 }
@@ -142,7 +128,6 @@ fn rewritten(stage: &Stage) -> Result<()> {
 fn wait_tablesync_blocked(cluster: &Cluster) -> Result<()> {
     wait::until("the tablesync worker waits for the reader", TIMEOUT, || {
         let rows = cluster.node(2)?.rows(
-            &cluster.database,
             "SELECT FROM pg_stat_activity WHERE backend_type = 'pg_ha copier' AND wait_event_type = 'Lock'",
         )?;
         Ok(Probe::when(
@@ -156,47 +141,41 @@ fn wait_tablesync_blocked(cluster: &Cluster) -> Result<()> {
 fn truncated_meanwhile(cluster: &Cluster) -> Result<()> {
     let (first, second) = (cluster.node(1)?, cluster.node(2)?);
     cluster.everywhere("CREATE TABLE u (id int PRIMARY KEY)")?;
-    first.exec(
-        &cluster.database,
-        "INSERT INTO u VALUES (1); SELECT ha.repset_add_table('default', 'u')",
-    )?;
+    first.exec("INSERT INTO u VALUES (1); SELECT ha.repset_add_table('default', 'u')")?;
     let again = |table: &str| format!("SELECT ha.sub_resync_table({}, '{table}');", literal(NAME));
-    second.exec(&cluster.database, &again("u"))?;
-    wait_for_table(cluster, second, "u", "replicating")?;
-    let mut reader = second.session(&cluster.database)?;
+    second.exec(&again("u"))?;
+    wait_for_table(second, "u", "replicating")?;
+    let mut reader = second.session()?;
     reader.exec("BEGIN; SELECT FROM t")?;
-    second.exec(&cluster.database, &format!("{}{}", again("t"), again("u")))?;
+    second.exec(&format!("{}{}", again("t"), again("u")))?;
     wait_tablesync_blocked(cluster)?;
-    first.exec(&cluster.database, "TRUNCATE u; INSERT INTO u VALUES (2), (3)")?;
+    first.exec("TRUNCATE u; INSERT INTO u VALUES (2), (3)")?;
     reader.exec("COMMIT")?;
     for table in ["t", "u"] {
-        wait_for_table(cluster, second, table, "replicating")?;
+        wait_for_table(second, table, "replicating")?;
     }
     cluster.sync(1, 2)?;
-    let rows = sql::show(&second.rows(&cluster.database, "SELECT id FROM u ORDER BY id")?);
+    let rows = sql::show(&second.rows("SELECT id FROM u ORDER BY id")?);
     ensure!(rows == "2\n3", "u has {rows:?}");
-    let attempts = second.number(
-        &cluster.database,
-        "SELECT max(attempts) FROM ha.subscription_tables",
-    )?;
+    let attempts = second.number("SELECT max(attempts) FROM ha.subscription_tables")?;
     ensure!(attempts == 0, "a copy failed {attempts} times");
 
     // The rendezvous with an applier that is an hour behind happens before the TRUNCATE arrives.
     change_options(cluster, second, NAME, r#"{"apply_delay": "1 hour"}"#)?;
-    let mut reader = second.session(&cluster.database)?;
+    let mut reader = second.session()?;
     reader.exec("BEGIN; SELECT FROM t")?;
-    second.exec(&cluster.database, &format!("{}{}", again("t"), again("u")))?;
+    second.exec(&format!("{}{}", again("t"), again("u")))?;
     wait_tablesync_blocked(cluster)?;
-    first.exec(&cluster.database, "TRUNCATE u; INSERT INTO u VALUES (4)")?;
+    first.exec("TRUNCATE u; INSERT INTO u VALUES (4)")?;
     reader.exec("COMMIT")?;
     let tables = "SELECT relname, state <> 'init', attempts FROM ha.subscription_tables ORDER BY 1";
     wait::until("both are copied at once", TIMEOUT, || {
-        let seen = sql::show(&second.rows(&cluster.database, tables)?);
+        let seen = sql::show(&second.rows(tables)?);
         Ok(Probe::when(seen == "t | t | 0\nu | t | 0", seen))
     })?;
     change_options(cluster, second, NAME, r#"{"apply_delay": null}"#)?;
     cluster.sync(1, 2)?;
-    let rows = sql::show(&second.rows(&cluster.database, "SELECT id FROM u")?);
+    let rows = sql::show(&second.rows("SELECT id FROM u")?);
     ensure!(rows == "4", "u has {rows:?}");
     Ok(())
 }
@@ -205,43 +184,36 @@ fn truncated_meanwhile(cluster: &Cluster) -> Result<()> {
 fn without_truncate(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2).with("ha.retry_max", "1s"))?;
     cluster.create_nodes()?;
-    let (first, second, db) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
+    let (first, second) = (cluster.node(1)?, cluster.node(2)?);
     cluster.everywhere(
         "CREATE TABLE t (id int PRIMARY KEY, a int, b text, CONSTRAINT places UNIQUE (a, b) DEFERRABLE)",
     )?;
     first.exec(
-        db,
         "SELECT ha.repset_add_table('default', 't'); INSERT INTO t SELECT g, g, 'row' FROM generate_series(1, 100) g;
          INSERT INTO t VALUES (101, NULL, 'row')",
     )?;
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
-    second.exec(
-        db,
-        "INSERT INTO t VALUES (-1, 7, 'row'), (-2, 7, 'mine'), (-3, NULL, 'row')",
-    )?;
+    second.exec("INSERT INTO t VALUES (-1, 7, 'row'), (-2, 7, 'mine'), (-3, NULL, 'row')")?;
     let index = "SELECT pg_relation_filenode('places')";
-    let before = second.text(db, index)?;
-    second.exec(
-        db,
-        &format!(
-            "SELECT ha.sub_resync_table({}, 't', truncate => false)",
-            literal(NAME)
-        ),
-    )?;
-    wait_for_table(&cluster, second, "t", "failed")?;
-    let error = second.text(db, "SELECT last_error FROM ha.copied_tables")?;
+    let before = second.text(index)?;
+    second.exec(&format!(
+        "SELECT ha.sub_resync_table({}, 't', truncate => false)",
+        literal(NAME)
+    ))?;
+    wait_for_table(second, "t", "failed")?;
+    let error = second.text("SELECT last_error FROM ha.copied_tables")?;
     ensure!(
         error.contains("(7,row)") && error.contains("places"),
         "the error does not mention the two rows: {error}"
     );
-    second.exec(db, "DELETE FROM t WHERE id = -1")?;
-    wait_for_table(&cluster, second, "t", "replicating")?;
-    let rows = second.number(db, "SELECT count(*) FROM t")?;
+    second.exec("DELETE FROM t WHERE id = -1")?;
+    wait_for_table(second, "t", "replicating")?;
+    let rows = second.number("SELECT count(*) FROM t")?;
     ensure!(rows == 103, "{rows} rows are there, of 103");
-    let after = second.text(db, index)?;
+    let after = second.text(index)?;
     ensure!(before == after, "the index was rebuilt, which blocks readers");
-    let twice = second.rows(db, "INSERT INTO t VALUES (-4, 8, 'row')").err();
+    let twice = second.rows("INSERT INTO t VALUES (-4, 8, 'row')").err();
     let server_error = twice.as_ref().and_then(sql::server_error);
     ensure!(
         server_error.is_some_and(|server_error| server_error.sqlstate == "23505"),
@@ -259,43 +231,33 @@ fn concurrent_local_changes(stage: &Stage) -> Result<()> {
     )?;
     cluster.mesh()?;
     cluster.wait_replicating()?;
-    first.exec(
-        &cluster.database,
-        "INSERT INTO t SELECT g, 'first' FROM generate_series(1, 100) g",
-    )?;
+    first.exec("INSERT INTO t SELECT g, 'first' FROM generate_series(1, 100) g")?;
     cluster.sync(1, 2)?;
     // Node 1 cannot apply what node 2 writes now.
-    let mut holder = first.session(&cluster.database)?;
+    let mut holder = first.session()?;
     holder.exec("BEGIN; LOCK TABLE t IN SHARE ROW EXCLUSIVE MODE")?;
     second.exec(
-        &cluster.database,
         "INSERT INTO t VALUES (0, 'second'); UPDATE t SET v = 'second' WHERE id = 1; DELETE FROM t WHERE id = 2",
     )?;
-    second.exec(
-        &cluster.database,
-        &format!("SELECT ha.sub_resync_table({}, 't')", literal(NAME)),
-    )?;
+    second.exec(&format!("SELECT ha.sub_resync_table({}, 't')", literal(NAME)))?;
     // Whatever time it takes: what node 2 wrote must be with node 1 first.
     wait::holds("the table is not replaced yet", Duration::from_secs(3), || {
-        let state = second.text(&cluster.database, "SELECT state FROM ha.subscription_tables")?;
+        let state = second.text("SELECT state FROM ha.subscription_tables")?;
         ensure!(state == "init", "it was copied, now it is in state {state}");
         Ok(())
     })?;
     holder.exec("COMMIT")?;
-    wait_for_table(&cluster, second, "t", "replicating")?;
+    wait_for_table(second, "t", "replicating")?;
     cluster.sync_all()?;
     compare::identical(&cluster, &["t"])?;
     ensure!(
-        second.number(&cluster.database, "SELECT count(*) FROM t WHERE v = 'second'")? == 2,
+        second.number("SELECT count(*) FROM t WHERE v = 'second'")? == 2,
         "what node 2 wrote is on neither node"
     );
     // Without lag, the copy finishes before the timeout after which the tablesync worker stops waiting.
     let started = Instant::now();
-    second.exec(
-        &cluster.database,
-        &format!("SELECT ha.sub_resync_table({}, 't')", literal(NAME)),
-    )?;
-    wait_for_table(&cluster, second, "t", "replicating")?;
+    second.exec(&format!("SELECT ha.sub_resync_table({}, 't')", literal(NAME)))?;
+    wait_for_table(second, "t", "replicating")?;
     ensure!(
         started.elapsed() < Duration::from_secs(40),
         "the copy took {:?}",
@@ -303,7 +265,7 @@ fn concurrent_local_changes(stage: &Stage) -> Result<()> {
     );
     let warnings = "SELECT count(*) FROM ha.events WHERE kind = 'table_resync' AND severity = 'warning'";
     ensure!(
-        second.number(&cluster.database, warnings)? == 0,
+        second.number(warnings)? == 0,
         "the tablesync worker did not wait until its provider had everything"
     );
     Ok(())
@@ -320,14 +282,13 @@ fn both_directions(stage: &Stage) -> Result<()> {
     cluster.mesh()?;
     cluster.wait_replicating()?;
     first.exec(
-        &cluster.database,
         "INSERT INTO one SELECT g, 'one' FROM generate_series(1, 100) g; INSERT INTO two SELECT g, 'two' FROM generate_series(1, 100) g",
     )?;
     cluster.sync(1, 2)?;
     // Slots are not ready while these run, so both tablesync workers start before either continues.
     let mut holders = Vec::new();
     for node in [first, second] {
-        let mut holder = node.session(&cluster.database)?;
+        let mut holder = node.session()?;
         holder.exec("BEGIN; SELECT pg_current_xact_id()")?;
         holders.push(holder);
     }
@@ -337,17 +298,14 @@ fn both_directions(stage: &Stage) -> Result<()> {
             literal(subscription),
             literal(table)
         );
-        node.exec(&cluster.database, &call)?;
+        node.exec(&call)?;
     }
     for node in [first, second] {
         wait::until(
             "the other node's tablesync worker creates its slot",
             TIMEOUT,
             || {
-                let rows = node.rows(
-                    &cluster.database,
-                    "SELECT FROM pg_replication_slots WHERE temporary",
-                )?;
+                let rows = node.rows("SELECT FROM pg_replication_slots WHERE temporary")?;
                 Ok(Probe::when(!rows.is_empty(), "there is none"))
             },
         )?;
@@ -355,8 +313,8 @@ fn both_directions(stage: &Stage) -> Result<()> {
     for mut holder in holders {
         holder.exec("COMMIT")?;
     }
-    wait_for_table(&cluster, second, "one", "replicating")?;
-    wait_for_table(&cluster, first, "two", "replicating")?;
+    wait_for_table(second, "one", "replicating")?;
+    wait_for_table(first, "two", "replicating")?;
     cluster.sync_all()?;
     compare::identical(&cluster, &["one", "two"])
 }

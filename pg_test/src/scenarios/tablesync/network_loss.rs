@@ -35,10 +35,8 @@ fn run(stage: &Stage) -> Result<()> {
          CREATE TABLE keyed (id int PRIMARY KEY, v text)",
     )?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let database = cluster.database.as_str();
     // Without a key, so that a duplicated row would show.
     one.exec(
-        database,
         "INSERT INTO wide SELECT g, repeat('x', 20000) FROM generate_series(1, 10000) g;
          INSERT INTO keyed SELECT g, 'v' FROM generate_series(1, 100000) g;
          SELECT ha.repset_add_table('default_insert_only', 'wide'), ha.repset_add_table('default', 'keyed')",
@@ -46,24 +44,23 @@ fn run(stage: &Stage) -> Result<()> {
     let create = format!(
         "SELECT ha.sub_create({}, {}, synchronize_data => true)",
         literal(NAME),
-        literal(&one.dsn(database))
+        literal(&one.dsn())
     );
-    two.exec(database, &create)?;
+    two.exec(&create)?;
     for round in 0..stage.repetitions(2, 10) {
         let what = format!("round {round}");
         if round > 0 {
             let again = format!("SELECT ha.sub_resync_table({}, 'wide')", literal(NAME));
-            two.exec(database, &again)?;
+            two.exec(&again)?;
         }
         let copying = "SELECT max(copy_rows) FROM ha.copy_states() WHERE phase = 'copying' AND copy_rows > 0";
         wait::until("rows are being copied", TIMEOUT, || {
-            let rows = sql::show(&two.rows(database, copying)?);
+            let rows = sql::show(&two.rows(copying)?);
             Ok(Probe::when(rows != "NULL", rows))
         })
         .with_context(|| what.clone())?;
         cluster.network()?.cut(1, 2, Direction::BothWays)?;
         one.exec(
-            database,
             &format!(
                 "INSERT INTO wide VALUES ({}, 'meanwhile'); UPDATE keyed SET v = 'round {round}' WHERE id % 100 = {round}",
                 20_000 + round
@@ -71,14 +68,11 @@ fn run(stage: &Stage) -> Result<()> {
         )?;
         // The timeout ends both the tablesync worker and the receiver.
         wait::until("the subscriber has noticed the cut", TIMEOUT, || {
-            let row = two.rows(
-                database,
-                &format!(
-                    "SELECT (SELECT count(*) FROM ha.copy_states() WHERE copy_rows > 0), status
+            let row = two.rows(&format!(
+                "SELECT (SELECT count(*) FROM ha.copy_states() WHERE copy_rows > 0), status
                    FROM ha.status_subscriptions WHERE subscription_name = {}",
-                    literal(NAME)
-                ),
-            )?;
+                literal(NAME)
+            ))?;
             let seen = sql::show(&row);
             Ok(Probe::when(seen == "0 | down", seen))
         })
@@ -89,14 +83,11 @@ fn run(stage: &Stage) -> Result<()> {
         compare::identical(&cluster, &["wide", "keyed"]).with_context(|| what.clone())?;
     }
     wait::until("no slot of a copy is left on the provider", TIMEOUT, || {
-        let slots = one.rows(
-            database,
-            "SELECT slot_name FROM pg_replication_slots WHERE temporary",
-        )?;
+        let slots = one.rows("SELECT slot_name FROM pg_replication_slots WHERE temporary")?;
         Ok(Probe::when(slots.is_empty(), sql::show(&slots)))
     })?;
     ensure!(
-        one.number(database, "SELECT count(*) FROM pg_replication_slots")? == 1,
+        one.number("SELECT count(*) FROM pg_replication_slots")? == 1,
         "more slots than the subscription's own"
     );
     wait_no_lag(&cluster)
@@ -106,7 +97,7 @@ fn copied(cluster: &Cluster) -> Result<()> {
     let open =
         "SELECT relname, status, attempts, last_error FROM ha.copied_tables WHERE status <> 'replicating'";
     wait::until("everything is copied", TIMEOUT * 2, || {
-        let rows = cluster.node(2)?.rows(&cluster.database, open)?;
+        let rows = cluster.node(2)?.rows(open)?;
         Ok(Probe::when(rows.is_empty(), sql::show(&rows)))
     })
 }

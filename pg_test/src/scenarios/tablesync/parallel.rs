@@ -10,8 +10,6 @@ use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::quarantine::basic::await_value;
-use crate::scenarios::support::refused;
 
 const fn scenario(name: &'static str, story: &'static str, run: fn(&Stage) -> Result<()>) -> Scenario {
     Scenario::new(name, story, run).weight(2)
@@ -61,19 +59,17 @@ fn wait_for_sync(cluster: &Cluster) -> Result<()> {
     let waiting = format!("SELECT ha.sub_wait_for_sync({}, '1 s')", literal(NAME));
     let tables = "SELECT relname, status, copy_rows, attempts, last_error FROM ha.copied_tables WHERE status <> 'replicating'";
     wait::until("everything is copied", TIMEOUT * 2, || {
-        if sql::show(&cluster.node(2)?.rows(&cluster.database, &waiting)?) == "t" {
+        if sql::show(&cluster.node(2)?.rows(&waiting)?) == "t" {
             return Ok(Probe::Ready(()));
         }
-        Ok(Probe::NotYet(sql::show(
-            &cluster.node(2)?.rows(&cluster.database, tables)?,
-        )))
+        Ok(Probe::NotYet(sql::show(&cluster.node(2)?.rows(tables)?)))
     })
 }
 
 const UNUSABLE: &str = "SELECT count(*) FROM pg_index WHERE NOT (indisvalid AND indisready AND indislive)";
 
-fn all_usable(node: &Node, database: &str) -> Result<()> {
-    let unusable = node.number(database, UNUSABLE)?;
+fn all_usable(node: &Node) -> Result<()> {
+    let unusable = node.number(UNUSABLE)?;
     ensure!(
         unusable == 0,
         "{unusable} indexes are not usable on {}",
@@ -86,7 +82,6 @@ fn indexes(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2).with("ha.retry_max", "1s"))?;
     cluster.create_nodes()?;
     let (first, second) = (cluster.node(1)?, cluster.node(2)?);
-    let db = &cluster.database;
     cluster.everywhere(
         "CREATE TABLE big (id int PRIMARY KEY, v text, a int[], p point, r int4range, u int UNIQUE DEFERRABLE,
                            EXCLUDE USING gist (r WITH &&));
@@ -102,7 +97,6 @@ fn indexes(stage: &Stage) -> Result<()> {
          CREATE TABLE twice (id int PRIMARY KEY, v text)",
     )?;
     first.exec(
-        db,
         "INSERT INTO big SELECT g, 'value ' || g, ARRAY[g, g % 7], point(g, g), int4range(g, g + 1), g
            FROM generate_series(1, 20000) g;
          INSERT INTO parted SELECT g, repeat('p', 50) || g FROM generate_series(1, 30000) g;
@@ -111,16 +105,14 @@ fn indexes(stage: &Stage) -> Result<()> {
          SELECT ha.repset_add_all_tables('default', '{public}')",
     )?;
     // Rows that the index here does not let in.
-    second.exec(db, "CREATE UNIQUE INDEX only_here ON twice (v)")?;
+    second.exec("CREATE UNIQUE INDEX only_here ON twice (v)")?;
     subscribe_with_copy(&cluster)?;
     wait::until(
         "the copy of twice has failed, all others have not",
         TIMEOUT,
         || {
-            let rows = second.rows(
-                db,
-                "SELECT relname, status, last_error FROM ha.copied_tables ORDER BY relname",
-            )?;
+            let rows =
+                second.rows("SELECT relname, status, last_error FROM ha.copied_tables ORDER BY relname")?;
             let failed = |table: &str| {
                 rows.iter().any(|row| {
                     row[0].as_deref() == Some(table)
@@ -135,16 +127,16 @@ fn indexes(stage: &Stage) -> Result<()> {
             Ok(Probe::when(failed("twice") && done == 3, sql::show(&rows)))
         },
     )?;
-    all_usable(second, db).context("alongside a copy that failed")?;
+    all_usable(second).context("alongside a copy that failed")?;
     ensure!(
-        second.number(db, "SELECT count(*) FROM twice")? == 0,
+        second.number("SELECT count(*) FROM twice")? == 0,
         "half of a copy is left"
     );
-    second.exec(db, "DROP INDEX only_here")?;
+    second.exec("DROP INDEX only_here")?;
     wait_for_sync(&cluster)?;
     cluster.sync(1, 2)?;
     compare::identical(&cluster, &["big", "parted", "referring", "twice"])?;
-    all_usable(second, db)?;
+    all_usable(second)?;
     // Every index finds every row, and refuses what it must.
     for (condition, rows) in [
         ("id = 777", 1),
@@ -156,7 +148,7 @@ fn indexes(stage: &Stage) -> Result<()> {
         ("id BETWEEN 100 AND 199", 100),
     ] {
         let query = format!("SET enable_seqscan = off; SELECT count(*) FROM big WHERE {condition}");
-        let found = second.number(db, &query)?;
+        let found = second.number(&query)?;
         ensure!(found == rows, "{condition}: {found} rows, not {rows}");
     }
     for (statement, state) in [
@@ -165,7 +157,7 @@ fn indexes(stage: &Stage) -> Result<()> {
         ("INSERT INTO big (id, r) VALUES (-5, int4range(5, 9))", "23P01"),
         ("INSERT INTO parted VALUES (16000)", "23505"),
     ] {
-        let error = second.rows(db, statement).err();
+        let error = second.rows(statement).err();
         let found = error
             .as_ref()
             .and_then(sql::server_error)
@@ -174,30 +166,24 @@ fn indexes(stage: &Stage) -> Result<()> {
     }
     // Once more, over rows that are there and are referred to.
     for table in ["big", "parted"] {
-        second.exec(
-            db,
-            &format!(
-                "SELECT ha.sub_resync_table({}, {})",
-                literal(NAME),
-                literal(table)
-            ),
-        )?;
+        second.exec(&format!(
+            "SELECT ha.sub_resync_table({}, {})",
+            literal(NAME),
+            literal(table)
+        ))?;
     }
-    first.exec(
-        db,
-        "UPDATE big SET v = v || '!' WHERE id % 10 = 0; UPDATE parted SET v = 'q' WHERE id % 9 = 0",
-    )?;
+    first
+        .exec("UPDATE big SET v = v || '!' WHERE id % 10 = 0; UPDATE parted SET v = 'q' WHERE id % 9 = 0")?;
     wait_for_sync(&cluster).context("again")?;
     cluster.sync(1, 2)?;
     compare::identical(&cluster, &["big", "parted", "referring"])?;
-    all_usable(second, db)
+    all_usable(second)
 }
 
 fn many_tables(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2).with("ha.retry_max", "1s"))?;
     cluster.create_nodes()?;
     let (first, second) = (cluster.node(1)?, cluster.node(2)?);
-    let db = &cluster.database;
     cluster.everywhere(
         "DO $$ BEGIN FOR i IN 1..150 LOOP
              EXECUTE format('CREATE TABLE small_%s (id int PRIMARY KEY, v text)', i);
@@ -206,7 +192,6 @@ fn many_tables(stage: &Stage) -> Result<()> {
          SELECT ha.repset_create('more'), ha.repset_create('last')",
     )?;
     first.exec(
-        db,
         "DO $$ BEGIN FOR i IN 1..150 LOOP
              EXECUTE format('INSERT INTO small_%s SELECT g, %L FROM generate_series(1, %s) g', i, 'row', i);
          END LOOP; END $$;
@@ -216,17 +201,14 @@ fn many_tables(stage: &Stage) -> Result<()> {
                 ha.repset_add_table('last', 'later')",
     )?;
     // Bad ones among the others: one missing, one with rows of its own.
-    second.exec(db, "DROP TABLE small_77; INSERT INTO small_5 VALUES (-1, 'here')")?;
+    second.exec("DROP TABLE small_77; INSERT INTO small_5 VALUES (-1, 'here')")?;
     subscribe_with_copy(&cluster)?;
-    second.exec(
-        db,
-        &format!(
-            "SELECT ha.sub_alter_options({}, '{{\"copy_workers\": 1}}')",
-            literal(NAME)
-        ),
-    )?;
+    second.exec(&format!(
+        "SELECT ha.sub_alter_options({}, '{{\"copy_workers\": 1}}')",
+        literal(NAME)
+    ))?;
     wait::until("all are copied but two", TIMEOUT * 2, || {
-        let rows = second.rows(db, "SELECT status, count(*), string_agg(relname, ',' ORDER BY relname) FILTER (WHERE status <> 'replicating')
+        let rows = second.rows( "SELECT status, count(*), string_agg(relname, ',' ORDER BY relname) FILTER (WHERE status <> 'replicating')
                FROM ha.copied_tables GROUP BY 1 ORDER BY 1",
         )?;
         let shown = sql::show(&rows);
@@ -237,15 +219,9 @@ fn many_tables(stage: &Stage) -> Result<()> {
             shown,
         ))
     })?;
-    first.exec(
-        db,
-        "UPDATE small_3 SET v = 'changed'; DELETE FROM small_150 WHERE id < 10",
-    )?;
+    first.exec("UPDATE small_3 SET v = 'changed'; DELETE FROM small_150 WHERE id < 10")?;
     cluster.sync(1, 2)?;
-    second.exec(
-        db,
-        "CREATE TABLE small_77 (id int PRIMARY KEY, v text); DELETE FROM small_5",
-    )?;
+    second.exec("CREATE TABLE small_77 (id int PRIMARY KEY, v text); DELETE FROM small_5")?;
     wait_for_sync(&cluster)?;
     cluster.sync(1, 2)?;
     let tables: Vec<String> = (1..=150).map(|number| format!("small_{number}")).collect();
@@ -254,17 +230,14 @@ fn many_tables(stage: &Stage) -> Result<()> {
 
     // Adding a set copies its tables, except those that the subscription already has.
     let add = |arguments: &str| format!("SELECT ha.sub_add_repset({}, {arguments})", literal(NAME));
-    refused(second, db, &add("'nonsense'"), &["42704"], &["nonsense"])?;
-    second.exec(db, &add("'more'"))?;
-    second.exec(db, &add("'last', synchronize_data => false"))?;
+    second.rejects(&add("'nonsense'"), &["42704"], &["nonsense"])?;
+    second.exec(&add("'more'"))?;
+    second.exec(&add("'last', synchronize_data => false"))?;
     wait_for_sync(&cluster)?;
-    first.exec(
-        db,
-        "INSERT INTO extra VALUES (2, 'more'); INSERT INTO later VALUES (2, 'streamed')",
-    )?;
+    first.exec("INSERT INTO extra VALUES (2, 'more'); INSERT INTO later VALUES (2, 'streamed')")?;
     cluster.sync(1, 2)?;
     compare::identical(&cluster, &["extra", "small_1"])?;
-    let later = second.text(db, "SELECT string_agg(v, ',') FROM later")?;
+    let later = second.text("SELECT string_agg(v, ',') FROM later")?;
     ensure!(
         later == "streamed",
         "a set that was added without its data brought {later}"
@@ -277,7 +250,6 @@ fn killed(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2).with("ha.retry_max", "1s"))?;
     cluster.create_nodes()?;
     let (first, second) = (cluster.node(1)?, cluster.node(2)?);
-    let db = &cluster.database;
     cluster.everywhere(
         "CREATE TABLE big (id int PRIMARY KEY, v text);
          DO $$ BEGIN FOR i IN 1..40 LOOP
@@ -286,19 +258,17 @@ fn killed(stage: &Stage) -> Result<()> {
     )?;
     // Blocks while the lock is held.
     second.exec(
-        db,
         "CREATE FUNCTION slow(bigint) RETURNS void LANGUAGE internal IMMUTABLE AS 'pg_advisory_xact_lock_shared_int8';
          CREATE INDEX ON big ((slow(42 + id - id)::text || id)); CREATE INDEX ON big (v)",
     )?;
     first.exec(
-        db,
         "INSERT INTO big SELECT g, repeat('b', 50) || g FROM generate_series(1, 20000) g;
          DO $$ BEGIN FOR i IN 1..40 LOOP
              EXECUTE format('INSERT INTO small_%s SELECT g, %L FROM generate_series(1, 50) g', i, 'row');
          END LOOP; END $$;
          SELECT ha.repset_add_all_tables('default', '{public}')",
     )?;
-    let mut holder = second.session(db)?;
+    let mut holder = second.session()?;
     holder.exec("SELECT pg_advisory_lock(42)")?;
     holder.exec("BEGIN; LOCK TABLE small_20 IN SHARE MODE")?;
     subscribe_with_copy(&cluster)?;
@@ -306,7 +276,7 @@ fn killed(stage: &Stage) -> Result<()> {
         "one tablesync worker builds an index, another one copies tables",
         TIMEOUT,
         || {
-            let rows = second.rows(db, "SELECT count(*) FILTER (WHERE phase = 'indexing'), count(*) FILTER (WHERE phase = 'catchup' AND copy_rows = 50)
+            let rows = second.rows( "SELECT count(*) FILTER (WHERE phase = 'indexing'), count(*) FILTER (WHERE phase = 'catchup' AND copy_rows = 50)
                FROM ha.copy_states()",
         )?;
             let counts: Vec<i64> = rows[0]
@@ -318,29 +288,23 @@ fn killed(stage: &Stage) -> Result<()> {
     )?;
     // None of this is visible to other sessions.
     let unusable = "SELECT count(*) FROM pg_index WHERE NOT (indisvalid AND indisready)";
-    ensure!(
-        second.number(db, unusable)? == 0,
-        "others see the indexes out of use"
-    );
+    ensure!(second.number(unusable)? == 0, "others see the indexes out of use");
     second.kill_backend("pg_ha copier")?;
     // The locks go with the server's other sessions.
     wait_for_sync(&cluster)?;
-    first.exec(
-        db,
-        "UPDATE big SET v = 'changed' WHERE id % 100 = 0; UPDATE small_20 SET v = 'changed'",
-    )?;
+    first.exec("UPDATE big SET v = 'changed' WHERE id % 100 = 0; UPDATE small_20 SET v = 'changed'")?;
     cluster.sync(1, 2)?;
     let tables: Vec<String> = (1..=40).map(|number| format!("small_{number}")).collect();
     let mut tables: Vec<&str> = tables.iter().map(String::as_str).collect();
     tables.push("big");
     compare::identical(&cluster, &tables)?;
-    all_usable(second, db)?;
+    all_usable(second)?;
     let found =
         "SET enable_seqscan = off; SELECT count(*) FROM big WHERE (slow(42 + id - id)::text || id) > ''";
-    let found = second.number(db, found)?;
+    let found = second.number(found)?;
     ensure!(found == 20_000, "the index finds {found} of 20000 rows");
     // The killed worker's pages were released before the next worker wrote.
-    let pages = |node: &Node| node.number(db, "SELECT pg_relation_size('big')");
+    let pages = |node: &Node| node.number("SELECT pg_relation_size('big')");
     let (there, here) = (pages(first)?, pages(second)?);
     ensure!(
         here < there * 3 / 2,
@@ -354,9 +318,7 @@ fn ranges(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2).with("ha.sync_range_workers", "2"))?;
     cluster.create_nodes()?;
     let (first, second) = (cluster.node(1)?, cluster.node(2)?);
-    let db = &cluster.database;
     first.exec(
-        db,
         "CREATE TABLE big (id int PRIMARY KEY, v text, long text, j jsonb);
          INSERT INTO big SELECT g, repeat('v', 900) || g, CASE WHEN g % 5000 = 0 THEN
                 (SELECT string_agg(md5(g || ' ' || n), '') FROM generate_series(1, 3000) n) END,
@@ -365,75 +327,66 @@ fn ranges(stage: &Stage) -> Result<()> {
          SELECT ha.repset_add_table('default', 'big', row_filter => 'id > 10 OR id = 1')",
     )?;
     second.exec(
-        db,
         "CREATE TABLE big (j jsonb, gone int, long text, v text, id int PRIMARY KEY
                            CHECK (CASE id % 500 WHEN 0 THEN pg_advisory_xact_lock_shared(1) IS NOT NULL END));
          ALTER TABLE big DROP gone",
     )?;
     let await_held = || {
         let held = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'parallel worker' AND wait_event = 'advisory'";
-        await_value(second, &cluster, held, "2")
+        second.eventually(held, "2")
     };
     let await_copy = |attempts: &str| {
         wait_for_sync(&cluster)?;
         cluster.sync(1, 2)?;
         let digest = "SELECT count(*), sum(hashtext(ROW(id, v, long, j)::text)) FROM big";
-        let there = sql::show(&first.rows(db, &format!("{digest} WHERE id > 10 OR id = 1"))?);
-        let here = sql::show(&second.rows(db, digest)?);
+        let there = sql::show(&first.rows(&format!("{digest} WHERE id > 10 OR id = 1"))?);
+        let here = sql::show(&second.rows(digest)?);
         ensure!(here == there, "the table has {here} here, {there} there");
-        let found = second.text(db, &format!("SELECT attempts {attempts} FROM ha.copied_tables"))?;
+        let found = second.text(&format!("SELECT attempts {attempts} FROM ha.copied_tables"))?;
         ensure!(found == "t", "the number of failed attempts is not {attempts}");
-        all_usable(second, db)
+        all_usable(second)
     };
     let resync = format!("SELECT ha.sub_resync_table({}, 'big')", literal(NAME));
-    let mut holder = second.session(db)?;
+    let mut holder = second.session()?;
 
     holder.exec("SELECT pg_advisory_lock(1)")?;
     subscribe_with_copy(&cluster)?;
     await_held()?;
-    await_value(
-        second,
-        &cluster,
-        "SELECT copy_rows > 0 FROM ha.copied_tables",
-        "t",
-    )?;
-    let visible = second.number(db, "SELECT count(*) FROM big")?;
+    second.eventually("SELECT copy_rows > 0 FROM ha.copied_tables", "t")?;
+    let visible = second.number("SELECT count(*) FROM big")?;
     ensure!(
         visible == 0,
         "a reader sees {visible} rows of the unfinished copy"
     );
     first.exec(
-        db,
         "UPDATE big SET v = v || '!' WHERE id % 50 = 1; DELETE FROM big WHERE id % 50 = 2;
          INSERT INTO big (id) SELECT generate_series(40001, 40100)",
     )?;
     holder.exec("SELECT pg_advisory_unlock(1)")?;
     await_copy("= 0").context("with concurrent changes")?;
-    let copied = second.number(db, "SELECT copy_rows FROM ha.copied_tables")?;
+    let copied = second.number("SELECT copy_rows FROM ha.copied_tables")?;
     ensure!(
         copied == 39_991,
         "{copied} rows were copied, not those of the snapshot"
     );
 
     holder.exec("SELECT pg_advisory_lock(1)")?;
-    second.exec(db, &resync)?;
+    second.exec(&resync)?;
     await_held()?;
     first.exec(
-        db,
         "SELECT pg_terminate_backend(min(pid), 60000) FROM pg_stat_activity WHERE application_name LIKE '% ranges %'",
     )?;
     holder.exec("SELECT pg_advisory_unlock(1)")?;
     await_copy("> 0").context("after a range worker lost its connection")?;
 
     second.exec(
-        db,
         "DELETE FROM big WHERE id = 30003; ALTER TABLE big ADD CONSTRAINT rejects CHECK (id <> 30003)",
     )?;
-    second.exec(db, &resync)?;
+    second.exec(&resync)?;
     // Only the serial attempt that follows knows the line.
     let failed = "SELECT status, last_error LIKE '%rejects%line%' FROM ha.copied_tables";
-    await_value(second, &cluster, failed, "failed | t")?;
-    second.exec(db, "ALTER TABLE big DROP CONSTRAINT rejects")?;
+    second.eventually(failed, "failed | t")?;
+    second.exec("ALTER TABLE big DROP CONSTRAINT rejects")?;
     await_copy("> 1").context("after a constraint violation")
 }
 
@@ -441,22 +394,20 @@ fn given_up(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2).with("ha.retry_max", "1s"))?;
     cluster.create_nodes()?;
     let (first, second) = (cluster.node(1)?, cluster.node(2)?);
-    let db = &cluster.database;
     first.exec(
-        db,
         "CREATE TABLE good (id int PRIMARY KEY); CREATE TABLE gone (id int PRIMARY KEY); INSERT INTO gone VALUES (1);
          CREATE TABLE kept (id int PRIMARY KEY); INSERT INTO kept VALUES (1);
          SELECT ha.repset_add_all_tables('default', '{public}')",
     )?;
     // Both are missing here at first.
-    second.exec(db, "CREATE TABLE good (id int PRIMARY KEY)")?;
+    second.exec("CREATE TABLE good (id int PRIMARY KEY)")?;
     subscribe_with_copy(&cluster)?;
     cluster.wait_status(second, NAME, "failed")?;
-    first.exec(db, "INSERT INTO gone VALUES (2); DROP TABLE gone")?;
+    first.exec("INSERT INTO gone VALUES (2); DROP TABLE gone")?;
     let advice = "ha.sub_cancel_copy('sub_n2_n1', 'public.gone')";
     let errors = "SELECT string_agg(last_error, ' ') FROM ha.copied_tables";
     wait::until("the error gives advice", TIMEOUT, || {
-        let seen = sql::show(&second.rows(db, errors)?);
+        let seen = sql::show(&second.rows(errors)?);
         Ok(Probe::when(seen.contains(advice), seen))
     })?;
     for (arguments, state, word) in [
@@ -465,31 +416,28 @@ fn given_up(stage: &Stage) -> Result<()> {
         ("NULL", "22004", "table_name"),
     ] {
         let call = format!("SELECT ha.sub_cancel_copy({}, {arguments})", literal(NAME));
-        refused(second, db, &call, &[state], &[word])?;
+        second.rejects(&call, &[state], &[word])?;
     }
     let cancel = |table: &str| {
-        second.text(
-            db,
-            &format!("SELECT ha.sub_cancel_copy({}, '{table}')", literal(NAME)),
-        )
+        second.text(&format!(
+            "SELECT ha.sub_cancel_copy({}, '{table}')",
+            literal(NAME)
+        ))
     };
     ensure!(cancel("public.gone")? == "t");
     ensure!(cancel("gone")? == "f", "it was given up twice");
     // A table that exists: its changes are applied from now on, without its earlier rows.
-    second.exec(
-        db,
-        "CREATE TABLE kept (id int PRIMARY KEY, v int DEFAULT 1 CHECK (v > 1))",
-    )?;
+    second.exec("CREATE TABLE kept (id int PRIMARY KEY, v int DEFAULT 1 CHECK (v > 1))")?;
     ensure!(cancel("kept")? == "t");
-    second.exec(db, "ALTER TABLE kept DROP v")?;
-    first.exec(db, "INSERT INTO kept VALUES (2); INSERT INTO good VALUES (1)")?;
+    second.exec("ALTER TABLE kept DROP v")?;
+    first.exec("INSERT INTO kept VALUES (2); INSERT INTO good VALUES (1)")?;
     wait_for_sync(&cluster)?;
     cluster.wait_status(second, NAME, "replicating")?;
     cluster.sync(1, 2)?;
     compare::identical(&cluster, &["good"])?;
-    let ids = sql::show(&second.rows(db, "SELECT id FROM kept")?);
+    let ids = sql::show(&second.rows("SELECT id FROM kept")?);
     ensure!(ids == "2", "kept has {ids}");
-    let waiting = second.number(db, "SELECT count(*) FROM ha.exceptions")?;
+    let waiting = second.number("SELECT count(*) FROM ha.exceptions")?;
     ensure!(
         waiting == 0,
         "{waiting} changes of unwanted tables were quarantined"
@@ -501,33 +449,31 @@ fn progress(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2))?;
     cluster.create_nodes()?;
     cluster.everywhere("CREATE TABLE t (id int PRIMARY KEY, v text)")?;
-    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     one.exec(
-        database,
         "INSERT INTO t SELECT g, repeat('x', 200) FROM generate_series(1, 100000) g; ANALYZE t;
          SELECT ha.repset_add_table('default', 't')",
     )?;
-    let mut holder = two.session(database)?;
+    let mut holder = two.session()?;
     holder.exec(
         "ALTER TABLE t ADD CHECK (CASE id WHEN 50000 THEN pg_advisory_xact_lock(1) IS NOT NULL END);
          SELECT pg_advisory_lock(1)",
     )?;
-    let dsn = literal(&one.dsn(database));
-    two.exec(
-        database,
-        &format!("SELECT ha.sub_create('{NAME}', {dsn}, synchronize_data => true)"),
-    )?;
+    let dsn = literal(&one.dsn());
+    two.exec(&format!(
+        "SELECT ha.sub_create('{NAME}', {dsn}, synchronize_data => true)"
+    ))?;
     let views = ["ha.status_subscriptions", "ha.status_tables"];
     for view in views {
         let half = format!(
             "SELECT copy_rows BETWEEN 40000 AND 60000, copy_bytes / nullif(copy_rows, 0) BETWEEN 200 AND 250,
                     copy_percent BETWEEN 35 AND 65, copy_eta > '0' FROM {view}"
         );
-        await_value(two, &cluster, &half, "t | t | t | t")?;
+        two.eventually(&half, "t | t | t | t")?;
     }
     holder.exec("SELECT pg_advisory_unlock(1)")?;
     views.iter().try_for_each(|view| {
         let done = format!("SELECT copy_rows, copy_percent = 100, copy_eta FROM {view}");
-        await_value(two, &cluster, &done, "100000 | t | NULL")
+        two.eventually(&done, "100000 | t | NULL")
     })
 }

@@ -56,7 +56,6 @@ fn versions(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(3))?;
     cluster.create_nodes()?;
     let (first, second, third) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let db = &cluster.database;
     cluster.everywhere(
         "CREATE TABLE rows (id int PRIMARY KEY, v text);
          CREATE TABLE parted (k text, id int, v text, PRIMARY KEY (id, k)) PARTITION BY LIST (k);
@@ -68,7 +67,6 @@ fn versions(stage: &Stage) -> Result<()> {
     cluster.mesh()?;
     cluster.wait_replicating()?;
     third.exec(
-        db,
         "INSERT INTO rows SELECT g, 'made' FROM generate_series(1, 50) g;
          INSERT INTO parted SELECT CASE g % 2 WHEN 0 THEN 'a' ELSE 'b' END, g, 'made' FROM generate_series(1, 50) g;
          INSERT INTO odd SELECT timestamptz '2020-01-01 12:00+05' + g * interval '1 hour', g % 2 = 0, 'c' || g, 'made'
@@ -89,64 +87,51 @@ fn versions(stage: &Stage) -> Result<()> {
         )
     };
     // Of rows 1 to 10 the third node's change is the older one, of 11 to 20 the newer one.
-    third.exec(db, &change("older", "<= 10"))?;
-    first.exec(db, &change("newer", "<= 10"))?;
-    first.exec(db, &change("older", "BETWEEN 11 AND 20"))?;
-    third.exec(db, &change("newer", "BETWEEN 11 AND 20"))?;
+    third.exec(&change("older", "<= 10"))?;
+    first.exec(&change("newer", "<= 10"))?;
+    first.exec(&change("older", "BETWEEN 11 AND 20"))?;
+    third.exec(&change("newer", "BETWEEN 11 AND 20"))?;
     cluster.sync(1, 2)?;
 
     let name = Cluster::subscription_name(first, second);
     for table in TABLES {
-        second.exec(
-            db,
-            &format!(
-                "SELECT ha.sub_resync_table({}, {})",
-                literal(&name),
-                literal(table)
-            ),
-        )?;
+        second.exec(&format!(
+            "SELECT ha.sub_resync_table({}, {})",
+            literal(&name),
+            literal(table)
+        ))?;
     }
     wait::until("the tables are copied", TIMEOUT, || {
         let waiting = format!("SELECT ha.sub_wait_for_sync({}, '1 s')", literal(&name));
-        let rows = second.rows(db, &waiting)?;
+        let rows = second.rows(&waiting)?;
         Ok(Probe::when(crate::harness::sql::show(&rows) == "t", "not yet"))
     })?;
-    let known = second.number(
-        db,
-        "SELECT count(*) FROM ha.row_versions WHERE relation = 'rows'::regclass",
-    )?;
+    let known = second.number("SELECT count(*) FROM ha.row_versions WHERE relation = 'rows'::regclass")?;
     ensure!(known == 50, "the versions of {known} rows came along, of 50");
     let origins = second.text(
-        db,
         "SELECT string_agg(origin || ':' || count, ' ' ORDER BY origin)
            FROM (SELECT origin, count(*) FROM ha.row_versions WHERE relation = 'rows'::regclass GROUP BY 1) o",
     )?;
     ensure!(origins == "1:20 3:30", "the rows' origins came as {origins}");
 
     for (from, to) in [(third, first), (third, second), (first, third), (second, third)] {
-        enable(&cluster, from, to)?;
+        enable(from, to)?;
     }
     cluster.wait_replicating()?;
     cluster.sync_all()?;
     compare::identical(&cluster, &TABLES)?;
     for table in TABLES {
         let lost = format!("SELECT count(*) FROM {table} WHERE v = 'older'");
-        ensure!(second.number(db, &lost)? == 0, "an older change won in {table}");
+        ensure!(second.number(&lost)? == 0, "an older change won in {table}");
         let won = format!("SELECT count(*) FROM {table} WHERE v = 'newer'");
-        ensure!(
-            second.number(db, &won)? == 20,
-            "a newer change was lost in {table}"
-        );
+        ensure!(second.number(&won)? == 20, "a newer change was lost in {table}");
     }
     // Row versions are pruned for a dropped table, and after the retention window.
-    second.exec(
-        db,
-        "SELECT ha.repset_remove_table('default', 'odd'); DROP TABLE odd",
-    )?;
+    second.exec("SELECT ha.repset_remove_table('default', 'odd'); DROP TABLE odd")?;
     let of_gone = "SELECT count(*) FROM ha.row_versions v WHERE NOT EXISTS
                     (SELECT FROM pg_class c WHERE c.oid = v.relation)";
     ensure!(
-        second.number(db, of_gone)? == 0,
+        second.number(of_gone)? == 0,
         "versions of a dropped table are left"
     );
     Ok(())
@@ -156,51 +141,38 @@ fn third_node(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(3).with("ha.connect_timeout", "60s"))?;
     cluster.create_nodes()?;
     let (first, second, third) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let db = &cluster.database;
     cluster.everywhere(
         "CREATE TABLE rows (id int PRIMARY KEY, v text); SELECT ha.repset_add_table('default', 'rows')",
     )?;
     cluster.mesh()?;
     cluster.wait_replicating()?;
-    first.exec(
-        db,
-        "INSERT INTO rows SELECT g, 'made' FROM generate_series(1, 1000) g",
-    )?;
-    third.exec(db, "INSERT INTO rows VALUES (0, 'third')")?;
+    first.exec("INSERT INTO rows SELECT g, 'made' FROM generate_series(1, 1000) g")?;
+    third.exec("INSERT INTO rows VALUES (0, 'third')")?;
     cluster.sync_all()?;
 
     // The third node's next changes reach this node, but not yet the provider of the copy.
     disable(&cluster, third, first)?;
-    third.exec(
-        db,
-        "UPDATE rows SET v = 'third' WHERE id <= 100; DELETE FROM rows WHERE id > 900",
-    )?;
+    third.exec("UPDATE rows SET v = 'third' WHERE id <= 100; DELETE FROM rows WHERE id > 900")?;
     cluster.sync(3, 2)?;
     let name = Cluster::subscription_name(first, second);
-    second.exec(
-        db,
-        &format!("SELECT ha.sub_resync_table({}, 'rows')", literal(&name)),
-    )?;
+    second.exec(&format!("SELECT ha.sub_resync_table({}, 'rows')", literal(&name)))?;
     wait::until("the tablesync worker is running", TIMEOUT, || {
-        let rows = second.rows(
-            db,
-            "SELECT FROM pg_stat_activity WHERE backend_type = 'pg_ha copier'",
-        )?;
+        let rows = second.rows("SELECT FROM pg_stat_activity WHERE backend_type = 'pg_ha copier'")?;
         Ok(Probe::when(!rows.is_empty(), "there is none"))
     })?;
     // Long enough for a copy that does not wait.
     wait::let_run(std::time::Duration::from_secs(1))?;
-    enable(&cluster, third, first)?;
+    enable(third, first)?;
     let waiting = format!("SELECT ha.sub_wait_for_sync({}, '1 s')", literal(&name));
     wait::until("the table is copied", TIMEOUT, || {
         Ok(Probe::when(
-            crate::harness::sql::show(&second.rows(db, &waiting)?) == "t",
+            crate::harness::sql::show(&second.rows(&waiting)?) == "t",
             "not yet",
         ))
     })?;
     cluster.sync_all()?;
     compare::identical(&cluster, &["rows"])?;
-    let kept = second.number(db, "SELECT count(*) FROM rows WHERE v = 'third'")?;
+    let kept = second.number("SELECT count(*) FROM rows WHERE v = 'third'")?;
     ensure!(
         kept == 101,
         "{kept} of 101 rows that the third node changed are as it left them"
@@ -208,8 +180,8 @@ fn third_node(stage: &Stage) -> Result<()> {
 
     // A slot on the third node that is younger than the copy: said, since what lies between may be missing.
     let theirs = Cluster::subscription_name(third, second);
-    second.exec(db, &format!("SELECT ha.sub_drop({})", literal(&theirs)))?;
-    third.exec(db, "INSERT INTO rows VALUES (-1, 'between')")?;
+    second.exec(&format!("SELECT ha.sub_drop({})", literal(&theirs)))?;
+    third.exec("INSERT INTO rows VALUES (-1, 'between')")?;
     let said = second.log_since(0)?.matches("may be missing in 1 table ").count();
     cluster.subscribe(3, 2)?;
     let now = second.log_since(0)?.matches("may be missing in 1 table ").count();
@@ -221,15 +193,12 @@ fn third_node(stage: &Stage) -> Result<()> {
 }
 
 /// A subscription whose changes are kept from now on, and come once it is enabled.
-pub(crate) fn subscribe_later(cluster: &Cluster, from: &Node, to: &Node) -> Result<()> {
-    to.exec(
-        &cluster.database,
-        &format!(
-            "SELECT ha.sub_create({}, {}, enabled => false)",
-            literal(&Cluster::subscription_name(from, to)),
-            literal(&from.dsn(&cluster.database))
-        ),
-    )
+pub(crate) fn subscribe_later(from: &Node, to: &Node) -> Result<()> {
+    to.exec(&format!(
+        "SELECT ha.sub_create({}, {}, enabled => false)",
+        literal(&Cluster::subscription_name(from, to)),
+        literal(&from.dsn())
+    ))
 }
 
 /// Resynchronizes tables from the first node.
@@ -242,7 +211,7 @@ fn copy_again(cluster: &Cluster, tables: &[&str]) -> Result<()> {
             literal(&name),
             literal(table)
         );
-        second.exec(&cluster.database, &call)?;
+        second.exec(&call)?;
     }
     Ok(())
 }
@@ -252,7 +221,7 @@ fn wait_copied(cluster: &Cluster) -> Result<()> {
     let name = Cluster::subscription_name(first, second);
     let waiting = format!("SELECT ha.sub_wait_for_sync({}, '1 s')", literal(&name));
     wait::until("the tables are copied", TIMEOUT, || {
-        let rows = second.rows(&cluster.database, &waiting)?;
+        let rows = second.rows(&waiting)?;
         Ok(Probe::when(crate::harness::sql::show(&rows) == "t", "not yet"))
     })
 }
@@ -263,51 +232,38 @@ fn deleted(stage: &Stage) -> Result<()> {
         "CREATE TABLE rows (id int PRIMARY KEY, v text); SELECT ha.repset_add_table('default', 'rows')",
     )?;
     let (first, second, third) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let db = &cluster.database;
-    first.exec(
-        db,
-        "INSERT INTO rows SELECT g, 'made' FROM generate_series(1, 10) g",
-    )?;
+    first.exec("INSERT INTO rows SELECT g, 'made' FROM generate_series(1, 10) g")?;
     cluster.sync_all()?;
     for (from, to) in [(third, first), (third, second), (first, third), (first, second)] {
         disable(&cluster, from, to)?;
     }
-    third.exec(
-        db,
-        "INSERT INTO rows VALUES (11, 'older'); UPDATE rows SET v = 'older' WHERE id = 1",
-    )?;
+    third.exec("INSERT INTO rows VALUES (11, 'older'); UPDATE rows SET v = 'older' WHERE id = 1")?;
     // The second node learns of these deletes by the copy alone.
-    first.exec(
-        db,
-        "INSERT INTO rows VALUES (11, 'first'); DELETE FROM rows WHERE id IN (1, 11)",
-    )?;
+    first.exec("INSERT INTO rows VALUES (11, 'first'); DELETE FROM rows WHERE id IN (1, 11)")?;
     copy_again(&cluster, &["rows"])?;
-    enable(&cluster, first, second)?;
+    enable(first, second)?;
     wait_copied(&cluster)?;
     for (from, to) in [(third, first), (third, second), (first, third)] {
-        enable(&cluster, from, to)?;
+        enable(from, to)?;
     }
     cluster.wait_replicating()?;
     cluster.sync_all()?;
     compare::identical(&cluster, &["rows"])?;
-    let back = second.number(db, "SELECT count(*) FROM rows WHERE id IN (1, 11)")?;
+    let back = second.number("SELECT count(*) FROM rows WHERE id IN (1, 11)")?;
     ensure!(back == 0, "{back} deleted rows came back");
 
     // A TRUNCATE that precedes the copied rows must not remove them.
     disable(&cluster, third, second)?;
-    third.exec(db, "TRUNCATE rows")?;
+    third.exec("TRUNCATE rows")?;
     cluster.sync(3, 1)?;
-    first.exec(
-        db,
-        "INSERT INTO rows SELECT g, 'later' FROM generate_series(20, 30) g",
-    )?;
+    first.exec("INSERT INTO rows SELECT g, 'later' FROM generate_series(20, 30) g")?;
     copy_again(&cluster, &["rows"])?;
     wait_copied(&cluster)?;
-    enable(&cluster, third, second)?;
+    enable(third, second)?;
     cluster.wait_replicating()?;
     cluster.sync_all()?;
     compare::identical(&cluster, &["rows"])?;
-    let kept = second.number(db, "SELECT count(*) FROM rows")?;
+    let kept = second.number("SELECT count(*) FROM rows")?;
     ensure!(
         kept == 11,
         "{kept} rows are left of 11 that were written after the TRUNCATE"
@@ -320,7 +276,6 @@ fn keyless(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(3))?;
     cluster.create_nodes()?;
     let (first, second, third) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let db = &cluster.database;
     cluster.everywhere(
         "CREATE TABLE visits (at int, who text); CREATE TABLE whole (at int, who text);
          ALTER TABLE whole REPLICA IDENTITY FULL;
@@ -332,38 +287,31 @@ fn keyless(stage: &Stage) -> Result<()> {
     let visit = |node: &Node, at: u32| -> Result<()> {
         let name = &node.name;
         for table in ["visits", "whole"] {
-            node.exec(
-                db,
-                &format!("INSERT INTO {table} SELECT {at}, '{name}' FROM generate_series(1, 3)"),
-            )?;
+            node.exec(&format!(
+                "INSERT INTO {table} SELECT {at}, '{name}' FROM generate_series(1, 3)"
+            ))?;
         }
         Ok(())
     };
     visit(third, 1)?;
-    subscribe_later(&cluster, third, second)?;
+    subscribe_later(third, second)?;
     // Changes that arrive both with the copy and, later, by the stream from their writer.
-    third.exec(db, "TRUNCATE visits")?;
+    third.exec("TRUNCATE visits")?;
     visit(third, 2)?;
-    third.exec(
-        db,
-        "UPDATE whole SET at = 20 WHERE at = 2; DELETE FROM whole WHERE at = 1",
-    )?;
+    third.exec("UPDATE whole SET at = 20 WHERE at = 2; DELETE FROM whole WHERE at = 1")?;
     visit(third, 3)?;
     cluster.sync(3, 1)?;
     // And what only comes by the stream.
     disable(&cluster, third, first)?;
     visit(third, 4)?;
-    second.exec(
-        db,
-        &format!(
-            "SELECT ha.sub_create({}, {}, synchronize_data => true)",
-            literal(&Cluster::subscription_name(first, second)),
-            literal(&first.dsn(db))
-        ),
-    )?;
+    second.exec(&format!(
+        "SELECT ha.sub_create({}, {}, synchronize_data => true)",
+        literal(&Cluster::subscription_name(first, second)),
+        literal(&first.dsn())
+    ))?;
     wait_copied(&cluster)?;
-    enable(&cluster, third, first)?;
-    enable(&cluster, third, second)?;
+    enable(third, first)?;
+    enable(third, second)?;
     cluster.wait_replicating()?;
     visit(third, 5)?;
     visit(first, 5)?;
@@ -389,7 +337,6 @@ fn counters(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(3))?;
     cluster.create_nodes()?;
     let (first, second, third) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let db = &cluster.database;
     cluster.everywhere(
         "CREATE TABLE counted (id int PRIMARY KEY, n bigint);
          SELECT ha.repset_add_table('default', 'counted'), ha.column_set_merge('counted', 'n', 'delta')",
@@ -397,15 +344,14 @@ fn counters(stage: &Stage) -> Result<()> {
     cluster.subscribe(1, 3)?;
     cluster.subscribe(3, 1)?;
     cluster.wait_replicating()?;
-    third.exec(db, "INSERT INTO counted SELECT g, 0 FROM generate_series(1, 5) g")?;
+    third.exec("INSERT INTO counted SELECT g, 0 FROM generate_series(1, 5) g")?;
     cluster.sync(3, 1)?;
-    subscribe_later(&cluster, third, second)?;
+    subscribe_later(third, second)?;
     let count = |node: &Node, times: usize| {
         let body = "UPDATE counted SET n = n + 1 WHERE id = 1 + i % 5";
-        node.exec(
-            db,
-            &format!("DO $$ BEGIN FOR i IN 1..{times} LOOP {body}; COMMIT; END LOOP; END $$"),
-        )
+        node.exec(&format!(
+            "DO $$ BEGIN FOR i IN 1..{times} LOOP {body}; COMMIT; END LOOP; END $$"
+        ))
     };
     let copied = |copy: &dyn Fn() -> Result<()>| {
         std::thread::scope(|scope| -> Result<()> {
@@ -421,23 +367,20 @@ fn counters(stage: &Stage) -> Result<()> {
         })
     };
     copied(&|| {
-        second.exec(
-            db,
-            &format!(
-                "SELECT ha.sub_create({}, {}, synchronize_data => true)",
-                literal(&Cluster::subscription_name(first, second)),
-                literal(&first.dsn(db))
-            ),
-        )
+        second.exec(&format!(
+            "SELECT ha.sub_create({}, {}, synchronize_data => true)",
+            literal(&Cluster::subscription_name(first, second)),
+            literal(&first.dsn())
+        ))
     })?;
-    enable(&cluster, third, second)?;
+    enable(third, second)?;
     cluster.wait_replicating()?;
     let all_agree = |wanted: &str| -> Result<()> {
         for (from, to) in [(1, 2), (1, 3), (3, 1), (3, 2)] {
             cluster.sync(from, to)?;
         }
         compare::identical(&cluster, &["counted"])?;
-        let sum = second.text(db, "SELECT sum(n) FROM counted")?;
+        let sum = second.text("SELECT sum(n) FROM counted")?;
         ensure!(sum == wanted, "{sum} were counted, not {wanted}");
         Ok(())
     };

@@ -28,33 +28,27 @@ fn run(stage: &Stage) -> Result<()> {
     cluster.create_nodes()?;
     let (first, second) = (cluster.node(1)?, cluster.node(2)?);
     first.exec(
-        &cluster.database,
         "CREATE TABLE t (id int PRIMARY KEY, v text); INSERT INTO t SELECT g, 'v' FROM generate_series(1, 100) g;
          SELECT ha.repset_add_table('default', 't')",
     )?;
     // pg_dump takes a second or two for these. (It could not be made to wait for a lock: the slot would do so before.)
     first.exec(
-        &cluster.database,
         "DO $$ BEGIN FOR i IN 1..1500 LOOP
              EXECUTE format('CREATE VIEW v%s AS SELECT id, v, id + %s AS w FROM t WHERE v <> %L', i, i, i);
          END LOOP; END $$",
     )?;
     let create = format!(
         "SELECT ha.sub_create('s', {}, synchronize_structure => true, synchronize_data => true)",
-        literal(&format!(
-            "{} password={SECRET} sslpassword={SECRET}",
-            first.dsn(&cluster.database)
-        ))
+        literal(&format!("{} password={SECRET} sslpassword={SECRET}", first.dsn()))
     );
-    let before = inventory(first, &cluster.database)?;
-    let mut maker = second.session(&cluster.database)?;
+    let before = inventory(first)?;
+    let mut maker = second.session()?;
     std::thread::scope(|scope| -> Result<()> {
         let making = scope.spawn(|| maker.exec(&create));
         let reached = wait::until("pg_dump is at work", TIMEOUT, || {
-            let rows = first.rows(
-                "postgres",
-                "SELECT FROM pg_stat_activity WHERE application_name = 'pg_dump'",
-            )?;
+            let rows = first
+                .on("postgres")
+                .rows("SELECT FROM pg_stat_activity WHERE application_name = 'pg_dump'")?;
             Ok(Probe::when(!rows.is_empty(), "it is not"))
         });
         // It would run for ever if it did not exit with its parent.
@@ -88,9 +82,9 @@ fn run(stage: &Stage) -> Result<()> {
         Ok(())
     })?;
     second.start()?;
-    left_nothing_within(first, &cluster.database, &before, TIMEOUT)?;
+    left_nothing_within(first, &before, TIMEOUT)?;
     ensure!(
-        second.number(&cluster.database, "SELECT count(*) FROM ha.subscriptions")? == 0,
+        second.number("SELECT count(*) FROM ha.subscriptions")? == 0,
         "half a subscription is left"
     );
     let state = second.data().with_extension("ha");
@@ -101,9 +95,9 @@ fn run(stage: &Stage) -> Result<()> {
         .collect();
     ensure!(left.is_empty(), "files are left: {}", left.join(", "));
 
-    second.exec(&cluster.database, &create)?;
+    second.exec(&create)?;
     ensure!(
-        second.text(&cluster.database, "SELECT ha.sub_wait_for_sync('s', '60 s')")? == "t",
+        second.text("SELECT ha.sub_wait_for_sync('s', '60 s')")? == "t",
         "the second attempt brought nothing"
     );
     compare::identical(&cluster, &["t"])

@@ -198,14 +198,14 @@ pub(crate) fn create_receiving(node: &Node, database: &str, tables: &[Table]) ->
 }
 
 fn make(node: &Node, database: &str, tables: &[Table], which: impl Fn(&Table) -> &'static str) -> Result<()> {
-    let mut session = node.session(database)?;
+    let mut session = node.on(database).session()?;
     session.exec(PRELUDE)?;
     tables.iter().try_for_each(|table| session.exec(which(table)))
 }
 
 /// Puts the tables into their sets.
 pub(crate) fn add(node: &Node, database: &str, tables: &[Table]) -> Result<()> {
-    let mut session = node.session(database)?;
+    let mut session = node.on(database).session()?;
     session.exec(
         "SELECT ha.repset_create('some_rows', replicate_truncate => false), ha.repset_create('other_rows')",
     )?;
@@ -217,8 +217,8 @@ pub(crate) fn add(node: &Node, database: &str, tables: &[Table]) -> Result<()> {
 /// Checks that the rows of `from` on `to` are exactly those that `from` sends.
 pub(crate) fn compare(cluster: &Cluster, from: usize, to: usize, tables: &[Table]) -> Result<()> {
     let (from, to) = (cluster.node(from)?, cluster.node(to)?);
-    let mut left = from.session(&cluster.database)?;
-    let mut right = to.session(&cluster.database)?;
+    let mut left = from.session()?;
+    let mut right = to.session()?;
     let mut found = Vec::new();
     for table in tables {
         let (columns, number) = (table.columns_compared(), table.number);

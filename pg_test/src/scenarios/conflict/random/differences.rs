@@ -11,7 +11,7 @@ pub(super) fn differences(cluster: &Cluster) -> String {
     // Else each of the many questions would wait for its time-out.
     let locked = "BEGIN; SET LOCAL lock_timeout = '5s'; LOCK t, counters, pairs IN ACCESS SHARE MODE; COMMIT";
     for node in &cluster.nodes {
-        if let Err(error) = node.exec(&cluster.database, locked)
+        if let Err(error) = node.exec(locked)
             && sql::server_error(&error).is_some_and(|server_error| server_error.sqlstate == "55P03")
         {
             return format!("rows cannot be compared: {error:#}\n");
@@ -19,7 +19,7 @@ pub(super) fn differences(cluster: &Cluster) -> String {
     }
     for node in &cluster.nodes {
         let question = "SELECT relation, operation, remote_origin, message FROM ha.exceptions WHERE state = 'pending' ORDER BY exception_id LIMIT 5";
-        let waiting = node.rows(&cluster.database, question).unwrap_or_default();
+        let waiting = node.rows(question).unwrap_or_default();
         let _ = writeln!(text, "in quarantine on {}: {}", node.name, sql::show(&waiting));
     }
     for (table, key) in [
@@ -29,10 +29,7 @@ pub(super) fn differences(cluster: &Cluster) -> String {
     ] {
         let mut counts = std::collections::BTreeMap::new();
         for node in &cluster.nodes {
-            let rows = node.rows(
-                &cluster.database,
-                &format!("SELECT {key}, md5(x::text) FROM {table} x"),
-            );
+            let rows = node.rows(&format!("SELECT {key}, md5(x::text) FROM {table} x"));
             for row in rows.unwrap_or_default() {
                 *counts.entry(row).or_insert(0) += 1;
             }
@@ -49,7 +46,7 @@ pub(super) fn differences(cluster: &Cluster) -> String {
                 .replace("a,", "\"row\" ->> 'a',")
                 .replace(" b)", " \"row\" ->> 'b')");
             let waiting = format!("SELECT {named} FROM ha.waiting_rows WHERE relation = '{table}'::regclass");
-            let rows = node.rows(&cluster.database, &waiting).unwrap_or_default();
+            let rows = node.rows(&waiting).unwrap_or_default();
             keys.extend(
                 rows.into_iter()
                     .filter_map(|row| row.into_iter().next().flatten()),
@@ -87,7 +84,7 @@ pub(super) fn differences(cluster: &Cluster) -> String {
             ];
             for node in &cluster.nodes {
                 for query in &queries {
-                    let rows = match node.rows(&cluster.database, query) {
+                    let rows = match node.rows(query) {
                         Ok(rows) => sql::show(&rows),
                         Err(error) => format!("{error:#}"),
                     };

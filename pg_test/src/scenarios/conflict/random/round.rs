@@ -226,14 +226,12 @@ impl Round {
             && self.copies_without_wait(sites)? > warnings
         {
             // Follow the advice in that warning.
-            sites
-                .primary(*site)?
-                .exec(&sites.cluster.database, &format!("{TOLERATE_SKEW}; {call}"))?;
+            sites.primary(*site)?.exec(&format!("{TOLERATE_SKEW}; {call}"))?;
             self.drain_quarantine(sites)?;
         }
         wait_converged(&sites.cluster, &ALL)?;
         for node in sites.primaries()? {
-            let quarantined = node.number(&sites.cluster.database, "SELECT count(*) FROM ha.exceptions")?;
+            let quarantined = node.number("SELECT count(*) FROM ha.exceptions")?;
             ensure!(
                 self.setup.rejections || quarantined == 0,
                 "{quarantined} changes were quarantined on {}",
@@ -248,10 +246,7 @@ impl Round {
         let Some((site, _)) = &self.copy else { return Ok(0) };
         let warnings = "SELECT count(*) FROM ha.events WHERE kind = 'table_resync' AND severity = 'warning'";
         let members = sites.region(*site)?.nodes()?;
-        members
-            .iter()
-            .map(|node| node.number(&sites.cluster.database, warnings))
-            .sum()
+        members.iter().map(|node| node.number(warnings)).sum()
     }
 
     fn write_everywhere(&self, sites: &Sites) -> Result<()> {
@@ -278,7 +273,7 @@ impl Round {
         network.heal()?;
         sites.clock.set(0.0)?;
         if self.freeze {
-            let mut session = sites.primary(self.other)?.session(&sites.cluster.database)?;
+            let mut session = sites.primary(self.other)?.session()?;
             session.exec(TOLERATE_SKEW)?;
             session.exec("VACUUM FREEZE t")?;
         }
@@ -288,9 +283,7 @@ impl Round {
     fn write(&self, sites: &Sites, site: usize, steps: &[Step]) -> Result<()> {
         let connect = || -> Result<Session> {
             wait::until(&format!("n{site} accepts a session"), TIMEOUT * 2, || {
-                Ok(Probe::Ready(
-                    sites.primary(site)?.session(&sites.cluster.database)?,
-                ))
+                Ok(Probe::Ready(sites.primary(site)?.session()?))
             })
         };
         let mut session = connect()?;
@@ -355,7 +348,7 @@ impl Round {
                 let members = region.nodes()?;
                 let standby = members.iter().find(|member| member.number != node.number);
                 let standby = standby.ok_or_else(|| anyhow!("{} has no standby", node.name))?;
-                group::switch_over(&sites.cluster.database, node, standby)?;
+                group::switch_over(node, standby)?;
                 region.primary_except(Some(node))?;
             }
         }
@@ -364,13 +357,12 @@ impl Round {
 
     /// Takes away whatever keeps changes from arriving, and waits for them.
     fn repair(&self, sites: &Sites) -> Result<()> {
-        let database = &sites.cluster.database;
         for node in sites.primaries()? {
             // Their sessions went with their server.
             let left =
                 "SELECT format('ROLLBACK PREPARED %L', gid) FROM pg_prepared_xacts WHERE gid LIKE 'it %'";
-            for end in node.rows(database, left)?.into_iter().flatten().flatten() {
-                let mut session = node.session(database)?;
+            for end in node.rows(left)?.into_iter().flatten().flatten() {
+                let mut session = node.session()?;
                 session.exec(TOLERATE_SKEW)?;
                 session.exec(&end)?;
             }
@@ -389,18 +381,15 @@ impl Round {
                                 + (SELECT count(*) FROM ha.sub_show_status() WHERE status <> 'replicating')";
             let open = || -> Result<i64> {
                 let primaries = sites.primaries()?;
-                primaries
-                    .iter()
-                    .map(|node| node.number(&sites.cluster.database, pending))
-                    .sum()
+                primaries.iter().map(|node| node.number(pending)).sum()
             };
             return wait::until("all quarantined changes are applied", TIMEOUT, || {
                 for node in sites.primaries()? {
                     if self.setup.topology == ALL_PATHS {
                         sites.wait_replicated()?;
-                        node.exec(&sites.cluster.database, DISCARD_DOUBTFUL)?;
+                        node.exec(DISCARD_DOUBTFUL)?;
                     }
-                    node.exec(&sites.cluster.database, "SELECT ha.exception_retry()")?;
+                    node.exec("SELECT ha.exception_retry()")?;
                 }
                 if open()? == 0 {
                     sites.wait_replicated()?;

@@ -60,9 +60,7 @@ impl Sites {
             }
             template::use_ready_database(node, &cluster.database)?;
             cluster.create_node(node)?;
-            schema
-                .iter()
-                .try_for_each(|sql| node.exec(&cluster.database, sql))
+            schema.iter().try_for_each(|sql| node.exec(sql))
         })?;
         for standby in &standbys {
             group::join(&cluster, cluster.node(*standby)?)?;
@@ -93,13 +91,13 @@ impl Sites {
 
     /// `more`: further arguments, each behind a comma.
     fn subscribe(&self, from: usize, to: usize, more: &str) -> Result<()> {
-        let (name, database) = (Cluster::subscription_between(from, to), &self.cluster.database);
-        let dsn = literal(&self.primary(from)?.dsn(database));
+        let name = Cluster::subscription_between(from, to);
+        let dsn = literal(&self.primary(from)?.dsn());
         let forwarded = match self.setup.topology {
             Topology::Mesh(_) => "{}",
             Topology::Forwarded(_) => "{all}",
         };
-        let mut session = self.primary(to)?.session(database)?;
+        let mut session = self.primary(to)?.session()?;
         session.exec(TOLERATE_SKEW)?;
         session.exec(&format!(
             "SELECT ha.sub_create('{name}', {dsn}, forward_origins => '{forwarded}'{more})"
@@ -119,7 +117,7 @@ impl Sites {
         (2..new).try_for_each(|from| self.subscribe(from, new, ", enabled => false"))?;
         self.subscribe(1, new, ", synchronize_data => true")?;
         copy_is_due()?;
-        let mut session = self.primary(new)?.session(&self.cluster.database)?;
+        let mut session = self.primary(new)?.session()?;
         session.exec(TOLERATE_SKEW)?;
         let copied = format!(
             "SELECT ha.sub_wait_for_sync('{}', '60 s')",
@@ -151,9 +149,7 @@ impl Sites {
 
     pub(super) fn everywhere(&self, sql: &str) -> Result<()> {
         let primaries = self.primaries()?;
-        primaries
-            .iter()
-            .try_for_each(|node| node.exec(&self.cluster.database, sql))
+        primaries.iter().try_for_each(|node| node.exec(sql))
     }
 
     /// Waits until all that was written is everywhere, and any standby could take over.

@@ -179,9 +179,9 @@ impl Migration<'_> {
         let synced = self.pair.sync(number, other);
         self.pair.check_records(cluster.node(other)?)?;
         self.no_findings().and(worked).and(synced)?;
-        let expected = contents::rows(plain.node(1)?, DATABASE, "drawn")?;
+        let expected = contents::rows(plain.node(1)?, "drawn")?;
         for node in &cluster.nodes {
-            let found = contents::rows(node, DATABASE, "drawn")?;
+            let found = contents::rows(node, "drawn")?;
             if let Some(table) = differing(&expected, &found).first() {
                 let [expected, found] =
                     [&expected, &found].map(|all| all.get(*table).map_or("(none)", String::as_str));

@@ -13,7 +13,6 @@ use crate::harness::node::Node;
 use crate::harness::sql::literal;
 use crate::runner::scenario::Stage;
 use crate::scenarios::oracle::pair::DATABASE;
-use crate::scenarios::quarantine::basic::expect;
 
 const LINK: &str = "CREATE ROLE ha_link LOGIN REPLICATION BYPASSRLS IN ROLE ha_replication, pg_read_all_data";
 
@@ -30,32 +29,29 @@ pub(super) fn join(stage: &Stage) -> Result<()> {
     let scratch = stage.install.base.join(stage.name).join("scratch");
     stage.install.private_directory(&scratch)?;
     fill(source, &source::directory(stage.install.major)?, &scratch)?;
-    source.exec(DATABASE, &format!("CREATE EXTENSION pg_ha; {LINK}"))?;
-    let dsn = |node: &Node| literal(&format!("{} user=ha_link", node.dsn(DATABASE)));
-    source.exec(
-        DATABASE,
-        &format!("SELECT ha.cluster_create('n1', {})", dsn(source)),
-    )?;
+    source.exec(&format!("CREATE EXTENSION pg_ha; {LINK}"))?;
+    let dsn = |node: &Node| literal(&format!("{} user=ha_link", node.dsn()));
+    source.exec(&format!("SELECT ha.cluster_create('n1', {})", dsn(source)))?;
 
-    joined.exec(
-        "postgres",
-        &format!("CREATE DATABASE {DATABASE} TEMPLATE template0"),
-    )?;
-    joined.exec(DATABASE, &format!("CREATE EXTENSION pg_ha; {LINK}"))?;
+    joined
+        .on("postgres")
+        .exec(&format!("CREATE DATABASE {DATABASE} TEMPLATE template0"))?;
+    joined.exec(&format!("CREATE EXTENSION pg_ha; {LINK}"))?;
     let tablespaces = "SELECT format('CREATE TABLESPACE %I LOCATION ''''', spcname) FROM pg_tablespace WHERE spcname !~ '^pg_'";
-    for statement in source.rows(DATABASE, tablespaces)?.iter().flatten().flatten() {
+    for statement in source.rows(tablespaces)?.iter().flatten().flatten() {
         for node in [joined, restored] {
-            let mut session = node.session("postgres")?;
+            let mut session = node.on("postgres").session()?;
             session.exec("SET allow_in_place_tablespaces = on")?;
             session.exec(statement)?;
         }
     }
-    joined.exec(
-        DATABASE,
-        &format!("SELECT ha.node_join({}, 'n2', {})", dsn(source), dsn(joined)),
-    )?;
+    joined.exec(&format!(
+        "SELECT ha.node_join({}, 'n2', {})",
+        dsn(source),
+        dsn(joined)
+    ))?;
     restore(source, restored, &scratch)?;
-    expect(joined, &cluster, "SELECT ha.wait_for_join('5 min')", "t")?;
+    joined.expect("SELECT ha.wait_for_join('5 min')", "t")?;
 
     let [original, found, wanted] = [source, joined, restored].map(contents_of);
     let (original, found, wanted) = (original?, found?, wanted?);
@@ -78,15 +74,13 @@ pub(super) fn join(stage: &Stage) -> Result<()> {
     ensure!(differences.is_empty(), "{}", differences.join("\n"));
     let reports = "SELECT object, difference FROM ha.schema_diff()
                    UNION ALL SELECT kind, message FROM ha.events WHERE severity <> 'info'";
-    expect(joined, &cluster, reports, "(no rows)")
+    joined.expect(reports, "(no rows)")
 }
 
 /// Runs the suite in a database without the extension. Its verdict does not matter here.
 fn fill(node: &Node, suite: &Path, scratch: &Path) -> Result<()> {
-    node.exec(
-        "postgres",
-        &format!("CREATE DATABASE {DATABASE} TEMPLATE template0"),
-    )?;
+    node.on("postgres")
+        .exec(&format!("CREATE DATABASE {DATABASE} TEMPLATE template0"))?;
     let major = node.install.major;
     let mut command = node.client(&format!(
         "/usr/lib/postgresql/{major}/lib/pgxs/src/test/regress/pg_regress"
@@ -126,13 +120,9 @@ fn contents_of(node: &Node) -> Result<Contents> {
     let tables =
         "SELECT format('%I.%I', nspname, relname) FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace
                    WHERE relkind IN ('r', 'm') AND nspname !~ '^(pg_.*|information_schema|ha)$'";
-    let tables = node.rows(DATABASE, tables)?;
+    let tables = node.rows(tables)?;
     let mut all = contents::definitions(node, DATABASE)?;
-    all.extend(contents::checksums(
-        node,
-        DATABASE,
-        tables.iter().flatten().flatten(),
-    )?);
-    all.extend(contents::large_objects(node, DATABASE)?);
+    all.extend(contents::checksums(node, tables.iter().flatten().flatten())?);
+    all.extend(contents::large_objects(node)?);
     Ok(all)
 }

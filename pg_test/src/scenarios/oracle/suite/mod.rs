@@ -172,9 +172,10 @@ impl Run {
         let pair = Pair::start(stage, SETTINGS)?;
         pair.cluster
             .node(1)?
-            .exec(DATABASE, "SELECT ha.replicate_large_objects()")?;
+            .on(DATABASE)
+            .exec("SELECT ha.replicate_large_objects()")?;
         // Tablespaces are each server's own, so an administrator creates the suite's on the other node.
-        let mut session = pair.cluster.node(2)?.session(DATABASE)?;
+        let mut session = pair.cluster.node(2)?.on(DATABASE).session()?;
         session.exec("SET allow_in_place_tablespaces = on")?;
         session.exec("CREATE TABLESPACE regress_tblspace LOCATION ''")?;
         let standalone = stage.cluster(Plan::nodes(1))?;
@@ -303,7 +304,7 @@ impl Run {
         let left =
             "SELECT count(*) FROM pg_stat_get_activity(NULL) WHERE application_name LIKE 'pg_regress/%'";
         wait::until("the sessions of psql have ended", TIMEOUT, || {
-            Ok(Probe::when(node.number("postgres", left)? == 0, "some remain"))
+            Ok(Probe::when(node.on("postgres").number(left)? == 0, "some remain"))
         })?;
         Ok(String::from_utf8_lossy(&fs::read(transcript)?).into_owned())
     }

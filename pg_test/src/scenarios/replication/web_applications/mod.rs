@@ -54,10 +54,9 @@ impl Site {
     fn start(stage: &Stage) -> Result<Site> {
         let cluster = mesh::pair(stage, Plan::nodes(2))?;
         let db = &cluster.database;
-        cluster.node(1)?.exec(
-            db,
-            &format!("CREATE ROLE {OWNER} LOGIN PASSWORD '{PASSWORD}'; ALTER DATABASE {db} OWNER TO {OWNER}"),
-        )?;
+        cluster.node(1)?.exec(&format!(
+            "CREATE ROLE {OWNER} LOGIN PASSWORD '{PASSWORD}'; ALTER DATABASE {db} OWNER TO {OWNER}"
+        ))?;
         let directory = stage.install.base.join(stage.name).join("application");
         std::fs::create_dir_all(&directory)?;
         Ok(Site { cluster, directory })
@@ -74,6 +73,6 @@ impl Site {
         cluster.sync_all()?;
         cluster.wait_replicating()?;
         mesh::wait_equal(cluster, &[cluster.node(1)?, cluster.node(2)?])?;
-        cluster.on_all(|node| applications::ensure_no_finding(node, &cluster.database))
+        cluster.on_all(applications::ensure_no_finding)
     }
 }

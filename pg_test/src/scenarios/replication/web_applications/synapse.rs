@@ -138,12 +138,12 @@ pub(super) fn run(stage: &Stage) -> Result<()> {
         port: ports::free_port()?,
     };
     command::run(server.command(1)?.arg("--generate-keys"))?;
-    let (n1, db) = (site.cluster.node(1)?, &site.cluster.database);
+    let n1 = site.cluster.node(1)?;
 
     let (alice, room, typo) = server.run_on(1, || {
         // They build indexes concurrently and add constraints.
         wait::until("Synapse has run its background updates", TIMEOUT * 8, || {
-            let left = n1.number(db, "SELECT count(*) FROM background_updates")?;
+            let left = n1.number("SELECT count(*) FROM background_updates")?;
             Ok(Probe::when(left == 0, format!("{left} are left")))
         })?;
         let alice = server.register("alice")?;

@@ -69,7 +69,7 @@ fn require_equal(name: &str, found: &str, wanted: &str) -> Result<()> {
 
 fn wait_for_none(node: &Node, query: &str) -> Result<()> {
     wait::until(&format!("{} is clean", node.name), PATIENCE, || {
-        let rows = node.rows(DATABASE, query)?;
+        let rows = node.rows(query)?;
         Ok(Probe::when(rows.is_empty(), sql::show(&rows)))
     })
 }
@@ -79,23 +79,22 @@ impl Run<'_> {
     pub(super) fn check(&self, rows: &BTreeSet<i64>, migrations: &[usize]) -> Result<()> {
         let [east, west] = &self.groups;
         for (index, group) in self.groups.iter().enumerate() {
-            group.primary()?.exec(
-                DATABASE,
-                &format!("ALTER TABLE written ADD last{index} int NOT NULL DEFAULT 1"),
-            )?;
+            group.primary()?.exec(&format!(
+                "ALTER TABLE written ADD last{index} int NOT NULL DEFAULT 1"
+            ))?;
         }
         east.sync(west)?;
         west.sync(east)?;
         let primary = east.primary()?;
         let lost = format!("SELECT unnest(ARRAY{migrations:?}::int[]) EXCEPT TABLE migrations");
         wait_for_none(primary, &lost)?;
-        let wanted = state(primary, primary.port, &mut primary.session(DATABASE)?)?;
+        let wanted = state(primary, primary.port, &mut primary.session()?)?;
         for (index, group) in self.groups.iter().enumerate() {
             group.check(rows)?;
             for node in group.nodes()? {
                 require_equal(
                     &node.name,
-                    &state(node, node.port, &mut node.session(DATABASE)?)?,
+                    &state(node, node.port, &mut node.session()?)?,
                     &wanted,
                 )?;
             }
@@ -127,11 +126,8 @@ impl Run<'_> {
     fn check_backups(&self, index: usize, group: &Region, wanted: &str) -> Result<()> {
         let id = self.back_up(group)?;
         let primary = group.primary()?;
-        primary.exec(
-            DATABASE,
-            &format!("SELECT ha.backup_wait(ha.backup_verify({id}))"),
-        )?;
-        let label = primary.text(DATABASE, "SELECT label FROM ha.backups WHERE backup_id = 1")?;
+        primary.exec(&format!("SELECT ha.backup_wait(ha.backup_verify({id}))"))?;
+        let label = primary.text("SELECT label FROM ha.backups WHERE backup_id = 1")?;
         let (repository, port) = (self.work.join(format!("repository{index}")), free_port()?);
         let mut names = fs::read_dir(repository.join("base"))?
             .flatten()
@@ -157,7 +153,7 @@ impl Run<'_> {
             .arg("-D")
             .arg(install.inside(&data)))?;
         // Its socket is beside that of the member that took the backup.
-        let source = primary.text(DATABASE, "SELECT node_name FROM ha.backups WHERE backup_id = 1")?;
+        let source = primary.text("SELECT node_name FROM ha.backups WHERE backup_id = 1")?;
         let source = self
             .cluster
             .nodes

@@ -152,14 +152,11 @@ impl<'a> Run<'a> {
         };
         template::use_ready_database(first, DATABASE)?;
         template::use_ready_database(cluster.node(GUEST)?, DATABASE)?;
-        first.exec(
-            DATABASE,
-            &format!(
-                "SELECT ha.cluster_create('n1', {})",
-                literal(&first.dsn(DATABASE))
-            ),
-        )?;
-        first.exec(DATABASE, clients::SCHEMA)?;
+        first.exec(&format!(
+            "SELECT ha.cluster_create('n1', {})",
+            literal(&first.dsn())
+        ))?;
+        first.exec(clients::SCHEMA)?;
         membership::join(&cluster, MEMBERS[1][0], 1)?;
         for (index, group) in run.groups.iter().enumerate() {
             let founder = group.first_member()?;
@@ -173,10 +170,7 @@ impl<'a> Run<'a> {
             let repository = run.work.join(format!("repository{index}"));
             stage.install.private_directory(&repository)?;
             let location = literal(&stage.install.inside(&repository).display().to_string());
-            founder.exec(
-                DATABASE,
-                &format!("SELECT ha.backup_configure('directory', {location})"),
-            )?;
+            founder.exec(&format!("SELECT ha.backup_configure('directory', {location})"))?;
             run.back_up(group)?;
         }
         Ok(run)
@@ -205,9 +199,7 @@ impl<'a> Run<'a> {
         self.check(&rows, &migrations).context("at the end")?;
         let mut changes = 0;
         for group in &self.groups {
-            changes += group
-                .primary()?
-                .number(DATABASE, "SELECT count(*) - 1 FROM ha.history")?;
+            changes += group.primary()?.number("SELECT count(*) - 1 FROM ha.history")?;
         }
         let (rows, migrations) = (rows.len(), migrations.len());
         Ok(format!(
@@ -225,9 +217,9 @@ impl<'a> Run<'a> {
         };
         // A call that only queues the work returns before the fault.
         let backup = match round.operation {
-            Operation::Backup => Some(primary.text(DATABASE, "SELECT ha.backup_start()")?),
+            Operation::Backup => Some(primary.text("SELECT ha.backup_start()")?),
             Operation::Join => {
-                guest.exec(DATABASE, &membership::call(&self.cluster, GUEST, primary.number)?)?;
+                guest.exec(&membership::call(&self.cluster, GUEST, primary.number)?)?;
                 None
             }
             _ => None,
@@ -240,7 +232,7 @@ impl<'a> Run<'a> {
         );
         let call = || match round.operation {
             Operation::Migration => Ok(router.connect()?.batch_execute(&migration)?),
-            Operation::Part => group.primary()?.exec(DATABASE, &part),
+            Operation::Part => group.primary()?.exec(&part),
             _ => Ok(()),
         };
         thread::scope(|scope| {
@@ -283,7 +275,7 @@ impl<'a> Run<'a> {
             Fault::Switchover => {
                 let mut standbys = own.iter().filter(|number| **number != victim.number).cycle();
                 let target = standbys.nth(round.choice % 2).context("no standby")?;
-                return group::switch_over(DATABASE, victim, self.cluster.node(*target)?);
+                return group::switch_over(victim, self.cluster.node(*target)?);
             }
         }
         wait::let_run(round.length)?;
@@ -297,7 +289,7 @@ impl<'a> Run<'a> {
     /// Waits until a query is true, through restarts and changes of primary.
     fn wait_for<'n>(&self, node: &dyn Fn() -> Result<&'n Node>, query: &str) -> Result<()> {
         wait::until(query, PATIENCE, || {
-            let answer = node()?.text(DATABASE, query)?;
+            let answer = node()?.text(query)?;
             Ok(Probe::when(answer == "t", answer))
         })
     }
@@ -311,7 +303,7 @@ impl<'a> Run<'a> {
 
     /// Takes a backup and returns its id.
     fn back_up(&self, group: &Region) -> Result<String> {
-        let id = group.primary()?.text(DATABASE, "SELECT ha.backup_start()")?;
+        let id = group.primary()?.text("SELECT ha.backup_start()")?;
         self.wait_for_backup(group, &id).map(|()| id)
     }
 }

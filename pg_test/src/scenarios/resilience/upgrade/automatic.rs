@@ -46,7 +46,7 @@ pub(super) fn rolling(stage: &Stage) -> Result<()> {
         SCHEMA,
         "SELECT ha.replicate_large_objects()",
     ] {
-        group.primary()?.exec(DB, statement)?;
+        group.primary()?.exec(statement)?;
     }
     let backup = first_backup(group.primary()?)?;
     store_tombstones(&regions)?;
@@ -80,21 +80,20 @@ fn first_backup(primary: &Node) -> Result<String> {
     let repository = primary.directory.with_file_name("repository");
     primary.install.private_directory(&repository)?;
     let location = literal(&repository.display().to_string());
-    primary.exec(
-        DB,
-        &format!("SELECT ha.backup_configure('directory', {location}, NULL, verify_schedule => NULL)"),
-    )?;
+    primary.exec(&format!(
+        "SELECT ha.backup_configure('directory', {location}, NULL, verify_schedule => NULL)"
+    ))?;
     run_job(primary, "ha.backup_start()")
 }
 
 /// Starts a backup or a verification, waits for its success, and returns the backup's id.
 fn run_job(primary: &Node, call: &str) -> Result<String> {
-    let id = primary.text(DB, &format!("SELECT {call}"))?;
+    let id = primary.text(&format!("SELECT {call}"))?;
     wait::until(&format!("{call} has succeeded"), 2 * TIMEOUT, || {
-        let done = primary.text(DB, &format!("SELECT ha.backup_wait({id}, '1 s')"))?;
+        let done = primary.text(&format!("SELECT ha.backup_wait({id}, '1 s')"))?;
         Ok(Probe::when(
             done == "t",
-            sql::show(&primary.rows(DB, "TABLE ha.backups")?),
+            sql::show(&primary.rows("TABLE ha.backups")?),
         ))
     })?;
     Ok(id)
@@ -105,13 +104,10 @@ fn run_job(primary: &Node, call: &str) -> Result<String> {
 fn store_tombstones(regions: &[Region]) -> Result<()> {
     let (here, there) = (regions[0].primary()?, regions[1].primary()?);
     sync_all(regions)?;
-    here.exec(
-        DB,
-        "SET ha.replicate_ddl = off; ALTER TABLE purged ADD CONSTRAINT small CHECK (amount < 100)",
-    )?;
-    there.exec(DB, "UPDATE purged SET amount = 100 WHERE id = 700")?;
+    here.exec("SET ha.replicate_ddl = off; ALTER TABLE purged ADD CONSTRAINT small CHECK (amount < 100)")?;
+    there.exec("UPDATE purged SET amount = 100 WHERE id = 700")?;
     sync_all(regions)?;
-    here.exec(DB, "DELETE FROM purged WHERE id > 1")?;
+    here.exec("DELETE FROM purged WHERE id > 1")?;
     sync_all(regions)?;
     let stored = "SELECT (SELECT count(*) FROM ha.exceptions WHERE state = 'pending'),
                          EXISTS (SELECT FROM ha.dead_row_entries WHERE keys IS NOT NULL)";
@@ -120,10 +116,7 @@ fn store_tombstones(regions: &[Region]) -> Result<()> {
 
 fn use_tombstones(regions: &[Region]) -> Result<()> {
     let here = regions[0].primary()?;
-    here.exec(
-        DB,
-        "SET ha.replicate_ddl = off; ALTER TABLE purged DROP CONSTRAINT small",
-    )?;
+    here.exec("SET ha.replicate_ddl = off; ALTER TABLE purged DROP CONSTRAINT small")?;
     expect(&regions[..1], "SELECT ok FROM ha.exception_retry()", "t")?;
     sync_all(regions)?;
     expect(regions, "SELECT id FROM purged", "1")
@@ -144,17 +137,17 @@ fn all_migrate(regions: &[Region], round: usize) -> Result<()> {
         }
     }
     equal(regions, |node| {
-        let mut tables = contents::change_marks(node, DB)?;
+        let mut tables = contents::change_marks(node)?;
         tables
             .retain(|name, _| !["public.written", "public.noted", "public.counted"].contains(&name.as_str()));
-        let mut all = contents::checksums(node, DB, tables.keys())?;
-        all.extend(contents::large_objects(node, DB)?);
+        let mut all = contents::checksums(node, tables.keys())?;
+        all.extend(contents::large_objects(node)?);
         Ok(all)
     })
 }
 
 fn migrate(node: &Node, table: &str, is_upgraded: bool) -> Result<()> {
-    let mut session = node.session(DB)?;
+    let mut session = node.session()?;
     // This freezes a table that the clients of all regions are writing.
     if let Err(error) = session.exec("ALTER TABLE written ADD CHECK (id > 0)") {
         // Only an origin that still runs 0.2.0 may be refused.
