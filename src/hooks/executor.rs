@@ -65,7 +65,7 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
 /// The executor has started this query, which updates or deletes.
 #[pg_guard]
 unsafe extern "C-unwind" fn filter_triggers(query: *mut pg_sys::QueryDesc) {
-    // SAFETY: the caller's promise.
+    // SAFETY: a started query has the result relations whose triggers are filtered.
     unsafe { trigger_filter::install(&*query) };
 }
 

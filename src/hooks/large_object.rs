@@ -99,7 +99,7 @@ unsafe fn pass_on(function: u32, call: FunctionCallInfo) -> Datum {
 /// # Safety
 /// The call has that many arguments. All the functions are strict.
 unsafe fn argument(call: FunctionCallInfo, index: usize) -> Datum {
-    // SAFETY: the caller's promise.
+    // SAFETY: the array has an element for each argument of the call.
     unsafe { (*(*call).args.as_ptr().add(index)).value }
 }
 

@@ -77,6 +77,6 @@ unsafe fn may_call_setval(query: &pg_sys::Query, text: *const c_char) -> bool {
 /// The planner is about to get this query.
 #[pg_guard]
 unsafe extern "C-unwind" fn redirect(query: *mut pg_sys::Query) {
-    // SAFETY: the caller's promise.
+    // SAFETY: the planner may change the query, so its hook may too.
     unsafe { sequence::redirect_setval(query, c"ha") };
 }

@@ -128,7 +128,7 @@ extern "C-unwind" fn before(statement: &mut Statement, steps: &mut AfterSteps) {
 #[pg_guard]
 unsafe extern "C-unwind" fn after(steps: &AfterSteps) {
     for step in steps.iter().rev().flatten() {
-        // SAFETY: the caller's promise.
+        // SAFETY: what a step points to lives until the hook returns.
         unsafe { step.run() };
     }
 }

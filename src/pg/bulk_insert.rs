@@ -13,7 +13,7 @@ impl TupleBatch {
     /// # Safety
     /// The tuple is valid, and has no pointer to a TOAST table or into memory.
     pub(crate) unsafe fn push(&mut self, tuple: &pg_sys::HeapTupleData) {
-        // SAFETY: the caller's promise.
+        // SAFETY: a heap tuple has `t_len` bytes at `t_data`.
         let bytes = unsafe { core::slice::from_raw_parts(tuple.t_data.cast::<u8>(), tuple.t_len as usize) };
         self.0.extend_from_slice(&u64::from(tuple.t_len).to_ne_bytes());
         self.0.extend_from_slice(bytes);

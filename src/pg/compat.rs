@@ -69,7 +69,7 @@ pub(crate) unsafe fn change_rows(
 /// Not within a replication origin session already; in a transaction or with no need of one.
 pub(crate) unsafe fn origin_session_setup(origin: pg_sys::RepOriginId) {
     #[cfg(feature = "pg15")]
-    // SAFETY: the caller's promise.
+    // SAFETY: this process has no origin session yet.
     unsafe {
         pg_sys::replorigin_session_setup(origin);
     }
@@ -94,7 +94,7 @@ pub(crate) unsafe fn walrcv_connect(
         return core::ptr::null_mut();
     };
     #[cfg(feature = "pg15")]
-    // SAFETY: the caller's promise.
+    // SAFETY: the strings outlive the call, and `error` can be written.
     unsafe {
         pg_sys::ffi::pg_guard_ffi_boundary(|| connect(conninfo, true, application_name, error))
     }
@@ -121,7 +121,7 @@ pub(crate) unsafe fn index_beginscan(
     keys: i32,
 ) -> pg_sys::IndexScanDesc {
     #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17"))]
-    // SAFETY: the caller's promise.
+    // SAFETY: the relations and the snapshot outlive the scan.
     unsafe {
         pg_sys::index_beginscan(heap, index, snapshot, keys, 0)
     }
@@ -138,7 +138,7 @@ pub(crate) unsafe fn index_beginscan(
 /// After ExecutorStart, once.
 pub(crate) unsafe fn run_executor(query: *mut pg_sys::QueryDesc) {
     let forward = pg_sys::ScanDirection::ForwardScanDirection;
-    // SAFETY: the caller's promise.
+    // SAFETY: the query has been started, and has not run yet.
     unsafe {
         #[cfg(not(feature = "pg18"))]
         pg_sys::ExecutorRun(query, forward, 0, true);
@@ -224,12 +224,12 @@ pub(crate) unsafe fn commit_time(txn: *mut pg_sys::ReorderBufferTXN) -> i64 {
 /// `relation` is open.
 pub(crate) unsafe fn primary_key_index(relation: pg_sys::Relation) -> pg_sys::Oid {
     #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17"))]
-    // SAFETY: the caller's promise.
+    // SAFETY: the relation is open.
     unsafe {
         pg_sys::RelationGetPrimaryKeyIndex(relation)
     }
     #[cfg(feature = "pg18")]
-    // SAFETY: the caller's promise.
+    // SAFETY: the relation is open.
     unsafe {
         pg_sys::RelationGetPrimaryKeyIndex(relation, false)
     }
@@ -251,13 +251,13 @@ pub(crate) unsafe fn truncate(
     as_owner: bool,
 ) {
     #[cfg(feature = "pg15")]
-    // SAFETY: the caller's promise.
+    // SAFETY: the lists name the same open relations in the same order.
     unsafe {
         let _ = as_owner;
         pg_sys::ExecuteTruncateGuts(relations, oids, logged, behavior, restart_sequences);
     }
     #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
-    // SAFETY: the caller's promise.
+    // SAFETY: the lists name the same open relations in the same order.
     unsafe {
         pg_sys::ExecuteTruncateGuts(relations, oids, logged, behavior, restart_sequences, as_owner);
     }
@@ -301,7 +301,7 @@ pub(crate) unsafe fn install_signal_handler(
     signal: core::ffi::c_int,
     handler: unsafe extern "C-unwind" fn(core::ffi::c_int),
 ) {
-    // SAFETY: the caller's promise.
+    // SAFETY: the handler is async-signal-safe.
     unsafe {
         #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17"))]
         pg_sys::pqsignal(signal, Some(handler));
@@ -425,7 +425,7 @@ pub(crate) unsafe fn pin_recent_buffer(
     block: pg_sys::BlockNumber,
     buffer: pg_sys::Buffer,
 ) -> bool {
-    // SAFETY: the caller's promise.
+    // SAFETY: the buffer number is in range; the server checks that it still holds this block.
     unsafe {
         #[cfg(feature = "pg15")]
         let file = (*relation).rd_node;
@@ -445,7 +445,7 @@ pub(crate) unsafe fn insert_index_entries(
     estate: *mut pg_sys::EState,
     which: IndexEntries,
 ) {
-    // SAFETY: the caller's promise.
+    // SAFETY: the indexes are open, and the slot has the TID of the new version.
     unsafe {
         #[cfg(feature = "pg15")]
         {
@@ -500,12 +500,12 @@ pub(crate) const OTHER_TIMEOUTS: &[&core::ffi::CStr] = &[c"transaction_timeout"]
 /// In a process of the server, with nothing left that must be dropped.
 pub(crate) unsafe fn exit_process(code: i32) -> ! {
     #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17"))]
-    // SAFETY: the caller's promise.
+    // SAFETY: no Rust value needs to be dropped before the process ends.
     unsafe {
         pg_sys::proc_exit(code)
     }
     #[cfg(feature = "pg18")]
-    // SAFETY: the caller's promise.
+    // SAFETY: no Rust value needs to be dropped before the process ends.
     unsafe {
         pg_sys::proc_exit(code);
         unreachable!("proc_exit never returns")
@@ -518,7 +518,7 @@ pub(crate) unsafe fn exit_process(code: i32) -> ! {
 /// The name is nul-terminated; this process holds no slot.
 pub(crate) unsafe fn slot_acquire(name: *const core::ffi::c_char) {
     #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17"))]
-    // SAFETY: the caller's promise.
+    // SAFETY: the name outlives the call, and no other slot is held.
     unsafe {
         pg_sys::ReplicationSlotAcquire(name, true);
     }
@@ -534,7 +534,7 @@ pub(crate) unsafe fn slot_acquire(name: *const core::ffi::c_char) {
 /// # Safety
 /// This process holds the slot.
 pub(crate) unsafe fn mark_slot_lost(slot: *mut pg_sys::ReplicationSlot) {
-    // SAFETY: the caller's promise.
+    // SAFETY: only the process that holds a slot writes its data.
     let data = unsafe { &mut (*slot).data };
     #[cfg(feature = "pg15")]
     {
@@ -556,12 +556,12 @@ pub(crate) const RECORDS_DEFERRED_TRIGGER_ROLE: bool = cfg!(feature = "pg18");
 /// In a transaction; both roles exist.
 pub(crate) unsafe fn can_set_role(member: pg_sys::Oid, role: pg_sys::Oid) -> bool {
     #[cfg(feature = "pg15")]
-    // SAFETY: the caller's promise.
+    // SAFETY: a catalog lookup in a transaction.
     unsafe {
         pg_sys::is_member_of_role(member, role)
     }
     #[cfg(not(feature = "pg15"))]
-    // SAFETY: the caller's promise.
+    // SAFETY: a catalog lookup in a transaction.
     unsafe {
         pg_sys::member_can_set_role(member, role)
     }
@@ -649,12 +649,12 @@ pub(crate) unsafe fn synchronous_standbys_defined(control: *const pg_sys::WalSnd
 pub(crate) unsafe fn create_physical_slot(name: *const core::ffi::c_char) {
     let persistent = pg_sys::ReplicationSlotPersistency::RS_PERSISTENT;
     #[cfg(any(feature = "pg15", feature = "pg16"))]
-    // SAFETY: the caller's promise.
+    // SAFETY: the name outlives the call, and no other slot is held.
     unsafe {
         pg_sys::ReplicationSlotCreate(name, false, persistent, false);
     }
     #[cfg(any(feature = "pg17", feature = "pg18"))]
-    // SAFETY: the caller's promise.
+    // SAFETY: the name outlives the call, and no other slot is held.
     unsafe {
         pg_sys::ReplicationSlotCreate(name, false, persistent, false, false, false);
     }

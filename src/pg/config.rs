@@ -188,7 +188,7 @@ unsafe fn text(text: *const c_char) -> String {
     if text.is_null() {
         return String::new();
     }
-    // SAFETY: the caller's promise.
+    // SAFETY: the text is not null here, and is copied.
     unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned()
 }
 

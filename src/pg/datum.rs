@@ -166,7 +166,7 @@ pub(crate) unsafe fn complete_from(
     nulls: *mut bool,
     old: pg_sys::HeapTuple,
 ) {
-    // SAFETY: the caller's promise.
+    // SAFETY: all arrays have an element for each column of the descriptor.
     unsafe {
         for index in 0..(*desc).natts as usize {
             if *nulls.add(index)
@@ -210,7 +210,7 @@ pub(crate) fn to_server(text: &str) -> Vec<u8> {
 /// # Safety
 /// `name` is nul-terminated text in the server's encoding.
 pub(crate) unsafe fn identifier(name: *const core::ffi::c_char) -> String {
-    // SAFETY: the caller's promise.
+    // SAFETY: the text ends with a zero byte, and is copied.
     encoding::decode(unsafe { core::ffi::CStr::from_ptr(name) }.to_bytes())
 }
 

@@ -271,7 +271,7 @@ impl Drop for Connection {
 /// # Safety
 /// A live connection.
 pub(super) unsafe fn enable_verbose_errors(raw: *mut PgConn) {
-    // SAFETY: the caller's promise.
+    // SAFETY: the connection has not been freed.
     unsafe { PQsetErrorVerbosity(raw, PQERRORS_VERBOSE) };
 }
 

@@ -42,6 +42,7 @@ pub(crate) mod slot;
 pub(crate) mod spi;
 pub(crate) mod standby_worker;
 pub(crate) mod storage;
+pub(crate) mod stored_row;
 pub(crate) mod stored_value;
 pub(crate) mod subprocess;
 pub(crate) mod subxact;

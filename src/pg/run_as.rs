@@ -317,7 +317,7 @@ impl SavedUserContext {
     /// Pairs with [`ApplyUser::begin`], in the same transaction; within [`unguarded::guarded`].
     pub(crate) unsafe fn end_unguarded(self) {
         confinement::replace_owner(self.confined);
-        // SAFETY: the caller's promise.
+        // SAFETY: the nesting level and the user are those that `begin` saved in this transaction.
         unsafe {
             AtEOXact_GUC(false, self.settings);
             SetUserIdAndSecContext(self.user, self.context);

@@ -55,7 +55,7 @@ impl TextArray {
     /// # Safety
     /// The datum is an array of text.
     unsafe fn read(datum: Datum) -> TextArray {
-        // SAFETY: the caller's promise.
+        // SAFETY: each element of the array is a text.
         TextArray(unsafe { elements(datum, |element| Text::read(element).0) })
     }
 
@@ -98,7 +98,7 @@ impl Json {
     /// # Safety
     /// The datum is a jsonb.
     unsafe fn read(datum: Datum) -> Json {
-        // SAFETY: the caller's promise.
+        // SAFETY: the datum is a jsonb, whose text is copied.
         match serde_json::from_str(&encoding::decode(&unsafe { jsonb_text(datum) })) {
             Ok(value) => Json(value),
             Err(error) => Report::new(
@@ -142,7 +142,7 @@ impl Name {
     /// # Safety
     /// The datum is a name, which points to a zero-terminated string.
     unsafe fn read(datum: Datum) -> Name {
-        // SAFETY: the caller's promise.
+        // SAFETY: a name ends with a zero byte, and is copied.
         Name(encoding::decode(
             unsafe { CStr::from_ptr(datum.cast_mut_ptr()) }.to_bytes(),
         ))
@@ -240,7 +240,7 @@ sql_type!(Name, pg_sys::NAMEOID, "name");
 /// # Safety
 /// The datum is of this type, and not toasted.
 pub(super) unsafe fn from_utf8_datum(datum: Datum, type_oid: Oid) -> Datum {
-    // SAFETY: the caller's promise.
+    // SAFETY: the datum is a varlena in line, so its header gives its length.
     unsafe {
         let string = |text: Datum| {
             String::from_utf8_lossy(pgrx::varlena_to_byte_slice(text.cast_mut_ptr())).into_owned()

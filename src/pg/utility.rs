@@ -195,7 +195,7 @@ pub(crate) fn track(statement: &mut Statement) -> Option<AfterStep> {
 /// In a transaction; `name` is null or from a parse tree.
 pub(crate) unsafe fn find_table(name: *const pg_sys::RangeVar) -> Option<pg_sys::Oid> {
     let (lock, missing_ok) = (pg_sys::NoLock as i32, pg_sys::RVROption::RVR_MISSING_OK);
-    // SAFETY: the caller's promise.
+    // SAFETY: a null name returns early, and the parse tree outlives the lookup.
     let oid = unsafe {
         pg_sys::RangeVarGetRelidExtended(name.as_ref()?, lock, missing_ok, None, core::ptr::null_mut())
     };
@@ -210,7 +210,7 @@ pub(crate) unsafe fn members(list: *mut pg_sys::List) -> impl Iterator<Item = *m
     let count: c_int = if list.is_null() {
         0
     } else {
-        // SAFETY: the caller's promise.
+        // SAFETY: the list is not null here.
         unsafe { (*list).length }
     };
     (0..count).map(move |index| {

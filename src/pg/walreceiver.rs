@@ -383,6 +383,6 @@ unsafe fn message(text: *const core::ffi::c_char) -> String {
     if text.is_null() {
         return "no reason given".to_owned();
     }
-    // SAFETY: the caller's promise.
+    // SAFETY: the text is not null here, and is copied.
     encoding::decode_either(unsafe { CStr::from_ptr(text) }.to_bytes().trim_ascii())
 }

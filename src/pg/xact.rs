@@ -77,6 +77,16 @@ fn take(wanted: impl Fn(&Entry) -> bool) -> Vec<Entry> {
     })
 }
 
+/// Raises an error outside a transaction, where catalog and table access would crash. A function that needs no more than
+/// a transaction calls this and is safe.
+#[inline]
+pub(crate) fn require() {
+    // SAFETY: a variable of this process.
+    if unsafe { pg_sys::CurrentResourceOwner }.is_null() {
+        pgrx::error!("there is no transaction in progress");
+    }
+}
+
 /// Gives up whatever transaction is open, after an error.
 pub(crate) fn abort() {
     // From 16 on an abort advances the session's origin to the position that is set: a transaction that failed in its

@@ -101,7 +101,7 @@ unsafe fn examine(question: &LoginQuestion) -> Result<LoginVerdict, Refusal> {
             "the router could not read the rules of pg_hba.conf".to_owned(),
         )
     })?;
-    // SAFETY: the caller's promise.
+    // SAFETY: the rule's role checks read the catalogs, for which there is a transaction.
     let own_rule = |tls| unsafe { hba::find(Some(question.own_address), &user, &database, tls) };
     let mut verdict = verdict(method(&rule, question, own_rule)?);
     if rule.checks_name {
@@ -112,7 +112,7 @@ unsafe fn examine(question: &LoginQuestion) -> Result<LoginVerdict, Refusal> {
                 true => CString::new(&certificate.distinguished_name[..]).ok(),
                 false => CString::new(&certificate.common_name[..]).ok(),
             });
-        // SAFETY: the caller's promise.
+        // SAFETY: the map's role checks read the catalogs, for which there is a transaction.
         if !name.is_some_and(|name| !name.is_empty() && unsafe { rule.maps(&name, &user) }) {
             verdict.refusal = Some(match verdict.method {
                 Method::Trust => refusal(
@@ -134,7 +134,7 @@ unsafe fn examine(question: &LoginQuestion) -> Result<LoginVerdict, Refusal> {
     };
     verdict.secret = Secret(role.password.clone());
     verdict.role_id = role.oid.to_u32();
-    // SAFETY: the caller's promise.
+    // SAFETY: these read the catalogs, for which there is a transaction.
     unsafe {
         verdict.local_route = local_route(question, &user, &database, &verdict);
         if verdict.refusal.is_none() {
@@ -220,7 +220,7 @@ unsafe fn authorize(
     }
     let name = database.to_string_lossy();
     let denied = || refusal("42501", format!("permission denied for database \"{name}\""));
-    // SAFETY: the caller's promise.
+    // SAFETY: a catalog lookup in a transaction.
     match unsafe { catalog::database(database, role) } {
         None if database.to_bytes() != CONSOLE_DATABASE => {
             return Err(refusal("3D000", format!("database \"{name}\" does not exist")));
@@ -261,7 +261,7 @@ unsafe fn local_route(
 ) -> LocalRoute {
     let has_key = matches!(verdict.method, Method::Password | Method::Md5 | Method::Scram);
     let admits = |address| {
-        // SAFETY: the caller's promise.
+        // SAFETY: the rule's role checks read the catalogs, for which there is a transaction.
         unsafe { hba::find(address, user, database, false) }.is_some_and(|rule| match rule.method() {
             "trust" => true,
             "peer" => !rule.has_map() && catalog::is_own_account(user),

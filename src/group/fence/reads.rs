@@ -55,7 +55,7 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
 /// `query` is a query with its plan.
 #[pg_guard]
 unsafe extern "C-unwind" fn reject_query(query: *const pg_sys::QueryDesc) {
-    // SAFETY: the caller's promise.
+    // SAFETY: the executor passes a query that has its plan.
     if unsafe { reads_users_tables(query) } {
         reject_reads();
     }

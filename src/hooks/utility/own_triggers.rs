@@ -86,6 +86,6 @@ fn let_owner_switch_all_triggers(statement: &mut Statement) -> Option<()> {
 /// `name` is from the running statement.
 unsafe fn table_named(name: *mut pg_sys::RangeVar) -> pg_sys::Oid {
     let (lock, flags) = (pg_sys::NoLock as i32, pg_sys::RVROption::RVR_MISSING_OK);
-    // SAFETY: the caller's promise.
+    // SAFETY: the statement's parse tree outlives the lookup; there is no callback.
     unsafe { pg_sys::RangeVarGetRelidExtended(name, lock, flags, None, core::ptr::null_mut()) }
 }

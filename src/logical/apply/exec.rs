@@ -4,6 +4,7 @@
 //! opened in the current transaction. Neither resolves conflicts: the caller's [`ConflictResolver`] does.
 #![allow(unsafe_code)]
 
+pub(crate) mod applying;
 pub(crate) mod build_tuple;
 mod change;
 mod checks;
@@ -12,6 +13,7 @@ mod deferred_triggers;
 mod error;
 pub(crate) mod error_context;
 pub(crate) mod estate_cache;
+mod find;
 pub(crate) mod foreign_writes;
 pub(crate) mod lookup;
 mod merge;

@@ -115,6 +115,6 @@ pub(crate) fn on_truncate(relation: pg_sys::Oid) {
 /// # Safety
 /// The relation is open and locked.
 unsafe fn needs_tombstones(relation: pg_sys::Relation) -> bool {
-    // SAFETY: the caller's promise.
+    // SAFETY: the relation is open and locked.
     tombstone_hints::records_local() || !unsafe { merge_columns::of(relation) }.is_empty()
 }

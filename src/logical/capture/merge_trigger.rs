@@ -75,7 +75,7 @@ fn misused(how: &str) -> ! {
 /// # Safety
 /// Fired before the insert of a row.
 unsafe fn insert(data: &pg_sys::TriggerData) {
-    // SAFETY: the caller's promise.
+    // SAFETY: a BEFORE INSERT trigger gets the open relation and a slot with the new row.
     unsafe {
         let columns = merge_columns::of(data.tg_relation);
         if columns.is_empty() || !compat::is_logically_logged(data.tg_relation) {
@@ -97,7 +97,7 @@ unsafe fn before_write(
     (before, row): (Option<*mut pg_sys::TupleTableSlot>, *mut pg_sys::TupleTableSlot),
     old: Vec<(u16, Option<&[u8]>)>,
 ) {
-    // SAFETY: the caller's promise.
+    // SAFETY: the slots hold rows of the open relation, and so have its key and merge columns.
     unsafe {
         let table = (*relation).rd_id;
         let takes_key = before.is_none_or(|before| row_versions::changes_key(table, before, row));
@@ -125,7 +125,7 @@ unsafe fn before_write(
 /// # Safety
 /// In a transaction; the relation is open, `row` holds the row to be written.
 unsafe fn reject_parked_key(relation: pg_sys::Relation, row: *mut pg_sys::TupleTableSlot) {
-    // SAFETY: the caller's promise.
+    // SAFETY: the slot holds a row of the open relation.
     if unsafe { parked_rows::is_parked((*relation).rd_id, row) } {
         // SAFETY: the relation is open; its name is nul-terminated.
         let name = unsafe { datum::identifier((*(*relation).rd_rel).relname.data.as_ptr()) };
@@ -240,7 +240,7 @@ unsafe fn known_tombstone(
     before: Option<*mut pg_sys::TupleTableSlot>,
 ) -> Option<Death> {
     let here = local_origin()?;
-    // SAFETY: the caller's promise.
+    // SAFETY: both slots hold rows of this locked table.
     let newest = unsafe { row_versions::newest_tombstone(table, row, before, &mut newer(here)) }?;
     Some(to_tombstone(here, newest.newest)).filter(|tombstone| tombstone.version.origin != here)
 }
@@ -308,7 +308,7 @@ unsafe fn log_pre_image(
     (before, row): (Option<*mut pg_sys::TupleTableSlot>, *mut pg_sys::TupleTableSlot),
     old: Vec<(u16, Option<&[u8]>)>,
 ) -> Option<Death> {
-    // SAFETY: the caller's promise.
+    // SAFETY: the slots hold at least the key of a row of the open relation.
     let after = unsafe { known_tombstone((*relation).rd_id, row, before) };
     // SAFETY: reads this process's transaction state; the relation is open.
     let (top, table) = unsafe {

@@ -25,6 +25,7 @@ use crate::logical::apply::resolve::OriginNodes;
 use crate::logical::catalog::membership::extension_relation;
 use crate::logical::catalog::merge_columns;
 use crate::pg::error::Report;
+use crate::pg::stored_row::StoredRow;
 use crate::pg::systable::scan;
 use crate::pg::{relation, server};
 use crate::shmem::{table_stats, watermarks};
@@ -102,7 +103,7 @@ impl Layout {
     /// # Safety
     /// The table is locked exclusively and still has its old storage.
     unsafe fn versions(&self) -> Versions {
-        // SAFETY: the caller's promise.
+        // SAFETY: the exclusive lock keeps the old storage unchanged while it is scanned.
         let (found, has_own_rows) = unsafe {
             match self.collect(false) {
                 Err(Incomplete::OwnRow) => (self.collect(true), true),
@@ -148,7 +149,7 @@ impl Layout {
             let digest = || Some(unsafe { self.key.as_ref()?.digest_of_row(row) }?.exact);
             // SAFETY: as above, in a transaction.
             let (stamp, null_columns) = unsafe {
-                let xmin = lookup::writer_of(row);
+                let xmin = StoredRow::new(row).writer();
                 let (_, stamp) = *last.insert(
                     last.filter(|(writer, _)| *writer == xmin)
                         .unwrap_or_else(|| (xmin, lookup::commit_info_of(xmin))),
@@ -160,7 +161,7 @@ impl Layout {
                 });
                 recorded
                     .flatten()
-                    .unwrap_or_else(|| (frozen::checked(stamp, xmin, row), Vec::new()))
+                    .unwrap_or_else(|| (frozen::checked(stamp, xmin, StoredRow::new(row)), Vec::new()))
             };
             let Some(version) = origins.version(stamp) else {
                 // Rows without a key cannot be distinguished. No remote change can be meant for this one yet.

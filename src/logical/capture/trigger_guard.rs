@@ -166,7 +166,7 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
 /// # Safety
 /// In a transaction; `table` is from a parse tree, and `name` is nul-terminated.
 unsafe fn protect(verb: &str, table: *mut pg_sys::RangeVar, name: *const c_char) {
-    // SAFETY: the caller's promise.
+    // SAFETY: the parse tree outlives both calls, and the name is copied.
     let (Some(table), name) = (unsafe { (find_table(table), datum::identifier(name)) }) else {
         return;
     };

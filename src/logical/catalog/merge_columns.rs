@@ -67,7 +67,7 @@ thread_local! {
 /// # Safety
 /// In a transaction; `relation` is open and locked.
 pub(crate) unsafe fn of(relation: pg_sys::Relation) -> MergeColumns {
-    // SAFETY: the caller's promise.
+    // SAFETY: the relation is open.
     let oid = unsafe { (*relation).rd_id };
     inval::register();
     let generation = inval::generation();
@@ -77,7 +77,7 @@ pub(crate) unsafe fn of(relation: pg_sys::Relation) -> MergeColumns {
     if let Some(known) = KNOWN.with_borrow(|known| known.get(&oid).cloned()) {
         return known;
     }
-    // SAFETY: the caller's promise.
+    // SAFETY: the lock keeps the relation's columns as they are while its rules are read.
     let columns: MergeColumns = unsafe { read(relation) }.into();
     KNOWN.with_borrow_mut(|known| known.insert(oid, Rc::clone(&columns)));
     columns
@@ -140,7 +140,7 @@ unsafe fn read(relation: pg_sys::Relation) -> Vec<MergeColumn> {
 /// # Safety
 /// As [`of`].
 pub(crate) unsafe fn is_published(relation: pg_sys::Relation) -> bool {
-    // SAFETY: the caller's promise.
+    // SAFETY: the relation is open.
     let oid = unsafe { (*relation).rd_id };
     inval::register();
     let generation = inval::generation();
@@ -171,7 +171,7 @@ pub(crate) unsafe fn is_published(relation: pg_sys::Relation) -> bool {
 /// # Safety
 /// As [`of`].
 unsafe fn root_of(relation: pg_sys::Relation) -> pg_sys::Oid {
-    // SAFETY: the caller's promise.
+    // SAFETY: the relation is open, and its lock keeps its ancestors from being dropped.
     unsafe {
         partition_ancestors(relation)
             .last()
@@ -280,7 +280,7 @@ impl MergeColumn {
     /// # Safety
     /// The value is one of the column's; the result lives as long as the current memory context and the value.
     pub(crate) unsafe fn raw<'d>(&self, value: pg_sys::Datum) -> Cow<'d, [u8]> {
-        // SAFETY: the caller's promise.
+        // SAFETY: the length and the way of passing are those of the value's type.
         unsafe { raw(value, self.by_value, self.length) }
     }
 
@@ -314,7 +314,7 @@ pub(crate) unsafe fn raw<'d>(value: pg_sys::Datum, by_value: bool, length: i16) 
         let length = usize::try_from(length).unwrap_or(bytes.len()).min(bytes.len());
         return Cow::Owned(bytes.into_iter().take(length).collect());
     }
-    // SAFETY: the caller's promise.
+    // SAFETY: a datum that is passed by reference points to as many bytes as its type or its header says.
     unsafe {
         match usize::try_from(length) {
             Ok(length) => Cow::Borrowed(core::slice::from_raw_parts(value.cast_mut_ptr(), length)),

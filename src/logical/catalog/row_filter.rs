@@ -136,7 +136,7 @@ impl RowFilter {
             }
         };
         let none = core::ptr::null_mut();
-        // SAFETY: the caller's promise.
+        // SAFETY: the conditions were compiled for the descriptor of these rows.
         unsafe {
             match action {
                 Action::Insert => send(self.passes(conditions, desc, new, none)),

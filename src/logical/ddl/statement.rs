@@ -188,7 +188,7 @@ pub(super) unsafe fn examine(node: *mut pg_sys::Node) -> SqlResult<Facts> {
 // Each method needs the parts of a parse tree that its parameters say, in a transaction.
 impl Facts {
     unsafe fn creates(&mut self, name: *mut pg_sys::RangeVar) {
-        // SAFETY: the caller's promise.
+        // SAFETY: the parser makes a RangeVar with a schema that is null or nul-terminated.
         self.is_local = unsafe {
             let schema = (*name).schemaname;
             (*name).relpersistence as u8 == pg_sys::RELPERSISTENCE_TEMP
@@ -198,7 +198,7 @@ impl Facts {
 
     /// The relation that the statement is about.
     unsafe fn names(&mut self, name: *mut pg_sys::RangeVar) -> Option<Oid> {
-        // SAFETY: the caller's promise.
+        // SAFETY: the name is null or a RangeVar of the statement.
         let relation = unsafe { find_table(name) }?;
         self.is_local |= is_temporary(relation);
         self.subjects.push((pg_sys::RelationRelationId, relation));
@@ -210,7 +210,7 @@ impl Facts {
         what: &str,
         names: impl Iterator<Item = *mut pg_sys::RangeVar>,
     ) -> SqlResult<Vec<Oid>> {
-        // SAFETY: the caller's promise.
+        // SAFETY: each name is a RangeVar of the statement.
         let found: Vec<Oid> = names.filter_map(|name| unsafe { self.names(name) }).collect();
         if self.is_local && !found.iter().all(|relation| is_temporary(*relation)) {
             return Err(temporary::mixed(what));
@@ -220,7 +220,7 @@ impl Facts {
 
     /// The relation that the statement is about, and locks.
     unsafe fn locks(&mut self, name: *mut pg_sys::RangeVar, exclusive: bool) -> Option<Oid> {
-        // SAFETY: the caller's promise.
+        // SAFETY: the name is null or a RangeVar of the statement.
         let relation = unsafe { self.names(name) }.filter(|relation| may_change(*relation))?;
         self.lock(relation, exclusive);
         Some(relation)
@@ -305,7 +305,7 @@ impl Facts {
     }
 
     unsafe fn extension(&mut self, name: *const c_char, options: *mut pg_sys::List) {
-        // SAFETY: the caller's promise.
+        // SAFETY: the parser makes a nul-terminated name and a list of DefElem.
         let (name, version) = unsafe { (datum::identifier(name), option(options, c"new_version")) };
         self.is_local = name == "pg_ha";
         self.unpinned_extension = version.is_none().then_some(name);
@@ -607,14 +607,14 @@ unsafe fn relation_of(kind: Object::Type, name: *mut c_void) -> Option<*mut pg_s
 /// # Safety
 /// `node` is a node.
 pub(super) unsafe fn tag_of(node: *mut c_void) -> NodeTag {
-    // SAFETY: the caller's promise.
+    // SAFETY: every node begins with its tag.
     unsafe { (*node.cast::<pg_sys::Node>()).type_ }
 }
 
 /// # Safety
 /// `options` is a list of DefElem.
 pub(super) unsafe fn option(options: *mut pg_sys::List, name: &CStr) -> Option<*mut pg_sys::DefElem> {
-    // SAFETY: the caller's promise.
+    // SAFETY: each member is a DefElem with a nul-terminated name.
     unsafe {
         let options = members(options).map(<*mut c_void>::cast::<pg_sys::DefElem>);
         options

@@ -37,7 +37,7 @@ pub(super) unsafe fn explains_creation(node: *mut pg_sys::Node) -> bool {
 /// # Safety
 /// `node` is null or an analyzed utility statement.
 unsafe fn creates_relation(node: *mut pg_sys::Node) -> bool {
-    // SAFETY: the caller's promise.
+    // SAFETY: a node that is not null begins with its tag.
     unsafe {
         !node.is_null()
             && matches!(
@@ -114,9 +114,9 @@ pub(super) unsafe fn require_named_values(options: *mut pg_sys::List) -> SqlResu
 /// # Safety
 /// `options` is a list of DefElem.
 pub(super) unsafe fn require_no_secret(options: *mut pg_sys::List) -> SqlResult<()> {
-    // SAFETY: the caller's promise.
+    // SAFETY: the list belongs to the parse tree, which nothing changes meanwhile.
     for option in unsafe { members(options) } {
-        // SAFETY: the caller's promise.
+        // SAFETY: each member is a DefElem with a nul-terminated name.
         let (name, has_value) = unsafe {
             let option = &*option.cast::<pg_sys::DefElem>();
             (datum::identifier(option.defname), !option.arg.is_null())

@@ -143,7 +143,7 @@ unsafe extern "C-unwind" fn begin(
 /// # Safety
 /// `txn` is a transaction whose commit is being replayed, or which has been prepared.
 unsafe fn transaction(txn: *mut pg_sys::ReorderBufferTXN) -> Transaction {
-    // SAFETY: the caller's promise.
+    // SAFETY: the reorder buffer has set these fields before it replays a commit or PREPARE.
     unsafe {
         Transaction {
             xid: (*txn).xid.into(),
@@ -522,7 +522,7 @@ impl Plugin {
         if self.skipped >= 100 {
             self.skipped = 0;
             holdback::flush_corked();
-            // SAFETY: the caller's promise.
+            // SAFETY: the server allows a progress report in a callback that may write.
             unsafe { pg_sys::OutputPluginUpdateProgress(ctx, false) };
         }
     }
@@ -566,7 +566,7 @@ fn encode_or_raise<T>(result: Result<T, EncodeError>) -> T {
 /// In a callback of `ctx` that may write.
 unsafe fn send(ctx: *mut pg_sys::LogicalDecodingContext, session: &mut Session, last: bool) {
     cork::release();
-    // SAFETY: the caller's promise.
+    // SAFETY: the callback may write, so `ctx` has its output buffer.
     unsafe { write_frame(ctx, session, last) };
 }
 
@@ -594,7 +594,7 @@ unsafe fn write_frame(ctx: *mut pg_sys::LogicalDecodingContext, session: &mut Se
 /// As [`send`].
 unsafe fn send_buffered(ctx: *mut pg_sys::LogicalDecodingContext, plugin: &mut Plugin) {
     if plugin.session.has_frame() {
-        // SAFETY: the caller's promise.
+        // SAFETY: the callback may write, so `ctx` has its output buffer.
         unsafe { send(ctx, &mut plugin.session, false) };
     }
 }
@@ -615,7 +615,7 @@ unsafe fn filtered(
         Change::Update => row_filter::Action::Update,
         Change::Delete => row_filter::Action::Delete,
     };
-    // SAFETY: the caller's promise.
+    // SAFETY: the rows have the descriptor of the filter's table.
     match unsafe { filter.evaluate(action, desc, old, new) } {
         FilterResult::Drop => None,
         FilterResult::Send => Some(kind),

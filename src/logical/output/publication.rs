@@ -44,7 +44,7 @@ pub(crate) unsafe fn describe(relation: pg_sys::Relation, session: &Session) -> 
 /// # Safety
 /// As [`describe`].
 pub(super) unsafe fn describe_alone(relation: pg_sys::Relation, session: &Session) -> Published {
-    // SAFETY: the caller's promise.
+    // SAFETY: the decoder holds the relation open during the callback.
     unsafe {
         let mut found = SetMatches::look_up(relation, session.replication_sets());
         if found.sent_as == (*relation).rd_id {

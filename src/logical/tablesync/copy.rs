@@ -239,7 +239,7 @@ unsafe fn begin(
     columns: &[usize],
     format: Format,
 ) -> (*mut pg_sys::ParseState, pg_sys::CopyFromState) {
-    // SAFETY: the caller's promise.
+    // SAFETY: the relation is open, and `with_source` has set what the data callback reads.
     unsafe {
         let state = pg_sys::make_parsestate(core::ptr::null_mut());
         pg_sys::addRangeTableEntryForRelation(

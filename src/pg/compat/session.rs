@@ -68,10 +68,10 @@ pub(crate) unsafe fn all_settings<'a>() -> &'a [*mut pg_sys::config_generic] {
 pub(crate) unsafe fn may_connect(role: pg_sys::Oid, database: pg_sys::Oid) -> bool {
     const CONNECT: pg_sys::AclMode = 1 << 11;
     #[cfg(feature = "pg15")]
-    // SAFETY: the caller's promise.
+    // SAFETY: a catalog lookup in a transaction.
     let result = unsafe { pg_sys::pg_database_aclcheck(database, role, CONNECT) };
     #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
-    // SAFETY: the caller's promise.
+    // SAFETY: a catalog lookup in a transaction.
     let result = unsafe { pg_sys::object_aclcheck(pg_sys::DatabaseRelationId, database, role, CONNECT) };
     result == pg_sys::AclResult::ACLCHECK_OK
 }

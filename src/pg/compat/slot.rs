@@ -9,12 +9,12 @@ use pgrx::pg_sys;
 pub(crate) unsafe fn create_ephemeral_slot(name: *const core::ffi::c_char, two_phase: bool) {
     let persistency = pg_sys::ReplicationSlotPersistency::RS_EPHEMERAL;
     #[cfg(any(feature = "pg15", feature = "pg16"))]
-    // SAFETY: the caller's promise.
+    // SAFETY: the name outlives the call, and no other slot is held.
     unsafe {
         pg_sys::ReplicationSlotCreate(name, true, persistency, two_phase);
     }
     #[cfg(any(feature = "pg17", feature = "pg18"))]
-    // SAFETY: the caller's promise.
+    // SAFETY: the name outlives the call, and no other slot is held.
     unsafe {
         pg_sys::ReplicationSlotCreate(name, true, persistency, two_phase, false, false);
     }

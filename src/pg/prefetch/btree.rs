@@ -132,7 +132,7 @@ pub(crate) unsafe fn request_leaves(mut descents: Vec<Descent>) -> usize {
     while !descents.is_empty() {
         pgrx::check_for_interrupts!();
         descents.retain_mut(|descent| {
-            // SAFETY: the caller's promise.
+            // SAFETY: the descent's index is open, and its keys are allocated.
             let paused = unsafe { descent.advance() };
             requested += usize::from(paused);
             paused && descent.level > 0
@@ -148,7 +148,7 @@ impl Descent {
     /// As [`request_leaves`].
     unsafe fn advance(&mut self) -> bool {
         while self.level > 0 {
-            // SAFETY: the caller's promise.
+            // SAFETY: the index is open, and the page is pinned and locked while it is read.
             unsafe {
                 let Some(child) = with_page(self.index, self.block, |page| self.downlink(page)) else {
                     return false;

@@ -22,14 +22,14 @@ thread_local! {
 /// # Safety
 /// `name` is zero-terminated.
 pub(super) unsafe fn watch_statement(name: *const c_char) {
-    // SAFETY: the caller's promise.
+    // SAFETY: the name ends with a zero byte, and is copied.
     STATEMENTS.with_borrow_mut(|names| names.insert(unsafe { CStr::from_ptr(name) }.to_owned()));
 }
 
 /// # Safety
 /// `name` is zero-terminated.
 pub(super) unsafe fn watch_cursor(name: *const c_char) {
-    // SAFETY: the caller's promise.
+    // SAFETY: the name ends with a zero byte, and is copied.
     CURSORS.with_borrow_mut(|names| names.insert(unsafe { CStr::from_ptr(name) }.to_owned()));
 }
 

@@ -88,7 +88,7 @@ unsafe fn set(name: &CStr, value: Option<&CStr>, context: GucContext::Type, sour
 /// # Safety
 /// In a transaction.
 unsafe fn is_superuser_login() -> bool {
-    // SAFETY: the caller's promise.
+    // SAFETY: a catalog lookup in a transaction.
     unsafe { pg_sys::superuser_arg(pg_sys::GetAuthenticatedUserId()) }
 }
 

@@ -11,6 +11,7 @@ use pgrx::pg_sys;
 use super::{frozen, row_versions};
 use crate::guc;
 use crate::logical::apply::exec::{CommitInfo, ConflictResolver, lookup};
+use crate::pg::stored_row::StoredRow;
 
 /// The server's own buffers hold the commit timestamps of this many recent transactions.
 const RECENT_XIDS: i32 = 4096;
@@ -20,21 +21,12 @@ thread_local! {
 }
 
 /// Like [`lookup::version_of`], but may return a later time of the same origin if the change follows that too.
-///
-/// # Safety
-/// `row` holds a row read from the table.
-pub(crate) unsafe fn version_for(
-    row: *mut pg_sys::TupleTableSlot,
-    resolver: &mut dyn ConflictResolver,
-) -> CommitInfo {
-    // SAFETY: the caller's promise.
-    unsafe {
-        let xmin = lookup::writer_of(row);
-        let commit = bound(xmin.into())
-            .filter(|bound| resolver.follows(*bound))
-            .unwrap_or_else(|| frozen::checked(lookup::commit_info_of(xmin), xmin, row));
-        row_versions::true_version(commit, xmin, row).unwrap_or(commit)
-    }
+pub(crate) fn version_for(row: StoredRow, resolver: &mut dyn ConflictResolver) -> CommitInfo {
+    let xmin = row.writer();
+    let commit = bound(xmin.into())
+        .filter(|bound| resolver.follows(*bound))
+        .unwrap_or_else(|| frozen::checked(lookup::commit_info_of(xmin), xmin, row));
+    row_versions::true_version(commit, xmin, row).unwrap_or(commit)
 }
 
 fn bound(xid: u32) -> Option<CommitInfo> {

@@ -13,6 +13,7 @@ use pgrx::pg_sys::{self, SubXactEvent, XactEvent};
 
 use super::tombstone_table::{self, EntryWriter};
 use super::tombstones;
+use crate::pg::xact;
 use crate::shmem::tombstone_hints;
 
 /// A transaction stores this many tombstones at once, and buffers the rest.
@@ -101,15 +102,13 @@ fn flush() {
 const FIRST_COMMAND: pg_sys::CommandId = 0;
 
 /// Whether lookups in a table can afford more batches. One bucket stands for all, since digests are evenly spread.
-///
-/// # Safety
-/// In a transaction.
-unsafe fn has_capacity(root: pg_sys::Oid, sample: &Digest) -> bool {
+fn has_capacity(root: pg_sys::Oid, sample: &Digest) -> bool {
+    xact::require();
     let Some(entries) = tombstone_table::find() else {
         return false;
     };
     let (mut dirty, mut batches) = (tombstones::dirty_snapshot(), 0);
-    // SAFETY: the caller's promise; the snapshot outlives the scan.
+    // SAFETY: the snapshot outlives the scan.
     unsafe {
         tombstone_table::scan_bucket(entries, root, sample, &raw mut dirty, |_| {
             batches += 1;

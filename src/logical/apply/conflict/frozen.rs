@@ -5,22 +5,18 @@ use pg_ha_replication::conflict::frozen::FreezeEvidence;
 use pgrx::pg_sys;
 
 use crate::logical::apply::exec::CommitInfo;
+use crate::pg::stored_row::StoredRow;
+use crate::pg::xact;
 use crate::shmem::watermarks;
 
 /// The version of a row from before the last wraparound: older than any change in transit.
 const ANCIENT: CommitInfo = CommitInfo::NotAfter { timestamp: 0 };
 
 /// The version of a row, given the `stamp` of the transaction that now has its `xmin`.
-///
-/// # Safety
-/// In a transaction; `row` holds a row that was read from a locked table.
 #[inline]
-pub(crate) unsafe fn checked(
-    stamp: CommitInfo,
-    xmin: pg_sys::TransactionId,
-    row: *mut pg_sys::TupleTableSlot,
-) -> CommitInfo {
-    // SAFETY: the caller's promise; both kinds of slot start with the fields of a heap tuple slot.
+pub(crate) fn checked(stamp: CommitInfo, xmin: pg_sys::TransactionId, row: StoredRow) -> CommitInfo {
+    let row = row.slot();
+    // SAFETY: both kinds of slot start with the fields of a heap tuple slot.
     unsafe {
         let kind = (*row).tts_ops;
         if kind != &raw const pg_sys::TTSOpsBufferHeapTuple && kind != &raw const pg_sys::TTSOpsHeapTuple {
@@ -49,17 +45,15 @@ pub(crate) unsafe fn checked(
 /// # Safety
 /// `tuple` is a heap tuple.
 unsafe fn is_frozen(tuple: pg_sys::HeapTuple) -> bool {
-    // SAFETY: the caller's promise.
+    // SAFETY: a heap tuple points to its header.
     u32::from(unsafe { (*(*tuple).t_data).t_infomask }) & pg_sys::HEAP_XMIN_FROZEN == pg_sys::HEAP_XMIN_FROZEN
 }
 
 /// `time` is the commit timestamp of `xid`.
-///
-/// # Safety
-/// In a transaction, with the table locked.
 #[cold]
-unsafe fn evidence(table: pg_sys::Oid, xid: pg_sys::TransactionId, time: i64, local: bool) -> FreezeEvidence {
-    // SAFETY: the caller's promise; the lock is released only if it was granted.
+fn evidence(table: pg_sys::Oid, xid: pg_sys::TransactionId, time: i64, local: bool) -> FreezeEvidence {
+    xact::require();
+    // SAFETY: the lock is released only if it was granted.
     unsafe {
         // Before the statistics: VACUUM updates them and then releases this lock.
         let vacuum_lock = pg_sys::ShareUpdateExclusiveLock as i32;
@@ -97,9 +91,8 @@ struct ClassRow {
     horizon_passed: bool,
 }
 
-/// # Safety
-/// In a transaction.
-unsafe fn class_row(table: pg_sys::Oid, xid: pg_sys::TransactionId) -> ClassRow {
+fn class_row(table: pg_sys::Oid, xid: pg_sys::TransactionId) -> ClassRow {
+    xact::require();
     // SAFETY: a syscache lookup, released again.
     unsafe {
         let tuple = pg_sys::SearchSysCache1(pg_sys::SysCacheIdentifier::RELOID as i32, table.into());
@@ -118,10 +111,8 @@ unsafe fn class_row(table: pg_sys::Oid, xid: pg_sys::TransactionId) -> ClassRow 
 }
 
 /// When the table's last manual or automatic VACUUM ended (TimestampTz).
-///
-/// # Safety
-/// In a transaction.
-unsafe fn last_vacuum(table: pg_sys::Oid) -> Option<i64> {
+fn last_vacuum(table: pg_sys::Oid) -> Option<i64> {
+    xact::require();
     let arguments = [Some(table.into())];
     // SAFETY: both functions take an oid, and return a timestamptz or NULL.
     unsafe {

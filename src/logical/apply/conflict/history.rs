@@ -5,6 +5,7 @@
 use pgrx::{IntoDatum, pg_sys};
 
 use super::json::ConflictRows;
+use crate::pg::xact;
 
 // Exported by the server and not bound by pgrx.
 unsafe extern "C-unwind" {
@@ -94,16 +95,14 @@ pub(crate) fn write(entry: &HistoryEntry<'_>) -> bool {
     }
 }
 
-/// # Safety
-/// In a transaction; the sequence exists.
-unsafe fn next_number(sequence: pg_sys::Oid) -> i64 {
-    // SAFETY: the caller's promise.
+fn next_number(sequence: pg_sys::Oid) -> i64 {
+    xact::require();
+    // SAFETY: in a transaction; an oid that is no sequence raises an error.
     unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| nextval_internal(sequence, false)) }
 }
 
-/// # Safety
-/// In a transaction. The result is allocated in the current memory context.
-unsafe fn name(bytes: &[u8]) -> pg_sys::Datum {
+fn name(bytes: &[u8]) -> pg_sys::Datum {
+    xact::require();
     const LENGTH: usize = pg_sys::NAMEDATALEN as usize;
     // SAFETY: a name has that many bytes, of which the last is zero.
     unsafe {
@@ -113,9 +112,8 @@ unsafe fn name(bytes: &[u8]) -> pg_sys::Datum {
     }
 }
 
-/// # Safety
-/// As [`name`].
-unsafe fn text(bytes: &[u8]) -> pg_sys::Datum {
+fn text(bytes: &[u8]) -> pg_sys::Datum {
+    xact::require();
     // SAFETY: the bytes are copied.
     unsafe {
         let text = pg_sys::cstring_to_text_with_len(bytes.as_ptr().cast(), bytes.len() as i32);
@@ -123,9 +121,8 @@ unsafe fn text(bytes: &[u8]) -> pg_sys::Datum {
     }
 }
 
-/// # Safety
-/// As [`name`].
-unsafe fn jsonb(bytes: &[u8]) -> pg_sys::Datum {
+fn jsonb(bytes: &[u8]) -> pg_sys::Datum {
+    xact::require();
     // SAFETY: the input function gets nul-terminated text of its own.
     unsafe {
         let text: *mut u8 = pg_sys::palloc(bytes.len() + 1).cast();

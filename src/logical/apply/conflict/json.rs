@@ -14,11 +14,13 @@ use pg_ha_replication::conflict::types::{Conflict, ConflictType};
 use pg_ha_replication::protocol::codec::{Column as Value, OldKind, Tuple};
 use pgrx::{PgSqlErrorCode, PgTryBuilder, pg_sys};
 
+use crate::logical::apply::exec::applying::Applying;
 use crate::logical::apply::exec::build_tuple::datum_of;
-use crate::logical::apply::exec::table::{KeyChange, OpenTable};
+use crate::logical::apply::exec::table::KeyChange;
 use crate::logical::apply::exec::target::{LocalColumn, LookupKey, Target};
 use crate::logical::apply::exec::{ApplyError, ConflictResolver, LookupResult, error_context};
 use crate::pg::compat;
+use crate::pg::xact;
 
 /// The rows of a conflict: JSON objects in the server's encoding, by the names of the local columns.
 pub(crate) struct ConflictRows {
@@ -42,7 +44,7 @@ pub(crate) unsafe fn of_local(
     limit: usize,
 ) -> ConflictRows {
     let mut omitted = Vec::new();
-    // SAFETY: the caller's promise.
+    // SAFETY: the slot keeps its row until both objects are rendered.
     unsafe {
         let mut key = local_members(row);
         if let LookupKey::Index { columns, .. } = &target.key {
@@ -90,86 +92,71 @@ enum ValueSource<'m, 'a> {
     Remote(&'m LocalColumn, Value<'a>),
 }
 
-impl OpenTable {
+impl Applying<'_> {
     /// Reports the plan's conflict, if any, with its rows.
-    ///
-    /// # Safety
-    /// Within `apply`; where a row was found, `local_row` holds it.
-    pub(crate) unsafe fn report_conflict(
+    pub(crate) fn report_conflict(
         &self,
-        target: &Target,
         plan: &Plan,
         found: LookupResult,
         change: KeyChange<'_, '_, '_>,
         resolver: &mut dyn ConflictResolver,
     ) {
         let Some(conflict) = plan.conflict else { return };
-        // SAFETY: the caller's promise.
         let rows = resolver
             .apply_context()
             .row_size_limit
-            .map(|limit| unsafe { self.rows(target, limit, found.exists(), change.search, change.new) });
+            .map(|limit| self.rows(limit, found.exists(), change.search, change.new));
         resolver.report_conflict(change.kind, conflict, rows);
     }
 
     /// Reports a unique conflict with a row of another key, which is in the slot `conflicting`.
     ///
     /// # Safety
-    /// As [`Self::report_conflict`].
+    /// That slot is of this table.
     pub(crate) unsafe fn report_unique_conflict(
         &mut self,
-        target: &Target,
         conflict: Conflict,
         conflicting: *mut pg_sys::TupleTableSlot,
         change: KeyChange<'_, '_, '_>,
         resolver: &mut dyn ConflictResolver,
     ) {
-        let local = core::mem::replace(&mut self.local_row, conflicting);
-        // SAFETY: the caller's promise.
+        let local = core::mem::replace(&mut self.table.local_row, conflicting);
         let rows = resolver
             .apply_context()
             .row_size_limit
-            .map(|limit| unsafe { self.rows(target, limit, true, change.search, change.new) });
-        self.local_row = local;
+            .map(|limit| self.rows(limit, true, change.search, change.new));
+        self.table.local_row = local;
         resolver.report_conflict(change.kind, conflict, rows);
     }
 
     /// Calls the table's resolver function for this conflict type. `resolver` keeps the result.
-    ///
-    /// # Safety
-    /// As [`Self::report_conflict`].
-    pub(crate) unsafe fn call_resolver(
+    pub(crate) fn call_resolver(
         &self,
-        target: &Target,
         kind: ConflictType,
         found: LookupResult,
         change: KeyChange<'_, '_, '_>,
         resolver: &mut dyn ConflictResolver,
     ) -> Result<(), ApplyError> {
-        // SAFETY: the caller's promise.
-        let rows = unsafe { self.rows(target, WHOLE, found.exists(), change.search, change.new) };
-        resolver.call_resolver(target, kind, rows)
+        let rows = self.rows(WHOLE, found.exists(), change.search, change.new);
+        resolver.call_resolver(self.target, kind, rows)
     }
 
-    /// # Safety
-    /// As [`Self::report_conflict`].
-    unsafe fn rows(
+    fn rows(
         &self,
-        target: &Target,
         limit: usize,
         found: bool,
         search: (OldKind, &Tuple<'_>),
         new: Option<&Tuple<'_>>,
     ) -> ConflictRows {
-        // SAFETY: the descriptor is the open relation's; slots have as many values as it has columns.
+        let target = self.target;
+        // SAFETY: the slot keeps its row while that is rendered.
         unsafe {
-            let desc = (*self.relation).rd_att;
             let mut omitted = Vec::new();
             let mut write =
                 |row, members: Vec<JsonColumn<'_, '_>>| object(target, row, members, limit, &mut omitted);
-            let key = write("key", key_members(target, desc, search));
-            let local = found.then(|| write("local_row", local_members(self.local_row)));
-            let remote = new.map(|new| write("remote_row", remote_members(target, desc, search, new)));
+            let key = write("key", key_members(self, search));
+            let local = found.then(|| write("local_row", local_members(self.found_row())));
+            let remote = new.map(|new| write("remote_row", remote_members(self, search, new)));
             ConflictRows {
                 key,
                 local,
@@ -201,13 +188,11 @@ unsafe fn local_members<'m>(row: *mut pg_sys::TupleTableSlot) -> Vec<JsonColumn<
     }
 }
 
-/// # Safety
-/// The descriptor is the target's.
-unsafe fn key_members<'m, 'a>(
-    target: &'m Target,
-    desc: pg_sys::TupleDesc,
+fn key_members<'m, 'a>(
+    change: &Applying<'m>,
     (kind, search): (OldKind, &Tuple<'a>),
 ) -> Vec<JsonColumn<'m, 'a>> {
+    let target = change.target;
     let is_key = |col_idx: usize| match &target.key {
         LookupKey::Index { columns, .. } => columns.contains(&col_idx),
         LookupKey::Full | LookupKey::None => true,
@@ -223,30 +208,28 @@ unsafe fn key_members<'m, 'a>(
             };
             let column = target.columns.get(col_idx).filter(|_| is_key(col_idx))?;
             Some(JsonColumn {
-                // SAFETY: the caller's promise.
-                attribute: unsafe { compat::attribute(desc, column.index) },
+                // SAFETY: the target's columns are those of its open table.
+                attribute: unsafe { compat::attribute((*change.relation).rd_att, column.index) },
                 value: ValueSource::Remote(column, value),
             })
         })
         .collect()
 }
 
-/// # Safety
-/// The descriptor is the target's.
-unsafe fn remote_members<'m, 'a>(
-    target: &'m Target,
-    desc: pg_sys::TupleDesc,
+fn remote_members<'m, 'a>(
+    change: &Applying<'m>,
     (kind, search): (OldKind, &Tuple<'a>),
     new: &Tuple<'a>,
 ) -> Vec<JsonColumn<'m, 'a>> {
+    let target = change.target;
     target
         .columns
         .iter()
         .zip(new.columns())
         .enumerate()
         .map(|(col_idx, (column, value))| JsonColumn {
-            // SAFETY: the caller's promise.
-            attribute: unsafe { compat::attribute(desc, column.index) },
+            // SAFETY: the target's columns are those of its open table.
+            attribute: unsafe { compat::attribute((*change.relation).rd_att, column.index) },
             value: ValueSource::Remote(
                 column,
                 match value {
@@ -263,15 +246,14 @@ unsafe fn remote_members<'m, 'a>(
 
 type Omitted = (&'static str, Vec<u8>, &'static str);
 
-/// # Safety
-/// In a transaction with an active snapshot, in memory that is soon reset; members are the target's.
-unsafe fn object(
+fn object(
     target: &Target,
     row: &'static str,
     members: Vec<JsonColumn<'_, '_>>,
     limit: usize,
     omitted: &mut Vec<Omitted>,
 ) -> Vec<u8> {
+    xact::require();
     let mut text = vec![b'{'];
     for member in &members {
         // SAFETY: a name is nul-terminated.
@@ -282,8 +264,7 @@ unsafe fn object(
         }
         append_string(name, &mut text);
         text.push(b':');
-        // SAFETY: the caller's promise.
-        let mut written = unsafe { member.write(target, limit, &mut text) };
+        let mut written = member.write(target, limit, &mut text);
         if text.len() > limit {
             written = Err(TOO_LARGE);
         }
@@ -322,28 +303,25 @@ fn omitted_json(omitted: &[Omitted]) -> Option<Vec<u8>> {
 }
 
 impl JsonColumn<'_, '_> {
-    /// # Safety
-    /// As [`object`].
-    unsafe fn write(&self, target: &Target, limit: usize, text: &mut Vec<u8>) -> Result<(), &'static str> {
+    fn write(&self, target: &Target, limit: usize, text: &mut Vec<u8>) -> Result<(), &'static str> {
         if matches!(self.value, ValueSource::Remote(_, Value::Unchanged)) {
             return Err(UNCHANGED);
         }
         let start = text.len();
-        // SAFETY: the caller's promise.
-        unsafe {
-            if self.is_safe() {
-                return self.write_as(target, limit, false, text);
-            }
-            for as_text in [false, true] {
-                let mut value = Vec::new();
-                let written = in_subtransaction(|| self.write_as(target, limit, as_text, &mut value));
-                if let Some(written) = written {
-                    text.truncate(start);
-                    text.extend_from_slice(&value);
-                    return written;
-                }
+
+        if self.is_safe() {
+            return self.write_as(target, limit, false, text);
+        }
+        for as_text in [false, true] {
+            let mut value = Vec::new();
+            let written = in_subtransaction(|| self.write_as(target, limit, as_text, &mut value));
+            if let Some(written) = written {
+                text.truncate(start);
+                text.extend_from_slice(&value);
+                return written;
             }
         }
+
         Err(UNREADABLE)
     }
 
@@ -361,9 +339,7 @@ impl JsonColumn<'_, '_> {
         safe_output && safe_input
     }
 
-    /// # Safety
-    /// As [`object`].
-    unsafe fn write_as(
+    fn write_as(
         &self,
         target: &Target,
         limit: usize,
@@ -474,10 +450,8 @@ pub(crate) fn append_string(bytes: &[u8], text: &mut Vec<u8>) {
 }
 
 /// Runs `work` in a subtransaction. Returns None if it raised an error and was rolled back.
-///
-/// # Safety
-/// In a transaction; what the work opens it closes.
-unsafe fn in_subtransaction<R>(work: impl FnOnce() -> R) -> Option<R> {
+fn in_subtransaction<R>(work: impl FnOnce() -> R) -> Option<R> {
+    xact::require();
     // SAFETY: as PL/pgSQL's blocks with EXCEPTION do it: memory context and resource owner are the caller's again.
     unsafe {
         let (memory, owner) = (pg_sys::CurrentMemoryContext, pg_sys::CurrentResourceOwner);

@@ -11,6 +11,7 @@ use pg_ha_replication::conflict::key_text::normalize_numbers;
 use pgrx::{IntoDatum, pg_sys};
 
 use crate::pg::compat;
+use crate::pg::xact;
 
 /// How equal values of a type can differ.
 enum Kind {
@@ -40,10 +41,9 @@ pub(super) struct KeyType {
 }
 
 impl KeyType {
-    /// # Safety
-    /// In a transaction; the type exists.
-    pub(super) unsafe fn new(oid: pg_sys::Oid, mut typmod: i32, collation: pg_sys::Oid) -> KeyType {
-        // SAFETY: the caller's promise.
+    pub(super) fn new(oid: pg_sys::Oid, mut typmod: i32, collation: pg_sys::Oid) -> KeyType {
+        xact::require();
+        // SAFETY: a catalog lookup, which raises an error for an unknown type.
         let oid = unsafe { pg_sys::getBaseTypeAndTypmod(oid, &mut typmod) };
         KeyType {
             oid,
@@ -53,18 +53,14 @@ impl KeyType {
     }
 
     /// Whether equal values can have different texts.
-    ///
-    /// # Safety
-    /// In a transaction.
-    pub(super) unsafe fn has_variants(self) -> bool {
-        // SAFETY: the caller's promise; element and field types exist.
-        unsafe {
-            match self.kind() {
-                Kind::Exact => false,
-                Kind::Array(element) => KeyType::new(element, self.typmod, self.collation).has_variants(),
-                Kind::Record => self.fields().iter().any(|(_, field)| field.has_variants()),
-                Kind::Numbers | Kind::Interval | Kind::Text { .. } => true,
-            }
+    pub(super) fn has_variants(self) -> bool {
+        xact::require();
+
+        match self.kind() {
+            Kind::Exact => false,
+            Kind::Array(element) => KeyType::new(element, self.typmod, self.collation).has_variants(),
+            Kind::Record => self.fields().iter().any(|(_, field)| field.has_variants()),
+            Kind::Numbers | Kind::Interval | Kind::Text { .. } => true,
         }
     }
 
@@ -150,9 +146,8 @@ impl KeyType {
         }
     }
 
-    /// # Safety
-    /// In a transaction.
-    unsafe fn kind(self) -> Kind {
+    fn kind(self) -> Kind {
+        xact::require();
         // SAFETY: catalog lookups of a type and a collation that exist.
         unsafe {
             let text = |ignores_case, ignores_padding| {
@@ -193,11 +188,9 @@ impl KeyType {
     }
 
     /// The fields of a composite type, with their numbers.
-    ///
-    /// # Safety
-    /// In a transaction; the type is composite.
-    unsafe fn fields(self) -> Vec<(i16, KeyType)> {
-        // SAFETY: the caller's promise; the copy of the descriptor is freed after its last use.
+    fn fields(self) -> Vec<(i16, KeyType)> {
+        xact::require();
+        // SAFETY: the copy of the descriptor is freed after its last use.
         unsafe {
             let descriptor = pg_sys::lookup_rowtype_tupdesc_copy(self.oid, -1);
             let fields = (0..(*descriptor).natts as usize)
@@ -215,11 +208,10 @@ impl KeyType {
         }
     }
 
-    /// # Safety
-    /// In a transaction.
-    unsafe fn output(self) -> pg_sys::Oid {
+    fn output(self) -> pg_sys::Oid {
+        xact::require();
         let (mut output, mut varlena) = (pg_sys::InvalidOid, false);
-        // SAFETY: the caller's promise.
+        // SAFETY: a catalog lookup that writes to two local variables.
         unsafe { pg_sys::getTypeOutputInfo(self.oid, &mut output, &mut varlena) };
         output
     }
@@ -260,10 +252,9 @@ pub(super) fn decimal(number: i64, digits: &mut [u8; 20]) -> &[u8] {
     &digits[start..]
 }
 
-/// # Safety
-/// In a transaction; the type is a range.
-unsafe fn range_kind(range: pg_sys::Oid) -> Kind {
-    // SAFETY: the caller's promise.
+fn range_kind(range: pg_sys::Oid) -> Kind {
+    xact::require();
+    // SAFETY: catalog lookups, which raise an error for an unknown type.
     match unsafe { pg_sys::getBaseType(pg_sys::get_range_subtype(range)) } {
         pg_sys::NUMERICOID | pg_sys::FLOAT4OID | pg_sys::FLOAT8OID => Kind::Numbers,
         _ => Kind::Exact,

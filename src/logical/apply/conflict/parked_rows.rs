@@ -22,6 +22,7 @@ use crate::logical::apply::exec::{CommitInfo, origin_lock_tag};
 use crate::pg::compat;
 use crate::pg::error::Report;
 use crate::pg::stored_value;
+use crate::pg::xact;
 use crate::shmem::tombstone_hints;
 
 const TABLE: &CStr = c"waiting_row_entries";
@@ -169,17 +170,14 @@ pub(crate) unsafe fn park(
 }
 
 /// Shows the entries of a parked row.
-///
-/// # Safety
-/// As [`each`].
-unsafe fn each_entry(
+fn each_entry(
     entries: (pg_sys::Oid, pg_sys::Oid),
     name: RowIdentity<'_>,
     mut show: impl FnMut(*mut pg_sys::TupleTableSlot),
 ) {
+    xact::require();
     for key in name.key.all() {
-        // SAFETY: the caller's promise.
-        unsafe { each(entries, name.root, key, &mut show) };
+        each(entries, name.root, key, &mut show);
     }
 }
 
@@ -219,10 +217,8 @@ pub(crate) unsafe fn load(
 }
 
 /// Deletes the parked row with this identity, if any. Waits for concurrent deletes.
-///
-/// # Safety
-/// In a transaction.
-pub(crate) unsafe fn delete(name: RowIdentity<'_>) {
+pub(crate) fn delete(name: RowIdentity<'_>) {
+    xact::require();
     // SAFETY: the TIDs are of entries that were just read.
     unsafe {
         let Some(entries) = find(TABLE, INDEX) else { return };
@@ -237,15 +233,13 @@ pub(crate) unsafe fn delete(name: RowIdentity<'_>) {
 
 /// Deletes entries. Waits for a concurrent writer, whose abort would bring the entry back. Returns false if an entry
 /// was updated concurrently and so has a new TID.
-///
-/// # Safety
-/// In a transaction; the TIDs are of entries of the table that were visible to a snapshot.
-unsafe fn remove(table: pg_sys::Oid, tids: Vec<pg_sys::ItemPointerData>) -> bool {
+fn remove(table: pg_sys::Oid, tids: Vec<pg_sys::ItemPointerData>) -> bool {
+    xact::require();
     if tids.is_empty() {
         return true;
     }
     let mut all = true;
-    // SAFETY: the caller's promise; the relation's lock is kept until the transaction ends.
+    // SAFETY: the relation's lock is kept until the transaction ends.
     unsafe {
         let heap = pg_sys::table_open(table, pg_sys::RowExclusiveLock as i32);
         for mut tid in tids {
@@ -269,7 +263,7 @@ pub(crate) unsafe fn is_parked(table: pg_sys::Oid, row: *mut pg_sys::TupleTableS
         return false;
     }
     let mut found = false;
-    // SAFETY: the caller's promise.
+    // SAFETY: the slot has the columns of this table's key.
     unsafe {
         if let Some((root, key)) = super::row_versions::name_of_slot(table, row)
             && tombstone_hints::has_parked(root.to_u32())
@@ -286,7 +280,7 @@ pub(crate) unsafe fn is_parked(table: pg_sys::Oid, row: *mut pg_sys::TupleTableS
 /// # Safety
 /// In a transaction; the slot holds a row of the table, which is locked.
 pub(crate) unsafe fn on_local_change(table: pg_sys::Oid, left: Option<*mut pg_sys::TupleTableSlot>) {
-    // SAFETY: the caller's promise.
+    // SAFETY: the slot has the columns of this table's key, and the lock keeps them.
     unsafe {
         let Some(root) = super::row_versions::root_of(table) else {
             return;
@@ -303,10 +297,8 @@ pub(crate) unsafe fn on_local_change(table: pg_sys::Oid, left: Option<*mut pg_sy
 }
 
 /// Deletes all parked rows of a table or partition that a backend has truncated.
-///
-/// # Safety
-/// In a transaction.
-pub(crate) unsafe fn delete_all(relation: pg_sys::Oid) {
+pub(crate) fn delete_all(relation: pg_sys::Oid) {
+    xact::require();
     let mut tids = Vec::new();
     // SAFETY: an ordinary scan of the extension's table, which is small.
     unsafe {
@@ -335,10 +327,8 @@ pub(crate) unsafe fn delete_all(relation: pg_sys::Oid) {
 
 /// # Errors
 /// `ha.max_waiting_rows` has been reached.
-///
-/// # Safety
-/// In a transaction.
-unsafe fn check_capacity() {
+fn check_capacity() {
+    xact::require();
     /// No entry is smaller.
     const SMALLEST: i64 = 150;
     let limit = guc::max_parked_rows();
@@ -380,7 +370,7 @@ unsafe fn check_capacity() {
 /// # Safety
 /// `text` is nul-terminated.
 unsafe fn text(text: *const core::ffi::c_char) -> pg_sys::Datum {
-    // SAFETY: the caller's promise.
+    // SAFETY: the server copies the text up to its zero byte.
     unsafe { pg_sys::Datum::from(pg_sys::cstring_to_text(text)) }
 }
 

@@ -26,8 +26,9 @@ use crate::logical::apply::exec::target::Target;
 use crate::logical::apply::exec::{ApplyError, CommitInfo, KeyTombstones, lookup};
 use crate::logical::catalog::row_identity;
 use crate::pg::origin::Origin;
+use crate::pg::stored_row::StoredRow;
 use crate::pg::systable::get_partition_ancestors;
-use crate::pg::{compat, datum, inval, server};
+use crate::pg::{compat, datum, inval, server, xact};
 use crate::shmem::tombstone_hints;
 
 /// The first microsecond of the year 1. Earlier times are printed with "BC" after the zone.
@@ -148,13 +149,10 @@ fn is_sync_origin(origin: u16) -> bool {
 
 /// The recorded version of a row that `xmin` wrote, if any. Only looked up for copied rows, and in tables that have
 /// recorded versions.
-///
-/// # Safety
-/// In a transaction; `row` holds a row read from a table.
-pub(crate) unsafe fn true_version(
+pub(crate) fn true_version(
     commit: CommitInfo,
     xmin: pg_sys::TransactionId,
-    row: *mut pg_sys::TupleTableSlot,
+    row: StoredRow,
 ) -> Option<CommitInfo> {
     let unrecorded = matches!(commit, CommitInfo::Own)
         .then(sync_versions::unrecorded)
@@ -163,7 +161,7 @@ pub(crate) unsafe fn true_version(
         || matches!(commit, CommitInfo::Transaction { origin, .. } if origin != 0 && is_sync_origin(origin));
     // SAFETY: the slot's table is open; its columns are read as its own definition says.
     unsafe {
-        let table = (*row).tts_tableOid;
+        let table = row.table();
         if !copied && !tombstone_hints::has_versions(table.to_u32()) {
             return None;
         }
@@ -171,27 +169,22 @@ pub(crate) unsafe fn true_version(
             // Only a rewrite records anything about rows without a key.
             return tombstones::recorded_version((table, table), tombstones::WHOLE_TABLE, xmin);
         };
-        tombstones::recorded_version((key.root, table), &key.digest_of_row(row)?.exact, xmin).or(unrecorded)
+        tombstones::recorded_version((key.root, table), &key.digest_of_row(row.slot())?.exact, xmin)
+            .or(unrecorded)
     }
 }
 
 /// The attribute numbers of the row's delta columns that are NULL in its newest version but hold a number here.
-///
-/// # Safety
-/// In a transaction; `row` holds a row read from a table.
-pub(crate) unsafe fn recorded_nulls(row: *mut pg_sys::TupleTableSlot) -> Vec<i16> {
-    // SAFETY: the slot's table is open; the system attribute is the row's raw xmin.
+pub(crate) fn recorded_nulls(row: StoredRow) -> Vec<i16> {
+    // SAFETY: the key is that of the row's own table.
     unsafe {
-        let table = (*row).tts_tableOid;
+        let table = row.table();
         if !tombstone_hints::has_versions(table.to_u32()) {
             return Vec::new();
         }
-        let mut null = false;
-        let xmin = pg_sys::slot_getsysattr(row, pg_sys::MinTransactionIdAttributeNumber, &mut null);
-        let xmin = pg_sys::TransactionId::from(xmin.value() as u32);
-        let identity = key_columns(table).and_then(|key| Some((key.root, key.digest_of_row(row)?)));
+        let identity = key_columns(table).and_then(|key| Some((key.root, key.digest_of_row(row.slot())?)));
         identity.map_or_else(Vec::new, |(root, name)| {
-            tombstones::recorded_nulls(root, &name.exact, xmin)
+            tombstones::recorded_nulls(root, &name.exact, row.writer())
         })
     }
 }
@@ -254,7 +247,7 @@ pub(crate) unsafe fn name_of_slot(
     table: pg_sys::Oid,
     row: *mut pg_sys::TupleTableSlot,
 ) -> Option<(pg_sys::Oid, KeyDigest)> {
-    // SAFETY: the caller's promise.
+    // SAFETY: the key is that of the table whose row is in the slot.
     unsafe {
         let key = key_columns(table)?;
         Some((key.root, key.digest_of_row(row)?))
@@ -263,8 +256,7 @@ pub(crate) unsafe fn name_of_slot(
 
 /// The relation under which a table's rows are identified. In a transaction, with the table locked.
 pub(crate) fn root_of(table: pg_sys::Oid) -> Option<pg_sys::Oid> {
-    // SAFETY: the caller's promise.
-    unsafe { key_columns(table) }.map(|key| key.root)
+    key_columns(table).map(|key| key.root)
 }
 
 /// Records a tombstone for a row that a local backend deleted or whose key it changed.
@@ -312,7 +304,7 @@ pub(crate) unsafe fn newest_tombstone(
     before: Option<*mut pg_sys::TupleTableSlot>,
     newer: &mut dyn FnMut((CommitInfo, u32), (CommitInfo, u32)) -> (CommitInfo, u32),
 ) -> Option<KeyTombstones> {
-    // SAFETY: the caller's promise.
+    // SAFETY: the key is that of the table whose rows are in the slots.
     unsafe {
         let key = key_columns(table)?;
         if tombstone_hints::tombstone_count(key.root.to_u32()) == 0
@@ -343,7 +335,7 @@ pub(crate) unsafe fn changes_key(
     old: *mut pg_sys::TupleTableSlot,
     new: *mut pg_sys::TupleTableSlot,
 ) -> bool {
-    // SAFETY: the caller's promise.
+    // SAFETY: the key is that of the table whose rows are in the slots.
     unsafe { key_columns(table).is_some_and(|key| !key.is_same(old, new)) }
 }
 
@@ -375,7 +367,7 @@ impl KeyColumns {
     /// # Safety
     /// In a transaction; `row` holds a row of the table.
     pub(crate) unsafe fn digest_of_row(&self, row: *mut pg_sys::TupleTableSlot) -> Option<KeyDigest> {
-        // SAFETY: the caller's promise.
+        // SAFETY: the slot holds a row of the key's table.
         unsafe { self.text_of_row(row) }.map(KeyText::digest)
     }
 
@@ -401,8 +393,7 @@ impl KeyColumns {
 /// Builds the SQL for a target's key columns and key digest. None if the table has no key or the provider does not send
 /// all of it. In a transaction.
 pub(crate) fn key_expression(target: &Target) -> Option<KeyExpression> {
-    // SAFETY: in a transaction; the table is locked.
-    let key = unsafe { key_columns(target.oid) }?;
+    let key = key_columns(target.oid)?;
     let mut columns = Vec::new();
     let mut parts = Vec::new();
     for column in &key.columns {
@@ -457,7 +448,7 @@ impl KeyColumn {
                 text.append(&[print(pg_sys::F_TIMESTAMP_OUT.into()), b"+00"].concat(), None);
             }
             _ => {
-                // SAFETY: the caller's promise.
+                // SAFETY: the value has the column's type, or one that its index compares it as.
                 let normalize = |compared: KeyType| unsafe { compared.normalize(value) };
                 let both = || (print(self.output), self.variants.map(normalize));
                 let (printed, normal) = if self.zoned {
@@ -472,10 +463,8 @@ impl KeyColumn {
 }
 
 /// The key columns of a table, cached.
-///
-/// # Safety
-/// In a transaction, with the table locked.
-pub(crate) unsafe fn key_columns(table: pg_sys::Oid) -> Option<Rc<KeyColumns>> {
+pub(crate) fn key_columns(table: pg_sys::Oid) -> Option<Rc<KeyColumns>> {
+    xact::require();
     inval::register();
     let generation = inval::generation();
     if GENERATION.replace(generation) != generation {
@@ -484,15 +473,12 @@ pub(crate) unsafe fn key_columns(table: pg_sys::Oid) -> Option<Rc<KeyColumns>> {
     if let Some(known) = KEYS.with_borrow(|known| known.get(&table).cloned()) {
         return known;
     }
-    // SAFETY: the caller's promise.
-    let found = unsafe { read_key_columns(table) }.map(Rc::new);
+    let found = read_key_columns(table).map(Rc::new);
     KEYS.with_borrow_mut(|known| known.insert(table, found.clone()));
     found
 }
 
-/// # Safety
-/// In a transaction, with the table locked.
-unsafe fn read_key_columns(table: pg_sys::Oid) -> Option<KeyColumns> {
+fn read_key_columns(table: pg_sys::Oid) -> Option<KeyColumns> {
     // SAFETY: relations are closed before return; a table above a locked one cannot go away. Columns are those of valid
     // indexes and descriptors.
     unsafe {

@@ -7,7 +7,7 @@ use pg_ha_replication::conflict::tombstone_batch::{self, Digest};
 use pgrx::{IntoDatum, pg_sys};
 
 use super::tombstones::{self, column};
-use crate::pg::{inval, unguarded};
+use crate::pg::{inval, unguarded, xact};
 use crate::shmem::tombstone_hints;
 
 /// The number of the column `keys`, which is the last one. The 0.1.0 catalog lacks it.
@@ -27,8 +27,7 @@ pub(super) fn find() -> Option<(pg_sys::Oid, pg_sys::Oid)> {
         return Some(entries);
     }
     inval::register();
-    // SAFETY: in a transaction.
-    let entries = unsafe { tombstones::find(c"dead_row_entries", c"dead_row_entries_key") }?;
+    let entries = tombstones::find(c"dead_row_entries", c"dead_row_entries_key")?;
     FOUND.set(Some((generation, entries)));
     Some(entries)
 }
@@ -58,12 +57,10 @@ enum Indexes {
 
 impl EntryWriter {
     /// Opens the table for entries of this command; None without the extension.
-    ///
-    /// # Safety
-    /// In a transaction.
-    pub(super) unsafe fn open(command: pg_sys::CommandId) -> Option<EntryWriter> {
+    pub(super) fn open(command: pg_sys::CommandId) -> Option<EntryWriter> {
+        xact::require();
         let (table, index) = find()?;
-        // SAFETY: the caller's promise; the list holds oids, and only plain values cross the guard.
+        // SAFETY: the list holds oids, and only plain values cross the guard.
         unsafe {
             let heap = unguarded::guarded(|| unguarded::table_open(table, LOCK));
             if !(KEYS_COLUMN - 1..=KEYS_COLUMN).contains(&(*(*heap).rd_att).natts) {
@@ -95,10 +92,7 @@ impl EntryWriter {
 
     /// Inserts an entry. `version`: commit time and node, if they differ from the current transaction's. `batch`: the
     /// digests, if `key` is a locator.
-    ///
-    /// # Safety
-    /// In the transaction that opened the table.
-    pub(super) unsafe fn insert(
+    pub(super) fn insert(
         &self,
         relation: pg_sys::Oid,
         key: &[u8],
@@ -106,6 +100,7 @@ impl EntryWriter {
         version: Option<(i64, u16)>,
         batch: Option<&[u8]>,
     ) {
+        xact::require();
         let (key, batch) = (key.into_datum(), batch.and_then(IntoDatum::into_datum));
         let fields = [
             Some(pg_sys::Datum::from(relation)),
@@ -146,10 +141,8 @@ impl EntryWriter {
     }
 
     /// Closes the table; its lock stays until the end of the transaction.
-    ///
-    /// # Safety
-    /// In the transaction that opened the table.
-    pub(super) unsafe fn close(self) {
+    pub(super) fn close(self) {
+        xact::require();
         // SAFETY: each relation is closed once.
         unsafe {
             match self.indexes {
@@ -185,7 +178,7 @@ pub(super) unsafe fn scan_bucket(
             locators.end().as_slice(),
         ),
     ];
-    // SAFETY: the caller's promise.
+    // SAFETY: the conditions are on the index's columns, and outlive the scan.
     unsafe { tombstones::scan_where(entries, root, &conditions, snapshot, visit) }
 }
 

@@ -14,9 +14,11 @@ use pgrx::{FromDatum, IntoDatum, pg_sys};
 use super::row_versions::KeyDigest;
 use super::tombstone_table::{self, EntryWriter};
 use super::{delete_buffer, sync_versions};
-use crate::logical::apply::exec::lookup::{commit_info_of, writer_of};
+use crate::logical::apply::exec::lookup::commit_info_of;
 use crate::logical::apply::exec::{CommitInfo, KeyTombstones};
 use crate::pg::compat;
+use crate::pg::stored_row::StoredRow;
+use crate::pg::xact;
 use crate::shmem::tombstone_hints;
 
 thread_local! {
@@ -33,13 +35,8 @@ const CLEANUP_THRESHOLD: usize = 8;
 pub(super) const WHOLE_TABLE: &[u8] = &[];
 
 /// Looks up a table of the extension and its index on (relation, key).
-///
-/// # Safety
-/// In a transaction.
-pub(crate) unsafe fn find(
-    table: &core::ffi::CStr,
-    index: &core::ffi::CStr,
-) -> Option<(pg_sys::Oid, pg_sys::Oid)> {
+pub(crate) fn find(table: &core::ffi::CStr, index: &core::ffi::CStr) -> Option<(pg_sys::Oid, pg_sys::Oid)> {
+    xact::require();
     // SAFETY: look-ups by nul-terminated names.
     unsafe {
         let schema = pg_sys::get_namespace_oid(c"ha".as_ptr(), true);
@@ -52,15 +49,13 @@ pub(crate) unsafe fn find(
 }
 
 /// Visits all entries for one key that are committed or belong to this transaction.
-///
-/// # Safety
-/// In a transaction. `visit` reads the slot's columns with the table's types.
-pub(super) unsafe fn each(
+pub(super) fn each(
     entries: (pg_sys::Oid, pg_sys::Oid),
     relation: pg_sys::Oid,
     key: &[u8],
     mut visit: impl FnMut(*mut pg_sys::TupleTableSlot),
 ) {
+    xact::require();
     // SAFETY: the snapshot outlives the scan.
     unsafe {
         pg_sys::PushActiveSnapshot(pg_sys::GetLatestSnapshot());
@@ -73,15 +68,13 @@ pub(super) unsafe fn each(
 }
 
 /// Like [`each`], for tombstones. The second argument of `visit` is true for a batch.
-///
-/// # Safety
-/// As for [`each`].
-unsafe fn each_tombstone(
+fn each_tombstone(
     entries: (pg_sys::Oid, pg_sys::Oid),
     relation: pg_sys::Oid,
     key: &[u8],
     mut visit: impl FnMut(*mut pg_sys::TupleTableSlot, bool),
 ) {
+    xact::require();
     // SAFETY: the snapshot outlives the scan.
     unsafe {
         pg_sys::PushActiveSnapshot(pg_sys::GetLatestSnapshot());
@@ -149,7 +142,7 @@ pub(super) unsafe fn scan(
     visit: impl FnMut(*mut pg_sys::TupleTableSlot) -> bool,
 ) {
     let equal = (pg_sys::BTEqualStrategyNumber, pg_sys::F_BYTEAEQ, key);
-    // SAFETY: the caller's promise.
+    // SAFETY: the condition is on the index's second column, and outlives the scan.
     unsafe { scan_where(entries, relation, &[equal], snapshot, visit) }
 }
 
@@ -194,19 +187,12 @@ pub(super) unsafe fn scan_where(
 /// # Safety
 /// `slot` holds a row that has the column, of the type.
 pub(crate) unsafe fn column<T: FromDatum>(slot: *mut pg_sys::TupleTableSlot, number: i32) -> Option<T> {
-    // SAFETY: the caller's promise.
+    // SAFETY: the datum has the type that it is converted to, and is copied.
     unsafe {
         let mut null = false;
         let value = pg_sys::slot_getattr(slot, number, &mut null);
         T::from_datum(value, null)
     }
-}
-
-/// # Safety
-/// `slot` holds a row read from a table.
-unsafe fn writer(slot: *mut pg_sys::TupleTableSlot) -> CommitInfo {
-    // SAFETY: the caller's promise.
-    unsafe { commit_info_of(writer_of(slot)) }
 }
 
 /// The newest tombstone of a key, including a TRUNCATE of its table. `root` identifies the row, `table` holds it, and
@@ -263,12 +249,14 @@ fn newest_of(
                         node: node as u16,
                     },
                     (Some(timestamp), None) => CommitInfo::NotAfter { timestamp },
-                    (None, _) => writer(slot),
+                    (None, _) => commit_info_of(StoredRow::new(slot).writer()),
                 };
                 let (tombstone, tid) = ((commit, step), (*slot).tts_tid);
                 if matches!(commit, CommitInfo::Own) {
                     own = own.max(Some(step));
-                } else if !is_batch && !pg_sys::TransactionIdIsCurrentTransactionId(writer_of(slot)) {
+                } else if !is_batch
+                    && !pg_sys::TransactionIdIsCurrentTransactionId(StoredRow::new(slot).writer())
+                {
                     last = Some(match last {
                         None => (tombstone, tid),
                         Some((known, at)) => {
@@ -297,7 +285,9 @@ pub(super) fn own_tombstone_step(root: pg_sys::Oid, key: &[u8]) -> Option<u32> {
     // SAFETY: columns are those of the extension's table.
     unsafe {
         each_tombstone(tombstone_table::find()?, root, key, |slot, _| {
-            if column::<i64>(slot, 4).is_none() && matches!(writer(slot), CommitInfo::Own) {
+            if column::<i64>(slot, 4).is_none()
+                && matches!(commit_info_of(StoredRow::new(slot).writer()), CommitInfo::Own)
+            {
                 own = own.max(Some(column::<i32>(slot, 3).unwrap_or_default().unsigned_abs()));
             }
         });
@@ -366,14 +356,12 @@ pub(crate) unsafe fn add<const COLUMNS: usize>(
 }
 
 /// Removes entries.
-///
-/// # Safety
-/// In a transaction; the TIDs are of rows of the table.
-pub(crate) unsafe fn remove(table: pg_sys::Oid, tids: Vec<pg_sys::ItemPointerData>) {
+pub(crate) fn remove(table: pg_sys::Oid, tids: Vec<pg_sys::ItemPointerData>) {
+    xact::require();
     if tids.is_empty() {
         return;
     }
-    // SAFETY: the caller's promise; the relation's lock is kept until the transaction ends.
+    // SAFETY: the relation's lock is kept until the transaction ends.
     unsafe {
         let heap = pg_sys::table_open(table, pg_sys::RowExclusiveLock as i32);
         for mut tid in tids {
@@ -388,14 +376,12 @@ pub(crate) unsafe fn remove(table: pg_sys::Oid, tids: Vec<pg_sys::ItemPointerDat
 }
 
 /// The recorded version, if any, of a row that `xmin` wrote to `table`, whose partition root is `root`.
-///
-/// # Safety
-/// In a transaction.
-pub(crate) unsafe fn recorded_version(
+pub(crate) fn recorded_version(
     (root, table): (pg_sys::Oid, pg_sys::Oid),
     key: &[u8],
     xmin: pg_sys::TransactionId,
 ) -> Option<CommitInfo> {
+    xact::require();
     let commit = |(timestamp, node)| match node {
         Some(node) => CommitInfo::Recorded { timestamp, node },
         None => CommitInfo::NotAfter { timestamp },
@@ -431,10 +417,8 @@ pub(crate) unsafe fn recorded_version(
 
 /// The attribute numbers of the delta columns that are NULL in a row's newest version but hold a number here, for the
 /// row that `xmin` wrote.
-///
-/// # Safety
-/// In a transaction.
-pub(crate) unsafe fn recorded_nulls(root: pg_sys::Oid, key: &[u8], xmin: pg_sys::TransactionId) -> Vec<i16> {
+pub(crate) fn recorded_nulls(root: pg_sys::Oid, key: &[u8], xmin: pg_sys::TransactionId) -> Vec<i16> {
+    xact::require();
     if let Some(row) = sync_versions::buffered(root, key) {
         return row.null_columns;
     }
@@ -492,8 +476,7 @@ pub(crate) fn record_version(
     if let Some((of, row, holder)) = CLEANUP_CANDIDATE.take()
         && (of, row.as_slice()) == (root, key)
     {
-        // SAFETY: in a transaction.
-        unsafe { prune_versions(root, key, holder) };
+        prune_versions(root, key, holder);
     }
     // SAFETY: the transaction has a number, or gets one here.
     let writer = unsafe { pg_sys::GetCurrentTransactionId() };
@@ -503,10 +486,8 @@ pub(crate) fn record_version(
 
 /// Removes the recorded versions of this key that predate the row that `last` wrote. Otherwise a counter that many
 /// nodes change would cost more with each change.
-///
-/// # Safety
-/// In a transaction that has locked the row, whose writer is `last`.
-unsafe fn prune_versions(root: pg_sys::Oid, key: &[u8], last: pg_sys::TransactionId) {
+fn prune_versions(root: pg_sys::Oid, key: &[u8], last: pg_sys::TransactionId) {
+    xact::require();
     let mut tids = Vec::new();
     // SAFETY: columns are those of the extension's table.
     unsafe {

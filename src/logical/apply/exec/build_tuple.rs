@@ -5,29 +5,22 @@ use pg_ha_replication::protocol::codec::{Column as Value, OMITTED_VALUE, OldKind
 use pgrx::pg_sys;
 
 use super::ApplyError;
+use super::applying::Applying;
 use super::error_context::{ContextGuard, abbreviate};
-use super::table::{OpenTable, per_tuple_context};
+use super::table::per_tuple_context;
 use super::target::{LocalColumn, Target};
 use crate::pg::datum::identifier;
 use crate::pg::error::Report;
-use crate::pg::{stored_value, unguarded};
+use crate::pg::{stored_value, unguarded, xact};
 
-impl OpenTable {
+impl Applying<'_> {
     /// Builds the new row in its slot. With `over` it starts from the local row, which preserves unsent columns and
     /// unchanged TOAST values. `missing_column` then identifies a column with such a value.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    pub(crate) unsafe fn build_row(
-        &mut self,
-        target: &Target,
-        row: &Tuple<'_>,
-        over: bool,
-    ) -> Result<(), ApplyError> {
+    pub(crate) fn build_row(&mut self, row: &Tuple<'_>, over: bool) -> Result<(), ApplyError> {
         self.missing_column = None;
         // SAFETY: the slots belong to the open table.
         unsafe {
-            self.fill(target, row, self.new_row, over)?;
+            self.fill(row, self.new_row, over)?;
             if !over {
                 let context = per_tuple_context(self.estate);
                 for (column, expression) in &self.defaults {
@@ -42,15 +35,8 @@ impl OpenTable {
     }
 
     /// Builds a row that has only its key columns.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    pub(super) unsafe fn fill_key(
-        &mut self,
-        target: &Target,
-        kind: OldKind,
-        row: &Tuple<'_>,
-    ) -> Result<(), ApplyError> {
+    pub(super) fn fill_key(&mut self, kind: OldKind, row: &Tuple<'_>) -> Result<(), ApplyError> {
+        let target = self.target;
         // SAFETY: the slot has as many columns as the table.
         unsafe {
             let slot = self.new_row;
@@ -72,14 +58,14 @@ impl OpenTable {
     }
 
     /// # Safety
-    /// `slot` is a virtual slot of this table; with `over`, `local_row` holds a row.
+    /// `slot` is a virtual slot of this table.
     pub(crate) unsafe fn fill(
         &mut self,
-        target: &Target,
         row: &Tuple<'_>,
         slot: *mut pg_sys::TupleTableSlot,
         over: bool,
     ) -> Result<(), ApplyError> {
+        let target = self.target;
         // SAFETY: both arrays have as many members as the table has columns; by-reference values copied from the
         // local row stay pinned with it.
         unsafe {
@@ -87,7 +73,7 @@ impl OpenTable {
             let (values, nulls) = ((*slot).tts_values, (*slot).tts_isnull);
             if over {
                 pg_sys::ExecClearTuple(slot);
-                pg_sys::slot_getallattrs(self.local_row);
+                pg_sys::slot_getallattrs(self.found_row());
                 core::ptr::copy_nonoverlapping((*self.local_row).tts_values, values, natts);
                 core::ptr::copy_nonoverlapping((*self.local_row).tts_isnull, nulls, natts);
             } else {
@@ -144,14 +130,12 @@ pub(crate) unsafe fn clear(slot: *mut pg_sys::TupleTableSlot) {
 }
 
 /// Converts a remote value to a datum in the current memory context; None is null.
-///
-/// # Safety
-/// In a transaction, with an active snapshot (input functions may need one).
-pub(crate) unsafe fn datum_of(
+pub(crate) fn datum_of(
     target: &Target,
     column: &LocalColumn,
     value: &Value<'_>,
 ) -> Result<Option<pg_sys::Datum>, ApplyError> {
+    xact::require();
     let bad = |length| ApplyError::BadValue {
         table: target.name.clone(),
         column: column.name.clone(),
@@ -212,15 +196,12 @@ pub(crate) unsafe fn datum_of(
 }
 
 /// Converts a remote value to the text form of the local column's type.
-///
-/// # Safety
-/// As [`datum_of`].
-pub(super) unsafe fn text_of(
+pub(super) fn text_of(
     target: &Target,
     column: &LocalColumn,
     value: &Value<'_>,
 ) -> Result<Option<String>, ApplyError> {
-    // SAFETY: the caller's promise; the output function is the type's own.
+    // SAFETY: the output function is the type's own.
     unsafe {
         let datum = datum_of(target, column, value)?;
         Ok(datum.map(|datum| identifier(output_text(column.output, datum))))

@@ -3,11 +3,12 @@
 
 use pg_ha_replication::conflict::{ChangeKind, Death, Outcome, Plan, RowVersion, Side, WriteAction};
 use pg_ha_replication::protocol::codec::{OldKind, Tuple};
-use pgrx::{PgSqlErrorCode, pg_sys};
+use pgrx::PgSqlErrorCode;
 
+use super::applying::Applying;
 use super::partition::tuple_map::RoutedRow;
-use super::table::{InsertMode, KeyChange, OpenTable, UpdateResult, is_incomplete};
-use super::target::{LookupKey, Target};
+use super::table::{InsertMode, KeyChange, UpdateResult, is_incomplete};
+use super::target::LookupKey;
 use super::{ApplyError, ConflictResolver, LookupResult};
 use crate::logical::apply::conflict::parked_rows::{self, RowIdentity};
 use crate::logical::apply::conflict::{delete_buffer, row_versions, sync_versions, tombstones};
@@ -15,57 +16,49 @@ use crate::pg::error::Report;
 use crate::pg::run_as::Operation;
 use crate::shmem::tombstone_hints;
 
-impl OpenTable {
+impl Applying<'_> {
     /// Applies an insert. `routed`: the row as already built for the partitioned parent.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    pub(crate) unsafe fn insert(
+    pub(crate) fn insert(
         &mut self,
-        target: &Target,
         kind: ChangeKind,
         new: &Tuple<'_>,
         mode: InsertMode,
         routed: Option<&RoutedRow<'_>>,
         resolver: &mut dyn ConflictResolver,
     ) -> Result<Outcome, ApplyError> {
+        let target = self.target;
         target.check(Operation::Insert)?;
         let change = KeyChange {
             kind,
             search: (OldKind::Full, new),
             new: Some(new),
         };
-        // SAFETY: the slots belong to the open table.
-        unsafe {
-            let before = self.tombstone_count(target);
-            let mut found = match target.key {
-                LookupKey::Index { .. } if mode == InsertMode::LookupFirst || self.has_parked() => {
-                    self.find(target, OldKind::Full, new, true)?
-                }
-                // Without a key there is nothing that an insert could collide with.
-                LookupKey::Index { .. } | LookupKey::Full | LookupKey::None => LookupResult::Missing,
-            };
-            found = self.with_tombstones(target, found, change.search, resolver)?;
-            let outcome = self.resolve_and_execute(target, change, found, routed, resolver)?;
-            self.check_concurrent_delete(target, before, change, outcome, resolver)?;
-            Ok(outcome)
-        }
+
+        let before = self.tombstone_count();
+        let mut found = match target.key {
+            LookupKey::Index { .. } if mode == InsertMode::LookupFirst || self.has_parked() => {
+                self.find(OldKind::Full, new, true)?
+            }
+            // Without a key there is nothing that an insert could collide with.
+            LookupKey::Index { .. } | LookupKey::Full | LookupKey::None => LookupResult::Missing,
+        };
+        found = self.with_tombstones(found, change.search, resolver)?;
+        let outcome = self.resolve_and_execute(change, found, routed, resolver)?;
+        self.check_concurrent_delete(before, change, outcome, resolver)?;
+        Ok(outcome)
     }
 
     /// Applies an update that keeps the key. For a partition, `routed` has the parent's slot: a row that no longer fits
     /// the partition is deleted, and its new version is stored in that slot.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    pub(super) unsafe fn update(
+    pub(super) fn update(
         &mut self,
-        target: &Target,
         kind: ChangeKind,
         search: (OldKind, &Tuple<'_>),
         new: &Tuple<'_>,
         routed: Option<&RoutedRow<'_>>,
         resolver: &mut dyn ConflictResolver,
     ) -> Result<UpdateResult, ApplyError> {
+        let target = self.target;
         let change = KeyChange {
             kind,
             search,
@@ -74,112 +67,107 @@ impl OpenTable {
         let mut direct = self.direct_updates && self.rules.is_none() && !resolver.apply_context().precheck;
         let mut incomplete = false;
         target.check(Operation::Update)?;
-        // SAFETY: the slots belong to the open table.
-        unsafe {
-            loop {
-                let before = self.tombstone_count(target);
-                let mut found = self.find_for(target, search, !direct, Some(resolver))?;
-                found = self.with_tombstones(target, found, search, resolver)?;
-                direct &= self.parked.is_none();
-                if resolver.is_unparking() && self.parked.is_none() {
-                    // A backend has inserted a new row with this key, or another process has unparked the row.
-                    if let Some((root, key)) = row_versions::name_as_owner(target, search)? {
-                        parked_rows::delete(RowIdentity { root, key: &key });
-                    }
-                    return Ok(UpdateResult::Done(resolver.resolve(
-                        kind,
-                        LookupResult::Missing,
-                        false,
-                    )));
+
+        loop {
+            let before = self.tombstone_count();
+            let mut found = self.find_for(search, !direct, Some(resolver))?;
+            found = self.with_tombstones(found, search, resolver)?;
+            direct &= self.parked.is_none();
+            if resolver.is_unparking() && self.parked.is_none() {
+                // A backend has inserted a new row with this key, or another process has unparked the row.
+                if let Some((root, key)) = row_versions::name_as_owner(target, search)? {
+                    parked_rows::delete(RowIdentity { root, key: &key });
                 }
-                if !found.exists() {
-                    incomplete = is_incomplete(new);
-                }
-                let outcome = resolver.resolve(kind, found, incomplete);
-                if let Outcome::CallResolver(conflict) = outcome {
-                    self.call_resolver(target, conflict, found, change, resolver)?;
+                return Ok(UpdateResult::Done(resolver.resolve(
+                    kind,
+                    LookupResult::Missing,
+                    false,
+                )));
+            }
+            if !found.exists() {
+                incomplete = is_incomplete(new);
+            }
+            let outcome = resolver.resolve(kind, found, incomplete);
+            if let Outcome::CallResolver(conflict) = outcome {
+                self.call_resolver(conflict, found, change, resolver)?;
+                continue;
+            }
+            let Outcome::Execute(plan) = outcome else {
+                return Ok(UpdateResult::Done(outcome));
+            };
+            match plan.write {
+                // The recorded version may be gone if the row was replaced concurrently.
+                WriteAction::Nothing if direct && tombstone_hints::has_versions(target.oid.to_u32()) => {
+                    direct = false;
                     continue;
                 }
-                let Outcome::Execute(plan) = outcome else {
-                    return Ok(UpdateResult::Done(outcome));
-                };
-                match plan.write {
-                    // The recorded version may be gone if the row was replaced concurrently.
-                    WriteAction::Nothing if direct && tombstone_hints::has_versions(target.oid.to_u32()) => {
+                WriteAction::Nothing => self.report_conflict(&plan, found, change, resolver),
+                WriteAction::Delete => {
+                    if direct {
+                        // The row must be locked first: find it and resolve again.
                         direct = false;
                         continue;
                     }
-                    WriteAction::Nothing => self.report_conflict(target, &plan, found, change, resolver),
-                    WriteAction::Delete => {
+                    self.report_conflict(&plan, found, change, resolver);
+                    self.remove();
+                }
+                WriteAction::Insert => {
+                    self.report_conflict(&plan, found, change, resolver);
+                    if routed.is_some() {
+                        return Ok(UpdateResult::ToInsert(plan));
+                    }
+                    self.build_planned_row(&plan, change, new, resolver)?;
+                    self.insert_or_park(change, plan.version, resolver)?;
+                    self.check_concurrent_delete(before, change, outcome, resolver)?;
+                }
+                WriteAction::Update => {
+                    self.build_planned_row(&plan, change, new, resolver)?;
+                    if self.missing_column.is_some() && !incomplete {
+                        incomplete = true;
+                        continue;
+                    }
+                    if let Some(routed) = routed
+                        && !self.fits_partition()
+                    {
                         if direct {
-                            // The row must be locked first: find it and resolve again.
                             direct = false;
                             continue;
                         }
-                        self.report_conflict(target, &plan, found, change, resolver);
+                        self.report_conflict(&plan, found, change, resolver);
+                        routed.copy_from_partition(self);
                         self.remove();
+                        return Ok(UpdateResult::Moves(plan));
                     }
-                    WriteAction::Insert => {
-                        self.report_conflict(target, &plan, found, change, resolver);
-                        if routed.is_some() {
-                            return Ok(UpdateResult::ToInsert(plan));
-                        }
-                        self.build_planned_row(target, &plan, change, new, resolver)?;
-                        self.insert_or_park(target, change, plan.version, resolver)?;
-                        self.check_concurrent_delete(target, before, change, outcome, resolver)?;
+                    if direct && !self.null_columns.is_empty() {
+                        // The relay message could not be retracted if the unlocked update failed.
+                        direct = false;
+                        continue;
                     }
-                    WriteAction::Update => {
-                        self.build_planned_row(target, &plan, change, new, resolver)?;
-                        if self.missing_column.is_some() && !incomplete {
-                            incomplete = true;
-                            continue;
-                        }
-                        if let Some(routed) = routed
-                            && !pg_sys::ExecPartitionCheck(self.result, self.new_row, self.estate, false)
-                        {
-                            if direct {
-                                direct = false;
-                                continue;
-                            }
-                            self.report_conflict(target, &plan, found, change, resolver);
-                            routed.copy_from_partition(self.new_row);
-                            self.remove();
-                            return Ok(UpdateResult::Moves(plan));
-                        }
-                        if direct && !self.null_columns.is_empty() {
-                            // The relay message could not be retracted if the unlocked update failed.
-                            direct = false;
-                            continue;
-                        }
-                        if !direct {
-                            self.report_conflict(target, &plan, found, change, resolver);
-                            self.replace(target, change, plan.version, resolver)?;
-                        } else if self.update_row(target, resolver) {
-                            self.report_conflict(target, &plan, found, change, resolver);
-                        } else {
-                            // The row changed concurrently: find it and resolve again.
-                            incomplete = false;
-                            continue;
-                        }
+                    if !direct {
+                        self.report_conflict(&plan, found, change, resolver);
+                        self.replace(change, plan.version, resolver)?;
+                    } else if self.update_row(resolver) {
+                        self.report_conflict(&plan, found, change, resolver);
+                    } else {
+                        // The row changed concurrently: find it and resolve again.
+                        incomplete = false;
+                        continue;
                     }
                 }
-                self.record_metadata(target, &plan, change, resolver)?;
-                return Ok(UpdateResult::Done(outcome));
             }
+            self.record_metadata(&plan, change, resolver)?;
+            return Ok(UpdateResult::Done(outcome));
         }
     }
 
     /// Applies a delete.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    pub(super) unsafe fn delete(
+    pub(super) fn delete(
         &mut self,
-        target: &Target,
         kind: ChangeKind,
         search: (OldKind, &Tuple<'_>),
         resolver: &mut dyn ConflictResolver,
     ) -> Result<Outcome, ApplyError> {
+        let target = self.target;
         target.check(Operation::Delete)?;
         let change = KeyChange {
             kind,
@@ -191,160 +179,137 @@ impl OpenTable {
             && target.merges.is_empty()
             && !self.has_parked()
             && !resolver.apply_context().precheck;
-        // SAFETY: the slots belong to the open table.
-        unsafe {
-            let mut found = self.find_for(target, search, !direct, Some(resolver))?;
-            if direct && found.exists() {
-                let outcome = resolver.resolve(kind, found, false);
-                if let Outcome::Execute(plan) = outcome
-                    && plan.write == WriteAction::Delete
-                    && plan.conflict.is_none()
-                    && self.parked.is_none()
-                    && self.delete_row()
-                {
-                    self.record_metadata(target, &plan, change, resolver)?;
-                    return Ok(outcome);
-                }
-                // There is a conflict, or the row has changed: lock it and resolve again.
-                found = self.find_for(target, search, true, Some(resolver))?;
+
+        let mut found = self.find_for(search, !direct, Some(resolver))?;
+        if direct && found.exists() {
+            let outcome = resolver.resolve(kind, found, false);
+            if let Outcome::Execute(plan) = outcome
+                && plan.write == WriteAction::Delete
+                && plan.conflict.is_none()
+                && self.parked.is_none()
+                && self.delete_row()
+            {
+                self.record_metadata(&plan, change, resolver)?;
+                return Ok(outcome);
             }
-            found = self.with_tombstones(target, found, search, resolver)?;
-            self.resolve_and_execute(target, change, found, None, resolver)
+            // There is a conflict, or the row has changed: lock it and resolve again.
+            found = self.find_for(search, true, Some(resolver))?;
         }
+        found = self.with_tombstones(found, search, resolver)?;
+        self.resolve_and_execute(change, found, None, resolver)
     }
 
     /// Applies a key change as a delete of the old key and an insert of the new one. If both win and the new key is
     /// free, the row is updated in place, which preserves the columns that the provider does not send.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    pub(super) unsafe fn change_key(
+    pub(super) fn change_key(
         &mut self,
-        target: &Target,
         old: (OldKind, &Tuple<'_>),
         new: &Tuple<'_>,
         resolver: &mut dyn ConflictResolver,
     ) -> Result<Outcome, ApplyError> {
-        target.check(Operation::Update)?;
+        self.target.check(Operation::Update)?;
         let (away, here) = key_change_halves(old, new);
-        // SAFETY: the slots belong to the open table.
-        unsafe {
-            let before = self.tombstone_count(target);
-            let mut there = self.find(target, OldKind::Full, new, true)?;
-            there = self.with_tombstones(target, there, here.search, resolver)?;
-            let left = if there.exists() {
-                None
-            } else {
-                let left = self.find(target, old.0, old.1, true)?;
-                Some(self.with_tombstones(target, left, old, resolver)?)
-            };
-            let (mut new_key, mut old_key) = resolve_key_change(resolver, there, left, is_incomplete(new));
-            if let Outcome::CallResolver(conflict) = new_key {
-                self.call_resolver(target, conflict, there, here, resolver)?;
-                (new_key, old_key) = resolve_key_change(resolver, there, left, is_incomplete(new));
-            }
-            let Outcome::Execute(new_key) = new_key else {
-                return Ok(new_key);
-            };
-            if let Some(left) = left
-                && let Some(Outcome::Execute(old_key)) = old_key
-                && old_key.write == WriteAction::Delete
-                && new_key.write == WriteAction::Insert
-            {
-                self.report_conflict(target, &old_key, left, away, resolver);
-                self.report_conflict(target, &new_key, there, here, resolver);
-                self.build_row(target, new, true)?;
-                self.replace(target, here, new_key.version, resolver)?;
-                self.check_concurrent_delete(target, before, here, Outcome::Execute(new_key), resolver)?;
-                self.record_metadata(target, &old_key, away, resolver)?;
-                self.record_metadata(target, &new_key, here, resolver)?;
-                return Ok(Outcome::Execute(new_key));
-            }
-            let left = self.delete(target, ChangeKind::MoveAway, old, resolver)?;
-            if !matches!(left, Outcome::Execute(_)) {
-                return Ok(left);
-            }
-            pg_sys::CommandCounterIncrement();
-            (*self.estate).es_output_cid = pg_sys::GetCurrentCommandId(true);
-            self.insert(
-                target,
-                ChangeKind::MoveHere,
-                new,
-                InsertMode::LookupFirst,
-                None,
-                resolver,
-            )
+
+        let before = self.tombstone_count();
+        let mut there = self.find(OldKind::Full, new, true)?;
+        there = self.with_tombstones(there, here.search, resolver)?;
+        let left = if there.exists() {
+            None
+        } else {
+            let left = self.find(old.0, old.1, true)?;
+            Some(self.with_tombstones(left, old, resolver)?)
+        };
+        let (mut new_key, mut old_key) = resolve_key_change(resolver, there, left, is_incomplete(new));
+        if let Outcome::CallResolver(conflict) = new_key {
+            self.call_resolver(conflict, there, here, resolver)?;
+            (new_key, old_key) = resolve_key_change(resolver, there, left, is_incomplete(new));
         }
+        let Outcome::Execute(new_key) = new_key else {
+            return Ok(new_key);
+        };
+        if let Some(left) = left
+            && let Some(Outcome::Execute(old_key)) = old_key
+            && old_key.write == WriteAction::Delete
+            && new_key.write == WriteAction::Insert
+        {
+            self.report_conflict(&old_key, left, away, resolver);
+            self.report_conflict(&new_key, there, here, resolver);
+            self.build_row(new, true)?;
+            self.replace(here, new_key.version, resolver)?;
+            self.check_concurrent_delete(before, here, Outcome::Execute(new_key), resolver)?;
+            self.record_metadata(&old_key, away, resolver)?;
+            self.record_metadata(&new_key, here, resolver)?;
+            return Ok(Outcome::Execute(new_key));
+        }
+        let left = self.delete(ChangeKind::MoveAway, old, resolver)?;
+        if !matches!(left, Outcome::Execute(_)) {
+            return Ok(left);
+        }
+        self.next_command();
+        self.insert(ChangeKind::MoveHere, new, InsertMode::LookupFirst, None, resolver)
     }
 
     /// Resolves a change and executes the plan. The local row, if any, is locked and in its slot.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    unsafe fn resolve_and_execute(
+    fn resolve_and_execute(
         &mut self,
-        target: &Target,
         change: KeyChange<'_, '_, '_>,
         found: LookupResult,
         routed: Option<&RoutedRow<'_>>,
         resolver: &mut dyn ConflictResolver,
     ) -> Result<Outcome, ApplyError> {
         let mut incomplete = false;
-        // SAFETY: the slots belong to the open table.
-        unsafe {
-            loop {
-                let outcome = resolver.resolve(change.kind, found, incomplete);
-                if let Outcome::CallResolver(conflict) = outcome {
-                    self.call_resolver(target, conflict, found, change, resolver)?;
-                    continue;
-                }
-                let Outcome::Execute(plan) = outcome else {
-                    return Ok(outcome);
-                };
-                if let Some(new) = change.new
-                    && matches!(plan.write, WriteAction::Insert | WriteAction::Update)
-                {
-                    match routed {
-                        Some(routed) if plan.write == WriteAction::Insert => {
-                            self.missing_column = routed.missing_column
-                        }
-                        _ => self.build_planned_row(target, &plan, change, new, resolver)?,
-                    }
-                    if let Some(column) = self.missing_column {
-                        if incomplete && plan.write == WriteAction::Insert {
-                            return Err(target.incomplete(column));
-                        }
-                        if !incomplete {
-                            incomplete = true;
-                            continue;
-                        }
-                    }
-                }
-                self.report_conflict(target, &plan, found, change, resolver);
-                match (plan.write, routed) {
-                    (WriteAction::Nothing, _) => {}
-                    (WriteAction::Insert, Some(routed)) => {
-                        self.insert_routed(target, change, plan.version, routed, resolver)?;
-                    }
-                    (WriteAction::Insert, None) => {
-                        self.insert_or_park(target, change, plan.version, resolver)?
-                    }
-                    (WriteAction::Update, _) => self.replace(target, change, plan.version, resolver)?,
-                    (WriteAction::Delete, _) => {
-                        // Record the tombstone first, so that a backend that sees the delete also finds it for its
-                        // pre-image.
-                        self.record_metadata(target, &plan, change, resolver)?;
-                        self.remove();
-                    }
-                }
-                if plan.write != WriteAction::Delete {
-                    self.record_metadata(target, &plan, change, resolver)?;
-                }
-                if change.kind.deletes() && !found.exists() && plan.tombstone.is_some() {
-                    self.check_concurrent_insert(target, change.search)?;
-                }
-                return Ok(outcome);
+
+        loop {
+            let outcome = resolver.resolve(change.kind, found, incomplete);
+            if let Outcome::CallResolver(conflict) = outcome {
+                self.call_resolver(conflict, found, change, resolver)?;
+                continue;
             }
+            let Outcome::Execute(plan) = outcome else {
+                return Ok(outcome);
+            };
+            if let Some(new) = change.new
+                && matches!(plan.write, WriteAction::Insert | WriteAction::Update)
+            {
+                match routed {
+                    Some(routed) if plan.write == WriteAction::Insert => {
+                        self.missing_column = routed.missing_column
+                    }
+                    _ => self.build_planned_row(&plan, change, new, resolver)?,
+                }
+                if let Some(column) = self.missing_column {
+                    if incomplete && plan.write == WriteAction::Insert {
+                        return Err(self.target.incomplete(column));
+                    }
+                    if !incomplete {
+                        incomplete = true;
+                        continue;
+                    }
+                }
+            }
+            self.report_conflict(&plan, found, change, resolver);
+            match (plan.write, routed) {
+                (WriteAction::Nothing, _) => {}
+                (WriteAction::Insert, Some(routed)) => {
+                    routed.copy_to_partition(self);
+                    self.insert_or_park(change, plan.version, resolver)?;
+                }
+                (WriteAction::Insert, None) => self.insert_or_park(change, plan.version, resolver)?,
+                (WriteAction::Update, _) => self.replace(change, plan.version, resolver)?,
+                (WriteAction::Delete, _) => {
+                    // Record the tombstone first, so that a backend that sees the delete also finds it for its
+                    // pre-image.
+                    self.record_metadata(&plan, change, resolver)?;
+                    self.remove();
+                }
+            }
+            if plan.write != WriteAction::Delete {
+                self.record_metadata(&plan, change, resolver)?;
+            }
+            if change.kind.deletes() && !found.exists() && plan.tombstone.is_some() {
+                self.check_concurrent_insert(change.search)?;
+            }
+            return Ok(outcome);
         }
     }
 
@@ -354,21 +319,13 @@ impl OpenTable {
     ///
     /// # Errors
     /// Raises a serialization failure if a row exists.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    unsafe fn check_concurrent_insert(
-        &mut self,
-        target: &Target,
-        search: (OldKind, &Tuple<'_>),
-    ) -> Result<(), ApplyError> {
-        // SAFETY: the caller's promise.
-        if unsafe { self.find(target, search.0, search.1, true)? }.exists() {
+    fn check_concurrent_insert(&mut self, search: (OldKind, &Tuple<'_>)) -> Result<(), ApplyError> {
+        if self.find(search.0, search.1, true)?.exists() {
             Report::new(
                 PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
                 format!(
                     "could not apply DELETE on table \"{}\" due to concurrent insert",
-                    target.name
+                    self.target.name
                 ),
             )
             .detail("A change from another node inserted the row. The transaction will be retried.")
@@ -379,23 +336,19 @@ impl OpenTable {
 
     /// Records the plan's conflict metadata: a tombstone, and the row's true version if it differs from the current
     /// transaction's.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    pub(super) unsafe fn record_metadata(
+    pub(super) fn record_metadata(
         &mut self,
-        target: &Target,
         plan: &Plan,
         change: KeyChange<'_, '_, '_>,
         resolver: &mut dyn ConflictResolver,
     ) -> Result<(), ApplyError> {
+        let target = self.target;
         if plan.write == WriteAction::Delete
             && self.has_parked()
             && let Some((root, key)) = row_versions::name_as_owner(target, change.search)?
         {
             // A row may have been parked under this key when a backend inserted the row that is now deleted.
-            // SAFETY: in a transaction.
-            unsafe { parked_rows::delete(RowIdentity { root, key: &key }) };
+            parked_rows::delete(RowIdentity { root, key: &key });
         }
         // A version that was recorded for an earlier generation in this transaction does not apply to this row.
         let begins =
@@ -423,8 +376,7 @@ impl OpenTable {
             step: resolver.step(),
         });
         if plan.write == WriteAction::Nothing && plan.tombstone.is_some() {
-            // SAFETY: the caller's promise; nothing is written.
-            unsafe { self.relay_missed_delete(target, change.search)? };
+            self.relay_missed_delete(change.search)?;
         }
         let tombstone = plan
             .tombstone
@@ -455,9 +407,9 @@ impl OpenTable {
         if let (Some(version), Some(new)) = (version, change.new)
             && let Some((root, key)) = match (plan.write, plan.plain) {
                 // The row keeps its own spelling of the key, which may differ from the change's.
-                // SAFETY: the caller's promise; the slot holds the row that was written.
+                // SAFETY: the slot holds the row that was written to this table.
                 (WriteAction::Update, Side::Local) => unsafe {
-                    row_versions::name_of_slot(target.oid, self.new_row)
+                    row_versions::name_of_slot(target.oid, self.built_row())
                 },
                 _ => row_versions::name_as_owner(target, (OldKind::Full, new))?,
             }
@@ -477,49 +429,39 @@ impl OpenTable {
     ///
     /// # Errors
     /// Raises a serialization failure if such a delete wins.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    unsafe fn check_concurrent_delete(
+    fn check_concurrent_delete(
         &self,
-        target: &Target,
         before: u64,
         change: KeyChange<'_, '_, '_>,
         outcome: Outcome,
         resolver: &mut dyn ConflictResolver,
     ) -> Result<(), ApplyError> {
-        if !self.may_have_been_deleted(target, before, outcome) {
+        if !self.may_have_been_deleted(before, outcome) {
             return Ok(());
         }
-        // SAFETY: the caller's promise.
-        unsafe { self.resolve_again(target, change, resolver) }
+        self.resolve_again(change, resolver)
     }
 
     /// Whether a row was inserted and tombstones were recorded since [`Self::tombstone_count`] returned `before`.
-    pub(super) fn may_have_been_deleted(&self, target: &Target, before: u64, outcome: Outcome) -> bool {
+    pub(super) fn may_have_been_deleted(&self, before: u64, outcome: Outcome) -> bool {
         matches!(outcome, Outcome::Execute(plan) if plan.write == WriteAction::Insert)
-            && self.tombstone_count(target) != before
+            && self.tombstone_count() != before
     }
 
     /// The second half of [`Self::check_concurrent_delete`], called on the table that holds the row.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    pub(super) unsafe fn resolve_again(
+    pub(super) fn resolve_again(
         &self,
-        target: &Target,
         change: KeyChange<'_, '_, '_>,
         resolver: &mut dyn ConflictResolver,
     ) -> Result<(), ApplyError> {
-        // SAFETY: the caller's promise.
-        let found = unsafe { self.missing(target, change.search, resolver)? };
+        let found = self.missing(change.search, resolver)?;
         match resolver.resolve(change.kind, found, false) {
             Outcome::Execute(plan) if plan.write == WriteAction::Insert => Ok(()),
             _ => Report::new(
                 PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
                 format!(
                     "could not apply INSERT on table \"{}\" due to concurrent delete",
-                    target.name
+                    self.target.name
                 ),
             )
             .detail("The delete is the newer change. The transaction will be retried.")

@@ -5,17 +5,15 @@
 //! use only immutable built-in functions, and those on a merge column, whose merged value no node has checked.
 #![allow(unsafe_code)]
 
-use pgrx::pg_sys;
+use pgrx::{PgRelation, pg_sys};
 
 use crate::logical::catalog::{merge_columns, row_filter};
 use crate::pg::{compat, memory};
 
-/// # Safety
-/// The relation is open for as long as the result is used.
-unsafe fn constraints<'a>(relation: pg_sys::Relation) -> &'a [pg_sys::ConstrCheck] {
+fn constraints(relation: &PgRelation) -> &[pg_sys::ConstrCheck] {
     // SAFETY: the array has as many members as the descriptor says.
     unsafe {
-        match (*(*relation).rd_att).constr.as_ref() {
+        match (*relation.rd_att).constr.as_ref() {
             Some(all) if all.num_check > 0 => {
                 core::slice::from_raw_parts(all.check, usize::from(all.num_check))
             }
@@ -25,17 +23,14 @@ unsafe fn constraints<'a>(relation: pg_sys::Relation) -> &'a [pg_sys::ConstrChec
 }
 
 /// For each CHECK constraint of the relation, whether it is evaluated.
-///
-/// # Safety
-/// The relation is open and locked.
-pub(super) unsafe fn select(relation: pg_sys::Relation) -> Vec<bool> {
+pub(super) fn select(relation: &PgRelation) -> Vec<bool> {
     // SAFETY: a constraint has the text of an expression over the relation, which is its range table's first entry. The
     // texts are read before any catalog, since that could replace the descriptor.
     memory::with_temporary(|| unsafe {
         let parse =
             |check: &pg_sys::ConstrCheck| check.ccvalid.then(|| pg_sys::stringToNode(check.ccbin).cast());
         let expressions: Vec<Option<*mut pg_sys::Node>> = constraints(relation).iter().map(parse).collect();
-        let merged = merge_columns::of(relation);
+        let merged = merge_columns::of(relation.as_ptr());
         let is_kept = |expression| {
             let mut used = core::ptr::null_mut();
             pg_sys::pull_varattnos(expression, 1, &mut used);
@@ -65,7 +60,8 @@ pub(super) unsafe fn restrict(
 ) {
     // SAFETY: the array has a member for each constraint, and lives as long as the executor state.
     unsafe {
-        let all = constraints((*result).ri_RelationDesc);
+        let relation = PgRelation::from_pg((*result).ri_RelationDesc);
+        let all = constraints(&relation);
         if all.len() != kept.len() || kept.iter().all(|is_kept| *is_kept) {
             return;
         }

@@ -8,7 +8,7 @@
 
 use pgrx::pg_sys;
 
-use super::table::OpenTable;
+use super::applying::Applying;
 use crate::pg::run_as;
 
 /// The deferred triggers of a table.
@@ -107,12 +107,9 @@ impl DeferredTriggers {
     }
 }
 
-impl OpenTable {
+impl Applying<'_> {
     /// Queues the deferred triggers of a row that was just written; does nothing where a trigger prevented that.
-    ///
-    /// # Safety
-    /// Within [`OpenTable::apply`]. `new_row` holds the row that was written, `local_row` the one that was there.
-    pub(super) unsafe fn queue_deferred(&mut self, change: QueuedEvent) {
+    pub(super) fn queue_deferred(&mut self, change: QueuedEvent) {
         let Some(deferred) = &self.deferred else { return };
         // SAFETY: the slots belong to the open table; the triggers are put back before anything else can look.
         unsafe {
@@ -136,7 +133,13 @@ impl OpenTable {
             let own = core::mem::replace(&mut (*result).ri_TrigDesc, deferred.triggers);
             match change {
                 QueuedEvent::Insert => {
-                    pg_sys::ExecARInsertTriggers(estate, result, self.new_row, deferred.unique, none.cast());
+                    pg_sys::ExecARInsertTriggers(
+                        estate,
+                        result,
+                        self.built_row(),
+                        deferred.unique,
+                        none.cast(),
+                    );
                 }
                 QueuedEvent::Update => pg_sys::ExecARUpdateTriggers(
                     estate,
@@ -145,7 +148,7 @@ impl OpenTable {
                     none.cast(),
                     old,
                     none.cast(),
-                    self.new_row,
+                    self.built_row(),
                     deferred.unique,
                     none.cast(),
                     false,

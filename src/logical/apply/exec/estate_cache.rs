@@ -10,13 +10,13 @@
 //! defaults to compute, no partitions, and only B-tree indexes on plain columns.
 #![allow(unsafe_code)]
 
-use pgrx::pg_sys;
+use pgrx::{PgRelation, pg_sys};
 
 use super::table::OpenTable;
 use super::target::Target;
 use super::whole_row::RowFinder;
 use crate::logical::apply::conflict::parked_rows;
-use crate::pg::{inval, unguarded};
+use crate::pg::{inval, unguarded, xact};
 
 /// A state that has grown beyond this many bytes is not cached. A new one takes about 16 KiB.
 const MAX_MEMORY: usize = 128 << 10;
@@ -63,36 +63,17 @@ impl CachedEState {
 }
 
 /// Whether the relation's definition allows caching its executor state.
-///
-/// # Safety
-/// The relation is open.
-pub(super) unsafe fn is_cacheable(target: &Target, relation: pg_sys::Relation) -> bool {
-    // SAFETY: the caller's promise.
+pub(super) fn is_cacheable(target: &Target, relation: &PgRelation) -> bool {
+    // SAFETY: an open relation has a descriptor and a row of pg_class; its triggers are null or valid.
     unsafe {
-        let constraints = (*(*relation).rd_att).constr;
+        let constraints = (*relation.rd_att).constr;
         let plain =
             constraints.is_null() || (*constraints).num_check == 0 && !(*constraints).has_generated_stored;
         plain
             && !target.partitioned
             && target.defaulted.is_empty()
-            && !triggers_matter((*relation).trigdesc)
-            && !(*(*relation).rd_rel).relispartition
-    }
-}
-
-/// Whether a table has triggers that fire where changes are applied, or are made to, see [`super::triggers::fire_as_replica`].
-///
-/// # Safety
-/// `triggers` is null or valid.
-unsafe fn triggers_matter(triggers: *const pg_sys::TriggerDesc) -> bool {
-    // SAFETY: the array has as many members as the descriptor says.
-    unsafe {
-        !triggers.is_null()
-            && (super::triggers::fires(triggers)
-                || (0..(*triggers).numtriggers as usize).any(|index| {
-                    let function = (*(*triggers).triggers.add(index)).tgfoid;
-                    function.to_u32() == pg_sys::F_UNIQUE_KEY_RECHECK
-                }))
+            && !super::triggers::fires(relation.trigdesc)
+            && !(*relation.rd_rel).relispartition
     }
 }
 
@@ -146,10 +127,8 @@ impl OpenTable {
     }
 
     /// Opens the indexes for writing.
-    ///
-    /// # Safety
-    /// In a transaction; the table is open.
-    pub(super) unsafe fn open_indexes(&mut self) {
+    pub(super) fn open_indexes(&mut self) {
+        xact::require();
         if core::mem::replace(&mut self.indexes_open, true) {
             return;
         }
@@ -175,10 +154,7 @@ impl OpenTable {
 
     /// Reopens the indexes of an earlier transaction and reuses their information. Returns false, with no index open,
     /// if taking the locks delivered an invalidation.
-    ///
-    /// # Safety
-    /// As [`Self::open_indexes`].
-    unsafe fn reopen_indexes(&mut self) -> bool {
+    fn reopen_indexes(&mut self) -> bool {
         let (result, oids, count) = (self.result, self.indexes.as_ptr(), self.indexes.len());
         // SAFETY: the server's array has a place for each of ours.
         unsafe {
@@ -197,11 +173,8 @@ impl OpenTable {
     }
 
     /// Whether all indexes are B-trees without expressions, predicates or exclusion operators.
-    ///
-    /// # Safety
-    /// The arrays are those that ExecOpenIndices made, or there are none.
-    unsafe fn plain_indexes(&self) -> bool {
-        // SAFETY: the caller's promise; each member describes an index.
+    fn plain_indexes(&self) -> bool {
+        // SAFETY: `open_indexes` has made a member for each of `indexes`, and each describes an index.
         (0..self.indexes.len()).all(|position| unsafe {
             let known = *(*self.result).ri_IndexRelationInfo.add(position);
             (*known).ii_Am == pg_sys::BTREE_AM_OID

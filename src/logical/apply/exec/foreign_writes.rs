@@ -4,7 +4,7 @@
 //! anyway, but must not get past another role's, which may be there to refuse just that write.
 #![allow(unsafe_code)]
 
-use pgrx::{PgSqlErrorCode, pg_sys};
+use pgrx::{PgRelation, PgSqlErrorCode, pg_sys};
 
 use super::partition::inheritors;
 use crate::pg::error::Report;
@@ -47,8 +47,8 @@ fn check(table: pg_sys::Oid) {
     // SAFETY: the statement has locked the relation, which is closed again.
     let is_bypassed = unsafe {
         let relation = pg_sys::relation_open(table, pg_sys::NoLock as i32);
-        let found =
-            !pg_sys::has_privs_of_role(owner, (*(*relation).rd_rel).relowner) && has_skipped(relation);
+        let found = !pg_sys::has_privs_of_role(owner, (*(*relation).rd_rel).relowner)
+            && has_skipped(&PgRelation::from_pg(relation));
         pg_sys::relation_close(relation, pg_sys::NoLock as i32);
         found
     };
@@ -64,18 +64,15 @@ fn check(table: pg_sys::Oid) {
 }
 
 /// Whether the relation has a rule, or a trigger other than pg_ha's, that fires only on the origin.
-///
-/// # Safety
-/// The relation is open.
-unsafe fn has_skipped(relation: pg_sys::Relation) -> bool {
+fn has_skipped(relation: &PgRelation) -> bool {
     let on_origin = pg_sys::TRIGGER_FIRES_ON_ORIGIN;
     // SAFETY: both arrays have as many members as their descriptors say, and are read before any catalog.
     unsafe {
-        let has_rule = (*relation).rd_rules.as_ref().is_some_and(|all| {
+        let has_rule = relation.rd_rules.as_ref().is_some_and(|all| {
             let mut rules = (0..all.numLocks as usize).map(|index| &**all.rules.add(index));
             rules.any(|rule| rule.enabled as u8 == on_origin && rule.event != pg_sys::CmdType::CMD_SELECT)
         });
-        let functions: Vec<pg_sys::Oid> = (*relation).trigdesc.as_ref().map_or_else(Vec::new, |all| {
+        let functions: Vec<pg_sys::Oid> = relation.trigdesc.as_ref().map_or_else(Vec::new, |all| {
             let triggers = core::slice::from_raw_parts(all.triggers, all.numtriggers as usize).iter();
             triggers
                 .filter(|trigger| trigger.tgenabled as u8 == on_origin)

@@ -12,6 +12,8 @@ use pgrx::pg_sys;
 use super::CommitInfo;
 use crate::logical::apply::conflict::{frozen, row_versions};
 use crate::pg::compat;
+use crate::pg::stored_row::StoredRow;
+use crate::pg::xact;
 
 /// The index by which a table's rows are found, opened for the current transaction.
 pub(crate) struct OpenIndex {
@@ -50,9 +52,8 @@ impl OpenIndex {
         }
     }
 
-    /// # Safety
-    /// Once, in the transaction that opened it.
-    pub(super) unsafe fn close(self) {
+    pub(super) fn close(self) {
+        xact::require();
         // SAFETY: the lock stays until the end of the transaction.
         unsafe {
             pg_sys::index_endscan(self.scan);
@@ -83,7 +84,7 @@ pub(super) unsafe fn has_values(
 ) -> bool {
     values.all(|(attribute, value)| {
         let mut null = false;
-        // SAFETY: the caller's promise.
+        // SAFETY: the row has this column, and both values have its type.
         unsafe {
             let other = pg_sys::slot_getattr(row, i32::from(attribute), &mut null);
             let column = compat::attribute((*row).tts_tupleDescriptor, attribute as usize - 1);
@@ -153,7 +154,7 @@ impl SavedKey {
     /// Once, in the transaction in which it was taken.
     pub(crate) unsafe fn free(&self) {
         for copy in &self.copies {
-            // SAFETY: the caller's promise.
+            // SAFETY: each copy was allocated in this transaction, and is freed once.
             unsafe { pg_sys::pfree(copy.cast_mut_ptr()) };
         }
     }
@@ -268,7 +269,7 @@ pub(crate) unsafe fn key_to_recheck(
 /// # Safety
 /// In the transaction in which the key was taken; the relation is the same one, open and locked.
 pub(crate) unsafe fn is_own(relation: pg_sys::Relation, key: &SavedKey) -> bool {
-    // SAFETY: the caller's promise.
+    // SAFETY: the key's values last as long as the transaction, and have the types of the relation's index.
     unsafe {
         // The index was dropped, so this cannot be determined.
         if pg_sys::get_rel_relkind(key.index) == 0 {
@@ -312,7 +313,7 @@ unsafe fn scan_key(
             if !pg_sys::index_getnext_slot(index.scan, pg_sys::ScanDirection::ForwardScanDirection, row) {
                 break;
             }
-            let (writer, dirty) = (writer_of(row), &*index.dirty);
+            let (writer, dirty) = (StoredRow::new(row).writer(), &*index.dirty);
             let busy = if dirty.xmin == pg_sys::InvalidTransactionId {
                 dirty.xmax
             } else {
@@ -422,7 +423,7 @@ pub(crate) unsafe fn same_image(
     if by_value {
         return first.value() == second.value();
     }
-    // SAFETY: the caller's promise.
+    // SAFETY: both datums point to values of this length.
     unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| datum_image_eq(first, second, false, i32::from(length))) }
 }
 
@@ -451,31 +452,11 @@ pub(crate) unsafe fn lock(relation: pg_sys::Relation, row: *mut pg_sys::TupleTab
     }
 }
 
-/// The xmin of the row in the slot.
-///
-/// # Safety
-/// `row` holds a row read from the table.
-pub(crate) unsafe fn writer_of(row: *mut pg_sys::TupleTableSlot) -> pg_sys::TransactionId {
-    // SAFETY: the system attribute is the row's raw xmin, also when frozen.
-    unsafe {
-        let mut null = false;
-        let xmin = pg_sys::slot_getsysattr(row, pg_sys::MinTransactionIdAttributeNumber, &mut null);
-        pg_sys::TransactionId::from(xmin.value() as u32)
-    }
-}
-
 /// The commit information of the row in the slot, or its recorded version if it has one.
-///
-/// # Safety
-/// `row` holds a row read from the table.
-pub(super) unsafe fn version_of(row: *mut pg_sys::TupleTableSlot) -> CommitInfo {
-    // SAFETY: the caller's promise; the commit-timestamp store answers for any transaction id, with "unknown" for those it no
-    // longer has.
-    unsafe {
-        let xmin = writer_of(row);
-        let commit = frozen::checked(commit_info_of(xmin), xmin, row);
-        row_versions::true_version(commit, xmin, row).unwrap_or(commit)
-    }
+pub(super) fn version_of(row: StoredRow) -> CommitInfo {
+    let xmin = row.writer();
+    let commit = frozen::checked(commit_info_of(xmin), xmin, row);
+    row_versions::true_version(commit, xmin, row).unwrap_or(commit)
 }
 
 /// The commit information of a transaction.

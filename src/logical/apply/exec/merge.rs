@@ -6,15 +6,17 @@
 
 use pg_ha_replication::conflict::{ColumnAction, MergeRule, Plan, Side, WriteAction, nullable_sum};
 use pg_ha_replication::protocol::codec::{Column as Value, Prior, Tuple};
-use pgrx::{FromDatum, PgSqlErrorCode, pg_sys};
+use pgrx::{FromDatum, PgRelation, PgSqlErrorCode, pg_sys};
 
+use super::applying::Applying;
 use super::build_tuple::datum_of;
-use super::table::{KeyChange, OpenTable};
+use super::table::KeyChange;
 use super::target::Target;
 use super::{ApplyError, ConflictResolver};
 use crate::logical::apply::conflict::row_versions;
 use crate::logical::catalog::merge_columns::{self, MergeColumn};
 use crate::pg::error::Report;
+use crate::pg::stored_row::StoredRow;
 
 /// A merge column that the provider sends.
 pub(crate) struct MappedMergeColumn {
@@ -31,15 +33,12 @@ pub(crate) struct MappedMergeColumn {
 
 /// The merge columns of a table that the provider sends. In a transaction. `indexes`: the local index and type modifier
 /// of each remote column.
-///
-/// # Safety
-/// `relation` is open and locked.
-pub(crate) unsafe fn map_columns(
-    relation: pg_sys::Relation,
+pub(crate) fn map_columns(
+    relation: &PgRelation,
     indexes: impl Iterator<Item = (usize, i32)> + Clone,
 ) -> Vec<MappedMergeColumn> {
-    // SAFETY: the caller's promise.
-    let columns = unsafe { merge_columns::of(relation) };
+    // SAFETY: the relation is open.
+    let columns = unsafe { merge_columns::of(relation.as_ptr()) };
     columns
         .iter()
         .filter_map(|column| {
@@ -72,43 +71,34 @@ impl MappedMergeColumn {
     }
 }
 
-impl OpenTable {
+impl Applying<'_> {
     /// Builds the row that a plan writes, including merged values.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`]; if the plan updates, `local_row` holds the row.
-    pub(super) unsafe fn build_planned_row(
+    pub(super) fn build_planned_row(
         &mut self,
-        target: &Target,
         plan: &Plan,
         change: KeyChange<'_, '_, '_>,
         new: &Tuple<'_>,
         resolver: &dyn ConflictResolver,
     ) -> Result<(), ApplyError> {
         let over = plan.write == WriteAction::Update;
-        // SAFETY: the caller's promise.
-        unsafe {
-            if over && plan.plain == Side::Local {
-                self.keep_local();
-            } else {
-                self.build_row(target, new, over)?;
-            }
-            self.merge(target, plan, change, new, resolver)
+
+        if over && plan.plain == Side::Local {
+            self.keep_local();
+        } else {
+            self.build_row(new, over)?;
         }
+        self.merge(plan, change, new, resolver)
     }
 
     /// Stores the merged values in the new row's slot.
-    ///
-    /// # Safety
-    /// As [`Self::build_planned_row`].
-    pub(super) unsafe fn merge(
+    pub(super) fn merge(
         &mut self,
-        target: &Target,
         plan: &Plan,
         change: KeyChange<'_, '_, '_>,
         new: &Tuple<'_>,
         resolver: &dyn ConflictResolver,
     ) -> Result<(), ApplyError> {
+        let target = self.target;
         self.null_columns.clear();
         if resolver.is_unparking() {
             let parked = self.parked.as_ref();
@@ -118,13 +108,13 @@ impl OpenTable {
         if target.merges.is_empty() {
             return Ok(());
         }
-        self.includes_local_counts = plan.merge_local;
+        self.table.includes_local_counts = plan.merge_local;
         // Delta columns that are NULL in the newest version so far but hold a number.
         let recorded_null = if plan.plain == Side::Local && plan.write == WriteAction::Update {
             match &self.parked {
                 Some(parked) => parked.null_columns.clone(),
-                // SAFETY: the caller's promise.
-                None => unsafe { row_versions::recorded_nulls(self.local_row) },
+                // SAFETY: a row that is not parked was read from the table.
+                None => row_versions::recorded_nulls(unsafe { StoredRow::new(self.found_row()) }),
             }
         } else {
             Vec::new()
@@ -134,14 +124,7 @@ impl OpenTable {
             // SAFETY: the slots have as many columns as the table; datums live as long as the per-tuple memory.
             unsafe {
                 let recorded_null = recorded_null.contains(&merged.column.number);
-                let value = self.merged(
-                    target,
-                    merged,
-                    plan,
-                    change,
-                    new,
-                    (pre_image.as_ref(), recorded_null),
-                )?;
+                let value = self.merged(merged, plan, change, new, (pre_image.as_ref(), recorded_null))?;
                 let slot = self.new_row;
                 *(*slot).tts_isnull.add(merged.index) = value.is_none();
                 *(*slot).tts_values.add(merged.index) = value.unwrap_or(pg_sys::Datum::from(0));
@@ -150,17 +133,15 @@ impl OpenTable {
         Ok(())
     }
 
-    /// # Safety
-    /// As [`Self::build_planned_row`].
-    unsafe fn merged(
+    fn merged(
         &mut self,
-        target: &Target,
         merged: &MappedMergeColumn,
         plan: &Plan,
         change: KeyChange<'_, '_, '_>,
         new: &Tuple<'_>,
         (pre_image, recorded_null): (Option<&Prior<'_>>, bool),
     ) -> Result<Option<pg_sys::Datum>, ApplyError> {
+        let target = self.target;
         let column = &target.columns[merged.col_idx];
         // SAFETY: values are of the column's type; if the plan reads the local row, that row is in its slot.
         unsafe {
@@ -226,27 +207,21 @@ impl OpenTable {
     /// For each delta column, by attribute number: the old value that gives a forwarded update the same delta as the
     /// new row has here. The update's new value is the row's, or NULL if its newest version has NULL. `replaces`: the
     /// new row replaces `local_row`.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`]; the slots hold these rows.
-    pub(super) unsafe fn old_counter_values(
-        &mut self,
-        target: &Target,
-        replaces: bool,
-    ) -> Vec<(u16, Option<Vec<u8>>)> {
+    pub(super) fn old_counter_values(&mut self, replaces: bool) -> Vec<(u16, Option<Vec<u8>>)> {
+        let target = self.target;
         let mut old_values = Vec::new();
         for merged in target
             .merges
             .iter()
             .filter(|merged| merged.column.rule == MergeRule::Delta)
         {
-            // SAFETY: the caller's promise; values are of the column's type.
+            // SAFETY: the slots' values are of the column's type.
             unsafe {
                 let mut old = (replaces && self.includes_local_counts)
                     .then(|| self.local_value(merged.index))
                     .flatten();
                 if self.null_columns.contains(&merged.column.number) {
-                    let shown = *(*self.new_row).tts_values.add(merged.index);
+                    let shown = *(*self.built_row()).tts_values.add(merged.index);
                     let Some((difference, _)) = sum(merged, old, None, Some(shown)) else {
                         let error = merged.out_of_range(target);
                         Report::new(
@@ -269,16 +244,13 @@ impl OpenTable {
     }
 
     /// Builds the new row as a copy of the local row.
-    ///
-    /// # Safety
-    /// `local_row` holds a row; the new row points into it.
-    unsafe fn keep_local(&mut self) {
+    fn keep_local(&mut self) {
         self.missing_column = None;
         // SAFETY: both slots have as many columns as the table.
         unsafe {
             let slot = self.new_row;
             pg_sys::ExecClearTuple(slot);
-            pg_sys::slot_getallattrs(self.local_row);
+            pg_sys::slot_getallattrs(self.found_row());
             let count = (*(*slot).tts_tupleDescriptor).natts as usize;
             core::ptr::copy_nonoverlapping((*self.local_row).tts_values, (*slot).tts_values, count);
             core::ptr::copy_nonoverlapping((*self.local_row).tts_isnull, (*slot).tts_isnull, count);
@@ -286,12 +258,10 @@ impl OpenTable {
         }
     }
 
-    /// # Safety
-    /// `local_row` holds a row of the table.
-    unsafe fn local_value(&mut self, index: usize) -> Option<pg_sys::Datum> {
+    fn local_value(&mut self, index: usize) -> Option<pg_sys::Datum> {
         let mut null = true;
-        // SAFETY: the caller's promise.
-        let value = unsafe { pg_sys::slot_getattr(self.local_row, index as i32 + 1, &mut null) };
+        // SAFETY: the slot holds a row, and the index is that of one of its columns.
+        let value = unsafe { pg_sys::slot_getattr(self.found_row(), index as i32 + 1, &mut null) };
         (!null).then_some(value)
     }
 }
@@ -306,7 +276,7 @@ fn sent<'a>(row: &Tuple<'a>, col_idx: usize) -> Value<'a> {
 unsafe fn same(column: &MergeColumn, one: Option<pg_sys::Datum>, other: Option<pg_sys::Datum>) -> bool {
     match (one, other) {
         (None, None) => true,
-        // SAFETY: the caller's promise.
+        // SAFETY: both datums have the column's type.
         (Some(one), Some(other)) => unsafe { column.raw(one) == column.raw(other) },
         _ => false,
     }
@@ -324,7 +294,7 @@ unsafe fn max_or_min(
 ) -> Option<pg_sys::Datum> {
     match (local, remote) {
         (Some(local), Some(remote)) => {
-            // SAFETY: the caller's promise.
+            // SAFETY: both datums have the type that the column's comparison function takes.
             let order = unsafe { column.compare(local, remote) };
             Some(if order.is_lt() == greater { remote } else { local })
         }
@@ -415,7 +385,7 @@ unsafe fn sum(
 /// The function exists and takes these values.
 unsafe fn call(function: u32, arguments: &[pg_sys::Datum]) -> pg_sys::Datum {
     let function = pg_sys::Oid::from_u32(function);
-    // SAFETY: the caller's promise.
+    // SAFETY: the function takes as many arguments as are given, of their types.
     unsafe {
         match arguments {
             [one] => pg_sys::OidFunctionCall1Coll(function, pg_sys::InvalidOid, *one),

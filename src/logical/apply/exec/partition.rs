@@ -11,12 +11,12 @@ use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
 use std::rc::Rc;
 
-use pg_ha_replication::conflict::types::ConflictType;
 use pg_ha_replication::conflict::{ChangeKind, Outcome, Plan, WriteAction};
 use pg_ha_replication::protocol::codec::{OldKind, Tuple};
 use pgrx::pg_sys;
 use pgrx::{PgSqlErrorCode, PgTryBuilder};
 
+use super::applying::Applying;
 use super::change::{key_change_halves, resolve_key_change};
 use super::table::{InsertMode, KeyChange, OpenTable, RowChange, UpdateResult, is_incomplete};
 use super::target::{LookupKey, Target};
@@ -53,6 +53,10 @@ unsafe extern "C-unwind" {
 pub(crate) struct PartitionedTable {
     /// The partitioned table itself; rows are built here for routing.
     root: OpenTable,
+    partitions: Partitions,
+}
+
+struct Partitions {
     state: *mut pg_sys::ModifyTableState,
     routing: *mut pg_sys::PartitionTupleRouting,
     leaves: Vec<Leaf>,
@@ -60,6 +64,12 @@ pub(crate) struct PartitionedTable {
     opened: HashMap<pg_sys::Oid, usize>,
     /// All partitions that hold rows, once they had to be searched.
     all: Option<Vec<pg_sys::Oid>>,
+}
+
+/// A partitioned table for the length of one change.
+struct Routing<'r, 't> {
+    root: &'r mut Applying<'t>,
+    partitions: &'r mut Partitions,
 }
 
 struct Leaf {
@@ -92,25 +102,27 @@ impl PartitionedTable {
             });
             pg_sys::MemoryContextSwitchTo(previous);
             saved_user.end();
-            Ok(PartitionedTable {
-                root,
+            let partitions = Partitions {
                 state,
                 routing,
                 leaves: Vec::new(),
                 opened: HashMap::new(),
                 all: None,
-            })
+            };
+            Ok(PartitionedTable { root, partitions })
         }
     }
 
     /// Closes everything; the locks stay until the end of the transaction.
     pub(crate) fn close(self) {
-        for leaf in self.leaves {
+        for leaf in self.partitions.leaves {
             leaf.table.close();
         }
         // SAFETY: set up by `open`, used up here.
         unsafe {
-            pg_sys::ffi::pg_guard_ffi_boundary(|| ExecCleanupTupleRouting(self.state, self.routing));
+            pg_sys::ffi::pg_guard_ffi_boundary(|| {
+                ExecCleanupTupleRouting(self.partitions.state, self.partitions.routing)
+            });
         }
         self.root.close();
     }
@@ -127,212 +139,157 @@ impl PartitionedTable {
             RowChange::Update(..) => Operation::Update,
             RowChange::Delete(..) => Operation::Delete,
         })?;
-        // SAFETY: in a transaction; the snapshot is popped and the per-tuple memory reset before return. On an error
-        // both are released by the abort.
-        unsafe {
-            let entered = self.root.enter();
-            let outcome = match change {
-                RowChange::Insert(new, mode) => self.insert(target, ChangeKind::Insert, new, *mode, resolver),
+        let partitions = &mut self.partitions;
+        self.root.applying(target, |root| {
+            let mut table = Routing { root, partitions };
+            match change {
+                RowChange::Insert(new, mode) => table.insert(ChangeKind::Insert, new, *mode, resolver),
                 RowChange::Update(old, new) => match target.changed_key(*old, new) {
-                    Some(old) => self.change_key(target, old, new, resolver),
-                    None => {
-                        let search = old.unwrap_or((OldKind::Full, new));
-                        self.update(target, ChangeKind::Update, search, new, resolver)
-                    }
+                    Some(old) => table.change_key(old, new, resolver),
+                    None => table.update(old.unwrap_or((OldKind::Full, new)), new, resolver),
                 },
-                RowChange::Delete(kind, old) => {
-                    self.delete(target, ChangeKind::Delete, (*kind, old), resolver)
-                }
-            };
-            self.root.leave(entered);
-            outcome
-        }
+                RowChange::Delete(kind, old) => table.delete(ChangeKind::Delete, (*kind, old), resolver),
+            }
+        })
+    }
+}
+
+impl Routing<'_, '_> {
+    /// Runs a step of the change on a partition. The step also gets the root's slot.
+    fn in_leaf<T>(&mut self, leaf_idx: usize, step: impl FnOnce(&mut Applying<'_>, RoutedRow<'_>) -> T) -> T {
+        let leaf = &mut self.partitions.leaves[leaf_idx];
+        let routed = RoutedRow {
+            slot: self.root.new_row,
+            column_map: &leaf.column_map,
+            missing_column: None,
+        };
+        leaf.table.applying(&leaf.target, |table| step(table, routed))
     }
 
-    /// # Safety
-    /// Within [`Self::apply`].
-    unsafe fn insert(
+    fn insert(
         &mut self,
-        target: &Target,
         kind: ChangeKind,
         new: &Tuple<'_>,
         mode: InsertMode,
         resolver: &mut dyn ConflictResolver,
     ) -> Result<Outcome, ApplyError> {
-        // SAFETY: slots and partitions belong to the open table.
-        unsafe {
-            self.root.build_row(target, new, false)?;
-            let missing_column = self.root.missing_column;
-            let leaf_idx = self.route(target)?;
-            let slot = self.root.new_row;
-            let leaf = &mut self.leaves[leaf_idx];
+        self.root.build_row(new, false)?;
+        let missing_column = self.root.missing_column;
+        let leaf_idx = self.route()?;
+        self.in_leaf(leaf_idx, |leaf, routed| {
             let routed = RoutedRow {
-                slot,
-                column_map: &leaf.column_map,
                 missing_column,
+                ..routed
             };
-            let entered = leaf.table.enter();
-            let outcome = leaf
-                .table
-                .insert(&leaf.target, kind, new, mode, Some(&routed), resolver);
-            leaf.table.leave(entered);
-            outcome
-        }
+            leaf.insert(kind, new, mode, Some(&routed), resolver)
+        })
     }
 
-    /// # Safety
-    /// Within [`Self::apply`].
-    unsafe fn update(
+    fn update(
         &mut self,
-        target: &Target,
-        kind: ChangeKind,
         search: (OldKind, &Tuple<'_>),
         new: &Tuple<'_>,
         resolver: &mut dyn ConflictResolver,
     ) -> Result<Outcome, ApplyError> {
-        // SAFETY: slots and partitions belong to the open table.
-        unsafe {
-            let change = KeyChange {
-                kind,
-                search,
-                new: Some(new),
-            };
-            let before = self.root.tombstone_count(target);
-            let outcome = match self.locate(target, search.0, search.1)? {
-                Some(leaf_idx) => {
-                    let slot = self.root.new_row;
-                    let leaf = &mut self.leaves[leaf_idx];
-                    let routed = RoutedRow {
-                        slot,
-                        column_map: &leaf.column_map,
-                        missing_column: None,
-                    };
-                    let entered = leaf.table.enter();
-                    let outcome = leaf
-                        .table
-                        .update(&leaf.target, kind, search, new, Some(&routed), resolver);
-                    leaf.table.leave(entered);
-                    outcome?
+        let kind = ChangeKind::Update;
+        let change = KeyChange {
+            kind,
+            search,
+            new: Some(new),
+        };
+        let before = self.root.tombstone_count();
+        let outcome = match self.locate(search)? {
+            Some(leaf_idx) => self.in_leaf(leaf_idx, |leaf, routed| {
+                leaf.update(kind, search, new, Some(&routed), resolver)
+            })?,
+            None => match self.without_partition(change, is_incomplete(new), resolver)? {
+                Outcome::Execute(plan) if plan.write == WriteAction::Insert => UpdateResult::ToInsert(plan),
+                outcome => UpdateResult::Done(outcome),
+            },
+        };
+        let plan = match outcome {
+            UpdateResult::Done(outcome) => return Ok(outcome),
+            UpdateResult::ToInsert(plan) => {
+                self.root.build_planned_row(&plan, change, new, resolver)?;
+                if let Some(column) = self.root.missing_column {
+                    return Err(self.root.target.incomplete(column));
                 }
-                None => {
-                    let outcome = self.without_partition(target, change, is_incomplete(new), resolver)?;
-                    match outcome {
-                        Outcome::Execute(plan) if plan.write == WriteAction::Insert => {
-                            UpdateResult::ToInsert(plan)
-                        }
-                        _ => UpdateResult::Done(outcome),
-                    }
-                }
-            };
-            let plan = match outcome {
-                UpdateResult::Done(outcome) => return Ok(outcome),
-                UpdateResult::ToInsert(plan) => {
-                    self.root
-                        .build_planned_row(target, &plan, change, new, resolver)?;
-                    if let Some(column) = self.root.missing_column {
-                        return Err(target.incomplete(column));
-                    }
-                    plan
-                }
-                // The old row is deleted, and the new one is in the root's slot.
-                UpdateResult::Moves(plan) => plan,
-            };
-            self.insert_or_park(target, change, &plan, resolver)?;
-            let outcome = Outcome::Execute(plan);
-            self.check_concurrent_delete(target, before, change, outcome, resolver)?;
-            Ok(outcome)
-        }
+                plan
+            }
+            // The old row is deleted, and the new one is in the root's slot.
+            UpdateResult::Moves(plan) => plan,
+        };
+        self.insert_or_park(change, &plan, resolver)?;
+        let outcome = Outcome::Execute(plan);
+        self.check_concurrent_delete(before, change, outcome, resolver)?;
+        Ok(outcome)
     }
 
-    /// # Safety
-    /// Within [`Self::apply`].
-    unsafe fn delete(
+    fn delete(
         &mut self,
-        target: &Target,
         kind: ChangeKind,
         search: (OldKind, &Tuple<'_>),
         resolver: &mut dyn ConflictResolver,
     ) -> Result<Outcome, ApplyError> {
-        // SAFETY: slots and partitions belong to the open table.
-        unsafe {
-            match self.locate(target, search.0, search.1)? {
-                Some(leaf_idx) => {
-                    let leaf = &mut self.leaves[leaf_idx];
-                    let entered = leaf.table.enter();
-                    let outcome = leaf.table.delete(&leaf.target, kind, search, resolver);
-                    leaf.table.leave(entered);
-                    outcome
-                }
-                None => {
-                    let change = KeyChange {
-                        kind,
-                        search,
-                        new: None,
-                    };
-                    self.without_partition(target, change, false, resolver)
-                }
-            }
+        match self.locate(search)? {
+            Some(leaf_idx) => self.in_leaf(leaf_idx, |leaf, _| leaf.delete(kind, search, resolver)),
+            None => self.without_partition(
+                KeyChange {
+                    kind,
+                    search,
+                    new: None,
+                },
+                false,
+                resolver,
+            ),
         }
     }
 
-    /// As [`OpenTable::change_key`].
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    unsafe fn change_key(
+    /// As [`Applying::change_key`].
+    fn change_key(
         &mut self,
-        target: &Target,
         old: (OldKind, &Tuple<'_>),
         new: &Tuple<'_>,
         resolver: &mut dyn ConflictResolver,
     ) -> Result<Outcome, ApplyError> {
         let (away, here) = key_change_halves(old, new);
-        // SAFETY: slots and partitions belong to the open table.
-        unsafe {
-            let before = self.root.tombstone_count(target);
-            let (there, taken) = self.find_locked(target, here, resolver)?;
-            let (left, leaf_idx) = self.find_locked(target, away, resolver)?;
-            let left_if_free = (!there.exists()).then_some(left);
-            let (mut new_key, mut old_key) =
-                resolve_key_change(resolver, there, left_if_free, is_incomplete(new));
-            if let (Outcome::CallResolver(conflict), Some(taken)) = (new_key, taken) {
-                self.call_resolver(taken, conflict, here, resolver)?;
-                (new_key, old_key) = resolve_key_change(resolver, there, left_if_free, is_incomplete(new));
-            }
-            let Outcome::Execute(new_key) = new_key else {
-                return Ok(new_key);
-            };
-            if let Some(Outcome::Execute(old_key)) = old_key
-                && old_key.write == WriteAction::Delete
-                && new_key.write == WriteAction::Insert
-                && let Some(leaf_idx) = leaf_idx
-            {
-                let outcome = self.move_row(target, leaf_idx, (away, old_key), (here, new_key), resolver)?;
-                self.check_concurrent_delete(target, before, here, outcome, resolver)?;
-                return Ok(outcome);
-            }
-            let left = self.delete(target, ChangeKind::MoveAway, old, resolver)?;
-            if !matches!(left, Outcome::Execute(_)) {
-                return Ok(left);
-            }
-            pg_sys::CommandCounterIncrement();
-            self.insert(
-                target,
-                ChangeKind::MoveHere,
-                new,
-                InsertMode::LookupFirst,
-                resolver,
-            )
+        let before = self.root.tombstone_count();
+        let (there, taken) = self.find_locked(here, resolver)?;
+        let (left, leaf_idx) = self.find_locked(away, resolver)?;
+        let left_if_free = (!there.exists()).then_some(left);
+        let (mut new_key, mut old_key) =
+            resolve_key_change(resolver, there, left_if_free, is_incomplete(new));
+        if let (Outcome::CallResolver(conflict), Some(taken)) = (new_key, taken) {
+            self.in_leaf(taken, |leaf, _| {
+                let found = leaf.find(here.search.0, here.search.1, true)?;
+                leaf.call_resolver(conflict, found, here, resolver)
+            })?;
+            (new_key, old_key) = resolve_key_change(resolver, there, left_if_free, is_incomplete(new));
         }
+        let Outcome::Execute(new_key) = new_key else {
+            return Ok(new_key);
+        };
+        if let Some(Outcome::Execute(old_key)) = old_key
+            && old_key.write == WriteAction::Delete
+            && new_key.write == WriteAction::Insert
+            && let Some(leaf_idx) = leaf_idx
+        {
+            let outcome = self.move_row(leaf_idx, (away, old_key), (here, new_key), resolver)?;
+            self.check_concurrent_delete(before, here, outcome, resolver)?;
+            return Ok(outcome);
+        }
+        let left = self.delete(ChangeKind::MoveAway, old, resolver)?;
+        if !matches!(left, Outcome::Execute(_)) {
+            return Ok(left);
+        }
+        // SAFETY: in the transaction of the change.
+        unsafe { pg_sys::CommandCounterIncrement() };
+        self.insert(ChangeKind::MoveHere, new, InsertMode::LookupFirst, resolver)
     }
 
     /// Gives a row another key, and with it perhaps another partition.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    unsafe fn move_row(
+    fn move_row(
         &mut self,
-        target: &Target,
         leaf_idx: usize,
         (away, old_key): (KeyChange<'_, '_, '_>, Plan),
         (here, new_key): (KeyChange<'_, '_, '_>, Plan),
@@ -341,260 +298,144 @@ impl PartitionedTable {
         let Some(new) = here.new else {
             return Ok(Outcome::Execute(new_key));
         };
-        // SAFETY: slots and partitions belong to the open table.
-        unsafe {
-            let slot = self.root.new_row;
-            let leaf = &mut self.leaves[leaf_idx];
-            let entered = leaf.table.enter();
-            let outcome = (|| -> Result<bool, ApplyError> {
-                let found = leaf
-                    .table
-                    .find(&leaf.target, away.search.0, away.search.1, true)?;
-                leaf.table
-                    .report_conflict(&leaf.target, &old_key, found, away, resolver);
-                leaf.table
-                    .report_conflict(&leaf.target, &new_key, LookupResult::Missing, here, resolver);
-                leaf.table.build_row(&leaf.target, new, true)?;
-                let stays = pg_sys::ExecPartitionCheck(
-                    leaf.table.result,
-                    leaf.table.new_row,
-                    leaf.table.estate,
-                    false,
-                );
-                if stays {
-                    leaf.table
-                        .replace(&leaf.target, here, new_key.version, resolver)?;
-                    leaf.table
-                        .record_metadata(&leaf.target, &new_key, here, resolver)?;
-                } else {
-                    let routed = RoutedRow {
-                        slot,
-                        column_map: &leaf.column_map,
-                        missing_column: None,
-                    };
-                    routed.copy_from_partition(leaf.table.new_row);
-                    leaf.table.remove();
-                }
-                leaf.table
-                    .record_metadata(&leaf.target, &old_key, away, resolver)?;
-                Ok(stays)
-            })();
-            leaf.table.leave(entered);
-            if !outcome? {
-                self.insert_or_park(target, here, &new_key, resolver)?;
+        let stays = self.in_leaf(leaf_idx, |leaf, routed| -> Result<bool, ApplyError> {
+            let found = leaf.find(away.search.0, away.search.1, true)?;
+            leaf.report_conflict(&old_key, found, away, resolver);
+            leaf.report_conflict(&new_key, LookupResult::Missing, here, resolver);
+            leaf.build_row(new, true)?;
+            let stays = leaf.fits_partition();
+            if stays {
+                leaf.replace(here, new_key.version, resolver)?;
+                leaf.record_metadata(&new_key, here, resolver)?;
+            } else {
+                routed.copy_from_partition(leaf);
+                leaf.remove();
             }
-            Ok(Outcome::Execute(new_key))
+            leaf.record_metadata(&old_key, away, resolver)?;
+            Ok(stays)
+        })?;
+        if !stays {
+            self.insert_or_park(here, &new_key, resolver)?;
         }
+        Ok(Outcome::Execute(new_key))
     }
 
     /// Inserts the row in the root's slot into its partition, or parks it, and records its conflict metadata.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    unsafe fn insert_or_park(
+    fn insert_or_park(
         &mut self,
-        target: &Target,
         change: KeyChange<'_, '_, '_>,
         plan: &Plan,
         resolver: &mut dyn ConflictResolver,
     ) -> Result<(), ApplyError> {
-        // SAFETY: slots and partitions belong to the open table.
-        unsafe {
-            let leaf_idx = self.route(target)?;
-            let slot = self.root.new_row;
-            let leaf = &mut self.leaves[leaf_idx];
-            leaf.target.check(Operation::Insert)?;
-            let routed = RoutedRow {
-                slot,
-                column_map: &leaf.column_map,
-                missing_column: None,
-            };
-            let entered = leaf.table.enter();
-            let nulls = self.root.null_columns.iter();
-            let nulls = nulls.filter_map(|number| leaf.column_map[*number as usize - 1]);
-            leaf.table.null_columns = nulls.map(|position| position as i16 + 1).collect();
-            let put = leaf
-                .table
-                .insert_routed(&leaf.target, change, plan.version, &routed, resolver)
-                .and_then(|()| leaf.table.record_metadata(&leaf.target, plan, change, resolver));
-            leaf.table.leave(entered);
-            put
-        }
+        let leaf_idx = self.route()?;
+        let leaf = &self.partitions.leaves[leaf_idx];
+        leaf.target.check(Operation::Insert)?;
+        let nulls = self.root.null_columns.iter();
+        let nulls = nulls.filter_map(|number| leaf.column_map[*number as usize - 1]);
+        let nulls = nulls.map(|position| position as i16 + 1).collect();
+        self.in_leaf(leaf_idx, |leaf, routed| {
+            leaf.null_columns = nulls;
+            routed.copy_to_partition(leaf);
+            leaf.insert_or_park(change, plan.version, resolver)?;
+            leaf.record_metadata(plan, change, resolver)
+        })
     }
 
     /// As for a plain table, but checks the row's partition, which may have been truncated separately.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    unsafe fn check_concurrent_delete(
+    fn check_concurrent_delete(
         &mut self,
-        target: &Target,
         before: u64,
         change: KeyChange<'_, '_, '_>,
         outcome: Outcome,
         resolver: &mut dyn ConflictResolver,
     ) -> Result<(), ApplyError> {
-        if !self.root.may_have_been_deleted(target, before, outcome) {
+        if !self.root.may_have_been_deleted(before, outcome) {
             return Ok(());
         }
-        // SAFETY: slots and partitions belong to the open table.
-        unsafe {
-            let Some(leaf_idx) = self.locate(target, change.search.0, change.search.1)? else {
-                return self.root.resolve_again(target, change, resolver);
-            };
-            let leaf = &mut self.leaves[leaf_idx];
-            let entered = leaf.table.enter();
-            let result = leaf.table.resolve_again(&leaf.target, change, resolver);
-            leaf.table.leave(entered);
-            result
+        match self.locate(change.search)? {
+            Some(leaf_idx) => self.in_leaf(leaf_idx, |leaf, _| leaf.resolve_again(change, resolver)),
+            None => self.root.resolve_again(change, resolver),
         }
     }
 
     /// Finds and locks the row of a key. Returns the key's state and its partition.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    unsafe fn find_locked(
+    fn find_locked(
         &mut self,
-        target: &Target,
         change: KeyChange<'_, '_, '_>,
         resolver: &mut dyn ConflictResolver,
     ) -> Result<(LookupResult, Option<usize>), ApplyError> {
-        // SAFETY: slots and partitions belong to the open table.
-        unsafe {
-            let Some(leaf_idx) = self.locate(target, change.search.0, change.search.1)? else {
-                let found = self.root.missing(target, change.search, resolver)?;
-                return Ok((found, None));
-            };
-            let leaf = &mut self.leaves[leaf_idx];
-            let entered = leaf.table.enter();
-            let (kind, row) = change.search;
-            let found = match leaf.table.find(&leaf.target, kind, row, true) {
-                Ok(found) => leaf
-                    .table
-                    .with_tombstones(&leaf.target, found, change.search, resolver),
-                error => error,
-            };
-            leaf.table.leave(entered);
-            Ok((found?, Some(leaf_idx)))
-        }
-    }
-
-    /// Like [`OpenTable::call_resolver`], for the row of a key in this partition.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    unsafe fn call_resolver(
-        &mut self,
-        leaf_idx: usize,
-        conflict: ConflictType,
-        change: KeyChange<'_, '_, '_>,
-        resolver: &mut dyn ConflictResolver,
-    ) -> Result<(), ApplyError> {
-        // SAFETY: slots and partitions belong to the open table.
-        unsafe {
-            let leaf = &mut self.leaves[leaf_idx];
-            let entered = leaf.table.enter();
-            let (kind, row) = change.search;
-            let result = match leaf.table.find(&leaf.target, kind, row, true) {
-                Ok(found) => leaf
-                    .table
-                    .call_resolver(&leaf.target, conflict, found, change, resolver),
-                Err(error) => Err(error),
-            };
-            leaf.table.leave(entered);
-            result
-        }
+        let Some(leaf_idx) = self.locate(change.search)? else {
+            return Ok((self.root.missing(change.search, resolver)?, None));
+        };
+        let found = self.in_leaf(leaf_idx, |leaf, _| {
+            let found = leaf.find(change.search.0, change.search.1, true)?;
+            leaf.with_tombstones(found, change.search, resolver)
+        })?;
+        Ok((found, Some(leaf_idx)))
     }
 
     /// Applies a change of a key that has no partition and therefore no row. An insert is left to the caller.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    unsafe fn without_partition(
+    fn without_partition(
         &mut self,
-        target: &Target,
         change: KeyChange<'_, '_, '_>,
         incomplete: bool,
         resolver: &mut dyn ConflictResolver,
     ) -> Result<Outcome, ApplyError> {
-        // SAFETY: no row was found, and none is looked at.
-        unsafe {
-            let found = self.root.missing(target, change.search, resolver)?;
-            let outcome = resolver.resolve(change.kind, found, incomplete);
-            if let Outcome::Execute(plan) = outcome {
-                self.root.report_conflict(target, &plan, found, change, resolver);
-                self.root.record_metadata(target, &plan, change, resolver)?;
-            }
-            Ok(outcome)
+        let found = self.root.missing(change.search, resolver)?;
+        let outcome = resolver.resolve(change.kind, found, incomplete);
+        if let Outcome::Execute(plan) = outcome {
+            self.root.report_conflict(&plan, found, change, resolver);
+            self.root.record_metadata(&plan, change, resolver)?;
         }
+        Ok(outcome)
     }
 
     /// The partition that holds, or would hold, the row with this key; None if there is none.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    unsafe fn locate(
-        &mut self,
-        target: &Target,
-        kind: OldKind,
-        row: &Tuple<'_>,
-    ) -> Result<Option<usize>, ApplyError> {
-        // SAFETY: slots and partitions belong to the open table.
-        unsafe {
-            let is_whole = target.is_mirrored && matches!(target.key, LookupKey::Full);
-            if is_whole || matches!(target.key, LookupKey::Index { .. }) {
-                self.root.fill_key(target, kind, row)?;
-                return match self.find_partition() {
-                    Some(oid) => self.leaf(target, oid).map(Some),
-                    None => Ok(None),
-                };
+    fn locate(&mut self, (kind, row): (OldKind, &Tuple<'_>)) -> Result<Option<usize>, ApplyError> {
+        let target = self.root.target;
+        let is_whole = target.is_mirrored && matches!(target.key, LookupKey::Full);
+        if is_whole || matches!(target.key, LookupKey::Index { .. }) {
+            self.root.fill_key(kind, row)?;
+            return self.find_partition().map(|oid| self.leaf(oid)).transpose();
+        }
+        let mut searchable = false;
+        let all = self
+            .partitions
+            .all
+            .get_or_insert_with(|| leaf_partitions(target.oid));
+        for oid in all.clone() {
+            let leaf_idx = self.leaf(oid)?;
+            if matches!(self.partitions.leaves[leaf_idx].target.key, LookupKey::None) {
+                continue;
             }
-            let mut searchable = false;
-            for oid in self.all_leaves(target) {
-                let leaf_idx = self.leaf(target, oid)?;
-                let leaf = &mut self.leaves[leaf_idx];
-                if matches!(leaf.target.key, LookupKey::None) {
-                    continue;
-                }
-                searchable = true;
-                let entered = leaf.table.enter();
-                // Lock the row, so that it cannot move to another partition before the next lookup.
-                let found = leaf.table.find(&leaf.target, kind, row, true);
-                leaf.table.leave(entered);
-                if found?.exists() {
-                    return Ok(Some(leaf_idx));
-                }
+            searchable = true;
+            // Lock the row, so that it cannot move to another partition before the next lookup.
+            if self
+                .in_leaf(leaf_idx, |leaf, _| leaf.find(kind, row, true))?
+                .exists()
+            {
+                return Ok(Some(leaf_idx));
             }
-            if searchable {
-                Ok(None)
-            } else {
-                Err(target.no_key())
-            }
+        }
+        if searchable {
+            Ok(None)
+        } else {
+            Err(target.no_key())
         }
     }
 
     /// The partition for the row in the root's slot; raises where there is none.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    unsafe fn route(&mut self, target: &Target) -> Result<usize, ApplyError> {
-        // SAFETY: the routing belongs to this table.
-        let oid = unsafe { self.partition_of_slot() };
-        self.leaf(target, oid)
+    fn route(&mut self) -> Result<usize, ApplyError> {
+        self.leaf(self.partition_of_slot())
     }
 
     /// As [`Self::route`], but None where there is no partition.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    unsafe fn find_partition(&mut self) -> Option<pg_sys::Oid> {
-        let table = AssertUnwindSafe(&*self);
+    fn find_partition(&self) -> Option<pg_sys::Oid> {
         // SAFETY: the error that is caught is raised before anything is opened or locked, so that there is nothing to
         // give back; the memory context is the one of the caller again.
         unsafe {
             let memory = pg_sys::CurrentMemoryContext;
-            let found = PgTryBuilder::new(AssertUnwindSafe(|| Some(table.partition_of_slot())))
+            let found = PgTryBuilder::new(AssertUnwindSafe(|| Some(self.partition_of_slot())))
                 .catch_when(PgSqlErrorCode::ERRCODE_CHECK_VIOLATION, |_| None)
                 .execute();
             pg_sys::MemoryContextSwitchTo(memory);
@@ -602,25 +443,24 @@ impl PartitionedTable {
         }
     }
 
-    /// # Safety
-    /// Within [`Self::apply`], with a row in the root's slot.
-    unsafe fn partition_of_slot(&self) -> pg_sys::Oid {
+    fn partition_of_slot(&self) -> pg_sys::Oid {
+        let (root, row, Partitions { state, routing, .. }) =
+            (&*self.root, self.root.built_row(), &*self.partitions);
         // SAFETY: state and routing were set up together; what it opens is kept in the query's memory.
         unsafe {
-            let root = &self.root;
             let result = pg_sys::ffi::pg_guard_ffi_boundary(|| {
-                ExecFindPartition(self.state, root.result, self.routing, root.new_row, root.estate)
+                ExecFindPartition(*state, root.result, *routing, row, root.estate)
             });
             (*(*result).ri_RelationDesc).rd_id
         }
     }
 
     /// A partition, opened.
-    fn leaf(&mut self, target: &Target, oid: pg_sys::Oid) -> Result<usize, ApplyError> {
-        if let Some(leaf_idx) = self.opened.get(&oid) {
+    fn leaf(&mut self, oid: pg_sys::Oid) -> Result<usize, ApplyError> {
+        if let Some(leaf_idx) = self.partitions.opened.get(&oid) {
             return Ok(*leaf_idx);
         }
-        let leaf_target = target.partition(oid)?;
+        let leaf_target = self.root.target.partition(oid)?;
         // SAFETY: what is opened lives in the memory of the table above, which is closed after its partitions.
         let mut table = unsafe {
             let previous = pg_sys::MemoryContextSwitchTo((*self.root.estate).es_query_cxt);
@@ -646,20 +486,13 @@ impl PartitionedTable {
                 })
                 .collect()
         };
-        self.opened.insert(oid, self.leaves.len());
-        self.leaves.push(Leaf {
+        self.partitions.opened.insert(oid, self.partitions.leaves.len());
+        self.partitions.leaves.push(Leaf {
             target: leaf_target,
             table,
             column_map,
         });
-        Ok(self.leaves.len() - 1)
-    }
-
-    /// All partitions that hold rows here.
-    fn all_leaves(&mut self, target: &Target) -> Vec<pg_sys::Oid> {
-        self.all
-            .get_or_insert_with(|| leaf_partitions(target.oid))
-            .clone()
+        Ok(self.partitions.leaves.len() - 1)
     }
 }
 

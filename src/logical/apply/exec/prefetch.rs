@@ -80,7 +80,7 @@ unsafe fn request_batch(targets: &mut dyn MappedTargets, changes: &[QueuedChange
         if roots.len() < MAX_TABLES
             && let Some(target) = targets.mapped(change.relation)
         {
-            // SAFETY: the caller's promise.
+            // SAFETY: the rollback of the subtransaction closes the relation.
             let open = || unsafe { prefetch::open_without_waiting(target.oid) };
             roots.entry(change.relation).or_insert_with(open);
         }
@@ -166,7 +166,7 @@ impl<'a> Batch<'a> {
                 if tables.len() >= MAX_TABLES {
                     return None;
                 }
-                // SAFETY: the caller's promise.
+                // SAFETY: `root` is the target's open table, and `oid` is that table or one of its partitions.
                 tables.push(unsafe { PrefetchTable::open(target, root, oid) }?);
                 Some(tables.len() - 1)
             }))?;
@@ -187,7 +187,7 @@ impl<'a> Batch<'a> {
     /// # Safety
     /// The tables are still open, and the values allocated.
     unsafe fn request(mut self) -> usize {
-        // SAFETY: the caller's promise.
+        // SAFETY: the descents point to indexes and values that the batch still holds.
         unsafe {
             // The leaves of the lookups arrive while those of the inserts are requested.
             let mut pages = btree::request_leaves(self.key_descents);

@@ -12,7 +12,7 @@ use pg_ha_replication::conflict::types::Operation;
 use pg_ha_replication::protocol::codec::{OldKind, PreImageKind, PreImageMessage, Relay, Tuple};
 use pgrx::{PgSqlErrorCode, pg_sys};
 
-use super::table::OpenTable;
+use super::applying::Applying;
 use super::target::{LookupKey, Target};
 use super::{ApplyError, ConflictResolver, truncate};
 use crate::logical::apply::conflict::row_versions;
@@ -161,25 +161,17 @@ pub(crate) fn retried(position: u64) {
     log(&Relay::Retried { position });
 }
 
-impl OpenTable {
+impl Applying<'_> {
     /// Writes the pre-image that the merge trigger would have written, before the new row is written as the forwarded
     /// change. `replaces`: the new row replaces `local_row`.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`]; the slots hold these rows.
-    pub(super) unsafe fn relay_pre_image(
-        &mut self,
-        target: &Target,
-        replaces: bool,
-        resolver: &dyn ConflictResolver,
-    ) {
+    pub(super) fn relay_pre_image(&mut self, replaces: bool, resolver: &dyn ConflictResolver) {
+        let target = self.target;
         if target.merges.is_empty() {
             return;
         }
         let updates = replaces || !self.null_columns.is_empty();
         let old = match updates {
-            // SAFETY: the caller's promise.
-            true => unsafe { self.old_counter_values(target, replaces) },
+            true => self.old_counter_values(replaces),
             false => Vec::new(),
         };
         log(&Relay::PreImage(PreImageMessage {
@@ -199,26 +191,20 @@ impl OpenTable {
 
     /// Relays the new row in place of a write to the table. Delta columns that are NULL in its newest version are
     /// relayed as NULL, whatever they hold.
-    ///
-    /// # Safety
-    /// As [`Self::relay_pre_image`].
-    pub(super) unsafe fn relay_row(
-        &mut self,
-        target: &Target,
-        replaces: bool,
-        resolver: &dyn ConflictResolver,
-    ) {
+    pub(super) fn relay_row(&mut self, replaces: bool, resolver: &dyn ConflictResolver) {
+        let target = self.target;
         if origin::of_changes().is_none() {
             return;
         }
-        // SAFETY: the caller's promise.
+        // SAFETY: the slots hold rows of the table, and `log` copies the flat ones.
         unsafe {
-            self.relay_pre_image(target, replaces, resolver);
+            self.relay_pre_image(replaces, resolver);
             // An insert cannot carry both a delta and a NULL.
             let updates = replaces || !self.null_columns.is_empty();
-            let before = if replaces { self.local_row } else { self.new_row };
+            let before = if replaces { self.found_row() } else { self.new_row };
             let has_old = updates
-                && (self.has_full_identity() || row_versions::changes_key(target.oid, before, self.new_row));
+                && (self.has_full_identity()
+                    || row_versions::changes_key(target.oid, before, self.built_row()));
             log(&Relay::Row {
                 operation: if updates {
                     Operation::Update
@@ -227,7 +213,7 @@ impl OpenTable {
                 },
                 relation: target.oid.to_u32(),
                 old: if has_old { flat(before, &[]) } else { &[] },
-                new: flat(self.new_row, &self.null_columns),
+                new: flat(self.built_row(), &self.null_columns),
             });
         }
     }
@@ -235,7 +221,7 @@ impl OpenTable {
     /// Writes the update of `local_row` to `new`, or its delete if that is null, to the table's row log.
     ///
     /// # Safety
-    /// Within [`Self::apply`]; the slots hold these rows.
+    /// The slots hold these rows.
     pub(super) unsafe fn relay_write(&self, new: *mut pg_sys::TupleTableSlot) {
         if self.has_row_log && origin::of_changes().is_some() {
             // SAFETY: the relation is open, and the slots are its own.
@@ -246,9 +232,9 @@ impl OpenTable {
     /// Relays the delete of a row that is not in the table.
     ///
     /// # Safety
-    /// Within [`Self::apply`]; the slot holds the row, as far as its identity.
+    /// The slot holds the row, as far as its identity.
     pub(super) unsafe fn relay_delete(&self, row: *mut pg_sys::TupleTableSlot) {
-        // SAFETY: the caller's promise; the relation is open.
+        // SAFETY: the relation is open, and `log` copies the flat row.
         let (relation, old) = unsafe { ((*self.relation).rd_id.to_u32(), flat(row, &[])) };
         log(&Relay::Row {
             operation: Operation::Delete,
@@ -260,23 +246,19 @@ impl OpenTable {
 
     /// Relays a delete that found no row, using the remote key. It wins over older changes that have not arrived here
     /// but may already be applied downstream.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`]; `new_row` may be overwritten.
-    pub(super) unsafe fn relay_missed_delete(
+    pub(super) fn relay_missed_delete(
         &mut self,
-        target: &Target,
         (kind, row): (OldKind, &Tuple<'_>),
     ) -> Result<(), ApplyError> {
-        let LookupKey::Index { oid, .. } = target.key else {
+        let LookupKey::Index { oid, .. } = self.target.key else {
             return Ok(());
         };
-        // SAFETY: the caller's promise; the relation is open.
+        // SAFETY: the relation is open, and `fill_key` puts the identity into the slot.
         unsafe {
             // With another local replica identity, downstream nodes could not identify the row.
             let identity = pg_sys::RelationGetReplicaIndex(self.relation);
             if identity == oid || identity == pg_sys::InvalidOid {
-                self.fill_key(target, kind, row)?;
+                self.fill_key(kind, row)?;
                 self.relay_delete(self.new_row);
             }
         }

@@ -10,10 +10,10 @@ use std::rc::Rc;
 
 use pg_ha_replication::conflict::types::Operation;
 use pgrx::spi::quote_identifier;
-use pgrx::{PgSqlErrorCode, pg_sys};
+use pgrx::{PgRelation, PgSqlErrorCode, pg_sys};
 
+use super::applying::Applying;
 use super::lookup;
-use super::table::OpenTable;
 use super::target::Target;
 use crate::pg::error::Report;
 use crate::pg::run_as::ApplyUser;
@@ -30,13 +30,10 @@ pub(super) struct RewriteRules {
 
 impl RewriteRules {
     /// None: it has no such rule.
-    ///
-    /// # Safety
-    /// `relation` is the target's, and open.
-    pub(crate) unsafe fn of(target: &Target, relation: pg_sys::Relation) -> Option<Rc<RewriteRules>> {
-        // SAFETY: the caller's promise; the array has as many members as its descriptor says.
+    pub(crate) fn of(target: &Target, relation: &PgRelation) -> Option<Rc<RewriteRules>> {
+        // SAFETY: the array has as many members as its descriptor says.
         let events: Vec<_> = unsafe {
-            let rules = (*relation).rd_rules.as_ref()?;
+            let rules = relation.rd_rules.as_ref()?;
             (0..rules.numLocks as usize)
                 .map(|index| &**rules.rules.add(index))
                 .filter(|rule| matches!(rule.enabled as u8, b'A' | b'R'))
@@ -89,14 +86,11 @@ struct Rewritten {
     apply_user: ApplyUser,
 }
 
-impl OpenTable {
+impl Applying<'_> {
     /// Calls `write` unless an `INSTEAD` rule applies, and runs the rule actions. As in the server, they run after an
     /// insert and before an update or delete.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`]; the slots hold what `operation` needs, and the old row is locked.
     #[inline]
-    pub(super) unsafe fn by_rules(&mut self, operation: Operation, write: impl FnOnce(&mut Self)) {
+    pub(super) fn by_rules(&mut self, operation: Operation, write: impl FnOnce(&mut Self)) {
         let Some(table_rules) = self
             .rules
             .as_ref()
@@ -106,7 +100,7 @@ impl OpenTable {
         };
         let table_rules = Rc::clone(table_rules);
         let table = &table_rules.name;
-        // SAFETY: the caller's promise.
+        // SAFETY: each query is run once, within this change.
         unsafe {
             let rewritten = self.rewrite(&table_rules, operation);
             let (before, after) = match operation {
@@ -137,10 +131,7 @@ impl OpenTable {
     }
 
     /// Moves `local_row` to its newest version, since an action may have updated it and later steps use the slot's TID.
-    ///
-    /// # Safety
-    /// As [`Self::by_rules`].
-    unsafe fn follow_row(&mut self, operation: Operation) {
+    fn follow_row(&mut self, operation: Operation) {
         let own_changes = &raw mut pg_sys::SnapshotSelfData;
         // SAFETY: the row is locked, so that all newer versions are of this transaction.
         unsafe {
@@ -160,10 +151,7 @@ impl OpenTable {
     }
 
     /// Whether an action has moved the old row to another partition, where no update chain leads.
-    ///
-    /// # Safety
-    /// As [`Self::by_rules`].
-    unsafe fn has_left_partition(&self) -> bool {
+    fn has_left_partition(&self) -> bool {
         // SAFETY: the row is locked, so only this transaction has written its newer versions, and none is pruned. The
         // slot of a heap holds a heap tuple.
         unsafe {
@@ -191,11 +179,9 @@ impl OpenTable {
         }
     }
 
-    /// # Safety
-    /// As [`Self::by_rules`].
-    unsafe fn rewrite(&self, table_rules: &RewriteRules, operation: Operation) -> Rewritten {
+    fn rewrite(&self, table_rules: &RewriteRules, operation: Operation) -> Rewritten {
         let mut parameters = Parameters::default();
-        // SAFETY: the caller's promise; the text is one statement, and the lists hold what the server says they do.
+        // SAFETY: the text is one statement, and the lists hold what the server says they do.
         unsafe {
             let text =
                 crate::pg::encoding::c_string(&self.statement(table_rules, operation, &mut parameters))
@@ -235,18 +221,14 @@ impl OpenTable {
     }
 
     /// The statement that would write the row.
-    ///
-    /// # Safety
-    /// As [`Self::by_rules`].
-    unsafe fn statement(
+    fn statement(
         &self,
         table_rules: &RewriteRules,
         operation: Operation,
         parameters: &mut Parameters,
     ) -> String {
         let table = &table_rules.name;
-        // SAFETY: the caller's promise.
-        let (columns, values) = unsafe { self.assignments(operation, parameters) };
+        let (columns, values) = self.assignments(operation, parameters);
         if operation == Operation::Insert {
             return match columns.is_empty() {
                 true => format!("INSERT INTO {table} DEFAULT VALUES"),
@@ -268,10 +250,7 @@ impl OpenTable {
     }
 
     /// The columns of the new row that a statement can set, and their values, as lists.
-    ///
-    /// # Safety
-    /// As [`Self::by_rules`].
-    unsafe fn assignments(&self, operation: Operation, parameters: &mut Parameters) -> (String, String) {
+    fn assignments(&self, operation: Operation, parameters: &mut Parameters) -> (String, String) {
         let (mut columns, mut values, mut fixed) = (Vec::new(), Vec::new(), None);
         if operation == Operation::Delete {
             return Default::default();
@@ -291,7 +270,7 @@ impl OpenTable {
                     continue;
                 }
                 let mut null = false;
-                let value = pg_sys::slot_getattr(self.new_row, index as i32 + 1, &mut null);
+                let value = pg_sys::slot_getattr(self.built_row(), index as i32 + 1, &mut null);
                 let copy = || lookup::datumCopy(value, column.attbyval, column.attlen.into());
                 let value = (!null).then(|| unguarded::guarded(copy));
                 columns.push(name);

@@ -1,30 +1,25 @@
-//! `OpenTable`: a target opened for the current transaction, with its executor state and row lookup.
+//! `OpenTable`: a target opened for the current transaction, with its executor state.
 #![allow(unsafe_code)]
 
-use std::hash::Hasher;
 use std::rc::Rc;
 
 use pg_ha_replication::conflict::types as conflict_types;
 use pg_ha_replication::conflict::{ChangeKind, Outcome, Plan};
 use pg_ha_replication::protocol::codec::{Column, OldKind, Tuple};
-use pgrx::pg_sys;
-use rustc_hash::FxHasher;
+use pgrx::{PgRelation, pg_sys};
 
-use super::build_tuple::datum_of;
 use super::deferred_triggers::{self, DeferredTriggers};
-use super::lookup::{self, OpenIndex};
+use super::lookup::OpenIndex;
 use super::rules::RewriteRules;
 use super::target::{LookupKey, Target};
 use super::tid_cache::RowSearch;
 use super::triggers::{fire_as_replica, fires, look_up_trigger_functions};
 use super::whole_row::RowFinder;
-use super::{ApplyError, CommitInfo, ConflictResolver, LookupResult, checks, estate_cache};
+use super::{ApplyError, ConflictResolver, checks, estate_cache};
 use crate::guc;
-use crate::logical::apply::conflict::parked_rows::{self, ParkedRow, RowIdentity};
-use crate::logical::apply::conflict::{commit_ts_cache, row_versions, tombstones};
-use crate::pg::run_as::confinement::{self, OwnerSession};
-use crate::pg::run_as::{ApplyUser, SavedUserContext};
-use crate::pg::{compat, inval, unguarded};
+use crate::logical::apply::conflict::{parked_rows, row_versions};
+use crate::pg::run_as::{ApplyUser, confinement};
+use crate::pg::{compat, inval};
 use crate::shmem::tombstone_hints;
 
 /// Everything here is allocated in the transaction's memory and released by [`OpenTable::close`], or by the abort of
@@ -48,19 +43,11 @@ pub(crate) struct OpenTable {
     /// The last index search.
     pub(crate) search: RowSearch,
     pub(super) defaults: Vec<(usize, *mut pg_sys::ExprState)>,
-    /// The remote index of a column whose value is missing from `new_row`.
-    pub(super) missing_column: Option<usize>,
-    /// The attribute numbers of the delta columns of `new_row` that are NULL in its newest version but hold a number.
-    pub(crate) null_columns: Vec<i16>,
     /// `new_row` includes the counter values of `local_row`.
     pub(super) includes_local_counts: bool,
-    /// Set if `local_row` holds a parked row.
-    pub(super) parked: Option<ParkedRow>,
-    /// `new_row` was parked instead of written.
-    pub(super) was_parked: bool,
     /// The role that changes the rows.
-    apply_user: ApplyUser,
-    has_triggers: bool,
+    pub(super) apply_user: ApplyUser,
+    pub(super) has_triggers: bool,
     /// The deferred triggers, if they are queued separately.
     pub(super) deferred: Option<DeferredTriggers>,
     /// The rewrite rules; for a partition, those of the table that it was opened through.
@@ -146,15 +133,6 @@ pub(crate) struct KeyChange<'c, 't, 'a> {
     pub(crate) new: Option<&'t Tuple<'a>>,
 }
 
-/// To be given back to [`OpenTable::leave`].
-#[must_use]
-pub(super) struct ChangeScope {
-    memory: pg_sys::MemoryContext,
-    saved_user: SavedUserContext,
-    /// For the conditions of triggers and the actions of rules, which run outside any function.
-    session: Option<OwnerSession>,
-}
-
 impl OpenTable {
     /// Opens the table and an executor state, in the current transaction. `locked`: it has been locked already
     /// ([`super::lock_table`]).
@@ -185,7 +163,7 @@ impl OpenTable {
                 pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
             }
             let generation = inval::generation();
-            let cacheable = estate_cache::is_cacheable(target, relation);
+            let cacheable = estate_cache::is_cacheable(target, &PgRelation::from_pg(relation));
             let transaction = pg_sys::CurrentMemoryContext;
             if cacheable {
                 pg_sys::MemoryContextSwitchTo(pg_sys::TopMemoryContext);
@@ -264,15 +242,11 @@ impl OpenTable {
                 index: None,
                 search: RowSearch::default(),
                 defaults,
-                missing_column: None,
-                null_columns: Vec::new(),
                 includes_local_counts: false,
-                parked: None,
-                was_parked: false,
                 apply_user: target.apply_user,
                 has_triggers,
                 deferred,
-                rules: RewriteRules::of(target, relation),
+                rules: RewriteRules::of(target, &PgRelation::from_pg(relation)),
                 direct_updates: !has_triggers
                     && !defers
                     && !generates
@@ -322,200 +296,24 @@ impl OpenTable {
         change: &RowChange<'_, '_>,
         resolver: &mut dyn ConflictResolver,
     ) -> Result<Outcome, ApplyError> {
-        // SAFETY: in a transaction; the snapshot is popped and the per-tuple memory reset before return. On an
-        // error both are released by the abort.
-        unsafe {
-            let entered = self.enter();
-            let outcome = match change {
-                RowChange::Insert(new, mode) => {
-                    self.insert(target, ChangeKind::Insert, new, *mode, None, resolver)
-                }
-                RowChange::Update(old, new) => match target.changed_key(*old, new) {
-                    Some(old) => self.change_key(target, old, new, resolver),
-                    None => {
-                        let search = old.unwrap_or((OldKind::Full, new));
-                        match self.update(target, ChangeKind::Update, search, new, None, resolver) {
-                            Ok(UpdateResult::Done(outcome)) => Ok(outcome),
-                            Ok(UpdateResult::ToInsert(plan) | UpdateResult::Moves(plan)) => {
-                                Ok(Outcome::Execute(plan))
+        self.applying(target, |table| match change {
+            RowChange::Insert(new, mode) => table.insert(ChangeKind::Insert, new, *mode, None, resolver),
+            RowChange::Update(old, new) => match target.changed_key(*old, new) {
+                Some(old) => table.change_key(old, new, resolver),
+                None => {
+                    let search = old.unwrap_or((OldKind::Full, new));
+                    Ok(
+                        match table.update(ChangeKind::Update, search, new, None, resolver)? {
+                            UpdateResult::Done(outcome) => outcome,
+                            UpdateResult::ToInsert(plan) | UpdateResult::Moves(plan) => {
+                                Outcome::Execute(plan)
                             }
-                            Err(error) => Err(error),
-                        }
-                    }
-                },
-                RowChange::Delete(kind, old) => {
-                    self.delete(target, ChangeKind::Delete, (*kind, old), resolver)
+                        },
+                    )
                 }
-            };
-            self.leave(entered);
-            outcome
-        }
-    }
-
-    /// Before a change.
-    ///
-    /// # Safety
-    /// In a transaction; every call is followed by [`Self::leave`], or by the abort.
-    pub(super) unsafe fn enter(&mut self) -> ChangeScope {
-        self.null_columns.clear();
-        self.parked = None;
-        self.was_parked = false;
-        // SAFETY: the state lives as long as the open table; plain pointers and numbers cross the guard.
-        unsafe {
-            let saved_user = self.apply_user.begin();
-            let (estate, has_triggers) = (self.estate, self.has_triggers);
-            let memory = unguarded::guarded(|| {
-                unguarded::PushActiveSnapshot(unguarded::GetTransactionSnapshot());
-                (*estate).es_output_cid = unguarded::GetCurrentCommandId(true);
-                if (*estate).es_per_tuple_exprcontext.is_null() {
-                    unguarded::MakePerTupleExprContext(estate);
-                }
-                let memory = (*(*estate).es_per_tuple_exprcontext).ecxt_per_tuple_memory;
-                let previous = pg_sys::MemoryContextSwitchTo(memory);
-                if has_triggers {
-                    unguarded::AfterTriggerBeginQuery();
-                }
-                previous
-            });
-            let runs_code = has_triggers || self.rules.is_some();
-            ChangeScope {
-                memory,
-                saved_user,
-                session: runs_code.then(OwnerSession::begin).flatten(),
-            }
-        }
-    }
-
-    /// After a change.
-    ///
-    /// # Safety
-    /// Once after each [`Self::enter`].
-    pub(super) unsafe fn leave(&mut self, entered: ChangeScope) {
-        // SAFETY: undoes what `enter` did, in reverse; plain pointers and numbers cross the guard.
-        unsafe {
-            let (estate, has_triggers) = (self.estate, self.has_triggers);
-            let (local_row, new_row) = (self.local_row, self.new_row);
-            let ChangeScope {
-                memory,
-                saved_user,
-                session: _until_done,
-            } = entered;
-            unguarded::guarded(|| {
-                if has_triggers {
-                    unguarded::AfterTriggerEndQuery(estate);
-                }
-                unguarded::clear_slot(local_row);
-                unguarded::clear_slot(new_row);
-                unguarded::PopActiveSnapshot();
-                pg_sys::MemoryContextSwitchTo(memory);
-                unguarded::MemoryContextReset((*(*estate).es_per_tuple_exprcontext).ecxt_per_tuple_memory);
-                unguarded::CommandCounterIncrement();
-                saved_user.end_unguarded();
-            });
-        }
-    }
-
-    /// Finds the row with the key of `row`, optionally locks it, and stores it in `local_row`.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    pub(crate) unsafe fn find(
-        &mut self,
-        target: &Target,
-        kind: OldKind,
-        row: &Tuple<'_>,
-        lock: bool,
-    ) -> Result<LookupResult, ApplyError> {
-        // SAFETY: the caller's promise.
-        unsafe { self.find_for(target, (kind, row), lock, None) }
-    }
-
-    /// Like [`Self::find`]. With a resolver, the row's version is only as exact as the decision requires.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    pub(super) unsafe fn find_for(
-        &mut self,
-        target: &Target,
-        (kind, row): (OldKind, &Tuple<'_>),
-        lock: bool,
-        resolver: Option<&mut dyn ConflictResolver>,
-    ) -> Result<LookupResult, ApplyError> {
-        self.parked = None;
-        // A change of another row generation is always a conflict, and its report needs the exact version.
-        let resolver = resolver.filter(|_| target.merges.is_empty() || self.tombstone_count(target) == 0);
-        // SAFETY: called with the row that was found.
-        let version = |row| unsafe {
-            match resolver {
-                Some(resolver) => commit_ts_cache::version_for(row, resolver),
-                None => lookup::version_of(row),
-            }
-        };
-        // SAFETY: keys are decoded into the per-tuple memory, which outlives the search.
-        unsafe {
-            let found = match &target.key {
-                LookupKey::Index {
-                    oid,
-                    columns,
-                    scan_keys,
-                } if !target.partitioned => {
-                    let keys = core::slice::from_raw_parts_mut(*scan_keys, columns.len());
-                    let Some(hash) = set_keys(target, columns, keys, (kind, row))? else {
-                        return Ok(LookupResult::Missing);
-                    };
-                    self.search = RowSearch { hash, buffer: 0 };
-                    let numbers = columns
-                        .iter()
-                        .map(|position| target.columns[*position].index as i16 + 1);
-                    if !lock
-                        && self.search.fetch_cached(self.relation, self.local_row)
-                        && lookup::has_values(
-                            self.local_row,
-                            numbers.zip(keys.iter().map(|key| key.sk_argument)),
-                        )
-                    {
-                        return Ok(LookupResult::Row(version(self.local_row)));
-                    }
-                    let index = match &mut self.index {
-                        Some(index) => index,
-                        none => {
-                            let previous = pg_sys::MemoryContextSwitchTo((*self.estate).es_query_cxt);
-                            let opened = OpenIndex::open(self.relation, *oid, *scan_keys, columns.len());
-                            pg_sys::MemoryContextSwitchTo(previous);
-                            none.insert(opened)
-                        }
-                    };
-                    // The scan keeps what it allocates from row to row.
-                    let previous = pg_sys::MemoryContextSwitchTo((*self.estate).es_query_cxt);
-                    let found = lookup::by_index(self.relation, index, self.local_row, lock);
-                    pg_sys::MemoryContextSwitchTo(previous);
-                    self.search.buffer = index.buffer();
-                    found
-                }
-                LookupKey::Full => {
-                    self.fill(target, row, self.search_row, false)?;
-                    let found = self.finder.find(
-                        self.relation,
-                        &target.search_plan,
-                        self.search_row,
-                        self.local_row,
-                    );
-                    // Identical rows are counted: the change applies whatever version this one has.
-                    return Ok(match found {
-                        true => LookupResult::Row(CommitInfo::Own),
-                        false => LookupResult::Missing,
-                    });
-                }
-                _ => return Err(target.no_key()),
-            };
-            if found {
-                return Ok(LookupResult::Row(version(self.local_row)));
-            }
-            if self.has_parked() {
-                return self.find_parked(target, (kind, row), lock);
-            }
-            Ok(LookupResult::Missing)
-        }
+            },
+            RowChange::Delete(kind, old) => table.delete(ChangeKind::Delete, (*kind, old), resolver),
+        })
     }
 
     /// Whether the table may have parked rows.
@@ -523,141 +321,6 @@ impl OpenTable {
         self.root
             .is_some_and(|root| tombstone_hints::has_parked(root.to_u32()))
     }
-
-    /// Searches the parked rows for a key that is not in the table.
-    ///
-    /// # Safety
-    /// Within [`Self::find`], with the keys set.
-    unsafe fn find_parked(
-        &mut self,
-        target: &Target,
-        row: (OldKind, &Tuple<'_>),
-        lock: bool,
-    ) -> Result<LookupResult, ApplyError> {
-        let (Some((root, key)), Some(index)) = (row_versions::name_as_owner(target, row)?, &mut self.index)
-        else {
-            return Ok(LookupResult::Missing);
-        };
-        let name = RowIdentity { root, key: &key };
-        // SAFETY: the caller's promise.
-        unsafe {
-            for moves in [false, true] {
-                parked_rows::lock(root, moves);
-                // The row may have just been unparked.
-                let previous = pg_sys::MemoryContextSwitchTo((*self.estate).es_query_cxt);
-                let found = lookup::by_index(self.relation, index, self.local_row, lock);
-                pg_sys::MemoryContextSwitchTo(previous);
-                if found {
-                    return Ok(LookupResult::Row(lookup::version_of(self.local_row)));
-                }
-                let Some(parked) = parked_rows::load(name, self.relation, self.local_row) else {
-                    return Ok(LookupResult::Missing);
-                };
-                if moves {
-                    parked_rows::mark_touched();
-                    let commit = parked.commit;
-                    self.parked = Some(parked);
-                    return Ok(LookupResult::Row(commit));
-                }
-            }
-        }
-        Ok(LookupResult::Missing)
-    }
-}
-
-impl OpenTable {
-    /// A counter that changes when a tombstone is recorded for the table; 0 while there is none.
-    pub(crate) fn tombstone_count(&self, target: &Target) -> u64 {
-        self.root.map_or(0, |root| {
-            let whole = tombstone_hints::tombstone_count(target.oid.to_u32());
-            match root == target.oid {
-                true => whole,
-                false => whole.wrapping_add(tombstone_hints::tombstone_count(root.to_u32())),
-            }
-        })
-    }
-
-    /// Adds the key's tombstones to a lookup result.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    pub(super) unsafe fn with_tombstones(
-        &self,
-        target: &Target,
-        found: LookupResult,
-        search: (OldKind, &Tuple<'_>),
-        resolver: &mut dyn ConflictResolver,
-    ) -> Result<LookupResult, ApplyError> {
-        if found.exists() && target.merges.is_empty() {
-            return Ok(found);
-        }
-        // SAFETY: the caller's promise.
-        let missing = unsafe { self.missing(target, search, resolver)? };
-        Ok(match (found, missing) {
-            (LookupResult::Row(row), LookupResult::Deleted(deleted)) => {
-                LookupResult::Reinserted(row, deleted)
-            }
-            (LookupResult::Missing, missing) => missing,
-            (found, _) => found,
-        })
-    }
-
-    /// The state of a key without a row: deleted if it has a tombstone, otherwise missing.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    pub(super) unsafe fn missing(
-        &self,
-        target: &Target,
-        search: (OldKind, &Tuple<'_>),
-        resolver: &mut dyn ConflictResolver,
-    ) -> Result<LookupResult, ApplyError> {
-        let (Some(root), true) = (self.root, self.tombstone_count(target) != 0) else {
-            return Ok(LookupResult::Missing);
-        };
-        let Some((_, key)) = row_versions::name_as_owner(target, search)? else {
-            return Ok(LookupResult::Missing);
-        };
-        // Another stream may be recording a tombstone, whose time is known only after its commit.
-        let mut newest = |one, other| resolver.newest(one, other);
-        let tombstone = tombstones::newest_after_wait(root, target.oid, &key, &mut newest);
-        Ok(tombstone.map_or(LookupResult::Missing, LookupResult::Deleted))
-    }
-}
-
-/// Sets the scan keys from these remote columns and returns their hash. None if a value is null, which never matches.
-///
-/// # Safety
-/// Within [`OpenTable::apply`].
-unsafe fn set_keys(
-    target: &Target,
-    columns: &[usize],
-    keys: &mut [pg_sys::ScanKeyData],
-    (kind, row): (OldKind, &Tuple<'_>),
-) -> Result<Option<u32>, ApplyError> {
-    let mut hash = FxHasher::default();
-    hash.write_u32(target.oid.to_u32());
-    let mut left = columns.len();
-    for (position, value) in row.columns().enumerate() {
-        // A key row has the key columns alone.
-        let position = match kind {
-            OldKind::Full => position,
-            OldKind::Key => target.key_columns.get(position).copied().unwrap_or(usize::MAX),
-        };
-        if let Some(key_idx) = columns.iter().position(|remote| *remote == position) {
-            // SAFETY: the caller's promise.
-            let Some(datum) = (unsafe { datum_of(target, &target.columns[position], &value) })? else {
-                return Ok(None);
-            };
-            keys[key_idx].sk_argument = datum;
-            hash.write(value.bytes().unwrap_or_default());
-            left -= 1;
-            if left == 0 {
-                break;
-            }
-        }
-    }
-    Ok(Some(hash.finish() as u32))
 }
 
 /// # Safety

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use pg_ha_replication::origin::dedup::moves_key;
 use pg_ha_replication::origin::sync_progress::SyncProgress;
 use pg_ha_replication::protocol::codec::{self, OldKind, ReplicaIdentity};
-use pgrx::pg_sys;
+use pgrx::{PgRelation, pg_sys};
 
 use super::merge::{self, MappedMergeColumn};
 use super::whole_row::SearchPlan;
@@ -18,7 +18,7 @@ use crate::logical::catalog::merge_columns::{self, TableResolvers};
 use crate::logical::catalog::{ddl_log, row_identity, schema_mode};
 use crate::pg::datum::{self, Plain};
 use crate::pg::run_as::{self, ApplyUser, Operation, SavedUserContext, TablePrivileges};
-use crate::pg::{compat, encoding, inval, stored_value};
+use crate::pg::{compat, encoding, inval, stored_value, xact};
 
 /// A table as the provider described it.
 pub(crate) struct RemoteTable {
@@ -212,19 +212,14 @@ impl Target {
             if relation.is_null() {
                 return Err(missing());
             }
-            let target = Self::of(relation, name, remote);
+            let target = Self::of(&PgRelation::from_pg(relation), name, remote);
             pg_sys::table_close(relation, pg_sys::NoLock as i32);
             target
         }
     }
 
-    /// # Safety
-    /// `relation` is open and locked.
-    unsafe fn of(
-        relation: pg_sys::Relation,
-        name: String,
-        remote: &Rc<RemoteTable>,
-    ) -> Result<Target, ApplyError> {
+    fn of(open: &PgRelation, name: String, remote: &Rc<RemoteTable>) -> Result<Target, ApplyError> {
+        let relation = open.as_ptr();
         // SAFETY: the relation's descriptor is valid while it is open.
         unsafe {
             let form = &*(*relation).rd_rel;
@@ -257,7 +252,7 @@ impl Target {
                 search_plan: SearchPlan::default(),
                 is_mirrored,
                 checks: if is_mirrored {
-                    checks::select(relation)
+                    checks::select(open)
                 } else {
                     Vec::new()
                 },
@@ -331,10 +326,8 @@ impl Target {
             if matches!(target.key, LookupKey::Full) && !partitioned {
                 target.search_plan = SearchPlan::new(relation, &columns, !target.is_mirrored);
             }
-            target.merges = merge::map_columns(
-                relation,
-                columns.iter().map(|column| (column.index, column.typmod)),
-            );
+            target.merges =
+                merge::map_columns(open, columns.iter().map(|column| (column.index, column.typmod)));
             for merged in &mut target.merges {
                 merged.counted = remote
                     .columns
@@ -373,7 +366,7 @@ impl Target {
                     };
                     let table = datum::identifier(form.relname.data.as_ptr());
                     let name = pgrx::spi::quote_qualified_identifier(&schema, &table);
-                    Self::of(relation, name, &self.remote).map(|target| {
+                    Self::of(&PgRelation::from_pg(relation), name, &self.remote).map(|target| {
                         let target = Rc::new(target);
                         let mut partitions = self.partitions.borrow_mut();
                         partitions.known.insert(oid, Rc::clone(&target));
@@ -523,10 +516,8 @@ impl LocalColumn {
 }
 
 /// Whether a type has a default or may get one. Tables are not invalidated when a domain's default changes.
-///
-/// # Safety
-/// In a transaction; the type exists.
-unsafe fn may_have_default(type_oid: pg_sys::Oid) -> bool {
+fn may_have_default(type_oid: pg_sys::Oid) -> bool {
+    xact::require();
     // SAFETY: catalog look-ups of an existing type.
     unsafe {
         pg_sys::get_typtype(type_oid) as u8 == pg_sys::TYPTYPE_DOMAIN
@@ -550,10 +541,8 @@ unsafe fn function(oid: pg_sys::Oid, memory: pg_sys::MemoryContext) -> *mut pg_s
 
 /// Whether values of one built-in type can be read by another's input function without surprise: the same category,
 /// or text on the receiving side.
-///
-/// # Safety
-/// Both types exist.
-unsafe fn text_converts(local: pg_sys::Oid, remote: pg_sys::Oid) -> bool {
+fn text_converts(local: pg_sys::Oid, remote: pg_sys::Oid) -> bool {
+    xact::require();
     let category = |type_oid| {
         let (mut category, mut preferred) = (0, false);
         // SAFETY: a look-up of an existing type.
@@ -564,9 +553,8 @@ unsafe fn text_converts(local: pg_sys::Oid, remote: pg_sys::Oid) -> bool {
     local == b'S' || local == category(remote)
 }
 
-/// # Safety
-/// The type exists.
-unsafe fn format_type(type_oid: pg_sys::Oid) -> String {
+fn format_type(type_oid: pg_sys::Oid) -> String {
+    xact::require();
     // SAFETY: palloc'd, nul-terminated text.
     unsafe { datum::identifier(pg_sys::format_type_be(type_oid)) }
 }

@@ -15,6 +15,7 @@ use crate::logical::apply::conflict::tombstones;
 use crate::logical::sequence;
 use crate::pg::compat;
 use crate::pg::run_as::{ApplyUser, Operation};
+use crate::pg::xact;
 use crate::shmem::tombstone_hints;
 
 /// Whether foreign keys of other tables reference one of these. Those tables are not truncated along with them, because
@@ -109,13 +110,8 @@ pub(crate) fn with_partitions(table: &Target) -> Vec<pg_sys::Oid> {
 
 /// Groups the relations by the role that truncates them. The worker truncates all of them together if the server
 /// switches to the owners itself (from 16 on) or if no trigger fires, since no other code of the owners runs.
-///
-/// # Safety
-/// In a transaction.
-unsafe fn groups(
-    oids: Vec<pg_sys::Oid>,
-    lock: pg_sys::LOCKMODE,
-) -> Vec<(Option<ApplyUser>, Vec<pg_sys::Oid>)> {
+fn groups(oids: Vec<pg_sys::Oid>, lock: pg_sys::LOCKMODE) -> Vec<(Option<ApplyUser>, Vec<pg_sys::Oid>)> {
+    xact::require();
     if compat::TRUNCATES_AS_OWNER {
         return vec![(None, oids)];
     }

@@ -8,12 +8,14 @@
 use pg_ha_replication::conflict::{Placement, RowVersion};
 use pgrx::pg_sys;
 
-use super::table::{KeyChange, OpenTable, per_tuple_context};
-use super::target::{LookupKey, Target};
+use super::applying::Applying;
+use super::table::{KeyChange, per_tuple_context};
+use super::target::LookupKey;
 use super::{ApplyError, CommitInfo, ConflictResolver, lookup};
 use crate::logical::apply::conflict::parked_rows::{self, RowIdentity};
 use crate::logical::apply::conflict::row_versions::{self, KeyDigest};
 use crate::logical::apply::conflict::tombstones;
+use crate::pg::stored_row::StoredRow;
 use crate::pg::{compat, origin};
 
 // Exported by the server and not bound by pgrx.
@@ -45,15 +47,11 @@ struct LockedRow {
 /// Attempts to lock all conflicting rows, before the row is left to the server's own check.
 const TRIES: usize = 100;
 
-impl OpenTable {
+impl Applying<'_> {
     /// Resolves the unique conflicts of the new row. Parks the conflicting rows and returns true, or parks the new row
     /// and returns false. `replaces`: the new row replaces `local_row`.
-    ///
-    /// # Safety
-    /// Within [`Self::apply`].
-    pub(super) unsafe fn resolve_unique_conflicts(
+    pub(super) fn resolve_unique_conflicts(
         &mut self,
-        target: &Target,
         change: KeyChange<'_, '_, '_>,
         version: Option<RowVersion>,
         replaces: bool,
@@ -65,13 +63,13 @@ impl OpenTable {
         ) else {
             return Ok(true);
         };
-        // SAFETY: the caller's promise; slots are dropped once they are done with.
+        // SAFETY: all slots hold rows of the open table, and are dropped once they are done with.
         unsafe {
             let own = (replaces && self.parked.is_none()).then(|| (*self.local_row).tts_tid);
-            let Some((conflicting, locked)) = self.lock_conflicts(target, own, resolver) else {
+            let Some((conflicting, locked)) = self.lock_conflicts(own, resolver) else {
                 return Ok(true);
             };
-            let Some((root, key)) = row_versions::name_of_slot(target.oid, self.new_row) else {
+            let Some((root, key)) = row_versions::name_of_slot(self.target.oid, self.built_row()) else {
                 return Ok(true);
             };
             let (placement, conflict) =
@@ -81,12 +79,12 @@ impl OpenTable {
                 .zip(&locked)
                 .max_by_key(|(other, _)| pg_ha_replication::conflict::rank_version(other.version));
             if let (Some(conflict), Some((_, locked))) = (conflict, newest) {
-                self.report_unique_conflict(target, conflict, locked.slot, change, resolver);
+                self.report_unique_conflict(conflict, locked.slot, change, resolver);
             }
             match placement {
                 Placement::InTable => {
                     for (other, locked) in conflicting.iter().zip(&locked) {
-                        let nulls = row_versions::recorded_nulls(locked.slot);
+                        let nulls = row_versions::recorded_nulls(StoredRow::new(locked.slot));
                         let name = RowIdentity {
                             root,
                             key: &other.key,
@@ -100,16 +98,15 @@ impl OpenTable {
                             nulls,
                             vec![key.exact.clone()],
                         );
-                        let local = core::mem::replace(&mut self.local_row, locked.slot);
+                        let local = core::mem::replace(&mut self.table.local_row, locked.slot);
                         // The delete is not replicated: each node reaches the same result by itself.
                         origin::unsent(|| self.delete_locked_row());
-                        self.local_row = local;
+                        self.table.local_row = local;
                     }
-                    pg_sys::CommandCounterIncrement();
-                    (*self.estate).es_output_cid = pg_sys::GetCurrentCommandId(true);
+                    self.next_command();
                 }
                 Placement::Parked => {
-                    self.park_new_row(target, (root, &key), version, (&conflicting, &locked), resolver)
+                    self.park_new_row((root, &key), version, (&conflicting, &locked), resolver)
                 }
             }
             for locked in locked {
@@ -120,17 +117,14 @@ impl OpenTable {
         }
     }
 
-    /// # Safety
-    /// As [`Self::resolve_unique_conflicts`].
-    unsafe fn park_new_row(
+    fn park_new_row(
         &self,
-        target: &Target,
         (root, key): (pg_sys::Oid, &KeyDigest),
         version: RowVersion,
         (conflicting, locked): (&[ConflictingRow], &[LockedRow]),
         resolver: &dyn ConflictResolver,
     ) {
-        // SAFETY: the caller's promise.
+        // SAFETY: the slot holds a row of the open relation.
         unsafe {
             for (other, locked) in conflicting.iter().zip(locked) {
                 // The server may discard the commit timestamp, and the row would then count as newer than it is.
@@ -139,7 +133,7 @@ impl OpenTable {
                 {
                     let node = Some(known.origin.get());
                     let time = known.timestamp.0;
-                    let name = (root, target.oid);
+                    let name = (root, self.target.oid);
                     tombstones::record_version_of(
                         name,
                         &other.key.exact,
@@ -160,7 +154,7 @@ impl OpenTable {
                 parked_rows::park(
                     RowIdentity { root, key },
                     self.relation,
-                    self.new_row,
+                    self.built_row(),
                     version,
                     nulls,
                     keys,
@@ -170,19 +164,15 @@ impl OpenTable {
     }
 
     /// Finds and locks the rows that conflict with the new row. None if there are none, or if they keep changing.
-    ///
-    /// # Safety
-    /// As [`Self::resolve_unique_conflicts`].
-    unsafe fn lock_conflicts(
+    fn lock_conflicts(
         &mut self,
-        target: &Target,
         own: Option<pg_sys::ItemPointerData>,
         resolver: &mut dyn ConflictResolver,
     ) -> Option<(Vec<ConflictingRow>, Vec<LockedRow>)> {
-        // SAFETY: the caller's promise; each slot is of this table.
+        // SAFETY: each slot is of this table, and is read only if its row could be locked.
         unsafe {
             for _ in 0..TRIES {
-                let tids = self.find_conflicts(target, own);
+                let tids = self.find_conflicts(own);
                 if tids.is_empty() {
                     return None;
                 }
@@ -192,8 +182,8 @@ impl OpenTable {
                     let slot = pg_sys::table_slot_create(self.relation, core::ptr::null_mut());
                     (*slot).tts_tid = *tid;
                     let exists = lookup::lock(self.relation, slot);
-                    let commit = exists.then(|| lookup::version_of(slot));
-                    let name = commit.and_then(|_| row_versions::name_of_slot(target.oid, slot));
+                    let commit = exists.then(|| lookup::version_of(StoredRow::new(slot)));
+                    let name = commit.and_then(|_| row_versions::name_of_slot(self.target.oid, slot));
                     let (Some(commit), Some((_, key))) = (commit, name) else {
                         pg_sys::ExecDropSingleTupleTableSlot(slot);
                         break;
@@ -206,7 +196,7 @@ impl OpenTable {
                     locked.push(LockedRow {
                         slot,
                         commit,
-                        writer: lookup::writer_of(slot),
+                        writer: StoredRow::new(slot).writer(),
                     });
                 }
                 if locked.len() == tids.len() {
@@ -221,23 +211,16 @@ impl OpenTable {
     }
 
     /// The TIDs of the rows that conflict with the new row.
-    ///
-    /// # Safety
-    /// As [`Self::resolve_unique_conflicts`].
-    unsafe fn find_conflicts(
-        &mut self,
-        target: &Target,
-        own: Option<pg_sys::ItemPointerData>,
-    ) -> Vec<pg_sys::ItemPointerData> {
-        let key_index = match target.key {
+    fn find_conflicts(&mut self, own: Option<pg_sys::ItemPointerData>) -> Vec<pg_sys::ItemPointerData> {
+        let key_index = match self.target.key {
             LookupKey::Index { oid, .. } => oid,
             LookupKey::Full | LookupKey::None => pg_sys::InvalidOid,
         };
         let mut found = Vec::new();
         // SAFETY: the arrays are those that ExecOpenIndices made.
         unsafe {
-            self.open_indexes();
-            let (result, estate, row) = (self.result, self.estate, self.new_row);
+            self.table.open_indexes();
+            let (result, estate, row) = (self.result, self.estate, self.built_row());
             let constraints = (*(*self.relation).rd_att).constr;
             if !constraints.is_null() && (*constraints).has_generated_stored {
                 let insert = pg_sys::CmdType::CMD_INSERT;
@@ -261,7 +244,7 @@ impl OpenTable {
     }
 
     /// # Safety
-    /// As [`Self::resolve_unique_conflicts`]; the index is a unique or exclusion index of the table.
+    /// The index is a unique or exclusion index of the table.
     unsafe fn conflicts_in_index(
         &self,
         index: pg_sys::Relation,
@@ -273,7 +256,7 @@ impl OpenTable {
         // SAFETY: what is kept with the index lives as long as the executor's state; the server's own way to look for such
         // rows (check_exclusion_or_unique_constraint).
         unsafe {
-            let (estate, row) = (self.estate, self.new_row);
+            let (estate, row) = (self.estate, self.built_row());
             let context = per_tuple_context(estate);
             let excludes = !(*info).ii_ExclusionOps.is_null();
             let previous = pg_sys::MemoryContextSwitchTo((*estate).es_query_cxt);

@@ -8,6 +8,7 @@ use crate::logical::apply::conflict::json::{TOO_LARGE, UNCHANGED, UNREADABLE, ap
 use crate::logical::apply::exec::target::{RemoteColumn, RemoteTable};
 use crate::pg::datum::{Plain, to_server};
 use crate::pg::subxact;
+use crate::pg::xact;
 
 /// Columns that a row lacks, and why.
 pub(crate) type Omitted = Vec<(String, &'static str)>;
@@ -96,10 +97,8 @@ fn append(column: &RemoteColumn, value: Value<'_>, text: &mut Vec<u8>) -> Result
 }
 
 /// A value of a built-in type from its binary form.
-///
-/// # Safety
-/// In a transaction.
-unsafe fn receive_binary(type_oid: pg_sys::Oid, bytes: &[u8]) -> Option<pg_sys::Datum> {
+fn receive_binary(type_oid: pg_sys::Oid, bytes: &[u8]) -> Option<pg_sys::Datum> {
+    xact::require();
     if type_oid.to_u32() >= pg_sys::FirstNormalObjectId {
         return None;
     }

@@ -144,7 +144,7 @@ pub(crate) fn relation_created(relation: pg_sys::Oid) {
 /// # Safety
 /// The table is locked, and `writer` has inserted its rows in their old order.
 unsafe fn store(versions: &Versions, writer: pg_sys::TransactionId) {
-    // SAFETY: the caller's promise.
+    // SAFETY: the table is locked, and the new rows are in the order in which the versions were collected.
     unsafe {
         pg_sys::CommandCounterIncrement();
         versions.store_bound(writer);

@@ -12,8 +12,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use pgrx::{PgSqlErrorCode, pg_sys};
 
 use super::{Layout, each_row, has_subscriptions};
-use crate::logical::apply::exec::lookup;
 use crate::pg::error::Report;
+use crate::pg::stored_row::StoredRow;
 use crate::pg::utility::{AfterStep, Statement, find_table, members};
 use crate::pg::{relation, server};
 
@@ -98,7 +98,7 @@ pub(crate) fn function_called(function: pg_sys::Oid) {
 /// # Safety
 /// The table is locked exclusively. The copy has the same columns and rows.
 unsafe fn transfer(table: pg_sys::Oid, copy: pg_sys::Oid) {
-    // SAFETY: the caller's promise.
+    // SAFETY: the copy has the table's columns, so both are read with one layout.
     unsafe {
         let layout = Layout::of(table);
         let versions = layout.versions();
@@ -111,7 +111,7 @@ unsafe fn transfer(table: pg_sys::Oid, copy: pg_sys::Oid) {
         // One transaction copied most rows; the others come from pg_repack's log. Only those need a digest.
         let (mut main_writer, mut writers) = (None, HashSet::new());
         each_row(copy, None, |_, slot| {
-            let writer = lookup::writer_of(slot);
+            let writer = StoredRow::new(slot).writer();
             if main_writer == Some(writer) {
                 return true;
             }

@@ -71,7 +71,7 @@ pub(super) unsafe fn take(ctx: *mut pg_sys::LogicalDecodingContext, xid: u32, co
 /// # Safety
 /// While a transaction is decoded.
 unsafe fn open(oid: u32) -> pg_sys::Relation {
-    // SAFETY: the caller's promise.
+    // SAFETY: decoding runs in a transaction with a historic snapshot, which needs no lock.
     let relation = unsafe { pg_sys::RelationIdGetRelation(oid.into()) };
     if relation.is_null() {
         unreadable(&format!("relation with OID {oid} does not exist"));

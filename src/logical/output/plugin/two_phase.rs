@@ -61,7 +61,7 @@ unsafe fn gid(txn: *mut pg_sys::ReorderBufferTXN) -> String {
 /// # Safety
 /// `txn` is a prepared transaction.
 unsafe fn is_sent(session: &Session, txn: *mut pg_sys::ReorderBufferTXN) -> bool {
-    // SAFETY: the caller's promise.
+    // SAFETY: the reorder buffer keeps a prepared transaction until its callback returns.
     unsafe {
         // Before 18, the server skips the PREPARE of a transaction without changes (only row locks, say), but not its
         // end.

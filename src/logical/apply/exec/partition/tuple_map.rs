@@ -3,22 +3,22 @@
 
 use pgrx::pg_sys;
 
+use crate::logical::apply::exec::applying::Applying;
 use crate::logical::apply::exec::build_tuple::clear;
 
 /// A row in the parent's format that is being routed to a partition.
 pub(crate) struct RoutedRow<'r> {
-    pub(crate) slot: *mut pg_sys::TupleTableSlot,
-    pub(crate) column_map: &'r [Option<usize>],
+    pub(super) slot: *mut pg_sys::TupleTableSlot,
+    /// For the partition that the row is given to.
+    pub(super) column_map: &'r [Option<usize>],
     /// The remote index of a column whose value is missing.
     pub(crate) missing_column: Option<usize>,
 }
 
 impl RoutedRow<'_> {
-    /// Copies a row of the partition into the parent's slot.
-    ///
-    /// # Safety
-    /// `row` is a virtual slot of the partition, with a row in it.
-    pub(crate) unsafe fn copy_from_partition(&self, row: *mut pg_sys::TupleTableSlot) {
+    /// Copies the new row of the partition into the parent's slot.
+    pub(crate) fn copy_from_partition(&self, partition: &Applying<'_>) {
+        let row = partition.built_row();
         // SAFETY: the mapped indexes are columns of the partition; the slot keeps its own copies.
         unsafe {
             clear(self.slot);
@@ -33,11 +33,9 @@ impl RoutedRow<'_> {
         }
     }
 
-    /// Stores the parent's row in a slot of the partition. It is valid as long as the parent's row.
-    ///
-    /// # Safety
-    /// `row` is a virtual slot of the partition.
-    pub(crate) unsafe fn copy_to_partition(&self, row: *mut pg_sys::TupleTableSlot) {
+    /// Stores the parent's row as the new row of the partition. It is valid as long as the parent's row.
+    pub(crate) fn copy_to_partition(&self, partition: &mut Applying<'_>) {
+        let row = partition.new_row;
         // SAFETY: the mapped indexes are columns of the partition.
         unsafe {
             clear(row);

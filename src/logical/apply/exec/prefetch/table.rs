@@ -9,7 +9,7 @@ use crate::logical::apply::exec::lookup;
 use crate::logical::apply::exec::target::{LookupKey, Target};
 use crate::pg::prefetch::btree::Btree;
 use crate::pg::prefetch::{open_without_waiting, routing};
-use crate::pg::{compat, datum};
+use crate::pg::{compat, datum, xact};
 
 /// The most row versions whose pages are requested for one key.
 const MAX_VERSIONS: usize = 4;
@@ -36,24 +36,18 @@ impl<'a> RemoteRow<'a> {
     }
 
     /// The value of a column, which is None for null; or None if it was not sent or is invalid.
-    ///
-    /// # Safety
-    /// In a transaction with an active snapshot.
-    unsafe fn value(&self, col_idx: usize) -> Option<Option<pg_sys::Datum>> {
+    fn value(&self, col_idx: usize) -> Option<Option<pg_sys::Datum>> {
+        xact::require();
         match &self.columns[col_idx] {
             Column::Unchanged => None,
-            // SAFETY: the caller's promise.
-            value => unsafe { datum_of(self.target, &self.target.columns[col_idx], value) }.ok(),
+            value => datum_of(self.target, &self.target.columns[col_idx], value).ok(),
         }
     }
 
     /// The values of several columns, if all are known.
-    ///
-    /// # Safety
-    /// As [`Self::value`].
-    pub(super) unsafe fn values(&self, columns: &[usize]) -> Option<Vec<Option<pg_sys::Datum>>> {
-        // SAFETY: the caller's promise.
-        let value = |col_idx: &usize| unsafe { self.value(*col_idx) };
+    pub(super) fn values(&self, columns: &[usize]) -> Option<Vec<Option<pg_sys::Datum>>> {
+        xact::require();
+        let value = |col_idx: &usize| self.value(*col_idx);
         columns.iter().map(value).collect()
     }
 }
@@ -257,7 +251,7 @@ unsafe fn remote_column(
     attribute: i16,
 ) -> Option<usize> {
     let index = usize::try_from(attribute).ok()?.checked_sub(1)?;
-    // SAFETY: the caller's promise.
+    // SAFETY: both descriptors belong to open relations, and have the columns that are read.
     unsafe {
         let wanted = compat::attribute((*relation).rd_att, index);
         let col_idx = target.columns.iter().position(|column| {
@@ -270,10 +264,8 @@ unsafe fn remote_column(
 
 /// Whether a type's input cannot reach a domain's constraints: a built-in type, an enum, or an extension's base type.
 /// OID alias types are left out, because their input needs privileges on schemas.
-///
-/// # Safety
-/// In a transaction; the type exists.
-unsafe fn has_plain_input(type_oid: pg_sys::Oid) -> bool {
+fn has_plain_input(type_oid: pg_sys::Oid) -> bool {
+    xact::require();
     if type_oid.to_u32() < pg_sys::FirstGenbkiObjectId {
         return !datum::is_oid_alias(type_oid);
     }
