@@ -15,7 +15,7 @@ use crate::node::peer::connection::{Peer, Purpose};
 use crate::node::peer::handshake::{FORMAT, invalid};
 use crate::node::prerequisites::{self, Check};
 use crate::pg::error::SqlResult;
-use crate::pg::libpq::InterruptMode;
+use crate::pg::libpq::{FirstValue, InterruptMode};
 use crate::pg::server::in_recovery;
 use crate::shmem::mailbox::request::{self, LOCAL_TIMEOUT, MemberFault, MemberInfo, Request};
 
@@ -237,7 +237,7 @@ fn fetch(member: &MemberInfo, request: FindingsRequest, timeout: Duration) -> Sq
         "SELECT (ha.node_exchange($1::jsonb) -> 'findings')::text",
         &[&request],
     )?;
-    match rows.into_iter().flatten().flatten().next() {
+    match rows.value() {
         Some(text) => Ok(Findings {
             checks: serde_json::from_str(&text).map_err(|error| invalid("answer", &error))?,
             complete: true,

@@ -36,7 +36,7 @@ use crate::node::peer::handshake::{self, Request};
 use crate::node::prerequisites::{self, Check, ReplicationLoad};
 use crate::node::recover_identity;
 use crate::pg::error::SqlResult;
-use crate::pg::libpq::InterruptMode;
+use crate::pg::libpq::{FirstValue, InterruptMode};
 use crate::pg::{self, server as pg_server};
 use crate::shmem::{self, watermarks};
 use crate::{guc, status};
@@ -358,7 +358,7 @@ fn clock(peer: &mut Peer, name: String) -> Option<Check> {
         )
         .ok()?;
     let round_trip = i64::try_from(sent.elapsed().as_millis()).ok()?;
-    let theirs: i64 = rows.into_iter().flatten().flatten().next()?.parse().ok()?;
+    let theirs: i64 = rows.value()?.parse().ok()?;
     let ours = i64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()?;
     let skew = theirs - (ours - round_trip / 2);
     let limit = i64::try_from(guc::max_clock_skew().as_millis()).ok()?;
@@ -395,7 +395,7 @@ fn slot_of(subscription: &Subscription, peer: &mut Peer, name: String, wanted: S
     );
     match found {
         Err(error) => Check::failed(name, wanted, &error.into()),
-        Ok(rows) => match rows.into_iter().flatten().flatten().next() {
+        Ok(rows) => match rows.value() {
             Some(state) => Check::new(name, true, state, wanted, ""),
             None => Check::new(
                 name,

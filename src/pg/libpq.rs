@@ -69,6 +69,17 @@ impl Error {
 /// The rows of an answer, every value as text.
 pub(crate) type Rows = Vec<Vec<Option<String>>>;
 
+pub(crate) trait FirstValue {
+    /// The value of a query with one column and at most one row.
+    fn value(self) -> Option<String>;
+}
+
+impl FirstValue for Rows {
+    fn value(self) -> Option<String> {
+        self.into_iter().flatten().next().flatten()
+    }
+}
+
 /// An open connection; closed when dropped.
 pub(crate) struct Connection {
     raw: NonNull<PgConn>,

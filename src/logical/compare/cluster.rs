@@ -11,7 +11,7 @@ use crate::node::local::{reject_in_recovery, require_local_node, require_origin}
 use crate::node::peer::connection::{Peer, Purpose, literal};
 use crate::node::peer::groups;
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::libpq::{InterruptMode, Rows};
+use crate::pg::libpq::{FirstValue, InterruptMode, Rows};
 
 /// The number of the local group.
 pub(super) const LOCAL: usize = 0;
@@ -59,11 +59,6 @@ fn no_such_node(name: &str) -> Report {
     )
     .detail("This node knows no node of that name.")
     .hint("See ha.nodes.")
-}
-
-/// The only value of a result.
-pub(super) fn single_value(rows: Rows) -> Option<String> {
-    rows.into_iter().flatten().next().flatten()
 }
 
 impl Cluster {
@@ -225,7 +220,11 @@ impl Cluster {
         let deadline = Instant::now() + BARRIER_TIMEOUT;
         let mut markers = Vec::new();
         for origin in 0..self.groups.len() {
-            markers.push(single_value(self.query(origin, "SELECT ha.sync_event()")?).unwrap_or_default());
+            markers.push(
+                self.query(origin, "SELECT ha.sync_event()")?
+                    .value()
+                    .unwrap_or_default(),
+            );
         }
         for &receiver in receivers {
             for origin in self.all_except(receiver) {
@@ -235,7 +234,7 @@ impl Cluster {
                     literal(&self.groups[origin].founder),
                     literal(&markers[origin])
                 );
-                while single_value(self.query(receiver, &wait)?).is_none() {
+                while self.query(receiver, &wait)?.value().is_none() {
                     if Instant::now() > deadline {
                         return Ok(Some(format!(
                             "group \"{}\" has not applied the changes of group \"{}\" within {} s",

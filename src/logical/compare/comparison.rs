@@ -7,14 +7,14 @@ use pg_ha_replication::compare::{self, Finding, MAX_READS, RowHash, Sighting, Su
 use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
-use super::cluster::{Cluster, LOCAL, single_value};
+use super::cluster::{Cluster, LOCAL};
 use super::progress::Phase;
 use super::read_rows::{Request, Scan};
 use super::results::Outcome;
 use super::shape::{Column, Shape};
 use crate::guc;
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::libpq::Rows;
+use crate::pg::libpq::{FirstValue, Rows};
 
 /// The most suspect rows, and bytes of them, that are read together.
 const BATCH_ROWS: usize = 5000;
@@ -106,8 +106,8 @@ impl Comparison {
                 .hint("See ha.schema_diff(), and give the table the same definition on both nodes.")
         };
         let [one, other] = cluster.query_both(groups, groups.map(|_| Request::Shape.query(table, 1)))?;
-        let load = |group, answer| {
-            let json = single_value(answer);
+        let load = |group, answer: Rows| {
+            let json = answer.value();
             let missing = || format!("It does not exist on \"{}\".", cluster.name(group));
             Shape::parse(&json.ok_or_else(|| refuse(Code::ERRCODE_UNDEFINED_TABLE, missing()))?)
         };
@@ -180,7 +180,7 @@ impl Comparison {
         let queries =
             [0, 1].map(|side| Request::Sums(self.scan(cluster, side)).query(&self.shapes[side].name, 1));
         let sums = cluster.query_both(self.groups, queries)?;
-        let [one, other] = sums.map(|answer| single_value(answer).unwrap_or_default());
+        let [one, other] = sums.map(|answer| answer.value().unwrap_or_default());
         let buckets = compare::differing_buckets([&one, &other]).ok_or_else(unreadable)?;
         if buckets.is_empty() {
             return Ok(Default::default());

@@ -9,13 +9,14 @@ use pg_ha_replication::compare;
 use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
-use super::cluster::{Cluster, LOCAL, Reach, single_value};
+use super::cluster::{Cluster, LOCAL, Reach};
 use super::comparison::{Comparison, Difference, Row};
 use super::progress::Purpose;
 use super::repair_rows::Change;
 use super::{Run, readable_table, require_privileges};
 use crate::node::peer::connection::literal;
 use crate::pg::error::{Report, SqlResult};
+use crate::pg::libpq::FirstValue;
 
 const CHANGED: &str = "skip: changed meanwhile";
 /// What the caller needs on each node, also for a dry run.
@@ -201,7 +202,7 @@ fn attempt(
     );
     cluster.query(target, "BEGIN")?;
     let call = format!("SELECT ha.repair_rows({table}, {})", literal(&changes));
-    let flags = single_value(cluster.query(target, &call)?).unwrap_or_default();
+    let flags = cluster.query(target, &call)?.value().unwrap_or_default();
     cluster.barrier(&[comparison.groups[source]])?;
     let keys: Vec<&str> = rows.iter().map(|difference| difference.key.as_str()).collect();
     let is_same = |(difference, now): (&&Difference, Option<Row>)| {

@@ -13,6 +13,7 @@ use crate::node::local::reject_in_recovery;
 use crate::node::peer::connection::Peer;
 use crate::node::prerequisites::Check;
 use crate::pg::error::{Report, SqlResult, quoted_list, replace_error};
+use crate::pg::libpq::FirstValue;
 use crate::pg::relation::{self, Relation};
 use crate::pg::server;
 
@@ -456,7 +457,7 @@ pub(crate) fn fetch(peer: &mut Peer) -> SqlResult<RemoteRules> {
     let setting = peer.query("SELECT pg_catalog.current_setting('ha.conflict_resolution')", &[])?;
     Ok(RemoteRules {
         described,
-        setting: setting.into_iter().flatten().flatten().next().unwrap_or_default(),
+        setting: setting.value().unwrap_or_default(),
         columns: four_columns(peer.query(rules::COLUMNS, &[])?),
         resolvers: four_columns(peer.query(rules::RESOLVERS, &[])?),
     })

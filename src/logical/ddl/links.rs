@@ -12,10 +12,11 @@ use super::waits::Deadline;
 use crate::guc;
 use crate::logical::catalog::worker_config;
 use crate::node::catalog::{self, Node};
-use crate::node::peer::connection::{Peer, PeerError, literal};
-use crate::node::peer::find_primary;
-use crate::pg::error::{Report, SqlResult, code_of_sqlstate, sentence};
-use crate::pg::libpq::InterruptMode;
+use crate::node::peer::call::Call;
+use crate::node::peer::connection::{Peer, PeerError};
+use crate::node::peer::groups;
+use crate::pg::error::{Report, SqlResult, code_of_sqlstate};
+use crate::pg::libpq::FirstValue;
 
 /// The longest time that a request waits on the other node.
 pub(super) const REQUEST_WAIT: Duration = Duration::from_secs(2);
@@ -127,9 +128,7 @@ impl Link {
     }
 
     fn connect(&self) -> SqlResult<Peer> {
-        let (interrupts, timeout) = (InterruptMode::Interruptible, guc::connect_timeout());
-        let found = find_primary::primary(&self.dsn, &self.members, self.epoch, interrupts, timeout);
-        let mut peer = found.map_err(|error| self.unreachable(&error.to_string()))?.peer;
+        let mut peer = groups::open(&self.group, &self.dsn, &self.members, self.epoch)?;
         // Keepalives end the freeze if this server vanishes.
         let limit = guc::ddl_lock_timeout();
         let probe = (limit.as_secs() / 3).clamp(1, 600);
@@ -138,22 +137,13 @@ impl Link {
              SET tcp_keepalives_idle = {probe}; SET tcp_keepalives_interval = {probe}; SET tcp_keepalives_count = 2",
             limit.as_millis().max(1000)
         ))
-        .map_err(|error| self.unreachable(&error.to_string()))?;
+        .map_err(|error| groups::unreachable(&self.group, &error.to_string()))?;
         Ok(peer)
-    }
-
-    fn unreachable(&self, reason: &str) -> Report {
-        Report::new(
-            Code::ERRCODE_CONNECTION_FAILURE,
-            format!("could not reach group \"{}\"", self.group),
-        )
-        .detail(sentence(reason))
-        .hint("See ha.status. Remove a group that is permanently lost with ha.node_part().")
     }
 
     fn report(&self, error: PeerError) -> Report {
         let PeerError::Server { error, .. } = error else {
-            return self.unreachable(&error.to_string());
+            return groups::unreachable(&self.group, &error.to_string());
         };
         if error.sqlstate == "42883" {
             return Report::new(
@@ -192,7 +182,7 @@ impl Link {
             match outcome {
                 Ok(rows) => {
                     (self.peer, self.failed_at) = (Some(peer), None);
-                    return Ok(rows.into_iter().flatten().flatten().next());
+                    return Ok(rows.value());
                 }
                 // The earlier locks are still held.
                 Err(error @ PeerError::Server { .. }) if self.is_freezing() => {
@@ -209,8 +199,8 @@ impl Link {
     }
 
     pub(crate) fn ask(&mut self, request: &Request) -> SqlResult<Reply> {
-        let reply = self.run(&call(request))?.unwrap_or_default();
-        let reply = serde_json::from_str(&reply).map_err(|_| self.unexpected())?;
+        let reply = self.run(&request.statement())?.unwrap_or_default();
+        let reply = serde_json::from_str(&reply).map_err(Request::invalid)?;
         if let Reply::Frozen { durable, .. } = reply {
             self.is_durable = durable;
         }
@@ -257,7 +247,7 @@ impl Link {
     /// where the group can do that.
     pub(super) fn hand_over(&mut self, hold: &Request, keep: Option<&Request>) -> bool {
         if let Some(keep) = keep.filter(|_| self.is_freezing() && self.is_durable) {
-            let is_kept = self.run(&format!("{}; COMMIT", call(keep))).is_ok();
+            let is_kept = self.run(&format!("{}; COMMIT", keep.statement())).is_ok();
             match is_kept {
                 true => self.phase = Phase::Idle,
                 false => self.close(),
@@ -267,7 +257,7 @@ impl Link {
         let sent = self.is_freezing()
             && self.run("SELECT").is_ok()
             && (self.peer.as_mut())
-                .is_some_and(|peer| peer.send(&format!("{}; ROLLBACK", call(hold))).is_ok());
+                .is_some_and(|peer| peer.send(&format!("{}; ROLLBACK", hold.statement())).is_ok());
         if sent {
             self.phase = Phase::Holding;
         } else if self.is_freezing() {
@@ -277,7 +267,14 @@ impl Link {
     }
 }
 
-fn call(request: &Request) -> String {
-    let request = serde_json::to_string(request).unwrap_or_default();
-    format!("SELECT ha.ddl_request({})", literal(&request))
+impl Call for Request {
+    const FUNCTION: &str = "ddl_request";
+
+    fn invalid(_: serde_json::Error) -> Report {
+        Report::new(
+            Code::ERRCODE_PROTOCOL_VIOLATION,
+            "received an unexpected reply from another group",
+        )
+        .hint("Install the same version of pg_ha on all nodes.")
+    }
 }

@@ -11,11 +11,13 @@ use serde::de::DeserializeOwned;
 
 use crate::guc;
 use crate::node::catalog::Node;
+use crate::node::peer::call::Call;
 use crate::node::peer::connection::Peer;
 use crate::node::peer::find_primary::{self, FindPrimaryError};
+use crate::node::peer::groups;
 use crate::node::peer::handshake::Response;
 use crate::pg::error::{Report, SqlResult, code_of_sqlstate, sentence};
-use crate::pg::libpq::InterruptMode;
+use crate::pg::libpq::{FirstValue, InterruptMode};
 
 pub(crate) struct Member {
     pub(crate) peer: Peer,
@@ -44,6 +46,14 @@ pub(crate) fn invalid(error: serde_json::Error) -> Report {
     .hint("ha.join_request() is called by other nodes. Install the same version of pg_ha on all of them.")
 }
 
+impl Call for Request {
+    const FUNCTION: &str = "join_request";
+
+    fn invalid(error: serde_json::Error) -> Report {
+        invalid(error)
+    }
+}
+
 impl Member {
     /// Connects to the primary of a group, which may be any of its members among `nodes`, or one that they know.
     pub(crate) fn connect(nodes: &[Node], group: &str) -> SqlResult<Member> {
@@ -54,16 +64,16 @@ impl Member {
         let of_group = || nodes.iter().filter(|node| node.group_name == group);
         let members: Vec<Node> = of_group().filter(|node| node.has_data()).cloned().collect();
         let Some(first) = members.first().or(of_group().next()) else {
-            return Err(unreachable(group, "None of its members is known."));
+            return Err(unreachable(group, "none of its members is known"));
         };
         let member = Member::find(&first.dsn, &members, interrupts).map_err(|error| match error.code() {
             code if is_refusal(code) => error,
-            _ => unreachable(group, &sentence(error.message())),
+            _ => unreachable(group, error.message()),
         })?;
         if !of_group().any(|node| node.node_uid == member.about.group.node_uid) {
             return Err(unreachable(
                 group,
-                &format!("{} is another node.", member.peer.name()),
+                &format!("{} is another node", member.peer.name()),
             ));
         }
         Ok(member)
@@ -109,15 +119,13 @@ impl Member {
     }
 
     pub(crate) fn ask<T: DeserializeOwned>(&mut self, request: &Request) -> SqlResult<T> {
-        let text = serde_json::to_string(request).map_err(invalid)?;
-        serde_json::from_str(&self.value("SELECT ha.join_request($1::jsonb)::text", &[&text])?)
-            .map_err(invalid)
+        self.peer.call(request)
     }
 
     /// Runs a query that returns one value.
     pub(super) fn value(&mut self, sql: &str, parameters: &[&str]) -> SqlResult<String> {
         let rows = self.peer.query(sql, parameters)?;
-        Ok(rows.into_iter().flatten().flatten().next().unwrap_or_default())
+        Ok(rows.value().unwrap_or_default())
     }
 
     /// A request without an answer.
@@ -171,13 +179,12 @@ pub(crate) fn is_refusal(code: Code) -> bool {
     )
 }
 
-fn unreachable(group: &str, detail: &str) -> Report {
-    Report::new(
+fn unreachable(group: &str, reason: &str) -> Report {
+    groups::unreachable_as(
         Code::ERRCODE_SQLCLIENT_UNABLE_TO_ESTABLISH_SQLCONNECTION,
-        format!("could not reach the primary of group \"{group}\""),
+        group,
+        reason,
     )
-    .detail(detail)
-    .hint("Check the connection strings in ha.nodes. If that group is gone for good, remove it with ha.node_part(..., force => true).")
 }
 
 /// Fails if a subscription of `subscriber` makes no progress.

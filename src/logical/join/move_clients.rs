@@ -29,6 +29,7 @@ use crate::node::events::{self, Severity};
 use crate::node::local::require_origin;
 use crate::node::{catalog, peer};
 use crate::pg::error::{Report, SqlResult};
+use crate::pg::libpq::FirstValue;
 use crate::pg::{encoding, latch, server, xact};
 use crate::router::{reports, session};
 use crate::shmem::layout::Area;
@@ -147,7 +148,7 @@ fn destination(there: &mut Member) -> SqlResult<Clients> {
     let database_oid = server::database_oid();
     let database = server::database_name(database_oid).unwrap_or_default();
     let theirs = there.peer.query("SELECT pg_catalog.current_database()", &[])?;
-    let theirs = theirs.into_iter().flatten().flatten().next().unwrap_or_default();
+    let theirs = theirs.value().unwrap_or_default();
     if theirs != database {
         let message = format!("cannot move clients to a database of another name, \"{theirs}\"");
         return Err(Report::new(Code::ERRCODE_FEATURE_NOT_SUPPORTED, message)

@@ -22,7 +22,7 @@ use crate::node::catalog::{self, Node};
 use crate::node::local::{reject_in_recovery, require_origin};
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::libpq::InterruptMode;
+use crate::pg::libpq::{FirstValue, InterruptMode};
 use crate::pg::{latch, server, spi, xact};
 use crate::shmem;
 use crate::topology::options;
@@ -112,7 +112,7 @@ fn require_reachable(applicant: &Applicant, dsn: &str, local: &Node) -> SqlResul
             )
         })
         .map_err(|error| Report::from(error).prefixed(&context))?;
-    if found.into_iter().flatten().flatten().next().as_ref() == Some(&applicant.system_identifier) {
+    if found.value().as_ref() == Some(&applicant.system_identifier) {
         return Ok(());
     }
     Err(Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, context)

@@ -22,7 +22,7 @@ use crate::node::peer::find_primary::{self, FindPrimaryError};
 use crate::node::peer::handshake::{self, Response};
 use crate::pg::bgworker::read;
 use crate::pg::error::Report;
-use crate::pg::libpq::InterruptMode;
+use crate::pg::libpq::{FirstValue, InterruptMode};
 use crate::pg::walreceiver::Connection;
 use crate::pg::{bgworker, latch};
 use crate::shmem::{self, layout};
@@ -162,7 +162,7 @@ fn identify(dsn: &str, connection: &mut Connection) -> Result<Response, StreamEn
     let rows = bgworker::in_transaction(|| connection.query(&question, 1))
         .map_err(|caught| StreamEnd::Lost(caught.into()))?
         .map_err(|error| StreamEnd::Refused(mask_secrets(dsn, &error)))?;
-    let text = rows.into_iter().flatten().flatten().next().unwrap_or_default();
+    let text = rows.value().unwrap_or_default();
     handshake::parse_response(&text).map_err(StreamEnd::Refused)
 }
 

@@ -65,7 +65,7 @@ impl Groups {
         let local = catalog::local_group()?.map(|(id, _)| id);
         let mut all = vec![None];
         for mut group in groups::connect_to_others()? {
-            if !exchange::is_offered(&mut group.peer)? {
+            if !group.peer.offers::<Request>()? {
                 return Err(Report::new(
                     Code::ERRCODE_FEATURE_NOT_SUPPORTED,
                     format!("group \"{}\" cannot interleave sequences", group.name),
@@ -82,7 +82,7 @@ impl Groups {
 
     fn ask(&mut self, request: &Request) -> SqlResult<Vec<Response>> {
         let ask = |group: &mut Option<OtherGroup>| match group {
-            Some(group) => exchange::ask(&mut group.peer, request),
+            Some(group) => group.peer.call(request),
             None => exchange::perform(request),
         };
         self.0.iter_mut().map(ask).collect()
@@ -332,10 +332,10 @@ fn no_free_slot(error: NoFreeSlot) -> Report {
 
 /// The peers' sequences, and the slots with one for `joiner`. None if the cluster has no slots.
 fn plan_join(peers: &mut [Peer], joiner: &str) -> SqlResult<Option<(Vec<Response>, Vec<Slot>)>> {
-    let mut lists = Vec::new();
+    let mut lists: Vec<Response> = Vec::new();
     for peer in peers {
-        if exchange::is_offered(peer)? {
-            lists.push(exchange::ask(peer, &Request::List { lock: false })?);
+        if peer.offers::<Request>()? {
+            lists.push(peer.call(&Request::List { lock: false })?);
         }
     }
     let known: Vec<Slot> = lists.iter().flat_map(|list| list.slots.clone()).collect();
@@ -390,10 +390,10 @@ pub(crate) fn join(peers: &mut [Peer]) -> SqlResult<()> {
                 sequence::lock(found.oid());
             }
         }
-        let mut reads = Vec::new();
+        let mut reads: Vec<Response> = Vec::new();
         for peer in peers {
-            exchange::ask(peer, &record)?;
-            reads.push(exchange::ask(peer, &read)?);
+            peer.call::<_, Response>(&record)?;
+            reads.push(peer.call(&read)?);
         }
         exchange::perform(&record)?;
         let Some(slot) = catalog::own_slot()? else {
@@ -430,8 +430,8 @@ pub(crate) fn slot_of(peer: Option<&mut Peer>) -> SqlResult<Option<(i32, i32)>> 
     let request = Request::List { lock: false };
     let list = match peer {
         None => exchange::perform(&request)?,
-        Some(peer) => match exchange::is_offered(peer)? {
-            true => exchange::ask(peer, &request)?,
+        Some(peer) => match peer.offers::<Request>()? {
+            true => peer.call(&request)?,
             false => return Ok(None),
         },
     };

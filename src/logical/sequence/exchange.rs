@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::catalog::{self, Column, Name, Sequence};
 use super::convert;
 use crate::logical::catalog::trust::require_trusted;
-use crate::node::peer::connection::Peer;
+use crate::node::peer::call::Call;
 use crate::pg::error::{Report, SqlResult, sentence};
 use crate::pg::sequence;
 
@@ -48,34 +48,26 @@ pub(super) struct State {
     pub(super) columns: Vec<Column>,
 }
 
-fn invalid(error: serde_json::Error) -> Report {
-    Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, "invalid sequence exchange")
-        .detail(sentence(&error.to_string()))
-        .hint("This function is called by other nodes. Install the same version of pg_ha on all of them.")
+impl Call for Request {
+    const FUNCTION: &str = "sequence_exchange";
+
+    fn invalid(error: serde_json::Error) -> Report {
+        Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, "invalid sequence exchange")
+            .detail(sentence(&error.to_string()))
+            .hint("This function is called by other nodes. Install the same version of pg_ha on all of them.")
+    }
 }
 
 /// The SQL function.
 pub(crate) fn respond(request: &str) -> SqlResult<String> {
-    let request = serde_json::from_str(request).map_err(invalid)?;
+    let request = serde_json::from_str(request).map_err(Request::invalid)?;
     if !matches!(
         request,
         Request::List { lock: false } | Request::Read { lock: false, .. }
     ) {
         require_trusted("convert sequences")?;
     }
-    serde_json::to_string(&perform(&request)?).map_err(invalid)
-}
-
-/// Whether the peer has the function.
-pub(super) fn is_offered(peer: &mut Peer) -> SqlResult<bool> {
-    let query = "SELECT 1 WHERE pg_catalog.to_regprocedure('ha.sequence_exchange(text)') IS NOT NULL";
-    Ok(!peer.query(query, &[])?.is_empty())
-}
-
-pub(super) fn ask(peer: &mut Peer, request: &Request) -> SqlResult<Response> {
-    let text = serde_json::to_string(request).map_err(invalid)?;
-    let rows = peer.query("SELECT ha.sequence_exchange($1)", &[&text])?;
-    serde_json::from_str(&rows.into_iter().flatten().flatten().next().unwrap_or_default()).map_err(invalid)
+    serde_json::to_string(&perform(&request)?).map_err(Request::invalid)
 }
 
 pub(super) fn perform(request: &Request) -> SqlResult<Response> {

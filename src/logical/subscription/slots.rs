@@ -6,7 +6,7 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use crate::logical::catalog::pending_cleanup;
 use crate::node::peer::connection::{self, Peer, PeerError, Purpose};
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::libpq::InterruptMode;
+use crate::pg::libpq::{FirstValue, InterruptMode};
 use crate::{guc, pg};
 
 /// The name prefix of all slots of a subscriber. An id out of range, which the catalog cannot hold, gives a prefix that
@@ -38,7 +38,7 @@ pub(crate) fn create(dsn: &str, slot: &str) -> SqlResult<u64> {
         "SELECT active::text FROM pg_catalog.pg_replication_slots WHERE slot_name = {}",
         connection::literal(slot)
     ))?;
-    match existing.into_iter().flatten().flatten().next().as_deref() {
+    match existing.value().as_deref() {
         None => {}
         Some("true") => {
             return Err(Report::new(

@@ -18,7 +18,7 @@ use crate::node::events::{self, Severity};
 use crate::node::local::reject_in_recovery;
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::pg::error::{Report, SqlResult, catch_as_report, quoted_list};
-use crate::pg::libpq::InterruptMode;
+use crate::pg::libpq::{FirstValue, InterruptMode};
 use crate::pg::{bgworker, latch, relation, xact};
 use crate::shmem::{self, Status, subscription, tablesync};
 
@@ -252,9 +252,7 @@ fn provider_wal_end(subscription: &Subscription) -> u64 {
         InterruptMode::Interruptible,
     )
     .and_then(|mut peer| peer.query("SELECT pg_catalog.pg_current_wal_insert_lsn()::text", &[]));
-    let now = now
-        .ok()
-        .and_then(|rows| rows.into_iter().flatten().flatten().next());
+    let now = now.ok().and_then(|rows| rows.value());
     now.and_then(|lsn| lsn.parse::<Lsn>().ok())
         .map_or(last_reported, |lsn| lsn.0)
 }

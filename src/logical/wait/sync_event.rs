@@ -17,7 +17,7 @@ use crate::node::catalog;
 use crate::node::local::{reject_in_recovery, require_local_node};
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::libpq::InterruptMode;
+use crate::pg::libpq::{FirstValue, InterruptMode};
 use crate::pg::{latch, lock, origin, server, spi};
 use crate::shmem::subscription;
 
@@ -149,7 +149,7 @@ fn wait_on_provider(
             "SELECT ha.pass_sync_event($1, $2::pg_lsn, $3::interval, $4::integer[])::text",
             &[origin, &Lsn(lsn).to_string(), &time, &asked],
         )?;
-        if let Some(marker) = rows.into_iter().flatten().flatten().next() {
+        if let Some(marker) = rows.value() {
             return marker
                 .parse::<Lsn>()
                 .map(|marker| Some(marker.0))

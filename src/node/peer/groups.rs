@@ -32,23 +32,36 @@ pub(crate) fn others() -> SqlResult<Vec<Node>> {
 pub(crate) fn connect(node: &Node) -> SqlResult<OtherGroup> {
     let members = catalog::group_of(|member| member.node_id == node.node_id)?;
     let first = members.first().unwrap_or(node);
-    let any_epoch = Epoch {
-        generation: 0,
-        number: 0,
-    };
-    match find_primary::primary(&first.dsn, &members, any_epoch, InterruptMode::Interruptible, guc::connect_timeout()) {
-        Ok(primary) => Ok(OtherGroup {
-            id: node.node_id,
-            name: node.group_name.clone(),
-            peer: primary.peer,
-        }),
-        Err(error) => Err(Report::new(
-            PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE,
-            format!("could not reach the primary of group \"{}\"", node.group_name),
-        )
-        .detail(sentence(&error.to_string()))
-        .hint("Try again when it is up. If it is gone for good, remove it with ha.node_part() or ha.node_drop().")),
-    }
+    Ok(OtherGroup {
+        id: node.node_id,
+        name: node.group_name.clone(),
+        peer: open(&node.group_name, &first.dsn, &members, Epoch::default())?,
+    })
+}
+
+/// Connects to a group's primary of at least this epoch. `dsn` is tried first, then the members.
+pub(crate) fn open(group: &str, dsn: &str, members: &[Node], epoch: Epoch) -> SqlResult<Peer> {
+    let found = find_primary::primary(
+        dsn,
+        members,
+        epoch,
+        InterruptMode::Interruptible,
+        guc::connect_timeout(),
+    );
+    Ok(found
+        .map_err(|error| unreachable(group, &error.to_string()))?
+        .peer)
+}
+
+pub(crate) fn unreachable(group: &str, reason: &str) -> Report {
+    unreachable_as(PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE, group, reason)
+}
+
+/// The same with the SQLSTATE that a released function has.
+pub(crate) fn unreachable_as(code: PgSqlErrorCode, group: &str, reason: &str) -> Report {
+    Report::new(code, format!("could not reach the primary of group \"{group}\""))
+        .detail(sentence(reason))
+        .hint("See ha.status and the connection strings in ha.nodes. If that group is gone for good, remove it with ha.node_part(..., force => true).")
 }
 
 pub(crate) fn connect_to_others() -> SqlResult<Vec<OtherGroup>> {

@@ -18,6 +18,7 @@ use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
 use crate::node::identity;
 use crate::pg::error::{Report, SqlResult, sentence};
+use crate::pg::libpq::FirstValue;
 use crate::pg::{server, wal, xact};
 use crate::shmem::{self, fence, layout};
 
@@ -123,7 +124,7 @@ impl Response {
 pub(crate) fn ask(peer: &mut Peer, request: &Request) -> SqlResult<Response> {
     let text = serialize_request(request)?;
     let rows = peer.query("SELECT ha.node_exchange($1::jsonb)::text", &[&text])?;
-    parse_response(&rows.into_iter().flatten().flatten().next().unwrap_or_default())
+    parse_response(&rows.value().unwrap_or_default())
 }
 
 /// The read-only request, as SQL without parameters.

@@ -1,5 +1,6 @@
 //! Connections to other nodes over their PostgreSQL port.
 
+pub(crate) mod call;
 pub(crate) mod connection;
 pub(crate) mod dns;
 pub(crate) mod dsn_checks;
