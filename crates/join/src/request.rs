@@ -76,7 +76,8 @@ pub enum Request {
         tables: Vec<String>,
     },
     /// Returns the tables that were copied since a group was retired, before their source had all local changes.
-    HastyCopies { uid: String },
+    #[serde(rename = "hasty_copies")]
+    IncompleteCopies { uid: String },
     /// Drops a retired group's slots and nodes.
     Forget { uid: String },
     /// Removes the mark of a group that never took a write.

@@ -14,7 +14,7 @@ use pg_ha_router_api::config::PoolMode;
 use pg_ha_router_api::message::{PortStatus, SOCKET_FILE};
 use pg_ha_router_api::topology::Topology;
 
-use crate::guest::Visit;
+use crate::guest::GuestState;
 use crate::host::{Host, lock};
 use crate::http::observed::Observed;
 use crate::listeners::Listeners;
@@ -33,7 +33,7 @@ pub(crate) struct App {
     pub(crate) observed: Mutex<Observed>,
     pub(crate) ports: Mutex<Vec<PortStatus>>,
     pub(crate) watch: Watch,
-    pub(crate) visit: Visit,
+    pub(crate) guest_state: GuestState,
     pub(crate) postmaster: Postmaster,
     stopping: AtomicBool,
     main_thread: Thread,
@@ -78,7 +78,7 @@ pub(crate) fn run(directory: &Path, postmaster: Postmaster, last_failure: Option
         observed: Mutex::default(),
         ports: Mutex::default(),
         watch: Watch::default(),
-        visit: Visit::default(),
+        guest_state: GuestState::default(),
         postmaster,
         stopping: AtomicBool::new(false),
         main_thread: thread::current(),
@@ -99,7 +99,7 @@ pub(crate) fn run(directory: &Path, postmaster: Postmaster, last_failure: Option
                 app.proxy.get_or_init(|| proxy).changed();
             }
             listeners.reconcile(&app, &config);
-            app.visit.reconcile(&app);
+            app.guest_state.reconcile(&app);
             lock(&app.observed).sample();
         }
         drain::report_if_only_callers_remain(&app, &last_topology);

@@ -157,11 +157,11 @@ fn follow_agent(app: &Arc<App>, connection: &mut Connection) -> io::Result<()> {
             }
             ToRouter::Status(status) => {
                 let topology = status.group.topology.clone();
-                app.visit.learn(&status.group);
+                app.guest_state.learn(&status.group);
                 lock(&app.observed).update(*status);
                 if app.watch.yields_to(&topology) {
                     app.route_by(topology);
-                    app.visit.reconcile(app);
+                    app.guest_state.reconcile(app);
                 }
             }
             ToRouter::Report(report) => lock(&app.observed).store(report),

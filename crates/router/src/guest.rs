@@ -22,7 +22,7 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(1);
 type Target = (String, BTreeMap<u32, String>);
 
 #[derive(Default)]
-pub(crate) struct Visit(Mutex<State>);
+pub(crate) struct GuestState(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -35,7 +35,7 @@ struct State {
     source: Option<(u32, Instant)>,
 }
 
-impl Visit {
+impl GuestState {
     /// Keeps the connection strings, which only the agent knows.
     pub(crate) fn learn(&self, status: &GroupStatus) {
         if let Some(moved) = &status.topology.moved {
@@ -70,7 +70,7 @@ impl Visit {
 
 fn poll(app: &App, round: u64, group: &str, member: u32, dsn: &str) {
     let (mut connection, mut logged) = (None, false);
-    while lock(&app.visit.0).round == round {
+    while lock(&app.guest_state.0).round == round {
         match fetch(app, &mut connection, group, dsn) {
             Ok(topology) => {
                 adopt(app, round, member, topology);
@@ -112,7 +112,7 @@ fn fetch(app: &App, kept: &mut Option<Connection>, group: &str, dsn: &str) -> Re
 
 fn adopt(app: &App, round: u64, member: u32, offered: Topology) {
     // Held to the end, so that an older view never overwrites a newer one.
-    let mut state = lock(&app.visit.0);
+    let mut state = lock(&app.guest_state.0);
     let from_source = state
         .source
         .is_none_or(|(source, at)| source == member || at.elapsed() >= SOURCE_TIMEOUT);

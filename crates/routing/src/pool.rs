@@ -1,8 +1,8 @@
 //! The pools: which client gets which backend, and when backends are opened and closed.
 //!
-//! A pool belongs to one role and database. It has a *lane* for each server and kind of access. A lane has at most
+//! A pool belongs to one role and database. It has a *subpool* for each server and kind of access. A subpool has at most
 //! [`Limits::pool_size`] backends that are not pinned, and a server at most [`Limits::per_server`] in all. Where the
-//! second limit holds a lane back, lanes with more backends give some up.
+//! second limit holds a subpool back, subpools with more backends give some up.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -14,13 +14,13 @@ const FORGET_AFTER: u64 = 600_000_000;
 const LIFETIME: u64 = 3_600_000_000;
 /// The pause after a failed attempt to open a backend.
 const RETRY_AFTER: u64 = 200_000;
-/// Backends that one lane opens at a time.
+/// Backends that one subpool opens at a time.
 const MAX_OPENING: usize = 4;
 
 /// A pool's number. It is never used again.
 pub type PoolId = u64;
 
-/// What a lane's backends are for.
+/// What a subpool's backends are for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Access {
     /// Anything, on the primary.
@@ -33,7 +33,7 @@ pub enum Access {
 
 /// The backends of one pool on one server, for one kind of access.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct LaneKey {
+pub struct SubpoolKey {
     /// The pool.
     pub pool: PoolId,
     /// The server's node id.
@@ -46,7 +46,7 @@ pub struct LaneKey {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Hold {
     /// A drain does not wait for it: it is between two transactions, or has asked for the switchover.
-    pub is_parked: bool,
+    pub is_retained: bool,
     /// Its session cannot move.
     pub is_pinned: bool,
 }
@@ -54,7 +54,7 @@ pub struct Hold {
 /// The limits on backends.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Limits {
-    /// For one lane, without pinned backends.
+    /// For one subpool, without pinned backends.
     pub pool_size: usize,
     /// For one server.
     pub per_server: usize,
@@ -85,9 +85,9 @@ pub trait Pooled {
 #[derive(Debug, PartialEq, Eq)]
 pub enum Action<B, W> {
     /// Give the backend to this waiting client. It counts as held.
-    Grant(W, LaneKey, B),
+    Grant(W, SubpoolKey, B),
     /// Close the given backend, then open one; report with [`Pools::opened`] or [`Pools::open_failed`].
-    Open(LaneKey, Option<B>),
+    Open(SubpoolKey, Option<B>),
     /// Close the backend.
     Close(B),
     /// The pool has had no client for a while: forget its credentials.
@@ -96,7 +96,7 @@ pub enum Action<B, W> {
     Forget(PoolId),
 }
 
-/// A lane's totals.
+/// A subpool's totals.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
     /// Transactions.
@@ -128,8 +128,8 @@ impl Usage {
     }
 }
 
-/// One lane.
-pub struct Lane<B, W> {
+/// One subpool.
+pub struct Subpool<B, W> {
     /// Free backends and since when; the most recently used is last.
     pub idle: Vec<(B, u64)>,
     /// Waiting clients and since when; the longest waiting is first.
@@ -140,7 +140,7 @@ pub struct Lane<B, W> {
     pub opening: usize,
     /// Its totals.
     pub usage: Usage,
-    parked: usize,
+    retained: usize,
     pinned: usize,
     /// No backend is opened before this time.
     retry_at: u64,
@@ -148,15 +148,15 @@ pub struct Lane<B, W> {
     retire_before: u64,
 }
 
-impl<B, W> Default for Lane<B, W> {
+impl<B, W> Default for Subpool<B, W> {
     fn default() -> Self {
-        Lane {
+        Subpool {
             idle: Vec::new(),
             waiting: VecDeque::new(),
             held: 0,
             opening: 0,
             usage: Usage::default(),
-            parked: 0,
+            retained: 0,
             pinned: 0,
             retry_at: 0,
             retire_before: 0,
@@ -164,7 +164,7 @@ impl<B, W> Default for Lane<B, W> {
     }
 }
 
-impl<B, W> Lane<B, W> {
+impl<B, W> Subpool<B, W> {
     fn total(&self) -> usize {
         self.idle.len() + self.held + self.opening
     }
@@ -190,7 +190,7 @@ impl<B, W> Lane<B, W> {
     }
 
     fn count(&mut self, from: Hold, to: Hold) {
-        self.parked = self.parked + usize::from(to.is_parked) - usize::from(from.is_parked);
+        self.retained = self.retained + usize::from(to.is_retained) - usize::from(from.is_retained);
         self.pinned = self.pinned + usize::from(to.is_pinned) - usize::from(from.is_pinned);
     }
 }
@@ -218,9 +218,9 @@ pub struct Pools<B, W> {
     /// What the caller must do; it takes them after each call.
     pub actions: Vec<Action<B, W>>,
     pools: BTreeMap<PoolId, Pool>,
-    lanes: BTreeMap<LaneKey, Lane<B, W>>,
+    subpools: BTreeMap<SubpoolKey, Subpool<B, W>>,
     last_id: PoolId,
-    /// The servers whose limit may be holding a lane back.
+    /// The servers whose limit may be holding a subpool back.
     contended: BTreeSet<u32>,
 }
 
@@ -232,7 +232,7 @@ impl<B, W> Default for Pools<B, W> {
             paused: BTreeSet::new(),
             actions: Vec::new(),
             pools: BTreeMap::new(),
-            lanes: BTreeMap::new(),
+            subpools: BTreeMap::new(),
             last_id: 0,
             contended: BTreeSet::new(),
         }
@@ -245,17 +245,17 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
         &self.pools
     }
 
-    /// The lanes.
-    pub fn lanes(&self) -> &BTreeMap<LaneKey, Lane<B, W>> {
-        &self.lanes
+    /// The subpools.
+    pub fn subpools(&self) -> &BTreeMap<SubpoolKey, Subpool<B, W>> {
+        &self.subpools
     }
 
-    fn lane(&mut self, key: LaneKey) -> &mut Lane<B, W> {
-        self.lanes.entry(key).or_default()
+    fn subpool(&mut self, key: SubpoolKey) -> &mut Subpool<B, W> {
+        self.subpools.entry(key).or_default()
     }
 
-    fn on_server(&self, node: u32) -> impl Iterator<Item = (&LaneKey, &Lane<B, W>)> {
-        self.lanes.iter().filter(move |(key, _)| key.node == node)
+    fn on_server(&self, node: u32) -> impl Iterator<Item = (&SubpoolKey, &Subpool<B, W>)> {
+        self.subpools.iter().filter(move |(key, _)| key.node == node)
     }
 
     /// Adds a client to the pool of its role and database.
@@ -291,8 +291,8 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
             .any(|paused| paused.is_none() || paused.as_ref() == database())
     }
 
-    /// Whether a client may begin a transaction on a lane. A pinned client may stay on a standby that takes no reads.
-    pub fn may_begin(&self, key: LaneKey, is_pinned: bool) -> bool {
+    /// Whether a client may begin a transaction on a subpool. A pinned client may stay on a standby that takes no reads.
+    pub fn may_begin(&self, key: SubpoolKey, is_pinned: bool) -> bool {
         let routes = match &self.routes.moved {
             Some((database, routes))
                 if self
@@ -311,16 +311,16 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
         is_routed && !routes.draining.contains(&key.node) && !self.is_paused(key.pool)
     }
 
-    /// Whether a lane gives out backends.
-    pub fn is_open(&self, key: LaneKey) -> bool {
+    /// Whether a subpool gives out backends.
+    pub fn is_open(&self, key: SubpoolKey) -> bool {
         self.may_begin(key, false)
     }
 
     /// Takes the free backend with the best score; 3 is good enough.
-    pub fn take(&mut self, key: LaneKey, score: impl Fn(&B) -> u8) -> Option<B> {
-        let lane = self.is_open(key).then(|| self.lanes.get_mut(&key))??;
+    pub fn take(&mut self, key: SubpoolKey, score: impl Fn(&B) -> u8) -> Option<B> {
+        let subpool = self.is_open(key).then(|| self.subpools.get_mut(&key))??;
         let mut best: Option<(usize, u8)> = None;
-        for (index, (backend, _)) in lane.idle.iter().enumerate().rev() {
+        for (index, (backend, _)) in subpool.idle.iter().enumerate().rev() {
             let score = score(backend);
             if best.is_none_or(|(_, best)| score > best) {
                 best = Some((index, score));
@@ -329,66 +329,66 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
                 break;
             }
         }
-        let (backend, _) = lane.idle.remove(best?.0);
-        lane.held += 1;
+        let (backend, _) = subpool.idle.remove(best?.0);
+        subpool.held += 1;
         Some(backend)
     }
 
     /// Queues a client for which [`Pools::take`] had nothing.
-    pub fn wait(&mut self, key: LaneKey, client: W, now: u64) {
-        self.lane(key).waiting.push_back((client, now));
+    pub fn wait(&mut self, key: SubpoolKey, client: W, now: u64) {
+        self.subpool(key).waiting.push_back((client, now));
         self.supply(key, now);
     }
 
     /// Removes a client from a queue. False means that a backend is already on its way to it.
-    pub fn stop_waiting(&mut self, key: LaneKey, client: &W) -> bool {
-        let waiting = &mut self.lane(key).waiting;
+    pub fn stop_waiting(&mut self, key: SubpoolKey, client: &W) -> bool {
+        let waiting = &mut self.subpool(key).waiting;
         let index = waiting.iter().position(|(known, _)| known == client);
         index.and_then(|index| waiting.remove(index)).is_some()
     }
 
-    /// Opens backends for a lane's waiting clients, as far as the limits allow.
-    fn supply(&mut self, key: LaneKey, now: u64) {
+    /// Opens backends for a subpool's waiting clients, as far as the limits allow.
+    fn supply(&mut self, key: SubpoolKey, now: u64) {
         while self
-            .lanes
+            .subpools
             .get(&key)
-            .is_some_and(|lane| lane.wants_more(self.limits, now))
+            .is_some_and(|subpool| subpool.wants_more(self.limits, now))
             && self.is_open(key)
         {
             let mut evicted = None;
             if self
                 .on_server(key.node)
-                .map(|(_, lane)| lane.total())
+                .map(|(_, subpool)| subpool.total())
                 .sum::<usize>()
                 >= self.limits.per_server
             {
                 let idle = self
                     .on_server(key.node)
-                    .filter_map(|(key, lane)| Some((lane.idle.first()?.1, *key)));
+                    .filter_map(|(key, subpool)| Some((subpool.idle.first()?.1, *key)));
                 let Some((_, victim)) = idle.min() else {
                     self.contended.insert(key.node);
                     return;
                 };
-                evicted = Some(self.lane(victim).idle.remove(0).0);
+                evicted = Some(self.subpool(victim).idle.remove(0).0);
             }
             self.open(key, evicted);
         }
     }
 
-    fn open(&mut self, key: LaneKey, evicted: Option<B>) {
-        self.lane(key).opening += 1;
+    fn open(&mut self, key: SubpoolKey, evicted: Option<B>) {
+        self.subpool(key).opening += 1;
         self.actions.push(Action::Open(key, evicted));
     }
 
-    /// The lane with the best claim among those that the server's limit holds back.
-    fn neediest(&mut self, node: u32, now: u64) -> Option<((usize, u64), LaneKey)> {
+    /// The subpool with the best claim among those that the server's limit holds back.
+    fn neediest(&mut self, node: u32, now: u64) -> Option<((usize, u64), SubpoolKey)> {
         if !self.contended.contains(&node) {
             return None;
         }
         let needy = self
             .on_server(node)
-            .filter(|(key, lane)| lane.wants_more(self.limits, now) && self.is_open(**key));
-        let neediest = needy.map(|(key, lane)| (lane.claim(), *key)).min();
+            .filter(|(key, subpool)| subpool.wants_more(self.limits, now) && self.is_open(**key));
+        let neediest = needy.map(|(key, subpool)| (subpool.claim(), *key)).min();
         if neediest.is_none() {
             self.contended.remove(&node);
         }
@@ -396,50 +396,53 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
     }
 
     /// A backend has been opened.
-    pub fn opened(&mut self, key: LaneKey, backend: B, now: u64) {
-        let lane = self.lane(key);
-        (lane.opening, lane.retry_at) = (lane.opening - 1, 0);
-        // It serves at least one client before another lane can claim its slot.
+    pub fn opened(&mut self, key: SubpoolKey, backend: B, now: u64) {
+        let subpool = self.subpool(key);
+        (subpool.opening, subpool.retry_at) = (subpool.opening - 1, 0);
+        // It serves at least one client before another subpool can claim its slot.
         self.place(key, backend, now);
         self.supply(key, now);
     }
 
-    /// A backend could not be opened. With `give_up`, returns the clients for which the lane has no other backend.
-    pub fn open_failed(&mut self, key: LaneKey, give_up: bool, now: u64) -> Vec<W> {
-        let lane = self.lane(key);
-        (lane.opening, lane.retry_at) = (lane.opening - 1, now + RETRY_AFTER);
-        let count = if give_up && lane.size() == 0 {
-            lane.waiting.len()
+    /// A backend could not be opened. With `give_up`, returns the clients for which the subpool has no other backend.
+    pub fn open_failed(&mut self, key: SubpoolKey, give_up: bool, now: u64) -> Vec<W> {
+        let subpool = self.subpool(key);
+        (subpool.opening, subpool.retry_at) = (subpool.opening - 1, now + RETRY_AFTER);
+        let count = if give_up && subpool.size() == 0 {
+            subpool.waiting.len()
         } else {
             0
         };
-        let failed = lane.waiting.drain(..count).map(|(client, _)| client).collect();
+        let failed = subpool.waiting.drain(..count).map(|(client, _)| client).collect();
         self.fill_slot(key, now);
         failed
     }
 
     /// Gives a backend that is in no count to the next client, or keeps it, or closes it.
-    fn place(&mut self, key: LaneKey, backend: B, now: u64) {
+    fn place(&mut self, key: SubpoolKey, backend: B, now: u64) {
         let (is_open, limits) = (self.is_open(key), self.limits);
-        let lane = self.lane(key);
+        let subpool = self.subpool(key);
         let born = backend.opened_at();
-        if !is_open || born < lane.retire_before || now >= born + LIFETIME || lane.size() >= limits.pool_size
+        if !is_open
+            || born < subpool.retire_before
+            || now >= born + LIFETIME
+            || subpool.size() >= limits.pool_size
         {
             self.actions.push(Action::Close(backend));
             self.fill_slot(key, now);
-        } else if let Some((client, _)) = lane.waiting.pop_front() {
-            lane.held += 1;
+        } else if let Some((client, _)) = subpool.waiting.pop_front() {
+            subpool.held += 1;
             self.actions.push(Action::Grant(client, key, backend));
         } else {
-            lane.idle.push((backend, now));
+            subpool.idle.push((backend, now));
             if let Some((_, needy)) = self.neediest(key.node, now) {
                 self.supply(needy, now);
             }
         }
     }
 
-    /// A slot of this lane has become free.
-    fn fill_slot(&mut self, key: LaneKey, now: u64) {
+    /// A slot of this subpool has become free.
+    fn fill_slot(&mut self, key: SubpoolKey, now: u64) {
         if let Some((_, needy)) = self.neediest(key.node, now) {
             self.supply(needy, now);
         }
@@ -447,17 +450,17 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
     }
 
     /// A client gives up its backend. None means that the backend is closed.
-    pub fn release(&mut self, key: LaneKey, hold: Hold, backend: Option<B>, usage: Usage, now: u64) {
-        let lane = self.lane(key);
-        lane.count(hold, Hold::default());
-        lane.held -= 1;
-        lane.usage.add(usage);
-        let own_claim = lane.claim();
+    pub fn release(&mut self, key: SubpoolKey, hold: Hold, backend: Option<B>, usage: Usage, now: u64) {
+        let subpool = self.subpool(key);
+        subpool.count(hold, Hold::default());
+        subpool.held -= 1;
+        subpool.usage.add(usage);
+        let own_claim = subpool.claim();
         let Some(backend) = backend else {
             return self.fill_slot(key, now);
         };
         match self.neediest(key.node, now) {
-            // Between lanes that are nearly even, moving backends to and fro would only cost connections.
+            // Between subpools that are nearly even, moving backends to and fro would only cost connections.
             Some((claim, needy))
                 if needy != key && claim < own_claim && (claim.0 == 0 || claim.0 < own_claim.0) =>
             {
@@ -469,18 +472,18 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
 
     /// Changes how a client holds its backend. False means that nothing has changed, because pinned backends would
     /// leave too few of the server's for the others.
-    pub fn change(&mut self, key: LaneKey, from: Hold, to: Hold, usage: Usage, now: u64) -> bool {
-        self.lane(key).usage.add(usage);
+    pub fn change(&mut self, key: SubpoolKey, from: Hold, to: Hold, usage: Usage, now: u64) -> bool {
+        self.subpool(key).usage.add(usage);
         let pins = to.is_pinned && !from.is_pinned;
         let pinned = || {
             self.on_server(key.node)
-                .map(|(_, lane)| lane.pinned)
+                .map(|(_, subpool)| subpool.pinned)
                 .sum::<usize>()
         };
         if pins && pinned() >= self.max_pinned() {
             return false;
         }
-        self.lane(key).count(from, to);
+        self.subpool(key).count(from, to);
         if pins {
             self.supply(key, now);
         }
@@ -494,32 +497,32 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
 
     /// Removes a free backend that has failed.
     pub fn remove_idle(&mut self, is_it: impl Fn(&B) -> bool) -> Option<B> {
-        self.lanes.values_mut().find_map(|lane| {
-            let index = lane.idle.iter().position(|(backend, _)| is_it(backend))?;
-            Some(lane.idle.remove(index).0)
+        self.subpools.values_mut().find_map(|subpool| {
+            let index = subpool.idle.iter().position(|(backend, _)| is_it(backend))?;
+            Some(subpool.idle.remove(index).0)
         })
     }
 
-    /// Whether no transaction is open on the lanes that `includes` selects.
-    pub fn is_drained(&self, includes: impl Fn(LaneKey) -> bool) -> bool {
-        self.lanes
+    /// Whether no transaction is open on the subpools that `includes` selects.
+    pub fn is_drained(&self, includes: impl Fn(SubpoolKey) -> bool) -> bool {
+        self.subpools
             .iter()
-            .all(|(key, lane)| lane.held == lane.parked || !includes(*key))
+            .all(|(key, subpool)| subpool.held == subpool.retained || !includes(*key))
     }
 
     /// Replaces the backends of one database, or of all, as soon as each is free.
     pub fn reconnect(&mut self, database: Option<&[u8]>, now: u64) {
-        for (key, lane) in &mut self.lanes {
+        for (key, subpool) in &mut self.subpools {
             if database.is_none() || self.pools.get(&key.pool).map(|pool| &pool.database[..]) == database {
-                lane.retire_before = now;
+                subpool.retire_before = now;
             }
         }
         self.maintain(now);
     }
 
-    /// Closes the backends that are no longer wanted and retries failed lanes. Called several times a second.
+    /// Closes the backends that are no longer wanted and retries failed subpools. Called several times a second.
     pub fn maintain(&mut self, now: u64) {
-        let keys: Vec<LaneKey> = self.lanes.keys().copied().collect();
+        let keys: Vec<SubpoolKey> = self.subpools.keys().copied().collect();
         let is_unused = |pool: &Pool, time: u64| pool.clients == 0 && now >= pool.unused_since + time;
         for &key in &keys {
             let is_wanted = self.is_open(key)
@@ -528,10 +531,12 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
                     .get(&key.pool)
                     .is_some_and(|pool| !is_unused(pool, UNUSED_FOR));
             let limits = self.limits;
-            let lane = self.lanes.entry(key).or_default();
-            let (mut excess, retire_before) =
-                (lane.size().saturating_sub(limits.pool_size), lane.retire_before);
-            let closed = lane.idle.extract_if(.., |(backend, since)| {
+            let subpool = self.subpools.entry(key).or_default();
+            let (mut excess, retire_before) = (
+                subpool.size().saturating_sub(limits.pool_size),
+                subpool.retire_before,
+            );
+            let closed = subpool.idle.extract_if(.., |(backend, since)| {
                 let is_expired = limits.idle_timeout > 0 && now >= *since + limits.idle_timeout;
                 let is_closed = !is_wanted || excess > 0 || is_expired || backend.opened_at() < retire_before;
                 excess = excess.saturating_sub(1);
@@ -543,14 +548,14 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
         for key in keys {
             self.supply(key, now);
         }
-        let (lanes, actions) = (&mut self.lanes, &mut self.actions);
+        let (subpools, actions) = (&mut self.subpools, &mut self.actions);
         self.pools.retain(|id, pool| {
             let is_kept = !is_unused(pool, FORGET_AFTER)
-                || lanes
+                || subpools
                     .iter()
-                    .any(|(key, lane)| key.pool == *id && lane.total() > 0);
+                    .any(|(key, subpool)| key.pool == *id && subpool.total() > 0);
             if !is_kept {
-                lanes.retain(|key, _| key.pool != *id);
+                subpools.retain(|key, _| key.pool != *id);
                 actions.push(Action::Forget(*id));
             } else if is_unused(pool, UNUSED_FOR) {
                 actions.push(Action::Unused(*id));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pg_ha_routing::pool::{Access, Action, Hold, LaneKey, Limits, Pooled, Pools, Usage};
+use pg_ha_routing::pool::{Access, Action, Hold, Limits, Pooled, Pools, SubpoolKey, Usage};
 
 #[derive(Debug, PartialEq)]
 struct Backend;
@@ -24,8 +24,8 @@ fn pools(pool_size: usize, per_server: usize) -> Pools<Backend, usize> {
     pools
 }
 
-fn join(pools: &mut Pools<Backend, usize>, user: usize) -> LaneKey {
-    LaneKey {
+fn join(pools: &mut Pools<Backend, usize>, user: usize) -> SubpoolKey {
+    SubpoolKey {
         pool: pools.join(&user.to_be_bytes(), b"d"),
         node: 1,
         access: Access::Primary,
@@ -37,32 +37,32 @@ fn busy_pools_share_a_full_server() {
     for seed in 0..12 {
         let mut random = fastrand::Rng::with_seed(seed);
         let (mut pools, users) = (pools(8, 20), [3, 30, 100][seed as usize % 3]);
-        let lanes: Vec<LaneKey> = (0..200).map(|client| join(&mut pools, client % users)).collect();
+        let subpools: Vec<SubpoolKey> = (0..200).map(|client| join(&mut pools, client % users)).collect();
         let (mut holders, mut opening, mut served) = (Vec::new(), Vec::new(), BTreeSet::new());
-        for (client, lane) in lanes.iter().enumerate() {
-            pools.wait(*lane, client, 0);
+        for (client, subpool) in subpools.iter().enumerate() {
+            pools.wait(*subpool, client, 0);
         }
         for now in 1..3000 {
             for action in std::mem::take(&mut pools.actions) {
                 match action {
-                    Action::Grant(client, lane, _) => {
-                        assert_eq!(lane, lanes[client], "seed {seed}");
+                    Action::Grant(client, subpool, _) => {
+                        assert_eq!(subpool, subpools[client], "seed {seed}");
                         holders.push(client);
                     }
-                    Action::Open(lane, _) => opening.push(lane),
+                    Action::Open(subpool, _) => opening.push(subpool),
                     other => panic!("seed {seed}: {other:?}"),
                 }
             }
-            let idle: usize = pools.lanes().values().map(|lane| lane.idle.len()).sum();
+            let idle: usize = pools.subpools().values().map(|subpool| subpool.idle.len()).sum();
             assert!(
                 (1..=20).contains(&(holders.len() + opening.len() + idle)),
                 "seed {seed}"
             );
             assert!(
                 pools
-                    .lanes()
+                    .subpools()
                     .values()
-                    .all(|lane| lane.held + lane.opening + lane.idle.len() <= 8),
+                    .all(|subpool| subpool.held + subpool.opening + subpool.idle.len() <= 8),
                 "seed {seed}"
             );
             let index = random.usize(..holders.len() + opening.len());
@@ -74,15 +74,15 @@ fn busy_pools_share_a_full_server() {
             let client = holders.swap_remove(index);
             served.insert(client);
             pools.release(
-                lanes[client],
+                subpools[client],
                 Hold::default(),
                 (random.u8(..) > 5).then_some(Backend),
                 Usage::default(),
                 now,
             );
-            match pools.take(lanes[client], |_| 0) {
+            match pools.take(subpools[client], |_| 0) {
                 Some(_) => holders.push(client),
-                None => pools.wait(lanes[client], client, now),
+                None => pools.wait(subpools[client], client, now),
             }
         }
         assert_eq!(served.len(), 200, "seed {seed}");
@@ -90,35 +90,38 @@ fn busy_pools_share_a_full_server() {
 }
 
 #[test]
-fn a_drain_waits_for_transactions_but_not_for_parked_clients() {
+fn a_drain_waits_for_transactions_but_not_for_retained_clients() {
     let mut pools = pools(1, 4);
-    let (lane, pinned) = (
+    let (subpool, pinned) = (
         join(&mut pools, 0),
         Hold {
-            is_parked: true,
+            is_retained: true,
             is_pinned: true,
         },
     );
     // A pinned backend makes room for another in its pool, until three quarters of the server's are pinned.
     for client in 0..4 {
-        pools.wait(lane, client, 0);
-        pools.opened(lane, Backend, 0);
+        pools.wait(subpool, client, 0);
+        pools.opened(subpool, Backend, 0);
         assert_eq!(
             std::mem::take(&mut pools.actions),
-            [Action::Open(lane, None), Action::Grant(client, lane, Backend)]
+            [
+                Action::Open(subpool, None),
+                Action::Grant(client, subpool, Backend)
+            ]
         );
         assert_eq!(
-            pools.change(lane, Hold::default(), pinned, Usage::default(), 0),
+            pools.change(subpool, Hold::default(), pinned, Usage::default(), 0),
             client < 3
         );
     }
     pools.routes.draining = vec![1];
-    pools.wait(lane, 4, 0);
-    assert!(!pools.is_drained(|_| true) && !pools.may_begin(lane, true));
-    pools.release(lane, Hold::default(), Some(Backend), Usage::default(), 0);
+    pools.wait(subpool, 4, 0);
+    assert!(!pools.is_drained(|_| true) && !pools.may_begin(subpool, true));
+    pools.release(subpool, Hold::default(), Some(Backend), Usage::default(), 0);
     assert!(pools.is_drained(|_| true));
     assert_eq!(std::mem::take(&mut pools.actions), [Action::Close(Backend)]);
     pools.routes.draining.clear();
     pools.maintain(0);
-    assert_eq!(pools.actions, [Action::Open(lane, None)]);
+    assert_eq!(pools.actions, [Action::Open(subpool, None)]);
 }

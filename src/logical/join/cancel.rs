@@ -4,7 +4,7 @@ use pg_ha_join::request::Request;
 use pg_ha_join::step::Step;
 use serde_json::json;
 
-use super::member::tell_all;
+use super::member::send_to_all;
 use super::worker::{Attempt, transaction};
 use super::{contents, ddl, retire, steps};
 use crate::logical::catalog::{join_state, repsets, schema_mode, subscriptions};
@@ -38,22 +38,22 @@ pub(super) fn withdraw(attempt: &Attempt) -> SqlResult<()> {
     let (mut members, unreachable) = steps::reachable(attempt);
     let (name, uid) = (&attempt.local.node_name, || attempt.local.node_uid.clone());
     // The mark keeps the groups from learning of this node again from each other, until all have forgotten it.
-    tell_all(
+    send_to_all(
         &mut members,
         &Request::Retire {
             group: attempt.group(),
         },
     )?;
-    tell_all(&mut members, &Request::Detach { uid: uid() })?;
+    send_to_all(&mut members, &Request::Detach { uid: uid() })?;
     isolate()?;
     if unreachable.is_ok() {
         ddl::resume(&mut members, name)?;
     }
     ddl::forget(&mut members, name)?;
-    tell_all(&mut members, &Request::Forget { uid: uid() })?;
-    tell_all(&mut members, &Request::Release { name: name.clone() })?;
+    send_to_all(&mut members, &Request::Forget { uid: uid() })?;
+    send_to_all(&mut members, &Request::Release { name: name.clone() })?;
     match unreachable {
-        Ok(()) => tell_all(&mut members, &Request::Purge { uid: uid() })?,
+        Ok(()) => send_to_all(&mut members, &Request::Purge { uid: uid() })?,
         Err(_) if attempt.state.step == Step::Abandon => {}
         Err(error) => return Err(error),
     }

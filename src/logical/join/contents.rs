@@ -7,7 +7,7 @@ use pg_ha_replication::dump_script::Part;
 use pgrx::{JsonB, pg_sys};
 use serde::de::DeserializeOwned;
 
-use super::member::{Member, invalid};
+use super::member::{GroupConnection, invalid};
 use crate::logical::catalog::join_state;
 use crate::logical::catalog::repsets::{self, Actions};
 use crate::logical::catalog::sequences::{self, SequenceValue, SetError};
@@ -187,7 +187,7 @@ fn without_triggers(work: impl FnOnce() -> SqlResult<()>) -> SqlResult<()> {
 }
 
 /// Adds to the restored schema what a schema dump by the source's link role lacks.
-pub(super) fn complete_schema(source: &mut Member, inventory: &Inventory) -> SqlResult<()> {
+pub(super) fn complete_schema(source: &mut GroupConnection, inventory: &Inventory) -> SqlResult<()> {
     let has_public = source.value("SELECT (to_regnamespace('public') IS NOT NULL)::text", &[])? == "true";
     let identity_types = source.value(include_str!("identity_types.sql"), &[])?;
     without_triggers(|| {
@@ -217,7 +217,7 @@ pub(super) fn complete_schema(source: &mut Member, inventory: &Inventory) -> Sql
     })
 }
 
-pub(super) fn copy_unlogged_tables(source: &Member, inventory: &Inventory) -> SqlResult<()> {
+pub(super) fn copy_unlogged_tables(source: &GroupConnection, inventory: &Inventory) -> SqlResult<()> {
     let unlogged = inventory
         .unreplicated
         .iter()

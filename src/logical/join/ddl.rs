@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::member::{Member, require_running};
+use super::member::{GroupConnection, require_running};
 use crate::pg::error::SqlResult;
 use crate::pg::{latch, spi};
 
@@ -24,7 +24,7 @@ impl Position {
 }
 
 /// Suspends DDL on behalf of a joining node, until [`resume`].
-pub(super) fn suspend(source: &mut Member, joiner: &str) -> SqlResult<Position> {
+pub(super) fn suspend(source: &mut GroupConnection, joiner: &str) -> SqlResult<Position> {
     Ok(Position {
         number: source.value("SELECT ha.ddl_suspend($1)::text", &[joiner])?,
         mode: source.value("SELECT ha.schema_mode()", &[])?,
@@ -32,7 +32,7 @@ pub(super) fn suspend(source: &mut Member, joiner: &str) -> SqlResult<Position> 
 }
 
 /// In schema mode manual only the source knows of the suspension, so it must come first if it is among `members`.
-pub(super) fn resume(members: &mut [Member], joiner: &str) -> SqlResult<()> {
+pub(super) fn resume(members: &mut [GroupConnection], joiner: &str) -> SqlResult<()> {
     if let Some(member) = members.first_mut() {
         member.value("SELECT ha.ddl_resume($1)::text", &[joiner])?;
     }
@@ -40,7 +40,7 @@ pub(super) fn resume(members: &mut [Member], joiner: &str) -> SqlResult<()> {
 }
 
 /// Gives each survivor the DDL of a lost group that another has received.
-pub(crate) fn even_out(members: &mut [Member]) -> SqlResult<()> {
+pub(crate) fn even_out(members: &mut [GroupConnection]) -> SqlResult<()> {
     let number = |text: String| text.parse::<i64>().unwrap_or(0);
     let mut furthest = (0, String::new());
     for member in members.iter_mut() {
@@ -53,7 +53,8 @@ pub(crate) fn even_out(members: &mut [Member]) -> SqlResult<()> {
     let (position, source) = furthest;
     for member in members.iter_mut().filter(|member| member.name() != source) {
         // The DDL of the survivors arrives by itself.
-        let catch_up = |member: &mut Member| member.value("SELECT ha.ddl_catch_up($1)::text", &[&source]);
+        let catch_up =
+            |member: &mut GroupConnection| member.value("SELECT ha.ddl_catch_up($1)::text", &[&source]);
         while number(member.with_timeout(LONGEST_DDL, catch_up)?) < position {
             member.refresh()?;
             if let Some(subscription) = member.about.provider(&source) {
@@ -66,7 +67,7 @@ pub(crate) fn even_out(members: &mut [Member]) -> SqlResult<()> {
 }
 
 /// Takes back the votes that a group holds for the DDL lock, and ends a suspension for it. Needs no majority.
-pub(crate) fn forget(members: &mut [Member], group: &str) -> SqlResult<()> {
+pub(crate) fn forget(members: &mut [GroupConnection], group: &str) -> SqlResult<()> {
     for member in members {
         member.value("SELECT ha.ddl_forget($1)::text", &[group])?;
     }

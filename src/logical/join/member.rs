@@ -1,4 +1,4 @@
-//! A member of the cluster: a connection to a group's primary, for the requests of a join or part.
+//! A connection to a group's primary, for the requests of a join or part.
 
 use std::time::Duration;
 
@@ -19,12 +19,12 @@ use crate::node::peer::handshake::Response;
 use crate::pg::error::{Report, SqlResult, code_of_sqlstate, sentence};
 use crate::pg::libpq::{FirstValue, InterruptMode};
 
-pub(crate) struct Member {
+pub(crate) struct GroupConnection {
     pub(crate) peer: Peer,
     /// The connection string that leads to the primary.
     pub(crate) dsn: String,
     pub(crate) response: Response,
-    /// As of the last [`Member::refresh`].
+    /// As of the last [`GroupConnection::refresh`].
     pub(crate) about: Description,
 }
 
@@ -54,22 +54,27 @@ impl Call for Request {
     }
 }
 
-impl Member {
+impl GroupConnection {
     /// Connects to the primary of a group, which may be any of its members among `nodes`, or one that they know.
-    pub(crate) fn connect(nodes: &[Node], group: &str) -> SqlResult<Member> {
-        Member::connect_as(nodes, group, InterruptMode::Interruptible)
+    pub(crate) fn connect(nodes: &[Node], group: &str) -> SqlResult<GroupConnection> {
+        GroupConnection::connect_as(nodes, group, InterruptMode::Interruptible)
     }
 
-    pub(crate) fn connect_as(nodes: &[Node], group: &str, interrupts: InterruptMode) -> SqlResult<Member> {
+    pub(crate) fn connect_as(
+        nodes: &[Node],
+        group: &str,
+        interrupts: InterruptMode,
+    ) -> SqlResult<GroupConnection> {
         let of_group = || nodes.iter().filter(|node| node.group_name == group);
         let members: Vec<Node> = of_group().filter(|node| node.has_data()).cloned().collect();
         let Some(first) = members.first().or(of_group().next()) else {
             return Err(unreachable(group, "none of its members is known"));
         };
-        let member = Member::find(&first.dsn, &members, interrupts).map_err(|error| match error.code() {
-            code if is_refusal(code) => error,
-            _ => unreachable(group, error.message()),
-        })?;
+        let member =
+            GroupConnection::find(&first.dsn, &members, interrupts).map_err(|error| match error.code() {
+                code if is_refusal(code) => error,
+                _ => unreachable(group, error.message()),
+            })?;
         if !of_group().any(|node| node.node_uid == member.about.group.node_uid) {
             return Err(unreachable(
                 group,
@@ -80,13 +85,13 @@ impl Member {
     }
 
     /// Connects to the primary of the group that `dsn` leads to.
-    pub(crate) fn find(dsn: &str, members: &[Node], interrupts: InterruptMode) -> SqlResult<Member> {
+    pub(crate) fn find(dsn: &str, members: &[Node], interrupts: InterruptMode) -> SqlResult<GroupConnection> {
         let found = find_primary::primary(dsn, members, Epoch::default(), interrupts, guc::connect_timeout())
             .map_err(|error| match error {
                 FindPrimaryError::Unreachable(report) => report,
                 other => Report::new(Code::ERRCODE_CONNECTION_FAILURE, other.to_string()),
             })?;
-        let mut member = Member {
+        let mut member = GroupConnection {
             peer: found.peer,
             dsn: found.dsn,
             response: found.response,
@@ -129,7 +134,7 @@ impl Member {
     }
 
     /// A request without an answer.
-    pub(crate) fn tell(&mut self, request: &Request) -> SqlResult<()> {
+    pub(crate) fn send(&mut self, request: &Request) -> SqlResult<()> {
         self.ask(request)
     }
 
@@ -137,7 +142,7 @@ impl Member {
     pub(crate) fn with_timeout<T>(
         &mut self,
         more: Duration,
-        work: impl FnOnce(&mut Member) -> SqlResult<T>,
+        work: impl FnOnce(&mut GroupConnection) -> SqlResult<T>,
     ) -> SqlResult<T> {
         self.peer.set_timeout(request_timeout() + more)?;
         let result = work(self)?;
@@ -153,7 +158,7 @@ impl Member {
     /// Waits until this group has applied what `provider` has committed so far. `go_on` is asked between two short waits.
     pub(crate) fn catch_up_with(
         &mut self,
-        provider: &mut Member,
+        provider: &mut GroupConnection,
         mut go_on: impl FnMut() -> SqlResult<()>,
     ) -> SqlResult<()> {
         let (group, lsn) = (provider.name().to_owned(), provider.ask(&Request::Marker)?);
@@ -219,11 +224,11 @@ pub(crate) fn learn(nodes: &mut Vec<Node>, newer: &[Node]) {
 }
 
 /// Connects to all groups that take part in a join, beginning with `source`. Updates `nodes` from their answers.
-pub(crate) fn discover(nodes: &mut Vec<Node>, source: &str) -> SqlResult<Vec<Member>> {
+pub(crate) fn discover(nodes: &mut Vec<Node>, source: &str) -> SqlResult<Vec<GroupConnection>> {
     let mut members = Vec::new();
     let mut next = Some(source.to_owned());
     while let Some(group) = next {
-        let member = Member::connect(nodes, &group)?;
+        let member = GroupConnection::connect(nodes, &group)?;
         learn(nodes, &member.response.nodes);
         members.push(member);
         next = plan::next_group(&descriptions(&members));
@@ -231,14 +236,14 @@ pub(crate) fn discover(nodes: &mut Vec<Node>, source: &str) -> SqlResult<Vec<Mem
     Ok(members)
 }
 
-pub(crate) fn descriptions(members: &[Member]) -> Vec<&Description> {
+pub(crate) fn descriptions(members: &[GroupConnection]) -> Vec<&Description> {
     members.iter().map(|member| &member.about).collect()
 }
 
-pub(crate) fn names(members: &[Member]) -> Vec<String> {
+pub(crate) fn names(members: &[GroupConnection]) -> Vec<String> {
     members.iter().map(|member| member.name().to_owned()).collect()
 }
 
-pub(crate) fn tell_all(members: &mut [Member], request: &Request) -> SqlResult<()> {
-    members.iter_mut().try_for_each(|member| member.tell(request))
+pub(crate) fn send_to_all(members: &mut [GroupConnection], request: &Request) -> SqlResult<()> {
+    members.iter_mut().try_for_each(|member| member.send(request))
 }

@@ -20,7 +20,7 @@ pub(crate) mod worker;
 use pg_ha_join::checks::Finding;
 use pg_ha_join::plan;
 
-use self::member::Member;
+use self::member::GroupConnection;
 use crate::logical::catalog::subscriptions;
 use crate::logical::subscription::{self, NewSubscription};
 use crate::pg::error::{Report, SqlResult, code_of_sqlstate};
@@ -35,7 +35,12 @@ impl From<Finding> for Report {
 }
 
 /// Subscribes to a group, in a transaction that has not written yet. `copy` asks for its schema and rows.
-pub(crate) fn subscribe(provider: &Member, sets: &[String], copy: bool, enabled: bool) -> SqlResult<()> {
+pub(crate) fn subscribe(
+    provider: &GroupConnection,
+    sets: &[String],
+    copy: bool,
+    enabled: bool,
+) -> SqlResult<()> {
     let existing = subscriptions::all()?;
     let names: Vec<&str> = existing.iter().map(|known| known.name.as_str()).collect();
     let name = plan::subscription_name(provider.name(), provider.about.group.node_id, &names);

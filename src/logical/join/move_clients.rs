@@ -19,7 +19,7 @@ use pgrx::PgSqlErrorCode as Code;
 use serde_json::{Value, json};
 
 use super::contents;
-use super::member::{Member, invalid, require_running};
+use super::member::{GroupConnection, invalid, require_running};
 use super::wait::require_own_transaction;
 use crate::group::clients::{self, Clients};
 use crate::group::fence;
@@ -72,8 +72,8 @@ pub(crate) fn move_clients(name: String, timeout: Duration) -> SqlResult<bool> {
         .detail(format!("Node \"{name}\" is in the local group."))
         .hint("Call the function on the primary of the group that serves the clients now."));
     }
-    let mut here = Member::connect(&nodes, &local.group_name)?;
-    let mut there = Member::connect(&nodes, &node.group_name)?;
+    let mut here = GroupConnection::connect(&nodes, &local.group_name)?;
+    let mut there = GroupConnection::connect(&nodes, &node.group_name)?;
     let destination = destination(&mut there)?;
     if moved_to().as_deref() == Some(there.name()) {
         // The other group's members or passwords may have changed.
@@ -124,7 +124,7 @@ pub(crate) fn move_clients(name: String, timeout: Duration) -> SqlResult<bool> {
     send_sequences(&mut here, &mut there, &mut sent)?;
     // A deposed primary does not know of its successor's commits.
     fence::require_open();
-    there.tell(&Request::AcceptClients {
+    there.send(&Request::AcceptClients {
         from: local.group_name.clone(),
     })?;
     // If the hold ended first, writes would resume and the entry could still commit, without their sequence values.
@@ -144,7 +144,7 @@ pub(super) fn moved_to() -> Option<String> {
 }
 
 /// The entry that leads this group's routers to the other group.
-fn destination(there: &mut Member) -> SqlResult<Clients> {
+fn destination(there: &mut GroupConnection) -> SqlResult<Clients> {
     let database_oid = server::database_oid();
     let database = server::database_name(database_oid).unwrap_or_default();
     let theirs = there.peer.query("SELECT pg_catalog.current_database()", &[])?;
@@ -173,7 +173,7 @@ fn destination(there: &mut Member) -> SqlResult<Clients> {
     })
 }
 
-fn require_fit(here: &Member, there: &Member) -> SqlResult<()> {
+fn require_fit(here: &GroupConnection, there: &GroupConnection) -> SqlResult<()> {
     require_ready(&here.about, &there.about)?;
     if let Some(subscription) = there.about.provider(here.name()) {
         require_running(there.name(), subscription)?;
@@ -191,10 +191,14 @@ fn require_fit(here: &Member, there: &Member) -> SqlResult<()> {
 }
 
 /// Has the other group's sequences pass the local ones, except for the values that were `sent` before.
-fn send_sequences(here: &mut Member, there: &mut Member, sent: &mut HashSet<SequenceValue>) -> SqlResult<()> {
+fn send_sequences(
+    here: &mut GroupConnection,
+    there: &mut GroupConnection,
+    sent: &mut HashSet<SequenceValue>,
+) -> SqlResult<()> {
     let mut values: Vec<SequenceValue> = here.ask(&Request::Sequences)?;
     values.retain(|used| sent.insert(used.clone()));
-    there.tell(&Request::AdvanceSequences { values })
+    there.send(&Request::AdvanceSequences { values })
 }
 
 /// A sequence that is not interleaved would repeat the other group's ids. One that is would return lower ones.
@@ -227,11 +231,11 @@ pub(super) fn take_back() -> SqlResult<bool> {
 }
 
 /// Refuses to part a group that serves the clients of others, which would be left without writes.
-pub(super) fn require_no_guests(group: &str, survivors: &[Member]) -> SqlResult<()> {
+pub(super) fn require_no_guests(group: &str, survivors: &[GroupConnection]) -> SqlResult<()> {
     let guests = survivors
         .iter()
         .filter(|member| member.about.moved_to.as_deref() == Some(group));
-    let guests: Vec<&str> = guests.map(Member::name).collect();
+    let guests: Vec<&str> = guests.map(GroupConnection::name).collect();
     if guests.is_empty() {
         return Ok(());
     }

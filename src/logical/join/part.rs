@@ -14,7 +14,7 @@ use pg_ha_join::step::Step;
 use pg_ha_model::text::count;
 use pgrx::PgSqlErrorCode as Code;
 
-use super::member::{Member, descriptions, is_refusal, require_running, tell_all};
+use super::member::{GroupConnection, descriptions, is_refusal, require_running, send_to_all};
 use super::start::tell_on_abort;
 use super::wait::require_own_transaction;
 use super::{ddl, move_clients};
@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) fn node_part(name: String, force: bool) -> SqlResult<()> {
     require_own_transaction("ha.node_part()")?;
     let (local, nodes) = (require_origin()?, catalog::all()?);
-    let here = Member::connect(&nodes, &local.group_name)?.about;
+    let here = GroupConnection::connect(&nodes, &local.group_name)?.about;
     let target = find(&name, &nodes, &here)?;
     let group = target
         .as_ref()
@@ -48,7 +48,7 @@ pub(crate) fn node_part(name: String, force: bool) -> SqlResult<()> {
         part(&target, &nodes, &mut survivors, force)?;
     }
     ddl::forget(&mut survivors, &group)?;
-    tell_all(&mut survivors, &Request::Release { name: group })
+    send_to_all(&mut survivors, &Request::Release { name: group })
 }
 
 /// The group to part, which may be half parted. `None` for a node that has only reserved its name.
@@ -111,12 +111,12 @@ fn may_part(group: &str, here: &Description, force: bool) -> SqlResult<bool> {
     }
 }
 
-fn connect_survivors(nodes: &[Node], target: Option<&Group>, force: bool) -> SqlResult<Vec<Member>> {
+fn connect_survivors(nodes: &[Node], target: Option<&Group>, force: bool) -> SqlResult<Vec<GroupConnection>> {
     let survives =
         |node: &&Node| node.is_origin() && target.is_none_or(|target| target.node_uid != node.node_uid);
     let mut survivors = Vec::new();
     for node in nodes.iter().filter(survives) {
-        match Member::connect(nodes, &node.group_name) {
+        match GroupConnection::connect(nodes, &node.group_name) {
             Ok(member) => survivors.push(member),
             Err(error) if force && !is_refusal(error.code()) => error
                 .with_code(Code::ERRCODE_WARNING)
@@ -136,13 +136,13 @@ fn connect_survivors(nodes: &[Node], target: Option<&Group>, force: bool) -> Sql
     Ok(survivors)
 }
 
-fn part(target: &Group, nodes: &[Node], survivors: &mut [Member], force: bool) -> SqlResult<()> {
+fn part(target: &Group, nodes: &[Node], survivors: &mut [GroupConnection], force: bool) -> SqlResult<()> {
     let uid = || target.node_uid.clone();
     let has_begun = survivors
         .iter()
         .any(|member| member.about.parted(&target.node_uid).is_some());
     let is_known = nodes.iter().any(|node| node.node_uid == target.node_uid);
-    let mut leaver = match is_known.then(|| Member::connect(nodes, &target.group_name)) {
+    let mut leaver = match is_known.then(|| GroupConnection::connect(nodes, &target.group_name)) {
         Some(Err(error)) if !force && !has_begun => return Err(error),
         connected => connected.and_then(Result::ok),
     };
@@ -156,7 +156,7 @@ fn part(target: &Group, nodes: &[Node], survivors: &mut [Member], force: bool) -
             move || is_due.get(),
             Request::Fence { closed: false },
         );
-        leaver.tell(&Request::Fence { closed: true })?;
+        leaver.send(&Request::Fence { closed: true })?;
         if !has_begun {
             let deadline = force.then(|| Instant::now() + guc::connect_timeout());
             match drain(leaver, survivors, deadline) {
@@ -171,23 +171,27 @@ fn part(target: &Group, nodes: &[Node], survivors: &mut [Member], force: bool) -
     }
     require_settled(target, survivors)?;
     can_reopen.set(false);
-    tell_all(
+    send_to_all(
         survivors,
         &Request::Retire {
             group: target.clone(),
         },
     )?;
-    tell_all(survivors, &Request::Detach { uid: uid() })?;
+    send_to_all(survivors, &Request::Detach { uid: uid() })?;
     if !drained {
         ddl::even_out(survivors)?;
         even_out_rows(target, survivors)?;
     }
-    tell_all(survivors, &Request::Forget { uid: uid() })?;
-    leaver.map_or(Ok(()), |mut leaver| leaver.tell(&Request::Isolate))
+    send_to_all(survivors, &Request::Forget { uid: uid() })?;
+    leaver.map_or(Ok(()), |mut leaver| leaver.send(&Request::Isolate))
 }
 
 /// Waits until the survivors have everything that the leaver's sessions wrote before it was fenced.
-fn drain(leaver: &mut Member, survivors: &mut [Member], deadline: Option<Instant>) -> SqlResult<()> {
+fn drain(
+    leaver: &mut GroupConnection,
+    survivors: &mut [GroupConnection],
+    deadline: Option<Instant>,
+) -> SqlResult<()> {
     let in_time = || match deadline {
         Some(deadline) if Instant::now() >= deadline => Err(Report::new(
             Code::ERRCODE_LOCK_NOT_AVAILABLE,
@@ -224,7 +228,7 @@ fn drain(leaver: &mut Member, survivors: &mut [Member], deadline: Option<Instant
 }
 
 fn wait_for_copies(
-    subscriber: &mut Member,
+    subscriber: &mut GroupConnection,
     provider: &str,
     go_on: impl Fn() -> SqlResult<()>,
 ) -> SqlResult<()> {
@@ -242,7 +246,7 @@ fn wait_for_copies(
 }
 
 /// Refuses to drop a subscription whose quarantined changes would be lost, and warns of prepared transactions.
-fn require_settled(target: &Group, survivors: &mut [Member]) -> SqlResult<()> {
+fn require_settled(target: &Group, survivors: &mut [GroupConnection]) -> SqlResult<()> {
     for survivor in survivors {
         survivor.refresh()?;
         let (name, parting) = (survivor.name(), &target.node_name);
@@ -278,8 +282,8 @@ fn require_settled(target: &Group, survivors: &mut [Member]) -> SqlResult<()> {
 
 /// Repairs each survivor that lacks transactions of the parted group from one that has them, and has it copy the tables
 /// that cannot be repaired.
-fn even_out_rows(target: &Group, survivors: &mut [Member]) -> SqlResult<()> {
-    survivors.iter_mut().try_for_each(Member::refresh)?;
+fn even_out_rows(target: &Group, survivors: &mut [GroupConnection]) -> SqlResult<()> {
+    survivors.iter_mut().try_for_each(GroupConnection::refresh)?;
     for resync in even_out(&descriptions(survivors), &target.node_uid) {
         let source = survivors.iter().position(|member| member.name() == resync.source);
         let Some(Ok([behind, source])) =
@@ -333,7 +337,7 @@ fn even_out_rows(target: &Group, survivors: &mut [Member]) -> SqlResult<()> {
             source.catch_up_with(behind, || Ok(()))?;
         }
         let uid = target.node_uid.clone();
-        behind.tell(&Request::Resync {
+        behind.send(&Request::Resync {
             uid,
             source: resync.source,
             lsn: resync.lsn,
@@ -347,7 +351,7 @@ fn even_out_rows(target: &Group, survivors: &mut [Member]) -> SqlResult<()> {
             .iter()
             .try_for_each(|group| wait_for_copies(survivor, group, || Ok(())))?;
         let uid = target.node_uid.clone();
-        let tables: Vec<String> = survivor.ask(&Request::HastyCopies { uid })?;
+        let tables: Vec<String> = survivor.ask(&Request::IncompleteCopies { uid })?;
         if !tables.is_empty() {
             Report::new(
                 Code::ERRCODE_WARNING,

@@ -9,7 +9,7 @@ use pgrx::PgSqlErrorCode as Code;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::member::{Member, invalid};
+use super::member::{GroupConnection, invalid};
 use super::{contents, move_clients, retire, switch_large_objects};
 use crate::logical::catalog::join_state;
 use crate::logical::catalog::subscriptions::{self, Subscription};
@@ -73,7 +73,7 @@ pub(crate) fn join_request(request: Value) -> SqlResult<Value> {
             lsn,
             tables,
         } => json(retire::resync(&uid, &source, lsn, &tables)),
-        Request::HastyCopies { uid } => json(retire::hasty_copies(&uid)),
+        Request::IncompleteCopies { uid } => json(retire::hasty_copies(&uid)),
         Request::Forget { uid } => json(retire::forget(&uid)),
         Request::Purge { uid } => json(change(
             "DELETE FROM ha.parted_nodes WHERE node_uid = $1::uuid",
@@ -210,7 +210,12 @@ pub(super) fn subscription_to(group: &str) -> SqlResult<Option<Subscription>> {
 fn subscribe(local: &Node, group: &str, sets: &[String]) -> SqlResult<()> {
     describe(local)?.require_turn(group)?;
     if subscription_to(group)?.is_none() {
-        join::subscribe(&Member::connect(&catalog::all()?, group)?, sets, false, true)?;
+        join::subscribe(
+            &GroupConnection::connect(&catalog::all()?, group)?,
+            sets,
+            false,
+            true,
+        )?;
         // That may have waited for running transactions, and the join may have been canceled meanwhile.
         describe(local)?.require_turn(group)?;
     }

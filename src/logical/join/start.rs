@@ -9,7 +9,7 @@ use pg_ha_join::step::Step;
 use pgrx::PgSqlErrorCode as Code;
 
 use super::contents;
-use super::member::{self, Member, descriptions};
+use super::member::{self, GroupConnection, descriptions};
 use crate::logical::catalog::join_state;
 use crate::logical::large_object::storage;
 use crate::logical::sequence;
@@ -97,7 +97,7 @@ fn require_empty() -> SqlResult<()> {
 }
 
 /// The primary of the group that the caller named.
-fn first_contact(dsn: &str) -> SqlResult<Member> {
+fn first_contact(dsn: &str) -> SqlResult<GroupConnection> {
     let mut peer = Peer::connect(dsn, Purpose::Sql, InterruptMode::Interruptible)?;
     if peer
         .query("SELECT FROM pg_catalog.pg_extension WHERE extname = 'pg_ha'", &[])?
@@ -111,11 +111,11 @@ fn first_contact(dsn: &str) -> SqlResult<Member> {
         .hint("Check dbname in existing_dsn."));
     }
     dsn_checks::require_role(&mut peer)?;
-    Member::find(dsn, &[], InterruptMode::Interruptible)
+    GroupConnection::find(dsn, &[], InterruptMode::Interruptible)
 }
 
 /// Refuses a join that could not finish. Returns warnings about what it will leave behind.
-fn check(members: &mut [Member], nodes: &[Node]) -> SqlResult<Vec<Report>> {
+fn check(members: &mut [GroupConnection], nodes: &[Node]) -> SqlResult<Vec<Report>> {
     if let Some(other) = members
         .iter()
         .find(|member| member.response.encoding != server::encoding())
@@ -143,7 +143,8 @@ fn check(members: &mut [Member], nodes: &[Node]) -> SqlResult<Vec<Report>> {
     checks::require_mesh(&described)?;
     checks::require_room(&contents::capacity()?, &described)?;
     checks::require_copyable(&contents::installation()?, source, &inventory)?;
-    let connect = |member: &Member| Peer::connect(&member.dsn, Purpose::Sql, InterruptMode::Interruptible);
+    let connect =
+        |member: &GroupConnection| Peer::connect(&member.dsn, Purpose::Sql, InterruptMode::Interruptible);
     sequence::check_free_slot(&mut members.iter().map(connect).collect::<Result<Vec<_>, _>>()?)?;
     let takes_part = |group: &String| {
         described
@@ -161,7 +162,7 @@ fn check(members: &mut [Member], nodes: &[Node]) -> SqlResult<Vec<Report>> {
 }
 
 /// Reserves the name and a free id on all groups, until the transaction rolls back or the join ends.
-fn reserve(members: &mut [Member], nodes: &[Node], name: &str, dsn: &str) -> SqlResult<i32> {
+fn reserve(members: &mut [GroupConnection], nodes: &[Node], name: &str, dsn: &str) -> SqlResult<i32> {
     let mut taken: BTreeSet<i32> = nodes.iter().map(|node| node.node_id).collect();
     for member in members.iter() {
         // A parted node that returns would take the slots of its successor for its own.
@@ -170,7 +171,7 @@ fn reserve(members: &mut [Member], nodes: &[Node], name: &str, dsn: &str) -> Sql
         taken.extend(others.map(|join| join.id));
     }
     // Two nodes that want the same name or id then meet on the first group.
-    let mut in_order: Vec<&mut Member> = members.iter_mut().collect();
+    let mut in_order: Vec<&mut GroupConnection> = members.iter_mut().collect();
     in_order.sort_by_key(|member| member.about.group.node_id);
     let mut reserved = BTreeSet::new();
     'ids: while let Some(id) = plan::choose_id(name, &taken) {
@@ -216,7 +217,7 @@ pub(super) fn tell_on_abort(
 ) {
     let (nodes, group) = (nodes.to_vec(), group.to_owned());
     xact::on_abort(move || {
-        let tell = || Member::connect_as(&nodes, &group, InterruptMode::Held)?.tell(&request);
+        let tell = || GroupConnection::connect_as(&nodes, &group, InterruptMode::Held)?.send(&request);
         if let Some(Err(error)) = is_due().then(tell) {
             error
                 .prefixed(&format!("could not undo the changes on group \"{group}\""))

@@ -9,7 +9,7 @@ use pg_ha_model::text::count;
 use pgrx::PgSqlErrorCode as Code;
 use serde_json::json;
 
-use super::member::{self, Member, descriptions, require_running};
+use super::member::{self, GroupConnection, descriptions, require_running};
 use super::worker::{Attempt, transaction};
 use super::{contents, ddl};
 use crate::guc;
@@ -46,7 +46,7 @@ pub(super) fn queue(attempt: &Attempt) -> SqlResult<()> {
     for index in 0..members.len() {
         if let Some(reason) = members[index].ask::<Option<String>>(&request)? {
             for member in &mut members {
-                member.tell(&Request::YieldTurn { name: name.clone() })?;
+                member.send(&Request::YieldTurn { name: name.clone() })?;
             }
             return Err(Report::new(Code::ERRCODE_LOCK_NOT_AVAILABLE, reason));
         }
@@ -105,7 +105,7 @@ pub(super) fn structure(attempt: &Attempt) -> SqlResult<()> {
     })
 }
 
-fn subscription_to<'m>(subscriber: &'m Member, group: &str) -> SqlResult<&'m Provider> {
+fn subscription_to<'m>(subscriber: &'m GroupConnection, group: &str) -> SqlResult<&'m Provider> {
     subscriber.about.provider(group).ok_or_else(|| {
         Report::new(
             Code::ERRCODE_UNDEFINED_OBJECT,
@@ -142,7 +142,7 @@ pub(super) fn copy(attempt: &Attempt) -> SqlResult<()> {
 }
 
 /// Waits until this node has what the others have committed, and is not far behind them afterwards.
-fn catch_up_with_all(here: &mut Member, members: &mut [Member]) -> SqlResult<()> {
+fn catch_up_with_all(here: &mut GroupConnection, members: &mut [GroupConnection]) -> SqlResult<()> {
     for _ in 0..MAX_ROUNDS {
         let started = Instant::now();
         for member in members.iter_mut() {
@@ -182,7 +182,7 @@ pub(super) fn analyze(attempt: &Attempt) -> SqlResult<()> {
     attempt.finish(|| Ok(()))
 }
 
-fn has_slot(provider: &Member, subscription: &Provider) -> bool {
+fn has_slot(provider: &GroupConnection, subscription: &Provider) -> bool {
     provider
         .about
         .slots
@@ -197,7 +197,7 @@ pub(super) fn subscribe(attempt: &Attempt) -> SqlResult<()> {
     for member in &mut members {
         match member.about.provider(group) {
             Some(subscription) if has_slot(&here, subscription) => continue,
-            Some(_) => member.tell(&Request::Unsubscribe {
+            Some(_) => member.send(&Request::Unsubscribe {
                 group: group.to_owned(),
             })?,
             None => {}
@@ -207,7 +207,7 @@ pub(super) fn subscribe(attempt: &Attempt) -> SqlResult<()> {
             sets: sets.clone(),
         };
         // It may wait for running transactions on both nodes.
-        member.with_timeout(guc::slot_timeout() * 2, |member| member.tell(&request))?;
+        member.with_timeout(guc::slot_timeout() * 2, |member| member.send(&request))?;
     }
     attempt.finish(|| Ok(()))
 }
@@ -261,7 +261,7 @@ pub(super) fn release(attempt: &Attempt) -> SqlResult<()> {
     // That needs a majority. Without one, the groups must still be free to part those that are lost.
     let resumed = ddl::resume(&mut members, name);
     for member in &mut members {
-        member.tell(&Request::Release { name: name.clone() })?;
+        member.send(&Request::Release { name: name.clone() })?;
     }
     unreachable.and(resumed)?;
     attempt.finish(|| Ok(()))?;
@@ -276,7 +276,7 @@ pub(super) fn release(attempt: &Attempt) -> SqlResult<()> {
 }
 
 /// The groups that can be reached, and the error for one that cannot and has not been parted.
-pub(super) fn reachable(attempt: &Attempt) -> (Vec<Member>, SqlResult<()>) {
+pub(super) fn reachable(attempt: &Attempt) -> (Vec<GroupConnection>, SqlResult<()>) {
     let (mut members, mut errors) = (Vec::new(), Vec::new());
     for group in &attempt.state.groups {
         match attempt.connect(group) {
@@ -301,7 +301,7 @@ pub(super) fn recover_lost_slots(attempt: &Attempt) -> SqlResult<()> {
         return Ok(());
     }
     let (here, members) = (attempt.connect_here()?, attempt.connect_all()?);
-    let lacks_slot = |provider: &Member, subscriber: &Member| {
+    let lacks_slot = |provider: &GroupConnection, subscriber: &GroupConnection| {
         let subscription = subscriber.about.provider(provider.name());
         subscription.is_some_and(|subscription| !has_slot(provider, subscription))
     };

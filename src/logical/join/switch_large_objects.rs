@@ -8,7 +8,7 @@ use pg_ha_join::request::{LargeObjectDigest, Request};
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
-use super::member::{self, Member};
+use super::member::{self, GroupConnection};
 use crate::logical::catalog::{join_state, repsets, subscriptions};
 use crate::logical::large_object::{capture, chunks, storage};
 use crate::logical::sequence;
@@ -29,7 +29,7 @@ pub(crate) fn replicate(enabled: bool, set_name: String) -> SqlResult<i64> {
     require_local_node()?;
     require_read_committed()?;
     let nodes = catalog::all()?;
-    let connect = |node: &catalog::Node| Member::connect(&nodes, &node.group_name);
+    let connect = |node: &catalog::Node| GroupConnection::connect(&nodes, &node.group_name);
     let mut members = groups::others()?
         .iter()
         .map(connect)
@@ -39,12 +39,12 @@ pub(crate) fn replicate(enabled: bool, set_name: String) -> SqlResult<i64> {
     switch(set.as_deref())?;
     let request = Request::ReplicateLargeObjects { set: set.clone() };
     let Some(set) = set else {
-        member::tell_all(&mut members, &request)?;
+        member::send_to_all(&mut members, &request)?;
         return Ok(0);
     };
     let elsewhere = compare(&mut members)?;
     sequence::assign_slots()?;
-    member::tell_all(&mut members, &request)?;
+    member::send_to_all(&mut members, &request)?;
     warn_of_other_sets(&set, &members)?;
     let mut count = capture::adopt_all()?;
     for (member, objects) in members.iter_mut().zip(elsewhere) {
@@ -70,7 +70,7 @@ fn require_read_committed() -> SqlResult<()> {
 }
 
 /// A joining node has copied the replication sets, and may not be known yet.
-fn require_no_join(members: &[Member]) -> SqlResult<()> {
+fn require_no_join(members: &[GroupConnection]) -> SqlResult<()> {
     let joining = spi::read_one("SELECT FROM ha.joins WHERE has_turn", &[], |_| Ok(()))?;
     if joining.is_some() || join_state::read()?.is_some_and(|state| !state.step.accepts_writes()) {
         return Err(Report::new(
@@ -141,7 +141,7 @@ pub(super) fn adopt(objects: &[u32]) -> SqlResult<i64> {
 
 /// Fails if two groups have different objects under one OID, since one of them would be lost. Returns, for each member,
 /// the objects that it is to send because this group lacks them.
-fn compare(members: &mut [Member]) -> SqlResult<Vec<Vec<u32>>> {
+fn compare(members: &mut [GroupConnection]) -> SqlResult<Vec<Vec<u32>>> {
     let (mut lacking, mut assigned) = (BTreeMap::<u32, Vec<u8>>::new(), Vec::new());
     for member in members {
         let (mut after, mut own, mut different) = (0, Vec::new(), Vec::new());
@@ -178,7 +178,7 @@ fn compare(members: &mut [Member]) -> SqlResult<Vec<Vec<u32>>> {
     Ok(assigned)
 }
 
-fn warn_of_other_sets(set: &str, members: &[Member]) -> SqlResult<()> {
+fn warn_of_other_sets(set: &str, members: &[GroupConnection]) -> SqlResult<()> {
     let lacks_set = |sets: &[String]| !sets.iter().any(|name| name == set);
     let local = subscriptions::all()?
         .into_iter()

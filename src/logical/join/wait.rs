@@ -7,7 +7,7 @@ use pg_ha_join::request::Request;
 use pg_ha_join::step::Step;
 use pgrx::PgSqlErrorCode as Code;
 
-use super::member::Member;
+use super::member::GroupConnection;
 use crate::logical::catalog::join_state::{self, JoinState};
 use crate::logical::compare::results;
 use crate::node::catalog;
@@ -107,7 +107,9 @@ pub(crate) fn node_join_cancel(force: bool) -> SqlResult<bool> {
     };
     let local = require_local_node()?;
     // Through another session, because the worker must see the request committed while this one waits.
-    if !Member::connect(&catalog::all()?, &local.group_name)?.ask::<bool>(&Request::Cancel { force })? {
+    if !GroupConnection::connect(&catalog::all()?, &local.group_name)?
+        .ask::<bool>(&Request::Cancel { force })?
+    {
         return Ok(false);
     }
     let asked = latest()?.map_or(before.attempts, |state| state.attempts);

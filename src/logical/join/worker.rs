@@ -11,7 +11,7 @@ use pg_ha_join::step::{Attempts, Step};
 use pgrx::PgSqlErrorCode as Code;
 use serde_json::json;
 
-use super::member::{self, Member};
+use super::member::{self, GroupConnection};
 use super::{cancel, large_objects, steps};
 use crate::logical::catalog::join_state::{self, JoinState};
 use crate::logical::compare::background::compare_for_join;
@@ -56,17 +56,17 @@ impl Attempt {
         self.state.groups.first().map_or("", String::as_str)
     }
 
-    pub(super) fn connect(&self, group: &str) -> SqlResult<Member> {
-        Member::connect(&self.state.nodes, group)
+    pub(super) fn connect(&self, group: &str) -> SqlResult<GroupConnection> {
+        GroupConnection::connect(&self.state.nodes, group)
     }
 
     /// This node, for requests like those to the others.
-    pub(super) fn connect_here(&self) -> SqlResult<Member> {
+    pub(super) fn connect_here(&self) -> SqlResult<GroupConnection> {
         self.connect(&self.local.group_name)
     }
 
     /// All groups that take part; the first is the source. Fails if one of them has ended the join.
-    pub(super) fn connect_all(&self) -> SqlResult<Vec<Member>> {
+    pub(super) fn connect_all(&self) -> SqlResult<Vec<GroupConnection>> {
         let connect = |group: &String| {
             let member = self.connect(group)?;
             member.about.require_turn(&self.local.node_name)?;

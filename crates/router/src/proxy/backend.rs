@@ -11,14 +11,14 @@ use pg_ha_router_api::config::Config;
 use pg_ha_router_api::login::LocalRoute;
 use pg_ha_router_api::topology::Member;
 use pg_ha_routing::authentication::Responder;
-use pg_ha_routing::pool::{Access, LaneKey, PoolId, Pooled};
+use pg_ha_routing::pool::{Access, PoolId, Pooled, SubpoolKey};
 use pg_ha_routing::session::{Link, Session};
 use pg_ha_routing::startup;
 use pg_ha_routing::wire::{self, HEADER, SqlError};
 use socket2::{SockAddr, Socket, Type};
 
 use super::connection::{Connection, Received};
-use super::shared::{self, Letter, PoolData, Shared, lossy};
+use super::shared::{self, ClientEvent, PoolData, Shared, lossy};
 use super::{cancel, certificate};
 use crate::host::lock;
 
@@ -436,8 +436,13 @@ pub(super) fn try_open(
     Err(first_error.unwrap_or_else(|| unreachable("its host has no address")))
 }
 
-/// Opens a backend for a lane, in the place of `evicted`, and reports to the pools.
-pub(super) fn open(shared: &Arc<Shared>, lane: LaneKey, pool: &PoolData, evicted: Option<Box<Backend>>) {
+/// Opens a backend for a subpool, in the place of `evicted`, and reports to the pools.
+pub(super) fn open(
+    shared: &Arc<Shared>,
+    subpool: SubpoolKey,
+    pool: &PoolData,
+    evicted: Option<Box<Backend>>,
+) {
     if let Some(mut old) = evicted
         && old.detach(shared).is_ok()
     {
@@ -445,15 +450,15 @@ pub(super) fn open(shared: &Arc<Shared>, lane: LaneKey, pool: &PoolData, evicted
         old.await_exit(false, Some(CONNECT_TIMEOUT));
     }
     let topology = shared.host.topology();
-    let member = topology.member(lane.node).cloned().unwrap_or_default();
-    let result = match topology.member(lane.node) {
-        Some(member) => try_open(shared, lane.access, pool, member, member.id == topology.local),
+    let member = topology.member(subpool.node).cloned().unwrap_or_default();
+    let result = match topology.member(subpool.node) {
+        Some(member) => try_open(shared, subpool.access, pool, member, member.id == topology.local),
         None => Err(unreachable("it is no longer a member of the group")),
     };
     let mut error = match result {
         Ok(backend) => {
             lock(&pool.problem).clear();
-            return shared.with_state(|state| state.pools.opened(lane, backend, shared.now()));
+            return shared.with_state(|state| state.pools.opened(subpool, backend, shared.now()));
         }
         Err(error) => error,
     };
@@ -473,8 +478,8 @@ pub(super) fn open(shared: &Arc<Shared>, lane: LaneKey, pool: &PoolData, evicted
     let is_transient = ["08", "53", "57"]
         .iter()
         .any(|class| error.code.starts_with(class));
-    let gives_up = !is_transient || lane.access != Access::Primary;
-    for client in shared.with_state(|state| state.pools.open_failed(lane, gives_up, shared.now())) {
-        shared.send(client, Letter::Failed(lane, error.clone()));
+    let gives_up = !is_transient || subpool.access != Access::Primary;
+    for client in shared.with_state(|state| state.pools.open_failed(subpool, gives_up, shared.now())) {
+        shared.send(client, ClientEvent::Failed(subpool, error.clone()));
     }
 }

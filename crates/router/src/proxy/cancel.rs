@@ -12,7 +12,7 @@ use socket2::SockAddr;
 
 use super::backend;
 use super::connection::{Connection, Received};
-use super::shared::{Address, Letter, Shared};
+use super::shared::{Address, ClientEvent, Shared};
 use crate::host::lock;
 
 /// A process id is positive, and has 10 bits of the node id above a counter.
@@ -81,7 +81,7 @@ pub(super) fn receive(shared: &Arc<Shared>, pid: u32, key: Vec<u8>, requester: C
         .filter(|(own, _)| wire::secrets_match(own, &key))
         .map(|(_, client)| *client);
     if let Some(client) = client {
-        return shared.send(client, Letter::Cancel(requester));
+        return shared.send(client, ClientEvent::Cancel(requester));
     }
     // The router that has the tag never forwards, so a request cannot circle.
     let (topology, tag) = (shared.host.topology(), pid >> COUNTER_BITS);

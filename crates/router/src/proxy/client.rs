@@ -3,8 +3,8 @@
 //! A query costs one read and one write in each direction, through the event loop's buffers. A side is not read while
 //! the other has bytes waiting, which bounds the memory for any message and any slow reader.
 
+mod checkout;
 mod eviction;
-mod lease;
 mod routing;
 mod welcome;
 
@@ -18,15 +18,15 @@ use pg_ha_routing::session::{Need, Session};
 use pg_ha_routing::startup::Startup;
 use pg_ha_routing::wire::{self, SqlError};
 
+use self::checkout::{Checkout, Stage};
 pub(super) use self::eviction::Admission;
-use self::lease::{Lease, Stage};
 use self::routing::Wait;
 use self::welcome::Welcome;
 use super::connection::{Connection, READ_SIZE, Received};
 use super::event_loop::{Cause, EventLoop, Slot};
 use super::login::{Admitted, Peer};
-use super::shared::{Letter, PoolData, lossy};
-use super::statistics::Census;
+use super::shared::{ClientEvent, PoolData, lossy};
+use super::statistics::ClientCounts;
 
 /// The reads that a client gets in one turn, so that a large transfer does not stall the others.
 const TURN: usize = 16;
@@ -49,7 +49,7 @@ pub(super) struct Client {
     connection: Connection,
     pool: Arc<PoolData>,
     session: Session,
-    lease: Option<Lease>,
+    checkout: Option<Checkout>,
     wait: Option<Wait>,
     welcome: Option<Box<Welcome>>,
     /// It keeps its backend between transactions.
@@ -100,7 +100,7 @@ impl Client {
             connection,
             session,
             pool,
-            lease: None,
+            checkout: None,
             wait: None,
             welcome: Some(Box::new(Welcome {
                 head,
@@ -122,7 +122,7 @@ impl Client {
     }
 
     pub(super) fn has_backend(&self) -> bool {
-        self.lease.is_some()
+        self.checkout.is_some()
     }
 
     pub(super) fn serve(mut self: Box<Self>, cause: Cause, context: &mut EventLoop) -> Slot {
@@ -146,28 +146,32 @@ impl Client {
 
     fn react(&mut self, cause: Cause, buffer: &mut [u8], context: &mut EventLoop) -> Result<(), End> {
         match cause {
-            Cause::Socket(fd, has_hung_up) => match &mut self.lease {
-                Some(lease) if fd != self.peer.address.fd => lease.backend.connection.wake(has_hung_up),
+            Cause::Socket(fd, has_hung_up) => match &mut self.checkout {
+                Some(checkout) if fd != self.peer.address.fd => checkout.backend.connection.wake(has_hung_up),
                 _ => self.connection.wake(has_hung_up),
             },
-            Cause::Letter(Letter::Backend(lane, backend)) => self.on_grant(lane, backend, context),
-            Cause::Letter(Letter::Failed(lane, error)) => self.on_failure(lane, error, context)?,
-            Cause::Letter(Letter::Cancel(requester)) => self.on_cancel(requester, context),
-            Cause::Letter(Letter::Cancelled(pid, is_delivered)) => self.on_cancelled(pid, is_delivered),
-            Cause::Letter(Letter::Evict) => return Err(eviction::terminated().into()),
-            Cause::Letter(Letter::Recheck) => self.recheck(context),
-            Cause::Letter(Letter::Verdict(verdict)) => self.on_recheck(&verdict)?,
+            Cause::ClientEvent(ClientEvent::Backend(subpool, backend)) => {
+                self.on_grant(subpool, backend, context)
+            }
+            Cause::ClientEvent(ClientEvent::Failed(subpool, error)) => {
+                self.on_failure(subpool, error, context)?
+            }
+            Cause::ClientEvent(ClientEvent::Cancel(requester)) => self.on_cancel(requester, context),
+            Cause::ClientEvent(ClientEvent::Cancelled(pid, is_delivered)) => {
+                self.on_cancelled(pid, is_delivered)
+            }
+            Cause::ClientEvent(ClientEvent::Evict) => return Err(eviction::terminated().into()),
+            Cause::ClientEvent(ClientEvent::Recheck) => self.recheck(context),
+            Cause::ClientEvent(ClientEvent::Verdict(verdict)) => self.on_recheck(&verdict)?,
             Cause::Tick(_) if self.has_idled_out(context.now) => {
                 return Err(
                     SqlError::new("57P05", "terminating connection due to idle-session timeout").into(),
                 );
             }
             Cause::Tick(is_rerouted) => {
-                if self
-                    .lease
-                    .as_ref()
-                    .is_some_and(|lease| lease.is_deposed(context.topology.serving(&self.pool.database)))
-                {
+                if self.checkout.as_ref().is_some_and(|checkout| {
+                    checkout.is_deposed(context.topology.serving(&self.pool.database))
+                }) {
                     // Its last answer may be there already.
                     self.relay_replies(buffer, context)?;
                     self.lose_backend(context)?;
@@ -178,7 +182,7 @@ impl Client {
                 }
                 self.check_wait(is_rerouted, context)?;
             }
-            Cause::Letter(Letter::Checked(_) | Letter::Output(_)) | Cause::Again => {}
+            Cause::ClientEvent(ClientEvent::Checked(_) | ClientEvent::Output(_)) | Cause::Again => {}
         }
         Ok(())
     }
@@ -188,9 +192,9 @@ impl Client {
             if self.connection.is_stalled() && !self.connection.flush() {
                 return Err(End::Gone);
             }
-            if let Some(lease) = &mut self.lease
-                && lease.backend.connection.is_stalled()
-                && !lease.backend.connection.flush()
+            if let Some(checkout) = &mut self.checkout
+                && checkout.backend.connection.is_stalled()
+                && !checkout.backend.connection.flush()
             {
                 self.on_write_failure(buffer, context)?;
             }
@@ -207,8 +211,8 @@ impl Client {
                 context.again.push(self.peer.address.fd);
             }
         }
-        if let Some(lease) = &mut self.lease {
-            lease
+        if let Some(checkout) = &mut self.checkout {
+            checkout
                 .backend
                 .connection
                 .update_interest(context.registry())
@@ -227,10 +231,10 @@ impl Client {
 
     /// Moves one read from the backend to the client. Returns whether anything has happened.
     fn relay_replies(&mut self, buffer: &mut [u8], context: &mut EventLoop) -> Result<bool, End> {
-        let Some(lease) = self.lease.as_mut().filter(|_| !self.connection.is_stalled()) else {
+        let Some(checkout) = self.checkout.as_mut().filter(|_| !self.connection.is_stalled()) else {
             return Ok(false);
         };
-        let backend = &mut *lease.backend;
+        let backend = &mut *checkout.backend;
         let received = match backend.connection.read(buffer) {
             Received::Nothing => return Ok(false),
             Received::Closed => return self.lose_backend(context).map(|()| true),
@@ -257,14 +261,14 @@ impl Client {
         // Before the client hears of its commit, so that its next read on any connection waits for it.
         match std::mem::take(&mut backend.link.position) {
             0 => {}
-            position if lease.is_on_primary() => {
+            position if checkout.is_on_primary() => {
                 // A late answer of the group that the client has left has a position in another WAL.
                 let topology = context.topology.serving(&self.pool.database);
-                if topology.member(lease.lane.node).is_some() {
+                if topology.member(checkout.subpool.node).is_some() {
                     self.pool.last_commit.fetch_max(position, Relaxed);
                 }
             }
-            position => lease.backend.replayed = position,
+            position => checkout.backend.replayed = position,
         }
         self.account(context);
         self.send_to_client(context)?;
@@ -276,8 +280,8 @@ impl Client {
 
     /// A backend that no longer reads may have said why.
     fn on_write_failure(&mut self, buffer: &mut [u8], context: &mut EventLoop) -> Result<(), End> {
-        if let Some(lease) = &mut self.lease {
-            lease.backend.connection.wake(true);
+        if let Some(checkout) = &mut self.checkout {
+            checkout.backend.connection.wake(true);
         }
         while self.relay_replies(buffer, context)? {}
         self.lose_backend(context)
@@ -285,15 +289,15 @@ impl Client {
 
     /// Whether the client's next message must wait.
     fn is_blocked(&self) -> bool {
-        let is_held_up = |lease: &Lease| match lease.stage {
+        let is_held_up = |checkout: &Checkout| match checkout.stage {
             Stage::Checking | Stage::Probing(_) | Stage::Trying(_) => true,
-            Stage::Running => lease.backend.connection.is_stalled() || self.welcome.is_some(),
-            Stage::Granted | Stage::Ready | Stage::Parked => self.connection.is_stalled(),
+            Stage::Running => checkout.backend.connection.is_stalled() || self.welcome.is_some(),
+            Stage::Granted | Stage::Ready | Stage::Retained => self.connection.is_stalled(),
         };
         self.wait.is_some_and(|wait| !wait.is_over)
             || self.session.is_congested()
             || self
-                .lease
+                .checkout
                 .as_ref()
                 .map_or(self.connection.is_stalled(), is_held_up)
     }
@@ -339,9 +343,9 @@ impl Client {
     fn forward(&mut self, input: &[u8], context: &mut EventLoop) -> Result<(usize, bool), End> {
         let mut used = 0;
         let begins = !self
-            .lease
+            .checkout
             .as_ref()
-            .is_some_and(|lease| matches!(lease.stage, Stage::Running));
+            .is_some_and(|checkout| matches!(checkout.stage, Stage::Running));
         if begins {
             let need;
             (used, need) = self.session.advance(input, &mut context.to_client)?;
@@ -357,20 +361,20 @@ impl Client {
                 return Ok((used, need == Need::Backend));
             }
         }
-        let Some(lease) = &mut self.lease else {
+        let Some(checkout) = &mut self.checkout else {
             return Ok((used, false));
         };
         if self.session.is_quiet() || begins {
-            lease.query_began = context.now;
+            checkout.query_began = context.now;
         }
         // A read that is tried on a standby stays in the input until it has succeeded.
-        let trial = if let Stage::Trying(trial) = &lease.stage {
+        let trial = if let Stage::Trying(trial) = &checkout.stage {
             Some(trial.request.length)
         } else {
             None
         };
         let request = &input[used..trial.map_or(input.len(), |length| used + length)];
-        let link = &mut lease.backend.link;
+        let link = &mut checkout.backend.link;
         let sent = self.session.requests(
             link,
             &context.shared.statements,
@@ -379,9 +383,9 @@ impl Client {
             &mut context.to_server,
         );
         let sent = sent.inspect_err(|_| link.is_tainted = true)?;
-        lease.usage.received += sent as u64;
-        lease.backend.last_user = self.peer.address.id;
-        let result = lease.backend.connection.send(&context.to_server);
+        checkout.usage.received += sent as u64;
+        checkout.backend.last_user = self.peer.address.id;
+        let result = checkout.backend.connection.send(&context.to_server);
         context.to_server.clear();
         match result {
             Ok(()) => Ok((used + if trial.is_some() { 0 } else { sent }, begins)),
@@ -436,13 +440,13 @@ impl Client {
     }
 
     /// Adds it to its thread's statistics.
-    pub(super) fn count(&self, census: &mut Census, with_row: bool, context: &EventLoop) {
+    pub(super) fn count(&self, counts: &mut ClientCounts, with_row: bool, context: &EventLoop) {
         let pins = self
-            .lease
+            .checkout
             .as_ref()
-            .map(|lease| lease.backend.link.pins)
+            .map(|checkout| checkout.backend.link.pins)
             .unwrap_or_default();
-        let tally = census.tallies.entry((self.pool.id, self.node)).or_default();
+        let tally = counts.tallies.entry((self.pool.id, self.node)).or_default();
         tally.clients += 1;
         tally.pinned += u64::from(pins.any());
         if let Some(wait) = self.wait {
@@ -467,16 +471,16 @@ impl Client {
             () => "active",
         }
         .to_owned();
-        if let Some(lease) = &self.lease {
+        if let Some(checkout) = &self.checkout {
             let node_name = context
                 .topology
                 .member(self.node)
                 .map(|member| member.name.clone())
                 .unwrap_or_default();
-            let pid = lease.backend.target.pid;
+            let pid = checkout.backend.target.pid;
             (row.pinned, row.node_name, row.backend_pid) =
                 (pins.describe(), Some(node_name.clone()), Some(pid.cast_signed()));
-            census.servers.push(ServerSummary {
+            counts.servers.push(ServerSummary {
                 database: database.clone(),
                 user: user.clone(),
                 is_active: true,
@@ -485,6 +489,6 @@ impl Client {
             });
         }
         (row.database, row.role_name) = (database, user);
-        census.clients.push(row);
+        counts.clients.push(row);
     }
 }

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use pg_ha_router_api::login::ConsoleAccess;
 use pg_ha_routing::console::{self, ConsoleCommand, MAX_COMMAND};
-use pg_ha_routing::pool::LaneKey;
+use pg_ha_routing::pool::SubpoolKey;
 use pg_ha_routing::wire::{self, HEADER, SqlError};
 
 use super::connection::{Connection, Received};
 use super::event_loop::{Cause, EventLoop, Slot};
-use super::shared::{Address, Eviction, Letter, Mail, Shared, State, lossy};
+use super::shared::{Address, ClientEvent, Eviction, Mail, Shared, State, lossy};
 use super::statistics;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -43,14 +43,14 @@ impl Console {
             access,
             is_busy: true,
         })
-        .serve(Cause::Letter(Letter::Output(out)), context)
+        .serve(Cause::ClientEvent(ClientEvent::Output(out)), context)
     }
 
     pub(super) fn serve(mut self: Box<Self>, cause: Cause, context: &mut EventLoop) -> Slot {
         let mut out = Vec::new();
         match cause {
             Cause::Socket(_, has_hung_up) => self.connection.wake(has_hung_up),
-            Cause::Letter(Letter::Output(output)) => (out, self.is_busy) = (output, false),
+            Cause::ClientEvent(ClientEvent::Output(output)) => (out, self.is_busy) = (output, false),
             _ => {}
         }
         if !self.connection.flush() || self.connection.send(&out).is_err() {
@@ -84,7 +84,7 @@ impl Console {
                             error.put(&mut out);
                         }
                         wire::put_ready(&mut out, b'I');
-                        shared.send(address, Letter::Output(out));
+                        shared.send(address, ClientEvent::Output(out));
                     });
                 }
                 Some((b'X', _)) => return Ok(false),
@@ -201,8 +201,9 @@ fn pause(shared: &Arc<Shared>, database: &Option<Vec<u8>>) -> Result<(), SqlErro
         state.pools.maintain(shared.now());
     });
     let is_drained = |state: &mut State| {
-        let includes = |lane: LaneKey| {
-            database.is_none() || state.data.get(&lane.pool).map(|pool| &pool.database) == database.as_ref()
+        let includes = |subpool: SubpoolKey| {
+            database.is_none()
+                || state.data.get(&subpool.pool).map(|pool| &pool.database) == database.as_ref()
         };
         state
             .pools

@@ -12,7 +12,7 @@ use pg_ha_routing::wire::{self, HEADER, SqlError};
 
 use super::backend::{self, Encryption, closed, unreachable};
 use super::connection::Received;
-use super::shared::{Address, Letter, Shared};
+use super::shared::{Address, ClientEvent, Shared};
 
 /// Each check takes one of the server's connections, for a client that is not authenticated yet.
 const MAX_CHECKS: usize = 8;
@@ -47,7 +47,7 @@ pub(super) fn start(
     shared.spawn(move |shared| {
         let result = check(way, shared.host.config().server_port, hello, password);
         CHECKS.fetch_sub(1, Relaxed);
-        shared.send(client, Letter::Checked(result));
+        shared.send(client, ClientEvent::Checked(result));
     });
     true
 }

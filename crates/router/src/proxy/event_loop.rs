@@ -14,8 +14,8 @@ use super::client::Client;
 use super::connection::READ_SIZE;
 use super::console::Console;
 use super::login::Login;
-use super::shared::{Address, Eviction, Letter, MAILBOX, Mail, Shared, State};
-use super::statistics::{Census, Timings};
+use super::shared::{Address, ClientEvent, Eviction, MAILBOX, Mail, Shared, State};
+use super::statistics::{ClientCounts, Timings};
 
 /// The interval at which timeouts are checked, in microseconds. No query sets a timer.
 const TICK: u64 = 200_000;
@@ -36,7 +36,7 @@ pub(super) enum Slot {
 pub(super) enum Cause {
     /// An event on this descriptor; true if its peer has hung up.
     Socket(RawFd, bool),
-    Letter(Letter),
+    ClientEvent(ClientEvent),
     /// Time has passed; true if the routes have changed.
     Tick(bool),
     /// It had more to do than one turn allows.
@@ -190,15 +190,15 @@ impl EventLoop {
                         self.set_slot(login.peer.address.fd, Slot::Login(login));
                     }
                 }
-                Mail::To(to, letter) if self.address_at(to.fd) == Some(to) => {
-                    self.serve(to.fd, Cause::Letter(letter))
+                Mail::To(to, client_event) if self.address_at(to.fd) == Some(to) => {
+                    self.serve(to.fd, Cause::ClientEvent(client_event))
                 }
-                Mail::To(_, Letter::Backend(lane, backend)) => {
+                Mail::To(_, ClientEvent::Backend(subpool, backend)) => {
                     let now = self.now;
                     self.with_state(|state| {
                         state
                             .pools
-                            .release(lane, Hold::default(), Some(backend), Usage::default(), now)
+                            .release(subpool, Hold::default(), Some(backend), Usage::default(), now)
                     });
                 }
                 Mail::To(..) => {}
@@ -211,14 +211,14 @@ impl EventLoop {
                 Mail::Evict(eviction) => {
                     for fd in 0..self.slots.len() {
                         if let Slot::Client(client) = &self.slots[fd]
-                            && let Some(letter) = client.letter_for(&eviction)
+                            && let Some(client_event) = client.client_event_for(&eviction)
                         {
-                            self.serve(fd as RawFd, Cause::Letter(letter));
+                            self.serve(fd as RawFd, Cause::ClientEvent(client_event));
                         }
                     }
                 }
                 // The asker may have stopped waiting.
-                Mail::Census(with_rows, reply) => _ = reply.send(self.census(with_rows)),
+                Mail::ClientCounts(with_rows, reply) => _ = reply.send(self.counts(with_rows)),
             }
         }
     }
@@ -253,18 +253,18 @@ impl EventLoop {
         }
     }
 
-    fn census(&self, with_rows: bool) -> Census {
-        let mut census = Census {
+    fn counts(&self, with_rows: bool) -> ClientCounts {
+        let mut counts = ClientCounts {
             timings: self.timings.clone(),
-            ..Census::default()
+            ..ClientCounts::default()
         };
         for slot in &self.slots {
             match slot {
-                Slot::Client(client) => client.count(&mut census, with_rows, self),
-                Slot::Login(login) if with_rows => census.clients.push(login.row()),
+                Slot::Client(client) => client.count(&mut counts, with_rows, self),
+                Slot::Login(login) if with_rows => counts.clients.push(login.row()),
                 _ => {}
             }
         }
-        census
+        counts
     }
 }

@@ -21,7 +21,7 @@ use super::connection::{Connection, Received};
 use super::console::Console;
 use super::directory::{self, Way};
 use super::event_loop::{Cause, EventLoop, Slot};
-use super::shared::{self, Address, Letter, Mail, PoolData, Shared, State, lossy};
+use super::shared::{self, Address, ClientEvent, Mail, PoolData, Shared, State, lossy};
 use super::{cancel, certificate, other_group};
 use crate::host::{PortKind, lock};
 
@@ -170,8 +170,8 @@ impl Login {
                 self.connection.wake(has_hung_up);
                 Ok(Step::Continue)
             }
-            Cause::Letter(Letter::Verdict(verdict)) => self.challenge(verdict, &mut out),
-            Cause::Letter(Letter::Checked(result)) => self.on_checked(result),
+            Cause::ClientEvent(ClientEvent::Verdict(verdict)) => self.challenge(verdict, &mut out),
+            Cause::ClientEvent(ClientEvent::Checked(result)) => self.on_checked(result),
             _ => self.check_time(context),
         };
         loop {
@@ -476,7 +476,7 @@ impl Login {
 
     fn ask(&mut self, context: &EventLoop) {
         let (shared, address) = (Arc::clone(&context.shared), self.peer.address);
-        let answer = move |verdict| shared.send(address, Letter::Verdict(Box::new(verdict)));
+        let answer = move |verdict| shared.send(address, ClientEvent::Verdict(Box::new(verdict)));
         context.shared.host.ask(self.question(context), Box::new(answer));
         self.stage = Stage::Verdict;
     }

@@ -15,7 +15,7 @@ use pg_ha_routing::startup::Startup;
 use pg_ha_routing::wire::SqlError;
 
 use super::backend;
-use super::shared::{Access, Address, Letter, PoolData, Shared, lossy};
+use super::shared::{Access, Address, ClientEvent, PoolData, Shared, lossy};
 
 /// Each check takes one of the server's connections.
 const MAX_CHECKS: usize = 8;
@@ -75,7 +75,7 @@ pub(super) fn start_check(
             error
         });
         CHECKS.fetch_sub(1, Relaxed);
-        shared.send(client, Letter::Checked(result));
+        shared.send(client, ClientEvent::Checked(result));
     });
     true
 }

@@ -16,7 +16,7 @@ use pg_ha_router_api::config::Config;
 use pg_ha_router_api::login::{LocalRoute, LoginVerdict, Secret};
 use pg_ha_router_api::topology::{Member, Role, Topology};
 use pg_ha_routing::authentication::Credentials;
-use pg_ha_routing::pool::{Action, LaneKey, Limits, PoolId, Pools, Routes};
+use pg_ha_routing::pool::{Action, Limits, PoolId, Pools, Routes, SubpoolKey};
 use pg_ha_routing::session::{self, Parameters, Preferences};
 use pg_ha_routing::wire::SqlError;
 use pg_ha_routing::{balance, proxy_header};
@@ -25,7 +25,7 @@ use super::backend::{self, Backend};
 use super::cancel::CancelKeys;
 use super::connection::Connection;
 use super::login::Login;
-use super::statistics::Census;
+use super::statistics::ClientCounts;
 use crate::host::{Host, lock};
 
 /// The token of a mailbox. All others are file descriptors.
@@ -42,13 +42,13 @@ pub(super) struct Address {
 }
 
 /// A message to one client.
-pub(super) enum Letter {
+pub(super) enum ClientEvent {
     Verdict(Box<LoginVerdict>),
     /// The server has checked its password.
     Checked(Result<(), SqlError>),
-    Backend(LaneKey, Box<Backend>),
-    /// Its lane could not open a backend.
-    Failed(LaneKey, SqlError),
+    Backend(SubpoolKey, Box<Backend>),
+    /// Its subpool could not open a backend.
+    Failed(SubpoolKey, SqlError),
     /// A cancel request with the right key. Its sender waits until this connection closes.
     Cancel(Connection),
     /// A cancel request was sent to the backend with this process id; false if its delivery is not certain.
@@ -75,12 +75,12 @@ pub(super) enum Eviction {
 /// A message to an event loop.
 pub(super) enum Mail {
     Accept(Box<Login>),
-    To(Address, Letter),
+    To(Address, ClientEvent),
     /// The settings or the topology have changed; true if waiting clients may now go elsewhere.
     Changed(bool),
     Evict(Eviction),
     /// Asks for its statistics; true if also for a row for each client.
-    Census(bool, Sender<Census>),
+    ClientCounts(bool, Sender<ClientCounts>),
 }
 
 struct Mailbox {
@@ -260,8 +260,8 @@ impl Shared {
         }
     }
 
-    pub(super) fn send(&self, to: Address, letter: Letter) {
-        self.post(to.thread, Mail::To(to, letter));
+    pub(super) fn send(&self, to: Address, client_event: ClientEvent) {
+        self.post(to.thread, Mail::To(to, client_event));
     }
 
     pub(super) fn broadcast(&self, mail: impl Fn() -> Mail) {
@@ -304,15 +304,16 @@ impl Shared {
         let (mut opening, mut closing) = (Vec::new(), Vec::new());
         for action in pools.actions.drain(..) {
             match action {
-                Action::Grant(to, lane, backend) => match &mut own {
+                Action::Grant(to, subpool, backend) => match &mut own {
                     Some((thread, mail)) if *thread == to.thread => {
-                        mail.push_back(Mail::To(to, Letter::Backend(lane, backend)))
+                        mail.push_back(Mail::To(to, ClientEvent::Backend(subpool, backend)))
                     }
-                    _ => self.send(to, Letter::Backend(lane, backend)),
+                    _ => self.send(to, ClientEvent::Backend(subpool, backend)),
                 },
-                Action::Open(lane, evicted) => {
-                    opening.extend(data.get(&lane.pool).map(|pool| (lane, Arc::clone(pool), evicted)))
-                }
+                Action::Open(subpool, evicted) => opening.extend(
+                    data.get(&subpool.pool)
+                        .map(|pool| (subpool, Arc::clone(pool), evicted)),
+                ),
                 Action::Close(backend) => closing.push(backend),
                 Action::Unused(id) => {
                     if let Some(pool) = data.get(&id) {
@@ -325,7 +326,7 @@ impl Shared {
             }
         }
         drains.retain(|&(node, request)| {
-            let is_drained = pools.is_drained(|lane| lane.node == node);
+            let is_drained = pools.is_drained(|subpool| subpool.node == node);
             if is_drained {
                 self.host.drained(node, request);
             }
@@ -333,8 +334,8 @@ impl Shared {
         });
         drop(guard);
         closing.into_iter().for_each(|mut backend| backend.terminate());
-        for (lane, pool, evicted) in opening {
-            self.spawn(move |shared| backend::open(shared, lane, &pool, evicted));
+        for (subpool, pool, evicted) in opening {
+            self.spawn(move |shared| backend::open(shared, subpool, &pool, evicted));
         }
         result
     }

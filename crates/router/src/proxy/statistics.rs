@@ -34,18 +34,18 @@ pub(super) struct Tally {
 
 /// The clients of one event loop, or of all.
 #[derive(Default)]
-pub(super) struct Census {
+pub(super) struct ClientCounts {
     pub(super) timings: Timings,
     pub(super) tallies: BTreeMap<(PoolId, u32), Tally>,
     pub(super) clients: Vec<ClientRow>,
     pub(super) servers: Vec<ServerSummary>,
 }
 
-fn census(shared: &Shared, with_rows: bool) -> Census {
+fn counts(shared: &Shared, with_rows: bool) -> ClientCounts {
     let (sender, receiver) = mpsc::channel();
-    shared.broadcast(|| Mail::Census(with_rows, sender.clone()));
+    shared.broadcast(|| Mail::ClientCounts(with_rows, sender.clone()));
     drop(sender);
-    let mut all = Census::default();
+    let mut all = ClientCounts::default();
     while let Ok(part) = receiver.recv_timeout(TIMEOUT) {
         all.timings.wait.merge(&part.timings.wait);
         all.timings.query.merge(&part.timings.query);
@@ -64,7 +64,7 @@ fn census(shared: &Shared, with_rows: bool) -> Census {
 /// The pools' figures, added up by the key that `group` makes of a pool and a node.
 fn summarize<K: Ord>(
     state: &State,
-    census: &Census,
+    counts: &ClientCounts,
     now: u64,
     group: impl Fn(PoolId, u32) -> K,
 ) -> BTreeMap<K, PoolSummary> {
@@ -80,15 +80,15 @@ fn summarize<K: Ord>(
             }));
         }
     };
-    for (key, lane) in state.pools.lanes() {
+    for (key, subpool) in state.pools.subpools() {
         add(key.pool, key.node, &|sum| {
-            sum.held += lane.held as u64;
-            sum.idle += lane.idle.len() as u64;
-            sum.opening += lane.opening as u64;
-            sum.usage.add(lane.usage);
+            sum.held += subpool.held as u64;
+            sum.idle += subpool.idle.len() as u64;
+            sum.opening += subpool.opening as u64;
+            sum.usage.add(subpool.usage);
         });
     }
-    for (&(pool, node), tally) in &census.tallies {
+    for (&(pool, node), tally) in &counts.tallies {
         add(pool, node, &|sum| {
             (sum.clients, sum.waiting) = (sum.clients + tally.clients, sum.waiting + tally.waiting);
             sum.max_wait = sum.max_wait.max(tally.max_wait);
@@ -98,14 +98,14 @@ fn summarize<K: Ord>(
 }
 
 pub(super) fn statistics(shared: &Arc<Shared>) -> Statistics {
-    let (census, topology) = (census(shared, false), shared.host.topology());
+    let (counts, topology) = (counts(shared, false), shared.host.topology());
     let mode = if shared.host.config().mode == PoolMode::Session {
         "session"
     } else {
         "transaction"
     };
     let summaries =
-        shared.with_state(|state| summarize(state, &census, shared.now(), |pool, node| (pool, node)));
+        shared.with_state(|state| summarize(state, &counts, shared.now(), |pool, node| (pool, node)));
     let pools = summaries.into_iter().filter_map(|(key, sum)| {
         Some(PoolRow {
             node_name: topology.member(key.1)?.name.clone(),
@@ -114,7 +114,7 @@ pub(super) fn statistics(shared: &Arc<Shared>) -> Statistics {
             pool_mode: mode.to_owned(),
             clients_active: sum.clients - sum.waiting,
             clients_waiting: sum.waiting,
-            clients_pinned: census.tallies.get(&key).map_or(0, |tally| tally.pinned),
+            clients_pinned: counts.tallies.get(&key).map_or(0, |tally| tally.pinned),
             backends_active: sum.held,
             backends_idle: sum.idle,
             max_wait_us: sum.max_wait,
@@ -126,29 +126,29 @@ pub(super) fn statistics(shared: &Arc<Shared>) -> Statistics {
     });
     Statistics {
         pools: pools.collect(),
-        clients: census.tallies.values().map(|tally| tally.clients).sum(),
+        clients: counts.tallies.values().map(|tally| tally.clients).sum(),
         logins: shared.logins.load(Relaxed),
         login_failures: shared.login_failures.load(Relaxed),
-        wait_time: census.timings.wait,
-        query_time: census.timings.query,
-        transaction_time: census.timings.transaction,
+        wait_time: counts.timings.wait,
+        query_time: counts.timings.query,
+        transaction_time: counts.timings.transaction,
     }
 }
 
 /// Every pool, client and backend.
 pub(super) fn snapshot(shared: &Arc<Shared>) -> Snapshot {
-    let (mut census, topology) = (census(shared, true), shared.host.topology());
+    let (mut counts, topology) = (counts(shared, true), shared.host.topology());
     shared.with_state(|state| {
-        let pools = summarize(state, &census, shared.now(), |pool, _| pool)
+        let pools = summarize(state, &counts, shared.now(), |pool, _| pool)
             .into_values()
             .collect();
-        for (key, lane) in state.pools.lanes() {
+        for (key, subpool) in state.pools.subpools() {
             let Some((pool, member)) = state.data.get(&key.pool).zip(topology.member(key.node)) else {
                 continue;
             };
-            census
+            counts
                 .servers
-                .extend(lane.idle.iter().map(|(backend, _)| ServerSummary {
+                .extend(subpool.idle.iter().map(|(backend, _)| ServerSummary {
                     database: lossy(&pool.database),
                     user: lossy(&pool.user),
                     is_active: false,
@@ -158,8 +158,8 @@ pub(super) fn snapshot(shared: &Arc<Shared>) -> Snapshot {
         }
         Snapshot {
             pools,
-            clients: census.clients,
-            servers: census.servers,
+            clients: counts.clients,
+            servers: counts.servers,
         }
     })
 }

@@ -7,7 +7,7 @@ use pg_ha_routing::wire::SqlError;
 
 use super::{Client, End};
 use crate::proxy::event_loop::EventLoop;
-use crate::proxy::shared::{Eviction, Letter};
+use crate::proxy::shared::{ClientEvent, Eviction};
 
 /// The grounds on which a client was admitted.
 pub(in crate::proxy) struct Admission {
@@ -38,16 +38,16 @@ pub(super) fn terminated() -> SqlError {
 
 impl Client {
     /// What an eviction means for this client.
-    pub(in crate::proxy) fn letter_for(&self, eviction: &Eviction) -> Option<Letter> {
+    pub(in crate::proxy) fn client_event_for(&self, eviction: &Eviction) -> Option<ClientEvent> {
         let id = self.peer.address.id;
         match eviction {
-            Eviction::Client(wanted) => (*wanted == id).then_some(Letter::Evict),
+            Eviction::Client(wanted) => (*wanted == id).then_some(ClientEvent::Evict),
             Eviction::Database(name) => {
                 let is_meant = name.as_ref().is_none_or(|name| *name == self.pool.database);
-                is_meant.then_some(Letter::Evict)
+                is_meant.then_some(ClientEvent::Evict)
             }
-            Eviction::Backend { last_user, .. } if *last_user == id => Some(Letter::Evict),
-            Eviction::Backend { pool, .. } => (*pool == self.pool.id).then_some(Letter::Recheck),
+            Eviction::Backend { last_user, .. } if *last_user == id => Some(ClientEvent::Evict),
+            Eviction::Backend { pool, .. } => (*pool == self.pool.id).then_some(ClientEvent::Recheck),
         }
     }
 
@@ -55,7 +55,7 @@ impl Client {
     pub(super) fn recheck(&mut self, context: &EventLoop) {
         if !std::mem::replace(&mut self.admission.is_rechecking, true) {
             let (shared, address) = (Arc::clone(&context.shared), self.peer.address);
-            let answer = move |verdict| shared.send(address, Letter::Verdict(Box::new(verdict)));
+            let answer = move |verdict| shared.send(address, ClientEvent::Verdict(Box::new(verdict)));
             context
                 .shared
                 .host

@@ -3,11 +3,11 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_routing::balance::{self, Demand};
-use pg_ha_routing::pool::{Access, Hold, LaneKey, Usage};
+use pg_ha_routing::pool::{Access, Hold, SubpoolKey, Usage};
 use pg_ha_routing::session::ReadRequest;
 use pg_ha_routing::wire::{self, SqlError};
 
-use super::lease::{Stage, Trial};
+use super::checkout::{Stage, Trial};
 use super::{Client, End};
 use crate::host::lock;
 use crate::proxy::backend::Backend;
@@ -20,8 +20,8 @@ const AVOID_FOR: u64 = 1_000_000;
 #[derive(Clone, Copy)]
 pub(super) struct Wait {
     pub(super) since: u64,
-    /// The lane in whose queue it stands.
-    lane: Option<LaneKey>,
+    /// The subpool in whose queue it stands.
+    subpool: Option<SubpoolKey>,
     /// It has a backend, or must look for one again.
     pub(super) is_over: bool,
 }
@@ -44,8 +44,8 @@ impl Client {
         (!lock(&self.pool.refused).contains(&read.fingerprint)).then_some(read)
     }
 
-    /// The lane for a request. None if there is no primary.
-    pub(super) fn choose_lane(&self, request: &[u8], context: &mut EventLoop) -> Option<LaneKey> {
+    /// The subpool for a request. None if there is no primary.
+    pub(super) fn choose_subpool(&self, request: &[u8], context: &mut EventLoop) -> Option<SubpoolKey> {
         let (pool, is_split) = (self.pool.id, self.split_read(request).is_some());
         let topology = context.topology.serving(&self.pool.database);
         if self.peer.is_read_only || is_split {
@@ -62,7 +62,7 @@ impl Client {
                 })
             });
             if let Some(standby) = standby {
-                return Some(LaneKey {
+                return Some(SubpoolKey {
                     pool,
                     node: standby.id,
                     access: if is_split {
@@ -73,27 +73,32 @@ impl Client {
                 });
             }
         }
-        Some(LaneKey {
+        Some(SubpoolKey {
             pool,
             node: topology.primary?,
             access: Access::Primary,
         })
     }
 
-    pub(super) fn avoid(&self, lane: LaneKey, position: u64, context: &mut EventLoop) {
+    pub(super) fn avoid(&self, subpool: SubpoolKey, position: u64, context: &mut EventLoop) {
         context
             .avoided
-            .retain(|avoided| (avoided.pool, avoided.node) != (lane.pool, lane.node));
+            .retain(|avoided| (avoided.pool, avoided.node) != (subpool.pool, subpool.node));
         context.avoided.push(Avoided {
-            pool: lane.pool,
-            node: lane.node,
+            pool: subpool.pool,
+            node: subpool.node,
             position,
             until: context.now + AVOID_FOR,
         });
     }
 
-    /// Takes a free backend, or else with `queues` joins the lane's queue. Returns whether it has one.
-    pub(super) fn request_backend(&mut self, lane: LaneKey, queues: bool, context: &mut EventLoop) -> bool {
+    /// Takes a free backend, or else with `queues` joins the subpool's queue. Returns whether it has one.
+    pub(super) fn request_backend(
+        &mut self,
+        subpool: SubpoolKey,
+        queues: bool,
+        context: &mut EventLoop,
+    ) -> bool {
         let (thread, address, now) = (Some(context.index), self.peer.address, context.now);
         // A backend of another event loop costs two system calls, and another client's session a statement.
         let score = |backend: &Backend| {
@@ -102,25 +107,25 @@ impl Client {
                 .saturating_sub(u8::from(backend.thread != thread))
         };
         let backend = context.with_state(|state| {
-            let backend = state.pools.take(lane, |backend| score(backend));
+            let backend = state.pools.take(subpool, |backend| score(backend));
             if backend.is_none() && queues {
-                state.pools.wait(lane, address, now);
+                state.pools.wait(subpool, address, now);
             }
             backend
         });
         match backend {
-            Some(backend) => self.take_backend(lane, backend, context),
-            None if queues => self.begin_waiting(Some(lane), context),
+            Some(backend) => self.take_backend(subpool, backend, context),
+            None if queues => self.begin_waiting(Some(subpool), context),
             None => {}
         }
-        self.lease.is_some()
+        self.checkout.is_some()
     }
 
-    pub(super) fn begin_waiting(&mut self, lane: Option<LaneKey>, context: &EventLoop) {
-        self.node = lane.map_or(self.node, |lane| lane.node);
+    pub(super) fn begin_waiting(&mut self, subpool: Option<SubpoolKey>, context: &EventLoop) {
+        self.node = subpool.map_or(self.node, |subpool| subpool.node);
         self.wait = Some(Wait {
             since: self.wait.map_or(context.now, |wait| wait.since),
-            lane,
+            subpool,
             is_over: false,
         });
     }
@@ -130,8 +135,8 @@ impl Client {
         let address = self.peer.address;
         if let Some(wait) = &mut self.wait {
             wait.is_over = true;
-            if let Some(lane) = wait.lane.take() {
-                context.with_state(|state| state.pools.stop_waiting(lane, &address));
+            if let Some(subpool) = wait.subpool.take() {
+                context.with_state(|state| state.pools.stop_waiting(subpool, &address));
             }
         }
     }
@@ -141,32 +146,32 @@ impl Client {
         self.wait = None;
     }
 
-    pub(super) fn on_grant(&mut self, lane: LaneKey, backend: Box<Backend>, context: &mut EventLoop) {
-        if self.lease.is_none() && self.wait.is_some_and(|wait| wait.lane == Some(lane)) {
+    pub(super) fn on_grant(&mut self, subpool: SubpoolKey, backend: Box<Backend>, context: &mut EventLoop) {
+        if self.checkout.is_none() && self.wait.is_some_and(|wait| wait.subpool == Some(subpool)) {
             // It may have left the queue and joined it again since this backend was granted.
             self.leave_queue(context);
-            self.take_backend(lane, backend, context);
+            self.take_backend(subpool, backend, context);
         } else {
             let now = context.now;
             context.with_state(|state| {
                 state
                     .pools
-                    .release(lane, Hold::default(), Some(backend), Usage::default(), now)
+                    .release(subpool, Hold::default(), Some(backend), Usage::default(), now)
             });
         }
     }
 
     pub(super) fn on_failure(
         &mut self,
-        lane: LaneKey,
+        subpool: SubpoolKey,
         error: SqlError,
         context: &mut EventLoop,
     ) -> Result<(), End> {
-        if self.wait.is_some_and(|wait| wait.lane == Some(lane)) {
-            if lane.access == Access::Primary {
+        if self.wait.is_some_and(|wait| wait.subpool == Some(subpool)) {
+            if subpool.access == Access::Primary {
                 return Err(error.into());
             }
-            self.avoid(lane, u64::MAX, context);
+            self.avoid(subpool, u64::MAX, context);
             self.leave_queue(context);
         }
         Ok(())
@@ -184,8 +189,8 @@ impl Client {
             }
             self.session.refuse(error);
         } else if wait
-            .lane
-            .is_none_or(|lane| is_rerouted && !context.with_state(|state| state.pools.is_open(lane)))
+            .subpool
+            .is_none_or(|subpool| is_rerouted && !context.with_state(|state| state.pools.is_open(subpool)))
         {
             self.leave_queue(context);
         }
@@ -219,27 +224,31 @@ impl Client {
             .hint("See ha.status_router, and the settings \"ha.router_wait_timeout\" and \"ha.router_pool_size\".")
     }
 
-    /// Begins a transaction on a parked backend. An unpinned client gives it up if that is not allowed now.
+    /// Begins a transaction on a retained backend. An unpinned client gives it up if that is not allowed now.
     fn resume(&mut self, context: &mut EventLoop) {
-        let Some(lease) = self
-            .lease
+        let Some(checkout) = self
+            .checkout
             .as_mut()
-            .filter(|lease| matches!(lease.stage, Stage::Parked))
+            .filter(|checkout| matches!(checkout.stage, Stage::Retained))
         else {
             return;
         };
-        let (lane, from, now, is_pinned) =
-            (lease.lane, lease.hold, context.now, lease.backend.link.pins.any());
+        let (subpool, from, now, is_pinned) = (
+            checkout.subpool,
+            checkout.hold,
+            context.now,
+            checkout.backend.link.pins.any(),
+        );
         let to = Hold {
-            is_parked: false,
+            is_retained: false,
             ..from
         };
         let may_begin = context.with_state(|state| {
-            state.pools.may_begin(lane, is_pinned)
-                && state.pools.change(lane, from, to, Usage::default(), now)
+            state.pools.may_begin(subpool, is_pinned)
+                && state.pools.change(subpool, from, to, Usage::default(), now)
         });
         if may_begin {
-            (lease.hold, lease.transaction_began) = (to, now);
+            (checkout.hold, checkout.transaction_began) = (to, now);
             self.check_position(context);
         } else if is_pinned {
             self.begin_waiting(None, context);
@@ -251,28 +260,30 @@ impl Client {
     /// Lets a standby wait for the pool's last commit, unless it is known to have it.
     fn check_position(&mut self, context: &mut EventLoop) {
         let position = self.required_position();
-        let Some(lease) = &mut self.lease else { return };
+        let Some(checkout) = &mut self.checkout else {
+            return;
+        };
         let reported = || {
             context
                 .topology
-                .member(lease.lane.node)
+                .member(checkout.subpool.node)
                 .map_or(0, |member| member.replay_lsn)
         };
-        if lease.is_on_primary() || position <= lease.backend.replayed.max(reported()) {
-            lease.stage = Stage::Ready;
+        if checkout.is_on_primary() || position <= checkout.backend.replayed.max(reported()) {
+            checkout.stage = Stage::Ready;
         } else {
             self.session
-                .await_position(&lease.backend.link, position, &mut context.to_server);
-            lease.stage = Stage::Probing(position);
+                .await_position(&checkout.backend.link, position, &mut context.to_server);
+            checkout.stage = Stage::Probing(position);
         }
     }
 
     /// Sends the router's own commands where no request of the client goes with them.
     pub(super) fn send_commands(&mut self, context: &mut EventLoop) -> Result<(), End> {
         let is_sent = self
-            .lease
+            .checkout
             .as_mut()
-            .is_none_or(|lease| lease.backend.connection.send(&context.to_server).is_ok());
+            .is_none_or(|checkout| checkout.backend.connection.send(&context.to_server).is_ok());
         context.to_server.clear();
         if is_sent {
             Ok(())
@@ -290,13 +301,13 @@ impl Client {
         context: &mut EventLoop,
     ) -> Result<bool, End> {
         self.resume(context);
-        if self.lease.is_none() {
-            let Some(lane) = self.choose_lane(request, context) else {
+        if self.checkout.is_none() {
+            let Some(subpool) = self.choose_subpool(request, context) else {
                 self.begin_waiting(None, context);
                 return Ok(false);
             };
             let is_parse = request.first() == Some(&b'P') && request.get(wire::HEADER) != Some(&0);
-            if is_parse && !self.request_backend(lane, false, context) {
+            if is_parse && !self.request_backend(subpool, false, context) {
                 let (statements, out) = (&context.shared.statements, &mut context.to_client);
                 if let Some(length) =
                     self.session
@@ -307,36 +318,36 @@ impl Client {
                     return Ok(false);
                 }
             }
-            if self.lease.is_none() && !self.request_backend(lane, true, context) {
+            if self.checkout.is_none() && !self.request_backend(subpool, true, context) {
                 return Ok(false);
             }
         }
-        if let Some(lease) = self
-            .lease
+        if let Some(checkout) = self
+            .checkout
             .as_mut()
-            .filter(|lease| matches!(lease.stage, Stage::Granted))
+            .filter(|checkout| matches!(checkout.stage, Stage::Granted))
         {
             self.session
-                .attach(&mut lease.backend.link, &mut context.to_server);
+                .attach(&mut checkout.backend.link, &mut context.to_server);
             match self.session.is_checked() {
                 true => self.check_position(context),
-                false => lease.stage = Stage::Checking,
+                false => checkout.stage = Stage::Checking,
             }
         }
-        let Some(lease) = self
-            .lease
+        let Some(checkout) = self
+            .checkout
             .as_mut()
-            .filter(|lease| matches!(lease.stage, Stage::Ready))
+            .filter(|checkout| matches!(checkout.stage, Stage::Ready))
         else {
             return self.send_commands(context).map(|()| false);
         };
-        lease.stage = match lease.lane.access {
-            // It is the request for which the lane was chosen; anything else must not run here.
+        checkout.stage = match checkout.subpool.access {
+            // It is the request for which the subpool was chosen; anything else must not run here.
             Access::Guarded => match self.session.read_request(request) {
                 Some(read) => Stage::Trying(Trial::new(read)),
                 None => {
                     context.to_server.clear();
-                    self.session.abandon(&mut lease.backend.link);
+                    self.session.abandon(&mut checkout.backend.link);
                     self.release(false, context);
                     return Ok(false);
                 }
@@ -347,7 +358,7 @@ impl Client {
             .wait
             .take()
             .map_or(0, |wait| context.now.saturating_sub(wait.since));
-        lease.usage.wait_time += waited;
+        checkout.usage.wait_time += waited;
         context.timings.wait.record(waited);
         self.needs_primary = false;
         Ok(true)

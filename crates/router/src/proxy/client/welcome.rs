@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pg_ha_routing::session::Parameters;
 
-use super::lease::Stage;
+use super::checkout::Stage;
 use super::{Client, End};
 use crate::host::lock;
 use crate::proxy::event_loop::EventLoop;
@@ -25,7 +25,7 @@ impl Client {
     /// Has a backend check the login. If none is free, the client gets the values of the last one with the same startup
     /// packet, and is checked before its first request.
     pub(super) fn begin_welcome(&mut self, context: &mut EventLoop) -> Result<(), End> {
-        if self.lease.is_none() {
+        if self.checkout.is_none() {
             let is_same = |known: &&Greeting| {
                 known.is_read_only == self.peer.is_read_only && known.state == *self.session.state()
             };
@@ -35,32 +35,32 @@ impl Client {
                     .as_ref()
                     .is_some_and(|welcome| !welcome.needs_backend)
             });
-            let lane = self.choose_lane(&[], context);
-            if !lane.is_some_and(|lane| self.request_backend(lane, known.is_none(), context)) {
+            let subpool = self.choose_subpool(&[], context);
+            if !subpool.is_some_and(|subpool| self.request_backend(subpool, known.is_none(), context)) {
                 if let Some(known) = known {
                     self.session.preferences = known.preferences;
                     return self.greet(&known.parameters, context);
                 }
-                if lane.is_none() {
+                if subpool.is_none() {
                     self.begin_waiting(None, context);
                 }
                 return Ok(());
             }
         }
-        if let Some(lease) = &mut self.lease {
+        if let Some(checkout) = &mut self.checkout {
             self.session
-                .attach(&mut lease.backend.link, &mut context.to_server);
-            (lease.stage, self.wait) = (Stage::Checking, None);
+                .attach(&mut checkout.backend.link, &mut context.to_server);
+            (checkout.stage, self.wait) = (Stage::Checking, None);
         }
         self.send_commands(context)
     }
 
     /// The backend has checked the login, and has taken on the client's settings.
     pub(super) fn finish_check(&mut self, context: &mut EventLoop) -> Result<(), End> {
-        let Some(lease) = &mut self.lease else {
+        let Some(checkout) = &mut self.checkout else {
             return Ok(());
         };
-        let link = &mut lease.backend.link;
+        let link = &mut checkout.backend.link;
         if !self.session.accept_check(link, context.now) {
             link.is_tainted = true;
             lock(&self.pool.greetings).clear();
@@ -68,7 +68,7 @@ impl Client {
             return Ok(());
         }
         if self.welcome.is_none() {
-            lease.stage = Stage::Granted;
+            checkout.stage = Stage::Granted;
             return Ok(());
         }
         let (parameters, is_pinned) = (link.parameters.clone(), link.pins.any());
@@ -83,7 +83,7 @@ impl Client {
             preferences: self.session.preferences,
         });
         drop(greetings);
-        lease.backend.last_user = self.peer.address.id;
+        checkout.backend.last_user = self.peer.address.id;
         self.greet(&parameters, context)?;
         if is_pinned {
             return self.end_transaction(context);

@@ -1,9 +1,9 @@
-//! A lease: a client's hold on a backend, and the ways in which it ends.
+//! A checkout: a client's hold on a backend, and the ways in which it ends.
 
 use std::sync::Arc;
 
 use pg_ha_router_api::topology::Topology;
-use pg_ha_routing::pool::{Access, Hold, LaneKey, Usage};
+use pg_ha_routing::pool::{Access, Hold, SubpoolKey, Usage};
 use pg_ha_routing::session::{Loss, ReadRequest};
 use pg_ha_routing::wire::SqlError;
 
@@ -13,7 +13,7 @@ use crate::proxy::backend::Backend;
 use crate::proxy::cancel;
 use crate::proxy::connection::{Connection, READ_SIZE};
 use crate::proxy::event_loop::{EventLoop, Slot};
-use crate::proxy::shared::{Eviction, Letter, Mail};
+use crate::proxy::shared::{ClientEvent, Eviction, Mail};
 
 /// The refused reads that a pool remembers.
 const MAX_REFUSED: usize = 4096;
@@ -51,15 +51,15 @@ pub(super) enum Stage {
     Trying(Trial),
     Running,
     /// The client keeps the backend between two transactions.
-    Parked,
+    Retained,
 }
 
-pub(super) struct Lease {
+pub(super) struct Checkout {
     pub(super) backend: Box<Backend>,
-    pub(super) lane: LaneKey,
+    pub(super) subpool: SubpoolKey,
     pub(super) stage: Stage,
     pub(super) hold: Hold,
-    /// Not yet added to the lane's totals.
+    /// Not yet added to the subpool's totals.
     pub(super) usage: Usage,
     pub(super) transaction_began: u64,
     pub(super) query_began: u64,
@@ -69,9 +69,9 @@ pub(super) struct Lease {
     deferred_cancel: Option<Box<Connection>>,
 }
 
-impl Lease {
+impl Checkout {
     pub(super) fn is_on_primary(&self) -> bool {
-        self.lane.access == Access::Primary
+        self.subpool.access == Access::Primary
     }
 
     /// Whether another server has become the primary, or its standby is not in the group that serves the client.
@@ -79,8 +79,10 @@ impl Lease {
         topology
             .primary
             .is_some_and(|primary| match self.is_on_primary() {
-                true => primary != self.lane.node,
-                false => matches!(self.stage, Stage::Parked) && topology.member(self.lane.node).is_none(),
+                true => primary != self.subpool.node,
+                false => {
+                    matches!(self.stage, Stage::Retained) && topology.member(self.subpool.node).is_none()
+                }
             })
     }
 
@@ -91,7 +93,12 @@ impl Lease {
 
 impl Client {
     /// Takes a backend that the pools count as held.
-    pub(super) fn take_backend(&mut self, lane: LaneKey, mut backend: Box<Backend>, context: &mut EventLoop) {
+    pub(super) fn take_backend(
+        &mut self,
+        subpool: SubpoolKey,
+        mut backend: Box<Backend>,
+        context: &mut EventLoop,
+    ) {
         let mut is_usable = true;
         let home = backend.thread.replace(context.index);
         if home != Some(context.index) {
@@ -108,10 +115,10 @@ impl Client {
             && backend.opened_at < self.admission.time;
         backend.link.is_tainted |= is_unchecked || self.session.is_outdated(&backend.link, backend.opened_at);
         let is_outdated = backend.link.is_tainted;
-        self.node = lane.node;
-        self.lease = Some(Lease {
+        self.node = subpool.node;
+        self.checkout = Some(Checkout {
             backend,
-            lane,
+            subpool,
             stage: Stage::Granted,
             hold: Hold::default(),
             usage: Usage::default(),
@@ -127,37 +134,39 @@ impl Client {
 
     /// Gives the backend back, or closes it.
     pub(super) fn release(&mut self, is_reusable: bool, context: &mut EventLoop) {
-        let Some(mut lease) = self.lease.take() else {
+        let Some(mut checkout) = self.checkout.take() else {
             return;
         };
-        context.set_slot(lease.backend.connection.fd(), Slot::Empty);
-        let is_watched = lease
+        context.set_slot(checkout.backend.connection.fd(), Slot::Empty);
+        let is_watched = checkout
             .backend
             .connection
             .update_interest(context.registry())
             .is_ok();
-        let is_kept = is_reusable && is_watched && lease.is_clean() && !lease.backend.link.is_tainted;
+        let is_kept = is_reusable && is_watched && checkout.is_clean() && !checkout.backend.link.is_tainted;
         if is_reusable && !is_kept {
-            lease.backend.terminate();
+            checkout.backend.terminate();
         }
-        let Lease {
+        let Checkout {
             backend,
-            lane,
+            subpool,
             hold,
             usage,
             ..
-        } = lease;
+        } = checkout;
         let (backend, now) = (is_kept.then_some(backend), context.now);
-        context.with_state(|state| state.pools.release(lane, hold, backend, usage, now));
+        context.with_state(|state| state.pools.release(subpool, hold, backend, usage, now));
     }
 
     /// Counts what the last replies have completed, and holds them back during a trial.
     pub(super) fn account(&mut self, context: &mut EventLoop) {
-        let Some(lease) = &mut self.lease else { return };
+        let Some(checkout) = &mut self.checkout else {
+            return;
+        };
         let progress = self.session.take_progress();
-        if let Stage::Trying(trial) = &mut lease.stage {
+        if let Stage::Trying(trial) = &mut checkout.stage {
             trial.has_failed |=
-                progress.failed || progress.needs_primary || lease.backend.link.fatal.is_some();
+                progress.failed || progress.needs_primary || checkout.backend.link.fatal.is_some();
             if progress.needs_primary {
                 let mut refused = lock(&self.pool.refused);
                 if refused.len() >= MAX_REFUSED {
@@ -173,22 +182,26 @@ impl Client {
             }
             context.to_client.splice(..0, trial.answer.drain(..));
             self.connection.consume(trial.request.length);
-            lease.stage = Stage::Running;
+            checkout.stage = Stage::Running;
         }
         if progress.awaits_switchover {
-            let (lane, from, now) = (lease.lane, lease.hold, context.now);
-            lease.hold.is_parked = true;
-            context.with_state(|state| state.pools.change(lane, from, lease.hold, Usage::default(), now));
+            let (subpool, from, now) = (checkout.subpool, checkout.hold, context.now);
+            checkout.hold.is_retained = true;
+            context.with_state(|state| {
+                state
+                    .pools
+                    .change(subpool, from, checkout.hold, Usage::default(), now)
+            });
         }
-        let (usage, now) = (&mut lease.usage, context.now);
+        let (usage, now) = (&mut checkout.usage, context.now);
         usage.sent += context.to_client.len() as u64;
         if progress.queries > 0 {
-            let time = now.saturating_sub(std::mem::replace(&mut lease.query_began, now));
+            let time = now.saturating_sub(std::mem::replace(&mut checkout.query_began, now));
             (usage.queries, usage.query_time) = (usage.queries + progress.queries, usage.query_time + time);
             context.timings.query.record(time);
         }
         if progress.transactions > 0 {
-            let time = now.saturating_sub(std::mem::replace(&mut lease.transaction_began, now));
+            let time = now.saturating_sub(std::mem::replace(&mut checkout.transaction_began, now));
             usage.transactions += progress.transactions;
             usage.transaction_time += time;
             context.timings.transaction.record(time);
@@ -197,32 +210,32 @@ impl Client {
 
     /// Ends a stage whose replies are all there. Returns whether it has.
     pub(super) fn settle(&mut self, context: &mut EventLoop) -> Result<bool, End> {
-        let Some(lease) = &mut self.lease else {
+        let Some(checkout) = &mut self.checkout else {
             return Ok(false);
         };
         if !self.session.runs_command()
-            && let Some(requester) = lease.deferred_cancel.take()
+            && let Some(requester) = checkout.deferred_cancel.take()
         {
             self.on_cancel(*requester, context);
             return Ok(true);
         }
-        if !self.session.is_quiet() || !lease.is_clean() {
+        if !self.session.is_quiet() || !checkout.is_clean() {
             return Ok(false);
         }
-        match lease.stage {
+        match checkout.stage {
             Stage::Checking => self.finish_check(context)?,
             Stage::Probing(position)
-                if lease.backend.replayed >= position || lease.backend.link.pins.any() =>
+                if checkout.backend.replayed >= position || checkout.backend.link.pins.any() =>
             {
-                lease.stage = Stage::Ready
+                checkout.stage = Stage::Ready
             }
             Stage::Probing(position) => {
-                let lane = lease.lane;
-                self.avoid(lane, position, context);
+                let subpool = checkout.subpool;
+                self.avoid(subpool, position, context);
                 self.release(true, context);
             }
             Stage::Trying(_) => {
-                let is_reusable = !lease.backend.link.pins.any();
+                let is_reusable = !checkout.backend.link.pins.any();
                 self.needs_primary = true;
                 self.session.retract(&self.connection.input);
                 self.release(is_reusable, context);
@@ -234,32 +247,32 @@ impl Client {
     }
 
     pub(super) fn end_transaction(&mut self, context: &mut EventLoop) -> Result<(), End> {
-        let Some(lease) = &mut self.lease else {
+        let Some(checkout) = &mut self.checkout else {
             return Ok(());
         };
-        let pins = lease.backend.link.pins;
-        if lease.lane.access == Access::Guarded || !(pins.any() || self.is_session_mode) {
+        let pins = checkout.backend.link.pins;
+        if checkout.subpool.access == Access::Guarded || !(pins.any() || self.is_session_mode) {
             self.release(!pins.any(), context);
             return Ok(());
         }
-        let (lane, from, usage, now) = (
-            lease.lane,
-            lease.hold,
-            std::mem::take(&mut lease.usage),
+        let (subpool, from, usage, now) = (
+            checkout.subpool,
+            checkout.hold,
+            std::mem::take(&mut checkout.usage),
             context.now,
         );
         // A client in session mode has its backend anyway, so its state takes nothing from the others.
         let to = Hold {
-            is_parked: true,
+            is_retained: true,
             is_pinned: !self.is_session_mode,
         };
-        if !context.with_state(|state| state.pools.change(lane, from, to, usage, now)) {
+        if !context.with_state(|state| state.pools.change(subpool, from, to, usage, now)) {
             return Err(SqlError::new("53300", "too many clients are pinned to their backends")
                 .detail(format!("This session has state that pins it: {}.", pins.describe().unwrap_or_default()))
                 .hint("Raise \"max_connections\" or \"ha.router_max_backends\", or let such clients connect to the server itself.")
                 .into());
         }
-        (lease.hold, lease.stage) = (to, Stage::Parked);
+        (checkout.hold, checkout.stage) = (to, Stage::Retained);
         Ok(())
     }
 
@@ -269,15 +282,15 @@ impl Client {
             && now >= self.active_at + AWAIT_BIND_FOR
             && self.connection.input.is_empty()
             && self
-                .lease
+                .checkout
                 .as_ref()
-                .is_some_and(|lease| matches!(lease.stage, Stage::Running))
+                .is_some_and(|checkout| matches!(checkout.stage, Stage::Running))
     }
 
     /// The request for which the client wanted a backend has been answered without one.
     pub(super) fn stand_down(&mut self, context: &mut EventLoop) {
         self.stop_waiting(context);
-        match self.lease.as_mut().map(|lease| &mut lease.stage) {
+        match self.checkout.as_mut().map(|checkout| &mut checkout.stage) {
             Some(Stage::Granted) => self.release(true, context),
             Some(stage @ Stage::Ready) => *stage = Stage::Running,
             _ => {}
@@ -286,19 +299,19 @@ impl Client {
 
     /// The backend has gone, or must not be used any more.
     pub(super) fn lose_backend(&mut self, context: &mut EventLoop) -> Result<(), End> {
-        let Some(lease) = &mut self.lease else {
+        let Some(checkout) = &mut self.checkout else {
             return Ok(());
         };
         let topology = context.topology.serving(&self.pool.database);
-        let member = topology.member(lease.lane.node);
+        let member = topology.member(checkout.subpool.node);
         let loss = Loss {
             is_server_leaving: member.is_none_or(|member| member.drain.is_some())
-                || (lease.is_on_primary() && topology.primary != Some(lease.lane.node)),
-            was_standby: lease.backend.link.is_standby(),
+                || (checkout.is_on_primary() && topology.primary != Some(checkout.subpool.node)),
+            was_standby: checkout.backend.link.is_standby(),
         };
-        let (lane, link) = (lease.lane, &mut lease.backend.link);
+        let (subpool, link) = (checkout.subpool, &mut checkout.backend.link);
         if link.is_terminated && !loss.is_server_leaving {
-            let (pool, last_user) = (lane.pool, lease.backend.last_user);
+            let (pool, last_user) = (subpool.pool, checkout.backend.last_user);
             context
                 .shared
                 .broadcast(|| Mail::Evict(Eviction::Backend { pool, last_user }));
@@ -307,15 +320,15 @@ impl Client {
             .fatal
             .as_ref()
             .is_some_and(|fatal| !fatal.code.starts_with("57"));
-        let result = match lease.stage {
+        let result = match checkout.stage {
             Stage::Granted => Ok(()),
             // Nothing of the client's has run, or nothing that it has heard of.
             Stage::Trying(_) | Stage::Probing(_) if !link.pins.any() => {
                 self.session.abandon(link);
-                if matches!(lease.stage, Stage::Trying(_)) {
+                if matches!(checkout.stage, Stage::Trying(_)) {
                     self.session.retract(&self.connection.input);
                 }
-                self.avoid(lane, u64::MAX, context);
+                self.avoid(subpool, u64::MAX, context);
                 Ok(())
             }
             Stage::Checking if !is_refused => {
@@ -330,7 +343,7 @@ impl Client {
     }
 
     pub(super) fn on_cancel(&mut self, requester: Connection, context: &mut EventLoop) {
-        let is_unsent = match self.lease.as_ref().map(|lease| &lease.stage) {
+        let is_unsent = match self.checkout.as_ref().map(|checkout| &checkout.stage) {
             Some(Stage::Granted | Stage::Checking | Stage::Probing(_) | Stage::Ready) => true,
             _ => self.wait.is_some(),
         };
@@ -340,51 +353,53 @@ impl Client {
                 .session
                 .refuse(SqlError::new("57014", "canceling statement due to user request"));
         }
-        let Some(lease) = self
-            .lease
+        let Some(checkout) = self
+            .checkout
             .as_mut()
-            .filter(|lease| lease.cancels < MAX_CANCELS && !self.session.is_quiet())
+            .filter(|checkout| checkout.cancels < MAX_CANCELS && !self.session.is_quiet())
         else {
             return;
         };
         if self.session.runs_command() {
-            lease.deferred_cancel = Some(Box::new(requester));
+            checkout.deferred_cancel = Some(Box::new(requester));
             return;
         }
-        lease.cancels += 1;
-        let (target, client) = (Arc::clone(&lease.backend.target), self.peer.address);
+        checkout.cancels += 1;
+        let (target, client) = (Arc::clone(&checkout.backend.target), self.peer.address);
         context.shared.spawn(move |shared| {
-            shared.send(client, Letter::Cancelled(target.pid, cancel::send(&target)));
+            shared.send(client, ClientEvent::Cancelled(target.pid, cancel::send(&target)));
             drop(requester);
         });
     }
 
     pub(super) fn on_cancelled(&mut self, pid: u32, is_delivered: bool) {
-        if let Some(lease) = self
-            .lease
+        if let Some(checkout) = self
+            .checkout
             .as_mut()
-            .filter(|lease| lease.backend.target.pid == pid)
+            .filter(|checkout| checkout.backend.target.pid == pid)
         {
-            lease.cancels = lease.cancels.saturating_sub(1);
-            lease.backend.link.is_tainted |= !is_delivered;
+            checkout.cancels = checkout.cancels.saturating_sub(1);
+            checkout.backend.link.is_tainted |= !is_delivered;
         }
     }
 
     /// Gives up the backend of a client that has left. Its query is cancelled and its transaction rolled back.
     pub(super) fn retire(mut self: Box<Self>, context: &mut EventLoop) {
-        let Some(lease) = &mut self.lease else { return };
-        let discards = self.is_session_mode || lease.backend.link.pins.any();
-        if matches!(lease.stage, Stage::Granted) || (self.session.is_idle() && !discards) {
+        let Some(checkout) = &mut self.checkout else {
+            return;
+        };
+        let discards = self.is_session_mode || checkout.backend.link.pins.any();
+        if matches!(checkout.stage, Stage::Granted) || (self.session.is_idle() && !discards) {
             return self.release(true, context);
         }
-        lease.backend.link.is_tainted |= lease.cancels > 0;
-        context.set_slot(lease.backend.connection.fd(), Slot::Empty);
+        checkout.backend.link.is_tainted |= checkout.cancels > 0;
+        context.set_slot(checkout.backend.connection.fd(), Slot::Empty);
         let Client {
             session,
-            lease:
-                Some(Lease {
+            checkout:
+                Some(Checkout {
                     backend,
-                    lane,
+                    subpool,
                     hold,
                     usage,
                     ..
@@ -396,7 +411,7 @@ impl Client {
         };
         context.shared.spawn(move |shared| {
             let backend = backend.clean(shared, session, discards);
-            shared.with_state(|state| state.pools.release(lane, hold, backend, usage, shared.now()));
+            shared.with_state(|state| state.pools.release(subpool, hold, backend, usage, shared.now()));
         });
     }
 }
