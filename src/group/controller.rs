@@ -57,7 +57,7 @@ use crate::pg::{bgworker, boottime, random, server, wait_event_set};
 use crate::shmem::fence::{self, ClosedReason};
 use crate::shmem::{self, mailbox};
 use execute::{FenceReported, Promotion};
-use log_throttle::LogThrottle;
+use log_throttle::log_once;
 use observe::Observer;
 use raft::RaftDriver;
 use requests::Requests;
@@ -99,13 +99,35 @@ impl LocalMember {
     }
 }
 
+/// What the controller knows of its server and group. A task reads it, and owns the rest of its state.
+struct View {
+    local: Option<LocalMember>,
+    status: ServerStatus,
+    peer_status: BTreeMap<NodeId, ReceivedStatus>,
+    /// The boot ids received from each other member.
+    clone_detectors: BTreeMap<MemberId, CloneDetector>,
+}
+
+impl View {
+    fn state(&self) -> Option<&GroupState> {
+        self.local.as_ref()?.state()
+    }
+
+    /// Whether a member sent a packet within the last lease. A shutdown would wait for a standby that has gone silent.
+    fn is_responsive(&self, node: NodeId) -> bool {
+        let lease = self.state().map_or(2000, |state| state.settings.lease_duration.0);
+        self.peer_status
+            .get(&node)
+            .is_some_and(|peer| peer.at.elapsed() < Duration::from_millis(lease))
+    }
+}
+
 /// The controller's in-memory state.
 struct Controller {
-    local: Option<LocalMember>,
+    view: View,
     peers: BTreeMap<NodeId, Peer>,
     /// Failover messages queued for each peer.
     outbox: BTreeMap<NodeId, VecDeque<Vec<u8>>>,
-    peer_status: BTreeMap<NodeId, ReceivedStatus>,
     names: applied_events::MemberNames,
     last_request: BTreeMap<NodeId, Instant>,
     resolver: DnsResolver,
@@ -113,7 +135,6 @@ struct Controller {
     observer: Observer,
     standby_names: SyncStandbyNames,
     streams: streams::StreamWatch,
-    status: ServerStatus,
     /// A promotion that is under way.
     promoting: Option<Promotion>,
     blocked_replay: cancel_queries::BlockedReplay,
@@ -130,9 +151,6 @@ struct Controller {
     lost_state: bool,
     /// Identifies this run of the controller.
     boot_id: u64,
-    /// The boot ids received from each other member.
-    clone_detectors: BTreeMap<MemberId, CloneDetector>,
-    log_throttle: LogThrottle,
     monitor: impairment::Monitor,
     repairs: dsn::Repairs,
     parameters: parameters::ParameterTask,
@@ -169,10 +187,14 @@ fn clear_pid(_: usize) {
 impl Controller {
     fn new() -> Controller {
         Controller {
-            local: None,
+            view: View {
+                local: None,
+                status: ServerStatus::unknown(),
+                peer_status: BTreeMap::new(),
+                clone_detectors: BTreeMap::new(),
+            },
             peers: BTreeMap::new(),
             outbox: BTreeMap::new(),
-            peer_status: BTreeMap::new(),
             names: applied_events::MemberNames::default(),
             last_request: BTreeMap::new(),
             resolver: DnsResolver::default(),
@@ -180,9 +202,8 @@ impl Controller {
             observer: Observer::new(),
             standby_names: SyncStandbyNames::default(),
             streams: streams::StreamWatch::default(),
-            status: ServerStatus::unknown(),
             promoting: None,
-            blocked_replay: None,
+            blocked_replay: cancel_queries::BlockedReplay::default(),
             fence_reported: FenceReported::default(),
             last_tick: Instant::now(),
             fast_poll_until: Instant::now(),
@@ -192,8 +213,6 @@ impl Controller {
             slots: slot_sync::SlotSync::default(),
             lost_state: false,
             boot_id: run_id::new_boot_id(),
-            clone_detectors: BTreeMap::new(),
-            log_throttle: LogThrottle::default(),
             monitor: impairment::Monitor::default(),
             repairs: dsn::Repairs::load(),
             parameters: parameters::ParameterTask::default(),
@@ -206,7 +225,7 @@ impl Controller {
 
     /// The heartbeat interval.
     fn heartbeat(&self) -> Duration {
-        let known = self.local.as_ref().and_then(LocalMember::state);
+        let known = self.view.state();
         Duration::from_millis(known.map_or(200, |state| state.settings.heartbeat_interval.0))
     }
 
@@ -217,7 +236,7 @@ impl Controller {
 
     /// Whether the primary has stopped accepting commits for a switchover, and its epoch has not ended yet.
     fn is_switchover_fenced(&self) -> bool {
-        let state = self.local.as_ref().and_then(LocalMember::state);
+        let state = self.view.state();
         state.and_then(|state| state.switchover?.fenced).is_some()
     }
 
@@ -226,7 +245,7 @@ impl Controller {
         if Instant::now() < self.fast_poll_until || self.is_switchover_fenced() {
             return FAST_POLL_INTERVAL;
         }
-        let others = self.local.as_ref().is_some_and(LocalMember::has_others);
+        let others = self.view.local.as_ref().is_some_and(LocalMember::has_others);
         let interval = if others || self.requests.is_waiting() {
             self.heartbeat() / 3
         } else {
@@ -263,7 +282,7 @@ impl Controller {
         self.step_peers(&ready, &mut actions);
         self.probe_sessions(woken.sockets.contains(&order.len()));
         self.leave_if_dropped();
-        if self.local.is_none() {
+        if self.view.local.is_none() {
             self.load_or_bootstrap();
         }
         self.handle_mailbox(&mut actions);
@@ -280,7 +299,7 @@ impl Controller {
     /// The postmaster is gone, and its backends may go on without it: they must not commit.
     fn on_postmaster_death(&self) -> ! {
         if let Some(area) = shmem::area()
-            && self.local.as_ref().is_some_and(LocalMember::has_others)
+            && self.view.local.as_ref().is_some_and(LocalMember::has_others)
         {
             fence::close(&area.fence, ClosedReason::PostmasterGone);
         }
@@ -297,7 +316,7 @@ impl Controller {
                 PeerEvent::Connected(_) => {}
                 PeerEvent::Response(id, answer) => self.handle_response(id, &answer, actions),
                 PeerEvent::Down(id, health) => {
-                    if let Some(local) = &mut self.local {
+                    if let Some(local) = &mut self.view.local {
                         local.core.unreachable(id);
                         let probe = match health {
                             PeerHealth::Refused => Some(Probe::Refused),
@@ -321,6 +340,7 @@ impl Controller {
     /// Leaves a group of one whose node was dropped. (Members of a larger group are removed through Raft.)
     fn leave_if_dropped(&mut self) {
         let Some(local) = self
+            .view
             .local
             .as_ref()
             .filter(|local| local.state().is_some() && !local.has_others())
@@ -339,7 +359,7 @@ impl Controller {
             return;
         }
         if let Err(error) = membership::remove_files() {
-            self.log_once(error.to_string());
+            log_once(error.to_string());
             return;
         }
         self.end_membership();
@@ -355,7 +375,7 @@ impl Controller {
             Ok(Some(local)) => self.activate(local),
             Ok(None) => {}
             Err(error) => {
-                self.log_once(error.to_string());
+                log_once(error.to_string());
                 self.maintenance.back_off(RETRY_DELAY);
             }
         }
@@ -446,7 +466,7 @@ impl Controller {
     }
 
     fn activate(&mut self, local: LocalMember) {
-        self.log_throttle.clear();
+        log_throttle::clear();
         self.observer.witness = local.is_witness();
         // The new rules number their orders from the start.
         self.observer.done = 0;
@@ -456,7 +476,7 @@ impl Controller {
             restart::withdraw_promotion();
         }
         let stale_generation = local.membership.left_behind.clone();
-        self.local = Some(local);
+        self.view.local = Some(local);
         if let Some(why) = stale_generation {
             self.mark_stale_generation(&why);
         }
@@ -467,7 +487,7 @@ impl Controller {
 
     /// Keeps one peer connection for each other member in the group's state.
     fn members_changed(&mut self) {
-        let Some(local) = &self.local else { return };
+        let Some(local) = &self.view.local else { return };
         let Some(state) = local.state() else { return };
         self.names.update(state);
         let me = local.me.node;
@@ -485,17 +505,19 @@ impl Controller {
         for (node, (id, dsn)) in wanted {
             self.peers.entry(node).or_insert_with(|| Peer::new(id, &dsn));
         }
-        self.peer_status
+        self.view
+            .peer_status
             .retain(|node, _| state.members.contains_key(node));
         self.outbox.retain(|node, _| state.members.contains_key(node));
-        self.clone_detectors
+        self.view
+            .clone_detectors
             .retain(|id, _| state.members.contains_key(&id.node));
     }
 
     /// Advances Raft's logical clock.
     fn tick(&mut self, actions: &mut Vec<Action>) {
         let pause = self.heartbeat();
-        if let Some(local) = &mut self.local
+        if let Some(local) = &mut self.view.local
             && self.last_tick.elapsed() >= pause
         {
             self.last_tick = Instant::now();
@@ -525,14 +547,14 @@ impl Controller {
             ) => {}
             raft::RaftError::Fault(fault) => {
                 let fault = fault.to_string();
-                self.log_once(fault);
+                log_once(fault);
             }
         }
     }
 
     /// Processes the entries that Raft has applied.
     fn process_applied(&mut self, actions: &mut Vec<Action>) {
-        let Some(local) = &mut self.local else { return };
+        let Some(local) = &mut self.view.local else { return };
         let applied = local.core.take_applied();
         if !applied.is_empty() {
             for decided in &applied {
@@ -562,7 +584,7 @@ impl Controller {
             // checkpoint of a later backup must not remove WAL that it needs.
             self.maintain_slots();
         }
-        let Some(local) = &mut self.local else { return };
+        let Some(local) = &mut self.view.local else { return };
         let leading = local.core.consensus().is_leader();
         let current = (local.core.consensus().applied(), leading);
         if local.last_input != Some(current)
@@ -580,20 +602,20 @@ impl Controller {
     /// Observes the local server and steps the rules.
     fn step_rules(&mut self, actions: &mut Vec<Action>) {
         self.finish_promotion();
-        self.cancel_blocking_queries();
-        self.verify_streams();
+        self.blocked_replay.step(&self.view, self.promoting.is_some());
+        self.streams.step(&self.view);
         let impairments = self.check_impairments();
-        let drained = self.routers_allow_switchover();
-        let Some(local) = &mut self.local else {
-            self.status = self.observer.observe(None, &mut self.standby_names);
+        let drained = self.routers.allow_switchover(&self.view);
+        let Some(local) = &mut self.view.local else {
+            self.view.status = self.observer.observe(None, &mut self.standby_names);
             return;
         };
         let known = local.core.state().map(|state| (state, local.me));
-        self.status = self.observer.observe(known, &mut self.standby_names);
-        self.status.has_slot_copies = self.slots.has_all();
+        self.view.status = self.observer.observe(known, &mut self.standby_names);
+        self.view.status.has_slot_copies = self.slots.has_all();
         let mut inputs = vec![
             Input::Wall(PgTimestamp(crate::pg::now())),
-            Input::Server(Box::new(self.status.clone())),
+            Input::Server(Box::new(self.view.status.clone())),
             Input::Impaired(impairments),
             Input::RoutersDrained(drained),
         ];
@@ -619,7 +641,7 @@ impl Controller {
 
     /// Whether this server is about to shut down.
     fn is_stopping(&self) -> bool {
-        self.observer.stopping || self.status.role == ServerRole::Stopping
+        self.observer.stopping || self.view.status.role == ServerRole::Stopping
     }
 }
 

@@ -7,48 +7,49 @@ use pg_ha_failover::sync_set;
 use pg_ha_model::Lsn;
 use pgrx::prelude::*;
 
-use super::Controller;
+use super::View;
 use crate::pg::{server, wal};
 
 /// How long queries may block replay while the group waits for it.
 const CANCEL_AFTER: Duration = Duration::from_millis(500);
 
 /// The position at which a query blocks replay, and since when.
-pub(super) type BlockedReplay = Option<(Lsn, Instant)>;
+#[derive(Default)]
+pub(super) struct BlockedReplay(Option<(Lsn, Instant)>);
 
-impl Controller {
+impl BlockedReplay {
     /// Cancels the blocking queries if a promotion or synchronous replication depends on replay.
-    pub(super) fn cancel_blocking_queries(&mut self) {
+    pub(super) fn step(&mut self, view: &View, is_promoting: bool) {
         if !server::in_recovery() || !wal::recovery_waits_for_reads() {
-            self.blocked_replay = None;
+            self.0 = None;
             return;
         }
         let replayed = wal::replayed();
-        self.blocked_replay.take_if(|(at, _)| *at != replayed);
-        let (_, since) = *self.blocked_replay.get_or_insert((replayed, Instant::now()));
+        self.0.take_if(|(at, _)| *at != replayed);
+        let (_, since) = *self.0.get_or_insert((replayed, Instant::now()));
         if since.elapsed() < CANCEL_AFTER {
             return;
         }
-        let what = if self.promoting.is_some() {
+        let what = if is_promoting {
             "the promotion"
-        } else if !wal::receiver_runs() && self.is_needed_for_sync() {
+        } else if !wal::receiver_runs() && Self::is_needed_for_sync(view) {
             "synchronous replication"
         } else {
             return;
         };
         log!("pg_ha controller: canceling queries that delay {what}");
         wal::cancel_reads();
-        self.blocked_replay = None;
+        self.0 = None;
     }
 
-    fn is_needed_for_sync(&self) -> bool {
-        let known = self
+    fn is_needed_for_sync(view: &View) -> bool {
+        let known = view
             .local
             .as_ref()
             .and_then(|local| Some((local.me.node, local.state()?)));
         known.is_some_and(|(me, state)| {
             sync_set::needs_standby(state, me)
-                && state.primary().is_some_and(|primary| self.is_responsive(primary))
+                && state.primary().is_some_and(|primary| view.is_responsive(primary))
         })
     }
 }

@@ -13,9 +13,10 @@ use pg_ha_model::group::{Command, GroupState, Member, MemberChange, MemberId, Me
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::log_throttle::log_once;
 use super::requests::no_member;
 use super::transport::PeerHealth;
-use super::{Controller, LocalMember, application_name};
+use super::{Controller, View, application_name};
 use crate::group::rejoin::journal::{read_json, write_json};
 use crate::node::state_dir;
 use crate::shmem;
@@ -106,6 +107,46 @@ impl Repairs {
             .filter(|repair| repair.replaces == member.dsn && repair.dsn != member.dsn)
     }
 
+    /// Removes the finished repairs, and returns the proposals for the others.
+    pub(super) fn step(&mut self, view: &View) -> Vec<Command> {
+        let Some(state) = view.state() else {
+            return Vec::new();
+        };
+        let dsns = || state.members.values().map(|member| &member.dsn);
+        if state.members.len() > 1 && !dsns().eq(&self.announced) {
+            // The supervisor copies them to the catalog.
+            self.announced = dsns().cloned().collect();
+            shmem::catalog_changed();
+        }
+        if self.by_node.is_empty()
+            || self
+                .proposed_at
+                .is_some_and(|at| at.elapsed() < PROPOSAL_INTERVAL)
+        {
+            return Vec::new();
+        }
+        self.proposed_at = Some(Instant::now());
+        let pending: Vec<(NodeId, Repair)> = state
+            .members
+            .values()
+            .filter_map(|member| Some((member.id.node, self.pending(member)?.clone())))
+            .collect();
+        if pending.len() < self.by_node.len() {
+            self.by_node = pending
+                .iter()
+                .map(|(node, repair)| (u32::from(node.get()), repair.clone()))
+                .collect();
+            if let Err(error) = save(&self.by_node) {
+                log_once(error.to_string());
+            }
+        }
+        let command = |(node, repair): (NodeId, Repair)| Command::SetMember {
+            node,
+            change: MemberChange::Dsn(repair.dsn),
+        };
+        pending.into_iter().map(command).collect()
+    }
+
     /// The DSN that this member dials.
     pub(super) fn dsn_of(&self, member: &Member) -> String {
         self.pending(member)
@@ -117,11 +158,7 @@ impl Repairs {
 impl Controller {
     /// Starts a repair, for `ha.node_set`.
     pub(super) fn repair_dsn(&mut self, node_id: u32, dsn: String) -> RequestResult {
-        let state = self
-            .local
-            .as_ref()
-            .and_then(LocalMember::state)
-            .ok_or_else(no_member)?;
+        let state = self.view.state().ok_or_else(no_member)?;
         let member = NodeId::new(node_id)
             .ok()
             .and_then(|node| state.members.get(&node))
@@ -142,52 +179,9 @@ impl Controller {
         Ok(Value::Null)
     }
 
-    /// Proposes the pending repairs and removes the finished ones.
-    pub(super) fn propose_repairs(&mut self) {
-        let Some(state) = self.local.as_ref().and_then(LocalMember::state) else {
-            return;
-        };
-        let repairs = &mut self.repairs;
-        let dsns = || state.members.values().map(|member| &member.dsn);
-        if state.members.len() > 1 && !dsns().eq(&repairs.announced) {
-            // The supervisor copies them to the catalog.
-            repairs.announced = dsns().cloned().collect();
-            shmem::catalog_changed();
-        }
-        if repairs.by_node.is_empty()
-            || repairs
-                .proposed_at
-                .is_some_and(|at| at.elapsed() < PROPOSAL_INTERVAL)
-        {
-            return;
-        }
-        repairs.proposed_at = Some(Instant::now());
-        let pending: Vec<(NodeId, Repair)> = state
-            .members
-            .values()
-            .filter_map(|member| Some((member.id.node, repairs.pending(member)?.clone())))
-            .collect();
-        if pending.len() < repairs.by_node.len() {
-            repairs.by_node = pending
-                .iter()
-                .map(|(node, repair)| (u32::from(node.get()), repair.clone()))
-                .collect();
-            if let Err(error) = save(&repairs.by_node) {
-                self.log_once(error.to_string());
-            }
-        }
-        for (node, repair) in pending {
-            let change = MemberChange::Dsn(repair.dsn);
-            let command = Command::SetMember { node, change };
-            if let Some(Err(error)) = self.local.as_mut().map(|local| local.core.propose(&command)) {
-                self.handle_raft_error(&error);
-            }
-        }
-    }
-
     /// The members and how this one reaches them.
     pub(super) fn member_infos(&self) -> RequestResult {
-        let local = self.local.as_ref().ok_or_else(no_member)?;
+        let local = self.view.local.as_ref().ok_or_else(no_member)?;
         let state = local.state().ok_or_else(no_member)?;
         let infos: Vec<MemberInfo> = state
             .members
@@ -203,7 +197,7 @@ impl Controller {
                 // A server whose controller keeps failing looks like one that starts.
                 responds: self.peers.get(node).is_some_and(|peer| {
                     peer.health == PeerHealth::Starting
-                        || peer.health == PeerHealth::Accepting && self.is_responsive(*node)
+                        || peer.health == PeerHealth::Accepting && self.view.is_responsive(*node)
                 }),
             })
             .collect();

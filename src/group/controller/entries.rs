@@ -8,8 +8,9 @@ use pg_ha_model::NodeId;
 use pg_ha_model::group::{Command, DELAYED, Entries, EntryError};
 use serde_json::Value;
 
+use super::Controller;
+use super::log_throttle::log_once;
 use super::requests::{self, Goal};
-use super::{Controller, LocalMember};
 use crate::group::{clients, entries};
 use crate::pg::wal;
 use crate::shmem::mailbox::Taken;
@@ -27,7 +28,7 @@ impl Controller {
         expected: Option<String>,
         value: Option<String>,
     ) {
-        let Some(state) = self.local.as_ref().and_then(LocalMember::state) else {
+        let Some(state) = self.view.state() else {
             return requests::reply(taken, &Err(requests::no_member()));
         };
         if state.entries.get(&key) == value.as_deref() {
@@ -69,14 +70,14 @@ impl Controller {
     /// Checks that every member can read entries. Until the first entry is set, a voter that has not been heard from
     /// may still run release 0.1.0.
     pub(super) fn check_versions(&self) -> Result<(), RequestError> {
-        let local = self.local.as_ref().ok_or_else(requests::no_member)?;
+        let local = self.view.local.as_ref().ok_or_else(requests::no_member)?;
         let state = local.state().ok_or_else(requests::no_member)?;
         if state.entries.in_use() {
             return Ok(());
         }
         for member in state.members.values().filter(|member| member.id != local.me) {
             let name = &member.name;
-            match self.peer_status.get(&member.id.node) {
+            match self.view.peer_status.get(&member.id.node) {
                 Some(peer) if !peer.member_status.keeps_entries => {
                     let version = &peer.member_status.extension_version;
                     return Err(RequestError::new(
@@ -100,8 +101,8 @@ impl Controller {
 
     /// Why a member must not receive the Raft log.
     pub(super) fn version_error(&self, node: NodeId) -> Option<String> {
-        let in_use = self.local.as_ref()?.state()?.entries.in_use();
-        let status = &self.peer_status.get(&node)?.member_status;
+        let in_use = self.view.local.as_ref()?.state()?.entries.in_use();
+        let status = &self.view.peer_status.get(&node)?.member_status;
         (in_use && !status.keeps_entries).then(|| {
             format!(
                 "node {} runs pg_ha {}, which cannot read this group's state; upgrade that member",
@@ -113,19 +114,19 @@ impl Controller {
 
     /// Writes the entries to the state directory if they have changed.
     pub(super) fn mirror_entries(&mut self) {
-        let Some(state) = self.local.as_ref().and_then(LocalMember::state) else {
+        let Some(state) = self.view.state() else {
             return;
         };
         let mirrored = entries::mirror(&state.entries);
         clients::publish(clients::of(&state.entries).as_ref());
         if let Err(error) = mirrored {
-            self.log_once(error.to_string());
+            log_once(error.to_string());
         }
     }
 
     /// Proposes a change of an entry. The caller repeats it for as long as the state calls for it.
     pub(super) fn propose_entry(&mut self, key: &str, value: Option<String>) {
-        let Some(local) = &mut self.local else { return };
+        let Some(local) = &mut self.view.local else { return };
         let command = Command::SetEntry {
             key: key.to_owned(),
             expected: local
@@ -149,8 +150,8 @@ impl Controller {
 
     /// Tells the group whether this member is a delayed standby.
     pub(super) fn maintain_delayed_mark(&mut self) {
-        let Some(local) = &self.local else { return };
-        let delayed = match self.status.role {
+        let Some(local) = &self.view.local else { return };
+        let delayed = match self.view.status.role {
             ServerRole::Standby | ServerRole::Recovering => wal::has_apply_delay(),
             ServerRole::Primary => false,
             _ => return,

@@ -10,8 +10,9 @@ use pg_ha_model::{Lsn, Millis, NodeId, Timeline};
 use pgrx::prelude::*;
 use serde_json::json;
 
+use super::log_throttle::log_once;
 use super::streams::followers;
-use super::{Controller, LocalMember, application_name};
+use super::{Controller, application_name};
 use crate::group::rejoin::journal::{self, Incomplete, Rejoin, RejoinStep};
 use crate::group::rejoin::{self};
 use crate::group::restart::{self, systemd};
@@ -52,14 +53,14 @@ const RESTART_COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 impl Controller {
     pub(super) fn perform(&mut self, actions: Vec<Action>) {
         for action in actions {
-            if self.local.is_none() {
+            if self.view.local.is_none() {
                 // The member has lost its state or was dropped, so the remaining actions no longer apply.
                 return;
             }
             match action {
                 Action::Send { to, message } => self.send(to, &message),
                 Action::Propose(command) => {
-                    if let Some(local) = &mut self.local
+                    if let Some(local) = &mut self.view.local
                         && let Err(error) = local.core.propose(&command)
                     {
                         // The rules propose again if the state still calls for it.
@@ -67,7 +68,7 @@ impl Controller {
                     }
                 }
                 Action::TransferLeadership(node) => {
-                    if let Some(local) = &mut self.local
+                    if let Some(local) = &mut self.view.local
                         && let Err(error) = local.core.transfer_leadership(node)
                     {
                         self.handle_raft_error(&error);
@@ -81,7 +82,7 @@ impl Controller {
                 Action::Order { ticket, order } => {
                     if let Err(report) = self.execute_order(ticket, &order) {
                         let detail = report.detail_text().unwrap_or_default().to_owned();
-                        self.log_once(format!("{} ({detail})", report.message()));
+                        log_once(format!("{} ({detail})", report.message()));
                         self.observer.done = self.observer.done.max(ticket);
                     }
                 }
@@ -100,7 +101,8 @@ impl Controller {
 
     /// Whether the fence applies. A group of one needs no lease, and a witness has no data to protect.
     fn is_fenced_group(&self) -> bool {
-        self.local
+        self.view
+            .local
             .as_ref()
             .is_some_and(|local| local.has_others() && !local.is_witness())
     }
@@ -109,9 +111,8 @@ impl Controller {
         let Some(area) = shmem::area() else { return };
         // Shared memory may have been reinitialized since the sync rule was published, which is not repeated.
         let waits = self
-            .local
-            .as_ref()
-            .and_then(LocalMember::state)
+            .view
+            .state()
             .is_some_and(|state| state.coverage.iter().any(|rule| rule.required > 0));
         area.fence
             .commits_wait
@@ -209,7 +210,7 @@ impl Controller {
             )
             .detail("Its connection string is unknown or invalid.")
         };
-        let local = self.local.as_ref().ok_or_else(unknown)?;
+        let local = self.view.local.as_ref().ok_or_else(unknown)?;
         let state = local.state().ok_or_else(unknown)?;
         let source = state
             .members
@@ -239,12 +240,7 @@ impl Controller {
             .detail(format!("Timeline {last} already exists on this server.")));
         }
         // Publish the new epoch's sync rule first, so that it is in force as soon as the server is primary.
-        let rule = match self
-            .local
-            .as_ref()
-            .and_then(LocalMember::state)
-            .map(|state| &state.primary_state)
-        {
+        let rule = match self.view.state().map(|state| &state.primary_state) {
             Some(PrimaryState::Chosen { rule, .. }) => Some(rule.clone()),
             _ => None,
         };
@@ -278,7 +274,7 @@ impl Controller {
                     .store(1, std::sync::atomic::Ordering::Release);
             }
         }
-        match self.local.as_ref().and_then(LocalMember::state) {
+        match self.view.state() {
             Some(state) => self.standby_names.publish(state, rule),
             None => Ok(()),
         }
@@ -286,6 +282,7 @@ impl Controller {
 
     fn demote(&mut self) -> SqlResult<()> {
         if self
+            .view
             .local
             .as_ref()
             .is_some_and(|local| local.rules.has_stale_data())
@@ -310,28 +307,20 @@ impl Controller {
 
     /// The walsenders through which a shutdown checkpoint reaches the standbys.
     pub(super) fn responsive_senders(&self) -> Vec<i32> {
-        let state = self.local.as_ref().and_then(LocalMember::state);
+        let state = self.view.state();
         state
             .into_iter()
             .flat_map(followers)
-            .filter(|follower| follower.sender.streams && self.is_responsive(follower.node))
+            .filter(|follower| follower.sender.streams && self.view.is_responsive(follower.node))
             .map(|follower| follower.sender.pid)
             .collect()
-    }
-
-    /// Whether a member sent a packet within the last lease. A shutdown would wait for a standby that has gone silent.
-    pub(super) fn is_responsive(&self, node: NodeId) -> bool {
-        let state = self.local.as_ref().and_then(LocalMember::state);
-        let lease = state.map_or(2000, |state| state.settings.lease_duration.0);
-        self.peer_status
-            .get(&node)
-            .is_some_and(|peer| peer.at.elapsed() < Duration::from_millis(lease))
     }
 
     /// Plans a rewind or re-clone and restarts this server, which performs it during startup. Returns true if the order
     /// is finished without a restart, for example because the source is not ready.
     fn plan_rejoin(&mut self, method: RejoinMethod, source: NodeId) -> SqlResult<bool> {
         let ready = self
+            .view
             .peer_status
             .get(&source)
             .is_some_and(|peer| peer.member_status.checkpoint_timeline == peer.member_status.timeline);
@@ -363,7 +352,7 @@ impl Controller {
 
     /// A member's name and connection string.
     fn member_address(&self, node: NodeId) -> (String, String) {
-        let state = self.local.as_ref().and_then(LocalMember::state);
+        let state = self.view.state();
         let member = state.and_then(|state| state.members.get(&node));
         member.map_or_else(Default::default, |member| {
             (member.name.clone(), member.dsn.clone())
@@ -373,6 +362,7 @@ impl Controller {
     /// Names and connection strings of the data members, except this one and `source`.
     fn others_with_data(&self, source: NodeId) -> Vec<(String, String)> {
         let Some((me, state)) = self
+            .view
             .local
             .as_ref()
             .and_then(|local| Some((local.me.node, local.state()?)))
@@ -402,7 +392,7 @@ impl Controller {
             }
         }
         self.observer.stopping = true;
-        self.status.role = ServerRole::Stopping;
+        self.view.status.role = ServerRole::Stopping;
         // Sessions that requested this get their response first.
         self.stop_at = Some(Instant::now() + self.requests.response_grace());
         self.poll_fast();
@@ -421,7 +411,7 @@ impl Controller {
         if promotion.replayed != replayed {
             (promotion.replayed, promotion.last_progress) = (replayed, Instant::now());
         }
-        let local = self.local.as_ref();
+        let local = self.view.local.as_ref();
         let wanted = local
             .and_then(|local| Some((local.me.node, &local.state()?.primary_state)))
             .is_some_and(|(me, primary_state)| {
@@ -496,6 +486,6 @@ impl Controller {
         self.observer.stopping = false;
         let text = format!("could not restart the server with \"ha.restart_command\": {what}");
         events::record("restart_failed", Severity::Error, &text, json!({}));
-        self.log_once(text);
+        log_once(text);
     }
 }

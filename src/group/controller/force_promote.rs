@@ -6,6 +6,7 @@ use pg_ha_failover::{Input, Loss, ServerRole};
 use pg_ha_model::group::{Command, Member, MemberId, RaftRole};
 use pg_ha_model::{Epoch, NodeId};
 
+use super::log_throttle::log_once;
 use super::requests::{self, Goal, no_member};
 use super::{Controller, LocalMember, now, raft};
 use crate::group::{membership, restart, settings};
@@ -28,7 +29,7 @@ impl Controller {
     }
 
     fn promote_by_force(&mut self, name: Option<&str>) -> Result<(Option<Command>, Goal), RequestError> {
-        let local = self.local.as_mut().ok_or_else(no_member)?;
+        let local = self.view.local.as_mut().ok_or_else(no_member)?;
         let state = local.state().ok_or_else(no_member)?.clone();
         let own = local.membership.node_name.clone();
         let refused = |message: &str| RequestError::new("55000", message);
@@ -55,7 +56,7 @@ impl Controller {
                 .detail("A majority of the members is reachable, including those that have all commits.")
                 .hint("Omit \"force\". If the other members have only just failed, wait a few seconds."));
         }
-        if !matches!(self.status.role, ServerRole::Standby | ServerRole::Primary) {
+        if !matches!(self.view.status.role, ServerRole::Standby | ServerRole::Primary) {
             return Err(refused("cannot promote this server now")
                 .detail("It has not reached a consistent state yet, or is being restarted.")
                 .hint("Try again in a moment."));
@@ -64,7 +65,7 @@ impl Controller {
         let next = force(
             &state,
             local.me.node,
-            self.status.end,
+            self.view.status.end,
             "promoted by force, without a quorum",
         )
         .map_err(|error| refused("cannot promote this member").detail(format!("{error}.")))?;
@@ -110,13 +111,13 @@ impl Controller {
 
     /// Readmits a member of a stale generation. Can be called on that member or in the new generation.
     fn rejoin(&mut self, name: Option<&str>) -> Result<(Option<Command>, Goal), RequestError> {
-        let local = self.local.as_mut().ok_or_else(no_member)?;
+        let local = self.view.local.as_mut().ok_or_else(no_member)?;
         let own = local.membership.node_name.clone();
         let name = name.unwrap_or(&own).to_owned();
         if name == own && local.membership.left_behind.is_some() {
             local.wants_rejoin = true;
             self.poll_fast();
-            let local = self.local.as_ref().ok_or_else(no_member)?;
+            let local = self.view.local.as_ref().ok_or_else(no_member)?;
             return Ok((None, Goal::Readmitted { from: local.me }));
         }
         let state = local.state().ok_or_else(no_member)?;
@@ -149,7 +150,7 @@ impl Controller {
 
     /// Proposes to readmit a member of a stale generation, at its request.
     pub(super) fn readmit(&mut self, node: NodeId) {
-        let Some(local) = &mut self.local else { return };
+        let Some(local) = &mut self.view.local else { return };
         if let Some(command) = readmit_command(local, node)
             && let Err(error) = local.core.propose(&command)
         {
@@ -159,15 +160,15 @@ impl Controller {
 
     /// Marks this member as of a stale generation. It must neither vote nor commit until it is readmitted.
     pub(super) fn mark_stale_generation(&mut self, why: &str) {
-        let Some(local) = &mut self.local else { return };
+        let Some(local) = &mut self.view.local else { return };
         if local.membership.left_behind.is_none() {
             local.membership.left_behind = Some(why.to_owned());
             if let Err(error) = membership::save(&local.membership) {
-                self.log_once(error.to_string());
+                log_once(error.to_string());
             }
             events::record("left_behind", Severity::Warning, why, serde_json::json!({}));
         }
-        let Some(local) = &mut self.local else { return };
+        let Some(local) = &mut self.view.local else { return };
         let actions = local.rules.step(now(), Input::Superseded);
         self.perform(actions);
     }

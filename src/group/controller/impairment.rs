@@ -8,8 +8,9 @@ use pg_ha_failover::{Impairment, Impairments};
 use pg_ha_model::group::MemberKind;
 use pgrx::prelude::*;
 
+use super::Controller;
+use super::log_throttle::log_once;
 use super::session_probe::SessionProbe;
-use super::{Controller, LocalMember};
 use crate::group::recovery_settings;
 use crate::node::events::{self, Severity};
 use crate::node::state_dir;
@@ -88,6 +89,7 @@ impl Controller {
     /// Checks this member, and returns the impairments of all members.
     pub(super) fn check_impairments(&mut self) -> Impairments {
         let Some(me) = self
+            .view
             .local
             .as_ref()
             .filter(|local| local.has_others())
@@ -112,13 +114,14 @@ impl Controller {
             fault = Some(MemberFault::not_serving(reason, fault.as_ref()));
         }
         if let Some(fault) = fault.as_ref().filter(|_| fault != self.observer.fault) {
-            self.log_once(match fault.cannot_serve {
+            log_once(match fault.cannot_serve {
                 true => format!("this member cannot serve: {}", fault.reason),
                 false => format!("this member may be unable to take over: {}", fault.reason),
             });
         }
         self.observer.fault = fault;
         let others = self
+            .view
             .peer_status
             .iter()
             .map(|(node, peer)| (*node, &peer.member_status.fault));
@@ -158,17 +161,20 @@ impl Controller {
             serde_json::json!({}),
         );
         if let Err(report) = self.restart_server(&[]) {
-            self.log_once(report.message().to_owned());
+            log_once(report.message().to_owned());
         }
     }
 
     /// Standbys restart in the order of their ids. Without a working primary there is no majority to protect.
     fn restart_delay(&self) -> Duration {
-        let me = self.local.as_ref().map(|local| local.me.node);
-        let Some(state) = self.local.as_ref().and_then(LocalMember::state) else {
+        let me = self.view.local.as_ref().map(|local| local.me.node);
+        let Some(state) = self.view.state() else {
             return Duration::ZERO;
         };
-        let Some(primary) = state.confirmed().filter(|primary| self.is_responsive(*primary)) else {
+        let Some(primary) = state
+            .confirmed()
+            .filter(|primary| self.view.is_responsive(*primary))
+        else {
             return Duration::ZERO;
         };
         let earlier = state.members.iter().filter(|(node, member)| {

@@ -6,6 +6,7 @@ use pg_ha_failover::clone_detection::Claim;
 use pg_ha_model::Millis;
 use pg_ha_model::group::{MemberId, RaftRole};
 
+use super::log_throttle::log_once;
 use super::transport::packet::{Invitation, Packet, RejectReason};
 use super::{Controller, LocalMember, now, raft};
 use crate::group::membership::{self, Membership};
@@ -76,7 +77,7 @@ impl Controller {
     /// Checks that the packet is for this member. A server without a membership accepts the packet's invitation.
     pub(super) fn admit(&mut self, packet: &Packet) -> Result<(), PacketRejection> {
         let to = packet.addressee().ok_or("the packet has no valid addressee")?;
-        if let Some(local) = &self.local {
+        if let Some(local) = &self.view.local {
             let name = &local.membership.node_name;
             if local.membership.group != packet.group {
                 return Err(format!("this server is member \"{name}\" of another group").into());
@@ -117,7 +118,7 @@ impl Controller {
                 .unwrap_or(u64::MAX)
                 .saturating_mul(2),
         );
-        match self
+        match self.view
             .clone_detectors
             .entry(sender)
             .or_default()
@@ -175,7 +176,7 @@ impl Controller {
             );
         }
         // It may have a membership that is not loaded yet.
-        if self.local.is_none() && !matches!(membership::load(), Ok(None)) {
+        if self.view.local.is_none() && !matches!(membership::load(), Ok(None)) {
             return Err("this server is starting".into());
         }
         Ok(())
@@ -244,7 +245,7 @@ impl Controller {
     pub(super) fn handle_rejection(&mut self, from: MemberId, verdict: RejectReason, why: &str) {
         match verdict {
             RejectReason::Stateless => {
-                if let Some(local) = &mut self.local {
+                if let Some(local) = &mut self.view.local {
                     let actions = local.rules.step(now(), Input::Stateless(from));
                     self.perform(actions);
                 }
@@ -257,7 +258,7 @@ impl Controller {
     /// Leaves the group that has dropped this member; the server can be invited again. A server that runs as a primary
     /// becomes a standby first, because it must not continue on its own.
     fn leave_group(&mut self) {
-        let Some(local) = &mut self.local else { return };
+        let Some(local) = &mut self.view.local else { return };
         if !local.is_witness() && !server::in_recovery() {
             let actions = local.rules.step(now(), Input::Superseded);
             self.perform(actions);
@@ -270,7 +271,7 @@ impl Controller {
             identity::remove_now().and_then(|()| membership::remove_files())
         };
         if let Err(error) = removed {
-            self.log_once(error.to_string());
+            log_once(error.to_string());
             return;
         }
         pgrx::log!("pg_ha controller: this server, member \"{name}\", was dropped from the group");
@@ -290,7 +291,7 @@ impl Controller {
         pgrx::log!("pg_ha controller: this server has lost its membership state: {why}");
         events::record("state_lost", Severity::Warning, why, serde_json::json!({}));
         self.lost_state = true;
-        self.local = None;
+        self.view.local = None;
         self.peers.clear();
         membership::remove_files().map_err(state_dir::Error::into_brief_report)?;
         self.without_membership()
@@ -314,14 +315,14 @@ impl Controller {
 
     /// Ends the membership, and releases the settings and slots that were kept for the group.
     pub(super) fn end_membership(&mut self) {
-        self.local = None;
+        self.view.local = None;
         self.peers.clear();
         self.observer.witness = false;
         if let Err(error) = settings::release()
             .and(parameters::release())
             .and(entries::remove_file())
         {
-            self.log_once(error.to_string());
+            log_once(error.to_string());
         }
         crate::group::clients::publish(None);
         self.drop_copies();
@@ -331,7 +332,7 @@ impl Controller {
             .chain([REWIND_SLOT])
         {
             if let Err(error) = wal::drop_slot(slot) {
-                self.log_once(format!("could not drop replication slot \"{slot}\": {error}"));
+                log_once(format!("could not drop replication slot \"{slot}\": {error}"));
             }
         }
         if let Some(area) = shmem::area() {

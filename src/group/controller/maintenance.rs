@@ -12,10 +12,11 @@ use pg_ha_model::group::{Member, MemberKind, WalEnd};
 use pg_ha_model::{NodeId, Timeline};
 use pgrx::prelude::*;
 
+use super::log_throttle::log_once;
 use super::status::{self, StatusInput};
 use super::transport::PeerHealth;
 use super::transport::packet::Packet;
-use super::{Controller, LocalMember, application_name, observe};
+use super::{Controller, application_name, observe};
 use crate::group::rejoin::journal::{self, DataPosition, WalTail};
 use crate::group::rejoin::{self, REWIND_SLOT};
 use crate::group::restart;
@@ -133,9 +134,11 @@ impl Maintenance {
 
 impl Controller {
     pub(super) fn maintain(&mut self) {
-        self.maintain_parameters();
+        if self.parameters.step(&self.view, &mut self.observer.limits) {
+            self.poll_fast();
+        }
         self.maintain_restart();
-        self.maintain_role();
+        self.role.step(&self.view);
         self.maintain_delayed_mark();
         self.maintain_archive();
         self.maintain_checkpoint();
@@ -163,14 +166,13 @@ impl Controller {
         if let Some(writer) = self.maintenance.writer.take_if(|writer| writer.is_finished()) {
             match writer.join() {
                 Ok(Ok(reached)) => self.maintenance.reached = Some(reached),
-                Ok(Err(error)) => self.log_once(error.to_string()),
-                Err(_) => {
-                    self.log_once("could not record the WAL position in the state directory".to_owned())
-                }
+                Ok(Err(error)) => log_once(error.to_string()),
+                Err(_) => log_once("could not record the WAL position in the state directory".to_owned()),
             }
         }
         let checkpoint = self.observer.checkpoint();
         let counts = self
+            .view
             .local
             .as_ref()
             .is_some_and(|local| local.has_others() && !local.is_witness());
@@ -209,15 +211,15 @@ impl Controller {
         });
         match begun {
             Ok(writer) => self.maintenance.writer = Some(writer),
-            Err(error) => self.log_once(error.to_string()),
+            Err(error) => log_once(error.to_string()),
         }
     }
 
     /// The end of the WAL, if it can be recorded and has changed.
     fn end_to_record(&self, last: Option<&WalTail>) -> Option<WalEnd> {
-        let end = self.status.end;
+        let end = self.view.status.end;
         // During initial recovery the end is only the replay position.
-        let knows = matches!(self.status.role, ServerRole::Primary | ServerRole::Standby);
+        let knows = matches!(self.view.status.role, ServerRole::Primary | ServerRole::Standby);
         // After a segment switch the bytes before the end are padding, which may not be written yet.
         let switched = end.lsn.0.is_multiple_of(wal::segment_size());
         let changed = last.is_none_or(|last| last.end() != end);
@@ -225,9 +227,9 @@ impl Controller {
     }
 
     fn maintain_checkpoint(&mut self) {
-        let behind = self.status.role == ServerRole::Primary
+        let behind = self.view.status.role == ServerRole::Primary
             && self.observer.checkpoint().timeline.0 != 0
-            && self.observer.checkpoint().timeline != self.status.end.timeline;
+            && self.observer.checkpoint().timeline != self.view.status.end.timeline;
         if behind && due(&mut self.maintenance.checkpoint, CHECKPOINT_INTERVAL) {
             wal::request_checkpoint();
         }
@@ -235,12 +237,12 @@ impl Controller {
 
     /// Resets the count of failed rejoins once the standby streams again.
     fn reset_rejoin_failures(&mut self) {
-        let follows = self.status.role == ServerRole::Standby
-            && matches!(self.status.upstream, Upstream::Node(_))
+        let follows = self.view.status.role == ServerRole::Standby
+            && matches!(self.view.status.upstream, Upstream::Node(_))
             && wal::receiver_streams();
         if follows && self.observer.rejoin_failures() > 0 {
             if let Err(error) = journal::reset_failures() {
-                self.log_once(error.to_string());
+                log_once(error.to_string());
             }
             self.observer.files_changed();
         }
@@ -248,7 +250,11 @@ impl Controller {
 
     /// Clears the incomplete mark once this member has all WAL that it may have acknowledged.
     fn clear_incomplete_mark(&mut self) {
-        let complete = self.local.as_ref().is_some_and(|local| local.rules.is_complete());
+        let complete = self
+            .view
+            .local
+            .as_ref()
+            .is_some_and(|local| local.rules.is_complete());
         if self.observer.incomplete.is_none() || !complete {
             return;
         }
@@ -257,7 +263,7 @@ impl Controller {
                 log!("pg_ha controller: this member has caught up, and may become primary again");
                 self.observer.incomplete = None;
             }
-            Err(error) => self.log_once(error.to_string()),
+            Err(error) => log_once(error.to_string()),
         }
     }
 
@@ -267,21 +273,21 @@ impl Controller {
     /// file.
     fn maintain_stream(&mut self) {
         // A rewound server can replay all its WAL before it is consistent.
-        let asks = self.status.role == ServerRole::Standby
-            || self.status.role == ServerRole::Recovering && wal::end_is_known();
-        let source = match self.status.upstream {
+        let asks = self.view.status.role == ServerRole::Standby
+            || self.view.status.role == ServerRole::Recovering && wal::end_is_known();
+        let source = match self.view.status.upstream {
             Upstream::Node(node) if asks => Some(node),
             _ => None,
         };
         let is_confirmed = |node: &NodeId| {
-            self.local
-                .as_ref()
-                .and_then(LocalMember::state)
+            self.view
+                .state()
                 .is_some_and(|state| state.confirmed() == Some(*node))
         };
         let recent = RELOAD_INTERVAL.max(self.heartbeat() * 3);
         let is_reachable = |node: &NodeId| {
-            self.peer_status
+            self.view
+                .peer_status
                 .get(node)
                 .is_some_and(|peer| !peer.member_status.in_recovery && peer.at.elapsed() < recent)
         };
@@ -303,7 +309,7 @@ impl Controller {
             return;
         }
         // WAL may still arrive from the archive.
-        let end = self.status.end;
+        let end = self.view.status.end;
         let since = match self.maintenance.stuck {
             Some((since, at)) if at == end => since,
             _ => Instant::now(),
@@ -328,7 +334,7 @@ impl Controller {
             log!("pg_ha controller: restarting the server because recovery targets an abandoned timeline");
             let restarted = rejoin::remove_foreign_timelines().and_then(|()| self.restart_server(&[]));
             if let Err(report) = restarted {
-                self.log_once(report.message().to_owned());
+                log_once(report.message().to_owned());
             }
         }
     }
@@ -338,22 +344,24 @@ impl Controller {
         let archive = server::setting("restore_command").is_some_and(|command| !command.is_empty());
         (!archive || waited > ARCHIVE_TIMEOUT)
             && self
+                .view
                 .peer_status
                 .get(&primary)
-                .is_some_and(|peer| peer.member_status.oldest_wal > self.status.end.lsn.0)
+                .is_some_and(|peer| peer.member_status.oldest_wal > self.view.status.end.lsn.0)
     }
 
     /// Whether this server has the history file of a later timeline that is not in the primary's history. A restart
     /// does not fix the other obstacles to streaming, such as a missing pg_hba.conf entry or removed WAL.
     fn targets_foreign_timeline(&self, primary: NodeId) -> bool {
         let Some((_, reported)) = self
+            .view
             .local
             .as_ref()
             .and_then(|local| local.rules.peer_status(primary))
         else {
             return false;
         };
-        let own = self.status.end.timeline;
+        let own = self.view.status.end.timeline;
         let theirs = |timeline: Timeline| {
             reported.end.is_some_and(|end| end.timeline == timeline)
                 || reported.timelines.iter().any(|past| past.timeline == timeline)
@@ -366,8 +374,8 @@ impl Controller {
     /// Keeps a slot for each other data member, on every member, so that a new primary has the WAL that the others
     /// need.
     pub(super) fn maintain_slots(&mut self) {
-        let ready = matches!(self.status.role, ServerRole::Primary | ServerRole::Standby);
-        let Some(local) = self.local.as_ref().filter(|_| ready) else {
+        let ready = matches!(self.view.status.role, ServerRole::Primary | ServerRole::Standby);
+        let Some(local) = self.view.local.as_ref().filter(|_| ready) else {
             return;
         };
         let Some(state) = local.state() else { return };
@@ -391,7 +399,7 @@ impl Controller {
             // The slot is inactive here, so it advances to the position that its member reports.
             if advancing
                 && wal::slot_reader(&slot) == Some(0)
-                && let Some(peer) = self.peer_status.get(node)
+                && let Some(peer) = self.view.peer_status.get(node)
                 && let Err(error) = wal::advance_slot(&slot, observe::flushed(&peer.member_status))
             {
                 last_error = Some(format!("could not advance replication slot \"{slot}\": {error}"));
@@ -417,7 +425,7 @@ impl Controller {
             ));
         }
         if let Some(last_error) = last_error {
-            self.log_once(last_error);
+            log_once(last_error);
         }
     }
 
@@ -429,25 +437,21 @@ impl Controller {
             return Ok(());
         }
         let checkpoint = self.observer.checkpoint();
-        let shared = match self.status.role {
+        let shared = match self.view.status.role {
             // Every standby that may become primary has it.
             ServerRole::Primary => {
-                let standbys = &self.status.standbys;
-                let alone = self
-                    .local
-                    .as_ref()
-                    .and_then(LocalMember::state)
-                    .is_some_and(|state| {
-                        let with_data = |member: &&Member| member.kind == MemberKind::Data;
-                        state.members.values().filter(with_data).count() < 2
-                    });
+                let standbys = &self.view.status.standbys;
+                let alone = self.view.state().is_some_and(|state| {
+                    let with_data = |member: &&Member| member.kind == MemberKind::Data;
+                    state.members.values().filter(with_data).count() < 2
+                });
                 (alone || !standbys.is_empty())
                     && standbys
                         .iter()
                         .all(|standby| standby.flushed >= checkpoint.record)
             }
             // The checkpoint was received from the primary.
-            _ => matches!(self.status.upstream, Upstream::Node(_)) && wal::receiver_streams(),
+            _ => matches!(self.view.status.upstream, Upstream::Node(_)) && wal::receiver_streams(),
         };
         if shared && checkpoint.redo.is_valid() && wal::slot_reader(REWIND_SLOT) == Some(0) {
             wal::advance_slot(REWIND_SLOT, checkpoint.redo)?;
@@ -456,8 +460,8 @@ impl Controller {
     }
 
     pub(super) fn publish_status(&mut self) {
-        let local_status = observe::member_status(&self.status, &mut self.observer);
-        let Some(local) = &self.local else { return };
+        let local_status = observe::member_status(&self.view.status, &mut self.observer);
+        let Some(local) = &self.view.local else { return };
         let Some(state) = local.state() else { return };
         let errors = self
             .peers
@@ -474,7 +478,7 @@ impl Controller {
             errors: &errors,
             me: local.me,
             local: &local_status,
-            peers: &self.peer_status,
+            peers: &self.view.peer_status,
             refusing: &self
                 .peers
                 .iter()
@@ -483,7 +487,7 @@ impl Controller {
                 .collect(),
             group_name: &local.group_name,
             leader: local.core.consensus().leader(),
-            rule: self.status.names.as_ref(),
+            rule: self.view.status.names.as_ref(),
         });
     }
 }

@@ -3,7 +3,8 @@
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use super::Controller;
+use super::View;
+use super::log_throttle::log_once;
 use super::transport::packet::LimitsReport;
 use crate::group::parameters::{self, Changes};
 use crate::group::recovery_settings;
@@ -30,52 +31,51 @@ impl ParameterTask {
     pub(super) fn is_busy(&self) -> bool {
         self.trial.is_some()
     }
-}
 
-impl Controller {
-    pub(super) fn maintain_parameters(&mut self) {
-        let Some(local) = self.local.as_ref().filter(|local| !local.is_witness()) else {
-            return;
+    /// Returns whether it has begun a trial. `limits` is what this member reports to the others.
+    pub(super) fn step(&mut self, view: &View, limits: &mut Option<LimitsReport>) -> bool {
+        let Some(local) = view.local.as_ref().filter(|local| !local.is_witness()) else {
+            return false;
         };
         let applied = local.core.consensus().applied();
-        if let Some((changes, trial)) = self.parameters.trial.take_if(|(_, trial)| trial.is_finished()) {
-            self.parameters.checked = None;
+        if let Some((changes, trial)) = self.trial.take_if(|(_, trial)| trial.is_finished()) {
+            self.checked = None;
             let outcome = trial
                 .join()
                 .unwrap_or_else(|_| Err("the trial failed".to_owned()));
-            self.finish_parameter_trial(changes, outcome);
+            self.finish_trial(changes, outcome);
         }
         let is_recent = |(at, index): (Instant, u64)| index == applied && at.elapsed() < CHECK_INTERVAL;
-        if self.parameters.is_busy() || self.parameters.checked.is_some_and(is_recent) {
-            return;
+        if self.is_busy() || self.checked.is_some_and(is_recent) {
+            return false;
         }
-        self.parameters.checked = Some((Instant::now(), applied));
+        self.checked = Some((Instant::now(), applied));
         let changes = parameters::unapplied();
         if changes.is_empty() {
             let (running, next) = recovery_settings::limits();
-            self.observer.limits = Some(LimitsReport {
+            *limits = Some(LimitsReport {
                 applied,
                 running,
                 next,
             });
             if let Err(error) = parameters::record_written(&changes) {
-                self.log_once(error.to_string());
+                log_once(error.to_string());
             }
-            return;
+            return false;
         }
-        let rejected = self.parameters.rejected.as_ref();
+        let rejected = self.rejected.as_ref();
         if rejected.is_some_and(|(same, at)| *same == changes && at.elapsed() < RETRY_INTERVAL) {
-            return;
+            return false;
         }
         let trial = Trial::new(&parameters::borrowed(&changes));
         match thread::spawn(move || trial.run()) {
-            Ok(running) => self.parameters.trial = Some((changes, running)),
-            Err(error) => self.log_once(format!("could not try the group's parameters: {error}")),
+            Ok(running) => self.trial = Some((changes, running)),
+            Err(error) => log_once(format!("could not try the group's parameters: {error}")),
         }
-        self.poll_fast();
+        true
     }
 
-    fn finish_parameter_trial(&mut self, changes: Changes, outcome: Result<(), String>) {
+    fn finish_trial(&mut self, changes: Changes, outcome: Result<(), String>) {
         let names: Vec<&str> = changes.keys().map(String::as_str).collect();
         let names = names.join(", ");
         let applied = outcome
@@ -84,15 +84,12 @@ impl Controller {
         let (kind, severity, message) = match applied {
             Ok(false) => return,
             Ok(true) => {
-                self.parameters.rejected = None;
+                self.rejected = None;
                 let message = format!("applied the group's setting of {names}");
                 ("parameters_applied", Severity::Info, message)
             }
             Err(error) => {
-                let before = self
-                    .parameters
-                    .rejected
-                    .replace((changes.clone(), Instant::now()));
+                let before = self.rejected.replace((changes.clone(), Instant::now()));
                 if before.is_some_and(|(same, _)| same == changes) {
                     return;
                 }

@@ -12,7 +12,7 @@ use pg_ha_model::group::{GroupState, MemberKind, RestartPlan, StepState};
 use pg_ha_model::{Lsn, NodeId, PgTimestamp};
 use serde_json::{Value, json};
 
-use super::{Controller, LocalMember, requests};
+use super::{Controller, LocalMember, View, requests};
 use crate::group::run_id;
 use crate::group::trial::Trial;
 use crate::node::events::{self, Severity};
@@ -57,11 +57,36 @@ fn names(state: &GroupState, nodes: &[NodeId]) -> String {
     all.join(", ")
 }
 
+impl RestartTask {
+    /// This member's next action in the plan, and whether the plan takes new base backups.
+    fn step(&mut self, view: &View) -> Option<(RestartAction, bool)> {
+        let local = view.local.as_ref()?;
+        let plan = local
+            .state()?
+            .restart_plan()
+            .filter(|plan| plan.current().is_some())?;
+        let done = plan.steps.iter().filter(|step| step.state == StepState::Done);
+        let step = Some((plan.requested_at, done.count()));
+        if self.step != step {
+            *self = RestartTask {
+                step,
+                facts: RestartFacts {
+                    run: run_id::get(),
+                    data: data_id(),
+                    ..RestartFacts::default()
+                },
+                ..RestartTask::default()
+            };
+        }
+        Some((local.rules.restart_action(&self.facts)?, plan.reinit))
+    }
+}
+
 impl Controller {
     /// Answers a session with the plan that it is to store, and a description. Null: it should ask again, because a
     /// member has not read its configuration since the last change.
     pub(super) fn plan_restart(&self, node_name: Option<&str>, reinit: bool, patient: bool) -> RequestResult {
-        let local = self.local.as_ref().ok_or_else(requests::no_member)?;
+        let local = self.view.local.as_ref().ok_or_else(requests::no_member)?;
         let state = local.state().ok_or_else(requests::no_member)?;
         let only = node_name.map(|name| requests::find(name, state)).transpose()?;
         self.check_versions()?;
@@ -179,7 +204,7 @@ impl Controller {
             if member.kind != MemberKind::Data || !local.rules.is_up(*node) {
                 continue;
             }
-            let report = match self.peer_status.get(node) {
+            let report = match self.view.peer_status.get(node) {
                 Some(peer) => peer.member_status.limits,
                 None => self.observer.limits,
             };
@@ -196,32 +221,14 @@ impl Controller {
 
     /// Performs this member's part of the plan.
     pub(super) fn maintain_restart(&mut self) {
-        let Some(local) = &self.local else { return };
-        let plan = local.state().and_then(GroupState::restart_plan);
-        let Some(plan) = plan.filter(|plan| plan.current().is_some()) else {
-            return;
-        };
-        let done = plan.steps.iter().filter(|step| step.state == StepState::Done);
-        let step = Some((plan.requested_at, done.count()));
-        if self.restart.step != step {
-            self.restart = RestartTask {
-                step,
-                facts: RestartFacts {
-                    run: run_id::get(),
-                    data: data_id(),
-                    ..RestartFacts::default()
-                },
-                ..RestartTask::default()
-            };
-        }
-        let Some(action) = local.rules.restart_action(&self.restart.facts) else {
+        let Some((action, reinit)) = self.restart.step(&self.view) else {
             return;
         };
         self.poll_fast();
         match action {
             RestartAction::Prepare => self.restart.facts.prepared = self.prepare_restart(),
-            RestartAction::Drain => self.restart.facts.drained = self.drain_routers(),
-            RestartAction::Stop => self.stop_as_planned(plan.reinit),
+            RestartAction::Drain => self.restart.facts.drained = self.routers.drain(&self.view),
+            RestartAction::Stop => self.stop_as_planned(reinit),
             RestartAction::Update(next) => self.propose_entry(RestartPlan::KEY, Some(next.to_string())),
         }
     }
@@ -239,8 +246,8 @@ impl Controller {
                 Err(error) => return Some(Err(format!("could not start a thread: {error}"))),
             };
             let mut checkpoint = Lsn(0);
-            if self.status.role == ServerRole::Primary {
-                checkpoint = self.status.end.lsn;
+            if self.view.status.role == ServerRole::Primary {
+                checkpoint = self.view.status.end.lsn;
                 wal::request_checkpoint();
                 self.observer.await_checkpoint();
             }
@@ -261,11 +268,11 @@ impl Controller {
         }
         let waited = preparation.since.elapsed();
         if preparation.trial.is_some()
-            || self.status.checkpoint < preparation.checkpoint && waited < CHECKPOINT_TIMEOUT
+            || self.view.status.checkpoint < preparation.checkpoint && waited < CHECKPOINT_TIMEOUT
         {
             return None;
         }
-        let local = self.local.as_mut()?;
+        let local = self.view.local.as_mut()?;
         let state = local.state()?;
         let successor = state.voters().map(|voter| voter.id.node).find(|node| {
             *node != local.me.node && Some(*node) != state.primary() && local.rules.is_up(*node)
@@ -282,7 +289,7 @@ impl Controller {
     }
 
     fn stop_as_planned(&mut self, reinit: bool) {
-        if !self.drain_routers() || self.is_stopping() {
+        if !self.routers.drain(&self.view) || self.is_stopping() {
             return;
         }
         if std::mem::replace(&mut self.restart.stopped, true) {
@@ -296,11 +303,7 @@ impl Controller {
         };
         pgrx::log!("pg_ha controller: {message}");
         events::record("restart", Severity::Info, message, json!({}));
-        let primary = self
-            .local
-            .as_ref()
-            .and_then(LocalMember::state)
-            .and_then(GroupState::confirmed);
+        let primary = self.view.state().and_then(GroupState::confirmed);
         let stopped = match primary.filter(|_| reinit) {
             Some(source) => self.restart_to_rejoin(true, source),
             None => self.restart_server(&self.responsive_senders()),

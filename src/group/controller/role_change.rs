@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use pg_ha_failover::ServerRole;
 use serde_json::json;
 
-use super::Controller;
+use super::View;
+use super::log_throttle::log_once;
 use crate::group::rejoin::journal::{read_json, write_json};
 use crate::guc;
 use crate::node::events::{self, Severity};
@@ -38,24 +39,20 @@ impl RoleWatch {
             running: None,
         }
     }
-}
 
-impl Controller {
     /// The role that this member fills now; `None` between roles and on a witness.
-    fn settled_role(&self) -> Option<&'static str> {
-        let local = self.local.as_ref()?;
-        match self.status.role {
+    fn settled_role(view: &View) -> Option<&'static str> {
+        let local = view.local.as_ref()?;
+        match view.status.role {
             ServerRole::Primary => local.rules.fence_state().is_ok().then_some("primary"),
             ServerRole::Standby | ServerRole::Recovering => Some("standby"),
             _ => None,
         }
     }
 
-    pub(super) fn maintain_role(&mut self) {
-        let new_role = self
-            .settled_role()
-            .filter(|role| self.role.role.as_deref() != Some(*role));
-        if let Some((child, since)) = &mut self.role.running {
+    pub(super) fn step(&mut self, view: &View) {
+        let new_role = Self::settled_role(view).filter(|role| self.role.as_deref() != Some(*role));
+        if let Some((child, since)) = &mut self.running {
             let failure = match child.try_wait() {
                 Ok(None) => {
                     // Two commands never run at once, and the one for an outdated role is of no use.
@@ -67,15 +64,15 @@ impl Controller {
                 Ok(Some(status)) => (!status.success()).then(|| format!("it ended with {status}")),
                 Err(error) => Some(error.to_string()),
             };
-            self.role.running = None;
-            self.finish_role_change(failure);
+            self.running = None;
+            self.finish(failure);
         }
-        let (Some(role), Some(local)) = (new_role, &self.local) else {
+        let (Some(role), Some(local)) = (new_role, &view.local) else {
             return;
         };
-        self.role.role = Some(role.to_owned());
+        self.role = Some(role.to_owned());
         let Some(text) = guc::role_change_command() else {
-            return self.finish_role_change(None);
+            return self.finish(None);
         };
         // The shell gets the role and the name as positional parameters, and never parses them.
         let mut command = Command::new("/bin/sh");
@@ -86,16 +83,16 @@ impl Controller {
             .env_remove("NOTIFY_SOCKET")
             .stdin(Stdio::null());
         if let Err(error) = state_dir::remove(&path()) {
-            self.log_once(error.to_string());
+            log_once(error.to_string());
         }
         match ProcessGroup::spawn(&mut command) {
-            Ok(child) => self.role.running = Some((child, Instant::now())),
-            Err(error) => self.finish_role_change(Some(error.to_string())),
+            Ok(child) => self.running = Some((child, Instant::now())),
+            Err(error) => self.finish(Some(error.to_string())),
         }
     }
 
-    fn finish_role_change(&mut self, failure: Option<String>) {
-        let role = self.role.role.clone().unwrap_or_default();
+    fn finish(&mut self, failure: Option<String>) {
+        let role = self.role.clone().unwrap_or_default();
         if let Some(failure) = failure {
             let message = format!("\"ha.role_change_command\" failed for role {role}: {failure}");
             pgrx::log!("pg_ha controller: {message}");
@@ -107,7 +104,7 @@ impl Controller {
             );
         }
         if let Err(error) = write_json(&path(), &role) {
-            self.log_once(error.to_string());
+            log_once(error.to_string());
         }
     }
 }

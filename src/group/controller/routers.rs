@@ -15,8 +15,9 @@ use pg_ha_router_api::status::GroupStatus;
 use pg_ha_router_api::topology::{self, Guest, Moved, Role, Topology};
 use pgrx::prelude::*;
 
+use super::log_throttle::log_once;
 use super::transport::packet::{MemberStatus, RouterReport};
-use super::{Controller, LocalMember, observe};
+use super::{Controller, View, observe};
 use crate::group::clients::{self, Clients};
 use crate::guc;
 use crate::node::events::{self, Severity};
@@ -44,6 +45,8 @@ pub(super) struct Routers {
     /// Whether this controller has looked for a router that outlived a restart.
     looked_for_survivor: bool,
     drain: Option<Drain>,
+    /// What this member tells the others of its router.
+    report: Option<RouterReport>,
     /// The drain was requested for `ha.move_clients`.
     is_handing_over: bool,
     /// Each guest's last report, and when it came.
@@ -60,12 +63,12 @@ struct Drain {
     finished: bool,
 }
 
-impl Controller {
+impl Routers {
     /// Asks all routers to begin no more transactions on this server. Returns whether their open ones have ended, or
     /// the time for that is over. Call it in every iteration until the server stops.
-    pub(super) fn drain_routers(&mut self) -> bool {
+    pub(super) fn drain(&mut self, view: &View) -> bool {
         let now = Instant::now();
-        let drain = self.routers.drain.get_or_insert_with(|| Drain {
+        let drain = self.drain.get_or_insert_with(|| Drain {
             number: random::number().max(1),
             since: now,
             repeated_at: now,
@@ -76,7 +79,7 @@ impl Controller {
         if drain.finished {
             return true;
         }
-        let busy = self.busy_routers(Some(number));
+        let busy = self.busy(view, Some(number));
         if !busy.is_empty() {
             if waited < guc::switchover_drain_timeout() {
                 return false;
@@ -93,32 +96,32 @@ impl Controller {
                 serde_json::json!({}),
             );
         }
-        if let Some(drain) = &mut self.routers.drain {
+        if let Some(drain) = &mut self.drain {
             drain.finished = true;
         }
         true
     }
 
     /// Whether a switchover may close the fence, as far as the routers are concerned.
-    pub(super) fn routers_allow_switchover(&mut self) -> bool {
-        match self.local.as_ref().is_some_and(|local| local.rules.wants_drain()) {
-            true => self.drain_routers(),
-            false => self.busy_routers(None).is_empty(),
+    pub(super) fn allow_switchover(&mut self, view: &View) -> bool {
+        match view.local.as_ref().is_some_and(|local| local.rules.wants_drain()) {
+            true => self.drain(view),
+            false => self.busy(view, None).is_empty(),
         }
     }
 
     /// The responsive members that have a router which has not fulfilled this request.
-    fn busy_routers(&self, request: Option<u64>) -> Vec<String> {
-        let Some(local) = &self.local else {
+    fn busy(&self, view: &View, request: Option<u64>) -> Vec<String> {
+        let Some(local) = &view.local else {
             return Vec::new();
         };
         let members = local.state().into_iter().flat_map(|state| state.members.values());
         let report = |member: &Member| match member.id == local.me {
-            true => self.observer.router.as_ref(),
-            false => self
+            true => self.report.as_ref(),
+            false => view
                 .peer_status
                 .get(&member.id.node)
-                .filter(|_| self.is_responsive(member.id.node))
+                .filter(|_| view.is_responsive(member.id.node))
                 .and_then(|peer| peer.member_status.router.as_ref()),
         };
         members
@@ -128,7 +131,7 @@ impl Controller {
                 })
             })
             .map(|member| member.name.clone())
-            .chain(self.routers.guests.iter().filter_map(|(guest, _)| {
+            .chain(self.guests.iter().filter_map(|(guest, _)| {
                 let is_busy = request.is_none_or(|number| !guest.drained.contains(&number));
                 is_busy.then(|| guest.name.clone())
             }))
@@ -140,7 +143,7 @@ impl Controller {
         if !matches!(clients::stored(), Some(Clients::Arrived { .. })) {
             return;
         }
-        let guests = &mut self.routers.guests;
+        let guests = &mut self.guests;
         let known = guests
             .iter()
             .position(|(known, _)| (&known.group, &known.name) == (&guest.group, &guest.name));
@@ -152,77 +155,83 @@ impl Controller {
     }
 
     /// Keeps the agent running, and passes on at once what routers wait for.
-    pub(super) fn maintain_routers(&mut self) {
+    fn step(&mut self, view: &View, is_stopping: bool, drain_ignores: Vec<i32>) {
         let Some(area) = shmem::area() else { return };
         if !area.router.has_agent() {
             self.start_agent();
         }
-        self.routers.guests.retain(|(_, at)| at.elapsed() < GUEST_EXPIRY);
+        self.guests.retain(|(_, at)| at.elapsed() < GUEST_EXPIRY);
         let is_handing_over = area.router.is_handing_over();
-        if is_handing_over && self.drain_routers() {
+        if is_handing_over && self.drain(view) {
             area.router.advance(Handover::Draining, Handover::Drained);
         }
         let has_handed_over =
-            std::mem::replace(&mut self.routers.is_handing_over, is_handing_over) && !is_handing_over;
-        if !self.is_stopping() {
-            self.routers
-                .drain
+            std::mem::replace(&mut self.is_handing_over, is_handing_over) && !is_handing_over;
+        if !is_stopping {
+            self.drain
                 .take_if(|drain| has_handed_over || drain.repeated_at.elapsed() > DRAIN_EXPIRY);
         }
         let [port, http_port] = area.router.ports();
-        let report = Some(RouterReport {
+        self.report = Some(RouterReport {
             port,
             http_port,
-            writable: self.status.role == ServerRole::Primary && fence::closed(&area.fence).is_none(),
+            writable: view.status.role == ServerRole::Primary && fence::closed(&area.fence).is_none(),
             moved: area.router.has_moved(),
-            drain: self.routers.drain.as_ref().map(|drain| drain.number),
-            drain_ignores: self.requests.awaiting_new_primary(),
+            drain: self.drain.as_ref().map(|drain| drain.number),
+            drain_ignores,
             drained: area.router.drained(),
         });
-        if self.observer.router != report {
-            self.observer.router.clone_from(&report);
-            // Makes a heartbeat due.
-            self.last_request.clear();
-            self.poll_fast();
-        }
-        let state = self.local.as_ref().and_then(LocalMember::state);
-        let peers = self.peer_status.values().map(|peer| &peer.member_status);
+        let state = view.state();
+        let peers = view.peer_status.values().map(|peer| &peer.member_status);
         let current = (
             state.and_then(GroupState::confirmed).map(|node| node.get()),
             peers
                 .map(|status| (status.state == "streaming", status.router.clone()))
-                .chain([(false, report)])
+                .chain([(false, self.report.clone())])
                 .collect(),
         );
-        if self.routers.announced != current {
-            self.routers.announced = current;
+        if self.announced != current {
+            self.announced = current;
             area.router.wake_agent();
         }
     }
 
     fn start_agent(&mut self) {
-        let routers = &mut self.routers;
         // The agent also ends a router that was turned off during a restart.
-        let survivor = !std::mem::replace(&mut routers.looked_for_survivor, true)
+        let survivor = !std::mem::replace(&mut self.looked_for_survivor, true)
             && state_dir::directory().join(SOCKET_FILE).exists();
         if !(guc::router_is_wanted() || survivor)
-            || routers.agent.as_ref().is_some_and(StandbyWorker::is_alive)
-            || routers.started_at.is_some_and(|at| at.elapsed() < START_INTERVAL)
+            || self.agent.as_ref().is_some_and(StandbyWorker::is_alive)
+            || self.started_at.is_some_and(|at| at.elapsed() < START_INTERVAL)
         {
             return;
         }
-        routers.started_at = Some(Instant::now());
-        routers.agent = StandbyWorker::start("pg_ha router agent", "pg_ha_router_agent_main", 0);
-        if routers.agent.is_none() {
-            self.log_once("could not start the router's agent: raise \"max_worker_processes\"".to_owned());
+        self.started_at = Some(Instant::now());
+        self.agent = StandbyWorker::start("pg_ha router agent", "pg_ha_router_agent_main", 0);
+        if self.agent.is_none() {
+            log_once("could not start the router's agent: raise \"max_worker_processes\"".to_owned());
+        }
+    }
+}
+
+impl Controller {
+    pub(super) fn maintain_routers(&mut self) {
+        let (is_stopping, drain_ignores) = (self.is_stopping(), self.requests.awaiting_new_primary());
+        self.routers.step(&self.view, is_stopping, drain_ignores);
+        if self.observer.router != self.routers.report {
+            self.observer.router.clone_from(&self.routers.report);
+            // Makes a heartbeat due.
+            self.last_request.clear();
+            self.poll_fast();
         }
     }
 
     /// The group, for the router.
     pub(super) fn group_status(&mut self) -> GroupStatus {
         self.publish_status();
-        let own = observe::member_status(&self.status, &mut self.observer);
+        let own = observe::member_status(&self.view.status, &mut self.observer);
         let known = self
+            .view
             .local
             .as_ref()
             .and_then(|local| Some((local, local.state()?)));
@@ -237,7 +246,7 @@ impl Controller {
         for (member, view) in state.members.values().zip(&views) {
             let id = u32::from(member.id.node.get());
             let is_local = member.id == local.me;
-            let peer = self.peer_status.get(&member.id.node);
+            let peer = self.view.peer_status.get(&member.id.node);
             let status = if is_local {
                 Some(&own)
             } else {

@@ -9,6 +9,7 @@ use pg_ha_model::group::{MemberId, MemberKind};
 use pg_ha_model::{NodeId, PgTimestamp};
 
 use super::join::PacketRejection;
+use super::log_throttle::log_once;
 use super::requests;
 use super::status::ReceivedStatus;
 use super::transport::packet::{Packet, RejectReason, VERSION, from_hex, to_hex};
@@ -70,6 +71,7 @@ impl Controller {
             .is_some_and(|waiting| !waiting.is_empty());
         rules
             || self
+                .view
                 .local
                 .as_ref()
                 .is_some_and(|local| local.core.has_messages(id))
@@ -85,14 +87,15 @@ impl Controller {
         while failover.len() > 1 && failover.iter().map(Vec::len).sum::<usize>() > MAX_FAILOVER_BYTES {
             failover.remove(0);
         }
-        let member_status = observe::member_status(&self.status, &mut self.observer);
+        let member_status = observe::member_status(&self.view.status, &mut self.observer);
         let reassembles = self
+            .view
             .peer_status
             .get(&to.node)
             .is_some_and(|peer| peer.member_status.reassembles);
-        let consensus = self.local.as_mut()?.core.take_messages(to, reassembles);
+        let consensus = self.view.local.as_mut()?.core.take_messages(to, reassembles);
         if consensus.is_none() {
-            self.log_once(format!(
+            log_once(format!(
                 "node {} cannot catch up: the group's state is too large for pg_ha 0.1.0; upgrade that member",
                 self.names.of(to.node)
             ));
@@ -100,7 +103,7 @@ impl Controller {
         let mut consensus = consensus.unwrap_or_default();
         if let Some(error) = self.version_error(to.node) {
             consensus.clear();
-            self.log_once(error);
+            log_once(error);
         }
         let taken: usize = consensus.iter().chain(&failover).map(Vec::len).sum();
         let (offer, copies, piece) = if taken <= MAX_BYTES_WITH_SLOTS {
@@ -108,7 +111,7 @@ impl Controller {
         } else {
             Default::default()
         };
-        let local = self.local.as_ref()?;
+        let local = self.view.local.as_ref()?;
         let state = local.core.state();
         let receiver = state.and_then(|state| state.members.get(&to.node));
         let invitation = Controller::invitation(local, to);
@@ -150,13 +153,13 @@ impl Controller {
                     mailbox::respond(taken, &answer.encode());
                 }
                 Some((&FROM_SESSION, bytes)) => {
-                    let core = self.local.as_ref().map(|local| &local.core);
+                    let core = self.view.local.as_ref().map(|local| &local.core);
                     match self.requests.take(taken, bytes, core) {
                         Some(Request::GroupStatus) => {
                             requests::reply(taken, &Ok(serde_json::json!(self.group_status())))
                         }
                         Some(Request::Guest(guest)) => {
-                            self.note_guest(guest);
+                            self.routers.note_guest(guest);
                             requests::reply(taken, &Ok(serde_json::json!(self.group_status().topology)))
                         }
                         Some(Request::Members) => requests::reply(taken, &self.member_infos()),
@@ -185,7 +188,7 @@ impl Controller {
 
     /// Rows of `ha.explain_failover`.
     fn candidates(&self, faults: Vec<(u32, MemberFault)>) -> RequestResult {
-        let local = self.local.as_ref().filter(|local| local.state().is_some());
+        let local = self.view.local.as_ref().filter(|local| local.state().is_some());
         let local = local.ok_or_else(requests::no_member)?;
         let impairments = faults
             .into_iter()
@@ -226,7 +229,7 @@ impl Controller {
         if let Err(PacketRejection { why, verdict }) = admitted {
             // Transient rejections are not logged.
             if !why.is_empty() {
-                self.log_once(format!("rejected a packet from \"{}\": {why}", packet.from_name));
+                log_once(format!("rejected a packet from \"{}\": {why}", packet.from_name));
             }
             return rejection_packet(why, verdict);
         }
@@ -263,7 +266,7 @@ impl Controller {
                 verdict,
                 ..
             }) => {
-                self.log_once(format!(
+                log_once(format!(
                     "node {} rejected a request: {why}",
                     self.names.of(id.node)
                 ));
@@ -275,19 +278,20 @@ impl Controller {
                 }
             }
             Ok(packet) if packet.sender() == Some(id) => {
-                self.clone_detectors
+                self.view
+                    .clone_detectors
                     .entry(id)
                     .or_default()
                     .record_response(packet.life, now());
                 self.receive_packet(&packet, actions);
                 self.process_applied(actions);
             }
-            Ok(packet) => self.log_once(format!(
+            Ok(packet) => log_once(format!(
                 "the DSN of node {} leads to \"{}\"",
                 self.names.of(id.node),
                 packet.from_name
             )),
-            Err(error) => self.log_once(format!(
+            Err(error) => log_once(format!(
                 "could not decode the response of node {}: {error}",
                 self.names.of(id.node)
             )),
@@ -299,13 +303,14 @@ impl Controller {
         self.store_uid(from.node, &packet.from_uid);
         let seen = pg::now();
         let mut clock = self
+            .view
             .peer_status
             .get(&from.node)
             .map(|peer| peer.clock)
             .unwrap_or_default();
         let clock_ahead =
             (packet.sent_at != 0).then(|| clock.read(PgTimestamp(seen), PgTimestamp(packet.sent_at)));
-        self.peer_status.insert(
+        self.view.peer_status.insert(
             from.node,
             ReceivedStatus {
                 member_status: packet.vitals.clone(),
@@ -326,6 +331,7 @@ impl Controller {
         for text in &packet.consensus {
             let Some(bytes) = from_hex(text) else { continue };
             let received = self
+                .view
                 .local
                 .as_mut()
                 .map(|local| local.core.receive(from.node, bytes));
@@ -333,7 +339,7 @@ impl Controller {
                 if matches!(
                     &error,
                     raft::RaftError::Fault(ConsensusError::OtherGeneration { found, ours, .. }) if found > ours
-                ) && let Some(local) = &mut self.local
+                ) && let Some(local) = &mut self.view.local
                 {
                     actions.extend(local.rules.step(now(), Input::Superseded));
                 }
@@ -344,7 +350,7 @@ impl Controller {
         self.process_applied(actions);
         for text in &packet.failover {
             let message = from_hex(text).map(|bytes| Message::decode(&bytes));
-            if let (Some(Ok(message)), Some(local)) = (message, &mut self.local) {
+            if let (Some(Ok(message)), Some(local)) = (message, &mut self.view.local) {
                 let input = Input::Message {
                     from: from.node,
                     message,
@@ -357,6 +363,7 @@ impl Controller {
     /// Stores a member's catalog uid, in case it has to be invited again.
     fn store_uid(&mut self, node: NodeId, uid: &str) {
         let changed = self
+            .view
             .peer_status
             .get(&node)
             .is_none_or(|peer| peer.node_uid != uid);
@@ -364,15 +371,19 @@ impl Controller {
             && !uid.is_empty()
             && let Err(error) = membership::store_uid(u32::from(node.get()), uid)
         {
-            self.log_once(error.to_string());
+            log_once(error.to_string());
         }
     }
 
     /// Answers sessions that wait for the group.
     pub(super) fn advance_requests(&mut self) {
-        self.propose_repairs();
+        for command in self.repairs.step(&self.view) {
+            if let Some(Err(error)) = self.view.local.as_mut().map(|local| local.core.propose(&command)) {
+                self.handle_raft_error(&error);
+            }
+        }
         let leaving = self.is_stopping();
-        let Some(LocalMember { core, rules, .. }) = &mut self.local else {
+        let Some(LocalMember { core, rules, .. }) = &mut self.view.local else {
             return;
         };
         let answered = self.requests.advance_all(core, rules, leaving);

@@ -39,6 +39,7 @@ impl Controller {
     /// Advances the probe. `ready`: its socket is.
     pub(super) fn probe_sessions(&mut self, ready: bool) {
         let local = self
+            .view
             .local
             .as_ref()
             .filter(|local| local.has_others() && !local.is_witness());

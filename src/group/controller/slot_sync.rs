@@ -19,6 +19,7 @@ use pg_ha_model::group::{GroupState, MemberKind};
 use pg_ha_model::{Epoch, Lsn, NodeId};
 use pgrx::prelude::*;
 
+use super::log_throttle::log_once;
 use super::transport::packet::{OfferedSlot, SlotCopies, SlotOffer, SnapshotChunk, from_hex, to_hex};
 use super::{Controller, LocalMember};
 use crate::group::rejoin::REWIND_SLOT;
@@ -210,13 +211,14 @@ impl Controller {
         }
         slots.reported_at.insert(to, Instant::now());
         let is_confirmed = self
+            .view
             .local
             .as_ref()
             .is_some_and(|local| local.state().and_then(GroupState::confirmed) == Some(local.me.node));
         let slots = &mut self.slots;
         let offered = slots.offered.clone();
         let offer = offered
-            .filter(|_| is_confirmed && self.status.role == ServerRole::Primary)
+            .filter(|_| is_confirmed && self.view.status.role == ServerRole::Primary)
             .map(|offered| SlotOffer {
                 guarded: slots.guarded.get(&to).copied().unwrap_or(0),
                 slots: offered,
@@ -254,22 +256,14 @@ impl Controller {
         if let Some(piece) = piece {
             self.receive_chunk(piece);
         }
-        let is_confirmed = self
-            .local
-            .as_ref()
-            .and_then(LocalMember::state)
-            .and_then(GroupState::confirmed)
-            == Some(from);
-        if let Some(offer) = offer.filter(|_| is_confirmed && self.status.role == ServerRole::Standby) {
+        let is_confirmed = self.view.state().and_then(GroupState::confirmed) == Some(from);
+        if let Some(offer) = offer.filter(|_| is_confirmed && self.view.status.role == ServerRole::Standby) {
             self.receive_offer(offer);
         }
     }
 
     fn epoch(&self) -> Option<Epoch> {
-        self.local
-            .as_ref()
-            .and_then(LocalMember::state)
-            .map(|state| state.epoch)
+        self.view.state().map(|state| state.epoch)
     }
 
     fn receive_offer(&mut self, offer: &SlotOffer) {
@@ -342,24 +336,24 @@ impl Controller {
             return;
         }
         self.slots.checked_at = Some(Instant::now());
-        let several = self.local.as_ref().is_some_and(LocalMember::has_others);
-        if !several || !matches!(self.status.role, ServerRole::Primary | ServerRole::Standby) {
+        let several = self.view.local.as_ref().is_some_and(LocalMember::has_others);
+        if !several || !matches!(self.view.status.role, ServerRole::Primary | ServerRole::Standby) {
             return;
         }
         // Retain the rows before reading the slots, so that the offered positions are protected.
         if let Err(error) = self.guard_copies() {
-            self.log_once(format!(
+            log_once(format!(
                 "could not retain catalog rows for the standbys' slots: {error}"
             ));
         }
         self.slots.local = logical::logical_slots();
-        let done = if self.status.role == ServerRole::Primary {
+        let done = if self.view.status.role == ServerRole::Primary {
             self.build_offer()
         } else {
             self.follow_primary()
         };
         if let Err(error) = done {
-            self.log_once(format!("could not synchronize logical slots: {error}"));
+            log_once(format!("could not synchronize logical slots: {error}"));
         }
         self.publish_copies();
     }
@@ -369,7 +363,9 @@ impl Controller {
         let Some(before) = logical::kept_catalog_rows(REWIND_SLOT) else {
             return Ok(());
         };
-        let Some(local) = &self.local else { return Ok(()) };
+        let Some(local) = &self.view.local else {
+            return Ok(());
+        };
         let Some(state) = local.state() else { return Ok(()) };
         let others: Vec<NodeId> = state
             .members
@@ -506,10 +502,11 @@ impl Controller {
     /// Publishes the holdback: the standbys that this server's logical senders wait for when it is primary.
     pub(super) fn publish_holdback(&mut self) {
         let Some(area) = shmem::area() else { return };
-        let Some(local) = &self.local else { return };
+        let Some(local) = &self.view.local else { return };
         let Some(state) = local.state() else { return };
         let wanted = if guc::holds_back_subscribers() && local.has_others() {
             let present = self
+                .view
                 .peer_status
                 .iter()
                 .filter(|(_, peer)| peer.at.elapsed() < LOST)
@@ -533,7 +530,7 @@ impl Controller {
         }
         self.publish_copies();
         if let Err(error) = self.maintenance.release_wal() {
-            self.log_once(format!("could not drop a physical slot: {error}"));
+            log_once(format!("could not drop a physical slot: {error}"));
         }
         if !server::in_recovery() {
             return;
@@ -544,7 +541,7 @@ impl Controller {
             .filter(|slot| ours.contains(&slot.name))
         {
             if let Err(error) = logical::discard(slot) {
-                self.log_once(format!(
+                log_once(format!(
                     "could not drop replication slot \"{}\": {error}",
                     slot.name
                 ));

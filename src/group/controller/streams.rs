@@ -7,7 +7,7 @@ use pg_ha_failover::stream_owner::{self, MemberReply, MemberRun, Owner, Stream};
 use pg_ha_model::group::{GroupState, Member};
 use pg_ha_model::{Lsn, Millis, NodeId};
 
-use super::{Controller, LocalMember, application_name, now};
+use super::{View, application_name, now};
 use crate::group::run_id;
 use crate::node::events::{self, Severity};
 use crate::pg::server;
@@ -51,10 +51,10 @@ pub(super) fn followers(state: &GroupState) -> Vec<Follower> {
         .collect()
 }
 
-impl Controller {
+impl StreamWatch {
     /// Publishes the walsenders that serve members, and terminates those that occupy a member's slot for another server.
-    pub(super) fn verify_streams(&mut self) {
-        let state = self.local.as_ref().and_then(LocalMember::state);
+    pub(super) fn step(&mut self, view: &View) {
+        let state = view.state();
         let (Some(area), Some(state), false) = (shmem::area(), state, server::in_recovery()) else {
             return;
         };
@@ -65,7 +65,7 @@ impl Controller {
             let Some(sender) = senders.iter().find(|sender| Some(sender.pid) == reader) else {
                 continue;
             };
-            let since = self.streams.first_seen.get(&sender.pid);
+            let since = self.first_seen.get(&sender.pid);
             let stream = Stream {
                 run_id: streams::run_id(area, sender.pid),
                 since: since.copied().unwrap_or_else(now),
@@ -73,24 +73,24 @@ impl Controller {
                     .is_some_and(|known| known.pid == sender.pid),
             };
             first_seen.insert(sender.pid, stream.since);
-            match stream_owner::owner(stream, self.last_reply(member)) {
+            match stream_owner::owner(stream, Self::last_reply(view, member)) {
                 Owner::Member => verified.push((*node, sender.pid)),
                 Owner::Unknown => {}
                 Owner::Foreign => foreign.push((*node, member.name.clone(), *sender)),
             }
         }
         streams::set_verified(area, &verified);
-        self.streams.first_seen = first_seen;
+        self.first_seen = first_seen;
         for (node, name, sender) in foreign {
             wal::terminate_sender(&sender);
             self.report_foreign_stream(node, &name, sender.pid);
         }
     }
 
-    fn last_reply(&self, member: &Member) -> Option<MemberReply> {
-        let peer = self.peer_status.get(&member.id.node)?;
+    fn last_reply(view: &View, member: &Member) -> Option<MemberReply> {
+        let peer = view.peer_status.get(&member.id.node)?;
         if !peer.member_status.extension_version.starts_with("0.1.") {
-            let (boot_id, at) = self.clone_detectors.get(&member.id)?.last_answer()?;
+            let (boot_id, at) = view.clone_detectors.get(&member.id)?.last_answer()?;
             let run = MemberRun::Id(run_id::of_boot_id(boot_id));
             return Some(MemberReply { run, at });
         }
@@ -106,11 +106,11 @@ impl Controller {
     }
 
     fn report_foreign_stream(&mut self, node: NodeId, name: &str, pid: i32) {
-        let last = self.streams.reported.get(&node);
+        let last = self.reported.get(&node);
         if last.is_some_and(|at| at.elapsed() < REPORT_INTERVAL) {
             return;
         }
-        self.streams.reported.insert(node, Instant::now());
+        self.reported.insert(node, Instant::now());
         let slot = application_name::slot_name(node);
         let message = format!(
             "terminated walsender {pid} on replication slot \"{slot}\" because its client is not the running member \

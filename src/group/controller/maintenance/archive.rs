@@ -14,6 +14,7 @@ use pg_ha_model::{Lsn, NodeId, Timeline};
 use pgrx::prelude::*;
 use serde_json::{Value, json};
 
+use super::super::log_throttle::log_once;
 use crate::group::controller::{Controller, LocalMember, now};
 use crate::group::slot_sync::archive::state::{ArchiveReport, ArchiveState};
 use crate::group::slot_sync::archive::{ARCHIVE_SLOT, CLONE_LABEL, probe, rejected, retention_limit};
@@ -215,11 +216,11 @@ impl ArchiveTask {
 impl Controller {
     /// Runs a step if one is due. The first one after a promotion comes before the fence opens.
     pub(super) fn maintain_archive(&mut self) {
-        let (role, timeline) = (self.status.role, self.status.end.timeline);
+        let (role, timeline) = (self.view.status.role, self.view.status.end.timeline);
         let not_due = |(was, on, due): (ServerRole, Timeline, Instant)| {
             (was, on) == (role, timeline) && Instant::now() < due
         };
-        let member = self.local.as_ref().and_then(LocalMember::state).is_some();
+        let member = self.view.state().is_some();
         if !member
             || !matches!(role, ServerRole::Primary | ServerRole::Standby)
             || self.maintenance.archive.stepped.is_some_and(not_due)
@@ -233,7 +234,7 @@ impl Controller {
             }
             Ok(()) => (started.elapsed() * TIME_SHARE).clamp(INTERVAL, MAX_INTERVAL),
             Err(error) => {
-                self.log_once(format!("could not track the WAL archive: {error}"));
+                log_once(format!("could not track the WAL archive: {error}"));
                 MAX_INTERVAL
             }
         };
@@ -255,8 +256,8 @@ impl Controller {
                 Ok(())
             };
         }
-        let primary = self.status.role == ServerRole::Primary;
-        let has_others = self.local.as_ref().is_some_and(LocalMember::has_others);
+        let primary = self.view.status.role == ServerRole::Primary;
+        let has_others = self.view.local.as_ref().is_some_and(LocalMember::has_others);
         let mut tracker = match self.maintenance.archive.tracker.take() {
             Some(tracker) => tracker,
             None => {
@@ -276,8 +277,8 @@ impl Controller {
             }
         };
         let history = TimelineHistory {
-            current: self.status.end.timeline,
-            past: self.status.timelines.clone(),
+            current: self.view.status.end.timeline,
+            past: self.view.status.timelines.clone(),
             segment_size: wal::segment_size(),
         };
         if let Some(report) = self.primary_archive_report().filter(|_| !primary) {
@@ -293,7 +294,7 @@ impl Controller {
             primary,
             always: archiver::runs_always(),
             history: &history,
-            end: self.status.end.lsn.0 / history.segment_size,
+            end: self.view.status.end.lsn.0 / history.segment_size,
             files: &files,
             stats,
             backup_timeline: (!tracker.progress().gaps.is_empty())
@@ -358,8 +359,9 @@ impl Controller {
 
     /// The last report of the confirmed primary, if that is another member.
     fn primary_archive_report(&self) -> Option<ArchiveReport> {
-        let primary = self.local.as_ref()?.state()?.confirmed()?;
-        self.peer_status
+        let primary = self.view.local.as_ref()?.state()?.confirmed()?;
+        self.view
+            .peer_status
             .get(&primary)
             .filter(|peer| !peer.member_status.in_recovery)?;
         Some(
@@ -373,11 +375,7 @@ impl Controller {
     }
 
     fn standbys_where(&self, matches: impl Fn(&ArchiveReport) -> bool) -> Vec<String> {
-        let members = self
-            .local
-            .as_ref()
-            .and_then(LocalMember::state)
-            .map(|state| state.members.values());
+        let members = self.view.state().map(|state| state.members.values());
         let report = |node: NodeId| {
             self.maintenance
                 .archive

@@ -9,6 +9,7 @@ use pg_ha_failover::wal_space::{Relief, SlotHold, WalExtent, WalRate};
 use pg_ha_model::{Lsn, text};
 use pgrx::prelude::*;
 
+use super::super::log_throttle::log_once;
 use super::due;
 use crate::group::controller::{Controller, now};
 use crate::group::slot_sync::archive::ARCHIVE_SLOT;
@@ -39,22 +40,27 @@ pub(super) struct DiskGuardTask {
 impl Controller {
     pub(super) fn guard_disk(&mut self) {
         let task = &mut self.maintenance.disk_guard;
-        let is_primary = self.status.role == ServerRole::Primary;
-        let has_wal = is_primary || self.status.role == ServerRole::Standby;
-        if !has_wal || self.local.is_none() || !due(&mut task.checked_at, INTERVAL) {
+        let is_primary = self.view.status.role == ServerRole::Primary;
+        let has_wal = is_primary || self.view.status.role == ServerRole::Standby;
+        if !has_wal || self.view.local.is_none() || !due(&mut task.checked_at, INTERVAL) {
             return;
         }
-        let rate = task.rate.update(now(), self.status.end.lsn);
+        let rate = task.rate.update(now(), self.view.status.end.lsn);
         if let Some(area) = shmem::area() {
             area.wal_rate.store(rate, Relaxed);
         }
         let wants_checkpoint = self.relieve_disk();
         // A standby removes WAL at a restartpoint, and each one needs a new checkpoint of the primary.
         self.observer.wants_checkpoint = wants_checkpoint && !is_primary;
-        let mut peers = self.peer_status.iter();
+        let mut peers = self.view.peer_status.iter();
         let is_asked =
-            peers.any(|(node, peer)| peer.member_status.wants_checkpoint && self.is_responsive(*node));
-        let written = self.status.end.lsn.bytes_since(self.observer.checkpoint().redo);
+            peers.any(|(node, peer)| peer.member_status.wants_checkpoint && self.view.is_responsive(*node));
+        let written = self
+            .view
+            .status
+            .end
+            .lsn
+            .bytes_since(self.observer.checkpoint().redo);
         let task = &mut self.maintenance.disk_guard;
         let helps = task.has_released || written >= wal::segment_size();
         if (wants_checkpoint || is_primary && is_asked)
@@ -97,9 +103,9 @@ impl Controller {
 
     fn wal_extent(&self) -> Option<WalExtent> {
         let segment = wal::segment_size();
-        let end = match self.status.role {
-            ServerRole::Primary => self.status.end.lsn,
-            _ => self.status.replayed,
+        let end = match self.view.status.role {
+            ServerRole::Primary => self.view.status.end.lsn,
+            _ => self.view.status.replayed,
         };
         let kept = Lsn(end
             .0
@@ -127,14 +133,14 @@ impl Controller {
             }
         } else if let Err(error) = slot::invalidate(name) {
             wal::release_after_error();
-            return self.log_once(format!(
+            return log_once(format!(
                 "could not invalidate replication slot \"{name}\": {error}"
             ));
         }
         self.maintenance.disk_guard.has_released = true;
         self.observer.released = self.observer.released.max(Lsn(holder.restart.0 + 1));
         self.poll_fast();
-        let retained = self.status.end.lsn.bytes_since(holder.restart);
+        let retained = self.view.status.end.lsn.bytes_since(holder.restart);
         let [shown_retained, shown_free] = [retained, free].map(|bytes| text::bytes(bytes.cast_signed()));
         let message = format!(
             "replication slot \"{name}\" was invalidated because it retained {shown_retained} of WAL, and only \

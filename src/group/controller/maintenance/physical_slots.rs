@@ -10,6 +10,7 @@ use pg_ha_failover::slots::physical::{
 use pg_ha_model::NodeId;
 use pgrx::prelude::*;
 
+use super::super::log_throttle::log_once;
 use crate::group::controller::{Controller, LocalMember};
 use crate::group::slot_sync::physical::{self as stored, MAX_PHYSICAL_SLOTS, SlotReport, is_internal};
 use crate::node::events::{self, Severity};
@@ -52,17 +53,17 @@ impl PhysicalSlotTask {
 
 impl Controller {
     pub(super) fn maintain_physical_slots(&mut self) {
-        let has_wal = matches!(self.status.role, ServerRole::Primary | ServerRole::Standby);
+        let has_wal = matches!(self.view.status.role, ServerRole::Primary | ServerRole::Standby);
         let waits = self
             .maintenance
             .physical_slots
             .due
             .is_some_and(|due| Instant::now() < due);
-        if waits || !has_wal || !self.local.as_ref().is_some_and(LocalMember::has_others) {
+        if waits || !has_wal || !self.view.local.as_ref().is_some_and(LocalMember::has_others) {
             return;
         }
         self.maintenance.physical_slots.due = Some(Instant::now() + INTERVAL);
-        let primary = self.status.role == ServerRole::Primary;
+        let primary = self.view.status.role == ServerRole::Primary;
         let mut local = physical::physical_slots();
         local.retain(|slot| !is_internal(&slot.name));
         let before = self
@@ -76,14 +77,14 @@ impl Controller {
         let listed = local.iter().filter(|slot| shared.contains_key(&slot.name));
         self.maintenance.physical_slots.report = Some(SlotReport::new(primary, listed));
         if primary && local.len() > MAX_PHYSICAL_SLOTS {
-            self.log_once(format!(
+            log_once(format!(
                 "only {MAX_PHYSICAL_SLOTS} physical slots are copied to standbys"
             ));
         }
         if shared != before {
             match stored::save(&shared) {
                 Ok(()) => self.maintenance.physical_slots.shared = Some(shared),
-                Err(error) => self.log_once(error.to_string()),
+                Err(error) => log_once(error.to_string()),
             }
         }
         for change in changes {
@@ -94,7 +95,7 @@ impl Controller {
             let Err(error) = changed else { continue };
             self.maintenance.physical_slots.due = Some(Instant::now() + RETRY_INTERVAL);
             let text = format!("could not synchronize physical slot \"{name}\": {error}");
-            if self.log_throttle.should_log(&text) {
+            if super::super::log_throttle::should_log(&text) {
                 log!("pg_ha controller: {text}");
                 events::record(
                     "slot_not_copied",
@@ -108,16 +109,12 @@ impl Controller {
 
     fn plan_physical_slots(&mut self, local: &[PhysicalSlot], shared: &mut SharedSlots) -> Vec<SlotChange> {
         let received = core::mem::take(&mut self.maintenance.physical_slots.received);
-        if self.status.role == ServerRole::Primary {
+        if self.view.status.role == ServerRole::Primary {
             let of_standbys = received.values().filter(|report| !report.primary);
             let slots: Vec<PhysicalSlot> = of_standbys.flat_map(SlotReport::slots).collect();
-            return follow_standbys(local, &slots, self.status.end.lsn, shared);
+            return follow_standbys(local, &slots, self.view.status.end.lsn, shared);
         }
-        let primary = self
-            .local
-            .as_ref()
-            .and_then(LocalMember::state)
-            .and_then(|state| state.confirmed());
+        let primary = self.view.state().and_then(|state| state.confirmed());
         let Some(report) = primary
             .and_then(|node| received.get(&node))
             .filter(|report| report.primary)
