@@ -7,7 +7,7 @@ use pgrx::{name, pg_extern};
 
 use super::arguments::{nonempty, optional, required, text};
 use crate::logical::apply::quarantine::commands;
-use crate::logical::conflict::rules;
+use crate::logical::conflict_rules as rules;
 use crate::pg::error::or_raise;
 use crate::pg::text::{Name, Text};
 

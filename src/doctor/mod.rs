@@ -27,7 +27,7 @@ use crate::logical::catalog::subscriptions::{self, Subscription};
 use crate::logical::catalog::{origins, tombstones};
 use crate::logical::clock;
 use crate::logical::compare::foreign_keys;
-use crate::logical::conflict::rules;
+use crate::logical::conflict_rules as rules;
 use crate::node::catalog::{self, Node};
 use crate::node::local::local_node;
 use crate::node::peer::connection::{Peer, Purpose};

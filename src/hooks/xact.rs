@@ -8,8 +8,8 @@ use pgrx::pg_sys::XactEvent::{
 use pgrx::{pg_guard, pg_sys};
 
 use crate::group::fence;
-use crate::logical::apply::conflict::{delete_buffer, parked_rows};
 use crate::logical::capture::insert_recheck;
+use crate::logical::conflict::{delete_buffer, parked_rows};
 use crate::logical::ddl::{commit_check, freezer};
 use crate::logical::large_object::capture as large_objects;
 use crate::logical::{clock, ddl, sequence};

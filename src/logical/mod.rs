@@ -7,6 +7,7 @@ pub(crate) mod clock;
 pub(crate) mod cluster_ddl;
 pub(crate) mod compare;
 pub(crate) mod conflict;
+pub(crate) mod conflict_rules;
 pub(crate) mod ddl;
 pub(crate) mod join;
 pub(crate) mod large_object;

@@ -289,3 +289,31 @@ pub(crate) fn is_oid_alias(type_oid: pg_sys::Oid) -> bool {
             | pg_sys::REGDICTIONARYARRAYOID
     )
 }
+
+// Exported by the server and not bound by pgrx.
+unsafe extern "C-unwind" {
+    /// utils/datum.h: whether two values are the same bytes, TOAST aside.
+    fn datum_image_eq(
+        first: pg_sys::Datum,
+        second: pg_sys::Datum,
+        by_value: bool,
+        length: core::ffi::c_int,
+    ) -> bool;
+}
+
+/// Whether two values are the same bytes, TOAST aside.
+///
+/// # Safety
+/// Both are values of a type of this length.
+pub(crate) unsafe fn same_image(
+    first: pg_sys::Datum,
+    second: pg_sys::Datum,
+    by_value: bool,
+    length: i16,
+) -> bool {
+    if by_value {
+        return first.value() == second.value();
+    }
+    // SAFETY: both datums point to values of this length.
+    unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| datum_image_eq(first, second, false, i32::from(length))) }
+}

@@ -247,3 +247,17 @@ pub(crate) fn exempt_from_index_builds() {
         pg_sys::LWLockRelease(lock);
     }
 }
+
+/// The tag of an advisory lock that users cannot take. Other locks of pg_ha change its second field.
+pub(crate) fn origin_lock_tag(origin: u16) -> pg_sys::LOCKTAG {
+    // Users' advisory locks have 1 or 2 in the last field.
+    pg_sys::LOCKTAG {
+        // SAFETY: a variable of this process.
+        locktag_field1: unsafe { pg_sys::MyDatabaseId }.to_u32(),
+        locktag_field2: 0x6861,
+        locktag_field3: u32::from(origin),
+        locktag_field4: 3,
+        locktag_type: pg_sys::LockTagType::LOCKTAG_ADVISORY as u8,
+        locktag_lockmethodid: pg_sys::USER_LOCKMETHOD as u8,
+    }
+}

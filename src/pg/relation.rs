@@ -1,6 +1,6 @@
 //! Catalog facts about relations that decide whether they can be replicated.
 
-use pgrx::pg_sys::Oid;
+use pgrx::pg_sys::{self, Oid};
 
 use super::server;
 use super::spi::{Error, Row, read, read_one};
@@ -196,4 +196,26 @@ pub(crate) fn label(oid: Oid) -> String {
         || oid.to_u32().to_string(),
         |(schema, name)| format!("{schema}.{name}"),
     )
+}
+
+// Exported by the server and not bound by pgrx.
+unsafe extern "C-unwind" {
+    fn find_all_inheritors(
+        parent: pg_sys::Oid,
+        lock: pg_sys::LOCKMODE,
+        parents: *mut *mut pg_sys::List,
+    ) -> *mut pg_sys::List;
+}
+
+/// A table and everything below it, locked.
+pub(crate) fn inheritors(root: pg_sys::Oid, lock: pg_sys::LOCKMODE) -> Vec<pg_sys::Oid> {
+    // SAFETY: in a transaction; the list holds oids.
+    unsafe {
+        let list =
+            pg_sys::ffi::pg_guard_ffi_boundary(|| find_all_inheritors(root, lock, core::ptr::null_mut()));
+        let count = if list.is_null() { 0 } else { (*list).length };
+        (0..count)
+            .map(|position| pg_sys::list_nth_oid(list, position))
+            .collect()
+    }
 }

@@ -7,7 +7,7 @@ use std::ffi::CStr;
 
 use pgrx::pg_sys;
 
-use crate::logical::conflict::rules;
+use crate::logical::conflict_rules as rules;
 use crate::pg::error::or_raise;
 use crate::pg::utility::{AfterStep, Statement, as_extension_owner, members};
 use crate::pg::{datum, server};

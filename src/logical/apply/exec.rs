@@ -15,11 +15,13 @@ pub(crate) mod error_context;
 pub(crate) mod estate_cache;
 mod find;
 pub(crate) mod foreign_writes;
+pub(crate) mod json;
 pub(crate) mod lookup;
 mod merge;
 pub(crate) mod partition;
 pub(crate) mod prefetch;
 pub(crate) mod relay;
+pub(crate) mod row_key;
 mod rules;
 pub(crate) mod table;
 pub(crate) mod target;
@@ -30,7 +32,8 @@ pub(crate) mod unique_conflict;
 mod whole_row;
 mod write;
 
-pub(crate) use super::conflict::tombstones::step_of_truncate;
+pub(crate) use crate::logical::conflict::commit_info::{CommitInfo, KeyTombstones};
+pub(crate) use crate::logical::conflict::tombstones::step_of_truncate;
 pub(crate) use context::ApplyContext;
 pub(crate) use error::ApplyError;
 pub(crate) use truncate::{is_referenced_by_others, lock_to_truncate, record_truncated, truncate};
@@ -40,7 +43,8 @@ use pg_ha_replication::conflict::{ChangeKind, Death, Outcome, Placement, RowVers
 use pg_ha_replication::protocol::codec::Prior;
 use pgrx::pg_sys;
 
-use super::conflict::{json, parked_rows};
+use crate::logical::conflict::parked_rows;
+use crate::pg::lock::origin_lock_tag;
 use crate::pg::origin::Origin;
 use crate::pg::{run_as, unguarded, walwriter};
 
@@ -56,34 +60,11 @@ pub(crate) enum LookupResult {
     Reinserted(CommitInfo, KeyTombstones),
 }
 
-/// A summary of the tombstones of one key.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct KeyTombstones {
-    /// The newest tombstone: its commit, and its step within that transaction.
-    pub(crate) newest: (CommitInfo, u32),
-    /// The step of the last delete by the current transaction.
-    pub(crate) own: Option<u32>,
-}
-
 impl LookupResult {
     /// Whether there is a row.
     pub(crate) fn exists(self) -> bool {
         matches!(self, LookupResult::Row(_) | LookupResult::Reinserted(..))
     }
-}
-
-/// The commit time and origin of a row or tombstone.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum CommitInfo {
-    /// Written by the current transaction.
-    Own,
-    /// Written by a committed transaction: its commit timestamp, if still available, and its replication origin (0 =
-    /// local).
-    Transaction { timestamp: Option<i64>, origin: u16 },
-    /// A recorded version, which overrides that of the writing transaction: commit time and node id.
-    Recorded { timestamp: i64, node: u16 },
-    /// A recorded version of which only an upper bound is known.
-    NotAfter { timestamp: i64 },
 }
 
 /// Resolves the conflicts of a change and receives the conflict reports.
@@ -276,19 +257,6 @@ fn sync_commit_tag(origin: u16) -> pg_sys::LOCKTAG {
     pg_sys::LOCKTAG {
         locktag_field2: 0x6865,
         ..origin_lock_tag(origin)
-    }
-}
-
-pub(crate) fn origin_lock_tag(origin: u16) -> pg_sys::LOCKTAG {
-    // Users' advisory locks have 1 or 2 in the last field.
-    pg_sys::LOCKTAG {
-        // SAFETY: a variable of this process.
-        locktag_field1: unsafe { pg_sys::MyDatabaseId }.to_u32(),
-        locktag_field2: 0x6861,
-        locktag_field3: u32::from(origin),
-        locktag_field4: 3,
-        locktag_type: pg_sys::LockTagType::LOCKTAG_ADVISORY as u8,
-        locktag_lockmethodid: pg_sys::USER_LOCKMETHOD as u8,
     }
 }
 

@@ -11,10 +11,10 @@ use pg_ha_model::NodeId;
 use pg_ha_replication::conflict::types::Version;
 use pgrx::prelude::*;
 
-use super::conflict::history::{self, HistoryEntry, RowWriter};
 use super::exec::target::Target;
 use super::resolve::DetectedConflict;
 use crate::guc;
+use crate::logical::apply::history::{self, HistoryEntry, RowWriter};
 use crate::node::events::{self, Severity};
 use crate::pg::datum::to_server;
 use crate::pg::error::Report;

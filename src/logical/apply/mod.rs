@@ -1,12 +1,12 @@
 //! The applier: applies the change stream of one subscription, resolves conflicts and quarantines what fails.
 
-pub(crate) mod conflict;
 mod delay;
 mod dispatch;
 pub(crate) mod early;
 pub(crate) mod error;
 pub(crate) mod exec;
 mod feedback;
+mod history;
 mod log_conflict;
 mod paths;
 mod prefetch;

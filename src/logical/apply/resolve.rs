@@ -14,10 +14,10 @@ use pg_ha_replication::conflict::{
 use pg_ha_replication::origin::dedup;
 use pg_ha_replication::protocol::codec::Prior;
 
-use super::conflict::json::ConflictRows;
 use super::exec::target::{LookupKey, Target};
 use super::exec::unique_conflict::ConflictingRow;
 use super::exec::{ApplyContext, ApplyError, CommitInfo, ConflictResolver, LookupResult};
+use crate::logical::apply::exec::json::ConflictRows;
 use crate::logical::catalog::conflict_rules::{self, ConflictSide};
 use crate::logical::catalog::origins;
 use crate::pg::origin::{Origin, oldest_commit_time};

@@ -21,12 +21,12 @@ use pg_ha_replication::protocol::codec::{
 };
 use pg_ha_replication::snapshot;
 
-use super::conflict::row_versions;
 use super::exec::table::{InsertMode, RowChange};
 use super::exec::target::Target;
 use super::exec::{ApplyError, ConflictResolver, OpenTarget};
 use super::resolve::{FetchResult, StreamResolver};
 use crate::guc;
+use crate::logical::apply::exec::row_key;
 use crate::logical::catalog::messages;
 use crate::logical::clock;
 use crate::node::peer::connection::{Peer, PeerError, Purpose, literal};
@@ -438,12 +438,11 @@ fn query(target: &Target, row: &[Column<'_>]) -> Result<Option<String>, ToastFet
     let (names, columns, shown) = (names.join(", "), columns.join(", "), shown.join(", "));
     let table = literal(&target.remote_name());
     // Its name in ha.row_versions.
-    let digest =
-        row_versions::key_expression(target).map_or_else(|| "NULL::bytea".to_owned(), |key| key.digest);
+    let digest = row_key::key_expression(target).map_or_else(|| "NULL::bytea".to_owned(), |key| key.digest);
     let framed = frame(0, row.to_vec())?;
     let parked_key = match Decoder::new(&framed).next()? {
         Some(Message::Insert(insert)) => {
-            bgworker::with_latest_snapshot(|| row_versions::name_of(target, &insert.new))?
+            bgworker::with_latest_snapshot(|| row_key::name_of(target, &insert.new))?
         }
         _ => None,
     };

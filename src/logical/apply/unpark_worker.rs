@@ -17,13 +17,13 @@ use pg_ha_replication::protocol::codec::{Decoder, Encoder, Message, Prior};
 use pg_ha_replication::subscription_options::RunAs;
 use pgrx::PgSqlErrorCode;
 
-use super::conflict::json::ConflictRows;
 use super::exec::table::RowChange;
 use super::exec::target::{RemoteColumn, RemoteTable, Target};
 use super::exec::unique_conflict::ConflictingRow;
 use super::exec::{self, ApplyContext, ApplyError, CommitInfo, ConflictResolver, LookupResult, OpenTarget};
 use super::resolve::OriginNodes;
 use super::worker as apply_worker;
+use crate::logical::apply::exec::json::ConflictRows;
 use crate::logical::catalog::parked_rows::{self, ParkedTable};
 use crate::logical::catalog::worker_config;
 use crate::pg::error::{LastLogged, Report};

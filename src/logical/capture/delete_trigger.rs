@@ -5,9 +5,9 @@
 use pgrx::{pg_guard, pg_sys};
 
 use super::{row_log, trigger_filter, trigger_guard, unsent};
-use crate::logical::apply::conflict::{parked_rows, row_versions, tombstones};
 use crate::logical::apply::exec::foreign_writes;
 use crate::logical::catalog::{membership, merge_columns, row_identity};
+use crate::logical::conflict::{parked_rows, row_versions, tombstones};
 use crate::pg::server;
 use crate::shmem::tombstone_hints;
 

@@ -15,8 +15,8 @@ use pg_ha_replication::conflict::Death;
 use pgrx::{PgSqlErrorCode, pg_sys};
 
 use super::merge_trigger::newest_remote_tombstone;
-use crate::logical::apply::conflict::row_versions;
 use crate::logical::apply::exec::lookup::{self, SavedKey};
+use crate::logical::conflict::row_versions;
 use crate::pg::datum;
 use crate::pg::error::Report;
 use crate::shmem::tombstone_hints;

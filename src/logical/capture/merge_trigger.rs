@@ -15,12 +15,13 @@ use pg_ha_replication::protocol::codec::{PreImageKind, PreImageMessage};
 use pgrx::{PgSqlErrorCode, pg_guard, pg_sys};
 
 use super::insert_recheck;
-use crate::logical::apply::conflict::row_versions::KeyDigest;
-use crate::logical::apply::conflict::{parked_rows, row_versions, tombstones};
-use crate::logical::apply::exec::{CommitInfo, lookup};
+use crate::logical::apply::exec::lookup;
 use crate::logical::catalog::merge_columns::{self, MergeColumn};
 use crate::logical::catalog::messages::PRE_IMAGE_MESSAGE;
 use crate::logical::catalog::origins;
+use crate::logical::conflict::commit_info::CommitInfo;
+use crate::logical::conflict::row_versions::KeyDigest;
+use crate::logical::conflict::{parked_rows, row_versions, tombstones};
 use crate::node::identity;
 use crate::pg::error::Report;
 use crate::pg::origin::Origin;

@@ -18,12 +18,13 @@ use pgrx::{PgSqlErrorCode, pg_sys};
 
 use super::merge_trigger;
 use crate::guc;
-use crate::logical::apply::conflict::row_versions::{self, KeyColumns};
-use crate::logical::apply::conflict::{frozen, tombstones};
-use crate::logical::apply::exec::{CommitInfo, lookup};
 use crate::logical::apply::resolve::OriginNodes;
 use crate::logical::catalog::membership::extension_relation;
 use crate::logical::catalog::merge_columns;
+use crate::logical::conflict::commit_info;
+use crate::logical::conflict::commit_info::CommitInfo;
+use crate::logical::conflict::row_versions::{self, KeyColumns};
+use crate::logical::conflict::{frozen, tombstones};
 use crate::pg::error::Report;
 use crate::pg::stored_row::StoredRow;
 use crate::pg::systable::scan;
@@ -152,7 +153,7 @@ impl Layout {
                 let xmin = StoredRow::new(row).writer();
                 let (_, stamp) = *last.insert(
                     last.filter(|(writer, _)| *writer == xmin)
-                        .unwrap_or_else(|| (xmin, lookup::commit_info_of(xmin))),
+                        .unwrap_or_else(|| (xmin, commit_info::commit_info_of(xmin))),
                 );
                 let recorded = recorded_writers.contains(&u32::from(xmin)).then(|| {
                     let key = digest().unwrap_or_default();

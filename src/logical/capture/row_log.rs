@@ -11,8 +11,9 @@ use std::collections::HashSet;
 
 use pgrx::{PgSqlErrorCode, pg_sys};
 
-use crate::logical::apply::exec::{lookup, relay};
+use crate::logical::apply::exec::relay;
 use crate::logical::catalog::row_identity;
+use crate::pg::datum::same_image;
 use crate::pg::error::Report;
 use crate::pg::{compat, relation};
 
@@ -108,7 +109,7 @@ unsafe fn changes_key(
             .any(|number| {
                 let column = compat::attribute((*relation).rd_att, number as usize - 1);
                 let value = |slot| pg_sys::slot_getattr(slot, i32::from(number), &mut false);
-                !lookup::same_image(value(old), value(new), column.attbyval, column.attlen)
+                !same_image(value(old), value(new), column.attbyval, column.attlen)
             })
     }
 }

@@ -13,8 +13,8 @@ use std::ffi::{CStr, c_int};
 use pgrx::{pg_guard, pg_sys};
 
 use super::{row_log, trigger_guard};
-use crate::logical::apply::conflict::row_versions;
 use crate::logical::catalog::{membership, merge_columns, row_identity};
+use crate::logical::conflict::row_versions;
 use crate::pg::utility::members;
 use crate::pg::{compat, inval, server};
 use crate::shmem::tombstone_hints;

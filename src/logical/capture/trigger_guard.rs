@@ -9,9 +9,9 @@ use std::ffi::{CStr, c_char};
 
 use pgrx::{PgSqlErrorCode, pg_sys};
 
-use crate::logical::apply::exec::partition::inheritors;
 use crate::logical::catalog::{membership, merge_columns};
 use crate::pg::error::Report;
+use crate::pg::relation::inheritors;
 use crate::pg::utility::{AfterStep, Statement, find_table, members};
 use crate::pg::{datum, relation, server};
 

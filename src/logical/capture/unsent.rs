@@ -7,9 +7,9 @@ use std::cell::RefCell;
 
 use pgrx::{IntoDatum, PgSqlErrorCode, pg_sys};
 
-use crate::logical::apply::conflict::tombstones;
 use crate::logical::catalog::membership::extension_relation;
 use crate::logical::catalog::schema_mode;
+use crate::logical::conflict::tombstones;
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::systable::scan;
 use crate::pg::{relation, server, spi};

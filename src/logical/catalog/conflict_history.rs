@@ -1,4 +1,4 @@
-//! `ha.conflict_history`: pruning. It is written by [`crate::logical::apply::conflict::history`].
+//! `ha.conflict_history`: pruning. It is written by [`crate::logical::apply::history`].
 
 use crate::pg::spi::{Error, execute};
 

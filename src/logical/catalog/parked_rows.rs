@@ -1,5 +1,5 @@
 //! `ha.waiting_row_entries`: bulk operations on parked rows. Single rows are written and read by
-//! [`crate::logical::apply::conflict::parked_rows`].
+//! [`crate::logical::conflict::parked_rows`].
 
 use pgrx::pg_sys::Oid;
 

@@ -1,5 +1,5 @@
 //! `ha.dead_row_entries`: bulk operations on tombstones. Single entries are written and read by
-//! [`crate::logical::apply::conflict::tombstones`].
+//! [`crate::logical::conflict::tombstones`].
 
 use std::collections::BTreeMap;
 

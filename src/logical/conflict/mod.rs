@@ -1,3 +1,12 @@
-//! How conflicts on a table are resolved.
+//! Conflict metadata, stored beside the rows: tombstones, row versions and parked rows.
 
-pub(crate) mod rules;
+pub(crate) mod commit_info;
+pub(crate) mod commit_ts_cache;
+pub(crate) mod delete_buffer;
+pub(crate) mod frozen;
+mod normal_key;
+pub(crate) mod parked_rows;
+pub(crate) mod row_versions;
+pub(crate) mod sync_versions;
+mod tombstone_table;
+pub(crate) mod tombstones;

@@ -29,7 +29,7 @@ use serde_json::json;
 use crate::guc;
 use crate::logical::catalog::subscriptions::{self, Subscription};
 use crate::logical::catalog::{copied_progress, join_state, origins, pending_cleanup, subscription_names};
-use crate::logical::conflict::rules;
+use crate::logical::conflict_rules as rules;
 use crate::logical::repset::sequences;
 use crate::logical::supervisor::remote_cleanup;
 use crate::node::catalog::{self, Node};

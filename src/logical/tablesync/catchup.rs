@@ -15,7 +15,6 @@ use pg_ha_replication::protocol::validate::StreamCheck;
 
 use super::provider::SnapshotInfo;
 use super::worker::{Failure, SyncJob, SyncTable};
-use crate::logical::apply::conflict::sync_versions;
 use crate::logical::apply::exec::ApplyContext;
 use crate::logical::apply::exec::table::{InsertMode, RowChange};
 use crate::logical::apply::exec::truncate::delete_rows;
@@ -26,6 +25,7 @@ use crate::logical::apply::toast_fetch::ToastFetcher;
 use crate::logical::catalog::copied_progress::NodeProgress;
 use crate::logical::catalog::{parked_rows, subscription_tables as catalog};
 use crate::logical::clock;
+use crate::logical::conflict::sync_versions;
 use crate::pg::error::Report;
 use crate::pg::walreceiver::{Connection, Received, StatusSender};
 use crate::pg::{bgworker, server};

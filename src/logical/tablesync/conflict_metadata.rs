@@ -6,11 +6,13 @@ use super::copy::{self as copy_in, Format};
 use super::provider::{ProviderTable, SnapshotInfo};
 use super::worker::{Failure, SyncJob, SyncTable};
 use crate::guc;
-use crate::logical::apply::conflict::row_versions::{self as conflict_row_versions, KeyExpression};
-use crate::logical::apply::conflict::{parked_rows as conflict_parked_rows, sync_versions};
+use crate::logical::apply::exec::row_key;
+use crate::logical::apply::exec::row_key::KeyExpression;
 use crate::logical::apply::exec::target::Target;
+use crate::logical::apply::exec::truncate;
 use crate::logical::catalog::subscription_tables::{self as catalog, ExistingRows};
 use crate::logical::catalog::{parked_rows, row_versions, tombstones};
+use crate::logical::conflict::{parked_rows as conflict_parked_rows, sync_versions};
 use crate::pg::bgworker;
 use crate::pg::error::Report;
 use crate::pg::walreceiver::Connection;
@@ -26,7 +28,7 @@ pub(super) fn copy_row_versions(
     connection: &mut Connection,
     snapshot: &SnapshotInfo,
 ) -> Result<(), Failure> {
-    let Some(key) = conflict_row_versions::key_expression(target) else {
+    let Some(key) = row_key::key_expression(target) else {
         return Ok(());
     };
     if piece.table.existing_rows != ExistingRows::Keep {
@@ -51,7 +53,10 @@ pub(super) fn copy_row_versions(
     let table = bgworker::with_latest_snapshot(row_versions::table)?;
     let copied = copy_in::into_columns(table, &[0, 1, 2, 3, 5], Format::Text, connection, &mut |_| ());
     if !target.merges.is_empty() {
-        sync_versions::count_versions(target);
+        // The versions carry more than a time.
+        for oid in truncate::with_partitions(target) {
+            tombstone_hints::count_version(oid.to_u32());
+        }
     }
     if copied >= limit.unsigned_abs().into() {
         let name = piece.table.qualified_name();

@@ -11,7 +11,7 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 
 use super::copy::Format;
 use super::worker::Failure;
-use crate::logical::apply::conflict::row_versions::KeyExpression;
+use crate::logical::apply::exec::row_key::KeyExpression;
 use crate::logical::apply::exec::target::{RemoteTable, Target};
 use crate::logical::catalog::copied_progress::{self, NodeProgress};
 use crate::logical::catalog::origins;

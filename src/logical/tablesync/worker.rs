@@ -26,9 +26,9 @@ use super::provider::{self, ProviderTable, SnapshotInfo};
 use super::suspended_checks::SuspendedChecks;
 use super::{conflict_metadata, deferred_indexes, describe, ranges, wait_for_provider};
 use crate::guc;
-use crate::logical::apply::conflict::row_versions;
 use crate::logical::apply::error::context_sentence;
 use crate::logical::apply::exec::error_context::take_context;
+use crate::logical::apply::exec::row_key;
 use crate::logical::apply::exec::target::Target;
 use crate::logical::apply::exec::truncate::delete_rows;
 use crate::logical::apply::exec::{self, ApplyError};
@@ -468,7 +468,7 @@ fn copy_rows(
         wait_for_provider::require_copied(work, piece, described.pending_copy_sources(connection)?)?;
     }
     let target = Target::resolve(&described.table)?;
-    if snapshot.others && (row_versions::key_expression(&target).is_none() || !target.merges.is_empty()) {
+    if snapshot.others && (row_key::key_expression(&target).is_none() || !target.merges.is_empty()) {
         // A concurrent write could also be in the copy, and the duplicate would be undetectable.
         bgworker::with_latest_snapshot(|| catalog::lock(&piece.table.qualified_name()))?;
         // Processes that wait for this table must reload its conflict metadata.

@@ -10,19 +10,11 @@ const SEQUENCE: &str = "logical::sequence";
 const LARGE_OBJECT: &str = "logical::large_object";
 const APPLY: &str = "logical::apply";
 const REPSET: &str = "logical::repset";
-const RULES: &str = "logical::conflict";
+const CONFLICT: &str = "logical::conflict";
+const RULES: &str = "logical::conflict_rules";
 const WAIT: &str = "logical::wait";
 const SUBSCRIPTION: &str = "logical::subscription";
 const FEATURES: &[&str] = &["backup", "group", "logical", "router", "status", "topology"];
-/// The executor and the conflict metadata use each other, and nothing else of the applier.
-const EXECUTOR: &[&str] = &[
-    "logical::apply::exec",
-    "logical::apply::conflict",
-    CATALOG,
-    CLOCK,
-    SEQUENCE,
-    "group::fence",
-];
 
 /// A subject, and the modules that it may import besides itself. The longest subject that contains a file applies to it.
 const ALLOWED: &[(&str, &[&[&str]])] = &[
@@ -34,6 +26,7 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("router", &[BASE, &["group"]]),
     (CATALOG, &[BASE]),
     (CLOCK, &[BASE]),
+    (CONFLICT, &[BASE, &[CATALOG]]),
     (SEQUENCE, &[BASE, &[CATALOG, CLOCK]]),
     (LARGE_OBJECT, &[BASE, &[CATALOG, SEQUENCE]]),
     ("logical::schema_diff", &[BASE, &[CATALOG]]),
@@ -47,6 +40,7 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
             &[
                 CATALOG,
                 CLOCK,
+                CONFLICT,
                 SEQUENCE,
                 "logical::ddl",
                 "logical::receiver",
@@ -54,12 +48,14 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
             ],
         ],
     ),
-    ("logical::apply::exec", &[BASE, EXECUTOR]),
-    ("logical::apply::conflict", &[BASE, EXECUTOR]),
-    ("logical::capture", &[BASE, &[CATALOG, APPLY]]),
-    ("logical::tablesync", &[BASE, &[CATALOG, CLOCK, APPLY]]),
+    (
+        "logical::apply::exec",
+        &[BASE, &[CATALOG, CLOCK, CONFLICT, SEQUENCE, "group::fence"]],
+    ),
+    ("logical::capture", &[BASE, &[CATALOG, CONFLICT, APPLY]]),
+    ("logical::tablesync", &[BASE, &[CATALOG, CLOCK, CONFLICT, APPLY]]),
     ("logical::supervisor", &[BASE, &[CATALOG, CLOCK]]),
-    ("logical::compare", &[BASE, &[CATALOG, APPLY]]),
+    ("logical::compare", &[BASE, &[CATALOG, CONFLICT, APPLY]]),
     (
         "logical::cluster_ddl",
         &[BASE, &[CATALOG, SEQUENCE, "logical::ddl", "logical::schema_diff"]],
@@ -266,7 +262,7 @@ mod tests {
         assert!(messages("src/logical/mod.rs", "pub(crate) mod apply;").is_empty());
     }
 
-    /// Parts of one subject (`apply::exec` and `apply::conflict`) count as that subject.
+    /// A part of a subject, such as `apply::exec`, counts as that subject.
     #[test]
     fn the_rule_allows_no_cycle() {
         let subjects = || {

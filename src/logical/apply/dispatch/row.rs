@@ -6,11 +6,11 @@ use pg_ha_replication::conflict::{Outcome, WriteAction};
 use pg_ha_replication::origin::dedup::{DedupAction, MergeHazard};
 
 use super::{ApplierError, Dispatcher, dedup, two_phase};
-use crate::logical::apply::conflict::parked_rows;
 use crate::logical::apply::exec::table::RowChange;
 use crate::logical::apply::exec::target::LookupKey;
 use crate::logical::apply::preimage::OwnedPreImage;
 use crate::logical::apply::resolve::{CausalContext, StreamResolver};
+use crate::logical::conflict::parked_rows;
 use crate::shmem::watermarks;
 
 impl Dispatcher {

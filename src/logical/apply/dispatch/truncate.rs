@@ -11,20 +11,21 @@ use pg_ha_replication::protocol::codec::Truncate;
 use super::two_phase::{being_copied, check_preparable};
 use super::{ApplierError, Dispatcher};
 use crate::guc;
-use crate::logical::apply::conflict::{parked_rows as conflict_parked_rows, row_versions};
 use crate::logical::apply::exec;
 use crate::logical::apply::exec::relay::as_truncate;
+use crate::logical::apply::exec::row_key;
 use crate::logical::apply::exec::target::Target;
 use crate::logical::apply::exec::truncate::delete_rows::{self, DeleteRowsError, RecordedVersions};
 use crate::logical::apply::exec::truncate::scan::{self, ScannedRow};
 use crate::logical::apply::resolve::DetectedConflict;
 use crate::logical::catalog::{parked_rows, tombstones};
+use crate::logical::conflict::parked_rows as conflict_parked_rows;
 use crate::pg::bgworker;
 use crate::shmem::tombstone_hints;
 
 /// The recorded row versions that matter for a TRUNCATE with this version.
 fn recorded_versions(target: &Target, version: Version) -> Result<RecordedVersions, DeleteRowsError> {
-    let key = row_versions::key_expression(target);
+    let key = row_key::key_expression(target);
     Ok(delete_rows::recorded_versions(
         &target.name,
         key.as_ref(),
@@ -68,8 +69,7 @@ impl Dispatcher {
                         }
                         if merges {
                             // It ends every row generation whose end its writer had not seen, however new the row is.
-                            let root =
-                                row_versions::key_expression(target).map_or(target.oid, |key| key.relation);
+                            let root = row_key::key_expression(target).map_or(target.oid, |key| key.relation);
                             // A path that filters out TRUNCATE has numbered the steps differently.
                             let step = match action {
                                 DedupAction::Apply => exec::step_of_truncate(target.oid),
@@ -153,7 +153,7 @@ impl Dispatcher {
         for (id, later) in with_generations {
             self.tables.resolve(id)?;
             let target = self.tables.target(id)?;
-            if let Some(key) = row_versions::key_expression(target) {
+            if let Some(key) = row_key::key_expression(target) {
                 bgworker::with_latest_snapshot(|| {
                     as_truncate(target, true, || {
                         delete_rows::delete_earlier_generations(&target.name, &key.digest, &later)

@@ -6,7 +6,7 @@ use pg_ha_replication::conflict::types::{Conflict, ConflictType, Version};
 use pg_ha_replication::conflict::{ChangeKind, Death, LocalRowState, Outcome, Placement, RowVersion};
 use pg_ha_replication::protocol::codec::Prior;
 
-use crate::logical::apply::conflict::json::ConflictRows;
+use crate::logical::apply::exec::json::ConflictRows;
 use crate::logical::apply::exec::target::Target;
 use crate::logical::apply::exec::unique_conflict::ConflictingRow;
 use crate::logical::apply::exec::{ApplyContext, ApplyError, CommitInfo, ConflictResolver, LookupResult};

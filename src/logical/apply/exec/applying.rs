@@ -7,7 +7,7 @@ use pgrx::{PgSqlErrorCode, pg_sys};
 
 use super::table::OpenTable;
 use super::target::Target;
-use crate::logical::apply::conflict::parked_rows::ParkedRow;
+use crate::logical::conflict::parked_rows::ParkedRow;
 use crate::pg::error::Report;
 use crate::pg::run_as::confinement::OwnerSession;
 use crate::pg::{unguarded, xact};

@@ -7,11 +7,12 @@ use pgrx::PgSqlErrorCode;
 
 use super::applying::Applying;
 use super::partition::tuple_map::RoutedRow;
+use super::row_key;
 use super::table::{InsertMode, KeyChange, UpdateResult, is_incomplete};
 use super::target::LookupKey;
 use super::{ApplyError, ConflictResolver, LookupResult};
-use crate::logical::apply::conflict::parked_rows::{self, RowIdentity};
-use crate::logical::apply::conflict::{delete_buffer, row_versions, sync_versions, tombstones};
+use crate::logical::conflict::parked_rows::{self, RowIdentity};
+use crate::logical::conflict::{delete_buffer, row_versions, sync_versions, tombstones};
 use crate::pg::error::Report;
 use crate::pg::run_as::Operation;
 use crate::shmem::tombstone_hints;
@@ -75,7 +76,7 @@ impl Applying<'_> {
             direct &= self.parked.is_none();
             if resolver.is_unparking() && self.parked.is_none() {
                 // A backend has inserted a new row with this key, or another process has unparked the row.
-                if let Some((root, key)) = row_versions::name_as_owner(target, search)? {
+                if let Some((root, key)) = row_key::name_as_owner(target, search)? {
                     parked_rows::delete(RowIdentity { root, key: &key });
                 }
                 return Ok(UpdateResult::Done(resolver.resolve(
@@ -345,7 +346,7 @@ impl Applying<'_> {
         let target = self.target;
         if plan.write == WriteAction::Delete
             && self.has_parked()
-            && let Some((root, key)) = row_versions::name_as_owner(target, change.search)?
+            && let Some((root, key)) = row_key::name_as_owner(target, change.search)?
         {
             // A row may have been parked under this key when a backend inserted the row that is now deleted.
             parked_rows::delete(RowIdentity { root, key: &key });
@@ -356,7 +357,7 @@ impl Applying<'_> {
         if begins
             && tombstones::has_recorded()
             && let Some(new) = change.new
-            && let Some((root, key)) = row_versions::name_as_owner(target, (OldKind::Full, new))?
+            && let Some((root, key)) = row_key::name_as_owner(target, (OldKind::Full, new))?
         {
             tombstones::remove_own_versions(root, &key.exact);
         }
@@ -389,7 +390,7 @@ impl Applying<'_> {
             return Ok(());
         }
         if let Some(tombstone) = tombstone
-            && let Some((root, key)) = row_versions::name_as_owner(target, change.search)?
+            && let Some((root, key)) = row_key::name_as_owner(target, change.search)?
         {
             let version = (tombstone.version != own || resolver.apply_context().catching_up)
                 .then(|| (tombstone.version.timestamp.0, tombstone.version.origin.get()));
@@ -411,7 +412,7 @@ impl Applying<'_> {
                 (WriteAction::Update, Side::Local) => unsafe {
                     row_versions::name_of_slot(target.oid, self.built_row())
                 },
-                _ => row_versions::name_as_owner(target, (OldKind::Full, new))?,
+                _ => row_key::name_as_owner(target, (OldKind::Full, new))?,
             }
         {
             let node = match version {

@@ -15,7 +15,7 @@ use pgrx::{PgRelation, pg_sys};
 use super::table::OpenTable;
 use super::target::Target;
 use super::whole_row::RowFinder;
-use crate::logical::apply::conflict::parked_rows;
+use crate::logical::conflict::parked_rows;
 use crate::pg::{inval, unguarded, xact};
 
 /// A state that has grown beyond this many bytes is not cached. A new one takes about 16 KiB.

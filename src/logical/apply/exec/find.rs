@@ -10,11 +10,13 @@ use rustc_hash::FxHasher;
 use super::applying::Applying;
 use super::build_tuple::datum_of;
 use super::lookup::{self, OpenIndex};
+use super::row_key;
 use super::target::{LookupKey, Target};
 use super::tid_cache::RowSearch;
 use super::{ApplyError, CommitInfo, ConflictResolver, LookupResult};
-use crate::logical::apply::conflict::parked_rows::{self, RowIdentity};
-use crate::logical::apply::conflict::{commit_ts_cache, row_versions, tombstones};
+use crate::logical::conflict::commit_info;
+use crate::logical::conflict::parked_rows::{self, RowIdentity};
+use crate::logical::conflict::{commit_ts_cache, tombstones};
 use crate::pg::stored_row::StoredRow;
 use crate::shmem::tombstone_hints;
 
@@ -41,8 +43,8 @@ impl Applying<'_> {
         // A change of another row generation is always a conflict, and its report needs the exact version.
         let resolver = resolver.filter(|_| target.merges.is_empty() || self.tombstone_count() == 0);
         let version = |row| match resolver {
-            Some(resolver) => commit_ts_cache::version_for(row, resolver),
-            None => lookup::version_of(row),
+            Some(resolver) => commit_ts_cache::version_for(row, |commit| resolver.follows(commit)),
+            None => commit_info::version_of(row),
         };
         // SAFETY: keys are decoded into the per-tuple memory, which outlives the search.
         unsafe {
@@ -115,10 +117,9 @@ impl Applying<'_> {
     /// Searches the parked rows for a key that is not in the table.
     fn find_parked(&mut self, row: (OldKind, &Tuple<'_>), lock: bool) -> Result<LookupResult, ApplyError> {
         let (relation, estate, local_row) = (self.relation, self.estate, self.local_row);
-        let (Some((root, key)), Some(index)) = (
-            row_versions::name_as_owner(self.target, row)?,
-            &mut self.table.index,
-        ) else {
+        let (Some((root, key)), Some(index)) =
+            (row_key::name_as_owner(self.target, row)?, &mut self.table.index)
+        else {
             return Ok(LookupResult::Missing);
         };
         let name = RowIdentity { root, key: &key };
@@ -131,7 +132,9 @@ impl Applying<'_> {
                 let found = lookup::by_index(relation, index, local_row, lock);
                 pg_sys::MemoryContextSwitchTo(previous);
                 if found {
-                    return Ok(LookupResult::Row(lookup::version_of(StoredRow::new(local_row))));
+                    return Ok(LookupResult::Row(commit_info::version_of(StoredRow::new(
+                        local_row,
+                    ))));
                 }
                 let Some(parked) = parked_rows::load(name, relation, local_row) else {
                     return Ok(LookupResult::Missing);
@@ -189,7 +192,7 @@ impl Applying<'_> {
         let (Some(root), true) = (self.root, self.tombstone_count() != 0) else {
             return Ok(LookupResult::Missing);
         };
-        let Some((_, key)) = row_versions::name_as_owner(target, search)? else {
+        let Some((_, key)) = row_key::name_as_owner(target, search)? else {
             return Ok(LookupResult::Missing);
         };
         // Another stream may be recording a tombstone, whose time is known only after its commit.

@@ -6,8 +6,8 @@
 
 use pgrx::{PgRelation, PgSqlErrorCode, pg_sys};
 
-use super::partition::inheritors;
 use crate::pg::error::Report;
+use crate::pg::relation::inheritors;
 use crate::pg::run_as::confinement;
 use crate::pg::utility::members;
 use crate::pg::{relation, spi};

@@ -9,9 +9,8 @@
 
 use pgrx::pg_sys;
 
-use super::CommitInfo;
-use crate::logical::apply::conflict::{frozen, row_versions};
 use crate::pg::compat;
+use crate::pg::datum::same_image;
 use crate::pg::stored_row::StoredRow;
 use crate::pg::xact;
 
@@ -401,30 +400,6 @@ unsafe extern "C-unwind" {
     /// utils/datum.h: a copy in the current memory context.
     pub(super) fn datumCopy(value: pg_sys::Datum, by_value: bool, length: core::ffi::c_int) -> pg_sys::Datum;
 
-    /// utils/datum.h: whether two values are the same bytes, TOAST aside.
-    fn datum_image_eq(
-        first: pg_sys::Datum,
-        second: pg_sys::Datum,
-        by_value: bool,
-        length: core::ffi::c_int,
-    ) -> bool;
-}
-
-/// Whether two values are the same bytes, TOAST aside.
-///
-/// # Safety
-/// Both are values of a type of this length.
-pub(crate) unsafe fn same_image(
-    first: pg_sys::Datum,
-    second: pg_sys::Datum,
-    by_value: bool,
-    length: i16,
-) -> bool {
-    if by_value {
-        return first.value() == second.value();
-    }
-    // SAFETY: both datums point to values of this length.
-    unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| datum_image_eq(first, second, false, i32::from(length))) }
 }
 
 /// Locks the row in the slot in its newest version; false when it changed meanwhile and has to be searched again.
@@ -449,28 +424,5 @@ pub(crate) unsafe fn lock(relation: pg_sys::Relation, row: *mut pg_sys::TupleTab
         );
         pg_sys::PopActiveSnapshot();
         result == pg_sys::TM_Result::TM_Ok
-    }
-}
-
-/// The commit information of the row in the slot, or its recorded version if it has one.
-pub(super) fn version_of(row: StoredRow) -> CommitInfo {
-    let xmin = row.writer();
-    let commit = frozen::checked(commit_info_of(xmin), xmin, row);
-    row_versions::true_version(commit, xmin, row).unwrap_or(commit)
-}
-
-/// The commit information of a transaction.
-pub(crate) fn commit_info_of(xid: pg_sys::TransactionId) -> CommitInfo {
-    // SAFETY: answers for any number.
-    unsafe {
-        if pg_sys::TransactionIdIsCurrentTransactionId(xid) {
-            return CommitInfo::Own;
-        }
-        let (mut timestamp, mut origin) = (0, 0);
-        let known = pg_sys::TransactionIdGetCommitTsData(xid, &mut timestamp, &mut origin);
-        CommitInfo::Transaction {
-            timestamp: known.then_some(timestamp),
-            origin,
-        }
     }
 }

@@ -13,8 +13,8 @@ use super::build_tuple::datum_of;
 use super::table::KeyChange;
 use super::target::Target;
 use super::{ApplyError, ConflictResolver};
-use crate::logical::apply::conflict::row_versions;
 use crate::logical::catalog::merge_columns::{self, MergeColumn};
+use crate::logical::conflict::row_versions;
 use crate::pg::error::Report;
 use crate::pg::stored_row::StoredRow;
 

@@ -22,6 +22,7 @@ use super::table::{InsertMode, KeyChange, OpenTable, RowChange, UpdateResult, is
 use super::target::{LookupKey, Target};
 use super::{ApplyError, ConflictResolver, LookupResult};
 use crate::pg::compat;
+use crate::pg::relation::inheritors;
 use crate::pg::run_as::Operation;
 use tuple_map::RoutedRow;
 
@@ -42,11 +43,6 @@ unsafe extern "C-unwind" {
         state: *mut pg_sys::ModifyTableState,
         routing: *mut pg_sys::PartitionTupleRouting,
     );
-    fn find_all_inheritors(
-        parent: pg_sys::Oid,
-        lock: pg_sys::LOCKMODE,
-        parents: *mut *mut pg_sys::List,
-    ) -> *mut pg_sys::List;
 }
 
 /// A partitioned table, opened for the current transaction; released as an [`OpenTable`] is.
@@ -503,17 +499,4 @@ fn leaf_partitions(root: pg_sys::Oid) -> Vec<pg_sys::Oid> {
         // SAFETY: a look-up of an existing relation.
         .filter(|oid| unsafe { pg_sys::get_rel_relkind(*oid) as u8 } == pg_sys::RELKIND_RELATION)
         .collect()
-}
-
-/// A table and everything below it, locked.
-pub(crate) fn inheritors(root: pg_sys::Oid, lock: pg_sys::LOCKMODE) -> Vec<pg_sys::Oid> {
-    // SAFETY: in a transaction; the list holds oids.
-    unsafe {
-        let list =
-            pg_sys::ffi::pg_guard_ffi_boundary(|| find_all_inheritors(root, lock, core::ptr::null_mut()));
-        let count = if list.is_null() { 0 } else { (*list).length };
-        (0..count)
-            .map(|position| pg_sys::list_nth_oid(list, position))
-            .collect()
-    }
 }

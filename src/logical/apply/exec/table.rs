@@ -17,7 +17,7 @@ use super::triggers::{fire_as_replica, fires, look_up_trigger_functions};
 use super::whole_row::RowFinder;
 use super::{ApplyError, ConflictResolver, checks, estate_cache};
 use crate::guc;
-use crate::logical::apply::conflict::{parked_rows, row_versions};
+use crate::logical::conflict::{parked_rows, row_versions};
 use crate::pg::run_as::{ApplyUser, confinement};
 use crate::pg::{compat, inval};
 use crate::shmem::tombstone_hints;

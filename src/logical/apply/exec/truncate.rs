@@ -9,11 +9,11 @@ use std::collections::HashSet;
 use pgrx::pg_sys;
 
 use super::ApplyError;
-use super::partition::inheritors;
 use super::target::Target;
-use crate::logical::apply::conflict::tombstones;
+use crate::logical::conflict::tombstones;
 use crate::logical::sequence;
 use crate::pg::compat;
+use crate::pg::relation::inheritors;
 use crate::pg::run_as::{ApplyUser, Operation};
 use crate::pg::xact;
 use crate::shmem::tombstone_hints;

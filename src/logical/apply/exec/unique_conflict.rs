@@ -12,9 +12,10 @@ use super::applying::Applying;
 use super::table::{KeyChange, per_tuple_context};
 use super::target::LookupKey;
 use super::{ApplyError, CommitInfo, ConflictResolver, lookup};
-use crate::logical::apply::conflict::parked_rows::{self, RowIdentity};
-use crate::logical::apply::conflict::row_versions::{self, KeyDigest};
-use crate::logical::apply::conflict::tombstones;
+use crate::logical::conflict::commit_info;
+use crate::logical::conflict::parked_rows::{self, RowIdentity};
+use crate::logical::conflict::row_versions::{self, KeyDigest};
+use crate::logical::conflict::tombstones;
 use crate::pg::stored_row::StoredRow;
 use crate::pg::{compat, origin};
 
@@ -182,7 +183,7 @@ impl Applying<'_> {
                     let slot = pg_sys::table_slot_create(self.relation, core::ptr::null_mut());
                     (*slot).tts_tid = *tid;
                     let exists = lookup::lock(self.relation, slot);
-                    let commit = exists.then(|| lookup::version_of(StoredRow::new(slot)));
+                    let commit = exists.then(|| commit_info::version_of(StoredRow::new(slot)));
                     let name = commit.and_then(|_| row_versions::name_of_slot(self.target.oid, slot));
                     let (Some(commit), Some((_, key))) = (commit, name) else {
                         pg_sys::ExecDropSingleTupleTableSlot(slot);

@@ -9,7 +9,7 @@ use super::applying::Applying;
 use super::deferred_triggers::QueuedEvent;
 use super::table::KeyChange;
 use super::{ApplyError, ConflictResolver};
-use crate::logical::apply::conflict::parked_rows::{self, RowIdentity};
+use crate::logical::conflict::parked_rows::{self, RowIdentity};
 use crate::pg::{compat, origin, unguarded};
 
 impl Applying<'_> {

@@ -4,7 +4,7 @@
 use pg_ha_replication::protocol::codec::{Column as Value, Tuple};
 use pgrx::pg_sys;
 
-use crate::logical::apply::conflict::json::{TOO_LARGE, UNCHANGED, UNREADABLE, append_string, append_value};
+use crate::logical::apply::exec::json::{TOO_LARGE, UNCHANGED, UNREADABLE, append_string, append_value};
 use crate::logical::apply::exec::target::{RemoteColumn, RemoteTable};
 use crate::pg::datum::{Plain, to_server};
 use crate::pg::subxact;

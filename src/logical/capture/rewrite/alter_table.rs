@@ -13,8 +13,8 @@ use std::rc::Rc;
 use pgrx::pg_sys;
 
 use super::{Layout, Versions, each_row, has_subscriptions};
-use crate::logical::apply::conflict::row_versions;
-use crate::logical::apply::exec::partition::inheritors;
+use crate::logical::conflict::row_versions;
+use crate::pg::relation::inheritors;
 use crate::pg::subxact;
 use crate::pg::systable::scan;
 use crate::pg::utility::{AfterStep, Statement, members};

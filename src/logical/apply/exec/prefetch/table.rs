@@ -7,6 +7,7 @@ use pgrx::pg_sys;
 use crate::logical::apply::exec::build_tuple::datum_of;
 use crate::logical::apply::exec::lookup;
 use crate::logical::apply::exec::target::{LookupKey, Target};
+use crate::pg::datum::same_image;
 use crate::pg::prefetch::btree::Btree;
 use crate::pg::prefetch::{open_without_waiting, routing};
 use crate::pg::{compat, datum, xact};
@@ -231,7 +232,7 @@ impl PrefetchTable {
                     Some(Some(_)) if null => false,
                     // Fetching it could wait for a lock on the TOAST table.
                     Some(Some(_)) if column.attlen == -1 && datum::is_external_ondisk(old) => false,
-                    Some(Some(new)) => lookup::same_image(old, new, column.attbyval, column.attlen),
+                    Some(Some(new)) => same_image(old, new, column.attbyval, column.attlen),
                 }
             };
             free >= length as usize && self.indexed.iter().all(is_unchanged)

@@ -2,8 +2,8 @@
 
 use pg_ha_replication::conflict::types::Version;
 
-use crate::logical::apply::conflict::row_versions::KeyExpression;
 use crate::logical::apply::exec::ApplyError;
+use crate::logical::apply::exec::row_key::KeyExpression;
 use crate::logical::catalog::subscription_tables::{holds_rows, oid_of, rows_of};
 use crate::logical::catalog::tombstones::{LaterGenerations, time as sql_time};
 use crate::pg::bgworker::with_latest_snapshot;

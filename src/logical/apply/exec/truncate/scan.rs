@@ -3,10 +3,11 @@
 
 use pgrx::pg_sys;
 
-use crate::logical::apply::conflict::json::{self, ConflictRows};
-use crate::logical::apply::conflict::row_versions::{self, KeyDigest};
+use crate::logical::apply::exec::json::{self, ConflictRows};
 use crate::logical::apply::exec::target::Target;
-use crate::logical::apply::exec::{ApplyError, CommitInfo, lookup, truncate};
+use crate::logical::apply::exec::{ApplyError, CommitInfo, truncate};
+use crate::logical::conflict::commit_info;
+use crate::logical::conflict::row_versions::{self, KeyDigest};
 use crate::pg::stored_row::StoredRow;
 
 /// A row of a table or of one of its partitions.
@@ -24,7 +25,7 @@ impl ScannedRow<'_> {
     /// Its true version.
     pub(crate) fn commit_info(&self) -> CommitInfo {
         // SAFETY: the slot holds a row that was read from the table.
-        self.as_owner(|| unsafe { lookup::version_of(StoredRow::new(self.slot)) })
+        self.as_owner(|| unsafe { commit_info::version_of(StoredRow::new(self.slot)) })
     }
 
     /// The digest of its key.

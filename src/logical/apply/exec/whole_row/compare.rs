@@ -9,10 +9,10 @@ use std::hash::{DefaultHasher, Hasher};
 
 use pgrx::pg_sys::{self, Datum, TupleTableSlot};
 
-use crate::logical::apply::exec::lookup::same_image;
 use crate::logical::apply::exec::target::LocalColumn;
 use crate::pg::compat;
 use crate::pg::datum::Plain;
+use crate::pg::datum::same_image;
 
 /// What stands for a value's text, from the cheapest to the dearest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -6,7 +6,7 @@
 //!
 //! A row is identified by the oid of its table (the root, for a partition) and a [`KeyDigest`]. The digest covers,
 //! for each column of the key ([`row_identity::key_index`]), the value's length in bytes, a colon and the value as text.
-//! Every server computes the same digest; [`key_expression`] computes the exact one in SQL for the provider of a copy.
+//! Every server computes the same digest.
 #![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
@@ -14,16 +14,13 @@ use std::collections::HashMap;
 use std::rc::Rc;
 
 use pg_ha_replication::conflict::tombstone_batch::DIGEST_BYTES;
-use pg_ha_replication::protocol::codec::{OldKind, Tuple};
 use pgrx::pg_sys;
 use rustc_hash::FxHashMap;
 use sha2::{Digest, Sha256};
 
+use super::commit_info::{CommitInfo, KeyTombstones};
 use super::normal_key::{KeyType, append_part, decimal};
 use super::{delete_buffer, sync_versions, tombstones};
-use crate::logical::apply::exec::build_tuple::datum_of;
-use crate::logical::apply::exec::target::Target;
-use crate::logical::apply::exec::{ApplyError, CommitInfo, KeyTombstones, lookup};
 use crate::logical::catalog::row_identity;
 use crate::pg::origin::Origin;
 use crate::pg::stored_row::StoredRow;
@@ -189,57 +186,7 @@ pub(crate) fn recorded_nulls(row: StoredRow) -> Vec<i16> {
     }
 }
 
-/// The identity of a remote row: its table and key digest. None if the table has no key or the change lacks it. In a
-/// transaction, with an active snapshot.
-pub(crate) fn name_of(
-    target: &Target,
-    row: &Tuple<'_>,
-) -> Result<Option<(pg_sys::Oid, KeyDigest)>, ApplyError> {
-    // Functions of the key's types are run.
-    let saved_user = target.switch_user();
-    let name = name_as_owner(target, (OldKind::Full, row));
-    saved_user.end();
-    name
-}
-
-/// Like [`name_of`], for callers that already run as the table owner. Also accepts a key-only row.
-pub(crate) fn name_as_owner(
-    target: &Target,
-    (kind, row): (OldKind, &Tuple<'_>),
-) -> Result<Option<(pg_sys::Oid, KeyDigest)>, ApplyError> {
-    // SAFETY: the table is locked; values are decoded as the target's columns say and printed as such.
-    unsafe {
-        let Some(key) = key_columns(target.oid) else {
-            return Ok(None);
-        };
-        let values: Vec<_> = row.columns().collect();
-        let mut text = KeyText::new();
-        for column in &key.columns {
-            let col_idx = target
-                .columns
-                .iter()
-                .position(|sent| sent.index as i16 + 1 == column.number);
-            let position = col_idx.and_then(|col_idx| match kind {
-                OldKind::Full => Some(col_idx),
-                // A key row has the key columns alone.
-                OldKind::Key => target.key_columns.iter().position(|key| *key == col_idx),
-            });
-            let Some((sent, value)) = col_idx.and_then(|col_idx| {
-                let value = values.get(position?)?;
-                Some((&target.columns[col_idx], value))
-            }) else {
-                return Ok(None);
-            };
-            let Some(value) = datum_of(target, sent, value)? else {
-                return Ok(None);
-            };
-            column.append(value, &mut text);
-        }
-        Ok(Some((key.root, text.digest())))
-    }
-}
-
-/// The identity of the row in a slot, as in [`name_of`].
+/// The identity of the row in a slot: its table and key digest.
 ///
 /// # Safety
 /// In a transaction; `row` holds a row of the table, which is locked.
@@ -345,6 +292,25 @@ impl KeyColumns {
         self.columns.iter().map(|column| column.number)
     }
 
+    /// The digest of a key whose values `value_of` gives by attribute number. None if it lacks one.
+    ///
+    /// # Safety
+    /// Each value has the type of its column.
+    pub(crate) unsafe fn digest_of_values<E>(
+        &self,
+        mut value_of: impl FnMut(i16) -> Result<Option<pg_sys::Datum>, E>,
+    ) -> Result<Option<KeyDigest>, E> {
+        let mut text = KeyText::new();
+        for column in &self.columns {
+            let Some(value) = value_of(column.number)? else {
+                return Ok(None);
+            };
+            // SAFETY: the value is this column's.
+            unsafe { column.append(value, &mut text) };
+        }
+        Ok(Some(text.digest()))
+    }
+
     /// Whether two rows have the same bytes in all columns of the key.
     ///
     /// # Safety
@@ -359,7 +325,7 @@ impl KeyColumns {
                 let other_value = pg_sys::slot_getattr(other, number, &mut other_null);
                 let attribute = compat::attribute((*one).tts_tupleDescriptor, column.number as usize - 1);
                 null == other_null
-                    && (null || lookup::same_image(value, other_value, attribute.attbyval, attribute.attlen))
+                    && (null || datum::same_image(value, other_value, attribute.attbyval, attribute.attlen))
             }
         })
     }
@@ -388,42 +354,6 @@ impl KeyColumns {
             Some(text)
         }
     }
-}
-
-/// Builds the SQL for a target's key columns and key digest. None if the table has no key or the provider does not send
-/// all of it. In a transaction.
-pub(crate) fn key_expression(target: &Target) -> Option<KeyExpression> {
-    let key = key_columns(target.oid)?;
-    let mut columns = Vec::new();
-    let mut parts = Vec::new();
-    for column in &key.columns {
-        let sent = target
-            .columns
-            .iter()
-            .find(|sent| sent.index as i16 + 1 == column.number)?;
-        let name = pgrx::spi::quote_identifier(&sent.name);
-        let value = format!("pg_catalog.format('%s', {name})");
-        parts.push(format!("pg_catalog.octet_length({value}) || ':' || {value}"));
-        columns.push(name);
-    }
-    let text = parts.join(" || ");
-    Some(KeyExpression {
-        relation: key.root,
-        columns: columns.join(", "),
-        digest: format!(
-            "pg_catalog.substr(pg_catalog.sha256(pg_catalog.convert_to({text}, pg_catalog.getdatabaseencoding())), 1, {DIGEST_BYTES})"
-        ),
-    })
-}
-
-/// The SQL fragments for querying the versions of a table's rows.
-pub(crate) struct KeyExpression {
-    /// The local table under which the versions are recorded.
-    pub(crate) relation: pg_sys::Oid,
-    /// The columns of the key, quoted, with commas between.
-    pub(crate) columns: String,
-    /// The digest, over these columns.
-    pub(crate) digest: String,
 }
 
 impl KeyColumn {

@@ -8,9 +8,9 @@ use pg_ha_model::PgTimestamp;
 use pg_ha_replication::conflict::commit_ts_cache::CommitTsCache;
 use pgrx::pg_sys;
 
+use super::commit_info::{CommitInfo, commit_info_of};
 use super::{frozen, row_versions};
 use crate::guc;
-use crate::logical::apply::exec::{CommitInfo, ConflictResolver, lookup};
 use crate::pg::stored_row::StoredRow;
 
 /// The server's own buffers hold the commit timestamps of this many recent transactions.
@@ -20,12 +20,12 @@ thread_local! {
     static CACHE: RefCell<CommitTsCache> = RefCell::new(CommitTsCache::new(guc::commit_time_cache()));
 }
 
-/// Like [`lookup::version_of`], but may return a later time of the same origin if the change follows that too.
-pub(crate) fn version_for(row: StoredRow, resolver: &mut dyn ConflictResolver) -> CommitInfo {
+/// Like [`super::commit_info::version_of`], but may return a later time of the same origin if the change follows that too.
+pub(crate) fn version_for(row: StoredRow, follows: impl FnOnce(CommitInfo) -> bool) -> CommitInfo {
     let xmin = row.writer();
     let commit = bound(xmin.into())
-        .filter(|bound| resolver.follows(*bound))
-        .unwrap_or_else(|| frozen::checked(lookup::commit_info_of(xmin), xmin, row));
+        .filter(|bound| follows(*bound))
+        .unwrap_or_else(|| frozen::checked(commit_info_of(xmin), xmin, row));
     row_versions::true_version(commit, xmin, row).unwrap_or(commit)
 }
 
@@ -40,7 +40,7 @@ fn bound(xid: u32) -> Option<CommitInfo> {
     let with_epoch = next.checked_sub((next as u32).wrapping_sub(xid).into())?;
     let look_up = |xid: u64| {
         // The server rejects InvalidTransactionId.
-        match (xid as u32 != 0).then(|| lookup::commit_info_of((xid as u32).into()))? {
+        match (xid as u32 != 0).then(|| commit_info_of((xid as u32).into()))? {
             CommitInfo::Transaction { timestamp, origin } => Some((origin, PgTimestamp(timestamp?))),
             _ => None,
         }

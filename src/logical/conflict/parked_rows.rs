@@ -15,12 +15,13 @@ use std::ffi::CStr;
 use pg_ha_replication::conflict::RowVersion;
 use pgrx::{IntoDatum, PgSqlErrorCode, pg_sys};
 
+use super::commit_info::CommitInfo;
 use super::row_versions::KeyDigest;
 use super::tombstones::{add, column, each, find};
 use crate::guc;
-use crate::logical::apply::exec::{CommitInfo, origin_lock_tag};
 use crate::pg::compat;
 use crate::pg::error::Report;
+use crate::pg::lock::origin_lock_tag;
 use crate::pg::stored_value;
 use crate::pg::xact;
 use crate::shmem::tombstone_hints;

@@ -10,11 +10,9 @@ use std::collections::HashMap;
 
 use pgrx::pg_sys;
 
+use super::commit_info::CommitInfo;
 use super::tombstones;
-use crate::logical::apply::exec::target::Target;
-use crate::logical::apply::exec::{CommitInfo, truncate};
 use crate::pg::bgworker;
-use crate::shmem::tombstone_hints;
 
 /// The number of versions that are buffered before a flush.
 const BUFFER_LIMIT: usize = 10_000;
@@ -70,13 +68,6 @@ pub(crate) fn flush() {
     }
 }
 
-/// Marks a table and its partitions as having copied row versions that carry more than a time.
-pub(crate) fn count_versions(table: &Target) {
-    for oid in truncate::with_partitions(table) {
-        tombstone_hints::count_version(oid.to_u32());
-    }
-}
-
 /// Records a TRUNCATE with this version for a table and its partitions. `step` returns the step for each.
 pub(crate) fn record_truncate(
     table: pg_sys::Oid,
@@ -86,7 +77,7 @@ pub(crate) fn record_truncate(
     // SAFETY: a look-up, in a transaction.
     let tables = match unsafe { pg_sys::get_rel_relkind(table) } as u8 {
         pg_sys::RELKIND_PARTITIONED_TABLE => {
-            crate::logical::apply::exec::partition::inheritors(table, pg_sys::AccessShareLock as i32)
+            crate::pg::relation::inheritors(table, pg_sys::AccessShareLock as i32)
         }
         _ => vec![table],
     };

@@ -4,7 +4,7 @@
 use pg_ha_replication::conflict::frozen::FreezeEvidence;
 use pgrx::pg_sys;
 
-use crate::logical::apply::exec::CommitInfo;
+use super::commit_info::CommitInfo;
 use crate::pg::stored_row::StoredRow;
 use crate::pg::xact;
 use crate::shmem::watermarks;

@@ -4,7 +4,7 @@
 
 use pgrx::{IntoDatum, pg_sys};
 
-use super::json::ConflictRows;
+use super::exec::json::ConflictRows;
 use crate::pg::xact;
 
 // Exported by the server and not bound by pgrx.

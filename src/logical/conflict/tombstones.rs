@@ -11,11 +11,10 @@ use std::cell::Cell;
 use pg_ha_replication::conflict::Death;
 use pgrx::{FromDatum, IntoDatum, pg_sys};
 
+use super::commit_info::{CommitInfo, KeyTombstones, commit_info_of};
 use super::row_versions::KeyDigest;
 use super::tombstone_table::{self, EntryWriter};
 use super::{delete_buffer, sync_versions};
-use crate::logical::apply::exec::lookup::commit_info_of;
-use crate::logical::apply::exec::{CommitInfo, KeyTombstones};
 use crate::pg::compat;
 use crate::pg::stored_row::StoredRow;
 use crate::pg::xact;
