@@ -209,6 +209,12 @@ pub fn released(holds: &[Holdback], flushed: impl Fn(NodeId) -> Lsn) -> Lsn {
         .unwrap_or(Lsn(u64::MAX))
 }
 
+/// The first snapshot from `restart` on, unless it is after `confirmed`: a later one does not affect the slot's output.
+pub fn needed_snapshot(known: &[Lsn], restart: Lsn, confirmed: Lsn) -> Option<Lsn> {
+    let first = known.partition_point(|lsn| *lsn < restart);
+    known.get(first).copied().filter(|lsn| *lsn <= confirmed)
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
@@ -437,5 +443,14 @@ mod tests {
             member.nofailover = true;
         }
         assert_eq!(required(&never, vec![2, 3]), 0);
+    }
+
+    #[test]
+    fn the_first_snapshot_after_restart_is_needed() {
+        let known = [Lsn(10), Lsn(20), Lsn(30)];
+        assert_eq!(needed_snapshot(&known, Lsn(10), Lsn(30)), Some(Lsn(10)));
+        assert_eq!(needed_snapshot(&known, Lsn(11), Lsn(30)), Some(Lsn(20)));
+        assert_eq!(needed_snapshot(&known, Lsn(21), Lsn(29)), None);
+        assert_eq!(needed_snapshot(&known, Lsn(31), Lsn(40)), None);
     }
 }

@@ -404,7 +404,11 @@ impl Controller {
             .filter(|slot| slot.valid)
             .take(MAX_SLOTS)
             .map(|slot| {
-                let snapshot = snapshots::needed(&known, slot.position.restart, slot.position.confirmed);
+                let snapshot = pg_ha_failover::slots::needed_snapshot(
+                    &known,
+                    slot.position.restart,
+                    slot.position.confirmed,
+                );
                 OfferedSlot::of(slot, snapshot)
             })
             .collect();

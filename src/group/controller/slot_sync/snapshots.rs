@@ -37,12 +37,6 @@ pub(super) fn list() -> Vec<Lsn> {
     found
 }
 
-/// The first snapshot from `restart` on, unless it is after `confirmed`: a later one does not affect the slot's output.
-pub(super) fn needed(known: &[Lsn], restart: Lsn, confirmed: Lsn) -> Option<Lsn> {
-    let first = known.partition_point(|lsn| *lsn < restart);
-    known.get(first).copied().filter(|lsn| *lsn <= confirmed)
-}
-
 pub(super) fn exists(lsn: Lsn) -> bool {
     path(lsn).is_file()
 }
@@ -80,18 +74,4 @@ pub(super) fn has_wal(lsn: Lsn) -> bool {
             .filter_map(Result::ok)
             .any(|entry| entry.file_name().to_str().and_then(|name| name.get(8..)) == Some(wanted.as_str()))
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_first_snapshot_after_restart_is_needed() {
-        let known = [Lsn(10), Lsn(20), Lsn(30)];
-        assert_eq!(needed(&known, Lsn(10), Lsn(30)), Some(Lsn(10)));
-        assert_eq!(needed(&known, Lsn(11), Lsn(30)), Some(Lsn(20)));
-        assert_eq!(needed(&known, Lsn(21), Lsn(29)), None);
-        assert_eq!(needed(&known, Lsn(31), Lsn(40)), None);
-    }
 }
