@@ -260,6 +260,34 @@ impl Parsed {
         Ok(())
     }
 
+    /// A change of a column's type adds its CHECK constraints again, and evaluates the valid ones. This marks them as not
+    /// valid, and returns their tables and names.
+    fn invalidate_rebuilt_checks(&self) -> SqlResult<Vec<(Oid, String)>> {
+        let (mut columns, mut dropped) = (Vec::new(), Vec::new());
+        // SAFETY: both kinds of command have a name.
+        let table = unsafe {
+            for command in self.commands().into_iter().map(|command| &*command) {
+                match command.subtype {
+                    Command::AT_AlterColumnType => columns.push(datum::identifier(command.name)),
+                    Command::AT_DropConstraint => dropped.push(datum::identifier(command.name)),
+                    _ => {}
+                }
+            }
+            let alter = self.node::<pg_sys::AlterTableStmt>(NodeTag::T_AlterTableStmt);
+            alter.and_then(|alter| find_table(alter.relation))
+        };
+        let Some(table) = table.filter(|_| !columns.is_empty()) else {
+            return Ok(Vec::new());
+        };
+        let sql = "WITH RECURSIVE family (oid) AS (SELECT $1 UNION SELECT inhrelid FROM family JOIN pg_inherits ON inhparent = oid) \
+                   UPDATE pg_constraint SET convalidated = false \
+                    WHERE contype = 'c' AND convalidated AND conrelid IN (TABLE family) AND conname::text <> ALL ($3) \
+                      AND conkey && ARRAY(SELECT attnum FROM pg_attribute WHERE attrelid = conrelid AND attname::text = ANY ($2)) \
+                   RETURNING conrelid, conname::text";
+        let arguments = [table.into(), columns.into(), dropped.into()];
+        privileged(|| Ok(spi::write(sql, &arguments, |row| Ok((row.get(1)?, row.get(2)?)))?))
+    }
+
     /// Runs an ALTER DOMAIN that would check the stored values, without that check. False for other statements.
     fn execute_trusting_domain_check(&self) -> SqlResult<bool> {
         // SAFETY: the tag is the type's; the definition of ADD CONSTRAINT is a constraint.
@@ -377,13 +405,22 @@ impl Rerun<'_> {
         let settings = statement.take_function_settings();
         FUNCTION.set(None);
         self.as_role(|| {
-            if self.run.is_validated {
-                statement.trust_table_checks()?;
+            if !self.run.is_validated {
+                statement.execute();
+                return Ok(());
             }
-            if !(self.run.is_validated && statement.execute_trusting_domain_check()?) {
+            let rebuilt = statement.invalidate_rebuilt_checks()?;
+            statement.trust_table_checks()?;
+            if !statement.execute_trusting_domain_check()? {
                 statement.execute();
             }
-            SqlResult::Ok(())
+            rebuilt.iter().try_for_each(|(table, name)| {
+                let sql =
+                    "UPDATE pg_constraint SET convalidated = true WHERE conrelid = $1 AND conname::text = $2";
+                privileged(|| Ok(spi::execute(sql, &[(*table).into(), name.as_str().into()])?))?;
+                server::invalidate_relation(*table);
+                SqlResult::Ok(())
+            })
         })?;
         if let Some(function) = FUNCTION.get().filter(|_| !settings.is_null()) {
             self.store_settings(None, || set_function_settings(function, settings));

@@ -124,6 +124,20 @@ INSERT INTO log (line) VALUES ('new'); UPDATE parent SET n = n + 1
 SELECT count(DISTINCT id), count(DISTINCT number), max(length(line)), (SELECT sum(n) FROM parent), (SELECT count(*) FROM child)
   FROM log
 
+/* A change of a column's type evaluates its checks again, with and without a rewrite. */
+-- n1 as app
+CREATE TABLE ports (port int CHECK (port = current_setting('port')::int), name varchar(9) CHECK (name = current_setting('port')),
+                    k int) PARTITION BY LIST (k);
+CREATE TABLE ports_rest PARTITION OF ports (CONSTRAINT own CHECK (port <= current_setting('port')::int)) DEFAULT;
+INSERT INTO ports VALUES (current_setting('port')::int, current_setting('port'), 1);
+ALTER TABLE ports ADD CONSTRAINT later CHECK (port < 0) NOT VALID
+-- n1 as app
+ALTER TABLE ports ALTER port TYPE bigint
+-- n1 as app
+ALTER TABLE ports ALTER name TYPE varchar(20)
+-- all show 7 | 5
+SELECT count(*), count(*) FILTER (WHERE convalidated) FROM pg_constraint WHERE conrelid::regclass::text LIKE 'ports%'
+
 /* Unlogged tables. */
 -- n1 as app
 ALTER TABLE log SET UNLOGGED; INSERT INTO log (line) VALUES ('loaded'); DELETE FROM log WHERE line = 'same';
