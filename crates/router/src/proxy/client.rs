@@ -150,19 +150,13 @@ impl Client {
                 Some(checkout) if fd != self.peer.address.fd => checkout.backend.connection.wake(has_hung_up),
                 _ => self.connection.wake(has_hung_up),
             },
-            Cause::ClientEvent(ClientEvent::Backend(subpool, backend)) => {
-                self.on_grant(subpool, backend, context)
-            }
-            Cause::ClientEvent(ClientEvent::Failed(subpool, error)) => {
-                self.on_failure(subpool, error, context)?
-            }
-            Cause::ClientEvent(ClientEvent::Cancel(requester)) => self.on_cancel(requester, context),
-            Cause::ClientEvent(ClientEvent::Cancelled(pid, is_delivered)) => {
-                self.on_cancelled(pid, is_delivered)
-            }
-            Cause::ClientEvent(ClientEvent::Evict) => return Err(eviction::terminated().into()),
-            Cause::ClientEvent(ClientEvent::Recheck) => self.recheck(context),
-            Cause::ClientEvent(ClientEvent::Verdict(verdict)) => self.on_recheck(&verdict)?,
+            Cause::Event(ClientEvent::Backend(subpool, backend)) => self.on_grant(subpool, backend, context),
+            Cause::Event(ClientEvent::Failed(subpool, error)) => self.on_failure(subpool, error, context)?,
+            Cause::Event(ClientEvent::Cancel(requester)) => self.on_cancel(requester, context),
+            Cause::Event(ClientEvent::Cancelled(pid, is_delivered)) => self.on_cancelled(pid, is_delivered),
+            Cause::Event(ClientEvent::Evict) => return Err(eviction::terminated().into()),
+            Cause::Event(ClientEvent::Recheck) => self.recheck(context),
+            Cause::Event(ClientEvent::Verdict(verdict)) => self.on_recheck(&verdict)?,
             Cause::Tick(_) if self.has_idled_out(context.now) => {
                 return Err(
                     SqlError::new("57P05", "terminating connection due to idle-session timeout").into(),
@@ -182,7 +176,7 @@ impl Client {
                 }
                 self.check_wait(is_rerouted, context)?;
             }
-            Cause::ClientEvent(ClientEvent::Checked(_) | ClientEvent::Output(_)) | Cause::Again => {}
+            Cause::Event(ClientEvent::Checked(_) | ClientEvent::Output(_)) | Cause::Again => {}
         }
         Ok(())
     }

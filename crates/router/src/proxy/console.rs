@@ -43,14 +43,14 @@ impl Console {
             access,
             is_busy: true,
         })
-        .serve(Cause::ClientEvent(ClientEvent::Output(out)), context)
+        .serve(Cause::Event(ClientEvent::Output(out)), context)
     }
 
     pub(super) fn serve(mut self: Box<Self>, cause: Cause, context: &mut EventLoop) -> Slot {
         let mut out = Vec::new();
         match cause {
             Cause::Socket(_, has_hung_up) => self.connection.wake(has_hung_up),
-            Cause::ClientEvent(ClientEvent::Output(output)) => (out, self.is_busy) = (output, false),
+            Cause::Event(ClientEvent::Output(output)) => (out, self.is_busy) = (output, false),
             _ => {}
         }
         if !self.connection.flush() || self.connection.send(&out).is_err() {

@@ -36,7 +36,7 @@ pub(super) enum Slot {
 pub(super) enum Cause {
     /// An event on this descriptor; true if its peer has hung up.
     Socket(RawFd, bool),
-    ClientEvent(ClientEvent),
+    Event(ClientEvent),
     /// Time has passed; true if the routes have changed.
     Tick(bool),
     /// It had more to do than one turn allows.
@@ -191,7 +191,7 @@ impl EventLoop {
                     }
                 }
                 Mail::To(to, client_event) if self.address_at(to.fd) == Some(to) => {
-                    self.serve(to.fd, Cause::ClientEvent(client_event))
+                    self.serve(to.fd, Cause::Event(client_event))
                 }
                 Mail::To(_, ClientEvent::Backend(subpool, backend)) => {
                     let now = self.now;
@@ -213,7 +213,7 @@ impl EventLoop {
                         if let Slot::Client(client) = &self.slots[fd]
                             && let Some(client_event) = client.client_event_for(&eviction)
                         {
-                            self.serve(fd as RawFd, Cause::ClientEvent(client_event));
+                            self.serve(fd as RawFd, Cause::Event(client_event));
                         }
                     }
                 }

@@ -170,8 +170,8 @@ impl Login {
                 self.connection.wake(has_hung_up);
                 Ok(Step::Continue)
             }
-            Cause::ClientEvent(ClientEvent::Verdict(verdict)) => self.challenge(verdict, &mut out),
-            Cause::ClientEvent(ClientEvent::Checked(result)) => self.on_checked(result),
+            Cause::Event(ClientEvent::Verdict(verdict)) => self.challenge(verdict, &mut out),
+            Cause::Event(ClientEvent::Checked(result)) => self.on_checked(result),
             _ => self.check_time(context),
         };
         loop {
