@@ -74,7 +74,10 @@ pub(super) struct Restored {
 }
 
 pub(super) fn plan(members: usize) -> Plan {
-    group::plan(members).with("archive_mode", "on")
+    // An ANALYZE of the catalogs can fill a segment, and so archive a commit that the scenario has not made.
+    group::plan(members)
+        .with("archive_mode", "on")
+        .with("autovacuum_naptime", "1h")
 }
 
 impl Backed {
