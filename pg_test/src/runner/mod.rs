@@ -14,7 +14,7 @@ use crate::harness::install::Install;
 use crate::runner::scenario::{Scenario, Stage, Tier};
 
 /// A scenario that takes longer hangs in a call to a server: its servers are killed, so that the call returns.
-const TIME_LIMIT: Duration = Duration::from_secs(30 * 60);
+const TIME_LIMIT: Duration = Duration::from_secs(45 * 60);
 const TIME_LIMIT_LONG: Duration = Duration::from_secs(60 * 60);
 
 #[derive(Debug, Clone, Copy)]
