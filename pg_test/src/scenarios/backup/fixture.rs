@@ -74,10 +74,7 @@ pub(super) struct Restored {
 }
 
 pub(super) fn plan(members: usize) -> Plan {
-    // An ANALYZE of the catalogs can fill a segment, and so archive a commit that the scenario has not made.
-    group::plan(members)
-        .with("archive_mode", "on")
-        .with("autovacuum_naptime", "1h")
+    group::plan(members).with("archive_mode", "on")
 }
 
 impl Backed {

@@ -106,13 +106,10 @@ fn targets(stage: &Stage, driver: &'static str) -> Result<()> {
     let is_current = "SELECT recoverable_to > (SELECT max(pg_xact_commit_timestamp(xmin)) - interval '1 ms' FROM t), \
                              recoverable_from = (SELECT min(finished_at) FROM ha.backups) FROM ha.status_archive";
     test.expect(is_current, "t | t")?;
-    test.expect_rows(
-        &[
-            "--target-time",
-            &test.text("SELECT recoverable_to FROM ha.status_archive")?,
-        ],
-        5,
-    )?;
+    // That is the sixth row's, unless archive_timeout has since archived a commit of a background worker.
+    let end = test.text("SELECT recoverable_to FROM ha.status_archive")?;
+    let before_end = format!("SELECT count(*) FROM t WHERE pg_xact_commit_timestamp(xmin) <= '{end}'");
+    test.expect_rows(&["--target-time", &end], test.text(&before_end)?.parse()?)?;
 
     test.verify("1")?;
     test.expect_findings("none")?;
