@@ -4,6 +4,7 @@ mod bad_input;
 mod dead_region;
 mod guides;
 mod hosts;
+mod load;
 mod members;
 mod operator;
 mod page;

@@ -51,6 +51,18 @@ impl<'a> Operator<'a> {
         Ok(format!("host=127.0.0.1 port={}", self.port(name)?))
     }
 
+    pub(super) fn superuser(&self, name: &str, database: &str) -> Result<String> {
+        Ok(format!("{} dbname={database}", self.dsn(name)?))
+    }
+
+    /// The login of a database's owner through a member's router, with the password that the command has saved.
+    pub(super) fn owner(&self, name: &str, database: &str) -> Result<String> {
+        Ok(format!(
+            "host=127.0.0.1 port={} user={database}",
+            self.port(name)? + 1000
+        ))
+    }
+
     pub(super) fn program(&self, name: &str) -> Command {
         let mut command = self.stage.install.command(name, None);
         command

@@ -45,12 +45,9 @@ const ORDERS: &str = "CREATE TABLE orders (id bigint GENERATED ALWAYS AS IDENTIT
 const ORDER: &str = "INSERT INTO orders (item) VALUES ('tea')";
 const COUNT: &str = "SELECT count(*) FROM orders";
 
-/// The application's login through a member's router, with the password that the command has saved.
+/// The login of the first database's application.
 pub(super) fn application(user: &Operator<'_>, name: &str) -> Result<String> {
-    Ok(format!(
-        "host=127.0.0.1 port={} user=shop",
-        user.port(name)? + 1000
-    ))
+    user.owner(name, "shop")
 }
 
 pub(super) fn init(user: &Operator<'_>, options: &[&str]) -> Result<String> {

@@ -2,14 +2,14 @@
 //! revoked, or is interrupted and leaves no group that takes writes.
 
 use std::fs;
-use std::io::Write;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use testkit::command::trimmed_output;
 
+use super::load::{BALANCED, Background, Load};
 use super::operator::{Operator, refused};
 use super::setup::{application, init};
 use crate::harness::wait::{self, Probe, TIMEOUT};
@@ -47,7 +47,7 @@ const HIDDEN: &str =
 const MOVE: &[&str] = &["upgrade", "--to", "m1", "--yes", "--no-compare"];
 
 fn superuser(user: &Operator<'_>, name: &str) -> Result<String> {
-    Ok(format!("{} dbname=shop", user.dsn(name)?))
+    user.superuser(name, "shop")
 }
 
 fn psql(user: &Operator<'_>, dsn: &str, statement: &str) -> Command {
@@ -82,155 +82,6 @@ fn await_objection(user: &Operator<'_>, words: &[&str], wanted: &str) -> Result<
     })
 }
 
-/// A child process that does not outlive a failed scenario.
-struct Background(Child);
-
-impl Drop for Background {
-    fn drop(&mut self) {
-        _ = self.0.kill();
-        _ = self.0.wait();
-    }
-}
-
-impl Background {
-    /// A session that has run these statements and stays connected.
-    fn session(user: &Operator<'_>, dsn: &str, statements: &str) -> Result<Background> {
-        let mut command = user.program("psql");
-        command.args(["-Xqw", "-v", "ON_ERROR_STOP=1", "-d", dsn]);
-        let command = command
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null());
-        let mut session = Background(command.spawn()?);
-        let mark = format!("ready{}", session.0.id());
-        session.send(&format!("{statements}\n\\! touch {mark}"))?;
-        wait::until("the session has begun", TIMEOUT, || {
-            Ok(Probe::when(user.home.join(&mark).exists(), statements))
-        })?;
-        Ok(session)
-    }
-
-    fn send(&mut self, line: &str) -> Result<()> {
-        Ok(writeln!(self.0.stdin.as_mut().context("no input")?, "{line}")?)
-    }
-
-    fn succeeds(&mut self) -> Result<bool> {
-        drop(self.0.stdin.take());
-        Ok(self.0.wait()?.success())
-    }
-}
-
-/// TPC-B through routers. Each row of its history has an id from a sequence.
-struct Load<'a> {
-    user: &'a Operator<'a>,
-    clients: Vec<Background>,
-}
-
-const HISTORY: &str = "SELECT count(*) FROM pgbench_history";
-const BALANCED: &str = "SELECT sum(delta) = ALL (ARRAY[(SELECT sum(abalance) FROM pgbench_accounts), \
-                        (SELECT sum(tbalance) FROM pgbench_tellers), (SELECT sum(bbalance) FROM pgbench_branches)]) \
-                        FROM pgbench_history";
-
-impl<'a> Load<'a> {
-    fn create_tables(user: &Operator<'_>) -> Result<()> {
-        let login = application(user, "n1")?;
-        trimmed_output(user.program("pgbench").args(["-iq", "-Idtp", &login]))?;
-        let rows = "ALTER TABLE pgbench_history ADD id bigserial PRIMARY KEY; CREATE TABLE stop (id serial PRIMARY KEY); \
-                    INSERT INTO pgbench_branches VALUES (1, 0); \
-                    INSERT INTO pgbench_tellers SELECT generate_series(1, 10), 1, 0; \
-                    INSERT INTO pgbench_accounts SELECT generate_series(0, 1000), 1, 0";
-        // pgbench ends, with its log complete, at the only error that this script can raise.
-        let script = "SELECT count(*) AS stop FROM stop \\gset\n\\if :stop\n\\shell false\n\\endif\n";
-        fs::write(user.home.join("load.sql"), format!("{script}{TPCB}"))?;
-        user.sql(&login, rows).map(drop)
-    }
-
-    fn start(user: &'a Operator<'a>, routers: &[(&str, &str)]) -> Result<Load<'a>> {
-        let mut clients = Vec::new();
-        for (router, mode) in routers {
-            user.wait_for_value(&application(user, router)?, "SELECT count(*) FROM stop", "0")?;
-            let mut pgbench = user.program("pgbench");
-            pgbench.args([
-                "-nlc2",
-                "-R40",
-                "-T900",
-                "-fload.sql",
-                "--log-prefix=commits",
-                "-M",
-                mode,
-            ]);
-            pgbench.arg(application(user, router)?).stdout(Stdio::null());
-            pgbench.stderr(fs::File::create(user.home.join(format!("errors.{router}")))?);
-            clients.push(Background(pgbench.spawn()?));
-        }
-        Ok(Load { user, clients })
-    }
-
-    /// Waits for more commits on a server.
-    fn await_progress(&self, server: &str) -> Result<()> {
-        let dsn = superuser(self.user, server)?;
-        let before = self.user.sql(&dsn, HISTORY)?;
-        let more = format!("SELECT count(*) > {before} + 20 FROM pgbench_history");
-        self.user
-            .wait_for_value(&dsn, &more, "t")
-            .with_context(|| self.read("errors.").unwrap_or_default())
-    }
-
-    fn read(&self, prefix: &str) -> Result<String> {
-        let mut text = String::new();
-        for entry in fs::read_dir(&self.user.home)? {
-            let entry = entry?;
-            if entry.file_name().to_string_lossy().starts_with(prefix) {
-                text += &fs::read_to_string(entry.path())?;
-            }
-        }
-        Ok(text)
-    }
-
-    /// Ends the load, and checks that no client saw an error and that `server` has each commit once. Returns their times.
-    fn finish(mut self, server: &str) -> Result<Vec<Duration>> {
-        let dsn = superuser(self.user, server)?;
-        self.user.sql(&dsn, "INSERT INTO stop DEFAULT VALUES")?;
-        for client in &mut self.clients {
-            client.succeeds()?;
-        }
-        let errors = self.read("errors.")?;
-        let is_planned = |line: &str| {
-            ["(shell)", "Run was aborted", "launch shell"]
-                .iter()
-                .any(|text| line.contains(text))
-        };
-        ensure!(
-            errors.matches("(shell)").count() == 2 * self.clients.len() && errors.lines().all(is_planned),
-            "clients saw errors: {errors}"
-        );
-        let mut times = Vec::new();
-        for line in self.read("commits.")?.lines() {
-            let fields: Vec<u64> = line.split(' ').map(str::parse).collect::<Result<_, _>>()?;
-            let time = fields.get(4..6).context("a short line in pgbench's log")?;
-            times.push(Duration::from_secs(time[0]) + Duration::from_micros(time[1]));
-        }
-        times.sort();
-        // Of two rows with one id, one would be gone.
-        let rows = self.user.sql(&dsn, HISTORY)?;
-        ensure!(
-            rows == times.len().to_string(),
-            "{} commits left {rows} rows",
-            times.len()
-        );
-        ensure!(self.user.sql(&dsn, BALANCED)? == "t", "an update was lost");
-        Ok(times)
-    }
-}
-
-/// pgbench's own script, for a thousand accounts.
-const TPCB: &str = "\\set aid random(1, 1000)\n\\set tid random(1, 10)\n\\set delta random(-5000, 5000)\nBEGIN;\n\
-    UPDATE pgbench_accounts SET abalance = abalance + :delta WHERE aid = :aid;\n\
-    SELECT abalance FROM pgbench_accounts WHERE aid = :aid;\n\
-    UPDATE pgbench_tellers SET tbalance = tbalance + :delta WHERE tid = :tid;\n\
-    UPDATE pgbench_branches SET bbalance = bbalance + :delta WHERE bid = 1;\n\
-    INSERT INTO pgbench_history (tid, bid, aid, delta, mtime) VALUES (:tid, 1, :aid, :delta, now());\nEND;\n";
-
 fn now() -> Result<Duration> {
     Ok(SystemTime::now().duration_since(UNIX_EPOCH)?)
 }
@@ -252,9 +103,9 @@ fn versions(stage: &Stage) -> Result<()> {
         &["--bindir", &old, "-c", "ha.switchover_drain_timeout=60s"],
     )?;
     add("standby", "n2", "n1", &old)?;
-    Load::create_tables(&user)?;
+    Load::create_tables(&user, "shop")?;
     user.sql(&application(&user, "n1")?, "CREATE UNLOGGED TABLE cache (id int)")?;
-    let load = Load::start(&user, &[("n1", "prepared"), ("n2", "simple")])?;
+    let load = Load::start(&user, "shop", &[("n1", "prepared"), ("n2", "simple")])?;
 
     let plan = user.run("n2", &["upgrade"])?;
     ensure!(
@@ -361,7 +212,7 @@ fn faults(stage: &Stage) -> Result<()> {
     ] {
         user.add(verb, name, from)?;
     }
-    Load::create_tables(&user)?;
+    Load::create_tables(&user, "shop")?;
     let (direct, write) = (
         superuser(&user, "n1")?,
         "UPDATE pgbench_accounts SET filler = '' WHERE aid = 1",
@@ -419,7 +270,7 @@ fn faults(stage: &Stage) -> Result<()> {
     await_route(&user, &["n1"], "m1")?;
 
     // Neither group's switchover is noticed by the old routers' clients.
-    let load = Load::start(&user, &[("n1", "extended"), ("n2", "prepared")])?;
+    let load = Load::start(&user, "shop", &[("n1", "extended"), ("n2", "prepared")])?;
     for primary in ["n1", "m2"] {
         // A member that has just returned is not eligible at once.
         wait::until(&format!("{primary} is the primary"), TIMEOUT, || {
