@@ -276,11 +276,19 @@ COMMENT ON FUNCTION ha.slot_outlooks() IS 'internal: the room that is left for e
 REVOKE ALL ON FUNCTION ha.slot_outlooks() FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION ha.slot_outlooks() TO pg_monitor, ha_replication;
 
+CREATE FUNCTION ha.slot_subscriber(slot_name name) RETURNS name
+    LANGUAGE c STRICT VOLATILE PARALLEL RESTRICTED
+    AS 'MODULE_PATHNAME', 'slot_subscriber_wrapper';
+COMMENT ON FUNCTION ha.slot_subscriber(name) IS 'internal: the node that reads from a slot of any replicated database';
+REVOKE ALL ON FUNCTION ha.slot_subscriber(name) FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.slot_subscriber(name) TO pg_monitor, ha_replication;
+
 CREATE OR REPLACE VIEW ha.status_slots AS
     SELECT coalesce((SELECT m.node_name FROM ha.node_states() m WHERE m.is_local),
                     nullif(current_setting('ha.node_name', true), '')) AS member,
-           s.slot_name, s.slot_type, s.plugin, s.database, n.node_name AS subscriber, a.application_name, s.active,
-           s.active_pid, s.temporary, s.restart_lsn, s.confirmed_flush_lsn,
+           s.slot_name, s.slot_type, s.plugin, s.database,
+           CASE WHEN s.database = current_database() THEN n.node_name ELSE ha.slot_subscriber(s.slot_name) END AS subscriber,
+           a.application_name, s.active, s.active_pid, s.temporary, s.restart_lsn, s.confirmed_flush_lsn,
            pg_wal_lsn_diff(w.lsn, s.restart_lsn)::bigint AS retained_bytes,
            greatest(pg_wal_lsn_diff(w.lsn, s.confirmed_flush_lsn), 0)::bigint AS unconfirmed_bytes,
            CASE WHEN s.plugin = 'pg_ha' THEN nullif(pg_size_bytes(current_setting('ha.max_slot_retained')), 0) END
@@ -309,6 +317,45 @@ COMMENT ON COLUMN ha.status_slots.time_left IS
 COMMENT ON COLUMN ha.status_slots.limited_by IS
     'what comes first: disk, or the setting that invalidates the slot, which is ha.min_free_space, '
     'ha.max_slot_retained or max_slot_wal_keep_size';
+
+-- Several databases -------------------------------------------------------------------------------------------
+
+CREATE FUNCTION ha.database_states(
+    OUT database_oid oid, OUT is_first boolean, OUT supervisor_pid integer, OUT subscriptions integer,
+    OUT stopped_subscriptions integer)
+    RETURNS SETOF record
+    LANGUAGE c VOLATILE PARALLEL RESTRICTED
+    AS 'MODULE_PATHNAME', 'database_states_wrapper';
+COMMENT ON FUNCTION ha.database_states() IS 'internal: the replicated databases. Use ha.status_databases instead';
+REVOKE ALL ON FUNCTION ha.database_states() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.database_states() TO pg_monitor, ha_replication;
+
+CREATE VIEW ha.status_databases AS
+    SELECT d.datname AS database, s.database_oid IS NOT NULL AS replicated, coalesce(s.is_first, false) AS is_first,
+           d.datname IN (SELECT btrim(item, ' "')
+                           FROM string_to_table(current_setting('ha.local_databases', true), ',') item) AS declared_local,
+           s.supervisor_pid,
+           CASE WHEN NOT pg_is_in_recovery() THEN s.subscriptions END AS subscriptions,
+           CASE WHEN NOT pg_is_in_recovery() THEN s.stopped_subscriptions END AS stopped_subscriptions
+      FROM pg_catalog.pg_database d LEFT JOIN ha.database_states() s ON s.database_oid = d.oid
+     WHERE NOT d.datistemplate OR s.database_oid IS NOT NULL;
+COMMENT ON VIEW ha.status_databases IS 'one row per database of this server, except for templates';
+COMMENT ON COLUMN ha.status_databases.replicated IS 'true if the database is a node';
+COMMENT ON COLUMN ha.status_databases.is_first IS
+    'true for the database in which the server became a node. The group''s members are managed there';
+COMMENT ON COLUMN ha.status_databases.declared_local IS 'true if ha.local_databases lists it';
+COMMENT ON COLUMN ha.status_databases.supervisor_pid IS 'NULL on a standby, and while the database has no supervisor';
+COMMENT ON COLUMN ha.status_databases.subscriptions IS 'NULL on a standby';
+COMMENT ON COLUMN ha.status_databases.stopped_subscriptions IS 'those that are down, failed or disabled';
+GRANT SELECT ON ha.status_databases TO pg_monitor, ha_replication;
+
+CREATE FUNCTION ha.database_check(other_groups integer DEFAULT 0) RETURNS void
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'database_check_wrapper';
+COMMENT ON FUNCTION ha.database_check(integer) IS
+    'fails unless this server could replicate one more database with so many other groups. The error names the setting '
+    'to raise or the node to upgrade';
+REVOKE ALL ON FUNCTION ha.database_check(integer) FROM PUBLIC;
 
 -- Backups -----------------------------------------------------------------------------------------------------
 

@@ -2,11 +2,13 @@
 //! worker, needs no transaction and works on a standby.
 
 pub(crate) mod compare;
+pub(crate) mod databases;
 pub(crate) mod fence;
 pub(crate) mod freeze;
 pub(crate) mod holdback;
 pub(crate) mod layout;
 pub(crate) mod mailbox;
+pub(crate) mod roles;
 pub(crate) mod router;
 pub(crate) mod seen_history;
 pub(crate) mod streams;
@@ -26,7 +28,7 @@ use pg_ha_model::{NodeId, NodeIdError};
 
 use crate::pg::latch;
 use crate::pg::shmem::AreaPointer;
-use layout::{Area, LocalNode, NodeView};
+use layout::{Area, Database, LocalNode, NodeView};
 
 /// Set by the shared memory startup hook.
 pub(crate) static AREA: AreaPointer<Area> = AreaPointer::null();
@@ -36,35 +38,36 @@ pub(crate) fn area() -> Option<&'static Area> {
     AREA.get()
 }
 
-/// This server's identity, or None before `ha.node_create`.
-pub(crate) fn local_node() -> Option<LocalNode> {
-    area()
-        .map(|area| area.local.read(|local| *local))
-        .filter(LocalNode::is_node)
+/// The part of this process's database.
+pub(crate) fn database() -> Option<&'static Database> {
+    databases::own()
 }
 
-/// Waits up to `timeout` for the supervisor to publish or reject this server's identity.
+/// This database's node, or None before `ha.node_create`.
+pub(crate) fn local_node() -> Option<LocalNode> {
+    database()?.local_node()
+}
+
+/// Waits up to `timeout` for the supervisor to publish or reject this database's node.
 pub(crate) fn wait_for_local_node(timeout: Duration) -> Option<LocalNode> {
-    let area = area()?;
-    wait_until(timeout, || area.local.read(|local| local.node_id != 0));
+    let database = database()?;
+    wait_until(timeout, || database.local.read(|local| local.node_id != 0));
     local_node()
 }
 
 /// Notifies the supervisor and the controller that a committed transaction changed the ha.* catalogs.
 pub(crate) fn catalog_changed() {
+    if let Some(database) = database().filter(|_| !databases::is_unreplicated()) {
+        database.note_catalog_change();
+    }
     if let Some(area) = area() {
-        tombstone_hints::reset_scope();
-        area.catalog_generation.fetch_add(1, Ordering::AcqRel);
-        latch::wake(area.supervisor_pid.load(Ordering::Acquire));
         latch::wake(area.controller_pid.load(Ordering::Acquire));
     }
 }
 
 /// Wakes the supervisor.
 pub(crate) fn wake_supervisor() {
-    if let Some(area) = area() {
-        latch::wake(area.supervisor_pid.load(Ordering::Acquire));
-    }
+    database().inspect(|database| database.wake_supervisor());
 }
 
 /// Asks the workers of a subscription to stop and waits until they are gone; false when `timeout` was not enough.
@@ -81,9 +84,10 @@ pub(crate) fn stop_subscription(subscription_id: i32, timeout: Duration) -> bool
 
 /// The same for every subscription of this node.
 pub(crate) fn stop_all(timeout: Duration) -> bool {
-    let Some(area) = area() else { return true };
+    let Some(database) = database() else { return true };
     let deadline = Instant::now() + timeout;
-    area.subscriptions
+    database
+        .subscriptions
         .iter()
         .map(|shared| shared.id.load(Ordering::Acquire))
         .filter(|id| *id != 0)
@@ -92,9 +96,9 @@ pub(crate) fn stop_all(timeout: Duration) -> bool {
 
 /// Publishes the known nodes, keeping the handshake results of nodes that stay known.
 pub(crate) fn publish_nodes(known: &[NodeView]) {
-    let Some(area) = area() else { return };
+    let Some(database) = database() else { return };
     let before = nodes();
-    area.nodes.write(|nodes| {
+    database.nodes.write(|nodes| {
         for (index, view) in nodes.iter_mut().enumerate() {
             *view = known.get(index).copied().unwrap_or_default();
             if let Some(old) = before.iter().find(|old| old.node_id == view.node_id) {
@@ -109,19 +113,16 @@ pub(crate) fn publish_nodes(known: &[NodeView]) {
 
 /// Changes what is shown of one known node.
 pub(crate) fn update_node(node_id: u32, change: impl FnOnce(&mut NodeView)) {
-    if let Some(area) = area() {
-        area.nodes
+    if let Some(database) = database() {
+        database
+            .nodes
             .write(|nodes| nodes.iter_mut().find(|view| view.node_id == node_id).map(change));
     }
 }
 
-/// All known nodes.
+/// All nodes that this database knows.
 pub(crate) fn nodes() -> Vec<NodeView> {
-    let Some(area) = area() else { return Vec::new() };
-    let mut found = Vec::with_capacity(layout::MAX_NODES);
-    area.nodes
-        .read(|nodes| found.extend(nodes.iter().filter(|view| view.node_id != 0)));
-    found
+    database().map(Database::known_nodes).unwrap_or_default()
 }
 
 /// Whether this server is a member of a group of several.
@@ -131,26 +132,19 @@ pub(crate) fn is_group_of_several() -> bool {
 
 /// Whether this process is in a database that refuses writes because its node joins, has parted or has moved its clients.
 pub(crate) fn is_database_closed() -> bool {
-    let is_ours = |closed: u32| closed != 0 && closed == crate::pg::server::database_oid();
-    area().is_some_and(|area| {
-        is_ours(area.closed_database.load(Ordering::Acquire)) || is_ours(area.router.closed_database())
-    })
+    database().is_some_and(|database| database.is_closed.load(Ordering::Acquire))
+        || area().is_some_and(|area| area.router.has_closed(crate::pg::server::database_oid()))
 }
 
 /// Publishes what [`is_database_closed`] returns in this process's database.
 pub(crate) fn set_database_closed(closed: bool) {
-    if let Some(area) = area() {
-        let database = if closed {
-            crate::pg::server::database_oid()
-        } else {
-            0
-        };
-        area.closed_database.store(database, Ordering::Release);
+    if let Some(database) = database().filter(|_| !databases::is_unreplicated()) {
+        database.is_closed.store(closed, Ordering::Release);
     }
 }
 
 /// Waits in short interruptible steps until `done`, at most `timeout`.
-fn wait_until(timeout: Duration, mut done: impl FnMut() -> bool) -> bool {
+pub(crate) fn wait_until(timeout: Duration, mut done: impl FnMut() -> bool) -> bool {
     let deadline = Instant::now() + timeout;
     loop {
         if done() {
@@ -160,6 +154,13 @@ fn wait_until(timeout: Duration, mut done: impl FnMut() -> bool) -> bool {
             return false;
         }
         latch::pause(Duration::from_millis(10));
+    }
+}
+
+impl Database {
+    /// Its node, once its supervisor has published it.
+    pub(crate) fn local_node(&self) -> Option<LocalNode> {
+        Some(self.local.read(|local| *local)).filter(LocalNode::is_node)
     }
 }
 

@@ -13,13 +13,22 @@ use crate::logical::supervisor::{self, cleanup_worker};
 use crate::logical::tablesync::{ranges, worker as tablesync_worker};
 use crate::logical::{clock, receiver};
 use crate::pg::parallel::ParallelWorker;
-use crate::pg::{compat, latch};
+use crate::pg::{bgworker, compat, latch};
 use crate::router::{agent, monitor};
+use crate::shmem::databases;
 
 #[pg_guard]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_ha_supervisor_main(_argument: pg_sys::Datum) {
     initialize();
+    databases::pin_first();
+    supervisor::run();
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_further_supervisor_main(_argument: pg_sys::Datum) {
+    initialize_for_database();
     supervisor::run();
 }
 
@@ -52,28 +61,28 @@ pub extern "C-unwind" fn pg_ha_monitor_main(argument: pg_sys::Datum) {
 #[pg_guard]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_ha_receiver_main(argument: pg_sys::Datum) {
-    initialize();
+    initialize_for_database();
     receiver::run(argument.value() & 0xFFFF);
 }
 
 #[pg_guard]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_ha_applier_main(argument: pg_sys::Datum) {
-    initialize();
+    initialize_for_database();
     apply_worker::run(argument.value() & 0xFFFF, (argument.value() as u64 >> 16) as u32);
 }
 
 #[pg_guard]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_ha_early_applier_main(argument: pg_sys::Datum) {
-    initialize();
+    initialize_for_database();
     early_worker::run(argument.value() & 0xFFFF, (argument.value() as u64 >> 16) as u32);
 }
 
 #[pg_guard]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_ha_copier_main(argument: pg_sys::Datum) {
-    initialize();
+    initialize_for_database();
     tablesync_worker::run(argument.value() & 0xFFFF);
 }
 
@@ -92,39 +101,36 @@ pub unsafe extern "C-unwind" fn pg_ha_range_worker_main(
 #[pg_guard]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_ha_cleaner_main(_argument: pg_sys::Datum) {
-    initialize();
+    initialize_for_database();
     cleanup_worker::run();
 }
 
 #[pg_guard]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_ha_joiner_main(_argument: pg_sys::Datum) {
-    initialize();
+    initialize_for_database();
     join_worker::run();
 }
 
 #[pg_guard]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_ha_compare_main(_argument: pg_sys::Datum) {
-    initialize();
+    initialize_for_database();
     background::run_scheduled();
 }
 
 #[pg_guard]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_ha_returner_main(_argument: pg_sys::Datum) {
-    initialize();
+    initialize_for_database();
     unpark_worker::run();
 }
 
 #[pg_guard]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_ha_retrier_main(argument: pg_sys::Datum) {
-    let database = pgrx::bgworkers::BackgroundWorker::get_extra()
-        .parse()
-        .unwrap_or(0);
     initialize();
-    retry_worker::run(database, argument.value() as i64);
+    retry_worker::run(bgworker::own_database(), argument.value() as i64);
 }
 
 #[pg_guard]
@@ -132,6 +138,14 @@ pub extern "C-unwind" fn pg_ha_retrier_main(argument: pg_sys::Datum) {
 pub extern "C-unwind" fn pg_ha_backup_main(_argument: pg_sys::Datum) {
     initialize();
     crate::backup::worker::run();
+}
+
+/// For a worker of one database's replication. It exits if that database is no longer replicated.
+fn initialize_for_database() {
+    initialize();
+    if !databases::pin(bgworker::own_database()) {
+        bgworker::exit(0);
+    }
 }
 
 fn initialize() {

@@ -9,7 +9,7 @@ use crate::doctor;
 use crate::pg::error::or_raise;
 use crate::pg::text::{Json, Name, Text};
 use crate::topology::node::{self, NewNode};
-use crate::topology::{exchange, options};
+use crate::topology::{exchange, further_database, options};
 
 #[pg_extern(sql = false)]
 fn mask_dsn(dsn: Text) -> Text {
@@ -83,6 +83,14 @@ fn node_exchange(nodes: Option<Json>) -> Json {
     // The primary asks for a member's findings through the same function.
     let findings = or_raise(doctor::group::respond(&request));
     Json(findings.unwrap_or_else(|| or_raise(exchange::node_exchange(JsonB(request))).0))
+}
+
+#[pg_extern(sql = false)]
+fn database_check(other_groups: Option<i32>) {
+    let other_groups = required("other_groups", other_groups).clamp(0, 1023);
+    or_raise(further_database::database_check(
+        other_groups.unsigned_abs() as usize
+    ));
 }
 
 #[pg_extern(sql = false)]

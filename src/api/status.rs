@@ -8,9 +8,10 @@ use pgrx::{name, pg_extern};
 
 use crate::doctor;
 use crate::group::wal_space;
+use crate::node::lost_slot;
 use crate::pg::error::or_raise;
 use crate::pg::text::{Json, Name, Text, TextArray};
-use crate::status::{self, events};
+use crate::status::{self, databases, events};
 
 #[pg_extern(sql = false)]
 fn doctor() -> TableIterator<
@@ -232,6 +233,34 @@ fn slot_states() -> TableIterator<
             row.copied,
             row.copied_to.into(),
             row.waits_for.into(),
+        )
+    }))
+}
+
+#[pg_extern(sql = false)]
+fn slot_subscriber(slot_name: Name) -> Option<Name> {
+    lost_slot::subscriber_of(&slot_name.0).map(|node| Name(node.node_name.as_str().to_owned()))
+}
+
+#[pg_extern(sql = false)]
+fn database_states() -> TableIterator<
+    'static,
+    (
+        name!(database_oid, Oid),
+        name!(is_first, bool),
+        name!(supervisor_pid, Option<i32>),
+        name!(subscriptions, i32),
+        name!(stopped_subscriptions, i32),
+    ),
+> {
+    let rows = or_raise(databases::replicated()).into_iter();
+    TableIterator::new(rows.map(|row| {
+        (
+            Oid::from(row.oid),
+            row.is_first,
+            row.supervisor_pid,
+            row.subscriptions,
+            row.stopped,
         )
     }))
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use pg_ha_backup_policy::config::{BINDIR_VARIABLE, Driver, PROGRAM, Repository, STATE_VARIABLE};
 use pg_ha_backup_policy::job::{Action, Member, Message, Outcome, OwnWal, Request};
+use pg_ha_model::uid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::archive;
@@ -15,6 +16,7 @@ use crate::node::{catalog, identity, state_dir};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::subprocess::{self, ChildGuard};
 use crate::pg::{server, wal};
+use crate::shmem::databases;
 
 /// The time that the program has to end its own children. A shutdown waits for it.
 const GRACE: Duration = Duration::from_secs(1);
@@ -49,14 +51,18 @@ pub(crate) struct LocalNode {
 }
 
 impl LocalNode {
-    /// Needs a transaction in the node's database.
+    /// Needs a transaction in a replicated database.
     pub(crate) fn read() -> SqlResult<LocalNode> {
         let identity = identity::current()?;
         let origin = catalog::by_id(identity.as_ref().map_or(0, |identity| identity.group_id))?;
         match catalog::local(identity.as_ref())?.zip(origin) {
             Some((local, origin)) => Ok(LocalNode {
                 dsn: local.dsn,
-                group: origin.node_uid,
+                // As in the first database: the salt cancels itself out.
+                group: uid::salted(
+                    &origin.node_uid,
+                    databases::own_registration().map_or(0, |further| further.salt),
+                ),
                 own_wal: None,
             }),
             None => Err(Report::new(

@@ -27,6 +27,9 @@ const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(2);
 struct FindingsRequest {
     /// Whether the member is to check its connections to other groups too.
     other_groups: bool,
+    /// It comes from another database of the same server.
+    #[serde(default)]
+    database: bool,
 }
 
 /// A member's failed checks.
@@ -44,6 +47,8 @@ pub(crate) fn respond(request: &Value) -> SqlResult<Option<Value>> {
     let asked = FindingsRequest::deserialize(asked).map_err(|error| invalid("request", &error))?;
     let mut checks = if matches!(membership::load(), Ok(Some(member)) if member.witness.is_some()) {
         vec![prerequisites::state_directory(), runtime::library()]
+    } else if asked.database {
+        super::of_database(asked.other_groups)?
     } else if asked.other_groups {
         super::checks(Scope::Connections)?
     } else {
@@ -72,15 +77,17 @@ fn group_checks(own: &[Check]) -> SqlResult<Vec<Check>> {
     const WANTED: &str = "no findings of the member's own doctor";
     let members = members_of_primary()?;
     // A member would wait for the same unreachable nodes, and report nothing new.
-    let connections = || own.iter().filter(|check| check.name.ends_with(": connection"));
-    let other_groups = connections().all(|check| check.ok);
-    let timeout = guc::connect_timeout() * (1 + 2 * connections().count() as u32);
+    let request = FindingsRequest {
+        other_groups: reaches_all(own),
+        database: false,
+    };
+    let timeout = guc::connect_timeout() * (1 + 2 * connections(own).count() as u32);
     let mut checks: Vec<Check> = members.iter().filter_map(dsn_check).collect();
     let mut faults = Vec::new();
     // An unresponsive member has already failed the check of its state.
     for member in members.iter().filter(|member| member.responds) {
         let name = |check: &str| format!("member \"{}\": {check}", member.name);
-        let findings = match fetch(member, FindingsRequest { other_groups }, timeout) {
+        let findings = match fetch(member, request, timeout) {
             Ok(findings) => findings,
             Err(report) => {
                 checks.push(Check::failed(name("findings"), WANTED, &report));
@@ -110,6 +117,18 @@ fn group_checks(own: &[Check]) -> SqlResult<Vec<Check>> {
         checks.push(failover_check(&candidates(faults)?, &members));
     }
     Ok(checks)
+}
+
+fn connections(checks: &[Check]) -> impl Iterator<Item = &Check> {
+    checks.iter().filter(|check| check.name.ends_with(": connection"))
+}
+
+/// Whether these checks have reached every node of the other groups. A group that is down may be one finding.
+pub(super) fn reaches_all(checks: &[Check]) -> bool {
+    connections(checks).all(|check| check.ok)
+        && !checks
+            .iter()
+            .any(|check| !check.ok && check.found.starts_with("down"))
 }
 
 /// Whether a member reports a fault of a third node that the primary has found too.
@@ -188,7 +207,10 @@ fn candidates(faults: Vec<(u32, MemberFault)>) -> SqlResult<Vec<CandidateRow>> {
 /// Each member's eligibility for promotion, with the reason. On the primary the reason includes the member's findings.
 pub(crate) fn explain_failover() -> SqlResult<Vec<CandidateRow>> {
     let members = members_of_primary()?;
-    let request = FindingsRequest { other_groups: false };
+    let request = FindingsRequest {
+        other_groups: false,
+        database: false,
+    };
     // For a member that does not respond in time, only its controller's report is used.
     let findings: Vec<(&MemberInfo, Vec<Check>)> = members
         .iter()
@@ -232,18 +254,35 @@ fn fault(findings: &[Check]) -> Option<MemberFault> {
 
 fn fetch(member: &MemberInfo, request: FindingsRequest, timeout: Duration) -> SqlResult<Findings> {
     let mut peer = Peer::connect_within(&member.dsn, Purpose::Sql, InterruptMode::Interruptible, timeout)?;
+    match ask(&mut peer, request)? {
+        Some(checks) => Ok(Findings {
+            checks,
+            complete: true,
+        }),
+        None => fetch_from_0_1_0(&mut peer, member),
+    }
+}
+
+/// The findings of another database of this server.
+pub(super) fn fetch_from_database(peer: &mut Peer, other_groups: bool) -> SqlResult<Vec<Check>> {
+    Ok(ask(
+        peer,
+        FindingsRequest {
+            other_groups,
+            database: true,
+        },
+    )?
+    .unwrap_or_default())
+}
+
+fn ask(peer: &mut Peer, request: FindingsRequest) -> SqlResult<Option<Vec<Check>>> {
     let request = json!({ "format": FORMAT, "findings": request }).to_string();
     let rows = peer.query(
         "SELECT (ha.node_exchange($1::jsonb) -> 'findings')::text",
         &[&request],
     )?;
-    match rows.value() {
-        Some(text) => Ok(Findings {
-            checks: serde_json::from_str(&text).map_err(|error| invalid("answer", &error))?,
-            complete: true,
-        }),
-        None => fetch_from_0_1_0(&mut peer, member),
-    }
+    let checks = rows.value().map(|text| serde_json::from_str(&text));
+    checks.transpose().map_err(|error| invalid("answer", &error))
 }
 
 /// Release 0.1.0 ignores the request. Its `ha.doctor()` needs the privileges of `pg_monitor` and overlooks paused replay.

@@ -4,6 +4,7 @@
 mod archive;
 mod backup;
 mod compare;
+mod databases;
 mod divergence;
 pub(crate) mod group;
 mod join;
@@ -39,6 +40,7 @@ use crate::pg::error::SqlResult;
 use crate::pg::libpq::{FirstValue, InterruptMode};
 use crate::pg::{self, server as pg_server};
 use crate::shmem::{self, watermarks};
+use crate::topology::further_database;
 use crate::{guc, status};
 
 /// How far the checks reach. Each scope includes the ones before it.
@@ -52,35 +54,59 @@ enum Scope {
     Group,
 }
 
-/// All checks. On a primary they include the findings of the other members.
+/// All checks. On a primary they include the findings of the other members and of the other replicated databases.
 pub(crate) fn doctor() -> SqlResult<Vec<Check>> {
-    let mut checks = checks(Scope::Group)?;
-    checks.extend(group::checks(&checks));
+    let mut checks = of_database(true)?;
+    checks.extend(databases::findings(&checks)?);
+    Ok(checks)
+}
+
+/// The checks of this database. Those of the server and of its group belong to the first database, which always checks the
+/// connections to `other_groups`.
+fn of_database(other_groups: bool) -> SqlResult<Vec<Check>> {
+    let is_further = shmem::databases::is_further();
+    let mut checks = checks(if other_groups || !is_further {
+        Scope::Group
+    } else {
+        Scope::Server
+    })?;
+    if !is_further {
+        checks.extend(group::checks(&checks));
+    }
     other_groups::merge_findings(&mut checks)?;
     Ok(checks)
 }
 
-/// This server's own checks. A check that is added here and fails on a standby shows on its primary too.
-fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
-    let subscriptions = subscriptions::all()?;
+/// The checks of the server itself.
+fn server_checks(subscriptions: &[Subscription], is_witness: bool) -> SqlResult<Vec<Check>> {
     let mut checks = prerequisites::server_checks(ReplicationLoad {
         subscriptions: subscriptions.len(),
         subscribers: catalog::provider_slots()?.len(),
-        origins: origins::count()?.max(origins_needed(&subscriptions)?),
+        origins: origins::count()?.max(origins_needed(subscriptions)?),
     });
-    if subscriptions.iter().any(|known| known.options.two_phase()) {
-        checks.push(prerequisites::can_prepare());
-    }
     checks.extend(archive::all()?);
-    // A witness has the group's entries, but no data to back up, and it is a member without being a node.
-    let is_witness = status::nodes()
-        .iter()
-        .any(|row| row.is_local && row.role == "witness");
     if !is_witness {
         checks.extend(backup::all());
     }
     checks.extend([runtime::library(), runtime::data_directory()]);
     checks.extend(router::checks());
+    Ok(checks)
+}
+
+/// This server's own checks. A check that is added here and fails on a standby shows on its primary too.
+fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
+    let (subscriptions, is_further) = (subscriptions::all()?, shmem::databases::is_further());
+    // A witness has the group's entries, but no data to back up, and it is a member without being a node.
+    let is_witness = status::nodes()
+        .iter()
+        .any(|row| row.is_local && row.role == "witness");
+    let mut checks = match is_further {
+        true => Vec::new(),
+        false => server_checks(&subscriptions, is_witness)?,
+    };
+    if subscriptions.iter().any(|known| known.options.two_phase()) {
+        checks.push(prerequisites::can_prepare());
+    }
     let local = match local_node() {
         Ok(local) => local,
         Err(report) => {
@@ -108,7 +134,7 @@ fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
     checks.push(rules::check_triggers()?);
     checks.extend(divergence::checks()?);
     checks.push(own_dsn(&local));
-    checks.push(own_clock());
+    checks.extend((!is_further).then(own_clock));
     let known = catalog::all()?;
     for peer in known
         .iter()
@@ -118,15 +144,17 @@ fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
         if peer.group_name == local.group_name {
             let there = member(peer);
             let can_be_asked = there.ok && peer.has_data() && scope == Scope::Group;
-            checks.push(there);
-            if can_be_asked {
-                checks.push(member::same_capacity(peer));
+            if is_further {
+                checks.extend(can_be_asked.then(|| databases::on_member(peer)));
+            } else {
+                checks.push(there);
+                checks.extend(can_be_asked.then(|| member::same_capacity(peer)));
             }
         } else if peer.has_data() && scope >= Scope::Connections {
             checks.extend(peer_checks(peer, &known));
         }
     }
-    if shmem::is_group_of_several() {
+    if shmem::is_group_of_several() && !is_further {
         let members = known
             .iter()
             .filter(|node| node.group_name == local.group_name)
@@ -144,6 +172,9 @@ fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
         checks.extend(compare::checks()?);
         checks.extend(large_objects::check()?);
         checks.extend(schema::checks(scope >= Scope::Connections)?);
+        if scope == Scope::Group && !is_further && group::reaches_all(&checks) {
+            checks.extend(databases::on_some_groups(&local)?);
+        }
     }
     // The watermarks are kept by the supervisor, which does not run on a standby.
     if !subscriptions.is_empty() && !pg_server::in_recovery() {
@@ -155,7 +186,8 @@ fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
 
 /// The check for a database that is not a node. It may have lost its identity.
 fn no_node() -> SqlResult<Check> {
-    let (found, hint) = match recover_identity::former_node(None)? {
+    let further = further_database::former_node()?.map(|(node, _)| node);
+    let (found, hint) = match recover_identity::former_node(None)?.or(further) {
         Some(node) => (
             format!(
                 "none, though the catalog has node \"{}\" of this server: its state directory was lost",

@@ -6,8 +6,9 @@ use crate::group::wal_space::{self, Outlook};
 use crate::node::catalog::Node;
 use crate::node::lost_slot;
 use crate::node::prerequisites::Check;
-use crate::pg::slot::logical;
-use crate::pg::wal;
+use crate::pg::slot::logical::{self, LogicalSlot};
+use crate::pg::{server, wal};
+use crate::shmem::databases;
 
 const WANTED: &str = "a subscriber that keeps up";
 
@@ -25,7 +26,18 @@ pub(super) fn is_lost(check: &Check) -> bool {
 pub(super) fn checks() -> Vec<Check> {
     let name = |slot: &str| format!("slot \"{slot}\"");
     let mut slots = logical::logical_slots();
-    slots.retain(|slot| slot.plugin == "pg_ha" && !slot.valid);
+    // A further database checks its own, and the first one all others.
+    let further = databases::further();
+    let is_elsewhere = |slot: &&LogicalSlot| match databases::is_further() {
+        true => slot.database != server::database_oid(),
+        false => further.iter().any(|known| known.oid == slot.database),
+    };
+    let elsewhere: Vec<String> = slots
+        .iter()
+        .filter(is_elsewhere)
+        .map(|slot| slot.name.clone())
+        .collect();
+    slots.retain(|slot| slot.plugin == "pg_ha" && !slot.valid && !elsewhere.contains(&slot.name));
     let lost = slots.iter().map(|slot| {
         let found = "lost the WAL that its subscriber needs";
         Check::new(
@@ -37,7 +49,9 @@ pub(super) fn checks() -> Vec<Check> {
         )
     });
     let mut outlooks = wal_space::outlooks();
-    outlooks.retain(|outlook| outlook.slot.has_subscriber && !outlook.slot.temporary);
+    outlooks.retain(|outlook| {
+        outlook.slot.has_subscriber && !outlook.slot.temporary && !elsewhere.contains(&outlook.slot.name)
+    });
     let others = outlooks.iter().map(|outlook| {
         let is_abandoned = outlook.slot.reader.is_none() && outlook.retained > wal::segment_size();
         let is_half_way = outlook.is_behind && outlook.retained > outlook.bytes_left;

@@ -3,6 +3,7 @@
 pub(crate) mod backup_launcher;
 pub(crate) mod clients;
 pub(crate) mod controller;
+pub(crate) mod databases;
 pub(crate) mod entries;
 pub(crate) mod fence;
 pub(crate) mod membership;

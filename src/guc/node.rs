@@ -11,6 +11,7 @@ use crate::pg::encoding;
 
 static NODE_NAME: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
 static DATABASE: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
+static LOCAL_DATABASES: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
 static STATE_DIRECTORY: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
 static CONNECT_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(5_000);
 static MAX_NODES: GucSetting<i32> = GucSetting::<i32>::new(64);
@@ -27,10 +28,19 @@ pub(super) fn define() {
     );
     GucRegistry::define_string_guc(
         c"ha.database",
-        c"Sets the database to replicate.",
+        c"Sets the first database to replicate, in which the members of a group connect to each other.",
         c"An empty string means the database in which the node was created.",
         &DATABASE,
         GucContext::Postmaster,
+        GucFlags::default(),
+    );
+    // Only ha.status_databases reads it.
+    GucRegistry::define_string_guc(
+        c"ha.local_databases",
+        c"Lists the databases that are meant to exist on this group alone.",
+        c"ha.doctor() reports any other database that is not replicated and that another group lacks.",
+        &LOCAL_DATABASES,
+        GucContext::Sighup,
         GucFlags::default(),
     );
     GucRegistry::define_string_guc(

@@ -246,6 +246,11 @@ pub(crate) fn router_is_wanted() -> bool {
     ROUTER.get() != RouterMode::off || HTTP.get()
 }
 
+/// `ha.http`.
+pub(crate) fn http_is_on() -> bool {
+    HTTP.get()
+}
+
 /// `ha.switchover_drain_timeout`.
 pub(crate) fn switchover_drain_timeout() -> Duration {
     milliseconds(&DRAIN_TIMEOUT)

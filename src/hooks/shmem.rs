@@ -1,13 +1,14 @@
 //! The hooks that reserve the shared memory area and attach every process to it.
 
-use std::sync::atomic::{AtomicPtr, Ordering};
-
 use pgrx::{pg_guard, pg_sys};
 
-use crate::group::membership;
-use crate::shmem::{AREA, layout::Area};
+use crate::group::{self, membership};
+use crate::pg::shmem::{LOCK_COUNT, set_locks};
+use crate::shmem::layout::{Area, Database};
+use crate::shmem::{AREA, databases};
 
 const AREA_NAME: &core::ffi::CStr = c"pg_ha shared state";
+const DATABASES_NAME: &core::ffi::CStr = c"pg_ha databases";
 const TRANCHE: &core::ffi::CStr = c"pg_ha";
 
 static mut PREVIOUS_REQUEST: pg_sys::shmem_request_hook_type = None;
@@ -24,6 +25,10 @@ pub(crate) fn register() {
     }
 }
 
+fn size_of_databases() -> usize {
+    size_of::<Database>() * databases::length()
+}
+
 #[pg_guard]
 unsafe extern "C-unwind" fn request() {
     // SAFETY: called by the postmaster in the only phase where reserving is allowed; the previous hook is C code.
@@ -31,15 +36,16 @@ unsafe extern "C-unwind" fn request() {
         if let Some(previous) = PREVIOUS_REQUEST {
             pg_sys::ffi::pg_guard_ffi_boundary(|| previous());
         }
-        pg_sys::RequestAddinShmemSpace(core::mem::size_of::<Area>());
-        pg_sys::RequestNamedLWLockTranche(TRANCHE.as_ptr(), Area::LOCKS as i32);
+        pg_sys::RequestAddinShmemSpace(size_of::<Area>() + size_of_databases());
+        pg_sys::RequestNamedLWLockTranche(TRANCHE.as_ptr(), LOCK_COUNT as i32);
     }
 }
 
 #[pg_guard]
 unsafe extern "C-unwind" fn startup() {
     // SAFETY: ShmemInitStruct under AddinShmemInitLock is the documented way to create or find an area; a new one is
-    // zeroed before anyone else can see it, and zero is a valid value of every field of `Area`.
+    // zeroed before anyone else can see it, and zero is a valid value of every field. The databases' entries are
+    // zero as the system has mapped them.
     unsafe {
         if let Some(previous) = PREVIOUS_STARTUP {
             pg_sys::ffi::pg_guard_ffi_boundary(|| previous());
@@ -49,17 +55,21 @@ unsafe extern "C-unwind" fn startup() {
         let mut found = false;
         let area: *mut Area =
             pg_sys::ShmemInitStruct(AREA_NAME.as_ptr(), core::mem::size_of::<Area>(), &mut found).cast();
+        let entries = pg_sys::ShmemInitStruct(DATABASES_NAME.as_ptr(), size_of_databases(), &mut false);
         if !found {
             core::ptr::write_bytes(area, 0, 1);
-            let locks = pg_sys::GetNamedLWLockTranche(TRANCHE.as_ptr());
-            (*area).attach_locks(|index, slot: &AtomicPtr<pg_sys::LWLock>| {
-                slot.store(&raw mut (*locks.add(index)).lock, Ordering::Relaxed);
-            });
+        }
+        set_locks(pg_sys::GetNamedLWLockTranche(TRANCHE.as_ptr()));
+        AREA.set(area);
+        databases::ENTRIES.set(entries.cast(), databases::length());
+        if !found {
+            (*area).assign_locks();
+            databases::initialize();
             // Before any session can commit.
             membership::fence_at_start(&(*area).fence);
+            group::databases::publish_at_start();
         }
         pg_sys::LWLockRelease(addin_lock);
-        AREA.set(area);
     }
 }
 

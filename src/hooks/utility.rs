@@ -29,6 +29,7 @@ const FEATURES: &[Feature] = &[
     gate::before_utility,
     session::before_utility,
     password::before_utility,
+    ddl::shared_objects::before_utility,
     ddl::capture::before_utility,
     utility::track,
     own_triggers::before_utility,

@@ -77,9 +77,13 @@ pub(crate) fn raise(time: i64) {
 /// Sets whether other groups exist whose changes may conflict with this node's. Without them no version is compared, so
 /// a corrected clock, or the slower clock of the next primary, must not block writes.
 pub(crate) fn set_has_peers(others: bool) {
-    if let Some(area) = shmem::area() {
-        area.clock_alone.store(u32::from(!others), Release);
+    if let Some(database) = shmem::database() {
+        database.clock_alone.store(u32::from(!others), Release);
     }
+}
+
+fn is_alone() -> bool {
+    shmem::database().is_none_or(|database| database.clock_alone.load(Acquire) != 0)
 }
 
 /// Before a transaction commits: whether it may ignore the clock, because it wrote nothing or is another node's.
@@ -168,7 +172,7 @@ fn wait_for_floor() -> SqlResult<()> {
                 return Ok(());
             }
             _ if WORKER.get() || !backend_type_waits() => return Ok(()),
-            _ if area.clock_built.load(Acquire) != BUILT || area.clock_alone.load(Acquire) != 0 => {
+            _ if area.clock_built.load(Acquire) != BUILT || is_alone() => {
                 return Ok(());
             }
             FloorCheck::Wait(left) if left < SHORT_WAIT => {

@@ -57,10 +57,10 @@ pub(crate) const KIND_POSITION: u8 = b'p';
 pub(crate) const KIND_REPLY_REQUESTED: u8 = b'a';
 
 pub(crate) fn run(index: usize) {
-    let Some(area) = shmem::area() else {
+    let Some(database) = shmem::database() else {
         bgworker::exit(0)
     };
-    let Some(shared) = area.subscriptions.get(index) else {
+    let Some(shared) = database.subscriptions.get(index) else {
         bgworker::exit(0)
     };
     if shared
@@ -84,7 +84,7 @@ pub(crate) fn run(index: usize) {
             shared.set_status(Status::Down);
         }
     });
-    bgworker::connect(area.local.read(|local| local.database_oid));
+    bgworker::connect(database.local.read(|local| local.database_oid));
     let (name, ended) = serve(index, shared);
     let applier_error = matches!(ended, StreamEnd::ApplierGone).then(|| appliers_error(shared));
     if let Some(status) = ended.status(shared) {
@@ -93,7 +93,11 @@ pub(crate) fn run(index: usize) {
         // Set the error first, so that a reader of the status finds it.
         let other = shared.set_error(&text);
         if shared.set_status(status) || other {
-            let context = format!("pg_ha subscription \"{name}\" is {}", status.as_str());
+            let context = format!(
+                "pg_ha {} is {}",
+                events::subscription_label(&name),
+                status.as_str()
+            );
             match applier_error {
                 Some(line) => log!("{context}: {line}"),
                 None => report.log_as(&context),
@@ -115,9 +119,9 @@ fn appliers_error(shared: &layout::Subscription) -> Option<String> {
 }
 
 fn clear_pid(index: usize) {
-    if let Some(area) = shmem::area() {
-        area.subscriptions[index].receiver_pid.store(0, Release);
-        pg::latch::wake(area.supervisor_pid.load(Acquire));
+    if let Some(database) = shmem::database() {
+        database.subscriptions[index].receiver_pid.store(0, Release);
+        pg::latch::wake(database.supervisor_pid.load(Acquire));
     }
 }
 
@@ -198,8 +202,8 @@ fn stream(
     if shared.failed_in_applier.load(Acquire) == 0 && shared.set_status(Status::Replicating) {
         shared.clear_error();
         log!(
-            "pg_ha subscription \"{}\" replicates from node \"{}\"",
-            subscription.name,
+            "pg_ha {} replicates from node \"{}\"",
+            events::subscription_label(&subscription.name),
             subscription.provider_name
         );
         record(

@@ -1,18 +1,18 @@
-//! The supervisor: one per server, started by the postmaster once recovery is over, started again a second after it
-//! ends.
+//! The supervisor: one per replicated database. The postmaster starts that of the first database once recovery is over, and
+//! again a second after it ends. That one starts the others.
 //!
-//! It waits until this server has an identity, connects to the identity's database, and publishes the local node and
-//! the known nodes. It keeps a receiver (which starts its own applier) running for every enabled subscription, with a
-//! growing delay while one keeps failing. `ha.*` functions that change the catalogs wake it at their commit.
+//! It waits until this server has an identity, connects to its database, and publishes the local node and the known nodes.
+//! It keeps a receiver (which starts its own applier) running for every enabled subscription, with a growing delay while
+//! one keeps failing. `ha.*` functions that change the catalogs wake it at their commit.
 //!
-//! It blocks only on its latch and on catalog locks. When the identity is removed it exits, since a worker cannot leave
-//! a database otherwise, and its successor waits for a new one. If it crashes, the server restarts everything; it holds
-//! no state that must survive.
+//! It blocks only on its latch and on catalog locks. When the node is dropped it exits, since a worker cannot leave a
+//! database otherwise. If it crashes, the server restarts everything; it holds no state that must survive.
 
 mod announce_members;
 pub(crate) mod cleanup_worker;
 mod compare_launcher;
 mod freeze_deadlocks;
+mod further_databases;
 mod join_launcher;
 mod member_dsns;
 mod prune_history;
@@ -25,7 +25,7 @@ mod wal_flush;
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::sync::atomic::Ordering::{Acquire, Release};
+use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 use std::time::{Duration, Instant};
 
 use pg_ha_model::{Backoff, Millis, NodeId};
@@ -34,14 +34,19 @@ use pgrx::prelude::*;
 
 use super::catalog::subscription_tables::{self, PendingTable};
 use super::catalog::worker_config::{self, KnownNode, PlannedSubscription};
-use super::catalog::{exceptions, join_state, pending_cleanup, row_versions, sequences};
+use super::catalog::{
+    ddl_log, exceptions, join_state, pending_cleanup, row_versions, schema_mode, sequences,
+};
 use super::clock;
 use crate::guc;
+use crate::node::catalog::{self as node_catalog, Node};
 use crate::node::events::{self, Severity};
+use crate::node::group_members;
 use crate::node::identity::{self, Identity};
 use crate::pg::error::{LastLogged, Report};
-use crate::pg::{bgworker, latch, spi};
-use crate::shmem::{self, Status, layout, subscription, tombstone_hints, watermarks};
+use crate::pg::{bgworker, latch, server, spi};
+use crate::router::monitor;
+use crate::shmem::{self, Status, databases, layout, subscription, tombstone_hints, watermarks};
 
 /// Longest time between two iterations.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -95,13 +100,23 @@ impl Supervised {
 }
 
 pub(crate) fn run() {
-    let Some(area) = shmem::area() else {
+    let Some(database) = shmem::database() else {
         bgworker::exit(0)
     };
-    area.supervisor_pid.store(bgworker::process_id(), Release);
+    let pid = &database.supervisor_pid;
+    if pid
+        .compare_exchange(0, bgworker::process_id(), AcqRel, Acquire)
+        .is_err()
+    {
+        bgworker::exit(1);
+    }
     bgworker::at_exit(clear_pid, 0);
-    let identity = wait_for_identity(area);
+    let identity = wait_for_identity(database).in_own_database();
     bgworker::connect(identity.database_oid);
+    let further = databases::own_registration();
+    let mut supervisors = further_databases::SupervisorLauncher::default();
+    let mut members = further_databases::MemberMirror::default();
+    let mut reports = monitor::FurtherReports::default();
     let mut supervised: HashMap<i32, Supervised> = HashMap::new();
     let mut planned = Vec::new();
     let mut pending = Vec::new();
@@ -127,7 +142,14 @@ pub(crate) fn run() {
     let mut last_logged = LastLogged::default();
     loop {
         bgworker::handle_interrupts(1);
-        let current = area.catalog_generation.load(Acquire);
+        let current = database.catalog_generation.load(Acquire);
+        if further
+            .as_ref()
+            .is_some_and(|further| !databases::further().contains(further))
+        {
+            stop_everything(database);
+            bgworker::exit(0);
+        }
         if generation != Some(current) {
             match read_catalogs(&identity) {
                 Ok(Some(found)) => {
@@ -139,12 +161,17 @@ pub(crate) fn run() {
                             }
                         }
                     }
-                    publish(&identity, &found.nodes);
-                    if let Err(error) = subscribers.announce_members(&identity.group_name) {
+                    database.roles.publish(found.ddl_position, found.last_role_ddl);
+                    publish(&identity, &found.database, &found.nodes);
+                    database.has_been_read.store(true, Release);
+                    if let Err(error) = group_members::save(&found.members) {
+                        last_logged.log("pg_ha could not store the group's members", error.into());
+                    }
+                    if let Err(error) = subscribers.announce_members(found.members) {
                         error.log_as("pg_ha could not send the group's members to subscribers");
                     }
                     gc.plan(&found.nodes, &found.subscriptions);
-                    if area.catalog_generation.load(Acquire) != current {
+                    if database.catalog_generation.load(Acquire) != current {
                         // The catalogs changed again: changes from more origins may now arrive here.
                         shmem::tombstone_hints::reset_scope();
                     }
@@ -154,11 +181,21 @@ pub(crate) fn run() {
                     pending = found.pending;
                     published = found.sequences;
                     generation = Some(current);
-                    area.seen_generation.store(current, Release);
+                    database.seen_generation.store(current, Release);
                 }
                 Ok(None) => {
-                    stop_everything(area);
-                    exit_without_identity(area, current);
+                    stop_everything(database);
+                    database.has_been_read.store(true, Release);
+                    let Some(further) = &further else {
+                        exit_without_identity(database, current)
+                    };
+                    // The node is being created or dropped, or this member has not been copied here yet.
+                    members.maintain(current, further.salt);
+                    if let Err(error) = further_databases::unregister_if_empty(further) {
+                        last_logged.log("pg_ha could not remove a database that is no node", error);
+                    }
+                    latch::wait(further_databases::RETRY_INTERVAL);
+                    continue;
                 }
                 Err(error) => {
                     // The catalogs may be locked. Running workers continue; try again soon.
@@ -174,19 +211,26 @@ pub(crate) fn run() {
             latch::wait(Duration::from_secs(1));
             continue;
         }
-        let next = supervise(area, &planned, &mut supervised).min(copies.maintain(&pending, &planned));
+        let next = supervise(database, &planned, &mut supervised).min(copies.maintain(&pending, &planned));
         let next = next
-            .min(quarantined.maintain(area, &supervised))
+            .min(quarantined.maintain(database, &supervised))
             .min(auto_retry.maintain(&supervised));
-        let next = next
-            .min(retention.maintain().unwrap_or(POLL_INTERVAL))
-            .min(history.maintain());
-        let next = next.min(subscribers.maintain().unwrap_or(POLL_INTERVAL));
-        let next = next.min(dsns.maintain(current).unwrap_or(POLL_INTERVAL));
-        let next = next.min(join.maintain(area).unwrap_or(POLL_INTERVAL));
+        let next = next.min(history.maintain());
+        // What concerns the whole server is left to the supervisor of the first database.
+        let others = match &further {
+            Some(further) => vec![members.maintain(current, further.salt), reports.send_if_due()],
+            None => vec![
+                supervisors.maintain(),
+                retention.maintain(),
+                subscribers.maintain(),
+                dsns.maintain(current),
+                flush.maintain(),
+            ],
+        };
+        let next = others.into_iter().flatten().fold(next, Duration::min);
+        let next = next.min(join.maintain(database).unwrap_or(POLL_INTERVAL));
         let next = next.min(comparisons.maintain(is_member).unwrap_or(POLL_INTERVAL));
         let next = next.min(deadlocks.maintain().unwrap_or(POLL_INTERVAL));
-        let next = next.min(flush.maintain().unwrap_or(POLL_INTERVAL));
         let next = match NodeId::new(identity.group_id as u32) {
             Ok(here) if generation.is_some() => next.min(gc.maintain(here, &planned)),
             _ => next,
@@ -235,18 +279,19 @@ pub(crate) fn run() {
 }
 
 fn clear_pid(_: usize) {
-    if let Some(area) = shmem::area() {
-        area.supervisor_pid.store(0, Release);
+    if let Some(database) = shmem::database() {
+        database.supervisor_pid.store(0, Release);
+        databases::first().inspect(|first| first.wake_supervisor());
     }
 }
 
 /// Waits until there is an identity that has not been found invalid since the catalogs last changed.
-fn wait_for_identity(area: &layout::Area) -> Identity {
+fn wait_for_identity(database: &layout::Database) -> Identity {
     let mut last_logged = LastLogged::default();
     loop {
         bgworker::handle_interrupts(1);
-        let stale = area.local.read(|local| local.node_id == u32::MAX)
-            && area.seen_generation.load(Acquire) == area.catalog_generation.load(Acquire);
+        let stale = database.local.read(|local| local.node_id == u32::MAX)
+            && database.seen_generation.load(Acquire) == database.catalog_generation.load(Acquire);
         match identity::on_disk() {
             Ok(Some(found)) if !stale => return found,
             Ok(_) => {}
@@ -273,6 +318,13 @@ fn announce_sequences(published: &[pg_sys::Oid], last_logged: &mut LastLogged) {
 
 /// The supervisor's copy of the catalogs.
 struct CatalogState {
+    /// The database's present name.
+    database: String,
+    /// The rows of the local group.
+    members: Vec<Node>,
+    /// The last entry of the DDL log, in schema mode `automatic`, and its last role statement.
+    ddl_position: Option<i64>,
+    last_role_ddl: i64,
     nodes: Vec<KnownNode>,
     subscriptions: Vec<PlannedSubscription>,
     /// For each subscription with quarantined transactions, the commit time of the oldest.
@@ -298,7 +350,19 @@ fn read_catalogs(identity: &Identity) -> Result<Option<CatalogState>, Report> {
         if !nodes.iter().any(|node| node.uid == identity.node_uid) {
             return Ok(None);
         }
+        let mut members = node_catalog::all()?;
+        members.retain(|node| node.group_name == identity.group_name);
+        let is_automatic = schema_mode::is_automatic();
+        let is_known = shmem::database().is_some_and(|database| database.roles.is_replicated());
         Ok(Some(CatalogState {
+            database: server::database_name(identity.database_oid).unwrap_or_default(),
+            members,
+            ddl_position: is_automatic.then(ddl_log::position),
+            last_role_ddl: if is_automatic && !is_known {
+                ddl_log::last_role_statement()?
+            } else {
+                0
+            },
             nodes,
             quarantined: exceptions::oldest_pending()?,
             subscriptions: worker_config::subscriptions(None)?,
@@ -310,7 +374,7 @@ fn read_catalogs(identity: &Identity) -> Result<Option<CatalogState>, Report> {
     bgworker::read(read)
 }
 
-fn publish(identity: &Identity, nodes: &[KnownNode]) {
+fn publish(identity: &Identity, name: &str, nodes: &[KnownNode]) {
     let views: Vec<layout::NodeView> = nodes
         .iter()
         .take((guc::max_nodes().max(1) as usize).min(layout::MAX_NODES))
@@ -319,14 +383,21 @@ fn publish(identity: &Identity, nodes: &[KnownNode]) {
     // Before the local node is published: a stream that starts needs both.
     shmem::publish_nodes(&views);
     clock::set_has_peers(nodes.iter().any(|node| node.group_name != identity.group_name));
-    if let Some(area) = shmem::area() {
+    if let Some(database) = shmem::database() {
         let first_member = nodes.iter().find(|node| node.node_id == identity.group_id);
-        if area.local.read(|local| local.node_id != identity.node_id as u32) {
+        if database
+            .local
+            .read(|local| local.node_id != identity.node_id as u32)
+        {
             clock::rebuild();
         }
-        area.local.write(|local| {
+        if !databases::is_further() {
+            databases::set_first_oid(Some(identity.database_oid));
+        }
+        database.local.write(|local| {
             local.node_id = identity.node_id as u32;
             local.database_oid = identity.database_oid;
+            local.database.set(name);
             local.node_uid.set(&identity.node_uid);
             local.node_name.set(&identity.node_name);
             local.group_name.set(&identity.group_name);
@@ -337,17 +408,20 @@ fn publish(identity: &Identity, nodes: &[KnownNode]) {
 }
 
 /// Exits because the identity does not belong to a known node.
-fn exit_without_identity(area: &layout::Area, generation: u64) -> ! {
+fn exit_without_identity(database: &layout::Database, generation: u64) -> ! {
     // Not a node, and not to be tried again before the catalogs change.
-    area.local.write(|local| local.node_id = u32::MAX);
+    database.local.write(|local| local.node_id = u32::MAX);
     shmem::publish_nodes(&[]);
     shmem::set_database_closed(false);
-    area.seen_generation.store(generation, Release);
+    databases::set_first_oid(None);
+    database.roles.publish(None, 0);
+    database.has_saved_members.store(false, Release);
+    database.seen_generation.store(generation, Release);
     bgworker::exit(1)
 }
 
-fn stop_everything(area: &layout::Area) {
-    for (index, shared) in area.subscriptions.iter().enumerate() {
+fn stop_everything(database: &layout::Database) {
+    for (index, shared) in database.subscriptions.iter().enumerate() {
         if shared.id.load(Acquire) != 0 {
             shared.stop();
             shared.terminate_workers();
@@ -358,12 +432,12 @@ fn stop_everything(area: &layout::Area) {
 
 /// Starts and stops workers to match the catalog; returns the time until the next check.
 fn supervise(
-    area: &layout::Area,
+    database: &layout::Database,
     planned: &[PlannedSubscription],
     supervised: &mut HashMap<i32, Supervised>,
 ) -> Duration {
     let mut next = POLL_INTERVAL;
-    drop_unplanned(area, planned, supervised);
+    drop_unplanned(database, planned, supervised);
     for subscription in planned {
         let state = match supervised.entry(subscription.id) {
             Entry::Occupied(known) => known.into_mut(),
@@ -373,7 +447,7 @@ fn supervise(
             },
         };
         next = next.min(supervise_subscription(
-            &area.subscriptions[state.shmem_index],
+            &database.subscriptions[state.shmem_index],
             subscription,
             state,
         ));
@@ -383,11 +457,11 @@ fn supervise(
 
 /// Stops the workers of dropped subscriptions, and releases their shared memory entries once the workers are gone.
 fn drop_unplanned(
-    area: &layout::Area,
+    database: &layout::Database,
     planned: &[PlannedSubscription],
     supervised: &mut HashMap<i32, Supervised>,
 ) {
-    for (index, shared) in area.subscriptions.iter().enumerate() {
+    for (index, shared) in database.subscriptions.iter().enumerate() {
         let id = shared.id.load(Acquire);
         if id != 0 && !planned.iter().any(|subscription| subscription.id == id) {
             shared.stop();
@@ -506,6 +580,7 @@ impl layout::NodeView {
         view.group_name.set(&node.group_name);
         view.region.set(node.region.as_deref().unwrap_or_default());
         view.kind.set(&node.kind);
+        view.uid.set(&node.uid);
         view
     }
 }

@@ -18,6 +18,7 @@ use super::identity;
 use super::state_dir::{Error, directory, ensure_directory, lock, private_file};
 use crate::guc;
 use crate::pg::error::Report;
+use crate::shmem::databases;
 
 /// Longer texts are cut, so that one event cannot push out all others.
 const MAX_MESSAGE_BYTES: usize = 4096;
@@ -68,8 +69,17 @@ pub(crate) fn record_for(
     kind: &str,
     severity: Severity,
     message: &str,
-    details: Value,
+    mut details: Value,
 ) {
+    let message = &match databases::own_registration() {
+        Some(further) => {
+            if let Some(details) = details.as_object_mut() {
+                details.insert("database".to_owned(), further.name.as_str().into());
+            }
+            format!("database \"{}\": {message}", further.name)
+        }
+        None => message.to_owned(),
+    };
     let event = Event {
         at: now(),
         node_name,
@@ -88,6 +98,14 @@ pub(crate) fn record_for(
         )
         .detail(crate::pg::error::sentence(&error.to_string()))
         .log();
+    }
+}
+
+/// A subscription's name for the server log, with its database if that is a further one.
+pub(crate) fn subscription_label(name: &str) -> String {
+    match databases::own_registration() {
+        Some(further) => format!("subscription \"{name}\" of database \"{}\"", further.name),
+        None => format!("subscription \"{name}\""),
     }
 }
 

@@ -4,16 +4,20 @@
 //! here if, and only if, the identity's uid is the uid of a row of `ha.node_catalog` in the identity's database.
 //! `node_create` writes the file before its commit and `node_drop` removes it after; a crash in between leaves an
 //! identity without a row (no node) or none with a row (no node either, `node_drop` takes the row away).
+//!
+//! In a [further database](crate::shmem::databases) the server has the same name and id, and another uid.
 
 use std::cell::RefCell;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use pg_ha_model::uid;
 use serde::{Deserialize, Serialize};
 
 use super::state_dir::{Error, Lock, directory, ensure_directory, lock, read_sealed, remove, write_sealed};
 use crate::pg::error::Report;
-use crate::pg::xact;
+use crate::pg::{server, xact};
+use crate::shmem::databases;
 
 /// The version of the file's content.
 pub(crate) const FORMAT: u32 = 1;
@@ -53,12 +57,32 @@ fn path() -> PathBuf {
     directory().join("identity")
 }
 
-/// The identity as the open transaction sees it.
+/// The identity as the open transaction sees it, in this process's database if that is a further one.
 pub(crate) fn current() -> Result<Option<Identity>, Error> {
     match PENDING.with_borrow(Clone::clone) {
         Some(Pending::Create(identity)) => Ok(Some(identity)),
         Some(Pending::Drop) => Ok(None),
-        None => on_disk(),
+        None => Ok(on_disk()?.map(Identity::in_own_database)),
+    }
+}
+
+/// The identity, if it is of this process's database.
+pub(crate) fn here() -> Result<Option<Identity>, Error> {
+    Ok(current()?.filter(|identity| identity.database_oid == server::database_oid()))
+}
+
+impl Identity {
+    /// The same server in this process's database, if that is a further one.
+    pub(crate) fn in_own_database(self) -> Identity {
+        match databases::own_registration() {
+            Some(further) => Identity {
+                node_uid: uid::salted(&self.node_uid, further.salt),
+                database: further.name,
+                database_oid: further.oid,
+                ..self
+            },
+            None => self,
+        }
     }
 }
 
@@ -93,6 +117,8 @@ pub(crate) fn lock_for_change() -> Result<Lock, Error> {
 
 /// Makes `identity` this server's when the open transaction commits.
 pub(crate) fn create_at_commit(identity: Identity, lock: Lock) {
+    // The supervisor of a dropped node may not have noticed yet.
+    databases::set_first_oid(None);
     set_pending(Some(Pending::Create(identity.clone())));
     let written = std::rc::Rc::new(std::cell::Cell::new(false));
     let was_written = written.clone();

@@ -1,13 +1,24 @@
 //! Advice for a slot that has lost its WAL: how its subscriber gets back into the cluster.
 
-use pg_ha_model::{NodeId, slot_name};
+use pg_ha_model::slot_name;
 
-use crate::shmem;
+use crate::pg::slot::logical;
+use crate::shmem::databases;
+use crate::shmem::layout::NodeView;
+
+/// The node that reads from a slot of this server, in whichever database.
+pub(crate) fn subscriber_of(slot: &str) -> Option<NodeView> {
+    let id = u32::from(slot_name::subscriber_of(slot)?.get());
+    let slot = logical::logical_slots()
+        .into_iter()
+        .find(|known| known.name == slot)?;
+    let nodes = databases::of(slot.database)?.known_nodes();
+    nodes.into_iter().find(|node| node.node_id == id)
+}
 
 /// For a slot of this server, which may belong to another tool.
 pub(crate) fn advice_for_slot(slot: &str) -> String {
-    let reads = |id: u32| NodeId::new(id).is_ok_and(|id| slot.starts_with(&slot_name::prefix(id)));
-    match shmem::nodes().iter().find(|node| reads(node.node_id)) {
+    match subscriber_of(slot) {
         Some(node) => advice_for_group(node.group_name.as_str()),
         None => "Its client has to start again from a new copy of the data, with a new slot.".to_owned(),
     }

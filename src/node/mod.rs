@@ -1,8 +1,10 @@
 //! The local node: its identity, state directory, event log and connections to peers.
 
+pub(crate) mod capacity;
 pub(crate) mod catalog;
 pub(crate) mod catalog_access;
 pub(crate) mod events;
+pub(crate) mod group_members;
 pub(crate) mod identity;
 pub(crate) mod local;
 pub(crate) mod lost_slot;

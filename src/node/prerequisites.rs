@@ -3,9 +3,11 @@
 
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
-use super::state_dir;
+use super::{capacity, state_dir};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::server;
+use crate::pg::slot::logical;
+use crate::shmem::databases;
 
 /// The name of the check on the state directory.
 pub(crate) const STATE_DIRECTORY: &str = "ha.state_directory";
@@ -62,18 +64,23 @@ pub(crate) struct ReplicationLoad {
 /// All checks on this server's settings and state directory.
 pub(crate) fn server_checks(load: ReplicationLoad) -> Vec<Check> {
     let here = SettingLookup(&server::setting);
-    let origins = load.origins.max(load.subscriptions);
+    // The server's other databases take their share.
+    let elsewhere: usize = databases::others().map(|other| other.subscription_count()).sum();
+    let origins = load.origins.max(load.subscriptions) + elsewhere;
+    let mut other_slots = logical::logical_slots();
+    other_slots.retain(|slot| slot.plugin == "pg_ha" && slot.database != server::database_oid());
+    let subscribers = load.subscribers + other_slots.len();
     let has_setting = server::version_number() >= 180_000;
     // Before PostgreSQL 18, max_replication_slots limits slots and origins, each separately.
-    let slots = load.subscribers.max(if has_setting { 0 } else { origins });
-    let mut checks = provider_checks(&here, slots, load.subscribers);
+    let slots = subscribers.max(if has_setting { 0 } else { origins });
+    let mut checks = provider_checks(&here, slots, subscribers);
     if has_setting {
         let wanted = origins.max(2 * load.subscriptions).max(2);
         checks.push(here.at_least("max_active_replication_origins", wanted));
     }
     // The controller, the supervisor and PostgreSQL's own launcher, then a receiver and an applier for each subscription.
     // The router adds its agent.
-    let fixed = 3 + usize::from(crate::guc::router_is_wanted());
+    let fixed = 3 + usize::from(crate::guc::router_is_wanted()) + capacity::workers_of_other_databases();
     checks.push(here.at_least("max_worker_processes", fixed + 2 * load.subscriptions.max(1)));
     checks.push(state_directory());
     checks

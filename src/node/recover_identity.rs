@@ -6,6 +6,7 @@ use serde_json::json;
 
 use super::catalog::{self, Node};
 use super::events::{self, Severity};
+use super::group_members;
 use super::identity::{self, Identity};
 use super::peer::dsn_checks;
 use crate::pg::error::{Report, SqlResult};
@@ -37,6 +38,14 @@ pub(crate) fn recover(node: &Node) -> SqlResult<String> {
         )
         .detail(format!("The name given is \"{name}\"."))
         .hint("Pass that name, or change ha.node_name in postgresql.conf and restart the server."));
+    }
+    if group_members::is_of_further_database(node) {
+        return Err(Report::new(
+            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            format!("cannot recover node \"{name}\" in this database"),
+        )
+        .detail("This was not the first database that the server replicated.")
+        .hint("Run ha.rejoin() in that database, and then here."));
     }
     // A copy that runs elsewhere is not the node.
     dsn_checks::require_local_dsn(&node.dsn)?;

@@ -14,6 +14,7 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use crate::guc;
 use crate::pg::error::{Report, sentence};
 use crate::pg::server;
+use crate::shmem::databases;
 
 /// A failed operation on a file of the state directory.
 #[derive(Debug, thiserror::Error)]
@@ -92,7 +93,37 @@ pub(crate) fn directory() -> PathBuf {
 
 /// Creates the state directory if it is missing, accessible only to the server's user.
 pub(crate) fn ensure_directory() -> Result<PathBuf, Error> {
-    let directory = directory();
+    ensure(directory())
+}
+
+/// The directory for the files of one database: the state directory itself, unless it is a further one.
+pub(crate) fn database_directory(further: Option<u32>) -> PathBuf {
+    match further {
+        Some(oid) => directory().join(format!("database-{oid}")),
+        None => directory(),
+    }
+}
+
+/// That of this process's database.
+pub(crate) fn own_directory() -> PathBuf {
+    database_directory(databases::own_registration().map(|further| further.oid))
+}
+
+/// Creates it if it is missing.
+pub(crate) fn ensure_own_directory() -> Result<PathBuf, Error> {
+    ensure(own_directory())
+}
+
+/// Removes the files of a further database.
+pub(crate) fn remove_database(oid: u32) -> Result<(), Error> {
+    let path = database_directory(Some(oid));
+    match fs::remove_dir_all(&path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Error::io("remove", &path)(error)),
+        _ => Ok(()),
+    }
+}
+
+fn ensure(directory: PathBuf) -> Result<PathBuf, Error> {
     if !directory.is_dir() {
         DirBuilder::new()
             .recursive(true)

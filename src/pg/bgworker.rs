@@ -74,6 +74,25 @@ pub(crate) fn register_controller() {
         .load();
 }
 
+/// Starts the supervisor of a further database. This process is notified when it starts and exits.
+pub(crate) fn start_supervisor(database: u32) -> Option<DynamicBackgroundWorker> {
+    prepared(
+        "pg_ha supervisor",
+        "pg_ha_further_supervisor_main",
+        pg_sys::Datum::from(0),
+    )
+    .set_extra(&database.to_string())
+    .load_dynamic()
+    .ok()
+}
+
+/// The database that this worker was started for: its starter's, unless it is a supervisor.
+pub(crate) fn own_database() -> u32 {
+    pgrx::bgworkers::BackgroundWorker::get_extra()
+        .parse()
+        .unwrap_or(0)
+}
+
 /// Starts a receiver for the subscription at this index. This process is notified when it starts and exits.
 pub(crate) fn start_receiver(index: usize) -> Option<DynamicBackgroundWorker> {
     start("pg_ha receiver", "pg_ha_receiver_main", index, 0)
@@ -125,15 +144,11 @@ pub(crate) fn start_backup_worker() {
 
 /// Starts a worker that retries one quarantined transaction, or all with 0, and exits.
 pub(crate) fn start_retry_worker(transaction_id: i64) -> Option<WorkerGuard> {
-    // The database of this session: what shared memory knows of the node may be older than what it has committed.
-    // SAFETY: a variable of this process.
-    let database = unsafe { pg_sys::MyDatabaseId };
     prepared(
         "pg_ha retrier",
         "pg_ha_retrier_main",
         pg_sys::Datum::from(transaction_id),
     )
-    .set_extra(&database.to_u32().to_string())
     .load_dynamic()
     .ok()
     .map(|worker| WorkerGuard(Some(worker)))
@@ -173,6 +188,7 @@ fn prepared(kind: &str, function: &str, argument: pg_sys::Datum) -> BackgroundWo
         .set_library("pg_ha")
         .set_function(function)
         .set_argument(Some(argument))
+        .set_extra(&super::server::database_oid().to_string())
         .enable_spi_access()
         .set_restart_time(None)
         .set_notify_pid(process_id())

@@ -17,9 +17,16 @@ pub(crate) struct NamedLock {
 }
 
 impl NamedLock {
+    /// Kinds from this one on are shared by all databases.
+    pub(crate) const SERVER_WIDE: u16 = 0x100;
+
     fn tag(self) -> pg_sys::LOCKTAG {
         pg_sys::LOCKTAG {
-            locktag_field1: server::database_oid(),
+            locktag_field1: if self.kind < Self::SERVER_WIDE {
+                server::database_oid()
+            } else {
+                0
+            },
             locktag_field2: pg_sys::ExtensionRelationId.to_u32(),
             locktag_field3: self.key,
             locktag_field4: self.kind,

@@ -107,6 +107,12 @@ pub(crate) fn running_version() -> u32 {
     })
 }
 
+/// `max_worker_processes`.
+pub(crate) fn max_worker_processes() -> usize {
+    // SAFETY: reads a setting.
+    usize::try_from(unsafe { pg_sys::max_worker_processes }).unwrap_or(0)
+}
+
 /// The database of this session; zero outside of one.
 pub(crate) fn database_oid() -> u32 {
     // SAFETY: a plain global of this process.

@@ -1,7 +1,8 @@
-//! Building blocks for data in shared memory: a pointer to an area, a value behind a lightweight lock, a byte buffer.
+//! Building blocks for data in shared memory: pointers to an area and to an array, a value behind a lightweight lock, a
+//! byte buffer.
 
 use std::cell::UnsafeCell;
-use std::sync::atomic::{AtomicPtr, Ordering};
+use std::sync::atomic::{AtomicPtr, AtomicUsize, Ordering};
 
 use pgrx::pg_sys;
 
@@ -25,12 +26,65 @@ impl<T: Sync> AreaPointer<T> {
     }
 }
 
+/// This process's pointer to an array in shared memory.
+pub(crate) struct AreaArray<T> {
+    start: AtomicPtr<T>,
+    length: AtomicUsize,
+}
+
+impl<T: Sync> AreaArray<T> {
+    pub(crate) const fn null() -> Self {
+        Self {
+            start: AtomicPtr::new(core::ptr::null_mut()),
+            length: AtomicUsize::new(0),
+        }
+    }
+
+    /// # Safety
+    /// `start` points to `length` values that stay mapped for as long as this process uses them. Each is valid, and all
+    /// zero bytes is a valid value too.
+    pub(crate) unsafe fn set(&self, start: *mut T, length: usize) {
+        self.start.store(start, Ordering::Relaxed);
+        self.length.store(length, Ordering::Release);
+    }
+
+    fn pointer(&self, index: usize) -> Option<*mut T> {
+        (index < self.length.load(Ordering::Acquire))
+            .then(|| self.start.load(Ordering::Relaxed).wrapping_add(index))
+    }
+
+    pub(crate) fn get(&self, index: usize) -> Option<&T> {
+        // SAFETY: within the array, and valid by the contract of `set`.
+        self.pointer(index).map(|value| unsafe { &*value })
+    }
+
+    /// Sets a value to all zero bytes. No process may be using it.
+    pub(crate) fn zeroed(&self, index: usize) -> Option<&T> {
+        // SAFETY: within the array, and the result is valid by the contract of `set`.
+        unsafe { core::ptr::write_bytes(self.pointer(index)?, 0, 1) };
+        self.get(index)
+    }
+}
+
+/// The lightweight locks of our tranche.
+static LOCKS: AtomicPtr<pg_sys::LWLockPadded> = AtomicPtr::new(core::ptr::null_mut());
+
+/// How many locks the tranche has.
+pub(crate) const LOCK_COUNT: usize = 8;
+
+/// # Safety
+/// `locks` points to [`LOCK_COUNT`] initialized locks that stay mapped for as long as this process uses them.
+pub(crate) unsafe fn set_locks(locks: *mut pg_sys::LWLockPadded) {
+    LOCKS.store(locks, Ordering::Release);
+}
+
 /// A value in shared memory guarded by a lightweight lock of our tranche.
 ///
 /// The closures run with the lock held and interrupts held off: no SPI, no network, no error may be raised in them.
 #[repr(C)]
 pub(crate) struct Guarded<T> {
-    lock: AtomicPtr<pg_sys::LWLock>,
+    /// The number of its lock.
+    lock: AtomicUsize,
     value: UnsafeCell<T>,
 }
 
@@ -53,8 +107,10 @@ impl<T> Guarded<T> {
     }
 
     fn acquire(&self, mode: pg_sys::LWLockMode::Type) -> Held {
-        let lock = self.lock.load(Ordering::Relaxed);
-        // SAFETY: `lock` was set from GetNamedLWLockTranche before any process could see the area.
+        let number = self.lock.load(Ordering::Relaxed) % LOCK_COUNT;
+        // SAFETY: the locks were set before any process could see a guarded value, and the number is within them.
+        let lock = unsafe { &raw mut (*LOCKS.load(Ordering::Acquire).add(number)).lock };
+        // SAFETY: an initialized lock.
         unsafe { pg_sys::LWLockAcquire(lock, mode) };
         Held(lock)
     }
@@ -76,9 +132,9 @@ impl Drop for Held {
 }
 
 impl<T> Guarded<T> {
-    /// For `Area::attach_locks`: where the lock's address is kept.
-    pub(crate) fn lock_slot(&self) -> &AtomicPtr<pg_sys::LWLock> {
-        &self.lock
+    /// Chooses its lock, before any process uses the value.
+    pub(crate) fn assign_lock(&self, number: usize) {
+        self.lock.store(number, Ordering::Relaxed);
     }
 }
 

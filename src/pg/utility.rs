@@ -37,15 +37,20 @@ macro_rules! parse_nodes {
 }
 
 parse_nodes! {
+    AlterDatabaseSetStmt: T_AlterDatabaseSetStmt,
     AlterDatabaseStmt: T_AlterDatabaseStmt,
+    AlterOwnerStmt: T_AlterOwnerStmt,
+    AlterRoleSetStmt: T_AlterRoleSetStmt,
     AlterSeqStmt: T_AlterSeqStmt,
     AlterTableStmt: T_AlterTableStmt,
     ClusterStmt: T_ClusterStmt,
+    CommentStmt: T_CommentStmt,
     CopyStmt: T_CopyStmt,
     CreatedbStmt: T_CreatedbStmt,
     CreateSeqStmt: T_CreateSeqStmt,
     CreateTrigStmt: T_CreateTrigStmt,
     DropStmt: T_DropStmt,
+    GrantStmt: T_GrantStmt,
     LockStmt: T_LockStmt,
     ReindexStmt: T_ReindexStmt,
     RenameStmt: T_RenameStmt,
@@ -69,6 +74,39 @@ impl Statement {
             read_only_tree,
             in_subtransaction: false,
         }
+    }
+
+    /// The other databases whose owner, privileges, comment or settings it changes.
+    pub(crate) fn other_databases(&self) -> Vec<u32> {
+        let (mut names, mut nodes) = (Vec::new(), Vec::new());
+        if let Some(set) = self.node::<pg_sys::AlterDatabaseSetStmt>() {
+            names.push(set.dbname);
+        } else if let Some(set) = self.node::<pg_sys::AlterRoleSetStmt>() {
+            names.push(set.database);
+        } else if let Some(alter) = self.node::<pg_sys::AlterOwnerStmt>() {
+            nodes.extend((alter.objectType == pg_sys::ObjectType::OBJECT_DATABASE).then_some(alter.object));
+        } else if let Some(comment) = self.node::<pg_sys::CommentStmt>() {
+            nodes.extend((comment.objtype == pg_sys::ObjectType::OBJECT_DATABASE).then_some(comment.object));
+        } else if let Some(grant) = self
+            .node::<pg_sys::GrantStmt>()
+            .filter(|grant| grant.objtype == pg_sys::ObjectType::OBJECT_DATABASE)
+        {
+            // SAFETY: the grammar makes `objects` a list of nodes.
+            nodes.extend(unsafe { members(grant.objects) }.map(|node| node.cast()));
+        }
+        // SAFETY: a node that names a database is a String.
+        names.extend(
+            nodes
+                .into_iter()
+                .map(|node| unsafe { (*node.cast::<pg_sys::String>()).sval }),
+        );
+        names.retain(|name| !name.is_null());
+        // SAFETY: names from the statement; the lookup returns 0 for an unknown one.
+        let oids = names
+            .into_iter()
+            .map(|name| unsafe { pg_sys::get_database_oid(name, true) }.to_u32());
+        oids.filter(|oid| ![0, super::server::database_oid()].contains(oid))
+            .collect()
     }
 
     pub(crate) fn planned(&self) -> *mut pg_sys::PlannedStmt {

@@ -18,6 +18,7 @@ use crate::guc;
 use crate::node::state_dir;
 use crate::pg::wait_event_set::SocketWait;
 use crate::pg::{self, bgworker, latch, server, wal};
+use crate::shmem::databases;
 use crate::shmem::layout::Area;
 use crate::shmem::mailbox::request::{self, Request};
 use crate::shmem::{self, fence};
@@ -213,6 +214,16 @@ impl Agent {
         Ok(())
     }
 
+    /// A further database that joins or is moved does not take the whole server out of service.
+    fn is_first_database_closed(&self) -> bool {
+        let router = &self.area.router;
+        databases::first().is_some_and(|first| first.is_closed.load(Acquire))
+            || databases::first_oid().map_or_else(
+                || router.moved_databases().next().is_some(),
+                |oid| router.has_closed(oid),
+            )
+    }
+
     /// None until the controller has answered once.
     fn status(&mut self) -> Option<Status> {
         let answer = request::call_controller(&Request::GroupStatus, CONTROLLER_TIMEOUT);
@@ -226,8 +237,7 @@ impl Agent {
             in_recovery,
             writable: !in_recovery
                 && fence::closed(&self.area.fence).is_none()
-                && self.area.closed_database.load(Acquire) == 0
-                && self.area.router.closed_database() == 0,
+                && !self.is_first_database_closed(),
             lease_ms: fence::lease_remaining_ms(&self.area.fence),
             stopping: server::is_stopping(),
             replay_paused: in_recovery && recovery_settings::is_replay_paused(),

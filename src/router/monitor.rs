@@ -6,15 +6,16 @@
 use std::time::{Duration, Instant};
 
 use pg_ha_router_api::message::ToRouter;
-use pg_ha_router_api::status::Report;
+use pg_ha_router_api::status::{DATABASE_MARK, Report};
 use pgrx::JsonB;
 use pgrx::prelude::*;
 use serde_json::Value;
 
 use super::link::Link;
+use crate::guc;
 use crate::node::identity;
 use crate::pg::standby_worker::StandbyWorker;
-use crate::pg::{bgworker, spi};
+use crate::pg::{bgworker, server, spi};
 
 /// A section of the report, and its query.
 type Section = (&'static str, &'static str);
@@ -76,6 +77,9 @@ const VIEWS: &[Section] = &[
     ),
 ];
 
+/// The sections that each further database has rows in.
+const PER_DATABASE: [&str; 3] = ["subscriptions", "comparisons", "exceptions"];
+
 /// The doctor can wait seconds for each node that does not respond, so it has a worker of its own.
 const DOCTOR: &[Section] = &[("doctor", "SELECT * FROM ha.doctor()")];
 
@@ -104,7 +108,35 @@ impl Monitors {
     }
 }
 
-/// The node's database. A witness has none.
+/// The reports of a further database. Its supervisor sends them, because a worker for each database would cost too much.
+#[derive(Default)]
+pub(crate) struct FurtherReports(Option<Instant>);
+
+impl FurtherReports {
+    /// Returns when the next is due.
+    pub(crate) fn send_if_due(&mut self) -> Option<Duration> {
+        let (sections, interval) = TASKS[0];
+        if !guc::http_is_on() {
+            return None;
+        }
+        if self.0.is_none_or(|at| at.elapsed() >= interval) {
+            self.0 = Some(Instant::now());
+            let own = sections.iter().filter(|(name, _)| PER_DATABASE.contains(name));
+            let rows = own.filter_map(|(name, query)| {
+                let rows = rows(&format!(
+                    "SELECT current_database() AS database, q.* FROM ({query}) q"
+                ))?;
+                Some((format!("{name}{DATABASE_MARK}{}", server::database_oid()), rows))
+            });
+            send(bgworker::with_setting(c"lock_timeout", c"100ms", || {
+                rows.collect()
+            }));
+        }
+        self.0.map(|at| interval.saturating_sub(at.elapsed()))
+    }
+}
+
+/// The first database. A witness has none.
 fn database() -> Option<u32> {
     Some(identity::on_disk().ok()??.database_oid)
 }
@@ -121,6 +153,10 @@ pub(crate) fn run(task: usize) {
         .iter()
         .filter_map(|(name, query)| Some(((*name).to_owned(), rows(query)?)))
         .collect();
+    send(report);
+}
+
+fn send(report: Report) {
     // The agent logs problems with the router.
     let _sent = Link::connect().and_then(|mut link| link.send(&ToRouter::Report(report)));
 }

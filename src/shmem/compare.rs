@@ -36,7 +36,7 @@ impl ComparisonProgress {
 }
 
 pub(crate) fn all() -> &'static [ComparisonProgress] {
-    super::area().map_or(&[], |area| &area.comparisons)
+    super::database().map_or(&[], |database| &database.comparisons)
 }
 
 /// Takes an entry for this process, and returns its index.

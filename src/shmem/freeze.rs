@@ -36,8 +36,16 @@ pub(crate) struct ApplierPart {
     pub(crate) pinned: AtomicU32,
 }
 
+impl SharedFreeze {
+    /// Starts the counters at this value.
+    pub(super) fn count_from(&self, start: u64) {
+        self.changes.store(start, Relaxed);
+        self.seals.store(start, Relaxed);
+    }
+}
+
 fn shared() -> Option<&'static SharedFreeze> {
-    super::area().map(|area| &area.freeze)
+    super::database().map(|database| &database.freeze)
 }
 
 pub(crate) fn read<R: Default>(look: impl FnOnce(&Freeze) -> R) -> R {
@@ -78,9 +86,9 @@ pub(crate) fn note_thawed() {
 
 /// The subscriptions that have an applier.
 pub(crate) fn appliers() -> impl Iterator<Item = (&'static Subscription, &'static ApplierPart)> {
-    super::area()
+    super::database()
         .into_iter()
-        .flat_map(|area| area.subscriptions.iter().zip(&area.freeze.appliers))
+        .flat_map(|database| database.subscriptions.iter().zip(&database.freeze.appliers))
         .filter(|(subscription, _)| subscription.applier_pid.load(Acquire) != 0)
 }
 

@@ -1,6 +1,6 @@
 //! The layout of shared memory. Every field's zero is valid and means "nothing yet".
 
-use std::sync::atomic::{AtomicI32, AtomicI64, AtomicPtr, AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64, AtomicU32, AtomicU64};
 
 use pg_ha_model::NodeId;
 
@@ -23,16 +23,55 @@ pub(crate) const MAX_MAIL_BYTES: usize = 160 * 1024;
 /// Most bytes of a node's region.
 pub(crate) const MAX_REGION_BYTES: usize = 256;
 
+/// What belongs to the whole server.
 #[repr(C)]
 pub(crate) struct Area {
+    pub(super) directory: super::databases::Directory,
+    /// The newest commit time here, local or applied, and whether it is known since the server started; see
+    /// [`crate::logical::clock`].
+    pub(crate) clock_floor: AtomicI64,
+    pub(crate) clock_built: AtomicU32,
+    /// The clock floor that is in the state directory.
+    pub(crate) saved_clock_floor: AtomicI64,
+    /// The end of the WAL after the last watermark message of any database, and when something else was last found there.
+    pub(crate) wal_after_watermark: AtomicU64,
+    pub(crate) wal_after_activity: AtomicU64,
+    /// Time and counter of the last snowflake id.
+    pub(crate) snowflake: AtomicI64,
+    pub(crate) fence: Fence,
+    pub(crate) streams: super::streams::Streams,
+    pub(crate) router: super::router::RouterState,
+    pub(crate) group: Guarded<GroupView>,
+    pub(crate) slots: Guarded<SlotsView>,
+    pub(crate) holds: Guarded<HoldsView>,
+    pub(crate) held_senders: [HeldSender; MAX_HELD_SENDERS],
+    pub(crate) mailboxes: [Mailbox; MAILBOXES],
+    /// Process id of the controller, 0 while there is none.
+    pub(crate) controller_pid: AtomicI32,
+    /// The bytes of WAL written per second, recently. Written by the controller.
+    pub(crate) wal_rate: AtomicU64,
+    /// 1 if the startup process was a detached standby's at its last reload. Written by that process alone.
+    pub(crate) startup_detached: AtomicU32,
+    /// Whether the postmaster notifies a service manager of its state, see [`crate::group::restart::systemd`].
+    pub(crate) service_manager: AtomicU32,
+}
+
+/// What belongs to one replicated database; see [`super::databases`].
+#[repr(C)]
+pub(crate) struct Database {
+    /// The OID, name and salt of a further database.
+    pub(super) registration: Guarded<(u32, Text<256>, u64)>,
     /// Process id of the supervisor, 0 while there is none.
     pub(crate) supervisor_pid: AtomicI32,
     /// Process id of the cleanup worker, 0 while there is none.
     pub(crate) cleanup_worker_pid: AtomicI32,
     /// Process id of the join worker, 0 while there is none.
     pub(crate) join_worker_pid: AtomicI32,
-    /// The node's database while it refuses writes because it joins or has parted; otherwise 0.
-    pub(crate) closed_database: AtomicU32,
+    /// It refuses writes because it joins or has parted.
+    pub(crate) is_closed: AtomicBool,
+    /// Its supervisor has read the catalogs, and has stored its members, since the server started.
+    pub(crate) has_been_read: AtomicBool,
+    pub(crate) has_saved_members: AtomicBool,
     /// Grows with every committed change of the ha.* catalogs.
     pub(crate) catalog_generation: AtomicU64,
     /// The generation that the supervisor has last acted on.
@@ -66,36 +105,15 @@ pub(crate) struct Area {
     pub(crate) force_pruned: AtomicI64,
     /// The same for each origin; index 0 is for unknown origins.
     pub(crate) force_pruned_by_origin: [AtomicI64; MAX_NODES + 1],
-    /// The newest commit time here, local or applied, and whether it is known since the server started; see
-    /// [`crate::logical::clock`].
-    pub(crate) clock_floor: AtomicI64,
-    pub(crate) clock_built: AtomicU32,
     /// 1 if this node knows no other group, so that no other node writes its rows.
     pub(crate) clock_alone: AtomicU32,
-    /// Time and counter of the last snowflake id.
-    pub(crate) snowflake: AtomicI64,
     /// Which tables have conflict metadata, see [`super::tombstone_hints`].
     pub(crate) tombstone_hints: TombstoneHints,
     /// Recent version vectors of other nodes, see [`super::seen_history`].
     pub(crate) seen_histories: [SeenHistory; MAX_SEEN_HISTORIES],
-    pub(crate) fence: Fence,
     pub(crate) freeze: super::freeze::SharedFreeze,
-    pub(crate) streams: super::streams::Streams,
-    pub(crate) router: super::router::RouterState,
+    pub(crate) roles: super::roles::RoleHistory,
     pub(crate) comparisons: [super::compare::ComparisonProgress; super::compare::MAX_COMPARISONS],
-    pub(crate) group: Guarded<GroupView>,
-    pub(crate) slots: Guarded<SlotsView>,
-    pub(crate) holds: Guarded<HoldsView>,
-    pub(crate) held_senders: [HeldSender; MAX_HELD_SENDERS],
-    pub(crate) mailboxes: [Mailbox; MAILBOXES],
-    /// Process id of the controller, 0 while there is none.
-    pub(crate) controller_pid: AtomicI32,
-    /// The bytes of WAL written per second, recently. Written by the controller.
-    pub(crate) wal_rate: AtomicU64,
-    /// 1 if the startup process was a detached standby's at its last reload. Written by that process alone.
-    pub(crate) startup_detached: AtomicU32,
-    /// Whether the postmaster notifies a service manager of its state, see [`crate::group::restart::systemd`].
-    pub(crate) service_manager: AtomicU32,
 }
 
 /// Most (node, origin) pairs with a version vector history.
@@ -280,12 +298,13 @@ pub(crate) struct Mailbox {
     pub(crate) content: MailboxContent<MAX_MAIL_BYTES>,
 }
 
-/// This server's identity, once it has been found in the catalog of its database.
+/// This server's identity in a database, once it has been found in its catalog.
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub(crate) struct LocalNode {
     pub(crate) node_id: u32,
     pub(crate) database_oid: u32,
+    pub(crate) database: Text<256>,
     pub(crate) node_uid: Text<40>,
     pub(crate) node_name: Text<64>,
     pub(crate) group_name: Text<64>,
@@ -303,6 +322,7 @@ pub(crate) struct NodeView {
     pub(crate) group_name: Text<64>,
     pub(crate) region: Text<MAX_REGION_BYTES>,
     pub(crate) kind: Text<16>,
+    pub(crate) uid: Text<40>,
     /// Learned in the handshake of a subscription, 0 and empty before.
     pub(crate) server_version_num: u32,
     pub(crate) extension_version: Text<32>,
@@ -330,7 +350,7 @@ pub(crate) struct Subscription {
     pub(crate) early_applier_pid: AtomicI32,
     /// The queue of the early applier whose work the applier still wants; 0 = none.
     pub(crate) early_queue: AtomicU32,
-    /// The catalog generation (`Area::catalog_generation`) as of which the running applier knows which tables are
+    /// The catalog generation (`Database::catalog_generation`) as of which the running applier knows which tables are
     /// being copied; 0 before it has read them.
     pub(crate) sync_state_generation: AtomicU64,
     /// 1 while the provider's commits wait for this subscription.
@@ -413,20 +433,24 @@ pub(crate) struct RunningCopy {
 }
 
 impl Area {
-    /// Lightweight locks that the area needs.
-    pub(crate) const LOCKS: usize = 8;
+    /// Gives every guarded value its lock.
+    pub(crate) fn assign_locks(&self) {
+        self.group.assign_lock(3);
+        self.slots.assign_lock(4);
+        self.holds.assign_lock(5);
+        self.streams.rule.assign_lock(6);
+    }
+}
 
-    /// Gives every guarded value its lock: one for all subscriptions' text, since it is touched a few times a minute.
-    pub(crate) fn attach_locks(&self, mut attach: impl FnMut(usize, &AtomicPtr<pgrx::pg_sys::LWLock>)) {
-        attach(0, self.local.lock_slot());
-        attach(1, self.nodes.lock_slot());
-        attach(3, self.group.lock_slot());
-        attach(4, self.slots.lock_slot());
-        attach(5, self.holds.lock_slot());
-        attach(6, self.streams.rule.lock_slot());
-        attach(7, self.freeze.state.lock_slot());
+impl Database {
+    /// The same. All databases share these locks, and all subscriptions one for their text, which rarely changes.
+    pub(super) fn assign_locks(&self) {
+        self.registration.assign_lock(0);
+        self.local.assign_lock(0);
+        self.nodes.assign_lock(1);
+        self.freeze.state.assign_lock(7);
         for subscription in &self.subscriptions {
-            attach(2, subscription.text.lock_slot());
+            subscription.text.assign_lock(2);
         }
     }
 }

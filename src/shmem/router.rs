@@ -4,6 +4,7 @@
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64};
 
+use super::databases::MAX_FURTHER;
 use crate::pg::latch;
 
 /// The members of a group stop one at a time, so a few recent requests are enough.
@@ -34,8 +35,8 @@ pub(crate) struct RouterState {
     /// A [`Handover`], and its database.
     handover: AtomicU32,
     handover_database: AtomicU32,
-    /// The database whose clients were moved to another group; 0: none. The controller writes it.
-    moved_database: AtomicU32,
+    /// The databases whose clients were moved to another group, and then zeros. The controller writes them.
+    moved_databases: [AtomicU32; MAX_FURTHER + 1],
 }
 
 impl RouterState {
@@ -93,8 +94,11 @@ impl RouterState {
 
     /// False if another session has begun one.
     pub(crate) fn begin_handover(&self, database: u32) -> bool {
-        self.handover_database.store(database, Release);
-        self.advance(Handover::None, Handover::Draining)
+        let has_begun = self.advance(Handover::None, Handover::Draining);
+        if has_begun {
+            self.handover_database.store(database, Release);
+        }
+        has_begun
     }
 
     pub(crate) fn end_handover(&self) {
@@ -102,21 +106,25 @@ impl RouterState {
     }
 
     /// Returns whether that is a change.
-    pub(crate) fn set_moved_database(&self, database: u32) -> bool {
-        self.moved_database.swap(database, AcqRel) != database
+    pub(crate) fn set_moved_databases(&self, databases: &[u32]) -> bool {
+        let wanted = databases.iter().chain(std::iter::repeat(&0));
+        let changes = self.moved_databases.iter().zip(wanted);
+        changes
+            .filter(|(entry, oid)| entry.swap(**oid, AcqRel) != **oid)
+            .count()
+            > 0
     }
 
-    pub(crate) fn has_moved(&self) -> bool {
-        self.moved_database.load(Acquire) != 0
+    pub(crate) fn moved_databases(&self) -> impl Iterator<Item = u32> {
+        let databases = self.moved_databases.iter().map(|oid| oid.load(Acquire));
+        databases.take_while(|oid| *oid != 0)
     }
 
-    /// The database that refuses writes because of a move; 0: none.
-    pub(crate) fn closed_database(&self) -> u32 {
+    /// Whether a database refuses writes because of a move.
+    pub(crate) fn has_closed(&self, database: u32) -> bool {
         // In this order, because a handover ends after the move is published.
-        match self.is_at(Handover::Closed) {
-            true => self.handover_database.load(Acquire),
-            false => self.moved_database.load(Acquire),
-        }
+        self.is_at(Handover::Closed) && self.handover_database.load(Acquire) == database
+            || self.moved_databases().any(|moved| moved == database)
     }
 
     pub(crate) fn drained(&self) -> Vec<u64> {

@@ -15,7 +15,7 @@ fn key(node: NodeId, origin: NodeId) -> u32 {
 }
 
 fn find(node: NodeId, origin: NodeId, take: bool) -> Option<&'static SeenHistory> {
-    let histories = &super::area()?.seen_histories;
+    let histories = &super::database()?.seen_histories;
     let key = key(node, origin);
     for candidate in histories {
         match candidate.key.load(Acquire) {
@@ -75,11 +75,12 @@ pub(crate) fn saw(node: NodeId, at: PgTimestamp, origin: NodeId, change: PgTimes
 
 /// The node's last reported version vector, from which a restarted applier continues.
 pub(crate) fn last(node: NodeId) -> Vec<(NodeId, PgTimestamp)> {
-    let Some(area) = super::area() else {
+    let Some(database) = super::database() else {
         return Vec::new();
     };
     let of_node = |history: &&SeenHistory| history.key.load(Acquire) >> 16 == u32::from(node.get());
-    area.seen_histories
+    database
+        .seen_histories
         .iter()
         .filter(of_node)
         .filter_map(|history| {

@@ -50,7 +50,7 @@ impl Status {
 
 /// The entry of a subscription, if it has one.
 pub(crate) fn find(id: i32) -> Option<&'static Subscription> {
-    super::area()?
+    super::database()?
         .subscriptions
         .iter()
         .find(|entry| entry.id.load(Acquire) == id)
@@ -64,7 +64,7 @@ pub(crate) fn claim(
     slot_name: &str,
     provider: &str,
 ) -> Option<usize> {
-    let entries = &super::area()?.subscriptions;
+    let entries = &super::database()?.subscriptions;
     let known = entries.iter().position(|entry| entry.id.load(Acquire) == id);
     let index = known.or_else(|| {
         entries
@@ -90,7 +90,7 @@ pub(crate) fn claim(
 /// no longer be applied, so they stop holding back the watermarks.
 pub(crate) fn release(index: usize) {
     super::watermarks::hold_back(index, None, None);
-    if let Some(entry) = super::area().and_then(|area| area.subscriptions.get(index)) {
+    if let Some(entry) = super::database().and_then(|database| database.subscriptions.get(index)) {
         entry.id.store(0, Release);
     }
 }
@@ -172,7 +172,7 @@ impl Subscription {
 
     /// The position of this entry in shared memory.
     pub(crate) fn index(&self) -> Option<usize> {
-        let mut entries = super::area()?.subscriptions.iter();
+        let mut entries = super::database()?.subscriptions.iter();
         entries.position(|entry| std::ptr::eq(entry, self))
     }
 

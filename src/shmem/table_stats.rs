@@ -8,7 +8,7 @@ use crate::guc::MAX_TABLES;
 
 /// Finds or takes the counters of a table; None when the memory for them is full.
 pub(crate) fn counters(subscription_id: i32, relation: u32) -> Option<&'static TableCounters> {
-    let tables = &super::area()?.tables;
+    let tables = &super::database()?.tables;
     let key = key(subscription_id, relation);
     let start = key.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 40;
     let limit = guc::max_tracked_tables().clamp(1, MAX_TABLES);
@@ -25,10 +25,11 @@ pub(crate) fn counters(subscription_id: i32, relation: u32) -> Option<&'static T
 
 /// One row for `ha.status_tables`: subscription id, relation, inserted, updated, deleted, conflicts.
 pub(crate) fn all() -> Vec<(i32, u32, u64, u64, u64, u64)> {
-    let Some(area) = super::area() else {
+    let Some(database) = super::database() else {
         return Vec::new();
     };
-    area.tables
+    database
+        .tables
         .iter()
         .filter_map(|entry| {
             let key = entry.key.load(Acquire);

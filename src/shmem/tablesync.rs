@@ -56,8 +56,8 @@ impl SyncPhase {
 
 /// All entries in use.
 pub(crate) fn all() -> impl Iterator<Item = &'static RunningCopy> {
-    super::area()
-        .map(|area| &area.copies)
+    super::database()
+        .map(|database| &database.copies)
         .into_iter()
         .flatten()
         .filter(|copy| copy.key.load(Acquire) != 0)
@@ -76,7 +76,7 @@ pub(crate) fn find(subscription_id: i32, table_id: i32) -> Option<&'static Runni
 
 /// The entries of one worker's tables, beginning with the table for which it was started.
 pub(crate) fn led_by(index: usize) -> Vec<&'static RunningCopy> {
-    let leader = super::area().and_then(|area| area.copies.get(index));
+    let leader = super::database().and_then(|database| database.copies.get(index));
     let others = all().filter(|copy| {
         copy.leader.load(Acquire) == index as u32 + 1
             && leader.is_some_and(|leader| leader.subscription_id() == copy.subscription_id())
@@ -87,7 +87,7 @@ pub(crate) fn led_by(index: usize) -> Vec<&'static RunningCopy> {
 /// Claims an entry; None when all are taken. `leader`: the entry of the table whose worker copies this one too. Only
 /// the supervisor calls this.
 pub(crate) fn claim(subscription_id: i32, table_id: i32, leader: Option<usize>) -> Option<usize> {
-    let entries = &super::area()?.copies;
+    let entries = &super::database()?.copies;
     let index = entries.iter().position(|copy| copy.key.load(Acquire) == 0)?;
     let copy = &entries[index];
     copy.pid.store(0, Relaxed);

@@ -27,7 +27,7 @@ pub(crate) enum TombstoneScope {
 }
 
 fn hints() -> Option<&'static TombstoneHints> {
-    super::area().map(|area| &area.tombstone_hints)
+    super::database().map(|database| &database.tombstone_hints)
 }
 
 fn bucket(relation: u32) -> usize {

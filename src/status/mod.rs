@@ -1,5 +1,6 @@
 //! Rows of the `ha.status*` views. They are read from shared memory, so they never block and work on every server.
 
+pub(crate) mod databases;
 pub(crate) mod events;
 
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
@@ -35,16 +36,25 @@ pub(crate) struct NodeRow {
     pub(crate) last_error: Option<String>,
 }
 
+/// The database whose nodes are shown: this one, or the first if this one is not replicated.
+fn shown_database() -> Option<&'static layout::Database> {
+    match shmem::databases::is_unreplicated() {
+        true => shmem::databases::first(),
+        false => shmem::database(),
+    }
+}
+
 /// One row per known node, the local one included.
 pub(crate) fn nodes() -> Vec<NodeRow> {
-    let local = shmem::local_node().map(|local| local.node_id);
+    let database = shown_database();
+    let local = database.and_then(|database| Some(database.local_node()?.node_id));
     let members = members();
     let is_member = |view: &layout::NodeView| {
         members
             .iter()
             .any(|member| member.node_name == view.node_name.as_str())
     };
-    let known = shmem::nodes();
+    let known = database.map(layout::Database::known_nodes).unwrap_or_default();
     // No node counts as detached until the controller has published the membership.
     let own_group = known
         .iter()
@@ -185,7 +195,7 @@ fn detached_row(view: &layout::NodeView) -> NodeRow {
 
 /// The subscription that currently streams from this node.
 fn subscription_from(view: &layout::NodeView) -> Option<&'static layout::Subscription> {
-    shmem::area()?
+    shown_database()?
         .subscriptions
         .iter()
         .find(|entry| entry.id.load(Acquire) != 0 && entry.provider_node.load(Relaxed) == view.node_id)
@@ -280,8 +290,8 @@ pub(crate) struct SubscriptionRow {
 
 /// One row per subscription that the supervisor knows.
 pub(crate) fn subscriptions() -> Vec<SubscriptionRow> {
-    let entries = shmem::area()
-        .map(|area| &area.subscriptions)
+    let entries = shmem::database()
+        .map(|database| &database.subscriptions)
         .into_iter()
         .flatten();
     entries

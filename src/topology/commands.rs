@@ -78,6 +78,9 @@ pub(crate) fn rejoin(node_name: Option<String>) -> SqlResult<String> {
     if let Some(node) = recover_identity::former_node(node_name.as_deref())? {
         return recover_identity::recover(&node);
     }
+    if let Some(message) = super::further_database::recover()? {
+        return Ok(message);
+    }
     text(request::call_controller(
         &Request::Rejoin { node_name },
         PRIMARY_CHANGE_TIMEOUT,

@@ -5,22 +5,37 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::standby_slots;
 use crate::logical::catalog::{subscription_names, subscriptions};
+use crate::node::catalog;
+use crate::node::identity::{self, Identity};
 use crate::node::local::local_node;
-use crate::node::{catalog, identity};
 use crate::pg::error::{Report, SqlResult, quoted_list};
 use crate::pg::server;
 use crate::shmem;
 
-/// Rejects DROP DATABASE for the node's database. Runs in another database.
+/// The identity of a replicated database, and whether that is a further one.
+fn node_in(oid: u32) -> SqlResult<Option<(Identity, bool)>> {
+    let is_further = shmem::databases::further()
+        .iter()
+        .any(|further| further.oid == oid);
+    let identity = match shmem::databases::is_further() {
+        true => identity::on_disk()?,
+        false => identity::current()?,
+    };
+    let own = server::system_identifier().to_string();
+    let identity = identity
+        .filter(|identity| identity.system_identifier == own && (is_further || identity.database_oid == oid));
+    Ok(identity.map(|identity| (identity, is_further)))
+}
+
+const REMOVE_FURTHER: &str = "Stop replicating it with \"pg_ha database remove\" first.";
+
+/// Rejects DROP DATABASE for a replicated database. Runs in another database.
 pub(crate) fn database(oid: u32) -> SqlResult<()> {
-    let Some(identity) = identity::current()? else {
+    let Some((identity, is_further)) = node_in(oid)? else {
         return Ok(());
     };
-    if identity.database_oid != oid || identity.system_identifier != server::system_identifier().to_string() {
-        return Ok(());
-    }
     let name = server::database_name(oid).unwrap_or(identity.database);
-    let subscriptions = subscription_names::list();
+    let subscriptions = subscription_names::list(oid);
     let slots = catalog::provider_slots_of(oid)?;
     let mut steps: Vec<String> = subscriptions
         .iter()
@@ -43,7 +58,12 @@ pub(crate) fn database(oid: u32) -> SqlResult<()> {
         count(slots.len(), "slot", "slots")
     ))
     .hint(format!(
-        "Drop the subscriptions to it on other nodes, then run in that database: {}",
+        "{} the subscriptions to it on other nodes, then run in that database: {}",
+        if is_further {
+            format!("{REMOVE_FURTHER} Or drop")
+        } else {
+            "Drop".to_owned()
+        },
         steps.join(" ")
     )))
 }
@@ -56,15 +76,12 @@ pub(crate) enum ExclusiveCommand {
     UseAsTemplate,
 }
 
-/// Rejects such a command for the node's database, to which pg_ha's workers are always connected. PostgreSQL would wait
+/// Rejects such a command for a replicated database, to which pg_ha's workers are always connected. PostgreSQL would wait
 /// for five seconds and then blame "other users".
 pub(crate) fn exclusive_use(oid: u32, command: ExclusiveCommand) -> SqlResult<()> {
-    let Some(identity) = identity::current()?.filter(|identity| identity.database_oid == oid) else {
+    let Some((identity, is_further)) = node_in(oid)? else {
         return Ok(());
     };
-    if identity.system_identifier != server::system_identifier().to_string() {
-        return Ok(());
-    }
     let name = server::database_name(oid).unwrap_or(identity.database);
     let done = match command {
         ExclusiveCommand::Rename => "renamed",
@@ -90,6 +107,8 @@ pub(crate) fn exclusive_use(oid: u32, command: ExclusiveCommand) -> SqlResult<()
         identity.node_name
     ))
     .hint(match command {
+        ExclusiveCommand::UseAsTemplate if is_further => "Copy it with pg_dump.".to_owned(),
+        _ if is_further => REMOVE_FURTHER.to_owned(),
         ExclusiveCommand::Rename => format!("To rename it, {drop_node}"),
         ExclusiveCommand::SetTablespace => {
             format!("Move its tables with ALTER TABLE ALL IN TABLESPACE. Or {drop_node}")

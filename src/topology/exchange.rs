@@ -11,7 +11,9 @@ use crate::logical::catalog::subscriptions;
 use crate::node::catalog::{self, Node};
 use crate::node::identity;
 use crate::node::local::{local_node, reject_in_recovery};
-use crate::node::peer::handshake::{FORMAT, Request, Response, WriterStatus, invalid, merge};
+use crate::node::peer::handshake::{
+    FORMAT, Request, Response, WriterStatus, invalid, merge, one_database_error,
+};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{server, xact};
 use crate::shmem;
@@ -26,6 +28,10 @@ pub(crate) fn node_exchange(request: JsonB) -> SqlResult<JsonB> {
         )
         .detail(format!("This node supports format {FORMAT}."))
         .hint("Install the same version of pg_ha on both nodes."));
+    }
+    let further_database = shmem::databases::own_registration().map(|further| further.name);
+    if further_database.is_some() && !request.knows_databases {
+        return Err(one_database_error("The calling node", "0.2.0 or older"));
     }
     let local = local_node()?;
     let mut added = Vec::new();
@@ -55,6 +61,7 @@ pub(crate) fn node_exchange(request: JsonB) -> SqlResult<JsonB> {
         nodes: catalog::all()?,
         added,
         parted: catalog::parted()?,
+        further_database,
     };
     serde_json::to_value(response)
         .map(JsonB)

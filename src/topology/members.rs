@@ -7,7 +7,7 @@ use pg_ha_model::group::Entries;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::{Value, json};
 
-use super::{member_id, witness};
+use super::{further_database, member_id, witness};
 use crate::group::entries;
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
@@ -37,6 +37,7 @@ pub(crate) fn standby_create(new: NewStandby) -> SqlResult<i32> {
     } = new;
     parse_dsn(&dsn)?;
     reject_in_recovery("create a standby")?;
+    further_database::require_first("create a standby")?;
     let local = require_local_node()?;
     let elsewhere = member_id::ask_other_groups(&local)?;
     catalog::lock()?;
@@ -76,6 +77,7 @@ pub(crate) fn standby_create(new: NewStandby) -> SqlResult<i32> {
 pub(crate) fn witness_create(name: String, dsn: String, region: Option<String>) -> SqlResult<i32> {
     parse_dsn(&dsn)?;
     reject_in_recovery("create a witness")?;
+    further_database::require_first("create a witness")?;
     let local = require_local_node()?;
     // Before the lock: this waits for another server.
     let system_identifier = witness::validate_server(&name, &dsn)?;

@@ -3,6 +3,7 @@
 pub(crate) mod commands;
 pub(crate) mod drop_checks;
 pub(crate) mod exchange;
+pub(crate) mod further_database;
 mod member_id;
 pub(crate) mod members;
 pub(crate) mod node;

@@ -5,9 +5,9 @@ use pgrx::JsonB;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::json;
 
-use super::{member_id, members, options, standby_slots, witness};
+use super::{further_database, member_id, members, options, standby_slots, witness};
 use crate::logical::catalog::{
-    conflict_rules, schema_mode, subscription_names, subscriptions, worker_config,
+    conflict_rules, origins, schema_mode, subscription_names, subscriptions, worker_config,
 };
 use crate::logical::ddl::sets;
 use crate::logical::sequence;
@@ -37,10 +37,14 @@ pub(crate) struct NewNode {
 
 /// Makes this server and database a node.
 pub(crate) fn node_create(new: NewNode) -> SqlResult<i32> {
+    parse_dsn(&new.dsn)?;
+    reject_in_recovery("create a node")?;
+    if let Some(identity) = further_database::server_identity()? {
+        require_not_node(identity::current()?.as_ref())?;
+        return further_database::create(new, &identity, identity::lock_for_change()?);
+    }
     let (name, dsn, wanted_id) = (new.name, new.dsn, new.node_id);
     let group_name = new.group_name.unwrap_or_else(|| name.clone());
-    parse_dsn(&dsn)?;
-    reject_in_recovery("create a node")?;
     let load = prerequisites::ReplicationLoad {
         subscriptions: 0,
         subscribers: 0,
@@ -182,28 +186,27 @@ fn require_no_node() -> SqlResult<()> {
         ))
         .hint("Give each server its own ha.state_directory, or remove this directory if no other server uses it."));
     }
-    if identity.database_oid == server::database_oid() {
-        return match catalog::local(Some(&identity))? {
-            None => Ok(()),
-            Some(node) => Err(Report::new(
-                Code::ERRCODE_DUPLICATE_OBJECT,
-                format!("this database is already node \"{}\"", node.node_name),
-            )
-            .detail(format!("Its id is {}.", node.node_id))
-            .hint("Drop that node first with ha.node_drop().")),
-        };
-    }
-    match server::database_name(identity.database_oid) {
-        None => Ok(()),
-        Some(database) => Err(Report::new(
+    if further_database::server_identity()?.is_some() {
+        return Err(Report::new(
             Code::ERRCODE_DUPLICATE_OBJECT,
             format!("this server is already node \"{}\"", identity.node_name),
         )
-        .detail(format!(
-            "The node is in database \"{database}\". A server can have only one node, in one database."
-        ))
-        .hint("Use that database, or drop the node there with ha.node_drop().")),
+        .detail("Another session has just created it, in another database.")
+        .hint("To replicate this database too, call the function again."));
     }
+    require_not_node(Some(&identity))
+}
+
+fn require_not_node(identity: Option<&Identity>) -> SqlResult<()> {
+    let Some(node) = catalog::local(identity)? else {
+        return Ok(());
+    };
+    Err(Report::new(
+        Code::ERRCODE_DUPLICATE_OBJECT,
+        format!("this database is already node \"{}\"", node.node_name),
+    )
+    .detail(format!("Its id is {}.", node.node_id))
+    .hint("Drop that node first with ha.node_drop()."))
 }
 
 /// Fails if no node can be added, or the name is in use.
@@ -303,7 +306,48 @@ fn drop_local(name: String) -> SqlResult<bool> {
     }
     let lock = identity::lock_for_change()?;
     catalog::lock()?;
-    let own = require_local_node()?;
+    let is_further = shmem::databases::is_further();
+    if !is_further {
+        further_database::require_none(&name)?;
+        require_no_members(&require_local_node()?)?;
+    }
+    require_no_streams(&name)?;
+    catalog::delete_all()?;
+    schema_mode::reset()?;
+    let (oid, mut further_lock) = (server::database_oid(), None);
+    if is_further {
+        origins::drop_all_of_further_database()?;
+        further_lock = Some(lock);
+    } else {
+        standby_slots::wait_for_dropped_members()?;
+        standby_slots::drop_all()?;
+        identity::drop_at_commit(lock);
+    }
+    xact::after_commit(move || {
+        subscription_names::clear();
+        events::record_for(
+            Some(name.clone()),
+            "node_dropped",
+            Severity::Info,
+            &format!("node \"{name}\" was dropped"),
+            json!({}),
+        );
+        shmem::catalog_changed();
+        if let Some(_no_other_change) = further_lock {
+            further_database::remove(oid);
+        } else if !shmem::stop_all(guc::connect_timeout()) {
+            Report::new(
+                Code::ERRCODE_WARNING,
+                "workers of the dropped node are still stopping",
+            )
+            .warn();
+        }
+    });
+    Ok(true)
+}
+
+fn require_no_members(own: &Node) -> SqlResult<()> {
+    let name = &own.node_name;
     let members: Vec<Node> = catalog::all()?
         .into_iter()
         .filter(|node| node.group_name == own.group_name && node.node_uid != own.node_uid)
@@ -323,6 +367,10 @@ fn drop_local(name: String) -> SqlResult<bool> {
             pgrx::spi::quote_literal(&first.node_name)
         )));
     }
+    Ok(())
+}
+
+fn require_no_streams(name: &str) -> SqlResult<()> {
     let subscriptions = subscriptions::all()?;
     if let Some(first) = subscriptions.first() {
         return Err(Report::new(
@@ -348,31 +396,7 @@ fn drop_local(name: String) -> SqlResult<bool> {
             .into_iter()
             .map(|(slot, _)| slot)
             .collect(),
-    )?;
-    standby_slots::wait_for_dropped_members()?;
-    standby_slots::drop_all()?;
-    catalog::delete_all()?;
-    schema_mode::reset()?;
-    identity::drop_at_commit(lock);
-    xact::after_commit(move || {
-        subscription_names::clear();
-        events::record_for(
-            Some(name.clone()),
-            "node_dropped",
-            Severity::Info,
-            &format!("node \"{name}\" was dropped"),
-            json!({}),
-        );
-        shmem::catalog_changed();
-        if !shmem::stop_all(guc::connect_timeout()) {
-            Report::new(
-                Code::ERRCODE_WARNING,
-                "workers of the dropped node are still stopping",
-            )
-            .warn();
-        }
-    });
-    Ok(true)
+    )
 }
 
 fn require_no_slots(message: &str, slots: Vec<String>) -> SqlResult<()> {
@@ -433,6 +457,7 @@ fn drop_other(node: &Node) -> SqlResult<bool> {
     )?;
     let fellow_member = local_node()?.filter(|local| local.group_name == node.group_name);
     if fellow_member.is_some() {
+        further_database::require_first("drop a member")?;
         members::remove_member(node)?;
     }
     if fellow_member.is_some() && node.is_origin() {
@@ -466,7 +491,8 @@ fn drop_other(node: &Node) -> SqlResult<bool> {
 
 /// Changes one option of a node.
 pub(crate) fn node_set(name: String, option: String, value: Option<String>) -> SqlResult<()> {
-    if option != "dsn" || !shmem::is_group_of_several() {
+    let is_further = shmem::databases::is_further();
+    if option != "dsn" || !shmem::is_group_of_several() || is_further {
         reject_in_recovery("change a node")?;
     }
     let local = require_local_node()?;
@@ -478,6 +504,10 @@ pub(crate) fn node_set(name: String, option: String, value: Option<String>) -> S
         .detail("No node of that name is known in this database.")
         .hint("See ha.nodes for the known nodes.")
     })?;
+    // Only the DSN differs between databases.
+    if node.group_name == local.group_name && (option != "dsn" || node.kind == "witness") {
+        further_database::require_first("change a member")?;
+    }
     let required = |value: Option<String>| value.ok_or_else(|| Report::null_argument("value"));
     match option.as_str() {
         "dsn" => {
@@ -488,7 +518,7 @@ pub(crate) fn node_set(name: String, option: String, value: Option<String>) -> S
                 require_dsn_reaches(&dsn, &node)?;
             }
             node.dsn = dsn;
-            if members::needs_dsn_repair(&node) {
+            if !is_further && members::needs_dsn_repair(&node) {
                 return members::repair_dsn(&node);
             }
             reject_in_recovery("change a node")?;
@@ -518,7 +548,9 @@ pub(crate) fn node_set(name: String, option: String, value: Option<String>) -> S
     }
     catalog::lock()?;
     catalog::update_settings(&node)?;
-    members::set_member(&node, &option)?;
+    if !is_further {
+        members::set_member(&node, &option)?;
+    }
     if option == "dsn" {
         update_subscription_dsn(&node)?;
     }

@@ -240,7 +240,16 @@ fn separate(server: &Server, progress: &Progress) -> Result<String> {
             if query("SELECT oid FROM pg_extension WHERE extname = 'pg_ha'")?.is_empty() {
                 return Ok(());
             }
-            if !query("SELECT 1 FROM ha.node_catalog LIMIT 1")?.is_empty() {
+            // Only the members of a further database have this option.
+            let is_first = query(
+                "SELECT bool_or(NOT options ? 'first_address' AND system_identifier = \
+                                  (SELECT system_identifier::text FROM pg_control_system())) FROM ha.node_catalog",
+            )?;
+            if is_first == "f" {
+                progress.step(&format!(
+                    "database \"{database}\" was replicated too; see \"pg_ha database add\""
+                ));
+            } else if is_first == "t" {
                 let is_automatic = query(IS_AUTOMATIC).is_ok_and(|value| value == "t");
                 let mode = if is_automatic { "" } else { " --manual-schema" };
                 init_options = format!(" --dbname {}{mode}", shell_word(&database));

@@ -91,7 +91,7 @@ pub fn require_room(here: &Capacity, members: &[&Description]) -> Result<(), Fin
     let workers = (2 * groups).max(3) + 1;
     room(
         here,
-        "this server",
+        ("this server", "the join"),
         [
             groups,
             groups,
@@ -105,12 +105,25 @@ pub fn require_room(here: &Capacity, members: &[&Description]) -> Result<(), Fin
         // A table is copied through a temporary slot.
         let streams = if index == 0 { 2 } else { 1 };
         let server = format!("the primary of group \"{}\"", member.name());
-        room(&member.capacity, &server, [streams, streams, 2, 1, 1, 1])?;
+        room(
+            &member.capacity,
+            (&server, "the join"),
+            [streams, streams, 2, 1, 1, 1],
+        )?;
     }
     Ok(())
 }
 
-fn room(capacity: &Capacity, server: &str, needed: [usize; 6]) -> Result<(), Finding> {
+/// Refuses a further database that needs so many workers, and so many slots, walsenders and origins each.
+pub fn require_room_for_database(here: &Capacity, streams: usize, workers: usize) -> Result<(), Finding> {
+    room(
+        here,
+        ("this server", "another database"),
+        [streams, streams, workers, streams, 0, 0],
+    )
+}
+
+fn room(capacity: &Capacity, (server, purpose): (&str, &str), needed: [usize; 6]) -> Result<(), Finding> {
     let Capacity {
         slots,
         senders,
@@ -128,7 +141,7 @@ fn room(capacity: &Capacity, server: &str, needed: [usize; 6]) -> Result<(), Fin
             return Err(finding(
                 "53400",
                 format!("{setting} is too low on {server}"),
-                format!("It is {value}, with {used} in use, and the join needs {more} more."),
+                format!("It is {value}, with {used} in use, and {purpose} needs {more} more."),
                 &format!(
                     "Add this line to postgresql.conf there and restart the server (in a group: each member, \
                      standbys first): {setting} = {}",

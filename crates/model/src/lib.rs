@@ -16,6 +16,7 @@ pub mod record;
 pub mod slot_name;
 pub mod text;
 pub mod time;
+pub mod uid;
 pub mod wire;
 
 pub use backoff::Backoff;

@@ -13,16 +13,40 @@ pub fn prefix(subscriber: NodeId) -> String {
 /// The slot of a subscription: always the same for the same subscriber and name, made of lower case letters, digits
 /// and underscores only, at most 63 bytes long, and distinct for names that differ in what it leaves out.
 pub fn slot_name(subscriber: NodeId, subscription: &str) -> String {
+    compose(subscriber, subscription, subscription)
+}
+
+/// The slot of a subscription to a provider's further database. Slots belong to the server, and another of its databases
+/// may have a subscriber with the same id and the same subscription.
+pub fn in_further_database(
+    subscriber: NodeId,
+    subscription: &str,
+    database: &str,
+    provider_uid: &str,
+) -> String {
+    let (readable, distinct) = (
+        format!("{database}_{subscription}"),
+        format!("{provider_uid} {subscription}"),
+    );
+    compose(subscriber, &readable, &distinct)
+}
+
+fn compose(subscriber: NodeId, readable: &str, distinct: &str) -> String {
     let prefix = prefix(subscriber);
-    let hash = format!("{:08x}", fingerprint(subscription) & 0xFFFF_FFFF);
+    let hash = format!("{:08x}", fingerprint(distinct) & 0xFFFF_FFFF);
     let room = MAX_BYTES.saturating_sub(prefix.len() + 1 + hash.len());
-    let readable: String = subscription
+    let readable: String = readable
         .chars()
         .map(|c| c.to_ascii_lowercase())
         .map(|c| if c.is_ascii_alphanumeric() { c } else { '_' })
         .take(room)
         .collect();
     format!("{prefix}{readable}_{hash}")
+}
+
+/// The subscriber that reads from a slot of pg_ha.
+pub fn subscriber_of(slot: &str) -> Option<NodeId> {
+    NodeId::new(slot.strip_prefix("pg_ha_")?.split_once('_')?.0.parse().ok()?).ok()
 }
 
 /// The slot that keeps WAL for a standby, on every member of its group.
@@ -62,6 +86,15 @@ mod tests {
             slot_name(node(1), &format!("{long}1")),
             slot_name(node(1), &format!("{long}2"))
         );
+    }
+
+    #[test]
+    fn each_database_has_slots_of_its_own() {
+        let further = in_further_database(node(1), "s12", "Auth", "uid");
+        assert!(further.starts_with("pg_ha_1_auth_s12_"), "{further}");
+        assert_ne!(further, slot_name(node(1), "auth_s12"));
+        assert_ne!(further, in_further_database(node(1), "s12", "Auth", "other uid"));
+        assert_eq!(subscriber_of(&further), Some(node(1)));
     }
 
     #[test]

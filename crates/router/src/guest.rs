@@ -105,7 +105,7 @@ fn fetch(app: &App, kept: &mut Option<Connection>, group: &str, dsn: &str) -> Re
     let answer = connection.value(c"SELECT ha.router_guest($1)", Some(&guest))?;
     *kept = Some(connection);
     match serde_json::from_str::<Topology>(&answer).map_err(|error| error.to_string())? {
-        topology if topology.group == group && topology.local != 0 => Ok(topology.into_foreign()),
+        topology if topology.group == group && topology.local != 0 => Ok(topology.into_foreign(&own)),
         _ => Err("the server is not a member of that group".to_owned()),
     }
 }

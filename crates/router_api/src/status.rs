@@ -56,5 +56,8 @@ pub struct Status {
     pub server: ServerStatus,
 }
 
+/// A further database sends its rows of a section under the section's name, this and its OID. They have a column `database`.
+pub const DATABASE_MARK: char = '/';
+
 /// Results of queries for the HTTP server, by section. Each is an array of rows.
 pub type Report = BTreeMap<String, serde_json::Value>;

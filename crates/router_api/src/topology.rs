@@ -89,7 +89,7 @@ pub struct Topology {
     pub paused: bool,
     /// The members, by id.
     pub members: Vec<Member>,
-    /// Set while another group serves the clients of the node's database.
+    /// Set while another group serves the clients of a replicated database.
     pub moved: Option<Box<Moved>>,
     /// The commits that clients made before they were moved to this group end before this position.
     pub arrival_lsn: u64,
@@ -97,14 +97,28 @@ pub struct Topology {
     pub guests: Vec<String>,
 }
 
-/// Where the clients of one database were moved to.
+/// Where the clients of some databases were moved to.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Moved {
-    /// The database. Clients of all others stay.
+    /// The database that was moved first.
     pub database: Vec<u8>,
+    /// Those that were moved after it. Clients of all others stay.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub more: Vec<Vec<u8>>,
     /// The other group. The controller gives only its name, and the router fills in the rest.
     pub to: Topology,
+}
+
+impl Moved {
+    /// The databases whose clients were moved.
+    pub fn databases(&self) -> impl Iterator<Item = &Vec<u8>> {
+        std::iter::once(&self.database).chain(&self.more)
+    }
+
+    fn has(&self, database: &[u8]) -> bool {
+        self.databases().any(|moved| moved == database)
+    }
 }
 
 /// A router that sends its clients to another group, as it introduces itself there.
@@ -136,7 +150,7 @@ impl Topology {
 
     /// The other group, if the clients of this database were moved.
     pub fn moved_to(&self, database: &[u8]) -> Option<&Topology> {
-        let moved = self.moved.as_ref().filter(|moved| moved.database == database)?;
+        let moved = self.moved.as_ref().filter(|moved| moved.has(database))?;
         Some(&moved.to)
     }
 
@@ -145,8 +159,8 @@ impl Topology {
         self.moved_to(database).unwrap_or(self)
     }
 
-    /// Turns another group's own view into the value of [`Moved::to`].
-    pub fn into_foreign(mut self) -> Topology {
+    /// Turns another group's own view into the value of [`Moved::to`] for the router of `own`.
+    pub fn into_foreign(mut self, own: &Topology) -> Topology {
         let foreign = |id: u32| id.saturating_add(OTHER_GROUP);
         self.local = foreign(self.local);
         self.primary = self.primary.map(foreign);
@@ -154,7 +168,12 @@ impl Topology {
             member.id = foreign(member.id);
         }
         // That group is handing its clients back, and this router has yet to hear of it.
-        if self.moved.take().is_some() {
+        let is_ours = |database: &Vec<u8>| own.moved_to(database).is_some();
+        if self
+            .moved
+            .take()
+            .is_some_and(|moved| moved.databases().any(is_ours))
+        {
             self.primary = None;
             self.members.iter_mut().for_each(|member| member.readable = false);
         }
@@ -209,14 +228,18 @@ mod tests {
     fn moved(from: &str, to: Topology) -> Topology {
         let database = b"shop".to_vec();
         Topology {
-            moved: Some(Box::new(Moved { database, to })),
+            moved: Some(Box::new(Moved {
+                database,
+                more: vec![b"auth".to_vec()],
+                to,
+            })),
             ..group(from)
         }
     }
 
     #[test]
     fn only_the_moved_database_leads_to_the_other_group_even_if_ids_are_equal() {
-        let topology = moved("old", group("new").into_foreign());
+        let topology = moved("old", group("new").into_foreign(&group("old")));
         let primary = |database: &[u8]| {
             &topology
                 .member(topology.serving(database).primary.unwrap())
@@ -224,13 +247,19 @@ mod tests {
                 .name
         };
         assert_eq!(primary(b"shop"), "new1");
+        assert_eq!(primary(b"auth"), "new1");
         assert_eq!(primary(b"postgres"), "old1");
         assert_eq!(topology.local_member().unwrap().name, "old1");
     }
 
     #[test]
     fn a_group_that_has_moved_its_clients_serves_no_guest() {
-        let foreign = moved("new", group("old")).into_foreign();
+        let foreign = moved("new", group("old")).into_foreign(&moved("old", group("new")));
         assert!(foreign.primary.is_none() && foreign.all_members().all(|member| !member.readable));
+        let mut own = moved("old", group("new"));
+        own.moved
+            .iter_mut()
+            .for_each(|moved| (moved.database, moved.more) = (b"wiki".to_vec(), Vec::new()));
+        assert!(moved("new", group("old")).into_foreign(&own).primary.is_some());
     }
 }

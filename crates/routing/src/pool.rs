@@ -71,8 +71,8 @@ pub struct Routes {
     pub standbys: Vec<u32>,
     /// The servers that are about to stop.
     pub draining: Vec<u32>,
-    /// A database whose clients were moved to another group, and the routes there.
-    pub moved: Option<(Vec<u8>, Box<Routes>)>,
+    /// The databases whose clients were moved to another group, and the routes there.
+    pub moved: Option<(Vec<Vec<u8>>, Box<Routes>)>,
 }
 
 /// What the pools must know about a backend.
@@ -294,11 +294,11 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
     /// Whether a client may begin a transaction on a subpool. A pinned client may stay on a standby that takes no reads.
     pub fn may_begin(&self, key: SubpoolKey, is_pinned: bool) -> bool {
         let routes = match &self.routes.moved {
-            Some((database, routes))
+            Some((databases, routes))
                 if self
                     .pools
                     .get(&key.pool)
-                    .is_some_and(|pool| pool.database == *database) =>
+                    .is_some_and(|pool| databases.contains(&pool.database)) =>
             {
                 routes
             }

@@ -11,6 +11,7 @@ use serde_json::Value;
 use super::Controller;
 use super::log_throttle::log_once;
 use super::requests::{self, Goal};
+use crate::group::databases;
 use crate::group::{clients, entries};
 use crate::pg::wal;
 use crate::shmem::mailbox::Taken;
@@ -117,8 +118,8 @@ impl Controller {
         let Some(state) = self.view.state() else {
             return;
         };
-        let mirrored = entries::mirror(&state.entries);
-        clients::publish(clients::of(&state.entries).as_ref());
+        let mirrored = entries::mirror(&state.entries).and(databases::publish(state.entries.iter()));
+        clients::publish(&clients::of(&state.entries));
         if let Err(error) = mirrored {
             log_once(error.to_string());
         }

@@ -321,10 +321,11 @@ impl Controller {
         if let Err(error) = settings::release()
             .and(parameters::release())
             .and(entries::remove_file())
+            .and(crate::group::databases::publish(std::iter::empty()))
         {
             log_once(error.to_string());
         }
-        crate::group::clients::publish(None);
+        crate::group::clients::publish(&Default::default());
         self.drop_copies();
         for slot in wal::standby_slots()
             .iter()

@@ -140,7 +140,7 @@ impl Routers {
 
     pub(super) fn note_guest(&mut self, guest: Guest) {
         // Switchovers wait for guests, so a group to which no clients were moved accepts none.
-        if !matches!(clients::stored(), Some(Clients::Arrived { .. })) {
+        if clients::stored().arrived.is_none() {
             return;
         }
         let guests = &mut self.guests;
@@ -172,11 +172,13 @@ impl Routers {
                 .take_if(|drain| has_handed_over || drain.repeated_at.elapsed() > DRAIN_EXPIRY);
         }
         let [port, http_port] = area.router.ports();
+        let moved = area.router.moved_databases().count();
         self.report = Some(RouterReport {
             port,
             http_port,
             writable: view.status.role == ServerRole::Primary && fence::closed(&area.fence).is_none(),
-            moved: area.router.has_moved(),
+            moved: moved > 0,
+            more_moved: moved.saturating_sub(1),
             drain: self.drain.as_ref().map(|drain| drain.number),
             drain_ignores,
             drained: area.router.drained(),
@@ -242,7 +244,7 @@ impl Controller {
         let mut group = GroupStatus::default();
         let mut primary = None;
         let clients = clients::of(&state.entries);
-        let moved = clients.as_ref().and_then(Clients::moved_to).is_some();
+        let moved = clients.moved_databases().len();
         for (member, view) in state.members.values().zip(&views) {
             let id = u32::from(member.id.node.get());
             let is_local = member.id == local.me;
@@ -262,7 +264,9 @@ impl Controller {
             described.noloadbalance |= state.is_delayed(member.id.node);
             // Release 0.1.0 does not report its fence. Members apply a move at different moments, and until this one
             // agrees with the primary, its router could send a write to a closed gate.
-            let writable = report.is_none_or(|report| report.writable && report.moved == moved);
+            let writable = report.is_none_or(|report| {
+                report.writable && usize::from(report.moved) + report.more_moved == moved
+            });
             // A failing primary that keeps its lease has no better successor.
             let runs = matches!(described.state.as_str(), "running" | "failing");
             if state.confirmed() == Some(member.id.node) && runs && writable {
@@ -299,21 +303,20 @@ impl Controller {
     }
 }
 
-fn with_clients(mut group: GroupStatus, clients: Option<Clients>) -> GroupStatus {
-    match clients {
-        Some(Clients::Moved {
-            to, database, dsns, ..
-        }) => {
-            let to = Topology {
-                group: to,
+fn with_clients(mut group: GroupStatus, clients: Clients) -> GroupStatus {
+    if let Some(destination) = clients.moved {
+        let mut databases = destination.databases.into_iter().map(|(name, _)| name);
+        group.topology.moved = Some(Box::new(Moved {
+            database: databases.next().unwrap_or_default(),
+            more: databases.collect(),
+            to: Topology {
+                group: destination.group,
                 ..Topology::default()
-            };
-            group.topology.moved = Some(Box::new(Moved { database, to }));
-            group.moved_dsns = dsns;
-        }
-        Some(Clients::Arrived { lsn, .. }) => group.topology.arrival_lsn = lsn,
-        None => {}
+            },
+        }));
+        group.moved_dsns = destination.dsns;
     }
+    group.topology.arrival_lsn = clients.arrived.map_or(0, |(_, lsn)| lsn);
     group
 }
 

@@ -184,7 +184,9 @@ impl ConflictLog {
     }
 
     fn refresh_names(&mut self) {
-        let now = shmem::area().map_or(0, |area: &layout::Area| area.seen_generation.load(Acquire));
+        let now = shmem::database().map_or(0, |database: &layout::Database| {
+            database.seen_generation.load(Acquire)
+        });
         if self.names.is_empty() || self.generation != now {
             self.generation = now;
             let nodes = shmem::nodes();

@@ -153,7 +153,7 @@ impl QuarantineState {
         subscription: &str,
         origin: Option<NodeId>,
     ) -> QuarantineState {
-        let entries = crate::shmem::area().map_or(&[][..], |area| &area.subscriptions);
+        let entries = crate::shmem::database().map_or(&[][..], |database| &database.subscriptions);
         QuarantineState {
             shared,
             index: entries

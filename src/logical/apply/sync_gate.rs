@@ -39,13 +39,13 @@ impl SyncStates {
     /// Answers tablesync workers and reloads changed table states. Two atomic loads if there is nothing to do.
     pub(super) fn refresh(&mut self, positions: &mut Positions, tables: &mut Tables) -> Result<(), Report> {
         let position = positions.applied();
-        let Some(area) = shmem::area() else {
+        let Some(database) = shmem::database() else {
             return Ok(());
         };
         if self.shared.sync_requested.load(Acquire) != 0 && self.shared.sync_requested.swap(0, AcqRel) != 0 {
             self.rendezvous(position);
         }
-        let current = area.catalog_generation.load(Acquire);
+        let current = database.catalog_generation.load(Acquire);
         if self.generation != Some(current) {
             self.reload(tables)?;
             self.generation = Some(current);

@@ -53,10 +53,10 @@ const PRUNE_BATCH_INTERVAL: Duration = Duration::from_millis(200);
 const SEQUENCE_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) fn run(index: usize, queue: u32) {
-    let Some(area) = shmem::area() else {
+    let Some(database) = shmem::database() else {
         bgworker::exit(0)
     };
-    let Some(shared) = area.subscriptions.get(index) else {
+    let Some(shared) = database.subscriptions.get(index) else {
         bgworker::exit(0)
     };
     if shared
@@ -72,7 +72,7 @@ pub(crate) fn run(index: usize, queue: u32) {
     let Some(queue) = Receiver::attach(queue) else {
         bgworker::exit(0)
     };
-    bgworker::connect(area.local.read(|local| local.database_oid));
+    bgworker::connect(database.local.read(|local| local.database_oid));
     configure_session();
     fence::acknowledge_by_report();
     if let Err(error) = serve(shared, queue) {
@@ -90,7 +90,7 @@ fn fail(shared: &layout::Subscription, error: &Report) {
     let other = shared.set_error(&error.to_string());
     shared.set_action("waiting to try again");
     if shared.set_status(Status::Failed) || other {
-        error.log_as(&format!("pg_ha subscription \"{name}\" failed"));
+        error.log_as(&format!("pg_ha {} failed", events::subscription_label(&name)));
         events::record(
             "subscription",
             Severity::Error,
@@ -114,8 +114,8 @@ fn report_fatal(shared: &layout::Subscription, fatal: &FatalError) {
 }
 
 pub(crate) fn clear_shared_state(index: usize) {
-    if let Some(area) = shmem::area() {
-        let shared = &area.subscriptions[index];
+    if let Some(database) = shmem::database() {
+        let shared = &database.subscriptions[index];
         shared.sync_state_generation.store(0, Release);
         for use_of_spool in [
             &shared.spool_memory,
@@ -129,7 +129,7 @@ pub(crate) fn clear_shared_state(index: usize) {
         latch::terminate(shared.early_applier_pid.load(Acquire));
         shared.applier_pid.store(0, Release);
         latch::wake(shared.receiver_pid.load(Acquire));
-        latch::wake(area.supervisor_pid.load(Acquire));
+        latch::wake(database.supervisor_pid.load(Acquire));
     }
 }
 

@@ -224,7 +224,7 @@ pub(super) fn local_origin() -> Option<NodeId> {
     if let Some(local) = shmem::local_node() {
         return local.origin().ok();
     }
-    match identity::on_disk() {
+    match identity::here() {
         Ok(identity) => NodeId::new(identity?.group_id.cast_unsigned()).ok(),
         Err(error) => Report::from(error).raise(),
     }

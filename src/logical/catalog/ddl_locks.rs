@@ -12,6 +12,14 @@ pub(crate) const REPLAY: NamedLock = NamedLock { kind: 2, key: 0 };
 /// Held while a row of `ha.ddl_freeze` is stored or deleted, so that the end of an attempt cannot miss its row.
 pub(crate) const FREEZE_ROW: NamedLock = NamedLock { kind: 3, key: 0 };
 
+/// Held by a session that changes a role of this class, in whichever database.
+pub(crate) fn role(class: usize) -> NamedLock {
+    NamedLock {
+        kind: NamedLock::SERVER_WIDE,
+        key: class as u32,
+    }
+}
+
 /// None unless DDL is being replayed. Otherwise whether the replay is running, rather than waiting for a lock.
 pub(crate) fn replay_is_running() -> Result<Option<bool>, Error> {
     read_one(

@@ -109,6 +109,19 @@ pub(crate) struct Run {
     pub(crate) custom_settings: BTreeMap<String, String>,
     /// They are sent, but not stored: they need the rows that follow in the stream.
     pub(crate) results: Results,
+    /// The entries of the origin's other databases that concern the same roles, and come first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) after: Vec<Dependency>,
+}
+
+/// An entry in the log of another database.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Dependency {
+    /// The uid of the sender's group in that database, which identifies it whatever its name.
+    pub(crate) group_uid: String,
+    pub(crate) position: i64,
+    /// A time at which the sender had the entry.
+    pub(crate) at: i64,
 }
 
 /// What the origin has computed for existing rows, so that other nodes evaluate nothing. Release 0.2.0 ignores it.
@@ -197,6 +210,12 @@ pub(crate) fn position() -> i64 {
     let mut position = 0;
     read_row(c"schema_state", |row| position = row.bigint(c"ddl_position"));
     position
+}
+
+/// The id of the last entry that changes roles; 0: none.
+pub(crate) fn last_role_statement() -> Result<i64, Error> {
+    let sql = "SELECT coalesce(max(ddl_id), 0) FROM ha.ddl_log WHERE command_tag LIKE '% ROLE'";
+    Ok(read_one(sql, &[], |row| row.get(1))?.unwrap_or(0))
 }
 
 /// The joining node for which DDL is suspended.

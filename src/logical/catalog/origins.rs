@@ -14,6 +14,8 @@ use pg_ha_replication::origin::name::{OriginKind, OriginName};
 use pgrx::spi::{self, Spi};
 
 use crate::pg::origin::Origin;
+use crate::pg::server;
+use crate::shmem::databases;
 
 /// Which node's group an origin's name stands for.
 pub(crate) fn node_of_name(name: &str) -> Option<NodeId> {
@@ -99,6 +101,7 @@ pub(crate) fn ensure_for_path(replication_path: &ReplicationPath<'_>) -> Result<
         OriginName {
             node: replication_path.node,
             kind,
+            database: further_database(),
         }
         .to_string()
     };
@@ -120,10 +123,25 @@ pub(crate) fn ensure_for_path(replication_path: &ReplicationPath<'_>) -> Result<
     Ok(Some(origin))
 }
 
-/// Whether the server's origin of this number is still one of that node's.
+fn further_database() -> Option<u32> {
+    databases::own_registration().map(|further| further.oid)
+}
+
+/// Whether the server's origin of this number is still one of that node's, in this database.
 fn belongs_to(origin: Origin, node_id: i32) -> bool {
-    let node = origin.name().as_deref().and_then(node_of_name);
-    node.is_some_and(|node| i32::from(node.get()) == node_id)
+    let name = origin.name().as_deref().and_then(OriginName::parse);
+    name.is_some_and(|name| i32::from(name.node.get()) == node_id && name.database == further_database())
+}
+
+/// Drops the origins of a further database, and forgets all mappings. Its rows no longer tell which node wrote them.
+pub(crate) fn drop_all_of_further_database() -> Result<(), crate::pg::spi::Error> {
+    crate::pg::spi::execute(
+        "WITH forgotten AS (DELETE FROM ha.origin_ids) \
+         SELECT pg_catalog.pg_replication_origin_drop(roname) FROM pg_catalog.pg_replication_origin \
+          WHERE roname ~ ('^pg_ha_.*_db' || $1 || '$')",
+        &[server::database_oid().to_string().into()],
+    )
+    .map(drop)
 }
 
 /// Locks the mapping, and removes origins that were dropped: their number has no progress, or another origin's. A
@@ -176,7 +194,8 @@ pub(crate) fn paths_of(node: NodeId) -> Result<Vec<(String, Origin)>, spi::Error
 pub(crate) fn ensure_for_copies(node: NodeId, node_uid: &str) -> Result<Option<Origin>, spi::Error> {
     lock_to_map()?;
     let kind = OriginKind::Copy;
-    let name = OriginName { node, kind }.to_string();
+    let database = further_database();
+    let name = OriginName { node, kind, database }.to_string();
     if let Some(origin) = Origin::find(&name) {
         return Ok(Some(origin));
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::node::state_dir::{Error, directory, ensure_directory, lock, read_sealed, write_sealed};
+use crate::node::state_dir::{Error, ensure_own_directory, lock, own_directory, read_sealed, write_sealed};
 use crate::pg::error::Report;
 use crate::pg::server;
 
@@ -67,7 +67,7 @@ fn user<'u>(in_use: &'u [String], slot: &str) -> Option<&'u str> {
 }
 
 fn path() -> PathBuf {
-    directory().join("leftovers")
+    own_directory().join("leftovers")
 }
 
 /// Records what this session's transaction is about to do, replacing an older entry for the same slot.
@@ -204,7 +204,7 @@ fn add(entry: CleanupEntry) -> Result<(), Error> {
 }
 
 fn change(change: impl FnOnce(&mut Vec<CleanupEntry>)) -> Result<(), Error> {
-    ensure_directory()?;
+    ensure_own_directory()?;
     let _lock = lock("leftovers.lock", Duration::from_secs(2))?;
     let mut entries = read();
     change(&mut entries);

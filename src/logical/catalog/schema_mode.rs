@@ -4,9 +4,10 @@
 use pgrx::pg_sys;
 
 use super::membership::extension_relation;
-use crate::pg::server;
 use crate::pg::spi::{Error, execute};
 use crate::pg::systable::scan;
+use crate::pg::{server, xact};
+use crate::shmem;
 
 /// Whether the mode is `automatic`, as last committed. False without the extension and on the 0.1.0 catalog. In a
 /// transaction; needs no privilege and no snapshot.
@@ -48,6 +49,7 @@ pub(crate) fn covers_keyless_tables() -> bool {
 
 /// Sets the mode of this node alone.
 pub(crate) fn set(automatic: bool) -> Result<(), Error> {
+    xact::after_commit(shmem::catalog_changed);
     execute("UPDATE ha.schema_state SET automatic = $1", &[automatic.into()]).map(drop)
 }
 

@@ -4,8 +4,11 @@
 //! remote transactions applied until then.
 
 use std::path::PathBuf;
+use std::sync::atomic::Ordering::{Acquire, Release};
+use std::time::Duration;
 
-use crate::node::state_dir::{Error, directory, ensure_directory, read_sealed, write_sealed};
+use crate::node::state_dir::{Error, directory, lock, read_sealed, write_sealed};
+use crate::shmem;
 
 fn path() -> PathBuf {
     directory().join("clock-floor")
@@ -24,8 +27,20 @@ pub(crate) fn load() -> Result<Option<i64>, Error> {
     Ok(Some(i64::from_le_bytes(bytes)))
 }
 
-/// Replaces it; durable on return.
+/// Raises it to at least this time; durable on return. Each database's supervisor does this.
 pub(crate) fn save(time: i64) -> Result<(), Error> {
-    ensure_directory()?;
-    write_sealed(&path(), &time.to_le_bytes())
+    let Some(saved) = shmem::area().map(|area| &area.saved_clock_floor) else {
+        return Ok(());
+    };
+    if saved.load(Acquire) >= time {
+        return Ok(());
+    }
+    let _lock = lock("clock-floor.lock", Duration::from_secs(1))?;
+    // The newest floor, which may spare the next supervisor its write.
+    let time = super::floor().max(time);
+    if saved.load(Acquire) < time {
+        write_sealed(&path(), &time.to_le_bytes())?;
+        saved.store(time, Release);
+    }
+    Ok(())
 }

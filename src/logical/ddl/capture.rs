@@ -15,7 +15,7 @@ use super::observed::{Access, Observed};
 use super::requirements::{self, Requirement};
 use super::statement::{self, Facts};
 use super::{
-    ON_EACH_NODE, address, expressions, freeze, lock, privileged, refusal, replay, rerun, rows, sets,
+    ON_EACH_NODE, address, expressions, freeze, lock, privileged, refusal, replay, rerun, roles, rows, sets,
 };
 use crate::guc;
 use crate::logical::catalog::ddl_log::{self, Action, DEFAULT_SET, ENTRY_MESSAGE, Entry, Run, State};
@@ -23,6 +23,7 @@ use crate::logical::catalog::{membership, schema_mode};
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::utility::{AfterStep, Statement};
 use crate::pg::{bgworker, origin, server, session, spi, xact};
+use crate::shmem;
 
 /// The settings that change the meaning of DDL. The search path is sent in its resolved form.
 const SETTINGS: &[&str] = &[
@@ -176,6 +177,11 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
         or_raise(super::unsupported::require_valid_index(reindex));
     }
     or_raise(before(statement)).map(|after| AfterStep::new(move || or_raise(after())))
+}
+
+/// Whether the session expects its DDL to be replicated without being asked.
+pub(super) fn would_replicate() -> bool {
+    is_users() && guc::replicate_ddl() && EXPLICIT_SETS.with_borrow(Option::is_none)
 }
 
 fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlResult<()> + use<>>> {
@@ -342,6 +348,12 @@ fn check_requirements(held: Option<&lock::Held>, entry: &Entry, run: &Run, facts
     let Some(held) = held.filter(|held| held.groups > 0) else {
         return Ok(());
     };
+    let mut after = Vec::new();
+    if shmem::databases::are_several() {
+        let classes = roles::of(entry, run)?;
+        roles::lock(&classes, &requirements::outdated_providers()?)?;
+        after = roles::dependencies(&classes);
+    }
     let mut needed = requirements::of_statement(entry, run)?;
     needed.extend(
         facts
@@ -349,7 +361,7 @@ fn check_requirements(held: Option<&lock::Held>, entry: &Entry, run: &Run, facts
             .and_then(server::relation_name)
             .map(Requirement::NoOwnRows),
     );
-    requirements::check(held, &entry.tag, needed)
+    requirements::check(held, &entry.tag, needed, &after)
 }
 
 /// Whether a user's session runs the statement, rather than an extension script or pg_ha itself.
@@ -513,6 +525,10 @@ pub(crate) fn append(mut entry: Entry) -> SqlResult<i64> {
     let id = ddl_log::position().max(held.as_ref().map_or(0, |held| held.position)) + 1;
     if let Some(held) = held {
         (entry.id, entry.attempt) = (Some(id), Some(held.attempt.id));
+        let classes = roles::record(id, &entry)?;
+        if let Action::Run(run) = &mut entry.action {
+            run.after = roles::dependencies(&classes);
+        }
     }
     ddl_log::append(Some(id), &entry, State::Applied)?;
     origin::log_message(ENTRY_MESSAGE, &entry.to_json()?, true);

@@ -16,7 +16,7 @@ use super::waits::{BLOCKER_CHECK_INTERVAL, Deadline};
 use crate::logical::catalog::ddl_freeze;
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::{bgworker, latch, lock, relation, server, xact};
-use crate::shmem::{self, freeze};
+use crate::shmem::freeze;
 
 /// The value of [`freeze::seals`] at which this process found no frozen table.
 static CLEAR_AT: AtomicU64 = AtomicU64::new(u64::MAX);
@@ -59,9 +59,6 @@ fn refresh() -> Option<Oid> {
         let sealed = if freeze.is_sealed() { freeze.tables() } else { &[] };
         sealed.iter().map(|table| Oid::from_u32(table.oid)).collect()
     });
-    if shmem::local_node().is_some_and(|local| local.database_oid != server::database_oid()) {
-        tables.clear();
-    }
     tables.extend(ddl_freeze::tables(None).iter().map(|lock| lock.table));
     if tables.is_empty() {
         CLEAR_AT.store(seals, Relaxed);

@@ -260,7 +260,7 @@ impl Finished<'_> {
         }
         let extensions = observed.of_class(pg_sys::ExtensionRelationId);
         if let Some(held) = super::lock::held().filter(|_| !extensions.is_empty()) {
-            requirements::check(&held, &tag, requirements::of_extensions(extensions)?)?;
+            requirements::check(&held, &tag, requirements::of_extensions(extensions)?, &[])?;
         }
         if self.is_late {
             late_columns(observed, run)?;

@@ -8,7 +8,7 @@ use pg_ha_replication::ddl::ballot::{Vote, VoteRequest};
 use serde::{Deserialize, Serialize};
 
 use super::requirements::Requirement;
-use crate::logical::catalog::ddl_log::{Entry, TableName};
+use crate::logical::catalog::ddl_log::{Dependency, Entry, TableName};
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -48,6 +48,10 @@ pub(crate) enum Request {
     Entries { after: i64 },
     /// Answered by [`Reply::Unmet`] with the first that does not hold. Release 0.2.0 does not know it.
     Check(Vec<Requirement>),
+    /// Asks about these classes of roles. Answered by [`Reply::After`], or by [`Reply::Busy`] while a session changes one.
+    Roles(Vec<usize>),
+    /// Waits until these entries of other databases are applied.
+    AwaitOthers(Vec<Dependency>),
 }
 
 /// How a step of a freeze is done. Release 0.2.0 neither sends nor reads it.
@@ -103,4 +107,6 @@ pub(crate) enum Reply {
     },
     Entries(Vec<Entry>),
     Unmet(Requirement),
+    /// The entries of other databases that a change of the roles must follow.
+    After(Vec<Dependency>),
 }

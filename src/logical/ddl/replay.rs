@@ -8,7 +8,7 @@ use pgrx::spi::quote_qualified_identifier;
 
 use super::obstacles::{self, Obstacles};
 use super::rerun::Rerun;
-use super::{capture, effects, privileged, rows, sets};
+use super::{capture, effects, privileged, roles, rows, sets};
 use crate::logical::catalog::ddl_locks::REPLAY;
 use crate::logical::catalog::ddl_log::{self, Action, Entry, POSITION_MESSAGE, Run, State, TableName};
 use crate::logical::catalog::schema_mode;
@@ -75,6 +75,9 @@ pub(crate) fn replay(entry: &Entry, subscribed: bool) -> SqlResult<Option<State>
             action => perform(action).map(|()| State::Applied)?,
         };
         ddl_log::append(id, entry, state)?;
+        if let Some(id) = id.filter(|id| entry.id == Some(*id)) {
+            roles::record(id, entry)?;
+        }
         session::next_command();
         Ok(Some(state))
     })

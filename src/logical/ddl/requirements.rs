@@ -14,7 +14,7 @@ use super::lock::Held;
 use super::protocol::{Reply, Request};
 use super::refusal;
 use super::waits::Deadline;
-use crate::logical::catalog::ddl_log::{Entry, Run, TableName};
+use crate::logical::catalog::ddl_log::{Dependency, Entry, Run, TableName};
 use crate::logical::catalog::worker_config;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{server, session, spi, storage};
@@ -339,8 +339,14 @@ pub(super) fn outdated_providers() -> SqlResult<Vec<i32>> {
         .collect())
 }
 
-/// Fails if a group lacks one of these. A group that is down is not asked.
-pub(super) fn check(held: &Held, tag: &str, mut requirements: Vec<Requirement>) -> SqlResult<()> {
+/// Fails if a group lacks one of these. A group that is down is not asked, nor one that still waits for an entry of another
+/// database in `after`: its applier will wait too.
+pub(super) fn check(
+    held: &Held,
+    tag: &str,
+    mut requirements: Vec<Requirement>,
+    after: &[Dependency],
+) -> SqlResult<()> {
     CONFIRMED.with_borrow_mut(|(attempt, confirmed)| {
         if *attempt != held.attempt.id {
             (*attempt, *confirmed) = (held.attempt.id.clone(), Vec::new());
@@ -361,6 +367,9 @@ pub(super) fn check(held: &Held, tag: &str, mut requirements: Vec<Requirement>) 
                 continue;
             }
             // Earlier DDL may bring it.
+            if !after.is_empty() && !matches!(link.ask(&Request::AwaitOthers(after.to_vec()))?, Reply::Done) {
+                continue;
+            }
             let position = held.position;
             link.ask_until(&Request::Await { position }, &mut Deadline::configured())?;
             if let Some(requirement) = first_unmet(link, &request)? {

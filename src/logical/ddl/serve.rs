@@ -8,9 +8,9 @@ use pg_ha_replication::ddl::ballot::VoteRequest;
 
 use super::protocol::{Reply, Request};
 use super::waits::{self, BLOCKER_CHECK_INTERVAL};
-use super::{links, replay};
+use super::{links, replay, roles};
 use crate::logical::catalog::ddl_locks::{self, ATTEMPT};
-use crate::logical::catalog::ddl_log::{self, END_MESSAGE};
+use crate::logical::catalog::ddl_log::{self, Dependency, END_MESSAGE};
 use crate::pg::error::SqlResult;
 use crate::pg::{bgworker, latch, origin, server, session};
 
@@ -41,6 +41,8 @@ pub(crate) fn serve(request: Request) -> SqlResult<Reply> {
             position, timeout_ms, ..
         } => freeze::hold(position, Duration::from_millis(timeout_ms)),
         Request::Check(requirements) => super::requirements::serve(requirements),
+        Request::Roles(changed) => Ok(roles::serve(changed)),
+        Request::AwaitOthers(dependencies) => Ok(await_others(&dependencies)),
         Request::End => Ok(repeat_end()),
         Request::Entries { after } => entries(after),
     }
@@ -76,6 +78,14 @@ fn vote(request: &VoteRequest) -> SqlResult<Reply> {
         session::flush_at_commit();
     }
     Ok(Reply::Vote(vote))
+}
+
+fn await_others(dependencies: &[Dependency]) -> Reply {
+    waits::poll(POLL_WAIT, || roles::missing(dependencies).is_none());
+    roles::missing(dependencies).map_or(Reply::Done, |reason| Reply::Pending {
+        reason,
+        progress: false,
+    })
 }
 
 fn await_position(position: i64) -> SqlResult<Reply> {

@@ -12,10 +12,11 @@ use crate::logical::repset;
 use crate::logical::subscription::alter;
 use crate::node::catalog;
 use crate::node::events::{self, Severity};
-use crate::node::local::require_origin;
+use crate::node::local::{require_local_node, require_origin};
 use crate::pg::error::SqlResult;
 use crate::pg::spi;
 use crate::pg::utility::as_extension_owner;
+use crate::shmem::databases;
 use crate::topology::node;
 
 pub(super) fn reset(attempt: &Attempt) -> SqlResult<()> {
@@ -83,8 +84,9 @@ pub(super) fn erase(attempt: &Attempt) -> SqlResult<()> {
         schema_mode::reset()?;
         join_state::delete()?;
         // A node that has got standbys meanwhile stays, as a group of its own.
-        if catalog::all()?.len() == 1 {
-            as_extension_owner(|| node::node_drop(name.clone(), false))?;
+        if catalog::all()?.len() == 1 || databases::is_further() {
+            let own = require_local_node()?.node_name;
+            as_extension_owner(|| node::node_drop(own, false))?;
         }
         Ok(())
     })?;

@@ -1,7 +1,7 @@
 //! The contents of the local database, as a join describes, fills and empties it.
 
 use pg_ha_join::checks::Installation;
-use pg_ha_join::request::{Capacity, Inventory, UserMapping};
+use pg_ha_join::request::{Inventory, UserMapping};
 use pg_ha_join::roles::{self, Access};
 use pg_ha_replication::dump_script::Part;
 use pgrx::{JsonB, pg_sys};
@@ -23,10 +23,6 @@ use crate::pg::{run_as, server, session, spi, subxact};
 pub(crate) fn query<T: DeserializeOwned>(sql: &str) -> SqlResult<T> {
     let found = spi::read_one(sql, &[], |row| row.get::<JsonB>(1))?;
     serde_json::from_value(found.map(|JsonB(value)| value).unwrap_or_default()).map_err(invalid)
-}
-
-pub(crate) fn capacity() -> SqlResult<Capacity> {
-    query(include_str!("capacity.sql"))
 }
 
 pub(crate) fn inventory() -> SqlResult<Inventory> {

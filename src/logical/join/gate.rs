@@ -12,7 +12,7 @@ use pg_ha_join::step::Step;
 use pgrx::pg_sys::NodeTag::*;
 use pgrx::{PgSqlErrorCode, pg_sys};
 
-use crate::group::clients::{self, Clients};
+use crate::group::clients;
 use crate::logical::capture::trigger_guard::in_own_worker;
 use crate::pg::error::Report;
 use crate::pg::utility::{AfterStep, Statement, members};
@@ -39,7 +39,7 @@ const SERVER_STATEMENTS: [pg_sys::NodeTag; 11] = [
 
 /// The current generation, unless the gate is known to be open at it.
 fn unchecked_generation() -> Option<u64> {
-    let generation = shmem::area()?.catalog_generation.load(Acquire);
+    let generation = shmem::database()?.catalog_generation.load(Acquire);
     (generation != OPEN_AT.load(Relaxed)).then_some(generation)
 }
 
@@ -142,7 +142,7 @@ fn stored_step() -> Option<Step> {
 
 fn refusal(reason: Reason) -> Report {
     let Reason::Step(step) = reason else {
-        let detail = match clients::stored().as_ref().and_then(Clients::moved_to) {
+        let detail = match clients::stored().moved_to(server::database_oid()) {
             Some(group) => format!("Group \"{group}\" serves them now."),
             None => "ha.move_clients() is running.".to_owned(),
         };

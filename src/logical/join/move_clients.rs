@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use super::contents;
 use super::member::{GroupConnection, invalid, require_running};
 use super::wait::require_own_transaction;
-use crate::group::clients::{self, Clients};
+use crate::group::clients::{self, Destination};
 use crate::group::fence;
 use crate::logical::sequence;
 use crate::logical::wait::sync_event::sync_event;
@@ -77,7 +77,7 @@ pub(crate) fn move_clients(name: String, timeout: Duration) -> SqlResult<bool> {
     let destination = destination(&mut there)?;
     if moved_to().as_deref() == Some(there.name()) {
         // The other group's members or passwords may have changed.
-        clients::store(Some(&destination))?;
+        clients::change(|clients| clients.add(destination))?;
         return Ok(false);
     }
     require_fit(&here, &there)?;
@@ -128,7 +128,7 @@ pub(crate) fn move_clients(name: String, timeout: Duration) -> SqlResult<bool> {
         from: local.group_name.clone(),
     })?;
     // If the hold ended first, writes would resume and the entry could still commit, without their sequence values.
-    latch::uninterrupted(|| clients::store(Some(&destination)))?;
+    latch::uninterrupted(|| clients::change(|clients| clients.add(destination)))?;
     drop(hold);
 
     let (to, held) = (there.name(), began.elapsed().as_millis());
@@ -138,13 +138,13 @@ pub(crate) fn move_clients(name: String, timeout: Duration) -> SqlResult<bool> {
     Ok(true)
 }
 
-/// The group that serves this group's clients, if it is another.
+/// The group that serves this database's clients, if it is another.
 pub(super) fn moved_to() -> Option<String> {
-    Some(clients::stored()?.moved_to()?.to_owned())
+    Some(clients::stored().moved_to(server::database_oid())?.to_owned())
 }
 
 /// The entry that leads this group's routers to the other group.
-fn destination(there: &mut GroupConnection) -> SqlResult<Clients> {
+fn destination(there: &mut GroupConnection) -> SqlResult<Destination> {
     let database_oid = server::database_oid();
     let database = server::database_name(database_oid).unwrap_or_default();
     let theirs = there.peer.query("SELECT pg_catalog.current_database()", &[])?;
@@ -165,10 +165,9 @@ fn destination(there: &mut GroupConnection) -> SqlResult<Clients> {
             dsns.insert(node.node_id.cast_unsigned(), conninfo.to_conninfo());
         }
     }
-    Ok(Clients::Moved {
-        to: there.name().to_owned(),
-        database: encoding::encode(&database).into_owned(),
-        database_oid,
+    Ok(Destination {
+        group: there.name().to_owned(),
+        databases: vec![(encoding::encode(&database).into_owned(), database_oid)],
         dsns,
     })
 }
@@ -177,6 +176,20 @@ fn require_fit(here: &GroupConnection, there: &GroupConnection) -> SqlResult<()>
     require_ready(&here.about, &there.about)?;
     if let Some(subscription) = there.about.provider(here.name()) {
         require_running(there.name(), subscription)?;
+    }
+    if let Some(moved) = clients::stored()
+        .moved
+        .filter(|moved| moved.group != there.name())
+    {
+        return Err(Report::new(
+            Code::ERRCODE_OBJECT_IN_USE,
+            format!(
+                "cannot move the clients while those of another database are on group \"{}\"",
+                moved.group
+            ),
+        )
+        .detail("A router leads to only one other group.")
+        .hint("Move these to the same group, or the others back first."));
     }
     let topology: Topology = serde_json::from_value(reports::topology()?).map_err(invalid)?;
     match topology.guests.iter().find(|group| *group != there.name()) {
@@ -219,7 +232,10 @@ pub(super) fn accept(from: String) -> SqlResult<()> {
         return Err(concurrent_move());
     }
     let lsn = sync_event()?.cast_unsigned();
-    clients::store(Some(&Clients::Arrived { from, lsn }))
+    clients::change(|clients| {
+        clients.take_back(server::database_oid());
+        clients.arrived = Some((from, lsn));
+    })
 }
 
 /// Undoes a move without asking the other group. False if there was none.
@@ -227,7 +243,11 @@ pub(super) fn take_back() -> SqlResult<bool> {
     if moved_to().is_none() {
         return Ok(false);
     }
-    clients::store(None).map(|()| true)
+    clients::change(|clients| {
+        clients.take_back(server::database_oid());
+        clients.arrived.take_if(|_| clients.moved.is_none());
+    })?;
+    Ok(true)
 }
 
 /// Refuses to part a group that serves the clients of others, which would be left without writes.
@@ -252,10 +272,10 @@ pub(super) fn require_no_guests(group: &str, survivors: &[GroupConnection]) -> S
 
 /// The row of `ha.status_move`.
 pub(crate) fn state() -> Value {
-    match clients::stored() {
-        Some(Clients::Moved { to, .. }) => json!({"moved_to": to}),
-        Some(Clients::Arrived { from, .. }) => json!({"moved_from": from}),
-        None => json!({}),
+    match (moved_to(), clients::stored().arrived) {
+        (Some(to), _) => json!({"moved_to": to}),
+        (None, Some((from, _))) => json!({"moved_from": from}),
+        (None, None) => json!({}),
     }
 }
 

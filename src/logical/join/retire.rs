@@ -148,8 +148,14 @@ pub(super) fn hasty_copies(uid: &str) -> SqlResult<Vec<String>> {
     Ok(spi::read(
         "SELECT DISTINCT jsonb_array_elements_text(e.details -> 'tables') \
            FROM ha.events e JOIN ha.parted_nodes p ON e.at >= p.parted_at \
-          WHERE p.node_uid = $1::uuid AND e.kind = 'table_resync' AND e.severity = 'warning' ORDER BY 1",
-        &[uid.into()],
+          WHERE p.node_uid = $1::uuid AND e.kind = 'table_resync' AND e.severity = 'warning' \
+            AND e.details ->> 'database' IS NOT DISTINCT FROM $2 ORDER BY 1",
+        &[
+            uid.into(),
+            shmem::databases::own_registration()
+                .map(|further| further.name)
+                .into(),
+        ],
         |row| row.get(1),
     )?)
 }

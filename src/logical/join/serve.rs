@@ -18,6 +18,7 @@ use crate::logical::join;
 use crate::logical::large_object::transfer;
 use crate::logical::subscription::alter;
 use crate::logical::wait::sync_event;
+use crate::node::capacity;
 use crate::node::catalog::{self, Node};
 use crate::node::local::{reject_in_recovery, require_origin};
 use crate::node::peer::connection::{Peer, Purpose};
@@ -94,7 +95,7 @@ fn describe(local: &Node) -> SqlResult<Description> {
         group: local.as_group(),
         server_version: server::version_number(),
         moved_to: move_clients::moved_to(),
-        capacity: contents::capacity()?,
+        capacity: capacity::read()?,
         ..contents::query(include_str!("describe.sql"))?
     })
 }
@@ -272,8 +273,8 @@ fn cancel(local: &Node, force: bool) -> SqlResult<bool> {
     join_state::set_step(local.node_id, if force { Step::Abandon } else { Step::Withdraw })?;
     xact::after_commit(|| {
         // Its step may take hours. The supervisor starts another worker.
-        if let Some(area) = shmem::area() {
-            latch::terminate(area.join_worker_pid.load(Acquire));
+        if let Some(database) = shmem::database() {
+            latch::terminate(database.join_worker_pid.load(Acquire));
         }
     });
     Ok(true)

@@ -14,12 +14,14 @@ use crate::logical::catalog::join_state;
 use crate::logical::large_object::storage;
 use crate::logical::sequence;
 use crate::node::catalog::Node;
-use crate::node::local::{local_node, reject_in_recovery};
+use crate::node::local::{local_node, reject_in_recovery, require_origin};
 use crate::node::peer::connection::{Peer, Purpose, parse_dsn};
-use crate::node::peer::dsn_checks;
+use crate::node::peer::{dsn_checks, handshake};
+use crate::node::{capacity, group_members};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::libpq::InterruptMode;
 use crate::pg::{server, xact};
+use crate::topology::further_database;
 use crate::topology::node::{self, NewNode};
 
 /// The arguments of `ha.node_join`.
@@ -42,6 +44,11 @@ pub(crate) fn node_join(new: NewJoin) -> SqlResult<i32> {
     parse_dsn(&dsn)?;
     reject_in_recovery("join a cluster")?;
     require_empty()?;
+    let identity = further_database::server_identity()?;
+    let own_group = identity
+        .as_ref()
+        .map(|identity| further_database::check(identity, &name))
+        .transpose()?;
     dsn_checks::require_local_dsn(&dsn)?;
 
     let first = first_contact(&existing_dsn)?;
@@ -49,17 +56,24 @@ pub(crate) fn node_join(new: NewJoin) -> SqlResult<i32> {
     let mut nodes = first.response.nodes.clone();
     let mut members = member::discover(&mut nodes, first.name())?;
     drop(first);
+    if let Some(own_group) = &own_group {
+        require_new_database(own_group, &members, &nodes)?;
+    }
     let warnings = check(&mut members, &nodes)?;
-    let node_id = reserve(&mut members, &nodes, &name, &dsn)?;
-    node::node_create(NewNode {
+    let wanted_id = match &own_group {
+        Some(own_group) => reserve_own_group(&mut members, &nodes, own_group, &dsn).map(|()| None)?,
+        None => Some(reserve(&mut members, &nodes, &name, &dsn)?),
+    };
+
+    let node_id = node::node_create(NewNode {
         name,
         dsn,
         group_name: None,
-        node_id: Some(node_id),
+        node_id: wanted_id,
         region,
         info: None,
     })?;
-    join_state::set_step(node_id, Step::Queue)?;
+    join_state::set_step(require_origin()?.node_id, Step::Queue)?;
     join_state::set_groups(&member::names(&members), &nodes)?;
     warnings.into_iter().for_each(Report::warn);
     Ok(node_id)
@@ -141,7 +155,7 @@ fn check(members: &mut [GroupConnection], nodes: &[Node]) -> SqlResult<Vec<Repor
     let described = descriptions(members);
     let source = described[0];
     checks::require_mesh(&described)?;
-    checks::require_room(&contents::capacity()?, &described)?;
+    checks::require_room(&capacity::read()?, &described)?;
     checks::require_copyable(&contents::installation()?, source, &inventory)?;
     let connect =
         |member: &GroupConnection| Peer::connect(&member.dsn, Purpose::Sql, InterruptMode::Interruptible);
@@ -170,42 +184,88 @@ fn reserve(members: &mut [GroupConnection], nodes: &[Node], name: &str, dsn: &st
         let others = member.about.joins.iter().filter(|join| join.name != name);
         taken.extend(others.map(|join| join.id));
     }
-    // Two nodes that want the same name or id then meet on the first group.
-    let mut in_order: Vec<&mut GroupConnection> = members.iter_mut().collect();
-    in_order.sort_by_key(|member| member.about.group.node_id);
     let mut reserved = BTreeSet::new();
-    'ids: while let Some(id) = plan::choose_id(name, &taken) {
-        let applicant = Applicant {
-            name: name.to_owned(),
-            id,
-            system_identifier: server::system_identifier().to_string(),
-        };
-        let request = Request::Reserve {
-            applicant,
-            dsn: dsn.to_owned(),
-        };
-        for member in &mut in_order {
-            if !member.ask::<bool>(&request)? {
-                taken.insert(id);
-                continue 'ids;
-            }
-            if reserved.insert(member.name().to_owned()) {
-                tell_on_abort(
-                    nodes,
-                    member.name(),
-                    || true,
-                    Request::Release {
-                        name: name.to_owned(),
-                    },
-                );
-            }
+    while let Some(id) = plan::choose_id(name, &taken) {
+        if try_reserve(members, nodes, (name, id), dsn, &mut reserved)? {
+            return Ok(id);
         }
-        return Ok(id);
+        taken.insert(id);
     }
     Err(Report::new(
         Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
         "all node ids are in use",
     ))
+}
+
+/// The same for a further database, which has the name and id of the node that created the local group.
+fn reserve_own_group(
+    members: &mut [GroupConnection],
+    nodes: &[Node],
+    own_group: &[Node],
+    dsn: &str,
+) -> SqlResult<()> {
+    for origin in own_group.iter().filter(|node| node.is_origin()) {
+        let (name, id) = (origin.node_name.as_str(), origin.node_id);
+        let mut parted = members.iter().flat_map(|member| &member.about.parted);
+        if parted.any(|parted| parted.group.node_id == id && parted.group.node_name != name)
+            || !try_reserve(members, nodes, (name, id), dsn, &mut BTreeSet::new())?
+        {
+            return Err(Report::new(
+                Code::ERRCODE_DUPLICATE_OBJECT,
+                format!("node id {id} is already in use"),
+            )
+            .detail(
+                "This server has it in all of its databases, and that cluster has given it to another node.",
+            )
+            .hint("Put the database on another server."));
+        }
+    }
+    Ok(())
+}
+
+/// False if a group has given the id to another node. `reserved`: the groups that have a reservation already.
+fn try_reserve(
+    members: &mut [GroupConnection],
+    nodes: &[Node],
+    (name, id): (&str, i32),
+    dsn: &str,
+    reserved: &mut BTreeSet<String>,
+) -> SqlResult<bool> {
+    let applicant = Applicant {
+        name: name.to_owned(),
+        id,
+        system_identifier: server::system_identifier().to_string(),
+    };
+    let request = Request::Reserve {
+        applicant,
+        dsn: dsn.to_owned(),
+    };
+    // Two nodes that want the same name or id then meet on the first group.
+    let mut in_order: Vec<&mut GroupConnection> = members.iter_mut().collect();
+    in_order.sort_by_key(|member| member.about.group.node_id);
+    for member in in_order {
+        if !member.ask::<bool>(&request)? {
+            return Ok(false);
+        }
+        if reserved.insert(member.name().to_owned()) {
+            let name = name.to_owned();
+            tell_on_abort(nodes, member.name(), || true, Request::Release { name });
+        }
+    }
+    Ok(true)
+}
+
+/// Refuses a cluster that a further database cannot join: one that has an older release, has this server already, or has
+/// another node with the name or id of a member.
+fn require_new_database(own_group: &[Node], members: &[GroupConnection], nodes: &[Node]) -> SqlResult<()> {
+    members
+        .iter()
+        .try_for_each(|member| member.response.require_several_databases())?;
+    // Any salt stands for the one that the database will get.
+    let future = own_group
+        .iter()
+        .map(|member| group_members::in_further_database(member, None, "", 2));
+    handshake::plan(&future.collect::<Vec<_>>(), nodes, None, "the cluster").map(drop)
 }
 
 /// Sends a request to a group if the transaction rolls back and `is_due` then.

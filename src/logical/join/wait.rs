@@ -46,9 +46,9 @@ pub(crate) fn wait_for_join(timeout: Option<Duration>) -> SqlResult<bool> {
         // The node was created in another way.
         return Ok(true);
     };
-    if let (true, Some(area)) = (first.failed, shmem::area()) {
+    if let (true, Some(database)) = (first.failed, shmem::database()) {
         // The cause may have been fixed since the last attempt.
-        latch::wake(area.join_worker_pid.load(Acquire));
+        latch::wake(database.join_worker_pid.load(Acquire));
     }
     loop {
         let state = match latest()? {
@@ -125,7 +125,7 @@ pub(crate) fn node_join_cancel(force: bool) -> SqlResult<bool> {
         latch::pause(POLL_INTERVAL);
     }
     // The worker holds the lock on the node's identity for a moment after its commit.
-    while shmem::area().is_some_and(|area| area.join_worker_pid.load(Acquire) != 0) {
+    while shmem::database().is_some_and(|database| database.join_worker_pid.load(Acquire) != 0) {
         latch::pause(POLL_INTERVAL);
     }
     Ok(true)

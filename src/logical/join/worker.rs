@@ -107,10 +107,10 @@ pub(super) fn transaction<R>(work: impl FnOnce() -> SqlResult<R>) -> SqlResult<R
 }
 
 pub(crate) fn run() {
-    let (Some(area), Some(local)) = (shmem::area(), shmem::local_node()) else {
+    let (Some(database), Some(local)) = (shmem::database(), shmem::local_node()) else {
         bgworker::exit(0)
     };
-    let pid = &area.join_worker_pid;
+    let pid = &database.join_worker_pid;
     if pid
         .compare_exchange(0, bgworker::process_id(), AcqRel, Acquire)
         .is_err()
@@ -190,8 +190,8 @@ fn perform(attempt: &Attempt) -> SqlResult<()> {
 }
 
 fn clear_pid(_: usize) {
-    if let Some(area) = shmem::area() {
-        area.join_worker_pid.store(0, Release);
+    if let Some(database) = shmem::database() {
+        database.join_worker_pid.store(0, Release);
         shmem::wake_supervisor();
     }
 }

@@ -92,7 +92,7 @@ pub(crate) struct Session {
 /// their subscriptions as failed.
 fn started_node() -> Option<LocalNode> {
     shmem::local_node().or_else(|| {
-        identity::on_disk().ok()??;
+        identity::here().ok()??;
         shmem::wait_for_local_node(SUPERVISOR_TIMEOUT)
     })
 }

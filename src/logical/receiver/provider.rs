@@ -47,8 +47,13 @@ pub(super) fn connect(
     };
     // As native logical replication does: it is what synchronous_standby_names knows the subscription by, unless the
     // connection string says otherwise.
+    // A stream confirms the commits of other databases without having them, so it must not pass for one of theirs.
+    let application_name = match shmem::databases::own_registration() {
+        Some(further) => format!("{}_{}", further.name, subscription.name),
+        None => subscription.name.clone(),
+    };
     let open = |dsn: &str| {
-        Connection::open(dsn, &subscription.name)
+        Connection::open(dsn, &application_name)
             .map_err(|error| StreamEnd::Unreachable(mask_secrets(dsn, &error)))
     };
     let mut connection = open(&dsn)?;

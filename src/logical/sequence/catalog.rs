@@ -288,8 +288,7 @@ pub(super) fn replace_slots(new: &[Slot]) -> Result<(), Error> {
 
 /// Id and uid of the node that created the local group, if this database is a node.
 pub(super) fn local_group() -> SqlResult<Option<(i32, String)>> {
-    let here = identity::current()?.filter(|identity| identity.database_oid == server::database_oid());
-    let Some(identity) = here else {
+    let Some(identity) = identity::here()? else {
         return Ok(None);
     };
     Ok(read_one(

@@ -10,7 +10,6 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use crate::logical::clock;
 use crate::node::local::{reject_in_recovery, require_local_node};
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::server;
 use crate::pg::utility::as_extension_owner;
 use crate::{pg, shmem};
 
@@ -22,8 +21,7 @@ const NODE_BITS: u32 = 10;
 /// `ha.snowflake_nextval()`.
 pub(crate) fn nextval() -> SqlResult<i64> {
     reject_in_recovery("draw a snowflake id")?;
-    let published = shmem::local_node().filter(|node| node.database_oid == server::database_oid());
-    let node_id = match published {
+    let node_id = match shmem::local_node() {
         Some(node) => node.node_id.cast_signed(),
         None => as_extension_owner(require_local_node)?.node_id,
     };

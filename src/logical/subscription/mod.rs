@@ -96,7 +96,8 @@ pub(crate) fn sub_create(new: NewSubscription) -> SqlResult<i32> {
     let (provider, response) = validate_provider(&mut peer, &local, &existing, &sets)?;
     let known_there: Vec<String> = response.nodes.iter().map(|node| node.node_name.clone()).collect();
     forward_origins::require(&forwarded, &known_there, &provider.node_name, &local.node_name)?;
-    let slot = slots::name(require_origin()?.node_id, &name)?;
+    let further = response.further_database.as_deref();
+    let slot = slots::name(require_origin()?.node_id, &name, further, &provider.node_uid)?;
     register_on_provider(&mut peer, &dsn, &slot, &local, (&provider, &response.nodes))?;
     tombstone_hints::subscription_begins();
     xact::on_abort(tombstone_hints::subscription_has_begun);
@@ -358,6 +359,9 @@ fn require_compatible(peer: &Peer, response: &Response, local: &Node, database: 
             response.extension_version, response.protocol_min, response.protocol_max
         ))
         .hint("Upgrade the older node. Versions one release apart are compatible."));
+    }
+    if shmem::databases::is_further() {
+        response.require_several_databases()?;
     }
     if response.encoding != server::encoding() {
         return Err(Report::new(

@@ -15,9 +15,18 @@ pub(crate) fn prefix(subscriber_node_id: i32) -> String {
     node_id(subscriber_node_id).map_or_else(|_| "(none)".to_owned(), slot_name::prefix)
 }
 
-/// The slot of a subscription.
-pub(crate) fn name(subscriber_node_id: i32, subscription: &str) -> SqlResult<String> {
-    Ok(slot_name::slot_name(node_id(subscriber_node_id)?, subscription))
+/// The slot of a subscription. `further`: the provider's database, unless that is its first.
+pub(crate) fn name(
+    subscriber_node_id: i32,
+    subscription: &str,
+    further: Option<&str>,
+    provider_uid: &str,
+) -> SqlResult<String> {
+    let subscriber = node_id(subscriber_node_id)?;
+    Ok(match further {
+        Some(database) => slot_name::in_further_database(subscriber, subscription, database, provider_uid),
+        None => slot_name::slot_name(subscriber, subscription),
+    })
 }
 
 fn node_id(number: i32) -> SqlResult<NodeId> {
@@ -35,7 +44,8 @@ fn node_id(number: i32) -> SqlResult<NodeId> {
 pub(crate) fn create(dsn: &str, slot: &str) -> SqlResult<u64> {
     let mut peer = Peer::connect(dsn, Purpose::Replication, InterruptMode::Interruptible)?;
     let existing = peer.simple(&format!(
-        "SELECT active::text FROM pg_catalog.pg_replication_slots WHERE slot_name = {}",
+        "SELECT active::text FROM pg_catalog.pg_replication_slots \
+          WHERE slot_name = {} AND database = pg_catalog.current_database()",
         connection::literal(slot)
     ))?;
     match existing.value().as_deref() {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use pgrx::prelude::*;
 
-use crate::node::catalog::{self, Node};
+use crate::node::catalog::Node;
 use crate::node::peer::handshake::MEMBERS_MESSAGE;
 use crate::pg::bgworker::read;
 use crate::pg::error::Report;
@@ -25,11 +25,7 @@ pub(super) struct MemberAnnouncer {
 
 impl MemberAnnouncer {
     /// Called when the catalogs have changed. A subscriber fetches the members when it connects; only changes are sent.
-    pub(super) fn announce_members(&mut self, group: &str) -> Result<(), Report> {
-        let members: Vec<Node> = read(catalog::all)?
-            .into_iter()
-            .filter(|node| node.group_name == group)
-            .collect();
+    pub(super) fn announce_members(&mut self, members: Vec<Node>) -> Result<(), Report> {
         let before = self.announced.replace(members.clone());
         if before.is_none_or(|before| before == members) {
             return Ok(());

@@ -17,10 +17,10 @@ use crate::pg::{bgworker, latch};
 use crate::shmem;
 
 pub(crate) fn run() {
-    let Some(area) = shmem::area() else {
+    let Some(database) = shmem::database() else {
         bgworker::exit(0)
     };
-    if area
+    if database
         .cleanup_worker_pid
         .compare_exchange(0, bgworker::process_id(), AcqRel, Acquire)
         .is_err()
@@ -80,8 +80,8 @@ fn group_uid_at(dsn: &str) -> Option<String> {
 }
 
 fn clear_pid(_: usize) {
-    if let Some(area) = shmem::area() {
-        area.cleanup_worker_pid.store(0, Release);
-        latch::wake(area.supervisor_pid.load(Acquire));
+    if let Some(database) = shmem::database() {
+        database.cleanup_worker_pid.store(0, Release);
+        latch::wake(database.supervisor_pid.load(Acquire));
     }
 }

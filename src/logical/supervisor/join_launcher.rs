@@ -27,8 +27,8 @@ impl JoinLauncher {
     }
 
     /// Starts the worker if necessary. Returns when to check again.
-    pub(super) fn maintain(&mut self, area: &layout::Area) -> Option<Duration> {
-        if !self.wanted || area.join_worker_pid.load(Acquire) != 0 {
+    pub(super) fn maintain(&mut self, database: &layout::Database) -> Option<Duration> {
+        if !self.wanted || database.join_worker_pid.load(Acquire) != 0 {
             return None;
         }
         if self.started.is_none_or(|at| at.elapsed() >= START_INTERVAL) {

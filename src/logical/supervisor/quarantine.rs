@@ -115,7 +115,7 @@ impl WatermarkHolds {
     /// Updates the holds if that is due; returns the time until the next check.
     pub(super) fn maintain(
         &mut self,
-        area: &layout::Area,
+        database: &layout::Database,
         supervised: &HashMap<i32, Supervised>,
     ) -> Duration {
         if let Some(left) = self
@@ -126,7 +126,7 @@ impl WatermarkHolds {
         }
         self.checked_at = Some(Instant::now());
         let unattended = supervised.iter().filter_map(|(id, supervised)| {
-            let idle = area.subscriptions[supervised.shmem_index]
+            let idle = database.subscriptions[supervised.shmem_index]
                 .applier_pid
                 .load(Acquire)
                 == 0;

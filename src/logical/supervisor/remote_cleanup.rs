@@ -33,7 +33,7 @@ pub(crate) fn undo(entry: &CleanupEntry, members: &[Node]) -> Result<(), PeerErr
         drop_slot(&entry.dsn, members, &entry.slot)?;
     }
     if !entry.forget.is_empty() {
-        let request = json!({"format": 1, "forget": entry.forget}).to_string();
+        let request = json!({"format": 1, "forget": entry.forget, "knows_databases": true}).to_string();
         connect(&entry.dsn)?.query("SELECT ha.node_exchange($1::jsonb)", &[&request])?;
     }
     pending_cleanup::done(&entry.dsn, &entry.slot);
@@ -60,7 +60,8 @@ pub(crate) fn drop_slot(dsn: &str, members: &[Node], slot: &str) -> Result<(), P
     loop {
         let found = peer.query(
             "SELECT active::text, pg_catalog.pg_terminate_backend(active_pid)::text \
-               FROM pg_catalog.pg_replication_slots WHERE slot_name = $1 AND plugin = 'pg_ha'",
+               FROM pg_catalog.pg_replication_slots \
+              WHERE slot_name = $1 AND plugin = 'pg_ha' AND database = pg_catalog.current_database()",
             &[slot],
         )?;
         let Some(row) = found.into_iter().next() else {

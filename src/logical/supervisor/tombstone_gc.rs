@@ -1,6 +1,7 @@
 //! Tombstone garbage collection: computes the watermarks, sends them to subscribers, and prunes the tombstones that no
 //! change can need any more.
 
+use std::sync::atomic::Ordering::{Acquire, Release};
 use std::time::{Duration, Instant};
 
 use pg_ha_model::{NodeId, PgTimestamp};
@@ -16,7 +17,7 @@ use crate::node::events::{self, Severity};
 use crate::pg::error::{LastLogged, Report};
 use crate::pg::{self, bgworker, server};
 use crate::shmem::tombstone_hints::{self, TombstoneScope};
-use crate::shmem::watermarks;
+use crate::shmem::{self, watermarks};
 
 /// An idle node sends its watermark message at least this often.
 const IDLE_SEND_INTERVAL: Duration = Duration::from_secs(60);
@@ -33,12 +34,10 @@ const BATCH: usize = 20_000;
 /// The supervisor's state for watermarks and pruning.
 pub(super) struct TombstoneGc {
     sent: Option<Instant>,
-    /// The WAL position after the last watermark message.
-    wal_after_send: u64,
+    /// The value of [`last_activity`] at the last watermark message.
+    activity: u64,
     /// The applied watermark that was last sent.
     sent_watermark: i64,
-    /// The clock floor that was last persisted.
-    floor: i64,
     purge_next: Instant,
     batch: usize,
     /// The tombstone hints include the metadata from before the server started.
@@ -64,9 +63,8 @@ impl TombstoneGc {
     pub(super) fn new() -> TombstoneGc {
         TombstoneGc {
             sent: None,
-            wal_after_send: 0,
+            activity: 0,
             sent_watermark: 0,
-            floor: 0,
             purge_next: Instant::now(),
             batch: PROBE_BATCH,
             counted: false,
@@ -191,7 +189,7 @@ impl TombstoneGc {
         let Some(since) = self.sent.map(|sent| sent.elapsed()) else {
             return Duration::ZERO;
         };
-        if since >= IDLE_SEND_INTERVAL || since >= interval && pg::current_wal() != self.wal_after_send {
+        if since >= IDLE_SEND_INTERVAL || since >= interval && last_activity() != self.activity {
             return Duration::ZERO;
         }
         interval.checked_sub(since).unwrap_or(interval)
@@ -201,15 +199,12 @@ impl TombstoneGc {
         self.sent = Some(Instant::now());
         // No later commit may fall below the announced floor, whatever the clock does, even after a restart.
         clock::raise(message.floor);
-        let floor = clock::floor();
-        if floor != self.floor {
-            if let Err(error) = file::save(floor) {
-                self.last_logged
-                    .log("pg_ha could not save the clock floor", error.into());
-                return;
-            }
-            self.floor = floor;
+        if let Err(error) = file::save(clock::floor()) {
+            self.last_logged
+                .log("pg_ha could not save the clock floor", error.into());
+            return;
         }
+        self.activity = last_activity();
         let sent = bgworker::read(|| {
             // Once more, for subscribers that have started since.
             if let Some(held) = watermarks::any_held() {
@@ -221,7 +216,9 @@ impl TombstoneGc {
             Ok(()) => self.sent_watermark = self.sent_watermark.max(message.settled),
             Err(error) => error.log_as("pg_ha could not send the applied watermark to subscribers"),
         }
-        self.wal_after_send = pg::current_wal();
+        if let Some(area) = shmem::area() {
+            area.wal_after_watermark.store(pg::current_wal(), Release);
+        }
     }
 
     /// Loads, once, the times of force-pruned tombstones and the providers' last reported watermarks.
@@ -329,6 +326,16 @@ impl TombstoneGc {
             serde_json::json!({ "up_to": pg::time_text(at) }),
         );
     }
+}
+
+/// A value that changes when WAL is written, except for watermark messages: the databases must not keep each other busy.
+fn last_activity() -> u64 {
+    let Some(area) = shmem::area() else { return 0 };
+    let end = pg::current_wal();
+    if end != area.wal_after_watermark.load(Acquire) {
+        area.wal_after_activity.store(end, Release);
+    }
+    area.wal_after_activity.load(Acquire)
 }
 
 /// No commit so far, local or applied, has a later timestamp.

@@ -203,10 +203,10 @@ pub(crate) struct SyncTable {
 }
 
 pub(crate) fn run(index: usize) {
-    let Some(area) = shmem::area() else {
+    let Some(database) = shmem::database() else {
         bgworker::exit(0)
     };
-    let Some(copy) = area.copies.get(index) else {
+    let Some(copy) = database.copies.get(index) else {
         bgworker::exit(0)
     };
     if copy
@@ -227,7 +227,7 @@ pub(crate) fn run(index: usize) {
     if !entry.is_wanted() {
         bgworker::exit(0);
     }
-    bgworker::connect(area.local.read(|local| local.database_oid));
+    bgworker::connect(database.local.read(|local| local.database_oid));
     crate::pg::fatal_error::on_exit(move |fatal| {
         if entry.is_wanted() {
             xact::abort();
@@ -261,10 +261,10 @@ fn record_exit_error(index: usize, error: &Report, permanent: bool) {
 }
 
 pub(crate) fn release_entries(index: usize) {
-    if let Some(area) = shmem::area() {
-        let entry = subscription::find(area.copies[index].subscription_id());
+    if let Some(database) = shmem::database() {
+        let entry = subscription::find(database.copies[index].subscription_id());
         // Whatever was committed, the applier looks at it before it goes on.
-        area.catalog_generation.fetch_add(1, AcqRel);
+        database.catalog_generation.fetch_add(1, AcqRel);
         // Release the leading entry last, since the applier waits for it.
         for copy in tablesync::led_by(index).iter().rev() {
             copy.release();
@@ -272,7 +272,7 @@ pub(crate) fn release_entries(index: usize) {
         if let Some(entry) = entry {
             latch::wake(entry.applier_pid.load(Acquire));
         }
-        latch::wake(area.supervisor_pid.load(Acquire));
+        latch::wake(database.supervisor_pid.load(Acquire));
     }
 }
 
@@ -333,9 +333,9 @@ fn prepare(entry: &'static layout::Subscription, index: usize) -> Result<Option<
 /// Waits until a running applier knows that it must skip these tables, so that no change is applied both by the stream
 /// and by the copy.
 fn wait_for_applier(entry: &layout::Subscription) {
-    let Some(area) = shmem::area() else { return };
+    let Some(database) = shmem::database() else { return };
     // The catalog state that was just read is older than this generation.
-    let wanted = area.catalog_generation.fetch_add(1, AcqRel) + 1;
+    let wanted = database.catalog_generation.fetch_add(1, AcqRel) + 1;
     while entry.sync_state_generation.load(Acquire) < wanted {
         latch::wake(entry.applier_pid.load(Acquire));
         bgworker::handle_interrupts(0);

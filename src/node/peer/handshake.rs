@@ -6,7 +6,7 @@
 //! short transaction on the callee, made while the caller holds no lock on its own catalog: two nodes that subscribe
 //! to each other at the same time cannot wait for one another.
 
-use pg_ha_model::Epoch;
+use pg_ha_model::{Epoch, uid};
 use pg_ha_replication::apply::timeline_history::TimelineHistory;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
@@ -40,6 +40,9 @@ pub(crate) struct Request {
     /// Uids of nodes that an earlier call added and that must be removed, because the caller aborted.
     #[serde(default)]
     pub(crate) forget: Vec<String>,
+    /// The caller runs release 0.3.0 or later, and so names the slots of a further database apart.
+    #[serde(default)]
+    pub(crate) knows_databases: bool,
 }
 
 /// Whether a server is the current source of its group's changes.
@@ -103,9 +106,42 @@ pub(crate) struct Response {
     /// See [`catalog::parted`].
     #[serde(default)]
     pub(crate) parted: Vec<String>,
+    /// The name of the answering database, unless it is its server's first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) further_database: Option<String>,
+}
+
+/// Whether a version of pg_ha replicates only one database of a server.
+pub(crate) fn has_one_database(version: &str) -> bool {
+    version.starts_with("0.1.") || version.starts_with("0.2.")
+}
+
+/// The refusal of a further database because of such a node. `who` begins a sentence.
+pub(crate) fn one_database_error(who: &str, version: &str) -> Report {
+    Report::new(
+        Code::ERRCODE_FEATURE_NOT_SUPPORTED,
+        "cannot replicate several databases of a server together with an older release",
+    )
+    .detail(format!("{who} has pg_ha {version}."))
+    .hint("Install version 0.3.0 or later on every node, and run ALTER EXTENSION pg_ha UPDATE.")
 }
 
 impl Response {
+    /// Refuses a peer that cannot take part in a further database.
+    pub(crate) fn require_several_databases(&self) -> SqlResult<()> {
+        match self
+            .node
+            .as_ref()
+            .filter(|_| has_one_database(&self.extension_version))
+        {
+            Some(node) => Err(one_database_error(
+                &format!("Node \"{}\"", node.node_name),
+                &self.extension_version,
+            )),
+            None => Ok(()),
+        }
+    }
+
     /// The node that bootstrapped the responding node's group.
     pub(crate) fn bootstrap_node(&self) -> Option<&Node> {
         let origin = self.origin?;
@@ -144,6 +180,7 @@ fn serialize_request(request: &Request) -> SqlResult<String> {
         from: request.from.clone(),
         nodes: request.nodes.clone(),
         forget: request.forget.clone(),
+        knows_databases: true,
     })
     .map_err(|error| invalid("request", &error))
 }
@@ -170,6 +207,25 @@ impl NodeMergePlan {
     /// Everything is known already.
     pub(crate) fn is_empty(&self) -> bool {
         self.insert.is_empty() && self.update.is_empty() && self.gone.is_empty()
+    }
+
+    /// Changes the catalog, which must be locked. Returns the uids of the new nodes.
+    fn perform(self) -> SqlResult<Vec<String>> {
+        // An id or a name that was released may have been reused.
+        for node in &self.gone {
+            catalog::delete(node.node_id)?;
+        }
+        for node in &self.insert {
+            catalog::insert(node)?;
+            announce(node);
+        }
+        for node in &self.update {
+            catalog::update_settings(node)?;
+        }
+        if !self.is_empty() {
+            xact::after_commit(shmem::catalog_changed);
+        }
+        Ok(self.insert.into_iter().map(|node| node.node_uid).collect())
     }
 }
 
@@ -205,6 +261,11 @@ pub(crate) fn plan(
             let here = known.iter().filter(|node| !has_left(node));
             here.chain(&plan.insert)
         };
+        if others().any(|other| {
+            uid::salt_between(&other.node_uid, &node.node_uid).is_some() && other.node_name == node.node_name
+        }) {
+            return Err(other_database(node, theirs));
+        }
         if let Some(other) = others()
             .find(|other| other.group_name == node.group_name && other.is_origin() && node.is_origin())
         {
@@ -225,6 +286,19 @@ pub(crate) fn plan(
         plan.insert.push(node.clone());
     }
     Ok(plan)
+}
+
+/// The error for a server that both sides know, but by two of its databases.
+fn other_database(node: &Node, theirs: &str) -> Report {
+    Report::new(
+        Code::ERRCODE_INVALID_PARAMETER_VALUE,
+        "DSN points to another database",
+    )
+    .detail(format!(
+        "This database and that of {theirs} replicate with different databases of node \"{}\".",
+        node.node_name
+    ))
+    .hint("Check dbname in the DSN. If that node has had this database before, remove it first with ha.node_part().")
 }
 
 fn duplicate(here: &Node, there: &Node, what: &str, value: &str, theirs: &str) -> Report {
@@ -279,21 +353,18 @@ pub(crate) fn merge(
         ))
         .hint("Increase \"ha.max_nodes\" on that node and restart it."));
     }
-    // An id or a name that was released may have been reused.
-    for node in &plan.gone {
-        catalog::delete(node.node_id)?;
+    plan.perform()
+}
+
+/// Gives a further database these members of the local group.
+pub(crate) fn merge_own_group(members: &[Node]) -> SqlResult<()> {
+    let from = members.first().map(|member| member.node_uid.as_str());
+    let changes = || plan(&catalog::all()?, members, from, "the server's first database");
+    if !changes()?.is_empty() {
+        catalog::lock()?;
+        changes()?.perform()?;
     }
-    for node in &plan.insert {
-        catalog::insert(node)?;
-        announce(node);
-    }
-    for node in &plan.update {
-        catalog::update_settings(node)?;
-    }
-    if !plan.is_empty() {
-        xact::after_commit(shmem::catalog_changed);
-    }
-    Ok(plan.insert.into_iter().map(|node| node.node_uid).collect())
+    Ok(())
 }
 
 /// Leaves out the members of parted groups, which another node may still know. Fails if `from` is one of them.

@@ -9,12 +9,13 @@ pub(crate) struct Confirmed {
     pub(crate) position: Option<u64>,
 }
 
-/// How far the consumer of the slot with this name is, or without a name those of all slots of pg_ha's output plugin.
+/// How far the consumer of the slot with this name is, or without a name those of this database's subscribers.
 pub(crate) fn confirmed(slot_name: Option<&str>) -> Result<Vec<Confirmed>, Error> {
     read(
         "SELECT slot_name::text, coalesce(confirmed_flush_lsn, restart_lsn)::text \
            FROM pg_catalog.pg_replication_slots \
-          WHERE CASE WHEN $1 IS NULL THEN plugin = 'pg_ha' AND NOT temporary ELSE slot_name = $1::text END \
+          WHERE CASE WHEN $1 IS NULL THEN plugin = 'pg_ha' AND NOT temporary AND database = pg_catalog.current_database() \
+                     ELSE slot_name = $1::text END \
           ORDER BY slot_name",
         &[slot_name.into()],
         |row| {

@@ -2,5 +2,6 @@
 
 pub mod ballot;
 pub mod freeze;
+pub mod roles;
 pub mod tags;
 pub mod text;

@@ -98,7 +98,7 @@ pub fn route(wanted: &ForwardOrigins, subscriber: NodeId, name: Option<&str>) ->
         None if *wanted == ForwardOrigins::All => Route::AsOwn,
         None => Route::Withheld,
         Some(name) if !wanted.includes(name.node) || name.has_passed(subscriber) => Route::Withheld,
-        Some(OriginName { kind, node }) => match kind {
+        Some(OriginName { kind, node, .. }) => match kind {
             OriginKind::Copy => Route::AsOwn,
             OriginKind::Direct(_) => Route::Forwarded {
                 origin: node,

@@ -1,5 +1,5 @@
 //! Names of the replication origins that pg_ha makes: `pg_ha_<id>`, `pg_ha_<id>_<n>`, `pg_ha_<id>_copy`,
-//! `pg_ha_<id>_via_<id>.<id>…_<n>`.
+//! `pg_ha_<id>_via_<id>.<id>…_<n>`. Those of a further database end in `_db<oid>`, because origins belong to the server.
 //!
 //! A walsender can learn nothing about a transaction's source but the name of its replication origin. The name
 //! therefore holds everything that forwarding needs: the group that first committed the transaction, and the nodes that
@@ -16,6 +16,8 @@ pub struct OriginName {
     pub node: NodeId,
     /// How they reached this node.
     pub kind: OriginKind,
+    /// The further database that they were applied in; none for the server's first database.
+    pub database: Option<u32>,
 }
 
 /// How the transactions of a replication origin reached this node.
@@ -36,6 +38,10 @@ impl OriginName {
     /// Reads a name; none if it is not one of pg_ha's.
     pub fn parse(name: &str) -> Option<OriginName> {
         let rest = name.strip_prefix(PREFIX)?;
+        let (rest, database) = match rest.rsplit_once("_db") {
+            Some((rest, oid)) => (rest, Some(digits(oid)?)),
+            None => (rest, None),
+        };
         let (number, rest) = match rest.split_once('_') {
             Some((number, rest)) => (number, Some(rest)),
             None => (rest, None),
@@ -53,7 +59,7 @@ impl OriginName {
             },
         };
         let node = id(number)?;
-        Some(OriginName { node, kind })
+        Some(OriginName { node, kind, database })
     }
 
     /// Whether its transactions have been on this node before.
@@ -75,7 +81,8 @@ impl fmt::Display for OriginName {
                 }
                 write!(out, "_{ordinal}")
             }
-        }
+        }?;
+        self.database.map_or(Ok(()), |oid| write!(out, "_db{oid}"))
     }
 }
 
@@ -106,9 +113,15 @@ mod tests {
             ("pg_ha_1_via_2_0", 1, OriginKind::Via(vec![node(2)], 0)),
             ("pg_ha_1_via_2.3_5", 1, OriginKind::Via(vec![node(2), node(3)], 5)),
         ] {
-            let parsed = OriginName { node: node(id), kind };
-            assert_eq!(OriginName::parse(name), Some(parsed.clone()));
-            assert_eq!(parsed.to_string(), name);
+            for (name, database) in [(name.to_owned(), None), (format!("{name}_db16384"), Some(16384))] {
+                let parsed = OriginName {
+                    node: node(id),
+                    kind: kind.clone(),
+                    database,
+                };
+                assert_eq!(OriginName::parse(&name), Some(parsed.clone()));
+                assert_eq!(parsed.to_string(), name);
+            }
         }
         for name in [
             "",
@@ -125,6 +138,8 @@ mod tests {
             "pg_ha_1_via_2._0",
             "pg_ha_1_via_2_",
             "pg_ha_+1",
+            "pg_ha_1_db",
+            "pg_ha_db5",
         ] {
             assert_eq!(OriginName::parse(name), None, "{name}");
         }
@@ -145,12 +160,13 @@ mod tests {
             id in 1..1024u32,
             path in prop::collection::vec(1..1024u32, 0..5),
             ordinal: u32,
+            database: Option<u32>,
         ) {
             let kind = match path.is_empty() {
                 true => OriginKind::Direct(ordinal),
                 false => OriginKind::Via(path.into_iter().map(node).collect(), ordinal),
             };
-            let name = OriginName { node: node(id), kind };
+            let name = OriginName { node: node(id), kind, database };
             prop_assert_eq!(OriginName::parse(&name.to_string()), Some(name));
         }
 

@@ -242,6 +242,12 @@ fn add_member(out: &mut Exposition, member: &Member, snapshot: &Snapshot) {
     }
 }
 
+/// A label, and the row's database if that is a further one. The series of the first database have no such label.
+fn in_database<'r>(label: (&'r str, &'r str), row: &'r Value) -> Vec<(&'r str, &'r str)> {
+    let database = row["database"].as_str().map(|name| ("database", name));
+    database.into_iter().chain([label]).collect()
+}
+
 #[rustfmt::skip]
 fn add_replication(out: &mut Exposition, snapshot: &Snapshot) {
     for row in snapshot.rows("nodes") {
@@ -249,14 +255,14 @@ fn add_replication(out: &mut Exposition, snapshot: &Snapshot) {
         out.add_columns("pg_ha_node", &columns, &[("node", text(row, "node_name"))], row);
     }
     for row in snapshot.subscriptions() {
-        let (pairs, status) = ([("subscription", text(row, "subscription_name"))], text(row, "status"));
+        let (pairs, status) = (in_database(("subscription", text(row, "subscription_name")), row), text(row, "status"));
         let is_up = flag(!matches!(status, "down" | "failed" | "disabled"));
         out.add("pg_ha_subscription_up", "1 unless the subscription is down, failed or disabled.", &pairs, is_up);
         out.add("pg_ha_subscription_enabled", "1 unless the subscription is disabled.", &pairs, flag(status != "disabled"));
         out.add_columns("pg_ha_subscription", SUBSCRIPTION, &pairs, row);
     }
     for row in snapshot.rows("comparisons") {
-        out.add_columns("pg_ha_compare", COMPARISON, &[("node", text(row, "node_name"))], row);
+        out.add_columns("pg_ha_compare", COMPARISON, &in_database(("node", text(row, "node_name")), row), row);
     }
     for row in snapshot.rows("slots") {
         let pairs = [("slot", text(row, "slot_name")), ("type", text(row, "slot_type"))];

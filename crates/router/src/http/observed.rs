@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use pg_ha_router_api::status::{Report, ServerStatus, Status};
+use pg_ha_router_api::status::{DATABASE_MARK, Report, ServerStatus, Status};
 use pg_ha_router_api::topology::{Member, Role, Topology};
 use serde_json::Value;
 
@@ -21,6 +21,16 @@ fn lifetime(section: &str) -> Duration {
         "doctor" => Duration::from_secs(180),
         _ => Duration::from_secs(30),
     }
+}
+
+/// A name in a row, with the row's database if that is a further one.
+pub(super) fn name_in(row: &Value, column: &str) -> Option<String> {
+    let name = row[column].as_str()?;
+    Some(
+        row["database"]
+            .as_str()
+            .map_or_else(|| name.to_owned(), |database| format!("{database}: {name}")),
+    )
 }
 
 #[derive(Default)]
@@ -125,10 +135,10 @@ impl Observed {
         let snapshot = self.snapshot(&self.status.group.topology);
         let members = snapshot.topology.members.iter();
         let standbys = members.filter_map(|member| Some((member.name.clone(), member.lag_bytes? as f64)));
-        let subscriptions = snapshot.subscriptions().iter().filter_map(|row| {
-            let name = row["subscription_name"].as_str()?;
-            Some((name.to_owned(), row["lag_bytes"].as_f64()?))
-        });
+        let subscriptions = snapshot
+            .subscriptions()
+            .iter()
+            .filter_map(|row| Some((name_in(row, "subscription_name")?, row["lag_bytes"].as_f64()?)));
         self.samples.push_back(Sample {
             at: Instant::now(),
             lag: standbys
@@ -160,19 +170,28 @@ impl Observed {
             }
         }
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let current = self
+        let mut sections = BTreeMap::<String, Arc<Value>>::new();
+        for (name, (rows, _)) in self
             .sections
             .iter()
-            .filter(|(name, (_, at))| at.elapsed() < lifetime(name));
+            .filter(|(name, (_, at))| at.elapsed() < lifetime(name))
+        {
+            let section = name.split(DATABASE_MARK).next().unwrap_or_default();
+            match sections
+                .get_mut(section)
+                .and_then(|known| Arc::make_mut(known).as_array_mut())
+            {
+                Some(known) => known.extend(rows.as_array().into_iter().flatten().cloned()),
+                None => _ = sections.insert(section.to_owned(), Arc::clone(rows)),
+            }
+        }
         Snapshot {
             local: topology.local_member().cloned().unwrap_or_default(),
             topology,
             server: self.status.server.clone(),
             age,
             schedule: self.status.group.schedule.clone(),
-            sections: current
-                .map(|(name, (rows, _))| (name.clone(), Arc::clone(rows)))
-                .collect(),
+            sections,
             now: since_1970.as_micros() as i64,
         }
     }

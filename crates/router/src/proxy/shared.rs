@@ -145,34 +145,32 @@ pub(super) struct State {
     pub(super) data: BTreeMap<PoolId, Arc<PoolData>>,
     /// The servers that wait for their transactions to end, with their requests.
     drains: Vec<(u32, u64)>,
-    /// The database whose clients were moved last, the group that serves it, and that group's `arrival_lsn`.
-    arrival: Option<(Vec<u8>, String, u64)>,
+    /// Each database whose clients were moved, with the group that serves it and that group's `arrival_lsn`.
+    arrivals: BTreeMap<Vec<u8>, (String, u64)>,
 }
 
 impl State {
     /// A position means nothing in another group's WAL. Reads there wait for the commits from before the move instead.
     fn follow_move(&mut self, topology: &Topology) {
-        let moved = topology.moved.as_ref().map(|moved| &moved.database);
-        let Some(database) = moved.or(self.arrival.as_ref().map(|(database, ..)| database)) else {
-            return;
-        };
-        let serving = topology.serving(database);
-        let (is_same_group, known) = match &self.arrival {
-            Some((_, group, position)) => (*group == serving.group, *position),
-            None => (false, 0),
-        };
-        if is_same_group && known == serving.arrival_lsn {
-            return;
+        for database in topology.moved.iter().flat_map(|moved| moved.databases()) {
+            self.arrivals.entry(database.clone()).or_default();
         }
-        for pool in self.data.values().filter(|pool| pool.database == *database) {
-            if is_same_group {
-                pool.last_commit.fetch_max(serving.arrival_lsn, Relaxed);
-            } else {
-                pool.last_commit.store(serving.arrival_lsn, Relaxed);
-                lock(&pool.greetings).clear();
+        for (database, (group, position)) in &mut self.arrivals {
+            let serving = topology.serving(database);
+            let is_same_group = *group == serving.group;
+            if is_same_group && *position == serving.arrival_lsn {
+                continue;
             }
+            for pool in self.data.values().filter(|pool| pool.database == *database) {
+                if is_same_group {
+                    pool.last_commit.fetch_max(serving.arrival_lsn, Relaxed);
+                } else {
+                    pool.last_commit.store(serving.arrival_lsn, Relaxed);
+                    lock(&pool.greetings).clear();
+                }
+            }
+            (*group, *position) = (serving.group.clone(), serving.arrival_lsn);
         }
-        self.arrival = Some((database.clone(), serving.group.clone(), serving.arrival_lsn));
     }
 }
 
@@ -391,7 +389,7 @@ fn routes(topology: &Topology) -> Routes {
         primary: topology.primary,
         standbys: ids(balance::takes_reads),
         draining: ids(|member| member.drain.is_some()),
-        moved: moved.map(|moved| (moved.database.clone(), Box::new(routes(&moved.to)))),
+        moved: moved.map(|moved| (moved.databases().cloned().collect(), Box::new(routes(&moved.to)))),
     }
 }
 

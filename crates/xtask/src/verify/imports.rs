@@ -54,7 +54,10 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ),
     ("logical::capture", &[BASE, &[CATALOG, CONFLICT, APPLY]]),
     ("logical::tablesync", &[BASE, &[CATALOG, CLOCK, CONFLICT, APPLY]]),
-    ("logical::supervisor", &[BASE, &[CATALOG, CLOCK]]),
+    (
+        "logical::supervisor",
+        &[BASE, &[CATALOG, CLOCK, "group::databases", "router::monitor"]],
+    ),
     ("logical::compare", &[BASE, &[CATALOG, CONFLICT, APPLY]]),
     (
         "logical::cluster_ddl",

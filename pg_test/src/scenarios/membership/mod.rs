@@ -3,6 +3,7 @@
 pub(crate) mod automatic;
 pub(crate) mod compare;
 pub(crate) mod contents;
+pub(crate) mod databases;
 pub(crate) mod dump;
 pub(crate) mod interrupted;
 pub(crate) mod large_objects;
@@ -22,4 +23,5 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     compare::SCENARIOS,
     contents::SCENARIOS,
     dump::SCENARIOS,
+    databases::SCENARIOS,
 ];

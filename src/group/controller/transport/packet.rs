@@ -83,12 +83,19 @@ pub(crate) struct RouterReport {
     pub(crate) writable: bool,
     /// It refuses writes because the clients were moved to another group.
     pub(crate) moved: bool,
+    /// In how many more databases than one it does.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub(crate) more_moved: usize,
     /// Its request to begin no more transactions on it.
     pub(crate) drain: Option<u64>,
     /// Its backends that wait for the switchover themselves, and so cannot be waited for.
     pub(crate) drain_ignores: Vec<i32>,
     /// The recent requests that its router has fulfilled.
     pub(crate) drained: Vec<u64>,
+}
+
+fn is_zero(count: &usize) -> bool {
+    *count == 0
 }
 
 /// The identity that a new member is given.

@@ -9,7 +9,7 @@ use pg_ha_replication::protocol::codec::Logical;
 use super::{ApplierError, Dispatcher};
 use crate::logical::catalog::ddl_log::{self, END_MESSAGE, Entry, State};
 use crate::logical::catalog::schema_mode;
-use crate::logical::ddl::{freezer, lost, replay, skip};
+use crate::logical::ddl::{freezer, lost, replay, roles, skip};
 use crate::pg::error::{Report, sqlstate_text};
 use crate::pg::{bgworker, latch, run_as};
 
@@ -51,6 +51,9 @@ impl Dispatcher {
             return Ok(());
         }
         let subscribed = entry.runs_in(&self.stream.replication_sets);
+        if subscribed {
+            self.await_other_databases(&entry);
+        }
         self.transaction.has_ddl = true;
         // DDL rejects tables that are open or have pending trigger events.
         self.tables.close();
@@ -82,6 +85,26 @@ impl Dispatcher {
                 .prefixed(&context)
                 .more_detail(&format!("The statement is: {statement}.")),
         ))
+    }
+
+    /// Waits for the entries of other databases that concern the same roles.
+    fn await_other_databases(&self, entry: &Entry) {
+        let (shared, after) = (self.stream.shared, entry.run().map_or(&[][..], |run| &run.after));
+        let mut waited = false;
+        while let Some(missing) = roles::missing(after) {
+            shared.set_action(&format!("waiting for {missing}"));
+            latch::wait(if std::mem::replace(&mut waited, true) {
+                MAX_POLL_INTERVAL
+            } else {
+                Duration::from_millis(5)
+            });
+            if shared.receiver_pid.load(Acquire) == 0 {
+                bgworker::exit(0);
+            }
+        }
+        if waited {
+            shared.set_action("streaming");
+        }
     }
 
     /// Logs the entries of a transaction that `ha.sub_skip_lsn` names, so that later DDL can follow.

@@ -61,7 +61,7 @@ impl Feed {
 }
 
 fn catalog_generation() -> u64 {
-    shmem::area().map_or(0, |area| area.catalog_generation.load(Acquire))
+    shmem::database().map_or(0, |database| database.catalog_generation.load(Acquire))
 }
 
 impl Feeder {

@@ -43,10 +43,10 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_IDLE: Duration = Duration::from_secs(60);
 
 pub(crate) fn run(index: usize, number: u32) {
-    let Some(area) = shmem::area() else {
+    let Some(database) = shmem::database() else {
         bgworker::exit(0)
     };
-    let Some(shared) = area.subscriptions.get(index) else {
+    let Some(shared) = database.subscriptions.get(index) else {
         bgworker::exit(0)
     };
     let pid = &shared.early_applier_pid;
@@ -62,7 +62,7 @@ pub(crate) fn run(index: usize, number: u32) {
     let Some(mut queue) = Receiver::attach(number) else {
         bgworker::exit(0)
     };
-    bgworker::connect(area.local.read(|local| local.database_oid));
+    bgworker::connect(database.local.read(|local| local.database_oid));
     worker::configure_session();
     fence::acknowledge_by_report();
     let mut early =
@@ -81,9 +81,9 @@ fn give_up(shared: &layout::Subscription, reason: &str) -> ! {
 }
 
 fn clear_pid(index: usize) {
-    if let Some(area) = shmem::area() {
-        area.subscriptions[index].early_applier_pid.store(0, Release);
-        latch::wake(area.supervisor_pid.load(Acquire));
+    if let Some(database) = shmem::database() {
+        database.subscriptions[index].early_applier_pid.store(0, Release);
+        latch::wake(database.supervisor_pid.load(Acquire));
     }
 }
 

@@ -9,11 +9,13 @@ use std::path::PathBuf;
 
 use pg_ha_model::record;
 
-use crate::node::state_dir::{Error, directory, ensure_directory, private_file, remove, sync_directory};
+use crate::node::state_dir::{
+    Error, ensure_own_directory, own_directory, private_file, remove, sync_directory,
+};
 use crate::pg::external_fd::FileSlot;
 
 fn path(subscription_id: i32, transaction_id: i64) -> PathBuf {
-    directory().join(format!("exception-{subscription_id}-{transaction_id}"))
+    own_directory().join(format!("exception-{subscription_id}-{transaction_id}"))
 }
 
 /// A file that is being written.
@@ -25,7 +27,7 @@ pub(crate) struct Writer {
 
 impl Writer {
     pub(crate) fn create(subscription_id: i32, transaction_id: i64) -> Result<Writer, Error> {
-        ensure_directory()?;
+        ensure_own_directory()?;
         let path = path(subscription_id, transaction_id);
         let slot = FileSlot::take();
         let file = private_file()
@@ -103,7 +105,7 @@ pub(crate) fn remove_file(subscription_id: i32, transaction_id: i64) -> Result<(
 
 /// Removes a subscription's files except those of these transactions. A crash may have left others.
 pub(crate) fn keep_only(subscription_id: i32, transactions: &[i64]) -> Result<(), Error> {
-    let directory = directory();
+    let directory = own_directory();
     let prefix = format!("exception-{subscription_id}-");
     let entries = match fs::read_dir(&directory) {
         Ok(entries) => entries,

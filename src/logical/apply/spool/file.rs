@@ -8,7 +8,7 @@ use std::io::{self, IoSlice, Write};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use crate::node::state_dir::{Error, ensure_directory, private_file};
+use crate::node::state_dir::{Error, ensure_own_directory, private_file};
 use crate::pg::external_fd::FileSlot;
 
 /// The frames of one transaction, each with its length before it.
@@ -22,7 +22,7 @@ pub(crate) struct SpoolFile {
 impl SpoolFile {
     /// An empty file.
     pub(crate) fn create(subscription_id: i32, xid: u32) -> Result<SpoolFile, Error> {
-        let path = ensure_directory()?.join(format!("spool-{subscription_id}-{xid}"));
+        let path = ensure_own_directory()?.join(format!("spool-{subscription_id}-{xid}"));
         let slot = FileSlot::take();
         let file = private_file()
             .read(true)

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::html::{Content, Html, html, pill, section, tone};
 use crate::http::format;
-use crate::http::observed::Snapshot;
+use crate::http::observed::{Snapshot, name_in};
 
 /// On a narrow screen each cell shows its own heading.
 fn table<const N: usize>(title: &str, headings: [&str; N], rows: impl Iterator<Item = [Html; N]>) -> Html {
@@ -79,7 +79,7 @@ pub(super) fn findings(snapshot: &Snapshot) -> Html {
 pub(super) fn subscriptions(snapshot: &Snapshot) -> Html {
     let rows = snapshot.subscriptions().iter().map(|row| {
         [
-            cell(&row["subscription_name"]),
+            cell(name_in(row, "subscription_name")),
             cell(&row["provider_node"]),
             with_note(state(&row["status"]), &row["last_error"]),
             // Without a stream it is not known how far the provider has got.
@@ -137,7 +137,7 @@ pub(super) fn exceptions(snapshot: &Snapshot) -> Html {
         [
             cell(&row["exception_id"]),
             ago(&row["at"], snapshot),
-            cell(&row["subscription_name"]),
+            cell(name_in(row, "subscription_name")),
             html!("{} on {}", row["operation"], row["relation"]),
             cell(&row["message"]),
         ]
@@ -152,7 +152,7 @@ pub(super) fn exceptions(snapshot: &Snapshot) -> Html {
 pub(super) fn comparisons(snapshot: &Snapshot) -> Html {
     let rows = snapshot.rows("comparisons").iter().map(|row| {
         [
-            cell(&row["node_name"]),
+            cell(name_in(row, "node_name")),
             ago(&row["at"], snapshot),
             quantity(&row["tables"], format::count),
             quantity(&row["differences"], format::count),

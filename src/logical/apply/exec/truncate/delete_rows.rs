@@ -140,7 +140,7 @@ pub(crate) fn recorded_versions(
         &[qualified_name.into()],
         |row| row.get(1),
     )?;
-    let here = shmem::area().map_or(0, |area| area.local.read(|local| local.origin_id));
+    let here = shmem::database().map_or(0, |database| database.local.read(|local| local.origin_id));
     let winners = read(
         "SELECT roident::bigint FROM ha.origin_ids WHERE node_id > $1 AND ordinal >= 0 \
          UNION ALL SELECT 0 WHERE $2 > $1",

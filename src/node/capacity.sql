@@ -6,8 +6,9 @@ SELECT jsonb_object_agg(resource, jsonb_build_object('setting', setting, 'value'
     ('slots', 'max_replication_slots', (SELECT count(*) FROM pg_replication_slots WHERE NOT temporary)),
     ('senders', 'max_wal_senders', (SELECT count(*) FROM pg_stat_replication)),
     -- The controller, the supervisor and PostgreSQL's launcher; two for each subscription; those of other extensions.
+    -- $1: those of the server's other databases.
     ('workers', 'max_worker_processes',
-     3 + 2 * (SELECT n FROM subscriptions)
+     3 + 2 * (SELECT n FROM subscriptions) + $1
        + (SELECT count(*) FROM pg_stat_activity
            WHERE backend_type <> ALL ('{archiver, autovacuum launcher, autovacuum worker, background writer, checkpointer,
                                         client backend, io worker, logical replication launcher, parallel worker,

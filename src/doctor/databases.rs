@@ -1,0 +1,144 @@
+//! Checks of the server's other databases: the findings of the replicated ones, and those that only some groups have.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::schema::none_of;
+use crate::logical::catalog::membership::extension_relation;
+use crate::logical::catalog::schema_mode;
+use crate::node::catalog::Node;
+use crate::node::peer::connection::{Peer, Purpose};
+use crate::node::peer::groups;
+use crate::node::prerequisites::Check;
+use crate::node::{group_members, identity};
+use crate::pg::error::SqlResult;
+use crate::pg::libpq::InterruptMode;
+use crate::pg::{server, spi};
+use crate::status::databases::{self, DatabaseRow};
+
+/// How long the checks of one database may take. They wait for each node that does not answer.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+const WANTED: &str = "no findings of that database's own checks";
+
+/// The findings of the other replicated databases, on a primary. `own` are this database's checks.
+pub(super) fn findings(own: &[Check]) -> SqlResult<Vec<Check>> {
+    let mut replicated = databases::replicated()?;
+    let count = replicated.len();
+    replicated.retain(|database| database.oid != server::database_oid());
+    if replicated.len() == count || server::in_recovery() {
+        return Ok(Vec::new());
+    }
+    let mut checks = Vec::new();
+    for database in &replicated {
+        let name = server::database_name(database.oid).unwrap_or_default();
+        let named = |check: &str| format!("database \"{name}\": {check}");
+        let found = match fetch(database, super::group::reaches_all(own)) {
+            Ok(Some(found)) => found,
+            Ok(None) => {
+                let hint = "It does not replicate meanwhile. See the server log; max_worker_processes may be too low.";
+                checks.push(Check::new(
+                    named("supervisor"),
+                    false,
+                    "not running",
+                    "running",
+                    hint,
+                ));
+                continue;
+            }
+            Err(report) => {
+                checks.push(Check::failed(named("findings"), WANTED, &report));
+                continue;
+            }
+        };
+        if found.is_empty() {
+            checks.push(Check::new(named("findings"), true, "none", WANTED, ""));
+        }
+        // A group that is down is down for every database.
+        let is_down = |check: &Check| !check.ok && check.found.starts_with("down");
+        let is_new =
+            |check: &Check| !(is_down(check) && own.iter().any(|own| is_down(own) && own.name == check.name));
+        checks.extend(found.into_iter().filter(is_new).map(|check| Check {
+            name: named(&check.name),
+            hint: format!("In database \"{name}\": {}", check.hint),
+            ..check
+        }));
+    }
+    Ok(checks)
+}
+
+/// None if the database has no supervisor that has published its node.
+fn fetch(database: &DatabaseRow, other_groups: bool) -> SqlResult<Option<Vec<Check>>> {
+    let members = group_members::load((!database.is_first).then_some(database.oid))?;
+    let id = identity::on_disk()?.map(|identity| identity.node_id);
+    let own = members
+        .into_iter()
+        .flatten()
+        .find(|node| Some(node.node_id) == id);
+    let Some(own) = own.filter(|_| database.supervisor_pid.is_some()) else {
+        return Ok(None);
+    };
+    let mut peer = Peer::connect(&own.dsn, Purpose::Sql, InterruptMode::Interruptible)?;
+    peer.set_timeout(TIMEOUT)?;
+    super::group::fetch_from_database(&mut peer, other_groups).map(Some)
+}
+
+/// Checks that other groups could reach this further database on a member, should that become primary.
+pub(super) fn on_member(member: &Node) -> Check {
+    let (name, wanted) = (
+        format!("member \"{}\": connection", member.node_name),
+        "a connection",
+    );
+    match Peer::connect(&member.dsn, Purpose::Sql, InterruptMode::Interruptible) {
+        Ok(_) => Check::new(name, true, "connected", wanted, ""),
+        Err(error) => Check::failed(name, wanted, &error.into()),
+    }
+}
+
+/// Each database and its kind: `local` by accident, a node that is `alone`, a `node` with peers, or `meant` to be local.
+const LIST: &str = "SELECT database::text, CASE WHEN subscriptions > 0 THEN 'node' \
+                                                WHEN declared_local OR database = 'postgres' THEN 'meant' \
+                                                WHEN replicated THEN 'alone' ELSE 'local' END \
+                      FROM ha.status_databases";
+
+/// Names the databases that reach no other group, although a group lacks them or replicates them. In mode `manual` that
+/// is an ordinary choice.
+pub(super) fn on_some_groups(local: &Node) -> SqlResult<Option<Check>> {
+    if extension_relation(c"status_databases").is_none() || !schema_mode::is_automatic() {
+        return Ok(None);
+    }
+    let own = spi::read(LIST, &[], |row| Ok((row.get(1)?, row.get(2)?)))?;
+    let mut lists: Vec<(String, BTreeMap<String, String>)> =
+        vec![(local.group_name.clone(), own.into_iter().collect())];
+    for other in groups::others()? {
+        // Other checks report a group that cannot be reached. One of an older release has no such view.
+        if let Ok(rows) = groups::connect(&other).and_then(|mut group| Ok(group.peer.query(LIST, &[])?)) {
+            let rows = rows
+                .iter()
+                .filter_map(|row| Some((row.first()?.clone()?, row.get(1)?.clone()?)));
+            lists.push((other.group_name, rows.collect()));
+        }
+    }
+    let mut found = Vec::new();
+    for (group, databases) in &lists {
+        for (name, _) in databases
+            .iter()
+            .filter(|(_, kind)| matches!(kind.as_str(), "local" | "alone"))
+        {
+            let mut elsewhere = lists
+                .iter()
+                .filter(|(other, _)| other != group)
+                .map(|(_, others)| others.get(name));
+            if elsewhere.any(|kind| kind.is_none_or(|kind| matches!(kind.as_str(), "node" | "alone"))) {
+                found.push(format!("\"{name}\" on group \"{group}\""));
+            }
+        }
+    }
+    Ok(Some(none_of(
+        "databases: on some groups only",
+        &found,
+        "no database whose rows another group lacks",
+        "Its rows are lost with that group, and stay behind in an upgrade. Replicate it with \"pg_ha database add\". If it \
+         is meant to be local, list it in ha.local_databases on that group's members.",
+    )))
+}
