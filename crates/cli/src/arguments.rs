@@ -183,6 +183,13 @@ pub(crate) enum ClientCommand {
         #[command(flatten)]
         target: Target,
     },
+    /// Replicate further databases, stop replicating one, or list them
+    Database {
+        #[command(subcommand)]
+        action: setup::database::Action,
+        #[command(flatten)]
+        target: Target,
+    },
     /// Take a backup now, or list or verify backups
     Backup {
         #[command(subcommand)]
@@ -202,6 +209,7 @@ impl ClientCommand {
                 .map(backup::Action::target)
                 .chain([target])
                 .collect(),
+            Database { action, target } => vec![action.target(), target],
             Status { target, .. }
             | Doctor { target, .. }
             | History { target, .. }

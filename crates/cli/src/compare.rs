@@ -5,10 +5,11 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
+use pg_ha_model::Conninfo;
 use serde_json::Value;
 
 use crate::connection::{Connection, Parameter};
-use crate::error::{Context, Result};
+use crate::error::{Context, Error, Result};
 use crate::output::{self, Progress};
 use crate::session::Session;
 
@@ -20,6 +21,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(300);
 pub(crate) struct DiffOptions {
     /// The table [default: all replicated tables]
     table: Option<String>,
+    /// Compare this database only [default: all, unless the connection names a further one]
+    #[arg(long, value_name = "NAME")]
+    database: Option<String>,
     /// Compare with this node only
     #[arg(long)]
     node: Option<String>,
@@ -35,6 +39,9 @@ pub(crate) struct DiffOptions {
 pub(crate) struct RepairOptions {
     /// The table [default: all that differ]
     table: Option<String>,
+    /// Repair this database only [default: all, unless the connection names a further one]
+    #[arg(long, value_name = "NAME")]
+    database: Option<String>,
     /// The node whose rows win [default: the newer row wins, and missing rows are skipped]
     #[arg(long, value_name = "NODE")]
     source: Option<String>,
@@ -81,17 +88,22 @@ impl Tally {
 }
 
 /// Returns whether no difference is confirmed.
-pub(crate) fn diff(session: Session, options: &DiffOptions) -> Result<bool> {
-    let session = prepare(session, &options.max_rate)?;
-    let table = qualify(&session.connection, options.table.as_deref())?;
+pub(crate) fn diff(session: Session, parameters: &Conninfo, options: &DiffOptions) -> Result<bool> {
+    let scope = Scope {
+        database: options.database.as_deref(),
+        table: options.table.as_deref(),
+        node: options.node.as_deref(),
+    };
+    let (sessions, are_several) = scope.sessions(session, parameters, &options.max_rate)?;
     let mut tally = Tally::default();
     // A row is printed when it is known whether a comma follows it.
     let mut previous: Option<String> = None;
-    each_row(
-        &session,
-        "SELECT * FROM ha.table_diff($1, $2)",
-        &[&table, &options.node],
-        |row| {
+    for session in &sessions {
+        let table = qualify(&session.connection, scope.table)?;
+        let each = |mut row: Value| {
+            if are_several {
+                row["database"] = session.connection.database().into();
+            }
             if options.json {
                 match previous.replace(row.to_string()) {
                     Some(previous) => say!("  {previous},"),
@@ -99,9 +111,16 @@ pub(crate) fn diff(session: Session, options: &DiffOptions) -> Result<bool> {
                 }
             }
             tally.add(row);
-        },
-    )?;
+        };
+        each_row(
+            session,
+            "SELECT * FROM ha.table_diff($1, $2)",
+            &[&table, &options.node],
+            each,
+        )?;
+    }
     let columns = [
+        ("database", "Database"),
         ("relation", "Table"),
         ("node_name", "Compared with"),
         ("kind", "Difference"),
@@ -116,8 +135,27 @@ pub(crate) fn diff(session: Session, options: &DiffOptions) -> Result<bool> {
 }
 
 /// Returns whether nothing is left to repair.
-pub(crate) fn repair(session: Session, options: &RepairOptions) -> Result<bool> {
-    let session = prepare(session, &options.max_rate)?;
+pub(crate) fn repair(session: Session, parameters: &Conninfo, options: &RepairOptions) -> Result<bool> {
+    let scope = Scope {
+        database: options.database.as_deref(),
+        table: options.table.as_deref(),
+        node: options.source.as_deref(),
+    };
+    let (sessions, are_several) = scope.sessions(session, parameters, &options.max_rate)?;
+    let mut is_equal = true;
+    for session in sessions {
+        if are_several {
+            say!(
+                "Database \"{}\":",
+                output::printable(&session.connection.database())
+            );
+        }
+        is_equal &= repair_database(session, options)?;
+    }
+    Ok(is_equal)
+}
+
+fn repair_database(session: Session, options: &RepairOptions) -> Result<bool> {
     let mut tables: BTreeSet<String> = qualify(&session.connection, options.table.as_deref())?
         .into_iter()
         .collect();
@@ -183,14 +221,77 @@ pub(crate) fn repair(session: Session, options: &RepairOptions) -> Result<bool> 
     Ok(done.open == 0 && !left)
 }
 
-/// A session with the primary, with this rate limit.
-fn prepare(session: Session, max_rate: &Option<String>) -> Result<Session> {
-    let session = session.into_primary()?;
-    if let Some(rate) = max_rate {
-        let sql = "SELECT set_config('ha.compare_max_rate', $1, false)";
-        session.connection.execute(sql, &[rate])?;
+/// The options that choose among the databases.
+struct Scope<'a> {
+    database: Option<&'a str>,
+    table: Option<&'a str>,
+    node: Option<&'a str>,
+}
+
+impl Scope<'_> {
+    /// A session with the primary in each chosen database, with this rate limit; and whether the server has several.
+    fn sessions(
+        &self,
+        session: Session,
+        parameters: &Conninfo,
+        max_rate: &Option<String>,
+    ) -> Result<(Vec<Session>, bool)> {
+        let first = session.into_primary()?;
+        let names = first.databases();
+        let connected = parameters
+            .get("dbname")
+            .map(str::to_owned)
+            .or_else(|| std::env::var("PGDATABASE").ok());
+        let connected = connected.filter(|name| names[1..].contains(name));
+        let mut sessions = match self.database.or(connected.as_deref()) {
+            Some(name) if names.iter().any(|known| known == name) => vec![first.in_database(name)?],
+            Some(name) => {
+                return Err(Error::new(format!("database \"{name}\" is not replicated"))
+                    .detail(format!("The replicated databases are: {}.", names.join(", "))));
+            }
+            None => {
+                let further = first.in_further_databases()?;
+                std::iter::once(first).chain(further).collect()
+            }
+        };
+        let has_peer = |session: &Session| {
+            self.node
+                .map_or(session.groups().len() > 1, |node| session.node(node).is_ok())
+        };
+        let fits = sessions
+            .iter()
+            .map(|session| has_peer(session) && has_table(&session.connection, self.table));
+        let mut fits = fits.collect::<Vec<_>>();
+        if !fits.contains(&true) {
+            // The server says what is wrong.
+            fits[0] = true;
+        }
+        for (session, _) in sessions
+            .iter()
+            .zip(&fits)
+            .filter(|(_, fits)| !**fits && self.table.is_none())
+        {
+            let name = session.connection.database();
+            output::warn(&format!(
+                "database \"{name}\" is left out: it is not replicated with the other groups"
+            ));
+        }
+        let mut fits = fits.into_iter();
+        sessions.retain(|_| fits.next() == Some(true));
+        for session in sessions.iter().filter(|_| max_rate.is_some()) {
+            let sql = "SELECT set_config('ha.compare_max_rate', $1, false)";
+            session.connection.execute(sql, &[max_rate])?;
+        }
+        Ok((sessions, names.len() > 1))
     }
-    Ok(session)
+}
+
+fn has_table(connection: &Connection, table: Option<&str>) -> bool {
+    let is_found = qualify(connection, table).is_ok();
+    if !is_found {
+        _ = connection.execute("ROLLBACK", &[]);
+    }
+    is_found
 }
 
 /// Runs a comparison or repair, shows its progress, and then passes each row to `each` as a JSON object.

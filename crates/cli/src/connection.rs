@@ -78,6 +78,7 @@ impl<'a> Row<'a> {
 pub(crate) struct Connection {
     /// Not null, and valid until the drop.
     raw: *mut pq::PGconn,
+    parameters: Conninfo,
 }
 
 impl Connection {
@@ -104,7 +105,7 @@ impl Connection {
         if raw.is_null() {
             return Err(Error::new("out of memory"));
         }
-        let connection = Connection { raw };
+        let connection = Connection { raw, parameters };
         if !connection.is_open() {
             return Err(connection.connect_error());
         }
@@ -112,6 +113,32 @@ impl Connection {
         unsafe { pq::PQsetNoticeReceiver(raw, Some(print_notice), ptr::null_mut()) };
         connection.execute(SESSION_SETTINGS, &[])?;
         Ok(connection)
+    }
+
+    /// A new connection to the same server, as the same role.
+    pub(crate) fn in_database(&self, name: &str) -> Result<Connection> {
+        let mut parameters = self.parameters.clone();
+        // The parameters may name several servers, and the password file one database.
+        if parameters.hosts().len() > 1 {
+            let address = with(
+                &Conninfo::default(),
+                &[("host", &self.host()), ("port", &self.port())],
+            )?;
+            parameters = parameters.with_address_of(&address);
+        }
+        if let Some(password) = self.password() {
+            parameters.set_default("password", &password).context(invalid)?;
+        }
+        Connection::open(&with(&parameters, &[("dbname", name)])?)
+    }
+
+    /// The server's replicated databases, beginning with its first. Only this one if the catalog is too old to tell.
+    pub(crate) fn replicated_databases(&self) -> Vec<String> {
+        let sql = "SELECT database FROM ha.status_databases WHERE replicated ORDER BY NOT is_first, database";
+        match self.query(sql, &[]) {
+            Ok(rows) if !rows.values.is_empty() => rows.values.into_iter().flatten().flatten().collect(),
+            _ => vec![self.database()],
+        }
     }
 
     fn is_open(&self) -> bool {

@@ -39,6 +39,12 @@ impl Error {
         self
     }
 
+    /// Says where it happened, such as in which group or database.
+    pub(crate) fn within(mut self, place: &str) -> Error {
+        self.message = format!("{place}: {}", self.message);
+        self
+    }
+
     pub(crate) fn hint(mut self, hint: impl Into<String>) -> Error {
         self.hint = Some(hint.into());
         self

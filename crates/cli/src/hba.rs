@@ -1,10 +1,12 @@
 //! The lines of `pg_hba.conf` that admit the cluster's networks.
 //!
-//! Each network has two lines. The link role's is at the top of the file, so that no other rule hides it. The
+//! Each network has two lines for each replicated database. The link role's is at the top of the file, so that no other rule hides it. The
 //! clients' is at the bottom, so that it overrides no rule of the administrator. A comment marks both.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::{Duration, Instant};
 
 use pg_ha_model::raw_text;
 
@@ -16,6 +18,7 @@ use crate::session::{Node, Session};
 
 pub(crate) const LINK_ROLE: &str = "ha_link";
 const MARK: &str = "# pg_ha";
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A range of addresses in CIDR notation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,13 +107,25 @@ pub(crate) fn first_networks(own_host: &str, allowed: &[Network]) -> Result<Vec<
     Ok(missing(&[], &networks))
 }
 
+fn marked(text: &str) -> impl Iterator<Item = &str> {
+    text.lines()
+        .filter(|line| line.starts_with("host") && line.trim_end().ends_with(MARK))
+}
+
+/// The databases that marked lines name first.
+fn databases_in(text: &str) -> BTreeSet<String> {
+    let name = |line: &str| {
+        // No quote follows the name.
+        let (_, rest) = line.split_once('"')?;
+        Some(rest.rsplit_once("\",")?.0.replace("\"\"", "\""))
+    };
+    marked(text).filter_map(name).collect()
+}
+
 /// The networks that a file admits with marked lines.
 pub(crate) fn networks_in(text: &str) -> Vec<Network> {
-    let marked = text
-        .lines()
-        .filter(|line| line.starts_with("host") && line.trim_end().ends_with(MARK));
     // From the right, because the database's name may contain spaces.
-    let fields = marked.filter_map(|line| {
+    let fields = marked(text).filter_map(|line| {
         line.split_whitespace()
             .rev()
             .find_map(|field| Network::parse(field).ok())
@@ -143,9 +158,24 @@ fn lines(database: &str, networks: &[Network]) -> [String; 2] {
     })
 }
 
-/// The file's text with lines for the networks that it lacks.
+/// The lines that a file lacks: those of new networks for all of its databases, and those of all networks for a new database.
+fn missing_lines(text: &str, database: &str, networks: &[Network]) -> [String; 2] {
+    let (present, mut databases) = (networks_in(text), databases_in(text));
+    let new = missing(&present, networks);
+    let is_new = databases.insert(database.to_owned());
+    let all = databases.iter().map(|name| match is_new && name == database {
+        true => lines(name, &[&present[..], &new].concat()),
+        false => lines(name, &new),
+    });
+    all.fold(
+        Default::default(),
+        |[top, bottom]: [String; 2], [more_top, more_bottom]| [top + &more_top, bottom + &more_bottom],
+    )
+}
+
+/// The file's text with the lines that it lacks.
 pub(crate) fn with_networks(text: &str, database: &str, networks: &[Network]) -> String {
-    let [top, bottom] = lines(database, &missing(&networks_in(text), networks));
+    let [top, bottom] = missing_lines(text, database, networks);
     let newline = if text.is_empty() || text.ends_with('\n') {
         ""
     } else {
@@ -165,24 +195,56 @@ pub(crate) fn read(connection: &Connection, setting: &str) -> Result<String> {
 
 /// Admits the networks on one member, whatever its role. Returns those that were new there.
 fn allow(connection: &Connection, networks: &[Network]) -> Result<Vec<Network>> {
-    let present = networks_in(&read(connection, "hba_file")?);
-    if present.is_empty() {
+    let text = read(connection, "hba_file")?;
+    if networks_in(&text).is_empty() {
         return Err(Error::new(
             "its pg_hba.conf has no lines by pg_ha; edit that file yourself",
         ));
     }
-    let networks = missing(&present, networks);
-    if !networks.is_empty() {
+    add_lines(
+        connection,
+        &missing_lines(&text, &connection.database(), networks),
+    )?;
+    Ok(missing(&networks_in(&text), networks))
+}
+
+fn add_lines(connection: &Connection, lines: &[String; 2]) -> Result<()> {
+    if lines.iter().any(|lines| !lines.is_empty()) {
         let file = connection.value("SHOW hba_file", &[])?.unwrap_or_default();
-        let program = edit_program(&file, &lines(&connection.database(), &networks));
         // COPY TO PROGRAM is the one way to replace a file atomically that a standby allows too.
-        connection.execute(
-            &format!("COPY (SELECT WHERE false) TO PROGRAM {}", quote_literal(&program)),
-            &[],
-        )?;
+        let program = quote_literal(&edit_program(&file, lines));
+        connection.execute(&format!("COPY (SELECT WHERE false) TO PROGRAM {program}"), &[])?;
     }
-    connection.execute("SELECT pg_reload_conf()", &[])?;
-    Ok(networks)
+    connection.execute("SELECT pg_reload_conf()", &[])
+}
+
+/// Admits the cluster's networks to another database, on all members with data. A file without marked lines stays as it is.
+pub(crate) fn admit_database(session: &Session, database: &str) -> Result<()> {
+    let mut connections = Vec::new();
+    for node in session.nodes.iter().filter(|node| !node.is_witness) {
+        match session.login.connect(node) {
+            Ok(connection) => connections.push(connection),
+            Err(error) => output::warn(&format!(
+                "could not reach node \"{}\": {}\n    Run this command again when it is back.",
+                node.name, error.message
+            )),
+        }
+    }
+    for connection in connections {
+        let loaded_at = connection.value("SELECT pg_conf_load_time()", &[])?;
+        add_lines(
+            &connection,
+            &missing_lines(&read(&connection, "hba_file")?, database, &[]),
+        )?;
+        // The postmaster has read the file before a session hears of the reload. After an error in postgresql.conf none does.
+        let began = Instant::now();
+        while connection.value("SELECT pg_conf_load_time()", &[])? == loaded_at
+            && began.elapsed() < RELOAD_TIMEOUT
+        {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+    Ok(())
 }
 
 /// A shell command that puts lines before and after a file's contents, and keeps its mode.
@@ -255,7 +317,20 @@ mod tests {
              host  \"a \"\"b 1.1.1.1 c\",postgres  all  10.1.0.0/16  scram-sha-256  # pg_ha\n"
         );
         assert_eq!(networks_in(&text), networks(&["10.1.0.0/16"]));
-        assert_eq!(with_networks(&text, "a", &wanted), text);
+        assert_eq!(with_networks(&text, "a \"b 1.1.1.1 c", &wanted), text);
+    }
+
+    #[test]
+    fn every_database_gets_every_network() {
+        let text = with_networks("", "shop", &networks(&["10.1.0.0/16"]));
+        let text = with_networks(&text, "a\",b", &[]);
+        let text = with_networks(&text, "shop", &networks(&["10.2.0.0/16"]));
+        for database in ["shop", "a\",b"] {
+            for line in lines(database, &networks_in(&text)).concat().lines() {
+                assert_eq!(text.matches(line).count(), 1, "{line} in {text}");
+            }
+        }
+        assert_eq!(text.lines().count(), 8);
     }
 
     #[test]

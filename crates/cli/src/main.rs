@@ -112,9 +112,10 @@ fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
         ClientCommand::Reinit { node, yes, .. } => group::reinit(session()?, node, *yes)?,
         ClientCommand::Part { options, .. } => part::run(session()?, options)?,
         ClientCommand::Allow { networks, .. } => hba::allow_everywhere(&session()?, networks)?,
-        ClientCommand::Diff { options, .. } => return compare::diff(session()?, options),
-        ClientCommand::Repair { options, .. } => return compare::repair(session()?, options),
+        ClientCommand::Diff { options, .. } => return compare::diff(session()?, parameters, options),
+        ClientCommand::Repair { options, .. } => return compare::repair(session()?, parameters, options),
         ClientCommand::Upgrade { options, .. } => return upgrade::run(&session()?, options),
+        ClientCommand::Database { action, .. } => setup::database::run(&session()?, action)?,
         ClientCommand::Backup { action, .. } => return backup::run(session, action.as_ref()),
     }
     Ok(true)

@@ -82,10 +82,19 @@ fn remove_group(session: Session, group: &str, options: &Options) -> Result<()> 
         &format!("The whole group \"{group}\" will leave the cluster. {lost}"),
         options.yes,
     )?;
-    let sql = "SELECT ha.node_part($1, $2)";
-    session
-        .connection
-        .cancelable(|connection| connection.execute(sql, &[&group, &options.force.to_string()]))?;
+    // The first database goes last, so that the command can be repeated.
+    let mut further = session.in_further_databases()?;
+    further.retain(|database| database.groups().len() > 1 && database.groups().contains(&group));
+    for database in further.iter().chain([&session]) {
+        let (sql, force) = ("SELECT ha.node_part($1, $2)", options.force.to_string());
+        let parted = database
+            .connection
+            .cancelable(|connection| connection.execute(sql, &[&group, &force]));
+        parted.map_err(|error| match further.is_empty() {
+            true => error,
+            false => error.within(&format!("database \"{}\"", database.connection.database())),
+        })?;
+    }
     say!("Group \"{group}\" has left the cluster. Its files are still there.");
     Ok(())
 }

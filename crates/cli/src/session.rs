@@ -1,5 +1,6 @@
 //! A session with a cluster: a connection to one member, and the means to reach the others.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use pg_ha_model::Conninfo;
@@ -193,6 +194,37 @@ impl Session {
         })
     }
 
+    /// The names of all groups, beginning with the connected one.
+    pub(crate) fn groups(&self) -> Vec<&str> {
+        let groups: BTreeSet<&str> = self.nodes.iter().map(|node| node.group.as_str()).collect();
+        let others = groups.into_iter().filter(|group| *group != self.group);
+        std::iter::once(self.group.as_str()).chain(others).collect()
+    }
+
+    /// The server's replicated databases, beginning with its first.
+    pub(crate) fn databases(&self) -> Vec<String> {
+        self.connection.replicated_databases()
+    }
+
+    /// A new session with the same member, in another replicated database.
+    pub(crate) fn in_database(&self, name: &str) -> Result<Session> {
+        let connection = self.connection.in_database(name);
+        let session =
+            connection.and_then(|connection| Session::on(connection, self.login.parameters.clone()));
+        let mut session = session.map_err(|error| error.within(&format!("database \"{name}\"")))?;
+        session.login.password = session.login.password.or(self.login.password.clone());
+        Ok(session)
+    }
+
+    /// New sessions with the same member, in each replicated database but the first.
+    pub(crate) fn in_further_databases(&self) -> Result<Vec<Session>> {
+        self.databases()
+            .iter()
+            .skip(1)
+            .map(|name| self.in_database(name))
+            .collect()
+    }
+
     /// A session with the first member of `group` that answers, unless this one is in it.
     pub(crate) fn into_group(self, group: &str) -> Result<Session> {
         match self.group == group {
@@ -321,7 +353,7 @@ pub(crate) fn connect_or_ask(parameters: &mut Conninfo) -> Result<Connection> {
     }
 }
 
-/// Connects to the database that has the extension: the given one, or else the server's `ha.database`.
+/// Connects to the server's first replicated database. It is `ha.database`, or else the given database knows it.
 pub(crate) fn connect_to_extension(parameters: &mut Conninfo) -> Result<Connection> {
     let named = ["dbname", "service"]
         .iter()
@@ -340,7 +372,13 @@ pub(crate) fn connect_to_extension(parameters: &mut Conninfo) -> Result<Connecti
         connection = connect_or_ask(parameters)?;
     }
     if connection.exists("SELECT FROM pg_extension WHERE extname = 'pg_ha'", &[])? {
-        return Ok(connection);
+        return match connection.replicated_databases().first() {
+            Some(first) if *first != connection.database() => {
+                *parameters = connection::with(parameters, &[("dbname", first)])?;
+                connect_or_ask(parameters)
+            }
+            _ => Ok(connection),
+        };
     }
     Err(Error::new(format!(
         "database \"{}\" at {} does not have extension \"pg_ha\"",

@@ -17,7 +17,7 @@ use crate::{directory, host, password};
 pub(crate) struct Options {
     #[command(flatten)]
     server: ServerOptions,
-    /// The database that is replicated; it is created if it does not exist
+    /// The first database that is replicated; it is created if it does not exist
     #[arg(short, long, value_name = "DB", default_value = "postgres", value_parser = parse_object_name)]
     dbname: String,
     /// The application's login role, which owns a new database [default: the database's name]
@@ -106,7 +106,8 @@ fn check_database(options: &Options, found: &Found) -> Result<()> {
                 WHERE NOT datistemplate AND datname <> 'postgres' HAVING NOT bool_or(datname = $1)";
     if let Some(others) = server.connect("postgres")?.value(sql, &[&options.dbname])? {
         crate::output::warn(&format!(
-            "the cluster's database will be \"{}\"; standbys get all databases, but other groups will not get {others}",
+            "the cluster's database will be \"{}\"; standbys get all databases, but other groups will not get {others} \
+             unless you run \"pg_ha database add\"",
             options.dbname
         ));
     }

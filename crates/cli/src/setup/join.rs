@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use super::local::{self, Found, Local};
 use super::source::Source;
-use super::{MemberOptions, roles, standby};
-use crate::connection::{Connection, quote_identifier, quote_literal};
+use super::{MemberOptions, database, roles, standby};
+use crate::connection::{Connection, quote_identifier};
 use crate::error::{Error, Result};
 use crate::output::{self, Progress};
 use crate::session::POLL_INTERVAL;
@@ -59,9 +59,16 @@ pub(crate) fn join(options: &MemberOptions) -> Result<()> {
     let found = Found::inspect(common)?;
     if found.is_member {
         found.resume_member(common, |server, connection| {
-            common.step("wait until the join is complete", || {
-                wait_for_join(&connection, &common.name)
-            })?;
+            common.step("wait until the join is complete", || wait_for_join(&connection))?;
+            match Source::open(&options.from) {
+                Ok(source) => {
+                    join_further_databases(options, &source, || server.connect(&connection.database()))?
+                }
+                Err(error) => output::warn(&format!(
+                    "could not ask the cluster for further databases: {}",
+                    error.message
+                )),
+            }
             local::show(server, connection)
         })?;
         return Ok(());
@@ -85,14 +92,33 @@ pub(crate) fn join(options: &MemberOptions) -> Result<()> {
                     connection.execute(sql, &[&existing, &common.name, &own, &common.region])
                 })?;
             }
-            wait_for_join(&connection, &common.name)
+            wait_for_join(&connection)
         },
     )?;
+    join_further_databases(options, &source, || local.server()?.connect(&source.database))?;
     if common.dry_run {
         return Ok(());
     }
     let server = local.server()?;
     local::show(&server, server.connect(&source.database)?)
+}
+
+/// One after the other: a new slot waits for every running transaction of the server, and a copy is one.
+fn join_further_databases(
+    options: &MemberOptions,
+    source: &Source,
+    connect: impl Fn() -> Result<Connection>,
+) -> Result<()> {
+    for name in source.session.databases().iter().skip(1) {
+        let join = || {
+            let first = connect()?;
+            roles::require_superuser(&first)?;
+            database::join(&first, &source.connection().in_database(name)?)
+        };
+        let step = options.server.step(&format!("copy database \"{name}\""), join);
+        step.map_err(|error| error.within(&format!("database \"{name}\"")))?;
+    }
+    Ok(())
 }
 
 /// Creates and starts the server, up to the point where it can be registered. Also returns whether it is already.
@@ -147,30 +173,7 @@ fn copy_logins(local: &Local<'_>, source: &Source) -> Result<()> {
         "SUPERUSER",
         verifier(&there.user())?.as_deref(),
     )?;
-    if !roles::has_database(&here, &source.database)? {
-        let sql = "SELECT pg_encoding_to_char(encoding) AS encoding, datcollate, \
-                          datctype, datlocprovider, coalesce(j->>'datlocale', j->>'daticulocale') AS locale \
-                     FROM pg_database d, to_jsonb(d) j WHERE datname = current_database()";
-        let rows = there.query(sql, &[])?;
-        let row = rows
-            .iter()
-            .next()
-            .ok_or_else(|| Error::new("could not read the database's properties"))?;
-        let literal = |column| quote_literal(row.text(column));
-        let provider = match row.text("datlocprovider") {
-            "i" => format!("icu ICU_LOCALE {}", literal("locale")),
-            "b" => format!("builtin BUILTIN_LOCALE {}", literal("locale")),
-            _ => "libc".to_owned(),
-        };
-        let properties = format!(
-            "TEMPLATE template0 ENCODING {} LC_COLLATE {} LC_CTYPE {} LOCALE_PROVIDER {provider}",
-            literal("encoding"),
-            literal("datcollate"),
-            literal("datctype")
-        );
-        // The join copies the real owner, with its attributes.
-        roles::create_database(&here, &source.database, &here.user(), &properties)?;
-    }
+    roles::create_database_like(&here, there)?;
     let here = server.connect(&source.database)?;
     roles::require_superuser(&here)?;
     let link = source
@@ -180,7 +183,10 @@ fn copy_logins(local: &Local<'_>, source: &Source) -> Result<()> {
     roles::put_link(&here, &link, verifier(&link)?.as_deref())
 }
 
-fn wait_for_join(connection: &Connection, name: &str) -> Result<()> {
+pub(super) fn wait_for_join(connection: &Connection) -> Result<()> {
+    // A group joins under the name of the node that created it.
+    let sql = "SELECT n.node_name FROM ha.nodes n JOIN ha.node_info() USING (group_name) WHERE kind IN ('data', 'former')";
+    let name = connection.value(sql, &[])?;
     let mut progress = Progress::new("joining");
     let (started, mut reported) = (Instant::now(), String::new());
     loop {
@@ -229,7 +235,9 @@ fn wait_for_join(connection: &Connection, name: &str) -> Result<()> {
 
 /// Says what the join's comparison has found.
 fn show_comparison(connection: &Connection) -> Result<()> {
-    let sql = "SELECT severity, message FROM ha.events WHERE kind = 'compare' ORDER BY at DESC LIMIT 1";
+    let sql = "SELECT severity, message FROM ha.events \
+                WHERE kind = 'compare' AND coalesce(details ->> 'database' = current_database(), true) \
+                ORDER BY at DESC LIMIT 1";
     for row in connection.query(sql, &[])?.iter() {
         let message = output::printable(row.text("message"));
         match row.text("severity") {

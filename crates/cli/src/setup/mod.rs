@@ -1,8 +1,9 @@
-//! The commands that set a server up: `init`, `standby`, `witness` and `join`.
+//! The commands that set a server up: `init`, `standby`, `witness` and `join`; and `database`.
 //!
 //! Each checks all that it can before it changes anything. Each step looks at what is there instead of at a journal,
 //! so the same command continues after an interruption. A server that has become a member is never reconfigured.
 
+pub(crate) mod database;
 pub(crate) mod init;
 pub(crate) mod join;
 mod local;

@@ -48,14 +48,20 @@ pub(super) fn put(
 
 /// Creates the extension, and the role by which nodes connect to each other.
 pub(super) fn put_link(connection: &Connection, role: &str, verifier: Option<&str>) -> Result<()> {
-    connection.execute("CREATE EXTENSION IF NOT EXISTS pg_ha", &[])?;
     // A joining node copies every row.
     put(connection, role, "REPLICATION BYPASSRLS", verifier)?;
-    let (role, database) = (quote_identifier(role), quote_identifier(&connection.database()));
+    admit_link(connection, role)?;
+    let role = quote_identifier(role);
     connection.execute(
         &format!("GRANT ha_replication, pg_read_all_data, pg_monitor TO {role}"),
         &[],
-    )?;
+    )
+}
+
+/// Creates the extension, and lets that role connect to this database.
+pub(super) fn admit_link(connection: &Connection, role: &str) -> Result<()> {
+    connection.execute("CREATE EXTENSION IF NOT EXISTS pg_ha", &[])?;
+    let (role, database) = (quote_identifier(role), quote_identifier(&connection.database()));
     connection.execute(&format!("GRANT CONNECT ON DATABASE {database} TO {role}"), &[])
 }
 
@@ -77,9 +83,40 @@ pub(super) fn create_database(
     )
 }
 
+/// Creates an empty database with the name, encoding and locale of the one that `there` is connected to, unless it exists.
+pub(super) fn create_database_like(here: &Connection, there: &Connection) -> Result<()> {
+    if has_database(here, &there.database())? {
+        return Ok(());
+    }
+    let sql = "SELECT pg_encoding_to_char(encoding) AS encoding, datcollate, \
+                          datctype, datlocprovider, coalesce(j->>'datlocale', j->>'daticulocale') AS locale \
+                     FROM pg_database d, to_jsonb(d) j WHERE datname = current_database()";
+    let rows = there.query(sql, &[])?;
+    let row = rows
+        .iter()
+        .next()
+        .ok_or_else(|| Error::new("could not read the database's properties"))?;
+    let literal = |column| quote_literal(row.text(column));
+    let provider = match row.text("datlocprovider") {
+        "i" => format!("icu ICU_LOCALE {}", literal("locale")),
+        "b" => format!("builtin BUILTIN_LOCALE {}", literal("locale")),
+        _ => "libc".to_owned(),
+    };
+    let properties = format!(
+        "TEMPLATE template0 ENCODING {} LC_COLLATE {} LC_CTYPE {} LOCALE_PROVIDER {provider}",
+        literal("encoding"),
+        literal("datcollate"),
+        literal("datctype")
+    );
+    // The join copies the real owner, with its attributes.
+    create_database(here, &there.database(), &here.user(), &properties)
+}
+
 pub(super) fn is_node(connection: &Connection) -> Result<bool> {
     Ok(
         connection.exists("SELECT FROM pg_extension WHERE extname = 'pg_ha'", &[])?
-            && connection.exists("SELECT FROM ha.status WHERE is_local", &[])?,
+            && connection.exists("SELECT FROM ha.status WHERE is_local", &[])?
+            // That view shows the server's node in every database.
+            && connection.replicated_databases().contains(&connection.database()),
     )
 }

@@ -260,13 +260,17 @@ fn read_group(connection: &Connection) -> Result<(String, Report)> {
     };
     // Only a primary runs the subscriptions, so only it knows their state.
     if local["role"] == "primary" {
-        report.subscriptions = rows(
-            "SELECT to_jsonb(s) || jsonb_build_object('lag', extract(epoch FROM lag), \
-                    'copy_eta', extract(epoch FROM copy_eta)) AS row \
-               FROM ha.status_subscriptions s ORDER BY subscription_name",
-        )?;
-        for subscription in &mut report.subscriptions {
-            subscription["node_name"] = json!(name);
+        report.subscriptions = subscriptions(connection, &name)?;
+        for database in connection.replicated_databases().iter().skip(1) {
+            if let Err(error) = add_database(connection, database, &local, &mut report) {
+                let found = format!("could not be asked: {}", error.message);
+                report.findings.push(finding(
+                    &name,
+                    &format!("database \"{database}\" on {name}"),
+                    &found,
+                    None,
+                ));
+            }
         }
     }
     // An older catalog lacks these columns.
@@ -279,34 +283,73 @@ fn read_group(connection: &Connection) -> Result<(String, Report)> {
     let candidates = connection
         .objects("SELECT * FROM ha.explain_failover()", &[])
         .unwrap_or_default();
-    report.findings = group_findings(&local, &report.nodes, &candidates);
+    report
+        .findings
+        .splice(..0, group_findings(&local, &report.nodes, &candidates));
     let stopped = report
         .subscriptions
         .iter()
         .filter_map(|row| stopped::on_ddl(&name, row));
     report.findings.extend(stopped);
-    // An older catalog lacks this view.
+    report.findings.extend(closed_gate(
+        connection,
+        &local,
+        &format!("group {}", local["group_name"]),
+    ));
+    Ok((name, report))
+}
+
+fn subscriptions(connection: &Connection, node: &str) -> Result<Vec<Value>> {
+    let sql = "SELECT to_jsonb(s) || jsonb_build_object('lag', extract(epoch FROM lag), \
+                      'copy_eta', extract(epoch FROM copy_eta), 'node_name', $1::text) AS row \
+                 FROM ha.status_subscriptions s ORDER BY subscription_name";
+    let rows = connection.objects(sql, &[&node])?.into_iter();
+    Ok(rows.map(|mut row| row["row"].take()).collect())
+}
+
+/// Adds the subscriptions and findings of a primary's further database. All subscriptions then name their database.
+fn add_database(first: &Connection, database: &str, local: &Value, report: &mut Report) -> Result<()> {
+    let connection = first.in_database(database)?;
+    let mut further = subscriptions(&connection, local["node_name"].as_str().unwrap_or_default())?;
+    further
+        .iter_mut()
+        .for_each(|row| row["database"] = json!(database));
+    for row in report
+        .subscriptions
+        .iter_mut()
+        .filter(|row| row["database"].is_null())
+    {
+        row["database"] = json!(first.database());
+    }
+    report.subscriptions.extend(further);
+    let subject = format!("database \"{database}\" of group {}", local["group_name"]);
+    report.findings.extend(closed_gate(&connection, local, &subject));
+    Ok(())
+}
+
+/// Why the connected database of the `local` node takes no writes, if its write gate is closed.
+fn closed_gate(connection: &Connection, local: &Value, subject: &str) -> Vec<Value> {
+    let mut findings = Vec::new();
+    let mut add = |why: String, hint: &str| {
+        let name = local["node_name"].as_str().unwrap_or_default();
+        findings.push(finding(
+            name,
+            subject,
+            &format!("takes no writes: {why}"),
+            Some(hint),
+        ));
+    };
+    // An older catalog lacks these views.
     let sql = "SELECT concat_ws(', ', state, 'step ' || step, last_error) FROM ha.status_join \
                 WHERE node_name = $1 AND state <> 'ready'";
     if let Ok(Some(state)) = connection.value(sql, &[&local["group_name"].as_str()]) {
-        let subject = format!("group {}", local["group_name"]);
-        let found = format!("takes no writes: {state}");
-        report.findings.push(finding(
-            &name,
-            &subject,
-            &found,
-            Some("See ha.status_join there."),
-        ));
+        add(state, "See ha.status_join there.");
     }
     if let Ok(Some(other)) = connection.value("SELECT moved_to FROM ha.status_move", &[]) {
-        report.findings.push(finding(
-            &name,
-            &format!("group {}", local["group_name"]),
-            &format!("takes no writes: its clients were moved to group \"{other}\""),
-            Some("\"pg_ha upgrade --dry-run\" shows the next step."),
-        ));
+        let why = format!("its clients were moved to group \"{other}\"");
+        add(why, "\"pg_ha upgrade --dry-run\" shows the next step.");
     }
-    Ok((name, report))
+    findings
 }
 
 /// What keeps the group of the `local` node from taking writes or from failing over.

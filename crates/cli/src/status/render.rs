@@ -92,6 +92,7 @@ fn subscriptions(subscriptions: &[Value]) -> String {
             status => status.to_uppercase(),
         };
         vec![
+            text(&row["database"]),
             text(&row["node_name"]),
             text(&row["provider_node"]),
             status,
@@ -110,6 +111,7 @@ fn subscriptions(subscriptions: &[Value]) -> String {
         ]
     });
     let headings = [
+        "Database",
         "Subscriber",
         "Provider",
         "Status",

@@ -4,6 +4,14 @@ use serde_json::Value;
 
 use super::finding;
 
+/// Empty if the server has only one replicated database.
+fn in_database(subscription: &Value) -> String {
+    let database = subscription["database"].as_str();
+    database
+        .map(|name| format!(" in database \"{name}\""))
+        .unwrap_or_default()
+}
+
 /// None unless this row of `ha.status_subscriptions` has such an error.
 pub(super) fn on_ddl(node: &str, subscription: &Value) -> Option<Value> {
     let error = subscription["last_error"]
@@ -13,12 +21,17 @@ pub(super) fn on_ddl(node: &str, subscription: &Value) -> Option<Value> {
     let (cause, hint) = error.rsplit_once(" HINT: ")?;
     let (id, _) = hint.split_once("SELECT ha.ddl_skip(")?.1.split_once(')')?;
     let id: u64 = id.parse().ok()?;
+    let place = format!("{node}{}", in_database(subscription));
     let advice = format!(
-        "It goes on by itself if you remove the cause on {node}, after SET ha.replicate_ddl = off.\n\
-         To go on without that statement, and keep the rest of its transaction, run on {node}:\n    \
+        "It goes on by itself if you remove the cause on {place}, after SET ha.replicate_ddl = off.\n\
+         To go on without that statement, and keep the rest of its transaction, run on {place}:\n    \
          SELECT ha.ddl_skip({id});"
     );
-    let subject = format!("subscription {}", subscription["subscription_name"]);
+    let subject = format!(
+        "subscription {}{}",
+        subscription["subscription_name"],
+        in_database(subscription)
+    );
     Some(finding(
         node,
         &subject,
@@ -41,7 +54,11 @@ pub(super) fn in_other_group(subscription: &Value) -> Option<Value> {
     };
     Some(finding(
         node,
-        &format!("subscription {} on {node}", subscription["subscription_name"]),
+        &format!(
+            "subscription {} on {node}{}",
+            subscription["subscription_name"],
+            in_database(subscription)
+        ),
         &found,
         Some(&format!("pg_ha doctor on {node} says what to do.")),
     ))

@@ -20,6 +20,26 @@ fn problem(found: String, advice: &str) -> Problem {
     Problem { found, advice }
 }
 
+/// The problems of a further database, which say so.
+pub(super) fn in_database(session: &Session, problems: Vec<Problem>) -> impl Iterator<Item = Problem> {
+    let name = session.connection.database();
+    problems
+        .into_iter()
+        .map(move |found| problem(format!("Database \"{name}\": {}", found.found), &found.advice))
+}
+
+/// A further database that only one of the two groups replicates.
+pub(super) fn not_joined(session: &Session, new: &Group) -> Problem {
+    let name = session.connection.database();
+    problem(
+        format!("Group \"{}\" does not replicate database \"{name}\"", new.name),
+        &format!(
+            "Run \"pg_ha join\" there again, or: pg_ha database add {}",
+            output::shell_word(&name)
+        ),
+    )
+}
+
 /// A problem if there are any `items`.
 fn problem_with(what: &str, items: &[String], advice: &str) -> Option<Problem> {
     const SHOWN: usize = 5;
@@ -39,7 +59,11 @@ pub(super) fn print(problems: &[Problem]) {
 
 /// Prints what does not come along. Returns the part of it that should be put right first.
 pub(super) fn report_left_behind(old: &Group) -> Result<Vec<Problem>> {
-    let rows = old.primary.query(include_str!("left_behind.sql"), &[])?;
+    let (name, replicated) = (old.primary.database(), old.primary.replicated_databases());
+    let of_server = (replicated[0] == name).then(|| Value::from(&replicated[..]).to_string());
+    let rows = old
+        .primary
+        .query(include_str!("left_behind.sql"), &[&of_server])?;
     let (mut problems, mut lines) = (Vec::new(), String::new());
     for row in rows.iter() {
         let line = format!("{}: {}", row.text("what"), row.text("names"));
@@ -53,10 +77,8 @@ pub(super) fn report_left_behind(old: &Group) -> Result<Vec<Problem>> {
         }
     }
     match lines.is_empty() {
-        true => say!(
-            "Everything in database \"{}\" comes along.\n",
-            old.primary.database()
-        ),
+        true => say!("Everything in database \"{name}\" comes along.\n"),
+        false if replicated.len() > 1 => say!("Of database \"{name}\", this does not come along:{lines}\n"),
         false => say!("This does not come along:{lines}\n"),
     }
     Ok(problems)

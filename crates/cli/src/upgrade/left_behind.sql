@@ -1,5 +1,5 @@
 -- What a join does not bring to the new group, or does not keep current there. `blocks`: rows would be missing although
--- they could be replicated.
+-- they could be replicated. $1: the replicated databases as a JSON array; NULL in a further database.
 WITH tables AS (
     SELECT t.relation::text AS name, min(t.reason) FILTER (WHERE NOT t.replicated) AS reason,
            bool_or(s.replicate_insert) AS inserts, bool_or(s.replicate_update AND s.replicate_delete) AS changes,
@@ -12,7 +12,7 @@ items (position, blocks, what, name) AS (
      WHERE reason = 'in no replication set' OR reason IS NULL AND NOT inserts
      UNION ALL
     SELECT 2, false, 'Other databases, whose clients stay on the old group', quote_ident(datname) FROM pg_database
-     WHERE NOT datistemplate AND datname NOT IN (current_database(), 'postgres')
+     WHERE NOT datistemplate AND datname <> 'postgres' AND NOT $1::jsonb ? datname
      UNION ALL
     SELECT 3, false, 'Rows of unlogged tables', name FROM tables WHERE reason = 'unlogged'
      UNION ALL
@@ -38,7 +38,7 @@ items (position, blocks, what, name) AS (
      WHERE database = current_database() AND plugin <> 'pg_ha' AND NOT temporary
      UNION ALL
     SELECT 11, false, 'Backups and the WAL archive', 'configure them on the new group, with a new location'
-     WHERE current_setting('archive_mode') <> 'off'
+     WHERE current_setting('archive_mode') <> 'off' AND $1 IS NOT NULL
      UNION ALL
     SELECT 12, false, 'Changes of schema and roles after the join', 'the schema mode is manual'
      WHERE ha.schema_mode() = 'manual')

@@ -6,6 +6,7 @@
 mod checks;
 mod group;
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
@@ -79,8 +80,20 @@ pub(crate) fn run(session: &Session, options: &Options) -> Result<bool> {
         return finish(session, &old, &new, options);
     }
     let (from, to) = if options.back { (&new, &old) } else { (&old, &new) };
+    let is_shared = |database: &Session| {
+        [from, to]
+            .iter()
+            .all(|group| group::is_known(database, &group.name))
+    };
+    let (further, unshared): (Vec<_>, Vec<_>) =
+        further_databases(session, from)?.into_iter().partition(is_shared);
     if !from.has_moved_to(to) {
-        let problems = check(session, from, to, options)?;
+        let mut problems = Vec::new();
+        if !options.back {
+            problems.extend(checks::members(session, from, to)?);
+            problems.extend(unshared.iter().map(|database| checks::not_joined(database, to)));
+        }
+        check_all(session, &further, [from, to], options, &mut problems)?;
         checks::print(&problems);
         if !problems.is_empty() && !options.force {
             say!("\nNothing was changed. Put this right and run the command again, or add --force.");
@@ -100,10 +113,58 @@ pub(crate) fn run(session: &Session, options: &Options) -> Result<bool> {
     }
     if !options.dry_run {
         // If they are there already, this tells the routers of that group's present members.
-        call(session, from, "SELECT ha.move_clients($1)", &to.name)?;
+        // The first database goes last, so that its state tells how far the upgrade is.
+        for database in further.iter().chain([session]) {
+            call(database, from, "SELECT ha.move_clients($1)", &to.name)?;
+        }
     }
     report_moved(from, to, options);
     Ok(true)
+}
+
+/// Sessions in the further databases of a group.
+fn further_databases(session: &Session, group: &Group) -> Result<Vec<Session>> {
+    match session.group == group.name {
+        true => session.in_further_databases(),
+        false => session.move_to_group(&group.name)?.in_further_databases(),
+    }
+}
+
+/// Adds the problems of all databases.
+fn check_all(
+    first: &Session,
+    further: &[Session],
+    [from, to]: [&Group; 2],
+    options: &Options,
+    problems: &mut Vec<Problem>,
+) -> Result<()> {
+    type Check = fn(&Session, &Group, &Group, &Options) -> Result<Vec<Problem>>;
+    let in_all = |check: Check| -> Result<Vec<Problem>> {
+        let mut found = check(first, from, to, options)?;
+        for database in further {
+            let (from, to) = (
+                Group::open(database, &from.name)?,
+                Group::open(database, &to.name)?,
+            );
+            found.extend(checks::in_database(
+                database,
+                check(database, &from, &to, options)?,
+            ));
+        }
+        Ok(found)
+    };
+    problems.extend(in_all(check)?);
+    // The comparison can take hours, so it waits until nothing else is in the way. Going back must be quick.
+    if !options.back && !options.no_compare && (problems.is_empty() || options.force) {
+        output::step("- compare the rows");
+        problems.extend(in_all(|_, from, to, _| {
+            Ok(checks::rows(from, to)?
+                .into_iter()
+                .chain(checks::large_objects(from, to)?)
+                .collect())
+        })?);
+    }
+    Ok(())
 }
 
 fn check(session: &Session, from: &Group, to: &Group, options: &Options) -> Result<Vec<Problem>> {
@@ -120,7 +181,6 @@ fn check(session: &Session, from: &Group, to: &Group, options: &Options) -> Resu
     let mut problems = Vec::new();
     if !options.back {
         problems.extend(checks::report_left_behind(from)?);
-        problems.extend(checks::members(session, from, to)?);
         problems.extend(checks::stream(from, to)?);
     }
     output::step("- check replication, schema, roles and logins");
@@ -128,12 +188,6 @@ fn check(session: &Session, from: &Group, to: &Group, options: &Options) -> Resu
     problems.extend(checks::schema(from, to)?);
     problems.extend(checks::roles(from, to)?);
     problems.extend(checks::routers(session, from, to)?);
-    // The comparison can take hours, so it waits until nothing else is in the way. Going back must be quick.
-    if !options.back && !options.no_compare && (problems.is_empty() || options.force) {
-        output::step("- compare the rows");
-        problems.extend(checks::rows(from, to)?);
-        problems.extend(checks::large_objects(from, to)?);
-    }
     Ok(problems)
 }
 
@@ -155,15 +209,20 @@ fn finish(session: &Session, old: &Group, new: &Group, options: &Options) -> Res
         old.label()
     );
     output::confirm(&consequence, options.yes)?;
-    // The last chance to tell its routers of members that were added since the move, unless an earlier run has begun.
-    if !old
-        .primary
-        .exists("SELECT FROM ha.join_state WHERE state <> 'ready'", &[])?
-    {
-        call(session, old, "SELECT ha.move_clients($1)", &new.name)?;
-    }
+    let mut further = further_databases(session, new)?;
+    further.retain(|database| group::is_known(database, &old.name));
     output::step(&format!("- part group \"{}\"", old.name));
-    call(session, new, "SELECT ha.node_part($1)", &old.name)?;
+    for database in further.iter().chain([session]) {
+        // The last chance to tell its routers of members that were added since the move, unless an earlier run has begun.
+        let is_parting = "SELECT FROM ha.join_state WHERE state <> 'ready'";
+        if !Group::open(database, &old.name)?
+            .primary
+            .exists(is_parting, &[])?
+        {
+            call(database, old, "SELECT ha.move_clients($1)", &new.name)?;
+        }
+        call(database, new, "SELECT ha.node_part($1)", &old.name)?;
+    }
     report_finished(&old.name, &new.name, options)
 }
 
@@ -204,15 +263,21 @@ fn report_first_steps(session: &Session, old: &Group) -> Result<bool> {
     );
     let mut problems = checks::report_left_behind(old)?;
     problems.extend(checks::permission(session, old)?);
+    let list_extensions =
+        |old: &Group| old.list("SELECT extname FROM pg_extension WHERE extname <> 'plpgsql'", &[]);
+    let mut extensions = BTreeSet::from_iter(list_extensions(old)?);
+    for database in session.in_further_databases()? {
+        let old = Group::open(&database, &old.name)?;
+        let mut found = checks::report_left_behind(&old)?;
+        found.extend(checks::permission(&database, &old)?);
+        problems.extend(checks::in_database(&database, found));
+        extensions.extend(list_extensions(&old)?);
+    }
     if !problems.is_empty() {
         say!("Put this right first:");
         checks::print(&problems);
         say!();
     }
-    let extensions = old.list(
-        "SELECT extname FROM pg_extension WHERE extname <> 'plpgsql' ORDER BY 1",
-        &[],
-    )?;
     let region = old
         .primary
         .value("SELECT region FROM ha.status WHERE is_local", &[])?;
@@ -227,7 +292,7 @@ fn report_first_steps(session: &Session, old: &Group) -> Result<bool> {
          3. On each other: pg_ha standby -D DIR --name NAME{region} --from FIRST_NEW_HOST\n  \
          4. Run \"pg_ha upgrade\" again. It compares the groups and moves the clients.\n\
          If the new group has joined already, in another region or with the same version, name it with --to.",
-        output::printable(&extensions.join(", ")),
+        output::printable(&Vec::from_iter(extensions).join(", ")),
         dsn_of(old)
     );
     Ok(problems.is_empty())

@@ -1,6 +1,7 @@
 //! The `pg_ha` command, on loopback and from its packages on clean Debian hosts.
 
 mod bad_input;
+mod databases;
 mod dead_region;
 mod guides;
 mod hosts;
@@ -17,6 +18,7 @@ use crate::runner::scenario::Scenario;
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     guides::SCENARIOS,
     upgrade::SCENARIOS,
+    databases::SCENARIOS,
     setup::SCENARIOS,
     members::SCENARIOS,
     dead_region::SCENARIOS,
