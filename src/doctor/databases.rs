@@ -1,6 +1,7 @@
 //! Checks of the server's other databases: the findings of the replicated ones, and those that only some groups have.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::schema::none_of;
@@ -13,7 +14,8 @@ use crate::node::prerequisites::Check;
 use crate::node::{group_members, identity};
 use crate::pg::error::SqlResult;
 use crate::pg::libpq::InterruptMode;
-use crate::pg::{server, spi};
+use crate::pg::{self, bgworker, server, spi};
+use crate::shmem;
 use crate::status::databases::{self, DatabaseRow};
 
 /// How long the checks of one database may take. They wait for each node that does not answer.
@@ -29,11 +31,26 @@ pub(super) fn findings(own: &[Check]) -> SqlResult<Vec<Check>> {
     if replicated.len() == count || server::in_recovery() {
         return Ok(Vec::new());
     }
+    // Checking all takes too much CPU for the HTTP server's periodic run, so it takes the healthy ones in turn.
+    let healthy_at = |database: &DatabaseRow| {
+        let at = shmem::databases::of(database.oid)?.healthy_at.load(Relaxed);
+        (at != 0 && database.supervisor_pid.is_some() && database.stopped == 0).then_some(at)
+    };
+    let oldest = replicated.iter().filter_map(healthy_at).min();
     let mut checks = Vec::new();
     for database in &replicated {
         let name = server::database_name(database.oid).unwrap_or_default();
         let named = |check: &str| format!("database \"{name}\": {check}");
-        let found = match fetch(database, super::group::reaches_all(own)) {
+        let fetched = if bgworker::is_own() && healthy_at(database) > oldest {
+            Ok(Some(Vec::new()))
+        } else {
+            let fetched = fetch(database, super::group::reaches_all(own));
+            let is_healthy = matches!(&fetched, Ok(Some(found)) if found.is_empty());
+            let at = if is_healthy { pg::now() } else { 0 };
+            shmem::databases::of(database.oid).inspect(|entry| entry.healthy_at.store(at, Relaxed));
+            fetched
+        };
+        let found = match fetched {
             Ok(Some(found)) => found,
             Ok(None) => {
                 let hint = "It does not replicate meanwhile. See the server log; max_worker_processes may be too low.";

@@ -72,6 +72,8 @@ pub(crate) struct Database {
     /// Its supervisor has read the catalogs, and has stored its members, since the server started.
     pub(crate) has_been_read: AtomicBool,
     pub(crate) has_saved_members: AtomicBool,
+    /// When the doctor of another database last checked this one; 0 if that had findings.
+    pub(crate) healthy_at: AtomicI64,
     /// Grows with every committed change of the ha.* catalogs.
     pub(crate) catalog_generation: AtomicU64,
     /// The generation that the supervisor has last acted on.
