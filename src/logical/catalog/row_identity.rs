@@ -85,16 +85,26 @@ pub(crate) unsafe fn key_index(relation: Relation) -> Oid {
 
 /// The attribute numbers of the columns of [`key_index`]; none if the table does not exist. In a transaction.
 pub(crate) fn key_numbers(table: Oid) -> Vec<i16> {
+    key_columns(table).0
+}
+
+/// The names of the same columns.
+pub(crate) fn key_names(table: Oid) -> Vec<String> {
+    key_columns(table).1
+}
+
+fn key_columns(table: Oid) -> (Vec<i16>, Vec<String>) {
     let lock = pg_sys::AccessShareLock as i32;
-    // SAFETY: the relation is open between the two calls.
+    // SAFETY: the relation is open between the two calls, and a key has only plain columns of its table.
     unsafe {
         let relation = pg_sys::try_relation_open(table, lock);
         if relation.is_null() {
-            return Vec::new();
+            return Default::default();
         }
         let numbers = columns_of(key_index(relation));
+        let names = names(relation, &numbers);
         pg_sys::relation_close(relation, lock);
-        numbers
+        (numbers, names)
     }
 }
 

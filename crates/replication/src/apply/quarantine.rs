@@ -129,6 +129,11 @@ pub fn row_digests(
     keys
 }
 
+/// The row digest that stands for every row of a table, for a change whose key is not known.
+pub fn any_row(table: u64) -> u64 {
+    table
+}
+
 /// An index of one subscription's quarantined changes.
 #[derive(Debug, Clone, Default)]
 pub struct QuarantineIndex {
@@ -246,8 +251,12 @@ impl QuarantineIndex {
         if self.is_empty() || !self.tables.contains_key(&table) {
             return None;
         }
+        let any_row = any_row(table);
+        if rows.contains(&any_row) {
+            return self.truncate_blocker(&[table]);
+        }
         let truncated = self.truncated.get(&table);
-        let rows = rows.iter().filter_map(|row| self.rows.get(row));
+        let rows = rows.iter().chain([&any_row]).filter_map(|row| self.rows.get(row));
         truncated
             .into_iter()
             .chain(rows)
@@ -477,6 +486,17 @@ mod tests {
         assert_eq!(quarantine.blocker_of(waiting(11, &[2, 3])), None);
         quarantine.remove(waiting(11, &[2, 3]));
         assert!(quarantine.is_empty() && quarantine.truncate_blocker(&[7]).is_none());
+    }
+
+    #[test]
+    fn a_change_of_an_unknown_key_keeps_its_place_among_all_rows() {
+        let mut quarantine = QuarantineIndex::new();
+        quarantine.add(waiting(10, &[1]));
+        let unknown = [2, any_row(7)];
+        quarantine.add(waiting(11, &unknown));
+        assert_eq!(quarantine.blocker_of(waiting(11, &unknown)), Some(10));
+        assert_eq!(quarantine.row_blocker(7, &[9]), Some(11));
+        assert_eq!(quarantine.row_blocker(8, &[9]), None, "another table");
     }
 
     #[test]

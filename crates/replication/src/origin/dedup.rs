@@ -220,7 +220,7 @@ impl TableShape {
     }
 
     /// The same table with these columns as its key, for a provider that sends whole old rows and marks no key.
-    fn keyed_by(&self, col_idxs: &[usize]) -> TableShape {
+    pub fn keyed_by(&self, col_idxs: &[usize]) -> TableShape {
         let columns = (0..)
             .zip(&self.columns)
             .map(|(col_idx, (name, _))| (*name, col_idxs.contains(&col_idx)));

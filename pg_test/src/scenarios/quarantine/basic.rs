@@ -45,6 +45,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         order,
     ),
     Scenario::new(
+        "quarantine_order_whole_rows",
+        "under REPLICA IDENTITY FULL, a change overtakes a quarantined one of the same key",
+        order_of_whole_rows,
+    ),
+    Scenario::new(
         "quarantine_late",
         "what is retried late overwrites what has been changed since",
         late,
@@ -418,6 +423,50 @@ fn order(stage: &Stage) -> Result<()> {
     cluster.sync(1, 2)?;
     two.expect(pending, "0")?;
     compare::identical(&cluster, &["t", "other", "keyless"])
+}
+
+fn order_of_whole_rows(stage: &Stage) -> Result<()> {
+    let cluster = prepare(
+        stage,
+        Plan::nodes(2).with("ha.exception_behaviour", "quarantine_row"),
+    )?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    for node in [one, two] {
+        node.exec("ALTER TABLE t REPLICA IDENTITY FULL")?;
+    }
+    one.exec("INSERT INTO t VALUES (1, 1), (2, 2)")?;
+    cluster.sync(1, 2)?;
+    // The two rows of key 1 have nothing else in common, and both changes have the same version.
+    refuse_large(two)?;
+    one.exec(
+        "UPDATE t SET v = 500 WHERE id = 1; DELETE FROM t WHERE id = 1; INSERT INTO t VALUES (1, 7);
+         UPDATE t SET v = 20 WHERE id = 2",
+    )?;
+    cluster.sync(1, 2)?;
+    two.expect("SELECT id, v FROM t ORDER BY id", "1 | 1\n2 | 20")?;
+    accept_large(two)?;
+    two.expect(RETRY_ALL, "t | 1")?;
+    two.expect("SELECT id, v FROM t ORDER BY id", "1 | 7\n2 | 20")?;
+
+    // The key of a table that is missing is not known.
+    let counters =
+        "CREATE TABLE counters (id int PRIMARY KEY, n int); ALTER TABLE counters REPLICA IDENTITY FULL;
+        SELECT ha.repset_add_table('default', 'counters'), ha.column_set_merge('counters', 'n', 'delta')";
+    one.exec(counters)?;
+    each(
+        one,
+        &["INSERT INTO counters VALUES (1, 1)", "DELETE FROM counters"],
+    )?;
+    cluster.sync(1, 2)?;
+    two.exec(counters)?;
+    one.exec("INSERT INTO counters VALUES (1, 5)")?;
+    cluster.sync(1, 2)?;
+    two.exec("SELECT ha.exception_retry()")?;
+    two.expect(
+        "SELECT count(*) FROM ha.exceptions WHERE relation = 'public.counters' AND state = 'applied'",
+        "3",
+    )?;
+    two.expect("TABLE counters", "1 | 5")
 }
 
 fn late(stage: &Stage) -> Result<()> {

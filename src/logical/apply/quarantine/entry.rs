@@ -10,7 +10,8 @@ use crate::guc;
 use crate::logical::apply::error::ApplierError;
 use crate::logical::apply::relation_map::Tables;
 use crate::logical::catalog::exceptions::NewChange;
-use crate::pg::bgworker;
+use crate::logical::catalog::row_identity;
+use crate::pg::{bgworker, session};
 
 /// The tables of a change, as the stream numbers them.
 pub(super) fn relations(message: &Message<'_>) -> Vec<u32> {
@@ -49,10 +50,9 @@ pub(super) fn touched(tables: &Tables, message: &Message<'_>) -> Result<Touched,
         .into_iter()
         .map(|relation| tables.shape(relation))
         .collect::<Result<Vec<_>, _>>()?;
-    let (old, new) = rows_of(message);
-    let rows = match (message, shapes.as_slice()) {
+    let rows = match (message, relations(message).as_slice()) {
         (Message::Truncate(_), _) => Vec::new(),
-        (_, [shape]) => quarantine::row_digests(shape, old, new),
+        (_, [relation]) => row_digests(tables, *relation, rows_of(message))?,
         _ => Vec::new(),
     };
     let mut digests: Vec<u64> = shapes.iter().map(|shape| shape.table()).collect();
@@ -71,6 +71,32 @@ pub(super) fn touched(tables: &Tables, message: &Message<'_>) -> Result<Touched,
         tables: digests,
         rows,
     })
+}
+
+/// A provider that sends whole old rows marks no key, but rows are found by the local table's key. Such a change has the
+/// digests of both, because the local key can change while it is quarantined.
+fn row_digests(tables: &Tables, relation: u32, (old, new): Rows<'_, '_>) -> Result<Vec<u64>, ApplierError> {
+    let (shape, remote) = (tables.shape(relation)?, tables.described(relation)?.1);
+    let mut digests = quarantine::row_digests(&shape, old, new);
+    // A copy covers the change, and may hold a lock on the table.
+    if !remote.full_identity || tables.awaits_copy(relation) {
+        return Ok(digests);
+    }
+    match session::find_relation(&remote.namespace, &remote.name) {
+        Some(table) => {
+            let position = |name: &String| remote.columns.iter().position(|column| column.name == *name);
+            let key: Option<Vec<usize>> = row_identity::key_names(table).iter().map(position).collect();
+            if let Some(key) = key.filter(|key| !key.is_empty()) {
+                digests.extend(quarantine::row_digests(&shape.keyed_by(&key), old, new));
+            }
+        }
+        // Versions order the transactions on a plain row, but not those on a row with merge columns.
+        None if remote.columns.iter().any(|column| column.counted) => {
+            digests.push(quarantine::any_row(shape.table()));
+        }
+        None => {}
+    }
+    Ok(digests)
 }
 
 /// The columns of a change that `ha.exceptions` shows.
