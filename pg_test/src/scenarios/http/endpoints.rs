@@ -134,8 +134,9 @@ fn roles(stage: &Stage) -> Result<()> {
         "the router was restarted"
     );
 
+    // A member that has restarted hears from the others in any order.
     let members = http::wait_for(one, "/cluster", |response| {
-        response.body.matches("\"streaming\"").count() == 2
+        response.body.matches("\"streaming\"").count() == 2 && response.body.contains("\"leader\"")
     })?;
     let leader = &members.json()?["members"][1];
     let url = format!("http://127.0.0.1:{}/patroni", two.http_port());
