@@ -8,6 +8,8 @@ const SUMMARY_LINES: usize = 8;
 const SUMMARY_WIDTH: usize = 300;
 /// Maximum lines of a failure's full text.
 const FAILURE_LINES: usize = 250;
+/// The start of a failure's last line, which says how to repeat it.
+const SEED: &str = "  seed ";
 
 /// The format in which a program reports its tests.
 #[derive(Clone, Copy)]
@@ -107,7 +109,8 @@ impl Counter {
     }
 }
 
-/// The name and the reason of a failure: the lines between the scenario's story and the description of its servers.
+/// The name, the reason and the seed of a failure. The reason is between the scenario's story and the description of its
+/// servers.
 fn summary(failure_text: &[String]) -> String {
     let name = failure_text
         .first()
@@ -116,11 +119,11 @@ fn summary(failure_text: &[String]) -> String {
         .iter()
         .skip(1)
         .filter(|line| !line.starts_with("  guards against: "))
-        .take_while(|line| !line.starts_with("  ---- "))
-        .take(SUMMARY_LINES)
-        .map(|line| clipped(line.trim(), SUMMARY_WIDTH));
+        .take_while(|line| !line.starts_with("  ---- ") && !line.starts_with(SEED))
+        .take(SUMMARY_LINES);
+    let seed = failure_text.last().filter(|line| line.starts_with(SEED));
     std::iter::once(name.to_owned())
-        .chain(reason)
+        .chain(reason.chain(seed).map(|line| clipped(line.trim(), SUMMARY_WIDTH)))
         .collect::<Vec<_>>()
         .join("\n")
 }
@@ -165,6 +168,7 @@ mod tests {
                 "    the slot is gone",
                 "  ---- n1 (127.0.0.1:5432)",
                 "    its log",
+                "  seed 7",
                 "ok copies 1.0s",
                 "    13 rows",
                 "2 passed, 1 failed",
@@ -172,12 +176,12 @@ mod tests {
         );
         assert_eq!((tally.passed, tally.failed), (2, 1));
         assert_eq!(tally.skipped, ["thaw: needs root"]);
-        assert_eq!(tally.failures, ["slot_lost 3.0s\nthe slot is gone"]);
+        assert_eq!(tally.failures, ["slot_lost 3.0s\nthe slot is gone\nseed 7"]);
         assert_eq!(
             failure_texts,
             [
                 "FAILED slot_lost 3.0s\n  guards against: a slot that is lost\n    the slot is gone\n  \
-              ---- n1 (127.0.0.1:5432)\n    its log"
+              ---- n1 (127.0.0.1:5432)\n    its log\n  seed 7"
             ]
         );
     }

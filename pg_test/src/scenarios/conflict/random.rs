@@ -6,7 +6,7 @@ mod round;
 mod sites;
 mod work;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Result, anyhow};
 
 use crate::runner::scenario::{Need, Scenario, Stage};
 use sites::Sites;
@@ -389,7 +389,7 @@ fn mixed(stage: &Stage) -> Result<()> {
             joins,
             standbys: one_in(6),
         };
-        play(stage, setup, stage.repetitions(3, 6)).with_context(|| format!("{setup:?}"))?;
+        play(stage, setup, stage.repetitions(3, 6)).map_err(|error| anyhow!("{setup:?}\n{error:#}"))?;
     }
     Ok(())
 }
@@ -399,11 +399,10 @@ fn play(stage: &Stage, setup: Setup, rounds: usize) -> Result<()> {
     for number in 0..rounds {
         let round = round::Round::draw(stage, setup, number)?;
         let ended = round.play(&sites);
-        ended.with_context(|| {
-            format!(
-                "round {number}: {round}\n{}",
-                differences::differences(&sites.cluster)
-            )
+        // The cause comes first, because a run's summary has only the first lines.
+        ended.map_err(|error| {
+            let differences = differences::differences(&sites.cluster);
+            anyhow!("round {number}: {round}\n{error:#}\n{differences}")
         })?;
     }
     stage.release(&sites.cluster);
