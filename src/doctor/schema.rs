@@ -9,6 +9,7 @@ use crate::logical::catalog::{schema_mode, subscriptions};
 use crate::logical::schema_diff::{self, Aspect};
 use crate::logical::sequence;
 use crate::node::catalog::{self, Node};
+use crate::node::peer::connection::Peer;
 use crate::node::peer::groups;
 use crate::node::prerequisites::Check;
 use crate::pg::error::SqlResult;
@@ -127,6 +128,35 @@ fn tables_in_no_set() -> SqlResult<Check> {
     ))
 }
 
+/// A writer of this group that has another provider gets rows that this group never sees, unless they are forwarded.
+fn same_providers(name: String, writer: &mut Peer) -> SqlResult<Check> {
+    let theirs = writer.query(
+        "SELECT DISTINCT group_name::text FROM ha.subscriptions JOIN ha.nodes ON node_name = provider_node ORDER BY 1",
+        &[],
+    )?;
+    let own = subscriptions::all()?;
+    let forwards = own.iter().any(|known| !known.forward_origins.is_empty());
+    let lacking: Vec<String> = groups::others()?
+        .into_iter()
+        .filter(|node| !forwards && own.iter().all(|known| known.provider_node_id != node.node_id))
+        .filter(|node| {
+            theirs
+                .iter()
+                .flatten()
+                .flatten()
+                .any(|group| *group == node.group_name)
+        })
+        .map(|node| format!("no subscription here to group \"{}\"", node.group_name))
+        .collect();
+    Ok(none_of(
+        name,
+        &lacking,
+        "a subscription to each group that this node subscribes to",
+        "This group does not get that group's changes. Subscribe with ha.sub_create(), and then run \"pg_ha repair\" for \
+         the rows that it has missed.",
+    ))
+}
+
 fn against(node: &Node, is_automatic: bool) -> SqlResult<Vec<Check>> {
     let mut peer = groups::connect(node)?.peer;
     let name = |what: &str| format!("node {}: {what}", node.node_name);
@@ -156,6 +186,9 @@ fn against(node: &Node, is_automatic: bool) -> SqlResult<Vec<Check>> {
             pgrx::spi::quote_literal(&node.node_name)
         ),
     )];
+    if is_automatic {
+        checks.push(same_providers(name("providers"), &mut peer)?);
+    }
     let interleaves =
         !texts("SELECT kind FROM ha.sequence_kinds WHERE kind = 'interleaved' LIMIT 1")?.is_empty();
     if interleaves && let Some((own, stride)) = sequence::slot_of(None)? {

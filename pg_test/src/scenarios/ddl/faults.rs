@@ -5,7 +5,7 @@ use std::thread;
 use anyhow::{Result, anyhow, ensure};
 
 use super::support::{all_equal, run, three};
-use crate::harness::cluster::Plan;
+use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Stop;
 use crate::harness::sql;
 use crate::runner::scenario::{Need, Scenario, Stage};
@@ -37,6 +37,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new("ddl_race", "conflicting DDL succeeds on two nodes", race),
     Scenario::new(
+        "ddl_missing_subscription",
+        "a group gets nothing from one of the others, and the doctor is content",
+        missing_subscription,
+    ),
+    Scenario::new(
         "ddl_holder_cut_off",
         "a freeze outlives the link to its origin",
         holder_cut_off,
@@ -46,6 +51,29 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 ];
 
 const SCHEMA: &str = "CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 1), (2, 2)";
+
+fn missing_subscription(stage: &Stage) -> Result<()> {
+    let cluster = three(stage, Plan::nodes(3), SCHEMA)?;
+    let (two, third) = (cluster.node(2)?, cluster.node(3)?);
+    let findings = "SELECT check_name, found FROM ha.doctor() WHERE NOT ok AND check_name LIKE '%providers'";
+    third.expect(findings, "(no rows)")?;
+    let name = Cluster::subscription_name(two, third);
+    third.exec(&format!("SELECT ha.sub_drop('{name}')"))?;
+    two.exec("INSERT INTO t VALUES (3, 3); DELETE FROM t WHERE id = 1")?;
+    third.expect(
+        findings,
+        "node n1: providers | no subscription here to group \"n2\"",
+    )?;
+
+    // As the hint says.
+    cluster.subscribe(2, 3)?;
+    cluster.wait_replicating()?;
+    third.expect(findings, "(no rows)")?;
+    third.exec("SELECT ha.table_repair('t', 'n2', dry_run => false)")?;
+    third.expect("TABLE t ORDER BY id", "2 | 2\n3 | 3")?;
+    run(&cluster, 2, "ALTER TABLE t ADD w int")?;
+    all_equal(&cluster)
+}
 
 fn group_down(stage: &Stage) -> Result<()> {
     let cluster = three(stage, Plan::nodes(3), SCHEMA)?;
