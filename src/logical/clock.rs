@@ -172,7 +172,8 @@ fn wait_for_floor() -> SqlResult<()> {
                 return Ok(());
             }
             _ if WORKER.get() || !backend_type_waits() => return Ok(()),
-            _ if area.clock_built.load(Acquire) != BUILT || is_alone() => {
+            // A `rebuild` must not end the wait: the supervisor calls it just after a start or promotion.
+            _ if area.clock_built.load(Acquire) == NO_NODE || is_alone() => {
                 return Ok(());
             }
             FloorCheck::Wait(left) if left < SHORT_WAIT => {

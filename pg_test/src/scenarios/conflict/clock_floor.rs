@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 
 use crate::faults::Clock;
 use crate::harness::cluster::{Cluster, Plan};
@@ -30,6 +30,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "clock_floor_set_back",
         "after a clock steps backwards, or a restart with a wrong clock, new changes lose against old ones",
         clock_regression,
+    ),
+    scenario(
+        "clock_floor_at_start",
+        "a commit stops waiting for the clock when the supervisor starts",
+        at_start,
     ),
 ];
 
@@ -118,6 +123,40 @@ fn behind(stage: &Stage) -> Result<()> {
     ensure!(three.text(same)? == "t", "nothing was below the floor");
     cluster.sync_all()?;
     compare::identical(&cluster, &["t"])
+}
+
+fn at_start(stage: &Stage) -> Result<()> {
+    let clock = Clock::new(&stage.install)?;
+    let environment = clock.environment();
+    let plan = Plan::nodes(2)
+        .with("max_prepared_transactions", "1")
+        .node(1, |spec| spec.environment = environment);
+    let cluster = prepare(stage, plan)?;
+    let one = cluster.node(1)?;
+    one.exec("INSERT INTO t VALUES (1, 'before')")?;
+    cluster.sync_all()?;
+    // The lock keeps the next supervisor from publishing the node.
+    one.exec("BEGIN; LOCK ha.subscription_catalog; PREPARE TRANSACTION 'p'")?;
+    one.kill_server()?;
+    clock.set(-600.0)?;
+    one.start()?;
+    let insert = "SET ha.max_clock_skew = '15min'; INSERT INTO t VALUES (2, 'after')";
+    let mut session = one.session()?;
+    std::thread::scope(|scope| {
+        let waiting = scope.spawn(|| session.exec(insert));
+        let waits = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE 'SET ha.max%' AND wait_event_type = 'Extension'";
+        let started = one
+            .eventually(waits, "1")
+            .and_then(|()| one.exec("ROLLBACK PREPARED 'p'"))
+            .and_then(|()| cluster.wait_replicating());
+        clock.set(0.0)?;
+        waiting.join().ok().context("the session panicked")??;
+        started
+    })?;
+    one.expect(
+        "SELECT v FROM t ORDER BY pg_xact_commit_timestamp(xmin)",
+        "before\nafter",
+    )
 }
 
 fn clock_regression(stage: &Stage) -> Result<()> {
