@@ -239,8 +239,11 @@ fn advice(local: &Local<'_>, connection: &Connection) -> Result<String> {
         ),
         false => format!("Add a standby on another host:\n  pg_ha standby -D DIR --name NAME --from {from}"),
     };
+    let passwords = match password::saved_for(&local.host, &port).is_empty() {
+        true => "The roles keep the passwords that they had.".to_owned(),
+        false => format!("Generated passwords are in {}.", password::file().display()),
+    };
     Ok(format!(
-        "Applications connect with:\n  psql {client}\nGenerated passwords are in {}.\n{place}",
-        password::file().display()
+        "Applications connect with:\n  psql {client}\n{passwords}\n{place}"
     ))
 }

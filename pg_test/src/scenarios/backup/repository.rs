@@ -82,7 +82,9 @@ fn staging(test: &Backed) -> Result<Restored> {
         "-c",
         "ha.http=off",
     ]);
-    run(init.env("HOME", test.install.inside(&test.work)))?;
+    copy.session.exec("ALTER ROLE CURRENT_USER PASSWORD 'restored'")?;
+    let output = run(init.env("HOME", test.install.inside(&test.work)))?;
+    ensure!(output.contains("The roles keep the passwords"), "{output}");
     copy.session = test.connect(&copy.data, copy.port)?;
     copy.session
         .exec("INSERT INTO t SELECT FROM generate_series(1, 100)")?;
