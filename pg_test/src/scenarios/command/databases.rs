@@ -1,10 +1,10 @@
 //! Failure story: a further database loses rows in a failover or an upgrade, is held up by another, gets role DDL out of
 //! order, or leaves something behind when it is removed.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use testkit::command::trimmed_output;
 
-use super::load::Load;
+use super::load::{Background, Load};
 use super::operator::{Operator, refused};
 use super::setup::init;
 use crate::harness::http;
@@ -66,6 +66,7 @@ fn daily(stage: &Stage) -> Result<()> {
     }
     user.wait_for("n1", &["doctor"], "checks passed")?;
     a_stopped_stream_delays_only_its_database_and_its_roles(&user)?;
+    owners_change_a_role_in_turn(&user)?;
     a_difference_is_found_and_repaired(&user)?;
     what_stays_local_is_reported(&user)?;
     bad_input_changes_nothing(&user)?;
@@ -122,6 +123,29 @@ fn a_stopped_stream_delays_only_its_database_and_its_roles(user: &Operator<'_>) 
         )?;
     }
     Ok(())
+}
+
+fn owners_change_a_role_in_turn(user: &Operator<'_>) -> Result<()> {
+    let (wiki, other_shop) = (user.owner("n1", "wiki")?, user.owner("m1", "shop")?);
+    user.sql(
+        &user.superuser("n1", "shop")?,
+        "ALTER ROLE shop CREATEROLE; ALTER ROLE wiki CREATEROLE",
+    )?;
+    user.sql(
+        &wiki,
+        "CREATE ROLE editor; GRANT editor TO shop WITH ADMIN OPTION",
+    )?;
+    let limit = "SELECT rolconnlimit FROM pg_roles WHERE rolname = 'editor'";
+    user.wait_for_value(&other_shop, limit, "-1")?;
+    let mut first = Background::session(user, &wiki, "BEGIN; ALTER ROLE editor CONNECTION LIMIT 1;")?;
+    let second = "ALTER ROLE editor CONNECTION LIMIT 2";
+    fails(user, &other_shop, second, "concurrent change in another group")?;
+    first.send("COMMIT;")?;
+    ensure!(first.succeeds()?, "the first change failed too");
+    user.sql(&other_shop, second)?;
+    [&wiki, &other_shop]
+        .into_iter()
+        .try_for_each(|dsn| user.wait_for_value(dsn, limit, "2"))
 }
 
 fn a_difference_is_found_and_repaired(user: &Operator<'_>) -> Result<()> {
@@ -252,13 +276,8 @@ fn a_removed_database_leaves_nothing(user: &Operator<'_>) -> Result<()> {
 }
 
 fn life(stage: &Stage) -> Result<()> {
-    let mut installs = [
-        &stage.install,
-        stage.install.other.as_ref().context("no other version")?,
-    ];
-    installs.sort_by_key(|install| install.major);
-    let [old, new] = installs.map(|install| install.bin.to_string_lossy().into_owned());
     let user = Operator::new(stage)?;
+    let [old, new] = user.bindirs()?;
     let add = |verb, name, from, bindir: &str| {
         trimmed_output(user.setup(verb, name, Some(from))?.args(["--bindir", bindir]))
     };

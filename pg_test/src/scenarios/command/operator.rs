@@ -47,6 +47,14 @@ impl<'a> Operator<'a> {
         }
     }
 
+    /// The program directories of the older and of the newer major version.
+    pub(super) fn bindirs(&self) -> Result<[String; 2]> {
+        let install = &self.stage.install;
+        let mut installs = [install, install.other.as_ref().context("no other version")?];
+        installs.sort_by_key(|install| install.major);
+        Ok(installs.map(|install| install.bin.to_string_lossy().into_owned()))
+    }
+
     pub(super) fn dsn(&self, name: &str) -> Result<String> {
         Ok(format!("host=127.0.0.1 port={}", self.port(name)?))
     }

@@ -87,13 +87,8 @@ fn now() -> Result<Duration> {
 }
 
 fn versions(stage: &Stage) -> Result<()> {
-    let mut installs = [
-        &stage.install,
-        stage.install.other.as_ref().context("no other version")?,
-    ];
-    installs.sort_by_key(|install| install.major);
-    let [old, new] = installs.map(|install| install.bin.to_string_lossy().into_owned());
     let user = Operator::new(stage)?;
+    let [old, new] = user.bindirs()?;
     let add = |verb, name, from, bindir: &str| {
         trimmed_output(user.setup(verb, name, Some(from))?.args(["--bindir", bindir]))
     };
