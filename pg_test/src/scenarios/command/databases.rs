@@ -61,7 +61,9 @@ fn daily(stage: &Stage) -> Result<()> {
     }
     for database in DATABASES {
         user.sql(&user.owner("n1", database)?, PAGES)?;
-        user.sql(&user.owner("m1", database)?, PAGE)?;
+        let other = user.owner("m1", database)?;
+        user.wait_for_value(&other, "SELECT to_regclass('pages')", "pages")?;
+        user.sql(&other, PAGE)?;
         user.wait_for_value(&user.owner("n1", database)?, COUNT, "1")?;
     }
     user.wait_for("n1", &["doctor"], "checks passed")?;
