@@ -328,7 +328,7 @@ fn life(stage: &Stage) -> Result<()> {
     // The primary's shutdown may end the session before it answers.
     let _answer = user.sql(&user.superuser("e1", "wiki")?, "SELECT ha.switchover('e2')");
     user.wait_for_value(&user.superuser("e2", "wiki")?, "SELECT pg_is_in_recovery()", "f")?;
-    init(&user, &[])?;
+    init(&user, &["--bindir", &old])?;
     await_rows(&["n1", "n2", "e1", "e2"], &write(["n2", "e2"])?)?;
 
     let start = |database| Load::start(&user, database, &[("n2", "prepared")]);
