@@ -16,6 +16,7 @@ use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 use std::time::{Duration, Instant};
 
 use pg_ha_model::conninfo::is_secret;
+use pg_ha_model::sql::quote_literal;
 use pg_ha_model::{Conninfo, Lsn, NodeId, PgTimestamp};
 use pg_ha_replication::conflict::clock_floor::SkewEstimator;
 use pg_ha_replication::protocol::codec::{PROTOCOL_MAX, PROTOCOL_MIN};
@@ -27,7 +28,6 @@ use super::catalog::worker_config::{self, PlannedSubscription};
 use crate::guc;
 use crate::logical::catalog::worker_errors::{not_a_node, origin_not_created, subscription_dropped};
 use crate::node::events::{self, Severity};
-use crate::node::peer::connection::literal;
 use crate::pg::error::Report;
 use crate::pg::origin::Origin;
 use crate::pg::shm_mq::{SendResult, Sender};
@@ -225,7 +225,7 @@ fn diagnose_start_error(
     let slot = &subscription.slot_name;
     let query = format!(
         "SELECT wal_status FROM pg_catalog.pg_replication_slots WHERE slot_name = {}",
-        literal(slot)
+        quote_literal(slot)
     );
     let found = bgworker::in_transaction(|| connection.query(&query, 1))
         .ok()

@@ -2,6 +2,7 @@
 
 use std::ffi::{CStr, c_int};
 
+use pg_ha_model::sql::quote_identifier;
 use pgrx::pg_sys::{self, Oid};
 use pgrx::{PgMemoryContexts, PgSqlErrorCode};
 
@@ -46,7 +47,7 @@ pub(crate) fn resolved_search_path() -> String {
             .filter(|schema| !pg_sys::isAnyTempNamespace(*schema))
             .map(|schema| pg_sys::get_namespace_name(schema))
             .filter(|name| !name.is_null())
-            .map(|name| format!("\"{}\"", datum::identifier(name).replace('"', "\"\"")))
+            .map(|name| quote_identifier(&datum::identifier(name)))
     };
     names.collect::<Vec<_>>().join(", ")
 }

@@ -14,6 +14,7 @@ use pg_ha_backup_policy::config::Driver;
 use pg_ha_backup_policy::plan::Target;
 use pg_ha_backup_policy::time::{self, SECOND, Written};
 use pg_ha_model::Lsn;
+use pg_ha_model::text::shell_word;
 
 use self::directory::NewDirectory;
 use crate::error::{Error, Result};
@@ -202,17 +203,6 @@ fn check_databases(server: &Server, first_xid: u32, is_time: bool, progress: &Pr
         progress.step(&format!("warning: {message}"));
     }
     Ok(())
-}
-
-/// A word as a shell reads it back.
-fn shell_word(word: &str) -> String {
-    match word
-        .chars()
-        .all(|c| c.is_ascii_alphanumeric() || "_-./".contains(c))
-    {
-        true => word.to_owned(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
-    }
 }
 
 /// Makes the copy forget the nodes and subscriptions of the original, which may still be running. Nothing here contacts

@@ -329,15 +329,6 @@ fn invalid() -> String {
     "invalid connection string".to_owned()
 }
 
-pub(crate) fn quote_identifier(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
-}
-
-/// A string constant that does not depend on `standard_conforming_strings`.
-pub(crate) fn quote_literal(text: &str) -> String {
-    format!("E'{}'", text.replace('\\', r"\\").replace('\'', "''"))
-}
-
 fn c_string(text: &str) -> Result<CString> {
     CString::new(text).map_err(|_| Error::new("a value contains a zero byte"))
 }

@@ -9,11 +9,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
 use pg_ha_model::raw_text;
+use pg_ha_model::sql::{quote_identifier, quote_literal};
+use pg_ha_model::text::shell_word;
 
-use crate::connection::{Connection, quote_identifier, quote_literal};
+use crate::connection::Connection;
 use crate::error::{Error, Result};
 use crate::host;
-use crate::output::{self, shell_word};
+use crate::output;
 use crate::session::{Node, Session};
 
 pub(crate) const LINK_ROLE: &str = "ha_link";

@@ -140,16 +140,6 @@ pub(crate) fn print_rows(rows: &[Value], json: bool, columns: &[(&str, &str)], n
     }
 }
 
-/// A word as a POSIX shell reads it back.
-pub(crate) fn shell_word(word: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "_-./:@%+,".contains(c);
-    if !word.is_empty() && word.chars().all(plain) {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', r"'\''"))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -174,12 +164,5 @@ mod tests {
             [duration(0.25), duration(61.0), duration(9e4)],
             ["250 ms", "61 s", "25 h"]
         );
-    }
-
-    #[test]
-    fn shell_words_are_quoted_where_needed() {
-        assert_eq!(shell_word("/a/b.conf"), "/a/b.conf");
-        assert_eq!(shell_word("it's $x"), r"'it'\''s $x'");
-        assert_eq!(shell_word(""), "''");
     }
 }

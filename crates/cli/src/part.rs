@@ -5,9 +5,11 @@
 
 use std::time::{Duration, Instant};
 
+use pg_ha_model::text::shell_word;
+
 use crate::connection::Connection;
 use crate::error::{Error, Result};
-use crate::output::{self, shell_word};
+use crate::output;
 use crate::session::{POLL_INTERVAL, Session};
 
 /// How long the group may take to stop waiting for a member's confirmations.

@@ -1,5 +1,6 @@
 //! Roles, their memberships and settings: the statements that give them to a new node, and take them back.
 
+use pg_ha_model::sql::{quote_identifier, quote_literal};
 use serde::{Deserialize, Serialize};
 
 use crate::shared_objects::{self, Privilege, SharedObject};
@@ -102,14 +103,6 @@ impl Change {
     }
 }
 
-pub(crate) fn identifier(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
-}
-
-pub(crate) fn literal(text: &str) -> String {
-    format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
-}
-
 /// Orders grants so that each follows those that entitle its grantor. `may_follow` says whether one can be made after the
 /// earlier ones. Each comes with that answer, which is false for those that no order allows.
 pub(crate) fn in_grant_order<T>(
@@ -128,7 +121,7 @@ pub(crate) fn in_grant_order<T>(
 pub fn changes(source: &Access, here: &Access) -> Vec<Change> {
     let is_new = |role: &&Role| !here.roles.iter().any(|known| known.name == role.name);
     let create = |role: &Role| {
-        let name = identifier(&role.name);
+        let name = quote_identifier(&role.name);
         let undo =
             format!("REASSIGN OWNED BY {name} TO CURRENT_USER; DROP OWNED BY {name}; DROP ROLE {name}");
         Change::new(create_role(role), undo)
@@ -161,7 +154,7 @@ fn memberships(source: &Access, here: &Access) -> Vec<Change> {
                 .any(entitles)
     };
     let grant = |(granted, keeps_grantor): (&Membership, bool)| {
-        let (role, member) = (identifier(&granted.role), identifier(&granted.member));
+        let (role, member) = (quote_identifier(&granted.role), quote_identifier(&granted.member));
         let options = match (granted.inherit, granted.set) {
             (Some(inherit), Some(set)) => {
                 format!(" WITH ADMIN {}, INHERIT {inherit}, SET {set}", granted.admin)
@@ -171,7 +164,7 @@ fn memberships(source: &Access, here: &Access) -> Vec<Change> {
         };
         let grantor = granted.grantor.as_deref().filter(|_| keeps_grantor);
         let by = grantor.map_or(String::new(), |grantor| {
-            format!(" GRANTED BY {}", identifier(grantor))
+            format!(" GRANTED BY {}", quote_identifier(grantor))
         });
         Change::new(
             format!("GRANT {role} TO {member}{options}{by}"),
@@ -183,7 +176,7 @@ fn memberships(source: &Access, here: &Access) -> Vec<Change> {
 }
 
 fn settings(source: &Access, here: &Access) -> Vec<Change> {
-    let (mut changes, database) = (Vec::new(), identifier(&here.database));
+    let (mut changes, database) = (Vec::new(), quote_identifier(&here.database));
     if let (Some(wanted), Some(present)) = (source.connection_limit, here.connection_limit)
         && wanted != present
     {
@@ -197,13 +190,13 @@ fn settings(source: &Access, here: &Access) -> Vec<Change> {
                 && known.name == setting.name
         };
         if !here.settings.iter().any(is_same) {
-            let role = setting.role.as_deref().map_or("ALL".to_owned(), identifier);
+            let role = setting.role.as_deref().map_or("ALL".to_owned(), quote_identifier);
             let scope = if setting.in_database {
                 format!(" IN DATABASE {database}")
             } else {
                 String::new()
             };
-            let name = identifier(&setting.name);
+            let name = quote_identifier(&setting.name);
             changes.push(Change::new(
                 format!(
                     "ALTER ROLE {role}{scope} SET {name} TO {}",
@@ -217,14 +210,14 @@ fn settings(source: &Access, here: &Access) -> Vec<Change> {
 }
 
 fn create_role(role: &Role) -> String {
-    let mut statement = format!("CREATE ROLE {}", identifier(&role.name));
+    let mut statement = format!("CREATE ROLE {}", quote_identifier(&role.name));
     for (attribute, has) in ATTRIBUTES.iter().zip(role.attributes) {
         statement += &format!(" {}{attribute}", if has { "" } else { "NO" });
     }
     statement += &format!(" CONNECTION LIMIT {}", role.connection_limit);
     for (clause, value) in [("VALID UNTIL", &role.valid_until), ("PASSWORD", &role.verifier)] {
         if let Some(value) = value {
-            statement += &format!(" {clause} {}", literal(value));
+            statement += &format!(" {clause} {}", quote_literal(value));
         }
     }
     statement
@@ -240,7 +233,7 @@ const QUOTED_LISTS: [&str; 4] = [
 
 fn setting_value(setting: &Setting) -> String {
     if !QUOTED_LISTS.contains(&setting.name.as_str()) {
-        return literal(&setting.value);
+        return quote_literal(&setting.value);
     }
     let (mut elements, mut element, mut quoted) = (Vec::new(), String::new(), false);
     let mut characters = setting.value.chars().peekable();
@@ -248,12 +241,12 @@ fn setting_value(setting: &Setting) -> String {
         match character {
             '"' if quoted && characters.next_if_eq(&'"').is_some() => element.push('"'),
             '"' => quoted = !quoted,
-            ',' if !quoted => elements.push(literal(&std::mem::take(&mut element))),
+            ',' if !quoted => elements.push(quote_literal(&std::mem::take(&mut element))),
             _ if !quoted && character.is_ascii_whitespace() => {}
             _ => element.push(character),
         }
     }
-    elements.push(literal(&element));
+    elements.push(quote_literal(&element));
     elements.join(", ")
 }
 
@@ -368,10 +361,10 @@ mod tests {
             .iter()
             .flat_map(|first| names.iter().map(move |second| (first, second)))
         {
-            let stored = format!("{}, {}", identifier(first), identifier(second));
+            let stored = format!("{}, {}", quote_identifier(first), quote_identifier(second));
             assert_eq!(
                 setting_value(&path(&stored)),
-                format!("{}, {}", literal(first), literal(second))
+                format!("{}, {}", quote_literal(first), quote_literal(second))
             );
         }
     }

@@ -1,9 +1,10 @@
 //! Shared objects: the database, tablespaces, parameters and roles, which belong to the server and are in no schema dump.
 //! These are the statements that give a new node their owners, privileges, comments and labels, and take them back.
 
+use pg_ha_model::sql::{quote_identifier, quote_literal};
 use serde::{Deserialize, Serialize};
 
-use crate::roles::{Access, Change, identifier, in_grant_order, literal};
+use crate::roles::{Access, Change, in_grant_order};
 
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedObject {
@@ -71,7 +72,9 @@ impl Granted {
         };
         (
             privilege,
-            self.grantee.as_deref().map_or("PUBLIC".to_owned(), identifier),
+            self.grantee
+                .as_deref()
+                .map_or("PUBLIC".to_owned(), quote_identifier),
         )
     }
 }
@@ -138,13 +141,13 @@ fn of_object(wanted: &SharedObject, present: &SharedObject) -> Vec<Change> {
     let object = format!(
         "{} {}",
         format!("{:?}", wanted.kind).to_uppercase(),
-        identifier(&wanted.name)
+        quote_identifier(&wanted.name)
     );
     let (mut changes, mut held) = (Vec::new(), present.privileges.clone());
     if let (Some(new), Some(old)) = (&wanted.owner, &present.owner)
         && new != old
     {
-        let to = |owner: &str| format!("ALTER {object} OWNER TO {}", identifier(owner));
+        let to = |owner: &str| format!("ALTER {object} OWNER TO {}", quote_identifier(owner));
         changes.push(Change::new(to(new), to(old)));
         for granted in held.iter_mut().filter(|granted| granted.grantee == present.owner) {
             granted.grantee.clone_from(&wanted.owner);
@@ -168,7 +171,7 @@ fn of_object(wanted: &SharedObject, present: &SharedObject) -> Vec<Change> {
         let comment = |text: Option<&str>| {
             format!(
                 "COMMENT ON {object} IS {}",
-                text.map_or("NULL".to_owned(), literal)
+                text.map_or("NULL".to_owned(), quote_literal)
             )
         };
         changes.push(Change::new(
@@ -181,10 +184,10 @@ fn of_object(wanted: &SharedObject, present: &SharedObject) -> Vec<Change> {
             let set = |value: &str| {
                 format!(
                     "SECURITY LABEL FOR {} ON {object} IS {value}",
-                    identifier(provider)
+                    quote_identifier(provider)
                 )
             };
-            changes.push(Change::new(set(&literal(label)), set("NULL")));
+            changes.push(Change::new(set(&quote_literal(label)), set("NULL")));
         }
     }
     changes
@@ -219,7 +222,7 @@ fn grants(object: &str, wanted: &[Granted], held: &[Granted]) -> Vec<Change> {
             .grantor
             .as_deref()
             .filter(|_| keeps_grantor)
-            .map(identifier);
+            .map(quote_identifier);
         Change {
             statement: format!("GRANT {privilege} ON {object} TO {grantee}{option}"),
             // Another grantor's privilege goes with that grantor's own.

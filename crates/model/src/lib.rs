@@ -1,5 +1,5 @@
-//! Types that all parts of pg_ha share: nodes, WAL positions, epochs, time, connection strings, checksummed records,
-//! retry delays, and the group's replicated state.
+//! Types that all parts of pg_ha share: nodes, WAL positions, epochs, time, connection strings, SQL text,
+//! checksummed records, retry delays, and the group's replicated state.
 //!
 //! Everything here is pure: no PostgreSQL, no operating system, no clock. The caller passes in the time.
 #![forbid(unsafe_code)]
@@ -14,6 +14,7 @@ pub mod position;
 pub mod raw_text;
 pub mod record;
 pub mod slot_name;
+pub mod sql;
 pub mod text;
 pub mod time;
 pub mod uid;

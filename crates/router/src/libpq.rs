@@ -1,40 +1,18 @@
 //! A minimal blocking client on libpq, so that members' connection strings mean here what they mean to the controller.
 #![allow(unsafe_code)]
 
-use std::ffi::{CStr, CString, c_char, c_int, c_void};
+use std::ffi::{CStr, CString, c_int};
 use std::ptr::{NonNull, null};
 
-const CONNECTION_OK: c_int = 0;
-const PGRES_TUPLES_OK: c_int = 2;
-
-#[link(name = "pq")]
-unsafe extern "C" {
-    fn PQconnectdbParams(
-        keywords: *const *const c_char,
-        values: *const *const c_char,
-        expand: c_int,
-    ) -> *mut c_void;
-    fn PQstatus(connection: *const c_void) -> c_int;
-    fn PQerrorMessage(connection: *const c_void) -> *const c_char;
-    fn PQfinish(connection: *mut c_void);
-    fn PQexecParams(
-        connection: *mut c_void,
-        query: *const c_char,
-        count: c_int,
-        types: *const c_void,
-        values: *const *const c_char,
-        lengths: *const c_int,
-        formats: *const c_int,
-        result_format: c_int,
-    ) -> *mut c_void;
-    fn PQresultStatus(result: *const c_void) -> c_int;
-    fn PQntuples(result: *const c_void) -> c_int;
-    fn PQgetvalue(result: *const c_void, row: c_int, column: c_int) -> *const c_char;
-    fn PQclear(result: *mut c_void);
-}
+use pq_sys::ConnStatusType::CONNECTION_OK;
+use pq_sys::ExecStatusType::PGRES_TUPLES_OK;
+use pq_sys::{
+    PGconn, PQclear, PQconnectdbParams, PQerrorMessage, PQexecParams, PQfinish, PQgetvalue, PQntuples,
+    PQresultStatus, PQstatus,
+};
 
 /// An open connection; closed when dropped.
-pub(crate) struct Connection(NonNull<c_void>);
+pub(crate) struct Connection(NonNull<PGconn>);
 
 impl Connection {
     pub(crate) fn open(dsn: &str) -> Result<Connection, String> {

@@ -2,6 +2,8 @@
 
 pub mod uses;
 
+use pg_ha_model::sql::lexer::{skip_space, split_word};
+
 /// What a text of SQL does to a transaction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Kind {
@@ -18,38 +20,6 @@ pub enum Kind {
     /// Anything else, and several statements in one text.
     #[default]
     Other,
-}
-
-/// Skips white space and comments.
-fn skip_space(mut text: &[u8]) -> &[u8] {
-    let mut depth = 0usize;
-    loop {
-        text = match text {
-            [b'/', b'*', rest @ ..] => {
-                depth += 1;
-                rest
-            }
-            [b'*', b'/', rest @ ..] if depth > 0 => {
-                depth -= 1;
-                rest
-            }
-            [byte, rest @ ..] if depth > 0 || byte.is_ascii_whitespace() => rest,
-            [b'-', b'-', rest @ ..] => {
-                &rest[rest
-                    .iter()
-                    .position(|byte| matches!(byte, b'\n' | b'\r'))
-                    .unwrap_or(rest.len())..]
-            }
-            _ => return text,
-        };
-    }
-}
-
-/// Splits off the next unquoted word, which is empty if something else follows.
-fn word(text: &[u8]) -> (&[u8], &[u8]) {
-    let text = skip_space(text);
-    let is_letter = |byte: &&u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'$' | 0x80..);
-    text.split_at(text.iter().take_while(is_letter).count())
 }
 
 fn is_any(word: &[u8], keywords: &[&str]) -> bool {
@@ -74,9 +44,9 @@ pub fn kind_of_query(text: &[u8]) -> Kind {
 
 /// The kind of a text that holds one statement.
 pub fn kind_of_statement(text: &[u8]) -> Kind {
-    let (first, rest) = word(text);
+    let (first, rest) = split_word(text);
     let is_whole = || {
-        let (second, after) = word(rest);
+        let (second, after) = split_word(rest);
         let rest = if is_any(second, &["work", "transaction"]) {
             after
         } else {

@@ -13,6 +13,7 @@
 
 use std::time::{Duration, Instant};
 
+use pg_ha_model::sql::quote_literal;
 use pg_ha_model::{NodeId, PgTimestamp};
 use pg_ha_replication::conflict::types::Version;
 use pg_ha_replication::conflict::{Outcome, RowVersion};
@@ -29,7 +30,7 @@ use crate::guc;
 use crate::logical::apply::exec::row_key;
 use crate::logical::catalog::messages;
 use crate::logical::clock;
-use crate::node::peer::connection::{Peer, PeerError, Purpose, literal};
+use crate::node::peer::connection::{Peer, PeerError, Purpose};
 use crate::pg::libpq::InterruptMode;
 use crate::pg::{bgworker, datum, latch, now, origin, spi};
 use crate::shmem::{tombstone_hints, watermarks};
@@ -410,8 +411,8 @@ fn query(target: &Target, row: &[Column<'_>]) -> Result<Option<String>, ToastFet
         let Some(text) = target.text_of(*col_idx, value)? else {
             return Ok(None);
         };
-        keys.push(literal(&column.name));
-        wanted.push(literal(&text));
+        keys.push(quote_literal(&column.name));
+        wanted.push(quote_literal(&text));
     }
     if keys.is_empty() {
         return Ok(None);
@@ -420,7 +421,7 @@ fn query(target: &Target, row: &[Column<'_>]) -> Result<Option<String>, ToastFet
     let names: Vec<String> = target
         .columns
         .iter()
-        .map(|column| literal(&column.name))
+        .map(|column| quote_literal(&column.name))
         .collect();
     // The value as the server would send it, or that of the parked row.
     let (mut shown, mut columns) = (Vec::new(), Vec::new());
@@ -436,7 +437,7 @@ fn query(target: &Target, row: &[Column<'_>]) -> Result<Option<String>, ToastFet
         ));
     }
     let (names, columns, shown) = (names.join(", "), columns.join(", "), shown.join(", "));
-    let table = literal(&target.remote_name());
+    let table = quote_literal(&target.remote_name());
     // Its name in ha.row_versions.
     let digest = row_key::key_expression(target).map_or_else(|| "NULL::bytea".to_owned(), |key| key.digest);
     let framed = frame(0, row.to_vec())?;

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use pg_ha_model::sql::quote_literal;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::progress::{self, Progress};
 use crate::node::catalog;
 use crate::node::local::{reject_in_recovery, require_local_node, require_origin};
-use crate::node::peer::connection::{Peer, Purpose, literal};
+use crate::node::peer::connection::{Peer, Purpose};
 use crate::node::peer::groups;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::libpq::{FirstValue, InterruptMode, Rows};
@@ -180,7 +181,7 @@ impl Cluster {
 
     /// The qualified names of the tables whose rows a group sends in these sets.
     pub(super) fn tables_of_sets(&mut self, group: usize, sets: &[String]) -> SqlResult<Vec<String>> {
-        let sets: Vec<String> = sets.iter().map(|set| literal(set)).collect();
+        let sets: Vec<String> = sets.iter().map(|set| quote_literal(set)).collect();
         let query = format!(
             "SELECT DISTINCT m.relation::text \
                FROM ha.replication_set_tables m JOIN ha.replication_sets s USING (set_id) JOIN pg_class c ON c.oid = m.relation \
@@ -231,8 +232,8 @@ impl Cluster {
                 // It returns at once on a node that does not receive this origin's changes.
                 let wait = format!(
                     "SELECT ha.pass_sync_event({}, {}, '1s', '{{}}')",
-                    literal(&self.groups[origin].founder),
-                    literal(&markers[origin])
+                    quote_literal(&self.groups[origin].founder),
+                    quote_literal(&markers[origin])
                 );
                 while self.query(receiver, &wait)?.value().is_none() {
                     if Instant::now() > deadline {

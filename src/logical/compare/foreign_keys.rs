@@ -3,11 +3,11 @@
 //! `ha.doctor()` must stay cheap, so it reads only the end of a large table, where new rows usually are. The
 //! compare worker reads such tables in full, and stores where their orphans are. The doctor then looks there too.
 
+use pg_ha_model::sql::quote_literal;
 use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::logical::catalog::schema_mode;
-use crate::node::peer::connection::literal;
 use crate::node::prerequisites::Check;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::run_as::{self, Operation};
@@ -94,7 +94,7 @@ impl ForeignKey {
     /// Whether there is an orphan where the doctor looks.
     fn is_violated(&self) -> SqlResult<Option<bool>> {
         if let Some(places) = &self.places {
-            let stored = self.orphans(&format!("place = ANY ({}::tid[])", literal(places)))?;
+            let stored = self.orphans(&format!("place = ANY ({}::tid[])", quote_literal(places)))?;
             if stored.is_some_and(|found| !found.is_empty()) {
                 return Ok(Some(true));
             }

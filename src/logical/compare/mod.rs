@@ -16,13 +16,13 @@ pub(crate) mod survivors;
 
 use std::collections::{BTreeSet, VecDeque};
 
+use pg_ha_model::sql::quote_literal;
 use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use self::cluster::{Cluster, LOCAL, Reach};
 use self::comparison::{Comparison, Difference};
 use self::progress::Purpose;
-use crate::node::peer::connection::literal;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::spi;
 
@@ -143,7 +143,7 @@ fn require_privileges(cluster: &mut Cluster, comparison: &Comparison, privileges
         let query = format!(
             "SELECT 1 FROM pg_class c, pg_roles r WHERE c.oid = {} AND r.rolname = {} AND {}",
             shape.oid,
-            literal(&caller),
+            quote_literal(&caller),
             has_on_all_rows(privileges)
         );
         if cluster.query(group, &query)?.is_empty() {

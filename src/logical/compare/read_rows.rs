@@ -3,6 +3,7 @@
 //! A table is read as its owner, because planning a query and converting its values can run the owner's functions. The
 //! connecting role sends a request and never SQL, or it would gain the owner's privileges.
 
+use pg_ha_model::sql::quote_literal;
 use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
@@ -10,7 +11,6 @@ use serde::{Deserialize, Serialize};
 use super::pace::Pace;
 use super::shape::Shape;
 use crate::logical::catalog::schema_mode;
-use crate::node::peer::connection::literal;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::run_as::{self, Operation};
 use crate::pg::{server, spi};
@@ -55,7 +55,11 @@ impl Request {
     /// The FROM item that makes this request.
     pub(super) fn call(&self, table: &str) -> String {
         let request = serde_json::to_string(self).unwrap_or_default();
-        format!("ha.compare_rows({}, {}) r", literal(table), literal(&request))
+        format!(
+            "ha.compare_rows({}, {}) r",
+            quote_literal(table),
+            quote_literal(&request)
+        )
     }
 }
 

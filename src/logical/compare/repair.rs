@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 
+use pg_ha_model::sql::quote_literal;
 use pg_ha_replication::compare;
 use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
@@ -14,7 +15,6 @@ use super::comparison::{Comparison, Difference, Row};
 use super::progress::Purpose;
 use super::repair_rows::Change;
 use super::{Run, readable_table, require_privileges};
-use crate::node::peer::connection::literal;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::libpq::FirstValue;
 
@@ -198,10 +198,10 @@ fn attempt(
     let changes = serde_json::to_string(&rows.iter().map(change).collect::<Vec<_>>()).unwrap_or_default();
     let (target, table) = (
         comparison.groups[1 - source],
-        literal(&comparison.shapes[1 - source].name),
+        quote_literal(&comparison.shapes[1 - source].name),
     );
     cluster.query(target, "BEGIN")?;
-    let call = format!("SELECT ha.repair_rows({table}, {})", literal(&changes));
+    let call = format!("SELECT ha.repair_rows({table}, {})", quote_literal(&changes));
     let flags = cluster.query(target, &call)?.value().unwrap_or_default();
     cluster.barrier(&[comparison.groups[source]])?;
     let keys: Vec<&str> = rows.iter().map(|difference| difference.key.as_str()).collect();

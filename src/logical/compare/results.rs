@@ -1,11 +1,11 @@
 //! The last result for each table and other group: `ha.comparisons`, and its summaries for people.
 
 use pg_ha_join::checks::some_of;
+use pg_ha_model::sql::quote_literal;
 use pg_ha_model::text::count;
 
 use super::cluster::{Cluster, LOCAL};
 use crate::logical::catalog::membership::extension_relation;
-use crate::node::peer::connection::literal;
 use crate::pg::error::SqlResult;
 use crate::pg::spi;
 
@@ -24,10 +24,10 @@ pub(super) fn record(cluster: &mut Cluster, other: usize, table: &str, outcome: 
     let call = format!(
         "SET LOCAL synchronous_commit = off; SELECT ha.compare_record({}, {}, {}, {}, {})",
         cluster.origin(other),
-        literal(table),
+        quote_literal(table),
         outcome.differences,
         outcome.undecided,
-        outcome.error.as_deref().map_or("NULL".to_owned(), literal)
+        outcome.error.as_deref().map_or("NULL".to_owned(), quote_literal)
     );
     cluster.query(LOCAL, &call).map(drop)
 }

@@ -1,5 +1,6 @@
 //! A table's shape on one node, and the SQL that hashes and reads its rows there. In all statements the table is `t`.
 
+use pg_ha_model::sql::quote_literal;
 use pg_ha_replication::compare::hash_expression;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use pgrx::spi::quote_identifier;
@@ -7,7 +8,6 @@ use serde::Deserialize;
 
 use super::pace;
 use crate::logical::catalog::schema_mode;
-use crate::node::peer::connection::literal;
 use crate::pg::error::{Report, SqlResult};
 
 /// Rows are summed into this many buckets by the hash of their key.
@@ -63,7 +63,7 @@ fn text_of(name: &str) -> String {
 
 /// A JSON object with the texts of these columns.
 fn texts_of(names: &[&str]) -> String {
-    let keys: Vec<String> = names.iter().map(|name| literal(name)).collect();
+    let keys: Vec<String> = names.iter().map(|name| quote_literal(name)).collect();
     let values: Vec<String> = names.iter().map(|name| text_of(name)).collect();
     format!(
         "jsonb_object(ARRAY[{}]::text[], ARRAY[{}]::text[])",
@@ -87,7 +87,7 @@ fn shown(names: &[&str]) -> String {
 
 /// A column's value from a JSON object of texts.
 pub(super) fn value_from(object: &str, name: &str, r#type: &str) -> String {
-    format!("({object} ->> {})::{}", literal(name), r#type)
+    format!("({object} ->> {})::{}", quote_literal(name), r#type)
 }
 
 impl Shape {
@@ -133,7 +133,7 @@ impl Shape {
                FROM pg_class c, LATERAL (SELECT coalesce(pg_partition_root(c.oid)::oid, c.oid)) r (oid), \
                     LATERAL (SELECT ARRAY(SELECT c.oid::regclass UNION SELECT relid FROM pg_partition_tree(r.oid))) f (family) \
               WHERE c.oid = to_regclass({}) AND c.relkind IN ('r', 'p')",
-            literal(table)
+            quote_literal(table)
         )
     }
 
@@ -270,7 +270,7 @@ impl Shape {
     pub(super) fn read(&self, keys: &str, for_repair: bool) -> String {
         let from = format!(
             "jsonb_array_elements({}::jsonb) WITH ORDINALITY k (key, n) JOIN {}",
-            literal(keys),
+            quote_literal(keys),
             self.only()
         );
         let (row, hash) = (shown(&self.names()), self.row_hash());

@@ -6,7 +6,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::node::peer::connection::literal;
+use pg_ha_model::sql::quote_literal;
+
 use crate::pg::walreceiver::Connection;
 use crate::pg::{self, bgworker, latch};
 use crate::shmem::{self, fence};
@@ -23,7 +24,7 @@ pub(super) fn release_slot(connection: &mut Connection, slot: &str) {
     let readers = format!(
         "FROM pg_catalog.pg_replication_slots s JOIN pg_catalog.pg_stat_replication r ON r.pid = s.active_pid \
           WHERE s.slot_name = {}",
-        literal(slot)
+        quote_literal(slot)
     );
     let terminate = format!("SELECT pg_catalog.pg_terminate_backend(r.pid)::text {readers}");
     let since = Instant::now();

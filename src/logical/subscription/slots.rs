@@ -1,10 +1,11 @@
 //! The slots that subscriptions have on their providers.
 
+use pg_ha_model::sql::quote_literal;
 use pg_ha_model::{NodeId, slot_name};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::logical::catalog::pending_cleanup;
-use crate::node::peer::connection::{self, Peer, PeerError, Purpose};
+use crate::node::peer::connection::{Peer, PeerError, Purpose};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::libpq::{FirstValue, InterruptMode};
 use crate::{guc, pg};
@@ -46,7 +47,7 @@ pub(crate) fn create(dsn: &str, slot: &str) -> SqlResult<u64> {
     let existing = peer.simple(&format!(
         "SELECT active::text FROM pg_catalog.pg_replication_slots \
           WHERE slot_name = {} AND database = pg_catalog.current_database()",
-        connection::literal(slot)
+        quote_literal(slot)
     ))?;
     match existing.value().as_deref() {
         None => {}
@@ -133,7 +134,7 @@ impl SnapshotHelperSlot {
     fn advance_to(mut self, position: u64) -> SqlResult<()> {
         let command = format!(
             "SELECT pg_catalog.pg_replication_slot_advance({}, '{}')",
-            connection::literal(&self.slot),
+            quote_literal(&self.slot),
             pg_ha_model::Lsn(position)
         );
         self.peer.simple_within(&command, guc::slot_timeout())?;

@@ -7,13 +7,13 @@
 use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 
+use pg_ha_model::sql::quote_literal;
 use pgrx::pg_sys;
 
 use super::provider::{ProviderTable, Row, number, position, text};
 use super::worker::Failure;
 use crate::logical::apply::exec::target::{RemoteColumn, RemoteTable};
 use crate::logical::catalog::subscription_tables::{PendingTable, wanted};
-use crate::node::peer::connection::literal;
 use crate::pg::relation::with_partitions;
 use crate::pg::walreceiver::Connection;
 
@@ -83,8 +83,8 @@ fn relations(connection: &mut Connection, wanted: &str, tables: &[&PendingTable]
     let name = |(place, table): (usize, &&PendingTable)| {
         format!(
             "({place}, {}::name, {}::name)",
-            literal(&table.schema),
-            literal(&table.name)
+            quote_literal(&table.schema),
+            quote_literal(&table.name)
         )
     };
     let names: Vec<String> = tables.iter().enumerate().map(name).collect();

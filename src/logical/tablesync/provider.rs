@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use pg_ha_model::NodeId;
+use pg_ha_model::sql::quote_literal;
 use pg_ha_replication::origin::dedup::TableShape;
 use pg_ha_replication::origin::sync_progress::{self, AppliedAfter};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
@@ -16,7 +17,6 @@ use crate::logical::apply::exec::target::{RemoteTable, Target};
 use crate::logical::catalog::copied_progress::{self, NodeProgress};
 use crate::logical::catalog::origins;
 use crate::logical::catalog::tombstones::{ForcePruned, micros};
-use crate::node::peer::connection::literal;
 use crate::pg::relation::with_partitions;
 use crate::pg::walreceiver::{Connection, StreamError};
 
@@ -71,7 +71,7 @@ pub(super) fn open_snapshot(
         .map_err(Failure::Refused)?;
     let start = position(&row, 1)?;
     if let Some(helper_slot) = helper_slot {
-        let name = literal(&helper_slot);
+        let name = quote_literal(&helper_slot);
         for command in [
             format!(
                 "SELECT pg_catalog.pg_replication_slot_advance({name}, '{}')::text",
@@ -323,7 +323,7 @@ impl ProviderTable {
         let numbers: Vec<String> = target
             .columns
             .iter()
-            .map(|column| format!("({}, {})", literal(&column.name), column.index + 1))
+            .map(|column| format!("({}, {})", quote_literal(&column.name), column.index + 1))
             .collect();
         let numbers = numbers.join(", ");
         format!(

@@ -7,6 +7,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
+use pg_ha_model::sql::quote_literal;
 use pg_ha_replication::apply::copy_ranges;
 use pg_ha_replication::subscription_options::RunAs;
 use pgrx::pg_sys::Oid;
@@ -19,7 +20,6 @@ use crate::guc;
 use crate::logical::apply::exec::ApplyError;
 use crate::logical::apply::exec::target::Target;
 use crate::logical::catalog::subscription_tables::ExistingRows;
-use crate::node::peer::connection::literal;
 use crate::pg::bulk_insert::BulkInsert;
 use crate::pg::error::Report;
 use crate::pg::parallel::{self, ParallelWorker};
@@ -271,7 +271,7 @@ pub(crate) fn run(worker: &ParallelWorker) {
     // The lock does not keep the schema from being renamed, and each range looks the name up again.
     let query = format!(
         "SELECT NULL::text WHERE pg_catalog.to_regclass({})::oid = {}",
-        literal(&task.name),
+        quote_literal(&task.name),
         task.provider_oid
     );
     let same = connection.query(&query, 1);
@@ -290,7 +290,7 @@ fn connect(task: &RangeTask) -> Result<Connection, StreamError> {
     provider::limit_send_time(&mut connection)?;
     provider::begin_reading(&mut connection)?;
     for command in [
-        &format!("SET TRANSACTION SNAPSHOT {}", literal(&task.snapshot)),
+        &format!("SET TRANSACTION SNAPSHOT {}", quote_literal(&task.snapshot)),
         // Waiting could be a deadlock that the provider cannot see: behind a request that waits for the tablesync
         // worker's lock.
         &format!("LOCK TABLE ONLY {} IN ACCESS SHARE MODE NOWAIT", task.name),

@@ -1,9 +1,10 @@
 //! Calls of pg_ha's own functions on another node. Each takes a request and returns a reply, both as JSON.
 
+use pg_ha_model::sql::quote_literal;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::connection::{Peer, literal};
+use super::connection::Peer;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::libpq::FirstValue;
 
@@ -18,7 +19,7 @@ pub(crate) trait Call: Serialize {
     /// The call as a statement without parameters, which can be sent together with others.
     fn statement(&self) -> String {
         let request = serde_json::to_string(self).unwrap_or_default();
-        format!("SELECT ha.{}({})", Self::FUNCTION, literal(&request))
+        format!("SELECT ha.{}({})", Self::FUNCTION, quote_literal(&request))
     }
 }
 

@@ -186,11 +186,6 @@ impl Peer {
     }
 }
 
-/// A text literal for statements that take no parameters.
-pub(crate) fn literal(text: &str) -> String {
-    format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
-}
-
 fn describe(error: libpq::Error, peer: String, secrets: &[String]) -> PeerError {
     let redact = |text: String| {
         secrets

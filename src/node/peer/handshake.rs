@@ -6,13 +6,14 @@
 //! short transaction on the callee, made while the caller holds no lock on its own catalog: two nodes that subscribe
 //! to each other at the same time cannot wait for one another.
 
+use pg_ha_model::sql::quote_literal;
 use pg_ha_model::{Epoch, uid};
 use pg_ha_replication::apply::timeline_history::TimelineHistory;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::connection::{Peer, literal};
+use super::connection::Peer;
 use crate::guc;
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
@@ -166,7 +167,7 @@ pub(crate) fn ask(peer: &mut Peer, request: &Request) -> SqlResult<Response> {
 /// The read-only request, as SQL without parameters.
 pub(crate) fn probe_sql() -> String {
     let text = serialize_request(&Request::default()).unwrap_or_default();
-    format!("SELECT ha.node_exchange({}::jsonb)::text", literal(&text))
+    format!("SELECT ha.node_exchange({}::jsonb)::text", quote_literal(&text))
 }
 
 /// Parses the function's result.

@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
 use std::sync::atomic::Ordering::SeqCst;
 
+use pg_ha_model::text::shell_word;
 use serde_json::{Value, json};
 
 use super::join::wait_for_join;
 use super::{parse_object_name, roles};
 use crate::connection::{self, Connection};
 use crate::error::{Error, Result};
-use crate::output::{self, shell_word};
+use crate::output;
 use crate::session::{Session, Target};
 use crate::{hba, interrupt, password};
 

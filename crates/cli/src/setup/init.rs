@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 
 use pg_ha_model::Conninfo;
+use pg_ha_model::text::shell_word;
 
 use super::local::{self, Found, Local};
 use super::{ServerOptions, parse_object_name, roles};
 use crate::connection::{self, Connection};
 use crate::error::{Context, Error, Result};
 use crate::hba::{self, LINK_ROLE};
-use crate::output::shell_word;
 use crate::settings::Settings;
 use crate::{directory, host, password};
 

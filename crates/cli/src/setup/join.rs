@@ -3,10 +3,12 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use pg_ha_model::sql::quote_identifier;
+
 use super::local::{self, Found, Local};
 use super::source::Source;
 use super::{MemberOptions, database, roles, standby};
-use crate::connection::{Connection, quote_identifier};
+use crate::connection::Connection;
 use crate::error::{Error, Result};
 use crate::output::{self, Progress};
 use crate::session::POLL_INTERVAL;

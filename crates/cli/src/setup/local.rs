@@ -3,12 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use pg_ha_model::text::shell_word;
+
 use super::ServerOptions;
 use super::source::Source;
 use crate::connection::Connection;
 use crate::directory::{self, Contents, NewDirectory};
 use crate::error::{Cause, Context, Error, Result};
-use crate::output::{self, shell_word};
+use crate::output;
 use crate::programs::{self, Programs};
 use crate::server::Server;
 use crate::session::{self, Session};

@@ -1,6 +1,8 @@
 //! The roles, the database and the extension on a server that is being set up. Every function can be repeated.
 
-use crate::connection::{Connection, quote_identifier, quote_literal};
+use pg_ha_model::sql::{quote_identifier, quote_literal};
+
+use crate::connection::Connection;
 use crate::error::{Error, Result};
 
 pub(super) fn require_superuser(connection: &Connection) -> Result<()> {

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use pg_ha_model::text::shell_word;
 use pg_ha_model::{Conninfo, raw_text};
 
 use super::local::Local;
@@ -126,7 +127,7 @@ impl Source {
             .hint(format!(
                 "Choose another --name and address. If that server is lost, run \"pg_ha part {}\" and then this \
                  command again.",
-                output::shell_word(&node.name)
+                shell_word(&node.name)
             ))),
         }
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use pg_ha_model::text::shell_word;
 use serde_json::Value;
 
 use super::group::Group;
@@ -35,7 +36,7 @@ pub(super) fn not_joined(session: &Session, new: &Group) -> Problem {
         format!("Group \"{}\" does not replicate database \"{name}\"", new.name),
         &format!(
             "Run \"pg_ha join\" there again, or: pg_ha database add {}",
-            output::shell_word(&name)
+            shell_word(&name)
         ),
     )
 }

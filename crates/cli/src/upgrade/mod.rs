@@ -10,6 +10,8 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
+use pg_ha_model::text::shell_word;
+
 use self::checks::Problem;
 use self::group::{FAILOVER_TIME, Group};
 use crate::error::{Cause, Error, Result};
@@ -249,7 +251,7 @@ fn call(session: &Session, group: &Group, sql: &str, argument: &str) -> Result<(
 
 /// A value for `--from`.
 fn dsn_of(group: &Group) -> String {
-    output::shell_word(&format!(
+    shell_word(&format!(
         "host={} port={}",
         group.primary.host(),
         group.primary.port()
@@ -282,9 +284,7 @@ fn report_first_steps(session: &Session, old: &Group) -> Result<bool> {
         .primary
         .value("SELECT region FROM ha.status WHERE is_local", &[])?;
     let region = region.filter(|region| !region.is_empty());
-    let region = region.map_or_else(String::new, |region| {
-        format!(" --region {}", output::shell_word(&region))
-    });
+    let region = region.map_or_else(String::new, |region| format!(" --region {}", shell_word(&region)));
     say!(
         "Next steps:\n  \
          1. On the new hosts, install the new version of PostgreSQL with these extensions: {}\n  \

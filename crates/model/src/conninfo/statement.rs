@@ -1,8 +1,7 @@
 //! Masking of connection strings in SQL statements, for the server log.
 
-use std::borrow::Cow;
-
 use super::{HIDDEN, mask};
+use crate::sql::lexer::{Token, TokenKind, skip_space, split_token};
 
 /// `sql` with the secrets of all connection strings in its literals replaced, or None where there are none. Also for
 /// what the server makes of statements in its log: lists of parameters, and statements within a sentence.
@@ -11,18 +10,20 @@ use super::{HIDDEN, mask};
 pub fn mask_statement(sql: &str) -> Option<String> {
     let mut shown = String::with_capacity(sql.len());
     let mut copied = 0;
-    let mut at = 0;
-    while let Some(token) = next_token(sql, at) {
-        if let Some(literal) = token.literal
-            && let Some(masked) = mask_literal(&literal)
+    let mut text = sql.as_bytes();
+    while let Some((token, rest)) = next_token(text) {
+        let end = sql.len() - rest.len();
+        let start = end - token.text.len();
+        if let Some(literal) = token.string()
+            && let Some(masked) = mask_literal(&String::from_utf8_lossy(&literal))
         {
-            shown.push_str(sql.get(copied..token.start).unwrap_or_default());
+            shown.push_str(sql.get(copied..start).unwrap_or_default());
             shown.push('\'');
             shown.push_str(&masked.replace('\'', "''"));
             shown.push('\'');
-            copied = token.end;
+            copied = end;
         }
-        at = token.end;
+        text = rest;
     }
     if copied == 0 {
         return None;
@@ -46,99 +47,18 @@ fn mask_literal(literal: &str) -> Option<String> {
     (masked != literal && !speaks).then_some(masked)
 }
 
-struct Token<'t> {
-    start: usize,
-    end: usize,
-    /// The value of a literal. None for a comment or a quoted name.
-    literal: Option<Cow<'t, str>>,
-}
-
-/// The next literal, comment or quoted name from `from` on.
-fn next_token(sql: &str, from: usize) -> Option<Token<'_>> {
-    let bytes = sql.as_bytes();
-    let mut at = from;
-    while let Some(byte) = bytes.get(at) {
-        let rest = sql.get(at..).unwrap_or_default();
-        let skipped = |length: usize| {
-            Some(Token {
-                start: at,
-                end: at + length,
-                literal: None,
-            })
-        };
-        match byte {
-            b'\'' => {
-                let escapes = escapes_before(bytes, at);
-                let (length, literal) = quoted(rest, escapes);
-                return Some(Token {
-                    start: at - usize::from(escapes),
-                    end: at + length,
-                    literal: Some(Cow::Owned(literal)),
-                });
-            }
-            // A sentence may quote a whole statement, and no name has a literal in it.
-            b'"' if !rest.starts_with("\"SELECT ") && !rest.starts_with("\"select ") => {
-                if let Some(length) = rest.get(1..).and_then(|name| name.find('"')) {
-                    return skipped(length + 2);
-                }
-            }
-            b'-' if rest.starts_with("--") => {
-                return skipped(rest.find('\n').unwrap_or(rest.len()));
-            }
-            b'/' if rest.starts_with("/*") => {
-                return skipped(rest.find("*/").map_or(rest.len(), |length| length + 2));
-            }
-            b'$' => {
-                if let Some((length, literal)) = dollar_quoted(rest) {
-                    return Some(Token {
-                        start: at,
-                        end: at + length,
-                        literal: Some(Cow::Borrowed(literal)),
-                    });
-                }
-            }
-            _ => {}
-        }
-        at += 1;
+/// The next token. A double quote opens no name if it is not closed, or if a sentence quotes a whole statement with it.
+fn next_token(text: &[u8]) -> Option<(Token<'_>, &[u8])> {
+    let mut text = skip_space(text);
+    if text.starts_with(b"\"SELECT ") || text.starts_with(b"\"select ") {
+        text = &text[1..];
     }
-    None
-}
-
-/// Whether the quote at `at` belongs to `E'…'`.
-fn escapes_before(bytes: &[u8], at: usize) -> bool {
-    let before = |back: usize| at.checked_sub(back).and_then(|at| bytes.get(at));
-    let in_a_word = before(2).is_some_and(|byte| byte.is_ascii_alphanumeric() || *byte == b'_');
-    matches!(before(1), Some(b'E' | b'e')) && !in_a_word
-}
-
-/// The length of the literal that `text` begins with, quotes included, and what it stands for. One without an end (a
-/// statement that the log has cut short) goes to the end.
-fn quoted(text: &str, escapes: bool) -> (usize, String) {
-    let mut value = String::new();
-    let mut characters = text.char_indices().skip(1).peekable();
-    while let Some((at, character)) = characters.next() {
-        match character {
-            '\'' if characters.next_if(|(_, next)| *next == '\'').is_some() => value.push('\''),
-            '\'' => return (at + 1, value),
-            '\\' if escapes => value.extend(characters.next().map(|(_, next)| next)),
-            _ => value.push(character),
-        }
+    let (token, rest) = split_token(text, true)?;
+    let quotes = || token.text.iter().filter(|byte| **byte == b'"').count();
+    match token.kind == TokenKind::QuotedName && quotes() % 2 == 1 {
+        true => split_token(&text[1..], true),
+        false => Some((token, rest)),
     }
-    (text.len(), value)
-}
-
-/// The same for `$tag$…$tag$`.
-fn dollar_quoted(text: &str) -> Option<(usize, &str)> {
-    let tag_length = text.get(1..)?.find('$')? + 2;
-    let tag = text.get(..tag_length)?;
-    let is_tag = tag
-        .trim_matches('$')
-        .chars()
-        .enumerate()
-        .all(|(index, c)| c == '_' || c.is_alphabetic() || (index > 0 && c.is_ascii_digit()));
-    let body = text.get(tag_length..)?;
-    let length = body.find(tag).filter(|_| is_tag)?;
-    Some((tag_length * 2 + length, body.get(..length)?))
 }
 
 #[cfg(test)]
@@ -172,6 +92,14 @@ mod tests {
                 "/* don't */ SELECT ha.node_create(\"it's\", 'postgresql://me:x@a/db')",
                 "/* don't */ SELECT ha.node_create(\"it's\", 'postgresql://me:********@a/db')",
             ),
+            (
+                "/* a /* b */ don't */ SELECT ha.node_create('n1', 'password=x')",
+                "/* a /* b */ don't */ SELECT ha.node_create('n1', 'password=********')",
+            ),
+            (
+                "-- a\rSELECT ha.node_create('n1', 'password=x')",
+                "-- a\rSELECT ha.node_create('n1', 'password=********')",
+            ),
         ] {
             assert_eq!(masked(sql), shown);
         }
@@ -189,9 +117,17 @@ mod tests {
             ),
             "SQL statement \"SELECT ha.node_create('n1', 'host=a password=********')\"\nPL/pgSQL function f()"
         );
+        assert_eq!(
+            masked("a 5\" disk: 'password=x'"),
+            "a 5\" disk: 'password=********'"
+        );
         // Cut short.
         assert_eq!(
             masked("SELECT ha.node_create('n1', 'host=a password=x"),
+            "SELECT ha.node_create('n1', 'host=a password=********'"
+        );
+        assert_eq!(
+            masked("SELECT ha.node_create('n1', $$host=a password=x"),
             "SELECT ha.node_create('n1', 'host=a password=********'"
         );
     }

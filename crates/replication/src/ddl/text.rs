@@ -2,11 +2,11 @@
 
 use std::ops::Range;
 
-use crate::dump_script::lexer;
+use crate::dump_script::statements::statements;
 
 /// Each token with its place in the text.
 fn tokens(text: &str) -> Vec<(Range<usize>, &str)> {
-    lexer::statements(text)
+    statements(text)
         .flat_map(|statement| statement.starts.into_iter().zip(statement.tokens))
         .map(|(start, token)| (start..start + token.len(), token))
         .collect()

@@ -2,11 +2,11 @@
 //!
 //! Statements are dropped or edited, recognized by their tokens. Every other byte stays as pg_dump wrote it.
 
-pub(crate) mod lexer;
+pub(crate) mod statements;
 #[cfg(test)]
 mod tests;
 
-use lexer::Statement;
+use statements::{Statement, statements};
 
 /// Recent minor releases keep this among the options of columns, for their own use. A pg_dump that does not know it
 /// writes it down, and a server that does not know it refuses it.
@@ -53,7 +53,7 @@ impl Part {
     /// The names that qualify other names in it.
     #[must_use]
     pub fn schemas(&self) -> Vec<String> {
-        let tokens: Vec<&str> = lexer::statements(&self.text)
+        let tokens: Vec<&str> = statements(&self.text)
             .flat_map(|statement| statement.tokens)
             .collect();
         let qualifier = |pair: &[&str]| match pair {
@@ -79,7 +79,7 @@ pub fn adapt(script: &str, subscriber: &Subscriber) -> Vec<Part> {
         }),
     };
     let (mut copied, mut grantor) = (0, None);
-    for statement in lexer::statements(script) {
+    for statement in statements(script) {
         push(
             grantor,
             script.get(copied..statement.range.start).unwrap_or_default(),

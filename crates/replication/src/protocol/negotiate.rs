@@ -4,6 +4,7 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
+use pg_ha_model::sql::quote_identifier;
 use pg_ha_model::{Lsn, NodeId, NodeNameError, validate_node_name};
 use thiserror::Error;
 
@@ -301,10 +302,7 @@ fn number<N: FromStr + Display>(name: &'static str, value: Option<&str>) -> Resu
 
 /// As a list of quoted SQL identifiers: `"default","my ""set"""`.
 fn write_list(items: &[String]) -> String {
-    let quoted: Vec<String> = items
-        .iter()
-        .map(|item| format!("\"{}\"", item.replace('"', "\"\"")))
-        .collect();
+    let quoted: Vec<String> = items.iter().map(|item| quote_identifier(item)).collect();
     quoted.join(",")
 }
 

@@ -1,6 +1,8 @@
 //! The places where a SQL text names a prepared statement.
 
-use super::{is_any, skip_space, word};
+use pg_ha_model::sql::lexer::{Token, split_word, tokens};
+
+use super::is_any;
 
 /// What a text does with a prepared statement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,100 +29,31 @@ pub fn lists_statements(text: &[u8]) -> bool {
 /// Whether [`uses`] may find anything. It allocates nothing.
 pub fn may_have_uses(text: &[u8]) -> bool {
     let verbs = ["execute", "deallocate", "prepare", "discard"];
-    let first = word(text).0;
+    let first = split_word(text).0;
     (is_any(first, &verbs) || is_any(first, &["explain", "create"]) || super::trim(text).contains(&b';'))
         && verbs.iter().any(|verb| contains(text, verb.as_bytes()))
 }
 
-enum Token {
-    /// In lower case.
-    Word(Vec<u8>),
-    Quoted(Vec<u8>),
-    Semicolon,
-    Other,
-}
-
-/// Splits what follows an opening quote into the content and the rest.
-fn quoted(text: &[u8], quote: u8, has_escapes: bool) -> (Vec<u8>, &[u8]) {
-    let (mut content, mut rest) = (Vec::new(), text);
-    loop {
-        rest = match rest {
-            [b'\\', _, more @ ..] if has_escapes => more,
-            [first, second, more @ ..] if *first == quote && *second == quote => {
-                content.push(quote);
-                more
-            }
-            [byte, more @ ..] if *byte != quote => {
-                content.push(*byte);
-                more
-            }
-            _ => return (content, rest.get(1..).unwrap_or_default()),
-        };
-    }
-}
-
-/// What follows a dollar-quoted string at the start of `text`, if one is there.
-fn after_dollar_quoted(text: &[u8]) -> Option<&[u8]> {
-    let tag = text.strip_prefix(b"$")?;
-    let tag = &tag[..tag.iter().position(|byte| *byte == b'$')?];
-    let is_letter = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | 0x80..);
-    if tag.first().is_some_and(u8::is_ascii_digit) || !tag.iter().all(is_letter) {
-        return None;
-    }
-    let (quote, body) = text.split_at(tag.len() + 2);
-    let end = body.windows(quote.len()).position(|part| part == quote);
-    Some(end.map_or(&[], |end| &body[end + quote.len()..]))
-}
-
-fn token(text: &[u8], is_conforming: bool) -> Option<(Token, &[u8])> {
-    let text = skip_space(text);
-    if let Some(rest) = after_dollar_quoted(text) {
-        return Some((Token::Other, rest));
-    }
-    Some(match word(text) {
-        (b"", []) => return None,
-        (b"", [b';', rest @ ..]) => (Token::Semicolon, rest),
-        (b"", [b'"', rest @ ..]) => {
-            let (name, rest) = quoted(rest, b'"', false);
-            (Token::Quoted(name), rest)
-        }
-        (b"", [b'\'', rest @ ..]) => (Token::Other, quoted(rest, b'\'', !is_conforming).1),
-        (b"e" | b"E", [b'\'', rest @ ..]) => (Token::Other, quoted(rest, b'\'', true).1),
-        (b"", [_, rest @ ..]) => (Token::Other, rest),
-        (word, rest) => (Token::Word(word.to_ascii_lowercase()), rest),
-    })
-}
-
-fn use_in(statement: &[Token]) -> Option<(Verb, Vec<u8>)> {
-    let is = |token: &Token, keyword: &str| matches!(token, Token::Word(word) if word == keyword.as_bytes());
+fn use_in(statement: &[Token<'_>]) -> Option<(Verb, Vec<u8>)> {
     let (verb, name) = match statement {
-        [first, .., last] if is(last, "all") && (is(first, "deallocate") || is(first, "discard")) => {
+        [first, .., last] if last.is("all") && (first.is("deallocate") || first.is("discard")) => {
             return Some((Verb::Deallocate, Vec::new()));
         }
-        [first, .., last] if is(first, "deallocate") => (Verb::Deallocate, last),
-        [first, name, ..] if is(first, "prepare") => (Verb::Prepare, name),
-        [first, ..] if is(first, "execute") || is(first, "explain") || is(first, "create") => {
-            let pair = statement.windows(2).find(|pair| is(&pair[0], "execute"))?;
+        [first, .., last] if first.is("deallocate") => (Verb::Deallocate, last),
+        [first, name, ..] if first.is("prepare") => (Verb::Prepare, name),
+        [first, ..] if first.is("execute") || first.is("explain") || first.is("create") => {
+            let pair = statement.windows(2).find(|pair| pair[0].is("execute"))?;
             (Verb::Execute, &pair[1])
         }
         _ => return None,
     };
-    match name {
-        Token::Word(name) | Token::Quoted(name) => Some((verb, name.clone())),
-        _ => None,
-    }
+    Some((verb, name.name()?))
 }
 
 /// The uses in a text, in its order. `is_conforming` is `standard_conforming_strings`.
-pub fn uses(mut text: &[u8], is_conforming: bool) -> Vec<(Verb, Vec<u8>)> {
-    let tokens: Vec<Token> = std::iter::from_fn(|| {
-        let next;
-        (next, text) = token(text, is_conforming)?;
-        Some(next)
-    })
-    .collect();
-    let statements = tokens.split(|token| matches!(token, Token::Semicolon));
-    statements.filter_map(use_in).collect()
+pub fn uses(text: &[u8], is_conforming: bool) -> Vec<(Verb, Vec<u8>)> {
+    let tokens: Vec<_> = tokens(text, is_conforming).collect();
+    tokens.split(|token| token.is(";")).filter_map(use_in).collect()
 }
 
 #[cfg(test)]

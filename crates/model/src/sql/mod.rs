@@ -1,0 +1,15 @@
+//! SQL text: quoting, and its tokens.
+
+pub mod lexer;
+
+/// A name in double quotes, whether it needs them or not.
+#[must_use]
+pub fn quote_identifier(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
+}
+
+/// A string constant that does not depend on `standard_conforming_strings`.
+#[must_use]
+pub fn quote_literal(text: &str) -> String {
+    format!("E'{}'", text.replace('\\', r"\\").replace('\'', "''"))
+}
