@@ -3,8 +3,9 @@
 use pg_ha_model::group::{PrimaryState, WalEnd};
 
 use crate::candidate::Obstacle;
-use crate::controller::Controller;
 use crate::health::PrimaryHealth;
+use crate::outbox::Outbox;
+use crate::view::MemberView;
 
 /// The possible loss in a forced promotion of this member, as far as it can know.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,7 +33,7 @@ impl Loss {
     }
 }
 
-impl Controller {
+impl MemberView {
     /// The number of voters that sent a status within one lease, this one included.
     fn voters_present(&self) -> usize {
         let Some(state) = &self.state else { return 0 };
@@ -52,7 +53,7 @@ impl Controller {
     /// Whether the group needs a forced promotion, as far as this member sees. Either there is no majority, or
     /// acknowledged commits may exist only on absent members.
     pub fn needs_force(&self) -> bool {
-        let (Some(state), Some(view)) = (&self.state, self.view()) else {
+        let (Some(state), Some(view)) = (&self.state, self.failover_view()) else {
             return false;
         };
         if self.voters_present() < state.majority() {
@@ -73,7 +74,7 @@ impl Controller {
     }
 
     /// Logs why there is no failover without a majority, since no leader exists to do so.
-    pub(crate) fn log_missing_majority(&mut self) {
+    pub(crate) fn log_missing_majority(&self, outbox: &mut Outbox) {
         let primary = self.state.as_ref().and_then(|state| state.confirmed());
         let Some(primary) = primary.filter(|node| *node != self.me && !self.leading && !self.removed) else {
             return;
@@ -81,17 +82,20 @@ impl Controller {
         if self.primary_health() != PrimaryHealth::Gone || !self.needs_force() {
             return;
         }
-        if let Some(Err(why)) = self.view().map(|view| view.could_fail_over(primary)) {
-            self.log_once(format!("no automatic failover: {why}"));
+        if let Some(Err(why)) = self.failover_view().map(|view| view.could_fail_over(primary)) {
+            outbox.log_once(format!("no automatic failover: {why}"));
         }
     }
 
     /// The possible loss if this member became primary without the others.
-    pub fn loss(&self) -> Loss {
+    pub(crate) fn loss(&self, has_stale_data: bool) -> Loss {
         let here = self.server.end;
-        let primary = self.view().map(|view| view.known_end()).unwrap_or_default();
+        let primary = self
+            .failover_view()
+            .map(|view| view.known_end())
+            .unwrap_or_default();
         // A member with stale data lacks even commits that it acknowledged itself.
-        let reliable = self.reliable_end().is_some() && !self.has_stale_data();
+        let reliable = self.reliable_end().is_some() && !has_stale_data;
         let complete = self.state.as_ref().is_some_and(|state| {
             reliable
                 && here >= state.floor

@@ -1,38 +1,49 @@
 //! Heartbeats: builds this member's status and sends it to its peers.
 
+use pg_ha_model::Millis;
 use pg_ha_model::group::WalEnd;
-use pg_ha_model::{Millis, NodeId};
 
-use crate::candidate::PeerStatus;
-use crate::controller::Controller;
 use crate::event::Action;
 use crate::message::{Message, Report, ServerRole, Status, Upstream};
+use crate::outbox::Outbox;
 use crate::state_table::{AssignedRole, Condition, TargetAction};
+use crate::view::MemberView;
 
 /// How long the others wait for the position of a standby that is still replaying the WAL it started with.
 const REPLAY_TIMEOUT: Millis = Millis(30_000);
 
-impl Controller {
-    /// Sends this member's status to all others: at each heartbeat, and at once after a relevant change.
-    pub(crate) fn send_status(&mut self, target: TargetAction) {
-        let Some(state) = &self.state else { return };
-        let condition = self.condition();
+#[derive(Debug, Default)]
+pub(crate) struct Heartbeat {
+    last_status: Option<(Millis, Status)>,
+}
+
+impl Heartbeat {
+    /// Sends this member's status to all others: at each heartbeat, and at once after a relevant change. Returns it.
+    pub(crate) fn step(
+        &mut self,
+        view: &MemberView,
+        target: TargetAction,
+        lease_left: Millis,
+        outbox: &mut Outbox,
+    ) -> Option<Status> {
+        let state = view.state.as_ref()?;
+        let condition = view.condition();
         let epoch = state.epoch;
-        let end = self.reliable_end();
+        let end = view.reliable_end();
         // An outstanding order might restart streaming.
-        let orders_done = self.server.done >= self.ticket;
+        let orders_done = !outbox.is_pending(view);
         let report = match target {
             TargetAction::Report if orders_done => Some(Report {
                 epoch,
                 end,
-                drained: self.server.ends_in_shutdown,
+                drained: view.server.ends_in_shutdown,
             }),
             // Replay takes too long to wait for. The report has no position, but shows that no lease is granted.
             TargetAction::Detach
                 if orders_done
-                    && self.server.role == ServerRole::Recovering
-                    && self.server.upstream == Upstream::Detached
-                    && self.now.since(self.since) > REPLAY_TIMEOUT =>
+                    && view.server.role == ServerRole::Recovering
+                    && view.server.upstream == Upstream::Detached
+                    && view.now.since(view.since) > REPLAY_TIMEOUT =>
             {
                 Some(Report {
                     epoch,
@@ -44,8 +55,8 @@ impl Controller {
             TargetAction::Detach
                 if orders_done
                     && condition == Condition::Diverged
-                    && self.server.upstream == Upstream::Detached
-                    && self.assigned_role() == AssignedRole::Vacant =>
+                    && view.server.upstream == Upstream::Detached
+                    && view.assigned_role() == AssignedRole::Vacant =>
             {
                 Some(Report {
                     epoch,
@@ -53,7 +64,7 @@ impl Controller {
                     drained: false,
                 })
             }
-            TargetAction::Vote if self.assigned_role() == AssignedRole::Vacant => Some(Report {
+            TargetAction::Vote if view.assigned_role() == AssignedRole::Vacant => Some(Report {
                 epoch,
                 end: None,
                 drained: false,
@@ -64,19 +75,19 @@ impl Controller {
             epoch,
             condition,
             end,
-            drained: self.server.role == ServerRole::Standby && self.server.ends_in_shutdown,
-            replayed: self.server.replayed,
+            drained: view.server.role == ServerRole::Standby && view.server.ends_in_shutdown,
+            replayed: view.server.replayed,
             report,
-            lease_left: self.lease_left(),
-            primary_health: self.primary_health(),
-            primary_end: self.primary_end,
-            upstream: match self.server.upstream {
-                Upstream::Node(node) if self.server.role != ServerRole::Primary => Some(node),
+            lease_left,
+            primary_health: view.primary_health(),
+            primary_end: view.primary_end,
+            upstream: match view.server.upstream {
+                Upstream::Node(node) if view.server.role != ServerRole::Primary => Some(node),
                 _ => None,
             },
-            timelines: newest(&self.server.timelines),
-            has_slot_copies: self.server.role == ServerRole::Standby && self.server.has_slot_copies,
-            streams: self.server.streams,
+            timelines: newest(&view.server.timelines),
+            has_slot_copies: view.server.role == ServerRole::Standby && view.server.has_slot_copies,
+            streams: view.server.streams,
         };
         let due = self.last_status.as_ref().is_none_or(|(at, last)| {
             let news = |status: &Status| {
@@ -90,33 +101,16 @@ impl Controller {
                     status.has_slot_copies,
                 )
             };
-            self.now.since(*at) >= self.heartbeat() || news(last) != news(&status)
+            view.now.since(*at) >= view.heartbeat() || news(last) != news(&status)
         });
-        // This member's own status counts like any other.
-        self.peers.insert(
-            self.me,
-            PeerStatus {
-                at: self.now,
-                status: status.clone(),
-                refused: false,
-            },
-        );
-        if !due {
-            return;
+        if due {
+            self.last_status = Some((view.now, status.clone()));
+            for to in state.members.keys().copied().filter(|node| *node != view.me) {
+                let message = Message::Status(Box::new(status.clone()));
+                outbox.push(Action::Send { to, message });
+            }
         }
-        self.last_status = Some((self.now, status.clone()));
-        let others: Vec<NodeId> = state
-            .members
-            .keys()
-            .copied()
-            .filter(|node| *node != self.me)
-            .collect();
-        for to in others {
-            self.actions.push(Action::Send {
-                to,
-                message: Message::Status(Box::new(status.clone())),
-            });
-        }
+        Some(status)
     }
 }
 

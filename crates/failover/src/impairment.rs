@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use pg_ha_model::NodeId;
 
 use crate::candidate::{Explanation, FailoverView, member_names};
-use crate::controller::Controller;
+use crate::view::MemberView;
 
 /// The history is part of every snapshot, so it keeps only the start of a long reason.
 const REASON_MAX_CHARS: usize = 200;
@@ -30,12 +30,12 @@ pub struct Impairment {
 /// The impaired members.
 pub type Impairments = BTreeMap<NodeId, Impairment>;
 
-impl Controller {
+impl MemberView {
     /// Why this primary stops renewing its lease: it cannot serve, and the group would promote a member that can. With
     /// no such member it carries on, since the sessions that it has may still work.
     pub(crate) fn reason_to_hand_over(&self) -> Option<&str> {
         let own = self.impairments.get(&self.me).filter(|own| own.cannot_serve)?;
-        let view = self.view()?;
+        let view = self.failover_view()?;
         let is_due = view.state.confirmed() == Some(self.me) && self.now >= self.damped_until(view.state);
         (is_due && view.explain().iter().any(|row| row.eligible)).then_some(own.reason.as_str())
     }
@@ -51,13 +51,13 @@ impl Controller {
         }
     }
 
-    /// Like [`Controller::explain`], with further impairments that the caller has found.
+    /// Like [`MemberView::explain`], with further impairments that the caller has found.
     pub fn explain_with(&self, mut impairments: Impairments) -> Vec<Explanation> {
         for (node, known) in &self.impairments {
             impairments.entry(*node).or_insert_with(|| known.clone());
         }
         let impairments = &impairments;
-        self.view()
+        self.failover_view()
             .map(|view| FailoverView { impairments, ..view }.explain())
             .unwrap_or_default()
     }
@@ -136,9 +136,9 @@ mod tests {
 
     #[test]
     fn a_primary_that_cannot_serve_hands_over_only_to_a_member_that_can() {
-        let hands_over = |size, impaired: &[u32], change: fn(&mut Controller)| {
+        let hands_over = |size, impaired: &[u32], change: fn(&mut MemberView)| {
             with(size, confirmed(), impaired, false, |view| {
-                let mut primary = Controller::new(node(1), 1, view.now);
+                let mut primary = MemberView::new(node(1), view.now);
                 primary.state = Some(view.state.clone());
                 primary.peers = view.peers.clone();
                 primary.impairments = view.impairments.clone();

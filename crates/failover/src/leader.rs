@@ -1,15 +1,16 @@
 //! The Raft leader's policy: failover, switchover, and promotion of learners.
 
 use pg_ha_model::group::{Command, GroupState, MemberKind, PrimaryState, RaftRole, Switchover};
-use pg_ha_model::{Lsn, Millis, NodeId};
+use pg_ha_model::{Epoch, Lsn, Millis, NodeId};
 
 use crate::candidate::Obstacle;
-use crate::controller::Controller;
 use crate::event::Action;
 use crate::health::PrimaryHealth;
 use crate::message::Status;
+use crate::outbox::Outbox;
 use crate::state_table::Condition;
 use crate::switchover::{CHECKPOINT_TIMEOUT, SLOT_COPIES_TIMEOUT, SwitchoverStage, SwitchoverStart};
+use crate::view::MemberView;
 
 /// A switchover's shutdown is abandoned after this many lease durations.
 const SWITCHOVER_LEASES: u64 = 5;
@@ -23,27 +24,325 @@ const UNDAMPED_CHANGES: usize = 3;
 const DAMPING_WINDOW: Millis = Millis(300_000);
 const DAMPING_DELAY_MAX: Millis = Millis(60_000);
 
-impl Controller {
-    pub(crate) fn lead(&mut self) {
-        if !self.leading || self.removed {
-            return;
+/// What the leader remembers between its steps.
+#[derive(Debug, Default)]
+pub(crate) struct Leader {
+    /// When this member became Raft leader.
+    pub(crate) since: Millis,
+    /// Since when it has not seen this primary write.
+    pub(crate) unseen_since: Option<Millis>,
+    switchover_stage: Option<SwitchoverStage>,
+    /// The progress of this epoch's chosen node (received, replayed, sent to standbys), and when it last advanced.
+    chosen_progress: (Option<Epoch>, [Lsn; 3], Millis),
+    /// The learners that have Raft's log.
+    caught_up: Vec<NodeId>,
+}
+
+impl Leader {
+    pub(crate) fn learner_caught_up(&mut self, node: NodeId) {
+        if !self.caught_up.contains(&node) {
+            self.caught_up.push(node);
         }
-        let Some(state) = self.state.clone() else { return };
-        match &state.primary_state {
-            PrimaryState::Confirmed { node, .. } => match state.switchover {
-                Some(switchover) => self.watch_switchover(&state, *node, switchover),
-                None => {
-                    self.switchover_stage = None;
-                    self.watch_primary(&state, *node);
-                }
-            },
-            PrimaryState::Vacant { .. } => self.choose_primary(&state),
-            PrimaryState::Chosen { node, .. } => self.watch_chosen(&state, *node),
-        }
-        self.renew_members(&state);
-        self.promote_learners(&state);
     }
 
+    pub(crate) fn step(&mut self, view: &MemberView, outbox: &mut Outbox) {
+        let Some(state) = &view.state else { return };
+        match &state.primary_state {
+            PrimaryState::Confirmed { node, .. } => match state.switchover {
+                Some(switchover) => self.watch_switchover(view, state, *node, switchover, outbox),
+                None => {
+                    self.switchover_stage = None;
+                    self.watch_primary(view, state, *node, outbox);
+                }
+            },
+            PrimaryState::Vacant { .. } => Self::choose_primary(view, state, outbox),
+            PrimaryState::Chosen { node, .. } => self.watch_chosen(view, state, *node, outbox),
+        }
+        if let Some(id) = view.member_to_renew(state) {
+            outbox.propose(view, Command::RenewMember(id));
+        }
+        self.promote_learners(view, state, outbox);
+    }
+
+    fn watch_primary(&mut self, view: &MemberView, state: &GroupState, primary: NodeId, outbox: &mut Outbox) {
+        let due = state.schedule.is_some_and(|schedule| view.wall >= schedule.at);
+        if let Some(schedule) = state.schedule.filter(|_| due) {
+            let waited = Millis(view.wall.0.saturating_sub(schedule.at.0).max(0).unsigned_abs() / 1000);
+            let start = view.failover_view().map_or(SwitchoverStart::Later, |view| {
+                view.start(schedule.target, waited, SLOT_COPIES_TIMEOUT)
+            });
+            match start {
+                // No early return: the primary must be monitored even if this is rejected.
+                SwitchoverStart::Now => outbox.propose(
+                    view,
+                    Command::BeginSwitchover {
+                        epoch: state.epoch,
+                        target: schedule.target,
+                    },
+                ),
+                SwitchoverStart::Later => {}
+                SwitchoverStart::NoSlotCopies(why) | SwitchoverStart::NoTarget(why) => {
+                    outbox.log_once(format!("canceling the scheduled switchover: {why}"));
+                    outbox.propose(view, Command::SetSchedule(None));
+                }
+            }
+        }
+        if view.expects_primary(primary) {
+            return;
+        }
+        if !view.majority_suspects(state, primary) {
+            self.transfer_if_partitioned(view, state, primary, outbox);
+            return;
+        }
+        if state.paused {
+            outbox.log_once("automatic failover is paused: the primary is unavailable".to_owned());
+            return;
+        }
+        if view.now < view.damped_until(state) {
+            outbox.log_once(
+                "the primary is unavailable; failover is delayed after several recent changes of primary"
+                    .to_owned(),
+            );
+            return;
+        }
+        let could = view.failover_view().map(|view| view.could_fail_over(primary));
+        match could {
+            Some(Ok(())) => outbox.propose(
+                view,
+                Command::Depose {
+                    epoch: state.epoch,
+                    wanted: None,
+                    reason: view.reason_to_depose(primary),
+                },
+            ),
+            Some(Err(why)) => outbox.log_once(format!("no automatic failover: {why}")),
+            None => {}
+        }
+    }
+
+    /// Transfers leadership to a voter that sees the primary, if this leader does not. The primary's proposals cannot
+    /// reach this leader either, so it could not drop an unreachable standby from the sync set.
+    fn transfer_if_partitioned(
+        &mut self,
+        view: &MemberView,
+        state: &GroupState,
+        primary: NodeId,
+        outbox: &mut Outbox,
+    ) {
+        if view.primary_health() != PrimaryHealth::Gone {
+            self.unseen_since = None;
+            return;
+        }
+        // The others may be about to notice the same.
+        let since = *self.unseen_since.get_or_insert(view.now);
+        if view.now.since(since) < Millis(state.settings.heartbeat_interval.0 * STATUS_HEARTBEATS) {
+            return;
+        }
+        let sees = state.voters().map(|member| member.id.node).find(|node| {
+            ![view.me, primary].contains(node)
+                && view
+                    .status(*node, state.settings.lease_duration)
+                    .is_some_and(|status| {
+                        status.epoch == state.epoch && status.primary_health == PrimaryHealth::Writing
+                    })
+        });
+        if let Some(node) = sees {
+            outbox.push(Action::TransferLeadership(node));
+        }
+    }
+
+    fn watch_switchover(
+        &mut self,
+        view: &MemberView,
+        state: &GroupState,
+        primary: NodeId,
+        switchover: Switchover,
+        outbox: &mut Outbox,
+    ) {
+        let lease = state.settings.lease_duration;
+        let fenced = switchover.fenced.is_some();
+        let since = match self.switchover_stage {
+            Some(stage) if stage.epoch == state.epoch && stage.fenced == fenced => stage.since,
+            _ => {
+                self.switchover_stage = Some(SwitchoverStage {
+                    epoch: state.epoch,
+                    fenced,
+                    since: view.now,
+                });
+                view.now
+            }
+        };
+        let leases = Millis(lease.0.saturating_mul(SWITCHOVER_LEASES));
+        let timeout = if fenced {
+            leases
+        } else {
+            CHECKPOINT_TIMEOUT.saturating_add(leases)
+        };
+        if state.schedule.is_some_and(|schedule| view.wall >= schedule.at) {
+            outbox.propose(view, Command::SetSchedule(None));
+        }
+        let drained = switchover.fenced.is_some_and(|stopped| {
+            state.members.values().any(|member| {
+                switchover.target.is_none_or(|target| target == member.id.node)
+                    && member.id.node != primary
+                    && view.status(member.id.node, lease).is_some_and(|status| {
+                        status.drained
+                            && status
+                                .end
+                                .is_some_and(|end| end.timeline == stopped.timeline && end.lsn >= stopped.lsn)
+                    })
+            })
+        });
+        let stopped = view.status(primary, lease).is_some_and(|status| {
+            status.epoch == state.epoch
+                && !matches!(
+                    status.condition,
+                    Condition::Primary | Condition::Down | Condition::Stopping
+                )
+        });
+        // The target may have failed while the primary ran its checkpoint.
+        let start = view
+            .failover_view()
+            .map(|view| view.start(switchover.target, view.now.since(since), SLOT_COPIES_TIMEOUT));
+        if !fenced && matches!(start, Some(SwitchoverStart::NoTarget(_))) {
+            outbox.propose(view, Command::CancelSwitchover { epoch: state.epoch });
+            return;
+        }
+        let reason = "planned change of primary".to_owned();
+        // The primary failed before it closed its fence, so there is nothing to wait for.
+        let dead = !fenced && view.majority_suspects(state, primary);
+        if drained || stopped || dead {
+            outbox.propose(
+                view,
+                Command::Depose {
+                    epoch: state.epoch,
+                    wanted: None,
+                    reason,
+                },
+            );
+        } else if view.now.since(since) > timeout {
+            let alive = view
+                .status(primary, lease)
+                .is_some_and(|status| status.condition == Condition::Primary);
+            if alive {
+                outbox.propose(view, Command::CancelSwitchover { epoch: state.epoch });
+            } else {
+                outbox.propose(
+                    view,
+                    Command::Depose {
+                        epoch: state.epoch,
+                        wanted: None,
+                        reason,
+                    },
+                );
+            }
+        }
+    }
+
+    fn choose_primary(view: &MemberView, state: &GroupState, outbox: &mut Outbox) {
+        let Some(failover) = view.failover_view() else {
+            return;
+        };
+        match failover.choose() {
+            Ok(command) => outbox.propose(view, command),
+            // These obstacles are transient.
+            Err(Obstacle::Lease { .. } | Obstacle::Grace { .. } | Obstacle::NoMajority) => {}
+            Err(obstacle) => {
+                let why = failover.describe(&obstacle);
+                if view.now.since(view.since) > state.settings.lease_duration {
+                    outbox.log_once(format!("cannot choose a new primary: {why}"));
+                }
+            }
+        }
+    }
+
+    /// When the chosen node last made progress. It may have much WAL to fetch, to replay, or to send to its synchronous
+    /// standbys, and another candidate would have to start again.
+    fn last_progress(&mut self, view: &MemberView, state: &GroupState, node: NodeId) -> Millis {
+        let lease = state.settings.lease_duration;
+        let received = |status: &Status| status.end.map_or(Lsn(0), |end| end.lsn);
+        let position = match (view.status(node, lease), &state.primary_state) {
+            (Some(status), PrimaryState::Chosen { rule, .. }) if status.condition == Condition::Primary => {
+                // Sum over all standbys: any of them may be the one that is needed.
+                let sent = rule
+                    .standbys
+                    .iter()
+                    .filter_map(|standby| view.status(*standby, lease))
+                    .map(|status| received(status).max(status.replayed).0)
+                    .fold(0, u64::saturating_add);
+                [Lsn(0), Lsn(0), Lsn(sent)]
+            }
+            (Some(status), _) => [received(status), status.replayed, Lsn(0)],
+            (None, _) => [Lsn(0); 3],
+        };
+        if self.chosen_progress.0 != Some(state.epoch) {
+            self.chosen_progress = (Some(state.epoch), [Lsn(0); 3], Millis(0));
+        }
+        let (_, furthest, at) = &mut self.chosen_progress;
+        for (furthest, reached) in furthest.iter_mut().zip(position) {
+            // Only a new maximum counts, so a node that keeps restarting makes no progress.
+            if reached > *furthest {
+                *furthest = reached;
+                *at = view.now;
+            }
+        }
+        *at
+    }
+
+    /// A chosen node that does not become primary is given up; it has acknowledged nothing.
+    fn watch_chosen(&mut self, view: &MemberView, state: &GroupState, node: NodeId, outbox: &mut Outbox) {
+        if view.lacks_standbys(state, node) {
+            // The timeout starts when the standbys are present.
+            self.since = view.now;
+            return;
+        }
+        let lease = state.settings.lease_duration;
+        let last_progress = self.last_progress(view, state, node);
+        let waited = view.now.since(view.since.max(self.since).max(last_progress));
+        let timeout = if node == view.me || view.status(node, lease).is_some() {
+            Millis(lease.0.saturating_mul(CHOICE_LEASES))
+        } else {
+            lease
+        };
+        if waited > timeout {
+            let name = state
+                .members
+                .get(&node)
+                .map_or_else(|| node.to_string(), |member| member.name.clone());
+            outbox.propose(
+                view,
+                Command::Depose {
+                    epoch: state.epoch,
+                    wanted: None,
+                    reason: format!("{name} was chosen and did not become primary"),
+                },
+            );
+        }
+    }
+
+    /// A learner gets its vote when it has the log and, unless it is a witness, streams.
+    fn promote_learners(&mut self, view: &MemberView, state: &GroupState, outbox: &mut Outbox) {
+        let lease = state.settings.lease_duration;
+        self.caught_up.retain(|node| {
+            state
+                .members
+                .get(node)
+                .is_some_and(|member| member.raft_role == RaftRole::Learner)
+        });
+        let ready = self.caught_up.iter().find_map(|node| {
+            let member = state.members.get(node)?;
+            let status = view.status(*node, lease)?;
+            let useful = member.kind == MemberKind::Witness
+                || status.condition == Condition::Attached && status.streams;
+            useful.then_some(member.id)
+        });
+        if let Some(member) = ready {
+            outbox.propose(view, Command::PromoteLearner(member));
+        }
+    }
+}
+
+impl MemberView {
     fn status(&self, node: NodeId, within: Millis) -> Option<&Status> {
         self.peers
             .get(&node)
@@ -61,81 +360,6 @@ impl Controller {
             .count();
         // The primary's own vote is not asked for, but it counts as one that sees it.
         missing >= state.majority()
-    }
-
-    fn watch_primary(&mut self, state: &GroupState, primary: NodeId) {
-        let due = state.schedule.is_some_and(|schedule| self.wall >= schedule.at);
-        if let Some(schedule) = state.schedule.filter(|_| due) {
-            let waited = Millis(self.wall.0.saturating_sub(schedule.at.0).max(0).unsigned_abs() / 1000);
-            let start = self.view().map_or(SwitchoverStart::Later, |view| {
-                view.start(schedule.target, waited, SLOT_COPIES_TIMEOUT)
-            });
-            match start {
-                // No early return: the primary must be monitored even if this is rejected.
-                SwitchoverStart::Now => self.propose(Command::BeginSwitchover {
-                    epoch: state.epoch,
-                    target: schedule.target,
-                }),
-                SwitchoverStart::Later => {}
-                SwitchoverStart::NoSlotCopies(why) | SwitchoverStart::NoTarget(why) => {
-                    self.log_once(format!("canceling the scheduled switchover: {why}"));
-                    self.propose(Command::SetSchedule(None));
-                }
-            }
-        }
-        if self.expects_primary(primary) {
-            return;
-        }
-        if !self.majority_suspects(state, primary) {
-            self.transfer_if_partitioned(state, primary);
-            return;
-        }
-        if state.paused {
-            self.log_once("automatic failover is paused: the primary is unavailable".to_owned());
-            return;
-        }
-        if self.now < self.damped_until(state) {
-            self.log_once(
-                "the primary is unavailable; failover is delayed after several recent changes of primary"
-                    .to_owned(),
-            );
-            return;
-        }
-        let could = self.view().map(|view| view.could_fail_over(primary));
-        match could {
-            Some(Ok(())) => self.propose(Command::Depose {
-                epoch: state.epoch,
-                wanted: None,
-                reason: self.reason_to_depose(primary),
-            }),
-            Some(Err(why)) => self.log_once(format!("no automatic failover: {why}")),
-            None => {}
-        }
-    }
-
-    /// Transfers leadership to a voter that sees the primary, if this leader does not. The primary's proposals cannot
-    /// reach this leader either, so it could not drop an unreachable standby from the sync set.
-    fn transfer_if_partitioned(&mut self, state: &GroupState, primary: NodeId) {
-        if self.primary_health() != PrimaryHealth::Gone {
-            self.unseen_since = None;
-            return;
-        }
-        // The others may be about to notice the same.
-        let since = *self.unseen_since.get_or_insert(self.now);
-        if self.now.since(since) < Millis(state.settings.heartbeat_interval.0 * STATUS_HEARTBEATS) {
-            return;
-        }
-        let sees = state.voters().map(|member| member.id.node).find(|node| {
-            ![self.me, primary].contains(node)
-                && self
-                    .status(*node, state.settings.lease_duration)
-                    .is_some_and(|status| {
-                        status.epoch == state.epoch && status.primary_health == PrimaryHealth::Writing
-                    })
-        });
-        if let Some(node) = sees {
-            self.actions.push(Action::TransferLeadership(node));
-        }
     }
 
     /// Damping: after several changes of primary the next one waits, each time twice as long.
@@ -157,96 +381,6 @@ impl Controller {
         last.saturating_add(Millis(doubled).min(DAMPING_DELAY_MAX))
     }
 
-    fn watch_switchover(&mut self, state: &GroupState, primary: NodeId, switchover: Switchover) {
-        let lease = state.settings.lease_duration;
-        let fenced = switchover.fenced.is_some();
-        let since = match self.switchover_stage {
-            Some(stage) if stage.epoch == state.epoch && stage.fenced == fenced => stage.since,
-            _ => {
-                self.switchover_stage = Some(SwitchoverStage {
-                    epoch: state.epoch,
-                    fenced,
-                    since: self.now,
-                });
-                self.now
-            }
-        };
-        let leases = Millis(lease.0.saturating_mul(SWITCHOVER_LEASES));
-        let timeout = if fenced {
-            leases
-        } else {
-            CHECKPOINT_TIMEOUT.saturating_add(leases)
-        };
-        if state.schedule.is_some_and(|schedule| self.wall >= schedule.at) {
-            self.propose(Command::SetSchedule(None));
-        }
-        let drained = switchover.fenced.is_some_and(|stopped| {
-            state.members.values().any(|member| {
-                switchover.target.is_none_or(|target| target == member.id.node)
-                    && member.id.node != primary
-                    && self.status(member.id.node, lease).is_some_and(|status| {
-                        status.drained
-                            && status
-                                .end
-                                .is_some_and(|end| end.timeline == stopped.timeline && end.lsn >= stopped.lsn)
-                    })
-            })
-        });
-        let stopped = self.status(primary, lease).is_some_and(|status| {
-            status.epoch == state.epoch
-                && !matches!(
-                    status.condition,
-                    Condition::Primary | Condition::Down | Condition::Stopping
-                )
-        });
-        // The target may have failed while the primary ran its checkpoint.
-        let start = self
-            .view()
-            .map(|view| view.start(switchover.target, self.now.since(since), SLOT_COPIES_TIMEOUT));
-        if !fenced && matches!(start, Some(SwitchoverStart::NoTarget(_))) {
-            self.propose(Command::CancelSwitchover { epoch: state.epoch });
-            return;
-        }
-        let reason = "planned change of primary".to_owned();
-        // The primary failed before it closed its fence, so there is nothing to wait for.
-        let dead = !fenced && self.majority_suspects(state, primary);
-        if drained || stopped || dead {
-            self.propose(Command::Depose {
-                epoch: state.epoch,
-                wanted: None,
-                reason,
-            });
-        } else if self.now.since(since) > timeout {
-            let alive = self
-                .status(primary, lease)
-                .is_some_and(|status| status.condition == Condition::Primary);
-            if alive {
-                self.propose(Command::CancelSwitchover { epoch: state.epoch });
-            } else {
-                self.propose(Command::Depose {
-                    epoch: state.epoch,
-                    wanted: None,
-                    reason,
-                });
-            }
-        }
-    }
-
-    fn choose_primary(&mut self, state: &GroupState) {
-        let Some(view) = self.view() else { return };
-        match view.choose() {
-            Ok(command) => self.propose(command),
-            // These obstacles are transient.
-            Err(Obstacle::Lease { .. } | Obstacle::Grace { .. } | Obstacle::NoMajority) => {}
-            Err(obstacle) => {
-                let why = view.describe(&obstacle);
-                if self.now.since(self.since) > state.settings.lease_duration {
-                    self.log_once(format!("cannot choose a new primary: {why}"));
-                }
-            }
-        }
-    }
-
     /// Whether a chosen node is promoted and only waits for absent standbys. No other candidate would do better, and
     /// each new attempt would restart this node and interrupt the standbys that are rejoining.
     fn lacks_standbys(&self, state: &GroupState, node: NodeId) -> bool {
@@ -260,115 +394,41 @@ impl Controller {
         };
         is(node, Condition::Primary) && !rule.satisfied_by(|standby| is(standby, Condition::Attached))
     }
-
-    /// When the chosen node last made progress. It may have much WAL to fetch, to replay, or to send to its synchronous
-    /// standbys, and another candidate would have to start again.
-    fn last_progress(&mut self, state: &GroupState, node: NodeId) -> Millis {
-        let lease = state.settings.lease_duration;
-        let received = |status: &Status| status.end.map_or(Lsn(0), |end| end.lsn);
-        let position = match (self.status(node, lease), &state.primary_state) {
-            (Some(status), PrimaryState::Chosen { rule, .. }) if status.condition == Condition::Primary => {
-                // Sum over all standbys: any of them may be the one that is needed.
-                let sent = rule
-                    .standbys
-                    .iter()
-                    .filter_map(|standby| self.status(*standby, lease))
-                    .map(|status| received(status).max(status.replayed).0)
-                    .fold(0, u64::saturating_add);
-                [Lsn(0), Lsn(0), Lsn(sent)]
-            }
-            (Some(status), _) => [received(status), status.replayed, Lsn(0)],
-            (None, _) => [Lsn(0); 3],
-        };
-        if self.chosen_progress.0 != Some(state.epoch) {
-            self.chosen_progress = (Some(state.epoch), [Lsn(0); 3], Millis(0));
-        }
-        let (_, furthest, at) = &mut self.chosen_progress;
-        for (furthest, reached) in furthest.iter_mut().zip(position) {
-            // Only a new maximum counts, so a node that keeps restarting makes no progress.
-            if reached > *furthest {
-                *furthest = reached;
-                *at = self.now;
-            }
-        }
-        *at
-    }
-
-    /// A chosen node that does not become primary is given up; it has acknowledged nothing.
-    fn watch_chosen(&mut self, state: &GroupState, node: NodeId) {
-        if self.lacks_standbys(state, node) {
-            // The timeout starts when the standbys are present.
-            self.leading_since = self.now;
-            return;
-        }
-        let lease = state.settings.lease_duration;
-        let last_progress = self.last_progress(state, node);
-        let waited = self
-            .now
-            .since(self.since.max(self.leading_since).max(last_progress));
-        let timeout = if node == self.me || self.status(node, lease).is_some() {
-            Millis(lease.0.saturating_mul(CHOICE_LEASES))
-        } else {
-            lease
-        };
-        if waited > timeout {
-            let name = state
-                .members
-                .get(&node)
-                .map_or_else(|| node.to_string(), |member| member.name.clone());
-            self.propose(Command::Depose {
-                epoch: state.epoch,
-                wanted: None,
-                reason: format!("{name} was chosen and did not become primary"),
-            });
-        }
-    }
-
-    /// A learner gets its vote when it has the log and, unless it is a witness, streams.
-    fn promote_learners(&mut self, state: &GroupState) {
-        let lease = state.settings.lease_duration;
-        self.caught_up.retain(|node| {
-            state
-                .members
-                .get(node)
-                .is_some_and(|member| member.raft_role == RaftRole::Learner)
-        });
-        let ready = self.caught_up.iter().find_map(|node| {
-            let member = state.members.get(node)?;
-            let status = self.status(*node, lease)?;
-            let useful = member.kind == MemberKind::Witness
-                || status.condition == Condition::Attached && status.streams;
-            useful.then_some(member.id)
-        });
-        if let Some(member) = ready {
-            self.propose(Command::PromoteLearner(member));
-        }
-    }
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::candidate::tests::{member, node, with_view};
     use pg_ha_model::group::{RaftRole, Schedule, SyncPolicy, SyncRule};
     use pg_ha_model::{PgTimestamp, Timeline};
 
+    pub(crate) fn step(task: &mut Leader, view: &MemberView) -> Vec<Action> {
+        let mut outbox = Outbox::default();
+        task.step(view, &mut outbox);
+        outbox.take()
+    }
+
     /// The proposals of n2 as leader of a group of three, after `change` has modified its knowledge.
     fn proposals(
         primary_state: PrimaryState,
-        change: impl Fn(&mut Controller, &mut GroupState),
+        change: impl Fn(&mut MemberView, &mut GroupState),
     ) -> Vec<Command> {
         let group = [member(1, "", 100), member(2, "", 100), member(3, "", 100)];
         with_view(&group, primary_state.clone(), &[], |view| {
-            let mut leader = Controller::new(node(2), 1, Millis(0));
+            let mut leader = MemberView::new(node(2), Millis(0));
             let mut state = view.state.clone();
             leader.peers = view.peers.clone();
-            leader.leading = true;
             leader.now = Millis(5000);
             change(&mut leader, &mut state);
             leader.state = Some(state);
-            leader.lead();
-            let actions = std::mem::take(&mut leader.actions);
+            let mut task = Leader {
+                // A chosen node has been where it is from the start.
+                chosen_progress: (Some(view.state.epoch), [Lsn(1000); 3], Millis(0)),
+                caught_up: vec![node(3)],
+                ..Leader::default()
+            };
+            let actions = step(&mut task, &leader);
             let proposed = actions.into_iter().filter_map(|action| match action {
                 Action::Propose(command) => Some(command),
                 _ => None,
@@ -407,10 +467,10 @@ mod tests {
             timeline: Timeline(1),
         };
         with_view(&group, primary_state, &[], |view| {
-            let mut leader = Controller::new(node(2), 1, Millis(0));
+            let mut leader = MemberView::new(node(2), Millis(0));
             leader.state = Some(view.state.clone());
             leader.peers = view.peers.clone();
-            leader.leading = true;
+            let mut task = Leader::default();
             let mut actions = |sees: PrimaryHealth, now: u64| {
                 leader.now = Millis(now);
                 for (member, peer) in &mut leader.peers {
@@ -421,8 +481,7 @@ mod tests {
                         PrimaryHealth::Gone
                     };
                 }
-                leader.lead();
-                std::mem::take(&mut leader.actions)
+                step(&mut task, &leader)
             };
             assert_eq!(
                 actions(PrimaryHealth::Writing, 100),
@@ -453,7 +512,6 @@ mod tests {
                 if let Some(learner) = state.members.get_mut(&node(3)) {
                     learner.raft_role = RaftRole::Learner;
                 }
-                leader.caught_up.push(node(3));
                 for peer in leader.peers.values_mut() {
                     peer.at = leader.now;
                     peer.status.primary_health = PrimaryHealth::Writing;
@@ -480,10 +538,10 @@ mod tests {
         };
         let group = [member(1, "", 100), member(2, "", 100), member(3, "", 100)];
         with_view(&group, chosen, &[], |view| {
-            let mut leader = Controller::new(node(2), 1, Millis(0));
+            let mut leader = MemberView::new(node(2), Millis(0));
             leader.state = Some(view.state.clone());
             leader.peers = view.peers.clone();
-            leader.leading = true;
+            let mut task = Leader::default();
             let mut given_up = |seconds: std::ops::Range<u64>, replays: bool| {
                 seconds.clone().find(|second| {
                     leader.now = Millis(second * 1000);
@@ -492,8 +550,7 @@ mod tests {
                         peer.status.condition = Condition::Detached;
                         peer.status.replayed = Lsn(if replays { *second } else { 1000 });
                     }
-                    leader.lead();
-                    !std::mem::take(&mut leader.actions).is_empty()
+                    !step(&mut task, &leader).is_empty()
                 })
             };
             assert_eq!(given_up(1..600, true), None);
@@ -512,10 +569,10 @@ mod tests {
         };
         let group = [member(1, "", 100), member(2, "", 100), member(3, "", 100)];
         with_view(&group, chosen, &[], |view| {
-            let mut leader = Controller::new(node(1), 1, Millis(0));
+            let mut leader = MemberView::new(node(1), Millis(0));
             leader.state = Some(view.state.clone());
             leader.peers = view.peers.clone();
-            leader.leading = true;
+            let mut task = Leader::default();
             let mut given_up = |seconds: std::ops::Range<u64>, receives: bool| {
                 seconds.clone().find(|second| {
                     leader.now = Millis(second * 1000);
@@ -532,8 +589,7 @@ mod tests {
                         }
                         peer.status.replayed = Lsn(0);
                     }
-                    leader.lead();
-                    !std::mem::take(&mut leader.actions).is_empty()
+                    !step(&mut task, &leader).is_empty()
                 })
             };
             assert_eq!(given_up(1..600, true), None);
@@ -550,10 +606,8 @@ mod tests {
             source: None,
             rule: SyncRule::of(SyncPolicy::Quorum, node(3), &[node(standby)], 1),
         };
-        let late = |leader: &mut Controller, state: &mut GroupState| {
+        let late = |leader: &mut MemberView, _: &mut GroupState| {
             leader.now = Millis(5000 + 2000 * CHOICE_LEASES + 1);
-            // They have been where they are for all that time.
-            leader.chosen_progress = (Some(state.epoch), [Lsn(1000); 3], Millis(0));
             for (member, peer) in &mut leader.peers {
                 peer.at = leader.now;
                 peer.status.condition = match member.get() {

@@ -2,11 +2,11 @@
 //! could not report its position. The group then gives it a new incarnation, as a learner.
 
 use pg_ha_model::Millis;
-use pg_ha_model::group::{Command, GroupState, MemberId, PrimaryState, RaftRole, SyncRule};
+use pg_ha_model::group::{GroupState, MemberId, PrimaryState, RaftRole, SyncRule};
 
-use crate::controller::Controller;
+use crate::view::MemberView;
 
-impl Controller {
+impl MemberView {
     /// Whether the member has recently reported lost state. It is asked at every heartbeat.
     fn is_stateless(&self, id: MemberId, state: &GroupState) -> bool {
         let max_age = Millis(state.settings.lease_duration.0.saturating_mul(2));
@@ -24,23 +24,27 @@ impl Controller {
         seen
     }
 
-    /// Renews one member at a time. A learner needs no renewal and is simply invited again.
-    pub(crate) fn renew_members(&mut self, state: &GroupState) {
-        self.stateless
-            .retain(|id, _| state.members.get(&id.node).is_some_and(|member| member.id == *id));
+    /// Forgets the reports of incarnations that are not members.
+    pub(crate) fn prune_stateless(&mut self) {
+        if let Some(state) = &self.state {
+            let is_member =
+                |id: &MemberId| state.members.get(&id.node).is_some_and(|member| member.id == *id);
+            self.stateless.retain(|id, _| is_member(id));
+        }
+    }
+
+    /// The next member to renew. A learner needs no renewal and is simply invited again.
+    pub(crate) fn member_to_renew(&self, state: &GroupState) -> Option<MemberId> {
         let needed = |id: &MemberId| {
             let names = |rule: &SyncRule| rule.primary == id.node || rule.standbys.contains(&id.node);
             let chosen = matches!(&state.primary_state, PrimaryState::Chosen { rule, .. } if names(rule));
             chosen || state.primary() == Some(id.node) || state.coverage.iter().any(names)
         };
-        let lost = state
+        state
             .members
             .values()
             .filter(|member| member.raft_role == RaftRole::Voter)
             .map(|member| member.id)
-            .find(|id| self.is_stateless(*id, state) && !needed(id));
-        if let Some(id) = lost {
-            self.propose(Command::RenewMember(id));
-        }
+            .find(|id| self.is_stateless(*id, state) && !needed(id))
     }
 }

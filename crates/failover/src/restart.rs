@@ -8,10 +8,10 @@ use pg_ha_model::group::{GroupState, MemberKind, RestartPlan, StepState};
 use pg_ha_model::{Lsn, Millis, NodeId, PgTimestamp};
 
 use crate::candidate::member_names;
-use crate::controller::Controller;
 use crate::health::PrimaryHealth;
 use crate::state_table::Condition;
 use crate::sync_set::desired;
+use crate::view::MemberView;
 
 /// How long a member may wait for its turn, and drain. Both include a checkpoint or open transactions.
 const WAIT_TIMEOUT: Millis = Millis(180_000);
@@ -107,7 +107,7 @@ pub(crate) struct SeenStep {
     primary_end: Lsn,
 }
 
-impl Controller {
+impl MemberView {
     /// Notes when the current step of the plan changes.
     pub(crate) fn watch_restart(&mut self, state: &GroupState) {
         self.restart = state.restart_plan().and_then(|plan| {
@@ -164,7 +164,7 @@ impl Controller {
             .peers
             .get(&node)
             .is_some_and(|peer| !peer.refused && peer.status.condition != Condition::Stopping);
-        running && self.view().is_some_and(|view| view.is_fresh(node))
+        running && self.failover_view().is_some_and(|view| view.is_fresh(node))
     }
 
     /// Checks that the group can do without a member while it restarts, or takes a new base backup.
@@ -266,7 +266,9 @@ impl Controller {
         };
         if primary == self.me {
             let streams = |node: &NodeId| self.server.standbys.iter().any(|standby| standby.node == *node);
-            return self.opened.is_some() && rule.standbys.iter().all(streams) && self.is_seen_writing(state);
+            return self.fence.opened.is_some()
+                && rule.standbys.iter().all(streams)
+                && self.is_seen_writing(state);
         }
         let is_witness = state
             .members

@@ -8,10 +8,11 @@
 use pg_ha_model::Millis;
 use pg_ha_model::group::{GroupState, Member, MemberKind, PrimaryState, WalEnd};
 
-use crate::controller::Controller;
 use crate::leader::STATUS_HEARTBEATS;
 use crate::message::ServerRole;
+use crate::outbox::Outbox;
 use crate::state_table::Condition;
+use crate::view::MemberView;
 
 /// The result of comparing a primary's WAL position with those of its standbys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -27,90 +28,86 @@ pub(crate) enum DataCheck {
     Stale,
 }
 
-impl Controller {
+impl DataCheck {
     /// Compares this primary with its standbys. Call it just after observing the server, so that the local position is
     /// newer than any that was received.
-    pub(crate) fn check_for_stale_data(&mut self) {
-        let Some(state) = &self.state else { return };
-        if self.condition() != Condition::Primary {
-            self.proof = DataCheck::Unchecked;
+    pub(crate) fn step(&mut self, view: &MemberView, outbox: &mut Outbox) {
+        let Some(state) = &view.state else { return };
+        if view.condition() != Condition::Primary {
+            *self = DataCheck::Unchecked;
             return;
         }
         if matches!(state.primary_state, PrimaryState::Chosen { .. }) {
             // On a timeline that has just begun here, standbys have only what this server has sent.
-            self.proof = DataCheck::Passed;
+            *self = DataCheck::Passed;
             return;
         }
-        let own = self.server.end;
+        let own = view.server.end;
         let further = state
             .members
             .values()
-            .filter(|member| member.id.node != self.me)
-            .filter_map(|member| Some((member, self.reported_end(member)?)))
-            .find(|(_, end)| end.timeline == own.timeline && end.lsn > own.lsn.max(self.server.segment));
-        let heard = match self.proof {
-            DataCheck::Unchecked | DataCheck::InProgress(_) => self.await_positions(state),
+            .filter(|member| member.id.node != view.me)
+            .filter_map(|member| Some((member, view.reported_end(member)?)))
+            .find(|(_, end)| end.timeline == own.timeline && end.lsn > own.lsn.max(view.server.segment));
+        let heard = match *self {
+            DataCheck::Unchecked | DataCheck::InProgress(_) => self.await_positions(view, state),
             proof => proof,
         };
         let Some((member, end)) = further else {
-            self.proof = heard;
+            *self = heard;
             return;
         };
         let found = format!(
             "this primary has stale data: member \"{}\" has WAL up to {end}, which this server does not have",
             member.name
         );
-        if self.proof == DataCheck::Passed {
+        if *self == DataCheck::Passed {
             // It has accepted commits since, which are as valid as the standby's.
-            self.proof = heard;
-            self.log_once(format!(
+            *self = heard;
+            outbox.log_once(format!(
                 "{found}. Acknowledged commits may exist only on that member. To keep them, stop this server and all \
                  members except that one, and call ha.promote(force => true) there. To keep this server's data, \
                  re-create that member from a base backup."
             ));
         } else {
-            self.proof = DataCheck::Stale;
-            self.log_once(format!(
+            *self = DataCheck::Stale;
+            outbox.log_once(format!(
                 "{found}. This server has accepted no commit since it started. It will become a standby and be \
                  re-cloned from the new primary."
             ));
         }
     }
 
-    /// The end of a member's WAL according to its last status, if that is reliable.
-    fn reported_end(&self, member: &Member) -> Option<WalEnd> {
-        self.peers.get(&member.id.node)?.status.end
-    }
-
     /// Waits briefly for all positions, since the member that is ahead may respond last. Absent members are not waited
     /// for: a primary must be able to restart while a standby is down.
-    fn await_positions(&self, state: &GroupState) -> DataCheck {
-        let is_other = |member: &&Member| member.id.node != self.me;
-        let heard = |member: &&Member| self.peers.contains_key(&member.id.node);
+    fn await_positions(&self, view: &MemberView, state: &GroupState) -> DataCheck {
+        let is_other = |member: &&Member| member.id.node != view.me;
+        let heard = |member: &&Member| view.peers.contains_key(&member.id.node);
         let present = 1 + state.voters().filter(is_other).filter(heard).count();
         if present < state.majority() {
             return DataCheck::Unchecked;
         }
-        let since = match self.proof {
+        let since = match *self {
             DataCheck::InProgress(since) => since,
-            _ => self.now,
+            _ => view.now,
         };
         let all = state
             .voters()
             .filter(is_other)
             .filter(|member| member.kind == MemberKind::Data)
-            .all(|member| self.reported_end(member).is_some());
-        if all || self.now.since(since) >= Millis(self.heartbeat().0 * STATUS_HEARTBEATS) {
+            .all(|member| view.reported_end(member).is_some());
+        if all || view.now.since(since) >= Millis(view.heartbeat().0 * STATUS_HEARTBEATS) {
             DataCheck::Passed
         } else {
             DataCheck::InProgress(since)
         }
     }
+}
 
-    /// Whether this server is a primary with stale data. The caller must record that before the server stops: it has
-    /// written its own WAL on a timeline of which others have more.
-    pub fn has_stale_data(&self) -> bool {
-        self.proof == DataCheck::Stale
+impl MemberView {
+    /// The end of a member's WAL according to its last status, if that is reliable.
+    fn reported_end(&self, member: &Member) -> Option<WalEnd> {
+        self.peers.get(&member.id.node)?.status.end
     }
 
     /// Whether this is the only member, for instance after a forced promotion.
@@ -148,7 +145,7 @@ impl Controller {
         let own = self.server.end;
         match self.server.role {
             // The group has confirmed it as it is.
-            ServerRole::Primary => self.opened.is_some(),
+            ServerRole::Primary => self.fence.opened.is_some(),
             ServerRole::Standby => {
                 self.is_comparable()
                     && self.first_primary_end.is_some_and(|known| {

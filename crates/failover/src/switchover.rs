@@ -3,9 +3,9 @@
 use pg_ha_model::{Epoch, Millis, NodeId};
 
 use crate::candidate::{FailoverView, member_names};
-use crate::controller::Controller;
 use crate::message::ServerRole;
 use crate::state_table::Condition;
+use crate::view::MemberView;
 
 /// How long a switchover waits for copies of logical slots. Some can be created only after their consumers advance.
 pub(crate) const SLOT_COPIES_TIMEOUT: Millis = Millis(30_000);
@@ -41,14 +41,14 @@ pub enum SwitchoverStart {
     NoTarget(String),
 }
 
-impl Controller {
+impl MemberView {
     /// Whether a switchover may begin, after a local session has waited for `waited`.
     pub fn switchover_start(&self, target: Option<NodeId>, waited: Millis) -> SwitchoverStart {
         let timeout = match self.server.role {
             ServerRole::Standby => TIMEOUT_ON_STANDBY,
             _ => SLOT_COPIES_TIMEOUT,
         };
-        self.view()
+        self.failover_view()
             .map_or(SwitchoverStart::Later, |view| view.start(target, waited, timeout))
     }
 }

@@ -51,7 +51,7 @@ impl Controller {
                  directory, start it, and promote it with pg_promote().",
             ));
         }
-        if !local.rules.needs_force() {
+        if !local.rules.view().needs_force() {
             return Err(refused("cannot force a promotion while the group has a quorum")
                 .detail("A majority of the members is reachable, including those that have all commits.")
                 .hint("Omit \"force\". If the other members have only just failed, wait a few seconds."));

@@ -326,7 +326,10 @@ impl Controller {
             log_once(error.to_string());
         }
         crate::group::clients::publish(&Default::default());
-        self.drop_copies();
+        self.slots.drop_copies();
+        if let Err(error) = self.maintenance.release_wal() {
+            log_once(format!("could not drop a physical slot: {error}"));
+        }
         for slot in wal::standby_slots()
             .iter()
             .map(String::as_str)

@@ -150,8 +150,8 @@ impl Controller {
             self.maintain_slots();
         }
         self.guard_disk();
-        self.publish_holdback();
-        self.sync_slots();
+        self.slots.publish_holdback(&self.view);
+        self.slots.step(&self.view, self.observer.released);
         self.maintain_physical_slots();
         if due(&mut self.maintenance.backup_worker, BACKUP_WORKER_INTERVAL) {
             crate::group::backup_launcher::launch_if_missing();
@@ -254,7 +254,7 @@ impl Controller {
             .view
             .local
             .as_ref()
-            .is_some_and(|local| local.rules.is_complete());
+            .is_some_and(|local| local.rules.view().is_complete());
         if self.observer.incomplete.is_none() || !complete {
             return;
         }
@@ -357,7 +357,7 @@ impl Controller {
             .view
             .local
             .as_ref()
-            .and_then(|local| local.rules.peer_status(primary))
+            .and_then(|local| local.rules.view().peer_status(primary))
         else {
             return false;
         };

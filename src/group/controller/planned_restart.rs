@@ -78,7 +78,7 @@ impl RestartTask {
                 ..RestartTask::default()
             };
         }
-        Some((local.rules.restart_action(&self.facts)?, plan.reinit))
+        Some((local.rules.view().restart_action(&self.facts)?, plan.reinit))
     }
 }
 
@@ -124,15 +124,16 @@ impl Controller {
             );
         }
         // A standby that was registered but never started has nothing to restart.
-        let exists =
-            |node: &NodeId| local.rules.is_up(*node) || state.voters().any(|voter| voter.id.node == *node);
+        let exists = |node: &NodeId| {
+            local.rules.view().is_up(*node) || state.voters().any(|voter| voter.id.node == *node)
+        };
         let members: Vec<NodeId> = match only {
             Some(node) => vec![node],
             None => state.members.keys().copied().filter(exists).collect(),
         };
         if let Some(why) = members
             .iter()
-            .find_map(|node| local.rules.can_spare(*node, reinit).err())
+            .find_map(|node| local.rules.view().can_spare(*node, reinit).err())
         {
             return match patient {
                 true => Ok(Value::Null),
@@ -201,7 +202,7 @@ impl Controller {
     ) -> (BTreeMap<NodeId, Limits>, Vec<NodeId>) {
         let (mut limits, mut unsettled) = (BTreeMap::new(), Vec::new());
         for (node, member) in &state.members {
-            if member.kind != MemberKind::Data || !local.rules.is_up(*node) {
+            if member.kind != MemberKind::Data || !local.rules.view().is_up(*node) {
                 continue;
             }
             let report = match self.view.peer_status.get(node) {
@@ -275,7 +276,7 @@ impl Controller {
         let local = self.view.local.as_mut()?;
         let state = local.state()?;
         let successor = state.voters().map(|voter| voter.id.node).find(|node| {
-            *node != local.me.node && Some(*node) != state.primary() && local.rules.is_up(*node)
+            *node != local.me.node && Some(*node) != state.primary() && local.rules.view().is_up(*node)
         });
         match successor.filter(|_| local.core.consensus().is_leader() && waited < TRANSFER_TIMEOUT) {
             Some(node) => {

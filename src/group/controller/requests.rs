@@ -255,7 +255,7 @@ fn advance(
         && pending.proposed.is_none()
     {
         let waited = Millis(u64::try_from(pending.since.elapsed().as_millis()).unwrap_or(u64::MAX));
-        match rules.switchover_start(*target, waited) {
+        match rules.view().switchover_start(*target, waited) {
             SwitchoverStart::Now => {}
             SwitchoverStart::Later => return None,
             SwitchoverStart::NoTarget(why) => {

@@ -107,7 +107,7 @@ impl Controller {
         }
         let taken: usize = consensus.iter().chain(&failover).map(Vec::len).sum();
         let (offer, copies, piece) = if taken <= MAX_BYTES_WITH_SLOTS {
-            self.slot_reports(to.node)
+            self.slots.reports_for(&self.view, to.node)
         } else {
             Default::default()
         };
@@ -201,6 +201,7 @@ impl Controller {
         };
         Ok(local
             .rules
+            .view()
             .explain_with(impairments.collect())
             .into_iter()
             .map(|row| {
@@ -322,7 +323,8 @@ impl Controller {
             },
         );
         self.maintenance.receive_reports(from.node, packet);
-        self.receive_slot_reports(
+        self.slots.receive_reports(
+            &self.view,
             from.node,
             packet.offer.as_ref(),
             packet.copies.as_ref(),

@@ -21,7 +21,7 @@ use pgrx::prelude::*;
 
 use super::log_throttle::log_once;
 use super::transport::packet::{OfferedSlot, SlotCopies, SlotOffer, SnapshotChunk, from_hex, to_hex};
-use super::{Controller, LocalMember};
+use super::{LocalMember, View};
 use crate::group::rejoin::REWIND_SLOT;
 use crate::group::slot_sync::state;
 use crate::guc;
@@ -108,7 +108,8 @@ impl SlotSync {
 
     /// Discards offers from another epoch: their positions may lie after the fork, where the next primary writes
     /// different WAL.
-    fn enter_epoch(&mut self, epoch: Option<Epoch>) {
+    fn enter_epoch(&mut self, view: &View) {
+        let epoch = view.state().map(|state| state.epoch);
         if core::mem::replace(&mut self.epoch, epoch) != epoch {
             self.waiting.clear();
             self.fetching = None;
@@ -186,14 +187,14 @@ fn native_runs() -> bool {
     server::setting("sync_replication_slots").is_some_and(|value| value == "on")
 }
 
-impl Controller {
+impl SlotSync {
     /// The slot reports for a member, if they are due.
-    pub(super) fn slot_reports(
+    pub(super) fn reports_for(
         &mut self,
+        view: &View,
         to: NodeId,
     ) -> (Option<SlotOffer>, Option<SlotCopies>, Option<SnapshotChunk>) {
-        let slots = &mut self.slots;
-        let asked = slots.members.get_mut(&to).and_then(|report| report.wants.take());
+        let asked = self.members.get_mut(&to).and_then(|report| report.wants.take());
         let piece = asked.map(|(lsn, offset)| {
             let read = snapshots::read(Lsn(lsn), offset, CHUNK_BYTES);
             // A removed snapshot is sent with length 0: the slot has advanced.
@@ -205,83 +206,77 @@ impl Controller {
                 bytes: to_hex(&bytes),
             }
         });
-        let due = slots.reported_at.get(&to).is_none_or(|at| at.elapsed() >= PAUSE);
+        let due = self.reported_at.get(&to).is_none_or(|at| at.elapsed() >= PAUSE);
         if !due && piece.is_none() {
             return (None, None, None);
         }
-        slots.reported_at.insert(to, Instant::now());
-        let is_confirmed = self
-            .view
+        self.reported_at.insert(to, Instant::now());
+        let is_confirmed = view
             .local
             .as_ref()
             .is_some_and(|local| local.state().and_then(GroupState::confirmed) == Some(local.me.node));
-        let slots = &mut self.slots;
-        let offered = slots.offered.clone();
+        let offered = self.offered.clone();
         let offer = offered
-            .filter(|_| is_confirmed && self.view.status.role == ServerRole::Primary)
+            .filter(|_| is_confirmed && view.status.role == ServerRole::Primary)
             .map(|offered| SlotOffer {
-                guarded: slots.guarded.get(&to).copied().unwrap_or(0),
+                guarded: self.guarded.get(&to).copied().unwrap_or(0),
                 slots: offered,
             });
-        let wants = match &slots.fetching {
+        let wants = match &self.fetching {
             Some(fetching) => Some((fetching.lsn.0, fetching.bytes.len() as u64)),
-            None => slots.wanted_snapshot().map(|lsn| (lsn.0, 0)),
+            None => self.wanted_snapshot().map(|lsn| (lsn.0, 0)),
         };
         let report = SlotCopies {
-            needs: slots.oldest_catalog_xmin(),
-            names: slots
+            needs: self.oldest_catalog_xmin(),
+            names: self
                 .local
                 .iter()
                 .filter(|slot| slot.valid)
                 .map(|slot| slot.name.clone())
                 .take(MAX_SLOTS)
                 .collect(),
-            lacks_wal: slots.lacks_wal,
+            lacks_wal: self.lacks_wal,
             wants,
         };
         (offer, Some(report), piece)
     }
 
     /// Handles a member's slot reports.
-    pub(super) fn receive_slot_reports(
+    pub(super) fn receive_reports(
         &mut self,
+        view: &View,
         from: NodeId,
         offer: Option<&SlotOffer>,
         report: Option<&SlotCopies>,
         piece: Option<&SnapshotChunk>,
     ) {
         if let Some(report) = report {
-            self.slots.members.insert(from, report.clone());
+            self.members.insert(from, report.clone());
         }
         if let Some(piece) = piece {
             self.receive_chunk(piece);
         }
-        let is_confirmed = self.view.state().and_then(GroupState::confirmed) == Some(from);
-        if let Some(offer) = offer.filter(|_| is_confirmed && self.view.status.role == ServerRole::Standby) {
-            self.receive_offer(offer);
+        let is_confirmed = view.state().and_then(GroupState::confirmed) == Some(from);
+        if let Some(offer) = offer.filter(|_| is_confirmed && view.status.role == ServerRole::Standby) {
+            self.receive_offer(view, offer);
         }
     }
 
-    fn epoch(&self) -> Option<Epoch> {
-        self.view.state().map(|state| state.epoch)
-    }
-
-    fn receive_offer(&mut self, offer: &SlotOffer) {
-        self.slots.enter_epoch(self.epoch());
-        let slots = &mut self.slots;
+    fn receive_offer(&mut self, view: &View, offer: &SlotOffer) {
+        self.enter_epoch(view);
         let names: BTreeSet<String> = offer.slots.iter().map(|slot| slot.name.clone()).collect();
-        slots.waiting.retain(|name, _| names.contains(name));
-        slots.logged_errors.retain(|name, _| names.contains(name));
-        slots.names = Some(names);
+        self.waiting.retain(|name, _| names.contains(name));
+        self.logged_errors.retain(|name, _| names.contains(name));
+        self.names = Some(names);
         for slot in offer.slots.iter().filter(|slot| !native_has(slot)) {
-            let here = slots.is_here(&slot.name);
+            let here = self.is_here(&slot.name);
             // Keep the pending position, or the target would always stay a little ahead of this standby's replay.
-            let keeps = slots.waiting.get(&slot.name).is_some_and(|waiting| {
+            let keeps = self.waiting.get(&slot.name).is_some_and(|waiting| {
                 (here || is_guarded(waiting.slot.catalog_xmin, waiting.guarded))
                     && waiting.not_before.is_none()
             });
             if !keeps {
-                let not_before = slots
+                let not_before = self
                     .waiting
                     .get(&slot.name)
                     .and_then(|waiting| waiting.not_before);
@@ -290,29 +285,28 @@ impl Controller {
                     guarded: Some(offer.guarded).filter(|guarded| *guarded != 0),
                     not_before,
                 };
-                slots.waiting.insert(slot.name.clone(), waiting);
+                self.waiting.insert(slot.name.clone(), waiting);
             }
         }
     }
 
     fn receive_chunk(&mut self, piece: &SnapshotChunk) {
-        let slots = &mut self.slots;
         let lsn = Lsn(piece.lsn);
         let bytes = from_hex(&piece.bytes).unwrap_or_default();
-        let mut fetching = match slots.fetching.take() {
+        let mut fetching = match self.fetching.take() {
             Some(fetching) if fetching.lsn == lsn => fetching,
             other => {
-                slots.fetching = other;
+                self.fetching = other;
                 SnapshotFetch {
                     lsn,
                     bytes: Vec::new(),
                 }
             }
         };
-        if fetching.bytes.len() as u64 != piece.offset || slots.fetching.is_some() {
+        if fetching.bytes.len() as u64 != piece.offset || self.fetching.is_some() {
             // A response to an earlier request.
-            if slots.fetching.is_none() && !fetching.bytes.is_empty() {
-                slots.fetching = Some(fetching);
+            if self.fetching.is_none() && !fetching.bytes.is_empty() {
+                self.fetching = Some(fetching);
             }
             return;
         }
@@ -320,37 +314,37 @@ impl Controller {
         let received = fetching.bytes.len() as u64;
         if piece.length == 0 || piece.length > MAX_SNAPSHOT {
             // The slots that waited for it will be offered again.
-            slots
-                .waiting
+            self.waiting
                 .retain(|_, waiting| waiting.slot.snapshot != Some(piece.lsn));
         } else if received >= piece.length {
-            slots.fetched.insert(lsn, fetching.bytes);
+            self.fetched.insert(lsn, fetching.bytes);
         } else {
-            slots.fetching = Some(fetching);
+            self.fetching = Some(fetching);
         }
     }
 
     /// Reads this server's slots, retains catalog rows for other members' copies, and advances the local copies.
-    pub(super) fn sync_slots(&mut self) {
-        if self.slots.checked_at.is_some_and(|at| at.elapsed() < PAUSE) {
+    /// `released`: the oldest position that a new copy may retain.
+    pub(super) fn step(&mut self, view: &View, released: Lsn) {
+        if self.checked_at.is_some_and(|at| at.elapsed() < PAUSE) {
             return;
         }
-        self.slots.checked_at = Some(Instant::now());
-        let several = self.view.local.as_ref().is_some_and(LocalMember::has_others);
-        if !several || !matches!(self.view.status.role, ServerRole::Primary | ServerRole::Standby) {
+        self.checked_at = Some(Instant::now());
+        let several = view.local.as_ref().is_some_and(LocalMember::has_others);
+        if !several || !matches!(view.status.role, ServerRole::Primary | ServerRole::Standby) {
             return;
         }
         // Retain the rows before reading the slots, so that the offered positions are protected.
-        if let Err(error) = self.guard_copies() {
+        if let Err(error) = self.guard_copies(view) {
             log_once(format!(
                 "could not retain catalog rows for the standbys' slots: {error}"
             ));
         }
-        self.slots.local = logical::logical_slots();
-        let done = if self.view.status.role == ServerRole::Primary {
+        self.local = logical::logical_slots();
+        let done = if view.status.role == ServerRole::Primary {
             self.build_offer()
         } else {
-            self.follow_primary()
+            self.follow_primary(view, released)
         };
         if let Err(error) = done {
             log_once(format!("could not synchronize logical slots: {error}"));
@@ -359,11 +353,11 @@ impl Controller {
     }
 
     /// Retains catalog rows for the copies of all other members. Every member does, so that a new primary has them.
-    fn guard_copies(&mut self) -> SqlResult<()> {
+    fn guard_copies(&mut self, view: &View) -> SqlResult<()> {
         let Some(before) = logical::kept_catalog_rows(REWIND_SLOT) else {
             return Ok(());
         };
-        let Some(local) = &self.view.local else {
+        let Some(local) = &view.local else {
             return Ok(());
         };
         let Some(state) = local.state() else { return Ok(()) };
@@ -375,13 +369,13 @@ impl Controller {
             .collect();
         let report: BTreeMap<NodeId, Option<u32>> = others
             .iter()
-            .map(|node| (*node, self.slots.members.get(node).map(|report| report.needs)))
+            .map(|node| (*node, self.members.get(node).map(|report| report.needs)))
             .collect();
         let wanted = guard(before, report.values().copied());
         if wanted != before {
             logical::keep_catalog_rows(REWIND_SLOT, wanted)?;
         }
-        self.slots.guarded = report
+        self.guarded = report
             .into_iter()
             .filter_map(|(node, needs)| Some((node, needs.filter(|needs| *needs != 0)?)))
             .collect();
@@ -390,15 +384,14 @@ impl Controller {
 
     /// On a primary: builds the offer for the standbys.
     fn build_offer(&mut self) -> SqlResult<()> {
-        let slots = &mut self.slots;
-        slots.names = None;
-        slots.waiting.clear();
-        let known = if slots.local.is_empty() {
+        self.names = None;
+        self.waiting.clear();
+        let known = if self.local.is_empty() {
             Vec::new()
         } else {
             snapshots::list()
         };
-        let offered = slots
+        let offered = self
             .local
             .iter()
             .filter(|slot| slot.valid)
@@ -412,18 +405,18 @@ impl Controller {
                 OfferedSlot::of(slot, snapshot)
             })
             .collect();
-        slots.offered = Some(offered);
-        let beyond = slots.local.iter().filter(|slot| slot.valid).count() > MAX_SLOTS;
+        self.offered = Some(offered);
+        let beyond = self.local.iter().filter(|slot| slot.valid).count() > MAX_SLOTS;
         // If this server becomes a standby, these slots follow the next primary's.
-        let names = slots.local.iter().map(|slot| slot.name.clone()).collect();
-        slots.set_managed(names)?;
-        let wanted = slots.members.values().any(|report| report.lacks_wal);
+        let names = self.local.iter().map(|slot| slot.name.clone()).collect();
+        self.set_managed(names)?;
+        let wanted = self.members.values().any(|report| report.lacks_wal);
         if wanted
-            && slots
+            && self
                 .running_xacts_at
                 .is_none_or(|at| at.elapsed() >= RUNNING_XACTS_INTERVAL)
         {
-            slots.running_xacts_at = Some(Instant::now());
+            self.running_xacts_at = Some(Instant::now());
             logical::log_running_transactions();
         }
         if beyond {
@@ -436,81 +429,79 @@ impl Controller {
     }
 
     /// On a standby: drops the copies of slots that the primary no longer has, and creates and advances the others.
-    fn follow_primary(&mut self) -> SqlResult<()> {
-        self.slots.enter_epoch(self.epoch());
-        let slots = &mut self.slots;
-        slots.offered = None;
-        let Some(names) = slots.names.clone() else {
+    fn follow_primary(&mut self, view: &View, released: Lsn) -> SqlResult<()> {
+        self.enter_epoch(view);
+        self.offered = None;
+        let Some(names) = self.names.clone() else {
             return Ok(());
         };
         // Before PostgreSQL 16 only this extension creates logical slots on a standby.
         let all_ours = server::version_number() < 160_000;
         // If the list is lost, the slots named like the primary's count as managed.
-        let managed = slots
+        let managed = self
             .managed()
             .cloned()
             .unwrap_or_else(|| names.iter().cloned().collect());
-        let ours: BTreeSet<String> = slots
+        let ours: BTreeSet<String> = self
             .local
             .iter()
             .filter(|slot| all_ours || managed.contains(&slot.name))
             .map(|slot| slot.name.clone())
             .collect();
         let marked = !native_runs();
-        for slot in slots.local.clone() {
-            let lost = !slot.valid && slots.waiting.contains_key(&slot.name);
+        for slot in self.local.clone() {
+            let lost = !slot.valid && self.waiting.contains_key(&slot.name);
             // PostgreSQL's own synchronization rejects a name that is in use.
             let conflicts = !marked && slot.failover && !slot.synced;
             if ours.contains(&slot.name) && (lost || conflicts || !names.contains(&slot.name)) {
                 match logical::discard(&slot) {
-                    Ok(()) => slots.local.retain(|other| other.name != slot.name),
-                    Err(error) => slots.log_once(&slot.name, error),
+                    Ok(()) => self.local.retain(|other| other.name != slot.name),
+                    Err(error) => self.log_once(&slot.name, error),
                 }
             }
         }
-        let coming = slots.waiting.keys().cloned();
+        let coming = self.waiting.keys().cloned();
         let kept: BTreeSet<String> = ours.iter().cloned().chain(coming).collect();
-        let foreign: Vec<String> = slots
+        let foreign: Vec<String> = self
             .local
             .iter()
             .map(|slot| slot.name.clone())
             .filter(|name| !ours.contains(name))
             .collect();
         let kept = kept.into_iter().filter(|name| !foreign.contains(name)).collect();
-        slots.set_managed(kept)?;
+        self.set_managed(kept)?;
         let replayed = wal::replayed();
         let mut lacks_wal = false;
-        for name in slots.waiting.keys().cloned().collect::<Vec<_>>() {
+        for name in self.waiting.keys().cloned().collect::<Vec<_>>() {
             if foreign.contains(&name) {
                 let why = "another slot with that name already exists";
-                slots.log_once(&name, Report::new(PgSqlErrorCode::ERRCODE_DUPLICATE_OBJECT, why));
-                slots.waiting.remove(&name);
+                self.log_once(&name, Report::new(PgSqlErrorCode::ERRCODE_DUPLICATE_OBJECT, why));
+                self.waiting.remove(&name);
                 continue;
             }
-            match slots.follow_one(&name, self.observer.released..replayed, marked) {
+            match self.follow_one(&name, released..replayed, marked) {
                 Ok(()) => {}
                 Err(SlotSyncError::NoWal) => lacks_wal = true,
-                Err(SlotSyncError::Other(why)) => slots.log_once(&name, why),
+                Err(SlotSyncError::Other(why)) => self.log_once(&name, why),
             }
         }
-        slots.lacks_wal = lacks_wal;
-        let wanted: BTreeSet<Lsn> = slots
+        self.lacks_wal = lacks_wal;
+        let wanted: BTreeSet<Lsn> = self
             .waiting
             .values()
             .filter_map(|waiting| waiting.slot.snapshot.map(Lsn))
             .collect();
-        slots.fetched.retain(|lsn, _| wanted.contains(lsn));
+        self.fetched.retain(|lsn, _| wanted.contains(lsn));
         Ok(())
     }
 
     /// Publishes the holdback: the standbys that this server's logical senders wait for when it is primary.
-    pub(super) fn publish_holdback(&mut self) {
+    pub(super) fn publish_holdback(&mut self, view: &View) {
         let Some(area) = shmem::area() else { return };
-        let Some(local) = &self.view.local else { return };
+        let Some(local) = &view.local else { return };
         let Some(state) = local.state() else { return };
         let wanted = if guc::holds_back_subscribers() && local.has_others() {
-            let present = self
-                .view
+            let present = view
                 .peer_status
                 .iter()
                 .filter(|(_, peer)| peer.at.elapsed() < LOST)
@@ -520,26 +511,23 @@ impl Controller {
         } else {
             Vec::new()
         };
-        if self.slots.holdbacks.as_ref() != Some(&wanted) {
+        if self.holdbacks.as_ref() != Some(&wanted) {
             holdback::publish(area, &wanted);
-            self.slots.holdbacks = Some(wanted);
+            self.holdbacks = Some(wanted);
         }
     }
 
     /// Ends the holdback and drops the copies when the membership ends. They would otherwise retain WAL forever.
     pub(super) fn drop_copies(&mut self) {
-        let mut slots = core::mem::take(&mut self.slots);
+        let mut former = core::mem::take(self);
         if let Some(area) = shmem::area() {
             holdback::publish(area, &[]);
         }
         self.publish_copies();
-        if let Err(error) = self.maintenance.release_wal() {
-            log_once(format!("could not drop a physical slot: {error}"));
-        }
         if !server::in_recovery() {
             return;
         }
-        let ours = slots.managed().cloned().unwrap_or_default();
+        let ours = former.managed().cloned().unwrap_or_default();
         for slot in logical::logical_slots()
             .iter()
             .filter(|slot| ours.contains(&slot.name))
@@ -556,14 +544,13 @@ impl Controller {
     /// Publishes which members have a copy of each slot, for `ha.status_slots`.
     fn publish_copies(&self) {
         let Some(area) = shmem::area() else { return };
-        let slots = &self.slots;
-        let shown: Vec<(&str, Vec<NodeId>)> = slots
+        let shown: Vec<(&str, Vec<NodeId>)> = self
             .offered
             .iter()
             .flatten()
             .map(|slot| {
                 let has = |report: &&SlotCopies| report.names.contains(&slot.name);
-                let members = slots.members.iter().filter(|(_, report)| has(report));
+                let members = self.members.iter().filter(|(_, report)| has(report));
                 (slot.name.as_str(), members.map(|(node, _)| *node).collect())
             })
             .collect();

@@ -7,6 +7,8 @@ use super::*;
 use crate::candidate::FailoverView;
 use crate::candidate::tests::{member, node, with_view};
 use crate::event::Action;
+use crate::leader::Leader;
+use crate::leader::tests::step;
 use crate::switchover::SwitchoverStart;
 
 #[test]
@@ -25,25 +27,25 @@ fn the_order_follows_the_limits_that_change() {
 }
 
 /// Member `me` of a healthy group whose primary is n1, at time 5000.
-fn controller(size: u32, me: u32, plan: &RestartPlan) -> Controller {
+fn view_of(size: u32, me: u32, plan: &RestartPlan) -> MemberView {
     let group: Vec<_> = (1..=size).map(|n| member(n, "", 100)).collect();
     let confirmed = PrimaryState::Confirmed {
         node: node(1),
         timeline: Timeline(1),
     };
     with_view(&group, confirmed, &[], |view| {
-        let mut controller = Controller::new(node(me), 1, Millis(5000));
+        let mut own = MemberView::new(node(me), Millis(5000));
         let mut state = view.state.clone();
         state.entries = Entries::of([(RestartPlan::KEY.to_owned(), plan.to_string())]).unwrap();
-        controller.peers = view.peers.clone();
-        let standby = controller.peers[&node(2)].clone();
-        controller.peers.insert(node(1), standby);
-        for peer in controller.peers.values_mut() {
+        own.peers = view.peers.clone();
+        let standby = own.peers[&node(2)].clone();
+        own.peers.insert(node(1), standby);
+        for peer in own.peers.values_mut() {
             peer.status.streams = true;
         }
-        controller.watch_restart(&state);
-        controller.state = Some(state);
-        controller
+        own.watch_restart(&state);
+        own.state = Some(state);
+        own
     })
 }
 
@@ -58,7 +60,7 @@ fn plan(order: &[u32]) -> RestartPlan {
 
 #[test]
 fn a_member_stops_only_if_the_group_can_spare_it() {
-    let mut three = controller(3, 2, &plan(&[2]));
+    let mut three = view_of(3, 2, &plan(&[2]));
     assert_eq!(three.can_spare(node(2), true), Ok(()));
     three.peers.get_mut(&node(3)).unwrap().status.streams = false;
     assert!(
@@ -75,7 +77,7 @@ fn a_member_stops_only_if_the_group_can_spare_it() {
         );
     }
     assert_eq!(three.restart_action(&RestartFacts::default()), None);
-    let two = controller(2, 2, &plan(&[2]));
+    let two = view_of(2, 2, &plan(&[2]));
     assert_eq!(two.can_spare(node(2), false), Ok(()));
     assert!(two.can_spare(node(2), true).unwrap_err().contains("two voters"));
 }
@@ -84,7 +86,7 @@ fn a_member_stops_only_if_the_group_can_spare_it() {
 fn a_member_that_would_not_start_ends_the_plan_without_stopping() {
     let plan = plan(&[2, 3, 1]);
     let action = |me, prepared| {
-        controller(3, me, &plan).restart_action(&RestartFacts {
+        view_of(3, me, &plan).restart_action(&RestartFacts {
             prepared,
             ..RestartFacts::default()
         })
@@ -102,8 +104,8 @@ fn a_member_that_would_not_start_ends_the_plan_without_stopping() {
 #[test]
 fn a_restarting_primary_is_replaced_only_when_it_stays_away() {
     let deposed_at = |plan: &RestartPlan, answers: bool| {
-        let mut leader = controller(3, 2, plan);
-        leader.leading = true;
+        let mut leader = view_of(3, 2, plan);
+        let mut task = Leader::default();
         leader.peers.remove(&node(1));
         (5..200).find(|second| {
             leader.now = Millis(second * 1000);
@@ -113,9 +115,8 @@ fn a_restarting_primary_is_replaced_only_when_it_stays_away() {
             if answers {
                 leader.primary_starting = leader.now;
             }
-            leader.lead();
             let deposes = |action: &Action| matches!(action, Action::Propose(Command::Depose { .. }));
-            leader.actions.iter().any(deposes)
+            step(&mut task, &leader).iter().any(deposes)
         })
     };
     assert_eq!(deposed_at(&plan(&[1]), false), Some(5));
@@ -128,7 +129,7 @@ fn a_restarting_primary_is_replaced_only_when_it_stays_away() {
 fn a_restarted_primary_is_back_only_when_the_others_see_it_write() {
     use PrimaryHealth::{Gone, Writing};
     let is_seen = |reports: &[(u32, PrimaryHealth)]| {
-        let mut primary = controller(3, 1, &plan(&[1]).restarting(7, 0));
+        let mut primary = view_of(3, 1, &plan(&[1]).restarting(7, 0));
         let known = std::mem::take(&mut primary.peers);
         for (member, health) in reports {
             let mut peer = known[&node(*member)].clone();
@@ -147,7 +148,7 @@ fn a_restarted_primary_is_back_only_when_the_others_see_it_write() {
 #[test]
 fn commits_wait_for_a_restarting_standby_that_has_no_replacement() {
     let expected = |size, restarts: u32, present: &[u32], now| {
-        let mut primary = controller(size, 1, &plan(&[restarts]).restarting(7, 0));
+        let mut primary = view_of(size, 1, &plan(&[restarts]).restarting(7, 0));
         primary.now = Millis(now);
         let present = present.iter().copied().map(node).collect();
         primary.expected_standbys(primary.state.as_ref().unwrap(), &present)

@@ -4,6 +4,7 @@ use pg_ha_model::group::{Command, SyncPolicy, SyncRule};
 use pg_ha_model::{Lsn, NodeId, Timeline};
 
 use super::*;
+use crate::Controller;
 use crate::candidate::Obstacle;
 use crate::candidate::tests::{member, node, with_view};
 use crate::event::{Action, Input, Order};
@@ -161,7 +162,7 @@ fn standby_with_status(
     primary_state: PrimaryState,
     server: &ServerStatus,
     size: u32,
-) -> (Controller, Status) {
+) -> (MemberView, Status) {
     with_view(&group(size), primary_state, &[], |view| {
         let mut standby = Controller::new(node(1), 7, Millis(0));
         let state = Box::new(view.state.clone());
@@ -173,8 +174,8 @@ fn standby_with_status(
             },
         );
         standby.step(Millis(500), Input::Server(Box::new(server.clone())));
-        let status = standby.peers[&node(1)].status.clone();
-        (standby, status)
+        let status = standby.view.peers[&node(1)].status.clone();
+        (standby.view, status)
     })
 }
 
@@ -219,14 +220,14 @@ fn an_incomplete_standby_reports_without_a_position() {
 #[test]
 fn an_old_primary_with_stale_data_does_not_cover_its_commits() {
     with_view(&group(3), VACANT, &[], |view| {
-        let mut leader = Controller::new(node(2), 1, Millis(0));
+        let mut leader = MemberView::new(node(2), Millis(0));
         leader.state = Some(view.state.clone());
         leader.peers = view.peers.clone();
         leader.now = view.now;
         let mut old = leader.peers[&node(2)].clone();
         leader.peers.remove(&node(3));
         leader.peers.insert(node(1), old.clone());
-        let choice = leader.view().map(|view| view.choose());
+        let choice = leader.failover_view().map(|view| view.choose());
         assert!(matches!(choice, Some(Ok(Command::Choose { .. }))), "it has all");
 
         old.status.end = None;
@@ -234,7 +235,7 @@ fn an_old_primary_with_stale_data_does_not_cover_its_commits() {
             report.end = None;
         }
         leader.peers.insert(node(1), old);
-        let view = leader.view().unwrap();
+        let view = leader.failover_view().unwrap();
         let obstacle = view.choose().unwrap_err();
         let missing = vec![node(1), node(3)];
         assert_eq!(obstacle, Obstacle::NotCovered { missing });
@@ -316,7 +317,7 @@ fn forcing_a_member_with_stale_data_reports_possible_loss() {
         if let Some(state) = &mut old.state {
             state.coverage = vec![SyncRule::alone(SyncPolicy::Quorum, node(1))];
         }
-        old.loss()
+        old.loss(false)
     };
     assert_eq!(loss(false), Loss::Nothing);
     assert!(matches!(loss(true), Loss::Possible { .. }));

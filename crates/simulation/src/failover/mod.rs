@@ -665,11 +665,11 @@ impl World {
             let policy = node.controller.as_ref().map(|controller| {
                 format!(
                     "{:?} x {:?} = {:?}, fence {:?}, primary health {:?}",
-                    controller.condition(),
-                    controller.assigned_role(),
-                    controller.target_action(),
-                    controller.fence_state(),
-                    controller.primary_health()
+                    controller.view().condition(),
+                    controller.view().assigned_role(),
+                    controller.view().target_action(),
+                    controller.view().fence_state(),
+                    controller.view().primary_health()
                 )
             });
             let raft = node.consensus.as_ref().map(|consensus| {
