@@ -6,9 +6,7 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use crate::group::fence::{self, reads};
 use crate::group::{recovery_settings, rejoin, restart, settings};
 use crate::guc;
-use crate::hooks::{
-    executor, large_object, object_access, permissions, planner, redact_log, shmem, utility, xact,
-};
+use crate::hooks::{executor, object_access, permissions, planner, redact_log, shmem, utility, xact};
 use crate::logical::clock;
 use crate::logical::output::holdback;
 use crate::pg::error::{self, Report};
@@ -49,7 +47,6 @@ extern "C-unwind" fn _PG_init() {
     xact::register();
     clock::register();
     object_access::register();
-    large_object::register();
     utility::register();
     planner::register();
     executor::register();

@@ -9,6 +9,7 @@ use crate::logical::apply::exec::foreign_writes;
 use crate::logical::capture::{trigger_filter, trigger_guard};
 use crate::logical::ddl::expressions;
 use crate::logical::join::gate;
+use crate::logical::large_object::wrappers;
 use crate::pg::error::or_raise;
 use crate::pg::run_as::{self, confinement};
 use crate::router::session;
@@ -50,6 +51,9 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
         }
         if trigger_guard::is_bypassed() {
             before(query);
+        }
+        if wrappers::may_look_up(&*(*query).plannedstmt) {
+            wrappers::expect_fast_path();
         }
         if session::is_active() {
             session::before_query(&*(*query).plannedstmt);

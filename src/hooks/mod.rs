@@ -1,7 +1,6 @@
 //! The hooks and callbacks that pg_ha installs in the server. Each calls the features in a fixed order.
 
 pub(crate) mod executor;
-pub(crate) mod large_object;
 pub(crate) mod object_access;
 pub(crate) mod permissions;
 pub(crate) mod planner;

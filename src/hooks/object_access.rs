@@ -11,7 +11,8 @@ use pgrx::{pg_guard, pg_sys};
 
 use crate::logical::capture::{delete_trigger, rewrite};
 use crate::logical::ddl::observed::Access;
-use crate::logical::large_object::capture as large_objects;
+use crate::logical::join::gate;
+use crate::logical::large_object::{capture as large_objects, wrappers};
 use crate::logical::{ddl, sequence};
 use crate::pg::error::or_raise;
 use crate::pg::{large_object, server};
@@ -65,7 +66,10 @@ unsafe extern "C-unwind" fn on_object_access(
             or_raise(large_objects::before_change(object, false))
         }
         pg_sys::ObjectAccessType::OAT_FUNCTION_EXECUTE => {
-            super::large_object::function_called(object);
+            if wrappers::is_writer(object) {
+                gate::before_write();
+            }
+            wrappers::function_called(object);
             rewrite::repack::function_called(object);
             sequence::function_called(object);
             session::function_called(object);

@@ -36,6 +36,7 @@ const FEATURES: &[Feature] = &[
     database::before_utility,
     |statement| sequence::before_utility(statement, ddl::is_replaying()),
     large_object::capture::before_utility,
+    large_object::wrappers::before_utility,
     log_old_value::before_utility,
     trigger_guard::before_utility,
     rewrite::repack::before_utility,

@@ -92,6 +92,16 @@ pub(crate) fn next_oid() -> u32 {
     unsafe { pg_sys::GetNewObjectId() }.to_u32()
 }
 
+/// Whether the function that is about to run was called through the fast-path protocol, which has no statement.
+pub(crate) fn is_fast_path_call() -> bool {
+    // SAFETY: reads variables of this process.
+    unsafe {
+        pg_sys::debug_query_string.is_null()
+            && pg_sys::ActivePortal.is_null()
+            && pg_sys::error_context_stack.is_null()
+    }
+}
+
 /// `SET LOCAL jit = off`.
 pub(crate) fn disable_jit() {
     // SAFETY: a setting of this process, in a transaction; nul-terminated literals.

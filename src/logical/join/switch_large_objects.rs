@@ -10,7 +10,7 @@ use pgrx::pg_sys::Oid;
 
 use super::member::{self, GroupConnection};
 use crate::logical::catalog::{join_state, repsets, subscriptions};
-use crate::logical::large_object::{capture, chunks, storage};
+use crate::logical::large_object::{capture, chunks, storage, wrappers};
 use crate::logical::sequence;
 use crate::node::catalog;
 use crate::node::local::{reject_in_recovery, require_local_node};
@@ -91,7 +91,7 @@ pub(super) fn switch(set_name: Option<&str>) -> SqlResult<()> {
     let Some(name) = set_name else {
         return chunks::stop_sending();
     };
-    capture::require_available()?;
+    wrappers::install()?;
     let Some(set) = repsets::by_name(name)? else {
         return Err(Report::new(
             Code::ERRCODE_UNDEFINED_OBJECT,

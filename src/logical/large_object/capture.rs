@@ -2,7 +2,6 @@
 //! before the commit.
 
 use std::cell::RefCell;
-use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -37,25 +36,6 @@ thread_local! {
 
 /// Whether `CHANGED` may have entries.
 static IS_PENDING: AtomicBool = AtomicBool::new(false);
-
-/// Why this server cannot see the calls that change large objects.
-static UNAVAILABLE: OnceLock<String> = OnceLock::new();
-
-pub(crate) fn set_unavailable(reason: String) {
-    UNAVAILABLE.get_or_init(|| reason);
-}
-
-pub(crate) fn require_available() -> SqlResult<()> {
-    let Some(reason) = UNAVAILABLE.get() else {
-        return Ok(());
-    };
-    Err(Report::new(
-        Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-        "cannot replicate large objects from this server",
-    )
-    .detail(format!("pg_ha could not wrap the large object functions at server start: {reason}."))
-    .hint("Let the server read /proc/self/maps and call mprotect(), and restart it. Or call ha.replicate_large_objects(false)."))
-}
 
 /// Whether this process's changes are captured. The answer holds until the transaction ends.
 pub(crate) fn is_active() -> bool {

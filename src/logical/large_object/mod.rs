@@ -10,3 +10,4 @@ pub(crate) mod capture;
 pub(crate) mod chunks;
 pub(crate) mod storage;
 pub(crate) mod transfer;
+pub(crate) mod wrappers;

@@ -1,19 +1,20 @@
 //! The wrappers of the built-in functions that create, write and remove large objects.
 //!
-//! Drivers call those functions through the fast-path protocol, which no hook sees with its arguments. The wrappers
-//! are installed in the postmaster, so that sessions have them that began before replication was switched on.
+//! Drivers call those functions through the fast-path protocol, which no hook sees with its arguments. A backend installs
+//! the wrappers in its own memory once it finds that its database replicates large objects.
+#![allow(unsafe_code)]
 
 use std::cell::RefCell;
 use std::sync::OnceLock;
 
-use pgrx::pg_guard;
 use pgrx::pg_sys::{self, Datum, FunctionCallInfo, Oid};
+use pgrx::{PgSqlErrorCode as Code, pg_guard};
 
-use crate::logical::join::gate;
-use crate::logical::large_object::capture;
+use super::{capture, chunks};
 use crate::pg::builtin::{self, Function};
-use crate::pg::error::or_raise;
-use crate::pg::large_object as native;
+use crate::pg::error::{Report, SqlResult, or_raise};
+use crate::pg::utility::{AfterStep, Statement};
+use crate::pg::{large_object as native, server};
 
 // The OIDs of built-in functions never change.
 const CREAT: u32 = 957;
@@ -45,25 +46,71 @@ const WRAPPERS: [(u32, Function); 11] = [
 /// The server's own code, in the order of `WRAPPERS`. Set before any of them is installed.
 static ORIGINALS: OnceLock<Vec<Option<Function>>> = OnceLock::new();
 
+/// The outcome of the installation.
+static INSTALLED: OnceLock<Result<(), String>> = OnceLock::new();
+
 thread_local! {
     /// The object that each descriptor was last opened for. The server keeps its own list private.
     static OPENED: RefCell<Vec<Oid>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Installs the wrappers. Called once, in `_PG_init`. A failure matters only if large objects are to be replicated.
-pub(crate) fn register() {
-    if ORIGINALS
-        .set(WRAPPERS.map(|(oid, _)| builtin::find(oid)).to_vec())
-        .is_err()
-    {
-        return;
+/// Installs the wrappers, unless this process has them.
+pub(crate) fn install() -> SqlResult<()> {
+    let installed = INSTALLED.get_or_init(|| {
+        ORIGINALS.get_or_init(|| WRAPPERS.map(|(oid, _)| builtin::find(oid)).to_vec());
+        // SAFETY: a backend has one thread; each wrapper passes its call on, and is in a library that is never unloaded.
+        let install = |(oid, wrapper)| unsafe { builtin::replace(oid, wrapper) };
+        (WRAPPERS.into_iter().try_for_each(install)).map_err(|error| error.to_string())
+    });
+    installed.clone().map_err(|reason| {
+        Report::new(
+            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
+            "cannot replicate large objects from this server",
+        )
+        .detail(format!("pg_ha could not wrap the large object functions: {reason}."))
+        .hint("Let the server read /proc/self/maps and call mprotect(), and restart it. Or call ha.replicate_large_objects(false).")
+    })
+}
+
+/// A fast-path call finds its function before any hook runs, so the wrappers must be there earlier. A failure is
+/// reported by the first call that needs them.
+#[pg_guard]
+pub(crate) extern "C-unwind" fn expect_fast_path() {
+    if INSTALLED.get().is_none() && !server::in_recovery() && chunks::is_replicated() {
+        let _ = install();
     }
-    // SAFETY: in _PG_init, in a process with one thread; each wrapper passes its call on, and is in a library that is
-    // never unloaded.
-    let install = |(oid, wrapper)| unsafe { builtin::replace(oid, wrapper) };
-    if let Err(error) = WRAPPERS.into_iter().try_for_each(install) {
-        capture::set_unavailable(error.to_string());
+}
+
+/// Whether a query may be a driver's search for the functions, which [`expect_fast_path`] should follow. Raises nothing.
+#[inline]
+pub(crate) fn may_look_up(plan: &pg_sys::PlannedStmt) -> bool {
+    // SAFETY: a plan's `relationOids` is null or a list of OIDs.
+    unsafe { plan.relationOids.as_ref() }.is_some_and(|list| {
+        // SAFETY: the list has that many cells.
+        let oid = |index| unsafe { (*list.elements.add(index)).oid_value };
+        (0..list.length as usize).any(|index| oid(index) == pg_sys::ProcedureRelationId)
+    })
+}
+
+/// The feature of the utility hook. A descriptor is of use only in a transaction block.
+pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
+    use pg_sys::TransactionStmtKind::{TRANS_STMT_BEGIN, TRANS_STMT_START};
+    if matches!(
+        statement.node::<pg_sys::TransactionStmt>()?.kind,
+        TRANS_STMT_BEGIN | TRANS_STMT_START
+    ) {
+        expect_fast_path();
     }
+    None
+}
+
+fn too_late() -> Report {
+    Report::new(
+        Code::ERRCODE_T_R_SERIALIZATION_FAILURE,
+        "replication of large objects was switched on during this transaction",
+    )
+    .detail("The change would not reach the other nodes.")
+    .hint("Retry the transaction.")
 }
 
 fn position(function: u32) -> Option<usize> {
@@ -74,16 +121,25 @@ fn original(function: u32) -> Option<Function> {
     *ORIGINALS.get()?.get(position(function)?)?
 }
 
+/// Whether this function changes large objects.
+#[inline]
+pub(crate) fn is_writer(function: Oid) -> bool {
+    let function = function.to_u32();
+    function <= PUT && function != OPEN && position(function).is_some()
+}
+
 /// A query or a fast-path request is about to call a function.
 #[inline]
-pub(super) fn function_called(function: Oid) {
-    let function = function.to_u32();
-    if function <= PUT && position(function).is_some() && capture::is_active() {
-        if function != OPEN {
-            or_raise(capture::require_available());
-        }
+pub(crate) fn function_called(function: Oid) {
+    if !(is_writer(function) || function.to_u32() == OPEN) || !capture::is_active() {
+        return;
+    }
+    let is_bypassed = INSTALLED.get().is_none() && native::is_fast_path_call();
+    match install() {
+        Err(error) if is_writer(function) => error.raise(),
+        Ok(()) if is_bypassed && is_writer(function) => too_late().raise(),
         // Compiled expressions would bypass the wrappers.
-        native::disable_jit();
+        _ => native::disable_jit(),
     }
 }
 
@@ -129,19 +185,20 @@ unsafe extern "C-unwind" fn change<const FUNCTION: u32>(call: FunctionCallInfo) 
 
 #[pg_guard]
 extern "C-unwind" fn before_change(target: Datum, is_descriptor: bool) {
-    gate::before_write();
     if !capture::is_active() {
         return;
     }
     let object = if is_descriptor {
         let descriptor = target.value() as i32;
         native::require_open(descriptor);
-        OPENED.with_borrow(|opened| opened.get(descriptor as usize).copied())
+        let opened = OPENED.with_borrow(|opened| opened.get(descriptor as usize).copied());
+        opened.filter(|object| *object != Oid::INVALID)
     } else {
         Some(as_oid(target))
     };
-    if let Some(object) = object {
-        or_raise(capture::before_change(object, is_descriptor));
+    match object {
+        Some(object) => or_raise(capture::before_change(object, is_descriptor)),
+        None => too_late().raise(),
     }
 }
 
@@ -164,7 +221,6 @@ unsafe extern "C-unwind" fn create<const FUNCTION: u32>(call: FunctionCallInfo) 
 /// The OID to use instead of the server's choice; invalid if the call stays as it is.
 #[pg_guard]
 extern "C-unwind" fn before_create(asked: Oid) -> Oid {
-    gate::before_write();
     if asked != Oid::INVALID || !capture::is_active() {
         return Oid::INVALID;
     }
