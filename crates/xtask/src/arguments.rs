@@ -34,7 +34,7 @@ pub(crate) enum Command {
     Docs(BuildArguments),
     /// Build the manual as a web site, in target/site
     Site,
-    /// Check the source rules, the dependency policy, and the manual's links and page sizes
+    /// Check the source rules, and the manual's links and page sizes
     Rules,
     /// Build an earlier release for the upgrade scenarios, and print the value for PG_HA_RELEASES
     OldRelease {

@@ -2,7 +2,6 @@
 
 mod counting;
 mod debian;
-mod dependencies;
 mod house_rules;
 mod imports;
 mod packages;
@@ -134,7 +133,9 @@ pub(crate) fn run(arguments: &VerifyArguments) -> bool {
     let versions = plan(arguments);
     run.part("format", Run::format);
     run.part("rules", Run::rules);
-    run.part("dependencies", Run::dependencies);
+    if tier == Tier::Full {
+        run.part("dependencies", Run::dependencies);
+    }
 
     // Most of a first build of pgrx uses one core. Downloads and the simulation, which has its own build directory,
     // use the other one meanwhile.
@@ -192,7 +193,6 @@ pub(crate) fn pure_alone() -> bool {
 pub(crate) fn rules_alone() -> bool {
     let mut run = Run::new(VerifyArguments::default());
     run.part("rules", Run::rules);
-    run.part("dependencies", Run::dependencies);
     run.finish()
 }
 

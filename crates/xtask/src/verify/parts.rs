@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 
 use super::counting::Counting;
 use super::report::{self, Line};
-use super::{PartOutcome, Tally, dependencies, house_rules, packages, program, regress, upgrades};
+use super::{PartOutcome, Tally, house_rules, packages, program, regress, upgrades};
 use crate::arguments::VerifyArguments;
 use crate::extension::{self, plain_cargo};
 use crate::layout::{self, RunDirectory};
@@ -191,12 +191,14 @@ impl Run {
         Ok(outcome_of(&found))
     }
 
+    /// Advisories are left out: they need a database from the network.
     pub(crate) fn dependencies(&mut self) -> Result<PartOutcome> {
-        let (found, note) = dependencies::check(&layout::repository())?;
-        Ok(match outcome_of(&found) {
-            PartOutcome::Passed(tally) => PartOutcome::Passed(Tally { note, ..tally }),
-            other => other,
-        })
+        let mut command =
+            Command::new(prerequisites::from_conda_forge("cargo-deny=0.19")?.join("bin/cargo-deny"));
+        command
+            .args(["--locked", "--workspace", "check", "licenses", "bans", "sources"])
+            .current_dir(layout::repository());
+        self.logged("dependencies", command, Counting::Nothing)
     }
 
     /// Tests of the crates that need no server: the pure ones, and this tool's own.
