@@ -6,6 +6,10 @@ mod arguments;
 mod faults;
 mod harness;
 mod runner;
+#[expect(
+    clippy::too_many_lines,
+    reason = "a scenario is a script, read from top to bottom"
+)]
 mod scenarios;
 mod workload;
 

@@ -47,6 +47,7 @@ enum ConflictResolution {
     Error,
 }
 
+#[expect(clippy::too_many_lines, reason = "one definition for each setting")]
 pub(super) fn define() {
     GucRegistry::define_int_guc(
         c"ha.conflict_horizon",

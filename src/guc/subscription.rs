@@ -25,6 +25,7 @@ static SEQUENCE_STRIDE: GucSetting<i32> = GucSetting::<i32>::new(16);
 static SEQUENCE_BUFFER: GucSetting<i32> = GucSetting::<i32>::new(1000);
 static MAX_SLOT_RETAINED: GucSetting<i32> = GucSetting::<i32>::new(0);
 
+#[expect(clippy::too_many_lines, reason = "one definition for each setting")]
 pub(super) fn define() {
     GucRegistry::define_int_guc(
         c"ha.slot_timeout",

@@ -9,6 +9,7 @@
 //! database otherwise. If it crashes, the server restarts everything; it holds no state that must survive.
 
 mod announce_members;
+mod chores;
 pub(crate) mod cleanup_worker;
 mod compare_launcher;
 mod freeze_deadlocks;
@@ -34,9 +35,7 @@ use pgrx::prelude::*;
 
 use super::catalog::subscription_tables::{self, PendingTable};
 use super::catalog::worker_config::{self, KnownNode, PlannedSubscription};
-use super::catalog::{
-    ddl_log, exceptions, join_state, pending_cleanup, row_versions, schema_mode, sequences,
-};
+use super::catalog::{ddl_log, exceptions, join_state, schema_mode, sequences};
 use super::clock;
 use crate::guc;
 use crate::node::catalog::{self as node_catalog, Node};
@@ -46,21 +45,10 @@ use crate::node::identity::{self, Identity};
 use crate::pg::error::{LastLogged, Report};
 use crate::pg::{bgworker, latch, server, spi};
 use crate::router::monitor;
-use crate::shmem::{self, Status, databases, layout, subscription, tombstone_hints, watermarks};
+use crate::shmem::{self, Status, databases, layout, subscription};
 
 /// Longest time between two iterations.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Time between two attempts at the pending cleanup on other nodes.
-const CLEANUP_INTERVAL: Duration = Duration::from_secs(15);
-
-/// Shortest time between two starts of the unpark worker.
-const UNPARK_START_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Time between two purges of `ha.row_versions`.
-const PURGE_INTERVAL: Duration = Duration::from_secs(60);
-/// The same while more than one batch is left.
-const PURGE_BATCH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A worker that ran for so long was not failing: its next failure starts with the shortest delay again.
 const HEALTHY_RUNTIME: Duration = Duration::from_secs(30);
@@ -99,6 +87,31 @@ impl Supervised {
     }
 }
 
+/// Makes what was read known to the other processes, and stores the group's members.
+fn publish_catalogs(
+    database: &layout::Database,
+    identity: &Identity,
+    found: &CatalogState,
+    supervised: &mut HashMap<i32, Supervised>,
+    last_logged: &mut LastLogged,
+) {
+    if shmem::local_node().is_none() {
+        for subscription in &found.subscriptions {
+            if let Some(claimed) = Supervised::claim(subscription) {
+                quarantine::hold_back(claimed.shmem_index, subscription, &found.quarantined);
+                supervised.insert(subscription.id, claimed);
+            }
+        }
+    }
+    database.roles.publish(found.ddl_position, found.last_role_ddl);
+    publish(identity, &found.database, &found.nodes);
+    database.has_been_read.store(true, Release);
+    if let Err(error) = group_members::save(&found.members) {
+        last_logged.log("pg_ha could not store the group's members", error.into());
+    }
+}
+
+#[expect(clippy::too_many_lines, reason = "one line or two for each task")]
 pub(crate) fn run() {
     let Some(database) = shmem::database() else {
         bgworker::exit(0)
@@ -121,7 +134,6 @@ pub(crate) fn run() {
     let mut planned = Vec::new();
     let mut pending = Vec::new();
     let mut published = Vec::new();
-    let mut last_announcement = None;
     let mut copies = tablesync::TablesyncLauncher::default();
     let mut quarantined = quarantine::WatermarkHolds::default();
     let mut auto_retry = quarantine::AutoRetry::default();
@@ -136,9 +148,7 @@ pub(crate) fn run() {
     let mut history = prune_history::HistoryPruner::new();
     let mut gc = tombstone_gc::TombstoneGc::new();
     let mut generation = None;
-    let mut last_cleanup = None;
-    let mut purge_next = Instant::now() + PURGE_INTERVAL;
-    let mut last_unpark_start = None;
+    let mut chores = chores::Chores::new();
     let mut last_logged = LastLogged::default();
     loop {
         bgworker::handle_interrupts(1);
@@ -153,20 +163,7 @@ pub(crate) fn run() {
         if generation != Some(current) {
             match read_catalogs(&identity) {
                 Ok(Some(found)) => {
-                    if shmem::local_node().is_none() {
-                        for subscription in &found.subscriptions {
-                            if let Some(claimed) = Supervised::claim(subscription) {
-                                quarantine::hold_back(claimed.shmem_index, subscription, &found.quarantined);
-                                supervised.insert(subscription.id, claimed);
-                            }
-                        }
-                    }
-                    database.roles.publish(found.ddl_position, found.last_role_ddl);
-                    publish(&identity, &found.database, &found.nodes);
-                    database.has_been_read.store(true, Release);
-                    if let Err(error) = group_members::save(&found.members) {
-                        last_logged.log("pg_ha could not store the group's members", error.into());
-                    }
+                    publish_catalogs(database, &identity, &found, &mut supervised, &mut last_logged);
                     if let Err(error) = subscribers.announce_members(found.members) {
                         error.log_as("pg_ha could not send the group's members to subscribers");
                     }
@@ -235,40 +232,7 @@ pub(crate) fn run() {
             Ok(here) if generation.is_some() => next.min(gc.maintain(here, &planned)),
             _ => next,
         };
-        if last_cleanup.is_none_or(|at: Instant| at.elapsed() >= CLEANUP_INTERVAL) {
-            last_cleanup = Some(Instant::now());
-            if !pending_cleanup::is_empty() {
-                bgworker::start_cleanup_worker();
-            }
-        }
-        if generation.is_some()
-            && tombstone_hints::any_parked()
-            && !tombstone_hints::has_unpark_worker()
-            && last_unpark_start.is_none_or(|at: Instant| at.elapsed() >= UNPARK_START_INTERVAL)
-        {
-            last_unpark_start = Some(Instant::now());
-            bgworker::start_unpark_worker();
-        }
-        if !published.is_empty() && last_announcement.is_none_or(|at: Instant| at.elapsed() >= POLL_INTERVAL)
-        {
-            last_announcement = Some(Instant::now());
-            announce_sequences(&published, &mut last_logged);
-        }
-        if purge_next <= Instant::now() {
-            let purged = bgworker::read(|| row_versions::purge(watermarks::applied_watermark()))
-                .unwrap_or_else(|error| {
-                    error.log_as("pg_ha could not prune ha.row_versions");
-                    0
-                });
-            // As long as there is more, between other work.
-            let pause = if purged < row_versions::PURGE_BATCH {
-                PURGE_INTERVAL
-            } else {
-                PURGE_BATCH_INTERVAL
-            };
-            purge_next = Instant::now() + pause;
-        }
-        let next = next.min(purge_next.saturating_duration_since(Instant::now()));
+        let next = next.min(chores.maintain(generation.is_some(), &published, &mut last_logged));
         // Until the catalogs could be read, poll more often.
         latch::wait(if generation.is_none() {
             next.min(Duration::from_secs(1))

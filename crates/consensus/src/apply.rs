@@ -177,6 +177,7 @@ pub fn force(
 }
 
 /// Applies a command. After an error the state is unchanged.
+#[expect(clippy::too_many_lines, reason = "one arm for each command")]
 pub fn apply(state: &mut GroupState, command: &Command) -> Result<(), CommandError> {
     match command {
         Command::AddLearner(member) => add_learner(state, member),

@@ -112,6 +112,7 @@ fn read_wal_end(reader: &mut Reader<'_>) -> Result<WalEnd, WireError> {
 }
 
 /// Encodes a command for the log.
+#[expect(clippy::too_many_lines, reason = "one arm for each command")]
 pub fn encode_command(command: &Command) -> Vec<u8> {
     let tagged = |tag| Writer::new(VERSION, tag);
     let mut writer;
@@ -412,6 +413,7 @@ pub fn encode_state(state: &GroupState) -> Vec<u8> {
 }
 
 /// Decodes and validates a snapshot's state.
+#[expect(clippy::too_many_lines, reason = "the fields in the order of the format")]
 pub fn decode_state(bytes: &[u8]) -> Result<GroupState, WireError> {
     let (mut reader, tag) = Reader::new(bytes, VERSION)?;
     if tag != STATE && tag != STATE_WITH_ENTRIES {

@@ -247,6 +247,7 @@ fn by_database(pools: &[PoolSummary]) -> Vec<PoolSummary> {
 }
 
 /// Writes the result of SHOW.
+#[expect(clippy::too_many_lines, reason = "one table for each subject")]
 pub fn show(subject: Subject, snapshot: &Snapshot, config: &Config, out: &mut Vec<u8>) {
     use Cell::Number;
     let mode = if config.mode == PoolMode::Session {

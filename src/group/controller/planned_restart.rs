@@ -173,18 +173,7 @@ impl Controller {
             Some(_) => members,
             None => policy::order(primary, &members, &limits),
         };
-        let mut message = match reinit {
-            true => format!(
-                "{} will take a new base backup of {}",
-                names(state, &order),
-                name(state, primary)
-            ),
-            false => format!("restarting {}", names(state, &order)),
-        };
-        if state.voters().count() == 2 {
-            message.push_str("; a group of two voters accepts no commits while either is down");
-        }
-        message.push_str("; see ha.status_restart for the progress");
+        let message = announcement(state, &order, reinit.then_some(primary));
         let plan = RestartPlan::new(PgTimestamp(pg::now()), state.epoch.number, reinit, &order);
         Ok(json!([
             state.entries.get(RestartPlan::KEY),
@@ -311,4 +300,21 @@ impl Controller {
         };
         self.restart.facts.stop_error = stopped.err().map(|report| report.to_string());
     }
+}
+
+/// What the caller is told of a plan. `source`: the primary, if the members are to be copied from it.
+fn announcement(state: &GroupState, order: &[NodeId], source: Option<NodeId>) -> String {
+    let mut message = match source {
+        Some(primary) => format!(
+            "{} will take a new base backup of {}",
+            names(state, order),
+            name(state, primary)
+        ),
+        None => format!("restarting {}", names(state, order)),
+    };
+    if state.voters().count() == 2 {
+        message.push_str("; a group of two voters accepts no commits while either is down");
+    }
+    message.push_str("; see ha.status_restart for the progress");
+    message
 }

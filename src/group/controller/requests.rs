@@ -204,6 +204,7 @@ impl Requests {
 }
 
 /// Returns the outcome if there is one. Otherwise proposes the command when that is due.
+#[expect(clippy::too_many_lines, reason = "one arm for each goal")]
 fn advance(
     pending: &mut PendingRequest,
     core: &mut RaftDriver,

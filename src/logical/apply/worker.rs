@@ -141,6 +141,43 @@ pub(crate) fn configure_session() {
     bgworker::set(c"synchronous_commit", c"off");
 }
 
+/// Waits until a transaction's first message may be applied. Returns false if the receiver has exited meanwhile.
+fn await_turn(
+    message: &[u8],
+    apply: &mut Dispatcher,
+    delay: &mut Delay,
+    positions: &mut Positions,
+    sync_states: &mut SyncStates,
+) -> Result<bool, Report> {
+    let mut goes_on = |apply: &mut Dispatcher, positions: &mut Positions| {
+        bgworker::handle_interrupts(0);
+        // The queue cannot be polled while its message is borrowed.
+        if positions.shared().receiver_pid.load(Acquire) == 0 {
+            return Ok(false);
+        }
+        sync_states.refresh(positions, apply.tables()).map(|_| true)
+    };
+    if let Some(due) = due(delay, message) {
+        while let Some(left) = delay.left(due) {
+            latch::wait(left.min(positions.publish(true)?));
+            if !goes_on(apply, positions)? {
+                return Ok(false);
+            }
+        }
+        delay.over();
+    }
+    // The holder of the origin lock may wait for a tablesync worker that waits for this process.
+    if let Some(frame) = frame(message) {
+        while !apply.lock_origin(frame)? {
+            positions.publish(true)?;
+            if !goes_on(apply, positions)? {
+                return Ok(false);
+            }
+        }
+    }
+    Ok(true)
+}
+
 /// Applies messages until the receiver exits.
 fn serve(shared: &'static layout::Subscription, queue: Receiver) -> Result<(), Report> {
     let mut queue = Lookahead::new(queue);
@@ -204,32 +241,9 @@ fn serve(shared: &'static layout::Subscription, queue: Receiver) -> Result<(), R
         match queue.take(&mut apply) {
             ReceiveResult::Message(message) => {
                 if !apply.in_transaction()
-                    && let Some(due) = due(&delay, message)
+                    && !await_turn(message, &mut apply, &mut delay, &mut positions, &mut sync_states)?
                 {
-                    while let Some(left) = delay.left(due) {
-                        let next = positions.publish(true)?;
-                        latch::wait(left.min(next));
-                        bgworker::handle_interrupts(0);
-                        // The queue cannot be polled while its message is borrowed.
-                        if shared.receiver_pid.load(Acquire) == 0 {
-                            return Ok(());
-                        }
-                        sync_states.refresh(&mut positions, apply.tables())?;
-                    }
-                    delay.over();
-                }
-                if !apply.in_transaction()
-                    && let Some(frame) = frame(message)
-                {
-                    // The holder of the origin lock may wait for a tablesync worker that waits for this process.
-                    while !apply.lock_origin(frame)? {
-                        positions.publish(true)?;
-                        bgworker::handle_interrupts(0);
-                        if shared.receiver_pid.load(Acquire) == 0 {
-                            return Ok(());
-                        }
-                        sync_states.refresh(&mut positions, apply.tables())?;
-                    }
+                    return Ok(());
                 }
                 handle_message(&mut apply, &mut spool, &mut positions, &mut optimistic, message)?;
                 apply.unlock_origin();

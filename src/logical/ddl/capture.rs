@@ -290,20 +290,7 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
         };
         let rows = privileged(|| finished.describe(&mut entry, &mut run))?;
         entry.action = Action::Run(Box::new(run));
-        let own = rows.map(|rows| Captured {
-            entry,
-            rows,
-            changed: frame.changed_tables(),
-            columns: frame.observed.columns.clone(),
-            is_early: false,
-        });
-        // An event trigger at the start may have prepared what the statement needs.
-        let has_begun = frame.observed.has_begun;
-        let (early, late): (Vec<_>, Vec<_>) = frame
-            .nested
-            .into_iter()
-            .partition(|done| done.is_early && has_begun);
-        finish(early.into_iter().chain(own).chain(late).collect())
+        finish(frame.with_own(entry, rows))
     }))
 }
 
@@ -540,4 +527,24 @@ pub(super) fn is_sent_setting(name: &str) -> bool {
     name == "search_path"
         || name == DEFAULT_TABLESPACE
         || SETTINGS.contains(&name) && server::setting(name).is_some()
+}
+
+impl Frame {
+    /// The statement and those that it has run, in the order in which they must be replayed.
+    fn with_own(self, entry: Entry, rows: Option<Rows>) -> Vec<Captured> {
+        let own = rows.map(|rows| Captured {
+            entry,
+            rows,
+            changed: self.changed_tables(),
+            columns: self.observed.columns.clone(),
+            is_early: false,
+        });
+        // An event trigger at the start may have prepared what the statement needs.
+        let has_begun = self.observed.has_begun;
+        let (early, late): (Vec<_>, Vec<_>) = self
+            .nested
+            .into_iter()
+            .partition(|done| done.is_early && has_begun);
+        early.into_iter().chain(own).chain(late).collect()
+    }
 }

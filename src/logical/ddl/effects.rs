@@ -333,6 +333,18 @@ impl Finished<'_> {
         let view = self.filled_view(&tag, run, created.first())?;
         run.results.view = view.as_ref().map(name_of);
 
+        let assigned = self.assign(&created, run, &mut emptied);
+        Ok(Some(Rows {
+            assigned,
+            tables: emptied,
+            view: view.map(|view| view.oid),
+            updates,
+        }))
+    }
+
+    /// Notes the tables whose replication set may change, and adds the new ones to `emptied`.
+    fn assign(&self, created: &[Relation], run: &mut Run, emptied: &mut Vec<Oid>) -> Vec<(Oid, bool)> {
+        let facts = self.facts;
         let new = created
             .iter()
             .filter(|relation| matches!(relation.kind, 'r' | 'p'));
@@ -346,12 +358,7 @@ impl Finished<'_> {
         run.tables = named.collect();
         // A new partition is in its root's set from the start, so its rows were sent as they were written.
         emptied.extend(new.into_iter().filter(|table| membership::of(*table).is_none()));
-        Ok(Some(Rows {
-            assigned,
-            tables: emptied,
-            view: view.map(|view| view.oid),
-            updates,
-        }))
+        assigned
     }
 }
 

@@ -46,6 +46,7 @@ pub(super) struct Facts {
 ///
 /// # Safety
 /// `node` is a utility statement that is about to run.
+#[expect(clippy::too_many_lines, reason = "one arm for each kind of statement")]
 pub(super) unsafe fn examine(node: *mut pg_sys::Node) -> SqlResult<Facts> {
     let mut facts = Facts::default();
     macro_rules! node {

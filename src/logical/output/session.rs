@@ -100,7 +100,6 @@ fn started_node() -> Option<LocalNode> {
 impl Session {
     /// Reads the options of START_REPLICATION and agrees on a version.
     pub(crate) fn start(pairs: &[(String, String)], converts_text: bool) -> Result<Session, Report> {
-        let invalid = |message: String| Report::new(PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE, message);
         let Some(local) = started_node() else {
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
@@ -150,29 +149,7 @@ impl Session {
             ))
             .hint("Re-create the subscription."));
         }
-        let nodes = shmem::nodes();
-        let wanted = ForwardOrigins::from_names(&options.forward_origins, |name| {
-            let known = nodes.iter().find(|node| node.node_name.as_str() == name)?;
-            // Any member stands for its group.
-            let origin = nodes.iter().find(|node| {
-                node.group_name.as_str() == known.group_name.as_str()
-                    && matches!(node.kind.as_str(), "data" | "former")
-            });
-            NodeId::new(origin.unwrap_or(known).node_id).ok()
-        })
-        .map_err(|name| {
-            invalid(format!("cannot forward changes of unknown node \"{name}\""))
-                .detail(format!(
-                    "Node \"{}\" requests them, but node \"{}\" does not know that node.",
-                    options.node_name,
-                    local.node_name.as_str()
-                ))
-                .hint(
-                    "Change \"forward_origins\" with ha.sub_alter_options() on the subscriber. The known \
-                     nodes are listed in ha.nodes on the provider.",
-                )
-        })?;
-        let forward = OriginFilter::new(wanted, options.node_id);
+        let forward = OriginFilter::new(forwarded_origins(&options, &local)?, options.node_id);
         // From an older position the server would go on silently where the slot is.
         let confirmed = Lsn(slot::own_confirmed().unwrap_or_default());
         if options.applied_lsn < confirmed {
@@ -631,4 +608,34 @@ impl Session {
             columns: List::from(columns.as_slice()),
         })
     }
+}
+
+fn invalid(message: String) -> Report {
+    Report::new(PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE, message)
+}
+
+/// The origins that a subscriber has asked for by name.
+fn forwarded_origins(options: &PluginOptions, local: &LocalNode) -> Result<ForwardOrigins, Report> {
+    let nodes = shmem::nodes();
+    ForwardOrigins::from_names(&options.forward_origins, |name| {
+        let known = nodes.iter().find(|node| node.node_name.as_str() == name)?;
+        // Any member stands for its group.
+        let origin = nodes.iter().find(|node| {
+            node.group_name.as_str() == known.group_name.as_str()
+                && matches!(node.kind.as_str(), "data" | "former")
+        });
+        NodeId::new(origin.unwrap_or(known).node_id).ok()
+    })
+    .map_err(|name| {
+        invalid(format!("cannot forward changes of unknown node \"{name}\""))
+            .detail(format!(
+                "Node \"{}\" requests them, but node \"{}\" does not know that node.",
+                options.node_name,
+                local.node_name.as_str()
+            ))
+            .hint(
+                "Change \"forward_origins\" with ha.sub_alter_options() on the subscriber. The known \
+                     nodes are listed in ha.nodes on the provider.",
+            )
+    })
 }

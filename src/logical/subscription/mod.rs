@@ -57,6 +57,33 @@ pub(crate) struct NewSubscription {
     pub(crate) enabled: bool,
 }
 
+/// Keeps other transactions from creating a subscription of this name.
+fn lock_name(name: &str) -> SqlResult<()> {
+    if !spi::try_advisory_lock(fingerprint(&format!("ha.sub_create {name}")).cast_signed())? {
+        return Err(Report::new(
+            Code::ERRCODE_OBJECT_IN_USE,
+            format!("subscription \"{name}\" is being created by another session"),
+        )
+        .detail("That session's transaction has not ended yet.")
+        .hint("Wait for it to end, or choose another name."));
+    }
+    Ok(())
+}
+
+/// Moves the progress back if the new slot starts before it, and warns of that.
+fn rewind_progress(provider: &Node, slot_lsn: u64) -> SqlResult<()> {
+    if origins::rewind_progress(&provider.node_uid, slot_lsn)? {
+        Report::new(
+            Code::ERRCODE_WARNING,
+            format!("node \"{}\" was restored to an earlier state", provider.node_name),
+        )
+        .detail("This node has applied changes that the provider no longer has.")
+        .hint("Resynchronize the provider's tables with ha.sub_resync_table(), or reconcile them manually.")
+        .warn();
+    }
+    Ok(())
+}
+
 /// Creates a subscription and returns its id.
 pub(crate) fn sub_create(new: NewSubscription) -> SqlResult<i32> {
     let NewSubscription {
@@ -83,14 +110,7 @@ pub(crate) fn sub_create(new: NewSubscription) -> SqlResult<i32> {
     let local = require_local_node()?;
     let existing = subscriptions::all()?;
     require_capacity(&name, &existing)?;
-    if !spi::try_advisory_lock(fingerprint(&format!("ha.sub_create {name}")).cast_signed())? {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_IN_USE,
-            format!("subscription \"{name}\" is being created by another session"),
-        )
-        .detail("That session's transaction has not ended yet.")
-        .hint("Wait for it to end, or choose another name."));
-    }
+    lock_name(&name)?;
 
     let mut peer = Peer::connect(&dsn, Purpose::Sql, InterruptMode::Interruptible)?;
     let (provider, response) = validate_provider(&mut peer, &local, &existing, &sets)?;
@@ -112,10 +132,9 @@ pub(crate) fn sub_create(new: NewSubscription) -> SqlResult<i32> {
     }
     let slot_lsn = slots::create(&dsn, &slot)?;
     // After slot creation: for a table that joins a set later, the slot has every change since it joined.
-    let to_copy = if synchronize_data {
-        tablesync::published(&mut peer, &sets, None)?
-    } else {
-        Vec::new()
+    let to_copy = match synchronize_data {
+        true => tablesync::published(&mut peer, &sets, None)?,
+        false => Vec::new(),
     };
     // Sequences in the sets are fetched even without a copy: values sent before the slot existed are not sent again.
     let sequences = match join_state::read()?.map(|join| join.step) {
@@ -156,15 +175,7 @@ pub(crate) fn sub_create(new: NewSubscription) -> SqlResult<i32> {
         options: SubscriptionOptions::default(),
     };
     warn_of_gap(&provider, slot_lsn)?;
-    if origins::rewind_progress(&provider.node_uid, slot_lsn)? {
-        Report::new(
-            Code::ERRCODE_WARNING,
-            format!("node \"{}\" was restored to an earlier state", provider.node_name),
-        )
-        .detail("This node has applied changes that the provider no longer has.")
-        .hint("Resynchronize the provider's tables with ha.sub_resync_table(), or reconcile them manually.")
-        .warn();
-    }
+    rewind_progress(&provider, slot_lsn)?;
     let id = subscriptions::insert(&new, slot_lsn)?;
     sequences::set_all(&sequences)?;
     if synchronize_data {

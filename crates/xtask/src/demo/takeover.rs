@@ -59,6 +59,10 @@ pub(super) fn page(member: &Instance) -> String {
     format!("http://localhost:{}/ui", member.port + operator::HTTP_OFFSET)
 }
 
+#[expect(
+    clippy::too_many_lines,
+    reason = "a script, in the order in which it is shown"
+)]
 pub(super) fn play(group: &Group, prefix: &Prefix, user: &ServerUser) -> Result<()> {
     let entry = group.members.last().context("a group has members")?;
     let port = entry.port + operator::ROUTER_OFFSET;

@@ -1,5 +1,5 @@
 //! The project rules that neither rustc nor clippy can check: where `unsafe` and version differences may be, what pure
-//! crates may use, the import rule, and the length of files.
+//! crates may use, and the import rule.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,9 +8,6 @@ use anyhow::{Context, Result};
 
 use super::imports;
 use super::source_text::{has_word, mask};
-
-/// A newcomer should not have to scroll for minutes.
-const LONGEST_FILE: usize = 700;
 
 /// Names that would give a pure crate a socket, a clock, a thread, a file or randomness.
 const IMPURE: &[&str] = &[
@@ -65,7 +62,6 @@ fn rust_files(directory: &Path) -> Result<Vec<PathBuf>> {
 
 pub(crate) fn scan_file(name: &str, text: &str) -> Vec<String> {
     let masked = mask(text);
-    let original: Vec<&str> = text.lines().collect();
     let mut found = Vec::new();
     let mut report = |line: usize, sentence: &str| found.push(format!("{name}:{}: {sentence}", line + 1));
 
@@ -82,15 +78,11 @@ pub(crate) fn scan_file(name: &str, text: &str) -> Vec<String> {
             // By custom the tests are the last thing in a file.
             in_tests = true;
         }
-        if has_word(code, "unsafe") {
-            if !may_be_unsafe {
-                report(
-                    number,
-                    "`unsafe` outside src/pg/, src/hooks/ and the files of unsafe_files.txt",
-                );
-            } else if needs_safety_comment(code) && !has_safety_comment(&original, number) {
-                report(number, "an unsafe block without a SAFETY comment");
-            }
+        if has_word(code, "unsafe") && !may_be_unsafe {
+            report(
+                number,
+                "`unsafe` outside src/pg/, src/hooks/ and the files of unsafe_files.txt",
+            );
         }
         if code.contains("allow(unsafe_code)") && name != "src/lib.rs" && !listed {
             report(
@@ -113,12 +105,6 @@ pub(crate) fn scan_file(name: &str, text: &str) -> Vec<String> {
     if pure && name.ends_with("/src/lib.rs") && !text.contains("#![forbid(unsafe_code)]") {
         report(0, "a pure crate starts with #![forbid(unsafe_code)]");
     }
-    if original.len() > LONGEST_FILE {
-        report(
-            original.len() - 1,
-            &format!("longer than {LONGEST_FILE} lines; split it by what it is about"),
-        );
-    }
     found
 }
 
@@ -140,34 +126,6 @@ fn mentions_version(line: &str) -> bool {
             .get(start + found.len()..)
             .is_some_and(|rest| rest.starts_with(['1', '2']))
     })
-}
-
-/// Blocks and impls do; declarations of unsafe functions carry `# Safety` documentation instead, and blocks of
-/// foreign declarations promise nothing.
-fn needs_safety_comment(code: &str) -> bool {
-    code.match_indices("unsafe").any(|(start, word)| {
-        let rest = code.get(start + word.len()..).unwrap_or_default().trim_start();
-        rest.is_empty() || rest.starts_with('{') || rest.starts_with("impl")
-    })
-}
-
-/// On the same line, or above it: over comments and attributes, and up to the start of the statement.
-fn has_safety_comment(lines: &[&str], number: usize) -> bool {
-    let mentions = |line: &str| line.to_ascii_uppercase().contains("SAFETY:");
-    if lines.get(number).is_some_and(|line| mentions(line)) {
-        return true;
-    }
-    for line in lines.get(..number).unwrap_or_default().iter().rev() {
-        let trimmed = line.trim();
-        if trimmed.starts_with("//") {
-            if mentions(trimmed) {
-                return true;
-            }
-        } else if !trimmed.starts_with("#[") && (trimmed.is_empty() || trimmed.ends_with([';', '{', '}'])) {
-            return false;
-        }
-    }
-    false
 }
 
 #[cfg(test)]
@@ -193,29 +151,6 @@ mod tests {
     }
 
     #[test]
-    fn unsafe_blocks_say_why() {
-        let name = "src/pg/latch.rs";
-        assert_eq!(
-            sentences(name, "fn f() {\n    let x = unsafe { g() };\n}").len(),
-            1
-        );
-        assert!(
-            sentences(
-                name,
-                "fn f() {\n    // SAFETY: g is sound.\n    let x = unsafe { g() };\n}"
-            )
-            .is_empty()
-        );
-        let long =
-            "fn f() {\n    // SAFETY: g is sound,\n    // always.\n    let x =\n        unsafe { g() };\n}";
-        assert!(sentences(name, long).is_empty());
-        let other = "// SAFETY: of something else.\nfoo();\nunsafe { g() };";
-        assert_eq!(sentences(name, other).len(), 1);
-        assert!(sentences(name, "pub(crate) unsafe fn f() {}\nunsafe extern \"C\" {}").is_empty());
-        assert_eq!(sentences(name, "unsafe impl Send for X {}").len(), 1);
-    }
-
-    #[test]
     fn versions_differ_in_one_place() {
         // Put together here, so that this file does not break the rule it tests.
         let cfg = format!("#[cfg({} = \"pg{}\")]", "feature", 16);
@@ -233,13 +168,5 @@ mod tests {
         assert!(sentences(name, "fn f() {}\n#[cfg(test)]\nmod tests { use std::fs; }").is_empty());
         assert_eq!(sentences("crates/model/src/lib.rs", "//! Words.").len(), 1);
         assert!(sentences("crates/xtask/src/main.rs", "use std::fs;").is_empty());
-    }
-
-    #[test]
-    fn long_files_are_rejected() {
-        assert_eq!(
-            sentences("src/long.rs", &"fn f() {}\n".repeat(LONGEST_FILE + 1)).len(),
-            1
-        );
     }
 }

@@ -1,17 +1,25 @@
 //! Row changes in the dispatcher: filters a change, resolves its conflicts, applies it and records the outcome.
 
 use pg_ha_model::{Lsn, PgTimestamp};
-use pg_ha_replication::conflict::types::{Conflict, ConflictType, Operation};
+use pg_ha_replication::conflict::types::{Conflict, ConflictType, Operation, VersionVector};
 use pg_ha_replication::conflict::{Outcome, WriteAction};
 use pg_ha_replication::origin::dedup::{DedupAction, MergeHazard};
+use pg_ha_replication::protocol::codec::Prior;
 
+use super::state::{OpenTransaction, StreamState};
 use super::{ApplierError, Dispatcher, dedup, two_phase};
 use crate::logical::apply::exec::table::RowChange;
 use crate::logical::apply::exec::target::LookupKey;
 use crate::logical::apply::preimage::OwnedPreImage;
 use crate::logical::apply::resolve::{CausalContext, StreamResolver};
-use crate::logical::conflict::parked_rows;
 use crate::shmem::watermarks;
+
+fn is_missing(conflict: Conflict) -> bool {
+    matches!(
+        conflict.kind,
+        ConflictType::UpdateMissing | ConflictType::DeleteMissing
+    )
+}
 
 impl Dispatcher {
     /// See [`Prefetcher::is_wanted`](crate::logical::apply::prefetch::Prefetcher::is_wanted).
@@ -55,16 +63,15 @@ impl Dispatcher {
             return Ok(());
         };
         open.changes += 1;
-        let (remote, path) = (open.version, open.path_info(owned_pre_image.is_some()));
-        let origin_lsn = open.origin_lsn;
+        let (remote, origin_lsn) = (open.version, open.origin_lsn);
+        let path = open.path_info(owned_pre_image.is_some());
         let searches_whole_row = operation != Operation::Insert && self.stream.retry.is_none() && {
             let target = self.tables.open(relation)?.0;
             target.is_mirrored && matches!(target.key, LookupKey::Full)
         };
-        let dependency = if searches_whole_row {
-            self.dependency(end_lsn)?
-        } else {
-            None
+        let dependency = match searches_whole_row {
+            true => self.dependency(end_lsn)?,
+            false => None,
         };
         let Some(open) = &self.transaction.open else {
             return Ok(());
@@ -85,23 +92,9 @@ impl Dispatcher {
             two_phase::check_preparable(target, target.is_mirrored && operation == Operation::Insert)?;
         }
         let pre_image = owned_pre_image.as_ref().and_then(OwnedPreImage::pre_image);
-        let context = CausalContext::Stream {
-            seen: &self.stream.seen,
-            forwarder: path.forwarded.then_some(self.stream.provider),
-            complete: &open.complete,
-            // While the provider has quarantined changes, its version vector overstates what it has.
-            gaps: self.stream.provider_watermark < watermarks::reported_gap(self.stream.provider),
-            ahead: match watermarks::reported_ahead(self.stream.provider) {
-                PgTimestamp::BEGIN => false,
-                ahead => ahead > self.stream.overlapping.others_reached(),
-            },
-            out_of_order: self.stream.retry.is_some() || open.quarantined_upstream,
-            watermark: self.stream.provider_watermark,
-            resumes: self.stream.resumes,
-            predates_subscription: pre_image
-                .and_then(|pre_image| pre_image.after)
-                .filter(|tombstone| self.stream.overlapping.predates_subscriptions(tombstone.version)),
-        };
+        let context = self
+            .stream
+            .causal_context(&self.stream.seen, open, path.forwarded, pre_image);
         let mut resolver = StreamResolver::new(
             remote,
             action,
@@ -120,46 +113,17 @@ impl Dispatcher {
                 .apply(target, table, relation, change, &mut resolver)?
         };
         let detected = resolver.into_detected();
-        if is_prepare && parked_rows::take_touched() {
-            return Err(ApplierError::NotBeforeCommit(format!(
-                "a row of table \"{}\" is parked or would have to be parked",
-                target.name
-            )));
+        if is_prepare {
+            two_phase::require_applied_as_sent(target, operation, &outcome, &detected)?;
         }
         let plan = match outcome {
             Outcome::Execute(plan) => plan,
             Outcome::NeedRow => return Err(two_phase::needs_toast_fetch(target)),
-            Outcome::Reject(_) | Outcome::CallResolver(_) if is_prepare => {
-                return Err(ApplierError::NotBeforeCommit(format!(
-                    "a conflict on table \"{}\" cannot be resolved before commit",
-                    target.name
-                )));
-            }
             Outcome::Reject(refusal) => return Err(ApplierError::unresolvable(target, refusal)),
             Outcome::CallResolver(kind) => return Err(ApplierError::resolver_unavailable(target, kind)),
         };
-        let is_missing = |conflict: Conflict| {
-            matches!(
-                conflict.kind,
-                ConflictType::UpdateMissing | ConflictType::DeleteMissing
-            )
-        };
         if let Some(dependency) = dependency.filter(|_| plan.conflict.is_some_and(is_missing)) {
             return Err(self.stream.causality.missing_row(dependency, &target.name));
-        }
-        let applied_as_sent = match operation {
-            Operation::Insert => matches!(plan.write, WriteAction::Insert | WriteAction::Update),
-            Operation::Update => plan.write == WriteAction::Update,
-            Operation::Delete => plan.write == WriteAction::Delete,
-        };
-        if is_prepare && (!detected.is_empty() || !applied_as_sent) {
-            let what = detected
-                .first()
-                .map_or("unexpected local row", |detected| detected.conflict.kind.as_str());
-            return Err(ApplierError::NotBeforeCommit(format!(
-                "{what} on table {}",
-                target.name
-            )));
         }
         for detected in &detected {
             self.conflicts
@@ -181,5 +145,34 @@ impl Dispatcher {
         }
         let table = self.tables.described(relation)?.1;
         Err(ApplierError::awaits_copy(&table.namespace, &table.name))
+    }
+}
+
+impl StreamState {
+    /// What the writer of a change of this transaction had seen.
+    fn causal_context<'a>(
+        &self,
+        seen: &'a VersionVector,
+        open: &'a OpenTransaction,
+        is_forwarded: bool,
+        pre_image: Option<Prior<'_>>,
+    ) -> CausalContext<'a> {
+        CausalContext::Stream {
+            seen,
+            forwarder: is_forwarded.then_some(self.provider),
+            complete: &open.complete,
+            // While the provider has quarantined changes, its version vector overstates what it has.
+            gaps: self.provider_watermark < watermarks::reported_gap(self.provider),
+            ahead: match watermarks::reported_ahead(self.provider) {
+                PgTimestamp::BEGIN => false,
+                ahead => ahead > self.overlapping.others_reached(),
+            },
+            out_of_order: self.retry.is_some() || open.quarantined_upstream,
+            watermark: self.provider_watermark,
+            resumes: self.resumes,
+            predates_subscription: pre_image
+                .and_then(|pre_image| pre_image.after)
+                .filter(|tombstone| self.overlapping.predates_subscriptions(tombstone.version)),
+        }
     }
 }

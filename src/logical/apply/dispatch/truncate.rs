@@ -18,7 +18,8 @@ use crate::logical::apply::exec::target::Target;
 use crate::logical::apply::exec::truncate::delete_rows::{self, DeleteRowsError, RecordedVersions};
 use crate::logical::apply::exec::truncate::scan::{self, ScannedRow};
 use crate::logical::apply::resolve::DetectedConflict;
-use crate::logical::catalog::{parked_rows, tombstones};
+use crate::logical::catalog::parked_rows;
+use crate::logical::catalog::tombstones::{self, LaterGenerations};
 use crate::logical::conflict::parked_rows as conflict_parked_rows;
 use crate::pg::bgworker;
 use crate::shmem::tombstone_hints;
@@ -31,6 +32,14 @@ fn recorded_versions(target: &Target, version: Version) -> Result<RecordedVersio
         key.as_ref(),
         version,
     )?)
+}
+
+/// What a TRUNCATE removes from one table.
+enum Removal {
+    Nothing,
+    All,
+    OlderRows,
+    AllBut(LaterGenerations),
 }
 
 impl Dispatcher {
@@ -48,71 +57,15 @@ impl Dispatcher {
         let version = open.version;
         let (mut ids, mut late, mut with_generations) = (Vec::with_capacity(all), Vec::new(), Vec::new());
         for id in truncate.relations.iter() {
-            if self.tables.may_truncate(id, end_lsn)? {
-                self.tables.resolve(id)?;
-                let merges = !self.tables.target(id)?.merges.is_empty();
-                match self.check_duplicate_truncate(id)? {
-                    DedupAction::Skip => {}
-                    // Keep the rows of later transactions that another path delivered: they are not applied again. The
-                    // later changes of this transaction are, if the table has a key.
-                    DedupAction::Late | DedupAction::Reapply | DedupAction::RecheckDelete if !merges => {
-                        late.push(id)
-                    }
-                    action => {
-                        let target = self.tables.target(id)?;
-                        exec::lock_to_truncate(target);
-                        // The previous holder of the lock may have copied the table.
-                        self.tables.resolve(id)?;
-                        let target = self.tables.target(id)?;
-                        if target.sync_progress.covers(version.origin, position) {
-                            continue;
-                        }
-                        if merges {
-                            // It ends every row generation whose end its writer had not seen, however new the row is.
-                            let root = row_key::key_expression(target).map_or(target.oid, |key| key.relation);
-                            // A path that filters out TRUNCATE has numbered the steps differently.
-                            let step = match action {
-                                DedupAction::Apply => exec::step_of_truncate(target.oid),
-                                _ => 0,
-                            };
-                            let mut later = bgworker::with_latest_snapshot(|| {
-                                tombstones::later_generations(root, version, step)
-                            })?;
-                            let keys: HashSet<Vec<u8>> = later.keys.iter().cloned().collect();
-                            self.report_truncate_conflicts(id, |row, here| {
-                                // Its writer's later change has arrived by a path that filters out TRUNCATE.
-                                if action != DedupAction::Apply && matches!(here, RowVersion::Known(here) if here.origin == version.origin && here > version) {
-                                    later.keys.extend(row.key().map(|key| key.exact));
-                                    return true;
-                                }
-                                if later.tables.contains(&row.table()) {
-                                    return true;
-                                }
-                                let key = (!keys.is_empty()).then(|| row.key()).flatten();
-                                let key = key.filter(|key| key.all().any(|digest| keys.contains(digest)));
-                                // The DELETE that follows computes exact digests.
-                                later.keys.extend(key.iter().map(|key| key.exact.clone()).filter(|key| !keys.contains(key)));
-                                key.is_some()
-                            })?;
-                            match later.is_empty() {
-                                true => ids.push(id),
-                                false => with_generations.push((id, later)),
-                            }
-                            continue;
-                        }
-                        let newer = self.report_truncate_conflicts(
-                            id,
-                            |_, row| matches!(row, RowVersion::Known(row) if row > version),
-                        )?;
-                        // It acts as a delete of every key at its commit time, so newer rows stay.
-                        match newer {
-                            true => late.push(id),
-                            false => ids.push(id),
-                        }
-                    }
-                }
-            } else {
+            if !self.tables.may_truncate(id, end_lsn)? {
                 self.skip_for_copy(id)?;
+                continue;
+            }
+            match self.removal(id, version, position)? {
+                Removal::Nothing => {}
+                Removal::All => ids.push(id),
+                Removal::OlderRows => late.push(id),
+                Removal::AllBut(later) => with_generations.push((id, later)),
             }
         }
         if is_prepare && ids.len() < all {
@@ -189,6 +142,89 @@ impl Dispatcher {
         }
         exec::truncate(&targets, truncate.flags & Truncate::RESTART_SEQS != 0)?;
         Ok(())
+    }
+
+    /// Locks a table, and decides which of its rows go.
+    fn removal(&mut self, id: u32, version: Version, position: Lsn) -> Result<Removal, ApplierError> {
+        self.tables.resolve(id)?;
+        let merges = !self.tables.target(id)?.merges.is_empty();
+        let action = self.check_duplicate_truncate(id)?;
+        match action {
+            DedupAction::Skip => return Ok(Removal::Nothing),
+            // Keep the rows of later transactions that another path delivered: they are not applied again. The later
+            // changes of this transaction are, if the table has a key.
+            DedupAction::Late | DedupAction::Reapply | DedupAction::RecheckDelete if !merges => {
+                return Ok(Removal::OlderRows);
+            }
+            _ => {}
+        }
+        exec::lock_to_truncate(self.tables.target(id)?);
+        // The previous holder of the lock may have copied the table.
+        self.tables.resolve(id)?;
+        if self
+            .tables
+            .target(id)?
+            .sync_progress
+            .covers(version.origin, position)
+        {
+            return Ok(Removal::Nothing);
+        }
+        if merges {
+            let later = self.later_generations(id, version, action)?;
+            return Ok(if later.is_empty() {
+                Removal::All
+            } else {
+                Removal::AllBut(later)
+            });
+        }
+        // It acts as a delete of every key at its commit time, so newer rows stay.
+        let is_newer = |_: &ScannedRow<'_>, row| matches!(row, RowVersion::Known(row) if row > version);
+        Ok(match self.report_truncate_conflicts(id, is_newer)? {
+            true => Removal::OlderRows,
+            false => Removal::All,
+        })
+    }
+
+    /// The rows that stay in a table with merge columns.
+    fn later_generations(
+        &mut self,
+        id: u32,
+        version: Version,
+        action: DedupAction,
+    ) -> Result<LaterGenerations, ApplierError> {
+        let target = self.tables.target(id)?;
+        // It ends every row generation whose end its writer had not seen, however new the row is.
+        let root = row_key::key_expression(target).map_or(target.oid, |key| key.relation);
+        // A path that filters out TRUNCATE has numbered the steps differently.
+        let step = match action {
+            DedupAction::Apply => exec::step_of_truncate(target.oid),
+            _ => 0,
+        };
+        let mut later =
+            bgworker::with_latest_snapshot(|| tombstones::later_generations(root, version, step))?;
+        let keys: HashSet<Vec<u8>> = later.keys.iter().cloned().collect();
+        self.report_truncate_conflicts(id, |row, here| {
+            // Its writer's later change has arrived by a path that filters out TRUNCATE.
+            if action != DedupAction::Apply
+                && matches!(here, RowVersion::Known(here) if here.origin == version.origin && here > version)
+            {
+                later.keys.extend(row.key().map(|key| key.exact));
+                return true;
+            }
+            if later.tables.contains(&row.table()) {
+                return true;
+            }
+            let key = (!keys.is_empty()).then(|| row.key()).flatten();
+            let key = key.filter(|key| key.all().any(|digest| keys.contains(digest)));
+            // The DELETE that follows computes exact digests.
+            later.keys.extend(
+                key.iter()
+                    .map(|key| key.exact.clone())
+                    .filter(|key| !keys.contains(key)),
+            );
+            key.is_some()
+        })?;
+        Ok(later)
     }
 
     /// Reports a conflict for each removed row that the writer had not seen. Returns true if any row `stays`.

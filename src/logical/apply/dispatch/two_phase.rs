@@ -5,7 +5,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_model::NodeId;
 use pg_ha_replication::apply::skip::SkipAction;
-use pg_ha_replication::conflict::types::Version;
+use pg_ha_replication::conflict::types::{Operation, Version};
+use pg_ha_replication::conflict::{Outcome, WriteAction};
 use pg_ha_replication::protocol::codec::Begin;
 use pgrx::PgSqlErrorCode;
 
@@ -14,8 +15,10 @@ use crate::logical::apply::exec;
 use crate::logical::apply::exec::table::InsertMode;
 use crate::logical::apply::exec::target::{LookupKey, Target};
 use crate::logical::apply::paths::PathOrigin;
+use crate::logical::apply::resolve::DetectedConflict;
 use crate::logical::apply::two_phase::commit;
 use crate::logical::catalog::subscription_tables;
+use crate::logical::conflict::parked_rows;
 use crate::pg::error::Report;
 use crate::pg::xact;
 use crate::pg::{bgworker, run_as};
@@ -249,4 +252,32 @@ pub(super) fn needs_toast_fetch(target: &Target) -> ApplierError {
 /// The reason for deferring a transaction that changes a table being copied.
 pub(super) fn being_copied() -> ApplierError {
     ApplierError::NotBeforeCommit("one of its tables is being copied".to_owned())
+}
+
+/// Fails unless a change of a transaction that is to be prepared met no conflict.
+pub(super) fn require_applied_as_sent(
+    target: &Target,
+    operation: Operation,
+    outcome: &Outcome,
+    detected: &[DetectedConflict],
+) -> Result<(), ApplierError> {
+    let table = &target.name;
+    let is_as_sent = |write| match operation {
+        Operation::Insert => matches!(write, WriteAction::Insert | WriteAction::Update),
+        Operation::Update => write == WriteAction::Update,
+        Operation::Delete => write == WriteAction::Delete,
+    };
+    let reason = match (outcome, detected.first()) {
+        _ if parked_rows::take_touched() => {
+            format!("a row of table \"{table}\" is parked or would have to be parked")
+        }
+        (Outcome::NeedRow, _) => return Err(needs_toast_fetch(target)),
+        (Outcome::Reject(_) | Outcome::CallResolver(_), _) => {
+            format!("a conflict on table \"{table}\" cannot be resolved before commit")
+        }
+        (Outcome::Execute(_), Some(first)) => format!("{} on table {table}", first.conflict.kind.as_str()),
+        (Outcome::Execute(plan), None) if is_as_sent(plan.write) => return Ok(()),
+        (Outcome::Execute(_), None) => format!("unexpected local row on table {table}"),
+    };
+    Err(ApplierError::NotBeforeCommit(reason))
 }

@@ -207,17 +207,7 @@ impl OpenTable {
             };
             let local_row =
                 pg_sys::ExecInitExtraTupleSlot(estate, desc, pg_sys::table_slot_callbacks(relation));
-            let defaults = target
-                .defaulted
-                .iter()
-                .filter_map(|column| {
-                    let expression = pg_sys::build_column_default(relation, *column as i32 + 1);
-                    (!expression.is_null()).then(|| {
-                        let planned = pg_sys::expression_planner(expression.cast());
-                        (*column, pg_sys::ExecInitExpr(planned, core::ptr::null_mut()))
-                    })
-                })
-                .collect();
+            let defaults = default_expressions(target, relation);
             pg_sys::MemoryContextSwitchTo(transaction);
             if plans {
                 pg_sys::PopActiveSnapshot();
@@ -334,5 +324,29 @@ pub(super) unsafe fn per_tuple_context(estate: *mut pg_sys::EState) -> *mut pg_s
         } else {
             context
         }
+    }
+}
+
+/// The defaults of the columns that the provider does not send, in the current memory context.
+///
+/// # Safety
+/// `relation` is the target's, and open.
+unsafe fn default_expressions(
+    target: &Target,
+    relation: pg_sys::Relation,
+) -> Vec<(usize, *mut pg_sys::ExprState)> {
+    // SAFETY: the columns are the relation's.
+    unsafe {
+        target
+            .defaulted
+            .iter()
+            .filter_map(|column| {
+                let expression = pg_sys::build_column_default(relation, *column as i32 + 1);
+                (!expression.is_null()).then(|| {
+                    let planned = pg_sys::expression_planner(expression.cast());
+                    (*column, pg_sys::ExecInitExpr(planned, core::ptr::null_mut()))
+                })
+            })
+            .collect()
     }
 }

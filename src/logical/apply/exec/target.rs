@@ -231,13 +231,7 @@ impl Target {
             if !partitioned && form.relpersistence as u8 != pg_sys::RELPERSISTENCE_PERMANENT {
                 return Err(ApplyError::NotLogged(name));
             }
-            let memory = pg_sys::AllocSetContextCreateInternal(
-                pg_sys::TopMemoryContext,
-                c"pg_ha target table".as_ptr(),
-                pg_sys::ALLOCSET_SMALL_MINSIZE as usize,
-                pg_sys::ALLOCSET_SMALL_INITSIZE as usize,
-                pg_sys::ALLOCSET_SMALL_MAXSIZE as usize,
-            );
+            let memory = target_memory();
             let is_mirrored = schema_mode::covers_keyless_tables();
             run_as::set_mirrored(is_mirrored);
             let apply_user = ApplyUser::for_owner(form.relowner);
@@ -251,11 +245,7 @@ impl Target {
                 key: LookupKey::None,
                 search_plan: SearchPlan::default(),
                 is_mirrored,
-                checks: if is_mirrored {
-                    checks::select(open)
-                } else {
-                    Vec::new()
-                },
+                checks: Vec::new(),
                 has_row_log: row_identity::has_row_log(relation),
                 key_columns: (0..remote.columns.len())
                     .filter(|col_idx| remote.columns[*col_idx].key)
@@ -270,6 +260,9 @@ impl Target {
                 remote: Rc::clone(remote),
                 partitions: RefCell::default(),
             };
+            if is_mirrored {
+                target.checks = checks::select(open);
+            }
             let desc = (*relation).rd_att;
             let natts = (*desc).natts as usize;
             let mut columns = Vec::with_capacity(remote.columns.len());
@@ -312,15 +305,7 @@ impl Target {
                 column.with_domains = stored_value::may_have_domain(type_oid).then_some(type_oid);
             }
             target.defaulted = (0..natts)
-                .filter(|index| {
-                    let attribute = compat::attribute(desc, *index);
-                    !sent[*index]
-                        && !attribute.attisdropped
-                        && attribute.attgenerated == 0
-                        && (attribute.atthasdef
-                            || attribute.attidentity != 0
-                            || may_have_default(attribute.atttypid))
-                })
+                .filter(|index| !sent[*index] && gets_default(compat::attribute(desc, *index)))
                 .collect();
             target.key = key_of(relation, remote, &columns, memory);
             if matches!(target.key, LookupKey::Full) && !partitioned {
@@ -329,10 +314,8 @@ impl Target {
             target.merges =
                 merge::map_columns(open, columns.iter().map(|column| (column.index, column.typmod)));
             for merged in &mut target.merges {
-                merged.counted = remote
-                    .columns
-                    .get(merged.col_idx())
-                    .is_none_or(|column| column.counted);
+                let sent = remote.columns.get(merged.col_idx());
+                merged.counted = sent.is_none_or(|column| column.counted);
             }
             target.columns = columns;
             Ok(target)
@@ -656,4 +639,24 @@ fn kind_name(kind: u8) -> &'static str {
         pg_sys::RELKIND_COMPOSITE_TYPE => "composite type",
         _ => "relation",
     }
+}
+
+fn target_memory() -> pg_sys::MemoryContext {
+    // SAFETY: the parent always exists, and the name is a literal.
+    unsafe {
+        pg_sys::AllocSetContextCreateInternal(
+            pg_sys::TopMemoryContext,
+            c"pg_ha target table".as_ptr(),
+            pg_sys::ALLOCSET_SMALL_MINSIZE as usize,
+            pg_sys::ALLOCSET_SMALL_INITSIZE as usize,
+            pg_sys::ALLOCSET_SMALL_MAXSIZE as usize,
+        )
+    }
+}
+
+/// Whether a column has a value to compute when a row arrives without it.
+fn gets_default(attribute: &pg_sys::FormData_pg_attribute) -> bool {
+    !attribute.attisdropped
+        && attribute.attgenerated == 0
+        && (attribute.atthasdef || attribute.attidentity != 0 || may_have_default(attribute.atttypid))
 }

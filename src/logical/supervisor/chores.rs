@@ -1,0 +1,91 @@
+//! The supervisor's periodic work that needs no state but the time of its last run.
+
+use std::time::{Duration, Instant};
+
+use pgrx::pg_sys::Oid;
+
+use super::{POLL_INTERVAL, announce_sequences};
+use crate::logical::catalog::{pending_cleanup, row_versions};
+use crate::pg::bgworker;
+use crate::pg::error::LastLogged;
+use crate::shmem::{tombstone_hints, watermarks};
+
+/// Time between two attempts at the pending cleanup on other nodes.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Shortest time between two starts of the unpark worker.
+const UNPARK_START_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Time between two purges of `ha.row_versions`.
+const PURGE_INTERVAL: Duration = Duration::from_secs(60);
+/// The same while more than one batch is left.
+const PURGE_BATCH_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(super) struct Chores {
+    last_cleanup: Option<Instant>,
+    last_unpark_start: Option<Instant>,
+    last_announcement: Option<Instant>,
+    purge_next: Instant,
+}
+
+impl Chores {
+    pub(super) fn new() -> Self {
+        Self {
+            last_cleanup: None,
+            last_unpark_start: None,
+            last_announcement: None,
+            purge_next: Instant::now() + PURGE_INTERVAL,
+        }
+    }
+
+    /// Does what is due, and returns the time until the next purge. `published`: the sequences in replication sets.
+    pub(super) fn maintain(
+        &mut self,
+        has_read_catalogs: bool,
+        published: &[Oid],
+        last_logged: &mut LastLogged,
+    ) -> Duration {
+        if self
+            .last_cleanup
+            .is_none_or(|at: Instant| at.elapsed() >= CLEANUP_INTERVAL)
+        {
+            self.last_cleanup = Some(Instant::now());
+            if !pending_cleanup::is_empty() {
+                bgworker::start_cleanup_worker();
+            }
+        }
+        if has_read_catalogs
+            && tombstone_hints::any_parked()
+            && !tombstone_hints::has_unpark_worker()
+            && self
+                .last_unpark_start
+                .is_none_or(|at: Instant| at.elapsed() >= UNPARK_START_INTERVAL)
+        {
+            self.last_unpark_start = Some(Instant::now());
+            bgworker::start_unpark_worker();
+        }
+        if !published.is_empty()
+            && self
+                .last_announcement
+                .is_none_or(|at: Instant| at.elapsed() >= POLL_INTERVAL)
+        {
+            self.last_announcement = Some(Instant::now());
+            announce_sequences(published, last_logged);
+        }
+        if self.purge_next <= Instant::now() {
+            let purged = bgworker::read(|| row_versions::purge(watermarks::applied_watermark()))
+                .unwrap_or_else(|error| {
+                    error.log_as("pg_ha could not prune ha.row_versions");
+                    0
+                });
+            // As long as there is more, between other work.
+            let pause = if purged < row_versions::PURGE_BATCH {
+                PURGE_INTERVAL
+            } else {
+                PURGE_BATCH_INTERVAL
+            };
+            self.purge_next = Instant::now() + pause;
+        }
+        self.purge_next.saturating_duration_since(Instant::now())
+    }
+}
