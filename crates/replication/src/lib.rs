@@ -7,6 +7,7 @@
 pub mod apply;
 pub mod compare;
 pub mod conflict;
+pub mod consistency;
 pub mod ddl;
 pub mod dump_script;
 pub mod interleave;

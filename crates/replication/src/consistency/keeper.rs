@@ -1,0 +1,235 @@
+//! The keeper: one group's policy for one token. It decides when to ask for it, admit writers, and hand it over.
+
+use super::token::{GroupId, Token};
+
+/// The time between two requests. A restart or failover of the holder forgets them.
+pub const REQUEST_INTERVAL_MS: u64 = 500;
+
+/// The least and the most time for which a group keeps a token that another wants. Between them it is one round trip.
+const TENURE_MS: (u64, u64) = (10, 250);
+
+/// How much longer it stays for sessions that were waiting and have not run yet.
+const ADMISSION_MS: u64 = 100;
+
+/// How long new writers are held back while earlier ones finish. It doubles after each attempt that fails.
+const DRAIN_MS: (u64, u64) = (200, 3200);
+
+/// The time between two looks at writers that must finish, and at those that have outlasted an attempt.
+const POLL_MS: (u64, u64) = (1, 20);
+
+/// What a group knows at one moment. Times are in milliseconds.
+#[derive(Debug, Clone, Copy)]
+pub struct Facts {
+    pub now: u64,
+    pub here: GroupId,
+    pub token: Token,
+    /// This group has applied every write that it has received.
+    pub is_complete: bool,
+    /// A session waits for the token.
+    pub is_awaited: bool,
+    /// A token that was handed over now would arrive soon.
+    pub can_receive: bool,
+    /// The group that is next, if the token can leave.
+    pub successor: Option<GroupId>,
+    /// A writer that outlasted the last attempt is still running.
+    pub has_long_writer: bool,
+    pub round_trip: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Action {
+    Request,
+    Withdraw,
+    /// Hand the token over if no writer runs.
+    HandOver(GroupId),
+    /// Remember the running writers, for [`Facts::has_long_writer`].
+    NoteWriters,
+}
+
+/// The outcome of a step. Perform the action after [`Keeper::is_open`] has been published.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Step {
+    pub action: Option<Action>,
+    /// When the next step is due, unless the facts change earlier.
+    pub again_in: Option<u64>,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Phase {
+    /// The token is elsewhere, or cannot be used.
+    Closed {
+        asked_at: Option<u64>,
+    },
+    Open {
+        until: u64,
+    },
+    Draining {
+        until: u64,
+    },
+}
+
+/// It needs no state from before a restart.
+#[derive(Debug, Clone)]
+pub struct Keeper {
+    number: i64,
+    phase: Phase,
+    drain_time: u64,
+}
+
+impl Default for Keeper {
+    fn default() -> Keeper {
+        Keeper {
+            number: 0,
+            phase: Phase::Closed { asked_at: None },
+            drain_time: DRAIN_MS.0,
+        }
+    }
+}
+
+impl Keeper {
+    /// Whether new writers are admitted.
+    pub fn is_open(&self) -> bool {
+        matches!(self.phase, Phase::Open { .. })
+    }
+
+    pub fn step(&mut self, facts: &Facts) -> Step {
+        let has_moved = std::mem::replace(&mut self.number, facts.token.number) != facts.token.number;
+        if has_moved && !matches!(self.phase, Phase::Closed { .. }) {
+            *self = Keeper {
+                number: self.number,
+                ..Keeper::default()
+            };
+        }
+        let (action, again_in) = match (facts.token.holder == facts.here, facts.is_complete) {
+            (false, _) => self.ask(facts),
+            (true, true) => self.hold(facts),
+            (true, false) => {
+                self.phase = Phase::Closed { asked_at: None };
+                (
+                    facts.successor.map(Action::HandOver),
+                    facts.successor.map(|_| POLL_MS.1),
+                )
+            }
+        };
+        Step { action, again_in }
+    }
+
+    fn ask(&mut self, facts: &Facts) -> (Option<Action>, Option<u64>) {
+        let before = match self.phase {
+            Phase::Closed { asked_at } => asked_at,
+            _ => None,
+        };
+        let is_wanted = facts.is_awaited && facts.is_complete && facts.can_receive;
+        let (action, asked_at) = match before {
+            _ if !is_wanted => (before.map(|_| Action::Withdraw), None),
+            Some(at) if facts.now < at + REQUEST_INTERVAL_MS => (None, before),
+            _ => (Some(Action::Request), Some(facts.now)),
+        };
+        self.phase = Phase::Closed { asked_at };
+        let next = asked_at.map(|at| at + REQUEST_INTERVAL_MS - facts.now);
+        (action, next.or(facts.is_awaited.then_some(POLL_MS.1)))
+    }
+
+    fn hold(&mut self, facts: &Facts) -> (Option<Action>, Option<u64>) {
+        let now = facts.now;
+        match (self.phase, facts.successor) {
+            (Phase::Closed { .. }, _) => {
+                self.phase = Phase::Open {
+                    until: now + facts.round_trip.clamp(TENURE_MS.0, TENURE_MS.1),
+                };
+                self.hold(facts)
+            }
+            (Phase::Open { .. }, None) => {
+                self.drain_time = DRAIN_MS.0;
+                (None, None)
+            }
+            (Phase::Open { until }, Some(_)) if now < until => (None, Some(until - now)),
+            (Phase::Open { until }, Some(_)) if facts.is_awaited && now < until + ADMISSION_MS => {
+                (None, Some(POLL_MS.0))
+            }
+            (Phase::Open { .. }, Some(_)) if facts.has_long_writer => (None, Some(POLL_MS.1)),
+            (Phase::Open { .. }, Some(_)) => {
+                self.phase = Phase::Draining {
+                    until: now + self.drain_time,
+                };
+                self.hold(facts)
+            }
+            (Phase::Draining { .. }, None) => {
+                self.phase = Phase::Open { until: now };
+                (None, None)
+            }
+            (Phase::Draining { until }, Some(next)) if now < until => {
+                (Some(Action::HandOver(next)), Some(POLL_MS.0))
+            }
+            (Phase::Draining { .. }, Some(_)) => {
+                self.phase = Phase::Open {
+                    until: now + TENURE_MS.0,
+                };
+                self.drain_time = (self.drain_time * 2).min(DRAIN_MS.1);
+                (Some(Action::NoteWriters), Some(POLL_MS.1))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn wanted_by_another(now: u64) -> Facts {
+        Facts {
+            now,
+            here: 1,
+            token: Token::new(1),
+            is_complete: true,
+            is_awaited: false,
+            can_receive: true,
+            successor: Some(2),
+            has_long_writer: false,
+            round_trip: 80,
+        }
+    }
+
+    #[test]
+    fn a_token_stays_for_a_round_trip() {
+        let mut keeper = Keeper::default();
+        assert_eq!(keeper.step(&wanted_by_another(0)).again_in, Some(80));
+        assert!(keeper.is_open());
+        assert_eq!(
+            keeper.step(&wanted_by_another(80)).action,
+            Some(Action::HandOver(2))
+        );
+        assert!(!keeper.is_open());
+    }
+
+    #[test]
+    fn one_long_transaction_stalls_its_group_once() {
+        let mut keeper = Keeper::default();
+        let closed = (0..10_000).filter(|now| {
+            keeper.step(&Facts {
+                has_long_writer: *now > 280,
+                ..wanted_by_another(*now)
+            });
+            !keeper.is_open()
+        });
+        assert_eq!(closed.count(), 200);
+        assert_eq!(
+            keeper.step(&wanted_by_another(10_000)).action,
+            Some(Action::HandOver(2))
+        );
+    }
+
+    #[test]
+    fn a_group_that_lacks_writes_neither_asks_nor_writes() {
+        let mut keeper = Keeper::default();
+        let lacking = Facts {
+            is_complete: false,
+            is_awaited: true,
+            ..wanted_by_another(0)
+        };
+        assert_eq!(keeper.step(&lacking).action, Some(Action::HandOver(2)));
+        assert!(!keeper.is_open());
+        let token = lacking.token.handed_to(2);
+        assert_eq!(keeper.step(&Facts { token, ..lacking }).action, None);
+    }
+}
