@@ -238,6 +238,10 @@ CREATE FUNCTION ha.follow_schema_mode() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
     AS $$
 BEGIN
+    IF NOT NEW.automatic THEN
+        DELETE FROM ha.table_consistency;
+        DELETE FROM ha.write_sets;
+    END IF;
     -- Not where the library is not loaded.
     IF current_setting('ha.node_name', true) IS NOT NULL THEN
         PERFORM ha.assign_keyless_tables();
@@ -245,7 +249,8 @@ BEGIN
     RETURN NULL;
 END
 $$;
-COMMENT ON FUNCTION ha.follow_schema_mode() IS 'trigger: moves tables without a key to the set that fits the new schema mode';
+COMMENT ON FUNCTION ha.follow_schema_mode() IS
+    'trigger: moves tables without a key to the set that fits the new schema mode. In mode manual no table is strict';
 CREATE TRIGGER follow_schema_mode AFTER UPDATE OF automatic ON ha.schema_state
     FOR EACH ROW WHEN (OLD.automatic <> NEW.automatic) EXECUTE FUNCTION ha.follow_schema_mode();
 ALTER TABLE ha.schema_state ENABLE ALWAYS TRIGGER follow_schema_mode;
@@ -356,6 +361,161 @@ COMMENT ON FUNCTION ha.database_check(integer) IS
     'fails unless this server could replicate one more database with so many other groups. The error names the setting '
     'to raise or the node to upgrade';
 REVOKE ALL ON FUNCTION ha.database_check(integer) FROM PUBLIC;
+
+-- Consistency -------------------------------------------------------------------------------------------------
+
+CREATE TABLE ha.write_sets (
+    write_set_id    bigint PRIMARY KEY,
+    write_set       name NOT NULL UNIQUE,
+    slot            integer NOT NULL UNIQUE,
+    covers_database boolean NOT NULL DEFAULT false,
+    token_number    bigint NOT NULL,
+    holder          integer NOT NULL,
+    giver           integer NOT NULL,
+    lacks           integer
+);
+COMMENT ON TABLE ha.write_sets IS 'internal: the write sets and their tokens. Use ha.status_write_sets instead';
+
+CREATE TABLE ha.table_consistency (
+    relation     regclass PRIMARY KEY,
+    write_set_id bigint
+);
+COMMENT ON TABLE ha.table_consistency IS
+    'internal: the tables that have a consistency level of their own. Without a write set it is eventual';
+GRANT SELECT ON ha.write_sets, ha.table_consistency TO pg_monitor;
+
+CREATE FUNCTION ha.forget_dropped_levels() RETURNS event_trigger
+    LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS $$
+DECLARE
+    dropped oid[] := ARRAY(SELECT objid FROM pg_event_trigger_dropped_objects()
+                            WHERE object_type = 'table' AND NOT is_temporary AND schema_name <> 'ha');
+BEGIN
+    IF dropped <> '{}' AND to_regclass('ha.table_consistency') IS NOT NULL THEN
+        DELETE FROM ha.table_consistency WHERE relation = ANY (dropped);
+    END IF;
+END
+$$;
+COMMENT ON FUNCTION ha.forget_dropped_levels() IS 'event trigger: forgets the consistency levels of dropped tables';
+CREATE EVENT TRIGGER ha_forget_dropped_levels ON sql_drop EXECUTE FUNCTION ha.forget_dropped_levels();
+ALTER EVENT TRIGGER ha_forget_dropped_levels ENABLE ALWAYS;
+COMMENT ON EVENT TRIGGER ha_forget_dropped_levels IS 'forgets the consistency levels of dropped tables';
+
+CREATE FUNCTION ha.set_consistency(level text) RETURNS void
+    LANGUAGE c VOLATILE AS 'MODULE_PATHNAME', 'set_consistency_wrapper';
+COMMENT ON FUNCTION ha.set_consistency(text) IS
+    'sets the consistency of this database on all groups: eventual or strict. strict puts all present and future tables '
+    'that have no level of their own into the write set default, and makes advisory locks and NOTIFY span the cluster';
+REVOKE ALL ON FUNCTION ha.forget_dropped_levels(), ha.set_consistency(text) FROM PUBLIC;
+
+CREATE FUNCTION ha.table_set_consistency(relation regclass, level text, write_set name DEFAULT 'default') RETURNS void
+    LANGUAGE c VOLATILE AS 'MODULE_PATHNAME', 'table_set_consistency_wrapper';
+COMMENT ON FUNCTION ha.table_set_consistency(regclass, text, name) IS
+    'sets the consistency of a table on all groups, whatever the database''s is: eventual, or strict in a write set. '
+    'The table''s owner may call it';
+
+CREATE FUNCTION ha.write_set_of(relation regclass) RETURNS name
+    LANGUAGE c STRICT STABLE PARALLEL RESTRICTED AS 'MODULE_PATHNAME', 'write_set_of_wrapper';
+COMMENT ON FUNCTION ha.write_set_of(regclass) IS 'returns the write set of a strict table, and NULL for any other';
+
+CREATE OR REPLACE VIEW ha.tables AS
+    SELECT c.oid::pg_catalog.regclass AS relation, s.set_name,
+           CASE WHEN c.relreplident = 'f' THEN 'full'
+                ELSE coalesce((SELECT CASE WHEN i.indisreplident THEN 'index' ELSE 'primary key' END
+                                 FROM pg_catalog.pg_index i
+                                WHERE i.indrelid = c.oid AND i.indisvalid AND i.indimmediate
+                                  AND (i.indisreplident AND c.relreplident = 'i' OR i.indisprimary AND c.relreplident = 'd')),
+                              'nothing') END AS replica_identity,
+           s.set_name IS NOT NULL AND c.relpersistence = 'p' AS replicated,
+           CASE WHEN c.relpersistence = 'u' THEN 'unlogged'
+                WHEN s.set_name IS NOT NULL THEN
+                    'its set does not send ' ||
+                    nullif(concat_ws(', ', CASE WHEN NOT s.replicate_insert THEN 'INSERT' END,
+                                     CASE WHEN NOT s.replicate_update THEN 'UPDATE' END,
+                                     CASE WHEN NOT s.replicate_delete THEN 'DELETE' END,
+                                     CASE WHEN NOT s.replicate_truncate THEN 'TRUNCATE' END), '')
+                WHEN EXISTS (SELECT FROM pg_catalog.pg_depend d
+                              WHERE d.classid = c.tableoid AND d.objid = c.oid AND d.deptype = 'e')
+                    THEN 'belongs to an extension'
+                ELSE 'in no replication set' END AS reason,
+           CASE WHEN ha.write_set_of(c.oid) IS NULL THEN 'eventual' ELSE 'strict' END AS consistency,
+           ha.write_set_of(c.oid) AS write_set
+      FROM pg_catalog.pg_class c
+      JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+      LEFT JOIN LATERAL (
+           SELECT DISTINCT r.* FROM ha.replication_set_tables m JOIN ha.replication_sets r USING (set_id)
+            WHERE m.relation = ANY (c.oid::pg_catalog.regclass ||
+                                    ARRAY(SELECT pg_catalog.pg_partition_ancestors(c.oid) WHERE c.relispartition))
+              AND (m.relation = c.oid OR m.include_partitions)) s ON true
+     WHERE c.relkind IN ('r', 'p') AND c.relpersistence <> 't'
+       AND n.nspname NOT IN ('pg_catalog', 'information_schema', 'ha');
+COMMENT ON COLUMN ha.tables.consistency IS 'eventual or strict';
+COMMENT ON COLUMN ha.tables.write_set IS 'NULL unless the table is strict';
+
+CREATE FUNCTION ha.write_set_states(OUT slot integer, OUT moves bigint, OUT waiting integer, OUT blocked_by text)
+    RETURNS SETOF record
+    LANGUAGE c VOLATILE PARALLEL RESTRICTED AS 'MODULE_PATHNAME', 'write_set_states_wrapper';
+COMMENT ON FUNCTION ha.write_set_states() IS 'internal: who waits for each token. Use ha.status_write_sets instead';
+REVOKE ALL ON FUNCTION ha.write_set_states() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.write_set_states() TO pg_monitor;
+
+CREATE VIEW ha.status_write_sets AS
+    SELECT s.write_set,
+           coalesce((SELECT group_name FROM ha.node_catalog WHERE node_id = s.holder),
+                    (SELECT group_name FROM ha.parted_nodes WHERE node_id = s.holder LIMIT 1)) AS holder,
+           s.token_number, coalesce(t.tables, 0) AS tables, w.moves, w.waiting, w.blocked_by
+      FROM ha.write_sets s
+      JOIN ha.write_set_states() w USING (slot)
+      LEFT JOIN (SELECT ha.write_set_of(relation) AS write_set, count(DISTINCT relation) AS tables
+                   FROM ha.replication_set_tables GROUP BY 1) t USING (write_set);
+COMMENT ON VIEW ha.status_write_sets IS 'one row per write set: where its token is, and what waits for it here';
+COMMENT ON COLUMN ha.status_write_sets.holder IS 'the group that holds the token, as far as this node knows';
+COMMENT ON COLUMN ha.status_write_sets.token_number IS 'grows by one with each move of the token';
+COMMENT ON COLUMN ha.status_write_sets.tables IS 'the number of its tables, without partitions';
+COMMENT ON COLUMN ha.status_write_sets.moves IS 'how often the token has come to this server since it started';
+COMMENT ON COLUMN ha.status_write_sets.waiting IS 'the sessions of this server that wait for the token';
+COMMENT ON COLUMN ha.status_write_sets.blocked_by IS
+    'what those sessions wait for; on the holder, what keeps the token from another group. NULL if nothing does';
+GRANT SELECT ON ha.status_write_sets TO pg_monitor;
+
+CREATE FUNCTION ha.commit_position() RETURNS text
+    LANGUAGE c VOLATILE AS 'MODULE_PATHNAME', 'commit_position_wrapper';
+COMMENT ON FUNCTION ha.commit_position() IS
+    'returns a position that follows everything that this node has committed or applied, for ha.wait_for_position()';
+
+CREATE FUNCTION ha.wait_for_position("position" text, timeout interval DEFAULT NULL) RETURNS boolean
+    LANGUAGE c VOLATILE AS 'MODULE_PATHNAME', 'wait_for_position_wrapper';
+COMMENT ON FUNCTION ha.wait_for_position(text, interval) IS
+    'waits until this node has everything before a result of ha.commit_position(). Returns false after the timeout';
+
+-- The planner puts these in the place of the server's functions, whose OID it passes first.
+CREATE FUNCTION ha.advisory_call(original oid) RETURNS void
+    LANGUAGE c STRICT VOLATILE AS 'MODULE_PATHNAME', 'ha_redirected_call';
+CREATE FUNCTION ha.advisory_call(original oid, key bigint) RETURNS void
+    LANGUAGE c STRICT VOLATILE AS 'MODULE_PATHNAME', 'ha_redirected_call';
+CREATE FUNCTION ha.advisory_call(original oid, key1 integer, key2 integer) RETURNS void
+    LANGUAGE c STRICT VOLATILE AS 'MODULE_PATHNAME', 'ha_redirected_call';
+CREATE FUNCTION ha.advisory_test(original oid, key bigint) RETURNS boolean
+    LANGUAGE c STRICT VOLATILE AS 'MODULE_PATHNAME', 'ha_redirected_call';
+CREATE FUNCTION ha.advisory_test(original oid, key1 integer, key2 integer) RETURNS boolean
+    LANGUAGE c STRICT VOLATILE AS 'MODULE_PATHNAME', 'ha_redirected_call';
+CREATE FUNCTION ha.notify(original oid, channel text, payload text) RETURNS void
+    LANGUAGE c VOLATILE AS 'MODULE_PATHNAME', 'ha_redirected_call';
+COMMENT ON FUNCTION ha.advisory_call(oid) IS 'internal: runs in the place of pg_advisory_unlock_all()';
+COMMENT ON FUNCTION ha.advisory_call(oid, bigint) IS 'internal: runs in the place of a function that waits for an advisory lock';
+COMMENT ON FUNCTION ha.advisory_call(oid, integer, integer) IS
+    'internal: runs in the place of a function that waits for an advisory lock';
+COMMENT ON FUNCTION ha.advisory_test(oid, bigint) IS
+    'internal: runs in the place of a function that tries or releases an advisory lock';
+COMMENT ON FUNCTION ha.advisory_test(oid, integer, integer) IS
+    'internal: runs in the place of a function that tries or releases an advisory lock';
+COMMENT ON FUNCTION ha.notify(oid, text, text) IS 'internal: runs in the place of pg_notify()';
+
+CREATE FUNCTION ha.lock_request(request text) RETURNS bigint
+    LANGUAGE c VOLATILE AS 'MODULE_PATHNAME', 'lock_request_wrapper';
+COMMENT ON FUNCTION ha.lock_request(text) IS 'internal: takes or releases an advisory lock for a session of another group';
+REVOKE ALL ON FUNCTION ha.lock_request(text) FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.lock_request(text) TO ha_replication;
 
 -- Backups -----------------------------------------------------------------------------------------------------
 

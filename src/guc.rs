@@ -3,6 +3,7 @@
 mod backup;
 mod compare;
 mod conflict;
+mod consistency;
 mod ddl;
 mod group;
 mod node;
@@ -19,6 +20,7 @@ use pgrx::guc::GucSetting;
 pub(crate) use backup::*;
 pub(crate) use compare::*;
 pub(crate) use conflict::*;
+pub(crate) use consistency::*;
 pub(crate) use ddl::*;
 pub(crate) use group::*;
 pub(crate) use node::*;
@@ -32,6 +34,7 @@ pub(crate) fn register() {
     backup::define();
     compare::define();
     conflict::define();
+    consistency::define();
     ddl::define();
     group::define();
     node::define();

@@ -7,6 +7,7 @@ use crate::group::fence::{self, reads};
 use crate::group::{recovery_settings, rejoin, restart, settings};
 use crate::guc;
 use crate::hooks::{executor, object_access, permissions, planner, redact_log, shmem, utility, xact};
+use crate::logical::catalog::write_sets;
 use crate::logical::clock;
 use crate::logical::output::holdback;
 use crate::pg::error::{self, Report};
@@ -29,6 +30,7 @@ extern "C-unwind" fn _PG_init() {
         .raise();
     }
     guc::register();
+    guc::follow_consistency(write_sets::is_database_strict);
     redact_log::register();
     if restart::is_starting_postmaster() && server::is_ordinary() {
         restart::register();

@@ -16,6 +16,7 @@ pub(crate) mod subscription;
 pub(crate) mod table_stats;
 pub(crate) mod tablesync;
 mod text;
+pub(crate) mod tokens;
 pub(crate) mod tombstone_hints;
 pub(crate) mod watermarks;
 

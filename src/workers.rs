@@ -8,6 +8,7 @@ use crate::logical::apply::early::worker as early_worker;
 use crate::logical::apply::quarantine::retry_worker;
 use crate::logical::apply::{unpark_worker, worker as apply_worker};
 use crate::logical::compare::background;
+use crate::logical::consistency::worker as token_worker;
 use crate::logical::join::worker as join_worker;
 use crate::logical::supervisor::{self, cleanup_worker};
 use crate::logical::tablesync::{ranges, worker as tablesync_worker};
@@ -110,6 +111,13 @@ pub extern "C-unwind" fn pg_ha_cleaner_main(_argument: pg_sys::Datum) {
 pub extern "C-unwind" fn pg_ha_joiner_main(_argument: pg_sys::Datum) {
     initialize_for_database();
     join_worker::run();
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_token_worker_main(_argument: pg_sys::Datum) {
+    initialize_for_database();
+    token_worker::run();
 }
 
 #[pg_guard]

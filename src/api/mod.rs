@@ -10,6 +10,7 @@ mod arguments;
 mod backup;
 mod compare;
 mod conflict;
+mod consistency;
 mod ddl;
 mod group;
 mod install_script;

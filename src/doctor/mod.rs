@@ -4,6 +4,7 @@
 mod archive;
 mod backup;
 mod compare;
+mod consistency;
 mod databases;
 mod divergence;
 pub(crate) mod group;
@@ -171,6 +172,7 @@ fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
         checks.extend(slots::checks());
         checks.extend(compare::checks()?);
         checks.extend(large_objects::check()?);
+        checks.extend(consistency::checks()?);
         checks.extend(schema::checks(scope >= Scope::Connections)?);
         if scope == Scope::Group && !is_further && group::reaches_all(&checks) {
             checks.extend(databases::on_some_groups(&local)?);

@@ -16,7 +16,6 @@
 //!
 //! PostgreSQL's wait trusts a setting and the names that clients give. So the second check also verifies that enough
 //! members have the commit ([`crate::shmem::streams`]), and waits for them if they have not.
-//! members have the commit ([`crate::shmem::streams`]), and waits for them if they have not.
 #![allow(unsafe_code)]
 
 pub(crate) mod reads;
@@ -228,12 +227,7 @@ fn end_commit(outcome: Outcome) {
         return;
     }
     if outcome != Outcome::Aborted && (!wait_for_members(outcome) || why_closed().is_some()) {
-        // SAFETY: what the server itself does where a commit must not be acknowledged (syncrep.c).
-        unsafe {
-            pg_sys::whereToSendOutput = pg_sys::CommandDest::DestNone;
-            pg_sys::ProcDiePending = 1;
-            pg_sys::InterruptPending = 1;
-        }
+        crate::pg::xact::withhold_acknowledgement();
     }
     if CANCEL_DEFERRED.swap(false, Relaxed) {
         // Cancels the rest of the statement, if there is any (a procedure that commits and continues).

@@ -7,6 +7,7 @@ use pgrx::{pg_guard, pg_sys};
 
 use crate::logical::apply::exec::foreign_writes;
 use crate::logical::capture::{trigger_filter, trigger_guard};
+use crate::logical::consistency::admission;
 use crate::logical::ddl::expressions;
 use crate::logical::join::gate;
 use crate::logical::large_object::wrappers;
@@ -42,6 +43,9 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
     unsafe {
         if gate::must_check(&*(*query).plannedstmt, flags) {
             check_gate(query);
+        }
+        if admission::must_check(&*(*query).plannedstmt, flags) {
+            admit(query);
         }
         if expressions::must_check(&*(*query).plannedstmt) {
             check_within_ddl(query);
@@ -108,4 +112,12 @@ unsafe extern "C-unwind" fn before_owners_query(query: *mut pg_sys::QueryDesc) {
             run_as::supply_privileges(query);
         }
     }
+}
+
+/// # Safety
+/// The executor is about to start this query.
+#[pg_guard]
+unsafe extern "C-unwind" fn admit(query: *mut pg_sys::QueryDesc) {
+    // SAFETY: nothing else refers to the query during the hook.
+    or_raise(unsafe { admission::before_query(&mut *query) });
 }

@@ -10,6 +10,7 @@ use std::sync::OnceLock;
 use pgrx::{pg_guard, pg_sys};
 
 use crate::logical::capture::{delete_trigger, rewrite};
+use crate::logical::consistency::{admission, redirect};
 use crate::logical::ddl::observed::Access;
 use crate::logical::join::gate;
 use crate::logical::large_object::{capture as large_objects, wrappers};
@@ -55,7 +56,10 @@ unsafe extern "C-unwind" fn on_object_access(
         _ => {}
     }
     match access {
-        pg_sys::ObjectAccessType::OAT_TRUNCATE if is_relation => delete_trigger::on_truncate(object),
+        pg_sys::ObjectAccessType::OAT_TRUNCATE if is_relation => {
+            admission::before_truncate(object);
+            delete_trigger::on_truncate(object)
+        }
         pg_sys::ObjectAccessType::OAT_POST_CREATE if is_relation => {
             rewrite::alter_table::relation_created(object)
         }
@@ -72,6 +76,7 @@ unsafe extern "C-unwind" fn on_object_access(
             wrappers::function_called(object);
             rewrite::repack::function_called(object);
             sequence::function_called(object);
+            redirect::function_called(object);
             session::function_called(object);
         }
         _ => {}

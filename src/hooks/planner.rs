@@ -1,14 +1,15 @@
-//! The planner hook: redirects calls of `setval` to `ha.setval`, which keeps a sequence within its group's values.
+//! The planner hook: redirects calls of built-in functions, whose arguments no hook sees.
 //!
-//! No hook sees the arguments of a built-in function, and correcting the sequence afterwards would let other sessions
-//! draw another group's values meanwhile.
+//! `ha.setval` keeps a sequence within its group's values; correcting it afterwards would let other sessions draw another
+//! group's values meanwhile. Advisory locks and notifications can reach other groups.
 
 use std::ffi::{c_char, c_int};
 use std::sync::OnceLock;
 
 use pgrx::{pg_guard, pg_sys};
 
-use crate::pg::sequence;
+use crate::logical::consistency::redirect as consistency;
+use crate::pg::{self, sequence};
 
 // Declared here to be called without the guard that pgrx puts around each call.
 unsafe extern "C-unwind" {
@@ -21,6 +22,7 @@ unsafe extern "C-unwind" {
 }
 
 static PREVIOUS: OnceLock<pg_sys::planner_hook_type> = OnceLock::new();
+static PREVIOUS_NEEDS_CALL: OnceLock<pg_sys::needs_fmgr_hook_type> = OnceLock::new();
 
 /// Sets the hook. Called once, in `_PG_init`.
 pub(crate) fn register() {
@@ -28,6 +30,9 @@ pub(crate) fn register() {
     unsafe {
         if PREVIOUS.set(pg_sys::planner_hook).is_ok() {
             pg_sys::planner_hook = Some(on_plan);
+        }
+        if PREVIOUS_NEEDS_CALL.set(pg_sys::needs_fmgr_hook).is_ok() {
+            pg_sys::needs_fmgr_hook = Some(needs_call);
         }
     }
 }
@@ -44,6 +49,9 @@ unsafe extern "C-unwind" fn on_plan(
     unsafe {
         if may_call_setval(&*query, text) {
             redirect(query);
+        }
+        if consistency::may_apply() {
+            redirect_to_groups(query);
         }
         next(query, text, options, parameters)
     }
@@ -78,5 +86,29 @@ unsafe fn may_call_setval(query: &pg_sys::Query, text: *const c_char) -> bool {
 #[pg_guard]
 unsafe extern "C-unwind" fn redirect(query: *mut pg_sys::Query) {
     // SAFETY: the planner may change the query, so its hook may too.
-    unsafe { sequence::redirect_setval(query, c"ha") };
+    unsafe { sequence::redirect_setval(query) };
+}
+
+/// # Safety
+/// The planner is about to get this query.
+#[pg_guard]
+unsafe extern "C-unwind" fn redirect_to_groups(query: *mut pg_sys::Query) {
+    if consistency::applies() {
+        // SAFETY: the planner may change the query, so its hook may too.
+        unsafe { pg::redirect::each_call(query, consistency::redirect) };
+    }
+}
+
+/// The server does not inline a function for which this is true. Not guarded, since it is asked about every function.
+unsafe extern "C-unwind" fn needs_call(function: pg_sys::Oid) -> bool {
+    #[pg_guard]
+    extern "C-unwind" fn hides_calls(function: pg_sys::Oid) -> bool {
+        consistency::hides_calls(function)
+    }
+    // SAFETY: the hook that was there before, with its own argument.
+    let previous = |previous: unsafe extern "C-unwind" fn(pg_sys::Oid) -> bool| unsafe { previous(function) };
+    PREVIOUS_NEEDS_CALL.get().copied().flatten().is_some_and(previous)
+        || function.to_u32() >= pg_sys::FirstNormalObjectId
+            && consistency::may_apply()
+            && hides_calls(function)
 }

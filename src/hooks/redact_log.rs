@@ -1,4 +1,4 @@
-//! The log hook that masks passwords.
+//! The log hook that masks passwords, and gives the true reason for an error that pg_ha has caused by a signal.
 //!
 //! PostgreSQL logs each failed statement by default, and every statement with `log_statement`. Statements that pass a
 //! connection string to pg_ha are logged without its secrets, as is a `primary_conninfo` changed by a reload.
@@ -8,6 +8,8 @@ use std::sync::OnceLock;
 
 use pg_ha_model::conninfo::{mask, mask_statement};
 use pgrx::{pg_guard, pg_sys};
+
+use crate::logical::consistency::deadlock;
 
 static PREVIOUS: OnceLock<pg_sys::emit_log_hook_type> = OnceLock::new();
 
@@ -42,12 +44,31 @@ pub(crate) fn register() {
 unsafe extern "C-unwind" fn on_emit_log(data: *mut pg_sys::ErrorData) {
     // SAFETY: the server passes the message that it is about to write.
     unsafe {
+        explain_signal(&mut *data);
         hide_changed_conninfo(&mut *data);
         hide_secrets(&mut *data);
     }
     if let Some(Some(previous)) = PREVIOUS.get() {
         // SAFETY: the hook that was there before, called as the server would.
         unsafe { previous(data) };
+    }
+}
+
+/// A session that waits for a lock can only be woken by a cancel, and an idle one only be terminated.
+fn explain_signal(data: &mut pg_sys::ErrorData) {
+    if data.elevel >= pgrx::PgLogLevel::ERROR as i32
+        && let Some(reason) = deadlock::reason_of_signal(data.sqlerrcode)
+    {
+        // SAFETY: the current context is the error's, which the server resets when it has sent the message.
+        let copy = |text: Option<&str>| unsafe {
+            copy_to_context(text.unwrap_or_default(), pg_sys::CurrentMemoryContext)
+        };
+        data.sqlerrcode = reason.code() as i32;
+        (data.message, data.detail, data.hint) = (
+            copy(Some(reason.message())),
+            copy(reason.detail_text()),
+            copy(reason.hint_text()),
+        );
     }
 }
 

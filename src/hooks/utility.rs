@@ -11,6 +11,7 @@ use pgrx::{pg_guard, pg_sys};
 
 use crate::group::fence;
 use crate::logical::capture::{rewrite, trigger_guard};
+use crate::logical::consistency::{admission, commit, notify};
 use crate::logical::ddl;
 use crate::logical::join::gate;
 use crate::logical::{large_object, sequence};
@@ -22,11 +23,14 @@ use crate::router::{password, session};
 /// afterwards.
 type Feature = fn(&mut Statement) -> Option<AfterStep>;
 
-/// Called in this order; their later steps run in the reverse order. The fence is outermost. DDL
+/// Called in this order; their later steps run in the reverse order. The fence comes before any change. DDL
 /// capture precedes those that lock tables or change the statement.
 const FEATURES: &[Feature] = &[
+    commit::before_utility,
     fence::before_utility,
     gate::before_utility,
+    admission::before_utility,
+    notify::before_utility,
     session::before_utility,
     password::before_utility,
     ddl::shared_objects::before_utility,

@@ -10,6 +10,8 @@ use pgrx::{pg_guard, pg_sys};
 use crate::group::fence;
 use crate::logical::capture::insert_recheck;
 use crate::logical::conflict::{delete_buffer, parked_rows};
+use crate::logical::consistency::advisory::{self, proxies};
+use crate::logical::consistency::{admission, commit};
 use crate::logical::ddl::{commit_check, freezer};
 use crate::logical::large_object::capture as large_objects;
 use crate::logical::{clock, ddl, sequence};
@@ -40,7 +42,19 @@ const FEATURES: &[Feature] = &[
     },
     Feature {
         wants: |event| event == XACT_EVENT_PRE_PREPARE,
-        run: |_| ddl::capture::before_prepare(),
+        run: |_| {
+            ddl::capture::before_prepare();
+            advisory::before_prepare();
+        },
+    },
+    Feature {
+        wants: |event| event == XACT_EVENT_ABORT && admission::is_waiting(),
+        run: |_| admission::stop_waiting(),
+    },
+    // Before those that prepare for a commit, since it may refuse one.
+    Feature {
+        wants: commit::awaits,
+        run: commit::on_transaction_event,
     },
     // It writes rows, which the features below must see.
     Feature {
@@ -94,10 +108,11 @@ const FEATURES: &[Feature] = &[
 /// Registers the callbacks. Called once, in `_PG_init`.
 pub(crate) fn register() {
     crate::pg::message_encoding::register();
-    // SAFETY: both are functions of a library that is never unloaded.
+    // SAFETY: all are functions of a library that is never unloaded.
     unsafe {
         pg_sys::RegisterXactCallback(Some(on_transaction_event), std::ptr::null_mut());
         pg_sys::RegisterSubXactCallback(Some(on_subtransaction_event), std::ptr::null_mut());
+        pg_sys::RegisterResourceReleaseCallback(Some(on_release), std::ptr::null_mut());
     }
 }
 
@@ -127,6 +142,31 @@ extern "C-unwind" fn on_subtransaction_event(
     delete_buffer::on_subtransaction_event(event, subtransaction, parent);
     if event == pg_sys::SubXactEvent::SUBXACT_EVENT_ABORT_SUB {
         large_objects::on_subtransaction_abort(subtransaction);
+        admission::stop_waiting();
     }
     xact::on_subtransaction_event(event, subtransaction, parent);
+}
+
+/// The only callback that comes after a transaction's locks are released. Not guarded: every portal calls it three times.
+extern "C-unwind" fn on_release(
+    phase: pg_sys::ResourceReleasePhase::Type,
+    _is_commit: bool,
+    _is_top_level: bool,
+    _argument: *mut c_void,
+) {
+    if phase == pg_sys::ResourceReleasePhase::RESOURCE_RELEASE_AFTER_LOCKS
+        && (proxies::are_in_use() || commit::is_due())
+    {
+        after_locks();
+    }
+}
+
+#[pg_guard]
+extern "C-unwind" fn after_locks() {
+    // SAFETY: a variable of this process. The owner that is being released can take no wait event set any more.
+    let owner = unsafe { (&raw mut pg_sys::CurrentResourceOwner).replace(std::ptr::null_mut()) };
+    proxies::release_unheld();
+    commit::wait();
+    // SAFETY: as above.
+    unsafe { pg_sys::CurrentResourceOwner = owner };
 }

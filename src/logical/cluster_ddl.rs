@@ -3,7 +3,7 @@
 use pgrx::PgSqlErrorCode as Code;
 
 use crate::logical::catalog::ddl_log::{self, Action, Entry};
-use crate::logical::catalog::{repsets, schema_mode, worker_config};
+use crate::logical::catalog::{repsets, schema_mode, worker_config, write_sets};
 use crate::logical::ddl::protocol::{Reply, Request};
 use crate::logical::ddl::{capture, links, lock, privileged, replay, serve, sets};
 use crate::logical::schema_diff::{self, Aspect};
@@ -38,6 +38,14 @@ pub(crate) fn set_schema_mode(mode: String) -> SqlResult<()> {
         require_equal_schemas()?;
     }
     lock::acquire(None)?;
+    if !automatic && write_sets::are_in_use()? {
+        return Err(Report::new(
+            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "cannot switch to schema mode manual while there are strict tables",
+        )
+        .detail("Their tokens need subscriptions between all groups.")
+        .hint("Make them eventual first, with ha.set_consistency() and ha.table_set_consistency()."));
+    }
     if automatic {
         sequence::interleave_all()?;
         for table in sets::add_all_tables()? {

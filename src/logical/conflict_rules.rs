@@ -8,6 +8,7 @@ use pgrx::pg_sys::{self, Oid};
 
 use crate::guc;
 use crate::logical::catalog::conflict_rules::{self as rules, Column, Function, RuleSummary};
+use crate::logical::catalog::strict_checks;
 use crate::logical::repset::tables::{require_relation, unsuitable};
 use crate::node::local::reject_in_recovery;
 use crate::node::peer::connection::Peer;
@@ -58,6 +59,9 @@ pub(crate) fn log_old_values(relation: Oid, column: &str, on: bool) -> SqlResult
 
 fn set(relation: &Relation, column: &str, rule: MergeRule) -> SqlResult<()> {
     reject_in_recovery("change a merge rule")?;
+    if rule != MergeRule::LastUpdate {
+        strict_checks::require_eventual(relation.oid, "merge a column of")?;
+    }
     if let Some(error) = unsuitable(relation) {
         return Err(error);
     }

@@ -8,6 +8,7 @@ pub(crate) mod cluster_ddl;
 pub(crate) mod compare;
 pub(crate) mod conflict;
 pub(crate) mod conflict_rules;
+pub(crate) mod consistency;
 pub(crate) mod ddl;
 pub(crate) mod join;
 pub(crate) mod large_object;

@@ -21,6 +21,7 @@ mod quarantine;
 pub(crate) mod remote_cleanup;
 mod slot_retention;
 mod tablesync;
+mod token_launcher;
 mod tombstone_gc;
 mod wal_flush;
 
@@ -140,6 +141,7 @@ pub(crate) fn run() {
     let mut retention = slot_retention::SlotRetention::default();
     let mut subscribers = announce_members::MemberAnnouncer::default();
     let mut join = join_launcher::JoinLauncher::default();
+    let mut tokens = token_launcher::TokenLauncher::default();
     let mut comparisons = compare_launcher::CompareLauncher::default();
     let mut deadlocks = freeze_deadlocks::DeadlockWatch::default();
     let mut is_member = false;
@@ -173,6 +175,7 @@ pub(crate) fn run() {
                         shmem::tombstone_hints::reset_scope();
                     }
                     join.plan(found.join_step);
+                    tokens.plan(database, current, found.has_write_sets);
                     is_member = found.join_step.is_none_or(|step| step.accepts_writes());
                     planned = found.subscriptions;
                     pending = found.pending;
@@ -226,6 +229,7 @@ pub(crate) fn run() {
         };
         let next = others.into_iter().flatten().fold(next, Duration::min);
         let next = next.min(join.maintain(database).unwrap_or(POLL_INTERVAL));
+        let next = next.min(tokens.maintain(database).unwrap_or(POLL_INTERVAL));
         let next = next.min(comparisons.maintain(is_member).unwrap_or(POLL_INTERVAL));
         let next = next.min(deadlocks.maintain().unwrap_or(POLL_INTERVAL));
         let next = match NodeId::new(identity.group_id as u32) {
@@ -298,6 +302,7 @@ struct CatalogState {
     /// The sequences in replication sets.
     sequences: Vec<pg_sys::Oid>,
     join_step: Option<pg_ha_join::step::Step>,
+    has_write_sets: bool,
 }
 
 /// Reads the catalogs; None if the identity is none of the known nodes.
@@ -333,6 +338,7 @@ fn read_catalogs(identity: &Identity) -> Result<Option<CatalogState>, Report> {
             pending: subscription_tables::pending()?,
             sequences: sequences::published()?,
             join_step: join_state::read()?.map(|state| state.step),
+            has_write_sets: !super::catalog::write_sets::latest().is_empty(),
         }))
     };
     bgworker::read(read)
@@ -385,6 +391,7 @@ fn exit_without_identity(database: &layout::Database, generation: u64) -> ! {
 }
 
 fn stop_everything(database: &layout::Database) {
+    latch::terminate(database.tokens.worker_pid.load(Acquire));
     for (index, shared) in database.subscriptions.iter().enumerate() {
         if shared.id.load(Acquire) != 0 {
             shared.stop();

@@ -124,6 +124,11 @@ pub(crate) fn start_join_worker() -> Option<DynamicBackgroundWorker> {
     start("pg_ha joiner", "pg_ha_joiner_main", 0, 0)
 }
 
+/// Starts the worker that moves the tokens of write sets, and runs while there are any.
+pub(crate) fn start_token_worker() -> Option<DynamicBackgroundWorker> {
+    start("pg_ha token worker", "pg_ha_token_worker_main", 0, 0)
+}
+
 /// Starts a worker that does one scheduled comparison, and exits.
 pub(crate) fn start_compare_worker() -> Option<WorkerGuard> {
     start("pg_ha compare", "pg_ha_compare_main", 0, 0).map(|worker| WorkerGuard(Some(worker)))

@@ -38,6 +38,11 @@ pub(crate) fn terminate(pid: i32) {
     signal(pid, libc::SIGTERM);
 }
 
+/// Cancels the statement of the session with this process id.
+pub(crate) fn cancel(pid: i32) {
+    signal(pid, libc::SIGINT);
+}
+
 fn signal(pid: i32, signal: i32) {
     if pid > 0 {
         // SAFETY: kill has no memory effects; the id comes from shared memory, where its owner clears it before it

@@ -122,6 +122,15 @@ impl Connection {
         Ok(connection)
     }
 
+    /// Its socket, unless libpq has closed that after an error.
+    pub(crate) fn socket(&self) -> Option<std::os::fd::BorrowedFd<'_>> {
+        // SAFETY: a live connection, which closes its socket only in calls that borrow it mutably.
+        unsafe {
+            let socket = PQsocket(self.raw.as_ptr());
+            (socket >= 0).then(|| std::os::fd::BorrowedFd::borrow_raw(socket))
+        }
+    }
+
     fn finish_opening(&self, timeout: Duration) -> Result<(), Error> {
         let deadline = Instant::now() + timeout;
         // SAFETY: `raw` is a live connection, as in every call below.

@@ -20,7 +20,7 @@ impl NamedLock {
     /// Kinds from this one on are shared by all databases.
     pub(crate) const SERVER_WIDE: u16 = 0x100;
 
-    fn tag(self) -> pg_sys::LOCKTAG {
+    pub(crate) fn tag(self) -> pg_sys::LOCKTAG {
         pg_sys::LOCKTAG {
             locktag_field1: if self.kind < Self::SERVER_WIDE {
                 server::database_oid()
@@ -48,6 +48,25 @@ impl NamedLock {
     /// Takes the lock for the transaction if that is possible at once.
     pub(crate) fn try_lock(self) -> bool {
         self.acquire(false, false) != LockAcquireResult::LOCKACQUIRE_NOT_AVAIL
+    }
+
+    /// Shares the lock with others until the transaction ends, if that is possible at once.
+    pub(crate) fn try_share(self) -> bool {
+        // SAFETY: in a transaction.
+        unsafe {
+            pg_sys::LockAcquire(&self.tag(), pg_sys::ShareLock as LOCKMODE, false, true)
+                != LockAcquireResult::LOCKACQUIRE_NOT_AVAIL
+        }
+    }
+
+    pub(crate) fn is_shared_here(self) -> bool {
+        compat::lock::is_held(&self.tag(), pg_sys::ShareLock as LOCKMODE)
+    }
+
+    /// Takes the last [`Self::try_share`] back.
+    pub(crate) fn unshare(self) {
+        // SAFETY: warns if the lock is not held.
+        unsafe { pg_sys::LockRelease(&self.tag(), pg_sys::ShareLock as LOCKMODE, false) };
     }
 
     pub(crate) fn unlock(self, for_session: bool) {
@@ -232,6 +251,12 @@ pub(crate) fn timeout() -> Option<Duration> {
     // SAFETY: the value of a setting.
     let milliseconds = unsafe { pg_sys::LockTimeout };
     (milliseconds > 0).then(|| Duration::from_millis(milliseconds.unsigned_abs().into()))
+}
+
+/// The session's `deadlock_timeout`.
+pub(crate) fn deadlock_timeout() -> Duration {
+    // SAFETY: the value of a setting.
+    Duration::from_millis(unsafe { pg_sys::DeadlockTimeout }.unsigned_abs().into())
 }
 
 /// Keeps CREATE INDEX CONCURRENTLY from waiting for this transaction's snapshot, while the transaction waits for the

@@ -123,3 +123,20 @@ pub(crate) fn is_table(relation: Oid) -> bool {
     // SAFETY: a catalog look-up, which returns zero for what does not exist.
     unsafe { pg_sys::get_rel_relkind(relation) as u8 == pg_sys::RELKIND_RELATION }
 }
+
+/// Whether the current user has the rights of a relation's owner. The relation must exist.
+pub(crate) fn is_owner(relation: Oid) -> bool {
+    // SAFETY: in a transaction; the relation is open while its owner is read.
+    unsafe {
+        let open = pgrx::PgRelation::with_lock(relation, pg_sys::AccessShareLock as i32);
+        pg_sys::has_privs_of_role(pg_sys::GetUserId(), (*open.rd_rel).relowner)
+    }
+}
+
+/// Whether the current user may call a function.
+pub(crate) fn may_execute(function: Oid) -> bool {
+    use pgrx::IntoDatum;
+    let arguments = [function.into_datum(), "EXECUTE".into_datum()];
+    // SAFETY: has_function_privilege(oid, text) returns a boolean.
+    unsafe { pgrx::direct_function_call(pg_sys::has_function_privilege_id, &arguments) }.unwrap_or(false)
+}

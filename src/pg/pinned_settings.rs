@@ -62,8 +62,10 @@ const SESSION: [Setting; 18] = [
 
 /// Settings that some servers lack, or that only privileged roles may set. They are pinned where that is possible. They
 /// cannot go into a connection's startup options, where either case is fatal.
-const WHERE_POSSIBLE: [Setting; 4] = [
+const WHERE_POSSIBLE: [Setting; 5] = [
     (c"transaction_timeout", c"0"),
+    // A request of another group must not wait for that group.
+    (c"ha.commit_groups", c"local"),
     (c"restrict_nonsystem_relation_kind", c""),
     // Foreign keys of the catalogs cascade. Appliers change this afterwards.
     (c"session_replication_role", c"origin"),

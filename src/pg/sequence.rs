@@ -1,9 +1,9 @@
 //! Sequences: reading, moving and altering them without a statement that hooks or event triggers would see.
 
-use std::ffi::{CStr, c_void};
+use std::ffi::CStr;
 
 use pg_ha_replication::interleave::Position;
-use pgrx::{IntoDatum, pg_guard, pg_sys};
+use pgrx::{IntoDatum, pg_sys};
 
 use super::systable;
 use super::utility::{Statement, find_table, members};
@@ -265,46 +265,18 @@ pub(crate) fn is_setval(function: pg_sys::Oid) -> bool {
 ///
 /// # Safety
 /// In a transaction; the planner is about to get this query, and may therefore change it.
-pub(crate) unsafe fn redirect_setval(query: *mut pg_sys::Query, schema: &CStr) {
-    // SAFETY: the caller's promise; the walker's context is the oid of the schema.
-    unsafe {
-        let mut schema = pg_sys::get_namespace_oid(schema.as_ptr(), true);
-        redirect(query.cast(), (&raw mut schema).cast());
-    }
-}
-
-#[pg_guard]
-unsafe extern "C-unwind" fn redirect(node: *mut pg_sys::Node, schema: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: a node's tag gives its type; the cache's keys are a name, an oidvector and an oid.
-    unsafe {
-        if (*node).type_ == pg_sys::NodeTag::T_Query {
-            return pg_sys::query_tree_walker(node.cast(), Some(redirect), schema, 0);
-        }
-        let call = node.cast::<pg_sys::FuncExpr>();
-        if (*node).type_ == pg_sys::NodeTag::T_FuncExpr && is_setval((*call).funcid) {
+pub(crate) unsafe fn redirect_setval(query: *mut pg_sys::Query) {
+    fn redirect(call: &mut pg_sys::FuncExpr) {
+        if is_setval(call.funcid) {
             let types = [pg_sys::REGCLASSOID, pg_sys::INT8OID, pg_sys::BOOLOID];
-            let replacement = pg_sys::GetSysCacheOid(
-                pg_sys::SysCacheIdentifier::PROCNAMEARGSNSP as i32,
-                pg_sys::Anum_pg_proc_oid as i16,
-                c"setval".as_ptr().into(),
-                pg_sys::buildoidvector(types.as_ptr(), pg_sys::get_func_nargs((*call).funcid)).into(),
-                (*schema.cast::<pg_sys::Oid>()).into(),
-                pg_sys::Datum::null(),
-            );
-            // Anyone who may create a schema could offer a function of this name.
-            let extension = pg_sys::get_extension_oid(c"pg_ha".as_ptr(), true);
-            if replacement != pg_sys::InvalidOid
-                && extension != pg_sys::InvalidOid
-                && pg_sys::getExtensionOfObject(pg_sys::ProcedureRelationId, replacement) == extension
-            {
-                (*call).funcid = replacement;
-            }
+            // SAFETY: a call of setval has a list of two or three arguments.
+            let count = unsafe { (*call.args).length } as usize;
+            call.funcid =
+                super::redirect::extension_function(c"setval", &types[..count]).unwrap_or(call.funcid);
         }
-        pg_sys::expression_tree_walker(node, Some(redirect), schema)
     }
+    // SAFETY: the query is about to be planned.
+    unsafe { super::redirect::each_call(query, redirect) };
 }
 
 /// Runs a query of a user's table as its owner, without row security. Planning may run functions that the owner wrote.

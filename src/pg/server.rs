@@ -30,6 +30,11 @@ pub(crate) fn has_extension() -> bool {
     unsafe { pg_sys::get_extension_oid(c"pg_ha".as_ptr(), true) != pg_sys::InvalidOid }
 }
 
+pub(crate) fn is_walsender() -> bool {
+    // SAFETY: a variable of this process.
+    unsafe { pg_sys::MyBackendType == pg_sys::BackendType::B_WAL_SENDER }
+}
+
 /// Makes the server reject settings named `ha.…` that do not exist.
 pub(crate) fn reserve_setting_prefix() {
     // SAFETY: called in _PG_init, after all settings were defined.

@@ -215,16 +215,6 @@ pub(crate) fn new_uid() -> Result<String, Error> {
         .ok_or(Error::Null { column: 1 })
 }
 
-/// Takes an advisory lock until the transaction ends; false if another session holds it.
-pub(crate) fn try_advisory_lock(key: i64) -> Result<bool, Error> {
-    read_one(
-        "SELECT pg_catalog.pg_try_advisory_xact_lock($1)",
-        &[key.into()],
-        |row| row.get(1),
-    )?
-    .ok_or(Error::Null { column: 1 })
-}
-
 /// The xids of the running and prepared transactions of this database, except the current one. `among` restricts the
 /// result.
 pub(crate) fn running_transactions(among: Option<&[String]>) -> Result<Vec<String>, Error> {

@@ -132,6 +132,20 @@ pub(crate) unsafe fn scan(
     }
 }
 
+/// The topmost partitioned table above a partition; any other table itself. In a transaction.
+pub(crate) fn partition_root(table: pg_sys::Oid) -> pg_sys::Oid {
+    // SAFETY: the ancestors are a list of oids, nearest first, and null if there are none.
+    unsafe {
+        if !pg_sys::get_rel_relispartition(table) {
+            return table;
+        }
+        let above = pg_sys::ffi::pg_guard_ffi_boundary(|| get_partition_ancestors(table));
+        above
+            .as_ref()
+            .map_or(table, |list| pg_sys::list_nth_oid(above, list.length - 1))
+    }
+}
+
 /// Visits a table's rows, whatever the transaction's snapshot shows.
 pub(crate) fn each(table: pg_sys::Oid, visit: impl FnMut(CatalogRow)) {
     // SAFETY: in a transaction; opening a relation that does not exist raises.

@@ -52,6 +52,7 @@ parse_nodes! {
     DropStmt: T_DropStmt,
     GrantStmt: T_GrantStmt,
     LockStmt: T_LockStmt,
+    NotifyStmt: T_NotifyStmt,
     ReindexStmt: T_ReindexStmt,
     RenameStmt: T_RenameStmt,
     TransactionStmt: T_TransactionStmt,

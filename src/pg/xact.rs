@@ -117,6 +117,22 @@ pub(crate) fn wrote() -> bool {
     unsafe { GetTopTransactionIdIfAny() != pg_sys::InvalidTransactionId }
 }
 
+/// Where this process's last commit record ends.
+pub(crate) fn last_commit_end() -> u64 {
+    // SAFETY: a variable of this process.
+    unsafe { pg_sys::XactLastCommitEnd }
+}
+
+/// Ends the session without another message, as the server does where a commit must not be acknowledged (syncrep.c).
+pub(crate) fn withhold_acknowledgement() {
+    // SAFETY: variables of this process, which it acts on at its next check for interrupts.
+    unsafe {
+        pg_sys::whereToSendOutput = pg_sys::CommandDest::DestNone;
+        pg_sys::ProcDiePending = 1;
+        pg_sys::InterruptPending = 1;
+    }
+}
+
 /// When this process's last transaction ended. Outside a transaction.
 pub(crate) fn ended_at() -> i64 {
     unsafe extern "C-unwind" {

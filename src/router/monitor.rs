@@ -69,6 +69,10 @@ const VIEWS: &[Section] = &[
                 count(*) FILTER (WHERE state = 'failed') AS failed, extract(epoch FROM min(compared_at)) AS at \
            FROM ha.comparisons GROUP BY node_name ORDER BY node_name",
     ),
+    (
+        "write_sets",
+        "SELECT * FROM ha.status_write_sets ORDER BY write_set",
+    ),
     // Without the rows' values and the error's DETAIL, which quotes them.
     (
         "exceptions",
@@ -78,7 +82,7 @@ const VIEWS: &[Section] = &[
 ];
 
 /// The sections that each further database has rows in.
-const PER_DATABASE: [&str; 3] = ["subscriptions", "comparisons", "exceptions"];
+const PER_DATABASE: [&str; 4] = ["subscriptions", "comparisons", "write_sets", "exceptions"];
 
 /// The doctor can wait seconds for each node that does not respond, so it has a worker of its own.
 const DOCTOR: &[Section] = &[("doctor", "SELECT * FROM ha.doctor()")];

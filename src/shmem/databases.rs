@@ -63,6 +63,8 @@ pub(crate) fn initialize() {
     reset(FIRST);
     if let Some(unreplicated) = reset(UNREPLICATED) {
         unreplicated.clock_alone.store(1, Relaxed);
+        let generation = unreplicated.catalog_generation.load(Relaxed);
+        unreplicated.tokens.none_at.store(generation + 1, Relaxed);
         let hints = &unreplicated.tombstone_hints;
         hints.counted.store(1, Relaxed);
         hints.wanted.store(TombstoneScope::Nothing as u32, Relaxed);
@@ -251,6 +253,7 @@ impl Database {
             &self.supervisor_pid,
             &self.cleanup_worker_pid,
             &self.join_worker_pid,
+            &self.tokens.worker_pid,
             &self.tombstone_hints.unpark_worker_pid,
         ];
         let copiers = self.copies.iter().map(|copy| &copy.pid);

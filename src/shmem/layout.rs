@@ -3,10 +3,12 @@
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64, AtomicU32, AtomicU64};
 
 use pg_ha_model::NodeId;
+use pg_ha_replication::consistency::confirmation::Confirmation;
 
 use super::text::Text;
 use crate::guc::MAX_SUBSCRIPTIONS;
 use crate::guc::MAX_TABLES;
+use crate::pg::condition::Condition;
 use crate::pg::shmem::{Guarded, MailboxContent};
 
 /// Most nodes shown by `ha.status`; `ha.max_nodes` may lower it.
@@ -115,6 +117,9 @@ pub(crate) struct Database {
     pub(crate) seen_histories: [SeenHistory; MAX_SEEN_HISTORIES],
     pub(crate) freeze: super::freeze::SharedFreeze,
     pub(crate) roles: super::roles::RoleHistory,
+    pub(crate) tokens: super::tokens::Tokens,
+    /// Wakes the commits that wait for a subscription's `confirmation`.
+    pub(crate) confirmed: Condition,
     pub(crate) comparisons: [super::compare::ComparisonProgress; super::compare::MAX_COMPARISONS],
 }
 
@@ -390,6 +395,8 @@ pub(crate) struct Subscription {
     pub(crate) spool_memory: AtomicU64,
     pub(crate) spool_disk: AtomicU64,
     pub(crate) spool_transactions: AtomicU64,
+    /// What the provider has reported of this group's transactions.
+    pub(crate) confirmation: Guarded<Confirmation>,
     pub(crate) text: Guarded<SubscriptionText>,
 }
 
@@ -453,6 +460,13 @@ impl Database {
         self.freeze.state.assign_lock(7);
         for subscription in &self.subscriptions {
             subscription.text.assign_lock(2);
+            subscription.confirmation.assign_lock(2);
         }
+        self.tokens
+            .slots
+            .iter()
+            .for_each(|slot| slot.blocked_by.assign_lock(2));
+        self.tokens.opened.initialize();
+        self.confirmed.initialize();
     }
 }

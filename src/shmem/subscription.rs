@@ -130,6 +130,7 @@ impl Subscription {
         self.clock_measured.store(0, Relaxed);
         self.last_message.store(0, Relaxed);
         self.applied_commit.store(0, Relaxed);
+        self.confirmation.write(|known| *known = Default::default());
         self.text.write(|text| {
             text.action.clear();
             text.last_error.clear();

@@ -10,6 +10,9 @@ pub struct Applicant {
     pub name: String,
     pub id: i32,
     pub system_identifier: String,
+    /// Its release and its catalog have write sets.
+    #[serde(default)]
+    pub knows_write_sets: bool,
 }
 
 /// A group, by the node that created it.
@@ -28,6 +31,10 @@ pub enum Request {
     Describe,
     /// Returns an [`Inventory`].
     Inventory,
+    /// Returns the write sets with their tokens and tables. Only for a group with [`Description::has_write_sets`].
+    WriteSets,
+    /// Applies the move of a token that a parted group has not made, or has not sent here.
+    ReceiveToken { write_set: i64, number: i64, giver: i32 },
     /// Returns the value of every sequence that was used.
     Sequences,
     /// Returns the next few [`LargeObject`]s that are not replicated, in the order of their OIDs.
@@ -103,6 +110,7 @@ pub struct SequenceValue {
 pub struct Description {
     pub group: Group,
     pub server_version: u32,
+    pub has_write_sets: bool,
     /// The name of its [`crate::step::Step`], if it has ever joined or parted.
     pub step: Option<String>,
     /// The group that it has moved its clients to.

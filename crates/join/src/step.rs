@@ -125,6 +125,11 @@ impl Step {
         matches!(self, Release | Done)
     }
 
+    /// Whether some streams of the joining node may not run yet.
+    pub fn starts_streams(self) -> bool {
+        self.is_joining() && !matches!(self, Verify | Release)
+    }
+
     /// Whether a join is under way and has taken no local write, so that it can be canceled.
     pub fn is_joining(self) -> bool {
         matches!(self.state(), "waiting" | "joining") && !self.accepts_writes()

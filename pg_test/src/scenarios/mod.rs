@@ -4,6 +4,7 @@ mod api;
 mod backup;
 mod command;
 mod conflict;
+mod consistency;
 mod ddl;
 mod environment;
 mod failover;
@@ -25,6 +26,7 @@ const SUBJECTS: &[&[&[Scenario]]] = &[
     backup::FAMILIES,
     command::FAMILIES,
     conflict::FAMILIES,
+    consistency::FAMILIES,
     ddl::FAMILIES,
     environment::FAMILIES,
     failover::FAMILIES,

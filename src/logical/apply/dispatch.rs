@@ -1,6 +1,7 @@
 //! The dispatcher: turns the messages of a change stream into local transactions.
 
 pub(super) mod causality;
+mod consistency;
 mod ddl;
 mod dedup;
 mod drawn;
@@ -41,7 +42,7 @@ use crate::logical::catalog::subscription_tables::{
     self, CopiedMessage, CopyMessage, ExistingRows, NewTable,
 };
 use crate::logical::catalog::worker_config::PlannedSubscription;
-use crate::logical::catalog::{applied_changes, ddl_log, seen_origins};
+use crate::logical::catalog::{applied_changes, ddl_log, seen_origins, tokens};
 use crate::logical::clock;
 use crate::logical::sequence;
 use crate::node::peer::handshake;
@@ -113,6 +114,7 @@ impl Dispatcher {
             // A build may have been interrupted.
             causality: causality::Causality::default(),
             has_index_to_build: true,
+            confirmations: consistency::Confirmations::default(),
             // A watermark reported to an earlier applier precedes everything that this one will receive.
             provider_watermark: watermarks::reported_watermark(provider),
         };
@@ -280,6 +282,8 @@ impl Dispatcher {
                     self.ddl(logical)?;
                 } else if logical.prefix == sequence::DRAWN_MESSAGE {
                     self.pass_drawn(logical, progress)?;
+                } else if tokens::is_message(logical.prefix) {
+                    self.consistency(logical, progress)?;
                 } else if logical.transactional {
                     self.handle_transactional(logical)?;
                 } else if ddl_log::is_message(logical.prefix) && self.transaction.open.is_none() {
@@ -417,6 +421,9 @@ impl Dispatcher {
                 bgworker::with_latest_snapshot(|| sequences::set(&message.value))?;
             }
             return Ok(());
+        }
+        if logical.prefix == tokens::NOTIFY_MESSAGE {
+            return consistency::raise_notification(logical);
         }
         if logical.prefix == sequence::FLOOR_MESSAGE {
             let floor = serde_json::from_slice(logical.content).map_err(ApplierError::Message)?;

@@ -595,6 +595,7 @@ pub(super) fn is_change(message: &Message<'_>) -> bool {
                 && logical.prefix != RETRIED_MESSAGE
                 && logical.prefix != crate::logical::sequence::DRAWN_MESSAGE
                 && !ddl_log::is_message(logical.prefix)
+                && !crate::logical::catalog::tokens::is_message(logical.prefix)
         }
         _ => false,
     }

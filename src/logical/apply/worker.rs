@@ -141,6 +141,9 @@ pub(crate) fn configure_session() {
     bgworker::set(c"synchronous_commit", c"off");
 }
 
+/// The least time between two confirmations while messages keep arriving. Each flushes the WAL.
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(3);
+
 /// Waits until a transaction's first message may be applied. Returns false if the receiver has exited meanwhile.
 fn await_turn(
     message: &[u8],
@@ -178,6 +181,21 @@ fn await_turn(
     Ok(true)
 }
 
+/// The provider's version vector, as earlier appliers have left it.
+fn restore_seen(
+    subscription: &worker_config::PlannedSubscription,
+    provider: NodeId,
+) -> Result<VersionVector, Report> {
+    let mut seen = VersionVector::new(PgTimestamp(subscription.created_at));
+    // The table lags behind shared memory, but survives a restart.
+    let (known, watermark) = bgworker::read(|| seen_origins::load(subscription.id))?;
+    watermarks::set_reported_watermark(provider, watermark);
+    for (node, timestamp) in known.into_iter().chain(seen_history::last(provider)) {
+        seen.advance(node, timestamp);
+    }
+    Ok(seen)
+}
+
 /// Applies messages until the receiver exits.
 fn serve(shared: &'static layout::Subscription, queue: Receiver) -> Result<(), Report> {
     let mut queue = Lookahead::new(queue);
@@ -193,13 +211,7 @@ fn serve(shared: &'static layout::Subscription, queue: Receiver) -> Result<(), R
     bgworker::in_transaction(|| origin.use_in_session())?;
     // The start position is reported as flushed, so it must be durable.
     let start = subscription.start_after(origin.durable_progress());
-    let mut seen = VersionVector::new(PgTimestamp(subscription.created_at));
-    // The table lags behind shared memory, but survives a restart.
-    let (known, watermark) = bgworker::read(|| seen_origins::load(id))?;
-    watermarks::set_reported_watermark(provider, watermark);
-    for (node, timestamp) in known.into_iter().chain(seen_history::last(provider)) {
-        seen.advance(node, timestamp);
-    }
+    let seen = restore_seen(&subscription, provider)?;
     let mut apply = Dispatcher::new(shared, &subscription, here, provider, origin, start, seen);
     apply.remove_orphan_files()?;
     let mut positions = Positions::new(shared, origin, start);
@@ -210,7 +222,7 @@ fn serve(shared: &'static layout::Subscription, queue: Receiver) -> Result<(), R
     let mut spool = Spool::new(shared, id, subscription.allows_early_apply());
     let mut delay = Delay::new(shared, subscription.apply_delay);
     let mut clock = Clock::new();
-    let mut published = clock.now;
+    let (mut published, mut confirmed) = (clock.now, clock.now);
     let mut statistics = bgworker::Statistics::new();
     let (mut pruned_at, mut prune_interval) = (clock.now, PRUNE_INTERVAL);
     let (mut freezer, mut is_idle) = (Freezer::new(shared), false);
@@ -249,6 +261,9 @@ fn serve(shared: &'static layout::Subscription, queue: Receiver) -> Result<(), R
                 apply.unlock_origin();
                 // Send feedback even if the applier is never idle.
                 clock.update(apply.in_transaction());
+                if clock.since(confirmed) >= CONFIRM_INTERVAL && apply.confirm(positions.applied())? {
+                    confirmed = pg::now();
+                }
                 if clock.since(published) >= positions.publish_interval() {
                     published = clock.now;
                     positions.publish(!apply.in_transaction())?;
@@ -259,6 +274,7 @@ fn serve(shared: &'static layout::Subscription, queue: Receiver) -> Result<(), R
             }
             ReceiveResult::Detached => return Ok(()),
             ReceiveResult::Empty => {
+                apply.confirm(positions.applied())?;
                 pg::walwriter::catch_up();
                 let mut next = positions.publish(!apply.in_transaction())?.min(prune_interval);
                 if !apply.in_transaction()

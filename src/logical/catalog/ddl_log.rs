@@ -112,6 +112,9 @@ pub(crate) struct Run {
     /// The entries of the origin's other databases that concern the same roles, and come first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) after: Vec<Dependency>,
+    /// It is no statement but a change of consistency.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) consistency: Option<super::write_sets::Change>,
 }
 
 /// An entry in the log of another database.

@@ -52,6 +52,15 @@ pub(crate) fn ensure(node: NodeId, node_uid: &str) -> Result<Option<Origin>, spi
     })
 }
 
+/// The origin of [`ensure`], if that has been called.
+pub(crate) fn find(node: NodeId, node_uid: &str) -> Result<Option<Origin>, crate::pg::spi::Error> {
+    crate::pg::spi::read_one(
+        "SELECT roident::int FROM ha.origin_ids WHERE node_id = $1 AND node_uid = $2::uuid AND lane = 0 AND ordinal >= 0",
+        &[i32::from(node.get()).into(), node_uid.into()],
+        |row| Ok(Origin(row.get::<i32>(1)? as u16)),
+    )
+}
+
 /// The origin of a path, created and mapped if this is the first time. In a transaction.
 pub(crate) fn ensure_for_path(replication_path: &ReplicationPath<'_>) -> Result<Option<Origin>, spi::Error> {
     let (node, path_id) = (i32::from(replication_path.node.get()), replication_path.path_id);

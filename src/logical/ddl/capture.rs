@@ -19,7 +19,7 @@ use super::{
 };
 use crate::guc;
 use crate::logical::catalog::ddl_log::{self, Action, DEFAULT_SET, ENTRY_MESSAGE, Entry, Run, State};
-use crate::logical::catalog::{membership, schema_mode};
+use crate::logical::catalog::{membership, schema_mode, strict_checks};
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::utility::{AfterStep, Statement};
 use crate::pg::{bgworker, origin, server, session, spi, xact};
@@ -310,6 +310,10 @@ fn finish(mut all: Vec<Captured>) -> SqlResult<()> {
             let mut assigned = rows.assigned.iter().filter(|_| schema_mode::is_automatic());
             assigned.try_for_each(|(table, is_new)| sets::assign(*table, *is_new))
         })?;
+        strict_checks::check_foreign_keys_at_commit(
+            rows.assigned.iter().map(|(table, _)| *table).collect(),
+            true,
+        );
         rows.view.map(rows::send_view).transpose()?;
         tables.extend(rows.tables);
         updates.extend(rows.updates);

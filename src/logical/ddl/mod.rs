@@ -34,6 +34,7 @@ mod unsupported;
 mod waits;
 
 use crate::pg::error::{Report, SqlResult};
+use crate::pg::lock::TableLock;
 use crate::pg::{bgworker, session};
 
 /// Runs our own work in a user's transaction: as a superuser, with a fixed search path, and on current catalogs.
@@ -45,6 +46,29 @@ pub(crate) fn privileged<R>(work: impl FnOnce() -> SqlResult<R>) -> SqlResult<R>
     session::as_role(pgrx::pg_sys::BOOTSTRAP_SUPERUSERID.into(), false, || {
         session::with_any_settings(&settings, || bgworker::with_latest_snapshot(work))
     })
+}
+
+/// Stops the writers of these tables in all groups until the commit. Returns whether there is such a table. Needs the DDL
+/// lock and a superuser.
+pub(crate) fn freeze_writers(tables: &[pgrx::pg_sys::Oid]) -> SqlResult<bool> {
+    let tables = tables
+        .iter()
+        .map(|table| TableLock {
+            table: *table,
+            exclusive: false,
+        })
+        .collect();
+    let targets = targets::Scope {
+        tables,
+        ..Default::default()
+    }
+    .targets(statement::is_new)?;
+    freeze::freeze(&targets, true)?;
+    // Without another group the freeze locks nothing.
+    targets
+        .iter()
+        .for_each(|target| target.lock.lock(crate::guc::ddl_lock_timeout()));
+    Ok(!targets.is_empty())
 }
 
 /// Whether another node's statement is being replayed.

@@ -52,6 +52,8 @@ pub(crate) enum Request {
     Roles(Vec<usize>),
     /// Waits until these entries of other databases are applied.
     AwaitOthers(Vec<Dependency>),
+    /// Fails unless the group has consistency levels, and can have these tables strict, if any are named.
+    Consistency(Option<Vec<TableName>>),
 }
 
 /// How a step of a freeze is done. Release 0.2.0 neither sends nor reads it.

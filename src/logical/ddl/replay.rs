@@ -11,7 +11,7 @@ use super::rerun::Rerun;
 use super::{capture, effects, privileged, roles, rows, sets};
 use crate::logical::catalog::ddl_locks::REPLAY;
 use crate::logical::catalog::ddl_log::{self, Action, Entry, POSITION_MESSAGE, Run, State, TableName};
-use crate::logical::catalog::schema_mode;
+use crate::logical::catalog::{schema_mode, write_sets};
 use crate::node::events::{self, Severity};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::run_as::search_path;
@@ -69,6 +69,9 @@ pub(crate) fn replay(entry: &Entry, subscribed: bool) -> SqlResult<Option<State>
             ddl_log::set_applied(id)?;
         }
         let state = match &entry.action {
+            Action::Run(run) if automatic && let Some((change, id)) = run.consistency.as_ref().zip(id) => {
+                write_sets::apply(change, id).map(|()| State::Applied)?
+            }
             Action::Run(_) if !subscribed => State::Skipped,
             Action::Run(run) => run_statement(entry, run, automatic)?,
             _ if id != entry.id || !automatic && !joins_cluster(entry)? => State::Skipped,

@@ -11,6 +11,7 @@ use super::waits::{self, BLOCKER_CHECK_INTERVAL};
 use super::{links, replay, roles};
 use crate::logical::catalog::ddl_locks::{self, ATTEMPT};
 use crate::logical::catalog::ddl_log::{self, Dependency, END_MESSAGE};
+use crate::logical::catalog::{strict_checks, write_sets};
 use crate::pg::error::SqlResult;
 use crate::pg::{bgworker, latch, origin, server, session};
 
@@ -43,6 +44,15 @@ pub(crate) fn serve(request: Request) -> SqlResult<Reply> {
         Request::Check(requirements) => super::requirements::serve(requirements),
         Request::Roles(changed) => Ok(roles::serve(changed)),
         Request::AwaitOthers(dependencies) => Ok(await_others(&dependencies)),
+        Request::Consistency(None) if write_sets::are_supported() => Ok(Reply::Done),
+        Request::Consistency(tables) => {
+            strict_checks::require_group()?;
+            let known = tables
+                .iter()
+                .flatten()
+                .filter_map(|(schema, name)| session::find_relation(schema, name));
+            strict_checks::require_tables(known.collect()).map(|()| Reply::Done)
+        }
         Request::End => Ok(repeat_end()),
         Request::Entries { after } => entries(after),
     }

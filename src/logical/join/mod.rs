@@ -14,6 +14,7 @@ pub(crate) mod serve;
 pub(crate) mod start;
 mod steps;
 pub(crate) mod switch_large_objects;
+mod tokens;
 pub(crate) mod wait;
 pub(crate) mod worker;
 

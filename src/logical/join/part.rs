@@ -17,7 +17,7 @@ use pgrx::PgSqlErrorCode as Code;
 use super::member::{GroupConnection, descriptions, is_refusal, require_running, send_to_all};
 use super::start::tell_on_abort;
 use super::wait::require_own_transaction;
-use super::{ddl, move_clients};
+use super::{ddl, move_clients, tokens};
 use crate::guc;
 use crate::logical::catalog::join_state;
 use crate::logical::compare::survivors::repair_survivor;
@@ -182,6 +182,7 @@ fn part(target: &Group, nodes: &[Node], survivors: &mut [GroupConnection], force
         ddl::even_out(survivors)?;
         even_out_rows(target, survivors)?;
     }
+    tokens::recover_lost(survivors)?;
     send_to_all(survivors, &Request::Forget { uid: uid() })?;
     leaver.map_or(Ok(()), |mut leaver| leaver.send(&Request::Isolate))
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use pg_ha_join::request::{Applicant, Description, Request};
 use pg_ha_join::step::Step;
+use pg_ha_replication::consistency::token::Token;
 use pgrx::PgSqlErrorCode as Code;
 use serde::Serialize;
 use serde_json::Value;
@@ -13,7 +14,9 @@ use super::member::{GroupConnection, invalid};
 use super::{contents, move_clients, retire, switch_large_objects};
 use crate::logical::catalog::join_state;
 use crate::logical::catalog::subscriptions::{self, Subscription};
+use crate::logical::catalog::tokens::{self, Move};
 use crate::logical::catalog::trust::require_trusted;
+use crate::logical::catalog::write_sets;
 use crate::logical::join;
 use crate::logical::large_object::transfer;
 use crate::logical::subscription::alter;
@@ -42,6 +45,19 @@ pub(crate) fn join_request(request: Value) -> SqlResult<Value> {
     match request {
         Request::Describe => json(describe(&local)),
         Request::Inventory => json(contents::inventory()),
+        Request::WriteSets => json(write_sets::state()),
+        Request::ReceiveToken {
+            write_set,
+            number,
+            giver,
+        } => {
+            let token = Token {
+                number,
+                holder: local.node_id,
+                giver,
+            };
+            json(tokens::receive(Move { write_set, token }, local.node_id).map_err(Report::from))
+        }
         Request::Sequences => json(contents::sequence_values()),
         Request::LargeObjects { after } => json(transfer::batch(after)),
         Request::LargeObjectChunk { oid, from } => json(transfer::chunk(oid, from)),
@@ -94,6 +110,7 @@ fn describe(local: &Node) -> SqlResult<Description> {
     Ok(Description {
         group: local.as_group(),
         server_version: server::version_number(),
+        has_write_sets: !write_sets::latest().is_empty(),
         moved_to: move_clients::moved_to(),
         capacity: capacity::read()?,
         ..contents::query(include_str!("describe.sql"))?
@@ -127,7 +144,16 @@ fn reserve(applicant: &Applicant) -> SqlResult<bool> {
         name,
         id,
         system_identifier,
+        knows_write_sets,
     } = applicant;
+    if !knows_write_sets && !write_sets::latest().is_empty() {
+        return Err(Report::new(
+            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
+            format!("node \"{name}\" cannot join a cluster that has strict tables"),
+        )
+        .detail("Its version of pg_ha would write to them without their token.")
+        .hint("Install version 0.3.0 or later there, and run ALTER EXTENSION pg_ha UPDATE."));
+    }
     options::node_name(name)?;
     options::node_id(*id)?;
     catalog::lock()?;

@@ -235,6 +235,7 @@ fn try_reserve(
         name: name.to_owned(),
         id,
         system_identifier: server::system_identifier().to_string(),
+        knows_write_sets: crate::logical::catalog::write_sets::are_supported(),
     };
     let request = Request::Reserve {
         applicant,

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::member::{self, GroupConnection, descriptions, require_running};
 use super::worker::{Attempt, transaction};
-use super::{contents, ddl};
+use super::{contents, ddl, tokens};
 use crate::guc;
 use crate::logical::catalog::sequences::SequenceValue;
 use crate::logical::catalog::{join_state, subscriptions};
@@ -94,6 +94,7 @@ pub(super) fn structure(attempt: &Attempt) -> SqlResult<()> {
         let inventory: Inventory = source.ask(&Request::Inventory)?;
         contents::complete_schema(source, &inventory)?;
         contents::copy_sets(&inventory)?;
+        tokens::copy(source)?;
         let parted = serde_json::to_value(&source.about.parted).map_err(member::invalid)?;
         spi::execute(
             "INSERT INTO ha.parted_nodes (node_uid, node_id, node_name, group_name) \
@@ -226,6 +227,8 @@ pub(super) fn sequences(attempt: &Attempt) -> SqlResult<()> {
 
 pub(super) fn verify(attempt: &Attempt) -> SqlResult<()> {
     let (mut here, mut members) = (attempt.connect_here()?, attempt.connect_all()?);
+    // A move may be older than its stream's slot, and newer than the copy. The catch-up below brings the writes.
+    attempt.commit(|| tokens::adopt(&mut members))?;
     let started = Instant::now();
     for member in members.iter_mut().chain([&mut here]) {
         while member.about.slots.iter().any(|slot| !slot.copied) && started.elapsed() < SLOT_COPY_WAIT {

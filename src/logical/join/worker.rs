@@ -45,6 +45,8 @@ impl Attempt {
             name: self.local.node_name.clone(),
             id: self.local.node_id,
             system_identifier: self.local.system_identifier.clone(),
+            knows_write_sets: transaction(|| Ok(crate::logical::catalog::write_sets::are_supported()))
+                .unwrap_or(false),
         }
     }
 

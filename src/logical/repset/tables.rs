@@ -9,6 +9,7 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use super::{INSERT_ONLY, require};
 use crate::logical::catalog::repset_tables::{self as members, Member};
 use crate::logical::catalog::repsets::{self, Actions, ReplicationSet};
+use crate::logical::catalog::strict_checks;
 use crate::logical::catalog::{row_filter, schema_mode, subscription_tables};
 use crate::logical::ddl;
 use crate::node::local::reject_in_recovery;
@@ -130,6 +131,9 @@ pub(crate) fn repset_add_table(new: NewSetTable) -> SqlResult<bool> {
     reject_in_recovery("change a replication set")?;
     if let Some(error) = unsuitable(&relation) {
         return Err(error);
+    }
+    if new.columns.is_some() || new.row_filter.is_some() {
+        strict_checks::require_eventual(relation.oid, "filter the rows or columns of")?;
     }
     let columns = match new.columns {
         Some(columns) => Some(require_columns(&relation, columns)?),
@@ -503,6 +507,7 @@ pub(crate) fn repset_remove_table(set_name: &str, relation: Oid) -> SqlResult<bo
     let set = require(set_name)?;
     let relation = require_relation(relation)?;
     reject_in_recovery("change a replication set")?;
+    strict_checks::require_eventual(relation.oid, "change the replication sets of")?;
     if members::delete(set.id, relation.oid)? {
         return Ok(true);
     }

@@ -39,9 +39,10 @@ use crate::node::peer::connection::{Peer, Purpose, parse_dsn};
 use crate::node::peer::dsn_checks;
 use crate::node::peer::handshake::{self, Request, Response};
 use crate::node::prerequisites;
+use crate::pg::advisory::AdvisoryLock;
 use crate::pg::error::{Report, SqlResult, quoted_list};
 use crate::pg::libpq::InterruptMode;
-use crate::pg::{server, spi, xact};
+use crate::pg::{server, xact};
 use crate::shmem::{self, tombstone_hints};
 
 /// The arguments of `ha.sub_create`.
@@ -59,7 +60,7 @@ pub(crate) struct NewSubscription {
 
 /// Keeps other transactions from creating a subscription of this name.
 fn lock_name(name: &str) -> SqlResult<()> {
-    if !spi::try_advisory_lock(fingerprint(&format!("ha.sub_create {name}")).cast_signed())? {
+    if !AdvisoryLock::exclusive(fingerprint(&format!("ha.sub_create {name}")).cast_signed()).try_lock(false) {
         return Err(Report::new(
             Code::ERRCODE_OBJECT_IN_USE,
             format!("subscription \"{name}\" is being created by another session"),

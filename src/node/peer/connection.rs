@@ -180,6 +180,10 @@ impl Peer {
         result.map_err(|error| describe(error, self.name.clone(), &self.secrets))
     }
 
+    pub(crate) fn socket(&self) -> Option<std::os::fd::BorrowedFd<'_>> {
+        self.connection.socket()
+    }
+
     /// The peer's connection string, quoted and without passwords.
     pub(crate) fn name(&self) -> &str {
         &self.name

@@ -3,6 +3,7 @@
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::connection::{Peer, Purpose};
+use crate::pg::advisory::AdvisoryLock;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::libpq::InterruptMode;
 use crate::pg::{server, spi};
@@ -14,7 +15,7 @@ use crate::pg::{server, spi};
 /// server and one database only.
 pub(crate) fn require_local_dsn(dsn: &str) -> SqlResult<()> {
     let key = spi::random_key()?;
-    if !spi::try_advisory_lock(key)? {
+    if !AdvisoryLock::exclusive(key).try_lock(false) {
         return Err(Report::new(
             Code::ERRCODE_INTERNAL_ERROR,
             "could not acquire a random advisory lock",

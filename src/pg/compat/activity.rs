@@ -44,3 +44,20 @@ pub(crate) unsafe fn show_this_process() {
         }
     }
 }
+
+/// A wait event of type `Extension`. It has this name from PostgreSQL 17 on.
+pub(crate) fn wait_event(name: &core::ffi::CStr) -> u32 {
+    #[cfg(any(feature = "pg15", feature = "pg16"))]
+    {
+        let _ = name;
+        pg_sys::PG_WAIT_EXTENSION
+    }
+    #[cfg(any(feature = "pg17", feature = "pg18"))]
+    {
+        unsafe extern "C-unwind" {
+            fn WaitEventExtensionNew(name: *const core::ffi::c_char) -> u32;
+        }
+        // SAFETY: the name is copied. A name that is known already gets the same number.
+        unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| WaitEventExtensionNew(name.as_ptr())) }
+    }
+}

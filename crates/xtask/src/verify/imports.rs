@@ -31,6 +31,10 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     (LARGE_OBJECT, &[BASE, &[CATALOG, SEQUENCE]]),
     ("logical::schema_diff", &[BASE, &[CATALOG]]),
     ("logical::ddl", &[BASE, &[CATALOG]]),
+    (
+        "logical::consistency",
+        &[BASE, &[CATALOG, "logical::ddl", "group::fence"]],
+    ),
     ("logical::output", &[BASE, &[CATALOG]]),
     ("logical::receiver", &[BASE, &[CATALOG]]),
     (

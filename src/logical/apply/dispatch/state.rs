@@ -42,6 +42,7 @@ pub(super) struct StreamState {
     pub(super) causality: super::causality::Causality,
     /// The DDL log may end with an index that is still to be built.
     pub(super) has_index_to_build: bool,
+    pub(super) confirmations: super::consistency::Confirmations,
     /// The provider's applied watermark, as last reported.
     pub(super) provider_watermark: PgTimestamp,
 }

@@ -1,0 +1,23 @@
+//! Consistency between groups: strict tables, advisory locks, NOTIFY, and commits that wait for other groups.
+
+mod advisory;
+mod bank;
+mod commits;
+mod membership;
+mod serializable;
+mod strict;
+mod support;
+mod waits;
+
+use crate::runner::scenario::Scenario;
+
+/// In starting order: list long families first.
+pub(super) const FAMILIES: &[&[Scenario]] = &[
+    bank::SCENARIOS,
+    membership::SCENARIOS,
+    waits::SCENARIOS,
+    advisory::SCENARIOS,
+    commits::SCENARIOS,
+    serializable::SCENARIOS,
+    strict::SCENARIOS,
+];

@@ -1,0 +1,312 @@
+//! Guards against a write to a strict table that passes without the token, or does not see the previous holder's writes.
+
+use anyhow::{Result, ensure};
+
+use super::support::{HOLDER, Pending, STRICT, TROUBLE, WAITING, app, expect, fails, groups, strict};
+use crate::harness::cluster::Plan;
+use crate::harness::node::Stop;
+use crate::runner::scenario::{Scenario, Stage};
+use crate::scenarios::support::{disable, enable};
+
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "strict_statements",
+        "a statement changes a strict table without its token",
+        statements,
+    )
+    .smoke(),
+    Scenario::new(
+        "strict_snapshots",
+        "a writer does not see what the previous holder has written",
+        snapshots,
+    ),
+    Scenario::new(
+        "strict_refusals",
+        "bad input changes a table's consistency",
+        refusals,
+    ),
+    Scenario::new(
+        "strict_order",
+        "a group writes, or shows later writes, while it lacks earlier ones",
+        order,
+    ),
+];
+
+const SCHEMA: &str = "
+    CREATE TABLE users (id serial PRIMARY KEY, name text UNIQUE, version int NOT NULL DEFAULT 0);
+    CREATE TABLE posts (id int PRIMARY KEY, author int REFERENCES users ON DELETE CASCADE);
+    CREATE TABLE events (id int PRIMARY KEY) PARTITION BY RANGE (id);
+    CREATE TABLE events_1 PARTITION OF events FOR VALUES FROM (0) TO (100);
+    CREATE TABLE log (id serial PRIMARY KEY, line text);
+    CREATE VIEW names AS SELECT name FROM users;
+    CREATE FUNCTION touch() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN UPDATE users SET version = 0; RETURN NEW; END';
+    CREATE TRIGGER touch BEFORE INSERT ON log FOR EACH ROW WHEN (NEW.line = 'touch') EXECUTE FUNCTION touch();
+    INSERT INTO users (id, name) VALUES (0, 'first')";
+
+fn statements(stage: &Stage) -> Result<()> {
+    let cluster = groups(
+        stage,
+        Plan::nodes(2).with("max_prepared_transactions", "2"),
+        SCHEMA,
+    )?;
+    let nodes = [cluster.node(1)?, cluster.node(2)?];
+    // These sessions and their plans are older than the switch.
+    let mut sessions = [app(nodes[0])?, app(nodes[1])?];
+    for session in &mut sessions {
+        session.exec("PREPARE change AS UPDATE users SET version = 0; EXECUTE change")?;
+        cluster.sync_all()?;
+    }
+    nodes[0].exec(STRICT)?;
+    sessions[0].exec("SELECT ha.table_set_consistency('log', 'eventual')")?;
+    sessions[0].exec("CREATE TABLE later (id int PRIMARY KEY)")?;
+    cluster.sync_all()?;
+    let levels = "SELECT string_agg(concat_ws(' ', relation, consistency, write_set), ', ' ORDER BY relation::text) FROM ha.tables";
+    cluster.expect_all(levels, "events strict default, events_1 strict default, later strict default, log eventual, posts strict default, users strict default")?;
+
+    let writes = [
+        "EXECUTE change",
+        "INSERT INTO names VALUES ('view')",
+        "INSERT INTO events_1 VALUES (1)",
+        "DELETE FROM events",
+        "INSERT INTO later VALUES (1)",
+        "TRUNCATE later",
+        "INSERT INTO log (line) VALUES ('touch')",
+        "WITH gone AS (DELETE FROM posts RETURNING id) SELECT count(*) FROM gone",
+        "MERGE INTO users u USING (VALUES (0)) v (id) ON u.id = v.id WHEN MATCHED THEN UPDATE SET version = 0",
+        "SELECT FROM users FOR KEY SHARE",
+        "SELECT FROM (SELECT FROM users FOR UPDATE SKIP LOCKED) locked",
+        "BEGIN; DECLARE c CURSOR FOR SELECT FROM users FOR UPDATE; COMMIT",
+        "BEGIN; LOCK TABLE users IN SHARE MODE; COMMIT",
+        "EXPLAIN ANALYZE UPDATE users SET version = 0",
+        "RESET SESSION AUTHORIZATION; COPY posts FROM PROGRAM 'echo 1,0' CSV; SET SESSION AUTHORIZATION app",
+    ];
+    for (turn, write) in writes.into_iter().enumerate() {
+        let (node, session) = (nodes[1 - turn % 2], &mut sessions[1 - turn % 2]);
+        session.exec(write)?;
+        node.expect(&format!("{HOLDER} -- {write}"), &node.name)?;
+    }
+    sessions[0].exec("SELECT FROM users; EXPLAIN DELETE FROM users; INSERT INTO log (line) VALUES ('plain');
+                      CREATE TEMPORARY TABLE own AS TABLE users; DELETE FROM own; LOCK TABLE users IN ACCESS SHARE MODE")?;
+    nodes[1].expect(
+        "SELECT holder, token_number, tables, moves, waiting, blocked_by FROM ha.status_write_sets",
+        "n2 | 16 | 4 | 8 | 0 | NULL",
+    )?;
+
+    sessions[1].exec("INSERT INTO users (name) VALUES ('alice')")?;
+    fails(
+        &mut sessions[0],
+        "INSERT INTO users (name) VALUES ('alice')",
+        "23505",
+    )?;
+    sessions[0].exec("DELETE FROM users WHERE id = 0")?;
+    fails(&mut sessions[1], "INSERT INTO posts VALUES (2, 0)", "23503")?;
+
+    // A prepared transaction keeps the token, also through a restart.
+    sessions[1].exec("BEGIN; INSERT INTO users (name) VALUES ('bob'); PREPARE TRANSACTION 'p'")?;
+    nodes[1].stop(Stop::Fast)?;
+    nodes[1].start()?;
+    let rival = Pending::start(
+        app(nodes[0])?,
+        "SET ha.token_timeout = 0; INSERT INTO users (name) VALUES ('bob')",
+    );
+    nodes[1].eventually(
+        "SELECT blocked_by FROM ha.status_write_sets",
+        "a prepared transaction",
+    )?;
+    nodes[1].exec("COMMIT PREPARED 'p'")?;
+    rival.expect("23505")?;
+
+    nodes[1].exec("SELECT ha.set_consistency('eventual')")?;
+    cluster.sync_all()?;
+    cluster.expect_all("SELECT count(*) FROM ha.status_write_sets", "0")?;
+    cluster.expect_all(TROUBLE, "0 | 0 | 0")?;
+    cluster.on_all(|node| {
+        node.eventually(
+            "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'pg_ha token worker'",
+            "0",
+        )
+    })
+}
+
+fn snapshots(stage: &Stage) -> Result<()> {
+    let cluster = strict(stage, Plan::nodes(2), SCHEMA)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    // The holder commits while the statement waits, and so after it has begun.
+    let race = |before: &str, write: &str, waiter: &str, wanted: &str| -> Result<()> {
+        let (mut holder, mut other) = (app(one)?, app(two)?);
+        holder.exec(&format!("BEGIN; {write}"))?;
+        other.exec(before)?;
+        let pending = Pending::start(other, waiter);
+        two.eventually(WAITING, "1")?;
+        holder.exec("COMMIT")?;
+        pending.expect(wanted).map(drop)
+    };
+    let bump = "UPDATE users SET version = version + 1 WHERE id = 0";
+    race(
+        "",
+        bump,
+        "UPDATE users SET name = 'stale' WHERE version = 0 RETURNING id",
+        "(no rows)",
+    )?;
+    race(
+        "",
+        "INSERT INTO posts VALUES (1, 0)",
+        "SELECT id FROM posts FOR UPDATE",
+        "1",
+    )?;
+    race(
+        "PREPARE p AS DELETE FROM posts WHERE id = 2 RETURNING id",
+        "INSERT INTO posts VALUES (2, 0)",
+        "EXECUTE p",
+        "2",
+    )?;
+    let upsert = "INSERT INTO users (name) VALUES ('new') ON CONFLICT (name) DO UPDATE SET version = 7 RETURNING version";
+    race("", upsert, upsert, "7")?;
+    race(
+        "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT",
+        bump,
+        bump,
+        "40001",
+    )?;
+    // Write skew: the server cannot see the reads of another group's transaction.
+    race(
+        "BEGIN ISOLATION LEVEL SERIALIZABLE; TABLE events",
+        "INSERT INTO events VALUES (1)",
+        "INSERT INTO events VALUES (2)",
+        "40001",
+    )?;
+    race(
+        "BEGIN ISOLATION LEVEL SERIALIZABLE",
+        "INSERT INTO events VALUES (3)",
+        "LOCK events; INSERT INTO events SELECT max(id) + 1 FROM events RETURNING id",
+        "4",
+    )?;
+
+    // A transaction can use the write set that it creates.
+    let mut session = app(two)?;
+    expect(
+        &mut session,
+        "SELECT ha.table_set_consistency('log', 'strict', 'logs'); INSERT INTO log (line) VALUES ('x') RETURNING line",
+        "x",
+    )?;
+    cluster.sync_all()?;
+    cluster.expect_all(
+        "SELECT holder FROM ha.status_write_sets WHERE write_set = 'logs'",
+        "n2",
+    )?;
+    cluster.expect_all(TROUBLE, "0 | 0 | 0")
+}
+
+fn refusals(stage: &Stage) -> Result<()> {
+    let cluster = groups(stage, Plan::nodes(2), SCHEMA)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let set = |table: &str, write_set: &str| {
+        format!("SELECT ha.table_set_consistency('{table}', 'strict', '{write_set}');")
+    };
+    one.exec("CREATE ROLE other; CREATE UNLOGGED TABLE scratch (); CREATE TABLE counter (id int PRIMARY KEY, n int NOT NULL)")?;
+    cluster.sync_all()?;
+    two.exec("SELECT ha.column_set_merge('counter', 'n', 'delta')")?;
+    one.rejects(
+        "SELECT ha.set_consistency('strong')",
+        &["22023"],
+        &["strong", "eventual and strict"],
+    )?;
+    one.rejects(STRICT, &["0A000"], &["counter", "merge columns", "n2"])?;
+    one.rejects(&set("events_1", "a"), &["42809"], &["partition", "events"])?;
+    one.rejects(&set("names", "a"), &["42809"], &["names"])?;
+    one.rejects(&set("scratch", "a"), &["42809"], &["unlogged"])?;
+    one.rejects(
+        &(set("users", "a") + &set("posts", "b")),
+        &["0A000"],
+        &["posts_author_fkey", "two write sets"],
+    )?;
+    one.exec(
+        "SELECT ha.repset_create('some'); SELECT ha.repset_add_table('some', 'log', row_filter => 'id > 0')",
+    )?;
+    one.rejects(&set("log", "a"), &["0A000"], &["some of its rows"])?;
+    let mut other = one.session()?;
+    other.exec("SET ROLE other")?;
+    fails(&mut other, &set("users", "a"), "42501")?;
+    fails(&mut other, STRICT, "42501")?;
+    fails(&mut other, "SELECT ha.advisory_call(2882, 1)", "22023")?;
+    two.stop(Stop::Fast)?;
+    one.rejects(&set("users", "a"), &["55P03"], &["groups can be reached"])?;
+    two.start()?;
+    cluster.wait_replicating()?;
+    cluster.sync_all()?;
+    cluster.expect_all("SELECT (SELECT count(*) FROM ha.status_write_sets), count(*) FROM ha.tables WHERE consistency = 'strict'", "0 | 0")?;
+
+    let mut psql = one.client("psql");
+    let warned = psql
+        .args(["-X", "-d", &cluster.database, "-c", &set("posts", "a")])
+        .output()?
+        .stderr;
+    ensure!(
+        String::from_utf8_lossy(&warned).contains("is not enforced across groups"),
+        "no warning of the foreign key"
+    );
+    one.exec(&(set("users", "b") + &set("posts", "b") + &set("events", "c")))?;
+    one.rejects(
+        "ALTER TABLE posts ADD event int REFERENCES events",
+        &["0A000"],
+        &["two write sets"],
+    )?;
+    one.rejects(
+        "SELECT ha.column_set_merge('users', 'version', 'delta')",
+        &["0A000"],
+        &["strict table"],
+    )?;
+    one.rejects(
+        "SELECT ha.repset_remove_table('default', 'users')",
+        &["0A000"],
+        &["strict table"],
+    )?;
+    one.rejects(
+        "SELECT ha.set_schema_mode('manual')",
+        &["55000"],
+        &["strict tables"],
+    )?;
+    two.exec("INSERT INTO posts VALUES (1, 0)")?;
+    cluster.sync_all()?;
+    cluster.expect_all(
+        "SELECT write_set, holder, tables FROM ha.status_write_sets ORDER BY 1",
+        "b | n2 | 2\nc | n1 | 1",
+    )
+}
+
+fn order(stage: &Stage) -> Result<()> {
+    let cluster = strict(stage, Plan::nodes(3), SCHEMA)?;
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    disable(&cluster, one, three)?;
+    one.exec("INSERT INTO users (id, name) VALUES (100, 'parent')")?;
+    two.exec("INSERT INTO posts VALUES (1, 100)")?;
+    three.eventually(
+        "SELECT count(*) FROM ha.status_subscriptions WHERE current_action LIKE 'waiting for a token%'",
+        "1",
+    )?;
+    three.expect("TABLE posts", "(no rows)")?;
+    let write = "SET LOCAL ha.token_timeout = '500ms'; UPDATE users SET version = 1";
+    three.rejects(
+        write,
+        &["55P03"],
+        &["default", "\"n1\", from which no changes arrive"],
+    )?;
+    enable(one, three)?;
+    three.expect("DELETE FROM posts RETURNING author", "100")?;
+
+    one.exec(
+        "SET LOCAL ha.replicate_ddl = off; ALTER TABLE users ADD CONSTRAINT local CHECK (name <> 'refused')",
+    )?;
+    three.exec("INSERT INTO users (name) VALUES ('refused')")?;
+    one.eventually("SELECT count(*) FROM ha.exceptions", "1")?;
+    one.rejects(write, &["55P03"], &["ha.exceptions"])?;
+    two.exec("UPDATE users SET version = 2 WHERE id = 100")?;
+    one.exec("SET LOCAL ha.replicate_ddl = off; ALTER TABLE users DROP CONSTRAINT local")?;
+    one.exec("SELECT ha.exception_retry()")?;
+    fails(
+        &mut app(one)?,
+        "INSERT INTO users (name) VALUES ('refused')",
+        "23505",
+    )?;
+    cluster.expect_all("SELECT count(*) FROM ha.conflicts", "0")
+}

@@ -1,0 +1,79 @@
+//! Checks of strict tables, and the tables whose conflicts suggest that they should be strict.
+
+use std::sync::atomic::Ordering::Acquire;
+
+use pg_ha_join::checks::some_of;
+
+use crate::logical::catalog::{schema_mode, strict_checks, write_sets};
+use crate::node::prerequisites::Check;
+use crate::pg::error::SqlResult;
+use crate::pg::spi::read;
+use crate::shmem::tokens;
+
+pub(super) fn checks() -> SqlResult<Vec<Check>> {
+    if !write_sets::are_supported() || !schema_mode::is_automatic() {
+        return Ok(Vec::new());
+    }
+    let mut checks = Vec::from_iter(suggestion()?);
+    if !write_sets::all().is_empty() {
+        checks.push(prerequisites()?);
+        checks.extend(lost_tokens()?);
+    }
+    Ok(checks)
+}
+
+fn prerequisites() -> SqlResult<Check> {
+    const NAME: &str = "strict tables";
+    const WANTED: &str = "their tokens can move";
+    let sql = "SELECT DISTINCT relation::oid FROM ha.replication_set_tables WHERE ha.write_set_of(relation) IS NOT NULL";
+    let tables = read(sql, &[], |row| row.get(1))?;
+    if let Err(error) = strict_checks::require_group().and_then(|()| strict_checks::require_tables(tables)) {
+        return Ok(Check::failed(NAME, WANTED, &error));
+    }
+    let has_worker = tokens::get().is_some_and(|tokens| tokens.worker_pid.load(Acquire) != 0);
+    let found = if has_worker {
+        WANTED
+    } else {
+        "the token worker is not running"
+    };
+    Ok(Check::new(
+        NAME,
+        has_worker,
+        found,
+        WANTED,
+        "See the server's log. It needs one of max_worker_processes.",
+    ))
+}
+
+fn lost_tokens() -> SqlResult<Vec<Check>> {
+    let sql = "SELECT DISTINCT write_set::text, group_name::text FROM ha.write_sets JOIN ha.parted_nodes ON node_id = holder";
+    Ok(read(sql, &[], |row| {
+        let (set, group): (String, String) = (row.get(1)?, row.get(2)?);
+        Ok(Check::new(
+            format!("write set \"{set}\": token"),
+            false,
+            format!("held by the parted group \"{group}\""),
+            "held by a member",
+            "Its tables take no writes. Call ha.node_part() for that group again, while all other groups can be reached.",
+        ))
+    })?)
+}
+
+/// It passes, since resolving conflicts is what an eventual table is for.
+fn suggestion() -> SqlResult<Option<Check>> {
+    let tables: Vec<String> = read(
+        "SELECT relation::text FROM (SELECT relation, count(*) FROM ha.conflict_history \
+                                     WHERE at > now() - interval '1 day' \
+                                       AND conflict_type IN ('insert_exists', 'update_exists', 'update_origin_differs', 'multiple_unique_conflicts') \
+                                     GROUP BY 1) conflicts \
+          WHERE relation IN (SELECT oid FROM pg_class) AND ha.write_set_of(relation) IS NULL \
+            AND relation NOT IN (SELECT relation FROM ha.column_merge_rules) AND relation <> 'ha.large_object_chunks'::regclass \
+          ORDER BY count DESC, 1",
+        &[],
+        |row| row.get(1),
+    )?;
+    Ok((!tables.is_empty()).then(|| {
+        let found = format!("acknowledged writes to {} lost a conflict within a day; ha.table_set_consistency() with strict prevents that", some_of(&tables));
+        Check::new("consistency", true, found, "the level that the application needs", "")
+    }))
+}

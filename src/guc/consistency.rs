@@ -1,0 +1,146 @@
+//! Settings of consistency between groups.
+#![allow(unsafe_code)]
+
+use std::ffi::{CStr, c_char, c_int, c_void};
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use pg_ha_replication::consistency::confirmation::CommitGroups;
+use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting, PostgresGucEnum};
+use pgrx::{pg_guard, pg_sys};
+
+use super::milliseconds;
+use crate::pg::{bgworker, compat, redirect};
+
+static ADVISORY_LOCKS: GucSetting<LockScope> = GucSetting::<LockScope>::new(LockScope::local);
+static REPLICATE_NOTIFY: GucSetting<bool> = GucSetting::<bool>::new(false);
+static COMMIT_GROUPS: GucSetting<Groups> = GucSetting::<Groups>::new(Groups::local);
+static TOKEN_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(10_000);
+
+/// Tells whether this database is strict. The first two settings are then on unless they are set.
+static IS_STRICT: OnceLock<fn() -> bool> = OnceLock::new();
+
+#[derive(Clone, Copy, PartialEq, PostgresGucEnum)]
+#[allow(non_camel_case_types, reason = "as users write them")]
+enum LockScope {
+    local,
+    cluster,
+}
+
+#[derive(Clone, Copy, PostgresGucEnum)]
+#[allow(non_camel_case_types, reason = "as users write them")]
+enum Groups {
+    local,
+    one,
+    majority,
+    all,
+}
+
+pub(super) fn define() {
+    // SAFETY: the hooks have the server's signatures, and the assign hooks raise nothing.
+    unsafe {
+        GucRegistry::define_enum_guc_with_hooks(
+            c"ha.advisory_locks",
+            c"Sets whose sessions an advisory lock excludes: this server's, or those of all groups.",
+            c"In a database with the consistency strict, the default is cluster.",
+            &ADVISORY_LOCKS,
+            GucContext::Userset,
+            GucFlags::default(),
+            None,
+            Some(assign_advisory_locks),
+            Some(show_advisory_locks),
+        );
+        GucRegistry::define_bool_guc_with_hooks(
+            c"ha.replicate_notify",
+            c"Sends this session's notifications to the listeners of other groups too.",
+            c"In a database with the consistency strict, the default is on.",
+            &REPLICATE_NOTIFY,
+            GucContext::Userset,
+            GucFlags::default(),
+            None,
+            Some(assign_replicate_notify),
+            Some(show_replicate_notify),
+        );
+    }
+    GucRegistry::define_enum_guc(
+        c"ha.commit_groups",
+        c"Sets how many groups must have applied a transaction before its commit is acknowledged.",
+        c"one means one other group, and majority counts the local one.",
+        &COMMIT_GROUPS,
+        GucContext::Userset,
+        GucFlags::default(),
+    );
+    GucRegistry::define_int_guc(
+        c"ha.token_timeout",
+        c"Sets the maximum time that a statement waits for the token of a write set.",
+        c"It also limits the wait of an advisory lock for other groups, but not for its holder. 0 turns it off.",
+        &TOKEN_TIMEOUT,
+        0,
+        i32::MAX,
+        GucContext::Userset,
+        GucFlags::UNIT_MS,
+    );
+}
+
+// Calls are redirected when a statement is planned.
+#[pg_guard]
+unsafe extern "C-unwind" fn assign_advisory_locks(value: c_int, _extra: *mut c_void) {
+    if value != ADVISORY_LOCKS.get() as c_int {
+        redirect::reset_plans();
+    }
+}
+
+#[pg_guard]
+unsafe extern "C-unwind" fn assign_replicate_notify(value: bool, _extra: *mut c_void) {
+    if value != REPLICATE_NOTIFY.get() {
+        redirect::reset_plans();
+    }
+}
+
+#[pg_guard]
+unsafe extern "C-unwind" fn show_advisory_locks() -> *const c_char {
+    (if has_cluster_locks() { c"cluster" } else { c"local" }).as_ptr()
+}
+
+#[pg_guard]
+unsafe extern "C-unwind" fn show_replicate_notify() -> *const c_char {
+    (if replicates_notify() { c"on" } else { c"off" }).as_ptr()
+}
+
+/// Called once, in `_PG_init`.
+pub(crate) fn follow_consistency(is_strict: fn() -> bool) {
+    IS_STRICT.get_or_init(|| is_strict);
+}
+
+fn is_on_by_default(name: &CStr) -> bool {
+    // SAFETY: null, or a record that lives as long as the process.
+    let record = || unsafe { compat::guc::find(name).as_ref() };
+    let is_unset = || record().is_some_and(|record| record.source == pg_sys::GucSource::PGC_S_DEFAULT);
+    bgworker::is_in_transaction() && IS_STRICT.get().is_some_and(|is_strict| is_strict()) && is_unset()
+}
+
+/// Whether `ha.advisory_locks` or `ha.replicate_notify` has been turned on. Raises nothing.
+pub(crate) fn asks_for_redirection() -> bool {
+    ADVISORY_LOCKS.get() == LockScope::cluster || REPLICATE_NOTIFY.get()
+}
+
+pub(crate) fn has_cluster_locks() -> bool {
+    ADVISORY_LOCKS.get() == LockScope::cluster || is_on_by_default(c"ha.advisory_locks")
+}
+
+pub(crate) fn replicates_notify() -> bool {
+    REPLICATE_NOTIFY.get() || is_on_by_default(c"ha.replicate_notify")
+}
+
+pub(crate) fn commit_groups() -> CommitGroups {
+    match COMMIT_GROUPS.get() {
+        Groups::local => CommitGroups::Local,
+        Groups::one => CommitGroups::One,
+        Groups::majority => CommitGroups::Majority,
+        Groups::all => CommitGroups::All,
+    }
+}
+
+pub(crate) fn token_timeout() -> Option<Duration> {
+    Some(milliseconds(&TOKEN_TIMEOUT)).filter(|timeout| !timeout.is_zero())
+}

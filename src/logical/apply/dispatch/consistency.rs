@@ -1,0 +1,207 @@
+//! Consistency in the dispatcher: the moves of tokens, notifications, and the confirmation of commits.
+
+use std::sync::atomic::Ordering::{Acquire, Release};
+use std::time::Duration;
+
+use pg_ha_replication::consistency::confirmation::{Confirmation, MAX_UNAPPLIED};
+use pg_ha_replication::consistency::token::{GroupId, Order};
+use pg_ha_replication::protocol::codec::Logical;
+use serde::de::DeserializeOwned;
+
+use super::{ApplierError, Dispatcher, Progress};
+use crate::logical::catalog::tokens::{self as catalog, Confirmed, Move, TokenRequest};
+use crate::logical::catalog::{join_state, write_sets};
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::{self, bgworker, boottime, latch, notify, server, spi};
+use crate::shmem::{self, tokens};
+
+/// The longest time between two looks at a token whose move has not arrived.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Beyond this use of the server's queue, notifications are dropped. A full queue would stop the stream.
+const MAX_QUEUE_USAGE: f64 = 0.95;
+
+/// The confirmations that a stream owes its provider.
+#[derive(Default)]
+pub(super) struct Confirmations {
+    is_asked: bool,
+    /// The subscription's `exceptions_generation` at the last one. There is none yet when an applier starts, whose
+    /// predecessor may have ended between a commit and its confirmation.
+    generation: Option<u64>,
+    unapplied: [u64; MAX_UNAPPLIED],
+}
+
+fn parse<T: DeserializeOwned>(logical: &Logical<'_>) -> Result<T, ApplierError> {
+    serde_json::from_slice(logical.content).map_err(ApplierError::Message)
+}
+
+/// Raises a notification of the open transaction.
+pub(super) fn raise_notification(logical: &Logical<'_>) -> Result<(), ApplierError> {
+    let (channel, payload): (String, String) = parse(logical)?;
+    match notify::queue_usage() < MAX_QUEUE_USAGE {
+        true => notify::raise(&channel, &payload),
+        false => pgrx::warning!(
+            "pg_ha drops a notification on channel \"{channel}\" because the NOTIFY queue is full"
+        ),
+    }
+    Ok(())
+}
+
+impl Dispatcher {
+    fn ids(&self) -> (GroupId, GroupId) {
+        (
+            self.stream.origins.here().get().into(),
+            self.stream.provider.get().into(),
+        )
+    }
+
+    /// Handles a message for which [`catalog::is_message`] holds.
+    pub(super) fn consistency(
+        &mut self,
+        logical: &Logical<'_>,
+        progress: &mut dyn Progress,
+    ) -> Result<(), ApplierError> {
+        let (here, provider) = self.ids();
+        match (logical.prefix, &self.transaction.open) {
+            (catalog::CONFIRM_MESSAGE, _) => self.stream.confirmations.is_asked = true,
+            (catalog::HANDOVER_MESSAGE, Some(open)) if !open.skip => {
+                let moved: Move = parse(logical)?;
+                if let Some(set) = write_sets::by_id(moved.write_set) {
+                    // Its earlier requests have been served.
+                    tokens::slot(set.slot).inspect(|slot| slot.set_requester(provider, false));
+                    bgworker::with_latest_snapshot(|| catalog::receive(moved, here))?;
+                }
+            }
+            (catalog::POSITION_MESSAGE, None) => self
+                .await_token(parse(logical)?)
+                .map_err(ApplierError::Bookkeeping)?,
+            (catalog::REQUEST_MESSAGE, None) => {
+                let request: TokenRequest = parse(logical)?;
+                if let Some(slot) = slot_of(request.write_set).map_err(ApplierError::Bookkeeping)? {
+                    slot.is_asked_for_ddl
+                        .store(request.is_wanted && request.for_ddl, Release);
+                    slot.set_requester(provider, request.is_wanted);
+                    tokens::wake_worker();
+                }
+            }
+            (catalog::CONFIRMED_MESSAGE, None) => {
+                let Confirmed { origin, confirmation } = parse(logical)?;
+                // One from beyond the end of the WAL concerns commits that a failover has lost.
+                if origin == here && confirmation.lsn <= pg::flushed_wal() {
+                    self.stream
+                        .shared
+                        .confirmation
+                        .write(|known| *known = confirmation);
+                    shmem::database().inspect(|database| database.confirmed.wake_all());
+                }
+            }
+            _ => {}
+        }
+        if self.transaction.open.is_none() {
+            progress.received(logical.lsn.0);
+        }
+        Ok(())
+    }
+
+    /// Waits for the writes of earlier holders, which other streams bring. The provider's own follow.
+    fn await_token(&self, moved: Move) -> SqlResult<()> {
+        let (shared, mut pause) = (self.stream.shared, Duration::from_millis(1));
+        if let Some(slot) = slot_of(moved.write_set)?.filter(|_| moved.token.giver == self.ids().0) {
+            slot.round_trip.store(
+                boottime::now_ms().saturating_sub(slot.handed_at.load(Acquire)),
+                Release,
+            );
+        }
+        let mut has_waited = false;
+        while !bgworker::read(|| follow(moved))? {
+            if pause == MAX_POLL_INTERVAL && !std::mem::replace(&mut has_waited, true) {
+                shared.set_action(&format!("waiting for a token from node {}", moved.token.giver));
+            }
+            latch::wait(pause);
+            pause = (pause * 5 / 4).min(MAX_POLL_INTERVAL);
+            bgworker::handle_interrupts(0);
+            if shared.receiver_pid.load(Acquire) == 0 {
+                bgworker::exit(0);
+            }
+        }
+        if has_waited {
+            shared.set_action("streaming");
+        }
+        Ok(())
+    }
+
+    /// Confirms everything up to `applied` if that is due, and returns whether it was.
+    ///
+    /// The message follows those commits in the WAL, so the walsender sends it once they are as durable as this group's own.
+    pub(in crate::logical::apply) fn confirm(&mut self, applied: u64) -> Result<bool, Report> {
+        let (generation, origin) = (
+            Some(self.stream.shared.exceptions_generation.load(Acquire)),
+            self.ids().1,
+        );
+        let owed = &self.stream.confirmations;
+        if self.in_transaction() || !owed.is_asked && owed.generation == generation {
+            return Ok(false);
+        }
+        let (id, is_clear, owed) = (
+            self.stream.subscription_id,
+            self.quarantine.is_empty(),
+            &mut self.stream.confirmations,
+        );
+        bgworker::read(|| {
+            if owed.generation != generation || !is_clear {
+                owed.unapplied = unapplied(id)?;
+            }
+            if owed.is_asked || crate::logical::catalog::schema_mode::is_automatic() {
+                let confirmation = Confirmation {
+                    lsn: applied,
+                    unapplied: owed.unapplied,
+                };
+                server::flush_wal(catalog::emit(
+                    catalog::CONFIRMED_MESSAGE,
+                    &Confirmed { origin, confirmation },
+                    false,
+                ));
+            }
+            (owed.is_asked, owed.generation) = (false, generation);
+            SqlResult::Ok(true)
+        })
+    }
+}
+
+fn slot_of(write_set: i64) -> SqlResult<Option<&'static tokens::TokenSlot>> {
+    Ok(bgworker::in_transaction(|| write_sets::by_id(write_set))?.and_then(|set| tokens::slot(set.slot)))
+}
+
+/// Whether the writes that follow an announced move can be applied.
+fn follow(moved: Move) -> SqlResult<bool> {
+    let Some(known) =
+        catalog::current(moved.write_set).filter(|known| known.order(moved.token, false) != Order::Proceed)
+    else {
+        return Ok(true);
+    };
+    let giver = moved.token.giver;
+    let is_member = "SELECT FROM ha.node_catalog WHERE node_id = $1 AND node_uid NOT IN (SELECT node_uid FROM ha.parted_nodes)";
+    let has_parted = spi::read_one(is_member, &[giver.into()], |_| Ok(()))?.is_none();
+    if known.order(moved.token, has_parted) == Order::Skip {
+        catalog::store(moved.write_set, moved.token, Some(giver))?;
+        return Ok(true);
+    }
+    // A join starts its streams one after the other, and catches up with all before it ends.
+    if join_state::read()?.is_some_and(|join| join.step.starts_streams()) {
+        catalog::store(moved.write_set, moved.token, None)?;
+        return Ok(true);
+    }
+    Ok(false)
+}
+
+fn unapplied(subscription_id: i32) -> SqlResult<[u64; MAX_UNAPPLIED]> {
+    let found = spi::read(
+        "SELECT (remote_lsn - '0/0')::bigint FROM ha.exception_transactions WHERE subscription_id = $1 AND state <> 'applied' \
+          ORDER BY remote_lsn DESC LIMIT $2",
+        &[subscription_id.into(), (MAX_UNAPPLIED as i64).into()],
+        |row| row.get::<i64>(1),
+    )?;
+    Ok(std::array::from_fn(|index| {
+        found.get(index).map_or(0, |lsn| lsn.cast_unsigned())
+    }))
+}

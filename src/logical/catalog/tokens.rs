@@ -1,0 +1,105 @@
+//! The tokens in `ha.write_sets`, and the messages of consistency in the change stream.
+
+use pg_ha_replication::consistency::confirmation::Confirmation;
+use pg_ha_replication::consistency::token::{GroupId, Token};
+use serde::{Deserialize, Serialize};
+
+use super::membership::extension_relation;
+use crate::pg::spi::{Error, execute};
+use crate::pg::{origin, systable, xact};
+use crate::shmem::tokens;
+
+/// The transactional message with a [`Move`], from the group that gives the token away.
+pub(crate) const HANDOVER_MESSAGE: &str = "pg_ha.token";
+
+/// The message with a [`Move`] from the group that has received the token. Its writes follow. Not transactional.
+pub(crate) const POSITION_MESSAGE: &str = "pg_ha.token_position";
+
+/// The message with a [`TokenRequest`]. Not transactional.
+pub(crate) const REQUEST_MESSAGE: &str = "pg_ha.token_request";
+
+/// The empty message by which a commit asks for a [`CONFIRMED_MESSAGE`].
+pub(crate) const CONFIRM_MESSAGE: &str = "pg_ha.confirm";
+
+/// The message with a [`Confirmed`]. Not transactional.
+pub(crate) const CONFIRMED_MESSAGE: &str = "pg_ha.confirmed";
+
+/// The transactional message with the channel and the payload of a notification.
+pub(crate) const NOTIFY_MESSAGE: &str = "pg_ha.notify";
+
+/// Whether a message is one of these, except a notification. That counts as a change.
+pub(crate) fn is_message(prefix: &str) -> bool {
+    [
+        HANDOVER_MESSAGE,
+        POSITION_MESSAGE,
+        REQUEST_MESSAGE,
+        CONFIRM_MESSAGE,
+        CONFIRMED_MESSAGE,
+    ]
+    .contains(&prefix)
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Move {
+    pub(crate) write_set: i64,
+    pub(crate) token: Token,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct TokenRequest {
+    pub(crate) write_set: i64,
+    /// False withdraws the request.
+    pub(crate) is_wanted: bool,
+    /// The sender's DDL waits for it, and keeps tables frozen meanwhile.
+    pub(crate) for_ddl: bool,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Confirmed {
+    pub(crate) origin: GroupId,
+    pub(crate) confirmation: Confirmation,
+}
+
+/// Writes a message as this group's own, also in an applier. Returns its end.
+pub(crate) fn emit(prefix: &str, content: &impl Serialize, transactional: bool) -> u64 {
+    let content = serde_json::to_string(content).unwrap_or_default();
+    origin::as_local(|| origin::log_message(prefix, &content, transactional))
+}
+
+/// A write set's token as last committed. In a transaction.
+pub(crate) fn current(write_set: i64) -> Option<Token> {
+    let rows = systable::all(extension_relation(c"write_sets")?, |row| {
+        let token = Token {
+            number: row.bigint(c"token_number"),
+            holder: row.integer(c"holder"),
+            giver: row.integer(c"giver"),
+        };
+        (row.bigint(c"write_set_id") == write_set).then_some(token)
+    });
+    rows.into_iter().flatten().next()
+}
+
+/// Stores a move unless it is known, and returns whether it did. `lacks`: the parted group whose last writes are missing.
+pub(crate) fn store(write_set: i64, token: Token, lacks: Option<GroupId>) -> Result<bool, Error> {
+    let stored = execute(
+        "UPDATE ha.write_sets SET token_number = $2, holder = $3, giver = $4, lacks = coalesce($5, lacks) \
+          WHERE write_set_id = $1 AND token_number < $2",
+        &[
+            write_set.into(),
+            token.number.into(),
+            token.holder.into(),
+            token.giver.into(),
+            lacks.into(),
+        ],
+    )?;
+    xact::after_commit(tokens::note_move);
+    Ok(stored > 0)
+}
+
+/// Applies a move. Its recipient announces it before the commit, and so before any of its writes.
+pub(crate) fn receive(moved: Move, here: GroupId) -> Result<(), Error> {
+    if store(moved.write_set, moved.token, None)? && moved.token.holder == here {
+        emit(POSITION_MESSAGE, &moved, false);
+    }
+    Ok(())
+}

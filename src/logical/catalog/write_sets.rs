@@ -1,0 +1,307 @@
+//! `ha.write_sets` and `ha.table_consistency`: which tables are strict, and in which write set.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+use pg_ha_replication::consistency::token::{GroupId, Token};
+use pgrx::PgSqlErrorCode as Code;
+use pgrx::pg_sys::Oid;
+use rustc_hash::FxHashMap;
+use serde::{Deserialize, Serialize};
+
+use super::ddl_log::TableName;
+use super::membership::{self, extension_relation};
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::lock::NamedLock;
+use crate::pg::spi::{execute, read};
+use crate::pg::{inval, redirect, server, session, systable, xact};
+use crate::shmem::tokens::{self, MAX_WRITE_SETS};
+use crate::shmem::{self};
+
+/// The write set of a strict database's tables.
+pub(crate) const DEFAULT: &str = "default";
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct WriteSet {
+    /// The number of the DDL that created it, and so the same on all groups.
+    pub(crate) id: i64,
+    pub(crate) slot: usize,
+    pub(crate) name: String,
+    /// It has every table that has no level of its own.
+    covers_database: bool,
+}
+
+impl WriteSet {
+    pub(crate) fn lock(&self) -> NamedLock {
+        lock_of(self.slot)
+    }
+}
+
+/// Writers share it, and the token worker takes it to hand the token over.
+pub(crate) fn lock_of(slot: usize) -> NamedLock {
+    NamedLock {
+        kind: 4,
+        key: slot as u32,
+    }
+}
+
+/// A change of consistency, as the DDL log has it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Change {
+    /// None: the database.
+    pub(crate) table: Option<TableName>,
+    /// None: eventual.
+    pub(crate) write_set: Option<String>,
+    /// The first holder, if the write set is new.
+    pub(crate) holder: GroupId,
+}
+
+#[derive(Default)]
+struct Cache {
+    generation: Option<u64>,
+    sets: Rc<[Rc<WriteSet>]>,
+    tables: FxHashMap<Oid, Option<Rc<WriteSet>>>,
+}
+
+thread_local! {
+    // No catalog is read while it is borrowed.
+    static CACHE: RefCell<Cache> = RefCell::default();
+    /// The id of the first change in this transaction. Shared memory knows nothing of it yet.
+    static CHANGED_FROM: Cell<Option<i64>> = const { Cell::new(None) };
+}
+
+/// False if there is no write set for certain. Raises nothing.
+#[inline]
+pub(crate) fn may_exist() -> bool {
+    !tokens::are_absent() || CHANGED_FROM.get().is_some()
+}
+
+/// Whether the installed version of the extension has write sets.
+pub(crate) fn are_supported() -> bool {
+    extension_relation(c"write_sets").is_some() && server::has_extension()
+}
+
+/// Whether this transaction has created a write set, so that no other can use it.
+pub(crate) fn is_new(set: &WriteSet) -> bool {
+    CHANGED_FROM.get().is_some_and(|first| set.id >= first)
+}
+
+/// The write sets as last committed. In a transaction; needs no privilege and no snapshot.
+///
+/// A commit is visible a moment before its invalidations are sent. A process that has learned of a change in another way
+/// than by waiting for a table's lock must therefore use this, and not [`all`].
+pub(crate) fn latest() -> Vec<WriteSet> {
+    let Some(table) = extension_relation(c"write_sets").filter(|_| server::has_extension()) else {
+        return Vec::new();
+    };
+    systable::all(table, |row| WriteSet {
+        id: row.bigint(c"write_set_id"),
+        slot: row.integer(c"slot") as usize,
+        name: row.name(c"write_set"),
+        covers_database: row.boolean(c"covers_database"),
+    })
+}
+
+/// The same from a cache.
+pub(crate) fn all() -> Rc<[Rc<WriteSet>]> {
+    inval::register();
+    let generation = Some(inval::generation());
+    if CACHE.with_borrow(|cache| cache.generation != generation) {
+        let sets = latest().into_iter().map(Rc::new).collect();
+        CACHE.set(Cache {
+            generation,
+            sets,
+            tables: FxHashMap::default(),
+        });
+    }
+    CACHE.with_borrow(|cache| Rc::clone(&cache.sets))
+}
+
+pub(crate) fn by_id(id: i64) -> Option<WriteSet> {
+    latest().into_iter().find(|set| set.id == id)
+}
+
+pub(crate) fn is_database_strict() -> bool {
+    may_exist() && all().iter().any(|set| set.covers_database)
+}
+
+/// Whether the database or one of its tables is strict. A write set outlasts its dropped tables. Needs a superuser.
+pub(crate) fn are_in_use() -> SqlResult<bool> {
+    let any = "SELECT FROM ha.table_consistency WHERE write_set_id IS NOT NULL LIMIT 1";
+    Ok(is_database_strict() || !all().is_empty() && !read(any, &[], |_| Ok(()))?.is_empty())
+}
+
+/// The write set of a strict table. A partition has that of its root.
+pub(crate) fn of(table: Oid) -> Option<Rc<WriteSet>> {
+    let sets = all();
+    if sets.is_empty() {
+        return None;
+    }
+    if let Some(known) = CACHE.with_borrow(|cache| cache.tables.get(&table).cloned()) {
+        return known;
+    }
+    let find = || {
+        membership::of(table).filter(|_| Some(table) != extension_relation(c"large_object_chunks"))?;
+        let (levels, index) = (
+            extension_relation(c"table_consistency")?,
+            extension_relation(c"table_consistency_pkey")?,
+        );
+        // No write set has the id 0, which stands for a null.
+        let mut own = None;
+        systable::each_with(levels, index, systable::partition_root(table), |row| {
+            own = Some(row.bigint(c"write_set_id"))
+        });
+        sets.iter()
+            .find(|set| own.map_or(set.covers_database, |id| id == set.id))
+            .cloned()
+    };
+    let found = find();
+    CACHE.with_borrow_mut(|cache| cache.tables.insert(table, found.clone()));
+    found
+}
+
+/// Carries out a change, on its origin and on the other groups. `id`: the number of its DDL. Needs a superuser.
+pub(crate) fn apply(change: &Change, id: i64) -> SqlResult<()> {
+    let name = change.write_set.as_deref();
+    match &change.table {
+        Some((schema, table)) => {
+            let table = session::find_relation(schema, table);
+            execute(
+                "DELETE FROM ha.table_consistency WHERE relation = $1",
+                &[table.into()],
+            )?;
+        }
+        None => drop(execute(
+            "UPDATE ha.write_sets SET covers_database = false WHERE covers_database",
+            &[],
+        )?),
+    }
+    execute(
+        "DELETE FROM ha.write_sets s WHERE NOT covers_database AND write_set::text IS DISTINCT FROM $1 \
+            AND NOT EXISTS (SELECT FROM ha.table_consistency t WHERE t.write_set_id = s.write_set_id)",
+        &[name.into()],
+    )?;
+    if let Some(name) = name {
+        create(id, name, Token::new(change.holder))?;
+    }
+    match &change.table {
+        Some((schema, table)) => execute(
+            "INSERT INTO ha.table_consistency \
+             SELECT $1, (SELECT write_set_id FROM ha.write_sets WHERE write_set::text = $2) WHERE $1 IS NOT NULL",
+            &[session::find_relation(schema, table).into(), name.into()],
+        )?,
+        None => execute(
+            "UPDATE ha.write_sets SET covers_database = true WHERE write_set::text = $1",
+            &[name.into()],
+        )?,
+    };
+    if CHANGED_FROM.get().is_none() {
+        CHANGED_FROM.set(Some(id));
+        xact::after_commit(|| CHANGED_FROM.set(None));
+        xact::on_abort(|| CHANGED_FROM.set(None));
+    }
+    announce();
+    Ok(())
+}
+
+/// Adds a write set, unless one has that name.
+fn create(id: i64, name: &str, token: Token) -> SqlResult<()> {
+    let known = read("SELECT write_set::text, slot FROM ha.write_sets", &[], |row| {
+        Ok((row.get::<String>(1)?, row.get::<i32>(2)?))
+    })?;
+    if known.iter().any(|(other, _)| other == name) {
+        return Ok(());
+    }
+    let Some(slot) = (0..MAX_WRITE_SETS as i32).find(|slot| known.iter().all(|(_, taken)| taken != slot))
+    else {
+        return Err(Report::new(
+            Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
+            format!("cannot create write set \"{name}\""),
+        )
+        .detail(format!(
+            "A database can have at most {MAX_WRITE_SETS} write sets."
+        ))
+        .hint("Use one of those in ha.status_write_sets."));
+    };
+    execute(
+        "INSERT INTO ha.write_sets (write_set_id, write_set, slot, token_number, holder, giver) VALUES ($1, $2::text::name, $3, $4, $5, $6)",
+        &[
+            id.into(),
+            name.into(),
+            slot.into(),
+            token.number.into(),
+            token.holder.into(),
+            token.giver.into(),
+        ],
+    )?;
+    Ok(())
+}
+
+/// Makes all processes read the write sets again.
+fn announce() {
+    extension_relation(c"write_sets").inspect(|table| server::invalidate_relation(*table));
+    redirect::reset_all_plans();
+    session::next_command();
+    xact::after_commit(shmem::catalog_changed);
+    xact::after_commit(tokens::note_move);
+}
+
+/// The write sets and their tables, as a joining group receives them.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct State {
+    pub(crate) sets: Vec<StoredSet>,
+    /// Each with the id of its write set; None: eventual.
+    tables: Vec<(TableName, Option<i64>)>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct StoredSet {
+    pub(crate) id: i64,
+    pub(crate) name: String,
+    covers_database: bool,
+    pub(crate) token: Token,
+}
+
+/// Waits for a handover that is being committed.
+pub(crate) fn state() -> SqlResult<State> {
+    let sql = "SELECT write_set_id, write_set::text, covers_database, token_number, holder, giver FROM ha.write_sets ORDER BY 1 FOR SHARE";
+    let sets = crate::pg::spi::write(sql, &[], |row| {
+        let token = Token {
+            number: row.get(4)?,
+            holder: row.get(5)?,
+            giver: row.get(6)?,
+        };
+        Ok(StoredSet {
+            id: row.get(1)?,
+            name: row.get(2)?,
+            covers_database: row.get(3)?,
+            token,
+        })
+    })?;
+    let tables = read(
+        "SELECT n.nspname::text, c.relname::text, t.write_set_id FROM ha.table_consistency t \
+           JOIN pg_class c ON c.oid = t.relation JOIN pg_namespace n ON n.oid = c.relnamespace",
+        &[],
+        |row| Ok(((row.get(1)?, row.get(2)?), row.maybe(3)?)),
+    )?;
+    Ok(State { sets, tables })
+}
+
+/// Takes another group's state. A token that is newer here stays.
+pub(crate) fn adopt(state: &State) -> SqlResult<()> {
+    for set in &state.sets {
+        create(set.id, &set.name, set.token)?;
+        execute(
+            "UPDATE ha.write_sets SET covers_database = $2 WHERE write_set_id = $1",
+            &[set.id.into(), set.covers_database.into()],
+        )?;
+        super::tokens::store(set.id, set.token, None)?;
+    }
+    execute("DELETE FROM ha.table_consistency", &[])?;
+    for ((schema, name), set) in &state.tables {
+        let sql = "INSERT INTO ha.table_consistency SELECT $1, $2 WHERE $1 IS NOT NULL";
+        execute(sql, &[session::find_relation(schema, name).into(), (*set).into()])?;
+    }
+    announce();
+    Ok(())
+}

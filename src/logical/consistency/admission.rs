@@ -1,0 +1,208 @@
+//! The admission of writers: a transaction shares a write set's lock before it changes or locks one of its tables.
+//!
+//! It keeps the lock to its end, and gets it only while the token is here. Otherwise it waits for the token worker.
+#![allow(unsafe_code)]
+
+use std::cell::Cell;
+use std::ffi::c_int;
+use std::rc::Rc;
+use std::sync::atomic::Ordering::{AcqRel, Acquire, Release, SeqCst};
+use std::time::{Duration, Instant};
+
+use pgrx::PgSqlErrorCode as Code;
+use pgrx::pg_sys::{self, Oid};
+
+use super::deadlock::{Awaited, DeadlockCheck};
+use super::is_session;
+use crate::guc;
+use crate::logical::catalog::write_sets::{self, WriteSet};
+use crate::node::identity;
+use crate::pg::error::{Report, SqlResult, or_raise};
+use crate::pg::utility::{AfterStep, Statement, find_table, members};
+use crate::pg::{compat, lock, origin, session, snapshot, spi};
+use crate::shmem::tokens::{self, TokenSlot};
+
+/// The longest time between two looks at the timeouts and for a deadlock.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+thread_local! {
+    /// The slot that counts this session as waiting.
+    static WAITING_AT: Cell<Option<&'static TokenSlot>> = const { Cell::new(None) };
+}
+
+/// Whether [`before_query`] may have anything to do. Raises nothing.
+#[inline]
+pub(crate) fn must_check(plan: &pg_sys::PlannedStmt, flags: c_int) -> bool {
+    (!plan.resultRelations.is_null() || !plan.rowMarks.is_null())
+        && flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0
+        && write_sets::may_exist()
+}
+
+/// Admits a query that changes or locks rows, and makes it see what the previous holder has written.
+///
+/// # Safety
+/// The executor is about to start this query.
+pub(crate) unsafe fn before_query(query: &mut pg_sys::QueryDesc) -> SqlResult<()> {
+    // SAFETY: a query has a plan, whose range table is a list of its entries.
+    let entries =
+        unsafe { members((*query.plannedstmt).rtable).map(|entry| &*entry.cast::<pg_sys::RangeTblEntry>()) };
+    let locked = entries.filter(|entry| {
+        entry.rtekind == pg_sys::RTEKind::RTE_RELATION && entry.rellockmode > pg_sys::AccessShareLock as c_int
+    });
+    if admit(locked.map(|entry| entry.relid))?
+        .into_iter()
+        .any(|arrival| snapshot::query_began_before(query, arrival))
+    {
+        // SAFETY: the query locks a table for more than reading.
+        unsafe { snapshot::renew(query) };
+    }
+    Ok(())
+}
+
+/// The feature of the utility hook: `COPY FROM` and `LOCK TABLE` do not pass the executor.
+pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
+    if let Some(copy) = statement
+        .node::<pg_sys::CopyStmt>()
+        .filter(|copy| copy.is_from && write_sets::may_exist() && applies())
+    {
+        let (lock, missing_ok) = (
+            pg_sys::RowExclusiveLock as c_int,
+            pg_sys::RVROption::RVR_MISSING_OK,
+        );
+        // SAFETY: COPY FROM names a table. With the lock that it is about to take, the table keeps its level.
+        let table = unsafe {
+            pg_sys::RangeVarGetRelidExtended(copy.relation, lock, missing_ok, None, std::ptr::null_mut())
+        };
+        or_raise(admit(Some(table).filter(|table| *table != Oid::INVALID)));
+    }
+    let lock = statement.node::<pg_sys::LockStmt>()?;
+    if lock.mode > pg_sys::AccessShareLock as c_int && write_sets::may_exist() {
+        // SAFETY: the grammar makes `relations` a list of table names.
+        or_raise(admit(unsafe {
+            members(lock.relations).filter_map(|name| find_table(name.cast()))
+        }));
+    }
+    None
+}
+
+/// This module's part of the object access hook.
+pub(crate) fn before_truncate(table: Oid) {
+    if write_sets::may_exist() {
+        or_raise(admit([table]));
+    }
+}
+
+/// pg_ha's own statements in a session are repairs, or run under a freeze. The server refuses a read-only transaction.
+fn applies() -> bool {
+    is_session() && !spi::is_running() && !origin::is_unsent() && !session::is_read_only()
+}
+
+/// Returns the [`TokenSlot::arrival`] of each write set that the transaction had not used yet.
+fn admit(tables: impl IntoIterator<Item = Oid>) -> SqlResult<Vec<u32>> {
+    if !applies() {
+        return Ok(Vec::new());
+    }
+    let is_missing = |set: &Rc<WriteSet>| !set.lock().is_shared_here() && !write_sets::is_new(set);
+    let mut sets: Vec<_> = tables
+        .into_iter()
+        .filter_map(write_sets::of)
+        .filter(is_missing)
+        .collect();
+    sets.sort_by_key(|set| set.id);
+    sets.dedup();
+    let mut arrivals = Vec::new();
+    for set in sets {
+        let Some(slot) = tokens::slot(set.slot) else {
+            continue;
+        };
+        // A restored copy has the catalog of a node, but no other group.
+        if !try_enter(&set, slot) && identity::here()?.is_some() {
+            let outcome = wait(&set, slot);
+            stop_waiting();
+            outcome?;
+        }
+        let arrival = slot.arrival.load(Acquire);
+        if snapshot::is_serializable() && snapshot::transaction_began_before(arrival) {
+            return Err(Report::new(
+                Code::ERRCODE_T_R_SERIALIZATION_FAILURE,
+                "could not serialize access due to writes of another group",
+            )
+            .detail(format!(
+                "The token of write set \"{}\" has arrived after this transaction began.",
+                set.name
+            ))
+            .hint("The transaction might succeed if retried."));
+        }
+        arrivals.push(arrival);
+    }
+    Ok(arrivals)
+}
+
+/// The worker closes the slot before it takes the lock, so the second look is final.
+fn try_enter(set: &WriteSet, slot: &TokenSlot) -> bool {
+    let is_open = || slot.open_for.load(SeqCst) == set.id;
+    if !is_open() || !set.lock().try_share() {
+        return false;
+    }
+    is_open() || {
+        set.lock().unshare();
+        false
+    }
+}
+
+fn wait(set: &WriteSet, slot: &'static TokenSlot) -> SqlResult<()> {
+    let Some(tokens) = tokens::get() else {
+        return Ok(());
+    };
+    let wait_event = compat::activity::wait_event(c"PgHaWriteToken");
+    let limit = guc::token_timeout().into_iter().chain(lock::timeout()).min();
+    let (started, mut deadlocks) = (Instant::now(), DeadlockCheck::new());
+    stop_waiting();
+    WAITING_AT.set(Some(slot));
+    slot.waiting.fetch_add(1, AcqRel);
+    tokens::wake_worker();
+    while !try_enter(set, slot) {
+        let left = limit.map(|limit| limit.saturating_sub(started.elapsed()));
+        if left == Some(Duration::ZERO) {
+            return Err(timeout(set, slot));
+        }
+        if deadlocks.run(Awaited::Token(set))? {
+            slot.delays_ddl.store(true, Release);
+        }
+        tokens.opened.wait(
+            left.unwrap_or(POLL_INTERVAL)
+                .clamp(Duration::from_millis(1), POLL_INTERVAL),
+            wait_event,
+        );
+    }
+    Ok(())
+}
+
+/// Whether [`stop_waiting`] has anything to do. Raises nothing.
+pub(crate) fn is_waiting() -> bool {
+    WAITING_AT.get().is_some()
+}
+
+/// Also called at an abort, which is how a cancel or the end of the session leaves the wait.
+pub(crate) fn stop_waiting() {
+    let Some(slot) = WAITING_AT.take() else { return };
+    tokens::get().inspect(|tokens| tokens.opened.stop_waiting());
+    if slot.waiting.fetch_sub(1, AcqRel) == 1 {
+        slot.delays_ddl.store(false, Release);
+        tokens::wake_worker();
+    }
+}
+
+fn timeout(set: &WriteSet, slot: &TokenSlot) -> Report {
+    let blocked_by = match tokens::get().is_some_and(|tokens| tokens.worker_pid.load(Acquire) != 0) {
+        true => slot.blocked_by.read(|text| text.to_option()),
+        false => Some("the token worker, which is not running".to_owned()),
+    };
+    let message = format!("could not obtain the token of write set \"{}\"", set.name);
+    Report::new(Code::ERRCODE_LOCK_NOT_AVAILABLE, match blocked_by {
+        Some(blocked_by) => format!("{message}: timed out waiting for {blocked_by}"),
+        None => message,
+    })
+    .detail("Only the group that holds the token can change or lock the strict tables of a write set.")
+    .hint("See ha.status_write_sets here and on the holder. If that group is gone for good, remove it with ha.node_part(..., force => true).")
+}

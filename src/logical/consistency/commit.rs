@@ -1,0 +1,188 @@
+//! `ha.commit_groups`: a commit is acknowledged once enough other groups have confirmed it.
+//!
+//! The wait comes after the transaction has released its locks, so it is never a part of a deadlock. The commit cannot be
+//! taken back by then. A wait that is interrupted therefore ends the session without an acknowledgement.
+
+use std::cell::Cell;
+use std::sync::atomic::Ordering::Acquire;
+use std::time::Duration;
+
+use pg_ha_replication::consistency::confirmation::CommitGroups;
+use pgrx::PgSqlErrorCode as Code;
+use pgrx::pg_sys;
+use pgrx::pg_sys::TransactionStmtKind::TRANS_STMT_COMMIT_PREPARED;
+use pgrx::pg_sys::XactEvent::{Type as Event, XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PRE_COMMIT};
+
+use super::{is_session, require_automatic};
+use crate::guc;
+use crate::logical::catalog::membership::extension_relation;
+use crate::logical::catalog::tokens::CONFIRM_MESSAGE;
+use crate::pg::error::{Report, SqlResult, or_raise};
+use crate::pg::utility::{AfterStep, Statement};
+use crate::pg::{self, compat, latch, origin, server, systable, xact};
+use crate::shmem;
+
+/// The longest time between two looks at interrupts.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Clone, Copy)]
+struct Wait {
+    level: CommitGroups,
+    /// The number of other groups before the commit, and the catalog generation then.
+    others: usize,
+    generation: u64,
+    wait_event: u32,
+    /// The bounds of the commit record's end, once it is written.
+    end: Option<(u64, u64)>,
+}
+
+thread_local! {
+    static WAIT: Cell<Option<Wait>> = const { Cell::new(None) };
+}
+
+/// Whether [`on_transaction_event`] has anything to do. Raises nothing.
+pub(crate) fn awaits(event: Event) -> bool {
+    match event {
+        XACT_EVENT_PRE_COMMIT => {
+            guc::commit_groups() != CommitGroups::Local && xact::wrote() && xact::wrote_wal()
+        }
+        _ => WAIT.get().is_some(),
+    }
+}
+
+pub(crate) fn on_transaction_event(event: Event) {
+    let written = |wait: Wait| Wait {
+        end: wait
+            .end
+            .or(Some((xact::last_commit_end(), xact::last_commit_end()))),
+        ..wait
+    };
+    match event {
+        XACT_EVENT_PRE_COMMIT => {
+            WAIT.set(or_raise(plan()));
+            if WAIT.get().is_some() {
+                origin::log_message(CONFIRM_MESSAGE, "", true);
+            }
+        }
+        XACT_EVENT_COMMIT => WAIT.set(WAIT.get().map(written)),
+        XACT_EVENT_ABORT => WAIT.set(None),
+        _ => {}
+    }
+}
+
+/// The feature of the utility hook: COMMIT PREPARED calls no transaction callback.
+pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
+    if statement.node::<pg_sys::TransactionStmt>()?.kind != TRANS_STMT_COMMIT_PREPARED {
+        return None;
+    }
+    let wait = or_raise(plan())?;
+    let before = pg::flushed_wal();
+    Some(AfterStep::new(move || {
+        WAIT.set(Some(Wait {
+            end: Some((before + 1, pg::flushed_wal())),
+            ..wait
+        }));
+        server::flush_wal(origin::log_message(CONFIRM_MESSAGE, "", false));
+        latch::uninterrupted(self::wait);
+    }))
+}
+
+/// None if the commit need not wait. Fails if it would wait forever.
+fn plan() -> SqlResult<Option<Wait>> {
+    let level = guc::commit_groups();
+    let Some(database) =
+        shmem::database().filter(|_| level != CommitGroups::Local && is_session() && server::has_extension())
+    else {
+        return Ok(None);
+    };
+    let generation = database.catalog_generation.load(Acquire);
+    let column = |table, column| {
+        extension_relation(table)
+            .map(|table| systable::all(table, |row| row.integer(column)))
+            .unwrap_or_default()
+    };
+    if column(c"node_catalog", c"node_id").is_empty() {
+        return Ok(None);
+    }
+    require_automatic("wait for other groups with ha.commit_groups")?;
+    let providers = column(c"subscription_catalog", c"provider_node_id");
+    let mut outdated = shmem::nodes();
+    outdated.retain(|node| {
+        providers.contains(&node.node_id.cast_signed()) && node.extension_version.as_str().starts_with("0.2.")
+    });
+    if let Some(node) = outdated
+        .first()
+        .filter(|_| level.needed(providers.len()) + outdated.len() > providers.len())
+    {
+        let message = format!(
+            "cannot wait for group \"{}\" with ha.commit_groups",
+            node.group_name.as_str()
+        );
+        return Err(
+            Report::new(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message)
+                .detail("It runs a version of pg_ha that does not confirm commits.")
+                .hint("Install version 0.3.0 or later there."),
+        );
+    }
+    crate::pg::session::flush_at_commit();
+    let wait_event = compat::activity::wait_event(c"PgHaCommitGroups");
+    Ok((!providers.is_empty()).then_some(Wait {
+        level,
+        others: providers.len(),
+        generation,
+        wait_event,
+        end: None,
+    }))
+}
+
+/// Whether [`wait`] has anything to do. Raises nothing.
+#[inline]
+pub(crate) fn is_due() -> bool {
+    WAIT.get().is_some_and(|wait| wait.end.is_some())
+}
+
+/// Called when the transaction has released its locks, with interrupts held. Must not raise.
+pub(crate) fn wait() {
+    let (
+        Some(
+            wait @ Wait {
+                end: Some((first, last)),
+                ..
+            },
+        ),
+        Some(database),
+    ) = (WAIT.get(), shmem::database())
+    else {
+        return;
+    };
+    WAIT.set(None);
+    loop {
+        // A group that has been parted meanwhile will not answer.
+        let has_changed = database.seen_generation.load(Acquire) > wait.generation;
+        let others = if has_changed {
+            wait.others.min(database.subscription_count())
+        } else {
+            wait.others
+        };
+        let streams = database
+            .subscriptions
+            .iter()
+            .filter(|stream| stream.id.load(Acquire) != 0);
+        let confirmed = streams
+            .filter(|stream| stream.confirmation.read(|known| known.covers(&(first..=last))))
+            .count();
+        if confirmed >= wait.level.needed(others) {
+            break;
+        }
+        if server::interrupt_requested() {
+            Report::new(Code::ERRCODE_WARNING, "canceling the wait for other groups, and terminating the connection")
+                .detail(format!("The transaction has committed here, but only {confirmed} of {others} other groups have confirmed it."))
+                .hint("See ha.status_subscriptions and ha.exceptions on the other groups.")
+                .warn();
+            xact::withhold_acknowledgement();
+            break;
+        }
+        database.confirmed.wait(POLL_INTERVAL, wait.wait_event);
+    }
+    database.confirmed.stop_waiting();
+}

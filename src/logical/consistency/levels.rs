@@ -1,0 +1,151 @@
+//! `ha.set_consistency` and `ha.table_set_consistency`. A change is DDL with a freeze, so no write meets two levels.
+
+use pgrx::PgSqlErrorCode as Code;
+use pgrx::pg_sys::Oid;
+
+use super::require_automatic;
+use crate::logical::catalog::ddl_log::{Action, Run};
+use crate::logical::catalog::strict_checks;
+use crate::logical::catalog::write_sets::{self, Change};
+use crate::logical::ddl::protocol::Request;
+use crate::logical::ddl::{self, capture, links, lock, privileged};
+use crate::node::local::{reject_in_recovery, require_origin};
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::{permissions, relation, server, session, spi};
+
+fn is_strict(level: &str) -> SqlResult<bool> {
+    match level {
+        "strict" => Ok(true),
+        "eventual" => Ok(false),
+        _ => Err(Report::new(
+            Code::ERRCODE_INVALID_PARAMETER_VALUE,
+            format!("unrecognized consistency level \"{level}\""),
+        )
+        .detail("Nothing was changed.")
+        .hint("Valid levels are eventual and strict.")),
+    }
+}
+
+/// Sets the level of all tables that have none of their own.
+pub(crate) fn set_for_database(level: &str) -> SqlResult<()> {
+    let write_set = is_strict(level)?.then(|| write_sets::DEFAULT.to_owned());
+    begin()?;
+    if write_sets::is_database_strict() == write_set.is_some() {
+        return Ok(());
+    }
+    let tables = privileged(|| {
+        Ok(spi::read(
+            "SELECT DISTINCT c.oid FROM ha.replication_set_tables t JOIN pg_class c ON c.oid = coalesce(pg_partition_root(relation), relation) \
+              WHERE c.relnamespace <> 'ha'::regnamespace AND c.oid NOT IN (SELECT relation FROM ha.table_consistency) ORDER BY 1",
+            &[],
+            |row| row.get(1),
+        )?)
+    })?;
+    change(None, tables, write_set, format!("database: {level}"))
+}
+
+/// Sets a table's own level, which later changes of the database's leave alone.
+pub(crate) fn set_for_table(table: Oid, level: &str, write_set: String) -> SqlResult<()> {
+    let write_set = is_strict(level)?.then_some(write_set);
+    let found = privileged(|| Ok(relation::by_oid(table)?))?;
+    let Some(found) = found.filter(|found| matches!(found.kind, 'r' | 'p') && !found.is_system) else {
+        return Err(Report::new(
+            Code::ERRCODE_WRONG_OBJECT_TYPE,
+            format!("\"{}\" is not a user's table", relation::label(table)),
+        )
+        .detail("Only tables have a consistency level.")
+        .hint("See ha.tables."));
+    };
+    if !permissions::is_owner(table) {
+        return Err(Report::new(
+            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
+            format!("must be owner of table {}", found.name),
+        ));
+    }
+    if let Some(root) = found.partition_root {
+        return Err(Report::new(
+            Code::ERRCODE_WRONG_OBJECT_TYPE,
+            format!("table {} is a partition", found.quoted()),
+        )
+        .detail("A partition has the consistency of its partitioned table.")
+        .hint(format!("Set it for \"{}\".", relation::label(root))));
+    }
+    if found.persistence != 'p' {
+        return Err(Report::new(
+            Code::ERRCODE_WRONG_OBJECT_TYPE,
+            format!("table {} is not replicated", found.quoted()),
+        )
+        .detail("Each node has its own rows of a temporary or unlogged table.")
+        .hint("Use a logged table."));
+    }
+    begin()?;
+    let in_set = write_set
+        .as_ref()
+        .map(|name| format!(" in write set {name}"))
+        .unwrap_or_default();
+    let command = format!("table {}: {level}{in_set}", found.quoted());
+    change(Some(table), vec![table], write_set, command)
+}
+
+fn begin() -> SqlResult<()> {
+    reject_in_recovery("change the consistency")?;
+    if session::is_read_only() {
+        return Err(Report::new(
+            Code::ERRCODE_READ_ONLY_SQL_TRANSACTION,
+            "cannot change the consistency in a read-only transaction",
+        ));
+    }
+    privileged(require_origin)?;
+    require_automatic("change the consistency")?;
+    lock::acquire(None)
+}
+
+fn change(table: Option<Oid>, tables: Vec<Oid>, write_set: Option<String>, command: String) -> SqlResult<()> {
+    let mut entry = capture::entry("SET CONSISTENCY", command, Action::Run(Box::default()))?;
+    privileged(|| {
+        require_on_all_groups(write_set.is_some().then_some(&tables[..]))?;
+        let needs_freeze = ddl::freeze_writers(&tables)?;
+        let change = Change {
+            table: table.and_then(server::relation_name),
+            write_set,
+            holder: require_origin()?.node_id,
+        };
+        // Without replication sets, no subscriber takes it for a statement.
+        entry.action = Action::Run(Box::new(Run {
+            needs_freeze,
+            consistency: Some(change.clone()),
+            ..Run::default()
+        }));
+        write_sets::apply(&change, capture::append(entry)?)
+    })?;
+    strict_checks::check_foreign_keys_at_commit(tables, false);
+    Ok(())
+}
+
+/// Fails unless every group knows consistency levels, and can have these tables strict.
+fn require_on_all_groups(strict: Option<&[Oid]>) -> SqlResult<()> {
+    if let Some(tables) = strict {
+        strict_checks::require_group()?;
+        strict_checks::require_tables(tables.to_vec())?;
+    }
+    let request = Request::Consistency(strict.map(|tables| {
+        tables
+            .iter()
+            .filter_map(|table| server::relation_name(*table))
+            .collect()
+    }));
+    links::with(|links| {
+        links.iter_mut().try_for_each(|link| match link.ask(&request) {
+            Err(error) if error.code() == Code::ERRCODE_PROTOCOL_VIOLATION => Err(Report::new(
+                Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                format!(
+                    "group \"{}\" runs a version of pg_ha that has no consistency levels",
+                    link.group
+                ),
+            )
+            .detail("It would write to strict tables without their token.")
+            .hint("Install version 0.3.0 or later there, and run ALTER EXTENSION pg_ha UPDATE.")),
+            outcome => outcome.map(drop),
+        })
+    })
+}

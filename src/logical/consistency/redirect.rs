@@ -1,0 +1,80 @@
+//! The redirection of `pg_notify()` and the advisory lock functions to the extension's own, when a query is planned.
+//!
+//! Those look at the settings when they run, and otherwise do what the server's functions do.
+
+use pgrx::PgSqlErrorCode as Code;
+use pgrx::pg_sys::{self, Oid};
+
+use super::advisory::{self, Function};
+use super::{is_session, notify};
+use crate::guc;
+use crate::logical::catalog::write_sets;
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::{permissions, redirect, server};
+
+/// False if no call is to be redirected for certain. Raises nothing.
+#[inline]
+pub(crate) fn may_apply() -> bool {
+    guc::asks_for_redirection() || write_sets::may_exist()
+}
+
+/// Whether calls are redirected. It does not depend on where a setting comes from, whose change would not reset plans.
+pub(crate) fn applies() -> bool {
+    is_session()
+        && (write_sets::is_database_strict() || guc::asks_for_redirection() && server::has_extension())
+}
+
+/// The function that runs in the place of one of the server's.
+pub(crate) fn replacement_of(original: Oid) -> Option<Oid> {
+    let (name, types): (_, &[Oid]) = match Function::of(original) {
+        Some(function) => function.replacement(),
+        None if original.to_u32() == pg_sys::F_PG_NOTIFY => {
+            (c"notify", &[pg_sys::OIDOID, pg_sys::TEXTOID, pg_sys::TEXTOID])
+        }
+        None => return None,
+    };
+    redirect::extension_function(name, types)
+}
+
+pub(crate) fn redirect(call: &mut pg_sys::FuncExpr) {
+    if let Some(replacement) = replacement_of(call.funcid) {
+        redirect::pass_original(call, replacement);
+    }
+}
+
+/// Whether a function must not be inlined. The planner does that after its hook, so a call in the body would be missed.
+pub(crate) fn hides_calls(function: Oid) -> bool {
+    redirect::may_mention(function, &["advisory", "pg_notify"]) && !server::is_walsender() && applies()
+}
+
+/// Fails unless the caller of a replacement may call the original.
+pub(crate) fn require_privilege(original: Oid) -> SqlResult<()> {
+    match permissions::may_execute(original) {
+        true => Ok(()),
+        false => Err(Report::new(
+            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
+            format!("permission denied for function {}", redirect::name_of(original)),
+        )),
+    }
+}
+
+/// This module's part of the object access hook. It refuses a call that has not been redirected, and would stay local.
+#[inline]
+pub(crate) fn function_called(function: Oid) {
+    let would_stay_local = match Function::of(function) {
+        Some(found) => found.acquires() && advisory::is_on(),
+        None => function.to_u32() == pg_sys::F_PG_NOTIFY && notify::is_on(),
+    };
+    if would_stay_local {
+        // The plan may be older than the setting.
+        redirect::reset_plans();
+        let hint = match write_sets::are_supported() {
+            true => "Call it in a SELECT, or in a function.",
+            false => "Run ALTER EXTENSION pg_ha UPDATE.",
+        };
+        Report::new(Code::ERRCODE_FEATURE_NOT_SUPPORTED, format!("cannot make this call of {}() reach other groups", redirect::name_of(function)))
+            .detail("That is not possible in a default, a constraint, an argument of CALL or EXECUTE, or before version 0.3.0 of the extension.")
+            .hint(hint)
+            .raise();
+    }
+}

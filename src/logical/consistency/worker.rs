@@ -1,0 +1,245 @@
+//! The token worker: one per database that has write sets, started by the supervisor.
+//!
+//! It asks for the tokens that sessions wait for, admits writers to those that are here, and hands them over. It talks to
+//! other groups only through the change streams. A [`Keeper`] decides; nothing that it knows must survive.
+
+mod observe;
+
+use std::collections::HashMap;
+use std::sync::atomic::Ordering::{AcqRel, Acquire, Release, SeqCst};
+use std::time::{Duration, Instant};
+
+use pg_ha_replication::consistency::keeper::{Action, Keeper};
+use pg_ha_replication::consistency::token::GroupId;
+
+use self::observe::{Catalog, Row};
+use super::deadlock;
+use crate::logical::catalog::tokens::{self as catalog, Move, TokenRequest};
+use crate::logical::catalog::{ddl_locks, write_sets};
+use crate::pg::error::{LastLogged, SqlResult};
+use crate::pg::lock_table::{self, LockTable};
+use crate::pg::{bgworker, boottime, latch, server, session, spi};
+use crate::shmem::tokens::{self, TokenSlot, Tokens};
+use crate::shmem::{self, freeze};
+
+/// The time between two readings of the catalog that nothing has asked for: when idle, and while anyone waits.
+const READ_INTERVALS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_millis(250));
+
+/// The pause after an error.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long a freezer may wait for its locks while a token is awaited.
+const FREEZER_TURN: Duration = Duration::from_millis(100);
+
+/// What the worker remembers of a write set.
+#[derive(Default)]
+struct Kept {
+    keeper: Keeper,
+    /// The token's number when it was last seen here.
+    held_number: i64,
+    /// The writers that have outlasted an attempt to hand it over, and their processes.
+    long_writers: (Vec<[u32; 2]>, Vec<i32>),
+}
+
+struct Worker {
+    shared: &'static Tokens,
+    here: GroupId,
+    /// With the time, the catalog generation and the count of moves at which it was read.
+    catalog: Option<(Catalog, Instant, (u64, u64))>,
+    kept: HashMap<i64, Kept>,
+    freezer_since: Option<Instant>,
+}
+
+pub(crate) fn run() {
+    let (Some(shared), Some(local)) = (tokens::get(), shmem::local_node()) else {
+        bgworker::exit(0)
+    };
+    if shared
+        .worker_pid
+        .compare_exchange(0, bgworker::process_id(), AcqRel, Acquire)
+        .is_err()
+    {
+        bgworker::exit(0);
+    }
+    bgworker::at_exit(at_exit, 0);
+    bgworker::connect(local.database_oid);
+    let mut worker = Worker {
+        shared,
+        here: local.origin_id.cast_signed(),
+        catalog: None,
+        kept: HashMap::new(),
+        freezer_since: None,
+    };
+    let mut last_logged = LastLogged::default();
+    loop {
+        bgworker::handle_interrupts(0);
+        latch::wait(worker.step().unwrap_or_else(|error| {
+            last_logged.log("pg_ha could not move a token", error);
+            RETRY_INTERVAL
+        }));
+    }
+}
+
+fn at_exit(_: usize) {
+    let Some(shared) = tokens::get() else { return };
+    shared
+        .slots
+        .iter()
+        .for_each(|slot| slot.open_for.store(0, SeqCst));
+    shared.worker_pid.store(0, Release);
+    shmem::wake_supervisor();
+}
+
+impl Worker {
+    /// Returns the time until the next step. After an error the catalog is read again, since a handover may have committed.
+    fn step(&mut self) -> SqlResult<Duration> {
+        let generation = shmem::database().map_or(0, |database| database.catalog_generation.load(Acquire));
+        let version = (generation, self.shared.moves.load(Acquire));
+        let interval = |catalog: &Catalog| match catalog.is_wanted() {
+            true => READ_INTERVALS.1,
+            false => READ_INTERVALS.0,
+        };
+        let (catalog, read_at) = match self.catalog.take() {
+            Some((catalog, at, of)) if of == version && at.elapsed() < interval(&catalog) => (catalog, at),
+            _ => (bgworker::read(|| Catalog::read(self.here))?, Instant::now()),
+        };
+        if catalog.rows.is_empty() || shmem::local_node().is_none() {
+            bgworker::exit(0);
+        }
+        self.kept
+            .retain(|id, _| catalog.rows.iter().any(|row| row.id == *id));
+        let mut next = interval(&catalog).saturating_sub(read_at.elapsed());
+        for row in &catalog.rows {
+            next = next.min(self.keep(&catalog, row)?.unwrap_or(next));
+        }
+        next = next.min(self.interrupt_freezer(&catalog)?.unwrap_or(next));
+        self.catalog = Some((catalog, read_at, version));
+        Ok(next)
+    }
+
+    fn keep(&mut self, catalog: &Catalog, row: &Row) -> SqlResult<Option<Duration>> {
+        let (slot, kept) = (row.shared, self.kept.entry(row.id).or_default());
+        let tag = write_sets::lock_of(row.slot).tag();
+        if !kept.long_writers.0.is_empty() {
+            let running = bgworker::in_transaction(|| lock_table::transactions_holding(&tag))?;
+            kept.long_writers.0.retain(|writer| running.contains(writer));
+        }
+        // Writers that wait for the requester's DDL never end by themselves.
+        let is_for_ddl = slot.is_asked_for_ddl.load(Acquire);
+        let has_long_writer = !kept.long_writers.0.is_empty()
+            && (!is_for_ddl || bgworker::in_transaction(|| frozen_writers(&tag))?.is_empty());
+        let facts = catalog.facts(row, self.here, has_long_writer);
+        let step = kept.keeper.step(&facts);
+
+        if row.token.holder == self.here
+            && std::mem::replace(&mut kept.held_number, row.token.number) != row.token.number
+        {
+            slot.arrivals
+                .fetch_add(u64::from(row.token.giver != self.here), AcqRel);
+        }
+        slot.arrival.store(row.arrival, Release);
+        let open_for = if kept.keeper.is_open() { row.id } else { 0 };
+        if slot.open_for.swap(open_for, SeqCst) != open_for && open_for != 0 {
+            self.shared.opened.wake_all();
+        }
+        let long_writers = if kept.long_writers.0.is_empty() {
+            &[][..]
+        } else {
+            &kept.long_writers.1
+        };
+        let blocked_by = catalog.blocked_by(row, &facts, long_writers);
+        slot.blocked_by.write(|text| text.set(&blocked_by));
+
+        match step.action {
+            Some(action @ (Action::Request | Action::Withdraw)) => {
+                let request = TokenRequest {
+                    write_set: row.id,
+                    is_wanted: action == Action::Request,
+                    for_ddl: slot.delays_ddl.load(Acquire),
+                };
+                bgworker::in_transaction(|| {
+                    server::flush_wal(catalog::emit(catalog::REQUEST_MESSAGE, &request, false))
+                })?;
+            }
+            Some(Action::HandOver(next)) => {
+                bgworker::read(|| match write_sets::lock_of(row.slot).try_lock() {
+                    true => hand_over(row, next, slot),
+                    false if is_for_ddl => {
+                        frozen_writers(&tag)
+                            .into_iter()
+                            .for_each(|pid| self.shared.cancel_as_victim(pid));
+                        Ok(())
+                    }
+                    false => Ok(()),
+                })?
+            }
+            Some(Action::NoteWriters) => {
+                kept.long_writers = bgworker::in_transaction(|| {
+                    (
+                        lock_table::transactions_holding(&tag),
+                        LockTable::read().holders(&tag),
+                    )
+                })?;
+            }
+            None => {}
+        }
+        Ok(step.again_in.map(Duration::from_millis))
+    }
+
+    /// A freezer applies nothing while it waits for a table, and a session may keep that table locked while it waits for a
+    /// token in the freezer's stream. A cancel only makes the freezer try again.
+    fn interrupt_freezer(&mut self, catalog: &Catalog) -> SqlResult<Option<Duration>> {
+        let is_awaited = |row: &Row| row.token.holder != self.here && row.shared.waiting.load(Acquire) > 0;
+        let is_awaited = catalog.rows.iter().any(is_awaited);
+        let freezer = freeze::appliers().find(|(_, part)| is_awaited && part.locking.load(Acquire) != 0);
+        self.freezer_since = freezer.map(|_| self.freezer_since.unwrap_or_else(Instant::now));
+        if let Some((stream, _)) = freezer
+            && self
+                .freezer_since
+                .take_if(|since| since.elapsed() >= FREEZER_TURN)
+                .is_some()
+        {
+            bgworker::read(|| ddl_locks::cancel(stream.applier_pid.load(Acquire)))?;
+        }
+        Ok(is_awaited.then_some(FREEZER_TURN / 2))
+    }
+}
+
+/// The writers that wait for an applier. In a transaction.
+fn frozen_writers(tag: &pgrx::pg_sys::LOCKTAG) -> Vec<i32> {
+    let table = LockTable::read();
+    let behind = table.behind(deadlock::appliers());
+    table
+        .holders(tag)
+        .into_iter()
+        .filter(|pid| behind.contains(pid))
+        .collect()
+}
+
+/// With the write set's lock, so that every write precedes the message in the stream.
+fn hand_over(row: &Row, next: GroupId, slot: &TokenSlot) -> SqlResult<()> {
+    // A part reads the row after it has retired its group, so the second look is in time.
+    spi::execute(
+        "SELECT FROM ha.write_sets WHERE write_set_id = $1 FOR UPDATE",
+        &[row.id.into()],
+    )?;
+    if spi::execute("SELECT FROM ha.parted_nodes WHERE node_id = $1", &[next.into()])? > 0 {
+        slot.set_requester(next, false);
+        return Ok(());
+    }
+    let token = row.token.handed_to(next);
+    if catalog::store(row.id, token, None)? {
+        catalog::emit(
+            catalog::HANDOVER_MESSAGE,
+            &Move {
+                write_set: row.id,
+                token,
+            },
+            true,
+        );
+        session::flush_at_commit();
+        slot.handed_at.store(boottime::now_ms(), Release);
+        slot.is_asked_for_ddl.store(false, Release);
+    }
+    Ok(())
+}
