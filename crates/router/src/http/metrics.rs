@@ -44,6 +44,13 @@ const COMPARISON: &[Column] = &[
 ];
 
 #[rustfmt::skip]
+const WRITE_SET: &[Column] = &[
+    ("token_number", "token_number", "The number of the token's last move between any two groups."),
+    ("moves_total", "moves", "How often the token has come to this server."),
+    ("waiting", "waiting", "Sessions of this server that wait for the token."),
+];
+
+#[rustfmt::skip]
 const ARCHIVE: &[Column] = &[
     ("archive_segments_waiting", "segments_waiting", "WAL segments that are not archived yet."),
     ("archive_gaps", "gaps", "Ranges that are missing from the WAL archive."),
@@ -263,6 +270,11 @@ fn add_replication(out: &mut Exposition, snapshot: &Snapshot) {
     }
     for row in snapshot.rows("comparisons") {
         out.add_columns("pg_ha_compare", COMPARISON, &in_database(("node", text(row, "node_name")), row), row);
+    }
+    for row in snapshot.rows("write_sets") {
+        let pairs = in_database(("write_set", text(row, "write_set")), row);
+        out.add("pg_ha_write_set_held", "1 if this group holds the token.", &pairs, flag(text(row, "holder") == snapshot.topology.group));
+        out.add_columns("pg_ha_write_set", WRITE_SET, &pairs, row);
     }
     for row in snapshot.rows("slots") {
         let pairs = [("slot", text(row, "slot_name")), ("type", text(row, "slot_type"))];

@@ -23,6 +23,7 @@ pub(super) fn render(snapshot: &Snapshot, samples: &[Sample], router: Option<&St
         topology::render(snapshot),
         chart::all(samples),
         tables::subscriptions(snapshot),
+        tables::write_sets(snapshot),
         tables::slots(snapshot),
         tables::exceptions(snapshot),
         tables::comparisons(snapshot),

@@ -1,4 +1,4 @@
-//! The page's lists: findings, subscriptions, retained WAL, exceptions, comparisons, pools, backups and events. An
+//! The page's lists: findings, subscriptions, write sets, retained WAL, exceptions, comparisons, pools, backups and events. An
 //! empty one is left out.
 
 use pg_ha_router_api::statistics::Statistics;
@@ -147,6 +147,28 @@ pub(super) fn exceptions(snapshot: &Snapshot) -> Html {
         ["Id", "When", "Subscription", "Change", "Error"],
         rows,
     )
+}
+
+pub(super) fn write_sets(snapshot: &Snapshot) -> Html {
+    let rows = snapshot.rows("write_sets").iter().map(|row| {
+        [
+            cell(name_in(row, "write_set")),
+            cell(row["holder"].as_str()),
+            quantity(&row["tables"], format::count),
+            quantity(&row["moves"], format::count),
+            quantity(&row["waiting"], format::count),
+            cell(row["blocked_by"].as_str()),
+        ]
+    });
+    let headings = [
+        "Write set",
+        "Token held by",
+        "Tables",
+        "Moves here",
+        "Sessions waiting",
+        "Waiting for",
+    ];
+    table("Write sets", headings, rows)
 }
 
 pub(super) fn comparisons(snapshot: &Snapshot) -> Html {
