@@ -26,6 +26,9 @@ pub(crate) struct Options {
     /// Leave tables, sequences and DDL as they are: for failover alone, or to choose what other groups get
     #[arg(long)]
     manual_schema: bool,
+    /// strict: unique keys, row locks, advisory locks and NOTIFY hold across all groups that join later
+    #[arg(long, value_name = "LEVEL", value_parser = ["eventual", "strict"], conflicts_with = "manual_schema")]
+    consistency: Option<String>,
     /// Archive the WAL and take a daily backup into this directory, which all members must share
     #[arg(long, value_name = "DIR")]
     backup_to: Option<PathBuf>,
@@ -38,7 +41,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         // A crash during the last step can leave the identity without the node.
         let is_node = roles::is_node(&connection)?;
         if is_node {
-            configure_backups(options, &connection)?;
+            configure(options, &connection)?;
             local::show(server, connection)?;
         }
         Ok(is_node)
@@ -90,11 +93,19 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     }
     let server = local.server()?;
     let connection = server.connect(&options.dbname)?;
-    configure_backups(options, &connection)?;
+    configure(options, &connection)?;
     let advice = advice(&local, &connection)?;
     local::show(&server, connection)?;
     say!("\n{advice}");
     Ok(())
+}
+
+/// What follows the creation of the node. It can be repeated.
+fn configure(options: &Options, connection: &Connection) -> Result<()> {
+    if let Some(level) = &options.consistency {
+        connection.execute("SELECT ha.set_consistency($1)", &[level])?;
+    }
+    configure_backups(options, connection)
 }
 
 /// Catches a forgotten `--dbname` on a server that is in use, before the restart.
