@@ -204,5 +204,5 @@ fn timeout(set: &WriteSet, slot: &TokenSlot) -> Report {
         None => message,
     })
     .detail("Only the group that holds the token can change or lock the strict tables of a write set.")
-    .hint("See ha.status_write_sets here and on the holder. If that group is gone for good, remove it with ha.node_part(..., force => true).")
+    .hint("The holder may have an open transaction, or be unreachable. ha.status_write_sets there names the transaction. Only if that group is gone for good, remove it with ha.node_part(..., force => true).")
 }

@@ -73,7 +73,7 @@ pub(crate) fn function_called(function: Oid) {
             false => "Run ALTER EXTENSION pg_ha UPDATE.",
         };
         Report::new(Code::ERRCODE_FEATURE_NOT_SUPPORTED, format!("cannot make this call of {}() reach other groups", redirect::name_of(function)))
-            .detail("That is not possible in a default, a constraint, an argument of CALL or EXECUTE, or before version 0.3.0 of the extension.")
+            .detail("That is not possible in a constraint, a trigger's WHEN, a parameter's default, an argument of CALL or EXECUTE, or before version 0.3.0 of the extension.")
             .hint(hint)
             .raise();
     }
