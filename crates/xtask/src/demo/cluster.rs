@@ -144,6 +144,37 @@ impl Cluster {
         Ok(())
     }
 
+    /// Registers one name on two nodes at once. The table is strict, so one of them refuses it.
+    pub(super) fn register_twice(&self) -> Result<()> {
+        const CREATE: &str = "CREATE TABLE users (id serial PRIMARY KEY, name text UNIQUE); \
+                              SELECT ha.table_set_consistency('users', 'strict')";
+        const INSERT: &str = "INSERT INTO users (name) VALUES ('admin')";
+        let [first, second, ..] = &self.nodes[..] else {
+            bail!("there are fewer than two nodes");
+        };
+        let step = Step::begin("registering one name on two nodes at once, in a strict table");
+        first.sql(DATABASE, CREATE)?;
+        let exists = "SELECT to_regclass('users') IS NOT NULL";
+        second.wait_for(DATABASE, "the table", exists, Duration::from_secs(60))?;
+        let (here, there) = std::thread::scope(|scope| {
+            let there = scope.spawn(|| second.sql(DATABASE, INSERT));
+            (first.sql(DATABASE, INSERT), there.join())
+        });
+        let (accepted, refused, error) = match (here, there) {
+            (Ok(_), Ok(Err(error))) => (first, second, error),
+            (Err(error), Ok(Ok(_))) => (second, first, error),
+            outcomes => bail!("not exactly one node has accepted the name: {outcomes:?}"),
+        };
+        if !format!("{error:#}").contains("users_name_key") {
+            return Err(error);
+        }
+        step.done(&format!(
+            "{} accepted it, and {} refused it as a duplicate",
+            accepted.name, refused.name
+        ));
+        Ok(())
+    }
+
     /// Sees that on every node all balances are the sum of what all histories say.
     pub(super) fn balance(&self) -> Result<String> {
         let step = Step::begin("adding up balances and histories");

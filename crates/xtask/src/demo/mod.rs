@@ -108,6 +108,7 @@ fn tour(cluster: &mut Cluster, length: Duration) -> Result<()> {
     cluster.merge_balances()?;
     cluster.join_others()?;
     cluster.create_table()?;
+    cluster.register_twice()?;
     cluster.show_status()?;
 
     say!(
