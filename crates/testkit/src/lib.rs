@@ -11,6 +11,7 @@ pub mod group;
 pub mod network;
 pub mod page_cache;
 pub mod process;
+pub mod proxy;
 pub mod server;
 pub mod service;
 

@@ -2,7 +2,6 @@
 //! link in `proxy`.)
 
 pub(crate) mod fault_run;
-pub(crate) mod proxy;
 
 use std::fs::{self, File};
 use std::io::Write;

@@ -125,7 +125,7 @@ pub(crate) fn let_run(time: Duration) -> Result<()> {
     Ok(())
 }
 
-/// For devices that delay on purpose (the slow link) and for loops that retry.
+/// For loops that retry.
 pub(crate) fn pause(time: Duration) {
     std::thread::sleep(time);
 }

@@ -5,8 +5,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
+use testkit::proxy::{Link, Proxy};
 
-use crate::faults::proxy::{Link, Proxy};
 use crate::faults::{Ballast, Clock, Direction};
 use crate::harness::cluster::Plan;
 use crate::harness::compare;

@@ -7,9 +7,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use testkit::proxy::{Link, Proxy};
 
 use super::table_diff::{plant, with_writers};
-use crate::faults::proxy::{Link, Proxy};
 use crate::harness::cluster::Plan;
 use crate::harness::sql::{self, literal};
 use crate::harness::template;

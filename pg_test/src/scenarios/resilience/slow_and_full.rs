@@ -4,9 +4,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use testkit::proxy::{Link, Proxy};
 
 use crate::faults::Ballast;
-use crate::faults::proxy::{Link, Proxy};
 use crate::harness::cluster::Plan;
 use crate::harness::compare;
 use crate::harness::node::Stop;

@@ -10,26 +10,24 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
-use crate::harness::wait;
-
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Link {
+pub struct Link {
     /// Per direction.
-    pub(crate) latency: Duration,
-    pub(crate) bytes_per_second: u64,
+    pub latency: Duration,
+    pub bytes_per_second: u64,
 }
 
 /// Listens on loopback until dropped; connections it carried are closed then.
 #[derive(Debug)]
-pub(crate) struct Proxy {
-    pub(crate) port: u16,
+pub struct Proxy {
+    pub port: u16,
     closing: Arc<AtomicBool>,
     carried: Arc<AtomicU64>,
     acceptor: Option<thread::JoinHandle<()>>,
 }
 
 impl Proxy {
-    pub(crate) fn start(target_port: u16, link: Link) -> Result<Self> {
+    pub fn start(target_port: u16, link: Link) -> Result<Self> {
         let listener = TcpListener::bind(("127.0.0.1", 0)).context("binding the slow link's port")?;
         listener.set_nonblocking(true)?;
         let port = listener.local_addr()?.port();
@@ -47,7 +45,7 @@ impl Proxy {
     }
 
     /// Bytes forwarded, in both directions.
-    pub(crate) fn carried(&self) -> u64 {
+    pub fn carried(&self) -> u64 {
         self.carried.load(Ordering::Relaxed)
     }
 }
@@ -76,12 +74,13 @@ fn accept_loop(
                 if let Ok(server) = TcpStream::connect(("127.0.0.1", target_port)) {
                     for (from, to) in [(&client, &server), (&server, &client)] {
                         if let (Ok(from), Ok(to)) = (from.try_clone(), to.try_clone()) {
+                            let _pieces_may_be_delayed = to.set_nodelay(true);
                             carry(from, to, link, closing, carried);
                         }
                     }
                 }
             }
-            Err(_) => wait::pause(POLL_INTERVAL),
+            Err(_) => thread::sleep(POLL_INTERVAL),
         }
     }
 }
@@ -134,14 +133,14 @@ fn read_pieces(from: &mut TcpStream, sender: &SyncSender<Piece>, link: Link, clo
 
 fn deliver(mut to: &TcpStream, receiver: &Receiver<Piece>, link: Link, carried: &AtomicU64) {
     while let Ok((due, bytes)) = receiver.recv() {
-        wait::pause(due.saturating_duration_since(Instant::now()));
+        thread::sleep(due.saturating_duration_since(Instant::now()));
         let length = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
         // Count before delivery: the receiver may read the counter at once.
         carried.fetch_add(length, Ordering::Relaxed);
         if to.write_all(&bytes).is_err() {
             return;
         }
-        wait::pause(Duration::from_nanos(
+        thread::sleep(Duration::from_nanos(
             length * 1_000_000_000 / link.bytes_per_second.max(1),
         ));
     }
