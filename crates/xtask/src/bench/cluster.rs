@@ -25,7 +25,7 @@ const DRAWS: usize = 1_000_000;
 const NEXTVAL_ROUNDS: usize = 15;
 const SCALE: usize = 50;
 
-fn start(site: &Site<'_>, kind: Kind, name: &str) -> Result<Instance> {
+pub(super) fn start(site: &Site<'_>, kind: Kind, name: &str) -> Result<Instance> {
     let server = site.start(kind, name, "")?;
     server.sql("postgres", &format!("CREATE DATABASE {DATABASE}"))?;
     if kind == Kind::PgHa {
@@ -35,7 +35,11 @@ fn start(site: &Site<'_>, kind: Kind, name: &str) -> Result<Instance> {
 }
 
 fn join(new: &Instance, existing: &Instance) -> Result<()> {
-    let arguments = [&existing.dsn(DATABASE), &new.name, &new.dsn(DATABASE)].map(|text| literal(text));
+    join_at(new, &new.dsn(DATABASE), &existing.dsn(DATABASE))
+}
+
+pub(super) fn join_at(new: &Instance, own_dsn: &str, existing_dsn: &str) -> Result<()> {
+    let arguments = [existing_dsn, &new.name, own_dsn].map(literal);
     new.sql(
         DATABASE,
         &format!("SELECT ha.node_join({})", arguments.join(", ")),
@@ -48,7 +52,7 @@ fn join(new: &Instance, existing: &Instance) -> Result<()> {
     Ok(())
 }
 
-fn seconds(work: impl FnOnce() -> Result<()>) -> Result<f64> {
+pub(super) fn seconds(work: impl FnOnce() -> Result<()>) -> Result<f64> {
     let started = Instant::now();
     work()?;
     Ok(started.elapsed().as_secs_f64())

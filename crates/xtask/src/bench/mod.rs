@@ -4,6 +4,7 @@
 mod backup;
 mod cluster;
 mod compare;
+mod consistency;
 mod copy;
 mod cpu;
 mod drain;
@@ -50,7 +51,7 @@ const TARGETS: &str = "targets";
 type Part = fn(&Site<'_>, &BenchArguments) -> Result<Section>;
 
 /// The parts that set up their own servers for one table.
-const STANDALONE: [(&str, Part); 7] = [
+const STANDALONE: [(&str, Part); 8] = [
     ("failover", |site, arguments| {
         failover::run(site, arguments.only.as_deref(), arguments.jobs.unwrap_or(1))
     }),
@@ -64,6 +65,7 @@ const STANDALONE: [(&str, Part); 7] = [
     ("router", |site, _| router::run(site)),
     ("backup", |site, _| backup::run(site)),
     ("cluster", |site, _| cluster::run(site)),
+    ("consistency", |site, _| consistency::run(site)),
     ("compare", |site, _| {
         compare::run(site.prefix, site.user, site.directory, site.rounds)
     }),

@@ -61,6 +61,7 @@ pub(super) enum Page {
     Failover,
     Router,
     Cluster,
+    Consistency,
     Backup,
 }
 
@@ -72,6 +73,7 @@ impl Page {
             Self::Failover => "docs/benchmarks/failover.md",
             Self::Router => "docs/benchmarks/router.md",
             Self::Cluster => "docs/benchmarks/cluster.md",
+            Self::Consistency => "docs/benchmarks/consistency.md",
             Self::Backup => "docs/benchmarks/backup.md",
         }
     }
