@@ -16,6 +16,11 @@ are shown. In psql, `\\df+ ha.*` and `\\d+ ha.*` show the same descriptions.";
 const SUBJECTS: &[(&str, &str, &str)] = &[
     ("backups", "Backups", "backup status_archive"),
     (
+        "consistency",
+        "Consistency",
+        "commit_position set_consistency status_write_sets table_set_consistency wait_for_position write_set_of",
+    ),
+    (
         "schema",
         "Schema changes, sequences and large objects",
         "added_columns ddl_ large_object replicate_ schema_ set_schema_mode sequence_ snowflake_ status_sequences",
