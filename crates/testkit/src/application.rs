@@ -1,6 +1,6 @@
 //! Real applications from PyPI, unmodified and at pinned versions: a Wagtail site (Django migrations), "I hate money"
-//! (Alembic migrations) and Synapse. Each has a virtual environment in the cache, which its first use creates. Redmine
-//! and MediaWiki are Debian's.
+//! (Alembic migrations), Synapse and procrastinate. Each has a virtual environment in the cache, which its first use
+//! creates. The packages from npm share one directory there. Redmine and MediaWiki are Debian's.
 
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -52,16 +52,87 @@ pub fn synapse() -> Result<PathBuf> {
     Ok(environment("synapse", include_str!("../applications/synapse.txt"))?.join("python"))
 }
 
-/// Returns the environment's `bin` directory.
-fn environment(name: &str, requirements: &str) -> Result<PathBuf> {
+/// Writes `procrastinate_queue.py` into `directory`, and returns the Python that can run it.
+pub fn procrastinate(directory: &Path) -> Result<PathBuf> {
+    fs::write(
+        directory.join("procrastinate_queue.py"),
+        include_str!("../applications/procrastinate_queue.py"),
+    )?;
+    Ok(environment("procrastinate", include_str!("../applications/procrastinate.txt"))?.join("python"))
+}
+
+/// The major version of Node.js that the packages from npm are tested with. Debian's is too old for them.
+pub const NODE_VERSION: u32 = 24;
+
+/// A program of Node.js: from the directory that `PG_HA_NODE` names, or else from the path.
+pub fn node_program(name: &str) -> Command {
+    let mut command = Command::new(name);
+    if let Some(mut path) = std::env::var_os("PG_HA_NODE") {
+        // npm finds node through the path.
+        path.push(":");
+        path.push(std::env::var_os("PATH").unwrap_or_default());
+        command.env("PATH", path);
+    }
+    command
+}
+
+/// Whether npm and a Node.js of at least [`NODE_VERSION`] are installed.
+pub fn has_node() -> bool {
+    let check = format!("process.exit(parseInt(process.versions.node) >= {NODE_VERSION} ? 0 : 1)");
+    succeeds(node_program("node").args(["--eval", &check])) && succeeds(node_program("npm").arg("--version"))
+}
+
+/// Gives `directory` the `node_modules` of `applications/node/`, and the scripts that use them.
+pub fn install_node_packages(directory: &Path) -> Result<()> {
+    let versions = include_str!("../applications/node/package-lock.json");
+    let (root, _lock) = lock_in_cache("node", versions)?;
+    let complete = root.join("complete");
+    if !complete.exists() {
+        fs::create_dir_all(&root)?;
+        fs::write(
+            root.join("package.json"),
+            include_str!("../applications/node/package.json"),
+        )?;
+        fs::write(root.join("package-lock.json"), versions)?;
+        let install = [
+            "ci",
+            "--ignore-scripts",
+            "--no-audit",
+            "--no-fund",
+            "--no-update-notifier",
+        ];
+        run(node_program("npm").args(install).current_dir(&root))?;
+        fs::write(complete, "")?;
+    }
+    std::os::unix::fs::symlink(root.join("node_modules"), directory.join("node_modules"))?;
+    for (name, script) in [
+        (
+            "graphile_worker.mjs",
+            include_str!("../applications/node/graphile_worker.mjs"),
+        ),
+        ("pg_boss.mjs", include_str!("../applications/node/pg_boss.mjs")),
+    ] {
+        fs::write(directory.join(name), script)?;
+    }
+    Ok(())
+}
+
+/// The cache's directory for these versions of an application, and the file that locks it.
+fn lock_in_cache(name: &str, versions: &str) -> Result<(PathBuf, File)> {
     let mut hasher = DefaultHasher::new();
-    requirements.hash(&mut hasher);
+    versions.hash(&mut hasher);
     let cache = crate::cache_directory();
     fs::create_dir_all(&cache)?;
     let root = cache.join(format!("{name}-{:016x}", hasher.finish()));
     // Scenarios and checkouts share the cache.
     let lock = File::create(root.with_extension("lock"))?;
     lock.lock()?;
+    Ok((root, lock))
+}
+
+/// Returns the environment's `bin` directory.
+fn environment(name: &str, requirements: &str) -> Result<PathBuf> {
+    let (root, _lock) = lock_in_cache(name, requirements)?;
     let (bin, list, complete) = (
         root.join("bin"),
         root.join("requirements.txt"),

@@ -1,4 +1,4 @@
-//! A program that serves on a loopback port until it is stopped, such as a web application.
+//! A program that runs until it is stopped, such as a web application or the worker of a job queue.
 
 use std::fs::File;
 use std::net::TcpStream;
@@ -25,8 +25,8 @@ pub struct Service {
 }
 
 impl Service {
-    /// Starts the program with its output in `log`, and waits until it listens on `port`.
-    pub fn start(command: &mut Command, port: u16, log: &Path) -> Result<Self> {
+    /// Starts the program with its output in `log`.
+    pub fn spawn(command: &mut Command, log: &Path) -> Result<Self> {
         let output = File::create(log)?;
         let child = command
             .stdin(Stdio::null())
@@ -34,10 +34,15 @@ impl Service {
             .stderr(output)
             .spawn()
             .with_context(|| format!("could not start {}", describe(command)))?;
-        let mut service = Self {
+        Ok(Self {
             child,
             log: log.to_owned(),
-        };
+        })
+    }
+
+    /// The same, and waits until it listens on `port`.
+    pub fn start(command: &mut Command, port: u16, log: &Path) -> Result<Self> {
+        let mut service = Self::spawn(command, log)?;
         let listens = || TcpStream::connect(("127.0.0.1", port)).is_ok();
         crate::poll(START_TIMEOUT, INTERVAL, || {
             service.has_ended() || listens() || crate::cleanup::interrupted()
@@ -65,6 +70,11 @@ impl Service {
         process::signal(self.child.id(), Signal::SIGTERM);
         let has_ended = crate::poll(STOP_TIMEOUT, INTERVAL, || self.has_ended());
         ensure!(has_ended, "a service did not stop:\n{}", tail(&self.log, 30));
+        self.output()
+    }
+
+    /// What it has written so far.
+    pub fn output(&self) -> Result<String> {
         Ok(String::from_utf8_lossy(&std::fs::read(&self.log)?).into_owned())
     }
 }

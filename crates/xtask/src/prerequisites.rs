@@ -92,6 +92,15 @@ pub(crate) fn s3_server() -> Result<PathBuf> {
     Ok(prefix.join("bin/weed"))
 }
 
+/// The directory with the programs of conda-forge's Node.js.
+pub(crate) fn node() -> Result<PathBuf> {
+    let version = testkit::application::NODE_VERSION;
+    let prefix = from_conda_forge(&format!("nodejs={version}")).with_context(|| {
+        format!("the scenarios with packages from npm need Node.js {version} in the path")
+    })?;
+    Ok(prefix.join("bin"))
+}
+
 /// Installs a package, given as `name` or `name=version`, into the cache. Returns its prefix.
 pub(crate) fn from_conda_forge(package: &str) -> Result<PathBuf> {
     let prefix = layout::cache()?.join(format!("conda-{}", package.replace('=', "-")));

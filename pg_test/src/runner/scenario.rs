@@ -31,6 +31,8 @@ pub(crate) enum Need {
     Drivers,
     /// Python, to install real applications from PyPI.
     Python,
+    /// Node.js, to install real applications from npm.
+    NodeJs,
     /// Redmine and MediaWiki as Debian installs them, and curl.
     WebApplications,
     /// pg_repack, installed for this server.
@@ -78,6 +80,7 @@ impl Need {
                         .all(|path| Path::new(path).exists())
             }
             Need::Python => testkit::application::is_available(),
+            Need::NodeJs => testkit::application::has_node(),
             Need::WebApplications => testkit::application::has_web_applications(),
             Need::Repack => install.outside(&install.bin.join("pg_repack")).exists(),
             Need::Locales => Path::new("/usr/share/i18n/locales/ja_JP").exists(),
@@ -102,6 +105,9 @@ impl Need {
                 "needs python3-psycopg, a JDK, libpostgresql-jdbc-java and prometheus-pgbouncer-exporter"
             }
             Need::Python => "needs python3 with venv (Debian package: python3-venv)",
+            Need::NodeJs => {
+                "needs Node.js 24 and npm in the path or in PG_HA_NODE (conda-forge package: nodejs)"
+            }
             Need::WebApplications => {
                 "needs the Debian packages curl, redmine-pgsql, redmine, mediawiki, php-cli and php-pgsql"
             }

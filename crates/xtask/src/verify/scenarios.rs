@@ -65,6 +65,9 @@ impl Run {
         if full_only_need(selection, "python")? && !application::is_available() {
             prerequisites::install(&[application::PACKAGE])?;
         }
+        if full_only_need(selection, "nodejs")? && !application::has_node() {
+            command.env("PG_HA_NODE", prerequisites::node()?);
+        }
         if full_only_need(selection, "webapplications")? {
             prerequisites::install(application::WEB_PACKAGES)?;
         }

@@ -1,6 +1,7 @@
 //! Consistency between groups: strict tables, advisory locks, NOTIFY, and commits that wait for other groups.
 
 mod advisory;
+mod applications;
 mod bank;
 mod commits;
 mod membership;
@@ -14,6 +15,7 @@ use crate::runner::scenario::Scenario;
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     bank::SCENARIOS,
+    applications::SCENARIOS,
     membership::SCENARIOS,
     waits::SCENARIOS,
     advisory::SCENARIOS,

@@ -40,18 +40,18 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 ];
 
 /// The ordinary role that owns the database.
-const OWNER: &str = "app";
+pub(crate) const OWNER: &str = "app";
 /// That of the role, and of every user of an application.
-const PASSWORD: &str = "only-for-these-tests";
+pub(crate) const PASSWORD: &str = "only-for-these-tests";
 
 /// Two groups whose database belongs to [`OWNER`], and a directory for an application's files.
-struct Site {
-    cluster: Arc<Cluster>,
-    directory: PathBuf,
+pub(crate) struct Site {
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) directory: PathBuf,
 }
 
 impl Site {
-    fn start(stage: &Stage) -> Result<Site> {
+    pub(crate) fn start(stage: &Stage) -> Result<Site> {
         let cluster = mesh::pair(stage, Plan::nodes(2))?;
         let db = &cluster.database;
         cluster.node(1)?.exec(&format!(
@@ -63,12 +63,12 @@ impl Site {
     }
 
     /// The port of a node's server.
-    fn port(&self, number: usize) -> Result<u16> {
+    pub(crate) fn port(&self, number: usize) -> Result<u16> {
         Ok(self.cluster.node(number)?.port)
     }
 
     /// Both streams run, nothing is quarantined, and the schemas and rows are equal.
-    fn ensure_whole(&self) -> Result<()> {
+    pub(crate) fn ensure_whole(&self) -> Result<()> {
         let cluster = &self.cluster;
         cluster.sync_all()?;
         cluster.wait_replicating()?;
