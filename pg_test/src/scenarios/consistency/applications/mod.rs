@@ -1,5 +1,6 @@
 //! Guards against software that is correct on one server going wrong on two strict groups.
 
+mod migrations;
 mod queues;
 
 use std::process::Command;
@@ -38,6 +39,27 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "strict_application_pg_boss",
         "pg-boss's workers in two groups run a job twice, or never",
         queues::pg_boss,
+    )
+    .needs(&[Need::NodeJs])
+    .full_only(),
+    Scenario::new(
+        "strict_application_knex",
+        "Knex, started on two groups at once, runs a migration twice",
+        migrations::knex,
+    )
+    .needs(&[Need::NodeJs])
+    .full_only(),
+    Scenario::new(
+        "strict_application_node_pg_migrate",
+        "node-pg-migrate, started on two groups at once, runs a migration twice",
+        migrations::node_pg_migrate,
+    )
+    .needs(&[Need::NodeJs])
+    .full_only(),
+    Scenario::new(
+        "strict_application_waiting_deployer",
+        "node-pg-migrate waits for the deployer of another group, and then repeats its migration",
+        migrations::waiting_deployer,
     )
     .needs(&[Need::NodeJs])
     .full_only(),
