@@ -1,7 +1,9 @@
 //! Guards against software that is correct on one server going wrong on two strict groups.
 
+mod mediawiki;
 mod migrations;
 mod queues;
+mod redmine;
 
 use std::process::Command;
 use std::thread;
@@ -62,6 +64,20 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         migrations::waiting_deployer,
     )
     .needs(&[Need::NodeJs])
+    .full_only(),
+    Scenario::new(
+        "strict_application_redmine",
+        "Redmine on two groups loses an acknowledged edit, or corrupts its tree of projects",
+        redmine::run,
+    )
+    .needs(&[Need::WebApplications])
+    .full_only(),
+    Scenario::new(
+        "strict_application_mediawiki",
+        "MediaWiki on two groups gives out a user name or a title twice",
+        mediawiki::run,
+    )
+    .needs(&[Need::WebApplications])
     .full_only(),
 ];
 

@@ -12,7 +12,7 @@ use crate::harness::http::Response;
 /// Loaded machines take long for an application's first request.
 const TIMEOUT_SECONDS: &str = "180";
 
-pub(super) struct Client {
+pub(crate) struct Client {
     port: u16,
     cookies: PathBuf,
     /// Arguments of curl that every request gets.
@@ -21,7 +21,7 @@ pub(super) struct Client {
 
 impl Client {
     /// Clients with the same file share their cookies, since those do not depend on the port.
-    pub(super) fn new(port: u16, cookies: &Path) -> Client {
+    pub(crate) fn new(port: u16, cookies: &Path) -> Client {
         Client {
             port,
             cookies: cookies.to_owned(),
@@ -29,7 +29,7 @@ impl Client {
         }
     }
 
-    pub(super) fn with_password(mut self, user: &str, password: &str) -> Client {
+    pub(crate) fn with_password(mut self, user: &str, password: &str) -> Client {
         self.credentials = vec!["--user".to_owned(), format!("{user}:{password}")];
         self
     }
@@ -39,8 +39,8 @@ impl Client {
         self
     }
 
-    /// Fails for a status from 400 on. Does not follow redirections.
-    fn send(&self, method: &str, path: &str, arguments: &[String]) -> Result<Response> {
+    /// Does not follow redirections.
+    fn exchange(&self, method: &str, path: &str, arguments: &[String]) -> Result<Response> {
         let mut curl = Command::new("curl");
         curl.args([
             "--disable",
@@ -61,12 +61,24 @@ impl Client {
         .arg(format!("http://127.0.0.1:{}{path}", self.port));
         let output = command::run(&mut curl)?;
         let (body, status) = output.rsplit_once('\n').context("curl printed no status")?;
-        let response = Response {
+        Ok(Response {
             status: status.parse()?,
             body: body.to_owned(),
-        };
-        ensure!(response.status < 400, "{method} {path}: {status} {body:.2000}");
-        Ok(response)
+        })
+    }
+
+    /// Fails for a status from 400 on.
+    fn send(&self, method: &str, path: &str, arguments: &[String]) -> Result<Response> {
+        let Response { status, body } = self.exchange(method, path, arguments)?;
+        ensure!(status < 400, "{method} {path}: {status} {body:.2000}");
+        Ok(Response { status, body })
+    }
+
+    /// For a request that the application may refuse.
+    pub(crate) fn status_of_json(&self, method: &str, path: &str, body: &Value) -> Result<u16> {
+        Ok(self
+            .exchange(method, path, &["--json".to_owned(), body.to_string()])?
+            .status)
     }
 
     pub(super) fn get(&self, path: &str) -> Result<Response> {
@@ -88,7 +100,7 @@ impl Client {
 }
 
 /// The string or number at a JSON pointer.
-pub(super) fn field(document: &Value, pointer: &str) -> Result<String> {
+pub(crate) fn field(document: &Value, pointer: &str) -> Result<String> {
     match document.pointer(pointer) {
         Some(Value::String(text)) => Ok(text.clone()),
         other => other

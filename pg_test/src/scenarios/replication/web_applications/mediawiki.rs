@@ -30,13 +30,21 @@ $wgShowExceptionDetails = true;
 ";
 
 /// The wiki on one node.
-struct Wiki {
+pub(crate) struct Wiki {
     directory: PathBuf,
     database_port: u16,
     port: u16,
 }
 
 impl Wiki {
+    pub(crate) fn on(site: &Site, number: usize) -> Result<Wiki> {
+        Ok(Wiki {
+            directory: site.directory.clone(),
+            database_port: site.port(number)?,
+            port: ports::free_port()?,
+        })
+    }
+
     fn php(&self) -> Command {
         let mut php = Command::new("php");
         php.env("MW_CONFIG_FILE", self.directory.join("settings.php"))
@@ -53,7 +61,7 @@ impl Wiki {
         )
     }
 
-    fn install(&self, database: &str) -> Result<()> {
+    pub(crate) fn install(&self, database: &str) -> Result<()> {
         let options = [
             "--dbtype=postgres".to_owned(),
             "--dbserver=127.0.0.1".to_owned(),
@@ -70,7 +78,7 @@ impl Wiki {
         Ok(fs::write(self.directory.join("settings.php"), SETTINGS)?)
     }
 
-    fn serve(&self) -> Result<Service> {
+    pub(crate) fn serve(&self) -> Result<Service> {
         let address = format!("127.0.0.1:{}", self.port);
         let log = self.directory.join(format!("{}.log", self.port));
         Service::start(
@@ -80,37 +88,46 @@ impl Wiki {
         )
     }
 
-    fn user(&self, name: &str) -> User {
+    pub(crate) fn user(&self, name: &str) -> User {
         User(Client::new(self.port, &self.directory.join(name)))
     }
 
     /// Waits for the work that follows a response, and runs the queued jobs. The server handles one request at a time.
-    fn settle(&self) -> Result<()> {
+    pub(crate) fn settle(&self) -> Result<()> {
         self.user("nobody").0.get("/composer.json")?;
         self.maintain("runJobs.php", &[]).map(drop)
+    }
+
+    /// Reads the log that the wikis of all nodes share. Updates that run after a response show their errors nowhere else.
+    pub(crate) fn ensure_no_error(&self) -> Result<()> {
+        let errors = fs::read_to_string(self.directory.join("errors.log")).unwrap_or_default();
+        ensure!(errors.is_empty(), "MediaWiki reports: {errors:.3000}");
+        Ok(())
     }
 }
 
 /// A client of the action API.
-struct User(Client);
+pub(crate) struct User(Client);
 
 impl User {
-    fn call(&self, action: &str, fields: &[(&str, &str)]) -> Result<Value> {
+    /// The answer may be an error.
+    pub(crate) fn attempt(&self, action: &str, fields: &[(&str, &str)]) -> Result<Value> {
         let common = [("action", action), ("format", "json"), ("formatversion", "2")];
-        let answer = self
-            .0
-            .post_form("/api.php", &[&common, fields].concat())?
-            .json()?;
+        self.0.post_form("/api.php", &[&common, fields].concat())?.json()
+    }
+
+    fn call(&self, action: &str, fields: &[(&str, &str)]) -> Result<Value> {
+        let answer = self.attempt(action, fields)?;
         ensure!(answer.get("error").is_none(), "{action} {fields:?}: {answer}");
         Ok(answer)
     }
 
-    fn token(&self, kind: &str) -> Result<String> {
+    pub(crate) fn token(&self, kind: &str) -> Result<String> {
         let answer = self.call("query", &[("meta", "tokens"), ("type", kind)])?;
         field(&answer, &format!("/query/tokens/{kind}token"))
     }
 
-    fn log_in(&self, name: &str) -> Result<()> {
+    pub(crate) fn log_in(&self, name: &str) -> Result<()> {
         let token = self.token("login")?;
         let fields = [
             ("username", name),
@@ -150,14 +167,7 @@ impl User {
 
 pub(super) fn run(stage: &Stage) -> Result<()> {
     let site = Site::start(stage)?;
-    let wiki = |number| -> Result<Wiki> {
-        Ok(Wiki {
-            directory: site.directory.clone(),
-            database_port: site.port(number)?,
-            port: ports::free_port()?,
-        })
-    };
-    let (one, two) = (wiki(1)?, wiki(2)?);
+    let (one, two) = (Wiki::on(&site, 1)?, Wiki::on(&site, 2)?);
     let hand_over = |from: &Wiki| from.settle().and_then(|()| site.cluster.sync_all());
     one.install(&site.cluster.database)?;
     one.maintain("createAndPromote.php", &["Alice", PASSWORD])?;
@@ -202,9 +212,7 @@ pub(super) fn run(stage: &Stage) -> Result<()> {
     for service in services {
         service.stop()?;
     }
-    // Updates that run after a response show their errors nowhere else.
-    let errors = fs::read_to_string(site.directory.join("errors.log")).unwrap_or_default();
-    ensure!(errors.is_empty(), "MediaWiki reports: {errors:.3000}");
+    one.ensure_no_error()?;
     site.ensure_whole()
 }
 

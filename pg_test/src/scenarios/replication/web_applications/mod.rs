@@ -1,9 +1,9 @@
 //! Failure story: the owner of a database installs a web application on one group, and it fails there or on another
 //! group, stops a stream, or leaves the groups different.
 
-mod client;
-mod mediawiki;
-mod redmine;
+pub(crate) mod client;
+pub(crate) mod mediawiki;
+pub(crate) mod redmine;
 mod synapse;
 
 use std::path::PathBuf;

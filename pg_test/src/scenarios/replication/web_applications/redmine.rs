@@ -52,7 +52,16 @@ fn ruby(root: &Path, instance: &str, program: &str) -> Command {
     ruby
 }
 
-fn serve(root: &Path, instance: &str) -> Result<(Service, u16)> {
+/// Runs the migrations on node 1. Returns the application's directory.
+pub(crate) fn install(site: &Site) -> Result<PathBuf> {
+    let root = configure(site)?;
+    for task in ["db:migrate", "redmine:load_default_data"] {
+        command::run(ruby(&root, "n1", "rake").arg(task))?;
+    }
+    Ok(root)
+}
+
+pub(crate) fn serve(root: &Path, instance: &str) -> Result<(Service, u16)> {
     let port = ports::free_port()?;
     let mut rails = ruby(root, instance, "rails");
     rails.args(["server", "--using=webrick", "--binding=127.0.0.1"]);
@@ -87,8 +96,25 @@ fn log_in(browser: &Client, user: &str, password: &str) -> Result<()> {
     )
 }
 
+/// Logs the administrator in, changes the initial password to [`PASSWORD`], and turns the REST API on.
+pub(crate) fn enable_api(browser: &Client) -> Result<()> {
+    log_in(browser, "admin", "admin")?;
+    let change = [
+        ("password", "admin"),
+        ("new_password", PASSWORD),
+        ("new_password_confirmation", PASSWORD),
+    ];
+    submit(browser, "/my/password", "/my/password", &change)?;
+    submit(
+        browser,
+        "/settings",
+        "/settings/edit",
+        &[("settings[rest_api_enabled]", "1")],
+    )
+}
+
 /// Returns the new object's id.
-fn create(api: &Client, path: &str, kind: &str, attributes: Value) -> Result<u64> {
+pub(crate) fn create(api: &Client, path: &str, kind: &str, attributes: Value) -> Result<u64> {
     let created = api
         .send_json("POST", path, &Value::from_iter([(kind, attributes)]))?
         .json()?;
@@ -102,10 +128,7 @@ fn update(api: &Client, path: &str, kind: &str, attributes: Value) -> Result<()>
 
 pub(super) fn run(stage: &Stage) -> Result<()> {
     let site = Site::start(stage)?;
-    let root = configure(&site)?;
-    for task in ["db:migrate", "redmine:load_default_data"] {
-        command::run(ruby(&root, "n1", "rake").arg(task))?;
-    }
+    let root = install(&site)?;
     site.ensure_whole()?;
     // It must find nothing to do.
     let repeated = command::run(ruby(&root, "n2", "rake").arg("db:migrate"))?;
@@ -116,20 +139,7 @@ pub(super) fn run(stage: &Stage) -> Result<()> {
     let ((first, port1), (second, port2)) = (serve(&root, "n1")?, serve(&root, "n2")?);
     let client = |port, user: &str| Client::new(port, &site.directory.join(user));
 
-    let browser = client(port2, "admin");
-    log_in(&browser, "admin", "admin")?;
-    let change = [
-        ("password", "admin"),
-        ("new_password", PASSWORD),
-        ("new_password_confirmation", PASSWORD),
-    ];
-    submit(&browser, "/my/password", "/my/password", &change)?;
-    submit(
-        &browser,
-        "/settings",
-        "/settings/edit",
-        &[("settings[rest_api_enabled]", "1")],
-    )?;
+    enable_api(&client(port2, "admin"))?;
     site.cluster.sync_all()?;
 
     let api = |port| client(port, "api").with_password("admin", PASSWORD);
