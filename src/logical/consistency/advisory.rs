@@ -217,7 +217,7 @@ impl Attempt {
                 .clone()
                 .filter(|group| marker_of(&markers, group).is_none())
                 .collect();
-            markers.extend(proxies.markers(&unasked));
+            markers.extend(proxies.markers(&unasked)?);
             let has_applied = |group: &&Group| {
                 marker_of(&markers, group)
                     .zip(group.stream())

@@ -99,6 +99,22 @@ impl Group {
     }
 }
 
+/// With the group's marker, unless it has not granted the lock.
+type Answer = Result<Option<u64>, PeerError>;
+
+fn lacks_function(error: &PeerError) -> bool {
+    matches!(error, PeerError::Server { error, .. } if error.sqlstate == "42883")
+}
+
+fn outdated(group: &Group) -> Report {
+    Report::new(
+        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        format!("group \"{}\" cannot take part in an advisory lock", group.name),
+    )
+    .detail("It runs a version of pg_ha before 0.3.0.")
+    .hint("Install version 0.3.0 or later there, and run ALTER EXTENSION pg_ha UPDATE.")
+}
+
 struct Proxy {
     group: i32,
     /// Before the connection, so that it is dropped first.
@@ -144,12 +160,12 @@ impl Proxy {
     }
 
     /// A cancel must not leave an answer unread, so it takes effect afterwards.
-    fn answer(&mut self, wait: Duration) -> Result<Option<u64>, PeerError> {
+    fn answer(&mut self, wait: Duration) -> Answer {
         let rows = latch::uninterrupted(|| self.peer.finish(wait + ANSWER_TIMEOUT))?;
         Ok(rows.value().and_then(|marker| marker.parse().ok()))
     }
 
-    fn ask(&mut self, request: &Request, wait: Duration) -> Result<Option<u64>, PeerError> {
+    fn ask(&mut self, request: &Request, wait: Duration) -> Answer {
         self.peer.send(&request.statement())?;
         self.answer(wait)
     }
@@ -218,10 +234,7 @@ impl Proxies {
                 proxy.watch.arm(!proxy.locks.is_empty());
                 Ok(Ok(marker))
             }
-            Err(PeerError::Server { error, .. }) if error.sqlstate == "42883" => Ok(Err(Report::new(
-                Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                format!("group \"{}\" runs a version of pg_ha before 0.3.0", group.name),
-            ))),
+            Err(error) if lacks_function(&error) => Err(outdated(group)),
             // A deadlock, or a full lock table.
             Err(PeerError::Server { error, .. }) if ["40P01", "53200"].contains(&error.sqlstate.as_str()) => {
                 Err(Report::new(code_of_sqlstate(&error.sqlstate), error.message)
@@ -241,15 +254,23 @@ impl Proxies {
     }
 
     /// The markers of those groups that answer. All are asked at once.
-    pub(super) fn markers(&mut self, groups: &[&Group]) -> Vec<(i32, u64)> {
+    pub(super) fn markers(&mut self, groups: &[&Group]) -> SqlResult<Vec<(i32, u64)>> {
         let reached: Vec<i32> = groups
             .iter()
             .filter(|group| self.index_of(group).is_ok())
             .map(|group| group.id)
             .collect();
-        let markers = self.ask_all(|proxy| reached.contains(&proxy.group).then_some(Request::Marker));
+        let answers = self.ask_all(|proxy| reached.contains(&proxy.group).then_some(Request::Marker));
         server::check_for_interrupts();
-        markers
+        let mut markers = Vec::new();
+        for group in groups {
+            match answers.iter().find(|(id, _)| *id == group.id) {
+                Some((_, Ok(Some(marker)))) => markers.push((group.id, *marker)),
+                Some((_, Err(error))) if lacks_function(error) => return Err(outdated(group)),
+                _ => {}
+            }
+        }
+        Ok(markers)
     }
 
     pub(super) fn release_unheld(&mut self) {
@@ -260,9 +281,9 @@ impl Proxies {
         });
     }
 
-    /// Sends a request to some proxies, and returns their markers. Those that fail are dropped.
-    fn ask_all(&mut self, mut request: impl FnMut(&mut Proxy) -> Option<Request>) -> Vec<(i32, u64)> {
-        let (mut asked, mut markers) = (Vec::new(), Vec::new());
+    /// Sends a request to some proxies, and returns their answers. Those that fail are dropped.
+    fn ask_all(&mut self, mut request: impl FnMut(&mut Proxy) -> Option<Request>) -> Vec<(i32, Answer)> {
+        let (mut asked, mut answers) = (Vec::new(), Vec::new());
         self.0.retain_mut(|proxy| {
             request(proxy).is_none_or(|request| {
                 asked.push(proxy.group);
@@ -270,13 +291,11 @@ impl Proxies {
             })
         });
         self.0.retain_mut(|proxy| {
-            let group = proxy.group;
-            !asked.contains(&group)
-                || proxy
-                    .answer(Duration::ZERO)
-                    .map(|marker| markers.extend(marker.map(|marker| (group, marker))))
-                    .is_ok()
+            let answer = asked.contains(&proxy.group).then(|| proxy.answer(Duration::ZERO));
+            let has_failed = matches!(answer, Some(Err(_)));
+            answers.extend(answer.map(|answer| (proxy.group, answer)));
+            !has_failed
         });
-        markers
+        answers
     }
 }

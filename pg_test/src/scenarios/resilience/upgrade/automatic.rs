@@ -22,6 +22,8 @@ const SCHEMA: &str = "
     CREATE TABLE purged AS SELECT id, 0 AS amount FROM generate_series(1, 2000) id;
     ALTER TABLE purged ADD PRIMARY KEY (id)";
 
+const MAKE_STRICT: &str = "SELECT ha.table_set_consistency('numbered', 'strict')";
+
 /// A group of three (n1 to n3) with backups, and two single nodes (n4, n5). Clients write through the routers.
 pub(super) fn rolling(stage: &Stage) -> Result<()> {
     let release = release_files(RELEASE)?;
@@ -55,14 +57,19 @@ pub(super) fn rolling(stage: &Stage) -> Result<()> {
         .map(|(share, region)| Writer::start_routed(region, share))
         .collect::<Result<Vec<_>>>()?;
 
-    let mut rounds = 0;
+    let (mut rounds, mut refusals) = (0, 0);
     upgrade_in_turn(stage, &regions, |step| {
         rounds += 1;
         let progress = writers.iter().try_for_each(|writer| writer.wait_for_more(10));
         progress
             .and_then(|()| all_migrate(&regions, rounds))
+            .and_then(|()| refuse_consistency(&regions).map(|count| refusals += count))
             .with_context(|| format!("after {step}"))
     })?;
+    ensure!(refusals > 0, "no updated group has met an old one");
+    group.primary()?.exec(MAKE_STRICT)?;
+    all_migrate(&regions, 0)?;
+    rounds += 1;
     let acknowledged = finish(stage, writers)?;
 
     // No two groups have drawn the same id or OID.
@@ -74,6 +81,30 @@ pub(super) fn rolling(stage: &Stage) -> Result<()> {
     run_job(group.primary()?, &format!("ha.backup_verify({backup})"))?;
     run_job(group.primary()?, "ha.backup_start()")?;
     check_end(&regions, &acknowledged, &settings)
+}
+
+/// While a group runs the old release, the updated ones refuse what it would not obey. Returns how many did.
+fn refuse_consistency(regions: &[Region]) -> Result<usize> {
+    let mut updated = Vec::new();
+    for region in regions {
+        let primary = region.primary()?;
+        if primary.text("SELECT extversion FROM pg_extension WHERE extname = 'pg_ha'")? != RELEASE {
+            updated.push(primary);
+        }
+    }
+    if updated.len() == regions.len() {
+        return Ok(0);
+    }
+    for primary in &updated {
+        for statement in [
+            MAKE_STRICT,
+            "SET ha.commit_groups = 'all'; INSERT INTO numbered DEFAULT VALUES",
+            "SET ha.advisory_locks = 'cluster'; SELECT pg_advisory_lock(1)",
+        ] {
+            primary.rejects(statement, &["55000"], &["n5"])?;
+        }
+    }
+    Ok(updated.len())
 }
 
 fn first_backup(primary: &Node) -> Result<String> {
