@@ -18,6 +18,7 @@ pub(super) fn checks() -> SqlResult<Vec<Check>> {
     if !write_sets::all().is_empty() {
         checks.push(prerequisites()?);
         checks.extend(lost_tokens()?);
+        checks.extend(unreachable_tokens()?);
     }
     Ok(checks)
 }
@@ -55,6 +56,22 @@ fn lost_tokens() -> SqlResult<Vec<Check>> {
             format!("held by the parted group \"{group}\""),
             "held by a member",
             "Its tables take no writes. Call ha.node_part() for that group again, while all other groups can be reached.",
+        ))
+    })?)
+}
+
+fn unreachable_tokens() -> SqlResult<Vec<Check>> {
+    let sql = "SELECT DISTINCT write_set::text, group_name::text \
+                 FROM ha.write_sets JOIN ha.nodes ON node_id = holder JOIN ha.status_subscriptions ON provider_node = node_name \
+                WHERE status IN ('down', 'failed', 'disabled')";
+    Ok(read(sql, &[], |row| {
+        let (set, group): (String, String) = (row.get(1)?, row.get(2)?);
+        Ok(Check::new(
+            format!("write set \"{set}\": token"),
+            false,
+            format!("held by group \"{group}\", from which no changes arrive"),
+            "held by a group that can hand it over",
+            "Its tables take no writes here. Bring that group or its subscription back. Only if it is gone for good, remove it with ha.node_part(..., force => true).",
         ))
     })?)
 }

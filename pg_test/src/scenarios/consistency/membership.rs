@@ -60,6 +60,11 @@ fn holder_parted(stage: &Stage) -> Result<()> {
         &["\"n1\"", "ha.node_part"],
     )?;
 
+    two.eventually(
+        "SELECT found FROM ha.doctor() WHERE NOT ok AND check_name LIKE '%token'",
+        "held by group \"n1\", from which no changes arrive",
+    )?;
+
     // A survivor that is left out might have received the token.
     three.stop(Stop::Fast)?;
     two.exec("SELECT ha.node_part('n1', force => true)")?;
