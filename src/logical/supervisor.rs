@@ -36,7 +36,7 @@ use pgrx::prelude::*;
 
 use super::catalog::subscription_tables::{self, PendingTable};
 use super::catalog::worker_config::{self, KnownNode, PlannedSubscription};
-use super::catalog::{ddl_log, exceptions, join_state, schema_mode, sequences};
+use super::catalog::{ddl_log, exceptions, join_state, schema_mode, sequences, write_sets};
 use super::clock;
 use crate::guc;
 use crate::node::catalog::{self as node_catalog, Node};
@@ -53,6 +53,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A worker that ran for so long was not failing: its next failure starts with the shortest delay again.
 const HEALTHY_RUNTIME: Duration = Duration::from_secs(30);
+
+/// The longest delay before a reconnection if tables are strict. Their writers may be waiting for that stream.
+const STRICT_RECONNECT: Duration = Duration::from_secs(2);
 
 /// The supervisor's state for one subscription.
 struct Supervised {
@@ -512,7 +515,11 @@ fn supervise_subscription(
         if now.duration_since(started) >= HEALTHY_RUNTIME {
             supervised.backoff = backoff();
         }
-        supervised.next_start = now + Duration::from_millis(supervised.backoff.next().0);
+        let mut delay = Duration::from_millis(supervised.backoff.next().0);
+        if write_sets::may_exist() && shared.failed_in_applier.load(Acquire) == 0 {
+            delay = delay.min(STRICT_RECONNECT);
+        }
+        supervised.next_start = now + delay;
     }
     if now < supervised.next_start {
         return supervised.next_start - now;
