@@ -32,8 +32,8 @@ pub(crate) fn query_began_before(query: &pg_sys::QueryDesc, xid: u32) -> bool {
 /// Gives a query a new snapshot, unless the transaction has one for all statements.
 ///
 /// # Safety
-/// The executor is about to start this query, which writes or locks rows. Its caller has then pushed the query's snapshot
-/// for it alone.
+/// The executor is about to start this query, which writes rows, locks them or fills a table. Its caller has then pushed
+/// the query's snapshot for it alone.
 pub(crate) unsafe fn renew(query: &mut pg_sys::QueryDesc) {
     // SAFETY: the old snapshot loses the two references that the new one gets; the caller will release those.
     unsafe {

@@ -10,17 +10,18 @@ use std::sync::atomic::Ordering::{AcqRel, Acquire, Release, SeqCst};
 use std::time::{Duration, Instant};
 
 use pgrx::PgSqlErrorCode as Code;
-use pgrx::pg_sys::{self, Oid};
+use pgrx::pg_sys::{self, CommandDest, Oid};
 
 use super::deadlock::{Awaited, DeadlockCheck};
 use super::is_session;
 use crate::guc;
 use crate::logical::catalog::write_sets::{self, WriteSet};
+use crate::logical::ddl;
 use crate::node::identity;
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::utility::{AfterStep, Statement, find_table, members};
 use crate::pg::{compat, lock, origin, session, snapshot, spi};
-use crate::shmem::tokens::{self, TokenSlot};
+use crate::shmem::tokens::{self, TokenSlot, Tokens};
 
 /// The longest time between two looks at the timeouts and for a deadlock.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -33,27 +34,43 @@ thread_local! {
 /// Whether [`before_query`] may have anything to do. Raises nothing.
 #[inline]
 pub(crate) fn must_check(plan: &pg_sys::PlannedStmt, flags: c_int) -> bool {
-    (!plan.resultRelations.is_null() || !plan.rowMarks.is_null())
+    (!plan.resultRelations.is_null() || !plan.rowMarks.is_null() || ddl::lock::is_held())
         && flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0
         && write_sets::may_exist()
 }
 
 /// Admits a query that changes or locks rows, and makes it see what the previous holder has written.
 ///
+/// All groups get the result of `CREATE TABLE AS` and `REFRESH MATERIALIZED VIEW`, so it must not be stale either. They
+/// wait for the tokens of the tables that they read, but do not keep them.
+///
 /// # Safety
 /// The executor is about to start this query.
 pub(crate) unsafe fn before_query(query: &mut pg_sys::QueryDesc) -> SqlResult<()> {
-    // SAFETY: a query has a plan, whose range table is a list of its entries.
-    let entries =
-        unsafe { members((*query.plannedstmt).rtable).map(|entry| &*entry.cast::<pg_sys::RangeTblEntry>()) };
-    let locked = entries.filter(|entry| {
-        entry.rtekind == pg_sys::RTEKind::RTE_RELATION && entry.rellockmode > pg_sys::AccessShareLock as c_int
-    });
-    if admit(locked.map(|entry| entry.relid))?
-        .into_iter()
-        .any(|arrival| snapshot::query_began_before(query, arrival))
+    // SAFETY: a query has a receiver, and a plan whose range table is a list of its entries.
+    let (receiver, entries) = unsafe { ((*query.dest).mydest, (*query.plannedstmt).rtable) };
+    let tables = |are_locked: bool| {
+        // SAFETY: as above.
+        unsafe { members(entries).map(|entry| &*entry.cast::<pg_sys::RangeTblEntry>()) }
+            .filter(|entry| entry.rtekind == pg_sys::RTEKind::RTE_RELATION)
+            .filter(move |entry| are_locked == (entry.rellockmode > pg_sys::AccessShareLock as c_int))
+            .map(|entry| entry.relid)
+    };
+    let mut admitted = admit(tables(true))?;
+    if matches!(receiver, CommandDest::DestIntoRel | CommandDest::DestTransientRel) && ddl::lock::is_held() {
+        for (set, arrival) in admit(tables(false))? {
+            if snapshot::transaction_began_before(arrival) {
+                return Err(arrived_late(&set));
+            }
+            set.lock().unshare();
+            admitted.push((set, arrival));
+        }
+    }
+    if admitted
+        .iter()
+        .any(|(_, arrival)| snapshot::query_began_before(query, *arrival))
     {
-        // SAFETY: the query locks a table for more than reading.
+        // SAFETY: the query locks a table for more than reading, or fills one.
         unsafe { snapshot::renew(query) };
     }
     Ok(())
@@ -97,45 +114,52 @@ fn applies() -> bool {
     is_session() && !spi::is_running() && !origin::is_unsent() && !session::is_read_only()
 }
 
-/// Returns the [`TokenSlot::arrival`] of each write set that the transaction had not used yet.
-fn admit(tables: impl IntoIterator<Item = Oid>) -> SqlResult<Vec<u32>> {
+/// Returns the write sets whose locks it has taken, each with its [`TokenSlot::arrival`].
+fn admit(tables: impl IntoIterator<Item = Oid>) -> SqlResult<Vec<(Rc<WriteSet>, u32)>> {
+    let mut admitted = Vec::new();
     if !applies() {
-        return Ok(Vec::new());
+        return Ok(admitted);
     }
+    let tables: Vec<Oid> = tables.into_iter().collect();
     let is_missing = |set: &Rc<WriteSet>| !set.lock().is_shared_here() && !write_sets::is_new(set);
-    let mut sets: Vec<_> = tables
-        .into_iter()
-        .filter_map(write_sets::of)
+    // Each time anew: a freeze lets row locks through, so a table can change its write set during a wait.
+    while let Some(set) = (tables.iter().filter_map(|table| write_sets::of(*table)))
         .filter(is_missing)
-        .collect();
-    sets.sort_by_key(|set| set.id);
-    sets.dedup();
-    let mut arrivals = Vec::new();
-    for set in sets {
-        let Some(slot) = tokens::slot(set.slot) else {
-            continue;
+        .min_by_key(|set| set.id)
+    {
+        let Some((tokens, slot)) = tokens::get().zip(tokens::slot(set.slot)) else {
+            break;
         };
-        // A restored copy has the catalog of a node, but no other group.
-        if !try_enter(&set, slot) && identity::here()?.is_some() {
-            let outcome = wait(&set, slot);
+        if !try_enter(&set, slot) {
+            // A restored copy has the catalog of a node, but no other group.
+            if identity::here()?.is_none() {
+                break;
+            }
+            let has_entered = wait(&set, tokens, slot);
             stop_waiting();
-            outcome?;
+            if !has_entered? {
+                continue;
+            }
         }
         let arrival = slot.arrival.load(Acquire);
         if snapshot::is_serializable() && snapshot::transaction_began_before(arrival) {
-            return Err(Report::new(
-                Code::ERRCODE_T_R_SERIALIZATION_FAILURE,
-                "could not serialize access due to writes of another group",
-            )
-            .detail(format!(
-                "The token of write set \"{}\" has arrived after this transaction began.",
-                set.name
-            ))
-            .hint("The transaction might succeed if retried."));
+            return Err(arrived_late(&set));
         }
-        arrivals.push(arrival);
+        admitted.push((set, arrival));
     }
-    Ok(arrivals)
+    Ok(admitted)
+}
+
+fn arrived_late(set: &WriteSet) -> Report {
+    Report::new(
+        Code::ERRCODE_T_R_SERIALIZATION_FAILURE,
+        "could not serialize access due to writes of another group",
+    )
+    .detail(format!(
+        "The token of write set \"{}\" has arrived after this transaction began.",
+        set.name
+    ))
+    .hint("The transaction might succeed if retried.")
 }
 
 /// The worker closes the slot before it takes the lock, so the second look is final.
@@ -150,10 +174,8 @@ fn try_enter(set: &WriteSet, slot: &TokenSlot) -> bool {
     }
 }
 
-fn wait(set: &WriteSet, slot: &'static TokenSlot) -> SqlResult<()> {
-    let Some(tokens) = tokens::get() else {
-        return Ok(());
-    };
+/// Returns false if the write set has lost its last table meanwhile.
+fn wait(set: &WriteSet, tokens: &Tokens, slot: &'static TokenSlot) -> SqlResult<bool> {
     let wait_event = compat::activity::wait_event(c"PgHaWriteToken");
     let limit = guc::token_timeout().into_iter().chain(lock::timeout()).min();
     let (started, mut deadlocks) = (Instant::now(), DeadlockCheck::new());
@@ -174,8 +196,12 @@ fn wait(set: &WriteSet, slot: &'static TokenSlot) -> SqlResult<()> {
                 .clamp(Duration::from_millis(1), POLL_INTERVAL),
             wait_event,
         );
+        session::accept_catalog_changes();
+        if !write_sets::all().iter().any(|known| known.id == set.id) {
+            return Ok(false);
+        }
     }
-    Ok(())
+    Ok(true)
 }
 
 /// Whether [`stop_waiting`] has anything to do. Raises nothing.

@@ -51,6 +51,11 @@ pub(super) fn held() -> Option<Held> {
     HELD.with_borrow(Clone::clone)
 }
 
+/// Raises nothing.
+pub(crate) fn is_held() -> bool {
+    HELD.with_borrow(Option::is_some)
+}
+
 pub(super) fn update(change: impl FnOnce(&mut Held)) {
     HELD.with_borrow_mut(|held| held.as_mut().map(change));
 }

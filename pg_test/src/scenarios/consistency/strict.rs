@@ -182,6 +182,28 @@ fn snapshots(stage: &Stage) -> Result<()> {
         "4",
     )?;
 
+    // All groups get what these statements read.
+    let copy = "CREATE TABLE copied AS TABLE events; SELECT max(id) FROM copied";
+    race("", "INSERT INTO events VALUES (5)", copy, "5")?;
+    app(two)?.exec("CREATE MATERIALIZED VIEW newest AS SELECT max(id) FROM events")?;
+    race(
+        "",
+        "INSERT INTO events VALUES (6)",
+        "REFRESH MATERIALIZED VIEW newest; TABLE newest",
+        "6",
+    )?;
+    race(
+        "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT",
+        "INSERT INTO events VALUES (7)",
+        "CREATE TABLE stale AS TABLE events",
+        "40001",
+    )?;
+    let mut refresher = app(two)?;
+    refresher.exec("BEGIN; REFRESH MATERIALIZED VIEW newest")?;
+    one.exec("INSERT INTO events VALUES (8)")?;
+    refresher.exec("COMMIT; CREATE TEMPORARY TABLE own AS TABLE events")?;
+    two.expect(HOLDER, "n1")?;
+
     // A transaction can use the write set that it creates.
     let mut session = app(two)?;
     expect(

@@ -25,6 +25,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         open_transaction,
     ),
     Scenario::new(
+        "strict_ended_waits",
+        "a session waits for a write set that is gone, or for a long delay between reconnections",
+        ended_waits,
+    ),
+    Scenario::new(
         "strict_migrations",
         "migrations fail or lose writes while two groups write strict tables",
         migrations,
@@ -189,4 +194,26 @@ fn migrations(stage: &Stage) -> Result<()> {
         &format!("{done} | {done}"),
     )?;
     cluster.expect_all(TROUBLE, "0 | 0 | 0")
+}
+
+fn ended_waits(stage: &Stage) -> Result<()> {
+    let cluster = strict(stage, Plan::nodes(2), SCHEMA)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    one.exec("SELECT ha.table_set_consistency('a', 'strict', 'own')")?;
+    cluster.sync_all()?;
+    let holder = begin(one, "SELECT FROM a WHERE id = 1 FOR UPDATE")?;
+    let waiter = Pending::start(app(two)?, "SELECT n FROM a WHERE id = 2 FOR UPDATE");
+    two.eventually(WAITING, "1")?;
+    one.exec("SELECT ha.table_set_consistency('a', 'strict')")?;
+    waiter.expect("0")?;
+    drop(holder);
+
+    for setting in ["ha.retry_min", "ha.retry_max"] {
+        two.exec(&format!("ALTER SYSTEM SET {setting} = '1h'"))?;
+    }
+    two.restart()?;
+    one.exec("UPDATE a SET n = 1")?;
+    one.restart()?;
+    two.exec("SET ha.token_timeout = '1min'; UPDATE a SET n = n + 1")?;
+    two.expect("SELECT DISTINCT n FROM a", "2")
 }
