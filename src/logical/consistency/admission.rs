@@ -122,7 +122,7 @@ fn admit(tables: impl IntoIterator<Item = Oid>) -> SqlResult<Vec<(Rc<WriteSet>, 
     }
     let tables: Vec<Oid> = tables.into_iter().collect();
     let is_missing = |set: &Rc<WriteSet>| !set.lock().is_shared_here() && !write_sets::is_new(set);
-    // Each time anew: a freeze lets row locks through, so a table can change its write set during a wait.
+    // Looked up each time: a freeze lets row locks through, so a table can change its write set during a wait.
     while let Some(set) = (tables.iter().filter_map(|table| write_sets::of(*table)))
         .filter(is_missing)
         .min_by_key(|set| set.id)

@@ -49,7 +49,7 @@ const SCHEMA: &str = "
 /// Longer than a damped failover and a rejoin.
 const PATIENCE: Duration = Duration::from_secs(150);
 
-/// What the clients were told.
+/// What was acknowledged to the clients.
 #[derive(Default)]
 struct Acknowledged {
     names_and_jobs: Mutex<Vec<(String, String)>>,
@@ -130,11 +130,11 @@ fn inject(cluster: &Cluster, regions: &[Region; 3], round: usize, region: usize)
 
 fn run(stage: &Stage) -> Result<()> {
     let (cluster, regions) = strict_with_standbys(stage, Plan::in_namespaces, SCHEMA)?;
-    let told = Acknowledged::default();
+    let acknowledged = Acknowledged::default();
     thread::scope(|scope| {
-        let (cluster, told) = (&cluster, &told);
+        let (cluster, acknowledged) = (&cluster, &acknowledged);
         let clients = [(1, 0), (4, 0), (5, 0), (2, 1), (3, 2)]
-            .map(|(number, region)| scope.spawn(move || told.client(cluster, number, region)));
+            .map(|(number, region)| scope.spawn(move || acknowledged.client(cluster, number, region)));
         // Each fault meets the group with standbys, and then another.
         let outcome = (0..stage.repetitions(7, 40)).try_for_each(|round| {
             let region = if round / 4 % 2 == 0 {
@@ -142,27 +142,27 @@ fn run(stage: &Stage) -> Result<()> {
             } else {
                 stage.random(1..3) as usize
             };
-            told.wait_for_all_regions()?;
+            acknowledged.wait_for_all_regions()?;
             inject(cluster, &regions, round, region)
                 .and_then(|()| regions[0].wait_complete())
                 .with_context(|| format!("in round {round}"))
         });
-        let outcome = outcome.and_then(|()| told.wait_for_all_regions());
-        told.is_over.store(true, Relaxed);
+        let outcome = outcome.and_then(|()| acknowledged.wait_for_all_regions());
+        acknowledged.is_over.store(true, Relaxed);
         clients
             .into_iter()
             .try_for_each(|client| client.join().map_err(|_| anyhow!("a client panicked"))?)
             .and(outcome)
     })?;
-    let told = told
+    let acknowledged = acknowledged
         .names_and_jobs
         .into_inner()
         .map_err(|_| anyhow!("a client panicked"))?;
-    let (names, jobs): (BTreeSet<String>, BTreeSet<String>) = told.iter().cloned().unzip();
+    let (names, jobs): (BTreeSet<String>, BTreeSet<String>) = acknowledged.iter().cloned().unzip();
     ensure!(
-        names.len() == told.len() && jobs.len() == told.len(),
+        names.len() == acknowledged.len() && jobs.len() == acknowledged.len(),
         "{} calls got {} names and {} jobs",
-        told.len(),
+        acknowledged.len(),
         names.len(),
         jobs.len()
     );
@@ -175,12 +175,15 @@ fn run(stage: &Stage) -> Result<()> {
     for region in &regions {
         region
             .primary()?
-            .eventually(&check, &format!("1000 | {0} | {0} | t", told.len()))?;
+            .eventually(&check, &format!("1000 | {0} | {0} | t", acknowledged.len()))?;
         region.primary()?.expect(TROUBLE, "0 | 0 | 0")?;
     }
     let moves = cluster
         .node(2)?
         .text("SELECT token_number FROM ha.status_write_sets")?;
-    stage.measured(format!("{} transactions, {moves} moves of the token", told.len()));
+    stage.measured(format!(
+        "{} transactions, {moves} moves of the token",
+        acknowledged.len()
+    ));
     Ok(())
 }

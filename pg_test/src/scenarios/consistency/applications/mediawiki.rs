@@ -86,7 +86,7 @@ fn create_page(admin: &User, title: &str, group: usize) -> Result<Value> {
     admin.attempt("edit", &fields)
 }
 
-/// The one group whose answer has `success` at `pointer`. The other must have been told that the name is taken.
+/// The one group whose answer has `success` at `pointer`. The other must have answered that the name is taken.
 fn winner(answers: &[Value; 2], pointer: &str, success: &str) -> Result<usize> {
     let succeeded = answers
         .each_ref()
