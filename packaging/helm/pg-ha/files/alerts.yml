@@ -1,0 +1,111 @@
+# Prometheus alert rules for pg_ha. Scrape /metrics of every node with the job name "pg_ha".
+# The label "scope" is the group, and "name" is the node that reports. Adjust the thresholds to your workload.
+groups:
+  - name: pg_ha
+    rules:
+      - alert: PgHaNodeDown
+        expr: up{job="pg_ha"} == 0 or patroni_postgres_running == 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The server at {{ $labels.instance }} is down."
+      - alert: PgHaNoPrimary
+        expr: max by (scope) (patroni_primary) == 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "No member of group {{ $labels.scope }} accepts commits. See ha.explain_failover()."
+      - alert: PgHaPrimaryChanged
+        expr: max by (scope) (changes(pg_ha_epoch[10m])) > 0
+        labels: { severity: info }
+        annotations:
+          summary: "Group {{ $labels.scope }} has changed its primary. See ha.history."
+      - alert: PgHaFailoverPaused
+        expr: max by (scope) (patroni_is_paused) == 1
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "Automatic failover of group {{ $labels.scope }} is paused. Run ha.resume()."
+      - alert: PgHaStandbyNotStreaming
+        expr: max by (scope, member) (pg_ha_member_streaming) == 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "Standby {{ $labels.member }} does not stream. See ha.status."
+      - alert: PgHaStandbyLag
+        expr: max by (scope, member) (pg_ha_member_lag_bytes) > 256 * 1024 * 1024
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Standby {{ $labels.member }} is more than 256 MB behind its primary."
+      - alert: PgHaSubscriptionDown
+        expr: pg_ha_subscription_up == 0 and pg_ha_subscription_enabled == 1
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "Subscription {{ $labels.subscription }} on {{ $labels.name }} has stopped. See ha.status_subscriptions."
+      - alert: PgHaSubscriptionLag
+        expr: pg_ha_subscription_lag_bytes > 256 * 1024 * 1024
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Subscription {{ $labels.subscription }} on {{ $labels.name }} is more than 256 MB behind."
+      - alert: PgHaExceptionsPending
+        expr: pg_ha_subscription_exceptions > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Changes of {{ $labels.subscription }} are in quarantine on {{ $labels.name }}. See ha.exceptions."
+      - alert: PgHaSlotRetainsWal
+        expr: pg_ha_slot_retained_bytes > 10 * 1024 * 1024 * 1024
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Slot {{ $labels.slot }} retains more than 10 GB of WAL on {{ $labels.name }}."
+      - alert: PgHaSlotLost
+        expr: pg_ha_slot_lost == 1
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "Slot {{ $labels.slot }} on {{ $labels.name }} has lost its WAL."
+      - alert: PgHaDoctorFinding
+        expr: pg_ha_doctor_check_failed == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Check {{ $labels.check }} fails on {{ $labels.name }}. See ha.doctor()."
+      - alert: PgHaMonitorDown
+        expr: pg_ha_monitor_up == 0 and patroni_postgres_running == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Replication metrics of {{ $labels.name }} are missing. Check max_worker_processes."
+      - alert: PgHaPoolClientsWaiting
+        expr: pg_ha_pool_max_wait_seconds > 5
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "Clients of {{ $labels.database }} wait for a backend on {{ $labels.name }}. See ha.status_router."
+      - alert: PgHaArchiveFailing
+        expr: max by (scope) (pg_ha_archive_failing) == 1
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: "Group {{ $labels.scope }} cannot archive its WAL. See ha.status_archive."
+      - alert: PgHaArchiveGap
+        expr: max by (scope) (pg_ha_archive_gaps) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The WAL archive of group {{ $labels.scope }} has a gap. Take a new backup."
+      - alert: PgHaBackupOverdue
+        expr: max by (scope) (pg_ha_backup_overdue) == 1
+        for: 1h
+        labels: { severity: critical }
+        annotations:
+          summary: "The last backup of group {{ $labels.scope }} has failed or is late. See ha.backups."
+      - alert: PgHaBackupNotVerified
+        expr: max by (scope) (pg_ha_backup_verification_overdue) == 1
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "The last verification of a backup of group {{ $labels.scope }} has failed or is late. See ha.backups."
