@@ -12,6 +12,8 @@ Environment:
                        default: the host's newest server
   PG_HA_INSTALL_OTHER  the same for a second major version, for scenarios that mix versions
   PG_HA_CHROOT         directory to chroot into for the server's programs; PG_HA_INSTALL is a path inside it
+  PG_HA_IMAGE          archive of the container image, for --containers
+  PG_HA_KUBERNETES     directories with Kubernetes, etcd, Helm, containerd, runc and the CNI plugins, as in PATH
   TMPDIR               where servers keep their data; default: /dev/shm if it has 12 GB free";
 
 /// Starts real servers, injects faults, and checks what pg_ha promises.
@@ -33,9 +35,12 @@ pub(crate) struct RunArguments {
     /// Only the smoke tests
     #[arg(long, conflicts_with_all = ["full", "long", "brief"])]
     quick: bool,
-    /// Every scenario
+    /// Every scenario that needs no container engine
     #[arg(long)]
     full: bool,
+    /// The scenarios of the container image
+    #[arg(long, conflicts_with_all = ["quick", "full", "brief"])]
+    containers: bool,
     /// The first scenario of each family
     #[arg(long, conflicts_with = "only")]
     pub(crate) brief: bool,
@@ -55,7 +60,9 @@ pub(crate) struct RunArguments {
 
 impl RunArguments {
     pub(crate) fn tier(&self) -> Tier {
-        if self.full || self.long {
+        if self.containers {
+            Tier::Containers
+        } else if self.full || self.long {
             Tier::Full
         } else if self.quick {
             Tier::Smoke

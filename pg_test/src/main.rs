@@ -76,7 +76,7 @@ fn run(arguments: &RunArguments) -> Result<bool> {
         select(&arguments.only)?
     };
     if arguments.only.is_empty() && !arguments.brief {
-        chosen.retain(|scenario| scenario.tier <= arguments.tier());
+        chosen.retain(|scenario| arguments.tier().contains(scenario.tier));
     }
     clean_up_on_signal(arguments.keep)?;
     let install = Arc::new(Install::find(arguments.keep)?);

@@ -8,6 +8,7 @@ pub mod application;
 pub mod cleanup;
 pub mod command;
 pub mod group;
+pub mod kubernetes;
 pub mod network;
 pub mod page_cache;
 pub mod process;

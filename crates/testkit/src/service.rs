@@ -56,6 +56,10 @@ impl Service {
         Ok(service)
     }
 
+    pub fn id(&self) -> u32 {
+        self.child.id()
+    }
+
     fn has_ended(&mut self) -> bool {
         !matches!(self.child.try_wait(), Ok(None))
     }

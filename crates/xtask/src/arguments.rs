@@ -150,6 +150,12 @@ pub(crate) struct VerifyArguments {
     /// Many more repetitions; implies --full and takes hours
     #[arg(long)]
     pub(crate) long: bool,
+    /// Only the scenarios of the container image, with Compose and on Kubernetes
+    #[arg(long, conflicts_with_all = ["quick", "full", "long"])]
+    pub(crate) containers: bool,
+    /// Test this image archive instead of building one
+    #[arg(long, value_name = "FILE", requires = "containers")]
+    pub(crate) image: Option<PathBuf>,
     /// One regression file, one scenario, or the scenarios with this prefix
     #[arg(long, value_name = "NAME")]
     pub(crate) only: Option<String>,
@@ -299,6 +305,8 @@ mod tests {
             "verify --seed many",
             "verify --only",
             "verify --quick --full",
+            "verify --containers --full",
+            "verify --image image.tar",
             "stage --keep",
             "demo up",
         ] {

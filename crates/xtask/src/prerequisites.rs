@@ -1,6 +1,7 @@
 //! Prerequisites beyond git, a C compiler and Rust. Missing Debian packages are installed if we have the privilege;
 //! otherwise the command to install them is printed.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
@@ -99,6 +100,51 @@ pub(crate) fn node() -> Result<PathBuf> {
         format!("the scenarios with packages from npm need Node.js {version} in the path")
     })?;
     Ok(prefix.join("bin"))
+}
+
+/// The directories with the programs of a Kubernetes node and Helm, as in `PATH`.
+pub(crate) fn kubernetes() -> Result<OsString> {
+    install(&["dnsmasq-base", "libseccomp2"])?;
+    let mut directories = Vec::new();
+    for package in ["kubernetes=1.34", "kubernetes-helm=4", "etcd"] {
+        directories.push(from_conda_forge(package)?.join("bin"));
+    }
+    // Installing these would start a service, and remove Docker's packages of the same programs.
+    let runtime = unpacked(
+        "container-runtime",
+        &["containerd", "runc", "containernetworking-plugins"],
+    )?;
+    directories.extend(["usr/bin", "usr/sbin", "usr/lib/cni"].map(|path| runtime.join(path)));
+    Ok(std::env::join_paths(directories)?)
+}
+
+/// Unpacks Debian packages, without their dependencies, into a directory of the cache. Returns it.
+fn unpacked(name: &str, packages: &[&str]) -> Result<PathBuf> {
+    let root = layout::cache()?.join(name);
+    let complete = root.join("complete");
+    if !complete.exists() {
+        let step = Step::begin(&format!("fetching {}", packages.join(" ")));
+        layout::make_readable(&root)?;
+        process::trimmed_output(
+            Command::new("apt-get")
+                .arg("download")
+                .args(packages)
+                .current_dir(&root),
+        )?;
+        for entry in std::fs::read_dir(&root)?.collect::<Result<Vec<_>, _>>()? {
+            if entry
+                .path()
+                .extension()
+                .is_some_and(|extension| extension == "deb")
+            {
+                process::trimmed_output(Command::new("dpkg-deb").arg("-x").arg(entry.path()).arg(&root))?;
+                std::fs::remove_file(entry.path())?;
+            }
+        }
+        std::fs::write(complete, "")?;
+        step.done("");
+    }
+    Ok(root)
 }
 
 /// Installs a package, given as `name` or `name=version`, into the cache. Returns its prefix.

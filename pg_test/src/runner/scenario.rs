@@ -1,10 +1,10 @@
 //! The definition of a scenario, and the stage that gives it clusters and random numbers.
 
 use std::cell::{Cell, RefCell};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 
 use crate::faults;
 use crate::harness::cluster::{Cluster, Plan};
@@ -51,6 +51,16 @@ pub(crate) enum Need {
     S3Server,
     /// pg_ha's packages, and a clean Debian system to install them into.
     Packages,
+    /// The container image, see [`image`].
+    Image,
+    /// The programs of Kubernetes, and Helm.
+    Kubernetes,
+}
+
+/// The archive of the container image that `PG_HA_IMAGE` names.
+pub(crate) fn image() -> Result<PathBuf> {
+    let path = std::env::var_os("PG_HA_IMAGE").context("PG_HA_IMAGE is not set")?;
+    std::fs::canonicalize(&path).with_context(|| format!("could not find {}", path.display()))
 }
 
 /// The program of SeaweedFS: the one that `PG_HA_WEED` names, or else the one in the path.
@@ -92,6 +102,8 @@ impl Need {
             }
             Need::S3Server => std::process::Command::new(weed()).arg("version").output().is_ok(),
             Need::Packages => install.is_root() && std::env::var_os("PG_HA_DEBIAN").is_some(),
+            Need::Image => install.is_root() && image().is_ok(),
+            Need::Kubernetes => testkit::kubernetes::is_available(),
         };
         let reason = match self {
             Need::Root => "needs root (network namespaces or mounts)",
@@ -119,12 +131,14 @@ impl Need {
             Need::BackupTools => "needs the host's pgbackrest and barman, and its PostgreSQL of this version",
             Need::S3Server => "needs weed in the path or in PG_HA_WEED (conda-forge package: seaweedfs)",
             Need::Packages => "needs root, and the packages and a Debian system in PG_HA_DEBIAN",
+            Need::Image => "needs root, and an image archive in PG_HA_IMAGE (see cargo verify --containers)",
+            Need::Kubernetes => "needs its programs in PG_HA_KUBERNETES (see cargo verify --containers)",
         };
         (!there).then_some(reason)
     }
 }
 
-/// The smallest run that includes a scenario. Each tier contains the tiers before it.
+/// The smallest run that includes a scenario. Each tier up to `Full` contains the tiers before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Tier {
     /// `--quick`: one or two short scenarios per subject.
@@ -133,6 +147,15 @@ pub(crate) enum Tier {
     Default,
     /// `--full`: long scenarios and further variants.
     Full,
+    /// `--containers`: the image, and what runs it. No other tier needs a container engine.
+    Containers,
+}
+
+impl Tier {
+    /// Whether a run of this tier has the scenarios of `other`.
+    pub(crate) fn contains(self, other: Tier) -> bool {
+        other == self || (other < self && self != Tier::Containers)
+    }
 }
 
 impl std::fmt::Display for Tier {
@@ -141,6 +164,7 @@ impl std::fmt::Display for Tier {
             Tier::Smoke => "smoke",
             Tier::Default => "default",
             Tier::Full => "full",
+            Tier::Containers => "containers",
         })
     }
 }
@@ -198,6 +222,15 @@ impl Scenario {
     pub(crate) const fn full_only(self) -> Self {
         Self {
             tier: Tier::Full,
+            ..self
+        }
+    }
+
+    /// Runs only with `--containers`, or when `--only` names it. It takes pg_ha from the image, not from the host.
+    pub(crate) const fn containers_only(self) -> Self {
+        Self {
+            tier: Tier::Containers,
+            stock: true,
             ..self
         }
     }

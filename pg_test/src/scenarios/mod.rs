@@ -5,6 +5,7 @@ mod backup;
 mod command;
 mod conflict;
 mod consistency;
+mod containers;
 mod ddl;
 mod environment;
 mod failover;
@@ -19,7 +20,7 @@ mod router;
 mod support;
 mod tablesync;
 
-use crate::runner::scenario::{Need, Scenario};
+use crate::runner::scenario::{Need, Scenario, Tier};
 
 const SUBJECTS: &[&[&[Scenario]]] = &[
     api::FAMILIES,
@@ -27,6 +28,7 @@ const SUBJECTS: &[&[&[Scenario]]] = &[
     command::FAMILIES,
     conflict::FAMILIES,
     consistency::FAMILIES,
+    containers::FAMILIES,
     ddl::FAMILIES,
     environment::FAMILIES,
     failover::FAMILIES,
@@ -56,7 +58,7 @@ pub(crate) fn all() -> Vec<Scenario> {
     families().flatten().copied().collect()
 }
 
-/// The first scenario of each family, except the families that test only volume, packages, applications or releases.
+/// The first scenario of each family, except those that test only volume, packages, containers, applications or releases.
 pub(crate) fn first_of_each() -> Vec<Scenario> {
     families()
         .filter_map(|family| family.first())
@@ -65,7 +67,7 @@ pub(crate) fn first_of_each() -> Vec<Scenario> {
         })
         .filter(|scenario| {
             let is_costly = |need: &Need| matches!(need, Need::Packages | Need::Python | Need::Release(_));
-            !scenario.needs.iter().any(is_costly)
+            scenario.tier != Tier::Containers && !scenario.needs.iter().any(is_costly)
         })
         .copied()
         .collect()

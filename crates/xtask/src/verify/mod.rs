@@ -1,5 +1,6 @@
 //! `cargo verify`: everything that checks the project, part by part, each timed, with a table at the end.
 
+mod containers;
 mod counting;
 mod debian;
 mod house_rules;
@@ -117,6 +118,11 @@ fn plan(arguments: &VerifyArguments) -> Vec<VersionPlan> {
 
 pub(crate) fn run(arguments: &VerifyArguments) -> bool {
     let mut run = Run::new(arguments.clone());
+    if arguments.containers {
+        let major = arguments.build.pg.unwrap_or(Major::FULL);
+        run.server_part("containers", major, Run::containers);
+        return run.finish();
+    }
     if let Some(name) = &arguments.only {
         // A replay: one scenario or one regression file, on one version.
         let major = arguments.build.pg.unwrap_or(Major::FULL);

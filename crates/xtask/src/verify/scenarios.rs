@@ -45,12 +45,6 @@ impl Run {
             Selection::All => command.arg("--full"),
             Selection::Named(name) => command.args(["--only", name]),
         };
-        if let Some(seed) = self.arguments.seed {
-            command.arg("--seed").arg(seed.to_string());
-        }
-        if let Some(jobs) = self.arguments.jobs {
-            command.arg("--jobs").arg(jobs.to_string());
-        }
         if self.arguments.long {
             command.arg("--long");
         }
@@ -86,7 +80,18 @@ impl Run {
         if prerequisites::offered_by_host(major) && full_only_need(selection, "packages")? {
             command.env("PG_HA_DEBIAN", self.debian(major)?);
         }
-        let outcome = self.logged(&format!("scenarios-pg{major}"), command, Counting::Scenarios)?;
+        self.counted(&format!("scenarios-pg{major}"), major, command)
+    }
+
+    /// Runs `pg_ha_test run` as a part.
+    pub(super) fn counted(&self, part: &str, major: Major, mut command: Command) -> Result<PartOutcome> {
+        if let Some(seed) = self.arguments.seed {
+            command.arg("--seed").arg(seed.to_string());
+        }
+        if let Some(jobs) = self.arguments.jobs {
+            command.arg("--jobs").arg(jobs.to_string());
+        }
+        let outcome = self.logged(part, command, Counting::Scenarios)?;
         Ok(match outcome {
             PartOutcome::Passed(tally) if tally.passed == 0 => {
                 let skipped = tally.skipped.join("\n");

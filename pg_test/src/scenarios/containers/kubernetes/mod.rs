@@ -1,0 +1,52 @@
+//! The Helm chart on a real Kubernetes. A group there must lose no acknowledged row when pods, volumes and addresses
+//! come and go, although nothing but its own members looks after it.
+
+mod chart;
+mod cluster;
+mod failures;
+mod guide;
+mod load;
+mod release;
+mod upgrades;
+
+use anyhow::Result;
+
+use crate::runner::scenario::{Need, Scenario, Stage};
+
+pub(super) const SCENARIOS: &[Scenario] = &[
+    on_kubernetes(
+        "kube_lost_pods",
+        "a deleted or killed pod loses rows, or pod 0 founds a second cluster on an empty volume",
+        failures::lost_pods,
+    ),
+    on_kubernetes(
+        "kube_scaling",
+        "scaling fails a transaction, or leaves the group waiting for members that are gone",
+        upgrades::scaling,
+    ),
+    on_kubernetes(
+        "kube_rolling_upgrade",
+        "a new image or setting fails a transaction, or leaves a member that cannot start",
+        upgrades::rolling,
+    ),
+    on_kubernetes(
+        "kube_guide",
+        "the guide's commands fail, or its backups, witness and second region do not work",
+        guide::commands,
+    ),
+    Scenario::new(
+        "kube_chart",
+        "the chart accepts a bad value, or interprets a user's text",
+        chart::templates,
+    )
+    .needs(&[Need::Kubernetes])
+    .containers_only(),
+];
+
+/// A scenario with a cluster of its own, which keeps two cores busy.
+const fn on_kubernetes(name: &'static str, story: &'static str, run: fn(&Stage) -> Result<()>) -> Scenario {
+    Scenario::new(name, story, run)
+        .needs(&[Need::Image, Need::Kubernetes])
+        .weight(4)
+        .containers_only()
+}

@@ -1,0 +1,7 @@
+//! The container image, and what runs it. These scenarios have a tier of their own.
+
+mod kubernetes;
+
+use crate::runner::scenario::Scenario;
+
+pub(super) const FAMILIES: &[&[Scenario]] = &[kubernetes::SCENARIOS];
