@@ -112,6 +112,12 @@ fn serve(app: &Arc<App>, socket: UnixStream, first_version: &FirstVersion) -> io
             FromRouter::Statistics(Box::new(proxy.map(Proxy::statistics).unwrap_or_default()))
         }
         ToRouter::Clients => FromRouter::Clients(proxy.map(Proxy::clients).unwrap_or_default()),
+        ToRouter::Close => {
+            if app.host.close() {
+                app.wake();
+            }
+            FromRouter::Clients(proxy.map(Proxy::clients).unwrap_or_default())
+        }
         ToRouter::Ports => FromRouter::Ports(lock(&app.ports).clone()),
         ToRouter::TryLogins(database, member) => {
             let problems = proxy.map(|proxy| proxy.try_logins(&database, &member));

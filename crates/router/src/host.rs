@@ -2,6 +2,8 @@
 //! to the agent. While the server restarts there is no agent, and they wait here.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -53,6 +55,7 @@ pub(crate) struct Host {
     config: Mutex<Arc<Config>>,
     topology: Mutex<Arc<Topology>>,
     outbox: Mutex<Outbox>,
+    closing: AtomicBool,
 }
 
 /// A panic aborts the process, so no lock is ever poisoned.
@@ -61,6 +64,15 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Host {
+    /// Notes that the server is about to stop. Returns false if that was known.
+    pub(crate) fn close(&self) -> bool {
+        !self.closing.swap(true, Relaxed)
+    }
+
+    pub(crate) fn is_closing(&self) -> bool {
+        self.closing.load(Relaxed)
+    }
+
     pub(crate) fn config(&self) -> Arc<Config> {
         Arc::clone(&lock(&self.config))
     }

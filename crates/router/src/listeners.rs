@@ -48,6 +48,10 @@ struct Wanted {
 
 impl Listeners {
     pub(crate) fn reconcile(&mut self, app: &Arc<App>, config: &Arc<Config>) {
+        if app.host.is_closing() {
+            self.open.retain(|(service, _), _| *service == Service::Http);
+            return;
+        }
         let before = lock(&app.ports).clone();
         let has_problem = before.iter().any(|port| port.problem.is_some());
         if let Some((applied, at)) = &self.applied

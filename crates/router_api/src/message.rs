@@ -50,6 +50,9 @@ pub enum ToRouter {
     /// Logs in to another group's member as each role that has clients in this database. Asks for
     /// [`FromRouter::LoginProblems`].
     TryLogins(Vec<u8>, Box<Member>),
+    /// The server is about to stop: closes the clients' ports for good, and ends each client between two transactions.
+    /// Asks for [`FromRouter::Clients`], those that are left.
+    Close,
 }
 
 /// A message from the router.

@@ -162,6 +162,7 @@ impl Client {
                     SqlError::new("57P05", "terminating connection due to idle-session timeout").into(),
                 );
             }
+            Cause::Tick(_) if self.is_dismissed(context) => return Err(eviction::dismissed().into()),
             Cause::Tick(is_rerouted) => {
                 if self.checkout.as_ref().is_some_and(|checkout| {
                     checkout.is_deposed(context.topology.serving(&self.pool.database))
@@ -335,6 +336,10 @@ impl Client {
 
     /// Handles the client's messages. Returns how many bytes are consumed, and whether it has moved on in another way.
     fn forward(&mut self, input: &[u8], context: &mut EventLoop) -> Result<(usize, bool), End> {
+        // A client that never pauses is ended in place of its next transaction.
+        if context.shared.host.is_closing() && self.session.is_idle() && !input.starts_with(b"X") {
+            return Err(eviction::dismissed().into());
+        }
         let mut used = 0;
         let begins = !self
             .checkout

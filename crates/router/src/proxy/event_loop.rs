@@ -231,6 +231,7 @@ impl EventLoop {
                     client.is_waiting()
                         || (is_rerouted && client.has_backend())
                         || client.has_idled_out(self.now)
+                        || client.is_dismissed(self)
                         || client.rests_after_preparing(self.now)
                 }
                 _ => false,

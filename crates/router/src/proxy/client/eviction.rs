@@ -9,6 +9,9 @@ use super::{Client, End};
 use crate::proxy::event_loop::EventLoop;
 use crate::proxy::shared::{ClientEvent, Eviction};
 
+/// In microseconds.
+const REPLY_TIME: u64 = 100_000;
+
 /// The grounds on which a client was admitted.
 pub(in crate::proxy) struct Admission {
     question: LoginQuestion,
@@ -34,6 +37,10 @@ impl Admission {
 
 pub(super) fn terminated() -> SqlError {
     SqlError::new("57P01", "terminating connection due to administrator command")
+}
+
+pub(super) fn dismissed() -> SqlError {
+    terminated().detail("This member is stopping. No transaction was open; connect again.")
 }
 
 impl Client {
@@ -83,9 +90,17 @@ impl Client {
     /// Whether its `idle_session_timeout` has passed.
     pub(in crate::proxy) fn has_idled_out(&self, now: u64) -> bool {
         let limit = self.session.preferences.idle_timeout_ms * 1000;
-        limit > 0
-            && now >= self.active_at + limit
-            && self.session.is_idle()
+        limit > 0 && now >= self.active_at + limit && self.is_at_rest()
+    }
+
+    /// Whether a closing router ends it now. One that has just had a reply gets to read that first.
+    pub(in crate::proxy) fn is_dismissed(&self, context: &EventLoop) -> bool {
+        context.shared.host.is_closing() && context.now >= self.active_at + REPLY_TIME && self.is_at_rest()
+    }
+
+    /// Whether it is between two transactions, and neither side has anything on the way.
+    fn is_at_rest(&self) -> bool {
+        self.session.is_idle()
             && self.wait.is_none()
             && self.welcome.is_none()
             && self.connection.input.is_empty()
