@@ -47,6 +47,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     )?;
     let registered = source.check_newcomer(&local, true)?;
     let networks = source.admit(&local)?;
+    let slot = (local.found.server.is_none() && !common.dry_run).then(|| retain_wal(source.connection()));
     local.prepare(
         &format!("take a base backup of \"{}\"", source.node.name),
         |staging| base_backup(&local, &source, staging),
@@ -76,7 +77,18 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     if common.dry_run {
         return Ok(());
     }
+    // It has ended with its session if the primary has changed.
+    let sql = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots \
+                WHERE slot_name = $1 AND active_pid = pg_backend_pid()";
+    source.connection().execute(sql, &[&slot.flatten()])?;
     show_group(&source.session, &local.server()?)
+}
+
+/// Creates a temporary slot, and returns its name. Until the standby has its own, any checkpoint, such as that of
+/// another base backup, could remove the WAL that it needs. Without a free slot it runs the risk of a second copy.
+fn retain_wal(primary: &Connection) -> Option<String> {
+    let sql = "SELECT slot_name FROM pg_create_physical_replication_slot('new_standby_' || pg_backend_pid(), true, true)";
+    primary.value(sql, &[]).ok().flatten()
 }
 
 /// Continues with a server that is a member already. It needs no `--from`, which may be down by now.
