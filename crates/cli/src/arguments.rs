@@ -7,7 +7,7 @@ use clap::{ArgAction, CommandFactory, Parser, Subcommand};
 use crate::error::{Context, Result};
 use crate::hba::Network;
 use crate::session::Target;
-use crate::{backup, compare, part, restore, setup, status, upgrade};
+use crate::{backup, compare, part, restore, run, setup, status, upgrade};
 
 const EXAMPLES: &str = "Examples:
   pg_ha init    -D data --name n1 --host db1.example.com --dbname shop
@@ -42,6 +42,8 @@ pub(crate) enum Command {
     Join(setup::MemberOptions),
     /// Restore a backup to a point in time, and start it as a server of its own
     Restore(restore::Options),
+    /// Be a member of a group of containers: set the volume up if it is empty, and run its server
+    Run(Box<run::Options>),
     /// Start a server on this machine
     Start {
         #[command(flatten)]
@@ -262,6 +264,10 @@ mod tests {
                 "{}",
                 command.get_name()
             );
+            let page = match command.get_name() {
+                "run" => include_str!("../../../docs/guides/containers.md"),
+                _ => page,
+            };
             for option in command.get_arguments().filter_map(clap::Arg::get_long) {
                 assert!(page.contains(&format!("--{option}")), "--{option}");
             }

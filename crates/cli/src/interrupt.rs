@@ -5,7 +5,7 @@
 #![allow(unsafe_code)]
 
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::atomic::{AtomicBool, AtomicI32, AtomicPtr};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicPtr, AtomicU32};
 
 use nix::libc;
 use nix::sys::signal::{SigSet, Signal};
@@ -18,6 +18,29 @@ pub(crate) static STATEMENT: AtomicPtr<pq_sys::PGcancel> = AtomicPtr::new(std::p
 static SILENT_TERMINAL: AtomicI32 = AtomicI32::new(-1);
 /// Whether running the command again continues its work.
 pub(crate) static RESUMABLE: AtomicBool = AtomicBool::new(false);
+
+/// After [`count_signals`]: how many signals have asked for a stop. SIGQUIT counts twice.
+pub(crate) static STOP_REQUESTS: AtomicU32 = AtomicU32::new(0);
+pub(crate) static QUIT_REQUESTED: AtomicBool = AtomicBool::new(false);
+pub(crate) static RELOAD_REQUESTED: AtomicBool = AtomicBool::new(false);
+
+/// Makes signals only leave a note, for a process that has a server to stop first.
+pub(crate) fn count_signals() {
+    extern "C" fn note(signal: libc::c_int) {
+        match signal {
+            libc::SIGHUP => RELOAD_REQUESTED.store(true, SeqCst),
+            libc::SIGQUIT => {
+                QUIT_REQUESTED.store(true, SeqCst);
+                STOP_REQUESTS.fetch_add(2, SeqCst);
+            }
+            _ => _ = STOP_REQUESTS.fetch_add(1, SeqCst),
+        }
+    }
+    for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGQUIT, libc::SIGHUP] {
+        // SAFETY: the handler has the right signature and only writes atomics.
+        unsafe { libc::signal(signal, note as extern "C" fn(libc::c_int) as libc::sighandler_t) };
+    }
+}
 
 pub(crate) fn install() {
     for signal in [libc::SIGINT, libc::SIGTERM] {

@@ -19,6 +19,7 @@ mod part;
 mod password;
 mod programs;
 mod restore;
+mod run;
 mod server;
 mod session;
 mod settings;
@@ -68,6 +69,7 @@ fn run(arguments: &Arguments) -> Result<bool> {
         Command::Witness(options) => setup::join::witness(options)?,
         Command::Join(options) => setup::join::join(options)?,
         Command::Restore(options) => restore::run(options)?,
+        Command::Run(options) => return run::run(options),
         Command::Start { server, foreground } => match open(server)? {
             server if *foreground => return Err(server.exec()),
             server if server.is_running() => say!("The server is running already."),

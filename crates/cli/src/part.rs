@@ -115,7 +115,7 @@ fn remove_member(primary: &Session, options: &Options) -> Result<()> {
     Ok(())
 }
 
-fn drop_member(primary: &Connection, name: &str) -> Result<()> {
+pub(crate) fn drop_member(primary: &Connection, name: &str) -> Result<()> {
     // A member cannot be dropped while commits wait for it.
     primary.execute("SELECT ha.node_set($1, 'nosync', 'on')", &[&name])?;
     let deadline = Instant::now() + SYNC_SET_TIMEOUT;

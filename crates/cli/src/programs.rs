@@ -10,7 +10,9 @@ use crate::error::{Context, Error, Result};
 use crate::interrupt;
 
 /// Variables that are meant for this command's own connections. A server must not inherit them.
-const CLIENT_VARIABLES: [&str; 11] = [
+const CLIENT_VARIABLES: [&str; 13] = [
+    "POSTGRES_PASSWORD",
+    crate::run::configuration::VARIABLE,
     "PGPASSWORD",
     "PGHOST",
     "PGHOSTADDR",

@@ -12,7 +12,7 @@ use crate::connection::{self, Connection};
 use crate::error::{Context, Error, Result};
 use crate::output::Progress;
 use crate::programs::{self, Programs};
-use crate::{debian, directory, host, session};
+use crate::{debian, directory, host, run, session};
 
 /// Recovery and a shutdown checkpoint take as long as they take; Ctrl-C ends the wait.
 const WAIT_SECONDS: &str = "86400";
@@ -74,7 +74,7 @@ impl Server {
         }
     }
 
-    fn postgres(&self) -> Command {
+    pub(crate) fn postgres(&self) -> Command {
         let mut command = self.programs.command("postgres");
         command.arg("-D").arg(&self.data_directory);
         if self.debian.is_some() {
@@ -122,6 +122,17 @@ impl Server {
         self.pid_file_line(7).is_some_and(|status| status == "ready")
     }
 
+    /// Like [`Self::accepts_connections`], but also for a standby that has only just become consistent.
+    pub(crate) fn takes_sessions(&self) -> bool {
+        self.pid_file_line(7)
+            .is_some_and(|status| status == "ready" || status == "standby")
+    }
+
+    /// The postmaster's, according to its lock file.
+    pub(crate) fn process_id(&self) -> Option<i32> {
+        self.pid_file_line(0)?.parse().ok().filter(|id| *id > 0)
+    }
+
     /// Waits for the end of a start or shutdown, which an interrupted command may have left going.
     pub(crate) fn wait_for_transition(&self) {
         let mut progress = Progress::new("waiting for the server, which is");
@@ -137,6 +148,9 @@ impl Server {
 
     /// Starts the server and waits until it accepts connections.
     pub(crate) fn start(&self) -> Result<()> {
+        if let Ok(settings) = std::env::var(run::configuration::VARIABLE) {
+            return self.start_in_container(&settings);
+        }
         let log = self.log();
         let offset = fs::metadata(&log).map_or(0, |metadata| metadata.len());
         let started = match &self.debian {
@@ -148,6 +162,16 @@ impl Server {
                 .detail(last_lines(&log, offset).or(error.detail).unwrap_or(error.message))
                 .hint(format!("The log is \"{}\".", log.display()))
         })
+    }
+
+    /// For a set-up command that `pg_ha run` has called: with that one's settings, and its standard error as the log.
+    fn start_in_container(&self, settings: &str) -> Result<()> {
+        run::configuration::write(self, settings)?;
+        let status = self.pg_ctl("start").stdout(std::io::stderr()).status();
+        match status.context(|| "could not run pg_ctl".to_owned())?.success() {
+            true => Ok(()),
+            false => Err(Error::new("could not start the server").hint("Its log is above.")),
+        }
     }
 
     /// Becomes the server, for a service manager or a container. Returns only if that fails.
@@ -182,12 +206,13 @@ impl Server {
         let port = self
             .pid_file_line(3)
             .ok_or_else(|| Error::new("the server is not running"))?;
+        let user = std::env::var(run::SUPERUSER_VARIABLE).unwrap_or_else(|_| host::account().name);
         let settings = [
             ("host", host.as_str()),
             ("hostaddr", ""),
             ("port", port.as_str()),
             ("dbname", database),
-            ("user", &host::account().name),
+            ("user", &user),
             ("target_session_attrs", "any"),
         ];
         connection::with(&Conninfo::default(), &settings)

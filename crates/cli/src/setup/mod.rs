@@ -14,6 +14,7 @@ pub(crate) mod standby;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::SeqCst;
 
+pub(crate) use self::roles::require_superuser;
 use crate::error::Result;
 use crate::hba::Network;
 use crate::{interrupt, output, settings};
@@ -75,12 +76,12 @@ impl ServerOptions {
     }
 }
 
-fn parse_node_name(name: &str) -> std::result::Result<String, String> {
+pub(crate) fn parse_node_name(name: &str) -> std::result::Result<String, String> {
     pg_ha_model::validate_node_name(name).map_err(|error| error.to_string())?;
     Ok(name.to_owned())
 }
 
-fn parse_region(region: &str) -> std::result::Result<String, String> {
+pub(crate) fn parse_region(region: &str) -> std::result::Result<String, String> {
     match region.len() {
         ..=256 => Ok(region.to_owned()),
         _ => Err("expected at most 256 bytes".to_owned()),
@@ -88,14 +89,14 @@ fn parse_region(region: &str) -> std::result::Result<String, String> {
 }
 
 /// The name of a database or role. pg_hba.conf would take a leading slash for a regular expression.
-fn parse_object_name(name: &str) -> std::result::Result<String, String> {
+pub(crate) fn parse_object_name(name: &str) -> std::result::Result<String, String> {
     if name.is_empty() || name.len() > 63 || name.starts_with('/') || name.contains(char::is_control) {
         return Err("expected 1 to 63 bytes, without control characters or a leading slash".to_owned());
     }
     Ok(name.to_owned())
 }
 
-fn parse_host(host: &str) -> std::result::Result<String, String> {
+pub(crate) fn parse_host(host: &str) -> std::result::Result<String, String> {
     let valid = |c: char| c.is_ascii_alphanumeric() || ".-_:".contains(c);
     if host.is_empty() || !host.chars().all(valid) || ["0.0.0.0", "::"].contains(&host) {
         return Err("expected one host name or IP address of this machine".to_owned());

@@ -5,7 +5,7 @@ use pg_ha_model::sql::{quote_identifier, quote_literal};
 use crate::connection::Connection;
 use crate::error::{Error, Result};
 
-pub(super) fn require_superuser(connection: &Connection) -> Result<()> {
+pub(crate) fn require_superuser(connection: &Connection) -> Result<()> {
     if connection.exists("SELECT WHERE current_setting('is_superuser')::boolean", &[])? {
         // Connection strings travel as parameters, and must not reach the log.
         let sql = "SELECT set_config('log_parameter_max_length', '0', false), \

@@ -72,6 +72,7 @@ impl Source {
     pub(super) fn settings(&self, with_auto_conf: bool) -> Result<Settings> {
         let sql = "SELECT lower(name) AS name, setting FROM pg_file_settings \
                     WHERE name IS NOT NULL AND ($1::boolean OR sourcefile NOT LIKE '%/postgresql.auto.conf') \
+                      AND sourcefile NOT LIKE '%/pg_ha_run.conf' \
                     ORDER BY seqno";
         let mut settings = Settings::default();
         for row in self

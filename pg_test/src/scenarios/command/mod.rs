@@ -9,6 +9,7 @@ mod load;
 mod members;
 mod operator;
 mod page;
+mod run;
 mod setup;
 mod upgrade;
 
@@ -20,6 +21,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     upgrade::SCENARIOS,
     databases::SCENARIOS,
     setup::SCENARIOS,
+    run::SCENARIOS,
     members::SCENARIOS,
     dead_region::SCENARIOS,
     bad_input::SCENARIOS,

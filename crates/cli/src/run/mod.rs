@@ -1,0 +1,291 @@
+//! `pg_ha run`: the entry point of a container. It makes the volume a member of the peers' group, with the set-up
+//! commands, and stays the server's parent: it answers probes and peers, and prepares the shutdown.
+
+mod children;
+pub(crate) mod configuration;
+mod decision;
+mod founder;
+mod monitor;
+mod options;
+mod peers;
+mod prune;
+mod router;
+mod stop;
+mod volume;
+
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::Signal;
+
+use self::children::Child;
+use self::decision::{Decision, Report, Stage};
+pub(crate) use self::options::Options;
+use self::options::{Address, Input, Member, Role};
+use self::peers::Board;
+use self::volume::Volume;
+use crate::error::{Context, Error, Result};
+use crate::{directory, host, interrupt, output, password};
+
+/// Tells `pg_ha init` the superuser of the new server, which is not named after the system's user.
+pub(crate) const SUPERUSER_VARIABLE: &str = "PG_HA_RUN_SUPERUSER";
+
+const ASK_INTERVAL: Duration = Duration::from_millis(500);
+/// How often a waiting member repeats its reason.
+const REMINDER: Duration = Duration::from_secs(60);
+const MAX_RETRY: Duration = Duration::from_secs(16);
+
+fn log(text: &str) {
+    output::step(&format!("pg_ha: {text}"));
+}
+
+/// Returns false if `--check` finds the member not ready.
+pub(crate) fn run(options: &Options) -> Result<bool> {
+    let input = Input {
+        options,
+        environment: &|name| std::env::var(name).ok(),
+    };
+    let host_name = nix::unistd::gethostname().unwrap_or_default();
+    let host_name = host_name.to_string_lossy();
+    if options.prune {
+        return prune::run(&input.superuser()?, &input.peers()?).map(|()| true);
+    }
+    if options.check {
+        return check(&input.local_address()?);
+    }
+    let member = Arc::new(input.member(&host_name)?);
+    host::refuse_root()
+        .map_err(|error| error.hint("Run the container as another user, such as the image's own."))?;
+    let own = volume::own_directory(&member)?;
+    if host::account().name.is_empty() {
+        return Err(run_with_account(&own));
+    }
+    let volume = Volume::open(&member, own)?;
+    children::adopt_orphans_and_catch_signals()?;
+    let board = Board::new(Report {
+        address: member.address.clone(),
+        founder: member.founder().clone(),
+        stage: volume.stage(&member)?,
+        cluster: volume.cluster(member.role),
+        is_primary: false,
+        is_ready: false,
+        is_stopping: false,
+    });
+    peers::serve(member.listen_address(), member.address.own_port(), &board)?;
+    let result = become_member(&member, &volume, &board);
+    // A set-up command leaves its server running, also if it fails.
+    let running = volume
+        .server()
+        .process_id()
+        .filter(|_| volume::has_processes(&volume.data));
+    let running = running.map(Child::adopted);
+    if children::stop_requests() > 0 || result.is_err() {
+        running.map(Child::shut_down);
+        return result
+            .or_else(|error| (children::stop_requests() > 0).then_some(()).ok_or(error))
+            .map(|()| true);
+    }
+    let postmaster = running.map_or_else(|| start_server(&member, &volume), Ok)?;
+    supervise(&member, &volume, &board, postmaster).map(|()| true)
+}
+
+fn check(address: &Address) -> Result<bool> {
+    let report = peers::fetch(&address.host, address.own_port())
+        .map_err(|why| Error::new(format!("the member {why}")))?;
+    say!("{}", if report.is_ready { "ready" } else { "not ready" });
+    Ok(report.is_ready)
+}
+
+/// Runs this command again with a name for its user, which `initdb` insists on. Returns only if that fails.
+fn run_with_account(own: &Path) -> Error {
+    let (user, group) = (host::user_id(), nix::unistd::getegid());
+    if std::env::var_os("NSS_WRAPPER_PASSWD").is_some() {
+        return Error::new(format!("user {user} has no entry in /etc/passwd"))
+            .hint("Install libnss_wrapper.so, or run as a user that the system knows.");
+    }
+    let home = own.parent().unwrap_or(own).display();
+    let (users, groups) = (own.join("passwd"), own.join("group"));
+    let written = directory::write_file(&users, format!("postgres:x:{user}:{group}::{home}:/bin/sh\n"))
+        .and_then(|()| directory::write_file(&groups, format!("postgres:x:{group}:\n")));
+    let mut command = match written.and_then(|()| own_command()) {
+        Ok(command) => command,
+        Err(error) => return error,
+    };
+    let preloaded = std::env::var("LD_PRELOAD").unwrap_or_default();
+    command
+        .args(std::env::args_os().skip(1))
+        .env("LD_PRELOAD", format!("libnss_wrapper.so {preloaded}").trim_end())
+        .env("NSS_WRAPPER_PASSWD", users)
+        .env("NSS_WRAPPER_GROUP", groups);
+    Error::new(format!("could not run this command again: {}", command.exec()))
+}
+
+fn own_command() -> Result<Command> {
+    let program = std::env::current_exe().context(|| "could not find this program".to_owned())?;
+    Ok(Command::new(program))
+}
+
+/// Returns when the volume is a member's, or a stop is requested.
+fn become_member(member: &Member, volume: &Volume, board: &Board) -> Result<()> {
+    let (mut said, mut retry) = (None::<(String, Instant)>, Duration::from_secs(1));
+    let publish =
+        |stage| board.change(|report| (report.stage, report.cluster) = (stage, volume.cluster(member.role)));
+    while children::stop_requests() == 0 {
+        publish(volume.stage(member)?);
+        let has_backups = member.backups.as_ref().is_some_and(|backups| {
+            backups.driver == "directory" && Path::new(&backups.location).join("pg_ha_backup.json").exists()
+        });
+        let decision =
+            match decision::decide(&board.report(), &peers::ask(&member.other_peers()), has_backups) {
+                // The others are about to connect to this name, and so is the set-up itself.
+                Decision::Found | Decision::Follow(_) if !resolves(&member.address.host) => {
+                    Decision::Wait(format!(
+                        "this member's own name, {}, does not resolve",
+                        member.address.host
+                    ))
+                }
+                decision => decision,
+            };
+        let (stage, primary) = match decision {
+            Decision::Start => return volume.end_set_up(),
+            Decision::Refuse(error) => return Err(error),
+            Decision::Wait(why) => {
+                if said
+                    .as_ref()
+                    .is_none_or(|(last, at)| *last != why || at.elapsed() > REMINDER)
+                {
+                    log(&format!("waiting, because {why}"));
+                    said = Some((why, Instant::now()));
+                }
+                children::pause(ASK_INTERVAL);
+                continue;
+            }
+            Decision::Found => (Stage::Founding, None),
+            Decision::Follow(primary) => (Stage::Following, Some(primary)),
+        };
+        publish(stage);
+        volume.begin_set_up(stage)?;
+        if set_up(member, volume, primary.as_ref())? {
+            volume.end_set_up()?;
+            publish(Stage::Member);
+            return Ok(());
+        }
+        if children::stop_requests() == 0 {
+            log(&format!(
+                "the set-up has failed; trying again in {} s",
+                retry.as_secs()
+            ));
+        }
+        publish(volume.stage(member)?);
+        children::pause(retry);
+        retry = MAX_RETRY.min(retry * 2);
+    }
+    Ok(())
+}
+
+fn resolves(name: &str) -> bool {
+    host::resolve(name).is_ok()
+}
+
+/// Runs the set-up command: that of a follower of `primary`, or else that of the founder. Returns whether it succeeded.
+fn set_up(member: &Member, volume: &Volume, primary: Option<&Address>) -> Result<bool> {
+    let mut command = own_command()?;
+    match (primary, &member.join) {
+        (Some(primary), _) => {
+            let what = if member.role == Role::Witness {
+                "witness"
+            } else {
+                "standby"
+            };
+            log(&format!("becoming a {what} of {primary}"));
+            command.args([what, "--from", &member.superuser.dsn(primary)?.to_conninfo()]);
+        }
+        (None, Some(cluster)) => {
+            log("founding the group, as a region of another cluster");
+            command.args(["join", "--from", &cluster.to_conninfo()]);
+        }
+        (None, None) => {
+            log("founding the group");
+            if !volume.has_data() {
+                founder::create_data_directory(member, volume)?;
+            }
+            command.env(SUPERUSER_VARIABLE, &member.superuser.name);
+            command.arg("init").arg(format!("--dbname={}", member.database));
+        }
+    }
+    command
+        .arg("--pgdata")
+        .arg(&volume.data)
+        .arg("--bindir")
+        .arg(&volume.programs.bindir);
+    command.arg(format!("--name={}", member.name));
+    command.args([
+        format!("--host={}", member.address.host),
+        format!("--port={}", member.address.port),
+    ]);
+    command.args(member.region.iter().map(|region| format!("--region={region}")));
+    command.args(member.networks.iter().map(|network| format!("--allow={network}")));
+    // The set-up decides about certificates before it starts a server.
+    let about_tls =
+        |name: &&str| name.starts_with("ssl") && !name.contains("passphrase") || *name == "ha.tls_names";
+    for name in member.settings.names().filter(about_tls) {
+        command.arg(format!(
+            "--set={name}={}",
+            member.settings.get(name).unwrap_or_default()
+        ));
+    }
+    if password::require_writable_file().is_err() {
+        command.env("PGPASSFILE", volume.own.join("pgpass"));
+    }
+    command
+        .env(
+            configuration::VARIABLE,
+            configuration::settings(member, &volume.sockets()).text(),
+        )
+        .env("PGUSER", &member.superuser.name)
+        .env("PGPASSWORD", &member.superuser.password)
+        // Its result is advice for a person, on how to add members by hand.
+        .stdout(Stdio::null())
+        .stdin(Stdio::null());
+    Ok(Child::spawn(&mut command)?.wait() == 0)
+}
+
+fn start_server(member: &Member, volume: &Volume) -> Result<Child> {
+    let server = volume.server();
+    configuration::write(
+        &server,
+        &configuration::settings(member, &volume.sockets()).text(),
+    )?;
+    log(&format!("starting node \"{}\"", member.name));
+    Child::spawn(server.postgres().stdin(Stdio::null()))
+}
+
+/// Lasts as long as the postmaster, which keeps its process through a demotion, a rewind and a re-clone.
+fn supervise(member: &Arc<Member>, volume: &Volume, board: &Board, mut postmaster: Child) -> Result<()> {
+    let verdict = monitor::start(member, volume, board);
+    let ended = |status| match status {
+        0 => Ok(()),
+        _ => Err(Error::new(format!("the server has exited with status {status}")).hint("Its log is above.")),
+    };
+    while children::stop_requests() == 0 {
+        if let Some(status) = postmaster.status() {
+            return ended(status);
+        }
+        if let Ok(error) = verdict.try_recv() {
+            postmaster.shut_down();
+            return Err(error);
+        }
+        if interrupt::RELOAD_REQUESTED.swap(false, SeqCst) {
+            postmaster.signal(Signal::SIGHUP);
+        }
+        children::pause(Duration::from_millis(100));
+    }
+    log("stopping");
+    board.change(|report| report.is_stopping = true);
+    stop::prepare(member, volume, &mut postmaster);
+    ended(postmaster.shut_down())
+}

@@ -1,0 +1,249 @@
+//! The monitor: a thread that watches the running server for the probes, and does what must follow a start.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::time::{Duration, Instant};
+
+use pg_ha_model::Conninfo;
+
+use super::options::{Address, Backups, Member, Role};
+use super::peers::{self, Board};
+use super::volume::Volume;
+use super::{decision, log, router};
+use crate::connection::{self, Connection};
+use crate::error::{Context, Error, Result};
+use crate::server::Server;
+use crate::{output, session};
+
+const INTERVAL: Duration = Duration::from_millis(500);
+/// Between two questions to the peers, while the member has not been ready yet.
+const MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(2);
+const BACKUP_RETRY: Duration = Duration::from_secs(30);
+
+/// A standby gets its vote and its place in the sync set a moment after it streams, unless settings rule it out.
+const ELIGIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
+/// No standby streams while the primary changes. Their routers hold the clients, so they must keep getting them.
+const TRANSITION_TIME: Duration = Duration::from_secs(10);
+const STATUS: &str = "SELECT s.role, s.state, e.eligible OR e.priority = 0 AS eligible, \
+                             current_setting('ha.router') <> 'off' AS has_router \
+                        FROM ha.status s LEFT JOIN ha.explain_failover() e USING (node_name) WHERE s.is_local";
+
+/// Connects to the member's own server, in its first replicated database.
+pub(super) fn connect(member: &Member, server: &Server) -> Result<Connection> {
+    if !server.takes_sessions() {
+        return Err(Error::new("the server is not up"));
+    }
+    let superuser = &member.superuser;
+    let login = [
+        ("user", superuser.name.as_str()),
+        ("password", &superuser.password),
+    ];
+    let connection =
+        session::connect_to_extension(&mut connection::with(&server.parameters("postgres")?, &login)?)?;
+    // The user's log is not for two statements a second of ours.
+    let sql = "SELECT set_config('log_statement', 'none', false), set_config('log_duration', 'off', false), \
+                      set_config('log_min_duration_statement', '-1', false)";
+    connection.execute(sql, &[])?;
+    Ok(connection)
+}
+
+/// Starts the thread. It sends an error if the member must not go on.
+pub(super) fn start(member: &Arc<Member>, volume: &Volume, board: &Board) -> Receiver<Error> {
+    let (verdict, receiver) = mpsc::channel();
+    let monitor = Monitor {
+        member: Arc::clone(member),
+        server: volume.server(),
+        state_directory: volume.state.clone(),
+        board: board.clone(),
+        verdict,
+        streams_since: None,
+        worked_at: None,
+        last_warning: String::new(),
+    };
+    std::thread::spawn(move || monitor.run());
+    receiver
+}
+
+struct Monitor {
+    member: Arc<Member>,
+    server: Server,
+    state_directory: PathBuf,
+    board: Board,
+    verdict: Sender<Error>,
+    streams_since: Option<Instant>,
+    /// When the present run of the server was last seen doing its job.
+    worked_at: Option<Instant>,
+    last_warning: String,
+}
+
+impl Monitor {
+    fn run(mut self) {
+        let member = Arc::clone(&self.member);
+        let mut connection: Option<Connection> = None;
+        let mut membership_due = Some(Instant::now() + MEMBERSHIP_INTERVAL);
+        let mut backups_due = Some(Instant::now());
+        let is_due = |time: Option<Instant>| time.is_some_and(|time| time <= Instant::now());
+        let mut was_ready = false;
+        loop {
+            if connection.is_none() {
+                self.worked_at = None;
+                let attempt = connect(&member, &self.server);
+                if let Err(error) = &attempt
+                    && self.server.takes_sessions()
+                    && !error.message.contains("the database system is")
+                {
+                    self.warn("could not log in to the own server", error);
+                }
+                connection = attempt.ok();
+            }
+            let observed = connection
+                .as_ref()
+                .and_then(|connection| self.observe(connection).ok());
+            connection = connection.filter(|_| observed.is_some());
+            let (is_primary, is_ready) = observed.unwrap_or_default();
+            self.board.observe(is_primary, is_ready);
+            let is_stopping = self.board.report().is_stopping;
+            if std::mem::replace(&mut was_ready, is_ready) != is_ready && !is_stopping {
+                log(if is_ready {
+                    "the member is ready"
+                } else {
+                    "the member is not ready"
+                });
+            }
+            // From then on, a member that is removed stays out until its next start.
+            if is_ready || is_stopping {
+                membership_due = None;
+            }
+            if is_due(membership_due) {
+                if let Err(error) = self.check_membership() {
+                    self.warn("could not check that this node is in the group", &error);
+                }
+                membership_due = Some(Instant::now() + MEMBERSHIP_INTERVAL);
+            }
+            if let (Some(backups), Some(connection)) = (&member.backups, &connection)
+                && is_primary
+                && is_due(backups_due)
+            {
+                backups_due = configure_backups(connection, backups).err().map(|error| {
+                    self.warn("could not configure the backups", &error);
+                    Instant::now() + BACKUP_RETRY
+                });
+            }
+            std::thread::sleep(INTERVAL);
+        }
+    }
+
+    fn warn(&mut self, what: &str, error: &Error) {
+        let parts = [Some(&error.message), error.detail.as_ref(), error.hint.as_ref()];
+        let parts: Vec<&str> = parts.into_iter().flatten().map(String::as_str).collect();
+        let text = format!("{what}: {}", parts.join("\n    "));
+        if text != self.last_warning {
+            output::warn(&text);
+            self.last_warning = text;
+        }
+    }
+
+    /// Whether the server is a working primary, and whether it is ready.
+    fn observe(&mut self, connection: &Connection) -> Result<(bool, bool)> {
+        let rows = connection.query(STATUS, &[])?;
+        let Some(row) = rows.iter().next() else {
+            return Ok((false, false));
+        };
+        let (role, state) = (row.text("role"), row.text("state"));
+        let streams = ["streaming", "delayed"].contains(&state);
+        self.streams_since = streams.then(|| self.streams_since.unwrap_or_else(Instant::now));
+        let has_settled = self
+            .streams_since
+            .is_some_and(|since| since.elapsed() > ELIGIBILITY_TIMEOUT);
+        let works = match role {
+            "standby" => streams && (row.text("eligible") == "t" || has_settled || self.worked_at.is_some()),
+            _ => state == "running",
+        };
+        let routes = row.text("has_router") != "t" || router::takes_clients(&self.state_directory);
+        if works {
+            self.worked_at = Some(Instant::now());
+        }
+        let is_in_transition = !["isolated", "fenced", "failing"].contains(&state)
+            && self.worked_at.is_some_and(|at| at.elapsed() < TRANSITION_TIME);
+        Ok((works && role == "primary", (works || is_in_transition) && routes))
+    }
+
+    /// Stops a member on another cluster's volume, and adds one again that was removed.
+    fn check_membership(&self) -> Result<()> {
+        let (member, own) = (&self.member, self.board.report());
+        let answers = peers::ask(&member.other_peers());
+        if let Some(error) = decision::foreign_volume(&own, &answers) {
+            // Nobody listens once the member is stopping.
+            let _ = self.verdict.send(error);
+            return Ok(());
+        }
+        // The server removes this file when it hears of its removal. Until then it would refuse an invitation.
+        if self.state_directory.join("member").exists() {
+            return Ok(());
+        }
+        let mut reports = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
+        match reports.find(|peer| peer.is_primary && (own.cluster.is_none() || peer.cluster == own.cluster)) {
+            Some(primary) => register(member, &primary.address),
+            None => Ok(()),
+        }
+    }
+}
+
+fn register(member: &Member, primary: &Address) -> Result<()> {
+    let session = member.superuser.session(primary)?.into_primary()?;
+    if session.node(&member.name).is_ok() {
+        return Ok(());
+    }
+    log(&format!(
+        "node \"{}\" was removed from its group; adding it again",
+        member.name
+    ));
+    let connection = &session.connection;
+    // The connection string travels as a parameter, and must not reach the log.
+    crate::setup::require_superuser(connection)?;
+    let link = connection.value(
+        "SELECT dsn FROM ha.node_catalog WHERE node_name = $1",
+        &[&session.name],
+    )?;
+    let address = [
+        ("host", &*member.address.host),
+        ("port", &member.address.port.to_string()),
+    ];
+    let dsn = connection::parse(&link.unwrap_or_default())?
+        .with_address_of(&connection::with(&Conninfo::default(), &address)?);
+    let sql = match member.role {
+        Role::Data => "SELECT ha.standby_create($1, $2, region => $3)",
+        Role::Witness => "SELECT ha.witness_create($1, $2, region => $3)",
+    };
+    connection.execute(sql, &[&member.name, &dsn.to_conninfo(), &member.region])
+}
+
+fn configure_backups(connection: &Connection, backups: &Backups) -> Result<()> {
+    let Backups {
+        driver,
+        location,
+        schedule,
+        retention,
+    } = backups;
+    let sql = "SELECT FROM ha.status_archive WHERE (driver, location, schedule, retention) = ($1, $2, $3, $4::interval)";
+    if connection.exists(sql, &[driver, location, schedule, retention])? {
+        return Ok(());
+    }
+    if driver == "directory" {
+        use std::os::unix::fs::DirBuilderExt;
+        let created = std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(location);
+        created.context(|| format!("could not create directory \"{location}\""))?;
+    }
+    connection.execute(
+        "SELECT ha.backup_configure($1, $2, $3, $4)",
+        &[driver, location, schedule, retention],
+    )?;
+    log(&format!(
+        "backups are scheduled {schedule}, and kept for {retention}"
+    ));
+    Ok(())
+}

@@ -1,0 +1,544 @@
+//! Failure story: a container comes back with an empty volume and founds a second cluster, or its stop, a new setting
+//! or a change of size costs transactions or the majority. `pg_ha run` runs here as it does in a container.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::Write;
+use std::net::TcpStream;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
+use testkit::command::{succeeds, tail, trimmed_output};
+
+use super::load::Background;
+use super::operator::{Operator, refused};
+use crate::harness::node::free_port;
+use crate::harness::wait::{self, Probe, TIMEOUT};
+use crate::runner::scenario::{Need, Scenario, Stage};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "command_run_resize",
+        "a group of containers loses its majority when it shrinks, or cannot take old volumes or new settings",
+        resize,
+    )
+    .weight(2)
+    .full_only(),
+    Scenario::new(
+        "command_run_regions",
+        "containers cannot have a witness, backups or a second region",
+        regions,
+    )
+    .weight(2)
+    .full_only(),
+    Scenario::new(
+        "command_run_restore",
+        "containers that have lost all volumes start empty beside their backups, or cannot take a restored one",
+        restore,
+    )
+    .full_only(),
+    Scenario::new(
+        "command_run_bad_input",
+        "a container with a wrong volume or setting starts anyway, or does not say what is wrong",
+        bad_input,
+    )
+    .needs(&[Need::Root])
+    .weight(2)
+    .full_only(),
+    Scenario::new(
+        "command_run_lost_volume",
+        "a stopping container fails transactions, or one with an empty volume founds a second cluster",
+        lost_volume,
+    )
+    .weight(2),
+];
+
+const PASSWORD: &str = "it's a: secret";
+const MEMBERS: &str = "SELECT string_agg(node_name, ' ' ORDER BY node_name) FROM ha.status \
+                        WHERE state IN ('running', 'streaming')";
+const PRIMARY: &str = "SELECT node_name FROM ha.status WHERE role = 'primary' AND state = 'running'";
+
+/// A `pg_ha run` that does not outlive a failed scenario, and neither does its server.
+struct Container(Child);
+
+impl Drop for Container {
+    fn drop(&mut self) {
+        if let Ok(None) = self.0.try_wait() {
+            testkit::process::kill_tree(self.0.id());
+            _ = self.0.wait();
+        }
+    }
+}
+
+/// Members n1, n2 and so on. Each has a loopback address and a volume of its own, and all have the same ports.
+struct Containers<'a> {
+    stage: &'a Stage,
+    user: Operator<'a>,
+    port: u16,
+    running: RefCell<BTreeMap<u8, Container>>,
+}
+
+fn host(number: u8) -> String {
+    format!("127.0.1.{number}")
+}
+
+impl<'a> Containers<'a> {
+    /// Runs `story`, and adds the end of each log to its error.
+    fn with(stage: &'a Stage, story: impl FnOnce(&Containers<'a>) -> Result<()>) -> Result<()> {
+        let all = Containers {
+            stage,
+            user: Operator::new(stage)?,
+            port: free_port()?,
+            running: RefCell::default(),
+        };
+        story(&all).map_err(|error| {
+            let logs = (1..=9)
+                .map(|number| all.log_file(number))
+                .filter(|log| log.exists());
+            let logs: String = logs
+                .map(|log| format!("\n{}:\n{}", log.display(), tail(&log, 25)))
+                .collect();
+            anyhow::anyhow!("{error:#}{logs}")
+        })?;
+        let leaks = |number: &u8| all.log(*number).contains("a: secret");
+        ensure!(!(1..=9).any(|number| leaks(&number)), "a log has the password");
+        Ok(())
+    }
+
+    fn volume(&self, number: u8) -> PathBuf {
+        self.user.home.join(format!("n{number}"))
+    }
+
+    fn log_file(&self, number: u8) -> PathBuf {
+        self.volume(number).with_extension("log")
+    }
+
+    fn log(&self, number: u8) -> String {
+        fs::read_to_string(self.log_file(number)).unwrap_or_default()
+    }
+
+    fn command(&self, number: u8, peers: &[u8]) -> Result<Command> {
+        let volume = self.volume(number);
+        if !volume.exists() {
+            self.stage.install.private_directory(&volume)?;
+        }
+        let peers: Vec<String> = peers.iter().copied().map(host).collect();
+        let mut command = self.user.program("pg_ha");
+        command.args(["run", "-c", "fsync=off", "-c", "shared_buffers=16MB", "-c"]);
+        command.arg(format!("unix_socket_directories={}", volume.display()));
+        command
+            .env("HOME", &volume)
+            .env("PGDATA", volume.join("data"))
+            .envs([
+                ("POSTGRES_USER", "admin"),
+                ("POSTGRES_PASSWORD", PASSWORD),
+                ("POSTGRES_DB", "shop"),
+                ("PG_HA_NAME", &format!("n{number}")),
+                ("PG_HA_HOST", &host(number)),
+                ("PG_HA_PORT", &self.port.to_string()),
+                ("PG_HA_PEERS", &peers.join(",")),
+                (
+                    "PG_HA_INIT_DIRECTORY",
+                    &self.user.home.join("init").to_string_lossy(),
+                ),
+            ]);
+        Ok(command)
+    }
+
+    fn start(&self, numbers: &[u8], peers: &[u8], variables: &[(&str, &str)]) -> Result<()> {
+        for &number in numbers {
+            let log = File::options()
+                .create(true)
+                .append(true)
+                .open(self.log_file(number))?;
+            let mut command = self.command(number, peers)?;
+            command.envs(variables.iter().copied()).stdin(Stdio::null());
+            let child = command.stdout(log.try_clone()?).stderr(log).spawn()?;
+            self.running.borrow_mut().insert(number, Container(child));
+        }
+        Ok(())
+    }
+
+    fn is_ready(&self, number: u8) -> Result<bool> {
+        let mut socket = TcpStream::connect((host(number), self.port + 1003))?;
+        socket.write_all(b"GET /readiness HTTP/1.1\r\n\r\n")?;
+        Ok(std::io::read_to_string(socket)?.starts_with("HTTP/1.0 200"))
+    }
+
+    fn await_ready(&self, numbers: &[u8]) -> Result<()> {
+        numbers.iter().try_for_each(|&number| {
+            wait::until(&format!("n{number} is ready"), 4 * TIMEOUT, || {
+                wait::pause(Duration::from_millis(100));
+                Ok(Probe::when(self.is_ready(number)?, "not ready"))
+            })
+        })
+    }
+
+    fn await_log(&self, number: u8, text: &str) -> Result<()> {
+        wait::until(&format!("n{number} logs {text:?}"), TIMEOUT, || {
+            Ok(Probe::when(self.log(number).contains(text), "other lines"))
+        })
+    }
+
+    fn process(&self, number: u8) -> Result<u32> {
+        Ok(self
+            .running
+            .borrow()
+            .get(&number)
+            .context("it does not run")?
+            .0
+            .id())
+    }
+
+    fn await_exit(&self, number: u8) -> Result<()> {
+        let mut container = self
+            .running
+            .borrow_mut()
+            .remove(&number)
+            .context("it does not run")?;
+        let status = wait::until(&format!("n{number} exits"), TIMEOUT, || {
+            Ok(container
+                .0
+                .try_wait()?
+                .map_or(Probe::NotYet("running".to_owned()), Probe::Ready))
+        })?;
+        ensure!(status.success(), "n{number} ended with {status}");
+        Ok(())
+    }
+
+    fn stop(&self, numbers: &[u8]) -> Result<()> {
+        for &number in numbers {
+            testkit::process::signal(self.process(number)?, Signal::SIGTERM);
+        }
+        numbers.iter().try_for_each(|&number| self.await_exit(number))
+    }
+
+    fn kill(&self, number: u8) -> Result<()> {
+        let killed = testkit::process::kill_tree(self.process(number)?);
+        self.running.borrow_mut().remove(&number);
+        testkit::process::wait_until_gone(&killed)
+    }
+
+    fn dsn(&self, number: u8, port: u16) -> String {
+        let password = PASSWORD.replace('\'', "\\'");
+        format!(
+            "host={} port={port} user=admin dbname=shop password='{password}'",
+            host(number)
+        )
+    }
+
+    fn router(&self, number: u8) -> String {
+        self.dsn(number, self.port + 1000)
+    }
+
+    fn sql(&self, number: u8, statement: &str) -> Result<String> {
+        self.user.sql(&self.router(number), statement)
+    }
+
+    fn await_value(&self, number: u8, query: &str, wanted: &str) -> Result<()> {
+        self.user.wait_for_value(&self.router(number), query, wanted)
+    }
+
+    fn write_script(&self, name: &str, text: &str) -> Result<()> {
+        let directory = self.user.home.join("init");
+        self.stage.install.private_directory(&directory)?;
+        fs::write(directory.join(name), text)?;
+        self.stage.install.chown_to_server(&directory.join(name))
+    }
+}
+
+fn lost_volume(stage: &Stage) -> Result<()> {
+    Containers::with(stage, |all| {
+        let peers = [1, 2, 3];
+        all.write_script("1.sql", "CREATE TABLE orders (id int PRIMARY KEY)")?;
+        all.write_script(
+            "2.sh",
+            "psql -U \"$POSTGRES_USER\" -d \"$POSTGRES_DB\" -c 'INSERT INTO orders VALUES (1)'",
+        )?;
+        all.start(&peers, &peers, &[])?;
+        all.await_ready(&peers)?;
+        for number in [2, 3] {
+            ensure!(
+                !all.log(number).contains("re-created"),
+                "n{number} was cloned twice"
+            );
+        }
+
+        // The stop waits for a transaction on the member's own router, and then ends that client, but no other.
+        let mut own =
+            Background::session(&all.user, &all.router(1), "BEGIN; INSERT INTO orders VALUES (2);")?;
+        let mut other = Background::session(&all.user, &all.router(2), "SELECT 1;")?;
+        testkit::process::signal(all.process(1)?, Signal::SIGTERM);
+        wait::until("the router has closed its port", TIMEOUT, || {
+            Ok(Probe::when(
+                TcpStream::connect((host(1), all.port + 1000)).is_err(),
+                "open",
+            ))
+        })?;
+        let check = |number| Ok::<_, anyhow::Error>(succeeds(all.command(number, &peers)?.arg("--check")));
+        ensure!(
+            !check(1)? && check(2)?,
+            "a stopping member is ready, or another is not"
+        );
+        own.send("COMMIT; INSERT INTO orders VALUES (100);")?;
+        all.await_exit(1)?;
+        other.send("INSERT INTO orders VALUES (3);")?;
+        ensure!(
+            other.succeeds()? && !own.succeeds()?,
+            "the wrong client was ended"
+        );
+        let reason = all.sql(2, "SELECT reason FROM ha.history ORDER BY epoch DESC LIMIT 1")?;
+        ensure!(reason.contains("planned"), "the primary has changed by: {reason}");
+
+        all.stop(&[2, 3])?;
+        fs::remove_dir_all(all.volume(1))?;
+        fs::write(all.log_file(1), "")?;
+        all.start(&[1], &peers, &[])?;
+        all.await_log(1, "only when all peers answer that they are empty")?;
+        all.start(&[2], &peers, &[])?;
+        all.await_log(1, "the group has no primary yet")?;
+        ensure!(
+            !all.volume(1).join("data").exists(),
+            "n1 has made data of its own"
+        );
+        all.start(&[3], &peers, &[])?;
+        all.await_ready(&peers)?;
+        all.user
+            .wait_for_value(&all.dsn(1, all.port), "SELECT sum(id) FROM orders", "6")
+    })
+}
+
+fn resize(stage: &Stage) -> Result<()> {
+    Containers::with(stage, |all| {
+        let (three, five) = ([1, 2, 3], [1, 2, 3, 4, 5]);
+        let prune = |peers: &[u8]| trimmed_output(all.command(9, peers)?.arg("--prune"));
+        let switch_to = |name: &str| {
+            let dsn = all.dsn(2, all.port);
+            trimmed_output(all.user.program("pg_ha").args(["switchover", name, "-d", &dsn]))
+        };
+        all.start(&three, &three, &[("PG_HA_SETTINGS", "work_mem=7MB")])?;
+        all.await_ready(&three)?;
+        all.sql(
+            1,
+            "CREATE TABLE orders (id serial PRIMARY KEY); INSERT INTO orders DEFAULT VALUES",
+        )?;
+
+        // In the order of a rolling update. Standbys need at least the primary's max_connections.
+        for (settings, expected) in [
+            ("max_connections=120", "120 4MB"),
+            ("max_connections=90", "90 4MB"),
+        ] {
+            for number in [3, 2, 1] {
+                all.stop(&[number])?;
+                all.start(&[number], &three, &[("PG_HA_SETTINGS", settings)])?;
+                all.await_ready(&three)?;
+            }
+            // One that has started beside a primary with a higher value runs with that until its next start.
+            let files = "SELECT (SELECT setting FROM pg_file_settings WHERE name = 'max_connections' \
+                                  ORDER BY seqno DESC LIMIT 1) || ' ' || current_setting('work_mem')";
+            for number in three {
+                all.user
+                    .wait_for_value(&all.dsn(number, all.port), files, expected)?;
+            }
+            if expected.starts_with("120") {
+                all.await_value(1, "SHOW max_connections", "120")?;
+            }
+        }
+
+        all.start(&[4, 5], &five, &[])?;
+        all.await_ready(&five)?;
+        switch_to("n5")?;
+        prune(&three)?;
+        all.await_value(1, MEMBERS, "n1 n2 n3")?;
+        all.stop(&[4, 5])?;
+        all.sql(1, "INSERT INTO orders DEFAULT VALUES")?;
+        ensure!(prune(&five)?.contains("only listed members"));
+        all.start(&[4, 5], &five, &[])?;
+        all.await_ready(&five)?;
+
+        // These two never hear of their removal, and one believes that it is the primary.
+        switch_to("n5")?;
+        all.await_ready(&five)?;
+        all.kill(5)?;
+        all.kill(4)?;
+        prune(&three)?;
+        all.await_value(1, "SELECT count(*) FROM ha.status", "3")?;
+        all.sql(1, "INSERT INTO orders DEFAULT VALUES")?;
+        all.start(&[4, 5], &five, &[])?;
+        all.await_ready(&five)?;
+        all.user
+            .wait_for_value(&all.dsn(5, all.port), "SELECT count(*) FROM orders", "3")?;
+
+        prune(&[1])?;
+        all.stop(&[2, 3, 4, 5])?;
+        all.await_value(1, PRIMARY, "n1")?;
+        all.sql(1, "INSERT INTO orders DEFAULT VALUES").map(drop)
+    })
+}
+
+fn regions(stage: &Stage) -> Result<()> {
+    Containers::with(stage, |all| {
+        let backups = all.user.home.join("backups").display().to_string();
+        let (first, witness) = ([1, 2, 3], [("PG_HA_ROLE", "witness")]);
+        let variables = [("PG_HA_BACKUP_TO", backups.as_str()), ("PG_HA_REGION", "us")];
+        all.write_script(
+            "1.sql",
+            "CREATE TABLE orders (id int PRIMARY KEY); INSERT INTO orders VALUES (1)",
+        )?;
+        all.start(&[1, 2], &first, &variables)?;
+        all.start(&[3], &first, &witness)?;
+        all.await_ready(&first)?;
+        all.await_value(
+            1,
+            "SELECT count(*) > 0 FROM ha.backups WHERE state = 'completed'",
+            "t",
+        )?;
+
+        let cluster = format!("{}:{}", host(2), all.port);
+        all.start(
+            &[4, 5],
+            &[4, 5],
+            &[("PG_HA_JOIN", &cluster), ("PG_HA_REGION", "eu")],
+        )?;
+        all.await_ready(&[4, 5])?;
+        all.sql(5, "INSERT INTO orders VALUES (2)")?;
+        all.await_value(1, "SELECT sum(id) FROM orders", "3")?;
+
+        all.kill(3)?;
+        fs::remove_dir_all(all.volume(3))?;
+        all.start(&[3], &first, &witness)?;
+        all.await_ready(&first)?;
+        all.kill(1)?;
+        all.await_value(2, "SHOW transaction_read_only", "off")?;
+        all.sql(2, "INSERT INTO orders VALUES (3)")?;
+        all.await_value(4, "SELECT sum(id) FROM orders", "6")?;
+        all.start(&[1], &first, &variables)?;
+        all.await_ready(&first)?;
+
+        trimmed_output(all.command(9, &[1, 2])?.arg("--prune"))?;
+        all.stop(&[3])?;
+        all.start(&[3], &first, &witness)?;
+        all.await_ready(&first)?;
+        all.await_value(2, "SELECT state FROM ha.status WHERE role = 'witness'", "running")
+    })
+}
+
+fn restore(stage: &Stage) -> Result<()> {
+    Containers::with(stage, |all| {
+        let [old, new] = ["old", "new"].map(|name| all.user.home.join(name).display().to_string());
+        let completed = "SELECT count(*) > 0 FROM ha.backups WHERE state = 'completed'";
+        all.write_script("1.sql", "CREATE TABLE orders AS SELECT 1 AS id")?;
+        all.start(&[1], &[1], &[("PG_HA_BACKUP_TO", &old)])?;
+        all.await_ready(&[1])?;
+        all.await_value(1, completed, "t")?;
+        all.stop(&[1])?;
+        fs::remove_dir_all(all.volume(1))?;
+        refused(
+            all.command(1, &[1])?.env("PG_HA_BACKUP_TO", &old),
+            1,
+            "the backup location holds another",
+        )?;
+
+        let data = all.volume(1).join("data");
+        let _server = testkit::cleanup::guard(testkit::cleanup::Resource::Server(data.clone()));
+        let port = free_port()?.to_string();
+        trimmed_output(
+            all.user
+                .program("pg_ha")
+                .args(["restore", "--from", &old, "--port", &port, "-D"])
+                .arg(&data),
+        )?;
+        trimmed_output(all.user.program("pg_ha").args(["stop", "-D"]).arg(&data))?;
+        all.start(&[1, 2], &[1, 2], &[("PG_HA_BACKUP_TO", &new)])?;
+        all.await_ready(&[1, 2])?;
+        all.await_value(2, "SELECT id FROM orders", "1")?;
+        all.await_value(2, completed, "t")
+    })
+}
+
+fn bad_input(stage: &Stage) -> Result<()> {
+    Containers::with(stage, |all| {
+        let alone = |variable: &str, value: &str, wanted: &str| {
+            refused(all.command(1, &[1])?.env(variable, value), 1, wanted)?;
+            ensure!(
+                !all.volume(1).join("data").exists(),
+                "{variable}={value} has left data"
+            );
+            Ok(())
+        };
+        alone("POSTGRES_PASSWORD", "", "password is not set")?;
+        alone("PG_HA_SETTINGS", "work_mem=much", "the configuration is invalid")?;
+        all.write_script("1.sql", "SELECT 1 / 0")?;
+        alone("PG_HA_REGION", "us", "1.sql\" failed")?;
+        all.write_script("1.sql", "SELECT 1")?;
+        for (options, place, wanted) in [
+            ("size=1m,ro", "", "is read-only"),
+            ("size=4k", "", "is full"),
+            ("size=20m", "", "too full for a new server"),
+            ("size=200m", "data", "cannot use a volume at"),
+        ] {
+            let place = all.volume(1).join(place);
+            fs::create_dir_all(&place)?;
+            let options = format!("{options},{}", stage.install.mount_owner());
+            let run = all.command(1, &[1])?;
+            let mut mounted = Command::new("unshare");
+            let script = "mount -t tmpfs -o \"$1\" tmpfs \"$2\" && user=$(stat -c %u \"$2\") && shift 2 && \
+                          exec setpriv --reuid \"$user\" \"$@\"";
+            mounted
+                .args(["--mount", "sh", "-c", script, "sh", &options])
+                .arg(&place);
+            mounted.arg(stage.install.bin.join("pg_ha")).arg("run");
+            mounted.envs(run.get_envs().filter_map(|(name, value)| Some((name, value?))));
+            refused(&mut mounted, 1, wanted)?;
+        }
+        fs::remove_dir_all(all.volume(1))?;
+
+        all.start(
+            &[1],
+            &[1],
+            &[("PG_HA_PEERS", &format!("{},{}", host(1), "a".repeat(70)))],
+        )?;
+        all.await_log(1, "does not resolve")?;
+        all.stop(&[1])?;
+
+        // A cluster of its own, whose volume then turns up among other peers.
+        all.start(&[3], &[3], &[])?;
+        all.start(&[1, 2], &[1, 2], &[])?;
+        all.await_ready(&[1, 2, 3])?;
+        refused(&mut all.command(3, &[3])?, 1, "another server is using")?;
+        all.stop(&[3])?;
+        refused(&mut all.command(3, &[1, 2, 3])?, 1, "belongs to another cluster")?;
+        refused(
+            all.command(3, &[3])?.env("PG_HA_NAME", "n4"),
+            1,
+            "belongs to node \"n3\"",
+        )?;
+        refused(
+            all.command(3, &[3])?.env("PG_HA_SETTINGS", "no_such=1"),
+            1,
+            "the configuration is invalid",
+        )?;
+        // As Kubernetes leaves a volume, and with a process id that is in use again.
+        fs::write(
+            all.volume(3).join("data/postmaster.pid"),
+            format!("{}\n", all.process(1)?),
+        )?;
+        stage
+            .install
+            .chown_to_server(&all.volume(3).join("data/postmaster.pid"))?;
+        trimmed_output(Command::new("chmod").args(["-R", "g+rwX"]).arg(all.volume(3)))?;
+        all.start(&[3], &[3], &[])?;
+        all.await_ready(&[3])?;
+        all.stop(&[3])?;
+        fs::write(all.volume(3).join("data/PG_VERSION"), "14\n")?;
+        refused(&mut all.command(3, &[3])?, 1, "holds data of PostgreSQL 14")?;
+
+        all.start(&[4], &[1, 2, 4], &[("POSTGRES_PASSWORD", "another")])?;
+        all.await_log(4, "password authentication failed")?;
+        all.stop(&[4])
+    })
+}
