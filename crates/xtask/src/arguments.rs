@@ -28,6 +28,8 @@ pub(crate) enum Command {
     Install(InstallArguments),
     /// Build Debian packages and an archive, in target/dist
     Package(PackageArguments),
+    /// Build the container image, with docker or podman
+    Image(ImageArguments),
     /// Run the SQL regression files
     Regress(RegressArguments),
     /// Generate the SQL reference, and check docs/reference/settings.md
@@ -135,6 +137,31 @@ pub(crate) struct PackageArguments {
     /// Debian's revision of the packages
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub(crate) revision: u32,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ImageArguments {
+    /// PostgreSQL major version, 15 to 18
+    #[arg(long, value_name = "N")]
+    pub(crate) pg: Option<Major>,
+    /// Use the unoptimised build
+    #[arg(long)]
+    pub(crate) debug: bool,
+    /// Use what `cargo xtask build` has built
+    #[arg(long)]
+    pub(crate) no_build: bool,
+    /// The Debian image to build on; its C library must not be older than this host's [default: debian:12-slim]
+    #[arg(long, value_name = "IMAGE")]
+    pub(crate) base: Option<String>,
+    /// Build on a system that debootstrap makes, which needs root but no registry
+    #[arg(long, conflicts_with = "base")]
+    pub(crate) debootstrap: bool,
+    /// The image's name [default: localhost/pg_ha:VERSION-pgN]
+    #[arg(long, value_name = "NAME")]
+    pub(crate) tag: Option<String>,
+    /// Also save it as an archive
+    #[arg(long, value_name = "FILE")]
+    pub(crate) output: Option<PathBuf>,
 }
 
 #[derive(Debug, Default, Clone, Args)]

@@ -19,6 +19,7 @@ mod demo;
 mod docs;
 mod extension;
 mod group;
+mod image;
 mod instance;
 mod interrupt;
 mod layout;
@@ -87,6 +88,7 @@ fn run() -> Result<bool> {
         Command::Build(arguments) => drop(extension::build(&arguments.server.find()?, arguments.profile())?),
         Command::Install(arguments) => extension::install_into_system(&arguments)?,
         Command::Package(arguments) => package::run(&arguments)?,
+        Command::Image(arguments) => image::run(&arguments)?,
         Command::OldRelease { version, pg } => {
             let server = server::prepare(server::chosen(pg))?;
             say!("{}", verify::release::files(&server, &version)?.display());

@@ -12,9 +12,21 @@ use crate::extension::{Profile, plain_cargo};
 use crate::server::Major;
 use crate::{prerequisites, process};
 
+/// To build the image and to run the Compose file.
+const ENGINE: &[&str] = &[
+    "podman",
+    "buildah",
+    "runc",
+    "netavark",
+    "aardvark-dns",
+    "podman-compose",
+    "curl",
+];
+
 impl Run {
     pub(super) fn containers(&mut self, major: Major) -> Result<PartOutcome> {
         prerequisites::ensure_for_scenarios()?;
+        prerequisites::install(ENGINE)?;
         let mut command = pg_ha_test("run");
         command.arg("--containers").env("PG_HA_IMAGE", self.image(major)?);
         command.env(testkit::kubernetes::PROGRAMS, prerequisites::kubernetes()?);
@@ -33,7 +45,7 @@ impl Run {
         let archive = self.directory()?.join("image.tar");
         let step = Step::begin("building the image");
         let mut command = plain_cargo(&["xtask", "image", "--pg", &major.to_string(), "--output"]);
-        command.arg(&archive);
+        command.arg(&archive).arg("--debootstrap");
         if self.arguments.build.profile() == Profile::Debug {
             command.arg("--debug");
         }

@@ -32,7 +32,7 @@ impl Run {
 }
 
 /// A minimal system of the host's Debian release with PostgreSQL. It is made once and kept in the cache.
-fn system(major: Major) -> Result<PathBuf> {
+pub(crate) fn system(major: Major) -> Result<PathBuf> {
     ensure!(nix::unistd::geteuid().is_root(), "only root can run debootstrap");
     let release = fs::read_to_string("/etc/os-release")?;
     let codename = release

@@ -2,7 +2,7 @@
 
 mod containers;
 mod counting;
-mod debian;
+pub(crate) mod debian;
 mod house_rules;
 mod imports;
 mod packages;

@@ -1,7 +1,8 @@
 //! The container image, and what runs it. These scenarios have a tier of their own.
 
+mod compose;
 mod kubernetes;
 
 use crate::runner::scenario::Scenario;
 
-pub(super) const FAMILIES: &[&[Scenario]] = &[kubernetes::SCENARIOS];
+pub(super) const FAMILIES: &[&[Scenario]] = &[kubernetes::SCENARIOS, compose::SCENARIOS];
