@@ -17,10 +17,6 @@ x-member: &member
   # A primary switches over before it stops.
   stop_grace_period: 60s
   shm_size: 256m
-  read_only: true
-  tmpfs:
-    - /tmp
-    - /var/run/postgresql:mode=1777
 
 services:
   pg1:
