@@ -517,6 +517,45 @@ COMMENT ON FUNCTION ha.lock_request(text) IS 'internal: takes or releases an adv
 REVOKE ALL ON FUNCTION ha.lock_request(text) FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION ha.lock_request(text) TO ha_replication;
 
+-- Certificates ------------------------------------------------------------------------------------------------
+
+CREATE FUNCTION ha.tls_install(names text[], authority text DEFAULT NULL) RETURNS void
+    LANGUAGE c VOLATILE SET search_path = pg_catalog, pg_temp AS 'MODULE_PATHNAME', 'tls_install_wrapper';
+COMMENT ON FUNCTION ha.tls_install(text[], text) IS
+    'gives this server a certificate for these host names and addresses, in pg_ha_tls/server.pem of its data '
+    'directory. authority is the text of another member''s authority.pem; without it the server keeps its '
+    'authority, or makes one. A rollback does not undo it';
+REVOKE ALL ON FUNCTION ha.tls_install(text[], text) FROM PUBLIC;
+
+CREATE FUNCTION ha.tls_renew() RETURNS void
+    LANGUAGE c VOLATILE SET search_path = pg_catalog, pg_temp AS 'MODULE_PATHNAME', 'tls_renew_wrapper';
+COMMENT ON FUNCTION ha.tls_renew() IS 'replaces the certificate and key that pg_ha has made for this server, and reloads';
+REVOKE ALL ON FUNCTION ha.tls_renew() FROM PUBLIC;
+
+CREATE FUNCTION ha.tls_read() RETURNS jsonb
+    LANGUAGE c VOLATILE PARALLEL RESTRICTED SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'tls_read_wrapper';
+COMMENT ON FUNCTION ha.tls_read() IS 'internal: returns the rows of ha.status_tls';
+REVOKE ALL ON FUNCTION ha.tls_read() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.tls_read() TO pg_monitor;
+
+CREATE VIEW ha.status_tls AS
+    SELECT kind, file, managed, issuer, names, pg_catalog.to_timestamp(not_before) AS valid_from,
+           pg_catalog.to_timestamp(not_after) AS valid_until,
+           pg_catalog.floor((not_after - extract(epoch FROM pg_catalog.statement_timestamp())) / 86400)::integer AS days_left,
+           pem, authority_file
+      FROM pg_catalog.jsonb_to_recordset(ha.tls_read()) AS certificate (
+               kind text, file text, managed boolean, issuer text, names text[], not_before bigint, not_after bigint, pem text,
+               authority_file text);
+COMMENT ON VIEW ha.status_tls IS 'this server''s certificate if ssl is on, and the cluster''s root certificate if it has one';
+COMMENT ON COLUMN ha.status_tls.kind IS 'server or root';
+COMMENT ON COLUMN ha.status_tls.managed IS 'true if pg_ha keeps the file, false for a certificate of your own';
+COMMENT ON COLUMN ha.status_tls.issuer IS 'NULL, as are the later columns, if the file cannot be read';
+COMMENT ON COLUMN ha.status_tls.names IS 'the host names and addresses that the certificate is valid for';
+COMMENT ON COLUMN ha.status_tls.pem IS 'the text of the root certificate, for clients; NULL in the row of the server';
+COMMENT ON COLUMN ha.status_tls.authority_file IS 'where the root''s key belongs; NULL in the row of the server';
+GRANT SELECT ON ha.status_tls TO pg_monitor;
+
 -- Backups -----------------------------------------------------------------------------------------------------
 
 COMMENT ON COLUMN ha.backups.state IS

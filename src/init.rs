@@ -10,8 +10,9 @@ use crate::hooks::{executor, object_access, permissions, planner, redact_log, sh
 use crate::logical::catalog::write_sets;
 use crate::logical::clock;
 use crate::logical::output::holdback;
+use crate::node::tls;
 use crate::pg::error::{self, Report};
-use crate::pg::{bgworker, server};
+use crate::pg::{bgworker, root_certificate, server};
 use crate::router::{login, session};
 
 /// Called by the server once per process that loads the library (under fork, once in the postmaster).
@@ -32,6 +33,7 @@ extern "C-unwind" fn _PG_init() {
     guc::register();
     guc::follow_consistency(write_sets::is_database_strict);
     redact_log::register();
+    root_certificate::register(tls::files().root_file());
     if restart::is_starting_postmaster() && server::is_ordinary() {
         restart::register();
         crate::backup::program::publish_environment();

@@ -22,4 +22,5 @@ mod router;
 mod sequence;
 mod status;
 mod subscription;
+mod tls;
 mod wait;

@@ -18,6 +18,7 @@ mod router;
 mod runtime;
 mod schema;
 mod slots;
+mod tls;
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -91,6 +92,7 @@ fn server_checks(subscriptions: &[Subscription], is_witness: bool) -> SqlResult<
     }
     checks.extend([runtime::library(), runtime::data_directory()]);
     checks.extend(router::checks());
+    checks.extend(tls::certificates());
     Ok(checks)
 }
 
@@ -137,6 +139,9 @@ fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
     checks.push(own_dsn(&local));
     checks.extend((!is_further).then(own_clock));
     let known = catalog::all()?;
+    if !is_further {
+        checks.extend(tls::clear_text(&local, &known)?);
+    }
     for peer in known
         .iter()
         .filter(|node| node.node_uid != local.node_uid && node.kind != "former")

@@ -13,6 +13,7 @@ mod application_name;
 mod applied_events;
 mod bootstrap;
 mod cancel_queries;
+mod certificate;
 mod dsn;
 mod entries;
 mod execute;
@@ -157,6 +158,7 @@ struct Controller {
     routers: routers::Routers,
     restart: planned_restart::RestartTask,
     role: role_change::RoleWatch,
+    renewal: certificate::RenewalTask,
     /// This member's last proposal for each entry.
     proposed_entries: BTreeMap<String, (Command, Instant)>,
 }
@@ -219,6 +221,7 @@ impl Controller {
             routers: routers::Routers::default(),
             restart: planned_restart::RestartTask::default(),
             role: role_change::RoleWatch::load(),
+            renewal: certificate::RenewalTask::default(),
             proposed_entries: BTreeMap::new(),
         }
     }

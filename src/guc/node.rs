@@ -13,6 +13,8 @@ static NODE_NAME: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::n
 static DATABASE: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
 static LOCAL_DATABASES: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
 static STATE_DIRECTORY: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
+static TLS_NAMES: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
+static ALLOW_CLEAR_TEXT: GucSetting<bool> = GucSetting::<bool>::new(false);
 static CONNECT_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(5_000);
 static MAX_NODES: GucSetting<i32> = GucSetting::<i32>::new(64);
 static EVENTS_MAX_SIZE: GucSetting<i32> = GucSetting::<i32>::new(1024);
@@ -51,6 +53,22 @@ pub(super) fn define() {
         &STATE_DIRECTORY,
         GucContext::Postmaster,
         GucFlags::SUPERUSER_ONLY,
+    );
+    GucRegistry::define_string_guc(
+        c"ha.tls_names",
+        c"Lists further host names and addresses for the certificate that pg_ha makes for this server.",
+        c"The certificate always has the host of the node's connection string, and loopback.",
+        &TLS_NAMES,
+        GucContext::Sighup,
+        GucFlags::default(),
+    );
+    GucRegistry::define_bool_guc(
+        c"ha.allow_clear_text",
+        c"Keeps ha.doctor() from reporting nodes that connect from other hosts without encryption.",
+        c"",
+        &ALLOW_CLEAR_TEXT,
+        GucContext::Sighup,
+        GucFlags::default(),
     );
     GucRegistry::define_int_guc(
         c"ha.connect_timeout",
@@ -97,6 +115,16 @@ pub(crate) fn database() -> Option<String> {
 /// `ha.state_directory`, if set.
 pub(crate) fn state_directory() -> Option<String> {
     text(&STATE_DIRECTORY)
+}
+
+/// The entries of `ha.tls_names`.
+pub(crate) fn tls_names() -> Vec<String> {
+    super::split_list(&text(&TLS_NAMES).unwrap_or_default())
+}
+
+/// `ha.allow_clear_text`.
+pub(crate) fn allows_clear_text() -> bool {
+    ALLOW_CLEAR_TEXT.get()
 }
 
 /// `ha.connect_timeout`.

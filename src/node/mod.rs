@@ -13,3 +13,4 @@ pub(crate) mod prerequisites;
 pub(crate) mod recover_identity;
 pub(crate) mod session_limits;
 pub(crate) mod state_dir;
+pub(crate) mod tls;

@@ -37,6 +37,7 @@ pub(crate) mod prefetch;
 pub(crate) mod random;
 pub(crate) mod redirect;
 pub(crate) mod relation;
+pub(crate) mod root_certificate;
 pub(crate) mod run_as;
 pub(crate) mod sequence;
 pub(crate) mod server;

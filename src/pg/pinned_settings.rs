@@ -119,6 +119,7 @@ pub(crate) fn pin_connection(conninfo: &mut Conninfo) -> Result<(), ConninfoErro
     conninfo.set("options", options.trim_start())?;
     // In a process without a database this is SQL_ASCII, which turns conversion off.
     conninfo.set("client_encoding", &server::encoding())?;
+    super::root_certificate::add_to(conninfo)?;
     accept_any_server(conninfo)
 }
 

@@ -5,7 +5,7 @@ use std::ffi::CStr;
 use pg_ha_router_api::config::{Config, TlsConfig};
 
 use crate::guc;
-use crate::pg::{bgworker, config, server};
+use crate::pg::{bgworker, config, root_certificate, server};
 
 pub(super) fn current() -> Config {
     let port = server::port();
@@ -30,6 +30,7 @@ pub(super) fn current() -> Config {
         server_version: text("server_version"),
         server_socket: directory.map(|directory| format!("{}/.s.PGSQL.{port}", absolute(directory))),
         tls: (text("ssl") == "on").then(tls),
+        root_certificate: root_certificate::path(),
         ..config
     }
 }

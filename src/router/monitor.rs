@@ -73,6 +73,10 @@ const VIEWS: &[Section] = &[
         "write_sets",
         "SELECT * FROM ha.status_write_sets ORDER BY write_set",
     ),
+    (
+        "certificates",
+        "SELECT kind, extract(epoch FROM valid_until) AS valid_until FROM ha.status_tls",
+    ),
     // Without the rows' values and the error's DETAIL, which quotes them.
     (
         "exceptions",

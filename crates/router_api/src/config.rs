@@ -104,6 +104,8 @@ pub struct Config {
     pub server_socket: Option<String>,
     /// None if `ssl` is off.
     pub tls: Option<TlsConfig>,
+    /// The cluster's root certificate, for members whose connection string names none.
+    pub root_certificate: Option<String>,
     /// None if `ha.http` is off.
     pub http: Option<HttpConfig>,
 }

@@ -107,6 +107,8 @@ impl Cluster {
             if let Some(network) = &network {
                 spec.namespace = Some(network.namespace(number)?.to_owned());
                 spec.address = Network::address(number);
+                spec.settings
+                    .insert(0, ("ha.allow_clear_text".to_owned(), "on".to_owned()));
             }
             let mut install = Arc::clone(install);
             if plan.private_copies {

@@ -32,6 +32,7 @@ pub(super) fn upstream_conninfo(state: &GroupState, me: MemberId, source: &Membe
         .ok()?;
     peer::set_keepalives(&mut conninfo).ok()?;
     crate::pg::pinned_settings::accept_any_server(&mut conninfo).ok()?;
+    crate::pg::root_certificate::add_to(&mut conninfo).ok()?;
     Some(conninfo.to_conninfo())
 }
 

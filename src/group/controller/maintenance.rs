@@ -139,6 +139,7 @@ impl Controller {
         }
         self.maintain_restart();
         self.role.step(&self.view);
+        self.renewal.step(&self.view);
         self.maintain_delayed_mark();
         self.maintain_archive();
         self.maintain_checkpoint();

@@ -273,7 +273,9 @@ impl Controller {
                 primary = Some(id);
             }
             if !is_local && peer::set_keepalives(&mut conninfo).is_ok() {
-                group.dsns.insert(id, conninfo.to_conninfo());
+                group
+                    .dsns
+                    .insert(id, with_root_certificate(&conninfo.to_conninfo()));
             }
             group.topology.members.push(described);
         }
@@ -303,6 +305,14 @@ impl Controller {
     }
 }
 
+/// A DSN as this member's router gives it to libpq.
+fn with_root_certificate(dsn: &str) -> String {
+    let completed = Conninfo::parse(dsn).and_then(|mut conninfo| {
+        pg::root_certificate::add_to(&mut conninfo).map(|()| conninfo.to_conninfo())
+    });
+    completed.unwrap_or_else(|_| dsn.to_owned())
+}
+
 fn with_clients(mut group: GroupStatus, clients: Clients) -> GroupStatus {
     if let Some(destination) = clients.moved {
         let mut databases = destination.databases.into_iter().map(|(name, _)| name);
@@ -314,7 +324,8 @@ fn with_clients(mut group: GroupStatus, clients: Clients) -> GroupStatus {
                 ..Topology::default()
             },
         }));
-        group.moved_dsns = destination.dsns;
+        let dsns = destination.dsns.iter();
+        group.moved_dsns = dsns.map(|(id, dsn)| (*id, with_root_certificate(dsn))).collect();
     }
     group.topology.arrival_lsn = clients.arrived.map_or(0, |(_, lsn)| lsn);
     group

@@ -51,6 +51,11 @@ const WRITE_SET: &[Column] = &[
 ];
 
 #[rustfmt::skip]
+const CERTIFICATE: &[Column] = &[
+    ("expiry_timestamp_seconds", "valid_until", "The Unix time at which the server's or the root certificate ends."),
+];
+
+#[rustfmt::skip]
 const ARCHIVE: &[Column] = &[
     ("archive_segments_waiting", "segments_waiting", "WAL segments that are not archived yet."),
     ("archive_gaps", "gaps", "Ranges that are missing from the WAL archive."),
@@ -275,6 +280,9 @@ fn add_replication(out: &mut Exposition, snapshot: &Snapshot) {
         let pairs = in_database(("write_set", text(row, "write_set")), row);
         out.add("pg_ha_write_set_held", "1 if this group holds the token.", &pairs, flag(text(row, "holder") == snapshot.topology.group));
         out.add_columns("pg_ha_write_set", WRITE_SET, &pairs, row);
+    }
+    for row in snapshot.rows("certificates") {
+        out.add_columns("pg_ha_certificate", CERTIFICATE, &[("kind", text(row, "kind"))], row);
     }
     for row in snapshot.rows("slots") {
         let pairs = [("slot", text(row, "slot_name")), ("type", text(row, "slot_type"))];

@@ -228,14 +228,14 @@ fn ways(
 }
 
 /// TLS that verifies the server as libpq would with the member's connection string.
-pub(super) fn client_tls(member: &Member, is_local: bool) -> io::Result<Ssl> {
+pub(super) fn client_tls(member: &Member, is_local: bool, cluster_root: Option<&str>) -> io::Result<Ssl> {
     let option = |name: &str| member.options.get(name).map(String::as_str).filter(|_| !is_local);
     let mut context = SslContext::builder(SslMethod::tls_client())?;
     context.set_mode(SslMode::ACCEPT_MOVING_WRITE_BUFFER | SslMode::ENABLE_PARTIAL_WRITE);
     let mode = option("sslmode").unwrap_or_default();
     if mode.starts_with("verify") || option("sslrootcert").is_some() {
         context.set_verify(SslVerifyMode::PEER);
-        match option("sslrootcert") {
+        match option("sslrootcert").or(cluster_root) {
             Some("system") => context.set_default_verify_paths()?,
             Some(file) => context.set_ca_file(file)?,
             None => context.set_ca_file(
@@ -421,8 +421,10 @@ pub(super) fn try_open(
             }
         };
         let hint = hba_hint(&connection, pool);
-        let result = encrypt(connection, mode, || client_tls(member, is_local))
-            .and_then(|connection| log_in(connection, &address, usage, pool, &access, shared.now()));
+        let result = encrypt(connection, mode, || {
+            client_tls(member, is_local, shared.host.config().root_certificate.as_deref())
+        })
+        .and_then(|connection| log_in(connection, &address, usage, pool, &access, shared.now()));
         match result {
             // Another line of pg_hba.conf may apply to the next way.
             Err(error) if error.code == "28000" => {

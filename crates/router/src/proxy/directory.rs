@@ -59,8 +59,9 @@ fn check(way: Way, port: u16, mut out: Vec<u8>, mut password: PasswordCheck) -> 
     } else {
         Encryption::Off
     };
-    let mut connection =
-        backend::encrypt(connection, mode, || backend::client_tls(&Member::default(), true))?;
+    let mut connection = backend::encrypt(connection, mode, || {
+        backend::client_tls(&Member::default(), true, None)
+    })?;
     loop {
         connection.send(&std::mem::take(&mut out)).map_err(|_| closed())?;
         match wire::message(&connection.input, MAX_MESSAGE)? {

@@ -33,7 +33,7 @@ const SUBJECTS: &[(&str, &str, &str)] = &[
     (
         "nodes",
         "Nodes, joining and parting",
-        "cluster_create database_ mask_dsn move_clients node parted_nodes status_databases status_join status_move wait_for_join",
+        "cluster_create database_ mask_dsn move_clients node parted_nodes status_databases status_join status_move status_tls tls_ wait_for_join",
     ),
     (
         "replication",

@@ -123,7 +123,9 @@ fn check_package(package: &Package) -> Vec<String> {
         }
         let simulation = short == "simulation";
         for dependency in dependencies {
+            // The crate for certificates is not pure: it makes random keys and writes them.
             let allowed = *program
+                || short == "tls"
                 || PURE_MAY_USE.contains(&dependency.as_str())
                 || (simulation && dependency.starts_with("pg_ha_"));
             if !allowed {

@@ -1,0 +1,35 @@
+//! The root certificate for connection strings that verify their server and name no `sslrootcert`.
+//!
+//! All nodes share their connection strings, but each has the file in a place of its own. `PGSSLROOTCERT` would also
+//! change the connections of other extensions.
+
+use std::path::PathBuf;
+use std::sync::OnceLock;
+
+use pg_ha_model::conninfo::{Conninfo, ConninfoError};
+use pg_ha_model::raw_text;
+
+/// Set in the postmaster and inherited by its children.
+static FILE: OnceLock<PathBuf> = OnceLock::new();
+
+/// Says where the file is or will be. Called once, in `_PG_init`.
+pub(crate) fn register(file: PathBuf) {
+    FILE.get_or_init(|| file);
+}
+
+/// The file's path, if it exists.
+pub(crate) fn path() -> Option<String> {
+    let file = FILE.get().filter(|file| file.exists())?;
+    Some(raw_text::decode(file.as_os_str().as_encoded_bytes()))
+}
+
+/// Adds the file to the parameters of a connection that this server is about to make.
+pub(crate) fn add_to(conninfo: &mut Conninfo) -> Result<(), ConninfoError> {
+    let verifies = conninfo
+        .get("sslmode")
+        .is_some_and(|mode| mode.starts_with("verify"));
+    match verifies.then(path).flatten() {
+        Some(file) => conninfo.set_default("sslrootcert", &file),
+        None => Ok(()),
+    }
+}
