@@ -7,7 +7,7 @@ use clap::{ArgAction, CommandFactory, Parser, Subcommand};
 use crate::error::{Context, Result};
 use crate::hba::Network;
 use crate::session::Target;
-use crate::{backup, compare, part, restore, run, setup, status, upgrade};
+use crate::{backup, compare, link, part, restore, run, setup, status, upgrade};
 
 const EXAMPLES: &str = "Examples:
   pg_ha init    -D data --name n1 --host db1.example.com --dbname shop
@@ -192,6 +192,15 @@ pub(crate) enum ClientCommand {
         #[command(flatten)]
         target: Target,
     },
+    /// Encrypt the connections between nodes, renew certificates, or show them
+    Tls {
+        #[command(subcommand)]
+        action: link::tls::Action,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Change the password with which nodes log in to each other, on all members
+    RotatePassword(Target),
     /// Take a backup now, or list or verify backups
     Backup {
         #[command(subcommand)]
@@ -212,6 +221,7 @@ impl ClientCommand {
                 .chain([target])
                 .collect(),
             Database { action, target } => vec![action.target(), target],
+            Tls { action, target } => vec![action.target(), target],
             Status { target, .. }
             | Doctor { target, .. }
             | History { target, .. }
@@ -219,6 +229,7 @@ impl ClientCommand {
             | Promote { target, .. }
             | Pause(target)
             | Resume(target)
+            | RotatePassword(target)
             | Restart { target, .. }
             | Reinit { target, .. }
             | Part { target, .. }

@@ -6,6 +6,7 @@ use std::net::{IpAddr, TcpStream};
 use std::os::fd::BorrowedFd;
 use std::ptr;
 use std::sync::atomic::Ordering::SeqCst;
+use std::time::{Duration, Instant};
 
 use pg_ha_model::Conninfo;
 use pq_sys as pq;
@@ -19,6 +20,8 @@ const SESSION_SETTINGS: &str = "SELECT pg_catalog.set_config(name, value, false)
      ('search_path', 'pg_catalog, pg_temp'), ('statement_timeout', '0'), ('idle_session_timeout', '0'), \
      ('DateStyle', 'ISO'), ('IntervalStyle', 'postgres'), ('client_min_messages', 'warning'), \
      ('default_transaction_isolation', 'read committed')) AS setting (name, value)";
+
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A statement's parameter: text or NULL.
 pub(crate) trait Parameter {
@@ -117,6 +120,11 @@ impl Connection {
 
     /// A new connection to the same server, as the same role.
     pub(crate) fn in_database(&self, name: &str) -> Result<Connection> {
+        self.again_with(&[("dbname", name)])
+    }
+
+    /// A new connection to the same server, with these parameters changed.
+    pub(crate) fn again_with(&self, changes: &[(&str, &str)]) -> Result<Connection> {
         let mut parameters = self.parameters.clone();
         // The parameters may name several servers, and the password file one database.
         if parameters.hosts().len() > 1 {
@@ -129,7 +137,25 @@ impl Connection {
         if let Some(password) = self.password() {
             parameters.set_default("password", &password).context(invalid)?;
         }
-        Connection::open(&with(&parameters, &[("dbname", name)])?)
+        Connection::open(&with(&parameters, changes)?)
+    }
+
+    /// A parameter that the connection was opened with.
+    pub(crate) fn parameter(&self, keyword: &str) -> Option<&str> {
+        self.parameters.get(keyword)
+    }
+
+    /// Makes the server read its configuration files, and waits until new connections get the result.
+    pub(crate) fn reload(&self) -> Result<()> {
+        let loaded_at = self.value("SELECT pg_conf_load_time()", &[])?;
+        self.execute("SELECT pg_reload_conf()", &[])?;
+        // The postmaster has read the files before a session hears of the reload. After an error in postgresql.conf none does.
+        let began = Instant::now();
+        while self.value("SELECT pg_conf_load_time()", &[])? == loaded_at && began.elapsed() < RELOAD_TIMEOUT
+        {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        Ok(())
     }
 
     /// The server's replicated databases, beginning with its first. Only this one if the catalog is too old to tell.
@@ -220,6 +246,15 @@ impl Connection {
     pub(crate) fn value(&self, sql: &str, parameters: &[&dyn Parameter]) -> Result<Option<String>> {
         let rows = self.query(sql, parameters)?;
         Ok(rows.values.into_iter().flatten().next().flatten())
+    }
+
+    /// The bytes that [`Connection::value`] gives in hexadecimal. A file need not be in the server's encoding.
+    pub(crate) fn bytes(&self, sql: &str, parameters: &[&dyn Parameter]) -> Result<Vec<u8>> {
+        let hex = self.value(sql, parameters)?.unwrap_or_default();
+        let pairs = hex.as_bytes().chunks(2);
+        Ok(pairs
+            .filter_map(|pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok())
+            .collect())
     }
 
     /// Whether the query returns a row.

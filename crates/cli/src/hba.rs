@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::time::{Duration, Instant};
 
 use pg_ha_model::raw_text;
 use pg_ha_model::sql::{quote_identifier, quote_literal};
@@ -20,7 +19,11 @@ use crate::session::{Node, Session};
 
 pub(crate) const LINK_ROLE: &str = "ha_link";
 const MARK: &str = "# pg_ha";
-const RELOAD_TIMEOUT: Duration = Duration::from_secs(2);
+/// The comment of lines that a rotation of the password adds for its time.
+const INTERIM_MARK: &str = "# pg_ha rotate-password";
+/// Programs for awk that change a file's lines.
+const KEEP_ALL: &str = "1";
+const REQUIRE_TLS: &str = r#"/^host  .*,replication  ha_link  .*# pg_ha *$/ { sub(/^host/, "hostssl") } 1"#;
 
 /// A range of addresses in CIDR notation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -150,12 +153,12 @@ pub(crate) fn missing(present: &[Network], wanted: &[Network]) -> Vec<Network> {
     missing
 }
 
-/// The lines for the top and for the bottom of the file.
-fn lines(database: &str, networks: &[Network]) -> [String; 2] {
+/// The lines for the top and for the bottom of the file. `link_type` is `host` or `hostssl`.
+fn lines(database: &str, networks: &[Network], link_type: &str) -> [String; 2] {
     // A router reaches the other members with its client's login. The command finds ha.database through "postgres".
-    [("replication", LINK_ROLE), ("postgres", "all")].map(|(other, role)| {
+    [(link_type, "replication", LINK_ROLE), ("host", "postgres", "all")].map(|(kind, other, role)| {
         let databases = format!("{},{other}", quote_identifier(database));
-        let line = |network| format!("host  {databases}  {role}  {network}  scram-sha-256  {MARK}\n");
+        let line = |network| format!("{kind}  {databases}  {role}  {network}  scram-sha-256  {MARK}\n");
         networks.iter().map(line).collect()
     })
 }
@@ -165,9 +168,11 @@ fn missing_lines(text: &str, database: &str, networks: &[Network]) -> [String; 2
     let (present, mut databases) = (networks_in(text), databases_in(text));
     let new = missing(&present, networks);
     let is_new = databases.insert(database.to_owned());
+    let requires_tls = marked(text).any(|line| line.starts_with("hostssl") && is_link_line(line));
+    let link_type = if requires_tls { "hostssl" } else { "host" };
     let all = databases.iter().map(|name| match is_new && name == database {
-        true => lines(name, &[&present[..], &new].concat()),
-        false => lines(name, &new),
+        true => lines(name, &[&present[..], &new].concat(), link_type),
+        false => lines(name, &new, link_type),
     });
     all.fold(
         Default::default(),
@@ -186,13 +191,63 @@ pub(crate) fn with_networks(text: &str, database: &str, networks: &[Network]) ->
     format!("{top}{text}{newline}{bottom}")
 }
 
+fn is_link_line(line: &str) -> bool {
+    line.contains(&format!(",replication  {LINK_ROLE}  ")) && line.trim_end().ends_with(MARK)
+}
+
+/// The file's text in which the link role's lines require TLS, or do not.
+pub(crate) fn with_tls(text: &str, required: bool) -> String {
+    let (from, to) = if required {
+        ("host  ", "hostssl  ")
+    } else {
+        ("hostssl  ", "host  ")
+    };
+    let change = |line: &str| match line.strip_prefix(from).filter(|_| is_link_line(line)) {
+        Some(rest) => format!("{to}{rest}"),
+        None => line.to_owned(),
+    };
+    text.split_inclusive('\n').map(change).collect()
+}
+
+/// [`with_tls`] on a running member.
+pub(crate) fn require_tls(connection: &Connection) -> Result<()> {
+    let text = read(connection, "hba_file")?;
+    match with_tls(&text, true) == text {
+        true => Ok(()),
+        false => edit(connection, &Default::default(), REQUIRE_TLS),
+    }
+}
+
+/// Admits `role` from wherever a member's rules name `model`, until [`end_admission`].
+pub(crate) fn admit_like(connection: &Connection, role: &str, model: &str) -> Result<()> {
+    let sql = "SELECT concat_ws('  ', type, 'all,replication', $1::text, address, netmask, \
+                                CASE auth_method WHEN 'reject' THEN 'reject' ELSE 'scram-sha-256' END, \
+                                (SELECT string_agg(option, ' ') FROM unnest(options) option \
+                                  WHERE option LIKE 'clientcert=%')) AS line \
+                 FROM pg_hba_file_rules WHERE $2 = ANY (user_name) AND error IS NULL \
+                  AND (auth_method <> 'reject' OR 'all' = ANY (database))";
+    let rows = connection.query(sql, &[&quote_identifier(role), &model])?;
+    let top: String = rows
+        .iter()
+        .map(|row| format!("{}  {INTERIM_MARK}\n", row.text("line")))
+        .collect();
+    match top.is_empty() {
+        true => Ok(()),
+        false => edit(connection, &[top, String::new()], &format!("!/{INTERIM_MARK}$/")),
+    }
+}
+
+pub(crate) fn end_admission(connection: &Connection) -> Result<()> {
+    match read(connection, "hba_file")?.contains(INTERIM_MARK) {
+        true => edit(connection, &Default::default(), &format!("!/{INTERIM_MARK}$/")),
+        false => Ok(()),
+    }
+}
+
 /// The server's `hba_file` or `ident_file`. Needs a superuser.
 pub(crate) fn read(connection: &Connection, setting: &str) -> Result<String> {
     let sql = "SELECT encode(pg_read_binary_file(current_setting($1), 0, 1 << 28, true), 'hex')";
-    let hex = connection.value(sql, &[&setting])?.unwrap_or_default();
-    let bytes = hex.as_bytes().chunks(2);
-    let bytes = bytes.filter_map(|pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok());
-    Ok(raw_text::decode(&bytes.collect::<Vec<_>>()))
+    Ok(raw_text::decode(&connection.bytes(sql, &[&setting])?))
 }
 
 /// Admits the networks on one member, whatever its role. Returns those that were new there.
@@ -211,13 +266,18 @@ fn allow(connection: &Connection, networks: &[Network]) -> Result<Vec<Network>> 
 }
 
 fn add_lines(connection: &Connection, lines: &[String; 2]) -> Result<()> {
-    if lines.iter().any(|lines| !lines.is_empty()) {
-        let file = connection.value("SHOW hba_file", &[])?.unwrap_or_default();
-        // COPY TO PROGRAM is the one way to replace a file atomically that a standby allows too.
-        let program = quote_literal(&edit_program(&file, lines));
-        connection.execute(&format!("COPY (SELECT WHERE false) TO PROGRAM {program}"), &[])?;
+    match lines.iter().all(String::is_empty) {
+        true => connection.reload(),
+        false => edit(connection, lines, KEEP_ALL),
     }
-    connection.execute("SELECT pg_reload_conf()", &[])
+}
+
+fn edit(connection: &Connection, lines: &[String; 2], filter: &str) -> Result<()> {
+    let file = connection.value("SHOW hba_file", &[])?.unwrap_or_default();
+    // COPY TO PROGRAM is the one way to replace a file atomically that a standby allows too.
+    let program = quote_literal(&edit_program(&file, lines, filter));
+    connection.execute(&format!("COPY (SELECT WHERE false) TO PROGRAM {program}"), &[])?;
+    connection.reload()
 }
 
 /// Admits the cluster's networks to another database, on all members with data. A file without marked lines stays as it is.
@@ -233,28 +293,20 @@ pub(crate) fn admit_database(session: &Session, database: &str) -> Result<()> {
         }
     }
     for connection in connections {
-        let loaded_at = connection.value("SELECT pg_conf_load_time()", &[])?;
         add_lines(
             &connection,
             &missing_lines(&read(&connection, "hba_file")?, database, &[]),
         )?;
-        // The postmaster has read the file before a session hears of the reload. After an error in postgresql.conf none does.
-        let began = Instant::now();
-        while connection.value("SELECT pg_conf_load_time()", &[])? == loaded_at
-            && began.elapsed() < RELOAD_TIMEOUT
-        {
-            std::thread::sleep(Duration::from_millis(10));
-        }
     }
     Ok(())
 }
 
-/// A shell command that puts lines before and after a file's contents, and keeps its mode.
-fn edit_program(file: &str, [top, bottom]: &[String; 2]) -> String {
-    let [file, top, bottom] = [file, top.as_str(), bottom.as_str()].map(shell_word);
+/// A shell command that passes a file through awk, puts lines before and after it, and keeps its mode.
+fn edit_program(file: &str, [top, bottom]: &[String; 2], filter: &str) -> String {
+    let [file, top, bottom, filter] = [file, top.as_str(), bottom.as_str(), filter].map(shell_word);
     format!(
         "f=$(readlink -f {file}) && t=$f.pg_ha_$$ && cp -p \"$f\" \"$t\" && \
-         {{ printf %s {top} && awk 1 \"$f\" && printf %s {bottom}; }} >\"$t\" && sync \"$t\" && mv \"$t\" \"$f\" \
+         {{ printf %s {top} && LC_ALL=C awk {filter} \"$f\" && printf %s {bottom}; }} >\"$t\" && sync \"$t\" && mv \"$t\" \"$f\" \
          || {{ rm -f \"$t\"; exit 1; }}"
     )
 }
@@ -323,12 +375,25 @@ mod tests {
     }
 
     #[test]
+    fn only_the_link_role_must_use_tls_also_from_later_networks() {
+        let plain = with_networks(
+            "host all ha_link ::1/128 trust\n",
+            "shop",
+            &networks(&["10.1.0.0/16"]),
+        );
+        let text = with_networks(&with_tls(&plain, true), "shop", &networks(&["10.2.0.0/16"]));
+        let types: Vec<&str> = text.lines().filter_map(|line| line.split(' ').next()).collect();
+        assert_eq!(types, ["hostssl", "hostssl", "host", "host", "host"]);
+        assert_eq!(with_tls(&with_tls(&plain, true), false), plain);
+    }
+
+    #[test]
     fn every_database_gets_every_network() {
         let text = with_networks("", "shop", &networks(&["10.1.0.0/16"]));
         let text = with_networks(&text, "a\",b", &[]);
         let text = with_networks(&text, "shop", &networks(&["10.2.0.0/16"]));
         for database in ["shop", "a\",b"] {
-            for line in lines(database, &networks_in(&text)).concat().lines() {
+            for line in lines(database, &networks_in(&text), "host").concat().lines() {
                 assert_eq!(text.matches(line).count(), 1, "{line} in {text}");
             }
         }
@@ -340,16 +405,20 @@ mod tests {
         let file = std::env::temp_dir().join(format!("pg_ha's $hba {}", std::process::id()));
         std::fs::write(&file, "local all all peer").unwrap();
         let (database, wanted) = ("it's $(a) `b` \\n %s", networks(&["10.0.0.1"]));
-        let program = edit_program(file.to_str().unwrap(), &lines(database, &wanted));
-        assert!(
-            std::process::Command::new("sh")
-                .args(["-c", &program])
-                .status()
-                .unwrap()
-                .success()
-        );
+        let run = |lines: &[String; 2], filter: &str| {
+            let program = edit_program(file.to_str().unwrap(), lines, filter);
+            assert!(
+                std::process::Command::new("sh")
+                    .args(["-c", &program])
+                    .status()
+                    .unwrap()
+                    .success()
+            );
+            std::fs::read_to_string(&file).unwrap()
+        };
         let expected = with_networks("local all all peer", database, &wanted);
-        assert_eq!(std::fs::read_to_string(&file).unwrap(), expected);
+        assert_eq!(run(&lines(database, &wanted, "host"), KEEP_ALL), expected);
+        assert_eq!(run(&Default::default(), REQUIRE_TLS), with_tls(&expected, true));
         std::fs::remove_file(file).unwrap();
     }
 }

@@ -6,6 +6,7 @@ mod output;
 
 mod arguments;
 mod backup;
+mod certificates;
 mod compare;
 mod connection;
 mod debian;
@@ -15,6 +16,7 @@ mod group;
 mod hba;
 mod host;
 mod interrupt;
+mod link;
 mod part;
 mod password;
 mod programs;
@@ -118,6 +120,8 @@ fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
         ClientCommand::Repair { options, .. } => return compare::repair(session()?, parameters, options),
         ClientCommand::Upgrade { options, .. } => return upgrade::run(&session()?, options),
         ClientCommand::Database { action, .. } => setup::database::run(&session()?, action)?,
+        ClientCommand::Tls { action, .. } => link::tls::run(&session()?, action)?,
+        ClientCommand::RotatePassword(_) => link::rotate_password::run(&session()?)?,
         ClientCommand::Backup { action, .. } => return backup::run(session, action.as_ref()),
     }
     Ok(true)

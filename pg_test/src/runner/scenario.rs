@@ -25,6 +25,7 @@ pub(crate) enum Need {
     /// Disks that can hang: loop devices and fsfreeze.
     LoopDevice,
     Openssl,
+    Tcpdump,
     /// Clients of the HTTP server.
     HttpTools,
     /// Clients of the router: psycopg, the JDBC driver, and the exporter for PgBouncer.
@@ -76,6 +77,7 @@ impl Need {
             Need::Compiler => answers("cc", "--version"),
             Need::LoopDevice => install.is_root() && faults::can_hang(),
             Need::Openssl => answers("openssl", "version"),
+            Need::Tcpdump => answers("tcpdump", "--version"),
             Need::HttpTools => {
                 ["curl", "promtool", "chromium"]
                     .iter()
@@ -110,6 +112,7 @@ impl Need {
             Need::Compiler => "needs cc to build a wrong clock",
             Need::LoopDevice => "needs root, loop devices, mkfs.ext4 and fsfreeze",
             Need::Openssl => "needs the openssl command to make certificates",
+            Need::Tcpdump => "needs tcpdump",
             Need::HttpTools => {
                 "needs curl, promtool, Chromium and HAProxy (Debian packages: curl, prometheus, chromium, haproxy)"
             }

@@ -7,11 +7,12 @@ use pg_ha_model::text::shell_word;
 
 use super::local::{self, Found, Local};
 use super::{ServerOptions, parse_object_name, roles};
+use crate::certificates::Kind;
 use crate::connection::{self, Connection};
 use crate::error::{Context, Error, Result};
 use crate::hba::{self, LINK_ROLE};
 use crate::settings::Settings;
-use crate::{directory, host, password};
+use crate::{certificates, directory, host, password};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
@@ -32,6 +33,9 @@ pub(crate) struct Options {
     /// Archive the WAL and take a daily backup into this directory, which all members must share
     #[arg(long, value_name = "DIR")]
     backup_to: Option<PathBuf>,
+    /// Make no certificates; nodes then connect in clear text, unless the server has a certificate of its own
+    #[arg(long)]
+    no_tls: bool,
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
@@ -67,11 +71,20 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         }
         local.choose("archive_mode", "on");
     }
+    if !options.no_tls && !local.has_own_tls() {
+        // Always a new one: nobody trusts that of an interrupted run yet, and any other is another cluster's.
+        local.use_authority(certificates::new_authority()?.into())?;
+    }
     let networks = hba::first_networks(&local.host, &common.allow)?;
     local.prepare(
         "create a server",
         |staging| local.initdb(staging),
-        |text| hba::with_networks(text, &options.dbname, &networks),
+        |text| {
+            hba::with_tls(
+                &hba::with_networks(text, &options.dbname, &networks),
+                local.has_authority(),
+            )
+        },
     )?;
     local.start()?;
     let what = format!(
@@ -185,7 +198,9 @@ fn create_node(options: &Options, local: &Local<'_>) -> Result<()> {
         ("user", LINK_ROLE),
         ("password", &password),
     ];
-    let dsn = connection::with(&Conninfo::default(), &dsn)?.to_conninfo();
+    let verification = local.has_authority().then_some(("sslmode", "verify-full"));
+    let dsn =
+        connection::with(&Conninfo::default(), &[&dsn, verification.as_slice()].concat())?.to_conninfo();
     let function = if options.manual_schema {
         "node_create"
     } else {
@@ -254,7 +269,13 @@ fn advice(local: &Local<'_>, connection: &Connection) -> Result<String> {
         true => "The roles keep the passwords that they had.".to_owned(),
         false => format!("Generated passwords are in {}.", password::file().display()),
     };
+    let root = local.tls_files().root_file();
+    let tls = match certificates::kind(connection)? {
+        Kind::Managed => format!("Clients can verify the members with the root certificate {}.", root.display()),
+        Kind::Own => "The server keeps its certificate, which nodes do not verify. To change that: pg_ha tls enable --force".to_owned(),
+        Kind::None => "Connections are not encrypted. To change that: pg_ha tls enable".to_owned(),
+    };
     Ok(format!(
-        "Applications connect with:\n  psql {client}\n{passwords}\n{place}"
+        "Applications connect with:\n  psql {client}\n{passwords}\n{tls}\n{place}"
     ))
 }

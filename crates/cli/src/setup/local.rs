@@ -1,9 +1,11 @@
 //! The server that is being set up: checks of this machine, its files, and its start.
 
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use pg_ha_model::text::shell_word;
+use pg_ha_tls::{Authority, Certificate, Files};
 
 use super::ServerOptions;
 use super::source::Source;
@@ -15,7 +17,7 @@ use crate::programs::{self, Programs};
 use crate::server::Server;
 use crate::session::{self, Session};
 use crate::settings::{self, Settings};
-use crate::{debian, hba, host, interrupt, password, status};
+use crate::{certificates, debian, hba, host, interrupt, password, status};
 
 /// The ports beside the server's: the setting that moves each, the one that turns it off, and its default distance.
 const SERVICE_PORTS: [(&str, &str, u16); 3] = [
@@ -33,6 +35,8 @@ const MAX_RESTARTS: u32 = 3;
 pub(super) struct Found {
     pub(super) path: PathBuf,
     pub(super) server: Option<Server>,
+    /// The state directory.
+    state: PathBuf,
     /// Whether the server is already the node of the requested name.
     pub(super) is_member: bool,
 }
@@ -94,6 +98,7 @@ impl Found {
         Ok(Found {
             path,
             server,
+            state,
             is_member,
         })
     }
@@ -175,6 +180,8 @@ pub(super) struct Local<'a> {
     chosen: Settings,
     /// The settings that a new server gets in its `postgresql.conf`.
     inherited: Settings,
+    /// Issues the server's certificate, unless the cluster has no authority.
+    authority: Option<Rc<Authority>>,
 }
 
 impl<'a> Local<'a> {
@@ -208,10 +215,14 @@ impl<'a> Local<'a> {
             database: database.to_owned(),
             chosen: Settings::default(),
             inherited,
+            authority: None,
         };
         local.keep_command_line()?;
         for (name, value) in &options.settings {
             local.chosen.set(name, value);
+        }
+        if let Some(authority) = source.and_then(|source| source.authority.clone()) {
+            local.use_authority(authority)?;
         }
         local.check_ports()?;
         password::require_writable_file()?;
@@ -376,6 +387,84 @@ impl<'a> Local<'a> {
         self.chosen.set(name, value);
     }
 
+    pub(super) fn has_authority(&self) -> bool {
+        self.authority.is_some()
+    }
+
+    pub(super) fn tls_files(&self) -> Files {
+        Files {
+            data_directory: self.found.path.clone(),
+            state_directory: self.found.state.clone(),
+        }
+    }
+
+    /// Whether the user has decided on TLS: with `--set`, or with a certificate that the server uses. One from an earlier
+    /// cluster, as in a restored backup, does not count.
+    pub(super) fn has_own_tls(&self) -> bool {
+        let is_from_pg_ha = || {
+            let pem = std::fs::read(self.found.path.join(self.configured("ssl_cert_file")?)).ok()?;
+            Some(Certificate::parse(&pem).ok()?.is_from_pg_ha)
+        };
+        self.given_tls_setting().is_some()
+            || self.configured("ssl").is_some_and(|value| !is_off(&value)) && is_from_pg_ha() != Some(true)
+    }
+
+    fn given_tls_setting(&self) -> Option<&'static str> {
+        let names = certificates::SETTINGS.map(|(name, _)| name);
+        names
+            .into_iter()
+            .find(|name| self.options.settings.iter().any(|(given, _)| given == name))
+    }
+
+    /// Plans a certificate from this authority.
+    pub(super) fn use_authority(&mut self, authority: Rc<Authority>) -> Result<()> {
+        if let Some(name) = self.given_tls_setting() {
+            return Err(Error::new(format!(
+                "cannot set \"{name}\" in a cluster that makes its own certificates"
+            ))
+            .detail("The other nodes accept only certificates from the cluster's authority."));
+        }
+        for (name, value) in certificates::SETTINGS {
+            self.chosen.set(name, value);
+        }
+        self.authority = Some(authority);
+        Ok(())
+    }
+
+    /// Stores the authority, and runs `then`. If that fails, a state directory that was made for it goes again.
+    fn with_authority(&self, then: impl FnOnce() -> Result<()>) -> Result<()> {
+        let Some(authority) = &self.authority else {
+            return then();
+        };
+        let is_new = !self.found.state.exists();
+        let stored = self.tls_files().store(authority);
+        let stored = stored.context(|| "could not store the certificate authority".to_owned());
+        stored.and_then(|()| then()).inspect_err(|_| {
+            if is_new {
+                let _best_effort = std::fs::remove_dir_all(&self.found.state);
+            }
+        })
+    }
+
+    fn issue_certificate(&self, data_directory: &Path) -> Result<()> {
+        let Some(authority) = &self.authority else {
+            return Ok(());
+        };
+        let further = self.configured("ha.tls_names").unwrap_or_default();
+        let names = std::iter::once(self.host.as_str()).chain(further.split(','));
+        let names: Vec<String> = names.map(|name| name.trim().to_owned()).collect();
+        let files = Files {
+            data_directory: data_directory.to_owned(),
+            ..self.tls_files()
+        };
+        // A copy has the certificate of its source, whose names a renewal would keep.
+        let _missing = std::fs::remove_file(files.server_file());
+        let issued = files.renew(authority, &names, certificates::now(), true);
+        issued
+            .map(drop)
+            .context(|| "could not write the server's certificate".to_owned())
+    }
+
     pub(super) fn initdb(&self, staging: &Path) -> Result<()> {
         let mut initdb = self.programs.command("initdb");
         initdb.args([
@@ -407,7 +496,10 @@ impl<'a> Local<'a> {
             let file = server.configuration_file().with_file_name(settings::FILE);
             return self.options.step(
                 &format!("write {} and add lines to pg_hba.conf", file.display()),
-                || self.configure(server, edit_hba),
+                || {
+                    self.with_authority(|| Ok(()))?;
+                    self.configure(server, edit_hba)
+                },
             );
         }
         self.options.step(&format!("{what} in {}", path.display()), || {
@@ -417,11 +509,13 @@ impl<'a> Local<'a> {
                 data_directory: directory.staging(),
                 debian: None,
             };
-            fill(&staged.data_directory)?;
-            directory::edit_file(&staged.configuration_file(), |text| {
-                format!("{text}{}", self.inherited.text())
+            self.with_authority(|| {
+                fill(&staged.data_directory)?;
+                directory::edit_file(&staged.configuration_file(), |text| {
+                    format!("{text}{}", self.inherited.text())
+                })?;
+                self.configure(&staged, edit_hba)
             })?;
-            self.configure(&staged, edit_hba)?;
             directory.commit()
         })?;
         let Some(cluster) = debian::Cluster::suggested_by(path, self.programs.major) else {
@@ -445,6 +539,7 @@ impl<'a> Local<'a> {
     /// Writes the settings and `pg_hba.conf`. Settings that the server rejects are taken back.
     fn configure(&self, server: &Server, edit_hba: impl FnOnce(&str) -> String) -> Result<()> {
         let settings = self.settings(server)?;
+        self.issue_certificate(&server.data_directory)?;
         let file = server.configuration_file();
         let own = file.with_file_name(settings::FILE);
         let before = std::fs::read(&own).unwrap_or_default();

@@ -7,7 +7,7 @@ pub(crate) mod database;
 pub(crate) mod init;
 pub(crate) mod join;
 mod local;
-mod roles;
+pub(crate) mod roles;
 mod source;
 pub(crate) mod standby;
 

@@ -19,17 +19,17 @@ pub(crate) fn require_superuser(connection: &Connection) -> Result<()> {
     )
 }
 
-pub(super) fn exists(connection: &Connection, role: &str) -> Result<bool> {
+pub(crate) fn exists(connection: &Connection, role: &str) -> Result<bool> {
     connection.exists("SELECT FROM pg_roles WHERE rolname = $1", &[&role])
 }
 
 /// The stored form of a role's password.
-pub(super) fn verifier(connection: &Connection, role: &str) -> Result<Option<String>> {
+pub(crate) fn verifier(connection: &Connection, role: &str) -> Result<Option<String>> {
     connection.value("SELECT rolpassword FROM pg_authid WHERE rolname = $1", &[&role])
 }
 
 /// Creates or alters a login role.
-pub(super) fn put(
+pub(crate) fn put(
     connection: &Connection,
     role: &str,
     attributes: &str,

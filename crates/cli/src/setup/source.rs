@@ -1,12 +1,15 @@
 //! The cluster that a new server is added to, through a superuser's session on a primary.
 
 use std::path::Path;
+use std::rc::Rc;
 
 use pg_ha_model::text::shell_word;
 use pg_ha_model::{Conninfo, raw_text};
+use pg_ha_tls::Authority;
 
 use super::local::Local;
 use super::roles;
+use crate::certificates::{self, Kind};
 use crate::connection::{self, Connection};
 use crate::error::{Error, Result};
 use crate::session::{Node, Session};
@@ -22,8 +25,28 @@ pub(super) struct Source {
     pub(super) major: u32,
     pub(super) database: String,
     pub(super) hba: String,
+    /// None unless the primary's certificate is from it.
+    pub(super) authority: Option<Rc<Authority>>,
     /// The saved passwords for the address that the user named.
     saved: Vec<password::Entry>,
+}
+
+/// Reads the primary's authority, if its certificate is from one. The session is then safe for the other secrets too.
+fn take_authority(session: &mut Session) -> Result<Option<Authority>> {
+    if certificates::kind(&session.connection)? != Kind::Managed {
+        return Ok(None);
+    }
+    if let Some(protected) = certificates::protect(&session.connection)? {
+        session.connection = protected;
+    }
+    let authority = certificates::read_authority(&session.connection)?.ok_or_else(|| {
+        Error::new(format!(
+            "node \"{}\" has lost the cluster's certificate authority",
+            session.name
+        ))
+        .hint("Run \"pg_ha tls enable\", which takes it from another member.")
+    })?;
+    Ok(Some(authority))
 }
 
 impl Source {
@@ -35,9 +58,10 @@ impl Source {
         let first = Session::open(&parameters)?;
         roles::require_superuser(&first.connection)?;
         let saved = password::saved_for(&first.connection.host(), &first.connection.port());
-        let session = first.into_primary()?;
+        let mut session = first.into_primary()?;
+        roles::require_superuser(&session.connection)?;
+        let authority = take_authority(&mut session)?.map(Rc::new);
         let connection = &session.connection;
-        roles::require_superuser(connection)?;
         let sql = "SELECT dsn FROM ha.node_catalog WHERE node_name = $1";
         let link = connection::parse(&connection.value(sql, &[&session.name])?.unwrap_or_default())?;
         let major = connection.value(
@@ -50,6 +74,7 @@ impl Source {
             major: major.and_then(|major| major.parse().ok()).unwrap_or_default(),
             database: connection.database(),
             hba: hba::read(connection, "hba_file")?,
+            authority,
             saved,
             session,
         })

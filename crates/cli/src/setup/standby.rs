@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::MemberOptions;
 use super::local::{self, Found, Local};
 use super::source::Source;
-use crate::connection::Connection;
+use crate::connection::{self, Connection};
 use crate::error::{Context, Error, Result};
 use crate::output::{self, Progress};
 use crate::server::Server;
@@ -210,6 +210,11 @@ fn require_space(path: &Path, source: &Connection) -> Result<()> {
 /// Takes the backup, and removes everything from it that describes the primary rather than the data.
 fn base_backup(local: &Local<'_>, source: &Source, staging: &Path) -> Result<()> {
     let mut link = source.link.clone();
+    if local.has_authority() && link.get("sslrootcert").is_none() {
+        // The data directory has no root certificate yet. This file begins with one.
+        let root = local.tls_files().authority_file().display().to_string();
+        link = connection::with(&link, &[("sslrootcert", &root)])?;
+    }
     let mut command = local.programs.command("pg_basebackup");
     if let Some(password) = link.remove("password") {
         command.env("PGPASSWORD", password);

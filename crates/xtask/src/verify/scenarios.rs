@@ -30,6 +30,7 @@ impl Run {
             || matches!(selection, Selection::Named(name) if name.starts_with("http"))
         {
             prerequisites::install(prerequisites::HTTP_TOOLS)?;
+            prerequisites::install(&["tcpdump"])?;
         }
         if selection == Selection::All
             || matches!(selection, Selection::Named(name) if name.starts_with("router_d"))

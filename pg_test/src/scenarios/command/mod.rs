@@ -11,6 +11,7 @@ mod operator;
 mod page;
 mod run;
 mod setup;
+mod tls;
 mod upgrade;
 
 use crate::runner::scenario::Scenario;
@@ -20,6 +21,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     guides::SCENARIOS,
     upgrade::SCENARIOS,
     databases::SCENARIOS,
+    tls::SCENARIOS,
     setup::SCENARIOS,
     run::SCENARIOS,
     members::SCENARIOS,

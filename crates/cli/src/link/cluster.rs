@@ -1,0 +1,94 @@
+//! A superuser's connections to all members of all groups.
+
+use std::time::Duration;
+
+use super::remaining_after;
+use crate::connection::Connection;
+use crate::error::{Error, Result};
+use crate::session::{Node, Session};
+use crate::setup::roles;
+
+/// How long sessions get to end after the connection strings have changed.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(super) struct Member {
+    pub(super) node: Node,
+    pub(super) connection: Connection,
+}
+
+impl Member {
+    pub(super) fn open(session: &Session, node: &Node) -> Result<Member> {
+        let connection = session.login.connect(node)?;
+        Ok(Member {
+            node: node.clone(),
+            connection,
+        })
+    }
+
+    /// Runs `work`, and names the member in its error.
+    pub(super) fn with<T>(&self, work: impl FnOnce(&Connection) -> Result<T>) -> Result<T> {
+        work(&self.connection).map_err(|error| error.within(&format!("node \"{}\"", self.node.name)))
+    }
+}
+
+pub(super) struct Cluster {
+    pub(super) members: Vec<Member>,
+    /// For each group, its primary in each replicated database, beginning with the first.
+    pub(super) primaries: Vec<Vec<Session>>,
+}
+
+impl Cluster {
+    /// Fails unless every member answers: one that missed the change could not connect afterwards.
+    pub(super) fn open(session: &Session) -> Result<Cluster> {
+        // On a witness this fails, with the reason.
+        session.node(&session.name)?;
+        roles::require_superuser(&session.connection)?;
+        let mut members = Vec::new();
+        for node in &session.nodes {
+            let member = Member::open(session, node).map_err(|error| {
+                Error::new(format!("could not reach node \"{}\"", node.name))
+                    .detail(error.message)
+                    .hint("The command needs every member. Start it, or remove it with \"pg_ha part\".")
+            })?;
+            member.with(roles::require_superuser)?;
+            members.push(member);
+        }
+        let mut primaries = Vec::new();
+        for group in session.groups() {
+            let first = session.move_to_group(group)?.into_primary()?;
+            let mut sessions = first.in_further_databases()?;
+            sessions.insert(0, first);
+            for session in &sessions {
+                roles::require_superuser(&session.connection)?;
+                let sql =
+                    "SELECT node_name FROM ha.status_join WHERE state IN ('waiting', 'joining', 'failed')";
+                if let Some(name) = session.connection.value(sql, &[])? {
+                    return Err(Error::new(format!("node \"{name}\" is joining the cluster"))
+                        .hint("Wait until the join is complete."));
+                }
+            }
+            primaries.push(sessions);
+        }
+        Ok(Cluster { members, primaries })
+    }
+
+    /// Waits for the end of the sessions that fulfil a condition on `pg_stat_activity` and `pg_stat_ssl`. Returns those
+    /// that stay.
+    pub(super) fn await_sessions(&self, condition: &str, role: &str) -> Result<Vec<String>> {
+        let sql = format!(
+            "SELECT pid, application_name FROM pg_stat_activity LEFT JOIN pg_stat_ssl USING (pid) \
+              WHERE usename = $1 AND {condition}"
+        );
+        remaining_after(SESSION_TIMEOUT, || {
+            let mut sessions = Vec::new();
+            for member in &self.members {
+                let rows = member.with(|connection| connection.query(&sql, &[&role]))?;
+                sessions.extend(rows.iter().map(|row| {
+                    let (pid, name) = (row.text("pid"), row.text("application_name"));
+                    format!("process {pid} on {} ({name})", member.node.name)
+                }));
+            }
+            Ok(sessions)
+        })
+    }
+}

@@ -1,0 +1,285 @@
+//! `pg_ha tls`: the certificates of a running cluster.
+
+use std::collections::BTreeSet;
+
+use pg_ha_model::sql::quote_literal;
+use pg_ha_tls::Authority;
+use serde_json::{Value, json};
+
+use super::cluster::{Cluster, Member};
+use super::{announce, connection_strings};
+use crate::certificates::{self, Kind};
+use crate::connection::Connection;
+use crate::error::{Error, Result};
+use crate::session::{Session, Target};
+use crate::{hba, output};
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Action {
+    /// Give every member a certificate, and make the nodes verify each other
+    Enable {
+        /// Replace certificates that pg_ha has not made, such as Debian's self-signed one
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Replace every member's certificate and key now
+    Renew {
+        /// Replace the authority too; clients then need the new root certificate
+        #[arg(long)]
+        authority: bool,
+        /// Do not ask for confirmation
+        #[arg(short, long)]
+        yes: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Show every member's certificate
+    Status {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Print the root certificate, with which clients verify the members
+    Root(Target),
+}
+
+impl Action {
+    pub(crate) fn target(&self) -> &Target {
+        let (Action::Enable { target, .. }
+        | Action::Renew { target, .. }
+        | Action::Status { target, .. }
+        | Action::Root(target)) = self;
+        target
+    }
+}
+
+pub(crate) fn run(session: &Session, action: &Action) -> Result<()> {
+    match action {
+        Action::Enable { force, .. } => enable(session, *force, false),
+        Action::Renew { authority: false, .. } => renew(session),
+        Action::Renew { yes, .. } => {
+            root(session)?;
+            output::confirm(
+                "Clients that verify the members will fail until they have the new root certificate.",
+                *yes,
+            )?;
+            enable(session, false, true)
+        }
+        Action::Status { json, .. } => status(session, *json),
+        Action::Root(_) => root(session).map(|pem| say!("{}", pem.trim_end())),
+    }
+}
+
+fn root(session: &Session) -> Result<String> {
+    let pem = session
+        .connection
+        .value("SELECT pem FROM ha.status_tls WHERE kind = 'root'", &[])?;
+    pem.ok_or_else(|| {
+        Error::new(format!("node \"{}\" has no certificate authority", session.name))
+            .hint("Make one with \"pg_ha tls enable\".")
+    })
+}
+
+fn enable(session: &Session, force: bool, is_new_authority: bool) -> Result<()> {
+    let mut cluster = Cluster::open(session)?;
+    let kinds = cluster
+        .members
+        .iter()
+        .map(|member| member.with(|connection| check(connection, force)));
+    let kinds = kinds.collect::<Result<Vec<Kind>>>()?;
+    // The authority's key must not cross the network in clear text, so a member without TLS begins with one of its own.
+    for (member, _) in cluster
+        .members
+        .iter()
+        .zip(&kinds)
+        .filter(|(_, kind)| **kind == Kind::None)
+    {
+        announce(&format!("turn TLS on for \"{}\"", member.node.name));
+        install(member, None)?;
+    }
+    let mut authorities = Vec::new();
+    for (member, kind) in cluster.members.iter_mut().zip(&kinds) {
+        if let Some(protected) = member.with(certificates::protect)? {
+            member.connection = protected;
+        }
+        let authority = member.with(certificates::read_authority)?;
+        authorities.extend(authority.map(|authority| (*kind != Kind::Managed, authority)));
+    }
+    // The one that was there first is the one that nodes and clients trust.
+    authorities.sort_by_key(|(is_new, authority)| (*is_new, authority.root().not_before));
+    let authority = match authorities.into_iter().next().filter(|_| !is_new_authority) {
+        Some((_, authority)) => authority,
+        None => certificates::new_authority()?,
+    };
+    let mut is_replacing = false;
+    for (member, kind) in cluster.members.iter().zip(&kinds) {
+        let sql = "SELECT FROM ha.status_tls WHERE pem = $1";
+        let is_trusted = member.with(|connection| connection.exists(sql, &[&authority.root_pem()]))?;
+        is_replacing |= *kind == Kind::Own || *kind == Kind::Managed && !is_trusted;
+    }
+    if is_replacing {
+        announce("let the nodes accept any certificate meanwhile");
+        set_sslmode(&cluster, "require")?;
+    }
+    announce("give every member the cluster's authority and a certificate");
+    for member in &cluster.members {
+        install(member, Some(&authority))?;
+    }
+    announce("make the nodes verify each other");
+    set_sslmode(&cluster, "verify-full").map_err(|error| {
+        match error.to_string().contains("does not match host name") {
+            true => {
+                error.hint("Add that name to ha.tls_names on the member, reload, and run this command again.")
+            }
+            false => error,
+        }
+    })?;
+    require_tls(&cluster)?;
+    status(session, false)
+}
+
+fn set_sslmode(cluster: &Cluster, mode: &str) -> Result<()> {
+    connection_strings::change(
+        cluster,
+        &[("sslmode", Some(mode)), ("sslrootcert", None), ("sslcrl", None)],
+    )
+}
+
+/// What certificate the member has. Fails if it cannot get one from the cluster's authority.
+fn check(connection: &Connection, force: bool) -> Result<Kind> {
+    // A missing view gives the error that asks for an update of the extension.
+    connection.execute("SELECT FROM ha.status_tls", &[])?;
+    let sql = "SELECT name FROM pg_settings WHERE name IN ('ssl', 'ssl_cert_file', 'ssl_key_file') \
+                  AND source = 'command line'";
+    if let Some(name) = connection.value(sql, &[])? {
+        return Err(Error::new(format!(
+            "cannot change \"{name}\", which is on the server's command line"
+        ))
+        .hint("Restart the server without it."));
+    }
+    match certificates::kind(connection)? {
+        Kind::Own if !force => Err(Error::new("the server has a certificate that pg_ha has not made")
+            .detail(format!("It is \"{}\".", connection.value("SHOW ssl_cert_file", &[])?.unwrap_or_default()))
+            .hint("With --force the server stops using it. Clients that verify it then need the new root certificate.")),
+        kind => Ok(kind),
+    }
+}
+
+fn install(member: &Member, authority: Option<&Authority>) -> Result<()> {
+    let hosts = member
+        .node
+        .host()
+        .split(',')
+        .filter(|host| pg_ha_tls::is_valid_name(host));
+    let hosts = hosts.collect::<Vec<_>>().join(",");
+    member.with(|connection| {
+        let sql = "SELECT ha.tls_install(string_to_array($1, ','), $2)";
+        connection.execute(sql, &[&hosts, &authority.map(Authority::to_pem)])?;
+        for (name, value) in certificates::SETTINGS {
+            if connection.exists("SELECT WHERE current_setting($1) <> $2", &[&name, &value])? {
+                connection.execute(
+                    &format!("ALTER SYSTEM SET {name} = {}", quote_literal(value)),
+                    &[],
+                )?;
+            }
+        }
+        connection.reload()?;
+        match certificates::kind(connection)? {
+            Kind::Managed => Ok(()),
+            _ => Err(Error::new("the server has not loaded its certificate")
+                .hint("Its log names the error in its configuration files.")),
+        }
+    })
+}
+
+/// Ends the admission of clear text, once the nodes have stopped using it.
+fn require_tls(cluster: &Cluster) -> Result<()> {
+    announce("require TLS from the nodes in pg_hba.conf");
+    let dsns = connection_strings::all(cluster)?;
+    let roles: BTreeSet<&str> = dsns.iter().filter_map(|dsn| dsn.get("user")).collect();
+    for role in roles {
+        let condition = "NOT ssl AND pg_stat_activity.client_addr IS NOT NULL AND application_name LIKE 'pg_ha%' \
+                         AND application_name <> 'pg_ha command'";
+        let remaining = cluster.await_sessions(condition, role)?;
+        if !remaining.is_empty() {
+            output::warn(&format!(
+                "these sessions stay in clear text until they end: {}",
+                remaining.join(", ")
+            ));
+        }
+    }
+    cluster
+        .members
+        .iter()
+        .try_for_each(|member| member.with(hba::require_tls))
+}
+
+fn renew(session: &Session) -> Result<()> {
+    // On a witness this fails, with the reason.
+    session.node(&session.name)?;
+    let mut failures = Vec::new();
+    for node in &session.nodes {
+        let renewed = Member::open(session, node).and_then(|member| {
+            member.connection.execute("SELECT ha.tls_renew()", &[])?;
+            member.connection.reload()
+        });
+        match renewed {
+            Ok(()) => output::step(&format!("  {}: renewed", node.name)),
+            Err(error) => failures.push(format!("{}: {}", node.name, error.message)),
+        }
+    }
+    match failures.is_empty() {
+        true => status(session, false),
+        false => Err(Error::new("could not renew the certificate of every member")
+            .detail(failures.join("\n"))
+            .hint("A member that is down renews its own when that is due. \"pg_ha tls enable\" makes the first.")),
+    }
+}
+
+fn status(session: &Session, json: bool) -> Result<()> {
+    session.node(&session.name)?;
+    let sql = "SELECT managed, file, issuer, names, valid_until, days_left FROM ha.status_tls WHERE kind = 'server'";
+    let mut rows = Vec::new();
+    for node in &session.nodes {
+        let found = Member::open(session, node).and_then(|member| member.connection.objects(sql, &[]));
+        let mut row = match found.map(|rows| rows.into_iter().next()) {
+            Ok(Some(row)) => row,
+            Ok(None) => json!({"note": "ssl is off"}),
+            Err(error) => json!({"note": error.message}),
+        };
+        row["node_name"] = node.name.as_str().into();
+        row["sslmode"] = node.dsn.get("sslmode").unwrap_or("prefer").into();
+        if let Some(names) = row["names"].as_array().filter(|_| !json) {
+            row["names"] = names
+                .iter()
+                .filter_map(Value::as_str)
+                .collect::<Vec<_>>()
+                .join(" ")
+                .into();
+        }
+        rows.push(row);
+    }
+    let columns = [
+        ("node_name", "Node"),
+        ("sslmode", "Nodes connect with"),
+        ("days_left", "Days left"),
+        ("issuer", "Issuer"),
+        ("names", "Names"),
+        ("note", "Note"),
+    ];
+    output::print_rows(&rows, json, &columns, "");
+    let file = session
+        .connection
+        .value("SELECT file FROM ha.status_tls WHERE kind = 'root'", &[])?;
+    if let Some(file) = file.filter(|_| !json) {
+        say!(
+            "\nThe root certificate is {file} on {}; \"pg_ha tls root\" prints it.",
+            session.name
+        );
+    }
+    Ok(())
+}
