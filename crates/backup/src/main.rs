@@ -15,6 +15,7 @@ mod recovery;
 mod restore;
 mod survey;
 mod timeline;
+mod unpack;
 mod verify;
 
 use std::path::PathBuf;
@@ -85,6 +86,9 @@ enum Command {
         #[arg(long, value_parser = driver::parse)]
         driver: Option<Driver>,
     },
+    /// Unpacks the newest backup and prints a restore_command, for pg_ha standby --from-backup
+    #[command(hide = true)]
+    Unpack(unpack::Options),
     /// Runs a job of the backup worker
     #[command(hide = true)]
     Job { request: String },
@@ -124,6 +128,11 @@ fn list(location: &str, driver: Option<Driver>) -> Result<bool> {
     Ok(true)
 }
 
+fn unpack(options: unpack::Options) -> Result<bool> {
+    println!("{}", unpack::run(options)?);
+    Ok(true)
+}
+
 fn main() -> ExitCode {
     let (result, failure) = match Arguments::parse().command {
         Command::WalPush { place, path } => (push(place, path), 1),
@@ -135,6 +144,7 @@ fn main() -> ExitCode {
         } => (fetch(place, &name, path, recovery), ABORT_RECOVERY),
         Command::Restore(options) => (restore::run(&options).map(|()| true), 1),
         Command::List { from, driver } => (list(&from, driver), 1),
+        Command::Unpack(options) => (unpack(options), 1),
         Command::Job { request } => (job::run(&request), 1),
     };
     match result {

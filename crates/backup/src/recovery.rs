@@ -72,25 +72,7 @@ fn end_of_replay(data: &Path) -> Result<u64> {
 impl Recovery<'_> {
     /// `timeline` defaults to the newest, and `label` to the last backup before the goal.
     pub(crate) fn run(&self, goal: &Goal, timeline: Option<u32>, label: Option<&str>) -> Result<Recovered> {
-        let mut backups = self.store.restorable()?;
-        if let Some(label) = label {
-            backups.retain(|backup| backup.label == label);
-            if backups.is_empty() {
-                let message =
-                    format!("backup {label} is not in the repository, or its WAL is not in the archive");
-                return Err(Error::new(message).hint("\"pg_ha backup list --from\" shows the labels."));
-            }
-        } else {
-            let damaged = survey::damaged(self.store, &backups)?;
-            // If none is whole, unpacking one names the file.
-            if damaged.len() < backups.len() {
-                backups.retain(|backup| !damaged.contains(&backup.label));
-                for label in damaged {
-                    self.progress
-                        .step(&format!("warning: files of backup {label} are missing"));
-                }
-            }
-        }
+        let backups = self.candidates(label)?;
         let newest = self.store.newest_segment()?;
         let history = timeline::history(self.store, &backups, timeline, newest.as_deref())?;
         let choose = |target| plan::choose(&backups, &history, target).map_err(no_backup);
@@ -111,6 +93,37 @@ impl Recovery<'_> {
             self.unpack(backup)?;
         }
         self.replay(backup, history, target, newest.as_deref())
+    }
+
+    /// Unpacks the backup from which [`Recovery::run`] would restore everything, and replays nothing.
+    pub(crate) fn unpack_newest(&self) -> Result<()> {
+        let (backups, newest) = (self.candidates(None)?, self.store.newest_segment()?);
+        let history = timeline::history(self.store, &backups, None, newest.as_deref())?;
+        self.unpack(plan::choose(&backups, &history, Target::End).map_err(no_backup)?)
+    }
+
+    /// The backup with this label, or all that are whole.
+    fn candidates(&self, label: Option<&str>) -> Result<Vec<Backup>> {
+        let mut backups = self.store.restorable()?;
+        if let Some(label) = label {
+            backups.retain(|backup| backup.label == label);
+            if backups.is_empty() {
+                let message =
+                    format!("backup {label} is not in the repository, or its WAL is not in the archive");
+                return Err(Error::new(message).hint("\"pg_ha backup list --from\" shows the labels."));
+            }
+        } else {
+            let damaged = survey::damaged(self.store, &backups)?;
+            // If none is whole, unpacking one names the file.
+            if damaged.len() < backups.len() {
+                backups.retain(|backup| !damaged.contains(&backup.label));
+                for label in damaged {
+                    self.progress
+                        .step(&format!("warning: files of backup {label} are missing"));
+                }
+            }
+        }
+        Ok(backups)
     }
 
     fn unpack(&self, backup: &Backup) -> Result<()> {

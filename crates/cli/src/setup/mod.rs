@@ -4,6 +4,7 @@
 //! so the same command continues after an interruption. A server that has become a member is never reconfigured.
 
 pub(crate) mod database;
+mod from_backup;
 pub(crate) mod init;
 pub(crate) mod join;
 mod local;

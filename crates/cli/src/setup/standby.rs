@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::MemberOptions;
+use super::from_backup::{self, Repository};
 use super::local::{self, Found, Local};
 use super::source::Source;
 use crate::connection::{self, Connection};
@@ -23,6 +24,9 @@ pub(crate) struct Options {
     /// Preference in a failover, from 0 (never) to 1000
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(..=1000))]
     priority: u16,
+    /// Take the data from the group's newest backup and its WAL archive, instead of from the primary
+    #[arg(long)]
+    from_backup: bool,
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
@@ -36,6 +40,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         Some(server) => require_standby_of(server, &source)?,
         None => require_space(&found.path, source.connection())?,
     }
+    let repository = options.from_backup.then(|| Repository::of(&source)).transpose()?;
     let inherited = source.settings(false)?;
     let local = Local::plan(
         common,
@@ -47,12 +52,23 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     )?;
     let registered = source.check_newcomer(&local, true)?;
     let networks = source.admit(&local)?;
-    let slot = (local.found.server.is_none() && !common.dry_run).then(|| retain_wal(source.connection()));
-    local.prepare(
-        &format!("take a base backup of \"{}\"", source.node.name),
-        |staging| base_backup(&local, &source, staging),
-        |text| hba::with_networks(text, &source.database, &networks),
-    )?;
+    // The archive has the WAL that follows a backup.
+    let copies = local.found.server.is_none() && repository.is_none() && !common.dry_run;
+    let slot = copies.then(|| retain_wal(source.connection()));
+    let what = match &repository {
+        Some(repository) => format!("unpack the newest backup of {}", repository.location),
+        None => format!("take a base backup of \"{}\"", source.node.name),
+    };
+    let fill = |staging: &Path| {
+        match &repository {
+            Some(repository) => repository.unpack(&local, &source, staging)?,
+            None => base_backup(&local, &source, staging)?,
+        }
+        make_standby(&source, staging)
+    };
+    local.prepare(&what, fill, |text| {
+        hba::with_networks(text, &source.database, &networks)
+    })?;
     source.share_passwords(&local)?;
     // Only now: a backup that fails leaves no member behind, whose slot would retain WAL.
     if !registered {
@@ -81,7 +97,9 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let sql = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots \
                 WHERE slot_name = $1 AND active_pid = pg_backend_pid()";
     source.connection().execute(sql, &[&slot.flatten()])?;
-    show_group(&source.session, &local.server()?)
+    let server = local.server()?;
+    from_backup::finish(&server)?;
+    show_group(&source.session, &server)
 }
 
 /// Creates a temporary slot, and returns its name. Until the standby has its own, any checkpoint, such as that of
@@ -99,6 +117,7 @@ pub(super) fn resume(found: &Found, options: &MemberOptions) -> Result<()> {
             server.parameters(&server.setting("ha.database").unwrap_or_default())?,
         )?;
         wait_for_member(&mut session, &options.server.name)?;
+        from_backup::finish(server)?;
         show_group(&session, server)
     })?;
     Ok(())
@@ -154,21 +173,24 @@ pub(super) fn wait_for_member(session: &mut Session, name: &str) -> Result<()> {
     })
 }
 
-/// An existing data directory is adopted only if it is a standby of this very cluster.
-fn require_standby_of(server: &Server, source: &Source) -> Result<()> {
-    let path = &server.data_directory;
-    // The system identifier is the first field of pg_control.
+/// Whether a data directory has the system identifier of the source's.
+pub(super) fn is_copy_of(path: &Path, source: &Source) -> Result<bool> {
+    // It is the first field of pg_control.
     let control = std::fs::read(path.join("global/pg_control")).unwrap_or_default();
     let own = control
         .first_chunk()
         .map(|bytes| i64::from_ne_bytes(*bytes).to_string());
-    let theirs = source
-        .connection()
-        .value("SELECT system_identifier FROM pg_control_system()", &[])?;
-    if own == theirs && path.join("standby.signal").exists() {
+    let sql = "SELECT system_identifier FROM pg_control_system()";
+    Ok(own == source.connection().value(sql, &[])?)
+}
+
+/// An existing data directory is adopted only if it is a standby of this very cluster.
+fn require_standby_of(server: &Server, source: &Source) -> Result<()> {
+    let is_copy = is_copy_of(&server.data_directory, source)?;
+    if is_copy && server.data_directory.join("standby.signal").exists() {
         return Ok(());
     }
-    Err(other_server(server).detail(match own == theirs {
+    Err(other_server(server).detail(match is_copy {
         true => "It holds a copy of the cluster that is not a standby.",
         false => "It holds another PostgreSQL server.",
     }))
@@ -207,7 +229,6 @@ fn require_space(path: &Path, source: &Connection) -> Result<()> {
     }
 }
 
-/// Takes the backup, and removes everything from it that describes the primary rather than the data.
 fn base_backup(local: &Local<'_>, source: &Source, staging: &Path) -> Result<()> {
     let mut link = source.link.clone();
     if local.has_authority() && link.get("sslrootcert").is_none() {
@@ -253,6 +274,11 @@ fn base_backup(local: &Local<'_>, source: &Source, staging: &Path) -> Result<()>
         true
     })?;
     progress.finish();
+    Ok(())
+}
+
+/// Removes everything from a copy that describes the primary rather than the data.
+fn make_standby(source: &Source, staging: &Path) -> Result<()> {
     let heading = format!(
         "# The settings of node {:?} when this standby was created.\n",
         source.node.name

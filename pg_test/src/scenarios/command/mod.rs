@@ -3,6 +3,7 @@
 mod bad_input;
 mod databases;
 mod dead_region;
+mod from_backup;
 mod guides;
 mod hosts;
 mod load;
@@ -23,6 +24,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     databases::SCENARIOS,
     tls::SCENARIOS,
     setup::SCENARIOS,
+    from_backup::SCENARIOS,
     run::SCENARIOS,
     members::SCENARIOS,
     dead_region::SCENARIOS,

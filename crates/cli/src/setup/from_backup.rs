@@ -1,0 +1,92 @@
+//! The data of `pg_ha standby --from-backup`: the group's newest backup, and its archive until the standby streams.
+
+use std::path::Path;
+
+use pg_ha_model::{auto_conf, raw_text};
+
+use super::local::Local;
+use super::source::Source;
+use super::standby;
+use crate::error::{Error, Result};
+use crate::server::Server;
+use crate::{directory, output, programs};
+
+const AUTO_CONF: &str = "postgresql.auto.conf";
+/// Ends the `restore_command`, as a comment of the shell, and tells it from the administrator's.
+const MARK: &str = " # until this standby streams";
+
+/// Where a group keeps its backups.
+pub(super) struct Repository {
+    driver: String,
+    pub(super) location: String,
+}
+
+impl Repository {
+    pub(super) fn of(source: &Source) -> Result<Repository> {
+        let sql = "SELECT driver, location, last_backup_at FROM ha.status_archive WHERE driver IS NOT NULL";
+        let (rows, group) = (source.connection().query(sql, &[])?, &source.session.group);
+        match rows.iter().next() {
+            None => Err(Error::new(format!("group \"{group}\" takes no backups"))
+                .hint("Configure them with ha.backup_configure(), or leave --from-backup out.")),
+            Some(row) if row.get("last_backup_at").is_none() => {
+                Err(Error::new(format!("group \"{group}\" has no completed backup"))
+                    .hint("Take one with \"pg_ha backup\", or leave --from-backup out."))
+            }
+            Some(row) => Ok(Repository {
+                driver: row.text("driver").to_owned(),
+                location: row.text("location").to_owned(),
+            }),
+        }
+    }
+
+    pub(super) fn unpack(&self, local: &Local<'_>, source: &Source, staging: &Path) -> Result<()> {
+        let mut command = local.programs.command("pg_ha_backup");
+        command.env_remove("PG_HA_BINDIR");
+        command.args([
+            "unpack",
+            "--driver",
+            &self.driver,
+            &format!("--from={}", self.location),
+        ]);
+        command.arg("--pgdata").arg(staging);
+        command
+            .arg("--tablespaces")
+            .arg(directory::with_suffix(&local.found.path, ".tablespaces"));
+        let restore_command = programs::run_with_progress(&mut command, |line| {
+            let is_progress = !line.starts_with("pg_ha: error") && !line.starts_with("pg_ha: hint");
+            if is_progress {
+                output::step(&format!("  {}", line.trim_start_matches("pg_ha: ")));
+            }
+            is_progress
+        })?;
+        if !standby::is_copy_of(staging, source)? {
+            return Err(Error::new(format!(
+                "the backups in \"{}\" are those of another cluster",
+                self.location
+            ))
+            .hint("This host must see the same repository there as the group's members."));
+        }
+        // The backup has the settings of its time.
+        let sql = "SELECT encode(pg_read_binary_file($1, 0, 1 << 28, true), 'hex')";
+        let current = source.connection().bytes(sql, &[&AUTO_CONF])?;
+        let restore_command = format!("{restore_command}{MARK}");
+        let text = auto_conf::change(
+            &raw_text::decode(&current),
+            &[("restore_command", Some(&restore_command))],
+        );
+        directory::write_file(&staging.join(AUTO_CONF), raw_text::encode(&text))
+    }
+}
+
+/// Ends the use of the archive: a standby stops if its `restore_command` fails, as on a repository that has moved.
+pub(super) fn finish(server: &Server) -> Result<()> {
+    if !server
+        .setting("restore_command")
+        .is_some_and(|command| command.ends_with(MARK))
+    {
+        return Ok(());
+    }
+    let connection = server.connect("postgres")?;
+    connection.execute("ALTER SYSTEM RESET restore_command", &[])?;
+    connection.reload()
+}

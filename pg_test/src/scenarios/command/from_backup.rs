@@ -1,0 +1,98 @@
+//! Failure story: a standby from the backup is copied from the primary after all, or lacks what was written since.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use testkit::command::trimmed_output;
+
+use super::members::superuser;
+use super::operator::{Operator, refused};
+use super::setup::{application, init};
+use crate::runner::scenario::{Scenario, Stage};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "command_standby_from_backup",
+    "a standby from the backup loads the primary, or cannot bridge the WAL that only the archive has",
+    from_backup,
+)
+.weight(2)
+.full_only()];
+
+fn from_backup(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    init(
+        &user,
+        &["-c", "archive_mode=on", "-c", "log_replication_commands=on"],
+    )?;
+    let standby = || {
+        let mut command = user.setup("standby", "n2", Some("n1"))?;
+        command.arg("--from-backup");
+        Ok::<_, anyhow::Error>(command)
+    };
+    refused(&mut standby()?, 1, "takes no backups")?;
+
+    let (admin, owner) = (superuser(&user, "n1")?, application(&user, "n1")?);
+    let (repository, space) = (user.home.join("backups"), user.home.join("space"));
+    stage.install.private_directory(&repository)?;
+    stage.install.private_directory(&space)?;
+    user.sql(
+        &admin,
+        &format!(
+            "CREATE TABLESPACE space OWNER shop LOCATION '{}'",
+            space.display()
+        ),
+    )?;
+    user.sql(
+        &owner,
+        "CREATE TABLE orders (id serial PRIMARY KEY) TABLESPACE space",
+    )?;
+    user.sql(
+        &admin,
+        &format!(
+            "SELECT ha.backup_configure('directory', '{}')",
+            repository.display()
+        ),
+    )?;
+    user.run("n1", &["backup"])?;
+
+    // The primary no longer has the WAL that follows the backup, and has settings that the backup lacks.
+    let first = user.sql(&admin, "SELECT pg_walfile_name(pg_current_wal_insert_lsn() + 1)")?;
+    user.sql(&admin, "ALTER SYSTEM SET work_mem = '7MB'")?;
+    let is_kept = format!("SELECT count(*) FROM pg_ls_waldir() WHERE name = '{first}'");
+    let mut rows = 0;
+    while rows < 300 || user.sql(&admin, &is_kept)? != "0" {
+        ensure!(rows < 3000, "the primary keeps segment {first}");
+        user.sql(&owner, "INSERT INTO orders SELECT FROM generate_series(1, 100)")?;
+        rows += 100;
+        let last = user.sql(&admin, "SELECT pg_walfile_name(pg_switch_wal())")?;
+        user.wait_for_value(
+            &admin,
+            &format!("SELECT last_archived_wal >= '{last}' FROM pg_stat_archiver"),
+            "t",
+        )?;
+        user.sql(&admin, "CHECKPOINT")?;
+    }
+
+    let copies = || {
+        Ok::<_, anyhow::Error>(
+            fs::read_to_string(user.home.join("n1.log"))?
+                .matches("BASE_BACKUP")
+                .count(),
+        )
+    };
+    let before = copies()?;
+    trimmed_output(&mut standby()?)?;
+    user.sql(&owner, "INSERT INTO orders DEFAULT VALUES")?;
+    let there = superuser(&user, "n2")?;
+    user.wait_for_value(&there, "SELECT count(*) FROM orders", &(rows + 1).to_string())?;
+    ensure!(copies()? == before, "the primary has sent a base backup");
+    let settings = user.sql(
+        &there,
+        "SELECT current_setting('work_mem') || current_setting('restore_command')",
+    )?;
+    ensure!(settings == "7MB", "the standby has the settings {settings:?}");
+
+    user.run("n1", &["switchover", "n2"])?;
+    user.wait_for_value(&there, "INSERT INTO orders DEFAULT VALUES RETURNING true", "t")?;
+    user.wait_for_value(&admin, "SELECT count(*) FROM orders", &(rows + 2).to_string())
+}
