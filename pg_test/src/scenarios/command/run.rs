@@ -268,6 +268,9 @@ fn lost_volume(stage: &Stage) -> Result<()> {
             );
         }
 
+        let encrypted = "SELECT count(*) FROM pg_stat_replication JOIN pg_stat_ssl USING (pid) WHERE ssl";
+        all.await_value(1, encrypted, "2")?;
+
         // The stop waits for a transaction on the member's own router, and then ends that client, but no other.
         let mut own =
             Background::session(&all.user, &all.router(1), "BEGIN; INSERT INTO orders VALUES (2);")?;
