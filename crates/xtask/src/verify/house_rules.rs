@@ -113,7 +113,7 @@ fn is_pure(name: &str) -> bool {
         .strip_prefix("crates/")
         .and_then(|rest| rest.split('/').next());
     folder.is_some_and(|folder| {
-        !["xtask", "testkit", "simulation"].contains(&folder)
+        !["xtask", "testkit", "simulation", "tls"].contains(&folder)
             && !crate::programs::is_program(&crate::layout::repository(), folder)
     })
 }
