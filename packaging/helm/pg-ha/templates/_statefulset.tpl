@@ -35,6 +35,8 @@ spec:
   replicas: {{ .replicas }}
   # No member becomes ready without a majority, so none may wait for another.
   podManagementPolicy: Parallel
+  # In an upgrade, the Services and the primary must count on a member before the next one stops.
+  minReadySeconds: 10
   {{- if not $hasData }}
   # Kubernetes would restart the witness together with a member, and the group would have no majority.
   updateStrategy:
