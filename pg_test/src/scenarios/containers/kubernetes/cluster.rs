@@ -44,7 +44,8 @@ pub(super) fn with_cluster(stage: &Stage, script: impl FnOnce(&Kubernetes) -> Re
     script(&cluster).map_err(|error| {
         let ask = |words: &[&str]| cluster.kubectl(words).unwrap_or_else(|error| error.to_string());
         anyhow!(
-            "{error:#}\n{}\n{}\n{}",
+            "{error:#}\n{}\n{}\n{}\n{}",
+            stage.take_measured().join("\n"),
             ask(&["get", "pods", "--output=wide"]),
             ask(&["events", "--types=Warning"]),
             cluster.container_logs(LOG_LINES)

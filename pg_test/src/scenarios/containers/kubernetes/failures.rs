@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use serde_json::json;
 
 use super::cluster::with_cluster;
 use super::load::{Event, Load};
@@ -13,7 +14,7 @@ use crate::runner::scenario::Stage;
 
 pub(super) fn lost_pods(stage: &Stage) -> Result<()> {
     with_cluster(stage, |cluster| {
-        let release = Release::install(cluster, "db", &[])?;
+        let release = Release::install(cluster, "db", &json!({}))?;
         release.await_members(3)?;
         let load = Load::start(stage, &release)?;
 
@@ -35,7 +36,7 @@ pub(super) fn lost_pods(stage: &Stage) -> Result<()> {
         let after = load.check("all pods are deleted", Event::Unplanned, 3)?;
         let is_new = |pod: &Pod| before.iter().all(|old| old.address != pod.address);
         ensure!(after.iter().all(is_new), "an address was used again: {after:?}");
-        Ok(())
+        load.finish()
     })
 }
 

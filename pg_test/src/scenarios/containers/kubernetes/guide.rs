@@ -12,6 +12,14 @@ use super::release::{Release, await_value, eventually};
 use crate::harness::wait::Probe;
 use crate::runner::scenario::Stage;
 
+/// With the root certificate that the guide has saved.
+const VERIFIED_LOGINS: &str = r#"
+kubectl get configmap db-root -o 'jsonpath={.data.root\.crt}' | kubectl exec -i db-1 -- bash -ec '
+  cat >/tmp/root.crt
+  export PGPASSWORD=$(cat "$POSTGRES_PASSWORD_FILE") PGSSLMODE=verify-full PGSSLROOTCERT=/tmp/root.crt
+  for host in db-rw db-rw.shop.svc db-ro.shop.svc.cluster.local; do psql -h $host -c "TABLE orders"; done'
+"#;
+
 /// The `sh` blocks that have not run yet, each with its heading.
 struct Guide<'a> {
     cluster: &'a Kubernetes,
@@ -46,7 +54,6 @@ impl<'a> Guide<'a> {
     }
 }
 
-/// The guide's first sections are about the release `db`, and its last about `eu`. One scenario runs all of them.
 pub(super) fn commands(stage: &Stage) -> Result<()> {
     with_cluster(stage, |cluster| {
         let mut guide = Guide::read(cluster)?;
@@ -57,6 +64,9 @@ pub(super) fn commands(stage: &Stage) -> Result<()> {
         let (read_write, read_only) = (db.service("rw")?, db.service("ro")?);
         guide.section("Connect")?;
         await_value(&read_only, "SELECT pg_is_in_recovery() FROM orders", "true")?;
+
+        guide.section("Certificates")?;
+        run(cluster.command("bash").args(["-ec", VERIFIED_LOGINS]))?;
 
         guide.section("Change settings or the image")?;
         await_value(&read_write, "SELECT current_setting('shared_buffers')", "256MB")?;
@@ -105,6 +115,6 @@ pub(super) fn commands(stage: &Stage) -> Result<()> {
 
         let left: Vec<&String> = guide.blocks.iter().map(|block| &block.0).collect();
         ensure!(left.is_empty(), "these sections were not run: {left:?}");
-        Ok(())
+        load.finish()
     })
 }

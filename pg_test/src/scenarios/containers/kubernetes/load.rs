@@ -1,5 +1,6 @@
 //! TPC-B through a Service, by clients that reconnect and know which of their transactions were acknowledged.
 
+use std::cell::RefCell;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
@@ -71,6 +72,8 @@ pub(super) struct Load<'a> {
     stage: &'a Stage,
     release: &'a Release<'a>,
     shared: Arc<Shared>,
+    /// Transactions that planned events have failed. They do not keep later events from being tested.
+    complaints: RefCell<Vec<String>>,
 }
 
 impl<'a> Load<'a> {
@@ -87,6 +90,7 @@ impl<'a> Load<'a> {
             stage,
             release,
             shared,
+            complaints: RefCell::default(),
         };
         load.await_progress()?;
         load.shared.record().period = Period::default();
@@ -108,7 +112,7 @@ impl<'a> Load<'a> {
 
     /// Waits for a whole group after an event, checks every member's rows, and records what the clients have seen.
     pub(super) fn check(&self, what: &str, event: Event, members: usize) -> Result<Vec<Pod>> {
-        let check = || {
+        let check = || -> Result<Vec<Pod>> {
             let pods = self.release.await_members(members)?;
             self.await_progress()?;
             let acknowledged = self.shared.record().acknowledged.clone();
@@ -124,15 +128,24 @@ impl<'a> Load<'a> {
                 period.closed,
                 period.refused
             );
-            ensure!(
-                event == Event::Unplanned || period.failures.is_empty(),
-                "{report}: {:?}",
-                period.failures
-            );
+            if event == Event::Planned && !period.failures.is_empty() {
+                let complaint = format!("{what}: {:?}", period.failures);
+                self.complaints.borrow_mut().push(complaint);
+            }
             self.stage.measured(format!("{what}: {report}"));
             Ok(pods)
         };
         check().with_context(|| what.to_owned())
+    }
+
+    pub(super) fn finish(self) -> Result<()> {
+        let complaints = self.complaints.take();
+        ensure!(
+            complaints.is_empty(),
+            "transactions have failed:\n{}",
+            complaints.join("\n")
+        );
+        Ok(())
     }
 }
 

@@ -7,6 +7,7 @@ mod failures;
 mod guide;
 mod load;
 mod release;
+mod secrets;
 mod upgrades;
 
 use anyhow::Result;
@@ -20,14 +21,14 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         failures::lost_pods,
     ),
     on_kubernetes(
-        "kube_scaling",
-        "scaling fails a transaction, or leaves the group waiting for members that are gone",
-        upgrades::scaling,
+        "kube_upgrades",
+        "a new size, image or setting fails a transaction, or leaves votes behind or a member that cannot start",
+        upgrades::size_image_and_settings,
     ),
     on_kubernetes(
-        "kube_rolling_upgrade",
-        "a new image or setting fails a transaction, or leaves a member that cannot start",
-        upgrades::rolling,
+        "kube_own_secrets",
+        "a release ignores the user's password, certificate, script or backup configuration",
+        secrets::own,
     ),
     on_kubernetes(
         "kube_guide",

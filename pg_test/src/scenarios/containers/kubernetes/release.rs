@@ -71,13 +71,17 @@ pub(super) struct Release<'a> {
 }
 
 impl<'a> Release<'a> {
-    /// `values` are as for `helm --set`.
-    pub(super) fn install(cluster: &'a Kubernetes, name: &'a str, values: &[&str]) -> Result<Self> {
+    pub(super) fn install(cluster: &'a Kubernetes, name: &'a str, values: &Value) -> Result<Self> {
+        std::fs::write(cluster.directory().join("values.json"), values.to_string())?;
         let mut helm = cluster.command("helm");
-        helm.args(["install", name, CHART, "--set-string"]);
-        helm.arg(format!("image.repository={REPOSITORY},image.tag={TAG}"));
-        run(helm.args(values.iter().flat_map(|value| ["--set", value])))?;
-        Self::find(cluster, name, &format!("{name}-superuser"))
+        helm.args(["install", name, CHART, "--values=values.json", "--set-string"]);
+        run(helm.arg(format!("image.repository={REPOSITORY},image.tag={TAG}")))?;
+        let generated = format!("{name}-superuser");
+        Self::find(
+            cluster,
+            name,
+            values["auth"]["existingSecret"].as_str().unwrap_or(&generated),
+        )
     }
 
     /// One that is installed, with the password in this Secret.

@@ -1,15 +1,16 @@
 //! `helm upgrade` under load. It must fail no transaction, restart no pod without need, and leave no vote behind.
 
 use anyhow::{Result, ensure};
+use serde_json::json;
 
 use super::cluster::{NEXT_TAG, with_cluster};
 use super::load::{Event, Load};
 use super::release::{Release, await_value};
 use crate::runner::scenario::Stage;
 
-pub(super) fn scaling(stage: &Stage) -> Result<()> {
+pub(super) fn size_image_and_settings(stage: &Stage) -> Result<()> {
     with_cluster(stage, |cluster| {
-        let release = Release::install(cluster, "db", &[])?;
+        let release = Release::install(cluster, "db", &json!({}))?;
         let first = release.await_members(3)?;
         let load = Load::start(stage, &release)?;
 
@@ -30,32 +31,29 @@ pub(super) fn scaling(stage: &Stage) -> Result<()> {
 
         // Two of five would be no majority.
         release.kill(&release.primary()?)?;
-        load.check("then the primary's pod is killed", Event::Unplanned, 3)
-            .map(drop)
-    })
-}
-
-pub(super) fn rolling(stage: &Stage) -> Result<()> {
-    with_cluster(stage, |cluster| {
-        let release = Release::install(cluster, "db", &[])?;
-        release.await_members(3)?;
-        let load = Load::start(stage, &release)?;
+        load.check("then the primary's pod is killed", Event::Unplanned, 3)?;
 
         release.upgrade(&format!("image.tag=\"{NEXT_TAG}\""))?;
         let pods = load.check("a new image", Event::Planned, 3)?;
         ensure!(pods.iter().all(|pod| pod.image.ends_with(NEXT_TAG)), "{pods:?}");
 
         // A standby needs at least its primary's value, whichever pod restarts first.
-        for connections in ["150", "120"] {
-            release.upgrade(&format!("settings.max_connections={connections}"))?;
-            for pod in load.check(&format!("max_connections = {connections}"), Event::Planned, 3)? {
-                await_value(
-                    &release.server(&pod)?,
-                    "SELECT current_setting('max_connections')",
-                    connections,
-                )?;
-            }
-        }
-        Ok(())
+        release.upgrade("settings.max_connections=150")?;
+        load.check("max_connections is raised", Event::Planned, 3)?;
+        await_connections(&release, "150")?;
+        release.upgrade("settings.max_connections=120")?;
+        load.check("max_connections is lowered", Event::Planned, 3)?;
+        cluster.kubectl(&["exec", "db-0", "--", "pg_ha", "restart"])?;
+        load.check("pg_ha restart applies that", Event::Planned, 3)?;
+        await_connections(&release, "120")?;
+        load.finish()
     })
+}
+
+fn await_connections(release: &Release<'_>, wanted: &str) -> Result<()> {
+    let sql = "SELECT current_setting('max_connections')";
+    release
+        .pods()?
+        .iter()
+        .try_for_each(|pod| await_value(&release.server(pod)?, sql, wanted))
 }
