@@ -205,7 +205,7 @@ impl Input<'_> {
     fn variable(&self, name: &str) -> Option<String> {
         // Kubernetes describes a Service named pg-ha as PG_HA_PORT=tcp://...
         (self.environment)(name)
-            .filter(|value| !value.is_empty() && !(name == "PG_HA_PORT" && value.starts_with("tcp://")))
+            .filter(|value| !(value.is_empty() || name == "PG_HA_PORT" && value.starts_with("tcp://")))
     }
 
     fn text(&self, option: &Option<String>, variable: &str) -> Option<String> {

@@ -7,10 +7,15 @@ use super::children::{self, Child};
 use super::options::{Address, Member};
 use super::volume::Volume;
 use super::{log, monitor, peers, router};
+use crate::connection::Connection;
 use crate::error::{Cause, Error, Result};
 use crate::output;
 use crate::server::Server;
 use crate::session::{self, POLL_INTERVAL};
+
+/// Just after a change of primary, the standbys need a moment before one can take over again.
+const CANDIDATE_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY: Duration = Duration::from_millis(500);
 
 /// Each step is cut short by its timeout, by a second signal and by the server's end.
 pub(super) fn prepare(member: &Arc<Member>, volume: &Volume, postmaster: &mut Child) {
@@ -56,37 +61,57 @@ fn hand_over(member: &Member, server: &Server) -> Result<()> {
     let Ok(connection) = monitor::connect(member, server) else {
         return Ok(());
     };
-    if !connection.exists("SELECT FROM ha.status WHERE is_local AND role = 'primary'", &[])? {
-        return Ok(());
-    }
-    let sql = "SELECT e.node_name FROM ha.explain_failover() e JOIN ha.status s USING (node_name) \
-                WHERE e.eligible AND NOT s.is_local ORDER BY e.priority DESC, e.bytes_behind, e.node_name";
-    // The group may have grown since this member got its list of peers.
-    let nodes = session::read_nodes(&connection)?;
-    let (mut names, mut addresses) = (Vec::new(), Vec::new());
-    for row in connection.query(sql, &[])?.iter() {
-        let node = nodes.iter().find(|node| node.name == row.text("node_name"));
-        if let Some((node, Ok(address))) = node.map(|node| (node, Address::parse(&node.address(), 5432))) {
-            names.push(&node.name);
-            addresses.push(address);
-        }
-    }
-    let mut failure: Option<Error> = None;
-    for (name, (address, answer)) in names.into_iter().zip(peers::ask(&addresses)) {
-        if !answer.is_ok_and(|report| report.is_ready) {
-            continue;
-        }
-        log(&format!("switching over to node \"{name}\""));
-        match connection.execute("SELECT ha.switchover($1)", &[name]) {
-            Err(error) if error.cause != Cause::ConnectionLost => failure = Some(error),
-            _ => {
-                // Until then the successor may still need this server's last WAL, or its vote.
-                while peers::fetch(&address.host, address.own_port()).is_ok_and(|peer| !peer.is_primary) {
-                    std::thread::sleep(POLL_INTERVAL);
+    let began = Instant::now();
+    while connection.exists("SELECT FROM ha.status WHERE is_local AND role = 'primary'", &[])? {
+        let standbys = standbys(&connection)?;
+        let addresses: Vec<Address> = standbys.iter().map(|(_, address)| address.clone()).collect();
+        let mut failure = Error::new("every standby is down or stopping");
+        let mut has_candidate = false;
+        for ((name, address), (_, answer)) in standbys.iter().zip(peers::ask(&addresses)) {
+            let Some(report) = answer.ok().filter(|report| !report.is_stopping) else {
+                continue;
+            };
+            has_candidate = true;
+            if !report.is_ready {
+                failure = Error::new(format!("node \"{name}\" is not ready"));
+                continue;
+            }
+            log(&format!("switching over to node \"{name}\""));
+            match connection.execute("SELECT ha.switchover($1)", &[name]) {
+                Err(error) if error.cause != Cause::ConnectionLost => failure = error,
+                _ => {
+                    // Until then the successor may still need this server's last WAL, or its vote.
+                    while peers::fetch(&address.host, address.own_port()).is_ok_and(|peer| !peer.is_primary) {
+                        std::thread::sleep(POLL_INTERVAL);
+                    }
+                    return Ok(());
                 }
-                return Ok(());
             }
         }
+        if standbys.is_empty() {
+            break;
+        }
+        if !has_candidate || began.elapsed() > CANDIDATE_TIMEOUT {
+            return Err(failure);
+        }
+        std::thread::sleep(RETRY);
     }
-    failure.map_or(Ok(()), Err)
+    Ok(())
+}
+
+/// The standbys that may become primary, the best first. They come from the catalog, since the group may have grown
+/// after this member got its list of peers. A switchover, unlike a failover, does not need one that is eligible.
+fn standbys(connection: &Connection) -> Result<Vec<(String, Address)>> {
+    let sql = "SELECT e.node_name FROM ha.explain_failover() e JOIN ha.status s USING (node_name) \
+                 JOIN ha.nodes n USING (node_name) \
+                WHERE s.role <> 'witness' AND e.priority > 0 AND NOT s.is_local \
+                  AND (n.options ->> 'nofailover')::boolean IS NOT TRUE \
+                ORDER BY e.eligible DESC, e.priority DESC, e.bytes_behind, e.node_name";
+    let nodes = session::read_nodes(connection)?;
+    let rows = connection.query(sql, &[])?;
+    let standbys = rows.iter().filter_map(|row| {
+        let node = nodes.iter().find(|node| node.name == row.text("node_name"))?;
+        Some((node.name.clone(), Address::parse(&node.address(), 5432).ok()?))
+    });
+    Ok(standbys.collect())
 }
