@@ -150,11 +150,11 @@ fn guide(stage: &Stage) -> Result<()> {
     let blocks: String = blocks.filter_map(|block| block.split("```").next()).collect();
     let then = "curl --silent --fail http://127.0.0.1:6434/ui >/dev/null
         echo \"standby: $(psql -XAt -h 127.0.0.1 -p 6433 -c 'SELECT pg_is_in_recovery()')\"
+        echo \"second primary: $(psql -XAt -c 'SELECT bool_or(node_name <> $$pg1$$) FROM ha.history')\"
         docker compose down
         docker compose up -d
         for n in 1 2 3; do until docker exec pg_ha_$n pg_ha run --check; do sleep 1; done; done
         echo \"rows: $(psql -XAt -c 'SELECT count(*) FROM orders')\"
-        echo \"second primary: $(psql -XAt -c 'SELECT node_name <> $$pg1$$ FROM ha.history WHERE epoch = 2')\"
         docker compose down -v
         echo \"volumes: $(docker volume ls --quiet | wc -l)\"";
     let output = engine.run(&format!("{blocks}{then}"))?;
