@@ -366,8 +366,10 @@ fn resize(stage: &Stage) -> Result<()> {
         // These two never hear of their removal, and one believes that it is the primary.
         switch_to("n5")?;
         all.await_ready(&five)?;
-        all.kill(5)?;
+        // One after the other: a commit might be on these two alone, and then nobody is promoted.
         all.kill(4)?;
+        prune(&[1, 2, 3, 5])?;
+        all.kill(5)?;
         prune(&three)?;
         all.await_value(1, "SELECT count(*) FROM ha.status", "3")?;
         all.sql(1, "INSERT INTO orders DEFAULT VALUES")?;
