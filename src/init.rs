@@ -47,6 +47,7 @@ extern "C-unwind" fn _PG_init() {
         );
         settings::register();
         recovery_settings::raise_at_start();
+        tls::repair_at_start();
     }
     xact::register();
     clock::register();

@@ -99,6 +99,17 @@ pub(crate) fn renew(names: &[String], at_once: bool, lock_timeout: Duration) -> 
     Ok(true)
 }
 
+/// Replaces a certificate with which the postmaster could not start. Without the authority that error follows.
+pub(crate) fn repair_at_start() {
+    let files = files();
+    if let Some(authority) = files.authority().ok().flatten().filter(|_| !files.is_usable()) {
+        match files.renew(&authority, &guc::tls_names(), now(), true) {
+            Ok(_) => pgrx::log!("pg_ha: replaced this server's certificate, which was not usable"),
+            Err(error) => file_error(error).log(),
+        }
+    }
+}
+
 /// For `ha.tls_renew()`.
 pub(crate) fn renew_now() -> SqlResult<()> {
     if renew(&[], true, LOCK_TIMEOUT)? {

@@ -46,6 +46,11 @@ fn block<'a>(text: &'a str, label: &str) -> Option<&'a str> {
     Some(&rest[..rest.find(&end)? + end.len()])
 }
 
+/// The first private key in a PEM file.
+pub(crate) fn key_in(pem: &str) -> Option<KeyPair> {
+    KeyPair::from_pem(block(pem, "PRIVATE KEY")?).ok()
+}
+
 impl Authority {
     pub fn generate(now: i64) -> Result<Authority, Error> {
         let key = KeyPair::generate()?;
@@ -71,9 +76,8 @@ impl Authority {
     pub fn parse(pem: &str) -> Result<Authority, Error> {
         let root_pem = format!("{}\n", block(pem, "CERTIFICATE").ok_or(Error::NoCertificate)?);
         let root = Certificate::parse(root_pem.as_bytes())?;
-        let key = block(pem, "PRIVATE KEY").and_then(|key| KeyPair::from_pem(key).ok());
-        let key = key.ok_or(Error::NoKey)?;
-        if !root.is_authority_with(key.public_key_raw()) || !root.is_signed_by(&root) {
+        let key = key_in(pem).ok_or(Error::NoKey)?;
+        if !root.is_authority() || !root.has_key(key.public_key_raw()) || !root.is_signed_by(&root) {
             return Err(Error::NoAuthority);
         }
         Ok(Authority { key, root_pem, root })

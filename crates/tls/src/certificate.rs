@@ -60,10 +60,13 @@ impl Certificate {
         both.is_some_and(|(own, root)| own.verify_signature(Some(root.public_key())).is_ok())
     }
 
-    /// Whether it may sign others, and has this public key.
-    pub(crate) fn is_authority_with(&self, public_key: &[u8]) -> bool {
-        decode(&self.der)
-            .is_some_and(|own| own.is_ca() && own.public_key().subject_public_key.as_ref() == public_key)
+    /// Whether it may sign others.
+    pub(crate) fn is_authority(&self) -> bool {
+        decode(&self.der).is_some_and(|own| own.is_ca())
+    }
+
+    pub(crate) fn has_key(&self, public_key: &[u8]) -> bool {
+        decode(&self.der).is_some_and(|own| own.public_key().subject_public_key.as_ref() == public_key)
     }
 }
 

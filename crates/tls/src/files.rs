@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use fs_err as fs;
 use fs_err::os::unix::fs::OpenOptionsExt;
 
-use crate::authority::MEMBER_LIFETIME;
+use crate::authority::{MEMBER_LIFETIME, key_in};
 use crate::{Authority, Certificate, Error, is_valid_name};
 
 /// Why the member's certificate was replaced. It reads as the end of a sentence.
@@ -18,7 +18,7 @@ use crate::{Authority, Certificate, Error, is_valid_name};
 pub enum Renewal {
     #[error("it was asked for")]
     Requested,
-    #[error("it was missing or damaged")]
+    #[error("it was missing, damaged or readable by others")]
     Missing,
     #[error("another authority had issued it")]
     Foreign,
@@ -76,6 +76,15 @@ impl Files {
         Ok(replace(&self.authority_file(), &authority.to_pem())?)
     }
 
+    /// Whether a server can start with the member's file: it has a certificate and its key, which only the owner can read.
+    #[must_use]
+    pub fn is_usable(&self) -> bool {
+        let pem = fs::read_to_string(self.server_file()).unwrap_or_default();
+        let pair = Certificate::parse(pem.as_bytes()).ok().zip(key_in(&pem));
+        pair.is_some_and(|(certificate, key)| certificate.has_key(key.public_key_raw()))
+            && fs::metadata(self.server_file()).is_ok_and(|found| found.permissions().mode() & 0o077 == 0)
+    }
+
     /// Replaces the member's certificate if that is due, or `at_once`. It gets these names and keeps its own: others
     /// may still reach the member by an old one.
     pub fn renew(
@@ -93,6 +102,7 @@ impl Files {
         let lacks = |present: &Certificate, name: &str| is_valid_name(name) && !present.has_name(name);
         let reason = match &present {
             None => Renewal::Missing,
+            Some(_) if !self.is_usable() => Renewal::Missing,
             Some(present) if !present.is_signed_by(authority.root()) => Renewal::Foreign,
             Some(present) if present.not_after - now < MEMBER_LIFETIME / 3 => Renewal::Expiring,
             Some(present) if names.iter().any(|name| lacks(present, name)) => Renewal::NewName,
@@ -158,6 +168,13 @@ mod tests {
         assert!(present().has_name("old") && present().has_name("new"));
         assert_eq!(renew("new", 61, false), Some(Renewal::Expiring));
         assert_eq!(present().not_after, now + 151 * DAY);
+
+        let pem = fs::read_to_string(files.server_file()).unwrap();
+        fs::write(files.server_file(), &pem[..pem.len() - 120]).unwrap();
+        assert_eq!(renew("new", 0, false), Some(Renewal::Missing));
+        fs::set_permissions(files.server_file(), std::fs::Permissions::from_mode(0o644)).unwrap();
+        assert_eq!(renew("new", 0, false), Some(Renewal::Missing));
+        assert!(files.is_usable() && present().has_name("old"));
 
         let foreign = Authority::generate(now).unwrap().issue(&[], now).unwrap();
         fs::write(files.server_file(), foreign).unwrap();
