@@ -141,6 +141,7 @@ fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
     let known = catalog::all()?;
     if !is_further {
         checks.extend(tls::clear_text(&local, &known)?);
+        checks.extend(tls::verification(&local, &known));
     }
     for peer in known
         .iter()

@@ -72,6 +72,11 @@ fn certificate(used: &InUse, root: Option<&Certificate>) -> Check {
             format!("\"{file}\" cannot be renewed: the authority's key is missing or damaged"),
             "Run \"pg_ha tls enable\", which takes the authority from another member.",
         ),
+        _ if is_own && !tls::files().is_usable() => check(
+            false,
+            format!("the key in \"{file}\" is damaged, or readable by others"),
+            hint,
+        ),
         _ if is_own && !root.is_some_and(|root| certificate.is_signed_by(root)) => check(
             false,
             format!("\"{file}\" is from another authority, {}", certificate.issuer),
@@ -88,6 +93,22 @@ fn certificate(used: &InUse, root: Option<&Certificate>) -> Check {
             hint,
         ),
     }
+}
+
+/// None unless pg_ha keeps this server's certificate, and there is another node.
+pub(super) fn verification(local: &Node, known: &[Node]) -> Option<Check> {
+    let is_managed = |used: &InUse| used.kind == "server" && used.managed;
+    let dsn = Conninfo::parse(&local.dsn).ok()?;
+    let mode = dsn.get("sslmode").unwrap_or("prefer");
+    (known.len() > 1 && tls::in_use().iter().any(is_managed)).then(|| {
+        Check::new(
+            "certificate verification",
+            mode.starts_with("verify"),
+            format!("nodes connect to this one with sslmode={mode}"),
+            "sslmode=verify-full",
+            "Run \"pg_ha tls enable\", or repeat the \"pg_ha tls\" command that was interrupted.",
+        )
+    })
 }
 
 /// None if there is no other node. Each server checks the connections that it accepts.
