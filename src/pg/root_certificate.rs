@@ -9,6 +9,8 @@ use std::sync::OnceLock;
 use pg_ha_model::conninfo::{Conninfo, ConninfoError};
 use pg_ha_model::raw_text;
 
+use super::server;
+
 /// Set in the postmaster and inherited by its children.
 static FILE: OnceLock<PathBuf> = OnceLock::new();
 
@@ -23,13 +25,31 @@ pub(crate) fn path() -> Option<String> {
     Some(raw_text::decode(file.as_os_str().as_encoded_bytes()))
 }
 
+/// Whether the administrator has given this server a certificate in place of pg_ha's. The other nodes then get such
+/// certificates too, which the root cannot verify.
+fn is_superseded() -> bool {
+    server::setting("ssl_cert_file").is_some_and(|file| file != pg_ha_tls::SERVER_FILE)
+        && server::setting("ssl").is_some_and(|value| value == "on")
+}
+
 /// Adds the file to the parameters of a connection that this server is about to make.
 pub(crate) fn add_to(conninfo: &mut Conninfo) -> Result<(), ConninfoError> {
     let verifies = conninfo
         .get("sslmode")
         .is_some_and(|mode| mode.starts_with("verify"));
-    match verifies.then(path).flatten() {
-        Some(file) => conninfo.set_default("sslrootcert", &file),
+    match (verifies && conninfo.get("sslrootcert").is_none())
+        .then(path)
+        .flatten()
+    {
+        Some(_) if is_superseded() => conninfo.set("sslmode", "require"),
+        Some(file) => conninfo.set("sslrootcert", &file),
         None => Ok(()),
     }
+}
+
+/// The `sslmode` that [`add_to`] leaves.
+pub(crate) fn sslmode(conninfo: &Conninfo) -> Option<String> {
+    let mut completed = conninfo.clone();
+    add_to(&mut completed).ok()?;
+    completed.get("sslmode").map(str::to_owned)
 }

@@ -339,10 +339,12 @@ fn describe(
 ) -> topology::Member {
     // A DSN may list several addresses of one server.
     let first = |keyword: &str| dsn.get(keyword).and_then(|list| list.split(',').next());
-    let options = ["sslmode", "sslrootcert", "sslcrl"]
+    // Routers of other hosts get these options too, so they must not have the path of our root certificate.
+    let sslmode = pg::root_certificate::sslmode(dsn);
+    let options = ["sslrootcert", "sslcrl"]
         .into_iter()
         .map(|keyword| (keyword, dsn.get(keyword)))
-        .chain([("hostaddr", first("hostaddr"))]);
+        .chain([("sslmode", sslmode.as_deref()), ("hostaddr", first("hostaddr"))]);
     let default_port = if view.is_local { server::port() } else { 5432 };
     topology::Member {
         id: view.node_id,

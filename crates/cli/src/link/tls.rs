@@ -139,7 +139,8 @@ fn enable(session: &Session, force: bool, is_new_authority: bool) -> Result<()> 
         }
     })?;
     require_tls(&cluster)?;
-    status(session, false)
+    // That session has the connection strings of its beginning.
+    status(&session.move_to_group(&session.group)?.into_primary()?, false)
 }
 
 fn set_sslmode(cluster: &Cluster, mode: &str) -> Result<()> {
@@ -243,7 +244,7 @@ fn renew(session: &Session) -> Result<()> {
 fn status(session: &Session, json: bool) -> Result<()> {
     session.node(&session.name)?;
     let sql = "SELECT managed, file, issuer, names, valid_until, days_left FROM ha.status_tls WHERE kind = 'server'";
-    let mut rows = Vec::new();
+    let (has_root, mut rows) = (root(session).is_ok(), Vec::new());
     for node in &session.nodes {
         let found = Member::open(session, node).and_then(|member| member.connection.objects(sql, &[]));
         let mut row = match found.map(|rows| rows.into_iter().next()) {
@@ -252,7 +253,12 @@ fn status(session: &Session, json: bool) -> Result<()> {
             Err(error) => json!({"note": error.message}),
         };
         row["node_name"] = node.name.as_str().into();
-        row["sslmode"] = node.dsn.get("sslmode").unwrap_or("prefer").into();
+        let is_superseded = has_root && row["managed"] == false && node.dsn.get("sslrootcert").is_none();
+        row["sslmode"] = match node.dsn.get("sslmode").unwrap_or("prefer") {
+            "verify-ca" | "verify-full" if is_superseded => "require",
+            mode => mode,
+        }
+        .into();
         if let Some(names) = row["names"].as_array().filter(|_| !json) {
             row["names"] = names
                 .iter()

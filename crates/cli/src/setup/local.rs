@@ -9,6 +9,7 @@ use pg_ha_tls::{Authority, Certificate, Files};
 
 use super::ServerOptions;
 use super::source::Source;
+use crate::certificates::Kind;
 use crate::connection::Connection;
 use crate::directory::{self, Contents, NewDirectory};
 use crate::error::{Cause, Context, Error, Result};
@@ -221,8 +222,10 @@ impl<'a> Local<'a> {
         for (name, value) in &options.settings {
             local.chosen.set(name, value);
         }
-        if let Some(authority) = source.and_then(|source| source.authority.clone()) {
-            local.use_authority(authority)?;
+        match source.and_then(|source| Some((source.authority.clone()?, source.certificate))) {
+            Some((authority, Kind::Managed)) => local.use_authority(authority)?,
+            // The connection strings count on the root certificate, also where it is no longer used.
+            other => local.authority = other.map(|(authority, _)| authority),
         }
         local.check_ports()?;
         password::require_writable_file()?;

@@ -25,15 +25,17 @@ pub(super) struct Source {
     pub(super) major: u32,
     pub(super) database: String,
     pub(super) hba: String,
-    /// None unless the primary's certificate is from it.
     pub(super) authority: Option<Rc<Authority>>,
+    /// The primary's. It may be the user's although the cluster has an authority.
+    pub(super) certificate: Kind,
     /// The saved passwords for the address that the user named.
     saved: Vec<password::Entry>,
 }
 
-/// Reads the primary's authority, if its certificate is from one. The session is then safe for the other secrets too.
+/// Reads the primary's authority, if it has one. The session is then safe for the other secrets too.
 fn take_authority(session: &mut Session) -> Result<Option<Authority>> {
-    if certificates::kind(&session.connection)? != Kind::Managed {
+    let has_root = "SELECT FROM ha.status_tls WHERE kind = 'root'";
+    if certificates::kind(&session.connection)? == Kind::None || !session.connection.exists(has_root, &[])? {
         return Ok(None);
     }
     if let Some(protected) = certificates::protect(&session.connection)? {
@@ -75,6 +77,7 @@ impl Source {
             database: connection.database(),
             hba: hba::read(connection, "hba_file")?,
             authority,
+            certificate: certificates::kind(connection)?,
             saved,
             session,
         })

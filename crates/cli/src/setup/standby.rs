@@ -7,6 +7,7 @@ use super::MemberOptions;
 use super::from_backup::{self, Repository};
 use super::local::{self, Found, Local};
 use super::source::Source;
+use crate::certificates::Kind;
 use crate::connection::{self, Connection};
 use crate::error::{Context, Error, Result};
 use crate::output::{self, Progress};
@@ -234,7 +235,11 @@ fn base_backup(local: &Local<'_>, source: &Source, staging: &Path) -> Result<()>
     if local.has_authority() && link.get("sslrootcert").is_none() {
         // The data directory has no root certificate yet. This file begins with one.
         let root = local.tls_files().authority_file().display().to_string();
-        link = connection::with(&link, &[("sslrootcert", &root)])?;
+        let option = match source.certificate {
+            Kind::Managed => ("sslrootcert", root.as_str()),
+            _ => ("sslmode", "require"),
+        };
+        link = connection::with(&link, &[option])?;
     }
     let mut command = local.programs.command("pg_basebackup");
     if let Some(password) = link.remove("password") {

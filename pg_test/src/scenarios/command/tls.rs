@@ -161,6 +161,16 @@ fn by_default(stage: &Stage) -> Result<()> {
         ))
     })?;
 
+    // A member starts although its certificate is gone.
+    user.crash("w")?;
+    fs::remove_dir_all(user.home.join("w/pg_ha_tls"))?;
+    trimmed_output(user.program("pg_ha").args(["start", "-D", "w"]))?;
+    user.wait_for_value(
+        &admin,
+        "SELECT state FROM ha.status WHERE node_name = 'w'",
+        "running",
+    )?;
+
     // The founder loses its state directory in a crash. It returns by itself, and gets the authority from the others.
     let key = key_line(&user, "n1")?;
     user.crash("n1")?;
@@ -208,7 +218,25 @@ fn own(stage: &Stage) -> Result<()> {
         "makes its own certificates",
     )?;
     ensure!(!user.home.join("n3").exists() && !user.home.join("n3.ha").exists());
-    Ok(())
+
+    // The user goes back to the own certificate, and changes no connection string.
+    for name in ["n1", "n2"] {
+        let there = superuser(&user, name)?;
+        for setting in ["ssl_cert_file", "ssl_key_file"] {
+            user.sql(&there, &format!("ALTER SYSTEM SET {setting} = '{file}'"))?;
+        }
+        user.sql(&there, "SELECT pg_reload_conf()")?;
+    }
+    user.add("standby", "n3", "n1")?;
+    user.add("join", "eu1", "n1")?;
+    user.run("n1", &["switchover", "n2"])?;
+    user.wait_for_value(&application(&user, "n3")?, "SELECT pg_is_in_recovery()", "f")?;
+    user.sql(
+        &application(&user, "n1")?,
+        "CREATE TABLE orders AS SELECT 1 AS id",
+    )?;
+    user.wait_for_value(&superuser(&user, "eu1")?, "SELECT id FROM orders", "1")?;
+    user.wait_for("n1", &["tls", "status"], "eu1 require 4")
 }
 
 fn enable_and_rotate(stage: &Stage) -> Result<()> {
