@@ -12,6 +12,8 @@ use crate::{Certificate, DAY, Error};
 /// Clients keep copies of the root, so it must outlast the cluster.
 const ROOT_LIFETIME: i64 = 30 * 365 * DAY;
 pub(crate) const MEMBER_LIFETIME: i64 = 90 * DAY;
+/// The curve that every client supports.
+const KEY_TYPE: &rcgen::SignatureAlgorithm = &rcgen::PKCS_ECDSA_P256_SHA256;
 /// Every member is also reached from its own host.
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
@@ -53,7 +55,7 @@ pub(crate) fn key_in(pem: &str) -> Option<KeyPair> {
 
 impl Authority {
     pub fn generate(now: i64) -> Result<Authority, Error> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(KEY_TYPE)?;
         let mut root = CertificateParams::default();
         // Clients that trust several clusters find a root by its name, so part of the random key goes there.
         let id = key.public_key_raw().iter().rev().take(6);
@@ -121,7 +123,7 @@ impl Authority {
         // Not `now`: if this host's clock is ahead, the others would refuse the certificate until they got there.
         server.not_before = OffsetDateTime::from_unix_timestamp(self.root.not_before)?;
         server.not_after = OffsetDateTime::from_unix_timestamp(now + MEMBER_LIFETIME)?;
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(KEY_TYPE)?;
         let issuer = Issuer::from_ca_cert_pem(&self.root_pem, &self.key)?;
         Ok(format!(
             "{}{}",
