@@ -31,6 +31,21 @@ impl Member {
     }
 }
 
+/// Two commands would undo each other's steps. An advisory lock of a strict cluster would itself use the nodes' role.
+fn require_alone(connection: &Connection) -> Result<()> {
+    connection.execute("SET application_name = 'pg_ha command: changing links'", &[])?;
+    let sql = "SELECT pid FROM pg_stat_activity JOIN pg_roles ON oid = usesysid \
+                WHERE application_name = current_setting('application_name') AND pid <> pg_backend_pid() AND rolsuper";
+    match connection.value(sql, &[])? {
+        None => Ok(()),
+        Some(pid) => Err(
+            Error::new("another command is changing the connections between the nodes")
+                .detail(format!("Its session is process {pid}."))
+                .hint("Wait until it has ended."),
+        ),
+    }
+}
+
 pub(super) struct Cluster {
     pub(super) members: Vec<Member>,
     /// For each group, its primary in each replicated database, beginning with the first.
@@ -53,6 +68,9 @@ impl Cluster {
             member.with(roles::require_superuser)?;
             members.push(member);
         }
+        members
+            .first()
+            .map_or(Ok(()), |first| first.with(require_alone))?;
         let mut primaries = Vec::new();
         for group in session.groups() {
             let first = session.move_to_group(group)?.into_primary()?;

@@ -318,6 +318,18 @@ fn enable_and_rotate(stage: &Stage) -> Result<()> {
         );
     }
 
+    let other = format!(
+        "{} application_name='pg_ha command: changing links'",
+        superuser(&user, "eu1")?
+    );
+    let other = Background::session(&user, &other, "")?;
+    refused(
+        &mut user.on("n1", &["rotate-password"])?,
+        1,
+        "another command is changing",
+    )?;
+    drop(other);
+
     // Everything that nodes have stored works: for new members, for a new primary, and in the second database.
     user.add("standby", "eu3", "eu1")?;
     user.crash("eu1")?;
