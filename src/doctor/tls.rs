@@ -77,6 +77,11 @@ fn certificate(used: &InUse, root: Option<&Certificate>) -> Check {
             format!("the key in \"{file}\" is damaged, or readable by others"),
             hint,
         ),
+        _ if is_own && root.is_none() => check(
+            false,
+            "the root certificate beside it is missing or damaged".to_owned(),
+            "pg_ha writes it again within a minute, or at a reload.",
+        ),
         _ if is_own && !root.is_some_and(|root| certificate.is_signed_by(root)) => check(
             false,
             format!("\"{file}\" is from another authority, {}", certificate.issuer),
