@@ -130,7 +130,7 @@ pub(super) fn change(cluster: &Cluster, options: &[(&str, Option<&str>)]) -> Res
     Ok(())
 }
 
-/// One string at a time, so that the group keeps its quorum while a member's connections are made anew.
+/// One string at a time, so that the group keeps its quorum while a member reconnects.
 fn set(primary: &Session, stored: &Stored) -> Result<()> {
     let sql = "SELECT ha.node_set($1, 'dsn', $2)";
     primary

@@ -1,4 +1,4 @@
-//! The settings of one start. They are in `pg_ha_run.conf`, which is written anew each time and overrides `pg_ha.conf`.
+//! The settings of one start. They are in `pg_ha_run.conf`, which is rewritten each time and overrides `pg_ha.conf`.
 //! No other member inherits them, so one that the user takes out is gone everywhere.
 
 use std::path::Path;

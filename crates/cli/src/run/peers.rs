@@ -157,7 +157,7 @@ fn decode(text: &str) -> Option<Report> {
     })
 }
 
-/// The report of whoever listens there. The error continues a sentence that begins with the peer.
+/// The report of the member at this address. The error continues a sentence that begins with the peer.
 pub(super) fn fetch(host: &str, port: u16) -> std::result::Result<Report, String> {
     let addresses = (host, port).to_socket_addrs().map_err(|_| "does not resolve")?;
     let connect = |address| TcpStream::connect_timeout(&address, TIMEOUT / 2).ok();
