@@ -185,10 +185,7 @@ impl Recovery<'_> {
             .step(&format!("looking for restore point \"{name}\""));
         let size = Control::read(&self.destination.data)?.segment_size;
         let private = Temporary::new()?;
-        let (path, wanted) = (
-            private.path().join("segment"),
-            Record::RestorePoint(name.as_bytes().to_vec()),
-        );
+        let path = private.path().join("segment");
         let (mut last, mut ends) = (u64::MAX, Vec::new());
         for backup in plan::on_history(backups, history).map_err(no_backup)? {
             let mut scanner = Scanner::default();
@@ -201,7 +198,10 @@ impl Recovery<'_> {
                     break;
                 }
                 let records = scanner.feed(&fs::read(&path)?);
-                let is_wanted = |(lsn, record): &&(u64, Record)| *lsn >= backup.stop_lsn && *record == wanted;
+                let is_wanted = |(lsn, record): &&(u64, Record)| {
+                    *lsn >= backup.stop_lsn
+                        && matches!(record, Record::RestorePoint { name: found, .. } if found == name.as_bytes())
+                };
                 if let Some((lsn, _)) = records.iter().find(is_wanted) {
                     return Ok(*lsn);
                 }

@@ -5,6 +5,7 @@
 //! - [`registry`]: the group's queue of jobs, and the primary's decisions about it.
 //! - [`job`]: the messages between the backup worker and the program `pg_ha_backup`.
 //! - [`plan`]: retention, and the choice of a backup for a recovery target.
+//! - [`restore_point`]: the points to which all groups of a sharded cluster are restored.
 //! - [`wal`], [`scan`]: timelines, file names, and the few WAL records that a restore must know.
 //! - [`stop`]: the record before which a recovery ends.
 //!
@@ -15,6 +16,7 @@ pub mod config;
 pub mod job;
 pub mod plan;
 pub mod registry;
+pub mod restore_point;
 pub mod scan;
 pub mod schedule;
 pub mod stop;

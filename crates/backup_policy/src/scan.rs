@@ -28,8 +28,8 @@ pub enum Record {
     /// A change that stays whether or not its transaction commits: the removal of a database or a tablespace, an update
     /// of a catalog in place, or a new state of a sequence.
     Irreversible,
-    /// `pg_create_restore_point()`, with the name.
-    RestorePoint(Vec<u8>),
+    /// `pg_create_restore_point()`, with its name and time.
+    RestorePoint { name: Vec<u8>, time: i64 },
     /// `CREATE TABLESPACE`.
     Tablespace { oid: u32, path: Vec<u8> },
 }
@@ -121,9 +121,10 @@ fn decode(record: &[u8]) -> Option<Record> {
         (RM_DATABASE, 0x20) | (RM_TABLESPACE, 0x10) | (RM_HEAP, 0x70) | (RM_SEQUENCE, _) => {
             Some(Record::Irreversible)
         }
-        (RM_XLOG, 0x70) if record.get(16)? & 0x80 == 0 => {
-            Some(Record::RestorePoint(text(main_data(record)?.get(8..)?)))
-        }
+        (RM_XLOG, 0x70) if record.get(16)? & 0x80 == 0 => Some(Record::RestorePoint {
+            name: text(main_data(record)?.get(8..)?),
+            time: time(0)?,
+        }),
         (RM_TABLESPACE, 0x00) => {
             let data = main_data(record)?;
             Some(Record::Tablespace {
