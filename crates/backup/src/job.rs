@@ -2,14 +2,16 @@
 
 use std::path::Path;
 
+use pg_ha_backup_policy::config::STATE_VARIABLE;
 use pg_ha_backup_policy::job::{Action, Message, Outcome, Request};
 use pg_ha_backup_policy::plan::{Backup, Inventory};
+use pg_ha_backup_policy::restore_point::{self, KEEP_FROM_FILE};
 
 use crate::driver::{self, Order};
 use crate::error::{Error, Result};
 use crate::progress::{self, Progress};
 use crate::survey::{self, Archive};
-use crate::{config_files, owner, process, verify};
+use crate::{config_files, files, owner, process, verify};
 
 /// Runs a job and prints its outcome. An interrupted job has none.
 pub(crate) fn run(request: &str) -> Result<bool> {
@@ -22,6 +24,22 @@ pub(crate) fn run(request: &str) -> Result<bool> {
     let failed = |Error { message, hint }| Outcome::Failed { message, hint };
     progress::send(&Message::Done(outcome.unwrap_or_else(failed)));
     Ok(succeeded)
+}
+
+/// The time of the newest restore point that all groups of a sharded cluster have archived. However old it is, it must
+/// stay restorable.
+fn keep_from() -> Result<Option<i64>> {
+    let Some(state) = std::env::var_os(STATE_VARIABLE) else {
+        return Ok(None);
+    };
+    let path = Path::new(&state).join(KEEP_FROM_FILE);
+    let parse = |text: String| {
+        let unreadable = || Error::new(format!("could not read a time from file \"{}\"", path.display()));
+        Ok(restore_point::parse_keep_from(&text).ok_or_else(unreadable)? * 1000)
+    };
+    files::if_exists(fs_err::read_to_string(&path))?
+        .map(parse)
+        .transpose()
 }
 
 fn perform(request: &Request) -> Result<Outcome> {
@@ -78,6 +96,7 @@ fn perform(request: &Request) -> Result<Outcome> {
             let backups = &store.list()?;
             let unusable = &with_damaged(backups, unusable)?;
             let cutoff = process::now().saturating_sub(*retention);
+            let cutoff = keep_from()?.map_or(cutoff, |point| point.min(cutoff));
             store.expire(
                 &Inventory {
                     backups,

@@ -2,6 +2,7 @@
 //! the WAL in an isolated server, and prove that the target was reached.
 
 pub(crate) mod fetch;
+pub(crate) mod restore_point;
 pub(crate) mod server;
 
 use std::cell::RefCell;
@@ -11,6 +12,8 @@ use std::path::{Path, PathBuf};
 use fs_err as fs;
 use pg_ha_backup_policy::config::{self, Repository};
 use pg_ha_backup_policy::plan::{self, Backup, Target};
+use pg_ha_backup_policy::restore_point::choice::{NoPoint, Point, Wanted};
+use pg_ha_backup_policy::restore_point::{RESTORED_POINT_FILE, SHARDED_FILE, label, parse_label};
 use pg_ha_backup_policy::scan::{Record, Scanner};
 use pg_ha_backup_policy::stop::{Search, Stop};
 use pg_ha_backup_policy::time;
@@ -18,6 +21,7 @@ use pg_ha_backup_policy::wal::{History, Segment};
 use pg_ha_model::Lsn;
 
 use self::fetch::Journal;
+use self::restore_point::THIS_GROUP_ONLY;
 use self::server::{Control, Server};
 use crate::driver::{Destination, Store};
 use crate::error::{Error, Result};
@@ -43,6 +47,8 @@ pub(crate) struct Recovery<'a> {
     pub(crate) log: &'a Path,
     /// A verification, which may write nowhere but in its destination.
     pub(crate) is_trial: bool,
+    /// Sharded data are recovered to a restore point of their cluster, and to no other target.
+    pub(crate) stops_at_points: bool,
     pub(crate) progress: &'a Progress,
     /// The tablespaces that the WAL creates at their original locations, which were unused.
     pub(crate) replayed_tablespaces: RefCell<Vec<(u32, PathBuf)>>,
@@ -55,6 +61,26 @@ pub(crate) struct Recovered {
     pub(crate) lsn: u64,
     /// The transactions from this one on began after the backup.
     pub(crate) first_xid: u32,
+    /// The restore point of a sharded cluster at which it stopped.
+    pub(crate) point: Option<Point>,
+}
+
+/// What a repository offers to a recovery.
+struct Source {
+    backups: Vec<Backup>,
+    history: History,
+    /// The name of the archive's last segment, if the driver can tell.
+    newest: Option<String>,
+    /// The label of the backup that the destination has, unchanged by replay.
+    unpacked: RefCell<Option<String>>,
+}
+
+/// Keeps a copy of sharded data from the live cluster, whose addresses and passwords it has.
+pub(crate) fn isolate(data: &Path) -> Result<()> {
+    match data.join(SHARDED_FILE) {
+        path if path.exists() => Ok(()),
+        path => files::write_durably(&path, b""),
+    }
 }
 
 /// Where a recovered server's new timeline begins. The server itself forgets that position when it restarts.
@@ -72,34 +98,88 @@ fn end_of_replay(data: &Path) -> Result<u64> {
 impl Recovery<'_> {
     /// `timeline` defaults to the newest, and `label` to the last backup before the goal.
     pub(crate) fn run(&self, goal: &Goal, timeline: Option<u32>, label: Option<&str>) -> Result<Recovered> {
-        let backups = self.candidates(label)?;
-        let newest = self.store.newest_segment()?;
-        let history = timeline::history(self.store, &backups, timeline, newest.as_deref())?;
-        let choose = |target| plan::choose(&backups, &history, target).map_err(no_backup);
-        let (target, unpacked) = match goal {
-            Goal::Target(target) => (*target, None),
+        let (source, data) = (self.source(timeline, label)?, &self.destination.data);
+        let needs_point = || self.stops_at_points && data.join(SHARDED_FILE).exists();
+        let target = match goal {
+            Goal::Target(target) => *target,
             Goal::Name(name) => {
                 // Some drivers fetch WAL only for an existing data directory. The newest backup is usually the one.
-                let guess = choose(Target::End)?;
-                self.unpack(guess)?;
-                (
-                    Target::Lsn(self.find_restore_point(name, &backups, &history)?),
-                    Some(guess),
-                )
+                self.provide(&source, Target::End)?;
+                if needs_point() || self.stops_at_points && parse_label(name).is_some() {
+                    let wanted = Wanted::named(name);
+                    let choice = self.search_points(&source, &wanted)?;
+                    // A name that no label precedes may be from before the cluster was sharded.
+                    if choice.result() != Err(NoPoint::Unlabeled { before: None }) {
+                        return self.replay_to(&source, self.require_point(&source, &wanted, &choice)?);
+                    }
+                }
+                Target::Lsn(self.find_restore_point(name, &source.backups, &source.history)?)
             }
         };
-        let backup = choose(target)?;
-        if unpacked != Some(backup) {
-            self.unpack(backup)?;
+        let backup = self.provide(&source, target)?;
+        if !needs_point() {
+            match self.replay(&source, backup, target, self.stops_at_points)? {
+                Some(recovered) => return Ok(recovered),
+                None => self.remove_replayed_tablespaces()?,
+            }
         }
-        self.replay(backup, history, target, newest.as_deref())
+        let wanted = match goal {
+            Goal::Target(Target::End) => Wanted::Last,
+            Goal::Target(Target::Time(time)) => Wanted::Time(*time),
+            Goal::Name(name) => Wanted::named(name),
+            Goal::Target(Target::Lsn(_)) => {
+                let message =
+                    "cannot restore sharded data to a WAL position, since the other groups do not share it";
+                return Err(Error::new(message).hint(format!(
+                    "Use --target-time, --target-name or no target. {THIS_GROUP_ONLY}"
+                )));
+            }
+        };
+        let choice = self.search_points(&source, &wanted)?;
+        self.replay_to(&source, self.require_point(&source, &wanted, &choice)?)
+    }
+
+    /// Recovers to a restore point of a sharded cluster.
+    fn replay_to(&self, source: &Source, point: Point) -> Result<Recovered> {
+        let (data, target, name) = (
+            &self.destination.data,
+            Target::Lsn(point.lsn),
+            label(point.millis),
+        );
+        self.progress.step(&format!("taking restore point {name}"));
+        let backup = self.provide(source, target)?;
+        isolate(data)?;
+        let recovered = self.replay(source, backup, target, false)?;
+        let recovered = recovered.ok_or_else(|| Error::new("the recovery ended before its restore point"))?;
+        files::write_durably(&data.join(RESTORED_POINT_FILE), format!("{name}\n").as_bytes())?;
+        Ok(Recovered {
+            point: Some(point),
+            ..recovered
+        })
     }
 
     /// Unpacks the backup from which [`Recovery::run`] would restore everything, and replays nothing.
     pub(crate) fn unpack_newest(&self) -> Result<()> {
-        let (backups, newest) = (self.candidates(None)?, self.store.newest_segment()?);
-        let history = timeline::history(self.store, &backups, None, newest.as_deref())?;
-        self.unpack(plan::choose(&backups, &history, Target::End).map_err(no_backup)?)
+        self.provide(&self.source(None, None)?, Target::End).map(drop)
+    }
+
+    fn source(&self, timeline: Option<u32>, label: Option<&str>) -> Result<Source> {
+        let (backups, newest) = (self.candidates(label)?, self.store.newest_segment()?);
+        Ok(Source {
+            history: timeline::history(self.store, &backups, timeline, newest.as_deref())?,
+            backups,
+            newest,
+            unpacked: RefCell::default(),
+        })
+    }
+
+    /// Chooses the backup for a target, and unpacks it unless the destination has it.
+    fn provide<'a>(&self, source: &'a Source, target: Target) -> Result<&'a Backup> {
+        let backup = plan::choose(&source.backups, &source.history, target).map_err(no_backup)?;
+        if source.unpacked.replace(Some(backup.label.clone())).as_ref() != Some(&backup.label) {
+            self.unpack(backup)?;
+        }
+        Ok(backup)
     }
 
     /// The backup with this label, or all that are whole.
@@ -160,6 +240,8 @@ impl Recovery<'_> {
             "standby.signal",
             "postmaster.pid",
             "backup_manifest",
+            // The original may itself have been restored.
+            RESTORED_POINT_FILE,
         ] {
             files::remove(&data.join(name))?;
         }
@@ -217,17 +299,26 @@ impl Recovery<'_> {
         )))
     }
 
+    /// None if `avoids_labels` is set and the WAL before the target has a restore point of a sharded cluster.
     fn replay(
         &self,
+        source: &Source,
         backup: &Backup,
-        history: History,
         target: Target,
-        newest: Option<&str>,
-    ) -> Result<Recovered> {
-        let data = &self.destination.data;
+        avoids_labels: bool,
+    ) -> Result<Option<Recovered>> {
+        let (data, history) = (&self.destination.data, source.history.clone());
+        source.unpacked.take();
+        // The WAL may make the data sharded, and a trial runs DDL on them.
+        if self.is_trial && server::has_citus(&server::libraries(data)) {
+            isolate(data)?;
+        }
         let control = Control::read(data)?;
         let (size, private) = (control.segment_size, Temporary::new()?);
-        let newest = newest.and_then(|name| Segment::parse(name, size));
+        let newest = source
+            .newest
+            .as_deref()
+            .and_then(|name| Segment::parse(name, size));
         let mut journal = Journal {
             segment_size: size,
             start_lsn: backup.start_lsn,
@@ -235,18 +326,15 @@ impl Recovery<'_> {
             stop_before: None,
             tablespaces: Vec::new(),
             is_trial: self.is_trial,
+            avoids_labels,
+            has_label: false,
             is_history_complete: newest.is_some_and(|newest| newest.timeline >= history.timeline),
             history,
             last_segment: backup.has_wal.then(|| backup.stop_lsn.saturating_sub(1) / size),
             last_commit: None,
             error: None,
         };
-        let restore_command = format!(
-            "{} wal-fetch {} %f %p --recovery {}",
-            config::command_word(&std::env::current_exe()?.to_string_lossy()),
-            self.repository.words(),
-            config::command_word(&private.path().to_string_lossy()),
-        );
+        let restore_command = self.restore_command(private.path())?;
         let timeline = match journal.history.past[..] {
             [] => "current".to_owned(),
             _ => journal.history.timeline.to_string(),
@@ -274,6 +362,9 @@ impl Recovery<'_> {
             journal = Journal::load(private.path())?;
             self.replayed_tablespaces.replace(journal.tablespaces.clone());
             process::check_interrupt()?;
+            if journal.has_label {
+                return Ok(None);
+            }
             // A server reads its target only when it starts. It goes on from its last restartpoint.
             match journal.search.stop {
                 Some(Stop::Before(lsn)) if journal.stop_before.is_none() => {
@@ -300,31 +391,52 @@ impl Recovery<'_> {
                 );
             }
         }
-        Ok(Recovered {
+        Ok(Some(Recovered {
             server,
             lsn,
             first_xid: control.next_xid,
-        })
+            point: None,
+        }))
+    }
+
+    /// `private` is the directory of the [`Journal`].
+    fn restore_command(&self, private: &Path) -> Result<String> {
+        Ok(format!(
+            "{} wal-fetch {} %f %p --recovery {}",
+            config::command_word(&std::env::current_exe()?.to_string_lossy()),
+            self.repository.words(),
+            config::command_word(&private.to_string_lossy()),
+        ))
+    }
+
+    /// Whether the archive has WAL behind segment `next`, which it lacks.
+    fn archive_goes_on(
+        &self,
+        history: &History,
+        size: u64,
+        next: u64,
+        newest: Option<Segment>,
+    ) -> Result<bool> {
+        if let Some(newest) = newest.filter(|newest| history.reads(*newest, size)) {
+            return Ok(newest.number >= next);
+        }
+        let private = Temporary::new()?;
+        for number in next + 1..=next + LOOKAHEAD {
+            let (name, path) = (
+                history.segment(number, size).name(size),
+                private.path().join("segment"),
+            );
+            if self.store.fetch(&self.destination.data, &name, &path)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Fails if the archive goes on after the first segment that the recovery did not get.
     fn require_no_gap(&self, journal: &Journal, newest: Option<Segment>) -> Result<()> {
         let (history, size, next) = (&journal.history, journal.segment_size, journal.next_segment());
-        let mut goes_on = false;
-        match newest {
-            Some(newest) if history.reads(newest, size) => goes_on = newest.number >= next,
-            _ => {
-                let private = Temporary::new()?;
-                for number in next + 1..=next + LOOKAHEAD {
-                    let (name, path) = (
-                        history.segment(number, size).name(size),
-                        private.path().join("segment"),
-                    );
-                    goes_on = goes_on || self.store.fetch(&self.destination.data, &name, &path)?;
-                }
-            }
-        }
-        if !goes_on {
+        if !self.archive_goes_on(history, size, next, newest)? {
             return Ok(());
         }
         let name = history.segment(next, size).name(size);

@@ -4,6 +4,7 @@
 mod configuration;
 mod debian;
 mod directory;
+mod sharded;
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -17,11 +18,14 @@ use pg_ha_model::Lsn;
 use pg_ha_model::text::shell_word;
 
 use self::directory::NewDirectory;
+use self::sharded::ShardedCopy;
 use crate::error::{Error, Result};
 use crate::progress::Progress;
 use crate::recovery::server::{self, Server};
 use crate::recovery::{Goal, Recovery};
 use crate::{config_files, driver, files, process};
+
+const DATABASES: &str = "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2";
 
 #[derive(Args)]
 pub(crate) struct Options {
@@ -40,6 +44,9 @@ pub(crate) struct Options {
     /// Stop at this restore point of pg_create_restore_point()
     #[arg(long, group = "target", value_name = "NAME")]
     target_name: Option<String>,
+    /// For sharded data: stop at any target, not at a restore point; the copy cannot be attached to other groups
+    #[arg(long)]
+    this_group_only: bool,
     /// The timeline to follow [default: the newest]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     target_timeline: Option<u32>,
@@ -115,6 +122,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         destination: &directory.staging,
         log: &log,
         is_trial: false,
+        stops_at_points: !options.this_group_only,
         progress: &progress,
         replayed_tablespaces: Default::default(),
     };
@@ -134,6 +142,7 @@ struct Restored {
     port: u16,
     /// The options of `pg_ha init` that make it a node as the original was.
     init_options: String,
+    sharded: Option<ShardedCopy>,
 }
 
 /// `path` is where the data directory will be.
@@ -153,6 +162,7 @@ fn recover(recovery: &Recovery<'_>, goal: &Goal, options: &Options, path: &Path)
         options.target_time.is_some(),
         progress,
     )?;
+    let sharded = ShardedCopy::read(recovery, &server, recovered.point)?;
     let init_options = separate(&server, progress)?;
     let superuser = server.superuser().to_owned();
     server.stop()?;
@@ -176,6 +186,7 @@ fn recover(recovery: &Recovery<'_>, goal: &Goal, options: &Options, path: &Path)
         superuser,
         port,
         init_options,
+        sharded,
     })
 }
 
@@ -223,8 +234,7 @@ fn separate(server: &Server, progress: &Progress) -> Result<String> {
             "disabled subscription \"{name}\", whose slot belongs to the original server"
         ));
     }
-    let databases = "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2";
-    for database in rows(&server.query("template1", databases)?) {
+    for database in rows(&server.query("template1", DATABASES)?) {
         let query = |sql| server.query(&database, sql);
         let mut forget = || {
             if query("SELECT oid FROM pg_extension WHERE extname = 'pg_ha'")?.is_empty() {
@@ -262,6 +272,7 @@ fn start(data: &Path, log: &Path, restored: &Restored, cluster: Option<&debian::
         superuser,
         port,
         init_options,
+        sharded,
     } = restored;
     println!("Restored to {position}.");
     let pg_ctl = || {
@@ -292,6 +303,10 @@ fn start(data: &Path, log: &Path, restored: &Restored, cluster: Option<&debian::
         None => format!("its log is \"{}\"", log.display()),
     };
     println!("Its superuser is \"{superuser}\", and {files}.");
+    if let Some(copy) = sharded {
+        println!("{}", copy.advice(data).join("\n"));
+        return Ok(());
+    }
     println!(
         "To make it the first member of a new group: pg_ha init -D {} --name NAME{init_options}",
         shell_word(&data.to_string_lossy())

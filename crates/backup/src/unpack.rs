@@ -49,6 +49,7 @@ pub(crate) fn run(options: Options) -> Result<String> {
         // No server runs.
         log: "/dev/null".as_ref(),
         is_trial: false,
+        stops_at_points: false,
         progress: &Progress::new(false),
         replayed_tablespaces: Default::default(),
     };

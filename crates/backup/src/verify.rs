@@ -4,11 +4,13 @@ use std::path::Path;
 
 use pg_ha_backup_policy::job::{Outcome, Request};
 use pg_ha_backup_policy::plan::Target;
+use pg_ha_backup_policy::restore_point::SHARDED_FILE;
 
 use crate::driver::Destination;
 use crate::error::{Context, Error, Result};
 use crate::files::{self, Temporary};
 use crate::progress::{Progress, megabytes};
+use crate::recovery::server::Server;
 use crate::recovery::{Goal, Recovery};
 use crate::{driver, process};
 
@@ -40,12 +42,16 @@ pub(crate) fn run(
         destination: &destination,
         log: &scratch.path().join("log"),
         is_trial: true,
+        stops_at_points: false,
         progress,
         replayed_tablespaces: Default::default(),
     };
     let goal = Goal::Target(target.map_or(Target::End, |(_, lsn)| Target::Lsn(lsn)));
     let recovered = recovery.run(&goal, target.map(|(timeline, _)| timeline), Some(label))?;
     let restore_time = process::now() - started;
+    if destination.data.join(SHARDED_FILE).exists() {
+        roll_back_prepared(&recovered.server)?;
+    }
     progress.step("checking tables and indexes with pg_amcheck");
     let mut command = recovered.server.client("pg_amcheck");
     command.args([
@@ -61,6 +67,18 @@ pub(crate) fn run(
         .success()
         .context(|| "the restored server did not pass its check".to_owned())?;
     Ok(Outcome::Verified { restore_time })
+}
+
+/// Citus prepares its DDL, and nobody would end such a transaction here. The check would wait for its locks.
+fn roll_back_prepared(server: &Server) -> Result<()> {
+    let sql =
+        "SELECT unnest(ARRAY[database::text, format('ROLLBACK PREPARED %L', gid)]) FROM pg_prepared_xacts";
+    let prepared = server.query("template1", sql)?;
+    let mut values = prepared.split_terminator('\0');
+    while let Some((database, statement)) = values.next().zip(values.next()) {
+        server.query(database, statement)?;
+    }
+    Ok(())
 }
 
 /// Creates the scratch directory. It is often on the member's own disk, which must not fill up.

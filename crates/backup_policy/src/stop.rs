@@ -87,6 +87,16 @@ impl Search {
         }
     }
 
+    /// Whether a record of this position and time is at or before the target.
+    #[must_use]
+    pub fn reaches(&self, lsn: u64, time: i64) -> bool {
+        match self.target {
+            Target::End => true,
+            Target::Time(target) => time <= target,
+            Target::Lsn(target) => lsn <= target,
+        }
+    }
+
     /// The position behind which nothing is replayed, as far as it is known.
     #[must_use]
     pub fn limit(&self) -> u64 {

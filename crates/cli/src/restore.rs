@@ -25,9 +25,12 @@ pub(crate) struct Options {
     /// Stop after the record at this WAL position
     #[arg(long, group = "recovery_target", value_name = "LSN")]
     target_lsn: Option<String>,
-    /// Stop at this restore point of pg_create_restore_point()
+    /// Stop at this restore point of pg_create_restore_point() or "pg_ha restore-point"
     #[arg(long, group = "recovery_target", value_name = "NAME")]
     target_name: Option<String>,
+    /// For sharded data: stop at any target, not at a restore point; the copy cannot be attached to other groups
+    #[arg(long)]
+    this_group_only: bool,
     /// Timeline to follow [default: the newest]
     #[arg(long, value_name = "NUMBER")]
     target_timeline: Option<String>,
@@ -92,6 +95,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     ] {
         command.args(value.map(|value| format!("--{name}={value}")));
     }
+    command.args(options.this_group_only.then_some("--this-group-only"));
     let error = command.exec();
     Err(could_not_run(&command, &error))
 }

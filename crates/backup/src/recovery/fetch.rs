@@ -6,6 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use fs_err as fs;
+use pg_ha_backup_policy::restore_point::choice::label_of;
 use pg_ha_backup_policy::scan::{Record, Scanner};
 use pg_ha_backup_policy::stop::{Search, Stop};
 use pg_ha_backup_policy::time;
@@ -31,6 +32,10 @@ pub(super) struct Journal {
     /// The tablespaces that the server was allowed to create.
     pub(super) tablespaces: Vec<(u32, PathBuf)>,
     pub(super) is_trial: bool,
+    /// The recovery must end at once if the data turn out to be sharded.
+    pub(super) avoids_labels: bool,
+    /// They did: the WAL before the target has a restore point of a sharded cluster.
+    pub(super) has_label: bool,
     /// The highest number of a segment that the server has got.
     pub(super) last_segment: Option<u64>,
     /// The position and time of the last commit in those segments.
@@ -133,6 +138,15 @@ fn fetch(store: &dyn Store, journal: &mut Journal, data: &Path, name: &str, path
         records.extend(scanner.feed(&next).into_iter().take(1));
     }
     for (lsn, record) in records {
+        if journal.avoids_labels
+            && lsn >= journal.start_lsn
+            && label_of(&record).is_some_and(|millis| journal.search.reaches(lsn, millis * 1000))
+        {
+            journal.has_label = true;
+            return Err(Error::new(
+                "the data are sharded; the recovery must start again, to stop at a restore point",
+            ));
+        }
         if let Record::Tablespace { oid, path } = record
             && (journal.start_lsn..=journal.search.limit()).contains(&lsn)
         {

@@ -17,6 +17,9 @@ const AUTO_CONF: &str = "postgresql.auto.conf";
 const SAVED_AUTO_CONF: &str = "postgresql.auto.conf.restored";
 /// Names the socket only.
 const PORT: &str = "5432";
+/// Citus would send DDL to the original's nodes, and hide the shards from `pg_amcheck`.
+const CITUS_OPTIONS: &str = " -c citus.enable_ddl_propagation=off -c citus.override_table_visibility=off \
+                             -c citus.show_shards_for_app_name_prefixes=*";
 
 /// What a recovery needs from the control file.
 pub(super) struct Control {
@@ -68,6 +71,19 @@ pub(crate) fn configured(data: &Path, name: &str) -> Option<String> {
         .map(|value| value.trim().to_owned())
 }
 
+/// The libraries that the original server preloads. Others may have WAL records or access methods of their own.
+pub(super) fn libraries(data: &Path) -> String {
+    configured(data, "shared_preload_libraries").unwrap_or_else(|| "pg_ha".to_owned())
+}
+
+/// Whether a list of libraries names Citus, with or without a path and a suffix.
+pub(super) fn has_citus(libraries: &str) -> bool {
+    let mut paths = libraries
+        .split(',')
+        .map(|name| Path::new(name.trim().trim_matches('"')));
+    paths.any(|path| path.file_stem().is_some_and(|stem| stem == "citus"))
+}
+
 /// Removes what this process has inherited from the server that started it, or from the user's session.
 pub(crate) fn clear_environment(command: &mut Command) -> &mut Command {
     for (name, _) in std::env::vars_os() {
@@ -104,6 +120,7 @@ pub(crate) struct Server {
     /// Its configuration and its socket.
     private: Temporary,
     superuser: String,
+    has_citus: bool,
 }
 
 impl Server {
@@ -117,8 +134,8 @@ impl Server {
     ) -> Result<Server> {
         // An earlier start has set it aside.
         files::if_exists(fs::rename(data.join(SAVED_AUTO_CONF), data.join(AUTO_CONF)))?;
-        // Other libraries may have WAL records or access methods of their own.
-        let libraries = configured(data, "shared_preload_libraries").unwrap_or_else(|| "pg_ha".to_owned());
+        let libraries = libraries(data);
+        let has_citus = has_citus(&libraries);
         files::if_exists(fs::rename(data.join(AUTO_CONF), data.join(SAVED_AUTO_CONF)))?;
         let private = Temporary::new()?;
         let inside = |name: &str| private.path().join(name).to_string_lossy().into_owned();
@@ -159,6 +176,7 @@ impl Server {
             log_offset: files::size(log),
             private,
             superuser: "postgres".to_owned(),
+            has_citus,
         };
         server.launch(tick)?;
         server.find_superuser()?;
@@ -250,12 +268,13 @@ impl Server {
         let options = "-c default_transaction_read_only=off -c statement_timeout=0 -c search_path=pg_catalog \
                        -c session_replication_role=replica -c client_min_messages=error -c role=none \
                        -c ha.replicate_ddl=off";
+        let options = [options, if self.has_citus { CITUS_OPTIONS } else { "" }].concat();
         clear_environment(&mut command)
             .env("PGHOST", self.private.path())
             .envs([
                 ("PGPORT", PORT),
                 ("PGUSER", &self.superuser),
-                ("PGOPTIONS", options),
+                ("PGOPTIONS", &options),
             ]);
         command
     }

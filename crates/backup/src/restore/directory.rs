@@ -61,7 +61,7 @@ fn stop_orphan(data: &Path) -> Result<()> {
 impl NewDirectory {
     pub(super) fn claim(path: &Path) -> Result<NewDirectory> {
         let state = files::with_suffix(path, ".ha");
-        if ["identity", "member"]
+        if ["identity", "member", "shard"]
             .iter()
             .any(|name| state.join(name).exists())
         {
