@@ -109,3 +109,28 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The last verification of a backup of group {{ $labels.scope }} has failed or is late. See ha.backups."
+      - alert: PgHaShardGroupDown
+        expr: min by (scope, group) (pg_ha_shard_group_up) == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Group {{ $labels.scope }} cannot use group {{ $labels.group }}. See ha.status_shard_groups."
+      - alert: PgHaShardPreparedTransaction
+        expr: max by (group) (pg_ha_shard_group_oldest_prepared_seconds) > 60
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "A prepared transaction holds its locks in group {{ $labels.group }}. See pg_prepared_xacts there."
+      - alert: PgHaRebalanceFailed
+        expr: max by (scope) (pg_ha_shard_rebalance_failed) == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The last rebalance of {{ $labels.scope }} has failed. See ha.status_rebalance."
+      # An idle cluster makes no restore points, so the age of the last one says nothing by itself.
+      - alert: PgHaRestorePointNotArchived
+        expr: time() - max by (scope) (pg_ha_shard_restore_point_waiting_timestamp_seconds) > 15 * 60
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "A group of {{ $labels.scope }} has not archived a restore point for 15 minutes. See ha.restore_points."

@@ -27,6 +27,10 @@ tests:
       - { series: 'pg_ha_archive_gaps{scope="g",name="n1"}', values: 0x9 1x120 }
       - { series: 'pg_ha_backup_overdue{scope="g",name="n1"}', values: 0x9 1x120 }
       - { series: 'pg_ha_backup_verification_overdue{scope="g",name="n1"}', values: 0x9 1x120 }
+      - { series: 'pg_ha_shard_group_up{scope="g",name="n1",group="a"}', values: 1x9 0x120 }
+      - { series: 'pg_ha_shard_group_oldest_prepared_seconds{scope="g",name="n1",group="a"}', values: 1x9 90x120 }
+      - { series: 'pg_ha_shard_rebalance_failed{scope="g",name="n1"}', values: 0x9 1x120 }
+      - { series: 'pg_ha_shard_restore_point_waiting_timestamp_seconds{scope="g",name="n1"}', values: 0+60x9 600x120 }
     promql_expr_test:
       - { expr: ALERTS, eval_time: 9m, exp_samples: [] }
     alert_rule_test:
@@ -120,3 +124,23 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, scope: g }
             exp_annotations: { summary: "The last verification of a backup of group g has failed or is late. See ha.backups." }
+      - alertname: PgHaShardGroupDown
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: critical, scope: g, group: a }
+            exp_annotations: { summary: "Group g cannot use group a. See ha.status_shard_groups." }
+      - alertname: PgHaShardPreparedTransaction
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: warning, group: a }
+            exp_annotations: { summary: "A prepared transaction holds its locks in group a. See pg_prepared_xacts there." }
+      - alertname: PgHaRebalanceFailed
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: warning, scope: g }
+            exp_annotations: { summary: "The last rebalance of g has failed. See ha.status_rebalance." }
+      - alertname: PgHaRestorePointNotArchived
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: critical, scope: g }
+            exp_annotations: { summary: "A group of g has not archived a restore point for 15 minutes. See ha.restore_points." }

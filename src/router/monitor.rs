@@ -77,6 +77,25 @@ const VIEWS: &[Section] = &[
         "certificates",
         "SELECT kind, extract(epoch FROM valid_until) AS valid_until FROM ha.status_tls",
     ),
+    (
+        "shard_groups",
+        "SELECT group_name, role, state, is_local, primary_name, epoch, address, shards, size_bytes, last_error, \
+                prepared_transactions, extract(epoch FROM oldest_prepared) AS oldest_prepared_seconds \
+           FROM ha.status_shard_groups ORDER BY role, group_name",
+    ),
+    (
+        "rebalance",
+        "SELECT job_id, state, moves, moves_done, extract(epoch FROM started_at) AS started_at, \
+                extract(epoch FROM finished_at) AS finished_at, last_error \
+           FROM ha.status_rebalance",
+    ),
+    // The last one that all groups have archived, and the next, which has waited longest.
+    (
+        "restore_points",
+        "WITH points AS (SELECT name, label, extract(epoch FROM created_at) AS at, archived FROM ha.restore_points) \
+         SELECT * FROM points WHERE label >= (SELECT coalesce(max(label), '') FROM points WHERE archived) \
+          ORDER BY label LIMIT 2",
+    ),
     // Without the rows' values and the error's DETAIL, which quotes them.
     (
         "exceptions",

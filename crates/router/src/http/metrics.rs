@@ -66,6 +66,21 @@ const ARCHIVE: &[Column] = &[
     ("backup_last_verified_timestamp_seconds", "last_verified_at", "The Unix time of the last passed verification."),
 ];
 
+#[rustfmt::skip]
+const SHARD_GROUP: &[Column] = &[
+    ("epoch", "epoch", "The group's epoch, as this node knows it."),
+    ("shards", "shards", "The shards that the group holds."),
+    ("size_bytes", "size_bytes", "The size of the group's data."),
+    ("prepared_transactions", "prepared_transactions", "The group's prepared transactions."),
+    ("oldest_prepared_seconds", "oldest_prepared_seconds", "The age of the group's oldest prepared transaction."),
+];
+
+#[rustfmt::skip]
+const REBALANCE: &[Column] = &[
+    ("moves", "moves", "The shard moves of the last rebalance."),
+    ("moves_done", "moves_done", "Those that are done."),
+];
+
 /// Metric families in the order of their first sample. Every sample has the labels `scope` and `name`.
 struct Exposition {
     common_labels: String,
@@ -159,6 +174,7 @@ pub(super) fn render(snapshot: &Snapshot, router: Option<&Statistics>) -> String
         add_member(&mut out, member, snapshot);
     }
     add_replication(&mut out, snapshot);
+    add_sharding(&mut out, snapshot);
     for row in snapshot.rows("archive") {
         out.add_columns("pg_ha", ARCHIVE, &[], row);
     }
@@ -292,6 +308,34 @@ fn add_replication(out: &mut Exposition, snapshot: &Snapshot) {
 }
 
 #[rustfmt::skip]
+fn add_sharding(out: &mut Exposition, snapshot: &Snapshot) {
+    for row in snapshot.rows("shard_groups") {
+        let (pairs, state) = ([("group", text(row, "group_name")), ("role", text(row, "role"))], text(row, "state"));
+        // A standby does not poll the other groups.
+        if !snapshot.server.in_recovery {
+            let is_up = flag(matches!(state, "active" | "draining"));
+            out.add("pg_ha_shard_group_up", "1 unless the group is unreachable, or this one is isolated.", &pairs, is_up);
+        }
+        out.add("pg_ha_shard_group_draining", "1 while the group is being removed.", &pairs, flag(state == "draining"));
+        out.add_columns("pg_ha_shard_group", SHARD_GROUP, &pairs, row);
+    }
+    for row in snapshot.rows("rebalance") {
+        let is = |states: [&str; 2]| flag(states.contains(&text(row, "state")));
+        out.add("pg_ha_shard_rebalance_running", "1 while a rebalance runs.", &[], is(["scheduled", "running"]));
+        out.add("pg_ha_shard_rebalance_failed", "1 if the last rebalance has failed.", &[], is(["failing", "failed"]));
+        out.add_columns("pg_ha_shard_rebalance", REBALANCE, &[], row);
+    }
+    // Of two points that wait, the first counts.
+    for row in snapshot.rows("restore_points") {
+        let column = match row["archived"] == true {
+            true => ("archived_timestamp_seconds", "at", "The Unix time of the last restore point that all groups have archived."),
+            false => ("waiting_timestamp_seconds", "at", "The Unix time of the next one, which a group has not archived."),
+        };
+        out.add_columns("pg_ha_shard_restore_point", &[column], &[], row);
+    }
+}
+
+#[rustfmt::skip]
 fn add_router(out: &mut Exposition, statistics: &Statistics) {
     out.add("pg_ha_router_clients", "Connected clients.", &[], statistics.clients as f64);
     out.add("pg_ha_router_logins_total", "Successful logins.", &[], statistics.logins as f64);
@@ -325,8 +369,25 @@ fn add_pool(out: &mut Exposition, pool: &PoolRow) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::observed::tests::snapshot;
+    use super::super::observed::tests::{sharded, snapshot};
     use super::*;
+
+    #[test]
+    fn only_a_sharded_cluster_has_metrics_of_shards() {
+        let text = render(&sharded(), None);
+        for line in [
+            r#"pg_ha_shard_group_up{scope="g",name="n1",group="g",role="coordinator"} 1"#,
+            r#"pg_ha_shard_group_up{scope="g",name="n1",group="a",role="shard"} 0"#,
+            r#"pg_ha_shard_group_oldest_prepared_seconds{scope="g",name="n1",group="a",role="shard"} 120"#,
+            r#"pg_ha_shard_rebalance_running{scope="g",name="n1"} 1"#,
+            r#"pg_ha_shard_rebalance_failed{scope="g",name="n1"} 0"#,
+            r#"pg_ha_shard_restore_point_archived_timestamp_seconds{scope="g",name="n1"} 100"#,
+            r#"pg_ha_shard_restore_point_waiting_timestamp_seconds{scope="g",name="n1"} 160"#,
+        ] {
+            assert!(text.lines().any(|found| found == line), "{line}\n{text}");
+        }
+        assert!(!render(&snapshot(1), None).contains("pg_ha_shard"));
+    }
 
     #[test]
     fn labels_are_escaped_and_buckets_are_cumulative() {

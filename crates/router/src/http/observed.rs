@@ -319,6 +319,33 @@ pub(super) mod tests {
         snapshot
     }
 
+    /// The coordinator's primary, while a shard group is down and a rebalance runs.
+    pub(in crate::http) fn sharded() -> Snapshot {
+        let mut snapshot = snapshot(1);
+        let groups = json!([
+            {"group_name": "g", "role": "coordinator", "state": "active", "is_local": true, "shards": 0},
+            {
+                "group_name": "a", "role": "shard", "state": "unreachable", "shards": 16, "size_bytes": 2048,
+                "prepared_transactions": 1, "oldest_prepared_seconds": 120.0, "last_error": NASTY, "address": NASTY,
+            },
+            {"group_name": NASTY, "role": NASTY, "state": NASTY, "primary_name": NASTY},
+        ]);
+        let rebalance =
+            json!([{"job_id": 1, "state": "running", "moves": 8, "moves_done": 3, "last_error": NASTY}]);
+        let points = json!([
+            {"name": NASTY, "label": "first", "at": 100.0, "archived": true},
+            {"name": "next", "label": "next", "at": 160.0, "archived": false},
+        ]);
+        let sections = [
+            ("shard_groups", groups),
+            ("rebalance", rebalance),
+            ("restore_points", points),
+        ];
+        let sections = sections.map(|(name, rows)| (name.to_owned(), Arc::new(rows)));
+        snapshot.sections.extend(sections);
+        snapshot
+    }
+
     #[test]
     fn a_primary_needs_its_agent_and_an_unexpired_lease() {
         let mut primary = snapshot(1);

@@ -102,13 +102,14 @@ impl Tone {
     }
 }
 
-/// The colour of a node's state, a subscription's status, an event's severity or a backup's state.
+/// The colour of an event's severity, or of the state of a node, a subscription, a backup, a group or a rebalance.
 pub(super) fn tone(state: &str) -> Tone {
     match state {
-        "running" | "streaming" | "delayed" | "replicating" | "completed" | "passed" => Tone::Good,
+        "running" | "streaming" | "delayed" | "replicating" | "completed" | "passed" | "active"
+        | "finished" => Tone::Good,
         "unreachable" | "failing" | "fenced" | "isolated" | "down" | "failed" | "lost" | "missing"
         | "error" => Tone::Bad,
-        "info" | "unknown" | "disabled" | "expired" => Tone::Neutral,
+        "info" | "unknown" | "disabled" | "expired" | "cancelled" => Tone::Neutral,
         _ => Tone::Warning,
     }
 }

@@ -2,6 +2,7 @@
 
 mod chart;
 mod html;
+mod sharding;
 mod tables;
 mod topology;
 
@@ -21,6 +22,7 @@ pub(super) fn render(snapshot: &Snapshot, samples: &[Sample], router: Option<&St
     let content: Html = [
         tables::findings(snapshot),
         topology::render(snapshot),
+        sharding::render(snapshot),
         chart::all(samples),
         tables::subscriptions(snapshot),
         tables::write_sets(snapshot),
@@ -60,10 +62,12 @@ fn verdict(snapshot: &Snapshot) -> (Tone, String) {
         .iter()
         .filter(|member| html::tone(&member.state) != Tone::Good);
     let stopped = |row: &serde_json::Value| row["status"] == "down" || row["status"] == "failed";
+    let sharding = sharding::fault(snapshot);
     let (tone, text) = match (snapshot.findings().count(), unwell.count()) {
         _ if !snapshot.is_up() => (Tone::Bad, "this server is down"),
         _ if snapshot.topology.primary.is_none() => (Tone::Bad, "no primary"),
         _ if snapshot.subscriptions().iter().any(stopped) => (Tone::Bad, "replication has stopped"),
+        _ if sharding.is_some() => (Tone::Bad, sharding.unwrap_or_default()),
         (_, 1..) => (Tone::Warning, "degraded"),
         (1, _) => (Tone::Warning, "1 finding"),
         (findings @ 2.., _) => return (Tone::Warning, format!("{findings} findings")),
@@ -101,7 +105,7 @@ fn summary(snapshot: &Snapshot, router: Option<&Statistics>) -> Html {
 mod tests {
     use std::time::Instant;
 
-    use super::super::observed::tests::{NASTY, snapshot};
+    use super::super::observed::tests::{NASTY, sharded, snapshot};
     use super::*;
 
     #[test]
@@ -112,6 +116,23 @@ mod tests {
             "{page}"
         );
         assert!(page.contains("member of group g,"), "{page}");
+    }
+
+    #[test]
+    fn a_sharded_cluster_is_shown_with_its_faults() {
+        let page = render(&sharded(), &[], None);
+        for words in [
+            "a group is unreachable",
+            "2 kB",
+            "oldest 2 min",
+            "3 of 8",
+            "by all groups",
+            "not yet",
+        ] {
+            assert!(page.contains(words), "{words}: {page}");
+        }
+        assert!(!page.contains("<b>"), "{page}");
+        assert!(!render(&snapshot(1), &[], None).contains("Sharded cluster"));
     }
 
     #[test]

@@ -9,7 +9,11 @@ use crate::http::format;
 use crate::http::observed::{Snapshot, name_in};
 
 /// On a narrow screen each cell shows its own heading.
-fn table<const N: usize>(title: &str, headings: [&str; N], rows: impl Iterator<Item = [Html; N]>) -> Html {
+pub(super) fn table<const N: usize>(
+    title: &str,
+    headings: [&str; N],
+    rows: impl Iterator<Item = [Html; N]>,
+) -> Html {
     let rows: Vec<Html> = rows
         .map(|cells| {
             let cells = cells.into_iter().zip(headings);
@@ -36,20 +40,20 @@ fn table<const N: usize>(title: &str, headings: [&str; N], rows: impl Iterator<I
     )
 }
 
-fn cell(content: impl Content) -> Html {
+pub(super) fn cell(content: impl Content) -> Html {
     html!("{}", content)
 }
 
-fn quantity(value: &Value, show: fn(f64) -> String) -> Html {
+pub(super) fn quantity(value: &Value, show: fn(f64) -> String) -> Html {
     html!("<span class=\"number\">{}</span>", value.as_f64().map(show))
 }
 
-fn state(value: &Value) -> Html {
+pub(super) fn state(value: &Value) -> Html {
     cell(value.as_str().map(|state| pill(tone(state), state)))
 }
 
 /// A time in seconds since 1970, relative to now.
-fn ago(at: &Value, snapshot: &Snapshot) -> Html {
+pub(super) fn ago(at: &Value, snapshot: &Snapshot) -> Html {
     cell(at.as_f64().map(|at| {
         let age = format::duration((snapshot.now as f64 / 1e6 - at).max(1.0));
         html!(
@@ -60,7 +64,7 @@ fn ago(at: &Value, snapshot: &Snapshot) -> Html {
     }))
 }
 
-fn with_note(content: impl Content, note: &Value) -> Html {
+pub(super) fn with_note(content: impl Content, note: &Value) -> Html {
     html!(
         "{}{}",
         content,
