@@ -7,7 +7,7 @@ use clap::{ArgAction, CommandFactory, Parser, Subcommand};
 use crate::error::{Context, Result};
 use crate::hba::Network;
 use crate::session::Target;
-use crate::{backup, compare, link, part, restore, run, setup, status, upgrade};
+use crate::{backup, compare, link, part, restore, run, setup, shard, status, upgrade};
 
 const EXAMPLES: &str = "Examples:
   pg_ha init    -D data --name n1 --host db1.example.com --dbname shop
@@ -109,6 +109,9 @@ pub(crate) enum ClientCommand {
     Switchover {
         /// The new primary [default: the best standby]
         node: Option<String>,
+        /// The group whose best standby takes over [default: the one that is connected to]
+        #[arg(long, conflicts_with = "node")]
+        group: Option<String>,
         /// Do it at this time instead; "infinity" cancels a scheduled one
         #[arg(long, value_name = "TIME")]
         at: Option<String>,
@@ -134,8 +137,11 @@ pub(crate) enum ClientCommand {
     Resume(Target),
     /// Restart one member, or all of the group in a safe order, without a failover
     Restart {
-        /// The member [default: all]
+        /// The member [default: all; in a sharded cluster, those of all groups]
         node: Option<String>,
+        /// Restart only the members of this group
+        #[arg(long, conflicts_with = "node")]
+        group: Option<String>,
         #[command(flatten)]
         target: Target,
     },
@@ -201,6 +207,20 @@ pub(crate) enum ClientCommand {
     },
     /// Change the password with which nodes log in to each other, on all members
     RotatePassword(Target),
+    /// Add or remove shard groups, or rebalance their shards
+    Shard {
+        #[command(subcommand)]
+        action: shard::Action,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Make a point to which all groups of a sharded cluster can be restored
+    RestorePoint {
+        /// A name for "pg_ha restore --target-name" [default: only the point's label]
+        name: Option<String>,
+        #[command(flatten)]
+        target: Target,
+    },
     /// Take a backup now, or list or verify backups
     Backup {
         #[command(subcommand)]
@@ -222,7 +242,9 @@ impl ClientCommand {
                 .collect(),
             Database { action, target } => vec![action.target(), target],
             Tls { action, target } => vec![action.target(), target],
+            Shard { action, target } => action.target().into_iter().chain([target]).collect(),
             Status { target, .. }
+            | RestorePoint { target, .. }
             | Doctor { target, .. }
             | History { target, .. }
             | Switchover { target, .. }
@@ -265,7 +287,10 @@ mod tests {
 
     #[test]
     fn the_reference_page_has_every_subcommand_and_option() {
-        let page = include_str!("../../../docs/reference/command.md");
+        let page = concat!(
+            include_str!("../../../docs/reference/command.md"),
+            include_str!("../../../docs/reference/command-sharding.md")
+        );
         for command in Arguments::command()
             .get_subcommands()
             .filter(|command| !command.is_hide_set())

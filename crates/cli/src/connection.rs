@@ -413,6 +413,9 @@ unsafe fn read_report(result: *const pq::PGresult) -> Option<Error> {
     }) {
         report.cause = Cause::Unavailable;
     }
+    if field(b'C').as_deref() == Some("28P01") {
+        report.cause = Cause::WrongPassword;
+    }
     // An undefined function or table in the command's own statements.
     if matches!(field(b'C').as_deref(), Some("42883" | "42P01"))
         && [" ha.", "\"ha."]

@@ -9,6 +9,8 @@ pub(crate) type Result<T> = std::result::Result<T, Error>;
 pub(crate) enum Cause {
     /// The server asked for a password, and libpq had none.
     PasswordNeeded,
+    /// A password that a statement was given is not the role's.
+    WrongPassword,
     /// The connection broke, so the statement's outcome is unknown.
     ConnectionLost,
     /// The server, or one that it needs, is stopping, starting or fenced.

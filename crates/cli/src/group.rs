@@ -111,8 +111,26 @@ pub(crate) fn set_paused(session: &Session, paused: bool) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn restart(session: Session, node: Option<&str>) -> Result<()> {
-    run_plan(session.into_group_of(node)?, "SELECT ha.restart($1)", node)
+pub(crate) fn restart(session: Session, node: Option<&str>, group: Option<&str>) -> Result<()> {
+    if !session.is_sharded || node.is_some() || group.is_some() {
+        let session = session.into_named_group(group)?.into_group_of(node)?;
+        return run_plan(session, "SELECT ha.restart($1)", node);
+    }
+    // One group after the other, so that each switch pauses the clients only briefly. All must answer before any begins.
+    let others = session.groups().into_iter().skip(1);
+    let others = others.map(|group| {
+        let member = session.move_to_group(group);
+        member.map_err(|error| error.within(&format!("group \"{group}\"")))
+    });
+    for member in others.collect::<Result<Vec<_>>>()?.into_iter().chain([session]) {
+        output::step(&format!("- restart group \"{}\"", member.group));
+        restart_own_group(member)?;
+    }
+    Ok(())
+}
+
+pub(crate) fn restart_own_group(session: Session) -> Result<()> {
+    run_plan(session, "SELECT ha.restart($1)", None)
 }
 
 pub(crate) fn reinit(session: Session, node: &str, yes: bool) -> Result<()> {

@@ -168,8 +168,7 @@ fn missing_lines(text: &str, database: &str, networks: &[Network]) -> [String; 2
     let (present, mut databases) = (networks_in(text), databases_in(text));
     let new = missing(&present, networks);
     let is_new = databases.insert(database.to_owned());
-    let requires_tls = marked(text).any(|line| line.starts_with("hostssl") && is_link_line(line));
-    let link_type = if requires_tls { "hostssl" } else { "host" };
+    let link_type = if requires_tls(text) { "hostssl" } else { "host" };
     let all = databases.iter().map(|name| match is_new && name == database {
         true => lines(name, &[&present[..], &new].concat(), link_type),
         false => lines(name, &new, link_type),
@@ -189,6 +188,20 @@ pub(crate) fn with_networks(text: &str, database: &str, networks: &[Network]) ->
         "\n"
     };
     format!("{top}{text}{newline}{bottom}")
+}
+
+/// The file's text with a line for this host's user, who has no password on a new server yet.
+pub(crate) fn with_own_user(text: &str) -> String {
+    let own = format!("local  all  {}  peer\n", quote_identifier(&host::account().name));
+    match text.contains(&own) {
+        true => text.to_owned(),
+        false => own + text,
+    }
+}
+
+/// Whether the link role's lines require TLS.
+pub(crate) fn requires_tls(text: &str) -> bool {
+    marked(text).any(|line| line.starts_with("hostssl") && is_link_line(line))
 }
 
 fn is_link_line(line: &str) -> bool {

@@ -26,6 +26,7 @@ mod server;
 mod session;
 mod settings;
 mod setup;
+mod shard;
 mod status;
 mod upgrade;
 
@@ -55,17 +56,17 @@ fn main() -> ExitCode {
 /// Returns false if the command worked, but found something.
 fn run(arguments: &Arguments) -> Result<bool> {
     match &arguments.command {
+        Command::Client(ClientCommand::Shard { action, target })
+            if action.target().is_none() && !(target.is_empty() && arguments.target.is_empty()) =>
+        {
+            refuse_connection_options()
+        }
         Command::Client(command) => {
             let mut targets = command.targets();
             targets.push(&arguments.target);
             return run_client(command, &session::parameters(&targets)?);
         }
-        _ if !arguments.target.is_empty() => {
-            let message = "this subcommand takes no connection options before its name";
-            Arguments::command()
-                .error(clap::error::ErrorKind::ArgumentConflict, message)
-                .exit()
-        }
+        _ if !arguments.target.is_empty() => refuse_connection_options(),
         Command::Init(options) => setup::init::run(options)?,
         Command::Standby(options) => setup::standby::run(options)?,
         Command::Witness(options) => setup::join::witness(options)?,
@@ -86,6 +87,13 @@ fn run(arguments: &Arguments) -> Result<bool> {
     Ok(true)
 }
 
+fn refuse_connection_options() -> ! {
+    let message = "this subcommand takes no connection options before its name";
+    Arguments::command()
+        .error(clap::error::ErrorKind::ArgumentConflict, message)
+        .exit()
+}
+
 fn open(server: &LocalServer) -> Result<Server> {
     host::refuse_root()?;
     Server::open(&server.data_directory, server.bindir.as_deref())
@@ -93,35 +101,49 @@ fn open(server: &LocalServer) -> Result<Server> {
 
 fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
     let session = || Session::open(parameters);
+    // For the commands that must not miss a member.
+    let whole = || session().map(Session::with_current_members);
+    let unsharded = |action, hint| {
+        let session = session()?;
+        shard::refuse(&session, action, hint).map(|()| session)
+    };
+    let no_copies = "Its groups hold different rows. \"pg_ha doctor\" checks the cluster.";
     match command {
         ClientCommand::Status { options, .. } => status::run(parameters, options)?,
         ClientCommand::Doctor { all, json, .. } => {
-            // This must work on a server that is no node yet.
-            return status::doctor(
-                &session::connect_to_extension(&mut parameters.clone())?,
-                *all,
-                *json,
-            );
+            return status::doctor(parameters, *all, *json);
         }
         ClientCommand::History { json, .. } => group::history(&session()?, *json)?,
-        ClientCommand::Switchover { node, at, .. } => {
-            group::switchover(session()?, node.as_deref(), at.as_deref())?
+        ClientCommand::Switchover { node, group, at, .. } => {
+            let session = session()?.into_named_group(group.as_deref())?;
+            group::switchover(session, node.as_deref(), at.as_deref())?
         }
         ClientCommand::Promote { node, force, yes, .. } => {
             group::promote(session()?, node.as_deref(), *force, *yes)?
         }
         ClientCommand::Pause(_) => group::set_paused(&session()?, true)?,
         ClientCommand::Resume(_) => group::set_paused(&session()?, false)?,
-        ClientCommand::Restart { node, .. } => group::restart(session()?, node.as_deref())?,
+        ClientCommand::Restart { node, group, .. } => {
+            group::restart(session()?, node.as_deref(), group.as_deref())?
+        }
         ClientCommand::Reinit { node, yes, .. } => group::reinit(session()?, node, *yes)?,
-        ClientCommand::Part { options, .. } => part::run(session()?, options)?,
-        ClientCommand::Allow { networks, .. } => hba::allow_everywhere(&session()?, networks)?,
-        ClientCommand::Diff { options, .. } => return compare::diff(session()?, parameters, options),
-        ClientCommand::Repair { options, .. } => return compare::repair(session()?, parameters, options),
-        ClientCommand::Upgrade { options, .. } => return upgrade::run(&session()?, options),
+        ClientCommand::Part { options, .. } => part::run(whole()?, options)?,
+        ClientCommand::Allow { networks, .. } => hba::allow_everywhere(&whole()?, networks)?,
+        ClientCommand::Diff { options, .. } => {
+            return compare::diff(unsharded("compare tables", no_copies)?, parameters, options);
+        }
+        ClientCommand::Repair { options, .. } => {
+            return compare::repair(unsharded("repair tables", no_copies)?, parameters, options);
+        }
+        ClientCommand::Upgrade { options, .. } => {
+            let hint = "Upgrade each group with pg_upgrade, as Citus's manual describes, or dump and restore the database.";
+            return upgrade::run(&unsharded("upgrade by replication", hint)?, options);
+        }
         ClientCommand::Database { action, .. } => setup::database::run(&session()?, action)?,
-        ClientCommand::Tls { action, .. } => link::tls::run(&session()?, action)?,
-        ClientCommand::RotatePassword(_) => link::rotate_password::run(&session()?)?,
+        ClientCommand::Tls { action, .. } => link::tls::run(&whole()?, action)?,
+        ClientCommand::RotatePassword(_) => link::rotate_password::run(&whole()?)?,
+        ClientCommand::Shard { action, .. } => shard::run(session, action)?,
+        ClientCommand::RestorePoint { name, .. } => shard::restore_point::run(session()?, name.as_deref())?,
         ClientCommand::Backup { action, .. } => return backup::run(session, action.as_ref()),
     }
     Ok(true)

@@ -9,8 +9,8 @@ use pg_ha_model::text::shell_word;
 
 use crate::connection::Connection;
 use crate::error::{Error, Result};
-use crate::output;
 use crate::session::{POLL_INTERVAL, Session};
+use crate::{output, shard};
 
 /// How long the group may take to stop waiting for a member's confirmations.
 const SYNC_SET_TIMEOUT: Duration = Duration::from_secs(30);
@@ -50,6 +50,9 @@ pub(crate) fn run(session: Session, options: &Options) -> Result<()> {
     match session.move_to_group(&group).and_then(Session::into_primary) {
         Ok(primary) if primary.name == name => remove_group(session, &group, options),
         Ok(primary) => remove_member(&primary, options),
+        Err(error) if session.is_sharded => {
+            Err(error.within(&format!("could not reach the primary of group \"{group}\"")))
+        }
         Err(error) => {
             let session = session.into_primary()?;
             let was_primary = "SELECT FROM ha.status WHERE node_name = $1 AND role = 'primary'";
@@ -69,6 +72,11 @@ pub(crate) fn run(session: Session, options: &Options) -> Result<()> {
 }
 
 fn remove_group(session: Session, group: &str, options: &Options) -> Result<()> {
+    let hint = format!(
+        "To remove its primary alone, run \"pg_ha switchover\" first. A shard group leaves with: pg_ha shard remove {}",
+        shell_word(group)
+    );
+    shard::refuse(&session, &format!("part group \"{group}\""), &hint)?;
     if session.nodes.iter().all(|node| node.group == group) {
         return Err(
             Error::new(format!("cannot remove group \"{group}\": it is the only group"))

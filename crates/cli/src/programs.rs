@@ -75,9 +75,13 @@ impl Programs {
 
     fn has_extension(&self) -> bool {
         // Some distributions ship pg_config with the headers only. The server then has the last word.
-        run(self.command("pg_config").arg("--sharedir")).map_or(true, |share| {
-            Path::new(&share).join("extension/pg_ha.control").is_file()
-        })
+        self.control_file("pg_ha").is_none_or(|file| file.is_file())
+    }
+
+    /// Where an extension's control file would be. `None` if the installation has no `pg_config`.
+    pub(crate) fn control_file(&self, extension: &str) -> Option<PathBuf> {
+        let share = run(self.command("pg_config").arg("--sharedir")).ok()?;
+        Some(Path::new(&share).join(format!("extension/{extension}.control")))
     }
 
     pub(crate) fn command(&self, name: &str) -> Command {

@@ -8,6 +8,7 @@ use pg_ha_model::Conninfo;
 use crate::connection::{self, Connection};
 use crate::error::{Cause, Error, Result};
 use crate::password;
+use crate::shard::directory;
 
 /// How long polling goes on while no member answers.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(300);
@@ -120,9 +121,13 @@ impl Login {
         if let Some(database) = node.dsn.get("dbname") {
             parameters = connection::with(&parameters, &[("dbname", database)])?;
         }
-        match (Connection::open(&parameters), &self.password) {
+        self.open(&parameters)
+    }
+
+    fn open(&self, parameters: &Conninfo) -> Result<Connection> {
+        match (Connection::open(parameters), &self.password) {
             (Err(error), Some(password)) if error.cause == Cause::PasswordNeeded => {
-                Connection::open(&connection::with(&parameters, &[("password", password)])?)
+                Connection::open(&connection::with(parameters, &[("password", password)])?)
             }
             (result, _) => result,
         }
@@ -137,6 +142,7 @@ pub(crate) struct Session {
     pub(crate) group: String,
     /// All nodes of the cluster, as of the start. A witness knows none.
     pub(crate) nodes: Vec<Node>,
+    pub(crate) is_sharded: bool,
 }
 
 impl Session {
@@ -161,7 +167,7 @@ impl Session {
             local.text("node_name").to_owned(),
             local.text("group_name").to_owned(),
         );
-        let nodes = read_nodes(&connection)?;
+        let (nodes, is_sharded) = read_cluster(&connection)?;
         let user = connection.user();
         // A login through the Unix socket has no password, but the password file may have one for this member.
         let saved = nodes.iter().filter(|node| node.name == name);
@@ -179,7 +185,40 @@ impl Session {
             name,
             group,
             nodes,
+            is_sharded,
         })
+    }
+
+    /// A new session by the way that this one came.
+    pub(crate) fn reopen(&self) -> Result<Session> {
+        let parameters = &self.login.parameters;
+        let connection = self.login.open(parameters)?;
+        let mut session = Session::on(connection, parameters.clone())?;
+        session.login.password = session.login.password.or(self.login.password.clone());
+        Ok(session)
+    }
+
+    /// In a sharded cluster, asks each other group for its members: the directory hears of a change a moment later.
+    pub(crate) fn with_current_members(mut self) -> Session {
+        if !self.is_sharded {
+            return self;
+        }
+        let groups = self.groups().into_iter().skip(1);
+        let primaries = groups.filter_map(|group| {
+            let primary = self.move_to_group(group).and_then(Session::into_primary).ok();
+            primary.filter(|primary| primary.group == group)
+        });
+        for primary in primaries.collect::<Vec<_>>() {
+            self.nodes.retain(|node| node.group != primary.group);
+            self.nodes.extend(primary.members().cloned());
+        }
+        self.nodes.sort_by(|a, b| a.name.cmp(&b.name));
+        self
+    }
+
+    /// The nodes of the connected group.
+    pub(crate) fn members(&self) -> impl Iterator<Item = &Node> {
+        self.nodes.iter().filter(|node| node.group == self.group)
     }
 
     pub(crate) fn node(&self, name: &str) -> Result<&Node> {
@@ -247,6 +286,16 @@ impl Session {
             }
         }
         Err(failure)
+    }
+
+    /// A session with the group that the user has named; without a name, this one.
+    pub(crate) fn into_named_group(self, group: Option<&str>) -> Result<Session> {
+        match group {
+            None => Ok(self),
+            Some(group) if self.groups().contains(&group) => self.into_group(group),
+            Some(group) => Err(Error::new(format!("group \"{group}\" does not exist"))
+                .detail(format!("The groups are: {}.", self.groups().join(", ")))),
+        }
     }
 
     /// A session with the group that the node is in; without a name, this one.
@@ -324,6 +373,11 @@ impl Session {
 }
 
 pub(crate) fn read_nodes(connection: &Connection) -> Result<Vec<Node>> {
+    Ok(read_cluster(connection)?.0)
+}
+
+/// All nodes, and whether the cluster is sharded. `ha.nodes` then has only those of the own group.
+fn read_cluster(connection: &Connection) -> Result<(Vec<Node>, bool)> {
     let sql =
         "SELECT node_name, group_name, kind, dsn FROM ha.nodes WHERE kind <> 'former' ORDER BY node_name";
     let rows = connection.query(sql, &[])?;
@@ -333,7 +387,16 @@ pub(crate) fn read_nodes(connection: &Connection) -> Result<Vec<Node>> {
         is_witness: row.text("kind") == "witness",
         dsn: Conninfo::parse(row.text("dsn")).unwrap_or_default(),
     });
-    Ok(nodes.collect())
+    let mut nodes: Vec<Node> = nodes.collect();
+    let Some(own) = nodes.first().map(|node| node.dsn.clone()) else {
+        return Ok((nodes, false));
+    };
+    let groups = directory::read(connection)?;
+    if !groups.is_empty() {
+        nodes.extend(directory::other_nodes(&groups, &own)?);
+        nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    }
+    Ok((nodes, !groups.is_empty()))
 }
 
 /// Connects, and asks for a password if the server wants one. The answer is added to the parameters.

@@ -11,9 +11,10 @@ pub(crate) const FILE: &str = "pg_ha.conf";
 const INCLUDE: &str = "include = 'pg_ha.conf'";
 const HEADING: &str = "# Written by the pg_ha command. These settings override postgresql.conf.\n";
 
+pub(crate) const WORKERS: (&str, u32) = ("max_worker_processes", 48);
 /// Room for a dozen members and subscriptions beside the server's other work. An idle slot or worker costs little.
 pub(crate) const MINIMUMS: [(&str, u32); 4] = [
-    ("max_worker_processes", 48),
+    WORKERS,
     ("max_wal_senders", 32),
     ("max_replication_slots", 32),
     ("max_active_replication_origins", 32),
@@ -114,12 +115,17 @@ fn include_last(text: &str) -> String {
     others.chain([INCLUDE]).map(|line| format!("{line}\n")).collect()
 }
 
+/// Whether a comma-separated list of libraries or addresses has `item`.
+pub(crate) fn list_has(list: &str, item: &str) -> bool {
+    list.split(',')
+        .any(|other| other.trim().trim_matches('"').trim_start_matches("$libdir/") == item)
+}
+
 /// A comma-separated list with `item` at its end, unless it has it.
 pub(crate) fn list_with(list: &str, item: &str) -> String {
-    let is_item = |other: &str| other.trim().trim_matches('"').trim_start_matches("$libdir/") == item;
     match list.trim() {
         "" => item.to_owned(),
-        list if list.split(',').any(is_item) => list.to_owned(),
+        list if list_has(list, item) => list.to_owned(),
         list => format!("{list}, {item}"),
     }
 }

@@ -12,6 +12,7 @@ use crate::connection::Connection;
 use crate::error::{Error, Result};
 use crate::session::Session;
 use crate::setup::roles;
+use crate::shard::citus;
 use crate::{hba, output, password};
 
 const SUFFIX: &str = "_rotating";
@@ -21,6 +22,10 @@ const PURPOSE: &str = "Used by pg_ha rotate-password while the nodes' password c
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn run(session: &Session) -> Result<()> {
+    change_to(session, &password::generate()?)
+}
+
+pub(crate) fn change_to(session: &Session, new_password: &str) -> Result<()> {
     let cluster = Cluster::open(session)?;
     let dsns = connection_strings::all(&cluster)?;
     let role = link_role(&dsns)?;
@@ -43,7 +48,7 @@ pub(crate) fn run(session: &Session) -> Result<()> {
     announce(&format!(
         "change the password of \"{role}\", and return to that role"
     ));
-    switch_to(&cluster, &role, &password::generate()?)?;
+    switch_to(&cluster, &role, new_password)?;
 
     announce(&format!("remove \"{second}\""));
     let remaining = cluster.await_sessions("true", &second)?;
@@ -128,7 +133,7 @@ fn check(cluster: &Cluster, role: &str, second: &str) -> Result<()> {
 }
 
 /// Runs `work` on the primaries and the witnesses. It is not replicated: a witness would not get it, nor would a group in
-/// schema mode `manual`.
+/// schema mode `manual`. Nor may Citus spread it.
 fn on_writable(cluster: &Cluster, work: impl Fn(&Connection) -> Result<()>) -> Result<()> {
     for member in &cluster.members {
         member.with(|connection| {
@@ -136,6 +141,7 @@ fn on_writable(cluster: &Cluster, work: impl Fn(&Connection) -> Result<()>) -> R
                 return Ok(());
             }
             connection.execute("SET ha.replicate_ddl = off", &[])?;
+            citus::keep_local(connection)?;
             work(connection)
         })?;
     }

@@ -1,18 +1,21 @@
 //! `pg_ha tls`: the certificates of a running cluster.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use pg_ha_model::sql::quote_literal;
 use pg_ha_tls::Authority;
 use serde_json::{Value, json};
 
 use super::cluster::{Cluster, Member};
-use super::{announce, connection_strings};
+use super::{announce, connection_strings, remaining_after};
 use crate::certificates::{self, Kind};
 use crate::connection::Connection;
 use crate::error::{Error, Result};
 use crate::session::{Session, Target};
 use crate::{hba, output};
+
+const CITUS_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Action {
@@ -59,7 +62,7 @@ impl Action {
 
 pub(crate) fn run(session: &Session, action: &Action) -> Result<()> {
     match action {
-        Action::Enable { force, .. } => enable(session, *force, false),
+        Action::Enable { force, .. } => enable(session, *force, None),
         Action::Renew { authority: false, .. } => renew(session),
         Action::Renew { yes, .. } => {
             root(session)?;
@@ -67,7 +70,7 @@ pub(crate) fn run(session: &Session, action: &Action) -> Result<()> {
                 "Clients that verify the members will fail until they have the new root certificate.",
                 *yes,
             )?;
-            enable(session, false, true)
+            enable(session, false, Some(&certificates::new_authority()?))
         }
         Action::Status { json, .. } => status(session, *json),
         Action::Root(_) => root(session).map(|pem| say!("{}", pem.trim_end())),
@@ -84,7 +87,20 @@ fn root(session: &Session) -> Result<String> {
     })
 }
 
-fn enable(session: &Session, force: bool, is_new_authority: bool) -> Result<()> {
+fn enable(session: &Session, force: bool, given: Option<&Authority>) -> Result<()> {
+    secure(session, force, given)?;
+    // That session has the connection strings of its beginning.
+    let primary = session.move_to_group(&session.group)?.into_primary()?;
+    status(&primary.with_current_members(), false)
+}
+
+/// Gives a group certificates from the authority of the cluster that it is about to be part of.
+pub(crate) fn adopt_authority(session: &Session, authority: &Authority) -> Result<()> {
+    secure(session, true, Some(authority))
+}
+
+/// Gives every member a certificate from the `given` authority, or else from the cluster's or a new one.
+fn secure(session: &Session, force: bool, given: Option<&Authority>) -> Result<()> {
     let mut cluster = Cluster::open(session)?;
     let kinds = cluster
         .members
@@ -111,9 +127,13 @@ fn enable(session: &Session, force: bool, is_new_authority: bool) -> Result<()> 
     }
     // The one that was there first is the one that nodes and clients trust.
     authorities.sort_by_key(|(is_new, authority)| (*is_new, authority.root().not_before));
-    let authority = match authorities.into_iter().next().filter(|_| !is_new_authority) {
-        Some((_, authority)) => authority,
-        None => certificates::new_authority()?,
+    let new;
+    let authority = match given.or(authorities.first().map(|(_, authority)| authority)) {
+        Some(authority) => authority,
+        None => {
+            new = certificates::new_authority()?;
+            &new
+        }
     };
     let mut is_replacing = false;
     for (member, kind) in cluster.members.iter().zip(&kinds) {
@@ -124,10 +144,13 @@ fn enable(session: &Session, force: bool, is_new_authority: bool) -> Result<()> 
     if is_replacing {
         announce("let the nodes accept any certificate meanwhile");
         set_sslmode(&cluster, "require")?;
+        if session.is_sharded {
+            await_citus(&cluster)?;
+        }
     }
     announce("give every member the cluster's authority and a certificate");
     for member in &cluster.members {
-        install(member, Some(&authority))?;
+        install(member, Some(authority))?;
     }
     announce("make the nodes verify each other");
     set_sslmode(&cluster, "verify-full").map_err(|error| {
@@ -138,9 +161,28 @@ fn enable(session: &Session, force: bool, is_new_authority: bool) -> Result<()> 
             false => error,
         }
     })?;
-    require_tls(&cluster)?;
-    // That session has the connection strings of its beginning.
-    status(&session.move_to_group(&session.group)?.into_primary()?, false)
+    require_tls(&cluster)
+}
+
+/// Waits until Citus has stopped verifying too. Its connections follow the members' strings a moment later.
+fn await_citus(cluster: &Cluster) -> Result<()> {
+    let sql = "SELECT WHERE current_setting('citus.node_conninfo', true) LIKE '%verify-%'";
+    let verifying = remaining_after(CITUS_TIMEOUT, || {
+        let mut names = Vec::new();
+        for member in &cluster.members {
+            if member.with(|connection| connection.exists(sql, &[]))? {
+                names.push(member.node.name.as_str());
+            }
+        }
+        Ok(names)
+    })?;
+    if !verifying.is_empty() {
+        output::warn(&format!(
+            "Citus still verifies certificates on {}; new connections between groups may fail for a moment",
+            verifying.join(", ")
+        ));
+    }
+    Ok(())
 }
 
 fn set_sslmode(cluster: &Cluster, mode: &str) -> Result<()> {

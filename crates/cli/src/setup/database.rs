@@ -13,7 +13,7 @@ use crate::connection::{self, Connection};
 use crate::error::{Error, Result};
 use crate::output;
 use crate::session::{Session, Target};
-use crate::{hba, interrupt, password};
+use crate::{hba, interrupt, password, shard};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Action {
@@ -60,8 +60,19 @@ pub(crate) fn run(session: &Session, action: &Action) -> Result<()> {
     // On a witness this fails, with the reason.
     session.node(&session.name)?;
     match action {
-        Action::Add { name, owner, .. } => add(session, name, owner.as_deref()),
-        Action::Remove { name, yes, force, .. } => remove(session, name, *yes, *force),
+        Action::Add { name, owner, .. } => {
+            let hint = "It has one database. Use a schema in it, or another cluster.";
+            shard::refuse(session, "replicate further databases", hint)?;
+            add(session, name, owner.as_deref())
+        }
+        Action::Remove { name, yes, force, .. } => {
+            shard::refuse(
+                session,
+                "remove a database",
+                "It has only one, which all groups need.",
+            )?;
+            remove(session, name, *yes, *force)
+        }
         Action::List { json, .. } => list(session, *json),
     }
 }

@@ -6,13 +6,14 @@ use pg_ha_model::Conninfo;
 use pg_ha_model::text::shell_word;
 
 use super::local::{self, Found, Local};
-use super::{ServerOptions, parse_object_name, roles};
+use super::sharded::coordinator;
+use super::{ServerOptions, backups, parse_object_name, roles};
 use crate::certificates::Kind;
 use crate::connection::{self, Connection};
-use crate::error::{Context, Error, Result};
+use crate::error::{Error, Result};
 use crate::hba::{self, LINK_ROLE};
 use crate::settings::Settings;
-use crate::{certificates, directory, host, password};
+use crate::{certificates, host, password};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
@@ -36,11 +37,17 @@ pub(crate) struct Options {
     /// Make no certificates; nodes then connect in clear text, unless the server has a certificate of its own
     #[arg(long)]
     no_tls: bool,
+    /// Make the group the coordinator of a sharded cluster; Citus must be installed
+    #[arg(long, conflicts_with = "consistency")]
+    sharded: bool,
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
     let common = &options.server;
     let found = Found::inspect(common)?;
+    if options.sharded && found.has_node(common)? {
+        return shard_group(options, &found);
+    }
     let finished = found.resume_member(common, |server, connection| {
         // A crash during the last step can leave the identity without the node.
         let is_node = roles::is_node(&connection)?;
@@ -59,19 +66,18 @@ pub(crate) fn run(options: &Options) -> Result<()> {
                 .hint("Run \"pg_ha init\" on its primary, and then \"pg_ha standby\" here."),
         );
     }
-    check_database(options, &found)?;
+    if !options.sharded {
+        coordinator::refuse_sharded_data(&found)?;
+        check_database(options, &found)?;
+    }
     let mut local = Local::plan(common, found, &options.dbname, None, None, Settings::default())?;
+    let has_workers = options.sharded && coordinator::plan(&mut local, &options.dbname)?;
     if let Some(location) = &options.backup_to {
-        let location = directory::absolute(location)?;
-        if !host::is_writable(host::existing_ancestor(&location)) || location.starts_with(&local.found.path) {
-            return Err(
-                Error::new(format!("cannot write backups to \"{}\"", location.display()))
-                    .hint("Name a directory outside the data directory that this user can write to."),
-            );
-        }
+        backups::check(location, &local.found.path)?;
         local.choose("archive_mode", "on");
     }
-    if !options.no_tls && !local.has_own_tls() {
+    // Citus's workers have no certificates from the authority until they are adopted, so it could not verify them.
+    if !options.no_tls && !has_workers && !local.has_own_tls() {
         // Always a new one: nobody trusts that of an interrupted run yet, and any other is another cluster's.
         local.use_authority(certificates::new_authority()?.into())?;
     }
@@ -99,6 +105,9 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     );
     common.step(&what, || create_node(options, &local))?;
     if common.dry_run {
+        if options.sharded {
+            common.step("make its group the coordinator", || Ok(()))?;
+        }
         return options
             .backup_to
             .as_ref()
@@ -106,10 +115,29 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     }
     let server = local.server()?;
     let connection = server.connect(&options.dbname)?;
-    configure(options, &connection)?;
     let advice = advice(&local, &connection)?;
-    local::show(&server, connection)?;
-    say!("\n{advice}");
+    match options.sharded {
+        true => shard_group(options, &Found::inspect(common)?)?,
+        false => {
+            configure(options, &connection)?;
+            local::show(&server, connection)?;
+        }
+    }
+    say!("{}{advice}", if options.sharded { "" } else { "\n" });
+    Ok(())
+}
+
+/// Makes the group of a server that is a member the coordinator group.
+fn shard_group(options: &Options, found: &Found) -> Result<()> {
+    let common = &options.server;
+    let Some((server, member)) = found.open_member(common)? else {
+        return common.step("start the server, and make its group the coordinator", || Ok(()));
+    };
+    let primary = coordinator::register(common, member, options.backup_to.as_deref())?;
+    if !common.dry_run {
+        local::show_session(server, &primary)?;
+        say!("\n{}", coordinator::advice(&primary)?);
+    }
     Ok(())
 }
 
@@ -118,7 +146,7 @@ fn configure(options: &Options, connection: &Connection) -> Result<()> {
     if let Some(level) = &options.consistency {
         connection.execute("SELECT ha.set_consistency($1)", &[level])?;
     }
-    configure_backups(options, connection)
+    backups::configure(&options.server, options.backup_to.as_deref(), connection)
 }
 
 /// Catches a forgotten `--dbname` on a server that is in use, before the restart.
@@ -201,7 +229,7 @@ fn create_node(options: &Options, local: &Local<'_>) -> Result<()> {
     let verification = local.has_authority().then_some(("sslmode", "verify-full"));
     let dsn =
         connection::with(&Conninfo::default(), &[&dsn, verification.as_slice()].concat())?.to_conninfo();
-    let function = if options.manual_schema {
+    let function = if options.manual_schema || options.sharded {
         "node_create"
     } else {
         "cluster_create"
@@ -210,28 +238,6 @@ fn create_node(options: &Options, local: &Local<'_>) -> Result<()> {
     connection.cancelable(|connection| {
         connection.execute(&sql, &[&options.server.name, &dsn, &options.server.region])
     })
-}
-
-fn configure_backups(options: &Options, connection: &Connection) -> Result<()> {
-    let Some(location) = &options.backup_to else {
-        return Ok(());
-    };
-    if connection.exists("SELECT FROM ha.status_archive WHERE driver IS NOT NULL", &[])? {
-        return Ok(());
-    }
-    let location = directory::absolute(location)?;
-    let shown = location.display().to_string();
-    options
-        .server
-        .step(&format!("schedule daily backups to {shown}"), || {
-            use std::os::unix::fs::DirBuilderExt;
-            let created = std::fs::DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(&location);
-            created.context(|| format!("could not create directory \"{shown}\""))?;
-            connection.execute("SELECT ha.backup_configure('directory', $1, '@daily')", &[&shown])
-        })
 }
 
 /// How to connect, and what to run next.

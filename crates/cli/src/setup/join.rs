@@ -3,8 +3,6 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use pg_ha_model::sql::quote_identifier;
-
 use super::local::{self, Found, Local};
 use super::source::Source;
 use super::{MemberOptions, database, roles, standby};
@@ -13,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::output::{self, Progress};
 use crate::session::POLL_INTERVAL;
 use crate::settings::Settings;
-use crate::{debian, hba, host};
+use crate::{debian, hba, shard};
 
 /// A failed step is tried again every ten seconds, and its cause may have been fixed just now.
 const RETRY_TIME: Duration = Duration::from_secs(15);
@@ -76,11 +74,9 @@ pub(crate) fn join(options: &MemberOptions) -> Result<()> {
         return Ok(());
     }
     let source = Source::open(&options.from)?;
-    // The new group has a WAL of its own, which must not reach the other group's archive.
-    let mut inherited = source.settings(true)?;
-    inherited.retain(|name| {
-        !name.starts_with("archive_") && !name.starts_with("recovery_") && name != "restore_command"
-    });
+    let hint = "Add a group with \"pg_ha shard add\", or a member with \"pg_ha standby\".";
+    shard::refuse(&source.session, "join a multi-master group", hint)?;
+    let inherited = source.settings_of_new_group()?;
     let (local, _) = create_server(options, found, &source, inherited)?;
     common.step(
         &format!("join through \"{}\" and copy the database", source.node.name),
@@ -145,10 +141,8 @@ fn create_server<'a>(
         source.copy_access_files(staging)
     };
     local.prepare("create a server", fill, |text| {
-        let text = hba::with_networks(text, &source.database, &networks);
-        // The cluster's rules need not admit this host's user, who has no password yet.
-        let own = format!("local  all  {}  peer\n", quote_identifier(&host::account().name));
-        if text.contains(&own) { text } else { own + &text }
+        // The cluster's rules need not admit this host's user.
+        hba::with_own_user(&hba::with_networks(text, &source.database, &networks))
     })?;
     source.share_passwords(&local)?;
     local.start()?;
@@ -160,7 +154,7 @@ fn create_server<'a>(
 }
 
 /// Creates the superuser, the link role and the database as the cluster has them.
-fn copy_logins(local: &Local<'_>, source: &Source) -> Result<()> {
+pub(super) fn copy_logins(local: &Local<'_>, source: &Source) -> Result<()> {
     // The last statement of an interrupted run may have committed after this run looked.
     if Found::inspect(local.options)?.is_member {
         return Ok(());

@@ -18,6 +18,7 @@ use crate::programs::{self, Programs};
 use crate::server::Server;
 use crate::session::{self, Session};
 use crate::settings::{self, Settings};
+use crate::shard::citus;
 use crate::{certificates, debian, hba, host, interrupt, password, status};
 
 /// The ports beside the server's: the setting that moves each, the one that turns it off, and its default distance.
@@ -150,6 +151,47 @@ impl Found {
             }
         }
     }
+
+    /// Whether the server is a member and has its node. A crash can leave the identity without the node.
+    pub(super) fn has_node(&self, options: &ServerOptions) -> Result<bool> {
+        match self.connect_to_member(options)? {
+            Some((_, connection)) => super::roles::is_node(&connection),
+            None => Ok(self.is_member),
+        }
+    }
+
+    /// A session with the server if it is a member. It is started if need be, except in a dry run.
+    pub(super) fn open_member(&self, options: &ServerOptions) -> Result<Option<(&Server, Session)>> {
+        let Some((server, connection)) = self.connect_to_member(options)? else {
+            return Ok(None);
+        };
+        let mut session = local_session(server, connection)?;
+        // It may have become a member just now, or been started just now.
+        let since = Instant::now();
+        let has_primary =
+            "SELECT FROM ha.status WHERE group_name = $1 AND role = 'primary' AND state = 'running'";
+        let group = session.group.clone();
+        session.poll(|connection| {
+            let is_settled = connection.exists(has_primary, &[&group])? || since.elapsed() > SETTLE_TIMEOUT;
+            Ok(is_settled.then_some(()))
+        })?;
+        Ok(Some((server, session)))
+    }
+
+    fn connect_to_member(&self, options: &ServerOptions) -> Result<Option<(&Server, Connection)>> {
+        let Some(server) = self.server.as_ref().filter(|_| self.is_member) else {
+            return Ok(None);
+        };
+        if !server.is_running() {
+            if options.dry_run {
+                return Ok(None);
+            }
+            options.step("start the server", || server.start())?;
+        }
+        let database = server.setting("ha.database").filter(|name| !name.is_empty());
+        let connection = connect_when_settled(server, database.as_deref().unwrap_or("postgres"))?;
+        Ok(Some((server, connection)))
+    }
 }
 
 /// Connects to a member that has just started. A replaced primary comes up fenced, and then restarts as a standby.
@@ -183,6 +225,8 @@ pub(super) struct Local<'a> {
     inherited: Settings,
     /// Issues the server's certificate, unless the cluster has no authority.
     authority: Option<Rc<Authority>>,
+    /// For the first member of a sharded group: the least `max_connections`.
+    citus: Option<u32>,
 }
 
 impl<'a> Local<'a> {
@@ -217,6 +261,7 @@ impl<'a> Local<'a> {
             chosen: Settings::default(),
             inherited,
             authority: None,
+            citus: None,
         };
         local.keep_command_line()?;
         for (name, value) in &options.settings {
@@ -318,12 +363,7 @@ impl<'a> Local<'a> {
         settings.set("ha.node_name", &self.options.name);
         settings.set("ha.database", &self.database);
         settings.set("port", &self.port.to_string());
-        let explicit = self
-            .options
-            .settings
-            .iter()
-            .any(|(name, _)| name == "listen_addresses");
-        if !explicit {
+        if !self.options.sets("listen_addresses") {
             let adopted = self
                 .found
                 .server
@@ -364,7 +404,7 @@ impl<'a> Local<'a> {
         }
         for (name, minimum) in settings::MINIMUMS {
             if let Some(value) = current(name).and_then(|value| value.parse::<u32>().ok()) {
-                let explicit = self.options.settings.iter().any(|(other, _)| other == name);
+                let explicit = self.options.sets(name);
                 settings.set(
                     name,
                     &if explicit { value } else { value.max(minimum) }.to_string(),
@@ -383,7 +423,50 @@ impl<'a> Local<'a> {
         } else if self.found.is_prepared(self.options) {
             settings.set("unix_socket_directories", &sockets);
         }
+        self.add_citus_settings(server, &mut settings);
         Ok(settings)
+    }
+
+    fn add_citus_settings(&self, server: &Server, settings: &mut Settings) {
+        let Some(connections) = self.citus else {
+            return;
+        };
+        let known = settings.clone();
+        let current = |name: &str| {
+            known
+                .get(name)
+                .map(str::to_owned)
+                .or_else(|| server.setting(name))
+        };
+        // The file is written anew, so it must repeat the values that an interrupted run has put there.
+        for name in ["max_connections", "max_prepared_transactions"] {
+            settings.set(name, &current(name).unwrap_or_default());
+        }
+        let connections = if self.options.sets("max_connections") {
+            0
+        } else {
+            connections
+        };
+        let missing = citus::missing_settings(current, connections);
+        for name in missing.names() {
+            settings.set(name, missing.get(name).unwrap_or_default());
+        }
+        let (name, default) = citus::WITHOUT_TLS;
+        if current("ssl").is_none_or(|value| is_off(&value)) {
+            settings.set(name, &current(name).unwrap_or_else(|| default.to_owned()));
+        }
+    }
+
+    /// Plans the settings of a sharded group, with at least so many connections.
+    pub(super) fn load_citus(&mut self, connections: u32) {
+        self.citus = Some(connections);
+    }
+
+    /// Uses this address, unless the user has named one.
+    pub(super) fn default_host(&mut self, host: &str) {
+        if self.options.host.is_none() {
+            host.clone_into(&mut self.host);
+        }
     }
 
     pub(super) fn choose(&mut self, name: &str, value: &str) {
@@ -414,9 +497,7 @@ impl<'a> Local<'a> {
 
     fn given_tls_setting(&self) -> Option<&'static str> {
         let names = certificates::SETTINGS.map(|(name, _)| name);
-        names
-            .into_iter()
-            .find(|name| self.options.settings.iter().any(|(given, _)| given == name))
+        names.into_iter().find(|name| self.options.sets(name))
     }
 
     /// Plans a certificate from this authority.
@@ -476,6 +557,9 @@ impl<'a> Local<'a> {
             "--data-checksums",
             "--encoding=UTF8",
         ]);
+        // A container's superuser is not named after the system's user.
+        let superuser = std::env::var(crate::run::SUPERUSER_VARIABLE);
+        initdb.args(superuser.map(|name| format!("--username={name}")));
         if self.skips_sync() {
             initdb.arg("--no-sync");
         }
@@ -634,6 +718,10 @@ impl<'a> Local<'a> {
 
 /// Prints the cluster as the new server sees it.
 pub(super) fn show(server: &Server, connection: Connection) -> Result<()> {
+    show_session(server, &local_session(server, connection)?)
+}
+
+fn local_session(server: &Server, connection: Connection) -> Result<Session> {
     // A node that was created just now shows in the view once the supervisor has published it.
     let since = Instant::now();
     while !connection.exists("SELECT FROM ha.status WHERE is_local", &[])? && since.elapsed() < SETTLE_TIMEOUT
@@ -641,7 +729,7 @@ pub(super) fn show(server: &Server, connection: Connection) -> Result<()> {
         std::thread::sleep(session::POLL_INTERVAL);
     }
     let parameters = server.parameters(&connection.database())?;
-    show_session(server, &Session::on(connection, parameters)?)
+    Session::on(connection, parameters)
 }
 
 pub(super) fn show_session(server: &Server, session: &Session) -> Result<()> {

@@ -1,14 +1,16 @@
-//! The commands that set a server up: `init`, `standby`, `witness` and `join`; and `database`.
+//! The commands that set a server up: `init`, `standby`, `witness`, `join` and `shard add`; and `database`.
 //!
 //! Each checks all that it can before it changes anything. Each step looks at what is there instead of at a journal,
 //! so the same command continues after an interruption. A server that has become a member is never reconfigured.
 
+mod backups;
 pub(crate) mod database;
 mod from_backup;
 pub(crate) mod init;
 pub(crate) mod join;
 mod local;
 pub(crate) mod roles;
+pub(crate) mod sharded;
 mod source;
 pub(crate) mod standby;
 
@@ -20,7 +22,7 @@ use crate::error::Result;
 use crate::hba::Network;
 use crate::{interrupt, output, settings};
 
-/// The options that all four commands have.
+/// The options that all these commands have.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ServerOptions {
     /// Data directory
@@ -65,6 +67,11 @@ pub(crate) struct MemberOptions {
 }
 
 impl ServerOptions {
+    /// Whether `--set` names this setting.
+    fn sets(&self, name: &str) -> bool {
+        self.settings.iter().any(|(given, _)| given == name)
+    }
+
     /// Announces a step and performs it, or only prints it in a dry run.
     fn step(&self, what: &str, perform: impl FnOnce() -> Result<()>) -> Result<()> {
         if self.dry_run {

@@ -4,6 +4,7 @@ use pg_ha_model::sql::{quote_identifier, quote_literal};
 
 use crate::connection::Connection;
 use crate::error::{Error, Result};
+use crate::shard::citus;
 
 pub(crate) fn require_superuser(connection: &Connection) -> Result<()> {
     if connection.exists("SELECT WHERE current_setting('is_superuser')::boolean", &[])? {
@@ -28,13 +29,14 @@ pub(crate) fn verifier(connection: &Connection, role: &str) -> Result<Option<Str
     connection.value("SELECT rolpassword FROM pg_authid WHERE rolname = $1", &[&role])
 }
 
-/// Creates or alters a login role.
+/// Creates or alters a login role, in this group alone. The session's further DDL stays there too.
 pub(crate) fn put(
     connection: &Connection,
     role: &str,
     attributes: &str,
     verifier: Option<&str>,
 ) -> Result<()> {
+    citus::keep_local(connection)?;
     let verb = if exists(connection, role)? {
         "ALTER"
     } else {

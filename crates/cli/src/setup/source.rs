@@ -14,7 +14,7 @@ use crate::connection::{self, Connection};
 use crate::error::{Error, Result};
 use crate::session::{Node, Session};
 use crate::settings::{self, Settings};
-use crate::{directory, hba, host, output, password};
+use crate::{directory, hba, host, output, password, session, shard};
 
 pub(super) struct Source {
     pub(super) session: Session,
@@ -52,7 +52,17 @@ fn take_authority(session: &mut Session) -> Result<Option<Authority>> {
 }
 
 impl Source {
+    /// Through the primary of the group that `from` is in.
     pub(super) fn open(from: &str) -> Result<Source> {
+        Source::open_at(from, Session::into_primary)
+    }
+
+    /// Through the primary of a sharded cluster's coordinator group.
+    pub(super) fn open_coordinator(from: &str) -> Result<Source> {
+        Source::open_at(from, shard::coordinator)
+    }
+
+    fn open_at(from: &str, primary: impl FnOnce(Session) -> Result<Session>) -> Result<Source> {
         let parameters = match connection::is_dsn(from) {
             true => connection::parse(from)?,
             false => connection::with(&Conninfo::default(), &[("host", from)])?,
@@ -60,7 +70,7 @@ impl Source {
         let first = Session::open(&parameters)?;
         roles::require_superuser(&first.connection)?;
         let saved = password::saved_for(&first.connection.host(), &first.connection.port());
-        let mut session = first.into_primary()?;
+        let mut session = primary(first)?.with_current_members();
         roles::require_superuser(&session.connection)?;
         let authority = take_authority(&mut session)?.map(Rc::new);
         let connection = &session.connection;
@@ -114,6 +124,15 @@ impl Source {
         Ok(settings)
     }
 
+    /// The settings for the first member of another group. Its WAL must not reach this group's archive.
+    pub(super) fn settings_of_new_group(&self) -> Result<Settings> {
+        let mut settings = self.settings(true)?;
+        settings.retain(|name| {
+            !name.starts_with("archive_") && !name.starts_with("recovery_") && name != "restore_command"
+        });
+        Ok(settings)
+    }
+
     /// Gives a new data directory the primary's `pg_hba.conf` and `pg_ident.conf`.
     pub(super) fn copy_access_files(&self, data_directory: &Path) -> Result<()> {
         let ident = hba::read(self.connection(), "ident_file")?;
@@ -131,23 +150,13 @@ impl Source {
     /// Checks the new server's name and address, before anything is copied. Returns whether an earlier run has registered
     /// it.
     pub(super) fn check_newcomer(&self, local: &Local<'_>, is_standby: bool) -> Result<bool> {
-        if host::is_loopback(&local.host) != host::is_loopback(self.node.host()) {
-            return Err(
-                Error::new("loopback and other addresses cannot be mixed in one cluster")
-                    .detail(format!(
-                        "Node \"{}\" is at {}, and the new server would be at {}.",
-                        self.node.name,
-                        self.node.address(),
-                        local.address()
-                    ))
-                    .hint("Give every server a --host that all the others can reach."),
-            );
-        }
+        self.check_loopback(&local.host, &local.address())?;
         let name = &local.options.name;
+        let is_near = |node: &Node| !self.session.is_sharded || node.group == self.session.group;
         let mut nodes = self.session.nodes.iter();
         match nodes.find(|node| node.name == *name || node.address() == local.address()) {
             None => self.check_catalog(name, is_standby).map(|()| false),
-            Some(node) if node.name == *name && node.address() == local.address() => Ok(true),
+            Some(node) if node.name == *name && node.address() == local.address() && is_near(node) => Ok(true),
             Some(node) => Err(Error::new(format!(
                 "the cluster has a node \"{}\" at {}",
                 node.name,
@@ -158,6 +167,54 @@ impl Source {
                  command again.",
                 shell_word(&node.name)
             ))),
+        }
+    }
+
+    fn check_loopback(&self, host: &str, address: &str) -> Result<()> {
+        if host::is_loopback(host) == host::is_loopback(self.node.host()) {
+            return Ok(());
+        }
+        Err(
+            Error::new("loopback and other addresses cannot be mixed in one cluster")
+                .detail(format!(
+                    "Node \"{}\" is at {}, and the new server would be at {address}.",
+                    self.node.name,
+                    self.node.address()
+                ))
+                .hint("Give every server a --host that all the others can reach."),
+        )
+    }
+
+    /// Checks the name and address of a member of a new shard group.
+    pub(super) fn check_group_member(&self, name: &str, host: &str, port: &str) -> Result<()> {
+        let address = session::address(host, port);
+        self.check_loopback(host, &address)?;
+        let mut nodes = self.session.nodes.iter();
+        match nodes.find(|node| node.name == name || node.address() == address) {
+            None => self.check_group_name(name),
+            Some(node) if node.name == name => {
+                Err(Error::new(format!("node name \"{name}\" is already in use"))
+                    .detail(format!(
+                        "It is the member of group \"{}\" at {}.",
+                        node.group,
+                        node.address()
+                    ))
+                    .hint("Choose another --name. Names are unique across all groups."))
+            }
+            Some(node) => Err(
+                Error::new(format!("the cluster has a node \"{}\" at {address}", node.name))
+                    .hint("Choose another --host or --port."),
+            ),
+        }
+    }
+
+    /// A group keeps the name of its first member after that has gone.
+    pub(super) fn check_group_name(&self, name: &str) -> Result<()> {
+        match self.session.groups().contains(&name) {
+            true => Err(Error::new(format!("node name \"{name}\" is already in use"))
+                .detail(format!("A node of that name created group \"{name}\"."))
+                .hint("Choose another --name. Only a standby of that group can have this one.")),
+            false => Ok(()),
         }
     }
 
@@ -172,6 +229,7 @@ impl Source {
                     .detail(format!("A node of that name created group \"{group}\"."))
                     .hint("Choose another --name. Only a standby of that group can have this one."));
             }
+            None if self.session.is_sharded && name != self.session.group => self.check_group_name(name)?,
             None => {}
         }
         let sql = "SELECT count(*) FROM ha.nodes HAVING count(*) >= current_setting('ha.max_nodes')::integer";
@@ -233,8 +291,8 @@ impl Source {
         Ok(())
     }
 
-    /// Saves the passwords that this user has for the cluster, for the new server's address too.
-    pub(super) fn share_passwords(&self, local: &Local<'_>) -> Result<()> {
+    /// The roles and passwords that this user has for the cluster.
+    pub(super) fn known_logins(&self) -> Vec<(String, String)> {
         let user = self.connection().user();
         let mut logins: Vec<(String, String)> = self
             .session
@@ -245,6 +303,12 @@ impl Source {
             .collect();
         let others = self.saved.iter().filter(|entry| entry.role != user);
         logins.extend(others.map(|entry| (entry.role.clone(), entry.password.clone())));
+        logins
+    }
+
+    /// Saves them for the new server's address too.
+    pub(super) fn share_passwords(&self, local: &Local<'_>) -> Result<()> {
+        let logins = self.known_logins();
         if logins.is_empty() {
             return Ok(());
         }

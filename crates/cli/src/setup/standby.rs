@@ -13,6 +13,7 @@ use crate::error::{Context, Error, Result};
 use crate::output::{self, Progress};
 use crate::server::Server;
 use crate::session::Session;
+use crate::shard::citus;
 use crate::{directory, hba, host, programs, settings};
 
 /// How long a new member may stay unreachable before that counts as a failure.
@@ -51,6 +52,9 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         Some(source.major),
         inherited,
     )?;
+    if citus::owner(source.connection())?.is_some() && source.session.is_sharded {
+        citus::require_installed(&local.programs)?;
+    }
     let registered = source.check_newcomer(&local, true)?;
     let networks = source.admit(&local)?;
     // The archive has the WAL that follows a backup.

@@ -3,7 +3,9 @@
 //! It only reads, so it works on a fenced or isolated member. A group that cannot be asked is shown as the connected
 //! member knows it. A standby knows neither the subscriptions nor the other groups' state, so its primary is asked too.
 
+mod doctor;
 mod render;
+mod shards;
 mod stopped;
 
 use std::collections::BTreeSet;
@@ -13,6 +15,8 @@ use std::time::Duration;
 use pg_ha_model::Conninfo;
 use serde_json::{Value, json};
 
+pub(crate) use self::doctor::run as doctor;
+use self::shards::Shards;
 use crate::connection::Connection;
 use crate::error::{Error, Result};
 use crate::session::{Login, Node, Session};
@@ -36,6 +40,8 @@ struct Report {
     /// Those that are behind or lost.
     slots: Vec<Value>,
     findings: Vec<Value>,
+    /// Empty unless the cluster is sharded.
+    shards: Shards,
 }
 
 /// The primary of the connected standby.
@@ -62,11 +68,16 @@ pub(crate) fn run(parameters: &Conninfo, options: &Options) -> Result<()> {
 
 /// The table of nodes alone.
 pub(crate) fn nodes_table(session: &Session) -> Result<String> {
-    Ok(render::nodes(&collect(session)?.1.nodes))
+    Ok(render::nodes(&collect(session, false)?.1.nodes))
+}
+
+/// The table of a sharded cluster's groups alone.
+pub(crate) fn shard_groups_table(connection: &Connection) -> Result<String> {
+    Ok(Shards::read(connection)?.text())
 }
 
 fn print(session: &Session, options: &Options) -> Result<()> {
-    let (name, mut report, primary) = collect(session)?;
+    let (name, mut report, primary) = collect(session, session.is_sharded && options.watch.is_none())?;
     let now = session
         .connection
         .value("SELECT now()::timestamptz(0)", &[])?
@@ -92,9 +103,13 @@ fn print(session: &Session, options: &Options) -> Result<()> {
         add_new(&mut report.findings, of_primary.unwrap_or_default());
     }
     if options.json {
-        let object = json!({"connected_to": name, "at": now, "nodes": report.nodes,
+        let mut object = json!({"connected_to": name, "at": now, "nodes": report.nodes,
                             "subscriptions": report.subscriptions, "slots": report.slots,
                             "findings": report.findings});
+        if !report.shards.groups.is_empty() {
+            object["shard_groups"] = report.shards.groups.into();
+            object["rebalance"] = report.shards.rebalance;
+        }
         match options.watch {
             Some(_) => say!("{object}"),
             None => say!("{object:#}"),
@@ -107,9 +122,10 @@ fn print(session: &Session, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// The connected member's name, the report without the results of `ha.doctor()`, and a standby's primary.
-fn collect(session: &Session) -> Result<(String, Report, Option<Primary>)> {
-    let (name, mut report) = read_group(&session.connection)?;
+/// The connected member's name, the report, and a standby's primary. The report has the results of `ha.doctor()` only for
+/// the other groups, and only if `checks_others`.
+fn collect(session: &Session, checks_others: bool) -> Result<(String, Report, Option<Primary>)> {
+    let (name, mut report) = read_group(&session.connection, session.is_sharded)?;
     // In watch mode nodes come and go.
     let nodes = crate::session::read_nodes(&session.connection)?;
     let primary = ask_primary(session, &nodes, &mut report).unwrap_or_else(|error| {
@@ -124,9 +140,14 @@ fn collect(session: &Session) -> Result<(String, Report, Option<Primary>)> {
     let groups: BTreeSet<&str> = nodes.iter().map(|node| node.group.as_str()).collect();
     let others = groups.into_iter().filter(|group| *group != session.group);
     let answers: Vec<(String, Result<Report>)> = std::thread::scope(|scope| {
-        let (login, nodes) = (&session.login, &nodes);
+        let (login, nodes, is_sharded) = (&session.login, &nodes, session.is_sharded);
         let threads: Vec<_> = others
-            .map(|group| (group, scope.spawn(move || ask(login, nodes, group))))
+            .map(|group| {
+                (
+                    group,
+                    scope.spawn(move || ask(login, nodes, group, is_sharded, checks_others)),
+                )
+            })
             .collect();
         let answer = |thread: std::thread::ScopedJoinHandle<'_, _>| {
             thread
@@ -153,6 +174,9 @@ fn collect(session: &Session) -> Result<(String, Report, Option<Primary>)> {
                 report.subscriptions.extend(other.subscriptions);
                 report.slots.extend(other.slots);
                 report.findings.extend(other.findings);
+                if other.shards.is_coordinators() {
+                    report.shards = other.shards;
+                }
             }
             Err(error) => report.findings.push(finding(
                 &name,
@@ -168,6 +192,19 @@ fn collect(session: &Session) -> Result<(String, Report, Option<Primary>)> {
     for row in &mut report.nodes {
         let node = nodes.iter().find(|node| row["node_name"] == node.name);
         row["address"] = json!(node.map(Node::address));
+    }
+    // A sharded group's own view has no rows for the members of other groups.
+    for node in nodes.iter().filter(|_| session.is_sharded) {
+        if !report
+            .nodes
+            .iter()
+            .any(|row| row["group_name"] == node.group && row["node_name"] == node.name)
+        {
+            report.nodes.push(
+                json!({"group_name": node.group, "node_name": node.name, "state": "unknown",
+                                     "is_local": false, "address": node.address()}),
+            );
+        }
     }
     report
         .nodes
@@ -188,7 +225,7 @@ fn ask_primary(session: &Session, nodes: &[Node], report: &mut Report) -> Result
         return Ok(None);
     };
     let connection = session.login.connect(node)?;
-    let (name, known) = read_group(&connection)?;
+    let (name, known) = read_group(&connection, session.is_sharded)?;
     let is_member = |row: &Value| row["group_name"] == session.group;
     report.nodes.retain(is_member);
     report
@@ -196,6 +233,7 @@ fn ask_primary(session: &Session, nodes: &[Node], report: &mut Report) -> Result
         .extend(known.nodes.into_iter().filter(|row| !is_member(row)));
     report.subscriptions.extend(known.subscriptions);
     report.slots.extend(known.slots);
+    report.shards = known.shards;
     add_new(&mut report.findings, known.findings);
     Ok(Some(Primary { name, connection }))
 }
@@ -215,15 +253,22 @@ fn is_absent(node: &Value) -> bool {
 }
 
 /// Another group's report on itself, from its primary if that answers.
-fn ask(login: &Login, nodes: &[Node], group: &str) -> Result<Report> {
+fn ask(login: &Login, nodes: &[Node], group: &str, is_sharded: bool, with_checks: bool) -> Result<Report> {
     let mut best = Err(Error::new("it has no member"));
     for node in nodes
         .iter()
         .filter(|node| node.group == group && !node.is_witness)
     {
-        let answer = login.connect(node).and_then(|connection| read_group(&connection));
-        let answer = answer.map(|(_, report)| report);
         let is_primary = |row: &Value| row["is_local"] == true && row["role"] == "primary";
+        let answer = login.connect(node).and_then(|connection| {
+            let (name, mut report) = read_group(&connection, is_sharded)?;
+            if with_checks && report.nodes.iter().any(is_primary) {
+                let mut failed = checks(&connection, &name);
+                failed.iter_mut().for_each(|row| row["group_name"] = json!(group));
+                report.findings.extend(failed);
+            }
+            Ok(report)
+        });
         if answer
             .as_ref()
             .is_ok_and(|report| report.nodes.iter().any(is_primary))
@@ -235,7 +280,7 @@ fn ask(login: &Login, nodes: &[Node], group: &str) -> Result<Report> {
     best
 }
 
-fn read_group(connection: &Connection) -> Result<(String, Report)> {
+fn read_group(connection: &Connection, is_sharded: bool) -> Result<(String, Report)> {
     let rows = |sql: &str| -> Result<Vec<Value>> {
         Ok(connection
             .objects(sql, &[])?
@@ -258,6 +303,9 @@ fn read_group(connection: &Connection) -> Result<(String, Report)> {
         nodes,
         ..Report::default()
     };
+    if is_sharded {
+        report.shards = Shards::read(connection)?;
+    }
     // Only a primary runs the subscriptions, so only it knows their state.
     if local["role"] == "primary" {
         report.subscriptions = subscriptions(connection, &name)?;
@@ -419,31 +467,4 @@ fn checks(connection: &Connection, name: &str) -> Vec<Value> {
             error.hint.as_deref(),
         )]
     })
-}
-
-/// `pg_ha doctor`. Returns whether all checks passed.
-pub(crate) fn doctor(connection: &Connection, all: bool, json: bool) -> Result<bool> {
-    let mut rows =
-        connection.cancelable(|connection| connection.objects("SELECT * FROM ha.doctor()", &[]))?;
-    let (total, failed) = (rows.len(), rows.iter().filter(|row| row["ok"] != true).count());
-    rows.retain(|row| all || row["ok"] != true);
-    if json {
-        say!("{:#}", Value::from(rows));
-    } else {
-        if !rows.is_empty() {
-            say!("{}\n", render::findings(&rows));
-        }
-        match failed {
-            0 => say!("All {total} checks passed."),
-            _ => say!("{failed} of {total} checks failed."),
-        }
-        let is_standby = "SELECT FROM ha.status WHERE is_local AND role = 'standby'";
-        if connection.exists(is_standby, &[]).unwrap_or(false) {
-            say!(
-                "This is a standby. Only the primary checks subscriptions, slots and failover; \
-                 \"pg_ha status\" includes its findings."
-            );
-        }
-    }
-    Ok(failed == 0)
 }

@@ -7,6 +7,9 @@ use crate::output::{self, printable, text};
 
 pub(super) fn tables(report: &Report) -> String {
     let mut tables = nodes(&report.nodes);
+    if !report.shards.groups.is_empty() {
+        tables.push_str(&format!("\n\n{}", report.shards.text()));
+    }
     if !report.subscriptions.is_empty() {
         tables.push_str(&format!("\n\n{}", subscriptions(&report.subscriptions)));
     }
@@ -170,7 +173,15 @@ pub(super) fn findings(findings: &[Value]) -> String {
     for finding in findings {
         let passed = finding["ok"] == true;
         let (check, found) = (text(&finding["check_name"]), text(&finding["found"]));
-        lines.push(format!("{} {check}: {found}", if passed { "ok" } else { "!!" }));
+        // The checks of a sharded cluster's groups have the same names.
+        let group = finding["group_name"]
+            .as_str()
+            .map(|group| format!("group {group}, "));
+        let group = group.unwrap_or_default();
+        lines.push(format!(
+            "{} {group}{check}: {found}",
+            if passed { "ok" } else { "!!" }
+        ));
         if !passed {
             lines.extend(
                 finding["wanted"]

@@ -1,0 +1,48 @@
+//! The option `--backup-to` of the commands that create a group.
+
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+
+use super::ServerOptions;
+use crate::connection::Connection;
+use crate::error::{Context, Error, Result};
+use crate::{directory, host};
+
+pub(super) fn check(location: &Path, data_directory: &Path) -> Result<()> {
+    let location = directory::absolute(location)?;
+    if host::is_writable(host::existing_ancestor(&location)) && !location.starts_with(data_directory) {
+        return Ok(());
+    }
+    Err(
+        Error::new(format!("cannot write backups to \"{}\"", location.display()))
+            .hint("Name a directory outside the data directory that this user can write to."),
+    )
+}
+
+pub(super) fn are_configured(connection: &Connection) -> Result<bool> {
+    connection.exists("SELECT FROM ha.status_archive WHERE driver IS NOT NULL", &[])
+}
+
+/// Schedules daily backups, unless the group has backups already.
+pub(super) fn configure(
+    options: &ServerOptions,
+    location: Option<&Path>,
+    connection: &Connection,
+) -> Result<()> {
+    let Some(location) = location else {
+        return Ok(());
+    };
+    if are_configured(connection)? {
+        return Ok(());
+    }
+    let location = directory::absolute(location)?;
+    let shown = location.display().to_string();
+    options.step(&format!("schedule daily backups to {shown}"), || {
+        let created = std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&location);
+        created.context(|| format!("could not create directory \"{shown}\""))?;
+        connection.execute("SELECT ha.backup_configure('directory', $1, '@daily')", &[&shown])
+    })
+}

@@ -1,0 +1,254 @@
+//! `pg_ha shard add`: a shard group from a new server, a Citus worker, a running group or a restored copy.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use pg_ha_model::text::shell_word;
+
+use super::restored::Restored;
+use super::{adoption, first_member, group};
+use crate::connection::Connection;
+use crate::error::{Error, Result};
+use crate::output::{self, Progress};
+use crate::session::{POLL_INTERVAL, Session};
+use crate::setup::local::{self, Found};
+use crate::setup::source::Source;
+use crate::setup::{MemberOptions, backups};
+use crate::shard::{citus, directory};
+use crate::{hba, status};
+
+/// How long the groups get to open the cluster, or to hear of a new group.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(120);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    pub(super) member: MemberOptions,
+    /// Archive the WAL and take a daily backup into this directory; each group needs its own
+    #[arg(long, value_name = "DIR")]
+    pub(super) backup_to: Option<PathBuf>,
+}
+
+pub(crate) fn run(options: &Options) -> Result<()> {
+    let common = &options.member.server;
+    super::check_settings(common)?;
+    let found = Found::inspect(common)?;
+    if let Some(location) = &options.backup_to {
+        backups::check(location, &found.path)?;
+    }
+    let mut source = Source::open_coordinator(&options.member.from)?;
+    let found = match found.has_node(common)? {
+        true => found,
+        false => {
+            first_member::create(options, found, &source)?;
+            source.hba = hba::read(source.connection(), "hba_file")?;
+            Found::inspect(common)?
+        }
+    };
+    let Some((server, member)) = found.open_member(common)? else {
+        return common.step("add its group to the cluster", || Ok(()));
+    };
+    let primary = group::open(member)?;
+    let copy = Restored::read(&primary.connection)?;
+    let is_listed = copy.is_none() && is_listed(&primary, &source)?;
+    let primary = match is_listed {
+        true if options.backup_to.is_some() => group::configure(common, primary, 0, true)?,
+        true => primary,
+        false => prepare(options, primary, &source, copy.as_ref())?,
+    };
+    let is_open = match &copy {
+        Some(copy) => attach(options, &primary, &source, copy)?,
+        None if is_listed && is_isolated(&source)? => false,
+        None => add(options, &primary, &source).map(|()| true)?,
+    };
+    backups::configure(common, options.backup_to.as_deref(), &primary.connection)?;
+    if common.dry_run {
+        return Ok(());
+    }
+    match is_open {
+        true => local::show_session(server, &source.session.reopen()?)?,
+        false => local::show_session(server, &primary)?,
+    }
+    say!("\n{}", status::shard_groups_table(source.connection())?);
+    say!("\n{}", advice(&primary, &source, is_open)?);
+    Ok(())
+}
+
+fn is_isolated(source: &Source) -> Result<bool> {
+    Ok(directory::is_isolated(&directory::read(source.connection())?))
+}
+
+/// Whether the coordinator has this very group, from an earlier run.
+fn is_listed(group: &Session, source: &Source) -> Result<bool> {
+    let own = group.node(&group.name)?;
+    for listed in directory::read(source.connection())?
+        .iter()
+        .filter(|listed| !listed.is_coordinator)
+    {
+        let nodes = listed.nodes(&own.dsn)?;
+        if nodes
+            .iter()
+            .any(|node| node.name == own.name && node.address() == own.address())
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Fails unless a restored copy goes to a restored coordinator, and anything else to a live one.
+pub(super) fn check_kind(source: &Source, copy: Option<&Restored>) -> Result<()> {
+    copy.iter().try_for_each(|copy| copy.require_role(false))?;
+    let coordinator = &source.session.group;
+    match (copy, is_isolated(source)?) {
+        (None, false) => Ok(()),
+        (None, true) => Err(
+            Error::new(format!("coordinator group \"{coordinator}\" is a restored copy"))
+                .hint("Attach the restored copies of all its shard groups first."),
+        ),
+        (Some(copy), false) => Err(Error::new(format!(
+            "cannot attach a restored copy of group \"{}\" to a running cluster",
+            copy.group
+        ))
+        .detail("Its shards are older than those of the other groups.")
+        .hint("Restore all groups to the same point, and name the restored coordinator in --from.")),
+        (Some(copy), true) => match Restored::read(source.connection())? {
+            Some(other) if other.point != copy.point => {
+                Err(Error::new("the copies stopped at different restore points")
+                    .detail(format!(
+                        "This one stopped at {}, and the coordinator's at {}.",
+                        copy.point, other.point
+                    ))
+                    .hint(format!(
+                        "Restore this group again with --target-name {}.",
+                        shell_word(&other.point)
+                    )))
+            }
+            _ => Ok(()),
+        },
+    }
+}
+
+/// How many connections a shard needs: Citus opens up to the coordinator's `max_connections` to each.
+pub(super) fn connections(source: &Source) -> Result<u32> {
+    let limit = source.connection().value("SHOW max_connections", &[])?;
+    let limit: u32 = limit.and_then(|limit| limit.parse().ok()).unwrap_or_default();
+    Ok(limit.saturating_add(citus::CONNECTION_RESERVE))
+}
+
+/// Checks the group, and gives it what it lacks. Returns a new session with its primary.
+fn prepare(options: &Options, primary: Session, source: &Source, copy: Option<&Restored>) -> Result<Session> {
+    let common = &options.member.server;
+    check_kind(source, copy)?;
+    let own = directory::read(&primary.connection)?;
+    if copy.is_none() && !own.is_empty() && !directory::is_isolated(&own) {
+        return Err(Error::new(format!(
+            "group \"{}\" is part of a sharded cluster already",
+            primary.group
+        ))
+        .hint("Name the data directory of another group, or a new one."));
+    }
+    adoption::check(&primary, source)?;
+    if copy.is_none() {
+        first_member::store_own_password(common, source)?;
+    }
+    adoption::admit(common, &primary, source)?;
+    let primary = group::configure(common, primary, connections(source)?, options.backup_to.is_some())?;
+    adoption::share_secrets(common, &primary, source)?;
+    Ok(primary)
+}
+
+fn add(options: &Options, primary: &Session, source: &Source) -> Result<()> {
+    let what = format!("add group \"{}\" to the cluster", primary.group);
+    options.member.server.step(&what, || {
+        let coordinator = source.connection();
+        let owner = citus::owner(coordinator)?.unwrap_or_else(|| coordinator.user());
+        citus::create_extension(&primary.connection, &owner)?;
+        let dsn = adoption::link_of(primary)?.to_conninfo();
+        coordinator.cancelable(|connection| connection.execute("SELECT ha.shard_group_add($1)", &[&dsn]))?;
+        // The next command may be run against this group, and must find the others there.
+        await_open(&primary.connection)
+    })
+}
+
+/// Returns whether this was the last copy, so that the cluster has opened.
+fn attach(options: &Options, primary: &Session, source: &Source, copy: &Restored) -> Result<bool> {
+    let (common, mut is_last) = (&options.member.server, false);
+    common.step(
+        &format!("attach it as the copy of group \"{}\"", copy.group),
+        || {
+            let dsn = adoption::link_of(primary)?.to_conninfo();
+            let sql = "SELECT WHERE ha.shard_group_attach($1, $2) = 0";
+            is_last = source
+                .connection()
+                .cancelable(|connection| connection.exists(sql, &[&copy.group, &dsn]))?;
+            Ok(())
+        },
+    )?;
+    if is_last {
+        common.step("wait until the cluster opens", || await_open(source.connection()))?;
+        // A group that was attached earlier does not know the addresses of the later ones.
+        let networks = hba::networks_in(&hba::read(source.connection(), "hba_file")?);
+        if !networks.is_empty() {
+            common.step("let all groups admit each other", || {
+                hba::allow_everywhere(&source.session.reopen()?.with_current_members(), &networks)
+            })?;
+        }
+        await_open(&primary.connection)?;
+    }
+    Ok(is_last)
+}
+
+/// Waits until the connected group knows its cluster, and no group of it is isolated.
+fn await_open(connection: &Connection) -> Result<()> {
+    let (mut progress, began) = (Progress::new("waiting for"), Instant::now());
+    let sql = "SELECT FROM ha.status_shard_groups HAVING bool_and(state <> 'isolated')";
+    while !connection.exists(sql, &[])? {
+        if began.elapsed() > OPEN_TIMEOUT {
+            let sql =
+                "SELECT string_agg(group_name || ': ' || last_error, E'\\n') FROM ha.status_shard_groups";
+            return Err(Error::new("the groups have not found each other")
+                .detail(connection.value(sql, &[])?.unwrap_or_default())
+                .hint(
+                    "Check that they can reach each other's --host and --port, then run this command again.",
+                ));
+        }
+        progress.update(None, "the other groups");
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+fn advice(primary: &Session, source: &Source, is_open: bool) -> Result<String> {
+    if !is_open {
+        return Ok(
+            "The cluster stays isolated until the copies of all its shard groups are attached.".to_owned(),
+        );
+    }
+    let is_unarchived = "SELECT WHERE current_setting('archive_mode') = 'off'";
+    if backups::are_configured(source.connection())? && primary.connection.exists(is_unarchived, &[])? {
+        output::warn(&format!(
+            "the cluster cannot be restored, because group \"{}\" takes no backups\n    \
+             Run this command again with --backup-to.",
+            primary.group
+        ));
+    }
+    let mut lines = Vec::new();
+    if primary.members().count() == 1 {
+        let own = primary.node(&primary.name)?;
+        let from = shell_word(&format!("host={} port={}", own.host(), own.port()));
+        lines.push(format!(
+            "Group \"{}\" cannot fail over yet. Add standbys with:\n  pg_ha standby -D DIR --name NAME --from {from}",
+            primary.group
+        ));
+    }
+    let is_unused = "SELECT FROM ha.status_shard_groups HAVING sum(shards) > 0 AND sum(shards) FILTER (WHERE group_name = $1) = 0";
+    if source.connection().exists(is_unused, &[&primary.group])? {
+        lines.push("Move shards to the group with:\n  pg_ha shard rebalance".to_owned());
+    }
+    lines.insert(
+        0,
+        format!("Group \"{}\" is a shard group of the cluster.", primary.group),
+    );
+    Ok(lines.join("\n"))
+}

@@ -1,0 +1,147 @@
+//! A group that was made apart from the cluster gets the cluster's networks, authority and passwords.
+//!
+//! The link role's password must be equal before Citus adds the group: Citus copies the coordinator's roles, and the
+//! group's standbys could no longer connect with the old one.
+
+use super::logins;
+use crate::certificates::{self, Kind};
+use crate::connection::{self, Connection};
+use crate::error::{Error, Result};
+use crate::link::{rotate_password, tls};
+use crate::session::Session;
+use crate::setup::source::Source;
+use crate::setup::{ServerOptions, roles};
+use crate::{hba, host, output, password};
+
+/// The connection string by which other groups reach this primary, with its password.
+pub(super) fn link_of(primary: &Session) -> Result<pg_ha_model::Conninfo> {
+    let sql = "SELECT dsn FROM ha.node_catalog WHERE node_name = $1";
+    connection::parse(
+        &primary
+            .connection
+            .value(sql, &[&primary.name])?
+            .unwrap_or_default(),
+    )
+}
+
+/// Fails if the group cannot become a shard group of this cluster.
+pub(super) fn check(group: &Session, source: &Source) -> Result<()> {
+    let refuse = |reason: String, hint: &str| {
+        Err(Error::new(format!("cannot add group \"{}\": {reason}", group.group)).hint(hint))
+    };
+    for node in group.members() {
+        source.check_group_member(&node.name, node.host(), node.port())?;
+    }
+    source.check_group_name(&group.group)?;
+    if group.connection.database() != source.database {
+        let reason = format!("its database is not named \"{}\"", source.database);
+        return refuse(reason, "All groups need the coordinator's database name.");
+    }
+    let link = link_of(group)?;
+    if link.get("user") != source.link.get("user") {
+        let reason = "its nodes log in as another role than the coordinator's".to_owned();
+        return refuse(
+            reason,
+            "Change its members' connection strings with ha.node_set().",
+        );
+    }
+    if source.authority.is_none()
+        && certificates::kind(&group.connection)? == Kind::Managed
+        && verifies(&link)
+    {
+        let reason = "it verifies certificates, and the cluster has no authority".to_owned();
+        return refuse(reason, "Run \"pg_ha tls enable\" on the coordinator first.");
+    }
+    Ok(())
+}
+
+fn verifies(link: &pg_ha_model::Conninfo) -> bool {
+    link.get("sslmode").is_some_and(|mode| mode.starts_with("verify"))
+}
+
+/// Makes the group's and the cluster's members admit each other.
+pub(super) fn admit(options: &ServerOptions, group: &Session, source: &Source) -> Result<()> {
+    let (theirs, own) = (
+        hba::networks_in(&source.hba),
+        hba::networks_in(&hba::read(&group.connection, "hba_file")?),
+    );
+    let mut networks = [&theirs[..], &options.allow, &own].concat();
+    for node in group.members() {
+        networks.extend(host::resolve(node.host())?.into_iter().map(hba::Network::only));
+    }
+    for (session, present, whose) in [(&source.session, &theirs, "cluster"), (group, &own, "group")] {
+        let new = hba::missing(present, &networks);
+        if present.is_empty() {
+            output::warn(&format!(
+                "the {whose}'s pg_hba.conf has no lines by pg_ha; it must admit all roles from all groups' members"
+            ));
+        } else if !new.is_empty() {
+            let what = format!("admit {} on the members of the {whose}", hba::list(&new));
+            options.step(&what, || hba::allow_everywhere(session, &new))?;
+        }
+    }
+    Ok(())
+}
+
+/// Gives the group the cluster's authority and passwords, where they differ.
+pub(super) fn share_secrets(options: &ServerOptions, group: &Session, source: &Source) -> Result<()> {
+    let link = link_of(group)?;
+    if let Some(authority) = source
+        .authority
+        .as_ref()
+        .filter(|_| source.certificate == Kind::Managed)
+    {
+        let sql = "SELECT FROM ha.status_tls WHERE pem = $1";
+        let is_trusted = group.connection.exists(sql, &[&authority.root_pem()])?;
+        if !is_trusted || verifies(&source.link) && !verifies(&link) {
+            options.step("give the group certificates from the cluster's authority", || {
+                tls::adopt_authority(group, authority)
+            })?;
+        }
+    }
+    if let Some(password) = source
+        .link
+        .get("password")
+        .filter(|password| link.get("password") != Some(password))
+    {
+        options.step("give the group's nodes the cluster's password", || {
+            rotate_password::change_to(&group.reopen()?, password)
+        })?;
+    }
+    if !logins::has_first_roles(&group.connection, source.connection())? {
+        let roles = logins::first_roles(source.connection())?.join(", ");
+        options.step(&format!("copy the coordinator's passwords of {roles}"), || {
+            copy_first_roles(group, source)
+        })?;
+    }
+    Ok(())
+}
+
+/// The primary is last, since it tells a later run that this is done. Witnesses have roles of their own.
+fn copy_first_roles(group: &Session, source: &Source) -> Result<()> {
+    let witnesses = group.members().filter(|node| node.is_witness);
+    let witnesses = witnesses
+        .map(|node| group.login.connect(node))
+        .collect::<Result<Vec<Connection>>>()?;
+    for connection in witnesses.iter().chain([&group.connection]) {
+        roles::require_superuser(connection)?;
+        logins::copy_first_roles(connection, source.connection())?;
+    }
+    let mut entries = Vec::new();
+    for node in group.members() {
+        // The router's ports are among those that the set-up has saved.
+        let port: u32 = node.port().parse().unwrap_or_default();
+        for (role, password) in source.known_logins() {
+            entries.extend([port, port + 1000, port + 1001].into_iter().filter_map(|other| {
+                let entry = password::Entry {
+                    host: node.host().to_owned(),
+                    port: other.to_string(),
+                    role: role.clone(),
+                    password: password.clone(),
+                };
+                (other == port || !password::saved_for(&entry.host, &entry.port).is_empty()).then_some(entry)
+            }));
+        }
+    }
+    password::save(&entries)
+}

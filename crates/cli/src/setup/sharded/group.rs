@@ -1,0 +1,154 @@
+//! A running group that is to be part of a sharded cluster: what rules it out, and the settings that it needs.
+
+use std::time::{Duration, Instant};
+
+use crate::connection::Connection;
+use crate::error::{Error, Result};
+use crate::session::{POLL_INTERVAL, Session};
+use crate::settings::{self, Settings};
+use crate::setup::{ServerOptions, roles};
+use crate::shard::citus;
+
+/// A member that has rejected a parameter tries again after 30 seconds.
+const PARAMETER_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// Each query finds a reason to refuse. With it come the end of the message, and the way out.
+const REFUSALS: [(&str, &str, &str); 4] = [
+    (
+        "SELECT FROM ha.nodes WHERE kind <> 'former' HAVING count(DISTINCT group_name) > 1",
+        "it is part of a multi-master cluster",
+        "Remove the other groups with \"pg_ha part --group\" first.",
+    ),
+    (
+        "SELECT WHERE ha.schema_mode() = 'automatic'",
+        "its schema mode is automatic",
+        "Citus spreads DDL itself. Run first: SELECT ha.set_schema_mode('manual')",
+    ),
+    (
+        "SELECT FROM ha.config WHERE option = 'sync_policy' AND value = 'async'",
+        "its sync_policy is async",
+        "A failover could lose one group's half of a transaction. Run first: SELECT ha.config_set('sync_policy', 'quorum')",
+    ),
+    (
+        "SELECT FROM ha.status_databases WHERE replicated AND NOT is_first",
+        "it replicates further databases",
+        "A sharded cluster has one database. Run \"pg_ha database remove\" for the others first.",
+    ),
+];
+
+/// A superuser's session with the primary of the member's group, if that group can be sharded.
+pub(super) fn open(member: Session) -> Result<Session> {
+    // On a witness this fails, with the reason.
+    member.node(&member.name)?;
+    let primary = member.into_primary()?;
+    let connection = &primary.connection;
+    roles::require_superuser(connection)?;
+    // A missing view gives the error that asks for an update of the extension.
+    connection.execute("SELECT FROM ha.status_shard_groups", &[])?;
+    for (sql, reason, hint) in REFUSALS {
+        if connection.exists(sql, &[])? {
+            return Err(Error::new(format!("cannot shard group \"{}\": {reason}", primary.group)).hint(hint));
+        }
+    }
+    if !primary.is_sharded {
+        on_data_members(&primary, citus::require_available)?;
+    }
+    Ok(primary)
+}
+
+fn on_data_members(primary: &Session, mut work: impl FnMut(&Connection) -> Result<()>) -> Result<()> {
+    for node in primary.members().filter(|node| !node.is_witness) {
+        let done = match node.name == primary.name {
+            true => work(&primary.connection),
+            false => primary
+                .login
+                .connect(node)
+                .and_then(|connection| work(&connection)),
+        };
+        done.map_err(|error| error.within(&format!("node \"{}\"", node.name)))?;
+    }
+    Ok(())
+}
+
+/// Gives all members the settings of a sharded group, and restarts them if need be. Returns a new session.
+pub(super) fn configure(
+    options: &ServerOptions,
+    primary: Session,
+    connections: u32,
+    archives: bool,
+) -> Result<Session> {
+    let missing = missing_settings(options, &primary.connection, connections, archives)?;
+    let names: Vec<&str> = missing.names().collect();
+    let mut primary = primary;
+    if !names.is_empty() {
+        let what = format!("set {} for group \"{}\"", names.join(", "), primary.group);
+        options.step(&what, || set_parameters(&primary, &missing))?;
+        // The primary is the last to restart, so its settings tell a later run whether this one has finished.
+        options.step("restart its members, one at a time", || {
+            crate::group::restart_own_group(primary.reopen()?)
+        })?;
+        primary = primary.reopen()?.into_primary()?;
+        roles::require_superuser(&primary.connection)?;
+    }
+    let (name, value) = citus::WITHOUT_TLS;
+    let sql =
+        "SELECT WHERE NOT current_setting('ssl')::boolean AND current_setting($1, true) = 'sslmode=require'";
+    if citus::owner(&primary.connection)?.is_none() && primary.connection.exists(sql, &[&name])? {
+        let mut without_tls = Settings::default();
+        without_tls.set(name, value);
+        options.step("let Citus connect without TLS", || {
+            set_parameters(&primary, &without_tls)
+        })?;
+    }
+    Ok(primary)
+}
+
+fn missing_settings(
+    options: &ServerOptions,
+    primary: &Connection,
+    connections: u32,
+    archives: bool,
+) -> Result<Settings> {
+    let mut current = Settings::default();
+    for row in primary
+        .query("SELECT name, setting FROM pg_settings", &[])?
+        .iter()
+    {
+        current.set(row.text("name"), row.text("setting"));
+    }
+    let mut missing = citus::missing_settings(|name| current.get(name).map(str::to_owned), connections);
+    let (workers, minimum) = settings::WORKERS;
+    if current.get(workers).and_then(|value| value.parse().ok()) < Some(minimum) {
+        missing.set(workers, &minimum.to_string());
+    }
+    if archives && current.get("archive_mode") == Some("off") {
+        missing.set("archive_mode", "on");
+    }
+    missing.retain(|name| !name.starts_with("max_") || !options.sets(name));
+    Ok(missing)
+}
+
+/// Returns when every member uses the values, or would after a restart.
+fn set_parameters(primary: &Session, parameters: &Settings) -> Result<()> {
+    let value = |name| parameters.get(name).unwrap_or_default();
+    for name in parameters.names() {
+        let sql = "SELECT ha.parameter_set($1, $2)";
+        primary.connection.execute(sql, &[&name, &value(name)])?;
+    }
+    let began = Instant::now();
+    on_data_members(primary, |connection| {
+        for name in parameters.names() {
+            let sql = "SELECT FROM pg_settings WHERE name = $1 AND (pending_restart OR setting = $2)";
+            while !connection.exists(sql, &[&name, &value(name)])? {
+                if began.elapsed() > PARAMETER_TIMEOUT {
+                    return Err(
+                        Error::new(format!("the member has not taken the new value of \"{name}\""))
+                            .hint("\"pg_ha doctor\" shows why. Then run this command again."),
+                    );
+                }
+                std::thread::sleep(POLL_INTERVAL);
+            }
+        }
+        Ok(())
+    })
+}

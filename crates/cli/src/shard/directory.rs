@@ -1,0 +1,113 @@
+//! The directory of a sharded cluster: its groups and their members, as one member knows them.
+
+use pg_ha_model::Conninfo;
+use serde_json::Value;
+
+use crate::connection::{self, Connection};
+use crate::error::Result;
+use crate::output::text;
+use crate::session::Node;
+
+/// A row of `ha.status_shard_groups`.
+pub(crate) struct Group {
+    pub(crate) name: String,
+    pub(crate) is_coordinator: bool,
+    pub(crate) is_local: bool,
+    pub(crate) is_isolated: bool,
+    members: Vec<Value>,
+}
+
+impl Group {
+    fn from_row(row: &Value) -> Group {
+        Group {
+            name: text(&row["group_name"]),
+            is_coordinator: row["role"] == "coordinator",
+            is_local: row["is_local"] == true,
+            is_isolated: row["state"] == "isolated",
+            members: row["members"].as_array().cloned().unwrap_or_default(),
+        }
+    }
+
+    /// The members. Their connection strings are `own` with another address, as the servers make them.
+    pub(crate) fn nodes(&self, own: &Conninfo) -> Result<Vec<Node>> {
+        let node = |member: &Value| {
+            let (host, port) = (text(&member["host"]), text(&member["port"]));
+            let address = connection::with(&Conninfo::default(), &[("host", &host), ("port", &port)])?;
+            Ok(Node {
+                name: text(&member["name"]),
+                group: self.name.clone(),
+                is_witness: member["witness"] == true,
+                dsn: own.with_address_of(&address),
+            })
+        };
+        self.members.iter().map(node).collect()
+    }
+}
+
+/// Empty if the cluster is not sharded, or its extension is too old for that.
+pub(crate) fn read(connection: &Connection) -> Result<Vec<Group>> {
+    if connection.exists("SELECT WHERE to_regclass('ha.status_shard_groups') IS NULL", &[])? {
+        return Ok(Vec::new());
+    }
+    let sql =
+        "SELECT group_name, role, state, is_local, members FROM ha.status_shard_groups ORDER BY group_name";
+    Ok(connection
+        .objects(sql, &[])?
+        .iter()
+        .map(Group::from_row)
+        .collect())
+}
+
+/// Whether the connected group is a restored copy or was removed.
+pub(crate) fn is_isolated(groups: &[Group]) -> bool {
+    groups.iter().any(|group| group.is_local && group.is_isolated)
+}
+
+/// The members of the other groups. A restored copy still lists those of the live cluster, which it must never touch.
+pub(crate) fn other_nodes(groups: &[Group], own: &Conninfo) -> Result<Vec<Node>> {
+    let mut nodes = Vec::new();
+    if !is_isolated(groups) {
+        for group in groups
+            .iter()
+            .filter(|group| !group.is_local && !group.is_isolated)
+        {
+            nodes.extend(group.nodes(own)?);
+        }
+    }
+    Ok(nodes)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn others(own_state: &str, other_state: &str) -> Vec<Node> {
+        let rows = [
+            json!({"group_name": "c1", "role": "coordinator", "state": own_state, "is_local": true,
+                   "members": [{"name": "c1", "host": "db1", "port": 5432, "witness": false}]}),
+            json!({"group_name": "a1", "role": "shard", "state": other_state, "is_local": false,
+                   "members": [{"name": "a1", "host": "::1", "port": 5442, "witness": false},
+                               {"name": "aw", "host": "db5", "port": "5452", "witness": true}]}),
+        ];
+        let own = Conninfo::parse("host=db1 hostaddr=10.0.0.1 dbname=shop sslmode=verify-full").unwrap();
+        other_nodes(&rows.each_ref().map(Group::from_row), &own).unwrap()
+    }
+
+    #[test]
+    fn other_groups_are_reached_like_the_own_one() {
+        let nodes = others("active", "unreachable");
+        let addresses: Vec<String> = nodes.iter().map(Node::address).collect();
+        assert_eq!(addresses, ["[::1]:5442", "db5:5452"]);
+        assert!(!nodes[0].is_witness && nodes[1].is_witness && nodes[1].group == "a1");
+        let options = ["dbname", "sslmode", "hostaddr"].map(|keyword| nodes[0].dsn.get(keyword));
+        assert_eq!(options, [Some("shop"), Some("verify-full"), None]);
+    }
+
+    #[test]
+    fn a_copy_does_not_lead_to_the_live_cluster() {
+        assert!(others("isolated", "active").is_empty());
+        assert!(others("active", "isolated").is_empty());
+    }
+}
