@@ -72,6 +72,13 @@ monitoring:
 region: ""
 join: ""
 
+# A new group's part in a sharded cluster. The image must have Citus.
+sharding:
+  # Makes it the coordinator group, to which the applications connect.
+  coordinator: false
+  # Makes it a shard group: a member of the coordinator's release, such as db-0.db-members.
+  shardOf: ""
+
 tls:
   # A Secret with tls.crt, tls.key and ca.crt, as cert-manager writes it. Without it, pg_ha makes certificates.
   existingSecret: ""

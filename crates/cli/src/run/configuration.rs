@@ -8,6 +8,7 @@ use crate::directory;
 use crate::error::Result;
 use crate::server::Server;
 use crate::settings::{self, Settings};
+use crate::shard::citus;
 
 const FILE: &str = "pg_ha_run.conf";
 const HEADING: &str = "# Written by \"pg_ha run\" at every start.\n";
@@ -41,6 +42,15 @@ pub(super) fn settings(member: &Member, sockets: &Path) -> Settings {
     for name in member.settings.names() {
         let value = member.settings.get(name).unwrap_or_default();
         match name {
+            "shared_preload_libraries" if member.loads_citus() => {
+                all.set(name, &citus::first_in(&settings::list_with(value, "pg_ha")));
+            }
+            "output_plugin_libraries" if member.loads_citus() => {
+                all.set(
+                    name,
+                    &settings::list_with(&settings::list_with(value, "pg_ha"), "citus"),
+                );
+            }
             "shared_preload_libraries" | "output_plugin_libraries" => {
                 all.set(name, &settings::list_with(value, "pg_ha"));
             }
@@ -68,6 +78,19 @@ pub(crate) fn write(server: &Server, text: &str) -> Result<()> {
 mod tests {
     use super::super::options::tests::member;
     use super::*;
+
+    #[test]
+    fn a_sharded_member_loads_citus_first() {
+        let given = ("PG_HA_SETTINGS", "shared_preload_libraries=auto_explain");
+        let all = settings(
+            &member(&[given, ("PG_HA_SHARDED", "on")]).unwrap(),
+            Path::new("/run"),
+        );
+        assert_eq!(
+            all.get("shared_preload_libraries"),
+            Some("citus, auto_explain, pg_ha")
+        );
+    }
 
     #[test]
     fn the_users_settings_win_but_keep_pg_ha_loaded() {

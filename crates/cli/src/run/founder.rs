@@ -63,7 +63,8 @@ pub(super) fn create_data_directory(member: &Member, volume: &Volume) -> Result<
     directory.commit()
 }
 
-/// A server that only the scripts can reach, without pg_ha.
+/// A server that only the scripts can reach, without pg_ha. A coordinator's has no Citus either, since it has no shard
+/// groups yet.
 fn private_server(member: &Member, server: &Server) -> Command {
     let libraries = member
         .settings
@@ -71,7 +72,7 @@ fn private_server(member: &Member, server: &Server) -> Command {
         .unwrap_or_default();
     let libraries: Vec<&str> = libraries
         .split(',')
-        .filter(|name| name.trim() != "pg_ha")
+        .filter(|name| name.trim() != "pg_ha" && !(member.loads_citus() && name.trim() == "citus"))
         .collect();
     let mut postgres = server.postgres();
     for setting in [

@@ -25,13 +25,14 @@ use nix::sys::signal::Signal;
 use self::children::Child;
 use self::decision::{Decision, Report, Stage};
 pub(crate) use self::options::Options;
-use self::options::{Address, Input, Member, Role};
+use self::options::{Address, Founding, Input, Member, Role};
 use self::peers::Board;
 use self::volume::Volume;
 use crate::error::{Context, Error, Result};
+use crate::shard::citus;
 use crate::{directory, host, interrupt, output, password};
 
-/// Tells `pg_ha init` the superuser of the new server, which is not named after the system's user.
+/// Tells `pg_ha init` and `pg_ha shard add` the superuser of the new server, which is not named after the system's user.
 pub(crate) const SUPERUSER_VARIABLE: &str = "PG_HA_RUN_SUPERUSER";
 
 const ASK_INTERVAL: Duration = Duration::from_millis(500);
@@ -65,6 +66,10 @@ pub(crate) fn run(options: &Options) -> Result<bool> {
         return Err(run_with_account(&own));
     }
     let volume = Volume::open(&member, own)?;
+    if member.loads_citus() {
+        citus::require_installed(&volume.programs)
+            .map_err(|error| error.hint("Use an image that has Citus 13 or 14; pg_ha's own does not."))?;
+    }
     children::adopt_orphans_and_catch_signals()?;
     let board = Board::new(Report {
         address: member.address.clone(),
@@ -191,32 +196,48 @@ fn resolves(name: &str) -> bool {
     host::resolve(name).is_ok()
 }
 
-/// Runs the set-up command: that of a follower of `primary`, or else that of the founder. Returns whether it succeeded.
-fn set_up(member: &Member, volume: &Volume, primary: Option<&Address>) -> Result<bool> {
+/// The set-up command of the group's first member, with the arguments that only it has.
+fn founder_command(member: &Member, volume: &Volume) -> Result<Command> {
     let mut command = own_command()?;
-    match (primary, &member.join) {
-        (Some(primary), _) => {
-            let what = if member.role == Role::Witness {
-                "witness"
-            } else {
-                "standby"
-            };
-            log(&format!("becoming a {what} of {primary}"));
-            command.args([what, "--from", &member.superuser.dsn(primary)?.to_conninfo()]);
-        }
-        (None, Some(cluster)) => {
+    match &member.founding {
+        Founding::Region(cluster) => {
             log("founding the group, as a region of another cluster");
             command.args(["join", "--from", &cluster.to_conninfo()]);
         }
-        (None, None) => {
+        Founding::Shard(cluster) => {
+            log("founding the group, as a shard group");
+            command.env(SUPERUSER_VARIABLE, &member.superuser.name);
+            command.args(["shard", "add", "--from", &cluster.to_conninfo()]);
+        }
+        Founding::Cluster | Founding::Coordinator => {
             log("founding the group");
             if !volume.has_data() {
                 founder::create_data_directory(member, volume)?;
             }
             command.env(SUPERUSER_VARIABLE, &member.superuser.name);
             command.arg("init").arg(format!("--dbname={}", member.database));
+            command.args(member.loads_citus().then_some("--sharded"));
         }
     }
+    Ok(command)
+}
+
+/// Runs the set-up command: that of a follower of `primary`, or else that of the founder. Returns whether it succeeded.
+fn set_up(member: &Member, volume: &Volume, primary: Option<&Address>) -> Result<bool> {
+    let mut command = match primary {
+        Some(primary) => {
+            let what = if member.role == Role::Witness {
+                "witness"
+            } else {
+                "standby"
+            };
+            log(&format!("becoming a {what} of {primary}"));
+            let mut command = own_command()?;
+            command.args([what, "--from", &member.superuser.dsn(primary)?.to_conninfo()]);
+            command
+        }
+        None => founder_command(member, volume)?,
+    };
     command
         .arg("--pgdata")
         .arg(&volume.data)

@@ -57,6 +57,12 @@ pub(crate) struct Options {
     /// Found the group as a writable region of this member's cluster [env: PG_HA_JOIN]
     #[arg(long, value_name = "DSN")]
     join: Option<String>,
+    /// on: found the group as the coordinator of a sharded cluster [env: PG_HA_SHARDED] [default: off]
+    #[arg(long, value_name = "BOOLEAN", num_args = 0..=1, default_missing_value = "on")]
+    sharded: Option<String>,
+    /// Found the group as a shard group of this member's cluster [env: PG_HA_SHARD_OF]
+    #[arg(long, value_name = "DSN")]
+    shard_of: Option<String>,
     /// Region of a new node [env: PG_HA_REGION]
     #[arg(long)]
     region: Option<String>,
@@ -120,6 +126,14 @@ pub(super) enum Role {
     Witness,
 }
 
+/// What the founder makes of the group. A connection string leads to the cluster, and has no password.
+pub(super) enum Founding {
+    Cluster,
+    Region(Conninfo),
+    Coordinator,
+    Shard(Conninfo),
+}
+
 pub(super) struct Backups {
     pub(super) driver: String,
     pub(super) location: String,
@@ -167,8 +181,7 @@ pub(super) struct Member {
     pub(super) init_directory: PathBuf,
     pub(super) settings: Settings,
     pub(super) backups: Option<Backups>,
-    /// Without a password.
-    pub(super) join: Option<Conninfo>,
+    pub(super) founding: Founding,
     pub(super) region: Option<String>,
     pub(super) networks: Vec<Network>,
     pub(super) stop_delay: Duration,
@@ -184,6 +197,10 @@ impl Member {
 
     pub(super) fn founder(&self) -> &Address {
         self.peers.first().unwrap_or(&self.address)
+    }
+
+    pub(super) fn loads_citus(&self) -> bool {
+        self.role == Role::Data && matches!(self.founding, Founding::Coordinator | Founding::Shard(_))
     }
 
     /// Members with loopback addresses share a machine, and stay within it.
@@ -359,8 +376,35 @@ impl Input<'_> {
         }))
     }
 
-    fn join(&self, superuser: &Superuser) -> Result<Option<Conninfo>> {
-        self.parsed(&self.options.join, "PG_HA_JOIN", |text| {
+    fn founding(&self, superuser: &Superuser) -> Result<Founding> {
+        let options = self.options;
+        let sharded = self.parsed(&options.sharded, "PG_HA_SHARDED", |text| match text {
+            "on" | "true" | "yes" | "1" => Ok(true),
+            "off" | "false" | "no" | "0" => Ok(false),
+            _ => Err("expected on or off".to_owned()),
+        })?;
+        let join = self.cluster(&options.join, "PG_HA_JOIN", superuser)?;
+        let shard_of = self.cluster(&options.shard_of, "PG_HA_SHARD_OF", superuser)?;
+        match (join, sharded.unwrap_or(false), shard_of) {
+            (None, false, None) => Ok(Founding::Cluster),
+            (Some(cluster), false, None) => Ok(Founding::Region(cluster)),
+            (None, true, None) => Ok(Founding::Coordinator),
+            (None, false, Some(cluster)) => Ok(Founding::Shard(cluster)),
+            _ => Err(
+                Error::new("only one of PG_HA_JOIN, PG_HA_SHARDED and PG_HA_SHARD_OF can be set")
+                    .detail("A group is a writable region, the coordinator or a shard group."),
+            ),
+        }
+    }
+
+    /// The way to a member of another group.
+    fn cluster(
+        &self,
+        option: &Option<String>,
+        variable: &str,
+        superuser: &Superuser,
+    ) -> Result<Option<Conninfo>> {
+        self.parsed(option, variable, |text| {
             let mut dsn = match connection::is_dsn(text) {
                 true => connection::parse(text),
                 false => superuser.dsn(&Address::parse(text, 5432)?),
@@ -432,7 +476,7 @@ impl Input<'_> {
                 .into(),
             settings: self.settings()?,
             backups: self.backups()?,
-            join: self.join(&superuser)?,
+            founding: self.founding(&superuser)?,
             region: self.parsed(&options.region, "PG_HA_REGION", setup::parse_region)?,
             networks: networks.unwrap_or_default(),
             stop_delay: seconds(&options.stop_delay, "PG_HA_STOP_DELAY", 0)?,
@@ -509,6 +553,20 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn a_group_is_founded_in_one_way() {
+        let loads_citus = |variables: &[(&str, &str)]| member(variables).map(|member| member.loads_citus());
+        let (coordinator, shard) = (("PG_HA_SHARDED", "on"), ("PG_HA_SHARD_OF", "db-0.db"));
+        assert!(
+            loads_citus(&[coordinator]).unwrap() && loads_citus(&[shard, ("PG_HA_SHARDED", "off")]).unwrap()
+        );
+        assert!(!loads_citus(&[shard, ("PG_HA_PEERS", "db-0,db-1"), ("PG_HA_ROLE", "witness")]).unwrap());
+        assert!(
+            loads_citus(&[coordinator, shard]).is_err()
+                && loads_citus(&[shard, ("PG_HA_JOIN", "eu")]).is_err()
+        );
+    }
+
+    #[test]
     fn bad_input_is_named_and_no_secret_is_shown() {
         for (variable, value, expected) in [
             ("POSTGRES_PASSWORD", "", "password is not set"),
@@ -535,6 +593,12 @@ pub(super) mod tests {
                 "host=a password=secret",
                 "cannot contain a password",
             ),
+            (
+                "PG_HA_SHARD_OF",
+                "host=a password=secret",
+                "cannot contain a password",
+            ),
+            ("PG_HA_SHARDED", "coordinator", "on or off"),
             ("PG_HA_BACKUP_TO", "backups", "absolute path"),
             ("PG_HA_ALLOW", "everyone", "IP address"),
             ("PG_HA_STOP_DELAY", "-1", "whole seconds"),

@@ -25,6 +25,14 @@
 {{- $hasData := eq .role "data" -}}
 {{- $backup := and $hasData $values.backup.enabled -}}
 {{- $toDirectory := eq $values.backup.driver "directory" -}}
+{{- /* With --reuse-values, a release of an earlier chart lacks the key. */ -}}
+{{- $sharding := $values.sharding | default dict -}}
+{{- if gt (len (compact (list $values.join $sharding.coordinator $sharding.shardOf))) 1 -}}
+{{- fail "only one of join, sharding.coordinator and sharding.shardOf can be set" -}}
+{{- end -}}
+{{- if and $sharding.shardOf (not $values.auth.existingSecret) -}}
+{{- fail "sharding.shardOf needs auth.existingSecret, with the password of the coordinator's superuser" -}}
+{{- end -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -96,6 +104,8 @@ spec:
               "PG_HA_SETTINGS" (include "pg-ha.settings" (dict "root" $root "hasData" $hasData))
               "PG_HA_REGION" $values.region
               "PG_HA_JOIN" ($hasData | ternary $values.join "")
+              "PG_HA_SHARDED" (and $hasData $sharding.coordinator | empty | ternary "" "on")
+              "PG_HA_SHARD_OF" ($hasData | ternary $sharding.shardOf "")
               "PG_HA_ALLOW" (join "," $values.auth.allow)
               "PG_HA_STOP_DELAY" ($hasData | ternary $values.stop.delaySeconds 0 | toString)
               "PG_HA_STOP_TIMEOUT" (toString $values.stop.timeoutSeconds)
