@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, ensure};
-use libtest_mimic::{Arguments, Trial};
+use libtest_mimic::{Arguments, Completion, Trial};
 use testkit::command::trimmed_output;
 
 const RUNNER: &str = env!("CARGO_BIN_EXE_pg_ha_test");
@@ -18,7 +18,7 @@ fn main() -> Result<ExitCode> {
     let trials = list.lines().filter_map(|line| {
         let (name, rest) = line.split_once(" (").filter(|_| !line.starts_with(' '))?;
         let (name, (tier, _)) = (name.to_owned(), rest.split_once(')')?);
-        let trial = Trial::test(format!("{tier}::{name}"), move || {
+        let trial = Trial::ignorable_test(format!("{tier}::{name}"), move || {
             run(&name).map_err(|error| format!("{error:#}").into())
         });
         Some(trial.with_ignored_flag(!is_nextest))
@@ -26,7 +26,7 @@ fn main() -> Result<ExitCode> {
     Ok(libtest_mimic::run(&Arguments::from_args(), trials.collect()).exit_code())
 }
 
-fn run(name: &str) -> Result<()> {
+fn run(name: &str) -> Result<Completion> {
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let install = match std::env::var("PG_HA_INSTALL") {
         Ok(prefix) => prefix,
@@ -36,12 +36,15 @@ fn run(name: &str) -> Result<()> {
     runner.args(["run", "--only", name]).env("PG_HA_INSTALL", install);
     let output = runner.current_dir(repository).output()?;
     let report = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    if report.contains(testkit::NEEDS_CITUS) {
+        return Ok(Completion::ignored_with(testkit::NEEDS_CITUS));
+    }
     // A scenario that lacks a prerequisite has proved nothing.
     ensure!(
         output.status.success() && report.contains("\n1 passed"),
         "{report}"
     );
-    Ok(())
+    Ok(Completion::Completed)
 }
 
 /// Builds the extension and installs it into a copy of the server, one test at a time. Returns the copy's prefix.

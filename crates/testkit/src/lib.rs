@@ -19,6 +19,9 @@ pub mod service;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+/// Why the scenarios with Citus are skipped. No run can install it, so this skip alone fails none.
+pub const NEEDS_CITUS: &str = "needs Citus 13 or 14, installed for this server";
+
 /// The directory for large downloads that all checkouts share. It may not exist yet.
 pub fn cache_directory() -> PathBuf {
     if let Some(chosen) = std::env::var_os("PG_HA_CACHE") {

@@ -1,5 +1,6 @@
 //! The final report of a verification: the table of parts, and the test counts.
 
+use super::scenarios::lacks_citus;
 use super::{PartOutcome, Tally};
 use crate::console;
 use crate::server::Major;
@@ -41,7 +42,7 @@ pub(crate) fn print(lines: &[Line]) -> bool {
             }
         }
         for skipped in &tally.skipped {
-            let accepted = matches!(line.outcome, PartOutcome::Passed(_));
+            let accepted = matches!(line.outcome, PartOutcome::Passed(_)) || lacks_citus(skipped);
             impossible.push((named(line), skipped.clone(), !accepted));
         }
         passed += tally.passed;
@@ -56,6 +57,9 @@ pub(crate) fn print(lines: &[Line]) -> bool {
                 tally.passed,
                 tally.passed + tally.failed
             ));
+        }
+        if !tally.skipped.is_empty() {
+            note.push(format!("{} skipped", tally.skipped.len()));
         }
         if !tally.note.is_empty() {
             note.push(tally.note);

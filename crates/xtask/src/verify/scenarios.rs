@@ -92,19 +92,36 @@ impl Run {
         if let Some(jobs) = self.arguments.jobs {
             command.arg("--jobs").arg(jobs.to_string());
         }
-        let outcome = self.logged(part, command, Counting::Scenarios)?;
-        Ok(match outcome {
-            PartOutcome::Passed(tally) if tally.passed == 0 => {
-                let skipped = tally.skipped.join("\n");
-                PartOutcome::Failed(tally, format!("no scenario ran\n{skipped}"))
-            }
-            // A skipped scenario does not count as verified.
-            PartOutcome::Passed(tally) if !tally.skipped.is_empty() && !major.optional() => {
-                let skipped = tally.skipped.join("\n");
-                PartOutcome::Failed(tally, format!("these scenarios could not run:\n{skipped}"))
-            }
-            other => other,
-        })
+        Ok(judge_skips(
+            self.logged(part, command, Counting::Scenarios)?,
+            major,
+        ))
+    }
+}
+
+/// Whether a skipped scenario lacks only Citus, which the project does not install.
+pub(super) fn lacks_citus(skipped: &str) -> bool {
+    skipped.ends_with(testkit::NEEDS_CITUS)
+}
+
+/// A skipped scenario does not count as verified.
+fn judge_skips(outcome: PartOutcome, major: Major) -> PartOutcome {
+    let PartOutcome::Passed(tally) = outcome else {
+        return outcome;
+    };
+    let others: Vec<&str> = tally
+        .skipped
+        .iter()
+        .map(String::as_str)
+        .filter(|skipped| !lacks_citus(skipped))
+        .collect();
+    let (skipped, only_citus) = (others.join("\n"), others.is_empty() && !tally.skipped.is_empty());
+    if tally.passed == 0 && !only_citus {
+        PartOutcome::Failed(tally, format!("no scenario ran\n{skipped}"))
+    } else if !skipped.is_empty() && !major.optional() {
+        PartOutcome::Failed(tally, format!("these scenarios could not run:\n{skipped}"))
+    } else {
+        PartOutcome::Passed(tally)
     }
 }
 
@@ -165,7 +182,29 @@ fn needs(list: &str, name: &str, need: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use super::super::Tally;
     use super::*;
+
+    #[test]
+    fn only_a_skip_for_lack_of_citus_passes() {
+        let passes = |passed, reasons: &[&str]| {
+            let tally = Tally {
+                passed,
+                skipped: reasons.iter().map(|reason| format!("name: {reason}")).collect(),
+                ..Tally::default()
+            };
+            matches!(
+                judge_skips(PartOutcome::Passed(tally), Major::FULL),
+                PartOutcome::Passed(_)
+            )
+        };
+        assert!(passes(1, &[]));
+        assert!(passes(1, &[testkit::NEEDS_CITUS]));
+        assert!(passes(0, &[testkit::NEEDS_CITUS]));
+        assert!(!passes(0, &[]));
+        assert!(!passes(1, &["needs root"]));
+        assert!(!passes(1, &[testkit::NEEDS_CITUS, "needs root"]));
+    }
 
     #[test]
     fn the_second_version_is_built_only_for_scenarios_that_need_it() {
