@@ -134,7 +134,11 @@ fn monitoring(stage: &Stage) -> Result<()> {
         .args(["check", "rules", "--lint=none"])
         .arg(directory.join("rules.yml")))?;
     let used = metric_names(&(queries.join(" ") + &fs::read_to_string(shipped("alerts.yml"))?));
-    let missing: Vec<&String> = used.difference(&exported).collect();
+    // Only a sharded cluster has those; the router's own tests cover them.
+    let missing: Vec<&String> = used
+        .difference(&exported)
+        .filter(|name| !name.starts_with("pg_ha_shard_"))
+        .collect();
     ensure!(missing.is_empty(), "no node exports {missing:?}");
 
     let page = browse(directory, &format!("http://127.0.0.1:{}/ui", one.http_port()))?;
