@@ -106,7 +106,7 @@ impl Install {
 
         let mut install = Self {
             major: 0,
-            has_extension: has_library(&outside(&wanted)),
+            has_extension: has_library(&outside(&wanted), "pg_ha"),
             settings: BTreeSet::new(),
             pgbench: find_pgbench(&outside(&bin), chroot.is_some()),
             bin,
@@ -136,6 +136,12 @@ impl Install {
 
     pub(crate) fn has_setting(&self, setting: &str) -> bool {
         self.settings.contains(setting)
+    }
+
+    pub(crate) fn has_library(&self, name: &str) -> bool {
+        self.bin
+            .parent()
+            .is_some_and(|home| has_library(&self.outside(home), name))
     }
 
     /// Whether the host's distribution has a server of this version.
@@ -232,15 +238,15 @@ fn find_binaries(prefix: &Path, outside: &dyn Fn(&Path) -> PathBuf) -> Result<Pa
         })
 }
 
-/// pg_ha.so, wherever the layout of this installation puts loadable libraries.
-fn has_library(prefix: &Path) -> bool {
+/// Looks wherever the layout of this installation puts loadable libraries.
+fn has_library(prefix: &Path, name: &str) -> bool {
     let mut library_dirs = vec![prefix.join("lib"), prefix.join("lib/postgresql")];
     if let Ok(listing) = fs::read_dir(prefix.join("lib/postgresql")) {
         library_dirs.extend(listing.flatten().map(|entry| entry.path().join("lib")));
     }
     library_dirs
         .iter()
-        .any(|library_dir| library_dir.join("pg_ha.so").exists())
+        .any(|library_dir| library_dir.join(name).with_extension("so").exists())
 }
 
 /// The installation's own pgbench, or the host's: it only speaks SQL, any version will do.

@@ -56,6 +56,13 @@ impl Session {
         })
     }
 
+    pub(crate) fn of(client: Client, label: &str) -> Self {
+        Self {
+            client,
+            label: label.to_owned(),
+        }
+    }
+
     /// The rows of the last statement that returned any.
     pub(crate) fn rows(&mut self, sql: &str) -> Result<Vec<Row>> {
         let messages = self

@@ -20,7 +20,7 @@ pub(crate) const JDBC_DRIVER: &str = "/usr/share/java/postgresql.jar";
 pub(crate) enum Need {
     /// Namespaces or mounts.
     Root,
-    /// A C compiler, for clocks that are wrong.
+    /// A C compiler, for wrong clocks and for libraries to preload.
     Compiler,
     /// Disks that can hang: loop devices and fsfreeze.
     LoopDevice,
@@ -56,6 +56,8 @@ pub(crate) enum Need {
     Image,
     /// The programs of Kubernetes, and Helm.
     Kubernetes,
+    /// Citus, installed for this server. List it first: only a skip for this reason is accepted.
+    Citus,
 }
 
 /// The archive of the container image that `PG_HA_IMAGE` names.
@@ -106,10 +108,11 @@ impl Need {
             Need::Packages => install.is_root() && std::env::var_os("PG_HA_DEBIAN").is_some(),
             Need::Image => install.is_root() && image().is_ok(),
             Need::Kubernetes => testkit::kubernetes::is_available(),
+            Need::Citus => install.has_library("citus"),
         };
         let reason = match self {
             Need::Root => "needs root (network namespaces or mounts)",
-            Need::Compiler => "needs cc to build a wrong clock",
+            Need::Compiler => "needs cc to build a library",
             Need::LoopDevice => "needs root, loop devices, mkfs.ext4 and fsfreeze",
             Need::Openssl => "needs the openssl command to make certificates",
             Need::Tcpdump => "needs tcpdump",
@@ -136,6 +139,7 @@ impl Need {
             Need::Packages => "needs root, and the packages and a Debian system in PG_HA_DEBIAN",
             Need::Image => "needs root, and an image archive in PG_HA_IMAGE (see cargo verify --containers)",
             Need::Kubernetes => "needs its programs in PG_HA_KUBERNETES (see cargo verify --containers)",
+            Need::Citus => testkit::NEEDS_CITUS,
         };
         (!there).then_some(reason)
     }

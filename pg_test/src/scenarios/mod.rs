@@ -17,6 +17,7 @@ mod quarantine;
 mod replication;
 mod resilience;
 mod router;
+mod shard;
 mod support;
 mod tablesync;
 
@@ -40,6 +41,7 @@ const SUBJECTS: &[&[&[Scenario]]] = &[
     replication::FAMILIES,
     resilience::FAMILIES,
     router::FAMILIES,
+    shard::FAMILIES,
     tablesync::FAMILIES,
 ];
 
