@@ -570,7 +570,158 @@ COMMENT ON COLUMN ha.status_archive.recoverable_from IS
 -- Users' event triggers must not see the CREATE TRIGGER by which it clones a trigger to a new partition.
 ALTER FUNCTION ha.maintain_triggers() SET session_replication_role = replica;
 
--- Router ------------------------------------------------------------------------------------------------------
+-- Sharding ----------------------------------------------------------------------------------------------------
+
+CREATE TABLE ha.shard_cluster (
+    local_uid      text PRIMARY KEY,
+    revision       bigint NOT NULL,
+    restored_point text
+);
+COMMENT ON TABLE ha.shard_cluster IS 'internal: one row if this database is sharded, with the uid of its group';
+
+CREATE TABLE ha.shard_groups (
+    uid            text PRIMARY KEY,
+    group_name     name NOT NULL,
+    citus_node_id  integer NOT NULL,
+    citus_group_id integer NOT NULL,
+    removal        text,
+    attached       boolean NOT NULL,
+    generation     bigint NOT NULL,
+    epoch          bigint NOT NULL,
+    run            bigint NOT NULL,
+    primary_name   name NOT NULL,
+    members        jsonb NOT NULL
+);
+COMMENT ON TABLE ha.shard_groups IS 'internal: the directory of a sharded cluster. See ha.status_shard_groups';
+
+CREATE TABLE ha.restore_point_catalog (
+    label      text COLLATE "C" PRIMARY KEY,
+    name       text UNIQUE,
+    created_at timestamptz NOT NULL,
+    positions  jsonb NOT NULL,
+    segments   jsonb NOT NULL,
+    archived   boolean NOT NULL DEFAULT false
+);
+COMMENT ON TABLE ha.restore_point_catalog IS 'internal: the rows of ha.restore_points';
+
+CREATE FUNCTION ha.shard_cluster_create() RETURNS void
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'shard_cluster_create_wrapper';
+COMMENT ON FUNCTION ha.shard_cluster_create() IS
+    'makes this group the coordinator of a sharded cluster. It needs Citus. On a restored coordinator it begins a new '
+    'cluster, which is isolated until all groups are attached. Can be repeated';
+
+CREATE FUNCTION ha.shard_group_add(dsn text) RETURNS text
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'shard_group_add_wrapper';
+COMMENT ON FUNCTION ha.shard_group_add(text) IS
+    'adds the group of that member as a shard group, or adopts it if it is a Citus worker already, and returns its '
+    'name. Can be repeated, which also calls a removal off';
+
+CREATE FUNCTION ha.shard_group_remove(name name, force boolean = false, block_writes boolean = false) RETURNS boolean
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'shard_group_remove_wrapper';
+COMMENT ON FUNCTION ha.shard_group_remove(name, boolean, boolean) IS
+    'begins to move a group''s shards away and returns false; the group is removed once it has none. force removes a '
+    'lost group at once, with its shards, and returns true';
+
+CREATE FUNCTION ha.shard_group_attach(name name, dsn text) RETURNS integer
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'shard_group_attach_wrapper';
+COMMENT ON FUNCTION ha.shard_group_attach(name, text) IS
+    'on a restored coordinator: says which group is the restored copy of that shard group. Returns how many are still '
+    'to attach; at 0 the cluster opens';
+
+CREATE FUNCTION ha.shard_rebalance(block_writes boolean = false) RETURNS bigint
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'shard_rebalance_wrapper';
+COMMENT ON FUNCTION ha.shard_rebalance(boolean) IS
+    'starts Citus''s background rebalance unless one runs, and returns its job id; NULL if there is nothing to move. '
+    'With block_writes, writes to a shard wait while it moves, and tables need no replica identity';
+
+CREATE FUNCTION ha.wait_for_rebalance(timeout interval = NULL) RETURNS boolean
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'wait_for_rebalance_wrapper';
+COMMENT ON FUNCTION ha.wait_for_rebalance(interval) IS
+    'waits until the last rebalance has ended. Returns false on timeout, and raises an error if it has failed or was '
+    'canceled';
+
+CREATE FUNCTION ha.shard_set_password(role name, password text) RETURNS void
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'shard_set_password_wrapper';
+COMMENT ON FUNCTION ha.shard_set_password(name, text) IS
+    'stores a role''s present password in all groups, so that Citus can log in as that role between them. NULL removes '
+    'it';
+
+CREATE FUNCTION ha.restore_point_create(name text = NULL) RETURNS text
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'restore_point_create_wrapper';
+COMMENT ON FUNCTION ha.restore_point_create(text) IS
+    'writes one restore point into the WAL of all groups of a sharded cluster, and returns its label';
+
+CREATE FUNCTION ha.shard_restored() RETURNS jsonb
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'shard_restored_wrapper';
+COMMENT ON FUNCTION ha.shard_restored() IS
+    'internal: returns the group, role and restore point of a restored copy that is in no cluster yet; otherwise NULL';
+
+CREATE FUNCTION ha.shard_request(request jsonb) RETURNS jsonb
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'shard_request_wrapper';
+COMMENT ON FUNCTION ha.shard_request(jsonb) IS
+    'internal: answers a request of another group of a sharded cluster';
+
+CREATE FUNCTION ha.shard_groups_read() RETURNS jsonb
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'shard_groups_read_wrapper';
+COMMENT ON FUNCTION ha.shard_groups_read() IS
+    'internal: returns the rows of ha.status_shard_groups';
+
+CREATE FUNCTION ha.rebalance_read() RETURNS jsonb
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'rebalance_read_wrapper';
+COMMENT ON FUNCTION ha.rebalance_read() IS
+    'internal: returns the row of ha.status_rebalance';
+
+CREATE VIEW ha.status_shard_groups AS
+    SELECT group_name, role, state, is_local, primary_name, epoch, address, members, citus_node_id, shards, size_bytes,
+           prepared_transactions, oldest_prepared_ms * interval '1 ms' AS oldest_prepared,
+           pg_catalog.to_timestamp(last_seen / 1000000.0) AS last_seen, last_error
+      FROM pg_catalog.jsonb_to_recordset(ha.shard_groups_read()) AS shard_group (
+               group_name name, role text, state text, is_local boolean, primary_name text, epoch bigint, address text,
+               members jsonb, citus_node_id integer, shards bigint, size_bytes bigint, prepared_transactions integer,
+               oldest_prepared_ms bigint, last_seen bigint, last_error text);
+COMMENT ON VIEW ha.status_shard_groups IS
+    'one row per group of a sharded cluster, the coordinator''s included. The columns from size_bytes on are NULL on a standby';
+COMMENT ON COLUMN ha.status_shard_groups.role IS 'coordinator or shard';
+COMMENT ON COLUMN ha.status_shard_groups.state IS
+    'active; draining while it is being removed; unreachable; or isolated, if this server is a removed group or a restored copy';
+COMMENT ON COLUMN ha.status_shard_groups.address IS 'the host and port that Citus on this server connects to';
+COMMENT ON COLUMN ha.status_shard_groups.shards IS 'the number of its shards, without those of reference tables';
+COMMENT ON COLUMN ha.status_shard_groups.size_bytes IS 'the size of its database, measured every 15 s';
+COMMENT ON COLUMN ha.status_shard_groups.oldest_prepared IS 'the age of the oldest distributed transaction that is prepared there';
+
+CREATE VIEW ha.status_rebalance AS
+    SELECT * FROM pg_catalog.jsonb_to_recordset(ha.rebalance_read()) AS job (
+        job_id bigint, state text, moves bigint, moves_done bigint, started_at timestamptz, finished_at timestamptz,
+        last_error text);
+COMMENT ON VIEW ha.status_rebalance IS 'on the coordinator: the last rebalance, or the last move of shards for a removal';
+COMMENT ON COLUMN ha.status_rebalance.state IS 'scheduled, running, finished, failing, failed, cancelling or cancelled';
+COMMENT ON COLUMN ha.status_rebalance.last_error IS 'why a move has failed. Citus tries it again';
+
+CREATE VIEW ha.restore_points AS
+    SELECT coalesce(name, label COLLATE "default") AS name, label, created_at, positions, archived FROM ha.restore_point_catalog;
+COMMENT ON VIEW ha.restore_points IS 'on the coordinator: the points to which the whole sharded cluster can be restored';
+COMMENT ON COLUMN ha.restore_points.positions IS 'each group''s WAL position, by its name';
+COMMENT ON COLUMN ha.restore_points.archived IS 'true once every group has it in its archive, and a backup from before it';
+
+REVOKE ALL ON FUNCTION ha.shard_cluster_create(), ha.shard_group_add(text), ha.shard_group_remove(name, boolean, boolean),
+    ha.shard_group_attach(name, text), ha.shard_rebalance(boolean), ha.wait_for_rebalance(interval),
+    ha.shard_set_password(name, text), ha.restore_point_create(text), ha.shard_restored(), ha.shard_request(jsonb),
+    ha.shard_groups_read(), ha.rebalance_read() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.wait_for_rebalance(interval), ha.shard_groups_read(), ha.rebalance_read() TO pg_monitor;
+GRANT EXECUTE ON FUNCTION ha.shard_request(jsonb) TO ha_replication;
+GRANT SELECT ON ha.status_shard_groups, ha.status_rebalance, ha.restore_points TO pg_monitor;
 
 -- Privileges --------------------------------------------------------------------------------------------------
 

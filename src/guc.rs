@@ -9,6 +9,7 @@ mod group;
 mod node;
 mod quarantine;
 mod router;
+mod shard;
 mod stream;
 mod subscription;
 
@@ -26,6 +27,7 @@ pub(crate) use group::*;
 pub(crate) use node::*;
 pub(crate) use quarantine::*;
 pub(crate) use router::*;
+pub(crate) use shard::*;
 pub(crate) use stream::*;
 pub(crate) use subscription::*;
 
@@ -40,6 +42,7 @@ pub(crate) fn register() {
     node::define();
     quarantine::define();
     router::define();
+    shard::define();
     stream::define();
     subscription::define();
 }

@@ -61,6 +61,7 @@ extern "C-unwind" fn _PG_init() {
     reads::register();
     login::register();
     session::register();
+    crate::shard::register();
     shmem::register();
     if server::is_ordinary() {
         bgworker::register_supervisor();

@@ -14,6 +14,7 @@ mod node;
 #[allow(unsafe_code)]
 mod pg;
 mod router;
+mod shard;
 mod shmem;
 mod status;
 mod topology;

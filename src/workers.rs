@@ -148,6 +148,20 @@ pub extern "C-unwind" fn pg_ha_backup_main(_argument: pg_sys::Datum) {
     crate::backup::worker::run();
 }
 
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_shard_worker_main(argument: pg_sys::Datum) {
+    initialize();
+    crate::shard::worker::run(argument.value() as u32);
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_shard_task_worker_main(argument: pg_sys::Datum) {
+    initialize();
+    crate::shard::tasks::run(argument.value() as u32);
+}
+
 /// For a worker of one database's replication. It exits if that database is no longer replicated.
 fn initialize_for_database() {
     initialize();

@@ -11,7 +11,11 @@ use crate::pg::text::{Name, Text, TextArray};
 
 #[pg_extern(sql = false)]
 fn set_schema_mode(mode: Option<Text>) {
-    or_raise(cluster_ddl::set_schema_mode(text("mode", mode)));
+    let mode = text("mode", mode);
+    if mode.eq_ignore_ascii_case("automatic") {
+        or_raise(crate::group::sharded::reject("schema mode automatic"));
+    }
+    or_raise(cluster_ddl::set_schema_mode(mode));
 }
 
 #[pg_extern(sql = false)]

@@ -5,6 +5,7 @@ use pgrx::datum::Interval;
 use pgrx::pg_extern;
 
 use super::arguments::{duration, new_node_name, nonempty, region_name, required, text};
+use crate::group::sharded;
 use crate::logical::join::start::{self, NewJoin};
 use crate::logical::join::{move_clients, part, serve, wait};
 use crate::pg::error::or_raise;
@@ -17,6 +18,7 @@ fn node_join(
     local_dsn: Option<Text>,
     region: Option<Text>,
 ) -> i32 {
+    or_raise(sharded::reject("multi-master replication"));
     or_raise(start::node_join(NewJoin {
         existing_dsn: text("existing_dsn", existing_dsn),
         name: new_node_name("node_name", node_name),
@@ -63,5 +65,6 @@ fn node_accept_writes() -> bool {
 
 #[pg_extern(sql = false)]
 fn join_request(request: Option<Json>) -> Json {
+    or_raise(sharded::reject("multi-master replication"));
     Json(or_raise(serve::join_request(required("request", request).0)))
 }

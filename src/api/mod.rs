@@ -20,6 +20,7 @@ mod node;
 mod repset;
 mod router;
 mod sequence;
+mod shard;
 mod status;
 mod subscription;
 mod tls;

@@ -24,6 +24,7 @@ fn sub_create(
     apply_delay: Option<Interval>,
     enabled: Option<bool>,
 ) -> i32 {
+    or_raise(crate::group::sharded::reject("a subscription"));
     let delay = |delay: Interval| {
         or_raise(options::checked_delay(
             interval_length(&delay),

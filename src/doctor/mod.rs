@@ -17,6 +17,7 @@ mod replication;
 mod router;
 mod runtime;
 mod schema;
+mod shard;
 mod slots;
 mod tls;
 
@@ -179,6 +180,7 @@ fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
         checks.extend(compare::checks()?);
         checks.extend(large_objects::check()?);
         checks.extend(consistency::checks()?);
+        checks.extend(shard::checks()?);
         checks.extend(schema::checks(scope >= Scope::Connections)?);
         if scope == Scope::Group && !is_further && group::reaches_all(&checks) {
             checks.extend(databases::on_some_groups(&local)?);

@@ -32,6 +32,7 @@ mod routers;
 mod rpc;
 mod self_check;
 mod session_probe;
+mod shards;
 mod slot_sync;
 mod status;
 mod streams;

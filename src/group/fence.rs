@@ -16,21 +16,25 @@
 //!
 //! PostgreSQL's wait trusts a setting and the names that clients give. So the second check also verifies that enough
 //! members have the commit ([`crate::shmem::streams`]), and waits for them if they have not.
+//!
+//! Where [`later_callbacks`] may write, every commit is prepared as if it wrote, and the second check decides.
 #![allow(unsafe_code)]
 
+mod later_callbacks;
 pub(crate) mod reads;
 
 use std::ffi::{c_char, c_int, c_void};
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
-use std::sync::atomic::{AtomicBool, AtomicI32};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64};
 
 use pg_ha_model::Lsn;
 use pgrx::pg_sys;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 
-use crate::pg::compat;
+use super::sharded;
 use crate::pg::error::Report;
 use crate::pg::utility::{AfterStep, Statement};
+use crate::pg::{compat, xact};
 use crate::shmem::fence::{self, ClosedReason};
 use crate::shmem::{self, streams};
 
@@ -38,10 +42,12 @@ use crate::shmem::{self, streams};
 static EXEMPT: AtomicBool = AtomicBool::new(false);
 /// This process acknowledges its commits later, by reporting a durable position, so they wait for no standby.
 static REPORTS: AtomicBool = AtomicBool::new(false);
-/// The commit under way writes and is subject to the fence.
+/// The commit under way may write and is subject to the fence.
 static COMMITTING: AtomicBool = AtomicBool::new(false);
 /// The transaction has written WAL before its commit record. PostgreSQL waits for standbys only in that case.
 static WROTE_WAL: AtomicBool = AtomicBool::new(false);
+/// How many WAL records this process had written at the first check.
+static RECORDS_BEFORE: AtomicI64 = AtomicI64::new(0);
 /// A cancel request arrived during a commit.
 static CANCEL_DEFERRED: AtomicBool = AtomicBool::new(false);
 static HANDLER_INSTALLED: AtomicBool = AtomicBool::new(false);
@@ -50,6 +56,7 @@ static ASKED_SYNCHRONOUS_COMMIT: AtomicI32 = AtomicI32::new(-1);
 
 /// Sets the show hooks. Called once, in `_PG_init`.
 pub(crate) fn register() {
+    later_callbacks::register();
     // SAFETY: in _PG_init, in a process with one thread; all of them are functions of a library that is never
     // unloaded.
     unsafe {
@@ -150,8 +157,12 @@ pub(crate) fn on_transaction_event(event: pg_sys::XactEvent::Type) {
         XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PRE_COMMIT, XACT_EVENT_PRE_PREPARE,
         XACT_EVENT_PREPARE,
     };
+    let may_be_distributed = reads::take_may_be_distributed();
     match event {
-        XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE if crate::pg::xact::wrote() => begin_commit(),
+        XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE if xact::wrote() || may_be_distributed => {
+            begin_commit()
+        }
+        XACT_EVENT_PRE_COMMIT if later_callbacks::may_exist() => arm(),
         XACT_EVENT_COMMIT => end_commit(Outcome::Committed),
         XACT_EVENT_PREPARE => end_commit(Outcome::TwoPhase),
         XACT_EVENT_ABORT => end_commit(Outcome::Aborted),
@@ -159,21 +170,24 @@ pub(crate) fn on_transaction_event(event: pg_sys::XactEvent::Type) {
     }
 }
 
-/// The first check, and the preparation for a commit under a sync policy.
+/// The first check, and the preparation for the commit.
 fn begin_commit() {
+    require_open();
+    arm();
+}
+
+/// The preparation for a commit under a sync policy, and for the second check.
+fn arm() {
     let Some(area) = shmem::area() else { return };
     if area.fence.writable_until.load(Acquire) == 0 || is_exempt() {
         return;
-    }
-    if let Some(reason) = why_closed() {
-        commit_error(reason).raise();
     }
     if area.fence.commits_wait.load(Acquire) != 0 && !REPORTS.load(Relaxed) {
         defer_cancels();
         raise_synchronous_commit();
     }
-    // SAFETY: a plain global of this process.
-    WROTE_WAL.store(unsafe { pg_sys::XactLastRecEnd } != 0, Relaxed);
+    WROTE_WAL.store(xact::wrote_wal(), Relaxed);
+    RECORDS_BEFORE.store(xact::wal_records(), Relaxed);
     COMMITTING.store(true, Relaxed);
     // Process a cancel request that arrived earlier, or it would end the wait for standbys. The abort clears the flag.
     crate::pg::server::check_for_interrupts();
@@ -190,23 +204,30 @@ enum Outcome {
 
 /// Waits until the group's sync rule is met for the record that was just written. False if the wait was given up,
 /// because the fence closed or the process must exit. As a rule PostgreSQL has waited already, and this returns at once.
+///
+/// A commit's wait is never given up before [`later_callbacks`], which would take the commit for certain.
 fn wait_for_members(outcome: Outcome) -> bool {
     const LONGEST_PAUSE_MS: i64 = 16;
     let Some(area) = shmem::area().filter(|_| !REPORTS.load(Relaxed)) else {
         return true;
     };
     let end = match outcome {
-        // SAFETY: a plain global of this process.
-        Outcome::Committed if WROTE_WAL.load(Relaxed) => unsafe { pg_sys::XactLastCommitEnd },
+        Outcome::Committed if wrote_before_commit_record() => xact::last_commit_end(),
         // The server does not keep the end of these records, but it has flushed them.
         Outcome::TwoPhase if !crate::pg::server::in_recovery() => crate::pg::flushed_wal(),
         _ => return true,
     };
     let mut pause = 1;
+    let mut unconfirmed = (outcome == Outcome::Committed && later_callbacks::may_exist())
+        .then(later_callbacks::Unconfirmed::default);
     while !fence::is_open(&area.fence) && !streams::is_confirmed(area, Lsn(end)) {
         // SAFETY: a flag that this process's signal handler sets.
-        if why_closed().is_some() || unsafe { (&raw const pg_sys::ProcDiePending).read_volatile() } != 0 {
-            return false;
+        let must_exit = unsafe { (&raw const pg_sys::ProcDiePending).read_volatile() } != 0;
+        if must_exit || why_closed().is_some() {
+            match &mut unconfirmed {
+                Some(unconfirmed) => unconfirmed.end_with_server(),
+                None => return false,
+            }
         }
         let events = pg_sys::WL_TIMEOUT | pg_sys::WL_POSTMASTER_DEATH;
         let wait_event = pg_sys::WaitEventIPC::WAIT_EVENT_SYNC_REP;
@@ -215,6 +236,10 @@ fn wait_for_members(outcome: Outcome) -> bool {
         pause = (pause * 2).min(LONGEST_PAUSE_MS);
     }
     true
+}
+
+fn wrote_before_commit_record() -> bool {
+    WROTE_WAL.load(Relaxed) || xact::wal_records() - RECORDS_BEFORE.load(Relaxed) > 1
 }
 
 /// The second check, after the commit is durable and before it is acknowledged. Must not raise.
@@ -226,8 +251,13 @@ fn end_commit(outcome: Outcome) {
     if !COMMITTING.swap(false, Relaxed) {
         return;
     }
-    if outcome != Outcome::Aborted && (!wait_for_members(outcome) || why_closed().is_some()) {
-        crate::pg::xact::withhold_acknowledgement();
+    let has_written = match outcome {
+        Outcome::Aborted => false,
+        Outcome::Committed => xact::wrote(),
+        Outcome::TwoPhase => true,
+    };
+    if has_written && (!wait_for_members(outcome) || why_closed().is_some()) {
+        xact::withhold_acknowledgement();
     }
     if CANCEL_DEFERRED.swap(false, Relaxed) {
         // Cancels the rest of the statement, if there is any (a procedure that commits and continues).
@@ -291,7 +321,7 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     use pg_sys::TransactionStmtKind::{TRANS_STMT_COMMIT_PREPARED, TRANS_STMT_ROLLBACK_PREPARED};
     if statement
         .node::<pg_sys::CopyStmt>()
-        .is_some_and(|copy| !copy.is_from && !copy.relation.is_null())
+        .is_some_and(|copy| (!copy.is_from || sharded::is_member()) && !copy.relation.is_null())
     {
         reads::reject_reads();
     }

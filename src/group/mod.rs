@@ -13,6 +13,7 @@ pub(crate) mod rejoin;
 pub(crate) mod restart;
 mod run_id;
 pub(crate) mod settings;
+pub(crate) mod sharded;
 pub(crate) mod slot_sync;
 mod trial;
 pub(crate) mod wal_space;

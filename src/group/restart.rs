@@ -190,6 +190,11 @@ pub(crate) fn shut_down() {
     signal_postmaster(libc::SIGINT);
 }
 
+/// Requests an immediate shutdown. A requested restart still follows, and begins with crash recovery.
+pub(super) fn shut_down_immediately() {
+    signal_postmaster(libc::SIGQUIT);
+}
+
 /// Forces an immediate shutdown after `limit`, if the same postmaster is still waiting to restart. Its own processes
 /// will have exited by then, so an external process keeps the time.
 fn kill_after(limit: Duration) -> std::io::Result<()> {

@@ -16,7 +16,7 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 
 use super::rejoin::journal::{read_json, write_json};
-use super::{membership, restart, run_id};
+use super::{membership, restart, run_id, sharded};
 use crate::node::state_dir;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{config, encoding, server};
@@ -143,6 +143,7 @@ pub(crate) fn stored_conninfo() -> Option<String> {
 
 /// Applies the file to this process. If it cannot be read, the overrides stay as they are.
 fn apply() {
+    sharded::apply();
     let flag = server::is_startup_process()
         .then(shmem::area)
         .flatten()

@@ -6,7 +6,7 @@
 use std::ffi::{CStr, CString, c_char};
 use std::sync::OnceLock;
 
-use pg_ha_model::conninfo::{mask, mask_statement};
+use pg_ha_model::conninfo::{mask, mask_literals, mask_statement};
 use pgrx::{pg_guard, pg_sys};
 
 use crate::logical::consistency::deadlock;
@@ -25,7 +25,12 @@ const CONNINFO_FUNCTIONS: &[&str] = &[
     "node_exchange",
     "node_join",
     "join_request",
+    "shard_group_add",
+    "shard_group_attach",
 ];
+
+/// The function that takes a bare password.
+const PASSWORD_FUNCTION: &str = "shard_set_password";
 
 /// The function through which controllers exchange packets. Its encoded parameter contains connection strings.
 const CONTROL_CALL: &str = "ha.control(";
@@ -105,11 +110,20 @@ unsafe fn hide_secrets(data: &mut pg_sys::ErrorData) {
     let Some(statement) = (unsafe { text(pg_sys::debug_query_string) }) else {
         return;
     };
-    if statement.contains(CONTROL_CALL) {
+    let has_password = statement
+        .as_bytes()
+        .windows(PASSWORD_FUNCTION.len())
+        .any(|word| word.eq_ignore_ascii_case(PASSWORD_FUNCTION.as_bytes()));
+    let mask_statement = if has_password {
+        mask_literals
+    } else {
+        mask_statement
+    };
+    if has_password || statement.contains(CONTROL_CALL) {
         // SAFETY: promised by the caller.
         unsafe { hide_parameters(data) };
     }
-    if !CONNINFO_FUNCTIONS.iter().any(|name| statement.contains(name)) {
+    if !has_password && !CONNINFO_FUNCTIONS.iter().any(|name| statement.contains(name)) {
         return;
     }
     let mut fields = vec![&mut data.context, &mut data.internalquery];

@@ -24,6 +24,22 @@ pub(crate) fn preload_list_with(library: &str) -> String {
     }
 }
 
+/// The libraries of `shared_preload_libraries` in their order, each without directory and suffix.
+pub(crate) fn preloaded_libraries() -> Vec<String> {
+    let list = setting("shared_preload_libraries").unwrap_or_default();
+    let name = |entry: &str| {
+        let path = std::path::Path::new(entry.trim().trim_matches('"'));
+        Some(path.file_stem()?.to_string_lossy().into_owned())
+    };
+    list.split(',').filter_map(name).collect()
+}
+
+/// Ends this process without any callback, as an immediate shutdown does. For when the postmaster is gone.
+pub(crate) fn exit_without_cleanup() -> ! {
+    // SAFETY: does not return. The status is that of the server's own `quickdie`.
+    unsafe { libc::_exit(2) }
+}
+
 /// Whether the extension is created in this database. In a transaction.
 pub(crate) fn has_extension() -> bool {
     // SAFETY: a look-up by a nul-terminated name.
@@ -281,6 +297,12 @@ pub(crate) fn flush_wal(lsn: u64) {
 pub(crate) fn lock_against_writers(relation: pg_sys::Oid) {
     // SAFETY: called inside a transaction; a number that is no relation's (any more) is locked for nothing.
     unsafe { pg_sys::LockRelationOid(relation, pg_sys::ShareRowExclusiveLock as pg_sys::LOCKMODE) }
+}
+
+/// Releases one lock that [`lock_against_writers`] has taken, before the transaction ends.
+pub(crate) fn unlock_against_writers(relation: pg_sys::Oid) {
+    // SAFETY: called inside a transaction; the server only warns if the lock is not held.
+    unsafe { pg_sys::UnlockRelationOid(relation, pg_sys::ShareRowExclusiveLock as pg_sys::LOCKMODE) }
 }
 
 /// Whether an ordinary table has a row that is visible to the active snapshot. No query is planned, since that could

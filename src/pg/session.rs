@@ -28,6 +28,18 @@ pub(crate) fn find_role(name: &str) -> Option<(Oid, bool)> {
     }
 }
 
+/// Whether a role's stored secret, as `pg_authid` has it, is that of this password.
+pub(crate) fn matches_secret(role: &str, secret: &str, password: &str) -> bool {
+    let [Ok(role), Ok(secret), Ok(password)] = [role, secret, password].map(encoding::c_string) else {
+        return false;
+    };
+    let mut detail = std::ptr::null();
+    // SAFETY: three zero-terminated texts, and a place for a message that lives in the current memory context.
+    unsafe {
+        pg_sys::plain_crypt_verify(role.as_ptr(), secret.as_ptr(), password.as_ptr(), &raw mut detail) == 0
+    }
+}
+
 /// A relation's OID. Takes no lock and checks no privilege. In a transaction.
 pub(crate) fn find_relation(schema: &str, name: &str) -> Option<Oid> {
     let (schema, name) = (encoding::c_string(schema).ok()?, encoding::c_string(name).ok()?);

@@ -107,6 +107,12 @@ pub(crate) fn wrote_wal() -> bool {
     unsafe { pg_sys::XactLastRecEnd != 0 }
 }
 
+/// How many WAL records this process has written.
+pub(crate) fn wal_records() -> i64 {
+    // SAFETY: a variable of this process.
+    unsafe { pg_sys::pgWalUsage.wal_records }
+}
+
 /// Whether the open transaction has written anything.
 pub(crate) fn wrote() -> bool {
     unsafe extern "C-unwind" {

@@ -43,6 +43,7 @@ pub(crate) struct Area {
     pub(crate) fence: Fence,
     pub(crate) streams: super::streams::Streams,
     pub(crate) router: super::router::RouterState,
+    pub(crate) shard: super::shard::ShardState,
     pub(crate) group: Guarded<GroupView>,
     pub(crate) slots: Guarded<SlotsView>,
     pub(crate) holds: Guarded<HoldsView>,
@@ -448,6 +449,9 @@ impl Area {
         self.slots.assign_lock(4);
         self.holds.assign_lock(5);
         self.streams.rule.assign_lock(6);
+        self.shard.own.0.assign_lock(8);
+        self.shard.groups.0.assign_lock(8);
+        self.shard.task_errors.0.assign_lock(8);
     }
 }
 

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64};
 use super::databases::MAX_FURTHER;
 use crate::pg::latch;
 
-/// The members of a group stop one at a time, so a few recent requests are enough.
-const RECENT_DRAINS: usize = 4;
+/// The members of a group stop one at a time, but all of a coordinator's drain together for a shard group.
+const RECENT_DRAINS: usize = 9;
 
 /// The stages of a handover, the part of `ha.move_clients` in which clients wait. It ends with the calling transaction.
 #[derive(Clone, Copy, PartialEq, Eq)]

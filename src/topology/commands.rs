@@ -89,6 +89,9 @@ pub(crate) fn rejoin(node_name: Option<String>) -> SqlResult<String> {
 
 /// Changes a setting of the group.
 pub(crate) fn config_set(name: String, value: String) -> SqlResult<()> {
+    if name == "sync_policy" && value.trim().eq_ignore_ascii_case("async") {
+        crate::group::sharded::reject("sync policy async")?;
+    }
     request::call_controller(&Request::SetSetting { name, value }, QUORUM_TIMEOUT).map(drop)
 }
 

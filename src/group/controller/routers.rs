@@ -4,7 +4,11 @@
 //! A drain request is a random number in this member's status. Each member passes it to its router, and adds the number
 //! to its own status once that router has no transaction open here. A guest, the router of a group that has moved its
 //! clients to this one, reports to each member directly.
+//!
+//! The coordinator of a sharded cluster is a guest of each shard group. To fulfil a request from there, its primary
+//! announces a *hold*, and every member drains itself until the hold ends.
 
+use std::sync::atomic::Ordering::{AcqRel, Acquire};
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::ServerRole;
@@ -16,9 +20,11 @@ use pg_ha_router_api::topology::{self, Guest, Moved, Role, Topology};
 use pgrx::prelude::*;
 
 use super::log_throttle::log_once;
+use super::shards::Shards;
 use super::transport::packet::{MemberStatus, RouterReport};
 use super::{Controller, View, observe};
 use crate::group::clients::{self, Clients};
+use crate::group::sharded;
 use crate::guc;
 use crate::node::events::{self, Severity};
 use crate::node::{peer, state_dir};
@@ -47,8 +53,9 @@ pub(super) struct Routers {
     drain: Option<Drain>,
     /// What this member tells the others of its router.
     report: Option<RouterReport>,
-    /// The drain was requested for `ha.move_clients`.
-    is_handing_over: bool,
+    /// The drain was requested for `ha.move_clients` or for a hold, and ends with it.
+    is_pausing: bool,
+    shards: Shards,
     /// Each guest's last report, and when it came.
     guests: Vec<(Guest, Instant)>,
     /// The primary, and the members' reports, when the agent was last woken.
@@ -139,8 +146,8 @@ impl Routers {
     }
 
     pub(super) fn note_guest(&mut self, guest: Guest) {
-        // Switchovers wait for guests, so a group to which no clients were moved accepts none.
-        if clients::stored().arrived.is_none() {
+        // Switchovers wait for guests, so a group that has no reason for any accepts none.
+        if !sharded::is_member() && clients::stored().arrived.is_none() {
             return;
         }
         let guests = &mut self.guests;
@@ -165,23 +172,36 @@ impl Routers {
         if is_handing_over && self.drain(view) {
             area.router.advance(Handover::Draining, Handover::Drained);
         }
-        let has_handed_over =
-            std::mem::replace(&mut self.is_handing_over, is_handing_over) && !is_handing_over;
+        self.shards.keep_worker();
+        let own_hold = Some(area.shard.hold.load(Acquire)).filter(|number| *number != 0);
+        let hold = own_hold.or_else(|| peer_reports(view).find_map(|report| report.hold));
+        let held = hold.filter(|_| self.drain(view));
+        if let Some(number) = held.filter(|_| peer_reports(view).all(|report| report.held == own_hold))
+            && area.shard.held.swap(number, AcqRel) != number
+        {
+            area.shard.wake_worker();
+        }
+        let is_pausing = is_handing_over || hold.is_some();
+        let has_resumed = std::mem::replace(&mut self.is_pausing, is_pausing) && !is_pausing;
         if !is_stopping {
             self.drain
-                .take_if(|drain| has_handed_over || drain.repeated_at.elapsed() > DRAIN_EXPIRY);
+                .take_if(|drain| has_resumed || drain.repeated_at.elapsed() > DRAIN_EXPIRY);
         }
         let [port, http_port] = area.router.ports();
         let moved = area.router.moved_databases().count();
         self.report = Some(RouterReport {
             port,
             http_port,
-            writable: view.status.role == ServerRole::Primary && fence::closed(&area.fence).is_none(),
+            writable: view.status.role == ServerRole::Primary
+                && fence::closed(&area.fence).is_none()
+                && self.shards.is_ready(),
             moved: moved > 0,
             more_moved: moved.saturating_sub(1),
             drain: self.drain.as_ref().map(|drain| drain.number),
             drain_ignores,
             drained: area.router.drained(),
+            hold: own_hold,
+            held,
         });
         let state = view.state();
         let peers = view.peer_status.values().map(|peer| &peer.member_status);
@@ -214,6 +234,15 @@ impl Routers {
             log_once("could not start the router's agent: raise \"max_worker_processes\"".to_owned());
         }
     }
+}
+
+/// The reports of the other members that respond.
+fn peer_reports(view: &View) -> impl Iterator<Item = &RouterReport> {
+    let responsive = view
+        .peer_status
+        .iter()
+        .filter(|(node, _)| view.is_responsive(**node));
+    responsive.filter_map(|(_, peer)| peer.member_status.router.as_ref())
 }
 
 impl Controller {

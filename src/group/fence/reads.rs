@@ -1,17 +1,33 @@
 //! The read fence (`ha.fence_reads`): a fenced primary also rejects reads of user tables, since another primary may
 //! have newer rows. The system catalogs and `ha.*` stay readable.
+//!
+//! A sharded group always has it. There a query that writes nothing locally may write in other groups.
 #![allow(unsafe_code)]
 
 use std::ffi::c_int;
 use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use pgrx::{pg_guard, pg_sys};
 
-use crate::group::fence;
+use crate::group::{fence, sharded};
 use crate::guc;
 use crate::pg::server;
 
 static PREVIOUS_START: OnceLock<pg_sys::ExecutorStart_hook_type> = OnceLock::new();
+
+/// The open transaction has used user tables in a sharded group.
+static MAY_BE_DISTRIBUTED: AtomicBool = AtomicBool::new(false);
+
+/// Whether the transaction that is ending may have written in other groups. Call it once for each.
+pub(super) fn take_may_be_distributed() -> bool {
+    MAY_BE_DISTRIBUTED.swap(false, Relaxed)
+}
+
+fn is_on() -> bool {
+    guc::fence_reads() || sharded::is_member()
+}
 
 /// Sets the hook. Called once, in `_PG_init`.
 pub(crate) fn register() {
@@ -26,7 +42,8 @@ pub(crate) fn register() {
 /// Raises if reads are fenced now. A standby may always lag, and is not affected.
 #[pg_guard]
 pub(super) extern "C-unwind" fn reject_reads() {
-    if guc::fence_reads() && !server::in_recovery() {
+    if is_on() && !server::in_recovery() {
+        MAY_BE_DISTRIBUTED.store(sharded::is_member() && fence::is_active(), Relaxed);
         fence::require_open_to_read();
     }
 }
@@ -37,7 +54,7 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
         // pgrx's own declaration is guarded.
         fn standard_ExecutorStart(query: *mut pg_sys::QueryDesc, flags: c_int);
     }
-    if guc::fence_reads() {
+    if is_on() {
         // SAFETY: the server passes a query with its plan.
         unsafe { reject_query(query) };
     }
@@ -86,6 +103,11 @@ unsafe fn reads_users_tables(query: *const pg_sys::QueryDesc) -> bool {
 fn is_user_table(relation: pg_sys::Oid) -> bool {
     // Lower OIDs belong to the system catalogs and information_schema.
     const FIRST_NORMAL: u32 = 16_384;
+    // SAFETY: lookups in the catalog caches, in a transaction. Citus keeps its tables in pg_catalog.
     relation.to_u32() >= FIRST_NORMAL
-        && server::relation_name(relation).is_none_or(|(schema, _)| schema != "ha")
+        && unsafe {
+            let schema = pg_sys::get_rel_namespace(relation);
+            schema.to_u32() != pg_sys::PG_CATALOG_NAMESPACE
+                && schema != pg_sys::get_namespace_oid(c"ha".as_ptr(), true)
+        }
 }

@@ -17,7 +17,7 @@ use std::str::FromStr;
 
 use thiserror::Error;
 
-pub use statement::mask_statement;
+pub use statement::{mask_literals, mask_statement};
 
 /// The replacement for a secret.
 pub const MASK: &str = "********";

@@ -1,6 +1,6 @@
 //! Masking of connection strings in SQL statements, for the server log.
 
-use super::{HIDDEN, mask};
+use super::{HIDDEN, MASK, mask};
 use crate::sql::lexer::{Token, TokenKind, skip_space, split_token};
 
 /// `sql` with the secrets of all connection strings in its literals replaced, or None where there are none. Also for
@@ -8,6 +8,15 @@ use crate::sql::lexer::{Token, TokenKind, skip_space, split_token};
 ///
 /// Reads literals as PostgreSQL does: `'it''s'`, `E'it\'s'`, `$tag$it's$tag$`, and none in comments and quoted names.
 pub fn mask_statement(sql: &str) -> Option<String> {
+    replace_literals(sql, mask_literal)
+}
+
+/// `sql` with all its literals replaced, or None where there are none. For a statement that has a bare password.
+pub fn mask_literals(sql: &str) -> Option<String> {
+    replace_literals(sql, |_| Some(MASK.to_owned()))
+}
+
+fn replace_literals(sql: &str, replace: fn(&str) -> Option<String>) -> Option<String> {
     let mut shown = String::with_capacity(sql.len());
     let mut copied = 0;
     let mut text = sql.as_bytes();
@@ -15,7 +24,7 @@ pub fn mask_statement(sql: &str) -> Option<String> {
         let end = sql.len() - rest.len();
         let start = end - token.text.len();
         if let Some(literal) = token.string()
-            && let Some(masked) = mask_literal(&String::from_utf8_lossy(&literal))
+            && let Some(masked) = replace(&String::from_utf8_lossy(&literal))
         {
             shown.push_str(sql.get(copied..start).unwrap_or_default());
             shown.push('\'');

@@ -16,6 +16,11 @@ are shown. In psql, `\\df+ ha.*` and `\\d+ ha.*` show the same descriptions.";
 const SUBJECTS: &[(&str, &str, &str)] = &[
     ("backups", "Backups", "backup status_archive"),
     (
+        "sharding",
+        "Sharding",
+        "restore_point shard_ status_rebalance status_shard_groups wait_for_rebalance",
+    ),
+    (
         "consistency",
         "Consistency",
         "commit_position set_consistency status_write_sets table_set_consistency wait_for_position write_set_of",

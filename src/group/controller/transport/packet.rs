@@ -92,6 +92,12 @@ pub(crate) struct RouterReport {
     pub(crate) drain_ignores: Vec<i32>,
     /// The recent requests that its router has fulfilled.
     pub(crate) drained: Vec<u64>,
+    /// A sharded coordinator's request to drain every member, because a shard group's primary is about to stop.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) hold: Option<u64>,
+    /// The hold for which this member is drained.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) held: Option<u64>,
 }
 
 fn is_zero(count: &usize) -> bool {

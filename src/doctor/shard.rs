@@ -1,0 +1,141 @@
+//! Checks of a sharded cluster, as this group's primary sees it.
+
+use pg_ha_backup_policy::config;
+
+use crate::group::entries;
+use crate::guc;
+use crate::node::prerequisites::Check;
+use crate::pg::error::{SqlResult, quoted_list};
+use crate::shard::catalog::{self, Cluster};
+use crate::shard::status::{self, Row};
+use crate::shard::{logins, prerequisites, restore_points};
+
+/// A transaction that stays prepared for this many milliseconds is not about to be resolved.
+const MAX_PREPARED_MS: i64 = 30_000;
+/// A restore point that is not archived after this many seconds points to a fault.
+const MAX_PENDING_SECONDS: i64 = 300;
+
+pub(super) fn checks() -> SqlResult<Vec<Check>> {
+    let Some(cluster) = catalog::load()? else {
+        return Ok(Vec::new());
+    };
+    if let Err(report) = prerequisites::check() {
+        return Ok(vec![Check::failed(
+            "shard groups",
+            "a group that can be sharded",
+            &report,
+        )]);
+    }
+    let rows = status::rows()?;
+    let mut checks = vec![groups(&cluster, &rows)?];
+    if cluster.is_coordinator() && cluster.is_open() {
+        checks.extend([logins()?, prepared(&rows)]);
+        checks.extend(backups()?);
+    }
+    Ok(checks)
+}
+
+fn groups(cluster: &Cluster, rows: &[Row]) -> SqlResult<Check> {
+    let faulty = rows
+        .iter()
+        .find(|row| row.state == "unreachable" || row.observed.last_error.is_some());
+    let (found, hint) = if cluster.local().is_none() {
+        (
+            "this group was removed from its cluster, and is isolated".to_owned(),
+            "Stop its servers, or add it again with \"pg_ha shard add\".",
+        )
+    } else if !cluster.is_open() {
+        (
+            "this server is isolated until all groups of its restored cluster are attached".to_owned(),
+            "Run \"pg_ha init --sharded\" on the restored coordinator, and \"pg_ha shard add\" on each restored shard group.",
+        )
+    } else if let Some(row) = faulty {
+        let error = row
+            .observed
+            .last_error
+            .as_deref()
+            .unwrap_or("its primary does not answer");
+        (
+            format!("group \"{}\" is {}: {error}", row.group_name, row.state),
+            "See ha.status_shard_groups, and ha.status on a member of that group.",
+        )
+    } else if let Some(node) = cluster
+        .unadopted_nodes()?
+        .first()
+        .filter(|_| cluster.is_coordinator())
+    {
+        (
+            format!(
+                "Citus node {} is no group, so it has no failover and no restore points",
+                node.address
+            ),
+            "Run \"pg_ha shard add\" on it.",
+        )
+    } else {
+        (format!("{} groups answer", rows.len()), "")
+    };
+    Ok(Check::new(
+        "shard groups",
+        hint.is_empty(),
+        found,
+        "all groups answer",
+        hint,
+    ))
+}
+
+fn logins() -> SqlResult<Check> {
+    let roles = logins::unusable()?;
+    let found = match roles.is_empty() {
+        true => "all passwords are stored".to_owned(),
+        false => format!(
+            "Citus has no password, or an outdated one, for {}",
+            quoted_list(roles.iter().map(|role| &**role))
+        ),
+    };
+    Ok(Check::new(
+        "shard logins",
+        roles.is_empty(),
+        found,
+        "a stored password for each role that has one",
+        "Run SELECT ha.shard_set_password('<role>', '<its password>'). Until then that role's distributed queries fail.",
+    ))
+}
+
+fn prepared(rows: &[Row]) -> Check {
+    let ages = rows
+        .iter()
+        .filter_map(|row| Some((row.observed.oldest_prepared_ms?, &row.group_name)));
+    let stuck = ages.max().filter(|(age, _)| *age > MAX_PREPARED_MS);
+    Check::new(
+        "shard prepared transactions",
+        stuck.is_none(),
+        stuck.map_or_else(
+            || "none is overdue".to_owned(),
+            |(age, group)| {
+                format!(
+                    "one has been prepared for {} s in group \"{group}\", and holds its locks",
+                    age / 1000
+                )
+            },
+        ),
+        "none older than 30 s",
+        "pg_ha resolves it when the group in which it began has a primary. Do not commit or roll it back by hand.",
+    )
+}
+
+fn backups() -> SqlResult<Option<Check>> {
+    if entries::get(config::ENTRY).is_none() || guc::restore_point_interval().is_none() {
+        return Ok(None);
+    }
+    let overdue = restore_points::seconds_pending()?.filter(|seconds| *seconds > MAX_PENDING_SECONDS);
+    Ok(Some(Check::new(
+        "shard restore points",
+        overdue.is_none(),
+        overdue.map_or_else(
+            || "none is overdue".to_owned(),
+            |seconds| format!("no restore point of the last {seconds} s is archived by all groups"),
+        ),
+        "each archived within 5 min",
+        "Every group needs backups of its own. Check ha.status_archive on each group's primary.",
+    )))
+}
