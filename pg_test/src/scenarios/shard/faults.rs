@@ -35,7 +35,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "shard_switchovers",
         "a switchover or restart of a group gives the coordinator's clients an error",
-        |stage| Site::run(stage, "c1 c2 a1 a2 b1", |site| switchovers(stage, site)),
+        |stage| Site::run(stage, "c1 c2 cw a1 a2 aw b1", |site| switchovers(stage, site)),
     )
     .needs(REAL_CITUS)
     .weight(2)
@@ -119,13 +119,14 @@ fn frozen_primary(stage: &Stage, site: &Site<'_>) -> Result<()> {
     let coordinator = site.primary('c')?;
     let mut owner = site.owner(coordinator)?.session()?;
     for statement in [
+        "SET statement_timeout = '60s'",
         "ALTER TABLE accounts ADD note text",
         "CREATE INDEX ON legs (transfer)",
         "CREATE TABLE later (id int PRIMARY KEY)",
         "SELECT create_distributed_table('later', 'id', shard_count => 2)",
         "INSERT INTO later SELECT generate_series(1, 20)",
     ] {
-        owner.exec(&format!("SET LOCAL statement_timeout = '60s'; {statement}"))?;
+        owner.exec(statement)?;
     }
     // Every group has the DDL and the new address.
     for host in [coordinator, new, site.primary('b')?] {
@@ -137,6 +138,7 @@ fn frozen_primary(stage: &Stage, site: &Site<'_>) -> Result<()> {
     Ok(())
 }
 
+/// Without its witness, a group's primary would lose its majority while the standby restarts.
 fn switchovers(stage: &Stage, site: &Site<'_>) -> Result<()> {
     site.set_up("cab")?;
     let transfers = Transfers::start(site, 4)?;

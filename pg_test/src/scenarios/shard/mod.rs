@@ -1,14 +1,18 @@
 //! Sharded clusters: the fence under another extension's callbacks, and groups as the nodes of Citus.
 
+mod bad_input;
 mod bank;
 mod callbacks;
 mod coordinator;
 mod faults;
+mod following;
 mod library;
 mod moves;
+mod points;
 mod restore;
 mod setup;
 mod site;
+mod stand_in;
 
 use crate::runner::scenario::{Need, Scenario};
 
@@ -19,7 +23,10 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     restore::SCENARIOS,
     coordinator::SCENARIOS,
     setup::SCENARIOS,
+    following::SCENARIOS,
+    points::SCENARIOS,
     callbacks::SCENARIOS,
+    bad_input::SCENARIOS,
 ];
 
 /// What a [`site::Site`] needs.

@@ -73,8 +73,8 @@ fn setup(site: &Site<'_>) -> Result<()> {
     }
     pgbench(&["-iq", "-Ig"])?;
     pgbench(&["-n", "-c2", "-t50", "-Mprepared"])?;
-    let balanced =
-        "SELECT count(*), sum(delta) = (SELECT sum(abalance) FROM pgbench_accounts) FROM pgbench_history";
+    let balanced = "SELECT count, changes = balances FROM (SELECT count(*), sum(delta) AS changes FROM pgbench_history) h, \
+                    (SELECT sum(abalance) AS balances FROM pgbench_accounts) a";
     let found = sql::show(&owner.rows(balanced)?);
     ensure!(found == "100 | t", "history and balances give {found}");
     for group in ['a', 'b'] {

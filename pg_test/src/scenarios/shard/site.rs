@@ -70,6 +70,8 @@ pub(super) struct Host<'a> {
     pub(super) home: PathBuf,
     is_witness: Cell<bool>,
     is_frozen: Cell<bool>,
+    /// Kept between statements: a login costs more than most of them.
+    idle: Cell<Option<Session>>,
     _server: Guard,
 }
 
@@ -159,7 +161,14 @@ impl Host<'_> {
 
     /// The rows, written as by [`sql::show`].
     pub(super) fn sql(&self, statement: &str) -> Result<String> {
-        Ok(sql::show(&self.session()?.rows(statement)?))
+        let kept = self
+            .idle
+            .take()
+            .and_then(|mut session| session.exec("SELECT").is_ok().then_some(session));
+        let mut session = kept.map_or_else(|| self.session(), Ok)?;
+        let rows = session.rows(statement)?;
+        self.idle.set(Some(session));
+        Ok(sql::show(&rows))
     }
 
     pub(super) fn expect(&self, query: &str, wanted: &str) -> Result<()> {
@@ -190,13 +199,25 @@ impl Host<'_> {
         testkit::server::postmaster(&self.data()).with_context(|| format!("{} is not running", self.name))
     }
 
+    /// The postmaster, and the router's keeper, which is no longer its descendant after a demotion.
+    fn process_trees(&self) -> Result<Vec<u32>> {
+        let all = trimmed_output(Command::new("ip").args(["netns", "pids", &self.namespace]))?;
+        let pids = all.lines().filter_map(|pid| pid.parse().ok());
+        let keepers = pids.filter(|pid| process::title(*pid).contains("pg_ha_router keeper"));
+        Ok(std::iter::once(self.postmaster()?).chain(keepers).collect())
+    }
+
     fn can_answer(&self) -> bool {
         !self.is_frozen.get() && self.postmaster().is_ok()
     }
 
     /// Kills the server and its router, as a power failure would.
     pub(super) fn kill(&self) -> Result<()> {
-        let killed = process::kill_tree(self.postmaster()?);
+        let killed: Vec<u32> = self
+            .process_trees()?
+            .into_iter()
+            .flat_map(process::kill_tree)
+            .collect();
         // Not only dead but reaped: a new postmaster takes a zombie for its running predecessor.
         wait::until("the server's processes are gone", TIMEOUT, || {
             let left = killed
@@ -216,19 +237,31 @@ impl Host<'_> {
     }
 
     pub(super) fn freeze(&self) -> Result<()> {
-        process::freeze_tree(self.postmaster()?);
+        self.idle.take();
+        for root in self.process_trees()? {
+            process::freeze_tree(root);
+        }
         self.is_frozen.set(true);
         Ok(())
     }
 
     pub(super) fn thaw(&self) -> Result<()> {
-        process::thaw_tree(self.postmaster()?);
+        self.process_trees()?.into_iter().for_each(process::thaw_tree);
         self.is_frozen.set(false);
         Ok(())
     }
 }
 
-/// Waits long, and asks seldom: each question costs a server a process and a SCRAM exchange.
+impl Drop for Host<'_> {
+    /// A frozen router would not notice the end of its server.
+    fn drop(&mut self) {
+        if self.is_frozen.get() {
+            let _already_gone = self.kill();
+        }
+    }
+}
+
+/// Waits long, and asks ever more seldom.
 pub(super) fn patiently<T>(what: &str, mut probe: impl FnMut() -> Result<Probe<T>>) -> Result<T> {
     let mut pause = Duration::ZERO;
     wait::until(what, LONG_TIMEOUT, || {
@@ -270,6 +303,7 @@ impl<'a> Site<'a> {
                 home,
                 is_witness: Cell::new(false),
                 is_frozen: Cell::new(false),
+                idle: Cell::new(None),
             });
         }
         let site = Self {
