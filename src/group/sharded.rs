@@ -28,6 +28,7 @@ const ISOLATED: &str = "sslmode='none, because pg_ha has isolated this server: i
                         shard group. See ha.status_shard_groups'";
 
 static IS_MEMBER: AtomicBool = AtomicBool::new(false);
+static IS_ISOLATED: AtomicBool = AtomicBool::new(false);
 
 /// The content of the file `shard` in the state directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,6 +50,11 @@ fn path() -> PathBuf {
 /// Whether this server is a member of a sharded cluster, as of this process's last reload.
 pub(crate) fn is_member() -> bool {
     IS_MEMBER.load(Relaxed)
+}
+
+/// Whether Citus can open no connection from here, as of this process's last reload.
+pub(super) fn is_isolated() -> bool {
+    IS_ISOLATED.load(Relaxed)
 }
 
 /// Whether Citus is loaded.
@@ -116,7 +122,8 @@ pub(super) fn apply() {
     let point = read_line(&data.join(RESTORED_POINT_FILE));
     let member = membership().filter(|member| point.is_none() || member.restored_point == point);
     IS_MEMBER.store(member.is_some(), Relaxed);
-    if member.is_none() && !data.join(SHARDED_FILE).exists() {
+    IS_ISOLATED.store(member.is_none() && data.join(SHARDED_FILE).exists(), Relaxed);
+    if !is_member() && !is_isolated() {
         return;
     }
     // Citus's own daemon would do these on a fenced server too. The task worker does them instead.

@@ -296,6 +296,14 @@ pub(crate) fn node_drop(name: String, if_exists: bool) -> SqlResult<bool> {
 }
 
 fn drop_local(name: String) -> SqlResult<bool> {
+    if crate::group::sharded::is_member() {
+        return Err(Report::new(
+            Code::ERRCODE_OBJECT_IN_USE,
+            "cannot drop the local node of a sharded cluster",
+        )
+        .detail("The other groups know this one by it.")
+        .hint("Remove a shard group with \"pg_ha shard remove\" first."));
+    }
     if identity::is_pending() {
         return Err(Report::new(
             Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,

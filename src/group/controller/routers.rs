@@ -202,6 +202,7 @@ impl Routers {
             drained: area.router.drained(),
             hold: own_hold,
             held,
+            isolated: sharded::is_isolated(),
         });
         let state = view.state();
         let peers = view.peer_status.values().map(|peer| &peer.member_status);
@@ -290,7 +291,8 @@ impl Controller {
             described.weight = weight
                 .and_then(|weight| weight.parse().ok())
                 .unwrap_or(DEFAULT_WEIGHT);
-            described.noloadbalance |= state.is_delayed(member.id.node);
+            described.noloadbalance |=
+                state.is_delayed(member.id.node) || report.is_some_and(|report| report.isolated);
             // Release 0.1.0 does not report its fence. Members apply a move at different moments, and until this one
             // agrees with the primary, its router could send a write to a closed gate.
             let writable = report.is_none_or(|report| {

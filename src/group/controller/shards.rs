@@ -39,7 +39,17 @@ impl Shards {
         self.tried_at = Some(Instant::now());
         let is_witness =
             || matches!(crate::group::membership::load(), Ok(Some(member)) if member.witness.is_some());
-        if let Ok(Some(identity)) = identity::on_disk()
+        let identity = identity::on_disk();
+        // A standby that has left its group is one more copy.
+        if matches!(identity, Ok(None))
+            && sharded::is_member()
+            && let Err(error) = sharded::store(None)
+        {
+            log_once(format!(
+                "could not isolate this server from its sharded cluster: {error}"
+            ));
+        }
+        if let Ok(Some(identity)) = identity
             && !is_witness()
             && !server::is_stopping()
         {

@@ -98,6 +98,9 @@ pub(crate) struct RouterReport {
     /// The hold for which this member is drained.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) held: Option<u64>,
+    /// It has sharded data and cannot reach the other groups, as a new standby at first.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) isolated: bool,
 }
 
 fn is_zero(count: &usize) -> bool {
