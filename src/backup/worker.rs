@@ -138,6 +138,10 @@ impl Worker {
         self.active
             .take_if(|active| assigned.is_none_or(|job| !job.continues(&active.job)));
         let Some(job) = assigned else { return Ok(()) };
+        // A new standby may not have replayed its own row of the node catalog yet.
+        if self.active.is_none() && server::in_recovery() && bgworker::read(LocalNode::read).is_err() {
+            return Ok(());
+        }
         self.auditor.cancel();
         let active = self.active.get_or_insert_with(|| start(config, registry, job));
         let mut progress = job.progress.clone().or_else(|| Some("starting".to_owned()));
