@@ -136,7 +136,7 @@ fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
             return compare::repair(unsharded("repair tables", no_copies)?, parameters, options);
         }
         ClientCommand::Upgrade { options, .. } => {
-            let hint = "Upgrade each group with pg_upgrade, as Citus's manual describes, or dump and restore the database.";
+            let hint = "Set up a new cluster with the new version, distribute its tables, and copy the rows with pg_dump.";
             return upgrade::run(&unsharded("upgrade by replication", hint)?, options);
         }
         ClientCommand::Database { action, .. } => setup::database::run(&session()?, action)?,

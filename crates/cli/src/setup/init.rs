@@ -46,7 +46,10 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let common = &options.server;
     let found = Found::inspect(common)?;
     if options.sharded && found.has_node(common)? {
-        return shard_group(options, &found);
+        if let Some(advice) = shard_group(options, &found)? {
+            say!("\n{advice}");
+        }
+        return Ok(());
     }
     let finished = found.resume_member(common, |server, connection| {
         // A crash during the last step can leave the identity without the node.
@@ -116,29 +119,31 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let server = local.server()?;
     let connection = server.connect(&options.dbname)?;
     let advice = advice(&local, &connection)?;
-    match options.sharded {
-        true => shard_group(options, &Found::inspect(common)?)?,
-        false => {
-            configure(options, &connection)?;
-            local::show(&server, connection)?;
-        }
+    if options.sharded {
+        coordinator::save_restored_passwords(&local, &connection)?;
+        let next = shard_group(options, &Found::inspect(common)?)?;
+        say!("\n{advice}\n{}", next.unwrap_or_default());
+        return Ok(());
     }
-    say!("{}{advice}", if options.sharded { "" } else { "\n" });
+    configure(options, &connection)?;
+    local::show(&server, connection)?;
+    say!("\n{advice}");
     Ok(())
 }
 
-/// Makes the group of a server that is a member the coordinator group.
-fn shard_group(options: &Options, found: &Found) -> Result<()> {
+/// Makes the group of a server that is a member the coordinator group. Returns what to run next, except in a dry run.
+fn shard_group(options: &Options, found: &Found) -> Result<Option<String>> {
     let common = &options.server;
     let Some((server, member)) = found.open_member(common)? else {
-        return common.step("start the server, and make its group the coordinator", || Ok(()));
+        common.step("start the server, and make its group the coordinator", || Ok(()))?;
+        return Ok(None);
     };
     let primary = coordinator::register(common, member, options.backup_to.as_deref())?;
-    if !common.dry_run {
-        local::show_session(server, &primary)?;
-        say!("\n{}", coordinator::advice(&primary)?);
+    if common.dry_run {
+        return Ok(None);
     }
-    Ok(())
+    local::show_session(server, &primary)?;
+    coordinator::advice(&primary).map(Some)
 }
 
 /// What follows the creation of the node. It can be repeated.

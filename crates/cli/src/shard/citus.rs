@@ -2,6 +2,7 @@
 
 use std::ops::RangeInclusive;
 
+use pg_ha_model::Conninfo;
 use pg_ha_model::sql::quote_identifier;
 
 use crate::connection::Connection;
@@ -160,6 +161,16 @@ pub(crate) fn worker_group(connection: &Connection) -> Result<Option<u32>> {
 /// Whether Citus has a password with which this role logs in to other groups.
 pub(crate) fn has_password(connection: &Connection, role: &str) -> Result<bool> {
     connection.exists("SELECT FROM pg_dist_authinfo WHERE rolename = $1", &[&role])
+}
+
+/// That password, unless the role logs in otherwise or it would not fit on a line of the password file.
+pub(crate) fn password(connection: &Connection, role: &str) -> Result<Option<String>> {
+    let sql = "SELECT authinfo FROM pg_dist_authinfo WHERE rolename = $1 AND nodeid = 0";
+    let options = Conninfo::parse(&connection.value(sql, &[&role])?.unwrap_or_default()).unwrap_or_default();
+    let password = options
+        .get("password")
+        .filter(|password| !password.contains(['\n', '\r']));
+    Ok(password.map(str::to_owned))
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ pub(crate) struct Group {
     pub(crate) name: String,
     pub(crate) is_coordinator: bool,
     pub(crate) is_local: bool,
-    pub(crate) is_isolated: bool,
+    is_isolated: bool,
     members: Vec<Value>,
 }
 
@@ -58,21 +58,17 @@ pub(crate) fn read(connection: &Connection) -> Result<Vec<Group>> {
         .collect())
 }
 
-/// Whether the connected group is a restored copy or was removed.
+/// Whether the connected group was removed, or is part of a restored cluster that has not opened yet.
 pub(crate) fn is_isolated(groups: &[Group]) -> bool {
-    groups.iter().any(|group| group.is_local && group.is_isolated)
+    groups.iter().any(|group| group.is_isolated)
 }
 
-/// The members of the other groups. A restored copy still lists those of the live cluster, which it must never touch.
+/// The members of the other groups. The view of a removed group has none, and that of a restored copy only those of
+/// attached copies, so neither leads to the live cluster.
 pub(crate) fn other_nodes(groups: &[Group], own: &Conninfo) -> Result<Vec<Node>> {
     let mut nodes = Vec::new();
-    if !is_isolated(groups) {
-        for group in groups
-            .iter()
-            .filter(|group| !group.is_local && !group.is_isolated)
-        {
-            nodes.extend(group.nodes(own)?);
-        }
+    for group in groups.iter().filter(|group| !group.is_local) {
+        nodes.extend(group.nodes(own)?);
     }
     Ok(nodes)
 }
@@ -83,31 +79,21 @@ mod tests {
 
     use super::*;
 
-    fn others(own_state: &str, other_state: &str) -> Vec<Node> {
+    #[test]
+    fn other_groups_are_reached_like_the_own_one() {
         let rows = [
-            json!({"group_name": "c1", "role": "coordinator", "state": own_state, "is_local": true,
+            json!({"group_name": "c1", "role": "coordinator", "state": "active", "is_local": true,
                    "members": [{"name": "c1", "host": "db1", "port": 5432, "witness": false}]}),
-            json!({"group_name": "a1", "role": "shard", "state": other_state, "is_local": false,
+            json!({"group_name": "a1", "role": "shard", "state": "unreachable", "is_local": false,
                    "members": [{"name": "a1", "host": "::1", "port": 5442, "witness": false},
                                {"name": "aw", "host": "db5", "port": "5452", "witness": true}]}),
         ];
         let own = Conninfo::parse("host=db1 hostaddr=10.0.0.1 dbname=shop sslmode=verify-full").unwrap();
-        other_nodes(&rows.each_ref().map(Group::from_row), &own).unwrap()
-    }
-
-    #[test]
-    fn other_groups_are_reached_like_the_own_one() {
-        let nodes = others("active", "unreachable");
+        let nodes = other_nodes(&rows.each_ref().map(Group::from_row), &own).unwrap();
         let addresses: Vec<String> = nodes.iter().map(Node::address).collect();
         assert_eq!(addresses, ["[::1]:5442", "db5:5452"]);
         assert!(!nodes[0].is_witness && nodes[1].is_witness && nodes[1].group == "a1");
         let options = ["dbname", "sslmode", "hostaddr"].map(|keyword| nodes[0].dsn.get(keyword));
         assert_eq!(options, [Some("shop"), Some("verify-full"), None]);
-    }
-
-    #[test]
-    fn a_copy_does_not_lead_to_the_live_cluster() {
-        assert!(others("isolated", "active").is_empty());
-        assert!(others("active", "isolated").is_empty());
     }
 }

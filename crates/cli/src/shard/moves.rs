@@ -33,13 +33,9 @@ pub(crate) struct RemoveOptions {
 
 pub(super) fn rebalance(mut session: Session, block_writes: bool) -> Result<()> {
     let job = primary::poll(&mut session, |connection| {
-        let job = match connection.value(RUNNING_JOB, &[])? {
-            Some(running) => Some(running),
-            None => connection
-                .value("SELECT ha.shard_rebalance($1)", &[&block_writes.to_string()])
-                .map_err(name_the_flag)?,
-        };
-        Ok(Some(job))
+        // It returns the job that is running, if there is one.
+        let sql = "SELECT ha.shard_rebalance($1)";
+        connection.value(sql, &[&block_writes.to_string()]).map(Some)
     })?;
     if job.is_some() {
         interrupt::RESUMABLE.store(true, SeqCst);
@@ -92,7 +88,7 @@ pub(super) fn remove(mut session: Session, options: &RemoveOptions) -> Result<()
         let sql = "SELECT WHERE ha.shard_group_remove($1, $2, $3)";
         let removed =
             connection.cancelable(|connection| connection.exists(sql, &[name, &force, &block_writes]));
-        removed.map(Some).map_err(name_the_flag)
+        removed.map(Some)
     })?;
     if !is_removed {
         interrupt::RESUMABLE.store(true, SeqCst);
@@ -127,19 +123,6 @@ fn await_removal(session: &mut Session, name: &str) -> Result<()> {
         }
         Ok(None)
     })
-}
-
-/// The server's hint names the function's argument.
-fn name_the_flag(error: Error) -> Error {
-    match error
-        .hint
-        .as_ref()
-        .is_some_and(|hint| hint.contains("block_writes"))
-    {
-        true => error
-            .hint("Give each of these tables a primary key or a replica identity, or add --block-writes."),
-        false => error,
-    }
 }
 
 fn show_groups(session: &mut Session) -> Result<()> {

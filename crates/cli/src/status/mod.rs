@@ -92,6 +92,7 @@ fn print(session: &Session, options: &Options) -> Result<()> {
     }
     // After the tables, and not while watching: the checks wait for each node that is down.
     if options.watch.is_none() {
+        let own_checks = report.findings.len();
         let of_primary = primary
             .as_ref()
             .map(|primary| checks(&primary.connection, &primary.name));
@@ -101,6 +102,14 @@ fn print(session: &Session, options: &Options) -> Result<()> {
             report.findings.extend(checks(&session.connection, &name));
         }
         add_new(&mut report.findings, of_primary.unwrap_or_default());
+        for row in report
+            .findings
+            .iter_mut()
+            .skip(own_checks)
+            .filter(|_| session.is_sharded)
+        {
+            row["group_name"] = json!(session.group);
+        }
     }
     if options.json {
         let mut object = json!({"connected_to": name, "at": now, "nodes": report.nodes,
@@ -240,10 +249,11 @@ fn ask_primary(session: &Session, nodes: &[Node], report: &mut Report) -> Result
 
 /// Adds the findings of a second member, without those that both have made.
 fn add_new(findings: &mut Vec<Value>, mut more: Vec<Value>) {
+    let keys = ["group_name", "check_name", "found"];
     more.retain(|new| {
         !findings
             .iter()
-            .any(|old| old["check_name"] == new["check_name"] && old["found"] == new["found"])
+            .any(|old| keys.iter().all(|key| old[key] == new[key]))
     });
     findings.extend(more);
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use pg_ha_model::text::shell_word;
 
-use super::restored::Restored;
+use super::restored::{self, Restored};
 use super::{adoption, first_member, group};
 use crate::connection::Connection;
 use crate::error::{Error, Result};
@@ -112,20 +112,7 @@ pub(super) fn check_kind(source: &Source, copy: Option<&Restored>) -> Result<()>
         ))
         .detail("Its shards are older than those of the other groups.")
         .hint("Restore all groups to the same point, and name the restored coordinator in --from.")),
-        (Some(copy), true) => match Restored::read(source.connection())? {
-            Some(other) if other.point != copy.point => {
-                Err(Error::new("the copies stopped at different restore points")
-                    .detail(format!(
-                        "This one stopped at {}, and the coordinator's at {}.",
-                        copy.point, other.point
-                    ))
-                    .hint(format!(
-                        "Restore this group again with --target-name {}.",
-                        shell_word(&other.point)
-                    )))
-            }
-            _ => Ok(()),
-        },
+        (Some(copy), true) => copy.require_point_of(source.connection()),
     }
 }
 
@@ -187,13 +174,6 @@ fn attach(options: &Options, primary: &Session, source: &Source, copy: &Restored
     )?;
     if is_last {
         common.step("wait until the cluster opens", || await_open(source.connection()))?;
-        // A group that was attached earlier does not know the addresses of the later ones.
-        let networks = hba::networks_in(&hba::read(source.connection(), "hba_file")?);
-        if !networks.is_empty() {
-            common.step("let all groups admit each other", || {
-                hba::allow_everywhere(&source.session.reopen()?.with_current_members(), &networks)
-            })?;
-        }
         await_open(&primary.connection)?;
     }
     Ok(is_last)
@@ -221,9 +201,7 @@ fn await_open(connection: &Connection) -> Result<()> {
 
 fn advice(primary: &Session, source: &Source, is_open: bool) -> Result<String> {
     if !is_open {
-        return Ok(
-            "The cluster stays isolated until the copies of all its shard groups are attached.".to_owned(),
-        );
+        return restored::advice(source.connection());
     }
     let is_unarchived = "SELECT WHERE current_setting('archive_mode') = 'off'";
     if backups::are_configured(source.connection())? && primary.connection.exists(is_unarchived, &[])? {

@@ -92,6 +92,18 @@ fn refuse_worker(connection: &Connection) -> Result<()> {
     }
 }
 
+/// Saves the passwords that Citus has in a restored copy for the copy's address, since the next commands need them.
+pub(in crate::setup) fn save_restored_passwords(local: &Local<'_>, connection: &Connection) -> Result<()> {
+    if Restored::read(connection)?.is_none() {
+        return Ok(());
+    }
+    let mut found = Vec::new();
+    for role in logins::first_roles(connection)? {
+        found.extend(citus::password(connection, &role)?.map(|password| (role, password)));
+    }
+    local.save_passwords(&found)
+}
+
 /// Makes the member's group the coordinator group, and returns a session with its primary. It can be repeated.
 pub(in crate::setup) fn register(
     options: &ServerOptions,
@@ -138,10 +150,9 @@ pub(in crate::setup) fn advice(primary: &Session) -> Result<String> {
     let command = format!("  pg_ha shard add -D DIR --name NAME --from {from}");
     let groups = directory::read(connection)?;
     if directory::is_isolated(&groups) {
-        let waiting = restored::isolated_shard_groups(connection)?.unwrap_or_default();
         return Ok(format!(
-            "The cluster stays isolated until the restored copies of these groups are attached: {waiting}. Run for \
-             each:\n{command}"
+            "{} Run for each:\n{command}",
+            restored::advice(connection)?
         ));
     }
     let workers = citus::nodes(connection)?

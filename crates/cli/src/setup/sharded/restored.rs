@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use pg_ha_model::text::shell_word;
 use serde_json::Value;
 
 use crate::connection::Connection;
@@ -10,6 +11,8 @@ use crate::output::text;
 
 /// Every member with data has this file in its data directory, and so has every copy.
 const MARKER: &str = "pg_ha_sharded";
+/// `pg_ha restore` writes the label of the point into this file of the data directory.
+const POINT_FILE: &str = "pg_ha_restore_point";
 
 pub(super) fn has_marker(data_directory: &Path) -> bool {
     data_directory.join(MARKER).exists()
@@ -18,9 +21,9 @@ pub(super) fn has_marker(data_directory: &Path) -> bool {
 pub(super) struct Restored {
     /// The name of the group that the backup is of.
     pub(super) group: String,
-    pub(super) is_coordinator: bool,
-    /// The label of the restore point at which it stopped.
-    pub(super) point: String,
+    is_coordinator: bool,
+    /// The label of the restore point at which it stopped, or empty.
+    point: String,
 }
 
 impl Restored {
@@ -38,8 +41,16 @@ impl Restored {
         }))
     }
 
-    /// Fails if the copy is not for the command that was run.
+    /// Fails if the copy cannot be part of a cluster, or is not for the command that was run.
     pub(super) fn require_role(&self, is_coordinator: bool) -> Result<()> {
+        if self.point.is_empty() {
+            return Err(Error::new(format!(
+                "the copy of group \"{}\" did not stop at a restore point",
+                self.group
+            ))
+            .detail("Its data would not match that of the other groups.")
+            .hint("Restore all groups to one point with \"pg_ha restore\", without --this-group-only."));
+        }
         let (role, command) = match self.is_coordinator {
             _ if self.is_coordinator == is_coordinator => return Ok(()),
             true => ("coordinator", "pg_ha init --sharded"),
@@ -51,11 +62,32 @@ impl Restored {
         ))
         .hint(format!("Run \"{command}\" on it.")))
     }
+
+    /// Fails unless the connected coordinator was restored to the same point.
+    pub(super) fn require_point_of(&self, coordinator: &Connection) -> Result<()> {
+        let point = coordinator.value("SELECT pg_read_file($1, 0, 1024, true)", &[&POINT_FILE])?;
+        match point.as_deref().map(str::trim) {
+            Some(point) if point != self.point => {
+                Err(Error::new("the copies stopped at different restore points")
+                    .detail(format!(
+                        "This one stopped at {}, and the coordinator's at {point}.",
+                        self.point
+                    ))
+                    .hint(format!(
+                        "Restore both with --target-name {}.",
+                        shell_word(point.min(&self.point))
+                    )))
+            }
+            _ => Ok(()),
+        }
+    }
 }
 
-/// The groups whose copies the connected coordinator still waits for, or all if it has not opened yet.
-pub(super) fn isolated_shard_groups(coordinator: &Connection) -> Result<Option<String>> {
-    let sql = "SELECT string_agg(group_name, ', ' ORDER BY group_name) FROM ha.status_shard_groups \
-                WHERE role = 'shard' AND state = 'isolated'";
-    coordinator.value(sql, &[])
+/// A sentence on the groups whose copies the connected coordinator still waits for.
+pub(super) fn advice(coordinator: &Connection) -> Result<String> {
+    let sql = "SELECT string_agg(group_name, ', ' ORDER BY group_name) FROM ha.status_shard_groups WHERE members = '[]'";
+    Ok(format!(
+        "The cluster stays isolated until the restored copies of these groups are attached: {}.",
+        coordinator.value(sql, &[])?.unwrap_or_default()
+    ))
 }
