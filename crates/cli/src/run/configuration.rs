@@ -10,7 +10,7 @@ use crate::server::Server;
 use crate::settings::{self, Settings};
 use crate::shard::citus;
 
-const FILE: &str = "pg_ha_run.conf";
+pub(crate) const FILE: &str = "pg_ha_run.conf";
 const HEADING: &str = "# Written by \"pg_ha run\" at every start.\n";
 /// Carries the file's text to a set-up command, which then starts its server with it, and without a log file.
 pub(crate) const VARIABLE: &str = "PG_HA_RUN_CONFIGURATION";

@@ -155,6 +155,13 @@ fn add(options: &Options, primary: &Session, source: &Source) -> Result<()> {
         coordinator.cancelable(|connection| connection.execute("SELECT ha.shard_group_add($1)", &[&dsn]))?;
         // The next command may be run against this group, and must find the others there.
         await_open(&primary.connection)
+    })?;
+    // Citus would copy them within the next CREATE TABLE, which deadlocks if that table refers to one.
+    options.member.server.step("copy the reference tables to it", || {
+        let sql = "SELECT replicate_reference_tables('block_writes')";
+        source
+            .connection()
+            .cancelable(|connection| connection.execute(sql, &[]))
     })
 }
 

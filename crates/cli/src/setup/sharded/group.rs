@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::connection::Connection;
 use crate::error::{Error, Result};
+use crate::run::configuration;
 use crate::session::{POLL_INTERVAL, Session};
 use crate::settings::{self, Settings};
 use crate::setup::{ServerOptions, roles};
@@ -110,11 +111,15 @@ fn missing_settings(
     archives: bool,
 ) -> Result<Settings> {
     let mut current = Settings::default();
-    for row in primary
-        .query("SELECT name, setting FROM pg_settings", &[])?
-        .iter()
-    {
-        current.set(row.text("name"), row.text("setting"));
+    // A limit that the user has chosen stays. A group's parameter would override a container's for good.
+    let mut chosen = Vec::new();
+    let rows = primary.query("SELECT name, setting, sourcefile FROM pg_settings", &[])?;
+    for row in rows.iter() {
+        let name = row.text("name");
+        current.set(name, row.text("setting"));
+        if options.sets(name) || row.text("sourcefile").ends_with(configuration::FILE) {
+            chosen.push(name);
+        }
     }
     let mut missing = citus::missing_settings(|name| current.get(name).map(str::to_owned), connections);
     let (workers, minimum) = settings::WORKERS;
@@ -124,7 +129,7 @@ fn missing_settings(
     if archives && current.get("archive_mode") == Some("off") {
         missing.set("archive_mode", "on");
     }
-    missing.retain(|name| !name.starts_with("max_") || !options.sets(name));
+    missing.retain(|name| !name.starts_with("max_") || !chosen.contains(&name));
     Ok(missing)
 }
 
