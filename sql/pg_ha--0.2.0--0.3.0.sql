@@ -695,7 +695,8 @@ COMMENT ON VIEW ha.status_shard_groups IS
     'one row per group of a sharded cluster, the coordinator''s included. The columns from size_bytes on are NULL on a standby';
 COMMENT ON COLUMN ha.status_shard_groups.role IS 'coordinator or shard';
 COMMENT ON COLUMN ha.status_shard_groups.state IS
-    'active; draining while it is being removed; unreachable; or isolated, if this server is a removed group or a restored copy';
+    'active; draining while it is being removed; unreachable, which only a primary reports; or isolated, if this server '
+    'is a removed group or a restored copy';
 COMMENT ON COLUMN ha.status_shard_groups.address IS 'the host and port that Citus on this server connects to';
 COMMENT ON COLUMN ha.status_shard_groups.shards IS 'the number of its shards, without those of reference tables';
 COMMENT ON COLUMN ha.status_shard_groups.size_bytes IS 'the size of its database, measured every 15 s';

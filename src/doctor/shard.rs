@@ -8,7 +8,7 @@ use crate::node::prerequisites::Check;
 use crate::pg::error::{SqlResult, quoted_list};
 use crate::shard::catalog::{self, Cluster};
 use crate::shard::status::{self, Row};
-use crate::shard::{logins, prerequisites, restore_points};
+use crate::shard::{citus, logins, prerequisites, restore_points};
 
 /// A transaction that stays prepared for this many milliseconds is not about to be resolved.
 const MAX_PREPARED_MS: i64 = 30_000;
@@ -29,7 +29,7 @@ pub(super) fn checks() -> SqlResult<Vec<Check>> {
     let rows = status::rows()?;
     let mut checks = vec![groups(&cluster, &rows)?];
     if cluster.is_coordinator() && cluster.is_open() {
-        checks.extend([logins()?, prepared(&rows)]);
+        checks.extend([placements()?, logins()?, prepared(&rows)]);
         checks.extend(backups()?);
     }
     Ok(checks)
@@ -80,6 +80,25 @@ fn groups(cluster: &Cluster, rows: &[Row]) -> SqlResult<Check> {
         found,
         "all groups answer",
         hint,
+    ))
+}
+
+fn placements() -> SqlResult<Check> {
+    let tables = citus::tables_with_lost_shards()?;
+    let found = match tables.is_empty() {
+        true => "every shard is in a group".to_owned(),
+        false => format!(
+            "shards of {} were lost with a removed group",
+            quoted_list(tables.iter().map(|table| &**table))
+        ),
+    };
+    Ok(Check::new(
+        "shard placements",
+        tables.is_empty(),
+        found,
+        "every shard in a group",
+        "Queries that need them fail, and COPY and pg_dump leave their rows out without a warning. Drop these tables and \
+         load them again, or restore the whole cluster.",
     ))
 }
 

@@ -209,6 +209,15 @@ pub(super) fn tables_with_shards(group_id: Option<i32>) -> SqlResult<Vec<(String
     one(&query, &[group_id.into()])
 }
 
+/// The tables that have shards on no node, since a lost group was removed.
+pub(crate) fn tables_with_lost_shards() -> SqlResult<Vec<String>> {
+    one(
+        "SELECT ARRAY(SELECT DISTINCT logicalrelid::regclass::text FROM pg_dist_shard s \
+                       WHERE NOT EXISTS (SELECT FROM pg_dist_placement p WHERE p.shardid = s.shardid) ORDER BY 1)",
+        &[],
+    )
+}
+
 /// Starts a rebalance in the background. `None`: there is nothing to move.
 pub(super) fn start_rebalance(mode: TransferMode, drain_only: bool) -> SqlResult<Option<i64>> {
     let mode = match mode {

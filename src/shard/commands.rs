@@ -367,6 +367,11 @@ pub(crate) fn remove_group(name: &str, force: bool, mode: TransferMode) -> SqlRe
         abandon(&group)?;
         return forget_group(&mut cluster, &group).map(|()| true);
     }
+    if status::is_reachable(&group.uid) == Some(false) {
+        return Err(unprepared(format!("group \"{name}\" is unreachable"))
+            .detail("Its shards cannot be moved away.")
+            .hint("Start it again. If it is lost for good, restore the cluster, or remove the group with force, which loses its shards."));
+    }
     rebalance::check_movable(Some(group.citus_group_id), mode)?;
     citus::set_takes_shards(&find_node(|node| node.node_id == group.citus_node_id)?, false)?;
     for listed in cluster
@@ -387,7 +392,7 @@ fn abandon(group: &Group) -> SqlResult<()> {
     };
     let (name, tables) = (&group.group_name, citus::tables_with_shards(Some(node.group_id))?);
     if !tables.is_empty() {
-        if status::is_reachable(&group.uid) {
+        if status::is_reachable(&group.uid) == Some(true) {
             return Err(unprepared(format!("group \"{name}\" is running and has shards"))
                 .detail("Its rows would be lost.")
                 .hint("Remove it without force, which moves the shards away."));
@@ -397,7 +402,7 @@ fn abandon(group: &Group) -> SqlResult<()> {
             Code::ERRCODE_WARNING,
             format!("the shards of group \"{name}\" are lost"),
         )
-        .detail(format!("Queries that need them fail, in these tables: {tables}."))
+        .detail(format!("Queries that need them fail, and COPY and pg_dump leave their rows out, in these tables: {tables}."))
         .hint("Drop these tables and load them again, or restore the whole cluster.")
         .warn();
     }

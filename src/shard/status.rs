@@ -60,8 +60,9 @@ fn observed() -> BTreeMap<String, Observed> {
     state.and_then(|state| state.groups.get()).unwrap_or_default()
 }
 
-pub(super) fn is_reachable(uid: &str) -> bool {
-    observed().get(uid).is_some_and(|group| group.is_reachable)
+/// `None` if the shard worker does not know.
+pub(super) fn is_reachable(uid: &str) -> Option<bool> {
+    observed().get(uid).map(|group| group.is_reachable)
 }
 
 /// The errors of the task worker's last attempts.

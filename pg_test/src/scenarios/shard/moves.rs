@@ -13,7 +13,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "shard_rebalance",
         "adding, rebalancing or removing a group gives clients an error or loses rows",
-        |stage| Site::run(stage, "c1 a1 b1", |site| rebalance(stage, site)),
+        |stage| Site::run(stage, "c1 a1 b1 d1", |site| rebalance(stage, site)),
     )
     .needs(REAL_CITUS)
     .weight(2)
@@ -43,6 +43,8 @@ fn rebalance(stage: &Stage, site: &Site<'_>) -> Result<()> {
     owner.exec("SELECT create_reference_table('currencies')")?;
     site.set_up("b")?;
     transfers.undisturbed_by("adding a group")?;
+    // This deadlocks while the new group lacks the reference table.
+    owner.exec("CREATE TABLE prices (id int PRIMARY KEY, currency int REFERENCES currencies)")?;
 
     transfers.take_longest_gap();
     coordinator.run(&["shard", "rebalance"])?;
@@ -86,7 +88,26 @@ fn rebalance(stage: &Stage, site: &Site<'_>) -> Result<()> {
     coordinator.expect("SELECT DISTINCT state FROM ha.status_shard_groups", "active")?;
     nothing_left(site, "cb")?;
     stage.measured(transfers.finish(site, "cb")?);
-    Ok(())
+    lose_group(site)
+}
+
+/// A dead group is removed only by force, and the doctor then names the tables that lack shards.
+fn lose_group(site: &Site<'_>) -> Result<()> {
+    site.set_up("d")?;
+    let coordinator = site.host("c1")?;
+    coordinator.sql("CREATE TABLE damaged (id int PRIMARY KEY)")?;
+    coordinator.sql("SELECT create_distributed_table('damaged', 'id', shard_count => 2)")?;
+    site.host("d1")?.kill()?;
+    let state = "SELECT state FROM ha.status_shard_groups WHERE group_name = 'd1'";
+    coordinator.eventually(state, "unreachable")?;
+    let refused = coordinator.run(&["shard", "remove", "d1", "--yes"]);
+    let error = format!("{:#}", refused.err().context("a dead group was removed")?);
+    ensure!(error.contains("is unreachable"), "it was refused with {error}");
+    coordinator.run(&["shard", "remove", "d1", "--force", "--yes"])?;
+    let finding = "SELECT ok, found LIKE '%damaged%' FROM ha.doctor() WHERE check_name = 'shard placements'";
+    coordinator.expect(finding, "f | t")?;
+    coordinator.sql("DROP TABLE damaged")?;
+    coordinator.expect(finding, "t | f")
 }
 
 /// No member keeps anything of a move.
