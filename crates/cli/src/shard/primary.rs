@@ -10,6 +10,8 @@ use crate::setup::roles;
 
 /// How long the group may be without a primary that answers.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long a working primary may fail to reach another group. That is enough for a failover there.
+const OTHER_GROUP_TIMEOUT: Duration = Duration::from_secs(30);
 const INTERVAL: Duration = Duration::from_millis(250);
 
 /// Calls `check` on whichever member is the primary, until it returns something. A failover repeats the call.
@@ -30,11 +32,14 @@ pub(super) fn poll<T>(
                     output::warn(&format!("retrying after: {}", error.message));
                 }
                 let since = *failing_since.get_or_insert_with(Instant::now);
-                if since.elapsed() > OUTAGE_TIMEOUT {
-                    return Err(error);
-                }
                 if !is_primary(&session.connection) {
-                    *session = await_primary(session, since)?;
+                    *session = await_primary(session)?;
+                    failing_since = Some(Instant::now());
+                } else if since.elapsed() > OTHER_GROUP_TIMEOUT {
+                    return Err(match error.hint {
+                        Some(_) => error,
+                        None => error.hint("\"pg_ha status\" shows which group does not answer."),
+                    });
                 }
             }
         }
@@ -47,7 +52,8 @@ fn is_primary(connection: &Connection) -> bool {
     connection.exists(sql, &[]).unwrap_or(false)
 }
 
-fn await_primary(session: &Session, since: Instant) -> Result<Session> {
+fn await_primary(session: &Session) -> Result<Session> {
+    let since = Instant::now();
     while since.elapsed() < OUTAGE_TIMEOUT {
         let members = session.members().filter(|node| !node.is_witness);
         // The user may be able to log in only the way they did, such as through the Unix socket.
