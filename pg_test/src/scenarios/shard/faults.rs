@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 
 use super::bank::Transfers;
-use super::site::Site;
+use super::site::{LEASE, Site};
 use super::{REAL_CITUS, restore};
 use crate::harness::wait;
 use crate::runner::scenario::{Scenario, Stage};
@@ -92,6 +92,7 @@ fn faults(stage: &Stage, site: &Site<'_>) -> Result<()> {
             }
         }
     }
+    stage.measured(format!("with a lease of {LEASE}:"));
     for ((fault, role), gaps) in gaps {
         stage.measured(format!(
             "write gap, {fault:?} of a {role} group's primary: {gaps:?} ms"
@@ -115,7 +116,10 @@ fn frozen_primary(stage: &Stage, site: &Site<'_>) -> Result<()> {
     old.freeze()?;
     let new = site.successor(old)?;
     transfers.await_all()?;
-    stage.measured(format!("write gap: {} ms", transfers.take_longest_gap()));
+    stage.measured(format!(
+        "write gap with a lease of {LEASE}: {} ms",
+        transfers.take_longest_gap()
+    ));
     let coordinator = site.primary('c')?;
     let mut owner = site.owner(coordinator)?.session()?;
     for statement in [

@@ -233,6 +233,8 @@ fn adoption(stage: &Stage, site: &Site<'_>) -> Result<()> {
     for host in [a, b] {
         host.set_up(&["shard", "add"], Some(coordinator))?;
     }
+    // Citus has made itself certificates that are expired.
+    coordinator.run(&["tls", "enable", "--force"])?;
     site.host("a2")?.set_up(&["standby"], Some(a))?;
     site.await_complete('a')?;
     coordinator.eventually(GROUPS, ALL_ACTIVE)?;

@@ -27,8 +27,12 @@ pub(super) const DATABASE: &str = "shop";
 /// After several changes of primary in a few minutes the next one waits, for a minute at most.
 pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(150);
 
+/// With the default lease and heartbeat, a dozen servers of a debug build on two cores fail over for no reason.
+pub(super) const LEASE: &str = "4s";
+
 /// Small servers that contact nothing outside the site.
-pub(super) const SETTINGS: [&str; 5] = [
+pub(super) const SETTINGS: [&str; 6] = [
+    "ha.http=off",
     "fsync=off",
     "shared_buffers=16MB",
     "ha.min_free_space=0",
@@ -374,6 +378,8 @@ impl<'a> Site<'a> {
             }
             let first = self.first(group)?;
             first.set_up(&words, from)?;
+            first.sql(&format!("SELECT ha.config_set('lease_duration', '{LEASE}')"))?;
+            first.sql("SELECT ha.config_set('heartbeat_interval', '800ms')")?;
             for host in self.members(group).skip(1) {
                 let verb = if host.name.ends_with('w') {
                     "witness"
