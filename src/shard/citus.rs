@@ -147,6 +147,19 @@ pub(super) fn terminate_node_lockers() -> SqlResult<()> {
     .map(drop)
 }
 
+/// Ends the transactions that were begun here for a node before its present primary took over, this many milliseconds
+/// ago. A former primary that is frozen or cut off never closes them, and they keep their locks. One that only reads may
+/// be a standby's, and gets time to go on.
+pub(super) fn terminate_abandoned_sessions(node_id: i32, primary_for_ms: u64) -> SqlResult<i64> {
+    one(
+        "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity \
+          WHERE datname = current_database() AND xact_start < now() - $2 * interval '1 ms' \
+            AND substring(application_name FROM '^citus_[a-z_]+ gpid=([0-9]{1,18})$')::bigint / 10000000000 = $1 \
+            AND (backend_xid IS NOT NULL OR state <> 'active' AND state_change < now() - interval '10 s')",
+        &[node_id.into(), primary_for_ms.cast_signed().into()],
+    )
+}
+
 /// Ends the workers that move shards. Citus starts their tasks again once it can commit.
 pub(super) fn terminate_background_tasks() -> SqlResult<()> {
     one::<i64>(

@@ -17,7 +17,7 @@ use super::{peers, restore_points};
 use crate::node::local;
 use crate::node::peer::call::Call;
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::{session, spi};
+use crate::pg::{boottime, session, spi};
 use crate::router::reports;
 use crate::shmem::mailbox::request::unreadable;
 use crate::{guc, shmem};
@@ -201,7 +201,11 @@ fn answer_poll(poll: Poll) -> SqlResult<PollReply> {
         restore_points::store_keep_from(poll.keep_from)?;
     }
     let own_revision = own.revision;
-    let report = report(own, poll.guest)?;
+    let mut report = report(own, poll.guest)?;
+    let since = state
+        .map(|state| state.primary_since.load(Acquire))
+        .filter(|since| *since != 0);
+    report.facts.primary_for_ms = since.map(|since| boottime::now_ms().saturating_sub(since));
     let asker = poll
         .directory
         .filter(|(_, revision)| report.is_primary && *revision < own_revision);

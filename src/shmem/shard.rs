@@ -37,6 +37,8 @@ pub(crate) struct ShardState {
     pub(crate) has_changed: AtomicBool,
     /// See [`ShardState::run`].
     run: AtomicI64,
+    /// When the shard worker first found this server to be the primary (CLOCK_BOOTTIME, milliseconds); 0: not yet.
+    pub(crate) primary_since: AtomicU64,
     /// This server is a primary, and Citus has the addresses of all primaries. A demotion clears shared memory.
     pub(crate) is_ready: AtomicBool,
     /// The number of the shard worker's request to hold all clients of this group; 0: none.

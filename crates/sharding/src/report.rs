@@ -40,6 +40,8 @@ impl Report {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Facts {
+    /// For at most how many milliseconds it has been the primary.
+    pub primary_for_ms: Option<u64>,
     /// The size of the database.
     pub size_bytes: Option<i64>,
     /// How many distributed transactions are prepared.

@@ -83,8 +83,7 @@ impl Links {
                 };
                 match step {
                     Step::Failed(error) | Step::Completed(Err(error)) => Err(error),
-                    Step::Completed(Ok(rows)) => serde_json::from_str(&rows.value().unwrap_or_default())
-                        .map_err(|error| Error::Lost(format!("invalid reply: {error}"))),
+                    Step::Completed(Ok(rows)) => reply(&rows.value().unwrap_or_default(), waited).map(Some),
                     Step::Waiting if !connection.is_idle() && waited >= TIMEOUT => {
                         Err(Error::Lost(format!("no response within {} s", TIMEOUT / 1000)))
                     }
@@ -150,6 +149,15 @@ impl Link {
         )?);
         Ok(())
     }
+}
+
+/// Reads a reply that may have been under way for this long.
+fn reply(text: &str, waited: u64) -> Result<PollReply, Error> {
+    let mut reply: PollReply =
+        serde_json::from_str(text).map_err(|error| Error::Lost(format!("invalid reply: {error}")))?;
+    let age = &mut reply.report.facts.primary_for_ms;
+    *age = age.map(|age| age.saturating_add(waited));
+    Ok(reply)
 }
 
 fn conninfo(own: &Conninfo, address: &Address, ip: Option<&str>) -> Result<Conninfo, PeerError> {

@@ -41,6 +41,8 @@ const SURVEY_INTERVAL: u64 = 500;
 const BUSY_INTERVAL: u64 = 10;
 /// How long a new coordinator looks for the other primaries before it takes clients.
 const DISCOVERY: u64 = 1000;
+/// For how long after a change of primary the worker looks for the sessions of the former one.
+const ABANDONED_PERIOD: u64 = 300_000;
 /// After failing to store an address for this long, the worker ends the sessions that hold the lock.
 const LOCK_PATIENCE: Duration = Duration::from_secs(1);
 
@@ -139,6 +141,7 @@ impl Worker {
         if !is_primary {
             self.stop_leading()?;
         } else if self.leading.is_none() {
+            let _earlier = self.state.primary_since.compare_exchange(0, now, AcqRel, Acquire);
             self.leading = Some(Leading {
                 since: now,
                 ..Leading::default()
@@ -157,7 +160,36 @@ impl Worker {
         let stored = self.store(now);
         self.hold_clients(now);
         self.keep_task_worker(now);
-        surveyed.and(stored)
+        let ended = if is_due {
+            self.end_abandoned_sessions()
+        } else {
+            Ok(())
+        };
+        surveyed.and(stored).and(ended)
+    }
+
+    /// Frees the locks that the former primaries of other groups hold here.
+    fn end_abandoned_sessions(&self) -> SqlResult<()> {
+        let (Some(survey), Some(leading)) = (&self.survey, &self.leading) else {
+            return Ok(());
+        };
+        for group in &survey.cluster.directory.groups {
+            let watch = leading.follower.watches().get(&group.uid);
+            let since =
+                watch.and_then(|watch| Some(watch.heard_at?.saturating_sub(watch.facts.primary_for_ms?)));
+            let Some(since) = since.filter(|since| boottime::now_ms() < since + ABANDONED_PERIOD) else {
+                continue;
+            };
+            let age = || boottime::now_ms().saturating_sub(since);
+            let count = in_transaction(|| citus::terminate_abandoned_sessions(group.citus_node_id, age()))?;
+            if count > 0 {
+                let name = &group.group_name;
+                pgrx::log!(
+                    "pg_ha shard worker: terminated {count} sessions of a former primary of group \"{name}\""
+                );
+            }
+        }
+        Ok(())
     }
 
     /// A fenced primary must not act on other groups.
