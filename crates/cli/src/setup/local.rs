@@ -438,7 +438,7 @@ impl<'a> Local<'a> {
                 .map(str::to_owned)
                 .or_else(|| server.setting(name))
         };
-        // The file is written anew, so it must repeat the values that an interrupted run has put there.
+        // The file is rewritten, so it must repeat the values that an interrupted run has put there.
         for name in ["max_connections", "max_prepared_transactions"] {
             settings.set(name, &current(name).unwrap_or_default());
         }

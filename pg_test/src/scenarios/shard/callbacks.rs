@@ -113,7 +113,7 @@ impl<'a> Unconfirmed<'a> {
         }
     }
 
-    /// What the client is told.
+    /// What the client sees.
     fn answer(self) -> Result<Result<()>> {
         wait::until("the client has an answer", TIMEOUT, || {
             Ok(Probe::when(self.client.is_finished(), "it waits"))
