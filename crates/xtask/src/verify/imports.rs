@@ -14,7 +14,9 @@ const CONFLICT: &str = "logical::conflict";
 const RULES: &str = "logical::conflict_rules";
 const WAIT: &str = "logical::wait";
 const SUBSCRIPTION: &str = "logical::subscription";
-const FEATURES: &[&str] = &["backup", "group", "logical", "router", "shard", "status", "topology"];
+const FEATURES: &[&str] = &[
+    "backup", "group", "logical", "router", "shard", "status", "topology",
+];
 
 /// A subject, and the modules that it may import besides itself. The longest subject that contains a file applies to it.
 const ALLOWED: &[(&str, &[&[&str]])] = &[
