@@ -36,7 +36,7 @@ pub fn cache_directory() -> PathBuf {
 }
 
 /// Polls until `done` is true. Returns false if `timeout` passes first.
-fn poll(timeout: Duration, interval: Duration, mut done: impl FnMut() -> bool) -> bool {
+pub fn poll(timeout: Duration, interval: Duration, mut done: impl FnMut() -> bool) -> bool {
     let started = Instant::now();
     while !done() {
         if started.elapsed() > timeout {

@@ -21,6 +21,7 @@ mod replication;
 mod report;
 mod router;
 mod session;
+mod sharding;
 mod site;
 mod targets;
 mod usage;
@@ -51,7 +52,7 @@ const TARGETS: &str = "targets";
 type Part = fn(&Site<'_>, &BenchArguments) -> Result<Section>;
 
 /// The parts that set up their own servers for one table.
-const STANDALONE: [(&str, Part); 8] = [
+const STANDALONE: [(&str, Part); 10] = [
     ("failover", |site, arguments| {
         failover::run(site, arguments.only.as_deref(), arguments.jobs.unwrap_or(1))
     }),
@@ -66,6 +67,8 @@ const STANDALONE: [(&str, Part); 8] = [
     ("backup", |site, _| backup::run(site)),
     ("cluster", |site, _| cluster::run(site)),
     ("consistency", |site, _| consistency::run(site)),
+    ("sharding", |site, _| sharding::against_patroni(site)),
+    ("shard_growth", |site, _| sharding::growth(site)),
     ("compare", |site, _| {
         compare::run(site.prefix, site.user, site.directory, site.rounds)
     }),

@@ -63,6 +63,7 @@ pub(super) enum Page {
     Cluster,
     Consistency,
     Backup,
+    Sharding,
 }
 
 impl Page {
@@ -75,6 +76,7 @@ impl Page {
             Self::Cluster => "docs/benchmarks/cluster.md",
             Self::Consistency => "docs/benchmarks/consistency.md",
             Self::Backup => "docs/benchmarks/backup.md",
+            Self::Sharding => "docs/benchmarks/sharding.md",
         }
     }
 }

@@ -21,6 +21,7 @@ use crate::console::Step;
 use crate::writer::pause_after;
 use crate::{layout, prerequisites, server};
 use network::Network;
+pub(super) use patroni::PACKAGES as PATRONI_PACKAGES;
 use standing::{HaManager, MEMBERS, ManagedGroup, Site, Testbed};
 
 /// So many rounds of the others are one piece of work, with a group of its own.

@@ -15,7 +15,7 @@ use crate::instance::free_port;
 use crate::process::{self, ServerUser};
 use crate::writer;
 
-pub(super) const PACKAGES: [&str; 3] = ["patroni", "python3-etcd", "etcd-server"];
+pub(crate) const PACKAGES: [&str; 3] = ["patroni", "python3-etcd", "etcd-server"];
 
 struct Member {
     user: ServerUser,
