@@ -638,6 +638,7 @@ impl Controller {
             );
         }
         inputs.push(Input::Tick);
+        local.rules.set_shortest_lease(crate::guc::min_lease_duration());
         for input in inputs {
             actions.extend(local.rules.step(now(), input));
         }

@@ -3,6 +3,7 @@
 use std::ffi::CString;
 use std::time::Duration;
 
+use pg_ha_model::Millis;
 use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting, PostgresGucEnum};
 
 use super::{milliseconds, text};
@@ -12,6 +13,7 @@ static RESTART_METHOD: GucSetting<RestartMethod> = GucSetting::<RestartMethod>::
 static RESTART_COMMAND: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
 static ROLE_CHANGE_COMMAND: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
 static STOP_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(60_000);
+static MIN_LEASE_DURATION: GucSetting<i32> = GucSetting::<i32>::new(0);
 static HOLD_BACK_SUBSCRIBERS: GucSetting<bool> = GucSetting::<bool>::new(true);
 static MAX_ARCHIVE_RETAINED: GucSetting<i32> = GucSetting::<i32>::new(4096);
 static MIN_FREE_SPACE: GucSetting<i32> = GucSetting::<i32>::new(0);
@@ -33,6 +35,16 @@ pub(super) fn define() {
         &FENCE_READS,
         GucContext::Suset,
         GucFlags::default(),
+    );
+    GucRegistry::define_int_guc(
+        c"ha.min_lease_duration",
+        c"Sets how far a primary shortens its lease while the members answer punctually.",
+        c"A primary that hangs or is cut off is then replaced sooner. 0 keeps the group's lease_duration.",
+        &MIN_LEASE_DURATION,
+        0,
+        60_000,
+        GucContext::Sighup,
+        GucFlags::UNIT_MS,
     );
     GucRegistry::define_enum_guc(
         c"ha.restart_method",
@@ -106,6 +118,11 @@ pub(super) fn define() {
         GucContext::Sighup,
         GucFlags::UNIT_MB,
     );
+}
+
+/// `ha.min_lease_duration`; None: the lease does not adapt.
+pub(crate) fn min_lease_duration() -> Option<Millis> {
+    Some(Millis(MIN_LEASE_DURATION.get().unsigned_abs().into())).filter(|shortest| shortest.0 > 0)
 }
 
 /// `ha.fence_reads`.

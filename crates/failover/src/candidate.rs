@@ -137,6 +137,14 @@ impl FailoverView<'_> {
             .is_some_and(|peer| self.now.since(peer.at) < lease)
     }
 
+    /// After a short lease, a primary that was deposed for its silence still counts as fresh.
+    fn is_silent_primary(&self, node: NodeId) -> bool {
+        let timeout = crate::health::heartbeat_timeout(self.state.settings.heartbeat_interval);
+        self.peers.get(&node).is_some_and(|peer| {
+            peer.status.condition == Condition::Primary && self.now.since(peer.at) >= timeout
+        })
+    }
+
     fn refuses(&self, node: NodeId) -> bool {
         self.peers.get(&node).is_some_and(|peer| peer.refused)
     }
@@ -347,6 +355,7 @@ impl FailoverView<'_> {
                 member.data_voter()
                     && self.is_fresh(member.id.node)
                     && !self.refuses(member.id.node)
+                    && (wanted.is_some() || !self.is_silent_primary(member.id.node))
                     && needless != Some(member.id.node)
                     && self.report(member.id.node).is_none()
             })

@@ -83,6 +83,11 @@ impl Controller {
         self.outbox.take()
     }
 
+    /// Lets this member, as a primary, shorten its lease down to this while renewals are punctual.
+    pub fn set_shortest_lease(&mut self, shortest: Option<Millis>) {
+        self.leases.shortest = shortest;
+    }
+
     /// What this member knows.
     pub fn view(&self) -> &MemberView {
         &self.view
@@ -148,7 +153,7 @@ impl Controller {
                         // If the primary is lost again, that is logged again.
                         self.outbox.forget_logged();
                     }
-                    view.watch.writing(view.now);
+                    view.watch.renewing(view.now, duration);
                 }
                 if self.leases.grant(view, from, epoch, duration) {
                     let message = Message::Grant {

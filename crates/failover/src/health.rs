@@ -31,6 +31,8 @@ pub enum PrimaryHealth {
 pub struct HealthMonitor {
     /// When it last reported that it holds its lease, or when this member first saw it as primary.
     last_writing: Millis,
+    /// How long after that its leases last, if it has said so. That may be less than `lease_duration`.
+    lease: Option<Millis>,
     /// Consecutive refused connections since then.
     refused: u32,
     /// Whether the last probe found it starting.
@@ -40,7 +42,7 @@ pub struct HealthMonitor {
 }
 
 /// Two heartbeats may be lost or late before silence means anything.
-fn heartbeat_timeout(heartbeat: Millis) -> Millis {
+pub(crate) fn heartbeat_timeout(heartbeat: Millis) -> Millis {
     Millis(heartbeat.0 * 2 + heartbeat.0 / 2)
 }
 
@@ -54,6 +56,7 @@ impl HealthMonitor {
     pub fn new(now: Millis) -> HealthMonitor {
         HealthMonitor {
             last_writing: now,
+            lease: None,
             refused: 0,
             starting: false,
             pause_allowed_for: false,
@@ -65,9 +68,23 @@ impl HealthMonitor {
         *self = HealthMonitor::new(now);
     }
 
+    /// The same, in its request for a lease of this duration. An earlier lease may last longer.
+    pub fn renewing(&mut self, now: Millis, duration: Millis) {
+        let left = self
+            .lease
+            .map(|lease| self.last_writing.saturating_add(lease).since(now));
+        self.writing(now);
+        self.lease = left.max(Some(duration));
+    }
+
+    fn lease_within(&self, longest: Millis) -> Millis {
+        self.lease.map_or(longest, |lease| lease.min(longest))
+    }
+
     /// Allows for a pause of this member. After a suspend it may run before it has read the primary's messages, so it
     /// waits a moment before it suspects the primary. It does so only once, or a slow member would never suspect it.
     pub fn idled(&mut self, now: Millis, idle: Millis, heartbeat: Millis, lease: Millis) {
+        let lease = self.lease_within(lease);
         if self.pause_allowed_for || idle < Millis(lease.0 / 2).max(heartbeat_timeout(heartbeat)) {
             return;
         }
@@ -94,7 +111,7 @@ impl HealthMonitor {
         let timeout = if self.starting {
             Millis(lease.0.saturating_mul(STARTING_LEASES))
         } else {
-            lease
+            self.lease_within(lease)
         };
         if quiet < heartbeat_timeout(heartbeat) && self.refused < MAX_REFUSED {
             PrimaryHealth::Writing
@@ -129,6 +146,19 @@ mod tests {
         assert_eq!(health(&watch, 6000), PrimaryHealth::Gone);
         watch.writing(Millis(6000));
         assert_eq!(health(&watch, 6100), PrimaryHealth::Writing);
+    }
+
+    #[test]
+    fn a_primary_is_gone_when_all_leases_that_it_asked_for_have_ended() {
+        let mut watch = HealthMonitor::new(Millis(0));
+        let gone_at = |watch: &HealthMonitor| {
+            (0..9000).find(|now| watch.health(Millis(*now), HEARTBEAT, LEASE) == PrimaryHealth::Gone)
+        };
+        watch.renewing(Millis(0), LEASE);
+        watch.renewing(Millis(200), Millis(700));
+        assert_eq!(gone_at(&watch), Some(2000));
+        watch.renewing(Millis(1800), Millis(700));
+        assert_eq!(gone_at(&watch), Some(2500));
     }
 
     #[test]

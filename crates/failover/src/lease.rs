@@ -52,10 +52,10 @@ impl Holder {
         self.sequence
     }
 
-    /// A voter has answered. Only answers to the newest request count.
-    pub fn granted(&mut self, epoch: Epoch, sequence: u64, voter: NodeId, state: &GroupState) {
+    /// A voter has answered. Only answers to the newest request count. Returns whether a majority has granted it.
+    pub fn granted(&mut self, epoch: Epoch, sequence: u64, voter: NodeId, state: &GroupState) -> bool {
         if epoch != self.epoch || sequence != self.sequence || self.sequence == 0 {
-            return;
+            return false;
         }
         self.granted.insert(voter);
         let votes = state
@@ -65,6 +65,7 @@ impl Holder {
         if votes >= state.majority() {
             self.until = self.until.max(self.sent.saturating_add(self.duration));
         }
+        votes >= state.majority()
     }
 
     /// Until when commits are permitted in `epoch`; 0 where they are not.

@@ -19,6 +19,7 @@
 //! `docs/internals/failover.md` describes the design and its assumptions.
 #![forbid(unsafe_code)]
 
+mod adaptive_lease;
 pub mod candidate;
 pub mod clone_detection;
 mod controller;

@@ -3,6 +3,7 @@
 use pg_ha_model::group::GroupState;
 use pg_ha_model::{Epoch, Millis, NodeId};
 
+use crate::adaptive_lease::RenewalTimes;
 use crate::event::Action;
 use crate::lease::{Grantor, Holder, grants};
 use crate::message::Message;
@@ -19,6 +20,9 @@ pub(crate) struct Leases {
     holder: Holder,
     grantor: Option<Grantor>,
     last_renewal: Option<Millis>,
+    /// Set if the lease adapts.
+    pub(crate) shortest: Option<Millis>,
+    times: Option<RenewalTimes>,
 }
 
 impl Leases {
@@ -29,6 +33,8 @@ impl Leases {
             holder: Holder::default(),
             grantor: None,
             last_renewal: None,
+            shortest: None,
+            times: None,
         }
     }
 
@@ -76,7 +82,17 @@ impl Leases {
             outbox.log_once(format!("this primary hands over because {reason}"));
             return false;
         }
-        let (epoch, duration) = (state.epoch, state.settings.lease_duration);
+        let (epoch, longest) = (state.epoch, state.settings.lease_duration);
+        let needed = self
+            .times
+            .and_then(|times| times.needed(view.now, view.heartbeat()));
+        // While members restart or hand over, delays are expected.
+        let shortest = self
+            .shortest
+            .filter(|_| view.restart.is_none() && state.switchover.is_none());
+        let duration = needed
+            .zip(shortest)
+            .map_or(longest, |(needed, shortest)| needed.max(shortest).min(longest));
         let holding = self.holder.until(epoch) > view.now;
         let sequence = self.holder.request(epoch, duration, view.now);
         self.last_renewal = Some(view.now);
@@ -104,6 +120,7 @@ impl Leases {
     pub(crate) fn release(&mut self) {
         if self.last_renewal.take().is_some() {
             self.holder.release();
+            self.times = None;
         }
     }
 
@@ -131,8 +148,13 @@ impl Leases {
     ) {
         if instance == self.instance
             && let Some(state) = &view.state
+            && self.holder.granted(epoch, sequence, by, state)
         {
-            self.holder.granted(epoch, sequence, by, state);
+            self.times = self.shortest.map(|_| {
+                let mut times = self.times.unwrap_or(RenewalTimes::new(view.now));
+                times.renewed(self.last_renewal.unwrap_or(view.now), view.now);
+                times
+            });
         }
     }
 }

@@ -183,7 +183,11 @@ impl Node {
         self.seen = (0, false);
         self.consensus = Some(consensus);
         let instance = self.boot_count << 16 | u64::from(self.id.get());
-        self.controller = Some(Controller::new(self.id, instance, Millis(clock)));
+        let controller = self
+            .controller
+            .insert(Controller::new(self.id, instance, Millis(clock)));
+        // Members with and without an adaptive lease meet in one group.
+        controller.set_shortest_lease(clock.is_multiple_of(2).then_some(Millis(700)));
         if let Some(server) = &mut self.server {
             // Tickets and orders end with their controller. Only a promotion continues, in the postmaster.
             server.orders.clear();
