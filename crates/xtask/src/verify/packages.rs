@@ -27,6 +27,7 @@ const PURE_MAY_USE: &[&str] = &[
     "md-5",
     "sha2",
     "stringprep",
+    "zstd",
 ];
 
 /// The crates that run programs and servers. They know the extension only from outside.
