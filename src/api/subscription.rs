@@ -32,6 +32,7 @@ fn sub_create(
         ))
     };
     or_raise(subscription::sub_create(NewSubscription {
+        schema: None,
         name: nonempty("subscription_name", subscription_name),
         dsn: text("provider_dsn", provider_dsn),
         sets: names("replication_sets", replication_sets),

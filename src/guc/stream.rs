@@ -1,19 +1,20 @@
-//! Settings of a subscription's stream: its memory, its disk space and prefetch.
+//! Settings of a subscription's stream: its memory, its disk space, prefetch and compression.
 
+use pg_ha_replication::subscription_options::Compression;
 use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting, PostgresGucEnum};
 
-static APPLY_PREFETCH: GucSetting<PrefetchSetting> =
-    GucSetting::<PrefetchSetting>::new(PrefetchSetting::auto);
+static APPLY_PREFETCH: GucSetting<AutoSetting> = GucSetting::<AutoSetting>::new(AutoSetting::auto);
+static STREAM_COMPRESSION: GucSetting<AutoSetting> = GucSetting::<AutoSetting>::new(AutoSetting::auto);
 static RECEIVER_QUEUE_SIZE: GucSetting<i32> = GucSetting::<i32>::new(4096);
 static COMMIT_TIME_CACHE: GucSetting<i32> = GucSetting::<i32>::new(32_768);
 static EARLY_APPLY_THRESHOLD: GucSetting<i32> = GucSetting::<i32>::new(-1);
 static SPOOL_MEM: GucSetting<i32> = GucSetting::<i32>::new(65_536);
 static SPOOL_MAX_SIZE: GucSetting<i32> = GucSetting::<i32>::new(65_536);
 
-/// The values of `ha.apply_prefetch`.
+/// The values of `ha.apply_prefetch` and `ha.stream_compression`.
 #[derive(Clone, Copy, PostgresGucEnum)]
 #[allow(non_camel_case_types, reason = "as users write them")]
-pub(crate) enum PrefetchSetting {
+pub(crate) enum AutoSetting {
     auto,
     on,
     off,
@@ -27,6 +28,15 @@ pub(super) fn define() {
         c"With auto, it does so while it has a backlog and reads from storage. With on, a backlog is enough.",
         &APPLY_PREFETCH,
         GucContext::Sighup,
+        GucFlags::default(),
+    );
+    GucRegistry::define_enum_guc(
+        c"ha.stream_compression",
+        c"Sets when this node asks its providers to compress change streams and table copies.",
+        c"With auto, it does so for a provider on another machine, unless the setting is off there.",
+        &STREAM_COMPRESSION,
+        // A subscriber makes its request by setting it in its session on the provider.
+        GucContext::Userset,
         GucFlags::default(),
     );
     GucRegistry::define_int_guc(
@@ -82,8 +92,17 @@ pub(super) fn define() {
 }
 
 /// `ha.apply_prefetch`.
-pub(crate) fn apply_prefetch() -> PrefetchSetting {
+pub(crate) fn apply_prefetch() -> AutoSetting {
     APPLY_PREFETCH.get()
+}
+
+/// `ha.stream_compression`.
+pub(crate) fn stream_compression() -> Compression {
+    match STREAM_COMPRESSION.get() {
+        AutoSetting::auto => Compression::Auto,
+        AutoSetting::on => Compression::On,
+        AutoSetting::off => Compression::Off,
+    }
 }
 
 /// `ha.receiver_queue_size` in bytes.

@@ -227,9 +227,7 @@ fn diagnose_start_error(
         "SELECT wal_status FROM pg_catalog.pg_replication_slots WHERE slot_name = {}",
         quote_literal(slot)
     );
-    let found = bgworker::in_transaction(|| connection.query(&query, 1))
-        .ok()
-        .and_then(Result::ok);
+    let found = connection.query(&query, 1).ok();
     match found
         .as_ref()
         .map(|rows| rows.first().and_then(|row| row.first()))
@@ -601,7 +599,9 @@ impl From<&StreamError> for Report {
         let code = match error {
             StreamError::Connect(_) => PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE,
             StreamError::Provider { sqlstate, .. } => PgSqlErrorCode::from(*sqlstate),
-            StreamError::Protocol(_) => PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
+            StreamError::Protocol(_) | StreamError::Compression(_) => {
+                PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION
+            }
         };
         Report::new(code, error.to_string())
     }

@@ -461,7 +461,7 @@ fn backoff() -> Backoff {
 fn fingerprint(subscription: &PlannedSubscription) -> String {
     let options = &subscription.options;
     format!(
-        "{}\n{}\n{}\n{}\n{:?} {:?} {} {} {}",
+        "{}\n{}\n{}\n{}\n{:?} {:?} {} {} {} {:?}",
         subscription.given_dsn,
         subscription.slot_name,
         subscription.replication_sets.join("\n"),
@@ -471,6 +471,7 @@ fn fingerprint(subscription: &PlannedSubscription) -> String {
         options.streaming(),
         options.two_phase(),
         options.workers(),
+        subscription.compression(),
     )
 }
 

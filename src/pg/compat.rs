@@ -80,36 +80,6 @@ pub(crate) unsafe fn origin_session_setup(origin: pg_sys::RepOriginId) {
     }
 }
 
-/// Opens a replication connection for logical streaming with the server's libpqwalreceiver.
-///
-/// # Safety
-/// libpqwalreceiver is loaded and the arguments are nul-terminated; `error` receives a palloc'd message.
-pub(crate) unsafe fn walrcv_connect(
-    functions: &pg_sys::WalReceiverFunctionsType,
-    conninfo: *const core::ffi::c_char,
-    application_name: *const core::ffi::c_char,
-    error: *mut *mut core::ffi::c_char,
-) -> *mut pg_sys::WalReceiverConn {
-    let Some(connect) = functions.walrcv_connect else {
-        return core::ptr::null_mut();
-    };
-    #[cfg(feature = "pg15")]
-    // SAFETY: the strings outlive the call, and `error` can be written.
-    unsafe {
-        pg_sys::ffi::pg_guard_ffi_boundary(|| connect(conninfo, true, application_name, error))
-    }
-    #[cfg(feature = "pg16")]
-    // SAFETY: the caller's promise. must_use_password=false: the DSN was given by a superuser.
-    unsafe {
-        pg_sys::ffi::pg_guard_ffi_boundary(|| connect(conninfo, true, false, application_name, error))
-    }
-    #[cfg(any(feature = "pg17", feature = "pg18"))]
-    // SAFETY: the caller's promise. must_use_password=false: the DSN was given by a superuser.
-    unsafe {
-        pg_sys::ffi::pg_guard_ffi_boundary(|| connect(conninfo, true, true, false, application_name, error))
-    }
-}
-
 /// Starts an index scan for a fixed set of keys.
 ///
 /// # Safety

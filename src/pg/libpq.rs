@@ -4,6 +4,7 @@
 //! does. Here every wait is on latch and socket together and ends at the deadline. (Resolving a host name is libpq's
 //! and may take as long as the system's resolver does; sessions accept that, workers pass `hostaddr`.)
 
+pub(super) mod copy;
 pub(crate) mod nonblocking;
 
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
@@ -14,6 +15,9 @@ use pg_ha_model::raw_text;
 use pgrx::pg_sys;
 
 use super::encoding;
+
+/// A server is *distant* if a round trip to it takes at least so long.
+pub(crate) const DISTANT: Duration = Duration::from_millis(15);
 
 /// How a wait treats requests to cancel or terminate this session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

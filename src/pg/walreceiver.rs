@@ -1,15 +1,20 @@
-//! The server's own libpqwalreceiver: a replication connection that streams our output plugin's frames.
+//! A replication connection: it streams our output plugin's frames, and copies rows. The server's libpqwalreceiver would
+//! allow only one COPY per round trip.
 
-use std::ffi::{CStr, CString};
+use std::collections::VecDeque;
+use std::os::fd::AsRawFd;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use pg_ha_compression::Decompressor;
 use pg_ha_model::conninfo::{Conninfo, ConninfoError};
-use pgrx::{FromDatum, pg_sys};
+use pg_ha_replication::subscription_options::Compression;
+use pgrx::PgSqlErrorCode as Code;
 
-use super::text::Text;
+use super::libpq::copy::{CopyData, Failure, NO_TIMEOUT, Outcome, Polled};
+use super::libpq::{self, DISTANT, InterruptMode, Rows};
 use super::wait_event_set::SocketWait;
-use super::{compat, encoding, pinned_settings};
+use super::{encoding, pinned_settings};
 
 /// A message of the replication protocol, as far as the receiver cares.
 pub(crate) enum Received<'a> {
@@ -41,35 +46,60 @@ pub(crate) enum StreamError {
     Provider { sqlstate: i32, message: String },
     #[error("invalid replication protocol message of type {0:#04x} from the provider")]
     Protocol(u8),
+    #[error("could not decompress data from the provider: {0}")]
+    Compression(#[from] pg_ha_compression::Error),
+}
+
+impl From<Failure> for StreamError {
+    fn from(Failure { code, message }: Failure) -> StreamError {
+        StreamError::Provider {
+            sqlstate: code as i32,
+            message,
+        }
+    }
+}
+
+fn unexpected_result() -> StreamError {
+    StreamError::Provider {
+        sqlstate: Code::ERRCODE_PROTOCOL_VIOLATION as i32,
+        message: "unexpected result from the provider".to_owned(),
+    }
 }
 
 /// A replication connection; closed when it and its [`StatusSender`] are dropped.
 pub(crate) struct Connection {
     /// Dropped before the raw connection, which closes the socket.
     waiting: Option<SocketWait>,
-    raw: Rc<RawConnection>,
-    socket: pg_sys::pgsocket,
+    raw: Rc<libpq::Connection>,
+    is_copying: bool,
+    /// None before the first CopyData message.
+    input: Option<Input>,
+    /// The COPY statements that are sent, and whose data is still to be read.
+    requested: VecDeque<String>,
+}
+
+/// Where the current CopyData message is.
+enum Input {
+    Plain(CopyData),
+    Compressed(Decompressor),
 }
 
 /// Sends status updates to the provider. Usable while a received payload is still borrowed.
 pub(crate) struct StatusSender {
-    raw: Rc<RawConnection>,
-}
-
-struct RawConnection {
-    functions: &'static pg_sys::WalReceiverFunctionsType,
-    connection: *mut pg_sys::WalReceiverConn,
+    raw: Rc<libpq::Connection>,
 }
 
 /// The connection string with the pinned settings, and with what makes the operating system notice that the other side
 /// is gone, within about wal_receiver_timeout. A stream notices by itself; but while rows are copied the provider may be
 /// silent for as long as it reads, and only its kernel distinguishes a provider that works from one that cannot be
 /// reached. The string's own keepalive options and application name take precedence.
-fn complete_conninfo(dsn: &str, application_name: &str) -> Result<String, ConninfoError> {
+fn complete_conninfo(dsn: &str, application_name: &str) -> Result<Conninfo, ConninfoError> {
     let mut parameters = Conninfo::parse(dsn)?;
     pinned_settings::pin_connection(&mut parameters)?;
+    parameters.set("replication", "database")?;
+    parameters.set("fallback_application_name", application_name)?;
     if parameters.get("service").is_none() {
-        // libpqwalreceiver passes the name as a fallback only, which PGAPPNAME would override.
+        // PGAPPNAME would override the fallback.
         parameters.set_default("application_name", application_name)?;
     }
     if let Some(limit) = super::wal_receiver_timeout() {
@@ -83,39 +113,55 @@ fn complete_conninfo(dsn: &str, application_name: &str) -> Result<String, Connin
             parameters.set_default(keyword, &value.to_string())?;
         }
     }
-    Ok(parameters.to_conninfo())
+    Ok(parameters)
 }
 
 impl Connection {
     /// Connects. Waits as long as the network does, interruptibly: only for workers that serve one provider.
-    pub(crate) fn open(dsn: &str, application_name: &str) -> Result<Connection, StreamError> {
-        let functions = functions()?;
-        let text = |text: &str| {
-            CString::new(pg_ha_model::raw_text::encode(text))
-                .map_err(|_| StreamError::Connect("the connection string contains a zero byte".to_owned()))
-        };
-        let dsn = complete_conninfo(dsn, application_name)
+    pub(crate) fn open(
+        dsn: &str,
+        application_name: &str,
+        compression: Compression,
+    ) -> Result<Connection, StreamError> {
+        let conninfo = complete_conninfo(dsn, application_name)
             .map_err(|error| StreamError::Connect(error.to_string()))?;
-        let (dsn, name) = (text(&dsn)?, text(application_name)?);
-        let mut error = core::ptr::null_mut();
-        // SAFETY: the library is loaded; both strings are nul-terminated and live through the call.
-        let connection =
-            unsafe { compat::walrcv_connect(functions, dsn.as_ptr(), name.as_ptr(), &mut error) };
-        if connection.is_null() {
-            // SAFETY: on failure the library leaves a palloc'd message.
-            return Err(StreamError::Connect(unsafe { message(error) }));
-        }
-        let raw = Rc::new(RawConnection {
-            functions,
-            connection,
-        });
+        let parameters: Vec<(&str, &str)> = conninfo.iter().collect();
+        let raw = libpq::Connection::open(&parameters, NO_TIMEOUT, InterruptMode::Interruptible)
+            .map_err(|error| StreamError::Connect(error.to_string()))?;
         let mut connection = Connection {
             waiting: None,
-            raw,
-            socket: pg_sys::PGINVALID_SOCKET as pg_sys::pgsocket,
+            raw: Rc::new(raw),
+            is_copying: false,
+            input: None,
+            requested: VecDeque::new(),
         };
-        connection.command(&pinned_settings::session_sql())?;
+        let is_wanted = match compression {
+            Compression::On => "true",
+            Compression::Auto if connection.leaves_machine() => "setting <> 'off'",
+            Compression::Auto | Compression::Off => "false",
+        };
+        // An older provider lacks the setting, and sends plain data.
+        connection.command(&format!(
+            "{}; SELECT set_config(name, 'on', false) FROM pg_settings WHERE name = 'ha.stream_compression' AND {is_wanted}",
+            pinned_settings::session_sql()
+        ))?;
         Ok(connection)
+    }
+
+    /// Whether the provider is on another machine. A tunnel's address is local, but its round trips give it away.
+    fn leaves_machine(&mut self) -> bool {
+        let socket = self
+            .raw
+            .socket()
+            .and_then(|socket| socket.try_clone_to_owned().ok());
+        let ends = socket
+            .map(std::net::TcpStream::from)
+            .map(|tcp| (tcp.local_addr(), tcp.peer_addr()));
+        matches!(ends, Some((Ok(here), Ok(there))) if here.ip() != there.ip() && !there.ip().is_loopback())
+            || (0..2).all(|_| {
+                let sent = Instant::now();
+                self.command("").is_ok() && sent.elapsed() >= DISTANT
+            })
     }
 
     /// Starts streaming from a slot with the output plugin's options.
@@ -135,128 +181,123 @@ impl Connection {
             from & 0xFFFF_FFFF,
             options.join(", ")
         );
-        // Going through walrcv_exec rather than walrcv_startstreaming lets the plugin have options of its own.
-        self.execute(
-            &command,
-            &[],
-            pg_sys::WalRcvExecStatus::WALRCV_OK_COPY_BOTH,
-            |_| (),
-        )
+        self.start_copy(&command)
     }
 
-    /// Runs a statement or a replication command whose answer has `columns` columns; returns it as text. In a
-    /// transaction, since types are looked up.
-    pub(crate) fn query(
-        &mut self,
-        command: &str,
-        columns: usize,
-    ) -> Result<Vec<Vec<Option<String>>>, StreamError> {
-        let types = vec![pg_sys::TEXTOID; columns];
-        // SAFETY: the status says that there are rows of as many columns as there are types.
-        self.execute(
-            command,
-            &types,
-            pg_sys::WalRcvExecStatus::WALRCV_OK_TUPLES,
-            |result| unsafe { rows(result, columns) },
-        )
+    /// Runs statements or a replication command. Returns the last rows as text, which must have so many `columns`.
+    pub(crate) fn query(&mut self, command: &str, columns: usize) -> Result<Rows, StreamError> {
+        self.submit(command)?;
+        let rows = self.finish()?;
+        rows.filter(|rows| rows.iter().all(|row| row.len() == columns))
+            .ok_or_else(unexpected_result)
     }
 
-    /// Runs a statement that answers with nothing but its success.
+    /// Runs statements for their effect.
     pub(crate) fn command(&mut self, command: &str) -> Result<(), StreamError> {
-        let status = pg_sys::WalRcvExecStatus::WALRCV_OK_COMMAND;
-        self.execute(command, &[], status, |_| ())
+        self.submit(command)?;
+        self.finish().map(drop)
+    }
+
+    /// Sends several `COPY … TO STDOUT` at once. If [`Self::start_copy`] gets them in this order, it needs no round trip.
+    /// Any other request discards those that are left.
+    pub(crate) fn request_copies(&mut self, commands: Vec<String>) -> Result<(), StreamError> {
+        self.submit(&commands.join("; "))?;
+        self.requested = commands.into();
+        Ok(())
     }
 
     /// Starts `COPY … TO STDOUT`. [`Connection::next_copy_chunk`] then returns the data.
     pub(crate) fn start_copy(&mut self, command: &str) -> Result<(), StreamError> {
-        let status = pg_sys::WalRcvExecStatus::WALRCV_OK_COPY_OUT;
-        self.execute(command, &[], status, |_| ())
+        if self.is_copying || self.requested.pop_front().is_none_or(|next| next != command) {
+            self.submit(command)?;
+        }
+        self.is_copying = matches!(self.raw.next_outcome()?, Some(Outcome::Copy));
+        self.is_copying.then_some(()).ok_or_else(unexpected_result)
     }
 
-    fn execute<R>(
-        &mut self,
-        command: &str,
-        types: &[pg_sys::Oid],
-        wanted: pg_sys::WalRcvExecStatus::Type,
-        read: impl FnOnce(&pg_sys::WalRcvExecResult) -> R,
-    ) -> Result<R, StreamError> {
+    fn submit(&mut self, command: &str) -> Result<(), StreamError> {
         let command = encoding::c_string(command)
             .map_err(|_| StreamError::Connect("command contains a zero byte".to_owned()))?;
-        let Some(exec) = self.raw.functions.walrcv_exec else {
-            return Err(missing("walrcv_exec"));
-        };
-        // SAFETY: the connection is open and not streaming; the result is freed below, after it was read.
-        unsafe {
-            let result = pg_sys::ffi::pg_guard_ffi_boundary(|| {
-                exec(
-                    self.raw.connection,
-                    command.as_ptr(),
-                    types.len() as i32,
-                    types.as_ptr(),
-                )
-            });
-            let outcome = if (*result).status == wanted {
-                Ok(read(&*result))
-            } else {
-                Err(StreamError::Provider {
-                    sqlstate: (*result).sqlstate,
-                    message: message((*result).err),
-                })
-            };
-            pg_sys::walrcv_clear_result(result);
-            outcome
+        self.finish()?;
+        Ok(self.raw.submit(&command)?)
+    }
+
+    /// Reads all outstanding results, and returns the last rows.
+    fn finish(&mut self) -> Result<Option<Rows>, StreamError> {
+        self.requested.clear();
+        let mut last = None;
+        loop {
+            while self.next_copy_chunk()?.is_some() {}
+            match self.raw.next_outcome()? {
+                None => return Ok(last),
+                Some(Outcome::Done) => {}
+                Some(Outcome::Rows(rows)) => last = Some(rows),
+                Some(Outcome::Copy) => self.is_copying = true,
+            }
+        }
+    }
+
+    /// Makes the next CopyData message the current one. False if it has not arrived, or the copy has ended.
+    fn advance(&mut self) -> Result<bool, StreamError> {
+        while self.is_copying {
+            if let Some(Input::Compressed(reader)) = &mut self.input
+                && reader.advance()?
+            {
+                return Ok(true);
+            }
+            match (self.raw.poll_copy()?, &mut self.input) {
+                (Polled::Nothing, _) => break,
+                (Polled::End, _) => {
+                    self.is_copying = false;
+                    self.raw.next_outcome()?;
+                }
+                (Polled::Data(packet), Some(Input::Compressed(reader))) => reader.push(packet.bytes())?,
+                (Polled::Data(first), None) if pg_ha_compression::is_compressed(first.bytes()) => {
+                    self.input = Some(Input::Compressed(Decompressor::new(first.bytes())?));
+                }
+                (Polled::Data(message), _) => {
+                    self.input = Some(Input::Plain(message));
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    fn current(&self) -> &[u8] {
+        match &self.input {
+            None => &[],
+            Some(Input::Plain(message)) => message.bytes(),
+            Some(Input::Compressed(reader)) => reader.message(),
         }
     }
 
     /// The next piece of a copy, once it has arrived: its address and length, valid until the next call. None at the
-    /// end. Raises what the provider or the connection went wrong with.
+    /// end.
     pub(crate) fn next_copy_chunk(&mut self) -> Result<Option<(*const u8, usize)>, StreamError> {
-        let Some(receive) = self.raw.functions.walrcv_receive else {
-            return Err(missing("walrcv_receive"));
-        };
-        loop {
-            let mut buffer = core::ptr::null_mut();
-            // SAFETY: the connection is open and copying; the buffer belongs to it until the next call.
-            let length = unsafe {
-                pg_sys::ffi::pg_guard_ffi_boundary(|| {
-                    receive(self.raw.connection, &mut buffer, &mut self.socket)
-                })
-            };
-            match usize::try_from(length) {
-                Ok(0) => self.wait(Duration::from_secs(10)),
-                Ok(length) => return Ok(Some((buffer.cast_const().cast(), length))),
-                Err(_) => return Ok(None),
+        while !self.advance()? {
+            if !self.is_copying {
+                return Ok(None);
             }
+            self.wait(Duration::from_secs(10));
         }
+        Ok(Some((self.current().as_ptr(), self.current().len())))
     }
 
     /// The next message, if one has arrived. Its payload is valid until the next call.
     pub(crate) fn receive(&mut self) -> Result<Received<'_>, StreamError> {
-        let Some(receive) = self.raw.functions.walrcv_receive else {
-            return Err(missing("walrcv_receive"));
-        };
-        let mut buffer = core::ptr::null_mut();
-        // SAFETY: the connection is open and streaming; the buffer belongs to it until the next call.
-        let bytes = unsafe {
-            let length = pg_sys::ffi::pg_guard_ffi_boundary(|| {
-                receive(self.raw.connection, &mut buffer, &mut self.socket)
-            });
-            match length {
-                0 => return Ok(Received::Nothing),
-                length if length < 0 => return Ok(Received::End),
-                length => core::slice::from_raw_parts(buffer.cast_const().cast::<u8>(), length as usize),
-            }
-        };
-        parse(bytes)
+        match self.advance()? {
+            true => parse(self.current()),
+            false if self.is_copying => Ok(Received::Nothing),
+            false => Ok(Received::End),
+        }
     }
 
     /// Waits until something arrives, the latch is set or the time is over.
     pub(crate) fn wait(&mut self, timeout: Duration) {
-        // Known since something was asked for that had not arrived.
-        if self.socket < 0 {
+        let Some(socket) = self.raw.socket().map(|socket| socket.as_raw_fd()) else {
             return super::latch::wait(timeout);
-        }
-        let socket = self.socket;
+        };
         self.waiting.take_if(|waiting| waiting.socket != socket);
         self.waiting
             .get_or_insert_with(|| SocketWait::new(socket))
@@ -280,9 +321,6 @@ impl StatusSender {
         applied: u64,
         reply: bool,
     ) -> Result<(), StreamError> {
-        let Some(send) = self.raw.functions.walrcv_send else {
-            return Err(missing("walrcv_send"));
-        };
         let mut status = [0u8; 34];
         status[0] = b'r';
         status[1..9].copy_from_slice(&written.to_be_bytes());
@@ -290,22 +328,7 @@ impl StatusSender {
         status[17..25].copy_from_slice(&applied.to_be_bytes());
         status[25..33].copy_from_slice(&super::now().to_be_bytes());
         status[33] = u8::from(reply);
-        // SAFETY: the connection is open; the bytes are copied before the call returns.
-        unsafe {
-            pg_sys::ffi::pg_guard_ffi_boundary(|| {
-                send(self.raw.connection, status.as_ptr().cast(), status.len() as i32);
-            });
-        }
-        Ok(())
-    }
-}
-
-impl Drop for RawConnection {
-    fn drop(&mut self) {
-        if let Some(disconnect) = self.functions.walrcv_disconnect {
-            // SAFETY: closed once; the pointer is not used again.
-            unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| disconnect(self.connection)) };
-        }
+        Ok(self.raw.send_copy(&status)?)
     }
 }
 
@@ -317,7 +340,7 @@ fn parse(bytes: &[u8]) -> Result<Received<'_>, StreamError> {
             .and_then(|part| part.try_into().ok())
             .map(u64::from_be_bytes)
     };
-    match bytes[0] {
+    match bytes.first().copied().unwrap_or(0) {
         b'w' => match (number(1), number(9), number(17)) {
             (Some(start), Some(wal_end), Some(sent_at)) => Ok(Received::Data {
                 start,
@@ -337,52 +360,4 @@ fn parse(bytes: &[u8]) -> Result<Received<'_>, StreamError> {
         },
         other => Err(StreamError::Protocol(other)),
     }
-}
-
-fn functions() -> Result<&'static pg_sys::WalReceiverFunctionsType, StreamError> {
-    // SAFETY: loading the library fills the global table of functions, which then never changes.
-    unsafe {
-        if pg_sys::WalReceiverFunctions.is_null() {
-            pg_sys::load_file(c"$libdir/libpqwalreceiver".as_ptr(), false);
-        }
-        pg_sys::WalReceiverFunctions
-            .as_ref()
-            .ok_or_else(|| missing("libpqwalreceiver"))
-    }
-}
-
-fn missing(what: &str) -> StreamError {
-    StreamError::Connect(format!("the server's libpqwalreceiver does not provide {what}"))
-}
-
-/// All rows of an answer whose columns are text.
-///
-/// # Safety
-/// The result holds tuples of `columns` columns of type text.
-unsafe fn rows(result: &pg_sys::WalRcvExecResult, columns: usize) -> Vec<Vec<Option<String>>> {
-    let mut rows = Vec::new();
-    // SAFETY: the store is read once, from its beginning; values are copied before the slot moves on.
-    unsafe {
-        let slot = pg_sys::MakeSingleTupleTableSlot(result.tupledesc, &raw const pg_sys::TTSOpsMinimalTuple);
-        while pg_sys::tuplestore_gettupleslot(result.tuplestore, true, false, slot) {
-            let row = (1..=columns).map(|column| {
-                let mut null = true;
-                let value = pg_sys::slot_getattr(slot, column as i32, &mut null);
-                Text::from_datum(value, null).map(String::from)
-            });
-            rows.push(row.collect());
-        }
-        pg_sys::ExecDropSingleTupleTableSlot(slot);
-    }
-    rows
-}
-
-/// # Safety
-/// `text` is null or nul-terminated.
-unsafe fn message(text: *const core::ffi::c_char) -> String {
-    if text.is_null() {
-        return "no reason given".to_owned();
-    }
-    // SAFETY: the text is not null here, and is copied.
-    encoding::decode_either(unsafe { CStr::from_ptr(text) }.to_bytes().trim_ascii())
 }

@@ -4,7 +4,7 @@ use serde_json::{Map, Value};
 use thiserror::Error;
 
 /// The keys that `ha.sub_alter_options` takes, for messages.
-pub const KEYS: [&str; 7] = [
+pub const KEYS: [&str; 8] = [
     "forward_origins",
     "apply_delay",
     "streaming",
@@ -12,6 +12,7 @@ pub const KEYS: [&str; 7] = [
     "run_as",
     "workers",
     "copy_workers",
+    "stream_compression",
 ];
 
 /// The most appliers or tablesync workers of one subscription.
@@ -57,6 +58,18 @@ impl RunAs {
     }
 }
 
+/// Whether a provider is asked to compress its stream and its copies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Compression {
+    /// If it is on another machine, and has not turned compression off.
+    Auto,
+    /// Always.
+    On,
+    /// Never.
+    Off,
+}
+
 /// The options that were set; what is not set has its default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct SubscriptionOptions {
@@ -65,6 +78,7 @@ pub struct SubscriptionOptions {
     run_as: Option<RunAs>,
     workers: Option<u16>,
     copy_workers: Option<u16>,
+    compression: Option<Compression>,
 }
 
 impl SubscriptionOptions {
@@ -93,6 +107,11 @@ impl SubscriptionOptions {
         self.copy_workers
     }
 
+    /// None: as `ha.stream_compression` says.
+    pub fn compression(&self) -> Option<Compression> {
+        self.compression
+    }
+
     /// Reads what [`Self::to_json`] wrote.
     pub fn from_json(value: &Value) -> Result<SubscriptionOptions, SubscriptionOptionError> {
         SubscriptionOptions::default()
@@ -113,6 +132,10 @@ impl SubscriptionOptions {
         put("run_as", self.run_as.map(|role| role.as_str().into()));
         put("workers", self.workers.map(Value::from));
         put("copy_workers", self.copy_workers.map(Value::from));
+        put(
+            "stream_compression",
+            self.compression.and_then(|mode| serde_json::to_value(mode).ok()),
+        );
         Value::Object(object)
     }
 
@@ -136,6 +159,7 @@ impl SubscriptionOptions {
                 "run_as" => options.run_as = role(value)?,
                 "workers" => options.workers = count("workers", value)?,
                 "copy_workers" => options.copy_workers = count("copy_workers", value)?,
+                "stream_compression" => options.compression = compression(value)?,
                 _ => return Err(SubscriptionOptionError::Unknown(key.clone())),
             }
         }
@@ -180,6 +204,15 @@ fn role(value: &Value) -> Result<Option<RunAs>, SubscriptionOptionError> {
             value,
             "\"table_owner\" or \"subscription_owner\"",
         )),
+    }
+}
+
+fn compression(value: &Value) -> Result<Option<Compression>, SubscriptionOptionError> {
+    match value {
+        Value::Bool(true) => Ok(Some(Compression::On)),
+        Value::Bool(false) => Ok(Some(Compression::Off)),
+        _ => serde_json::from_value(value.clone())
+            .map_err(|_| invalid("stream_compression", value, "\"auto\", \"on\" or \"off\"")),
     }
 }
 
@@ -276,6 +309,7 @@ mod tests {
         for (change, wanted) in [
             (json!({"streaming": "on"}), "true or false"),
             (json!({"run_as": "me"}), "table_owner"),
+            (json!({"stream_compression": "lz4"}), "auto"),
             (json!({"workers": 0}), "from 1 to 64"),
             (json!({"workers": 65}), "from 1 to 64"),
             (json!({"copy_workers": 1.5}), "from 1 to 64"),
@@ -298,6 +332,7 @@ mod tests {
             owner: Option<bool>,
             workers in proptest::option::of(1..=MAX_WORKERS),
             copy_workers in proptest::option::of(1..=MAX_WORKERS),
+            compression in proptest::option::of(prop::sample::select(&[Compression::Auto, Compression::On, Compression::Off][..])),
         ) {
             let options = SubscriptionOptions {
                 streaming,
@@ -305,6 +340,7 @@ mod tests {
                 run_as: owner.map(|owner| if owner { RunAs::TableOwner } else { RunAs::SubscriptionOwner }),
                 workers,
                 copy_workers,
+                compression,
             };
             prop_assert_eq!(SubscriptionOptions::from_json(&options.to_json()), Ok(options));
         }

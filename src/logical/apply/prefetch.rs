@@ -14,7 +14,7 @@ use super::dispatch::Dispatcher;
 use super::exec::prefetch::request_pages;
 use super::relation_map::Tables;
 use super::worker::frame;
-use crate::guc::{self, PrefetchSetting};
+use crate::guc::{self, AutoSetting};
 use crate::pg::error::Report;
 use crate::pg::prefetch::pages_from_storage;
 use crate::pg::shm_mq::{ReceiveResult, Receiver};
@@ -59,9 +59,9 @@ impl Prefetcher {
     /// Whether looking ahead pays at present.
     pub(super) fn is_wanted(&self) -> bool {
         match guc::apply_prefetch() {
-            PrefetchSetting::auto => self.credit.is_available(),
-            PrefetchSetting::on => true,
-            PrefetchSetting::off => false,
+            AutoSetting::auto => self.credit.is_available(),
+            AutoSetting::on => true,
+            AutoSetting::off => false,
         }
     }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pg_ha_model::{Epoch, NodeId};
 use pg_ha_replication::origin::forwarding::{ForwardOrigins, SubscriptionOrigins};
-use pg_ha_replication::subscription_options::SubscriptionOptions;
+use pg_ha_replication::subscription_options::{Compression, SubscriptionOptions};
 use pgrx::JsonB;
 use pgrx::datum::TimestampWithTimeZone;
 
@@ -60,6 +60,12 @@ pub(crate) struct PlannedSubscription {
 }
 
 impl PlannedSubscription {
+    pub(crate) fn compression(&self) -> Compression {
+        self.options
+            .compression()
+            .unwrap_or_else(crate::guc::stream_compression)
+    }
+
     /// Whether its options allow early apply. The origin of a forwarded transaction is known only at its commit.
     pub(crate) fn allows_early_apply(&self) -> bool {
         self.options.streaming() && self.forward_origins.is_empty() && self.apply_delay.is_zero()

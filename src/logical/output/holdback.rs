@@ -17,7 +17,7 @@ use pg_ha_model::Lsn;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::{pg_guard, pg_sys};
 
-use super::cork;
+use super::{compression, cork};
 use crate::pg::comm::{CommMethods, METHODS};
 use crate::pg::error::Report;
 use crate::pg::{latch, now, server};
@@ -75,12 +75,13 @@ unsafe extern "C-unwind" fn on_authentication(port: *mut pg_sys::Port, status: c
         if let Some(Some(previous)) = PREVIOUS_HOOK.get() {
             pg_sys::ffi::pg_guard_ffi_boundary(|| previous(port, status));
         }
-        if pg_sys::am_db_walsender && SERVERS_METHODS.set(*METHODS).is_ok() {
+        if pg_sys::am_db_walsender && SERVERS_METHODS.get().is_none() {
+            let below = SERVERS_METHODS.get_or_init(|| compression::wrap(*METHODS));
             METHODS = OWN_METHODS.get_or_init(|| CommMethods {
                 flush_if_writable,
                 is_send_pending,
                 put_message_noblock,
-                ..*METHODS
+                ..*below
             });
         }
     }

@@ -53,7 +53,7 @@ pub(super) fn connect(
         None => subscription.name.clone(),
     };
     let open = |dsn: &str| {
-        Connection::open(dsn, &application_name)
+        Connection::open(dsn, &application_name, subscription.compression())
             .map_err(|error| StreamEnd::Unreachable(mask_secrets(dsn, &error)))
     };
     let mut connection = open(&dsn)?;
@@ -98,8 +98,8 @@ fn stream_from(dsn: &str, connection: &mut Connection, bytes: u64) -> Result<(),
           WHERE name = 'logical_decoding_work_mem' AND setting::bigint > {0}",
         bytes / 1024
     );
-    bgworker::in_transaction(|| connection.query(&lower, 1))
-        .map_err(|caught| StreamEnd::Lost(caught.into()))?
+    connection
+        .query(&lower, 1)
         .map_err(|error| StreamEnd::Refused(mask_secrets(dsn, &error)))?;
     Ok(())
 }
@@ -164,8 +164,8 @@ fn find(subscription: &PlannedSubscription, members: &[Node]) -> Result<(String,
 /// Asks the server at the other end of a replication connection for its identity and state.
 fn identify(dsn: &str, connection: &mut Connection) -> Result<Response, StreamEnd> {
     let question = handshake::probe_sql();
-    let rows = bgworker::in_transaction(|| connection.query(&question, 1))
-        .map_err(|caught| StreamEnd::Lost(caught.into()))?
+    let rows = connection
+        .query(&question, 1)
         .map_err(|error| StreamEnd::Refused(mask_secrets(dsn, &error)))?;
     let text = rows.value().unwrap_or_default();
     handshake::parse_response(&text).map_err(StreamEnd::Refused)

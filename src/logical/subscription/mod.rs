@@ -51,6 +51,8 @@ pub(crate) struct NewSubscription {
     pub(crate) dsn: String,
     pub(crate) sets: Vec<String>,
     pub(crate) synchronize_structure: bool,
+    /// The dump for that, if the caller has it already.
+    pub(crate) schema: Option<String>,
     pub(crate) synchronize_data: bool,
     pub(crate) forwarded: Vec<String>,
     /// In microseconds.
@@ -92,6 +94,7 @@ pub(crate) fn sub_create(new: NewSubscription) -> SqlResult<i32> {
         dsn,
         sets,
         synchronize_structure,
+        schema,
         synchronize_data,
         forwarded,
         apply_delay,
@@ -150,13 +153,8 @@ pub(crate) fn sub_create(new: NewSubscription) -> SqlResult<i32> {
     };
     drop(peer);
     // DDL is not replicated, so dump the schema as late as possible, but before the first local write.
-    let structure = if synchronize_structure {
-        Some(tablesync::dump_schema(&dsn)?)
-    } else {
-        None
-    };
-
-    if let Some(script) = structure {
+    if synchronize_structure {
+        let script = schema.map_or_else(|| tablesync::dump_schema(&dsn), Ok)?;
         tablesync::restore_schema(&script, extensions)?;
         rules::adopt(&their_rules)?;
     }

@@ -38,8 +38,12 @@ pub(super) fn copy_row_versions(
     let has_parked_rows = described.has_parked_rows && copy_parked_rows(described, &key, connection)?;
     // Tombstones distinguish the row generations of merge columns, even between two nodes.
     if snapshot.others || !target.merges.is_empty() {
-        copy_tombstones(work, described, &key, connection, snapshot)?;
-        copy_truncate_tombstones(work, piece, described, connection)?;
+        bgworker::with_latest_snapshot(|| tombstones::save_force_pruned(&snapshot.pruned))?;
+        tombstones::publish_force_pruned(&snapshot.pruned);
+        if described.has_tombstones {
+            copy_tombstones(work, described, &key, connection)?;
+            copy_truncate_tombstones(work, piece, described, connection)?;
+        }
     }
     if !snapshot.others && !has_parked_rows {
         return Ok(());
@@ -73,6 +77,23 @@ pub(super) fn copy_row_versions(
     Ok(())
 }
 
+/// The statements that [`copy_row_versions`] will run, if they are all copies that can be requested in advance.
+pub(super) fn commands(
+    work: &SyncJob,
+    described: &ProviderTable,
+    target: &Target,
+    snapshot: &SnapshotInfo,
+) -> Option<Vec<String>> {
+    if described.has_parked_rows || described.has_tombstones && (snapshot.others || !target.merges.is_empty())
+    {
+        return None;
+    }
+    let limit = guc::max_row_versions();
+    let key = row_key::key_expression(target).filter(|_| snapshot.others && limit != 0);
+    let command = |key| described.versions_command(target, key, snapshot, limit, work.provider);
+    Some(key.iter().map(command).collect())
+}
+
 /// Copies the provider's parked rows, which are stored outside the table. Returns false if there are none.
 fn copy_parked_rows(
     described: &ProviderTable,
@@ -100,10 +121,7 @@ fn copy_tombstones(
     described: &ProviderTable,
     key: &KeyExpression,
     connection: &mut Connection,
-    snapshot: &SnapshotInfo,
 ) -> Result<(), Failure> {
-    bgworker::with_latest_snapshot(|| tombstones::save_force_pruned(&snapshot.pruned))?;
-    tombstones::publish_force_pruned(&snapshot.pruned);
     let command = described.tombstones_command(key, work.provider);
     connection.start_copy(&command).map_err(Failure::Refused)?;
     let table = bgworker::with_latest_snapshot(tombstones::table)?;

@@ -52,6 +52,7 @@ pub(super) fn describe(
             oid,
             has_parked_rows: text(row, 4)? == "true",
             server_version: number(row, 5)?,
+            has_tombstones: text(row, 6)? == "true",
         })
     };
     Ok((0..).zip(tables).map(describe_one).collect())
@@ -78,7 +79,7 @@ fn oid_array(oids: impl IntoIterator<Item = u32>) -> String {
 }
 
 /// By place in `tables`: the oid, the kind, an ancestor that is published with its partitions, whether rows are parked,
-/// and the server's version.
+/// the server's version, and whether there may be tombstones.
 fn relations(connection: &mut Connection, wanted: &str, tables: &[&PendingTable]) -> Result<Groups, Failure> {
     let name = |(place, table): (usize, &&PendingTable)| {
         format!(
@@ -96,13 +97,15 @@ fn relations(connection: &mut Connection, wanted: &str, tables: &[&PendingTable]
                         JOIN wanted w ON w.relid = a.relid WHERE a.relid <> c.oid AND w.include_partitions LIMIT 1) END, \
                 EXISTS (SELECT FROM ha.waiting_row_entries p \
                          WHERE p.relation = coalesce(pg_catalog.pg_partition_root(c.oid)::oid, c.oid))::text, \
-                pg_catalog.current_setting('server_version_num') \
+                pg_catalog.current_setting('server_version_num'), \
+                (c.relkind = 'p' OR c.relispartition \
+                 OR (SELECT min(d.relation) FROM ha.dead_row_entries d WHERE d.relation = c.oid) IS NOT NULL)::text \
            FROM (VALUES {}) t (place, nspname, relname) \
            JOIN pg_catalog.pg_namespace n ON n.nspname = t.nspname \
            JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = t.relname",
         names.join(", ")
     );
-    query_groups(connection, &query, 6)
+    query_groups(connection, &query, 7)
 }
 
 /// By table: the oid and row filter of each membership that sends inserts of the table or of one of its partitions.

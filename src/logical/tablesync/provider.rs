@@ -29,6 +29,8 @@ pub(super) struct ProviderTable {
     /// Which rows are sent; None: all.
     pub(super) condition: Option<String>,
     pub(super) has_parked_rows: bool,
+    /// Of rows or of a TRUNCATE. Assumed for a table with partitions, and for a partition.
+    pub(super) has_tombstones: bool,
     pub(super) server_version: u32,
 }
 
@@ -66,25 +68,18 @@ pub(super) fn open_snapshot(
     let command = format!("CREATE_REPLICATION_SLOT \"{slot}\" TEMPORARY LOGICAL pg_ha USE_SNAPSHOT");
     let row = one(connection.query(&command, 4).map_err(Failure::Refused)?)?;
     // From here on only table locks are awaited, and their holder may be waiting for a table of ours.
-    connection
-        .command("SET LOCAL lock_timeout = '60s'")
-        .map_err(Failure::Refused)?;
+    let mut first = "SET LOCAL lock_timeout = '60s';".to_owned();
     let start = position(&row, 1)?;
     if let Some(helper_slot) = helper_slot {
-        let name = quote_literal(&helper_slot);
-        for command in [
-            format!(
-                "SELECT pg_catalog.pg_replication_slot_advance({name}, '{}')::text",
-                pg_ha_model::Lsn(start)
-            ),
-            format!("SELECT pg_catalog.pg_drop_replication_slot({name})::text"),
-        ] {
-            connection.query(&command, 1).map_err(Failure::Refused)?;
-        }
+        first += &format!(
+            "SELECT pg_catalog.pg_replication_slot_advance({0}, '{1}'); SELECT pg_catalog.pg_drop_replication_slot({0});",
+            quote_literal(&helper_slot),
+            pg_ha_model::Lsn(start)
+        );
     }
     // In microseconds: a number has no time zone.
     let query = format!(
-        "SELECT (extract(epoch FROM pg_catalog.now() - timestamptz '2000-01-01 00:00:00+00') * 1000000)::bigint - {}, \
+        "{first} SELECT (extract(epoch FROM pg_catalog.now() - timestamptz '2000-01-01 00:00:00+00') * 1000000)::bigint - {}, \
                 EXISTS (SELECT FROM ha.nodes WHERE kind IN ('data', 'former') AND node_id NOT IN ({here}, {provider})), \
                 EXISTS (SELECT FROM ha.row_versions), \
                 (SELECT pg_catalog.string_agg(node_id || ' ' || {}, ',') FROM ha.forgotten_deletes), {}, \
@@ -119,15 +114,14 @@ pub(super) fn limit_send_time(connection: &mut Connection) -> Result<(), StreamE
 
 /// Begins a transaction for reading rows. It has no snapshot yet.
 pub(super) fn begin_reading(connection: &mut Connection) -> Result<(), StreamError> {
-    [
+    let commands = [
+        "BEGIN READ ONLY ISOLATION LEVEL REPEATABLE READ",
         // Rather an error than rows that row security hides.
         "SET row_security = off",
         // Keys are compared as text.
         "SET TimeZone = 'UTC'",
-        "BEGIN READ ONLY ISOLATION LEVEL REPEATABLE READ",
-    ]
-    .into_iter()
-    .try_for_each(|command| connection.command(command))
+    ];
+    connection.command(&commands.join("; "))
 }
 
 /// Reads pairs of a node and a time.

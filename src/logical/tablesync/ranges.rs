@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_model::sql::quote_literal;
 use pg_ha_replication::apply::copy_ranges;
+use pg_ha_replication::subscription_options::Compression;
 use pg_ha_replication::subscription_options::RunAs;
 use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
@@ -35,6 +36,7 @@ const HEAP: u32 = 2;
 #[derive(serde::Serialize, serde::Deserialize)]
 struct RangeTask {
     dsn: String,
+    compression: Compression,
     application_name: String,
     /// The identifier of the exported snapshot.
     snapshot: String,
@@ -76,6 +78,7 @@ pub(super) fn copy(
     let exported = connection.query("SELECT pg_catalog.pg_export_snapshot()", 1);
     let task = RangeTask {
         dsn: work.subscription.dsn.clone(),
+        compression: work.subscription.compression(),
         application_name: format!(
             "pg_ha {} {} ranges {}",
             work.here, work.subscription.name, target.name
@@ -286,10 +289,10 @@ pub(crate) fn run(worker: &ParallelWorker) {
 
 /// Connects to the provider, and begins a transaction that sees what the tablesync worker's sees.
 fn connect(task: &RangeTask) -> Result<Connection, StreamError> {
-    let mut connection = Connection::open(&task.dsn, &task.application_name)?;
+    let mut connection = Connection::open(&task.dsn, &task.application_name, task.compression)?;
     provider::limit_send_time(&mut connection)?;
     provider::begin_reading(&mut connection)?;
-    for command in [
+    let commands = [
         &format!("SET TRANSACTION SNAPSHOT {}", quote_literal(&task.snapshot)),
         // Waiting could be a deadlock that the provider cannot see: behind a request that waits for the tablesync
         // worker's lock.
@@ -299,8 +302,7 @@ fn connect(task: &RangeTask) -> Result<Connection, StreamError> {
         "SET enable_seqscan = off",
         "SET enable_indexscan = off",
         "SET enable_bitmapscan = off",
-    ] {
-        connection.command(command)?;
-    }
+    ];
+    connection.command(&commands.join("; "))?;
     Ok(connection)
 }

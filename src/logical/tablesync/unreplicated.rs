@@ -21,9 +21,13 @@ pub(crate) fn copy(dsn: &str, tables: &[&UnreplicatedTable]) -> SqlResult<()> {
         return Ok(());
     }
     let refused = |error: StreamError| Report::from(&error).map_text(|text| mask_secrets(dsn, text));
-    let mut connection = Connection::open(dsn, "pg_ha join copy").map_err(refused)?;
+    let mut connection =
+        Connection::open(dsn, "pg_ha join copy", crate::guc::stream_compression()).map_err(refused)?;
     provider::begin_reading(&mut connection).map_err(refused)?;
     let checks = SuspendedChecks::of(tables.iter().map(|table| table.name.clone()).collect(), true)?;
+    connection
+        .request_copies(tables.iter().map(|table| copy_command(table)).collect())
+        .map_err(refused)?;
     for table in tables {
         let (oid, columns) = bgworker::with_latest_snapshot(|| local_columns(table))?;
         delete(oid, table)?;

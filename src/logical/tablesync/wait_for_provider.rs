@@ -36,7 +36,7 @@ pub(super) fn wait_for_third_nodes(work: &SyncJob, connection: &mut Connection) 
         return Ok(());
     }
     let here = bgworker::read(copied_progress::here).map_err(Failure::Catalog)?;
-    let there = in_transaction(|| provider::progress(connection))?;
+    let there = provider::progress(connection)?;
     let started = Instant::now();
     for other in others {
         let of = |progress: &[NodeProgress]| {
@@ -57,7 +57,7 @@ pub(super) fn wait_for_third_nodes(work: &SyncJob, connection: &mut Connection) 
             if !work.entry.is_wanted() {
                 return Err(Failure::Canceled);
             }
-            let answer = in_transaction(|| connection.query(&query, 1).map_err(Failure::Refused))?;
+            let answer = connection.query(&query, 1).map_err(Failure::Refused)?;
             if answer.iter().flatten().any(Option::is_some) {
                 break;
             }
@@ -73,11 +73,6 @@ pub(super) fn wait_for_third_nodes(work: &SyncJob, connection: &mut Connection) 
         }
     }
     Ok(())
-}
-
-/// The server needs a transaction to hold the rows of a result.
-fn in_transaction<R>(ask: impl FnOnce() -> Result<R, Failure>) -> Result<R, Failure> {
-    bgworker::in_transaction(ask).map_err(|caught| Failure::Lost(caught.into()))?
 }
 
 /// Rejects a table that the provider has yet to copy from these nodes (id and name). It is accepted if no rows are
@@ -119,13 +114,11 @@ pub(super) fn wait_for_provider(work: &SyncJob, connection: &mut Connection) -> 
         }
     }
     work.at.set(None);
-    let (applied, written) = match replaced {
-        true => (
-            of_others(bgworker::with_latest_snapshot(copied_progress::here)?),
-            mark_own_changes(work)?,
-        ),
-        false => (Vec::new(), 0),
-    };
+    if !replaced {
+        return Ok(());
+    }
+    let applied = of_others(bgworker::with_latest_snapshot(copied_progress::here)?);
+    let written = mark_own_changes(work)?;
     let started = Instant::now();
     loop {
         let there = of_others(provider::progress(connection)?);

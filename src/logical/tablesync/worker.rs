@@ -354,8 +354,12 @@ fn perform(work: &SyncJob) -> Result<(), Failure> {
         work.describe()
     );
     let outcome = bgworker::catch(|| {
-        let mut connection =
-            Connection::open(&work.subscription.dsn, &application_name).map_err(Failure::Unreachable)?;
+        let mut connection = Connection::open(
+            &work.subscription.dsn,
+            &application_name,
+            work.subscription.compression(),
+        )
+        .map_err(Failure::Unreachable)?;
         wait_for_provider::wait_for_third_nodes(work, &mut connection)?;
         sync_tables(work, &mut connection)
     });
@@ -438,12 +442,30 @@ fn sync_tables(work: &SyncJob, connection: &mut Connection) -> Result<(), Failur
 /// The rows of all tables, as of the snapshot.
 fn copy_tables(work: &SyncJob, connection: &mut Connection, snapshot: &SnapshotInfo) -> Result<(), Failure> {
     let described = describe::describe(connection, &work.tables(), &work.subscription.replication_sets)?;
-    let mut oids = Vec::new();
-    for (number, (piece, described)) in work.pieces.iter().zip(described).enumerate() {
+    let (mut oids, mut tables, mut commands) = (Vec::new(), Vec::new(), Vec::new());
+    let may_pipeline = work.pieces.len() > 1 && !snapshot.quarantine && !snapshot.copying;
+    for (number, described) in described.into_iter().enumerate() {
         work.at.set(Some(number));
         let described = described?;
-        copy_rows(work, piece, &described, connection, snapshot)?;
+        let mut is_requested = false;
+        if may_pipeline {
+            let target = Target::resolve(&described.table)?;
+            if let Some(metadata) = conflict_metadata::commands(work, &described, &target, snapshot) {
+                commands.push(described.copy_command(format_of(&described, &target)));
+                commands.extend(metadata);
+                is_requested = true;
+            }
+        }
         oids.push(described.oid);
+        tables.push((is_requested, number, described));
+    }
+    if !commands.is_empty() {
+        connection.request_copies(commands).map_err(Failure::Refused)?;
+    }
+    tables.sort_by_key(|(is_requested, ..)| !is_requested);
+    for (_, number, described) in tables {
+        work.at.set(Some(number));
+        copy_rows(work, &work.pieces[number], &described, connection, snapshot)?;
     }
     work.at.set(None);
     for (piece, (rewritten, before)) in work.pieces.iter().zip(describe::rewritten(connection, &oids)?) {
@@ -451,6 +473,16 @@ fn copy_tables(work: &SyncJob, connection: &mut Connection, snapshot: &SnapshotI
         piece.rewritten_before.set(before);
     }
     Ok(())
+}
+
+fn format_of(described: &ProviderTable, target: &Target) -> Format {
+    if described.server_version / 10_000 == server::version_number() / 10_000
+        && target.columns.iter().all(|column| column.receive.is_some())
+    {
+        Format::Binary
+    } else {
+        Format::Text
+    }
 }
 
 /// The rows of one table, as of the snapshot.
@@ -487,13 +519,7 @@ fn copy_rows(
         bgworker::with_latest_snapshot(|| catalog::lock(&piece.table.qualified_name()))?;
     }
     piece.copy.set_phase(SyncPhase::Copying);
-    let format = if described.server_version / 10_000 == server::version_number() / 10_000
-        && target.columns.iter().all(|column| column.receive.is_some())
-    {
-        Format::Binary
-    } else {
-        Format::Text
-    };
+    let format = format_of(described, &target);
     let rows = match ranges::copy(work, piece, (described, &target), format, connection)? {
         Some(rows) => rows,
         None => {

@@ -457,6 +457,8 @@ impl Regions<'_> {
 
 fn capture(stage: &Stage) -> Result<()> {
     const TABLE: &str = "CREATE TABLE notes (id serial PRIMARY KEY, body text); INSERT INTO notes (body) VALUES ('copied row')";
+    // Compression would hide rows too.
+    const UNCOMPRESSED: &str = "ha.stream_compression=off";
     // Declared first, so that the servers stop before their network goes.
     let switch = Switch::create(&format!("ha{}tls", std::process::id()), 2)?;
     let user = Operator::new(stage)?;
@@ -466,7 +468,12 @@ fn capture(stage: &Stage) -> Result<()> {
         switch: &switch,
     };
     let join = |names: [&str; 2], options: &[&str]| {
-        regions.set_up(1, "init", names[0], &[&["--dbname", "shop"], options].concat())?;
+        regions.set_up(
+            1,
+            "init",
+            names[0],
+            &[&["--dbname", "shop", "-c", UNCOMPRESSED], options].concat(),
+        )?;
         user.sql(&regions.local(names[0])?, TABLE)?;
         regions.set_up(2, "join", names[1], &["--from", &regions.dsn(1, names[0])?])?;
         regions.exchange(names, "streamed row")

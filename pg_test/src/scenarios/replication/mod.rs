@@ -3,6 +3,7 @@
 pub(crate) mod applications;
 pub(crate) mod apply_as_owner;
 pub(crate) mod apply_errors;
+pub(crate) mod compression;
 pub(crate) mod delay_and_skip;
 pub(crate) mod early;
 pub(crate) mod interleaved;
@@ -43,6 +44,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     other_tools::SCENARIOS,
     search_path::SCENARIOS,
     prefetch::SCENARIOS,
+    compression::SCENARIOS,
     delay_and_skip::SCENARIOS,
     apply_errors::SCENARIOS,
     one_way::SCENARIOS,

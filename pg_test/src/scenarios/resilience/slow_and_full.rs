@@ -44,6 +44,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 fn slow_link(stage: &Stage) -> Result<()> {
     let plan = Plan::nodes(2)
+        .with("ha.stream_compression", "off")
         .with("wal_receiver_timeout", "5s")
         .with("wal_sender_timeout", "5s")
         .with("wal_receiver_status_interval", "1s");
