@@ -263,6 +263,32 @@ COMMENT ON COLUMN ha.tables.replica_identity IS
 
 -- Sequences ---------------------------------------------------------------------------------------------------
 
+-- IS TRUE rules out the index of pg_depend that finds only the catalog. After a restore the statistics favour it.
+CREATE OR REPLACE VIEW ha.sequence_columns AS
+    SELECT u.sequence::pg_catalog.regclass, u.relation::pg_catalog.regclass, a.attname AS column_name, a.attlen AS bytes
+      FROM (SELECT d.objid, d.refobjid, d.refobjsubid FROM pg_catalog.pg_depend d
+             WHERE d.classid = 'pg_catalog.pg_class'::pg_catalog.regclass AND (d.refclassid = d.classid) IS TRUE
+               AND d.deptype IN ('a', 'i')
+             UNION
+            SELECT d.refobjid, f.adrelid, f.adnum FROM pg_catalog.pg_depend d JOIN pg_catalog.pg_attrdef f ON f.oid = d.objid
+             WHERE (d.classid = 'pg_catalog.pg_attrdef'::pg_catalog.regclass) IS TRUE
+               AND d.refclassid = 'pg_catalog.pg_class'::pg_catalog.regclass) u (sequence, relation, number)
+      JOIN pg_catalog.pg_sequence s ON s.seqrelid = u.sequence
+      JOIN pg_catalog.pg_class c ON c.oid = u.relation
+      JOIN pg_catalog.pg_attribute a ON a.attrelid = u.relation AND a.attnum = u.number
+      JOIN pg_catalog.pg_type t ON t.oid = a.atttypid
+     WHERE c.relkind IN ('r', 'p') AND NOT c.relispartition AND c.relpersistence <> 't'
+       AND coalesce(nullif(t.typbasetype, 0), t.oid) = ANY ('{smallint,integer,bigint}'::pg_catalog.regtype[]);
+
+-- Subscriptions -----------------------------------------------------------------------------------------------
+
+COMMENT ON FUNCTION ha.sub_alter_options(name, jsonb) IS
+    'changes options of a subscription and restarts its workers; a JSON null resets an option to its default. The '
+    'options are forward_origins (array of node names, or of all), apply_delay (interval), streaming (boolean), '
+    'stream_compression (auto, on or off), '
+    'two_phase (boolean), run_as (table_owner or subscription_owner), copy_workers (1 to 64) and workers (only 1 is '
+    'supported). Returns false if nothing changed';
+
 -- Joins -------------------------------------------------------------------------------------------------------
 
 COMMENT ON FUNCTION ha.schema_diff(name) IS
@@ -443,10 +469,12 @@ CREATE OR REPLACE VIEW ha.tables AS
       FROM pg_catalog.pg_class c
       JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
       LEFT JOIN LATERAL (
-           SELECT DISTINCT r.* FROM ha.replication_set_tables m JOIN ha.replication_sets r USING (set_id)
-            WHERE m.relation = ANY (c.oid::pg_catalog.regclass ||
-                                    ARRAY(SELECT pg_catalog.pg_partition_ancestors(c.oid) WHERE c.relispartition))
-              AND (m.relation = c.oid OR m.include_partitions)) s ON true
+           -- OFFSET 0 keeps these index lookups, whatever the statistics say.
+           SELECT DISTINCT r.*
+             FROM (SELECT c.oid UNION ALL SELECT pg_catalog.pg_partition_ancestors(c.oid) WHERE c.relispartition) a (holder),
+                  LATERAL (SELECT * FROM ha.replication_set_tables WHERE relation = a.holder OFFSET 0) m
+             JOIN ha.replication_sets r USING (set_id)
+            WHERE m.relation = c.oid OR m.include_partitions) s ON true
      WHERE c.relkind IN ('r', 'p') AND c.relpersistence <> 't'
        AND n.nspname NOT IN ('pg_catalog', 'information_schema', 'ha');
 COMMENT ON COLUMN ha.tables.consistency IS 'eventual or strict';
@@ -567,8 +595,109 @@ COMMENT ON COLUMN ha.status_archive.recoverable_from IS
 
 -- pg_ha's own triggers ----------------------------------------------------------------------------------------
 
--- Users' event triggers must not see the CREATE TRIGGER by which it clones a trigger to a new partition.
-ALTER FUNCTION ha.maintain_triggers() SET session_replication_role = replica;
+-- These run for each statement, so they look only at the tables that it names.
+CREATE OR REPLACE FUNCTION ha.maintain_triggers() RETURNS event_trigger
+    LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS $$
+DECLARE
+    changed oid[];
+    missing record;
+    clone oid;
+    role text := current_setting('session_replication_role');
+BEGIN
+    IF tg_tag = 'CREATE TRIGGER' THEN
+        PERFORM ha.hide_triggers(ARRAY(SELECT objid FROM pg_event_trigger_ddl_commands()));
+        RETURN;
+    END IF;
+    changed := ARRAY(SELECT objid FROM pg_event_trigger_ddl_commands()
+                      WHERE classid = 'pg_class'::regclass AND pg_partition_root(objid) IS NOT NULL);
+    IF changed = '{}' THEN
+        RETURN;
+    END IF;
+    FOR missing IN
+        SELECT g.oid, g.tgname, g.tgfoid::regproc AS function, i.inhrelid::regclass AS partition,
+               CASE g.tgname WHEN '~ha_merge_columns' THEN 'BEFORE INSERT' ELSE 'AFTER DELETE' END AS event,
+               ARRAY(SELECT quote_literal(argument)
+                       FROM string_to_table(encode(g.tgargs, 'escape'), E'\\000') argument WHERE argument <> '') AS arguments
+          FROM (SELECT inhparent, inhrelid FROM pg_inherits WHERE inhrelid = ANY (changed)
+                 UNION
+                SELECT inhparent, inhrelid FROM pg_inherits WHERE inhparent = ANY (changed)) i
+          JOIN pg_class c ON c.oid = i.inhrelid AND c.relispartition
+          JOIN pg_trigger g ON g.tgrelid = i.inhparent AND g.tgisinternal
+                           AND g.tgfoid IN ('ha.merge_columns()'::regprocedure, 'ha.remember_delete()'::regprocedure)
+         WHERE NOT EXISTS (SELECT FROM pg_trigger k WHERE k.tgrelid = i.inhrelid AND k.tgparentid = g.oid)
+    LOOP
+        -- Users' event triggers must not see this. A change of the setting discards the session's plans, so other
+        -- statements are spared it.
+        PERFORM set_config('session_replication_role', 'replica', true);
+        EXECUTE format('CREATE TRIGGER %I %s OR UPDATE ON %s FOR EACH ROW EXECUTE FUNCTION %s(%s)', missing.tgname,
+                       missing.event, missing.partition, missing.function, array_to_string(missing.arguments, ', '));
+        PERFORM set_config('session_replication_role', role, true);
+        -- What PostgreSQL records for a clone: it goes with its parent trigger, and when the partition is detached.
+        UPDATE pg_trigger SET tgparentid = missing.oid WHERE tgrelid = missing.partition AND tgname = missing.tgname
+            RETURNING oid INTO clone;
+        INSERT INTO pg_depend (classid, objid, objsubid, refclassid, refobjid, refobjsubid, deptype)
+        VALUES ('pg_trigger'::regclass, clone, 0, 'pg_trigger'::regclass, missing.oid, 0, 'P'),
+               ('pg_trigger'::regclass, clone, 0, 'pg_class'::regclass, missing.partition, 0, 'S');
+    END LOOP;
+END
+$$;
+
+CREATE OR REPLACE FUNCTION ha.check_altered_tables() RETURNS event_trigger
+    LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS $$
+DECLARE
+    member record;
+    found_detail text;
+BEGIN
+    IF current_setting('ha.node_name', true) IS NULL THEN
+        RETURN;
+    END IF;
+    FOR member IN
+        SELECT DISTINCT t.set_id, c.objid AS relation
+          FROM pg_event_trigger_ddl_commands() c
+         CROSS JOIN LATERAL (SELECT c.objid UNION SELECT relid FROM pg_partition_ancestors(c.objid)) a (holder)
+         CROSS JOIN LATERAL (SELECT set_id FROM ha.replication_set_tables WHERE relation = a.holder OFFSET 0) t
+         WHERE c.classid = 'pg_class'::regclass
+         ORDER BY 2, 1
+    LOOP
+        BEGIN
+            PERFORM ha.repset_check_table(member.set_id, member.relation);
+        EXCEPTION WHEN object_not_in_prerequisite_state THEN
+            GET STACKED DIAGNOSTICS found_detail = PG_EXCEPTION_DETAIL;
+            IF tg_tag <> 'CREATE TABLE' AND current_setting('check_function_bodies')::boolean THEN
+                RAISE;
+            END IF;
+            RAISE WARNING USING MESSAGE = SQLERRM, DETAIL = found_detail, ERRCODE = SQLSTATE,
+                HINT = 'Its updates and deletes are not sent until it has a replica identity.';
+        END;
+    END LOOP;
+    IF NOT FOUND OR tg_tag <> 'ALTER TABLE' OR NOT ha.attaches_partition() THEN
+        RETURN;
+    END IF;
+    -- What was just attached below a table that is sent, with rows that nobody has been sent. (A subtransaction's number is
+    -- greater than that of its transaction.) Its size has to do: a query over the table would run functions of whoever owns
+    -- it, those in its statistics for one, with the rights that this function has.
+    FOR member IN
+        SELECT DISTINCT t.relation, l.relid AS part
+          FROM pg_event_trigger_ddl_commands() c
+          JOIN pg_inherits i ON i.inhparent = c.objid AND age(i.xmin) <= age(pg_current_xact_id_if_assigned()::xid)
+          JOIN pg_class p ON p.oid = i.inhrelid AND p.relispartition
+         CROSS JOIN pg_partition_tree(p.oid) l
+          JOIN pg_class leaf ON leaf.oid = l.relid AND leaf.relkind = 'r'
+          JOIN ha.replication_set_tables t
+            ON t.relation = c.objid OR t.relation IN (SELECT relid FROM pg_partition_ancestors(c.objid))
+         WHERE c.classid = 'pg_class'::regclass AND pg_relation_size(l.relid) > 0
+    LOOP
+        RAISE WARNING 'the rows that table % holds are not sent to subscribers', member.part
+            USING DETAIL = format('It became a partition of table %s, of which changes are sent from now on.', member.relation),
+                  HINT = format('Copy that table anew where it is received, with ha.sub_resync_table(..., %L); or attach partitions empty, and fill them then.', member.relation);
+    END LOOP;
+END
+$$;
+
+-- One transaction may add thousands of triggers, of which the statistics know nothing.
+ALTER FUNCTION ha.hide_triggers(oid[]) SET enable_seqscan = off SET enable_hashjoin = off SET enable_mergejoin = off SET jit = off;
 
 -- Sharding ----------------------------------------------------------------------------------------------------
 

@@ -48,8 +48,8 @@ pub(crate) fn set_schema_mode(mode: String) -> SqlResult<()> {
     }
     if automatic {
         sequence::interleave_all()?;
-        for table in sets::add_all_tables()? {
-            warn_of_rows(table, &groups)?;
+        for table in sets::add_all_tables()?.into_iter().filter(|_| groups.len() > 1) {
+            warn_of_rows(table)?;
         }
     }
     let position = log("SET SCHEMA MODE", mode, Action::SetMode { automatic, groups })?;
@@ -111,11 +111,11 @@ fn require_equal_schemas() -> SqlResult<()> {
     .hint("See ha.schema_diff(), and make the schemas equal."))
 }
 
-fn warn_of_rows(table: pgrx::pg_sys::Oid, groups: &[String]) -> SqlResult<()> {
+fn warn_of_rows(table: pgrx::pg_sys::Oid) -> SqlResult<()> {
     let mut leaves: Vec<_> = relation::by_oid(table)?.into_iter().collect();
     leaves.extend(relation::leaf_partitions(table)?);
     let has_rows = |leaf: &relation::Relation| leaf.kind == 'r' && server::holds_rows(leaf.oid);
-    if groups.len() > 1 && leaves.iter().any(has_rows) {
+    if leaves.iter().any(has_rows) {
         let name = relation::label(table);
         Report::new(
             Code::ERRCODE_WARNING,

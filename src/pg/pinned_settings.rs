@@ -139,8 +139,8 @@ pub(crate) fn pin_program(conninfo: &mut Conninfo, command: &mut Command) -> Res
     pin_connection(conninfo)
 }
 
-/// The first statements of a new connection. They repeat the startup options, which libpqwalreceiver may replace and
-/// PGDATESTYLE and PGTZ override, and add what cannot be a startup option. The last statement returns no rows.
+/// The first statements of a new connection. They repeat the startup options, which PGDATESTYLE and PGTZ override,
+/// and add what cannot be a startup option. The last statement returns no rows.
 pub(crate) fn session_sql() -> String {
     let set = |settings: &[Setting]| -> String {
         let statements = settings

@@ -3,7 +3,7 @@
 use pgrx::pg_sys::{self, Oid};
 
 use super::server;
-use super::spi::{Error, Row, read, read_one};
+use super::spi::{Error, Row, look_up, read, read_one};
 
 /// A relation.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -80,7 +80,7 @@ fn from_row(row: &Row<'_>) -> Result<Relation, Error> {
 
 /// The relation with this oid.
 pub(crate) fn by_oid(oid: Oid) -> Result<Option<Relation>, Error> {
-    read_one(&format!("{QUERY} WHERE c.oid = $1"), &[oid.into()], from_row)
+    Ok(look_up(&format!("{QUERY} WHERE c.oid = $1"), &[oid.into()], from_row)?.pop())
 }
 
 /// The tables, ordinary and partitioned, whose schema and name match these regular expressions; system tables and
@@ -122,7 +122,7 @@ pub(crate) fn schema_exists(schema: &str) -> Result<bool, Error> {
 
 /// The columns of a relation that are stored and sent.
 pub(crate) fn columns(oid: Oid) -> Result<Vec<String>, Error> {
-    read(
+    look_up(
         "SELECT attname::text FROM pg_catalog.pg_attribute \
           WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum",
         &[oid.into()],
@@ -132,7 +132,7 @@ pub(crate) fn columns(oid: Oid) -> Result<Vec<String>, Error> {
 
 /// The columns that updates and deletes find rows by; all of them for replica identity FULL.
 pub(crate) fn identity_columns(oid: Oid) -> Result<Vec<String>, Error> {
-    read(
+    look_up(
         "SELECT a.attname::text \
            FROM pg_catalog.pg_attribute a JOIN pg_catalog.pg_class c ON c.oid = a.attrelid \
           WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped \
@@ -173,8 +173,8 @@ pub(crate) fn column_kind(oid: Oid, name: &str) -> Result<ColumnKind, Error> {
 pub(crate) fn leaf_partitions(root: Oid) -> Result<Vec<Relation>, Error> {
     read(
         &format!(
-            "{QUERY} WHERE c.relkind = 'r' AND c.oid IN \
-               (SELECT relid FROM pg_catalog.pg_partition_tree($1::oid::regclass) WHERE isleaf) \
+            "{QUERY} WHERE c.relkind = 'r' AND c.oid = ANY \
+               (ARRAY(SELECT relid::oid FROM pg_catalog.pg_partition_tree($1::oid::regclass) WHERE isleaf)) \
              ORDER BY n.nspname, c.relname"
         ),
         &[root.into()],
@@ -217,5 +217,32 @@ pub(crate) fn inheritors(root: pg_sys::Oid, lock: pg_sys::LOCKMODE) -> Vec<pg_sy
         (0..count)
             .map(|position| pg_sys::list_nth_oid(list, position))
             .collect()
+    }
+}
+
+/// What `ALTER TRIGGER … DEPENDS ON EXTENSION pg_ha` does. That statement would lock readers out, and take a further entry
+/// of the lock table. The table must be locked.
+pub(crate) fn drop_trigger_with_extension(table: Oid, trigger: &str) {
+    let name = super::encoding::c_string(trigger).unwrap_or_default();
+    let address = |class, object| pg_sys::ObjectAddress {
+        classId: class,
+        objectId: object,
+        objectSubId: 0,
+    };
+    // SAFETY: in a transaction; both lookups raise an error for an object that does not exist.
+    unsafe {
+        pg_sys::CommandCounterIncrement();
+        pg_sys::recordDependencyOn(
+            &address(
+                pg_sys::TriggerRelationId,
+                pg_sys::get_trigger_oid(table, name.as_ptr(), false),
+            ),
+            &address(
+                pg_sys::ExtensionRelationId,
+                pg_sys::get_extension_oid(c"pg_ha".as_ptr(), false),
+            ),
+            pg_sys::DependencyType::DEPENDENCY_AUTO_EXTENSION,
+        );
+        pg_sys::CommandCounterIncrement();
     }
 }

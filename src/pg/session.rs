@@ -210,6 +210,13 @@ pub(crate) fn has_own_value(name: &CStr) -> bool {
     record.is_some_and(|record| record.source > pg_sys::GucSource::PGC_S_ARGV)
 }
 
+/// Whether this session has run SET for a setting.
+pub(crate) fn has_set(name: &CStr) -> bool {
+    // SAFETY: null, or a record that lives as long as the process.
+    let record = unsafe { super::compat::guc::find(name).as_ref() };
+    record.is_some_and(|record| record.source == pg_sys::GucSource::PGC_S_SESSION)
+}
+
 /// The settings that the session has and that no library defines, such as `app.tenant`.
 pub(crate) fn custom_settings() -> Vec<(String, String)> {
     // SAFETY: no setting is defined while the records are read, and each has a terminated name.

@@ -7,6 +7,8 @@
 //! node holds nothing that the other one could wait for.
 
 use std::any::{Any, TypeId};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
@@ -14,7 +16,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use pgrx::JsonB;
 use pgrx::datum::DatumWithOid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
-use pgrx::spi::{self, Spi, SpiHeapTupleData};
+use pgrx::spi::{self, OwnedPreparedStatement, Spi, SpiHeapTupleData};
 
 use super::error::Report;
 use super::pinned_settings::with_standard_syntax;
@@ -130,6 +132,49 @@ pub(crate) fn read<T>(
                 .collect()
         })
     })
+}
+
+thread_local! {
+    /// The plans of [`look_up`]. They are never freed, since the process may end within one.
+    static PLANS: RefCell<BTreeMap<String, &'static OwnedPreparedStatement>> = const { RefCell::new(BTreeMap::new()) };
+}
+
+/// Like [`read`], for a fixed query that runs once per object, and reaches each table through an index. Its plan is kept.
+/// That plan uses the indexes even if the tables were small when it was made.
+pub(crate) fn look_up<T>(
+    sql: &str,
+    arguments: &[DatumWithOid<'_>],
+    each: impl Fn(&Row<'_>) -> Result<T, Error>,
+) -> Result<Vec<T>, Error> {
+    let settings = [
+        (c"plan_cache_mode", c"force_generic_plan"),
+        (c"enable_seqscan", c"off"),
+        (c"enable_mergejoin", c"off"),
+        (c"enable_hashjoin", c"off"),
+        (c"enable_material", c"off"),
+        (c"jit", c"off"),
+    ];
+    let run = || {
+        Spi::connect(|client| {
+            let plan = match PLANS.with_borrow(|plans| plans.get(sql).copied()) {
+                Some(plan) => plan,
+                None => {
+                    let types: Vec<pgrx::PgOid> =
+                        arguments.iter().map(|argument| argument.oid().into()).collect();
+                    let plan = &*Box::leak(Box::new(
+                        client.prepare(statement(sql)?.as_c_str(), &types)?.keep(),
+                    ));
+                    PLANS.with_borrow_mut(|plans| plans.insert(sql.to_owned(), plan));
+                    plan
+                }
+            };
+            client
+                .select(plan, None, &encoded(arguments))?
+                .map(|row| each(&Row(row)))
+                .collect()
+        })
+    };
+    with_standard_syntax(|| server::with_settings(&settings, run))
 }
 
 /// Runs a query of which at most the first row matters.

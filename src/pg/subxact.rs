@@ -37,6 +37,12 @@ pub(crate) fn run<T, E>(work: impl FnOnce() -> Result<T, E>) -> Result<Result<T,
     }
 }
 
+/// Runs queries in a subtransaction that is rolled back, which releases their locks.
+pub(crate) fn run_and_unlock<T>(work: impl FnOnce() -> T) -> Result<T, Caught> {
+    let Err(result) = run(|| Err::<std::convert::Infallible, T>(work()))?;
+    Ok(result)
+}
+
 // Declared here to be called without the guard that pgrx puts around each call.
 unsafe extern "C-unwind" {
     fn BeginInternalSubTransaction(name: *const core::ffi::c_char);

@@ -134,16 +134,7 @@ pub(crate) unsafe fn scan(
 
 /// The topmost partitioned table above a partition; any other table itself. In a transaction.
 pub(crate) fn partition_root(table: pg_sys::Oid) -> pg_sys::Oid {
-    // SAFETY: the ancestors are a list of oids, nearest first, and null if there are none.
-    unsafe {
-        if !pg_sys::get_rel_relispartition(table) {
-            return table;
-        }
-        let above = pg_sys::ffi::pg_guard_ffi_boundary(|| get_partition_ancestors(table));
-        above
-            .as_ref()
-            .map_or(table, |list| pg_sys::list_nth_oid(above, list.length - 1))
-    }
+    with_ancestors(table).pop().unwrap_or(table)
 }
 
 /// Visits a table's rows, whatever the transaction's snapshot shows.
@@ -177,4 +168,18 @@ pub(crate) fn all<T>(table: pg_sys::Oid, read: impl Fn(&CatalogRow) -> T) -> Vec
     // SAFETY: in a transaction; opening a relation that does not exist raises.
     unsafe { scan(table, pg_sys::InvalidOid, None, |row| rows.push(read(&row))) };
     rows
+}
+
+/// A table, and then the partitioned tables above it. In a transaction.
+pub(crate) fn with_ancestors(table: pg_sys::Oid) -> Vec<pg_sys::Oid> {
+    let mut found = vec![table];
+    // SAFETY: catalog lookups; the list of ancestors holds oids.
+    unsafe {
+        if pg_sys::get_rel_relispartition(table) {
+            let above = pg_sys::ffi::pg_guard_ffi_boundary(|| get_partition_ancestors(table));
+            let count = above.as_ref().map_or(0, |list| list.length);
+            found.extend((0..count).map(|index| pg_sys::list_nth_oid(above, index)));
+        }
+    }
+    found
 }

@@ -20,6 +20,9 @@ pub(crate) const MINIMUMS: [(&str, u32); 4] = [
     ("max_active_replication_origins", 32),
 ];
 
+/// One transaction adopts all tables, or copies their schema. This is room for about 10,000 with a key and a sequence.
+pub(crate) const LOCKS: (&str, u32) = ("max_locks_per_transaction", 256);
+
 /// Settings that say which server this is and where its files are. A new member never inherits them.
 pub(crate) const OWN: [&str; 16] = [
     "data_directory",

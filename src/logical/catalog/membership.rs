@@ -8,7 +8,7 @@ use pgrx::pg_sys;
 use rustc_hash::FxHashMap;
 
 use crate::pg::inval;
-use crate::pg::systable::{get_partition_ancestors, scan};
+use crate::pg::systable::{scan, with_ancestors};
 
 /// The operations that a table's sets send, taken together.
 #[derive(Clone, Copy)]
@@ -59,15 +59,10 @@ fn read(table: pg_sys::Oid) -> Option<Membership> {
     let sets = extension_relation(c"replication_sets")?;
     let members = extension_relation(c"replication_set_tables")?;
     let index = extension_relation(c"replication_set_tables_pkey")?;
-    let (mut holders, mut set_ids, mut member) = (vec![table], Vec::new(), None);
-    // SAFETY: catalog scans in a transaction; the list of ancestors holds oids.
+    let (mut set_ids, mut member) = (Vec::new(), None);
+    // SAFETY: catalog scans in a transaction.
     unsafe {
-        if pg_sys::get_rel_relispartition(table) {
-            let above = pg_sys::ffi::pg_guard_ffi_boundary(|| get_partition_ancestors(table));
-            let count = above.as_ref().map_or(0, |list| list.length);
-            holders.extend((0..count).map(|index| pg_sys::list_nth_oid(above, index)));
-        }
-        for holder in holders {
+        for holder in with_ancestors(table) {
             scan(members, index, Some(holder), |row| {
                 if holder == table || row.boolean(c"include_partitions") {
                     set_ids.push(row.integer(c"set_id"));

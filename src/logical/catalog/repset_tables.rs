@@ -5,7 +5,7 @@
 
 use pgrx::pg_sys::Oid;
 
-use crate::pg::spi::{Error, Row, execute, read, read_one};
+use crate::pg::spi::{Error, Row, execute, look_up, read, read_one};
 use crate::pg::{server, session};
 
 /// Whether the table is in the set.
@@ -78,11 +78,8 @@ pub(crate) fn members(set_id: i32) -> Result<Vec<Member>, Error> {
 
 /// One of them.
 pub(crate) fn member(set_id: i32, relation: Oid) -> Result<Option<Member>, Error> {
-    read_one(
-        &format!("{MEMBERS} AND t.relation = $2::oid::regclass"),
-        &[set_id.into(), relation.into()],
-        from_row,
-    )
+    let query = format!("{MEMBERS} AND t.relation = $2::oid::regclass");
+    Ok(look_up(&query, &[set_id.into(), relation.into()], from_row)?.pop())
 }
 
 /// Adds a table to a set.
@@ -116,7 +113,7 @@ fn relation_kind(relation: Oid) -> Result<Option<char>, Error> {
 /// Creates the trigger that records tombstones, unless the table or an ancestor has one. It is dropped with the
 /// extension. (Its name includes the table's oid, since a partition also inherits its ancestors' triggers.)
 fn create_delete_trigger(relation: Oid) -> Result<(), Error> {
-    let table: Option<String> = read_one(
+    let mut found: Vec<String> = look_up(
         "SELECT pg_catalog.format('%I.%I', n.nspname, c.relname) \
            FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
           WHERE c.oid = $1 AND NOT EXISTS (SELECT FROM pg_catalog.pg_trigger t WHERE t.tgrelid = c.oid \
@@ -124,22 +121,25 @@ fn create_delete_trigger(relation: Oid) -> Result<(), Error> {
         &[relation.into()],
         |row| row.get(1),
     )?;
-    let Some(table) = table else { return Ok(()) };
+    let Some(table) = found.pop() else { return Ok(()) };
     let name = format!("ha_remember_delete_{}", relation.to_u32());
     own_trigger_ddl(&format!(
         "CREATE TRIGGER {name} AFTER DELETE OR UPDATE ON {table} FOR EACH ROW \
          EXECUTE FUNCTION ha.remember_delete()"
     ))?;
-    own_trigger_ddl(&format!(
-        "ALTER TRIGGER {name} ON {table} DEPENDS ON EXTENSION pg_ha"
-    ))
+    crate::pg::relation::drop_trigger_with_extension(relation, &name);
+    Ok(())
 }
 
 /// Runs DDL on one of pg_ha's triggers. Ordinary event triggers do not fire, since they could log or reject a statement
 /// that no user has sent. Ours are enabled always.
 pub(super) fn own_trigger_ddl(statement: &str) -> Result<(), Error> {
-    let as_replica = [("session_replication_role", "replica")];
-    session::with_any_settings(&as_replica, || execute(statement, &[]).map(drop))
+    without_event_triggers(|| execute(statement, &[]).map(drop))
+}
+
+/// Each change of this setting discards the session's plans, so work on many tables runs within one call.
+pub(crate) fn without_event_triggers<R>(work: impl FnOnce() -> R) -> R {
+    session::with_any_settings(&[("session_replication_role", "replica")], work)
 }
 
 /// Drops that trigger from tables that are no longer in any set. On a table that is in use it stays, and does no harm.

@@ -500,7 +500,7 @@ pub(crate) fn partition_ancestors(schema: &str, name: &str) -> Result<Vec<(Strin
 pub(crate) fn wanted(sets: &[String]) -> String {
     let sets: Vec<String> = sets.iter().map(pgrx::spi::quote_literal).collect();
     format!(
-        "wanted AS (SELECT m.relation::oid AS relid, m.columns, m.row_filter, m.include_partitions, \
+        "wanted AS NOT MATERIALIZED (SELECT m.relation::oid AS relid, m.columns, m.row_filter, m.include_partitions, \
                            s.replicate_insert, s.replicate_update OR s.replicate_delete AS needs_key \
                       FROM ha.replication_set_tables m JOIN ha.replication_sets s USING (set_id) \
                      WHERE s.set_name IN ({}))",

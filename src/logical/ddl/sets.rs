@@ -19,24 +19,22 @@ const INSERT_ONLY: i32 = 2;
 /// Adds every table that is in no set, and moves those whose key has come or gone. Returns the former.
 pub(crate) fn add_all_tables() -> SqlResult<Vec<Oid>> {
     let tables: Vec<(Oid, bool)> = spi::read(
-        "SELECT c.oid, NOT EXISTS (SELECT FROM ha.replication_set_tables t \
-                                    WHERE t.relation = c.oid \
-                                       OR t.relation IN (SELECT relid FROM pg_catalog.pg_partition_tree(c.oid))) \
+        "SELECT c.oid, c.oid NOT IN (SELECT coalesce(pg_catalog.pg_partition_root(relation), relation)::oid \
+                                       FROM ha.replication_set_tables) \
            FROM pg_catalog.pg_class c \
           WHERE c.relkind IN ('r', 'p') AND c.oid >= 16384 AND NOT c.relispartition ORDER BY 1",
         &[],
         |row| Ok((row.get(1)?, row.get(2)?)),
     )?;
-    let mut added = Vec::new();
-    for (table, is_in_no_set) in tables {
-        assign(table, is_in_no_set)?;
-        added.extend(
-            is_in_no_set
-                .then_some(table)
-                .filter(|table| membership::of(*table).is_some()),
-        );
-    }
-    Ok(added)
+    members::without_event_triggers(|| {
+        tables
+            .iter()
+            .try_for_each(|(table, is_new)| assign(*table, *is_new))
+    })?;
+    let added = tables
+        .into_iter()
+        .filter(|(table, is_new)| *is_new && membership::of(*table).is_some());
+    Ok(added.map(|(table, _)| table).collect())
 }
 
 /// Moves the tables without a key to the predefined set that fits the schema mode, which has changed.

@@ -6,7 +6,7 @@ use crate::logical::catalog::ddl_log::TableName;
 use crate::logical::catalog::membership;
 use crate::pg::error::SqlResult;
 use crate::pg::lock::TableLock;
-use crate::pg::{server, spi};
+use crate::pg::{server, spi, systable};
 
 /// What a statement changes or locks.
 #[derive(Default)]
@@ -81,15 +81,22 @@ impl Scope {
     pub(super) fn targets(&self, is_new: impl Fn(Oid) -> bool) -> SqlResult<Vec<Target>> {
         let mut targets: Vec<Target> = Vec::new();
         for wanted in self.tables.iter().filter(|wanted| !is_new(wanted.table)) {
-            // Appliers reach a partition through its root, so the whole tree is frozen.
-            let family: Vec<Oid> = spi::read(
-                "WITH RECURSIVE family (oid) AS ( \
+            // Appliers reach a partition through its root, so the whole tree is frozen. A new partition
+            // that takes no rows from another locks no other, and must not cost more with each.
+            let is_alone = !self.needs_freeze
+                && self.parent == Some(wanted.table)
+                && systable::partition_root(wanted.table) == wanted.table;
+            let family: Vec<Oid> = match is_alone {
+                true => vec![wanted.table],
+                false => spi::read(
+                    "WITH RECURSIVE family (oid) AS ( \
                      SELECT coalesce(pg_partition_root($1)::oid, $1) \
                      UNION SELECT inhrelid FROM family JOIN pg_inherits ON inhparent = oid) \
                  SELECT oid FROM family",
-                &[wanted.table.into()],
-                |row| row.get(1),
-            )?;
+                    &[wanted.table.into()],
+                    |row| row.get(1),
+                )?,
+            };
             let is_root = family.first() == Some(&wanted.table);
             for table in family {
                 let exclusive = wanted.exclusive && (is_root || table == wanted.table);

@@ -15,6 +15,7 @@ use crate::logical::ddl;
 use crate::node::local::reject_in_recovery;
 use crate::pg::error::{Report, SqlResult, quoted_list, replace_error, sentence};
 use crate::pg::relation::{self, ColumnKind, Relation};
+use crate::pg::systable;
 
 /// The arguments of `ha.repset_add_table`.
 pub(crate) struct NewSetTable {
@@ -234,21 +235,32 @@ pub(super) fn require_replicable(
     set_name: &str,
     actions: Actions,
 ) -> SqlResult<()> {
+    require_replicable_below(relation, relation.oid, member, set_name, actions)
+}
+
+/// The same for the table, and its partitions from `part` down.
+fn require_replicable_below(
+    relation: &Relation,
+    part: Oid,
+    member: &Member,
+    set_name: &str,
+    actions: Actions,
+) -> SqlResult<()> {
     let filter_columns = match &member.row_filter {
         Some(filter) => row_filter::check(relation.oid, filter)?,
         None => Vec::new(),
     };
     let mut tables = vec![relation.clone()];
     if relation.kind == 'p' && member.include_partitions {
-        tables.extend(relation::leaf_partitions(relation.oid)?);
+        tables.extend(relation::leaf_partitions(part)?);
     }
     if let Some(error) = unlogged(&tables) {
         return Err(error);
     }
-    if !actions.need_key() {
+    let covers_keyless = schema_mode::covers_keyless_tables();
+    if !actions.need_key() || covers_keyless && member.columns.is_none() && member.row_filter.is_none() {
         return Ok(());
     }
-    let covers_keyless = schema_mode::covers_keyless_tables();
     let sends = format!("Set \"{set_name}\" replicates updates or deletes");
     for table in tables {
         if !table.has_identity && !covers_keyless {
@@ -524,27 +536,34 @@ pub(crate) fn repset_remove_table(set_name: &str, relation: Oid) -> SqlResult<bo
 }
 
 /// Rejects a change of a table's definition after which the set could not replicate it. Decoding uses historic
-/// definitions, so a later fix would not help the changes made in between.
+/// definitions, so a later fix would not help the changes made in between. The table may be a partition of a member.
 pub(crate) fn repset_check_table(set_id: i32, relation: Option<Oid>) -> SqlResult<()> {
     let (Some(set), Some(oid)) = (repsets::by_id(set_id)?, relation) else {
         return Ok(());
     };
-    let Some(relation) = relation::by_oid(oid)? else {
-        return Ok(());
-    };
-    let Some(member) = members::member(set.id, oid)? else {
+    for holder in systable::with_ancestors(oid) {
+        if let Some(member) = members::member(set.id, holder)? {
+            check_member(&set, &member, oid)?;
+        }
+    }
+    Ok(())
+}
+
+fn check_member(set: &ReplicationSet, member: &Member, altered: Oid) -> SqlResult<()> {
+    let Some(relation) = relation::by_oid(member.relation)? else {
         return Ok(());
     };
     let checked = match member.columns.clone() {
         Some(columns) => require_columns(&relation, columns).map(drop),
         None => Ok(()),
     };
-    let Err(error) = checked.and_then(|()| require_replicable(&relation, &member, &set.name, set.actions))
+    let Err(error) =
+        checked.and_then(|()| require_replicable_below(&relation, altered, member, &set.name, set.actions))
     else {
         return Ok(());
     };
     // A table that loses its key is moved to the other predefined set when the statement ends.
-    if error.code() != Code::ERRCODE_WRONG_OBJECT_TYPE && ddl::sets::is_about_to_assign(set.id, &member) {
+    if error.code() != Code::ERRCODE_WRONG_OBJECT_TYPE && ddl::sets::is_about_to_assign(set.id, member) {
         return Ok(());
     }
     let (code, hint) = match error.code() {

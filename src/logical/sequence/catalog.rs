@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::logical::catalog::membership::extension_relation;
 use crate::node::identity;
 use crate::pg::error::SqlResult;
-use crate::pg::spi::{Error, execute, read, read_one};
+use crate::pg::spi::{Error, execute, look_up, read, read_one};
 use crate::pg::{held_locks, sequence, server, systable};
 
 /// False without the extension, and on the 0.1.0 catalog.
@@ -72,7 +72,7 @@ fn select(condition: &str, arguments: &[pgrx::datum::DatumWithOid<'_>]) -> Resul
            JOIN pg_type t ON t.oid = s.seqtypid LEFT JOIN ha.sequence_kinds k ON k.relation = c.oid \
           WHERE c.relpersistence <> 't' AND n.nspname <> 'ha' AND {condition} ORDER BY n.nspname, c.relname"
     );
-    read(&query, arguments, |row| {
+    look_up(&query, arguments, |row| {
         Ok(Sequence {
             oid: row.get::<Oid>(1)?.to_u32(),
             name: Name {
@@ -131,12 +131,13 @@ pub(super) fn is_followed(oid: Oid) -> bool {
 }
 
 pub(super) fn by_name(name: &Name) -> Result<Option<Sequence>, Error> {
-    let arguments = [name.schema.as_str().into(), name.name.as_str().into()];
-    Ok(select(
-        "n.nspname = $1::text::name AND c.relname = $2::text::name",
-        &arguments,
-    )?
-    .pop())
+    let found = look_up(
+        "SELECT oid FROM pg_class \
+          WHERE relname = $2::name AND relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = $1::name)",
+        &[name.schema.as_str().into(), name.name.as_str().into()],
+        |row| row.get(1),
+    )?;
+    found.first().map_or(Ok(None), |oid| by_oid(*oid))
 }
 
 /// The sequences on which this transaction holds a lock of this mode.
@@ -182,7 +183,7 @@ impl Sequence {
     }
 
     pub(super) fn columns(&self) -> Result<Vec<Column>, Error> {
-        read(
+        look_up(
             "SELECT c.relation::text, quote_ident(c.column_name), c.bytes, t.relowner \
                FROM ha.sequence_columns c JOIN pg_class t ON t.oid = c.relation \
               WHERE c.sequence = $1::oid::regclass ORDER BY 3, 1, 2",

@@ -3,7 +3,7 @@
 //! The calling node locks the sequences on every group, finds the furthest position, and moves all of them there. No value
 //! is drawn in between, so a conversion under load gives no duplicate.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pg_ha_replication::interleave::{
     self, Claim, NO_STRIDE, NoFreeSlot, Position, Room, Series, Share, Slot,
@@ -24,6 +24,9 @@ use crate::pg::utility::as_extension_owner;
 
 /// How many values a group skips in a slot that may have been another's, if no column shows how far that one got.
 const SKIPPED_IN_REUSED_SLOT: i64 = 1_000_000;
+
+/// The most sequences in one request, so that its timeout suffices for any number of them.
+const BATCH: usize = 200;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -146,14 +149,10 @@ fn convert(wanted: Wanted, kind: Kind) -> SqlResult<()> {
     };
     let wanted = listed().filter(|found| is_asked(found) || has_new_slot && found.series.is_some());
     let names: BTreeSet<Name> = wanted.map(|found| found.name.clone()).collect();
-    let reads = groups.ask(&Request::Read {
-        names: names.iter().cloned().collect(),
-        lock: true,
-    })?;
+    let reads = read_states(&names, true, |request| groups.ask(request))?;
     let (mut changes, mut room) = (Vec::new(), None);
-    for name in &names {
-        let states = states_of(&reads, name);
-        let Some(mut change) = furthest(&states) else {
+    for (name, states) in &reads {
+        let Some(mut change) = furthest(states) else {
             continue;
         };
         if kind == Kind::Local && only.as_ref() == Some(name) {
@@ -161,7 +160,7 @@ fn convert(wanted: Wanted, kind: Kind) -> SqlResult<()> {
         } else if change.series.is_none() {
             for State {
                 sequence, columns, ..
-            } in &states
+            } in states
             {
                 reject_cycle(sequence)?;
                 let series =
@@ -173,7 +172,13 @@ fn convert(wanted: Wanted, kind: Kind) -> SqlResult<()> {
         }
         changes.push(change);
     }
-    groups.ask(&Request::Apply { slots, changes })?;
+    // The slots are stored even if no sequence changes.
+    for changes in changes.chunks(BATCH).chain(changes.is_empty().then_some(&[][..])) {
+        groups.ask(&Request::Apply {
+            slots: slots.clone(),
+            changes: changes.to_vec(),
+        })?;
+    }
     groups.commit()?;
     if let (Some(name), Some(room)) = (only, room) {
         let message = format!(
@@ -194,13 +199,27 @@ fn claim(list: &Response, by_id: bool) -> Option<Claim<'_>> {
     })
 }
 
-fn states_of<'a>(reads: &'a [Response], name: &Name) -> Vec<&'a State> {
-    let states = reads.iter().flat_map(|read| &read.states);
-    states.filter(|state| state.sequence.name == *name).collect()
+/// The state of each sequence on the groups that `ask` reaches.
+fn read_states(
+    names: &BTreeSet<Name>,
+    lock: bool,
+    mut ask: impl FnMut(&Request) -> SqlResult<Vec<Response>>,
+) -> SqlResult<BTreeMap<Name, Vec<State>>> {
+    let mut states: BTreeMap<Name, Vec<State>> = BTreeMap::new();
+    for names in Vec::from_iter(names.iter().cloned()).chunks(BATCH) {
+        let reads = ask(&Request::Read {
+            names: names.to_vec(),
+            lock,
+        })?;
+        for state in reads.into_iter().flat_map(|read| read.states) {
+            states.entry(state.sequence.name.clone()).or_default().push(state);
+        }
+    }
+    Ok(states)
 }
 
 /// The change that moves a sequence to the furthest of these states, and keeps the series that any of them has.
-fn furthest(states: &[&State]) -> Option<Change> {
+fn furthest(states: &[State]) -> Option<Change> {
     let first = &states.first()?.sequence;
     let positions = states.iter().map(|state| state.position);
     Some(Change {
@@ -331,7 +350,7 @@ fn no_free_slot(error: NoFreeSlot) -> Report {
 }
 
 /// The peers' sequences, and the slots with one for `joiner`. None if the cluster has no slots.
-fn plan_join(peers: &mut [Peer], joiner: &str) -> SqlResult<Option<(Vec<Response>, Vec<Slot>)>> {
+fn plan_join(peers: &mut [&mut Peer], joiner: &str) -> SqlResult<Option<(Vec<Response>, Vec<Slot>)>> {
     let mut lists: Vec<Response> = Vec::new();
     for peer in peers {
         if peer.offers::<Request>()? {
@@ -355,13 +374,13 @@ fn plan_join(peers: &mut [Peer], joiner: &str) -> SqlResult<Option<(Vec<Response
 }
 
 /// Fails if the groups of these primaries leave no slot for another one. Changes nothing.
-pub(crate) fn check_free_slot(peers: &mut [Peer]) -> SqlResult<()> {
+pub(crate) fn check_free_slot(peers: &mut [&mut Peer]) -> SqlResult<()> {
     plan_join(peers, "").map(drop)
 }
 
 /// On a joining node that has its data: takes a slot, and moves the sequences that are interleaved on the peers beyond all
 /// their values. `peers` are the primaries of all other groups. No other node may join meanwhile.
-pub(crate) fn join(peers: &mut [Peer]) -> SqlResult<()> {
+pub(crate) fn join(peers: &mut [&mut Peer]) -> SqlResult<()> {
     as_extension_owner(|| {
         let joiner = catalog::local_group()?.map(|(_, uid)| uid).unwrap_or_default();
         let Some((lists, slots)) = plan_join(peers, &joiner)? else {
@@ -372,10 +391,6 @@ pub(crate) fn join(peers: &mut [Peer]) -> SqlResult<()> {
             .filter(|found| found.series.is_some() || found.stays_local)
             .map(|found| found.name.clone())
             .collect();
-        let read = Request::Read {
-            names: names.iter().cloned().collect(),
-            lock: false,
-        };
         // A slot is reused only when all have been used.
         let may_be_reused = slots
             .last()
@@ -390,19 +405,18 @@ pub(crate) fn join(peers: &mut [Peer]) -> SqlResult<()> {
                 sequence::lock(found.oid());
             }
         }
-        let mut reads: Vec<Response> = Vec::new();
-        for peer in peers {
+        for peer in peers.iter_mut() {
             peer.call::<_, Response>(&record)?;
-            reads.push(peer.call(&read)?);
         }
+        let reads = read_states(&names, false, |read| {
+            peers.iter_mut().map(|peer| peer.call(read)).collect()
+        })?;
         exchange::perform(&record)?;
         let Some(slot) = catalog::own_slot()? else {
             return Ok(());
         };
-        for name in &names {
-            let (Some(mut change), Some(mut found)) =
-                (furthest(&states_of(&reads, name)), catalog::by_name(name)?)
-            else {
+        for (name, states) in &reads {
+            let (Some(mut change), Some(mut found)) = (furthest(states), catalog::by_name(name)?) else {
                 continue;
             };
             if may_be_reused && change.series.is_some() && found.columns()?.is_empty() {

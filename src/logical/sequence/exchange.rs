@@ -9,7 +9,7 @@ use super::convert;
 use crate::logical::catalog::trust::require_trusted;
 use crate::node::peer::call::Call;
 use crate::pg::error::{Report, SqlResult, sentence};
-use crate::pg::sequence;
+use crate::pg::{sequence, subxact};
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -48,6 +48,21 @@ pub(super) struct State {
     pub(super) columns: Vec<Column>,
 }
 
+impl State {
+    fn read(sequence: Sequence, with_rows: bool) -> SqlResult<State> {
+        let position = sequence.position()?;
+        Ok(State {
+            position: if with_rows {
+                sequence.past_rows(position, None)?
+            } else {
+                position
+            },
+            columns: sequence.columns()?,
+            sequence,
+        })
+    }
+}
+
 impl Call for Request {
     const FUNCTION: &str = "sequence_exchange";
 
@@ -82,22 +97,22 @@ pub(super) fn perform(request: &Request) -> SqlResult<Response> {
             response.sequences = catalog::all()?;
         }
         Request::Read { names, lock } => {
+            let mut found = Vec::new();
             for name in names {
-                let Some(sequence) = catalog::by_name(name)? else {
-                    continue;
-                };
-                let position = if *lock {
-                    sequence::lock(sequence.oid());
-                    sequence.past_rows(sequence.position()?, None)?
-                } else {
-                    sequence.position()?
-                };
-                response.states.push(State {
-                    position,
-                    columns: sequence.columns()?,
-                    sequence,
-                });
+                found.extend(catalog::by_name(name)?);
             }
+            found
+                .iter()
+                .filter(|_| *lock)
+                .for_each(|found| sequence::lock(found.oid()));
+            // Each table and index that is read would keep an entry of the lock table.
+            let read = || {
+                found
+                    .into_iter()
+                    .map(|found| State::read(found, *lock))
+                    .collect::<SqlResult<_>>()
+            };
+            response.states = subxact::run_and_unlock(read)??;
         }
         Request::Apply { slots, changes } => {
             catalog::replace_slots(slots)?;

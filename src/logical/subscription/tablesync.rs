@@ -73,7 +73,7 @@ pub(super) fn request_copies(subscription_id: i32, found: &[NewTable]) -> SqlRes
 }
 
 /// Dumps the schema of the provider's database.
-pub(super) fn dump_schema(dsn: &str) -> SqlResult<String> {
+pub(crate) fn dump_schema(dsn: &str) -> SqlResult<String> {
     schema_dump::dump(dsn).map_err(|error| {
         Report::new(
             Code::ERRCODE_EXTERNAL_ROUTINE_EXCEPTION,

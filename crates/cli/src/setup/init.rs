@@ -74,6 +74,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         check_database(options, &found)?;
     }
     let mut local = Local::plan(common, found, &options.dbname, None, None, Settings::default())?;
+    local.locks = Some(crate::settings::LOCKS);
     let has_workers = options.sharded && coordinator::plan(&mut local, &options.dbname)?;
     if let Some(location) = &options.backup_to {
         backups::check(location, &local.found.path)?;

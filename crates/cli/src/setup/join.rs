@@ -133,7 +133,8 @@ fn create_server<'a>(
     // Another major version works too, but only if the user asks for it.
     let major =
         (common.bindir.is_none() && debian::Cluster::major_in(&found.path).is_none()).then_some(source.major);
-    let local = Local::plan(common, found, &source.database, Some(source), major, inherited)?;
+    let mut local = Local::plan(common, found, &source.database, Some(source), major, inherited)?;
+    local.locks = Some(crate::settings::LOCKS);
     let registered = source.check_newcomer(&local, false)?;
     let networks = source.admit(&local)?;
     let fill = |staging: &Path| {
@@ -225,7 +226,7 @@ pub(super) fn wait_for_join(connection: &Connection) -> Result<()> {
             }
         }
         progress.update(percent.and_then(|percent| percent.parse().ok()), &detail);
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep((started.elapsed() / 20).clamp(POLL_INTERVAL, Duration::from_secs(1)));
     }
 }
 

@@ -221,6 +221,8 @@ pub(super) struct Local<'a> {
     database: String,
     /// Settings for `pg_ha.conf` that do not depend on the configuration files.
     chosen: Settings,
+    /// A further minimum, for a server that founds a group. A standby must keep its primary's value.
+    pub(super) locks: Option<(&'static str, u32)>,
     /// The settings that a new server gets in its `postgresql.conf`.
     inherited: Settings,
     /// Issues the server's certificate, unless the cluster has no authority.
@@ -262,6 +264,7 @@ impl<'a> Local<'a> {
             inherited,
             authority: None,
             citus: None,
+            locks: None,
         };
         local.keep_command_line()?;
         for (name, value) in &options.settings {
@@ -402,7 +405,7 @@ impl<'a> Local<'a> {
         ] {
             settings.set(name, "on");
         }
-        for (name, minimum) in settings::MINIMUMS {
+        for (name, minimum) in settings::MINIMUMS.into_iter().chain(self.locks) {
             if let Some(value) = current(name).and_then(|value| value.parse::<u32>().ok()) {
                 let explicit = self.options.sets(name);
                 settings.set(
