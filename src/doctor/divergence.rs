@@ -7,7 +7,7 @@ use crate::pg::error::SqlResult;
 use crate::pg::spi::read;
 
 pub(super) fn checks() -> SqlResult<Vec<Check>> {
-    let mut checks = vec![delete_triggers()?, unsent_changes()?];
+    let mut checks = vec![unsent_changes()?];
     if schema_mode::covers_keyless_tables() {
         checks.push(skipped_updates()?);
     }
@@ -38,7 +38,7 @@ fn skipped_updates() -> SqlResult<Check> {
     ))
 }
 
-fn delete_triggers() -> SqlResult<Check> {
+pub(super) fn delete_triggers() -> SqlResult<Check> {
     let tables: Vec<String> = read(
         "SELECT DISTINCT c.oid::pg_catalog.regclass::text FROM ha.replication_set_tables m \
           CROSS JOIN LATERAL (SELECT m.relation::oid UNION \

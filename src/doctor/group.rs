@@ -14,6 +14,7 @@ use crate::guc;
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::node::peer::handshake::{FORMAT, invalid};
 use crate::node::prerequisites::{self, Check};
+use crate::pg::bgworker;
 use crate::pg::error::SqlResult;
 use crate::pg::libpq::{FirstValue, InterruptMode};
 use crate::pg::server::in_recovery;
@@ -30,6 +31,9 @@ struct FindingsRequest {
     /// It comes from another database of the same server.
     #[serde(default)]
     database: bool,
+    /// No user has asked, so the checks of every table may wait until they are due.
+    #[serde(default)]
+    periodic: bool,
 }
 
 /// A member's failed checks.
@@ -48,11 +52,11 @@ pub(crate) fn respond(request: &Value) -> SqlResult<Option<Value>> {
     let mut checks = if matches!(membership::load(), Ok(Some(member)) if member.witness.is_some()) {
         vec![prerequisites::state_directory(), runtime::library()]
     } else if asked.database {
-        super::of_database(asked.other_groups)?
+        super::of_database(asked.other_groups, asked.periodic)?
     } else if asked.other_groups {
-        super::checks(Scope::Connections)?
+        super::checks(Scope::Connections, asked.periodic)?
     } else {
-        super::checks(Scope::Server)?
+        super::checks(Scope::Server, asked.periodic)?
     };
     checks.retain(|check| !check.ok);
     Ok(Some(json!({ "findings": checks })))
@@ -80,6 +84,7 @@ fn group_checks(own: &[Check]) -> SqlResult<Vec<Check>> {
     let request = FindingsRequest {
         other_groups: reaches_all(own),
         database: false,
+        periodic: bgworker::is_own(),
     };
     let timeout = guc::connect_timeout() * (1 + 2 * connections(own).count() as u32);
     let mut checks: Vec<Check> = members.iter().filter_map(dsn_check).collect();
@@ -210,6 +215,7 @@ pub(crate) fn explain_failover() -> SqlResult<Vec<CandidateRow>> {
     let request = FindingsRequest {
         other_groups: false,
         database: false,
+        periodic: bgworker::is_own(),
     };
     // For a member that does not respond in time, only its controller's report is used.
     let findings: Vec<(&MemberInfo, Vec<Check>)> = members
@@ -270,6 +276,7 @@ pub(super) fn fetch_from_database(peer: &mut Peer, other_groups: bool) -> SqlRes
         FindingsRequest {
             other_groups,
             database: true,
+            periodic: bgworker::is_own(),
         },
     )?
     .unwrap_or_default())

@@ -19,6 +19,7 @@ mod runtime;
 mod schema;
 mod shard;
 mod slots;
+mod tables;
 mod tls;
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -59,20 +60,23 @@ enum Scope {
 
 /// All checks. On a primary they include the findings of the other members and of the other replicated databases.
 pub(crate) fn doctor() -> SqlResult<Vec<Check>> {
-    let mut checks = of_database(true)?;
+    let mut checks = of_database(true, pg::bgworker::is_own())?;
     checks.extend(databases::findings(&checks)?);
     Ok(checks)
 }
 
 /// The checks of this database. Those of the server and of its group belong to the first database, which always checks the
 /// connections to `other_groups`.
-fn of_database(other_groups: bool) -> SqlResult<Vec<Check>> {
+fn of_database(other_groups: bool, is_periodic: bool) -> SqlResult<Vec<Check>> {
     let is_further = shmem::databases::is_further();
-    let mut checks = checks(if other_groups || !is_further {
-        Scope::Group
-    } else {
-        Scope::Server
-    })?;
+    let mut checks = checks(
+        if other_groups || !is_further {
+            Scope::Group
+        } else {
+            Scope::Server
+        },
+        is_periodic,
+    )?;
     if !is_further {
         checks.extend(group::checks(&checks));
     }
@@ -98,7 +102,7 @@ fn server_checks(subscriptions: &[Subscription], is_witness: bool) -> SqlResult<
 }
 
 /// This server's own checks. A check that is added here and fails on a standby shows on its primary too.
-fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
+fn checks(scope: Scope, is_periodic: bool) -> SqlResult<Vec<Check>> {
     let (subscriptions, is_further) = (subscriptions::all()?, shmem::databases::is_further());
     // A witness has the group's entries, but no data to back up, and it is a member without being a node.
     let is_witness = status::nodes()
@@ -136,6 +140,8 @@ fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
         return Ok(checks);
     };
     checks.push(rules::check_triggers()?);
+    let mut tables = tables::TableChecks::begin(is_periodic);
+    checks.extend(tables.run(|| Ok([divergence::delete_triggers()?]))?);
     checks.extend(divergence::checks()?);
     checks.push(own_dsn(&local));
     checks.extend((!is_further).then(own_clock));
@@ -181,7 +187,7 @@ fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
         checks.extend(large_objects::check()?);
         checks.extend(consistency::checks()?);
         checks.extend(shard::checks()?);
-        checks.extend(schema::checks(scope >= Scope::Connections)?);
+        checks.extend(tables.run(|| schema::checks(scope >= Scope::Connections))?);
         if scope == Scope::Group && !is_further && group::reaches_all(&checks) {
             checks.extend(databases::on_some_groups(&local)?);
         }
@@ -189,8 +195,9 @@ fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
     // The watermarks are kept by the supervisor, which does not run on a standby.
     if !subscriptions.is_empty() && !pg_server::in_recovery() {
         checks.extend(tombstone_checks()?);
-        checks.extend(foreign_keys::check()?);
+        checks.extend(tables.run(foreign_keys::check)?);
     }
+    tables.finish()?;
     Ok(checks)
 }
 

@@ -77,6 +77,8 @@ pub(crate) struct Database {
     pub(crate) has_saved_members: AtomicBool,
     /// When the doctor of another database last checked this one; 0 if that had findings.
     pub(crate) healthy_at: AtomicI64,
+    /// When the periodic doctor next looks at every table.
+    pub(crate) table_checks_due_at: AtomicI64,
     /// Grows with every committed change of the ha.* catalogs.
     pub(crate) catalog_generation: AtomicU64,
     /// The generation that the supervisor has last acted on.

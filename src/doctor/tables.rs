@@ -1,0 +1,59 @@
+//! The schedule of the checks that look at every table or sequence. While they pass, the periodic doctor runs them the less
+//! often the more there are, so that an idle server's CPU use does not grow with its schema.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use crate::node::prerequisites::Check;
+use crate::pg::error::SqlResult;
+use crate::pg::{self, spi};
+use crate::shmem;
+
+/// The pause for each table and sequence, in microseconds.
+const PAUSE: i64 = 250_000;
+
+pub(super) struct TableChecks {
+    are_due: bool,
+    have_passed: bool,
+}
+
+impl TableChecks {
+    pub(super) fn begin(is_periodic: bool) -> TableChecks {
+        let due_at = shmem::database().map_or(0, |database| database.table_checks_due_at.load(Relaxed));
+        TableChecks {
+            are_due: !is_periodic || pg::now() >= due_at,
+            have_passed: true,
+        }
+    }
+
+    /// Runs some of them, if they are due.
+    pub(super) fn run<C: IntoIterator<Item = Check>>(
+        &mut self,
+        checks: impl FnOnce() -> SqlResult<C>,
+    ) -> SqlResult<Vec<Check>> {
+        let checks: Vec<Check> = self
+            .are_due
+            .then(checks)
+            .transpose()?
+            .into_iter()
+            .flatten()
+            .collect();
+        self.have_passed &= checks.iter().all(|check| check.ok);
+        Ok(checks)
+    }
+
+    /// Schedules the next run.
+    pub(super) fn finish(self) -> SqlResult<()> {
+        const COUNT: &str = "SELECT count(*) FROM pg_class \
+                              WHERE relkind IN ('r', 'S') AND oid >= 16384 AND relnamespace <> 'ha'::regnamespace";
+        if let Some(database) = shmem::database().filter(|_| self.are_due) {
+            let relations: i64 = spi::read_one(COUNT, &[], |row| row.get(1))?.unwrap_or(0);
+            let due_at = if self.have_passed {
+                pg::now() + relations * PAUSE
+            } else {
+                0
+            };
+            database.table_checks_due_at.store(due_at, Relaxed);
+        }
+        Ok(())
+    }
+}
