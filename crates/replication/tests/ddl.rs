@@ -43,6 +43,9 @@ struct Group {
     vote: Vote,
     applied: i64,
     ballot: Option<Ballot>,
+    /// Its last attempt, and the answers that it has not counted yet.
+    previous: Option<String>,
+    answers: Vec<(String, Vote)>,
 }
 
 /// Requests arrive late or never, attempts are given up, and each group applies the log at its own pace.
@@ -75,7 +78,12 @@ fn the_lock_has_one_holder_who_knows_all_earlier_ddl() {
                         group: here.to_string(),
                         id: step.to_string(),
                     };
-                    group.ballot = Some(Ballot::new(attempt, count, known(group)));
+                    let mut ballot = Ballot::new(attempt, count, known(group));
+                    if let Some(previous) = group.previous.replace(step.to_string()).filter(|_| step % 2 == 0)
+                    {
+                        ballot.follow(previous);
+                    }
+                    (group.ballot, group.answers) = (Some(ballot), Vec::new());
                 }
                 (1, Some(ballot)) => {
                     given_up.push(ballot.request().attempt.clone());
@@ -104,9 +112,12 @@ fn the_lock_has_one_holder_who_knows_all_earlier_ddl() {
                         let vote = known(&groups[to]).after(&request);
                         groups[to].vote = vote.clone();
                         // A connection has one request at a time, so an answer to an older one is lost.
-                        if let Some(ballot) = groups[from].ballot.as_mut().filter(|b| *b.request() == request)
-                        {
-                            ballot.count(&to.to_string(), vote);
+                        let Group { ballot, answers, .. } = &mut groups[from];
+                        if let Some(ballot) = ballot.as_mut().filter(|b| *b.request() == request) {
+                            answers.push((to.to_string(), vote));
+                            if random(3) > 0 {
+                                ballot.count(std::mem::take(answers));
+                            }
                         }
                     }
                 }

@@ -14,6 +14,7 @@ use super::effects::{Finished, Rows};
 use super::observed::{Access, Observed};
 use super::requirements::{self, Requirement};
 use super::statement::{self, Facts};
+use super::targets::Target;
 use super::{
     ON_EACH_NODE, address, expressions, freeze, lock, privileged, refusal, replay, rerun, roles, rows, sets,
 };
@@ -224,12 +225,18 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
     let mut is_late = false;
     if automatic {
         let held = across_commits.clone().or_else(lock::held);
-        privileged(|| check_requirements(held.as_ref(), &entry, &run, &facts))?;
-    }
-    if automatic && across_commits.is_none() && (commits || !facts.concurrently) {
+        let freezes = across_commits.is_none() && (commits || !facts.concurrently);
         run.needs_freeze = privileged(|| {
-            facts.scope.complete()?;
-            let targets = facts.scope.targets(statement::is_new)?;
+            let mut targets = Vec::new();
+            if freezes {
+                facts.scope.complete()?;
+                targets = facts.scope.targets(statement::is_new)?;
+            }
+            let early = if is_current { &targets[..] } else { &[] };
+            check_requirements(held.as_ref(), &entry, &run, &facts, early)?;
+            if !freezes {
+                return Ok(false);
+            }
             // Late rows can be given the new columns, but a freeze keeps them from existing.
             is_late = facts.only_adds_columns && freeze::misses_a_group(&targets);
             facts.scope.needs_freeze &= !is_late;
@@ -246,20 +253,10 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
         (Some(alter), Some(table)) => unsafe { expressions::mutable_conversions(alter, table) },
         _ => Vec::new(),
     };
-    let depth = FRAMES.with_borrow(Vec::len);
     if across_commits.is_some() {
         CONCURRENT.set(Some(Observed::begin()));
     } else {
-        let frame = Frame {
-            has_replicated_tables: automatic
-                && facts.altered.iter().all(|table| membership::of(*table).is_some()),
-            tables: facts.altered.iter().copied().chain(facts.scope.parent).collect(),
-            needs_freeze: facts.scope.needs_freeze || is_late,
-            observed: Observed::begin(),
-            nested: Vec::new(),
-        };
-        FRAMES.with_borrow_mut(|frames| frames.push(frame));
-        xact::on_abort(move || FRAMES.with_borrow_mut(|frames| frames.truncate(depth)));
+        push_frame(&facts, automatic, is_late);
     }
     let tree = statement.tree();
     Ok(Some(move || {
@@ -292,6 +289,20 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
         entry.action = Action::Run(Box::new(run));
         finish(frame.with_own(entry, rows))
     }))
+}
+
+fn push_frame(facts: &Facts, automatic: bool, is_late: bool) {
+    let frame = Frame {
+        has_replicated_tables: automatic
+            && facts.altered.iter().all(|table| membership::of(*table).is_some()),
+        tables: facts.altered.iter().copied().chain(facts.scope.parent).collect(),
+        needs_freeze: facts.scope.needs_freeze || is_late,
+        observed: Observed::begin(),
+        nested: Vec::new(),
+    };
+    let depth = FRAMES.with_borrow(Vec::len);
+    FRAMES.with_borrow_mut(|frames| frames.push(frame));
+    xact::on_abort(move || FRAMES.with_borrow_mut(|frames| frames.truncate(depth)));
 }
 
 /// Logs statements that have run, or leaves that to the statement that they ran in.
@@ -335,7 +346,14 @@ fn finish(mut all: Vec<Captured>) -> SqlResult<()> {
     Ok(())
 }
 
-fn check_requirements(held: Option<&lock::Held>, entry: &Entry, run: &Run, facts: &Facts) -> SqlResult<()> {
+/// `targets` may be frozen in the same round trip.
+fn check_requirements(
+    held: Option<&lock::Held>,
+    entry: &Entry,
+    run: &Run,
+    facts: &Facts,
+    targets: &[Target],
+) -> SqlResult<()> {
     let Some(held) = held.filter(|held| held.groups > 0) else {
         return Ok(());
     };
@@ -352,6 +370,7 @@ fn check_requirements(held: Option<&lock::Held>, entry: &Entry, run: &Run, facts
             .and_then(server::relation_name)
             .map(Requirement::NoOwnRows),
     );
+    freeze::optimistic::try_freeze(targets, &needed)?;
     requirements::check(held, &entry.tag, needed, &after)
 }
 

@@ -9,6 +9,8 @@
 //! A group's locks stop the changes of a third group too. If that happens, the step is taken back, and the table gets a
 //! *queued* step of its own beforehand, which lets those changes through.
 
+pub(super) mod optimistic;
+
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -41,11 +43,7 @@ thread_local! {
 /// statement of the transaction could then not drain them.
 pub(super) fn freeze(targets: &[Target], required: bool) -> SqlResult<bool> {
     let Some(held) = lock::held() else { return Ok(true) };
-    let is_frozen = |wanted: TableLock| {
-        let mut locks = held.frozen.iter();
-        locks.any(|lock| lock.table == wanted.table && (lock.exclusive || !wanted.exclusive))
-    };
-    let new: Vec<&Target> = targets.iter().filter(|target| !is_frozen(target.lock)).collect();
+    let new = not_frozen(&held, targets);
     links::with(|links| {
         if links.len() < held.groups || !held.frozen.is_empty() && !links.iter().all(Link::is_freezing) {
             return if required {
@@ -84,6 +82,30 @@ pub(super) fn freeze(targets: &[Target], required: bool) -> SqlResult<bool> {
         lock::update(|held| held.needs_freeze |= required && !targets.is_empty());
         Ok(true)
     })
+}
+
+fn not_frozen<'t>(held: &Held, targets: &'t [Target]) -> Vec<&'t Target> {
+    let is_frozen = |wanted: TableLock| {
+        let mut locks = held.frozen.iter();
+        locks.any(|lock| lock.table == wanted.table && (lock.exclusive || !wanted.exclusive))
+    };
+    targets.iter().filter(|target| !is_frozen(target.lock)).collect()
+}
+
+fn frozen(target: &Target) -> FrozenTable {
+    FrozenTable {
+        name: target.name.clone(),
+        exclusive: target.lock.exclusive,
+    }
+}
+
+fn terms(held: &Held, cancel: bool) -> Terms {
+    Terms {
+        group: held.attempt.group.clone(),
+        timeout_ms: guc::ddl_lock_timeout().as_millis() as u64,
+        queued: false,
+        cancel,
+    }
 }
 
 /// Whether a group is down, so that tables which are not frozen yet cannot be.
@@ -147,20 +169,11 @@ fn freeze_all(
             link.ask_until(&request, deadline)?;
         }
     }
-    let frozen = |target: &&Target| FrozenTable {
-        name: target.name.clone(),
-        exclusive: target.lock.exclusive,
-    };
     let mut plan = Plan(targets.iter().map(|target| (frozen(target), false)).collect());
     let mut locks: Vec<TableLock> = targets.iter().map(|target| target.lock).collect();
     let mut widenings = 0;
     loop {
-        let terms = Terms {
-            group: held.attempt.group.clone(),
-            timeout_ms: guc::ddl_lock_timeout().as_millis() as u64,
-            queued: false,
-            cancel: widenings >= MAX_WIDENINGS,
-        };
+        let terms = terms(held, widenings >= MAX_WIDENINGS);
         let mut begun = 0;
         let outcome = links
             .iter_mut()
@@ -207,7 +220,8 @@ fn steps(
         Ok(markers) => markers,
         Err(obstacle) => return Ok(Err(obstacle)),
     };
-    lock_here(locks, &markers, links, deadline)?;
+    await_markers(&markers, links, deadline)?;
+    lock_here(locks, deadline)?;
     markers.insert(held.attempt.group.clone(), waits::write_marker());
     let outcome = drain(markers, terms, links, deadline);
     if !matches!(outcome, Ok(Ok(()))) {
@@ -276,13 +290,8 @@ fn ask_all(
     }
 }
 
-/// Applies the other groups' changes up to their markers, and then locks the tables.
-fn lock_here(
-    locks: &mut [TableLock],
-    markers: &Markers,
-    links: &[Link],
-    deadline: &mut Deadline,
-) -> SqlResult<()> {
+/// Waits until the other groups' changes are applied here up to their markers.
+fn await_markers(markers: &Markers, links: &[Link], deadline: &mut Deadline) -> SqlResult<()> {
     for link in links {
         let is_applied = || waits::is_applied(link.subscription_id, markers[&link.group]);
         while !waits::poll(BLOCKER_CHECK_INTERVAL, is_applied) {
@@ -295,6 +304,10 @@ fn lock_here(
             })?;
         }
     }
+    Ok(())
+}
+
+fn lock_here(locks: &mut [TableLock], deadline: &mut Deadline) -> SqlResult<()> {
     while let Some(busy) = waits::lock_tables(locks, REQUEST_WAIT.min(deadline.left()))? {
         deadline.check(false, || {
             format!(

@@ -41,6 +41,8 @@ pub(crate) struct Link {
     failed_at: Option<Instant>,
     /// The group can store its freeze.
     is_durable: bool,
+    /// The SQL of the next [`Link::run`] is on its way already.
+    is_sent: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -81,6 +83,7 @@ pub(crate) fn with_current<R>(work: impl FnOnce(&mut [Link]) -> SqlResult<R>) ->
             phase,
             failed_at,
             is_durable,
+            is_sent: false,
         });
     }
     LINKS.set(links);
@@ -113,7 +116,33 @@ pub(crate) fn await_everywhere(position: i64) {
     });
 }
 
+fn step_sql(is_freezing: bool) -> &'static str {
+    match is_freezing {
+        true => "RELEASE step; SAVEPOINT step",
+        false => "BEGIN ISOLATION LEVEL READ COMMITTED; SAVEPOINT step",
+    }
+}
+
+/// Starts a step of the freeze with a request, in all groups at once. They must be [`Link::is_ready`].
+pub(super) fn begin_steps(links: &mut [Link], is_freezing: bool, request: &Request) -> Vec<SqlResult<Reply>> {
+    let sql = format!("{}; {}", step_sql(is_freezing), request.statement());
+    for link in links.iter_mut() {
+        link.phase = Phase::Freezing;
+        link.send_sql(&sql);
+    }
+    links.iter_mut().map(|link| link.reply_to(&sql)).collect()
+}
+
 impl Link {
+    pub(super) fn is_distant(&self) -> bool {
+        self.peer.as_ref().is_some_and(Peer::is_distant)
+    }
+
+    /// Whether it is connected, and in a freeze or not.
+    pub(super) fn is_ready(&self, is_freezing: bool) -> bool {
+        self.peer.is_some() && self.phase == if is_freezing { Phase::Freezing } else { Phase::Idle }
+    }
+
     pub(super) fn has_failed_recently(&self) -> bool {
         self.failed_at.is_some_and(|at| at.elapsed() < RETRY_INTERVAL)
     }
@@ -178,7 +207,11 @@ impl Link {
                 Some(peer) => peer,
                 None => self.connect()?,
             };
-            let outcome = peer.simple_within(sql, guc::connect_timeout() + REQUEST_WAIT);
+            let limit = guc::connect_timeout() + REQUEST_WAIT;
+            let outcome = match std::mem::take(&mut self.is_sent) {
+                true => peer.finish(limit),
+                false => peer.simple_within(sql, limit),
+            };
             match outcome {
                 Ok(rows) => {
                     (self.peer, self.failed_at) = (Some(peer), None);
@@ -198,8 +231,23 @@ impl Link {
         }
     }
 
+    /// Sends the SQL of the next [`Self::run`] in advance, if there is a connection, so that all groups work at once.
+    fn send_sql(&mut self, sql: &str) {
+        self.is_sent =
+            self.phase != Phase::Holding && self.peer.as_mut().is_some_and(|peer| peer.send(sql).is_ok());
+    }
+
+    /// Sends a request in advance. [`Self::ask`] with the same request must follow.
+    pub(super) fn send(&mut self, request: &Request) {
+        self.send_sql(&request.statement());
+    }
+
     pub(crate) fn ask(&mut self, request: &Request) -> SqlResult<Reply> {
-        let reply = self.run(&request.statement())?.unwrap_or_default();
+        self.reply_to(&request.statement())
+    }
+
+    fn reply_to(&mut self, sql: &str) -> SqlResult<Reply> {
+        let reply = self.run(sql)?.unwrap_or_default();
         let reply = serde_json::from_str(&reply).map_err(Request::invalid)?;
         if let Reply::Frozen { durable, .. } = reply {
             self.is_durable = durable;
@@ -229,10 +277,7 @@ impl Link {
 
     /// Starts a step of the freeze that [`Self::undo_step`] can take back.
     pub(super) fn begin_step(&mut self) -> SqlResult<()> {
-        self.run(match self.is_freezing() {
-            true => "RELEASE step; SAVEPOINT step",
-            false => "BEGIN ISOLATION LEVEL READ COMMITTED; SAVEPOINT step",
-        })?;
+        self.run(step_sql(self.is_freezing()))?;
         self.phase = Phase::Freezing;
         Ok(())
     }
@@ -243,11 +288,31 @@ impl Link {
         }
     }
 
+    /// Takes back all steps.
+    pub(super) fn thaw(&mut self) {
+        match self.is_freezing() && self.run("ROLLBACK").is_ok() {
+            true => self.phase = Phase::Idle,
+            false => self.close(),
+        }
+    }
+
+    fn keep_sql(&self, keep: Option<&Request>) -> Option<String> {
+        let keep = keep.filter(|_| self.is_freezing() && self.is_durable)?;
+        Some(format!("{}; COMMIT", keep.statement()))
+    }
+
+    /// Sends the request of [`Self::hand_over`] in advance.
+    pub(super) fn send_keep(&mut self, keep: Option<&Request>) {
+        if let Some(sql) = self.keep_sql(keep) {
+            self.send_sql(&sql);
+        }
+    }
+
     /// Leaves it to the other group to end the freeze. Returns false if that has ended already. `keep` stores it first,
     /// where the group can do that.
     pub(super) fn hand_over(&mut self, hold: &Request, keep: Option<&Request>) -> bool {
-        if let Some(keep) = keep.filter(|_| self.is_freezing() && self.is_durable) {
-            let is_kept = self.run(&format!("{}; COMMIT", keep.statement())).is_ok();
+        if let Some(sql) = self.keep_sql(keep) {
+            let is_kept = self.run(&sql).is_ok();
             match is_kept {
                 true => self.phase = Phase::Idle,
                 false => self.close(),

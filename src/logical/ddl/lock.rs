@@ -45,6 +45,8 @@ pub(crate) struct Held {
 
 thread_local! {
     static HELD: RefCell<Option<Held>> = const { RefCell::new(None) };
+    /// The id of this session's last attempt that took the lock.
+    static PREVIOUS: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
 pub(super) fn held() -> Option<Held> {
@@ -91,6 +93,7 @@ pub(super) fn resume(held: Held) {
 fn attach(held: Held) {
     let id = held.attempt.id.clone();
     HELD.set(Some(held));
+    PREVIOUS.set(Some(id.clone()));
     xact::before_commit(before_commit);
     xact::after_commit(|| HELD.set(None));
     xact::on_abort(move || {
@@ -153,6 +156,9 @@ fn try_once(
         return Ok(Err(obstacle));
     }
     let mut ballot = Ballot::new(attempt.clone(), links.len() + 1, ddl_log::vote());
+    if let Some(previous) = PREVIOUS.take() {
+        ballot.follow(previous);
+    }
     let votes = ask_for_votes(&mut ballot, links);
     let mut position = ballot.request().position;
     let outcome = match votes {
@@ -186,16 +192,24 @@ fn ask_for_votes(ballot: &mut Ballot, links: &mut [Link]) -> SqlResult<Option<St
     let mut busy = None;
     for _ in 0..Ballot::ROUNDS {
         let known_ended = ballot.request().ended.len();
-        for link in links.iter_mut() {
-            let has_failed = failures.iter().any(|(group, _)| *group == link.group);
-            if has_failed || ballot.is_won() && link.has_failed_recently() {
+        let has_failed = |link: &Link| failures.iter().any(|(group, _)| *group == link.group);
+        let mut left: Vec<&mut Link> = links.iter_mut().filter(|link| !has_failed(link)).collect();
+        // Healthy groups are asked together, and each of the others only if its vote is needed.
+        for asked in left.chunk_by_mut(|one, next| !one.has_failed_recently() && !next.has_failed_recently())
+        {
+            if ballot.is_won() && asked[0].has_failed_recently() {
                 continue;
             }
-            match link.ask(&Request::Vote(ballot.request().clone())) {
-                Ok(Reply::Vote(vote)) => ballot.count(&link.group, vote),
-                Ok(_) => busy = Some(link.group.clone()),
-                Err(error) => failures.push((link.group.clone(), error)),
+            let (request, mut votes) = (Request::Vote(ballot.request().clone()), Vec::new());
+            asked.iter_mut().for_each(|link| link.send(&request));
+            for link in asked {
+                match link.ask(&request) {
+                    Ok(Reply::Vote(vote)) => votes.push((link.group.clone(), vote)),
+                    Ok(_) => busy = Some(link.group.clone()),
+                    Err(error) => failures.push((link.group.clone(), error)),
+                }
             }
+            ballot.count(votes);
         }
         // A winner also takes over the votes of ended attempts. Their groups may be down when the next one needs them.
         if busy.is_some() || ballot.is_won() && ballot.request().ended.len() == known_ended {
@@ -271,6 +285,7 @@ fn before_commit() -> SqlResult<()> {
         timeout_ms: guc::ddl_lock_timeout().as_millis() as u64,
     };
     let frozen = links::with(|links| {
+        links.iter_mut().for_each(|link| link.send_keep(keep.as_ref()));
         links
             .iter_mut()
             .map(|link| link.hand_over(&hold, keep.as_ref()))

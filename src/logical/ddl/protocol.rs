@@ -54,6 +54,9 @@ pub(crate) enum Request {
     AwaitOthers(Vec<Dependency>),
     /// Fails unless the group has consistency levels, and can have these tables strict, if any are named.
     Consistency(Option<Vec<TableName>>),
+    /// Serves these in order, for as long as they succeed. Answered by the reply that stops it, or else by the last
+    /// [`Reply::Frozen`]. Release 0.2.0 does not know it.
+    Batch(Vec<Request>),
 }
 
 /// How a step of a freeze is done. Release 0.2.0 neither sends nor reads it.

@@ -344,15 +344,10 @@ pub(super) fn outdated_providers() -> SqlResult<Vec<i32>> {
 pub(super) fn check(
     held: &Held,
     tag: &str,
-    mut requirements: Vec<Requirement>,
+    requirements: Vec<Requirement>,
     after: &[Dependency],
 ) -> SqlResult<()> {
-    CONFIRMED.with_borrow_mut(|(attempt, confirmed)| {
-        if *attempt != held.attempt.id {
-            (*attempt, *confirmed) = (held.attempt.id.clone(), Vec::new());
-        }
-        requirements.retain(|requirement| !confirmed.contains(requirement));
-    });
+    let requirements = unconfirmed(held, requirements);
     if requirements.is_empty() {
         return Ok(());
     }
@@ -378,8 +373,23 @@ pub(super) fn check(
         }
         Ok(())
     })?;
-    CONFIRMED.with_borrow_mut(|(_, confirmed)| confirmed.extend(requirements));
+    confirm(requirements);
     Ok(())
+}
+
+/// Those that the other groups have not confirmed during this attempt.
+pub(super) fn unconfirmed(held: &Held, mut requirements: Vec<Requirement>) -> Vec<Requirement> {
+    CONFIRMED.with_borrow_mut(|(attempt, confirmed)| {
+        if *attempt != held.attempt.id {
+            (*attempt, *confirmed) = (held.attempt.id.clone(), Vec::new());
+        }
+        requirements.retain(|requirement| !confirmed.contains(requirement));
+    });
+    requirements
+}
+
+pub(super) fn confirm(requirements: Vec<Requirement>) {
+    CONFIRMED.with_borrow_mut(|(_, confirmed)| confirmed.extend(requirements));
 }
 
 fn first_unmet(link: &mut Link, request: &Request) -> SqlResult<Option<Requirement>> {

@@ -55,7 +55,20 @@ pub(crate) fn serve(request: Request) -> SqlResult<Reply> {
         }
         Request::End => Ok(repeat_end()),
         Request::Entries { after } => entries(after),
+        Request::Batch(requests) => batch(requests),
     }
+}
+
+fn batch(requests: Vec<Request>) -> SqlResult<Reply> {
+    let mut result = Reply::Done;
+    for request in requests {
+        match bgworker::with_latest_snapshot(|| serve(request))? {
+            Reply::Done => {}
+            frozen @ Reply::Frozen { .. } => result = frozen,
+            obstacle => return Ok(obstacle),
+        }
+    }
+    Ok(result)
 }
 
 /// The message follows the commit of every attempt so far, and so proves to a subscriber that its freeze is over.

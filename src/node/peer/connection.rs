@@ -1,6 +1,6 @@
 //! A connection to another node, from a session: every wait has a deadline, no message holds a password.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use pg_ha_model::conninfo::{self, Conninfo, ConninfoError};
 
@@ -53,6 +53,8 @@ pub(crate) struct Peer {
     name: String,
     secrets: Vec<String>,
     timeout: Duration,
+    /// The shortest time that a query has taken.
+    round_trip: Duration,
 }
 
 /// Connection options that would change what the connection is.
@@ -129,6 +131,7 @@ impl Peer {
             name,
             secrets,
             timeout,
+            round_trip: Duration::MAX,
         };
         // No lock on the peer is waited for longer than this session waits for the answer. (Making a slot waits on
         // locks for as long as transactions run there; that wait has its own deadline.)
@@ -164,7 +167,9 @@ impl Peer {
 
     /// As [`Peer::simple`], with an explicit timeout.
     pub(crate) fn simple_within(&mut self, sql: &str, timeout: Duration) -> Result<Rows, PeerError> {
+        let sent = Instant::now();
         let result = self.connection.simple(sql, timeout);
+        self.round_trip = self.round_trip.min(sent.elapsed());
         result.map_err(|error| describe(error, self.name.clone(), &self.secrets))
     }
 
@@ -178,6 +183,11 @@ impl Peer {
     pub(crate) fn finish(&mut self, timeout: Duration) -> Result<Rows, PeerError> {
         let result = self.connection.finish(timeout);
         result.map_err(|error| describe(error, self.name.clone(), &self.secrets))
+    }
+
+    /// Whether round trips are worth saving.
+    pub(crate) fn is_distant(&self) -> bool {
+        self.round_trip >= libpq::DISTANT
     }
 
     pub(crate) fn socket(&self) -> Option<std::os::fd::BorrowedFd<'_>> {

@@ -90,22 +90,28 @@ impl Ballot {
         &self.request
     }
 
-    /// Counts the answer of a group.
-    pub fn count(&mut self, group: &str, vote: Vote) {
-        self.request.position = self.request.position.max(vote.position);
-        // Only the attempts that were seen before this answer: the group may start another at any time.
+    /// Names the own group's previous attempt, whose votes may not be free yet. That saves a round.
+    pub fn follow(&mut self, previous: String) {
+        let group = self.request.attempt.group.clone();
+        self.note(Attempt { group, id: previous });
+    }
+
+    /// Counts the answers of groups that were asked at the same time.
+    pub fn count(&mut self, answers: Vec<(String, Vote)>) {
+        // Only the attempts that were seen before the request: a group may start another at any time.
         let (ended, competitors) = self
             .competitors
             .drain(..)
-            .partition(|competitor| competitor.group == group);
+            .partition(|competitor| answers.iter().any(|(group, _)| *group == competitor.group));
         self.competitors = competitors;
         self.request.ended.extend::<Vec<_>>(ended);
-        match vote.holder {
-            Some(holder) if holder != self.request.attempt => self.note(holder),
-            Some(_) if !self.granted.iter().any(|known| known == group) => {
-                self.granted.push(group.to_owned())
+        for (group, vote) in answers {
+            self.request.position = self.request.position.max(vote.position);
+            match vote.holder {
+                Some(holder) if holder != self.request.attempt => self.note(holder),
+                Some(_) if !self.granted.contains(&group) => self.granted.push(group),
+                _ => {}
             }
-            _ => {}
         }
     }
 

@@ -27,7 +27,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     ),
 ];
 
-const SCHEMA: &str = "CREATE TABLE hot (id int PRIMARY KEY, n int); INSERT INTO hot VALUES (1, 0);
+pub(super) const SCHEMA: &str = "CREATE TABLE hot (id int PRIMARY KEY, n int); INSERT INTO hot VALUES (1, 0);
                       CREATE TABLE items (id serial PRIMARY KEY, v int, old int)";
 
 /// It reads the altered table before it writes to it, and meanwhile holds a row that all nodes update.
@@ -48,8 +48,8 @@ const MIGRATIONS: &[&str] = &[
     "DROP TABLE child",
 ];
 
-fn under_load(stage: &Stage) -> Result<()> {
-    let cluster = three(stage, Plan::nodes(3), SCHEMA)?;
+/// Runs the migrations on each of the first `nodes` in turn, while all of them write.
+pub(super) fn migrate_beside_writers(cluster: &Cluster, nodes: usize) -> Result<()> {
     let (stop, commits) = (AtomicBool::new(false), AtomicU64::new(0));
     let write = |number| -> Result<()> {
         let mut session = cluster.node(number)?.session()?;
@@ -65,12 +65,14 @@ fn under_load(stage: &Stage) -> Result<()> {
             wait::until("the writers go on", TIMEOUT, || {
                 Ok(Probe::when(commits.load(Relaxed) >= wanted, "not yet"))
             })?;
-            run(&cluster, index % 3 + 1, migration)?;
+            run(cluster, index % nodes + 1, migration)?;
         }
         Ok(())
     };
     thread::scope(|scope| {
-        let writers = [1, 2, 3].map(|number| scope.spawn(move || write(number)));
+        let writers: Vec<_> = (1..=nodes)
+            .map(|number| scope.spawn(move || write(number)))
+            .collect();
         let migrated = migrate();
         stop.store(true, Relaxed);
         for writer in writers {
@@ -78,10 +80,15 @@ fn under_load(stage: &Stage) -> Result<()> {
         }
         migrated
     })?;
-    all_equal(&cluster)?;
+    all_equal(cluster)?;
     cluster
         .node(2)?
-        .expect("SELECT count(*) FROM items", &commits.load(Relaxed).to_string())?;
+        .expect("SELECT count(*) FROM items", &commits.load(Relaxed).to_string())
+}
+
+fn under_load(stage: &Stage) -> Result<()> {
+    let cluster = three(stage, Plan::nodes(3), SCHEMA)?;
+    migrate_beside_writers(&cluster, 3)?;
     tightening(&cluster)?;
     let start = Instant::now();
     run(&cluster, 1, "ALTER TABLE items ADD last int")?;

@@ -1,11 +1,13 @@
 //! Replicated DDL: statements of every kind, under load, and with nodes that fail.
 
 mod committed;
+mod distant;
 mod faults;
 mod freeze;
 mod keyless;
 mod load;
 mod results;
+mod size;
 mod statements;
 mod support;
 
@@ -15,7 +17,9 @@ use crate::runner::scenario::Scenario;
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     faults::SCENARIOS,
     freeze::SCENARIOS,
+    distant::SCENARIOS,
     load::SCENARIOS,
+    size::SCENARIOS,
     keyless::SCENARIOS,
     committed::SCENARIOS,
     results::SCENARIOS,

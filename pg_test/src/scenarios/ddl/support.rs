@@ -34,7 +34,8 @@ fn contents(node: &Node, database: &str) -> Result<String> {
     let rows = "SELECT relation::text, set_id, xpath('//s/text()', query_to_xml(format(
                     'SELECT count(*) || '' '' || coalesce(sum(hashtext(t::text)), 0) AS s FROM %s t', relation),
                     false, false, '')) FROM ha.replication_set_tables ORDER BY 1, 2";
-    let history = "SELECT ddl_id, at, origin_node, role_name, command FROM ha.ddl_history";
+    // A node that has joined lacks the earlier entries.
+    let history = "SELECT ddl_id, at, origin_node, role_name, command FROM ha.ddl_history WHERE command !~ '^join of node'";
     let mut all: Vec<String> = lines.map(str::to_owned).collect();
     for query in [rows, history] {
         all.extend(node.rows(query)?.chunks(1).map(sql::show));
