@@ -31,6 +31,8 @@ pub enum Request {
     Describe,
     /// Returns an [`Inventory`].
     Inventory,
+    /// Returns the output of pg_dump for the schema. Only for a group with [`Description::dumps_schema`].
+    Schema,
     /// Returns the write sets with their tokens and tables. Only for a group with [`Description::has_write_sets`].
     WriteSets,
     /// Applies the move of a token that a parted group has not made, or has not sent here.
@@ -111,6 +113,7 @@ pub struct Description {
     pub group: Group,
     pub server_version: u32,
     pub has_write_sets: bool,
+    pub dumps_schema: bool,
     /// The name of its [`crate::step::Step`], if it has ever joined or parted.
     pub step: Option<String>,
     /// The group that it has moved its clients to.

@@ -2,6 +2,8 @@
 //!
 //! The worker is in no transaction while the nodes scan, so it holds no snapshot.
 
+use std::collections::BTreeMap;
+
 use pg_ha_join::step::is_transient;
 use pg_ha_model::text::count;
 use pg_ha_replication::compare::BACKGROUND_READS;
@@ -10,9 +12,9 @@ use serde_json::json;
 
 use super::cluster::{Cluster, LOCAL, Reach};
 use super::comparison::Comparison;
-use super::foreign_keys;
 use super::progress::Purpose;
 use super::results::{self, Outcome};
+use super::{foreign_keys, small_tables};
 use crate::logical::catalog::membership::extension_relation;
 use crate::node::events::{self, Severity};
 use crate::pg::error::{Report, SqlResult, sqlstate_text};
@@ -109,15 +111,27 @@ fn compare_with(provider: &Provider, purpose: Purpose) -> SqlResult<()> {
         bgworker::read(|| -> SqlResult<_> { Ok((Cluster::connect(reach, purpose)?, spi::now_text()?)) })?;
     let other = cluster.number_of(&provider.name)?;
     let tables = cluster.tables_of_sets(other, &provider.sets)?;
-    let mut filtered = 0;
+    let (mut filtered, mut equal, mut batches) = (0, BTreeMap::new(), tables.chunks(small_tables::BATCH));
     for (done, table) in tables.iter().enumerate() {
         bgworker::handle_interrupts(0);
         if purpose == Purpose::Join && !guc::compare_on_join() {
             return Ok(());
         }
         cluster.progress.set_tables(done, tables.len());
+        if done % small_tables::BATCH == 0 {
+            equal =
+                small_tables::equal_among(&mut cluster, batches.next().unwrap_or_default(), [LOCAL, other])?;
+            results::record(
+                &mut cluster,
+                other,
+                equal.iter().map(|(table, found)| (table, &found.outcome)),
+            )?;
+        }
+        if equal.contains_key(table) {
+            continue;
+        }
         match compare_or_explain(&mut cluster, other, table)? {
-            Some(outcome) => results::record(&mut cluster, other, table, &outcome)?,
+            Some(outcome) => results::record(&mut cluster, other, [(table, &outcome)])?,
             None => filtered += 1,
         }
     }

@@ -100,14 +100,23 @@ fn number<T: std::str::FromStr>(value: Option<Option<String>>) -> Option<T> {
 impl Comparison {
     /// Checks that both groups have the table, with the same columns and key.
     pub(super) fn prepare(cluster: &mut Cluster, table: &str, groups: [usize; 2]) -> SqlResult<Comparison> {
+        let answers = cluster.query_both(groups, groups.map(|_| Request::Shape.query(table, 1)))?;
+        Comparison::of_shapes(cluster, table, groups, answers.map(FirstValue::value))
+    }
+
+    /// The same, given each group's answer to [`Request::Shape`].
+    pub(super) fn of_shapes(
+        cluster: &Cluster,
+        table: &str,
+        groups: [usize; 2],
+        [one, other]: [Option<String>; 2],
+    ) -> SqlResult<Comparison> {
         let refuse = |code, detail: String| {
             Report::new(code, format!("cannot compare table {table}"))
                 .detail(detail)
                 .hint("See ha.schema_diff(), and give the table the same definition on both nodes.")
         };
-        let [one, other] = cluster.query_both(groups, groups.map(|_| Request::Shape.query(table, 1)))?;
-        let load = |group, answer: Rows| {
-            let json = answer.value();
+        let load = |group, json: Option<String>| {
             let missing = || format!("It does not exist on \"{}\".", cluster.name(group));
             Shape::parse(&json.ok_or_else(|| refuse(Code::ERRCODE_UNDEFINED_TABLE, missing()))?)
         };
@@ -169,6 +178,15 @@ impl Comparison {
             .hint("Compare the filtered rows with a query of your own."))
     }
 
+    pub(super) fn sums_query(&self, cluster: &Cluster, side: usize) -> String {
+        Request::Sums(self.scan(cluster, side)).query(&self.shapes[side].name, 1)
+    }
+
+    /// Finishes the comparison of a table whose sums are equal.
+    pub(super) fn set_equal(&mut self) {
+        self.listings = Some(Default::default());
+    }
+
     /// Opens the listings of the buckets whose sums differ. Both nodes scan at the same time, so their snapshots differ by
     /// little more than the changes in flight, however long the scans take.
     fn open(&self, cluster: &mut Cluster) -> SqlResult<[Listing; 2]> {
@@ -177,8 +195,7 @@ impl Comparison {
         let other = self.groups[usize::from(local != Some(1))];
         cluster.progress.set_table(relation, cluster.origin(other), bytes);
         cluster.progress.set_phase(Phase::Scanning);
-        let queries =
-            [0, 1].map(|side| Request::Sums(self.scan(cluster, side)).query(&self.shapes[side].name, 1));
+        let queries = [0, 1].map(|side| self.sums_query(cluster, side));
         let sums = cluster.query_both(self.groups, queries)?;
         let [one, other] = sums.map(|answer| answer.value().unwrap_or_default());
         let buckets = compare::differing_buckets([&one, &other]).ok_or_else(unreadable)?;

@@ -12,9 +12,10 @@ pub(crate) mod repair;
 pub(crate) mod repair_rows;
 pub(crate) mod results;
 mod shape;
+mod small_tables;
 pub(crate) mod survivors;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use pg_ha_model::sql::quote_literal;
 use pgrx::pg_sys::Oid;
@@ -66,7 +67,7 @@ impl Run {
             }
             if !comparison.for_repair && comparison.shapes.iter().any(|shape| shape.is_replicated) {
                 let (other, table) = (comparison.groups[1], &comparison.shapes[0].name);
-                results::record(&mut self.cluster, other, table, &comparison.outcome)?;
+                results::record(&mut self.cluster, other, [(table, &comparison.outcome)])?;
             }
             self.comparisons.pop_front();
             self.cluster
@@ -103,11 +104,20 @@ pub(crate) fn table_diff(
     let mut comparisons = VecDeque::new();
     for other in others {
         let tables = match &named {
-            Some(name) => BTreeSet::from([name.clone()]),
-            None => cluster.replicated_tables([LOCAL, other])?,
+            Some(name) => vec![name.clone()],
+            None => Vec::from_iter(cluster.replicated_tables([LOCAL, other])?),
         };
+        let mut equal = BTreeMap::new();
+        for batch in tables.chunks(small_tables::BATCH) {
+            equal.append(&mut small_tables::equal_among(
+                &mut cluster,
+                batch,
+                [LOCAL, other],
+            )?);
+        }
         for table in tables {
-            let comparison = Comparison::prepare(&mut cluster, &table, [LOCAL, other])?;
+            let prepare = || Comparison::prepare(&mut cluster, &table, [LOCAL, other]);
+            let comparison = equal.remove(&table).map_or_else(prepare, Ok)?;
             require_privileges(&mut cluster, &comparison, &["SELECT"])?;
             match comparison.reject_filtered() {
                 Ok(()) => comparisons.push_back(comparison),

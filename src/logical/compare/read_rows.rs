@@ -73,9 +73,7 @@ pub(super) fn invalid(detail: String) -> Report {
 
 /// The shape of a local table as JSON, if there is such a table.
 fn shape_json(table: &str) -> SqlResult<Option<String>> {
-    Ok(spi::read_one(&Shape::query(table), &[], |row| {
-        row.get::<String>(1)
-    })?)
+    Ok(spi::look_up(&Shape::query(), &[table.into()], |row| row.get::<String>(1))?.pop())
 }
 
 /// The shape of a local table. The connecting role must have all of `privileges` on it, unless the table is in a
@@ -85,12 +83,13 @@ pub(super) fn permitted_shape(table: &str, privileges: &str, trusted: &str) -> S
     let shape = Shape::parse(&json)?;
     let query = format!(
         "SELECT EXISTS (SELECT FROM ha.replication_set_tables \
-                         WHERE relation = $1 OR relation IN (SELECT relid FROM pg_partition_ancestors($1)) AND include_partitions) \
+                         WHERE relation = ANY ($1::regclass || ARRAY(SELECT pg_partition_ancestors($1))) \
+                           AND (relation = $1 OR include_partitions)) \
                 AND {trusted} \
              OR (SELECT bool_and(has_table_privilege(session_user, $1, p)) FROM unnest(string_to_array($2, ', ')) p)"
     );
     let arguments = [Oid::from(shape.oid).into(), privileges.into()];
-    if spi::read_one(&query, &arguments, |row| row.get::<bool>(1))? != Some(true) {
+    if spi::look_up(&query, &arguments, |row| row.get::<bool>(1))? != [true] {
         return Err(Report::new(
             Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
             format!("permission denied for table {table}"),

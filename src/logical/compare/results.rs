@@ -18,18 +18,28 @@ pub(super) struct Outcome {
     pub(super) error: Option<String>,
 }
 
-/// Stores an outcome. It commits on a connection of its own, because the caller's transaction may be read-only, or go on
+/// Stores outcomes. It commits on a connection of its own, because the caller's transaction may be read-only, or go on
 /// for hours.
-pub(super) fn record(cluster: &mut Cluster, other: usize, table: &str, outcome: &Outcome) -> SqlResult<()> {
-    let call = format!(
-        "SET LOCAL synchronous_commit = off; SELECT ha.compare_record({}, {}, {}, {}, {})",
-        cluster.origin(other),
-        quote_literal(table),
-        outcome.differences,
-        outcome.undecided,
-        outcome.error.as_deref().map_or("NULL".to_owned(), quote_literal)
-    );
-    cluster.query(LOCAL, &call).map(drop)
+pub(super) fn record<'a>(
+    cluster: &mut Cluster,
+    other: usize,
+    outcomes: impl IntoIterator<Item = (&'a String, &'a Outcome)>,
+) -> SqlResult<()> {
+    let call = |(table, outcome): (&String, &Outcome)| {
+        format!(
+            "SELECT ha.compare_record({}, {}, {}, {}, {});",
+            cluster.origin(other),
+            quote_literal(table),
+            outcome.differences,
+            outcome.undecided,
+            outcome.error.as_deref().map_or("NULL".to_owned(), quote_literal)
+        )
+    };
+    let calls: String = outcomes.into_iter().map(call).collect();
+    if !calls.is_empty() {
+        cluster.query(LOCAL, &format!("SET LOCAL synchronous_commit = off; {calls}"))?;
+    }
+    Ok(())
 }
 
 /// The results of the comparisons with one group.

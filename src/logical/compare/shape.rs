@@ -91,8 +91,8 @@ pub(super) fn value_from(object: &str, name: &str, r#type: &str) -> String {
 }
 
 impl Shape {
-    /// The query that returns a table's shape as JSON, or no row.
-    pub(super) fn query(table: &str) -> String {
+    /// The query that returns a table's shape as JSON, or no row. Its parameter is the table's name.
+    pub(super) fn query() -> String {
         const KEY_COLUMNS: &str = "FROM unnest((x.indkey::int2[])[:x.indnkeyatts - 1]) WITH ORDINALITY k (attnum, place) \
                                    JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum = k.attnum";
         // The same choice as that of `row_identity::key_index`, made in SQL because the other node makes it too.
@@ -132,8 +132,7 @@ impl Shape {
                       JOIN pg_opclass o ON o.oid = u.opclass ORDER BY u.n)))::text \
                FROM pg_class c, LATERAL (SELECT coalesce(pg_partition_root(c.oid)::oid, c.oid)) r (oid), \
                     LATERAL (SELECT ARRAY(SELECT c.oid::regclass UNION SELECT relid FROM pg_partition_tree(r.oid))) f (family) \
-              WHERE c.oid = to_regclass({}) AND c.relkind IN ('r', 'p')",
-            quote_literal(table)
+              WHERE c.oid = to_regclass($1) AND c.relkind IN ('r', 'p')"
         )
     }
 

@@ -1,20 +1,25 @@
 //! The contents of the local database, as a join describes, fills and empties it.
 
+use std::time::Duration;
+
 use pg_ha_join::checks::Installation;
-use pg_ha_join::request::{Inventory, UserMapping};
+use pg_ha_join::request::{Inventory, Request, UserMapping};
 use pg_ha_join::roles::{self, Access};
 use pg_ha_replication::dump_script::Part;
 use pgrx::{JsonB, pg_sys};
 use serde::de::DeserializeOwned;
 
 use super::member::{GroupConnection, invalid};
-use crate::logical::catalog::join_state;
 use crate::logical::catalog::repsets::{self, Actions};
 use crate::logical::catalog::sequences::{self, SequenceValue, SetError};
+use crate::logical::catalog::{join_state, schema_mode};
 use crate::logical::large_object::{chunks, storage};
 use crate::logical::repset;
 use crate::logical::repset::tables::{self, NewSetTable};
+use crate::logical::subscription::tablesync;
 use crate::logical::tablesync::{schema_restore, unreplicated};
+use crate::node::local::require_local_node;
+use crate::node::peer::connection::{PeerError, parse_dsn};
 use crate::pg::error::{Report, SqlResult, catch_as_report};
 use crate::pg::utility::as_extension_owner;
 use crate::pg::{run_as, server, session, spi, subxact};
@@ -32,6 +37,37 @@ pub(crate) fn inventory() -> SqlResult<Inventory> {
         locale: Some(locale()?),
         ..query(include_str!("inventory.sql"))?
     })
+}
+
+/// Runs pg_dump on this database. It connects to the address that has accepted this session, since that in the node's DSN
+/// may lead through a distant gateway.
+pub(super) fn dump_schema() -> SqlResult<String> {
+    let mut dsn = parse_dsn(&require_local_node()?.dsn)?;
+    let address: Option<String> = query("SELECT coalesce(to_jsonb(host(inet_server_addr())), 'null')")?;
+    if let Some(address) = address {
+        dsn.set("hostaddr", &address)
+            .and_then(|()| dsn.set("port", &server::port().to_string()))
+            .map_err(PeerError::from)?;
+    }
+    tablesync::dump_schema(&dsn.to_conninfo())
+}
+
+/// Has a distant source run pg_dump, which needs round trips for each object. None if this node must run it: only its own
+/// version may be relied on, and only suspended DDL keeps the dump current until the slot exists.
+pub(super) fn fetch_schema(source: &mut GroupConnection) -> Option<String> {
+    const LONGEST_DUMP: Duration = Duration::from_secs(24 * 3600);
+    let is_same_version = source.about.server_version / 10_000 == server::version_number() / 10_000;
+    if !(source.peer.is_distant()
+        && source.about.dumps_schema
+        && is_same_version
+        && schema_mode::is_automatic())
+    {
+        return None;
+    }
+    let fetched = source.ask_within(&Request::Schema, LONGEST_DUMP);
+    fetched
+        .map_err(|error| error.log_as("pg_ha runs pg_dump here, since the source could not"))
+        .ok()
 }
 
 /// See [`Inventory::locale`].

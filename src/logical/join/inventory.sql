@@ -7,9 +7,10 @@ WITH relations AS (
            EXISTS (SELECT FROM pg_depend d WHERE d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'e')
                AS of_extension,
            ARRAY(SELECT DISTINCT s.set_name
-                   FROM ha.replication_set_tables m JOIN ha.replication_sets s USING (set_id)
+                   FROM (SELECT c.oid UNION ALL SELECT pg_partition_ancestors(c.oid) WHERE c.relispartition) a (holder),
+                        LATERAL (SELECT * FROM ha.replication_set_tables WHERE relation = a.holder OFFSET 0) m
+                   JOIN ha.replication_sets s USING (set_id)
                   WHERE s.replicate_insert
-                    AND m.relation = ANY (c.oid::regclass || ARRAY(SELECT relid FROM pg_partition_ancestors(c.oid)))
                     AND (m.include_partitions OR m.relation = c.oid)) AS sets
       FROM pg_class c
       LEFT JOIN (SELECT relation, filter FROM pg_extension, unnest(extconfig, extcondition) x (relation, filter)) config

@@ -16,6 +16,7 @@ pub(super) fn copy(attempt: &Attempt) -> SqlResult<()> {
         let batch: Vec<LargeObject> = source.ask(&Request::LargeObjects { after })?;
         let Some(last) = batch.last() else {
             source.peer.simple("COMMIT")?;
+            attempt.keep([source]);
             return attempt.finish(|| Ok(()));
         };
         after = last.oid;

@@ -15,7 +15,7 @@ use crate::node::peer::call::Call;
 use crate::node::peer::connection::Peer;
 use crate::node::peer::find_primary::{self, FindPrimaryError};
 use crate::node::peer::groups;
-use crate::node::peer::handshake::Response;
+use crate::node::peer::handshake::{self, Response};
 use crate::pg::error::{Report, SqlResult, code_of_sqlstate, sentence};
 use crate::pg::libpq::{FirstValue, InterruptMode};
 
@@ -127,6 +127,39 @@ impl GroupConnection {
         self.peer.call(request)
     }
 
+    /// A request that may take `more` time than usual.
+    pub(super) fn ask_within<T: DeserializeOwned>(
+        &mut self,
+        request: &Request,
+        more: Duration,
+    ) -> SqlResult<T> {
+        let limit = request_timeout() + more;
+        let sql = format!(
+            "SET LOCAL statement_timeout = {}; {}",
+            limit.as_millis().min(i32::MAX as u128),
+            request.statement()
+        );
+        serde_json::from_str(&self.peer.simple_within(&sql, limit)?.value().unwrap_or_default())
+            .map_err(invalid)
+    }
+
+    /// Makes a connection that was kept as good as a new one, in one round trip. None unless it still leads to the primary.
+    pub(super) fn renew(mut self) -> Option<GroupConnection> {
+        let sql = format!(
+            "SELECT ({}), ({})",
+            handshake::probe_sql(),
+            Request::Describe.statement()
+        );
+        let mut row = self
+            .peer
+            .simple_within(&sql, guc::connect_timeout())
+            .ok()?
+            .pop()?;
+        self.about = serde_json::from_str(&row.pop()??).ok()?;
+        self.response = handshake::parse_response(&row.pop()??).ok()?;
+        self.response.standing.as_ref()?.accepts_writes.then_some(self)
+    }
+
     /// Runs a query that returns one value.
     pub(super) fn value(&mut self, sql: &str, parameters: &[&str]) -> SqlResult<String> {
         let rows = self.peer.query(sql, parameters)?;
@@ -225,10 +258,31 @@ pub(crate) fn learn(nodes: &mut Vec<Node>, newer: &[Node]) {
 
 /// Connects to all groups that take part in a join, beginning with `source`. Updates `nodes` from their answers.
 pub(crate) fn discover(nodes: &mut Vec<Node>, source: &str) -> SqlResult<Vec<GroupConnection>> {
+    discover_with(Vec::new(), nodes, source)
+}
+
+/// Renews the connection to a group if it is among those `kept`, and otherwise makes one.
+pub(super) fn reconnect(
+    kept: &mut Vec<GroupConnection>,
+    nodes: &[Node],
+    group: &str,
+) -> SqlResult<GroupConnection> {
+    let found = kept.iter().position(|member| member.name() == group);
+    found
+        .and_then(|index| kept.swap_remove(index).renew())
+        .map_or_else(|| GroupConnection::connect(nodes, group), Ok)
+}
+
+/// [`discover`], with connections that may be used again.
+pub(super) fn discover_with(
+    mut kept: Vec<GroupConnection>,
+    nodes: &mut Vec<Node>,
+    source: &str,
+) -> SqlResult<Vec<GroupConnection>> {
     let mut members = Vec::new();
     let mut next = Some(source.to_owned());
     while let Some(group) = next {
-        let member = GroupConnection::connect(nodes, &group)?;
+        let member = reconnect(&mut kept, nodes, &group)?;
         learn(nodes, &member.response.nodes);
         members.push(member);
         next = plan::next_group(&descriptions(&members));
@@ -238,6 +292,10 @@ pub(crate) fn discover(nodes: &mut Vec<Node>, source: &str) -> SqlResult<Vec<Gro
 
 pub(crate) fn descriptions(members: &[GroupConnection]) -> Vec<&Description> {
     members.iter().map(|member| &member.about).collect()
+}
+
+pub(super) fn peers(members: &mut [GroupConnection]) -> Vec<&mut Peer> {
+    members.iter_mut().map(|member| &mut member.peer).collect()
 }
 
 pub(crate) fn names(members: &[GroupConnection]) -> Vec<String> {

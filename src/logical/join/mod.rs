@@ -37,7 +37,7 @@ impl From<Finding> for Report {
 
 /// Subscribes to a group, in a transaction that has not written yet. `copy` asks for its schema and rows.
 pub(crate) fn subscribe(
-    provider: &GroupConnection,
+    provider: &mut GroupConnection,
     sets: &[String],
     copy: bool,
     enabled: bool,
@@ -50,6 +50,7 @@ pub(crate) fn subscribe(
         dsn: provider.dsn.clone(),
         sets: sets.to_vec(),
         synchronize_structure: copy,
+        schema: copy.then(|| contents::fetch_schema(provider)).flatten(),
         synchronize_data: copy,
         forwarded: Vec::new(),
         apply_delay: 0,

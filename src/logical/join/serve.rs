@@ -45,6 +45,7 @@ pub(crate) fn join_request(request: Value) -> SqlResult<Value> {
     match request {
         Request::Describe => json(describe(&local)),
         Request::Inventory => json(contents::inventory()),
+        Request::Schema => json(contents::dump_schema()),
         Request::WriteSets => json(write_sets::state()),
         Request::ReceiveToken {
             write_set,
@@ -111,6 +112,8 @@ fn describe(local: &Node) -> SqlResult<Description> {
         group: local.as_group(),
         server_version: server::version_number(),
         has_write_sets: !write_sets::latest().is_empty(),
+        // JSON cannot carry all text of other encodings.
+        dumps_schema: server::encoding() == "UTF8",
         moved_to: move_clients::moved_to(),
         capacity: capacity::read()?,
         ..contents::query(include_str!("describe.sql"))?
@@ -238,7 +241,7 @@ fn subscribe(local: &Node, group: &str, sets: &[String]) -> SqlResult<()> {
     describe(local)?.require_turn(group)?;
     if subscription_to(group)?.is_none() {
         join::subscribe(
-            &GroupConnection::connect(&catalog::all()?, group)?,
+            &mut GroupConnection::connect(&catalog::all()?, group)?,
             sets,
             false,
             true,

@@ -157,9 +157,6 @@ fn check(members: &mut [GroupConnection], nodes: &[Node]) -> SqlResult<Vec<Repor
     checks::require_mesh(&described)?;
     checks::require_room(&capacity::read()?, &described)?;
     checks::require_copyable(&contents::installation()?, source, &inventory)?;
-    let connect =
-        |member: &GroupConnection| Peer::connect(&member.dsn, Purpose::Sql, InterruptMode::Interruptible);
-    sequence::check_free_slot(&mut members.iter().map(connect).collect::<Result<Vec<_>, _>>()?)?;
     let takes_part = |group: &String| {
         described
             .iter()
@@ -172,6 +169,7 @@ fn check(members: &mut [GroupConnection], nodes: &[Node]) -> SqlResult<Vec<Repor
     let outside: Vec<String> = groups.filter(|group| !takes_part(group)).collect();
     let mut warnings = checks::warnings(&inventory, &plan::sets_of(source, &described), &outside);
     warnings.extend(checks::other_locale(&contents::locale()?, &inventory));
+    sequence::check_free_slot(&mut member::peers(members))?;
     Ok(warnings.into_iter().map(Report::from).collect())
 }
 

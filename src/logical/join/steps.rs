@@ -52,12 +52,13 @@ pub(super) fn queue(attempt: &Attempt) -> SqlResult<()> {
         }
     }
     // Another node may have finished its join since the first look.
-    let mut members = member::discover(&mut nodes, attempt.source_name())?;
+    let mut members = member::discover_with(members, &mut nodes, attempt.source_name())?;
     if member::names(&members) != groups {
         return Ok(());
     }
     checks::require_mesh(&descriptions(&members))?;
     let position = ddl::suspend(&mut members[0], &name)?;
+    attempt.keep(members);
     attempt.finish(|| {
         position.adopt()?;
         Ok(join_state::set_groups(&groups, &nodes)?)
@@ -65,18 +66,21 @@ pub(super) fn queue(attempt: &Attempt) -> SqlResult<()> {
 }
 
 pub(super) fn roles(attempt: &Attempt) -> SqlResult<()> {
-    let inventory: Inventory = attempt.connect(attempt.source_name())?.ask(&Request::Inventory)?;
+    let mut source = attempt.connect(attempt.source_name())?;
+    let inventory: Inventory = source.ask(&Request::Inventory)?;
+    attempt.keep([source]);
     attempt.finish(|| contents::copy_access(&inventory.access))
 }
 
 pub(super) fn slots(attempt: &Attempt) -> SqlResult<()> {
-    let (here, members) = (attempt.connect_here()?, attempt.connect_all()?);
-    for member in members.iter().skip(1) {
-        if here.about.provider(member.name()).is_none() {
-            let sets = plan::sets_of(&member.about, &descriptions(&members));
-            attempt.commit(|| super::subscribe(member, &sets, false, false))?;
+    let (here, mut members) = (attempt.connect_here()?, attempt.connect_all()?);
+    for index in 1..members.len() {
+        if here.about.provider(members[index].name()).is_none() {
+            let sets = plan::sets_of(&members[index].about, &descriptions(&members));
+            attempt.commit(|| super::subscribe(&mut members[index], &sets, false, false))?;
         }
     }
+    attempt.keep(members.into_iter().chain([here]));
     attempt.finish(|| Ok(()))
 }
 
@@ -103,7 +107,9 @@ pub(super) fn structure(attempt: &Attempt) -> SqlResult<()> {
             &[pgrx::JsonB(parted).into()],
         )?;
         Ok(())
-    })
+    })?;
+    attempt.keep(members);
+    Ok(())
 }
 
 fn subscription_to<'m>(subscriber: &'m GroupConnection, group: &str) -> SqlResult<&'m Provider> {
@@ -127,6 +133,7 @@ pub(super) fn copy(attempt: &Attempt) -> SqlResult<()> {
         let subscription = subscription_to(&here, attempt.source_name())?;
         require_running(here.name(), subscription)?;
         if subscription.pending_copies == 0 {
+            attempt.keep([here]);
             return attempt.finish(|| Ok(()));
         }
         // A copy that waits for another node says why.
@@ -163,7 +170,9 @@ pub(super) fn catch_up(attempt: &Attempt) -> SqlResult<()> {
         }
         Ok(())
     })?;
-    catch_up_with_all(&mut attempt.connect_here()?, &mut attempt.connect_all()?)?;
+    let (mut here, mut members) = (attempt.connect_here()?, attempt.connect_all()?);
+    catch_up_with_all(&mut here, &mut members)?;
+    attempt.keep(members.into_iter().chain([here]));
     attempt.finish(|| Ok(()))
 }
 
@@ -172,6 +181,7 @@ pub(super) fn analyze(attempt: &Attempt) -> SqlResult<()> {
     let inventory: Inventory = source.ask(&Request::Inventory)?;
     // Materialized views may read them.
     attempt.commit(|| contents::copy_unlogged_tables(&source, &inventory))?;
+    attempt.keep([source]);
     for (relation, is_view) in transaction(|| contents::relations_to_analyze(&inventory.populated_views))? {
         // A view that cannot be filled here says so when it is read, and need not hold up the join.
         if let Err(error) = transaction(|| contents::analyze(&relation, is_view)) {
@@ -208,21 +218,23 @@ pub(super) fn subscribe(attempt: &Attempt) -> SqlResult<()> {
             sets: sets.clone(),
         };
         // It may wait for running transactions on both nodes.
-        member.with_timeout(guc::slot_timeout() * 2, |member| member.send(&request))?;
+        member.ask_within::<()>(&request, guc::slot_timeout() * 2)?;
     }
+    attempt.keep(members.into_iter().chain([here]));
     attempt.finish(|| Ok(()))
 }
 
 pub(super) fn sequences(attempt: &Attempt) -> SqlResult<()> {
-    let (mut values, mut peers): (Vec<SequenceValue>, _) = (Vec::new(), Vec::new());
-    for mut member in attempt.connect_all()? {
+    let (mut values, mut members): (Vec<SequenceValue>, _) = (Vec::new(), attempt.connect_all()?);
+    for member in &mut members {
         values.append(&mut member.ask(&Request::Sequences)?);
-        peers.push(member.peer);
     }
     attempt.finish(|| {
         contents::advance_sequences(&values)?;
-        sequence::join(&mut peers)
-    })
+        sequence::join(&mut member::peers(&mut members))
+    })?;
+    attempt.keep(members);
+    Ok(())
 }
 
 pub(super) fn verify(attempt: &Attempt) -> SqlResult<()> {
@@ -255,6 +267,7 @@ pub(super) fn verify(attempt: &Attempt) -> SqlResult<()> {
         .detail("They are in ha.exceptions. The schema may have changed during the join.")
         .hint("Resolve them with ha.exception_retry() or ha.exception_discard(), or cancel the join and start it again."));
     }
+    attempt.keep(members);
     attempt.finish(|| Ok(()))
 }
 

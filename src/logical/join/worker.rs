@@ -3,6 +3,7 @@
 //! It keeps no state of its own. A step's local changes commit together with the next step's name, and its requests to
 //! other groups can be repeated. So the worker resumes after a crash, and on a standby that was promoted.
 
+use std::cell::RefCell;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 use std::time::Duration;
 
@@ -29,6 +30,8 @@ pub(super) struct Attempt {
     pub(super) state: JoinState,
     /// The node that created the local group.
     pub(super) local: Node,
+    /// Idle connections of earlier steps. A new one costs up to ten round trips.
+    kept: RefCell<Vec<GroupConnection>>,
 }
 
 impl Attempt {
@@ -37,7 +40,11 @@ impl Attempt {
             return Ok(None);
         };
         member::learn(&mut state.nodes, &catalog::all()?);
-        Ok(state.step.needs_worker().then_some(Attempt { state, local }))
+        Ok(state.step.needs_worker().then_some(Attempt {
+            state,
+            local,
+            kept: RefCell::default(),
+        }))
     }
 
     pub(super) fn applicant(&self) -> Applicant {
@@ -59,7 +66,12 @@ impl Attempt {
     }
 
     pub(super) fn connect(&self, group: &str) -> SqlResult<GroupConnection> {
-        GroupConnection::connect(&self.state.nodes, group)
+        member::reconnect(&mut self.kept.borrow_mut(), &self.state.nodes, group)
+    }
+
+    /// Keeps connections for the next steps. They must be in no transaction.
+    pub(super) fn keep(&self, connections: impl IntoIterator<Item = GroupConnection>) {
+        self.kept.borrow_mut().extend(connections);
     }
 
     /// This node, for requests like those to the others.
@@ -122,12 +134,13 @@ pub(crate) fn run() {
     bgworker::at_exit(clear_pid, 0);
     bgworker::connect(local.database_oid);
     let (mut attempts, mut last_logged) = (Attempts::default(), LastLogged::default());
-    let mut last_step = None;
+    let (mut last_step, mut kept) = (None, Vec::new());
     loop {
         bgworker::handle_interrupts(0);
         let Ok(Some(attempt)) = transaction(|| Attempt::begin(local.origin_id.cast_signed())) else {
             bgworker::exit(0)
         };
+        attempt.keep(kept.drain(..));
         let step = attempt.state.step;
         let is_repeated = last_step.replace(step) == Some(step);
         let outcome = bgworker::catch(|| perform(&attempt))
@@ -139,6 +152,7 @@ pub(crate) fn run() {
         };
         match outcome {
             Ok(()) => {
+                kept = attempt.kept.take();
                 attempts = Attempts::default();
                 last_logged.clear();
                 if attempt.state.error.is_some() {
