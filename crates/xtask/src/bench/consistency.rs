@@ -7,57 +7,20 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use testkit::group::literal;
-use testkit::proxy::{Link, Proxy};
 
-use super::cluster::{join_at, seconds, start};
-use super::kind::Kind;
+use super::cluster::seconds;
+use super::region::{DISTANCE, Region};
 use super::report::{self, Page, Section, median};
 use super::session::Session;
 use super::verdict::{HEADER, Row, Samples, Target};
 use super::{DATABASE, LIMIT, Site};
 use crate::console::Step;
-use crate::instance::Instance;
 use crate::process;
 
-const DISTANCE: Duration = Duration::from_millis(80);
 const SECONDS: usize = 10;
 const STATEMENTS: usize = 20;
 /// Longer than a group keeps a token that it has just received.
 const IDLE: Duration = Duration::from_millis(300);
-
-/// A group of one, and the link over which the other group reaches it.
-struct Region {
-    server: Instance,
-    link: Option<Proxy>,
-}
-
-impl Region {
-    fn start(site: &Site<'_>, name: &str, round_trip: Duration) -> Result<Region> {
-        let server = start(site, Kind::PgHa, name)?;
-        let link = Link {
-            latency: round_trip / 2,
-            bytes_per_second: u64::MAX,
-        };
-        let link = (!round_trip.is_zero()).then(|| Proxy::start(server.port, link));
-        Ok(Region {
-            link: link.transpose()?,
-            server,
-        })
-    }
-
-    fn near(&self) -> String {
-        self.server.dsn(DATABASE)
-    }
-
-    fn far(&self) -> String {
-        let port = self.link.as_ref().map_or(self.server.port, |link| link.port);
-        format!("{} port={port}", self.near())
-    }
-
-    fn sql(&self, sql: &str) -> Result<String> {
-        self.server.sql(DATABASE, sql)
-    }
-}
 
 /// A run of pgbench's TPC-B that logs each transaction.
 struct Load<'a> {
@@ -86,12 +49,8 @@ impl<'a> Pair<'a> {
         first.sql(
             "CREATE TABLE written (id bigserial PRIMARY KEY); CREATE TABLE other (id integer PRIMARY KEY)",
         )?;
-        first.sql(&format!(
-            "SELECT ha.cluster_create('{}', {})",
-            first.server.name,
-            literal(&first.far())
-        ))?;
-        join_at(&second.server, &second.far(), &first.far())?;
+        first.create_cluster()?;
+        second.join(&first)?;
         Ok(Pair {
             site,
             regions: [first, second],

@@ -7,23 +7,29 @@ mod compare;
 mod consistency;
 mod copy;
 mod cpu;
+mod distance;
 mod drain;
 mod failover;
 mod idle;
 mod kind;
 mod large;
 mod latency;
+mod managed;
 mod memory;
 mod mesh;
 mod overhead;
 mod pair;
+mod product;
+mod region;
 mod replication;
 mod report;
 mod router;
 mod session;
 mod sharding;
 mod site;
+mod size;
 mod targets;
+mod traffic;
 mod usage;
 mod verdict;
 
@@ -52,7 +58,7 @@ const TARGETS: &str = "targets";
 type Part = fn(&Site<'_>, &BenchArguments) -> Result<Section>;
 
 /// The parts that set up their own servers for one table.
-const STANDALONE: [(&str, Part); 10] = [
+const STANDALONE: [(&str, Part); 15] = [
     ("failover", |site, arguments| {
         failover::run(site, arguments.only.as_deref(), arguments.jobs.unwrap_or(1))
     }),
@@ -67,6 +73,11 @@ const STANDALONE: [(&str, Part); 10] = [
     ("backup", |site, _| backup::run(site)),
     ("cluster", |site, _| cluster::run(site)),
     ("consistency", |site, _| consistency::run(site)),
+    ("size", |site, _| size::run(site)),
+    ("distance", |site, _| distance::run(site)),
+    ("traffic", |site, _| traffic::run(site)),
+    ("sysbench", |site, _| product::sysbench(site)),
+    ("lease", |site, _| product::lease(site)),
     ("sharding", |site, _| sharding::against_patroni(site)),
     ("shard_growth", |site, _| sharding::growth(site)),
     ("compare", |site, _| {

@@ -64,6 +64,8 @@ pub(super) enum Page {
     Consistency,
     Backup,
     Sharding,
+    Scale,
+    Product,
 }
 
 impl Page {
@@ -76,6 +78,8 @@ impl Page {
             Self::Cluster => "docs/benchmarks/cluster.md",
             Self::Consistency => "docs/benchmarks/consistency.md",
             Self::Backup => "docs/benchmarks/backup.md",
+            Self::Scale => "docs/benchmarks/scale.md",
+            Self::Product => "docs/benchmarks/product.md",
             Self::Sharding => "docs/benchmarks/sharding.md",
         }
     }

@@ -1,6 +1,6 @@
 //! Rows that put a figure of pg_ha beside its peer's and say whether it meets its target.
 
-use super::report::median;
+use super::report::{Page, Section, median, strings};
 
 pub(super) const HEADER: [&str; 7] = [
     "work",
@@ -24,6 +24,13 @@ impl Samples {
     pub(super) fn once([theirs, ours]: [f64; 2]) -> Self {
         Self {
             theirs: vec![theirs],
+            ours: vec![ours],
+        }
+    }
+
+    pub(super) fn alone(ours: f64) -> Self {
+        Self {
+            theirs: Vec::new(),
             ours: vec![ours],
         }
     }
@@ -121,6 +128,20 @@ impl Row {
             list(&self.samples.theirs),
             list(&self.samples.ours)
         )
+    }
+}
+
+/// The table of the part `name`. Each round's values are printed.
+pub(super) fn section(page: Page, name: &str, title: &str, method: &str, rows: &[Row]) -> Section {
+    rows.iter().for_each(|row| say!("{}", row.rounds()));
+    Section {
+        page,
+        name: name.to_owned(),
+        title: title.to_owned(),
+        preface: format!("`cargo bench-peers --parts {name}`: {method}"),
+        header: strings(HEADER),
+        rows: rows.iter().map(Row::cells).collect(),
+        names: 0,
     }
 }
 

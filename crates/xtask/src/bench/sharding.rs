@@ -1,8 +1,6 @@
 //! The sharding benchmarks: pg_ha against Patroni, both with Citus (`--parts sharding`), and the cost of a transaction as
 //! shard groups are added (`--parts shard_growth`). Citus must be installed in the system's PostgreSQL.
 
-mod cluster;
-
 use std::fs;
 use std::thread::sleep;
 use std::time::Duration;
@@ -13,13 +11,13 @@ use testkit::service::Service;
 use testkit::{process, server};
 
 use super::failover::PATRONI_PACKAGES;
+use super::managed::{Cluster, Manager, Member};
 use super::report::{Page, Section, median, strings};
 use super::site::Site;
 use super::verdict::{HEADER, Row, Target, figure};
 use crate::console::Step;
 use crate::prerequisites;
 use crate::writer::{self, Writer};
-use cluster::{Cluster, Manager};
 
 const SCALE: &str = "4";
 const CLIENTS: usize = 4;
@@ -66,7 +64,7 @@ fn load(cluster: &Cluster<'_>) -> Result<()> {
 /// The microseconds of CPU per transaction that each member's PostgreSQL uses, by group.
 fn cost(site: &Site<'_>, cluster: &Cluster<'_>, script: &str) -> Result<Vec<Vec<f64>>> {
     let used = || -> Result<Vec<Vec<f64>>> {
-        let of = |member: &cluster::Member| Ok(process::processor_time(member.postmaster()?).as_secs_f64());
+        let of = |member: &Member| Ok(process::processor_time(member.postmaster()?).as_secs_f64());
         cluster
             .groups
             .iter()
@@ -107,7 +105,7 @@ fn start_writer(site: &Site<'_>, cluster: &Cluster<'_>, is_patient: bool) -> Res
     Ok(writer)
 }
 
-fn await_writes(writer: &Writer) -> bool {
+pub(super) fn await_writes(writer: &Writer) -> bool {
     let before = writer.acknowledged();
     testkit::poll(MAX_GAP, Duration::from_millis(20), || {
         writer.acknowledged() > before + 50

@@ -1,4 +1,4 @@
-//! A Citus cluster on loopback, managed by pg_ha or by Patroni. Its first group is the coordinator's.
+//! Groups on loopback, managed by pg_ha's command or by Patroni. With Citus, the first is the coordinator's.
 
 use std::fs;
 use std::path::PathBuf;
@@ -15,11 +15,11 @@ use crate::bench::site::Site;
 use crate::instance::free_port;
 
 const DATABASE: &str = "bench";
-const PASSWORD: &str = "bench";
+pub(super) const PASSWORD: &str = "bench";
 /// For a group to have a primary, and all its standbys.
 const LIMIT: Duration = Duration::from_secs(180);
 /// pg_ha's routers listen this far above their server's port.
-const ROUTER_OFFSET: u16 = 1000;
+pub(super) const ROUTER_OFFSET: u16 = 1000;
 
 /// The same for both managers. Periodic work must not hit only one of them.
 const SETTINGS: [(&str, &str); 4] = [
@@ -33,13 +33,21 @@ const SETTINGS: [(&str, &str); 4] = [
 pub(super) enum Manager {
     Patroni,
     PgHa,
-    /// One group of pg_ha, without Citus.
+    /// Writable groups of pg_ha, without Citus.
     Unsharded,
+    /// One group of Patroni, without Citus.
+    UnshardedPatroni,
+}
+
+impl Manager {
+    fn is_patroni(self) -> bool {
+        matches!(self, Manager::Patroni | Manager::UnshardedPatroni)
+    }
 }
 
 pub(super) struct Member {
     name: String,
-    port: u16,
+    pub(super) port: u16,
     data: PathBuf,
     /// Patroni's process.
     agent: Option<Service>,
@@ -72,7 +80,7 @@ pub(super) struct Cluster<'a> {
     pub(super) groups: Vec<Vec<Member>>,
     /// Patroni's etcd, and its port.
     store: Option<(Service, u16)>,
-    directory: PathBuf,
+    pub(super) directory: PathBuf,
     next_port: u16,
     _directory: Guard,
 }
@@ -80,7 +88,7 @@ pub(super) struct Cluster<'a> {
 impl<'a> Cluster<'a> {
     /// Sets up groups with these numbers of members.
     pub(super) fn start(site: &Site<'a>, manager: Manager, sizes: &[usize]) -> Result<Self> {
-        let directory = site.directory.join("sharded");
+        let directory = site.directory.join("managed");
         fs::create_dir(&directory)?;
         site.user.chown(&directory)?;
         let mut cluster = Cluster {
@@ -92,17 +100,38 @@ impl<'a> Cluster<'a> {
             directory,
             next_port: 7300,
         };
-        if manager == Manager::Patroni {
+        if manager.is_patroni() {
+            cluster.make_certificate()?;
             cluster.start_store()?;
         }
         sizes.iter().try_for_each(|size| cluster.add_group(*size))?;
         Ok(cluster)
     }
 
-    fn take_port(&mut self) -> Result<u16> {
+    pub(super) fn take_port(&mut self) -> Result<u16> {
         let port = free_port(self.next_port)?;
         self.next_port = port + 3;
         Ok(port)
+    }
+
+    /// The key and certificate of Patroni's servers.
+    pub(super) fn certificate(&self) -> PathBuf {
+        self.directory.join("server.pem")
+    }
+
+    fn make_certificate(&self) -> Result<()> {
+        let mut openssl = self.site.user.command("openssl");
+        openssl.args(
+            "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=localhost".split(' '),
+        );
+        trimmed_output(
+            openssl
+                .arg("-keyout")
+                .arg(self.certificate())
+                .arg("-out")
+                .arg(self.certificate()),
+        )
+        .map(drop)
     }
 
     fn start_store(&mut self) -> Result<()> {
@@ -152,15 +181,23 @@ impl<'a> Cluster<'a> {
                 data,
             };
             match self.manager {
-                Manager::Patroni => self
+                Manager::Patroni | Manager::UnshardedPatroni => self
                     .configure_patroni(group, &member)
                     .and_then(|()| self.run(&mut member))?,
                 _ => self.set_up(group, &member)?,
             }
             self.groups[group].push(member);
-            // The member that starts first becomes the primary, and the others copy its certificate.
+            // The member that starts first becomes the primary.
             if number == 1 && self.manager == Manager::Patroni {
                 self.wait_for(0, &format!("SELECT count(*) > {group} FROM pg_dist_node"))?;
+            } else if number == 1 && self.manager.is_patroni() {
+                let server = format!("--maintenance-db={} dbname=postgres", dsn(self.groups[0][0].port));
+                let create =
+                    || testkit::command::succeeds(self.program("createdb").args([&server, DATABASE]));
+                ensure!(
+                    testkit::poll(LIMIT, Duration::from_millis(500), create),
+                    "Patroni has no primary"
+                );
             }
         }
         self.await_standbys(group)
@@ -170,6 +207,9 @@ impl<'a> Cluster<'a> {
         let mut command = self.program("pg_ha");
         match (self.groups[group].first(), self.groups[0].first()) {
             (Some(first), _) => command.args(["standby", "--from", &dsn(first.port)]),
+            (None, Some(first)) if self.manager == Manager::Unsharded => {
+                command.args(["join", "--from", &dsn(first.port)])
+            }
             (None, Some(coordinator)) => command.args(["shard", "add", "--from", &dsn(coordinator.port)]),
             (None, None) if self.manager == Manager::Unsharded => {
                 command.args(["init", "--dbname", DATABASE])
@@ -197,12 +237,15 @@ impl<'a> Cluster<'a> {
         let [server, api] = [member.port, member.port + 1].map(|port| format!("127.0.0.1:{port}"));
         let mut parameters: serde_json::Value = SETTINGS.into_iter().collect();
         parameters["unix_socket_directories"] = self.directory.to_string_lossy().into();
+        parameters["ssl"] = "on".into();
+        for setting in ["ssl_cert_file", "ssl_key_file"] {
+            parameters[setting] = self.certificate().to_string_lossy().into();
+        }
         let login = serde_json::json!({"username": "postgres", "password": PASSWORD});
         // JSON is YAML.
-        let configuration = serde_json::json!({
+        let mut configuration = serde_json::json!({
             "scope": "bench",
             "name": member.name,
-            "citus": {"group": group, "database": DATABASE},
             "restapi": {"listen": api, "connect_address": api},
             "etcd3": {"host": format!("127.0.0.1:{store}")},
             "watchdog": {"mode": "off"},
@@ -222,12 +265,15 @@ impl<'a> Cluster<'a> {
                 "authentication": {"superuser": login, "replication": login},
             },
         });
+        if self.manager == Manager::Patroni {
+            configuration["citus"] = serde_json::json!({"group": group, "database": DATABASE});
+        }
         Ok(fs::write(member.configuration(), configuration.to_string())?)
     }
 
     /// Starts a member that is set up.
     fn run(&self, member: &mut Member) -> Result<()> {
-        if self.manager == Manager::Patroni {
+        if self.manager.is_patroni() {
             let mut patroni = self.site.user.command("patroni");
             patroni.arg(member.configuration());
             member.agent = Some(Service::spawn(&mut patroni, &member.data.with_extension("log"))?);
@@ -259,7 +305,7 @@ impl<'a> Cluster<'a> {
     /// Returns when the group has another primary.
     pub(super) fn switch_over(&self, group: usize) -> Result<()> {
         let old = &self.groups[group][self.primary(group)?];
-        if self.manager != Manager::Patroni {
+        if !self.manager.is_patroni() {
             return self.query(old.port, "SELECT ha.switchover()").map(drop);
         }
         let standby = "SELECT application_name FROM pg_stat_replication WHERE sync_state = 'sync'";
@@ -268,7 +314,8 @@ impl<'a> Cluster<'a> {
             .env("LC_ALL", "C.UTF-8")
             .arg("-c")
             .arg(old.configuration());
-        command.args(["switchover", "bench", "--force", "--group", &group.to_string()]);
+        command.args(["switchover", "bench", "--force"]);
+        command.args((self.manager == Manager::Patroni).then(|| format!("--group={group}")));
         command.args([
             "--leader",
             &old.name,
@@ -342,6 +389,9 @@ impl<'a> Cluster<'a> {
     /// Waits until all standbys stream, and commits wait for one.
     pub(super) fn await_standbys(&self, group: usize) -> Result<()> {
         let standbys = self.groups[group].len() - 1;
+        if standbys == 0 {
+            return Ok(());
+        }
         self.wait_for(
             group,
             &format!(
@@ -352,6 +402,6 @@ impl<'a> Cluster<'a> {
     }
 }
 
-fn dsn(port: u16) -> String {
+pub(super) fn dsn(port: u16) -> String {
     format!("host=127.0.0.1 port={port} dbname={DATABASE} user=postgres connect_timeout=2")
 }
