@@ -443,7 +443,12 @@ fn sync_tables(work: &SyncJob, connection: &mut Connection) -> Result<(), Failur
 fn copy_tables(work: &SyncJob, connection: &mut Connection, snapshot: &SnapshotInfo) -> Result<(), Failure> {
     let described = describe::describe(connection, &work.tables(), &work.subscription.replication_sets)?;
     let (mut oids, mut tables, mut commands) = (Vec::new(), Vec::new(), Vec::new());
-    let may_pipeline = work.pieces.len() > 1 && !snapshot.quarantine && !snapshot.copying;
+    // A request locks its table on the provider, and replacing rows may first wait long for local readers.
+    let replaces = |piece: &SyncTable| piece.table.existing_rows == ExistingRows::Truncate;
+    let may_pipeline = work.pieces.len() > 1
+        && !snapshot.quarantine
+        && !snapshot.copying
+        && !work.pieces.iter().any(replaces);
     for (number, described) in described.into_iter().enumerate() {
         work.at.set(Some(number));
         let described = described?;
