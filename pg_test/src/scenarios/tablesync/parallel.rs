@@ -259,7 +259,8 @@ fn killed(stage: &Stage) -> Result<()> {
     // Blocks while the lock is held.
     second.exec(
         "CREATE FUNCTION slow(bigint) RETURNS void LANGUAGE internal IMMUTABLE AS 'pg_advisory_xact_lock_shared_int8';
-         CREATE INDEX ON big ((slow(42 + id - id)::text || id)); CREATE INDEX ON big (v)",
+         CREATE INDEX ON big ((slow(42 + id - id)::text || id)); CREATE INDEX ON big (v);
+         CREATE INDEX ON small_20 ((slow(42 + id - id)::text))",
     )?;
     first.exec(
         "INSERT INTO big SELECT g, repeat('b', 50) || g FROM generate_series(1, 20000) g;
@@ -270,7 +271,6 @@ fn killed(stage: &Stage) -> Result<()> {
     )?;
     let mut holder = second.session()?;
     holder.exec("SELECT pg_advisory_lock(42)")?;
-    holder.exec("BEGIN; LOCK TABLE small_20 IN SHARE MODE")?;
     subscribe_with_copy(&cluster)?;
     wait::until(
         "one tablesync worker builds an index, another one copies tables",
