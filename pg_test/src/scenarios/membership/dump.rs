@@ -271,6 +271,8 @@ fn mixed_releases(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(3).private_copies(Some(release_files("0.2.0")?)))?;
     let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
     two.install.replace_extension(&stage.install.extension_files()?)?;
+    // The older nodes can neither send nor read compressed data.
+    two.configure(&[("ha.stream_compression", "on")])?;
     two.restart()?;
     template::use_ready_database(one, database)?;
     one.exec(
