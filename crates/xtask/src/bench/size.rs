@@ -4,6 +4,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::Result;
+use testkit::cleanup::{self, Resource};
 use testkit::command::trimmed_output;
 use testkit::process::processor_time;
 
@@ -34,26 +35,26 @@ fn adopt<'a>(site: &Site<'a>, tables: usize) -> Result<(Cluster<'a>, f64)> {
     let mut cluster = Cluster::start(site, Manager::Unsharded, &[])?;
     let data = cluster.directory.join("g0n1");
     testkit::server::initdb(site.user, &site.prefix.bin, &data)?;
-    for (database, sql) in [
-        ("postgres", format!("CREATE DATABASE {DATABASE}")),
-        (DATABASE, small_tables(tables)),
-    ] {
-        let script = cluster.directory.join("fill.sql");
-        std::fs::write(&script, sql)?;
-        let mut single = cluster.program("postgres");
-        single
-            .args(["--single", "-F", "--exit_on_error=on", "-D"])
-            .arg(&data)
-            .arg(database);
-        anyhow::ensure!(
-            single
-                .stdin(std::fs::File::open(&script)?)
-                .output()?
-                .status
-                .success(),
-            "could not fill {database}"
-        );
-    }
+    // Not in single-user mode, which would give the first tables the OIDs of system objects.
+    let server = cleanup::guard(Resource::Server(data.clone()));
+    let run = |program: &str, arguments: &[&str]| {
+        let mut command = cluster.program(program);
+        command
+            .env("PGDATA", &data)
+            .env("PGHOST", &data)
+            .env("PGUSER", "postgres");
+        trimmed_output(command.args(arguments))
+    };
+    run(
+        "pg_ctl",
+        &["start", "-l", "/dev/null", "-o", "-F -k . -c listen_addresses="],
+    )?;
+    run("createdb", &[DATABASE])?;
+    run("psql", &["-X", "-c", &small_tables(tables), DATABASE])?;
+    run("pg_ctl", &["stop"])?;
+    drop(server);
+    // Nothing may start it with these options again.
+    std::fs::remove_file(data.join("postmaster.opts"))?;
     // The restart must not pay for writing these files.
     trimmed_output(&mut std::process::Command::new("sync"))?;
     let time = seconds(|| cluster.add_group(1))?;
