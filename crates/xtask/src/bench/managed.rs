@@ -292,7 +292,21 @@ impl<'a> Cluster<'a> {
     /// Kills a member with all its processes, also if they are frozen.
     pub(super) fn kill(&self, group: usize, member: usize) -> Result<()> {
         let roots = self.groups[group][member].roots()?;
-        process::wait_until_gone(&roots.into_iter().flat_map(process::kill_tree).collect::<Vec<_>>())
+        let killed: Vec<u32> = roots.into_iter().flat_map(process::kill_tree).collect();
+        process::wait_until_gone(&killed)?;
+        // A postmaster that init has not reaped yet keeps its successor from starting. Patroni retries.
+        let has_agent = self.groups[group][member].agent.is_some();
+        let is_reaped = || {
+            has_agent
+                || killed
+                    .iter()
+                    .all(|pid| std::fs::metadata(format!("/proc/{pid}")).is_err())
+        };
+        ensure!(
+            testkit::poll(LIMIT, Duration::from_millis(20), is_reaped),
+            "a killed server is not reaped"
+        );
+        Ok(())
     }
 
     pub(super) fn revive(&mut self, group: usize, member: usize) -> Result<()> {
