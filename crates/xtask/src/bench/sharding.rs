@@ -220,7 +220,7 @@ pub(super) fn against_patroni(site: &Site<'_>) -> Result<Section> {
             "Citus {version} on loopback: a coordinator with one standby and a shard group with two, all with synchronous \
              commits. Patroni has its default timeouts, and the CPU of its own processes and of etcd is not counted. pgbench \
              connects to the coordinator's server; the other clients use pg_ha's router. A gap is cut off at {} s. Medians \
-             of {} alternating rounds.",
+             of alternating rounds; rounds: {}.",
             MAX_GAP.as_secs(),
             site.rounds
         ),
@@ -280,7 +280,7 @@ pub(super) fn growth(site: &Site<'_>) -> Result<Section> {
         preface: format!(
             "Microseconds of CPU on the primaries. pgbench at scale {SCALE} with {CLIENTS} clients and prepared statements, \
              without the router; each group has one standby. `simple-update` writes one shard, and `tpcb-like` several. \
-             Medians of {} runs of {} transactions.",
+             Medians; rounds: {}, each of {} transactions.",
             site.rounds,
             site.size(TRANSACTIONS)
         ),
