@@ -5,7 +5,7 @@
 //! assumes the longest lease. Before a promotion, the leader waits out the grants that a majority reports. Any majority
 //! that granted shares a member with it, and each voter stops granting before it reports.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pg_ha_model::group::GroupState;
 use pg_ha_model::{Epoch, Millis, NodeId};
@@ -26,12 +26,18 @@ pub const fn with_margin(duration: Millis) -> Millis {
 #[derive(Debug, Clone, Default)]
 pub struct Holder {
     epoch: Epoch,
-    /// The number of the newest request; answers to older ones are late.
+    /// The number of the newest request.
     sequence: u64,
-    sent: Millis,
-    duration: Millis,
-    granted: BTreeSet<NodeId>,
+    /// By number. Several are open if a round trip takes longer than the heartbeat interval.
+    open: BTreeMap<u64, Request>,
     until: Millis,
+}
+
+#[derive(Debug, Clone)]
+struct Request {
+    sent: Millis,
+    until: Millis,
+    granted: BTreeSet<NodeId>,
 }
 
 impl Holder {
@@ -39,33 +45,41 @@ impl Holder {
     pub fn request(&mut self, epoch: Epoch, duration: Millis, now: Millis) -> u64 {
         if self.epoch != epoch {
             // Grants for another epoch are void.
-            *self = Holder {
-                sequence: self.sequence,
-                epoch,
-                ..Holder::default()
-            };
+            self.release();
+            self.epoch = epoch;
         }
+        self.open.retain(|_, request| request.until > now);
         self.sequence += 1;
-        self.sent = now;
-        self.duration = duration;
-        self.granted.clear();
+        let request = Request {
+            sent: now,
+            until: now.saturating_add(duration),
+            granted: BTreeSet::new(),
+        };
+        self.open.insert(self.sequence, request);
         self.sequence
     }
 
-    /// A voter has answered. Only answers to the newest request count. Returns whether a majority has granted it.
-    pub fn granted(&mut self, epoch: Epoch, sequence: u64, voter: NodeId, state: &GroupState) -> bool {
-        if epoch != self.epoch || sequence != self.sequence || self.sequence == 0 {
-            return false;
-        }
-        self.granted.insert(voter);
+    /// A voter has answered. If that completes a majority, returns when the request was sent.
+    pub fn granted(
+        &mut self,
+        epoch: Epoch,
+        sequence: u64,
+        voter: NodeId,
+        state: &GroupState,
+    ) -> Option<Millis> {
+        let request = self.open.get_mut(&sequence).filter(|_| epoch == self.epoch)?;
+        request.granted.insert(voter);
         let votes = state
             .voters()
-            .filter(|member| self.granted.contains(&member.id.node))
+            .filter(|member| request.granted.contains(&member.id.node))
             .count();
-        if votes >= state.majority() {
-            self.until = self.until.max(self.sent.saturating_add(self.duration));
+        if votes < state.majority() {
+            return None;
         }
-        votes >= state.majority()
+        let sent = request.sent;
+        self.until = self.until.max(request.until);
+        self.open.retain(|number, _| *number > sequence);
+        Some(sent)
     }
 
     /// Until when commits are permitted in `epoch`; 0 where they are not.
@@ -80,9 +94,8 @@ impl Holder {
     /// Releases the lease.
     pub fn release(&mut self) {
         self.until = Millis(0);
-        self.granted.clear();
         // Grants that are in flight no longer count.
-        self.sequence += 1;
+        self.open.clear();
     }
 }
 

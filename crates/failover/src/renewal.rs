@@ -148,11 +148,11 @@ impl Leases {
     ) {
         if instance == self.instance
             && let Some(state) = &view.state
-            && self.holder.granted(epoch, sequence, by, state)
+            && let Some(sent) = self.holder.granted(epoch, sequence, by, state)
         {
             self.times = self.shortest.map(|_| {
                 let mut times = self.times.unwrap_or(RenewalTimes::new(view.now));
-                times.renewed(self.last_renewal.unwrap_or(view.now), view.now);
+                times.renewed(sent, view.now);
                 times
             });
         }
