@@ -319,8 +319,9 @@ impl Link {
             }
             return is_kept;
         }
+        // Only a freeze that is needed is worth the round trip that proves it alive.
         let sent = self.is_freezing()
-            && self.run("SELECT").is_ok()
+            && (keep.is_none() || self.run("SELECT").is_ok())
             && (self.peer.as_mut())
                 .is_some_and(|peer| peer.send(&format!("{}; ROLLBACK", hold.statement())).is_ok());
         if sent {
