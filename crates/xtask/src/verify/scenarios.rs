@@ -52,6 +52,10 @@ impl Run {
         command
             .env("PG_HA_INSTALL", &prefix.root)
             .env("PG_HA_PG_MAJOR", major.to_string());
+        // Before the other version's build replaces the library.
+        if prerequisites::offered_by_host(major) && full_only_need(selection, "packages")? {
+            command.env("PG_HA_DEBIAN", self.debian(major)?);
+        }
         if let Some(other) = partner(major)
             && mixes_versions(selection)?
         {
@@ -77,9 +81,6 @@ impl Run {
                 let server = self.server(major).map_err(anyhow::Error::msg)?;
                 command.env("PG_HA_RELEASES", release::files(&server, version)?);
             }
-        }
-        if prerequisites::offered_by_host(major) && full_only_need(selection, "packages")? {
-            command.env("PG_HA_DEBIAN", self.debian(major)?);
         }
         self.counted(&format!("scenarios-pg{major}"), major, command)
     }
