@@ -135,7 +135,35 @@ pub fn grants(state: &GroupState, epoch: Epoch, node: NodeId, voter: NodeId) -> 
 
 #[cfg(test)]
 mod tests {
+    use pg_ha_model::Timeline;
+    use pg_ha_model::group::PrimaryState;
+
     use super::*;
+    use crate::candidate::tests::{member, node, with_view};
+
+    #[test]
+    fn late_grants_count_for_their_own_request() {
+        let members = [1, 2, 3, 4, 5].map(|number| member(number, "", 100));
+        let primary = PrimaryState::Confirmed {
+            node: node(1),
+            timeline: Timeline(1),
+        };
+        with_view(&members, primary, &[], |view| {
+            let (epoch, mut holder) = (view.state.epoch, Holder::default());
+            let grant =
+                |holder: &mut Holder, request, voter| holder.granted(epoch, request, node(voter), view.state);
+            let [first, second] = [0, 200].map(|sent| holder.request(epoch, Millis(2000), Millis(sent)));
+            // Three voters have answered, but no request has a majority.
+            for (request, voter) in [(first, 1), (second, 1), (first, 2), (second, 3)] {
+                assert_eq!(grant(&mut holder, request, voter), None);
+            }
+            assert_eq!(grant(&mut holder, first, 3), Some(Millis(0)));
+            assert_eq!(holder.until(epoch), Millis(2000));
+            holder.release();
+            assert_eq!(grant(&mut holder, second, 2), None);
+            assert_eq!(holder.until(epoch), Millis(0));
+        });
+    }
 
     #[test]
     fn a_grant_outlasts_the_lease_on_a_clock_that_runs_faster() {
