@@ -8,6 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::tables::TableChecks;
 use super::{Scope, runtime};
 use crate::group::membership;
 use crate::guc;
@@ -51,12 +52,14 @@ pub(crate) fn respond(request: &Value) -> SqlResult<Option<Value>> {
     let asked = FindingsRequest::deserialize(asked).map_err(|error| invalid("request", &error))?;
     let mut checks = if matches!(membership::load(), Ok(Some(member)) if member.witness.is_some()) {
         vec![prerequisites::state_directory(), runtime::library()]
-    } else if asked.database {
-        super::of_database(asked.other_groups, asked.periodic)?
-    } else if asked.other_groups {
-        super::checks(Scope::Connections, asked.periodic)?
     } else {
-        super::checks(Scope::Server, asked.periodic)?
+        TableChecks::around(asked.periodic, |tables| {
+            match (asked.database, asked.other_groups) {
+                (true, other_groups) => super::of_database(other_groups, tables),
+                (false, true) => super::checks(Scope::Connections, tables),
+                (false, false) => super::checks(Scope::Server, tables),
+            }
+        })?
     };
     checks.retain(|check| !check.ok);
     Ok(Some(json!({ "findings": checks })))

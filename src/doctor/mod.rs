@@ -42,10 +42,12 @@ use crate::node::prerequisites::{self, Check, ReplicationLoad};
 use crate::node::recover_identity;
 use crate::pg::error::SqlResult;
 use crate::pg::libpq::{FirstValue, InterruptMode};
+use crate::pg::subxact::run_and_unlock;
 use crate::pg::{self, server as pg_server};
 use crate::shmem::{self, watermarks};
 use crate::topology::further_database;
 use crate::{guc, status};
+use tables::TableChecks;
 
 /// How far the checks reach. Each scope includes the ones before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,14 +62,16 @@ enum Scope {
 
 /// All checks. On a primary they include the findings of the other members and of the other replicated databases.
 pub(crate) fn doctor() -> SqlResult<Vec<Check>> {
-    let mut checks = of_database(true, pg::bgworker::is_own())?;
-    checks.extend(databases::findings(&checks)?);
-    Ok(checks)
+    TableChecks::around(pg::bgworker::is_own(), |tables| {
+        let mut checks = of_database(true, tables)?;
+        checks.extend(databases::findings(&checks)?);
+        Ok(checks)
+    })
 }
 
 /// The checks of this database. Those of the server and of its group belong to the first database, which always checks the
 /// connections to `other_groups`.
-fn of_database(other_groups: bool, is_periodic: bool) -> SqlResult<Vec<Check>> {
+fn of_database(other_groups: bool, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
     let is_further = shmem::databases::is_further();
     let mut checks = checks(
         if other_groups || !is_further {
@@ -75,7 +79,7 @@ fn of_database(other_groups: bool, is_periodic: bool) -> SqlResult<Vec<Check>> {
         } else {
             Scope::Server
         },
-        is_periodic,
+        tables,
     )?;
     if !is_further {
         checks.extend(group::checks(&checks));
@@ -102,7 +106,7 @@ fn server_checks(subscriptions: &[Subscription], is_witness: bool) -> SqlResult<
 }
 
 /// This server's own checks. A check that is added here and fails on a standby shows on its primary too.
-fn checks(scope: Scope, is_periodic: bool) -> SqlResult<Vec<Check>> {
+fn checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
     let (subscriptions, is_further) = (subscriptions::all()?, shmem::databases::is_further());
     // A witness has the group's entries, but no data to back up, and it is a member without being a node.
     let is_witness = status::nodes()
@@ -140,8 +144,7 @@ fn checks(scope: Scope, is_periodic: bool) -> SqlResult<Vec<Check>> {
         return Ok(checks);
     };
     checks.push(rules::check_triggers()?);
-    let mut tables = tables::TableChecks::begin(is_periodic);
-    checks.extend(tables.run(|| Ok([divergence::delete_triggers()?]))?);
+    checks.extend(tables.run(|| Ok([run_and_unlock(divergence::delete_triggers)?]))?);
     checks.extend(divergence::checks()?);
     checks.push(own_dsn(&local));
     checks.extend((!is_further).then(own_clock));
@@ -195,9 +198,8 @@ fn checks(scope: Scope, is_periodic: bool) -> SqlResult<Vec<Check>> {
     // The watermarks are kept by the supervisor, which does not run on a standby.
     if !subscriptions.is_empty() && !pg_server::in_recovery() {
         checks.extend(tombstone_checks()?);
-        checks.extend(tables.run(foreign_keys::check)?);
+        checks.extend(tables.run(|| run_and_unlock(foreign_keys::check))?);
     }
-    tables.finish()?;
     Ok(checks)
 }
 

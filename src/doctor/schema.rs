@@ -13,7 +13,7 @@ use crate::node::peer::connection::Peer;
 use crate::node::peer::groups;
 use crate::node::prerequisites::Check;
 use crate::pg::error::SqlResult;
-use crate::pg::spi;
+use crate::pg::{spi, subxact};
 
 /// Most objects that a finding names.
 const SHOWN: usize = 10;
@@ -23,8 +23,7 @@ pub(super) fn checks(with_connections: bool) -> SqlResult<Vec<Check>> {
     if !sequence::is_installed() {
         return Ok(Vec::new());
     }
-    let mut checks = vec![room()?, misplaced()?];
-    checks.extend(privileges::check()?);
+    let mut checks = Vec::from_iter(privileges::check()?);
     let (is_automatic, writers) = (schema_mode::is_automatic(), other_writers()?);
     if is_automatic || !writers.is_empty() {
         checks.extend([local_keys()?, tables_in_no_set()?]);
@@ -36,6 +35,14 @@ pub(super) fn checks(with_connections: bool) -> SqlResult<Vec<Check>> {
         }
     }
     Ok(checks)
+}
+
+/// The checks of a primary that keep each sequence locked until the transaction ends.
+pub(super) fn sequence_checks() -> SqlResult<Vec<Check>> {
+    match sequence::is_installed() {
+        true => Ok(vec![room()?, misplaced()?]),
+        false => Ok(Vec::new()),
+    }
 }
 
 /// The groups that this one both receives changes from and sends changes to.
@@ -52,7 +59,9 @@ fn other_writers() -> SqlResult<Vec<Node>> {
 }
 
 fn texts(query: &str) -> SqlResult<Vec<String>> {
-    Ok(spi::read(query, &[], |row| row.get(1))?)
+    Ok(subxact::run_and_unlock(|| {
+        spi::read(query, &[], |row| row.get(1))
+    })?)
 }
 
 /// A check that passes if nothing was found.

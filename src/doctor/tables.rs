@@ -1,11 +1,14 @@
 //! The schedule of the checks that look at every table or sequence. While they pass, the periodic doctor runs them the less
 //! often the more there are, so that an idle server's CPU use does not grow with its schema.
+//!
+//! None of them may keep a lock on a user's relation while the doctor waits for another node, since DDL would wait too.
 
 use std::sync::atomic::Ordering::Relaxed;
 
+use super::schema;
 use crate::node::prerequisites::Check;
 use crate::pg::error::SqlResult;
-use crate::pg::{self, spi};
+use crate::pg::{self, server, spi};
 use crate::shmem;
 
 /// The pause for each table and sequence, in microseconds.
@@ -13,16 +16,28 @@ const PAUSE: i64 = 250_000;
 
 pub(super) struct TableChecks {
     are_due: bool,
+    have_run: bool,
     have_passed: bool,
 }
 
 impl TableChecks {
-    pub(super) fn begin(is_periodic: bool) -> TableChecks {
+    /// Runs `others`, and then the checks whose locks cannot be released.
+    pub(super) fn around(
+        is_periodic: bool,
+        others: impl FnOnce(&mut TableChecks) -> SqlResult<Vec<Check>>,
+    ) -> SqlResult<Vec<Check>> {
         let due_at = shmem::database().map_or(0, |database| database.table_checks_due_at.load(Relaxed));
-        TableChecks {
+        let mut tables = TableChecks {
             are_due: !is_periodic || pg::now() >= due_at,
+            have_run: false,
             have_passed: true,
+        };
+        let mut checks = others(&mut tables)?;
+        if tables.have_run && !server::in_recovery() {
+            checks.extend(tables.run(schema::sequence_checks)?);
         }
+        tables.finish()?;
+        Ok(checks)
     }
 
     /// Runs some of them, if they are due.
@@ -37,15 +52,16 @@ impl TableChecks {
             .into_iter()
             .flatten()
             .collect();
+        self.have_run = self.are_due;
         self.have_passed &= checks.iter().all(|check| check.ok);
         Ok(checks)
     }
 
     /// Schedules the next run.
-    pub(super) fn finish(self) -> SqlResult<()> {
+    fn finish(self) -> SqlResult<()> {
         const COUNT: &str = "SELECT count(*) FROM pg_class \
                               WHERE relkind IN ('r', 'S') AND oid >= 16384 AND relnamespace <> 'ha'::regnamespace";
-        if let Some(database) = shmem::database().filter(|_| self.are_due) {
+        if let Some(database) = shmem::database().filter(|_| self.have_run) {
             let relations: i64 = spi::read_one(COUNT, &[], |row| row.get(1))?.unwrap_or(0);
             let due_at = if self.have_passed {
                 pg::now() + relations * PAUSE

@@ -10,7 +10,7 @@ use crate::node::local::require_local_node;
 use crate::node::peer::connection::Peer;
 use crate::node::peer::groups;
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::{server, spi};
+use crate::pg::{server, spi, subxact};
 
 const QUERY: &str = include_str!("schema_diff.sql");
 
@@ -63,13 +63,14 @@ pub(crate) fn compare(peer: &mut Peer, definitions: bool) -> SqlResult<Vec<Diffe
         .query(query, &[&server::version_number().to_string()])?
         .is_empty();
     let definitions = definitions && same_major;
-    let local = server::with_canonical(|| {
+    let read = || {
         server::with_settings(&[(c"jit", c"off")], || {
             spi::read(QUERY, &[definitions.into(), same_major.into()], |row| {
                 (1..=5).map(|column| row.maybe(column)).collect()
             })
         })
-    })?;
+    };
+    let local = subxact::run_and_unlock(|| server::with_canonical(read))?;
     let (here, there) = (
         objects(local),
         objects(peer.query(QUERY, &[&definitions.to_string(), &same_major.to_string()])?),

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use pgrx::pg_sys;
 
 use super::bgworker::{self, Caught};
+use super::error::{Report, or_raise};
 
 /// The id of the current subtransaction. Those that start later have higher ones.
 pub(crate) fn current() -> pg_sys::SubTransactionId {
@@ -37,10 +38,11 @@ pub(crate) fn run<T, E>(work: impl FnOnce() -> Result<T, E>) -> Result<Result<T,
     }
 }
 
-/// Runs queries in a subtransaction that is rolled back, which releases their locks.
-pub(crate) fn run_and_unlock<T>(work: impl FnOnce() -> T) -> Result<T, Caught> {
-    let Err(result) = run(|| Err::<std::convert::Infallible, T>(work()))?;
-    Ok(result)
+/// Runs queries in a subtransaction that is rolled back, which releases their locks. Those that the sequence functions
+/// take belong to the whole transaction, and stay.
+pub(crate) fn run_and_unlock<T>(work: impl FnOnce() -> T) -> T {
+    let Err(result) = or_raise(run(|| Err::<std::convert::Infallible, T>(work())).map_err(Report::from));
+    result
 }
 
 // Declared here to be called without the guard that pgrx puts around each call.

@@ -112,7 +112,7 @@ pub(super) fn perform(request: &Request) -> SqlResult<Response> {
                     .map(|found| State::read(found, *lock))
                     .collect::<SqlResult<_>>()
             };
-            response.states = subxact::run_and_unlock(read)??;
+            response.states = subxact::run_and_unlock(read)?;
         }
         Request::Apply { slots, changes } => {
             catalog::replace_slots(slots)?;

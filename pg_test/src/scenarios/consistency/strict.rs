@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 
 use super::support::{HOLDER, Pending, STRICT, TROUBLE, WAITING, app, expect, fails, groups, strict};
 use crate::harness::cluster::Plan;
-use crate::harness::node::Stop;
+use crate::harness::node::{Node, Stop};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{disable, enable};
 
@@ -43,6 +43,18 @@ const SCHEMA: &str = "
     CREATE TRIGGER touch BEFORE INSERT ON log FOR EACH ROW WHEN (NEW.line = 'touch') EXECUTE FUNCTION touch();
     INSERT INTO users (id, name) VALUES (0, 'first')";
 
+/// Otherwise DDL would wait while the doctor asks distant nodes.
+fn doctor_keeps_no_table_locked(node: &Node) -> Result<()> {
+    let mut session = node.session()?;
+    session.exec("BEGIN; SELECT FROM ha.doctor()")?;
+    expect(
+        &mut session,
+        "SELECT relname FROM pg_locks JOIN pg_class c ON c.oid = relation \
+          WHERE pid = pg_backend_pid() AND relnamespace = 'public'::regnamespace AND relkind <> 'S'",
+        "(no rows)",
+    )
+}
+
 fn statements(stage: &Stage) -> Result<()> {
     let cluster = groups(
         stage,
@@ -60,6 +72,7 @@ fn statements(stage: &Stage) -> Result<()> {
     sessions[0].exec("SELECT ha.table_set_consistency('log', 'eventual')")?;
     sessions[0].exec("CREATE TABLE later (id int PRIMARY KEY)")?;
     cluster.sync_all()?;
+    doctor_keeps_no_table_locked(nodes[0])?;
     let levels = "SELECT string_agg(concat_ws(' ', relation, consistency, write_set), ', ' ORDER BY relation::text) FROM ha.tables";
     cluster.expect_all(levels, "events strict default, events_1 strict default, later strict default, log eventual, posts strict default, users strict default")?;
 
