@@ -45,6 +45,7 @@ const FEATURES: &[Feature] = &[
         run: |_| {
             ddl::capture::before_prepare();
             advisory::before_prepare();
+            commit::before_prepare();
         },
     },
     Feature {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use pg_ha_replication::consistency::confirmation::CommitGroups;
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys;
-use pgrx::pg_sys::TransactionStmtKind::TRANS_STMT_COMMIT_PREPARED;
+use pgrx::pg_sys::TransactionStmtKind::{TRANS_STMT_BEGIN, TRANS_STMT_COMMIT_PREPARED, TRANS_STMT_START};
 use pgrx::pg_sys::XactEvent::{Type as Event, XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PRE_COMMIT};
 
 use super::{is_session, require_automatic};
@@ -38,6 +38,8 @@ struct Wait {
 
 thread_local! {
     static WAIT: Cell<Option<Wait>> = const { Cell::new(None) };
+    /// The setting when the transaction block began.
+    static AT_BEGIN: Cell<CommitGroups> = const { Cell::new(CommitGroups::Local) };
 }
 
 /// Whether [`on_transaction_event`] has anything to do. Raises nothing.
@@ -72,7 +74,11 @@ pub(crate) fn on_transaction_event(event: Event) {
 
 /// The feature of the utility hook: COMMIT PREPARED calls no transaction callback.
 pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
-    if statement.node::<pg_sys::TransactionStmt>()?.kind != TRANS_STMT_COMMIT_PREPARED {
+    let kind = statement.node::<pg_sys::TransactionStmt>()?.kind;
+    if matches!(kind, TRANS_STMT_BEGIN | TRANS_STMT_START) {
+        AT_BEGIN.set(guc::commit_groups());
+    }
+    if kind != TRANS_STMT_COMMIT_PREPARED {
         return None;
     }
     let wait = or_raise(plan())?;
@@ -85,6 +91,19 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
         server::flush_wal(origin::log_message(CONFIRM_MESSAGE, "", false));
         latch::uninterrupted(self::wait);
     }))
+}
+
+/// A prepared transaction has no settings of its own, so one that asks for a wait would not get it.
+pub(crate) fn before_prepare() {
+    if ![CommitGroups::Local, AT_BEGIN.get()].contains(&guc::commit_groups()) {
+        Report::new(
+            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
+            "cannot PREPARE a transaction that has set \"ha.commit_groups\"",
+        )
+        .detail("COMMIT PREPARED uses the setting of the session that runs it.")
+        .hint("Set it for that session or its role, outside the transaction.")
+        .raise();
+    }
 }
 
 /// None if the commit need not wait. Fails if it would wait forever.

@@ -61,6 +61,11 @@ fn commit_groups(stage: &Stage) -> Result<()> {
     session.exec("BEGIN; INSERT INTO t VALUES (120); PREPARE TRANSACTION 'p'")?;
     session.exec("COMMIT PREPARED 'p'")?;
     cluster.expect_all("SELECT max(id) FROM t", "120")?;
+    fails(
+        &mut app(one)?,
+        "BEGIN; SET LOCAL ha.commit_groups = 'all'; INSERT INTO t VALUES (121); PREPARE TRANSACTION 'p'",
+        "0A000",
+    )?;
     session.exec("ALTER TABLE t ADD extra int")?;
     cluster.expect_all("SELECT count(extra) FROM t", "0")?;
 
