@@ -10,7 +10,7 @@ use crate::node::capacity;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::spi::{read, read_one};
 use crate::pg::utility::as_extension_owner;
-use crate::pg::{bgworker, relation, xact};
+use crate::pg::{bgworker, relation, session, xact};
 use crate::shmem::{self, tokens};
 
 /// Whether a failover of this group can lose a handover that another group has received.
@@ -145,4 +145,25 @@ fn check_foreign_keys(tables: Vec<Oid>, only_new: bool) -> SqlResult<()> {
     }
     warnings.into_iter().for_each(Report::warn);
     Ok(())
+}
+
+/// Warns if a table that was attached or detached is no longer in its write set.
+pub(crate) fn warn_if_left(table: Oid, former: &write_sets::WriteSet) {
+    session::next_command();
+    let detail = match write_sets::of(table) {
+        Some(set) if set.id == former.id => return,
+        Some(set) => format!("It is now in write set \"{}\".", set.name),
+        None => {
+            "It is now eventual, so its constraints and row locks hold only within each group.".to_owned()
+        }
+    };
+    let message = format!(
+        "table \"{}\" has left write set \"{}\"",
+        relation::label(table),
+        former.name
+    );
+    Report::new(Code::ERRCODE_WARNING, message)
+        .detail(detail)
+        .hint("Call ha.table_set_consistency() for it, or for its partitioned table.")
+        .warn();
 }

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::guc;
 use crate::logical::catalog::ddl_log::{self, Action, DEFAULT_SET, ENTRY_MESSAGE, Entry, Run, State};
-use crate::logical::catalog::{membership, schema_mode, strict_checks};
+use crate::logical::catalog::{membership, schema_mode, strict_checks, write_sets};
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::utility::{AfterStep, Statement};
 use crate::pg::{bgworker, origin, server, session, spi, xact};
@@ -258,6 +258,8 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
     } else {
         push_frame(&facts, automatic, is_late);
     }
+    let moved = facts.detached.or(facts.attached);
+    let was_strict = moved.and_then(|table| Some((table, write_sets::of(table)?)));
     let tree = statement.tree();
     Ok(Some(move || {
         let frame = match across_commits {
@@ -287,7 +289,9 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
         };
         let rows = privileged(|| finished.describe(&mut entry, &mut run))?;
         entry.action = Action::Run(Box::new(run));
-        finish(frame.with_own(entry, rows))
+        finish(frame.with_own(entry, rows))?;
+        was_strict.inspect(|(table, former)| strict_checks::warn_if_left(*table, former));
+        Ok(())
     }))
 }
 

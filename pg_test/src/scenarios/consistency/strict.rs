@@ -271,16 +271,21 @@ fn refusals(stage: &Stage) -> Result<()> {
     cluster.sync_all()?;
     cluster.expect_all("SELECT (SELECT count(*) FROM ha.status_write_sets), count(*) FROM ha.tables WHERE consistency = 'strict'", "0 | 0")?;
 
-    let mut psql = one.client("psql");
-    let warned = psql
-        .args(["-X", "-d", &cluster.database, "-c", &set("posts", "a")])
-        .output()?
-        .stderr;
-    ensure!(
-        String::from_utf8_lossy(&warned).contains("is not enforced across groups"),
-        "no warning of the foreign key"
-    );
+    let warns = |statement: &str, words: &str| {
+        let output = one
+            .client("psql")
+            .args(["-X", "-d", &cluster.database, "-c", statement])
+            .output()?;
+        let warned = String::from_utf8_lossy(&output.stderr);
+        ensure!(warned.contains(words), "{statement} gave: {warned}");
+        Ok(())
+    };
+    warns(&set("posts", "a"), "is not enforced across groups")?;
     one.exec(&(set("users", "b") + &set("posts", "b") + &set("events", "c")))?;
+    warns(
+        "BEGIN; ALTER TABLE events DETACH PARTITION events_1; ROLLBACK",
+        "It is now eventual",
+    )?;
     one.rejects(
         "ALTER TABLE posts ADD event int REFERENCES events",
         &["0A000"],
