@@ -214,6 +214,14 @@ pub(crate) unsafe fn identifier(name: *const core::ffi::c_char) -> String {
     encoding::decode(unsafe { core::ffi::CStr::from_ptr(name) }.to_bytes())
 }
 
+/// Whether the type has an equality operator, which `json` and `point` lack. In a transaction.
+pub(crate) fn has_equality(type_oid: pg_sys::Oid) -> bool {
+    // SAFETY: the look-up raises an error, or returns an entry that lives as long as the process.
+    unsafe {
+        (*pg_sys::lookup_type_cache(type_oid, pg_sys::TYPECACHE_EQ_OPR as i32)).eq_opr != pg_sys::InvalidOid
+    }
+}
+
 /// Whether values of the type may travel in PostgreSQL's binary form: a built-in type (only those have the same number
 /// everywhere, and binary forms name types by number; what initdb makes by SQL has not) with functions both ways. In a
 /// transaction.

@@ -211,15 +211,32 @@ pub(super) fn shard_count(group_id: i32) -> SqlResult<i64> {
     one(&query, &[group_id.into()])
 }
 
-/// The tables that have such shards in this group, or in any, and whether logical replication can move them.
-pub(super) fn tables_with_shards(group_id: Option<i32>) -> SqlResult<Vec<(String, bool)>> {
+/// What a move needs to know of a table.
+#[derive(Deserialize)]
+pub(super) struct Table {
+    pub(super) name: String,
+    pub(super) has_identity: bool,
+    pub(super) is_logged: bool,
+    /// The types of its columns, if no key finds its rows.
+    pub(super) compared_types: Vec<u32>,
+    /// Its owner can log in, and create tables in its schema.
+    pub(super) owner_can_create: bool,
+}
+
+/// The tables that have such shards in this group, or in any.
+pub(super) fn tables_with_shards(group_id: Option<i32>) -> SqlResult<Vec<Table>> {
     let query = format!(
-        "SELECT coalesce(jsonb_agg(jsonb_build_array(oid::regclass::text, relkind <> 'r' OR relreplident = 'f' \
-                OR EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid \
-                              AND (indisreplident OR indisprimary AND relreplident = 'd'))) ORDER BY relname), '[]') \
-           FROM pg_class c WHERE oid IN (SELECT logicalrelid FROM {MOVABLE_SHARDS} AND groupid = coalesce($1, groupid))"
+        "SELECT c.oid::regclass::text AS name, has_key OR relreplident = 'f' AS has_identity, \
+                relpersistence = 'p' OR relkind <> 'r' AS is_logged, \
+                ARRAY(SELECT atttypid::bigint FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 \
+                         AND NOT attisdropped AND attgenerated = '' AND NOT has_key) AS compared_types, \
+                rolcanlogin AND has_schema_privilege(relowner, relnamespace, 'CREATE') AS owner_can_create \
+           FROM pg_class c JOIN pg_roles r ON r.oid = relowner, \
+                LATERAL (SELECT relkind <> 'r' OR EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid \
+                                AND (indisreplident OR indisprimary AND relreplident IN ('d', 'f')))) AS k (has_key) \
+          WHERE c.oid IN (SELECT logicalrelid FROM {MOVABLE_SHARDS} AND groupid = coalesce($1, groupid)) ORDER BY relname"
     );
-    one(&query, &[group_id.into()])
+    rows(&query, &[group_id.into()])
 }
 
 /// The tables that have shards on no node, since a lost group was removed.

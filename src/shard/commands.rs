@@ -373,6 +373,7 @@ pub(crate) fn remove_group(name: &str, force: bool, mode: TransferMode) -> SqlRe
             .hint("Start it again. If it is lost for good, restore the cluster, or remove the group with force, which loses its shards."));
     }
     rebalance::check_movable(Some(group.citus_group_id), mode)?;
+    rebalance::running(mode)?;
     citus::set_takes_shards(&find_node(|node| node.node_id == group.citus_node_id)?, false)?;
     for listed in cluster
         .directory
@@ -397,7 +398,7 @@ fn abandon(group: &Group) -> SqlResult<()> {
                 .detail("Its rows would be lost.")
                 .hint("Remove it without force, which moves the shards away."));
         }
-        let tables = quoted_list(tables.iter().map(|(table, _)| &**table));
+        let tables = quoted_list(tables.iter().map(|table| &*table.name));
         Report::new(
             Code::ERRCODE_WARNING,
             format!("the shards of group \"{name}\" are lost"),

@@ -6,10 +6,10 @@ use pg_ha_sharding::directory::TransferMode;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::catalog;
-use super::citus::{self, Job};
+use super::citus::{self, Job, Table};
 use super::prerequisites::{require_open_coordinator, unprepared};
 use crate::pg::error::{Report, SqlResult, quoted_list};
-use crate::pg::latch;
+use crate::pg::{datum, latch};
 use crate::router::session;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -21,27 +21,83 @@ pub(crate) fn transfer_mode(block_writes: bool) -> TransferMode {
     }
 }
 
-/// Fails if the shards of this group, or of any, cannot be moved in this mode.
+/// Fails if the shards of this group, or of any, cannot be moved in this mode. Citus would retry such a move for hours.
 pub(super) fn check_movable(group_id: Option<i32>, mode: TransferMode) -> SqlResult<()> {
-    let mut tables = citus::tables_with_shards(group_id)?;
-    tables.retain(|(_, has_identity)| !has_identity);
-    if mode == TransferMode::BlockWrites || tables.is_empty() {
+    let tables = citus::tables_with_shards(group_id)?;
+    let require = |holds: fn(&Table) -> bool, what: &str, why: &str, hint: &str| {
+        if tables.iter().all(holds) {
+            return Ok(());
+        }
+        let names = quoted_list(
+            tables
+                .iter()
+                .filter(|table| !holds(table))
+                .map(|table| &*table.name),
+        );
+        Err(unprepared(format!("cannot move shards of {what}"))
+            .detail(format!("{why} The tables are {names}."))
+            .hint(hint))
+    };
+    require(
+        |table| table.owner_can_create,
+        "tables whose owner cannot create them",
+        "Citus logs in to the other group as the owner, and creates the shards there.",
+        "The owner needs LOGIN, CREATE on the schema, and a password that ha.shard_set_password() has stored.",
+    )?;
+    if mode == TransferMode::BlockWrites {
         return Ok(());
     }
-    let tables = quoted_list(tables.iter().map(|(table, _)| &**table));
-    Err(unprepared("cannot move shards of tables without a replica identity")
-        .detail(format!("Updates and deletes would fail during the move, in these tables: {tables}."))
-        .hint(
-            "Give them a primary key or REPLICA IDENTITY FULL. Or let writes to a shard wait while it moves, with \
-             block_writes => true or --block-writes.",
-        ))
+    let or_block = |advice: &str| {
+        format!(
+            "{advice} Or let writes to a shard wait while it moves, with block_writes => true or --block-writes."
+        )
+    };
+    require(
+        |table| table.is_logged,
+        "unlogged tables",
+        "Changes during the move would not be replicated.",
+        &or_block("Run ALTER TABLE ... SET LOGGED."),
+    )?;
+    require(
+        |table| {
+            table
+                .compared_types
+                .iter()
+                .all(|oid| datum::has_equality((*oid).into()))
+        },
+        "tables whose rows cannot be compared",
+        "They have no key, and a column without an equality operator, such as one of type json.",
+        &or_block("Give them a primary key."),
+    )?;
+    require(
+        |table| table.has_identity,
+        "tables without a replica identity",
+        "Updates and deletes would fail during the move.",
+        &or_block("Give them a primary key or REPLICA IDENTITY FULL."),
+    )
+}
+
+/// The id of the job that runs. Warns that a request to block writes does not change it.
+pub(super) fn running(mode: TransferMode) -> SqlResult<Option<i64>> {
+    let id = citus::last_rebalance()?
+        .filter(|job| !job.has_ended())
+        .map(|job| job.job_id);
+    if let Some(id) = id.filter(|_| mode == TransferMode::BlockWrites) {
+        Report::new(
+            Code::ERRCODE_WARNING,
+            format!("rebalance {id} is running already, and keeps its transfer mode"),
+        )
+        .hint("To change that, run SELECT citus_rebalance_stop(), and try again.")
+        .warn();
+    }
+    Ok(id)
 }
 
 /// `ha.shard_rebalance`. Returns the job that runs, which may be an earlier one.
 pub(crate) fn start(mode: TransferMode) -> SqlResult<Option<i64>> {
     require_open_coordinator("ha.shard_rebalance()")?;
-    if let Some(running) = citus::last_rebalance()?.filter(|job| !job.has_ended()) {
-        return Ok(Some(running.job_id));
+    if let Some(id) = running(mode)? {
+        return Ok(Some(id));
     }
     check_movable(None, mode)?;
     citus::start_rebalance(mode, false)

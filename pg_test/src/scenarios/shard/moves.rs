@@ -46,6 +46,7 @@ fn rebalance(stage: &Stage, site: &Site<'_>) -> Result<()> {
     // This deadlocks while the new group lacks the reference table.
     owner.exec("CREATE TABLE prices (id int PRIMARY KEY, currency int REFERENCES currencies)")?;
 
+    immovable_tables(site)?;
     transfers.take_longest_gap();
     coordinator.run(&["shard", "rebalance"])?;
     ensure!(site.shards('b', "accounts")? == 2, "the shards are not balanced");
@@ -89,6 +90,35 @@ fn rebalance(stage: &Stage, site: &Site<'_>) -> Result<()> {
     nothing_left(site, "cb")?;
     stage.measured(transfers.finish(site, "cb")?);
     lose_group(site)
+}
+
+/// A move that could never end is refused.
+fn immovable_tables(site: &Site<'_>) -> Result<()> {
+    let coordinator = site.host("c1")?;
+    coordinator.sql("CREATE ROLE team")?;
+    for (definition, reason) in [
+        ("CREATE TABLE stuck (id int)", "without a replica identity"),
+        (
+            "CREATE TABLE stuck (id int, body json[]); ALTER TABLE stuck REPLICA IDENTITY FULL",
+            "cannot be compared",
+        ),
+        ("CREATE UNLOGGED TABLE stuck (id int PRIMARY KEY)", "unlogged"),
+        (
+            "CREATE TABLE stuck (id int PRIMARY KEY); ALTER TABLE stuck OWNER TO team",
+            "needs LOGIN",
+        ),
+    ] {
+        coordinator.sql(definition)?;
+        coordinator.sql("SELECT create_distributed_table('stuck', 'id', shard_count => 2)")?;
+        let refused = coordinator.run(&["shard", "rebalance"]);
+        let error = format!("{:#}", refused.err().context(definition)?);
+        ensure!(
+            error.contains(reason) && error.contains("stuck"),
+            "{definition}: {error}"
+        );
+        coordinator.sql("DROP TABLE stuck")?;
+    }
+    Ok(())
 }
 
 /// A dead group is removed only by force, and the doctor then names the tables that lack shards.
