@@ -2,13 +2,14 @@
 
 use pg_ha_backup_policy::config;
 
+use super::schema::none_of;
 use crate::group::entries;
 use crate::guc;
 use crate::node::prerequisites::Check;
 use crate::pg::error::{SqlResult, quoted_list};
 use crate::shard::catalog::{self, Cluster};
 use crate::shard::status::{self, Row};
-use crate::shard::{citus, logins, prerequisites, restore_points};
+use crate::shard::{citus, logins, prerequisites, rebalance, restore_points};
 
 /// A transaction that stays prepared for this many milliseconds is not about to be resolved.
 const MAX_PREPARED_MS: i64 = 30_000;
@@ -29,8 +30,9 @@ pub(super) fn checks() -> SqlResult<Vec<Check>> {
     let rows = status::rows()?;
     let mut checks = vec![groups(&cluster, &rows)?];
     if cluster.is_coordinator() && cluster.is_open() {
-        checks.extend([placements()?, logins()?, prepared(&rows)]);
-        checks.extend(backups()?);
+        checks.extend([placements()?, logins()?, prepared(&rows), moves()?]);
+        checks.extend(backups(&cluster));
+        checks.extend(points()?);
     }
     Ok(checks)
 }
@@ -97,8 +99,8 @@ fn placements() -> SqlResult<Check> {
         tables.is_empty(),
         found,
         "every shard in a group",
-        "Queries that need them fail, and COPY and pg_dump leave their rows out without a warning. Drop these tables and \
-         load them again, or restore the whole cluster.",
+        "Queries that need them fail, and COPY and pg_dump leave their rows out. Drop all of these tables \
+         before you create any again, or restore the whole cluster.",
     ))
 }
 
@@ -142,7 +144,34 @@ fn prepared(rows: &[Row]) -> Check {
     )
 }
 
-fn backups() -> SqlResult<Option<Check>> {
+fn moves() -> SqlResult<Check> {
+    let running = rebalance::last()?.filter(|job| !job.has_ended());
+    Ok(none_of(
+        "shard moves",
+        running.and_then(|job| job.last_error).as_slice(),
+        "no move that has failed",
+        "Citus retries it. Remove the cause, or run SELECT citus_rebalance_stop().",
+    ))
+}
+
+fn backups(cluster: &Cluster) -> Option<Check> {
+    // Another check reports a group that does not answer.
+    let lacking = restore_points::groups_without_backup(cluster).ok()?;
+    let found: Vec<String> = lacking
+        .iter()
+        .map(|name| format!("group \"{name}\" has no backup"))
+        .collect();
+    (lacking.len() < cluster.directory.groups.len()).then(|| {
+        none_of(
+            "shard backups",
+            &found,
+            "no group without a backup",
+            "The cluster cannot be restored. In that group, call ha.backup_configure(), or see ha.backups.",
+        )
+    })
+}
+
+fn points() -> SqlResult<Option<Check>> {
     if entries::get(config::ENTRY).is_none() || guc::restore_point_interval().is_none() {
         return Ok(None);
     }

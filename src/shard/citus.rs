@@ -42,7 +42,7 @@ pub(crate) struct Job {
 }
 
 impl Job {
-    pub(super) fn has_ended(&self) -> bool {
+    pub(crate) fn has_ended(&self) -> bool {
         matches!(self.state.as_str(), "finished" | "failed" | "cancelled")
     }
 }

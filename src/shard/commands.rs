@@ -404,7 +404,7 @@ fn abandon(group: &Group) -> SqlResult<()> {
             format!("the shards of group \"{name}\" are lost"),
         )
         .detail(format!("Queries that need them fail, and COPY and pg_dump leave their rows out, in these tables: {tables}."))
-        .hint("Drop these tables and load them again, or restore the whole cluster.")
+        .hint("Drop all of these tables before you create any again, or restore the whole cluster.")
         .warn();
     }
     citus::abandon_node(&node)

@@ -270,6 +270,17 @@ pub(super) fn review(cluster: &Cluster) -> SqlResult<()> {
     Ok(())
 }
 
+/// The names of the groups that have no backup to restore. Fails unless all groups answer.
+pub(crate) fn groups_without_backup(cluster: &Cluster) -> SqlResult<Vec<&str>> {
+    let archives: BTreeMap<String, Archive> = Groups::connect(cluster)?.ask(|| Request::Archive)?;
+    let lacking = archives
+        .iter()
+        .filter(|(_, archive)| archive.recoverable_from.is_none());
+    Ok(lacking
+        .filter_map(|(uid, _)| Some(&*cluster.directory.group(uid)?.group_name))
+        .collect())
+}
+
 pub(super) fn forget_all() -> SqlResult<()> {
     spi::execute("DELETE FROM ha.restore_point_catalog", &[])?;
     Ok(())

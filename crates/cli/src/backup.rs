@@ -10,6 +10,7 @@ use crate::error::{Context, Result};
 use crate::output::{self, Progress};
 use crate::restore;
 use crate::session::{Session, Target};
+use crate::shard::directory;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Action {
@@ -110,9 +111,27 @@ fn list(connection: &Connection, json: bool) -> Result<()> {
     let span = "SELECT date_trunc('millisecond', recoverable_from + '0.000999 s') || ' to ' || \
                        date_trunc('millisecond', recoverable_to) FROM ha.status_archive";
     if let Some(span) = connection.value(span, &[])?.filter(|_| !json) {
-        say!("\nAny time from {span} can be restored.");
+        match directory::read(connection)?.is_empty() {
+            true => say!("\nAny time from {span} can be restored."),
+            false => say!(
+                "\nThis group's backups cover {span}. {}",
+                restore_points(connection)?
+            ),
+        }
     }
     Ok(())
+}
+
+/// What a sharded cluster can restore. Only its coordinator knows the points.
+fn restore_points(connection: &Connection) -> Result<String> {
+    let newest = connection.value("SELECT max(label) FROM ha.restore_points WHERE archived", &[])?;
+    let which = newest.map_or_else(
+        || "see ha.restore_points on the coordinator".to_owned(),
+        |label| format!("the newest is {label}"),
+    );
+    Ok(format!(
+        "A sharded cluster needs a restore point that all groups have archived; {which}."
+    ))
 }
 
 fn list_repository(location: &str, driver: Option<&str>, bindir: Option<&Path>, json: bool) -> Result<bool> {
@@ -142,6 +161,7 @@ fn list_repository(location: &str, driver: Option<&str>, bindir: Option<&Path>, 
     if let Some(first) = rows.iter().find(|row| row["reaches_end"] == true && !json) {
         let from = output::text(&first["finished_at"]);
         say!("\nAny time from {from} to the last archived commit can be restored.");
+        say!("A group of a sharded cluster is restored only to one of its restore points.");
     }
     Ok(true)
 }

@@ -51,7 +51,7 @@ fn await_archives(session: &mut Session, label: &str) -> Result<()> {
         if began.elapsed() > ARCHIVE_TIMEOUT {
             return Err(Error::new(format!("restore point {label} is not archived by all groups"))
                 .detail("It is in their WAL, and can be restored once ha.restore_points shows it as archived.")
-                .hint("\"pg_ha doctor\" names the groups that take no backups or fail to archive."));
+                .hint("\"pg_ha doctor\" names the groups that have no backup or fail to archive."));
         }
         progress.update(None, "the archives");
         Ok(None)

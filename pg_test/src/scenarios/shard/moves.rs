@@ -123,8 +123,13 @@ fn immovable_tables(site: &Site<'_>) -> Result<()> {
 
 /// A dead group is removed only by force, and the doctor then names the tables that lack shards.
 fn lose_group(site: &Site<'_>) -> Result<()> {
+    site.take_backups();
     site.set_up("d")?;
     let coordinator = site.host("c1")?;
+    coordinator.eventually(
+        "SELECT ok, found LIKE '%b1%', found LIKE '%d1%' FROM ha.doctor() WHERE check_name = 'shard backups'",
+        "f | t | f",
+    )?;
     coordinator.sql("CREATE TABLE damaged (id int PRIMARY KEY)")?;
     coordinator.sql("SELECT create_distributed_table('damaged', 'id', shard_count => 2)")?;
     site.host("d1")?.kill()?;

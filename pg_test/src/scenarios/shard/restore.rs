@@ -53,6 +53,11 @@ pub(super) fn beside_live(site: &Site<'_>, transfers: &Transfers, groups: &str) 
         "SELECT archived FROM ha.restore_points WHERE name = 'after_release'",
         "t",
     )?;
+    let listed = live.run(&["backup", "list"])?;
+    ensure!(
+        listed.contains("the newest is pg_ha_") && !listed.contains("Any time"),
+        "the list does not name a restore point: {listed}"
+    );
     let time = live.sql("SELECT created_at + '1 ms' FROM ha.restore_points WHERE name = 'before_release'")?;
 
     let mut copies = Vec::new();
