@@ -146,18 +146,7 @@ impl Instance {
 
     /// Runs SQL and returns its rows, with `|` between columns.
     pub(crate) fn sql(&self, database: &str, sql: &str) -> Result<String> {
-        let options = [
-            "-X",
-            "-q",
-            "-A",
-            "-t",
-            "-v",
-            "ON_ERROR_STOP=1",
-            "-d",
-            database,
-            "-c",
-            sql,
-        ];
+        let options = ["-XqAt", "--set=ON_ERROR_STOP=1", "-d", database, "-c", sql];
         trimmed_output(self.client("psql").args(options)).with_context(|| format!("on {}", self.name))
     }
 

@@ -340,18 +340,7 @@ impl<'a> Cluster<'a> {
     }
 
     fn query(&self, port: u16, sql: &str) -> Result<String> {
-        let options = [
-            "-X",
-            "-q",
-            "-A",
-            "-t",
-            "-v",
-            "ON_ERROR_STOP=1",
-            "-d",
-            &dsn(port),
-            "-c",
-            sql,
-        ];
+        let options = ["-XqAt", "--set=ON_ERROR_STOP=1", "-d", &dsn(port), "-c", sql];
         trimmed_output(self.program("psql").args(options))
     }
 

@@ -20,7 +20,7 @@ impl Session {
     pub(super) fn open(server: &Instance, database: &str) -> Result<Self> {
         let mut child = server
             .client("psql")
-            .args(["-X", "-q", "-A", "-t", "-v", "ON_ERROR_STOP=1", "-d", database])
+            .args(["-XqAt", "--set=ON_ERROR_STOP=1", "-d", database])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()

@@ -187,18 +187,7 @@ pub(super) fn query(site: &Site, (host, port): (&str, u16), database: &str, sql:
             .command("timeout")
             .arg("5")
             .arg(site.prefix.program("psql"))
-            .args([
-                "-X",
-                "-q",
-                "-A",
-                "-t",
-                "-v",
-                "ON_ERROR_STOP=1",
-                "-d",
-                &dsn,
-                "-c",
-                sql,
-            ]),
+            .args(["-XqAt", "--set=ON_ERROR_STOP=1", "-d", &dsn, "-c", sql]),
     )
 }
 
