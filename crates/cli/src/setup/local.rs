@@ -221,7 +221,7 @@ pub(super) struct Local<'a> {
     database: String,
     /// Settings for `pg_ha.conf` that do not depend on the configuration files.
     chosen: Settings,
-    /// A further minimum, for a server that founds a group. A standby must keep its primary's value.
+    /// A further minimum: our own for a server that founds a group, and the primary's for an adopted standby.
     pub(super) locks: Option<(&'static str, u32)>,
     /// The settings that a new server gets in its `postgresql.conf`.
     inherited: Settings,

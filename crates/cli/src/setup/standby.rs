@@ -44,7 +44,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     }
     let repository = options.from_backup.then(|| Repository::of(&source)).transpose()?;
     let inherited = source.settings(false)?;
-    let local = Local::plan(
+    let mut local = Local::plan(
         common,
         found,
         &source.database,
@@ -52,6 +52,14 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         Some(source.major),
         inherited,
     )?;
+    if local.found.server.is_some() {
+        // It inherits no settings, and would pause its replay with fewer locks than `init` has given the primary.
+        let (name, _) = settings::LOCKS;
+        let value = source
+            .connection()
+            .value("SELECT current_setting($1)", &[&name])?;
+        local.locks = value.and_then(|value| Some((name, value.parse().ok()?)));
+    }
     if citus::owner(source.connection())?.is_some() && source.session.is_sharded {
         citus::require_installed(&local.programs)?;
     }
