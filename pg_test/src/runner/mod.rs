@@ -84,6 +84,10 @@ fn work(shared: &Shared, install: &Arc<Install>, options: Options) {
     while let Some((scenario, weight)) = next(shared, options.jobs) {
         let started = Instant::now();
         let outcome = run_scenario(&scenario, install, options);
+        if let Outcome::Passed(_) = outcome {
+            let directory = cleanup::Resource::Directory(install.base.join(scenario.name));
+            cleanup::release(&directory, install.keep);
+        }
         let mut queue = shared.queue();
         match &outcome {
             Outcome::Passed(_) => queue.totals.passed += 1,
