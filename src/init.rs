@@ -12,7 +12,7 @@ use crate::logical::clock;
 use crate::logical::output::holdback;
 use crate::node::tls;
 use crate::pg::error::{self, Report};
-use crate::pg::{bgworker, root_certificate, server};
+use crate::pg::{bgworker, root_certificate, server, slot};
 use crate::router::{login, session};
 
 /// Called by the server once per process that loads the library (under fork, once in the postmaster).
@@ -58,6 +58,7 @@ extern "C-unwind" fn _PG_init() {
     permissions::register();
     fence::register();
     holdback::register();
+    slot::horizon::register();
     reads::register();
     login::register();
     session::register();

@@ -1,6 +1,7 @@
 //! Replication slots of this server, beyond what SQL can do with them.
 
 pub(crate) mod holders;
+pub(crate) mod horizon;
 pub(crate) mod logical;
 pub(crate) mod physical;
 pub(crate) mod view;

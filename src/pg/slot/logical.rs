@@ -164,7 +164,7 @@ pub(crate) fn make(
             slot::set_synced(&mut own.data, synced, slot.failover);
             // Last: it makes a logical slot of it, whose snapshots checkpoints keep.
             own.data.database = pg_sys::Oid::from(slot.database);
-            pg_sys::ReplicationSlotsComputeRequiredXmin(false);
+            super::horizon::lower();
             pg_sys::ReplicationSlotsComputeRequiredLSN();
         }
         let complete = complete();
@@ -236,7 +236,7 @@ fn change(name: &str, set: impl FnOnce(&mut pg_sys::ReplicationSlot)) -> SqlResu
         );
         if wanted != 0 && (kept == 0 || precedes(wanted, kept)) {
             (*own).effective_catalog_xmin = wanted.into();
-            pg_sys::ReplicationSlotsComputeRequiredXmin(false);
+            super::horizon::lower();
         }
         pg_sys::ReplicationSlotMarkDirty();
         pg_sys::ReplicationSlotSave();

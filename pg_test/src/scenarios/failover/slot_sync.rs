@@ -49,6 +49,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     )
     .full_only(),
     Scenario::new(
+        "group_slots_old_session",
+        "a session that is older than a slot's copy prunes the slot's catalog rows after a promotion",
+        old_session,
+    )
+    .full_only(),
+    Scenario::new(
         "group_slots_young_standby",
         "a standby that lacks the WAL which a slot begins with gets no copy even when the slot has \
          moved on",
@@ -239,6 +245,45 @@ fn failover(stage: &Stage) -> Result<()> {
     stage.measured(format!("{rows} rows acknowledged, {there} on the subscriber"));
     stage.measured(format!("from a row's beginning to the subscriber: {typical} ms"));
     Ok(())
+}
+
+fn old_session(stage: &Stage) -> Result<()> {
+    let group = group::start(stage, group::plan(3))?;
+    let (one, two) = (group.node(1)?, group.node(2)?);
+    one.exec("CREATE PUBLICATION p FOR TABLE acknowledged")?;
+    one.exec("SELECT pg_create_logical_replication_slot('late', 'pgoutput')")?;
+    wait_copied(&group, "late")?;
+    one.exec("INSERT INTO acknowledged VALUES (1)")?;
+    // Only a page of pg_class that is full gets pruned.
+    one.exec("DO $$ BEGIN FOR i IN 1..100 LOOP EXECUTE format('ALTER TABLE acknowledged ADD c%s int', i); END LOOP; END $$")?;
+    two.eventually("SELECT count(*) FROM pg_attribute WHERE attname = 'c100'", "1")?;
+
+    // Like pg_rewind, this leaves the standby without slots. It cannot get a copy while the others are frozen.
+    one.exec("SELECT ha.pause()")?;
+    two.stop(Stop::Fast)?;
+    for slot in std::fs::read_dir(two.data().join("pg_replslot"))? {
+        std::fs::remove_dir_all(slot?.path())?;
+    }
+    let others = [one, group.node(3)?];
+    others.iter().try_for_each(|node| node.freeze())?;
+    two.start()?;
+    let mut session = two.session()?;
+    session.exec("SELECT count(*) FROM acknowledged")?;
+    others.iter().try_for_each(|node| node.thaw())?;
+    two.eventually(
+        "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'late'",
+        "1",
+    )?;
+    group::wait_complete(&group)?;
+
+    two.exec("SELECT ha.switchover('n2')")?;
+    group::other_primary(&group, one)?;
+    session.exec("SELECT max(relnatts) FROM pg_class")?;
+    two.expect(
+        "SELECT count(*) FROM pg_logical_slot_peek_binary_changes('late', NULL, NULL, 'proto_version', '1', \
+                'publication_names', 'p') WHERE get_byte(data, 0) = ascii('I')",
+        "1",
+    )
 }
 
 /// A group under `async`: commits do not wait for standbys, and continue for a while after the last standby has stopped
