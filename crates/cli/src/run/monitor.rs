@@ -17,7 +17,7 @@ use crate::server::Server;
 use crate::{output, session};
 
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Between two questions to the peers, while the member has not been ready yet.
+/// Between two questions to the peers, until the member has been ready and a peer holds its cluster.
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(2);
 const BACKUP_RETRY: Duration = Duration::from_secs(30);
 
@@ -59,6 +59,7 @@ pub(super) fn start(member: &Arc<Member>, volume: &Volume, board: &Board) -> Rec
         verdict,
         streams_since: None,
         worked_at: None,
+        is_confirmed: member.other_peers().is_empty(),
         last_warning: String::new(),
     };
     std::thread::spawn(move || monitor.run());
@@ -74,6 +75,8 @@ struct Monitor {
     streams_since: Option<Instant>,
     /// When the present run of the server was last seen doing its job.
     worked_at: Option<Instant>,
+    /// A peer holds the same cluster, or there is none.
+    is_confirmed: bool,
     last_warning: String,
 }
 
@@ -84,7 +87,7 @@ impl Monitor {
         let mut membership_due = Some(Instant::now() + MEMBERSHIP_INTERVAL);
         let mut backups_due = Some(Instant::now());
         let is_due = |time: Option<Instant>| time.is_some_and(|time| time <= Instant::now());
-        let mut was_ready = false;
+        let (mut was_ready, mut has_been_ready) = (false, false);
         loop {
             if connection.is_none() {
                 self.worked_at = None;
@@ -111,12 +114,13 @@ impl Monitor {
                     "the member is not ready"
                 });
             }
-            // From then on, a member that is removed stays out until its next start.
-            if is_ready || is_stopping {
+            has_been_ready |= is_ready;
+            // The volume of a cluster with one member is ready before any peer answers.
+            if has_been_ready && self.is_confirmed || is_stopping {
                 membership_due = None;
             }
             if is_due(membership_due) {
-                if let Err(error) = self.check_membership() {
+                if let Err(error) = self.check_membership(has_been_ready) {
                     self.warn("could not check that this node is in the group", &error);
                 }
                 membership_due = Some(Instant::now() + MEMBERSHIP_INTERVAL);
@@ -169,8 +173,8 @@ impl Monitor {
         Ok((works && role == "primary", (works || is_in_transition) && routes))
     }
 
-    /// Stops a member on another cluster's volume, and adds one again that was removed.
-    fn check_membership(&self) -> Result<()> {
+    /// Stops a member on another cluster's volume, and adds one again that was removed before it has been ready.
+    fn check_membership(&mut self, has_been_ready: bool) -> Result<()> {
         let (member, own) = (&self.member, self.board.report());
         let answers = peers::ask(&member.other_peers());
         if let Some(error) = decision::foreign_volume(&own, &answers) {
@@ -178,11 +182,12 @@ impl Monitor {
             let _ = self.verdict.send(error);
             return Ok(());
         }
+        let mut reports = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
+        self.is_confirmed |= own.cluster.is_none() || reports.clone().any(|peer| peer.cluster == own.cluster);
         // The server removes this file when it hears of its removal. Until then it would refuse an invitation.
-        if self.state_directory.join("member").exists() {
+        if has_been_ready || self.state_directory.join("member").exists() {
             return Ok(());
         }
-        let mut reports = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
         match reports.find(|peer| peer.is_primary && (own.cluster.is_none() || peer.cluster == own.cluster)) {
             Some(primary) => register(member, &primary.address),
             None => Ok(()),

@@ -48,6 +48,14 @@ pub(super) fn own_directory(member: &Member) -> Result<PathBuf> {
                 )),
         );
     }
+    // Docker's image keeps the data at the root of its volume.
+    if parent.join("PG_VERSION").exists() && !data.join("PG_VERSION").exists() {
+        return Err(
+            Error::new(format!("\"{}\" is a data directory itself", parent.display()))
+                .detail("An empty server would be created inside it.")
+                .hint(format!("Move its files into \"{}\".", data.display())),
+        );
+    }
     let probe = own.join(format!("probe_{}", std::process::id()));
     let written = DirBuilder::new().recursive(true).mode(0o700).create(&own);
     let written = written.and_then(|()| File::create(&probe)?.write_all(&[0; 8192]));

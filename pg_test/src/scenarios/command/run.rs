@@ -500,6 +500,8 @@ fn bad_input(stage: &Stage) -> Result<()> {
             mounted.envs(run.get_envs().filter_map(|(name, value)| Some((name, value?))));
             refused(&mut mounted, 1, wanted)?;
         }
+        fs::write(all.volume(1).join("PG_VERSION"), "15\n")?;
+        refused(&mut all.command(1, &[1])?, 1, "is a data directory itself")?;
         fs::remove_dir_all(all.volume(1))?;
 
         all.start(
@@ -539,6 +541,13 @@ fn bad_input(stage: &Stage) -> Result<()> {
         all.start(&[3], &[3], &[])?;
         all.await_ready(&[3])?;
         all.stop(&[3])?;
+        // It is ready before its peers have started.
+        all.stop(&[1, 2])?;
+        all.start(&[3], &[1, 2, 3], &[])?;
+        all.await_ready(&[3])?;
+        all.start(&[1, 2], &[1, 2], &[])?;
+        all.await_log(3, "belongs to another cluster")?;
+        all.kill(3)?;
         fs::write(all.volume(3).join("data/PG_VERSION"), "14\n")?;
         refused(&mut all.command(3, &[3])?, 1, "holds data of PostgreSQL 14")?;
 
