@@ -501,6 +501,14 @@ impl Controller {
             .filter(|member| member.id.node != me && !member.dsn.is_empty())
             .map(|member| (member.id.node, (member.id, self.repairs.dsn_of(member))))
             .collect();
+        for node in self.peers.keys() {
+            let mut known = state.members.values().chain(&state.detached);
+            if known.all(|member| member.id.node != *node)
+                && let Err(error) = membership::forget_uid(*node)
+            {
+                log_once(error.to_string());
+            }
+        }
         self.peers.retain(|node, peer| {
             wanted
                 .get(node)

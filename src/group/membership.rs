@@ -147,6 +147,20 @@ pub(crate) fn store_uid(node_id: u32, uid: &str) -> Result<(), Error> {
     write_json(&uids_path(), &known)
 }
 
+/// Forgets a former member's uid. The next member with its id has another, and would take this one from an invitation.
+pub(crate) fn forget_uid(node: NodeId) -> Result<(), Error> {
+    let mut known: BTreeMap<u32, String> = read_json(&uids_path())?.unwrap_or_default();
+    match known.remove(&u32::from(node.get())) {
+        Some(_) => write_json(&uids_path(), &known),
+        None => Ok(()),
+    }
+}
+
+/// Forgets all uids, on a server that will not hear of further removals.
+pub(crate) fn forget_uids() -> Result<(), Error> {
+    remove(&uids_path())
+}
+
 /// The stored catalog uid of a member.
 pub(crate) fn uid_of(node: NodeId) -> Option<String> {
     let known: BTreeMap<u32, String> = read_json(&uids_path()).ok()??;

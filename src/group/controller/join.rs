@@ -270,10 +270,11 @@ impl Controller {
         } else {
             identity::remove_now().and_then(|()| membership::remove_files())
         };
-        if let Err(error) = removed {
+        if let Err(error) = removed.and_then(|()| membership::forget_uids()) {
             log_once(error.to_string());
             return;
         }
+        self.view.peer_status.clear();
         pgrx::log!("pg_ha controller: this server, member \"{name}\", was dropped from the group");
         events::record_for(
             Some(name),

@@ -362,6 +362,12 @@ fn resize(stage: &Stage) -> Result<()> {
         ensure!(prune(&five)?.contains("only listed members"));
         all.start(&[4, 5], &five, &[])?;
         all.await_ready(&five)?;
+        // Their ids are the old ones, but their uids are not.
+        for number in [4, 5] {
+            let is_node = "SELECT ok FROM ha.doctor() WHERE check_name = 'local node'";
+            all.user
+                .wait_for_value(&all.dsn(number, all.port), is_node, "t")?;
+        }
 
         // These two never hear of their removal, and one believes that it is the primary.
         switch_to("n5")?;
