@@ -218,9 +218,15 @@ impl<'a> Containers<'a> {
     }
 
     fn kill(&self, number: u8) -> Result<()> {
-        let killed = testkit::process::kill_tree(self.process(number)?);
+        let parent = self.process(number)?;
+        let killed = testkit::process::kill_tree(parent);
         self.running.borrow_mut().remove(&number);
-        testkit::process::wait_until_gone(&killed)
+        testkit::process::wait_until_gone(&killed)?;
+        // PostgreSQL takes a zombie for the living owner of its socket's lock file.
+        wait::until("the server is reaped", TIMEOUT, || {
+            let is_reaped = |pid: &u32| *pid == parent || fs::metadata(format!("/proc/{pid}")).is_err();
+            Ok(Probe::when(killed.iter().all(is_reaped), "it is a zombie"))
+        })
     }
 
     fn dsn(&self, number: u8, port: u16) -> String {
