@@ -96,7 +96,7 @@ clusterDomain: cluster.local
 stop:
   # For how long a stopping member still takes clients, while the Services learn of it.
   delaySeconds: 3
-  # How long the switchover, and then the clients' transactions, may each take.
+  # How long the clients' transactions, and then the switchover, may each take.
   timeoutSeconds: 20
 
 # required: never two members on one Kubernetes node. preferred: only where there is no other.

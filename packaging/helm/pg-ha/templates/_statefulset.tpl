@@ -30,6 +30,9 @@
 {{- if gt (len (compact (list $values.join $sharding.coordinator $sharding.shardOf))) 1 -}}
 {{- fail "only one of join, sharding.coordinator and sharding.shardOf can be set" -}}
 {{- end -}}
+{{- if and $values.join (not $values.auth.existingSecret) -}}
+{{- fail "join needs auth.existingSecret, with the password of the other cluster's superuser" -}}
+{{- end -}}
 {{- if and $sharding.shardOf (not $values.auth.existingSecret) -}}
 {{- fail "sharding.shardOf needs auth.existingSecret, with the password of the coordinator's superuser" -}}
 {{- end -}}
