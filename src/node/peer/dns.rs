@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 
 use crate::pg::thread;
 
-/// How long a result is cached.
-const CACHE_TTL: Duration = Duration::from_secs(30);
+/// The shortest time between two lookups of a host. Callers ask only while they have no connection to it, and a
+/// container that restarts has no address for a moment, and then another.
+const CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// The state of a host's lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,11 +36,13 @@ pub(crate) enum LookupError {
     Panicked,
 }
 
-/// Cached results and lookups in progress.
+type Answer = Result<Vec<String>, LookupError>;
+
+/// Cached results and lookups in progress, each with the time at which the lookup began.
 #[derive(Debug, Default)]
 pub(crate) struct DnsResolver {
-    cache: HashMap<String, (Instant, Result<Vec<String>, LookupError>)>,
-    pending: HashMap<String, JoinHandle<Result<Vec<String>, LookupError>>>,
+    cache: HashMap<String, (Instant, Answer)>,
+    pending: HashMap<String, (Instant, JoinHandle<Answer>)>,
 }
 
 impl DnsResolver {
@@ -49,13 +52,13 @@ impl DnsResolver {
         {
             return Resolved::AsIs;
         }
-        if let Some(lookup) = self.pending.remove(host) {
+        if let Some((began, lookup)) = self.pending.remove(host) {
             if !lookup.is_finished() {
-                self.pending.insert(host.to_owned(), lookup);
+                self.pending.insert(host.to_owned(), (began, lookup));
                 return self.last_known(host);
             }
             let answer = lookup.join().unwrap_or(Err(LookupError::Panicked));
-            self.cache.insert(host.to_owned(), (Instant::now(), answer));
+            self.cache.insert(host.to_owned(), (began, answer));
         }
         let fresh = self
             .cache
@@ -65,7 +68,7 @@ impl DnsResolver {
             let name = host.to_owned();
             match thread::spawn(move || look_up(&name)) {
                 Ok(lookup) => {
-                    self.pending.insert(host.to_owned(), lookup);
+                    self.pending.insert(host.to_owned(), (Instant::now(), lookup));
                 }
                 Err(error) => {
                     return Resolved::Failed(LookupError::NotStarted {
@@ -86,7 +89,7 @@ impl DnsResolver {
     }
 }
 
-fn look_up(host: &str) -> Result<Vec<String>, LookupError> {
+fn look_up(host: &str) -> Answer {
     match (host, 0).to_socket_addrs() {
         Ok(addresses) => {
             let addresses: Vec<String> = addresses.map(|address| address.ip().to_string()).collect();

@@ -151,6 +151,11 @@ fn guide(stage: &Stage) -> Result<()> {
     let then = "curl --silent --fail http://127.0.0.1:6434/ui >/dev/null
         echo \"standby: $(psql -XAt -h 127.0.0.1 -p 6433 -c 'SELECT pg_is_in_recovery()')\"
         echo \"second primary: $(psql -XAt -c 'SELECT bool_or(node_name <> $$pg1$$) FROM ha.history')\"
+        standby=$(psql -XAt -c 'SELECT max(node_name) FROM ha.status WHERE role = $$standby$$')
+        docker stop pg_ha_${standby#pg}
+        docker start pg_ha_${standby#pg}
+        until docker exec pg_ha_${standby#pg} pg_ha run --check; do sleep 1; done
+        echo \"candidates: $(psql -XAt -c 'SELECT count(*) FROM ha.explain_failover() WHERE eligible')\"
         docker compose down
         docker compose up -d
         for n in 1 2 3; do until docker exec pg_ha_$n pg_ha run --check; do sleep 1; done; done
@@ -158,7 +163,13 @@ fn guide(stage: &Stage) -> Result<()> {
         docker compose down -v
         echo \"volumes: $(docker volume ls --quiet | wc -l)\"";
     let output = engine.run(&format!("{blocks}{then}"))?;
-    for wanted in ["standby: t", "rows: 2", "second primary: t", "volumes: 0"] {
+    for wanted in [
+        "standby: t",
+        "rows: 2",
+        "second primary: t",
+        "candidates: 2",
+        "volumes: 0",
+    ] {
         ensure!(
             output.lines().any(|line| line == wanted),
             "{wanted:?} is not in: {output}"
