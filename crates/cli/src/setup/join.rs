@@ -31,7 +31,9 @@ pub(crate) fn witness(options: &MemberOptions) -> Result<()> {
     inherited.set("ha.router", "off");
     inherited.set("shared_buffers", "16MB");
     let (local, registered) = create_server(options, found, &source, inherited)?;
-    if !registered {
+    if registered {
+        source.readmit(&local)?;
+    } else {
         common.step(
             &format!(
                 "add witness \"{}\" to group \"{}\"",

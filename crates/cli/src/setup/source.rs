@@ -170,6 +170,20 @@ impl Source {
         }
     }
 
+    /// Takes a registered node back if a forced promotion has detached it. Its new server has nothing to lose by that.
+    pub(super) fn readmit(&self, local: &Local<'_>) -> Result<()> {
+        let name = &local.options.name;
+        let sql = "SELECT FROM ha.status WHERE node_name = $1 AND state = 'detached'";
+        if self.connection().exists(sql, &[name])? {
+            local
+                .options
+                .step(&format!("readmit \"{name}\" to its group"), || {
+                    self.connection().execute("SELECT ha.rejoin($1)", &[name])
+                })?;
+        }
+        Ok(())
+    }
+
     fn check_loopback(&self, host: &str, address: &str) -> Result<()> {
         if host::is_loopback(host) == host::is_loopback(self.node.host()) {
             return Ok(());

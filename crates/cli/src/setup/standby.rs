@@ -84,7 +84,9 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     })?;
     source.share_passwords(&local)?;
     // Only now: a backup that fails leaves no member behind, whose slot would retain WAL.
-    if !registered {
+    if registered {
+        source.readmit(&local)?;
+    } else {
         common.step(
             &format!(
                 "add standby \"{}\" to group \"{}\"",

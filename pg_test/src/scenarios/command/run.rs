@@ -42,6 +42,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     )
     .full_only(),
     Scenario::new(
+        "command_run_lost_majority",
+        "after a forced promotion, containers with new volumes wait for ever to be admitted",
+        lost_majority,
+    )
+    .weight(2)
+    .full_only(),
+    Scenario::new(
         "command_run_bad_input",
         "a container with a wrong volume or setting starts anyway, or does not say what is wrong",
         bad_input,
@@ -318,6 +325,31 @@ fn lost_volume(stage: &Stage) -> Result<()> {
         all.await_ready(&peers)?;
         all.user
             .wait_for_value(&all.dsn(1, all.port), "SELECT sum(id) FROM orders", "6")
+    })
+}
+
+fn lost_majority(stage: &Stage) -> Result<()> {
+    Containers::with(stage, |all| {
+        let peers = [1, 2, 3];
+        let start_others = || {
+            all.start(&[1], &peers, &[])?;
+            all.start(&[3], &peers, &[("PG_HA_ROLE", "witness")])?;
+            all.await_ready(&peers)
+        };
+        all.write_script("1.sql", "CREATE TABLE orders AS SELECT 1 AS id")?;
+        all.start(&[2], &peers, &[])?;
+        start_others()?;
+        for number in [3, 1] {
+            all.kill(number)?;
+            fs::remove_dir_all(all.volume(number))?;
+        }
+        let force = "SELECT ha.promote('n2', force => true) IS NOT NULL";
+        all.user.wait_for_value(&all.dsn(2, all.port), force, "t")?;
+        start_others()?;
+        all.await_value(1, MEMBERS, "n1 n2 n3")?;
+        all.sql(1, "INSERT INTO orders VALUES (2)")?;
+        all.user
+            .wait_for_value(&all.dsn(1, all.port), "SELECT sum(id) FROM orders", "3")
     })
 }
 
