@@ -53,5 +53,5 @@ VOLUME /var/lib/postgresql
 EXPOSE 5432 6432 6433 6434 6435
 STOPSIGNAL SIGINT
 HEALTHCHECK --interval=5s --start-period=60s CMD ["pg_ha", "run", "--check"]
-ENTRYPOINT ["pg_ha"]
-CMD ["run"]
+ENTRYPOINT ["pg_ha", "run"]
+CMD ["postgres"]

@@ -2,6 +2,7 @@
 //! commands, and stays the server's parent: it answers probes and peers, and prepares the shutdown.
 
 mod children;
+mod command;
 pub(crate) mod configuration;
 mod decision;
 mod founder;
@@ -46,6 +47,7 @@ fn log(text: &str) {
 
 /// Returns false if `--check` finds the member not ready.
 pub(crate) fn run(options: &Options) -> Result<bool> {
+    command::exec_unless_server(&options.command)?;
     let input = Input {
         options,
         environment: &|name| std::env::var(name).ok(),

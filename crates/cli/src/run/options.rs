@@ -87,6 +87,9 @@ pub(crate) struct Options {
     /// Only remove the members that are not among the peers from the group
     #[arg(long)]
     pub(super) prune: bool,
+    /// "postgres" with settings as -c NAME=VALUE or --NAME=VALUE, or another program to run in place of the member
+    #[arg(trailing_var_arg = true, conflicts_with_all = ["check", "prune"])]
+    pub(super) command: Vec<String>,
 }
 
 /// Where a member's server listens.
@@ -338,7 +341,14 @@ impl Input<'_> {
         let lines = text.lines().map(str::trim);
         let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
         let mut all = Settings::default();
-        for line in lines.chain(self.options.settings.iter().map(String::as_str)) {
+        let of_command = super::command::settings(&self.options.command)?;
+        for line in lines.chain(
+            self.options
+                .settings
+                .iter()
+                .chain(&of_command)
+                .map(String::as_str),
+        ) {
             // The value may be a secret.
             let shown = line.split(['=', ' ']).next().unwrap_or_default();
             let failed = |why: &str| Error::new(format!("invalid setting \"{shown}\": {why}"));

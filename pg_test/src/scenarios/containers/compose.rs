@@ -189,22 +189,27 @@ fn conventions(stage: &Stage) -> Result<()> {
         for start in 1 2; do
             docker run -d --name alone --user 4321:0 --passwd=false --read-only --read-only-tmpfs=false \
                 -v data:/var/lib/postgresql -v \"$PWD/given:/docker-entrypoint-initdb.d:ro\" -p 127.0.0.1:6432:6432 \
-                -e POSTGRES_USER=app -e POSTGRES_PASSWORD_FILE=/docker-entrypoint-initdb.d/password \"$IMAGE\"
+                -e POSTGRES_USER=app -e POSTGRES_PASSWORD_FILE=/docker-entrypoint-initdb.d/password \"$IMAGE\" $program -c work_mem=${start}MB
+            program=postgres
             until docker exec alone pg_ha run --check; do [ \"$(docker inspect -f '{{.State.Running}}' alone)\" = true ]; sleep 1; done
-            echo \"sum $start: $(PGPASSWORD='from a file' psql -XAt -h 127.0.0.1 -p 6432 -U app -c 'SELECT sum(id) FROM orders')\"
+            echo \"sum $start: $(PGPASSWORD='from a file' psql -XAt -h 127.0.0.1 -p 6432 -U app -c 'SELECT sum(id), current_setting($$work_mem$$) FROM orders')\"
             docker stop alone
             echo \"status $start: $(docker inspect -f '{{.State.ExitCode}}' alone)\"
             docker logs alone 2>&1 | tail -n 1
             docker rm alone
         done
+        docker run --rm \"$IMAGE\" postgres --version
+        docker run --rm --user 0 \"$IMAGE\" bash -c 'echo shell of user $UID'
         docker run --rm \"$IMAGE\" 2>&1 || true
         docker run --rm -e POSTGRES_PASSWORD=x -v old:/var/lib/postgresql/data \"$IMAGE\" 2>&1 || true",
     )?;
     for wanted in [
-        "sum 1: 3",
+        "sum 1: 3|1MB",
         "status 1: 0",
         "database system is shut down",
-        "sum 2: 3",
+        "sum 2: 3|2MB",
+        "postgres (PostgreSQL)",
+        "shell of user 0",
         "password is not set",
         "cannot use a volume at \"/var/lib/postgresql/data\"",
     ] {
