@@ -4,6 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use pg_ha_backup_policy::schedule::Schedule;
 use pg_ha_model::Conninfo;
 
 use crate::connection;
@@ -378,10 +379,14 @@ impl Input<'_> {
                 false => Err("expected an absolute path".to_owned()),
             }
         })?;
+        let schedule = or(&options.backup_schedule, "PG_HA_BACKUP_SCHEDULE", "@daily");
+        if let Err(error) = schedule.parse::<Schedule>() {
+            return Err(invalid("PG_HA_BACKUP_SCHEDULE", &error.to_string()));
+        }
         Ok(location.map(|location| Backups {
             driver,
             location,
-            schedule: or(&options.backup_schedule, "PG_HA_BACKUP_SCHEDULE", "@daily"),
+            schedule,
             retention: or(&options.backup_retention, "PG_HA_BACKUP_RETENTION", "7 days"),
         }))
     }
@@ -610,6 +615,11 @@ pub(super) mod tests {
             ),
             ("PG_HA_SHARDED", "coordinator", "on or off"),
             ("PG_HA_BACKUP_TO", "backups", "absolute path"),
+            (
+                "PG_HA_BACKUP_SCHEDULE",
+                "nightly",
+                "invalid PG_HA_BACKUP_SCHEDULE",
+            ),
             ("PG_HA_ALLOW", "everyone", "IP address"),
             ("PG_HA_STOP_DELAY", "-1", "whole seconds"),
         ] {
