@@ -36,6 +36,9 @@
 {{- if and $sharding.shardOf (not $values.auth.existingSecret) -}}
 {{- fail "sharding.shardOf needs auth.existingSecret, with the password of the coordinator's superuser" -}}
 {{- end -}}
+{{- if and $backup $toDirectory $values.backup.existingSecret -}}
+{{- fail "backup.existingSecret needs backup.driver pgbackrest" -}}
+{{- end -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

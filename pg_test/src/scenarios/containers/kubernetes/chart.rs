@@ -17,6 +17,12 @@ const BAD_VALUES: &[(&str, &str)] = &[
     ("replicas=3", "replicas"),
     ("storage.size=\"large\"", "size"),
     ("settings.work_mem=\"1MB\\nfsync=off\"", "work_mem"),
+    ("resources.limit={}", "limit"),
+    ("auth.superuser=\"pg_admin\"", "superuser"),
+    (
+        "backup={\"enabled\":true,\"existingSecret\":\"s3\"}",
+        "backup.driver",
+    ),
     ("settings.port=5433", "port"),
     ("initScripts={\"../a.sql\":\"\"}", "a.sql"),
     (
