@@ -10,6 +10,7 @@ mod monitor;
 mod options;
 mod peers;
 mod prune;
+mod registration;
 mod router;
 mod stop;
 mod volume;

@@ -5,12 +5,10 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::time::{Duration, Instant};
 
-use pg_ha_model::Conninfo;
-
-use super::options::{Address, Backups, Member, Role};
+use super::options::{Backups, Member};
 use super::peers::{self, Board};
 use super::volume::Volume;
-use super::{decision, log, router};
+use super::{decision, log, registration, router};
 use crate::connection::{self, Connection};
 use crate::error::{Context, Error, Result};
 use crate::server::Server;
@@ -86,6 +84,7 @@ impl Monitor {
         let mut connection: Option<Connection> = None;
         let mut membership_due = Some(Instant::now() + MEMBERSHIP_INTERVAL);
         let mut backups_due = Some(Instant::now());
+        let mut address_due = Some(Instant::now());
         let is_due = |time: Option<Instant>| time.is_some_and(|time| time <= Instant::now());
         let (mut was_ready, mut has_been_ready) = (false, false);
         loop {
@@ -124,6 +123,17 @@ impl Monitor {
                     self.warn("could not check that this node is in the group", &error);
                 }
                 membership_due = Some(Instant::now() + MEMBERSHIP_INTERVAL);
+            }
+            if let Some(connection) = &connection
+                && is_primary
+                && is_due(address_due)
+            {
+                address_due = registration::leave_localhost(&member, connection)
+                    .err()
+                    .map(|error| {
+                        self.warn("could not change the node's address", &error);
+                        Instant::now() + MEMBERSHIP_INTERVAL
+                    });
             }
             if let (Some(backups), Some(connection)) = (&member.backups, &connection)
                 && is_primary
@@ -189,39 +199,10 @@ impl Monitor {
             return Ok(());
         }
         match reports.find(|peer| peer.is_primary && (own.cluster.is_none() || peer.cluster == own.cluster)) {
-            Some(primary) => register(member, &primary.address),
+            Some(primary) => registration::register(member, &primary.address),
             None => Ok(()),
         }
     }
-}
-
-fn register(member: &Member, primary: &Address) -> Result<()> {
-    let session = member.superuser.session(primary)?.into_primary()?;
-    if session.node(&member.name).is_ok() {
-        return Ok(());
-    }
-    log(&format!(
-        "node \"{}\" was removed from its group; adding it again",
-        member.name
-    ));
-    let connection = &session.connection;
-    // The connection string travels as a parameter, and must not reach the log.
-    crate::setup::require_superuser(connection)?;
-    let link = connection.value(
-        "SELECT dsn FROM ha.node_catalog WHERE node_name = $1",
-        &[&session.name],
-    )?;
-    let address = [
-        ("host", &*member.address.host),
-        ("port", &member.address.port.to_string()),
-    ];
-    let dsn = connection::parse(&link.unwrap_or_default())?
-        .with_address_of(&connection::with(&Conninfo::default(), &address)?);
-    let sql = match member.role {
-        Role::Data => "SELECT ha.standby_create($1, $2, region => $3)",
-        Role::Witness => "SELECT ha.witness_create($1, $2, region => $3)",
-    };
-    connection.execute(sql, &[&member.name, &dsn.to_conninfo(), &member.region])
 }
 
 fn configure_backups(connection: &Connection, backups: &Backups) -> Result<()> {

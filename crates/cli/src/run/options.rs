@@ -15,6 +15,8 @@ use crate::{session, setup};
 
 /// The port of `pg_ha run` itself follows those of the router and of HTTP.
 const OWN_PORT_DISTANCE: u16 = 1003;
+/// The host of a member without peers.
+pub(super) const LONE_HOST: &str = "localhost";
 
 #[derive(Debug, Default, clap::Args)]
 #[command(
@@ -315,7 +317,7 @@ impl Input<'_> {
         let address = match self.parsed(&self.options.host, "PG_HA_HOST", setup::parse_host)? {
             Some(host) => Address { host, port },
             None if peers.is_empty() => Address {
-                host: "localhost".to_owned(),
+                host: LONE_HOST.to_owned(),
                 port,
             },
             None => {

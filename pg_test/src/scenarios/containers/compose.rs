@@ -29,6 +29,14 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     )
     .needs(&[Need::Image])
     .containers_only(),
+    Scenario::new(
+        "compose_lone_container",
+        "a container that began without peers cannot get any",
+        lone_container,
+    )
+    .needs(&[Need::Image])
+    .weight(2)
+    .containers_only(),
 ];
 
 const GUIDE: &str = include_str!("../../../../docs/guides/containers.md");
@@ -175,6 +183,25 @@ fn guide(stage: &Stage) -> Result<()> {
             "{wanted:?} is not in: {output}"
         );
     }
+    Ok(())
+}
+
+fn lone_container(stage: &Stage) -> Result<()> {
+    let output = Engine::start(stage)?.run(
+        "start() { docker run -d --name $1 --hostname $1 --network members -v $1:/var/lib/postgresql \
+            -e POSTGRES_PASSWORD=x -e PG_HA_PEERS=$2 \"$IMAGE\"; }
+        ready() { until docker exec $1 pg_ha run --check; do sleep 1; done; }
+        docker network create members
+        start pg1
+        ready pg1
+        docker exec pg1 psql -c 'CREATE TABLE orders AS SELECT 7 AS id'
+        docker stop pg1
+        docker rm pg1
+        for name in pg1 pg2; do start $name pg1,pg2; done
+        ready pg2
+        docker exec pg2 psql -XAt -c 'SELECT id, pg_is_in_recovery() FROM orders'",
+    )?;
+    ensure!(output.ends_with("7|t"), "{output}");
     Ok(())
 }
 
