@@ -16,7 +16,8 @@ use super::requirements::{self, Requirement};
 use super::statement::{self, Facts};
 use super::targets::Target;
 use super::{
-    ON_EACH_NODE, address, expressions, freeze, lock, privileged, refusal, replay, rerun, roles, rows, sets,
+    ON_EACH_NODE, address, expressions, freeze, lock, privileged, refusal, repeated, replay, rerun, roles,
+    rows, sets,
 };
 use crate::guc;
 use crate::logical::catalog::ddl_log::{self, Action, DEFAULT_SET, ENTRY_MESSAGE, Entry, Run, State};
@@ -207,6 +208,11 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
     }
     // The lock may have waited for DDL of other nodes.
     let mut facts = examine(statement)?;
+    if let Some(table) = facts.table.filter(|_| automatic)
+        && repeated::skip(statement, table)?
+    {
+        return Ok(None);
+    }
     if facts.concurrently && commits {
         command = text::without_concurrently(&command);
     }
@@ -262,16 +268,7 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
     let was_strict = moved.and_then(|table| Some((table, write_sets::of(table)?)));
     let tree = statement.tree();
     Ok(Some(move || {
-        let frame = match across_commits {
-            Some(held) => {
-                lock::resume(held);
-                Frame {
-                    observed: CONCURRENT.take().unwrap_or_default(),
-                    ..Frame::default()
-                }
-            }
-            None => FRAMES.with_borrow_mut(Vec::pop).unwrap_or_default(),
-        };
+        let frame = pop_frame(across_commits);
         session::next_command();
         let finished = Finished {
             facts: &facts,
@@ -307,6 +304,18 @@ fn push_frame(facts: &Facts, automatic: bool, is_late: bool) {
     let depth = FRAMES.with_borrow(Vec::len);
     FRAMES.with_borrow_mut(|frames| frames.push(frame));
     xact::on_abort(move || FRAMES.with_borrow_mut(|frames| frames.truncate(depth)));
+}
+
+/// The frame of the statement that has run. One that has committed by itself gets its DDL lock back.
+fn pop_frame(across_commits: Option<lock::Held>) -> Frame {
+    let Some(held) = across_commits else {
+        return FRAMES.with_borrow_mut(Vec::pop).unwrap_or_default();
+    };
+    lock::resume(held);
+    Frame {
+        observed: CONCURRENT.take().unwrap_or_default(),
+        ..Frame::default()
+    }
 }
 
 /// Logs statements that have run, or leaves that to the statement that they ran in.

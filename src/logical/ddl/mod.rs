@@ -18,6 +18,7 @@ pub(crate) mod observed;
 mod obstacles;
 mod privileges;
 pub(crate) mod protocol;
+mod repeated;
 pub(crate) mod replay;
 mod requirements;
 mod rerun;

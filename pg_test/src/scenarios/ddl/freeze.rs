@@ -95,6 +95,7 @@ fn holds(stage: &Stage) -> Result<()> {
     slow_replay(&cluster)?;
     restart(&cluster)?;
     same_migration(stage, &cluster)?;
+    repeated_column(&cluster)?;
     forgotten_entries(&cluster)?;
     skipped_statement(&cluster)?;
     all_equal(&cluster)?;
@@ -202,6 +203,20 @@ fn same_migration(stage: &Stage, cluster: &Cluster) -> Result<()> {
         cluster.sync_all()?;
     }
     Ok(())
+}
+
+/// A second instance of an application prepares the table in which the first is recording a migration.
+fn repeated_column(cluster: &Cluster) -> Result<()> {
+    let add = "ALTER TABLE migrations ADD IF NOT EXISTS breaking boolean";
+    // A column that one node has made alone still reaches the other.
+    run(cluster, 1, &format!("SET ha.replicate_ddl = off; {add}"))?;
+    run(cluster, 1, add)?;
+    let mut first = cluster.node(1)?.session()?;
+    first.exec("BEGIN; INSERT INTO migrations VALUES (5)")?;
+    cluster.on_all(|node| run(cluster, node.number, add))?;
+    first.exec("CREATE TABLE fifth (); COMMIT")?;
+    cluster.sync_all()?;
+    cluster.expect_all("SELECT count(breaking) FROM migrations", "0")
 }
 
 /// A node is put back to where a forced promotion would leave it: first the origin of an entry, then its subscriber.

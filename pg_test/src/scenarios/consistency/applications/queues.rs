@@ -124,11 +124,10 @@ pub(super) fn procrastinate(stage: &Stage) -> Result<()> {
     )
 }
 
+/// Its workers install the schema as they start, both at once.
 pub(super) fn graphile_worker(stage: &Stage) -> Result<()> {
     let site = node_site(stage)?;
     let queue = Queue::in_node(&site, "graphile_worker.mjs");
-    command::run(&mut queue.command(1, "install")?)?;
-    site.cluster.sync_all()?;
     queue.run_each_job_once(stage, "SELECT count(*) FROM graphile_worker.jobs")
 }
 
