@@ -41,12 +41,12 @@ pub(super) fn run(stage: &Stage) -> Result<()> {
         let answers = on_both(|group| create_account(&admins[group - 1], &name, group))?;
         let owner = winner(&answers, "/createaccount/status", "PASS")?;
         let answers = on_both(|group| create_page(&admins[group - 1], &title, group))?;
-        let author = winner(&answers, "/edit/result", "Success")?;
+        let author = winner(&answers, "/edit/new", "true")?;
         site.cluster.sync_all()?;
         let stored = format!(
             "SELECT user_real_name, comment_text
                FROM mediawiki.user, mediawiki.recentchanges JOIN mediawiki.comment ON comment_id = rc_comment_id
-              WHERE user_name = '{name}' AND rc_namespace = 0 AND rc_title = 'Article_{number}'"
+              WHERE user_name = '{name}' AND rc_new = 1 AND rc_namespace = 0 AND rc_title = 'Article_{number}'"
         );
         // MediaWiki lists a change after it has responded.
         site.cluster
@@ -86,7 +86,7 @@ fn create_page(admin: &User, title: &str, group: usize) -> Result<Value> {
     admin.attempt("edit", &fields)
 }
 
-/// The one group whose answer has `success` at `pointer`. The other must have answered that the name is taken.
+/// The one group whose answer has `success` at `pointer`. The other must have found the name taken.
 fn winner(answers: &[Value; 2], pointer: &str, success: &str) -> Result<usize> {
     let succeeded = answers
         .each_ref()
@@ -96,6 +96,14 @@ fn winner(answers: &[Value; 2], pointer: &str, success: &str) -> Result<usize> {
         [false, true] => (2, &answers[0]),
         _ => bail!("two requests for one name got {} and {}", answers[0], answers[1]),
     };
+    // MediaWiki checks "createonly" without a lock. A request that has passed it edits a page that appears meanwhile.
+    if let Ok(page) = field(refusal, "/edit/pageid") {
+        ensure!(
+            page == field(&answers[group - 1], "/edit/pageid")?,
+            "the second request got {refusal}"
+        );
+        return Ok(group);
+    }
     let code = field(refusal, "/createaccount/messagecode").or_else(|_| field(refusal, "/error/code"))?;
     ensure!(TAKEN.contains(&code.as_str()), "the second request got {refusal}");
     Ok(group)
