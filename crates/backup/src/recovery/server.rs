@@ -135,12 +135,14 @@ impl Server {
         // An earlier start has set it aside.
         files::if_exists(fs::rename(data.join(SAVED_AUTO_CONF), data.join(AUTO_CONF)))?;
         let libraries = libraries(data);
+        let library_path = configured(data, "dynamic_library_path").unwrap_or_else(|| "$libdir".to_owned());
         let has_citus = has_citus(&libraries);
         files::if_exists(fs::rename(data.join(AUTO_CONF), data.join(SAVED_AUTO_CONF)))?;
         let private = Temporary::new()?;
         let inside = |name: &str| private.path().join(name).to_string_lossy().into_owned();
         let fixed = [
             ("shared_preload_libraries", libraries),
+            ("dynamic_library_path", library_path),
             ("hba_file", inside("pg_hba.conf")),
             ("ident_file", inside("pg_ident.conf")),
             (
