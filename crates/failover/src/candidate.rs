@@ -355,6 +355,7 @@ impl FailoverView<'_> {
                 member.data_voter()
                     && self.is_fresh(member.id.node)
                     && !self.refuses(member.id.node)
+                    && !self.cannot_serve(member.id.node)
                     && (wanted.is_some() || !self.is_silent_primary(member.id.node))
                     && needless != Some(member.id.node)
                     && self.report(member.id.node).is_none()

@@ -218,6 +218,7 @@ impl Controller {
                     outbox.order(view, Order::Detach);
                 }
             }
+            TargetAction::Demote if view.awaits_successor() => {}
             TargetAction::Demote => outbox.order(view, Order::Demote),
             TargetAction::Promote => self.promote(),
             TargetAction::Follow => {

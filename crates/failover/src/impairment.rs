@@ -8,13 +8,16 @@
 
 use std::collections::BTreeMap;
 
-use pg_ha_model::NodeId;
+use pg_ha_model::{Millis, NodeId};
 
 use crate::candidate::{Explanation, FailoverView, member_names};
+use crate::state_table::AssignedRole;
 use crate::view::MemberView;
 
 /// The history is part of every snapshot, so it keeps only the start of a long reason.
 const REASON_MAX_CHARS: usize = 200;
+/// After this many lease durations without a choice, the group may need the old primary's report after all.
+const SUCCESSOR_LEASES: u64 = 3;
 
 /// Why a member may fail to take over.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,6 +41,22 @@ impl MemberView {
         let view = self.failover_view()?;
         let is_due = view.state.confirmed() == Some(self.me) && self.now >= self.damped_until(view.state);
         (is_due && view.explain().iter().any(|row| row.eligible)).then_some(own.reason.as_str())
+    }
+
+    /// Whether this deposed primary stays fenced for now, instead of restarting. It would forget its fault and report the
+    /// most WAL, and so become the next primary or that one's source, although no standby can stream from it.
+    pub(crate) fn awaits_successor(&self) -> bool {
+        self.assigned_role() == AssignedRole::Vacant
+            && self.failover_view().is_some_and(|view| {
+                let limit = Millis(
+                    view.state
+                        .settings
+                        .lease_duration
+                        .0
+                        .saturating_mul(SUCCESSOR_LEASES),
+                );
+                view.cannot_serve(self.me) && self.now.since(self.since) < limit
+            })
     }
 
     /// Why the primary is deposed, for the history.
@@ -64,6 +83,12 @@ impl MemberView {
 }
 
 impl FailoverView<'_> {
+    pub(crate) fn cannot_serve(&self, node: NodeId) -> bool {
+        self.impairments
+            .get(&node)
+            .is_some_and(|found| found.cannot_serve)
+    }
+
     /// Checks that a majority can record a failover without the primary.
     pub(crate) fn can_record_failover(&self, primary: Option<NodeId>) -> Result<(), String> {
         let (unable, able): (Vec<NodeId>, Vec<NodeId>) = self
@@ -84,8 +109,8 @@ impl FailoverView<'_> {
 
 #[cfg(test)]
 mod tests {
+    use pg_ha_model::Timeline;
     use pg_ha_model::group::{Command, PrimaryState};
-    use pg_ha_model::{Millis, Timeline};
 
     use super::*;
     use crate::candidate::tests::{member, node, with_view};
@@ -167,6 +192,32 @@ mod tests {
         assert!(!hands_over(3, &[1], |primary| {
             primary.impairments.get_mut(&node(1)).unwrap().cannot_serve = false;
         }));
+    }
+
+    #[test]
+    fn a_primary_that_cannot_serve_restarts_only_after_the_choice() {
+        let waits = |primary_state, cannot_serve, leases: u64| {
+            with(3, primary_state, &[1], false, |view| {
+                let mut old = MemberView::new(node(1), Millis(0));
+                old.state = Some(view.state.clone());
+                old.now = Millis(view.state.settings.lease_duration.0 * leases);
+                old.impairments = view.impairments.clone();
+                old.impairments.get_mut(&node(1)).unwrap().cannot_serve = cannot_serve;
+                old.awaits_successor()
+            })
+        };
+        let vacant = || PrimaryState::Vacant {
+            clean: None,
+            wanted: None,
+        };
+        assert!(waits(vacant(), true, 1));
+        assert!(!waits(vacant(), false, 1));
+        assert!(!waits(vacant(), true, SUCCESSOR_LEASES));
+        let replaced = PrimaryState::Confirmed {
+            node: node(2),
+            timeline: Timeline(2),
+        };
+        assert!(!waits(replaced, true, 1));
     }
 
     #[test]
