@@ -120,7 +120,7 @@ unsafe fn hide_secrets(data: &mut pg_sys::ErrorData) {
         mask_statement
     };
     if has_password || statement.contains(CONTROL_CALL) {
-        // SAFETY: promised by the caller.
+        // SAFETY: `data` is still the report that the server is emitting.
         unsafe { hide_parameters(data) };
     }
     if !has_password && !CONNINFO_FUNCTIONS.iter().any(|name| statement.contains(name)) {
@@ -174,7 +174,7 @@ unsafe fn hide_parameters(data: &mut pg_sys::ErrorData) {
 ///
 /// `text` is null or zero-terminated.
 unsafe fn text(text: *const c_char) -> Option<String> {
-    // SAFETY: promised by the caller.
+    // SAFETY: not null here, and a zero-terminated text that is copied at once.
     (!text.is_null()).then(|| pg_ha_model::raw_text::decode(unsafe { CStr::from_ptr(text) }.to_bytes()))
 }
 

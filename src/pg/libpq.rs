@@ -436,7 +436,7 @@ unsafe fn text_at(text: *const c_char) -> Option<String> {
     if text.is_null() {
         return None;
     }
-    // SAFETY: as the caller promises.
+    // SAFETY: not null here, and a zero-terminated text that is copied at once.
     Some(encoding::decode(unsafe { CStr::from_ptr(text) }.to_bytes()))
 }
 

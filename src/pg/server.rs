@@ -439,7 +439,7 @@ pub(crate) fn interrupt_requested() -> bool {
 /// # Safety
 /// As [`owned`].
 unsafe fn catalog_name(name: *const c_char) -> Option<String> {
-    // SAFETY: as the caller promises.
+    // SAFETY: not null here, and a zero-terminated text that is copied at once.
     (!name.is_null()).then(|| unsafe { super::datum::identifier(name) })
 }
 
@@ -451,7 +451,7 @@ unsafe fn owned(text: *const c_char) -> Option<String> {
     if text.is_null() {
         return None;
     }
-    // SAFETY: as the caller promises.
+    // SAFETY: not null here, and a zero-terminated text that is copied at once.
     Some(raw_text::decode(unsafe { CStr::from_ptr(text) }.to_bytes()))
 }
 

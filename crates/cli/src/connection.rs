@@ -371,7 +371,7 @@ fn c_string(text: &str) -> Result<CString> {
 /// # Safety
 /// `text` is null or a C string.
 unsafe fn copy(text: *const c_char) -> Option<String> {
-    // SAFETY: by this function's contract.
+    // SAFETY: not null here, and a zero-terminated text that is copied at once.
     (!text.is_null()).then(|| unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned())
 }
 
