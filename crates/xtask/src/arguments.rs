@@ -261,7 +261,7 @@ pub(crate) struct BenchArguments {
     /// Size of the TPC-B backlog
     #[arg(long, value_name = "N")]
     pub(crate) transactions: Option<usize>,
-    /// Only these parts; targets, backup, cluster, failover, overhead, idle and router run only when named
+    /// Only these parts; docs/benchmarks.md lists them, and says which run by default
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub(crate) parts: Option<Vec<String>>,
     /// Only these systems, for example native,pg_ha

@@ -1,5 +1,5 @@
-//! Joining and parting. A join begins in [`start`], and the [`worker`] performs its [`steps`]. [`serve`] is the other
-//! groups' side. The rules are in `pg_ha_join`.
+//! Joining and parting. A join begins in [`start`], and the [`worker`] performs its [`steps`]. The supervisor starts that
+//! worker while `ha.join_state` has a step for it. [`serve`] is the other groups' side. The rules are in `pg_ha_join`.
 
 mod cancel;
 pub(crate) mod contents;
