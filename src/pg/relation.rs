@@ -1,9 +1,11 @@
 //! Catalog facts about relations that decide whether they can be replicated.
 
+use std::ptr::null_mut;
+
 use pgrx::pg_sys::{self, Oid};
 
-use super::server;
 use super::spi::{Error, Row, look_up, read, read_one};
+use super::{server, systable};
 
 /// A relation.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -205,6 +207,8 @@ unsafe extern "C-unwind" {
         lock: pg_sys::LOCKMODE,
         parents: *mut *mut pg_sys::List,
     ) -> *mut pg_sys::List;
+    /// rewrite/rewriteSupport.h
+    fn get_rewrite_oid(relation: Oid, name: *const core::ffi::c_char, missing_ok: bool) -> Oid;
 }
 
 /// A table and everything below it, locked.
@@ -218,6 +222,43 @@ pub(crate) fn inheritors(root: pg_sys::Oid, lock: pg_sys::LOCKMODE) -> Vec<pg_sy
             .map(|position| pg_sys::list_nth_oid(list, position))
             .collect()
     }
+}
+
+/// These relations, and all that the views among them refer to. Takes no lock on them, and no snapshot.
+pub(crate) fn through_views(mut relations: Vec<Oid>) -> Vec<Oid> {
+    /// `pg_rewrite`, and its index on the oid.
+    const RULES: (Oid, Oid) = (Oid::from_u32(2618), Oid::from_u32(2692));
+    let mut next = 0;
+    while let Some(&relation) = relations.get(next) {
+        next += 1;
+        // SAFETY: a lookup in the catalog cache, in a transaction. It returns no oid for a table.
+        let rule = unsafe {
+            pg_sys::ffi::pg_guard_ffi_boundary(|| get_rewrite_oid(relation, c"_RETURN".as_ptr(), true))
+        };
+        systable::each_with(RULES.0, RULES.1, rule, |rule| {
+            let Some(query) = rule.text(c"ev_action") else {
+                return;
+            };
+            let (mut used, mut functions, mut has_policies) = (null_mut(), null_mut(), false);
+            // SAFETY: the text is a stored list of queries, and the result a list of oids in the current memory context.
+            unsafe {
+                let query = pg_sys::stringToNode(query.as_ptr());
+                pg_sys::extract_query_dependencies(
+                    query.cast(),
+                    &mut used,
+                    &mut functions,
+                    &mut has_policies,
+                );
+                for index in 0..used.as_ref().map_or(0, |list| list.length) {
+                    let oid = pg_sys::list_nth_oid(used, index);
+                    if !relations.contains(&oid) {
+                        relations.push(oid);
+                    }
+                }
+            }
+        });
+    }
+    relations
 }
 
 /// What `ALTER TRIGGER … DEPENDS ON EXTENSION pg_ha` does. That statement would lock readers out, and take a further entry

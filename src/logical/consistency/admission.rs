@@ -13,14 +13,14 @@ use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, CommandDest, Oid};
 
 use super::deadlock::{Awaited, DeadlockCheck};
-use super::is_session;
+use super::{is_session, isolation};
 use crate::guc;
 use crate::logical::catalog::write_sets::{self, WriteSet};
 use crate::logical::ddl;
 use crate::node::identity;
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::utility::{AfterStep, Statement, find_table, members};
-use crate::pg::{compat, lock, origin, session, snapshot, spi};
+use crate::pg::{compat, lock, origin, relation, session, snapshot, spi};
 use crate::shmem::tokens::{self, TokenSlot, Tokens};
 
 /// The longest time between two looks at the timeouts and for a deadlock.
@@ -34,7 +34,10 @@ thread_local! {
 /// Whether [`before_query`] may have anything to do. Raises nothing.
 #[inline]
 pub(crate) fn must_check(plan: &pg_sys::PlannedStmt, flags: c_int) -> bool {
-    (!plan.resultRelations.is_null() || !plan.rowMarks.is_null() || ddl::lock::is_held())
+    (!plan.resultRelations.is_null()
+        || !plan.rowMarks.is_null()
+        || ddl::lock::is_held()
+        || snapshot::is_serializable())
         && flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0
         && write_sets::may_exist()
 }
@@ -42,13 +45,14 @@ pub(crate) fn must_check(plan: &pg_sys::PlannedStmt, flags: c_int) -> bool {
 /// Admits a query that changes or locks rows, and makes it see what the previous holder has written.
 ///
 /// All groups get the result of `CREATE TABLE AS` and `REFRESH MATERIALIZED VIEW`, so it must not be stale either. They
-/// wait for the tokens of the tables that they read, but do not keep them.
+/// wait for the tokens of the tables that they read, but do not keep them. A user's function may read any table.
 ///
 /// # Safety
 /// The executor is about to start this query.
 pub(crate) unsafe fn before_query(query: &mut pg_sys::QueryDesc) -> SqlResult<()> {
     // SAFETY: a query has a receiver, and a plan whose range table is a list of its entries.
-    let (receiver, entries) = unsafe { ((*query.dest).mydest, (*query.plannedstmt).rtable) };
+    let (receiver, plan) = unsafe { ((*query.dest).mydest, &*query.plannedstmt) };
+    let (entries, calls_functions) = (plan.rtable, !plan.invalItems.is_null());
     let tables = |are_locked: bool| {
         // SAFETY: as above.
         unsafe { members(entries).map(|entry| &*entry.cast::<pg_sys::RangeTblEntry>()) }
@@ -56,12 +60,16 @@ pub(crate) unsafe fn before_query(query: &mut pg_sys::QueryDesc) -> SqlResult<()
             .filter(move |entry| are_locked == (entry.rellockmode > pg_sys::AccessShareLock as c_int))
             .map(|entry| entry.relid)
     };
+    if isolation::notes_reads() {
+        isolation::note_reads(tables(false));
+    }
     let mut admitted = admit(tables(true))?;
     if matches!(receiver, CommandDest::DestIntoRel | CommandDest::DestTransientRel) && ddl::lock::is_held() {
-        for (set, arrival) in admit(tables(false))? {
-            if snapshot::transaction_began_before(arrival) {
-                return Err(arrived_late(&set));
-            }
+        let read = || match calls_functions {
+            true => write_sets::all().to_vec(),
+            false => tables(false).filter_map(write_sets::of).collect(),
+        };
+        for (set, arrival) in enter(read)? {
             set.lock().unshare();
             admitted.push((set, arrival));
         }
@@ -76,7 +84,8 @@ pub(crate) unsafe fn before_query(query: &mut pg_sys::QueryDesc) -> SqlResult<()
     Ok(())
 }
 
-/// The feature of the utility hook: `COPY FROM` and `LOCK TABLE` do not pass the executor.
+/// The feature of the utility hook: `COPY FROM` and `LOCK TABLE` do not pass the executor, and a retry fetches its tokens
+/// at `BEGIN`.
 pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     if let Some(copy) = statement
         .node::<pg_sys::CopyStmt>()
@@ -92,12 +101,18 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
         };
         or_raise(admit(Some(table).filter(|table| *table != Oid::INVALID)));
     }
+    if let Some(transaction) = statement.node::<pg_sys::TransactionStmt>() {
+        use pg_sys::TransactionStmtKind::{TRANS_STMT_BEGIN, TRANS_STMT_START};
+        let begins = matches!(transaction.kind, TRANS_STMT_BEGIN | TRANS_STMT_START);
+        let sets = begins.then(isolation::take_retry)??;
+        // A failure is left to the first write. After a failed BEGIN, a script's statements would commit one by one.
+        return Some(AfterStep::new(move || drop(enter(|| isolation::with_ids(&sets)))));
+    }
     let lock = statement.node::<pg_sys::LockStmt>()?;
     if lock.mode > pg_sys::AccessShareLock as c_int && write_sets::may_exist() {
         // SAFETY: the grammar makes `relations` a list of table names.
-        or_raise(admit(unsafe {
-            members(lock.relations).filter_map(|name| find_table(name.cast()))
-        }));
+        let named = unsafe { members(lock.relations).filter_map(|name| find_table(name.cast())) };
+        or_raise(admit(relation::through_views(named.collect())));
     }
     None
 }
@@ -114,19 +129,29 @@ fn applies() -> bool {
     is_session() && !spi::is_running() && !origin::is_unsent() && !session::is_read_only()
 }
 
-/// Returns the write sets whose locks it has taken, each with its [`TokenSlot::arrival`].
-fn admit(tables: impl IntoIterator<Item = Oid>) -> SqlResult<Vec<(Rc<WriteSet>, u32)>> {
+/// The write sets whose locks were taken, each with its [`TokenSlot::arrival`].
+type Admitted = Vec<(Rc<WriteSet>, u32)>;
+
+/// Admits a statement that changes or locks these tables.
+fn admit(tables: impl IntoIterator<Item = Oid>) -> SqlResult<Admitted> {
+    let tables: Vec<Oid> = tables.into_iter().collect();
+    let mut admitted = enter(|| tables.iter().filter_map(|table| write_sets::of(*table)).collect())?;
+    // The server cannot see what another group writes to a write set that a serializable writer has only read.
+    if isolation::notes_reads() && write_sets::all().iter().any(|set| set.lock().is_shared_here()) {
+        let read = isolation::note_reads([]);
+        admitted.extend(enter(|| isolation::with_ids(&read))?);
+    }
+    Ok(admitted)
+}
+
+/// `wanted` is asked again after each wait: a freeze lets row locks through, so a table can change its write set.
+fn enter(wanted: impl Fn() -> Vec<Rc<WriteSet>>) -> SqlResult<Admitted> {
     let mut admitted = Vec::new();
     if !applies() {
         return Ok(admitted);
     }
-    let tables: Vec<Oid> = tables.into_iter().collect();
     let is_missing = |set: &Rc<WriteSet>| !set.lock().is_shared_here() && !write_sets::is_new(set);
-    // Looked up each time: a freeze lets row locks through, so a table can change its write set during a wait.
-    while let Some(set) = (tables.iter().filter_map(|table| write_sets::of(*table)))
-        .filter(is_missing)
-        .min_by_key(|set| set.id)
-    {
+    while let Some(set) = wanted().into_iter().filter(is_missing).min_by_key(|set| set.id) {
         let Some((tokens, slot)) = tokens::get().zip(tokens::slot(set.slot)) else {
             break;
         };
@@ -142,24 +167,10 @@ fn admit(tables: impl IntoIterator<Item = Oid>) -> SqlResult<Vec<(Rc<WriteSet>, 
             }
         }
         let arrival = slot.arrival.load(Acquire);
-        if snapshot::is_serializable() && snapshot::transaction_began_before(arrival) {
-            return Err(arrived_late(&set));
-        }
+        isolation::require_snapshot_after(&set, arrival)?;
         admitted.push((set, arrival));
     }
     Ok(admitted)
-}
-
-fn arrived_late(set: &WriteSet) -> Report {
-    Report::new(
-        Code::ERRCODE_T_R_SERIALIZATION_FAILURE,
-        "could not serialize access due to writes of another group",
-    )
-    .detail(format!(
-        "The token of write set \"{}\" has arrived after this transaction began.",
-        set.name
-    ))
-    .hint("The transaction might succeed if retried.")
 }
 
 /// The worker closes the slot before it takes the lock, so the second look is final.
@@ -230,5 +241,5 @@ fn timeout(set: &WriteSet, slot: &TokenSlot) -> Report {
         None => message,
     })
     .detail("Only the group that holds the token can change or lock the strict tables of a write set.")
-    .hint("The holder may have an open transaction, or be unreachable. ha.status_write_sets there names the transaction. Only if that group is gone for good, remove it with ha.node_part(..., force => true).")
+    .hint("Run ha.doctor() on both groups. An open transaction on the holder is in ha.status_write_sets there, and one that delays its changes in ha.status_subscriptions here. Only if that group is gone for good, remove it with ha.node_part(..., force => true).")
 }

@@ -8,6 +8,7 @@ pub(crate) mod admission;
 pub(crate) mod advisory;
 pub(crate) mod commit;
 pub(crate) mod deadlock;
+mod isolation;
 pub(crate) mod levels;
 pub(crate) mod notify;
 pub(crate) mod position;

@@ -21,6 +21,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         snapshots,
     ),
     Scenario::new(
+        "strict_retries",
+        "the retry of a transaction with one snapshot loses the token again, or two write sets allow write skew",
+        retries,
+    ),
+    Scenario::new(
         "strict_refusals",
         "bad input changes a table's consistency",
         refusals,
@@ -39,6 +44,7 @@ const SCHEMA: &str = "
     CREATE TABLE events_1 PARTITION OF events FOR VALUES FROM (0) TO (100);
     CREATE TABLE log (id serial PRIMARY KEY, line text);
     CREATE VIEW names AS SELECT name FROM users;
+    CREATE VIEW short_names AS SELECT (SELECT min(name) FROM names);
     CREATE FUNCTION touch() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN UPDATE users SET version = 0; RETURN NEW; END';
     CREATE TRIGGER touch BEFORE INSERT ON log FOR EACH ROW WHEN (NEW.line = 'touch') EXECUTE FUNCTION touch();
     INSERT INTO users (id, name) VALUES (0, 'first')";
@@ -90,6 +96,8 @@ fn statements(stage: &Stage) -> Result<()> {
         "SELECT FROM (SELECT FROM users FOR UPDATE SKIP LOCKED) locked",
         "BEGIN; DECLARE c CURSOR FOR SELECT FROM users FOR UPDATE; COMMIT",
         "BEGIN; LOCK TABLE users IN SHARE MODE; COMMIT",
+        "BEGIN; LOCK TABLE names IN EXCLUSIVE MODE; COMMIT",
+        "BEGIN; LOCK TABLE short_names IN EXCLUSIVE MODE; COMMIT",
         "EXPLAIN ANALYZE UPDATE users SET version = 0",
         "RESET SESSION AUTHORIZATION; COPY posts FROM PROGRAM 'echo 1,0' CSV; SET SESSION AUTHORIZATION app",
     ];
@@ -102,7 +110,7 @@ fn statements(stage: &Stage) -> Result<()> {
                       CREATE TEMPORARY TABLE own AS TABLE users; DELETE FROM own; LOCK TABLE users IN ACCESS SHARE MODE")?;
     nodes[1].expect(
         "SELECT holder, token_number, tables, moves, waiting, blocked_by FROM ha.status_write_sets",
-        "n2 | 16 | 4 | 8 | 0 | NULL",
+        "n2 | 18 | 4 | 9 | 0 | NULL",
     )?;
 
     sessions[1].exec("INSERT INTO users (name) VALUES ('alice')")?;
@@ -181,6 +189,13 @@ fn snapshots(stage: &Stage) -> Result<()> {
         bump,
         "40001",
     )?;
+    // The snapshot lacks the row, which the other group may have acknowledged before the transaction began.
+    race(
+        "BEGIN ISOLATION LEVEL REPEATABLE READ",
+        "INSERT INTO posts VALUES (3, 0)",
+        "DELETE FROM posts WHERE id = 3",
+        "40001",
+    )?;
     // Write skew: the server cannot see the reads of another group's transaction.
     race(
         "BEGIN ISOLATION LEVEL SERIALIZABLE; TABLE events",
@@ -211,6 +226,9 @@ fn snapshots(stage: &Stage) -> Result<()> {
         "CREATE TABLE stale AS TABLE events",
         "40001",
     )?;
+    app(two)?.exec("CREATE FUNCTION lowest() RETURNS int STABLE LANGUAGE plpgsql AS 'BEGIN RETURN min(id) FROM public.events; END'")?;
+    let copy = "CREATE TABLE called AS SELECT lowest(); TABLE called";
+    race("", "INSERT INTO events VALUES (0)", copy, "0")?;
     let mut refresher = app(two)?;
     refresher.exec("BEGIN; REFRESH MATERIALIZED VIEW newest")?;
     one.exec("INSERT INTO events VALUES (8)")?;
@@ -229,6 +247,42 @@ fn snapshots(stage: &Stage) -> Result<()> {
         "SELECT holder FROM ha.status_write_sets WHERE write_set = 'logs'",
         "n2",
     )?;
+    cluster.expect_all(TROUBLE, "0 | 0 | 0")
+}
+
+fn retries(stage: &Stage) -> Result<()> {
+    let cluster = strict(stage, Plan::nodes(2), SCHEMA)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let bump = "UPDATE users SET version = version + 1 RETURNING version";
+    let mut session = app(two)?;
+    session.exec("BEGIN ISOLATION LEVEL REPEATABLE READ; TABLE users")?;
+    fails(&mut session, bump, "40001")?;
+    session.exec("ROLLBACK")?;
+    one.expect(bump, "1")?;
+    // The retry fetches the token first, and keeps it while it reads.
+    session.exec("BEGIN")?;
+    session.exec("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; TABLE users")?;
+    let rival = Pending::start(app(one)?, bump);
+    one.eventually(WAITING, "1")?;
+    expect(&mut session, bump, "2")?;
+    session.exec("COMMIT")?;
+    rival.expect("3")?;
+    session.exec("BEGIN; TABLE users; COMMIT")?;
+    one.expect(HOLDER, "n1")?;
+
+    // Each reads the write set that the other changes. On one server, one of them fails.
+    two.exec("SELECT ha.table_set_consistency('log', 'strict', 'logs')")?;
+    cluster.sync_all()?;
+    let (mut first, mut second) = (app(one)?, app(two)?);
+    first.exec("BEGIN ISOLATION LEVEL SERIALIZABLE; TABLE log")?;
+    second.exec("BEGIN ISOLATION LEVEL SERIALIZABLE; TABLE users; COMMIT")?;
+    one.expect(HOLDER, "n1")?;
+    second.exec("BEGIN ISOLATION LEVEL SERIALIZABLE; TABLE users")?;
+    fails(&mut second, "INSERT INTO log (line) VALUES ('skew')", "40001")?;
+    second.exec("ROLLBACK; BEGIN ISOLATION LEVEL SERIALIZABLE; TABLE users")?;
+    second.exec("INSERT INTO log (line) VALUES ('retry'); COMMIT")?;
+    fails(&mut first, bump, "40001")?;
+    cluster.sync_all()?;
     cluster.expect_all(TROUBLE, "0 | 0 | 0")
 }
 
