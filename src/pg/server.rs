@@ -321,12 +321,15 @@ pub(crate) fn holds_rows(table: pg_sys::Oid) -> bool {
     }
 }
 
-/// The number of blocks of an ordinary table. The lock is kept, as a query's would be.
+/// The number of blocks of a table; a partitioned one has none. The lock is kept, as a query's would be.
 pub(crate) fn blocks_of(table: pg_sys::Oid) -> u32 {
     // SAFETY: in a transaction; raises if there is no such table.
     unsafe {
         let relation = pg_sys::table_open(table, pg_sys::AccessShareLock as i32);
-        let blocks = pg_sys::RelationGetNumberOfBlocksInFork(relation, pg_sys::ForkNumber::MAIN_FORKNUM);
+        let blocks = match (*(*relation).rd_rel).relkind as u8 {
+            pg_sys::RELKIND_PARTITIONED_TABLE | pg_sys::RELKIND_FOREIGN_TABLE => 0,
+            _ => pg_sys::RelationGetNumberOfBlocksInFork(relation, pg_sys::ForkNumber::MAIN_FORKNUM),
+        };
         pg_sys::table_close(relation, pg_sys::NoLock as i32);
         blocks
     }

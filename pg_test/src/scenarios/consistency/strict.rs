@@ -26,6 +26,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         retries,
     ),
     Scenario::new(
+        "strict_truncate",
+        "a TRUNCATE fails another group's writer, or stops its writes behind a reader",
+        truncate,
+    ),
+    Scenario::new(
         "strict_refusals",
         "bad input changes a table's consistency",
         refusals,
@@ -283,6 +288,38 @@ fn retries(stage: &Stage) -> Result<()> {
     second.exec("INSERT INTO log (line) VALUES ('retry'); COMMIT")?;
     fails(&mut first, bump, "40001")?;
     cluster.sync_all()?;
+    cluster.expect_all(TROUBLE, "0 | 0 | 0")
+}
+
+fn truncate(stage: &Stage) -> Result<()> {
+    let cluster = strict(stage, Plan::nodes(2), SCHEMA)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let mut loader = app(one)?;
+    loader.exec("CREATE TABLE keyless (id int)")?;
+    for table in ["posts", "events", "keyless"] {
+        let insert = |id: u32| format!("INSERT INTO {table} VALUES ({id})");
+        loader.exec(&insert(1))?;
+        cluster.sync_all()?;
+        // The writer has locked its table when the TRUNCATE arrives.
+        loader.exec(&format!("BEGIN; {}; TRUNCATE {table}; {}", insert(2), insert(3)))?;
+        let writer = Pending::start(app(two)?, &insert(1));
+        two.eventually(WAITING, "1")?;
+        loader.exec("COMMIT")?;
+        writer.expect("(no rows)")?;
+        cluster.sync_all()?;
+        cluster.expect_all(&format!("SELECT id FROM {table} ORDER BY 1"), "1\n3")?;
+    }
+
+    let mut reader = app(two)?;
+    reader.exec("BEGIN ISOLATION LEVEL REPEATABLE READ; TABLE posts")?;
+    loader.exec("TRUNCATE users CASCADE")?;
+    two.exec("INSERT INTO events VALUES (4)")?;
+    expect(&mut reader, "SELECT count(*) FROM posts", "2")?;
+    cluster.sync_all()?;
+    cluster.expect_all(
+        "SELECT (SELECT count(*) FROM users), count(*) FROM posts",
+        "0 | 0",
+    )?;
     cluster.expect_all(TROUBLE, "0 | 0 | 0")
 }
 

@@ -7,6 +7,7 @@ use pg_ha_replication::conflict::RowVersion;
 use pg_ha_replication::conflict::types::{Conflict, ConflictType, Resolution, Version};
 use pg_ha_replication::origin::dedup::DedupAction;
 use pg_ha_replication::protocol::codec::Truncate;
+use pgrx::pg_sys::Oid;
 
 use super::two_phase::{being_copied, check_preparable};
 use super::{ApplierError, Dispatcher};
@@ -38,8 +39,35 @@ fn recorded_versions(target: &Target, version: Version) -> Result<RecordedVersio
 enum Removal {
     Nothing,
     All,
+    /// All rows, one by one, because the table is in use.
+    EachRow,
     OlderRows,
     AllBut(LaterGenerations),
+}
+
+/// Removes all rows of these tables, if possible with one TRUNCATE. `are_all`: the provider has truncated no others.
+fn empty(
+    targets: &[&Target],
+    in_use: &[Oid],
+    are_all: bool,
+    restarts_sequences: bool,
+) -> Result<(), ApplierError> {
+    if targets.iter().any(|target| target.is_mirrored) {
+        // TRUNCATE rejects tables with pending trigger events, of which there can be more here than on the provider.
+        crate::pg::run_as::fire_deferred();
+    }
+    if are_all && in_use.is_empty() && !exec::is_referenced_by_others(targets) {
+        return Ok(exec::truncate(targets, restarts_sequences)?);
+    }
+    for target in targets {
+        bgworker::with_latest_snapshot(|| {
+            match !in_use.contains(&target.oid) && delete_rows::can_truncate(&target.name)? {
+                false => as_truncate(target, false, || delete_rows::delete_each(&target.name)),
+                true => delete_rows::delete_all(&target.name),
+            }
+        })?;
+    }
+    Ok(())
 }
 
 impl Dispatcher {
@@ -54,16 +82,22 @@ impl Dispatcher {
         let (end_lsn, is_prepare, time) = (open.end_lsn, open.is_prepare, open.version.timestamp);
         let position = Lsn(open.origin_lsn);
         self.tables.close();
-        let version = open.version;
+        let (version, restarts_sequences) = (open.version, truncate.flags & Truncate::RESTART_SEQS != 0);
         let (mut ids, mut late, mut with_generations) = (Vec::with_capacity(all), Vec::new(), Vec::new());
+        // Only a real TRUNCATE can be prepared, or restart sequences.
+        let (may_delete, mut in_use) = (!is_prepare && !restarts_sequences, Vec::new());
         for id in truncate.relations.iter() {
             if !self.tables.may_truncate(id, end_lsn)? {
                 self.skip_for_copy(id)?;
                 continue;
             }
-            match self.removal(id, version, position)? {
+            match self.removal(id, version, position, may_delete)? {
                 Removal::Nothing => {}
                 Removal::All => ids.push(id),
+                Removal::EachRow => {
+                    ids.push(id);
+                    in_use.push(self.tables.target(id)?.oid);
+                }
                 Removal::OlderRows => late.push(id),
                 Removal::AllBut(later) => with_generations.push((id, later)),
             }
@@ -123,29 +157,19 @@ impl Dispatcher {
                 check_preparable(self.tables.target(*id)?, false)?;
             }
         }
-        let targets = ids
-            .iter()
-            .map(|id| self.tables.target(*id))
-            .collect::<Result<Vec<_>, _>>()?;
-        if targets.iter().any(|target| target.is_mirrored) {
-            // TRUNCATE rejects tables with pending trigger events, of which there can be more here than on the provider.
-            crate::pg::run_as::fire_deferred();
-        }
-        if ids.len() < all || exec::is_referenced_by_others(&targets) {
-            for target in targets {
-                bgworker::with_latest_snapshot(|| match delete_rows::can_truncate(&target.name)? {
-                    false => as_truncate(target, false, || delete_rows::delete_all(&target.name)),
-                    true => delete_rows::delete_all(&target.name),
-                })?;
-            }
-            return Ok(());
-        }
-        exec::truncate(&targets, truncate.flags & Truncate::RESTART_SEQS != 0)?;
-        Ok(())
+        let targets = ids.iter().map(|id| self.tables.target(*id));
+        let targets = targets.collect::<Result<Vec<_>, _>>()?;
+        empty(&targets, &in_use, ids.len() == all, restarts_sequences)
     }
 
     /// Locks a table, and decides which of its rows go.
-    fn removal(&mut self, id: u32, version: Version, position: Lsn) -> Result<Removal, ApplierError> {
+    fn removal(
+        &mut self,
+        id: u32,
+        version: Version,
+        position: Lsn,
+        may_delete: bool,
+    ) -> Result<Removal, ApplierError> {
         self.tables.resolve(id)?;
         let merges = !self.tables.target(id)?.merges.is_empty();
         let action = self.check_duplicate_truncate(id)?;
@@ -158,7 +182,11 @@ impl Dispatcher {
             }
             _ => {}
         }
-        exec::lock_to_truncate(self.tables.target(id)?);
+        let target = self.tables.target(id)?;
+        let is_in_use = may_delete && !merges && exec::truncate::is_in_use(target);
+        if !is_in_use {
+            exec::lock_to_truncate(target);
+        }
         // The previous holder of the lock may have copied the table.
         self.tables.resolve(id)?;
         if self
@@ -181,6 +209,7 @@ impl Dispatcher {
         let is_newer = |_: &ScannedRow<'_>, row| matches!(row, RowVersion::Known(row) if row > version);
         Ok(match self.report_truncate_conflicts(id, is_newer)? {
             true => Removal::OlderRows,
+            false if is_in_use => Removal::EachRow,
             false => Removal::All,
         })
     }

@@ -10,12 +10,12 @@ use pgrx::pg_sys;
 
 use super::ApplyError;
 use super::target::Target;
+use crate::logical::catalog::write_sets;
 use crate::logical::conflict::tombstones;
 use crate::logical::sequence;
-use crate::pg::compat;
 use crate::pg::relation::inheritors;
 use crate::pg::run_as::{ApplyUser, Operation};
-use crate::pg::xact;
+use crate::pg::{compat, lock, server, xact};
 use crate::shmem::tombstone_hints;
 
 /// Whether foreign keys of other tables reference one of these. Those tables are not truncated along with them, because
@@ -87,6 +87,23 @@ pub(crate) fn lock_to_truncate(table: &Target) {
     if table.partitioned {
         inheritors(table.oid, lock);
     }
+}
+
+/// Whether this is a strict table that others have locked, and whose rows are better deleted. Locks it for that.
+///
+/// A session that waits for the token has locked its table, and the token follows the TRUNCATE in the stream. Waiting for
+/// that session would be a deadlock, and waiting for a reader would stop the writers of all strict tables.
+pub(crate) fn is_in_use(table: &Target) -> bool {
+    /// Deleting more would hold the stream up for many seconds.
+    const MAX_BYTES: u64 = 64 << 20;
+    if !write_sets::may_exist() || write_sets::of(table.oid).is_none() {
+        return false;
+    }
+    let parts = with_partitions(table);
+    let blocks = parts.iter().map(|part| u64::from(server::blocks_of(*part)));
+    blocks.sum::<u64>() * u64::from(pg_sys::BLCKSZ) <= MAX_BYTES
+        && !parts.into_iter().all(server::try_lock_exclusively)
+        && lock::lock_for_rows(table.oid, true)
 }
 
 /// Records a TRUNCATE tombstone for a table and its partitions, if older changes may still arrive.

@@ -54,13 +54,17 @@ impl From<run_as::Error> for DeleteRowsError {
 /// Removes all rows of the local table, as its owner: by TRUNCATE, which waits for its readers, or row by row where
 /// foreign keys of other tables lead to it and TRUNCATE would take these along.
 pub(crate) fn delete_all(qualified_name: &str) -> Result<(), DeleteRowsError> {
-    let rows = rows_of(qualified_name)?;
-    let (operation, statement) = if !can_truncate(qualified_name)? {
-        (Operation::Delete, format!("DELETE FROM {rows}"))
-    } else {
-        (Operation::Truncate, format!("TRUNCATE {rows}"))
-    };
-    as_owner(qualified_name, operation, &statement)
+    if !can_truncate(qualified_name)? {
+        return delete_each(qualified_name);
+    }
+    let statement = format!("TRUNCATE {}", rows_of(qualified_name)?);
+    as_owner(qualified_name, Operation::Truncate, &statement)
+}
+
+/// Removes all rows of the local table by DELETE, as its owner.
+pub(crate) fn delete_each(qualified_name: &str) -> Result<(), DeleteRowsError> {
+    let statement = format!("DELETE FROM {}", rows_of(qualified_name)?);
+    as_owner(qualified_name, Operation::Delete, &statement)
 }
 
 /// Reclaims the space of a large ordinary table without live rows, so that the dead rows of a failed copy do not
