@@ -4,9 +4,11 @@ use std::sync::atomic::Ordering::Acquire;
 
 use pg_ha_join::checks::some_of;
 
+use crate::guc;
 use crate::logical::catalog::{schema_mode, strict_checks, write_sets};
 use crate::node::prerequisites::Check;
 use crate::pg::error::SqlResult;
+use crate::pg::lock_table::LockTable;
 use crate::pg::spi::read;
 use crate::shmem::tokens;
 
@@ -19,6 +21,7 @@ pub(super) fn checks() -> SqlResult<Vec<Check>> {
         checks.push(prerequisites()?);
         checks.extend(lost_tokens()?);
         checks.extend(unreachable_tokens()?);
+        checks.extend(prepared_writers()?);
     }
     Ok(checks)
 }
@@ -74,6 +77,32 @@ fn unreachable_tokens() -> SqlResult<Vec<Check>> {
             "Its tables take no writes here. Bring that group or its subscription back. Only if it is gone for good, remove it with ha.node_part(..., force => true).",
         ))
     })?)
+}
+
+/// A prepared transaction keeps its tokens. Once it is older than `ha.token_timeout`, other groups' writes fail.
+fn prepared_writers() -> SqlResult<Vec<Check>> {
+    let sql = "SELECT gid FROM pg_prepared_xacts \
+                WHERE database = current_database() AND now() - prepared > $1 * interval '1 ms' ORDER BY prepared";
+    let limit = guc::token_timeout().map_or(0, |timeout| timeout.as_millis() as i64);
+    let old: Vec<String> = read(sql, &[limit.into()], |row| row.get(1))?;
+    if old.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (locks, sets) = (LockTable::read(), write_sets::all());
+    let kept = sets
+        .iter()
+        .filter(|set| locks.holders(&set.lock().tag()).contains(&0));
+    Ok(kept
+        .map(|set| {
+            Check::new(
+                format!("write set \"{}\": token", set.name),
+                false,
+                format!("kept here by a prepared transaction; these are overdue: {}", some_of(&old)),
+                "free to move",
+                "Other groups cannot write its tables. End the transaction with COMMIT PREPARED or ROLLBACK PREPARED.",
+            )
+        })
+        .collect())
 }
 
 /// It passes, since resolving conflicts is what an eventual table is for.

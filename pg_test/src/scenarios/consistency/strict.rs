@@ -139,6 +139,12 @@ fn statements(stage: &Stage) -> Result<()> {
         "SELECT blocked_by FROM ha.status_write_sets",
         "a prepared transaction",
     )?;
+    let finding =
+        "SET LOCAL ha.token_timeout = 1; SELECT found FROM ha.doctor() WHERE check_name LIKE 'write set%'";
+    nodes[1].expect(
+        finding,
+        "kept here by a prepared transaction; these are overdue: p",
+    )?;
     nodes[1].exec("COMMIT PREPARED 'p'")?;
     rival.expect("23505")?;
 
