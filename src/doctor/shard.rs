@@ -9,7 +9,7 @@ use crate::node::prerequisites::Check;
 use crate::pg::error::{SqlResult, quoted_list};
 use crate::shard::catalog::{self, Cluster};
 use crate::shard::status::{self, Row};
-use crate::shard::{citus, logins, prerequisites, rebalance, restore_points};
+use crate::shard::{citus, logins, prerequisites, rebalance, restore_points, settings};
 
 /// A transaction that stays prepared for this many milliseconds is not about to be resolved.
 const MAX_PREPARED_MS: i64 = 30_000;
@@ -31,6 +31,7 @@ pub(super) fn checks() -> SqlResult<Vec<Check>> {
     let mut checks = vec![groups(&cluster, &rows)?];
     if cluster.is_coordinator() && cluster.is_open() {
         checks.extend([placements()?, logins()?, prepared(&rows), moves()?]);
+        checks.extend(same_settings(&cluster));
         checks.extend(backups(&cluster));
         checks.extend(points()?);
     }
@@ -151,6 +152,17 @@ fn moves() -> SqlResult<Check> {
         running.and_then(|job| job.last_error).as_slice(),
         "no move that has failed",
         "Citus retries it. Remove the cause, or run SELECT citus_rebalance_stop().",
+    ))
+}
+
+fn same_settings(cluster: &Cluster) -> Option<Check> {
+    // Another check reports a group that does not answer.
+    let found = settings::differences(cluster).ok()?;
+    Some(none_of(
+        "shard settings",
+        &found,
+        "no difference between groups",
+        settings::HINT,
     ))
 }
 

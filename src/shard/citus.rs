@@ -239,6 +239,24 @@ pub(super) fn tables_with_shards(group_id: Option<i32>) -> SqlResult<Vec<Table>>
     rows(&query, &[group_id.into()])
 }
 
+/// The qualified names of the tables that Citus manages.
+pub(super) fn managed_tables() -> SqlResult<Vec<String>> {
+    one(
+        "SELECT ARRAY(SELECT format('%s.%I', relnamespace::regnamespace, relname) \
+                        FROM pg_dist_partition JOIN pg_class c ON c.oid = logicalrelid ORDER BY 1)",
+        &[],
+    )
+}
+
+/// Those of these qualified names that belong to relations which Citus does not manage.
+pub(super) fn unmanaged_among(names: &[String]) -> SqlResult<Vec<String>> {
+    one(
+        "SELECT ARRAY(SELECT name FROM jsonb_array_elements_text($1) name, to_regclass(name) found \
+                       WHERE found IS NOT NULL AND found NOT IN (SELECT logicalrelid FROM pg_dist_partition))",
+        &[pgrx::JsonB(names.into()).into()],
+    )
+}
+
 /// The tables that have shards on no node, since a lost group was removed.
 pub(crate) fn tables_with_lost_shards() -> SqlResult<Vec<String>> {
     one(

@@ -1,5 +1,6 @@
 //! Creating a sharded cluster, and adding, attaching and removing its groups.
 
+use pg_ha_join::checks::some_of;
 use pg_ha_sharding::directory::{COORDINATOR, Directory, Group, Location, MAX_GROUPS, TransferMode};
 
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
@@ -9,7 +10,7 @@ use super::catalog::{self, Cluster};
 use super::citus::{self, Node};
 use super::prerequisites::{self, require_coordinator, require_open_coordinator, unprepared};
 use super::request::{self, Description, Own, Poll, PollReply, Request};
-use super::{peers, rebalance, restore_points, status};
+use super::{peers, rebalance, restore_points, settings, status};
 use crate::group::entries;
 use crate::guc;
 use crate::node::events::{self, Severity};
@@ -161,8 +162,8 @@ impl Candidate {
                  \"pg_ha shard add\" arranges that.",
             )
         })?;
-        let coordinator = coordinator.clone();
-        let description = peer.call(&Request::Describe { coordinator })?;
+        let (coordinator, tables) = (coordinator.clone(), citus::managed_tables()?);
+        let description = peer.call(&Request::Describe { coordinator, tables })?;
         Ok(Candidate {
             peer,
             uid: report.uid,
@@ -179,8 +180,27 @@ impl Candidate {
                 format!("node name \"{name}\" is in use"),
             )
             .detail(format!("Group \"{}\" has a node of that name.", group.group_name))
-            .hint("Names are unique in the whole cluster. Create the new group under another name.")),
+            .hint("Names are unique in the whole cluster. Create that member of the new group under another name.")),
             None => Ok(()),
+        }
+    }
+
+    /// Fails if it would lose rows as a new Citus node, or give other results than the rest.
+    fn check_as_new_node(&mut self) -> SqlResult<()> {
+        let (name, tables) = (&self.description.group_name, &self.description.same_names);
+        if !tables.is_empty() {
+            let message = format!("group \"{name}\" has tables with the names of distributed ones");
+            return Err(Report::new(Code::ERRCODE_DUPLICATE_TABLE, message)
+                .detail(format!("Citus would drop {} there.", some_of(tables)))
+                .hint("In that group, drop them, move them to another schema, or rename them and their indexes."));
+        }
+        match settings::differences_of(name, &mut self.peer)?.as_slice() {
+            [] => Ok(()),
+            found => Err(unprepared(format!(
+                "group \"{name}\" has other settings than the coordinator"
+            ))
+            .detail(format!("{}.", found.join("; ")))
+            .hint(settings::HINT)),
         }
     }
 
@@ -206,7 +226,7 @@ pub(crate) fn add_group(dsn: &str) -> SqlResult<String> {
     catalog::lock()?;
     let mut cluster = require_open_coordinator("ha.shard_group_add()")?;
     prerequisites::check()?;
-    let candidate = Candidate::find(dsn, &cluster)?;
+    let mut candidate = Candidate::find(dsn, &cluster)?;
     let name = candidate.description.group_name.clone();
     let groups = &mut cluster.directory.groups;
     if let Some(listed) = groups.iter_mut().find(|group| group.uid == candidate.uid) {
@@ -228,6 +248,7 @@ pub(crate) fn add_group(dsn: &str) -> SqlResult<String> {
     let node = match adopted_node(&candidate, &cluster)? {
         Some(node) => node,
         None => {
+            candidate.check_as_new_node()?;
             candidate.location.address().map(citus::add_node).transpose()?;
             find_node(|node| Some(&node.address) == candidate.location.address())?
         }
@@ -247,6 +268,7 @@ fn adopted_node(candidate: &Candidate, cluster: &Cluster) -> SqlResult<Option<No
         citus_node,
         earlier,
         group_name,
+        ..
     } = &candidate.description;
     let is_foreign = match earlier {
         Some(earlier) => earlier.is_copy || earlier.coordinator_uid.as_ref() != Some(&cluster.local_uid),

@@ -13,7 +13,7 @@ use super::catalog::{self, Cluster};
 use super::citus::{self, Login, Node};
 use super::prerequisites::{self, unprepared};
 use super::rows::one;
-use super::{peers, restore_points};
+use super::{peers, restore_points, settings};
 use crate::node::local;
 use crate::node::peer::call::Call;
 use crate::pg::error::{Report, SqlResult};
@@ -28,7 +28,14 @@ pub(super) enum Request {
     /// The answer is a [`PollReply`].
     Poll(Poll),
     /// Checks that the group can be added, and that it reaches the coordinator. The answer is a [`Description`].
-    Describe { coordinator: Address },
+    Describe {
+        coordinator: Address,
+        /// The tables that Citus manages.
+        #[serde(default)]
+        tables: Vec<String>,
+    },
+    /// The answer is that of [`settings::read`].
+    Settings,
     /// Makes the group store the directory.
     Enlist { directory: Directory },
     /// Writes WAL, so that the commit proves that the server is the primary and its standbys have all that it has.
@@ -98,6 +105,8 @@ pub(super) struct Description {
     pub(super) citus_node: Option<Node>,
     /// Set if it is or was in a sharded cluster.
     pub(super) earlier: Option<Earlier>,
+    /// Its own tables that have the name of one that Citus manages.
+    pub(super) same_names: Vec<String>,
 }
 
 /// A group's place in the directory that it has stored.
@@ -119,7 +128,8 @@ pub(crate) fn serve(request: Value) -> SqlResult<Value> {
     }
     match request {
         Request::Poll(poll) => Ok(json!(answer_poll(poll)?)),
-        Request::Describe { coordinator } => Ok(json!(describe(&coordinator)?)),
+        Request::Describe { coordinator, tables } => Ok(json!(describe(&coordinator, &tables)?)),
+        Request::Settings => Ok(json!(settings::read()?)),
         Request::Enlist { directory } => enlist(&directory).map(|()| Value::Null),
         Request::Confirm => confirm().map(|_| Value::Null),
         Request::RestorePoint(request) => restore_points::answer(&request),
@@ -227,7 +237,7 @@ fn update_for(uid: &str, cluster: Cluster) -> SqlResult<(Directory, Vec<Login>)>
     Ok((cluster.directory, logins))
 }
 
-fn describe(coordinator: &Address) -> SqlResult<Description> {
+fn describe(coordinator: &Address, tables: &[String]) -> SqlResult<Description> {
     prerequisites::check()?;
     peers::connect(&peers::own_dsn()?, coordinator, guc::connect_timeout() / 2)
         .map_err(|error| error.prefixed("the group cannot log in to the coordinator"))?;
@@ -242,6 +252,7 @@ fn describe(coordinator: &Address) -> SqlResult<Description> {
             restored_point: catalog::restored_point(),
             uid: cluster.local_uid,
         }),
+        same_names: citus::unmanaged_among(tables)?,
     })
 }
 

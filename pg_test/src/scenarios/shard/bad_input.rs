@@ -97,7 +97,37 @@ fn bad_input(stage: &Stage) -> Result<()> {
     let own = format!("SELECT ha.shard_group_add({})", literal(&coordinator.dsn()));
     refused(coordinator, &own, "22023", "another group")?;
 
+    // Citus drops a new node's table if a distributed one has its name.
+    let table = "CREATE TABLE \"Orders\" (id int)";
+    coordinator.exec(&format!(
+        "{table}; INSERT INTO pg_dist_partition VALUES ('\"Orders\"')"
+    ))?;
+    other.exec(table)?;
+    refused(coordinator, &add, "42P07", "public.\"Orders\"")?;
+    other.exec("ALTER TABLE \"Orders\" RENAME TO old_orders")?;
+    let zone = |value: &str| {
+        other.exec(&format!(
+            "ALTER DATABASE {} SET timezone = {value}",
+            all.cluster.database
+        ))
+    };
+    zone("'Pacific/Chatham'")?;
+    refused(
+        coordinator,
+        &add,
+        "55000",
+        "timezone is \"pacific/chatham\" in group \"n2\"",
+    )?;
+    zone("DEFAULT")?;
+
     all.shard(2)?;
+    let finding = "SELECT ok FROM ha.doctor() WHERE check_name = 'shard settings'";
+    coordinator.expect(finding, "t")?;
+    zone("'Pacific/Chatham'")?;
+    coordinator.expect(finding, "f")?;
+    zone("DEFAULT")?;
+    other.exec("SELECT ha.parameter_set('timezone', 'Asia/Tokyo')")?;
+    coordinator.eventually(finding, "f")?;
     for (statement, sqlstate, advice) in [
         ("SELECT ha.shard_group_remove('n1')", "22023", "shard group"),
         ("SELECT ha.shard_group_remove('n2')", "22023", "another group"),

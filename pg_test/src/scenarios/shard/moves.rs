@@ -89,6 +89,10 @@ fn rebalance(stage: &Stage, site: &Site<'_>) -> Result<()> {
     coordinator.expect("SELECT DISTINCT state FROM ha.status_shard_groups", "active")?;
     nothing_left(site, "cb")?;
     stage.measured(transfers.finish(site, "cb")?);
+    // The removed group still has the definitions of the distributed tables, which are not its own.
+    first.start()?;
+    first.set_up(&["shard", "add"], Some(coordinator))?;
+    coordinator.run(&["shard", "remove", "a1", "--yes"])?;
     lose_group(site)
 }
 
