@@ -349,7 +349,7 @@ pub(crate) fn attach_group(name: &str, dsn: &str) -> SqlResult<usize> {
             "group \"{name}\" was restored to another point than the coordinator"
         ))
         .detail(format!("It stopped at {point}, and the coordinator at {wanted}."))
-        .hint(format!("Restore both with --target-name {}.", point.min(wanted))));
+        .hint(pg_ha_sharding::restore_points::mismatch_hint(point, wanted)));
     }
     let mut attached = cluster.directory.clone();
     attached.groups.retain(|group| group.attached);

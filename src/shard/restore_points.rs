@@ -258,7 +258,13 @@ pub(super) fn review(cluster: &Cluster) -> SqlResult<()> {
     )?;
     for point in points {
         let created_at = restore_point::parse_label(&point.label).unwrap_or(0);
-        let statement = match rules::state(created_at, &point.segments, &archives, unix_millis()) {
+        let statement = match rules::state(
+            created_at,
+            point.archived,
+            &point.segments,
+            &archives,
+            unix_millis(),
+        ) {
             State::Lost => "DELETE FROM ha.restore_point_catalog WHERE label = $1",
             State::Archived if !point.archived => {
                 "UPDATE ha.restore_point_catalog SET archived = true WHERE label = $1"

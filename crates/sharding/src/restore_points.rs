@@ -29,9 +29,10 @@ pub enum State {
 }
 
 /// The state of a point made at `created_at`, whose records are in these WAL `segments`. Both maps are by group uid. A
-/// group without an entry in `archives` has left the cluster.
+/// group without an entry in `archives` has left the cluster, so a point counts only if it `was_archived` before.
 pub fn state(
     created_at: i64,
+    was_archived: bool,
     segments: &BTreeMap<String, String>,
     archives: &BTreeMap<String, Archive>,
     now: i64,
@@ -40,8 +41,10 @@ pub fn state(
     let number = |segment: &str| segment.get(8..).map(str::to_owned);
     let mut is_archived = true;
     for (uid, segment) in segments {
-        let Some(archive) = archives.get(uid) else {
-            continue;
+        let archive = match archives.get(uid) {
+            Some(archive) => archive,
+            None if was_archived => continue,
+            None => return State::Lost,
         };
         if archive.recoverable_from.is_some_and(|from| from > created_at) {
             return State::Lost;
@@ -53,6 +56,15 @@ pub fn state(
         true => State::Archived,
         false if now.saturating_sub(created_at) > MAX_PENDING => State::Lost,
         false => State::Pending,
+    }
+}
+
+/// The advice for a copy that stopped at the label `point`, while its coordinator stopped at `wanted`.
+pub fn mismatch_hint(point: &str, wanted: &str) -> String {
+    let again = format!("Restore this group again, with --target-name {wanted}.");
+    match point < wanted {
+        true => format!("{again} Only if its archive ends before that, restore all groups to {point}."),
+        false => again,
     }
 }
 
@@ -91,7 +103,7 @@ mod tests {
             ),
             ("b".to_owned(), archive(second)),
         ];
-        state(100, &segments.into(), &archives.into(), now)
+        state(100, true, &segments.into(), &archives.into(), now)
     }
 
     #[test]
@@ -103,6 +115,29 @@ mod tests {
         assert_eq!(state_with((after, None), 200), State::Pending);
         assert_eq!(state_with((after, Some(101)), 200), State::Lost);
         assert_eq!(state_with((before, Some(10)), 101 + MAX_PENDING), State::Lost);
+    }
+
+    #[test]
+    fn a_point_is_lost_with_a_group_that_had_not_archived_it() {
+        let segments = [("gone".to_owned(), "000000020000000000000005".to_owned())].into();
+        assert_eq!(state(100, false, &segments, &BTreeMap::new(), 200), State::Lost);
+        assert_eq!(
+            state(100, true, &segments, &BTreeMap::new(), 200),
+            State::Archived
+        );
+    }
+
+    #[test]
+    fn a_copy_at_another_point_is_restored_again_before_all_others_are() {
+        assert_eq!(
+            mismatch_hint("b", "a"),
+            "Restore this group again, with --target-name a."
+        );
+        let hint = mismatch_hint("a", "b");
+        assert!(
+            hint.contains("--target-name b.") && hint.ends_with("all groups to a."),
+            "{hint}"
+        );
     }
 
     #[test]

@@ -42,10 +42,13 @@ pub(crate) fn run(session: Session, name: Option<&str>) -> Result<()> {
 fn await_archives(session: &mut Session, label: &str) -> Result<()> {
     let (mut progress, began) = (Progress::new("waiting for"), Instant::now());
     primary::poll(session, |connection| {
-        if connection.exists(
-            "SELECT FROM ha.restore_points WHERE label = $1 AND archived",
-            &[&label],
-        )? {
+        let sql = "SELECT archived FROM ha.restore_points WHERE label = $1";
+        let Some(archived) = connection.value(sql, &[&label])? else {
+            return Err(Error::new(format!("restore point {label} cannot be restored"))
+                .detail("A group had not finished its first backup, or was removed before it had archived the point.")
+                .hint("Make a new point."));
+        };
+        if archived == "t" {
             return Ok(Some(()));
         }
         if began.elapsed() > ARCHIVE_TIMEOUT {

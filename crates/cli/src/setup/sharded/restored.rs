@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use pg_ha_model::text::shell_word;
+use pg_ha_sharding::restore_points::mismatch_hint;
 use serde_json::Value;
 
 use crate::connection::Connection;
@@ -73,10 +73,7 @@ impl Restored {
                         "This one stopped at {}, and the coordinator's at {point}.",
                         self.point
                     ))
-                    .hint(format!(
-                        "Restore both with --target-name {}.",
-                        shell_word(point.min(&self.point))
-                    )))
+                    .hint(mismatch_hint(&self.point, point)))
             }
             _ => Ok(()),
         }
