@@ -61,7 +61,13 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         None if is_listed && is_isolated(&source)? => false,
         None => add(options, &primary, &source).map(|()| true)?,
     };
-    backups::configure(common, options.backup_to.as_deref(), &primary.connection)?;
+    backups::configure(common, options.backup_to.as_deref(), &primary.connection).inspect_err(|_| {
+        output::warn(&format!(
+            "group \"{}\" is in the cluster, but takes no backups\n    \
+             Correct the error below, and run this command again.",
+            primary.group
+        ));
+    })?;
     if common.dry_run {
         return Ok(());
     }
