@@ -17,6 +17,7 @@ use crate::{layout, process, programs};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Profile {
     Debug,
+    Scenarios,
     Release,
 }
 
@@ -25,13 +26,14 @@ impl Profile {
     fn directory(self) -> &'static str {
         match self {
             Profile::Debug => "debug",
-            Profile::Release => "release",
+            other => other.cargo_name(),
         }
     }
 
     fn cargo_name(self) -> &'static str {
         match self {
             Profile::Debug => "dev",
+            Profile::Scenarios => "scenarios",
             Profile::Release => "release",
         }
     }

@@ -66,7 +66,7 @@ pub(crate) fn write(
         let name = from.file_name().context("a directory needs a name")?;
         let archive = to.join(format!("{}.tar.gz", name.display()));
         normalize_modes(from)?;
-        let gzip = if profile == Profile::Debug {
+        let gzip = if profile != Profile::Release {
             "gzip -1"
         } else {
             "gzip -9"

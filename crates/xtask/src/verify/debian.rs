@@ -17,7 +17,7 @@ impl Run {
     pub(super) fn debian(&mut self, major: Major) -> Result<PathBuf> {
         prerequisites::install(&["debootstrap", "lintian", "systemd"])?;
         let server = self.server(major).map_err(anyhow::Error::msg)?;
-        let profile = self.arguments.build.profile();
+        let profile = super::profile(&self.arguments, major);
         // Another version's build may have replaced the library since.
         let library = extension::build(&server, profile)?;
         let directory = self.directory()?.join("debian");

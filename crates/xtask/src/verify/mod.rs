@@ -18,6 +18,7 @@ mod source_text;
 mod upgrades;
 
 use crate::arguments::{RegressArguments, VerifyArguments};
+use crate::extension::Profile;
 use crate::server::{self, Major};
 use parts::Run;
 use scenarios::Selection;
@@ -114,6 +115,15 @@ fn plan(arguments: &VerifyArguments) -> Vec<VersionPlan> {
         );
     }
     versions
+}
+
+/// The profile of a version's build. Optimising pays only on a version that runs all scenarios.
+fn profile(arguments: &VerifyArguments, major: Major) -> Profile {
+    let runs_all = |version: &VersionPlan| version.major == major && version.scenarios == Selection::All;
+    match arguments.build.profile() {
+        Profile::Debug if plan(arguments).iter().any(runs_all) => Profile::Scenarios,
+        chosen => chosen,
+    }
 }
 
 pub(crate) fn run(arguments: &VerifyArguments) -> bool {
@@ -226,6 +236,18 @@ mod tests {
             .iter()
             .map(|version| (version.major.number(), version.scenarios))
             .collect()
+    }
+
+    #[test]
+    fn only_versions_that_run_all_scenarios_are_optimised() {
+        let mut arguments = VerifyArguments::default();
+        let profiles =
+            |arguments: &VerifyArguments| [Major::FULL, Major::SECOND].map(|major| profile(arguments, major));
+        assert_eq!(profiles(&arguments), [Profile::Debug; 2]);
+        arguments.full = true;
+        assert_eq!(profiles(&arguments), [Profile::Scenarios, Profile::Debug]);
+        arguments.long = true;
+        assert_eq!(profiles(&arguments), [Profile::Scenarios; 2]);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 
 use super::counting::Counting;
 use super::report::{self, Line};
-use super::{PartOutcome, Tally, house_rules, packages, program, regress, upgrades};
+use super::{PartOutcome, Tally, house_rules, packages, profile, program, regress, upgrades};
 use crate::arguments::VerifyArguments;
 use crate::extension::{self, plain_cargo};
 use crate::layout::{self, RunDirectory};
@@ -158,7 +158,7 @@ impl Run {
         let server = self.server(major).map_err(anyhow::Error::msg)?;
         if !self.installed.contains_key(&major) {
             let root = self.directory()?.join(format!("pg{major}"));
-            let prefix = extension::build(&server, self.arguments.build.profile())
+            let prefix = extension::build(&server, profile(&self.arguments, major))
                 .and_then(|library| extension::private_copy(&server, &library, &root));
             self.installed
                 .insert(major, prefix.map_err(|error| format!("{error:#}")));
