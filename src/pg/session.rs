@@ -337,3 +337,10 @@ pub(crate) fn accept_catalog_changes() {
     // SAFETY: in a transaction.
     unsafe { pg_sys::AcceptInvalidationMessages() };
 }
+
+/// Makes this process read the catalogs again. A commit is visible a moment before its invalidations are sent.
+pub(crate) fn discard_catalog_caches() {
+    super::xact::require();
+    // SAFETY: in a transaction. The server does the same whenever its queue of invalidations overflows.
+    unsafe { pg_sys::InvalidateSystemCaches() };
+}

@@ -403,6 +403,11 @@ fn first_unmet(link: &mut Link, request: &Request) -> SqlResult<Option<Requireme
 pub(super) fn serve(requirements: Vec<Requirement>) -> SqlResult<Reply> {
     session::accept_catalog_changes();
     for requirement in requirements {
+        if requirement.holds()? {
+            continue;
+        }
+        // The DDL that the origin has waited for may not have invalidated the cached memberships and privileges yet.
+        session::discard_catalog_caches();
         if !requirement.holds()? {
             return Ok(Reply::Unmet(requirement));
         }
