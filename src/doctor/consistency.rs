@@ -1,6 +1,7 @@
 //! Checks of strict tables, and the tables whose conflicts suggest that they should be strict.
 
 use std::sync::atomic::Ordering::Acquire;
+use std::time::Duration;
 
 use pg_ha_join::checks::some_of;
 
@@ -81,9 +82,11 @@ fn unreachable_tokens() -> SqlResult<Vec<Check>> {
 
 /// A prepared transaction keeps its tokens. Once it is older than `ha.token_timeout`, other groups' writes fail.
 fn prepared_writers() -> SqlResult<Vec<Check>> {
+    /// The age that counts if that timeout is off.
+    const OVERDUE: Duration = Duration::from_secs(10);
     let sql = "SELECT gid FROM pg_prepared_xacts \
                 WHERE database = current_database() AND now() - prepared > $1 * interval '1 ms' ORDER BY prepared";
-    let limit = guc::token_timeout().map_or(0, |timeout| timeout.as_millis() as i64);
+    let limit = guc::token_timeout().unwrap_or(OVERDUE).as_millis() as i64;
     let old: Vec<String> = read(sql, &[limit.into()], |row| row.get(1))?;
     if old.is_empty() {
         return Ok(Vec::new());
