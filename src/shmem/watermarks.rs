@@ -34,6 +34,14 @@ pub(crate) fn reached(origin: NodeId) -> PgTimestamp {
     }
 }
 
+/// Each origin for which [`reached`] is known, with that time.
+pub(crate) fn all_reached() -> impl Iterator<Item = (NodeId, PgTimestamp)> {
+    (1..=NodeId::MAX.get())
+        .filter_map(|id| NodeId::new(u32::from(id)).ok())
+        .filter(|node| read(of_node(|database| &database.reached, *node)) != PgTimestamp::BEGIN)
+        .map(|node| (node, reached(node)))
+}
+
 /// Whether everything that an origin had in its WAL before its commit of this time is applied, and that one too.
 pub(crate) fn surely_reached(origin: NodeId, time: PgTimestamp) -> bool {
     let floor = read(of_node(|database| &database.floors, origin));

@@ -372,11 +372,16 @@ impl Dispatcher {
         // it, that applier would assume that the writers did not know those deletes, or would reject their changes if
         // the tombstones were force-pruned.
         if newer && (tombstone_hints::any_tombstone() || watermarks::force_pruned() > PgTimestamp::BEGIN) {
-            let (id, watermark) = (self.stream.subscription_id, self.stream.provider_watermark);
-            // After a failure it is saved again when the applier is idle.
-            self.stream.seen_changed |=
-                bgworker::read(|| seen_origins::save(id, self.stream.seen.iter(), watermark)).is_err();
+            self.save_seen();
         }
+    }
+
+    /// Stores the provider's version vector and applied watermark. Call between transactions.
+    fn save_seen(&mut self) {
+        let (id, watermark) = (self.stream.subscription_id, self.stream.provider_watermark);
+        // After a failure it is saved again when the applier is idle.
+        self.stream.seen_changed |=
+            bgworker::read(|| seen_origins::save(id, self.stream.seen.iter(), watermark)).is_err();
     }
 
     /// Handles a transactional logical message.

@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 use super::membership::extension_relation;
 use crate::pg::spi::{Error, execute};
 use crate::pg::{origin, systable, xact};
-use crate::shmem::tokens;
+use crate::shmem::{tokens, watermarks};
 
 /// The transactional message with a [`Move`], from the group that gives the token away.
 pub(crate) const HANDOVER_MESSAGE: &str = "pg_ha.token";
 
-/// The message with a [`Move`] from the group that has received the token. Its writes follow. Not transactional.
+/// The message with a [`Position`] from the group that has received the token. Its writes follow. Not transactional.
 pub(crate) const POSITION_MESSAGE: &str = "pg_ha.token_position";
 
 /// The message with a [`TokenRequest`]. Not transactional.
@@ -43,6 +43,13 @@ pub(crate) fn is_message(prefix: &str) -> bool {
 pub(crate) struct Move {
     pub(crate) write_set: i64,
     pub(crate) token: Token,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Position {
+    pub(crate) moved: Move,
+    /// The sender's version vector: node ids with commit times. It covers the writes of earlier holders.
+    pub(crate) applied: Vec<(u16, i64)>,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -99,7 +106,9 @@ pub(crate) fn store(write_set: i64, token: Token, lacks: Option<GroupId>) -> Res
 /// Applies a move. Its recipient announces it before the commit, and so before any of its writes.
 pub(crate) fn receive(moved: Move, here: GroupId) -> Result<(), Error> {
     if store(moved.write_set, moved.token, None)? && moved.token.holder == here {
-        emit(POSITION_MESSAGE, &moved, false);
+        let applied = watermarks::all_reached().map(|(node, time)| (node.get(), time.0));
+        let applied = applied.collect();
+        emit(POSITION_MESSAGE, &Position { moved, applied }, false);
     }
     Ok(())
 }

@@ -40,6 +40,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "a group writes, or shows later writes, while it lacks earlier ones",
         order,
     ),
+    Scenario::new(
+        "strict_restart",
+        "after a restart of its stream, the holder's write is reported as a conflict",
+        restart,
+    ),
 ];
 
 const SCHEMA: &str = "
@@ -446,4 +451,24 @@ fn order(stage: &Stage) -> Result<()> {
         "23505",
     )?;
     cluster.expect_all("SELECT count(*) FROM ha.conflicts", "0")
+}
+
+fn restart(stage: &Stage) -> Result<()> {
+    // A watermark message would carry the version vector too.
+    let plan = Plan::nodes(2).with("ha.settle_interval", "60s");
+    let cluster = strict(stage, plan, SCHEMA)?;
+    let (giver, holder) = (cluster.node(1)?, cluster.node(2)?);
+    app(giver)?.exec("UPDATE users SET version = version + 1")?;
+    // This fetches the token, and sends no transaction.
+    app(holder)?.exec("SELECT FROM users FOR UPDATE")?;
+    let end = holder.text("SELECT pg_current_wal_flush_lsn()")?;
+    holder.eventually(
+        &format!("SELECT confirmed_flush_lsn >= '{end}' FROM pg_replication_slots WHERE active"),
+        "t",
+    )?;
+    giver.restart()?;
+    app(holder)?.exec("UPDATE users SET version = version + 1")?;
+    cluster.sync_all()?;
+    cluster.expect_all("SELECT version FROM users", "2")?;
+    cluster.expect_all(TROUBLE, "0 | 0 | 0")
 }

@@ -3,13 +3,14 @@
 use std::sync::atomic::Ordering::{Acquire, Release};
 use std::time::Duration;
 
+use pg_ha_model::{NodeId, PgTimestamp};
 use pg_ha_replication::consistency::confirmation::{Confirmation, MAX_UNAPPLIED};
 use pg_ha_replication::consistency::token::{GroupId, Order};
 use pg_ha_replication::protocol::codec::Logical;
 use serde::de::DeserializeOwned;
 
 use super::{ApplierError, Dispatcher, Progress};
-use crate::logical::catalog::tokens::{self as catalog, Confirmed, Move, TokenRequest};
+use crate::logical::catalog::tokens::{self as catalog, Confirmed, Move, Position, TokenRequest};
 use crate::logical::catalog::{join_state, write_sets};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{self, bgworker, boottime, latch, notify, server, spi};
@@ -72,9 +73,17 @@ impl Dispatcher {
                     bgworker::with_latest_snapshot(|| catalog::receive(moved, here))?;
                 }
             }
-            (catalog::POSITION_MESSAGE, None) => self
-                .await_token(parse(logical)?)
-                .map_err(ApplierError::Bookkeeping)?,
+            (catalog::POSITION_MESSAGE, None) => {
+                let Position { moved, applied } = parse(logical)?;
+                self.await_token(moved).map_err(ApplierError::Bookkeeping)?;
+                // Saved at once: after a restart of the stream, the holder's writes would be reported as conflicts.
+                for (node, time) in applied {
+                    if let Ok(node) = NodeId::new(u32::from(node)) {
+                        self.stream.seen.advance(node, PgTimestamp(time));
+                    }
+                }
+                self.save_seen();
+            }
             (catalog::REQUEST_MESSAGE, None) => {
                 let request: TokenRequest = parse(logical)?;
                 if let Some(slot) = slot_of(request.write_set).map_err(ApplierError::Bookkeeping)? {
