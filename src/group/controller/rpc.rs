@@ -258,6 +258,10 @@ impl Controller {
             // Its controller was restarted meanwhile.
             return;
         }
+        // An earlier response of the same round may have removed that member or this one. Its uid must stay forgotten.
+        if self.peers.get(&id.node).is_none_or(|peer| peer.id != id) {
+            return;
+        }
         match Packet::decode(bytes) {
             Ok(Packet {
                 refused: Some(why), ..

@@ -402,9 +402,10 @@ fn resize(stage: &Stage) -> Result<()> {
         all.await_ready(&five)?;
         // Their ids are the old ones, but their uids are not.
         for number in [4, 5] {
-            let is_node = "SELECT ok FROM ha.doctor() WHERE check_name = 'local node'";
+            let local = "SELECT found FROM ha.doctor() WHERE check_name = 'local node'";
+            let wanted = format!("\"n{number}\" with id {number}");
             all.user
-                .wait_for_value(&all.dsn(number, all.port), is_node, "t")?;
+                .wait_for_value(&all.dsn(number, all.port), local, &wanted)?;
         }
 
         // These two never hear of their removal, and one believes that it is the primary.
