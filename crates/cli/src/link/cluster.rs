@@ -93,6 +93,7 @@ impl Cluster {
     /// Waits for the end of the sessions that fulfil a condition on `pg_stat_activity` and `pg_stat_ssl`. Returns those
     /// that stay.
     pub(super) fn await_sessions(&self, condition: &str, role: &str) -> Result<Vec<String>> {
+        self.await_open_transactions()?;
         let sql = format!(
             "SELECT pid, application_name FROM pg_stat_activity LEFT JOIN pg_stat_ssl USING (pid) \
               WHERE usename = $1 AND {condition}"
@@ -108,5 +109,28 @@ impl Cluster {
             }
             Ok(sessions)
         })
+    }
+
+    /// A transaction that has read a connection string may log in with it seconds later, as the doctor does with one node
+    /// after another. No session shows that meanwhile. One that outlasts the wait is most likely an application's.
+    fn await_open_transactions(&self) -> Result<()> {
+        let now = "SELECT extract(epoch FROM now())";
+        let open = "SELECT FROM pg_stat_activity \
+                     WHERE extract(epoch FROM xact_start) < $1::text::numeric AND backend_type <> 'autovacuum worker'";
+        let mut marks = Vec::new();
+        for member in &self.members {
+            let mark = member.with(|connection| connection.value(now, &[]))?;
+            marks.extend(mark.map(|mark| (member, mark)));
+        }
+        remaining_after(SESSION_TIMEOUT, || {
+            let mut busy = Vec::new();
+            for (member, mark) in &marks {
+                if member.with(|connection| connection.exists(open, &[mark]))? {
+                    busy.push(member);
+                }
+            }
+            Ok(busy)
+        })?;
+        Ok(())
     }
 }
