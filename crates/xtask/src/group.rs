@@ -86,6 +86,14 @@ impl Group {
         Ok(group)
     }
 
+    /// Adds settings to every member's configuration file, and reloads it.
+    pub(crate) fn configure(&self, settings: &str) -> Result<()> {
+        self.members.iter().try_for_each(|member| {
+            member.configure(settings)?;
+            member.sql(&self.database, "SELECT pg_reload_conf()").map(drop)
+        })
+    }
+
     /// The member that accepts writes.
     pub(crate) fn primary(&self) -> Option<usize> {
         self.members.iter().position(|member| {

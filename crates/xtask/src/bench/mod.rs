@@ -77,7 +77,7 @@ const STANDALONE: [(&str, Part); 15] = [
     ("distance", |site, _| distance::run(site)),
     ("traffic", |site, _| traffic::run(site)),
     ("sysbench", |site, _| product::sysbench(site)),
-    ("lease", |site, _| product::lease(site)),
+    ("lease", |site, _| failover::lease::run(site)),
     ("sharding", |site, _| sharding::against_patroni(site)),
     ("shard_growth", |site, _| sharding::growth(site)),
     ("compare", |site, _| {

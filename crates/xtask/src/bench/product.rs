@@ -1,5 +1,4 @@
-//! The benchmarks of the whole product: sysbench against Patroni with HAProxy and PgBouncer (`--parts sysbench`), and a frozen
-//! primary as a router's client sees it (`--parts lease`).
+//! The benchmark of the whole product (`--parts sysbench`): sysbench against Patroni with HAProxy and PgBouncer.
 
 use std::fs;
 use std::path::Path;
@@ -10,16 +9,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use testkit::command::{succeeds, trimmed_output};
 use testkit::service::Service;
-use testkit::{process, server};
 
 use super::failover::PATRONI_PACKAGES;
 use super::managed::{Cluster, Manager, PASSWORD, ROUTER_OFFSET, dsn};
 use super::report::{Page, Section};
-use super::sharding::await_writes;
 use super::verdict::{Row, Target, section};
 use super::{DATABASE, LIMIT, Site};
 use crate::prerequisites;
-use crate::writer::{self, Writer};
 
 const CLIENTS: usize = 8;
 
@@ -162,60 +158,5 @@ pub(super) fn sysbench(site: &Site<'_>) -> Result<Section> {
         "sysbench, against Patroni with HAProxy and PgBouncer",
         method,
         &rows,
-    ))
-}
-
-/// The write gap of a standby's router when the primary freezes.
-fn freeze(site: &Site<'_>, shortest_lease: &str) -> Result<[f64; 1]> {
-    let cluster = Cluster::start(site, Manager::Unsharded, &[3])?;
-    cluster.sql(writer::TABLE)?;
-    cluster.sql(&format!(
-        "ALTER SYSTEM SET ha.min_lease_duration = '{shortest_lease}'"
-    ))?;
-    cluster.sql("SELECT pg_reload_conf()")?;
-    let router = format!(
-        "{} password={PASSWORD}",
-        dsn(cluster.groups[0][1].port + ROUTER_OFFSET)
-    );
-    let (user, psql) = (site.user.clone(), site.prefix.bin.join("psql"));
-    let writer = Writer::start(move || server::program(&user, &psql, &[], &[]), router.clone(), 1);
-    // The primary measures for ten seconds, and its last long lease must end.
-    sleep(Duration::from_secs(13));
-    writer.take_longest_gap();
-    process::freeze_tree(cluster.groups[0][0].postmaster()?);
-    let has_resumed = await_writes(&writer);
-    cluster.kill(0, 0)?;
-    ensure!(has_resumed, "writes do not resume");
-    let (gap, acknowledged) = (writer.take_longest_gap(), writer.stop());
-    let stored =
-        trimmed_output(
-            cluster
-                .program("psql")
-                .args(["-XAt", "-c", &writer::count(&acknowledged), &router]),
-        )?;
-    ensure!(
-        stored == acknowledged.len().to_string(),
-        "acknowledged rows are lost"
-    );
-    Ok([gap.as_secs_f64()])
-}
-
-pub(super) fn lease(site: &Site<'_>) -> Result<Section> {
-    let [gaps] = site.alternate(["0", "700ms"], |shortest, _| freeze(site, shortest))?;
-    let row = Row::new(
-        "Write gap, `ha.min_lease_duration = 700ms`",
-        "s",
-        "fixed lease",
-        gaps,
-        Target::OursAtMost(1.2),
-    );
-    let method = "the primary of three is frozen on a quiet machine, while a client writes a row every 5 ms through a standby's \
-                  router. No acknowledged row may be lost. Medians of alternating rounds.";
-    Ok(section(
-        Page::Product,
-        "lease",
-        "A frozen primary",
-        method,
-        &[row],
     ))
 }

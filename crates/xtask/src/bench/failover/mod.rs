@@ -2,6 +2,7 @@
 //! and for a switchover it measures the write gap, the time until the old primary streams again, and the rows lost.
 
 mod auto_failover;
+pub(super) mod lease;
 mod network;
 mod ours;
 mod patroni;
@@ -381,12 +382,9 @@ fn measure(site: &Site, manager: HaManager, fault: Fault, rounds: usize) -> Resu
 }
 
 fn start<'a>(site: &'a Site, manager: HaManager, directory: &Path) -> Result<Testbed<'a>> {
-    std::fs::create_dir_all(directory)?;
-    if let Some((uid, gid)) = site.user.ids() {
-        std::os::unix::fs::chown(directory, Some(uid), Some(gid))?;
-    }
+    site.create_directory(directory)?;
     let group: Result<Box<dyn ManagedGroup>> = match manager {
-        HaManager::PgHa => ours::Ours::start(site, directory).map(|group| Box::new(group) as _),
+        HaManager::PgHa => ours::Ours::start(site, directory, "").map(|group| Box::new(group) as _),
         HaManager::Patroni => patroni::Patroni::start(site, directory).map(|group| Box::new(group) as _),
         HaManager::AutoFailover => {
             auto_failover::AutoFailover::start(site, directory).map(|group| Box::new(group) as _)

@@ -18,7 +18,7 @@ pub(super) struct Ours {
 }
 
 impl Ours {
-    pub(super) fn start(site: &Site, directory: &Path) -> Result<Self> {
+    pub(super) fn start(site: &Site, directory: &Path, settings: &str) -> Result<Self> {
         let places: Vec<MemberLocation> = (0..MEMBERS)
             .map(|member| MemberLocation {
                 user: site.member(member),
@@ -33,6 +33,7 @@ impl Ours {
             FIRST_PORT,
             &mut |_| {},
         )?;
+        group.configure(settings)?;
         let first = group.members.first().context("a group has members")?;
         first.sql(&group.database, writer::TABLE)?;
         Ok(Self {

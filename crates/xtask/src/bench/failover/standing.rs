@@ -54,6 +54,12 @@ pub(super) struct Site {
 }
 
 impl Site {
+    /// Creates a directory for a group's servers.
+    pub(super) fn create_directory(&self, directory: &Path) -> Result<()> {
+        std::fs::create_dir_all(directory)?;
+        self.user.chown(directory)
+    }
+
     pub(super) fn member(&self, member: usize) -> ServerUser {
         self.network
             .as_ref()
