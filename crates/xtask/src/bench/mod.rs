@@ -24,6 +24,7 @@ mod region;
 mod replication;
 mod report;
 mod router;
+mod saturation;
 mod session;
 mod sharding;
 mod site;
@@ -58,7 +59,7 @@ const TARGETS: &str = "targets";
 type Part = fn(&Site<'_>, &BenchArguments) -> Result<Section>;
 
 /// The parts that set up their own servers for one table.
-const STANDALONE: [(&str, Part); 15] = [
+const STANDALONE: [(&str, Part); 16] = [
     ("failover", |site, arguments| {
         failover::run(site, arguments.only.as_deref(), arguments.jobs.unwrap_or(1))
     }),
@@ -78,6 +79,7 @@ const STANDALONE: [(&str, Part); 15] = [
     ("traffic", |site, _| traffic::run(site)),
     ("sysbench", |site, _| product::sysbench(site)),
     ("lease", |site, _| failover::lease::run(site)),
+    ("saturation", |site, _| saturation::run(site)),
     ("sharding", |site, _| sharding::against_patroni(site)),
     ("shard_growth", |site, _| sharding::growth(site)),
     ("compare", |site, _| {

@@ -92,13 +92,17 @@ impl Row {
     /// The cells under [`HEADER`].
     pub(super) fn cells(&self) -> Vec<String> {
         let [theirs, ours] = self.samples.medians();
-        let unit = self.unit;
+        // A figure without a unit is a count.
+        let with_unit = |value: f64, text: String| match self.unit {
+            "" => value.to_string(),
+            unit => format!("{text} {unit}"),
+        };
         let or_dash = |known: bool, text: String| if known { text } else { "-".to_owned() };
         let has_peer = !self.samples.theirs.is_empty();
         let target = match self.target {
             Target::AtMost(bound) => format!("at most {bound}"),
             Target::AtLeast(bound) => format!("at least {bound}"),
-            Target::OursAtMost(bound) => format!("at most {bound} {unit}"),
+            Target::OursAtMost(bound) => format!("at most {}", with_unit(bound, bound.to_string())),
             Target::None => "-".to_owned(),
         };
         let result = if self.target.is_met(ours, theirs) {
@@ -109,8 +113,8 @@ impl Row {
         vec![
             self.work.clone(),
             or_dash(has_peer, self.peer.to_owned()),
-            or_dash(has_peer, format!("{} {unit}", figure(theirs))),
-            format!("{} {unit}", figure(ours)),
+            or_dash(has_peer, with_unit(theirs, figure(theirs))),
+            with_unit(ours, figure(ours)),
             or_dash(theirs > 0.0, format!("{:.2}", ours / theirs)),
             target,
             or_dash(self.target != Target::None, result.to_owned()),
@@ -177,6 +181,12 @@ mod tests {
             cells(&[2.0], &[1.0], Target::None),
             "w|native|2.00 s|1.00 s|0.50|-|-"
         );
+    }
+
+    #[test]
+    fn a_count_has_no_decimals() {
+        let row = Row::new("w", "", "", Samples::alone(2.0), Target::OursAtMost(0.0));
+        assert_eq!(row.cells().join("|"), "w|-|-|2|-|at most 0|**missed**");
     }
 
     #[test]
