@@ -1,5 +1,6 @@
 //! The traffic benchmark (`--parts traffic`): what compression saves between regions, and what it costs.
 
+use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -15,6 +16,8 @@ use super::verdict::{Row, Samples, Target, section};
 use super::{DATABASE, LIMIT, Site, cpu};
 
 const TABLES: &str = "'{pgbench_accounts,pgbench_branches,pgbench_tellers,notes,marker}'::regclass[]";
+/// Between two single inserts.
+const IDLE_TIME: Duration = Duration::from_millis(10);
 const WORKLOADS: [&str; 3] = ["TPC-B", "text rows", "copy of text rows"];
 
 /// Rows of 60 words, which are drawn at random from the descriptions of the server's settings.
@@ -164,8 +167,16 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
             Target::AtMost(1.1),
         ));
     }
-    let [latency] = site.alternate([0, 1], |index, _| {
-        let times = (0..100).map(|_| seconds(|| ours[index].catch_up(Duration::from_micros(100))));
+    // Many short turns, because the machine's speed changes within seconds by more than the two differ.
+    let turns = Site {
+        rounds: site.size(60),
+        ..*site
+    };
+    let [latency] = turns.alternate([0, 1], |index, _| {
+        let times = (0..15).map(|_| {
+            sleep(IDLE_TIME);
+            seconds(|| ours[index].catch_up(Duration::ZERO))
+        });
         Ok([median(times.collect::<Result<Vec<_>>>()?.into_iter()) * 1e3])
     })?;
     rows.push(Row::new(
@@ -173,10 +184,11 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
         "ms",
         "not compressed",
         latency,
-        Target::None,
+        Target::AtMost(1.0),
     ));
     let method = "TCP payload in both directions, and the CPU of both servers, for 4,000 TPC-B transactions as they commit and for \
                   50,000 rows of 60 English words. The words are drawn at random from the descriptions of PostgreSQL's \
-                  settings. Medians of alternating rounds; native replication runs once.";
+                  settings. Medians of alternating rounds; native replication runs once. The 900 single inserts are 10 ms \
+                  apart, and alternate after every 15.";
     Ok(section(Page::Scale, "traffic", "Compression", method, &rows))
 }
