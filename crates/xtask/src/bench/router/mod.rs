@@ -35,6 +35,7 @@ const WORKLOADS: [Workload; 4] = [
 ];
 
 /// A figure, and its targets against PgBouncer over TCP, PgBouncer over a Unix socket, and Pgpool-II.
+#[derive(Clone, Copy)]
 struct Figure {
     unit: &'static str,
     digits: usize,
@@ -64,6 +65,18 @@ const MEMORY: Figure = Figure {
 };
 
 impl Workload {
+    /// The throughput and the CPU, with their targets for so many clients.
+    fn figures(&self, clients: usize) -> [Figure; 2] {
+        let (mut throughput, mut cpu) = (THROUGHPUT, CPU);
+        if self.options.contains(&"-C") {
+            throughput.targets[..2].fill(Target::AtLeast(1.2));
+            cpu.targets[..2].fill(Target::AtMost(1.0));
+        } else if clients == 32 {
+            cpu.targets[1] = Target::AtMost(0.8);
+        }
+        [throughput, cpu]
+    }
+
     fn runs_on(&self, pooler: &Pooler) -> bool {
         pooler.prepares || !self.options.contains(&"prepared")
     }
@@ -85,7 +98,7 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
         for clients in CLIENTS {
             let medians = compare(site, &server, &poolers, workload, clients)?;
             let name = format!("{}, {clients}", workload.name);
-            for (index, figure) in [THROUGHPUT, CPU].iter().enumerate() {
+            for (index, figure) in workload.figures(clients).iter().enumerate() {
                 let figures: Vec<Option<f64>> = medians.iter().map(|run| run.map(|run| run[index])).collect();
                 rows.push(row(&name, figure, &figures));
             }

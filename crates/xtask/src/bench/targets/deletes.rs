@@ -33,7 +33,7 @@ pub(super) fn run(site: &Site<'_>) -> Result<Vec<Row>> {
                 "rows/s",
                 "native",
                 rate,
-                Target::None,
+                Target::AtLeast(1.0),
             ));
         }
     }
