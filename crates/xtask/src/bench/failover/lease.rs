@@ -57,6 +57,10 @@ fn write_gap(site: &Site, fault: Fault, shortest_lease: &str) -> Result<[f64; 1]
 }
 
 pub(in crate::bench) fn run(bench: &crate::bench::Site<'_>) -> Result<Section> {
+    ensure!(
+        bench.user.ids().is_some(),
+        "--parts lease needs root: a member is cut off in a network namespace"
+    );
     prerequisites::install(&["iproute2"])?;
     let site = site(bench, 0, true)?;
     let row = |fault, work| {
