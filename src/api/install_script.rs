@@ -14,3 +14,8 @@ pgrx::extension_sql_file!(
     name = "v0_3_0",
     requires = ["v0_2_0"]
 );
+pgrx::extension_sql_file!(
+    "../../sql/pg_ha--0.3.0--0.4.0.sql",
+    name = "v0_4_0",
+    requires = ["v0_3_0"]
+);
