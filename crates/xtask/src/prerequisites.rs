@@ -14,7 +14,14 @@ use crate::server::{self, Major};
 use crate::{layout, process};
 
 /// To build the extension: pgrx generates its bindings with libclang from the server's headers.
-const BUILD: &[&str] = &["clang", "libclang-dev", "pkg-config", "libssl-dev", "libpq-dev"];
+const BUILD: &[&str] = &[
+    "clang",
+    "libclang-dev",
+    "pkg-config",
+    "libssl-dev",
+    "libpq-dev",
+    "libzstd-dev",
+];
 
 /// The cluster scenarios cut networks, and make certificates and locales.
 const SCENARIOS: &[&str] = &["iproute2", "iptables", "nftables", "openssl", "locales"];
