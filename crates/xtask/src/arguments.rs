@@ -68,7 +68,7 @@ impl BuildArguments {
         if self.release {
             Profile::Release
         } else {
-            Profile::Debug
+            Profile::Test
         }
     }
 }
@@ -240,7 +240,7 @@ impl DemoArguments {
         if self.build.release && !self.debug {
             Profile::Release
         } else {
-            Profile::Debug
+            Profile::Test
         }
     }
 }

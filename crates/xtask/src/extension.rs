@@ -13,10 +13,14 @@ use crate::console::Step;
 use crate::server::{self, Major, Prefix, Server};
 use crate::{layout, process, programs};
 
-/// A cargo profile of the root manifest.
+/// A kind of build: a cargo profile of the root manifest, and whether it has injection points.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Profile {
+    /// Unoptimised, to be installed.
     Debug,
+    /// Unoptimised, with injection points.
+    Test,
+    /// Lightly optimised, with assertions and injection points.
     Scenarios,
     Release,
 }
@@ -25,21 +29,25 @@ impl Profile {
     /// Its directory below `target`.
     fn directory(self) -> &'static str {
         match self {
-            Profile::Debug => "debug",
+            Profile::Debug | Profile::Test => "debug",
             other => other.cargo_name(),
         }
     }
 
     fn cargo_name(self) -> &'static str {
         match self {
-            Profile::Debug => "dev",
+            Profile::Debug | Profile::Test => "dev",
             Profile::Scenarios => "scenarios",
             Profile::Release => "release",
         }
     }
+
+    pub(crate) fn has_injection_points(self) -> bool {
+        matches!(self, Profile::Test | Profile::Scenarios)
+    }
 }
 
-/// A cargo command on the root package, for one version of the server.
+/// A cargo command that includes the extension, for one version of the server.
 ///
 /// All versions share one target directory. Cargo keeps pgrx's output apart by its features, so only pgrx and the
 /// extension are built per version.
@@ -53,11 +61,14 @@ pub(crate) fn cargo(server: &Server, words: &[&str]) -> Command {
         command.args([
             "--no-default-features",
             "--features",
-            &format!("pg{}", server.major),
+            &format!("pg_ha/pg{}", server.major),
         ]);
     }
     command
 }
+
+/// The options that enable the injection points of the extension and of its programs.
+pub(crate) const INJECTION_POINTS: [&str; 2] = ["--features", "pg_ha/injection_points"];
 
 /// A cargo command in the checkout.
 pub(crate) fn plain_cargo(words: &[&str]) -> Command {
@@ -91,38 +102,53 @@ pub(crate) fn log(part: &str) -> Result<PathBuf> {
 /// Builds the library and the programs. Returns the library's path, which the next build for another version
 /// overwrites; the programs are in the same directory.
 pub(crate) fn build(server: &Server, profile: Profile) -> Result<PathBuf> {
-    let words = ["build", "--package", "pg_ha", "--profile", profile.cargo_name()];
+    let mut command = cargo(server, &["build", "--profile", profile.cargo_name(), "--lib"]);
+    let programs = programs::list(&layout::repository())?;
+    for program in &programs {
+        command.args(["--bin", &program.binary]);
+    }
+    if profile == Profile::Release {
+        command.args(["--package", "pg_ha"]);
+        for program in &programs {
+            command.args(["--package", &program.package]);
+        }
+    } else {
+        // Cargo derives the dependencies' features from the selected packages. All unoptimised builds and tests
+        // select the same ones, so that each dependency is compiled once.
+        command.arg("--workspace");
+    }
+    if profile.has_injection_points() {
+        command.args(INJECTION_POINTS);
+    }
     let directory = profile.directory();
     compile(
-        cargo(server, &words),
+        command,
         &format!(
             "pg_ha for PostgreSQL {} ({directory}, {})",
             server.version, server.origin
         ),
         &format!("build-pg{}-{directory}", server.major),
     )?;
-    // Apart from the library: with the programs' features unified, bindgen would be built and run again.
-    let programs = programs::list(&layout::repository())?;
-    if !programs.is_empty() {
-        let mut command = plain_cargo(&["build", "--locked", "--profile", profile.cargo_name()]);
-        for program in &programs {
-            command.args(["--package", &program.package]);
-        }
-        compile(
-            command,
-            &format!("the programs ({directory})"),
-            &format!("build-programs-{directory}"),
-        )?;
-    }
-    fs::write(built_for(profile), server.major.to_string())?;
+    fs::write(built_for(profile), build_name(server, profile))?;
     Ok(library(profile))
+}
+
+/// Builds the scenario runner. Returns its path.
+pub(crate) fn build_runner() -> Result<PathBuf> {
+    let command = plain_cargo(&["build", "--locked", "--workspace", "--bin", "pg_ha_test"]);
+    compile(command, "the scenarios", "build-scenarios")?;
+    Ok(layout::target(Some("debug/pg_ha_test")))
 }
 
 fn library(profile: Profile) -> PathBuf {
     layout::target(Some(profile.directory())).join("libpg_ha.so")
 }
 
-/// The file that says which major version the library was last built for.
+fn build_name(server: &Server, profile: Profile) -> String {
+    format!("{} {profile:?}", server.major)
+}
+
+/// The file with the [`build_name`] of the library's last build.
 fn built_for(profile: Profile) -> PathBuf {
     library(profile).with_extension("major")
 }
@@ -132,7 +158,7 @@ pub(crate) fn build_unless(built: bool, server: &Server, profile: Profile) -> Re
     if !built {
         return build(server, profile);
     }
-    if !fs::read_to_string(built_for(profile)).is_ok_and(|major| major == server.major.to_string()) {
+    if !fs::read_to_string(built_for(profile)).is_ok_and(|name| name == build_name(server, profile)) {
         bail!(
             "there is no {} build for PostgreSQL {}; run make or cargo xtask build first",
             profile.directory(),

@@ -144,6 +144,16 @@ impl Install {
             .is_some_and(|home| has_library(&self.outside(home), name))
     }
 
+    /// Only such a library reads this variable.
+    pub(crate) fn has_injection_points(&self) -> bool {
+        self.extension_files().is_ok_and(|files| {
+            let mut grep = Command::new("grep");
+            grep.args(["--quiet", "--fixed-strings", "PG_HA_INJECTION_DIRECTORY"]);
+            let library = files.iter().find(|file| file.ends_with("pg_ha.so"));
+            library.is_some_and(|library| testkit::command::succeeds(grep.arg(library)))
+        })
+    }
+
     /// Whether the host's distribution has a server of this version.
     pub(crate) fn is_packaged(&self) -> bool {
         let psql = format!("/usr/lib/postgresql/{}/bin/psql", self.major);

@@ -40,6 +40,9 @@ pub(crate) enum Need {
     Repack,
     /// The sources of locales.
     Locales,
+    /// A build of pg_ha with the feature `injection_points`.
+    #[allow(dead_code)]
+    InjectionPoints,
     /// A second server, of another major version.
     OtherVersion,
     /// The files of this earlier release of pg_ha.
@@ -98,6 +101,7 @@ impl Need {
             Need::WebApplications => testkit::application::has_web_applications(),
             Need::Repack => install.outside(&install.bin.join("pg_repack")).exists(),
             Need::Locales => Path::new("/usr/share/i18n/locales/ja_JP").exists(),
+            Need::InjectionPoints => install.has_injection_points(),
             Need::OtherVersion => install.other.is_some(),
             Need::Release(version) => private_copy::release_files(version).is_ok(),
             Need::Debian => install.is_packaged() && Path::new(PG_CTLCLUSTER).exists(),
@@ -131,6 +135,7 @@ impl Need {
             }
             Need::Repack => "needs pg_repack for this server (Debian package: postgresql-N-repack)",
             Need::Locales => "needs the sources of locales (Debian package: locales)",
+            Need::InjectionPoints => "needs a build with injection points, which a release build lacks",
             Need::OtherVersion => "needs a second server, of another major version, in PG_HA_INSTALL_OTHER",
             Need::Release(_) => "needs an earlier release in PG_HA_RELEASES (see cargo xtask old-release)",
             Need::Debian => "needs Debian's pg_ctlcluster and its PostgreSQL of this version",

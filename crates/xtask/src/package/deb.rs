@@ -233,7 +233,7 @@ fn build(release: &Release, package: &Package, directory: &Path) -> Result<PathB
     command.args(match release.profile {
         // Symbols are compressed already.
         _ if package.binaries.is_empty() => ["-Zxz", "-z0"],
-        Profile::Debug | Profile::Scenarios => ["-Zgzip", "-z1"],
+        Profile::Debug | Profile::Test | Profile::Scenarios => ["-Zgzip", "-z1"],
         Profile::Release => ["-Zxz", "-z6"],
     });
     trimmed_output(command.arg(root).arg(&file))?;

@@ -27,7 +27,7 @@ impl Run {
     pub(super) fn containers(&mut self, major: Major) -> Result<PartOutcome> {
         prerequisites::ensure_for_scenarios()?;
         prerequisites::install(ENGINE)?;
-        let mut command = pg_ha_test("run");
+        let mut command = pg_ha_test("run")?;
         command.arg("--containers").env("PG_HA_IMAGE", self.image(major)?);
         command.env(testkit::kubernetes::PROGRAMS, prerequisites::kubernetes()?);
         if let Some(name) = &self.arguments.only {
@@ -46,7 +46,7 @@ impl Run {
         let step = Step::begin("building the image");
         let mut command = plain_cargo(&["xtask", "image", "--pg", &major.to_string(), "--output"]);
         command.arg(&archive).arg("--debootstrap");
-        if self.arguments.build.profile() == Profile::Debug {
+        if self.arguments.build.profile() != Profile::Release {
             command.arg("--debug");
         }
         process::trimmed_output(&mut command)?;

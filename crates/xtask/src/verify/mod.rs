@@ -121,7 +121,7 @@ fn plan(arguments: &VerifyArguments) -> Vec<VersionPlan> {
 fn profile(arguments: &VerifyArguments, major: Major) -> Profile {
     let runs_all = |version: &VersionPlan| version.major == major && version.scenarios == Selection::All;
     match arguments.build.profile() {
-        Profile::Debug if plan(arguments).iter().any(runs_all) => Profile::Scenarios,
+        Profile::Test if plan(arguments).iter().any(runs_all) => Profile::Scenarios,
         chosen => chosen,
     }
 }
@@ -243,9 +243,9 @@ mod tests {
         let mut arguments = VerifyArguments::default();
         let profiles =
             |arguments: &VerifyArguments| [Major::FULL, Major::SECOND].map(|major| profile(arguments, major));
-        assert_eq!(profiles(&arguments), [Profile::Debug; 2]);
+        assert_eq!(profiles(&arguments), [Profile::Test; 2]);
         arguments.full = true;
-        assert_eq!(profiles(&arguments), [Profile::Scenarios, Profile::Debug]);
+        assert_eq!(profiles(&arguments), [Profile::Scenarios, Profile::Test]);
         arguments.long = true;
         assert_eq!(profiles(&arguments), [Profile::Scenarios; 2]);
     }

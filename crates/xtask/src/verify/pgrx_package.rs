@@ -44,7 +44,7 @@ impl Run {
     }
 
     fn create_extension(&self, part: &str, prefix: &Prefix) -> Result<PartOutcome> {
-        let mut command = pg_ha_test("run");
+        let mut command = pg_ha_test("run")?;
         command
             .args(["--only", SCENARIO])
             .env("PG_HA_INSTALL", &prefix.root)

@@ -36,9 +36,11 @@ pub(crate) fn files(server: &Server, version: &str) -> Result<PathBuf> {
     layout::make_readable(&all)?;
     layout::make_readable(&directory)?;
     let log = format!("release-{version}-pg{}", server.major);
-    let library = build_library(server, &source, &log)?;
-    for (built, name) in build_programs(&source, &log)? {
-        fs::copy(built, directory.join(name))?;
+    let programs = rename_targets(&source)?;
+    build(server, &source, &programs, &log)?;
+    let built = layout::target(Some("debug"));
+    for name in &programs {
+        fs::copy(built.join(format!("{PREFIX}{name}")), directory.join(name))?;
     }
     for entry in fs::read_dir(source.join("sql"))? {
         let entry = entry?;
@@ -47,7 +49,7 @@ pub(crate) fn files(server: &Server, version: &str) -> Result<PathBuf> {
     fs::copy(source.join("pg_ha.control"), directory.join("pg_ha.control"))?;
     // The library marks the directory as complete, so it appears last and at once.
     let partial = directory.join(format!("partial-{}", std::process::id()));
-    fs::copy(library, &partial)?;
+    fs::copy(built.join(format!("lib{PREFIX}pg_ha.so")), &partial)?;
     fs::rename(partial, installed)?;
     Ok(all)
 }
@@ -70,41 +72,36 @@ fn check_out(version: &str, commit: &str) -> Result<PathBuf> {
     Ok(source)
 }
 
-fn build_library(server: &Server, source: &Path, log: &str) -> Result<PathBuf> {
+/// Gives the library and the programs their [`PREFIX`]. Returns the programs' names once installed.
+fn rename_targets(source: &Path) -> Result<Vec<String>> {
     let manifest = source.join("Cargo.toml");
     let text = fs::read_to_string(&manifest)?;
     ensure!(text.contains("[lib]\n"), "{} has no [lib]", manifest.display());
     let renamed = format!("[lib]\nname = \"{PREFIX}pg_ha\"\n");
     fs::write(&manifest, text.replacen("[lib]\n", &renamed, 1))?;
-    build(
-        extension::cargo(server, &["build", "--package", "pg_ha"]),
-        source,
-        log,
-    )?;
-    Ok(layout::target(Some("debug")).join(format!("lib{PREFIX}pg_ha.so")))
-}
-
-/// Returns each program's file, and its name once installed.
-fn build_programs(source: &Path, log: &str) -> Result<Vec<(PathBuf, String)>> {
-    let mut command = extension::plain_cargo(&["build", "--locked"]);
-    let mut built = Vec::new();
+    let mut names = Vec::new();
     for program in programs::list(source)? {
-        let name = format!("{PREFIX}{}", program.binary);
         let text = fs::read_to_string(&program.manifest)?;
         let declared = |name: &str| format!("[[bin]]\nname = \"{name}\"\npath = \"src/main.rs\"\n");
         let others = text.replace(&declared(&program.binary), "");
-        fs::write(&program.manifest, format!("{others}\n{}", declared(&name)))?;
-        command.args(["--package", &program.package]);
-        built.push((layout::target(Some("debug")).join(name), program.binary));
+        let renamed = declared(&format!("{PREFIX}{}", program.binary));
+        fs::write(&program.manifest, format!("{others}\n{renamed}"))?;
+        names.push(program.binary);
     }
-    if !built.is_empty() {
-        build(command, source, &format!("{log}-programs"))?;
-    }
-    Ok(built)
+    Ok(names)
 }
 
-fn build(mut command: Command, source: &Path, log: &str) -> Result<()> {
+fn build(server: &Server, source: &Path, programs: &[String], log: &str) -> Result<()> {
+    let mut command = extension::cargo(server, &["build", "--workspace", "--lib"]);
+    for name in programs {
+        command.args(["--bin", &format!("{PREFIX}{name}")]);
+    }
     command
+        // As in this checkout's manifest, or the dependencies would be compiled again.
+        .args(["--config", "profile.dev.package.\"*\".debug=false"])
+        .args(["--config", "profile.dev.build-override.debug=false"])
+        .env("ZSTD_SYS_USE_PKG_CONFIG", "1")
+        .env("CARGO_INCREMENTAL", "0")
         .arg("--target-dir")
         .arg(layout::target(None))
         .current_dir(source);

@@ -1,6 +1,8 @@
 //! The scenario part: runs `pg_ha_test` against a private copy of the server.
 
+use std::path::PathBuf;
 use std::process::Command;
+use std::sync::OnceLock;
 
 use anyhow::Result;
 use testkit::application;
@@ -8,9 +10,8 @@ use testkit::application;
 use super::counting::Counting;
 use super::parts::Run;
 use super::{PartOutcome, release};
-use crate::extension::plain_cargo;
 use crate::server::Major;
-use crate::{prerequisites, process};
+use crate::{extension, layout, prerequisites, process};
 
 /// Which scenarios to run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,7 +39,7 @@ impl Run {
             prerequisites::install(prerequisites::DRIVERS)?;
         }
         let prefix = self.installed(major)?;
-        let mut command = pg_ha_test("run");
+        let mut command = pg_ha_test("run")?;
         match selection {
             Selection::Smoke => command.arg("--quick"),
             Selection::Default => &mut command,
@@ -126,16 +127,18 @@ fn judge_skips(outcome: PartOutcome, major: Major) -> PartOutcome {
     }
 }
 
-pub(super) fn pg_ha_test(command: &str) -> Command {
-    plain_cargo(&[
-        "run",
-        "--quiet",
-        "--locked",
-        "--package",
-        "pg_ha_test",
-        "--",
-        command,
-    ])
+pub(super) fn pg_ha_test(command: &str) -> Result<Command> {
+    static RUNNER: OnceLock<PathBuf> = OnceLock::new();
+    let path = match RUNNER.get() {
+        Some(path) => path,
+        None => {
+            let path = extension::build_runner()?;
+            RUNNER.get_or_init(|| path)
+        }
+    };
+    let mut runner = Command::new(path);
+    runner.arg(command).current_dir(layout::repository());
+    Ok(runner)
 }
 
 /// The second version in scenarios that mix versions.
@@ -152,7 +155,7 @@ fn mixes_versions(selection: Selection<'_>) -> Result<bool> {
     Ok(match selection {
         Selection::Smoke => false,
         Selection::Named(name) => needs(
-            &process::trimmed_output(&mut pg_ha_test("list"))?,
+            &process::trimmed_output(&mut pg_ha_test("list")?)?,
             name,
             "otherversion",
         ),
@@ -164,7 +167,7 @@ fn mixes_versions(selection: Selection<'_>) -> Result<bool> {
 fn full_only_need(selection: Selection<'_>, need: &str) -> Result<bool> {
     Ok(match selection {
         Selection::All => true,
-        Selection::Named(name) => needs(&process::trimmed_output(&mut pg_ha_test("list"))?, name, need),
+        Selection::Named(name) => needs(&process::trimmed_output(&mut pg_ha_test("list")?)?, name, need),
         _ => false,
     })
 }
