@@ -10,9 +10,9 @@ use testkit::command::run as run_command;
 use testkit::group::literal;
 use testkit::server;
 
+use super::figures::{HEADER, Row, Samples};
 use super::mesh::LIMIT;
 use super::report::{self, Page, Section};
-use super::verdict::{HEADER, Row, Samples, Target};
 use super::{DATABASE, Site, cpu};
 use crate::console::Step;
 use crate::group::{Group, MemberLocation};
@@ -63,8 +63,7 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
     step.done("");
     // pgBackRest's processes are no children of the postmaster, and its backup does not run on a standby.
     share.theirs.clear();
-    let row =
-        |work, unit, samples: Samples, target| Row::new(work, unit, "pgBackRest", samples, target).cells();
+    let row = |work, unit, samples: Samples| Row::new(work, unit, "pgBackRest", samples).cells();
     Ok(Section {
         page: Page::Backup,
         name: "backup".to_owned(),
@@ -76,12 +75,12 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
             .to_owned(),
         header: report::strings(HEADER),
         rows: vec![
-            row("Full backup", "s", backup, Target::AtMost(1.2)),
-            row("Restore", "s", restore, Target::AtMost(1.2)),
-            row("Size of the backup", "MB", megabytes, Target::None),
-            row("CPU of the primary during the backup", "% of a core", share, Target::OursAtMost(5.0)),
-            row("Bulk load with archiving", "s", load, Target::None),
-            row("From the end of the load until its WAL is archived", "s", behind, Target::None),
+            row("Full backup", "s", backup),
+            row("Restore", "s", restore),
+            row("Size of the backup", "MB", megabytes),
+            row("CPU of the primary during the backup", "% of a core", share),
+            row("Bulk load with archiving", "s", load),
+            row("From the end of the load until its WAL is archived", "s", behind),
         ],
         names: 0,
     })

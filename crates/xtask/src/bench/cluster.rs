@@ -10,10 +10,10 @@ use anyhow::{Context, Result, anyhow, ensure};
 use testkit::application::{self, Application};
 use testkit::group::literal;
 
+use super::figures::{HEADER, Row, Samples};
 use super::kind::Kind;
 use super::report::{self, Page, Section, median};
 use super::session::Session;
-use super::verdict::{HEADER, Row, Samples, Target};
 use super::{DATABASE, LIMIT, Site};
 use crate::console::Step;
 use crate::instance::Instance;
@@ -213,15 +213,14 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
     let (server, dump) = ("plain server", "pg_dump, pg_restore");
     #[rustfmt::skip]
     let rows = [
-        ("`ADD COLUMN` until it is visible everywhere", "ms", server, ddl, Target::OursAtMost(100.0)),
-        ("`nextval`", "ns", server, draws, Target::AtMost(1.05)),
-        ("Wagtail's migrations", "s", server, migrations, Target::AtMost(2.0)),
-        ("Join of the third group", "s", dump, joins, Target::None),
-        ("Longest commit during the join", "ms", dump, pauses, Target::OursAtMost(1000.0)),
+        ("`ADD COLUMN` until it is visible everywhere", "ms", server, ddl),
+        ("`nextval`", "ns", server, draws),
+        ("Wagtail's migrations", "s", server, migrations),
+        ("Join of the third group", "s", dump, joins),
+        ("Longest commit during the join", "ms", dump, pauses),
     ];
-    let cells = rows.map(|(work, unit, peer, figures, target)| {
-        Row::new(work, unit, peer, Samples::once(figures), target).cells()
-    });
+    let cells =
+        rows.map(|(work, unit, peer, figures)| Row::new(work, unit, peer, Samples::once(figures)).cells());
     Ok(Section {
         page: Page::Cluster,
         name: "cluster".to_owned(),

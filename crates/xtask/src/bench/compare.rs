@@ -107,7 +107,7 @@ pub(super) fn run(prefix: &Prefix, user: &ServerUser, directory: &Path, rounds: 
         preface: "`cargo bench-peers --parts compare`: `ha.table_diff()` on two idle nodes, against `COPY TO '/dev/null'` \
                   on one. Each table has 1,000,000 rows. `accounts` is like pgbench's; `orders` has a uuid, a timestamp, a \
                   number, a text and a jsonb. The traffic is all that crossed the loopback interface meanwhile, which \
-                  includes the answers of both nodes. The targets are a ratio of at most 2, and under 1000 kB.".to_owned(),
+                  includes the answers of both nodes.".to_owned(),
         header: header.map(str::to_owned).to_vec(),
         rows,
         names: 1,

@@ -9,10 +9,10 @@ use anyhow::{Context, Result, ensure};
 use testkit::group::literal;
 
 use super::cluster::seconds;
+use super::figures::{HEADER, Row, Samples};
 use super::region::{DISTANCE, Region};
 use super::report::{self, Page, Section, median};
 use super::session::Session;
-use super::verdict::{HEADER, Row, Samples, Target};
 use super::{DATABASE, LIMIT, Site};
 use crate::console::Step;
 use crate::process;
@@ -138,25 +138,13 @@ impl<'a> Pair<'a> {
         Ok(medians.fold(0.0, f64::max))
     }
 
-    /// Targets in round trips mean nothing on loopback, where a commit takes many of them.
     fn rows(&self, place: &str, step: &mut Step) -> Result<Vec<Row>> {
         const INSERT: &str = "INSERT INTO written DEFAULT VALUES RETURNING id";
         const EVENTUAL: &str = "SELECT ha.set_consistency('eventual')";
         let is_distant = self.regions[0].link.is_some();
-        let row = |work: &str, unit, peer, samples, target| {
-            Row::new(format!("{place}: {work}"), unit, peer, samples, target)
-        };
-        let if_distant = |target| if is_distant { target } else { Target::None };
+        let row = |work: &str, unit, peer, samples| Row::new(format!("{place}: {work}"), unit, peer, samples);
         let round_trip = self.latency(Region::far, "", "SELECT 1", "SELECT 1")?;
-        let in_round_trips = |work, ours, bound| {
-            row(
-                work,
-                "ms",
-                "round trip",
-                Samples::once([round_trip, ours]),
-                if_distant(Target::AtMost(bound)),
-            )
-        };
+        let in_round_trips = |work, ours| row(work, "ms", "round trip", Samples::once([round_trip, ours]));
         let mut rows = Vec::new();
 
         step.progress(&format!("{place}: one region"));
@@ -168,7 +156,6 @@ impl<'a> Pair<'a> {
                 "tps",
                 "no strict table",
                 rates,
-                Target::AtLeast(0.95),
             ));
         }
         let rates = self.one_region([EVENTUAL, "SELECT ha.set_consistency('strict')"])?;
@@ -177,7 +164,6 @@ impl<'a> Pair<'a> {
             "tps",
             "eventual tables",
             rates,
-            Target::AtLeast(0.95),
         ));
 
         step.progress(&format!("{place}: two regions"));
@@ -187,28 +173,26 @@ impl<'a> Pair<'a> {
             "tps",
             "one primary",
             rates,
-            if_distant(Target::AtLeast(5.0)),
         ));
         rows.push(in_round_trips(
             "two regions write, 99th percentile",
             tails.medians()[1],
-            4.0,
         ));
 
         step.progress(&format!("{place}: single statements"));
         self.prepare("SELECT")?;
         let fetch = self.latency(Region::near, "", INSERT, "SELECT 1")?;
-        rows.push(in_round_trips("a write that fetches an idle token", fetch, 1.5));
+        rows.push(in_round_trips("a write that fetches an idle token", fetch));
         let lock = self.latency(
             Region::near,
             "",
             "SELECT pg_advisory_lock(1)",
             "SELECT pg_advisory_unlock(1)",
         )?;
-        rows.push(in_round_trips("an uncontended advisory lock", lock, 2.0));
+        rows.push(in_round_trips("an uncontended advisory lock", lock));
         self.prepare(EVENTUAL)?;
         let commit = self.latency(Region::near, "SET ha.commit_groups = 'one'", INSERT, "SELECT 1")?;
-        rows.push(in_round_trips("a commit that waits for one group", commit, 1.2));
+        rows.push(in_round_trips("a commit that waits for one group", commit));
         Ok(rows)
     }
 }

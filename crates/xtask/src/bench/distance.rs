@@ -3,11 +3,11 @@
 use anyhow::Result;
 
 use super::cluster::seconds;
+use super::figures::{Row, Samples, section};
 use super::region::{DISTANCE, Region};
 use super::report::{Page, Section, median};
 use super::session::Session;
 use super::size::small_tables;
-use super::verdict::{Row, Samples, Target, section};
 use super::{DATABASE, Site};
 
 const TABLES: usize = 100;
@@ -48,15 +48,7 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
     let round_trip = milliseconds("SELECT 1", |sql| distant.query(sql))?;
     let mut owner = Session::open(&first.server, DATABASE)?;
     let mut run = |sql: &str| owner.query(&format!("SET ROLE app; {sql}; SELECT 1"));
-    let in_round_trips = |work, ours, target| {
-        Row::new(
-            work,
-            "ms",
-            "round trip",
-            Samples::once([round_trip, ours]),
-            target,
-        )
-    };
+    let in_round_trips = |work, ours| Row::new(work, "ms", "round trip", Samples::once([round_trip, ours]));
     let migration: String = (1..=tables)
         .map(|n| format!("ALTER TABLE t{n} ADD c int; "))
         .collect();
@@ -64,31 +56,26 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
         in_round_trips(
             "`ADD COLUMN`",
             milliseconds("ALTER TABLE t# ADD a int", &mut run)?,
-            Target::AtMost(3.0),
         ),
         in_round_trips(
             "`CREATE INDEX`",
             milliseconds("CREATE INDEX ON t# (a)", &mut run)?,
-            Target::AtMost(3.0),
         ),
         in_round_trips(
             "`ADD COLUMN` in a new session",
             milliseconds("ALTER TABLE t# ADD b int", |sql| first.sql(sql))?,
-            Target::None,
         ),
         Row::new(
             format!("`ADD COLUMN` on {tables} tables in one transaction"),
             "s",
             "",
             Samples::alone(seconds(|| run(&format!("BEGIN; {migration}COMMIT")).map(drop))?),
-            Target::OursAtMost(10.0),
         ),
         Row::new(
             format!("Join of {tables} small tables"),
             "s",
             "join of one table",
             Samples::once([single, join]),
-            Target::OursAtMost(10.0),
         ),
     ];
     let method = "two groups behind proxies with a round trip of 80 ms, without TLS or passwords. A node's connections to \

@@ -10,6 +10,7 @@ mod cpu;
 mod distance;
 mod drain;
 mod failover;
+mod figures;
 mod idle;
 mod kind;
 mod large;
@@ -17,6 +18,7 @@ mod latency;
 mod managed;
 mod memory;
 mod mesh;
+mod multi_master;
 mod overhead;
 mod pair;
 mod product;
@@ -29,10 +31,8 @@ mod session;
 mod sharding;
 mod site;
 mod size;
-mod targets;
 mod traffic;
 mod usage;
-mod verdict;
 
 use std::time::Duration;
 
@@ -53,16 +53,17 @@ const ROUNDS: usize = 3;
 /// After so long without the rows something is broken.
 const LIMIT: Duration = Duration::from_secs(900);
 
-/// Stands for all of [`targets::names`].
-const TARGETS: &str = "targets";
+/// Stands for all of [`multi_master::names`].
+const MULTI_MASTER: &str = "multi_master";
 
 type Part = fn(&Site<'_>, &BenchArguments) -> Result<Section>;
 
 /// The parts that set up their own servers for one table.
-const STANDALONE: [(&str, Part); 16] = [
+const STANDALONE: [(&str, Part); 17] = [
     ("failover", |site, arguments| {
         failover::run(site, arguments.only.as_deref(), arguments.jobs.unwrap_or(1))
     }),
+    ("switchover", |site, _| failover::switchover(site)),
     ("overhead", |site, arguments| {
         let rounds = arguments.rounds.unwrap_or(overhead::ROUNDS);
         overhead::run(site.prefix, site.user, site.directory, rounds)
@@ -109,7 +110,7 @@ pub(crate) fn run(arguments: &BenchArguments) -> Result<()> {
         Vec::new()
     };
     // Before the server is copied. Without it only the measurements that need it fail.
-    if (kinds.contains(&Kind::Pglogical) || parts.contains(&targets::COPY_MANY))
+    if (kinds.contains(&Kind::Pglogical) || parts.contains(&multi_master::COPY_MANY))
         && let Err(error) = prerequisites::install(&[format!("postgresql-{}-pglogical", server.major)])
     {
         say!("{error:#}");
@@ -132,17 +133,17 @@ pub(crate) fn run(arguments: &BenchArguments) -> Result<()> {
     for (_, part) in STANDALONE.iter().filter(|(name, _)| parts.contains(name)) {
         report.publish(&part(&site, arguments)?)?;
     }
-    targets::run(&site, &parts, &report)
+    multi_master::run(&site, &parts, &report)
 }
 
 /// The parts to run. By default these are the workloads that compare native replication, pglogical and pg_ha.
 fn chosen(names: Option<&[String]>) -> Result<Vec<&'static str>> {
     let Some(names) = names else {
-        return Ok(replication::names().chain([targets::COPY_MANY]).collect());
+        return Ok(replication::names().chain([multi_master::COPY_MANY]).collect());
     };
     let known: Vec<&str> = replication::names()
-        .chain([TARGETS])
-        .chain(targets::names())
+        .chain([MULTI_MASTER])
+        .chain(multi_master::names())
         .chain(STANDALONE.map(|(name, _)| name))
         .collect();
     for name in names {
@@ -153,7 +154,8 @@ fn chosen(names: Option<&[String]>) -> Result<Vec<&'static str>> {
         );
     }
     let named = |part: &str| names.iter().any(|name| name == part);
-    let wanted = |part: &&str| named(part) || (named(TARGETS) && targets::names().any(|name| name == *part));
+    let wanted =
+        |part: &&str| named(part) || (named(MULTI_MASTER) && multi_master::names().any(|name| name == *part));
     Ok(known.into_iter().filter(wanted).collect())
 }
 
@@ -162,10 +164,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn targets_stands_for_its_measurements_and_each_can_be_named() {
+    fn multi_master_stands_for_its_measurements_and_each_can_be_named() {
         let parts = |name: &str| chosen(Some(&[name.to_owned()]));
-        let all = parts(TARGETS).unwrap();
-        for name in targets::names() {
+        let all = parts(MULTI_MASTER).unwrap();
+        for name in multi_master::names() {
             assert!(all.contains(&name));
             assert_eq!(parts(name).unwrap(), [name]);
         }

@@ -11,9 +11,9 @@ use testkit::command::{succeeds, trimmed_output};
 use testkit::service::Service;
 
 use super::failover::PATRONI_PACKAGES;
+use super::figures::{Row, section};
 use super::managed::{Cluster, Manager, PASSWORD, ROUTER_OFFSET, dsn};
 use super::report::{Page, Section};
-use super::verdict::{Row, Target, section};
 use super::{DATABASE, LIMIT, Site};
 use crate::prerequisites;
 
@@ -142,9 +142,9 @@ pub(super) fn sysbench(site: &Site<'_>) -> Result<Section> {
         ("Throughput", "transactions/s"),
         ("99th percentile", "ms"),
         ("Total memory", "MB"),
-        ("Clients that get an error in a switchover", "of 8"),
+        ("Clients, of 8, that get an error in a switchover", ""),
     ];
-    let row = |((work, unit), samples)| Row::new(work, unit, "Patroni", samples, Target::None);
+    let row = |((work, unit), samples)| Row::new(work, unit, "Patroni", samples);
     let rows: Vec<Row> = names.into_iter().zip(figures).map(row).collect();
     let method = "`sysbench oltp_read_write` with 8 clients for 15 s, on 4 tables of 25,000 rows with uniform keys. Three members \
                   on one machine, whose commits wait for one standby; TLS and SCRAM for clients and standbys. pg_ha is as its \

@@ -56,7 +56,7 @@ fn machine(version: &str) -> Result<String> {
 /// A page of the manual with figures.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Page {
-    Targets,
+    MultiMaster,
     Replication,
     Failover,
     Router,
@@ -71,7 +71,7 @@ pub(super) enum Page {
 impl Page {
     fn path(self) -> &'static str {
         match self {
-            Self::Targets => "docs/internals/targets.md",
+            Self::MultiMaster => "docs/benchmarks/multi-master.md",
             Self::Replication => "docs/benchmarks/replication.md",
             Self::Failover => "docs/benchmarks/failover.md",
             Self::Router => "docs/benchmarks/router.md",
@@ -217,7 +217,7 @@ mod tests {
     fn rows_that_were_not_measured_again_stay() {
         let row = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
         let section = Section {
-            page: Page::Targets,
+            page: Page::MultiMaster,
             name: String::new(),
             title: String::new(),
             preface: String::new(),
@@ -241,7 +241,7 @@ mod tests {
     #[test]
     fn a_section_is_added_once_and_then_replaced_in_place() {
         let section = |row: &str, names| Section {
-            page: Page::Targets,
+            page: Page::MultiMaster,
             name: "x".to_owned(),
             title: "X".to_owned(),
             preface: "Text.".to_owned(),

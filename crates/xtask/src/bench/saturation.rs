@@ -13,10 +13,10 @@ use testkit::cleanup;
 use testkit::group::literal;
 use testkit::proxy::{Link, Proxy};
 
+use super::figures::{Row, Samples, section};
 use super::region::DISTANCE;
 use super::report::{Page, Section};
 use super::sharding::await_writes;
-use super::verdict::{Row, Samples, Target, section};
 use super::{DATABASE, LIMIT, Site};
 use crate::group::{Group, MemberLocation};
 use crate::writer::{self, Writer};
@@ -91,19 +91,11 @@ impl Subject {
         );
         let primary = self.group.primary().context("the group has no primary")?;
         let failovers = self.group.members[primary].sql(DATABASE, "SELECT count(*) - 1 FROM ha.history")?;
-        let row = |work, unit, value, target| {
-            Row::new(
-                format!("{work}, {place}"),
-                unit,
-                "",
-                Samples::alone(value),
-                target,
-            )
-        };
+        let row = |work, unit, value| Row::new(format!("{work}, {place}"), unit, "", Samples::alone(value));
         Ok([
-            row("Failovers", "", failovers.parse()?, Target::OursAtMost(0.0)),
-            row("Errors of the client", "", errors as f64, Target::None),
-            row("Longest write gap", "s", gap.as_secs_f64(), Target::None),
+            row("Failovers", "", failovers.parse()?),
+            row("Errors of the client", "", errors as f64),
+            row("Longest write gap", "s", gap.as_secs_f64()),
         ])
     }
 }

@@ -11,10 +11,10 @@ use testkit::service::Service;
 use testkit::{process, server};
 
 use super::failover::PATRONI_PACKAGES;
+use super::figures::{HEADER, Row, figure};
 use super::managed::{Cluster, Manager, Member};
 use super::report::{Page, Section, median, strings};
 use super::site::Site;
-use super::verdict::{HEADER, Row, Target, figure};
 use crate::console::Step;
 use crate::prerequisites;
 use crate::writer::{self, Writer};
@@ -184,33 +184,13 @@ pub(super) fn against_patroni(site: &Site<'_>) -> Result<Section> {
             Ok([cpu, errors, switch, kill, freeze])
         })?;
     let rows = [
-        (
-            "Write gap, a shard's primary killed",
-            "s",
-            kill,
-            Target::OursAtMost(1.0),
-        ),
-        (
-            "Write gap, a shard's primary frozen",
-            "s",
-            freeze,
-            Target::OursAtMost(4.0),
-        ),
-        ("Write gap in its switchover", "s", switch, Target::None),
-        (
-            "Failed reads and writes in its switchover",
-            "errors",
-            errors,
-            Target::OursAtMost(0.0),
-        ),
-        (
-            "CPU of all servers per TPC-B transaction",
-            "µs",
-            cpu,
-            Target::AtMost(1.1),
-        ),
+        ("Write gap, a shard's primary killed", "s", kill),
+        ("Write gap, a shard's primary frozen", "s", freeze),
+        ("Write gap in its switchover", "s", switch),
+        ("Failed reads and writes in its switchover", "", errors),
+        ("CPU of all servers per TPC-B transaction", "µs", cpu),
     ]
-    .map(|(work, unit, samples, target)| Row::new(work, unit, "Patroni", samples, target));
+    .map(|(work, unit, samples)| Row::new(work, unit, "Patroni", samples));
     rows.iter().for_each(|row| say!("{}", row.rounds()));
     Ok(Section {
         page: Page::Sharding,

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use anyhow::Result;
 
+use super::figures::Samples;
 use super::kind::Kind;
-use super::verdict::Samples;
 use crate::instance::Instance;
 use crate::process::ServerUser;
 use crate::server::{Prefix, Server};

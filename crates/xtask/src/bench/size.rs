@@ -9,11 +9,11 @@ use testkit::command::trimmed_output;
 use testkit::process::processor_time;
 
 use super::cluster::{seconds, start};
+use super::figures::{Row, Samples, section};
 use super::kind::Kind;
 use super::managed::{Cluster, Manager};
 use super::report::{Page, Section, median};
 use super::session::Session;
-use super::verdict::{Row, Samples, Target, section};
 use super::{DATABASE, Site, cpu};
 use crate::console::Step;
 
@@ -121,15 +121,7 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
     drop(cluster);
     step.progress("join");
     let join = |tables| adopt(site, tables).and_then(|(mut cluster, _)| seconds(|| cluster.add_group(1)));
-    let growth = |work, times| {
-        Row::new(
-            work,
-            "s",
-            "a tenth of them",
-            Samples::once(times),
-            Target::AtMost(10.0),
-        )
-    };
+    let growth = |work, times| Row::new(work, "s", "a tenth of them", Samples::once(times));
     let rows = [
         growth(format!("`pg_ha init` on {tables} tables"), [tenth, whole]),
         growth(
@@ -141,14 +133,12 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
             "%",
             "",
             Samples::alone(percent),
-            Target::OursAtMost(0.5),
         ),
         Row::new(
             format!("CPU for one more partition beside {partitions}"),
             "ms",
             "plain server",
             partition(site, partitions)?,
-            Target::AtMost(3.0),
         ),
     ];
     step.done("");

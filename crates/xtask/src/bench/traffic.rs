@@ -8,11 +8,11 @@ use testkit::command::trimmed_output;
 use testkit::proxy::{Link, Proxy};
 
 use super::cluster::seconds;
+use super::figures::{Row, Samples, section};
 use super::kind::Kind;
 use super::pair::Pair;
 use super::report::{Page, Section, median};
 use super::session::Session;
-use super::verdict::{Row, Samples, Target, section};
 use super::{DATABASE, LIMIT, Site, cpu};
 
 const TABLES: &str = "'{pgbench_accounts,pgbench_branches,pgbench_tellers,notes,marker}'::regclass[]";
@@ -152,20 +152,8 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
             theirs: vec![native.measure(site, workload)?[0]],
             ..bytes
         };
-        rows.push(Row::new(
-            format!("Bytes, {name}"),
-            "MB",
-            "native",
-            bytes,
-            Target::AtMost(0.3),
-        ));
-        rows.push(Row::new(
-            format!("CPU, {name}"),
-            "s",
-            "not compressed",
-            cpu,
-            Target::AtMost(1.1),
-        ));
+        rows.push(Row::new(format!("Bytes, {name}"), "MB", "native", bytes));
+        rows.push(Row::new(format!("CPU, {name}"), "s", "not compressed", cpu));
     }
     // Many short turns, because the machine's speed changes within seconds by more than the two differ.
     let turns = Site {
@@ -184,7 +172,6 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
         "ms",
         "not compressed",
         latency,
-        Target::AtMost(1.0),
     ));
     let method = "TCP payload in both directions, and the CPU of both servers, for 4,000 TPC-B transactions as they commit and for \
                   50,000 rows of 60 English words. The words are drawn at random from the descriptions of PostgreSQL's \

@@ -10,10 +10,10 @@ use testkit::process;
 use super::ours::Ours;
 use super::standing::{Site, Testbed};
 use super::{Fault, LIMIT, network, site};
+use crate::bench::figures::{Row, section};
 use crate::bench::managed::ROUTER_OFFSET;
 use crate::bench::report::{Page, Section};
 use crate::bench::sharding::await_writes;
-use crate::bench::verdict::{Row, Target, section};
 use crate::prerequisites;
 use crate::writer::{self, Writer};
 
@@ -65,7 +65,7 @@ pub(in crate::bench) fn run(bench: &crate::bench::Site<'_>) -> Result<Section> {
     let site = site(bench, 0, true)?;
     let row = |fault, work| {
         let [gaps] = bench.alternate(["0", "700ms"], |shortest, _| write_gap(&site, fault, shortest))?;
-        anyhow::Ok(Row::new(work, "s", "fixed lease", gaps, Target::OursAtMost(1.2)))
+        anyhow::Ok(Row::new(work, "s", "fixed lease", gaps))
     };
     let rows = [
         row(Fault::Freeze, "Write gap, primary frozen")?,

@@ -1,5 +1,6 @@
 //! The failover benchmark (`--parts failover`) of pg_ha, Patroni with etcd, and pg_auto_failover. For a lost primary
-//! and for a switchover it measures the write gap, the time until the old primary streams again, and the rows lost.
+//! it measures the write gap, the time until the old primary streams again, and the rows lost. `--parts switchover`
+//! measures the write gap of a planned change.
 
 mod auto_failover;
 pub(super) mod lease;
@@ -16,8 +17,8 @@ use anyhow::{Context, Result, bail};
 use nix::sys::signal::Signal;
 use testkit::process;
 
+use super::figures::{Row, section};
 use super::report::{Page, Section, median};
-use super::verdict::Samples;
 use crate::console::Step;
 use crate::writer::pause_after;
 use crate::{layout, prerequisites, server};
@@ -170,7 +171,7 @@ fn site(bench: &super::Site<'_>, number: usize, network: bool) -> Result<Site> {
 }
 
 /// The write gaps of Patroni and pg_ha in alternating switchovers, on loopback.
-pub(super) fn switchover_gaps(bench: &super::Site<'_>) -> Result<Samples> {
+pub(super) fn switchover(bench: &super::Site<'_>) -> Result<Section> {
     prerequisites::install(&patroni::PACKAGES)?;
     let site = site(bench, 0, false)?;
     let directory = |manager: HaManager| site.directory.join(manager.name());
@@ -195,7 +196,10 @@ pub(super) fn switchover_gaps(bench: &super::Site<'_>) -> Result<Samples> {
         let manager = managers[index];
         switch(index, number).map_err(|error| with_logs(error, &directory(manager), manager))
     })?;
-    Ok(gaps)
+    let rows = [Row::new("Write gap", "s", "Patroni", gaps)];
+    let method = "a primary with two standbys on an idle machine, and the client of the failover benchmark. Medians of \
+                  alternating rounds.";
+    Ok(section(Page::Failover, "switchover", "Switchover", method, &rows))
 }
 
 const PREFACE: &str = "`cargo bench-peers --parts failover`: a primary and two standbys on one machine, with default \
@@ -205,13 +209,17 @@ const PREFACE: &str = "`cargo bench-peers --parts failover`: a primary and two s
     response, and pauses between attempts for 30 ms or 2% of the time that it has waited. The write \
     gap is the longest time between two acknowledged rows. Once the client writes again, the old \
     primary is restarted, thawed or reconnected, and the time until it streams from the new primary \
-    is measured (for a switchover, from its start). Rows lost are acknowledged rows that the \
+    is measured. Rows lost are acknowledged rows that the \
     primary lacks afterwards, summed over all rounds. Times are medians and maxima.";
 
-/// All faults, or those that `PG_HA_FAULTS` names, for repeated runs of one fault.
+/// The faults that `PG_HA_FAULTS` names, for repeated runs of one. By default all but the switchover, which has a part
+/// and a table of its own.
 fn faults() -> Result<Vec<Fault>> {
     let Ok(words) = std::env::var("PG_HA_FAULTS") else {
-        return Ok(Fault::ALL.to_vec());
+        return Ok(Fault::ALL
+            .into_iter()
+            .filter(|fault| *fault != Fault::Switchover)
+            .collect());
     };
     words
         .split(',')

@@ -7,7 +7,6 @@ mod poolers;
 use anyhow::{Context, Result};
 
 use super::report::{self, Page, Section, median};
-use super::verdict::Target;
 use super::{DATABASE, Site, cpu};
 use crate::console::{Step, bold};
 use crate::instance::Instance;
@@ -34,49 +33,31 @@ const WORKLOADS: [Workload; 4] = [
     Workload { name: "select, new connection", options: &["-S", "-C"], queries: 1.0, transactions: 1000 },
 ];
 
-/// A figure, and its targets against PgBouncer over TCP, PgBouncer over a Unix socket, and Pgpool-II.
+/// How a figure is printed.
 #[derive(Clone, Copy)]
 struct Figure {
     unit: &'static str,
     digits: usize,
-    targets: [Target; 3],
 }
 
 const THROUGHPUT: Figure = Figure {
     unit: "transactions/s",
     digits: 0,
-    targets: [Target::AtLeast(1.0), Target::AtLeast(1.0), Target::AtLeast(2.0)],
 };
 const CPU: Figure = Figure {
     unit: "CPU us/query",
     digits: 1,
-    targets: [Target::AtMost(0.7), Target::AtMost(0.95), Target::None],
 };
 const SYSTEM_CALLS: Figure = Figure {
     unit: "data system calls/query",
     digits: 1,
-    // The login adds a few.
-    targets: [Target::OursAtMost(4.04), Target::None, Target::None],
 };
 const MEMORY: Figure = Figure {
     unit: "resident MB",
     digits: 1,
-    targets: [Target::OursAtMost(40.0), Target::None, Target::None],
 };
 
 impl Workload {
-    /// The throughput and the CPU, with their targets for so many clients.
-    fn figures(&self, clients: usize) -> [Figure; 2] {
-        let (mut throughput, mut cpu) = (THROUGHPUT, CPU);
-        if self.options.contains(&"-C") {
-            throughput.targets[..2].fill(Target::AtLeast(1.2));
-            cpu.targets[..2].fill(Target::AtMost(1.0));
-        } else if clients == 32 {
-            cpu.targets[1] = Target::AtMost(0.8);
-        }
-        [throughput, cpu]
-    }
-
     fn runs_on(&self, pooler: &Pooler) -> bool {
         pooler.prepares || !self.options.contains(&"prepared")
     }
@@ -98,7 +79,7 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
         for clients in CLIENTS {
             let medians = compare(site, &server, &poolers, workload, clients)?;
             let name = format!("{}, {clients}", workload.name);
-            for (index, figure) in workload.figures(clients).iter().enumerate() {
+            for (index, figure) in [THROUGHPUT, CPU].iter().enumerate() {
                 let figures: Vec<Option<f64>> = medians.iter().map(|run| run.map(|run| run[index])).collect();
                 rows.push(row(&name, figure, &figures));
             }
@@ -119,11 +100,7 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
     rows.push(row(&format!("idle, {idle}"), &MEMORY, &memory?));
 
     let names = poolers.iter().map(|pooler| pooler.name);
-    let header: Vec<&str> = ["workload, clients", "figure"]
-        .into_iter()
-        .chain(names)
-        .chain(["targets"])
-        .collect();
+    let header: Vec<&str> = ["workload, clients", "figure"].into_iter().chain(names).collect();
     Ok(Section {
         page: Page::Router,
         name: "router".to_owned(),
@@ -214,37 +191,21 @@ fn pgbench(
         .context("pgbench reported no tps")
 }
 
-/// Ours is the first value. Each other one is followed by ours divided by it, in bold if that misses its target.
+/// Ours is the first value. Each other one is followed by ours divided by it.
 fn row(name: &str, figure: &Figure, values: &[Option<f64>]) -> Vec<String> {
     let digits = figure.digits;
     let ours = values.first().copied().flatten();
     let plain =
         |value: Option<f64>| value.map_or_else(|| "-".to_owned(), |value| format!("{value:.digits$}"));
     let mut cells = vec![name.to_owned(), figure.unit.to_owned(), plain(ours)];
-    let mut verdicts = Vec::new();
-    for (theirs, target) in values.iter().skip(1).zip(figure.targets) {
+    for theirs in values.iter().skip(1) {
         let mut cell = plain(*theirs);
-        match (ours, *theirs, target) {
-            (Some(ours), theirs, Target::OursAtMost(_)) => {
-                verdicts.push(target.is_met(ours, 0.0));
-                cell.extend(theirs.map(|theirs| format!(" ({:.2})", ours / theirs)));
-            }
-            (Some(ours), Some(theirs), _) => {
-                let met = target.is_met(ours, theirs);
-                let mark = if met { "" } else { "**" };
-                verdicts.extend((target != Target::None).then_some(met));
-                cell += &format!(" ({mark}{:.2}{mark})", ours / theirs);
-            }
-            _ => {}
-        }
+        cell.extend(
+            ours.zip(*theirs)
+                .map(|(ours, theirs)| format!(" ({:.2})", ours / theirs)),
+        );
         cells.push(cell);
     }
-    let verdict = match verdicts.iter().min() {
-        Some(true) => "met",
-        Some(false) => "**missed**",
-        None => "-",
-    };
-    cells.push(verdict.to_owned());
     cells
 }
 
@@ -253,19 +214,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_is_judged_against_the_poolers_that_ran() {
+    fn a_row_has_ratios_for_the_poolers_that_ran() {
         let cells = |figure, values: [Option<f64>; 4]| row("w", figure, &values)[2..].join("|");
         assert_eq!(
             cells(&THROUGHPUT, [Some(30.0), Some(20.0), None, Some(20.0)]),
-            "30|20 (1.50)|-|20 (**1.50**)|**missed**"
+            "30|20 (1.50)|-|20 (1.50)"
         );
         assert_eq!(
             cells(&CPU, [Some(3.0), None, None, Some(1.0)]),
-            "3.0|-|-|1.0 (3.00)|-"
+            "3.0|-|-|1.0 (3.00)"
         );
-        assert_eq!(
-            cells(&SYSTEM_CALLS, [Some(4.0), None, None, None]),
-            "4.0|-|-|-|met"
-        );
+        assert_eq!(cells(&SYSTEM_CALLS, [Some(4.0), None, None, None]), "4.0|-|-|-");
     }
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use testkit::page_cache;
 
-use super::{Row, Target, one_by_one};
+use super::{Row, one_by_one};
 use crate::bench::kind::Kind;
 use crate::bench::mesh::{LIMIT, Mesh};
 use crate::bench::session::Session;
@@ -78,8 +78,8 @@ pub(super) fn run(site: &Site<'_>) -> Result<Vec<Row>> {
     let work = "Apply with data far larger than the cache, five indexes";
     let share = "The same: share of the applier's time spent waiting for the disk";
     Ok(vec![
-        Row::new(work, "rows/s", "native", rate, Target::AtLeast(2.0)),
-        Row::new(share, "%", "native", waiting, Target::None),
+        Row::new(work, "rows/s", "native", rate),
+        Row::new(share, "%", "native", waiting),
     ])
 }
 

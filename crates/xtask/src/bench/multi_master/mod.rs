@@ -1,5 +1,5 @@
-//! The targets benchmark (`--parts targets`): each speed target beside its peer, in one table, and the growth of time
-//! and memory with the size of a cluster. Each measurement is also a part of its own.
+//! The multi-master benchmark (`--parts multi_master`): what writers and appliers pay beside their peers, in one table,
+//! and the growth of time and memory with the size of a cluster. Each measurement is also a part of its own.
 
 mod deletes;
 mod growth;
@@ -12,11 +12,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use anyhow::{Result, anyhow, ensure};
 use testkit::cleanup::{self, Resource};
 
+use super::Site;
 use super::copy::{self, TableSet};
+use super::figures::{HEADER, Row};
 use super::kind::Kind;
 use super::report::{self, Page, Report, Section};
-use super::verdict::{HEADER, Row, Target};
-use super::{Site, failover};
 use crate::console::{Step, red};
 
 type Measurement = fn(&Site<'_>) -> Result<Vec<Row>>;
@@ -27,7 +27,6 @@ const MEASUREMENTS: &[(&str, Measurement)] = &[
     ("deletes", deletes::run),
     ("streaming", large::run),
     (COPY_MANY, copy_many),
-    ("switchover", switchover),
     ("uncached", uncached::run),
 ];
 pub(super) const COPY_MANY: &str = "copy_many";
@@ -36,8 +35,8 @@ const GROWTH: &str = "growth";
 /// The columns of the tables in all measurements.
 const COLUMNS: &str = "(id bigint PRIMARY KEY, part integer NOT NULL, filler text)";
 
-const PREFACE: &str = "`cargo bench-peers --parts targets`: medians of rounds in which pg_ha and its peer alternate, with \
-    `fsync` on. The ratio is pg_ha's figure divided by the peer's.";
+const PREFACE: &str = "`cargo bench-peers --parts multi_master`: medians of rounds in which pg_ha and its peer alternate, with \
+    `fsync` on.";
 
 pub(super) fn names() -> impl Iterator<Item = &'static str> {
     MEASUREMENTS.iter().map(|(name, _)| *name).chain([GROWTH])
@@ -47,9 +46,9 @@ pub(super) fn names() -> impl Iterator<Item = &'static str> {
 pub(super) fn run(site: &Site<'_>, wanted: &[&str], report: &Report) -> Result<()> {
     let all = names().all(|name| wanted.contains(&name));
     let mut section = Section {
-        page: Page::Targets,
-        name: "targets".to_owned(),
-        title: "Targets".to_owned(),
+        page: Page::MultiMaster,
+        name: "multi_master".to_owned(),
+        title: "Writes, deletes and large transactions".to_owned(),
         preface: PREFACE.to_owned(),
         header: report::strings(HEADER),
         rows: Vec::new(),
@@ -131,23 +130,5 @@ fn copy_many(site: &Site<'_>) -> Result<Vec<Row>> {
         Ok([copy::run(pair, tables, round)?.0[0]])
     })?;
     let work = "Initial copy of 200 tables of 1,000 rows";
-    Ok(vec![Row::new(
-        work,
-        "s",
-        "pglogical",
-        seconds,
-        Target::AtMost(0.9),
-    )])
-}
-
-fn switchover(site: &Site<'_>) -> Result<Vec<Row>> {
-    let gaps = failover::switchover_gaps(site)?;
-    let work = "Write gap in a switchover";
-    Ok(vec![Row::new(
-        work,
-        "s",
-        "Patroni",
-        gaps,
-        Target::OursAtMost(0.4),
-    )])
+    Ok(vec![Row::new(work, "s", "pglogical", seconds)])
 }

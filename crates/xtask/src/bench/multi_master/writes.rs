@@ -3,7 +3,7 @@
 
 use anyhow::{Result, ensure};
 
-use super::{COLUMNS, Row, Target, insert};
+use super::{COLUMNS, Row, insert};
 use crate::bench::kind::Kind;
 use crate::bench::mesh::Mesh;
 use crate::bench::session::Session;
@@ -54,10 +54,10 @@ pub(super) fn run(site: &Site<'_>) -> Result<Vec<Row>> {
         writer.sql(DATABASE, "VACUUM bulk, single")?;
         Ok([bulk_delete, deletes, updates])
     })?;
-    let row = |work, samples, bound| Row::new(work, "µs/row", "plain server", samples, Target::AtMost(bound));
+    let row = |work, samples| Row::new(work, "µs/row", "plain server", samples);
     Ok(vec![
-        row("Session CPU, `DELETE` of 100,000 rows", bulk_delete, 1.25),
-        row("Session CPU, single-row deletes", deletes, 1.25),
-        row("Session CPU, single-row updates", updates, 1.1),
+        row("Session CPU, `DELETE` of 100,000 rows", bulk_delete),
+        row("Session CPU, single-row deletes", deletes),
+        row("Session CPU, single-row updates", updates),
     ])
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
 
-use super::{COLUMNS, Row, Target, insert};
+use super::{COLUMNS, Row, insert};
 use crate::bench::kind::Kind;
 use crate::bench::mesh::{LIMIT, Mesh};
 use crate::bench::session::Session;
@@ -27,19 +27,14 @@ pub(super) fn run(site: &Site<'_>) -> Result<Vec<Row>> {
     for mesh in [&native, &ours] {
         mesh.check_all("SELECT count(*), sum(id), (SELECT count(*) FROM small) FROM large")?;
     }
-    let row = |work, samples, target| Row::new(work, "s", "native", samples, target);
+    let row = |work, samples| Row::new(work, "s", "native", samples);
     Ok(vec![
         row(
             "500,000 inserts in one transaction, commit to visible, with `ha.early_apply_threshold` at 1 MB",
             lag,
-            Target::AtMost(0.25),
         ),
-        row("The same, begin to visible", whole, Target::None),
-        row(
-            "Longest commit to visible of small transactions meanwhile",
-            delay,
-            Target::None,
-        ),
+        row("The same, begin to visible", whole),
+        row("Longest commit to visible of small transactions meanwhile", delay),
     ])
 }
 

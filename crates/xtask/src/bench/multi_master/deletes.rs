@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use super::{COLUMNS, Row, Target, insert, one_by_one};
+use super::{COLUMNS, Row, insert, one_by_one};
 use crate::bench::kind::Kind;
 use crate::bench::mesh::Mesh;
 use crate::bench::{DATABASE, Site, usage};
@@ -24,17 +24,11 @@ pub(super) fn run(site: &Site<'_>) -> Result<Vec<Row>> {
         let [wal, cpu, rate] =
             site.alternate([&native, &ours], |mesh, round| measure(mesh, round * rows, rows))?;
         let work = format!("WAL of single-row deletes, {word} nodes");
-        wal_rows.push(Row::new(work, "bytes/row", "native", wal, Target::AtMost(1.2)));
+        wal_rows.push(Row::new(work, "bytes/row", "native", wal));
         let work = format!("Applier CPU for single-row deletes, {word} nodes");
-        cpu_rows.push(Row::new(work, "µs/row", "native", cpu, Target::AtMost(0.9)));
+        cpu_rows.push(Row::new(work, "µs/row", "native", cpu));
         if nodes == 3 {
-            cpu_rows.push(Row::new(
-                "The same, speed",
-                "rows/s",
-                "native",
-                rate,
-                Target::AtLeast(1.0),
-            ));
+            cpu_rows.push(Row::new("The same, speed", "rows/s", "native", rate));
         }
     }
     Ok(wal_rows.into_iter().chain(cpu_rows).collect())

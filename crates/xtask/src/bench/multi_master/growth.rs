@@ -5,10 +5,10 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 
 use super::{COLUMNS, insert, one_by_one};
+use crate::bench::figures::{Samples, figure};
 use crate::bench::kind::Kind;
 use crate::bench::mesh::{Link, Mesh};
 use crate::bench::report::{self, Page, Section};
-use crate::bench::verdict::{Samples, figure};
 use crate::bench::{DATABASE, Site, usage};
 
 const FACTOR: usize = 10;
@@ -16,7 +16,7 @@ const ROWS_PER_TABLE: usize = 100;
 
 pub(super) fn run(site: &Site<'_>) -> Result<Section> {
     Ok(Section {
-        page: Page::Targets,
+        page: Page::MultiMaster,
         name: "growth".to_owned(),
         title: "Growth".to_owned(),
         preface: "`cargo bench-peers --parts growth`: a node drains a backlog, and then one with ten times the work. A \
