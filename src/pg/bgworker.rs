@@ -293,13 +293,18 @@ pub(crate) fn catch<R>(work: impl FnOnce() -> R) -> Result<R, Caught> {
 /// As [`catch`], but the caller must abort the transaction or subtransaction.
 pub(crate) fn catch_within<R>(work: impl FnOnce() -> R) -> Result<R, Caught> {
     // pgrx's builder is used only after an error: building one for every applied transaction would be too costly.
-    std::panic::catch_unwind(std::panic::AssertUnwindSafe(work)).or_else(|payload| {
-        let payload = std::panic::AssertUnwindSafe(payload);
-        PgTryBuilder::new(move || std::panic::resume_unwind({ payload }.0))
-            .catch_others(|error| Err(caught(error)))
-            .catch_rust_panic(|error| Err(caught(error)))
-            .execute()
-    })
+    std::panic::catch_unwind(std::panic::AssertUnwindSafe(work)).map_err(recover)
+}
+
+/// Turns the payload of a panic into the error that it stands for, and clears the server's error state.
+#[cold]
+#[inline(never)]
+fn recover(payload: Box<dyn std::any::Any + Send>) -> Caught {
+    let payload = std::panic::AssertUnwindSafe(payload);
+    PgTryBuilder::new(move || std::panic::resume_unwind({ payload }.0))
+        .catch_others(caught)
+        .catch_rust_panic(caught)
+        .execute()
 }
 
 fn caught(error: pg_sys::panic::CaughtError) -> Caught {
@@ -317,19 +322,27 @@ fn caught(error: pg_sys::panic::CaughtError) -> Caught {
 
 /// Runs read or write work in a transaction of its own; on an error it is rolled back.
 pub(crate) fn in_transaction<R>(work: impl FnOnce() -> R) -> Result<R, Caught> {
-    catch(|| {
-        // SAFETY: outside a transaction (workers' loops); committed below or aborted by `catch`.
+    #[inline(never)]
+    fn begin() {
+        // SAFETY: outside a transaction (workers' loops); `commit` ends it, or `catch` aborts it.
         unsafe {
             pg_sys::SetCurrentStatementStartTimestamp();
             pg_sys::StartTransactionCommand();
             pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
         }
-        let result = work();
-        // SAFETY: pairs with the above.
+    }
+    #[inline(never)]
+    fn commit() {
+        // SAFETY: pairs with `begin`.
         unsafe {
             pg_sys::PopActiveSnapshot();
             pg_sys::CommitTransactionCommand();
         }
+    }
+    catch(|| {
+        begin();
+        let result = work();
+        commit();
         result
     })
 }
@@ -348,11 +361,19 @@ pub(crate) fn is_in_transaction() -> bool {
 /// Runs work with a snapshot taken now: it sees what has been committed so far, whatever the transaction around it
 /// began with.
 pub(crate) fn with_latest_snapshot<R>(work: impl FnOnce() -> R) -> R {
-    // SAFETY: in a transaction; popped below, or by the abort that an error leads to.
-    unsafe { pg_sys::PushActiveSnapshot(pg_sys::GetLatestSnapshot()) };
+    #[inline(never)]
+    fn push() {
+        // SAFETY: in a transaction; popped by `pop`, or by the abort that an error leads to.
+        unsafe { pg_sys::PushActiveSnapshot(pg_sys::GetLatestSnapshot()) };
+    }
+    #[inline(never)]
+    fn pop() {
+        // SAFETY: pairs with `push`.
+        unsafe { pg_sys::PopActiveSnapshot() };
+    }
+    push();
     let result = work();
-    // SAFETY: pairs with the above.
-    unsafe { pg_sys::PopActiveSnapshot() };
+    pop();
     result
 }
 

@@ -1,4 +1,8 @@
 //! Wrappers of PostgreSQL's C interface. Nothing here knows a feature of pg_ha.
+//!
+//! pgrx inlines its error guard, about 2 KB of code, at each call of a server function, and a function that takes a
+//! closure is compiled once per caller. Such functions therefore leave those calls to `#[inline(never)]` functions that
+//! are not generic.
 
 ::pgrx::pg_module_magic!(name, version);
 

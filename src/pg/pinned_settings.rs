@@ -187,13 +187,16 @@ pub(crate) fn control_connection_sql(server_version: i32) -> Option<&'static str
 /// Runs our own SQL in any session, a user's included, with the standard meaning of literals and the usual quoting of
 /// names: nodes compare quoted names with each other.
 pub(crate) fn with_standard_syntax<R>(work: impl FnOnce() -> R) -> R {
-    // SAFETY: plain globals of this process.
-    if unsafe { pg_sys::standard_conforming_strings && !pg_sys::quote_all_identifiers } {
-        return work();
-    }
-    let syntax = [
+    const SYNTAX: [(&CStr, &CStr); 2] = [
         (c"standard_conforming_strings", c"on"),
         (c"quote_all_identifiers", c"off"),
     ];
-    server::with_settings(&syntax, work)
+    // SAFETY: plain globals of this process.
+    let is_standard = unsafe { pg_sys::standard_conforming_strings && !pg_sys::quote_all_identifiers };
+    let level = (!is_standard).then(|| server::SettingsLevel::open(&SYNTAX));
+    let result = work();
+    if let Some(level) = level {
+        level.close(true);
+    }
+    result
 }

@@ -393,37 +393,54 @@ pub(crate) fn with_canonical<R>(work: impl FnOnce() -> R) -> R {
 
 /// Runs `work` under these settings, as SET clauses of a function would.
 pub(crate) fn with_settings<R>(settings: &[(&CStr, &CStr)], work: impl FnOnce() -> R) -> R {
-    // SAFETY: opens a nest level that is closed below; if `work` unwinds, the transaction's abort closes it.
-    let level = unsafe { pg_sys::NewGUCNestLevel() };
-    for (name, value) in settings {
-        // SAFETY: zero-terminated literals; the enum values are what function SET clauses use.
-        unsafe {
-            pg_sys::set_config_option(
-                name.as_ptr(),
-                value.as_ptr(),
-                pg_sys::GucContext::PGC_USERSET,
-                pg_sys::GucSource::PGC_S_SESSION,
-                pg_sys::GucAction::GUC_ACTION_SAVE,
-                true,
-                0,
-                false,
-            );
-        }
-    }
+    let level = SettingsLevel::open(settings);
     let result = work();
-    // SAFETY: the level opened above.
-    unsafe { pg_sys::AtEOXact_GUC(true, level) };
+    level.close(true);
     result
 }
 
 /// Runs `work`; settings that it changes are restored afterwards.
 pub(crate) fn with_settings_restored<R>(work: impl FnOnce() -> R) -> R {
-    // SAFETY: opens a nest level that is closed below; if `work` unwinds, the transaction's abort closes it.
-    let level = unsafe { pg_sys::NewGUCNestLevel() };
+    let level = SettingsLevel::open(&[]);
     let result = work();
-    // SAFETY: the level opened above; false gives back what was, as the server does after functions of indexes.
-    unsafe { pg_sys::AtEOXact_GUC(false, level) };
+    level.close(false);
     result
+}
+
+/// A nest level of settings. After an error, the transaction's abort closes it.
+#[must_use]
+pub(super) struct SettingsLevel(core::ffi::c_int);
+
+impl SettingsLevel {
+    /// Opens a level, and makes these settings until it is closed.
+    #[inline(never)]
+    pub(super) fn open(settings: &[(&CStr, &CStr)]) -> Self {
+        // SAFETY: counts up a variable of this process.
+        let level = unsafe { pg_sys::NewGUCNestLevel() };
+        for (name, value) in settings {
+            // SAFETY: zero-terminated literals; the enum values are what function SET clauses use.
+            unsafe {
+                pg_sys::set_config_option(
+                    name.as_ptr(),
+                    value.as_ptr(),
+                    pg_sys::GucContext::PGC_USERSET,
+                    pg_sys::GucSource::PGC_S_SESSION,
+                    pg_sys::GucAction::GUC_ACTION_SAVE,
+                    true,
+                    0,
+                    false,
+                );
+            }
+        }
+        Self(level)
+    }
+
+    /// Without `keep_changes`, whatever was SET meanwhile is taken back too, as after the functions of an index.
+    #[inline(never)]
+    pub(super) fn close(self, keep_changes: bool) {
+        // SAFETY: the level is open, since only `open` makes this value and closing consumes it.
+        unsafe { pg_sys::AtEOXact_GUC(keep_changes, self.0) };
+    }
 }
 
 /// Raises if the user asked to cancel or the server is stopping.

@@ -110,7 +110,8 @@ pub(crate) fn with_start_times<R>(times: (i64, i64), work: impl FnOnce() -> R) -
 
 /// Runs `work` under settings that may need a superuser. Afterwards all settings are as before.
 pub(crate) fn with_any_settings<R>(settings: &[(&str, &str)], work: impl FnOnce() -> R) -> R {
-    server::with_settings_restored(|| {
+    #[inline(never)]
+    fn set(settings: &[(&str, &str)]) {
         for (name, value) in settings {
             let (name, value) = (encoding::c_string(name), encoding::c_string(value));
             // SAFETY: copies both texts; the enclosing nest level takes the change back.
@@ -127,43 +128,57 @@ pub(crate) fn with_any_settings<R>(settings: &[(&str, &str)], work: impl FnOnce(
                 );
             }
         }
+    }
+    server::with_settings_restored(|| {
+        set(settings);
         work()
     })
 }
 
+/// The current user and its security context.
+#[derive(Clone, Copy)]
+struct UserContext {
+    user: Oid,
+    flags: c_int,
+}
+
+impl UserContext {
+    #[inline(never)]
+    fn current() -> Self {
+        let (mut user, mut flags) = (pg_sys::InvalidOid, 0);
+        // SAFETY: copies two variables of this process.
+        unsafe { pg_sys::GetUserIdAndSecContext(&mut user, &mut flags) };
+        Self { user, flags }
+    }
+
+    #[inline(never)]
+    fn enter(self) {
+        // SAFETY: assignments of this process; an abort puts back what was there.
+        unsafe { pg_sys::SetUserIdAndSecContext(self.user, self.flags) };
+    }
+}
+
 /// Runs `work` as a role, which cannot switch back. `restricted`: nor can it leave anything behind in the session.
 pub(crate) fn as_role<R>(role: Oid, restricted: bool, work: impl FnOnce() -> R) -> R {
-    let (mut user, mut context) = (pg_sys::InvalidOid, 0);
     let restriction = if restricted {
         pg_sys::SECURITY_RESTRICTED_OPERATION
     } else {
         0
     };
-    // SAFETY: assignments of this process; an abort puts back what was there.
-    unsafe {
-        pg_sys::GetUserIdAndSecContext(&mut user, &mut context);
-        pg_sys::SetUserIdAndSecContext(
-            role,
-            context | (pg_sys::SECURITY_LOCAL_USERID_CHANGE | restriction) as c_int,
-        );
-    }
+    let before = UserContext::current();
+    let flags = before.flags | (pg_sys::SECURITY_LOCAL_USERID_CHANGE | restriction) as c_int;
+    UserContext { user: role, flags }.enter();
     let result = work();
-    // SAFETY: as above.
-    unsafe { pg_sys::SetUserIdAndSecContext(user, context) };
+    before.enter();
     result
 }
 
 /// Runs `work` as a role that counts as the session's own, so that it could change the user. No user's code may run.
 pub(crate) fn as_outer_user<R>(role: Oid, work: impl FnOnce() -> R) -> R {
-    let (mut user, mut context) = (pg_sys::InvalidOid, 0);
-    // SAFETY: assignments of this process; an abort puts back what was there.
-    unsafe {
-        pg_sys::GetUserIdAndSecContext(&mut user, &mut context);
-        pg_sys::SetUserIdAndSecContext(role, 0);
-    }
+    let before = UserContext::current();
+    UserContext { user: role, flags: 0 }.enter();
     let result = work();
-    // SAFETY: as above.
-    unsafe { pg_sys::SetUserIdAndSecContext(user, context) };
+    before.enter();
     result
 }
 

@@ -107,18 +107,25 @@ impl<T> Guarded<T> {
     }
 
     fn acquire(&self, mode: pg_sys::LWLockMode::Type) -> Held {
-        let number = self.lock.load(Ordering::Relaxed) % LOCK_COUNT;
+        Held::acquire(self.lock.load(Ordering::Relaxed), mode)
+    }
+}
+
+struct Held(*mut pg_sys::LWLock);
+
+impl Held {
+    #[inline(never)]
+    fn acquire(number: usize, mode: pg_sys::LWLockMode::Type) -> Held {
         // SAFETY: the locks were set before any process could see a guarded value, and the number is within them.
-        let lock = unsafe { &raw mut (*LOCKS.load(Ordering::Acquire).add(number)).lock };
+        let lock = unsafe { &raw mut (*LOCKS.load(Ordering::Acquire).add(number % LOCK_COUNT)).lock };
         // SAFETY: an initialized lock.
         unsafe { pg_sys::LWLockAcquire(lock, mode) };
         Held(lock)
     }
 }
 
-struct Held(*mut pg_sys::LWLock);
-
 impl Drop for Held {
+    #[inline(never)]
     fn drop(&mut self) {
         // An ERROR that unwinds through here was raised by someone else's code, and AbortTransaction releases all
         // lightweight locks after us: releasing twice would be an error of its own.

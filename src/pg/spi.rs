@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use pgrx::JsonB;
 use pgrx::datum::DatumWithOid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
-use pgrx::spi::{self, OwnedPreparedStatement, Spi, SpiHeapTupleData};
+use pgrx::spi::{self, OwnedPreparedStatement, Spi, SpiHeapTupleData, SpiTupleTable};
 
 use super::error::Report;
 use super::pinned_settings::with_standard_syntax;
@@ -54,6 +54,7 @@ impl Row<'_> {
         self.maybe(column)?.ok_or(Error::Null { column })
     }
 
+    #[inline(never)]
     pub(crate) fn maybe<T: pgrx::FromDatum + pgrx::IntoDatum + 'static>(
         &self,
         column: usize,
@@ -118,18 +119,41 @@ pub(crate) fn is_running() -> bool {
     RUNNING.load(Relaxed) > 0
 }
 
+/// Is called with each row of a result.
+type Visitor<'v> = &'v mut dyn FnMut(&Row<'_>) -> Result<(), Error>;
+
+/// Collects what `each` makes of the rows that `query` visits. Only this much is compiled for each caller.
+fn collect<T>(
+    each: impl Fn(&Row<'_>) -> Result<T, Error>,
+    query: impl FnOnce(Visitor<'_>) -> Result<(), Error>,
+) -> Result<Vec<T>, Error> {
+    let mut values = Vec::new();
+    query(&mut |row| {
+        values.push(each(row)?);
+        Ok(())
+    })?;
+    Ok(values)
+}
+
+fn visit_all(mut rows: SpiTupleTable<'_>, visit: Visitor<'_>) -> Result<(), Error> {
+    rows.try_for_each(|row| visit(&Row(row)))
+}
+
 /// Runs a query that changes nothing.
 pub(crate) fn read<T>(
     sql: &str,
     arguments: &[DatumWithOid<'_>],
     each: impl Fn(&Row<'_>) -> Result<T, Error>,
 ) -> Result<Vec<T>, Error> {
+    collect(each, |visit| visit_selected(sql, arguments, visit))
+}
+
+#[inline(never)]
+fn visit_selected(sql: &str, arguments: &[DatumWithOid<'_>], visit: Visitor<'_>) -> Result<(), Error> {
     with_standard_syntax(|| {
         Spi::connect(|client| {
-            client
-                .select(statement(sql)?.as_c_str(), None, &encoded(arguments))?
-                .map(|row| each(&Row(row)))
-                .collect()
+            let rows = client.select(statement(sql)?.as_c_str(), None, &encoded(arguments))?;
+            visit_all(rows, visit)
         })
     })
 }
@@ -146,6 +170,11 @@ pub(crate) fn look_up<T>(
     arguments: &[DatumWithOid<'_>],
     each: impl Fn(&Row<'_>) -> Result<T, Error>,
 ) -> Result<Vec<T>, Error> {
+    collect(each, |visit| visit_looked_up(sql, arguments, visit))
+}
+
+#[inline(never)]
+fn visit_looked_up(sql: &str, arguments: &[DatumWithOid<'_>], visit: Visitor<'_>) -> Result<(), Error> {
     let settings = [
         (c"plan_cache_mode", c"force_generic_plan"),
         (c"enable_seqscan", c"off"),
@@ -168,10 +197,7 @@ pub(crate) fn look_up<T>(
                     plan
                 }
             };
-            client
-                .select(plan, None, &encoded(arguments))?
-                .map(|row| each(&Row(row)))
-                .collect()
+            visit_all(client.select(plan, None, &encoded(arguments))?, visit)
         })
     };
     with_standard_syntax(|| server::with_settings(&settings, run))
@@ -224,13 +250,16 @@ pub(crate) fn write<T>(
     arguments: &[DatumWithOid<'_>],
     each: impl Fn(&Row<'_>) -> Result<T, Error>,
 ) -> Result<Vec<T>, Error> {
+    collect(each, |visit| visit_returned(sql, arguments, visit))
+}
+
+#[inline(never)]
+fn visit_returned(sql: &str, arguments: &[DatumWithOid<'_>], visit: Visitor<'_>) -> Result<(), Error> {
     let _running = Running::begin();
     with_standard_syntax(|| {
         Spi::connect_mut(|client| {
-            client
-                .update(statement(sql)?.as_c_str(), None, &encoded(arguments))?
-                .map(|row| each(&Row(row)))
-                .collect()
+            let rows = client.update(statement(sql)?.as_c_str(), None, &encoded(arguments))?;
+            visit_all(rows, visit)
         })
     })
 }

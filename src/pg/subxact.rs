@@ -20,21 +20,42 @@ pub(crate) fn current() -> pg_sys::SubTransactionId {
 /// # Errors
 /// The error that was raised, or the one that `work` returned.
 pub(crate) fn run<T, E>(work: impl FnOnce() -> Result<T, E>) -> Result<Result<T, E>, Caught> {
-    // SAFETY: in a transaction; as PL/pgSQL's blocks with EXCEPTION do it: memory context and resource owner are the
-    // caller's again.
-    unsafe {
-        let (memory, owner) = (pg_sys::CurrentMemoryContext, pg_sys::CurrentResourceOwner);
-        pg_sys::BeginInternalSubTransaction(core::ptr::null());
-        pg_sys::MemoryContextSwitchTo(memory);
-        let outcome = bgworker::catch_within(work);
-        if let Ok(Ok(_)) = outcome {
-            pg_sys::ReleaseCurrentSubTransaction();
-        } else {
-            pg_sys::RollbackAndReleaseCurrentSubTransaction();
+    let subtransaction = Subtransaction::begin();
+    let outcome = bgworker::catch_within(work);
+    subtransaction.end(matches!(outcome, Ok(Ok(_))));
+    outcome
+}
+
+/// An open subtransaction, with the memory context and resource owner that its caller gets back.
+struct Subtransaction {
+    memory: pg_sys::MemoryContext,
+    owner: pg_sys::ResourceOwner,
+}
+
+impl Subtransaction {
+    #[inline(never)]
+    fn begin() -> Self {
+        // SAFETY: in a transaction; as PL/pgSQL's blocks with EXCEPTION do it.
+        unsafe {
+            let (memory, owner) = (pg_sys::CurrentMemoryContext, pg_sys::CurrentResourceOwner);
+            pg_sys::BeginInternalSubTransaction(core::ptr::null());
+            pg_sys::MemoryContextSwitchTo(memory);
+            Self { memory, owner }
         }
-        pg_sys::MemoryContextSwitchTo(memory);
-        pg_sys::CurrentResourceOwner = owner;
-        outcome
+    }
+
+    #[inline(never)]
+    fn end(self, commit: bool) {
+        // SAFETY: pairs with `begin`; the context and the owner belong to the transaction around it, which goes on.
+        unsafe {
+            if commit {
+                pg_sys::ReleaseCurrentSubTransaction();
+            } else {
+                pg_sys::RollbackAndReleaseCurrentSubTransaction();
+            }
+            pg_sys::MemoryContextSwitchTo(self.memory);
+            pg_sys::CurrentResourceOwner = self.owner;
+        }
     }
 }
 

@@ -95,6 +95,19 @@ pub(crate) unsafe fn scan(
     key: Option<pg_sys::Oid>,
     mut each: impl FnMut(CatalogRow),
 ) {
+    // SAFETY: the caller's promise.
+    unsafe { scan_dyn(table, index, key, &mut each) }
+}
+
+/// # Safety
+/// As for [`scan`].
+#[inline(never)]
+unsafe fn scan_dyn(
+    table: pg_sys::Oid,
+    index: pg_sys::Oid,
+    key: Option<pg_sys::Oid>,
+    each: &mut dyn FnMut(CatalogRow),
+) {
     // SAFETY: the server's own way to read catalogs under the current catalog snapshot.
     unsafe {
         let relation = pg_sys::table_open(table, pg_sys::AccessShareLock as i32);

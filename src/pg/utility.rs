@@ -261,17 +261,7 @@ pub(crate) unsafe fn members(list: *mut pg_sys::List) -> impl Iterator<Item = *m
 /// Runs `work` with the rights and the search path of the `ha.*` functions. A role that may alter a table may lack the
 /// privileges to change the extension's tables.
 pub(crate) fn as_extension_owner<R>(work: impl FnOnce() -> R) -> R {
-    let (mut user, mut context) = (pg_sys::InvalidOid, 0);
-    // SAFETY: assignments of this process; an abort of the (sub)transaction puts back what was there.
-    unsafe {
-        pg_sys::GetUserIdAndSecContext(&mut user, &mut context);
-        pg_sys::SetUserIdAndSecContext(
-            pg_sys::BOOTSTRAP_SUPERUSERID.into(),
-            context | pg_sys::SECURITY_LOCAL_USERID_CHANGE as c_int,
-        );
-    }
-    let result = server::with_fixed_search_path(work);
-    // SAFETY: as above.
-    unsafe { pg_sys::SetUserIdAndSecContext(user, context) };
-    result
+    super::session::as_role(pg_sys::BOOTSTRAP_SUPERUSERID.into(), false, || {
+        server::with_fixed_search_path(work)
+    })
 }

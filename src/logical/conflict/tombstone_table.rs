@@ -163,7 +163,7 @@ pub(super) unsafe fn scan_bucket(
     root: pg_sys::Oid,
     digest: &Digest,
     snapshot: pg_sys::Snapshot,
-    visit: impl FnMut(*mut pg_sys::TupleTableSlot) -> bool,
+    mut visit: impl FnMut(*mut pg_sys::TupleTableSlot) -> bool,
 ) {
     let locators = tombstone_batch::locators(digest, tombstone_hints::oldest_batch_writer());
     let conditions = [
@@ -179,7 +179,7 @@ pub(super) unsafe fn scan_bucket(
         ),
     ];
     // SAFETY: the conditions are on the index's columns, and outlive the scan.
-    unsafe { tombstones::scan_where(entries, root, &conditions, snapshot, visit) }
+    unsafe { tombstones::scan_where(entries, root, &conditions, snapshot, &mut visit) }
 }
 
 /// Visits the entries that record a delete of one key, until `visit` returns false. Its second argument is true for a

@@ -138,23 +138,24 @@ pub(super) unsafe fn scan(
     relation: pg_sys::Oid,
     key: &[u8],
     snapshot: pg_sys::Snapshot,
-    visit: impl FnMut(*mut pg_sys::TupleTableSlot) -> bool,
+    mut visit: impl FnMut(*mut pg_sys::TupleTableSlot) -> bool,
 ) {
     let equal = (pg_sys::BTEqualStrategyNumber, pg_sys::F_BYTEAEQ, key);
     // SAFETY: the condition is on the index's second column, and outlives the scan.
-    unsafe { scan_where(entries, relation, &[equal], snapshot, visit) }
+    unsafe { scan_where(entries, relation, &[equal], snapshot, &mut visit) }
 }
 
 /// Like [`scan`], with up to two conditions on the key: a B-tree strategy, its function and a value.
 ///
 /// # Safety
 /// As for [`scan`].
+#[inline(never)]
 pub(super) unsafe fn scan_where(
     (heap, index): (pg_sys::Oid, pg_sys::Oid),
     relation: pg_sys::Oid,
     conditions: &[(u32, u32, &[u8])],
     snapshot: pg_sys::Snapshot,
-    mut visit: impl FnMut(*mut pg_sys::TupleTableSlot) -> bool,
+    visit: &mut dyn FnMut(*mut pg_sys::TupleTableSlot) -> bool,
 ) {
     // SAFETY: relations are locked while they are open.
     unsafe {
