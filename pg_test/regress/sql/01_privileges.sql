@@ -84,8 +84,8 @@ DELETE FROM ha.replication_sets;
 INSERT INTO ha.joins VALUES ('n3', 3, '3');
 WITH changed AS (UPDATE ha.schema_state SET automatic = true) SELECT 1;
 MERGE INTO ha.ddl_vote USING (SELECT) one ON true WHEN MATCHED THEN DELETE;
-COPY ha.joins FROM STDIN;
-\.
+-- Not from STDIN: after a refused COPY, minor releases of psql differ in what they make of the data.
+\copy ha.joins FROM /dev/null
 SELECT setval('ha.conflict_history_conflict_id_seq', 9223372036854775807);
 -- Any role can read what pg_dump reads.
 SET ROLE regress_app;
