@@ -1,6 +1,7 @@
 //! The command line of pg_ha_test.
 
 use std::num::NonZeroUsize;
+use std::path::PathBuf;
 
 use clap::{Args, Parser};
 
@@ -8,7 +9,8 @@ use crate::runner::scenario::Tier;
 
 const ENVIRONMENT: &str = "\
 Environment:
-  PG_HA_INSTALL        prefix of a server with pg_ha installed (contains lib/postgresql/<major>/bin or bin);
+  PG_HA_INSTALL        prefix of a server with pg_ha installed (contains lib/postgresql/<major>/bin or bin),
+                       or the directory of its programs;
                        default: the host's newest server
   PG_HA_INSTALL_OTHER  the same for a second major version, for scenarios that mix versions
   PG_HA_CHROOT         directory to chroot into for the server's programs; PG_HA_INSTALL is a path inside it
@@ -21,7 +23,11 @@ Environment:
 #[command(name = "pg_ha_test", args_override_self = true, after_help = ENVIRONMENT)]
 pub(crate) enum Command {
     /// List the scenarios with their tiers and needs
-    List,
+    List {
+        /// As JSON, for cargo verify
+        #[arg(long)]
+        json: bool,
+    },
     /// Run the scenarios of the default tier, or those that the options select
     #[command(after_help = ENVIRONMENT)]
     Run(RunArguments),
@@ -56,6 +62,28 @@ pub(crate) struct RunArguments {
     /// Keep the servers' directories
     #[arg(long)]
     pub(crate) keep: bool,
+    /// Start no scenario that would end after this time
+    #[arg(long = "for", value_name = "SECONDS")]
+    pub(crate) seconds: Option<u64>,
+    #[command(flatten)]
+    pub(crate) record: RecordArguments,
+}
+
+/// Where and under which labels results are recorded.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct RecordArguments {
+    /// Append each result to this file, and take the order and the time limits from it
+    #[arg(long, value_name = "FILE")]
+    pub(crate) results: Option<PathBuf>,
+    /// The part of cargo verify that the results belong to
+    #[arg(long, value_name = "NAME", default_value = "scenarios")]
+    pub(crate) part: String,
+    /// The PostgreSQL version that they belong to
+    #[arg(long, value_name = "N")]
+    pub(crate) major: Option<u16>,
+    /// The commit that they belong to
+    #[arg(long, value_name = "ID", default_value = "")]
+    pub(crate) commit: String,
 }
 
 impl RunArguments {

@@ -2,9 +2,11 @@
 //!
 //! It knows the extension only from outside: SQL, ports and processes.
 
+#[macro_use]
+mod harness;
+
 mod arguments;
 mod faults;
-mod harness;
 mod runner;
 #[expect(
     clippy::too_many_lines,
@@ -15,6 +17,7 @@ mod workload;
 
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use clap::Parser;
@@ -22,12 +25,13 @@ use clap::Parser;
 use crate::arguments::{Command, RunArguments};
 use crate::harness::install::Install;
 use crate::harness::{cleanup, wait};
-use crate::runner::scenario::{Need, Scenario};
+use crate::runner::results::Recorder;
+use crate::runner::scenario::Scenario;
 
 fn main() -> ExitCode {
     let outcome = match Command::parse() {
-        Command::List => {
-            list();
+        Command::List { json } => {
+            list(json);
             Ok(true)
         }
         Command::Run(arguments) => run(&arguments),
@@ -79,12 +83,11 @@ fn run(arguments: &RunArguments) -> Result<bool> {
         chosen.retain(|scenario| arguments.tier().contains(scenario.tier));
     }
     clean_up_on_signal(arguments.keep)?;
-    let install = Arc::new(Install::find(arguments.keep)?);
-    if !install.is_packaged() && arguments.only.is_empty() {
-        // There is nothing of that kind to be tested with this version.
-        let is_of_host = |need: &Need| matches!(need, Need::Debian | Need::BackupTools | Need::Repack);
-        chosen.retain(|scenario| !scenario.needs.iter().any(is_of_host));
+    if arguments.record.results.is_some() {
+        // Even kill -9 of `cargo verify` leaves no server behind.
+        nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGINT)?;
     }
+    let install = Arc::new(Install::find(arguments.keep)?);
     let options = runner::Options {
         seed: arguments.seed.unwrap_or_else(|| fastrand::u64(1..1_000_000_000)),
         long: arguments.long,
@@ -92,17 +95,20 @@ fn run(arguments: &RunArguments) -> Result<bool> {
             .jobs
             .map(usize::from)
             .unwrap_or_else(|| std::thread::available_parallelism().map_or(2, |cores| 2 * cores.get())),
+        deadline: arguments
+            .seconds
+            .and_then(|seconds| Instant::now().checked_add(Duration::from_secs(seconds))),
     };
     announce(&install, chosen.len(), options);
-    let totals = runner::run(&install, chosen, options);
-    conclude(&totals);
+    let totals = runner::run(&install, chosen, options, &Recorder(arguments.record.clone()));
+    totals.print();
     Ok(totals.failed == 0 && !cleanup::interrupted())
 }
 
 /// First signal: scenarios notice, stop and clean up. If they don't within seconds, or at the second signal,
 /// whatever is registered is removed by force.
 fn clean_up_on_signal(keep: bool) -> Result<()> {
-    const GRACE: std::time::Duration = std::time::Duration::from_secs(10);
+    const GRACE: Duration = Duration::from_secs(10);
     ctrlc::set_handler(move || {
         if cleanup::interrupted() {
             cleanup::release_everything(keep);
@@ -139,40 +145,28 @@ fn announce(install: &Install, scenarios: usize, options: runner::Options) {
     );
 }
 
-#[expect(clippy::print_stdout, reason = "the run's report is this program's output")]
-fn conclude(totals: &runner::Totals) {
-    for (tier, time) in &totals.slot_time {
-        println!("tier {tier}: {:.0} s of job slots", time.as_secs_f64());
-    }
-    let skipped = if totals.skipped > 0 {
-        format!(", {} skipped", totals.skipped)
-    } else {
-        String::new()
-    };
-    println!("{} passed, {} failed{skipped}", totals.passed, totals.failed);
-}
-
 #[expect(clippy::print_stdout, reason = "the list is this program's output")]
-fn list() {
+fn list(json: bool) {
+    let brief = scenarios::first_of_each();
     for scenario in scenarios::all() {
-        let needs: Vec<String> = scenario
-            .needs
-            .iter()
-            .map(|need| format!("{need:?}").to_lowercase())
-            .collect();
-        let needs = if needs.is_empty() {
-            String::new()
+        let (name, tier) = (scenario.name, scenario.tier.to_string());
+        let needs = scenario.needs.iter().map(|need| format!("{need:?}"));
+        let needs: Vec<String> = needs.collect();
+        if json {
+            let is_brief = brief.iter().any(|first| first.name == name);
+            let line = serde_json::json!({"name": name, "tier": tier, "brief": is_brief, "needs": needs});
+            println!("{line}");
+        } else if needs.is_empty() {
+            println!("{name} ({tier})\n    {}", scenario.story);
         } else {
-            format!(" [needs {}]", needs.join(", "))
-        };
-        println!(
-            "{} ({}){needs}\n    {}",
-            scenario.name, scenario.tier, scenario.story
-        );
+            let needs = needs.join(", ").to_lowercase();
+            println!("{name} ({tier}) [needs {needs}]\n    {}", scenario.story);
+        }
     }
 }
 
-#[expect(clippy::print_stderr, reason = "a tool's errors go to stderr")]
+/// Does not panic if nobody reads the output any more: the clean-up must go on.
 fn print_error(message: &str) {
-    eprintln!("{message}");
+    use std::io::Write;
+    let _closed = writeln!(std::io::stderr(), "{message}");
 }

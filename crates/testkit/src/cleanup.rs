@@ -4,6 +4,7 @@
 //! resources here. Processes are ended only by their id, together with their current descendants.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -140,8 +141,44 @@ pub fn release(resource: &Resource, keep_directories: bool) {
     }
 }
 
+/// Removes what runs that were killed have left in `parent`: the directories named `start` and a process id, and the
+/// servers that still run in them. A directory with a file named [`KEEP`] stays.
+pub fn remove_abandoned(parent: &Path, start: &str) {
+    for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
+        let name = entry.file_name();
+        let owner = name
+            .to_str()
+            .and_then(|name| name.strip_prefix(start)?.parse().ok());
+        let is_ours = entry.metadata().is_ok_and(|found| {
+            let user = nix::unistd::geteuid();
+            found.is_dir() && (user.is_root() || found.uid() == user.as_raw())
+        });
+        if is_ours && owner.is_some_and(|pid| !process::is_alive(pid)) && !entry.path().join(KEEP).exists() {
+            each_data_directory(&entry.path(), DEPTH, &server::stop_immediately);
+            remove_directory(&entry.path());
+        }
+    }
+}
+
+/// The file that marks a run's directory as kept on purpose.
+pub const KEEP: &str = "keep";
+
+/// How far below a run's directory data directories can be.
+const DEPTH: u8 = 4;
+
+fn each_data_directory(path: &Path, depth: u8, visit: &dyn Fn(&Path)) {
+    if path.join("PG_VERSION").exists() || path.join("postmaster.pid").exists() {
+        return visit(path);
+    }
+    for entry in fs::read_dir(path).into_iter().flatten().flatten() {
+        if depth > 0 && entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            each_data_directory(&entry.path(), depth - 1, visit);
+        }
+    }
+}
+
 fn remove_directory(path: &Path) {
-    remove_shared_memory(path, 4);
+    each_data_directory(path, DEPTH, &remove_shared_memory);
     // A process that is exiting may still create files. `rm` removes what it can around a busy mount point.
     let removed = || fs::remove_dir_all(path).is_ok() || !path.exists();
     if !poll(Duration::from_secs(2), Duration::from_millis(100), removed) {
@@ -150,24 +187,15 @@ fn remove_directory(path: &Path) {
 }
 
 /// A killed server leaves its System V segment behind, and a machine can hold only a few thousand.
-fn remove_shared_memory(path: &Path, depth: u8) {
-    if let Ok(text) = fs::read_to_string(path.join("postmaster.pid")) {
-        // The seventh line has the segment's key and id.
-        let id = text
-            .lines()
-            .nth(6)
-            .and_then(|line| line.split_whitespace().nth(1));
-        if let Some(id) = id.filter(|id| id.bytes().all(|byte| byte.is_ascii_digit())) {
-            succeeds(Command::new("ipcrm").args(["-m", id]));
-        }
-        return;
-    }
-    if depth > 0 && !path.join("PG_VERSION").exists() {
-        for entry in fs::read_dir(path).into_iter().flatten().flatten() {
-            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                remove_shared_memory(&entry.path(), depth - 1);
-            }
-        }
+fn remove_shared_memory(data: &Path) {
+    let text = fs::read_to_string(data.join("postmaster.pid")).unwrap_or_default();
+    // The seventh line has the segment's key and id.
+    let id = text
+        .lines()
+        .nth(6)
+        .and_then(|line| line.split_whitespace().nth(1));
+    if let Some(id) = id.filter(|id| id.bytes().all(|byte| byte.is_ascii_digit())) {
+        succeeds(Command::new("ipcrm").args(["-m", id]));
     }
 }
 
@@ -184,5 +212,25 @@ mod tests {
         drop(guard(Resource::Directory(path.clone())));
         assert!(!path.exists());
         assert!(entries().is_empty());
+    }
+
+    #[test]
+    fn only_directories_of_ended_runs_are_abandoned() {
+        let parent = std::env::temp_dir().join(format!("testkit-abandoned-{}", std::process::id()));
+        // Linux has no process ids above 2^22.
+        let names = [
+            format!("run-{}", std::process::id()),
+            "run-5000000".into(),
+            "run-5000001".into(),
+            "run-x".into(),
+        ];
+        let paths = names.map(|name| parent.join(name));
+        for path in &paths {
+            fs::create_dir_all(path).unwrap();
+        }
+        fs::write(paths[2].join(KEEP), "").unwrap();
+        remove_abandoned(&parent, "run-");
+        assert_eq!(paths.map(|path| path.exists()), [true, false, true, true]);
+        fs::remove_dir_all(parent).unwrap();
     }
 }

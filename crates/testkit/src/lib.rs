@@ -3,16 +3,21 @@
 //! It knows the extension only from outside: SQL, ports and processes.
 #![forbid(unsafe_code)]
 
+#[cfg(not(target_os = "linux"))]
+compile_error!("pg_ha runs on Linux only; use a container or a virtual machine");
+
 pub mod account;
 pub mod application;
 pub mod cleanup;
 pub mod command;
 pub mod group;
+pub mod installation;
 pub mod kubernetes;
 pub mod network;
 pub mod page_cache;
 pub mod process;
 pub mod proxy;
+pub mod results;
 pub mod server;
 pub mod service;
 

@@ -26,7 +26,7 @@ pub(crate) fn identical(cluster: &Cluster, tables: &[&str]) -> Result<()> {
         for other in others {
             let found = checksum(other, table)?;
             if found != expected {
-                bail!(
+                bail_rows!(
                     "table {table} differs: {} has {} rows, {} has {} rows\n{}",
                     first.name,
                     expected.0,

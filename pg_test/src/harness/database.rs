@@ -5,6 +5,7 @@ use anyhow::{Result, bail, ensure};
 use crate::harness::node::Node;
 use crate::harness::sql::{self, Row, SECRET, ServerError, Session, SessionCacheGuard};
 use crate::harness::wait::{self, Probe, TIMEOUT};
+use crate::harness::wrong_rows;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Database<'a> {
@@ -67,7 +68,8 @@ impl Database<'_> {
         let found = sql::show(&self.rows(query)?);
         ensure!(
             found == wanted,
-            "{}/{}: {query}\n      gives {found}\n      wanted {wanted}",
+            "{}{}/{}: {query}\n      gives {found}\n      wanted {wanted}",
+            wrong_rows::mark_for(query),
             self.node.name,
             self.name
         );
@@ -76,12 +78,13 @@ impl Database<'_> {
 
     /// Waits until it does.
     pub(crate) fn eventually(self, query: &str, wanted: &str) -> Result<()> {
+        let mark = wrong_rows::mark_for(query);
         wait::until(
             &format!("{query} gives {wanted} on {}", self.node.name),
             TIMEOUT,
             || {
                 let seen = sql::show(&self.rows(query)?);
-                Ok(Probe::when(seen == wanted, seen))
+                Ok(Probe::when(seen == wanted, format!("{mark}{seen}")))
             },
         )
     }

@@ -21,6 +21,9 @@ use crate::harness::template;
 
 pub(crate) const PG_CTLCLUSTER: &str = "/usr/bin/pg_ctlcluster";
 
+/// The start of the name of a run's directory. The process id follows.
+const RUN_DIRECTORY: &str = "pgha-";
+
 /// Names a second prefix, of another major version.
 const OTHER: &str = "PG_HA_INSTALL_OTHER";
 
@@ -88,7 +91,7 @@ impl Install {
         let bin = find_binaries(&wanted, &outside)?;
 
         let temp = outside(&temp_dir(chroot.is_some()));
-        let name = format!("pgha-{}", std::process::id());
+        let name = format!("{RUN_DIRECTORY}{}", std::process::id());
         let on_disk = base.map_or_else(|| temp.join(&name), Path::to_owned);
         let in_memory =
             base.is_none() && chroot.is_none() && env::var_os("TMPDIR").is_none() && memory_has_space();
@@ -99,14 +102,20 @@ impl Install {
         };
         let mut registrations = Vec::new();
         for directory in BTreeSet::from([&base, &on_disk]) {
+            if let Some(parent) = directory.parent() {
+                cleanup::remove_abandoned(parent, RUN_DIRECTORY);
+            }
             fs::create_dir(directory).with_context(|| format!("creating {}", directory.display()))?;
             fs::set_permissions(directory, fs::Permissions::from_mode(0o755))?;
+            if keep {
+                fs::write(directory.join(cleanup::KEEP), "")?;
+            }
             registrations.push(cleanup::register("", Resource::Directory(directory.clone())));
         }
 
         let mut install = Self {
             major: 0,
-            has_extension: has_library(&outside(&wanted), "pg_ha"),
+            has_extension: false,
             settings: BTreeSet::new(),
             pgbench: find_pgbench(&outside(&bin), chroot.is_some()),
             bin,
@@ -118,6 +127,7 @@ impl Install {
             on_disk,
             registrations,
         };
+        install.has_extension = install.has_library("pg_ha");
         if prefix.is_some() && !install.has_extension {
             bail!(
                 "{variable}={} holds no pg_ha library: build and install the extension there",
@@ -139,9 +149,8 @@ impl Install {
     }
 
     pub(crate) fn has_library(&self, name: &str) -> bool {
-        self.bin
-            .parent()
-            .is_some_and(|home| has_library(&self.outside(home), name))
+        self.extension_directories()
+            .is_ok_and(|(modules, _)| self.outside(&modules).join(name).with_extension("so").exists())
     }
 
     /// Only such a library reads this variable.
@@ -233,7 +242,7 @@ fn find_binaries(prefix: &Path, outside: &dyn Fn(&Path) -> PathBuf) -> Result<Pa
             }
         }
     }
-    candidates.push((0, prefix.join("bin")));
+    candidates.extend([(0, prefix.to_owned()), (0, prefix.join("bin"))]);
     candidates.sort();
     candidates
         .into_iter()
@@ -246,17 +255,6 @@ fn find_binaries(prefix: &Path, outside: &dyn Fn(&Path) -> PathBuf) -> Result<Pa
                 prefix.display()
             )
         })
-}
-
-/// Looks wherever the layout of this installation puts loadable libraries.
-fn has_library(prefix: &Path, name: &str) -> bool {
-    let mut library_dirs = vec![prefix.join("lib"), prefix.join("lib/postgresql")];
-    if let Ok(listing) = fs::read_dir(prefix.join("lib/postgresql")) {
-        library_dirs.extend(listing.flatten().map(|entry| entry.path().join("lib")));
-    }
-    library_dirs
-        .iter()
-        .any(|library_dir| library_dir.join(name).with_extension("so").exists())
 }
 
 /// The installation's own pgbench, or the host's: it only speaks SQL, any version will do.

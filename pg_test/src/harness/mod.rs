@@ -1,5 +1,8 @@
 //! The harness: servers, clusters and groups, and the means to query and wait for them.
 
+#[macro_use]
+pub(crate) mod wrong_rows;
+
 pub(crate) mod cluster;
 pub(crate) mod compare;
 pub(crate) mod contents;

@@ -233,7 +233,7 @@ impl Region {
                     .collect();
                 let once: BTreeSet<i64> = there.iter().copied().collect();
                 let missing: Vec<&i64> = ids.difference(&once).collect();
-                ensure!(
+                ensure_rows!(
                     missing.is_empty(),
                     "{} lacks {} of {} acknowledged rows in {table}, the first is {:?}",
                     node.name,
@@ -241,7 +241,7 @@ impl Region {
                     ids.len(),
                     missing.first()
                 );
-                ensure!(
+                ensure_rows!(
                     once.len() == there.len(),
                     "{} has {} rows of {table} more than once",
                     node.name,

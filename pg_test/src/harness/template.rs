@@ -5,6 +5,7 @@
 //! is then computed again, and it stands in the first page header of the WAL segment that initdb left behind.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -106,20 +107,20 @@ fn write_identifier(control_file: &Path, identifier: u64) -> Result<u64> {
 }
 
 /// Offset of `xlp_sysid` in the long header that opens every WAL segment.
-const WAL_IDENTIFIER_AT: usize = 24;
+const WAL_IDENTIFIER_AT: u64 = 24;
 
 fn write_wal_identifier(segment: &Path, old: u64, new: u64) -> Result<()> {
-    let mut bytes = fs::read(segment)?;
-    let found = u64::from_le_bytes(field(&bytes, WAL_IDENTIFIER_AT)?);
+    let file = fs::File::options().read(true).write(true).open(segment)?;
+    let mut bytes = [0; 8];
+    file.read_exact_at(&mut bytes, WAL_IDENTIFIER_AT)?;
+    let found = u64::from_le_bytes(bytes);
     if found != old {
         bail!(
             "{} has system identifier {found}, its control file {old}",
             segment.display()
         );
     }
-    bytes[WAL_IDENTIFIER_AT..WAL_IDENTIFIER_AT + 8].copy_from_slice(&new.to_le_bytes());
-    fs::write(segment, bytes)?;
-    Ok(())
+    Ok(file.write_all_at(&new.to_le_bytes(), WAL_IDENTIFIER_AT)?)
 }
 
 fn field<const N: usize>(bytes: &[u8], at: usize) -> Result<[u8; N]> {

@@ -1,210 +1,217 @@
-//! The runner: runs scenarios in parallel, up to the job limit, and prints each outcome.
+//! The runner: runs scenarios in parallel, up to the job limit, and then repeats those that failed, one at a time.
 
+mod history;
 pub(crate) mod report;
+pub(crate) mod results;
 pub(crate) mod scenario;
 
-use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::harness::cleanup;
-use crate::harness::install::Install;
-use crate::runner::scenario::{Scenario, Stage, Tier};
+use testkit::results::Outcome;
 
-/// A scenario that takes longer hangs in a call to a server: its servers are killed, so that the call returns.
-const TIME_LIMIT: Duration = Duration::from_secs(45 * 60);
-const TIME_LIMIT_LONG: Duration = Duration::from_secs(60 * 60);
+use crate::harness::install::Install;
+use crate::harness::{cleanup, wrong_rows};
+use crate::runner::history::History;
+use crate::runner::results::{Ending, Recorder, Totals};
+use crate::runner::scenario::{Scenario, Stage};
+
+/// More failures than this have a common cause, and repeating them would only take time.
+const MOST_REPEATS: usize = 10;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Options {
     pub(crate) seed: u64,
     pub(crate) long: bool,
     pub(crate) jobs: usize,
+    /// No scenario starts after it, nor one that is known to last beyond it.
+    pub(crate) deadline: Option<Instant>,
 }
 
-#[derive(Debug, Default, Clone)]
-pub(crate) struct Totals {
-    pub(crate) passed: usize,
-    pub(crate) failed: usize,
-    pub(crate) skipped: usize,
-    /// Duration times weight, summed per tier. Divided by the number of jobs, it is the tier's share of the run.
-    pub(crate) slot_time: BTreeMap<Tier, Duration>,
-}
-
-enum Outcome {
-    /// With what was measured.
-    Passed(Vec<String>),
-    Skipped(&'static str),
-    Failed(String),
-}
-
-struct Queue {
-    waiting: VecDeque<Scenario>,
-    free_jobs: usize,
-    running: Vec<(&'static str, Instant)>,
-    totals: Totals,
-}
-
-struct Shared {
+/// Scenarios that share the job slots.
+struct Batch<'a> {
+    install: &'a Arc<Install>,
+    options: Options,
+    history: &'a History,
+    recorder: &'a Recorder,
     queue: Mutex<Queue>,
     changed: Condvar,
 }
 
-impl Shared {
+#[derive(Default)]
+struct Queue {
+    waiting: Vec<Scenario>,
+    /// Each with the end of its time limit.
+    running: Vec<(Scenario, Instant)>,
+    ended: Vec<(Scenario, Outcome)>,
+}
+
+pub(crate) fn run(
+    install: &Arc<Install>,
+    mut scenarios: Vec<Scenario>,
+    options: Options,
+    recorder: &Recorder,
+) -> Totals {
+    let history = History::of(recorder.earlier_attempts().iter());
+    history.sort(&mut scenarios);
+    if options.long {
+        history.sort_by_attempts(&mut scenarios);
+    }
+    let batch = |waiting, options| {
+        let queue = Queue {
+            waiting,
+            ..Queue::default()
+        };
+        let batch = Batch {
+            install,
+            options,
+            history: &history,
+            recorder,
+            queue: Mutex::new(queue),
+            changed: Condvar::new(),
+        };
+        batch.run()
+    };
+    let first = batch(scenarios, options);
+    let failed = first.iter().filter(|(_, outcome)| *outcome == Outcome::Failed);
+    let failed: Vec<Scenario> = failed.map(|(scenario, _)| *scenario).collect();
+    let mut repeats = Vec::new();
+    if (1..=MOST_REPEATS).contains(&failed.len()) && !cleanup::interrupted() {
+        results::announce_repeats(failed.len());
+        let alone = Options {
+            jobs: 1,
+            deadline: None,
+            ..options
+        };
+        repeats = batch(failed, alone);
+    }
+    Totals::of(&first, &repeats)
+}
+
+impl Batch<'_> {
+    fn run(&self) -> Vec<(Scenario, Outcome)> {
+        thread::scope(|scope| {
+            for _ in 0..self.options.jobs {
+                scope.spawn(|| self.work());
+            }
+            scope.spawn(|| self.enforce_time_limits());
+        });
+        std::mem::take(&mut self.queue().ended)
+    }
+
     fn queue(&self) -> MutexGuard<'_, Queue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
 
-pub(crate) fn run(install: &Arc<Install>, mut scenarios: Vec<Scenario>, options: Options) -> Totals {
-    // Heavy scenarios go first: at the end they would not fit next to others, and lighter ones can fill their gaps.
-    scenarios.sort_by_key(|scenario| std::cmp::Reverse(scenario.weight));
-    let queue = Queue {
-        waiting: scenarios.into(),
-        free_jobs: options.jobs,
-        running: Vec::new(),
-        totals: Totals::default(),
-    };
-    let shared = Shared {
-        queue: Mutex::new(queue),
-        changed: Condvar::new(),
-    };
-    thread::scope(|scope| {
-        for _ in 0..options.jobs {
-            scope.spawn(|| work(&shared, install, options));
+    fn work(&self) {
+        while let Some((scenario, limit)) = self.next() {
+            let started = Instant::now();
+            let directories =
+                [&self.install.base, &self.install.on_disk].map(|base| base.join(scenario.name));
+            for directory in &directories {
+                // Those of an earlier attempt.
+                let _absent = std::fs::rename(directory, directory.with_extension("failed"));
+            }
+            let mut ending = run_scenario(&scenario, self.install, self.options);
+            if ending.outcome == Outcome::Passed {
+                for directory in directories {
+                    cleanup::release(&cleanup::Resource::Directory(directory), self.install.keep);
+                }
+            } else if Instant::now() > limit {
+                ending
+                    .text
+                    .insert_str(0, "its servers were killed at its time limit\n");
+            }
+            let mut queue = self.queue();
+            queue.running.retain(|(other, _)| other.name != scenario.name);
+            // After an interruption a failure says nothing about the product.
+            if !cleanup::interrupted() {
+                // Under the lock, so that the lines of different scenarios never mix.
+                self.recorder
+                    .report(&scenario, &ending, started.elapsed(), self.options);
+                queue.ended.push((scenario, ending.outcome));
+            }
+            drop(queue);
+            self.changed.notify_all();
         }
-        scope.spawn(|| watch(&shared, if options.long { TIME_LIMIT_LONG } else { TIME_LIMIT }));
-    });
-    shared.queue().totals.clone()
-}
-
-fn work(shared: &Shared, install: &Arc<Install>, options: Options) {
-    while let Some((scenario, weight)) = next(shared, options.jobs) {
-        let started = Instant::now();
-        let outcome = run_scenario(&scenario, install, options);
-        if let Outcome::Passed(_) = outcome {
-            let directory = cleanup::Resource::Directory(install.base.join(scenario.name));
-            cleanup::release(&directory, install.keep);
-        }
-        let mut queue = shared.queue();
-        match &outcome {
-            Outcome::Passed(_) => queue.totals.passed += 1,
-            Outcome::Skipped(_) => queue.totals.skipped += 1,
-            Outcome::Failed(_) => queue.totals.failed += 1,
-        }
-        *queue.totals.slot_time.entry(scenario.tier).or_default() += started.elapsed() * weight as u32;
-        queue.free_jobs += weight;
-        queue.running.retain(|(name, _)| *name != scenario.name);
-        // Still holding the lock: lines of different scenarios never mix.
-        print_outcome(&scenario, &outcome, started.elapsed(), options);
-        drop(queue);
-        shared.changed.notify_all();
     }
-}
 
-/// The first waiting scenario that fits into the free jobs; None when the queue is empty.
-fn next(shared: &Shared, jobs: usize) -> Option<(Scenario, usize)> {
-    let mut queue = shared.queue();
-    loop {
-        if queue.waiting.is_empty() || cleanup::interrupted() {
-            return None;
+    /// Starts the first waiting scenario for which there are job slots. None when no more will start.
+    fn next(&self) -> Option<(Scenario, Instant)> {
+        let slots = |scenario: &Scenario| scenario.weight.min(self.options.jobs);
+        let mut queue = self.queue();
+        loop {
+            self.drop_what_cannot_start(&mut queue);
+            if queue.waiting.is_empty() {
+                self.changed.notify_all();
+                return None;
+            }
+            let used: usize = queue.running.iter().map(|(scenario, _)| slots(scenario)).sum();
+            let fits = |scenario| used + slots(scenario) <= self.options.jobs;
+            if let Some(at) = queue.waiting.iter().position(fits) {
+                let scenario = queue.waiting.remove(at);
+                let limit = Instant::now() + self.history.time_limit(&scenario, self.options.long);
+                queue.running.push((scenario, limit));
+                return Some((scenario, limit));
+            }
+            queue = self.changed.wait(queue).unwrap_or_else(PoisonError::into_inner);
         }
-        let free = queue.free_jobs;
-        if let Some(at) = queue
-            .waiting
-            .iter()
-            .position(|scenario| scenario.weight.min(jobs) <= free)
-        {
-            let scenario = queue.waiting.remove(at)?;
-            let weight = scenario.weight.min(jobs);
-            queue.free_jobs -= weight;
-            queue.running.push((scenario.name, Instant::now()));
-            return Some((scenario, weight));
-        }
-        queue = shared.changed.wait(queue).unwrap_or_else(PoisonError::into_inner);
     }
-}
 
-fn watch(shared: &Shared, limit: Duration) {
-    loop {
-        let queue = shared.queue();
-        if queue.running.is_empty() && (queue.waiting.is_empty() || cleanup::interrupted()) {
+    fn drop_what_cannot_start(&self, queue: &mut Queue) {
+        if cleanup::interrupted() {
+            queue.waiting.clear();
+        }
+        let Some(deadline) = self.options.deadline else {
             return;
+        };
+        let left = deadline.saturating_duration_since(Instant::now());
+        let fits = |scenario: &Scenario| self.history.fits(scenario, left);
+        if queue.running.is_empty() && queue.ended.is_empty() && !queue.waiting.iter().any(fits) {
+            // Every run gets one scenario further, however little time it has.
+            queue.waiting.truncate(1);
+        } else {
+            queue.waiting.retain(fits);
         }
-        let late: Vec<&str> = queue
-            .running
-            .iter()
-            .filter(|(_, since)| since.elapsed() > limit)
-            .map(|(name, _)| *name)
-            .collect();
-        for name in late {
-            cleanup::end_processes_of(name);
+    }
+
+    /// Kills the servers of a scenario that hangs, so that its call returns.
+    fn enforce_time_limits(&self) {
+        let mut queue = self.queue();
+        while !(queue.running.is_empty() && queue.waiting.is_empty()) {
+            for (scenario, _) in queue.running.iter().filter(|(_, limit)| Instant::now() > *limit) {
+                cleanup::end_processes_of(scenario.name);
+            }
+            let waited = self.changed.wait_timeout(queue, Duration::from_secs(1));
+            (queue, _) = waited.unwrap_or_else(PoisonError::into_inner);
         }
-        let waited = shared.changed.wait_timeout(queue, Duration::from_secs(1));
-        drop(waited);
     }
 }
 
-fn run_scenario(scenario: &Scenario, install: &Arc<Install>, options: Options) -> Outcome {
+fn run_scenario(scenario: &Scenario, install: &Arc<Install>, options: Options) -> Ending {
+    let ending = |outcome, text: &str, servers| Ending {
+        outcome,
+        text: text.to_owned(),
+        servers,
+    };
     if let Some(reason) = scenario.needs.iter().find_map(|need| need.missing(install)) {
-        return Outcome::Skipped(reason);
+        return ending(Outcome::Skipped, reason, String::new());
     }
     if !scenario.stock && !install.has_extension {
-        return Outcome::Failed(
-            "pg_ha is not installed there: set PG_HA_INSTALL to a server that has it\n".to_owned(),
-        );
+        let reason = "pg_ha is not installed there: set PG_HA_INSTALL to a server that has it";
+        return ending(Outcome::Failed, reason, String::new());
     }
     let stage = Stage::new(scenario, install, options.seed, options.long);
-    match catch_unwind(AssertUnwindSafe(|| (scenario.run)(&stage))) {
-        Ok(Ok(())) => Outcome::Passed(stage.take_measured()),
-        Ok(Err(error)) => Outcome::Failed(report::indent(&format!("{error:#}")) + &stage.describe()),
-        Err(_) => {
-            Outcome::Failed("    the scenario itself panicked (see above)\n".to_owned() + &stage.describe())
-        }
-    }
-}
-
-#[expect(clippy::print_stdout, reason = "the run's report is this program's output")]
-fn print_outcome(scenario: &Scenario, outcome: &Outcome, time: Duration, options: Options) {
-    let (name, seconds) = (scenario.name, time.as_secs_f64());
-    match outcome {
-        Outcome::Passed(measured) => {
-            println!(
-                "ok {name} {seconds:.1}s ({}, weight {})",
-                scenario.tier, scenario.weight
-            );
-            for line in measured {
-                println!("    {line}");
-            }
-        }
-        Outcome::Skipped(reason) => println!("skipped {name}: {reason}"),
-        Outcome::Failed(story) => {
-            println!("FAILED {name} {seconds:.1}s");
-            println!("  guards against: {}", scenario.story);
-            print!("{story}");
-            let long = if options.long { " --long" } else { "" };
-            println!(
-                "  seed {}; replay: {}pg_ha_test run --only {name} --seed {}{long}",
-                options.seed,
-                environment(),
-                options.seed
-            );
-        }
-    }
-}
-
-fn environment() -> String {
-    let set = |name: &str| std::env::var(name).ok().map(|value| format!("{name}={value} "));
-    [
-        "PG_HA_INSTALL",
-        "PG_HA_INSTALL_OTHER",
-        "PG_HA_CHROOT",
-        "PG_HA_IMAGE",
-        testkit::kubernetes::PROGRAMS,
-    ]
-    .into_iter()
-    .filter_map(set)
-    .collect()
+    let reason = match catch_unwind(AssertUnwindSafe(|| (scenario.run)(&stage))) {
+        Ok(Ok(())) => return ending(Outcome::Passed, &stage.take_measured().join("\n"), String::new()),
+        Ok(Err(error)) => format!("{error:#}"),
+        Err(_) => "the scenario itself panicked (see above)".to_owned(),
+    };
+    let outcome = match reason.contains(wrong_rows::MARK) {
+        true => Outcome::WrongRows,
+        false => Outcome::Failed,
+    };
+    ending(outcome, &reason, stage.describe())
 }

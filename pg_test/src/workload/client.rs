@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use postgres::{Config, NoTls};
 pub(crate) use testkit::group::ACKNOWLEDGED_TABLE as TABLE;
 
@@ -180,7 +180,7 @@ fn check_epoch_order(acknowledged: &[Acknowledgement]) -> Result<()> {
     let mut first: BTreeMap<i64, &Acknowledgement> = BTreeMap::new();
     for row in acknowledged {
         let earlier = first.entry(row.epoch).or_insert(row);
-        ensure!(
+        ensure_rows!(
             earlier.node == row.node,
             "both {} and {} acknowledged rows in epoch {}",
             earlier.node,
@@ -197,7 +197,7 @@ fn check_epoch_order(acknowledged: &[Acknowledgement]) -> Result<()> {
             .filter(|later| later.at < row.sent)
             .min_by_key(|later| later.at)
         {
-            bail!(
+            bail_rows!(
                 "{} acknowledged row {} in epoch {}, which was sent {} ms after {} had acknowledged row {} in epoch {}",
                 row.node,
                 row.id,
@@ -226,7 +226,7 @@ fn nothing_missing(acknowledged: &[Acknowledgement], there: &BTreeSet<i64>, byte
     let most = epochs.values().map(|(from, to)| to - from).max().unwrap_or(0);
     let allowed = missing.is_empty() || (bytes > 0 && most <= bytes);
     if let (false, Some(first), Some(last)) = (allowed, missing.first(), missing.last()) {
-        bail!(
+        bail_rows!(
             "{} of {} acknowledged rows are missing, from {} of {} in epoch {} to {} of {} in epoch {}, over {most} bytes of WAL",
             missing.len(),
             acknowledged.len(),

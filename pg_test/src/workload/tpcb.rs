@@ -367,7 +367,7 @@ pub(crate) fn audit(node: &Node, label: &str, account: &Account) -> Result<()> {
     }
     found.sort_unstable();
     if let Some(twice) = found.windows(2).find(|pair| pair[0] == pair[1]) {
-        bail!("{} has transaction {label}:{} twice", node.name, twice[0]);
+        bail_rows!("{} has transaction {label}:{} twice", node.name, twice[0]);
     }
     let lost: Vec<&u64> = account
         .acknowledged
@@ -375,7 +375,7 @@ pub(crate) fn audit(node: &Node, label: &str, account: &Account) -> Result<()> {
         .filter(|number| found.binary_search(number).is_err())
         .collect();
     if let Some(first) = lost.first() {
-        bail!(
+        bail_rows!(
             "{} acknowledged transactions of {label} are missing on {}, the first is {label}:{first} of {}",
             lost.len(),
             node.name,
@@ -386,7 +386,7 @@ pub(crate) fn audit(node: &Node, label: &str, account: &Account) -> Result<()> {
     if found.len() > account.acknowledged.len()
         && let Some(unexpected) = found.iter().find(|number| !sent(number))
     {
-        bail!(
+        bail_rows!(
             "{} has transaction {label}:{unexpected}, which the writer never sent",
             node.name
         );
@@ -403,7 +403,7 @@ pub(crate) fn balanced(node: &Node) -> Result<()> {
         bail!("{}: no sums", node.name)
     };
     if sums.iter().any(|sum| sum != &sums[0]) {
-        bail!(
+        bail_rows!(
             "{}: the sums of accounts, tellers, branches and history differ: {sums:?}",
             node.name
         );

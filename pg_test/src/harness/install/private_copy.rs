@@ -3,9 +3,9 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::{Context, Result};
+use testkit::installation::{Files, Installation};
 
 use super::{Install, run};
 
@@ -37,18 +37,11 @@ fn extension_files_in(directory: &Path) -> Result<Vec<PathBuf>> {
 impl Install {
     /// Copies the server into `directory`, by hard links where possible.
     pub(crate) fn private_copy(&self, directory: &Path) -> Result<Install> {
-        let root = self.bin.ancestors().nth(4).context("not Debian's layout")?;
-        for tree in ["lib", "share"].map(|top| format!("{top}/postgresql/{}", self.major)) {
-            let (from, to) = (root.join(&tree), directory.join(&tree));
-            if from.exists() {
-                fs::create_dir_all(&to)?;
-                let copy = |how| run(Command::new("cp").arg(how).arg(from.join(".")).arg(&to));
-                copy("-al").or_else(|_| copy("-a"))?;
-            }
-        }
+        let copy = Installation::of(&self.bin.join("pg_config"))?
+            .copy_to(&directory.join("files"), Files::Linked)?;
         // A link, so that `use_programs_of` can redirect it. The server follows it to find its other files.
         let bin = directory.join("bin");
-        symlink(directory.join(self.bin.strip_prefix(root)?), &bin)?;
+        symlink(copy.bin, &bin)?;
         Ok(Install {
             bin,
             user: self.user.clone(),
@@ -64,7 +57,7 @@ impl Install {
     }
 
     /// The directories of libraries and of extension scripts.
-    fn extension_directories(&self) -> Result<(PathBuf, PathBuf)> {
+    pub(super) fn extension_directories(&self) -> Result<(PathBuf, PathBuf)> {
         let ask =
             |option| run(self.command("pg_config", None).arg(option)).map(|path| PathBuf::from(path.trim()));
         Ok((ask("--pkglibdir")?, ask("--sharedir")?.join("extension")))

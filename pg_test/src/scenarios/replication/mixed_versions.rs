@@ -16,7 +16,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     run,
 )
 .needs(&[Need::OtherVersion])
-.weight(2)];
+.weight(2)
+.full_only()];
 
 /// Node 1 runs this run's version and is full, node 2 the other one and is empty; then both write.
 fn run(stage: &Stage) -> Result<()> {

@@ -26,7 +26,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a value of some type arrives changed at a server of another major version, or from one",
         every_version,
     )
-    .needs(&[Need::OtherVersion]),
+    .needs(&[Need::OtherVersion])
+    .full_only(),
     Scenario::new(
         "types_locales",
         "money arrives a hundred times as much, or cannot be read, where the servers have other locales",
