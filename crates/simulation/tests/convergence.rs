@@ -1,6 +1,6 @@
 //! Convergence tests over thousands of random histories.
 //!
-//! `PG_HA_SEED=N` replays one, `PG_HA_HISTORIES=N` says how many.
+//! `PG_HA_SEED=N` replays one, `PG_HA_HISTORIES=N` says how many, and `PG_HA_FIRST_SEED=N` where they begin.
 #![expect(clippy::print_stdout, reason = "what was found, for people")]
 
 use pg_ha_replication::conflict::types::ConflictType;
@@ -14,7 +14,10 @@ fn number(name: &str) -> Option<u64> {
 fn all_nodes_converge() {
     let seeds = match number("PG_HA_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..number("PG_HA_HISTORIES").unwrap_or(2000),
+        None => {
+            let first = number("PG_HA_FIRST_SEED").unwrap_or(0);
+            first..first + number("PG_HA_HISTORIES").unwrap_or(2000)
+        }
     };
     let mut failed = Vec::new();
     let mut total = Summary::default();

@@ -1,7 +1,7 @@
 //! Groups under faults, by the thousand.
 //!
-//! `PG_HA_SEED=N` replays one history, `PG_HA_FAILOVERS=N` says how many there are; `PG_HA_BREAKAGE=Name` looks for one
-//! broken rule only, `PG_HA_BREAKAGES=N` in how many histories.
+//! `PG_HA_SEED=N` replays one history, `PG_HA_FAILOVERS=N` says how many there are, and `PG_HA_FIRST_SEED=N` where they
+//! begin. `PG_HA_BREAKAGE=Name` looks for one broken rule only, `PG_HA_BREAKAGES=N` in how many histories.
 #![expect(clippy::print_stdout, reason = "what was found, for people")]
 
 use std::ops::Range;
@@ -57,7 +57,10 @@ fn on_all_processors<T: Send>(seeds: Range<u64>, act: impl Fn(u64) -> T + Sync) 
 fn groups_keep_their_promises_and_come_back() {
     let seeds = match number("PG_HA_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..number("PG_HA_FAILOVERS").unwrap_or(if cfg!(debug_assertions) { 15 } else { 500 }),
+        None => {
+            let first = number("PG_HA_FIRST_SEED").unwrap_or(0);
+            first..first + number("PG_HA_FAILOVERS").unwrap_or(if cfg!(debug_assertions) { 15 } else { 500 })
+        }
     };
     let mut failed = Vec::new();
     let mut total = Summary::default();

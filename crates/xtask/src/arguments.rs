@@ -1,6 +1,7 @@
 //! The command line. Each command accepts only the options that it uses.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args, Parser, ValueEnum};
 
@@ -41,9 +42,8 @@ pub(crate) enum Command {
     /// Build an earlier release for the upgrade scenarios, and print the value for PG_HA_RELEASES
     OldRelease {
         version: String,
-        /// PostgreSQL major version [default: the host's newest]
-        #[arg(long, value_name = "N")]
-        pg: Option<Major>,
+        #[command(flatten)]
+        server: ServerArguments,
     },
     /// Install the missing system packages
     Prerequisites {
@@ -51,20 +51,21 @@ pub(crate) enum Command {
         #[arg(long, value_name = "N")]
         pg: Option<Major>,
     },
+    /// Remove the cache: fetched servers and tools, earlier releases, and the results of cargo verify
+    Clean,
 }
 
-#[derive(Debug, Default, Clone, Copy, Args)]
+#[derive(Debug, Default, Clone, Args)]
 pub(crate) struct BuildArguments {
-    /// PostgreSQL major version, 15 to 18
-    #[arg(long, value_name = "N")]
-    pub(crate) pg: Option<Major>,
+    #[command(flatten)]
+    pub(crate) server: ServerArguments,
     /// Build the extension fully optimised
     #[arg(long)]
     release: bool,
 }
 
 impl BuildArguments {
-    pub(crate) fn profile(self) -> Profile {
+    pub(crate) fn profile(&self) -> Profile {
         if self.release {
             Profile::Release
         } else {
@@ -73,21 +74,34 @@ impl BuildArguments {
     }
 }
 
-/// Which PostgreSQL to build for.
-#[derive(Debug, Args)]
+/// Which PostgreSQL to use.
+#[derive(Debug, Default, Clone, Args)]
 pub(crate) struct ServerArguments {
-    /// PostgreSQL major version, 15 to 18, in Debian's layout
+    /// PostgreSQL major version, 15 to 18 [default: the host's newest]
     #[arg(long, value_name = "N")]
-    pg: Option<Major>,
+    pub(crate) pg: Option<Major>,
     /// The pg_config of an installation in any layout
     #[arg(long, value_name = "PATH", conflicts_with = "pg")]
     pub(crate) pg_config: Option<PathBuf>,
 }
 
 impl ServerArguments {
+    pub(crate) fn is_given(&self) -> bool {
+        self.pg.is_some() || self.pg_config.is_some()
+    }
+
+    /// The server to build for. With `--pg-config` nothing is installed, since `make` and package builds use it.
     pub(crate) fn find(&self) -> anyhow::Result<Server> {
         match &self.pg_config {
             Some(pg_config) => server::of_pg_config(pg_config),
+            None => self.prepare(),
+        }
+    }
+
+    /// The server to build for and to run.
+    pub(crate) fn prepare(&self) -> anyhow::Result<Server> {
+        match &self.pg_config {
+            Some(pg_config) => server::prepare_given(pg_config),
             None => server::prepare(server::chosen(self.pg)),
         }
     }
@@ -174,19 +188,31 @@ pub(crate) struct VerifyArguments {
     /// Every scenario, and all four PostgreSQL versions
     #[arg(long)]
     pub(crate) full: bool,
-    /// Many more repetitions; implies --full and takes hours
+    /// Simulations and longer scenarios with new seeds, for an hour or the time of --for
     #[arg(long)]
     pub(crate) long: bool,
     /// Only the scenarios of the container image, with Compose and on Kubernetes
     #[arg(long, conflicts_with_all = ["quick", "full", "long"])]
     pub(crate) containers: bool,
+    /// Only the smoke tests, on the release packages in this directory or on new ones
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["quick", "full", "long", "containers"])]
+    pub(crate) packages: Option<Option<PathBuf>>,
+    /// Go on with the latest run that has these options, or that is unfinished: run what has not passed
+    #[arg(long)]
+    pub(crate) resume: bool,
+    /// The same, but run only what has failed
+    #[arg(long, conflicts_with = "resume")]
+    pub(crate) failed: bool,
+    /// Start no test after this time, such as 40m; exit status 2 says that tests are left
+    #[arg(long = "for", value_name = "DURATION", value_parser = humantime::parse_duration)]
+    pub(crate) duration: Option<Duration>,
     /// Test this image archive instead of building one
     #[arg(long, value_name = "FILE", requires = "containers")]
     pub(crate) image: Option<PathBuf>,
     /// One regression file, one scenario, or the scenarios with this prefix
     #[arg(long, value_name = "NAME")]
     pub(crate) only: Option<String>,
-    /// Replay the random choices of an earlier run
+    /// The seed of the random choices, to replay a failure
     #[arg(long, value_name = "N")]
     pub(crate) seed: Option<u64>,
     /// Only these parts, named as in the final table
@@ -198,6 +224,57 @@ pub(crate) struct VerifyArguments {
     /// Take the output of the regression files as expected
     #[arg(long)]
     pub(crate) accept: bool,
+}
+
+impl VerifyArguments {
+    pub(crate) fn from_words<'w>(words: impl IntoIterator<Item = &'w str>) -> anyhow::Result<Self> {
+        match Command::try_parse_from(["xtask", "verify"].into_iter().chain(words))? {
+            Command::Verify(arguments) => Ok(arguments),
+            other => anyhow::bail!("{other:?} is not a verification"),
+        }
+    }
+
+    /// The options that say which tests a run has, as words of a command line.
+    pub(crate) fn selection(&self) -> Vec<String> {
+        let flags = [
+            ("--quick", self.quick),
+            ("--full", self.full),
+            ("--long", self.long),
+            ("--containers", self.containers),
+            ("--packages", self.packages == Some(None)),
+            ("--release", self.build.release),
+        ];
+        let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
+        let values = [
+            ("--packages", self.packages.as_ref().and_then(path)),
+            ("--image", path(&self.image)),
+            ("--pg", self.build.server.pg.map(|major| major.to_string())),
+            ("--pg-config", path(&self.build.server.pg_config)),
+            ("--only", self.only.clone()),
+            ("--parts", self.parts.as_ref().map(|parts| parts.join(","))),
+            ("--seed", self.seed.map(|seed| seed.to_string())),
+        ];
+        let flags = flags
+            .into_iter()
+            .filter(|(_, is_set)| *is_set)
+            .map(|(flag, _)| flag.to_owned());
+        let values = values
+            .into_iter()
+            .filter_map(|(name, value)| Some(format!("{name}={}", value?)));
+        flags.chain(values).collect()
+    }
+
+    /// The same options with another [`selection`](Self::selection).
+    pub(crate) fn with_selection(&self, words: &[String]) -> anyhow::Result<Self> {
+        Ok(Self {
+            resume: self.resume,
+            failed: self.failed,
+            duration: self.duration,
+            jobs: self.jobs,
+            accept: self.accept,
+            ..Self::from_words(words.iter().map(String::as_str))?
+        })
+    }
 }
 
 #[derive(Debug, Args)]
@@ -300,10 +377,30 @@ mod tests {
         else {
             panic!("not verify");
         };
-        assert_eq!(parsed.build.pg.unwrap().number(), 17);
+        assert_eq!(parsed.build.server.pg.unwrap().number(), 17);
         assert_eq!(parsed.only.as_deref(), Some("walkthrough"));
         assert_eq!(parsed.seed, Some(42));
         assert_eq!(parsed.parts.unwrap(), ["a", "b"]);
+    }
+
+    #[test]
+    fn a_resumed_run_gets_the_selection_of_its_start() {
+        let verify = |line: &str| VerifyArguments::from_words(line.split_whitespace()).unwrap();
+        for line in [
+            "--full --release --pg=17 --parts=lints,pure --seed=3",
+            "--containers --image=a.tar --only=x",
+            "--packages --pg-config=/opt/pg_config",
+            "--packages=dist",
+        ] {
+            let selection = verify(&format!("{line} --jobs 2 --for 1h")).selection();
+            assert_eq!(selection.join(" "), line);
+            let resumed = verify("--resume --for 1h30m").with_selection(&selection).unwrap();
+            assert_eq!(resumed.selection(), selection);
+            assert_eq!(
+                (resumed.resume, resumed.duration),
+                (true, Some(Duration::from_secs(5400)))
+            );
+        }
     }
 
     #[test]
@@ -331,6 +428,9 @@ mod tests {
             "verify --pg 14",
             "verify --seed many",
             "verify --only",
+            "verify --for soon",
+            "verify --resume --failed",
+            "demo --pg 15 --pg-config x",
             "verify --quick --full",
             "verify --containers --full",
             "verify --image image.tar",

@@ -16,7 +16,7 @@ fn progress_is_drawn() -> bool {
 }
 
 /// There is one progress line, and it belongs to the main thread.
-fn in_background() -> bool {
+pub(crate) fn in_background() -> bool {
     std::thread::current().name() != Some("main")
 }
 

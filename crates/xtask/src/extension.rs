@@ -4,6 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -57,7 +58,7 @@ pub(crate) fn cargo(server: &Server, words: &[&str]) -> Command {
         .arg("--locked")
         .env("PGRX_PG_CONFIG_PATH", &server.pg_config);
     // Naming the default feature would make a different build than plain `cargo build`, and each would undo the other.
-    if server.major != Major::FULL {
+    if server.major != Major::OLDEST {
         command.args([
             "--no-default-features",
             "--features",
@@ -92,16 +93,27 @@ fn remove_cargo_variables(command: &mut Command) {
 
 /// Where the output of a part is kept.
 pub(crate) fn log(part: &str) -> Result<PathBuf> {
-    let directory = layout::target(Some("logs"));
-    fs::create_dir_all(&directory)?;
-    let path = directory.join(format!("{part}.log"));
+    let path = continued_log(part)?;
     let _ = fs::remove_file(&path);
     Ok(path)
+}
+
+/// Like [`log`], but earlier output stays.
+pub(crate) fn continued_log(part: &str) -> Result<PathBuf> {
+    let directory = layout::target(Some("logs"));
+    fs::create_dir_all(&directory)?;
+    Ok(directory.join(format!("{part}.log")))
 }
 
 /// Builds the library and the programs. Returns the library's path, which the next build for another version
 /// overwrites; the programs are in the same directory.
 pub(crate) fn build(server: &Server, profile: Profile) -> Result<PathBuf> {
+    build_with(server, profile, false)
+}
+
+/// Like [`build`]. With `runner`, the scenario runner is built too if it has the same profile: most of the time, the
+/// library's compiler leaves a core free for it.
+pub(crate) fn build_with(server: &Server, profile: Profile, runner: bool) -> Result<PathBuf> {
     let mut command = cargo(server, &["build", "--profile", profile.cargo_name(), "--lib"]);
     let programs = programs::list(&layout::repository())?;
     for program in &programs {
@@ -120,6 +132,10 @@ pub(crate) fn build(server: &Server, profile: Profile) -> Result<PathBuf> {
     if profile.has_injection_points() {
         command.args(INJECTION_POINTS);
     }
+    let runner = runner && profile == Profile::Test;
+    if runner {
+        command.args(["--bin", RUNNER]);
+    }
     let directory = profile.directory();
     compile(
         command,
@@ -129,15 +145,23 @@ pub(crate) fn build(server: &Server, profile: Profile) -> Result<PathBuf> {
         ),
         &format!("build-pg{}-{directory}", server.major),
     )?;
+    RUNNER_IS_BUILT.fetch_or(runner, Ordering::Relaxed);
     fs::write(built_for(profile), build_name(server, profile))?;
     Ok(library(profile))
 }
 
+const RUNNER: &str = "pg_ha_test";
+
+/// Whether this process has built the runner. Asking cargo again would wait for the builds in the background.
+static RUNNER_IS_BUILT: AtomicBool = AtomicBool::new(false);
+
 /// Builds the scenario runner. Returns its path.
 pub(crate) fn build_runner() -> Result<PathBuf> {
-    let command = plain_cargo(&["build", "--locked", "--workspace", "--bin", "pg_ha_test"]);
-    compile(command, "the scenarios", "build-scenarios")?;
-    Ok(layout::target(Some("debug/pg_ha_test")))
+    if !RUNNER_IS_BUILT.load(Ordering::Relaxed) {
+        let command = plain_cargo(&["build", "--locked", "--workspace", "--bin", RUNNER]);
+        compile(command, "the scenarios", "build-scenarios")?;
+    }
+    Ok(layout::target(Some("debug")).join(RUNNER))
 }
 
 fn library(profile: Profile) -> PathBuf {
@@ -218,7 +242,7 @@ pub(crate) fn install_into_system(arguments: &InstallArguments) -> Result<()> {
     let server = arguments.build.server.find()?;
     if arguments.build.server.pg_config.is_none() && server::on_host(server.major).is_none() {
         bail!(
-            "the system has no PostgreSQL {} in Debian's layout; name an installation with --pg-config",
+            "the system has no PostgreSQL {}; name an installation with --pg-config",
             server.major
         );
     }

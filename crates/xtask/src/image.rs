@@ -11,7 +11,7 @@ use crate::arguments::ImageArguments;
 use crate::console::Step;
 use crate::extension::{self, Kind, Profile};
 use crate::server::{self, Major};
-use crate::{layout, prerequisites, process, verify};
+use crate::{apt, layout, process, verify};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const SOURCES: &str = "packaging/container";
@@ -78,7 +78,7 @@ fn default_tag(major: Major) -> String {
 
 /// The build file with its script, and in `files` what is to be installed, in Debian's layout.
 fn fill_context(context: &Path, major: Major, library: &Path) -> Result<()> {
-    prerequisites::install(&["binutils"])?;
+    apt::install(&["binutils"])?;
     if context.exists() {
         fs::remove_dir_all(context)?;
     }
@@ -112,7 +112,7 @@ fn import_system(engine: Engine, major: Major) -> Result<String> {
     if process::succeeds(engine.command().args(["image", "inspect", &name])) {
         return Ok(name);
     }
-    prerequisites::install(&["debootstrap"])?;
+    apt::install(&["debootstrap"])?;
     let root = verify::debian::system(major)?;
     let step = Step::begin("importing the base image");
     let mut tar = Command::new("tar");
@@ -182,6 +182,6 @@ mod tests {
     #[test]
     fn the_compose_file_names_this_version() {
         let text = fs::read_to_string(layout::repository().join(SOURCES).join("compose.yaml")).unwrap();
-        assert!(text.contains(&default_tag(Major::FULL)));
+        assert!(text.contains(&default_tag(Major::OLDEST)));
     }
 }

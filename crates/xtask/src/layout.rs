@@ -6,6 +6,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context, Result};
 use testkit::cleanup::{self, Guard, Resource};
@@ -43,6 +44,20 @@ pub(crate) fn cache() -> Result<PathBuf> {
     Ok(path)
 }
 
+/// `cargo xtask clean`.
+pub(crate) fn remove_cache() -> Result<()> {
+    let path = testkit::cache_directory();
+    // PG_HA_CACHE may name a directory that has other files too.
+    anyhow::ensure!(
+        std::env::var_os("PG_HA_CACHE").is_none(),
+        "PG_HA_CACHE is set; remove {} yourself",
+        path.display()
+    );
+    crate::process::trimmed_output(Command::new("rm").args(["-rf", "--one-file-system"]).arg(&path))?;
+    say!("Removed {}. `cargo clean` removes the builds.", path.display());
+    Ok(())
+}
+
 /// A name for this checkout, so that two checkouts on one machine do not share staged copies.
 pub(crate) fn checkout_name() -> String {
     // FNV-1a: stable between runs and toolchains, which std's hasher does not promise.
@@ -72,7 +87,7 @@ pub(crate) struct RunDirectory {
 
 impl RunDirectory {
     pub(crate) fn create(purpose: &str, user: &ServerUser) -> Result<Self> {
-        remove_abandoned(purpose);
+        cleanup::remove_abandoned(&std::env::temp_dir(), &format!("pg_ha-{purpose}-"));
         // Keep the path short: a Unix socket's path is limited to about a hundred bytes.
         let path = std::env::temp_dir().join(format!("pg_ha-{purpose}-{}", std::process::id()));
         if path.exists() {
@@ -86,32 +101,9 @@ impl RunDirectory {
     }
 
     /// Leaves the directory behind on purpose.
-    pub(crate) fn keep(self) -> PathBuf {
+    pub(crate) fn keep(self) -> Result<PathBuf> {
+        fs::write(self.path.join(cleanup::KEEP), "")?;
         self.guard.disarm();
-        self.path
-    }
-}
-
-/// Removes the directories of runs that were killed before they could clean up. A demo's directory may be kept on
-/// purpose, and is managed through its state file.
-fn remove_abandoned(purpose: &str) {
-    let start = format!("pg_ha-{purpose}-");
-    let entries = fs::read_dir(std::env::temp_dir()).into_iter().flatten().flatten();
-    for directory in entries.map(|entry| entry.path()).filter(|_| purpose != "demo") {
-        let name = directory
-            .file_name()
-            .unwrap_or_default()
-            .to_string_lossy()
-            .into_owned();
-        let Some(Ok(owner)) = name.strip_prefix(&start).map(str::parse::<u32>) else {
-            continue;
-        };
-        if Path::new(&format!("/proc/{owner}")).exists() {
-            continue;
-        }
-        for data in fs::read_dir(&directory).into_iter().flatten().flatten() {
-            testkit::server::stop_immediately(&data.path());
-        }
-        cleanup::release(&Resource::Directory(directory), false);
+        Ok(self.path)
     }
 }

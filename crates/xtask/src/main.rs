@@ -12,6 +12,7 @@ macro_rules! say {
     }};
 }
 
+mod apt;
 mod arguments;
 mod bench;
 mod console;
@@ -27,6 +28,7 @@ mod package;
 mod prerequisites;
 mod process;
 mod programs;
+mod reaper;
 mod server;
 mod verify;
 mod writer;
@@ -42,8 +44,7 @@ fn main() -> ExitCode {
     let result = run();
     interrupt::yield_to_handler();
     match result {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
+        Ok(code) => code,
         Err(error) => {
             eprintln!("{} {error}", console::red("error:"));
             for cause in error.chain().skip(1) {
@@ -54,26 +55,35 @@ fn main() -> ExitCode {
     }
 }
 
-/// True when the command did what it was asked and nothing it checked had failed.
-fn run() -> Result<bool> {
+fn run() -> Result<ExitCode> {
+    let status = |succeeded| {
+        if succeeded {
+            ExitCode::SUCCESS
+        } else {
+            ExitCode::FAILURE
+        }
+    };
     let command = match Command::try_parse() {
         Ok(command) => command,
         Err(error) if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
             say!("{error}");
-            return Ok(true);
+            return Ok(ExitCode::SUCCESS);
         }
         Err(error) => {
             error.print()?;
-            return Ok(!error.use_stderr());
+            return Ok(status(!error.use_stderr()));
         }
     };
+    if let Some(code) = reaper::run_as_child()? {
+        return Ok(code);
+    }
     interrupt::install_handler()?;
     match command {
-        Command::Verify(arguments) => return Ok(verify::run(&arguments)),
-        Command::Pure => return Ok(verify::pure_alone()),
-        Command::Rules => return Ok(verify::rules_alone()),
-        Command::Regress(arguments) => return Ok(verify::regress_alone(arguments)),
-        Command::Docs(build) => return docs::generate(build),
+        Command::Verify(arguments) => return verify::run(&arguments),
+        Command::Pure => return verify::pure_alone(),
+        Command::Rules => return verify::rules_alone(),
+        Command::Regress(arguments) => return verify::regress_alone(arguments),
+        Command::Docs(build) => return docs::generate(&build).map(status),
         Command::Site => say!(
             "Built {}\nIts search needs a web server: python3 -m http.server --bind 127.0.0.1 --directory target/site",
             docs::site::build()?.display()
@@ -81,19 +91,21 @@ fn run() -> Result<bool> {
         Command::Demo(arguments) => demo::run(&arguments)?,
         Command::BenchPeers(arguments) => bench::run(&arguments)?,
         Command::Stage(build) => {
-            let server = server::prepare(server::chosen(build.pg))?;
-            let prefix = extension::stage(&server, build.profile())?;
+            let prefix = extension::stage(&build.server.prepare()?, build.profile())?;
             say!("{}", prefix.root.display());
         }
         Command::Build(arguments) => drop(extension::build(&arguments.server.find()?, arguments.profile())?),
         Command::Install(arguments) => extension::install_into_system(&arguments)?,
         Command::Package(arguments) => package::run(&arguments)?,
         Command::Image(arguments) => image::run(&arguments)?,
-        Command::OldRelease { version, pg } => {
-            let server = server::prepare(server::chosen(pg))?;
-            say!("{}", verify::release::files(&server, &version)?.display());
+        Command::OldRelease { version, server } => {
+            say!(
+                "{}",
+                verify::release::files(&server.prepare()?, &version)?.display()
+            );
         }
         Command::Prerequisites { pg } => prerequisites::ensure(server::chosen(pg))?,
+        Command::Clean => layout::remove_cache()?,
     }
-    Ok(true)
+    Ok(ExitCode::SUCCESS)
 }

@@ -15,6 +15,28 @@ use testkit::cleanup::{self, Resource};
 use testkit::command::describe;
 pub(crate) use testkit::command::{succeeds, tail, trimmed_output};
 
+pub(crate) fn is_root() -> bool {
+    nix::unistd::geteuid().is_root()
+}
+
+/// The same command, but with only the processor time that others leave over.
+pub(crate) fn with_low_priority(command: &Command) -> Command {
+    let mut nice = Command::new("nice");
+    nice.args(["-n", "19"])
+        .arg(command.get_program())
+        .args(command.get_args());
+    for (name, value) in command.get_envs() {
+        match value {
+            Some(value) => nice.env(name, value),
+            None => nice.env_remove(name),
+        };
+    }
+    if let Some(directory) = command.get_current_dir() {
+        nice.current_dir(directory);
+    }
+    nice
+}
+
 /// Runs to the end with both outputs in `log`, each line also shown to `on_line`. The program gets a process
 /// group of its own, which is ended if we are interrupted or `limit` passes. True if it succeeded.
 pub(crate) fn logged(

@@ -14,10 +14,10 @@ use super::figures::{HEADER, Row, Samples};
 use super::mesh::LIMIT;
 use super::report::{self, Page, Section};
 use super::{DATABASE, Site, cpu};
+use crate::apt;
 use crate::console::Step;
 use crate::group::{Group, MemberLocation};
 use crate::instance::{Instance, free_port};
-use crate::prerequisites;
 
 const SCALE: usize = 50;
 /// The peer first.
@@ -29,7 +29,7 @@ struct Bench<'a> {
 }
 
 pub(super) fn run(site: &Site<'_>) -> Result<Section> {
-    prerequisites::install(&["pgbackrest"])?;
+    apt::install(&["pgbackrest"])?;
     let location = MemberLocation {
         user: site.user.clone(),
         address: None,

@@ -15,9 +15,9 @@ use super::kind::Kind;
 use super::report::{self, Page, Section, median};
 use super::session::Session;
 use super::{DATABASE, LIMIT, Site};
+use crate::apt;
 use crate::console::Step;
 use crate::instance::Instance;
-use crate::prerequisites;
 use crate::process;
 
 const STATEMENTS: usize = 50;
@@ -181,7 +181,7 @@ fn grow(site: &Site<'_>, plain: &Instance, [first, second, third]: [&Instance; 3
 
 pub(super) fn run(site: &Site<'_>) -> Result<Section> {
     if !application::is_available() {
-        prerequisites::install(&[application::PACKAGE])?;
+        apt::install(&[application::PACKAGE])?;
     }
     let mut step = Step::begin("a cluster of three groups beside a plain server");
     let wagtail = Application::wagtail(&site.directory.join("site"))?;

@@ -38,11 +38,11 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
+use crate::apt;
 use crate::arguments::BenchArguments;
 use crate::extension::{self, Profile};
 use crate::layout::RunDirectory;
 use crate::process::ServerUser;
-use crate::{prerequisites, server};
 use kind::Kind;
 use report::{Report, Section};
 use site::Site;
@@ -103,7 +103,7 @@ pub(crate) fn run(arguments: &BenchArguments) -> Result<()> {
     let of_replication = parts
         .iter()
         .any(|part| replication::names().any(|name| name == *part));
-    let server = server::prepare(server::chosen(arguments.build.pg))?;
+    let server = arguments.build.server.prepare()?;
     let kinds = if of_replication {
         kind::chosen(arguments.only.as_deref(), server.major.number())?
     } else {
@@ -111,7 +111,7 @@ pub(crate) fn run(arguments: &BenchArguments) -> Result<()> {
     };
     // Before the server is copied. Without it only the measurements that need it fail.
     if (kinds.contains(&Kind::Pglogical) || parts.contains(&multi_master::COPY_MANY))
-        && let Err(error) = prerequisites::install(&[format!("postgresql-{}-pglogical", server.major)])
+        && let Err(error) = apt::install(&[format!("postgresql-{}-pglogical", server.major)])
     {
         say!("{error:#}");
     }

@@ -15,7 +15,7 @@ use super::figures::{Row, section};
 use super::managed::{Cluster, Manager, PASSWORD, ROUTER_OFFSET, dsn};
 use super::report::{Page, Section};
 use super::{DATABASE, LIMIT, Site};
-use crate::prerequisites;
+use crate::apt;
 
 const CLIENTS: usize = 8;
 
@@ -134,7 +134,7 @@ fn measure(site: &Site<'_>, manager: Manager) -> Result<[f64; 4]> {
 }
 
 pub(super) fn sysbench(site: &Site<'_>) -> Result<Section> {
-    prerequisites::install(&[&PATRONI_PACKAGES[..], &["haproxy", "pgbouncer", "sysbench"]].concat())?;
+    apt::install(&[&PATRONI_PACKAGES[..], &["haproxy", "pgbouncer", "sysbench"]].concat())?;
     let figures = site.alternate([Manager::UnshardedPatroni, Manager::Unsharded], |manager, _| {
         measure(site, manager)
     })?;

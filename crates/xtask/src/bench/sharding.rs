@@ -15,8 +15,8 @@ use super::figures::{HEADER, Row, figure};
 use super::managed::{Cluster, Manager, Member};
 use super::report::{Page, Section, median, strings};
 use super::site::Site;
+use crate::apt;
 use crate::console::Step;
-use crate::prerequisites;
 use crate::writer::{self, Writer};
 
 const SCALE: &str = "4";
@@ -162,7 +162,7 @@ fn failover(site: &Site<'_>, cluster: &Cluster<'_>, freezes: bool) -> Result<(f6
 
 pub(super) fn against_patroni(site: &Site<'_>) -> Result<Section> {
     require_citus(site)?;
-    prerequisites::install(&PATRONI_PACKAGES)?;
+    apt::install(&PATRONI_PACKAGES)?;
     let mut version = String::new();
     let [cpu, errors, switch, kill, freeze] =
         site.alternate([Manager::Patroni, Manager::PgHa], |manager, round| {

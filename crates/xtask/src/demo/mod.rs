@@ -14,11 +14,11 @@ use anyhow::{Error, Result, bail};
 
 use crate::arguments::{DemoAction, DemoArguments};
 use crate::console::{self, bold, dim, green};
+use crate::extension;
 use crate::instance::Instance;
 use crate::layout::{self, RunDirectory};
 use crate::process::ServerUser;
 use crate::server::Prefix;
-use crate::{extension, server};
 use cluster::{Cluster, DATABASE};
 
 pub(crate) fn run(arguments: &DemoArguments) -> Result<()> {
@@ -35,7 +35,7 @@ pub(crate) fn run(arguments: &DemoArguments) -> Result<()> {
         "{}",
         bold("pg_ha: multi-master replication and automatic failover for PostgreSQL")
     );
-    let server = server::prepare(server::chosen(arguments.build.pg))?;
+    let server = arguments.build.server.prepare()?;
     let user = ServerUser::find()?;
     let library = extension::build(&server, arguments.profile())?;
     let directory = RunDirectory::create("demo", &user)?;
@@ -70,7 +70,7 @@ pub(crate) fn run(arguments: &DemoArguments) -> Result<()> {
         for member in group.members {
             member.detach();
         }
-        let kept = directory.keep();
+        let kept = directory.keep()?;
         say!(
             "\nThe servers stay, in {}. `cargo demo down` removes them.",
             kept.display()

@@ -13,7 +13,7 @@ use anyhow::{Context, Result};
 use crate::instance::Instance;
 use crate::layout::{self, RunDirectory};
 use crate::process::ServerUser;
-use crate::server::{self, Prefix};
+use crate::server::Prefix;
 use crate::{arguments::BuildArguments, extension};
 
 pub(crate) use markdown::check as check_pages;
@@ -22,8 +22,8 @@ const SETTINGS_REFERENCE: &str = "docs/reference/settings.md";
 const DATABASE: &str = "postgres";
 
 /// `cargo xtask docs`: writes the SQL reference. Returns whether the handwritten settings reference is correct.
-pub(crate) fn generate(build: BuildArguments) -> Result<bool> {
-    let server = server::prepare(server::chosen(build.pg))?;
+pub(crate) fn generate(build: &BuildArguments) -> Result<bool> {
+    let server = build.server.prepare()?;
     let library = extension::build(&server, build.profile())?;
     let directory = RunDirectory::create("docs", &ServerUser::find()?)?;
     let prefix = extension::private_copy(&server, &library, &directory.path.join("server"))?;

@@ -4,11 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 use serde_json::{Value, json};
 
-use crate::{layout, prerequisites, process};
+use crate::{apt, layout, process};
 
 const CONTENTS: &str = "docs/index.md";
 
@@ -25,25 +25,48 @@ const OTHER_FILES: &[&str] = &[
 /// A subject, with the title and the path of each of its pages.
 type Section = (String, Vec<(String, String)>);
 
-/// Builds the site, and returns its first page. Fails for a page that the table of contents lacks.
-pub(crate) fn build() -> Result<PathBuf> {
-    prerequisites::install(&["mkdocs", "mkdocs-material"])?;
-    let (repository, work) = (layout::repository(), layout::target(Some("site-source")));
-    if work.exists() {
-        fs::remove_dir_all(&work)?;
-    }
-    let mut files = Vec::new();
-    for path in OTHER_FILES.iter().chain(&["docs"]) {
-        copy(&repository, Path::new(path), &work.join("pages"), &mut files)?;
-    }
+pub(crate) const PACKAGES: &[&str] = &["mkdocs", "mkdocs-material"];
+
+/// The pages that the table of contents lacks, each as a sentence.
+pub(crate) fn unlisted_pages(repository: &Path) -> Result<Vec<String>> {
     let sections = sections(&fs::read_to_string(repository.join(CONTENTS))?);
     let is_listed = |page: &str| {
         let mut listed = sections.iter().flat_map(|(_, pages)| pages);
         page == "README.md" || page == CONTENTS || listed.any(|(_, path)| path == page)
     };
+    let mut files = files(repository)?;
     files.retain(|file| file.ends_with(".md") && !is_listed(file));
-    ensure!(files.is_empty(), "{CONTENTS} does not list {}", files.join(", "));
+    Ok(files
+        .iter()
+        .map(|file| format!("{CONTENTS}: does not list {file}"))
+        .collect())
+}
 
+/// The files of the site, relative to the repository.
+fn files(repository: &Path) -> Result<Vec<String>> {
+    let mut find = Command::new("find");
+    find.args(OTHER_FILES)
+        .args(["docs", "-type", "f"])
+        .current_dir(repository);
+    Ok(process::trimmed_output(&mut find)?
+        .lines()
+        .map(str::to_owned)
+        .collect())
+}
+
+/// Builds the site, and returns its first page.
+pub(crate) fn build() -> Result<PathBuf> {
+    apt::install(PACKAGES)?;
+    let (repository, work) = (layout::repository(), layout::target(Some("site-source")));
+    if work.exists() {
+        fs::remove_dir_all(&work)?;
+    }
+    for file in files(&repository)? {
+        let to = work.join("pages").join(&file);
+        fs::create_dir_all(to.parent().context("a file needs a directory")?)?;
+        fs::copy(repository.join(&file), to).with_context(|| format!("could not copy {file}"))?;
+    }
+    let sections = sections(&fs::read_to_string(repository.join(CONTENTS))?);
     let site = layout::target(Some("site"));
     // JSON is YAML too.
     let configuration = work.join("mkdocs.yml");
@@ -78,20 +101,6 @@ fn settings(sections: &[Section], site: &Path) -> Value {
         "theme": { "name": "material", "font": false, "features": ["search.highlight"] },
         "markdown_extensions": ["tables", "pymdownx.superfences", "pymdownx.highlight", { "toc": { "permalink": true } }],
     })
-}
-
-/// Copies a file or a directory, and adds the paths of the files to `copied`.
-fn copy(from: &Path, path: &Path, to: &Path, copied: &mut Vec<String>) -> Result<()> {
-    if from.join(path).is_dir() {
-        for entry in fs::read_dir(from.join(path))? {
-            copy(from, &path.join(entry?.file_name()), to, copied)?;
-        }
-        return Ok(());
-    }
-    fs::create_dir_all(to.join(path).parent().unwrap_or(to))?;
-    fs::copy(from.join(path), to.join(path)).with_context(|| format!("could not copy {}", path.display()))?;
-    copied.push(path.display().to_string());
-    Ok(())
 }
 
 /// Reads the links in the tables of the contents. A row's subject is its first cell, or the heading above if that cell is

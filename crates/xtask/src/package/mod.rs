@@ -7,15 +7,16 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use crate::arguments::PackageArguments;
 use crate::console::Step;
 use crate::extension::{self, Kind, Profile};
 use crate::server::{self, Server};
-use crate::{layout, prerequisites, process};
+use crate::{apt, layout, process};
 
-const VERSION: &str = env!("CARGO_PKG_VERSION");
+pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
+const MOST_CODE_BYTES: u64 = 16_000_000;
 const TOOLS: &[&str] = &["dpkg-dev", "binutils"];
 
 pub(crate) fn run(arguments: &PackageArguments) -> Result<()> {
@@ -41,7 +42,10 @@ pub(crate) fn write(
     revision: u32,
     directory: &Path,
 ) -> Result<Vec<PathBuf>> {
-    prerequisites::install(TOOLS)?;
+    apt::install(TOOLS)?;
+    if profile == Profile::Release {
+        check_code_size(library)?;
+    }
     let step = Step::begin("packaging");
     let work = layout::target(Some("package"));
     if work.exists() {
@@ -93,6 +97,27 @@ pub(crate) fn write(
     }
     step.done("");
     Ok(written)
+}
+
+/// Every server process maps the library's machine code. Much growth usually means that a generic function calls the
+/// server: see `src/pg/mod.rs`.
+fn check_code_size(library: &Path) -> Result<()> {
+    let sections = process::trimmed_output(Command::new("size").args(["-A", "-d"]).arg(library))?;
+    let bytes =
+        text_size(&sections).with_context(|| format!("{} has no section .text", library.display()))?;
+    ensure!(
+        bytes <= MOST_CODE_BYTES,
+        "{} has {bytes} bytes of machine code, and may have {MOST_CODE_BYTES}; `nm --size-sort -C` shows the largest functions",
+        library.display()
+    );
+    say!("The library has {:.1} MB of machine code.", bytes as f64 / 1e6);
+    Ok(())
+}
+
+/// From the output of `size -A`.
+fn text_size(sections: &str) -> Option<u64> {
+    let line = sections.lines().find_map(|line| line.strip_prefix(".text "))?;
+    line.split_whitespace().next()?.parse().ok()
 }
 
 /// The contents of the archive, from which the Debian packages take their files too.
@@ -191,6 +216,13 @@ fn normalize_modes(root: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reads_the_size_of_the_code() {
+        let sections = "section   size   addr\n.rodata   1200   64\n.text   9400000   4096\nTotal   9401200";
+        assert_eq!(text_size(sections), Some(9_400_000));
+        assert_eq!(text_size("section size addr"), None);
+    }
 
     #[test]
     fn meta_json_describes_this_version() {

@@ -1,8 +1,6 @@
-//! Sources of PostgreSQL versions: the host's packages, another Debian release's packages with their own C library, or
-//! conda-forge. Each source yields server files that can be copied to a private prefix and run there, and a
-//! `pg_config` to build against.
+//! Sources of PostgreSQL versions: the host's installations, another Debian release's packages, or conda-forge. Each
+//! source yields a `pg_config` to build against, and server files that can be copied to a private prefix and run there.
 
-mod conda;
 mod release;
 
 use std::fmt;
@@ -10,31 +8,33 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::str::FromStr;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
+use testkit::installation::{Files, Installation};
 
-use crate::{layout, prerequisites, process};
-pub(crate) use release::mirror;
+use crate::{apt, layout, prerequisites, process};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Major(u16);
 
 impl Major {
-    /// The one that everything is tested on, and the one to install where there is none.
-    pub(crate) const FULL: Self = Self(15);
-    /// The newer version that every default run tests too, with packages of a stable Debian release.
-    pub(crate) const SECOND: Self = Self(17);
+    /// The default feature of the root manifest, and the default of the image.
+    pub(crate) const OLDEST: Self = Self(15);
+    pub(crate) const NEWEST: Self = Self(18);
 
     pub(crate) fn all() -> impl DoubleEndedIterator<Item = Self> {
-        (15..=18).map(Self)
+        (Self::OLDEST.0..=Self::NEWEST.0).map(Self)
     }
 
     pub(crate) fn number(self) -> u16 {
         self.0
     }
 
-    /// Whether it comes from an archive that moves or is not a distribution's: then its absence is no failure.
-    pub(crate) fn optional(self) -> bool {
-        self != Self::FULL && self != Self::SECOND
+    /// The second version of a run on this one: the newest, which new users install, or else the oldest.
+    pub(crate) fn partner(self) -> Self {
+        match self {
+            Self::NEWEST => Self::OLDEST,
+            _ => Self::NEWEST,
+        }
     }
 }
 
@@ -54,88 +54,109 @@ impl FromStr for Major {
     }
 }
 
-/// A version of the server that is ready to be built against and copied.
+/// A version of the server that is ready to be built against.
 #[derive(Debug, Clone)]
 pub(crate) struct Server {
     pub(crate) major: Major,
     pub(crate) version: String,
+    /// Where it comes from, for people.
     pub(crate) origin: String,
     pub(crate) pg_config: PathBuf,
-    /// (what, where to under a prefix)
-    trees: Vec<(PathBuf, PathBuf)>,
+    installation: Installation,
 }
 
 impl Server {
-    fn new(major: Major, origin: &str, pg_config: PathBuf, trees: Vec<(PathBuf, PathBuf)>) -> Result<Self> {
-        let version = process::trimmed_output(Command::new(&pg_config).arg("--version"))?;
-        let version = version.split_whitespace().nth(1).unwrap_or("?").to_owned();
+    /// Whether it is from the host's Debian packages, for which other packages have tools and extensions.
+    pub(crate) fn is_packaged(&self) -> bool {
+        self.installation.bin == debian_programs(Path::new("/"), self.major)
+    }
+
+    /// The same if it can also be run.
+    fn runnable(self, origin: &str) -> Result<Self> {
+        let postgres = self.installation.bin.join("postgres");
+        ensure!(
+            postgres.exists(),
+            "{} is missing; install the server",
+            postgres.display()
+        );
         Ok(Self {
-            major,
-            version,
             origin: origin.to_owned(),
-            pg_config,
-            trees,
+            ..self
         })
     }
 }
 
-/// The version asked for, else the newest on the host that can be built against, else the one to install.
+fn debian_programs(root: &Path, major: Major) -> PathBuf {
+    root.join(format!("usr/lib/postgresql/{major}/bin"))
+}
+
+/// The version asked for. Otherwise the newest that the host has, or else the newest that its archive offers.
 pub(crate) fn chosen(requested: Option<Major>) -> Major {
-    requested.or_else(newest_on_host).unwrap_or(Major::FULL)
+    let newest = |is_there: &dyn Fn(Major) -> bool| Major::all().rev().find(|major| is_there(*major));
+    requested
+        .or_else(|| newest(&|major| debian_programs(Path::new("/"), major).join("postgres").exists()))
+        .or_else(|| newest(&|major| on_host(major).is_some()))
+        .or_else(|| newest(&|major| apt::offers(&format!("postgresql-{major}"))))
+        .unwrap_or(Major::NEWEST)
 }
 
-pub(crate) fn newest_on_host() -> Option<Major> {
-    Major::all().rev().find(|major| on_host(*major).is_some())
-}
-
-/// The host's packages in Debian's layout, with headers to build against.
+/// The host's server of this version, if it has the headers too: Debian's, Red Hat's, or the one in the path.
 pub(crate) fn on_host(major: Major) -> Option<Server> {
-    debian_layout(Path::new("/"), major, "host packages").ok()
+    let candidates = [
+        debian_programs(Path::new("/"), major).join("pg_config"),
+        format!("/usr/pgsql-{major}/bin/pg_config").into(),
+        "pg_config".into(),
+    ];
+    candidates.iter().find_map(|pg_config| {
+        let server = of_pg_config(pg_config)
+            .ok()
+            .filter(|server| server.major == major)?;
+        let origin = match server.is_packaged() {
+            true => "host packages".to_owned(),
+            false => server.origin.clone(),
+        };
+        server.runnable(&origin).ok()
+    })
 }
 
-/// The installation that a `pg_config`, given by path or by name, belongs to. It can be built against, but not copied.
+/// The installation that a `pg_config`, given by path or by name, belongs to.
 pub(crate) fn of_pg_config(pg_config: &Path) -> Result<Server> {
     let ask = |option: &str| process::trimmed_output(Command::new(pg_config).arg(option));
-    let version = ask("--version")?;
-    let number = version
+    let answer = ask("--version")?;
+    let version = answer.split_whitespace().nth(1).unwrap_or_default();
+    let major = version
         .split(|c: char| !c.is_ascii_digit())
-        .find(|digits| !digits.is_empty());
-    let major = number.and_then(|number| number.parse().ok());
-    let major = major.with_context(|| format!("pg_ha supports PostgreSQL 15 to 18, not {version}"))?;
+        .next()
+        .and_then(|digits| digits.parse().ok());
+    let major = major.with_context(|| format!("pg_ha supports PostgreSQL 15 to 18, not {answer}"))?;
     let headers = PathBuf::from(ask("--includedir-server")?).join("postgres.h");
-    if !headers.exists() {
-        bail!(
-            "{} is missing; install the server's development package",
-            headers.display()
-        );
-    }
+    ensure!(
+        headers.exists(),
+        "{} is missing; install the server's development package",
+        headers.display()
+    );
+    let installation = Installation::of(pg_config)?;
     // pgrx needs a path that does not depend on the directory.
     let path = match pg_config.components().count() {
-        1 => PathBuf::from(ask("--bindir")?).join("pg_config"),
+        1 => installation.bin.join("pg_config"),
         _ => std::path::absolute(pg_config)?,
     };
-    Server::new(major, &path.display().to_string(), path.clone(), Vec::new())
+    Ok(Server {
+        major,
+        version: version.to_owned(),
+        origin: path.display().to_string(),
+        pg_config: path,
+        installation,
+    })
 }
 
-fn debian_layout(root: &Path, major: Major, origin: &str) -> Result<Server> {
-    let lib = PathBuf::from(format!("lib/postgresql/{major}"));
-    let share = PathBuf::from(format!("share/postgresql/{major}"));
-    let pg_config = root.join("usr").join(&lib).join("bin/pg_config");
-    let headers = root.join(format!("usr/include/postgresql/{major}/server/postgres.h"));
-    for needed in [
-        &pg_config,
-        &headers,
-        &root.join("usr").join(&lib).join("bin/postgres"),
-    ] {
-        if !needed.exists() {
-            bail!("{} is missing", needed.display());
-        }
-    }
-    let trees = vec![
-        (root.join("usr").join(&lib), lib.clone()),
-        (root.join("usr").join(&share), share.clone()),
-    ];
-    Server::new(major, origin, pg_config, trees)
+/// Makes the installation of a `pg_config` ready to be built against and run.
+pub(crate) fn prepare_given(pg_config: &Path) -> Result<Server> {
+    let server = of_pg_config(pg_config)?;
+    let origin = server.origin.clone();
+    let server = server.runnable(&origin)?;
+    prerequisites::ensure_for_given_server()?;
+    Ok(server)
 }
 
 /// Makes a version ready, installing or fetching what is missing.
@@ -144,11 +165,18 @@ pub(crate) fn prepare(major: Major) -> Result<Server> {
     if let Some(server) = on_host(major) {
         return Ok(server);
     }
-    match release::codename(major) {
-        Some(codename) => release::prepare(major, codename),
-        None => conda::prepare(major),
+    let from_conda_forge = || {
+        let root = prerequisites::from_conda_forge(&format!("postgresql={major}"))?;
+        of_pg_config(&root.join("bin/pg_config"))?.runnable("conda-forge")
+    };
+    match release::codename(major).filter(|_| apt::is_available()) {
+        Some(codename) => release::prepare(major, codename)
+            .or_else(|first| from_conda_forge().with_context(|| format!("{first:#}"))),
+        None => from_conda_forge(),
     }
-    .with_context(|| format!("PostgreSQL {major} is not on this machine and could not be fetched"))
+    .with_context(|| {
+        format!("PostgreSQL {major} with its headers is not on this machine, and could not be fetched; --pg-config names an installation")
+    })
 }
 
 /// A copy of a server's files that belongs to us.
@@ -160,14 +188,6 @@ pub(crate) struct Prefix {
 }
 
 impl Prefix {
-    pub(crate) fn new(root: &Path, major: Major) -> Self {
-        Self {
-            root: root.to_owned(),
-            bin: root.join(format!("lib/postgresql/{major}/bin")),
-            major,
-        }
-    }
-
     pub(crate) fn program(&self, name: &str) -> PathBuf {
         self.bin.join(name)
     }
@@ -175,38 +195,26 @@ impl Prefix {
 
 /// Copies a server's files under `root`, unless a copy of the same files is there already.
 pub(crate) fn copy_to(server: &Server, root: &Path) -> Result<Prefix> {
-    let prefix = Prefix::new(root, server.major);
     let stamp = root.join("copied-from");
     let source = format!(
         "{} {} {}\n",
         server.pg_config.display(),
         server.version,
-        modified(&server.pg_config)
+        modified(&server.installation.modules)
     );
-    if std::fs::read_to_string(&stamp).is_ok_and(|found| found == source) {
-        return Ok(prefix);
+    if !std::fs::read_to_string(&stamp).is_ok_and(|found| found == source) {
+        if root.exists() {
+            std::fs::remove_dir_all(root)?;
+        }
+        layout::make_readable(root)?;
+        server.installation.copy_to(root, Files::Copied)?;
+        std::fs::write(&stamp, source)?;
     }
-    if root.exists() {
-        std::fs::remove_dir_all(root)?;
-    }
-    layout::make_readable(root)?;
-    if server.origin == conda::ORIGIN {
-        conda::install_below(server, root)?;
-    }
-    for (from, to) in &server.trees {
-        let to = root.join(to);
-        layout::make_readable(&to)?;
-        process::trimmed_output(
-            Command::new("cp")
-                .args(["-a", "--reflink=auto"])
-                .arg(from.join("."))
-                .arg(&to),
-        )?;
-    }
-    // Only just-in-time compilation of built-in functions reads it, and it is most of the copy.
-    let _ = std::fs::remove_dir_all(root.join(format!("lib/postgresql/{}/lib/bitcode", server.major)));
-    std::fs::write(&stamp, source)?;
-    Ok(prefix)
+    Ok(Prefix {
+        root: root.to_owned(),
+        bin: server.installation.under(root).bin,
+        major: server.major,
+    })
 }
 
 fn modified(path: &Path) -> u64 {

@@ -1,6 +1,6 @@
 //! A server from another Debian release than the host's, without a chroot: that release's packages are fetched
 //! with apt under a private root (signatures checked with the host's archive keys), unpacked, and their programs
-//! patched to use the C library and the other libraries that were unpacked with them. They then run on the host
+//! patched to use the libraries that were unpacked with them. They then run on the host
 //! like any program, see the same network and files, and need neither root nor mounts.
 
 use std::fs;
@@ -12,9 +12,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use testkit::cleanup::{self, Resource};
 
-use super::{Major, Server, debian_layout};
+use super::{Major, Server, debian_programs, of_pg_config};
 use crate::console::Step;
-use crate::{layout, prerequisites, process};
+use crate::{apt, layout, prerequisites, process};
 
 /// The Debian release whose archive has this version.
 pub(super) fn codename(major: Major) -> Option<&'static str> {
@@ -32,10 +32,11 @@ const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 pub(super) fn prepare(major: Major, codename: &str) -> Result<Server> {
     let origin = format!("Debian {codename} packages");
     let root = layout::cache()?.join(format!("servers/{major}-{codename}"));
-    if let Ok(server) = debian_layout(&root, major, &origin) {
+    let unpacked = || of_pg_config(&debian_programs(&root, major).join("pg_config"))?.runnable(&origin);
+    if let Ok(server) = unpacked() {
         return Ok(server);
     }
-    prerequisites::install(prerequisites::OTHER_RELEASE)?;
+    apt::install(prerequisites::OTHER_RELEASE)?;
     let mut step = Step::begin(&format!("fetching PostgreSQL {major} ({origin})"));
     layout::make_readable(&layout::cache()?.join("servers"))?;
     // Built under a temporary name and renamed, so that an interrupted run leaves nothing that looks finished.
@@ -57,11 +58,11 @@ pub(super) fn prepare(major: Major, codename: &str) -> Result<Server> {
     step.progress("setting the library paths of the programs");
     adopt_libraries(&tree, &root, major)?;
     let _ = fs::remove_dir_all(&root);
-    if fs::rename(&tree, &root).is_err() && debian_layout(&root, major, &origin).is_err() {
+    if fs::rename(&tree, &root).is_err() && unpacked().is_err() {
         bail!("cannot move the unpacked packages to {}", root.display());
     }
     drop(guard);
-    let server = debian_layout(&root, major, &origin)?;
+    let server = unpacked()?;
     step.done(&server.version);
     Ok(server)
 }
@@ -76,7 +77,7 @@ fn fetch(major: Major, codename: &str, partial: &Path, log: &Path, step: &mut St
     let sources = partial.join("apt/sources.list");
     fs::write(
         &sources,
-        format!("deb [signed-by={KEYRING}] {} {codename} main\n", mirror()?),
+        format!("deb [signed-by={KEYRING}] {} {codename} main\n", apt::mirror()?),
     )?;
     let apt = |words: &[&str]| {
         let mut command = Command::new("apt-get");
@@ -96,7 +97,7 @@ fn fetch(major: Major, codename: &str, partial: &Path, log: &Path, step: &mut St
         ] {
             command.arg("-o").arg(format!("{option}={}", value.display()));
         }
-        if nix::unistd::geteuid().is_root() {
+        if process::is_root() {
             // Its sandbox user cannot write to our directories.
             command.args(["-o", "APT::Sandbox::User=root"]);
         }
@@ -134,62 +135,73 @@ fn fetch(major: Major, codename: &str, partial: &Path, log: &Path, step: &mut St
     let mut packages: Vec<PathBuf> = fs::read_dir(&archives)?
         .filter_map(|entry| entry.ok().map(|entry| entry.path()))
         .filter(|path| path.extension().is_some_and(|extension| extension == "deb"))
-        .filter(|path| {
-            let name = path
-                .file_name()
-                .unwrap_or_default()
-                .to_string_lossy()
-                .into_owned();
-            !useless.iter().any(|start| name.starts_with(start))
-        })
+        .filter(|path| !useless.iter().any(|start| file_name(path).starts_with(start)))
         .collect();
+    if !has_newer_libc(&packages)? {
+        packages.retain(|path| {
+            !SYSTEM_LIBRARIES
+                .iter()
+                .any(|start| file_name(path).starts_with(start))
+        });
+    }
     packages.sort();
     Ok(packages)
 }
 
-/// The Debian mirror that the host itself uses, so that its proxies and local mirrors are respected.
-pub(crate) fn mirror() -> Result<String> {
-    if let Ok(chosen) = std::env::var("PG_HA_DEBIAN_MIRROR") {
-        return Ok(chosen);
-    }
-    let targets = process::trimmed_output(Command::new("apt-get").args([
-        "indextargets",
-        "--format",
-        "$(ORIGIN) $(LABEL) $(REPO_URI)",
-        "Created-By: Packages",
-    ]))?;
-    targets
-        .lines()
-        .find_map(|line| line.strip_prefix("Debian Debian "))
-        .map(str::to_owned)
-        .context("apt knows no Debian mirror on this machine; name one in PG_HA_DEBIAN_MIRROR")
+/// The C library and the compilers' run-time libraries. Each serves the programs that were built for an older one.
+const SYSTEM_LIBRARIES: [&str; 3] = ["libc6_", "libgcc-s1_", "libstdc++6_"];
+
+fn file_name(path: &Path) -> String {
+    path.file_name()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .into_owned()
 }
 
-/// Points every program at its own release's dynamic loader and libraries. DT_RPATH, not DT_RUNPATH: it also
-/// holds for what the libraries and the modules that the server loads depend on.
+/// Whether these packages have a newer C library than the host. The server needs the newer of the two, because the
+/// extension is built against the host's.
+fn has_newer_libc(packages: &[PathBuf]) -> Result<bool> {
+    let mut names = packages.iter().map(|package| file_name(package));
+    let theirs = names.find_map(|name| Some(name.strip_prefix("libc6_")?.split('-').next()?.to_owned()));
+    let ours = process::trimmed_output(Command::new("getconf").arg("GNU_LIBC_VERSION"))?;
+    let mut compare = Command::new("dpkg");
+    compare
+        .arg("--compare-versions")
+        .arg(theirs.context("apt has fetched no C library")?);
+    Ok(process::succeeds(
+        compare.args(["gt", ours.trim_start_matches("glibc ")]),
+    ))
+}
+
+/// Points every program at its own release's libraries, and at its dynamic loader if that was unpacked too. DT_RPATH,
+/// not DT_RUNPATH: it also holds for what the libraries and the modules that the server loads depend on.
 fn adopt_libraries(tree: &Path, final_root: &Path, major: Major) -> Result<()> {
-    let machine = std::env::consts::ARCH;
-    let loader = fs::read_dir(tree.join(format!("usr/lib/{machine}-linux-gnu")))?
-        .filter_map(|entry| {
-            entry
-                .ok()
-                .map(|entry| entry.file_name().to_string_lossy().into_owned())
-        })
-        .find(|name| name.starts_with("ld-linux"))
-        .context("the unpacked C library has no dynamic loader")?;
-    let libraries = final_root.join(format!("usr/lib/{machine}-linux-gnu"));
-    let bin = tree.join(format!("usr/lib/postgresql/{major}/bin"));
-    for entry in fs::read_dir(&bin)? {
+    // Before Debian 13, some libraries are below /lib.
+    let directories = ["usr/lib", "lib"].map(|top| format!("{top}/{}-linux-gnu", std::env::consts::ARCH));
+    let loader = directories.iter().find_map(|directory| {
+        let mut files = fs::read_dir(tree.join(directory))
+            .ok()?
+            .flatten()
+            .map(|entry| file_name(&entry.path()));
+        Some(
+            final_root
+                .join(directory)
+                .join(files.find(|name| name.starts_with("ld-linux"))?),
+        )
+    });
+    let libraries = std::env::join_paths(directories.iter().map(|directory| final_root.join(directory)))?;
+    for entry in fs::read_dir(debian_programs(tree, major))? {
         let program = entry?.path();
         if !is_elf(&program) || program.is_symlink() {
             continue;
         }
+        let mut patchelf = Command::new("patchelf");
+        if let Some(loader) = &loader {
+            patchelf.arg("--set-interpreter").arg(loader);
+        }
         process::trimmed_output(
-            Command::new("patchelf")
-                .arg("--set-interpreter")
-                .arg(libraries.join(&loader))
-                .arg("--force-rpath")
-                .arg("--set-rpath")
+            patchelf
+                .args(["--force-rpath", "--set-rpath"])
                 .arg(&libraries)
                 .arg(&program),
         )?;

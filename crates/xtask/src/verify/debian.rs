@@ -7,25 +7,23 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::parts::Run;
+use super::run::Run;
 use crate::console::Step;
-use crate::server::{self, Major};
-use crate::{extension, layout, package, prerequisites, process};
+use crate::server::{Major, Server};
+use crate::{apt, extension, layout, package, process};
 
 impl Run {
     /// A directory with `root`, the system; `packages`; and `newer`, the same packages with a higher revision.
-    pub(super) fn debian(&mut self, major: Major) -> Result<PathBuf> {
-        prerequisites::install(&["debootstrap", "lintian", "systemd"])?;
-        let server = self.server(major).map_err(anyhow::Error::msg)?;
-        let profile = super::profile(&self.arguments, major);
+    pub(super) fn debian(&self, server: &Server) -> Result<PathBuf> {
+        let (major, profile) = (server.major, self.profile(server.major));
         // Another version's build may have replaced the library since.
-        let library = extension::build(&server, profile)?;
+        let library = extension::build(server, profile)?;
         let directory = self.directory()?.join("debian");
-        let mut files = package::write(&server, &library, profile, 1, &directory.join("packages"))?;
+        let mut files = package::write(server, &library, profile, 1, &directory.join("packages"))?;
         files.retain(|file| file.extension().is_some_and(|extension| extension == "deb"));
         let mut lintian = Command::new("lintian");
         process::trimmed_output(lintian.args(["--allow-root", "--fail-on", "error"]).args(files))?;
-        package::write(&server, &library, profile, 2, &directory.join("newer"))?;
+        package::write(server, &library, profile, 2, &directory.join("newer"))?;
         std::os::unix::fs::symlink(system(major)?, directory.join("root"))?;
         Ok(directory)
     }
@@ -33,7 +31,7 @@ impl Run {
 
 /// A minimal system of the host's Debian release with PostgreSQL. It is made once and kept in the cache.
 pub(crate) fn system(major: Major) -> Result<PathBuf> {
-    ensure!(nix::unistd::geteuid().is_root(), "only root can run debootstrap");
+    ensure!(process::is_root(), "only root can run debootstrap");
     let release = fs::read_to_string("/etc/os-release")?;
     let codename = release
         .lines()
@@ -59,7 +57,7 @@ pub(crate) fn system(major: Major) -> Result<PathBuf> {
         "-",
     ]);
     command
-        .args([codename, &major.to_string(), &server::mirror()?])
+        .args([codename, &major.to_string(), &apt::mirror()?])
         .arg(&partial);
     remove(&partial)?;
     let mut progress = |line: Option<&str>| step.progress(line.unwrap_or_default());

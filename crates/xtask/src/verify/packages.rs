@@ -33,17 +33,6 @@ const PURE_MAY_USE: &[&str] = &[
 /// The crates that run programs and servers. They know the extension only from outside.
 const TOOLS: &[&str] = &["xtask", "testkit"];
 
-/// The names of the packages under `crates/` other than xtask, for `cargo test`.
-pub(crate) fn pure(repository: &Path) -> Result<Vec<String>> {
-    let mut names: Vec<String> = packages(repository)?
-        .iter()
-        .filter(|package| package.directory.starts_with("crates") && package.name != "xtask")
-        .map(|package| package.name.clone())
-        .collect();
-    names.sort();
-    Ok(names)
-}
-
 struct Package {
     name: String,
     directory: PathBuf,

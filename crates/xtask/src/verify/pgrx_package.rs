@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Result, bail};
 
 use super::counting::Counting;
-use super::parts::Run;
+use super::run::{Run, whole};
 use super::scenarios::pg_ha_test;
 use super::{PartOutcome, program};
 use crate::extension::plain_cargo;
@@ -21,36 +21,35 @@ const CARGO_PGRX: &str = "0.18.1";
 const SCENARIO: &str = "upgrade_catalog";
 
 impl Run {
-    pub(super) fn package(&mut self, major: Major) -> Result<PartOutcome> {
-        let server = self.server(major).map_err(anyhow::Error::msg)?;
-        let directory = self.directory()?;
-        let tool = cargo_pgrx()?;
-
-        let package = directory.join("package");
-        let mut command = pgrx(&tool, &server, "package", &server.pg_config);
-        command.args(["--debug", "--out-dir"]).arg(&package);
-        succeed("pgrx-package", command)?;
-        let packaged = server::copy_to(&server, &directory.join("packaged"))?;
-        unpack(&package, &server, &packaged)?;
-        let outcome = self.create_extension("package-create", &packaged)?;
-        if !matches!(outcome, PartOutcome::Passed(_)) {
-            return Ok(outcome);
-        }
-
-        let installed = server::copy_to(&server, &directory.join("installed"))?;
-        let pg_config = installed.program("pg_config");
-        succeed("pgrx-install", pgrx(&tool, &server, "install", &pg_config))?;
-        self.create_extension("install-create", &installed)
+    pub(super) fn pgrx_package(&self, major: Major) {
+        self.server_part(whole("package", Some(major)), major, |server| {
+            check(server, &self.directory()?)
+        });
     }
+}
 
-    fn create_extension(&self, part: &str, prefix: &Prefix) -> Result<PartOutcome> {
-        let mut command = pg_ha_test("run")?;
-        command
-            .args(["--only", SCENARIO])
-            .env("PG_HA_INSTALL", &prefix.root)
-            .env("PG_HA_PG_MAJOR", prefix.major.to_string());
-        self.logged(part, command, Counting::Scenarios)
-    }
+fn check(server: &Server, directory: &Path) -> Result<PartOutcome> {
+    let tool = cargo_pgrx()?;
+    let package = directory.join("package");
+    let mut command = pgrx(&tool, server, "package", &server.pg_config);
+    command.args(["--debug", "--out-dir"]).arg(&package);
+    succeed("pgrx-package", command)?;
+    let packaged = server::copy_to(server, &directory.join("packaged"))?;
+    unpack(&package, server, &packaged)?;
+    succeed("package-create", create_extension(&packaged)?)?;
+
+    let installed = server::copy_to(server, &directory.join("installed"))?;
+    let pg_config = installed.program("pg_config");
+    succeed("pgrx-install", pgrx(&tool, server, "install", &pg_config))?;
+    program::run("install-create", create_extension(&installed)?, Counting::Nothing)
+}
+
+fn create_extension(prefix: &Prefix) -> Result<Command> {
+    let mut command = pg_ha_test("run")?;
+    command
+        .args(["--only", SCENARIO])
+        .env("PG_HA_INSTALL", &prefix.bin);
+    Ok(command)
 }
 
 /// The program, which is installed into the cache when it is first needed.
@@ -78,7 +77,7 @@ fn pgrx(tool: &Path, server: &Server, subcommand: &str, pg_config: &Path) -> Com
 }
 
 fn succeed(part: &str, command: Command) -> Result<()> {
-    match program::run(part, command, Counting::Nothing, false)? {
+    match program::run(part, command, Counting::Nothing)? {
         PartOutcome::Failed(_, output) => bail!("{part} failed:\n{output}"),
         _ => Ok(()),
     }

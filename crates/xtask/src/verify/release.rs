@@ -105,7 +105,7 @@ fn build(server: &Server, source: &Path, programs: &[String], log: &str) -> Resu
         .arg("--target-dir")
         .arg(layout::target(None))
         .current_dir(source);
-    if let PartOutcome::Failed(_, output) = program::run(log, command, Counting::Nothing, false)? {
+    if let PartOutcome::Failed(_, output) = program::run(log, command, Counting::Nothing)? {
         bail!("{log} did not build:\n{output}");
     }
     Ok(())

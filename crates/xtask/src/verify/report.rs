@@ -1,112 +1,298 @@
-//! The final report of a verification: the table of parts, and the test counts.
+//! The final report of a verification: a table of its parts with the commits that their results are from, what did not
+//! pass, and the test counts.
 
-use super::scenarios::lacks_citus;
-use super::{PartOutcome, Tally};
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::process::ExitCode;
+
+use testkit::results::{Attempt, Test, Verdict};
+
 use crate::console;
-use crate::server::Major;
 
-pub(crate) struct Line {
-    pub(crate) part: String,
-    pub(crate) major: Option<Major>,
-    pub(crate) version: String,
-    pub(crate) outcome: PartOutcome,
-    pub(crate) seconds: f64,
+/// The exit status of a run in which nothing has failed, but tests are left.
+const UNFINISHED: u8 = 2;
+
+/// A test of the run.
+pub(super) struct Line {
+    pub(super) test: Test,
+    /// None if it has not run.
+    pub(super) result: Option<(Verdict, Attempt)>,
+    /// Whether a skip fails the run.
+    pub(super) is_required: bool,
 }
 
-/// Prints it; true if nothing failed.
-pub(crate) fn print(lines: &[Line]) -> bool {
-    let (mut passed, mut failed) = (0, 0);
-    let mut impossible = Vec::new();
-    let mut failures = Vec::new();
-    let mut rows = Vec::new();
-    for line in lines {
-        let (result, tally) = match &line.outcome {
-            PartOutcome::Passed(tally) => ("ok", tally.clone()),
-            PartOutcome::Failed(tally, _) => ("FAILED", tally.clone()),
-            PartOutcome::Impossible(_) => (
-                "FAILED",
-                Tally {
-                    note: "could not run".to_owned(),
-                    ..Tally::default()
-                },
-            ),
-            PartOutcome::Skipped(_) => ("skipped", Tally::default()),
-        };
-        match &line.outcome {
-            PartOutcome::Passed(_) => passed += 1,
-            PartOutcome::Failed(..) => failed += 1,
-            PartOutcome::Impossible(why) | PartOutcome::Skipped(why) => {
-                let fails = matches!(line.outcome, PartOutcome::Impossible(_));
-                failed += usize::from(fails);
-                impossible.push((named(line), why.clone(), fails));
+impl Line {
+    fn verdict(&self) -> Option<Verdict> {
+        self.result.as_ref().map(|(verdict, _)| *verdict)
+    }
+
+    fn fails(&self) -> bool {
+        self.verdict() == Some(Verdict::Failed)
+            || (self.verdict() == Some(Verdict::Skipped) && self.is_required)
+    }
+}
+
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Counts {
+    /// With the flaky ones.
+    passed: usize,
+    failed: usize,
+    flaky: usize,
+    skipped: usize,
+    left: usize,
+}
+
+impl Counts {
+    /// A part that reports no tests of its own counts as one.
+    pub(super) fn of<'l>(lines: impl IntoIterator<Item = &'l Line>) -> Self {
+        let mut counts = Self::default();
+        for line in lines {
+            match &line.result {
+                None => counts.left += 1,
+                Some((Verdict::Passed, attempt)) => counts.passed += attempt.passed.max(1),
+                Some((Verdict::Flaky, attempt)) => {
+                    counts.passed += (attempt.passed + attempt.failed).max(1);
+                    counts.flaky += 1;
+                }
+                Some((Verdict::Skipped, _)) if !line.is_required => counts.skipped += 1,
+                Some((Verdict::Skipped | Verdict::Failed, attempt)) => {
+                    counts.passed += attempt.passed;
+                    counts.failed += attempt.failed.max(1);
+                }
             }
         }
-        for skipped in &tally.skipped {
-            let accepted = matches!(line.outcome, PartOutcome::Passed(_)) || lacks_citus(skipped);
-            impossible.push((named(line), skipped.clone(), !accepted));
-        }
-        passed += tally.passed;
-        failed += tally.failed;
-        for failure in &tally.failures {
-            failures.push(format!("{}: {failure}", named(line)));
-        }
-        let mut note = Vec::new();
-        if tally.passed + tally.failed > 0 {
-            note.push(format!(
-                "{} of {} tests",
-                tally.passed,
-                tally.passed + tally.failed
-            ));
-        }
-        if !tally.skipped.is_empty() {
-            note.push(format!("{} skipped", tally.skipped.len()));
-        }
-        if !tally.note.is_empty() {
-            note.push(tally.note);
-        }
-        rows.push(vec![
-            line.part.clone(),
-            line.version.clone(),
-            result.to_owned(),
-            format!("{:.1}", line.seconds),
-            note.join(", "),
-        ]);
+        counts
     }
-    say!("");
-    for (index, text) in console::table(&["part", "PostgreSQL", "result", "seconds", ""], &rows, &[3])
-        .iter()
-        .enumerate()
-    {
-        let text = match index {
-            0 => console::bold(text),
-            _ if text.contains("FAILED") => console::red(text),
-            _ => text.clone(),
+
+    pub(super) fn exit_code(self) -> ExitCode {
+        match self {
+            Counts { failed: 1.., .. } => ExitCode::FAILURE,
+            Counts { left: 1.., .. } => ExitCode::from(UNFINISHED),
+            _ => ExitCode::SUCCESS,
+        }
+    }
+
+    fn result(self) -> &'static str {
+        match self {
+            Counts { failed: 1.., .. } => "FAILED",
+            Counts { left: 1.., .. } => "unfinished",
+            Counts { flaky: 1.., .. } => "FLAKY",
+            Counts { passed: 0, .. } => "skipped",
+            _ => "ok",
+        }
+    }
+
+    /// The closing line, in the form that CI systems read.
+    pub(super) fn closing_line(self) -> String {
+        let skipped = match self.skipped {
+            0 => String::new(),
+            count => format!(", {count} skipped"),
         };
-        say!("{text}");
+        format!("{} passed, {} failed{skipped}", self.passed, self.failed)
     }
-    if !impossible.is_empty() {
-        say!("\ncould not run:");
-        for (name, why, fails) in &impossible {
-            let weight = if *fails { "" } else { " (accepted)" };
-            say!("  {name}{weight}: {}", why.replace('\n', "\n    "));
-        }
-    }
-    // Once more at the very end: it is what is left of a long output.
-    if !failures.is_empty() {
-        say!("\nfailed:");
-        for failure in &failures {
-            say!("  {}", failure.replace('\n', "\n    "));
-        }
-    }
-    let seconds: f64 = lines.iter().map(|line| line.seconds).sum();
-    say!("\n{:.0} s in all", seconds);
-    say!("{passed} passed, {failed} failed");
-    failed == 0
 }
 
-pub(crate) fn named(line: &Line) -> String {
-    match line.major {
-        Some(major) => format!("{} on {major}", line.part),
-        None => line.part.clone(),
+/// A part on one version.
+pub(super) type Part = (String, Option<u16>);
+
+fn part_of(test: &Test) -> Part {
+    (test.part.clone(), test.major)
+}
+
+pub(super) fn named(test: &Test) -> String {
+    let major = test
+        .major
+        .map_or_else(String::new, |major| format!(" on {major}"));
+    let separator = if test.name.is_empty() { "" } else { ": " };
+    format!("{}{major}{separator}{}", test.part, test.name)
+}
+
+/// The table of the parts. `seconds` has the time that each took in this process.
+pub(super) fn table(lines: &[Line], seconds: &BTreeMap<Part, f64>) -> Vec<String> {
+    let mut parts: Vec<Part> = Vec::new();
+    for part in lines.iter().map(|line| part_of(&line.test)) {
+        if !parts.contains(&part) {
+            parts.push(part);
+        }
+    }
+    let row = |part: &Part| {
+        let own: Vec<&Line> = lines.iter().filter(|line| part_of(&line.test) == *part).collect();
+        let counts = Counts::of(own.iter().copied());
+        let tests = [
+            (counts.passed, "passed"),
+            (counts.failed, "failed"),
+            (counts.flaky, "of them flaky"),
+            (counts.skipped, "skipped"),
+            (counts.left, "left"),
+        ];
+        let tests = tests.iter().filter(|(count, _)| *count > 0);
+        let tests: Vec<String> = tests.map(|(count, what)| format!("{count} {what}")).collect();
+        vec![
+            part.0.clone(),
+            part.1.map_or_else(String::new, |major| major.to_string()),
+            counts.result().to_owned(),
+            seconds
+                .get(part)
+                .map_or_else(String::new, |seconds| format!("{seconds:.1}")),
+            tests.join(", "),
+            commits(&own),
+        ]
+    };
+    let rows: Vec<Vec<String>> = parts.iter().map(row).collect();
+    console::table(
+        &["part", "PostgreSQL", "result", "seconds", "tests", "commit"],
+        &rows,
+        &[3],
+    )
+}
+
+/// The commits of these results; with the number of results from each, if there are several.
+fn commits(lines: &[&Line]) -> String {
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    for (_, attempt) in lines.iter().filter_map(|line| line.result.as_ref()) {
+        *counts.entry(&attempt.commit).or_default() += 1;
+    }
+    let shown = counts.iter().map(|(commit, count)| match counts.len() {
+        1 => (*commit).to_owned(),
+        _ => format!("{commit} ({count})"),
+    });
+    shown.collect::<Vec<_>>().join(", ")
+}
+
+/// The skipped, flaky and failed tests with their reasons. Failures come last, since the end is what a log keeps.
+pub(super) fn exceptions(lines: &[Line]) -> String {
+    let mut text = String::new();
+    let mut skipped: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for line in lines.iter().filter(|line| !line.fails()) {
+        if let Some((Verdict::Skipped, attempt)) = &line.result {
+            skipped.entry(&attempt.note).or_default().push(named(&line.test));
+        }
+    }
+    for (reason, tests) in skipped {
+        let _ = writeln!(
+            text,
+            "\nskipped, {}:\n  {}",
+            reason.replace('\n', " "),
+            tests.join("\n  ")
+        );
+    }
+    let flaky: Vec<&Line> = lines
+        .iter()
+        .filter(|line| line.verdict() == Some(Verdict::Flaky))
+        .collect();
+    let failed: Vec<&Line> = lines.iter().filter(|line| line.fails()).collect();
+    for (title, lines) in [
+        ("FLAKY (failed, then passed with the same code and seed)", flaky),
+        ("failed", failed),
+    ] {
+        if !lines.is_empty() {
+            let _ = writeln!(text, "\n{title}:");
+        }
+        for (verdict, attempt) in lines.iter().filter_map(|line| line.result.as_ref()) {
+            let skip = if *verdict == Verdict::Skipped {
+                "could not run: "
+            } else {
+                ""
+            };
+            let (name, note) = (named(&attempt.test), attempt.note.replace('\n', "\n    "));
+            let _ = writeln!(
+                text,
+                "  {name} ({}, seed {})\n    {skip}{note}",
+                attempt.commit, attempt.seed
+            );
+        }
+    }
+    text
+}
+
+/// One line per test, with its commit.
+pub(super) fn listing(lines: &[Line]) -> String {
+    let row = |line: &Line| {
+        let mut row = vec![named(&line.test), Counts::of([line]).result().to_owned()];
+        if let Some((_, attempt)) = &line.result {
+            row.extend([
+                format!("{:.1}", attempt.seconds),
+                attempt.seed.to_string(),
+                attempt.commit.clone(),
+            ]);
+        }
+        row
+    };
+    let rows: Vec<Vec<String>> = lines.iter().map(row).collect();
+    console::table(&["test", "result", "seconds", "seed", "commit"], &rows, &[2, 3]).join("\n") + "\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use testkit::results::Outcome;
+
+    use super::*;
+
+    fn line(part: &str, verdict: Option<Verdict>, (passed, failed): (usize, usize), commit: &str) -> Line {
+        let test = Test {
+            part: part.to_owned(),
+            major: Some(15),
+            name: String::new(),
+        };
+        let attempt = Attempt {
+            test: test.clone(),
+            outcome: Outcome::Passed,
+            commit: commit.to_owned(),
+            seed: 1,
+            seconds: 1.0,
+            passed,
+            failed,
+            note: "needs root".to_owned(),
+        };
+        Line {
+            test,
+            result: verdict.map(|verdict| (verdict, attempt)),
+            is_required: false,
+        }
+    }
+
+    #[test]
+    fn one_failed_test_counts_once() {
+        let lines = [
+            line("regression", Some(Verdict::Failed), (23, 1), "a"),
+            line("format", Some(Verdict::Passed), (0, 0), "a"),
+        ];
+        assert_eq!(Counts::of(&lines).closing_line(), "24 passed, 1 failed");
+        let without_tests = [line("lints", Some(Verdict::Failed), (0, 0), "a")];
+        assert_eq!(Counts::of(&without_tests).closing_line(), "0 passed, 1 failed");
+    }
+
+    #[test]
+    fn flaky_tests_and_accepted_skips_pass_but_are_named() {
+        let mut lines = [
+            line("scenarios", Some(Verdict::Flaky), (0, 1), "a"),
+            line("scenarios", Some(Verdict::Skipped), (0, 0), "a"),
+        ];
+        assert_eq!(Counts::of(&lines).exit_code(), ExitCode::SUCCESS);
+        let text = exceptions(&lines);
+        assert!(
+            text.contains("skipped, needs root") && text.contains("FLAKY"),
+            "{text}"
+        );
+        lines[1].is_required = true;
+        assert_eq!(Counts::of(&lines).exit_code(), ExitCode::FAILURE);
+        assert!(exceptions(&lines).contains("could not run: needs root"));
+    }
+
+    #[test]
+    fn the_table_shows_each_commit_and_what_is_left() {
+        let passed = |commit| line("scenarios", Some(Verdict::Passed), (1, 0), commit);
+        let lines = [
+            passed("old"),
+            passed("new"),
+            passed("old"),
+            line("scenarios", None, (0, 0), ""),
+        ];
+        let row = &table(&lines, &BTreeMap::new())[1];
+        assert!(
+            row.contains("unfinished") && row.ends_with("3 passed, 1 left  new (1), old (2)"),
+            "{row}"
+        );
+        assert_eq!(Counts::of(&lines).exit_code(), ExitCode::from(UNFINISHED));
     }
 }

@@ -1,17 +1,22 @@
-//! The scenario part: runs `pg_ha_test` against a private copy of the server.
+//! The parts with scenarios: chooses those that are due, and has `pg_ha_test` run them against a private copy of the
+//! server. The runner appends their results to the results file itself.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::OnceLock;
+use std::time::{Duration, Instant};
 
-use anyhow::Result;
-use testkit::application;
+use anyhow::{Result, anyhow, ensure};
+use serde::Deserialize;
+use testkit::cleanup;
+use testkit::results::{Test, Verdict};
 
-use super::counting::Counting;
-use super::parts::Run;
-use super::{PartOutcome, release};
-use crate::server::Major;
-use crate::{extension, layout, prerequisites, process};
+use super::run::{Run, whole};
+use super::{PartOutcome, needs, program};
+use crate::console::{self, Step};
+use crate::server::{Major, Prefix, Server};
+use crate::{extension, layout, process};
 
 /// Which scenarios to run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,202 +25,318 @@ pub(super) enum Selection<'a> {
     Default,
     FirstOfEachFamily,
     All,
+    /// All that need no other software than the server.
+    Repeatable,
+    Containers,
     /// One scenario, or all with this prefix.
     Named(&'a str),
 }
 
+/// A line of `pg_ha_test list --json`.
+#[derive(Debug, Clone, Deserialize)]
+pub(super) struct Scenario {
+    name: String,
+    tier: String,
+    /// The first of its family.
+    brief: bool,
+    pub(super) needs: Vec<String>,
+}
+
+impl Selection<'_> {
+    fn apply(self, mut all: Vec<Scenario>) -> Vec<Scenario> {
+        let is_exact = all
+            .iter()
+            .any(|scenario| self == Selection::Named(&scenario.name));
+        all.retain(|scenario| {
+            let tier = scenario.tier.as_str();
+            match self {
+                Selection::Smoke => tier == "smoke",
+                Selection::Default => ["smoke", "default"].contains(&tier),
+                Selection::FirstOfEachFamily => scenario.brief,
+                Selection::All => tier != "containers",
+                Selection::Repeatable => {
+                    tier != "containers" && scenario.needs.iter().all(|need| needs::is_basic(need))
+                }
+                Selection::Containers => tier == "containers",
+                Selection::Named(name) if is_exact => scenario.name == name,
+                Selection::Named(start) => scenario.name.starts_with(start),
+            }
+        });
+        all
+    }
+}
+
+/// Gives the server that scenarios run against.
+pub(super) type Installer<'a> = &'a dyn Fn(&Server) -> Result<Prefix>;
+
+/// Scenarios that one process of the runner gets.
+struct Batch<'a> {
+    part: &'a Test,
+    scenarios: Vec<Scenario>,
+    seed: u64,
+    time: Option<Duration>,
+}
+
 impl Run {
-    pub(super) fn scenarios(&mut self, major: Major, selection: Selection<'_>) -> Result<PartOutcome> {
-        prerequisites::ensure_for_scenarios()?;
-        if selection == Selection::All
-            || matches!(selection, Selection::Named(name) if name.starts_with("http"))
-        {
-            prerequisites::install(prerequisites::HTTP_TOOLS)?;
-            prerequisites::install(&["tcpdump"])?;
+    pub(super) fn scenarios(&self, major: Major, part: &str, selection: Selection<'_>) {
+        let has_points = self.profile(major).has_injection_points();
+        self.scenarios_on(major, part, selection, has_points, &|server| {
+            self.installed(server)
+        });
+    }
+
+    /// Runs the selected scenarios that are due. `install` is called only if there is one.
+    pub(super) fn scenarios_on(
+        &self,
+        major: Major,
+        part: &str,
+        selection: Selection<'_>,
+        has_injection_points: bool,
+        install: Installer<'_>,
+    ) {
+        if !self.includes(part) {
+            return;
         }
-        if selection == Selection::All
-            || matches!(selection, Selection::Named(name) if name.starts_with("router_d"))
-        {
-            prerequisites::install(prerequisites::DRIVERS)?;
+        let part = whole(part, Some(major));
+        // Until they are listed, the scenarios count as one test that has not run.
+        self.progress.plan(&part);
+        self.guarded(major, &part, |server| {
+            let chosen = chosen(server, selection, has_injection_points)?;
+            let tests: Vec<Test> = chosen.iter().map(|scenario| test_of(&part, scenario)).collect();
+            self.progress.refine(&part, &tests);
+            self.run_due(server, &part, chosen, install)
+        });
+    }
+
+    /// Runs the scenarios of this part that have failed in this run.
+    pub(super) fn repeat_failures(&self, major: Major, part: &Test) {
+        let tried = self.progress.tried(part);
+        self.progress.refine(part, &tried);
+        let has_failed = |test: &Test| matches!(self.progress.verdict(test), Some((Verdict::Failed, _)));
+        if tried.iter().any(has_failed) {
+            self.guarded(major, part, |server| {
+                let mut failed = list()?;
+                failed.retain(|scenario| has_failed(&test_of(part, scenario)));
+                self.run_due(server, part, failed, &|server| self.installed(server))
+            });
         }
-        let prefix = self.installed(major)?;
-        let mut command = pg_ha_test("run")?;
-        match selection {
-            Selection::Smoke => command.arg("--quick"),
-            Selection::Default => &mut command,
-            Selection::FirstOfEachFamily => command.arg("--brief"),
-            Selection::All => command.arg("--full"),
-            Selection::Named(name) => command.args(["--only", name]),
+    }
+
+    /// One round of `--long`: as many scenarios as fit into the time. False if it could not run.
+    pub(super) fn round(
+        &self,
+        major: Major,
+        part: &Test,
+        selection: Selection<'_>,
+        seed: u64,
+        time: Duration,
+    ) -> bool {
+        let ran = self.guarded(major, part, |server| {
+            let batch = Batch {
+                part,
+                scenarios: chosen(server, selection, self.profile(major).has_injection_points())?,
+                seed,
+                time: Some(time),
+            };
+            self.run_batch(server, &batch, &|server| self.installed(server))
+        });
+        self.progress
+            .tried(part)
+            .iter()
+            .for_each(|test| self.progress.plan(test));
+        ran
+    }
+
+    /// Does `work` with the server. If either fails, that is recorded as a result of the part as a whole.
+    fn guarded(&self, major: Major, part: &Test, work: impl FnOnce(&Server) -> Result<()>) -> bool {
+        // Listing the scenarios may take a build, for which the time may be up.
+        if self.progress.is_time_up() && RUNNER.get().is_none() {
+            self.progress
+                .tried(part)
+                .iter()
+                .for_each(|test| self.progress.plan(test));
+            return false;
+        }
+        let outcome: Result<PartOutcome> = match self.server(major).map(|server| work(&server)) {
+            Ok(Ok(())) => return true,
+            Ok(Err(error)) => Err(error),
+            Err(error) => self.without_server(major, error),
         };
-        if self.arguments.long {
-            command.arg("--long");
-        }
-        command
-            .env("PG_HA_INSTALL", &prefix.root)
-            .env("PG_HA_PG_MAJOR", major.to_string());
-        // Before the other version's build replaces the library.
-        if prerequisites::offered_by_host(major) && full_only_need(selection, "packages")? {
-            command.env("PG_HA_DEBIAN", self.debian(major)?);
-        }
-        if let Some(other) = partner(major)
-            && mixes_versions(selection)?
-        {
-            command.env("PG_HA_INSTALL_OTHER", self.installed(other)?.root);
-        }
-        if full_only_need(selection, "python")? && !application::is_available() {
-            prerequisites::install(&[application::PACKAGE])?;
-        }
-        if full_only_need(selection, "nodejs")? && !application::has_node() {
-            command.env("PG_HA_NODE", prerequisites::node()?);
-        }
-        if full_only_need(selection, "webapplications")? {
-            prerequisites::install(application::WEB_PACKAGES)?;
-        }
-        if full_only_need(selection, "backuptools")? {
-            prerequisites::install(&["pgbackrest", "barman"])?;
-        }
-        if full_only_need(selection, "s3server")? {
-            command.env("PG_HA_WEED", prerequisites::s3_server()?);
-        }
-        for (version, _) in release::RELEASES {
-            if full_only_need(selection, &format!("release({version:?})"))? {
-                let server = self.server(major).map_err(anyhow::Error::msg)?;
-                command.env("PG_HA_RELEASES", release::files(&server, version)?);
+        self.attempt(part.clone(), self.progress.seed, || outcome);
+        false
+    }
+
+    fn run_due(
+        &self,
+        server: &Server,
+        part: &Test,
+        chosen: Vec<Scenario>,
+        install: Installer<'_>,
+    ) -> Result<()> {
+        let mut by_seed: BTreeMap<u64, Vec<Scenario>> = BTreeMap::new();
+        for scenario in chosen {
+            if let Some(seed) = self.progress.due(&test_of(part, &scenario)) {
+                by_seed.entry(seed).or_default().push(scenario);
             }
         }
-        self.counted(&format!("scenarios-pg{major}"), major, command)
+        for (seed, scenarios) in by_seed {
+            let batch = Batch {
+                part,
+                scenarios,
+                seed,
+                time: None,
+            };
+            if !self.progress.is_time_up() {
+                self.run_batch(server, &batch, install)?;
+            }
+        }
+        Ok(())
     }
 
-    /// Runs `pg_ha_test run` as a part.
-    pub(super) fn counted(&self, part: &str, major: Major, mut command: Command) -> Result<PartOutcome> {
-        if let Some(seed) = self.arguments.seed {
-            command.arg("--seed").arg(seed.to_string());
+    fn run_batch(&self, server: &Server, batch: &Batch<'_>, install: Installer<'_>) -> Result<()> {
+        let mut command = pg_ha_test("run")?;
+        let needs = needs::of(&batch.scenarios);
+        // Before the server is copied, since a package may add to it.
+        needs::install(&needs, server);
+        if batch
+            .scenarios
+            .iter()
+            .any(|scenario| scenario.tier != "containers")
+        {
+            command.env("PG_HA_INSTALL", install(server)?.bin);
         }
-        if let Some(jobs) = self.arguments.jobs {
-            command.arg("--jobs").arg(jobs.to_string());
+        needs::provide(self, &needs, server, &mut command)?;
+        let (part, progress) = (batch.part, &self.progress);
+        command.args(["--part", &part.part, "--commit", &progress.commit]);
+        command.args([
+            format!("--major={}", server.major),
+            format!("--seed={}", batch.seed),
+        ]);
+        if let Some(file) = &progress.file {
+            command.arg("--results").arg(&file.0);
         }
-        Ok(judge_skips(
-            self.logged(part, command, Counting::Scenarios)?,
-            major,
-        ))
+        if let Some(time) = batch.time.into_iter().chain(progress.time_left()).min() {
+            command.arg(format!("--for={}", time.as_secs()));
+        }
+        command.args(self.arguments.jobs.map(|jobs| format!("--jobs={jobs}")));
+        command.args(self.arguments.long.then_some("--long"));
+        command.args(
+            batch
+                .scenarios
+                .iter()
+                .map(|scenario| format!("--only={}", scenario.name)),
+        );
+
+        let name = format!("{}-pg{}", part.part.replace(' ', "-"), server.major);
+        // The log of a run is kept through its slices, with the output of both attempts at a scenario.
+        let log = match progress.tried(part).is_empty() {
+            true => extension::log(&name)?,
+            false => extension::continued_log(&name)?,
+        };
+        let (started, mut step) = (Instant::now(), Step::begin(&name));
+        let mut has_ended = false;
+        process::logged(command, &log, program::TIMEOUT, &mut |line| {
+            if let Some(line) = line {
+                has_ended |= line.starts_with("scenarios: ");
+                console::say_above_progress(&format!("    {line}"));
+            }
+            step.progress("");
+        })?;
+        step.erase();
+        self.add_time(part, started);
+        progress.reload();
+        ensure!(
+            has_ended || cleanup::interrupted(),
+            "the scenario runner did not get to its end:\n{}",
+            process::tail(&log, 10)
+        );
+        Ok(())
     }
 }
 
-/// Whether a skipped scenario lacks only Citus, which the project does not install.
-pub(super) fn lacks_citus(skipped: &str) -> bool {
-    skipped.ends_with(testkit::NEEDS_CITUS)
+fn test_of(part: &Test, scenario: &Scenario) -> Test {
+    Test {
+        name: scenario.name.clone(),
+        ..part.clone()
+    }
 }
 
-/// A skipped scenario does not count as verified.
-fn judge_skips(outcome: PartOutcome, major: Major) -> PartOutcome {
-    let PartOutcome::Passed(tally) = outcome else {
-        return outcome;
+/// The selected scenarios, without those that have nothing to test on this server or build. A scenario that is asked
+/// for by name stays, and says what it lacks.
+fn chosen(server: &Server, selection: Selection<'_>, has_injection_points: bool) -> Result<Vec<Scenario>> {
+    let mut chosen = selection.apply(list()?);
+    if let Selection::Named(name) = selection {
+        ensure!(
+            !chosen.is_empty(),
+            "no scenario's name begins with {name:?}; target/debug/pg_ha_test list names them"
+        );
+    }
+    let applies = |need: &String| match need.as_str() {
+        "InjectionPoints" => has_injection_points,
+        need => server.is_packaged() || !needs::is_of_host_packages(need),
     };
-    let others: Vec<&str> = tally
-        .skipped
-        .iter()
-        .map(String::as_str)
-        .filter(|skipped| !lacks_citus(skipped))
-        .collect();
-    let (skipped, only_citus) = (others.join("\n"), others.is_empty() && !tally.skipped.is_empty());
-    if tally.passed == 0 && !only_citus {
-        PartOutcome::Failed(tally, format!("no scenario ran\n{skipped}"))
-    } else if !skipped.is_empty() && !major.optional() {
-        PartOutcome::Failed(tally, format!("these scenarios could not run:\n{skipped}"))
-    } else {
-        PartOutcome::Passed(tally)
-    }
+    chosen.retain(|scenario| {
+        selection == Selection::Named(&scenario.name) || scenario.needs.iter().all(applies)
+    });
+    Ok(chosen)
 }
 
+fn list() -> Result<Vec<Scenario>> {
+    let lines = process::trimmed_output(pg_ha_test("list")?.arg("--json"))?;
+    Ok(lines
+        .lines()
+        .map(serde_json::from_str)
+        .collect::<Result<_, _>>()?)
+}
+
+/// The runner's program, or why it could not be built.
+static RUNNER: OnceLock<Result<PathBuf, String>> = OnceLock::new();
+
+/// A command of the runner, which is built when it is first needed.
 pub(super) fn pg_ha_test(command: &str) -> Result<Command> {
-    static RUNNER: OnceLock<PathBuf> = OnceLock::new();
-    let path = match RUNNER.get() {
-        Some(path) => path,
-        None => {
-            let path = extension::build_runner()?;
-            RUNNER.get_or_init(|| path)
-        }
-    };
-    let mut runner = Command::new(path);
+    let path = RUNNER.get_or_init(|| extension::build_runner().map_err(|error| format!("{error:#}")));
+    let mut runner = Command::new(path.as_ref().map_err(|why| anyhow!("{why}"))?);
     runner.arg(command).current_dir(layout::repository());
     Ok(runner)
 }
 
-/// The second version in scenarios that mix versions.
-fn partner(major: Major) -> Option<Major> {
-    match major {
-        Major::FULL => Some(Major::SECOND),
-        Major::SECOND => Some(Major::FULL),
-        _ => None,
-    }
-}
-
-/// Whether a selected scenario needs the second version, which is not built otherwise.
-fn mixes_versions(selection: Selection<'_>) -> Result<bool> {
-    Ok(match selection {
-        Selection::Smoke => false,
-        Selection::Named(name) => needs(
-            &process::trimmed_output(&mut pg_ha_test("list")?)?,
-            name,
-            "otherversion",
-        ),
-        _ => true,
-    })
-}
-
-/// Whether a selected scenario has a need that only the full tier has, and that is not built otherwise.
-fn full_only_need(selection: Selection<'_>, need: &str) -> Result<bool> {
-    Ok(match selection {
-        Selection::All => true,
-        Selection::Named(name) => needs(&process::trimmed_output(&mut pg_ha_test("list")?)?, name, need),
-        _ => false,
-    })
-}
-
-/// `list` is the output of `pg_ha_test list`. A full name selects only that scenario.
-fn needs(list: &str, name: &str, need: &str) -> bool {
-    let exact = format!("{name} ");
-    let start = if list.lines().any(|line| line.starts_with(&exact)) {
-        &exact
-    } else {
-        name
-    };
-    list.lines()
-        .any(|line| line.starts_with(start) && line.contains(need))
-}
-
 #[cfg(test)]
 mod tests {
-    use super::super::Tally;
     use super::*;
 
-    #[test]
-    fn only_a_skip_for_lack_of_citus_passes() {
-        let passes = |passed, reasons: &[&str]| {
-            let tally = Tally {
-                passed,
-                skipped: reasons.iter().map(|reason| format!("name: {reason}")).collect(),
-                ..Tally::default()
-            };
-            matches!(
-                judge_skips(PartOutcome::Passed(tally), Major::FULL),
-                PartOutcome::Passed(_)
-            )
+    fn selected(selection: Selection<'_>) -> String {
+        let scenario = |name: &str, tier: &str, need: &str| Scenario {
+            name: name.to_owned(),
+            tier: tier.to_owned(),
+            brief: name == "types",
+            needs: vec![need.to_owned()],
         };
-        assert!(passes(1, &[]));
-        assert!(passes(1, &[testkit::NEEDS_CITUS]));
-        assert!(passes(0, &[testkit::NEEDS_CITUS]));
-        assert!(!passes(0, &[]));
-        assert!(!passes(1, &["needs root"]));
-        assert!(!passes(1, &[testkit::NEEDS_CITUS, "needs root"]));
+        let all = vec![
+            scenario("types", "smoke", "Root"),
+            scenario("types_all", "default", "Root"),
+            scenario("wagtail", "full", "Python"),
+            scenario("image", "containers", "Image"),
+        ];
+        let names: Vec<String> = selection
+            .apply(all)
+            .into_iter()
+            .map(|scenario| scenario.name)
+            .collect();
+        names.join(" ")
     }
 
     #[test]
-    fn the_second_version_is_built_only_for_scenarios_that_need_it() {
-        let list =
-            "types_every (default)\n    story\ntypes_every_version (default) [needs otherversion]\n    story";
-        assert!(needs(list, "types", "otherversion"));
-        assert!(needs(list, "types_every_version", "otherversion"));
-        assert!(!needs(list, "types_every", "otherversion"));
+    fn each_tier_contains_the_one_before() {
+        assert_eq!(selected(Selection::Smoke), "types");
+        assert_eq!(selected(Selection::Default), "types types_all");
+        assert_eq!(selected(Selection::All), "types types_all wagtail");
+        assert_eq!(selected(Selection::Repeatable), "types types_all");
+        assert_eq!(selected(Selection::Containers), "image");
+    }
+
+    #[test]
+    fn a_full_name_selects_only_that_scenario() {
+        assert_eq!(selected(Selection::Named("typ")), "types types_all");
+        assert_eq!(selected(Selection::Named("types")), "types");
     }
 }

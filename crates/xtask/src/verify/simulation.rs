@@ -1,65 +1,101 @@
-//! The simulation part: seeded histories of tables and of groups. It needs no server and runs in parallel with the
-//! builds.
+//! The simulation part: seeded histories of tables and of groups. It needs no server.
 
-use std::thread::{self, JoinHandle};
-use std::time::Instant;
-
-use anyhow::{Result, anyhow};
+use anyhow::Result;
+use testkit::results::{Test, Verdict};
 
 use super::counting::Counting;
+use super::plan::Tier;
+use super::run::{Run, whole};
 use super::{PartOutcome, Tally, program};
-use crate::arguments::VerifyArguments;
 use crate::extension::plain_cargo;
 
 /// A few seconds' worth.
 const HISTORIES: u64 = 10_000;
-/// A few minutes' worth.
-const LONG_HISTORIES: u64 = 1_000_000;
 /// Groups under faults, each for half a minute of simulated time: about a minute's worth.
 const FAILOVERS: u64 = 1_500;
-/// Half an hour's worth.
-const LONG_FAILOVERS: u64 = 100_000;
 
-pub(super) struct Simulation(JoinHandle<Result<PartOutcome>>);
+/// The part of `--long`, in which a seed stands for a range of histories that no other run has.
+const NEW_HISTORIES: &str = "long simulation";
+/// The tests whose histories depend on the seeds.
+const SEEDED_TESTS: [&str; 2] = ["all_nodes_converge", "groups_keep_their_promises"];
 
-/// `--long` simulates many more histories; `--seed` replays one of each kind.
-pub(super) fn start(arguments: &VerifyArguments) -> Simulation {
-    let (long, seed) = (arguments.long, arguments.seed);
-    Simulation(thread::spawn(move || run(long, seed)))
+/// Which histories are simulated.
+#[derive(Clone, Copy)]
+enum Seeds {
+    /// The first ones, and the searches that show that broken rules are noticed.
+    Fixed,
+    /// The first ones alone.
+    First,
+    Replay(u64),
+    From(u64),
 }
 
-impl Simulation {
-    pub(super) fn finish(self) -> Result<PartOutcome> {
-        self.0
-            .join()
-            .map_err(|_| anyhow!("the simulation's thread panicked"))?
+impl Run {
+    /// With `--parts`, `--seed` replays one history of each kind.
+    pub(super) fn simulation(&self) {
+        let (name, seeds) = match self.arguments.seed.filter(|_| self.arguments.parts.is_some()) {
+            Some(seed) => (format!("seed {seed}"), Seeds::Replay(seed)),
+            None if Tier::of(&self.arguments) == Tier::Full => ("with broken rules".to_owned(), Seeds::Fixed),
+            None => (String::new(), Seeds::First),
+        };
+        let test = Test {
+            name,
+            ..whole("simulation", None)
+        };
+        self.part(test, |_| simulate(seeds));
     }
-}
 
-fn run(long: bool, seed: Option<u64>) -> Result<PartOutcome> {
-    let started = Instant::now();
-    let mut command = plain_cargo(&["test", "--locked", "--profile", "simulation"]);
-    command.args(["--package", "pg_ha_simulation", "--", "--nocapture"]);
-    let (histories, failovers) = if long {
-        (LONG_HISTORIES, LONG_FAILOVERS)
-    } else {
-        (HISTORIES, FAILOVERS)
-    };
-    command
-        .env("PG_HA_HISTORIES", histories.to_string())
-        .env("PG_HA_FAILOVERS", failovers.to_string());
-    let mut note = format!("{histories} histories, {failovers} groups under faults");
-    if let Some(seed) = seed {
-        command.env("PG_HA_SEED", seed.to_string());
-        note = format!("seed {seed}");
+    /// One round of `--long`. True if it has passed.
+    pub(super) fn new_histories(&self, seed: u64) -> bool {
+        let test = Test {
+            name: format!("seed {seed}"),
+            ..whole(NEW_HISTORIES, None)
+        };
+        self.attempt(test.clone(), seed, || {
+            simulate(Seeds::From(seed.saturating_mul(HISTORIES)))
+        });
+        matches!(
+            self.progress.verdict(&test),
+            Some((Verdict::Passed | Verdict::Flaky, _))
+        )
     }
-    Ok(
-        match program::run("simulation", command, Counting::Libtest, long)? {
-            PartOutcome::Passed(tally) => {
-                let note = format!("{note}; {} s in the background", started.elapsed().as_secs());
-                PartOutcome::Passed(Tally { note, ..tally })
+
+    /// Repeats the rounds of this run that have failed.
+    pub(super) fn repeat_new_histories(&self) {
+        for test in self.progress.tried(&whole(NEW_HISTORIES, None)) {
+            self.progress.plan(&test);
+            if let Some(seed) = self.progress.due(&test) {
+                self.new_histories(seed);
             }
-            other => other,
-        },
-    )
+        }
+    }
+}
+
+fn simulate(seeds: Seeds) -> Result<PartOutcome> {
+    let mut command = plain_cargo(&["test", "--locked", "--profile", "simulation"]);
+    command
+        .args(["--package", "pg_ha_simulation", "--", "--nocapture"])
+        .env("PG_HA_HISTORIES", HISTORIES.to_string())
+        .env("PG_HA_FAILOVERS", FAILOVERS.to_string());
+    let mut note = format!("{HISTORIES} histories, {FAILOVERS} groups under faults");
+    match seeds {
+        Seeds::Fixed => &mut command,
+        Seeds::First => command.args(["--skip", "broken_rules_are_found_out"]),
+        Seeds::From(first) => command
+            .args(SEEDED_TESTS)
+            .env("PG_HA_FIRST_SEED", first.to_string()),
+        Seeds::Replay(seed) => {
+            note.clear();
+            command.args(SEEDED_TESTS).env("PG_HA_SEED", seed.to_string())
+        }
+    };
+    Ok(match program::run("simulation", command, Counting::Libtest)? {
+        PartOutcome::Passed(tally) => PartOutcome::Passed(Tally { note, ..tally }),
+        // A history is deterministic, and its checks are about lost and diverging rows.
+        PartOutcome::Failed(tally, text) => {
+            let wrong_rows = tally.failed > 0;
+            PartOutcome::Failed(Tally { wrong_rows, ..tally }, text)
+        }
+        skipped => skipped,
+    })
 }

@@ -10,11 +10,11 @@ use testkit::process;
 use super::ours::Ours;
 use super::standing::{Site, Testbed};
 use super::{Fault, LIMIT, network, site};
+use crate::apt;
 use crate::bench::figures::{Row, section};
 use crate::bench::managed::ROUTER_OFFSET;
 use crate::bench::report::{Page, Section};
 use crate::bench::sharding::await_writes;
-use crate::prerequisites;
 use crate::writer::{self, Writer};
 
 /// The primary measures for ten seconds, and its last long lease must end.
@@ -61,7 +61,7 @@ pub(in crate::bench) fn run(bench: &crate::bench::Site<'_>) -> Result<Section> {
         bench.user.ids().is_some(),
         "--parts lease needs root: a member is cut off in a network namespace"
     );
-    prerequisites::install(&["iproute2"])?;
+    apt::install(&["iproute2"])?;
     let site = site(bench, 0, true)?;
     let row = |fault, work| {
         let [gaps] = bench.alternate(["0", "700ms"], |shortest, _| write_gap(&site, fault, shortest))?;

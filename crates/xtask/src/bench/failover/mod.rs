@@ -21,7 +21,7 @@ use super::figures::{Row, section};
 use super::report::{Page, Section, median};
 use crate::console::Step;
 use crate::writer::pause_after;
-use crate::{layout, prerequisites, server};
+use crate::{apt, layout, server};
 use network::Network;
 pub(super) use patroni::PACKAGES as PATRONI_PACKAGES;
 use standing::{HaManager, MEMBERS, ManagedGroup, Site, Testbed};
@@ -98,14 +98,14 @@ pub(super) fn run(bench: &super::Site<'_>, only: Option<&str>, jobs: usize) -> R
     let managers = chosen(only)?;
     let major = bench.server.major.to_string();
     if managers.contains(&HaManager::Patroni) {
-        prerequisites::install(&patroni::PACKAGES)?;
+        apt::install(&patroni::PACKAGES)?;
     }
     if managers.contains(&HaManager::AutoFailover) {
-        prerequisites::install(&auto_failover::packages(&major))?;
+        apt::install(&auto_failover::packages(&major))?;
     }
     let networks = bench.user.ids().is_some();
     if networks {
-        prerequisites::install(&["iproute2"])?;
+        apt::install(&["iproute2"])?;
     } else if jobs > 1 {
         bail!("--jobs needs root: groups that run side by side need networks of their own");
     }
@@ -172,7 +172,7 @@ fn site(bench: &super::Site<'_>, number: usize, network: bool) -> Result<Site> {
 
 /// The write gaps of Patroni and pg_ha in alternating switchovers, on loopback.
 pub(super) fn switchover(bench: &super::Site<'_>) -> Result<Section> {
-    prerequisites::install(&patroni::PACKAGES)?;
+    apt::install(&patroni::PACKAGES)?;
     let site = site(bench, 0, false)?;
     let directory = |manager: HaManager| site.directory.join(manager.name());
     let managers = [HaManager::Patroni, HaManager::PgHa];

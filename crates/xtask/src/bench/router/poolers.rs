@@ -12,9 +12,9 @@ use nix::sys::signal::Signal;
 use testkit::cleanup::{self, Guard, Resource};
 use testkit::process::{children, is_alive, kill_tree, signal, started_by_children};
 
+use crate::apt;
 use crate::bench::DATABASE;
 use crate::instance::{Instance, free_port};
-use crate::prerequisites;
 use crate::process::{self, ServerUser};
 use crate::server::Prefix;
 
@@ -64,7 +64,7 @@ fn pgbouncer() -> OsString {
 }
 
 pub(super) fn install() -> Result<()> {
-    prerequisites::install(&["pgbouncer", "pgpool2", "strace"])?;
+    apt::install(&["pgbouncer", "pgpool2", "strace"])?;
     // For 10,000 clients, here and in PgBouncer.
     let (_, hard) = getrlimit(Limit::RLIMIT_NOFILE)?;
     Ok(setrlimit(Limit::RLIMIT_NOFILE, hard, hard)?)

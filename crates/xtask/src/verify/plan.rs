@@ -1,0 +1,118 @@
+//! The plan of a verification: which checks each tier runs on which PostgreSQL versions.
+
+use super::scenarios::Selection;
+use crate::arguments::VerifyArguments;
+use crate::extension::Profile;
+use crate::server::Major;
+
+/// How much a run checks. Each tier contains the tiers before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Tier {
+    Quick,
+    Default,
+    Full,
+}
+
+impl Tier {
+    pub(super) fn of(arguments: &VerifyArguments) -> Self {
+        if arguments.full {
+            Tier::Full
+        } else if arguments.quick {
+            Tier::Quick
+        } else {
+            Tier::Default
+        }
+    }
+}
+
+/// The checks on one server version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct VersionPlan {
+    pub(super) major: Major,
+    pub(super) lints: bool,
+    /// With scenarios, the version is also built and runs the SQL regression files.
+    pub(super) scenarios: Option<Selection<'static>>,
+}
+
+/// The versions of a run, the main one first.
+pub(super) fn versions(arguments: &VerifyArguments, main: Major) -> Vec<VersionPlan> {
+    let tier = Tier::of(arguments);
+    let mut versions = vec![VersionPlan {
+        major: main,
+        lints: true,
+        scenarios: Some(match tier {
+            Tier::Quick => Selection::Smoke,
+            Tier::Default => Selection::Default,
+            Tier::Full => Selection::All,
+        }),
+    }];
+    if arguments.build.server.is_given() || tier == Tier::Quick {
+        return versions;
+    }
+    versions.push(VersionPlan {
+        major: main.partner(),
+        lints: true,
+        scenarios: (tier == Tier::Full).then_some(Selection::FirstOfEachFamily),
+    });
+    if tier == Tier::Full {
+        let others = Major::all().filter(|major| ![main, main.partner()].contains(major));
+        versions.extend(others.map(|major| VersionPlan {
+            major,
+            lints: false,
+            scenarios: Some(Selection::Smoke),
+        }));
+    }
+    versions
+}
+
+/// The profile of a version's build. Optimising pays only on a version that runs scenarios for hours.
+pub(super) fn profile(arguments: &VerifyArguments, is_main: bool) -> Profile {
+    match arguments.build.profile() {
+        Profile::Test if is_main && (arguments.full || arguments.long) => Profile::Scenarios,
+        chosen => chosen,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Selection::{All, Default, FirstOfEachFamily, Smoke};
+    use super::*;
+
+    fn arguments(line: &str) -> VerifyArguments {
+        VerifyArguments::from_words(line.split_whitespace()).unwrap()
+    }
+
+    fn planned(line: &str, main: &str) -> Vec<(u16, Option<Selection<'static>>)> {
+        let versions = versions(&arguments(line), main.parse().unwrap());
+        versions
+            .iter()
+            .map(|version| (version.major.number(), version.scenarios))
+            .collect()
+    }
+
+    #[test]
+    fn only_the_main_version_of_a_full_run_is_optimised() {
+        assert_eq!(profile(&arguments(""), true), Profile::Test);
+        assert_eq!(profile(&arguments("--full"), true), Profile::Scenarios);
+        assert_eq!(profile(&arguments("--full"), false), Profile::Test);
+        assert_eq!(profile(&arguments("--full --release"), true), Profile::Release);
+    }
+
+    #[test]
+    fn tiers_choose_versions_and_scenarios() {
+        assert_eq!(planned("--quick", "15"), [(15, Some(Smoke))]);
+        assert_eq!(planned("", "17"), [(17, Some(Default)), (18, None)]);
+        assert_eq!(planned("", "18"), [(18, Some(Default)), (15, None)]);
+        assert_eq!(
+            planned("--full", "15"),
+            [
+                (15, Some(All)),
+                (18, Some(FirstOfEachFamily)),
+                (16, Some(Smoke)),
+                (17, Some(Smoke))
+            ]
+        );
+        assert_eq!(planned("--full --pg 17", "17"), [(17, Some(All))]);
+        assert_eq!(planned("--pg-config x", "16"), [(16, Some(Default))]);
+    }
+}

@@ -1,0 +1,86 @@
+//! The part `shipped`: scenarios against the files of the release packages, which are optimised, stripped and without
+//! assertions, unlike every other build that is tested.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result};
+
+use super::run::Run;
+use super::scenarios::Selection;
+use crate::extension::{self, Profile};
+use crate::package::{self, VERSION};
+use crate::server::{self, Prefix, Server};
+use crate::{layout, process};
+
+impl Run {
+    /// Tests the packages in `directory`, or else builds them.
+    pub(super) fn shipped(&self, directory: Option<&Path>, selection: Selection<'_>) {
+        self.scenarios_on(self.main(), "shipped", selection, false, &|server| {
+            let built = layout::target(Some("dist"));
+            if directory.is_none() {
+                let library = extension::build(server, Profile::Release)?;
+                package::write(server, &library, Profile::Release, 1, &built)?;
+            }
+            unpack(
+                directory.unwrap_or(&built),
+                server,
+                &self.directory()?.join("shipped"),
+            )
+        });
+    }
+}
+
+/// Installs into a copy of the server: the Debian packages if it is from Debian's own, and otherwise the archive.
+fn unpack(packages: &Path, server: &Server, work: &Path) -> Result<Prefix> {
+    let (major, unpacked) = (server.major, work.join("unpacked"));
+    layout::make_readable(work)?;
+    let prefix = server::copy_to(server, &work.join("server"))?;
+    fs::create_dir_all(&unpacked)?;
+    let run = |command: &mut Command| process::trimmed_output(command).map(drop);
+    if server.is_packaged() {
+        for name in [
+            format!("postgresql-{major}-pg-ha_{VERSION}-"),
+            format!("pg-ha_{VERSION}-"),
+        ] {
+            run(Command::new("dpkg-deb")
+                .arg("-x")
+                .arg(newest(packages, &name)?)
+                .arg(&unpacked))?;
+        }
+        run(Command::new("cp")
+            .arg("-a")
+            .arg(unpacked.join("usr/."))
+            .arg(&prefix.root))?;
+        // The scenarios look for the command among the server's programs.
+        fs::rename(prefix.root.join("bin/pg_ha"), prefix.program("pg_ha"))?;
+    } else {
+        let archive = newest(packages, &format!("pg_ha-{VERSION}-pg{major}-"))?;
+        run(Command::new("tar")
+            .args(["--strip-components=1", "-xf"])
+            .arg(archive)
+            .arg("-C")
+            .arg(&unpacked))?;
+        run(Command::new(unpacked.join("install.sh"))
+            .arg(prefix.program("pg_config"))
+            .env_remove("DESTDIR"))?;
+    }
+    Ok(prefix)
+}
+
+/// The most recently written file whose name begins with `start`.
+fn newest(directory: &Path, start: &str) -> Result<PathBuf> {
+    let entries =
+        fs::read_dir(directory).with_context(|| format!("could not read {}", directory.display()))?;
+    let named = entries
+        .flatten()
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with(start));
+    let newest = named.max_by_key(|entry| entry.metadata().and_then(|data| data.modified()).ok());
+    newest.map(|entry| entry.path()).with_context(|| {
+        format!(
+            "{} has no {start}*; cargo xtask package builds it",
+            directory.display()
+        )
+    })
+}
