@@ -33,17 +33,17 @@ pub(crate) struct Arguments {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Create the first server of a cluster, or adopt an existing server
-    Init(setup::init::Options),
+    Init(setup::init::InitOptions),
     /// Add a physical standby to a group, or adopt an existing standby
-    Standby(setup::standby::Options),
+    Standby(setup::standby::StandbyOptions),
     /// Add a small server that votes but has no data
     Witness(setup::MemberOptions),
     /// Add a new writable group to the cluster
     Join(setup::MemberOptions),
     /// Restore a backup to a point in time, and start it as a server of its own
-    Restore(restore::Options),
+    Restore(restore::RestoreOptions),
     /// Be a member of a group of containers: set the volume up if it is empty, and run its server
-    Run(Box<run::Options>),
+    Run(Box<run::RunOptions>),
     /// Start a server on this machine
     Start {
         #[command(flatten)]
@@ -82,7 +82,7 @@ pub(crate) enum ClientCommand {
     /// Show nodes, subscriptions and findings
     Status {
         #[command(flatten)]
-        options: status::Options,
+        options: status::StatusOptions,
         #[command(flatten)]
         target: Target,
     },
@@ -158,7 +158,7 @@ pub(crate) enum ClientCommand {
     /// Remove a standby or witness, or a primary with its whole group
     Part {
         #[command(flatten)]
-        options: part::Options,
+        options: part::PartOptions,
         #[command(flatten)]
         target: Target,
     },
@@ -187,21 +187,21 @@ pub(crate) enum ClientCommand {
     /// Upgrade a group to a new major version of PostgreSQL without downtime; run it again after each step
     Upgrade {
         #[command(flatten)]
-        options: upgrade::Options,
+        options: upgrade::UpgradeOptions,
         #[command(flatten)]
         target: Target,
     },
     /// Replicate further databases, stop replicating one, or list them
     Database {
         #[command(subcommand)]
-        action: setup::database::Action,
+        action: setup::database::DatabaseAction,
         #[command(flatten)]
         target: Target,
     },
     /// Encrypt the connections between nodes, renew certificates, or show them
     Tls {
         #[command(subcommand)]
-        action: link::tls::Action,
+        action: link::tls::TlsAction,
         #[command(flatten)]
         target: Target,
     },
@@ -210,7 +210,7 @@ pub(crate) enum ClientCommand {
     /// Add or remove shard groups, or rebalance their shards
     Shard {
         #[command(subcommand)]
-        action: shard::Action,
+        action: shard::ShardAction,
         #[command(flatten)]
         target: Target,
     },
@@ -224,7 +224,7 @@ pub(crate) enum ClientCommand {
     /// Take a backup now, or list or verify backups
     Backup {
         #[command(subcommand)]
-        action: Option<backup::Action>,
+        action: Option<backup::BackupAction>,
         #[command(flatten)]
         target: Target,
     },
@@ -237,7 +237,7 @@ impl ClientCommand {
         match self {
             Backup { action, target } => action
                 .iter()
-                .map(backup::Action::target)
+                .map(backup::BackupAction::target)
                 .chain([target])
                 .collect(),
             Database { action, target } => vec![action.target(), target],

@@ -13,7 +13,7 @@ use crate::session::{Session, Target};
 use crate::shard::directory;
 
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Action {
+pub(crate) enum BackupAction {
     /// List the backups, and the span of time that can be restored
     List {
         /// Print JSON
@@ -40,17 +40,17 @@ pub(crate) enum Action {
     },
 }
 
-impl Action {
+impl BackupAction {
     pub(crate) fn target(&self) -> &Target {
-        let (Action::List { target, .. } | Action::Verify { target, .. }) = self;
+        let (BackupAction::List { target, .. } | BackupAction::Verify { target, .. }) = self;
         target
     }
 }
 
-/// Returns false if a failure was reported already.
-pub(crate) fn run(session: impl FnOnce() -> Result<Session>, action: Option<&Action>) -> Result<bool> {
+/// Runs the subcommand. Returns false if a failure was reported already.
+pub(crate) fn run(session: impl FnOnce() -> Result<Session>, action: Option<&BackupAction>) -> Result<bool> {
     match action {
-        Some(Action::List {
+        Some(BackupAction::List {
             json,
             from: Some(location),
             driver,
@@ -59,8 +59,8 @@ pub(crate) fn run(session: impl FnOnce() -> Result<Session>, action: Option<&Act
         }) => {
             return list_repository(location, driver.as_deref(), bindir.as_deref(), *json);
         }
-        Some(Action::List { json, .. }) => list(&session()?.connection, *json)?,
-        Some(Action::Verify { id, .. }) => {
+        Some(BackupAction::List { json, .. }) => list(&session()?.connection, *json)?,
+        Some(BackupAction::Verify { id, .. }) => {
             let connection = session()?.into_primary()?.connection;
             let id = connection.value("SELECT ha.backup_verify($1)", &[&id.map(|id| id.to_string())])?;
             say!("Backup {} passed its verification.", wait(&connection, id)?);

@@ -18,11 +18,11 @@ pub(crate) const SETTINGS: [(&str, &str); 3] = [
 
 /// The certificate of a running server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum CertificateKind {
     /// `ssl` is off, or the extension is too old to tell.
     None,
-    /// The user's.
-    Own,
+    /// One that the user has supplied.
+    Custom,
     Managed,
 }
 
@@ -36,15 +36,15 @@ pub(crate) fn new_authority() -> Result<Authority> {
     Authority::generate(now()).context(|| "could not make a certificate authority".to_owned())
 }
 
-pub(crate) fn kind(connection: &Connection) -> Result<Kind> {
+pub(crate) fn kind(connection: &Connection) -> Result<CertificateKind> {
     if connection.exists("SELECT WHERE to_regclass('ha.status_tls') IS NULL", &[])? {
-        return Ok(Kind::None);
+        return Ok(CertificateKind::None);
     }
     let managed = connection.value("SELECT managed FROM ha.status_tls WHERE kind = 'server'", &[])?;
     Ok(match managed.as_deref() {
-        None => Kind::None,
-        Some("t") => Kind::Managed,
-        Some(_) => Kind::Own,
+        None => CertificateKind::None,
+        Some("t") => CertificateKind::Managed,
+        Some(_) => CertificateKind::Custom,
     })
 }
 

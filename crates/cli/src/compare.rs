@@ -87,7 +87,7 @@ impl Tally {
     }
 }
 
-/// Returns whether no difference is confirmed.
+/// Prints the rows that differ. Returns whether no difference is confirmed.
 pub(crate) fn diff(session: Session, parameters: &Conninfo, options: &DiffOptions) -> Result<bool> {
     let scope = Scope {
         database: options.database.as_deref(),
@@ -134,7 +134,7 @@ pub(crate) fn diff(session: Session, parameters: &Conninfo, options: &DiffOption
     Ok(tally.open == tally.total)
 }
 
-/// Returns whether nothing is left to repair.
+/// Makes the tables equal. Returns whether nothing is left to repair.
 pub(crate) fn repair(session: Session, parameters: &Conninfo, options: &RepairOptions) -> Result<bool> {
     let scope = Scope {
         database: options.database.as_deref(),

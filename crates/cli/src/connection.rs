@@ -15,7 +15,8 @@ use serde_json::Value;
 use crate::error::{Cause, Context, Error, Result};
 use crate::{interrupt, output, password};
 
-/// Settings of the role or database must not change what the command's statements mean, or cut them short.
+/// The first statement of a session. Settings of the role or database must not change what the command's statements
+/// mean, or cut them short.
 const SESSION_SETTINGS: &str = "SELECT pg_catalog.set_config(name, value, false) FROM (VALUES \
      ('search_path', 'pg_catalog, pg_temp'), ('statement_timeout', '0'), ('idle_session_timeout', '0'), \
      ('DateStyle', 'ISO'), ('IntervalStyle', 'postgres'), ('client_min_messages', 'warning'), \

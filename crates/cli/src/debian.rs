@@ -14,14 +14,14 @@ const DATA: &str = "/var/lib/postgresql";
 const CREATE_CLUSTER: &str = "/usr/bin/pg_createcluster";
 
 /// A cluster as pg_lsclusters lists it.
-pub(crate) struct Cluster {
+pub(crate) struct DebianCluster {
     pub(crate) major: u32,
     pub(crate) name: String,
 }
 
-impl Cluster {
+impl DebianCluster {
     /// The registered cluster that has this data directory.
-    pub(crate) fn find(data_directory: &Path, major: u32) -> Option<Cluster> {
+    pub(crate) fn find(data_directory: &Path, major: u32) -> Option<DebianCluster> {
         let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
         let wanted = real(data_directory);
         let entries = fs::read_dir(format!("{CONFIGURATION}/{major}")).ok()?;
@@ -29,12 +29,12 @@ impl Cluster {
             let text = raw_text::decode(&fs::read(entry.path().join("postgresql.conf")).ok()?);
             let found = real(Path::new(&auto_conf::value(&text, "data_directory")?));
             let name = entry.file_name().into_string().ok()?;
-            (found == wanted).then_some(Cluster { major, name })
+            (found == wanted).then_some(DebianCluster { major, name })
         })
     }
 
     /// The cluster that a new data directory should become, if it is where Debian keeps them and the name is free.
-    pub(crate) fn suggested_by(data_directory: &Path, major: u32) -> Option<Cluster> {
+    pub(crate) fn suggested_by(data_directory: &Path, major: u32) -> Option<DebianCluster> {
         let name = data_directory
             .strip_prefix(format!("{DATA}/{major}"))
             .ok()?
@@ -43,7 +43,7 @@ impl Cluster {
             && name
                 .chars()
                 .all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
-        let cluster = Cluster {
+        let cluster = DebianCluster {
             major,
             name: name.to_owned(),
         };

@@ -53,7 +53,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Returns false if the command worked, but found something.
+/// Runs the subcommand. Returns false if it worked, but found something.
 fn run(arguments: &Arguments) -> Result<bool> {
     match &arguments.command {
         Command::Client(ClientCommand::Shard { action, target })

@@ -16,7 +16,7 @@ use crate::{output, shard};
 const SYNC_SET_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Options {
+pub(crate) struct PartOptions {
     /// The node; with --group also the name of a group
     node: String,
     /// Remove the node's whole group, whatever the node's role is
@@ -30,7 +30,7 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-pub(crate) fn run(session: Session, options: &Options) -> Result<()> {
+pub(crate) fn run(session: Session, options: &PartOptions) -> Result<()> {
     let name = options.node.as_str();
     if options.group && session.nodes.iter().any(|node| node.group == name) {
         return remove_group(session, name, options);
@@ -71,7 +71,7 @@ pub(crate) fn run(session: Session, options: &Options) -> Result<()> {
     }
 }
 
-fn remove_group(session: Session, group: &str, options: &Options) -> Result<()> {
+fn remove_group(session: Session, group: &str, options: &PartOptions) -> Result<()> {
     let hint = format!(
         "To remove its primary alone, run \"pg_ha switchover\" first. A shard group leaves with: pg_ha shard remove {}",
         shell_word(group)
@@ -109,7 +109,7 @@ fn remove_group(session: Session, group: &str, options: &Options) -> Result<()> 
     Ok(())
 }
 
-fn remove_member(primary: &Session, options: &Options) -> Result<()> {
+fn remove_member(primary: &Session, options: &PartOptions) -> Result<()> {
     let name = &options.node;
     output::confirm(
         &format!(

@@ -138,7 +138,7 @@ fn add_to(file: &Path, entries: &[Entry]) -> Result<()> {
     directory::edit_file(file, |text| merge(text, entries))
 }
 
-/// New entries come first, because libpq takes the first line that matches.
+/// The file's text with these entries. They come first, because libpq takes the first line that matches.
 fn merge(text: &str, entries: &[Entry]) -> String {
     let kept = text
         .lines()

@@ -4,7 +4,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::debian::Cluster;
+use crate::debian::DebianCluster;
 use crate::error::{Error, Result};
 use crate::programs::Programs;
 use crate::{directory, host};
@@ -12,7 +12,7 @@ use crate::{directory, host};
 pub(crate) const DRIVERS: [&str; 3] = ["directory", "pgbackrest", "command"];
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Options {
+pub(crate) struct RestoreOptions {
     /// New data directory; it must be empty or not exist
     #[arg(short = 'D', long = "pgdata", value_name = "DIR")]
     data_directory: PathBuf,
@@ -72,13 +72,17 @@ pub(crate) fn could_not_run(command: &Command, error: &std::io::Error) -> Error 
     .hint("The program is installed with the extension.")
 }
 
-/// Returns only if the program cannot be started.
-pub(crate) fn run(options: &Options) -> Result<()> {
+/// Becomes `pg_ha_backup restore`. Returns only if that cannot be started.
+pub(crate) fn run(options: &RestoreOptions) -> Result<()> {
     let path = directory::absolute(&options.data_directory)?;
-    let (mut command, major) = program(&options.from, options.bindir.as_deref(), Cluster::major_in(&path))?;
+    let (mut command, major) = program(
+        &options.from,
+        options.bindir.as_deref(),
+        DebianCluster::major_in(&path),
+    )?;
     let registered =
-        Cluster::find(&path, major).filter(|found| host::is_writable(&found.configuration_directory()));
-    let cluster = registered.or_else(|| Cluster::suggested_by(&path, major));
+        DebianCluster::find(&path, major).filter(|found| host::is_writable(&found.configuration_directory()));
+    let cluster = registered.or_else(|| DebianCluster::suggested_by(&path, major));
     let cluster = cluster.map(|cluster| format!("{major}/{}", cluster.name));
     command.arg("restore");
     command.arg("--pgdata").arg(&options.data_directory);

@@ -5,6 +5,7 @@ use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use pg_ha_model::Conninfo;
 
@@ -14,13 +15,13 @@ use crate::output::Progress;
 use crate::programs::{self, Programs};
 use crate::{debian, directory, host, run, session};
 
-/// Recovery and a shutdown checkpoint take as long as they take; Ctrl-C ends the wait.
-const WAIT_SECONDS: &str = "86400";
+/// The wait of `pg_ctl`. Recovery and a shutdown checkpoint take as long as they take; Ctrl-C ends it.
+const CONTROL_TIMEOUT: Duration = Duration::from_secs(86_400);
 
 pub(crate) struct Server {
     pub(crate) programs: Programs,
     pub(crate) data_directory: PathBuf,
-    pub(crate) debian: Option<debian::Cluster>,
+    pub(crate) debian: Option<debian::DebianCluster>,
 }
 
 impl Server {
@@ -35,7 +36,7 @@ impl Server {
             major.context(|| format!("\"{shown}\" has the unsupported version {}", version.trim()))?;
         let server = Server {
             programs: Programs::find(bindir, Some(major))?,
-            debian: debian::Cluster::find(&data_directory, major),
+            debian: debian::DebianCluster::find(&data_directory, major),
             data_directory,
         };
         if !server.configuration_file().is_file() {
@@ -49,7 +50,10 @@ impl Server {
     }
 
     pub(crate) fn configuration_file(&self) -> PathBuf {
-        let directory = self.debian.as_ref().map(debian::Cluster::configuration_directory);
+        let directory = self
+            .debian
+            .as_ref()
+            .map(debian::DebianCluster::configuration_directory);
         directory
             .as_ref()
             .unwrap_or(&self.data_directory)
@@ -103,7 +107,13 @@ impl Server {
     fn pg_ctl(&self, action: &str) -> Command {
         let mut command = self.programs.command("pg_ctl");
         command
-            .args([action, "--silent", "--timeout", WAIT_SECONDS, "-D"])
+            .args([
+                action,
+                "--silent",
+                "--timeout",
+                &CONTROL_TIMEOUT.as_secs().to_string(),
+                "-D",
+            ])
             .arg(&self.data_directory);
         command
     }
@@ -117,7 +127,7 @@ impl Server {
             && programs::run(&mut self.pg_ctl("status")).is_ok()
     }
 
-    /// Whether the running server says so in its lock file.
+    /// Whether the server accepts connections, according to its lock file.
     pub(crate) fn accepts_connections(&self) -> bool {
         self.pid_file_line(7).is_some_and(|status| status == "ready")
     }
@@ -128,7 +138,7 @@ impl Server {
             .is_some_and(|status| status == "ready" || status == "standby")
     }
 
-    /// The postmaster's, according to its lock file.
+    /// The postmaster's process id, according to its lock file.
     pub(crate) fn process_id(&self) -> Option<i32> {
         self.pid_file_line(0)?.parse().ok().filter(|id| *id > 0)
     }
@@ -154,7 +164,11 @@ impl Server {
         let log = self.log();
         let offset = fs::metadata(&log).map_or(0, |metadata| metadata.len());
         let started = match &self.debian {
-            Some(cluster) => programs::run(cluster.control("start").args(["--", "--timeout", WAIT_SECONDS])),
+            Some(cluster) => programs::run(cluster.control("start").args([
+                "--",
+                "--timeout",
+                &CONTROL_TIMEOUT.as_secs().to_string(),
+            ])),
             None => programs::run(self.pg_ctl("start").arg("--log").arg(&log)),
         };
         started.map(drop).map_err(|error| {
@@ -164,7 +178,8 @@ impl Server {
         })
     }
 
-    /// For a set-up command that `pg_ha run` has called: with that one's settings, and its standard error as the log.
+    /// Starts the server of a set-up command that `pg_ha run` has called: with that one's settings, and its standard
+    /// error as the log.
     fn start_in_container(&self, settings: &str) -> Result<()> {
         run::configuration::write(self, settings)?;
         let status = self.pg_ctl("start").stdout(std::io::stderr()).status();

@@ -12,7 +12,8 @@ const INCLUDE: &str = "include = 'pg_ha.conf'";
 const HEADING: &str = "# Written by the pg_ha command. These settings override postgresql.conf.\n";
 
 pub(crate) const WORKERS: (&str, u32) = ("max_worker_processes", 48);
-/// Room for a dozen members and subscriptions beside the server's other work. An idle slot or worker costs little.
+/// The least values of settings: room for a dozen members and subscriptions beside the server's other work. An idle
+/// slot or worker costs little.
 pub(crate) const MINIMUMS: [(&str, u32); 4] = [
     WORKERS,
     ("max_wal_senders", 32),
@@ -20,11 +21,12 @@ pub(crate) const MINIMUMS: [(&str, u32); 4] = [
     ("max_active_replication_origins", 32),
 ];
 
-/// One transaction adopts all tables, or copies their schema. This is room for about 10,000 with a key and a sequence.
+/// The least size of the lock table. One transaction adopts all tables, or copies their schema. This is room for about
+/// 10,000 with a key and a sequence.
 pub(crate) const LOCKS: (&str, u32) = ("max_locks_per_transaction", 256);
 
 /// Settings that say which server this is and where its files are. A new member never inherits them.
-pub(crate) const OWN: [&str; 16] = [
+pub(crate) const NOT_INHERITED: [&str; 16] = [
     "data_directory",
     "config_file",
     "hba_file",

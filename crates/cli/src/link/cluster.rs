@@ -11,15 +11,15 @@ use crate::setup::roles;
 /// How long sessions get to end after the connection strings have changed.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(super) struct Member {
+pub(super) struct MemberConnection {
     pub(super) node: Node,
     pub(super) connection: Connection,
 }
 
-impl Member {
-    pub(super) fn open(session: &Session, node: &Node) -> Result<Member> {
+impl MemberConnection {
+    pub(super) fn open(session: &Session, node: &Node) -> Result<MemberConnection> {
         let connection = session.login.connect(node)?;
-        Ok(Member {
+        Ok(MemberConnection {
             node: node.clone(),
             connection,
         })
@@ -31,7 +31,8 @@ impl Member {
     }
 }
 
-/// Two commands would undo each other's steps. An advisory lock of a strict cluster would itself use the nodes' role.
+/// Fails if another command changes the links: the two would undo each other's steps. An advisory lock of a strict
+/// cluster would itself use the nodes' role.
 fn require_alone(connection: &Connection) -> Result<()> {
     connection.execute("SET application_name = 'pg_ha command: changing links'", &[])?;
     let sql = "SELECT pid FROM pg_stat_activity JOIN pg_roles ON oid = usesysid \
@@ -47,20 +48,20 @@ fn require_alone(connection: &Connection) -> Result<()> {
 }
 
 pub(super) struct Cluster {
-    pub(super) members: Vec<Member>,
+    pub(super) members: Vec<MemberConnection>,
     /// For each group, its primary in each replicated database, beginning with the first.
     pub(super) primaries: Vec<Vec<Session>>,
 }
 
 impl Cluster {
-    /// Fails unless every member answers: one that missed the change could not connect afterwards.
+    /// Connects to every member. All must answer: one that missed the change could not connect afterwards.
     pub(super) fn open(session: &Session) -> Result<Cluster> {
         // On a witness this fails, with the reason.
         session.node(&session.name)?;
         roles::require_superuser(&session.connection)?;
         let mut members = Vec::new();
         for node in &session.nodes {
-            let member = Member::open(session, node).map_err(|error| {
+            let member = MemberConnection::open(session, node).map_err(|error| {
                 Error::new(format!("could not reach node \"{}\"", node.name))
                     .detail(error.message)
                     .hint("The command needs every member. Start it, or remove it with \"pg_ha part\".")
@@ -111,8 +112,9 @@ impl Cluster {
         })
     }
 
-    /// A transaction that has read a connection string may log in with it seconds later, as the doctor does with one node
-    /// after another. No session shows that meanwhile. One that outlasts the wait is most likely an application's.
+    /// Waits for the transactions that are open now. One that has read a connection string may log in with it seconds
+    /// later, as the doctor does with one node after another, and no session shows that meanwhile. One that outlasts the
+    /// wait is most likely an application's.
     fn await_open_transactions(&self) -> Result<()> {
         let now = "SELECT extract(epoch FROM now())";
         let open = "SELECT FROM pg_stat_activity \

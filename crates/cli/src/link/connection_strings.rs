@@ -16,7 +16,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 const NEWS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A connection string that a node uses, and the node that it leads to.
-struct Stored {
+struct StoredDsn {
     node: String,
     dsn: Conninfo,
     /// A second string that follows the first, and must be up to date too.
@@ -32,7 +32,7 @@ enum Place {
     OtherGroups,
 }
 
-fn read(primary: &Session, is_first: bool, place: Place) -> Result<Vec<Stored>> {
+fn read(primary: &Session, is_first: bool, place: Place) -> Result<Vec<StoredDsn>> {
     let nodes = "SELECT node_name, dsn, NULL AS other FROM ha.node_catalog WHERE kind <> 'former'";
     let sql = match place {
         // A witness has only the first database.
@@ -53,7 +53,7 @@ fn read(primary: &Session, is_first: bool, place: Place) -> Result<Vec<Stored>> 
             .iter()
             .find(|node| address(&node.dsn) == address(&dsn));
         let at_address = at_address.filter(|_| matches!(place, Place::Subscriptions));
-        Ok(Stored {
+        Ok(StoredDsn {
             node: at_address
                 .map_or(row.text("node_name"), |node| &node.name)
                 .to_owned(),
@@ -91,7 +91,7 @@ pub(super) fn all(cluster: &Cluster) -> Result<Vec<Conninfo>> {
 /// Sets these options in every string, and removes those without a value. The server tests each string first.
 pub(super) fn change(cluster: &Cluster, options: &[(&str, Option<&str>)]) -> Result<()> {
     let is_current = |dsn: &Conninfo| options.iter().all(|(keyword, value)| dsn.get(keyword) == *value);
-    let outdated = |place| -> Result<Vec<(&Session, Stored)>> {
+    let outdated = |place| -> Result<Vec<(&Session, StoredDsn)>> {
         let mut outdated = Vec::new();
         for (primary, is_first) in sessions(cluster) {
             let mut stored = read(primary, is_first, place)?;
@@ -130,8 +130,8 @@ pub(super) fn change(cluster: &Cluster, options: &[(&str, Option<&str>)]) -> Res
     Ok(())
 }
 
-/// One string at a time, so that the group keeps its quorum while a member reconnects.
-fn set(primary: &Session, stored: &Stored) -> Result<()> {
+/// Stores one string and waits for its member, so that the group keeps its quorum while members reconnect.
+fn set(primary: &Session, stored: &StoredDsn) -> Result<()> {
     let sql = "SELECT ha.node_set($1, 'dsn', $2)";
     primary
         .connection

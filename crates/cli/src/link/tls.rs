@@ -7,9 +7,9 @@ use pg_ha_model::sql::quote_literal;
 use pg_ha_tls::Authority;
 use serde_json::{Value, json};
 
-use super::cluster::{Cluster, Member};
+use super::cluster::{Cluster, MemberConnection};
 use super::{announce, connection_strings, remaining_after};
-use crate::certificates::{self, Kind};
+use crate::certificates::{self, CertificateKind};
 use crate::connection::Connection;
 use crate::error::{Error, Result};
 use crate::session::{Session, Target};
@@ -18,7 +18,7 @@ use crate::{hba, output};
 const CITUS_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Action {
+pub(crate) enum TlsAction {
     /// Give every member a certificate, and make the nodes verify each other
     Enable {
         /// Replace certificates that pg_ha has not made, such as Debian's self-signed one
@@ -50,21 +50,21 @@ pub(crate) enum Action {
     Root(Target),
 }
 
-impl Action {
+impl TlsAction {
     pub(crate) fn target(&self) -> &Target {
-        let (Action::Enable { target, .. }
-        | Action::Renew { target, .. }
-        | Action::Status { target, .. }
-        | Action::Root(target)) = self;
+        let (TlsAction::Enable { target, .. }
+        | TlsAction::Renew { target, .. }
+        | TlsAction::Status { target, .. }
+        | TlsAction::Root(target)) = self;
         target
     }
 }
 
-pub(crate) fn run(session: &Session, action: &Action) -> Result<()> {
+pub(crate) fn run(session: &Session, action: &TlsAction) -> Result<()> {
     match action {
-        Action::Enable { force, .. } => enable(session, *force, None),
-        Action::Renew { authority: false, .. } => renew(session),
-        Action::Renew { yes, .. } => {
+        TlsAction::Enable { force, .. } => enable(session, *force, None),
+        TlsAction::Renew { authority: false, .. } => renew(session),
+        TlsAction::Renew { yes, .. } => {
             root(session)?;
             output::confirm(
                 "Clients that verify the members will fail until they have the new root certificate.",
@@ -72,8 +72,8 @@ pub(crate) fn run(session: &Session, action: &Action) -> Result<()> {
             )?;
             enable(session, false, Some(&certificates::new_authority()?))
         }
-        Action::Status { json, .. } => status(session, *json),
-        Action::Root(_) => root(session).map(|pem| say!("{}", pem.trim_end())),
+        TlsAction::Status { json, .. } => status(session, *json),
+        TlsAction::Root(_) => root(session).map(|pem| say!("{}", pem.trim_end())),
     }
 }
 
@@ -106,13 +106,13 @@ fn secure(session: &Session, force: bool, given: Option<&Authority>) -> Result<(
         .members
         .iter()
         .map(|member| member.with(|connection| check(connection, force)));
-    let kinds = kinds.collect::<Result<Vec<Kind>>>()?;
+    let kinds = kinds.collect::<Result<Vec<CertificateKind>>>()?;
     // The authority's key must not cross the network in clear text, so a member without TLS begins with one of its own.
     for (member, _) in cluster
         .members
         .iter()
         .zip(&kinds)
-        .filter(|(_, kind)| **kind == Kind::None)
+        .filter(|(_, kind)| **kind == CertificateKind::None)
     {
         announce(&format!("turn TLS on for \"{}\"", member.node.name));
         install(member, None)?;
@@ -123,7 +123,7 @@ fn secure(session: &Session, force: bool, given: Option<&Authority>) -> Result<(
             member.connection = protected;
         }
         let authority = member.with(certificates::read_authority)?;
-        authorities.extend(authority.map(|authority| (*kind != Kind::Managed, authority)));
+        authorities.extend(authority.map(|authority| (*kind != CertificateKind::Managed, authority)));
     }
     // The one that was there first is the one that nodes and clients trust.
     authorities.sort_by_key(|(is_new, authority)| (*is_new, authority.root().not_before));
@@ -139,7 +139,7 @@ fn secure(session: &Session, force: bool, given: Option<&Authority>) -> Result<(
     for (member, kind) in cluster.members.iter().zip(&kinds) {
         let sql = "SELECT FROM ha.status_tls WHERE pem = $1";
         let is_trusted = member.with(|connection| connection.exists(sql, &[&authority.root_pem()]))?;
-        is_replacing |= *kind == Kind::Own || *kind == Kind::Managed && !is_trusted;
+        is_replacing |= *kind == CertificateKind::Custom || *kind == CertificateKind::Managed && !is_trusted;
     }
     if is_replacing {
         announce("let the nodes accept any certificate meanwhile");
@@ -193,7 +193,7 @@ fn set_sslmode(cluster: &Cluster, mode: &str) -> Result<()> {
 }
 
 /// What certificate the member has. Fails if it cannot get one from the cluster's authority.
-fn check(connection: &Connection, force: bool) -> Result<Kind> {
+fn check(connection: &Connection, force: bool) -> Result<CertificateKind> {
     // A missing view gives the error that asks for an update of the extension.
     connection.execute("SELECT FROM ha.status_tls", &[])?;
     let sql = "SELECT name FROM pg_settings WHERE name IN ('ssl', 'ssl_cert_file', 'ssl_key_file') \
@@ -205,14 +205,14 @@ fn check(connection: &Connection, force: bool) -> Result<Kind> {
         .hint("Restart the server without it."));
     }
     match certificates::kind(connection)? {
-        Kind::Own if !force => Err(Error::new("the server has a certificate that pg_ha has not made")
+        CertificateKind::Custom if !force => Err(Error::new("the server has a certificate that pg_ha has not made")
             .detail(format!("It is \"{}\".", connection.value("SHOW ssl_cert_file", &[])?.unwrap_or_default()))
             .hint("With --force the server stops using it. Clients that verify it then need the new root certificate.")),
         kind => Ok(kind),
     }
 }
 
-fn install(member: &Member, authority: Option<&Authority>) -> Result<()> {
+fn install(member: &MemberConnection, authority: Option<&Authority>) -> Result<()> {
     let hosts = member
         .node
         .host()
@@ -232,7 +232,7 @@ fn install(member: &Member, authority: Option<&Authority>) -> Result<()> {
         }
         connection.reload()?;
         match certificates::kind(connection)? {
-            Kind::Managed => Ok(()),
+            CertificateKind::Managed => Ok(()),
             _ => Err(Error::new("the server has not loaded its certificate")
                 .hint("Its log names the error in its configuration files.")),
         }
@@ -266,7 +266,7 @@ fn renew(session: &Session) -> Result<()> {
     session.node(&session.name)?;
     let mut failures = Vec::new();
     for node in &session.nodes {
-        let renewed = Member::open(session, node).and_then(|member| {
+        let renewed = MemberConnection::open(session, node).and_then(|member| {
             member.connection.execute("SELECT ha.tls_renew()", &[])?;
             member.connection.reload()
         });
@@ -288,7 +288,8 @@ fn status(session: &Session, json: bool) -> Result<()> {
     let sql = "SELECT managed, file, issuer, names, valid_until, days_left FROM ha.status_tls WHERE kind = 'server'";
     let (has_root, mut rows) = (root(session).is_ok(), Vec::new());
     for node in &session.nodes {
-        let found = Member::open(session, node).and_then(|member| member.connection.objects(sql, &[]));
+        let found =
+            MemberConnection::open(session, node).and_then(|member| member.connection.objects(sql, &[]));
         let mut row = match found.map(|rows| rows.into_iter().next()) {
             Ok(Some(row)) => row,
             Ok(None) => json!({"note": "ssl is off"}),

@@ -21,7 +21,7 @@ pub(super) enum Stage {
 
 /// What a member says about itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Report {
+pub(super) struct PeerState {
     pub(super) address: Address,
     /// The first of its peers.
     pub(super) founder: Address,
@@ -35,7 +35,7 @@ pub(super) struct Report {
 }
 
 /// A peer, with its report or the reason why there is none.
-pub(super) type Answer = (Address, Result<Report, String>);
+pub(super) type Answer = (Address, Result<PeerState, String>);
 
 #[derive(Debug)]
 pub(super) enum Decision {
@@ -48,8 +48,9 @@ pub(super) enum Decision {
     Refuse(Error),
 }
 
-/// `answers` has one entry for each other peer. `has_backups` says that the backup location is some cluster's.
-pub(super) fn decide(own: &Report, answers: &[Answer], has_backups: bool) -> Decision {
+/// What the member does next. `answers` has one entry for each other peer. `has_backups` says that the backup location
+/// is some cluster's.
+pub(super) fn decide(own: &PeerState, answers: &[Answer], has_backups: bool) -> Decision {
     let with_data = reports(answers).find(|peer| matches!(peer.stage, Stage::Member | Stage::Founding));
     match (own.stage, with_data) {
         (Stage::Member, _) => foreign_volume(own, answers).map_or(Decision::Start, Decision::Refuse),
@@ -69,13 +70,13 @@ pub(super) fn decide(own: &Report, answers: &[Answer], has_backups: bool) -> Dec
     }
 }
 
-fn reports(answers: &[Answer]) -> impl Iterator<Item = &Report> {
+fn reports(answers: &[Answer]) -> impl Iterator<Item = &PeerState> {
     answers.iter().filter_map(|(_, answer)| answer.as_ref().ok())
 }
 
 /// An error if more peers hold one other cluster than hold this member's. A tie is left to the group, which rejects a
 /// server with another system identifier.
-pub(super) fn foreign_volume(own: &Report, answers: &[Answer]) -> Option<Error> {
+pub(super) fn foreign_volume(own: &PeerState, answers: &[Answer]) -> Option<Error> {
     let cluster = own.cluster.as_ref()?;
     let clusters = || reports(answers).filter_map(|peer| peer.cluster.as_ref());
     let holders = |wanted: &String| clusters().filter(|held| *held == wanted).count();
@@ -89,12 +90,12 @@ pub(super) fn foreign_volume(own: &Report, answers: &[Answer]) -> Option<Error> 
     )
 }
 
-fn follow(own: &Report, answers: &[Answer]) -> Decision {
+fn follow(own: &PeerState, answers: &[Answer]) -> Decision {
     if let Some(error) = foreign_volume(own, answers) {
         return Decision::Refuse(error);
     }
     // A primary on the wrong volume must not hand its data on.
-    let is_undisputed = |primary: &&Report| {
+    let is_undisputed = |primary: &&PeerState| {
         let clusters = reports(answers).filter_map(|peer| peer.cluster.as_ref());
         let (same, other): (Vec<_>, Vec<_>) =
             clusters.partition(|held| Some(*held) == primary.cluster.as_ref());
@@ -110,7 +111,7 @@ fn follow(own: &Report, answers: &[Answer]) -> Decision {
     }
 }
 
-fn found(own: &Report, answers: &[Answer], has_backups: bool) -> Decision {
+fn found(own: &PeerState, answers: &[Answer], has_backups: bool) -> Decision {
     if own.address != own.founder {
         return Decision::Wait(format!(
             "{} is to found the group: {}",
@@ -172,8 +173,8 @@ pub(super) mod tests {
         Address::parse(host, 5432).unwrap()
     }
 
-    pub(in crate::run) fn report(host: &str, stage: Stage) -> Report {
-        Report {
+    pub(in crate::run) fn report(host: &str, stage: Stage) -> PeerState {
+        PeerState {
             address: address(host),
             founder: address("a"),
             stage,
@@ -184,15 +185,15 @@ pub(super) mod tests {
         }
     }
 
-    fn member(host: &str, cluster: &str, is_primary: bool) -> Report {
-        Report {
+    fn member(host: &str, cluster: &str, is_primary: bool) -> PeerState {
+        PeerState {
             cluster: Some(cluster.to_owned()),
             is_primary,
             ..report(host, Stage::Member)
         }
     }
 
-    fn answer(report: Report) -> Answer {
+    fn answer(report: PeerState) -> Answer {
         (report.address.clone(), Ok(report))
     }
 

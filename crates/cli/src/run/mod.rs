@@ -25,10 +25,10 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 
 use self::children::Child;
-use self::decision::{Decision, Report, Stage};
-pub(crate) use self::options::Options;
+use self::decision::{Decision, PeerState, Stage};
+pub(crate) use self::options::RunOptions;
 use self::options::{Address, Founding, Input, Member, Role};
-use self::peers::Board;
+use self::peers::SharedState;
 use self::volume::Volume;
 use crate::error::{Context, Error, Result};
 use crate::shard::citus;
@@ -46,8 +46,8 @@ fn log(text: &str) {
     output::step(&format!("pg_ha: {text}"));
 }
 
-/// Returns false if `--check` finds the member not ready.
-pub(crate) fn run(options: &Options) -> Result<bool> {
+/// Runs the member until it is stopped. Returns false if `--check` finds it not ready.
+pub(crate) fn run(options: &RunOptions) -> Result<bool> {
     command::exec_unless_server(&options.command)?;
     let input = Input {
         options,
@@ -64,17 +64,17 @@ pub(crate) fn run(options: &Options) -> Result<bool> {
     let member = Arc::new(input.member(&host_name)?);
     host::refuse_root()
         .map_err(|error| error.hint("Run the container as another user, such as the image's own."))?;
-    let own = volume::own_directory(&member)?;
+    let run_directory = volume::run_directory(&member)?;
     if host::account().name.is_empty() {
-        return Err(run_with_account(&own));
+        return Err(run_with_account(&run_directory));
     }
-    let volume = Volume::open(&member, own)?;
+    let volume = Volume::open(&member, run_directory)?;
     if member.loads_citus() {
         citus::require_installed(&volume.programs)
             .map_err(|error| error.hint("Use an image that has Citus 13 or 14; pg_ha's own does not."))?;
     }
     children::adopt_orphans_and_catch_signals()?;
-    let board = Board::new(Report {
+    let shared = SharedState::new(PeerState {
         address: member.address.clone(),
         founder: member.founder().clone(),
         stage: volume.stage(&member)?,
@@ -83,8 +83,8 @@ pub(crate) fn run(options: &Options) -> Result<bool> {
         is_ready: false,
         is_stopping: false,
     });
-    peers::serve(member.listen_address(), member.address.own_port(), &board)?;
-    let result = become_member(&member, &volume, &board);
+    peers::serve(member.listen_address(), member.address.own_port(), &shared)?;
+    let result = become_member(&member, &volume, &shared);
     // A set-up command leaves its server running, also if it fails.
     let running = volume
         .server()
@@ -98,7 +98,7 @@ pub(crate) fn run(options: &Options) -> Result<bool> {
             .map(|()| true);
     }
     let postmaster = running.map_or_else(|| start_server(&member, &volume), Ok)?;
-    supervise(&member, &volume, &board, postmaster).map(|()| true)
+    supervise(&member, &volume, &shared, postmaster).map(|()| true)
 }
 
 fn check(address: &Address) -> Result<bool> {
@@ -109,14 +109,14 @@ fn check(address: &Address) -> Result<bool> {
 }
 
 /// Runs this command again with a name for its user, which `initdb` insists on. Returns only if that fails.
-fn run_with_account(own: &Path) -> Error {
+fn run_with_account(run_directory: &Path) -> Error {
     let (user, group) = (host::user_id(), nix::unistd::getegid());
     if std::env::var_os("NSS_WRAPPER_PASSWD").is_some() {
         return Error::new(format!("user {user} has no entry in /etc/passwd"))
             .hint("Install libnss_wrapper.so, or run as a user that the system knows.");
     }
-    let home = own.parent().unwrap_or(own).display();
-    let (users, groups) = (own.join("passwd"), own.join("group"));
+    let home = run_directory.parent().unwrap_or(run_directory).display();
+    let (users, groups) = (run_directory.join("passwd"), run_directory.join("group"));
     let written = directory::write_file(&users, format!("postgres:x:{user}:{group}::{home}:/bin/sh\n"))
         .and_then(|()| directory::write_file(&groups, format!("postgres:x:{group}:\n")));
     let mut command = match written.and_then(|()| own_command()) {
@@ -137,18 +137,18 @@ fn own_command() -> Result<Command> {
     Ok(Command::new(program))
 }
 
-/// Returns when the volume is a member's, or a stop is requested.
-fn become_member(member: &Member, volume: &Volume, board: &Board) -> Result<()> {
+/// Sets the volume up. Returns when it is a member's, or a stop is requested.
+fn become_member(member: &Member, volume: &Volume, shared: &SharedState) -> Result<()> {
     let (mut said, mut retry) = (None::<(String, Instant)>, Duration::from_secs(1));
     let publish =
-        |stage| board.change(|report| (report.stage, report.cluster) = (stage, volume.cluster(member.role)));
+        |stage| shared.change(|report| (report.stage, report.cluster) = (stage, volume.cluster(member.role)));
     while children::stop_requests() == 0 {
         publish(volume.stage(member)?);
         let has_backups = member.backups.as_ref().is_some_and(|backups| {
             backups.driver == "directory" && Path::new(&backups.location).join("pg_ha_backup.json").exists()
         });
         let decision =
-            match decision::decide(&board.report(), &peers::ask(&member.other_peers()), has_backups) {
+            match decision::decide(&shared.report(), &peers::ask(&member.other_peers()), has_backups) {
                 // The others are about to connect to this name, and so is the set-up itself.
                 Decision::Found | Decision::Follow(_) if !resolves(&member.address.host) => {
                     Decision::Wait(format!(
@@ -263,7 +263,7 @@ fn set_up(member: &Member, volume: &Volume, primary: Option<&Address>) -> Result
         ));
     }
     if password::require_writable_file().is_err() {
-        command.env("PGPASSFILE", volume.own.join("pgpass"));
+        command.env("PGPASSFILE", volume.run_directory.join("pgpass"));
     }
     command
         .env(
@@ -288,9 +288,14 @@ fn start_server(member: &Member, volume: &Volume) -> Result<Child> {
     Child::spawn(server.postgres().stdin(Stdio::null()))
 }
 
-/// Lasts as long as the postmaster, which keeps its process through a demotion, a rewind and a re-clone.
-fn supervise(member: &Arc<Member>, volume: &Volume, board: &Board, mut postmaster: Child) -> Result<()> {
-    let verdict = monitor::start(member, volume, board);
+/// Watches the postmaster until it ends. It keeps its process through a demotion, a rewind and a re-clone.
+fn supervise(
+    member: &Arc<Member>,
+    volume: &Volume,
+    shared: &SharedState,
+    mut postmaster: Child,
+) -> Result<()> {
+    let verdict = monitor::start(member, volume, shared);
     let ended = |status| match status {
         0 => Ok(()),
         _ => Err(Error::new(format!("the server has exited with status {status}")).hint("Its log is above.")),
@@ -309,7 +314,7 @@ fn supervise(member: &Arc<Member>, volume: &Volume, board: &Board, mut postmaste
         children::pause(Duration::from_millis(100));
     }
     log("stopping");
-    board.change(|report| report.is_stopping = true);
+    shared.change(|report| report.is_stopping = true);
     stop::prepare(member, volume, &mut postmaster);
     ended(postmaster.shut_down())
 }

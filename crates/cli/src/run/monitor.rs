@@ -6,7 +6,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::time::{Duration, Instant};
 
 use super::options::{Backups, Member};
-use super::peers::{self, Board};
+use super::peers::{self, SharedState};
 use super::volume::Volume;
 use super::{decision, log, registration, router};
 use crate::connection::{self, Connection};
@@ -19,9 +19,10 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(2);
 const BACKUP_RETRY: Duration = Duration::from_secs(30);
 
-/// A standby gets its vote and its place in the sync set a moment after it streams, unless settings rule it out.
+/// How long a standby that streams may wait for its vote and its place in the sync set. Settings may rule it out.
 const ELIGIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
-/// No standby streams while the primary changes. Their routers hold the clients, so they must keep getting them.
+/// How long a member stays ready without working. No standby streams while the primary changes, but their routers hold
+/// the clients, so they must keep getting them.
 const TRANSITION_TIME: Duration = Duration::from_secs(10);
 const STATUS: &str = "SELECT s.role, s.state, e.eligible OR e.priority = 0 AS eligible, \
                              current_setting('ha.router') <> 'off' AS has_router \
@@ -47,13 +48,13 @@ pub(super) fn connect(member: &Member, server: &Server) -> Result<Connection> {
 }
 
 /// Starts the thread. It sends an error if the member must not go on.
-pub(super) fn start(member: &Arc<Member>, volume: &Volume, board: &Board) -> Receiver<Error> {
+pub(super) fn start(member: &Arc<Member>, volume: &Volume, shared: &SharedState) -> Receiver<Error> {
     let (verdict, receiver) = mpsc::channel();
     let monitor = Monitor {
         member: Arc::clone(member),
         server: volume.server(),
         state_directory: volume.state.clone(),
-        board: board.clone(),
+        shared: shared.clone(),
         verdict,
         streams_since: None,
         worked_at: None,
@@ -68,7 +69,7 @@ struct Monitor {
     member: Arc<Member>,
     server: Server,
     state_directory: PathBuf,
-    board: Board,
+    shared: SharedState,
     verdict: Sender<Error>,
     streams_since: Option<Instant>,
     /// When the present run of the server was last seen doing its job.
@@ -104,8 +105,8 @@ impl Monitor {
                 .and_then(|connection| self.observe(connection).ok());
             connection = connection.filter(|_| observed.is_some());
             let (is_primary, is_ready) = observed.unwrap_or_default();
-            self.board.observe(is_primary, is_ready);
-            let is_stopping = self.board.report().is_stopping;
+            self.shared.observe(is_primary, is_ready);
+            let is_stopping = self.shared.report().is_stopping;
             if std::mem::replace(&mut was_ready, is_ready) != is_ready && !is_stopping {
                 log(if is_ready {
                     "the member is ready"
@@ -185,7 +186,7 @@ impl Monitor {
 
     /// Stops a member on another cluster's volume, and adds one again that was removed before it has been ready.
     fn check_membership(&mut self, has_been_ready: bool) -> Result<()> {
-        let (member, own) = (&self.member, self.board.report());
+        let (member, own) = (&self.member, self.shared.report());
         let answers = peers::ask(&member.other_peers());
         if let Some(error) = decision::foreign_volume(&own, &answers) {
             // Nobody listens once the member is stopping.

@@ -23,7 +23,7 @@ pub(super) const LONE_HOST: &str = "localhost";
     after_help = "POSTGRES_PASSWORD is required. It, POSTGRES_USER, POSTGRES_DB, POSTGRES_INITDB_ARGS and their \
                   _FILE forms are those of Docker's postgres image."
 )]
-pub(crate) struct Options {
+pub(crate) struct RunOptions {
     /// Data directory [env: PGDATA]
     #[arg(short = 'D', long = "pgdata", value_name = "DIR")]
     data_directory: Option<String>,
@@ -220,7 +220,7 @@ impl Member {
 
 /// The options with the environment behind them.
 pub(super) struct Input<'a> {
-    pub(super) options: &'a Options,
+    pub(super) options: &'a RunOptions,
     pub(super) environment: &'a dyn Fn(&str) -> Option<String>,
 }
 
@@ -541,7 +541,7 @@ pub(super) mod tests {
                 .map(|(_, value)| (*value).to_owned())
         };
         let input = Input {
-            options: &Options::default(),
+            options: &RunOptions::default(),
             environment: &environment,
         };
         input.member("db-1.example.com")

@@ -12,15 +12,15 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::decision::{Answer, Report, Stage};
+use super::decision::{Answer, PeerState, Stage};
 use super::options::Address;
 use crate::error::{Context, Result};
 
-/// For one request, including the lookup of the name.
+/// The limit for one request, including the lookup of the name.
 const TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_BYTES: usize = 8192;
 const MAX_CONNECTIONS: usize = 256;
-/// A frozen server leaves its last observation standing, and must not pass for ready.
+/// How long an observation counts. A frozen server leaves its last one standing, and must not pass for ready.
 const OBSERVATION_LIFETIME: Duration = Duration::from_secs(5);
 
 const STAGE_NAMES: [(Stage, &str); 5] = [
@@ -31,16 +31,16 @@ const STAGE_NAMES: [(Stage, &str); 5] = [
     (Stage::Member, "member"),
 ];
 
-/// This member's report, which several threads write and read.
+/// This member's state, which several threads write and read.
 #[derive(Clone)]
-pub(super) struct Board(Arc<Mutex<(Report, Instant)>>);
+pub(super) struct SharedState(Arc<Mutex<(PeerState, Instant)>>);
 
-impl Board {
-    pub(super) fn new(report: Report) -> Board {
-        Board(Arc::new(Mutex::new((report, Instant::now()))))
+impl SharedState {
+    pub(super) fn new(report: PeerState) -> SharedState {
+        SharedState(Arc::new(Mutex::new((report, Instant::now()))))
     }
 
-    pub(super) fn change(&self, change: impl FnOnce(&mut Report)) {
+    pub(super) fn change(&self, change: impl FnOnce(&mut PeerState)) {
         change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner).0);
     }
 
@@ -50,7 +50,7 @@ impl Board {
         (report.is_primary, report.is_ready, *observed) = (is_primary, is_ready, Instant::now());
     }
 
-    pub(super) fn report(&self) -> Report {
+    pub(super) fn report(&self) -> PeerState {
         let (mut report, observed) = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let is_fresh = observed.elapsed() < OBSERVATION_LIFETIME;
         report.is_primary &= is_fresh;
@@ -60,25 +60,25 @@ impl Board {
 }
 
 /// Answers on the member's own port from now on. The host `*` means every address.
-pub(super) fn serve(host: &str, port: u16, board: &Board) -> Result<()> {
+pub(super) fn serve(host: &str, port: u16, shared: &SharedState) -> Result<()> {
     let listener = match host {
         // The first takes IPv4 too, and fails on a machine without IPv6.
         "*" => TcpListener::bind(("::", port)).or_else(|_| TcpListener::bind(("0.0.0.0", port))),
         host => TcpListener::bind((host, port)),
     };
     let listener = listener.context(|| format!("could not listen on port {port}"))?;
-    let (board, open) = (board.clone(), Arc::new(AtomicUsize::new(0)));
+    let (shared, open) = (shared.clone(), Arc::new(AtomicUsize::new(0)));
     thread::spawn(move || {
         for client in listener.incoming() {
             let Some(client) = client.ok().filter(|_| open.load(SeqCst) < MAX_CONNECTIONS) else {
                 thread::sleep(Duration::from_millis(10));
                 continue;
             };
-            let (board, counter) = (board.clone(), Arc::clone(&open));
+            let (shared, counter) = (shared.clone(), Arc::clone(&open));
             open.fetch_add(1, SeqCst);
             let started = thread::Builder::new().spawn(move || {
                 // A client that goes away needs no answer.
-                let _ = answer(client, &board);
+                let _ = answer(client, &shared);
                 counter.fetch_sub(1, SeqCst);
             });
             if started.is_err() {
@@ -89,11 +89,11 @@ pub(super) fn serve(host: &str, port: u16, board: &Board) -> Result<()> {
     Ok(())
 }
 
-fn answer(mut client: TcpStream, board: &Board) -> io::Result<()> {
+fn answer(mut client: TcpStream, shared: &SharedState) -> io::Result<()> {
     let request = read(&mut client, |text| text.contains("\r\n\r\n"))?;
     let mut words = request.split([' ', '?']);
     let (method, path) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
-    let report = board.report();
+    let report = shared.report();
     let status = match path {
         _ if !["GET", "HEAD"].contains(&method) => "405 Method Not Allowed",
         "/readiness" if !report.is_ready => "503 Service Unavailable",
@@ -128,7 +128,7 @@ fn read(socket: &mut TcpStream, is_complete: impl Fn(&str) -> bool) -> io::Resul
     Ok(text)
 }
 
-fn encode(report: &Report) -> Value {
+fn encode(report: &PeerState) -> Value {
     let stage = STAGE_NAMES.iter().find(|(stage, _)| *stage == report.stage);
     json!({
         "address": report.address.to_string(),
@@ -141,12 +141,12 @@ fn encode(report: &Report) -> Value {
     })
 }
 
-fn decode(text: &str) -> Option<Report> {
+fn decode(text: &str) -> Option<PeerState> {
     let value: Value = serde_json::from_str(text).ok()?;
     let address = |key: &str| Address::parse(value.get(key)?.as_str()?, 5432).ok();
     let flag = |key: &str| value.get(key)?.as_bool();
     let stage = value.get("stage")?.as_str()?;
-    Some(Report {
+    Some(PeerState {
         address: address("address")?,
         founder: address("founder")?,
         stage: STAGE_NAMES.iter().find(|(_, name)| *name == stage)?.0,
@@ -158,7 +158,7 @@ fn decode(text: &str) -> Option<Report> {
 }
 
 /// The report of the member at this address. The error continues a sentence that begins with the peer.
-pub(super) fn fetch(host: &str, port: u16) -> std::result::Result<Report, String> {
+pub(super) fn fetch(host: &str, port: u16) -> std::result::Result<PeerState, String> {
     let addresses = (host, port).to_socket_addrs().map_err(|_| "does not resolve")?;
     let connect = |address| TcpStream::connect_timeout(&address, TIMEOUT / 2).ok();
     let silent = || format!("does not answer on port {port}");
@@ -210,10 +210,10 @@ mod tests {
 
     #[test]
     fn a_stopping_member_is_not_ready() {
-        let board = Board::new(report("a", Stage::Member));
-        board.observe(true, true);
-        assert!(board.report().is_ready);
-        board.change(|report| report.is_stopping = true);
-        assert!(board.report().is_primary && !board.report().is_ready);
+        let shared = SharedState::new(report("a", Stage::Member));
+        shared.observe(true, true);
+        assert!(shared.report().is_ready);
+        shared.change(|report| report.is_stopping = true);
+        assert!(shared.report().is_primary && !shared.report().is_ready);
     }
 }

@@ -7,7 +7,7 @@ use crate::error::{Error, Result};
 use crate::session::{Node, Session};
 use crate::{group, output, part};
 
-/// Enough for a failover, or for the restart of a member.
+/// How long errors are retried: enough for a failover, or for the restart of a member.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY: Duration = Duration::from_secs(2);
 

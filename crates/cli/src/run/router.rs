@@ -11,7 +11,7 @@ use pg_ha_router_api::message::{self, FromRouter, SOCKET_FILE, Service, ToRouter
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// `None` if no router answers.
+/// Asks the router. `None` if none answers.
 fn query(state_directory: &Path, question: &ToRouter) -> Option<FromRouter> {
     // The directory's own path may be longer than a socket address.
     let directory = File::open(state_directory).ok()?;

@@ -13,11 +13,12 @@ use crate::output;
 use crate::server::Server;
 use crate::session::{self, POLL_INTERVAL};
 
-/// Just after a change of primary, the standbys need a moment before one can take over again.
+/// How long to wait for a successor. Just after a change of primary, no standby can take over yet.
 const CANDIDATE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Each step is cut short by its timeout, by a second signal and by the server's end.
+/// Lets the clients finish, and switches over. Each step is cut short by its timeout, by a second signal and by the
+/// server's end.
 pub(super) fn prepare(member: &Arc<Member>, volume: &Volume, postmaster: &mut Child) {
     let mut wait = |limit: Duration, is_done: &mut dyn FnMut() -> bool| {
         let began = Instant::now();

@@ -23,22 +23,25 @@ const USUAL_SOCKETS: &str = "/var/run/postgresql";
 pub(super) struct Volume {
     pub(super) data: PathBuf,
     pub(super) state: PathBuf,
-    pub(super) own: PathBuf,
+    /// `DIR.run`.
+    pub(super) run_directory: PathBuf,
     pub(super) programs: Programs,
     _lock: File,
 }
 
 /// Creates `DIR.run`, and proves that the volume takes writes.
-pub(super) fn own_directory(member: &Member) -> Result<PathBuf> {
+pub(super) fn run_directory(member: &Member) -> Result<PathBuf> {
     let data = directory::absolute(&member.data_directory)?;
-    let (own, parent) = (
+    let (run_directory, parent) = (
         directory::with_suffix(&data, ".run"),
         data.parent().unwrap_or(&data),
     );
     let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let is_mount = |line: &str| line.split(' ').nth(4).map(Path::new) == Some(&data);
-    if mounts.lines().any(is_mount) || device(&data).is_some_and(|own| Some(own) != device(parent)) {
+    if mounts.lines().any(is_mount)
+        || device(&data).is_some_and(|device_id| Some(device_id) != device(parent))
+    {
         return Err(
             Error::new(format!("cannot use a volume at \"{}\"", data.display()))
                 .detail("The member's state is kept beside the data directory, and would be lost.")
@@ -56,31 +59,36 @@ pub(super) fn own_directory(member: &Member) -> Result<PathBuf> {
                 .hint(format!("Move its files into \"{}\".", data.display())),
         );
     }
-    let probe = own.join(format!("probe_{}", std::process::id()));
-    let written = DirBuilder::new().recursive(true).mode(0o700).create(&own);
+    let probe = run_directory.join(format!("probe_{}", std::process::id()));
+    let written = DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&run_directory);
     let written = written.and_then(|()| File::create(&probe)?.write_all(&[0; 8192]));
     let _ = fs::remove_file(&probe);
     let shown = parent.display();
-    written.map(|()| own).map_err(|error| match error.kind() {
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
-            Error::new(format!("the volume at \"{shown}\" is full"))
-                .hint("Enlarge it. Do not remove files from pg_wal.")
-        }
-        ErrorKind::ReadOnlyFilesystem => Error::new(format!("the volume at \"{shown}\" is read-only"))
-            .hint("Mount a writable volume there."),
-        _ => Error::new(format!("could not write to the volume at \"{shown}\": {error}")).hint(format!(
-            "Give it to user {}, or run the container as its owner.",
-            host::user_id()
-        )),
-    })
+    written
+        .map(|()| run_directory)
+        .map_err(|error| match error.kind() {
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
+                Error::new(format!("the volume at \"{shown}\" is full"))
+                    .hint("Enlarge it. Do not remove files from pg_wal.")
+            }
+            ErrorKind::ReadOnlyFilesystem => Error::new(format!("the volume at \"{shown}\" is read-only"))
+                .hint("Mount a writable volume there."),
+            _ => Error::new(format!("could not write to the volume at \"{shown}\": {error}")).hint(format!(
+                "Give it to user {}, or run the container as its owner.",
+                host::user_id()
+            )),
+        })
 }
 
 impl Volume {
     /// Takes the volume for this process, and clears away what would keep a server from starting in a new container.
-    pub(super) fn open(member: &Member, own: PathBuf) -> Result<Volume> {
+    pub(super) fn open(member: &Member, run_directory: PathBuf) -> Result<Volume> {
         let data = directory::absolute(&member.data_directory)?;
-        let lock =
-            File::create(own.join("lock")).context(|| format!("could not write to \"{}\"", own.display()))?;
+        let lock = File::create(run_directory.join("lock"))
+            .context(|| format!("could not write to \"{}\"", run_directory.display()))?;
         if lock.try_lock().is_err() || has_processes(&data) {
             return Err(
                 Error::new(format!("another server is using \"{}\"", data.display()))
@@ -94,7 +102,7 @@ impl Volume {
             state: directory::with_suffix(&data, ".ha"),
             programs: programs_for(&data, member.bindir.as_deref())?,
             data,
-            own,
+            run_directory,
             _lock: lock,
         };
         // Kubernetes opens all files to the pod's group at each mount. PostgreSQL and libpq reject that.
@@ -115,7 +123,7 @@ impl Volume {
     pub(super) fn sockets(&self) -> PathBuf {
         match host::is_writable(Path::new(USUAL_SOCKETS)) {
             true => USUAL_SOCKETS.into(),
-            false => self.own.clone(),
+            false => self.run_directory.clone(),
         }
     }
 
@@ -157,13 +165,15 @@ impl Volume {
                 .detail(format!("This member is node \"{}\".", member.name))
                 .hint("Mount the right volume, or an empty one."));
         }
-        Ok(match fs::read_to_string(self.own.join(UNFINISHED)).as_deref() {
-            Ok("founding") => Stage::Founding,
-            // Once it is a member, the group may need its vote to have a primary.
-            Ok(_) if !is_known => Stage::Following,
-            _ if name.is_some() || is_known => Stage::Member,
-            _ => Stage::Plain,
-        })
+        Ok(
+            match fs::read_to_string(self.run_directory.join(UNFINISHED)).as_deref() {
+                Ok("founding") => Stage::Founding,
+                // Once it is a member, the group may need its vote to have a primary.
+                Ok(_) if !is_known => Stage::Following,
+                _ if name.is_some() || is_known => Stage::Member,
+                _ => Stage::Plain,
+            },
+        )
     }
 
     fn require_space(&self) -> Result<()> {
@@ -196,15 +206,15 @@ impl Volume {
         } else {
             "following"
         };
-        directory::write_file(&self.own.join(UNFINISHED), text)
+        directory::write_file(&self.run_directory.join(UNFINISHED), text)
     }
 
     pub(super) fn end_set_up(&self) -> Result<()> {
-        let path = self.own.join(UNFINISHED);
+        let path = self.run_directory.join(UNFINISHED);
         match fs::remove_file(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             removed => removed
-                .and_then(|()| File::open(&self.own)?.sync_all())
+                .and_then(|()| File::open(&self.run_directory)?.sync_all())
                 .context(|| format!("could not remove \"{}\"", path.display())),
         }
     }

@@ -16,7 +16,7 @@ use crate::session::{Session, Target};
 use crate::{hba, interrupt, password, shard};
 
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Action {
+pub(crate) enum DatabaseAction {
     /// Replicate a database on all groups, and create it where it is missing
     Add {
         #[arg(value_parser = parse_object_name)]
@@ -49,23 +49,25 @@ pub(crate) enum Action {
     },
 }
 
-impl Action {
+impl DatabaseAction {
     pub(crate) fn target(&self) -> &Target {
-        let (Action::Add { target, .. } | Action::Remove { target, .. } | Action::List { target, .. }) = self;
+        let (DatabaseAction::Add { target, .. }
+        | DatabaseAction::Remove { target, .. }
+        | DatabaseAction::List { target, .. }) = self;
         target
     }
 }
 
-pub(crate) fn run(session: &Session, action: &Action) -> Result<()> {
+pub(crate) fn run(session: &Session, action: &DatabaseAction) -> Result<()> {
     // On a witness this fails, with the reason.
     session.node(&session.name)?;
     match action {
-        Action::Add { name, owner, .. } => {
+        DatabaseAction::Add { name, owner, .. } => {
             let hint = "It has one database. Use a schema in it, or another cluster.";
             shard::refuse(session, "replicate further databases", hint)?;
             add(session, name, owner.as_deref())
         }
-        Action::Remove { name, yes, force, .. } => {
+        DatabaseAction::Remove { name, yes, force, .. } => {
             shard::refuse(
                 session,
                 "remove a database",
@@ -73,7 +75,7 @@ pub(crate) fn run(session: &Session, action: &Action) -> Result<()> {
             )?;
             remove(session, name, *yes, *force)
         }
-        Action::List { json, .. } => list(session, *json),
+        DatabaseAction::List { json, .. } => list(session, *json),
     }
 }
 

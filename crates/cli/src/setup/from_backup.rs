@@ -51,7 +51,7 @@ impl Repository {
         command.arg("--pgdata").arg(staging);
         command
             .arg("--tablespaces")
-            .arg(directory::with_suffix(&local.found.path, ".tablespaces"));
+            .arg(directory::with_suffix(&local.destination.path, ".tablespaces"));
         let restore_command = programs::run_with_progress(&mut command, |line| {
             let is_progress = !line.starts_with("pg_ha: error") && !line.starts_with("pg_ha: hint");
             if is_progress {

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use pg_ha_model::Conninfo;
 use pg_ha_model::text::shell_word;
 
-use super::local::{self, Found, Local};
+use super::local::{self, Destination, Local};
 use super::sharded::coordinator;
 use super::{ServerOptions, backups, parse_object_name, roles};
-use crate::certificates::Kind;
+use crate::certificates::CertificateKind;
 use crate::connection::{self, Connection};
 use crate::error::{Error, Result};
 use crate::hba::{self, LINK_ROLE};
@@ -16,7 +16,7 @@ use crate::settings::Settings;
 use crate::{certificates, host, password};
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Options {
+pub(crate) struct InitOptions {
     #[command(flatten)]
     server: ServerOptions,
     /// The first database that is replicated; it is created if it does not exist
@@ -42,16 +42,16 @@ pub(crate) struct Options {
     sharded: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Result<()> {
+pub(crate) fn run(options: &InitOptions) -> Result<()> {
     let common = &options.server;
-    let found = Found::inspect(common)?;
-    if options.sharded && found.has_node(common)? {
-        if let Some(advice) = shard_group(options, &found)? {
+    let destination = Destination::inspect(common)?;
+    if options.sharded && destination.has_node(common)? {
+        if let Some(advice) = shard_group(options, &destination)? {
             say!("\n{advice}");
         }
         return Ok(());
     }
-    let finished = found.resume_member(common, |server, connection| {
+    let finished = destination.resume_member(common, |server, connection| {
         // A crash during the last step can leave the identity without the node.
         let is_node = roles::is_node(&connection)?;
         if is_node {
@@ -60,24 +60,32 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         }
         Ok(is_node)
     })?;
-    if finished.unwrap_or(found.is_member) {
+    if finished.unwrap_or(destination.is_member) {
         return Ok(());
     }
-    if found.path.join("standby.signal").exists() {
-        return Err(
-            Error::new(format!("the server in \"{}\" is a standby", found.path.display()))
-                .hint("Run \"pg_ha init\" on its primary, and then \"pg_ha standby\" here."),
-        );
+    if destination.path.join("standby.signal").exists() {
+        return Err(Error::new(format!(
+            "the server in \"{}\" is a standby",
+            destination.path.display()
+        ))
+        .hint("Run \"pg_ha init\" on its primary, and then \"pg_ha standby\" here."));
     }
     if !options.sharded {
-        coordinator::refuse_sharded_data(&found)?;
-        check_database(options, &found)?;
+        coordinator::refuse_sharded_data(&destination)?;
+        check_database(options, &destination)?;
     }
-    let mut local = Local::plan(common, found, &options.dbname, None, None, Settings::default())?;
+    let mut local = Local::plan(
+        common,
+        destination,
+        &options.dbname,
+        None,
+        None,
+        Settings::default(),
+    )?;
     local.locks = Some(crate::settings::LOCKS);
     let has_workers = options.sharded && coordinator::plan(&mut local, &options.dbname)?;
     if let Some(location) = &options.backup_to {
-        backups::check(location, &local.found.path)?;
+        backups::check(location, &local.destination.path)?;
         local.choose("archive_mode", "on");
     }
     // Citus's workers have no certificates from the authority until they are adopted, so it could not verify them.
@@ -122,7 +130,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let advice = advice(&local, &connection)?;
     if options.sharded {
         coordinator::save_restored_passwords(&local, &connection)?;
-        let next = shard_group(options, &Found::inspect(common)?)?;
+        let next = shard_group(options, &Destination::inspect(common)?)?;
         say!("\n{advice}\n{}", next.unwrap_or_default());
         return Ok(());
     }
@@ -133,9 +141,9 @@ pub(crate) fn run(options: &Options) -> Result<()> {
 }
 
 /// Makes the group of a server that is a member the coordinator group. Returns what to run next, except in a dry run.
-fn shard_group(options: &Options, found: &Found) -> Result<Option<String>> {
+fn shard_group(options: &InitOptions, destination: &Destination) -> Result<Option<String>> {
     let common = &options.server;
-    let Some((server, member)) = found.open_member(common)? else {
+    let Some((server, member)) = destination.open_member(common)? else {
         common.step("start the server, and make its group the coordinator", || Ok(()))?;
         return Ok(None);
     };
@@ -148,7 +156,7 @@ fn shard_group(options: &Options, found: &Found) -> Result<Option<String>> {
 }
 
 /// What follows the creation of the node. It can be repeated.
-fn configure(options: &Options, connection: &Connection) -> Result<()> {
+fn configure(options: &InitOptions, connection: &Connection) -> Result<()> {
     if let Some(level) = &options.consistency {
         connection.execute("SELECT ha.set_consistency($1)", &[level])?;
     }
@@ -156,8 +164,8 @@ fn configure(options: &Options, connection: &Connection) -> Result<()> {
 }
 
 /// Catches a forgotten `--dbname` on a server that is in use, before the restart.
-fn check_database(options: &Options, found: &Found) -> Result<()> {
-    let Some(server) = found.server.as_ref().filter(|server| server.is_running()) else {
+fn check_database(options: &InitOptions, destination: &Destination) -> Result<()> {
+    let Some(server) = destination.server.as_ref().filter(|server| server.is_running()) else {
         return Ok(());
     };
     let sql = "SELECT string_agg(quote_ident(datname), ', ' ORDER BY datname) FROM pg_database \
@@ -172,8 +180,9 @@ fn check_database(options: &Options, found: &Found) -> Result<()> {
     Ok(())
 }
 
-/// Each password is saved before it is set, so an interruption cannot leave one that nobody knows.
-fn create_logins(options: &Options, local: &Local<'_>) -> Result<()> {
+/// Creates the database, its owner and the superuser's password. Each password is saved before it is set, so an
+/// interruption cannot leave one that nobody knows.
+fn create_logins(options: &InitOptions, local: &Local<'_>) -> Result<()> {
     let connection = local.server()?.connect("postgres")?;
     roles::require_superuser(&connection)?;
     let put = |role: &str, password: String| {
@@ -215,7 +224,7 @@ fn create_logins(options: &Options, local: &Local<'_>) -> Result<()> {
     }
 }
 
-fn create_node(options: &Options, local: &Local<'_>) -> Result<()> {
+fn create_node(options: &InitOptions, local: &Local<'_>) -> Result<()> {
     let connection = local.server()?.connect(&options.dbname)?;
     roles::require_superuser(&connection)?;
     // Only the catalog keeps this password. New members read it there.
@@ -283,9 +292,9 @@ fn advice(local: &Local<'_>, connection: &Connection) -> Result<String> {
     };
     let root = local.tls_files().root_file();
     let tls = match certificates::kind(connection)? {
-        Kind::Managed => format!("Clients can verify the members with the root certificate {}.", root.display()),
-        Kind::Own => "The server keeps its certificate, which nodes do not verify. To change that: pg_ha tls enable --force".to_owned(),
-        Kind::None => "Connections are not encrypted. To change that: pg_ha tls enable".to_owned(),
+        CertificateKind::Managed => format!("Clients can verify the members with the root certificate {}.", root.display()),
+        CertificateKind::Custom => "The server keeps its certificate, which nodes do not verify. To change that: pg_ha tls enable --force".to_owned(),
+        CertificateKind::None => "Connections are not encrypted. To change that: pg_ha tls enable".to_owned(),
     };
     Ok(format!(
         "Applications connect with:\n  psql {client}\n{passwords}\n{tls}\n{place}"

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::local::{self, Found, Local};
+use super::local::{self, Destination, Local};
 use super::source::Source;
 use super::{MemberOptions, database, roles, standby};
 use crate::connection::Connection;
@@ -13,14 +13,15 @@ use crate::session::POLL_INTERVAL;
 use crate::settings::Settings;
 use crate::{debian, hba, shard};
 
-/// A failed step is tried again every ten seconds, and its cause may have been fixed just now.
+/// How long a failed join may stay so. Its step is tried again every ten seconds, and the cause may have been fixed just
+/// now.
 const RETRY_TIME: Duration = Duration::from_secs(15);
 
 pub(crate) fn witness(options: &MemberOptions) -> Result<()> {
     let common = &options.server;
-    let found = Found::inspect(common)?;
-    if found.is_member {
-        return standby::resume(&found, options);
+    let destination = Destination::inspect(common)?;
+    if destination.is_member {
+        return standby::resume(&destination, options);
     }
     let mut source = Source::open(&options.from)?;
     // A witness is small, and has no clients. It needs only what pg_hba.conf relies on.
@@ -30,7 +31,7 @@ pub(crate) fn witness(options: &MemberOptions) -> Result<()> {
     });
     inherited.set("ha.router", "off");
     inherited.set("shared_buffers", "16MB");
-    let (local, registered) = create_server(options, found, &source, inherited)?;
+    let (local, registered) = create_server(options, destination, &source, inherited)?;
     if registered {
         source.readmit(&local)?;
     } else {
@@ -58,9 +59,9 @@ pub(crate) fn witness(options: &MemberOptions) -> Result<()> {
 
 pub(crate) fn join(options: &MemberOptions) -> Result<()> {
     let common = &options.server;
-    let found = Found::inspect(common)?;
-    if found.is_member {
-        found.resume_member(common, |server, connection| {
+    let destination = Destination::inspect(common)?;
+    if destination.is_member {
+        destination.resume_member(common, |server, connection| {
             common.step("wait until the join is complete", || wait_for_join(&connection))?;
             match Source::open(&options.from) {
                 Ok(source) => {
@@ -79,7 +80,7 @@ pub(crate) fn join(options: &MemberOptions) -> Result<()> {
     let hint = "Add a group with \"pg_ha shard add\", or a member with \"pg_ha standby\".";
     shard::refuse(&source.session, "join a multi-master group", hint)?;
     let inherited = source.settings_of_new_group()?;
-    let (local, _) = create_server(options, found, &source, inherited)?;
+    let (local, _) = create_server(options, destination, &source, inherited)?;
     common.step(
         &format!("join through \"{}\" and copy the database", source.node.name),
         || {
@@ -103,7 +104,8 @@ pub(crate) fn join(options: &MemberOptions) -> Result<()> {
     local::show(&server, server.connect(&source.database)?)
 }
 
-/// One after the other: a new slot waits for every running transaction of the server, and a copy is one.
+/// Copies the further databases, one after the other: a new slot waits for every running transaction of the server, and
+/// a copy is one.
 fn join_further_databases(
     options: &MemberOptions,
     source: &Source,
@@ -124,18 +126,29 @@ fn join_further_databases(
 /// Creates and starts the server, up to the point where it can be registered. Also returns whether it is already.
 fn create_server<'a>(
     options: &'a MemberOptions,
-    found: Found,
+    destination: Destination,
     source: &Source,
     inherited: Settings,
 ) -> Result<(Local<'a>, bool)> {
     let common = &options.server;
-    if let Some(server) = found.server.as_ref().filter(|_| !found.is_prepared(common)) {
+    if let Some(server) = destination
+        .server
+        .as_ref()
+        .filter(|_| !destination.is_prepared(common))
+    {
         return Err(standby::other_server(server).detail("It holds another PostgreSQL server."));
     }
     // Another major version works too, but only if the user asks for it.
-    let major =
-        (common.bindir.is_none() && debian::Cluster::major_in(&found.path).is_none()).then_some(source.major);
-    let mut local = Local::plan(common, found, &source.database, Some(source), major, inherited)?;
+    let major = (common.bindir.is_none() && debian::DebianCluster::major_in(&destination.path).is_none())
+        .then_some(source.major);
+    let mut local = Local::plan(
+        common,
+        destination,
+        &source.database,
+        Some(source),
+        major,
+        inherited,
+    )?;
     local.locks = Some(crate::settings::LOCKS);
     let registered = source.check_newcomer(&local, false)?;
     let networks = source.admit(&local)?;
@@ -159,7 +172,7 @@ fn create_server<'a>(
 /// Creates the superuser, the link role and the database as the cluster has them.
 pub(super) fn copy_logins(local: &Local<'_>, source: &Source) -> Result<()> {
     // The last statement of an interrupted run may have committed after this run looked.
-    if Found::inspect(local.options)?.is_member {
+    if Destination::inspect(local.options)?.is_member {
         return Ok(());
     }
     let server = local.server()?;

@@ -9,7 +9,7 @@ use pg_ha_tls::{Authority, Certificate, Files};
 
 use super::ServerOptions;
 use super::source::Source;
-use crate::certificates::Kind;
+use crate::certificates::CertificateKind;
 use crate::connection::Connection;
 use crate::directory::{self, Contents, NewDirectory};
 use crate::error::{Cause, Context, Error, Result};
@@ -30,11 +30,12 @@ const SERVICE_PORTS: [(&str, &str, u16); 3] = [
 
 /// How long a member that has just started gets to find its role.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A replaced primary restarts to become a standby, then to be rewound, and once more if it needs a new base backup.
+/// How often a member may restart while the command waits. A replaced primary restarts to become a standby, then to be
+/// rewound, and once more if it needs a new base backup.
 const MAX_RESTARTS: u32 = 3;
 
-/// What was found at the path of the data directory.
-pub(super) struct Found {
+/// The place of the server that is being set up, and what it holds already.
+pub(super) struct Destination {
     pub(super) path: PathBuf,
     pub(super) server: Option<Server>,
     /// The state directory.
@@ -43,8 +44,8 @@ pub(super) struct Found {
     pub(super) is_member: bool,
 }
 
-impl Found {
-    pub(super) fn inspect(options: &ServerOptions) -> Result<Found> {
+impl Destination {
+    pub(super) fn inspect(options: &ServerOptions) -> Result<Destination> {
         host::refuse_root()?;
         let path = directory::absolute(&options.data_directory)?;
         let mut contents = directory::inspect(&path)?;
@@ -97,7 +98,7 @@ impl Found {
                     .hint("Choose a data directory whose parent this user owns: the state directory goes beside it."));
             }
         }
-        Ok(Found {
+        Ok(Destination {
             path,
             server,
             state,
@@ -214,7 +215,7 @@ fn connect_when_settled(server: &Server, database: &str) -> Result<Connection> {
 /// The plan for the local server.
 pub(super) struct Local<'a> {
     pub(super) options: &'a ServerOptions,
-    pub(super) found: Found,
+    pub(super) destination: Destination,
     pub(super) programs: Programs,
     pub(super) host: String,
     pub(super) port: u16,
@@ -235,27 +236,27 @@ impl<'a> Local<'a> {
     /// Chooses programs, address and ports, and checks them.
     pub(super) fn plan(
         options: &'a ServerOptions,
-        found: Found,
+        destination: Destination,
         database: &str,
         source: Option<&Source>,
         major: Option<u32>,
         inherited: Settings,
     ) -> Result<Local<'a>> {
-        let programs = match &found.server {
+        let programs = match &destination.server {
             Some(server) => server.programs.clone(),
             None => Programs::find(
                 options.bindir.as_deref(),
-                major.or(debian::Cluster::major_in(&found.path)),
+                major.or(debian::DebianCluster::major_in(&destination.path)),
             )?,
         };
         let host = options.host.clone().or_else(|| source.map(Source::default_host));
         let host = host.unwrap_or_else(|| "127.0.0.1".to_owned());
         host::resolve(&host)?;
-        let port = options.port.or_else(|| found.server.as_ref()?.port());
+        let port = options.port.or_else(|| destination.server.as_ref()?.port());
         let port = port.or_else(|| source?.node.port().parse().ok()).unwrap_or(5432);
         let mut local = Local {
             options,
-            found,
+            destination,
             programs,
             host,
             port,
@@ -271,7 +272,7 @@ impl<'a> Local<'a> {
             local.chosen.set(name, value);
         }
         match source.and_then(|source| Some((source.authority.clone()?, source.certificate))) {
-            Some((authority, Kind::Managed)) => local.use_authority(authority)?,
+            Some((authority, CertificateKind::Managed)) => local.use_authority(authority)?,
             // The connection strings count on the root certificate, also where it is no longer used.
             other => local.authority = other.map(|(authority, _)| authority),
         }
@@ -281,10 +282,14 @@ impl<'a> Local<'a> {
     }
 
     fn running(&self) -> Option<&Server> {
-        self.found.server.as_ref().filter(|server| server.is_running())
+        self.destination
+            .server
+            .as_ref()
+            .filter(|server| server.is_running())
     }
 
-    /// A restart would lose the settings on a running server's command line. This also proves that we can log in.
+    /// Keeps the settings on a running server's command line, which a restart would lose. This also proves that we can
+    /// log in.
     fn keep_command_line(&mut self) -> Result<()> {
         let Some(server) = self.running() else {
             return Ok(());
@@ -302,7 +307,7 @@ impl<'a> Local<'a> {
     /// The value that a setting would have without this command's defaults.
     fn configured(&self, name: &str) -> Option<String> {
         let known = self.chosen.get(name).map(str::to_owned);
-        known.or_else(|| match &self.found.server {
+        known.or_else(|| match &self.destination.server {
             Some(server) => server.setting(name),
             None => self.inherited.get(name).map(str::to_owned),
         })
@@ -338,7 +343,7 @@ impl<'a> Local<'a> {
             host::require_free_port(address, self.port)?;
         }
         // A server that an earlier run has started has these ports itself.
-        if self.running().is_some() && self.found.is_prepared(self.options) {
+        if self.running().is_some() && self.destination.is_prepared(self.options) {
             return Ok(());
         }
         for (setting, port) in self.service_ports()? {
@@ -368,7 +373,7 @@ impl<'a> Local<'a> {
         settings.set("port", &self.port.to_string());
         if !self.options.sets("listen_addresses") {
             let adopted = self
-                .found
+                .destination
                 .server
                 .as_ref()
                 .and_then(|_| current("listen_addresses"));
@@ -417,13 +422,13 @@ impl<'a> Local<'a> {
         // The default is a directory that only the user postgres may write to, and a missing socket stops peer logins.
         let sockets = current("unix_socket_directories").unwrap_or_default();
         let usable = |path: &str| path.starts_with('@') || host::is_writable(Path::new(path));
-        if self.found.server.is_none()
+        if self.destination.server.is_none()
             && !sockets
                 .split(',')
                 .all(|path| usable(path.trim().trim_matches('"')))
         {
             settings.set("unix_socket_directories", "/tmp");
-        } else if self.found.is_prepared(self.options) {
+        } else if self.destination.is_prepared(self.options) {
             settings.set("unix_socket_directories", &sockets);
         }
         self.add_citus_settings(server, &mut settings);
@@ -482,8 +487,8 @@ impl<'a> Local<'a> {
 
     pub(super) fn tls_files(&self) -> Files {
         Files {
-            data_directory: self.found.path.clone(),
-            state_directory: self.found.state.clone(),
+            data_directory: self.destination.path.clone(),
+            state_directory: self.destination.state.clone(),
         }
     }
 
@@ -491,7 +496,7 @@ impl<'a> Local<'a> {
     /// cluster, as in a restored backup, does not count.
     pub(super) fn has_own_tls(&self) -> bool {
         let is_from_pg_ha = || {
-            let pem = std::fs::read(self.found.path.join(self.configured("ssl_cert_file")?)).ok()?;
+            let pem = std::fs::read(self.destination.path.join(self.configured("ssl_cert_file")?)).ok()?;
             Some(Certificate::parse(&pem).ok()?.is_from_pg_ha)
         };
         self.given_tls_setting().is_some()
@@ -523,12 +528,12 @@ impl<'a> Local<'a> {
         let Some(authority) = &self.authority else {
             return then();
         };
-        let is_new = !self.found.state.exists();
+        let is_new = !self.destination.state.exists();
         let stored = self.tls_files().store(authority);
         let stored = stored.context(|| "could not store the certificate authority".to_owned());
         stored.and_then(|()| then()).inspect_err(|_| {
             if is_new {
-                let _best_effort = std::fs::remove_dir_all(&self.found.state);
+                let _best_effort = std::fs::remove_dir_all(&self.destination.state);
             }
         })
     }
@@ -581,8 +586,8 @@ impl<'a> Local<'a> {
         fill: impl FnOnce(&Path) -> Result<()>,
         edit_hba: impl FnOnce(&str) -> String,
     ) -> Result<()> {
-        let path = &self.found.path;
-        if let Some(server) = &self.found.server {
+        let path = &self.destination.path;
+        if let Some(server) = &self.destination.server {
             let file = server.configuration_file().with_file_name(settings::FILE);
             return self.options.step(
                 &format!("write {} and add lines to pg_hba.conf", file.display()),
@@ -608,7 +613,7 @@ impl<'a> Local<'a> {
             })?;
             directory.commit()
         })?;
-        let Some(cluster) = debian::Cluster::suggested_by(path, self.programs.major) else {
+        let Some(cluster) = debian::DebianCluster::suggested_by(path, self.programs.major) else {
             return Ok(());
         };
         self.options.step(
@@ -646,7 +651,7 @@ impl<'a> Local<'a> {
     }
 
     pub(super) fn server(&self) -> Result<Server> {
-        Server::open(&self.found.path, Some(&self.programs.bindir))
+        Server::open(&self.destination.path, Some(&self.programs.bindir))
     }
 
     /// Starts the server, or restarts it so that it has its new settings.

@@ -73,7 +73,7 @@ pub(super) fn has_database(connection: &Connection, database: &str) -> Result<bo
     connection.exists("SELECT FROM pg_database WHERE datname = $1", &[&database])
 }
 
-/// `options` is SQL.
+/// Creates a database. `options` is SQL.
 pub(super) fn create_database(
     connection: &Connection,
     database: &str,

@@ -9,7 +9,7 @@ use pg_ha_tls::Authority;
 
 use super::local::Local;
 use super::roles;
-use crate::certificates::{self, Kind};
+use crate::certificates::{self, CertificateKind};
 use crate::connection::{self, Connection};
 use crate::error::{Error, Result};
 use crate::session::{Node, Session};
@@ -26,8 +26,8 @@ pub(super) struct Source {
     pub(super) database: String,
     pub(super) hba: String,
     pub(super) authority: Option<Rc<Authority>>,
-    /// The primary's. It may be the user's although the cluster has an authority.
-    pub(super) certificate: Kind,
+    /// The primary's certificate. It may be the user's although the cluster has an authority.
+    pub(super) certificate: CertificateKind,
     /// The saved passwords for the address that the user named.
     saved: Vec<password::Entry>,
 }
@@ -35,7 +35,9 @@ pub(super) struct Source {
 /// Reads the primary's authority, if it has one. The session is then safe for the other secrets too.
 fn take_authority(session: &mut Session) -> Result<Option<Authority>> {
     let has_root = "SELECT FROM ha.status_tls WHERE kind = 'root'";
-    if certificates::kind(&session.connection)? == Kind::None || !session.connection.exists(has_root, &[])? {
+    if certificates::kind(&session.connection)? == CertificateKind::None
+        || !session.connection.exists(has_root, &[])?
+    {
         return Ok(None);
     }
     if let Some(protected) = certificates::protect(&session.connection)? {
@@ -52,12 +54,12 @@ fn take_authority(session: &mut Session) -> Result<Option<Authority>> {
 }
 
 impl Source {
-    /// Through the primary of the group that `from` is in.
+    /// Connects to the primary of the group that `from` is in.
     pub(super) fn open(from: &str) -> Result<Source> {
         Source::open_at(from, Session::into_primary)
     }
 
-    /// Through the primary of a sharded cluster's coordinator group.
+    /// Connects to the primary of a sharded cluster's coordinator group.
     pub(super) fn open_coordinator(from: &str) -> Result<Source> {
         Source::open_at(from, shard::coordinator)
     }
@@ -120,7 +122,7 @@ impl Source {
         {
             settings.set(row.text("name"), row.text("setting"));
         }
-        settings.retain(|name| !settings::OWN.contains(&name));
+        settings.retain(|name| !settings::NOT_INHERITED.contains(&name));
         Ok(settings)
     }
 
@@ -222,7 +224,7 @@ impl Source {
         }
     }
 
-    /// A group keeps the name of its first member after that has gone.
+    /// Fails if a group has this name. A group keeps the name of its first member after that has gone.
     pub(super) fn check_group_name(&self, name: &str) -> Result<()> {
         match self.session.groups().contains(&name) {
             true => Err(Error::new(format!("node name \"{name}\" is already in use"))
@@ -320,7 +322,7 @@ impl Source {
         logins
     }
 
-    /// Saves them for the new server's address too.
+    /// Saves the known logins for the new server's address too.
     pub(super) fn share_passwords(&self, local: &Local<'_>) -> Result<()> {
         let logins = self.known_logins();
         if logins.is_empty() {

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use super::MemberOptions;
 use super::from_backup::{self, Repository};
-use super::local::{self, Found, Local};
+use super::local::{self, Destination, Local};
 use super::source::Source;
-use crate::certificates::Kind;
+use crate::certificates::CertificateKind;
 use crate::connection::{self, Connection};
 use crate::error::{Context, Error, Result};
 use crate::output::{self, Progress};
@@ -20,7 +20,7 @@ use crate::{directory, hba, host, programs, settings};
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Options {
+pub(crate) struct StandbyOptions {
     #[command(flatten)]
     member: MemberOptions,
     /// Preference in a failover, from 0 (never) to 1000
@@ -31,28 +31,28 @@ pub(crate) struct Options {
     from_backup: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Result<()> {
+pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
     let common = &options.member.server;
-    let found = Found::inspect(common)?;
-    if found.is_member {
-        return resume(&found, &options.member);
+    let destination = Destination::inspect(common)?;
+    if destination.is_member {
+        return resume(&destination, &options.member);
     }
     let mut source = Source::open(&options.member.from)?;
-    match &found.server {
+    match &destination.server {
         Some(server) => require_standby_of(server, &source)?,
-        None => require_space(&found.path, source.connection())?,
+        None => require_space(&destination.path, source.connection())?,
     }
     let repository = options.from_backup.then(|| Repository::of(&source)).transpose()?;
     let inherited = source.settings(false)?;
     let mut local = Local::plan(
         common,
-        found,
+        destination,
         &source.database,
         Some(&source),
         Some(source.major),
         inherited,
     )?;
-    if local.found.server.is_some() {
+    if local.destination.server.is_some() {
         // It inherits no settings, and would pause its replay with fewer locks than `init` has given the primary.
         let (name, _) = settings::LOCKS;
         let value = source
@@ -66,7 +66,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let registered = source.check_newcomer(&local, true)?;
     let networks = source.admit(&local)?;
     // The archive has the WAL that follows a backup.
-    let copies = local.found.server.is_none() && repository.is_none() && !common.dry_run;
+    let copies = local.destination.server.is_none() && repository.is_none() && !common.dry_run;
     let slot = copies.then(|| retain_wal(source.connection()));
     let what = match &repository {
         Some(repository) => format!("unpack the newest backup of {}", repository.location),
@@ -125,8 +125,8 @@ fn retain_wal(primary: &Connection) -> Option<String> {
 }
 
 /// Continues with a server that is a member already. It needs no `--from`, which may be down by now.
-pub(super) fn resume(found: &Found, options: &MemberOptions) -> Result<()> {
-    found.resume_member(&options.server, |server, connection| {
+pub(super) fn resume(destination: &Destination, options: &MemberOptions) -> Result<()> {
+    destination.resume_member(&options.server, |server, connection| {
         let mut session = Session::on(
             connection,
             server.parameters(&server.setting("ha.database").unwrap_or_default())?,
@@ -199,7 +199,7 @@ pub(super) fn is_copy_of(path: &Path, source: &Source) -> Result<bool> {
     Ok(own == source.connection().value(sql, &[])?)
 }
 
-/// An existing data directory is adopted only if it is a standby of this very cluster.
+/// Fails unless the server is a standby of this very cluster. No other is adopted.
 fn require_standby_of(server: &Server, source: &Source) -> Result<()> {
     let is_copy = is_copy_of(&server.data_directory, source)?;
     if is_copy && server.data_directory.join("standby.signal").exists() {
@@ -250,7 +250,7 @@ fn base_backup(local: &Local<'_>, source: &Source, staging: &Path) -> Result<()>
         // The data directory has no root certificate yet. This file begins with one.
         let root = local.tls_files().authority_file().display().to_string();
         let option = match source.certificate {
-            Kind::Managed => ("sslrootcert", root.as_str()),
+            CertificateKind::Managed => ("sslrootcert", root.as_str()),
             _ => ("sslmode", "require"),
         };
         link = connection::with(&link, &[option])?;
@@ -304,7 +304,7 @@ fn make_standby(source: &Source, staging: &Path) -> Result<()> {
     );
     directory::write_file(&staging.join("postgresql.conf"), heading)?;
     source.copy_access_files(staging)?;
-    settings::remove_from_auto_conf(staging, settings::OWN.into_iter())?;
+    settings::remove_from_auto_conf(staging, settings::NOT_INHERITED.into_iter())?;
     // The group takes over from here; until then the file marks the directory as a standby's.
     std::fs::write(staging.join("standby.signal"), "").context(|| "could not write standby.signal".to_owned())
 }

@@ -96,7 +96,8 @@ pub(crate) fn missing_settings(current: impl Fn(&str) -> Option<String>, connect
     missing
 }
 
-/// With Citus's default, `CREATE EXTENSION` would turn `ssl` on for the primary alone, and require it from all.
+/// The setting for a group without TLS. With Citus's default, `CREATE EXTENSION` would turn `ssl` on for the primary
+/// alone, and require it from all.
 pub(crate) const WITHOUT_TLS: (&str, &str) = ("citus.node_conninfo", "sslmode=prefer");
 
 /// Keeps this session's DDL and changes of roles from reaching other groups. Without Citus it does nothing.
@@ -127,21 +128,21 @@ pub(crate) fn create_extension(connection: &Connection, owner: &str) -> Result<(
 }
 
 /// A primary in `pg_dist_node`.
-pub(crate) struct Registered {
+pub(crate) struct CitusNode {
     /// Citus's number of the group, which is 0 for the coordinator.
     pub(crate) group: u32,
     pub(crate) host: String,
     pub(crate) port: u16,
 }
 
-pub(crate) fn nodes(connection: &Connection) -> Result<Vec<Registered>> {
+pub(crate) fn nodes(connection: &Connection) -> Result<Vec<CitusNode>> {
     if owner(connection)?.is_none() {
         return Ok(Vec::new());
     }
     let sql =
         "SELECT groupid, nodename, nodeport FROM pg_dist_node WHERE noderole = 'primary' ORDER BY groupid";
     let rows = connection.query(sql, &[])?;
-    let nodes = rows.iter().map(|row| Registered {
+    let nodes = rows.iter().map(|row| CitusNode {
         group: row.text("groupid").parse().unwrap_or_default(),
         host: row.text("nodename").to_owned(),
         port: row.text("nodeport").parse().unwrap_or_default(),

@@ -9,7 +9,7 @@ use crate::output::text;
 use crate::session::Node;
 
 /// A row of `ha.status_shard_groups`.
-pub(crate) struct Group {
+pub(crate) struct ShardGroup {
     pub(crate) name: String,
     pub(crate) is_coordinator: bool,
     pub(crate) is_local: bool,
@@ -17,9 +17,9 @@ pub(crate) struct Group {
     members: Vec<Value>,
 }
 
-impl Group {
-    fn from_row(row: &Value) -> Group {
-        Group {
+impl ShardGroup {
+    fn from_row(row: &Value) -> ShardGroup {
+        ShardGroup {
             name: text(&row["group_name"]),
             is_coordinator: row["role"] == "coordinator",
             is_local: row["is_local"] == true,
@@ -44,8 +44,8 @@ impl Group {
     }
 }
 
-/// Empty if the cluster is not sharded, or its extension is too old for that.
-pub(crate) fn read(connection: &Connection) -> Result<Vec<Group>> {
+/// The groups. None if the cluster is not sharded, or its extension is too old for that.
+pub(crate) fn read(connection: &Connection) -> Result<Vec<ShardGroup>> {
     if connection.exists("SELECT WHERE to_regclass('ha.status_shard_groups') IS NULL", &[])? {
         return Ok(Vec::new());
     }
@@ -54,18 +54,18 @@ pub(crate) fn read(connection: &Connection) -> Result<Vec<Group>> {
     Ok(connection
         .objects(sql, &[])?
         .iter()
-        .map(Group::from_row)
+        .map(ShardGroup::from_row)
         .collect())
 }
 
 /// Whether the connected group was removed, or is part of a restored cluster that has not opened yet.
-pub(crate) fn is_isolated(groups: &[Group]) -> bool {
+pub(crate) fn is_isolated(groups: &[ShardGroup]) -> bool {
     groups.iter().any(|group| group.is_isolated)
 }
 
 /// The members of the other groups. The view of a removed group has none, and that of a restored copy only those of
 /// attached copies, so neither leads to the live cluster.
-pub(crate) fn other_nodes(groups: &[Group], own: &Conninfo) -> Result<Vec<Node>> {
+pub(crate) fn other_nodes(groups: &[ShardGroup], own: &Conninfo) -> Result<Vec<Node>> {
     let mut nodes = Vec::new();
     for group in groups.iter().filter(|group| !group.is_local) {
         nodes.extend(group.nodes(own)?);
@@ -89,7 +89,7 @@ mod tests {
                                {"name": "aw", "host": "db5", "port": "5452", "witness": true}]}),
         ];
         let own = Conninfo::parse("host=db1 hostaddr=10.0.0.1 dbname=shop sslmode=verify-full").unwrap();
-        let nodes = other_nodes(&rows.each_ref().map(Group::from_row), &own).unwrap();
+        let nodes = other_nodes(&rows.each_ref().map(ShardGroup::from_row), &own).unwrap();
         let addresses: Vec<String> = nodes.iter().map(Node::address).collect();
         assert_eq!(addresses, ["[::1]:5442", "db5:5452"]);
         assert!(!nodes[0].is_witness && nodes[1].is_witness && nodes[1].group == "a1");

@@ -11,9 +11,9 @@ use crate::session::{Session, Target};
 use crate::setup::{self, roles};
 
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Action {
+pub(crate) enum ShardAction {
     /// Add a shard group with a new server, or adopt a Citus worker, a group or a restored shard
-    Add(Box<setup::sharded::add::Options>),
+    Add(Box<setup::sharded::add::AddOptions>),
     /// Spread the shards evenly over the shard groups, and wait for it
     Rebalance {
         /// Block writes to each shard while it moves; tables without a replica identity need this
@@ -31,20 +31,22 @@ pub(crate) enum Action {
     },
 }
 
-impl Action {
+impl ShardAction {
     pub(crate) fn target(&self) -> Option<&Target> {
         match self {
-            Action::Add(_) => None,
-            Action::Rebalance { target, .. } | Action::Remove { target, .. } => Some(target),
+            ShardAction::Add(_) => None,
+            ShardAction::Rebalance { target, .. } | ShardAction::Remove { target, .. } => Some(target),
         }
     }
 }
 
-pub(crate) fn run(session: impl FnOnce() -> Result<Session>, action: &Action) -> Result<()> {
+pub(crate) fn run(session: impl FnOnce() -> Result<Session>, action: &ShardAction) -> Result<()> {
     match action {
-        Action::Add(options) => setup::sharded::add::run(options),
-        Action::Rebalance { block_writes, .. } => moves::rebalance(coordinator(session()?)?, *block_writes),
-        Action::Remove { options, .. } => moves::remove(coordinator(session()?)?, options),
+        ShardAction::Add(options) => setup::sharded::add::run(options),
+        ShardAction::Rebalance { block_writes, .. } => {
+            moves::rebalance(coordinator(session()?)?, *block_writes)
+        }
+        ShardAction::Remove { options, .. } => moves::remove(coordinator(session()?)?, options),
     }
 }
 

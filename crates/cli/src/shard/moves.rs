@@ -40,9 +40,9 @@ pub(super) fn rebalance(mut session: Session, block_writes: bool) -> Result<()> 
     if job.is_some() {
         interrupt::RESUMABLE.store(true, SeqCst);
         output::step("- move shards; the cluster carries on if this command is interrupted");
-        let mut report = Report::new();
+        let mut moves = MoveProgress::new();
         primary::poll(&mut session, |connection| {
-            report.show_job(connection)?;
+            moves.show_job(connection)?;
             let is_done = connection.exists("SELECT WHERE ha.wait_for_rebalance('500 ms')", &[])?;
             Ok(is_done.then_some(()))
         })?;
@@ -102,16 +102,16 @@ pub(super) fn remove(mut session: Session, options: &RemoveOptions) -> Result<()
 }
 
 fn await_removal(session: &mut Session, name: &str) -> Result<()> {
-    let (mut report, mut advanced) = (Report::new(), Instant::now());
+    let (mut moves, mut advanced) = (MoveProgress::new(), Instant::now());
     primary::poll(session, |connection| {
         let sql = "SELECT last_error FROM ha.status_shard_groups WHERE group_name = $1";
         let rows = connection.query(sql, &[&name])?;
         let Some(row) = rows.iter().next() else {
             return Ok(Some(()));
         };
-        report.show_job(connection)?;
+        moves.show_job(connection)?;
         let error = row.text("last_error");
-        report.warn(error);
+        moves.warn(error);
         if error.is_empty() || connection.exists(RUNNING_JOB, &[])? {
             advanced = Instant::now();
         } else if advanced.elapsed() > STUCK_TIMEOUT {
@@ -134,14 +134,14 @@ fn show_groups(session: &mut Session) -> Result<()> {
 }
 
 /// The progress of Citus's job, and each error once.
-struct Report {
+struct MoveProgress {
     progress: Progress,
     warned: Vec<String>,
 }
 
-impl Report {
-    fn new() -> Report {
-        Report {
+impl MoveProgress {
+    fn new() -> MoveProgress {
+        MoveProgress {
             progress: Progress::new("moving"),
             warned: Vec::new(),
         }

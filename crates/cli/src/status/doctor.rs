@@ -9,7 +9,7 @@ use crate::error::Result;
 use crate::session::{self, Session};
 use crate::shard::directory;
 
-/// Returns whether all checks passed.
+/// Prints the checks. Returns whether all passed.
 pub(crate) fn run(parameters: &Conninfo, all: bool, json: bool) -> Result<bool> {
     // This must work on a server that is no node yet.
     let mut parameters = parameters.clone();

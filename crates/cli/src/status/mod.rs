@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::io::IsTerminal;
 use std::time::Duration;
 
+use clap::builder::TypedValueParser;
 use pg_ha_model::Conninfo;
 use serde_json::{Value, json};
 
@@ -22,19 +23,19 @@ use crate::error::{Error, Result};
 use crate::session::{Login, Node, Session};
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Options {
+pub(crate) struct StatusOptions {
     /// Print one JSON object; with --watch, one per line
     #[arg(long)]
     json: bool,
     /// Repeat every so many seconds, also through a failover
     #[arg(short, long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2",
-          value_parser = clap::value_parser!(u16).range(1..))]
-    watch: Option<u16>,
+          value_parser = clap::value_parser!(u16).range(1..).map(|seconds| Duration::from_secs(seconds.into())))]
+    watch: Option<Duration>,
 }
 
 /// Rows of the views as JSON objects, with intervals in seconds.
 #[derive(Default)]
-struct Report {
+struct ClusterStatus {
     nodes: Vec<Value>,
     subscriptions: Vec<Value>,
     /// Those that are behind or lost.
@@ -50,9 +51,9 @@ struct Primary {
     connection: Connection,
 }
 
-pub(crate) fn run(parameters: &Conninfo, options: &Options) -> Result<()> {
+pub(crate) fn run(parameters: &Conninfo, options: &StatusOptions) -> Result<()> {
     let mut session = Session::open(parameters)?;
-    let Some(seconds) = options.watch else {
+    let Some(interval) = options.watch else {
         return print(&session, options);
     };
     loop {
@@ -62,7 +63,7 @@ pub(crate) fn run(parameters: &Conninfo, options: &Options) -> Result<()> {
         }) {
             crate::output::step(&error.to_string());
         }
-        std::thread::sleep(Duration::from_secs(seconds.into()));
+        std::thread::sleep(interval);
     }
 }
 
@@ -76,7 +77,7 @@ pub(crate) fn shard_groups_table(connection: &Connection) -> Result<String> {
     Ok(Shards::read(connection)?.text())
 }
 
-fn print(session: &Session, options: &Options) -> Result<()> {
+fn print(session: &Session, options: &StatusOptions) -> Result<()> {
     let (name, mut report, primary) = collect(session, session.is_sharded && options.watch.is_none())?;
     let now = session
         .connection
@@ -133,7 +134,7 @@ fn print(session: &Session, options: &Options) -> Result<()> {
 
 /// The connected member's name, the report, and a standby's primary. The report has the results of `ha.doctor()` only for
 /// the other groups, and only if `checks_others`.
-fn collect(session: &Session, checks_others: bool) -> Result<(String, Report, Option<Primary>)> {
+fn collect(session: &Session, checks_others: bool) -> Result<(String, ClusterStatus, Option<Primary>)> {
     let (name, mut report) = read_group(&session.connection, session.is_sharded)?;
     // In watch mode nodes come and go.
     let nodes = crate::session::read_nodes(&session.connection)?;
@@ -148,7 +149,7 @@ fn collect(session: &Session, checks_others: bool) -> Result<(String, Report, Op
     });
     let groups: BTreeSet<&str> = nodes.iter().map(|node| node.group.as_str()).collect();
     let others = groups.into_iter().filter(|group| *group != session.group);
-    let answers: Vec<(String, Result<Report>)> = std::thread::scope(|scope| {
+    let answers: Vec<(String, Result<ClusterStatus>)> = std::thread::scope(|scope| {
         let (login, nodes, is_sharded) = (&session.login, &nodes, session.is_sharded);
         let threads: Vec<_> = others
             .map(|group| {
@@ -222,7 +223,7 @@ fn collect(session: &Session, checks_others: bool) -> Result<(String, Report, Op
 }
 
 /// On a standby that sees a primary, adds what only that knows. The group's own rows stay as the standby sees them.
-fn ask_primary(session: &Session, nodes: &[Node], report: &mut Report) -> Result<Option<Primary>> {
+fn ask_primary(session: &Session, nodes: &[Node], report: &mut ClusterStatus) -> Result<Option<Primary>> {
     let is_primary = |row: &&Value| {
         row["group_name"] == session.group
             && row["role"] == "primary"
@@ -263,7 +264,13 @@ fn is_absent(node: &Value) -> bool {
 }
 
 /// Another group's report on itself, from its primary if that answers.
-fn ask(login: &Login, nodes: &[Node], group: &str, is_sharded: bool, with_checks: bool) -> Result<Report> {
+fn ask(
+    login: &Login,
+    nodes: &[Node],
+    group: &str,
+    is_sharded: bool,
+    with_checks: bool,
+) -> Result<ClusterStatus> {
     let mut best = Err(Error::new("it has no member"));
     for node in nodes
         .iter()
@@ -290,7 +297,7 @@ fn ask(login: &Login, nodes: &[Node], group: &str, is_sharded: bool, with_checks
     best
 }
 
-fn read_group(connection: &Connection, is_sharded: bool) -> Result<(String, Report)> {
+fn read_group(connection: &Connection, is_sharded: bool) -> Result<(String, ClusterStatus)> {
     let rows = |sql: &str| -> Result<Vec<Value>> {
         Ok(connection
             .objects(sql, &[])?
@@ -309,9 +316,9 @@ fn read_group(connection: &Connection, is_sharded: bool) -> Result<(String, Repo
         .cloned()
         .unwrap_or_default();
     let name = local["node_name"].as_str().unwrap_or_default().to_owned();
-    let mut report = Report {
+    let mut report = ClusterStatus {
         nodes,
-        ..Report::default()
+        ..ClusterStatus::default()
     };
     if is_sharded {
         report.shards = Shards::read(connection)?;
@@ -366,7 +373,7 @@ fn subscriptions(connection: &Connection, node: &str) -> Result<Vec<Value>> {
 }
 
 /// Adds the subscriptions and findings of a primary's further database. All subscriptions then name their database.
-fn add_database(first: &Connection, database: &str, local: &Value, report: &mut Report) -> Result<()> {
+fn add_database(first: &Connection, database: &str, local: &Value, report: &mut ClusterStatus) -> Result<()> {
     let connection = first.in_database(database)?;
     let mut further = subscriptions(&connection, local["node_name"].as_str().unwrap_or_default())?;
     further

@@ -2,10 +2,10 @@
 
 use serde_json::Value;
 
-use super::Report;
+use super::ClusterStatus;
 use crate::output::{self, printable, text};
 
-pub(super) fn tables(report: &Report) -> String {
+pub(super) fn tables(report: &ClusterStatus) -> String {
     let mut tables = nodes(&report.nodes);
     if !report.shards.groups.is_empty() {
         tables.push_str(&format!("\n\n{}", report.shards.text()));
@@ -157,7 +157,7 @@ fn slots(slots: &[Value]) -> String {
     output::table(&headings, &rows.collect::<Vec<_>>())
 }
 
-/// The time is that of the last change, so it means nothing once the node has caught up.
+/// A lag in bytes and time. The time is that of the last change, so it means nothing once the node has caught up.
 fn lag(bytes: &Value, seconds: &Value) -> String {
     match (bytes.as_i64(), seconds.as_f64()) {
         (None, _) => String::new(),

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::finding;
 
-/// Empty if the server has only one replicated database.
+/// The words that name the subscription's database. Empty if the server replicates only one.
 fn in_database(subscription: &Value) -> String {
     let database = subscription["database"].as_str();
     database
@@ -12,7 +12,7 @@ fn in_database(subscription: &Value) -> String {
         .unwrap_or_default()
 }
 
-/// None unless this row of `ha.status_subscriptions` has such an error.
+/// The finding for a row of `ha.status_subscriptions` that has stopped on DDL.
 pub(super) fn on_ddl(node: &str, subscription: &Value) -> Option<Value> {
     let error = subscription["last_error"]
         .as_str()
@@ -40,7 +40,7 @@ pub(super) fn on_ddl(node: &str, subscription: &Value) -> Option<Value> {
     ))
 }
 
-/// None unless this subscription of another group needs attention, and [`on_ddl`] has no finding for it.
+/// The finding for a subscription of another group that needs attention, unless [`on_ddl`] has one.
 pub(super) fn in_other_group(subscription: &Value) -> Option<Value> {
     let node = subscription["node_name"].as_str()?;
     let found = match (

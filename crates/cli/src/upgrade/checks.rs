@@ -85,7 +85,7 @@ pub(super) fn report_left_behind(old: &Group) -> Result<Vec<Problem>> {
     Ok(problems)
 }
 
-/// In schema mode `manual`, a group takes part in a join only if it is allowed to.
+/// Checks that the group may take part in a join, which in schema mode `manual` needs a grant.
 pub(super) fn permission(session: &Session, old: &Group) -> Result<Option<Problem>> {
     let mut members = session.nodes.iter().filter(|node| node.group == old.name);
     let role = members.find_map(|node| node.dsn.get("user"));
@@ -103,7 +103,7 @@ pub(super) fn permission(session: &Session, old: &Group) -> Result<Option<Proble
     }))
 }
 
-/// The new group must survive what the old one would.
+/// Checks that the new group would survive what the old one would.
 pub(super) fn members(session: &Session, old: &Group, new: &Group) -> Result<Option<Problem>> {
     let sql =
         "SELECT role FROM ha.status WHERE group_name = $1 AND state IN ('running', 'streaming', 'delayed')";
@@ -164,7 +164,8 @@ pub(super) fn schema(from: &Group, to: &Group) -> Result<Option<Problem>> {
     Ok(problem_with(&what, &from.list(sql, &[&to.name])?, &advice))
 }
 
-/// A router logs in with what its client has proved, which works only where the stored password is the same.
+/// Checks that both groups store the same passwords. A router logs in with what its client has proved, which works only
+/// then.
 pub(super) fn roles(from: &Group, to: &Group) -> Result<Option<Problem>> {
     let sql = "SELECT concat(encode(sha256(textsend(concat(rolpassword, '/', rolvaliduntil AT TIME ZONE 'UTC'))), 'hex'), \
                              ' ', quote_ident(rolname)) \

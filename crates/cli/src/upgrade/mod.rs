@@ -21,7 +21,7 @@ use crate::{interrupt, output};
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Options {
+pub(crate) struct UpgradeOptions {
     /// The new group [default: the one in the same region that has another major version]
     #[arg(long, value_name = "NODE")]
     to: Option<String>,
@@ -45,8 +45,8 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-/// Returns false if something must be put right first.
-pub(crate) fn run(session: &Session, options: &Options) -> Result<bool> {
+/// Takes the next step of the upgrade. Returns false if something must be put right first.
+pub(crate) fn run(session: &Session, options: &UpgradeOptions) -> Result<bool> {
     // On a witness this fails, with the reason.
     session.node(&session.name)?;
     let named = options.to.as_deref().map(|name| session.node(name)).transpose()?;
@@ -137,10 +137,10 @@ fn check_all(
     first: &Session,
     further: &[Session],
     [from, to]: [&Group; 2],
-    options: &Options,
+    options: &UpgradeOptions,
     problems: &mut Vec<Problem>,
 ) -> Result<()> {
-    type Check = fn(&Session, &Group, &Group, &Options) -> Result<Vec<Problem>>;
+    type Check = fn(&Session, &Group, &Group, &UpgradeOptions) -> Result<Vec<Problem>>;
     let in_all = |check: Check| -> Result<Vec<Problem>> {
         let mut found = check(first, from, to, options)?;
         for database in further {
@@ -169,7 +169,7 @@ fn check_all(
     Ok(())
 }
 
-fn check(session: &Session, from: &Group, to: &Group, options: &Options) -> Result<Vec<Problem>> {
+fn check(session: &Session, from: &Group, to: &Group, options: &UpgradeOptions) -> Result<Vec<Problem>> {
     let sql = "SELECT concat_ws(', ', state, 'step ' || step, last_error) FROM ha.status_join \
                 WHERE step IS NOT NULL AND state <> 'ready'";
     if let Some(state) = to.primary.value(sql, &[])? {
@@ -193,7 +193,7 @@ fn check(session: &Session, from: &Group, to: &Group, options: &Options) -> Resu
     Ok(problems)
 }
 
-fn finish(session: &Session, old: &Group, new: &Group, options: &Options) -> Result<bool> {
+fn finish(session: &Session, old: &Group, new: &Group, options: &UpgradeOptions) -> Result<bool> {
     if !old.has_moved_to(new) {
         return Err(
             Error::new(format!("group {} still serves its clients", old.label())).hint(format!(
@@ -298,7 +298,7 @@ fn report_first_steps(session: &Session, old: &Group) -> Result<bool> {
     Ok(problems.is_empty())
 }
 
-fn report_moved(from: &Group, to: &Group, options: &Options) {
+fn report_moved(from: &Group, to: &Group, options: &UpgradeOptions) {
     say!(
         "Group {} serves the clients. Group {} refuses writes and receives all changes; its routers lead to \"{}\".",
         to.label(),
@@ -314,7 +314,7 @@ fn report_moved(from: &Group, to: &Group, options: &Options) {
     }
 }
 
-fn report_finished(old: &str, new: &str, options: &Options) -> Result<bool> {
+fn report_finished(old: &str, new: &str, options: &UpgradeOptions) -> Result<bool> {
     if options.back {
         return Err(Error::new(format!("cannot go back to group \"{old}\""))
             .detail("It has left the cluster, and lacks the changes since then."));

@@ -11,7 +11,7 @@ use crate::connection::Connection;
 use crate::error::{Error, Result};
 use crate::output::{self, Progress};
 use crate::session::{POLL_INTERVAL, Session};
-use crate::setup::local::{self, Found};
+use crate::setup::local::{self, Destination};
 use crate::setup::source::Source;
 use crate::setup::{MemberOptions, backups};
 use crate::shard::{citus, directory};
@@ -21,7 +21,7 @@ use crate::{hba, status};
 const OPEN_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Options {
+pub(crate) struct AddOptions {
     #[command(flatten)]
     pub(super) member: MemberOptions,
     /// Archive the WAL and take a daily backup into this directory; each group needs its own
@@ -29,23 +29,23 @@ pub(crate) struct Options {
     pub(super) backup_to: Option<PathBuf>,
 }
 
-pub(crate) fn run(options: &Options) -> Result<()> {
+pub(crate) fn run(options: &AddOptions) -> Result<()> {
     let common = &options.member.server;
     super::check_settings(common)?;
-    let found = Found::inspect(common)?;
+    let destination = Destination::inspect(common)?;
     if let Some(location) = &options.backup_to {
-        backups::check(location, &found.path)?;
+        backups::check(location, &destination.path)?;
     }
     let mut source = Source::open_coordinator(&options.member.from)?;
-    let found = match found.has_node(common)? {
-        true => found,
+    let destination = match destination.has_node(common)? {
+        true => destination,
         false => {
-            first_member::create(options, found, &source)?;
+            first_member::create(options, destination, &source)?;
             source.hba = hba::read(source.connection(), "hba_file")?;
-            Found::inspect(common)?
+            Destination::inspect(common)?
         }
     };
-    let Some((server, member)) = found.open_member(common)? else {
+    let Some((server, member)) = destination.open_member(common)? else {
         return common.step("add its group to the cluster", || Ok(()));
     };
     let primary = group::open(member)?;
@@ -130,7 +130,12 @@ pub(super) fn connections(source: &Source) -> Result<u32> {
 }
 
 /// Checks the group, and gives it what it lacks. Returns a new session with its primary.
-fn prepare(options: &Options, primary: Session, source: &Source, copy: Option<&Restored>) -> Result<Session> {
+fn prepare(
+    options: &AddOptions,
+    primary: Session,
+    source: &Source,
+    copy: Option<&Restored>,
+) -> Result<Session> {
     let common = &options.member.server;
     check_kind(source, copy)?;
     let own = directory::read(&primary.connection)?;
@@ -151,7 +156,7 @@ fn prepare(options: &Options, primary: Session, source: &Source, copy: Option<&R
     Ok(primary)
 }
 
-fn add(options: &Options, primary: &Session, source: &Source) -> Result<()> {
+fn add(options: &AddOptions, primary: &Session, source: &Source) -> Result<()> {
     let what = format!("add group \"{}\" to the cluster", primary.group);
     options.member.server.step(&what, || {
         let coordinator = source.connection();
@@ -171,8 +176,8 @@ fn add(options: &Options, primary: &Session, source: &Source) -> Result<()> {
     })
 }
 
-/// Returns whether this was the last copy, so that the cluster has opened.
-fn attach(options: &Options, primary: &Session, source: &Source, copy: &Restored) -> Result<bool> {
+/// Attaches a restored copy. Returns whether it was the last, so that the cluster has opened.
+fn attach(options: &AddOptions, primary: &Session, source: &Source, copy: &Restored) -> Result<bool> {
     let (common, mut is_last) = (&options.member.server, false);
     common.step(
         &format!("attach it as the copy of group \"{}\"", copy.group),

@@ -4,7 +4,7 @@
 //! group's standbys could no longer connect with the old one.
 
 use super::logins;
-use crate::certificates::{self, Kind};
+use crate::certificates::{self, CertificateKind};
 use crate::connection::{self, Connection};
 use crate::error::{Error, Result};
 use crate::link::{rotate_password, tls};
@@ -46,7 +46,7 @@ pub(super) fn check(group: &Session, source: &Source) -> Result<()> {
         );
     }
     if source.authority.is_none()
-        && certificates::kind(&group.connection)? == Kind::Managed
+        && certificates::kind(&group.connection)? == CertificateKind::Managed
         && verifies(&link)
     {
         let reason = "it verifies certificates, and the cluster has no authority".to_owned();
@@ -89,7 +89,7 @@ pub(super) fn share_secrets(options: &ServerOptions, group: &Session, source: &S
     if let Some(authority) = source
         .authority
         .as_ref()
-        .filter(|_| source.certificate == Kind::Managed)
+        .filter(|_| source.certificate == CertificateKind::Managed)
     {
         let sql = "SELECT FROM ha.status_tls WHERE pem = $1";
         let is_trusted = group.connection.exists(sql, &[&authority.root_pem()])?;
@@ -117,7 +117,8 @@ pub(super) fn share_secrets(options: &ServerOptions, group: &Session, source: &S
     Ok(())
 }
 
-/// The primary is last, since it tells a later run that this is done. Witnesses have roles of their own.
+/// Copies the coordinator's first roles to the group. Witnesses have roles of their own. The primary is last, since it
+/// tells a later run that this is done.
 fn copy_first_roles(group: &Session, source: &Source) -> Result<()> {
     let witnesses = group.members().filter(|node| node.is_witness);
     let witnesses = witnesses

@@ -11,16 +11,16 @@ use crate::connection::{self, Connection};
 use crate::error::{Error, Result};
 use crate::host;
 use crate::session::Session;
-use crate::setup::local::{Found, Local};
+use crate::setup::local::{Destination, Local};
 use crate::setup::{ServerOptions, backups};
 use crate::shard::{citus, directory};
 
 /// Keeps a plain `init` from a copy of a sharded group, which would hold only a part of the data.
-pub(in crate::setup) fn refuse_sharded_data(found: &Found) -> Result<()> {
-    match restored::has_marker(&found.path) {
+pub(in crate::setup) fn refuse_sharded_data(destination: &Destination) -> Result<()> {
+    match restored::has_marker(&destination.path) {
         true => Err(Error::new(format!(
             "the server in \"{}\" is from a sharded cluster",
-            found.path.display()
+            destination.path.display()
         ))
         .hint("For a restored coordinator add --sharded. For a restored shard run \"pg_ha shard add\".")),
         false => Ok(()),
@@ -32,7 +32,7 @@ pub(in crate::setup) fn plan(local: &mut Local<'_>, database: &str) -> Result<bo
     super::check_settings(local.options)?;
     citus::require_installed(&local.programs)?;
     local.load_citus(0);
-    let Some(server) = &local.found.server else {
+    let Some(server) = &local.destination.server else {
         return Ok(false);
     };
     super::start_citus_server(local.options, server)?;
@@ -97,11 +97,11 @@ pub(in crate::setup) fn save_restored_passwords(local: &Local<'_>, connection: &
     if Restored::read(connection)?.is_none() {
         return Ok(());
     }
-    let mut found = Vec::new();
+    let mut logins = Vec::new();
     for role in logins::first_roles(connection)? {
-        found.extend(citus::password(connection, &role)?.map(|password| (role, password)));
+        logins.extend(citus::password(connection, &role)?.map(|password| (role, password)));
     }
-    local.save_passwords(&found)
+    local.save_passwords(&logins)
 }
 
 /// Makes the member's group the coordinator group, and returns a session with its primary. It can be repeated.

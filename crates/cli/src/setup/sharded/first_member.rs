@@ -5,13 +5,13 @@ use std::path::Path;
 
 use pg_ha_model::sql::quote_identifier;
 
-use super::add::{self, Options};
+use super::add::{self, AddOptions};
 use super::logins;
 use super::restored::Restored;
-use crate::certificates::Kind;
+use crate::certificates::CertificateKind;
 use crate::error::{Error, Result};
 use crate::server::Server;
-use crate::setup::local::{Found, Local};
+use crate::setup::local::{Destination, Local};
 use crate::setup::source::Source;
 use crate::setup::{ServerOptions, join, roles, standby};
 use crate::shard::citus;
@@ -21,14 +21,14 @@ use crate::{hba, session};
 enum Origin {
     /// Nothing, or what an interrupted run has made.
     New,
-    Worker(citus::Registered),
+    Worker(citus::CitusNode),
     Copy(Restored),
 }
 
-pub(super) fn create(options: &Options, found: Found, source: &Source) -> Result<()> {
+pub(super) fn create(options: &AddOptions, destination: Destination, source: &Source) -> Result<()> {
     let common = &options.member.server;
-    let origin = match &found.server {
-        Some(server) => inspect(common, server, source, found.is_prepared(common))?,
+    let origin = match &destination.server {
+        Some(server) => inspect(common, server, source, destination.is_prepared(common))?,
         None => Origin::New,
     };
     let copy = match &origin {
@@ -36,7 +36,7 @@ pub(super) fn create(options: &Options, found: Found, source: &Source) -> Result
         _ => None,
     };
     add::check_kind(source, copy)?;
-    let local = plan(options, found, source, &origin)?;
+    let local = plan(options, destination, source, &origin)?;
     if copy.is_none() {
         store_own_password(common, source)?;
     }
@@ -99,12 +99,17 @@ fn inspect(options: &ServerOptions, server: &Server, source: &Source, is_prepare
     }
 }
 
-fn plan<'a>(options: &'a Options, found: Found, source: &Source, origin: &Origin) -> Result<Local<'a>> {
+fn plan<'a>(
+    options: &'a AddOptions,
+    destination: Destination,
+    source: &Source,
+    origin: &Origin,
+) -> Result<Local<'a>> {
     let common = &options.member.server;
     let inherited = source.settings_of_new_group()?;
     let mut local = Local::plan(
         common,
-        found,
+        destination,
         &source.database,
         Some(source),
         Some(source.major),
@@ -132,8 +137,10 @@ fn plan<'a>(options: &'a Options, found: Found, source: &Source, origin: &Origin
         .connection()
         .value("SHOW ssl_cert_file", &[])?
         .unwrap_or_default();
-    let lacks_files = local.found.server.is_none() && !common.sets("ssl_cert_file") && !common.sets("ssl");
-    if source.certificate == Kind::Own && lacks_files && !Path::new(&certificate).is_absolute() {
+    let lacks_files =
+        local.destination.server.is_none() && !common.sets("ssl_cert_file") && !common.sets("ssl");
+    if source.certificate == CertificateKind::Custom && lacks_files && !Path::new(&certificate).is_absolute()
+    {
         return Err(Error::new("cannot give the new server a certificate")
             .detail(format!("The coordinator has its own, \"{certificate}\"."))
             .hint("Run \"pg_ha tls enable --force\" first, or name files with --set ssl_cert_file and ssl_key_file."));
@@ -141,7 +148,7 @@ fn plan<'a>(options: &'a Options, found: Found, source: &Source, origin: &Origin
     Ok(local)
 }
 
-/// Citus logs in to the new group as the calling role, and as its own owner.
+/// Stores the passwords with which Citus logs in to the new group: as the calling role, and as its own owner.
 pub(super) fn store_own_password(options: &ServerOptions, source: &Source) -> Result<()> {
     let (connection, user) = (source.connection(), source.connection().user());
     if options.dry_run || citus::has_password(connection, &user)? {

@@ -10,10 +10,10 @@ use crate::settings::{self, Settings};
 use crate::setup::{ServerOptions, roles};
 use crate::shard::citus;
 
-/// A member that has rejected a parameter tries again after 30 seconds.
+/// How long members get to take a parameter. One that has rejected it tries again after 30 seconds.
 const PARAMETER_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Each query finds a reason to refuse. With it come the end of the message, and the way out.
+/// The reasons to refuse a group: a query that finds it, the end of the message, and the way out.
 const REFUSALS: [(&str, &str, &str); 4] = [
     (
         "SELECT FROM ha.nodes WHERE kind <> 'former' HAVING count(DISTINCT group_name) > 1",
@@ -133,7 +133,7 @@ fn missing_settings(
     Ok(missing)
 }
 
-/// Returns when every member uses the values, or would after a restart.
+/// Sets the group's parameters. Returns when every member uses the values, or would after a restart.
 fn set_parameters(primary: &Session, parameters: &Settings) -> Result<()> {
     let value = |name| parameters.get(name).unwrap_or_default();
     for name in parameters.names() {

@@ -65,7 +65,7 @@ fn candidates(session: &Session, role: &str) -> Vec<String> {
     passwords
 }
 
-/// Returns whether one of the passwords was the role's.
+/// Stores the first of the passwords that is the role's. Returns whether there was one.
 fn store_password(connection: &Connection, role: &str, passwords: &[String]) -> Result<bool> {
     for password in passwords {
         match connection.execute("SELECT ha.shard_set_password($1, $2)", &[&role, password]) {

@@ -9,9 +9,9 @@ use crate::connection::Connection;
 use crate::error::{Error, Result};
 use crate::output::text;
 
-/// Every member with data has this file in its data directory, and so has every copy.
+/// The file that marks the data directory of every member with data, and of every copy.
 const MARKER: &str = "pg_ha_sharded";
-/// `pg_ha restore` writes the label of the point into this file of the data directory.
+/// The file of the data directory into which `pg_ha restore` writes the label of the point.
 const POINT_FILE: &str = "pg_ha_restore_point";
 
 pub(super) fn has_marker(data_directory: &Path) -> bool {
@@ -27,7 +27,7 @@ pub(super) struct Restored {
 }
 
 impl Restored {
-    /// `None` unless the server is a copy that is not attached yet.
+    /// The copy that the server is. `None` unless it is one that is not attached yet.
     pub(super) fn read(connection: &Connection) -> Result<Option<Restored>> {
         if connection.exists("SELECT WHERE to_regproc('ha.shard_restored') IS NULL", &[])? {
             return Ok(None);
