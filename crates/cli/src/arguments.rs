@@ -2,12 +2,15 @@
 
 use std::path::PathBuf;
 
-use clap::{ArgAction, CommandFactory, Parser, Subcommand};
+use clap::{ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use crate::error::{Context, Result};
-use crate::hba::Network;
-use crate::session::Target;
-use crate::{backup, compare, link, part, restore, run, setup, shard, status, upgrade};
+use crate::cluster::target::Target;
+use crate::commands::run::options::RunOptions;
+use crate::commands::server::LocalServer;
+use crate::commands::{backup, compare, database, init, part, restore, shard, standby, status, tls, upgrade};
+use crate::host::hba::Network;
+use crate::setup::options::MemberOptions;
+use crate::terminal::error::{Context, Result};
 
 const EXAMPLES: &str = "Examples:
   pg_ha init    -D data --name n1 --host db1.example.com --dbname shop
@@ -15,6 +18,23 @@ const EXAMPLES: &str = "Examples:
   pg_ha status
 
 Exit status: 0 done; 1 failed, or something was found; 2 wrong usage.";
+
+/// The headings of `--help`, each with its subcommands.
+const SECTIONS: [(&str, &[&str]); 7] = [
+    ("Set up", &["init", "standby", "witness", "join", "run"]),
+    ("Start and stop", &["start", "stop", "restart"]),
+    ("Inspect", &["status", "doctor", "history", "help"]),
+    (
+        "Operate a group",
+        &["switchover", "promote", "pause", "resume", "reinit", "part"],
+    ),
+    (
+        "Several groups",
+        &["database", "diff", "repair", "upgrade", "shard"],
+    ),
+    ("Back up and restore", &["backup", "restore", "restore-point"]),
+    ("Access and encryption", &["allow", "tls", "rotate-password"]),
+];
 
 /// Set up and operate PostgreSQL servers with failover and multi-master replication
 #[derive(Debug, Parser)]
@@ -33,17 +53,17 @@ pub(crate) struct Arguments {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Create the first server of a cluster, or adopt an existing server
-    Init(setup::init::InitOptions),
+    Init(init::InitOptions),
     /// Add a physical standby to a group, or adopt an existing standby
-    Standby(setup::standby::StandbyOptions),
+    Standby(standby::StandbyOptions),
     /// Add a small server that votes but has no data
-    Witness(setup::MemberOptions),
+    Witness(MemberOptions),
     /// Add a new writable group to the cluster
-    Join(setup::MemberOptions),
+    Join(MemberOptions),
     /// Restore a backup to a point in time, and start it as a server of its own
     Restore(restore::RestoreOptions),
     /// Be a member of a group of containers: set the volume up if it is empty, and run its server
-    Run(Box<run::RunOptions>),
+    Run(Box<RunOptions>),
     /// Start a server on this machine
     Start {
         #[command(flatten)]
@@ -64,16 +84,6 @@ pub(crate) enum Command {
         /// The directory for the manual pages
         directory: Option<PathBuf>,
     },
-}
-
-#[derive(Debug, clap::Args)]
-pub(crate) struct LocalServer {
-    /// Data directory
-    #[arg(short = 'D', long = "pgdata", value_name = "DIR")]
-    pub(crate) data_directory: PathBuf,
-    /// Directory of PostgreSQL's programs [default: the first installation that has pg_ha]
-    #[arg(long, value_name = "DIR")]
-    pub(crate) bindir: Option<PathBuf>,
 }
 
 /// The commands that connect to a running member.
@@ -194,14 +204,14 @@ pub(crate) enum ClientCommand {
     /// Replicate further databases, stop replicating one, or list them
     Database {
         #[command(subcommand)]
-        action: setup::database::DatabaseAction,
+        action: database::DatabaseAction,
         #[command(flatten)]
         target: Target,
     },
     /// Encrypt the connections between nodes, renew certificates, or show them
     Tls {
         #[command(subcommand)]
-        action: link::tls::TlsAction,
+        action: tls::TlsAction,
         #[command(flatten)]
         target: Target,
     },
@@ -263,6 +273,32 @@ impl ClientCommand {
     }
 }
 
+/// Reads the command line, or exits with the help or a usage error.
+pub(crate) fn parse() -> Arguments {
+    let matches = Arguments::command().override_help(help()).get_matches();
+    Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
+}
+
+/// clap's help, with its one list of subcommands divided into [`SECTIONS`].
+fn help() -> String {
+    let plain = Arguments::command().render_help().to_string();
+    let parts = plain.split_once("Commands:\n");
+    let Some((before, (list, after))) =
+        parts.and_then(|(before, rest)| Some((before, rest.split_once("\n\n")?)))
+    else {
+        return plain;
+    };
+    let line = |name: &&str| {
+        list.lines()
+            .find(|line| line.split_whitespace().next() == Some(name))
+    };
+    let sections = SECTIONS.map(|(heading, names)| {
+        let lines: Vec<&str> = names.iter().filter_map(line).collect();
+        format!("{heading}:\n{}\n\n", lines.join("\n"))
+    });
+    format!("{before}{}{after}", sections.concat())
+}
+
 /// Writes the manual pages into a directory, or a completion script to stdout.
 pub(crate) fn generate(what: &str, directory: Option<&PathBuf>) -> Result<()> {
     let mut command = Arguments::command();
@@ -283,6 +319,15 @@ mod tests {
     #[test]
     fn the_definition_is_consistent() {
         Arguments::command().debug_assert();
+    }
+
+    #[test]
+    fn the_help_has_headings_and_every_line_once() {
+        let (plain, help) = (Arguments::command().render_help().to_string(), help());
+        for line in plain.lines().filter(|line| !["", "Commands:"].contains(line)) {
+            assert_eq!(help.lines().filter(|other| *other == line).count(), 1, "{line}");
+        }
+        assert!(help.contains("Set up:\n  init "), "{help}");
     }
 
     #[test]

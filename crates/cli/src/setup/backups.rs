@@ -3,14 +3,14 @@
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
-use super::ServerOptions;
-use crate::connection::Connection;
-use crate::error::{Context, Error, Result};
-use crate::{directory, host};
+use super::options::ServerOptions;
+use crate::cluster::connection::Connection;
+use crate::host::{directory, machine};
+use crate::terminal::error::{Context, Error, Result};
 
-pub(super) fn check(location: &Path, data_directory: &Path) -> Result<()> {
+pub(crate) fn check(location: &Path, data_directory: &Path) -> Result<()> {
     let location = directory::absolute(location)?;
-    if host::is_writable(host::existing_ancestor(&location)) && !location.starts_with(data_directory) {
+    if machine::is_writable(machine::existing_ancestor(&location)) && !location.starts_with(data_directory) {
         return Ok(());
     }
     Err(
@@ -19,12 +19,12 @@ pub(super) fn check(location: &Path, data_directory: &Path) -> Result<()> {
     )
 }
 
-pub(super) fn are_configured(connection: &Connection) -> Result<bool> {
+pub(crate) fn are_configured(connection: &Connection) -> Result<bool> {
     connection.exists("SELECT FROM ha.status_archive WHERE driver IS NOT NULL", &[])
 }
 
 /// Schedules daily backups, unless the group has backups already.
-pub(super) fn configure(
+pub(crate) fn configure(
     options: &ServerOptions,
     location: Option<&Path>,
     connection: &Connection,

@@ -5,24 +5,25 @@ use std::path::Path;
 use pg_ha_model::{auto_conf, raw_text};
 
 use super::local::Local;
-use super::source::Source;
-use super::standby;
-use crate::error::{Error, Result};
-use crate::server::Server;
-use crate::{directory, output, programs};
+use super::source::{self, Source};
+use crate::cluster::local_login::LocalLogin;
+use crate::host::server::Server;
+use crate::host::{directory, programs};
+use crate::terminal::error::{Error, Result};
+use crate::terminal::output;
 
 const AUTO_CONF: &str = "postgresql.auto.conf";
 /// Ends the `restore_command`, as a comment of the shell, and tells it from the administrator's.
 const MARK: &str = " # until this standby streams";
 
 /// Where a group keeps its backups.
-pub(super) struct Repository {
+pub(crate) struct Repository {
     driver: String,
-    pub(super) location: String,
+    pub(crate) location: String,
 }
 
 impl Repository {
-    pub(super) fn of(source: &Source) -> Result<Repository> {
+    pub(crate) fn of(source: &Source) -> Result<Repository> {
         let sql = "SELECT driver, location, last_backup_at FROM ha.status_archive WHERE driver IS NOT NULL";
         let (rows, group) = (source.connection().query(sql, &[])?, &source.session.group);
         match rows.iter().next() {
@@ -39,7 +40,7 @@ impl Repository {
         }
     }
 
-    pub(super) fn unpack(&self, local: &Local<'_>, source: &Source, staging: &Path) -> Result<()> {
+    pub(crate) fn unpack(&self, local: &Local<'_>, source: &Source, staging: &Path) -> Result<()> {
         let mut command = local.programs.command("pg_ha_backup");
         command.env_remove("PG_HA_BINDIR");
         command.args([
@@ -59,7 +60,7 @@ impl Repository {
             }
             is_progress
         })?;
-        if !standby::is_copy_of(staging, source)? {
+        if !source::is_copy_of(staging, source)? {
             return Err(Error::new(format!(
                 "the backups in \"{}\" are those of another cluster",
                 self.location
@@ -79,7 +80,7 @@ impl Repository {
 }
 
 /// Ends the use of the archive: a standby stops if its `restore_command` fails, as on a repository that has moved.
-pub(super) fn finish(server: &Server) -> Result<()> {
+pub(crate) fn finish(server: &Server) -> Result<()> {
     if !server
         .setting("restore_command")
         .is_some_and(|command| command.ends_with(MARK))

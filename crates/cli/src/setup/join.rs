@@ -1,130 +1,27 @@
-//! `pg_ha join` and `pg_ha witness`: a server with a data directory of its own, which shares the cluster's logins.
+//! The steps of a join: a server with a data directory of its own and the cluster's logins, and the copy of a database.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::local::{self, Destination, Local};
+use super::destination::{self, Destination};
+use super::local::Local;
+use super::options::MemberOptions;
 use super::source::Source;
-use super::{MemberOptions, database, roles, standby};
-use crate::connection::Connection;
-use crate::error::{Error, Result};
-use crate::output::{self, Progress};
-use crate::session::POLL_INTERVAL;
-use crate::settings::Settings;
-use crate::{debian, hba, shard};
+use crate::cluster::connection::{self, Connection};
+use crate::cluster::local_login::LocalLogin;
+use crate::cluster::session::POLL_INTERVAL;
+use crate::cluster::{roles, superuser};
+use crate::host::settings::{self, Settings};
+use crate::host::{debian, hba};
+use crate::terminal::error::{Error, Result};
+use crate::terminal::output::{self, Progress};
 
 /// How long a failed join may stay so. Its step is tried again every ten seconds, and the cause may have been fixed just
 /// now.
 const RETRY_TIME: Duration = Duration::from_secs(15);
 
-pub(crate) fn witness(options: &MemberOptions) -> Result<()> {
-    let common = &options.server;
-    let destination = Destination::inspect(common)?;
-    if destination.is_member {
-        return standby::resume(&destination, options);
-    }
-    let mut source = Source::open(&options.from)?;
-    // A witness is small, and has no clients. It needs only what pg_hba.conf relies on.
-    let mut inherited = source.settings(true)?;
-    inherited.retain(|name| {
-        name.starts_with("ssl") || ["fsync", "unix_socket_directories", "ha.http"].contains(&name)
-    });
-    inherited.set("ha.router", "off");
-    inherited.set("shared_buffers", "16MB");
-    let (local, registered) = create_server(options, destination, &source, inherited)?;
-    if registered {
-        source.readmit(&local)?;
-    } else {
-        common.step(
-            &format!(
-                "add witness \"{}\" to group \"{}\"",
-                common.name, source.session.group
-            ),
-            || {
-                let sql = "SELECT ha.witness_create($1, $2, $3)";
-                source
-                    .connection()
-                    .execute(sql, &[&common.name, &source.dsn_of(&local)?, &common.region])
-            },
-        )?;
-    }
-    common.step("wait until it votes", || {
-        standby::wait_for_member(&mut source.session, &common.name)
-    })?;
-    if common.dry_run {
-        return Ok(());
-    }
-    standby::show_group(&source.session, &local.server()?)
-}
-
-pub(crate) fn join(options: &MemberOptions) -> Result<()> {
-    let common = &options.server;
-    let destination = Destination::inspect(common)?;
-    if destination.is_member {
-        destination.resume_member(common, |server, connection| {
-            common.step("wait until the join is complete", || wait_for_join(&connection))?;
-            match Source::open(&options.from) {
-                Ok(source) => {
-                    join_further_databases(options, &source, || server.connect(&connection.database()))?
-                }
-                Err(error) => output::warn(&format!(
-                    "could not ask the cluster for further databases: {}",
-                    error.message
-                )),
-            }
-            local::show(server, connection)
-        })?;
-        return Ok(());
-    }
-    let source = Source::open(&options.from)?;
-    let hint = "Add a group with \"pg_ha shard add\", or a member with \"pg_ha standby\".";
-    shard::refuse(&source.session, "join a multi-master group", hint)?;
-    let inherited = source.settings_of_new_group()?;
-    let (local, _) = create_server(options, destination, &source, inherited)?;
-    common.step(
-        &format!("join through \"{}\" and copy the database", source.node.name),
-        || {
-            let connection = local.server()?.connect(&source.database)?;
-            roles::require_superuser(&connection)?;
-            let (existing, own) = (source.link.to_conninfo(), source.dsn_of(&local)?);
-            if !roles::is_node(&connection)? {
-                let sql = "SELECT ha.node_join($1, $2, $3, $4)";
-                connection.cancelable(|connection| {
-                    connection.execute(sql, &[&existing, &common.name, &own, &common.region])
-                })?;
-            }
-            wait_for_join(&connection)
-        },
-    )?;
-    join_further_databases(options, &source, || local.server()?.connect(&source.database))?;
-    if common.dry_run {
-        return Ok(());
-    }
-    let server = local.server()?;
-    local::show(&server, server.connect(&source.database)?)
-}
-
-/// Copies the further databases, one after the other: a new slot waits for every running transaction of the server, and
-/// a copy is one.
-fn join_further_databases(
-    options: &MemberOptions,
-    source: &Source,
-    connect: impl Fn() -> Result<Connection>,
-) -> Result<()> {
-    for name in source.session.databases().iter().skip(1) {
-        let join = || {
-            let first = connect()?;
-            roles::require_superuser(&first)?;
-            database::join(&first, &source.connection().in_database(name)?)
-        };
-        let step = options.server.step(&format!("copy database \"{name}\""), join);
-        step.map_err(|error| error.within(&format!("database \"{name}\"")))?;
-    }
-    Ok(())
-}
-
 /// Creates and starts the server, up to the point where it can be registered. Also returns whether it is already.
-fn create_server<'a>(
+pub(crate) fn create_server<'a>(
     options: &'a MemberOptions,
     destination: Destination,
     source: &Source,
@@ -136,7 +33,7 @@ fn create_server<'a>(
         .as_ref()
         .filter(|_| !destination.is_prepared(common))
     {
-        return Err(standby::other_server(server).detail("It holds another PostgreSQL server."));
+        return Err(destination::other_server(server).detail("It holds another PostgreSQL server."));
     }
     // Another major version works too, but only if the user asks for it.
     let major = (common.bindir.is_none() && debian::DebianCluster::major_in(&destination.path).is_none())
@@ -145,11 +42,11 @@ fn create_server<'a>(
         common,
         destination,
         &source.database,
-        Some(source),
+        Some(&source.defaults()),
         major,
         inherited,
     )?;
-    local.locks = Some(crate::settings::LOCKS);
+    local.locks = Some(settings::LOCKS);
     let registered = source.check_newcomer(&local, false)?;
     let networks = source.admit(&local)?;
     let fill = |staging: &Path| {
@@ -177,7 +74,7 @@ pub(super) fn copy_logins(local: &Local<'_>, source: &Source) -> Result<()> {
     }
     let server = local.server()?;
     let (here, there) = (server.connect("postgres")?, source.connection());
-    roles::require_superuser(&here)?;
+    superuser::require(&here)?;
     let verifier = |role: &str| roles::verifier(there, role);
     roles::put(
         &here,
@@ -187,7 +84,7 @@ pub(super) fn copy_logins(local: &Local<'_>, source: &Source) -> Result<()> {
     )?;
     roles::create_database_like(&here, there)?;
     let here = server.connect(&source.database)?;
-    roles::require_superuser(&here)?;
+    superuser::require(&here)?;
     let link = source
         .link
         .get("user")
@@ -195,7 +92,7 @@ pub(super) fn copy_logins(local: &Local<'_>, source: &Source) -> Result<()> {
     roles::put_link(&here, &link, verifier(&link)?.as_deref())
 }
 
-pub(super) fn wait_for_join(connection: &Connection) -> Result<()> {
+pub(crate) fn wait_for_join(connection: &Connection) -> Result<()> {
     // A group joins under the name of the node that created it.
     let sql = "SELECT n.node_name FROM ha.nodes n JOIN ha.node_info() USING (group_name) WHERE kind IN ('data', 'former')";
     let name = connection.value(sql, &[])?;
@@ -260,4 +157,34 @@ fn show_comparison(connection: &Connection) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// The name and the DSN of the connected node.
+fn own_node(connection: &Connection) -> Result<[String; 2]> {
+    let sql = "SELECT node_name, dsn FROM ha.node_catalog JOIN ha.node_info() USING (node_name)";
+    let rows = connection.query(sql, &[])?;
+    Ok(["node_name", "dsn"].map(|column| rows.iter().map(|row| row.text(column)).collect()))
+}
+
+/// Creates the extension in a database of the server that `first` is connected to. Returns the node's name and DSN there.
+pub(crate) fn prepare_database(first: &Connection, database: &Connection) -> Result<[String; 2]> {
+    superuser::require(database)?;
+    let [name, dsn] = own_node(first)?;
+    let dsn = connection::with(&connection::parse(&dsn)?, &[("dbname", &database.database())])?;
+    roles::admit_link(database, dsn.get("user").unwrap_or(&first.user()))?;
+    Ok([name, dsn.to_conninfo()])
+}
+
+/// Has the primary that `first` is connected to join the database of `source`, a primary of another group.
+pub(crate) fn join_database(first: &Connection, source: &Connection) -> Result<()> {
+    superuser::require(source)?;
+    roles::create_database_like(first, source)?;
+    let database = first.in_database(&source.database())?;
+    if !roles::is_node(&database)? {
+        let ([name, own], [_, existing]) = (prepare_database(first, &database)?, own_node(source)?);
+        database.cancelable(|database| {
+            database.execute("SELECT ha.node_join($1, $2, $3)", &[&existing, &name, &own])
+        })?;
+    }
+    wait_for_join(&database)
 }

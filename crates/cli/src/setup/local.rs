@@ -1,25 +1,23 @@
 //! The server that is being set up: checks of this machine, its files, and its start.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
 
-use pg_ha_model::text::shell_word;
 use pg_ha_tls::{Authority, Certificate, Files};
 
-use super::ServerOptions;
-use super::source::Source;
-use crate::certificates::CertificateKind;
-use crate::connection::Connection;
-use crate::directory::{self, Contents, NewDirectory};
-use crate::error::{Cause, Context, Error, Result};
-use crate::output;
-use crate::programs::{self, Programs};
-use crate::server::Server;
-use crate::session::{self, Session};
-use crate::settings::{self, Settings};
-use crate::shard::citus;
-use crate::{certificates, debian, hba, host, interrupt, password, status};
+use super::destination::Destination;
+use super::options::ServerOptions;
+use crate::cluster::certificates::{self, CertificateKind};
+use crate::cluster::connection::Connection;
+use crate::cluster::local_login::LocalLogin;
+use crate::cluster::{citus, node, superuser};
+use crate::host::directory::{self, NewDirectory};
+use crate::host::programs::{self, Programs};
+use crate::host::server::Server;
+use crate::host::settings::{self, Settings};
+use crate::host::{container, debian, hba, machine, password};
+use crate::terminal::error::{Context, Error, Result};
+use crate::terminal::interrupt;
 
 /// The ports beside the server's: the setting that moves each, the one that turns it off, and its default distance.
 const SERVICE_PORTS: [(&str, &str, u16); 3] = [
@@ -28,202 +26,26 @@ const SERVICE_PORTS: [(&str, &str, u16); 3] = [
     ("ha.http_port", "ha.http", 1002),
 ];
 
-/// How long a member that has just started gets to find its role.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a member may restart while the command waits. A replaced primary restarts to become a standby, then to be
-/// rewound, and once more if it needs a new base backup.
-const MAX_RESTARTS: u32 = 3;
-
-/// The place of the server that is being set up, and what it holds already.
-pub(super) struct Destination {
-    pub(super) path: PathBuf,
-    pub(super) server: Option<Server>,
-    /// The state directory.
-    state: PathBuf,
-    /// Whether the server is already the node of the requested name.
-    pub(super) is_member: bool,
-}
-
-impl Destination {
-    pub(super) fn inspect(options: &ServerOptions) -> Result<Destination> {
-        host::refuse_root()?;
-        let path = directory::absolute(&options.data_directory)?;
-        let mut contents = directory::inspect(&path)?;
-        if contents == Contents::Committed && !options.dry_run {
-            directory::finish_commit(&path)?;
-            contents = Contents::DataDirectory;
-        }
-        let server = match contents {
-            Contents::DataDirectory => Some(Server::open(&path, options.bindir.as_deref())?),
-            Contents::Nothing | Contents::Committed => None,
-        };
-        server.iter().for_each(Server::wait_for_transition);
-        let given = options
-            .settings
-            .iter()
-            .rfind(|(name, _)| name == "ha.state_directory");
-        let state = match (given, &server) {
-            (Some((_, state)), _) => path.join(state),
-            (None, Some(server)) => server.state_directory(),
-            (None, None) => directory::with_suffix(&path, ".ha"),
-        };
-        let is_member = ["identity", "member"]
-            .iter()
-            .any(|file| state.join(file).exists());
-        match &server {
-            None if is_member => {
-                return Err(Error::new(format!(
-                    "state directory \"{}\" belongs to an earlier server",
-                    state.display()
-                ))
-                .hint("If that server's data is gone for good, remove the directory."));
-            }
-            Some(server) if is_member => {
-                let name = server.setting("ha.node_name").filter(|name| !name.is_empty());
-                if name.as_ref() != Some(&options.name) {
-                    return Err(Error::new(format!(
-                        "the server in \"{}\" is a node already",
-                        path.display()
-                    ))
-                    .detail(name.map_or_else(String::new, |name| format!("Its name is \"{name}\"."))));
-                }
-            }
-            _ => {}
-        }
-        for needed in [&path, &state] {
-            let ancestor = host::existing_ancestor(needed);
-            if !host::is_writable(ancestor) {
-                return Err(Error::new(format!("cannot create \"{}\"", needed.display()))
-                    .detail(format!("This user may not write to \"{}\".", ancestor.display()))
-                    .hint("Choose a data directory whose parent this user owns: the state directory goes beside it."));
-            }
-        }
-        Ok(Destination {
-            path,
-            server,
-            state,
-            is_member,
-        })
-    }
-
-    /// Whether the data directory was prepared by an earlier run for this name.
-    pub(super) fn is_prepared(&self, options: &ServerOptions) -> bool {
-        self.server.as_ref().is_some_and(|server| {
-            server
-                .configuration_file()
-                .with_file_name(settings::FILE)
-                .exists()
-                && server.setting("ha.node_name").as_ref() == Some(&options.name)
-        })
-    }
-
-    /// Starts a server that is a member already, and runs `finish` with a connection to it; again if the member restarts
-    /// meanwhile. `None` in a dry run or for any other server.
-    pub(super) fn resume_member<T>(
-        &self,
-        options: &ServerOptions,
-        finish: impl Fn(&Server, Connection) -> Result<T>,
-    ) -> Result<Option<T>> {
-        let Some(server) = self.server.as_ref().filter(|_| self.is_member) else {
-            return Ok(None);
-        };
-        output::step(&format!(
-            "The server is node \"{}\" already; its settings stay as they are.",
-            options.name
-        ));
-        if !server.is_running() {
-            options.step("start the server", || server.start())?;
-        }
-        if options.dry_run {
-            return Ok(None);
-        }
-        let database = server.setting("ha.database").filter(|name| !name.is_empty());
-        let mut restarts = 0;
-        loop {
-            let connection = connect_when_settled(server, database.as_deref().unwrap_or("postgres"))?;
-            match finish(server, connection) {
-                Err(error)
-                    if restarts < MAX_RESTARTS
-                        && (error.cause == Cause::ConnectionLost || !server.accepts_connections()) =>
-                {
-                    restarts += 1
-                }
-                result => return result.map(Some),
-            }
-        }
-    }
-
-    /// Whether the server is a member and has its node. A crash can leave the identity without the node.
-    pub(super) fn has_node(&self, options: &ServerOptions) -> Result<bool> {
-        match self.connect_to_member(options)? {
-            Some((_, connection)) => super::roles::is_node(&connection),
-            None => Ok(self.is_member),
-        }
-    }
-
-    /// A session with the server if it is a member. It is started if need be, except in a dry run.
-    pub(super) fn open_member(&self, options: &ServerOptions) -> Result<Option<(&Server, Session)>> {
-        let Some((server, connection)) = self.connect_to_member(options)? else {
-            return Ok(None);
-        };
-        let mut session = local_session(server, connection)?;
-        // It may have become a member just now, or been started just now.
-        let since = Instant::now();
-        let has_primary =
-            "SELECT FROM ha.status WHERE group_name = $1 AND role = 'primary' AND state = 'running'";
-        let group = session.group.clone();
-        session.poll(|connection| {
-            let is_settled = connection.exists(has_primary, &[&group])? || since.elapsed() > SETTLE_TIMEOUT;
-            Ok(is_settled.then_some(()))
-        })?;
-        Ok(Some((server, session)))
-    }
-
-    fn connect_to_member(&self, options: &ServerOptions) -> Result<Option<(&Server, Connection)>> {
-        let Some(server) = self.server.as_ref().filter(|_| self.is_member) else {
-            return Ok(None);
-        };
-        if !server.is_running() {
-            if options.dry_run {
-                return Ok(None);
-            }
-            options.step("start the server", || server.start())?;
-        }
-        let database = server.setting("ha.database").filter(|name| !name.is_empty());
-        let connection = connect_when_settled(server, database.as_deref().unwrap_or("postgres"))?;
-        Ok(Some((server, connection)))
-    }
-}
-
-/// Connects to a member that has just started. A replaced primary comes up fenced, and then restarts as a standby.
-fn connect_when_settled(server: &Server, database: &str) -> Result<Connection> {
-    let fenced = "SELECT WHERE NOT pg_is_in_recovery() AND current_setting('transaction_read_only')::boolean";
-    let mut since = Instant::now();
-    loop {
-        let attempt = server.connect(database);
-        match attempt.and_then(|connection| Ok((connection.exists(fenced, &[])?, connection))) {
-            Ok((fenced, connection)) if !fenced || since.elapsed() > SETTLE_TIMEOUT => return Ok(connection),
-            // A rewind or a new base backup takes as long as it takes.
-            Err(_) if server.is_running() && !server.accepts_connections() => since = Instant::now(),
-            Err(error) if since.elapsed() > SETTLE_TIMEOUT => return Err(error),
-            _ => {}
-        }
-        std::thread::sleep(session::POLL_INTERVAL);
-    }
+/// What a new member takes from its cluster, unless the options say otherwise.
+pub(crate) struct ClusterDefaults {
+    pub(crate) host: String,
+    pub(crate) port: Option<u16>,
+    pub(super) authority: Option<Rc<Authority>>,
+    pub(crate) certificate: CertificateKind,
 }
 
 /// The plan for the local server.
-pub(super) struct Local<'a> {
-    pub(super) options: &'a ServerOptions,
-    pub(super) destination: Destination,
-    pub(super) programs: Programs,
-    pub(super) host: String,
-    pub(super) port: u16,
+pub(crate) struct Local<'a> {
+    pub(crate) options: &'a ServerOptions,
+    pub(crate) destination: Destination,
+    pub(crate) programs: Programs,
+    pub(crate) host: String,
+    pub(crate) port: u16,
     database: String,
     /// Settings for `pg_ha.conf` that do not depend on the configuration files.
     chosen: Settings,
     /// A further minimum: our own for a server that founds a group, and the primary's for an adopted standby.
-    pub(super) locks: Option<(&'static str, u32)>,
+    pub(crate) locks: Option<(&'static str, u32)>,
     /// The settings that a new server gets in its `postgresql.conf`.
     inherited: Settings,
     /// Issues the server's certificate, unless the cluster has no authority.
@@ -234,11 +56,11 @@ pub(super) struct Local<'a> {
 
 impl<'a> Local<'a> {
     /// Chooses programs, address and ports, and checks them.
-    pub(super) fn plan(
+    pub(crate) fn plan(
         options: &'a ServerOptions,
         destination: Destination,
         database: &str,
-        source: Option<&Source>,
+        cluster: Option<&ClusterDefaults>,
         major: Option<u32>,
         inherited: Settings,
     ) -> Result<Local<'a>> {
@@ -249,11 +71,11 @@ impl<'a> Local<'a> {
                 major.or(debian::DebianCluster::major_in(&destination.path)),
             )?,
         };
-        let host = options.host.clone().or_else(|| source.map(Source::default_host));
+        let host = options.host.clone().or_else(|| Some(cluster?.host.clone()));
         let host = host.unwrap_or_else(|| "127.0.0.1".to_owned());
-        host::resolve(&host)?;
+        machine::resolve(&host)?;
         let port = options.port.or_else(|| destination.server.as_ref()?.port());
-        let port = port.or_else(|| source?.node.port().parse().ok()).unwrap_or(5432);
+        let port = port.or_else(|| cluster?.port).unwrap_or(5432);
         let mut local = Local {
             options,
             destination,
@@ -271,7 +93,7 @@ impl<'a> Local<'a> {
         for (name, value) in &options.settings {
             local.chosen.set(name, value);
         }
-        match source.and_then(|source| Some((source.authority.clone()?, source.certificate))) {
+        match cluster.and_then(|cluster| Some((cluster.authority.clone()?, cluster.certificate))) {
             Some((authority, CertificateKind::Managed)) => local.use_authority(authority)?,
             // The connection strings count on the root certificate, also where it is no longer used.
             other => local.authority = other.map(|(authority, _)| authority),
@@ -295,7 +117,7 @@ impl<'a> Local<'a> {
             return Ok(());
         };
         let connection = server.connect("postgres")?;
-        super::roles::require_superuser(&connection)?;
+        superuser::require(&connection)?;
         let sql =
             "SELECT name, current_setting(name) AS value FROM pg_settings WHERE source = 'command line'";
         for row in connection.query(sql, &[])?.iter() {
@@ -334,20 +156,20 @@ impl<'a> Local<'a> {
     }
 
     fn check_ports(&self) -> Result<()> {
-        let address = if host::is_loopback(&self.host) {
+        let address = if machine::is_loopback(&self.host) {
             &self.host
         } else {
             "*"
         };
         if self.running().and_then(Server::port) != Some(self.port) {
-            host::require_free_port(address, self.port)?;
+            machine::require_free_port(address, self.port)?;
         }
         // A server that an earlier run has started has these ports itself.
         if self.running().is_some() && self.destination.is_prepared(self.options) {
             return Ok(());
         }
         for (setting, port) in self.service_ports()? {
-            host::require_free_port(address, port).map_err(|error| {
+            machine::require_free_port(address, port).map_err(|error| {
                 error
                     .detail(format!("This is {setting}, which by default follows from the server's port."))
                     .hint(format!(
@@ -421,7 +243,7 @@ impl<'a> Local<'a> {
         }
         // The default is a directory that only the user postgres may write to, and a missing socket stops peer logins.
         let sockets = current("unix_socket_directories").unwrap_or_default();
-        let usable = |path: &str| path.starts_with('@') || host::is_writable(Path::new(path));
+        let usable = |path: &str| path.starts_with('@') || machine::is_writable(Path::new(path));
         if self.destination.server.is_none()
             && !sockets
                 .split(',')
@@ -477,15 +299,15 @@ impl<'a> Local<'a> {
         }
     }
 
-    pub(super) fn choose(&mut self, name: &str, value: &str) {
+    pub(crate) fn choose(&mut self, name: &str, value: &str) {
         self.chosen.set(name, value);
     }
 
-    pub(super) fn has_authority(&self) -> bool {
+    pub(crate) fn has_authority(&self) -> bool {
         self.authority.is_some()
     }
 
-    pub(super) fn tls_files(&self) -> Files {
+    pub(crate) fn tls_files(&self) -> Files {
         Files {
             data_directory: self.destination.path.clone(),
             state_directory: self.destination.state.clone(),
@@ -494,7 +316,7 @@ impl<'a> Local<'a> {
 
     /// Whether the user has decided on TLS: with `--set`, or with a certificate that the server uses. One from an earlier
     /// cluster, as in a restored backup, does not count.
-    pub(super) fn has_own_tls(&self) -> bool {
+    pub(crate) fn has_own_tls(&self) -> bool {
         let is_from_pg_ha = || {
             let pem = std::fs::read(self.destination.path.join(self.configured("ssl_cert_file")?)).ok()?;
             Some(Certificate::parse(&pem).ok()?.is_from_pg_ha)
@@ -509,7 +331,7 @@ impl<'a> Local<'a> {
     }
 
     /// Plans a certificate from this authority.
-    pub(super) fn use_authority(&mut self, authority: Rc<Authority>) -> Result<()> {
+    pub(crate) fn use_authority(&mut self, authority: Rc<Authority>) -> Result<()> {
         if let Some(name) = self.given_tls_setting() {
             return Err(Error::new(format!(
                 "cannot set \"{name}\" in a cluster that makes its own certificates"
@@ -557,7 +379,7 @@ impl<'a> Local<'a> {
             .context(|| "could not write the server's certificate".to_owned())
     }
 
-    pub(super) fn initdb(&self, staging: &Path) -> Result<()> {
+    pub(crate) fn initdb(&self, staging: &Path) -> Result<()> {
         let mut initdb = self.programs.command("initdb");
         initdb.args([
             "--auth-local=peer",
@@ -566,7 +388,7 @@ impl<'a> Local<'a> {
             "--encoding=UTF8",
         ]);
         // A container's superuser is not named after the system's user.
-        let superuser = std::env::var(crate::run::SUPERUSER_VARIABLE);
+        let superuser = std::env::var(container::SUPERUSER_VARIABLE);
         initdb.args(superuser.map(|name| format!("--username={name}")));
         if self.skips_sync() {
             initdb.arg("--no-sync");
@@ -574,13 +396,13 @@ impl<'a> Local<'a> {
         programs::run(initdb.arg("-D").arg(staging)).map(drop)
     }
 
-    pub(super) fn skips_sync(&self) -> bool {
+    pub(crate) fn skips_sync(&self) -> bool {
         self.configured("fsync").is_some_and(|value| is_off(&value))
     }
 
     /// Builds the data directory with `fill` and configures it, or configures the existing server.
     /// `edit_hba` gets the text of `pg_hba.conf` and returns the new one.
-    pub(super) fn prepare(
+    pub(crate) fn prepare(
         &self,
         what: &str,
         fill: impl FnOnce(&Path) -> Result<()>,
@@ -650,12 +472,12 @@ impl<'a> Local<'a> {
         directory::edit_file(Path::new(&hba), edit_hba)
     }
 
-    pub(super) fn server(&self) -> Result<Server> {
+    pub(crate) fn server(&self) -> Result<Server> {
         Server::open(&self.destination.path, Some(&self.programs.bindir))
     }
 
     /// Starts the server, or restarts it so that it has its new settings.
-    pub(super) fn start(&self) -> Result<()> {
+    pub(crate) fn start(&self) -> Result<()> {
         let verb = if self.running().is_some() {
             "restart"
         } else {
@@ -673,19 +495,19 @@ impl<'a> Local<'a> {
         )
     }
 
-    pub(super) fn address(&self) -> String {
-        session::address(&self.host, &self.port.to_string())
+    pub(crate) fn address(&self) -> String {
+        node::address(&self.host, &self.port.to_string())
     }
 
     /// The router's read-write port, or the server's if the router is off.
-    pub(super) fn client_port(&self) -> Result<u16> {
+    pub(crate) fn client_port(&self) -> Result<u16> {
         let ports = self.service_ports()?;
         let router = ports.iter().find(|(setting, _)| *setting == "ha.router_port");
         Ok(router.map_or(self.port, |(_, port)| *port))
     }
 
     /// Lets this user log in to this server and its router as these roles, without typing their passwords.
-    pub(super) fn save_passwords(&self, logins: &[(String, String)]) -> Result<()> {
+    pub(crate) fn save_passwords(&self, logins: &[(String, String)]) -> Result<()> {
         let mut ports = vec![self.port];
         let routers = self
             .service_ports()?
@@ -716,43 +538,12 @@ impl<'a> Local<'a> {
     }
 
     /// The networks that this server's own address and `--allow` need.
-    pub(super) fn networks(&self, source: &Source) -> Result<Vec<hba::Network>> {
-        let mut addresses = host::resolve(&self.host)?;
-        addresses.extend(source.session.connection.local_address());
+    pub(crate) fn networks(&self, cluster: &Connection) -> Result<Vec<hba::Network>> {
+        let mut addresses = machine::resolve(&self.host)?;
+        addresses.extend(cluster.local_address());
         let own = addresses.into_iter().map(hba::Network::only);
         Ok(self.options.allow.iter().copied().chain(own).collect())
     }
-}
-
-/// Prints the cluster as the new server sees it.
-pub(super) fn show(server: &Server, connection: Connection) -> Result<()> {
-    show_session(server, &local_session(server, connection)?)
-}
-
-fn local_session(server: &Server, connection: Connection) -> Result<Session> {
-    // A node that was created just now shows in the view once the supervisor has published it.
-    let since = Instant::now();
-    while !connection.exists("SELECT FROM ha.status WHERE is_local", &[])? && since.elapsed() < SETTLE_TIMEOUT
-    {
-        std::thread::sleep(session::POLL_INTERVAL);
-    }
-    let parameters = server.parameters(&connection.database())?;
-    Session::on(connection, parameters)
-}
-
-pub(super) fn show_session(server: &Server, session: &Session) -> Result<()> {
-    say!("\n{}", status::nodes_table(session)?);
-    if host::runs_systemd() {
-        let path = shell_word(&server.data_directory.display().to_string());
-        let unit = match &server.debian {
-            Some(cluster) => format!("postgresql@{}-{}", cluster.major, cluster.name),
-            None => format!("\"$(systemd-escape --template=pg_ha@.service --path {path})\""),
-        };
-        say!(
-            "\nIf systemd does not run this server yet, hand it over:\n  pg_ha stop -D {path}\n  sudo systemctl enable --now {unit}"
-        );
-    }
-    Ok(())
 }
 
 fn is_off(value: &str) -> bool {
@@ -763,7 +554,7 @@ fn is_off(value: &str) -> bool {
 fn listen_addresses(current: &str, host: &str) -> String {
     let has = |address: &str| current.split(',').any(|other| other.trim() == address);
     // The name may stand for an address behind NAT, or for loopback on this machine only. pg_hba.conf does the rest.
-    if has("*") || (!host::is_loopback(host) && !has(host)) {
+    if has("*") || (!machine::is_loopback(host) && !has(host)) {
         "*".to_owned()
     } else if host == "127.0.0.1" && (has("localhost") || has("0.0.0.0")) {
         current.to_owned()

@@ -7,27 +7,29 @@ use pg_ha_model::text::shell_word;
 use pg_ha_model::{Conninfo, raw_text};
 use pg_ha_tls::Authority;
 
-use super::local::Local;
-use super::roles;
-use crate::certificates::{self, CertificateKind};
-use crate::connection::{self, Connection};
-use crate::error::{Error, Result};
-use crate::session::{Node, Session};
-use crate::settings::{self, Settings};
-use crate::{directory, hba, host, output, password, session, shard};
+use super::local::{ClusterDefaults, Local};
+use crate::cluster::certificates::{self, CertificateKind};
+use crate::cluster::connection::{self, Connection};
+use crate::cluster::node::{self, Node};
+use crate::cluster::session::Session;
+use crate::cluster::{access, shard, superuser};
+use crate::host::settings::{self, Settings};
+use crate::host::{directory, hba, machine, password};
+use crate::terminal::error::{Error, Result};
+use crate::terminal::output;
 
-pub(super) struct Source {
-    pub(super) session: Session,
+pub(crate) struct Source {
+    pub(crate) session: Session,
     /// The primary.
-    pub(super) node: Node,
+    pub(crate) node: Node,
     /// How other nodes reach the primary, with the link role's password.
-    pub(super) link: Conninfo,
-    pub(super) major: u32,
-    pub(super) database: String,
-    pub(super) hba: String,
+    pub(crate) link: Conninfo,
+    pub(crate) major: u32,
+    pub(crate) database: String,
+    pub(crate) hba: String,
     pub(super) authority: Option<Rc<Authority>>,
     /// The primary's certificate. It may be the user's although the cluster has an authority.
-    pub(super) certificate: CertificateKind,
+    pub(crate) certificate: CertificateKind,
     /// The saved passwords for the address that the user named.
     saved: Vec<password::Entry>,
 }
@@ -55,12 +57,12 @@ fn take_authority(session: &mut Session) -> Result<Option<Authority>> {
 
 impl Source {
     /// Connects to the primary of the group that `from` is in.
-    pub(super) fn open(from: &str) -> Result<Source> {
+    pub(crate) fn open(from: &str) -> Result<Source> {
         Source::open_at(from, Session::into_primary)
     }
 
     /// Connects to the primary of a sharded cluster's coordinator group.
-    pub(super) fn open_coordinator(from: &str) -> Result<Source> {
+    pub(crate) fn open_coordinator(from: &str) -> Result<Source> {
         Source::open_at(from, shard::coordinator)
     }
 
@@ -70,10 +72,10 @@ impl Source {
             false => connection::with(&Conninfo::default(), &[("host", from)])?,
         };
         let first = Session::open(&parameters)?;
-        roles::require_superuser(&first.connection)?;
+        superuser::require(&first.connection)?;
         let saved = password::saved_for(&first.connection.host(), &first.connection.port());
         let mut session = primary(first)?.with_current_members();
-        roles::require_superuser(&session.connection)?;
+        superuser::require(&session.connection)?;
         let authority = take_authority(&mut session)?.map(Rc::new);
         let connection = &session.connection;
         let sql = "SELECT dsn FROM ha.node_catalog WHERE node_name = $1";
@@ -87,7 +89,7 @@ impl Source {
             link,
             major: major.and_then(|major| major.parse().ok()).unwrap_or_default(),
             database: connection.database(),
-            hba: hba::read(connection, "hba_file")?,
+            hba: access::read(connection, "hba_file")?,
             authority,
             certificate: certificates::kind(connection)?,
             saved,
@@ -95,12 +97,21 @@ impl Source {
         })
     }
 
-    pub(super) fn connection(&self) -> &Connection {
+    pub(crate) fn connection(&self) -> &Connection {
         &self.session.connection
     }
 
+    pub(crate) fn defaults(&self) -> ClusterDefaults {
+        ClusterDefaults {
+            host: self.default_host(),
+            port: self.node.port().parse().ok(),
+            authority: self.authority.clone(),
+            certificate: self.certificate,
+        }
+    }
+
     /// This machine's address as the cluster sees it.
-    pub(super) fn default_host(&self) -> String {
+    fn default_host(&self) -> String {
         match self.connection().local_address() {
             Some(address) if !address.is_loopback() => address.to_string(),
             // The same machine as the primary's.
@@ -109,7 +120,7 @@ impl Source {
     }
 
     /// The primary's settings from its files. `postgresql.auto.conf` counts only if `with_auto_conf`.
-    pub(super) fn settings(&self, with_auto_conf: bool) -> Result<Settings> {
+    pub(crate) fn settings(&self, with_auto_conf: bool) -> Result<Settings> {
         let sql = "SELECT lower(name) AS name, setting FROM pg_file_settings \
                     WHERE name IS NOT NULL AND ($1::boolean OR sourcefile NOT LIKE '%/postgresql.auto.conf') \
                       AND sourcefile NOT LIKE '%/pg_ha_run.conf' \
@@ -127,7 +138,7 @@ impl Source {
     }
 
     /// The settings for the first member of another group. Its WAL must not reach this group's archive.
-    pub(super) fn settings_of_new_group(&self) -> Result<Settings> {
+    pub(crate) fn settings_of_new_group(&self) -> Result<Settings> {
         let mut settings = self.settings(true)?;
         settings.retain(|name| {
             !name.starts_with("archive_") && !name.starts_with("recovery_") && name != "restore_command"
@@ -136,14 +147,14 @@ impl Source {
     }
 
     /// Gives a new data directory the primary's `pg_hba.conf` and `pg_ident.conf`.
-    pub(super) fn copy_access_files(&self, data_directory: &Path) -> Result<()> {
-        let ident = hba::read(self.connection(), "ident_file")?;
+    pub(crate) fn copy_access_files(&self, data_directory: &Path) -> Result<()> {
+        let ident = access::read(self.connection(), "ident_file")?;
         directory::write_file(&data_directory.join("pg_ident.conf"), raw_text::encode(&ident))?;
         directory::write_file(&data_directory.join("pg_hba.conf"), raw_text::encode(&self.hba))
     }
 
     /// The connection string by which the other nodes will reach the new server.
-    pub(super) fn dsn_of(&self, local: &Local<'_>) -> Result<String> {
+    pub(crate) fn dsn_of(&self, local: &Local<'_>) -> Result<String> {
         let address = [("host", local.host.as_str()), ("port", &local.port.to_string())];
         let address = connection::with(&Conninfo::default(), &address)?;
         Ok(self.link.with_address_of(&address).to_conninfo())
@@ -151,7 +162,7 @@ impl Source {
 
     /// Checks the new server's name and address, before anything is copied. Returns whether an earlier run has registered
     /// it.
-    pub(super) fn check_newcomer(&self, local: &Local<'_>, is_standby: bool) -> Result<bool> {
+    pub(crate) fn check_newcomer(&self, local: &Local<'_>, is_standby: bool) -> Result<bool> {
         self.check_loopback(&local.host, &local.address())?;
         let name = &local.options.name;
         let is_near = |node: &Node| !self.session.is_sharded || node.group == self.session.group;
@@ -173,7 +184,7 @@ impl Source {
     }
 
     /// Takes a registered node back if a forced promotion has detached it. Its new server has nothing to lose by that.
-    pub(super) fn readmit(&self, local: &Local<'_>) -> Result<()> {
+    pub(crate) fn readmit(&self, local: &Local<'_>) -> Result<()> {
         let name = &local.options.name;
         let sql = "SELECT FROM ha.status WHERE node_name = $1 AND state = 'detached'";
         if self.connection().exists(sql, &[name])? {
@@ -187,7 +198,7 @@ impl Source {
     }
 
     fn check_loopback(&self, host: &str, address: &str) -> Result<()> {
-        if host::is_loopback(host) == host::is_loopback(self.node.host()) {
+        if machine::is_loopback(host) == machine::is_loopback(self.node.host()) {
             return Ok(());
         }
         Err(
@@ -203,7 +214,7 @@ impl Source {
 
     /// Checks the name and address of a member of a new shard group.
     pub(super) fn check_group_member(&self, name: &str, host: &str, port: &str) -> Result<()> {
-        let address = session::address(host, port);
+        let address = node::address(host, port);
         self.check_loopback(host, &address)?;
         let mut nodes = self.session.nodes.iter();
         match nodes.find(|node| node.name == name || node.address() == address) {
@@ -261,7 +272,7 @@ impl Source {
 
     /// Has every member admit the new server. Returns the networks that the new server must admit itself: none if the
     /// administrator writes `pg_hba.conf` alone.
-    pub(super) fn admit(&self, local: &Local<'_>) -> Result<Vec<hba::Network>> {
+    pub(crate) fn admit(&self, local: &Local<'_>) -> Result<Vec<hba::Network>> {
         let mut networks = hba::networks_in(&self.hba);
         if networks.is_empty() {
             if !local.options.allow.is_empty() {
@@ -272,12 +283,12 @@ impl Source {
             }
             return Ok(networks);
         }
-        let new = hba::missing(&networks, &local.networks(self)?);
+        let new = hba::missing(&networks, &local.networks(self.connection())?);
         if !new.is_empty() {
             local
                 .options
                 .step(&format!("admit {} on all members", hba::list(&new)), || {
-                    hba::allow_everywhere(&self.session, &new)
+                    access::allow_everywhere(&self.session, &new)
                 })?;
         }
         networks.extend(new);
@@ -323,7 +334,7 @@ impl Source {
     }
 
     /// Saves the known logins for the new server's address too.
-    pub(super) fn share_passwords(&self, local: &Local<'_>) -> Result<()> {
+    pub(crate) fn share_passwords(&self, local: &Local<'_>) -> Result<()> {
         let logins = self.known_logins();
         if logins.is_empty() {
             return Ok(());
@@ -334,4 +345,15 @@ impl Source {
         );
         local.options.step(&what, || local.save_passwords(&logins))
     }
+}
+
+/// Whether a data directory has the system identifier of the source's.
+pub(crate) fn is_copy_of(path: &Path, source: &Source) -> Result<bool> {
+    // It is the first field of pg_control.
+    let control = std::fs::read(path.join("global/pg_control")).unwrap_or_default();
+    let own = control
+        .first_chunk()
+        .map(|bytes| i64::from_ne_bytes(*bytes).to_string());
+    let sql = "SELECT system_identifier FROM pg_control_system()";
+    Ok(own == source.connection().value(sql, &[])?)
 }

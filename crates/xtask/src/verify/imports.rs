@@ -1,4 +1,5 @@
-//! The import rule of `src/`: each subject names the subjects that it may use, and everything else is an error.
+//! The import rules. In `src/` each subject names the subjects that it may use, and everything else is an error. In the
+//! command each module may use those that come before it.
 
 use super::source_text::mask;
 
@@ -107,21 +108,106 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("init", &[BASE, FEATURES, &["hooks", "workers"]]),
 ];
 
+/// The command's layers from the bottom, each with its modules in order. A folder counts as one module.
+const COMMAND_LAYERS: &[(&str, &[&str])] = &[
+    ("terminal", &["error", "interrupt", "output"]),
+    (
+        "host",
+        &[
+            "machine",
+            "directory",
+            "container",
+            "programs",
+            "debian",
+            "backup_program",
+            "password",
+            "settings",
+            "hba",
+            "server",
+        ],
+    ),
+    (
+        "cluster",
+        &[
+            "connection",
+            "superuser",
+            "target",
+            "node",
+            "shard_directory",
+            "session",
+            "local_login",
+            "citus",
+            "roles",
+            "certificates",
+            "access",
+            "operations",
+            "shard",
+            "primary",
+            "link",
+            "status",
+        ],
+    ),
+    (
+        "setup",
+        &[
+            "options",
+            "backups",
+            "destination",
+            "local",
+            "source",
+            "from_backup",
+            "member",
+            "join",
+            "sharded",
+        ],
+    ),
+];
+
 /// The violations in one file, as (line index, message). `name` is its path from the repository's root.
 pub(super) fn check(name: &str, text: &str) -> Vec<(usize, String)> {
-    let Some(module) = module_of(name) else {
-        return Vec::new();
+    if let Some(module) = module_of(name, "src/") {
+        check_extension(&module.join("::"), paths(&module, text))
+    } else if let Some(module) = module_of(name, "crates/cli/src/") {
+        check_command(&module.join("::"), paths(&module, text))
+    } else {
+        Vec::new()
+    }
+}
+
+/// The place of a path's module in the command's order. All subcommands have the same, so none may import another.
+fn command_rank(path: &str) -> Option<usize> {
+    let modules = COMMAND_LAYERS
+        .iter()
+        .flat_map(|(layer, modules)| modules.iter().map(move |module| format!("{layer}::{module}")));
+    let top = ["commands", "arguments", "main"].map(str::to_owned);
+    modules.chain(top).position(|module| contains(&module, path))
+}
+
+fn check_command(own: &str, paths: Vec<(usize, String)>) -> Vec<(usize, String)> {
+    let Some(rank) = command_rank(own) else {
+        return without_row(own, paths);
     };
-    let paths = paths(&module, text);
-    let own = module.join("::");
+    let subject = own.split("::").take(2).collect::<Vec<_>>().join("::");
+    paths
+        .into_iter()
+        .filter(|(_, path)| !contains(&subject, path) && command_rank(path).is_none_or(|other| other >= rank))
+        .map(|(line, path)| (line, format!("{subject} may not import {path}")))
+        .collect()
+}
+
+/// The violation of a module that no rule names. One that only lists its children needs none.
+fn without_row(own: &str, paths: Vec<(usize, String)>) -> Vec<(usize, String)> {
+    let message = |(line, _)| (line, format!("module {own} has no row in the import rule"));
+    paths.into_iter().take(1).map(message).collect()
+}
+
+fn check_extension(own: &str, paths: Vec<(usize, String)>) -> Vec<(usize, String)> {
     let rule = ALLOWED
         .iter()
-        .filter(|(subject, _)| contains(subject, &own))
+        .filter(|(subject, _)| contains(subject, own))
         .max_by_key(|(subject, _)| subject.len());
     let Some((subject, allowed)) = rule else {
-        // A module that only lists its children needs no rule.
-        let message = |(line, _)| (line, format!("module {own} has no row in the import rule"));
-        return paths.into_iter().take(1).map(message).collect();
+        return without_row(own, paths);
     };
     paths
         .into_iter()
@@ -142,8 +228,8 @@ fn contains(module: &str, path: &str) -> bool {
         .is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
 }
 
-fn module_of(name: &str) -> Option<Vec<String>> {
-    let path = name.strip_prefix("src/")?.strip_suffix(".rs")?;
+fn module_of(name: &str, root: &str) -> Option<Vec<String>> {
+    let path = name.strip_prefix(root)?.strip_suffix(".rs")?;
     let segments = path
         .split('/')
         .filter(|segment| !["mod", "lib"].contains(segment));
@@ -270,6 +356,26 @@ mod tests {
             ["module reports has no row in the import rule"]
         );
         assert!(messages("src/logical/mod.rs", "pub(crate) mod apply;").is_empty());
+    }
+
+    #[test]
+    fn a_module_of_the_command_imports_only_earlier_ones() {
+        for (file, path, is_allowed) in [
+            ("host/server.rs", "crate::terminal::output", true),
+            ("host/server.rs", "super::programs::Programs", true),
+            ("host/programs.rs", "super::server::Server", false),
+            ("host/programs.rs", "crate::commands::run", false),
+            ("cluster/session.rs", "crate::setup::options", false),
+            ("commands/run/stop.rs", "super::peers", true),
+            ("commands/run/prune.rs", "crate::commands::part", false),
+            ("commands/witness.rs", "super::standby", false),
+            ("commands/init.rs", "crate::setup", false),
+            ("arguments.rs", "crate::commands::init", true),
+            ("host/unlisted.rs", "crate::terminal::output", false),
+        ] {
+            let found = messages(&format!("crates/cli/src/{file}"), &format!("use {path};"));
+            assert_eq!(found.is_empty(), is_allowed, "{path} in {file}");
+        }
     }
 
     /// A part of a subject, such as `apply::exec`, counts as that subject.

@@ -4,17 +4,19 @@
 //! group's standbys could no longer connect with the old one.
 
 use super::logins;
-use crate::certificates::{self, CertificateKind};
-use crate::connection::{self, Connection};
-use crate::error::{Error, Result};
-use crate::link::{rotate_password, tls};
-use crate::session::Session;
+use crate::cluster::certificates::{self, CertificateKind};
+use crate::cluster::connection::{self, Connection};
+use crate::cluster::link::{rotation, tls};
+use crate::cluster::session::Session;
+use crate::cluster::{access, superuser};
+use crate::host::{hba, machine, password};
+use crate::setup::options::ServerOptions;
 use crate::setup::source::Source;
-use crate::setup::{ServerOptions, roles};
-use crate::{hba, host, output, password};
+use crate::terminal::error::{Error, Result};
+use crate::terminal::output;
 
 /// The connection string by which other groups reach this primary, with its password.
-pub(super) fn link_of(primary: &Session) -> Result<pg_ha_model::Conninfo> {
+pub(crate) fn link_of(primary: &Session) -> Result<pg_ha_model::Conninfo> {
     let sql = "SELECT dsn FROM ha.node_catalog WHERE node_name = $1";
     connection::parse(
         &primary
@@ -25,7 +27,7 @@ pub(super) fn link_of(primary: &Session) -> Result<pg_ha_model::Conninfo> {
 }
 
 /// Fails if the group cannot become a shard group of this cluster.
-pub(super) fn check(group: &Session, source: &Source) -> Result<()> {
+pub(crate) fn check(group: &Session, source: &Source) -> Result<()> {
     let refuse = |reason: String, hint: &str| {
         Err(Error::new(format!("cannot add group \"{}\": {reason}", group.group)).hint(hint))
     };
@@ -60,14 +62,14 @@ fn verifies(link: &pg_ha_model::Conninfo) -> bool {
 }
 
 /// Makes the group's and the cluster's members admit each other.
-pub(super) fn admit(options: &ServerOptions, group: &Session, source: &Source) -> Result<()> {
+pub(crate) fn admit(options: &ServerOptions, group: &Session, source: &Source) -> Result<()> {
     let (theirs, own) = (
         hba::networks_in(&source.hba),
-        hba::networks_in(&hba::read(&group.connection, "hba_file")?),
+        hba::networks_in(&access::read(&group.connection, "hba_file")?),
     );
     let mut networks = [&theirs[..], &options.allow, &own].concat();
     for node in group.members() {
-        networks.extend(host::resolve(node.host())?.into_iter().map(hba::Network::only));
+        networks.extend(machine::resolve(node.host())?.into_iter().map(hba::Network::only));
     }
     for (session, present, whose) in [(&source.session, &theirs, "cluster"), (group, &own, "group")] {
         let new = hba::missing(present, &networks);
@@ -77,14 +79,14 @@ pub(super) fn admit(options: &ServerOptions, group: &Session, source: &Source) -
             ));
         } else if !new.is_empty() {
             let what = format!("admit {} on the members of the {whose}", hba::list(&new));
-            options.step(&what, || hba::allow_everywhere(session, &new))?;
+            options.step(&what, || access::allow_everywhere(session, &new))?;
         }
     }
     Ok(())
 }
 
 /// Gives the group the cluster's authority and passwords, where they differ.
-pub(super) fn share_secrets(options: &ServerOptions, group: &Session, source: &Source) -> Result<()> {
+pub(crate) fn share_secrets(options: &ServerOptions, group: &Session, source: &Source) -> Result<()> {
     let link = link_of(group)?;
     if let Some(authority) = source
         .authority
@@ -105,7 +107,7 @@ pub(super) fn share_secrets(options: &ServerOptions, group: &Session, source: &S
         .filter(|password| link.get("password") != Some(password))
     {
         options.step("give the group's nodes the cluster's password", || {
-            rotate_password::change_to(&group.reopen()?, password)
+            rotation::change_to(&group.reopen()?, password)
         })?;
     }
     if !logins::has_first_roles(&group.connection, source.connection())? {
@@ -125,7 +127,7 @@ fn copy_first_roles(group: &Session, source: &Source) -> Result<()> {
         .map(|node| group.login.connect(node))
         .collect::<Result<Vec<Connection>>>()?;
     for connection in witnesses.iter().chain([&group.connection]) {
-        roles::require_superuser(connection)?;
+        superuser::require(connection)?;
         logins::copy_first_roles(connection, source.connection())?;
     }
     let mut entries = Vec::new();

@@ -7,16 +7,19 @@ use pg_ha_model::text::shell_word;
 
 use super::restored::{self, Restored};
 use super::{group, logins};
-use crate::connection::{self, Connection};
-use crate::error::{Error, Result};
-use crate::host;
-use crate::session::Session;
-use crate::setup::local::{Destination, Local};
-use crate::setup::{ServerOptions, backups};
-use crate::shard::{citus, directory};
+use crate::cluster::connection::{self, Connection};
+use crate::cluster::local_login::LocalLogin;
+use crate::cluster::session::Session;
+use crate::cluster::{citus, shard_directory};
+use crate::host::{directory, machine};
+use crate::setup::backups;
+use crate::setup::destination::Destination;
+use crate::setup::local::Local;
+use crate::setup::options::ServerOptions;
+use crate::terminal::error::{Error, Result};
 
 /// Keeps a plain `init` from a copy of a sharded group, which would hold only a part of the data.
-pub(in crate::setup) fn refuse_sharded_data(destination: &Destination) -> Result<()> {
+pub(crate) fn refuse_sharded_data(destination: &Destination) -> Result<()> {
     match restored::has_marker(&destination.path) {
         true => Err(Error::new(format!(
             "the server in \"{}\" is from a sharded cluster",
@@ -28,7 +31,7 @@ pub(in crate::setup) fn refuse_sharded_data(destination: &Destination) -> Result
 }
 
 /// Checks a server that is no member yet, and adds Citus to the plan. Returns whether it has workers to keep working with.
-pub(in crate::setup) fn plan(local: &mut Local<'_>, database: &str) -> Result<bool> {
+pub(crate) fn plan(local: &mut Local<'_>, database: &str) -> Result<bool> {
     super::check_settings(local.options)?;
     citus::require_installed(&local.programs)?;
     local.load_citus(0);
@@ -53,7 +56,7 @@ pub(in crate::setup) fn plan(local: &mut Local<'_>, database: &str) -> Result<bo
         local.default_host(&own.host);
     }
     match worker {
-        Some(worker) if host::is_loopback(&local.host) && !host::is_loopback(&worker.host) => {
+        Some(worker) if machine::is_loopback(&local.host) && !machine::is_loopback(&worker.host) => {
             Err(Error::new(format!(
                 "the worker at {} could not reach this server at {}",
                 worker.host, local.host
@@ -93,7 +96,7 @@ fn refuse_worker(connection: &Connection) -> Result<()> {
 }
 
 /// Saves the passwords that Citus has in a restored copy for the copy's address, since the next commands need them.
-pub(in crate::setup) fn save_restored_passwords(local: &Local<'_>, connection: &Connection) -> Result<()> {
+pub(crate) fn save_restored_passwords(local: &Local<'_>, connection: &Connection) -> Result<()> {
     if Restored::read(connection)?.is_none() {
         return Ok(());
     }
@@ -105,7 +108,7 @@ pub(in crate::setup) fn save_restored_passwords(local: &Local<'_>, connection: &
 }
 
 /// Makes the member's group the coordinator group, and returns a session with its primary. It can be repeated.
-pub(in crate::setup) fn register(
+pub(crate) fn register(
     options: &ServerOptions,
     member: Session,
     backup_to: Option<&Path>,
@@ -116,7 +119,7 @@ pub(in crate::setup) fn register(
     copy.iter().try_for_each(|copy| copy.require_role(true))?;
     refuse_worker(&primary.connection)?;
     if let Some(location) = backup_to {
-        backups::check(location, &crate::directory::absolute(&options.data_directory)?)?;
+        backups::check(location, &directory::absolute(&options.data_directory)?)?;
     }
     let primary = group::configure(options, primary, 0, backup_to.is_some())?;
     let connection = &primary.connection;
@@ -139,7 +142,7 @@ pub(in crate::setup) fn register(
 }
 
 /// What to run next.
-pub(in crate::setup) fn advice(primary: &Session) -> Result<String> {
+pub(crate) fn advice(primary: &Session) -> Result<String> {
     let (connection, own) = (&primary.connection, primary.node(&primary.name)?);
     let from = [
         ("host", own.host()),
@@ -148,8 +151,8 @@ pub(in crate::setup) fn advice(primary: &Session) -> Result<String> {
     ];
     let from = shell_word(&connection::with(&Conninfo::default(), &from)?.to_conninfo());
     let command = format!("  pg_ha shard add -D DIR --name NAME --from {from}");
-    let groups = directory::read(connection)?;
-    if directory::is_isolated(&groups) {
+    let groups = shard_directory::read(connection)?;
+    if shard_directory::is_isolated(&groups) {
         return Ok(format!(
             "{} Run for each:\n{command}",
             restored::advice(connection)?

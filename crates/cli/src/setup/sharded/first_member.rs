@@ -5,17 +5,19 @@ use std::path::Path;
 
 use pg_ha_model::sql::quote_identifier;
 
-use super::add::{self, AddOptions};
-use super::logins;
-use super::restored::Restored;
-use crate::certificates::CertificateKind;
-use crate::error::{Error, Result};
-use crate::server::Server;
-use crate::setup::local::{Destination, Local};
+use super::restored::{self, Restored};
+use super::{group, logins};
+use crate::cluster::certificates::CertificateKind;
+use crate::cluster::local_login::LocalLogin;
+use crate::cluster::{citus, node, roles, superuser};
+use crate::host::hba;
+use crate::host::server::Server;
+use crate::setup::destination::{self, Destination};
+use crate::setup::join;
+use crate::setup::local::Local;
+use crate::setup::options::ServerOptions;
 use crate::setup::source::Source;
-use crate::setup::{ServerOptions, join, roles, standby};
-use crate::shard::citus;
-use crate::{hba, session};
+use crate::terminal::error::{Error, Result};
 
 /// What the data directory holds.
 enum Origin {
@@ -25,8 +27,13 @@ enum Origin {
     Copy(Restored),
 }
 
-pub(super) fn create(options: &AddOptions, destination: Destination, source: &Source) -> Result<()> {
-    let common = &options.member.server;
+/// Makes the server a node. `archives` turns `archive_mode` on.
+pub(crate) fn create(
+    common: &ServerOptions,
+    archives: bool,
+    destination: Destination,
+    source: &Source,
+) -> Result<()> {
     let origin = match &destination.server {
         Some(server) => inspect(common, server, source, destination.is_prepared(common))?,
         None => Origin::New,
@@ -35,8 +42,8 @@ pub(super) fn create(options: &AddOptions, destination: Destination, source: &So
         Origin::Copy(copy) => Some(copy),
         _ => None,
     };
-    add::check_kind(source, copy)?;
-    let local = plan(options, destination, source, &origin)?;
+    restored::check_kind(source, copy)?;
+    let local = plan(common, archives, destination, source, &origin)?;
     if copy.is_none() {
         store_own_password(common, source)?;
     }
@@ -62,7 +69,7 @@ pub(super) fn create(options: &AddOptions, destination: Destination, source: &So
     common.step(&what, || copy_logins(&local, source))?;
     common.step(&format!("create node \"{}\"", common.name), || {
         let connection = local.server()?.connect(&source.database)?;
-        roles::require_superuser(&connection)?;
+        superuser::require(&connection)?;
         citus::keep_local(&connection)?;
         let (sql, dsn) = (
             "SELECT ha.node_create($1, $2, region => $3)",
@@ -74,7 +81,7 @@ pub(super) fn create(options: &AddOptions, destination: Destination, source: &So
 
 fn inspect(options: &ServerOptions, server: &Server, source: &Source, is_prepared: bool) -> Result<Origin> {
     if server.data_directory.join("standby.signal").exists() {
-        return Err(standby::other_server(server)
+        return Err(destination::other_server(server)
             .detail("It holds a standby.")
             .hint("Run \"pg_ha shard add\" on its primary, and then \"pg_ha standby\" here."));
     }
@@ -93,37 +100,37 @@ fn inspect(options: &ServerOptions, server: &Server, source: &Source, is_prepare
     }
     match is_prepared {
         true => Ok(Origin::New),
-        false => Err(standby::other_server(server).detail(
+        false => Err(destination::other_server(server).detail(
             "Its server is not a Citus worker of this coordinator, a member of a group, or a restored shard.",
         )),
     }
 }
 
 fn plan<'a>(
-    options: &'a AddOptions,
+    common: &'a ServerOptions,
+    archives: bool,
     destination: Destination,
     source: &Source,
     origin: &Origin,
 ) -> Result<Local<'a>> {
-    let common = &options.member.server;
     let inherited = source.settings_of_new_group()?;
     let mut local = Local::plan(
         common,
         destination,
         &source.database,
-        Some(source),
+        Some(&source.defaults()),
         Some(source.major),
         inherited,
     )?;
     citus::require_installed(&local.programs)?;
-    local.load_citus(add::connections(source)?);
-    if options.backup_to.is_some() {
+    local.load_citus(group::connections(source)?);
+    if archives {
         local.choose("archive_mode", "on");
     }
     if let Origin::Worker(node) = origin {
         local.default_host(&node.host);
         if (&local.host, local.port) != (&node.host, node.port) {
-            let address = session::address(&node.host, &node.port.to_string());
+            let address = node::address(&node.host, &node.port.to_string());
             return Err(Error::new(format!(
                 "Citus knows this worker as {address}, not as {}",
                 local.address()
@@ -149,7 +156,7 @@ fn plan<'a>(
 }
 
 /// Stores the passwords with which Citus logs in to the new group: as the calling role, and as its own owner.
-pub(super) fn store_own_password(options: &ServerOptions, source: &Source) -> Result<()> {
+pub(crate) fn store_own_password(options: &ServerOptions, source: &Source) -> Result<()> {
     let (connection, user) = (source.connection(), source.connection().user());
     if options.dry_run || citus::has_password(connection, &user)? {
         return Ok(());
@@ -160,7 +167,7 @@ pub(super) fn store_own_password(options: &ServerOptions, source: &Source) -> Re
 
 fn copy_logins(local: &Local<'_>, source: &Source) -> Result<()> {
     let (here, there) = (local.server()?.connect("postgres")?, source.connection());
-    roles::require_superuser(&here)?;
+    superuser::require(&here)?;
     logins::copy_first_roles(&here, there)?;
     join::copy_logins(local, source)?;
     // The owner needs its rights on the schema "public" in every group.

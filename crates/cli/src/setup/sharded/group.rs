@@ -2,13 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use crate::connection::Connection;
-use crate::error::{Error, Result};
-use crate::run::configuration;
-use crate::session::{POLL_INTERVAL, Session};
-use crate::settings::{self, Settings};
-use crate::setup::{ServerOptions, roles};
-use crate::shard::citus;
+use crate::cluster::connection::Connection;
+use crate::cluster::session::{POLL_INTERVAL, Session};
+use crate::cluster::{citus, operations, superuser};
+use crate::host::container;
+use crate::host::settings::{self, Settings};
+use crate::setup::options::ServerOptions;
+use crate::setup::source::Source;
+use crate::terminal::error::{Error, Result};
 
 /// How long members get to take a parameter. One that has rejected it tries again after 30 seconds.
 const PARAMETER_TIMEOUT: Duration = Duration::from_secs(40);
@@ -38,12 +39,12 @@ const REFUSALS: [(&str, &str, &str); 4] = [
 ];
 
 /// A superuser's session with the primary of the member's group, if that group can be sharded.
-pub(super) fn open(member: Session) -> Result<Session> {
+pub(crate) fn open(member: Session) -> Result<Session> {
     // On a witness this fails, with the reason.
     member.node(&member.name)?;
     let primary = member.into_primary()?;
     let connection = &primary.connection;
-    roles::require_superuser(connection)?;
+    superuser::require(connection)?;
     // A missing view gives the error that asks for an update of the extension.
     connection.execute("SELECT FROM ha.status_shard_groups", &[])?;
     for (sql, reason, hint) in REFUSALS {
@@ -72,7 +73,7 @@ fn on_data_members(primary: &Session, mut work: impl FnMut(&Connection) -> Resul
 }
 
 /// Gives all members the settings of a sharded group, and restarts them if need be. Returns a new session.
-pub(super) fn configure(
+pub(crate) fn configure(
     options: &ServerOptions,
     primary: Session,
     connections: u32,
@@ -86,10 +87,10 @@ pub(super) fn configure(
         options.step(&what, || set_parameters(&primary, &missing))?;
         // The primary is the last to restart, so its settings tell a later run whether this one has finished.
         options.step("restart its members, one at a time", || {
-            crate::group::restart_own_group(primary.reopen()?)
+            operations::restart_own_group(primary.reopen()?)
         })?;
         primary = primary.reopen()?.into_primary()?;
-        roles::require_superuser(&primary.connection)?;
+        superuser::require(&primary.connection)?;
     }
     let (name, value) = citus::WITHOUT_TLS;
     let sql =
@@ -117,7 +118,7 @@ fn missing_settings(
     for row in rows.iter() {
         let name = row.text("name");
         current.set(name, row.text("setting"));
-        if options.sets(name) || row.text("sourcefile").ends_with(configuration::FILE) {
+        if options.sets(name) || row.text("sourcefile").ends_with(container::SETTINGS_FILE) {
             chosen.push(name);
         }
     }
@@ -156,4 +157,11 @@ fn set_parameters(primary: &Session, parameters: &Settings) -> Result<()> {
         }
         Ok(())
     })
+}
+
+/// How many connections a shard needs: Citus opens up to the coordinator's `max_connections` to each.
+pub(crate) fn connections(source: &Source) -> Result<u32> {
+    let limit = source.connection().value("SHOW max_connections", &[])?;
+    let limit: u32 = limit.and_then(|limit| limit.parse().ok()).unwrap_or_default();
+    Ok(limit.saturating_add(citus::CONNECTION_RESERVE))
 }

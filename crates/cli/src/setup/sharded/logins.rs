@@ -2,12 +2,12 @@
 
 use pg_ha_model::sql::{quote_identifier, quote_literal};
 
-use crate::connection::Connection;
-use crate::error::{Cause, Result};
-use crate::session::Session;
-use crate::setup::roles;
-use crate::shard::citus;
-use crate::{output, password};
+use crate::cluster::connection::Connection;
+use crate::cluster::session::Session;
+use crate::cluster::{citus, roles};
+use crate::host::password;
+use crate::terminal::error::{Cause, Result};
+use crate::terminal::output;
 
 pub(super) fn database_owner(connection: &Connection) -> Result<String> {
     let sql = "SELECT pg_get_userbyid(datdba) FROM pg_database WHERE datname = current_database()";

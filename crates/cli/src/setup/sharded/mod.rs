@@ -3,18 +3,17 @@
 //! Both first make the server a group of its own, unless it is a member of one. They then give the group what it lacks,
 //! and register it. So a new server, an adopted group and an interrupted run end in the same steps.
 
-pub(crate) mod add;
-mod adoption;
-pub(super) mod coordinator;
-mod first_member;
-mod group;
+pub(crate) mod adoption;
+pub(crate) mod coordinator;
+pub(crate) mod first_member;
+pub(crate) mod group;
 mod logins;
-mod restored;
+pub(crate) mod restored;
 
-use super::ServerOptions;
-use crate::error::{Error, Result};
-use crate::server::Server;
-use crate::settings;
+use super::options::ServerOptions;
+use crate::host::server::Server;
+use crate::host::settings;
+use crate::terminal::error::{Error, Result};
 
 /// Starts a stopped server that loads Citus: only its catalogs say what it is. A restored copy starts isolated.
 fn start_citus_server(options: &ServerOptions, server: &Server) -> Result<()> {
@@ -26,7 +25,7 @@ fn start_citus_server(options: &ServerOptions, server: &Server) -> Result<()> {
 }
 
 /// Refuses values of `--set` with which Citus cannot work.
-fn check_settings(options: &ServerOptions) -> Result<()> {
+pub(crate) fn check_settings(options: &ServerOptions) -> Result<()> {
     let given = options
         .settings
         .iter()

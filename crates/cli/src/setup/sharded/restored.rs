@@ -5,9 +5,11 @@ use std::path::Path;
 use pg_ha_sharding::restore_points::mismatch_hint;
 use serde_json::Value;
 
-use crate::connection::Connection;
-use crate::error::{Error, Result};
-use crate::output::text;
+use crate::cluster::connection::Connection;
+use crate::cluster::shard_directory;
+use crate::setup::source::Source;
+use crate::terminal::error::{Error, Result};
+use crate::terminal::output::text;
 
 /// The file that marks the data directory of every member with data, and of every copy.
 const MARKER: &str = "pg_ha_sharded";
@@ -18,9 +20,9 @@ pub(super) fn has_marker(data_directory: &Path) -> bool {
     data_directory.join(MARKER).exists()
 }
 
-pub(super) struct Restored {
+pub(crate) struct Restored {
     /// The name of the group that the backup is of.
-    pub(super) group: String,
+    pub(crate) group: String,
     is_coordinator: bool,
     /// The label of the restore point at which it stopped, or empty.
     point: String,
@@ -28,7 +30,7 @@ pub(super) struct Restored {
 
 impl Restored {
     /// The copy that the server is. `None` unless it is one that is not attached yet.
-    pub(super) fn read(connection: &Connection) -> Result<Option<Restored>> {
+    pub(crate) fn read(connection: &Connection) -> Result<Option<Restored>> {
         if connection.exists("SELECT WHERE to_regproc('ha.shard_restored') IS NULL", &[])? {
             return Ok(None);
         }
@@ -81,10 +83,36 @@ impl Restored {
 }
 
 /// A sentence on the groups whose copies the connected coordinator still waits for.
-pub(super) fn advice(coordinator: &Connection) -> Result<String> {
+pub(crate) fn advice(coordinator: &Connection) -> Result<String> {
     let sql = "SELECT string_agg(group_name, ', ' ORDER BY group_name) FROM ha.status_shard_groups WHERE members = '[]'";
     Ok(format!(
         "The cluster stays isolated until the restored copies of these groups are attached: {}.",
         coordinator.value(sql, &[])?.unwrap_or_default()
     ))
+}
+
+pub(crate) fn is_isolated(source: &Source) -> Result<bool> {
+    Ok(shard_directory::is_isolated(&shard_directory::read(
+        source.connection(),
+    )?))
+}
+
+/// Fails unless a restored copy goes to a restored coordinator, and anything else to a live one.
+pub(crate) fn check_kind(source: &Source, copy: Option<&Restored>) -> Result<()> {
+    copy.iter().try_for_each(|copy| copy.require_role(false))?;
+    let coordinator = &source.session.group;
+    match (copy, is_isolated(source)?) {
+        (None, false) => Ok(()),
+        (None, true) => Err(
+            Error::new(format!("coordinator group \"{coordinator}\" is a restored copy"))
+                .hint("Attach the restored copies of all its shard groups first."),
+        ),
+        (Some(copy), false) => Err(Error::new(format!(
+            "cannot attach a restored copy of group \"{}\" to a running cluster",
+            copy.group
+        ))
+        .detail("Its shards are older than those of the other groups.")
+        .hint("Restore all groups to the same point, and name the restored coordinator in --from.")),
+        (Some(copy), true) => copy.require_point_of(source.connection()),
+    }
 }

@@ -1,0 +1,451 @@
+//! A connection through the system's libpq. Parameters and results are text.
+#![allow(unsafe_code)]
+
+use std::ffi::{CStr, CString, c_char, c_int, c_void};
+use std::net::{IpAddr, TcpStream};
+use std::os::fd::BorrowedFd;
+use std::ptr;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::{Duration, Instant};
+
+use pg_ha_model::Conninfo;
+use pq_sys as pq;
+use serde_json::Value;
+
+use crate::host::password;
+use crate::terminal::error::{Cause, Context, Error, Result};
+use crate::terminal::{interrupt, output};
+
+/// The first statement of a session. Settings of the role or database must not change what the command's statements
+/// mean, or cut them short.
+const SESSION_SETTINGS: &str = "SELECT pg_catalog.set_config(name, value, false) FROM (VALUES \
+     ('search_path', 'pg_catalog, pg_temp'), ('statement_timeout', '0'), ('idle_session_timeout', '0'), \
+     ('DateStyle', 'ISO'), ('IntervalStyle', 'postgres'), ('client_min_messages', 'warning'), \
+     ('default_transaction_isolation', 'read committed')) AS setting (name, value)";
+
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A statement's parameter: text or NULL.
+pub(crate) trait Parameter {
+    fn text(&self) -> Option<&str>;
+}
+
+impl Parameter for &str {
+    fn text(&self) -> Option<&str> {
+        Some(self)
+    }
+}
+
+impl Parameter for String {
+    fn text(&self) -> Option<&str> {
+        Some(self)
+    }
+}
+
+impl<T: Parameter> Parameter for Option<T> {
+    fn text(&self) -> Option<&str> {
+        self.as_ref()?.text()
+    }
+}
+
+pub(crate) struct Rows {
+    columns: Vec<String>,
+    values: Vec<Vec<Option<String>>>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Row<'a> {
+    columns: &'a [String],
+    values: &'a [Option<String>],
+}
+
+impl Rows {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Row<'_>> {
+        self.values.iter().map(|values| Row {
+            columns: &self.columns,
+            values,
+        })
+    }
+}
+
+impl<'a> Row<'a> {
+    pub(crate) fn get(self, column: &str) -> Option<&'a str> {
+        let index = self.columns.iter().position(|name| name == column)?;
+        self.values.get(index)?.as_deref()
+    }
+
+    /// The value, with NULL as the empty string.
+    pub(crate) fn text(self, column: &str) -> &'a str {
+        self.get(column).unwrap_or_default()
+    }
+}
+
+pub(crate) struct Connection {
+    /// Not null, and valid until the drop.
+    raw: *mut pq::PGconn,
+    parameters: Conninfo,
+}
+
+impl Connection {
+    /// Connects. libpq completes the parameters from the environment, the service file and the password file.
+    pub(crate) fn open(parameters: &Conninfo) -> Result<Connection> {
+        let mut parameters = with(parameters, &[("client_encoding", "UTF8")])?;
+        let mut defaults = vec![
+            ("fallback_application_name", "pg_ha command".to_owned()),
+            // A server that vanishes must not leave the operator waiting.
+            ("keepalives_idle", "5".to_owned()),
+            ("keepalives_interval", "5".to_owned()),
+            ("tcp_user_timeout", "20000".to_owned()),
+        ];
+        if std::env::var_os("PGCONNECT_TIMEOUT").is_none() {
+            defaults.push(("connect_timeout", "10".to_owned()));
+        }
+        defaults.extend(password::file_unknown_to_libpq().map(|file| ("passfile", file)));
+        for (keyword, value) in defaults {
+            parameters.set_default(keyword, &value).context(invalid)?;
+        }
+        let text = c_string(&parameters.to_conninfo())?;
+        // SAFETY: the argument is a C string.
+        let raw = unsafe { pq::PQconnectdb(text.as_ptr()) };
+        if raw.is_null() {
+            return Err(Error::new("out of memory"));
+        }
+        let connection = Connection { raw, parameters };
+        if !connection.is_open() {
+            return Err(connection.connect_error());
+        }
+        // SAFETY: the connection is valid, and the receiver ignores its argument.
+        unsafe { pq::PQsetNoticeReceiver(raw, Some(print_notice), ptr::null_mut()) };
+        connection.execute(SESSION_SETTINGS, &[])?;
+        Ok(connection)
+    }
+
+    /// A new connection to the same server, as the same role.
+    pub(crate) fn in_database(&self, name: &str) -> Result<Connection> {
+        self.again_with(&[("dbname", name)])
+    }
+
+    /// A new connection to the same server, with these parameters changed.
+    pub(crate) fn again_with(&self, changes: &[(&str, &str)]) -> Result<Connection> {
+        let mut parameters = self.parameters.clone();
+        // The parameters may name several servers, and the password file one database.
+        if parameters.hosts().len() > 1 {
+            let address = with(
+                &Conninfo::default(),
+                &[("host", &self.host()), ("port", &self.port())],
+            )?;
+            parameters = parameters.with_address_of(&address);
+        }
+        if let Some(password) = self.password() {
+            parameters.set_default("password", &password).context(invalid)?;
+        }
+        Connection::open(&with(&parameters, changes)?)
+    }
+
+    /// A parameter that the connection was opened with.
+    pub(crate) fn parameter(&self, keyword: &str) -> Option<&str> {
+        self.parameters.get(keyword)
+    }
+
+    /// Makes the server read its configuration files, and waits until new connections get the result.
+    pub(crate) fn reload(&self) -> Result<()> {
+        let loaded_at = self.value("SELECT pg_conf_load_time()", &[])?;
+        self.execute("SELECT pg_reload_conf()", &[])?;
+        // The postmaster has read the files before a session hears of the reload. After an error in postgresql.conf none does.
+        let began = Instant::now();
+        while self.value("SELECT pg_conf_load_time()", &[])? == loaded_at && began.elapsed() < RELOAD_TIMEOUT
+        {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        Ok(())
+    }
+
+    /// The server's replicated databases, beginning with its first. Only this one if the catalog is too old to tell.
+    pub(crate) fn replicated_databases(&self) -> Vec<String> {
+        let sql = "SELECT database FROM ha.status_databases WHERE replicated ORDER BY NOT is_first, database";
+        match self.query(sql, &[]) {
+            Ok(rows) if !rows.values.is_empty() => rows.values.into_iter().flatten().flatten().collect(),
+            _ => vec![self.database()],
+        }
+    }
+
+    fn is_open(&self) -> bool {
+        // SAFETY: the connection is valid.
+        unsafe { pq::PQstatus(self.raw) == pq::ConnStatusType::CONNECTION_OK }
+    }
+
+    fn last_error(&self) -> String {
+        // SAFETY: the connection is valid and owns the message.
+        let message = unsafe { copy(pq::PQerrorMessage(self.raw)) };
+        message.unwrap_or_default().trim_end().to_owned()
+    }
+
+    fn connect_error(&self) -> Error {
+        let message = self.last_error();
+        let (first, rest) = message.split_once('\n').unwrap_or((&message, ""));
+        let mut error = Error::new(first).detail(rest.trim().replace('\t', ""));
+        // SAFETY: the connection is valid.
+        if unsafe { pq::PQconnectionNeedsPassword(self.raw) } != 0 {
+            error.cause = Cause::PasswordNeeded;
+            error = error.hint(
+                "Put the password into ~/.pgpass or PGPASSWORD. A generated one is in ~/.pgpass on the host where \
+                 \"pg_ha init\" ran.",
+            );
+        } else if let Some((_, rest)) = message.split_once("no pg_hba.conf entry for host \"") {
+            let address = rest.split('"').next().unwrap_or_default();
+            error = error.hint(format!(
+                "To admit this host, run on a member of the cluster: pg_ha allow {address}"
+            ));
+        }
+        error
+    }
+
+    pub(crate) fn query(&self, sql: &str, parameters: &[&dyn Parameter]) -> Result<Rows> {
+        let sql = c_string(sql)?;
+        let texts = parameters
+            .iter()
+            .map(|parameter| parameter.text().map(c_string).transpose())
+            .collect::<Result<Vec<_>>>()?;
+        let pointers: Vec<*const c_char> = texts
+            .iter()
+            .map(|text| text.as_ref().map_or(ptr::null(), |text| text.as_ptr()))
+            .collect();
+        // SAFETY: `pointers` has the stated length, and its strings outlive the call. libpq's accessors accept a null
+        // result. Everything is copied out of the result before it is cleared.
+        unsafe {
+            let result = pq::PQexecParams(
+                self.raw,
+                sql.as_ptr(),
+                pointers.len() as c_int,
+                ptr::null(),
+                pointers.as_ptr(),
+                ptr::null(),
+                ptr::null(),
+                0,
+            );
+            let outcome = match pq::PQresultStatus(result) {
+                pq::ExecStatusType::PGRES_COMMAND_OK | pq::ExecStatusType::PGRES_TUPLES_OK => {
+                    Ok(read_rows(result))
+                }
+                _ => {
+                    let mut error = read_report(result).unwrap_or_else(|| Error::new(self.last_error()));
+                    if !self.is_open() {
+                        error.cause = Cause::ConnectionLost;
+                    }
+                    Err(error)
+                }
+            };
+            pq::PQclear(result);
+            outcome
+        }
+    }
+
+    pub(crate) fn execute(&self, sql: &str, parameters: &[&dyn Parameter]) -> Result<()> {
+        self.query(sql, parameters).map(drop)
+    }
+
+    /// The first column of the first row; `None` for NULL and for no row.
+    pub(crate) fn value(&self, sql: &str, parameters: &[&dyn Parameter]) -> Result<Option<String>> {
+        let rows = self.query(sql, parameters)?;
+        Ok(rows.values.into_iter().flatten().next().flatten())
+    }
+
+    /// The bytes that [`Connection::value`] gives in hexadecimal. A file need not be in the server's encoding.
+    pub(crate) fn bytes(&self, sql: &str, parameters: &[&dyn Parameter]) -> Result<Vec<u8>> {
+        let hex = self.value(sql, parameters)?.unwrap_or_default();
+        let pairs = hex.as_bytes().chunks(2);
+        Ok(pairs
+            .filter_map(|pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok())
+            .collect())
+    }
+
+    /// Whether the query returns a row.
+    pub(crate) fn exists(&self, sql: &str, parameters: &[&dyn Parameter]) -> Result<bool> {
+        Ok(!self.query(sql, parameters)?.values.is_empty())
+    }
+
+    /// The query's rows as JSON objects.
+    pub(crate) fn objects(&self, sql: &str, parameters: &[&dyn Parameter]) -> Result<Vec<Value>> {
+        let rows = self.query(&format!("SELECT to_json(q) AS object FROM ({sql}) q"), parameters)?;
+        rows.iter()
+            .map(|row| serde_json::from_str(row.text("object")))
+            .collect::<serde_json::Result<_>>()
+            .context(|| "could not read the server's answer".to_owned())
+    }
+
+    /// Runs `work` so that Ctrl-C cancels its statement.
+    pub(crate) fn cancelable<T>(&self, work: impl FnOnce(&Connection) -> T) -> T {
+        // SAFETY: the connection is valid. The handle is independent of it, and leaked for the signal handler.
+        interrupt::STATEMENT.store(unsafe { pq::PQgetCancel(self.raw) }, SeqCst);
+        let result = work(self);
+        interrupt::STATEMENT.store(ptr::null_mut(), SeqCst);
+        result
+    }
+
+    /// The SCRAM verifier of a password, so that statements and logs never contain the password itself.
+    pub(crate) fn verifier(&self, role: &str, password: &str) -> Result<String> {
+        let (role, password) = (c_string(role)?, c_string(password)?);
+        // SAFETY: the arguments are C strings. The result is null or ours to free, after it is copied.
+        let verifier = unsafe {
+            let raw = pq::PQencryptPasswordConn(
+                self.raw,
+                password.as_ptr(),
+                role.as_ptr(),
+                c"scram-sha-256".as_ptr(),
+            );
+            let verifier = copy(raw);
+            pq::PQfreemem(raw.cast());
+            verifier
+        };
+        verifier.ok_or_else(|| Error::new(self.last_error()))
+    }
+
+    fn property(&self, read: unsafe extern "C" fn(*const pq::PGconn) -> *mut c_char) -> String {
+        // SAFETY: the callers pass libpq's accessors, which return a string that the valid connection owns.
+        unsafe { copy(read(self.raw)) }.unwrap_or_default()
+    }
+
+    pub(crate) fn user(&self) -> String {
+        self.property(pq::PQuser)
+    }
+
+    pub(crate) fn database(&self) -> String {
+        self.property(pq::PQdb)
+    }
+
+    /// The host name or socket directory that was used.
+    pub(crate) fn host(&self) -> String {
+        self.property(pq::PQhost)
+    }
+
+    pub(crate) fn port(&self) -> String {
+        self.property(pq::PQport)
+    }
+
+    /// The password that libpq had for this connection, from whatever source.
+    pub(crate) fn password(&self) -> Option<String> {
+        Some(self.property(pq::PQpass)).filter(|password| !password.is_empty())
+    }
+
+    /// This host's address on the way to the server; `None` for a Unix socket.
+    pub(crate) fn local_address(&self) -> Option<IpAddr> {
+        // SAFETY: the connection is valid.
+        let socket = Some(unsafe { pq::PQsocket(self.raw) }).filter(|socket| *socket >= 0)?;
+        // SAFETY: libpq keeps the descriptor open until the next call on this connection.
+        let duplicate = unsafe { BorrowedFd::borrow_raw(socket) }.try_clone_to_owned();
+        Some(TcpStream::from(duplicate.ok()?).local_addr().ok()?.ip())
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        // SAFETY: the connection is valid and not used again.
+        unsafe { pq::PQfinish(self.raw) };
+    }
+}
+
+/// `base` with these settings changed.
+pub(crate) fn with(base: &Conninfo, settings: &[(&str, &str)]) -> Result<Conninfo> {
+    let mut changed = base.clone();
+    for (keyword, value) in settings {
+        changed.set(keyword, value).context(invalid)?;
+    }
+    Ok(changed)
+}
+
+pub(crate) fn parse(dsn: &str) -> Result<Conninfo> {
+    Conninfo::parse(dsn).context(invalid)
+}
+
+/// Whether the text is a connection string or URI, by libpq's rule, rather than a name.
+pub(crate) fn is_dsn(text: &str) -> bool {
+    text.contains('=') || text.starts_with("postgresql://") || text.starts_with("postgres://")
+}
+
+fn invalid() -> String {
+    "invalid connection string".to_owned()
+}
+
+fn c_string(text: &str) -> Result<CString> {
+    CString::new(text).map_err(|_| Error::new("a value contains a zero byte"))
+}
+
+/// # Safety
+/// `text` is null or a C string.
+unsafe fn copy(text: *const c_char) -> Option<String> {
+    // SAFETY: not null here, and a zero-terminated text that is copied at once.
+    (!text.is_null()).then(|| unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned())
+}
+
+/// # Safety
+/// `result` is a valid result.
+unsafe fn read_rows(result: *const pq::PGresult) -> Rows {
+    // SAFETY: rows and columns are within the result's own counts.
+    unsafe {
+        let columns = 0..pq::PQnfields(result);
+        let value = |row, column| match pq::PQgetisnull(result, row, column) {
+            0 => copy(pq::PQgetvalue(result, row, column)),
+            _ => None,
+        };
+        Rows {
+            values: (0..pq::PQntuples(result))
+                .map(|row| columns.clone().map(|column| value(row, column)).collect())
+                .collect(),
+            columns: columns
+                .map(|column| copy(pq::PQfname(result, column)).unwrap_or_default())
+                .collect(),
+        }
+    }
+}
+
+/// The server's error or notice, if the result has one.
+///
+/// # Safety
+/// `result` is null or a valid result.
+unsafe fn read_report(result: *const pq::PGresult) -> Option<Error> {
+    // SAFETY: libpq returns null or a string that the result owns.
+    let field = |code: u8| unsafe { copy(pq::PQresultErrorField(result, c_int::from(code))) };
+    let mut report = Error::new(field(b'M')?);
+    report.detail = field(b'D');
+    report.hint = field(b'H');
+    if field(b'C').is_some_and(|code| {
+        ["08", "57P", "25006"]
+            .iter()
+            .any(|prefix| code.starts_with(prefix))
+    }) {
+        report.cause = Cause::Unavailable;
+    }
+    if field(b'C').as_deref() == Some("28P01") {
+        report.cause = Cause::WrongPassword;
+    }
+    // An undefined function or table in the command's own statements.
+    if matches!(field(b'C').as_deref(), Some("42883" | "42P01"))
+        && [" ha.", "\"ha."]
+            .iter()
+            .any(|schema| report.message.contains(schema))
+    {
+        report.hint = Some(
+            "The extension in this database is older than this command. Once all members run the new library, \
+             run: ALTER EXTENSION pg_ha UPDATE"
+                .to_owned(),
+        );
+    }
+    Some(report)
+}
+
+unsafe extern "C" fn print_notice(_argument: *mut c_void, result: *const pq::PGresult) {
+    // SAFETY: libpq passes a valid result, which owns the field's string.
+    let severity = unsafe { copy(pq::PQresultErrorField(result, c_int::from(b'V'))) };
+    // The server has ended an idle session, as a switchover does. If that matters, the next statement fails.
+    if severity.as_deref() == Some("FATAL") {
+        return;
+    }
+    // SAFETY: libpq passes a valid result.
+    if let Some(report) = unsafe { read_report(result) } {
+        let parts: Vec<String> = [Some(report.message), report.detail, report.hint]
+            .into_iter()
+            .flatten()
+            .collect();
+        output::warn(&parts.join("\n    "));
+    }
+}

@@ -1,0 +1,33 @@
+//! The changes of how nodes connect to each other: TLS, and their password.
+//!
+//! Each first makes every member accept both the old way and the new, then changes the connection strings, and then
+//! ends the old way. So no connection fails, and the same command continues after an interruption.
+
+mod connection_strings;
+mod members;
+pub(crate) mod rotation;
+pub(crate) mod tls;
+
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::{Duration, Instant};
+
+use super::session::POLL_INTERVAL;
+use crate::terminal::error::Result;
+use crate::terminal::{interrupt, output};
+
+fn announce(step: &str) {
+    interrupt::RESUMABLE.store(true, SeqCst);
+    output::step(&format!("- {step}"));
+}
+
+/// Calls `list` until it returns nothing, or the time is over. Returns its last result.
+fn remaining_after<T>(timeout: Duration, mut list: impl FnMut() -> Result<Vec<T>>) -> Result<Vec<T>> {
+    let began = Instant::now();
+    loop {
+        let remaining = list()?;
+        if remaining.is_empty() || began.elapsed() > timeout {
+            return Ok(remaining);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}

@@ -1,0 +1,219 @@
+//! The change of the nodes' password. A role has one password at a time, so the nodes use a second role meanwhile.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use pg_ha_model::Conninfo;
+use pg_ha_model::sql::quote_identifier;
+
+use super::members::Cluster;
+use super::{announce, connection_strings, remaining_after};
+use crate::cluster::connection::Connection;
+use crate::cluster::session::Session;
+use crate::cluster::{access, citus, roles};
+use crate::host::password;
+use crate::terminal::error::{Error, Result};
+use crate::terminal::output;
+
+const SUFFIX: &str = "_rotating";
+/// The comment of the second role, which tells it from a user's role of that name.
+const PURPOSE: &str = "Used by pg_ha rotate-password while the nodes' password changes";
+/// How long standbys get to replay a change of a role.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(120);
+
+pub(crate) fn change_to(session: &Session, new_password: &str) -> Result<()> {
+    let cluster = Cluster::open(session)?;
+    let dsns = connection_strings::all(&cluster)?;
+    let role = link_role(&dsns)?;
+    let second = format!("{role}{SUFFIX}");
+    check(&cluster, &role, &second)?;
+
+    announce(&format!("let the nodes log in as \"{second}\" meanwhile"));
+    // An interrupted run has left strings that must go on working.
+    let in_use = dsns.iter().find(|dsn| dsn.get("user") == Some(&second));
+    let interim = in_use.and_then(|dsn| dsn.get("password")).map(str::to_owned);
+    let interim = interim.map_or_else(password::generate, Ok)?;
+    for member in &cluster.members {
+        member.with(|connection| access::admit_like(connection, &second, &role))?;
+    }
+    on_writable(&cluster, |connection| create_second(connection, &role, &second))?;
+    switch_to(&cluster, &second, &interim)?;
+    // Sessions that stay do not log in again, but one that is just beginning must still succeed.
+    cluster.await_sessions("true", &role)?;
+
+    announce(&format!(
+        "change the password of \"{role}\", and return to that role"
+    ));
+    switch_to(&cluster, &role, new_password)?;
+
+    announce(&format!("remove \"{second}\""));
+    let remaining = cluster.await_sessions("true", &second)?;
+    let quoted = quote_identifier(&second);
+    let removal = match remaining.is_empty() {
+        true => format!("DROP ROLE {quoted}"),
+        false => format!("ALTER ROLE {quoted} NOLOGIN PASSWORD NULL"),
+    };
+    on_writable(&cluster, |connection| connection.execute(&removal, &[]))?;
+    for member in &cluster.members {
+        member.with(access::end_admission)?;
+    }
+    if !remaining.is_empty() {
+        output::warn(&format!(
+            "role \"{second}\" can no longer log in, but stays until the next rotation for {}",
+            remaining.join(", ")
+        ));
+    }
+    say!(
+        "Role \"{role}\" has a new password on all {} members.",
+        cluster.members.len()
+    );
+    Ok(())
+}
+
+/// The one role that all strings name, beside its second.
+fn link_role(dsns: &[Conninfo]) -> Result<String> {
+    let by_hand = "Change the password by hand; see \"Security\" in the manual.";
+    let mut names = BTreeSet::new();
+    for dsn in dsns {
+        let Some((user, _)) = dsn.get("user").zip(dsn.get("password")) else {
+            return Err(
+                Error::new("cannot rotate a password that is not in the nodes' connection strings")
+                    .detail(format!(
+                        "\"{}\" lacks the user or the password.",
+                        pg_ha_model::conninfo::mask(&dsn.to_conninfo())
+                    ))
+                    .hint(by_hand),
+            );
+        };
+        names.insert(user.strip_suffix(SUFFIX).unwrap_or(user));
+    }
+    match Vec::from_iter(names).as_slice() {
+        [role] if role.len() + SUFFIX.len() <= 63 => Ok((*role).to_owned()),
+        [role] => Err(Error::new(format!("the name of role \"{role}\" is too long")).hint(by_hand)),
+        roles => Err(Error::new("the nodes log in as several roles")
+            .detail(format!("They are: {}.", roles.join(", ")))
+            .hint(by_hand)),
+    }
+}
+
+fn check(cluster: &Cluster, role: &str, second: &str) -> Result<()> {
+    let refusals = [
+        (
+            "SELECT FROM pg_roles WHERE rolname = $1 AND rolsuper",
+            role,
+            format!("cannot rotate the password of superuser \"{role}\", which people may use too"),
+            "Give the nodes a role of their own; see \"Security\" in the manual.",
+        ),
+        (
+            "SELECT FROM pg_roles WHERE rolname = $1 AND NOT pg_has_role(oid, 'ha_replication', 'MEMBER')",
+            second,
+            format!("role \"{second}\" exists already"),
+            "The command needs that name. Rename the role.",
+        ),
+        (
+            "SELECT WHERE pg_is_in_recovery() AND current_setting($1) <> '0'",
+            "recovery_min_apply_delay",
+            "a delayed standby would learn the new password too late".to_owned(),
+            "Reset its recovery_min_apply_delay for the time of the rotation.",
+        ),
+    ];
+    for member in &cluster.members {
+        for (sql, parameter, message, hint) in &refusals {
+            member.with(|connection| match connection.exists(sql, &[parameter])? {
+                true => Err(Error::new(message).hint(*hint)),
+                false => Ok(()),
+            })?;
+        }
+    }
+    Ok(())
+}
+
+/// Runs `work` on the primaries and the witnesses. It is not replicated: a witness would not get it, nor would a group in
+/// schema mode `manual`. Nor may Citus spread it.
+fn on_writable(cluster: &Cluster, work: impl Fn(&Connection) -> Result<()>) -> Result<()> {
+    for member in &cluster.members {
+        member.with(|connection| {
+            if connection.exists("SELECT WHERE pg_is_in_recovery()", &[])? {
+                return Ok(());
+            }
+            connection.execute("SET ha.replicate_ddl = off", &[])?;
+            citus::keep_local(connection)?;
+            work(connection)
+        })?;
+    }
+    Ok(())
+}
+
+fn create_second(connection: &Connection, role: &str, second: &str) -> Result<()> {
+    let bypasses = connection.exists(
+        "SELECT FROM pg_roles WHERE rolname = $1 AND rolbypassrls",
+        &[&role],
+    )?;
+    let attribute = if bypasses { "BYPASSRLS" } else { "NOBYPASSRLS" };
+    let (role, quoted) = (quote_identifier(role), quote_identifier(second));
+    if !roles::exists(connection, second)? {
+        connection.execute(&format!("CREATE ROLE {quoted} IN ROLE {role}"), &[])?;
+    }
+    connection.execute(&format!("ALTER ROLE {quoted} LOGIN REPLICATION {attribute}"), &[])?;
+    let purpose = pg_ha_model::sql::quote_literal(PURPOSE);
+    connection.execute(&format!("COMMENT ON ROLE {quoted} IS {purpose}"), &[])
+}
+
+/// Sets a role's password, and makes the nodes use it once every member knows it.
+fn switch_to(cluster: &Cluster, role: &str, password: &str) -> Result<()> {
+    let Some(first) = cluster.members.first() else {
+        return Ok(());
+    };
+    let verifier = first.connection.verifier(role, password)?;
+    on_writable(cluster, |connection| {
+        roles::put(connection, role, "", Some(&verifier))
+    })?;
+    let behind = remaining_after(REPLAY_TIMEOUT, || {
+        let mut behind = Vec::new();
+        for member in &cluster.members {
+            if member
+                .with(|connection| roles::verifier(connection, role))?
+                .as_ref()
+                != Some(&verifier)
+            {
+                behind.push(member.node.name.as_str());
+            }
+        }
+        Ok(behind)
+    })?;
+    if let Some(name) = behind.first() {
+        return Err(Error::new(format!(
+            "standby \"{name}\" has not replayed the change of role \"{role}\""
+        ))
+        .hint("The nodes can still connect. Run this command again when the standby has caught up."));
+    }
+    connection_strings::change(cluster, &[("user", Some(role)), ("password", Some(password))])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_role_is_found_also_halfway_through_a_rotation() {
+        let role = |dsns: &[&str]| {
+            let dsns: Vec<Conninfo> = dsns.iter().map(|dsn| Conninfo::parse(dsn).unwrap()).collect();
+            link_role(&dsns).map_err(|error| error.to_string())
+        };
+        assert_eq!(
+            role(&["user=a password=x", "user=a_rotating password=y"]).unwrap(),
+            "a"
+        );
+        assert!(
+            role(&["user=a password=x", "user=b password=x"])
+                .unwrap_err()
+                .contains("They are: a, b.")
+        );
+        assert!(
+            role(&["user=a passfile=f"])
+                .unwrap_err()
+                .contains("lacks the user or the password")
+        );
+        assert!(!role(&["password=secret"]).unwrap_err().contains("secret"));
+    }
+}

@@ -1,0 +1,18 @@
+//! Running members: sessions with them, and what is read or changed through a session.
+
+pub(crate) mod access;
+pub(crate) mod certificates;
+pub(crate) mod citus;
+pub(crate) mod connection;
+pub(crate) mod link;
+pub(crate) mod local_login;
+pub(crate) mod node;
+pub(crate) mod operations;
+pub(crate) mod primary;
+pub(crate) mod roles;
+pub(crate) mod session;
+pub(crate) mod shard;
+pub(crate) mod shard_directory;
+pub(crate) mod status;
+pub(crate) mod superuser;
+pub(crate) mod target;

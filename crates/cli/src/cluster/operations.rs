@@ -1,0 +1,114 @@
+//! The operations on a group that several commands use. Each calls one SQL function and waits for its effect.
+
+use std::time::{Duration, Instant};
+
+use super::connection::{Connection, Parameter};
+use super::session::{POLL_INTERVAL, Session};
+use crate::terminal::error::{Cause, Error, Result};
+use crate::terminal::output::{self, Progress};
+
+/// How long a new primary may take to appear after the connection to the old one broke.
+const PRIMARY_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// How long the group may take to stop waiting for a member's confirmations.
+const SYNC_SET_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(crate) fn switchover(session: Session, node: Option<&str>, at: Option<&str>) -> Result<()> {
+    let session = session.into_group_of(node)?;
+    if at.is_none() {
+        return change_primary(session, "SELECT ha.switchover($1)", &[&node]);
+    }
+    let answer = session
+        .connection
+        .value("SELECT ha.switchover($1, $2)", &[&node, &at])?;
+    say!("{}", answer.unwrap_or_default());
+    Ok(())
+}
+
+/// Calls a function that changes the primary, which may end this very connection, and waits for the new one.
+pub(crate) fn change_primary(mut session: Session, sql: &str, parameters: &[&dyn Parameter]) -> Result<()> {
+    let epoch = session
+        .connection
+        .value("SELECT epoch FROM ha.status WHERE is_local", &[])?;
+    // Without an answer only a new epoch proves success. With one, the function may have had nothing to do.
+    let after = match session
+        .connection
+        .cancelable(|connection| connection.value(sql, parameters))
+    {
+        Ok(answer) => {
+            output::step(&answer.unwrap_or_default());
+            None
+        }
+        Err(error) if error.cause == Cause::ConnectionLost => epoch,
+        Err(error) => return Err(error),
+    };
+    let (group, deadline) = (session.group.clone(), Instant::now() + PRIMARY_TIMEOUT);
+    let primary = session.poll(|connection| {
+        let sql = "SELECT node_name FROM ha.status WHERE group_name = $1 AND role = 'primary' AND state = 'running' \
+                      AND ($2::bigint IS NULL OR epoch > $2)";
+        match connection.value(sql, &[&group, &after])? {
+            None if Instant::now() > deadline => {
+                Err(Error::new("no new primary has taken over").hint("\"pg_ha status\" shows why."))
+            }
+            primary => Ok(primary),
+        }
+    })?;
+    say!("Node \"{primary}\" is the primary.");
+    // A former primary restarts as a standby, and the user's next command goes to it.
+    session.await_own_server();
+    Ok(())
+}
+
+pub(crate) fn restart_own_group(session: Session) -> Result<()> {
+    run_plan(session, "SELECT ha.restart($1)", None)
+}
+
+/// Starts a restart or reinit, which the controllers carry out, and reports each member's end.
+pub(crate) fn run_plan(mut session: Session, sql: &str, node: Option<&str>) -> Result<()> {
+    output::step(&session.connection.value(sql, &[&node])?.unwrap_or_default());
+    let mut progress = Progress::new("waiting for");
+    let mut reported = 0;
+    session.poll(|connection| {
+        let rows = connection.query("SELECT * FROM ha.status_restart ORDER BY position", &[])?;
+        for row in rows.iter().skip(reported) {
+            let (name, detail) = (row.text("node_name"), row.text("detail"));
+            match row.text("state") {
+                "done" => {
+                    progress = Progress::new("waiting for");
+                    say!("Node \"{name}\" is back.");
+                    reported += 1;
+                }
+                state @ ("waiting" | "restarting") => {
+                    progress.update(None, &format!("{name}: {}", row.get("detail").unwrap_or(state)));
+                    return Ok(None);
+                }
+                state => return Err(Error::new(format!("restart of node \"{name}\" {state}")).detail(detail)),
+            }
+        }
+        Ok(Some(()))
+    })
+}
+
+pub(crate) fn drop_member(primary: &Connection, name: &str) -> Result<()> {
+    // A member cannot be dropped while commits wait for it.
+    primary.execute("SELECT ha.node_set($1, 'nosync', 'on')", &[&name])?;
+    let deadline = Instant::now() + SYNC_SET_TIMEOUT;
+    loop {
+        match primary.execute("SELECT ha.node_drop($1)", &[&name]) {
+            Err(error)
+                if error
+                    .detail
+                    .as_ref()
+                    .is_some_and(|detail| detail.contains("sync set")) =>
+            {
+                if Instant::now() > deadline {
+                    return Err(error.hint(
+                        "Check sync_count and sync_strict in ha.config. The member's option nosync stays on.",
+                    ));
+                }
+                std::thread::sleep(POLL_INTERVAL);
+            }
+            result => return result,
+        }
+    }
+}

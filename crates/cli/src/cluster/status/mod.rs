@@ -1,0 +1,389 @@
+//! The status of the whole cluster, as each group sees itself.
+//!
+//! It only reads, so it works on a fenced or isolated member. A group that cannot be asked is shown as the connected
+//! member knows it. A standby knows neither the subscriptions nor the other groups' state, so its primary is asked too.
+
+pub(crate) mod render;
+mod rows;
+mod shards;
+mod stopped;
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+
+use self::rows::{ClusterStatus, finding};
+use self::shards::Shards;
+use super::connection::Connection;
+use super::node::Node;
+use super::session::{self, Login, Session};
+use crate::terminal::error::{Error, Result};
+
+/// The primary of the connected standby.
+pub(crate) struct Primary {
+    pub(crate) name: String,
+    pub(crate) connection: Connection,
+}
+
+/// The table of nodes alone.
+pub(crate) fn nodes_table(session: &Session) -> Result<String> {
+    Ok(render::nodes(&collect(session, false)?.1.nodes))
+}
+
+/// The table of a sharded cluster's groups alone.
+pub(crate) fn shard_groups_table(connection: &Connection) -> Result<String> {
+    Ok(Shards::read(connection)?.text())
+}
+
+/// The connected member's name, the report, and a standby's primary. The report has the results of `ha.doctor()` only for
+/// the other groups, and only if `checks_others`.
+pub(crate) fn collect(
+    session: &Session,
+    checks_others: bool,
+) -> Result<(String, ClusterStatus, Option<Primary>)> {
+    let (name, mut report) = read_group(&session.connection, session.is_sharded)?;
+    // In watch mode nodes come and go.
+    let nodes = session::read_nodes(&session.connection)?;
+    let primary = ask_primary(session, &nodes, &mut report).unwrap_or_else(|error| {
+        report.findings.push(finding(
+            &name,
+            &format!("group \"{}\"", session.group),
+            &format!("its primary could not be asked: {}", error.message),
+            Some("Its subscriptions and checks are missing here. Run pg_ha status on the primary."),
+        ));
+        None
+    });
+    let groups: BTreeSet<&str> = nodes.iter().map(|node| node.group.as_str()).collect();
+    let others = groups.into_iter().filter(|group| *group != session.group);
+    let answers: Vec<(String, Result<ClusterStatus>)> = std::thread::scope(|scope| {
+        let (login, nodes, is_sharded) = (&session.login, &nodes, session.is_sharded);
+        let threads: Vec<_> = others
+            .map(|group| {
+                (
+                    group,
+                    scope.spawn(move || ask(login, nodes, group, is_sharded, checks_others)),
+                )
+            })
+            .collect();
+        let answer = |thread: std::thread::ScopedJoinHandle<'_, _>| {
+            thread
+                .join()
+                .unwrap_or_else(|_| Err(Error::new("internal error")))
+        };
+        threads
+            .into_iter()
+            .map(|(group, thread)| (group.to_owned(), answer(thread)))
+            .collect()
+    });
+    for (group, answer) in answers {
+        match answer {
+            Ok(other) => {
+                report.nodes.retain(|node| node["group_name"] != group);
+                let members = other.nodes.into_iter().filter(|node| node["group_name"] == group);
+                report.nodes.extend(members.map(|mut node| {
+                    node["is_local"] = json!(false);
+                    node
+                }));
+                // The checks, which report these, run in the connected group only.
+                let troubled = other.subscriptions.iter().filter_map(stopped::in_other_group);
+                report.findings.extend(troubled);
+                report.subscriptions.extend(other.subscriptions);
+                report.slots.extend(other.slots);
+                report.findings.extend(other.findings);
+                if other.shards.is_coordinators() {
+                    report.shards = other.shards;
+                }
+            }
+            Err(error) => report.findings.push(finding(
+                &name,
+                &format!("group \"{group}\""),
+                &format!(
+                    "shown as {name} knows it, because it could not be asked: {}",
+                    error.message
+                ),
+                None,
+            )),
+        }
+    }
+    for row in &mut report.nodes {
+        let node = nodes.iter().find(|node| row["node_name"] == node.name);
+        row["address"] = json!(node.map(Node::address));
+    }
+    // A sharded group's own view has no rows for the members of other groups.
+    for node in nodes.iter().filter(|_| session.is_sharded) {
+        if !report
+            .nodes
+            .iter()
+            .any(|row| row["group_name"] == node.group && row["node_name"] == node.name)
+        {
+            report.nodes.push(
+                json!({"group_name": node.group, "node_name": node.name, "state": "unknown",
+                                     "is_local": false, "address": node.address()}),
+            );
+        }
+    }
+    report
+        .nodes
+        .sort_by_key(|node| ["group_name", "node_name"].map(|key| node[key].as_str().map(str::to_owned)));
+    Ok((name, report, primary))
+}
+
+/// On a standby that sees a primary, adds what only that knows. The group's own rows stay as the standby sees them.
+fn ask_primary(session: &Session, nodes: &[Node], report: &mut ClusterStatus) -> Result<Option<Primary>> {
+    let is_primary = |row: &&Value| {
+        row["group_name"] == session.group
+            && row["role"] == "primary"
+            && row["is_local"] != true
+            && !is_absent(row)
+    };
+    let row = report.nodes.iter().find(is_primary);
+    let Some(node) = row.and_then(|row| nodes.iter().find(|node| row["node_name"] == node.name)) else {
+        return Ok(None);
+    };
+    let connection = session.login.connect(node)?;
+    let (name, known) = read_group(&connection, session.is_sharded)?;
+    let is_member = |row: &Value| row["group_name"] == session.group;
+    report.nodes.retain(is_member);
+    report
+        .nodes
+        .extend(known.nodes.into_iter().filter(|row| !is_member(row)));
+    report.subscriptions.extend(known.subscriptions);
+    report.slots.extend(known.slots);
+    report.shards = known.shards;
+    add_new(&mut report.findings, known.findings);
+    Ok(Some(Primary { name, connection }))
+}
+
+/// Adds the findings of a second member, without those that both have made.
+pub(crate) fn add_new(findings: &mut Vec<Value>, mut more: Vec<Value>) {
+    let keys = ["group_name", "check_name", "found"];
+    more.retain(|new| {
+        !findings
+            .iter()
+            .any(|old| keys.iter().all(|key| old[key] == new[key]))
+    });
+    findings.extend(more);
+}
+
+fn is_absent(node: &Value) -> bool {
+    node["state"] == "unreachable" || node["state"] == "unknown"
+}
+
+/// Another group's report on itself, from its primary if that answers.
+fn ask(
+    login: &Login,
+    nodes: &[Node],
+    group: &str,
+    is_sharded: bool,
+    with_checks: bool,
+) -> Result<ClusterStatus> {
+    let mut best = Err(Error::new("it has no member"));
+    for node in nodes
+        .iter()
+        .filter(|node| node.group == group && !node.is_witness)
+    {
+        let is_primary = |row: &Value| row["is_local"] == true && row["role"] == "primary";
+        let answer = login.connect(node).and_then(|connection| {
+            let (name, mut report) = read_group(&connection, is_sharded)?;
+            if with_checks && report.nodes.iter().any(is_primary) {
+                let mut failed = checks(&connection, &name);
+                failed.iter_mut().for_each(|row| row["group_name"] = json!(group));
+                report.findings.extend(failed);
+            }
+            Ok(report)
+        });
+        if answer
+            .as_ref()
+            .is_ok_and(|report| report.nodes.iter().any(is_primary))
+        {
+            return answer;
+        }
+        best = best.or(answer);
+    }
+    best
+}
+
+fn read_group(connection: &Connection, is_sharded: bool) -> Result<(String, ClusterStatus)> {
+    let rows = |sql: &str| -> Result<Vec<Value>> {
+        Ok(connection
+            .objects(sql, &[])?
+            .into_iter()
+            .map(|mut row| row["row"].take())
+            .collect())
+    };
+    let nodes = rows(
+        "SELECT to_jsonb(s) || jsonb_build_object('replay_lag', extract(epoch FROM replay_lag), \
+                'lease_remaining', extract(epoch FROM lease_remaining), 'clock_skew', extract(epoch FROM clock_skew), \
+                'last_seen_ago', extract(epoch FROM clock_timestamp() - last_seen)) AS row FROM ha.status s",
+    )?;
+    let local = nodes
+        .iter()
+        .find(|node| node["is_local"] == true)
+        .cloned()
+        .unwrap_or_default();
+    let name = local["node_name"].as_str().unwrap_or_default().to_owned();
+    let mut report = ClusterStatus {
+        nodes,
+        ..ClusterStatus::default()
+    };
+    if is_sharded {
+        report.shards = Shards::read(connection)?;
+    }
+    // Only a primary runs the subscriptions, so only it knows their state.
+    if local["role"] == "primary" {
+        report.subscriptions = subscriptions(connection, &name)?;
+        for database in connection.replicated_databases().iter().skip(1) {
+            if let Err(error) = add_database(connection, database, &local, &mut report) {
+                let found = format!("could not be asked: {}", error.message);
+                report.findings.push(finding(
+                    &name,
+                    &format!("database \"{database}\" on {name}"),
+                    &found,
+                    None,
+                ));
+            }
+        }
+    }
+    // An older catalog lacks these columns.
+    report.slots = rows(
+        "SELECT to_jsonb(s) || jsonb_build_object('time_left', extract(epoch FROM time_left)) AS row \
+           FROM ha.status_slots s WHERE behind OR wal_status = 'lost' ORDER BY slot_name",
+    )
+    .unwrap_or_default();
+    // The controller answers these; while it restarts, the tables are still worth showing.
+    let candidates = connection
+        .objects("SELECT * FROM ha.explain_failover()", &[])
+        .unwrap_or_default();
+    report
+        .findings
+        .splice(..0, group_findings(&local, &report.nodes, &candidates));
+    let stopped = report
+        .subscriptions
+        .iter()
+        .filter_map(|row| stopped::on_ddl(&name, row));
+    report.findings.extend(stopped);
+    report.findings.extend(closed_gate(
+        connection,
+        &local,
+        &format!("group {}", local["group_name"]),
+    ));
+    Ok((name, report))
+}
+
+fn subscriptions(connection: &Connection, node: &str) -> Result<Vec<Value>> {
+    let sql = "SELECT to_jsonb(s) || jsonb_build_object('lag', extract(epoch FROM lag), \
+                      'copy_eta', extract(epoch FROM copy_eta), 'node_name', $1::text) AS row \
+                 FROM ha.status_subscriptions s ORDER BY subscription_name";
+    let rows = connection.objects(sql, &[&node])?.into_iter();
+    Ok(rows.map(|mut row| row["row"].take()).collect())
+}
+
+/// Adds the subscriptions and findings of a primary's further database. All subscriptions then name their database.
+fn add_database(first: &Connection, database: &str, local: &Value, report: &mut ClusterStatus) -> Result<()> {
+    let connection = first.in_database(database)?;
+    let mut further = subscriptions(&connection, local["node_name"].as_str().unwrap_or_default())?;
+    further
+        .iter_mut()
+        .for_each(|row| row["database"] = json!(database));
+    for row in report
+        .subscriptions
+        .iter_mut()
+        .filter(|row| row["database"].is_null())
+    {
+        row["database"] = json!(first.database());
+    }
+    report.subscriptions.extend(further);
+    let subject = format!("database \"{database}\" of group {}", local["group_name"]);
+    report.findings.extend(closed_gate(&connection, local, &subject));
+    Ok(())
+}
+
+/// Why the connected database of the `local` node takes no writes, if its write gate is closed.
+fn closed_gate(connection: &Connection, local: &Value, subject: &str) -> Vec<Value> {
+    let mut findings = Vec::new();
+    let mut add = |why: String, hint: &str| {
+        let name = local["node_name"].as_str().unwrap_or_default();
+        findings.push(finding(
+            name,
+            subject,
+            &format!("takes no writes: {why}"),
+            Some(hint),
+        ));
+    };
+    // An older catalog lacks these views.
+    let sql = "SELECT concat_ws(', ', state, 'step ' || step, last_error) FROM ha.status_join \
+                WHERE node_name = $1 AND state <> 'ready'";
+    if let Ok(Some(state)) = connection.value(sql, &[&local["group_name"].as_str()]) {
+        add(state, "See ha.status_join there.");
+    }
+    if let Ok(Some(other)) = connection.value("SELECT moved_to FROM ha.status_move", &[]) {
+        let why = format!("its clients were moved to group \"{other}\"");
+        add(why, "\"pg_ha upgrade --dry-run\" shows the next step.");
+    }
+    findings
+}
+
+/// What keeps the group of the `local` node from taking writes or from failing over.
+fn group_findings(local: &Value, nodes: &[Value], candidates: &[Value]) -> Vec<Value> {
+    let name = local["node_name"].as_str().unwrap_or_default();
+    let members: Vec<&Value> = nodes
+        .iter()
+        .filter(|node| node["group_name"] == local["group_name"])
+        .collect();
+    let subject = format!("group {}", local["group_name"]);
+    let mut findings = Vec::new();
+    let mut add = |found: &str, hint: &str| findings.push(finding(name, &subject, found, Some(hint)));
+    let reason = |row: &Value| {
+        Some(format!(
+            "{}: {}",
+            row["node_name"].as_str()?,
+            row["reason"].as_str()?
+        ))
+    };
+    let reasons = candidates
+        .iter()
+        .filter_map(reason)
+        .collect::<Vec<_>>()
+        .join("\n");
+    // A primary is also fenced during a switchover, and while it has too few synchronous standbys.
+    let absent = members.iter().filter(|node| is_absent(node)).count();
+    let is_cut_off = local["state"] == "fenced" && 2 * absent >= members.len();
+    if is_cut_off || local["state"] == "isolated" {
+        add(
+            &format!("{name} cannot reach a majority; the other rows show what it heard last"),
+            "The others may work without it: run pg_ha status on one of them.\n\
+             Only if they are stopped for good: pg_ha promote --force, which can lose commits.",
+        );
+    } else if !members
+        .iter()
+        .any(|node| node["role"] == "primary" && node["state"] == "running")
+    {
+        add("no primary takes writes", &reasons);
+    } else if reasons.contains("automatic failover is paused") {
+        add(
+            "automatic failover is paused",
+            "Turn it on again with: pg_ha resume",
+        );
+    } else if members.len() == 2 {
+        add("two members cannot fail over", "Add a standby or a witness.");
+    }
+    findings
+}
+
+/// The failed checks of `ha.doctor()`, with a short wait for nodes that are down.
+pub(crate) fn checks(connection: &Connection, name: &str) -> Vec<Value> {
+    // Only a superuser may shorten it.
+    let _ = connection.execute("SET ha.connect_timeout = '2s'", &[]);
+    // A pause has a finding of its own.
+    let sql = "SELECT $1::text AS node_name, check_name, found, wanted, hint FROM ha.doctor() \
+          WHERE NOT ok AND coalesce(found, '') NOT LIKE '%automatic failover is paused%'";
+    let rows = connection.objects(sql, &[&name]);
+    rows.unwrap_or_else(|error| {
+        vec![finding(
+            name,
+            "ha.doctor()",
+            &error.message,
+            error.hint.as_deref(),
+        )]
+    })
+}

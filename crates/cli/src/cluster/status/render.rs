@@ -1,0 +1,222 @@
+//! The text of `pg_ha status` and `pg_ha doctor`.
+
+use serde_json::Value;
+
+use super::rows::ClusterStatus;
+use crate::terminal::output::{self, printable, text};
+
+pub(crate) fn tables(report: &ClusterStatus) -> String {
+    let mut tables = nodes(&report.nodes);
+    if !report.shards.groups.is_empty() {
+        tables.push_str(&format!("\n\n{}", report.shards.text()));
+    }
+    if !report.subscriptions.is_empty() {
+        tables.push_str(&format!("\n\n{}", subscriptions(&report.subscriptions)));
+    }
+    if !report.slots.is_empty() {
+        tables.push_str(&format!("\n\n{}", slots(&report.slots)));
+    }
+    tables
+}
+
+pub(super) fn nodes(nodes: &[Value]) -> String {
+    let several_groups = nodes
+        .iter()
+        .any(|node| node["group_name"] != nodes[0]["group_name"]);
+    let several_versions = |key: &str| {
+        let mut known = nodes
+            .iter()
+            .map(|node| &node[key])
+            .filter(|version| !version.is_null());
+        known
+            .next()
+            .is_some_and(|first| known.any(|other| other != first))
+    };
+    let rows = nodes.iter().map(|node| {
+        let healthy = matches!(node["state"].as_str(), Some("running" | "streaming" | "delayed"));
+        let mut notes = Vec::new();
+        if !healthy && node["is_local"] != true {
+            notes.push(match node["last_seen_ago"].as_f64() {
+                Some(ago) => format!("last seen {} ago", output::duration(ago)),
+                None => "not seen".to_owned(),
+            });
+        }
+        if node["pending_restart"] == true {
+            notes.push("restart pending".to_owned());
+        }
+        for (key, label) in [("pg_version", "PostgreSQL"), ("extension_version", "pg_ha")] {
+            if several_versions(key) && !node[key].is_null() {
+                notes.push(format!("{label} {}", text(&node[key])));
+            }
+        }
+        let state = text(&node["state"]);
+        vec![
+            text(&node["region"]),
+            if several_groups {
+                text(&node["group_name"])
+            } else {
+                String::new()
+            },
+            text(&node["node_name"]),
+            text(&node["address"]),
+            text(&node["role"]),
+            // Capitals catch the eye without colour.
+            if healthy { state } else { state.to_uppercase() },
+            text(&node["sync_state"]),
+            if node["role"] == "standby" {
+                lag(&node["lag_bytes"], &node["replay_lag"])
+            } else {
+                String::new()
+            },
+            if node["role"] == "witness" {
+                String::new()
+            } else {
+                text(&node["timeline"])
+            },
+            notes.join(", "),
+        ]
+    });
+    let headings = [
+        "Region", "Group", "Node", "Address", "Role", "State", "Sync", "Lag", "Timeline", "Note",
+    ];
+    output::table(&headings, &rows.collect::<Vec<_>>())
+}
+
+fn subscriptions(subscriptions: &[Value]) -> String {
+    let rows = subscriptions.iter().map(|row| {
+        let status = match text(&row["status"]) {
+            status if status == "replicating" => status,
+            status if status == "copying" => {
+                format!(
+                    "copying {}/{} tables",
+                    row["copy_tables_done"], row["copy_tables_total"]
+                )
+            }
+            status => status.to_uppercase(),
+        };
+        vec![
+            text(&row["database"]),
+            text(&row["node_name"]),
+            text(&row["provider_node"]),
+            status,
+            // Without a stream it is not known how far the provider has got.
+            match row["status"].as_str() {
+                Some("down" | "failed" | "disabled") if row["lag_bytes"] == 0 => "unknown".to_owned(),
+                _ => lag(&row["lag_bytes"], &row["lag"]),
+            },
+            text(&row["conflicts"]),
+            text(&row["exceptions"]),
+            if row["status"] == "replicating" {
+                String::new()
+            } else {
+                text(&row["last_error"])
+            },
+        ]
+    });
+    let headings = [
+        "Database",
+        "Subscriber",
+        "Provider",
+        "Status",
+        "Lag",
+        "Conflicts",
+        "Quarantined",
+        "Error",
+    ];
+    output::table(&headings, &rows.collect::<Vec<_>>())
+}
+
+fn slots(slots: &[Value]) -> String {
+    let size = |value: &Value| value.as_i64().map(output::bytes).unwrap_or_default();
+    let rows = slots.iter().map(|row| {
+        vec![
+            text(&row["member"]),
+            text(&row["slot_name"]),
+            text(&row["subscriber"]),
+            match row["wal_status"] == "lost" {
+                true => "LOST".to_owned(),
+                false => size(&row["retained_bytes"]),
+            },
+            size(&row["bytes_left"]),
+            row["time_left"]
+                .as_f64()
+                .map(output::duration)
+                .unwrap_or_default(),
+            text(&row["limited_by"]),
+        ]
+    });
+    let headings = [
+        "Node",
+        "Slot",
+        "Subscriber",
+        "Retained WAL",
+        "Room left",
+        "Time left",
+        "Limited by",
+    ];
+    output::table(&headings, &rows.collect::<Vec<_>>())
+}
+
+/// A lag in bytes and time. The time is that of the last change, so it means nothing once the node has caught up.
+fn lag(bytes: &Value, seconds: &Value) -> String {
+    match (bytes.as_i64(), seconds.as_f64()) {
+        (None, _) => String::new(),
+        (Some(bytes @ 1..), Some(seconds @ 1.0..)) => {
+            format!("{} ({})", output::bytes(bytes), output::duration(seconds))
+        }
+        (Some(bytes), _) => output::bytes(bytes),
+    }
+}
+
+pub(crate) fn findings(findings: &[Value]) -> String {
+    let mut lines = Vec::new();
+    for finding in findings {
+        let passed = finding["ok"] == true;
+        let (check, found) = (text(&finding["check_name"]), text(&finding["found"]));
+        // The checks of a sharded cluster's groups have the same names.
+        let group = finding["group_name"]
+            .as_str()
+            .map(|group| format!("group {group}, "));
+        let group = group.unwrap_or_default();
+        lines.push(format!(
+            "{} {group}{check}: {found}",
+            if passed { "ok" } else { "!!" }
+        ));
+        if !passed {
+            lines.extend(
+                finding["wanted"]
+                    .as_str()
+                    .map(|wanted| format!("   wanted: {wanted}")),
+            );
+            lines.extend(text(&finding["hint"]).lines().map(|line| format!("   {line}")));
+        }
+    }
+    lines
+        .iter()
+        .map(|line| printable(line))
+        .collect::<Vec<_>>()
+        .join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn trouble_stands_out() {
+        let rows = [
+            json!({"group_name": "n1", "node_name": "n1", "role": "primary", "state": "fenced", "is_local": true,
+                   "lag_bytes": 0, "pg_version": "15.4"}),
+            json!({"group_name": "n1", "node_name": "n2", "role": "standby", "state": "unreachable",
+                   "lag_bytes": 20480, "replay_lag": 3.2, "last_seen_ago": 300, "pg_version": "15.5"}),
+        ];
+        assert_eq!(
+            nodes(&rows),
+            "Node  Role     State        Lag          Note\n\
+             n1    primary  FENCED                    PostgreSQL 15.4\n\
+             n2    standby  UNREACHABLE  20 kB (3 s)  last seen 5 min ago, PostgreSQL 15.5"
+        );
+    }
+}

@@ -1,0 +1,21 @@
+//! The rows that make up a cluster's status.
+
+use serde_json::{Value, json};
+
+use super::shards::Shards;
+
+/// Rows of the views as JSON objects, with intervals in seconds.
+#[derive(Default)]
+pub(crate) struct ClusterStatus {
+    pub(crate) nodes: Vec<Value>,
+    pub(crate) subscriptions: Vec<Value>,
+    /// Those that are behind or lost.
+    pub(crate) slots: Vec<Value>,
+    pub(crate) findings: Vec<Value>,
+    /// Empty unless the cluster is sharded.
+    pub(crate) shards: Shards,
+}
+
+pub(super) fn finding(node: &str, check: &str, found: &str, hint: Option<&str>) -> Value {
+    json!({"node_name": node, "check_name": check, "found": found, "wanted": null, "hint": hint})
+}

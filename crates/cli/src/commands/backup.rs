@@ -1,0 +1,168 @@
+//! `pg_ha backup`: take, list and verify the group's backups.
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use serde_json::Value;
+
+use crate::cluster::connection::Connection;
+use crate::cluster::session::Session;
+use crate::cluster::shard_directory;
+use crate::cluster::target::Target;
+use crate::host::backup_program;
+use crate::terminal::error::{Context, Result};
+use crate::terminal::output::{self, Progress};
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum BackupAction {
+    /// List the backups, and the span of time that can be restored
+    List {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+        /// Read this repository instead of asking a server
+        #[arg(long, value_name = "LOCATION", conflicts_with = "Target")]
+        from: Option<String>,
+        /// Driver of the location [default: recognized from the location]
+        #[arg(long, requires = "from", value_parser = backup_program::DRIVERS)]
+        driver: Option<String>,
+        /// Directory of PostgreSQL's programs [default: the first installation that has pg_ha]
+        #[arg(long, requires = "from", value_name = "DIR")]
+        bindir: Option<PathBuf>,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Restore a backup into a scratch directory and check it
+    Verify {
+        /// The backup's number [default: the newest]
+        id: Option<u64>,
+        #[command(flatten)]
+        target: Target,
+    },
+}
+
+impl BackupAction {
+    pub(crate) fn target(&self) -> &Target {
+        let (BackupAction::List { target, .. } | BackupAction::Verify { target, .. }) = self;
+        target
+    }
+}
+
+/// Runs the subcommand. Returns false if a failure was reported already.
+pub(crate) fn run(session: impl FnOnce() -> Result<Session>, action: Option<&BackupAction>) -> Result<bool> {
+    match action {
+        Some(BackupAction::List {
+            json,
+            from: Some(location),
+            driver,
+            bindir,
+            ..
+        }) => {
+            return list_repository(location, driver.as_deref(), bindir.as_deref(), *json);
+        }
+        Some(BackupAction::List { json, .. }) => list(&session()?.connection, *json)?,
+        Some(BackupAction::Verify { id, .. }) => {
+            let connection = session()?.into_primary()?.connection;
+            let id = connection.value("SELECT ha.backup_verify($1)", &[&id.map(|id| id.to_string())])?;
+            say!("Backup {} passed its verification.", wait(&connection, id)?);
+        }
+        None => {
+            let connection = session()?.into_primary()?.connection;
+            let id = connection.value("SELECT ha.backup_start()", &[])?;
+            say!("Backup {} is complete.", wait(&connection, id)?);
+        }
+    }
+    Ok(true)
+}
+
+fn wait(connection: &Connection, id: Option<String>) -> Result<String> {
+    let mut progress = Progress::new("running");
+    while !connection.exists("SELECT WHERE ha.backup_wait($1, '1 s')", &[&id])? {
+        let sql = "SELECT coalesce(progress, state) FROM ha.backups WHERE backup_id = $1";
+        progress.update(None, &connection.value(sql, &[&id])?.unwrap_or_default());
+    }
+    Ok(id.unwrap_or_default())
+}
+
+fn list(connection: &Connection, json: bool) -> Result<()> {
+    let sql = match json {
+        true => "SELECT * FROM ha.backups ORDER BY backup_id",
+        false => {
+            "SELECT backup_id, label, node_name, kind, state, finished_at::timestamptz(0)::text, \
+                    pg_size_pretty(bytes) AS size, verification, error FROM ha.backups ORDER BY backup_id"
+        }
+    };
+    let columns = [
+        ("backup_id", "Backup"),
+        ("label", "Label"),
+        ("node_name", "Node"),
+        ("kind", "Kind"),
+        ("state", "State"),
+        ("finished_at", "Finished"),
+        ("size", "Size"),
+        ("verification", "Verification"),
+        ("error", "Error"),
+    ];
+    output::print_rows(
+        &connection.objects(sql, &[])?,
+        json,
+        &columns,
+        "There are no backups.",
+    );
+    let span = "SELECT date_trunc('millisecond', recoverable_from + '0.000999 s') || ' to ' || \
+                       date_trunc('millisecond', recoverable_to) FROM ha.status_archive";
+    if let Some(span) = connection.value(span, &[])?.filter(|_| !json) {
+        match shard_directory::read(connection)?.is_empty() {
+            true => say!("\nAny time from {span} can be restored."),
+            false => say!(
+                "\nThis group's backups cover {span}. {}",
+                restore_points(connection)?
+            ),
+        }
+    }
+    Ok(())
+}
+
+/// What a sharded cluster can restore. Only its coordinator knows the points.
+fn restore_points(connection: &Connection) -> Result<String> {
+    let newest = connection.value("SELECT max(label) FROM ha.restore_points WHERE archived", &[])?;
+    let which = newest.map_or_else(
+        || "see ha.restore_points on the coordinator".to_owned(),
+        |label| format!("the newest is {label}"),
+    );
+    Ok(format!(
+        "A sharded cluster needs a restore point that all groups have archived; {which}."
+    ))
+}
+
+fn list_repository(location: &str, driver: Option<&str>, bindir: Option<&Path>, json: bool) -> Result<bool> {
+    let (mut command, _) = backup_program::find(location, bindir, None)?;
+    command.args(["list", &format!("--from={location}")]);
+    command.args(driver.map(|driver| format!("--driver={driver}")));
+    let listed = command.stderr(Stdio::inherit()).output();
+    let listed = listed.map_err(|error| backup_program::could_not_run(&command, &error))?;
+    if !listed.status.success() {
+        return Ok(false);
+    }
+    let mut rows: Vec<Value> =
+        serde_json::from_slice(&listed.stdout).context(|| "could not read the list of backups".to_owned())?;
+    for row in rows.iter_mut().filter(|_| !json) {
+        row["size"] = row["bytes"].as_i64().map(output::bytes).into();
+    }
+    let columns = [
+        ("label", "Label"),
+        ("kind", "Kind"),
+        ("state", "State"),
+        ("finished_at", "Finished"),
+        ("timeline", "Timeline"),
+        ("size", "Size"),
+        ("error", "Error"),
+    ];
+    output::print_rows(&rows, json, &columns, "There are no backups.");
+    if let Some(first) = rows.iter().find(|row| row["reaches_end"] == true && !json) {
+        let from = output::text(&first["finished_at"]);
+        say!("\nAny time from {from} to the last archived commit can be restored.");
+        say!("A group of a sharded cluster is restored only to one of its restore points.");
+    }
+    Ok(true)
+}

@@ -1,0 +1,307 @@
+//! `pg_ha init`: the first server of a cluster, new or adopted.
+
+use std::path::PathBuf;
+
+use pg_ha_model::Conninfo;
+use pg_ha_model::text::shell_word;
+
+use crate::cluster::certificates::{self, CertificateKind};
+use crate::cluster::connection::{self, Connection};
+use crate::cluster::local_login::LocalLogin;
+use crate::cluster::{roles, superuser};
+use crate::host::hba::{self, LINK_ROLE};
+use crate::host::settings::{self, Settings};
+use crate::host::{machine, password};
+use crate::setup::destination::Destination;
+use crate::setup::local::Local;
+use crate::setup::options::{ServerOptions, parse_object_name};
+use crate::setup::sharded::coordinator;
+use crate::setup::{backups, member};
+use crate::terminal::error::{Error, Result};
+use crate::terminal::output;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct InitOptions {
+    #[command(flatten)]
+    server: ServerOptions,
+    /// The first database that is replicated; it is created if it does not exist
+    #[arg(short, long, value_name = "DB", default_value = "postgres", value_parser = parse_object_name)]
+    dbname: String,
+    /// The application's login role, which owns a new database [default: the database's name]
+    #[arg(long, value_name = "ROLE", value_parser = parse_object_name)]
+    owner: Option<String>,
+    /// Leave tables, sequences and DDL as they are: for failover alone, or to choose what other groups get
+    #[arg(long)]
+    manual_schema: bool,
+    /// strict: unique keys, row locks, advisory locks and NOTIFY hold across all groups that join later
+    #[arg(long, value_name = "LEVEL", value_parser = ["eventual", "strict"], conflicts_with = "manual_schema")]
+    consistency: Option<String>,
+    /// Archive the WAL and take a daily backup into this directory, which all members must share
+    #[arg(long, value_name = "DIR")]
+    backup_to: Option<PathBuf>,
+    /// Make no certificates; nodes then connect in clear text, unless the server has a certificate of its own
+    #[arg(long)]
+    no_tls: bool,
+    /// Make the group the coordinator of a sharded cluster; Citus must be installed
+    #[arg(long, conflicts_with = "consistency")]
+    sharded: bool,
+}
+
+pub(crate) fn run(options: &InitOptions) -> Result<()> {
+    let common = &options.server;
+    let destination = Destination::inspect(common)?;
+    if options.sharded && destination.has_node(common)? {
+        if let Some(advice) = shard_group(options, &destination)? {
+            say!("\n{advice}");
+        }
+        return Ok(());
+    }
+    let finished = destination.resume_member(common, |server, connection| {
+        // A crash during the last step can leave the identity without the node.
+        let is_node = roles::is_node(&connection)?;
+        if is_node {
+            configure(options, &connection)?;
+            member::show(server, connection)?;
+        }
+        Ok(is_node)
+    })?;
+    if finished.unwrap_or(destination.is_member) {
+        return Ok(());
+    }
+    if destination.path.join("standby.signal").exists() {
+        return Err(Error::new(format!(
+            "the server in \"{}\" is a standby",
+            destination.path.display()
+        ))
+        .hint("Run \"pg_ha init\" on its primary, and then \"pg_ha standby\" here."));
+    }
+    if !options.sharded {
+        coordinator::refuse_sharded_data(&destination)?;
+        check_database(options, &destination)?;
+    }
+    let mut local = Local::plan(
+        common,
+        destination,
+        &options.dbname,
+        None,
+        None,
+        Settings::default(),
+    )?;
+    local.locks = Some(settings::LOCKS);
+    let has_workers = options.sharded && coordinator::plan(&mut local, &options.dbname)?;
+    if let Some(location) = &options.backup_to {
+        backups::check(location, &local.destination.path)?;
+        local.choose("archive_mode", "on");
+    }
+    // Citus's workers have no certificates from the authority until they are adopted, so it could not verify them.
+    if !options.no_tls && !has_workers && !local.has_own_tls() {
+        // Always a new one: nobody trusts that of an interrupted run yet, and any other is another cluster's.
+        local.use_authority(certificates::new_authority()?.into())?;
+    }
+    let networks = hba::first_networks(&local.host, &common.allow)?;
+    local.prepare(
+        "create a server",
+        |staging| local.initdb(staging),
+        |text| {
+            hba::with_tls(
+                &hba::with_networks(text, &options.dbname, &networks),
+                local.has_authority(),
+            )
+        },
+    )?;
+    local.start()?;
+    let what = format!(
+        "create what is missing of database \"{}\", its owner and the superuser's password",
+        options.dbname
+    );
+    common.step(&what, || create_logins(options, &local))?;
+    let what = format!(
+        "create node \"{}\", open to {}",
+        common.name,
+        hba::list(&networks)
+    );
+    common.step(&what, || create_node(options, &local))?;
+    if common.dry_run {
+        if options.sharded {
+            common.step("make its group the coordinator", || Ok(()))?;
+        }
+        return options
+            .backup_to
+            .as_ref()
+            .map_or(Ok(()), |_| common.step("schedule daily backups", || Ok(())));
+    }
+    let server = local.server()?;
+    let connection = server.connect(&options.dbname)?;
+    let advice = advice(&local, &connection)?;
+    if options.sharded {
+        coordinator::save_restored_passwords(&local, &connection)?;
+        let next = shard_group(options, &Destination::inspect(common)?)?;
+        say!("\n{advice}\n{}", next.unwrap_or_default());
+        return Ok(());
+    }
+    configure(options, &connection)?;
+    member::show(&server, connection)?;
+    say!("\n{advice}");
+    Ok(())
+}
+
+/// Makes the group of a server that is a member the coordinator group. Returns what to run next, except in a dry run.
+fn shard_group(options: &InitOptions, destination: &Destination) -> Result<Option<String>> {
+    let common = &options.server;
+    let Some((server, member)) = destination.open_member(common)? else {
+        common.step("start the server, and make its group the coordinator", || Ok(()))?;
+        return Ok(None);
+    };
+    let primary = coordinator::register(common, member, options.backup_to.as_deref())?;
+    if common.dry_run {
+        return Ok(None);
+    }
+    member::show_session(server, &primary)?;
+    coordinator::advice(&primary).map(Some)
+}
+
+/// What follows the creation of the node. It can be repeated.
+fn configure(options: &InitOptions, connection: &Connection) -> Result<()> {
+    if let Some(level) = &options.consistency {
+        connection.execute("SELECT ha.set_consistency($1)", &[level])?;
+    }
+    backups::configure(&options.server, options.backup_to.as_deref(), connection)
+}
+
+/// Catches a forgotten `--dbname` on a server that is in use, before the restart.
+fn check_database(options: &InitOptions, destination: &Destination) -> Result<()> {
+    let Some(server) = destination.server.as_ref().filter(|server| server.is_running()) else {
+        return Ok(());
+    };
+    let sql = "SELECT string_agg(quote_ident(datname), ', ' ORDER BY datname) FROM pg_database \
+                WHERE NOT datistemplate AND datname <> 'postgres' HAVING NOT bool_or(datname = $1)";
+    if let Some(others) = server.connect("postgres")?.value(sql, &[&options.dbname])? {
+        output::warn(&format!(
+            "the cluster's database will be \"{}\"; standbys get all databases, but other groups will not get {others} \
+             unless you run \"pg_ha database add\"",
+            options.dbname
+        ));
+    }
+    Ok(())
+}
+
+/// Creates the database, its owner and the superuser's password. Each password is saved before it is set, so an
+/// interruption cannot leave one that nobody knows.
+fn create_logins(options: &InitOptions, local: &Local<'_>) -> Result<()> {
+    let connection = local.server()?.connect("postgres")?;
+    superuser::require(&connection)?;
+    let put = |role: &str, password: String| {
+        local.save_passwords(&[(role.to_owned(), password.clone())])?;
+        roles::put(
+            &connection,
+            role,
+            "",
+            Some(&connection.verifier(role, &password)?),
+        )
+    };
+    let superuser = connection.user();
+    if roles::verifier(&connection, &superuser)?.is_none() {
+        let given = std::env::var("PGPASSWORD")
+            .ok()
+            .filter(|password| !password.is_empty());
+        if given
+            .as_ref()
+            .is_some_and(|password| password.contains(['\n', '\r']))
+        {
+            return Err(Error::new("PGPASSWORD cannot contain a line break"));
+        }
+        put(&superuser, given.map_or_else(password::generate, Ok)?)?;
+    }
+    let has_database = roles::has_database(&connection, &options.dbname)?;
+    let owner = options
+        .owner
+        .as_ref()
+        .or((!has_database).then_some(&options.dbname));
+    let Some(owner) = owner else {
+        return Ok(());
+    };
+    if !roles::exists(&connection, owner)? {
+        put(owner, password::generate()?)?;
+    }
+    match has_database {
+        true => Ok(()),
+        false => roles::create_database(&connection, &options.dbname, owner, ""),
+    }
+}
+
+fn create_node(options: &InitOptions, local: &Local<'_>) -> Result<()> {
+    let connection = local.server()?.connect(&options.dbname)?;
+    superuser::require(&connection)?;
+    // Only the catalog keeps this password. New members read it there.
+    let password = password::generate()?;
+    roles::put_link(
+        &connection,
+        LINK_ROLE,
+        Some(&connection.verifier(LINK_ROLE, &password)?),
+    )?;
+    let dsn = [
+        ("host", local.host.as_str()),
+        ("port", &local.port.to_string()),
+        ("dbname", &options.dbname),
+        ("user", LINK_ROLE),
+        ("password", &password),
+    ];
+    let verification = local.has_authority().then_some(("sslmode", "verify-full"));
+    let dsn =
+        connection::with(&Conninfo::default(), &[&dsn, verification.as_slice()].concat())?.to_conninfo();
+    let function = if options.manual_schema || options.sharded {
+        "node_create"
+    } else {
+        "cluster_create"
+    };
+    let sql = format!("SELECT ha.{function}($1, $2, region => $3)");
+    connection.cancelable(|connection| {
+        connection.execute(&sql, &[&options.server.name, &dsn, &options.server.region])
+    })
+}
+
+/// How to connect, and what to run next.
+fn advice(local: &Local<'_>, connection: &Connection) -> Result<String> {
+    let owner = "SELECT pg_get_userbyid(datdba) FROM pg_database WHERE datname = current_database()";
+    let owner = connection.value(owner, &[])?.unwrap_or_default();
+    let dsn = |settings: &[(&str, &str)]| -> Result<String> {
+        Ok(shell_word(
+            &connection::with(&Conninfo::default(), settings)?.to_conninfo(),
+        ))
+    };
+    let (client_port, port) = (local.client_port()?.to_string(), local.port.to_string());
+    let database = connection.database();
+    let client = dsn(&[
+        ("host", &local.host),
+        ("port", &client_port),
+        ("dbname", &database),
+        ("user", &owner),
+    ])?;
+    let from = dsn(&[
+        ("host", &local.host),
+        ("port", &port),
+        ("user", &connection.user()),
+    ])?;
+    let place = match machine::is_loopback(&local.host) {
+        true => format!(
+            "Only this machine can reach the cluster, because its --host is {}. Add a standby:\n  \
+             pg_ha standby -D DIR --name NAME --port {} --from {from}",
+            local.host,
+            local.port.saturating_add(10)
+        ),
+        false => format!("Add a standby on another host:\n  pg_ha standby -D DIR --name NAME --from {from}"),
+    };
+    let passwords = match password::saved_for(&local.host, &port).is_empty() {
+        true => "The roles keep the passwords that they had.".to_owned(),
+        false => format!("Generated passwords are in {}.", password::file().display()),
+    };
+    let root = local.tls_files().root_file();
+    let tls = match certificates::kind(connection)? {
+        CertificateKind::Managed => format!("Clients can verify the members with the root certificate {}.", root.display()),
+        CertificateKind::Custom => "The server keeps its certificate, which nodes do not verify. To change that: pg_ha tls enable --force".to_owned(),
+        CertificateKind::None => "Connections are not encrypted. To change that: pg_ha tls enable".to_owned(),
+    };
+    Ok(format!(
+        "Applications connect with:\n  psql {client}\n{passwords}\n{tls}\n{place}"
+    ))
+}

@@ -1,0 +1,79 @@
+//! `pg_ha join`: a new writable group, with a copy of the replicated databases.
+
+use crate::cluster::connection::Connection;
+use crate::cluster::local_login::LocalLogin;
+use crate::cluster::{roles, shard, superuser};
+use crate::setup::destination::Destination;
+use crate::setup::options::MemberOptions;
+use crate::setup::source::Source;
+use crate::setup::{join, member};
+use crate::terminal::error::Result;
+use crate::terminal::output;
+
+pub(crate) fn run(options: &MemberOptions) -> Result<()> {
+    let common = &options.server;
+    let destination = Destination::inspect(common)?;
+    if destination.is_member {
+        destination.resume_member(common, |server, connection| {
+            common.step("wait until the join is complete", || {
+                join::wait_for_join(&connection)
+            })?;
+            match Source::open(&options.from) {
+                Ok(source) => {
+                    join_further_databases(options, &source, || server.connect(&connection.database()))?
+                }
+                Err(error) => output::warn(&format!(
+                    "could not ask the cluster for further databases: {}",
+                    error.message
+                )),
+            }
+            member::show(server, connection)
+        })?;
+        return Ok(());
+    }
+    let source = Source::open(&options.from)?;
+    let hint = "Add a group with \"pg_ha shard add\", or a member with \"pg_ha standby\".";
+    shard::refuse(&source.session, "join a multi-master group", hint)?;
+    let inherited = source.settings_of_new_group()?;
+    let (local, _) = join::create_server(options, destination, &source, inherited)?;
+    common.step(
+        &format!("join through \"{}\" and copy the database", source.node.name),
+        || {
+            let connection = local.server()?.connect(&source.database)?;
+            superuser::require(&connection)?;
+            let (existing, own) = (source.link.to_conninfo(), source.dsn_of(&local)?);
+            if !roles::is_node(&connection)? {
+                let sql = "SELECT ha.node_join($1, $2, $3, $4)";
+                connection.cancelable(|connection| {
+                    connection.execute(sql, &[&existing, &common.name, &own, &common.region])
+                })?;
+            }
+            join::wait_for_join(&connection)
+        },
+    )?;
+    join_further_databases(options, &source, || local.server()?.connect(&source.database))?;
+    if common.dry_run {
+        return Ok(());
+    }
+    let server = local.server()?;
+    member::show(&server, server.connect(&source.database)?)
+}
+
+/// Copies the further databases, one after the other: a new slot waits for every running transaction of the server, and
+/// a copy is one.
+fn join_further_databases(
+    options: &MemberOptions,
+    source: &Source,
+    connect: impl Fn() -> Result<Connection>,
+) -> Result<()> {
+    for name in source.session.databases().iter().skip(1) {
+        let join = || {
+            let first = connect()?;
+            superuser::require(&first)?;
+            join::join_database(&first, &source.connection().in_database(name)?)
+        };
+        let step = options.server.step(&format!("copy database \"{name}\""), join);
+        step.map_err(|error| error.within(&format!("database \"{name}\"")))?;
+    }
+    Ok(())
+}

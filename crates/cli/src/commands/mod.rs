@@ -1,0 +1,21 @@
+//! The subcommands: their options, the order of their steps, and their output. None imports another.
+
+pub(crate) mod backup;
+pub(crate) mod compare;
+pub(crate) mod database;
+pub(crate) mod doctor;
+pub(crate) mod group;
+pub(crate) mod init;
+pub(crate) mod join;
+pub(crate) mod part;
+pub(crate) mod restore;
+pub(crate) mod restore_point;
+pub(crate) mod rotate_password;
+pub(crate) mod run;
+pub(crate) mod server;
+pub(crate) mod shard;
+pub(crate) mod standby;
+pub(crate) mod status;
+pub(crate) mod tls;
+pub(crate) mod upgrade;
+pub(crate) mod witness;

@@ -1,0 +1,119 @@
+//! `pg_ha part`: removes a member from its group, or a group from the cluster.
+//!
+//! The node's role decides which, not `--force` or the member that the user is connected to. The name of a standby or
+//! witness never stands for its group.
+
+use pg_ha_model::text::shell_word;
+
+use crate::cluster::session::Session;
+use crate::cluster::{operations, shard};
+use crate::terminal::error::{Error, Result};
+use crate::terminal::output;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct PartOptions {
+    /// The node; with --group also the name of a group
+    node: String,
+    /// Remove the node's whole group, whatever the node's role is
+    #[arg(long)]
+    group: bool,
+    /// Remove a group even if it does not answer; this can lose its last changes
+    #[arg(long)]
+    force: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+}
+
+pub(crate) fn run(session: Session, options: &PartOptions) -> Result<()> {
+    let name = options.node.as_str();
+    if options.group && session.nodes.iter().any(|node| node.group == name) {
+        return remove_group(session, name, options);
+    }
+    let group = session.node(name)?.group.clone();
+    if options.group {
+        return remove_group(session, &group, options);
+    }
+    if group == session.group {
+        let primary = session.into_primary()?;
+        return match primary.name == name {
+            true => remove_group(primary, &group, options),
+            false => remove_member(&primary, options),
+        };
+    }
+    // Only the node's own group knows for sure who its primary is.
+    match session.move_to_group(&group).and_then(Session::into_primary) {
+        Ok(primary) if primary.name == name => remove_group(session, &group, options),
+        Ok(primary) => remove_member(&primary, options),
+        Err(error) if session.is_sharded => {
+            Err(error.within(&format!("could not reach the primary of group \"{group}\"")))
+        }
+        Err(error) => {
+            let session = session.into_primary()?;
+            let was_primary = "SELECT FROM ha.status WHERE node_name = $1 AND role = 'primary'";
+            let is_alone = session.nodes.iter().filter(|node| node.group == group).count() == 1;
+            if is_alone || options.force && session.connection.exists(was_primary, &[&name])? {
+                return remove_group(session, &group, options);
+            }
+            Err(Error::new(format!("could not reach the primary of group \"{group}\""))
+                .detail(error.message)
+                .hint(format!(
+                    "Only that primary can remove a member. If the whole group is gone for good, run: pg_ha part --group \
+                     --force {}",
+                    shell_word(&group)
+                )))
+        }
+    }
+}
+
+fn remove_group(session: Session, group: &str, options: &PartOptions) -> Result<()> {
+    let hint = format!(
+        "To remove its primary alone, run \"pg_ha switchover\" first. A shard group leaves with: pg_ha shard remove {}",
+        shell_word(group)
+    );
+    shard::refuse(&session, &format!("part group \"{group}\""), &hint)?;
+    if session.nodes.iter().all(|node| node.group == group) {
+        return Err(
+            Error::new(format!("cannot remove group \"{group}\": it is the only group"))
+                .hint("To remove its primary alone, run \"pg_ha switchover\" first."),
+        );
+    }
+    let session = session.into_primary()?;
+    let lost = match options.force {
+        true => "Its changes that no other group has received are lost, and it can never return.",
+        false => "It will take no more writes.",
+    };
+    output::confirm(
+        &format!("The whole group \"{group}\" will leave the cluster. {lost}"),
+        options.yes,
+    )?;
+    // The first database goes last, so that the command can be repeated.
+    let mut further = session.in_further_databases()?;
+    further.retain(|database| database.groups().len() > 1 && database.groups().contains(&group));
+    for database in further.iter().chain([&session]) {
+        let (sql, force) = ("SELECT ha.node_part($1, $2)", options.force.to_string());
+        let parted = database
+            .connection
+            .cancelable(|connection| connection.execute(sql, &[&group, &force]));
+        parted.map_err(|error| match further.is_empty() {
+            true => error,
+            false => error.within(&format!("database \"{}\"", database.connection.database())),
+        })?;
+    }
+    say!("Group \"{group}\" has left the cluster. Its files are still there.");
+    Ok(())
+}
+
+fn remove_member(primary: &Session, options: &PartOptions) -> Result<()> {
+    let name = &options.node;
+    output::confirm(
+        &format!(
+            "Node \"{name}\" will be removed from group \"{}\".",
+            primary.group
+        ),
+        options.yes,
+    )?;
+    operations::drop_member(&primary.connection, name)?;
+    say!("Node \"{name}\" was removed. Stop its server; its files are still there.");
+    Ok(())
+}

@@ -1,0 +1,77 @@
+//! `pg_ha restore`: finds the installation that fits the backup, and becomes its `pg_ha_backup restore`.
+
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+
+use crate::host::debian::DebianCluster;
+use crate::host::{backup_program, directory, machine};
+use crate::terminal::error::Result;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct RestoreOptions {
+    /// New data directory; it must be empty or not exist
+    #[arg(short = 'D', long = "pgdata", value_name = "DIR")]
+    data_directory: PathBuf,
+    /// The location that was given to ha.backup_configure() or --backup-to
+    #[arg(long, value_name = "LOCATION")]
+    from: String,
+    /// Stop after the last commit up to this time, for example "2026-03-01 14:05:00+01" [default: the archive's end]
+    #[arg(long, group = "recovery_target", value_name = "TIME")]
+    target_time: Option<String>,
+    /// Stop after the record at this WAL position
+    #[arg(long, group = "recovery_target", value_name = "LSN")]
+    target_lsn: Option<String>,
+    /// Stop at this restore point of pg_create_restore_point() or "pg_ha restore-point"
+    #[arg(long, group = "recovery_target", value_name = "NAME")]
+    target_name: Option<String>,
+    /// For sharded data: stop at any target, not at a restore point; the copy cannot be attached to other groups
+    #[arg(long)]
+    this_group_only: bool,
+    /// Timeline to follow [default: the newest]
+    #[arg(long, value_name = "NUMBER")]
+    target_timeline: Option<String>,
+    /// Label of the backup to start from [default: the last one before the target]
+    #[arg(long, value_name = "LABEL")]
+    backup: Option<String>,
+    /// Driver of the location [default: recognized from the location]
+    #[arg(long, value_parser = backup_program::DRIVERS)]
+    driver: Option<String>,
+    /// Port of the new server [default: that of the backup, or the next free one]
+    #[arg(long)]
+    port: Option<String>,
+    /// Directory of PostgreSQL's programs [default: the first installation that has pg_ha]
+    #[arg(long, value_name = "DIR")]
+    bindir: Option<PathBuf>,
+}
+
+/// Becomes `pg_ha_backup restore`. Returns only if that cannot be started.
+pub(crate) fn run(options: &RestoreOptions) -> Result<()> {
+    let path = directory::absolute(&options.data_directory)?;
+    let (mut command, major) = backup_program::find(
+        &options.from,
+        options.bindir.as_deref(),
+        DebianCluster::major_in(&path),
+    )?;
+    let registered = DebianCluster::find(&path, major)
+        .filter(|found| machine::is_writable(&found.configuration_directory()));
+    let cluster = registered.or_else(|| DebianCluster::suggested_by(&path, major));
+    let cluster = cluster.map(|cluster| format!("{major}/{}", cluster.name));
+    command.arg("restore");
+    command.arg("--pgdata").arg(&options.data_directory);
+    for (name, value) in [
+        ("from", Some(&options.from)),
+        ("target-time", options.target_time.as_ref()),
+        ("target-lsn", options.target_lsn.as_ref()),
+        ("target-name", options.target_name.as_ref()),
+        ("target-timeline", options.target_timeline.as_ref()),
+        ("backup", options.backup.as_ref()),
+        ("driver", options.driver.as_ref()),
+        ("port", options.port.as_ref()),
+        ("debian-cluster", cluster.as_ref()),
+    ] {
+        command.args(value.map(|value| format!("--{name}={value}")));
+    }
+    command.args(options.this_group_only.then_some("--this-group-only"));
+    let error = command.exec();
+    Err(backup_program::could_not_run(&command, &error))
+}

@@ -1,0 +1,310 @@
+//! The decision of a starting member: found a group, follow one, start, wait or refuse. It does no I/O.
+//!
+//! There is never a second cluster, because only the first peer founds, and only when each of the others has answered
+//! that it is empty. Silence is no answer.
+
+use super::options::Address;
+use crate::terminal::error::Error;
+
+/// What a member's volume holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stage {
+    Empty,
+    /// A server that pg_ha has not set up.
+    Plain,
+    /// The set-up of the group's first member has begun.
+    Founding,
+    /// The set-up of a standby or witness has begun.
+    Following,
+    Member,
+}
+
+/// What a member says about itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct PeerState {
+    pub(super) address: Address,
+    /// The first of its peers.
+    pub(super) founder: Address,
+    pub(super) stage: Stage,
+    /// The system identifier of its data. A witness has none.
+    pub(super) cluster: Option<String>,
+    /// It accepts commits.
+    pub(super) is_primary: bool,
+    pub(super) is_ready: bool,
+    pub(super) is_stopping: bool,
+}
+
+/// A peer, with its report or the reason why there is none.
+pub(super) type Answer = (Address, Result<PeerState, String>);
+
+#[derive(Debug)]
+pub(super) enum Decision {
+    Start,
+    Found,
+    /// Become a standby or witness of this primary.
+    Follow(Address),
+    /// With the reason.
+    Wait(String),
+    Refuse(Error),
+}
+
+/// What the member does next. `answers` has one entry for each other peer. `has_backups` says that the backup location
+/// is some cluster's.
+pub(super) fn decide(own: &PeerState, answers: &[Answer], has_backups: bool) -> Decision {
+    let with_data = reports(answers).find(|peer| matches!(peer.stage, Stage::Member | Stage::Founding));
+    match (own.stage, with_data) {
+        (Stage::Member, _) => foreign_volume(own, answers).map_or(Decision::Start, Decision::Refuse),
+        (Stage::Plain | Stage::Founding, Some(peer)) => Decision::Refuse(
+            Error::new("the volume holds a server that is no member of the peers' group")
+                .detail(format!("Peer {} has a group already.", peer.address))
+                .hint("Mount the right volume, or an empty one."),
+        ),
+        (Stage::Founding, None) => Decision::Found,
+        (Stage::Plain, None) if own.address != own.founder => Decision::Refuse(
+            Error::new("the volume holds a server that is no member of a group")
+                .detail(format!("Only the first peer, {}, can adopt one.", own.founder))
+                .hint("Give the volume to that member, and this one an empty volume."),
+        ),
+        (Stage::Empty | Stage::Following, Some(_)) | (Stage::Following, None) => follow(own, answers),
+        (Stage::Empty | Stage::Plain, None) => found(own, answers, has_backups),
+    }
+}
+
+fn reports(answers: &[Answer]) -> impl Iterator<Item = &PeerState> {
+    answers.iter().filter_map(|(_, answer)| answer.as_ref().ok())
+}
+
+/// An error if more peers hold one other cluster than hold this member's. A tie is left to the group, which rejects a
+/// server with another system identifier.
+pub(super) fn foreign_volume(own: &PeerState, answers: &[Answer]) -> Option<Error> {
+    let cluster = own.cluster.as_ref()?;
+    let clusters = || reports(answers).filter_map(|peer| peer.cluster.as_ref());
+    let holders = |wanted: &String| clusters().filter(|held| *held == wanted).count();
+    let other = clusters().find(|other| holders(other) > holders(cluster) + 1)?;
+    Some(
+        Error::new("the volume belongs to another cluster")
+            .detail(format!(
+                "Its system identifier is {cluster}, and that of the peers is {other}."
+            ))
+            .hint("Mount the right volume, or an empty one."),
+    )
+}
+
+fn follow(own: &PeerState, answers: &[Answer]) -> Decision {
+    if let Some(error) = foreign_volume(own, answers) {
+        return Decision::Refuse(error);
+    }
+    // A primary on the wrong volume must not hand its data on.
+    let is_undisputed = |primary: &&PeerState| {
+        let clusters = reports(answers).filter_map(|peer| peer.cluster.as_ref());
+        let (same, other): (Vec<_>, Vec<_>) =
+            clusters.partition(|held| Some(*held) == primary.cluster.as_ref());
+        same.len() > other.len()
+    };
+    let mut primaries = reports(answers).filter(|peer| peer.is_primary);
+    match primaries.find(is_undisputed) {
+        Some(primary) => Decision::Follow(primary.address.clone()),
+        None if reports(answers).any(|peer| peer.is_primary) => {
+            Decision::Wait("the peers hold different clusters".to_owned())
+        }
+        None => Decision::Wait(format!("the group has no primary yet: {}", describe(answers))),
+    }
+}
+
+fn found(own: &PeerState, answers: &[Answer], has_backups: bool) -> Decision {
+    if own.address != own.founder {
+        return Decision::Wait(format!(
+            "{} is to found the group: {}",
+            own.founder,
+            describe(answers)
+        ));
+    }
+    let is_empty = |(_, answer): &Answer| answer.as_ref().is_ok_and(|peer| peer.stage == Stage::Empty);
+    if !answers.iter().all(is_empty) {
+        return Decision::Wait(format!(
+            "a group is founded only when all peers answer that they are empty: {}",
+            describe(answers)
+        ));
+    }
+    if let Some(peer) = reports(answers).find(|peer| peer.founder != own.founder) {
+        return Decision::Wait(format!(
+            "the lists of peers differ: that of {} begins with {}",
+            peer.address, peer.founder
+        ));
+    }
+    if has_backups && own.stage == Stage::Empty {
+        return Decision::Refuse(
+            Error::new("cannot found an empty cluster, because the backup location holds another")
+                .detail("All members are empty.")
+                .hint("Restore the backup into this volume with \"pg_ha restore\", or name a new location."),
+        );
+    }
+    Decision::Found
+}
+
+fn describe(answers: &[Answer]) -> String {
+    let describe = |(peer, answer): &Answer| {
+        let state = match answer.as_ref().map(|report| report.stage) {
+            Ok(Stage::Empty) => "is empty",
+            Ok(Stage::Plain) => "has a server that is no member",
+            Ok(Stage::Founding) => "is founding the group",
+            Ok(Stage::Following) => "is being set up",
+            Ok(Stage::Member) => "is a member",
+            Err(why) => why,
+        };
+        format!("{peer} {state}")
+    };
+    answers.iter().map(describe).collect::<Vec<_>>().join("; ")
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    const STAGES: [Stage; 5] = [
+        Stage::Empty,
+        Stage::Plain,
+        Stage::Founding,
+        Stage::Following,
+        Stage::Member,
+    ];
+
+    fn address(host: &str) -> Address {
+        Address::parse(host, 5432).unwrap()
+    }
+
+    pub(in crate::commands::run) fn report(host: &str, stage: Stage) -> PeerState {
+        PeerState {
+            address: address(host),
+            founder: address("a"),
+            stage,
+            cluster: (stage == Stage::Member).then(|| "1".to_owned()),
+            is_primary: false,
+            is_ready: false,
+            is_stopping: false,
+        }
+    }
+
+    fn member(host: &str, cluster: &str, is_primary: bool) -> PeerState {
+        PeerState {
+            cluster: Some(cluster.to_owned()),
+            is_primary,
+            ..report(host, Stage::Member)
+        }
+    }
+
+    fn answer(report: PeerState) -> Answer {
+        (report.address.clone(), Ok(report))
+    }
+
+    fn silent(host: &str) -> Answer {
+        (address(host), Err("does not resolve".to_owned()))
+    }
+
+    #[test]
+    fn an_empty_member_founds_only_as_the_first_of_peers_that_are_all_empty() {
+        let possible = |host: &str| {
+            let reports = STAGES.map(|stage| answer(report(host, stage)));
+            [&reports[..], &[silent(host), answer(member(host, "1", true))]].concat()
+        };
+        let mut founded = Vec::new();
+        for (own, others) in [("a", ["b", "c"]), ("b", ["a", "c"]), ("d", ["a", "b"])] {
+            for first in possible(others[0]) {
+                for second in possible(others[1]) {
+                    let answers = [first.clone(), second];
+                    if let Decision::Found = decide(&report(own, Stage::Empty), &answers, false) {
+                        founded.push(format!("{own}: {}", describe(&answers)));
+                    }
+                }
+            }
+        }
+        assert_eq!(founded, ["a: b:5432 is empty; c:5432 is empty"]);
+    }
+
+    #[test]
+    fn two_members_that_each_come_first_in_their_own_list_both_wait() {
+        let (a, mut b) = (report("a", Stage::Empty), report("b", Stage::Empty));
+        b.founder = address("b");
+        for (own, other) in [(&a, &b), (&b, &a)] {
+            let decision = decide(own, &[answer(other.clone())], false);
+            assert!(matches!(decision, Decision::Wait(why) if why.contains("differ")));
+        }
+    }
+
+    #[test]
+    fn the_first_peer_follows_after_it_has_lost_its_volume() {
+        let own = report("a", Stage::Empty);
+        let decision = decide(&own, &[silent("b"), answer(member("c", "1", true))], true);
+        assert!(matches!(decision, Decision::Follow(primary) if primary.host == "c"));
+        let decision = decide(&own, &[silent("b"), answer(member("c", "1", false))], true);
+        assert!(matches!(decision, Decision::Wait(why) if why.contains("b:5432 does not resolve")));
+    }
+
+    #[test]
+    fn a_disputed_primary_is_not_followed() {
+        let answers = [answer(member("b", "2", true)), answer(member("c", "1", false))];
+        assert!(matches!(
+            decide(&report("a", Stage::Empty), &answers, false),
+            Decision::Wait(_)
+        ));
+    }
+
+    #[test]
+    fn a_member_starts_unless_its_volume_is_outvoted() {
+        let own = member("a", "1", false);
+        let starts = |answers: &[Answer]| matches!(decide(&own, answers, true), Decision::Start);
+        assert!(starts(&[silent("b"), silent("c")]));
+        assert!(starts(&[answer(member("b", "2", true)), silent("c")]));
+        assert!(starts(&[
+            answer(member("b", "2", true)),
+            answer(member("c", "1", false))
+        ]));
+        assert!(!starts(&[
+            answer(member("b", "2", true)),
+            answer(member("c", "2", false))
+        ]));
+    }
+
+    #[test]
+    fn a_plain_server_is_adopted_by_the_founder_of_empty_peers_alone() {
+        let decision = |own, peer| decide(&report(own, Stage::Plain), &[peer], false);
+        assert!(matches!(
+            decision("a", answer(report("b", Stage::Empty))),
+            Decision::Found
+        ));
+        assert!(matches!(decision("a", silent("b")), Decision::Wait(_)));
+        assert!(matches!(
+            decision("a", answer(member("b", "1", false))),
+            Decision::Refuse(_)
+        ));
+        assert!(matches!(
+            decision("b", answer(report("a", Stage::Empty))),
+            Decision::Refuse(_)
+        ));
+    }
+
+    #[test]
+    fn an_interrupted_set_up_continues_as_it_began() {
+        assert!(matches!(
+            decide(&report("a", Stage::Founding), &[silent("b")], false),
+            Decision::Found
+        ));
+        let empty = [answer(report("b", Stage::Empty))];
+        assert!(matches!(
+            decide(&report("a", Stage::Following), &empty, false),
+            Decision::Wait(_)
+        ));
+    }
+
+    #[test]
+    fn backups_keep_empty_members_from_starting_over() {
+        assert!(matches!(
+            decide(&report("a", Stage::Empty), &[], true),
+            Decision::Refuse(_)
+        ));
+        assert!(matches!(
+            decide(&report("a", Stage::Empty), &[], false),
+            Decision::Found
+        ));
+    }
+}

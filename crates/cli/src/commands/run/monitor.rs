@@ -1,0 +1,239 @@
+//! The monitor: a thread that watches the running server for the probes, and does what must follow a start.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::time::{Duration, Instant};
+
+use super::log::log;
+use super::options::{Backups, Member};
+use super::peers::{self, SharedState};
+use super::volume::Volume;
+use super::{decision, registration, router};
+use crate::cluster::connection::{self, Connection};
+use crate::cluster::local_login::LocalLogin;
+use crate::cluster::session;
+use crate::host::server::Server;
+use crate::terminal::error::{Context, Error, Result};
+use crate::terminal::output;
+
+const INTERVAL: Duration = Duration::from_millis(500);
+/// Between two questions to the peers, until the member has been ready and a peer holds its cluster.
+const MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(2);
+const BACKUP_RETRY: Duration = Duration::from_secs(30);
+
+/// How long a standby that streams may wait for its vote and its place in the sync set. Settings may rule it out.
+const ELIGIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a member stays ready without working. No standby streams while the primary changes, but their routers hold
+/// the clients, so they must keep getting them.
+const TRANSITION_TIME: Duration = Duration::from_secs(10);
+const STATUS: &str = "SELECT s.role, s.state, e.eligible OR e.priority = 0 AS eligible, \
+                             current_setting('ha.router') <> 'off' AS has_router \
+                        FROM ha.status s LEFT JOIN ha.explain_failover() e USING (node_name) WHERE s.is_local";
+
+/// Connects to the member's own server, in its first replicated database.
+pub(super) fn connect(member: &Member, server: &Server) -> Result<Connection> {
+    if !server.takes_sessions() {
+        return Err(Error::new("the server is not up"));
+    }
+    let superuser = &member.superuser;
+    let login = [
+        ("user", superuser.name.as_str()),
+        ("password", &superuser.password),
+    ];
+    let connection =
+        session::connect_to_extension(&mut connection::with(&server.parameters("postgres")?, &login)?)?;
+    // The user's log is not for two statements a second of ours.
+    let sql = "SELECT set_config('log_statement', 'none', false), set_config('log_duration', 'off', false), \
+                      set_config('log_min_duration_statement', '-1', false)";
+    connection.execute(sql, &[])?;
+    Ok(connection)
+}
+
+/// Starts the thread. It sends an error if the member must not go on.
+pub(super) fn start(member: &Arc<Member>, volume: &Volume, shared: &SharedState) -> Receiver<Error> {
+    let (verdict, receiver) = mpsc::channel();
+    let monitor = Monitor {
+        member: Arc::clone(member),
+        server: volume.server(),
+        state_directory: volume.state.clone(),
+        shared: shared.clone(),
+        verdict,
+        streams_since: None,
+        worked_at: None,
+        is_confirmed: member.other_peers().is_empty(),
+        last_warning: String::new(),
+    };
+    std::thread::spawn(move || monitor.run());
+    receiver
+}
+
+struct Monitor {
+    member: Arc<Member>,
+    server: Server,
+    state_directory: PathBuf,
+    shared: SharedState,
+    verdict: Sender<Error>,
+    streams_since: Option<Instant>,
+    /// When the present run of the server was last seen doing its job.
+    worked_at: Option<Instant>,
+    /// A peer holds the same cluster, or there is none.
+    is_confirmed: bool,
+    last_warning: String,
+}
+
+impl Monitor {
+    fn run(mut self) {
+        let member = Arc::clone(&self.member);
+        let mut connection: Option<Connection> = None;
+        let mut membership_due = Some(Instant::now() + MEMBERSHIP_INTERVAL);
+        let mut backups_due = Some(Instant::now());
+        let mut address_due = Some(Instant::now());
+        let is_due = |time: Option<Instant>| time.is_some_and(|time| time <= Instant::now());
+        let (mut was_ready, mut has_been_ready) = (false, false);
+        loop {
+            if connection.is_none() {
+                self.worked_at = None;
+                let attempt = connect(&member, &self.server);
+                if let Err(error) = &attempt
+                    && self.server.takes_sessions()
+                    && !error.message.contains("the database system is")
+                {
+                    self.warn("could not log in to the own server", error);
+                }
+                connection = attempt.ok();
+            }
+            let observed = connection
+                .as_ref()
+                .and_then(|connection| self.observe(connection).ok());
+            connection = connection.filter(|_| observed.is_some());
+            let (is_primary, is_ready) = observed.unwrap_or_default();
+            self.shared.observe(is_primary, is_ready);
+            let is_stopping = self.shared.report().is_stopping;
+            if std::mem::replace(&mut was_ready, is_ready) != is_ready && !is_stopping {
+                log(if is_ready {
+                    "the member is ready"
+                } else {
+                    "the member is not ready"
+                });
+            }
+            has_been_ready |= is_ready;
+            // The volume of a cluster with one member is ready before any peer answers.
+            if has_been_ready && self.is_confirmed || is_stopping {
+                membership_due = None;
+            }
+            if is_due(membership_due) {
+                if let Err(error) = self.check_membership(has_been_ready) {
+                    self.warn("could not check that this node is in the group", &error);
+                }
+                membership_due = Some(Instant::now() + MEMBERSHIP_INTERVAL);
+            }
+            if let Some(connection) = &connection
+                && is_primary
+                && is_due(address_due)
+            {
+                address_due = registration::leave_localhost(&member, connection)
+                    .err()
+                    .map(|error| {
+                        self.warn("could not change the node's address", &error);
+                        Instant::now() + MEMBERSHIP_INTERVAL
+                    });
+            }
+            if let (Some(backups), Some(connection)) = (&member.backups, &connection)
+                && is_primary
+                && is_due(backups_due)
+            {
+                backups_due = configure_backups(connection, backups).err().map(|error| {
+                    self.warn("could not configure the backups", &error);
+                    Instant::now() + BACKUP_RETRY
+                });
+            }
+            std::thread::sleep(INTERVAL);
+        }
+    }
+
+    fn warn(&mut self, what: &str, error: &Error) {
+        let parts = [Some(&error.message), error.detail.as_ref(), error.hint.as_ref()];
+        let parts: Vec<&str> = parts.into_iter().flatten().map(String::as_str).collect();
+        let text = format!("{what}: {}", parts.join("\n    "));
+        if text != self.last_warning {
+            output::warn(&text);
+            self.last_warning = text;
+        }
+    }
+
+    /// Whether the server is a working primary, and whether it is ready.
+    fn observe(&mut self, connection: &Connection) -> Result<(bool, bool)> {
+        let rows = connection.query(STATUS, &[])?;
+        let Some(row) = rows.iter().next() else {
+            return Ok((false, false));
+        };
+        let (role, state) = (row.text("role"), row.text("state"));
+        let streams = ["streaming", "delayed"].contains(&state);
+        self.streams_since = streams.then(|| self.streams_since.unwrap_or_else(Instant::now));
+        let has_settled = self
+            .streams_since
+            .is_some_and(|since| since.elapsed() > ELIGIBILITY_TIMEOUT);
+        let works = match role {
+            "standby" => streams && (row.text("eligible") == "t" || has_settled || self.worked_at.is_some()),
+            _ => state == "running",
+        };
+        let routes = row.text("has_router") != "t" || router::takes_clients(&self.state_directory);
+        if works {
+            self.worked_at = Some(Instant::now());
+        }
+        let is_in_transition = !["isolated", "fenced", "failing"].contains(&state)
+            && self.worked_at.is_some_and(|at| at.elapsed() < TRANSITION_TIME);
+        Ok((works && role == "primary", (works || is_in_transition) && routes))
+    }
+
+    /// Stops a member on another cluster's volume, and adds one again that was removed before it has been ready.
+    fn check_membership(&mut self, has_been_ready: bool) -> Result<()> {
+        let (member, own) = (&self.member, self.shared.report());
+        let answers = peers::ask(&member.other_peers());
+        if let Some(error) = decision::foreign_volume(&own, &answers) {
+            // Nobody listens once the member is stopping.
+            let _ = self.verdict.send(error);
+            return Ok(());
+        }
+        let mut reports = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
+        self.is_confirmed |= own.cluster.is_none() || reports.clone().any(|peer| peer.cluster == own.cluster);
+        // The server removes this file when it hears of its removal. Until then it would refuse an invitation.
+        if has_been_ready || self.state_directory.join("member").exists() {
+            return Ok(());
+        }
+        match reports.find(|peer| peer.is_primary && (own.cluster.is_none() || peer.cluster == own.cluster)) {
+            Some(primary) => registration::register(member, &primary.address),
+            None => Ok(()),
+        }
+    }
+}
+
+fn configure_backups(connection: &Connection, backups: &Backups) -> Result<()> {
+    let Backups {
+        driver,
+        location,
+        schedule,
+        retention,
+    } = backups;
+    let sql = "SELECT FROM ha.status_archive WHERE (driver, location, schedule, retention) = ($1, $2, $3, $4::interval)";
+    if connection.exists(sql, &[driver, location, schedule, retention])? {
+        return Ok(());
+    }
+    if driver == "directory" {
+        use std::os::unix::fs::DirBuilderExt;
+        let created = std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(location);
+        created.context(|| format!("could not create directory \"{location}\""))?;
+    }
+    connection.execute(
+        "SELECT ha.backup_configure($1, $2, $3, $4)",
+        &[driver, location, schedule, retention],
+    )?;
+    log(&format!(
+        "backups are scheduled {schedule}, and kept for {retention}"
+    ));
+    Ok(())
+}

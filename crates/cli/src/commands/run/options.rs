@@ -1,0 +1,651 @@
+//! The options of `pg_ha run`, and the member that they describe together with the environment.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use pg_ha_backup_policy::schedule::Schedule;
+use pg_ha_model::Conninfo;
+
+use super::command;
+use crate::cluster::{connection, node, session};
+use crate::host::hba::Network;
+use crate::host::machine;
+use crate::host::settings::{self, Settings};
+use crate::setup::options::{parse_host, parse_node_name, parse_object_name, parse_region};
+use crate::terminal::error::{Context, Error, Result};
+
+/// The port of `pg_ha run` itself follows those of the router and of HTTP.
+const OWN_PORT_DISTANCE: u16 = 1003;
+/// The host of a member without peers.
+pub(super) const LONE_HOST: &str = "localhost";
+
+#[derive(Debug, Default, clap::Args)]
+#[command(
+    after_help = "POSTGRES_PASSWORD is required. It, POSTGRES_USER, POSTGRES_DB, POSTGRES_INITDB_ARGS and their \
+                  _FILE forms are those of Docker's postgres image."
+)]
+pub(crate) struct RunOptions {
+    /// Data directory [env: PGDATA]
+    #[arg(short = 'D', long = "pgdata", value_name = "DIR")]
+    data_directory: Option<String>,
+    /// Name of the node [env: PG_HA_NAME] [default: the host name up to its first dot]
+    #[arg(long)]
+    name: Option<String>,
+    /// HOST[:PORT] of all members, separated by commas; the first founds the group [env: PG_HA_PEERS]
+    #[arg(long, value_name = "LIST")]
+    peers: Option<String>,
+    /// Name by which the others reach this member [env: PG_HA_HOST] [default: the peer that begins with --name]
+    #[arg(short, long)]
+    host: Option<String>,
+    /// Server port; the router, HTTP and the probes take this port plus 1000 to 1003 [env: PG_HA_PORT] [default: 5432]
+    #[arg(short, long)]
+    port: Option<String>,
+    /// data or witness [env: PG_HA_ROLE] [default: data]
+    #[arg(long)]
+    role: Option<String>,
+    /// A PostgreSQL setting for this start; can be repeated [env: PG_HA_SETTINGS, one a line]
+    #[arg(short = 'c', long = "set", value_name = "NAME=VALUE")]
+    settings: Vec<String>,
+    /// Location of the WAL archive and the backups, which all members share [env: PG_HA_BACKUP_TO]
+    #[arg(long, value_name = "LOCATION")]
+    backup_to: Option<String>,
+    /// directory, pgbackrest or command [env: PG_HA_BACKUP_DRIVER] [default: directory]
+    #[arg(long, value_name = "DRIVER")]
+    backup_driver: Option<String>,
+    /// When to take backups, in cron's syntax and UTC [env: PG_HA_BACKUP_SCHEDULE] [default: @daily]
+    #[arg(long, value_name = "CRON")]
+    backup_schedule: Option<String>,
+    /// How far back a restore can go [env: PG_HA_BACKUP_RETENTION] [default: 7 days]
+    #[arg(long, value_name = "INTERVAL")]
+    backup_retention: Option<String>,
+    /// Found the group as a writable region of this member's cluster [env: PG_HA_JOIN]
+    #[arg(long, value_name = "DSN")]
+    join: Option<String>,
+    /// on: found the group as the coordinator of a sharded cluster [env: PG_HA_SHARDED] [default: off]
+    #[arg(long, value_name = "BOOLEAN", num_args = 0..=1, default_missing_value = "on")]
+    sharded: Option<String>,
+    /// Found the group as a shard group of this member's cluster [env: PG_HA_SHARD_OF]
+    #[arg(long, value_name = "DSN")]
+    shard_of: Option<String>,
+    /// Region of a new node [env: PG_HA_REGION]
+    #[arg(long)]
+    region: Option<String>,
+    /// Networks that may log in with a password, separated by commas [env: PG_HA_ALLOW] [default: all]
+    #[arg(long, value_name = "LIST")]
+    allow: Option<String>,
+    /// Scripts for a new cluster [env: PG_HA_INIT_DIRECTORY] [default: /docker-entrypoint-initdb.d]
+    #[arg(long, value_name = "DIR")]
+    init_directory: Option<String>,
+    /// How long a stopping member still takes new clients [env: PG_HA_STOP_DELAY] [default: 0]
+    #[arg(long, value_name = "SECONDS")]
+    stop_delay: Option<String>,
+    /// How long the router's clients, and then the switchover, may take [env: PG_HA_STOP_TIMEOUT] [default: 20]
+    #[arg(long, value_name = "SECONDS")]
+    stop_timeout: Option<String>,
+    /// Directory of PostgreSQL's programs [env: PG_HA_BINDIR] [default: the first installation that has pg_ha]
+    #[arg(long, value_name = "DIR")]
+    bindir: Option<String>,
+    /// Only ask whether the member that runs here is ready
+    #[arg(long, conflicts_with = "prune")]
+    pub(super) check: bool,
+    /// Only remove the members that are not among the peers from the group
+    #[arg(long)]
+    pub(super) prune: bool,
+    /// "postgres" with settings as -c NAME=VALUE or --NAME=VALUE, or another program to run in place of the member
+    #[arg(trailing_var_arg = true, conflicts_with_all = ["check", "prune"])]
+    pub(super) command: Vec<String>,
+}
+
+/// Where a member's server listens.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Address {
+    pub(super) host: String,
+    pub(super) port: u16,
+}
+
+impl Address {
+    /// Reads `host`, `host:port`, an IPv6 address or `[address]:port`.
+    pub(super) fn parse(text: &str, default_port: u16) -> std::result::Result<Address, String> {
+        let (host, port) = match text.rsplit_once(':') {
+            Some((host, port)) if !host.contains(':') || host.ends_with(']') => (host, parse_port(port)?),
+            _ => (text, default_port),
+        };
+        let host = parse_host(host.trim_start_matches('[').trim_end_matches(']'));
+        let host = host.map_err(|_| format!("\"{text}\" is not HOST or HOST:PORT"))?;
+        Ok(Address { host, port })
+    }
+
+    /// The port of that member's `pg_ha run`.
+    pub(super) fn own_port(&self) -> u16 {
+        self.port + OWN_PORT_DISTANCE
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&node::address(&self.host, &self.port.to_string()))
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    Data,
+    Witness,
+}
+
+/// What the founder makes of the group. A connection string leads to the cluster, and has no password.
+pub(super) enum Founding {
+    Cluster,
+    Region(Conninfo),
+    Coordinator,
+    Shard(Conninfo),
+}
+
+pub(super) struct Backups {
+    pub(super) driver: String,
+    pub(super) location: String,
+    pub(super) schedule: String,
+    pub(super) retention: String,
+}
+
+/// The superuser's login.
+pub(super) struct Superuser {
+    pub(super) name: String,
+    pub(super) password: String,
+}
+
+impl Superuser {
+    /// For the server at `address`, without the password.
+    pub(super) fn dsn(&self, address: &Address) -> Result<Conninfo> {
+        let port = address.port.to_string();
+        let settings = [
+            ("host", address.host.as_str()),
+            ("port", &port),
+            ("user", &self.name),
+            ("dbname", "postgres"),
+            ("connect_timeout", "5"),
+        ];
+        connection::with(&Conninfo::default(), &settings)
+    }
+
+    pub(super) fn session(&self, address: &Address) -> Result<session::Session> {
+        let parameters = connection::with(&self.dsn(address)?, &[("password", &self.password)])?;
+        session::Session::open(&parameters)
+    }
+}
+
+/// What this process is to run.
+pub(super) struct Member {
+    pub(super) data_directory: PathBuf,
+    pub(super) name: String,
+    pub(super) address: Address,
+    /// Never empty. The first is the founder.
+    pub(super) peers: Vec<Address>,
+    pub(super) role: Role,
+    pub(super) superuser: Superuser,
+    pub(super) database: String,
+    pub(super) initdb_arguments: Vec<String>,
+    pub(super) init_directory: PathBuf,
+    pub(super) settings: Settings,
+    pub(super) backups: Option<Backups>,
+    pub(super) founding: Founding,
+    pub(super) region: Option<String>,
+    pub(super) networks: Vec<Network>,
+    pub(super) stop_delay: Duration,
+    pub(super) stop_timeout: Duration,
+    pub(super) bindir: Option<PathBuf>,
+}
+
+impl Member {
+    pub(super) fn other_peers(&self) -> Vec<Address> {
+        let others = self.peers.iter().filter(|peer| **peer != self.address);
+        others.cloned().collect()
+    }
+
+    pub(super) fn founder(&self) -> &Address {
+        self.peers.first().unwrap_or(&self.address)
+    }
+
+    pub(super) fn loads_citus(&self) -> bool {
+        self.role == Role::Data && matches!(self.founding, Founding::Coordinator | Founding::Shard(_))
+    }
+
+    /// Members with loopback addresses share a machine, and stay within it.
+    pub(super) fn listen_address(&self) -> &str {
+        match self.address.host.parse::<std::net::IpAddr>() {
+            Ok(address) if address.is_loopback() => &self.address.host,
+            _ => "*",
+        }
+    }
+}
+
+/// The options with the environment behind them.
+pub(super) struct Input<'a> {
+    pub(super) options: &'a RunOptions,
+    pub(super) environment: &'a dyn Fn(&str) -> Option<String>,
+}
+
+impl Input<'_> {
+    fn variable(&self, name: &str) -> Option<String> {
+        // Kubernetes describes a Service named pg-ha as PG_HA_PORT=tcp://...
+        (self.environment)(name)
+            .filter(|value| !(value.is_empty() || name == "PG_HA_PORT" && value.starts_with("tcp://")))
+    }
+
+    fn text(&self, option: &Option<String>, variable: &str) -> Option<String> {
+        option.clone().or_else(|| self.variable(variable))
+    }
+
+    fn parsed<T>(
+        &self,
+        option: &Option<String>,
+        variable: &str,
+        parse: impl FnOnce(&str) -> std::result::Result<T, String>,
+    ) -> Result<Option<T>> {
+        let parsed = self.text(option, variable).map(|text| parse(&text)).transpose();
+        parsed.map_err(|why| invalid(variable, &why))
+    }
+
+    /// A variable, or the contents of the file that its `_FILE` form names.
+    fn variable_or_file(&self, name: &str) -> Result<Option<String>> {
+        match (self.variable(name), self.variable(&format!("{name}_FILE"))) {
+            (Some(_), Some(_)) => Err(Error::new(format!("both {name} and {name}_FILE are set"))),
+            (value, None) => Ok(value),
+            (None, Some(path)) => {
+                let text = std::fs::read_to_string(&path);
+                let text = text.context(|| format!("could not read {name}_FILE \"{path}\""))?;
+                Ok(Some(text.trim_end_matches(['\n', '\r']).to_owned()).filter(|text| !text.is_empty()))
+            }
+        }
+    }
+
+    fn object_name(&self, variable: &str, default: &str) -> Result<String> {
+        let name = self.variable_or_file(variable)?;
+        parse_object_name(name.as_deref().unwrap_or(default)).map_err(|why| invalid(variable, &why))
+    }
+
+    pub(super) fn superuser(&self) -> Result<Superuser> {
+        let password = self.variable_or_file("POSTGRES_PASSWORD")?.ok_or_else(|| {
+            Error::new("the superuser's password is not set")
+                .detail("The members log in to each other with it.")
+                .hint("Set POSTGRES_PASSWORD or POSTGRES_PASSWORD_FILE, the same on all members.")
+        })?;
+        if password.contains(['\n', '\r', '\0']) {
+            return Err(invalid("POSTGRES_PASSWORD", "it cannot contain a line break"));
+        }
+        let method = self.variable("POSTGRES_HOST_AUTH_METHOD");
+        if method.is_some_and(|method| method != "scram-sha-256") {
+            return Err(invalid(
+                "POSTGRES_HOST_AUTH_METHOD",
+                "only scram-sha-256 is supported",
+            ));
+        }
+        let name = self.object_name("POSTGRES_USER", "postgres")?;
+        Ok(Superuser { name, password })
+    }
+
+    fn port(&self) -> Result<u16> {
+        Ok(self
+            .parsed(&self.options.port, "PG_HA_PORT", parse_port)?
+            .unwrap_or(5432))
+    }
+
+    pub(super) fn peers(&self) -> Result<Vec<Address>> {
+        let port = self.port()?;
+        let parse = |list: &str| items(list).map(|item| Address::parse(item, port)).collect();
+        Ok(self
+            .parsed(&self.options.peers, "PG_HA_PEERS", parse)?
+            .unwrap_or_default())
+    }
+
+    /// Where the member that runs here is reached from its own machine.
+    pub(super) fn local_address(&self) -> Result<Address> {
+        let host = self.text(&self.options.host, "PG_HA_HOST");
+        let host = host.filter(|host| machine::is_loopback(host));
+        Ok(Address {
+            host: host.unwrap_or_else(|| "127.0.0.1".to_owned()),
+            port: self.port()?,
+        })
+    }
+
+    /// The node's name and address.
+    fn identity(&self, host_name: &str) -> Result<(String, Address)> {
+        let (peers, port) = (self.peers()?, self.port()?);
+        let name = self.parsed(&self.options.name, "PG_HA_NAME", parse_node_name)?;
+        // A lone container has another host name whenever it is created again.
+        let default_name = if peers.is_empty() { "pg1" } else { host_name };
+        let name = name.unwrap_or_else(|| first_label(default_name).to_owned());
+        let address = match self.parsed(&self.options.host, "PG_HA_HOST", parse_host)? {
+            Some(host) => Address { host, port },
+            None if peers.is_empty() => Address {
+                host: LONE_HOST.to_owned(),
+                port,
+            },
+            None => {
+                let mut named = peers.iter().filter(|peer| {
+                    peer.port == port && (peer.host == name || first_label(&peer.host) == name)
+                });
+                match (named.next(), named.next()) {
+                    (Some(own), None) => own.clone(),
+                    _ => {
+                        return Err(
+                            Error::new(format!("could not tell which peer is node \"{name}\""))
+                                .detail(format!("The peers are {}.", list(&peers)))
+                                .hint("List this member in PG_HA_PEERS under its name, or set PG_HA_HOST."),
+                        );
+                    }
+                }
+            }
+        };
+        Ok((name, address))
+    }
+
+    fn settings(&self) -> Result<Settings> {
+        let text = self.variable("PG_HA_SETTINGS").unwrap_or_default();
+        let lines = text.lines().map(str::trim);
+        let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let mut all = Settings::default();
+        let of_command = command::settings(&self.options.command)?;
+        for line in lines.chain(
+            self.options
+                .settings
+                .iter()
+                .chain(&of_command)
+                .map(String::as_str),
+        ) {
+            // The value may be a secret.
+            let shown = line.split(['=', ' ']).next().unwrap_or_default();
+            let failed = |why: &str| Error::new(format!("invalid setting \"{shown}\": {why}"));
+            let (name, value) = settings::parse_assignment(line).map_err(|why| failed(&why))?;
+            let value = value.trim();
+            if let Some(why) = objection(&name, value) {
+                return Err(failed(&why));
+            }
+            all.set(&name, value);
+        }
+        Ok(all)
+    }
+
+    fn backups(&self) -> Result<Option<Backups>> {
+        let options = self.options;
+        let or = |option, variable, default: &str| self.text(option, variable).unwrap_or(default.to_owned());
+        let driver = or(&options.backup_driver, "PG_HA_BACKUP_DRIVER", "directory");
+        if !["directory", "pgbackrest", "command"].contains(&driver.as_str()) {
+            return Err(invalid(
+                "PG_HA_BACKUP_DRIVER",
+                "expected directory, pgbackrest or command",
+            ));
+        }
+        let location = self.parsed(&options.backup_to, "PG_HA_BACKUP_TO", |location| {
+            match driver != "directory" || location.starts_with('/') {
+                true => Ok(location.to_owned()),
+                false => Err("expected an absolute path".to_owned()),
+            }
+        })?;
+        let schedule = or(&options.backup_schedule, "PG_HA_BACKUP_SCHEDULE", "@daily");
+        if let Err(error) = schedule.parse::<Schedule>() {
+            return Err(invalid("PG_HA_BACKUP_SCHEDULE", &error.to_string()));
+        }
+        Ok(location.map(|location| Backups {
+            driver,
+            location,
+            schedule,
+            retention: or(&options.backup_retention, "PG_HA_BACKUP_RETENTION", "7 days"),
+        }))
+    }
+
+    fn founding(&self, superuser: &Superuser) -> Result<Founding> {
+        let options = self.options;
+        let sharded = self.parsed(&options.sharded, "PG_HA_SHARDED", |text| match text {
+            "on" | "true" | "yes" | "1" => Ok(true),
+            "off" | "false" | "no" | "0" => Ok(false),
+            _ => Err("expected on or off".to_owned()),
+        })?;
+        let join = self.cluster(&options.join, "PG_HA_JOIN", superuser)?;
+        let shard_of = self.cluster(&options.shard_of, "PG_HA_SHARD_OF", superuser)?;
+        match (join, sharded.unwrap_or(false), shard_of) {
+            (None, false, None) => Ok(Founding::Cluster),
+            (Some(cluster), false, None) => Ok(Founding::Region(cluster)),
+            (None, true, None) => Ok(Founding::Coordinator),
+            (None, false, Some(cluster)) => Ok(Founding::Shard(cluster)),
+            _ => Err(
+                Error::new("only one of PG_HA_JOIN, PG_HA_SHARDED and PG_HA_SHARD_OF can be set")
+                    .detail("A group is a writable region, the coordinator or a shard group."),
+            ),
+        }
+    }
+
+    /// The way to a member of another group.
+    fn cluster(
+        &self,
+        option: &Option<String>,
+        variable: &str,
+        superuser: &Superuser,
+    ) -> Result<Option<Conninfo>> {
+        self.parsed(option, variable, |text| {
+            let mut dsn = match connection::is_dsn(text) {
+                true => connection::parse(text),
+                false => superuser.dsn(&Address::parse(text, 5432)?),
+            }
+            .map_err(|error| error.message)?;
+            if dsn
+                .iter()
+                .any(|(keyword, _)| pg_ha_model::conninfo::is_secret(keyword))
+            {
+                return Err("it cannot contain a password; that of POSTGRES_PASSWORD is used".to_owned());
+            }
+            dsn.set_default("user", &superuser.name)
+                .map_err(|error| error.to_string())?;
+            Ok(dsn)
+        })
+    }
+
+    pub(super) fn member(&self, host_name: &str) -> Result<Member> {
+        let options = self.options;
+        let superuser = self.superuser()?;
+        let (name, address) = self.identity(host_name)?;
+        let peers = Some(self.peers()?).filter(|peers| !peers.is_empty());
+        let peers = peers.unwrap_or_else(|| vec![address.clone()]);
+        let role = self.parsed(&options.role, "PG_HA_ROLE", |role| match role {
+            "data" => Ok(Role::Data),
+            "witness" if peers.first() == Some(&address) => {
+                Err("a witness cannot be the first peer, which founds the group".to_owned())
+            }
+            "witness" => Ok(Role::Witness),
+            _ => Err("expected data or witness".to_owned()),
+        })?;
+        let data_directory = self.text(&options.data_directory, "PGDATA");
+        let data_directory = data_directory
+            .ok_or_else(|| Error::new("no data directory is given").hint("Use -D or PGDATA."))?;
+        let allow = Some(
+            self.text(&options.allow, "PG_HA_ALLOW")
+                .unwrap_or("0.0.0.0/0,::/0".to_owned()),
+        );
+        let networks = self.parsed(&allow, "PG_HA_ALLOW", |list| {
+            items(list).map(Network::parse).collect()
+        })?;
+        let seconds = |option, variable, default| -> Result<Duration> {
+            let parse = |text: &str| {
+                text.parse::<u16>()
+                    .map_err(|_| "expected whole seconds".to_owned())
+            };
+            let seconds = self.parsed(option, variable, parse)?.unwrap_or(default);
+            Ok(Duration::from_secs(seconds.into()))
+        };
+        if self.variable("POSTGRES_INITDB_WALDIR").is_some() {
+            return Err(invalid(
+                "POSTGRES_INITDB_WALDIR",
+                "the WAL must be on the member's volume",
+            ));
+        }
+        let initdb_arguments = self.variable_or_file("POSTGRES_INITDB_ARGS")?.unwrap_or_default();
+        let init_directory = self.text(&options.init_directory, "PG_HA_INIT_DIRECTORY");
+        Ok(Member {
+            data_directory: data_directory.into(),
+            name,
+            address,
+            peers,
+            role: role.unwrap_or(Role::Data),
+            database: self.object_name("POSTGRES_DB", &superuser.name)?,
+            initdb_arguments: initdb_arguments.split_whitespace().map(str::to_owned).collect(),
+            init_directory: init_directory
+                .as_deref()
+                .unwrap_or("/docker-entrypoint-initdb.d")
+                .into(),
+            settings: self.settings()?,
+            backups: self.backups()?,
+            founding: self.founding(&superuser)?,
+            region: self.parsed(&options.region, "PG_HA_REGION", parse_region)?,
+            networks: networks.unwrap_or_default(),
+            stop_delay: seconds(&options.stop_delay, "PG_HA_STOP_DELAY", 0)?,
+            stop_timeout: seconds(&options.stop_timeout, "PG_HA_STOP_TIMEOUT", 20)?,
+            bindir: self.text(&options.bindir, "PG_HA_BINDIR").map(PathBuf::from),
+            superuser,
+        })
+    }
+}
+
+pub(super) fn list(addresses: &[Address]) -> String {
+    let texts: Vec<String> = addresses.iter().map(Address::to_string).collect();
+    texts.join(", ")
+}
+
+fn invalid(variable: &str, why: &str) -> Error {
+    Error::new(format!("invalid {variable}: {why}"))
+}
+
+fn items(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(str::trim).filter(|item| !item.is_empty())
+}
+
+fn first_label(host: &str) -> &str {
+    host.split('.').next().unwrap_or(host)
+}
+
+fn parse_port(text: &str) -> std::result::Result<u16, String> {
+    let highest = u16::MAX - OWN_PORT_DISTANCE;
+    let port = text.parse().ok().filter(|port| (1..=highest).contains(port));
+    port.ok_or_else(|| format!("expected a port from 1 to {highest}"))
+}
+
+/// Why the user cannot have this setting.
+fn objection(name: &str, value: &str) -> Option<String> {
+    let needed: &[&str] = match name {
+        "wal_level" => &["logical"],
+        "track_commit_timestamp" | "wal_log_hints" | "hot_standby" => &["on", "true", "yes", "1"],
+        "ha.state_directory" | "ha.restart_method" | "ha.restart_command" | "hba_file" | "ident_file" => {
+            return Some("\"pg_ha run\" relies on its default".to_owned());
+        }
+        _ => return None,
+    };
+    let is_kept = needed.contains(&value.to_ascii_lowercase().as_str());
+    (!is_kept).then(|| format!("pg_ha needs {}", needed[0]))
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    /// The member on host `db-1.example.com` with these variables, a password and a data directory.
+    pub(in crate::commands::run) fn member(variables: &[(&str, &str)]) -> Result<Member> {
+        let environment = |name: &str| {
+            let mut all = variables
+                .iter()
+                .chain(&[("POSTGRES_PASSWORD", "secret"), ("PGDATA", "/data")]);
+            all.find(|(known, _)| *known == name)
+                .map(|(_, value)| (*value).to_owned())
+        };
+        let input = Input {
+            options: &RunOptions::default(),
+            environment: &environment,
+        };
+        input.member("db-1.example.com")
+    }
+
+    #[test]
+    fn a_member_finds_itself_among_its_peers() {
+        let found = member(&[("PG_HA_PEERS", "db-0.db, db-1.db,db-10.db,[::1]:5000,fd00::1,")]).unwrap();
+        assert_eq!(
+            (found.name.as_str(), found.address.host.as_str()),
+            ("db-1", "db-1.db")
+        );
+        assert_eq!(
+            list(&found.other_peers()),
+            "db-0.db:5432, db-10.db:5432, [::1]:5000, [fd00::1]:5432"
+        );
+        let alone = member(&[("PG_HA_PEERS", ""), ("PG_HA_PORT", "tcp://10.0.0.1:6432")]).unwrap();
+        assert_eq!(
+            (alone.name.as_str(), list(&alone.peers).as_str()),
+            ("pg1", "localhost:5432")
+        );
+        assert_eq!(
+            (alone.database.as_str(), alone.listen_address()),
+            ("postgres", "*")
+        );
+    }
+
+    #[test]
+    fn a_group_is_founded_in_one_way() {
+        let loads_citus = |variables: &[(&str, &str)]| member(variables).map(|member| member.loads_citus());
+        let (coordinator, shard) = (("PG_HA_SHARDED", "on"), ("PG_HA_SHARD_OF", "db-0.db"));
+        assert!(
+            loads_citus(&[coordinator]).unwrap() && loads_citus(&[shard, ("PG_HA_SHARDED", "off")]).unwrap()
+        );
+        assert!(!loads_citus(&[shard, ("PG_HA_PEERS", "db-0,db-1"), ("PG_HA_ROLE", "witness")]).unwrap());
+        assert!(
+            loads_citus(&[coordinator, shard]).is_err()
+                && loads_citus(&[shard, ("PG_HA_JOIN", "eu")]).is_err()
+        );
+    }
+
+    #[test]
+    fn bad_input_is_named_and_no_secret_is_shown() {
+        for (variable, value, expected) in [
+            ("POSTGRES_PASSWORD", "", "password is not set"),
+            ("POSTGRES_PASSWORD", "secret\nb", "line break"),
+            ("POSTGRES_PASSWORD_FILE", "/x", "both POSTGRES_PASSWORD and"),
+            (
+                "POSTGRES_USER_FILE",
+                "/no/such/file",
+                "could not read POSTGRES_USER_FILE",
+            ),
+            ("POSTGRES_HOST_AUTH_METHOD", "trust", "only scram-sha-256"),
+            ("PGDATA", "", "no data directory"),
+            ("PG_HA_PEERS", "a,b", "which peer"),
+            ("PG_HA_PEERS", "db-1.a,db-1.b", "which peer"),
+            ("PG_HA_PEERS", "a b", "not HOST"),
+            ("PG_HA_PEERS", "db-1:65000", "expected a port"),
+            ("PG_HA_ROLE", "witness", "cannot be the first peer"),
+            ("PG_HA_ROLE", "primary", "data or witness"),
+            ("PG_HA_SETTINGS", "x.token secret", "expected NAME=VALUE"),
+            ("PG_HA_SETTINGS", "wal_level=replica", "needs logical"),
+            ("PG_HA_SETTINGS", "port=1", "other options"),
+            (
+                "PG_HA_JOIN",
+                "host=a password=secret",
+                "cannot contain a password",
+            ),
+            (
+                "PG_HA_SHARD_OF",
+                "host=a password=secret",
+                "cannot contain a password",
+            ),
+            ("PG_HA_SHARDED", "coordinator", "on or off"),
+            ("PG_HA_BACKUP_TO", "backups", "absolute path"),
+            (
+                "PG_HA_BACKUP_SCHEDULE",
+                "nightly",
+                "invalid PG_HA_BACKUP_SCHEDULE",
+            ),
+            ("PG_HA_ALLOW", "everyone", "IP address"),
+            ("PG_HA_STOP_DELAY", "-1", "whole seconds"),
+        ] {
+            let message = member(&[(variable, value)]).err().unwrap().to_string();
+            assert!(
+                message.contains(expected) && !message.contains("secret"),
+                "{message}"
+            );
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! `pg_ha run --prune`: shrinks the group to the listed peers, while the other members still run and vote.
+
+use std::time::{Duration, Instant};
+
+use super::options::{self, Address, Superuser};
+use crate::cluster::node::Node;
+use crate::cluster::operations;
+use crate::cluster::session::{self, Session};
+use crate::terminal::error::{Error, Result};
+use crate::terminal::output;
+
+/// How long errors are retried: enough for a failover, or for the restart of a member.
+const TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY: Duration = Duration::from_secs(2);
+
+pub(super) fn run(superuser: &Superuser, peers: &[Address]) -> Result<()> {
+    if peers.is_empty() {
+        return Err(
+            Error::new("--prune needs the list of the members that stay").hint("Use --peers or PG_HA_PEERS.")
+        );
+    }
+    let began = Instant::now();
+    loop {
+        match step(superuser, peers) {
+            Ok(true) => return Ok(()),
+            Ok(false) => {}
+            Err(error) if began.elapsed() > TIMEOUT || error.message.contains("password authentication") => {
+                return Err(error);
+            }
+            Err(error) => {
+                output::warn(&format!("retrying after: {}", error.message));
+                std::thread::sleep(RETRY);
+            }
+        }
+    }
+}
+
+/// Moves the primary or removes a member. Returns true if neither is left to do.
+fn step(superuser: &Superuser, peers: &[Address]) -> Result<bool> {
+    let session = open(superuser, peers)?;
+    let is_listed = |node: &Node| peers.iter().any(|peer| peer.to_string() == node.address());
+    let members = session.nodes.iter().filter(|node| node.group == session.group);
+    let (kept, surplus): (Vec<Node>, Vec<Node>) = members.cloned().partition(is_listed);
+    // Another spelling of the hosts would otherwise remove every member.
+    if !kept.iter().any(|node| node.name == session.name) {
+        return Err(Error::new(format!(
+            "node \"{}\" is not listed under its own address",
+            session.name
+        ))
+        .detail(format!(
+            "The group knows it as {}.",
+            session.node(&session.name)?.address()
+        )));
+    }
+    let Some(leaving) = surplus.first() else {
+        say!("Group \"{}\" has only listed members.", session.group);
+        return Ok(true);
+    };
+    let primary = session.into_primary()?;
+    if surplus.iter().any(|node| node.name == primary.name) {
+        let sql =
+            "SELECT node_name FROM ha.explain_failover() WHERE eligible ORDER BY priority DESC, bytes_behind";
+        let rows = primary.connection.query(sql, &[])?;
+        let mut names = rows.iter().map(|row| row.text("node_name"));
+        let successor = names.find(|name| kept.iter().any(|node| node.name == *name));
+        let successor = successor.ok_or_else(|| Error::new("no listed member could become the primary"))?;
+        operations::switchover(primary, Some(successor), None)?;
+        return Ok(false);
+    }
+    // Those that are down go first, or the rest might be no majority.
+    let sql = "SELECT FROM ha.status WHERE node_name = $1 AND state = 'unreachable'";
+    let is_down = |node: &&Node| primary.connection.exists(sql, &[&node.name]).unwrap_or(false);
+    let leaving = surplus.iter().find(is_down).unwrap_or(leaving);
+    // A standby's catalog may be behind.
+    if primary.node(&leaving.name).is_ok() {
+        operations::drop_member(&primary.connection, &leaving.name)?;
+        say!("Node \"{}\" was removed.", leaving.name);
+    } else {
+        std::thread::sleep(session::POLL_INTERVAL);
+    }
+    Ok(false)
+}
+
+/// A session with the first peer that knows the group. A witness does not.
+fn open(superuser: &Superuser, peers: &[Address]) -> Result<Session> {
+    let mut failure = None;
+    for peer in peers {
+        match superuser.session(peer) {
+            Ok(session) if !session.nodes.is_empty() => return Ok(session),
+            Ok(_) => {}
+            Err(error) => failure = failure.or(Some(error)),
+        }
+    }
+    Err(failure.unwrap_or_else(|| Error::new(format!("no peer has data: {}", options::list(peers)))))
+}

@@ -1,0 +1,239 @@
+//! `pg_ha standby`: a physical standby, from a base backup or adopted.
+
+use std::path::Path;
+
+use crate::cluster::certificates::CertificateKind;
+use crate::cluster::citus;
+use crate::cluster::connection::{self, Connection};
+use crate::host::server::Server;
+use crate::host::{directory, hba, machine, programs, settings};
+use crate::setup::destination::{self, Destination};
+use crate::setup::from_backup::{self, Repository};
+use crate::setup::local::Local;
+use crate::setup::member;
+use crate::setup::options::MemberOptions;
+use crate::setup::source::{self, Source};
+use crate::terminal::error::{Context, Error, Result};
+use crate::terminal::output::{self, Progress};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct StandbyOptions {
+    #[command(flatten)]
+    member: MemberOptions,
+    /// Preference in a failover, from 0 (never) to 1000
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(..=1000))]
+    priority: u16,
+    /// Take the data from the group's newest backup and its WAL archive, instead of from the primary
+    #[arg(long)]
+    from_backup: bool,
+}
+
+pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
+    let common = &options.member.server;
+    let destination = Destination::inspect(common)?;
+    if destination.is_member {
+        return member::resume(&destination, &options.member);
+    }
+    let mut source = Source::open(&options.member.from)?;
+    match &destination.server {
+        Some(server) => require_standby_of(server, &source)?,
+        None => require_space(&destination.path, source.connection())?,
+    }
+    let repository = options.from_backup.then(|| Repository::of(&source)).transpose()?;
+    let inherited = source.settings(false)?;
+    let mut local = Local::plan(
+        common,
+        destination,
+        &source.database,
+        Some(&source.defaults()),
+        Some(source.major),
+        inherited,
+    )?;
+    if local.destination.server.is_some() {
+        // It inherits no settings, and would pause its replay with fewer locks than `init` has given the primary.
+        let (name, _) = settings::LOCKS;
+        let value = source
+            .connection()
+            .value("SELECT current_setting($1)", &[&name])?;
+        local.locks = value.and_then(|value| Some((name, value.parse().ok()?)));
+    }
+    if citus::owner(source.connection())?.is_some() && source.session.is_sharded {
+        citus::require_installed(&local.programs)?;
+    }
+    let registered = source.check_newcomer(&local, true)?;
+    let networks = source.admit(&local)?;
+    // The archive has the WAL that follows a backup.
+    let copies = local.destination.server.is_none() && repository.is_none() && !common.dry_run;
+    let slot = copies.then(|| retain_wal(source.connection()));
+    let what = match &repository {
+        Some(repository) => format!("unpack the newest backup of {}", repository.location),
+        None => format!("take a base backup of \"{}\"", source.node.name),
+    };
+    let fill = |staging: &Path| {
+        match &repository {
+            Some(repository) => repository.unpack(&local, &source, staging)?,
+            None => base_backup(&local, &source, staging)?,
+        }
+        make_standby(&source, staging)
+    };
+    local.prepare(&what, fill, |text| {
+        hba::with_networks(text, &source.database, &networks)
+    })?;
+    source.share_passwords(&local)?;
+    // Only now: a backup that fails leaves no member behind, whose slot would retain WAL.
+    if registered {
+        source.readmit(&local)?;
+    } else {
+        common.step(
+            &format!(
+                "add standby \"{}\" to group \"{}\"",
+                common.name, source.session.group
+            ),
+            || {
+                let (dsn, priority) = (source.dsn_of(&local)?, options.priority.to_string());
+                let sql = "SELECT ha.standby_create($1, $2, $3, $4)";
+                source
+                    .connection()
+                    .execute(sql, &[&common.name, &dsn, &priority, &common.region])
+            },
+        )?;
+    }
+    local.start()?;
+    common.step("wait until it streams", || {
+        member::wait_for_member(&mut source.session, &common.name)
+    })?;
+    if common.dry_run {
+        return Ok(());
+    }
+    // It has ended with its session if the primary has changed.
+    let sql = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots \
+                WHERE slot_name = $1 AND active_pid = pg_backend_pid()";
+    source.connection().execute(sql, &[&slot.flatten()])?;
+    let server = local.server()?;
+    from_backup::finish(&server)?;
+    member::show_group(&source.session, &server)
+}
+
+/// Creates a temporary slot, and returns its name. Until the standby has its own, any checkpoint, such as that of
+/// another base backup, could remove the WAL that it needs. Without a free slot it runs the risk of a second copy.
+fn retain_wal(primary: &Connection) -> Option<String> {
+    let sql = "SELECT slot_name FROM pg_create_physical_replication_slot('new_standby_' || pg_backend_pid(), true, true)";
+    primary.value(sql, &[]).ok().flatten()
+}
+
+/// Fails unless the server is a standby of this very cluster. No other is adopted.
+fn require_standby_of(server: &Server, source: &Source) -> Result<()> {
+    let is_copy = source::is_copy_of(&server.data_directory, source)?;
+    if is_copy && server.data_directory.join("standby.signal").exists() {
+        return Ok(());
+    }
+    Err(destination::other_server(server).detail(match is_copy {
+        true => "It holds a copy of the cluster that is not a standby.",
+        false => "It holds another PostgreSQL server.",
+    }))
+}
+
+fn require_space(path: &Path, source: &Connection) -> Result<()> {
+    let needed = source.value("SELECT pg_tablespace_size('pg_default')", &[])?;
+    match (
+        needed.and_then(|bytes| bytes.parse::<i64>().ok()),
+        machine::free_space(path),
+    ) {
+        (Some(needed), Some(free)) if needed > free => Err(Error::new(format!(
+            "not enough space for a base backup in \"{}\"",
+            path.display()
+        ))
+        .detail(format!(
+            "The databases take {}, and {} are free.",
+            output::bytes(needed),
+            output::bytes(free)
+        ))),
+        _ => Ok(()),
+    }
+}
+
+fn base_backup(local: &Local<'_>, source: &Source, staging: &Path) -> Result<()> {
+    let mut link = source.link.clone();
+    if local.has_authority() && link.get("sslrootcert").is_none() {
+        // The data directory has no root certificate yet. This file begins with one.
+        let root = local.tls_files().authority_file().display().to_string();
+        let option = match source.certificate {
+            CertificateKind::Managed => ("sslrootcert", root.as_str()),
+            _ => ("sslmode", "require"),
+        };
+        link = connection::with(&link, &[option])?;
+    }
+    let mut command = local.programs.command("pg_basebackup");
+    if let Some(password) = link.remove("password") {
+        command.env("PGPASSWORD", password);
+    }
+    if link
+        .iter()
+        .any(|(keyword, _)| pg_ha_model::conninfo::is_secret(keyword))
+    {
+        return Err(
+            Error::new("cannot pass the primary's connection string to pg_basebackup").detail(
+                "It has a secret other than \"password\", which would show in the list of processes.",
+            ),
+        );
+    }
+    command.args([
+        "--checkpoint=fast",
+        "--progress",
+        "--no-password",
+        "--no-manifest",
+    ]);
+    if local.skips_sync() {
+        command.arg("--no-sync");
+    }
+    command
+        .arg("--dbname")
+        .arg(link.to_conninfo())
+        .arg("--pgdata")
+        .arg(staging);
+    let mut progress = Progress::new("copying");
+    programs::run_with_progress(&mut command, |line| {
+        let Some((done, total)) = parse_progress(line) else {
+            return false;
+        };
+        let detail = format!("{} of {}", output::bytes(done), output::bytes(total));
+        progress.update(Some(100.0 * done as f64 / total.max(1) as f64), &detail);
+        true
+    })?;
+    progress.finish();
+    Ok(())
+}
+
+/// Removes everything from a copy that describes the primary rather than the data.
+fn make_standby(source: &Source, staging: &Path) -> Result<()> {
+    let heading = format!(
+        "# The settings of node {:?} when this standby was created.\n",
+        source.node.name
+    );
+    directory::write_file(&staging.join("postgresql.conf"), heading)?;
+    source.copy_access_files(staging)?;
+    settings::remove_from_auto_conf(staging, settings::NOT_INHERITED.into_iter())?;
+    // The group takes over from here; until then the file marks the directory as a standby's.
+    std::fs::write(staging.join("standby.signal"), "").context(|| "could not write standby.signal".to_owned())
+}
+
+/// The bytes done and expected in a line such as ` 1024/23000 kB (4%), 0/1 tablespace`.
+fn parse_progress(line: &str) -> Option<(i64, i64)> {
+    let (done, total) = line.split_whitespace().next()?.split_once('/')?;
+    let bytes = |kilobytes: &str| kilobytes.parse::<i64>().ok()?.checked_mul(1024);
+    bytes(done).zip(bytes(total))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_lines_differ_from_messages() {
+        assert_eq!(
+            parse_progress("    2/23 kB (8%), 0/1 tablespace"),
+            Some((2048, 23552))
+        );
+        assert_eq!(parse_progress("pg_basebackup: error: could not write 1/2"), None);
+    }
+}

@@ -1,0 +1,148 @@
+//! The two groups of an upgrade, each through a connection to its primary.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use pg_ha_model::text::shell_word;
+
+use crate::cluster::connection::{Connection, Parameter};
+use crate::cluster::session::{POLL_INTERVAL, Session};
+use crate::terminal::error::{Cause, Error, Result};
+use crate::terminal::output::Progress;
+
+/// How long a group may be without a primary, as during a failover.
+pub(super) const FAILOVER_TIME: Duration = Duration::from_secs(60);
+
+pub(super) struct Group {
+    pub(super) name: String,
+    /// Never through a router, whose clients a move holds.
+    pub(super) primary: Connection,
+    pub(super) major: u32,
+    /// The start of its join, in a form that sorts. Empty for the cluster's first group.
+    joined_at: String,
+    pub(super) moved_to: Option<String>,
+    pub(super) moved_from: Option<String>,
+}
+
+impl Group {
+    pub(super) fn open(session: &Session, name: &str) -> Result<Group> {
+        let primary = wait_for_primary(session, name)?;
+        if !primary.exists("SELECT WHERE current_setting('is_superuser')::boolean", &[])? {
+            return Err(
+                Error::new(format!("role \"{}\" is not a superuser", primary.user()))
+                    .hint("Name a superuser in the connection string or in PGUSER."),
+            );
+        }
+        let sql = "SELECT current_setting('server_version_num')::integer / 10000 AS major, moved_to, moved_from, \
+                          (SELECT started_at AT TIME ZONE 'UTC' FROM ha.join_state WHERE groups <> '{}') AS joined_at \
+                     FROM ha.status_move";
+        let rows = primary.query(sql, &[])?;
+        let column = |name| rows.iter().find_map(|row| row.get(name)).map(str::to_owned);
+        Ok(Group {
+            name: name.to_owned(),
+            major: column("major")
+                .and_then(|major| major.parse().ok())
+                .unwrap_or_default(),
+            joined_at: column("joined_at").unwrap_or_default(),
+            moved_to: column("moved_to"),
+            moved_from: column("moved_from"),
+            primary,
+        })
+    }
+
+    /// Its name and version, for a sentence.
+    pub(super) fn label(&self) -> String {
+        format!("\"{}\" (PostgreSQL {})", self.name, self.major)
+    }
+
+    pub(super) fn has_moved_to(&self, other: &Group) -> bool {
+        self.moved_to.as_ref() == Some(&other.name)
+    }
+
+    /// The first column of each row.
+    pub(super) fn list(&self, sql: &str, parameters: &[&dyn Parameter]) -> Result<Vec<String>> {
+        let sql = format!("SELECT item::text FROM ({sql}) q (item)");
+        let rows = self
+            .primary
+            .cancelable(|primary| primary.query(&sql, parameters))?;
+        Ok(rows.iter().map(|row| row.text("item").to_owned()).collect())
+    }
+}
+
+fn wait_for_primary(session: &Session, group: &str) -> Result<Connection> {
+    let sql = "SELECT FROM ha.status WHERE is_local AND role = 'primary' AND state = 'running'";
+    let (began, mut progress) = (Instant::now(), Progress::new("waiting for"));
+    loop {
+        let mut failure = None;
+        for node in session
+            .nodes
+            .iter()
+            .filter(|node| node.group == group && !node.is_witness)
+        {
+            let connection = session.login.connect(node);
+            match connection.and_then(|connection| Ok((connection.exists(sql, &[])?, connection))) {
+                Ok((true, connection)) => return Ok(connection),
+                Ok(_) => {}
+                Err(error) if error.cause == Cause::PasswordNeeded => return Err(error),
+                Err(error) => failure = Some(error.message),
+            }
+        }
+        if began.elapsed() > FAILOVER_TIME {
+            return Err(Error::new(format!("could not reach the primary of group \"{group}\""))
+                .detail(failure.unwrap_or_default())
+                .hint(
+                    "\"pg_ha status\" shows why. If the clients were moved there and it is gone for good, run \
+                     SELECT ha.node_accept_writes() on the other group's primary.",
+                ));
+        }
+        progress.update(None, &format!("the primary of group \"{group}\""));
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+pub(super) fn is_known(session: &Session, group: &str) -> bool {
+    session.nodes.iter().any(|node| node.group == group)
+}
+
+/// The other group of the upgrade: the one that was named, or that has taken part in a move, or else the only one of this
+/// region that has another version.
+pub(super) fn find_other(session: &Session, here: &Group, named: Option<&str>) -> Result<Option<Group>> {
+    let partner = here.moved_to.as_deref().or(here.moved_from.as_deref());
+    let other = named.filter(|name| *name != here.name);
+    if let Some(name) = other.or(partner.filter(|name| is_known(session, name))) {
+        return Group::open(session, name).map(Some);
+    }
+    let sql = "SELECT o.group_name FROM ha.nodes o JOIN ha.nodes n ON o.region IS NOT DISTINCT FROM n.region \
+                WHERE n.group_name = $1 AND o.group_name <> $1 AND o.kind = 'data' AND n.kind = 'data'";
+    let mut candidates = Vec::new();
+    for name in BTreeSet::from_iter(here.list(sql, &[&here.name])?) {
+        let group = Group::open(session, &name)?;
+        if group.major != here.major || named.is_some() {
+            candidates.push(group);
+        }
+    }
+    if candidates.len() > 1 || candidates.is_empty() && named.is_some() {
+        return Err(
+            Error::new("could not tell which two groups the upgrade is between")
+                .hint("Connect to a member of the old group, and name the new one with --to."),
+        );
+    }
+    Ok(candidates.pop())
+}
+
+/// The old group and the new one. Within one version, the new group is the one that joined later.
+pub(super) fn by_age(one: Group, other: Group) -> (Group, Group) {
+    match (one.major, &one.joined_at) <= (other.major, &other.joined_at) {
+        true => (one, other),
+        false => (other, one),
+    }
+}
+
+/// A value for `--from`.
+pub(super) fn dsn_of(group: &Group) -> String {
+    shell_word(&format!(
+        "host={} port={}",
+        group.primary.host(),
+        group.primary.port()
+    ))
+}

@@ -1,0 +1,318 @@
+//! `pg_ha upgrade`: a major upgrade by moving the clients to a group of the new version.
+//!
+//! The command keeps no journal. Each run finds the stage from the two groups, does what can be done from this host, and
+//! prints the next step.
+
+mod checks;
+mod group;
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::{Duration, Instant};
+
+use pg_ha_model::text::shell_word;
+
+use self::checks::Problem;
+use self::group::{FAILOVER_TIME, Group};
+use crate::cluster::session::Session;
+use crate::terminal::error::{Cause, Error, Result};
+use crate::terminal::{interrupt, output};
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct UpgradeOptions {
+    /// The new group [default: the one in the same region that has another major version]
+    #[arg(long, value_name = "NODE")]
+    to: Option<String>,
+    /// Move the clients back to the old group
+    #[arg(long, conflicts_with = "finish")]
+    back: bool,
+    /// Remove the old group from the cluster; there is no way back afterwards
+    #[arg(long)]
+    finish: bool,
+    /// Do not compare the rows and large objects before the move
+    #[arg(long)]
+    no_compare: bool,
+    /// Move the clients although a check has failed
+    #[arg(long)]
+    force: bool,
+    /// Check everything, but change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+}
+
+/// Takes the next step of the upgrade. Returns false if something must be put right first.
+pub(crate) fn run(session: &Session, options: &UpgradeOptions) -> Result<bool> {
+    // On a witness this fails, with the reason.
+    session.node(&session.name)?;
+    let named = options.to.as_deref().map(|name| session.node(name)).transpose()?;
+    let named = named.map(|node| node.group.as_str());
+    let here = Group::open(session, &session.group)?;
+    let has_parted = |group: &&String| !group::is_known(session, group);
+    if let Some(new) = here.moved_to.as_ref().filter(has_parted) {
+        return report_finished(&here.name, new, options);
+    }
+    let Some(other) = group::find_other(session, &here, named)? else {
+        return match here.moved_from.as_ref().filter(has_parted) {
+            Some(old) if options.back || options.finish => report_finished(old, &here.name, options),
+            _ if options.back || options.finish => Err(Error::new("no upgrade is under way")
+                .detail(format!(
+                    "No other group in the region of group {} has another version.",
+                    here.label()
+                ))
+                .hint("If the new group is in another region or has the same version, name it with --to.")),
+            _ => report_first_steps(session, &here),
+        };
+    };
+    let (old, new) = group::by_age(here, other);
+    if named == Some(old.name.as_str()) {
+        return Err(Error::new(format!(
+            "group {} is older than group {}",
+            old.label(),
+            new.label()
+        ))
+        .hint("--to names the new group. To move the clients to the old one, use --back."));
+    }
+    interrupt::RESUMABLE.store(true, SeqCst);
+    if options.finish {
+        return finish(session, &old, &new, options);
+    }
+    let (from, to) = if options.back { (&new, &old) } else { (&old, &new) };
+    let is_shared = |database: &Session| {
+        [from, to]
+            .iter()
+            .all(|group| group::is_known(database, &group.name))
+    };
+    let (further, unshared): (Vec<_>, Vec<_>) =
+        further_databases(session, from)?.into_iter().partition(is_shared);
+    if !from.has_moved_to(to) {
+        let mut problems = Vec::new();
+        if !options.back {
+            problems.extend(checks::members(session, from, to)?);
+            problems.extend(unshared.iter().map(|database| checks::not_joined(database, to)));
+        }
+        check_all(session, &further, [from, to], options, &mut problems)?;
+        checks::print(&problems);
+        if !problems.is_empty() && !options.force {
+            say!("\nNothing was changed. Put this right and run the command again, or add --force.");
+            return Ok(false);
+        }
+        if options.dry_run {
+            say!("The clients can be moved to group {}.", to.label());
+            return Ok(true);
+        }
+        let consequence = format!(
+            "Group {} will refuse writes, and its routers will lead to group {}.",
+            from.label(),
+            to.label()
+        );
+        output::confirm(&consequence, options.yes)?;
+        output::step("- move the clients");
+    }
+    if !options.dry_run {
+        // If they are there already, this tells the routers of that group's present members.
+        // The first database goes last, so that its state tells how far the upgrade is.
+        for database in further.iter().chain([session]) {
+            call(database, from, "SELECT ha.move_clients($1)", &to.name)?;
+        }
+    }
+    report_moved(from, to, options);
+    Ok(true)
+}
+
+/// Sessions in the further databases of a group.
+fn further_databases(session: &Session, group: &Group) -> Result<Vec<Session>> {
+    match session.group == group.name {
+        true => session.in_further_databases(),
+        false => session.move_to_group(&group.name)?.in_further_databases(),
+    }
+}
+
+/// Adds the problems of all databases.
+fn check_all(
+    first: &Session,
+    further: &[Session],
+    [from, to]: [&Group; 2],
+    options: &UpgradeOptions,
+    problems: &mut Vec<Problem>,
+) -> Result<()> {
+    type Check = fn(&Session, &Group, &Group, &UpgradeOptions) -> Result<Vec<Problem>>;
+    let in_all = |check: Check| -> Result<Vec<Problem>> {
+        let mut found = check(first, from, to, options)?;
+        for database in further {
+            let (from, to) = (
+                Group::open(database, &from.name)?,
+                Group::open(database, &to.name)?,
+            );
+            found.extend(checks::in_database(
+                database,
+                check(database, &from, &to, options)?,
+            ));
+        }
+        Ok(found)
+    };
+    problems.extend(in_all(check)?);
+    // The comparison can take hours, so it waits until nothing else is in the way. Going back must be quick.
+    if !options.back && !options.no_compare && (problems.is_empty() || options.force) {
+        output::step("- compare the rows");
+        problems.extend(in_all(|_, from, to, _| {
+            Ok(checks::rows(from, to)?
+                .into_iter()
+                .chain(checks::large_objects(from, to)?)
+                .collect())
+        })?);
+    }
+    Ok(())
+}
+
+fn check(session: &Session, from: &Group, to: &Group, options: &UpgradeOptions) -> Result<Vec<Problem>> {
+    let sql = "SELECT concat_ws(', ', state, 'step ' || step, last_error) FROM ha.status_join \
+                WHERE step IS NOT NULL AND state <> 'ready'";
+    if let Some(state) = to.primary.value(sql, &[])? {
+        return Err(Error::new(format!(
+            "group \"{}\" is not a full member of the cluster",
+            to.name
+        ))
+        .detail(format!("Its state is: {state}."))
+        .hint("Wait until \"pg_ha join\" has ended there, and run this command again."));
+    }
+    let mut problems = Vec::new();
+    if !options.back {
+        problems.extend(checks::report_left_behind(from)?);
+        problems.extend(checks::stream(from, to)?);
+    }
+    output::step("- check replication, schema, roles and logins");
+    problems.extend(checks::stream(to, from)?);
+    problems.extend(checks::schema(from, to)?);
+    problems.extend(checks::roles(from, to)?);
+    problems.extend(checks::routers(session, from, to)?);
+    Ok(problems)
+}
+
+fn finish(session: &Session, old: &Group, new: &Group, options: &UpgradeOptions) -> Result<bool> {
+    if !old.has_moved_to(new) {
+        return Err(
+            Error::new(format!("group {} still serves its clients", old.label())).hint(format!(
+                "Move them with \"pg_ha upgrade\" first. To give the upgrade up, run \"pg_ha part --group {}\".",
+                new.name
+            )),
+        );
+    }
+    if options.dry_run {
+        say!("would remove group {} from the cluster", old.label());
+        return Ok(true);
+    }
+    let consequence = format!(
+        "Group {} will leave the cluster, and the clients cannot go back to it.",
+        old.label()
+    );
+    output::confirm(&consequence, options.yes)?;
+    let mut further = further_databases(session, new)?;
+    further.retain(|database| group::is_known(database, &old.name));
+    output::step(&format!("- part group \"{}\"", old.name));
+    for database in further.iter().chain([session]) {
+        // The last chance to tell its routers of members that were added since the move, unless an earlier run has begun.
+        let is_parting = "SELECT FROM ha.join_state WHERE state <> 'ready'";
+        if !Group::open(database, &old.name)?
+            .primary
+            .exists(is_parting, &[])?
+        {
+            call(database, old, "SELECT ha.move_clients($1)", &new.name)?;
+        }
+        call(database, new, "SELECT ha.node_part($1)", &old.name)?;
+    }
+    report_finished(&old.name, &new.name, options)
+}
+
+/// Calls a function that can be repeated on a group's primary, and repeats it through a failover of either group.
+fn call(session: &Session, group: &Group, sql: &str, argument: &str) -> Result<()> {
+    let (mut failing_since, mut reported) = (None, String::new());
+    loop {
+        let primary = Group::open(session, &group.name).map(|group| group.primary);
+        match primary.and_then(|primary| primary.cancelable(|primary| primary.execute(sql, &[&argument]))) {
+            Err(error)
+                if matches!(error.cause, Cause::ConnectionLost | Cause::Unavailable)
+                    && failing_since.get_or_insert_with(Instant::now).elapsed() < FAILOVER_TIME =>
+            {
+                if error.message != reported {
+                    output::warn(&format!("retrying after: {}", error.message));
+                    reported = error.message;
+                }
+                std::thread::sleep(RETRY_INTERVAL);
+            }
+            result => return result,
+        }
+    }
+}
+
+fn report_first_steps(session: &Session, old: &Group) -> Result<bool> {
+    say!(
+        "Group {} has no group of another version to move to yet.\n",
+        old.label()
+    );
+    let mut problems = checks::report_left_behind(old)?;
+    problems.extend(checks::permission(session, old)?);
+    let list_extensions =
+        |old: &Group| old.list("SELECT extname FROM pg_extension WHERE extname <> 'plpgsql'", &[]);
+    let mut extensions = BTreeSet::from_iter(list_extensions(old)?);
+    for database in session.in_further_databases()? {
+        let old = Group::open(&database, &old.name)?;
+        let mut found = checks::report_left_behind(&old)?;
+        found.extend(checks::permission(&database, &old)?);
+        problems.extend(checks::in_database(&database, found));
+        extensions.extend(list_extensions(&old)?);
+    }
+    if !problems.is_empty() {
+        say!("Put this right first:");
+        checks::print(&problems);
+        say!();
+    }
+    let region = old
+        .primary
+        .value("SELECT region FROM ha.status WHERE is_local", &[])?;
+    let region = region.filter(|region| !region.is_empty());
+    let region = region.map_or_else(String::new, |region| format!(" --region {}", shell_word(&region)));
+    say!(
+        "Next steps:\n  \
+         1. On the new hosts, install the new version of PostgreSQL with these extensions: {}\n  \
+         2. On the first: pg_ha join -D DIR --name NAME{region} --bindir NEW_BINDIR --from {}\n  \
+         3. On each other: pg_ha standby -D DIR --name NAME{region} --from FIRST_NEW_HOST\n  \
+         4. Run \"pg_ha upgrade\" again. It compares the groups and moves the clients.\n\
+         If the new group has joined already, in another region or with the same version, name it with --to.",
+        output::printable(&Vec::from_iter(extensions).join(", ")),
+        group::dsn_of(old)
+    );
+    Ok(problems.is_empty())
+}
+
+fn report_moved(from: &Group, to: &Group, options: &UpgradeOptions) {
+    say!(
+        "Group {} serves the clients. Group {} refuses writes and receives all changes; its routers lead to \"{}\".",
+        to.label(),
+        from.label(),
+        to.name
+    );
+    match options.back {
+        true => say!(
+            "  To move them again: pg_ha upgrade\n  To give up: pg_ha part --group {}",
+            from.name
+        ),
+        false => say!("  To go back: pg_ha upgrade --back\n  When you are satisfied: pg_ha upgrade --finish"),
+    }
+}
+
+fn report_finished(old: &str, new: &str, options: &UpgradeOptions) -> Result<bool> {
+    if options.back {
+        return Err(Error::new(format!("cannot go back to group \"{old}\""))
+            .detail("It has left the cluster, and lacks the changes since then."));
+    }
+    say!(
+        "The upgrade is finished: group \"{old}\" has left the cluster. Its routers lead to group \"{new}\" for as long as \
+         its servers run.\nPoint the applications at the members of \"{new}\", and then stop the old servers."
+    );
+    Ok(true)
+}

@@ -1,0 +1,33 @@
+//! `pg_ha_backup`, the extension's program for backups: finding the one that fits a repository.
+
+use std::path::Path;
+use std::process::Command;
+
+use super::programs::Programs;
+use crate::terminal::error::{Error, Result};
+
+pub(crate) const DRIVERS: [&str; 3] = ["directory", "pgbackrest", "command"];
+
+/// The major version of the backups in a repository of the driver `directory`.
+fn major_version(location: &str) -> Option<u32> {
+    let marker = std::fs::read(Path::new(location).join("pg_ha_backup.json")).ok()?;
+    let marker: serde_json::Value = serde_json::from_slice(&marker).ok()?;
+    u32::try_from(marker.get("major_version")?.as_u64()?).ok()
+}
+
+/// `pg_ha_backup` of an installation that fits the repository, and that installation's major version.
+pub(crate) fn find(location: &str, bindir: Option<&Path>, major: Option<u32>) -> Result<(Command, u32)> {
+    let programs = Programs::find(bindir, major_version(location).or(major))?;
+    // In the caller's directory, since the paths may be relative.
+    let mut command = Command::new(programs.bindir.join("pg_ha_backup"));
+    command.env_remove("PG_HA_BINDIR");
+    Ok((command, programs.major))
+}
+
+pub(crate) fn could_not_run(command: &Command, error: &std::io::Error) -> Error {
+    Error::new(format!(
+        "could not run \"{}\": {error}",
+        command.get_program().display()
+    ))
+    .hint("The program is installed with the extension.")
+}

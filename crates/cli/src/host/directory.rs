@@ -1,0 +1,229 @@
+//! Data directories and files, changed so that an interruption leaves the old state or the new one.
+//!
+//! A new data directory is built in a subdirectory of itself, which also works at a mount point. Renaming that
+//! subdirectory commits it; moving its entries up can then be repeated. Only the subdirectory is ever removed.
+
+use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use nix::fcntl::{FcntlArg, FdFlag, fcntl};
+use pg_ha_model::raw_text;
+
+use super::machine;
+use crate::terminal::error::{Context, Error, Result};
+
+const STAGING: &str = "pg_ha_incomplete";
+const COMMITTED: &str = "pg_ha_complete";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Contents {
+    /// Missing, empty, or with the remains of an interrupted attempt.
+    Nothing,
+    /// A data directory whose files are not all in place yet; see [`finish_commit`].
+    Committed,
+    DataDirectory,
+}
+
+/// The absolute form of a data directory's path.
+pub(crate) fn absolute(path: &Path) -> Result<PathBuf> {
+    // pg_ctl puts the path between double quotes and gives it to a shell.
+    let usable = |text: &str| !text.contains(|c: char| c.is_control() || "\"$`\\".contains(c));
+    let absolute = std::path::absolute(path).context(|| format!("invalid path \"{}\"", path.display()))?;
+    if !absolute.to_str().is_some_and(usable) {
+        return Err(Error::new(format!("cannot use the path {absolute:?}"))
+            .detail("PostgreSQL's programs cannot handle \", $, `, \\ or control characters in a path."));
+    }
+    Ok(absolute.components().collect())
+}
+
+/// What the directory holds. Anything that is not PostgreSQL's is an error.
+pub(crate) fn inspect(directory: &Path) -> Result<Contents> {
+    let shown = directory.display();
+    let entries = match fs::read_dir(directory) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Contents::Nothing),
+        other => other.context(|| format!("could not read directory \"{shown}\""))?,
+    };
+    if fs::metadata(directory).is_ok_and(|metadata| metadata.uid() != machine::user_id()) {
+        return Err(
+            Error::new(format!("directory \"{shown}\" belongs to another user"))
+                .hint("Run the command as its owner, or change the owner."),
+        );
+    }
+    if directory.join(COMMITTED).is_dir() {
+        return Ok(Contents::Committed);
+    }
+    if directory.join("PG_VERSION").is_file() {
+        return Ok(Contents::DataDirectory);
+    }
+    match entries.flatten().find(|entry| entry.file_name() != STAGING) {
+        None => Ok(Contents::Nothing),
+        Some(entry) => Err(not_empty(directory)
+            .detail(format!(
+                "It contains {:?} and is no data directory.",
+                entry.file_name()
+            ))
+            .hint("Name an empty or new directory. At a mount point, use a subdirectory.")),
+    }
+}
+
+fn not_empty(directory: &Path) -> Error {
+    Error::new(format!("directory \"{}\" is not empty", directory.display()))
+}
+
+/// A data directory that is being built. Dropping it removes what was not committed.
+pub(crate) struct NewDirectory {
+    path: PathBuf,
+    lock: File,
+    created: bool,
+}
+
+impl NewDirectory {
+    pub(crate) fn claim(path: &Path) -> Result<NewDirectory> {
+        let failed = || format!("could not create directory \"{}\"", path.display());
+        let created = !path.exists();
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(path)
+            .context(failed)?;
+        let lock = File::open(path).context(failed)?;
+        // The programs of an interrupted run may take a moment to end.
+        let deadline = Instant::now() + Duration::from_secs(10);
+        while lock.try_lock().is_err() {
+            if Instant::now() > deadline {
+                return Err(Error::new(format!(
+                    "another process is filling \"{}\"",
+                    path.display()
+                )));
+            }
+            std::thread::sleep(Duration::from_millis(50));
+        }
+        // Children inherit the lock, so it lasts as long as any of them could write, even if this process is killed.
+        fcntl(&lock, FcntlArg::F_SETFD(FdFlag::empty())).context(failed)?;
+        if inspect(path)? != Contents::Nothing {
+            return Err(not_empty(path));
+        }
+        fs::set_permissions(path, Permissions::from_mode(0o700)).context(failed)?;
+        if path.join(STAGING).exists() {
+            fs::remove_dir_all(path.join(STAGING)).context(failed)?;
+        }
+        Ok(NewDirectory {
+            path: path.to_owned(),
+            lock,
+            created,
+        })
+    }
+
+    /// Where to build the data directory. It does not exist yet.
+    pub(crate) fn staging(&self) -> PathBuf {
+        self.path.join(STAGING)
+    }
+
+    pub(crate) fn commit(self) -> Result<()> {
+        fs::rename(self.staging(), self.path.join(COMMITTED))
+            .and_then(|()| self.lock.sync_all())
+            .context(|| format!("could not rename \"{}\"", self.staging().display()))?;
+        finish_commit(&self.path)
+    }
+}
+
+impl Drop for NewDirectory {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(self.staging());
+        if self.created {
+            // Fails unless it is empty.
+            let _ = fs::remove_dir(&self.path);
+        }
+        let _ = self.lock.unlock();
+    }
+}
+
+/// Moves the committed files into place. `PG_VERSION` is last, so that no server starts on a part of them.
+pub(crate) fn finish_commit(directory: &Path) -> Result<()> {
+    let committed = directory.join(COMMITTED);
+    let move_up = || {
+        let entries = fs::read_dir(&committed)?.map(|entry| Ok(entry?.file_name()));
+        let mut names = entries.collect::<io::Result<Vec<_>>>()?;
+        names.sort_by_key(|name| name == "PG_VERSION");
+        for name in names {
+            fs::rename(committed.join(&name), directory.join(&name))?;
+        }
+        fs::remove_dir(&committed)?;
+        File::open(directory)?.sync_all()
+    };
+    move_up().context(|| format!("could not move the files out of \"{}\"", committed.display()))
+}
+
+/// Replaces a file atomically and durably. It keeps its mode; a new one is private.
+pub(crate) fn write_file(path: &Path, contents: impl AsRef<[u8]>) -> Result<()> {
+    let path = &fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    let temporary = with_suffix(path, ".pg_ha_new");
+    let write = || {
+        let mut options = OpenOptions::new();
+        let mut file = options
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(&temporary)?;
+        if let Ok(old) = fs::metadata(path) {
+            file.set_permissions(old.permissions())?;
+        }
+        file.write_all(contents.as_ref())?;
+        file.sync_all()?;
+        fs::rename(&temporary, path)?;
+        path.parent()
+            .and_then(|parent| File::open(parent).ok())
+            .map_or(Ok(()), |parent| parent.sync_all())
+    };
+    write()
+        .inspect_err(|_| drop(fs::remove_file(&temporary)))
+        .context(|| format!("could not write \"{}\"", path.display()))
+}
+
+/// Rewrites a text file in any encoding, if `change` changes it. A missing file counts as empty.
+pub(crate) fn edit_file(path: &Path, change: impl FnOnce(&str) -> String) -> Result<()> {
+    let bytes = match fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        other => other.context(|| format!("could not read \"{}\"", path.display()))?,
+    };
+    let old = raw_text::decode(&bytes);
+    let new = change(&old);
+    if new == old {
+        return Ok(());
+    }
+    write_file(path, raw_text::encode(&new))
+}
+
+pub(crate) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(suffix);
+    name.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_interrupted_commit_is_finished_and_foreign_files_are_refused() {
+        let root = std::env::temp_dir().join(format!("pg_ha_directory_{}", std::process::id()));
+        fs::create_dir_all(root.join(STAGING)).unwrap();
+        assert_eq!(inspect(&root).unwrap(), Contents::Nothing);
+        drop(NewDirectory::claim(&root).unwrap());
+        assert!(root.is_dir() && !root.join(STAGING).exists());
+
+        fs::write(root.join("moved"), "").unwrap();
+        assert!(NewDirectory::claim(&root).is_err() && root.join("moved").exists());
+
+        fs::create_dir(root.join(COMMITTED)).unwrap();
+        fs::write(root.join(COMMITTED).join("PG_VERSION"), "15").unwrap();
+        assert_eq!(inspect(&root).unwrap(), Contents::Committed);
+        finish_commit(&root).unwrap();
+        assert_eq!(inspect(&root).unwrap(), Contents::DataDirectory);
+        fs::remove_dir_all(root).unwrap();
+    }
+}

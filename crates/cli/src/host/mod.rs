@@ -1,0 +1,12 @@
+//! This machine: PostgreSQL's programs, directories, configuration files, passwords and servers. Nothing here connects.
+
+pub(crate) mod backup_program;
+pub(crate) mod container;
+pub(crate) mod debian;
+pub(crate) mod directory;
+pub(crate) mod hba;
+pub(crate) mod machine;
+pub(crate) mod password;
+pub(crate) mod programs;
+pub(crate) mod server;
+pub(crate) mod settings;

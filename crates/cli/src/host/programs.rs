@@ -1,0 +1,176 @@
+//! PostgreSQL's programs: finding an installation that has pg_ha, and running them.
+
+use std::io::{BufRead, BufReader, Read};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::atomic::Ordering::SeqCst;
+
+use super::container;
+use crate::terminal::error::{Context, Error, Result};
+use crate::terminal::interrupt;
+
+/// Variables that are meant for this command's own connections. A server must not inherit them.
+const CLIENT_VARIABLES: [&str; 13] = [
+    "POSTGRES_PASSWORD",
+    container::SETTINGS_VARIABLE,
+    "PGPASSWORD",
+    "PGHOST",
+    "PGHOSTADDR",
+    "PGPORT",
+    "PGUSER",
+    "PGDATABASE",
+    "PGSERVICE",
+    "PGOPTIONS",
+    "PGTARGETSESSIONATTRS",
+    "PGCLIENTENCODING",
+    "PGDATA",
+];
+
+#[derive(Clone)]
+pub(crate) struct Programs {
+    pub(crate) bindir: PathBuf,
+    pub(crate) major: u32,
+}
+
+impl Programs {
+    /// The installation in `bindir`, or else the first one that has pg_ha and, if given, this major version.
+    pub(crate) fn find(bindir: Option<&Path>, major: Option<u32>) -> Result<Programs> {
+        let directories = bindir.map_or_else(usual_directories, |bindir| vec![bindir.to_owned()]);
+        let (mut without_extension, mut other_version) = (None, None);
+        for programs in directories.iter().filter_map(|directory| Programs::at(directory)) {
+            if major.is_some_and(|major| major != programs.major) {
+                other_version.get_or_insert(programs);
+            } else if programs.has_extension() {
+                return Ok(programs);
+            } else {
+                without_extension.get_or_insert(programs);
+            }
+        }
+        if let Some(Programs { bindir, major }) = without_extension {
+            return Err(Error::new(format!("pg_ha is not installed for PostgreSQL {major}"))
+                .detail(format!("The installation in \"{}\" has no pg_ha.control.", bindir.display()))
+                .hint(format!(
+                    "Install the package postgresql-{major}-pg-ha, or name another installation with --bindir."
+                )));
+        }
+        let wanted = major.map_or_else(|| "PostgreSQL".to_owned(), |major| format!("PostgreSQL {major}"));
+        let detail = other_version.map_or_else(String::new, |other| {
+            format!("\"{}\" has PostgreSQL {}.", other.bindir.display(), other.major)
+        });
+        Err(
+            Error::new(format!("could not find the server programs of {wanted}"))
+                .detail(detail)
+                .hint("Install them, or name their directory with --bindir."),
+        )
+    }
+
+    fn at(directory: &Path) -> Option<Programs> {
+        let postgres = directory.join("postgres").canonicalize().ok()?;
+        let version = run(command(&postgres).arg("--version")).ok()?;
+        Some(Programs {
+            bindir: postgres.parent()?.to_owned(),
+            major: major_of(&version)?,
+        })
+    }
+
+    fn has_extension(&self) -> bool {
+        // Some distributions ship pg_config with the headers only. The server then has the last word.
+        self.control_file("pg_ha").is_none_or(|file| file.is_file())
+    }
+
+    /// Where an extension's control file would be. `None` if the installation has no `pg_config`.
+    pub(crate) fn control_file(&self, extension: &str) -> Option<PathBuf> {
+        let share = run(self.command("pg_config").arg("--sharedir")).ok()?;
+        Some(Path::new(&share).join(format!("extension/{extension}.control")))
+    }
+
+    pub(crate) fn command(&self, name: &str) -> Command {
+        command(&self.bindir.join(name))
+    }
+}
+
+/// A program that does not depend on the caller's directory and connection variables.
+pub(crate) fn command(program: &Path) -> Command {
+    let mut command = Command::new(program);
+    command.current_dir("/");
+    for variable in CLIENT_VARIABLES {
+        command.env_remove(variable);
+    }
+    command
+}
+
+fn usual_directories() -> Vec<PathBuf> {
+    let own = std::env::current_exe().ok();
+    let mut directories: Vec<PathBuf> = own
+        .iter()
+        .filter_map(|own| Some(own.parent()?.to_owned()))
+        .collect();
+    directories.extend(std::env::split_paths(
+        &std::env::var_os("PATH").unwrap_or_default(),
+    ));
+    for major in (15..=18).rev() {
+        directories.push(format!("/usr/lib/postgresql/{major}/bin").into());
+        directories.push(format!("/usr/pgsql-{major}/bin").into());
+    }
+    directories.push("/usr/local/pgsql/bin".into());
+    directories
+}
+
+/// The major version in a line such as `postgres (PostgreSQL) 15.4 (Debian 15.4-1)`.
+fn major_of(version: &str) -> Option<u32> {
+    let number = version.split_whitespace().nth(2)?;
+    number.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
+}
+
+/// Runs a program to its end and returns its output.
+pub(crate) fn run(command: &mut Command) -> Result<String> {
+    run_with_progress(command, |_| false)
+}
+
+/// Like [`run`]. `progress` sees each line of stderr, and returns whether it was a progress report.
+pub(crate) fn run_with_progress(
+    command: &mut Command,
+    mut progress: impl FnMut(&str) -> bool,
+) -> Result<String> {
+    let program = Path::new(command.get_program()).file_name().unwrap_or_default();
+    let program = program.to_string_lossy().into_owned();
+    // In a process group of its own, so that the signal handler can end it together with its children.
+    command.process_group(0).stdin(Stdio::null());
+    let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    let mut child = child.context(|| format!("could not run {program}"))?;
+    interrupt::CHILD.store(child.id().cast_signed(), SeqCst);
+    let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
+    let (mut output, mut messages) = (Vec::new(), Vec::new());
+    std::thread::scope(|scope| {
+        scope.spawn(|| stdout.map(|mut stdout| stdout.read_to_end(&mut output)));
+        let lines = stderr
+            .into_iter()
+            .flat_map(|stderr| BufReader::new(stderr).split(b'\n'));
+        for line in lines.map_while(|line| line.ok()) {
+            let line = String::from_utf8_lossy(&line).into_owned();
+            if !progress(&line) {
+                messages.push(line);
+            }
+        }
+    });
+    let status = child.wait();
+    interrupt::CHILD.store(0, SeqCst);
+    let status = status.context(|| format!("could not wait for {program}"))?;
+    if !status.success() {
+        return Err(Error::new(format!("{program} failed ({status})")).detail(messages.join("\n").trim()));
+    }
+    Ok(String::from_utf8_lossy(&output).trim_end_matches('\n').to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_major_version_is_read_from_releases_and_betas() {
+        assert_eq!(major_of("postgres (PostgreSQL) 15.4 (Debian 15.4-1)"), Some(15));
+        assert_eq!(major_of("postgres (PostgreSQL) 18beta1"), Some(18));
+        assert_eq!(major_of("postgres"), None);
+    }
+}

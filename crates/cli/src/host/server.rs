@@ -1,0 +1,231 @@
+//! A server on this machine, known by its data directory.
+
+use std::fs::{self, File};
+use std::io::{Read, Seek, SeekFrom};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use super::programs::{self, Programs};
+use super::{container, debian, directory, machine};
+use crate::terminal::error::{Context, Error, Result};
+use crate::terminal::output::Progress;
+
+/// The wait of `pg_ctl`. Recovery and a shutdown checkpoint take as long as they take; Ctrl-C ends it.
+const CONTROL_TIMEOUT: Duration = Duration::from_secs(86_400);
+
+const TRANSITION_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(crate) struct Server {
+    pub(crate) programs: Programs,
+    pub(crate) data_directory: PathBuf,
+    pub(crate) debian: Option<debian::DebianCluster>,
+}
+
+impl Server {
+    pub(crate) fn open(data_directory: &Path, bindir: Option<&Path>) -> Result<Server> {
+        let data_directory = directory::absolute(data_directory)?;
+        let shown = data_directory.display().to_string();
+        let version = fs::read_to_string(data_directory.join("PG_VERSION"));
+        let version =
+            version.context(|| format!("\"{shown}\" is not a data directory: could not read PG_VERSION"))?;
+        let major = version.trim().parse();
+        let major =
+            major.context(|| format!("\"{shown}\" has the unsupported version {}", version.trim()))?;
+        let server = Server {
+            programs: Programs::find(bindir, Some(major))?,
+            debian: debian::DebianCluster::find(&data_directory, major),
+            data_directory,
+        };
+        if !server.configuration_file().is_file() {
+            return Err(
+                Error::new(format!("could not find the configuration of \"{shown}\"")).detail(
+                    "postgresql.conf is neither in the data directory nor in one of Debian's clusters.",
+                ),
+            );
+        }
+        Ok(server)
+    }
+
+    pub(crate) fn configuration_file(&self) -> PathBuf {
+        let directory = self
+            .debian
+            .as_ref()
+            .map(debian::DebianCluster::configuration_directory);
+        directory
+            .as_ref()
+            .unwrap_or(&self.data_directory)
+            .join("postgresql.conf")
+    }
+
+    pub(crate) fn log(&self) -> PathBuf {
+        match &self.debian {
+            Some(cluster) => cluster.log(),
+            // Outside the data directory if possible, so that base backups do not copy it.
+            None if self.data_directory.parent().is_some_and(machine::is_writable) => {
+                directory::with_suffix(&self.data_directory, ".log")
+            }
+            None => self.data_directory.join("postgres.log"),
+        }
+    }
+
+    pub(crate) fn state_directory(&self) -> PathBuf {
+        match self.setting("ha.state_directory").filter(|path| !path.is_empty()) {
+            Some(path) => self.data_directory.join(path),
+            None => directory::with_suffix(&self.data_directory, ".ha"),
+        }
+    }
+
+    pub(crate) fn postgres(&self) -> Command {
+        let mut command = self.programs.command("postgres");
+        command.arg("-D").arg(&self.data_directory);
+        if self.debian.is_some() {
+            command
+                .arg("-c")
+                .arg(format!("config_file={}", self.configuration_file().display()));
+        }
+        command
+    }
+
+    /// A setting as the configuration files give it. `None` if it is unknown or the files have an error.
+    pub(crate) fn setting(&self, name: &str) -> Option<String> {
+        programs::run(self.postgres().args(["-C", name])).ok()
+    }
+
+    /// Fails if the configuration files have an error.
+    pub(crate) fn check_configuration(&self) -> Result<()> {
+        programs::run(self.postgres().args(["-C", "port"]))
+            .map(drop)
+            .map_err(|error| Error {
+                message: "the configuration is invalid".to_owned(),
+                ..error
+            })
+    }
+
+    /// Writes the settings of one start in a container, and fails if the server rejects them.
+    pub(crate) fn write_container_settings(&self, text: &str) -> Result<()> {
+        container::write_settings(&self.configuration_file(), text)?;
+        self.check_configuration()
+            .map_err(|error| error.hint("Check PG_HA_SETTINGS and the values of --set."))
+    }
+
+    fn pg_ctl(&self, action: &str) -> Command {
+        let mut command = self.programs.command("pg_ctl");
+        command
+            .args([
+                action,
+                "--silent",
+                "--timeout",
+                &CONTROL_TIMEOUT.as_secs().to_string(),
+                "-D",
+            ])
+            .arg(&self.data_directory);
+        command
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        // A postmaster that was killed may linger as a zombie, which pg_ctl takes for a running server.
+        let state = self
+            .pid_file_line(0)
+            .and_then(|pid| fs::read_to_string(format!("/proc/{pid}/stat")).ok());
+        state.is_some_and(|state| !state.contains(") Z "))
+            && programs::run(&mut self.pg_ctl("status")).is_ok()
+    }
+
+    /// Whether the server accepts connections, according to its lock file.
+    pub(crate) fn accepts_connections(&self) -> bool {
+        self.pid_file_line(7).is_some_and(|status| status == "ready")
+    }
+
+    /// Like [`Self::accepts_connections`], but also for a standby that has only just become consistent.
+    pub(crate) fn takes_sessions(&self) -> bool {
+        self.pid_file_line(7)
+            .is_some_and(|status| status == "ready" || status == "standby")
+    }
+
+    /// The postmaster's process id, according to its lock file.
+    pub(crate) fn process_id(&self) -> Option<i32> {
+        self.pid_file_line(0)?.parse().ok().filter(|id| *id > 0)
+    }
+
+    /// Waits for the end of a start or shutdown, which an interrupted command may have left going.
+    pub(crate) fn wait_for_transition(&self) {
+        let mut progress = Progress::new("waiting for the server, which is");
+        loop {
+            let status = self.pid_file_line(7).unwrap_or_else(|| "starting".to_owned());
+            if !["starting", "stopping"].contains(&status.as_str()) || !self.is_running() {
+                return;
+            }
+            progress.update(None, &status);
+            std::thread::sleep(TRANSITION_INTERVAL);
+        }
+    }
+
+    /// Starts the server and waits until it accepts connections.
+    pub(crate) fn start(&self) -> Result<()> {
+        if let Ok(settings) = std::env::var(container::SETTINGS_VARIABLE) {
+            return self.start_in_container(&settings);
+        }
+        let log = self.log();
+        let offset = fs::metadata(&log).map_or(0, |metadata| metadata.len());
+        let started = match &self.debian {
+            Some(cluster) => programs::run(cluster.control("start").args([
+                "--",
+                "--timeout",
+                &CONTROL_TIMEOUT.as_secs().to_string(),
+            ])),
+            None => programs::run(self.pg_ctl("start").arg("--log").arg(&log)),
+        };
+        started.map(drop).map_err(|error| {
+            Error::new("could not start the server")
+                .detail(last_lines(&log, offset).or(error.detail).unwrap_or(error.message))
+                .hint(format!("The log is \"{}\".", log.display()))
+        })
+    }
+
+    /// Starts the server of a set-up command that `pg_ha run` has called: with that one's settings, and its standard
+    /// error as the log.
+    fn start_in_container(&self, settings: &str) -> Result<()> {
+        self.write_container_settings(settings)?;
+        let status = self.pg_ctl("start").stdout(std::io::stderr()).status();
+        match status.context(|| "could not run pg_ctl".to_owned())?.success() {
+            true => Ok(()),
+            false => Err(Error::new("could not start the server").hint("Its log is above.")),
+        }
+    }
+
+    /// Becomes the server, for a service manager or a container. Returns only if that fails.
+    pub(crate) fn exec(&self) -> Error {
+        Error::new(format!("could not run postgres: {}", self.postgres().exec()))
+    }
+
+    pub(crate) fn stop(&self) -> Result<()> {
+        programs::run(self.pg_ctl("stop").args(["--mode", "fast"])).map(drop)
+    }
+
+    /// A line of `postmaster.pid`, counted from 0.
+    pub(crate) fn pid_file_line(&self, index: usize) -> Option<String> {
+        let text = fs::read_to_string(self.data_directory.join("postmaster.pid")).ok()?;
+        Some(text.lines().nth(index)?.trim().to_owned()).filter(|line| !line.is_empty())
+    }
+
+    /// The port of the running server, or else the configured one.
+    pub(crate) fn port(&self) -> Option<u16> {
+        let running = self.pid_file_line(3).filter(|_| self.is_running());
+        running.or_else(|| self.setting("port"))?.parse().ok()
+    }
+}
+
+/// The last lines that were appended to a log after `offset`.
+fn last_lines(log: &Path, offset: u64) -> Option<String> {
+    let mut file = File::open(log).ok()?;
+    let length = file.metadata().ok()?.len();
+    file.seek(SeekFrom::Start(offset.max(length.saturating_sub(8192))))
+        .ok()?;
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes).ok()?;
+    let text = String::from_utf8_lossy(&bytes);
+    let lines: Vec<&str> = text.lines().collect();
+    Some(lines.get(lines.len().saturating_sub(8)..)?.join("\n")).filter(|text| !text.is_empty())
+}

@@ -1,0 +1,6 @@
+//! The user's terminal: errors, output, progress and interrupts.
+
+pub(crate) mod error;
+pub(crate) mod interrupt;
+#[macro_use]
+pub(crate) mod output;
