@@ -12,4 +12,5 @@ pub mod proxy_header;
 pub mod scram;
 pub mod session;
 pub mod startup;
+pub mod time;
 pub mod wire;

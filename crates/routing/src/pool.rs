@@ -5,15 +5,18 @@
 //! second limit holds a subpool back, subpools with more backends give some up.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use crate::time::micros;
 
 /// A pool without clients closes its backends after this time. DROP DATABASE waits five seconds for them.
-const UNUSED_FOR: u64 = 2_500_000;
+const UNUSED_FOR: Duration = Duration::from_millis(2500);
 /// It is forgotten, with its statistics, after this time.
-const FORGET_AFTER: u64 = 600_000_000;
+const FORGET_AFTER: Duration = Duration::from_secs(600);
 /// A backend is replaced at this age, which bounds the growth of its caches.
-const LIFETIME: u64 = 3_600_000_000;
+const LIFETIME: Duration = Duration::from_secs(3600);
 /// The pause after a failed attempt to open a backend.
-const RETRY_AFTER: u64 = 200_000;
+const RETRY_AFTER: Duration = Duration::from_millis(200);
 /// Backends that one subpool opens at a time.
 const MAX_OPENING: usize = 4;
 
@@ -407,7 +410,7 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
     /// A backend could not be opened. With `give_up`, returns the clients for which the subpool has no other backend.
     pub fn open_failed(&mut self, key: SubpoolKey, give_up: bool, now: u64) -> Vec<W> {
         let subpool = self.subpool(key);
-        (subpool.opening, subpool.retry_at) = (subpool.opening - 1, now + RETRY_AFTER);
+        (subpool.opening, subpool.retry_at) = (subpool.opening - 1, now + micros(RETRY_AFTER));
         let count = if give_up && subpool.size() == 0 {
             subpool.waiting.len()
         } else {
@@ -425,7 +428,7 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
         let born = backend.opened_at();
         if !is_open
             || born < subpool.retire_before
-            || now >= born + LIFETIME
+            || now >= born + micros(LIFETIME)
             || subpool.size() >= limits.pool_size
         {
             self.actions.push(Action::Close(backend));
@@ -523,7 +526,8 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
     /// Closes the backends that are no longer wanted and retries failed subpools. Called several times a second.
     pub fn maintain(&mut self, now: u64) {
         let keys: Vec<SubpoolKey> = self.subpools.keys().copied().collect();
-        let is_unused = |pool: &Pool, time: u64| pool.clients == 0 && now >= pool.unused_since + time;
+        let is_unused =
+            |pool: &Pool, time: Duration| pool.clients == 0 && now >= pool.unused_since + micros(time);
         for &key in &keys {
             let is_wanted = self.is_open(key)
                 && self

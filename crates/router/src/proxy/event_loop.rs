@@ -9,6 +9,7 @@ use mio::{Events, Poll};
 use pg_ha_router_api::config::Config;
 use pg_ha_router_api::topology::Topology;
 use pg_ha_routing::pool::{Hold, PoolId, Usage};
+use pg_ha_routing::time::micros;
 
 use super::client::Client;
 use super::connection::READ_SIZE;
@@ -17,8 +18,8 @@ use super::login::Login;
 use super::shared::{Address, ClientEvent, Eviction, MAILBOX, Mail, Shared, State};
 use super::statistics::{ClientCounts, Timings};
 
-/// The interval at which timeouts are checked, in microseconds. No query sets a timer.
-const TICK: u64 = 200_000;
+/// The interval at which timeouts are checked. No query sets a timer.
+const TICK: Duration = Duration::from_millis(200);
 
 /// What a file descriptor belongs to.
 #[derive(Default)]
@@ -112,7 +113,7 @@ impl EventLoop {
             }
             self.now = self.shared.now();
             if self.now >= next_tick {
-                next_tick = self.now + TICK;
+                next_tick = self.now + micros(TICK);
                 self.tick();
             }
             self.read_mail();

@@ -13,6 +13,7 @@ use pg_ha_router_api::login::{LoginQuestion, LoginVerdict, Method};
 use pg_ha_router_api::statistics::ClientRow;
 use pg_ha_routing::authentication::{self, Challenge, Credentials};
 use pg_ha_routing::startup::{self, Packet, Startup};
+use pg_ha_routing::time::micros;
 use pg_ha_routing::wire::{self, HEADER, SqlError};
 use pg_ha_routing::{pool::Pool, proxy_header};
 
@@ -28,7 +29,7 @@ use crate::host::{PortKind, lock};
 /// The connections that may be logging in beyond `ha.router_max_clients`, which leaves room for cancel requests.
 const EXTRA_LOGINS: usize = 256;
 /// A program sends its startup packet at once; only the password can take `authentication_timeout`.
-const STARTUP_TIMEOUT: u64 = 10_000_000;
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 const KEEPALIVE: Duration = Duration::from_secs(60);
 /// More than any packet or message of a login.
 const MAX_INPUT: usize = 16 << 10;
@@ -269,7 +270,9 @@ impl Login {
             context.config.authentication_timeout_ms * 1000,
         );
         match self.stage {
-            Stage::ProxyHeader | Stage::Startup | Stage::Handshake if age >= limit.min(STARTUP_TIMEOUT) => {
+            Stage::ProxyHeader | Stage::Startup | Stage::Handshake
+                if age >= limit.min(micros(STARTUP_TIMEOUT)) =>
+            {
                 Ok(Step::Close)
             }
             Stage::Verdict if age >= limit => Err(SqlError::new(

@@ -18,6 +18,7 @@ use pg_ha_router_api::topology::{Member, Role, Topology};
 use pg_ha_routing::authentication::Credentials;
 use pg_ha_routing::pool::{Action, Limits, PoolId, Pools, Routes, SubpoolKey};
 use pg_ha_routing::session::{self, Parameters, Preferences};
+use pg_ha_routing::time::micros;
 use pg_ha_routing::wire::SqlError;
 use pg_ha_routing::{balance, proxy_header};
 
@@ -226,7 +227,7 @@ impl Shared {
 
     /// Microseconds since the start.
     pub(super) fn now(&self) -> u64 {
-        self.started.elapsed().as_micros() as u64
+        micros(self.started.elapsed())
     }
 
     /// The address of a new client.

@@ -1,10 +1,12 @@
 //! A checkout: a client's hold on a backend, and the ways in which it ends.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use pg_ha_router_api::topology::Topology;
 use pg_ha_routing::pool::{Access, Hold, SubpoolKey, Usage};
 use pg_ha_routing::session::{Loss, ReadRequest};
+use pg_ha_routing::time::micros;
 use pg_ha_routing::wire::SqlError;
 
 use super::{Client, End};
@@ -20,7 +22,7 @@ const MAX_REFUSED: usize = 4096;
 /// The cancel requests that may be on their way to one backend.
 const MAX_CANCELS: u8 = 4;
 /// How long a backend waits for the Bind of a client that has prepared a statement without Sync.
-const AWAIT_BIND_FOR: u64 = 100_000;
+const AWAIT_BIND_FOR: Duration = Duration::from_millis(100);
 
 /// A read that a standby is trying. Its answer is held back, so that the primary can take over.
 pub(super) struct Trial {
@@ -279,7 +281,7 @@ impl Client {
     /// Whether it holds a backend for statements that it has prepared and does not run.
     pub(in crate::proxy) fn rests_after_preparing(&self, now: u64) -> bool {
         self.session.has_only_prepared()
-            && now >= self.active_at + AWAIT_BIND_FOR
+            && now >= self.active_at + micros(AWAIT_BIND_FOR)
             && self.connection.input.is_empty()
             && self
                 .checkout

@@ -1,16 +1,18 @@
 //! Eviction: the ways in which an administrator or a timeout ends a client that may have no backend.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use pg_ha_router_api::login::{LoginQuestion, LoginVerdict, Method, Secret};
+use pg_ha_routing::time::micros;
 use pg_ha_routing::wire::SqlError;
 
 use super::{Client, End};
 use crate::proxy::event_loop::EventLoop;
 use crate::proxy::shared::{ClientEvent, Eviction};
 
-/// In microseconds.
-const REPLY_TIME: u64 = 100_000;
+/// How long a closing router lets a client read its last reply.
+const REPLY_TIME: Duration = Duration::from_millis(100);
 
 /// The grounds on which a client was admitted.
 pub(in crate::proxy) struct Admission {
@@ -95,7 +97,9 @@ impl Client {
 
     /// Whether a closing router ends it now. One that has just had a reply gets to read that first.
     pub(in crate::proxy) fn is_dismissed(&self, context: &EventLoop) -> bool {
-        context.shared.host.is_closing() && context.now >= self.active_at + REPLY_TIME && self.is_at_rest()
+        context.shared.host.is_closing()
+            && context.now >= self.active_at + micros(REPLY_TIME)
+            && self.is_at_rest()
     }
 
     /// Whether it is between two transactions, and neither side has anything on the way.

@@ -1,10 +1,12 @@
 //! Routing: how a client gets a backend on the right server, and how it waits for one.
 
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use pg_ha_routing::balance::{self, Demand};
 use pg_ha_routing::pool::{Access, Hold, SubpoolKey, Usage};
 use pg_ha_routing::session::ReadRequest;
+use pg_ha_routing::time::micros;
 use pg_ha_routing::wire::{self, SqlError};
 
 use super::checkout::{Stage, Trial};
@@ -14,7 +16,7 @@ use crate::proxy::backend::Backend;
 use crate::proxy::event_loop::{Avoided, EventLoop};
 
 /// How long a pool's reads keep away from a standby that was behind or could not be reached.
-const AVOID_FOR: u64 = 1_000_000;
+const AVOID_FOR: Duration = Duration::from_secs(1);
 
 /// A client's wait for a backend, or for the end of a pause.
 #[derive(Clone, Copy)]
@@ -88,7 +90,7 @@ impl Client {
             pool: subpool.pool,
             node: subpool.node,
             position,
-            until: context.now + AVOID_FOR,
+            until: context.now + micros(AVOID_FOR),
         });
     }
 
