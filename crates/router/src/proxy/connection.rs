@@ -35,8 +35,9 @@ pub(super) struct Connection {
     transport: Transport,
     /// Received and not yet consumed.
     pub(super) input: Vec<u8>,
-    /// Not yet sent.
+    /// Not yet sent, but for the first `sent` bytes.
     output: Vec<u8>,
+    sent: usize,
     may_read: bool,
     /// The end of the stream may follow the data, with no further event.
     has_hung_up: bool,
@@ -50,6 +51,7 @@ impl Connection {
             transport: Transport::Plain(socket),
             input: Vec::new(),
             output: Vec::new(),
+            sent: 0,
             may_read: true,
             has_hung_up: false,
             handshake_wants_write: false,
@@ -206,10 +208,13 @@ impl Connection {
 
     /// Sends what was kept. Returns false if the connection has failed.
     pub(super) fn flush(&mut self) -> bool {
-        match Self::write(&mut self.transport, &self.output) {
-            Ok(written) if written == self.output.len() => self.output = Vec::new(),
-            Ok(written) => _ = self.output.drain(..written),
-            Err(_) => return false,
+        let Ok(written) = Self::write(&mut self.transport, &self.output[self.sent..]) else {
+            return false;
+        };
+        self.sent += written;
+        // Moving the rest after every write would take quadratic time for a long statement.
+        if self.sent >= self.output.len() - self.sent {
+            self.output = self.output.split_off(std::mem::take(&mut self.sent));
         }
         true
     }
