@@ -82,8 +82,8 @@ impl Host {
     }
 
     /// Asks the server about a client. `answer` runs on the control thread, or is dropped after
-    /// `authentication_timeout`.
-    pub(crate) fn ask(&self, question: LoginQuestion, answer: Answer) {
+    /// `authentication_timeout`. Returns the question's number.
+    pub(crate) fn ask(&self, question: LoginQuestion, answer: Answer) -> u64 {
         let mut outbox = lock(&self.outbox);
         outbox.last_number += 1;
         let number = outbox.last_number;
@@ -97,6 +97,12 @@ impl Host {
                 since,
             },
         );
+        number
+    }
+
+    /// Drops a question, unless it has been answered.
+    pub(crate) fn withdraw(&self, number: u64) {
+        lock(&self.outbox).logins.remove(&number);
     }
 
     /// Reports that no transaction is open on the member `node`, which has made this drain request.
@@ -202,5 +208,31 @@ impl Host {
         {
             oldest.remove();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    #[test]
+    fn a_withdrawn_question_does_not_wait_for_the_agent() {
+        let question = LoginQuestion {
+            address: Ipv4Addr::LOCALHOST.into(),
+            user: Vec::new(),
+            database: Vec::new(),
+            tls: false,
+            certificate: None,
+            own_address: Ipv4Addr::LOCALHOST.into(),
+        };
+        let host = Host::default();
+        let [gone, waiting] = [(); 2].map(|()| host.ask(question.clone(), Box::new(drop)));
+        host.withdraw(gone);
+        let (agent, messages) = std::sync::mpsc::sync_channel(4);
+        host.attach(agent);
+        let asked: Vec<_> = messages.try_iter().collect();
+        assert!(matches!(asked[..], [FromRouter::Login(number, _)] if number == waiting));
     }
 }

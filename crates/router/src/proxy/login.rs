@@ -24,7 +24,7 @@ use super::directory::{self, Way};
 use super::event_loop::{Cause, EventLoop, Slot};
 use super::shared::{self, Address, ClientEvent, Mail, PoolData, Shared, State, lossy};
 use super::{cancel, certificate, other_group};
-use crate::host::{PortKind, lock};
+use crate::host::{Host, PortKind, lock};
 
 /// The connections that may be logging in beyond `ha.router_max_clients`, which leaves room for cancel requests.
 const EXTRA_LOGINS: usize = 256;
@@ -76,11 +76,22 @@ impl Drop for Ticket {
     }
 }
 
+/// A question to the agent. It ends with its connection, so that questions cannot pile up while there is no agent.
+struct Asked(Arc<Host>, u64);
+
+impl Drop for Asked {
+    fn drop(&mut self) {
+        self.0.withdraw(self.1);
+    }
+}
+
 enum Stage {
     ProxyHeader,
     Startup,
     Handshake,
-    Verdict,
+    Verdict {
+        _asked: Asked,
+    },
     Password(Box<LoginVerdict>, Box<Challenge>),
     /// The server checks the password; the way is there until the check has started.
     Directory(Box<LoginVerdict>, Box<Credentials>, Option<Way>),
@@ -275,7 +286,7 @@ impl Login {
             {
                 Ok(Step::Close)
             }
-            Stage::Verdict if age >= limit => Err(SqlError::new(
+            Stage::Verdict { .. } if age >= limit => Err(SqlError::new(
                 "57P03",
                 "the router's server is not accepting connections",
             )
@@ -366,8 +377,8 @@ impl Login {
                 }
                 return Ok(Step::Wait);
             }
-            Stage::Verdict if self.connection.input.len() >= MAX_INPUT => return Ok(Step::Wait),
-            Stage::Verdict => {}
+            Stage::Verdict { .. } if self.connection.input.len() >= MAX_INPUT => return Ok(Step::Wait),
+            Stage::Verdict { .. } => {}
         }
         Ok(match self.connection.fill(&mut context.buffer[..MAX_INPUT]) {
             Received::Bytes(_) => Step::Continue,
@@ -480,8 +491,11 @@ impl Login {
     fn ask(&mut self, context: &EventLoop) {
         let (shared, address) = (Arc::clone(&context.shared), self.peer.address);
         let answer = move |verdict| shared.send(address, ClientEvent::Verdict(Box::new(verdict)));
-        context.shared.host.ask(self.question(context), Box::new(answer));
-        self.stage = Stage::Verdict;
+        let host = Arc::clone(&context.shared.host);
+        let number = host.ask(self.question(context), Box::new(answer));
+        self.stage = Stage::Verdict {
+            _asked: Asked(host, number),
+        };
     }
 
     fn challenge(&mut self, verdict: Box<LoginVerdict>, out: &mut Vec<u8>) -> Result<Step, SqlError> {
