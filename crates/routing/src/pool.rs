@@ -45,6 +45,17 @@ pub struct SubpoolKey {
     pub access: Access,
 }
 
+impl SubpoolKey {
+    /// The lowest key that a pool can have.
+    fn first_of(pool: PoolId) -> SubpoolKey {
+        SubpoolKey {
+            pool,
+            node: 0,
+            access: Access::Primary,
+        }
+    }
+}
+
 /// How a client holds a backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Hold {
@@ -554,12 +565,15 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
         }
         let (subpools, actions) = (&mut self.subpools, &mut self.actions);
         self.pools.retain(|id, pool| {
+            let own = SubpoolKey::first_of(*id)..SubpoolKey::first_of(id + 1);
             let is_kept = !is_unused(pool, FORGET_AFTER)
                 || subpools
-                    .iter()
-                    .any(|(key, subpool)| key.pool == *id && subpool.total() > 0);
+                    .range(own.clone())
+                    .any(|(_, subpool)| subpool.total() > 0);
             if !is_kept {
-                subpools.retain(|key, _| key.pool != *id);
+                while let Some((&key, _)) = subpools.range(own.clone()).next() {
+                    subpools.remove(&key);
+                }
                 actions.push(Action::Forget(*id));
             } else if is_unused(pool, UNUSED_FOR) {
                 actions.push(Action::Unused(*id));

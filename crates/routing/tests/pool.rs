@@ -1,8 +1,10 @@
 //! Seeded histories of the pools: the limits always hold, and every client is served.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use pg_ha_routing::pool::{Access, Action, Hold, Limits, Pooled, Pools, SubpoolKey, Usage};
+use pg_ha_routing::time::micros;
 
 #[derive(Debug, PartialEq)]
 struct Backend;
@@ -124,4 +126,20 @@ fn a_drain_waits_for_transactions_but_not_for_retained_clients() {
     pools.routes.draining.clear();
     pools.maintain(0);
     assert_eq!(pools.actions, [Action::Open(subpool, None)]);
+}
+
+#[test]
+fn only_unused_pools_without_backends_are_forgotten() {
+    let mut pools = pools(1, 4);
+    let [used, unused, opening] = [0, 1, 2].map(|user| join(&mut pools, user));
+    for subpool in [used, unused, opening] {
+        pools.stop_waiting(SubpoolKey { node: 2, ..subpool }, &0);
+    }
+    pools.wait(opening, 0, 0);
+    pools.leave(unused.pool, 0);
+    pools.leave(opening.pool, 0);
+    pools.maintain(micros(Duration::from_secs(600)));
+    let left: Vec<_> = pools.subpools().keys().map(|key| key.pool).collect();
+    assert_eq!(left, [used.pool, opening.pool, opening.pool]);
+    assert!(pools.actions.contains(&Action::Forget(unused.pool)) && pools.pools().len() == 2);
 }
