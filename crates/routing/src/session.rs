@@ -8,14 +8,17 @@
 //! takes back what a failed pipeline has skipped, and knows when the backend is free.
 
 mod aliases;
+mod copies;
 mod link;
+mod names;
 mod replies;
 mod requests;
 mod shape;
 mod statements;
 mod unattached;
 
-use std::collections::{HashMap, VecDeque};
+use std::cell::OnceCell;
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use pg_ha_router_api::backend::{Command, EMPTY_STATE};
@@ -23,9 +26,10 @@ use pg_ha_router_api::directive::{Directive, TEXT_BETWEEN, TEXT_WITHIN};
 use pg_ha_router_api::sequences::SequenceValues;
 
 pub use self::link::{Link, Parameters};
+use self::names::{Change, Names};
 use self::shape::{Shape, SharedShape};
 pub use self::statements::Registry;
-use self::statements::{Named, Statement, StatementId, Unnamed};
+use self::statements::{StatementId, Unnamed};
 pub use self::unattached::{Need, ReadRequest};
 use crate::lexer::Kind;
 use crate::wire::{self, SqlError};
@@ -55,7 +59,7 @@ enum Reply {
     Bound,
     Described,
     Executed,
-    /// None: this marks the client's CopyDone or CopyFail in the queue.
+    /// None: this marks the client's CopyDone or CopyFail in the queue. It is never the first entry.
     CopyEnd,
     /// ReadyForQuery, after Sync.
     Synced,
@@ -82,12 +86,8 @@ enum Undo {
     Shape(SharedShape),
     /// The backend may have a copy of this statement, of any age.
     Closed(StatementId),
-    /// The client's name still has its previous meaning.
-    Name {
-        name: Box<[u8]>,
-        previous: Option<Named>,
-        parsed: Option<Arc<Statement>>,
-    },
+    /// The client's Parse or Close changes a name.
+    Name(Change),
 }
 
 /// A reply that the backend owes.
@@ -159,6 +159,8 @@ pub struct Session {
     /// Names its role and database, within which statements are shared.
     scope: u64,
     state: Arc<str>,
+    /// What `scope` and `state` add to the hash of a statement.
+    parse_context: OnceCell<[u8; 32]>,
     login: Option<CheckedLogin>,
     /// The settings as the client has heard of them.
     parameters: Parameters,
@@ -167,8 +169,7 @@ pub struct Session {
     sequences_version: u64,
     /// The catalog that their OIDs belong to.
     sequences_catalog: u64,
-    named: HashMap<Box<[u8]>, Named>,
-    named_bytes: usize,
+    names: Names,
     /// The time of its latest named Parse. No two have the same.
     parsed_at: u64,
     unnamed: Unnamed,
@@ -210,6 +211,7 @@ impl Session {
             id,
             scope,
             state,
+            parse_context: OnceCell::new(),
             login: None,
             parameters: Parameters::default(),
             sequences: SequenceValues::default(),
@@ -218,8 +220,7 @@ impl Session {
             described: Shape::default(),
             deallocating: VecDeque::new(),
             awaits_replies: false,
-            named: HashMap::new(),
-            named_bytes: 0,
+            names: Names::default(),
             parsed_at: 0,
             unnamed: Unnamed::default(),
             status: IDLE,
@@ -301,7 +302,7 @@ impl Session {
         }
         let (affinity, has_aliases) = (self.affinity(link), !link.aliases.is_empty());
         // The replies count as those of the command that follows.
-        for name in link.aliases.drain() {
+        for name in std::mem::take(&mut link.aliases) {
             wire::put(to_server, b'C', &[b"S", &name, b"\0"]);
         }
         let (state, sequences) = (&*self.state, self.sequences.as_str());
@@ -404,7 +405,7 @@ impl Session {
 
     /// Whether the backend owes nothing and no message is under way.
     pub fn is_quiet(&self) -> bool {
-        self.pending.iter().all(|pending| pending.reply == Reply::CopyEnd) && self.is_between_requests()
+        self.pending.is_empty() && self.is_between_requests()
     }
 
     fn is_between_requests(&self) -> bool {
@@ -450,7 +451,7 @@ impl Session {
 
     /// Takes back everything that the backend has not confirmed, as if it had never been sent.
     pub fn abandon(&mut self, link: &mut Link) {
-        while let Some(pending) = self.pending.pop_back() {
+        while let Some(pending) = self.pending.pop_front() {
             self.undo(link, pending.undo);
         }
         (self.request, self.reply) = Default::default();

@@ -65,7 +65,7 @@ fn parsers_consume_no_more_than_they_get() {
         assert_eq!(SqlError::parse(&input).code.len(), 5, "seed {seed}");
         _ = (
             lexer::kind_of_query(&input),
-            lexer::uses::uses(&input, seed % 2 == 0),
+            lexer::uses::uses(&input, seed % 2 == 0).count(),
         );
         _ = (Directive::decode(&input), directive::result_digest(&input));
         SequenceValues::default().apply(&String::from_utf8_lossy(&input));

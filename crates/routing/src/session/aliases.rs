@@ -3,44 +3,91 @@
 //! Before such a text runs, the backend gets an *alias*: a statement under the client's own name. The server then finds
 //! it, or complains about it, by itself. Aliases are closed before the backend serves its next transaction.
 
+use std::collections::HashSet;
+
 use pg_ha_router_api::backend::STATEMENT_PREFIX;
 use pg_ha_router_api::directive::{self, Directive, ListedStatement};
 
-use super::statements::text_of;
+use super::requests::MAX_NAMES;
 use super::{Link, Reply, Session, Undo};
-use crate::lexer::uses::{self, Verb};
+use crate::lexer::uses::{self, Use, Verb};
 use crate::wire;
 
-/// What a text needs on the backend.
+/// What the text of a Parse says about other statements. It is read once, however often the statement is bound.
 #[derive(Default)]
-pub(super) struct References {
-    uses: Vec<(Verb, Vec<u8>)>,
+pub(super) struct Mentions {
+    /// With `standard_conforming_strings` off and on. The server refuses a Parse of several commands before it looks at
+    /// any name, so the first use is the only one that can matter.
+    first_use: [Option<Use>; 2],
     lists_statements: bool,
 }
 
-/// Whether a text may have [`References`].
-pub(super) fn may_refer(text: &[u8]) -> bool {
-    uses::may_have_uses(text) || uses::lists_statements(text)
+impl Mentions {
+    pub(super) fn of(text: &[u8]) -> Mentions {
+        let first_use = |is_conforming| {
+            let (verb, mut name) = uses::uses(text, is_conforming).next()?;
+            // Each Bind looks it up.
+            name.truncate(MAX_NAMES);
+            Some((verb, name))
+        };
+        Mentions {
+            first_use: match uses::may_have_uses(text) {
+                true => [false, true].map(first_use),
+                false => [None, None],
+            },
+            lists_statements: uses::lists_statements(text),
+        }
+    }
+}
+
+/// What a message needs on the backend.
+pub(super) struct References {
+    uses: Vec<Use>,
+    lists_statements: bool,
+}
+
+fn is_conforming(link: &Link) -> bool {
+    link.parameter(b"standard_conforming_strings") != Some(b"off")
 }
 
 impl Session {
-    /// None if the text needs nothing.
-    pub(super) fn references(&self, link: &Link, text: &[u8]) -> Option<References> {
-        if self.named.is_empty() {
-            return None;
-        }
-        let mut references = References::default();
-        if uses::may_have_uses(text) {
-            let is_conforming = link.parameter(b"standard_conforming_strings") != Some(b"off");
-            references.uses = uses::uses(text, is_conforming);
-        }
-        let executes_list = references.uses.iter().any(|(verb, name)| {
-            let named = self.named.get(&name[..]).filter(|_| *verb == Verb::Execute);
-            named.is_some_and(|named| uses::lists_statements(&named.statement.definition))
-        });
-        references.lists_statements =
-            link.takes_directives() && (executes_list || uses::lists_statements(text));
-        (references.lists_statements || !references.uses.is_empty()).then_some(references)
+    /// What a simple query needs, if anything.
+    pub(super) fn query_references(&self, link: &Link, text: &[u8]) -> Option<References> {
+        let uses = match uses::may_have_uses(text) {
+            true => uses::uses(text, is_conforming(link)).collect(),
+            false => Vec::new(),
+        };
+        self.references(uses, uses::lists_statements(text), link.takes_directives())
+    }
+
+    /// What a Parse, Describe or Bind needs, if anything. Only the last `runs` its statement.
+    pub(super) fn statement_references(
+        &self,
+        link: &Link,
+        mentions: &Mentions,
+        runs: bool,
+    ) -> Option<References> {
+        let first_use = match &mentions.first_use {
+            [None, None] => None,
+            by_setting => by_setting[usize::from(is_conforming(link))].clone(),
+        };
+        self.references(
+            Vec::from_iter(first_use),
+            mentions.lists_statements,
+            runs && link.takes_directives(),
+        )
+    }
+
+    fn references(&self, uses: Vec<Use>, names_list: bool, may_list: bool) -> Option<References> {
+        let executes_list = |(verb, name): &Use| {
+            let named = self.names.get(name).filter(|_| *verb == Verb::Execute);
+            named.is_some_and(|named| named.statement.mentions.lists_statements)
+        };
+        let lists_statements = may_list && (names_list || uses.iter().any(executes_list));
+        (lists_statements || !uses.is_empty()).then_some(References {
+            uses,
+            lists_statements,
+        })
     }
 
     /// Sends what a text needs. Returns whether the server may answer that with an error.
@@ -56,15 +103,15 @@ impl Session {
             let list = self.list(now);
             self.direct_within(&Directive::List(list), out);
         }
-        for (index, (_, name)) in references.uses.iter().enumerate() {
-            let is_same = |(_, other): &(Verb, Vec<u8>)| other == name;
-            let Some(named) = self.named.get(&**name).cloned() else {
+        let mut provided = HashSet::new();
+        for (verb, name) in &references.uses {
+            let Some(named) = self.names.get(name).cloned() else {
                 continue;
             };
-            if references.uses[..index].iter().any(is_same) || name.starts_with(STATEMENT_PREFIX.as_bytes()) {
+            if name.starts_with(STATEMENT_PREFIX.as_bytes()) || !provided.insert(name) {
                 continue;
             }
-            if references.uses[index].0 == Verb::Execute {
+            if *verb == Verb::Execute {
                 link.aliases.insert(name[..].into());
                 self.prepare_again(link, name, &named, Undo::Nothing, out);
                 may_fail = true;
@@ -92,16 +139,16 @@ impl Session {
     pub(super) fn note_deallocation(&mut self, link: &mut Link) {
         if let Some(name) = self.deallocating.pop_front() {
             link.aliases.remove(&*name);
-            self.set_name(&name, None);
+            self.names.set(&name, None);
         }
     }
 
     fn list(&self, now: u64) -> Vec<ListedStatement> {
-        let mut all: Vec<_> = self.named.iter().collect();
+        let mut all: Vec<_> = self.names.confirmed().collect();
         all.sort_by_key(|(_, named)| named.parsed_at);
         let rows = all.into_iter().map(|(name, named)| ListedStatement {
             name: name.to_vec(),
-            text: text_of(&named.statement.definition).to_vec(),
+            text: named.statement.text().to_vec(),
             encoding: named
                 .shape
                 .get()

@@ -1,13 +1,13 @@
 //! A link: what the router knows about one backend's session.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use pg_ha_router_api::backend::{BackendReport, EMPTY_STATE, Pins, REPORT, Setting};
 use pg_ha_router_api::directive::digest;
 
 use super::Preferences;
-use super::statements::{Prepared, StatementId};
+use super::copies::Copies;
 use crate::wire::{self, SqlError};
 
 /// These describe a server. A client keeps the values that it got at its login.
@@ -99,7 +99,7 @@ pub struct Link {
     pub(super) used_sequences: bool,
     /// The client whose sequence values it has, and their version. None if it has no values.
     pub(super) sequences: Option<(u64, u64)>,
-    pub(super) statements: HashMap<StatementId, Prepared>,
+    pub(super) copies: Copies,
     /// The names that may exist as aliases.
     pub(super) aliases: HashSet<Box<[u8]>>,
     /// Counts the Sync messages. No batch before `settled_batch` can still fail.
@@ -125,7 +125,7 @@ impl Default for Link {
             last_client: 0,
             used_sequences: false,
             sequences: None,
-            statements: HashMap::new(),
+            copies: Copies::default(),
             aliases: HashSet::new(),
             batch: 0,
             settled_batch: 0,
@@ -163,7 +163,7 @@ impl Link {
             self.state = state.into();
         }
         if report.dropped_statements {
-            self.statements.values_mut().for_each(Prepared::make_stale);
+            self.copies.doubt_all();
         }
         Ok(Some(report))
     }

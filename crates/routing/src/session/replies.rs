@@ -1,5 +1,6 @@
 //! Replies: the messages from a backend to its client.
 
+use std::collections::HashSet;
 use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_router_api::directive::PARSE_REPORT;
@@ -10,6 +11,8 @@ use crate::wire::{self, HEADER, SqlError};
 
 /// A longer error or ParameterStatus passes unread. A backend's report is always shorter.
 const MAX_READ: usize = 256 << 10;
+/// The entries for which an empty queue keeps its memory.
+const KEPT_PENDING: usize = 256;
 
 fn unexpected(tag: u8) -> SqlError {
     SqlError::protocol(format!(
@@ -39,17 +42,11 @@ impl Session {
             let Some(body) = rest.get(HEADER..HEADER + if is_read { length } else { 0 }) else {
                 break;
             };
-            while self
-                .pending
-                .front()
-                .is_some_and(|first| first.reply == Reply::CopyEnd)
-            {
-                self.pending.pop_front();
-            }
             let is_forwarded = match self.runs_command() || self.next_reply() == Some(Reply::Handover) {
                 true => self.receive_for_command(link, tag, body)?,
                 false => self.receive(link, tag, body, to_client)?,
             };
+            self.skip_copy_ends();
             if link.fatal.is_some() {
                 return Ok(input.len());
             }
@@ -65,9 +62,16 @@ impl Session {
         self.pending.front().map(|first| first.reply)
     }
 
+    /// Removes the marks of CopyDone and CopyFail messages that have met no COPY.
+    fn skip_copy_ends(&mut self) {
+        while self.next_reply() == Some(Reply::CopyEnd) {
+            self.pending.pop_front();
+        }
+    }
+
     /// Whether the next description is a statement's shape.
     fn awaits_shape(&self) -> bool {
-        let next = self.pending.iter().find(|next| next.reply != Reply::CopyEnd);
+        let next = self.pending.front();
         next.is_some_and(|next| matches!(next.undo, Undo::Shape(_) | Undo::UnnamedShape(_)))
     }
 
@@ -135,7 +139,8 @@ impl Session {
                 match body {
                     b"DEALLOCATE ALL\0" | b"DISCARD ALL\0" => {
                         self.note_deallocation(link);
-                        self.undefine_all();
+                        self.names.clear();
+                        link.aliases = HashSet::new();
                     }
                     b"DEALLOCATE\0" => self.note_deallocation(link),
                     _ => {}
@@ -165,8 +170,9 @@ impl Session {
                     _ => return Err(unexpected(tag)),
                 };
                 self.status = *body.first().ok_or_else(|| unexpected(tag))?;
-                if self.pending.iter().all(|pending| pending.reply == Reply::CopyEnd) && !self.is_unsynced {
-                    self.pending.clear();
+                self.skip_copy_ends();
+                if self.pending.is_empty() && !self.is_unsynced {
+                    self.pending.shrink_to(KEPT_PENDING);
                     (self.has_begun, self.may_commit) = (false, false);
                     link.settled_batch = link.batch;
                     if self.status == IDLE {
@@ -188,12 +194,11 @@ impl Session {
     /// Removes the first owed reply. Returns whether it is the client's.
     fn complete(&mut self) -> bool {
         self.pending.pop_front().is_some_and(|pending| {
-            if let Undo::Name {
-                parsed: Some(statement),
-                ..
-            } = &pending.undo
-            {
-                statement.is_valid.store(true, Relaxed);
+            if let Undo::Name(change) = pending.undo {
+                if let Some(named) = &change.meaning {
+                    named.statement.is_valid.store(true, Relaxed);
+                }
+                self.names.confirm(change);
             }
             pending.is_for_client
         })
@@ -220,6 +225,7 @@ impl Session {
         }
         if report.state.is_some() {
             self.state = link.state.clone();
+            self.parse_context.take();
         }
         self.login_pid.take_if(|_| report.has_shown_pid);
         self.preferences = link.preferences;
@@ -228,20 +234,20 @@ impl Session {
         Ok(false)
     }
 
-    /// The server ignores every Sync until the client ends the copy.
+    /// The server ignores every Sync until the client ends the copy. Any other request makes the copy fail.
     fn begin_copy_in(&mut self) {
-        let end = self
-            .pending
-            .iter()
-            .position(|pending| pending.reply == Reply::CopyEnd);
-        let (before, mut index) = (self.pending.len(), 0);
-        self.pending.retain(|pending| {
-            index += 1;
-            let is_within = end.is_none_or(|end| index <= end + 1);
-            !(is_within && matches!(pending.reply, Reply::Synced | Reply::CopyEnd))
-        });
-        self.has_ignored_sync |= before - self.pending.len() > usize::from(end.is_some());
-        self.is_copying_in = end.is_none();
+        let copy = self.pending.pop_front();
+        while self.next_reply() == Some(Reply::Synced) {
+            self.pending.pop_front();
+            self.has_ignored_sync = true;
+        }
+        self.is_copying_in = self.pending.is_empty();
+        if self.next_reply() == Some(Reply::CopyEnd) {
+            self.pending.pop_front();
+        }
+        if let Some(copy) = copy {
+            self.pending.push_front(copy);
+        }
         self.is_unsynced |= self
             .pending
             .back()
@@ -268,7 +274,7 @@ impl Session {
                 if let Some(sync) = self.pending.front_mut() {
                     sync.is_for_client = true;
                 }
-                for pending in skipped.into_iter().rev() {
+                for pending in skipped {
                     self.undo(link, pending.undo);
                 }
             }

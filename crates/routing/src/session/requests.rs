@@ -2,14 +2,14 @@
 
 use pg_ha_router_api::backend::STATEMENT_PREFIX;
 
-use super::aliases::References;
+use super::aliases::{Mentions, References};
 use super::statements::{PLACEHOLDER, text_of};
 use super::{IDLE, Link, Registry, Remainder, Reply, Session, Undo};
 use crate::lexer::{self, Kind};
 use crate::wire::{self, HEADER, SqlError};
 
 /// The names in a message must lie within this many bytes.
-const MAX_NAMES: usize = 4096;
+pub(super) const MAX_NAMES: usize = 4096;
 /// A longer simple query passes unread.
 const MAX_QUERY: usize = 32 << 10;
 /// A longer unnamed statement passes without being kept.
@@ -105,6 +105,9 @@ impl Session {
             }
             self.awaits_replies = false;
             self.request = request.remainder(false);
+            if matches!(request.tag, b'P' | b'B' | b'D' | b'C' | b'Q') {
+                self.close_useless_copies(link, registry, to_server);
+            }
             let may_fail =
                 references.is_some_and(|references| self.provide(link, references, now, to_server));
             let sent = self.send(link, registry, &request, now, to_server)?;
@@ -133,28 +136,36 @@ impl Session {
     /// What a message needs on the backend, and whether its handling depends on the outcome of earlier messages.
     fn dependencies(&self, link: &Link, request: &Request<'_>) -> (Option<References>, bool) {
         let second = || wire::string(request.head).map_or(&[][..], |(_, rest)| rest);
-        let (name, text) = match (request.tag, request.head) {
-            _ if self.is_skipping || self.named.is_empty() => return (None, false),
-            (b'Q', text) => (&[][..], Some(text)),
-            (b'P', head) => (text_of(head), Some(second())),
-            (b'B', _) => (text_of(second()), None),
-            (b'D' | b'C', [b'S', name @ ..]) => (text_of(name), None),
+        let name = match (request.tag, request.head) {
+            _ if self.is_skipping || self.names.is_empty() => return (None, false),
+            (b'Q', text) => {
+                let references = self.query_references(link, text_of(text));
+                let has_references = references.is_some();
+                return (references, has_references);
+            }
+            (b'P', head) => text_of(head),
+            (b'B', _) => text_of(second()),
+            (b'D' | b'C', [b'S', name @ ..]) => text_of(name),
             _ => return (None, false),
         };
-        let named = (!name.is_empty()).then(|| self.named.get(name)).flatten();
-        let text = match (request.tag, named) {
-            (b'B' | b'D', Some(named)) => named.statement.may_refer.then_some(&*named.statement.definition),
-            (b'B' | b'D', None) => name.is_empty().then_some(&*self.unnamed.definition),
-            _ => text,
+        let named = (!name.is_empty()).then(|| self.names.get(name)).flatten();
+        let references = |mentions: &Mentions| self.statement_references(link, mentions, request.tag == b'B');
+        let references = match (request.tag, named) {
+            (b'P', _) => references(&Mentions::of(text_of(second()))),
+            (b'B' | b'D', Some(named)) => references(&named.statement.mentions),
+            (b'B' | b'D', None) if name.is_empty() => references(self.unnamed.mentions()),
+            _ => None,
         };
-        let references = text.and_then(|text| self.references(link, text_of(text)));
-        let is_dependent = named.is_some_and(|named| match request.tag {
-            b'P' => true,
-            b'C' => !self.deallocating.is_empty(),
-            _ => !self.deallocating.is_empty() || Session::is_unsettled(link, named),
-        });
-        let has_references = references.is_some();
-        (references, is_dependent || has_references)
+        let is_deallocating = named.is_some() && !self.deallocating.is_empty();
+        let is_dependent = match request.tag {
+            _ if references.is_some() => true,
+            _ if name.is_empty() => false,
+            b'C' => is_deallocating,
+            _ if self.names.is_unsettled(name, link.batch) => true,
+            b'P' => named.is_some() || self.names.is_crowded(request.length),
+            _ => is_deallocating || named.is_some_and(|named| Session::is_unsettled(link, named)),
+        };
+        (references, is_dependent)
     }
 
     /// Handles one message. Returns the offset from which it is forwarded, or None if it is dropped or replaced.
@@ -273,7 +284,7 @@ impl Session {
         out: &mut Vec<u8>,
     ) -> Result<Option<usize>, SqlError> {
         let (name, definition) = string(request.head)?;
-        if self.named.contains_key(name) && !name.starts_with(STATEMENT_PREFIX.as_bytes()) {
+        if self.names.get(name).is_some() && !name.starts_with(STATEMENT_PREFIX.as_bytes()) {
             // The server refuses the second statement of this name, after any error in its text.
             self.put_empty_alias(link, name, out);
             self.expect(Reply::Parsed, true, Undo::Nothing);
@@ -282,7 +293,8 @@ impl Session {
         if !name.is_empty() {
             let statement = self.statement(registry, definition);
             let named = self.new_meaning(statement, now);
-            let undo = self.define(name, &named)?;
+            self.names.check_room(name, &named)?;
+            let undo = Undo::Name(self.names.begin(name, Some(named.clone()), link.batch));
             let copy = self.add_copy(link, &named, now, out);
             self.prepare_first(link, &copy.0, &named, (true, undo), out);
             return Ok(None);
@@ -308,7 +320,7 @@ impl Session {
             b'C',
             &[b"S", if is_reserved { PLACEHOLDER } else { name }, b"\0"],
         );
-        let undo = self.undefine(name);
+        let undo = Undo::Name(self.names.begin(name, None, link.batch));
         link.aliases.remove(name);
         self.expect(Reply::Closed, true, undo);
         None

@@ -5,24 +5,22 @@
 //! copy that is older than the client's Parse is prepared again, so it cannot be staler than the client's own would be.
 //! So is a copy with another [shape](super::shape); the backend then refuses it unless it gets the client's shape.
 
+use std::cell::OnceCell;
 use std::collections::HashMap;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::{Acquire, Release};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use pg_ha_router_api::backend::{STATEMENT_PREFIX, SessionState};
 use pg_ha_router_api::directive::{Directive, PARSE_SETTINGS};
 use sha2::{Digest, Sha256};
 
+use super::aliases::Mentions;
 use super::shape::{Shape, SharedShape};
-use super::{Link, Reply, Session, Undo, aliases};
+use super::{Link, Reply, Session, Undo};
 use crate::lexer::{self, Kind};
-use crate::wire::{self, SqlError};
+use crate::wire;
 
-/// The statements that one backend keeps; the least recently used is closed first.
-const MAX_ON_BACKEND: usize = 500;
-/// The memory for one client's statements, and what each costs beyond its text.
-const MAX_CLIENT_BYTES: usize = 64 << 20;
-const OVERHEAD: usize = 256;
 /// A name that stands for no client's statement.
 pub(super) const PLACEHOLDER: &[u8] = b"pg_ha_router_unused";
 /// The settings by which a statement's names are looked up.
@@ -35,11 +33,25 @@ pub(super) struct Statement {
     pub(super) id: StatementId,
     /// The part of Parse after the name: the text and the parameter types.
     pub(super) definition: Box<[u8]>,
+    text_length: usize,
     pub(super) kind: Kind,
-    /// Its text may refer to other prepared statements.
-    pub(super) may_refer: bool,
+    pub(super) mentions: Mentions,
     /// A server has accepted it.
     pub(super) is_valid: AtomicBool,
+    /// [`Registry::dropped`].
+    dropped: Arc<AtomicU64>,
+}
+
+impl Statement {
+    pub(super) fn text(&self) -> &[u8] {
+        &self.definition[..self.text_length]
+    }
+}
+
+impl Drop for Statement {
+    fn drop(&mut self) {
+        self.dropped.fetch_add(1, Release);
+    }
 }
 
 /// A client's name for a statement.
@@ -50,39 +62,13 @@ pub(super) struct Named {
     pub(super) shape: SharedShape,
 }
 
-/// A backend's copy of a statement.
-#[derive(Default)]
-pub(super) struct Prepared {
-    /// 0 for a copy that may exist, and must be replaced before it is used.
-    parsed_at: u64,
-    used_at: u64,
-    shape: SharedShape,
-    /// The [`Link::batch`] in which it was sent.
-    batch: u64,
-}
-
-impl Prepared {
-    pub(super) fn make_stale(&mut self) {
-        (self.parsed_at, self.used_at) = (0, 0);
-    }
-
-    /// Whether it means what the client's statement means. Release 0.2.0 reports no shapes.
-    fn serves(&self, named: &Named, has_shapes: bool) -> bool {
-        let is_alike = || match (self.shape.get(), named.shape.get()) {
-            (Some(own), Some(wanted)) => own.identity == wanted.identity,
-            _ => false,
-        };
-        self.parsed_at >= named.parsed_at
-            && (!has_shapes || Arc::ptr_eq(&self.shape, &named.shape) || is_alike())
-    }
-}
-
 /// A client's unnamed statement.
 #[derive(Default)]
 pub(super) struct Unnamed {
     /// As in [`Statement`]; empty if there is none, or it was too large to keep.
     pub(super) definition: Vec<u8>,
     pub(super) kind: Kind,
+    mentions: OnceCell<Mentions>,
     pub(super) shape: Shape,
     /// Tells it from the client's earlier ones.
     pub(super) serial: u64,
@@ -94,10 +80,16 @@ pub(super) struct Unnamed {
 }
 
 impl Unnamed {
+    pub(super) fn mentions(&self) -> &Mentions {
+        self.mentions
+            .get_or_init(|| Mentions::of(text_of(&self.definition)))
+    }
+
     /// Forgets it, because the backend is about to replace or drop it.
     pub(super) fn clear(&mut self) {
         self.definition.clear();
         self.definition.shrink_to(4096);
+        self.mentions.take();
         self.shape.clear();
         (self.kind, self.serial) = (Kind::Other, self.serial + 1);
         (self.is_on_backend, self.awaits_bind, self.is_unused) = (true, false, false);
@@ -106,7 +98,11 @@ impl Unnamed {
 
 /// The statements of all clients, so that each text is stored once. Only a named Parse takes its lock.
 #[derive(Default)]
-pub struct Registry(Mutex<Interned>);
+pub struct Registry {
+    interned: Mutex<Interned>,
+    /// Counts the statements that their last client has given up.
+    dropped: Arc<AtomicU64>,
+}
 
 #[derive(Default)]
 struct Interned {
@@ -115,24 +111,43 @@ struct Interned {
     prune_at: usize,
 }
 
+impl Registry {
+    fn intern(&self, id: StatementId, definition: &[u8]) -> Arc<Statement> {
+        let lock = || self.interned.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(known) = lock().get(&id) {
+            return known;
+        }
+        // A long text is read without the lock, for which other threads would wait.
+        let text = text_of(definition);
+        let statement = Arc::new(Statement {
+            id,
+            definition: definition.into(),
+            text_length: text.len(),
+            kind: lexer::kind_of_statement(text),
+            mentions: Mentions::of(text),
+            is_valid: AtomicBool::new(false),
+            dropped: Arc::clone(&self.dropped),
+        });
+        lock().get_or_insert(statement)
+    }
+}
+
 impl Interned {
-    fn intern(&mut self, id: StatementId, definition: &[u8]) -> Arc<Statement> {
-        if let Some(known) = self.statements.get(&id).and_then(Weak::upgrade) {
+    fn get(&self, id: &StatementId) -> Option<Arc<Statement>> {
+        self.statements.get(id)?.upgrade()
+    }
+
+    fn get_or_insert(&mut self, statement: Arc<Statement>) -> Arc<Statement> {
+        if let Some(known) = self.get(&statement.id) {
             return known;
         }
         if self.statements.len() >= self.prune_at {
             self.statements
                 .retain(|_, statement| statement.strong_count() > 0);
             self.prune_at = 2 * self.statements.len() + 64;
+            self.statements.shrink_to(self.prune_at);
         }
-        let statement = Arc::new(Statement {
-            id,
-            definition: definition.into(),
-            kind: lexer::kind_of_statement(text_of(definition)),
-            may_refer: aliases::may_refer(text_of(definition)),
-            is_valid: AtomicBool::new(false),
-        });
-        self.statements.insert(id, Arc::downgrade(&statement));
+        self.statements.insert(statement.id, Arc::downgrade(&statement));
         statement
     }
 }
@@ -175,22 +190,28 @@ impl Target<'_> {
     }
 }
 
-fn cost(name: &[u8], named: &Named) -> usize {
-    OVERHEAD + name.len() + named.statement.definition.len()
+/// A hash of all but the definition that makes two statements the same.
+fn context_of(scope: u64, state: &str) -> [u8; 32] {
+    let state = SessionState::decode(state).unwrap_or_default();
+    let mut hash = Sha256::new().chain_update(scope.to_be_bytes());
+    for name in PARSE_SETTINGS.into_iter().chain(LOOKUP_SETTINGS) {
+        hash.update(state.get(name).unwrap_or(b"\x01"));
+        hash.update([0]);
+    }
+    hash.finalize().into()
 }
 
 impl Session {
     /// The statement that a definition means in the session's present state.
     pub(super) fn statement(&self, registry: &Registry, definition: &[u8]) -> Arc<Statement> {
-        let state = SessionState::decode(&self.state).unwrap_or_default();
-        let mut hash = Sha256::new().chain_update(self.scope.to_be_bytes());
-        for name in PARSE_SETTINGS.into_iter().chain(LOOKUP_SETTINGS) {
-            hash.update(state.get(name).unwrap_or(b"\x01"));
-            hash.update([0]);
-        }
-        let digest = hash.chain_update(definition).finalize();
-        let mut interned = registry.0.lock().unwrap_or_else(PoisonError::into_inner);
-        interned.intern(std::array::from_fn(|index| digest[index]), definition)
+        let context = self
+            .parse_context
+            .get_or_init(|| context_of(self.scope, &self.state));
+        let digest = Sha256::new()
+            .chain_update(context)
+            .chain_update(definition)
+            .finalize();
+        registry.intern(std::array::from_fn(|index| digest[index]), definition)
     }
 
     /// The meaning that a Parse of this statement gives its name.
@@ -201,53 +222,6 @@ impl Session {
             parsed_at: self.parsed_at,
             shape: SharedShape::default(),
         }
-    }
-
-    /// Gives a name its meaning, or removes it. Returns the previous meaning.
-    pub(super) fn set_name(&mut self, name: &[u8], named: Option<Named>) -> Option<Named> {
-        self.named_bytes += named.as_ref().map_or(0, |named| cost(name, named));
-        let previous = match named {
-            Some(named) => self.named.insert(name.into(), named),
-            None => self.named.remove(name),
-        };
-        self.named_bytes -= previous.as_ref().map_or(0, |named| cost(name, named));
-        previous
-    }
-
-    /// Records a client's Parse. Returns how to take it back.
-    pub(super) fn define(&mut self, name: &[u8], named: &Named) -> Result<Undo, SqlError> {
-        let previous = self.set_name(name, Some(named.clone()));
-        if self.named_bytes > MAX_CLIENT_BYTES {
-            return Err(SqlError::new("54000", "too many prepared statements")
-                .detail("The router keeps at most 64 MB of statements for one client.")
-                .hint("Close statements that are no longer used."));
-        }
-        Ok(Undo::Name {
-            name: name.into(),
-            previous,
-            parsed: Some(named.statement.clone()),
-        })
-    }
-
-    /// Removes a client's name. Returns how to take that back.
-    pub(super) fn undefine(&mut self, name: &[u8]) -> Undo {
-        Undo::Name {
-            name: name.into(),
-            previous: self.set_name(name, None),
-            parsed: None,
-        }
-    }
-
-    /// Forgets the client's names after DEALLOCATE ALL or DISCARD ALL, except those that it has prepared since.
-    pub(super) fn undefine_all(&mut self) {
-        let mut old = std::mem::take(&mut self.named);
-        for pending in &mut self.pending {
-            if let Undo::Name { name, previous, .. } = &mut pending.undo {
-                *previous = None;
-                self.named.extend(old.remove_entry(&**name));
-            }
-        }
-        self.named_bytes = self.named.iter().map(|(name, named)| cost(name, named)).sum();
     }
 
     pub(super) fn close_hidden(&mut self, name: &[u8], undo: Undo, out: &mut Vec<u8>) {
@@ -263,25 +237,21 @@ impl Session {
         now: u64,
         out: &mut Vec<u8>,
     ) -> ServerName {
-        let id = named.statement.id;
-        if link.statements.len() >= MAX_ON_BACKEND
-            && !link.statements.contains_key(&id)
-            && let Some((&oldest, _)) = link
-                .statements
-                .iter()
-                .min_by_key(|(_, prepared)| prepared.used_at)
-        {
-            link.statements.remove(&oldest);
-            self.close_hidden(&ServerName::of(&oldest).0, Undo::Closed(oldest), out);
+        self.close_copies(link.copies.add(named, now, link.batch), out);
+        ServerName::of(&named.statement.id)
+    }
+
+    /// Closes the backend's copies that nobody can use. At the start of a batch no error can make the server skip that.
+    pub(super) fn close_useless_copies(&mut self, link: &mut Link, registry: &Registry, out: &mut Vec<u8>) {
+        if !(self.is_unsynced || self.is_skipping || self.is_copying_in) {
+            self.close_copies(link.copies.take_useless(registry.dropped.load(Acquire)), out);
         }
-        let copy = Prepared {
-            parsed_at: now.max(named.parsed_at),
-            used_at: now,
-            shape: named.shape.clone(),
-            batch: link.batch,
-        };
-        link.statements.insert(id, copy);
-        ServerName::of(&id)
+    }
+
+    fn close_copies(&mut self, ids: Vec<StatementId>, out: &mut Vec<u8>) {
+        for id in ids {
+            self.close_hidden(&ServerName::of(&id).0, Undo::Closed(id), out);
+        }
     }
 
     /// Sends a statement whose shape is not known, and asks for that. `parsed` is the entry for its ParseComplete.
@@ -343,8 +313,8 @@ impl Session {
     /// Whether the backend's copy of a statement was sent in an earlier batch, which may yet fail.
     pub(super) fn is_unsettled(link: &Link, named: &Named) -> bool {
         link.settled_batch < link.batch
-            && (link.statements.get(&named.statement.id))
-                .is_some_and(|copy| (link.settled_batch..link.batch).contains(&copy.batch))
+            && (link.copies.batch_of(&named.statement.id))
+                .is_some_and(|batch| (link.settled_batch..link.batch).contains(&batch))
     }
 
     fn restore_unnamed(&mut self, link: &Link, out: &mut Vec<u8>) {
@@ -375,7 +345,7 @@ impl Session {
             }
             return (Target::Literal(name), self.unnamed.kind);
         }
-        let Some(named) = self.named.get_mut(name) else {
+        let Some(named) = self.names.get_mut(name) else {
             // A statement made by PREPARE, or none at all; but never one of another client.
             let is_reserved = name.starts_with(STATEMENT_PREFIX.as_bytes());
             return (
@@ -394,17 +364,15 @@ impl Session {
             named.shape = SharedShape::default();
         }
         let (id, kind) = (named.statement.id, named.statement.kind);
-        match link.statements.get_mut(&id) {
-            Some(prepared) if prepared.serves(named, has_shapes) => prepared.used_at = now,
-            _ => {
-                let named = named.clone();
-                let copy = self.add_copy(link, &named, now, out);
-                self.prepare_again(link, &copy.0, &named, Undo::Closed(id), out);
-            }
+        if !link.copies.reuse(named, has_shapes) {
+            let named = named.clone();
+            let copy = self.add_copy(link, &named, now, out);
+            self.prepare_again(link, &copy.0, &named, Undo::Closed(id), out);
         }
         (Target::Shared(ServerName::of(&id)), kind)
     }
 
+    /// Takes back a request. Those before it must have been completed or taken back.
     pub(super) fn undo(&mut self, link: &mut Link, undo: Undo) {
         match undo {
             Undo::Nothing | Undo::Shape(_) | Undo::UnnamedShape(_) => {}
@@ -414,33 +382,14 @@ impl Session {
                 self.unnamed.clear();
                 self.unnamed.is_on_backend = false;
             }
-            Undo::Closed(id) => link.statements.entry(id).or_default().make_stale(),
-            Undo::Name {
-                name,
-                previous,
-                parsed,
-            } => {
-                match parsed {
-                    Some(statement) => self.undo(link, Undo::Closed(statement.id)),
+            Undo::Closed(id) => link.copies.doubt(id),
+            Undo::Name(change) => {
+                let has_meaning = self.names.cancel(&change);
+                match change.meaning {
+                    Some(named) => link.copies.doubt(named.statement.id),
                     // The skipped Close would have removed an alias too.
-                    None if previous.is_some() => _ = link.aliases.insert(name.clone()),
+                    None if has_meaning => _ = link.aliases.insert(change.name),
                     None => {}
-                }
-                // A later batch that changes the name again is still to be answered.
-                let later = self
-                    .pending
-                    .iter_mut()
-                    .find_map(|pending| match &mut pending.undo {
-                        Undo::Name {
-                            name: other,
-                            previous,
-                            ..
-                        } if *other == name => Some(previous),
-                        _ => None,
-                    });
-                match later {
-                    Some(later) => *later = previous,
-                    None => _ = self.set_name(&name, previous),
                 }
             }
         }

@@ -81,12 +81,12 @@ impl Session {
             b'B' => second()?,
             _ => return None,
         };
-        Some(text_of(match parse.and_then(wire::string) {
-            Some((parsed, definition)) if parsed == name => definition,
+        Some(match parse.and_then(wire::string) {
+            Some((parsed, definition)) if parsed == name => text_of(definition),
             Some(_) => return None,
-            None if name.is_empty() => &self.unnamed.definition,
-            None => &self.named.get(name)?.statement.definition,
-        }))
+            None if name.is_empty() => text_of(&self.unnamed.definition),
+            None => self.names.get(name)?.statement.text(),
+        })
     }
 
     /// The request at the start of `input`, if it is a read that a standby may be able to run.
@@ -113,7 +113,7 @@ impl Session {
                     text = Some(text_of(body));
                     break;
                 }
-                (0, b'P') if !self.named.contains_key(text_of(body)) => parse = Some(body),
+                (0, b'P') if self.names.get(text_of(body)).is_none() => parse = Some(body),
                 (0 | b'P', b'B') => text = self.text(&request, parse),
                 (b'P', b'D') => continue,
                 (b'B', b'D') | (b'B' | b'D', b'E') => {}
@@ -135,7 +135,7 @@ impl Session {
     /// Takes back the Parse of a [`ReadRequest`] that has failed on a standby, so that it can be sent again.
     pub fn retract(&mut self, request: &[u8]) {
         if let [b'P', _, _, _, _, name @ ..] = request {
-            self.set_name(text_of(name), None);
+            self.names.set(text_of(name), None);
         }
     }
 
@@ -157,7 +157,7 @@ impl Session {
         let length = HEADER + request.length;
         let (name, definition) = string(request.head)?;
         if name.is_empty()
-            || self.named.contains_key(name)
+            || self.names.get(name).is_some()
             || self.status != IDLE
             || !input[length..].starts_with(b"S\0\0\0\x04")
         {
@@ -168,7 +168,8 @@ impl Session {
             return Ok(None);
         }
         let named = self.new_meaning(statement, now);
-        self.define(name, &named)?;
+        self.names.check_room(name, &named)?;
+        self.names.set(name, Some(named));
         wire::put(to_client, b'1', &[]);
         wire::put_ready(to_client, IDLE);
         Ok(Some(length + HEADER))

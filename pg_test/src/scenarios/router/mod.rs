@@ -5,6 +5,7 @@ mod drivers;
 mod eviction;
 mod failover;
 mod login;
+mod memory;
 mod pooling;
 mod reads;
 mod session;
@@ -37,6 +38,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     session::SCENARIOS,
     login::SCENARIOS,
     sharing::SCENARIOS,
+    memory::SCENARIOS,
     eviction::SCENARIOS,
 ];
 

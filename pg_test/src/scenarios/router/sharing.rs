@@ -201,6 +201,10 @@ fn names_in_sql(pool: &Pool<'_>) -> Result<()> {
     a.check("EXECUTE \"_PLAN1\"(1); EXECUTE s", "2\na")?;
     b.check("EXECUTE s", "ERROR 26000")?;
     a.check_batch(&[&parse("", "EXECUTE s"), &execute("")], "12DCZ", "a")?;
+    // The router provides only the first name in a Parse, and the server needs no other.
+    let many = ["execute x;", "execute s;"].map(|text| text.repeat(20_000));
+    a.check_batch(&[&parse("", &many.concat())], "EZ", "ERROR 42601")?;
+    a.check_batch(&[&parse("", ";; EXECUTE s;"), &execute("")], "12DCZ", "a")?;
     a.check("PREPARE s AS SELECT 2", "ERROR 42P05")?;
     a.check_batch(&[&parse("s", "SELECT 2")], "EZ", "ERROR 42P05")?;
     a.run("BEGIN; SAVEPOINT x;DEALLOCATE \"_PLAN1\";RELEASE x; COMMIT")?;
