@@ -34,6 +34,7 @@ pub(crate) mod notify;
 pub(crate) mod origin;
 pub(crate) mod parallel;
 pub(crate) mod parameter;
+pub(crate) mod peek;
 pub(crate) mod peer_sockets;
 pub(crate) mod permissions;
 pub(crate) mod pinned_settings;

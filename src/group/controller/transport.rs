@@ -11,9 +11,9 @@ use pg_ha_model::conninfo::{Conninfo, ConninfoError};
 use pg_ha_model::group::MemberId;
 
 use crate::node::peer::dns::{DnsResolver, Resolved};
-use crate::pg::bgworker;
 use crate::pg::libpq::Error;
 use crate::pg::libpq::nonblocking::{NonblockingConnection, SocketInterest, Step};
+use crate::pg::{bgworker, peek};
 use packet::{from_hex, to_hex};
 
 /// How long a connection may take to be made.
@@ -28,6 +28,8 @@ const PAUSE: Duration = Duration::from_millis(500);
 const STICKY_ADDRESS_TIME: Duration = Duration::from_secs(10);
 /// After that, one in this many attempts goes to another address.
 const OTHER_ADDRESS_EVERY: usize = 4;
+/// The type of the protocol's message ErrorResponse.
+const ERROR_RESPONSE: u8 = b'E';
 
 /// How a peer's port was last seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,6 +59,8 @@ pub(super) struct Peer {
     /// When the connection attempt or the request began.
     since: Instant,
     connected: bool,
+    /// The first byte that the server sent in this attempt.
+    greeting: Option<u8>,
     /// A response was received over this connection.
     answered: bool,
     /// The address that last accepted a connection, and the one that is being tried.
@@ -98,6 +102,7 @@ impl Peer {
             link: None,
             since: now,
             connected: false,
+            greeting: None,
             answered: false,
             proven: None,
             tried: None,
@@ -164,6 +169,9 @@ impl Peer {
             return;
         }
         if ready {
+            if !self.connected && self.greeting.is_none() {
+                self.greeting = self.socket().and_then(|(socket, _)| peek::first_byte(socket));
+            }
             match self.link.as_mut().map(NonblockingConnection::step) {
                 Some(Step::Connected) => {
                     self.connected = true;
@@ -208,6 +216,7 @@ impl Peer {
         let now = Instant::now();
         self.since = now;
         self.connected = false;
+        self.greeting = None;
         let parameters = match self.parameters(resolver) {
             Ok(Some(parameters)) => parameters,
             Ok(None) => {
@@ -233,14 +242,24 @@ impl Peer {
     /// Closes the connection. Returns whether the error reflects the peer's health: at its other addresses nothing has
     /// to listen.
     fn disconnect(&mut self, error: &Error) -> bool {
-        self.link = None;
+        let had_socket = self.link.take().is_some();
         let was_connected = std::mem::take(&mut self.connected);
         let was_useful = std::mem::take(&mut self.answered);
         if was_connected {
             self.attempts = 0;
             self.accepted = Instant::now();
         }
-        let (health, pause) = classify(error);
+        let (health, pause) = match (error, self.greeting) {
+            // A backend's errors have a SQLSTATE. This one is the postmaster's, which could start no process. libpq does
+            // not show its text if it has asked for encryption.
+            (Error::Connect { sqlstate: None, .. }, Some(ERROR_RESPONSE)) => (PeerHealth::Failing, PAUSE),
+            (Error::Connect { sqlstate: None, .. }, None) if had_socket => match classify(error) {
+                // A server that has said nothing has rejected nothing.
+                (PeerHealth::Rejected, pause) => (PeerHealth::Silent, pause),
+                other => other,
+            },
+            _ => classify(error),
+        };
         let is_conclusive = self.proven.is_none()
             || self.proven == self.tried
             || !matches!(health, PeerHealth::Refused | PeerHealth::Silent);
@@ -299,8 +318,6 @@ fn classify(error: &Error) -> (PeerHealth, Duration) {
         {
             (PeerHealth::Refused, REFUSED_PAUSE)
         }
-        // The postmaster sends this without a SQLSTATE.
-        Error::Connect { message, .. } if message.contains("could not fork") => (PeerHealth::Failing, PAUSE),
         _ => (PeerHealth::Rejected, PAUSE),
     }
 }

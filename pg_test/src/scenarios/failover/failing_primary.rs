@@ -10,9 +10,9 @@ use anyhow::{Result, ensure};
 use super::health::{wait_finding, wait_rows};
 use crate::faults::Ballast;
 use crate::harness::cluster::Cluster;
-use crate::harness::group;
 use crate::harness::node::Node;
 use crate::harness::wait;
+use crate::harness::{group, install};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -20,6 +20,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "group_failing_sessions",
         "a primary can write but cannot start sessions, and is not replaced",
         sessions,
+    )
+    .full_only(),
+    Scenario::new(
+        "group_failing_fork",
+        "a primary cannot fork, libpq hides the postmaster's message, and the primary is not replaced",
+        fork,
     )
     .full_only(),
     Scenario::new(
@@ -87,6 +93,15 @@ fn read_only(stage: &Stage) -> Result<()> {
     ensure!(new.number == 3, "{} is no better off", new.name);
     cluster.nodes.iter().try_for_each(|node| set_mode(node, 0o700))?;
     group::wait_complete(&cluster)
+}
+
+fn fork(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(3))?;
+    let old = cluster.node(1)?;
+    old.exec(WRITE)?;
+    let mut prlimit = old.install.user_in(None).command("prlimit");
+    install::run(prlimit.args(["--nproc=1", "--pid", &old.pid()?.to_string()]))?;
+    expect_handover(&cluster, "could not serve: it cannot start sessions").map(drop)
 }
 
 fn sessions(stage: &Stage) -> Result<()> {
