@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::tables::TableChecks;
-use super::{Scope, runtime};
-use crate::group::membership;
+use super::{Scope, runtime, takeover};
+use crate::group::{membership, tablespace};
 use crate::guc;
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::node::peer::handshake::{FORMAT, invalid};
@@ -44,10 +44,12 @@ struct Findings {
     complete: bool,
 }
 
-/// Answers a request of `ha.node_exchange()` if it asks for this member's findings.
+/// Answers a request of `ha.node_exchange()` if it asks for a check of this member: its findings, its profile, or a
+/// tablespace's location.
 pub(crate) fn respond(request: &Value) -> SqlResult<Option<Value>> {
     let Some(asked) = request.get("findings") else {
-        return Ok(None);
+        return takeover::respond(request)?
+            .map_or_else(|| tablespace::respond(request), |answer| Ok(Some(answer)));
     };
     let asked = FindingsRequest::deserialize(asked).map_err(|error| invalid("request", &error))?;
     let mut checks = if matches!(membership::load(), Ok(Some(member)) if member.witness.is_some()) {
@@ -89,7 +91,7 @@ fn group_checks(own: &[Check]) -> SqlResult<Vec<Check>> {
         database: false,
         periodic: bgworker::is_own(),
     };
-    let timeout = guc::connect_timeout() * (1 + 2 * connections(own).count() as u32);
+    let timeout = guc::connect_timeout() * (members.len() + 2 * connections(own).count()) as u32;
     let mut checks: Vec<Check> = members.iter().filter_map(dsn_check).collect();
     let mut faults = Vec::new();
     // An unresponsive member has already failed the check of its state.
@@ -120,6 +122,7 @@ fn group_checks(own: &[Check]) -> SqlResult<Vec<Check>> {
             ..check
         }));
     }
+    checks.extend(takeover::same_for_clients(&members));
     // Two members never fail over by themselves.
     if members.len() > 2 {
         checks.push(failover_check(&candidates(faults)?, &members));

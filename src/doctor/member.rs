@@ -21,6 +21,7 @@ pub(crate) fn all(local: &Node, members: usize) -> SqlResult<Vec<Check>> {
     checks.push(state_directory_check());
     checks.extend(super::rejoin::checks());
     checks.extend(settings::checks());
+    checks.push(super::takeover::hba_file(local)?);
     if guc::lacks_restart_command() {
         checks.push(Check::new(
             "ha.restart_command",

@@ -20,6 +20,7 @@ mod schema;
 mod shard;
 mod slots;
 mod tables;
+mod takeover;
 mod tls;
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -160,11 +161,13 @@ fn checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
         // The controller monitors the local group's members, and a standby cannot respond to a node's handshake.
         if peer.group_name == local.group_name {
             let there = member(peer);
-            let can_be_asked = there.ok && peer.has_data() && scope == Scope::Group;
+            let is_up = there.ok && peer.has_data();
+            let can_be_asked = is_up && scope == Scope::Group;
             if is_further {
                 checks.extend(can_be_asked.then(|| databases::on_member(peer)));
             } else {
                 checks.push(there);
+                checks.extend((is_up && scope >= Scope::Connections).then(|| takeover::stream_from(peer)));
                 checks.extend(can_be_asked.then(|| member::same_capacity(peer)));
             }
         } else if peer.has_data() && scope >= Scope::Connections {

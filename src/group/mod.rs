@@ -15,5 +15,6 @@ mod run_id;
 pub(crate) mod settings;
 pub(crate) mod sharded;
 pub(crate) mod slot_sync;
+pub(crate) mod tablespace;
 mod trial;
 pub(crate) mod wal_space;

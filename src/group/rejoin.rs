@@ -8,7 +8,7 @@ mod basebackup;
 mod diverged_wal;
 pub(crate) mod journal;
 pub(crate) mod obstacles;
-mod pgdata;
+pub(super) mod pgdata;
 mod rewind;
 mod staging;
 mod startup_status;

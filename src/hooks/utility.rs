@@ -3,6 +3,7 @@
 mod database;
 mod log_old_value;
 mod own_triggers;
+mod tablespace;
 
 use std::ffi::c_char;
 use std::sync::OnceLock;
@@ -38,6 +39,7 @@ const FEATURES: &[Feature] = &[
     utility::track,
     own_triggers::before_utility,
     database::before_utility,
+    tablespace::before_utility,
     |statement| sequence::before_utility(statement, ddl::is_replaying()),
     large_object::capture::before_utility,
     large_object::wrappers::before_utility,

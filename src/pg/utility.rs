@@ -48,6 +48,7 @@ parse_nodes! {
     CopyStmt: T_CopyStmt,
     CreatedbStmt: T_CreatedbStmt,
     CreateSeqStmt: T_CreateSeqStmt,
+    CreateTableSpaceStmt: T_CreateTableSpaceStmt,
     CreateTrigStmt: T_CreateTrigStmt,
     DropStmt: T_DropStmt,
     GrantStmt: T_GrantStmt,

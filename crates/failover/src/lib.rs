@@ -12,6 +12,7 @@
 //! - [`slots`]: slot sync, and holdback of logical senders.
 //! - [`rejoin`]: rewind or re-clone of a diverged server.
 //! - [`restart`]: planned restarts of the members.
+//! - [`profile`]: differences between members that clients would notice.
 //! - [`diverged_wal`]: the WAL that a rejoin discards.
 //! - [`wal_space`]: giving up a slot before the disk is full.
 //!
@@ -36,6 +37,7 @@ mod lost_state;
 pub mod message;
 mod outbox;
 mod primary;
+pub mod profile;
 pub mod rejoin;
 mod renewal;
 pub mod restart;

@@ -42,13 +42,13 @@ pub(super) const DIRECTORIES: [&str; 17] = [
 pub(super) const BACKUP_FILES: [&str; 3] = ["backup_label", "backup_manifest", "tablespace_map"];
 
 /// A link in `pg_tblspc`.
-pub(super) struct Tablespace {
+pub(crate) struct Tablespace {
     pub(super) oid: OsString,
-    pub(super) location: PathBuf,
+    pub(crate) location: PathBuf,
 }
 
 /// The tablespaces of a data directory.
-pub(super) fn tablespaces(data: &Path) -> io::Result<Vec<Tablespace>> {
+pub(crate) fn tablespaces(data: &Path) -> io::Result<Vec<Tablespace>> {
     let links = data.join(TABLESPACES);
     let mut found = Vec::new();
     for link in data_entries(&links)?.iter().filter(|path| path.is_symlink()) {
@@ -61,7 +61,7 @@ pub(super) fn tablespaces(data: &Path) -> io::Result<Vec<Tablespace>> {
 }
 
 /// The one entry of a tablespace location that is this server's, such as `PG_15_202209061`.
-pub(super) fn version_directory() -> &'static str {
+pub(crate) fn version_directory() -> &'static str {
     static NAME: std::sync::OnceLock<String> = std::sync::OnceLock::new();
     NAME.get_or_init(|| {
         format!(

@@ -28,6 +28,7 @@ pub(crate) mod silent_member;
 pub(crate) mod single_member;
 pub(crate) mod slot_sync;
 pub(crate) mod stale_data;
+pub(crate) mod unlike_members;
 
 use crate::runner::scenario::Scenario;
 
@@ -55,6 +56,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     requests::SCENARIOS,
     incomplete_rewind::SCENARIOS,
     health::SCENARIOS,
+    unlike_members::SCENARIOS,
     own_files::SCENARIOS,
     parameters::SCENARIOS,
     policy::SCENARIOS,
