@@ -26,6 +26,7 @@ mod observe;
 mod parameters;
 mod planned_restart;
 mod raft;
+mod recovery_commands;
 mod requests;
 mod role_change;
 mod routers;
@@ -140,6 +141,7 @@ struct Controller {
     /// A promotion that is under way.
     promoting: Option<Promotion>,
     blocked_replay: cancel_queries::BlockedReplay,
+    recovery_commands: recovery_commands::RecoveryCommands,
     fence_reported: FenceReported,
     last_tick: Instant,
     fast_poll_until: Instant,
@@ -207,6 +209,7 @@ impl Controller {
             streams: streams::StreamWatch::default(),
             promoting: None,
             blocked_replay: cancel_queries::BlockedReplay::default(),
+            recovery_commands: recovery_commands::RecoveryCommands::default(),
             fence_reported: FenceReported::default(),
             last_tick: Instant::now(),
             fast_poll_until: Instant::now(),
@@ -293,6 +296,7 @@ impl Controller {
         self.tick(&mut actions);
         self.step_rules(&mut actions);
         self.perform(actions);
+        self.watch_recovery_commands();
         self.advance_requests();
         self.stop_if_due();
         self.maintain_routers();

@@ -19,7 +19,7 @@ use pgrx::{pg_guard, pg_sys};
 
 use super::rejoin::journal;
 use crate::guc;
-use crate::pg::server;
+use crate::pg::{server, shell_commands};
 
 /// The postmaster's command line.
 static ARGUMENTS: OnceLock<Vec<CString>> = OnceLock::new();
@@ -182,9 +182,7 @@ pub(crate) fn shut_down() {
         .ok()
         .flatten()
         .is_some_and(|rejoin| !rejoin.clone);
-    if let Some(limit) = guc::stop_timeout().filter(|_| !is_to_be_rewound)
-        && let Err(error) = kill_after(limit)
-    {
+    if let Err(error) = watch_shutdown(guc::stop_timeout().filter(|_| !is_to_be_rewound)) {
         pgrx::log!("pg_ha: could not start the timer for \"ha.stop_timeout\": {error}");
     }
     signal_postmaster(libc::SIGINT);
@@ -195,26 +193,41 @@ pub(super) fn shut_down_immediately() {
     signal_postmaster(libc::SIGQUIT);
 }
 
-/// Forces an immediate shutdown after `limit`, if the same postmaster is still waiting to restart. Its own processes
-/// will have exited by then, so an external process keeps the time.
-fn kill_after(limit: Duration) -> std::io::Result<()> {
-    /// Runs while the restart request and the lock file's PID, directory and start time are unchanged.
+/// Limits a shutdown, while the same postmaster is still waiting to restart. Its own processes will have exited by then,
+/// so an external process keeps the time.
+///
+/// After one second the archiver begins no further file; the next primary sends the rest. From the third second on, its
+/// command and the checkpointer's are killed. After `limit` the shutdown becomes an immediate one.
+fn watch_shutdown(limit: Option<Duration>) -> std::io::Result<()> {
+    /// Runs while the restart request and the lock file's PID, directory and start time are unchanged. A command is killed
+    /// before its children, so that it cannot report a success. The checkpointer ignores SIGTERM.
     const WATCH: &str = r#"
         seen() { cksum < "$1" && sed -n 1,3p postmaster.pid; }
+        children() { grep -ls "^PPid:.$1\$" /proc/[0-9]*/status | cut -d/ -f3; }
+        end() { set -- "$1" $(children "$1"); kill -KILL "$1"; shift; for child do end "$child"; done; }
         same=$(seen "$2" 2>/dev/null) || exit 0
-        left=$3
-        while [ "$left" -gt 0 ]; do
+        waited=0
+        while [ "$3" -eq 0 ] || [ "$waited" -lt "$3" ]; do
             sleep 1
-            [ "$(seen "$2" 2>/dev/null)" = "$same" ] || exit 0
-            left=$((left - 1))
+            [ "$(seen "$2" 2>/dev/null)" = "$same" ] && kill -0 "$1" || exit 0
+            waited=$((waited + 1))
+            for runner in $4; do
+                grep -qs "^PPid:.$1\$" "/proc/$runner/status" || continue
+                [ "$waited" -eq 1 ] && kill -TERM "$runner"
+                [ "$waited" -ge 3 ] && for command in $(children "$runner"); do end "$command"; done
+            done
         done
         kill -QUIT "$1"
     "#;
+    let runners: Vec<String> = shell_commands::run_at_shutdown()
+        .map(|pid| pid.to_string())
+        .collect();
     Command::new("/bin/sh")
         .args(["-c", WATCH, "pg_ha"])
         .arg(server::postmaster_id().to_string())
         .arg(journal::restart_path())
-        .arg(limit.as_secs().max(1).to_string())
+        .arg(limit.map_or(0, |limit| limit.as_secs().max(1)).to_string())
+        .arg(runners.join(" "))
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null())

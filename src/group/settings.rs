@@ -1,5 +1,5 @@
 //! The PostgreSQL settings that a group controls: `primary_conninfo`, `primary_slot_name`, `synchronous_standby_names`
-//! and, on a detached standby, `restore_command`.
+//! and, on a standby, the recovery commands.
 //!
 //! They are stored in the file `settings` of the state directory. Every process applies them as overrides at the start
 //! and at each reload. So no backup carries them away, no configuration file or command line outranks them, and the
@@ -12,10 +12,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::SeqCst;
 
+use pg_ha_failover::recovery_commands;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 
 use super::rejoin::journal::{read_json, write_json};
+use super::slot_sync::archive::CLONE_LABEL;
 use super::{membership, restart, run_id, sharded};
 use crate::node::state_dir;
 use crate::pg::error::{Report, SqlResult};
@@ -36,6 +38,8 @@ struct Stored {
     primary_conninfo: Option<String>,
     primary_slot_name: Option<String>,
     synchronous_standby_names: Option<String>,
+    /// The standby needs WAL that its upstream has removed. Releases before 0.4.0 neither write nor read it.
+    uses_archive: bool,
 }
 
 fn path() -> PathBuf {
@@ -102,6 +106,15 @@ pub(crate) fn detach() -> SqlResult<()> {
     change(|stored| stored.primary_conninfo = Some(String::new()))
 }
 
+/// Puts `restore_command` in force on a standby that is not detached, or ends that. Returns whether this is a change.
+pub(crate) fn use_archive(wanted: bool) -> SqlResult<bool> {
+    let differs = load().is_some_and(|stored| stored.uses_archive != wanted);
+    if differs {
+        change(|stored| stored.uses_archive = wanted)?;
+    }
+    Ok(differs)
+}
+
 /// Makes a primary start as a detached standby, with one write.
 pub(crate) fn step_down() -> SqlResult<()> {
     change(|stored| {
@@ -141,6 +154,16 @@ pub(crate) fn stored_conninfo() -> Option<String> {
     load()?.primary_conninfo
 }
 
+/// Whether recovery has yet to read the first checkpoint of a backup. That may be in the archive alone, and the controller
+/// can do nothing before. After a rejoin it is on the source.
+fn is_restored_backup() -> bool {
+    fs::read(server::data_directory().join("backup_label")).is_ok_and(|label| {
+        !String::from_utf8_lossy(&label).lines().any(|line| {
+            line == "BACKUP METHOD: pg_rewind" || line.strip_prefix("LABEL: ") == Some(CLONE_LABEL)
+        })
+    })
+}
+
 /// Applies the file to this process. If it cannot be read, the overrides stay as they are.
 fn apply() {
     sharded::apply();
@@ -151,15 +174,21 @@ fn apply() {
     // Cleared before the file is read: while the flag is set, the next values are those of a later read.
     flag.inspect(|flag| flag.store(0, SeqCst));
     let Some(stored) = load() else { return };
-    let exists = |name: &str| server::data_directory().join(name).exists();
-    // A restored backup may need the archive for its first checkpoint, and the controller can do nothing before that.
-    let detached =
-        stored.primary_conninfo.as_deref() == Some("") && exists("standby.signal") && !exists("backup_label");
+    let is_standby = stored.primary_conninfo.is_some()
+        && server::data_directory().join("standby.signal").exists()
+        && !is_restored_backup();
+    let detached = is_standby && stored.primary_conninfo.as_deref() == Some("");
+    let without_archive = detached || is_standby && !stored.uses_archive;
+    let at_end = Some(config::configured_value(c"recovery_end_command"))
+        .filter(|command| detached && !command.is_empty())
+        .map(|command| recovery_commands::in_background(&command));
     let conninfo = stored.primary_conninfo.as_deref().map(run_id::add_to);
     for (name, value) in [
         (c"primary_conninfo", conninfo.as_deref()),
         (c"primary_slot_name", stored.primary_slot_name.as_deref()),
-        (c"restore_command", detached.then_some("")),
+        (c"restore_command", without_archive.then_some("")),
+        (c"archive_cleanup_command", detached.then_some("")),
+        (c"recovery_end_command", at_end.as_deref()),
         (
             c"synchronous_standby_names",
             stored.synchronous_standby_names.as_deref(),
@@ -176,6 +205,7 @@ pub(crate) fn register() {
     let prepared = match member_name() {
         // A member without stored settings waits for its controller to name a primary.
         Ok(Some(_)) => change(|stored| {
+            stored.uses_archive = false;
             stored.primary_conninfo.get_or_insert_default();
             stored.synchronous_standby_names.get_or_insert_default();
         }),

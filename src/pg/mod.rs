@@ -48,6 +48,7 @@ pub(crate) mod run_as;
 pub(crate) mod sequence;
 pub(crate) mod server;
 pub(crate) mod session;
+pub(crate) mod shell_commands;
 pub(crate) mod shm_mq;
 pub(crate) mod shmem;
 pub(crate) mod slot;

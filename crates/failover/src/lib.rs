@@ -12,6 +12,7 @@
 //! - [`slots`]: slot sync, and holdback of logical senders.
 //! - [`rejoin`]: rewind or re-clone of a diverged server.
 //! - [`restart`]: planned restarts of the members.
+//! - [`recovery_commands`]: when a standby reads the archive.
 //! - [`profile`]: differences between members that clients would notice.
 //! - [`diverged_wal`]: the WAL that a rejoin discards.
 //! - [`wal_space`]: giving up a slot before the disk is full.
@@ -38,6 +39,7 @@ pub mod message;
 mod outbox;
 mod primary;
 pub mod profile;
+pub mod recovery_commands;
 pub mod rejoin;
 mod renewal;
 pub mod restart;

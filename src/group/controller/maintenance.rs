@@ -26,7 +26,7 @@ use crate::node::state_dir;
 use crate::pg::error::SqlResult;
 use crate::pg::slot::logical;
 use crate::pg::wal::{self, files};
-use crate::pg::{server, thread};
+use crate::pg::{config, server, thread};
 
 /// Between two checks of the members' slots.
 const SLOT_INTERVAL: Duration = Duration::from_secs(1);
@@ -342,7 +342,7 @@ impl Controller {
 
     /// Whether the primary has removed the WAL that this standby needs next.
     fn lacks_wal(&self, primary: NodeId, waited: Duration) -> bool {
-        let archive = server::setting("restore_command").is_some_and(|command| !command.is_empty());
+        let archive = !config::configured_value(c"restore_command").is_empty();
         (!archive || waited > ARCHIVE_TIMEOUT)
             && self
                 .view

@@ -15,7 +15,7 @@ use super::transport::packet::{LimitsReport, MemberStatus, RouterReport};
 use crate::group::rejoin::journal::{self, Incomplete};
 use crate::group::{recovery_settings, run_id, settings};
 use crate::pg::wal::{self, Checkpoint, files};
-use crate::pg::{self, server};
+use crate::pg::{self, server, shell_commands};
 use crate::shmem::mailbox::request::MemberFault;
 
 /// How often files are read that change rarely.
@@ -269,7 +269,7 @@ impl Observer {
         if in_force.is_empty() {
             let archive = server::setting("restore_command").is_some_and(|command| !command.is_empty());
             let confirmed = settings::is_startup_detached();
-            if wal::receiver_runs() || archive {
+            if wal::receiver_runs() || archive || shell_commands::is_restoring() {
                 self.quiet_since = None;
                 return Upstream::Unknown;
             }

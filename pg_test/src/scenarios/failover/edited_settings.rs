@@ -158,9 +158,9 @@ fn command_line(stage: &Stage) -> Result<()> {
     group::wait_complete(&cluster)?;
     for node in &cluster.nodes {
         node.eventually("SELECT count(*) FROM acknowledged", "2")?;
-        node.eventually("SHOW restore_command", "false")?;
     }
-    Ok(())
+    one.eventually("SHOW restore_command", "")?;
+    next.eventually("SHOW restore_command", "false")
 }
 
 fn doctor(stage: &Stage) -> Result<()> {

@@ -6,6 +6,7 @@ pub(crate) mod drain;
 pub(crate) mod edited_settings;
 pub(crate) mod failing_primary;
 pub(crate) mod fence;
+pub(crate) mod frozen_store;
 pub(crate) mod health;
 pub(crate) mod incomplete_rewind;
 pub(crate) mod interrupted;
@@ -43,6 +44,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     regions::SCENARIOS,
     other_region::SCENARIOS,
     failing_primary::SCENARIOS,
+    frozen_store::SCENARIOS,
     fence::SCENARIOS,
     copies::SCENARIOS,
     edited_settings::SCENARIOS,

@@ -380,7 +380,8 @@ fn with_hung_archive(stage: &Stage) -> Result<()> {
         for (name, value) in [
             ("archive_mode", "on"),
             ("archive_command", hold),
-            ("ha.stop_timeout", "3s"),
+            // Before the command would be killed.
+            ("ha.stop_timeout", "2s"),
         ] {
             spec.settings.push((name.to_owned(), value.to_owned()));
         }
