@@ -15,7 +15,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "bad_input_dsn",
     "a wrong connection string shows its password, hangs, or leaves half a node behind",
     run,
-)];
+)
+.full_only()];
 
 const HBA: &str = "local all all trust\nhost all link,bare,weak 127.0.0.1/32 scram-sha-256\nhost all all 127.0.0.1/32 trust\n";
 

@@ -21,7 +21,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
          leak the password",
     scenario,
 )
-.needs(&[Need::Openssl])];
+.needs(&[Need::Openssl])
+.full_only()];
 
 const HBA: &str =
     "local all postgres trust\nhostssl demo link 127.0.0.1/32 scram-sha-256\nhost all all 0.0.0.0/0 reject\n";

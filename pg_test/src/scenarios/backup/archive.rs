@@ -31,12 +31,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "archive_forced_promotion",
         "the history files of skipped timelines are not archived, and a restore ends on the old timeline",
         forced_promotion,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "archive_library_always",
         "a failover leaves a gap with archive_library and archive_mode = always",
         library_always,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "archive_limit",
         "a failing archive fills the disks of the standbys, or leaves an unreported gap",

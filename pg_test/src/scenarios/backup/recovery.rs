@@ -24,7 +24,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "backup_before_drop",
         "a restore to just before DROP DATABASE succeeds, and the database is invalid",
         before_drop,
-    ),
+    ).full_only(),
     Scenario::new(
         "backup_before_others",
         "the same with DROP TABLESPACE, setval(), PREPARE TRANSACTION, a WAL position, or a time within the drop",

@@ -19,7 +19,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "backup_owner",
         "a staging copy gets production's location, and production's next restore has staging's rows",
         |stage| owner(stage, COMMAND),
-    ),
+    )
+    .full_only(),
     Scenario::new("backup_owner_directory", "the same with a directory", |stage| {
         owner(stage, DIRECTORY)
     })

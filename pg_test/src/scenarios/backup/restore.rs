@@ -17,7 +17,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "backup_targets",
         "a restore ends at another point than its target, or as a member",
         |stage| targets(stage, DIRECTORY),
-    ),
+    )
+    .full_only(),
     Scenario::new("backup_targets_pgbackrest", "the same with pgBackRest", |stage| {
         targets(stage, PGBACKREST)
     })

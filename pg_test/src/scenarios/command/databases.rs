@@ -25,7 +25,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a further database depends on the first, gets roles out of order, or cannot be removed and dropped",
         daily,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
 ];
 
 const DATABASES: [&str; 2] = ["shop", "wiki"];

@@ -61,7 +61,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a stopping container fails transactions, or one with an empty volume founds a second cluster",
         lost_volume,
     )
-    .weight(2),
+    .weight(2).full_only(),
 ];
 
 const PASSWORD: &str = "it's a: secret";

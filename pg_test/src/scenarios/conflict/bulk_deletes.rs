@@ -16,7 +16,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "bulk_delete_converges",
         "older updates bring back rows of a large delete, after savepoints, a crash or a table copy",
         converges,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "bulk_delete_prepared",
         "an older insert arrives while a large delete is prepared, and its row stays",

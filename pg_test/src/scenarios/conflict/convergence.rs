@@ -18,12 +18,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "converges_c2_delete_and_update",
         "an older delete takes a newer row away, or a newer delete leaves an older row",
         delete_and_update,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_c3_insert_after_delete",
         "an insert that arrives after its row was deleted brings the row back",
         insert_after_delete,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_c4_update_before_insert",
         "an update that arrives before the insert of its row is lost, or the two are reported as a conflict",
@@ -41,7 +43,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a row is given another key while a delete of that key comes by another stream, and stands on \
          one node for ever",
         deleted_during_key_change,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_c5_vacuum",
         "whether an old update brings a deleted row back depends on whether VACUUM ran",
@@ -51,12 +54,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "converges_c6_frozen",
         "a frozen row has lost its version, and an older change wins over it",
         frozen,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_c7_key_changes",
         "keys that change at once, onto each other or away from an update, leave the nodes different",
         key_changes,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_c9_unchanged_values",
         "a large value that an update left alone is taken from a row that is older than the writer's",
@@ -89,7 +94,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "converges_crash",
         "a crash loses tombstones, and an older change brings a deleted row back",
         crash,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_forgets",
         "tombstones are kept for ever, or so briefly that a node that was cut off brings deleted rows back",

@@ -19,7 +19,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "unsent_changes_are_reported",
         "a DELETE on an insert-only table silently stays on one node",
         unsent,
-    ),
+    )
+    .full_only(),
 ];
 
 /// A table's name, and what switches triggers off. `%` stands for the name, and `#` for the table's delete trigger.

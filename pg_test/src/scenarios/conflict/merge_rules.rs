@@ -24,7 +24,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a greatest or least value goes back, or differs between nodes",
         bounds,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
     Scenario::new(
         "merge_shapes",
         "counts are lost in partitions, in large or prepared transactions, through other columns' \

@@ -15,13 +15,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "rewrite_keeps_versions",
         "a migration rewrites a table on a lagging node, and changes in transit lose there",
         statements,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "rewrite_by_pg_repack",
         "pg_repack runs on a lagging node, and changes in transit lose there",
         repack,
     )
-    .needs(&[Need::Repack]),
+    .needs(&[Need::Repack])
+    .full_only(),
     Scenario::new(
         "rewrite_errors",
         "a rewrite drops row versions that it cannot keep, or a failed one damages its transaction",

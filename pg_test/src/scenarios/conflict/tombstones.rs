@@ -34,7 +34,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a node is lost for good, its last changes had reached some of the others, and these differ for \
          ever",
         lost_node,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_next_life",
         "a node stops sending a tombstone before its watermark covers it, and the row that it reinserts \

@@ -27,7 +27,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "converges_c8_two_constraints",
         "one row wants values of two others, and each node keeps another one of the three",
         two_constraints,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_unique_swaps",
         "values that rows pass on to each other end elsewhere on each node",

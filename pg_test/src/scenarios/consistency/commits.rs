@@ -22,7 +22,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "commit_groups_region_lost",
         "an acknowledged commit is lost with its group",
         region_lost,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "commit_position",
         "a client that moves to another group misses what it has seen",

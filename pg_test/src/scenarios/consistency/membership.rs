@@ -21,13 +21,15 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "strict_holder_parted",
         "a lost holder's token is never recovered, or goes to a group that lacks writes",
         holder_parted,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "strict_join_and_part",
         "a group that joins or parts writes without the token, or takes it along",
         join_and_part,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
     Scenario::new(
         "strict_async_policy",
         "a failover under the policy async could bring a token back",

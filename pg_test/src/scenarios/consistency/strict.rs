@@ -34,17 +34,20 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "strict_refusals",
         "bad input changes a table's consistency",
         refusals,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "strict_order",
         "a group writes, or shows later writes, while it lacks earlier ones",
         order,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "strict_restart",
         "after a restart of its stream, the holder's write is reported as a conflict",
         restart,
-    ),
+    )
+    .full_only(),
 ];
 
 const SCHEMA: &str = "

@@ -34,7 +34,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "migrations fail or lose writes while two groups write strict tables",
         migrations,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
 ];
 
 const SCHEMA: &str = "CREATE TABLE a (id int PRIMARY KEY, n int); CREATE TABLE b (LIKE a INCLUDING ALL);

@@ -12,7 +12,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "committed_rows",
     "a row that its origin accepted is quarantined, or an owner's code stops the applier",
     committed_rows,
-)];
+)
+.full_only()];
 
 /// Runs a transaction as an ordinary role.
 fn as_app(cluster: &Cluster, node: usize, statements: &str) -> Result<()> {

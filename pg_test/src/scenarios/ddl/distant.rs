@@ -18,7 +18,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "ddl_distant_pair",
         "a join or DDL needs round trips for each table or step",
         |stage| run(stage, 2),
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "ddl_distant_three",
         "the same, or a third group's rows cross DDL",

@@ -17,12 +17,14 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "ddl_group_down",
         "DDL diverges or stops writes when a group fails",
         group_down,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "ddl_origin_parted",
         "DDL of a lost node stays on one survivor",
         origin_parted,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "ddl_failover",
         "a failover loses a vote, or leaves the lock taken",
@@ -35,7 +37,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "a replay that keeps failing keeps its table frozen",
         replay_fails,
     ),
-    Scenario::new("ddl_race", "conflicting DDL succeeds on two nodes", race),
+    Scenario::new("ddl_race", "conflicting DDL succeeds on two nodes", race).full_only(),
     Scenario::new(
         "ddl_missing_subscription",
         "a group gets nothing from one of the others, and the doctor is content",

@@ -22,7 +22,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "ddl_freeze_holds",
         "a write passes a slow replay or a restart, and is lost",
         holds,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "ddl_freeze_new_primary",
         "a freeze ends with a switchover or failover",
@@ -41,7 +42,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "ddl_freeze_origin_crashes",
         "a stored freeze stays although its DDL was never committed",
         origin_crashes,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "ddl_freeze_busy_partitions",
         "writers of a third group keep tables from being frozen",

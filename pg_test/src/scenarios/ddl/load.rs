@@ -19,12 +19,14 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "ddl_under_load",
         "a migration fails writers, or leaves their rows different",
         under_load,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "ddl_index_build",
         "CREATE INDEX CONCURRENTLY blocks writers or stays invalid",
         index_build,
-    ),
+    )
+    .full_only(),
 ];
 
 pub(super) const SCHEMA: &str = "CREATE TABLE hot (id int PRIMARY KEY, n int); INSERT INTO hot VALUES (1, 0);

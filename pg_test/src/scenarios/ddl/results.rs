@@ -15,7 +15,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "ddl_results",
     "DDL of an ordinary role has another result on another node, or fails there",
     results,
-)];
+)
+.full_only()];
 
 /// Runs the script's steps. Each node, role and database has one session, which lasts.
 struct Script<'c> {

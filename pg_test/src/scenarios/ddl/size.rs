@@ -11,7 +11,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "ddl_large_schema",
     "adopting a table takes more than two locks, or a new partition locks the others",
     run,
-)];
+)
+.full_only()];
 
 /// More sequences than one request has.
 const SCHEMA: &str = "CREATE TABLE p (id int PRIMARY KEY) PARTITION BY LIST (id);

@@ -17,7 +17,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "ddl_modes",
         "the schema mode changes although the nodes are not ready for it",
         modes,
-    ),
+    )
+    .full_only(),
 ];
 
 fn statements(stage: &Stage) -> Result<()> {

@@ -17,7 +17,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "awkward_settings",
         "a setting of the database or the role changes replicated values, or stops replication",
         replication,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "awkward_settings_failover",
         "a setting of the database fences the primary, or prevents a failover or a rejoin",

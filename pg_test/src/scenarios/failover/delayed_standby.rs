@@ -16,7 +16,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "group_delayed_standby",
         "a delayed standby is promoted, is waited for, loses its delay, or stops following after a failover",
         delayed,
-    ),
+    ).full_only(),
     Scenario::new(
         "group_role_change_command",
         "ha.role_change_command is not run, is run without a change of role, or delays the group when it hangs",

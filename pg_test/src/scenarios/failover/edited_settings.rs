@@ -17,17 +17,17 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "group_alter_system",
         "after ALTER SYSTEM and a reload, commits are acknowledged that no standby has, or standbys stop streaming",
         alter_system,
-    ),
+    ).full_only(),
     Scenario::new(
         "group_command_line",
         "with restore_command or another of the group's settings on the command line, no failover ever happens",
         command_line,
-    ),
+    ).full_only(),
     Scenario::new(
         "group_settings_doctor",
         "a setting that breaks failover, or the next restart, is no finding of ha.doctor()",
         doctor,
-    ),
+    ).full_only(),
 ];
 
 /// A statement that has committed locally and is not acknowledged.

@@ -39,7 +39,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "an idle primary's disk is full: it refuses sessions, and is not replaced",
         full_disk,
     )
-    .needs(&[Need::Root]),
+    .needs(&[Need::Root])
+    .full_only(),
 ];
 
 /// Waits for the successor of n1, and checks its reason and its data.

@@ -44,7 +44,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a member that streams the end of an earlier timeline, and will be rewound, is taken for one \
          that commits can wait for",
         old_timeline,
-    ),
+    )
+    .full_only(),
 ];
 
 fn old_timeline(stage: &Stage) -> Result<()> {

@@ -28,7 +28,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "all but one member are lost and the group cannot continue, or returning members take part as if \
          nothing had happened",
         forced,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_forced_primary",
         "a primary that has lost its only standby for good accepts no writes until a new one is there",

@@ -43,7 +43,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
          reach it, alongside the new primary",
         cut_off,
     )
-    .needs(&[Need::Root]),
+    .needs(&[Need::Root])
+    .full_only(),
 ];
 
 fn processes(stage: &Stage) -> Result<()> {

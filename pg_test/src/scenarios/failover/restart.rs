@@ -26,7 +26,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a server that pg_ctl started, with its configuration elsewhere as Debian has it, does not come \
          back as a standby",
         by_pg_ctl,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_restart_debian",
         "Debian's pg_ctlcluster loses sight of the server it started when that becomes a standby",
@@ -45,7 +46,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "group_restart_relative",
         "a server that was started with a relative PGDATA does not find its data when it restarts itself",
         with_relative_path,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_restart_supervisor",
         "a supervisor that restarts what ends starts a second server, or none",

@@ -18,7 +18,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "the cable between the two data members is cut, both reach the witness, and all writes block",
     run,
 )
-.needs(&[Need::Root])];
+.needs(&[Need::Root])
+.full_only()];
 
 /// Enough for a lease to expire, a leader election, and a change of the sync set.
 const LONGEST: Duration = Duration::from_secs(15);

@@ -24,7 +24,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "the primary's data are restored from an older backup, and it goes on as primary without what \
          was acknowledged since",
         restored,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_replays_late",
         "all members lose power, the primary stays away, and the standby that has not yet replayed what \

@@ -24,7 +24,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "http_roles",
         "the role checks name the wrong member, or fail while the old primary restarts",
         roles,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "http_life_cycle",
         "a taken port, a crash of the router or a bad request disturbs the server",

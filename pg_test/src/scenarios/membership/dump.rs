@@ -22,7 +22,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "join_equals_dump",
         "a joined node differs from its source's dump, or ha.schema_diff() misses a difference",
         equals_dump,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "join_owner_dumps",
         "the database's owner cannot dump a node, or restore the dump",

@@ -26,12 +26,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "quarantine_row",
         "one bad row takes the healthy ones of its transaction with it, though it must not",
         row,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "quarantine_schema",
         "changes of a table, a column or a sequence that is missing here are lost when it comes",
         schema,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "quarantine_mended",
         "a column was added on the provider first, and rows stay quarantined for weeks because \
@@ -43,7 +45,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "quarantine_order",
         "a later change of a row overtakes the one in quarantine, or waits for ever",
         order,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "quarantine_order_whole_rows",
         "under REPLICA IDENTITY FULL, a change overtakes a quarantined one of the same key",
@@ -53,7 +56,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "quarantine_late",
         "what is retried late overwrites what has been changed since",
         late,
-    ),
+    )
+    .full_only(),
 ];
 
 pub(crate) const TABLES: &str = "CREATE TABLE t (id int PRIMARY KEY, v int, big text);

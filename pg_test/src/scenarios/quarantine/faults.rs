@@ -30,7 +30,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "quarantine_crash",
         "a crash loses a quarantined change, or applies it twice",
         crash,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "quarantine_forwarded",
         "what is retried on a node never comes to those that it forwards to",

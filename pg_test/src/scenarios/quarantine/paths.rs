@@ -17,7 +17,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "quarantine_ways",
         "a quarantined change that arrived by two paths is applied twice when it is retried",
         paths,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "quarantine_ways_counted",
         "a change that waits behind a counter's change, or for a missing column, is quarantined by each \

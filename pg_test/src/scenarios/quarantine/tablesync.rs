@@ -24,7 +24,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a table is copied from a node that has quarantined changes of it, and the copy lacks them \
          permanently",
         copied_from,
-    ),
+    )
+    .full_only(),
 ];
 
 fn copy(stage: &Stage) -> Result<()> {

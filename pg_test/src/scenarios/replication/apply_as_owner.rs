@@ -18,7 +18,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "apply_as_owner_code",
         "code of a table's owner, run while changes are applied, makes its owner a superuser",
         code,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "apply_as_owner_names",
         "who may create functions in public has them run by a worker, as a superuser, in place of the \

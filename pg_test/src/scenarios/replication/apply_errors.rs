@@ -24,7 +24,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "apply_stops_missing_table",
         "changes of a table that the subscriber lacks are thrown away",
         missing_table,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "apply_stops_lock",
         "an applier that waits for a lock is taken for a dead subscriber",

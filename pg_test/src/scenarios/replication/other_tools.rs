@@ -18,7 +18,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "tools_dump",
         "pg_ha's triggers and rules make pg_dump -t or pg_restore --clean fail, or a restore lacks them",
         dump,
-    ),
+    ).full_only(),
     Scenario::new(
         "tools_restore_automatic",
         "pg_restore --clean calls a replicated table unreplicated, or is silent about the rules that it loses",

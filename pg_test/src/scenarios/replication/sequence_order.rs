@@ -15,7 +15,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "sequence_order",
         "a group draws an id below one that it has applied, or DDL on a sequence stops a stream or lets ids collide",
         order,
-    ),
+    ).full_only(),
     Scenario::new(
         "sequence_order_transactions",
         "ids go backwards after a large, prepared, aborted or quarantined transaction, or after a crash",

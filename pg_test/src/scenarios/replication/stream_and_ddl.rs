@@ -18,7 +18,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "stream_and_ddl_locks",
         "a walsender that waits for its subscriber keeps a lock, and REINDEX or ALTER TABLE waits with it",
         locks,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "stream_and_ddl_schemas",
         "a renamed schema: changes go to the table that had the name before, or the stream never goes on",
@@ -29,7 +30,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "the applier uses a stale definition of a table: an index lacks entries, or a trigger or a check \
          is skipped",
         subscriber,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "stream_and_ddl_catalogs",
         "pg_ha's catalogs are locked for a while: the supervisor stops, subscriptions are lost, or rows \

@@ -27,13 +27,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "rows of a large transaction are seen before it commits or after it rolled back, or others wait \
          for it, or it travels back to where it came from",
         ends,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "streamed_savepoints",
         "a rollback to a savepoint inside a large transaction drops other rows than its own, or takes \
          forever with many savepoints",
         savepoints,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "streamed_ddl",
         "a large transaction that changes its tables, or that others overtake, has its rows read by the \
@@ -53,13 +55,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a large transaction that is passed on to a third node is lost there, comes twice or counts as \
          the second node's",
         forwarded,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "streamed_limits",
         "a large transaction fills the subscriber's disk despite the limit, or never arrives once there \
          is space",
         limits,
-    ),
+    )
+    .full_only(),
 ];
 
 /// Everything beyond 64 kB is large: sent in progress by the provider, and kept on disk by the subscriber.

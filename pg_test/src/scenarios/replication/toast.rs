@@ -13,7 +13,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "toast_unchanged",
         "an update, a move or a delete of a row with large values loses them or does not find the row",
         unchanged,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "toast_entering",
         "a row that has to be inserted comes without a large value that did not change",

@@ -23,7 +23,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
          nothing streams",
         streaming,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
     Scenario::new(
         "crash_anything_copying",
         "a process of either server dies while tables are copied, and afterwards rows are doubled or \

@@ -22,7 +22,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "provider_gone",
         "a provider that is down fills its subscribers' logs, or they do not come back to it",
         down,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "provider_gone_frozen",
         "a provider that is frozen, connections open, is taken for a quiet one",
@@ -33,7 +34,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "provider_gone_slot",
         "a slot dropped by hand is silently made again (rows are lost), or retried for ever",
         slot,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "provider_gone_at_start",
         "a server that starts while its providers are away does not serve its own users",
@@ -45,7 +47,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a provider that was restored to an earlier state sends new changes, and its subscriber takes \
          them for old ones",
         back_in_time,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "provider_gone_replaced",
         "a subscription gets another provider, and its slot on the one that was away fills that one's \

@@ -18,7 +18,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "slots_readable",
         "a subscription that begins while transactions empty tables can never be read",
         run,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "slots_page_header",
         "the controller has the WAL flushed up to the middle of a record, just behind a page's header, \

@@ -33,13 +33,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a subscriber that went down with a full disk comes back with changes missing or applied twice",
         whole_disk,
     )
-    .needs(&[Need::Root]),
+    .needs(&[Need::Root])
+    .full_only(),
     Scenario::new(
         "disk_full_spool",
         "there is no space for a large transaction in progress, and it is lost, or its subscription with it",
         spool,
     )
-    .needs(&[Need::Root]),
+    .needs(&[Need::Root])
+    .full_only(),
 ];
 
 fn slow_link(stage: &Stage) -> Result<()> {

@@ -34,7 +34,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "a switchover causes a client error, or a failover ends idle clients or repeats a commit",
         |stage| scenario(stage, 1),
     )
-    .needs(&[Need::Openssl]),
+    .needs(&[Need::Openssl])
+    .full_only(),
 ];
 
 const HBA: &str = "local all postgres trust\nhost all postgres 127.0.0.1/32 trust\nhostssl all app 127.0.0.1/32 scram-sha-256\n\

@@ -16,7 +16,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "router_reads",
     "the read port or read/write splitting returns stale rows, or runs a write on a standby",
     scenario,
-)];
+)
+.full_only()];
 
 const PORT: &str = "SELECT current_setting('port')";
 

@@ -14,7 +14,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "without Citus, in the wrong load order or mode, or with a used name, a call changes something or gives no way out",
     bad_input,
 )
-.needs(&[Need::Compiler])];
+.needs(&[Need::Compiler]).full_only()];
 
 const CREATE: &str = "SELECT ha.shard_cluster_create()";
 

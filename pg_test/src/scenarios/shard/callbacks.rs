@@ -22,13 +22,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
          standby",
         late_write,
     )
-    .needs(&[Need::Compiler]),
+    .needs(&[Need::Compiler])
+    .full_only(),
     Scenario::new(
         "shard_unconfirmed_commit",
         "after a terminate or a demotion, another extension's commit callback runs for a commit that is lost",
         unconfirmed_commit,
     )
-    .needs(&[Need::Compiler]),
+    .needs(&[Need::Compiler])
+    .full_only(),
     Scenario::new(
         "shard_unconfirmed_shutdown",
         "a fast shutdown runs another extension's commit callback for an unconfirmed commit, or never ends",

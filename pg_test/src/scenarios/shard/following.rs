@@ -20,13 +20,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "after a kill, a freeze or a switchover, also in two groups at once, Citus has a former primary's address",
         addresses,
     )
-    .needs(&[Need::Compiler]),
+    .needs(&[Need::Compiler]).full_only(),
     Scenario::new(
         "shard_drain",
         "a shard group's switchover does not wait for the coordinator's clients, or waits for a dead coordinator",
         drain,
     )
-    .needs(&[Need::Compiler]),
+    .needs(&[Need::Compiler]).full_only(),
 ];
 
 const PORTS: &str = "SELECT array_agg(nodeport ORDER BY nodeid) FROM pg_dist_node";

@@ -21,7 +21,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
                 &[(3, "UPDATE t SET big = NULL"), (1, "DELETE FROM t")],
             )
         },
-    ),
+    )
+    .full_only(),
     Scenario::new("copies_meanwhile_emptied", "the same after a TRUNCATE", |stage| {
         run(
             stage,
@@ -29,7 +30,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
             &[],
             &[(3, "UPDATE t SET big = NULL"), (1, "TRUNCATE t")],
         )
-    }),
+    })
+    .full_only(),
     Scenario::new(
         "copies_meanwhile_partition",
         "the same where a partition was truncated before the copy",
@@ -83,7 +85,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "copies_meanwhile_restart",
         "the subscriber dies right after a copy, and the stream brings once more what that had brought",
         restart,
-    ),
+    )
+    .full_only(),
 ];
 
 const PLAIN: &str = "";

@@ -20,7 +20,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "copies_joining_behind",
         "a new node lacks for good what its provider had not got of a third one",
         behind,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "copies_joining_unheard",
         "a node that only subscribes mixes up the generations of a counter whose delete the others \

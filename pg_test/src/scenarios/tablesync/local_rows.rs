@@ -29,7 +29,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "copies_rewritten",
         "the provider alters a table between a copy's snapshot and its rows, and the copy is empty",
         rewritten,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "copies_beside_rows",
         "local rows stay next to copied ones, and two of them violate a deferrable constraint, or they \
