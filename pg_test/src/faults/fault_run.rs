@@ -191,7 +191,7 @@ impl<'a> FaultRun<'a> {
             })?;
             let last = node.text("SELECT node_name FROM ha.history ORDER BY epoch DESC LIMIT 1")?;
             ensure!(last == primary.name, "{} says that {last} is primary", node.name);
-            ensure!(
+            ensure_rows!(
                 node.text(story)? == primary.text(story)?,
                 "{} shows a different history than {}",
                 node.name,

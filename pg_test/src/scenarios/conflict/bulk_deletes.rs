@@ -52,7 +52,7 @@ fn expect_tombstones(node: &Node, table: &str, keys: &str) -> Result<()> {
                         FROM ({keys}) keys (k)) wanted ON found.key = wanted.key"
     );
     let found = node.text(&query)?;
-    ensure!(
+    ensure_rows!(
         found == "0 missing, 0 extra",
         "tombstones of {table} on {}: {found}",
         node.name

@@ -141,7 +141,7 @@ fn nothing_missing(cluster: &Cluster) -> Result<()> {
         "SELECT count(*) FROM ha.conflicts WHERE conflict_type IN ('update_missing', 'update_deleted')";
     for node in &cluster.nodes {
         let wrong = node.number(question)?;
-        ensure!(wrong == 0, "{} took {wrong} rows for missing", node.name);
+        ensure_rows!(wrong == 0, "{} took {wrong} rows for missing", node.name);
     }
     Ok(())
 }

@@ -160,7 +160,7 @@ fn content(stage: &Stage) -> Result<()> {
                                 greatest(local_commit_ts, remote_commit_ts) AS remote_commit_ts
                            FROM ha.conflicts WHERE conflict_type IN ('insert_exists', 'update_origin_differs')) c";
     let (here, there) = (one.text(times)?, two.text(times)?);
-    ensure!(here == there, "the versions differ:\n{here}\n{there}");
+    ensure_rows!(here == there, "the versions differ:\n{here}\n{there}");
     for (node, from, start) in [(one, two, &starts[1]), (two, one, &starts[0])] {
         let end = position(from)?;
         node.expect(

@@ -78,7 +78,7 @@ fn commit_groups(stage: &Stage) -> Result<()> {
     insert(one, "majority", 3)?.expect("(no rows)")?;
     two.expect("SELECT n FROM t WHERE id = 0", "3")?;
     session.exec("SELECT FROM t")?;
-    ensure!(
+    ensure_rows!(
         !waiting.has_ended(),
         "a commit is acknowledged that one group lacks"
     );

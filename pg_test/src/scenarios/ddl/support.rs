@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use testkit::command;
 
 use crate::harness::cluster::{Cluster, Plan};
@@ -53,7 +53,7 @@ pub(super) fn all_equal(cluster: &Cluster) -> Result<()> {
     cluster.on_all(|node| {
         let found = contents(node, &cluster.database)?;
         let first = expected.lines().zip(found.lines()).find(|(a, b)| a != b);
-        ensure!(found == expected, "n1 and {} differ: {first:?}", node.name);
+        ensure_rows!(found == expected, "n1 and {} differ: {first:?}", node.name);
         Ok(())
     })
 }

@@ -103,7 +103,7 @@ fn reporting_copy(stage: &Stage) -> Result<()> {
     three.start()?;
     let next = group::other_primary(&cluster, one)?;
     let rows = next.number(ROWS)?;
-    ensure!(rows == 30, "{} has {rows} of 30 acknowledged rows", next.name);
+    ensure_rows!(rows == 30, "{} has {rows} of 30 acknowledged rows", next.name);
     Ok(())
 }
 

@@ -49,7 +49,7 @@ fn expect_handover<'a>(cluster: &'a Cluster, reason: &str) -> Result<&'a Node> {
     let last = "SELECT reason FROM ha.history ORDER BY epoch DESC LIMIT 1";
     let found = new.text(last)?;
     ensure!(found.contains(reason), "the history says: {found}");
-    ensure!(new.number("SELECT count(*) FROM acknowledged")? == 1);
+    ensure_rows!(new.number("SELECT count(*) FROM acknowledged")? == 1);
     new.exec("INSERT INTO acknowledged VALUES (2)")?;
     Ok(new)
 }

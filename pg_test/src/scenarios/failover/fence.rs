@@ -197,7 +197,7 @@ fn early_cancel(stage: &Stage) -> Result<()> {
     ensure!(session.number(COMMITTED)? == 0, "the cancelled row is there");
     // The session is as good as before.
     session.exec("DROP TRIGGER late ON acknowledged; INSERT INTO acknowledged VALUES (-1)")?;
-    ensure!(session.number(COMMITTED)? == 1, "the row is missing");
+    ensure_rows!(session.number(COMMITTED)? == 1, "the row is missing");
     Ok(())
 }
 

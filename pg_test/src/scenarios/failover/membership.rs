@@ -263,7 +263,7 @@ fn forced(stage: &Stage) -> Result<()> {
     // It is a group like before.
     two.kill_server()?;
     let next = group::other_primary(&cluster, two)?;
-    ensure!(next.text(SUM)? == "-3,-2,-1", "rows are missing on {}", next.name);
+    ensure_rows!(next.text(SUM)? == "-3,-2,-1", "rows are missing on {}", next.name);
     two.start()?;
     group::wait_complete(&cluster)
 }

@@ -180,7 +180,7 @@ fn asynchronous(stage: &Stage) -> Result<()> {
                 old.thaw()?;
                 let commit = frozen.take().ok_or_else(|| anyhow!("there was no commit"))?;
                 let answer = commit.join().map_err(|_| anyhow!("the session panicked"))?;
-                ensure!(
+                ensure_rows!(
                     answer.is_err(),
                     "{} woke up after its lease and acknowledged a commit",
                     old.name

@@ -79,7 +79,7 @@ fn check(regions: &[Region], acknowledged: &BTreeSet<i64>) -> Result<()> {
         region.check(acknowledged)?;
     }
     let sums = regions.iter().map(Region::sum).collect::<Result<Vec<_>>>()?;
-    ensure!(
+    ensure_rows!(
         sums.windows(2).all(|pair| pair[0] == pair[1]),
         "the regions differ: {sums:?}"
     );

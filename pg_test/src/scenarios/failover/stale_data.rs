@@ -122,7 +122,7 @@ fn replays_late(stage: &Stage) -> Result<()> {
     three.start()?;
     let new = group::other_primary(&cluster, one)?;
     let rows = new.number("SELECT count(*) FROM acknowledged")?;
-    ensure!(rows == 2, "{} has {rows} of 2 acknowledged rows", new.name);
+    ensure_rows!(rows == 2, "{} has {rows} of 2 acknowledged rows", new.name);
     two.on("postgres")
         .exec("ALTER SYSTEM RESET recovery_min_apply_delay")?;
     two.on("postgres").exec("SELECT pg_reload_conf()")?;
@@ -225,7 +225,7 @@ fn elsewhere(stage: &Stage) -> Result<()> {
             "{} has its tablespace in {found}",
             node.name
         );
-        ensure!(
+        ensure_rows!(
             node.number("SELECT count(*) FROM there")? == 1000,
             "rows are missing"
         );

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 
 use super::support::{
     await_hold, bank, books_agree, call, has_peers, hold_before, join, prepare_holds, wait_ready, writer,
@@ -242,7 +242,7 @@ fn failovers(stage: &Stage) -> Result<()> {
         region.sync(regions[(index + 1) % 3])?;
         region.sync(regions[(index + 2) % 3])?;
         region.check(&ids)?;
-        ensure!(region.sum()? == source.sum()?, "the groups have different rows");
+        ensure_rows!(region.sum()? == source.sum()?, "the groups have different rows");
     }
     Ok(())
 }

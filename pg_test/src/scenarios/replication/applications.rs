@@ -62,7 +62,7 @@ fn ensure_stored(node: &Node, names: &[String], stored: &str) -> Result<()> {
         literal(&names.join(" "))
     );
     let lost = node.rows(&query)?;
-    ensure!(lost.is_empty(), "committed, but lost:\n{}", sql::show(&lost));
+    ensure_rows!(lost.is_empty(), "committed, but lost:\n{}", sql::show(&lost));
     Ok(())
 }
 

@@ -136,7 +136,7 @@ fn two_writers(stage: &Stage) -> Result<()> {
             database,
             &[&format!(r"\lo_export {oid} '{}'", file.display())],
         )?;
-        ensure!(
+        ensure_rows!(
             fs::read_to_string(file)? == *text,
             "object {oid} differs on {}",
             reader.name

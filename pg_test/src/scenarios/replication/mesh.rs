@@ -108,7 +108,7 @@ fn ensure_same(nodes: &[&Node], read: impl Fn(&Node) -> Result<String>) -> Resul
     for node in &nodes[1..] {
         let found = read(node)?;
         let first = expected.lines().zip(found.lines()).find(|(a, b)| a != b);
-        ensure!(
+        ensure_rows!(
             found == expected,
             "{} and {} differ: {first:?}",
             nodes[0].name,

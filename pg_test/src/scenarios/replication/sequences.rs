@@ -195,7 +195,7 @@ fn repaired(stage: &Stage) -> Result<()> {
     second.exec("CREATE SEQUENCE missing")?;
     cluster.sync(1, 2)?;
     ensure!(last_value(second, "missing")? == 1002);
-    ensure!(
+    ensure_rows!(
         second.number("SELECT count(*) FROM t")? == 2,
         "what followed was lost"
     );
@@ -213,14 +213,14 @@ fn late(stage: &Stage) -> Result<()> {
          SELECT ha.repset_add_seq('default', 's', true), ha.repset_add_seq('other', 'later', true)",
     )?;
     let name = cluster.subscribe(1, 2)?;
-    ensure!(
+    ensure_rows!(
         second.number("SELECT nextval('s')")? > 50,
         "a number was given twice"
     );
     cluster.wait_replicating()?;
     let add = format!("SELECT ha.sub_add_repset({}, 'other')", literal(&name));
     second.exec(&add)?;
-    ensure!(
+    ensure_rows!(
         second.number("SELECT nextval('later')")? > 50,
         "a number was given twice once its set was added"
     );

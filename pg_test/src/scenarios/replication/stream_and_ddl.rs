@@ -225,7 +225,7 @@ fn subscriber(stage: &Stage) -> Result<()> {
     two.exec("ALTER TABLE t DROP CONSTRAINT t_n_check1")?;
     cluster.sync(1, 2)?;
     let query = "SELECT id, n, v FROM t ORDER BY id";
-    ensure!(one.rows(query)? == two.rows(query)?, "rows differ in the end");
+    ensure_rows!(one.rows(query)? == two.rows(query)?, "rows differ in the end");
     Ok(())
 }
 

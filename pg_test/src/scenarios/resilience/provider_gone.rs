@@ -170,7 +170,7 @@ fn slot(stage: &Stage) -> Result<()> {
     expect_quiet_outage(two, since, Duration::from_secs(5), 3)?;
     let slots = format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{slot}'");
     let count = one.number(&slots)?;
-    ensure!(
+    ensure_rows!(
         count == 0,
         "the slot {slot} was silently re-created: the changes in between are lost"
     );

@@ -512,7 +512,7 @@ fn synchronous(stage: &Stage) -> Result<()> {
         ));
         one.thaw()?;
         let count = count.context("looking at the rows after the crash")?;
-        ensure!(
+        ensure_rows!(
             count == acknowledged - next,
             "of {} acknowledged rows {count} survived the crash of the subscriber",
             acknowledged - next

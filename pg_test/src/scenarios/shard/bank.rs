@@ -67,7 +67,7 @@ pub(super) fn audit(session: &mut Session) -> Result<BTreeSet<i64>> {
         "SELECT id, balance, sum(amount) FROM accounts LEFT JOIN legs ON account = id GROUP BY id, balance \
          HAVING balance <> 1000 + coalesce(sum(amount), 0)",
     )?;
-    ensure!(wrong.is_empty(), "lost updates: {}", sql::show(&wrong));
+    ensure_rows!(wrong.is_empty(), "lost updates: {}", sql::show(&wrong));
     let ids = session.rows("SELECT DISTINCT transfer FROM legs")?;
     ids.into_iter()
         .flatten()
@@ -206,9 +206,9 @@ impl Transfers {
         let booked = audit(&mut site.owner(site.primary('c')?)?.session()?)?;
         let ledger = self.shared.ledger();
         let lost: Vec<&i64> = ledger.acknowledged.difference(&booked).collect();
-        ensure!(lost.is_empty(), "acknowledged transfers are lost: {lost:?}");
+        ensure_rows!(lost.is_empty(), "acknowledged transfers are lost: {lost:?}");
         let (acknowledged, errors) = (ledger.acknowledged.len(), ledger.errors.len());
-        ensure!(
+        ensure_rows!(
             booked.len() <= acknowledged + errors,
             "{} transfers are booked, of {acknowledged} acknowledged and {errors} failed ones",
             booked.len()

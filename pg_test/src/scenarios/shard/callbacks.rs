@@ -180,7 +180,7 @@ fn unconfirmed_commit(stage: &Stage) -> Result<()> {
     old.freeze()?;
     group::other_primary(&cluster, old)?;
     old.thaw()?;
-    ensure!(commit.answer()?.is_err(), "a lost commit was acknowledged");
+    ensure_rows!(commit.answer()?.is_err(), "a lost commit was acknowledged");
     group::wait_complete(&cluster)?;
     cluster.on_all(|node| node.eventually(ROWS, "1"))?;
     ensure!(
@@ -199,7 +199,7 @@ fn unconfirmed_shutdown(stage: &Stage) -> Result<()> {
     standbys().try_for_each(Node::kill_server)?;
     commit.resume_walsenders();
     old.stop(Stop::Fast)?;
-    ensure!(
+    ensure_rows!(
         commit.answer()?.is_err(),
         "an unconfirmed commit was acknowledged"
     );

@@ -100,7 +100,7 @@ fn unconfirmed_decision(site: &Site<'_>) -> Result<()> {
         )?;
         old.kill()?;
         let new = site.successor(old)?;
-        ensure!(
+        ensure_rows!(
             commit.join().is_ok_and(|answer| answer.is_err()),
             "the lost commit was acknowledged"
         );
@@ -114,7 +114,7 @@ fn unconfirmed_decision(site: &Site<'_>) -> Result<()> {
     let mut client = site.owner(site.primary('c')?)?.session()?;
     begin_transfer(&mut client, 3, accounts)?;
     client.exec("COMMIT")?;
-    ensure!(
+    ensure_rows!(
         bank::audit(&mut client)?.len() == 1,
         "a later transfer is missing"
     );
@@ -195,6 +195,6 @@ fn fenced(site: &Site<'_>) -> Result<()> {
     site.await_complete('c')?;
     site.await_nothing_prepared("cab")?;
     let booked = bank::audit(&mut site.owner(site.primary('c')?)?.session()?)?;
-    ensure!(booked.is_empty(), "a refused transfer is booked");
+    ensure_rows!(booked.is_empty(), "a refused transfer is booked");
     Ok(())
 }

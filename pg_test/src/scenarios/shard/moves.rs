@@ -75,7 +75,7 @@ fn rebalance(stage: &Stage, site: &Site<'_>) -> Result<()> {
     );
     first.stop()?;
     transfers.undisturbed_by("stopping the removed group")?;
-    ensure!(
+    ensure_rows!(
         owner.number("SELECT count(*) FROM accounts JOIN currencies USING (id)")? == 50,
         "the reference table lacks rows"
     );

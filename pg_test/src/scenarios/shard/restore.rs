@@ -107,7 +107,7 @@ pub(super) fn beside_live(site: &Site<'_>, transfers: &Transfers, groups: &str) 
     let mut owner = site.owner(coordinator)?.session()?;
     let restored = bank::audit(&mut owner)?;
     let lost: BTreeSet<&i64> = before.difference(&restored).collect();
-    ensure!(
+    ensure_rows!(
         lost.is_empty(),
         "transfers from before the point are missing: {lost:?}"
     );

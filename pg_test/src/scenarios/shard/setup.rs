@@ -264,7 +264,7 @@ fn adoption(stage: &Stage, site: &Site<'_>) -> Result<()> {
     owner.exec(
         "BEGIN; INSERT INTO north.orders DEFAULT VALUES; INSERT INTO south.orders DEFAULT VALUES; COMMIT",
     )?;
-    ensure!(
+    ensure_rows!(
         owner.number("SELECT (SELECT count(*) FROM north.orders) + (SELECT count(*) FROM south.orders)")?
             == 2,
         "a tenant's row is missing"

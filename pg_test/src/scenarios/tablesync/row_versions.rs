@@ -124,7 +124,7 @@ fn versions(stage: &Stage) -> Result<()> {
         let lost = format!("SELECT count(*) FROM {table} WHERE v = 'older'");
         ensure!(second.number(&lost)? == 0, "an older change won in {table}");
         let won = format!("SELECT count(*) FROM {table} WHERE v = 'newer'");
-        ensure!(second.number(&won)? == 20, "a newer change was lost in {table}");
+        ensure_rows!(second.number(&won)? == 20, "a newer change was lost in {table}");
     }
     // Row versions are pruned for a dropped table, and after the retention window.
     second.exec("SELECT ha.repset_remove_table('default', 'odd'); DROP TABLE odd")?;

@@ -164,7 +164,7 @@ fn check_rows(server: &Endpoint, acknowledged: &[i64]) -> Result<()> {
             missing => Probe::NotYet(format!("{missing} of {} are missing", acknowledged.len())),
         })
     })?;
-    ensure!(is_balanced, "an update was lost");
+    ensure_rows!(is_balanced, "an update was lost");
     Ok(())
 }
 

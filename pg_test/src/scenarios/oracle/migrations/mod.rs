@@ -11,7 +11,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::sync::Arc;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
 
 use self::generator::Generator;
 use self::twin::{Outcome, Twin};
@@ -185,7 +185,7 @@ impl Migration<'_> {
             if let Some(table) = differing(&expected, &found).first() {
                 let [expected, found] =
                     [&expected, &found].map(|all| all.get(*table).map_or("(none)", String::as_str));
-                bail!(
+                bail_rows!(
                     "[rows differ] {table}\nonly on {}: {}\nonly on the plain server: {}",
                     node.name,
                     lines_missing_from(expected, found),

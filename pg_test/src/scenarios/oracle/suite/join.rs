@@ -71,7 +71,7 @@ pub(super) fn join(stage: &Stage) -> Result<()> {
             )
         })
         .collect();
-    ensure!(differences.is_empty(), "{}", differences.join("\n"));
+    ensure_rows!(differences.is_empty(), "{}", differences.join("\n"));
     let reports = "SELECT object, difference FROM ha.schema_diff()
                    UNION ALL SELECT kind, message FROM ha.events WHERE severity <> 'info'";
     joined.expect(reports, "(no rows)")

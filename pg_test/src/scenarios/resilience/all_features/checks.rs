@@ -60,7 +60,7 @@ fn require_equal(name: &str, found: &str, wanted: &str) -> Result<()> {
         .lines()
         .zip(wanted.lines())
         .find(|(found, wanted)| found != wanted);
-    ensure!(
+    ensure_rows!(
         found == wanted,
         "{name} differs from the first group's primary: {first:?}"
     );

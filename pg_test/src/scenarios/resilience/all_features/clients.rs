@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow};
 use nix::sched::{CloneFlags, setns};
 use postgres::{Client, Config, NoTls, SimpleQueryMessage};
 
@@ -149,7 +149,7 @@ impl Clients {
         }
         let all = self.shared.log().acknowledged.concat();
         let distinct: BTreeSet<i64> = all.iter().copied().collect();
-        ensure!(
+        ensure_rows!(
             distinct.len() == all.len(),
             "{} ids were given out twice",
             all.len() - distinct.len()
