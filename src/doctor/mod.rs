@@ -150,6 +150,7 @@ fn checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
     checks.push(own_dsn(&local));
     checks.extend((!is_further).then(own_clock));
     let known = catalog::all()?;
+    pg::injection::point!("doctor_read_nodes");
     if !is_further {
         checks.extend(tls::clear_text(&local, &known)?);
         checks.extend(tls::verification(&local, &known));

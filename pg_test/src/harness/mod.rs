@@ -9,6 +9,7 @@ pub(crate) mod contents;
 pub(crate) mod database;
 pub(crate) mod group;
 pub(crate) mod http;
+pub(crate) mod injection;
 pub(crate) mod install;
 pub(crate) mod node;
 pub(crate) mod ports;

@@ -41,7 +41,6 @@ pub(crate) enum Need {
     /// The sources of locales.
     Locales,
     /// A build of pg_ha with the feature `injection_points`.
-    #[allow(dead_code)]
     InjectionPoints,
     /// A second server, of another major version.
     OtherVersion,

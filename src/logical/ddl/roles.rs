@@ -55,6 +55,7 @@ pub(super) fn record(id: i64, entry: &Entry) -> SqlResult<RoleClasses> {
     let recorded = roles.clone();
     xact::after_commit(move || {
         shmem::database().inspect(|database| database.roles.record(id, &recorded));
+        pg::injection::point!("ddl_committed");
     });
     Ok(roles)
 }

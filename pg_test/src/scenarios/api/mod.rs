@@ -5,6 +5,7 @@ pub(crate) mod bad_input_dsn;
 pub(crate) mod bad_input_names;
 pub(crate) mod bad_input_settings;
 pub(crate) mod forged_messages;
+pub(crate) mod injection;
 pub(crate) mod least_privilege_tls;
 pub(crate) mod self_check;
 pub(crate) mod tutorials;
@@ -23,4 +24,5 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     bad_input_dsn::SCENARIOS,
     bad_input_names::SCENARIOS,
     bad_input_drop_database::SCENARIOS,
+    injection::SCENARIOS,
 ];
