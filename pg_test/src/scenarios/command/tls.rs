@@ -1,6 +1,7 @@
 //! Failure story: rows or passwords cross the network in clear text, a certificate ends unnoticed, or turning TLS on
 //! or changing the nodes' password breaks connections.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::process::{Command, Stdio};
 
@@ -13,6 +14,7 @@ use super::members::superuser;
 use super::operator::{Operator, refused};
 use super::setup::{application, init};
 use crate::harness::http;
+use crate::harness::injection::Points;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
@@ -24,6 +26,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     )
     .weight(3)
     .full_only(),
+    Scenario::new(
+        "tls_rotate_beside_doctor",
+        "the doctor has read the connection strings during a rotation, and logs in after their role was dropped",
+        rotate_beside_doctor,
+    )
+    .needs(&[Need::InjectionPoints]),
     Scenario::new(
         "tls_capture",
         "a row, a password or a key can be read on the network",
@@ -343,6 +351,66 @@ fn enable_and_rotate(stage: &Stage) -> Result<()> {
     user.wait_for_value(&user.owner("eu2", "blog")?, "SHOW transaction_read_only", "off")?;
     user.sql(&user.owner("n1", "blog")?, notes)?;
     user.wait_for_value(&user.superuser("eu3", "blog")?, "SELECT count(*) FROM notes", "1")
+}
+
+fn rotate_beside_doctor(stage: &Stage) -> Result<()> {
+    let (user, points) = (Operator::new(stage)?, Points::new(stage, "n1")?);
+    // The doctor behind the HTTP server would reach the point too.
+    let options = ["--dbname", "shop", "-c", "ha.http=off"];
+    trimmed_output(
+        user.setup("init", "n1", None)?
+            .args(options)
+            .envs([points.variable()]),
+    )?;
+    user.add("join", "eu1", "n1")?;
+    let admin = superuser(&user, "n1")?;
+    let start = |command: &mut Command, log: &str| {
+        let log = fs::File::create(user.home.join(log))?;
+        Ok::<_, anyhow::Error>(Background(command.stdout(log.try_clone()?).stderr(log).spawn()?))
+    };
+    let output = |log: &str| fs::read_to_string(user.home.join(log));
+    let polls = |view: &str| {
+        format!("FROM pg_stat_activity WHERE application_name LIKE 'pg_ha command%' AND query ~ '{view}'")
+    };
+
+    // A session of the nodes' role keeps the command waiting while the strings name the interim role.
+    let link = format!("{admin} user=ha_link password={}", link_password(&user, &admin)?);
+    let mut link = Background::session(&user, &link, "")?;
+    let mut rotation = start(&mut user.on("n1", &["rotate-password"])?, "rotation.log")?;
+    user.wait_for_value(&admin, &format!("SELECT count(*) {}", polls("pg_stat_ssl")), "1")?;
+
+    let pause = points.pause("doctor_read_nodes")?;
+    let query = "SELECT found FROM ha.doctor() WHERE check_name = 'node eu1: connection'";
+    let mut doctor = start(
+        user.program("psql").args(["-XAtw", "-d", &admin, "-c", query]),
+        "doctor.log",
+    )?;
+    pause.wait_reached()?;
+    let interim = "SELECT bool_and(dsn ~ 'ha_link_rotating') FROM ha.node_catalog";
+    ensure!(user.sql(&admin, interim)? == "t", "the doctor came too late");
+    link.succeeds()?;
+
+    // The doctor goes on once the command has ended, or is seen to ask for open transactions again and again.
+    let asked = format!("SELECT query_start {}", polls("xact_start"));
+    let mut times = BTreeSet::new();
+    wait::until("the command has ended, or waits for the doctor", TIMEOUT, || {
+        times.extend(user.sql(&admin, &asked)?.lines().map(str::to_owned));
+        let has_ended = rotation.0.try_wait()?.is_some();
+        Ok(Probe::when(
+            has_ended || times.len() >= 10,
+            output("rotation.log")?,
+        ))
+    })?;
+    pause.release();
+    let (succeeded, found) = (doctor.succeeds()?, output("doctor.log")?);
+    ensure!(
+        succeeded && found.trim() == "connected",
+        "the doctor has found: {found}"
+    );
+    ensure!(rotation.succeeds()?, "{}", output("rotation.log")?);
+    let roles = user.sql(&admin, "SELECT rolname FROM pg_roles WHERE rolname ~ 'ha_link'")?;
+    ensure!(roles == "ha_link", "the rotation has left {roles}");
+    Ok(())
 }
 
 /// Two hosts on a private network.
