@@ -267,6 +267,10 @@ fn catch_up(position: &mut i64, links: &mut [Link], deadline: &mut Deadline) -> 
             format!("This node has not applied DDL {position} yet.")
         })?;
     }
+    // An applier shows the position before it sends its invalidations, and releases its lock only after them.
+    if ddl_locks::replay_is_running()?.is_some() {
+        session::discard_catalog_caches();
+    }
     session::accept_catalog_changes();
     Ok(())
 }

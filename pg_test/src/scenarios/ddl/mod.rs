@@ -8,6 +8,7 @@ mod keyless;
 mod load;
 mod results;
 mod size;
+mod stale_caches;
 mod statements;
 mod support;
 
@@ -24,4 +25,5 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     committed::SCENARIOS,
     results::SCENARIOS,
     statements::SCENARIOS,
+    stale_caches::SCENARIOS,
 ];
