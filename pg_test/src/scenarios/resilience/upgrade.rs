@@ -2,6 +2,8 @@
 //! stops replicating, cannot fail over, or ends with other definitions than a new installation.
 
 mod automatic;
+mod commands;
+mod strict;
 
 use std::collections::BTreeSet;
 
@@ -12,7 +14,7 @@ use crate::harness::group;
 use crate::harness::install::private_copy::release_files;
 use crate::harness::node::{Node, Stop};
 use crate::harness::region::{self, Region, Writer};
-use crate::harness::sql;
+use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
@@ -20,7 +22,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "upgrade_catalog",
         "an updated extension differs from a new one, or lacks something that programs for a release use",
-        |stage| ["0.1.0", "0.2.0"].into_iter().try_for_each(|release| catalog(stage, release)),
+        |stage| ["0.1.0", "0.2.0", "0.3.0"].into_iter().try_for_each(|release| catalog(stage, release)),
     ),
     Scenario::new(
         "upgrade_rolling",
@@ -39,6 +41,29 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     )
     .needs(&[Need::Release("0.2.0")])
     .weight(2)
+    .full_only(),
+    Scenario::new(
+        "upgrade_strict",
+        "a cluster with strict tables, two databases, TLS and backups is upgraded from 0.3.0 under load, and loses \
+         an update, a token or its certificates",
+        strict::rolling,
+    )
+    .needs(&[Need::Release("0.3.0")])
+    .weight(3)
+    .full_only(),
+    Scenario::new(
+        "upgrade_row_log",
+        "changes of a table without a key that 0.3.0 has logged are lost when the new version sends them",
+        strict::row_log,
+    )
+    .needs(&[Need::Release("0.3.0")])
+    .full_only(),
+    Scenario::new(
+        "upgrade_commands",
+        "a script for 0.3.0 uses a command or an option that is gone",
+        |stage| commands::are_kept(stage, "0.3.0"),
+    )
+    .needs(&[Need::Release("0.3.0")])
     .full_only(),
 ];
 
@@ -93,8 +118,14 @@ fn catalog(stage: &Stage, release: &str) -> Result<()> {
         node.exec("CREATE TABLE numbered (id serial PRIMARY KEY); SELECT ha.replicate_large_objects()")?;
         node.exec("SELECT lo_from_bytea(0, 'kept')")?;
     }
+    let mut show_rules = SHOW_RULES.to_owned();
+    if release == "0.3.0" {
+        node.exec("SELECT ha.table_set_consistency('numbered', 'strict', 'numbers')")?;
+        show_rules +=
+            " UNION ALL SELECT w::text FROM ha.write_sets w UNION ALL SELECT ha.write_set_of('numbered')";
+    }
     let contract = describe(node, DB, "contract")?;
-    let rules = lines(node, DB, SHOW_RULES)?;
+    let rules = lines(node, DB, &show_rules)?;
     // With this publication, 0.1.0's event triggers fail on every ALTER TABLE.
     node.exec("CREATE PUBLICATION cdc FOR ALL TABLES")?;
 
@@ -102,7 +133,7 @@ fn catalog(stage: &Stage, release: &str) -> Result<()> {
     let version = node.text("SELECT extversion FROM pg_extension WHERE extname = 'pg_ha'")?;
     ensure!(version == env!("CARGO_PKG_VERSION"), "updated to {version}");
     nothing_missing("the SQL interface", &contract, &describe(node, DB, "contract")?)?;
-    nothing_missing("the list of rules", &rules, &lines(node, DB, SHOW_RULES)?)?;
+    nothing_missing("the list of rules", &rules, &lines(node, DB, &show_rules)?)?;
     equals_new_installation(node)?;
     node.exec("SELECT ha.node_drop('n1'); DROP EXTENSION pg_ha")?;
     stage.release(&cluster);
@@ -146,7 +177,7 @@ fn rolling(stage: &Stage) -> Result<()> {
         .collect::<Result<Vec<_>>>()?;
     let stored = store_state(&regions)?;
     let mut round = 0;
-    upgrade_in_turn(stage, &regions, |step| {
+    upgrade_in_turn(stage, &regions, &[DB], |step| {
         round += 1;
         let progress = writers.iter().try_for_each(|writer| writer.wait_for_more(10));
         progress
@@ -168,6 +199,7 @@ fn starts_with(regions: &[Region], release: &str) -> Result<BTreeSet<String>> {
 fn upgrade_in_turn(
     stage: &Stage,
     regions: &[Region],
+    databases: &[&str],
     mut all_write: impl FnMut(&str) -> Result<()>,
 ) -> Result<()> {
     let [group, early, late] = regions else {
@@ -179,11 +211,10 @@ fn upgrade_in_turn(
     let (n4, n5) = (early.first_member()?, late.first_member()?);
     all_write("the start")?;
 
-    let files = stage.install.extension_files()?;
-    let upgrade = |node: &Node| {
-        node.install
-            .replace_extension(&files)
-            .and_then(|()| node.restart())
+    let upgrade = |node: &Node| upgrade_server(stage, node);
+    let update_catalogs = |node: &Node| {
+        let update = |database: &&str| node.on(database).exec("ALTER EXTENSION pg_ha UPDATE");
+        databases.iter().try_for_each(update)
     };
     upgrade(n4)?;
     upgrade(n2)?;
@@ -209,19 +240,58 @@ fn upgrade_in_turn(
     group.wait_copied()?;
     last.stop(Stop::Immediate)?;
     group.primary_except(Some(last))?;
-    last.install.replace_extension(&files)?;
+    last.install
+        .replace_extension(&stage.install.extension_files()?)?;
     last.start()?;
     group.wait_complete()?;
     all_write("a failover from the old version to the new")?;
 
     for region in [group, early] {
-        region.primary()?.exec("ALTER EXTENSION pg_ha UPDATE")?;
+        update_catalogs(region.primary()?)?;
     }
     all_write("the update of the catalogs while a peer runs the old version")?;
     n5.rows("SELECT * FROM ha.doctor()")?;
     upgrade(n5)?;
-    n5.exec("ALTER EXTENSION pg_ha UPDATE")?;
+    update_catalogs(n5)?;
     all_write("the last upgrade")
+}
+
+fn upgrade_server(stage: &Stage, node: &Node) -> Result<()> {
+    node.install
+        .replace_extension(&stage.install.extension_files()?)?;
+    node.restart()
+}
+
+/// Routers on all nodes, and a WAL archive for the group of n1 to n3.
+fn with_routers_and_archive(plan: Plan) -> Plan {
+    (1..=3).fold(plan.with("ha.router", "transaction"), |plan, number| {
+        plan.node(number, |spec| {
+            spec.settings.push(("archive_mode".to_owned(), "on".to_owned()))
+        })
+    })
+}
+
+fn first_backup(primary: &Node) -> Result<String> {
+    let repository = primary.directory.with_file_name("repository");
+    primary.install.private_directory(&repository)?;
+    let location = literal(&repository.display().to_string());
+    primary.exec(&format!(
+        "SELECT ha.backup_configure('directory', {location}, NULL, verify_schedule => NULL)"
+    ))?;
+    run_job(primary, "ha.backup_start()")
+}
+
+/// Starts a backup or a verification, waits for its success, and returns the backup's id.
+fn run_job(primary: &Node, call: &str) -> Result<String> {
+    let id = primary.text(&format!("SELECT {call}"))?;
+    wait::until(&format!("{call} has succeeded"), 2 * TIMEOUT, || {
+        let done = primary.text(&format!("SELECT ha.backup_wait({id}, '1 s')"))?;
+        Ok(Probe::when(
+            done == "t",
+            sql::show(&primary.rows("TABLE ha.backups")?),
+        ))
+    })?;
+    Ok(id)
 }
 
 /// Ends the writers, and returns the rows that were acknowledged.

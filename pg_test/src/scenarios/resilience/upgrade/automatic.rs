@@ -3,13 +3,15 @@
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::{DB, check_end, expect, finish, pairs, starts_with, sync_all, upgrade_in_turn};
+use super::{
+    DB, check_end, expect, finish, first_backup, pairs, run_job, starts_with, sync_all, upgrade_in_turn,
+    with_routers_and_archive,
+};
 use crate::harness::contents::{self, Contents, differing};
 use crate::harness::install::private_copy::release_files;
 use crate::harness::node::Node;
 use crate::harness::region::{self, Region, Writer};
-use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, Probe, TIMEOUT};
+use crate::harness::sql;
 use crate::runner::scenario::Stage;
 
 const RELEASE: &str = "0.2.0";
@@ -28,14 +30,7 @@ const MAKE_STRICT: &str = "SELECT ha.table_set_consistency('numbered', 'strict')
 pub(super) fn rolling(stage: &Stage) -> Result<()> {
     let release = release_files(RELEASE)?;
     let regions = region::start_as(stage, &[3, 1, 1], |plan| {
-        let plan = plan
-            .private_copies(Some(release))
-            .with("ha.router", "transaction");
-        (1..=3).fold(plan, |plan, number| {
-            plan.node(number, |spec| {
-                spec.settings.push(("archive_mode".to_owned(), "on".to_owned()))
-            })
-        })
+        with_routers_and_archive(plan.private_copies(Some(release)))
     })?;
     let settings = starts_with(&regions, RELEASE)?;
     for (here, from) in pairs(&regions) {
@@ -58,7 +53,7 @@ pub(super) fn rolling(stage: &Stage) -> Result<()> {
         .collect::<Result<Vec<_>>>()?;
 
     let (mut rounds, mut refusals) = (0, 0);
-    upgrade_in_turn(stage, &regions, |step| {
+    upgrade_in_turn(stage, &regions, &[DB], |step| {
         rounds += 1;
         let progress = writers.iter().try_for_each(|writer| writer.wait_for_more(10));
         progress
@@ -105,29 +100,6 @@ fn refuse_consistency(regions: &[Region]) -> Result<usize> {
         }
     }
     Ok(updated.len())
-}
-
-fn first_backup(primary: &Node) -> Result<String> {
-    let repository = primary.directory.with_file_name("repository");
-    primary.install.private_directory(&repository)?;
-    let location = literal(&repository.display().to_string());
-    primary.exec(&format!(
-        "SELECT ha.backup_configure('directory', {location}, NULL, verify_schedule => NULL)"
-    ))?;
-    run_job(primary, "ha.backup_start()")
-}
-
-/// Starts a backup or a verification, waits for its success, and returns the backup's id.
-fn run_job(primary: &Node, call: &str) -> Result<String> {
-    let id = primary.text(&format!("SELECT {call}"))?;
-    wait::until(&format!("{call} has succeeded"), 2 * TIMEOUT, || {
-        let done = primary.text(&format!("SELECT ha.backup_wait({id}, '1 s')"))?;
-        Ok(Probe::when(
-            done == "t",
-            sql::show(&primary.rows("TABLE ha.backups")?),
-        ))
-    })?;
-    Ok(id)
 }
 
 /// Leaves in the group a quarantined update of a row that a large delete removes afterwards. Only the tombstone batch
