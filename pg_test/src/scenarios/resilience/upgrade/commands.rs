@@ -37,18 +37,17 @@ fn interface(files: &[PathBuf]) -> Result<BTreeSet<String>> {
 fn collect(program: &Path, words: &[&str], lines: &mut BTreeSet<String>) -> Result<()> {
     let help = trimmed_output(Command::new(program).args(words).arg("--help"))?;
     let path = words.join(" ");
-    let mut section = "";
     for line in help.lines() {
         let entry = line.trim_start();
         // An entry's names end where its description begins.
         let names = entry.split("  ").next().unwrap_or_default();
-        if entry.len() == line.len() {
-            section = line;
-        } else if section == "Commands:" && line.len() - entry.len() == 2 && names != "help" {
-            collect(program, &[words, &[names]].concat(), lines)?;
-        } else if entry.starts_with('-') {
+        // The headings differ between releases, so a subcommand is known by its form.
+        let is_word = names.chars().all(|c| c.is_ascii_lowercase() || c == '-');
+        if entry.starts_with('-') {
             let options = names.split([',', ' ']).filter(|word| word.starts_with('-'));
             lines.extend(options.map(|option| format!("{path} {option}")));
+        } else if is_word && line.len() - entry.len() == 2 && names != entry && names != "help" {
+            collect(program, &[words, &[names]].concat(), lines)?;
         }
     }
     lines.insert(path);
