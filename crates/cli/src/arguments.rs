@@ -125,6 +125,10 @@ pub(crate) enum ClientCommand {
         /// Do it at this time instead; "infinity" cancels a scheduled one
         #[arg(long, value_name = "TIME")]
         at: Option<String>,
+        /// Succeed without a change if the node is the primary already
+        #[arg(long, requires = "node", conflicts_with = "at")]
+        if_not_primary: bool,
+
         #[command(flatten)]
         target: Target,
     },
@@ -135,6 +139,10 @@ pub(crate) enum ClientCommand {
         /// Continue without a majority; this can lose commits
         #[arg(long)]
         force: bool,
+        /// Succeed without a change if the node is the primary already
+        #[arg(long)]
+        if_not_primary: bool,
+
         /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,
@@ -152,6 +160,9 @@ pub(crate) enum ClientCommand {
         /// Restart only the members of this group
         #[arg(long, conflicts_with = "node")]
         group: Option<String>,
+        /// Wait for a restart or reinit that is in progress, instead of failing
+        #[arg(long)]
+        queue: bool,
         #[command(flatten)]
         target: Target,
     },
@@ -159,6 +170,9 @@ pub(crate) enum ClientCommand {
     Reinit {
         /// The standby
         node: String,
+        /// Wait for a restart or reinit that is in progress, instead of failing
+        #[arg(long)]
+        queue: bool,
         /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,
@@ -334,6 +348,7 @@ mod tests {
     fn the_reference_page_has_every_subcommand_and_option() {
         let page = concat!(
             include_str!("../../../docs/reference/command.md"),
+            include_str!("../../../docs/reference/command-automation.md"),
             include_str!("../../../docs/reference/command-sharding.md")
         );
         for command in Arguments::command()

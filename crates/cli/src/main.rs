@@ -87,19 +87,33 @@ fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
             return doctor::run(parameters, *all, *json);
         }
         ClientCommand::History { json, .. } => group::history(&session()?, *json)?,
-        ClientCommand::Switchover { node, group, at, .. } => {
+        ClientCommand::Switchover {
+            node,
+            group,
+            at,
+            if_not_primary,
+            ..
+        } => {
             let session = session()?.into_named_group(group.as_deref())?;
-            operations::switchover(session, node.as_deref(), at.as_deref())?
+            let change = |session| operations::switchover(session, node.as_deref(), at.as_deref());
+            group::make_primary(session, node.as_deref(), *if_not_primary, change)?
         }
-        ClientCommand::Promote { node, force, yes, .. } => {
-            group::promote(session()?, node.as_deref(), *force, *yes)?
+        ClientCommand::Promote {
+            node,
+            force,
+            yes,
+            if_not_primary,
+            ..
+        } => {
+            let change = |session| group::promote(session, node.as_deref(), *force, *yes);
+            group::make_primary(session()?, node.as_deref(), *if_not_primary, change)?
         }
         ClientCommand::Pause(_) => group::set_paused(&session()?, true)?,
         ClientCommand::Resume(_) => group::set_paused(&session()?, false)?,
-        ClientCommand::Restart { node, group, .. } => {
-            group::restart(session()?, node.as_deref(), group.as_deref())?
-        }
-        ClientCommand::Reinit { node, yes, .. } => group::reinit(session()?, node, *yes)?,
+        ClientCommand::Restart {
+            node, group, queue, ..
+        } => group::restart(session()?, node.as_deref(), group.as_deref(), *queue)?,
+        ClientCommand::Reinit { node, yes, queue, .. } => group::reinit(session()?, node, *yes, *queue)?,
         ClientCommand::Part { options, .. } => part::run(whole()?, options)?,
         ClientCommand::Allow { networks, .. } => access::allow_everywhere(&whole()?, networks)?,
         ClientCommand::Diff { options, .. } => {

@@ -112,3 +112,16 @@ pub(crate) fn drop_member(primary: &Connection, name: &str) -> Result<()> {
         }
     }
 }
+
+/// Waits until no restart or reinit is in progress. The group carries on with that of an interrupted command.
+pub(crate) fn await_plan(session: &mut Session) -> Result<()> {
+    let mut progress = Progress::new("waiting for an earlier restart of");
+    session.poll(|connection| {
+        // The steps after one that has failed never begin.
+        let sql = "SELECT node_name FROM (SELECT * FROM ha.status_restart WHERE state <> 'done' ORDER BY position LIMIT 1) step \
+                   WHERE state IN ('waiting', 'restarting')";
+        let current = connection.value(sql, &[])?;
+        current.iter().for_each(|name| progress.update(None, name));
+        Ok(current.is_none().then_some(()))
+    })
+}

@@ -10,6 +10,7 @@ use crate::cluster::session::Session;
 use crate::cluster::shard_directory;
 use crate::cluster::target::Target;
 use crate::host::backup_program;
+use crate::host::programs::Watchdog;
 use crate::terminal::error::{Context, Result};
 use crate::terminal::output::{self, Progress};
 
@@ -139,6 +140,7 @@ fn list_repository(location: &str, driver: Option<&str>, bindir: Option<&Path>, 
     let (mut command, _) = backup_program::find(location, bindir, None)?;
     command.args(["list", &format!("--from={location}")]);
     command.args(driver.map(|driver| format!("--driver={driver}")));
+    let _watchdog = Watchdog::over(&mut command)?;
     let listed = command.stderr(Stdio::inherit()).output();
     let listed = listed.map_err(|error| backup_program::could_not_run(&command, &error))?;
     if !listed.status.success() {

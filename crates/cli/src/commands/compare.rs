@@ -278,6 +278,12 @@ impl Scope<'_> {
         }
         let mut fits = fits.into_iter();
         sessions.retain(|_| fits.next() == Some(true));
+        // A comparison can take hours, and must not outlive a command that is killed.
+        for session in &sessions {
+            session
+                .connection
+                .execute("SET client_connection_check_interval = '1s'", &[])?;
+        }
         for session in sessions.iter().filter(|_| max_rate.is_some()) {
             let sql = "SELECT set_config('ha.compare_max_rate', $1, false)";
             session.connection.execute(sql, &[max_rate])?;

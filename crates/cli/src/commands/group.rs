@@ -1,9 +1,14 @@
 //! `pg_ha history`, `promote`, `pause`, `resume`, `restart` and `reinit`: the short commands that operate a group.
 
+use std::time::{Duration, Instant};
+
 use crate::cluster::operations;
 use crate::cluster::session::Session;
 use crate::terminal::error::Result;
 use crate::terminal::output;
+
+/// How long a change of primary that was under way already gets to end.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) fn history(session: &Session, json: bool) -> Result<()> {
     let sql = "SELECT epoch, node_name, timeline, start_lsn, started_at::timestamptz(0)::text, reason, generation \
@@ -22,6 +27,39 @@ pub(crate) fn history(session: &Session, json: bool) -> Result<()> {
         &columns,
         "The group has had no primary yet.",
     );
+    Ok(())
+}
+
+/// Runs `change`, which makes the node the primary; with `if_not_primary` only unless it is that already. Without a name
+/// the node is the connected member.
+pub(crate) fn make_primary(
+    session: Session,
+    node: Option<&str>,
+    if_not_primary: bool,
+    change: impl FnOnce(Session) -> Result<()>,
+) -> Result<()> {
+    if !if_not_primary {
+        return change(session);
+    }
+    let session = session.into_group_of(node)?;
+    let name = node.unwrap_or(&session.name).to_owned();
+    let sql = "SELECT FROM ha.status WHERE node_name = $1 AND role = 'primary' AND state = 'running'";
+    if session.connection.exists(sql, &[&name])? {
+        say!("Node \"{name}\" is the primary already.");
+        return Ok(());
+    }
+    let mut observer = session.reopen()?;
+    let Err(error) = change(session) else {
+        return Ok(());
+    };
+    // The group refuses a second change while that of a killed command is under way.
+    let began = Instant::now();
+    observer.poll(|connection| match connection.exists(sql, &[&name])? {
+        false if began.elapsed() > HANDOVER_TIMEOUT => Err(error.clone()),
+        is_primary => Ok(is_primary.then_some(())),
+    })?;
+    say!("Node \"{name}\" is the primary.");
+    observer.await_own_server();
     Ok(())
 }
 
@@ -60,10 +98,10 @@ pub(crate) fn set_paused(session: &Session, paused: bool) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn restart(session: Session, node: Option<&str>, group: Option<&str>) -> Result<()> {
+pub(crate) fn restart(session: Session, node: Option<&str>, group: Option<&str>, queue: bool) -> Result<()> {
     if !session.is_sharded || node.is_some() || group.is_some() {
         let session = session.into_named_group(group)?.into_group_of(node)?;
-        return operations::run_plan(session, "SELECT ha.restart($1)", node);
+        return operations::run_plan(take_turn(session, queue)?, "SELECT ha.restart($1)", node);
     }
     // One group after the other, so that each switch pauses the clients only briefly. All must answer before any begins.
     let others = session.groups().into_iter().skip(1);
@@ -73,16 +111,24 @@ pub(crate) fn restart(session: Session, node: Option<&str>, group: Option<&str>)
     });
     for member in others.collect::<Result<Vec<_>>>()?.into_iter().chain([session]) {
         output::step(&format!("- restart group \"{}\"", member.group));
-        operations::restart_own_group(member)?;
+        operations::restart_own_group(take_turn(member, queue)?)?;
     }
     Ok(())
 }
 
-pub(crate) fn reinit(session: Session, node: &str, yes: bool) -> Result<()> {
+pub(crate) fn reinit(session: Session, node: &str, yes: bool, queue: bool) -> Result<()> {
     let session = session.into_group_of(Some(node))?;
     output::confirm(
         &format!("The data of standby \"{node}\" will be replaced by a new base backup."),
         yes,
     )?;
-    operations::run_plan(session, "SELECT ha.reinit($1)", Some(node))
+    operations::run_plan(take_turn(session, queue)?, "SELECT ha.reinit($1)", Some(node))
+}
+
+/// With `queue`, waits for the end of the group's restart or reinit.
+fn take_turn(mut session: Session, queue: bool) -> Result<Session> {
+    if queue {
+        operations::await_plan(&mut session)?;
+    }
+    Ok(session)
 }

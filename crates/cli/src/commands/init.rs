@@ -10,9 +10,10 @@ use crate::cluster::connection::{self, Connection};
 use crate::cluster::local_login::LocalLogin;
 use crate::cluster::{roles, superuser};
 use crate::host::hba::{self, LINK_ROLE};
+use crate::host::server::Server;
 use crate::host::settings::{self, Settings};
 use crate::host::{machine, password};
-use crate::setup::destination::Destination;
+use crate::setup::destination::{self, Destination};
 use crate::setup::local::Local;
 use crate::setup::options::{ServerOptions, parse_object_name};
 use crate::setup::sharded::coordinator;
@@ -60,7 +61,7 @@ pub(crate) fn run(options: &InitOptions) -> Result<()> {
         // A crash during the last step can leave the identity without the node.
         let is_node = roles::is_node(&connection)?;
         if is_node {
-            configure(options, &connection)?;
+            configure(options, server, &connection)?;
             member::show(server, connection)?;
         }
         Ok(is_node)
@@ -101,7 +102,7 @@ pub(crate) fn run(options: &InitOptions) -> Result<()> {
     let networks = hba::first_networks(&local.host, &common.allow)?;
     local.prepare(
         "create a server",
-        |staging| local.initdb(staging),
+        |directory| local.initdb(&directory.staging()),
         |text| {
             hba::with_tls(
                 &hba::with_networks(text, &options.dbname, &networks),
@@ -139,7 +140,7 @@ pub(crate) fn run(options: &InitOptions) -> Result<()> {
         say!("\n{advice}\n{}", next.unwrap_or_default());
         return Ok(());
     }
-    configure(options, &connection)?;
+    configure(options, &server, &connection)?;
     member::show(&server, connection)?;
     say!("\n{advice}");
     Ok(())
@@ -160,8 +161,25 @@ fn shard_group(options: &InitOptions, destination: &Destination) -> Result<Optio
     coordinator::advice(&primary).map(Some)
 }
 
-/// What follows the creation of the node. It can be repeated.
-fn configure(options: &InitOptions, connection: &Connection) -> Result<()> {
+/// What follows the creation of the node. It can be repeated, also when the node has become a standby.
+fn configure(options: &InitOptions, server: &Server, connection: &Connection) -> Result<()> {
+    if !connection.exists("SELECT WHERE pg_is_in_recovery()", &[])? {
+        return configure_primary(options, connection);
+    }
+    let has_level =
+        "SELECT WHERE EXISTS (SELECT FROM ha.write_sets WHERE covers_database) = ($1::text = 'strict')";
+    let is_missing = options.consistency.is_some()
+        && !connection.exists(has_level, &[&options.consistency])?
+        || options.backup_to.is_some() && !backups::are_configured(connection)?;
+    if !is_missing {
+        return Ok(());
+    }
+    let mut session = destination::local_session(server, connection.again_with(&[])?)?;
+    destination::await_primary(&mut session)?;
+    configure_primary(options, &session.into_primary()?.connection)
+}
+
+fn configure_primary(options: &InitOptions, connection: &Connection) -> Result<()> {
     if let Some(level) = &options.consistency {
         connection.execute("SELECT ha.set_consistency($1)", &[level])?;
     }
@@ -232,6 +250,9 @@ fn create_logins(options: &InitOptions, local: &Local<'_>) -> Result<()> {
 fn create_node(options: &InitOptions, local: &Local<'_>) -> Result<()> {
     let connection = local.server()?.connect(&options.dbname)?;
     superuser::require(&connection)?;
+    if Destination::has_become_node(&options.server, &connection)? {
+        return Ok(());
+    }
     // Only the catalog keeps this password. New members read it there.
     let password = password::generate()?;
     roles::put_link(

@@ -20,6 +20,9 @@ pub(crate) struct PartOptions {
     /// Remove a group even if it does not answer; this can lose its last changes
     #[arg(long)]
     force: bool,
+    /// Succeed without a change if there is no such node or group
+    #[arg(long)]
+    if_exists: bool,
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
@@ -29,6 +32,11 @@ pub(crate) fn run(session: Session, options: &PartOptions) -> Result<()> {
     let name = options.node.as_str();
     if options.group && session.nodes.iter().any(|node| node.group == name) {
         return remove_group(session, name, options);
+    }
+    // A witness knows no nodes.
+    if options.if_exists && !session.nodes.is_empty() && session.node(name).is_err() {
+        report_absent(name);
+        return Ok(());
     }
     let group = session.node(name)?.group.clone();
     if options.group {
@@ -106,6 +114,11 @@ fn remove_group(session: Session, group: &str, options: &PartOptions) -> Result<
 
 fn remove_member(primary: &Session, options: &PartOptions) -> Result<()> {
     let name = &options.node;
+    // The member that was asked first may not have heard of the removal yet.
+    if options.if_exists && primary.node(name).is_err() {
+        report_absent(name);
+        return Ok(());
+    }
     output::confirm(
         &format!(
             "Node \"{name}\" will be removed from group \"{}\".",
@@ -116,4 +129,8 @@ fn remove_member(primary: &Session, options: &PartOptions) -> Result<()> {
     operations::drop_member(&primary.connection, name)?;
     say!("Node \"{name}\" was removed. Stop its server; its files are still there.");
     Ok(())
+}
+
+fn report_absent(name: &str) {
+    say!("\"{name}\" is not in the cluster.");
 }

@@ -1,7 +1,7 @@
 //! `pg_ha restore`: finds the installation that fits the backup, and becomes its `pg_ha_backup restore`.
 
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use crate::host::debian::DebianCluster;
 use crate::host::{backup_program, directory, machine};
@@ -39,14 +39,30 @@ pub(crate) struct RestoreOptions {
     /// Port of the new server [default: that of the backup, or the next free one]
     #[arg(long)]
     port: Option<String>,
+    /// Succeed without a change if the directory holds a server already
+    #[arg(long)]
+    if_not_exists: bool,
     /// Directory of PostgreSQL's programs [default: the first installation that has pg_ha]
     #[arg(long, value_name = "DIR")]
     bindir: Option<PathBuf>,
 }
 
-/// Becomes `pg_ha_backup restore`. Returns only if that cannot be started.
+/// Whether the directory is a data directory, and not one that a restore has left before its first start. That has a copy
+/// of its control file, and the next restore replaces it.
+fn holds_server(path: &Path) -> bool {
+    let read = |name| std::fs::read(path.join(name)).ok();
+    let is_unstarted = read("pg_ha_unstarted").is_some_and(|copy| Some(copy) == read("global/pg_control"))
+        && read("postmaster.pid").is_none();
+    read("PG_VERSION").is_some() && !is_unstarted
+}
+
+/// Becomes `pg_ha_backup restore`. Returns only if that is not needed, or cannot be started.
 pub(crate) fn run(options: &RestoreOptions) -> Result<()> {
     let path = directory::absolute(&options.data_directory)?;
+    if options.if_not_exists && holds_server(&path) {
+        say!("\"{}\" holds a server already.", path.display());
+        return Ok(());
+    }
     let (mut command, major) = backup_program::find(
         &options.from,
         options.bindir.as_deref(),

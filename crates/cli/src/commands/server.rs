@@ -17,10 +17,14 @@ pub(crate) struct LocalServer {
 }
 
 pub(crate) fn start(options: &LocalServer, foreground: bool) -> Result<()> {
-    match open(options)? {
-        server if foreground => return Err(server.exec()),
-        server if server.is_running() => say!("The server is running already."),
-        server => server.start()?,
+    let server = open(options)?;
+    if foreground {
+        return Err(server.exec());
+    }
+    server.wait_for_transition();
+    match server.is_running() {
+        true => say!("The server is running already."),
+        false => server.start()?,
     }
     Ok(())
 }

@@ -5,8 +5,9 @@ use std::path::Path;
 use crate::cluster::certificates::CertificateKind;
 use crate::cluster::citus;
 use crate::cluster::connection::{self, Connection};
+use crate::host::directory::{self, NewDirectory};
 use crate::host::server::Server;
-use crate::host::{directory, hba, machine, programs, settings};
+use crate::host::{hba, machine, programs, settings};
 use crate::setup::destination::{self, Destination};
 use crate::setup::from_backup::{self, Repository};
 use crate::setup::local::Local;
@@ -69,12 +70,12 @@ pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
         Some(repository) => format!("unpack the newest backup of {}", repository.location),
         None => format!("take a base backup of \"{}\"", source.node.name),
     };
-    let fill = |staging: &Path| {
+    let fill = |directory: &mut NewDirectory| {
         match &repository {
-            Some(repository) => repository.unpack(&local, &source, staging)?,
-            None => base_backup(&local, &source, staging)?,
+            Some(repository) => repository.unpack(&local, &source, directory)?,
+            None => base_backup(&local, &source, directory)?,
         }
-        make_standby(&source, staging)
+        make_standby(&source, &directory.staging())
     };
     local.prepare(&what, fill, |text| {
         hba::with_networks(text, &source.database, &networks)
@@ -152,7 +153,7 @@ fn require_space(path: &Path, source: &Connection) -> Result<()> {
     }
 }
 
-fn base_backup(local: &Local<'_>, source: &Source, staging: &Path) -> Result<()> {
+fn base_backup(local: &Local<'_>, source: &Source, directory: &mut NewDirectory) -> Result<()> {
     let mut link = source.link.clone();
     if local.has_authority() && link.get("sslrootcert").is_none() {
         // The data directory has no root certificate yet. This file begins with one.
@@ -190,7 +191,18 @@ fn base_backup(local: &Local<'_>, source: &Source, staging: &Path) -> Result<()>
         .arg("--dbname")
         .arg(link.to_conninfo())
         .arg("--pgdata")
-        .arg(staging);
+        .arg(directory.staging());
+    let sql =
+        "SELECT location FROM pg_tablespace, pg_tablespace_location(oid) location WHERE location LIKE '/%'";
+    for row in source.connection().query(sql, &[])?.iter() {
+        let location = row.text("location");
+        let staging = directory
+            .claim_tablespace(Path::new(location))?
+            .display()
+            .to_string();
+        let [from, to] = [location, &staging].map(|path| path.replace('=', r"\="));
+        command.arg(format!("--tablespace-mapping={from}={to}"));
+    }
     let mut progress = Progress::new("copying");
     programs::run_with_progress(&mut command, |line| {
         let Some((done, total)) = parse_progress(line) else {

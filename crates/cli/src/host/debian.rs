@@ -73,7 +73,7 @@ impl DebianCluster {
         command
             .args(["--quiet", "--port", &port.to_string(), "--datadir"])
             .arg(data_directory);
-        programs::run(command.args([&self.major.to_string(), &self.name])).map(drop)
+        programs::run_uninterrupted(command.args([&self.major.to_string(), &self.name])).map(drop)
     }
 
     pub(crate) fn configuration_directory(&self) -> PathBuf {

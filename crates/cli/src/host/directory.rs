@@ -2,6 +2,7 @@
 //!
 //! A new data directory is built in a subdirectory of itself, which also works at a mount point. Renaming that
 //! subdirectory commits it; moving its entries up can then be repeated. Only the subdirectory is ever removed.
+//! The tablespaces of a base backup are built in the same way, and committed with their data directory.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Write};
@@ -17,6 +18,8 @@ use crate::terminal::error::{Context, Error, Result};
 
 const STAGING: &str = "pg_ha_incomplete";
 const COMMITTED: &str = "pg_ha_complete";
+/// A file beside [`STAGING`]. While it exists, `DIR.tablespaces` has only what an unfinished attempt has put there.
+const OWNS_TABLESPACES: &str = "pg_ha_incomplete_tablespaces";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Contents {
@@ -58,7 +61,9 @@ pub(crate) fn inspect(directory: &Path) -> Result<Contents> {
     if directory.join("PG_VERSION").is_file() {
         return Ok(Contents::DataDirectory);
     }
-    match entries.flatten().find(|entry| entry.file_name() != STAGING) {
+    let is_foreign =
+        |entry: &fs::DirEntry| entry.file_name() != STAGING && entry.file_name() != OWNS_TABLESPACES;
+    match entries.flatten().find(is_foreign) {
         None => Ok(Contents::Nothing),
         Some(entry) => Err(not_empty(directory)
             .detail(format!(
@@ -78,6 +83,8 @@ pub(crate) struct NewDirectory {
     path: PathBuf,
     lock: File,
     created: bool,
+    is_committed: bool,
+    tablespaces: Vec<NewDirectory>,
 }
 
 impl NewDirectory {
@@ -107,13 +114,13 @@ impl NewDirectory {
             return Err(not_empty(path));
         }
         fs::set_permissions(path, Permissions::from_mode(0o700)).context(failed)?;
-        if path.join(STAGING).exists() {
-            fs::remove_dir_all(path.join(STAGING)).context(failed)?;
-        }
+        remove_unfinished(path).context(failed)?;
         Ok(NewDirectory {
             path: path.to_owned(),
             lock,
             created,
+            is_committed: false,
+            tablespaces: Vec::new(),
         })
     }
 
@@ -122,29 +129,113 @@ impl NewDirectory {
         self.path.join(STAGING)
     }
 
-    pub(crate) fn commit(self) -> Result<()> {
-        fs::rename(self.staging(), self.path.join(COMMITTED))
-            .and_then(|()| self.lock.sync_all())
-            .context(|| format!("could not rename \"{}\"", self.staging().display()))?;
+    /// Claims the location of a tablespace. Returns where to build it; the link in `pg_tblspc` must lead there.
+    pub(crate) fn claim_tablespace(&mut self, location: &Path) -> Result<PathBuf> {
+        let tablespace = NewDirectory::claim(location)?;
+        let staging = tablespace.staging();
+        self.tablespaces.push(tablespace);
+        Ok(staging)
+    }
+
+    /// Returns `DIR.tablespaces`, for the tablespaces of a backup. If it is empty now, it goes with an unfinished attempt.
+    pub(crate) fn claim_tablespaces_beside(&self) -> Result<PathBuf> {
+        let beside = tablespaces_beside(&self.path);
+        let is_empty = fs::read_dir(&beside).map_or_else(
+            |error| error.kind() == ErrorKind::NotFound,
+            |mut entries| entries.next().is_none(),
+        );
+        if is_empty {
+            let marker = self.path.join(OWNS_TABLESPACES);
+            File::create(&marker)
+                .and_then(|_| self.lock.sync_all())
+                .context(|| format!("could not write \"{}\"", marker.display()))?;
+        }
+        Ok(beside)
+    }
+
+    pub(crate) fn commit(mut self) -> Result<()> {
+        let staging = self.staging();
+        let failed = || format!("could not rename \"{}\"", staging.display());
+        fs::rename(&staging, self.path.join(COMMITTED)).context(failed)?;
+        self.is_committed = true;
+        for tablespace in &mut self.tablespaces {
+            tablespace.is_committed = true;
+        }
+        self.lock.sync_all().context(failed)?;
         finish_commit(&self.path)
     }
 }
 
 impl Drop for NewDirectory {
     fn drop(&mut self) {
-        let _ = fs::remove_dir_all(self.staging());
-        if self.created {
-            // Fails unless it is empty.
-            let _ = fs::remove_dir(&self.path);
+        if !self.is_committed {
+            let _ = remove_unfinished(&self.path);
+            if self.created {
+                // Fails unless it is empty.
+                let _ = fs::remove_dir(&self.path);
+            }
         }
         let _ = self.lock.unlock();
     }
+}
+
+fn tablespaces_beside(directory: &Path) -> PathBuf {
+    with_suffix(directory, ".tablespaces")
+}
+
+fn unless_missing(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| (error.kind() == ErrorKind::NotFound).then_some(()).ok_or(error))
+}
+
+/// Removes what an attempt that was not committed has left.
+fn remove_unfinished(directory: &Path) -> io::Result<()> {
+    let marker = directory.join(OWNS_TABLESPACES);
+    if marker.exists() {
+        let beside = tablespaces_beside(directory);
+        if beside.exists() {
+            for entry in fs::read_dir(&beside)? {
+                fs::remove_dir_all(entry?.path())?;
+            }
+            // It may be a mount point or a link.
+            let _ = fs::remove_dir(&beside);
+        }
+        fs::remove_file(marker)?;
+    }
+    unless_missing(fs::remove_dir_all(directory.join(STAGING)))
+}
+
+/// Moves each tablespace of a committed data directory from its subdirectory to its location.
+fn finish_tablespaces(committed: &Path) -> io::Result<()> {
+    let links = committed.join("pg_tblspc");
+    // It has moved already, and so have they.
+    if !links.exists() {
+        return Ok(());
+    }
+    for link in fs::read_dir(&links)?.collect::<io::Result<Vec<_>>>()? {
+        let target = fs::read_link(link.path()).unwrap_or_default();
+        let Some(location) = target.parent().filter(|_| target.ends_with(STAGING)) else {
+            continue;
+        };
+        for entry in fs::read_dir(&target)?.collect::<io::Result<Vec<_>>>()? {
+            fs::rename(entry.path(), location.join(entry.file_name()))?;
+        }
+        File::open(location)?.sync_all()?;
+        let new = committed.join("pg_ha_new_link");
+        unless_missing(fs::remove_file(&new))?;
+        std::os::unix::fs::symlink(location, &new)?;
+        fs::rename(&new, link.path())?;
+        File::open(&links)?.sync_all()?;
+        fs::remove_dir(&target)?;
+    }
+    Ok(())
 }
 
 /// Moves the committed files into place. `PG_VERSION` is last, so that no server starts on a part of them.
 pub(crate) fn finish_commit(directory: &Path) -> Result<()> {
     let committed = directory.join(COMMITTED);
     let move_up = || {
+        unless_missing(fs::remove_file(directory.join(OWNS_TABLESPACES)))?;
+        finish_tablespaces(&committed)?;
         let entries = fs::read_dir(&committed)?.map(|entry| Ok(entry?.file_name()));
         let mut names = entries.collect::<io::Result<Vec<_>>>()?;
         names.sort_by_key(|name| name == "PG_VERSION");
@@ -224,6 +315,30 @@ mod tests {
         assert_eq!(inspect(&root).unwrap(), Contents::Committed);
         finish_commit(&root).unwrap();
         assert_eq!(inspect(&root).unwrap(), Contents::DataDirectory);
+        fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn tablespaces_beside_go_only_with_the_attempt_that_has_found_none() {
+        let root = std::env::temp_dir().join(format!("pg_ha_beside_{}", std::process::id()));
+        let fill = |directory: &NewDirectory| {
+            let tablespace = directory.claim_tablespaces_beside().unwrap().join("16384");
+            fs::create_dir_all(&tablespace).unwrap();
+            fs::create_dir(directory.staging()).unwrap();
+            tablespace
+        };
+        let data = root.join("data");
+        let tablespace = fill(&NewDirectory::claim(&data).unwrap());
+        assert!(!tablespace.exists());
+
+        let directory = NewDirectory::claim(&data).unwrap();
+        fill(&directory);
+        directory.commit().unwrap();
+        assert!(tablespace.exists() && fs::read_dir(&data).unwrap().next().is_none());
+
+        // They are those of an earlier server now.
+        fill(&NewDirectory::claim(&data).unwrap());
+        assert!(tablespace.exists());
         fs::remove_dir_all(root).unwrap();
     }
 }

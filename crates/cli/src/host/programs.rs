@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, Read};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::sync::atomic::Ordering::SeqCst;
 
 use super::container;
@@ -123,23 +123,66 @@ fn major_of(version: &str) -> Option<u32> {
     number.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
 }
 
+/// A shell that kills a program and its children when this process dies, by whatever signal.
+///
+/// It leads their process group, and reads a pipe that only this process has open. The kernel's own signal on a parent's
+/// death would miss a child's children, such as the WAL streamer of `pg_basebackup`. A server that `pg_ctl` starts
+/// leaves the group.
+pub(crate) struct Watchdog(Child);
+
+impl Watchdog {
+    /// Watches over `command`, which must be started and waited for before the result is dropped.
+    pub(crate) fn over(command: &mut Command) -> Result<Watchdog> {
+        let mut shell = Command::new("/bin/sh");
+        shell
+            .args(["-c", "read -r line; kill -s KILL 0"])
+            .env_clear()
+            .current_dir("/")
+            .process_group(0);
+        let shell = shell
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn();
+        let shell = shell.context(|| "could not run /bin/sh".to_owned())?;
+        let group = shell.id().cast_signed();
+        command.process_group(group).stdin(Stdio::null());
+        // Ctrl-C ends the group more gently, so that a program can clean up.
+        interrupt::CHILD.store(group, SeqCst);
+        Ok(Watchdog(shell))
+    }
+}
+
+impl Drop for Watchdog {
+    fn drop(&mut self) {
+        interrupt::CHILD.store(0, SeqCst);
+        let _gone = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
 /// Runs a program to its end and returns its output.
 pub(crate) fn run(command: &mut Command) -> Result<String> {
     run_with_progress(command, |_| false)
 }
 
 /// Like [`run`]. `progress` sees each line of stderr, and returns whether it was a progress report.
-pub(crate) fn run_with_progress(
-    command: &mut Command,
-    mut progress: impl FnMut(&str) -> bool,
-) -> Result<String> {
+pub(crate) fn run_with_progress(command: &mut Command, progress: impl FnMut(&str) -> bool) -> Result<String> {
+    let _watchdog = Watchdog::over(command)?;
+    collect(command, progress)
+}
+
+/// Like [`run`], for a short program that must not stop half-way. It ends by itself, whatever happens to this process.
+pub(super) fn run_uninterrupted(command: &mut Command) -> Result<String> {
+    interrupt::deferred(|| collect(command.process_group(0).stdin(Stdio::null()), |_| false))
+}
+
+fn collect(command: &mut Command, mut progress: impl FnMut(&str) -> bool) -> Result<String> {
     let program = Path::new(command.get_program()).file_name().unwrap_or_default();
     let program = program.to_string_lossy().into_owned();
-    // In a process group of its own, so that the signal handler can end it together with its children.
-    command.process_group(0).stdin(Stdio::null());
+
     let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let mut child = child.context(|| format!("could not run {program}"))?;
-    interrupt::CHILD.store(child.id().cast_signed(), SeqCst);
+
     let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
     let (mut output, mut messages) = (Vec::new(), Vec::new());
     std::thread::scope(|scope| {
@@ -154,9 +197,7 @@ pub(crate) fn run_with_progress(
             }
         }
     });
-    let status = child.wait();
-    interrupt::CHILD.store(0, SeqCst);
-    let status = status.context(|| format!("could not wait for {program}"))?;
+    let status = child.wait().context(|| format!("could not wait for {program}"))?;
     if !status.success() {
         return Err(Error::new(format!("{program} failed ({status})")).detail(messages.join("\n").trim()));
     }

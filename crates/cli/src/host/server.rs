@@ -1,13 +1,14 @@
 //! A server on this machine, known by its data directory.
 
 use std::fs::{self, File};
-use std::io::{Read, Seek, SeekFrom};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use super::programs::{self, Programs};
+use super::programs::{self, Programs, Watchdog};
 use super::{container, debian, directory, machine};
 use crate::terminal::error::{Context, Error, Result};
 use crate::terminal::output::Progress;
@@ -125,12 +126,47 @@ impl Server {
     }
 
     pub(crate) fn is_running(&self) -> bool {
-        // A postmaster that was killed may linger as a zombie, which pg_ctl takes for a running server.
-        let state = self
-            .pid_file_line(0)
-            .and_then(|pid| fs::read_to_string(format!("/proc/{pid}/stat")).ok());
-        state.is_some_and(|state| !state.contains(") Z "))
+        self.process_id().is_some_and(|id| self.is_postmaster(id))
             && programs::run(&mut self.pg_ctl("status")).is_ok()
+    }
+
+    /// Whether a process is this server's. PostgreSQL and `pg_ctl` take any process of the user's for it: a zombie, or one
+    /// that has got the id of a crashed postmaster.
+    fn is_postmaster(&self, id: i32) -> bool {
+        let state = fs::read(format!("/proc/{id}/stat")).unwrap_or_default();
+        let state = String::from_utf8_lossy(&state);
+        let is_postgres = ["(postgres", "(postmaster"]
+            .iter()
+            .any(|name| state.contains(name));
+        let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+        // The kernel may hide a process's directory. In doubt it is the server.
+        let directory = identity(Path::new(&format!("/proc/{id}/cwd")));
+        is_postgres
+            && !state.contains(") Z ")
+            && (directory.is_none() || directory == identity(&self.data_directory))
+    }
+
+    /// Lets a server start although the id in the lock files of its crashed predecessor is another process's now.
+    ///
+    /// The files stay, and get an id that no process has. PostgreSQL then still looks for surviving backends.
+    fn disown_lock_files(&self) -> Result<()> {
+        let is_reused = |id: &i32| Path::new(&format!("/proc/{id}")).exists() && !self.is_postmaster(*id);
+        let Some(id) = self.process_id().filter(is_reused) else {
+            return Ok(());
+        };
+        let port = self.pid_file_line(3).unwrap_or_default();
+        let sockets = self.setting("unix_socket_directories").unwrap_or_default();
+        let sockets = sockets
+            .split(',')
+            .map(|path| self.data_directory.join(path.trim().trim_matches('"')));
+        let locks = sockets.map(|path| path.join(format!(".s.PGSQL.{port}.lock")));
+        let own = self.data_directory.join("postmaster.pid");
+        let directory = self.pid_file_line(1).unwrap_or_default();
+        // That file is the last, since it tells a later run that this is still to do.
+        for lock in locks.chain([own]) {
+            disown(&lock, id, &directory).context(|| format!("could not write \"{}\"", lock.display()))?;
+        }
+        Ok(())
     }
 
     /// Whether the server accepts connections, according to its lock file.
@@ -164,6 +200,7 @@ impl Server {
 
     /// Starts the server and waits until it accepts connections.
     pub(crate) fn start(&self) -> Result<()> {
+        self.disown_lock_files()?;
         if let Ok(settings) = std::env::var(container::SETTINGS_VARIABLE) {
             return self.start_in_container(&settings);
         }
@@ -188,7 +225,9 @@ impl Server {
     /// error as the log.
     fn start_in_container(&self, settings: &str) -> Result<()> {
         self.write_container_settings(settings)?;
-        let status = self.pg_ctl("start").stdout(std::io::stderr()).status();
+        let mut pg_ctl = self.pg_ctl("start");
+        let _watchdog = Watchdog::over(&mut pg_ctl)?;
+        let status = pg_ctl.stdout(io::stderr()).status();
         match status.context(|| "could not run pg_ctl".to_owned())?.success() {
             true => Ok(()),
             false => Err(Error::new("could not start the server").hint("Its log is above.")),
@@ -197,11 +236,18 @@ impl Server {
 
     /// Becomes the server, for a service manager or a container. Returns only if that fails.
     pub(crate) fn exec(&self) -> Error {
+        if let Err(error) = self.disown_lock_files() {
+            return error;
+        }
         Error::new(format!("could not run postgres: {}", self.postgres().exec()))
     }
 
     pub(crate) fn stop(&self) -> Result<()> {
-        programs::run(self.pg_ctl("stop").args(["--mode", "fast"])).map(drop)
+        match programs::run(self.pg_ctl("stop").args(["--mode", "fast"])) {
+            Err(error) if self.is_running() => Err(error),
+            // The shutdown of an interrupted command may have ended just now.
+            _ => Ok(()),
+        }
     }
 
     /// A line of `postmaster.pid`, counted from 0.
@@ -214,6 +260,23 @@ impl Server {
     pub(crate) fn port(&self) -> Option<u16> {
         let running = self.pid_file_line(3).filter(|_| self.is_running());
         running.or_else(|| self.setting("port"))?.parse().ok()
+    }
+}
+
+/// Replaces the process id of a lock file that begins with this id and data directory. It writes through the handle that
+/// it has read from, and so never changes the new file of a server that starts meanwhile.
+fn disown(lock: &Path, id: i32, data_directory: &str) -> io::Result<()> {
+    // What this user cannot open is not of this server.
+    let Ok(mut file) = File::options().read(true).write(true).open(lock) else {
+        return Ok(());
+    };
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes)?;
+    match bytes.strip_prefix(format!("{id}\n").as_bytes()) {
+        Some(rest) if rest.starts_with(format!("{data_directory}\n").as_bytes()) => {
+            file.write_all_at(&[format!("{}\n", i32::MAX).as_bytes(), rest].concat(), 0)
+        }
+        _ => Ok(()),
     }
 }
 

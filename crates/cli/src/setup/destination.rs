@@ -93,6 +93,14 @@ impl Destination {
         })
     }
 
+    /// Whether the node exists by now. The last statement of a killed run goes on, and may have committed after this run
+    /// has looked.
+    pub(crate) fn has_become_node(options: &ServerOptions, database: &Connection) -> Result<bool> {
+        Ok(Destination::inspect(options)?.is_member
+            && database.exists("SELECT WHERE to_regclass('ha.node_catalog') IS NOT NULL", &[])?
+            && database.exists("SELECT FROM ha.node_catalog", &[])?)
+    }
+
     /// Whether the data directory was prepared by an earlier run for this name.
     pub(super) fn is_prepared(&self, options: &ServerOptions) -> bool {
         self.server.as_ref().is_some_and(|server| {
@@ -154,15 +162,7 @@ impl Destination {
             return Ok(None);
         };
         let mut session = local_session(server, connection)?;
-        // It may have become a member just now, or been started just now.
-        let since = Instant::now();
-        let has_primary =
-            "SELECT FROM ha.status WHERE group_name = $1 AND role = 'primary' AND state = 'running'";
-        let group = session.group.clone();
-        session.poll(|connection| {
-            let is_settled = connection.exists(has_primary, &[&group])? || since.elapsed() > SETTLE_TIMEOUT;
-            Ok(is_settled.then_some(()))
-        })?;
+        await_primary(&mut session)?;
         Ok(Some((server, session)))
     }
 
@@ -221,5 +221,17 @@ pub(crate) fn other_server(server: &Server) -> Error {
             cluster.major, cluster.name
         ),
         None => "Name a new directory.".to_owned(),
+    })
+}
+
+/// Gives a server that has just started, or just become a member, some time to see its primary.
+pub(crate) fn await_primary(session: &mut Session) -> Result<()> {
+    let since = Instant::now();
+    let has_primary =
+        "SELECT FROM ha.status WHERE group_name = $1 AND role = 'primary' AND state = 'running'";
+    let group = session.group.clone();
+    session.poll(|connection| {
+        let is_settled = connection.exists(has_primary, &[&group])? || since.elapsed() > SETTLE_TIMEOUT;
+        Ok(is_settled.then_some(()))
     })
 }

@@ -1,14 +1,13 @@
 //! The data of `pg_ha standby --from-backup`: the group's newest backup, and its archive until the standby streams.
 
-use std::path::Path;
-
 use pg_ha_model::{auto_conf, raw_text};
 
 use super::local::Local;
 use super::source::{self, Source};
 use crate::cluster::local_login::LocalLogin;
+use crate::host::directory::{self, NewDirectory};
+use crate::host::programs;
 use crate::host::server::Server;
-use crate::host::{directory, programs};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
@@ -40,7 +39,8 @@ impl Repository {
         }
     }
 
-    pub(crate) fn unpack(&self, local: &Local<'_>, source: &Source, staging: &Path) -> Result<()> {
+    pub(crate) fn unpack(&self, local: &Local<'_>, source: &Source, directory: &NewDirectory) -> Result<()> {
+        let staging = &directory.staging();
         let mut command = local.programs.command("pg_ha_backup");
         command.env_remove("PG_HA_BINDIR");
         command.args([
@@ -52,7 +52,7 @@ impl Repository {
         command.arg("--pgdata").arg(staging);
         command
             .arg("--tablespaces")
-            .arg(directory::with_suffix(&local.destination.path, ".tablespaces"));
+            .arg(directory.claim_tablespaces_beside()?);
         let restore_command = programs::run_with_progress(&mut command, |line| {
             let is_progress = !line.starts_with("pg_ha: error") && !line.starts_with("pg_ha: hint");
             if is_progress {

@@ -1,6 +1,5 @@
 //! The steps of a join: a server with a data directory of its own and the cluster's logins, and the copy of a database.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::destination::{self, Destination};
@@ -11,6 +10,7 @@ use crate::cluster::connection::{self, Connection};
 use crate::cluster::local_login::LocalLogin;
 use crate::cluster::session::POLL_INTERVAL;
 use crate::cluster::{roles, superuser};
+use crate::host::directory::NewDirectory;
 use crate::host::settings::{self, Settings};
 use crate::host::{debian, hba};
 use crate::terminal::error::{Error, Result};
@@ -49,9 +49,9 @@ pub(crate) fn create_server<'a>(
     local.locks = Some(settings::LOCKS);
     let registered = source.check_newcomer(&local, false)?;
     let networks = source.admit(&local)?;
-    let fill = |staging: &Path| {
-        local.initdb(staging)?;
-        source.copy_access_files(staging)
+    let fill = |directory: &mut NewDirectory| {
+        local.initdb(&directory.staging())?;
+        source.copy_access_files(&directory.staging())
     };
     local.prepare("create a server", fill, |text| {
         // The cluster's rules need not admit this host's user.

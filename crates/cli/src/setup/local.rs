@@ -17,7 +17,6 @@ use crate::host::server::Server;
 use crate::host::settings::{self, Settings};
 use crate::host::{container, debian, hba, machine, password};
 use crate::terminal::error::{Context, Error, Result};
-use crate::terminal::interrupt;
 
 /// The ports beside the server's: the setting that moves each, the one that turns it off, and its default distance.
 const SERVICE_PORTS: [(&str, &str, u16); 3] = [
@@ -405,7 +404,7 @@ impl<'a> Local<'a> {
     pub(crate) fn prepare(
         &self,
         what: &str,
-        fill: impl FnOnce(&Path) -> Result<()>,
+        fill: impl FnOnce(&mut NewDirectory) -> Result<()>,
         edit_hba: impl FnOnce(&str) -> String,
     ) -> Result<()> {
         let path = &self.destination.path;
@@ -420,14 +419,14 @@ impl<'a> Local<'a> {
             );
         }
         self.options.step(&format!("{what} in {}", path.display()), || {
-            let directory = NewDirectory::claim(path)?;
+            let mut directory = NewDirectory::claim(path)?;
             let staged = Server {
                 programs: self.programs.clone(),
                 data_directory: directory.staging(),
                 debian: None,
             };
             self.with_authority(|| {
-                fill(&staged.data_directory)?;
+                fill(&mut directory)?;
                 directory::edit_file(&staged.configuration_file(), |text| {
                     format!("{text}{}", self.inherited.text())
                 })?;
@@ -446,7 +445,7 @@ impl<'a> Local<'a> {
                 std::fs::create_dir_all(&to)
                     .and_then(|()| std::fs::copy(&from, to.join(settings::FILE)))
                     .context(|| format!("could not write to \"{}\"", to.display()))?;
-                interrupt::deferred(|| cluster.register(path, self.port))?;
+                cluster.register(path, self.port)?;
                 settings::include_last_in(&to.join("postgresql.conf"))?;
                 std::fs::remove_file(&from).context(|| format!("could not remove \"{}\"", from.display()))
             },

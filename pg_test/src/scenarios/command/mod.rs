@@ -10,6 +10,7 @@ mod load;
 mod members;
 mod operator;
 mod page;
+mod repeated;
 mod run;
 mod setup;
 mod tls;
@@ -24,6 +25,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     databases::SCENARIOS,
     tls::SCENARIOS,
     setup::SCENARIOS,
+    repeated::SCENARIOS,
     from_backup::SCENARIOS,
     run::SCENARIOS,
     members::SCENARIOS,

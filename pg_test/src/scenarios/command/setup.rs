@@ -36,7 +36,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "command_interrupted",
         "after Ctrl-C the same command cannot finish the set-up",
-        interrupted,
+        |stage| interrupted(stage, Signal::SIGINT),
+    )
+    .full_only(),
+    Scenario::new(
+        "command_killed_setup",
+        "after kill -9 the same command cannot finish the set-up",
+        |stage| interrupted(stage, Signal::SIGKILL),
     )
     .full_only(),
 ];
@@ -257,7 +263,7 @@ fn maintenance(stage: &Stage) -> Result<()> {
 }
 
 /// Each command is interrupted later and later, until it gets to its end.
-fn interrupted(stage: &Stage) -> Result<()> {
+fn interrupted(stage: &Stage, signal: Signal) -> Result<()> {
     let user = Operator::new(stage)?;
     for (verb, name, from) in [
         ("init", "n1", None),
@@ -276,13 +282,13 @@ fn interrupted(stage: &Stage) -> Result<()> {
             );
             let child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
             wait::let_run(delay)?;
-            testkit::process::signal(child.id(), Signal::SIGINT);
+            testkit::process::signal(child.id(), signal);
             let output = child.wait_with_output()?;
             if output.status.success() {
                 break;
             }
             let message = String::from_utf8_lossy(&output.stderr);
-            // Without an exit code, the signal came before the handler was installed.
+            // Without an exit code, the signal was SIGKILL, or came before the handler was installed.
             ensure!(
                 message.contains("pg_ha: interrupted") || output.status.code().is_none(),
                 "{verb}: {message}"

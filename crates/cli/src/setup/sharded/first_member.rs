@@ -10,6 +10,7 @@ use super::{group, logins};
 use crate::cluster::certificates::CertificateKind;
 use crate::cluster::local_login::LocalLogin;
 use crate::cluster::{citus, node, roles, superuser};
+use crate::host::directory::NewDirectory;
 use crate::host::hba;
 use crate::host::server::Server;
 use crate::setup::destination::{self, Destination};
@@ -48,9 +49,9 @@ pub(crate) fn create(
         store_own_password(common, source)?;
     }
     let networks = source.admit(&local)?;
-    let fill = |staging: &Path| {
-        local.initdb(staging)?;
-        source.copy_access_files(staging)
+    let fill = |directory: &mut NewDirectory| {
+        local.initdb(&directory.staging())?;
+        source.copy_access_files(&directory.staging())
     };
     local.prepare("create a server", fill, |text| {
         let text = hba::with_networks(text, &source.database, &networks);
@@ -70,6 +71,9 @@ pub(crate) fn create(
     common.step(&format!("create node \"{}\"", common.name), || {
         let connection = local.server()?.connect(&source.database)?;
         superuser::require(&connection)?;
+        if Destination::has_become_node(common, &connection)? {
+            return Ok(());
+        }
         citus::keep_local(&connection)?;
         let (sql, dsn) = (
             "SELECT ha.node_create($1, $2, region => $3)",
