@@ -146,14 +146,19 @@ fn chosen(names: Option<&[String]>) -> Result<Vec<&'static str>> {
         .chain(multi_master::names())
         .chain(STANDALONE.map(|(name, _)| name))
         .collect();
-    for name in names {
+    // "targets" is its released name.
+    let names: Vec<&str> = names
+        .iter()
+        .map(|name| if name == "targets" { MULTI_MASTER } else { name })
+        .collect();
+    for name in &names {
         ensure!(
-            known.contains(&name.as_str()),
+            known.contains(name),
             "no part {name:?}; there are {}",
             known.join(", ")
         );
     }
-    let named = |part: &str| names.iter().any(|name| name == part);
+    let named = |part: &str| names.contains(&part);
     let wanted =
         |part: &&str| named(part) || (named(MULTI_MASTER) && multi_master::names().any(|name| name == *part));
     Ok(known.into_iter().filter(wanted).collect())
