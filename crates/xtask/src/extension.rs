@@ -91,6 +91,12 @@ fn remove_cargo_variables(command: &mut Command) {
     }
 }
 
+/// Starts to download the crates, so that this overlaps the installation of packages. A build waits for it, and reports
+/// what could not be downloaded.
+pub(crate) fn fetch_crates_in_background() {
+    std::thread::spawn(|| process::succeeds(&mut plain_cargo(&["fetch", "--locked", "--target=host-tuple"])));
+}
+
 /// Where the output of a part is kept.
 pub(crate) fn log(part: &str) -> Result<PathBuf> {
     let path = continued_log(part)?;

@@ -35,6 +35,7 @@ pub(crate) fn run(arguments: &DemoArguments) -> Result<()> {
         "{}",
         bold("pg_ha: multi-master replication and automatic failover for PostgreSQL")
     );
+    extension::fetch_crates_in_background();
     let server = arguments.build.server.prepare()?;
     let user = ServerUser::find()?;
     let library = extension::build(&server, arguments.profile())?;

@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 
 use crate::arguments::{RegressArguments, VerifyArguments};
-use crate::process;
+use crate::{extension, process};
 use plan::Tier;
 use progress::Progress;
 use run::{Run, whole};
@@ -96,6 +96,7 @@ fn tier(run: &Run) {
                  networks, fill or hang disks, or install packages."
             );
         }
+        extension::fetch_crates_in_background();
         // All questions come first. What is declined, a part reports when it needs it.
         let _declined = needs::install_for_tier(run, tier, &versions);
     }

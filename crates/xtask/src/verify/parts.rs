@@ -16,7 +16,7 @@ impl Run {
         self.part(whole("format", None), |_| {
             program::run(
                 "format",
-                plain_cargo(&["fmt", "--all", "--check"]),
+                plain_cargo(&["fmt", "--all", "--check", "--", "--color=never"]),
                 Counting::Nothing,
             )
         });
