@@ -18,7 +18,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "bad_input_rollback",
         "a rolled back sub_create leaves a slot, a rolled back sub_drop a dead subscription",
         rollback,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "bad_input_rollback_crash",
         "a server that dies inside a transaction with sub_create leaves a slot on the provider, which \

@@ -26,7 +26,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "archive_switchover",
         "the archive is away during a switchover, and a segment that is sent twice blocks the archiver",
         switchover,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "archive_forced_promotion",
         "the history files of skipped timelines are not archived, and a restore ends on the old timeline",

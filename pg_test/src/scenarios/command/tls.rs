@@ -46,7 +46,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         by_default,
     )
     .needs(&[Need::Openssl])
-    .weight(2),
+    .weight(2).full_only(),
     Scenario::new(
         "tls_own_certificate",
         "the user's certificate is replaced unasked, or expires unnoticed",

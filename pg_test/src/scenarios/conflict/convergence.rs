@@ -49,7 +49,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "converges_c5_vacuum",
         "whether an old update brings a deleted row back depends on whether VACUUM ran",
         vacuum,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_c6_frozen",
         "a frozen row has lost its version, and an older change wins over it",
@@ -66,12 +67,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "converges_c9_unchanged_values",
         "a large value that an update left alone is taken from a row that is older than the writer's",
         unchanged_values,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_c10_truncate",
         "a TRUNCATE takes newer rows along, or lets older ones come back",
         truncate,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_c14_partial_arrival",
         "a node dies when its change has reached one other node, and the nodes end up different",

@@ -17,7 +17,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "merge_order_null",
         "a counter in a partition is made NULL before its row has come, and shows 0",
         null,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "merge_order_gone",
         "a row that is asked for has been deleted, and the next row with its key is taken for as dead",
@@ -27,7 +28,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "merge_order_left_out",
         "a row that was gone when it was asked for is reported as missing by the changes that follow",
         left_out,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "merge_order_retried",
         "a change stays quarantined until all nodes have a delete that its writer had not seen, and \

@@ -36,26 +36,30 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
          commit time on others",
         prepared,
         &[],
-    ),
+    )
+    .full_only(),
     scenario(
         "converges_two_streams",
         "one stream deletes a row while another one is bringing it, and it stays on one node for ever",
         two_streams,
         &[],
-    ),
+    )
+    .full_only(),
     scenario(
         "converges_foreign_keys",
         "a child that is inserted while its parent is deleted is there on some nodes only",
         foreign_keys,
         &[],
-    ),
+    )
+    .full_only(),
     scenario(
         "converges_refused",
         "a row that a check, a trigger or a second unique column rejects on one node is silently missing \
          there",
         refused,
         &[],
-    ),
+    )
+    .full_only(),
     scenario(
         "converges_rewrite",
         "a column gets another type on every node, and changes that were in transit are lost on some",

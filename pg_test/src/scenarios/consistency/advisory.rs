@@ -21,7 +21,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "advisory_waits",
         "a wait for an advisory lock hangs, or ends before the holder's commits arrive",
         waits,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "advisory_failover",
         "a session outlives its advisory lock, or a lost group keeps one",

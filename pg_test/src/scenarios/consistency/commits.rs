@@ -28,7 +28,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "commit_position",
         "a client that moves to another group misses what it has seen",
         position,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "notify_across_groups",
         "a listener on another group is not told, is told twice, or before the rows",

@@ -19,17 +19,17 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "strict_snapshots",
         "a writer does not see what the previous holder has written",
         snapshots,
-    ),
+    ).full_only(),
     Scenario::new(
         "strict_retries",
         "the retry of a transaction with one snapshot loses the token again, or two write sets allow write skew",
         retries,
-    ),
+    ).full_only(),
     Scenario::new(
         "strict_truncate",
         "a TRUNCATE fails another group's writer, or stops its writes behind a reader",
         truncate,
-    ),
+    ).full_only(),
     Scenario::new(
         "strict_refusals",
         "bad input changes a table's consistency",

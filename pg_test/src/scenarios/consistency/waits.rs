@@ -18,7 +18,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "strict_deadlocks",
         "a deadlock across groups is not ended",
         deadlocks,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "strict_open_transaction",
         "one open transaction stalls its own group, or others without a reason",

@@ -36,13 +36,15 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "ddl_replay_fails",
         "a replay that keeps failing keeps its table frozen",
         replay_fails,
-    ),
+    )
+    .full_only(),
     Scenario::new("ddl_race", "conflicting DDL succeeds on two nodes", race).full_only(),
     Scenario::new(
         "ddl_missing_subscription",
         "a group gets nothing from one of the others, and the doctor is content",
         missing_subscription,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "ddl_holder_cut_off",
         "a freeze outlives the link to its origin",

@@ -38,7 +38,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "doctor_other_region",
         "ha.doctor() overlooks parked rows, or reports one dead region several times",
         findings,
-    ),
+    ).full_only(),
 ];
 
 /// From the confirmation of the new primary to the start of its stream.

@@ -18,7 +18,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a rewind puts a stale tablespace back, brings in the source's configuration, or stops at lost+found",
         |stage| rejoin(stage, Method::Rewind),
     )
-    .needs(&[Need::Root]),
+    .needs(&[Need::Root])
+    .full_only(),
     Scenario::new(
         "group_reclone_own_files",
         "a re-clone puts a stale tablespace back, removes the member's logs, or stops at lost+found",

@@ -22,7 +22,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
          was",
         subscriber_fails_over,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
     Scenario::new(
         "regions_copy_beyond",
         "a table was copied from a primary that was ahead of its standbys, and the copy keeps rows that \

@@ -46,7 +46,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "forwarding_unknown",
         "a node gets changes from an unknown or re-created origin, and loses them or takes old ones for new",
         unknown,
-    ),
+    )
+    .full_only(),
 ];
 
 /// `to` receives from `from`, with changes of others.

@@ -14,7 +14,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "forwarding_others",
         "what a provider got by native replication is not sent on where it is large or was prepared",
         others,
-    ),
+    )
+    .full_only(),
     scenario(
         "forwarding_sync_event",
         "who waits for a change that a third node forwards waits for ever, or not long enough",

@@ -28,7 +28,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a table that is copied from one of two providers never gets there under load, or lacks what \
          the other one brought",
         diamond_copy,
-    ),
+    )
+    .full_only(),
     scenario(
         "forwarding_narrow",
         "one of two paths delivers fewer changes, and those that it omits are taken as applied",
@@ -39,7 +40,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "forwarding_late_truncate",
         "a TRUNCATE that only the slower of two paths delivers removes later rows from the faster one",
         late_truncate,
-    ),
+    )
+    .full_only(),
     scenario(
         "forwarding_forgets",
         "the digests of changes that arrive by two paths grow faster than they are pruned",

@@ -14,7 +14,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "join_compared",
         "a join hides that the new node differs from its source, or never ends because of that",
         joined,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "part_dead_repaired",
         "a survivor copies a table that a repair could make equal, or stays different",

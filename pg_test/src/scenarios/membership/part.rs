@@ -13,7 +13,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "part_dead",
         "a node dies having reached one peer only, and the survivors stay different or take it back",
         dead,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "part_alive",
         "a transaction that is open or on its way when its node parts is lost",

@@ -31,7 +31,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a counter's delete is quarantined on one path, and its retry removes the next row with that key, \
          which arrived by the other path",
         overtaken,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "quarantine_ways_forwarded",
         "a change that a forwarder quarantined arrives long after its direct copy, and rows without a key \

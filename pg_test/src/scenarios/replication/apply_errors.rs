@@ -19,7 +19,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "apply_stops_constraint",
         "a change that violates a local constraint is skipped, or fills the log",
         constraint,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "apply_stops_missing_table",
         "changes of a table that the subscriber lacks are thrown away",

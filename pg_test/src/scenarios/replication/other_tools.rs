@@ -29,7 +29,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "tools_publication",
         "with a publication FOR ALL TABLES, DDL fails and tombstones are never pruned",
         publication,
-    ),
+    ).full_only(),
     Scenario::new(
         "tools_database",
         "a pattern takes an extension's table; renaming or copying the database blames other users",

@@ -17,7 +17,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "prefetch_outcomes",
         "looking ahead runs a user's function, or changes what a backlog leaves in the tables or in quarantine",
         outcomes,
-    ),
+    ).full_only(),
     Scenario::new(
         "prefetch_reads",
         "looking ahead reads other pages than the changes need, waits for a lock, keeps one, or never stops",

@@ -25,7 +25,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "router_differential",
         "random sessions get other answers through the router than on a direct connection",
         |stage| scenario(stage, &[1, 2, 3], 500),
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "router_differential_seeds",
         "rarer sequences of messages get other answers through the router",

@@ -11,7 +11,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "router_statement_memory",
     "a pooled backend grows with every large statement that a client has prepared",
     scenario,
-)];
+)
+.full_only()];
 
 const INSERTS: usize = 100;
 /// What the router's own hooks and directives may add to a backend.

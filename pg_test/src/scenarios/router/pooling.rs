@@ -17,7 +17,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "router_pools",
         "cancel requests, vanished clients or many pools break a pool's limits",
         |stage| scenario(stage, "4"),
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "router_pools_one_thread",
         "the pools behave differently on a single thread",

@@ -21,7 +21,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "a restore point counts before all groups have archived it, or retention deletes the backup that it needs",
     points,
 )
-.needs(&[Need::Compiler])];
+.needs(&[Need::Compiler]).full_only()];
 
 const POINTS: &str =
     "SELECT string_agg(format('%s %s', name, archived), ', ' ORDER BY label) FROM ha.restore_points";

@@ -39,25 +39,29 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "copies_shapes",
         "a copy brings rows or columns that the stream would not, or leaves out what it would bring",
         shapes,
-    ),
+    )
+    .full_only(),
     scenario(
         "copies_structure",
         "a copied schema is incomplete, includes hidden parts, or reveals the password of the connection \
          string",
         structure,
-    ),
+    )
+    .full_only(),
     scenario(
         "copies_under_load",
         "rows that change while their table is copied are lost, doubled, or sent back to where they \
          came from",
         under_load,
-    ),
+    )
+    .full_only(),
     scenario(
         "copies_refused",
         "a table that cannot be copied stops the others or the stream, does not say why, or never \
          recovers",
         cannot,
-    ),
+    )
+    .full_only(),
 ];
 
 /// The one subscription of these scenarios: node 2 receives from node 1.

@@ -40,7 +40,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "copies_keyless",
         "rows without a key that a third node wrote come with the copy, and once more from that node",
         keyless,
-    ),
+    )
+    .full_only(),
     scenario(
         "copies_counters",
         "what a third node has counted comes with the copy, and is added once more when it comes from \
