@@ -100,19 +100,32 @@ fn tier(run: &Run) {
         // All questions come first. What is declined, a part reports when it needs it.
         let _declined = needs::install_for_tier(run, tier, &versions);
     }
-    run.format();
-    run.rules();
+    let linted = || {
+        versions
+            .iter()
+            .filter(|version| version.lints)
+            .map(|version| version.major)
+    };
     thread::scope(|scope| {
-        if tier > Tier::Quick {
-            in_background(scope, run, || run.simulation());
-        }
+        in_background(scope, run, || {
+            run.format();
+            run.rules();
+            for major in linted()
+                .skip(1)
+                .filter(|major| run.is_due(&whole("lints", Some(*major))))
+            {
+                // The download overlaps the build. Its failure is reported by the part.
+                let _fetched = run.server(major);
+            }
+            if tier > Tier::Quick {
+                run.simulation();
+            }
+        });
         run.build(main);
         in_background(scope, run, || {
-            run.lints(main);
+            // The unit tests are last, because their build can use all cores.
+            linted().for_each(|major| run.lints(major));
             run.pure(false);
-            for version in versions.iter().skip(1).filter(|version| version.lints) {
-                run.lints(version.major);
-            }
         });
         if tier > Tier::Quick {
             run.docs(main);

@@ -80,7 +80,7 @@ impl Run {
             return;
         }
         self.progress.plan(&test);
-        if self.progress.due(&test).is_some() && !self.progress.is_time_up() {
+        if self.is_due(&test) {
             match self.server(major) {
                 // It records its own result.
                 Ok(server) => drop(self.installed(&server)),

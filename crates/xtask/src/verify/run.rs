@@ -104,6 +104,11 @@ impl Run {
             .is_none_or(|parts| parts.iter().any(selects))
     }
 
+    /// Whether the test is selected and has no final result, and time is left.
+    pub(super) fn is_due(&self, test: &Test) -> bool {
+        self.includes(&test.part) && self.progress.due(test).is_some() && !self.progress.is_time_up()
+    }
+
     /// Runs a test if it is selected and due, and time is left. `check` gets its seed.
     pub(super) fn part(&self, test: Test, check: impl FnOnce(u64) -> Result<PartOutcome>) {
         if !self.includes(&test.part) {

@@ -11,8 +11,10 @@ use crate::extension::plain_cargo;
 
 /// A few seconds' worth.
 const HISTORIES: u64 = 10_000;
-/// Groups under faults, each for half a minute of simulated time: about a minute's worth.
+/// Groups under faults, each for half a minute of simulated time: a few minutes' worth.
 const FAILOVERS: u64 = 1_500;
+/// The same for the default tier.
+const FIRST_FAILOVERS: u64 = 300;
 
 /// The part of `--long`, in which a seed stands for a range of histories that no other run has.
 const NEW_HISTORIES: &str = "long simulation";
@@ -24,7 +26,7 @@ const SEEDED_TESTS: [&str; 2] = ["all_nodes_converge", "groups_keep_their_promis
 enum Seeds {
     /// The first ones, and the searches that show that broken rules are noticed.
     Fixed,
-    /// The first ones alone.
+    /// Fewer of the first ones, and no searches.
     First,
     Replay(u64),
     From(u64),
@@ -72,12 +74,16 @@ impl Run {
 }
 
 fn simulate(seeds: Seeds) -> Result<PartOutcome> {
+    let failovers = match seeds {
+        Seeds::First => FIRST_FAILOVERS,
+        _ => FAILOVERS,
+    };
     let mut command = plain_cargo(&["test", "--locked", "--profile", "simulation"]);
     command
         .args(["--package", "pg_ha_simulation", "--", "--nocapture"])
         .env("PG_HA_HISTORIES", HISTORIES.to_string())
-        .env("PG_HA_FAILOVERS", FAILOVERS.to_string());
-    let mut note = format!("{HISTORIES} histories, {FAILOVERS} groups under faults");
+        .env("PG_HA_FAILOVERS", failovers.to_string());
+    let mut note = format!("{HISTORIES} histories, {failovers} groups under faults");
     match seeds {
         Seeds::Fixed => &mut command,
         Seeds::First => command.args(["--skip", "broken_rules_are_found_out"]),
