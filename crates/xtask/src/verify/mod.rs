@@ -81,12 +81,12 @@ pub(crate) fn run(given: &VerifyArguments) -> Result<ExitCode> {
     } else if let Some(name) = only {
         run.scenarios(run.main(), "scenarios", Selection::Named(name));
     } else {
-        tier(&run);
+        tier(&run)?;
     }
     run.finish()
 }
 
-fn tier(run: &Run) {
+fn tier(run: &Run) -> Result<()> {
     let (tier, main) = (Tier::of(&run.arguments), run.main());
     let versions = plan::versions(&run.arguments, main);
     if run.has_scenarios {
@@ -99,6 +99,8 @@ fn tier(run: &Run) {
         extension::fetch_crates_in_background();
         // All questions come first. What is declined, a part reports when it needs it.
         let _declined = needs::install_for_tier(run, tier, &versions);
+        // Without it nearly every part would fail, each with the same message.
+        run.server(main)?;
     }
     let linted = || {
         versions
@@ -146,6 +148,7 @@ fn tier(run: &Run) {
         run.pgrx_package(main);
         run.shipped(None, Selection::Smoke);
     }
+    Ok(())
 }
 
 /// Does work for cargo alone in the processor time that builds and servers leave over. With `--for` it is done at once,

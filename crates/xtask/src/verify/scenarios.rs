@@ -122,7 +122,7 @@ impl Run {
         }
     }
 
-    /// One round of `--long`: as many scenarios as fit into the time. False if it could not run.
+    /// One round of `--long`: as many scenarios as fit into the time. False if none could run.
     pub(super) fn round(
         &self,
         major: Major,
@@ -140,11 +140,10 @@ impl Run {
             };
             self.run_batch(server, &batch, &|server| self.installed(server))
         });
-        self.progress
-            .tried(part)
-            .iter()
-            .for_each(|test| self.progress.plan(test));
-        ran
+        let tried = self.progress.tried(part);
+        tried.iter().for_each(|test| self.progress.plan(test));
+        let is_skipped = |test| matches!(self.progress.verdict(test), Some((Verdict::Skipped, _)));
+        ran && !tried.iter().all(is_skipped)
     }
 
     /// Does `work` with the server. If either fails, that is recorded as a result of the part as a whole.
