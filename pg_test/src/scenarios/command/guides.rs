@@ -108,7 +108,7 @@ fn install(stage: &Stage) -> Result<()> {
     writer.wait()?;
     let lost = "psql -XAt -c 'TABLE orders' | sort | comm -13 - <(sort acknowledged)";
     let lost = hosts.run(4, "postgres", &format!("{client}{lost}"))?;
-    ensure!(lost.is_empty(), "acknowledged rows were lost: {lost}");
+    ensure_rows!(lost.is_empty(), "acknowledged rows were lost: {lost}");
     hosts.until(
         1,
         &format!("pg_ha start -D {DATA}; pg_ha doctor; pg_ha status | grep 'n1.*streaming'"),

@@ -163,7 +163,7 @@ impl<'a> Load<'a> {
             "{} commits left {rows} rows",
             times.len()
         );
-        ensure!(self.user.sql(&dsn, BALANCED)? == "t", "an update was lost");
+        ensure_rows!(self.user.sql(&dsn, BALANCED)? == "t", "an update was lost");
         Ok(times)
     }
 }

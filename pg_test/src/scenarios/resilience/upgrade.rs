@@ -307,7 +307,7 @@ fn finish(stage: &Stage, writers: Vec<Writer>) -> Result<BTreeSet<i64>> {
 fn check_end(regions: &[Region], acknowledged: &BTreeSet<i64>, settings: &BTreeSet<String>) -> Result<()> {
     for region in regions {
         region.check(acknowledged)?;
-        ensure!(region.sum()? == regions[0].sum()?, "the regions differ");
+        ensure_rows!(region.sum()? == regions[0].sum()?, "the regions differ");
         wait_healthy(region.primary()?)?;
     }
     let last = regions.last().context("no regions")?.primary()?;
