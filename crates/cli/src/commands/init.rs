@@ -59,7 +59,7 @@ pub(crate) fn run(options: &InitOptions) -> Result<()> {
     }
     let finished = destination.resume_member(common, |server, connection| {
         // A crash during the last step can leave the identity without the node.
-        let is_node = roles::is_node(&connection)?;
+        let is_node = destination::member_has_node(&connection)?;
         if is_node {
             configure(options, server, &connection)?;
             member::show(server, connection)?;

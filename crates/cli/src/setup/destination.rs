@@ -151,7 +151,7 @@ impl Destination {
     /// Whether the server is a member and has its node. A crash can leave the identity without the node.
     pub(crate) fn has_node(&self, options: &ServerOptions) -> Result<bool> {
         match self.connect_to_member(options)? {
-            Some((_, connection)) => roles::is_node(&connection),
+            Some((_, connection)) => member_has_node(&connection),
             None => Ok(self.is_member),
         }
     }
@@ -180,6 +180,12 @@ impl Destination {
         let connection = connect_when_settled(server, database.as_deref().unwrap_or("postgres"))?;
         Ok(Some((server, connection)))
     }
+}
+
+/// Whether a server with a member's identity has its node. A standby always has, although just after its start
+/// `ha.status` does not show it yet.
+pub(crate) fn member_has_node(connection: &Connection) -> Result<bool> {
+    Ok(connection.exists("SELECT WHERE pg_is_in_recovery()", &[])? || roles::is_node(connection)?)
 }
 
 /// Connects to a member that has just started. A replaced primary comes up fenced, and then restarts as a standby.
