@@ -57,6 +57,9 @@ pub(crate) fn cargo(server: &Server, words: &[&str]) -> Command {
     command
         .arg("--locked")
         .env("PGRX_PG_CONFIG_PATH", &server.pg_config);
+    if server.includes_xlocale {
+        command.env("CPATH", layout::repository().join("crates/xtask/include"));
+    }
     // Naming the default feature would make a different build than plain `cargo build`, and each would undo the other.
     if server.major != Major::OLDEST {
         command.args([

@@ -63,6 +63,8 @@ pub(crate) struct Server {
     pub(crate) origin: String,
     pub(crate) pg_config: PathBuf,
     installation: Installation,
+    /// Whether its headers include `xlocale.h`, as those of a server that was built with glibc before 2.26 do.
+    pub(crate) includes_xlocale: bool,
 }
 
 impl Server {
@@ -147,6 +149,8 @@ pub(crate) fn of_pg_config(pg_config: &Path) -> Result<Server> {
         origin: path.display().to_string(),
         pg_config: path,
         installation,
+        includes_xlocale: std::fs::read_to_string(headers.with_file_name("pg_config.h"))
+            .is_ok_and(|text| text.contains("#define HAVE_XLOCALE_H 1")),
     })
 }
 
