@@ -130,7 +130,7 @@ pub(crate) fn install(wanted: &[impl AsRef<str>]) -> Result<()> {
             .declined
             .extend(missing.iter().map(|name| (*name).to_owned()));
         bail!(
-            "packages are missing; run this line, then try again:\n\n  \
+            "packages are missing; run this line or have an administrator do so, then try again:\n\n  \
              sudo apt-get update && sudo apt-get install -y {packages}\n"
         );
     };

@@ -178,6 +178,26 @@ pub(crate) struct ImageArguments {
     pub(crate) output: Option<PathBuf>,
 }
 
+/// The parts of a verification. The last two are released names for tests that are now among `pure` and `scenarios`.
+const PARTS: [&str; 16] = [
+    "format",
+    "rules",
+    "simulation",
+    "build",
+    "lints",
+    "pure",
+    "docs",
+    "dependencies",
+    "site",
+    "regression",
+    "scenarios",
+    "package",
+    "shipped",
+    "containers",
+    "harness",
+    "walkthrough",
+];
+
 #[derive(Debug, Default, Clone, Args)]
 pub(crate) struct VerifyArguments {
     #[command(flatten)]
@@ -215,8 +235,8 @@ pub(crate) struct VerifyArguments {
     /// The seed of the random choices, to replay a failure
     #[arg(long, value_name = "N")]
     pub(crate) seed: Option<u64>,
-    /// Only these parts, named as in the final table
-    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    /// Only these parts, also those of a larger tier
+    #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = PARTS)]
     pub(crate) parts: Option<Vec<String>>,
     /// Scenarios at once
     #[arg(long, value_name = "N")]
@@ -373,14 +393,14 @@ mod tests {
     #[test]
     fn takes_both_forms_of_a_value() {
         let Command::Verify(parsed) =
-            parse("verify --pg=17 --only walkthrough --seed 42 --parts a,b").unwrap()
+            parse("verify --pg=17 --only walkthrough --seed 42 --parts format,rules").unwrap()
         else {
             panic!("not verify");
         };
         assert_eq!(parsed.build.server.pg.unwrap().number(), 17);
         assert_eq!(parsed.only.as_deref(), Some("walkthrough"));
         assert_eq!(parsed.seed, Some(42));
-        assert_eq!(parsed.parts.unwrap(), ["a", "b"]);
+        assert_eq!(parsed.parts.unwrap(), ["format", "rules"]);
     }
 
     #[test]
@@ -429,6 +449,7 @@ mod tests {
             "verify --seed many",
             "verify --only",
             "verify --for soon",
+            "verify --parts format,rulez",
             "verify --resume --failed",
             "demo --pg 15 --pg-config x",
             "verify --quick --full",

@@ -170,7 +170,11 @@ pub(crate) fn build_runner() -> Result<PathBuf> {
         let command = plain_cargo(&["build", "--locked", "--workspace", "--bin", RUNNER]);
         compile(command, "the scenarios", "build-scenarios")?;
     }
-    Ok(layout::target(Some("debug")).join(RUNNER))
+    Ok(runner())
+}
+
+pub(crate) fn runner() -> PathBuf {
+    layout::target(Some("debug")).join(RUNNER)
 }
 
 fn library(profile: Profile) -> PathBuf {
@@ -214,6 +218,7 @@ fn compile(command: Command, what: &str, log_name: &str) -> Result<()> {
         }
     })?;
     if !succeeded {
+        crate::interrupt::yield_to_handler();
         step.end(&crate::console::red("✗"), "failed");
         bail!(
             "the build failed; all of it is in {}\n{}",

@@ -62,6 +62,10 @@ pub(crate) enum PartOutcome {
 }
 
 pub(crate) fn run(given: &VerifyArguments) -> Result<ExitCode> {
+    // First, so that a mistyped name starts no run that --resume would take up.
+    if let Some(name) = given.only.as_deref().filter(|name| !regress::exists(name)) {
+        scenarios::require_named(name)?;
+    }
     let progress = Progress::open(given)?;
     if given.resume || given.failed {
         say!("Going on with: cargo verify {}", progress.options.join(" "));
@@ -102,6 +106,8 @@ fn tier(run: &Run) -> Result<()> {
         // Without it nearly every part would fail, each with the same message.
         run.server(main)?;
     }
+    // With --parts, its list decides.
+    let has = |smallest: Tier| tier >= smallest || run.arguments.parts.is_some();
     let linted = || {
         versions
             .iter()
@@ -119,7 +125,7 @@ fn tier(run: &Run) -> Result<()> {
                 // The download overlaps the build. Its failure is reported by the part.
                 let _fetched = run.server(major);
             }
-            if tier > Tier::Quick {
+            if has(Tier::Default) {
                 run.simulation();
             }
         });
@@ -129,10 +135,10 @@ fn tier(run: &Run) -> Result<()> {
             linted().for_each(|major| run.lints(major));
             run.pure(false);
         });
-        if tier > Tier::Quick {
+        if has(Tier::Default) {
             run.docs(main);
         }
-        if tier == Tier::Full {
+        if has(Tier::Full) {
             run.dependencies();
             run.site();
         }
@@ -144,7 +150,7 @@ fn tier(run: &Run) -> Result<()> {
             }
         }
     });
-    if tier == Tier::Full {
+    if has(Tier::Full) {
         run.pgrx_package(main);
         run.shipped(None, Selection::Smoke);
     }

@@ -96,8 +96,11 @@ impl Run {
 
     /// Whether `--parts` selects this part.
     pub(super) fn includes(&self, name: &str) -> bool {
-        // The harness's own tests are among those of `pure`.
-        let selects = |part: &String| part == name || (part == "harness" && name == "pure");
+        let selects = |part: &String| match part.as_str() {
+            "harness" => name == "pure",
+            "walkthrough" => name == "scenarios",
+            part => name == part,
+        };
         self.arguments
             .parts
             .as_ref()

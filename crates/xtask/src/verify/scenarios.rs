@@ -148,12 +148,8 @@ impl Run {
 
     /// Does `work` with the server. If either fails, that is recorded as a result of the part as a whole.
     fn guarded(&self, major: Major, part: &Test, work: impl FnOnce(&Server) -> Result<()>) -> bool {
-        // Listing the scenarios may take a build, for which the time may be up.
-        if self.progress.is_time_up() && RUNNER.get().is_none() {
-            self.progress
-                .tried(part)
-                .iter()
-                .for_each(|test| self.progress.plan(test));
+        // Listing the scenarios would take a first build, for which the time is up.
+        if self.progress.is_time_up() && !extension::runner().exists() {
             return false;
         }
         let outcome: Result<PartOutcome> = match self.server(major).map(|server| work(&server)) {
@@ -264,12 +260,6 @@ fn test_of(part: &Test, scenario: &Scenario) -> Test {
 /// for by name stays, and says what it lacks.
 fn chosen(server: &Server, selection: Selection<'_>, has_injection_points: bool) -> Result<Vec<Scenario>> {
     let mut chosen = selection.apply(list()?);
-    if let Selection::Named(name) = selection {
-        ensure!(
-            !chosen.is_empty(),
-            "no scenario's name begins with {name:?}; target/debug/pg_ha_test list names them"
-        );
-    }
     let applies = |need: &String| match need.as_str() {
         "InjectionPoints" => has_injection_points,
         need => server.is_packaged() || !needs::is_of_host_packages(need),
@@ -278,6 +268,15 @@ fn chosen(server: &Server, selection: Selection<'_>, has_injection_points: bool)
         selection == Selection::Named(&scenario.name) || scenario.needs.iter().all(applies)
     });
     Ok(chosen)
+}
+
+/// Fails unless `--only` would select a scenario.
+pub(super) fn require_named(name: &str) -> Result<()> {
+    ensure!(
+        !Selection::Named(name).apply(list()?).is_empty(),
+        "{name:?} is no regression file, and no scenario's name begins with it; target/debug/pg_ha_test list names them"
+    );
+    Ok(())
 }
 
 fn list() -> Result<Vec<Scenario>> {
