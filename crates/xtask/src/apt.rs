@@ -25,7 +25,7 @@ const SERVICES: &[(&str, &str)] = &[
     ("sysstat", "sysstat"),
 ];
 
-/// Runs its arguments while Debian's PostgreSQL packages are told to create no cluster.
+/// Runs its arguments with a setting under which Debian's PostgreSQL packages create no cluster.
 const WITHOUT_CLUSTER: &str = r#"
 file=/etc/postgresql-common/createcluster.d/pg_ha.conf
 trap 'rm -f $file' EXIT
