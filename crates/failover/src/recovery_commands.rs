@@ -19,7 +19,7 @@ pub struct Recovery {
     pub needs_archive: bool,
     /// The startup process waits for a command that it began before the setting was emptied.
     pub runs_unwanted_command: bool,
-    /// The standby has been told to detach.
+    /// The controller has asked the standby to detach.
     pub is_detaching: bool,
 }
 

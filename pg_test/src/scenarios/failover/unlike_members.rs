@@ -1,4 +1,4 @@
-//! Failure story: members differ in what WAL does not replicate, and nobody is told before a standby stops or takes over.
+//! Failure story: members differ in what WAL does not replicate, and no check fails before a standby stops or takes over.
 
 use std::fs;
 
