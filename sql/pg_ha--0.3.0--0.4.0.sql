@@ -45,6 +45,173 @@ BEGIN
 END
 $suspend$;
 
+-- Dormant multi-master ----------------------------------------------------------------------------------------
+
+ALTER TABLE ha.schema_state
+    ADD dormant       boolean NOT NULL DEFAULT false,
+    ADD waking        boolean NOT NULL DEFAULT false,
+    ADD woken_by_join boolean NOT NULL DEFAULT false;
+COMMENT ON COLUMN ha.schema_state.dormant IS 'schema mode automatic leaves tables, sequences and DDL alone for now';
+COMMENT ON COLUMN ha.schema_state.waking IS 'DDL is captured, and some tables or sequences may not be converted yet';
+COMMENT ON COLUMN ha.schema_state.woken_by_join IS
+    'multi-master was dormant until a join. A major upgrade dissolves the cluster at its end';
+
+CREATE OR REPLACE FUNCTION ha.ddl_start_at(ddl_position bigint, mode text) RETURNS void
+    LANGUAGE sql SET search_path = pg_catalog, pg_temp
+    AS $$
+    DELETE FROM ha.ddl_log;
+    UPDATE ha.ddl_vote SET holder = NULL, attempt = NULL, known_position = 0;
+    UPDATE ha.schema_state SET ddl_position = $1, automatic = $2 IN ('automatic', 'dormant'), suspended_by = NULL,
+                               dormant = $2 = 'dormant', waking = false, woken_by_join = false;
+$$;
+COMMENT ON FUNCTION ha.ddl_start_at(bigint, text) IS
+    'internal: gives a new node its DDL position and schema mode: manual, automatic, or dormant';
+
+CREATE TABLE ha.exempt_tables (relation regclass PRIMARY KEY);
+COMMENT ON TABLE ha.exempt_tables IS
+    'internal: the tables whose replication sets the user has chosen while multi-master is dormant';
+
+CREATE VIEW ha.eligible_tables AS
+    -- OFFSET 0 keeps these index lookups, whatever the statistics say.
+    SELECT c.oid::pg_catalog.regclass AS relation,
+           EXISTS (SELECT FROM ha.replication_set_tables m WHERE m.relation = c.oid OFFSET 0) AS is_member,
+           EXISTS (SELECT FROM ha.replication_set_tables m
+                    WHERE m.relation = c.oid
+                      AND (m.set_id <> 1 OR m.columns IS NOT NULL OR m.row_filter IS NOT NULL OR NOT m.include_partitions)
+                   OFFSET 0)
+               OR c.relkind = 'p' AND EXISTS (SELECT FROM ha.replication_set_tables m
+                                               WHERE m.relation <> c.oid AND pg_catalog.pg_partition_root(m.relation) = c.oid
+                                              OFFSET 0) AS is_customized
+      FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+     WHERE c.relkind IN ('r', 'p') AND c.relpersistence = 'p' AND NOT c.relispartition AND c.oid >= 16384
+       AND n.nspname NOT IN ('pg_catalog', 'information_schema', 'pg_toast', 'ha')
+       AND NOT EXISTS (SELECT FROM pg_catalog.pg_depend d
+                        WHERE d.classid = c.tableoid AND d.objid = c.oid AND d.deptype = 'e' OFFSET 0);
+COMMENT ON VIEW ha.eligible_tables IS
+    'internal: the tables that schema mode automatic puts into the set default, and whether each is in any set, or in '
+    'another way than that';
+
+CREATE VIEW ha.due_tables AS
+    SELECT relation FROM ha.eligible_tables t
+     WHERE (SELECT dormant OR waking FROM ha.schema_state) AND NOT is_member AND NOT is_customized
+       AND NOT EXISTS (SELECT FROM ha.exempt_tables e WHERE e.relation = t.relation OFFSET 0);
+COMMENT ON VIEW ha.due_tables IS 'internal: the tables that join the set default when multi-master wakes';
+
+CREATE VIEW ha.set_members AS
+    SELECT relation, set_id, include_partitions FROM ha.replication_set_tables
+     UNION ALL
+    SELECT relation, 1, true FROM ha.due_tables;
+COMMENT ON VIEW ha.set_members IS 'internal: the tables of each replication set, with those that are due';
+
+CREATE OR REPLACE VIEW ha.tables AS
+    SELECT c.oid::pg_catalog.regclass AS relation, s.set_name,
+           CASE WHEN c.relreplident = 'f' THEN 'full'
+                ELSE coalesce((SELECT CASE WHEN i.indisreplident THEN 'index' ELSE 'primary key' END
+                                 FROM pg_catalog.pg_index i
+                                WHERE i.indrelid = c.oid AND i.indisvalid AND i.indimmediate
+                                  AND (i.indisreplident AND c.relreplident = 'i' OR i.indisprimary AND c.relreplident = 'd')),
+                              'nothing') END AS replica_identity,
+           s.set_name IS NOT NULL AND c.relpersistence = 'p' AS replicated,
+           CASE WHEN c.relpersistence = 'u' THEN 'unlogged'
+                WHEN s.set_name IS NOT NULL THEN
+                    'its set does not send ' ||
+                    nullif(concat_ws(', ', CASE WHEN NOT s.replicate_insert THEN 'INSERT' END,
+                                     CASE WHEN NOT s.replicate_update THEN 'UPDATE' END,
+                                     CASE WHEN NOT s.replicate_delete THEN 'DELETE' END,
+                                     CASE WHEN NOT s.replicate_truncate THEN 'TRUNCATE' END), '')
+                WHEN EXISTS (SELECT FROM pg_catalog.pg_depend d
+                              WHERE d.classid = c.tableoid AND d.objid = c.oid AND d.deptype = 'e')
+                    THEN 'belongs to an extension'
+                ELSE 'in no replication set' END AS reason,
+           CASE WHEN ha.write_set_of(c.oid) IS NULL THEN 'eventual' ELSE 'strict' END AS consistency,
+           ha.write_set_of(c.oid) AS write_set
+      FROM pg_catalog.pg_class c
+      JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+      LEFT JOIN LATERAL (
+           -- OFFSET 0 keeps these index lookups, whatever the statistics say.
+           SELECT DISTINCT r.*
+             FROM (SELECT c.oid UNION ALL SELECT pg_catalog.pg_partition_ancestors(c.oid) WHERE c.relispartition) a (holder),
+                  LATERAL (SELECT * FROM ha.set_members WHERE relation = a.holder OFFSET 0) m
+             JOIN ha.replication_sets r USING (set_id)
+            WHERE m.relation = c.oid OR m.include_partitions) s ON true
+     WHERE c.relkind IN ('r', 'p') AND c.relpersistence <> 't'
+       AND n.nspname NOT IN ('pg_catalog', 'information_schema', 'ha');
+
+CREATE FUNCTION ha.exempt_local_tables() RETURNS event_trigger
+    LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS $$
+BEGIN
+    IF NOT current_setting('ha.replicate_ddl', true)::boolean THEN
+        INSERT INTO ha.exempt_tables
+        SELECT t.relation FROM pg_event_trigger_ddl_commands() c JOIN ha.due_tables t ON t.relation = c.objid
+         WHERE c.classid = 'pg_class'::regclass AND c.command_tag IN ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO');
+    END IF;
+END
+$$;
+COMMENT ON FUNCTION ha.exempt_local_tables() IS
+    'event trigger: remembers the tables that are created with ha.replicate_ddl = off while multi-master is dormant';
+CREATE EVENT TRIGGER ha_exempt_local_tables ON ddl_command_end
+    WHEN TAG IN ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'CREATE SCHEMA') EXECUTE FUNCTION ha.exempt_local_tables();
+ALTER EVENT TRIGGER ha_exempt_local_tables ENABLE ALWAYS;
+COMMENT ON EVENT TRIGGER ha_exempt_local_tables IS 'remembers local tables while multi-master is dormant';
+
+CREATE OR REPLACE FUNCTION ha.forget_dropped_levels() RETURNS event_trigger
+    LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS $$
+DECLARE
+    dropped oid[] := ARRAY(SELECT objid FROM pg_event_trigger_dropped_objects()
+                            WHERE object_type = 'table' AND NOT is_temporary AND schema_name <> 'ha');
+BEGIN
+    IF dropped <> '{}' AND to_regclass('ha.table_consistency') IS NOT NULL THEN
+        DELETE FROM ha.table_consistency WHERE relation = ANY (dropped);
+        DELETE FROM ha.exempt_tables WHERE relation = ANY (dropped);
+    END IF;
+END
+$$;
+COMMENT ON FUNCTION ha.forget_dropped_levels() IS
+    'event trigger: forgets the consistency levels of dropped tables, and that they were exempt';
+
+CREATE OR REPLACE FUNCTION ha.cluster_create(node_name name = NULL, dsn text = NULL, region text = NULL) RETURNS integer
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'cluster_create_wrapper';
+COMMENT ON FUNCTION ha.cluster_create(name, text, text) IS
+    'makes this database, which may hold data, the first node of a cluster in schema mode automatic: all present and '
+    'future tables and all DDL are replicated. The DSN must lead back to it. On a node where multi-master is dormant, it '
+    'wakes that and needs no arguments. Returns the node''s id';
+
+CREATE FUNCTION ha.cluster_dissolve() RETURNS void
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'cluster_dissolve_wrapper';
+COMMENT ON FUNCTION ha.cluster_dissolve() IS
+    'on the only group of a cluster: makes multi-master dormant, and tables and sequences plain again. Failover, the '
+    'router and backups go on';
+
+CREATE FUNCTION ha.cluster_state() RETURNS text
+    LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp
+    AS $$
+    SELECT CASE WHEN dormant THEN 'dormant' WHEN waking THEN 'waking' WHEN automatic THEN 'awake' ELSE 'manual' END
+      FROM ha.schema_state
+$$;
+COMMENT ON FUNCTION ha.cluster_state() IS
+    'returns the state of multi-master in this database: dormant, waking or awake in schema mode automatic, and otherwise manual';
+
+CREATE FUNCTION ha.explain_join(OUT effect text, OUT description text, OUT object text) RETURNS SETOF record
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'explain_join_wrapper';
+COMMENT ON FUNCTION ha.explain_join() IS
+    'lists what a join of another group would mean for this database, with one row per object. The effect is blocks, '
+    'changes or stays local';
+
+CREATE FUNCTION ha.dormancy_step(request text) RETURNS text
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'dormancy_step_wrapper';
+COMMENT ON FUNCTION ha.dormancy_step(text) IS 'internal: one transaction of waking or dissolving multi-master';
+
+REVOKE ALL ON FUNCTION ha.exempt_local_tables(), ha.cluster_dissolve(), ha.cluster_state(), ha.explain_join(),
+    ha.dormancy_step(text) FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.cluster_state(), ha.explain_join() TO pg_monitor;
+GRANT EXECUTE ON FUNCTION ha.dormancy_step(text) TO ha_replication;
+
 -- Privileges --------------------------------------------------------------------------------------------------
 
 -- Keep this section last.

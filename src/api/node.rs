@@ -6,6 +6,7 @@ use pgrx::{JsonB, name, pg_extern};
 
 use super::arguments::{new_node_name, optional, region_name, required, text};
 use crate::doctor;
+use crate::logical::dormancy::{self, explain, step};
 use crate::pg::error::or_raise;
 use crate::pg::text::{Json, Name, Text};
 use crate::topology::node::{self, NewNode};
@@ -95,9 +96,35 @@ fn database_check(other_groups: Option<i32>) {
 
 #[pg_extern(sql = false)]
 fn cluster_create(node_name: Option<Name>, dsn: Option<Text>, region: Option<Text>) -> i32 {
+    if node_name.is_none() && dsn.is_none() && region.is_none() {
+        return or_raise(node::cluster_wake());
+    }
     or_raise(node::cluster_create(
         new_node_name("node_name", node_name),
         text("dsn", dsn),
         region_name(region),
     ))
+}
+
+#[pg_extern(sql = false)]
+fn cluster_dissolve() {
+    or_raise(dormancy::dissolve());
+}
+
+#[pg_extern(sql = false)]
+fn dormancy_step(request: Option<Text>) -> Text {
+    Text(or_raise(step::respond(&text("request", request))))
+}
+
+#[pg_extern(sql = false)]
+fn explain_join() -> TableIterator<
+    'static,
+    (
+        name!(effect, Text),
+        name!(description, Text),
+        name!(object, Option<Text>),
+    ),
+> {
+    let rows = or_raise(explain::join()).into_iter();
+    TableIterator::new(rows.map(|row| (Text(row.effect), Text(row.description), row.object.map(Text))))
 }

@@ -5,7 +5,7 @@ mod privileges;
 use pg_ha_model::{NodeId, slot_name};
 use pg_ha_replication::interleave::CROWDED_PERCENT;
 
-use crate::logical::catalog::{schema_mode, subscriptions};
+use crate::logical::catalog::{dormancy, schema_mode, subscriptions};
 use crate::logical::schema_diff::{self, Aspect};
 use crate::logical::sequence;
 use crate::node::catalog::{self, Node};
@@ -25,7 +25,7 @@ pub(super) fn checks(with_connections: bool) -> SqlResult<Vec<Check>> {
     }
     let mut checks = Vec::from_iter(privileges::check()?);
     let (is_automatic, writers) = (schema_mode::is_automatic(), other_writers()?);
-    if is_automatic || !writers.is_empty() {
+    if is_automatic && dormancy::state() == dormancy::State::Awake || !writers.is_empty() {
         checks.extend([local_keys()?, tables_in_no_set()?]);
     }
     for node in writers.iter().filter(|_| with_connections) {

@@ -13,6 +13,8 @@ pub(crate) const MAX_SUBSCRIPTIONS: usize = 256;
 /// counted in the subscription's totals.
 pub(crate) const MAX_TABLES: usize = 8192;
 
+pub(crate) const MAX_SEQUENCE_STRIDE: i32 = 1024;
+
 static SLOT_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(300_000);
 static SUBSCRIPTION_LIMIT: GucSetting<i32> = GucSetting::<i32>::new(32);
 static MAX_TRACKED_TABLES: GucSetting<i32> = GucSetting::<i32>::new(4096);
@@ -124,7 +126,7 @@ pub(super) fn define() {
         c"A cluster keeps the value with which its first sequence was interleaved. With 1, only one group at a time may insert.",
         &SEQUENCE_STRIDE,
         1,
-        1024,
+        MAX_SEQUENCE_STRIDE,
         GucContext::Suset,
         GucFlags::default(),
     );

@@ -10,6 +10,11 @@ pub(crate) fn register() {
 }
 
 fn is_allowed(access: &Access, raise: bool) -> bool {
+    catalog_access::is_unrelated(access.relation) || check(access, raise)
+}
+
+#[inline(never)]
+fn check(access: &Access, raise: bool) -> bool {
     match catalog_access::check(access) {
         Err(refusal) if raise => refusal.raise(),
         outcome => outcome.is_ok(),

@@ -35,6 +35,7 @@ const FEATURES: &[Feature] = &[
     session::before_utility,
     password::before_utility,
     ddl::shared_objects::before_utility,
+    ddl::uncaptured::before_utility,
     ddl::capture::before_utility,
     utility::track,
     own_triggers::before_utility,

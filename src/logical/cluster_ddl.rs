@@ -7,7 +7,7 @@ use crate::logical::catalog::{repsets, schema_mode, worker_config, write_sets};
 use crate::logical::ddl::protocol::{Reply, Request};
 use crate::logical::ddl::{capture, links, lock, privileged, replay, serve, sets};
 use crate::logical::schema_diff::{self, Aspect};
-use crate::logical::sequence;
+use crate::logical::{dormancy, sequence};
 use crate::node::catalog;
 use crate::node::local::{reject_in_recovery, require_local_node};
 use crate::pg::error::{Report, SqlResult, quoted_list};
@@ -32,6 +32,8 @@ pub(crate) fn set_schema_mode(mode: String) -> SqlResult<()> {
     if schema_mode::is_automatic() == automatic {
         return Ok(());
     }
+    // Mode manual begins with the sets and sequences that mode automatic has.
+    dormancy::wake()?;
     let mut groups = Vec::new();
     if automatic {
         groups = require_mesh(own_group)?;
@@ -157,6 +159,7 @@ pub(crate) fn replicate_ddl(command: &str, sets: Vec<String>) -> SqlResult<bool>
 
 /// Suspends DDL for a joining node, and returns the DDL position.
 pub(crate) fn ddl_suspend(name: String) -> SqlResult<i64> {
+    dormancy::wake_for_join()?;
     if schema_mode::is_automatic() && ddl_log::suspended_by().as_ref() != Some(&name) {
         lock::acquire(Some(&name))?;
     }

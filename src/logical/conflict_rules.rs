@@ -9,6 +9,7 @@ use pgrx::pg_sys::{self, Oid};
 use crate::guc;
 use crate::logical::catalog::conflict_rules::{self as rules, Column, Function, RuleSummary};
 use crate::logical::catalog::strict_checks;
+use crate::logical::dormancy;
 use crate::logical::repset::tables::{require_relation, unsuitable};
 use crate::node::local::reject_in_recovery;
 use crate::node::peer::connection::Peer;
@@ -75,6 +76,7 @@ fn set(relation: &Relation, column: &str, rule: MergeRule) -> SqlResult<()> {
         .map(|(_, rule)| *rule);
     if rule != MergeRule::LastUpdate {
         check(relation, column, &found, rule)?;
+        dormancy::wake()?;
     }
     rules::lock(&table)?;
     let trigger = rules::trigger(relation.oid)?;

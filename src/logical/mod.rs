@@ -10,6 +10,7 @@ pub(crate) mod conflict;
 pub(crate) mod conflict_rules;
 pub(crate) mod consistency;
 pub(crate) mod ddl;
+pub(crate) mod dormancy;
 pub(crate) mod join;
 pub(crate) mod large_object;
 pub(crate) mod output;

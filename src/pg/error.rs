@@ -55,6 +55,11 @@ impl Report {
         self
     }
 
+    pub(crate) fn with_message(mut self, message: String) -> Report {
+        self.message = message;
+        self
+    }
+
     /// Sets the DETAIL.
     pub(crate) fn detail(mut self, detail: impl Into<String>) -> Report {
         self.detail = Some(detail.into());

@@ -59,14 +59,24 @@ impl NamedLock {
         }
     }
 
+    /// Waits until the lock can be shared with others.
+    pub(crate) fn share(self, for_session: bool) {
+        // SAFETY: in a transaction.
+        unsafe { pg_sys::LockAcquire(&self.tag(), pg_sys::ShareLock as LOCKMODE, for_session, false) };
+    }
+
+    pub(crate) fn is_locked_here(self) -> bool {
+        compat::lock::is_held(&self.tag(), pg_sys::ExclusiveLock as LOCKMODE)
+    }
+
     pub(crate) fn is_shared_here(self) -> bool {
         compat::lock::is_held(&self.tag(), pg_sys::ShareLock as LOCKMODE)
     }
 
-    /// Takes the last [`Self::try_share`] back.
-    pub(crate) fn unshare(self) {
+    /// Takes the last [`Self::share`] or [`Self::try_share`] back.
+    pub(crate) fn unshare(self, for_session: bool) {
         // SAFETY: warns if the lock is not held.
-        unsafe { pg_sys::LockRelease(&self.tag(), pg_sys::ShareLock as LOCKMODE, false) };
+        unsafe { pg_sys::LockRelease(&self.tag(), pg_sys::ShareLock as LOCKMODE, for_session) };
     }
 
     pub(crate) fn unlock(self, for_session: bool) {

@@ -7,7 +7,8 @@ pub(crate) fn is_serializable() -> bool {
     unsafe { pg_sys::XactIsoLevel == pg_sys::XACT_SERIALIZABLE as i32 }
 }
 
-fn is_per_transaction() -> bool {
+/// Whether all statements of the transaction use one snapshot.
+pub(crate) fn is_per_transaction() -> bool {
     // SAFETY: a variable of this process.
     unsafe { pg_sys::XactIsoLevel >= pg_sys::XACT_REPEATABLE_READ as i32 }
 }

@@ -150,9 +150,7 @@ impl Statement {
 
     /// Whether it is a transaction of its own, so that it may commit by itself.
     pub(crate) fn may_commit(&self) -> bool {
-        // SAFETY: reads this process's transaction state.
-        self.context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL
-            && unsafe { !pg_sys::IsTransactionBlock() && !pg_sys::IsSubTransaction() }
+        self.context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL && !super::xact::is_in_block()
     }
 
     pub(crate) fn is_read_only_tree(&self) -> bool {

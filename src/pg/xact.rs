@@ -101,6 +101,12 @@ pub(crate) fn abort() {
     }
 }
 
+/// Whether the caller runs in a transaction block or a subtransaction, which a user can roll back.
+pub(crate) fn is_in_block() -> bool {
+    // SAFETY: reads this process's transaction state.
+    unsafe { pg_sys::IsTransactionBlock() || pg_sys::IsSubTransaction() }
+}
+
 /// Whether the open transaction has written WAL.
 pub(crate) fn wrote_wal() -> bool {
     // SAFETY: a variable of this process.
@@ -139,7 +145,7 @@ pub(crate) fn withhold_acknowledgement() {
     }
 }
 
-/// When this process's last transaction ended. Outside a transaction.
+/// When this process's last transaction ended. Outside a transaction, or once it has committed.
 pub(crate) fn ended_at() -> i64 {
     unsafe extern "C-unwind" {
         /// As above; at most it looks at the clock.

@@ -36,7 +36,7 @@ pub(super) fn publish(cluster: &mut Cluster) -> SqlResult<()> {
 pub(crate) fn create_cluster() -> SqlResult<()> {
     local::reject_in_recovery("ha.shard_cluster_create()")?;
     entries::await_controller();
-    prerequisites::check()?;
+    prerequisites::prepare()?;
     catalog::lock()?;
     if citus::local_group_id()? != COORDINATOR {
         return Err(unprepared("this server is a Citus worker")

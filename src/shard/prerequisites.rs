@@ -8,7 +8,7 @@ use super::citus;
 use super::rows::rows;
 use crate::node::local;
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::server;
+use crate::pg::{server, spi};
 
 /// The error for a server that is not set up for this.
 pub(super) fn unprepared(message: impl Into<String>) -> Report {
@@ -64,7 +64,7 @@ pub(crate) fn check() -> SqlResult<()> {
             "Set max_prepared_transactions to twice max_connections on all members, and restart them.",
         ));
     }
-    let query = "SELECT ha.schema_mode() = 'automatic' AS is_automatic, \
+    let query = "SELECT (SELECT automatic AND NOT to_jsonb(s) @> '{\"dormant\": true}' FROM ha.schema_state s) AS is_automatic, \
                         EXISTS (SELECT FROM ha.config WHERE option = 'sync_policy' AND value = 'async') AS is_async, \
                         (SELECT count(DISTINCT group_name) > 1 FROM ha.node_catalog) \
                         OR EXISTS (SELECT FROM ha.subscriptions) AS replicates";
@@ -75,13 +75,23 @@ pub(crate) fn check() -> SqlResult<()> {
         Some(setup) if setup.is_automatic => {
             Err(unsupported("cannot shard a group in schema mode automatic")
                 .detail("Citus sends schema changes to its nodes itself.")
-                .hint("Run SELECT ha.set_schema_mode('manual')."))
+                .hint("Run SELECT ha.cluster_dissolve()."))
         }
         Some(setup) if setup.is_async => Err(unsupported("cannot shard a group with sync policy async")
             .detail("A failover could lose one group's part of a distributed transaction.")
             .hint("Run SELECT ha.config_set('sync_policy', 'quorum').")),
         _ => Ok(()),
     }
+}
+
+/// [`check`] for a group that is about to be sharded. If multi-master is dormant, it can no longer be woken.
+pub(super) fn prepare() -> SqlResult<()> {
+    check()?;
+    spi::execute(
+        "SELECT ha.ddl_start_at(0, 'manual') FROM ha.schema_state WHERE automatic",
+        &[],
+    )?;
+    Ok(())
 }
 
 /// The cluster, on the primary of its coordinator. It may be partly restored.

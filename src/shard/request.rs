@@ -257,7 +257,7 @@ fn describe(coordinator: &Address, tables: &[String]) -> SqlResult<Description> 
 }
 
 fn enlist(directory: &Directory) -> SqlResult<()> {
-    prerequisites::check()?;
+    prerequisites::prepare()?;
     catalog::lock()?;
     let uid = local::require_origin()?.node_uid;
     let coordinator = |directory: &Directory| directory.coordinator().map(|group| group.uid.clone());

@@ -8,6 +8,7 @@ use pgrx::JsonB;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::logical::catalog::subscriptions;
+use crate::logical::dormancy;
 use crate::node::catalog::{self, Node};
 use crate::node::identity;
 use crate::node::local::{local_node, reject_in_recovery};
@@ -45,7 +46,16 @@ pub(crate) fn node_exchange(request: JsonB) -> SqlResult<JsonB> {
             .detail("Only a node can register other nodes.")
             .hint("Create it first: SELECT ha.node_create('<name>', '<dsn>')"));
         };
+        // Another group registers before it creates its slot, and must then find all tables in their sets.
+        let has_other_group = request
+            .nodes
+            .iter()
+            .any(|node| node.group_name != local.group_name);
+        let wake = || has_other_group.then(dormancy::wake).transpose();
+        wake()?;
         added = merge(&request.nodes, request.from.as_deref(), local, "the calling node")?;
+        // Only the lock of the merge keeps ha.cluster_dissolve() out.
+        wake()?;
         remove_nodes(&request.forget, local)?;
     }
     let response = Response {

@@ -7,11 +7,12 @@ use serde_json::json;
 
 use super::{further_database, member_id, members, options, standby_slots, witness};
 use crate::logical::catalog::{
-    conflict_rules, origins, schema_mode, subscription_names, subscriptions, worker_config,
+    conflict_rules, dormancy as dormancy_state, origins, schema_mode, subscription_names, subscriptions,
+    worker_config,
 };
 use crate::logical::ddl::sets;
-use crate::logical::sequence;
 use crate::logical::subscription::slots;
+use crate::logical::{dormancy, sequence};
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
 use crate::node::identity::{self, Identity};
@@ -115,8 +116,31 @@ pub(crate) fn node_create(new: NewNode) -> SqlResult<i32> {
     Ok(node_id)
 }
 
-/// Makes this database the first node of a cluster in schema mode `automatic`.
+/// `ha.cluster_create` without arguments: wakes multi-master, and returns the node's id.
+pub(crate) fn cluster_wake() -> SqlResult<i32> {
+    reject_in_recovery("wake multi-master")?;
+    let local = require_local_node()?;
+    if !schema_mode::is_automatic() {
+        return Err(Report::new(
+            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "cannot wake multi-master in schema mode manual",
+        )
+        .detail("In this mode you choose the tables and sequences yourself.")
+        .hint("Run ha.set_schema_mode('automatic')."));
+    }
+    dormancy::wake()?;
+    dormancy_state::set_woken_by_join(false)?;
+    Ok(local.node_id)
+}
+
+/// Makes this database the first node of a cluster in schema mode `automatic`. If it is that node already, and
+/// multi-master is dormant, this wakes it.
 pub(crate) fn cluster_create(name: String, dsn: String, region: Option<String>) -> SqlResult<i32> {
+    if dormancy_state::state() != dormancy_state::State::Awake
+        && local_node()?.is_some_and(|local| local.node_name == name)
+    {
+        return cluster_wake();
+    }
     let node_id = node_create(NewNode {
         name,
         dsn,

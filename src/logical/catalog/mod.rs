@@ -7,6 +7,7 @@ pub(crate) mod copied_progress;
 pub(crate) mod ddl_freeze;
 pub(crate) mod ddl_locks;
 pub(crate) mod ddl_log;
+pub(crate) mod dormancy;
 pub(crate) mod exceptions;
 pub(crate) mod join_state;
 pub(crate) mod membership;

@@ -8,6 +8,9 @@ use pgrx::pg_sys::Oid;
 use crate::pg::spi::{Error, Row, execute, look_up, read, read_one};
 use crate::pg::{server, session};
 
+/// The id of the predefined set `default`.
+pub(crate) const DEFAULT: i32 = 1;
+
 /// Whether the table is in the set.
 pub(crate) fn contains(set_id: i32, relation: Oid) -> Result<bool, Error> {
     Ok(read_one(
@@ -143,7 +146,7 @@ pub(crate) fn without_event_triggers<R>(work: impl FnOnce() -> R) -> R {
 }
 
 /// Drops that trigger from tables that are no longer in any set. On a table that is in use it stays, and does no harm.
-fn drop_delete_triggers(relations: &[Oid]) -> Result<(), Error> {
+pub(crate) fn drop_delete_triggers(relations: &[Oid]) -> Result<(), Error> {
     let triggers: Vec<(Oid, String)> = read(
         "SELECT t.tgrelid, pg_catalog.format('DROP TRIGGER %I ON %I.%I', t.tgname, n.nspname, c.relname) \
            FROM pg_catalog.pg_trigger t JOIN pg_catalog.pg_class c ON c.oid = t.tgrelid \

@@ -204,6 +204,13 @@ pub(crate) fn apply(change: &Change, id: i64) -> SqlResult<()> {
     Ok(())
 }
 
+/// Makes all tables eventual, on this node alone.
+pub(crate) fn delete_all() -> SqlResult<()> {
+    execute("DELETE FROM ha.table_consistency; DELETE FROM ha.write_sets", &[])?;
+    announce();
+    Ok(())
+}
+
 /// Adds a write set, unless one has that name.
 fn create(id: i64, name: &str, token: Token) -> SqlResult<()> {
     let known = read("SELECT write_set::text, slot FROM ha.write_sets", &[], |row| {

@@ -70,7 +70,7 @@ pub(crate) unsafe fn before_query(query: &mut pg_sys::QueryDesc) -> SqlResult<()
             false => tables(false).filter_map(write_sets::of).collect(),
         };
         for (set, arrival) in enter(read)? {
-            set.lock().unshare();
+            set.lock().unshare(false);
             admitted.push((set, arrival));
         }
     }
@@ -180,7 +180,7 @@ fn try_enter(set: &WriteSet, slot: &TokenSlot) -> bool {
         return false;
     }
     is_open() || {
-        set.lock().unshare();
+        set.lock().unshare(false);
         false
     }
 }

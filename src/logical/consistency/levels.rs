@@ -5,10 +5,12 @@ use pgrx::pg_sys::Oid;
 
 use super::require_automatic;
 use crate::logical::catalog::ddl_log::{Action, Run};
+use crate::logical::catalog::dormancy::{State, is_due, state};
 use crate::logical::catalog::strict_checks;
 use crate::logical::catalog::write_sets::{self, Change};
 use crate::logical::ddl::protocol::Request;
 use crate::logical::ddl::{self, capture, links, lock, privileged};
+use crate::logical::dormancy;
 use crate::node::local::{reject_in_recovery, require_origin};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{permissions, relation, server, session, spi};
@@ -29,19 +31,21 @@ fn is_strict(level: &str) -> SqlResult<bool> {
 /// Sets the level of all tables that have none of their own.
 pub(crate) fn set_for_database(level: &str) -> SqlResult<()> {
     let write_set = is_strict(level)?.then(|| write_sets::DEFAULT.to_owned());
-    begin()?;
+    begin(write_set.is_some(), tables_without_level)?;
     if write_sets::is_database_strict() == write_set.is_some() {
         return Ok(());
     }
-    let tables = privileged(|| {
-        Ok(spi::read(
-            "SELECT DISTINCT c.oid FROM ha.replication_set_tables t JOIN pg_class c ON c.oid = coalesce(pg_partition_root(relation), relation) \
-              WHERE c.relnamespace <> 'ha'::regnamespace AND c.oid NOT IN (SELECT relation FROM ha.table_consistency) ORDER BY 1",
-            &[],
-            |row| row.get(1),
-        )?)
-    })?;
+    let tables = privileged(tables_without_level)?;
     change(None, tables, write_set, format!("database: {level}"))
+}
+
+fn tables_without_level() -> SqlResult<Vec<Oid>> {
+    Ok(spi::read(
+        "SELECT DISTINCT c.oid FROM ha.replication_set_tables t JOIN pg_class c ON c.oid = coalesce(pg_partition_root(relation), relation) \
+          WHERE c.relnamespace <> 'ha'::regnamespace AND c.oid NOT IN (SELECT relation FROM ha.table_consistency) ORDER BY 1",
+        &[],
+        |row| row.get(1),
+    )?)
 }
 
 /// Sets a table's own level, which later changes of the database's leave alone.
@@ -78,7 +82,9 @@ pub(crate) fn set_for_table(table: Oid, level: &str, write_set: String) -> SqlRe
         .detail("Each node has its own rows of a temporary or unlogged table.")
         .hint("Use a logged table."));
     }
-    begin()?;
+    begin(write_set.is_some(), || {
+        Ok(Vec::from_iter((!is_due(table)?).then_some(table)))
+    })?;
     let in_set = write_set
         .as_ref()
         .map(|name| format!(" in write set {name}"))
@@ -87,7 +93,9 @@ pub(crate) fn set_for_table(table: Oid, level: &str, write_set: String) -> SqlRe
     change(Some(table), vec![table], write_set, command)
 }
 
-fn begin() -> SqlResult<()> {
+/// Takes the DDL lock. A strict level wakes multi-master first, unless it will be refused for one of `chosen_tables`, whose
+/// replication sets waking does not change.
+fn begin(is_strict: bool, chosen_tables: impl FnOnce() -> SqlResult<Vec<Oid>>) -> SqlResult<()> {
     reject_in_recovery("change the consistency")?;
     if session::is_read_only() {
         return Err(Report::new(
@@ -97,6 +105,13 @@ fn begin() -> SqlResult<()> {
     }
     privileged(require_origin)?;
     require_automatic("change the consistency")?;
+    if is_strict && state() != State::Awake {
+        privileged(|| {
+            strict_checks::require_group()?;
+            strict_checks::require_tables(chosen_tables()?)
+        })?;
+        dormancy::wake()?;
+    }
     lock::acquire(None)
 }
 

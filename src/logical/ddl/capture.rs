@@ -17,7 +17,7 @@ use super::statement::{self, Facts};
 use super::targets::Target;
 use super::{
     ON_EACH_NODE, address, expressions, freeze, lock, privileged, refusal, repeated, replay, rerun, roles,
-    rows, sets,
+    rows, sets, uncaptured, unsupported,
 };
 use crate::guc;
 use crate::logical::catalog::ddl_log::{self, Action, DEFAULT_SET, ENTRY_MESSAGE, Entry, Run, State};
@@ -176,7 +176,7 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
         && is_users()
         && is_automatic_for_session()
     {
-        or_raise(super::unsupported::require_valid_index(reindex));
+        or_raise(unsupported::require_valid_index(reindex));
     }
     or_raise(before(statement)).map(|after| AfterStep::new(move || or_raise(after())))
 }
@@ -388,7 +388,7 @@ fn check_requirements(
 }
 
 /// Whether a user's session runs the statement, rather than an extension script or pg_ha itself.
-fn is_users() -> bool {
+pub(super) fn is_users() -> bool {
     !(server::runs_extension_script()
         || spi::is_running()
         || replay::is_running()
@@ -398,7 +398,7 @@ fn is_users() -> bool {
 }
 
 fn is_automatic_for_session() -> bool {
-    guc::replicate_ddl() && schema_mode::is_automatic() && !is_repack()
+    guc::replicate_ddl() && !uncaptured::is_in_force() && schema_mode::is_automatic() && !is_repack()
 }
 
 /// Refuses to prepare a transaction that has run DDL. Called as it is being prepared, so that the error rolls it back
@@ -417,7 +417,8 @@ fn select(statement: &Statement) -> SqlResult<Option<(&'static str, Vec<String>)
     }
     let tag = statement.tag();
     let class = tags::class(tag);
-    if class == Some(Class::Local) && tag != "EXPLAIN" || statement.is_subcommand() || !is_users() {
+    let is_local = class == Some(Class::Local) && !unsupported::is_explained_creation(statement);
+    if is_local || statement.is_subcommand() || !is_users() {
         return Ok(None);
     }
     let sets = match EXPLICIT_SETS.with_borrow(Clone::clone) {
@@ -427,8 +428,6 @@ fn select(statement: &Statement) -> SqlResult<Option<(&'static str, Vec<String>)
     };
     match class {
         Some(Class::Replicated) => Ok(Some((tag, sets))),
-        // SAFETY: the statement is about to run.
-        Some(Class::Local) if !unsafe { super::unsupported::explains_creation(statement.tree()) } => Ok(None),
         Some(Class::Local) => Err(refusal(
             "EXPLAIN ANALYZE of a statement that creates or refreshes a relation",
             "Other nodes would not run the statement.",

@@ -31,6 +31,7 @@ pub(crate) mod skip;
 mod statement;
 mod targets;
 mod temporary;
+pub(crate) mod uncaptured;
 mod unsupported;
 mod waits;
 

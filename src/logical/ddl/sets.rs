@@ -6,14 +6,13 @@
 use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::Oid;
 
-use crate::logical::catalog::repset_tables::{self as members, Member};
+use crate::logical::catalog::repset_tables::{self as members, DEFAULT, Member};
 use crate::logical::catalog::{membership, schema_mode};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::relation::{self, Relation};
 use crate::pg::{server, spi};
 
-/// The ids of the predefined sets.
-const DEFAULT: i32 = 1;
+/// The id of the predefined set `default_insert_only`.
 const INSERT_ONLY: i32 = 2;
 
 /// Adds every table that is in no set, and moves those whose key has come or gone. Returns the former.

@@ -6,14 +6,18 @@ use pgrx::pg_sys::{self, NodeTag, Oid};
 use super::statement::{examine, is_invalid_index, option, tag_of};
 use super::{ON_EACH_NODE, refusal};
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::utility::{find_table, members};
+use crate::pg::utility::{Statement, find_table, members};
 use crate::pg::{datum, relation, spi};
 
 /// Whether this is EXPLAIN ANALYZE of a statement that creates a table or a materialized view.
-///
+pub(super) fn is_explained_creation(statement: &Statement) -> bool {
+    // SAFETY: the statement is about to run.
+    statement.tag() == "EXPLAIN" && unsafe { explains_creation(statement.tree()) }
+}
+
 /// # Safety
 /// `node` is a utility statement that is about to run.
-pub(super) unsafe fn explains_creation(node: *mut pg_sys::Node) -> bool {
+unsafe fn explains_creation(node: *mut pg_sys::Node) -> bool {
     // SAFETY: the tags give the types; parse analysis has made the explained statement a Query, and a prepared
     // statement holds a list of them.
     unsafe {

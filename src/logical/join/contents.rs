@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use super::member::{GroupConnection, invalid};
 use crate::logical::catalog::repsets::{self, Actions};
 use crate::logical::catalog::sequences::{self, SequenceValue, SetError};
-use crate::logical::catalog::{join_state, schema_mode};
+use crate::logical::catalog::{dormancy, join_state, schema_mode};
 use crate::logical::large_object::{chunks, storage};
 use crate::logical::repset;
 use crate::logical::repset::tables::{self, NewSetTable};
@@ -31,11 +31,15 @@ pub(crate) fn query<T: DeserializeOwned>(sql: &str) -> SqlResult<T> {
 }
 
 pub(crate) fn inventory() -> SqlResult<Inventory> {
+    let members = match dormancy::is_supported() {
+        true => "ha.set_members",
+        false => "ha.replication_set_tables",
+    };
     Ok(Inventory {
         access: access()?,
         large_objects: storage::count_unreplicated()?.0.unsigned_abs(),
         locale: Some(locale()?),
-        ..query(include_str!("inventory.sql"))?
+        ..query(&include_str!("inventory.sql").replace(":members", members))?
     })
 }
 

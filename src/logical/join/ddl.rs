@@ -3,31 +3,39 @@
 use std::time::Duration;
 
 use super::member::{GroupConnection, require_running};
+use crate::logical::catalog::dormancy;
 use crate::pg::error::SqlResult;
 use crate::pg::{latch, spi};
 
 /// A statement may rewrite a large table.
 const LONGEST_DDL: Duration = Duration::from_secs(24 * 3600);
 
-/// What a new node inherits: the number of the last DDL, and the schema mode.
+/// What a new node inherits: the number of the last DDL, the schema mode, and whether only joins have asked for
+/// multi-master.
 pub(super) struct Position {
     number: String,
     mode: String,
+    woken_by_join: bool,
 }
 
 impl Position {
     pub(super) fn adopt(&self) -> SqlResult<()> {
         let arguments = [self.number.as_str().into(), self.mode.as_str().into()];
         spi::execute("SELECT ha.ddl_start_at($1::bigint, $2)", &arguments)?;
-        Ok(())
+        Ok(dormancy::set_woken_by_join(self.woken_by_join)?)
     }
 }
 
-/// Suspends DDL on behalf of a joining node, until [`resume`].
+/// Suspends DDL on behalf of a joining node, until [`resume`]. A dormant source wakes multi-master first.
 pub(super) fn suspend(source: &mut GroupConnection, joiner: &str) -> SqlResult<Position> {
     Ok(Position {
         number: source.value("SELECT ha.ddl_suspend($1)::text", &[joiner])?,
         mode: source.value("SELECT ha.schema_mode()", &[])?,
+        // Catalogs before 0.4.0 lack the column.
+        woken_by_join: source.value(
+            "SELECT to_jsonb(s) ->> 'woken_by_join' FROM ha.schema_state s",
+            &[],
+        )? == "true",
     })
 }
 

@@ -1,4 +1,5 @@
 -- pg_ha_join::request::Inventory, without its access, large objects and locale. The reader is the role of the connection.
+-- The caller names the relation that has the members of the sets.
 WITH relations AS (
     SELECT c.oid, c.oid::regclass::text AS name, c.relkind, c.relispopulated, c.relrowsecurity, c.relforcerowsecurity,
            c.relowner, c.relnamespace, config.filter,
@@ -8,7 +9,7 @@ WITH relations AS (
                AS of_extension,
            ARRAY(SELECT DISTINCT s.set_name
                    FROM (SELECT c.oid UNION ALL SELECT pg_partition_ancestors(c.oid) WHERE c.relispartition) a (holder),
-                        LATERAL (SELECT * FROM ha.replication_set_tables WHERE relation = a.holder OFFSET 0) m
+                        LATERAL (SELECT * FROM :members WHERE relation = a.holder OFFSET 0) m
                    JOIN ha.replication_sets s USING (set_id)
                   WHERE s.replicate_insert
                     AND (m.include_partitions OR m.relation = c.oid)) AS sets

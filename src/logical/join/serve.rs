@@ -17,10 +17,10 @@ use crate::logical::catalog::subscriptions::{self, Subscription};
 use crate::logical::catalog::tokens::{self, Move};
 use crate::logical::catalog::trust::require_trusted;
 use crate::logical::catalog::write_sets;
-use crate::logical::join;
 use crate::logical::large_object::transfer;
 use crate::logical::subscription::alter;
 use crate::logical::wait::sync_event;
+use crate::logical::{dormancy, join};
 use crate::node::capacity;
 use crate::node::catalog::{self, Node};
 use crate::node::local::{reject_in_recovery, require_origin};
@@ -67,6 +67,7 @@ pub(crate) fn join_request(request: Value) -> SqlResult<Value> {
         Request::AdoptLargeObjects { oids } => json(switch_large_objects::adopt(&oids)),
         Request::Reserve { applicant, dsn } => {
             require_reachable(&applicant, &dsn, &local)?;
+            dormancy::explain::require_wakeable()?;
             json(reserve(&applicant))
         }
         Request::TakeTurn { applicant } => json(take_turn(&applicant, &local)),

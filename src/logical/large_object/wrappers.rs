@@ -124,8 +124,10 @@ fn original(function: u32) -> Option<Function> {
 /// Whether this function changes large objects.
 #[inline]
 pub(crate) fn is_writer(function: Oid) -> bool {
-    let function = function.to_u32();
-    function <= PUT && function != OPEN && position(function).is_some()
+    matches!(
+        function.to_u32(),
+        CREAT | CREATE | FROM_BYTEA | IMPORT | IMPORT_WITH_OID | WRITE | TRUNCATE | TRUNCATE64 | PUT | UNLINK
+    )
 }
 
 /// A query or a fast-path request is about to call a function.

@@ -7,7 +7,7 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use self::tables::require_replicable;
 use crate::logical::catalog::repsets::{self, Actions, ReplicationSet};
-use crate::logical::catalog::{repset_tables, schema_mode, sequences as catalog_sequences};
+use crate::logical::catalog::{dormancy, repset_tables, schema_mode, sequences as catalog_sequences};
 use crate::node::local::reject_in_recovery;
 use crate::pg::error::{Report, SqlResult, quoted_list};
 use crate::pg::relation;
@@ -117,6 +117,9 @@ pub(crate) fn repset_drop(name: &str, if_exists: bool) -> SqlResult<bool> {
         return Ok(false);
     }
     let set = require(name)?;
+    repset_tables::of_set(set.id)?
+        .into_iter()
+        .try_for_each(dormancy::exempt)?;
     repset_tables::delete_set(set.id)?;
     catalog_sequences::delete_set(set.id)?;
     repsets::delete(set.id)?;

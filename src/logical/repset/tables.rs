@@ -7,10 +7,10 @@ use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::{INSERT_ONLY, require};
-use crate::logical::catalog::repset_tables::{self as members, Member};
+use crate::logical::catalog::repset_tables::{self as members, DEFAULT, Member};
 use crate::logical::catalog::repsets::{self, Actions, ReplicationSet};
 use crate::logical::catalog::strict_checks;
-use crate::logical::catalog::{row_filter, schema_mode, subscription_tables};
+use crate::logical::catalog::{dormancy, row_filter, schema_mode, subscription_tables};
 use crate::logical::ddl;
 use crate::node::local::reject_in_recovery;
 use crate::pg::error::{Report, SqlResult, quoted_list, replace_error, sentence};
@@ -173,6 +173,7 @@ pub(crate) fn repset_add_table(new: NewSetTable) -> SqlResult<bool> {
         include_partitions,
     };
     require_replicable(&relation, &member, &set.name, set.actions)?;
+    dormancy::assign_now(relation.oid)?;
     if members::contains(set.id, relation.oid)? {
         return Err(Report::new(
             Code::ERRCODE_DUPLICATE_OBJECT,
@@ -446,8 +447,9 @@ fn add_all(set: &ReplicationSet, tables: Vec<Relation>, synchronize: bool) -> Sq
             (Some(fallback), true) if !fallback.actions.need_key() => fallback,
             (_, true) => return Err(keyless(&table, &set.name)),
         };
-        let added = !members::contains(target.id, table.oid)?;
+        let added = !is_member(target.id, table.oid)?;
         if added {
+            dormancy::assign_now(table.oid)?;
             members::insert(target.id, &Member::whole(table.oid))?;
             if synchronize && target.actions.insert {
                 subscription_tables::emit_copy_request(table.oid, &target.name)?;
@@ -465,6 +467,11 @@ fn add_all(set: &ReplicationSet, tables: Vec<Relation>, synchronize: bool) -> Sq
         });
     }
     Ok(outcomes)
+}
+
+/// While multi-master is dormant, a table that is due counts as a member of the set `default`.
+fn is_member(set_id: i32, table: Oid) -> SqlResult<bool> {
+    Ok(members::contains(set_id, table)? || set_id == DEFAULT && dormancy::is_due(table)?)
 }
 
 /// Adds all tables of some schemas.
@@ -520,7 +527,9 @@ pub(crate) fn repset_remove_table(set_name: &str, relation: Oid) -> SqlResult<bo
     let relation = require_relation(relation)?;
     reject_in_recovery("change a replication set")?;
     strict_checks::require_eventual(relation.oid, "change the replication sets of")?;
-    if members::delete(set.id, relation.oid)? {
+    if is_member(set.id, relation.oid)? {
+        dormancy::exempt(relation.oid)?;
+        members::delete(set.id, relation.oid)?;
         return Ok(true);
     }
     Err(Report::new(

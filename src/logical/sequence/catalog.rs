@@ -130,6 +130,12 @@ pub(super) fn is_followed(oid: Oid) -> bool {
     })
 }
 
+/// Whether any group has a slot. Needs no privilege and no snapshot.
+pub(super) fn has_slots() -> bool {
+    let table = extension_relation(c"sequence_slots").filter(|_| server::has_extension());
+    table.is_some_and(|table| !systable::all(table, |_| ()).is_empty())
+}
+
 pub(super) fn by_name(name: &Name) -> Result<Option<Sequence>, Error> {
     let found = look_up(
         "SELECT oid FROM pg_class \
@@ -183,11 +189,20 @@ impl Sequence {
     }
 
     pub(super) fn columns(&self) -> Result<Vec<Column>, Error> {
+        self.find_columns(false)
+    }
+
+    /// With `only_keys`, those that a unique index begins with.
+    fn find_columns(&self, only_keys: bool) -> Result<Vec<Column>, Error> {
         look_up(
             "SELECT c.relation::text, quote_ident(c.column_name), c.bytes, t.relowner \
                FROM ha.sequence_columns c JOIN pg_class t ON t.oid = c.relation \
-              WHERE c.sequence = $1::oid::regclass ORDER BY 3, 1, 2",
-            &[self.oid().into()],
+              WHERE c.sequence = $1::oid::regclass \
+                AND (NOT $2 OR (SELECT true FROM pg_index i JOIN pg_attribute a ON (attrelid, attnum) = (indrelid, indkey[0]) \
+                                 WHERE indrelid = t.oid AND attname = c.column_name AND indpred IS NULL AND indisvalid \
+                                   AND indisunique LIMIT 1)) \
+              ORDER BY 3, 1, 2",
+            &[self.oid().into(), only_keys.into()],
             |row| {
                 Ok(Column {
                     table: row.get(1)?,
@@ -201,6 +216,20 @@ impl Sequence {
 
     /// `from`, moved past the values that its columns hold; with `share`, past those of this share.
     pub(super) fn past_rows(&self, from: Position, share: Option<Share>) -> Result<Position, Error> {
+        self.past_values(self.columns()?, from, share)
+    }
+
+    /// `from`, moved past the values in those of its columns that are keys. This scans no table.
+    pub(super) fn past_keys(&self, from: Position) -> Result<Position, Error> {
+        self.past_values(self.find_columns(true)?, from, None)
+    }
+
+    fn past_values(
+        &self,
+        columns: Vec<Column>,
+        from: Position,
+        share: Option<Share>,
+    ) -> Result<Position, Error> {
         let (furthest, beyond) = if self.increment > 0 {
             ("max", ">=")
         } else {
@@ -212,7 +241,7 @@ impl Sequence {
         let mut position = from;
         for Column {
             table, name, owner, ..
-        } in self.columns()?
+        } in columns
         {
             let query = format!(
                 "SELECT {furthest}({name})::bigint FROM {table} \
@@ -226,6 +255,13 @@ impl Sequence {
             }
         }
         Ok(position)
+    }
+
+    /// Makes it a sequence that is neither interleaved nor declared local.
+    pub(super) fn forget(&self) -> Result<(), Error> {
+        server::invalidate_relation(self.oid());
+        let sql = "DELETE FROM ha.sequence_kinds WHERE relation = $1::oid::regclass";
+        execute(sql, &[self.oid().into()]).map(drop)
     }
 
     /// Records it as interleaved with this series, or as local.

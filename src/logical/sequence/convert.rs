@@ -280,7 +280,7 @@ pub(super) fn keep_local(found: &Sequence) -> String {
 }
 
 /// The [`room`] of a sequence that is converted. Fails if that is too little.
-fn require_room(
+pub(super) fn require_room(
     found: &Sequence,
     columns: &[Column],
     at: Position,
@@ -337,7 +337,7 @@ fn too_small(found: &Sequence, columns: &[Column], left: i128) -> Report {
     ))
 }
 
-fn no_free_slot(error: NoFreeSlot) -> Report {
+pub(super) fn no_free_slot(error: NoFreeSlot) -> Report {
     Report::new(Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED, "more groups than the sequence stride")
         .detail(format!(
             "The cluster's \"ha.sequence_stride\" is {0}, so at most {0} groups can draw different values from a sequence.",

@@ -4,8 +4,8 @@
 //! the sequences among its locks, and sends their positions. An applier advances its own past them before it commits.
 
 use std::cell::{Cell, RefCell};
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use pg_ha_replication::interleave::{Position, Share};
 use pgrx::pg_sys::{self, Oid, XactEvent};
@@ -26,6 +26,8 @@ type Drawn = (String, String, i64);
 static CALLED_NEXTVAL: AtomicBool = AtomicBool::new(false);
 /// This transaction has read positions, as `pg_sequences` does, which takes the same locks as a draw.
 static READ_POSITIONS: AtomicBool = AtomicBool::new(false);
+/// The invalidation generation at which the database had no sequence slot, and so followed no sequence.
+static UNFOLLOWED_AT: AtomicU64 = AtomicU64::new(u64::MAX);
 /// Whether `ABORTED` has entries.
 static HAS_ABORTED: AtomicBool = AtomicBool::new(false);
 /// Whether `DEFERRED` has entries.
@@ -59,6 +61,17 @@ fn followed(relation: Oid) -> Option<Definition> {
     found
 }
 
+/// Whether any group has a sequence slot. Either answer is kept until a relation changes.
+fn has_slots() -> bool {
+    static FOLLOWED_AT: AtomicU64 = AtomicU64::new(u64::MAX);
+    inval::register();
+    let generation = inval::generation();
+    let has_slots = FOLLOWED_AT.load(Relaxed) == generation || catalog::has_slots();
+    let found_at = if has_slots { &FOLLOWED_AT } else { &UNFOLLOWED_AT };
+    found_at.store(generation, Relaxed);
+    has_slots
+}
+
 /// A query is about to call a function.
 #[inline]
 pub(super) fn function_called(function: Oid) {
@@ -71,6 +84,11 @@ pub(super) fn function_called(function: Oid) {
 
 /// Whether [`announce_draws`] has anything to do. Cannot raise or panic.
 pub(crate) fn may_have_drawn(event: XactEvent::Type) -> bool {
+    if UNFOLLOWED_AT.load(Relaxed) == inval::generation() {
+        CALLED_NEXTVAL.store(false, Relaxed);
+        READ_POSITIONS.store(false, Relaxed);
+        return false;
+    }
     let is_flagged = || CALLED_NEXTVAL.load(Relaxed) || READ_POSITIONS.load(Relaxed);
     match event {
         XactEvent::XACT_EVENT_ABORT => is_flagged(),
@@ -102,6 +120,9 @@ pub(crate) fn announce_draws(event: XactEvent::Type) {
         false => Vec::new(),
     };
     if origin::of_changes().is_some() || bgworker::is_own() || server::in_recovery() {
+        return;
+    }
+    if !has_slots() {
         return;
     }
     let mut sequences = Vec::new();

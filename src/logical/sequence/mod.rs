@@ -7,6 +7,7 @@ mod convert;
 mod exchange;
 mod follow;
 mod keep;
+pub(crate) mod lone;
 pub(crate) mod snowflake;
 mod statement;
 

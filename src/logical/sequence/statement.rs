@@ -9,7 +9,7 @@ use pgrx::pg_sys::{self, Oid};
 
 use super::catalog::{self, Sequence, is_installed};
 use super::{convert, keep};
-use crate::logical::catalog::schema_mode;
+use crate::logical::catalog::{dormancy, schema_mode};
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::sequence::{self, Definition, NewSequence};
 use crate::pg::server;
@@ -57,6 +57,7 @@ fn slot_if_due(found: &Sequence) -> SqlResult<Option<Slot>> {
     if found.series.is_some()
         || !found.is_due()
         || !schema_mode::is_automatic()
+        || dormancy::state() == dormancy::State::Dormant
         || found.is_unlogged && node_before_0_3().is_some()
     {
         return Ok(None);

@@ -30,6 +30,7 @@ use crate::guc;
 use crate::logical::catalog::subscriptions::{self, Subscription};
 use crate::logical::catalog::{copied_progress, join_state, origins, pending_cleanup, subscription_names};
 use crate::logical::conflict_rules as rules;
+use crate::logical::dormancy;
 use crate::logical::repset::sequences;
 use crate::logical::supervisor::remote_cleanup;
 use crate::node::catalog::{self, Node};
@@ -122,6 +123,7 @@ pub(crate) fn sub_create(new: NewSubscription) -> SqlResult<i32> {
     forward_origins::require(&forwarded, &known_there, &provider.node_name, &local.node_name)?;
     let further = response.further_database.as_deref();
     let slot = slots::name(require_origin()?.node_id, &name, further, &provider.node_uid)?;
+    dormancy::wake()?;
     register_on_provider(&mut peer, &dsn, &slot, &local, (&provider, &response.nodes))?;
     tombstone_hints::subscription_begins();
     xact::on_abort(tombstone_hints::subscription_has_begun);
@@ -431,6 +433,8 @@ fn register_on_provider(
     undo_on_abort(dsn, slot, peer.name());
     let (dsn, slot) = (dsn.to_owned(), slot.to_owned());
     xact::after_commit(move || pending_cleanup::done(&dsn, &slot));
+    // The provider may have to wake multi-master first.
+    peer.set_timeout(guc::slot_timeout())?;
     handshake::ask(
         peer,
         &Request {
@@ -439,7 +443,7 @@ fn register_on_provider(
             ..Request::default()
         },
     )?;
-    Ok(())
+    Ok(peer.set_timeout(guc::connect_timeout())?)
 }
 
 fn undo_on_abort(dsn: &str, slot: &str, provider: &str) {

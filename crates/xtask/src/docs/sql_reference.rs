@@ -38,7 +38,7 @@ const SUBJECTS: &[(&str, &str, &str)] = &[
     (
         "nodes",
         "Nodes, joining and parting",
-        "cluster_create database_ mask_dsn move_clients node parted_nodes status_databases status_join status_move status_tls tls_ wait_for_join",
+        "cluster_ database_ explain_join mask_dsn move_clients node parted_nodes status_databases status_join status_move status_tls tls_ wait_for_join",
     ),
     (
         "replication",

@@ -9,6 +9,7 @@ const CATALOG: &str = "logical::catalog";
 const CLOCK: &str = "logical::clock";
 const SEQUENCE: &str = "logical::sequence";
 const LARGE_OBJECT: &str = "logical::large_object";
+const DORMANCY: &str = "logical::dormancy";
 const APPLY: &str = "logical::apply";
 const REPSET: &str = "logical::repset";
 const CONFLICT: &str = "logical::conflict";
@@ -35,8 +36,12 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("logical::schema_diff", &[BASE, &[CATALOG]]),
     ("logical::ddl", &[BASE, &[CATALOG]]),
     (
+        DORMANCY,
+        &[BASE, &[CATALOG, SEQUENCE, LARGE_OBJECT, "logical::ddl"]],
+    ),
+    (
         "logical::consistency",
-        &[BASE, &[CATALOG, "logical::ddl", "group::fence"]],
+        &[BASE, &[CATALOG, DORMANCY, "logical::ddl", "group::fence"]],
     ),
     ("logical::output", &[BASE, &[CATALOG]]),
     ("logical::receiver", &[BASE, &[CATALOG]]),
@@ -68,16 +73,25 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("logical::compare", &[BASE, &[CATALOG, CONFLICT, APPLY]]),
     (
         "logical::cluster_ddl",
-        &[BASE, &[CATALOG, SEQUENCE, "logical::ddl", "logical::schema_diff"]],
+        &[
+            BASE,
+            &[
+                CATALOG,
+                SEQUENCE,
+                DORMANCY,
+                "logical::ddl",
+                "logical::schema_diff",
+            ],
+        ],
     ),
     (WAIT, &[BASE, &[CATALOG]]),
     (REPSET, &[BASE, &[CATALOG, "logical::ddl"]]),
-    (RULES, &[BASE, &[CATALOG, REPSET]]),
+    (RULES, &[BASE, &[CATALOG, DORMANCY, REPSET]]),
     (
         SUBSCRIPTION,
         &[
             BASE,
-            &[CATALOG, APPLY, RULES, REPSET, WAIT],
+            &[CATALOG, DORMANCY, APPLY, RULES, REPSET, WAIT],
             &["logical::output", "logical::supervisor", "logical::tablesync"],
         ],
     ),
@@ -86,7 +100,7 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
         "topology",
         &[
             BASE,
-            &[CATALOG, SEQUENCE, SUBSCRIPTION],
+            &[CATALOG, SEQUENCE, DORMANCY, SUBSCRIPTION],
             &["group", "router", "status", "logical::ddl"],
         ],
     ),
@@ -94,7 +108,15 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
         "logical::join",
         &[
             BASE,
-            &[CATALOG, SEQUENCE, LARGE_OBJECT, REPSET, SUBSCRIPTION, WAIT],
+            &[
+                CATALOG,
+                SEQUENCE,
+                LARGE_OBJECT,
+                DORMANCY,
+                REPSET,
+                SUBSCRIPTION,
+                WAIT,
+            ],
             &["logical::capture", "logical::compare", "logical::tablesync"],
             &["group::clients", "group::fence", "router", "topology"],
         ],
@@ -138,6 +160,7 @@ const COMMAND_LAYERS: &[(&str, &[&str])] = &[
             "local_login",
             "citus",
             "roles",
+            "dormancy",
             "certificates",
             "access",
             "operations",

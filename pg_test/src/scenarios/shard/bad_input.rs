@@ -83,8 +83,8 @@ fn bad_input(stage: &Stage) -> Result<()> {
     other.restart()?;
     all.await_complete(&(2..=2))?;
     other.exec("SELECT ha.set_schema_mode('automatic')")?;
-    unfit("0A000", "manual")?;
-    other.exec("SELECT ha.set_schema_mode('manual')")?;
+    unfit("0A000", "cluster_dissolve")?;
+    other.exec("SELECT ha.cluster_dissolve()")?;
     other.exec("SELECT ha.config_set('sync_policy', 'async')")?;
     unfit("0A000", "quorum")?;
     other.exec("SELECT ha.config_set('sync_policy', 'quorum')")?;
