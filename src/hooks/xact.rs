@@ -17,94 +17,69 @@ use crate::logical::large_object::capture as large_objects;
 use crate::logical::{clock, ddl, sequence};
 use crate::pg::xact;
 
-/// One feature's part in the end of a transaction.
-struct Feature {
-    /// Whether `run` has anything to do. Called without a guard, and perhaps twice: it must not raise or panic.
-    wants: fn(Event) -> bool,
-    run: fn(Event),
-}
-
-/// The order is behaviour: the fence refuses a commit before anything else is done for it, and the clock floor is
-/// checked last before the commit and raised before anything else can follow it.
-const FEATURES: &[Feature] = &[
+/// Passes to `run` the part of each feature that has something to do at this event. The conditions are evaluated without a
+/// guard, and perhaps twice: they must not raise or panic.
+///
+/// The order is behaviour: the fence refuses a commit before anything else is done for it, and the clock floor is checked
+/// last before the commit.
+#[inline(always)]
+fn each_due(event: Event, mut run: impl FnMut(fn(Event))) {
     // It may wait, and the fence must be checked after that.
-    Feature {
-        wants: commit_check::awaits,
-        run: |_| commit_check::check(),
-    },
-    Feature {
-        wants: |event| event == XACT_EVENT_ABORT && freezer::has_locks(),
-        run: |_| freezer::note_unlocked(),
-    },
-    Feature {
-        wants: |_| fence::is_active(),
-        run: fence::on_transaction_event,
-    },
-    Feature {
-        wants: |event| event == XACT_EVENT_PRE_PREPARE,
-        run: |_| {
+    if commit_check::awaits(event) {
+        run(|_| commit_check::check());
+    }
+    if event == XACT_EVENT_ABORT && freezer::has_locks() {
+        run(|_| freezer::note_unlocked());
+    }
+    if fence::is_active() {
+        run(fence::on_transaction_event);
+    }
+    if event == XACT_EVENT_PRE_PREPARE {
+        run(|_| {
             ddl::capture::before_prepare();
             advisory::before_prepare();
             commit::before_prepare();
-        },
-    },
-    Feature {
-        wants: |event| event == XACT_EVENT_ABORT && admission::is_waiting(),
-        run: |_| admission::stop_waiting(),
-    },
+        });
+    }
+    if event == XACT_EVENT_ABORT && admission::is_waiting() {
+        run(|_| admission::stop_waiting());
+    }
     // Before those that prepare for a commit, since it may refuse one.
-    Feature {
-        wants: commit::awaits,
-        run: commit::on_transaction_event,
-    },
+    if commit::awaits(event) {
+        run(commit::on_transaction_event);
+    }
     // It writes rows, which the features below must see.
-    Feature {
-        wants: large_objects::awaits,
-        run: large_objects::on_transaction_event,
-    },
-    Feature {
-        wants: |event| event == XACT_EVENT_COMMIT && clock::awaits_commit(),
-        run: |_| clock::after_commit(),
-    },
-    Feature {
-        wants: |event| event == XACT_EVENT_COMMIT && parked_rows::awaits_commit(),
-        run: |_| parked_rows::committed(),
-    },
-    Feature {
-        wants: |event| event == XACT_EVENT_ABORT && parked_rows::awaits_commit(),
-        run: |_| parked_rows::reset(),
-    },
-    Feature {
-        wants: |event| {
-            matches!(event, XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE) && insert_recheck::is_pending()
-        },
-        run: |_| insert_recheck::check(),
-    },
-    Feature {
-        wants: |event| event == XACT_EVENT_ABORT,
-        run: |_| insert_recheck::reset(),
-    },
-    Feature {
-        wants: delete_buffer::awaits,
-        run: delete_buffer::on_transaction_event,
-    },
-    Feature {
-        wants: sequence::awaits,
-        run: sequence::on_transaction_event,
-    },
-    Feature {
-        wants: sequence::may_have_drawn,
-        run: sequence::announce_draws,
-    },
-    Feature {
-        wants: |_| xact::has_closures(),
-        run: xact::run_closures,
-    },
-    Feature {
-        wants: |event| event == XACT_EVENT_PRE_COMMIT && !clock::need_not_wait(),
-        run: |_| clock::before_commit(),
-    },
-];
+    if large_objects::awaits(event) {
+        run(large_objects::on_transaction_event);
+    }
+    if event == XACT_EVENT_COMMIT && parked_rows::awaits_commit() {
+        run(|_| parked_rows::committed());
+    }
+    if event == XACT_EVENT_ABORT && parked_rows::awaits_commit() {
+        run(|_| parked_rows::reset());
+    }
+    if matches!(event, XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE) && insert_recheck::is_pending() {
+        run(|_| insert_recheck::check());
+    }
+    if event == XACT_EVENT_ABORT {
+        run(|_| insert_recheck::reset());
+    }
+    if delete_buffer::awaits(event) {
+        run(delete_buffer::on_transaction_event);
+    }
+    if sequence::awaits(event) {
+        run(sequence::on_transaction_event);
+    }
+    if sequence::may_have_drawn(event) {
+        run(sequence::announce_draws);
+    }
+    if xact::has_closures() {
+        run(xact::run_closures);
+    }
+    if event == XACT_EVENT_PRE_COMMIT && !clock::need_not_wait() {
+        run(|_| clock::before_commit());
+    }
+}
 
 /// Registers the callbacks. Called once, in `_PG_init`.
 pub(crate) fn register() {
@@ -119,18 +94,20 @@ pub(crate) fn register() {
 
 /// Not guarded: most transactions need nothing done, and an applier would pay for the guard at each of them.
 extern "C-unwind" fn on_transaction_event(event: Event, _argument: *mut c_void) {
-    if FEATURES.iter().any(|feature| (feature.wants)(event)) {
+    // The floor is raised before anything else can follow the commit.
+    if event == XACT_EVENT_COMMIT {
+        clock::after_commit();
+    }
+    let mut is_due = false;
+    each_due(event, |_| is_due = true);
+    if is_due {
         run_features(event);
     }
 }
 
 #[pg_guard]
 extern "C-unwind" fn run_features(event: Event) {
-    for feature in FEATURES {
-        if (feature.wants)(event) {
-            (feature.run)(event);
-        }
-    }
+    each_due(event, |run| run(event));
 }
 
 #[pg_guard]

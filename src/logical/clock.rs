@@ -86,7 +86,8 @@ fn is_alone() -> bool {
     shmem::database().is_none_or(|database| database.clock_alone.load(Acquire) != 0)
 }
 
-/// Before a transaction commits: whether it may ignore the clock, because it wrote nothing or is another node's.
+/// Before a transaction commits: whether it may ignore the clock, because it wrote nothing, is another node's, or
+/// is that of the only group.
 /// Raises nothing and cannot panic.
 pub(crate) fn need_not_wait() -> bool {
     COMMITTING.store(false, Relaxed);
@@ -104,13 +105,12 @@ pub(crate) fn need_not_wait() -> bool {
     if applied {
         // Raise the floor before the rows become visible.
         raise(time);
+        return true;
     }
-    applied
-}
-
-/// Whether [`after_commit`] has something to do.
-pub(crate) fn awaits_commit() -> bool {
-    FINISHING.load(Relaxed) || COMMITTING.load(Relaxed)
+    let is_built = shmem::area().is_some_and(|area| area.clock_built.load(Acquire) != NOT_BUILT);
+    let has_no_rival = is_built && is_alone();
+    COMMITTING.store(has_no_rival, Relaxed);
+    has_no_rival
 }
 
 /// Before a transaction commits.
@@ -124,14 +124,13 @@ pub(crate) fn before_commit() {
     COMMITTING.store(true, Relaxed);
 }
 
-/// After a local transaction committed.
+/// After any transaction has committed. Raises nothing and cannot panic.
 pub(crate) fn after_commit() {
     if FINISHING.swap(false, Relaxed) {
         raise(now());
     }
     if COMMITTING.swap(false, Relaxed) {
-        // SAFETY: in the end of a transaction, which has taken its time.
-        raise(unsafe { pg_sys::GetCurrentTransactionStopTimestamp() });
+        raise(xact::ended_at());
     }
 }
 

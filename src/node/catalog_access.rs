@@ -3,21 +3,46 @@
 //! No grant can say so, because `pg_read_all_data` and `pg_write_all_data` override grants. Row security would not hold
 //! for roles with BYPASSRLS, which backup roles have.
 
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::permissions::{self, Access};
-use crate::pg::server;
+use crate::pg::{inval, server};
 
 /// The upgrade script turns statistics off for the same columns.
 fn holds_passwords(table: &str, column: &str) -> bool {
     column.ends_with("dsn") || (table, column) == ("join_state", "nodes")
 }
 
+/// Recently used relations outside schema `ha`. Each entry has the low half of an invalidation generation above the OID.
+static UNRELATED: [AtomicU64; 64] = [const { AtomicU64::new(0) }; 64];
+
+/// The place of a relation in [`UNRELATED`], and its entry as of now.
+fn cache_entry(relation: Oid) -> (&'static AtomicU64, u64) {
+    let oid = relation.to_u32();
+    (
+        &UNRELATED[oid as usize % UNRELATED.len()],
+        inval::generation() << 32 | u64::from(oid),
+    )
+}
+
+/// Whether [`check`] is known to allow any access to this relation. Every query asks, so this reads no catalog.
+#[inline]
+pub(crate) fn is_unrelated(relation: Oid) -> bool {
+    let (place, entry) = cache_entry(relation);
+    place.load(Relaxed) == entry
+}
+
 /// Refuses an access that the server's own check has allowed.
 pub(crate) fn check(access: &Access) -> SqlResult<()> {
+    inval::register();
+    let (place, entry) = cache_entry(access.relation);
     let Some(relation) = permissions::relation_in(c"ha", access.relation) else {
+        place.store(entry, Relaxed);
         return Ok(());
     };
     if access.is_by_owner() {
