@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::cluster::connection::Connection;
 use crate::cluster::session::Session;
 use crate::cluster::target::Target;
-use crate::cluster::{access, roles, shard, superuser};
+use crate::cluster::{access, dormancy, roles, shard, superuser};
 use crate::host::password;
 use crate::setup::join;
 use crate::setup::options::parse_object_name;
@@ -222,7 +222,7 @@ fn add(session: &Session, name: &str, owner: Option<&str>) -> Result<()> {
     if !roles::is_node(&origin)? {
         output::step(&format!("- replicate it on group \"{}\"", source.group));
         let [node, dsn] = join::prepare_database(&source.connection, &origin)?;
-        origin.cancelable(|origin| origin.execute("SELECT ha.cluster_create($1, $2)", &[&node, &dsn]))?;
+        origin.cancelable(|origin| dormancy::create_cluster(origin, &node, &dsn, None))?;
     }
     for (_, _, other) in others
         .iter()

@@ -8,7 +8,7 @@ use pg_ha_model::text::shell_word;
 use crate::cluster::certificates::{self, CertificateKind};
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::local_login::LocalLogin;
-use crate::cluster::{roles, superuser};
+use crate::cluster::{dormancy, roles, superuser};
 use crate::host::hba::{self, LINK_ROLE};
 use crate::host::server::Server;
 use crate::host::settings::{self, Settings};
@@ -31,7 +31,7 @@ pub(crate) struct InitOptions {
     /// The application's login role, which owns a new database [default: the database's name]
     #[arg(long, value_name = "ROLE", value_parser = parse_object_name)]
     owner: Option<String>,
-    /// Leave tables, sequences and DDL as they are: for failover alone, or to choose what other groups get
+    /// Choose yourself which tables and DDL go to groups that join later
     #[arg(long)]
     manual_schema: bool,
     /// strict: unique keys, row locks, advisory locks and NOTIFY hold across all groups that join later
@@ -270,14 +270,13 @@ fn create_node(options: &InitOptions, local: &Local<'_>) -> Result<()> {
     let verification = local.has_authority().then_some(("sslmode", "verify-full"));
     let dsn =
         connection::with(&Conninfo::default(), &[&dsn, verification.as_slice()].concat())?.to_conninfo();
-    let function = if options.manual_schema || options.sharded {
-        "node_create"
-    } else {
-        "cluster_create"
-    };
-    let sql = format!("SELECT ha.{function}($1, $2, region => $3)");
-    connection.cancelable(|connection| {
-        connection.execute(&sql, &[&options.server.name, &dsn, &options.server.region])
+    let (name, region) = (&options.server.name, &options.server.region);
+    connection.cancelable(|connection| match options.manual_schema || options.sharded {
+        true => connection.execute(
+            "SELECT ha.node_create($1, $2, region => $3)",
+            &[name, &dsn, region],
+        ),
+        false => dormancy::create_cluster(connection, name, &dsn, region.as_deref()),
     })
 }
 

@@ -2,7 +2,7 @@
 
 use crate::cluster::connection::Connection;
 use crate::cluster::local_login::LocalLogin;
-use crate::cluster::{roles, shard, superuser};
+use crate::cluster::{dormancy, roles, shard, superuser};
 use crate::setup::destination::Destination;
 use crate::setup::options::MemberOptions;
 use crate::setup::source::Source;
@@ -34,6 +34,14 @@ pub(crate) fn run(options: &MemberOptions) -> Result<()> {
     let source = Source::open(&options.from)?;
     let hint = "Add a group with \"pg_ha shard add\", or a member with \"pg_ha standby\".";
     shard::refuse(&source.session, "join a multi-master group", hint)?;
+    for name in source.session.databases() {
+        let explanation = dormancy::explain_join(&source.connection().in_database(&name)?)?;
+        match explanation.trim_end() {
+            "" => {}
+            text if common.dry_run => say!("{text}\n"),
+            text => output::step(text),
+        }
+    }
     let inherited = source.settings_of_new_group()?;
     let (local, _) = join::create_server(options, destination, &source, inherited)?;
     common.step(

@@ -6,7 +6,7 @@
 use pg_ha_model::text::shell_word;
 
 use crate::cluster::session::Session;
-use crate::cluster::{operations, shard};
+use crate::cluster::{dormancy, operations, shard};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
@@ -109,6 +109,11 @@ fn remove_group(session: Session, group: &str, options: &PartOptions) -> Result<
         })?;
     }
     say!("Group \"{group}\" has left the cluster. Its files are still there.");
+    if session.groups().len() == 2 && dormancy::is_supported(&session.connection)? {
+        say!(
+            "One group is left. To make its tables and sequences plain again, run there: SELECT ha.cluster_dissolve()"
+        );
+    }
     Ok(())
 }
 

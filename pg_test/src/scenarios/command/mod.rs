@@ -3,6 +3,7 @@
 mod bad_input;
 mod databases;
 mod dead_region;
+mod dormant;
 mod from_backup;
 mod guides;
 mod hosts;
@@ -13,6 +14,7 @@ mod page;
 mod repeated;
 mod run;
 mod setup;
+mod suites;
 mod tls;
 mod upgrade;
 
@@ -21,7 +23,9 @@ use crate::runner::scenario::Scenario;
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     guides::SCENARIOS,
+    suites::SCENARIOS,
     upgrade::SCENARIOS,
+    dormant::SCENARIOS,
     databases::SCENARIOS,
     tls::SCENARIOS,
     setup::SCENARIOS,

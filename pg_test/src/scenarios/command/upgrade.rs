@@ -183,6 +183,10 @@ fn versions(stage: &Stage) -> Result<()> {
         1,
         "cannot go back",
     )?;
+    let plain = "SELECT ha.cluster_state(), (SELECT max(increment_by) FROM pg_sequences WHERE schemaname = 'public'), \
+                        (SELECT count(*) FROM pg_trigger WHERE tgname LIKE 'ha_remember%')";
+    let state = user.sql(&superuser(&user, "m1")?, plain)?;
+    ensure!(state == "dormant|1|0", "the upgrade has left: {state}");
     load.await_progress("m1")?;
     let times = load.finish("m1")?;
     for (to, began, ended) in moves {

@@ -3,7 +3,7 @@
 mod migrations;
 mod pair;
 mod refusals;
-mod suite;
+pub(super) mod suite;
 
 use crate::runner::scenario::Scenario;
 

@@ -14,6 +14,7 @@ use pg_ha_model::text::shell_word;
 
 use self::checks::Problem;
 use self::group::{FAILOVER_TIME, Group};
+use crate::cluster::dormancy;
 use crate::cluster::session::Session;
 use crate::terminal::error::{Cause, Error, Result};
 use crate::terminal::{interrupt, output};
@@ -58,7 +59,12 @@ pub(crate) fn run(session: &Session, options: &UpgradeOptions) -> Result<bool> {
     }
     let Some(other) = group::find_other(session, &here, named)? else {
         return match here.moved_from.as_ref().filter(has_parted) {
-            Some(old) if options.back || options.finish => report_finished(old, &here.name, options),
+            Some(old) if options.back || options.finish => {
+                if options.finish && !options.dry_run {
+                    restore_dormancy(session, &here)?;
+                }
+                report_finished(old, &here.name, options)
+            }
             _ if options.back || options.finish => Err(Error::new("no upgrade is under way")
                 .detail(format!(
                     "No other group in the region of group {} has another version.",
@@ -225,7 +231,32 @@ fn finish(session: &Session, old: &Group, new: &Group, options: &UpgradeOptions)
         }
         call(database, new, "SELECT ha.node_part($1)", &old.name)?;
     }
+    restore_dormancy(session, new)?;
     report_finished(&old.name, &new.name, options)
+}
+
+/// Dissolves the cluster in each database where only the upgrade's join has woken multi-master.
+fn restore_dormancy(session: &Session, new: &Group) -> Result<()> {
+    let is_due = "SELECT FROM ha.schema_state WHERE woken_by_join AND NOT EXISTS (SELECT FROM ha.write_sets) \
+                     AND NOT EXISTS (SELECT FROM ha.nodes WHERE group_name <> $1)";
+    let primary = Group::open(session, &new.name)?.primary;
+    for name in primary.replicated_databases() {
+        let database = primary.in_database(&name)?;
+        if dormancy::is_supported(&database)? && database.exists(is_due, &[&new.name])? {
+            output::step(&format!(
+                "- make multi-master dormant again in database \"{name}\""
+            ));
+            let dissolved =
+                database.cancelable(|database| database.execute("SELECT ha.cluster_dissolve()", &[]));
+            dissolved.map_err(|error| {
+                error.hint(format!(
+                    "The old group has left. Run \"pg_ha upgrade --finish\" again, connected to group \"{}\".",
+                    new.name
+                ))
+            })?;
+        }
+    }
+    Ok(())
 }
 
 /// Calls a function that can be repeated on a group's primary, and repeats it through a failover of either group.

@@ -22,9 +22,9 @@ const REFUSALS: [(&str, &str, &str); 4] = [
         "Remove the other groups with \"pg_ha part --group\" first.",
     ),
     (
-        "SELECT WHERE ha.schema_mode() = 'automatic'",
+        "SELECT FROM ha.schema_state s WHERE automatic AND NOT to_jsonb(s) @> '{\"dormant\": true}'",
         "its schema mode is automatic",
-        "Citus spreads DDL itself. Run first: SELECT ha.set_schema_mode('manual')",
+        "Citus spreads DDL itself. Run first: SELECT ha.cluster_dissolve()",
     ),
     (
         "SELECT FROM ha.config WHERE option = 'sync_policy' AND value = 'async'",

@@ -4,7 +4,7 @@
 //! `PG_HA_SUITE_FILES="matview rules"` runs only these files, after those that they depend on.
 
 mod join;
-mod source;
+pub(crate) mod source;
 mod transcript;
 
 use std::collections::BTreeSet;

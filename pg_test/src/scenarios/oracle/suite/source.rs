@@ -1,4 +1,4 @@
-//! The source of PostgreSQL's regression suite: fetched from Debian's source package into the cache, and built there.
+//! The source of PostgreSQL's regression and isolation suites: fetched from Debian's source package into the cache, and built there.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -7,8 +7,8 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 use testkit::command::{run, succeeds, trimmed_output};
 
-/// The directory `src/test/regress`, with the libraries that the suite loads.
-pub(super) fn directory(major: u32) -> Result<PathBuf> {
+/// The directory `src/test/regress`, with the libraries that the suite loads. `isolation` is beside it.
+pub(crate) fn directory(major: u32) -> Result<PathBuf> {
     let pg_config = |option: &str| {
         trimmed_output(Command::new(format!("/usr/lib/postgresql/{major}/bin/pg_config")).arg(option))
     };
@@ -16,7 +16,7 @@ pub(super) fn directory(major: u32) -> Result<PathBuf> {
     let version = version.split_whitespace().nth(1).unwrap_or_default();
     let cache = testkit::cache_directory();
     fs::create_dir_all(&cache)?;
-    let root = cache.join(format!("regression-suite-{version}"));
+    let root = cache.join(format!("test-suites-{version}"));
     // Checkouts share the cache.
     let lock = File::create(cache.join("regression-suite.lock"))?;
     lock.lock()?;
@@ -38,7 +38,7 @@ pub(super) fn directory(major: u32) -> Result<PathBuf> {
             "--file",
         ])
         .arg(archive)
-        .arg("postgresql-*/src/test/regress")
+        .args(["postgresql-*/src/test/regress", "postgresql-*/src/test/isolation"])
         .current_dir(&root))?;
     fs::remove_dir_all(apt)?;
     run(Command::new("cc")
