@@ -7,11 +7,13 @@ mod compare;
 mod consistency;
 mod copy;
 mod cpu;
+mod default_setup;
 mod distance;
 mod drain;
 mod failover;
 mod figures;
 mod idle;
+mod instructions;
 mod kind;
 mod large;
 mod latency;
@@ -59,15 +61,16 @@ const MULTI_MASTER: &str = "multi_master";
 type Part = fn(&Site<'_>, &BenchArguments) -> Result<Section>;
 
 /// The parts that set up their own servers for one table.
-const STANDALONE: [(&str, Part); 17] = [
+const STANDALONE: [(&str, Part); 18] = [
     ("failover", |site, arguments| {
         failover::run(site, arguments.only.as_deref(), arguments.jobs.unwrap_or(1))
     }),
     ("switchover", |site, _| failover::switchover(site)),
     ("overhead", |site, arguments| {
         let rounds = arguments.rounds.unwrap_or(overhead::ROUNDS);
-        overhead::run(site.prefix, site.user, site.directory, rounds)
+        overhead::run(site, rounds)
     }),
+    ("instructions", |site, _| instructions::run(site)),
     ("idle", |site, _| {
         idle::run(site.prefix, site.user, site.directory)
     }),

@@ -1,26 +1,19 @@
-//! The overhead benchmark (`--parts overhead`): the cost of the commit fence and the workers for a server's own
-//! sessions. pgbench's TPC-B alternates between a server without the extension and a pg_ha node, each alone and with
-//! two standbys.
-
-use std::path::Path;
+//! The overhead benchmark (`--parts overhead`): what a server's own sessions pay for pg_ha. pgbench's TPC-B alternates
+//! between plain servers and those that the command sets up by default, each alone and with two standbys.
 
 use anyhow::{Context, Result};
 
 use super::report::{Page, Section, median};
-use super::{DATABASE, LIMIT, cpu};
+use super::site::Site;
+use super::{DATABASE, LIMIT, cpu, default_setup};
 use crate::console::{Step, bold};
-use crate::group::{Group, MemberLocation};
 use crate::instance::Instance;
-use crate::process::{self, ServerUser};
-use crate::server::Prefix;
+use crate::process;
 
 pub(super) const ROUNDS: usize = 12;
 const TRANSACTIONS: usize = 10_000;
 const CLIENTS: usize = 2;
 const PORT: u16 = 7700;
-
-/// Periodic background work must not hit only one of the compared servers.
-const SETTINGS: &str = "autovacuum = off\nmax_wal_size = 16GB\ncheckpoint_timeout = 1h\n";
 
 struct Subject {
     name: &'static str,
@@ -30,25 +23,10 @@ struct Subject {
     runs: Vec<(f64, f64)>,
 }
 
-/// The measured configurations, in pairs: without the extension, and with it.
-fn subjects(prefix: &Prefix, user: &ServerUser, directory: &Path) -> Result<Vec<Subject>> {
-    let start = |name: &str, settings: &str| -> Result<Instance> {
-        let mut server = Instance::create(prefix, user, directory, name, settings)?;
-        server.start(PORT)?;
-        server.sql("postgres", &format!("CREATE DATABASE {DATABASE}"))?;
-        Ok(server)
-    };
-    let node = start("node", "shared_preload_libraries = 'pg_ha'\n")?;
-    node.sql(DATABASE, "CREATE EXTENSION pg_ha")?;
-    node.sql(
-        DATABASE,
-        &format!("SELECT ha.node_create('n1', '{}')", node.dsn(DATABASE)),
-    )?;
-
-    let mut stock = vec![start(
-        "stock1",
-        "wal_log_hints = on\nhot_standby_feedback = on\n",
-    )?];
+/// The measured configurations: those of one server, and those with standbys. pg_ha is the last of each.
+fn subjects(site: &Site<'_>) -> Result<[Vec<Subject>; 2]> {
+    let plain = |name, wal_level| default_setup::plain(site, name, wal_level);
+    let mut stock = vec![plain("stock1", "replica")?];
     for name in ["stock2", "stock3"] {
         stock[0].sql(
             DATABASE,
@@ -58,52 +36,40 @@ fn subjects(prefix: &Prefix, user: &ServerUser, directory: &Path) -> Result<Vec<
             "primary_conninfo = '{}'\nprimary_slot_name = '{name}'\n",
             stock[0].dsn(DATABASE)
         );
-        let mut standby = stock[0].copy(user, name, &follows)?;
+        let mut standby = stock[0].copy(site.user, name, &follows)?;
         std::fs::write(standby.paths.data.join("standby.signal"), "")?;
         standby.start(PORT)?;
         stock.push(standby);
     }
     stock[0].configure("synchronous_standby_names = 'ANY 1 (*)'\n")?;
 
-    let places = vec![
-        MemberLocation {
-            user: user.clone(),
-            address: None
-        };
-        3
-    ];
-    let group = Group::start(
-        prefix,
-        &places,
-        directory,
-        ("member", DATABASE),
-        PORT,
-        &mut |_| (),
-    )?;
-    let all = [
-        ("alone, without", vec![start("stock", "")?]),
-        ("alone, with pg_ha", vec![node]),
-        ("two standbys, without", stock),
-        ("two standbys, with pg_ha", group.members),
-    ];
-    all.into_iter()
-        .map(|(name, servers)| {
-            for server in &servers {
-                server.configure(SETTINGS)?;
-                server.sql(DATABASE, "SELECT pg_reload_conf()")?;
-            }
-            process::trimmed_output(
-                servers[0]
-                    .client("pgbench")
-                    .args(["-i", "-q", "-s", "10", DATABASE]),
-            )?;
-            Ok(Subject {
-                name,
-                servers,
-                runs: Vec::new(),
-            })
+    let mut members = vec![default_setup::member(site, "member1", None)?];
+    for name in ["member2", "member3"] {
+        members.push(default_setup::member(site, name, members.first())?);
+    }
+    let subject = |name, servers: Vec<Instance>| -> Result<Subject> {
+        process::trimmed_output(
+            servers[0]
+                .client("pgbench")
+                .args(["-i", "-q", "-s", "10", DATABASE]),
+        )?;
+        Ok(Subject {
+            name,
+            servers,
+            runs: Vec::new(),
         })
-        .collect()
+    };
+    Ok([
+        vec![
+            subject("alone, replica", vec![plain("replica", "replica")?])?,
+            subject("alone, logical", vec![plain("logical", "logical")?])?,
+            subject("alone, pg_ha", vec![default_setup::member(site, "alone1", None)?])?,
+        ],
+        vec![
+            subject("two standbys, replica", stock)?,
+            subject("two standbys, pg_ha", members)?,
+        ],
+    ])
 }
 
 /// Finishes a run's deferred work, so that it does not affect the next run.
@@ -120,17 +86,20 @@ fn quiesce(subject: &Subject) -> Result<()> {
         .try_for_each(|server| server.sql(DATABASE, "CHECKPOINT").map(drop))
 }
 
-pub(super) fn run(prefix: &Prefix, user: &ServerUser, directory: &Path, rounds: usize) -> Result<Section> {
+pub(super) fn run(site: &Site<'_>, rounds: usize) -> Result<Section> {
     let step = Step::begin("preparing servers with and without pg_ha");
-    let mut subjects = subjects(prefix, user, directory)?;
-    subjects.iter().try_for_each(quiesce)?;
+    let mut subjects = subjects(site)?;
+    subjects.iter().flatten().try_for_each(quiesce)?;
     step.done("");
     say!("{}", bold(&format!("TPC-B, {rounds} rounds in turn")));
     for round in 0..rounds {
         let mut step = Step::begin(&format!("round {}", round + 1));
-        for index in 0..subjects.len() {
-            // Alternate the order: the second of a pair finds a warmer machine.
-            let subject = &mut subjects[index ^ (round % 2)];
+        let mut in_turn: Vec<&mut Subject> = subjects.iter_mut().flatten().collect();
+        // Alternate the order: the second of a pair finds a warmer machine.
+        if round % 2 == 1 {
+            in_turn.reverse();
+        }
+        for subject in in_turn {
             step.progress(subject.name);
             let server = &subject.servers[0];
             let before = cpu::server(server)?;
@@ -161,19 +130,19 @@ pub(super) fn run(prefix: &Prefix, user: &ServerUser, directory: &Path, rounds: 
         "server CPU us/transaction",
         "least",
     ];
-    let rows: Vec<_> = subjects.chunks(2).flat_map(table).collect();
+    let rows: Vec<_> = subjects.iter().flat_map(|subjects| table(subjects)).collect();
     Ok(Section {
         page: Page::Failover,
         name: "overhead".to_owned(),
         title: "Overhead for local sessions".to_owned(),
         preface: "`cargo bench-peers --parts overhead`: pgbench's TPC-B (scale 10, 2 clients, 10,000 transactions \
-                  a run), alternately on a server without the extension and on a node with its workers and commit \
-                  fence. Each runs alone, and as a primary whose commits wait for one of two standbys. CPU is \
+                  a run), alternately on plain servers with `wal_level` `replica` or `logical`, and after a default \
+                  `pg_ha init`. Each runs alone, or as a primary whose commits wait for one of two standbys. CPU is \
                   that of the primary. Figures are medians and the best run."
 .to_owned(),
         header: header.map(str::to_owned).to_vec(),
         rows,
-        names: 1,
+        names: 0,
     })
 }
 
@@ -200,13 +169,13 @@ fn table(subjects: &[Subject]) -> Vec<Vec<String>> {
             row
         })
         .collect();
-    if let [without, with] = figures.as_slice() {
-        let mut row = vec![format!("{} / without", subjects[1].name)];
-        row.extend(
-            with.iter()
-                .zip(without)
-                .map(|(with, without)| format!("{:.3}", with / without)),
-        );
+    let Some((with, plain)) = figures.split_last() else {
+        return rows;
+    };
+    for (subject, without) in subjects.iter().zip(plain) {
+        let mut row = vec![subject.name.replace(", ", ", pg_ha / ")];
+        let ratios = with.iter().zip(without);
+        row.extend(ratios.map(|(with, without)| format!("{:.3}", with / without)));
         rows.push(row);
     }
     rows

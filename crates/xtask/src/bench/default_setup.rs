@@ -1,0 +1,56 @@
+//! The servers of the overhead benchmarks: members as the `pg_ha` command sets them up, and plain servers to compare.
+
+use anyhow::{Result, ensure};
+use testkit::command::run;
+
+use super::site::Site;
+use super::{DATABASE, LIMIT};
+use crate::instance::{Instance, free_port};
+
+const FIRST_PORT: u16 = 7700;
+
+/// Periodic background work must not hit only one of the compared servers.
+const SETTINGS: &str = "autovacuum = off\nmax_wal_size = 16GB\ncheckpoint_timeout = 1h\n";
+
+/// A server without the extension, and with nothing that only pg_ha needs but this `wal_level`.
+pub(super) fn plain(site: &Site<'_>, name: &str, wal_level: &str) -> Result<Instance> {
+    let settings = format!("{SETTINGS}wal_level = {wal_level}\ntrack_commit_timestamp = off\n");
+    let mut server = Instance::create(site.prefix, site.user, site.directory, name, &settings)?;
+    server.start(FIRST_PORT)?;
+    server.sql("postgres", &format!("CREATE DATABASE {DATABASE}"))?;
+    Ok(server)
+}
+
+/// Runs `pg_ha init`, or `pg_ha standby` if there is a primary.
+pub(super) fn member(site: &Site<'_>, name: &str, primary: Option<&Instance>) -> Result<Instance> {
+    let mut server = Instance::new(&site.prefix.bin, site.user, site.directory, name);
+    // The router and HTTP take three ports above each.
+    server.port = (FIRST_PORT + 100..)
+        .step_by(10)
+        .find(|port| free_port(*port).ok() == Some(*port))
+        .unwrap_or_default();
+    let command = |verb: &str| {
+        let mut command = site.user.command(site.prefix.bin.join("pg_ha"));
+        command.env("HOME", site.directory).env("LC_ALL", "C");
+        command.args([verb, "-D"]).arg(&server.paths.data);
+        command
+    };
+    let mut setup = command(if primary.is_some() { "standby" } else { "init" });
+    setup.args(["--name", name, "--port", &server.port.to_string()]);
+    match primary {
+        Some(primary) => setup.args(["--from", &primary.dsn(DATABASE)]),
+        None => setup
+            .args(["--dbname", DATABASE, "-c"])
+            .arg(format!("unix_socket_directories={}", site.directory.display())),
+    };
+    // Started again as our child, so that it ends with the benchmark.
+    let (created, stopped) = (run(&mut setup), run(&mut command("stop")));
+    created.and(stopped)?;
+    server.configure(SETTINGS)?;
+    server.launch()?;
+    ensure!(
+        server.wait_for_state(&["ready", "standby"], LIMIT)?,
+        "{name} did not start"
+    );
+    Ok(server)
+}
