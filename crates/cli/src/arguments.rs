@@ -7,7 +7,9 @@ use clap::{ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 use crate::cluster::target::Target;
 use crate::commands::run::options::RunOptions;
 use crate::commands::server::LocalServer;
-use crate::commands::{backup, compare, database, init, part, restore, shard, standby, status, tls, upgrade};
+use crate::commands::{
+    backup, compare, database, init, part, restore, shard, standby, status, tls, uninstall, upgrade,
+};
 use crate::host::hba::Network;
 use crate::setup::options::MemberOptions;
 use crate::terminal::error::{Context, Result};
@@ -21,7 +23,10 @@ Exit status: 0 done; 1 failed, or something was found; 2 wrong usage.";
 
 /// The headings of `--help`, each with its subcommands.
 const SECTIONS: [(&str, &[&str]); 7] = [
-    ("Set up", &["init", "standby", "witness", "join", "run"]),
+    (
+        "Set up",
+        &["init", "standby", "witness", "join", "run", "uninstall"],
+    ),
     ("Start and stop", &["start", "stop", "restart"]),
     ("Inspect", &["status", "doctor", "history", "help"]),
     (
@@ -231,6 +236,13 @@ pub(crate) enum ClientCommand {
     },
     /// Change the password with which nodes log in to each other, on all members
     RotatePassword(Target),
+    /// Remove pg_ha from the only group, and leave a plain primary with streaming standbys
+    Uninstall {
+        #[command(flatten)]
+        options: uninstall::UninstallOptions,
+        #[command(flatten)]
+        target: Target,
+    },
     /// Add or remove shard groups, or rebalance their shards
     Shard {
         #[command(subcommand)]
@@ -282,6 +294,7 @@ impl ClientCommand {
             | Diff { target, .. }
             | Repair { target, .. }
             | Upgrade { target, .. }
+            | Uninstall { target, .. }
             | Allow { target, .. } => vec![target],
         }
     }

@@ -20,7 +20,7 @@ use crate::cluster::session::Session;
 use crate::cluster::{access, operations, target};
 use crate::commands::{
     backup, compare, database, doctor, group, init, join, part, restore, restore_point, rotate_password, run,
-    server, shard, standby, status, tls, upgrade, witness,
+    server, shard, standby, status, tls, uninstall, upgrade, witness,
 };
 use crate::terminal::error::Result;
 use crate::terminal::{interrupt, output};
@@ -129,6 +129,7 @@ fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
         ClientCommand::Database { action, .. } => database::run(&session()?, action)?,
         ClientCommand::Tls { action, .. } => tls::run(&whole()?, action)?,
         ClientCommand::RotatePassword(_) => rotate_password::run(&whole()?)?,
+        ClientCommand::Uninstall { options, .. } => uninstall::run(parameters, options)?,
         ClientCommand::Shard { action, .. } => shard::run(session, action)?,
         ClientCommand::RestorePoint { name, .. } => restore_point::run(session()?, name.as_deref())?,
         ClientCommand::Backup { action, .. } => return backup::run(session, action.as_ref()),

@@ -30,7 +30,8 @@ pub enum Renewal {
 
 /// The member's certificate and its key, as the value of `ssl_cert_file` and `ssl_key_file`.
 pub const SERVER_FILE: &str = "pg_ha_tls/server.pem";
-const ROOT_FILE: &str = "pg_ha_tls/root.crt";
+/// The root certificate, relative to the data directory.
+pub const ROOT_FILE: &str = "pg_ha_tls/root.crt";
 
 #[derive(Debug, Clone)]
 pub struct Files {

@@ -10,7 +10,7 @@ mod files;
 
 pub use authority::{Authority, is_valid_name};
 pub use certificate::Certificate;
-pub use files::{Files, Renewal, SERVER_FILE};
+pub use files::{Files, ROOT_FILE, Renewal, SERVER_FILE};
 
 /// The seconds of a day.
 pub const DAY: i64 = 86_400;

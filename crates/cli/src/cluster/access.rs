@@ -15,7 +15,7 @@ use crate::terminal::output;
 const INTERIM_MARK: &str = "# pg_ha rotate-password";
 
 /// Programs for awk that change a file's lines.
-const KEEP_ALL: &str = "1";
+pub(crate) const KEEP_ALL: &str = "1";
 
 const REQUIRE_TLS: &str = r#"/^host  .*,replication  ha_link  .*# pg_ha *$/ { sub(/^host/, "hostssl") } 1"#;
 
@@ -82,12 +82,23 @@ fn add_lines(connection: &Connection, lines: &[String; 2]) -> Result<()> {
     }
 }
 
-fn edit(connection: &Connection, lines: &[String; 2], filter: &str) -> Result<()> {
+/// Passes `pg_hba.conf` through an awk program, puts lines before and after it, and reloads.
+pub(crate) fn edit(connection: &Connection, lines: &[String; 2], filter: &str) -> Result<()> {
     let file = connection.value("SHOW hba_file", &[])?.unwrap_or_default();
-    // COPY TO PROGRAM is the one way to replace a file atomically that a standby allows too.
-    let program = quote_literal(&edit_program(&file, lines, filter));
-    connection.execute(&format!("COPY (SELECT WHERE false) TO PROGRAM {program}"), &[])?;
+    edit_file(connection, &file, lines, filter)?;
     connection.reload()
+}
+
+/// The same for any file of the server, without a reload.
+pub(crate) fn edit_file(
+    connection: &Connection,
+    file: &str,
+    lines: &[String; 2],
+    filter: &str,
+) -> Result<()> {
+    // COPY TO PROGRAM is the one way to replace a file atomically that a standby allows too.
+    let program = quote_literal(&edit_program(file, lines, filter));
+    connection.execute(&format!("COPY (SELECT WHERE false) TO PROGRAM {program}"), &[])
 }
 
 /// Admits the cluster's networks to another database, on all members with data. A file without marked lines stays as it is.

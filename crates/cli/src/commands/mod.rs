@@ -17,5 +17,6 @@ pub(crate) mod shard;
 pub(crate) mod standby;
 pub(crate) mod status;
 pub(crate) mod tls;
+pub(crate) mod uninstall;
 pub(crate) mod upgrade;
 pub(crate) mod witness;

@@ -16,6 +16,7 @@ mod run;
 mod setup;
 mod suites;
 mod tls;
+mod uninstall;
 mod upgrade;
 
 use crate::runner::scenario::Scenario;
@@ -26,6 +27,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     suites::SCENARIOS,
     upgrade::SCENARIOS,
     dormant::SCENARIOS,
+    uninstall::SCENARIOS,
     databases::SCENARIOS,
     tls::SCENARIOS,
     setup::SCENARIOS,

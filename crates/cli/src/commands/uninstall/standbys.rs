@@ -1,0 +1,169 @@
+//! The standbys of a group that is being uninstalled: each gets a slot and a connection string of its own, and leaves.
+
+use std::time::{Duration, Instant};
+
+use pg_ha_model::sql::{quote_identifier, quote_literal};
+
+use super::configuration;
+use crate::cluster::connection::{self, Connection};
+use crate::cluster::node::Node;
+use crate::cluster::session::{POLL_INTERVAL, Session};
+use crate::cluster::{access, operations, roles, superuser};
+use crate::host::hba::LINK_ROLE;
+use crate::terminal::error::{Error, Result};
+use crate::terminal::output;
+
+/// How long a standby may take to stream again.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Tells the role of an interrupted run from one of the user's.
+const ROLE_COMMENT: &str = "streaming replication; created by pg_ha uninstall";
+
+pub(super) struct Standbys<'a> {
+    primary: &'a Session,
+    members: Vec<(&'a Node, Connection)>,
+    /// Takes the place of the link role. None if the nodes log in with a role of the user's, which stays.
+    role: Option<&'a str>,
+}
+
+/// Connects to all standbys, and checks that they can leave.
+pub(super) fn plan<'a>(primary: &'a Session, role: &'a str) -> Result<Standbys<'a>> {
+    let mut members = Vec::new();
+    for node in primary
+        .members()
+        .filter(|node| !node.is_witness && node.name != primary.name)
+    {
+        let open = || {
+            let connection = primary.login.connect(node)?;
+            superuser::require(&connection)?;
+            match connection.exists("SELECT WHERE current_setting('primary_conninfo') <> ''", &[])? {
+                true => Ok(connection),
+                false => Err(Error::new("it follows no primary")),
+            }
+        };
+        let connection = open().map_err(|error| {
+            error
+                .within(&format!("node \"{}\"", node.name))
+                .hint("Every standby must be running. Remove one that is gone with \"pg_ha part\".")
+        })?;
+        members.push((node, connection));
+    }
+    let uses_link_role = members
+        .iter()
+        .any(|(node, _)| node.dsn.get("user") == Some(LINK_ROLE));
+    let is_users =
+        "SELECT FROM pg_roles WHERE rolname = $1 AND shobj_description(oid, 'pg_authid') IS DISTINCT FROM $2";
+    if uses_link_role && primary.connection.exists(is_users, &[&role, &ROLE_COMMENT])? {
+        return Err(Error::new(format!("role \"{role}\" exists already"))
+            .hint("Name a new one with --replication-role."));
+    }
+    Ok(Standbys {
+        primary,
+        members,
+        role: uses_link_role.then_some(role),
+    })
+}
+
+impl Standbys<'_> {
+    pub(super) fn leave(&self) -> Result<()> {
+        let primary = &self.primary.connection;
+        superuser::require(primary)?;
+        if let Some(role) = self.role {
+            output::step(&format!("- create role \"{role}\" for the standbys"));
+            // With the link role's password, which a repeated run finds unchanged.
+            primary.execute("BEGIN", &[])?;
+            roles::put(
+                primary,
+                role,
+                "REPLICATION",
+                roles::verifier(primary, LINK_ROLE)?.as_deref(),
+            )?;
+            let comment = quote_literal(ROLE_COMMENT);
+            primary.execute(
+                &format!("COMMENT ON ROLE {} IS {comment}", quote_identifier(role)),
+                &[],
+            )?;
+            primary.execute("COMMIT", &[])?;
+            // Any of them may be promoted later.
+            for server in self.members.iter().map(|(_, standby)| standby).chain([primary]) {
+                admit(server, role)?;
+            }
+        }
+        for (node, standby) in &self.members {
+            output::step(&format!("- make node \"{}\" a plain standby", node.name));
+            let left = self.leave_one(node, standby);
+            left.map_err(|error| error.within(&format!("node \"{}\"", node.name)))?;
+        }
+        Ok(())
+    }
+
+    fn leave_one(&self, node: &Node, standby: &Connection) -> Result<()> {
+        let primary = &self.primary.connection;
+        let sql = "SELECT node_id FROM ha.nodes WHERE node_name = $1";
+        let id = primary.value(sql, &[&node.name])?.unwrap_or_default();
+        let slot = format!("standby_{id}");
+        // A copy retains the WAL that a lagging standby still needs.
+        primary.execute(
+            "SELECT pg_copy_physical_replication_slot('ha_' || $1::text, $1::text::name) \
+              WHERE NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $1::text)",
+            &[&slot],
+        )?;
+        // The group's own values outrank these until the membership ends.
+        let unlogged = "SELECT set_config('log_statement', 'none', false), set_config('log_min_duration_statement', '-1', false), \
+                               set_config('log_min_error_statement', 'panic', false)";
+        standby.execute(unlogged, &[])?;
+        for (name, value) in [
+            ("primary_conninfo", &self.conninfo(node, standby)?),
+            ("primary_slot_name", &slot),
+        ] {
+            standby.execute(
+                &format!("ALTER SYSTEM SET {name} = {}", quote_literal(value)),
+                &[],
+            )?;
+        }
+        // Also before it leaves, since a repeated run no longer finds it afterwards.
+        configuration::remove_settings(standby)?;
+        operations::drop_member(primary, &node.name)?;
+        let deadline = Instant::now() + STREAM_TIMEOUT;
+        while !primary.exists(
+            "SELECT FROM pg_replication_slots WHERE slot_name = $1 AND active",
+            &[&slot],
+        )? {
+            if Instant::now() > deadline {
+                return Err(Error::new("it has left the group, but does not stream")
+                    .hint("Its log has the reason. Then run this command again for the other servers."));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        configuration::clean(standby)
+    }
+
+    /// The standby's present `primary_conninfo`, without what needs pg_ha.
+    fn conninfo(&self, node: &Node, standby: &Connection) -> Result<String> {
+        let mut conninfo =
+            connection::parse(&standby.value("SHOW primary_conninfo", &[])?.unwrap_or_default())?;
+        conninfo.remove("options");
+        let mut changes = vec![("application_name", node.name.as_str())];
+        changes.extend(self.role.map(|role| ("user", role)));
+        // Nothing renews these certificates any more.
+        if conninfo
+            .get("sslrootcert")
+            .is_some_and(|file| file.ends_with(pg_ha_tls::ROOT_FILE))
+        {
+            conninfo.remove("sslrootcert");
+            changes.push(("sslmode", "require"));
+        }
+        Ok(connection::with(&conninfo, &changes)?.to_conninfo())
+    }
+}
+
+/// Admits the role for replication from wherever a server's rules admit the link role.
+fn admit(server: &Connection, role: &str) -> Result<()> {
+    let sql = "WITH rules AS (SELECT * FROM pg_hba_file_rules WHERE 'replication' = ANY (database) AND auth_method <> 'reject') \
+               SELECT string_agg(DISTINCT concat_ws('  ', type, 'replication', $3::text, address, netmask, auth_method) || E'\\n', '') \
+                 FROM rules WHERE $1 = ANY (user_name) AND NOT EXISTS (SELECT FROM rules WHERE $2 = ANY (user_name))";
+    match server.value(sql, &[&LINK_ROLE, &role, &quote_identifier(role)])? {
+        Some(lines) => access::edit(server, &[lines, String::new()], access::KEEP_ALL),
+        None => Ok(()),
+    }
+}
