@@ -102,6 +102,11 @@ pub(super) fn revise(directory: &mut Directory) {
 
 /// Stores the directory for the group `local_uid`. A location stays if its epoch is later than the new one's.
 pub(super) fn store(local_uid: &str, directory: &Directory) -> SqlResult<()> {
+    let stored_point: Option<String> = one("SELECT restored_point FROM ha.shard_cluster", &[])?;
+    if stored_point != directory.restored_point {
+        // In a restored copy they are the original's standbys.
+        citus::forget_secondaries()?;
+    }
     spi::execute("DELETE FROM ha.shard_cluster", &[])?;
     spi::execute(
         "INSERT INTO ha.shard_cluster (local_uid, revision, restored_point) VALUES ($1, $2, $3)",

@@ -3,6 +3,7 @@
 use pg_ha_model::sql::quote_identifier;
 use pg_ha_sharding::directory::{Address, TransferMode};
 use pg_ha_sharding::report::Facts;
+use pgrx::datum::DatumWithOid;
 use serde::{Deserialize, Serialize};
 
 use super::rows::{one, rows};
@@ -79,11 +80,36 @@ fn call_with_address(function: &str, address: &Address, more: &str) -> SqlResult
     Ok(())
 }
 
+/// The rows of standbys, such as the secondaries that Patroni registers. An address is unique among all rows.
+const SECONDARIES: &str = "pg_dist_node WHERE noderole <> 'primary'";
+
+/// Removes the secondaries that fulfil a condition, on all nodes.
+fn remove_secondaries(condition: &str, arguments: &[DatumWithOid<'_>]) -> SqlResult<()> {
+    let query = format!("SELECT nodename AS host, nodeport AS port FROM {SECONDARIES} AND {condition}");
+    rows::<Address>(&query, arguments)?
+        .iter()
+        .try_for_each(|address| call_with_address("citus_remove_node", address, ""))
+}
+
+/// Makes room for a new primary. Citus would take the secondary's row for it.
+fn remove_secondary_at(address: &Address) -> SqlResult<()> {
+    let arguments = [address.host.as_str().into(), i32::from(address.port).into()];
+    remove_secondaries("(nodename, nodeport) = ($1, $2)", &arguments)
+}
+
+/// Deletes all secondaries on this server alone.
+pub(super) fn forget_secondaries() -> SqlResult<()> {
+    spi::execute(&format!("DELETE FROM {SECONDARIES}"), &[])?;
+    Ok(())
+}
+
 pub(super) fn set_coordinator(address: &Address) -> SqlResult<()> {
+    remove_secondary_at(address)?;
     call_with_address("citus_set_coordinator_host", address, "")
 }
 
 pub(super) fn add_node(address: &Address) -> SqlResult<()> {
+    remove_secondary_at(address)?;
     call_with_address("citus_add_node", address, "")
 }
 
@@ -95,6 +121,7 @@ pub(super) fn set_takes_shards(node: &Node, takes: bool) -> SqlResult<()> {
 
 pub(super) fn remove_node(node: &Node) -> SqlResult<()> {
     call_with_address("citus_remove_node", &node.address, "")?;
+    remove_secondaries("groupid = $1", &[node.group_id.into()])?;
     // Citus would keep trying to drop the node's copies of reference tables.
     spi::execute(
         "DELETE FROM pg_dist_cleanup WHERE node_group_id = $1",
@@ -120,19 +147,51 @@ pub(super) fn abandon_node(node: &Node) -> SqlResult<()> {
 
 /// Changes addresses on this server alone. `citus_update_node()` waits for locks that the sessions of a frozen primary
 /// never release. Here the fence keeps that primary from committing.
-pub(super) fn move_nodes(nodes: &[Node]) -> SqlResult<()> {
+///
+/// A secondary that has become its group's primary changes places with the former one. Any other row that has a
+/// primary's new address is out of date, and is deleted.
+pub(super) fn move_nodes(moved: &[Node]) -> SqlResult<()> {
     const MOVE: &str = "UPDATE pg_dist_node SET nodename = $2, nodeport = $3 WHERE nodeid = $1";
-    // Addresses are unique, and a restored group may have the one that another group had.
-    let parked = nodes.iter().skip(1).map(|node| (node, -node.node_id));
-    for (node, port) in parked.chain(nodes.iter().map(|node| (node, node.address.port.into()))) {
-        let host = node.address.host.as_str();
-        spi::execute(MOVE, &[node.node_id.into(), host.into(), port.into()])?;
+    if moved.is_empty() {
+        return Ok(());
     }
-    if !nodes.is_empty() {
-        // Cached plans have addresses in them.
-        server::invalidate_all_relations();
+    let execute = |statement: &str, id: i32, address: &Address| {
+        let (host, port) = (address.host.as_str(), i32::from(address.port));
+        spi::execute(statement, &[id.into(), host.into(), port.into()]).map(drop)
+    };
+    let former = nodes()?;
+    // Addresses are unique, and a restored group may have the one that another group had. So the rows are first parked
+    // at negative ports.
+    for node in moved {
+        let park = "UPDATE pg_dist_node SET nodeport = -nodeid \
+                     WHERE nodeid = $1 OR noderole <> 'primary' AND (nodename, nodeport) = ($2, $3)";
+        execute(park, node.node_id, &node.address)?;
     }
+    for node in moved {
+        execute(MOVE, node.node_id, &node.address)?;
+    }
+    let has_moved = |old: &&Node| moved.iter().any(|new| new.node_id == old.node_id);
+    for node in former.iter().filter(has_moved) {
+        let demote = format!(
+            "UPDATE pg_dist_node SET nodename = $2, nodeport = $3 \
+              WHERE nodeid = (SELECT min(nodeid) FROM {SECONDARIES} AND groupid = $1 AND nodeport < 0) \
+                AND NOT EXISTS (SELECT FROM pg_dist_node WHERE (nodename, nodeport) = ($2, $3))"
+        );
+        execute(&demote, node.group_id, &node.address)?;
+    }
+    spi::execute(&format!("DELETE FROM {SECONDARIES} AND nodeport < 0"), &[])?;
+    // Cached plans have addresses in them.
+    server::invalidate_all_relations();
     Ok(())
+}
+
+/// The primaries that Citus reaches through a pooler on a fixed host, whatever their address is.
+pub(crate) fn nodes_behind_fixed_pooler() -> SqlResult<Vec<Address>> {
+    rows(
+        "SELECT nodename AS host, nodeport AS port FROM pg_dist_node JOIN pg_dist_poolinfo USING (nodeid) \
+          WHERE noderole = 'primary' AND poolinfo ~ '(^|\\s)host\\s*=' ORDER BY groupid",
+        &[],
+    )
 }
 
 /// Ends the sessions whose locks keep [`move_nodes`] waiting.
@@ -254,6 +313,22 @@ pub(super) fn unmanaged_among(names: &[String]) -> SqlResult<Vec<String>> {
         "SELECT ARRAY(SELECT name FROM jsonb_array_elements_text($1) name, to_regclass(name) found \
                        WHERE found IS NOT NULL AND found NOT IN (SELECT logicalrelid FROM pg_dist_partition))",
         &[pgrx::JsonB(names.into()).into()],
+    )
+}
+
+/// The user's logged tables that Citus does not manage, if it manages any. Citus does not see a write to one, and so
+/// commits a transaction that also writes in one shard group without two phases.
+pub(crate) fn unmanaged_tables() -> SqlResult<Vec<String>> {
+    one(
+        "SELECT ARRAY(SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_class c \
+                       WHERE relkind IN ('r', 'p') AND relpersistence = 'p' AND NOT relispartition \
+                         AND relnamespace::regnamespace::text NOT IN ('pg_catalog', 'information_schema', 'ha') \
+                         AND c.oid NOT IN (SELECT logicalrelid FROM pg_dist_partition) \
+                         AND NOT EXISTS (SELECT FROM pg_depend \
+                                          WHERE (classid, objid, deptype) = ('pg_class'::regclass, c.oid, 'e')) \
+                         AND NOT relation_is_a_known_shard(c.oid) AND EXISTS (SELECT FROM pg_dist_partition) \
+                       ORDER BY 1)",
+        &[],
     )
 }
 

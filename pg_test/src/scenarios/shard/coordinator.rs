@@ -1,7 +1,7 @@
 //! Failure story: a coordinator commits on the shards what its successor does not know of; or it keeps acting on them
 //! after its group may have replaced it.
 
-use std::thread;
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -20,6 +20,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "shard_unconfirmed_decision",
         "after a cancel or a terminate, shards commit a transaction whose decision a failover loses",
         |stage| Site::run(stage, "c1 c2 c3 a1 b1", unconfirmed_decision),
+    )
+    .needs(REAL_CITUS)
+    .weight(2)
+    .full_only(),
+    Scenario::new(
+        "shard_local_tables",
+        "a coordinator's crash keeps half of a transaction on a shard and a local table, and the doctor has passed",
+        |stage| Site::run(stage, "c1 c2 c3 a1 b1", local_tables),
     )
     .needs(REAL_CITUS)
     .weight(2)
@@ -62,6 +70,57 @@ fn begin_transfer(session: &mut Session, id: i32, accounts: [i32; 2]) -> Result<
     Ok(())
 }
 
+/// Stops the coordinator's walsenders, and commits. Returns the backend's process id, and the thread that awaits its answer.
+fn commit_unconfirmed(
+    coordinator: &Host<'_>,
+    mut client: Session,
+) -> Result<(String, JoinHandle<Result<()>>)> {
+    let backend = client.text("SELECT pg_backend_pid()")?;
+    for pid in coordinator.sql("SELECT pid FROM pg_stat_replication")?.lines() {
+        process::signal(pid.parse()?, Signal::SIGSTOP);
+    }
+    let commit = thread::spawn(move || client.exec("COMMIT"));
+    let waiting = format!("SELECT wait_event FROM pg_stat_activity WHERE pid = {backend}");
+    patiently("the decision waits for a standby", || {
+        let event = coordinator.sql(&waiting)?;
+        Ok(Probe::when(event == "SyncRep" || commit.is_finished(), event))
+    })?;
+    Ok((backend, commit))
+}
+
+fn local_tables(site: &Site<'_>) -> Result<()> {
+    const FINDING: &str = "SELECT ok, found FROM ha.doctor() WHERE check_name = 'shard local tables'";
+    let [account, _] = prepare(site)?;
+    let old = site.primary('c')?;
+    let mut client = site.owner(old)?.session()?;
+    client.exec("CREATE TABLE \"By month\" (id int) PARTITION BY RANGE (id)")?;
+    client.exec("CREATE TABLE january PARTITION OF \"By month\" DEFAULT")?;
+    client.exec("CREATE UNLOGGED TABLE cache (id int)")?;
+    old.expect(FINDING, "f | public.\"By month\"; public.on_coordinator")?;
+    for table in ["on_coordinator", "\"By month\""] {
+        client.exec(&format!("SELECT citus_add_local_table_to_metadata('{table}')"))?;
+    }
+    client.exec("SET citus.use_citus_managed_tables = on")?;
+    client.exec("CREATE TABLE later (id int)")?;
+    old.expect(FINDING, "t | none")?;
+
+    client.exec("BEGIN")?;
+    client.exec(&format!("INSERT INTO legs VALUES ({account}, 1, 0)"))?;
+    client.exec("INSERT INTO on_coordinator VALUES (1)")?;
+    let (_, commit) = commit_unconfirmed(old, client)?;
+    site.host("a1")?.expect(PREPARED, "1")?;
+    old.kill()?;
+    let new = site.successor(old)?;
+    ensure_rows!(
+        commit.join().is_ok_and(|answer| answer.is_err()),
+        "the lost commit was acknowledged"
+    );
+    site.await_nothing_prepared("cab")?;
+    let halves = [new.sql("TABLE legs")?, new.sql("TABLE on_coordinator")?];
+    ensure_rows!(halves == ["(no rows)"; 2], "the transaction has left {halves:?}");
+    Ok(())
+}
+
 fn unconfirmed_decision(site: &Site<'_>) -> Result<()> {
     let accounts = prepare(site)?;
     let shards = [site.host("a1")?, site.host("b1")?];
@@ -74,16 +133,7 @@ fn unconfirmed_decision(site: &Site<'_>) -> Result<()> {
         let mut client = site.owner(old)?.session()?;
         begin_transfer(&mut client, id, accounts)?;
         client.exec(last)?;
-        let backend = client.text("SELECT pg_backend_pid()")?;
-        for pid in old.sql("SELECT pid FROM pg_stat_replication")?.lines() {
-            process::signal(pid.parse()?, Signal::SIGSTOP);
-        }
-        let commit = thread::spawn(move || client.exec("COMMIT"));
-        let waiting = format!("SELECT wait_event FROM pg_stat_activity WHERE pid = {backend}");
-        patiently("the decision waits for a standby", || {
-            let event = old.sql(&waiting)?;
-            Ok(Probe::when(event == "SyncRep" || commit.is_finished(), event))
-        })?;
+        let (backend, commit) = commit_unconfirmed(old, client)?;
         // If the coordinator went on, this shard would be left to its successor, and the other would commit.
         shards[0].expect(
             "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE query LIKE 'PREPARE TRANSACTION%'",

@@ -193,6 +193,15 @@ impl Host<'_> {
         })
     }
 
+    /// Has this coordinator list a host as a standby of a Citus node, as Patroni does.
+    pub(super) fn add_secondary(&self, host: &Self, primary: &Self) -> Result<()> {
+        let call = format!(
+            "SELECT citus_add_node('{}', {}, groupid, 'secondary', 'default') FROM pg_dist_node WHERE nodeport = {}",
+            host.address, host.port, primary.port
+        );
+        self.sql(&call).map(drop)
+    }
+
     pub(super) fn await_clean_doctor(&self) -> Result<()> {
         patiently(&format!("the doctor finds nothing on {}", self.name), || {
             self.run(&["doctor"]).map(|_| Probe::Ready(()))

@@ -12,6 +12,7 @@ CREATE TABLE pg_dist_node (
 );
 CREATE TABLE pg_dist_local_group AS SELECT 0 AS groupid;
 CREATE TABLE pg_dist_authinfo (nodeid int, rolename name, authinfo text);
+CREATE TABLE pg_dist_poolinfo (nodeid int, poolinfo text);
 CREATE TABLE pg_dist_partition (logicalrelid regclass, colocationid int, repmodel "char");
 CREATE TABLE pg_dist_shard (logicalrelid regclass, shardid bigint);
 CREATE TABLE pg_dist_placement (shardid bigint, groupid int);
@@ -22,6 +23,8 @@ CREATE TABLE pg_dist_background_task (job_id bigint, status text, command text, 
 
 CREATE FUNCTION citus_version() RETURNS text LANGUAGE sql
     RETURN 'Citus ' || coalesce(current_setting('stand_in.version', true), '13.2.2') || ' on a stand-in';
+
+CREATE FUNCTION relation_is_a_known_shard(regclass) RETURNS boolean LANGUAGE sql RETURN false;
 
 CREATE FUNCTION citus_set_coordinator_host(host text, port int) RETURNS void LANGUAGE sql
     AS 'INSERT INTO pg_dist_node VALUES (1, 0, host, port)';
