@@ -1,6 +1,8 @@
 //! Failure story: moving shards gives clients errors or loses rows; or a failover leaves a move unfinished, or leaves
 //! its replication slot to fill a disk.
 
+use std::process::Stdio;
+
 use anyhow::{Context, Result, ensure};
 
 use super::REAL_CITUS;
@@ -56,7 +58,7 @@ fn rebalance(stage: &Stage, site: &Site<'_>) -> Result<()> {
     )?;
     transfers.undisturbed_by("the rebalance")?;
 
-    coordinator.run(&["shard", "remove", "a1", "--yes"])?;
+    remove_repeatedly(site)?;
     coordinator.expect(
         "SELECT group_name FROM ha.status_shard_groups ORDER BY 1",
         "b1\nc1",
@@ -94,6 +96,32 @@ fn rebalance(stage: &Stage, site: &Site<'_>) -> Result<()> {
     first.set_up(&["shard", "add"], Some(coordinator))?;
     coordinator.run(&["shard", "remove", "a1", "--yes"])?;
     lose_group(site)
+}
+
+/// Removes group a1 with a command that is killed, and then repeated.
+fn remove_repeatedly(site: &Site<'_>) -> Result<()> {
+    const REMOVE: [&str; 4] = ["shard", "remove", "a1", "--if-exists"];
+    let (coordinator, leaving) = (site.host("c1")?, site.host("a1")?);
+    coordinator.add_secondary(site.host("d1")?, leaving)?;
+    let mut first = coordinator.command(&REMOVE).stderr(Stdio::null()).spawn()?;
+    let state = "SELECT state FROM ha.status_shard_groups WHERE group_name = 'a1'";
+    let draining = coordinator.eventually(state, "draining");
+    first.kill()?;
+    first.wait()?;
+    draining?;
+    coordinator.run(&REMOVE)?;
+    coordinator.expect(state, "(no rows)")?;
+    site.host("b1")?
+        .expect("SELECT count(*) FROM pg_dist_node", "2")?;
+    leaving.eventually(state, "(no rows)")?;
+    for host in [coordinator, leaving] {
+        let said = host.run(&REMOVE)?;
+        ensure!(said.contains("has no group"), "on {}, it said {said}", host.name);
+    }
+    let unflagged = coordinator.run(&REMOVE[..3]);
+    ensure!(unflagged.is_err(), "a group that has left was removed");
+    // A group is added at this address later.
+    coordinator.add_secondary(site.host("d1")?, site.host("b1")?)
 }
 
 /// A move that could never end is refused.

@@ -44,6 +44,6 @@ pub(crate) fn run(session: impl FnOnce() -> Result<Session>, action: &ShardActio
         ShardAction::Rebalance { block_writes, .. } => {
             moves::rebalance(shard::coordinator(session()?)?, *block_writes)
         }
-        ShardAction::Remove { options, .. } => moves::remove(shard::coordinator(session()?)?, options),
+        ShardAction::Remove { options, .. } => moves::remove(session()?, options),
     }
 }

@@ -7,7 +7,7 @@ use pg_ha_model::text::shell_word;
 
 use crate::cluster::connection::Connection;
 use crate::cluster::session::Session;
-use crate::cluster::{primary, status};
+use crate::cluster::{primary, shard, shard_directory, status};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::interrupt;
 use crate::terminal::output::{self, Progress};
@@ -26,6 +26,9 @@ pub(crate) struct RemoveOptions {
     /// Block writes to each shard while it moves; tables without a replica identity need this
     #[arg(long)]
     block_writes: bool,
+    /// Succeed without a change if there is no such group
+    #[arg(long)]
+    if_exists: bool,
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
@@ -52,8 +55,19 @@ pub(super) fn rebalance(mut session: Session, block_writes: bool) -> Result<()> 
     show_groups(&mut session)
 }
 
-pub(super) fn remove(mut session: Session, options: &RemoveOptions) -> Result<()> {
+/// `session` is with a member of any group.
+pub(super) fn remove(session: Session, options: &RemoveOptions) -> Result<()> {
     let name = &options.name;
+    let report_absent = || say!("The cluster has no group \"{name}\".");
+    // A removed group is isolated, but knows that it has left.
+    if options.if_exists && session.is_sharded && session.group == *name {
+        let groups = shard_directory::read(&session.connection)?;
+        if !groups.iter().any(|group| group.is_local) {
+            report_absent();
+            return Ok(());
+        }
+    }
+    let mut session = shard::coordinator(session)?;
     if let Some(node) = session
         .nodes
         .iter()
@@ -74,6 +88,10 @@ pub(super) fn remove(mut session: Session, options: &RemoveOptions) -> Result<()
         )
     };
     let was_listed = is_listed(&session.connection)?;
+    if options.if_exists && !was_listed {
+        report_absent();
+        return Ok(());
+    }
     if options.force && was_listed {
         let consequence =
             format!("Group \"{name}\" will be removed at once. The rows in its shards are lost.");
@@ -81,14 +99,12 @@ pub(super) fn remove(mut session: Session, options: &RemoveOptions) -> Result<()
     }
     let (force, block_writes) = (options.force.to_string(), options.block_writes.to_string());
     let is_removed = primary::poll(&mut session, |connection| {
-        // A call whose answer was lost may have removed it.
-        if was_listed && !is_listed(connection)? {
-            return Ok(Some(true));
-        }
         let sql = "SELECT WHERE ha.shard_group_remove($1, $2, $3)";
-        let removed =
-            connection.cancelable(|connection| connection.exists(sql, &[name, &force, &block_writes]));
-        removed.map(Some)
+        match connection.cancelable(|connection| connection.exists(sql, &[name, &force, &block_writes])) {
+            // A call whose answer was lost may have removed it, or that of a killed command.
+            Err(_) if was_listed && !is_listed(connection)? => Ok(Some(true)),
+            removed => removed.map(Some),
+        }
     })?;
     if !is_removed {
         interrupt::RESUMABLE.store(true, SeqCst);
