@@ -7,6 +7,7 @@ use pg_ha_model::Conninfo;
 use super::members::Cluster;
 use super::remaining_after;
 use crate::cluster::connection;
+use crate::cluster::node::Node;
 use crate::cluster::session::Session;
 use crate::terminal::error::{Error, Result};
 
@@ -128,6 +129,29 @@ pub(super) fn change(cluster: &Cluster, options: &[(&str, Option<&str>)]) -> Res
         }
     }
     Ok(())
+}
+
+/// Waits until every standby has its primary's strings, in each replicated database. Returns those that do not.
+pub(super) fn await_standbys(cluster: &Cluster, timeout: Duration) -> Result<Vec<&str>> {
+    let sql = "SELECT array_agg(dsn ORDER BY node_name) FROM ha.node_catalog";
+    let mut pairs = Vec::new();
+    for (primary, _) in sessions(cluster) {
+        let is_standby =
+            |node: &Node| node.group == primary.group && node.name != primary.name && !node.is_witness;
+        for standby in cluster.members.iter().filter(|member| is_standby(&member.node)) {
+            let connection = standby.with(|first| first.in_database(&primary.connection.database()))?;
+            pairs.push((primary, standby, connection));
+        }
+    }
+    remaining_after(timeout, || {
+        let mut behind = Vec::new();
+        for (primary, standby, connection) in &pairs {
+            if standby.with(|_| connection.value(sql, &[]))? != primary.connection.value(sql, &[])? {
+                behind.push(standby.node.name.as_str());
+            }
+        }
+        Ok(behind)
+    })
 }
 
 /// Stores one string and waits for its member, so that the group keeps its quorum while members reconnect.

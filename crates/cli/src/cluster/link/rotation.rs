@@ -18,7 +18,7 @@ use crate::terminal::output;
 const SUFFIX: &str = "_rotating";
 /// The comment of the second role, which tells it from a user's role of that name.
 const PURPOSE: &str = "Used by pg_ha rotate-password while the nodes' password changes";
-/// How long standbys get to replay a change of a role.
+/// How long standbys get to replay a change.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn change_to(session: &Session, new_password: &str) -> Result<()> {
@@ -182,12 +182,19 @@ fn switch_to(cluster: &Cluster, role: &str, password: &str) -> Result<()> {
         Ok(behind)
     })?;
     if let Some(name) = behind.first() {
-        return Err(Error::new(format!(
-            "standby \"{name}\" has not replayed the change of role \"{role}\""
-        ))
-        .hint("The nodes can still connect. Run this command again when the standby has caught up."));
+        return Err(not_replayed(name, &format!("the change of role \"{role}\"")));
     }
-    connection_strings::change(cluster, &[("user", Some(role)), ("password", Some(password))])
+    connection_strings::change(cluster, &[("user", Some(role)), ("password", Some(password))])?;
+    // The next step ends the former login, with which a standby's sessions connect until it has replayed the strings.
+    match connection_strings::await_standbys(cluster, REPLAY_TIMEOUT)?.first() {
+        Some(name) => Err(not_replayed(name, "the new connection strings")),
+        None => Ok(()),
+    }
+}
+
+fn not_replayed(standby: &str, what: &str) -> Error {
+    Error::new(format!("standby \"{standby}\" has not replayed {what}"))
+        .hint("The nodes can still connect. Run this command again when the standby has caught up.")
 }
 
 #[cfg(test)]
