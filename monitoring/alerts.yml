@@ -1,5 +1,6 @@
 # Prometheus alert rules for pg_ha. Scrape /metrics of every node with the job name "pg_ha".
 # The label "scope" is the group, and "name" is the node that reports. Adjust the thresholds to your workload.
+# Groups of the same name are told apart by the labels "cluster" and "namespace", where your Prometheus adds them.
 groups:
   - name: pg_ha
     rules:
@@ -10,30 +11,30 @@ groups:
         annotations:
           summary: "The server at {{ $labels.instance }} is down."
       - alert: PgHaNoPrimary
-        expr: max by (scope) (patroni_primary) == 0
+        expr: max by (cluster, namespace, scope) (patroni_primary) == 0
         for: 30s
         labels: { severity: critical }
         annotations:
           summary: "No member of group {{ $labels.scope }} accepts commits. See ha.explain_failover()."
       - alert: PgHaPrimaryChanged
-        expr: max by (scope) (changes(pg_ha_epoch[10m])) > 0
+        expr: max by (cluster, namespace, scope) (changes(pg_ha_epoch[10m])) > 0
         labels: { severity: info }
         annotations:
           summary: "Group {{ $labels.scope }} has changed its primary. See ha.history."
       - alert: PgHaFailoverPaused
-        expr: max by (scope) (patroni_is_paused) == 1
+        expr: max by (cluster, namespace, scope) (patroni_is_paused) == 1
         for: 1h
         labels: { severity: warning }
         annotations:
           summary: "Automatic failover of group {{ $labels.scope }} is paused. Run ha.resume()."
       - alert: PgHaStandbyNotStreaming
-        expr: max by (scope, member) (pg_ha_member_streaming) == 0
+        expr: max by (cluster, namespace, scope, member) (pg_ha_member_streaming) == 0
         for: 2m
         labels: { severity: warning }
         annotations:
           summary: "Standby {{ $labels.member }} does not stream. See ha.status."
       - alert: PgHaStandbyLag
-        expr: max by (scope, member) (pg_ha_member_lag_bytes) > 256 * 1024 * 1024
+        expr: max by (cluster, namespace, scope, member) (pg_ha_member_lag_bytes) > 256 * 1024 * 1024
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -87,49 +88,49 @@ groups:
         annotations:
           summary: "Clients of {{ $labels.database }} wait for a backend on {{ $labels.name }}. See ha.status_router."
       - alert: PgHaArchiveFailing
-        expr: max by (scope) (pg_ha_archive_failing) == 1
+        expr: max by (cluster, namespace, scope) (pg_ha_archive_failing) == 1
         for: 10m
         labels: { severity: critical }
         annotations:
           summary: "Group {{ $labels.scope }} cannot archive its WAL. See ha.status_archive."
       - alert: PgHaArchiveGap
-        expr: max by (scope) (pg_ha_archive_gaps) > 0
+        expr: max by (cluster, namespace, scope) (pg_ha_archive_gaps) > 0
         labels: { severity: warning }
         annotations:
           summary: "The WAL archive of group {{ $labels.scope }} has a gap. Take a new backup."
       - alert: PgHaBackupOverdue
-        expr: max by (scope) (pg_ha_backup_overdue) == 1
+        expr: max by (cluster, namespace, scope) (pg_ha_backup_overdue) == 1
         for: 1h
         labels: { severity: critical }
         annotations:
           summary: "The last backup of group {{ $labels.scope }} has failed or is late. See ha.backups."
       - alert: PgHaBackupNotVerified
-        expr: max by (scope) (pg_ha_backup_verification_overdue) == 1
+        expr: max by (cluster, namespace, scope) (pg_ha_backup_verification_overdue) == 1
         for: 1h
         labels: { severity: warning }
         annotations:
           summary: "The last verification of a backup of group {{ $labels.scope }} has failed or is late. See ha.backups."
       - alert: PgHaShardGroupDown
-        expr: min by (scope, group) (pg_ha_shard_group_up) == 0
+        expr: min by (cluster, namespace, scope, group) (pg_ha_shard_group_up) == 0
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "Group {{ $labels.scope }} cannot use group {{ $labels.group }}. See ha.status_shard_groups."
       - alert: PgHaShardPreparedTransaction
-        expr: max by (group) (pg_ha_shard_group_oldest_prepared_seconds) > 60
+        expr: max by (cluster, namespace, group) (pg_ha_shard_group_oldest_prepared_seconds) > 60
         for: 1m
         labels: { severity: warning }
         annotations:
           summary: "A prepared transaction holds its locks in group {{ $labels.group }}. See pg_prepared_xacts there."
       - alert: PgHaRebalanceFailed
-        expr: max by (scope) (pg_ha_shard_rebalance_failed) == 1
+        expr: max by (cluster, namespace, scope) (pg_ha_shard_rebalance_failed) == 1
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: "The last rebalance of {{ $labels.scope }} has failed. See ha.status_rebalance."
       # An idle cluster makes no restore points, so the age of the last one says nothing by itself.
       - alert: PgHaRestorePointNotArchived
-        expr: time() - max by (scope) (pg_ha_shard_restore_point_waiting_timestamp_seconds) > 15 * 60
+        expr: time() - max by (cluster, namespace, scope) (pg_ha_shard_restore_point_waiting_timestamp_seconds) > 15 * 60
         for: 1m
         labels: { severity: critical }
         annotations:

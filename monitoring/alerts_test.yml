@@ -144,3 +144,21 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, scope: g }
             exp_annotations: { summary: "A group of g has not archived a restore point for 15 minutes. See ha.restore_points." }
+  # A healthy group of the same name hides nothing.
+  - interval: 1m
+    input_series:
+      - { series: 'patroni_primary{namespace="shop",scope="db-0",name="db-0"}', values: 0x10 }
+      - { series: 'patroni_primary{namespace="staging",scope="db-0",name="db-0"}', values: 1x10 }
+      - { series: 'pg_ha_member_streaming{cluster="eu",scope="db-0",name="db-0",member="db-1"}', values: 0x10 }
+      - { series: 'pg_ha_member_streaming{cluster="us",scope="db-0",name="db-0",member="db-1"}', values: 1x10 }
+    alert_rule_test:
+      - alertname: PgHaNoPrimary
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: critical, namespace: shop, scope: db-0 }
+            exp_annotations: { summary: "No member of group db-0 accepts commits. See ha.explain_failover()." }
+      - alertname: PgHaStandbyNotStreaming
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: eu, scope: db-0, member: db-1 }
+            exp_annotations: { summary: "Standby db-1 does not stream. See ha.status." }
