@@ -42,9 +42,7 @@ fn certificate(used: &InUse, root: Option<&Certificate>) -> Check {
              the files."
         }
         (_, true) => "Run \"pg_ha tls enable\", which takes the authority from another member.",
-        (_, false) => {
-            "Replace the file and reload the configuration, or let pg_ha do it: pg_ha tls enable --force"
-        }
+        (_, false) => "Replace the certificate and its key, or let pg_ha do it: pg_ha tls enable --force",
     };
     let check = |ok, found: String, hint: &str| Check::new(&name, ok, found, &wanted, hint);
     let certificate = match &used.certificate {
@@ -61,6 +59,14 @@ fn certificate(used: &InUse, root: Option<&Certificate>) -> Check {
         .into_iter()
         .find(|name| !certificate.has_name(name));
     match missing.filter(|_| is_own) {
+        _ if used.is_outdated => check(
+            false,
+            format!(
+                "\"{file}\" has changed, but clients get the former certificate, which has {days} days left"
+            ),
+            "pg_ha reloads within seconds if the certificate and its key can be loaded. The server log says why they \
+             cannot.",
+        ),
         _ if certificate.not_after < now => check(false, format!("\"{file}\" has expired"), hint),
         _ if certificate.not_before > now => check(
             false,

@@ -14,6 +14,10 @@ use crate::pg::error::{Report, SqlResult, sentence};
 use crate::pg::{self, encoding, server};
 
 const LOCK: &str = "tls.lock";
+/// The file of the state directory with the postmaster's start time and the certificate that it has loaded.
+const LOADED: &str = "loaded-certificate";
+const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+const END: &str = "-----END CERTIFICATE-----";
 /// How long a session waits for another one that writes the files.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -130,6 +134,34 @@ fn shown(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
+/// The file that a setting such as `ssl_cert_file` names, if `ssl` is on.
+pub(crate) fn configured_file(setting: &str) -> Option<PathBuf> {
+    let is_on = server::setting("ssl").as_deref() == Some("on");
+    let file = server::setting(setting).filter(|file| is_on && !file.is_empty())?;
+    Some(server::data_directory().join(encoding::os_string(&file)))
+}
+
+/// Keeps a copy of the user's certificate, which the postmaster has just loaded. Its file may change before the next
+/// reload, or to one that cannot be loaded.
+pub(crate) fn note_loaded() -> Result<(), state_dir::Error> {
+    let Some(file) = configured_file("ssl_cert_file").filter(|file| *file != files().server_file()) else {
+        return state_dir::remove(&state_dir::directory().join(LOADED));
+    };
+    let pem = std::fs::read(&file).map_err(state_dir::Error::io("read", &file))?;
+    let pem = String::from_utf8_lossy(&pem);
+    // The file may have the key too.
+    let first = pem.split_once(BEGIN).and_then(|(_, rest)| rest.split_once(END));
+    let first = first.map_or("", |(text, _)| text);
+    let copy = format!("{}\n{BEGIN}{first}{END}\n", server::started_at());
+    state_dir::write_sealed(&state_dir::ensure_directory()?.join(LOADED), copy.as_bytes())
+}
+
+/// What [`note_loaded`] has kept during this run of the server.
+fn loaded() -> Option<Certificate> {
+    let copy = state_dir::read_sealed(&state_dir::directory().join(LOADED)).ok()??;
+    Certificate::parse(copy.strip_prefix(format!("{}\n", server::started_at()).as_bytes())?).ok()
+}
+
 /// A certificate that this server uses.
 pub(crate) struct InUse {
     /// `server` or `root`.
@@ -137,27 +169,32 @@ pub(crate) struct InUse {
     pub(crate) file: PathBuf,
     /// pg_ha keeps the file.
     pub(crate) managed: bool,
-    /// The error is a clause for a message.
+    /// The one that clients get. The error is a clause for a message.
     pub(crate) certificate: Result<Certificate, String>,
+    /// The file no longer has that one.
+    pub(crate) is_outdated: bool,
 }
 
 /// The server's certificate if `ssl` is on, and the root if there is one.
 pub(crate) fn in_use() -> Vec<InUse> {
     let files = files();
-    let configured =
-        server::setting("ssl_cert_file").filter(|_| server::setting("ssl").as_deref() == Some("on"));
-    let own = configured.map(|file| server::data_directory().join(encoding::os_string(&file)));
     let root = Some(files.root_file()).filter(|file| file.exists());
-    let read = |kind, file: PathBuf| InUse {
-        kind,
-        managed: kind == "root" || file == files.server_file(),
-        certificate: std::fs::read(&file)
+    let read = |kind, file: PathBuf| {
+        let managed = kind == "root" || file == files.server_file();
+        let stored = std::fs::read(&file)
             .map_err(pg_ha_tls::Error::Io)
             .and_then(|pem| Certificate::parse(&pem))
-            .map_err(|error| error.to_string()),
-        file,
+            .map_err(|error| error.to_string());
+        let loaded = (!managed).then(loaded).flatten();
+        InUse {
+            kind,
+            managed,
+            is_outdated: loaded.is_some() && loaded.as_ref() != stored.as_ref().ok(),
+            certificate: loaded.map_or(stored, Ok),
+            file,
+        }
     };
-    let own = own.map(|file| read("server", file));
+    let own = configured_file("ssl_cert_file").map(|file| read("server", file));
     own.into_iter()
         .chain(root.map(|file| read("root", file)))
         .collect()

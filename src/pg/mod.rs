@@ -56,6 +56,7 @@ pub(crate) mod slot;
 pub(crate) mod snapshot;
 pub(crate) mod socket_watch;
 pub(crate) mod spi;
+pub(crate) mod ssl;
 pub(crate) mod standby_worker;
 pub(crate) mod storage;
 pub(crate) mod stored_row;

@@ -1,5 +1,7 @@
-//! The renewal of this member's certificate. The controller does it because every server has one, also a witness.
+//! The renewal of this member's certificate, and the reload after the user has renewed one. The controller does both
+//! because every server has one, also a witness.
 
+use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
 use pg_ha_model::Conninfo;
@@ -8,19 +10,24 @@ use super::View;
 use super::log_throttle::log_once;
 use crate::group::restart;
 use crate::node::tls;
-use crate::pg::bgworker;
+use crate::pg::{self, bgworker, server, ssl};
 
 const INTERVAL: Duration = Duration::from_secs(60);
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
+const FILE_SETTINGS: [&str; 4] = ["ssl_cert_file", "ssl_key_file", "ssl_ca_file", "ssl_crl_file"];
 
 #[derive(Default)]
 pub(super) struct RenewalTask {
     /// When the certificate was last checked, and after how many reloads: one may have changed `ha.tls_names`.
     checked: Option<(Instant, u64)>,
+    /// The same for the user's files, and what they were like then.
+    watched: Option<(Instant, u64, Vec<Stamp>)>,
 }
 
 impl RenewalTask {
     pub(super) fn step(&mut self, view: &View) {
         let reloads = bgworker::reloads();
+        self.watch(reloads);
         if self
             .checked
             .is_some_and(|(at, seen)| at.elapsed() < INTERVAL && seen == reloads)
@@ -34,6 +41,57 @@ impl RenewalTask {
             Err(error) => log_once(format!("could not renew this server's certificate: {error}")),
         }
     }
+
+    /// Reloads when the user's files have changed and fit together, and notes the certificate that each reload takes.
+    fn watch(&mut self, reloads: u64) {
+        if (self.watched.as_ref())
+            .is_some_and(|(at, seen, _)| at.elapsed() < WATCH_INTERVAL && *seen == reloads)
+        {
+            return;
+        }
+        let stamps = stamps();
+        let would_load = || stamps.is_empty() || ssl::files_would_load();
+        let (is_loaded, has_changed) = match &self.watched {
+            None => {
+                let loaded_at = pg::unix_time(server::reloaded_at());
+                let has_changed = stamps.iter().any(|stamp| stamp.changed_at > loaded_at);
+                // After a reload, this is not the first controller, and the postmaster may have rejected the files.
+                let is_first = server::reloaded_at() <= server::started_at();
+                (!has_changed && (is_first || would_load()), has_changed)
+            }
+            Some((_, seen, _)) if *seen != reloads => (would_load(), false),
+            Some((.., known)) => (false, *known != stamps),
+        };
+        if is_loaded && let Err(error) = tls::note_loaded() {
+            log_once(format!("could not note the loaded certificate: {error}"));
+        }
+        if has_changed && would_load() {
+            pgrx::log!("pg_ha: reloading the configuration, because the TLS files have changed");
+            restart::reload();
+        }
+        self.watched = Some((Instant::now(), reloads, stamps));
+    }
+}
+
+/// What differs when a file was written or replaced. Zero for one that is missing.
+#[derive(Default, PartialEq, Eq)]
+struct Stamp {
+    inode: u64,
+    /// In microseconds since 1970.
+    changed_at: i64,
+}
+
+/// Those of the TLS files that pg_ha does not keep.
+fn stamps() -> Vec<Stamp> {
+    let files = FILE_SETTINGS.into_iter().filter_map(tls::configured_file);
+    let stamp = |found: std::fs::Metadata| Stamp {
+        inode: found.ino(),
+        changed_at: found.ctime() * 1_000_000 + found.ctime_nsec() / 1000,
+    };
+    files
+        .filter(|file| *file != tls::files().server_file())
+        .map(|file| file.metadata().map(stamp).unwrap_or_default())
+        .collect()
 }
 
 /// The names by which the other members reach this one.
