@@ -43,6 +43,11 @@ pub(crate) trait Store {
     /// The group that the repository names as its owner.
     fn owner(&self) -> Result<Option<Owner>>;
 
+    /// Whether some cluster has written to the repository.
+    fn is_used(&self) -> Result<bool> {
+        Ok(!self.list()?.is_empty() || self.owner()?.is_some())
+    }
+
     /// Names the owner of a repository that has none.
     fn claim(&self, owner: &Owner, member: &Member) -> Result<()>;
 
@@ -115,6 +120,22 @@ pub(crate) fn open(repository: &Repository) -> Result<Box<dyn Store>> {
         Driver::Pgbackrest => Box::new(pgbackrest::PgBackRest::new(location)?),
         Driver::Command => Box::new(command::Program::new(location)),
     })
+}
+
+/// Whether some cluster has written to a location. A directory may be missing, or be another driver's.
+pub(crate) fn is_used(repository: &Repository) -> Result<bool> {
+    let location = repository.location.as_str();
+    let is_directory = match repository.driver {
+        Driver::Directory => true,
+        Driver::Pgbackrest => location.starts_with('/') && pgbackrest::split_config(location).is_none(),
+        Driver::Command => false,
+    };
+    if !is_directory {
+        return open(repository)?.is_used();
+    }
+    let (path, signs) = (Path::new(location), [directory::MARKER, "base", "wal"]);
+    let names = files::names(path)?;
+    Ok(pgbackrest::is_repository(path) || names.iter().any(|name| signs.contains(&name.as_str())))
 }
 
 /// The repository at a location that a person has typed, which may be a relative path.

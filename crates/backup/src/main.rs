@@ -47,11 +47,15 @@ struct Place {
 }
 
 impl Place {
-    fn open(self) -> Result<Box<dyn driver::Store>> {
-        driver::open(&Repository {
+    fn repository(self) -> Repository {
+        Repository {
             driver: self.driver,
             location: self.location,
-        })
+        }
+    }
+
+    fn open(self) -> Result<Box<dyn driver::Store>> {
+        driver::open(&self.repository())
     }
 }
 
@@ -89,6 +93,12 @@ enum Command {
     /// Unpacks the newest backup and prints a restore_command, for pg_ha standby --from-backup
     #[command(hide = true)]
     Unpack(unpack::Options),
+    /// Prints whether some cluster has written to a location, for pg_ha run
+    #[command(hide = true)]
+    IsUsed(Place),
+    /// Makes a copy of a member's data directory a server of its own, for pg_ha run
+    #[command(hide = true)]
+    Detach(restore::detach::Options),
     /// Runs a job of the backup worker
     #[command(hide = true)]
     Job { request: String },
@@ -128,6 +138,11 @@ fn list(location: &str, driver: Option<Driver>) -> Result<bool> {
     Ok(true)
 }
 
+fn is_used(place: Place) -> Result<bool> {
+    println!("{}", driver::is_used(&place.repository())?);
+    Ok(true)
+}
+
 fn unpack(options: unpack::Options) -> Result<bool> {
     println!("{}", unpack::run(options)?);
     Ok(true)
@@ -145,6 +160,8 @@ fn main() -> ExitCode {
         Command::Restore(options) => (restore::run(&options).map(|()| true), 1),
         Command::List { from, driver } => (list(&from, driver), 1),
         Command::Unpack(options) => (unpack(options), 1),
+        Command::IsUsed(place) => (is_used(place), 1),
+        Command::Detach(options) => (restore::detach::run(&options).map(|()| true), 1),
         Command::Job { request } => (job::run(&request), 1),
     };
     match result {

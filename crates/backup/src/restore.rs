@@ -3,6 +3,7 @@
 
 mod configuration;
 mod debian;
+pub(crate) mod detach;
 mod directory;
 mod sharded;
 
@@ -62,6 +63,9 @@ pub(crate) struct Options {
     /// Makes the server this cluster of Debian's, for example 15/main
     #[arg(long, hide = true, value_parser = debian::parse)]
     debian_cluster: Option<debian::Cluster>,
+    /// Leaves the server stopped, for pg_ha run
+    #[arg(long, hide = true)]
+    no_start: bool,
 }
 
 /// A time without an offset is in this host's time zone.
@@ -130,7 +134,10 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         let _best_effort = recovery.remove_replayed_tablespaces();
     })?;
     directory.commit()?;
-    start(&data, &log, &restored, options.debian_cluster.as_ref())?;
+    println!("Restored to {}.", restored.position);
+    if !options.no_start {
+        start(&data, &log, &restored, options.debian_cluster.as_ref())?;
+    }
     directory.release()
 }
 
@@ -268,13 +275,12 @@ fn separate(server: &Server, progress: &Progress) -> Result<String> {
 
 fn start(data: &Path, log: &Path, restored: &Restored, cluster: Option<&debian::Cluster>) -> Result<()> {
     let Restored {
-        position,
         superuser,
         port,
         init_options,
         sharded,
+        ..
     } = restored;
-    println!("Restored to {position}.");
     let pg_ctl = || {
         let mut command = Command::new(process::bindir().join("pg_ctl"));
         command.args(["start", "--wait", "--silent", "--timeout=3600", "--pgdata"]);

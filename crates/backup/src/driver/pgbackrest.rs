@@ -168,12 +168,17 @@ impl PgBackRest {
         Ok(text.lines().map(str::to_owned).collect())
     }
 
-    /// The stanza's entry in the output of `info`.
-    fn info(&self) -> Result<Value> {
+    /// The stanza's entry in the output of `info`, whatever its status.
+    fn unchecked_info(&self) -> Result<Value> {
         let text = process::run(self.command("info").arg("--output=json"))?;
         // With a wrong key, the status quotes what was decrypted, and does not escape its control characters.
         let all: Value = serde_json::from_str(&text.replace(char::is_control, " ")).unwrap_or_default();
-        let info = all[0].clone();
+        Ok(all[0].clone())
+    }
+
+    /// The entry of a stanza that can be read.
+    fn info(&self) -> Result<Value> {
+        let info = self.unchecked_info()?;
         // 2 means that there is no backup yet.
         if matches!(info["status"]["code"].as_u64(), Some(0 | 2)) {
             return Ok(info);
@@ -245,6 +250,15 @@ impl Store for PgBackRest {
 
     fn owner(&self) -> Result<Option<Owner>> {
         Ok(self.read(OWNER_FILE)?.and_then(|text| Owner::parse(&text)))
+    }
+
+    /// A stanza is created for one cluster.
+    fn is_used(&self) -> Result<bool> {
+        // 1 means that the repository has no such stanza.
+        match self.unchecked_info()?["status"]["code"].as_u64() {
+            Some(1) => Ok(false),
+            _ => self.info().map(|_| true),
+        }
     }
 
     fn claim(&self, owner: &Owner, member: &Member) -> Result<()> {

@@ -22,7 +22,7 @@ const CITUS_OPTIONS: &str = " -c citus.enable_ddl_propagation=off -c citus.overr
                              -c citus.show_shards_for_app_name_prefixes=*";
 
 /// What a recovery needs from the control file.
-pub(super) struct Control {
+pub(crate) struct Control {
     pub(super) segment_size: u64,
     pub(super) next_xid: u32,
     /// Settings that must be at least those of the original server.
@@ -30,7 +30,7 @@ pub(super) struct Control {
 }
 
 impl Control {
-    pub(super) fn read(data: &Path) -> Result<Control> {
+    pub(crate) fn read(data: &Path) -> Result<Control> {
         let text = process::run(process::postgres("pg_controldata").arg(data))?;
         let value = |label: &str| {
             let found = text
@@ -125,7 +125,7 @@ pub(crate) struct Server {
 
 impl Server {
     /// Starts the server and waits until it has left recovery. Calls `tick` meanwhile.
-    pub(super) fn start(
+    pub(crate) fn start(
         data: &Path,
         log: &Path,
         control: &Control,
