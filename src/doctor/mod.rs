@@ -5,6 +5,7 @@ mod archive;
 mod backup;
 mod compare;
 mod consistency;
+mod container;
 mod databases;
 mod divergence;
 pub(crate) mod group;
@@ -103,6 +104,7 @@ fn server_checks(subscriptions: &[Subscription], is_witness: bool) -> SqlResult<
     checks.extend([runtime::library(), runtime::data_directory()]);
     checks.extend(router::checks());
     checks.extend(tls::certificates());
+    checks.extend(container::checks());
     Ok(checks)
 }
 

@@ -11,8 +11,9 @@ use crate::terminal::error::{Context, Error, Result};
 use crate::terminal::interrupt;
 
 /// Variables that are meant for this command's own connections. A server must not inherit them.
-const CLIENT_VARIABLES: [&str; 13] = [
+const CLIENT_VARIABLES: [&str; 14] = [
     "POSTGRES_PASSWORD",
+    "PG_HA_OWNER_PASSWORD",
     container::SETTINGS_VARIABLE,
     "PGPASSWORD",
     "PGHOST",

@@ -39,9 +39,53 @@ pub(super) fn settings(command: &[String]) -> Result<Vec<String>> {
     Ok(all)
 }
 
+/// The words of a text as a shell splits them, with quotes and backslashes. Nothing is expanded.
+pub(super) fn words(text: &str) -> std::result::Result<Vec<String>, &'static str> {
+    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut characters = text.chars().peekable();
+    while let Some(character) = characters.next() {
+        let literal = match (character, quote) {
+            (_, None) if character.is_whitespace() => {
+                words.extend(word.take());
+                continue;
+            }
+            ('\'' | '"', _) if quote.is_none_or(|open| open == character) => {
+                quote = quote.xor(Some(character));
+                None
+            }
+            ('\\', None) if characters.next_if_eq(&'\n').is_some() => continue,
+            ('\\', None) => characters.next(),
+            ('\\', Some('"')) => characters.next_if(|next| "\"\\$`".contains(*next)).or(Some('\\')),
+            _ => Some(character),
+        };
+        word.get_or_insert_default().extend(literal);
+    }
+    words.extend(word);
+    quote.map_or(Ok(words), |_| Err("a quote is not closed"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn words_are_split_as_by_a_shell() {
+        let text = r#" --locale='en_US.UTF-8'  -E "UTF8" -c 'a=b "c"' '' x\ y "\"$z\n" "#;
+        assert_eq!(
+            words(text).unwrap(),
+            [
+                "--locale=en_US.UTF-8",
+                "-E",
+                "UTF8",
+                "-c",
+                "a=b \"c\"",
+                "",
+                "x y",
+                "\"$z\\n"
+            ]
+        );
+        assert!(words("it's").is_err());
+    }
 
     #[test]
     fn postgres_takes_settings_in_each_form_and_nothing_else() {

@@ -3,9 +3,106 @@
 
 use std::path::Path;
 
-use super::options::{Member, Role};
+use pg_ha_model::{auto_conf, raw_text};
+
+use super::member::{Member, Role};
 use crate::cluster::citus;
 use crate::host::settings::{self, Settings};
+use crate::terminal::error::{Context, Error, Result};
+
+/// PostgreSQL's own limit for nested includes.
+const MAX_DEPTH: usize = 10;
+
+/// The user's settings, from assignments `NAME=VALUE`. A `config_file` among them supplies further ones, which the others
+/// override.
+pub(super) fn parse(given: &[String], port: u16) -> Result<Settings> {
+    let (mut from_files, mut others) = (Vec::new(), Vec::new());
+    for line in given {
+        match line.split_once('=') {
+            Some((name, file)) if name.trim().eq_ignore_ascii_case("config_file") => {
+                read_file(Path::new(file.trim()), 0, &mut from_files)?;
+            }
+            _ => others.push(line.clone()),
+        }
+    }
+    let mut all = Settings::default();
+    for line in from_files
+        .iter()
+        .chain(&others)
+        .filter(|line| **line != format!("port={port}"))
+    {
+        // The value may be a secret.
+        let shown = line.split(['=', ' ']).next().unwrap_or_default();
+        let failed = |why: &str| Error::new(format!("invalid setting \"{shown}\": {why}"));
+        let (name, value) = settings::parse_assignment(line).map_err(|why| failed(&why))?;
+        // Unlike in a variable, a space at the end is in quotes there, as in log_line_prefix.
+        let value = if from_files.contains(line) {
+            &value
+        } else {
+            value.trim()
+        };
+        match objection(&name, value) {
+            Some(why) if name == "hba_file" => {
+                return Err(failed(&why).hint("Put your rules into PG_HA_HBA."));
+            }
+            Some(why) => return Err(failed(&why)),
+            None => all.set(&name, value),
+        }
+    }
+    Ok(all)
+}
+
+/// Appends the assignments of a configuration file, and of those that it includes.
+fn read_file(path: &Path, depth: usize, assignments: &mut Vec<String>) -> Result<()> {
+    let failed = || format!("could not read configuration file \"{}\"", path.display());
+    if depth > MAX_DEPTH {
+        return Err(Error::new(format!(
+            "{}: includes are nested too deeply",
+            failed()
+        )));
+    }
+    for line in raw_text::decode(&std::fs::read(path).context(failed)?).lines() {
+        let name = line.trim_start().split([' ', '\t', '=', '\'', '#']).next();
+        let name = name.unwrap_or_default().to_ascii_lowercase();
+        let value = auto_conf::value(line, &name).unwrap_or_default();
+        let included = path.with_file_name(&value);
+        match name.as_str() {
+            "" => {}
+            "include_if_exists" if !included.exists() => {}
+            "include" | "include_if_exists" => read_file(&included, depth + 1, assignments)?,
+            "include_dir" => {
+                let entries = std::fs::read_dir(&included);
+                let entries =
+                    entries.context(|| format!("could not read directory \"{}\"", included.display()))?;
+                let mut names: Vec<String> = entries
+                    .flatten()
+                    .flat_map(|entry| entry.file_name().into_string())
+                    .collect();
+                names.retain(|name| name.ends_with(".conf") && !name.starts_with('.'));
+                names.sort();
+                for name in names {
+                    read_file(&included.join(name), depth + 1, assignments)?;
+                }
+            }
+            _ => assignments.push(format!("{name}={value}")),
+        }
+    }
+    Ok(())
+}
+
+/// Why the user cannot have this setting.
+fn objection(name: &str, value: &str) -> Option<String> {
+    let needed: &[&str] = match name {
+        "wal_level" => &["logical"],
+        "track_commit_timestamp" | "wal_log_hints" | "hot_standby" => &["on", "true", "yes", "1"],
+        "ha.state_directory" | "ha.restart_method" | "ha.restart_command" | "hba_file" | "ident_file" => {
+            return Some("\"pg_ha run\" relies on its default".to_owned());
+        }
+        _ => return None,
+    };
+    let is_kept = needed.contains(&value.to_ascii_lowercase().as_str());
+    (!is_kept).then(|| format!("pg_ha needs {}", needed[0]))
+}
 
 pub(super) fn settings(member: &Member, sockets: &Path) -> Settings {
     let mut all = Settings::default();
@@ -42,6 +139,40 @@ pub(super) fn settings(member: &Member, sockets: &Path) -> Settings {
 mod tests {
     use super::super::options::tests::member;
     use super::*;
+
+    #[test]
+    fn a_configuration_file_supplies_settings_that_others_override() {
+        let directory = std::env::temp_dir().join(format!("pg_ha_config_file_{}", std::process::id()));
+        std::fs::create_dir_all(directory.join("conf.d")).unwrap();
+        std::fs::write(directory.join("conf.d/1.conf"), "jit off\r\n").unwrap();
+        let parsed = |text: &str| {
+            let file = directory.join("main.conf");
+            std::fs::write(&file, text).unwrap();
+            parse(
+                &[
+                    "work_mem=2MB".to_owned(),
+                    format!("config_file={}", file.display()),
+                ],
+                5432,
+            )
+        };
+        let text = "# why\nwork_mem = 1MB # how\n\n port = 5432\nlog_line_prefix='it''s #%m '\n\
+                    include_dir 'conf.d'\ninclude_if_exists = 'none'\n";
+        assert_eq!(
+            parsed(text).unwrap().text(),
+            "work_mem = '2MB'\nlog_line_prefix = 'it''s #%m '\njit = 'off'\n"
+        );
+        for (text, expected) in [
+            ("wal_level = replica", "needs logical"),
+            ("port = 5433", "other options"),
+            ("hba_file = '/etc/hba'", "PG_HA_HBA"),
+            ("include 'none'", "could not read"),
+            ("include 'main.conf'", "too deeply"),
+        ] {
+            assert!(parsed(text).unwrap_err().to_string().contains(expected), "{text}");
+        }
+        std::fs::remove_dir_all(directory).unwrap();
+    }
 
     #[test]
     fn a_sharded_member_loads_citus_first() {

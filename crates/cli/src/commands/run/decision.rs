@@ -1,9 +1,9 @@
 //! The decision of a starting member: found a group, follow one, start, wait or refuse. It does no I/O.
 //!
 //! There is never a second cluster, because only the first peer founds, and only when each of the others has answered
-//! that it is empty. Silence is no answer.
+//! that it is empty. Silence is no answer. Among copied volumes, the one with the most WAL takes the first peer's part.
 
-use super::options::Address;
+use super::member::Address;
 use crate::terminal::error::Error;
 
 /// What a member's volume holds.
@@ -17,6 +17,10 @@ pub(super) enum Stage {
     /// The set-up of a standby or witness has begun.
     Following,
     Member,
+    /// A member's volume that is to be detached from its group. It has moved if it had another address there.
+    Copy {
+        has_moved: bool,
+    },
 }
 
 /// What a member says about itself.
@@ -28,6 +32,12 @@ pub(super) struct PeerState {
     pub(super) stage: Stage,
     /// The system identifier of its data. A witness has none.
     pub(super) cluster: Option<String>,
+    /// For an empty member: a data directory elsewhere on its volume.
+    pub(super) remains: Option<String>,
+    /// For a copy with usable data: the timeline and the position of its last WAL record.
+    pub(super) wal_end: Option<(u32, u64)>,
+    /// It belongs to a group that copies have founded.
+    pub(super) is_detached: bool,
     /// It accepts commits.
     pub(super) is_primary: bool,
     pub(super) is_ready: bool,
@@ -48,12 +58,12 @@ pub(super) enum Decision {
     Refuse(Error),
 }
 
-/// What the member does next. `answers` has one entry for each other peer. `has_backups` says that the backup location
-/// is some cluster's.
-pub(super) fn decide(own: &PeerState, answers: &[Answer], has_backups: bool) -> Decision {
+/// What the member does next. `answers` has one entry for each other peer.
+pub(super) fn decide(own: &PeerState, answers: &[Answer]) -> Decision {
     let with_data = reports(answers).find(|peer| matches!(peer.stage, Stage::Member | Stage::Founding));
     match (own.stage, with_data) {
         (Stage::Member, _) => foreign_volume(own, answers).map_or(Decision::Start, Decision::Refuse),
+        (Stage::Copy { has_moved }, _) => detach(own, answers, has_moved),
         (Stage::Plain | Stage::Founding, Some(peer)) => Decision::Refuse(
             Error::new("the volume holds a server that is no member of the peers' group")
                 .detail(format!("Peer {} has a group already.", peer.address))
@@ -66,11 +76,11 @@ pub(super) fn decide(own: &PeerState, answers: &[Answer], has_backups: bool) -> 
                 .hint("Give the volume to that member, and this one an empty volume."),
         ),
         (Stage::Empty | Stage::Following, Some(_)) | (Stage::Following, None) => follow(own, answers),
-        (Stage::Empty | Stage::Plain, None) => found(own, answers, has_backups),
+        (Stage::Empty | Stage::Plain, None) => found(own, answers),
     }
 }
 
-fn reports(answers: &[Answer]) -> impl Iterator<Item = &PeerState> {
+pub(super) fn reports(answers: &[Answer]) -> impl Iterator<Item = &PeerState> {
     answers.iter().filter_map(|(_, answer)| answer.as_ref().ok())
 }
 
@@ -111,7 +121,7 @@ fn follow(own: &PeerState, answers: &[Answer]) -> Decision {
     }
 }
 
-fn found(own: &PeerState, answers: &[Answer], has_backups: bool) -> Decision {
+fn found(own: &PeerState, answers: &[Answer]) -> Decision {
     if own.address != own.founder {
         return Decision::Wait(format!(
             "{} is to found the group: {}",
@@ -126,20 +136,82 @@ fn found(own: &PeerState, answers: &[Answer], has_backups: bool) -> Decision {
             describe(answers)
         ));
     }
-    if let Some(peer) = reports(answers).find(|peer| peer.founder != own.founder) {
-        return Decision::Wait(format!(
-            "the lists of peers differ: that of {} begins with {}",
-            peer.address, peer.founder
-        ));
-    }
-    if has_backups && own.stage == Stage::Empty {
+    other_list(own, answers).unwrap_or(Decision::Found)
+}
+
+fn other_list(own: &PeerState, answers: &[Answer]) -> Option<Decision> {
+    let peer = reports(answers).find(|peer| peer.founder != own.founder)?;
+    Some(Decision::Wait(format!(
+        "the lists of peers differ: that of {} begins with {}",
+        peer.address, peer.founder
+    )))
+}
+
+/// An error if some member's volume has data in another place, beside which an empty database must not be founded.
+pub(super) fn remains(own: &PeerState, answers: &[Answer]) -> Option<Error> {
+    let mut all = std::iter::once(own).chain(reports(answers));
+    let (member, path) = all.find_map(|member| Some((&member.address, member.remains.as_ref()?)))?;
+    Some(
+        Error::new("cannot found an empty cluster, because a volume holds another")
+            .detail(format!("Member {member} has the data directory \"{path}\"."))
+            .hint("To adopt it, give that volume to the first peer, and set PGDATA to the directory or move its files there. If you do not need it, remove it."),
+    )
+}
+
+/// A copy founds the new group, or gives up its data for that of the founder. It does neither beside the original.
+fn detach(own: &PeerState, answers: &[Answer], has_moved: bool) -> Decision {
+    let is_foreign =
+        |peer: &&PeerState| own.cluster.is_some() && peer.cluster.is_some() && peer.cluster != own.cluster;
+    if let Some(peer) = reports(answers).find(is_foreign) {
         return Decision::Refuse(
-            Error::new("cannot found an empty cluster, because the backup location holds another")
-                .detail("All members are empty.")
-                .hint("Restore the backup into this volume with \"pg_ha restore\", or name a new location."),
+            Error::new("the volumes are copies of different clusters")
+                .detail(format!("That of {} has another system identifier.", peer.address))
+                .hint("Mount the volumes of one group, or empty ones."),
         );
     }
-    Decision::Found
+    if reports(answers).any(|peer| peer.is_detached) {
+        return follow(own, answers);
+    }
+    match reports(answers).find(|peer| peer.stage == Stage::Member) {
+        Some(_) if !has_moved => return Decision::Start,
+        Some(peer) => {
+            return Decision::Refuse(
+                Error::new("cannot detach the volume, because its peers are not copies")
+                    .detail(format!("Peer {} runs as a member of its group.", peer.address))
+                    .hint("List only the copies in PG_HA_PEERS. To join those peers, start with an empty volume."),
+            );
+        }
+        None => {}
+    }
+    let is_waiting = |(_, answer): &Answer| {
+        answer
+            .as_ref()
+            .is_ok_and(|peer| matches!(peer.stage, Stage::Copy { .. } | Stage::Empty))
+    };
+    if !answers.iter().all(is_waiting) {
+        return Decision::Wait(format!(
+            "copies are detached only when all peers answer, so that the newest data is kept: {}",
+            describe(answers)
+        ));
+    }
+    let candidates = std::iter::once(own).chain(reports(answers));
+    let newest = candidates
+        .filter(|copy| copy.wal_end.is_some())
+        .max_by_key(|copy| {
+            (
+                copy.wal_end,
+                copy.address == own.founder,
+                copy.address.to_string(),
+            )
+        });
+    other_list(own, answers).unwrap_or_else(|| match newest {
+        Some(copy) if copy.address == own.address => Decision::Found,
+        Some(copy) => Decision::Wait(format!(
+            "{} has the newest data, and is to found the group",
+            copy.address
+        )),
+        None => Decision::Wait("no volume has usable data".to_owned()),
+    })
 }
 
 fn describe(answers: &[Answer]) -> String {
@@ -150,6 +222,7 @@ fn describe(answers: &[Answer]) -> String {
             Ok(Stage::Founding) => "is founding the group",
             Ok(Stage::Following) => "is being set up",
             Ok(Stage::Member) => "is a member",
+            Ok(Stage::Copy { .. }) => "has a copy",
             Err(why) => why,
         };
         format!("{peer} {state}")
@@ -161,7 +234,8 @@ fn describe(answers: &[Answer]) -> String {
 pub(super) mod tests {
     use super::*;
 
-    const STAGES: [Stage; 5] = [
+    const STAGES: [Stage; 6] = [
+        Stage::Copy { has_moved: true },
         Stage::Empty,
         Stage::Plain,
         Stage::Founding,
@@ -179,6 +253,9 @@ pub(super) mod tests {
             founder: address("a"),
             stage,
             cluster: (stage == Stage::Member).then(|| "1".to_owned()),
+            remains: None,
+            wal_end: None,
+            is_detached: false,
             is_primary: false,
             is_ready: false,
             is_stopping: false,
@@ -212,7 +289,7 @@ pub(super) mod tests {
             for first in possible(others[0]) {
                 for second in possible(others[1]) {
                     let answers = [first.clone(), second];
-                    if let Decision::Found = decide(&report(own, Stage::Empty), &answers, false) {
+                    if let Decision::Found = decide(&report(own, Stage::Empty), &answers) {
                         founded.push(format!("{own}: {}", describe(&answers)));
                     }
                 }
@@ -226,7 +303,7 @@ pub(super) mod tests {
         let (a, mut b) = (report("a", Stage::Empty), report("b", Stage::Empty));
         b.founder = address("b");
         for (own, other) in [(&a, &b), (&b, &a)] {
-            let decision = decide(own, &[answer(other.clone())], false);
+            let decision = decide(own, &[answer(other.clone())]);
             assert!(matches!(decision, Decision::Wait(why) if why.contains("differ")));
         }
     }
@@ -234,9 +311,9 @@ pub(super) mod tests {
     #[test]
     fn the_first_peer_follows_after_it_has_lost_its_volume() {
         let own = report("a", Stage::Empty);
-        let decision = decide(&own, &[silent("b"), answer(member("c", "1", true))], true);
+        let decision = decide(&own, &[silent("b"), answer(member("c", "1", true))]);
         assert!(matches!(decision, Decision::Follow(primary) if primary.host == "c"));
-        let decision = decide(&own, &[silent("b"), answer(member("c", "1", false))], true);
+        let decision = decide(&own, &[silent("b"), answer(member("c", "1", false))]);
         assert!(matches!(decision, Decision::Wait(why) if why.contains("b:5432 does not resolve")));
     }
 
@@ -244,7 +321,7 @@ pub(super) mod tests {
     fn a_disputed_primary_is_not_followed() {
         let answers = [answer(member("b", "2", true)), answer(member("c", "1", false))];
         assert!(matches!(
-            decide(&report("a", Stage::Empty), &answers, false),
+            decide(&report("a", Stage::Empty), &answers),
             Decision::Wait(_)
         ));
     }
@@ -252,7 +329,7 @@ pub(super) mod tests {
     #[test]
     fn a_member_starts_unless_its_volume_is_outvoted() {
         let own = member("a", "1", false);
-        let starts = |answers: &[Answer]| matches!(decide(&own, answers, true), Decision::Start);
+        let starts = |answers: &[Answer]| matches!(decide(&own, answers), Decision::Start);
         assert!(starts(&[silent("b"), silent("c")]));
         assert!(starts(&[answer(member("b", "2", true)), silent("c")]));
         assert!(starts(&[
@@ -267,7 +344,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_plain_server_is_adopted_by_the_founder_of_empty_peers_alone() {
-        let decision = |own, peer| decide(&report(own, Stage::Plain), &[peer], false);
+        let decision = |own, peer| decide(&report(own, Stage::Plain), &[peer]);
         assert!(matches!(
             decision("a", answer(report("b", Stage::Empty))),
             Decision::Found
@@ -286,25 +363,70 @@ pub(super) mod tests {
     #[test]
     fn an_interrupted_set_up_continues_as_it_began() {
         assert!(matches!(
-            decide(&report("a", Stage::Founding), &[silent("b")], false),
+            decide(&report("a", Stage::Founding), &[silent("b")]),
             Decision::Found
         ));
         let empty = [answer(report("b", Stage::Empty))];
         assert!(matches!(
-            decide(&report("a", Stage::Following), &empty, false),
+            decide(&report("a", Stage::Following), &empty),
             Decision::Wait(_)
         ));
     }
 
     #[test]
-    fn backups_keep_empty_members_from_starting_over() {
-        assert!(matches!(
-            decide(&report("a", Stage::Empty), &[], true),
-            Decision::Refuse(_)
-        ));
-        assert!(matches!(
-            decide(&report("a", Stage::Empty), &[], false),
-            Decision::Found
-        ));
+    fn data_on_any_volume_keeps_empty_members_from_starting_over() {
+        let (own, mut peer) = (report("a", Stage::Empty), report("b", Stage::Empty));
+        assert!(remains(&own, &[answer(peer.clone())]).is_none());
+        peer.remains = Some("/volume/pgdata".to_owned());
+        assert!(remains(&own, &[answer(peer.clone())]).is_some() && remains(&peer, &[]).is_some());
+    }
+
+    fn copy(host: &str, wal_end: Option<(u32, u64)>) -> PeerState {
+        PeerState {
+            stage: Stage::Copy { has_moved: true },
+            wal_end,
+            ..member(host, "1", false)
+        }
+    }
+
+    #[test]
+    fn the_copy_with_the_newest_data_founds_when_all_have_answered() {
+        for (ends, founder) in [
+            ([Some((1, 9)), Some((2, 5)), Some((2, 4))], "b"),
+            ([Some((1, 9)); 3], "a"),
+            ([None, Some((1, 9)), Some((1, 9))], "c"),
+            ([None; 3], ""),
+        ] {
+            let copies = [copy("a", ends[0]), copy("b", ends[1]), copy("c", ends[2])];
+            for own in &copies {
+                let others = copies.iter().filter(|copy| *copy != own).cloned();
+                let mut answers: Vec<Answer> = others.map(answer).collect();
+                assert_eq!(
+                    matches!(decide(own, &answers), Decision::Found),
+                    own.address.host == founder
+                );
+                answers.push(silent("d"));
+                assert!(matches!(decide(own, &answers), Decision::Wait(_)));
+            }
+        }
+    }
+
+    #[test]
+    fn a_copy_gives_up_its_data_only_for_a_detached_copy_of_them() {
+        let decision = |has_moved, cluster, is_detached| {
+            let own = PeerState {
+                stage: Stage::Copy { has_moved },
+                ..copy("a", Some((1, 9)))
+            };
+            let primary = PeerState {
+                is_detached,
+                ..member("b", cluster, true)
+            };
+            decide(&own, &[answer(primary)])
+        };
+        assert!(matches!(decision(true, "1", true), Decision::Follow(_)));
+        assert!(matches!(decision(true, "2", true), Decision::Refuse(_)));
+        assert!(matches!(decision(true, "1", false), Decision::Refuse(_)));
+        assert!(matches!(decision(false, "1", false), Decision::Start));
     }
 }

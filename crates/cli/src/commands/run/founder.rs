@@ -1,20 +1,21 @@
-//! The founder's first data directory, made as Docker's `postgres` image makes it. `pg_ha init` then adopts it.
+//! The founder's first data directory: made as Docker's `postgres` image makes it, restored from a backup, or found on
+//! the volume. `pg_ha init` then adopts it.
 //!
-//! It is committed only after the last script, so a failure or an interruption leaves the volume empty.
+//! A new one is committed only after the last script, so a failure or an interruption leaves the volume empty.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
-use pg_ha_model::sql::{quote_identifier, quote_literal};
+use pg_ha_model::sql::quote_identifier;
 
-use super::children::{self, Child};
-use super::configuration;
+use super::children::Child;
 use super::log::log;
-use super::options::Member;
+use super::member::{Member, Restore};
 use super::volume::Volume;
-use crate::cluster::connection::{self, Connection};
+use super::{access, certificate, logins, private_server};
 use crate::cluster::local_login::LocalLogin;
+use crate::cluster::roles;
 use crate::host::directory::{self, NewDirectory};
 use crate::host::programs;
 use crate::host::server::Server;
@@ -22,7 +23,72 @@ use crate::terminal::error::{Context, Error, Result};
 
 const PSQL: &str = "psql --no-psqlrc --no-password --set ON_ERROR_STOP=1";
 
-pub(super) fn create_data_directory(member: &Member, volume: &Volume) -> Result<()> {
+/// Gives the volume a data directory that `pg_ha init` can adopt.
+pub(super) fn provide_data(member: &Member, volume: &Volume) -> Result<()> {
+    match &member.restore {
+        _ if volume.has_data() => {}
+        Some(from) => restore(from, volume)?,
+        None => return create_data_directory(member, volume),
+    }
+    let server = volume.server();
+    // "pg_ha init" has begun with it, or is going to refuse it.
+    if volume.node_name().is_some() || server.is_running() || volume.data.join("standby.signal").exists() {
+        return Ok(());
+    }
+    prepare_existing(
+        member,
+        volume,
+        &Server::open(&volume.data, Some(&server.programs.bindir))?,
+    )
+}
+
+fn restore(from: &Restore, volume: &Volume) -> Result<()> {
+    log(&format!("restoring from \"{}\"", from.location));
+    let mut command = volume.backup_program();
+    command
+        .args(["restore", "--no-start", "--pgdata"])
+        .arg(&volume.data);
+    command.arg(format!("--from={}", from.location));
+    command.args(from.driver.iter().map(|driver| format!("--driver={driver}")));
+    command.args(from.time.iter().map(|time| format!("--target-time={time}")));
+    match Child::spawn(&mut command)?.wait() {
+        0 => Ok(()),
+        _ => Err(Error::new("could not restore the backup")
+            .detail("The reason is above. The volume is still empty.")
+            .hint("Check PG_HA_RESTORE_FROM and PG_HA_RESTORE_TIME.")),
+    }
+}
+
+/// Checks that the server has the member's database. A copy of another group gives up that group's certificates and
+/// passwords.
+fn prepare_existing(member: &Member, volume: &Volume, server: &Server) -> Result<()> {
+    let is_copy = member.restore.is_some() || volume.record.is_detached();
+    if is_copy {
+        certificate::forget(volume)?;
+    }
+    private_server::run(member, server, &volume.sockets(), || {
+        let connection = private_server::connect(member, server)
+            .map_err(|error| error.hint("POSTGRES_USER must be a superuser of the server on the volume."))?;
+        if !roles::has_database(&connection, &member.database)? {
+            let sql = "SELECT string_agg(quote_ident(datname), ', ' ORDER BY datname) FROM pg_database WHERE NOT datistemplate";
+            let present = connection.value(sql, &[])?.unwrap_or_default();
+            return Err(Error::new(format!(
+                "the server on the volume has no database \"{}\"",
+                member.database
+            ))
+            .detail(format!(
+                "An empty one would be created. Its databases are: {present}."
+            ))
+            .hint("Set POSTGRES_DB to one of them; in the Helm chart, auth.database."));
+        }
+        match is_copy {
+            true => logins::put_all(member, &connection),
+            false => Ok(()),
+        }
+    })
+}
+
+fn create_data_directory(member: &Member, volume: &Volume) -> Result<()> {
     let scripts = scripts(&member.init_directory)?;
     let directory = NewDirectory::claim(&volume.data)?;
     let server = Server {
@@ -40,81 +106,32 @@ pub(super) fn create_data_directory(member: &Member, volume: &Volume) -> Result<
     initdb.args(&member.initdb_arguments);
     programs::run(initdb.arg("-D").arg(&server.data_directory))?;
     directory::edit_file(&server.data_directory.join("pg_hba.conf"), |text| {
-        let line = |network| format!("host  all  all  {network}  scram-sha-256\n");
-        text.to_owned() + &member.networks.iter().map(line).collect::<String>()
+        text.to_owned()
+            + &member
+                .networks()
+                .into_iter()
+                .map(access::founder_line)
+                .collect::<String>()
     })?;
-    server.write_container_settings(&configuration::settings(member, &volume.sockets()).text())?;
-
-    let mut postmaster = Child::spawn(&mut private_server(member, &server))?;
-    let filled = wait_until_up(&server, &mut postmaster).and_then(|()| {
-        create_logins(member, &server)?;
+    private_server::run(member, &server, &volume.sockets(), || {
+        let connection = private_server::connect(member, &server)?;
+        if !roles::has_database(&connection, &member.database)? {
+            connection.execute(
+                &format!("CREATE DATABASE {}", quote_identifier(&member.database)),
+                &[],
+            )?;
+        }
+        logins::put_all(member, &connection)?;
+        drop(connection);
         scripts
             .iter()
             .try_for_each(|script| run_script(member, &server, script))
-    });
-    let status = postmaster.shut_down();
-    filled?;
-    if status != 0 {
-        return Err(Error::new("the new server did not shut down cleanly"));
-    }
-    // Otherwise "pg_ha init" would copy some of them into pg_ha.conf, for good.
-    server.write_container_settings("")?;
+    })?;
     directory.commit()
 }
 
-/// A server that only the scripts can reach, without pg_ha. A coordinator's has no Citus either, since it has no shard
-/// groups yet.
-fn private_server(member: &Member, server: &Server) -> Command {
-    let libraries = member
-        .settings
-        .get("shared_preload_libraries")
-        .unwrap_or_default();
-    let libraries: Vec<&str> = libraries
-        .split(',')
-        .filter(|name| name.trim() != "pg_ha" && !(member.loads_citus() && name.trim() == "citus"))
-        .collect();
-    let mut postgres = server.postgres();
-    for setting in [
-        "listen_addresses=",
-        "archive_mode=off",
-        "wal_level=logical",
-        &format!("port={}", member.address.port),
-        &format!("shared_preload_libraries={}", libraries.join(",")),
-    ] {
-        postgres.args(["-c", setting]);
-    }
-    postgres.stdin(Stdio::null());
-    postgres
-}
-
-fn wait_until_up(server: &Server, postmaster: &mut Child) -> Result<()> {
-    while !server.accepts_connections() {
-        if postmaster.status().is_some() || children::stop_requests() > 0 {
-            return Err(Error::new("could not start the new server").hint("Its log is above."));
-        }
-        std::thread::sleep(children::TICK);
-    }
-    Ok(())
-}
-
-fn create_logins(member: &Member, server: &Server) -> Result<()> {
-    let superuser = &member.superuser;
-    let parameters = connection::with(&server.parameters("postgres")?, &[("user", &superuser.name)])?;
-    let connection = Connection::open(&parameters)?;
-    let verifier = quote_literal(&connection.verifier(&superuser.name, &superuser.password)?);
-    connection.execute("SET log_statement = none", &[])?;
-    connection.execute(&format!("ALTER ROLE CURRENT_USER PASSWORD {verifier}"), &[])?;
-    if !connection.exists("SELECT FROM pg_database WHERE datname = $1", &[&member.database])? {
-        connection.execute(
-            &format!("CREATE DATABASE {}", quote_identifier(&member.database)),
-            &[],
-        )?;
-    }
-    Ok(())
-}
-
 /// The files of the directory in the order of their names. Kubernetes keeps hidden entries of its own there.
-fn scripts(directory: &Path) -> Result<Vec<PathBuf>> {
+pub(super) fn scripts(directory: &Path) -> Result<Vec<PathBuf>> {
     let entries = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.context(|| format!("could not read directory \"{}\"", directory.display()))?,
@@ -132,7 +149,7 @@ fn shell_command(name: &str, is_executable: bool) -> Option<String> {
     let unpacked = |program: &str| Some(format!("{program} --decompress --stdout \"$1\" | {PSQL}"));
     match name {
         _ if name.ends_with(".sh") && is_executable => Some("\"$1\"".to_owned()),
-        _ if name.ends_with(".sh") => Some(". \"$1\"".to_owned()),
+        _ if name.ends_with(".sh") => Some(format!("docker_process_sql() {{ {PSQL} \"$@\"; }}; . \"$1\"")),
         _ if name.ends_with(".sql") => Some(format!("{PSQL} --file \"$1\"")),
         _ if name.ends_with(".sql.gz") => unpacked("gzip"),
         _ if name.ends_with(".sql.xz") => unpacked("xz"),
@@ -166,7 +183,7 @@ fn run_script(member: &Member, server: &Server, script: &Path) -> Result<()> {
             ("PGUSER", &superuser.name),
             ("PGDATABASE", &member.database),
             ("POSTGRES_USER", &superuser.name),
-            ("POSTGRES_PASSWORD", &superuser.password),
+            ("POSTGRES_PASSWORD", &superuser.password()?),
             ("POSTGRES_DB", &member.database),
         ]);
     match Child::spawn(&mut bash)?.wait() {

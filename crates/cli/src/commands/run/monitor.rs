@@ -1,12 +1,12 @@
-//! The monitor: a thread that watches the running server for the probes, and does what must follow a start.
+//! The monitor: a thread that watches the running server for the probes, and checks its membership after a start.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::time::{Duration, Instant};
 
-use super::log::log;
-use super::options::{Backups, Member};
+use super::log::{self, log};
+use super::member::Member;
 use super::peers::{self, SharedState};
 use super::volume::Volume;
 use super::{decision, registration, router};
@@ -14,13 +14,12 @@ use crate::cluster::connection::{self, Connection};
 use crate::cluster::local_login::LocalLogin;
 use crate::cluster::session;
 use crate::host::server::Server;
-use crate::terminal::error::{Context, Error, Result};
+use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Between two questions to the peers, until the member has been ready and a peer holds its cluster.
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(2);
-const BACKUP_RETRY: Duration = Duration::from_secs(30);
 
 /// How long a standby that streams may wait for its vote and its place in the sync set. Settings may rule it out.
 const ELIGIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,11 +35,9 @@ pub(super) fn connect(member: &Member, server: &Server) -> Result<Connection> {
     if !server.takes_sessions() {
         return Err(Error::new("the server is not up"));
     }
-    let superuser = &member.superuser;
-    let login = [
-        ("user", superuser.name.as_str()),
-        ("password", &superuser.password),
-    ];
+    // The socket needs none, unless the server was adopted.
+    let password = member.superuser.password().unwrap_or_default();
+    let login = [("user", member.superuser.name.as_str()), ("password", &password)];
     let connection =
         session::connect_to_extension(&mut connection::with(&server.parameters("postgres")?, &login)?)?;
     // The user's log is not for two statements a second of ours.
@@ -87,8 +84,6 @@ impl Monitor {
         let member = Arc::clone(&self.member);
         let mut connection: Option<Connection> = None;
         let mut membership_due = Some(Instant::now() + MEMBERSHIP_INTERVAL);
-        let mut backups_due = Some(Instant::now());
-        let mut address_due = Some(Instant::now());
         let is_due = |time: Option<Instant>| time.is_some_and(|time| time <= Instant::now());
         let (mut was_ready, mut has_been_ready) = (false, false);
         loop {
@@ -128,34 +123,12 @@ impl Monitor {
                 }
                 membership_due = Some(Instant::now() + MEMBERSHIP_INTERVAL);
             }
-            if let Some(connection) = &connection
-                && is_primary
-                && is_due(address_due)
-            {
-                address_due = registration::leave_localhost(&member, connection)
-                    .err()
-                    .map(|error| {
-                        self.warn("could not change the node's address", &error);
-                        Instant::now() + MEMBERSHIP_INTERVAL
-                    });
-            }
-            if let (Some(backups), Some(connection)) = (&member.backups, &connection)
-                && is_primary
-                && is_due(backups_due)
-            {
-                backups_due = configure_backups(connection, backups).err().map(|error| {
-                    self.warn("could not configure the backups", &error);
-                    Instant::now() + BACKUP_RETRY
-                });
-            }
             std::thread::sleep(INTERVAL);
         }
     }
 
     fn warn(&mut self, what: &str, error: &Error) {
-        let parts = [Some(&error.message), error.detail.as_ref(), error.hint.as_ref()];
-        let parts: Vec<&str> = parts.into_iter().flatten().map(String::as_str).collect();
-        let text = format!("{what}: {}", parts.join("\n    "));
+        let text = format!("{what}: {}", log::describe(error));
         if text != self.last_warning {
             output::warn(&text);
             self.last_warning = text;
@@ -207,33 +180,4 @@ impl Monitor {
             None => Ok(()),
         }
     }
-}
-
-fn configure_backups(connection: &Connection, backups: &Backups) -> Result<()> {
-    let Backups {
-        driver,
-        location,
-        schedule,
-        retention,
-    } = backups;
-    let sql = "SELECT FROM ha.status_archive WHERE (driver, location, schedule, retention) = ($1, $2, $3, $4::interval)";
-    if connection.exists(sql, &[driver, location, schedule, retention])? {
-        return Ok(());
-    }
-    if driver == "directory" {
-        use std::os::unix::fs::DirBuilderExt;
-        let created = std::fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(location);
-        created.context(|| format!("could not create directory \"{location}\""))?;
-    }
-    connection.execute(
-        "SELECT ha.backup_configure($1, $2, $3, $4)",
-        &[driver, location, schedule, retention],
-    )?;
-    log(&format!(
-        "backups are scheduled {schedule}, and kept for {retention}"
-    ));
-    Ok(())
 }

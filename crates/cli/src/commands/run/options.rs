@@ -1,24 +1,21 @@
 //! The options of `pg_ha run`, and the member that they describe together with the environment.
 
-use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use pg_ha_backup_policy::schedule::Schedule;
 use pg_ha_model::Conninfo;
 
-use super::command;
-use crate::cluster::{connection, node, session};
-use crate::host::hba::Network;
-use crate::host::machine;
-use crate::host::settings::{self, Settings};
+use super::member::{
+    self, Address, Backups, Founding, LONE_HOST, Login, Member, Restore, Role, list, parse_port,
+};
+use super::{access, command, configuration};
+use crate::cluster::connection;
+use crate::host::hba::{LINK_ROLE, Network};
+use crate::host::settings::Settings;
+use crate::host::{backup_program, machine};
 use crate::setup::options::{parse_host, parse_node_name, parse_object_name, parse_region};
 use crate::terminal::error::{Context, Error, Result};
-
-/// The port of `pg_ha run` itself follows those of the router and of HTTP.
-const OWN_PORT_DISTANCE: u16 = 1003;
-/// The host of a member without peers.
-pub(super) const LONE_HOST: &str = "localhost";
 
 #[derive(Debug, Default, clap::Args)]
 #[command(
@@ -59,6 +56,21 @@ pub(crate) struct RunOptions {
     /// How far back a restore can go [env: PG_HA_BACKUP_RETENTION] [default: 7 days]
     #[arg(long, value_name = "INTERVAL")]
     backup_retention: Option<String>,
+    /// Found the group from the backups at this location [env: PG_HA_RESTORE_FROM]
+    #[arg(long, value_name = "LOCATION")]
+    restore_from: Option<String>,
+    /// Restore to this time, such as "2026-03-01 14:05:00+01" [env: PG_HA_RESTORE_TIME] [default: the archive's end]
+    #[arg(long, value_name = "TIME")]
+    restore_time: Option<String>,
+    /// Driver of that location [env: PG_HA_RESTORE_DRIVER] [default: recognized from the location]
+    #[arg(long, value_name = "DRIVER")]
+    restore_driver: Option<String>,
+    /// true: moved or copied volumes become a group of their own [env: PG_HA_DETACH] [default: false]
+    #[arg(long, value_name = "BOOLEAN", num_args = 0..=1, default_missing_value = "true")]
+    detach: Option<String>,
+    /// Login role that owns the database; its password is PG_HA_OWNER_PASSWORD [env: PG_HA_OWNER]
+    #[arg(long, value_name = "ROLE")]
+    owner: Option<String>,
     /// Found the group as a writable region of this member's cluster [env: PG_HA_JOIN]
     #[arg(long, value_name = "DSN")]
     join: Option<String>,
@@ -68,12 +80,15 @@ pub(crate) struct RunOptions {
     /// Found the group as a shard group of this member's cluster [env: PG_HA_SHARD_OF]
     #[arg(long, value_name = "DSN")]
     shard_of: Option<String>,
-    /// Region of a new node [env: PG_HA_REGION]
+    /// Region of the node [env: PG_HA_REGION]
     #[arg(long)]
     region: Option<String>,
     /// Networks that may log in with a password, separated by commas [env: PG_HA_ALLOW] [default: all]
     #[arg(long, value_name = "LIST")]
     allow: Option<String>,
+    /// Rules for the top of pg_hba.conf, one a line [env: PG_HA_HBA]
+    #[arg(long, value_name = "RULES")]
+    hba: Option<String>,
     /// Scripts for a new cluster [env: PG_HA_INIT_DIRECTORY] [default: /docker-entrypoint-initdb.d]
     #[arg(long, value_name = "DIR")]
     init_directory: Option<String>,
@@ -92,132 +107,12 @@ pub(crate) struct RunOptions {
     /// Only remove the members that are not among the peers from the group
     #[arg(long)]
     pub(super) prune: bool,
+    /// Only ask whether the peers keep their majority while these members restart, one at a time and in this order
+    #[arg(long, value_name = "LIST", conflicts_with_all = ["check", "prune"])]
+    check_restart: Option<String>,
     /// "postgres" with settings as -c NAME=VALUE or --NAME=VALUE, or another program to run in place of the member
-    #[arg(trailing_var_arg = true, conflicts_with_all = ["check", "prune"])]
+    #[arg(trailing_var_arg = true, conflicts_with_all = ["check", "prune", "check_restart"])]
     pub(super) command: Vec<String>,
-}
-
-/// Where a member's server listens.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Address {
-    pub(super) host: String,
-    pub(super) port: u16,
-}
-
-impl Address {
-    /// Reads `host`, `host:port`, an IPv6 address or `[address]:port`.
-    pub(super) fn parse(text: &str, default_port: u16) -> std::result::Result<Address, String> {
-        let (host, port) = match text.rsplit_once(':') {
-            Some((host, port)) if !host.contains(':') || host.ends_with(']') => (host, parse_port(port)?),
-            _ => (text, default_port),
-        };
-        let host = parse_host(host.trim_start_matches('[').trim_end_matches(']'));
-        let host = host.map_err(|_| format!("\"{text}\" is not HOST or HOST:PORT"))?;
-        Ok(Address { host, port })
-    }
-
-    /// The port of that member's `pg_ha run`.
-    pub(super) fn own_port(&self) -> u16 {
-        self.port + OWN_PORT_DISTANCE
-    }
-}
-
-impl fmt::Display for Address {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&node::address(&self.host, &self.port.to_string()))
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Role {
-    Data,
-    Witness,
-}
-
-/// What the founder makes of the group. A connection string leads to the cluster, and has no password.
-pub(super) enum Founding {
-    Cluster,
-    Region(Conninfo),
-    Coordinator,
-    Shard(Conninfo),
-}
-
-pub(super) struct Backups {
-    pub(super) driver: String,
-    pub(super) location: String,
-    pub(super) schedule: String,
-    pub(super) retention: String,
-}
-
-/// The superuser's login.
-pub(super) struct Superuser {
-    pub(super) name: String,
-    pub(super) password: String,
-}
-
-impl Superuser {
-    /// For the server at `address`, without the password.
-    pub(super) fn dsn(&self, address: &Address) -> Result<Conninfo> {
-        let port = address.port.to_string();
-        let settings = [
-            ("host", address.host.as_str()),
-            ("port", &port),
-            ("user", &self.name),
-            ("dbname", "postgres"),
-            ("connect_timeout", "5"),
-        ];
-        connection::with(&Conninfo::default(), &settings)
-    }
-
-    pub(super) fn session(&self, address: &Address) -> Result<session::Session> {
-        let parameters = connection::with(&self.dsn(address)?, &[("password", &self.password)])?;
-        session::Session::open(&parameters)
-    }
-}
-
-/// What this process is to run.
-pub(super) struct Member {
-    pub(super) data_directory: PathBuf,
-    pub(super) name: String,
-    pub(super) address: Address,
-    /// Never empty. The first is the founder.
-    pub(super) peers: Vec<Address>,
-    pub(super) role: Role,
-    pub(super) superuser: Superuser,
-    pub(super) database: String,
-    pub(super) initdb_arguments: Vec<String>,
-    pub(super) init_directory: PathBuf,
-    pub(super) settings: Settings,
-    pub(super) backups: Option<Backups>,
-    pub(super) founding: Founding,
-    pub(super) region: Option<String>,
-    pub(super) networks: Vec<Network>,
-    pub(super) stop_delay: Duration,
-    pub(super) stop_timeout: Duration,
-    pub(super) bindir: Option<PathBuf>,
-}
-
-impl Member {
-    pub(super) fn other_peers(&self) -> Vec<Address> {
-        let others = self.peers.iter().filter(|peer| **peer != self.address);
-        others.cloned().collect()
-    }
-
-    pub(super) fn founder(&self) -> &Address {
-        self.peers.first().unwrap_or(&self.address)
-    }
-
-    pub(super) fn loads_citus(&self) -> bool {
-        self.role == Role::Data && matches!(self.founding, Founding::Coordinator | Founding::Shard(_))
-    }
-
-    /// Members with loopback addresses share a machine, and stay within it.
-    pub(super) fn listen_address(&self) -> &str {
-        match self.address.host.parse::<std::net::IpAddr>() {
-            Ok(address) if address.is_loopback() => &self.address.host,
-            _ => "*",
-        }
-    }
 }
 
 /// The options with the environment behind them.
@@ -252,11 +147,8 @@ impl Input<'_> {
         match (self.variable(name), self.variable(&format!("{name}_FILE"))) {
             (Some(_), Some(_)) => Err(Error::new(format!("both {name} and {name}_FILE are set"))),
             (value, None) => Ok(value),
-            (None, Some(path)) => {
-                let text = std::fs::read_to_string(&path);
-                let text = text.context(|| format!("could not read {name}_FILE \"{path}\""))?;
-                Ok(Some(text.trim_end_matches(['\n', '\r']).to_owned()).filter(|text| !text.is_empty()))
-            }
+            (None, Some(path)) => member::read_value(Path::new(&path))
+                .context(|| format!("could not read {name}_FILE \"{path}\"")),
         }
     }
 
@@ -265,24 +157,48 @@ impl Input<'_> {
         parse_object_name(name.as_deref().unwrap_or(default)).map_err(|why| invalid(variable, &why))
     }
 
-    pub(super) fn superuser(&self) -> Result<Superuser> {
-        let password = self.variable_or_file("POSTGRES_PASSWORD")?.ok_or_else(|| {
+    /// The login of a role, unless the variable with its password is unset.
+    fn login(&self, name: String, variable: &str) -> Result<Option<Login>> {
+        let file = self.variable(&format!("{variable}_FILE")).map(PathBuf::from);
+        match self.variable_or_file(variable)? {
+            Some(password) if !member::is_valid_password(&password) => {
+                Err(invalid(variable, "it cannot contain a line break"))
+            }
+            password => Ok(password.map(|password| Login::new(name, password, file))),
+        }
+    }
+
+    pub(super) fn superuser(&self) -> Result<Login> {
+        let method = self.variable("POSTGRES_HOST_AUTH_METHOD");
+        if method.is_some_and(|method| method != "scram-sha-256") {
+            return Err(
+                invalid("POSTGRES_HOST_AUTH_METHOD", "only scram-sha-256 is supported")
+                    .hint("For other methods, put rules into PG_HA_HBA."),
+            );
+        }
+        let name = self.object_name("POSTGRES_USER", "postgres")?;
+        self.login(name, "POSTGRES_PASSWORD")?.ok_or_else(|| {
             Error::new("the superuser's password is not set")
                 .detail("The members log in to each other with it.")
                 .hint("Set POSTGRES_PASSWORD or POSTGRES_PASSWORD_FILE, the same on all members.")
+        })
+    }
+
+    fn owner(&self, superuser: &Login) -> Result<Option<Login>> {
+        let name = self.parsed(&self.options.owner, "PG_HA_OWNER", |name| {
+            match name == superuser.name || name == LINK_ROLE || name.starts_with("pg_") {
+                true => Err("that role is the superuser, or is reserved".to_owned()),
+                false => parse_object_name(name),
+            }
         })?;
-        if password.contains(['\n', '\r', '\0']) {
-            return Err(invalid("POSTGRES_PASSWORD", "it cannot contain a line break"));
+        let owner = self.login(name.clone().unwrap_or_default(), "PG_HA_OWNER_PASSWORD")?;
+        match owner.is_some() == name.is_some() {
+            true => Ok(owner),
+            false => Err(
+                Error::new("only one of PG_HA_OWNER and PG_HA_OWNER_PASSWORD is set")
+                    .hint("Set both, or neither. The password can also be in PG_HA_OWNER_PASSWORD_FILE."),
+            ),
         }
-        let method = self.variable("POSTGRES_HOST_AUTH_METHOD");
-        if method.is_some_and(|method| method != "scram-sha-256") {
-            return Err(invalid(
-                "POSTGRES_HOST_AUTH_METHOD",
-                "only scram-sha-256 is supported",
-            ));
-        }
-        let name = self.object_name("POSTGRES_USER", "postgres")?;
-        Ok(Superuser { name, password })
     }
 
     fn port(&self) -> Result<u16> {
@@ -293,10 +209,19 @@ impl Input<'_> {
 
     pub(super) fn peers(&self) -> Result<Vec<Address>> {
         let port = self.port()?;
-        let parse = |list: &str| items(list).map(|item| Address::parse(item, port)).collect();
-        Ok(self
-            .parsed(&self.options.peers, "PG_HA_PEERS", parse)?
-            .unwrap_or_default())
+        let peers = self.parsed(&self.options.peers, "PG_HA_PEERS", |list| addresses(list, port))?;
+        Ok(peers.unwrap_or_default())
+    }
+
+    /// The members of `--check-restart`.
+    pub(super) fn restarted(&self) -> Result<Option<Vec<Address>>> {
+        let port = self.port()?;
+        let parsed = self
+            .options
+            .check_restart
+            .as_ref()
+            .map(|list| addresses(list, port));
+        parsed.transpose().map_err(|why| invalid("--check-restart", &why))
     }
 
     /// Where the member that runs here is reached from its own machine.
@@ -343,40 +268,44 @@ impl Input<'_> {
 
     fn settings(&self) -> Result<Settings> {
         let text = self.variable("PG_HA_SETTINGS").unwrap_or_default();
-        let lines = text.lines().map(str::trim);
-        let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
-        let mut all = Settings::default();
-        let of_command = command::settings(&self.options.command)?;
-        for line in lines.chain(
-            self.options
-                .settings
-                .iter()
-                .chain(&of_command)
-                .map(String::as_str),
-        ) {
-            // The value may be a secret.
-            let shown = line.split(['=', ' ']).next().unwrap_or_default();
-            let failed = |why: &str| Error::new(format!("invalid setting \"{shown}\": {why}"));
-            let (name, value) = settings::parse_assignment(line).map_err(|why| failed(&why))?;
-            let value = value.trim();
-            if let Some(why) = objection(&name, value) {
-                return Err(failed(&why));
+        let mut given: Vec<String> = lines(&text).map(str::to_owned).collect();
+        given.extend(self.options.settings.iter().cloned());
+        given.extend(command::settings(&self.options.command)?);
+        configuration::parse(&given, self.port()?)
+    }
+
+    fn restore(&self) -> Result<Option<Restore>> {
+        let options = self.options;
+        let driver = self.parsed(&options.restore_driver, "PG_HA_RESTORE_DRIVER", parse_driver)?;
+        let time = self.parsed(&options.restore_time, "PG_HA_RESTORE_TIME", |text| {
+            let parsed = pg_ha_backup_policy::time::parse(text).map(|_| text.to_owned());
+            parsed.ok_or_else(|| "expected a time such as 2026-03-01 14:05:00+01".to_owned())
+        })?;
+        let location = self.parsed(&options.restore_from, "PG_HA_RESTORE_FROM", |location| {
+            match location.starts_with('/') || driver.as_deref() == Some("pgbackrest") {
+                true => Ok(location.to_owned()),
+                false => Err(
+                    "expected an absolute path, or a stanza with PG_HA_RESTORE_DRIVER=pgbackrest".to_owned(),
+                ),
             }
-            all.set(&name, value);
+        })?;
+        if location.is_none() && (time.is_some() || driver.is_some()) {
+            return Err(Error::new("PG_HA_RESTORE_FROM is not set")
+                .detail("PG_HA_RESTORE_TIME and PG_HA_RESTORE_DRIVER need it.")
+                .hint("Set it to the location of the backups."));
         }
-        Ok(all)
+        Ok(location.map(|location| Restore {
+            location,
+            driver,
+            time,
+        }))
     }
 
     fn backups(&self) -> Result<Option<Backups>> {
         let options = self.options;
         let or = |option, variable, default: &str| self.text(option, variable).unwrap_or(default.to_owned());
-        let driver = or(&options.backup_driver, "PG_HA_BACKUP_DRIVER", "directory");
-        if !["directory", "pgbackrest", "command"].contains(&driver.as_str()) {
-            return Err(invalid(
-                "PG_HA_BACKUP_DRIVER",
-                "expected directory, pgbackrest or command",
-            ));
-        }
+        let driver = self.parsed(&options.backup_driver, "PG_HA_BACKUP_DRIVER", parse_driver)?;
+        let driver = driver.unwrap_or_else(|| "directory".to_owned());
         let location = self.parsed(&options.backup_to, "PG_HA_BACKUP_TO", |location| {
             match driver != "directory" || location.starts_with('/') {
                 true => Ok(location.to_owned()),
@@ -395,13 +324,9 @@ impl Input<'_> {
         }))
     }
 
-    fn founding(&self, superuser: &Superuser) -> Result<Founding> {
+    fn founding(&self, superuser: &Login) -> Result<Founding> {
         let options = self.options;
-        let sharded = self.parsed(&options.sharded, "PG_HA_SHARDED", |text| match text {
-            "on" | "true" | "yes" | "1" => Ok(true),
-            "off" | "false" | "no" | "0" => Ok(false),
-            _ => Err("expected on or off".to_owned()),
-        })?;
+        let sharded = self.parsed(&options.sharded, "PG_HA_SHARDED", parse_boolean)?;
         let join = self.cluster(&options.join, "PG_HA_JOIN", superuser)?;
         let shard_of = self.cluster(&options.shard_of, "PG_HA_SHARD_OF", superuser)?;
         match (join, sharded.unwrap_or(false), shard_of) {
@@ -421,7 +346,7 @@ impl Input<'_> {
         &self,
         option: &Option<String>,
         variable: &str,
-        superuser: &Superuser,
+        superuser: &Login,
     ) -> Result<Option<Conninfo>> {
         self.parsed(option, variable, |text| {
             let mut dsn = match connection::is_dsn(text) {
@@ -458,13 +383,13 @@ impl Input<'_> {
         let data_directory = self.text(&options.data_directory, "PGDATA");
         let data_directory = data_directory
             .ok_or_else(|| Error::new("no data directory is given").hint("Use -D or PGDATA."))?;
-        let allow = Some(
-            self.text(&options.allow, "PG_HA_ALLOW")
-                .unwrap_or("0.0.0.0/0,::/0".to_owned()),
-        );
-        let networks = self.parsed(&allow, "PG_HA_ALLOW", |list| {
+        let allowed = self.parsed(&options.allow, "PG_HA_ALLOW", |list| {
             items(list).map(Network::parse).collect()
         })?;
+        let hba_rules = self.parsed(&options.hba, "PG_HA_HBA", |text| {
+            lines(text).map(access::parse_rule).collect()
+        })?;
+        let detaches = self.parsed(&options.detach, "PG_HA_DETACH", parse_boolean)?;
         let seconds = |option, variable, default| -> Result<Duration> {
             let parse = |text: &str| {
                 text.parse::<u16>()
@@ -481,14 +406,15 @@ impl Input<'_> {
         }
         let initdb_arguments = self.variable_or_file("POSTGRES_INITDB_ARGS")?.unwrap_or_default();
         let init_directory = self.text(&options.init_directory, "PG_HA_INIT_DIRECTORY");
-        Ok(Member {
+        let member = Member {
             data_directory: data_directory.into(),
             name,
             address,
             peers,
             role: role.unwrap_or(Role::Data),
             database: self.object_name("POSTGRES_DB", &superuser.name)?,
-            initdb_arguments: initdb_arguments.split_whitespace().map(str::to_owned).collect(),
+            initdb_arguments: command::words(&initdb_arguments)
+                .map_err(|why| invalid("POSTGRES_INITDB_ARGS", why))?,
             init_directory: init_directory
                 .as_deref()
                 .unwrap_or("/docker-entrypoint-initdb.d")
@@ -497,18 +423,46 @@ impl Input<'_> {
             backups: self.backups()?,
             founding: self.founding(&superuser)?,
             region: self.parsed(&options.region, "PG_HA_REGION", parse_region)?,
-            networks: networks.unwrap_or_default(),
+            restore: self.restore()?,
+            detaches: detaches.unwrap_or(false),
+            allowed,
+            hba_rules: hba_rules.unwrap_or_default(),
+            owner: self.owner(&superuser)?,
             stop_delay: seconds(&options.stop_delay, "PG_HA_STOP_DELAY", 0)?,
             stop_timeout: seconds(&options.stop_timeout, "PG_HA_STOP_TIMEOUT", 20)?,
             bindir: self.text(&options.bindir, "PG_HA_BINDIR").map(PathBuf::from),
             superuser,
-        })
+        };
+        refuse_combinations(&member).map(|()| member)
     }
 }
 
-pub(super) fn list(addresses: &[Address]) -> String {
-    let texts: Vec<String> = addresses.iter().map(Address::to_string).collect();
-    texts.join(", ")
+fn refuse_combinations(member: &Member) -> Result<()> {
+    let (variable, hint) = match member.founding {
+        Founding::Cluster => return Ok(()),
+        Founding::Region(_) if member.restore.is_some() => {
+            return Err(
+                Error::new("only one of PG_HA_JOIN and PG_HA_RESTORE_FROM can be set")
+                    .detail("A region copies its data from the cluster that it joins.")
+                    .hint("Restore one group, and let the others join it."),
+            );
+        }
+        Founding::Region(_) => return Ok(()),
+        _ if member.restore.is_some() || member.detaches => (
+            if member.detaches {
+                "PG_HA_DETACH"
+            } else {
+                "PG_HA_RESTORE_FROM"
+            },
+            "Restore all groups to one restore point, with \"pg_ha restore\".",
+        ),
+        _ if member.owner.is_some() => (
+            "PG_HA_OWNER",
+            "Create the role on the coordinator, and call ha.shard_set_password().",
+        ),
+        _ => return Ok(()),
+    };
+    Err(Error::new(format!("cannot use {variable} in a sharded cluster")).hint(hint))
 }
 
 fn invalid(variable: &str, why: &str) -> Error {
@@ -519,28 +473,33 @@ fn items(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim).filter(|item| !item.is_empty())
 }
 
+/// Without empty ones and comments.
+fn lines(text: &str) -> impl Iterator<Item = &str> {
+    let lines = text.lines().map(str::trim);
+    lines.filter(|line| !line.is_empty() && !line.starts_with('#'))
+}
+
+fn addresses(list: &str, port: u16) -> std::result::Result<Vec<Address>, String> {
+    items(list).map(|item| Address::parse(item, port)).collect()
+}
+
+fn parse_boolean(text: &str) -> std::result::Result<bool, String> {
+    match text.to_ascii_lowercase().as_str() {
+        "on" | "true" | "yes" | "1" => Ok(true),
+        "off" | "false" | "no" | "0" => Ok(false),
+        _ => Err("expected on or off".to_owned()),
+    }
+}
+
+fn parse_driver(name: &str) -> std::result::Result<String, String> {
+    match backup_program::DRIVERS.contains(&name) {
+        true => Ok(name.to_owned()),
+        false => Err("expected directory, pgbackrest or command".to_owned()),
+    }
+}
+
 fn first_label(host: &str) -> &str {
     host.split('.').next().unwrap_or(host)
-}
-
-fn parse_port(text: &str) -> std::result::Result<u16, String> {
-    let highest = u16::MAX - OWN_PORT_DISTANCE;
-    let port = text.parse().ok().filter(|port| (1..=highest).contains(port));
-    port.ok_or_else(|| format!("expected a port from 1 to {highest}"))
-}
-
-/// Why the user cannot have this setting.
-fn objection(name: &str, value: &str) -> Option<String> {
-    let needed: &[&str] = match name {
-        "wal_level" => &["logical"],
-        "track_commit_timestamp" | "wal_log_hints" | "hot_standby" => &["on", "true", "yes", "1"],
-        "ha.state_directory" | "ha.restart_method" | "ha.restart_command" | "hba_file" | "ident_file" => {
-            return Some("\"pg_ha run\" relies on its default".to_owned());
-        }
-        _ => return None,
-    };
-    let is_kept = needed.contains(&value.to_ascii_lowercase().as_str());
-    (!is_kept).then(|| format!("pg_ha needs {}", needed[0]))
 }
 
 #[cfg(test)]
@@ -597,6 +556,11 @@ pub(super) mod tests {
             loads_citus(&[coordinator, shard]).is_err()
                 && loads_citus(&[shard, ("PG_HA_JOIN", "eu")]).is_err()
         );
+        let restore = ("PG_HA_RESTORE_FROM", "/backups");
+        assert!(member(&[restore]).is_ok());
+        for other in [coordinator, shard, ("PG_HA_JOIN", "eu")] {
+            assert!(member(&[restore, other]).is_err());
+        }
     }
 
     #[test]
@@ -639,6 +603,19 @@ pub(super) mod tests {
                 "invalid PG_HA_BACKUP_SCHEDULE",
             ),
             ("PG_HA_ALLOW", "everyone", "IP address"),
+            ("PG_HA_HBA", "local all all reject", "begin with host"),
+            ("PG_HA_DETACH", "maybe", "on or off"),
+            ("PG_HA_RESTORE_FROM", "backups", "absolute path"),
+            ("PG_HA_RESTORE_TIME", "yesterday", "expected a time"),
+            (
+                "PG_HA_RESTORE_TIME",
+                "2026-03-01 14:05:00+01",
+                "PG_HA_RESTORE_FROM is not set",
+            ),
+            ("PG_HA_OWNER", "postgres", "is the superuser"),
+            ("PG_HA_OWNER", "app", "only one of PG_HA_OWNER"),
+            ("PG_HA_OWNER_PASSWORD", "secret", "only one of PG_HA_OWNER"),
+            ("POSTGRES_INITDB_ARGS", "--locale='C", "quote is not closed"),
             ("PG_HA_STOP_DELAY", "-1", "whole seconds"),
         ] {
             let message = member(&[(variable, value)]).err().unwrap().to_string();

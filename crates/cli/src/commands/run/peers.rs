@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::decision::{Answer, PeerState, Stage};
-use super::options::Address;
+use super::member::Address;
 use crate::terminal::error::{Context, Result};
 
 /// The limit for one request, including the lookup of the name.
@@ -23,12 +23,14 @@ const MAX_CONNECTIONS: usize = 256;
 /// How long an observation counts. A frozen server leaves its last one standing, and must not pass for ready.
 const OBSERVATION_LIFETIME: Duration = Duration::from_secs(5);
 
-const STAGE_NAMES: [(Stage, &str); 5] = [
+const STAGE_NAMES: [(Stage, &str); 7] = [
     (Stage::Empty, "empty"),
     (Stage::Plain, "plain"),
     (Stage::Founding, "founding"),
     (Stage::Following, "following"),
     (Stage::Member, "member"),
+    (Stage::Copy { has_moved: true }, "moved"),
+    (Stage::Copy { has_moved: false }, "copied"),
 ];
 
 /// This member's state, which several threads write and read.
@@ -135,6 +137,9 @@ fn encode(report: &PeerState) -> Value {
         "founder": report.founder.to_string(),
         "stage": stage.map(|(_, name)| name),
         "cluster": report.cluster,
+        "remains": report.remains,
+        "wal_end": report.wal_end,
+        "detached": report.is_detached,
         "primary": report.is_primary,
         "ready": report.is_ready,
         "stopping": report.is_stopping,
@@ -151,6 +156,10 @@ fn decode(text: &str) -> Option<PeerState> {
         founder: address("founder")?,
         stage: STAGE_NAMES.iter().find(|(_, name)| *name == stage)?.0,
         cluster: value.get("cluster")?.as_str().map(str::to_owned),
+        // Release 0.3.0 lacks these three.
+        remains: value["remains"].as_str().map(str::to_owned),
+        wal_end: serde_json::from_value(value["wal_end"].clone()).ok()?,
+        is_detached: flag("detached").unwrap_or(false),
         is_primary: flag("primary")?,
         is_ready: flag("ready")?,
         is_stopping: flag("stopping")?,
@@ -176,7 +185,7 @@ pub(super) fn ask(peers: &[Address]) -> Vec<Answer> {
     let begin = |peer: &Address| {
         let (peer, (sender, receiver)) = (peer.clone(), mpsc::channel());
         // A lookup cannot be canceled, so nothing waits for the thread.
-        let _ = thread::Builder::new().spawn(move || sender.send(fetch(&peer.host, peer.own_port())));
+        let _ = thread::Builder::new().spawn(move || sender.send(fetch(&peer.host, peer.own_port())).is_ok());
         receiver
     };
     let pending: Vec<_> = peers.iter().map(begin).collect();
@@ -203,7 +212,12 @@ mod tests {
         assert_eq!(decode(text), Some(report("b", Stage::Member)));
         assert_eq!(decode(&text.replace("member", "restoring")), None);
         for (stage, _) in STAGE_NAMES {
-            let sent = report("[::1]:6000", stage);
+            let sent = PeerState {
+                remains: Some("/volume/pgdata".to_owned()),
+                wal_end: Some((2, u64::MAX)),
+                is_detached: true,
+                ..report("[::1]:6000", stage)
+            };
             assert_eq!(decode(&encode(&sent).to_string()), Some(sent));
         }
     }

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use super::options::{self, Address, Superuser};
+use super::member::{Address, Login};
 use crate::cluster::node::Node;
 use crate::cluster::operations;
-use crate::cluster::session::{self, Session};
+use crate::cluster::session;
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
@@ -13,7 +13,7 @@ use crate::terminal::output;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY: Duration = Duration::from_secs(2);
 
-pub(super) fn run(superuser: &Superuser, peers: &[Address]) -> Result<()> {
+pub(super) fn run(superuser: &Login, peers: &[Address]) -> Result<()> {
     if peers.is_empty() {
         return Err(
             Error::new("--prune needs the list of the members that stay").hint("Use --peers or PG_HA_PEERS.")
@@ -36,8 +36,8 @@ pub(super) fn run(superuser: &Superuser, peers: &[Address]) -> Result<()> {
 }
 
 /// Moves the primary or removes a member. Returns true if neither is left to do.
-fn step(superuser: &Superuser, peers: &[Address]) -> Result<bool> {
-    let session = open(superuser, peers)?;
+fn step(superuser: &Login, peers: &[Address]) -> Result<bool> {
+    let session = superuser.group_session(peers)?;
     let is_listed = |node: &Node| peers.iter().any(|peer| peer.to_string() == node.address());
     let members = session.nodes.iter().filter(|node| node.group == session.group);
     let (kept, surplus): (Vec<Node>, Vec<Node>) = members.cloned().partition(is_listed);
@@ -79,17 +79,4 @@ fn step(superuser: &Superuser, peers: &[Address]) -> Result<bool> {
         std::thread::sleep(session::POLL_INTERVAL);
     }
     Ok(false)
-}
-
-/// A session with the first peer that knows the group. A witness does not.
-fn open(superuser: &Superuser, peers: &[Address]) -> Result<Session> {
-    let mut failure = None;
-    for peer in peers {
-        match superuser.session(peer) {
-            Ok(session) if !session.nodes.is_empty() => return Ok(session),
-            Ok(_) => {}
-            Err(error) => failure = failure.or(Some(error)),
-        }
-    }
-    Err(failure.unwrap_or_else(|| Error::new(format!("no peer has data: {}", options::list(peers)))))
 }

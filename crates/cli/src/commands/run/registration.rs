@@ -3,7 +3,7 @@
 use pg_ha_model::Conninfo;
 
 use super::log::log;
-use super::options::{Address, LONE_HOST, Member, Role};
+use super::member::{Address, LONE_HOST, Member, Role};
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::superuser;
 use crate::terminal::error::Result;
@@ -43,7 +43,7 @@ pub(super) fn leave_localhost(member: &Member, own: &Connection) -> Result<()> {
     Ok(())
 }
 
-fn link_of(connection: &Connection, name: &str) -> Result<Conninfo> {
+pub(super) fn link_of(connection: &Connection, name: &str) -> Result<Conninfo> {
     // The connection string goes back as a parameter, and must not reach the log.
     superuser::require(connection)?;
     let link = connection.value("SELECT dsn FROM ha.node_catalog WHERE node_name = $1", &[&name])?;

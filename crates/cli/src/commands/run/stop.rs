@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::children::{self, Child};
 use super::log::log;
-use super::options::{Address, Member};
+use super::member::{Address, Member};
 use super::volume::Volume;
 use super::{monitor, peers, router};
 use crate::cluster::connection::Connection;

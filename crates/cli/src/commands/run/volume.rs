@@ -5,8 +5,11 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use super::children::Child;
+use super::copy;
 use super::decision::Stage;
-use super::options::{Member, Role};
+use super::member::{Member, Role};
+use super::record::{self, Record};
 use crate::host::directory::{self, Contents};
 use crate::host::programs::Programs;
 use crate::host::server::Server;
@@ -16,6 +19,14 @@ use crate::terminal::output;
 
 /// Exists while a set-up is unfinished, and says which.
 const UNFINISHED: &str = "unfinished";
+pub(super) const FOUNDING: &str = "founding";
+pub(super) const FOLLOWING: &str = "following";
+/// A copy founds a group, and may still have the original's state.
+pub(super) const DETACHING: &str = "detaching";
+/// A copy makes room for the data of that group.
+const DISCARDING: &str = "discarding";
+/// What an interrupted `pg_ha restore` leaves in the data directory, and the next one replaces.
+const RESTORING: &str = "pg_ha_restoring";
 /// What `initdb` and the first WAL segments take.
 const MINIMUM_SPACE: i64 = 100 << 20;
 /// Where Debian's clients look for the socket.
@@ -27,7 +38,21 @@ pub(super) struct Volume {
     /// `DIR.run`.
     pub(super) run_directory: PathBuf,
     pub(super) programs: Programs,
+    pub(super) record: Record,
     _lock: File,
+}
+
+pub(super) fn is_mount_point(path: &Path) -> bool {
+    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    mounts
+        .lines()
+        .any(|line| line.split(' ').nth(4).map(Path::new) == Some(path))
+}
+
+/// Whether another `pg_ha run` has this data directory.
+pub(super) fn is_taken(data: &Path) -> bool {
+    let lock = File::open(directory::with_suffix(data, ".run").join("lock"));
+    lock.is_ok_and(|lock| lock.try_lock_shared().is_err())
 }
 
 /// Creates `DIR.run`, and proves that the volume takes writes.
@@ -38,11 +63,7 @@ pub(super) fn run_directory(member: &Member) -> Result<PathBuf> {
         data.parent().unwrap_or(&data),
     );
     let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
-    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let is_mount = |line: &str| line.split(' ').nth(4).map(Path::new) == Some(&data);
-    if mounts.lines().any(is_mount)
-        || device(&data).is_some_and(|device_id| Some(device_id) != device(parent))
-    {
+    if is_mount_point(&data) || device(&data).is_some_and(|device_id| Some(device_id) != device(parent)) {
         return Err(
             Error::new(format!("cannot use a volume at \"{}\"", data.display()))
                 .detail("The member's state is kept beside the data directory, and would be lost.")
@@ -96,12 +117,11 @@ impl Volume {
                     .hint("Give each member a volume of its own."),
             );
         }
-        if directory::inspect(&data)? == Contents::Committed {
-            directory::finish_commit(&data)?;
-        }
+        finish_changes(member, &data, &run_directory)?;
         let volume = Volume {
             state: directory::with_suffix(&data, ".ha"),
             programs: programs_for(&data, member.bindir.as_deref())?,
+            record: Record::of(&run_directory),
             data,
             run_directory,
             _lock: lock,
@@ -137,14 +157,20 @@ impl Volume {
         }
     }
 
+    pub(super) fn backup_program(&self) -> std::process::Command {
+        let mut command = self.programs.command("pg_ha_backup");
+        command
+            .env_remove("PG_HA_BINDIR")
+            .stdin(std::process::Stdio::null());
+        command
+    }
+
     pub(super) fn has_data(&self) -> bool {
         self.data.join("PG_VERSION").is_file()
     }
 
     pub(super) fn stage(&self, member: &Member) -> Result<Stage> {
-        if directory::inspect(&self.data)? == Contents::Committed {
-            directory::finish_commit(&self.data)?;
-        }
+        finish_changes(member, &self.data, &self.run_directory)?;
         let is_known = ["identity", "member"]
             .iter()
             .any(|file| self.state.join(file).exists());
@@ -158,23 +184,56 @@ impl Volume {
                 );
             }
             self.end_set_up()?;
+            self.record.clear()?;
             return self.require_space().map(|()| Stage::Empty);
         }
-        let name = configured_name(&self.data);
-        if let Some(name) = name.as_ref().filter(|name| **name != member.name) {
+        let name = self.node_name();
+        let stage = match self.unfinished().as_deref() {
+            Some(DETACHING) => return Ok(Stage::Founding),
+            Some(FOUNDING) => Stage::Founding,
+            // Once it is a member, the group may need its vote to have a primary.
+            Some(_) if !is_known => Stage::Following,
+            _ if name.is_some() || is_known => Stage::Member,
+            _ => Stage::Plain,
+        };
+        let name = name.unwrap_or_else(|| member.name.clone());
+        let former = (stage == Stage::Member).then(|| copy::former_address(member, self, &name));
+        let (former, is_renamed) = (former.flatten(), name != member.name);
+        let has_moved = former.is_some() || is_renamed;
+        if stage == Stage::Member
+            && member.detaches
+            && (has_moved || self.record.get(record::DETACH).is_none())
+        {
+            return Ok(Stage::Copy { has_moved });
+        }
+        if is_renamed {
             return Err(Error::new(format!("the volume belongs to node \"{name}\""))
                 .detail(format!("This member is node \"{}\".", member.name))
-                .hint("Mount the right volume, or an empty one."));
+                .hint(format!("Mount the right volume, or an empty one. {}", copy::HINT)));
         }
-        Ok(
-            match fs::read_to_string(self.run_directory.join(UNFINISHED)).as_deref() {
-                Ok("founding") => Stage::Founding,
-                // Once it is a member, the group may need its vote to have a primary.
-                Ok(_) if !is_known => Stage::Following,
-                _ if name.is_some() || is_known => Stage::Member,
-                _ => Stage::Plain,
-            },
-        )
+        if let Some(former) = former {
+            return Err(copy::moved(&former, &member.address));
+        }
+        self.require_role(member.role).map(|()| stage)
+    }
+
+    fn require_role(&self, role: Role) -> Result<()> {
+        let file = fs::read(self.state.join("member")).unwrap_or_default();
+        let membership = pg_ha_model::record::unseal(&file).ok();
+        let membership = membership.and_then(|json| serde_json::from_slice::<serde_json::Value>(json).ok());
+        let what = match membership.map(|membership| membership["witness"].is_string()) {
+            Some(true) if role == Role::Data => "a witness",
+            Some(false) if role == Role::Witness => "a member with data",
+            _ => return Ok(()),
+        };
+        Err(Error::new(format!("the volume belongs to {what}"))
+            .detail("PG_HA_ROLE cannot change a member's role.")
+            .hint("Remove the member with \"pg_ha run --prune\", and start it on an empty volume."))
+    }
+
+    /// `ha.node_name`, once a set-up command has configured the server.
+    pub(super) fn node_name(&self) -> Option<String> {
+        configured_name(&self.data)
     }
 
     fn require_space(&self) -> Result<()> {
@@ -201,13 +260,30 @@ impl Volume {
         Some(i64::from_ne_bytes(bytes).to_string())
     }
 
-    pub(super) fn begin_set_up(&self, stage: Stage) -> Result<()> {
-        let text = if stage == Stage::Founding {
-            "founding"
-        } else {
-            "following"
-        };
-        directory::write_file(&self.run_directory.join(UNFINISHED), text)
+    pub(super) fn unfinished(&self) -> Option<String> {
+        fs::read_to_string(self.run_directory.join(UNFINISHED)).ok()
+    }
+
+    pub(super) fn begin_set_up(&self, step: &str) -> Result<()> {
+        directory::write_file(&self.run_directory.join(UNFINISHED), step)
+    }
+
+    /// Removes the data and the state.
+    pub(super) fn discard(&self, member: &Member) -> Result<()> {
+        self.begin_set_up(DISCARDING)?;
+        self.stage(member).map(drop)
+    }
+
+    /// Removes settings from the files that outlast a start.
+    pub(super) fn remove_settings(&self, names: &[&str]) -> Result<()> {
+        let removed: Vec<(&str, Option<&str>)> = names.iter().map(|name| (*name, None)).collect();
+        ["postgresql.conf", settings::FILE].iter().try_for_each(|file| {
+            let path = self.data.join(file);
+            match path.exists() {
+                true => directory::edit_file(&path, |text| pg_ha_model::auto_conf::change(text, &removed)),
+                false => Ok(()),
+            }
+        })
     }
 
     pub(super) fn end_set_up(&self) -> Result<()> {
@@ -218,6 +294,32 @@ impl Volume {
                 .and_then(|()| File::open(&self.run_directory)?.sync_all())
                 .context(|| format!("could not remove \"{}\"", path.display())),
         }
+    }
+}
+
+/// Finishes a change of the data directory that was interrupted, and fails if it has foreign files.
+fn finish_changes(member: &Member, data: &Path, run_directory: &Path) -> Result<()> {
+    if fs::read_to_string(run_directory.join(UNFINISHED)).is_ok_and(|step| step == DISCARDING) {
+        for suffix in ["", ".ha", ".tablespaces"] {
+            remove_tree(&directory::with_suffix(data, suffix))?;
+        }
+    }
+    if member.restore.is_some() && data.join(RESTORING).exists() {
+        return Ok(());
+    }
+    match directory::inspect(data)? {
+        Contents::Committed => directory::finish_commit(data),
+        _ => Ok(()),
+    }
+}
+
+/// Removes a directory durably, if it exists.
+pub(super) fn remove_tree(path: &Path) -> Result<()> {
+    match fs::remove_dir_all(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed
+            .and_then(|()| File::open(path.parent().unwrap_or(path))?.sync_all())
+            .context(|| format!("could not remove \"{}\"", path.display())),
     }
 }
 
@@ -254,8 +356,16 @@ fn programs_for(data: &Path, bindir: Option<&Path>) -> Result<Programs> {
     })
 }
 
+/// The postmaster that another program has started and left running.
+pub(super) fn running_postmaster(server: &Server) -> Option<Child> {
+    let id = server
+        .process_id()
+        .filter(|_| has_processes(&server.data_directory));
+    id.map(Child::adopted)
+}
+
 /// Whether a process of PostgreSQL's, as far as this one can see, works in the directory.
-pub(super) fn has_processes(data: &Path) -> bool {
+fn has_processes(data: &Path) -> bool {
     let Ok(data) = data.canonicalize() else {
         return false;
     };

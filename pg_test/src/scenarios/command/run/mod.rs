@@ -1,21 +1,22 @@
 //! Failure story: a container comes back with an empty volume and founds a second cluster, or its stop, a new setting
 //! or a change of size costs transactions or the majority. `pg_ha run` runs here as it does in a container.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::Write;
+mod changes;
+mod containers;
+mod copies;
+mod founding;
+
+use std::fs;
 use std::net::TcpStream;
-use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
-use testkit::command::{succeeds, tail, trimmed_output};
+use testkit::command::{succeeds, trimmed_output};
 
+use self::containers::{Containers, host};
 use super::load::Background;
-use super::operator::{Operator, refused};
+use super::operator::refused;
 use crate::harness::node::free_port;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
@@ -62,207 +63,23 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         lost_volume,
     )
     .weight(2).full_only(),
+    Scenario::new("command_run_copy", "a copy of the volumes writes to the original, its region or its archive, or loses commits when it is detached", copies::beside_the_original).weight(2).full_only(),
+    Scenario::new("command_run_old_volume", "a volume of release 0.3.0 does not start, or its copy does", copies::of_an_earlier_release).needs(&[Need::Release("0.3.0")]).weight(2).full_only(),
+    Scenario::new("command_run_passwords", "a new password or owner is ignored, or a member with the old one undoes it", changes::passwords).weight(2).full_only(),
+    Scenario::new("command_run_variables", "a variable that is set, changed or taken out has no effect, and nothing says so", changes::variables).weight(2).full_only(),
+    Scenario::new("command_run_certificate", "one's own certificate stops failover half way, or its renewal is reported but not served", changes::certificate).needs(&[Need::Openssl]).weight(2).full_only(),
+    Scenario::new("command_run_restart_check", "a rolling restart that costs the majority is allowed, or one that repairs the group is not", changes::restart_check).weight(2).full_only(),
+    Scenario::new("command_run_point_in_time", "a new group cannot start from a backup, or has the wrong rows or passwords", founding::point_in_time).full_only(),
+    Scenario::new("command_run_pgbackrest", "an empty database is founded beside a full pgBackRest repository", founding::pgbackrest).needs(&[Need::BackupTools]).full_only(),
+    Scenario::new("command_run_remains", "an empty database is founded beside the data or the backups of an old one", founding::remains).full_only(),
+    Scenario::new("command_run_habits", "quoted initdb arguments, a configuration file or a restart in an init script fail", founding::habits).full_only(),
 ];
 
-const PASSWORD: &str = "it's a: secret";
 const MEMBERS: &str = "SELECT string_agg(node_name, ' ' ORDER BY node_name) FROM ha.status \
                         WHERE state IN ('running', 'streaming')";
 const PRIMARY: &str = "SELECT node_name FROM ha.status WHERE role = 'primary' AND state = 'running'";
 
-/// A `pg_ha run` that does not outlive a failed scenario, and neither does its server.
-struct Container(Child);
-
-impl Drop for Container {
-    fn drop(&mut self) {
-        if let Ok(None) = self.0.try_wait() {
-            testkit::process::kill_tree(self.0.id());
-            _ = self.0.wait();
-        }
-    }
-}
-
-/// Members n1, n2 and so on. Each has a loopback address and a volume of its own, and all have the same ports.
-struct Containers<'a> {
-    stage: &'a Stage,
-    user: Operator<'a>,
-    port: u16,
-    running: RefCell<BTreeMap<u8, Container>>,
-}
-
-fn host(number: u8) -> String {
-    format!("127.0.1.{number}")
-}
-
-impl<'a> Containers<'a> {
-    /// Runs `story`, and adds the end of each log to its error.
-    fn with(stage: &'a Stage, story: impl FnOnce(&Containers<'a>) -> Result<()>) -> Result<()> {
-        let all = Containers {
-            stage,
-            user: Operator::new(stage)?,
-            port: free_port()?,
-            running: RefCell::default(),
-        };
-        story(&all).map_err(|error| {
-            let logs = (1..=9)
-                .map(|number| all.log_file(number))
-                .filter(|log| log.exists());
-            let logs: String = logs
-                .map(|log| format!("\n{}:\n{}", log.display(), tail(&log, 25)))
-                .collect();
-            anyhow::anyhow!("{error:#}{logs}")
-        })?;
-        let leaks = |number: &u8| all.log(*number).contains("a: secret");
-        ensure!(!(1..=9).any(|number| leaks(&number)), "a log has the password");
-        Ok(())
-    }
-
-    fn volume(&self, number: u8) -> PathBuf {
-        self.user.home.join(format!("n{number}"))
-    }
-
-    fn log_file(&self, number: u8) -> PathBuf {
-        self.volume(number).with_extension("log")
-    }
-
-    fn log(&self, number: u8) -> String {
-        fs::read_to_string(self.log_file(number)).unwrap_or_default()
-    }
-
-    fn command(&self, number: u8, peers: &[u8]) -> Result<Command> {
-        let volume = self.volume(number);
-        if !volume.exists() {
-            self.stage.install.private_directory(&volume)?;
-        }
-        let peers: Vec<String> = peers.iter().copied().map(host).collect();
-        let mut command = self.user.program("pg_ha");
-        command.args(["run", "-c", "fsync=off", "-c", "shared_buffers=16MB", "-c"]);
-        command.arg(format!("unix_socket_directories={}", volume.display()));
-        command
-            .env("HOME", &volume)
-            .env("PGDATA", volume.join("data"))
-            .envs([
-                ("POSTGRES_USER", "admin"),
-                ("POSTGRES_PASSWORD", PASSWORD),
-                ("POSTGRES_DB", "shop"),
-                ("PG_HA_NAME", &format!("n{number}")),
-                ("PG_HA_HOST", &host(number)),
-                ("PG_HA_PORT", &self.port.to_string()),
-                ("PG_HA_PEERS", &peers.join(",")),
-                (
-                    "PG_HA_INIT_DIRECTORY",
-                    &self.user.home.join("init").to_string_lossy(),
-                ),
-            ]);
-        Ok(command)
-    }
-
-    fn start(&self, numbers: &[u8], peers: &[u8], variables: &[(&str, &str)]) -> Result<()> {
-        for &number in numbers {
-            let log = File::options()
-                .create(true)
-                .append(true)
-                .open(self.log_file(number))?;
-            let mut command = self.command(number, peers)?;
-            command.envs(variables.iter().copied()).stdin(Stdio::null());
-            let child = command.stdout(log.try_clone()?).stderr(log).spawn()?;
-            self.running.borrow_mut().insert(number, Container(child));
-        }
-        Ok(())
-    }
-
-    fn is_ready(&self, number: u8) -> Result<bool> {
-        let mut socket = TcpStream::connect((host(number), self.port + 1003))?;
-        socket.write_all(b"GET /readiness HTTP/1.1\r\n\r\n")?;
-        Ok(std::io::read_to_string(socket)?.starts_with("HTTP/1.0 200"))
-    }
-
-    fn await_ready(&self, numbers: &[u8]) -> Result<()> {
-        numbers.iter().try_for_each(|&number| {
-            wait::until(&format!("n{number} is ready"), 4 * TIMEOUT, || {
-                wait::pause(Duration::from_millis(100));
-                Ok(Probe::when(self.is_ready(number)?, "not ready"))
-            })
-        })
-    }
-
-    fn await_log(&self, number: u8, text: &str) -> Result<()> {
-        wait::until(&format!("n{number} logs {text:?}"), TIMEOUT, || {
-            Ok(Probe::when(self.log(number).contains(text), "other lines"))
-        })
-    }
-
-    fn process(&self, number: u8) -> Result<u32> {
-        Ok(self
-            .running
-            .borrow()
-            .get(&number)
-            .context("it does not run")?
-            .0
-            .id())
-    }
-
-    fn await_exit(&self, number: u8) -> Result<()> {
-        let mut container = self
-            .running
-            .borrow_mut()
-            .remove(&number)
-            .context("it does not run")?;
-        let status = wait::until(&format!("n{number} exits"), TIMEOUT, || {
-            Ok(container
-                .0
-                .try_wait()?
-                .map_or(Probe::NotYet("running".to_owned()), Probe::Ready))
-        })?;
-        ensure!(status.success(), "n{number} ended with {status}");
-        Ok(())
-    }
-
-    fn stop(&self, numbers: &[u8]) -> Result<()> {
-        for &number in numbers {
-            testkit::process::signal(self.process(number)?, Signal::SIGTERM);
-        }
-        numbers.iter().try_for_each(|&number| self.await_exit(number))
-    }
-
-    fn kill(&self, number: u8) -> Result<()> {
-        let parent = self.process(number)?;
-        let killed = testkit::process::kill_tree(parent);
-        self.running.borrow_mut().remove(&number);
-        testkit::process::wait_until_gone(&killed)?;
-        // PostgreSQL takes a zombie for the living owner of its socket's lock file.
-        wait::until("the server is reaped", TIMEOUT, || {
-            let is_reaped = |pid: &u32| *pid == parent || fs::metadata(format!("/proc/{pid}")).is_err();
-            Ok(Probe::when(killed.iter().all(is_reaped), "it is a zombie"))
-        })
-    }
-
-    fn dsn(&self, number: u8, port: u16) -> String {
-        let password = PASSWORD.replace('\'', "\\'");
-        format!(
-            "host={} port={port} user=admin dbname=shop password='{password}'",
-            host(number)
-        )
-    }
-
-    fn router(&self, number: u8) -> String {
-        self.dsn(number, self.port + 1000)
-    }
-
-    fn sql(&self, number: u8, statement: &str) -> Result<String> {
-        self.user.sql(&self.router(number), statement)
-    }
-
-    fn await_value(&self, number: u8, query: &str, wanted: &str) -> Result<()> {
-        self.user.wait_for_value(&self.router(number), query, wanted)
-    }
-
-    fn write_script(&self, name: &str, text: &str) -> Result<()> {
-        let directory = self.user.home.join("init");
-        self.stage.install.private_directory(&directory)?;
-        fs::write(directory.join(name), text)?;
-        self.stage.install.chown_to_server(&directory.join(name))
-    }
-}
+const BACKED_UP: &str = "SELECT count(*) > 0 FROM ha.backups WHERE state = 'completed'";
 
 fn lost_volume(stage: &Stage) -> Result<()> {
     Containers::with(stage, |all| {
@@ -442,11 +259,7 @@ fn regions(stage: &Stage) -> Result<()> {
         all.start(&[1, 2], &first, &variables)?;
         all.start(&[3], &first, &witness)?;
         all.await_ready(&first)?;
-        all.await_value(
-            1,
-            "SELECT count(*) > 0 FROM ha.backups WHERE state = 'completed'",
-            "t",
-        )?;
+        all.await_value(1, BACKED_UP, "t")?;
 
         let cluster = format!("{}:{}", host(2), all.port);
         all.start(
@@ -480,11 +293,10 @@ fn regions(stage: &Stage) -> Result<()> {
 fn restore(stage: &Stage) -> Result<()> {
     Containers::with(stage, |all| {
         let [old, new] = ["old", "new"].map(|name| all.user.home.join(name).display().to_string());
-        let completed = "SELECT count(*) > 0 FROM ha.backups WHERE state = 'completed'";
         all.write_script("1.sql", "CREATE TABLE orders AS SELECT 1 AS id")?;
         all.start(&[1], &[1], &[("PG_HA_BACKUP_TO", &old)])?;
         all.await_ready(&[1])?;
-        all.await_value(1, completed, "t")?;
+        all.await_value(1, BACKED_UP, "t")?;
         all.stop(&[1])?;
         fs::remove_dir_all(all.volume(1))?;
         refused(
@@ -506,7 +318,7 @@ fn restore(stage: &Stage) -> Result<()> {
         all.start(&[1, 2], &[1, 2], &[("PG_HA_BACKUP_TO", &new)])?;
         all.await_ready(&[1, 2])?;
         all.await_value(2, "SELECT id FROM orders", "1")?;
-        all.await_value(2, completed, "t")
+        all.await_value(2, BACKED_UP, "t")
     })
 }
 

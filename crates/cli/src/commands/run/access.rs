@@ -1,0 +1,175 @@
+//! The member's `pg_hba.conf`, in step with `PG_HA_ALLOW` and `PG_HA_HBA`. Other lines of the file stay as they are.
+
+use std::net::IpAddr;
+
+use pg_ha_model::raw_text;
+
+use super::member::{self, Member};
+use super::volume::Volume;
+use crate::host::hba::{self, Network};
+use crate::host::{directory, machine};
+use crate::terminal::error::{Error, Result};
+
+/// The record's key for `PG_HA_ALLOW`.
+const ALLOWED: &str = "allow";
+const RULES_BEGIN: &str = "# The rules of PG_HA_HBA, which are replaced at every start.";
+const RULES_END: &str = "# The end of PG_HA_HBA.";
+
+/// The line by which the founder admits a network to all databases.
+pub(super) fn founder_line(network: Network) -> String {
+    format!("host  all  all  {network}  scram-sha-256\n")
+}
+
+pub(super) fn parse_rule(line: &str) -> std::result::Result<String, String> {
+    match line.starts_with("host") && !line.ends_with('\\') {
+        true => Ok(line.to_owned()),
+        false => Err("each rule must be one line, and begin with host, hostssl or hostnossl".to_owned()),
+    }
+}
+
+pub(super) fn apply(member: &Member, volume: &Volume) -> Result<()> {
+    let file = volume.data.join("pg_hba.conf");
+    let old = raw_text::decode(&std::fs::read(&file).unwrap_or_default());
+    let mut text = with_rules(&old, &[]);
+    let (recorded, declared) = (
+        volume.record.get(ALLOWED),
+        member.allowed.as_deref().map(hba::list),
+    );
+    if recorded != declared {
+        let former = recorded.map(|list| list.split(", ").flat_map(Network::parse).collect());
+        let former = former.unwrap_or_else(member::all_networks);
+        text = with_networks(&text, &member.database, &former, &member.networks());
+        if admits_own_address(member, &old) && !admits_own_address(member, &text) {
+            return Err(Error::new("PG_HA_ALLOW would shut the members out")
+                .detail(format!(
+                    "No address of this member is in {}.",
+                    hba::list(&member.networks())
+                ))
+                .hint("Add the members' network."));
+        }
+    }
+    directory::edit_file(&file, |_| with_rules(&text, &member.hba_rules))?;
+    volume.record.set(ALLOWED, declared.as_deref())
+}
+
+fn admits_own_address(member: &Member, text: &str) -> bool {
+    // A pod's own name does not resolve yet when it starts.
+    let addresses = match machine::is_loopback(&member.address.host) {
+        true => machine::resolve(&member.address.host).unwrap_or_default(),
+        false => {
+            let is_local = |address: &IpAddr| {
+                address.is_loopback()
+                    || matches!(address, IpAddr::V6(address) if address.is_unicast_link_local())
+            };
+            let addresses = machine::interfaces().into_iter().map(|(address, _)| address);
+            addresses.filter(|address| !is_local(address)).collect()
+        }
+    };
+    let admitted = hba::networks_in(text);
+    addresses
+        .into_iter()
+        .any(|address| hba::missing(&admitted, &[Network::only(address)]).is_empty())
+}
+
+/// The text without pg_ha's lines for those networks of `former` and of the founder that are not `wanted`, and with those
+/// for the new ones.
+fn with_networks(text: &str, database: &str, former: &[Network], wanted: &[Network]) -> String {
+    let of_founder = |line: &str| {
+        let network = Network::parse(line.split_whitespace().nth(3)?).ok()?;
+        (founder_line(network).trim_end() == line).then_some(network)
+    };
+    let present: Vec<Network> = text.lines().filter_map(of_founder).collect();
+    let is_dropped = |network: &Network| {
+        !wanted.contains(network) && (former.contains(network) || present.contains(network))
+    };
+    let is_kept = |line: &&str| {
+        !hba::networks_in(line)
+            .iter()
+            .chain(&of_founder(line))
+            .any(is_dropped)
+    };
+    let mut kept: String = text
+        .lines()
+        .filter(is_kept)
+        .flat_map(|line| [line, "\n"])
+        .collect();
+    // An adopted server has no such lines, and its other databases stay closed.
+    if !present.is_empty() {
+        let new = wanted.iter().filter(|network| !present.contains(network));
+        kept.extend(new.copied().map(founder_line));
+    }
+    match hba::networks_in(text).is_empty() {
+        true => kept,
+        false => hba::with_networks(&kept, database, wanted),
+    }
+}
+
+/// The text with these rules in place of earlier ones. Only the lines by which the members connect come before them.
+fn with_rules(text: &str, rules: &[String]) -> String {
+    let mut lines: Vec<&str> = text.lines().collect();
+    let position = |wanted| lines.iter().position(|line| *line == wanted);
+    if let Some((begin, end)) = position(RULES_BEGIN)
+        .zip(position(RULES_END))
+        .filter(|(begin, end)| begin < end)
+    {
+        lines.drain(begin..=end);
+    }
+    if !rules.is_empty() {
+        let is_of_members = |line: &&&str| {
+            line.starts_with("local") || !hba::networks_in(line).is_empty() && line.contains(hba::LINK_ROLE)
+        };
+        let top = lines.iter().take_while(is_of_members).count();
+        let block = [RULES_BEGIN]
+            .into_iter()
+            .chain(rules.iter().map(String::as_str))
+            .chain([RULES_END]);
+        lines.splice(top..top, block);
+    }
+    lines.into_iter().flat_map(|line| [line, "\n"]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn founded() -> String {
+        let all = member::all_networks();
+        let own: String = all.iter().copied().map(founder_line).collect();
+        let text = format!("# initdb's\nhost all report 0.0.0.0/0 md5\n{own}");
+        hba::with_networks(&text, "shop", &hba::first_networks("127.0.0.1", &all).unwrap())
+    }
+
+    #[test]
+    fn networks_are_replaced_and_the_administrators_lines_stay() {
+        let (all, narrow) = (member::all_networks(), [Network::parse("10.0.0.0/8").unwrap()]);
+        let narrowed = with_networks(&founded(), "shop", &all, &narrow);
+        assert_eq!(
+            hba::list(&hba::networks_in(&narrowed)),
+            "10.0.0.0/8, 127.0.0.0/8, ::1/128"
+        );
+        let open: Vec<&str> = narrowed.lines().filter(|line| line.contains("/0 ")).collect();
+        assert_eq!(open, ["host all report 0.0.0.0/0 md5"]);
+        assert!(narrowed.contains(&founder_line(narrow[0])));
+
+        let sorted = |text: &str| {
+            text.lines()
+                .map(str::to_owned)
+                .collect::<std::collections::BTreeSet<_>>()
+        };
+        assert_eq!(
+            sorted(&with_networks(&narrowed, "shop", &narrow, &all)),
+            sorted(&founded())
+        );
+    }
+
+    #[test]
+    fn rules_follow_the_members_lines_and_leave_no_trace() {
+        let ruled = with_rules(&founded(), &["host all all all reject".to_owned()]);
+        let (above, below) = ruled.split_once("host all all all reject").unwrap();
+        assert!(
+            !below.contains(hba::LINK_ROLE) && !above.contains("  all  "),
+            "{ruled}"
+        );
+        assert_eq!(with_rules(&ruled, &[]), founded());
+    }
+}

@@ -1,0 +1,238 @@
+//! The member that `pg_ha run` is to run, as its options and variables declare it.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use pg_ha_model::Conninfo;
+
+use crate::cluster::session::Session;
+use crate::cluster::{connection, node};
+use crate::host::hba::Network;
+use crate::host::settings::Settings;
+use crate::setup::options::parse_host;
+use crate::terminal::error::{Error, Result};
+
+/// The port of `pg_ha run` itself follows those of the router and of HTTP.
+const OWN_PORT_DISTANCE: u16 = 1003;
+/// The host of a member without peers.
+pub(super) const LONE_HOST: &str = "localhost";
+
+/// Where a member's server listens.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Address {
+    pub(super) host: String,
+    pub(super) port: u16,
+}
+
+impl Address {
+    /// Reads `host`, `host:port`, an IPv6 address or `[address]:port`.
+    pub(super) fn parse(text: &str, default_port: u16) -> std::result::Result<Address, String> {
+        let (host, port) = match text.rsplit_once(':') {
+            Some((host, port)) if !host.contains(':') || host.ends_with(']') => (host, parse_port(port)?),
+            _ => (text, default_port),
+        };
+        let host = parse_host(host.trim_start_matches('[').trim_end_matches(']'));
+        let host = host.map_err(|_| format!("\"{text}\" is not HOST or HOST:PORT"))?;
+        Ok(Address { host, port })
+    }
+
+    /// Where a connection string leads.
+    pub(super) fn of(dsn: &Conninfo) -> Option<Address> {
+        let first = |keyword| dsn.get(keyword)?.split(',').next();
+        Some(Address {
+            host: first("host")?.to_owned(),
+            port: first("port").unwrap_or("5432").parse().ok()?,
+        })
+    }
+
+    /// The port of that member's `pg_ha run`.
+    pub(super) fn own_port(&self) -> u16 {
+        self.port + OWN_PORT_DISTANCE
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&node::address(&self.host, &self.port.to_string()))
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    Data,
+    Witness,
+}
+
+/// What the founder makes of the group. A connection string leads to the cluster, and has no password.
+pub(super) enum Founding {
+    Cluster,
+    Region(Conninfo),
+    Coordinator,
+    Shard(Conninfo),
+}
+
+pub(super) struct Backups {
+    pub(super) driver: String,
+    pub(super) location: String,
+    pub(super) schedule: String,
+    pub(super) retention: String,
+}
+
+/// The backup from which a new group starts.
+pub(super) struct Restore {
+    pub(super) location: String,
+    pub(super) driver: Option<String>,
+    pub(super) time: Option<String>,
+}
+
+/// A role and its password.
+pub(super) struct Login {
+    pub(super) name: String,
+    /// As of the start.
+    first_password: String,
+    file: Option<PathBuf>,
+}
+
+/// The value in the file that a `_FILE` variable names. `None` if it is empty.
+pub(super) fn read_value(file: &Path) -> std::io::Result<Option<String>> {
+    let text = std::fs::read_to_string(file)?;
+    Ok(Some(text.trim_end_matches(['\n', '\r']).to_owned()).filter(|text| !text.is_empty()))
+}
+
+pub(super) fn is_valid_password(password: &str) -> bool {
+    !password.contains(['\n', '\r', '\0'])
+}
+
+impl Login {
+    pub(super) fn new(name: String, first_password: String, file: Option<PathBuf>) -> Login {
+        Login {
+            name,
+            first_password,
+            file,
+        }
+    }
+
+    /// The present password. Its file may change while the member runs, as that of a Kubernetes Secret does.
+    pub(super) fn password(&self) -> Result<String> {
+        let Some(file) = &self.file else {
+            return Ok(self.first_password.clone());
+        };
+        let password = read_value(file).ok().flatten();
+        password
+            .filter(|password| is_valid_password(password))
+            .ok_or_else(|| {
+                Error::new(format!("file \"{}\" has no valid password", file.display()))
+                    .hint("It must be readable, and have one line.")
+            })
+    }
+
+    /// For the server at `address`, without the password.
+    pub(super) fn dsn(&self, address: &Address) -> Result<Conninfo> {
+        let port = address.port.to_string();
+        let settings = [
+            ("host", address.host.as_str()),
+            ("port", &port),
+            ("user", &self.name),
+            ("dbname", "postgres"),
+            ("connect_timeout", "5"),
+        ];
+        connection::with(&Conninfo::default(), &settings)
+    }
+
+    pub(super) fn session(&self, address: &Address) -> Result<Session> {
+        Session::open(&connection::with(
+            &self.dsn(address)?,
+            &[("password", &self.password()?)],
+        )?)
+    }
+
+    /// A session with the first of these members that knows the group. A witness does not.
+    pub(super) fn group_session(&self, members: &[Address]) -> Result<Session> {
+        let mut failure = None;
+        for member in members {
+            match self.session(member) {
+                Ok(session) if !session.nodes.is_empty() => return Ok(session),
+                Ok(_) => {}
+                Err(error) => failure = failure.or(Some(error)),
+            }
+        }
+        Err(failure.unwrap_or_else(|| Error::new(format!("no peer has data: {}", list(members)))))
+    }
+}
+
+/// What this process is to run.
+pub(super) struct Member {
+    pub(super) data_directory: PathBuf,
+    pub(super) name: String,
+    pub(super) address: Address,
+    /// Never empty. The first is the founder.
+    pub(super) peers: Vec<Address>,
+    pub(super) role: Role,
+    pub(super) superuser: Login,
+    /// The role that owns the database.
+    pub(super) owner: Option<Login>,
+    pub(super) database: String,
+    pub(super) initdb_arguments: Vec<String>,
+    pub(super) init_directory: PathBuf,
+    pub(super) settings: Settings,
+    pub(super) backups: Option<Backups>,
+    pub(super) founding: Founding,
+    pub(super) restore: Option<Restore>,
+    /// Copied volumes are to become a group of their own.
+    pub(super) detaches: bool,
+    pub(super) region: Option<String>,
+    /// `None` admits all.
+    pub(super) allowed: Option<Vec<Network>>,
+    /// Lines for `pg_hba.conf`.
+    pub(super) hba_rules: Vec<String>,
+    pub(super) stop_delay: Duration,
+    pub(super) stop_timeout: Duration,
+    pub(super) bindir: Option<PathBuf>,
+}
+
+impl Member {
+    pub(super) fn other_peers(&self) -> Vec<Address> {
+        let others = self.peers.iter().filter(|peer| **peer != self.address);
+        others.cloned().collect()
+    }
+
+    pub(super) fn founder(&self) -> &Address {
+        self.peers.first().unwrap_or(&self.address)
+    }
+
+    /// The networks that may log in.
+    pub(super) fn networks(&self) -> Vec<Network> {
+        self.allowed.clone().unwrap_or_else(all_networks)
+    }
+
+    pub(super) fn loads_citus(&self) -> bool {
+        self.role == Role::Data && matches!(self.founding, Founding::Coordinator | Founding::Shard(_))
+    }
+
+    /// Members with loopback addresses share a machine, and stay within it.
+    pub(super) fn listen_address(&self) -> &str {
+        match self.address.host.parse::<std::net::IpAddr>() {
+            Ok(address) if address.is_loopback() => &self.address.host,
+            _ => "*",
+        }
+    }
+}
+
+pub(super) fn all_networks() -> Vec<Network> {
+    ["0.0.0.0/0", "::/0"]
+        .into_iter()
+        .flat_map(Network::parse)
+        .collect()
+}
+
+pub(super) fn list(addresses: &[Address]) -> String {
+    let texts: Vec<String> = addresses.iter().map(Address::to_string).collect();
+    texts.join(", ")
+}
+
+pub(super) fn parse_port(text: &str) -> std::result::Result<u16, String> {
+    let highest = u16::MAX - OWN_PORT_DISTANCE;
+    let port = text.parse().ok().filter(|port| (1..=highest).contains(port));
+    port.ok_or_else(|| format!("expected a port from 1 to {highest}"))
+}
