@@ -227,6 +227,7 @@ fn conventions(stage: &Stage) -> Result<()> {
         done
         docker run --rm \"$IMAGE\" postgres --version
         docker run --rm --user 0 \"$IMAGE\" bash -c 'echo shell of user $UID'
+        docker run --rm --user 0 \"$IMAGE\" bash -c 'dpkg-reconfigure -f noninteractive locales >&2; locale -a'
         docker run --rm \"$IMAGE\" 2>&1 || true
         docker run --rm -e POSTGRES_PASSWORD=x -v old:/var/lib/postgresql/data \"$IMAGE\" 2>&1 || true",
     )?;
@@ -237,6 +238,7 @@ fn conventions(stage: &Stage) -> Result<()> {
         "sum 2: 3|2MB",
         "postgres (PostgreSQL)",
         "shell of user 0",
+        "en_US.utf8",
         "password is not set",
         "cannot use a volume at \"/var/lib/postgresql/data\"",
     ] {
