@@ -10,21 +10,35 @@ image:
   # Names of Secrets.
   pullSecrets: []
 
-# These and initScripts shape a new group, and change no existing one.
 auth:
+  # These two shape a new group.
   database: app
   superuser: postgres
-  # A Secret of yours with the superuser's password. Without it, the chart generates one.
+  # A Secret of yours with the superuser's password. Without it, the chart generates one. Edit it to change the password.
   existingSecret: ""
   passwordKey: password
   # The networks that may log in, which must include the pods'. Empty: all.
   allow: []
+  # Lines for pg_hba.conf, which come before those that admit these networks.
+  hba: []
+
+# A login role for applications, which owns the database. Its URI is in the Secret RELEASE-owner.
+owner:
+  name: ""
+  # A Secret of yours with the key password, in place of that one.
+  existingSecret: ""
+
+# More arguments for initdb, such as --locale=C.UTF-8. They shape a new group.
+initdbArgs: []
 
 # File names (*.sql, *.sh) and their text. The founder runs them once, in the order of their names.
 initScripts: {}
 
 # PostgreSQL's settings. A change restarts the members, one at a time.
 settings: {}
+
+# RollingUpdate: an upgrade restarts the members. OnDelete: you delete their pods, as for a repair.
+updateStrategy: RollingUpdate
 
 # Kubernetes does not let an upgrade change these.
 storage:
@@ -59,6 +73,22 @@ backup:
   className: ""
   # For pgbackrest: a Secret with the key pgbackrest.conf.
   existingSecret: ""
+  # A subdirectory of the claim, or a stanza. A restored or detached group needs a new one.
+  name: ""
+
+# Starts a new group from backups. By default they are in the claim or Secret that the values under backup name.
+restore:
+  enabled: false
+  # For example "2026-03-01 14:05:00+01". Empty: everything that is archived.
+  time: ""
+  # Another release's claim, or its Secret with pgbackrest.conf.
+  existingClaim: ""
+  existingSecret: ""
+  # The backup.name of the group that has written them.
+  name: ""
+
+# Makes volumes that were moved or copied from another namespace or release a group of their own.
+detach: false
 
 # These need the Prometheus Operator's resources.
 monitoring:
@@ -101,11 +131,32 @@ stop:
 
 # required: never two members on one Kubernetes node. preferred: only where there is no other.
 antiAffinity: preferred
+# More rules, as in a pod's affinity.
+affinity: {}
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
 podLabels: {}
 podAnnotations: {}
+
+# Keeps a drain from stopping writes. In a group of two it allows no eviction.
+disruptionBudget: true
+
+# The members' account, for example for a cloud's workload identity. Without create or a name: the namespace's default.
+serviceAccount:
+  create: false
+  name: ""
+  annotations: {}
+  automountToken: false
+
+# For the members' pods, as Kubernetes writes env, envFrom, volumes and volumeMounts.
+extraEnv: []
+extraEnvFrom: []
+extraVolumes: []
+extraVolumeMounts: []
+
+# Begins the objects' names, in place of the release's name. Under another name the group starts on new volumes.
+fullnameOverride: ""
 
 # Where the platform assigns the ids, as OpenShift does, set the three to null.
 podSecurityContext:

@@ -167,8 +167,13 @@ impl Kubernetes {
 
     /// Kills all processes of a container at once, as the loss of its machine would.
     pub fn kill_container(&self, id: &str) -> Result<()> {
+        self.signal_container(id, Signal::SIGKILL)
+    }
+
+    /// Sends a signal to all processes of a container.
+    pub fn signal_container(&self, id: &str, signal: Signal) -> Result<()> {
         let id = id.trim_start_matches("containerd://");
-        self.ctr(&["tasks", "kill", "--all", "--signal", "SIGKILL", id])
+        self.ctr(&["tasks", "kill", "--all", "--signal", signal.as_str(), id])
             .map(drop)
     }
 

@@ -1,9 +1,27 @@
-{{/* The release's name begins every object's name. Its pods' names are the nodes' names in pg_ha. */}}
+{{/* This name begins every object's name. The pods' names are the nodes' names in pg_ha. */}}
 {{- define "pg-ha.name" -}}
-{{- if not (regexMatch "^[a-z]([-a-z0-9]{0,38}[a-z0-9])?$" .Release.Name) -}}
-{{- fail "the release's name must begin with a letter, and have at most 40 letters, digits and hyphens" -}}
+{{- $name := .Release.Name -}}
+{{- if .Values.fullnameOverride -}}
+{{- $name = .Values.fullnameOverride -}}
+{{- else if ne .Chart.Name "pg-ha" -}}
+{{- /* A dependency with an alias. Chart 0.3.0 has named it after the release alone, and its volumes keep that name. */ -}}
+{{- $former := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | default (lookup "v1" "Secret" .Release.Namespace (printf "%s-superuser" $name)) -}}
+{{- if not (dig "metadata" "labels" "helm.sh/chart" "" $former | regexMatch (printf "^%s-[0-9]+[.]" .Chart.Name)) -}}
+{{- $name = printf "%s-%s" $name .Chart.Name | lower | replace "_" "-" -}}
 {{- end -}}
-{{- .Release.Name -}}
+{{- end -}}
+{{- if not (regexMatch "^[a-z]([-a-z0-9]{0,38}[a-z0-9])?$" $name) -}}
+{{- fail (printf "the name %q must begin with a letter, and have at most 40 letters, digits and hyphens; choose another release name or fullnameOverride" $name) -}}
+{{- end -}}
+{{- $name -}}
+{{- end }}
+
+{{- define "pg-ha.ownerSecret" -}}
+{{- .Values.owner.existingSecret | default (printf "%s-owner" (include "pg-ha.name" .)) -}}
+{{- end }}
+
+{{- define "pg-ha.backupClaim" -}}
+{{- .Values.backup.existingClaim | default (printf "%s-backup" (include "pg-ha.name" .)) -}}
 {{- end }}
 
 {{- define "pg-ha.secret" -}}
@@ -12,7 +30,7 @@
 
 {{- define "pg-ha.selector" -}}
 app.kubernetes.io/name: pg-ha
-app.kubernetes.io/instance: {{ .Release.Name | quote }}
+app.kubernetes.io/instance: {{ include "pg-ha.name" . | quote }}
 {{- end }}
 
 {{- define "pg-ha.labels" -}}
@@ -24,6 +42,11 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{/* The domain of the members' host names. */}}
 {{- define "pg-ha.domain" -}}
 {{ include "pg-ha.name" . }}-members.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end }}
+
+{{/* The host names of the members with data, in the order of a rolling update and separated by commas. */}}
+{{- define "pg-ha.restartOrder" -}}
+{{- slice (include "pg-ha.peers" . | splitList ",") 0 (int .Values.members) | reverse | join "," -}}
 {{- end }}
 
 {{/* The host names of all members, separated by commas. */}}

@@ -6,7 +6,6 @@
 {{- end }}
 
 {{- define "pg-ha.pod" -}}
-automountServiceAccountToken: false
 enableServiceLinks: false
 securityContext: {{- toYaml .Values.podSecurityContext | nindent 2 }}
 {{- with .Values.image.pullSecrets }}

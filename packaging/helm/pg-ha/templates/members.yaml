@@ -1,3 +1,4 @@
+{{- include "pg-ha.checks" . -}}
 {{ include "pg-ha.statefulSet" (dict
   "root" .
   "role" "data"

@@ -1,5 +1,6 @@
-# Before Kubernetes stops the members that a smaller release lacks, this removes them from the group, so that the
-# majority shrinks with it. Otherwise it does not connect, and so a group that is down can still be upgraded.
+# This refuses an upgrade whose rolling update would cost a working group its majority. And before Kubernetes stops the
+# members that a smaller release lacks, it removes them from the group, so that the majority shrinks with it. A group that
+# is down can still be upgraded.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -8,6 +9,7 @@ metadata:
   annotations:
     helm.sh/hook: pre-upgrade,pre-rollback
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-failed
 spec:
   backoffLimit: 2
   # A job that Helm has given up on must not shrink the group later.
@@ -19,6 +21,10 @@ spec:
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
       {{- include "pg-ha.pod" . | nindent 6 }}
+      automountServiceAccountToken: false
+      {{- with (.Values.affinity | default dict).nodeAffinity }}
+      affinity: {nodeAffinity: {{ toJson . }}}
+      {{- end }}
       restartPolicy: Never
       containers:
         - name: prune
@@ -28,13 +34,29 @@ spec:
             - bash
             - -c
             - |
+              # By the pods' names: a list that was copied from another namespace has other domains.
+              lists() { [[ ",$1" == *",${2%%.*}."* ]]; }
+              for peer in ${PG_HA_PEERS//,/ }; do
+                if lists "$PRESENT_PEERS" "$peer"; then kept+=$peer,; fi
+              done
+              # The image of release 0.3.0 lacks the option.
+              if [[ $kept && $ROLLOUT && $ROLLOUT != "$PRESENT_ROLLOUT" && $(pg_ha run --help) == *--check-restart* ]]; then
+                pg_ha run --peers "$kept" --check-restart "$RESTART_ORDER" || exit
+              fi
               for peer in ${PRESENT_PEERS//,/ }; do
-                [[ ",$PG_HA_PEERS," == *",$peer,"* ]] || exec pg_ha run --prune
+                lists "$PG_HA_PEERS" "$peer" || exec pg_ha run --prune
               done
           env:
             {{- include "pg-ha.login" . | nindent 12 }}
             - name: PG_HA_PEERS
               value: {{ include "pg-ha.peers" . | quote }}
+            - name: RESTART_ORDER
+              value: {{ include "pg-ha.restartOrder" . | quote }}
+            - name: ROLLOUT
+              value: {{ include "pg-ha.rollout" . | quote }}
+            - name: PRESENT_ROLLOUT
+              valueFrom:
+                configMapKeyRef: {name: {{ include "pg-ha.name" . }}-peers, key: rollout, optional: true}
             # Argo CD runs this hook before the installation too, when neither this nor the Secret exists.
             - name: PRESENT_PEERS
               valueFrom:

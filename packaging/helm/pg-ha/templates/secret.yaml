@@ -10,9 +10,8 @@ metadata:
     # The volumes outlive the release, and so must their password.
     helm.sh/resource-policy: keep
 data:
-  {{- if $present }}
-  {{- toYaml $present.data | nindent 2 }}
-  {{- else }}
-  {{ toJson .Values.auth.passwordKey }}: {{ randAlphaNum 32 | b64enc | quote }}
-  {{- end }}
+  {{- /* Under a new key, the password stays the same. */}}
+  {{- $data := $present.data | default dict }}
+  {{- $password := pluck (keys $data | sortAlpha | first | default "") $data | first | default (randAlphaNum 32 | b64enc) }}
+  {{- merge $data (dict .Values.auth.passwordKey $password) | toYaml | nindent 2 }}
 {{- end }}

@@ -1,6 +1,8 @@
 //! The chart without a cluster: lints, bad values, and users' text that a template must not interpret.
 
+use std::collections::BTreeSet;
 use std::fs;
+use std::process::Command;
 
 use anyhow::{Result, bail, ensure};
 use serde_json::json;
@@ -24,6 +26,17 @@ const BAD_VALUES: &[(&str, &str)] = &[
         "backup.driver",
     ),
     ("settings.port=5433", "port"),
+    (r#"restore.time="2026-03-01 14:05:00+01""#, "restore.enabled"),
+    ("restore.enabled=true,backup.enabled=true", "backup.name"),
+    (r#"restore.enabled=true,join="eu""#, "only one of"),
+    (r#"backup.name="../other""#, "name"),
+    (r#"owner.name="postgres""#, "superuser"),
+    (r#"auth.hba=["local all all reject"]"#, "hba"),
+    (
+        r#"extraEnv=[{"name":"PG_HA_ROLE","value":"witness"}]"#,
+        "PG_HA_ROLE",
+    ),
+    (r#"serviceAccount.annotations={"a":"b"}"#, "serviceAccount.create"),
     ("initScripts={\"../a.sql\":\"\"}", "a.sql"),
     (
         "backup={\"enabled\":true,\"driver\":\"pgbackrest\"}",
@@ -91,5 +104,168 @@ pub(super) fn templates(stage: &Stage) -> Result<()> {
             && helm(&["show", "values"])?.contains(&format!("tag: {version}-pg")),
         "the chart and its default image are not those of {version}"
     );
+    Ok(())
+}
+
+/// Values for `--set-json`, and texts that the manifests then have.
+const EFFECTS: &[(&str, &[&str])] = &[
+    (
+        "members=3",
+        &[
+            "maxUnavailable: 1",
+            "db-members.$(POD_NAMESPACE).svc",
+            "type: RollingUpdate",
+        ],
+    ),
+    ("members=2", &["maxUnavailable: 0"]),
+    ("members=1,witness.enabled=true", &["maxUnavailable: 0"]),
+    (
+        "members=2,witness.enabled=true",
+        &[
+            "maxUnavailable: 1",
+            "value: \"db-1.db-members.shop.svc.cluster.local,db-0.db-members.shop.svc.cluster.local\"",
+        ],
+    ),
+    (
+        r#"updateStrategy="OnDelete""#,
+        &["type: OnDelete", "rollout: \"\""],
+    ),
+    (
+        r#"settings={"ha.tls_names":"db.example.com"}"#,
+        &["ha.tls_names=db-rw,", "cluster.local,db.example.com\\n"],
+    ),
+    (
+        "detach=true",
+        &["\n  detach: \"true\"", r#"{"pg-ha/detach":"true"}"#],
+    ),
+    (
+        r#"restore={"enabled":true,"time":"2026-03-01 14:05:00+01"},backup.enabled=true,backup.name="new""#,
+        &[
+            "value: \"/backup/new\"",
+            "value: \"2026-03-01 14:05:00+01\"",
+            "{name: backup, mountPath: /restore, readOnly: true}",
+        ],
+    ),
+    (
+        r#"restore={"enabled":true,"existingSecret":"s3","name":"old"}"#,
+        &[
+            "value: \"/etc/pg-ha/restore/pgbackrest.conf:old\"",
+            r#"{"name":"restore","secret":{"defaultMode":288,"secretName":"s3"}}"#,
+        ],
+    ),
+    // The URI begins with postgresql://a%20b%3Acd:
+    (
+        r#"owner.name="a b:cd""#,
+        &[
+            "name: db-owner",
+            "uri: \"cG9zdGdyZXNxbDovL2ElMjBiJTNBY2Q6",
+            "name: PG_HA_OWNER_PASSWORD_FILE",
+        ],
+    ),
+    (
+        r#"initdbArgs=["--locale=C","it's"]"#,
+        &[r#"value: "'--locale=C' 'it'\\''s'""#],
+    ),
+    (
+        r#"auth.hba=["host a a all md5","host b b all md5"]"#,
+        &[r#"value: "host a a all md5\nhost b b all md5""#],
+    ),
+    (
+        r#"serviceAccount={"create":true,"annotations":{"role":"backup"}}"#,
+        &[
+            "kind: ServiceAccount",
+            r#"annotations: {"role":"backup"}"#,
+            "serviceAccountName: \"db\"",
+        ],
+    ),
+    (
+        r#"extraEnv=[{"name":"TZ","value":"UTC"}],extraEnvFrom=[{"secretRef":{"name":"s3"}}]"#,
+        &[
+            r#"- {"name":"TZ","value":"UTC"}"#,
+            r#"envFrom: [{"secretRef":{"name":"s3"}}]"#,
+        ],
+    ),
+    (
+        r#"extraVolumes=[{"name":"more","emptyDir":{}}],extraVolumeMounts=[{"name":"more","mountPath":"/more"}]"#,
+        &[
+            r#"- {"emptyDir":{},"name":"more"}"#,
+            r#"- {"mountPath":"/more","name":"more"}"#,
+        ],
+    ),
+    (
+        r#"affinity={"nodeAffinity":{"a":1}},antiAffinity="required""#,
+        &[r#"{"nodeAffinity":{"a":1},"podAntiAffinity":{"requiredDuring"#],
+    ),
+    // As with --reuse-values after chart 0.3.0.
+    (
+        "owner=null,restore=null,detach=null,updateStrategy=null,disruptionBudget=null,serviceAccount=null,affinity=null,\
+         initdbArgs=null,extraEnv=null,auth.hba=null,backup.name=null,backup.enabled=true",
+        &[
+            "kind: PodDisruptionBudget",
+            "type: RollingUpdate",
+            "value: \"/backup\"",
+            "automountServiceAccountToken: false",
+        ],
+    ),
+];
+
+pub(super) fn values(stage: &Stage) -> Result<()> {
+    let home = stage.install.base.join(stage.name);
+    fs::create_dir(&home)?;
+    let render = |values: &str| {
+        let words = ["template", "db", "--namespace=shop", "--set-json", values];
+        run(program("helm", &home).args(words).arg(repository().join(CHART)))
+    };
+    for (values, texts) in EFFECTS {
+        let manifests = render(values)?;
+        for text in *texts {
+            ensure!(
+                manifests.contains(text),
+                "with {values}, {text} is not in:\n{manifests}"
+            );
+        }
+    }
+    // The hook asks about the majority only if the members would restart.
+    let rollout = |values| -> Result<Option<String>> {
+        Ok(render(values)?
+            .lines()
+            .find(|line| line.starts_with("  rollout:"))
+            .map(str::to_owned))
+    };
+    let usual = rollout("members=3")?;
+    ensure!(usual == rollout("members=5,service.port=6000")? && usual != rollout("settings.jit=false")?);
+    Ok(())
+}
+
+pub(super) fn as_dependency(stage: &Stage) -> Result<()> {
+    let home = stage.install.base.join(stage.name);
+    fs::create_dir_all(home.join("shop/charts"))?;
+    run(Command::new("cp")
+        .arg("-r")
+        .arg(repository().join(CHART))
+        .arg(home.join("shop/charts")))?;
+    let dependencies = ["orders", "userDb", "unused"].map(|alias| {
+        json!({"name": "pg-ha", "version": "*", "alias": alias, "condition": format!("{alias}.enabled")})
+    });
+    let chart = json!({"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": dependencies});
+    fs::write(home.join("shop/Chart.yaml"), chart.to_string())?;
+    let values = "--set=orders.enabled=true,userDb.enabled=true,unused.enabled=false";
+    let manifests = run(program("helm", &home).args(["template", "web", "shop", values]))?;
+    let values_of = |key: &str| -> BTreeSet<&str> {
+        let values = manifests
+            .lines()
+            .filter_map(|line| line.trim_start().strip_prefix(key));
+        values.map(|value| value.trim_matches('"')).collect()
+    };
+    // The second is in the selectors.
+    let (services, instances) = (
+        values_of("serviceName: "),
+        values_of("app.kubernetes.io/instance: "),
+    );
+    ensure!(
+        services == ["web-orders-members", "web-userdb-members"].into(),
+        "{services:?}"
+    );
+    ensure!(instances == ["web-orders", "web-userdb"].into(), "{instances:?}");
     Ok(())
 }

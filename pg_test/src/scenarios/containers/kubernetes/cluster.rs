@@ -19,7 +19,7 @@ pub(super) const REPOSITORY: &str = "registry.example.com/pg_ha";
 pub(super) const TAG: &str = "1";
 pub(super) const NEXT_TAG: &str = "2";
 
-const NAMESPACE: &str = "shop";
+pub(super) const NAMESPACE: &str = "shop";
 /// Per container, in the description of a failure.
 const LOG_LINES: usize = 25;
 

@@ -3,6 +3,7 @@
 
 mod chart;
 mod cluster;
+mod copies;
 mod failures;
 mod guide;
 mod load;
@@ -26,6 +27,21 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         upgrades::size_image_and_settings,
     ),
     on_kubernetes(
+        "kube_member_down",
+        "an upgrade beside a broken member stops writes, or cannot repair it",
+        upgrades::with_a_member_down,
+    ),
+    on_kubernetes(
+        "kube_copy",
+        "a copy of the volumes in another namespace reaches the original, or cannot be detached",
+        copies::in_another_namespace,
+    ),
+    on_kubernetes(
+        "kube_restore",
+        "a release that has lost its volumes starts empty, or cannot come back from its backups",
+        copies::from_backups,
+    ),
+    on_kubernetes(
         "kube_own_secrets",
         "a release ignores the user's password, certificate, script or backup configuration",
         secrets::own,
@@ -39,6 +55,20 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "kube_chart",
         "the chart accepts a bad value, or interprets a user's text",
         chart::templates,
+    )
+    .needs(&[Need::Kubernetes])
+    .containers_only(),
+    Scenario::new(
+        "kube_chart_values",
+        "a value does not reach the objects, or drops what the chart needs there",
+        chart::values,
+    )
+    .needs(&[Need::Kubernetes])
+    .containers_only(),
+    Scenario::new(
+        "kube_chart_dependency",
+        "the chart cannot be a dependency, or two aliases of it collide",
+        chart::as_dependency,
     )
     .needs(&[Need::Kubernetes])
     .containers_only(),

@@ -1,5 +1,6 @@
 //! A release of the chart: its pods, its Services and its group.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -7,7 +8,7 @@ use serde_json::Value;
 use testkit::command::run;
 use testkit::kubernetes::Kubernetes;
 
-use super::cluster::{Endpoint, REPOSITORY, TAG};
+use super::cluster::{Endpoint, NAMESPACE, REPOSITORY, TAG};
 use crate::harness::wait::{self, Probe};
 
 pub(super) const CHART: &str = "packaging/helm/pg-ha";
@@ -30,6 +31,25 @@ pub(super) fn await_value(endpoint: &Endpoint, sql: &str, wanted: &str) -> Resul
         let found = endpoint.text(sql)?;
         Ok(Probe::when(found == wanted, found))
     })
+}
+
+/// The directory of a claim's volume, once it has one.
+pub(super) fn volume_path(cluster: &Kubernetes, namespace: &str, claim: &str) -> Result<PathBuf> {
+    let volume = eventually(&format!("claim {claim} has a volume"), || {
+        let name = cluster.kubectl(&[
+            "--namespace",
+            namespace,
+            "get",
+            "pvc",
+            claim,
+            "--output=jsonpath={.spec.volumeName}",
+        ])?;
+        ensure!(!name.is_empty(), "it has none");
+        Ok(Probe::Ready(name))
+    })?;
+    Ok(cluster
+        .kubectl(&["get", "pv", &volume, "--output=jsonpath={.spec.local.path}"])?
+        .into())
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,45 +86,74 @@ impl Pod {
 
 pub(super) struct Release<'a> {
     pub(super) cluster: &'a Kubernetes,
+    namespace: &'a str,
     name: &'a str,
     password: String,
 }
 
 impl<'a> Release<'a> {
     pub(super) fn install(cluster: &'a Kubernetes, name: &'a str, values: &Value) -> Result<Self> {
+        Self::install_in(cluster, NAMESPACE, name, values)
+    }
+
+    pub(super) fn install_in(
+        cluster: &'a Kubernetes,
+        namespace: &'a str,
+        name: &'a str,
+        values: &Value,
+    ) -> Result<Self> {
         std::fs::write(cluster.directory().join("values.json"), values.to_string())?;
         let mut helm = cluster.command("helm");
-        helm.args(["install", name, CHART, "--values=values.json", "--set-string"]);
+        helm.args([
+            "install",
+            name,
+            CHART,
+            "--namespace",
+            namespace,
+            "--values=values.json",
+            "--set-string",
+        ]);
         run(helm.arg(format!("image.repository={REPOSITORY},image.tag={TAG}")))?;
         let generated = format!("{name}-superuser");
-        Self::find(
-            cluster,
-            name,
-            values["auth"]["existingSecret"].as_str().unwrap_or(&generated),
-        )
+        let secret = values["auth"]["existingSecret"].as_str().unwrap_or(&generated);
+        Self::find_in(cluster, namespace, name, secret)
     }
 
     /// One that is installed, with the password in this Secret.
     pub(super) fn find(cluster: &'a Kubernetes, name: &'a str, secret: &str) -> Result<Self> {
+        Self::find_in(cluster, NAMESPACE, name, secret)
+    }
+
+    fn find_in(cluster: &'a Kubernetes, namespace: &'a str, name: &'a str, secret: &str) -> Result<Self> {
         let template = "--output=go-template={{.data.password | base64decode}}";
-        let password = cluster.kubectl(&["get", "secret", secret, template])?;
+        let password = cluster.kubectl(&["--namespace", namespace, "get", "secret", secret, template])?;
         Ok(Self {
             cluster,
+            namespace,
             name,
             password,
         })
     }
 
-    /// Runs `helm COMMAND RELEASE WORDS`, and waits until the members' StatefulSet has replaced its pods.
-    pub(super) fn helm(&self, command: &str, words: &[&str]) -> Result<()> {
+    pub(super) fn kubectl(&self, words: &[&str]) -> Result<String> {
+        self.cluster
+            .kubectl(&[&["--namespace", self.namespace], words].concat())
+    }
+
+    /// Runs `helm COMMAND RELEASE WORDS`, and waits for nothing but its hooks.
+    pub(super) fn only_helm(&self, command: &str, words: &[&str]) -> Result<String> {
         run(self
             .cluster
             .command("helm")
-            .args([command, self.name])
-            .args(words))?;
+            .args([command, self.name, "--namespace", self.namespace])
+            .args(words))
+    }
+
+    /// Runs `helm COMMAND RELEASE WORDS`, and waits until the members' StatefulSet has replaced its pods.
+    pub(super) fn helm(&self, command: &str, words: &[&str]) -> Result<()> {
+        self.only_helm(command, words)?;
         let timeout = format!("--timeout={}s", 2 * TIMEOUT.as_secs());
-        self.cluster
-            .kubectl(&["rollout", "status", "statefulset", self.name, &timeout])
+        self.kubectl(&["rollout", "status", "statefulset", self.name, &timeout])
             .map(drop)
     }
 
@@ -117,11 +166,7 @@ impl<'a> Release<'a> {
     pub(super) fn pods(&self) -> Result<Vec<Pod>> {
         let selector = format!("--selector=app.kubernetes.io/instance={}", self.name);
         let list: Value =
-            serde_json::from_str(
-                &self
-                    .cluster
-                    .kubectl(&["get", "pods", &selector, "--output=json"])?,
-            )?;
+            serde_json::from_str(&self.kubectl(&["get", "pods", &selector, "--output=json"])?)?;
         Ok(list["items"]
             .as_array()
             .into_iter()
@@ -138,9 +183,7 @@ impl<'a> Release<'a> {
     /// The Service `rw` or `ro`.
     pub(super) fn service(&self, suffix: &str) -> Result<Endpoint> {
         let name = format!("{}-{suffix}", self.name);
-        let address =
-            self.cluster
-                .kubectl(&["get", "service", &name, "--output=jsonpath={.spec.clusterIP}"])?;
+        let address = self.kubectl(&["get", "service", &name, "--output=jsonpath={.spec.clusterIP}"])?;
         Endpoint::new(self.cluster, &address, &self.password)
     }
 
@@ -199,11 +242,26 @@ impl<'a> Release<'a> {
         })
     }
 
+    /// Waits until a pod has said this, perhaps before it exited.
+    pub(super) fn await_log(&self, pod: &str, text: &str) -> Result<()> {
+        eventually(&format!("{pod} logs {text:?}"), || {
+            let log = self.kubectl(&["logs", pod])?;
+            Ok(Probe::when(log.contains(text), log))
+        })
+    }
+
+    /// Keeps a member from starting, until the release sets `work_mem`.
+    pub(super) fn break_member(&self, pod: &str) -> Result<()> {
+        let script = "echo 'work_mem = much' >>\"$PGDATA/postgresql.conf\"";
+        self.kubectl(&["exec", pod, "--", "bash", "-c", script])?;
+        self.kubectl(&["delete", "pod", pod])?;
+        self.await_log(pod, "the configuration is invalid")
+    }
+
     /// Kills the pod's processes, and deletes it without grace.
     pub(super) fn kill(&self, pod: &Pod) -> Result<()> {
         self.cluster.kill_container(&pod.container)?;
-        self.cluster
-            .kubectl(&["delete", "pod", &pod.name, "--grace-period=0", "--force"])
+        self.kubectl(&["delete", "pod", &pod.name, "--grace-period=0", "--force"])
             .map(drop)
     }
 }

@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::cluster::{NEXT_TAG, with_cluster};
 use super::load::{Event, Load};
-use super::release::{Release, await_value};
+use super::release::{CHART, Release, await_value};
 use crate::runner::scenario::Stage;
 
 pub(super) fn size_image_and_settings(stage: &Stage) -> Result<()> {
@@ -46,6 +46,44 @@ pub(super) fn size_image_and_settings(stage: &Stage) -> Result<()> {
         cluster.kubectl(&["exec", "db-0", "--", "pg_ha", "restart"])?;
         load.check("pg_ha restart applies that", Event::Planned, 3)?;
         await_connections(&release, "120")?;
+        load.finish()
+    })
+}
+
+pub(super) fn with_a_member_down(stage: &Stage) -> Result<()> {
+    with_cluster(stage, |cluster| {
+        let release = Release::install(cluster, "db", &json!({}))?;
+        let before = release.await_members(3)?;
+        let load = Load::start(stage, &release)?;
+        release.break_member("db-0")?;
+
+        let upgrade = |values| release.only_helm("upgrade", &[CHART, "--reuse-values", "--set", values]);
+        ensure!(
+            upgrade("settings.work_mem=8MB").is_err(),
+            "the upgrade was not refused"
+        );
+        let log = release.kubectl(&["logs", "job/db-prune"])?;
+        ensure!(log.contains("would lose its majority"), "{log}");
+        // This one restarts nobody.
+        upgrade("service.annotations.team=shop")?;
+        load.await_progress()?;
+
+        upgrade("settings.work_mem=8MB,updateStrategy=OnDelete")?;
+        release.kubectl(&["delete", "pod", "db-0"])?;
+        let after = load.check("an upgrade repairs db-0", Event::Planned, 3)?;
+        ensure!(
+            after[1..] == before[1..],
+            "a working member was restarted: {before:?} became {after:?}"
+        );
+
+        release.upgrade("updateStrategy=\"RollingUpdate\"")?;
+        for pod in load.check("the others follow", Event::Planned, 3)? {
+            await_value(
+                &release.server(&pod)?,
+                "SELECT current_setting('work_mem')",
+                "8MB",
+            )?;
+        }
         load.finish()
     })
 }

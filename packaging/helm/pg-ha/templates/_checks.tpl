@@ -1,0 +1,44 @@
+{{/* Combinations of values that the schema cannot reject. With --reuse-values, an earlier chart's release lacks newer keys. */}}
+{{- define "pg-ha.checks" -}}
+{{- $values := .Values -}}
+{{- $sharding := $values.sharding | default dict -}}
+{{- $owner := $values.owner | default dict -}}
+{{- $restore := $values.restore | default dict -}}
+{{- $backup := $values.backup -}}
+{{- if gt (len (compact (list $values.join $sharding.coordinator $sharding.shardOf $restore.enabled))) 1 -}}
+{{- fail "only one of join, restore.enabled, sharding.coordinator and sharding.shardOf can be set" -}}
+{{- end -}}
+{{- if and (or $sharding.coordinator $sharding.shardOf) (or $values.detach $owner.name) -}}
+{{- fail "a sharded cluster cannot have detach or owner.name" -}}
+{{- end -}}
+{{- if and $values.join (not $values.auth.existingSecret) -}}
+{{- fail "join needs auth.existingSecret, with the password of the other cluster's superuser" -}}
+{{- end -}}
+{{- if and $values.join $owner.name (not $owner.existingSecret) -}}
+{{- fail "join needs owner.existingSecret, with the password of the other cluster's owner" -}}
+{{- end -}}
+{{- if and $sharding.shardOf (not $values.auth.existingSecret) -}}
+{{- fail "sharding.shardOf needs auth.existingSecret, with the password of the coordinator's superuser" -}}
+{{- end -}}
+{{- if and $owner.existingSecret (not $owner.name) -}}
+{{- fail "owner.existingSecret needs owner.name" -}}
+{{- end -}}
+{{- if eq ($owner.name | default "") $values.auth.superuser -}}
+{{- fail "owner.name cannot be the superuser" -}}
+{{- end -}}
+{{- if and $backup.enabled (eq $backup.driver "directory") $backup.existingSecret -}}
+{{- fail "backup.existingSecret needs backup.driver pgbackrest" -}}
+{{- end -}}
+{{- if and (not $restore.enabled) (or $restore.time $restore.existingClaim $restore.existingSecret $restore.name) -}}
+{{- fail "the values under restore need restore.enabled" -}}
+{{- end -}}
+{{- if and $restore.existingClaim $restore.existingSecret -}}
+{{- fail "only one of restore.existingClaim and restore.existingSecret can be set" -}}
+{{- end -}}
+{{- if and $restore.enabled $backup.enabled -}}
+{{- $from := include "pg-ha.restoreSource" . | fromJson -}}
+{{- if eq (toJson $from) (include "pg-ha.backupSource" .) -}}
+{{- fail "a restored group cannot write to the backups that it comes from; give it a new backup.name" -}}
+{{- end -}}
+{{- end -}}
+{{- end }}
