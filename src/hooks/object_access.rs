@@ -16,6 +16,7 @@ use crate::logical::join::gate;
 use crate::logical::large_object::{capture as large_objects, wrappers};
 use crate::logical::{ddl, sequence};
 use crate::pg::error::or_raise;
+use crate::pg::run_as::search_path;
 use crate::pg::{large_object, server};
 use crate::router::session;
 use crate::topology::drop_checks;
@@ -73,6 +74,7 @@ unsafe extern "C-unwind" fn on_object_access(
             if wrappers::is_writer(object) {
                 gate::before_write();
             }
+            search_path::function_called();
             wrappers::function_called(object);
             rewrite::repack::function_called(object);
             sequence::function_called(object);

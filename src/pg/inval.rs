@@ -5,8 +5,8 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use pgrx::pg_sys;
 use pgrx::prelude::*;
@@ -20,6 +20,7 @@ thread_local! {
 
 // Read for every applied transaction: in a shared library, a static is faster to access than a thread-local.
 static GENERATION: AtomicU64 = AtomicU64::new(0);
+static NAMES_GENERATION: AtomicU64 = AtomicU64::new(0);
 /// The generation at the last call of [`take`].
 static TAKEN: AtomicU64 = AtomicU64::new(0);
 
@@ -54,6 +55,28 @@ pub(crate) fn register() {
             }
         }
     }
+}
+
+/// As [`register`], and also for [`names_generation`].
+pub(crate) fn register_names() {
+    use pg_sys::SysCacheIdentifier::{OPEROID, PROCOID, TYPEOID};
+    static IS_REGISTERED: AtomicBool = AtomicBool::new(false);
+    register();
+    if !IS_REGISTERED.swap(true, Relaxed) {
+        for cache in [PROCOID, OPEROID, TYPEOID] {
+            // SAFETY: registered once, since callbacks cannot be taken back; it needs no argument.
+            unsafe { pg_sys::CacheRegisterSyscacheCallback(cache as i32, Some(name_changed), 0.into()) };
+        }
+    }
+}
+
+/// A number that grows with every change of a function, an operator or a type.
+pub(crate) fn names_generation() -> u64 {
+    NAMES_GENERATION.load(Relaxed)
+}
+
+extern "C-unwind" fn name_changed(_argument: pg_sys::Datum, _cache: core::ffi::c_int, _hash: pg_sys::uint32) {
+    NAMES_GENERATION.fetch_add(1, Relaxed);
 }
 
 /// Returns and clears the recorded invalidations.

@@ -391,7 +391,7 @@ pub(crate) fn as_owner_of<T>(
             SetUserIdAndSecContext(user, context | pg_sys::SECURITY_NOFORCE_RLS as c_int);
         }
     }
-    let result = work();
+    let result = search_path::enabled_for(work);
     saved_user.end();
     Ok(result)
 }

@@ -290,7 +290,8 @@ pub(crate) fn as_table_owner<R>(owner: pg_sys::Oid, work: impl FnOnce() -> R) ->
         pg_sys::GetUserIdAndSecContext(&mut user, &mut context);
         pg_sys::SetUserIdAndSecContext(owner, context | restricted as i32);
     }
-    let result = super::server::with_settings_restored(work);
+    let with_paths = || super::run_as::search_path::enabled_for(work);
+    let result = super::session::with_any_settings(&[("search_path", "")], with_paths);
     // SAFETY: as above.
     unsafe { pg_sys::SetUserIdAndSecContext(user, context) };
     result

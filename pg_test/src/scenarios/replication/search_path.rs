@@ -3,16 +3,26 @@
 
 use anyhow::{Result, ensure};
 
+use super::mesh;
 use crate::harness::cluster::Plan;
 use crate::harness::compare;
 use crate::harness::sql::literal;
 use crate::runner::scenario::{Scenario, Stage};
+use crate::scenarios::membership::support::join;
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
-    "search_path",
-    "functions that rely on search_path fail in the applier and in table copies, or run another role's code",
-    run,
-)];
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "search_path",
+        "functions that rely on search_path fail in the applier and in table copies, or run another role's code",
+        run,
+    ),
+    Scenario::new(
+        "search_path_open_public",
+        "if all roles can create objects in schema public, changes are quarantined, or run another role's code",
+        open_public,
+    )
+    .full_only(),
+];
 
 const ROLES: &str = "CREATE ROLE app; CREATE ROLE other";
 
@@ -81,7 +91,7 @@ fn run(stage: &Stage) -> Result<()> {
         .node(2)?
         .expect("TABLE app.audit", "2 | app, \"Lib\", public, pg_temp | \"\"")?;
 
-    // A schema in which another role can create objects is not searched, wherever it is on the path.
+    // A schema in which another role has objects of the same names is not searched, wherever it is on the path.
     two.exec(
         "CREATE SCHEMA open; GRANT ALL ON SCHEMA open TO PUBLIC;
          ALTER DATABASE demo SET search_path = open, public;
@@ -105,4 +115,56 @@ fn run(stage: &Stage) -> Result<()> {
         "the log does not name the schema that was left out"
     );
     compare::identical(&cluster, &["places"])
+}
+
+/// As in a database that was upgraded from PostgreSQL 14.
+fn open_public(stage: &Stage) -> Result<()> {
+    let cluster = mesh::pair(stage, Plan::nodes(3))?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let indexed = |table: &str, function: &str| {
+        format!(
+            "CREATE TABLE {table} (id int PRIMARY KEY, v varchar); CREATE INDEX ON {table} ({function}(v));"
+        )
+    };
+    one.session()?.exec(&format!(
+        "{ROLES}; GRANT ALL ON SCHEMA public TO PUBLIC; CREATE EXTENSION unaccent;
+         CREATE FUNCTION plain(text) RETURNS text IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN unaccent($1); END';
+         CREATE FUNCTION helper(text) RETURNS text IMMUTABLE RETURN $1;
+         CREATE FUNCTION waits(v varchar) RETURNS text IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN
+             PERFORM pg_advisory_xact_lock(1); PERFORM FROM pg_am; RETURN helper(v); END $$;
+         {}{} SET ROLE app; {} SET ROLE other; CREATE TABLE unrelated (); CREATE FUNCTION own() RETURNS int RETURN 1",
+        indexed("of_superuser", "plain"),
+        indexed("raced", "waits"),
+        indexed("of_app", "plain"),
+    ))?;
+    one.exec("INSERT INTO of_superuser VALUES (1, 'é'); INSERT INTO of_app VALUES (1, 'è')")?;
+    cluster.sync(1, 2)?;
+    let found = "SELECT count(*) FROM (TABLE of_superuser UNION ALL TABLE of_app) t WHERE plain(v) = 'e'";
+    two.expect(found, "2")?;
+    join(&cluster, 3, 2)?;
+    cluster.node(3)?.expect(found, "2")?;
+
+    // Another role adds a better match while the applier is in the function.
+    let mut blocker = two.session()?;
+    blocker.exec("SELECT pg_advisory_lock(1)")?;
+    one.exec("INSERT INTO raced VALUES (1, 'a')")?;
+    two.eventually(
+        "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted",
+        "1",
+    )?;
+    blocker.exec(
+        "SET ha.replicate_ddl = off; SET ROLE other;
+         CREATE FUNCTION helper(varchar) RETURNS text LANGUAGE plpgsql AS $$BEGIN RAISE 'ran as %', current_user; END$$",
+    )?;
+    drop(blocker);
+    cluster.sync(1, 2)?;
+    two.expect(
+        "SELECT message FROM ha.exceptions",
+        "function helper(character varying) does not exist",
+    )?;
+    ensure!(
+        !two.log_since(0)?.contains("ran as postgres"),
+        "the other role's function has run"
+    );
+    Ok(())
 }

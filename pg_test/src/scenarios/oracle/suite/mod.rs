@@ -51,10 +51,6 @@ const SETTINGS: &[(&str, &str)] = &[("max_prepared_transactions", "10"), ("ha.se
 /// oracle is a server on which the extension is created, but which is no node.
 const CATALOG_FILES: &[&str] = &["type_sanity", "opr_sanity"];
 
-/// A limit that docs/guides/other-tools.md states, as a file and words of its finding: an index's function relies on
-/// schema `public` in `search_path`, and the applier leaves out a schema in which any role can create objects.
-const KNOWN_LIMIT: (&str, &str) = ("vacuum", "function do_analyze() does not exist");
-
 /// The report and the transcripts, below the working directory.
 const LOGS: &str = "target/logs/postgresql_suite";
 
@@ -85,7 +81,6 @@ fn suite(stage: &Stage) -> Result<()> {
         let mut findings = Vec::new();
         let outcome = run.file(file, tables, &mut findings);
         findings.splice(..0, run.pair.take_findings());
-        findings.retain(|finding| *file != KNOWN_LIMIT.0 || !finding.text.contains(KNOWN_LIMIT.1));
         if let Err(error) = &outcome {
             findings.push(Finding {
                 kind: "cluster unusable",
