@@ -347,6 +347,13 @@ pub(crate) fn next_command() {
     unsafe { pg_sys::CommandCounterIncrement() };
 }
 
+/// Writes the transaction's pending invalidations to the WAL, so that logical decoding has them before its next change.
+pub(crate) fn log_invalidations() {
+    // SAFETY: in a transaction that may write. The server ends only a command whose id was used.
+    unsafe { pg_sys::GetCurrentCommandId(true) };
+    next_command();
+}
+
 /// Makes lookups see the DDL that other processes have committed.
 pub(crate) fn accept_catalog_changes() {
     // SAFETY: in a transaction.

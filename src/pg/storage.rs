@@ -12,6 +12,12 @@ use super::{compat, memory, server, session};
 unsafe extern "C-unwind" {
     // Exported by the server and not bound by pgrx.
     fn SetMatViewPopulatedState(relation: pg_sys::Relation, populated: bool);
+    fn ExecComputeStoredGenerated(
+        result: *mut pg_sys::ResultRelInfo,
+        estate: *mut pg_sys::EState,
+        row: *mut TupleTableSlot,
+        command: pg_sys::CmdType::Type,
+    );
 }
 
 const FORWARD: pg_sys::ScanDirection::Type = pg_sys::ScanDirection::ForwardScanDirection;
@@ -73,32 +79,27 @@ impl Open {
         }
     }
 
-    /// Inserts the rows that `next` stores in a slot of this kind, until it returns false. Of the BEFORE triggers, only
-    /// the internal ones fire.
-    fn insert(
-        self,
-        kind: *const pg_sys::TupleTableSlotOps,
-        mut next: impl FnMut(*mut TupleTableSlot) -> bool,
-    ) {
-        // SAFETY: the relation is open. The slot has its row type, and is cleared before a row's memory is freed.
+    /// Runs `work` with the state that triggers and index insertions need.
+    fn with_executor(self, work: impl FnOnce(*mut pg_sys::EState, *mut pg_sys::ResultRelInfo)) {
+        // SAFETY: the relation is open. After an error the abort frees the state.
         unsafe {
             let estate = compat::executor_state(self.0);
             let result =
                 pgrx::PgBox::<pg_sys::ResultRelInfo>::alloc_node(pg_sys::NodeTag::T_ResultRelInfo).into_pg();
             pg_sys::InitResultRelInfo(result, self.0, 1, null_mut(), 0);
+            work(estate, result);
+            pg_sys::ExecResetTupleTable((*estate).es_tupleTable, false);
+            pg_sys::FreeExecutorState(estate);
+        }
+    }
+
+    /// Inserts the rows that `next` stores in a virtual slot, until it returns false. `options` are those of
+    /// `table_tuple_insert`.
+    fn insert(self, options: u32, mut next: impl FnMut(*mut TupleTableSlot) -> bool) {
+        // SAFETY: the relation is open. The slot has its row type, and is cleared before a row's memory is freed.
+        self.with_executor(|estate, result| unsafe {
             pg_sys::ExecOpenIndices(result, false);
-            // The result relation has its own copy of the triggers.
-            let triggers = (*result)
-                .ri_TrigDesc
-                .as_ref()
-                .filter(|triggers| triggers.trig_insert_before_row);
-            if let Some(triggers) = triggers {
-                let all = std::slice::from_raw_parts_mut(triggers.triggers, triggers.numtriggers as usize);
-                for trigger in all.iter_mut().filter(|trigger| !trigger.tgisinternal) {
-                    trigger.tgenabled = pg_sys::TRIGGER_DISABLED as std::ffi::c_char;
-                }
-            }
-            let source = pg_sys::MakeSingleTupleTableSlot((*self.0).rd_att, kind);
+            let source = pg_sys::MakeSingleTupleTableSlot((*self.0).rd_att, &raw const pg_sys::TTSOpsVirtual);
             let row = pg_sys::table_slot_create(self.0, null_mut());
             let row_memory = (*pg_sys::MakePerTupleExprContext(estate)).ecxt_per_tuple_memory;
             loop {
@@ -111,20 +112,13 @@ impl Open {
                 }
                 pg_sys::ExecCopySlot(row, source);
                 pg_sys::ExecClearTuple(source);
-                if triggers.is_some() {
-                    pg_sys::ExecBRInsertTriggers(estate, result, row);
-                }
-                pg_sys::simple_table_tuple_insert(self.0, row);
-                if (*result).ri_NumIndices > 0 {
-                    compat::storage::index_new_row(result, row, estate);
-                }
+                insert_row(result, row, estate, options);
                 pg_sys::MemoryContextReset(row_memory);
             }
             pg_sys::ExecDropSingleTupleTableSlot(row);
             pg_sys::ExecDropSingleTupleTableSlot(source);
             pg_sys::ExecCloseIndices(result);
-            pg_sys::FreeExecutorState(estate);
-        }
+        });
     }
 
     /// The type modifier of a record with this relation's columns, in which each domain is replaced by its base type.
@@ -142,6 +136,53 @@ impl Open {
             ((*columns).tdtypeid, (*columns).tdtypmod) = (pg_sys::RECORDOID, -1);
             (*pg_sys::BlessTupleDesc(columns)).tdtypmod
         }
+    }
+}
+
+/// # Safety
+/// The indexes of `result` are open, and `row` holds a complete row of its table.
+unsafe fn insert_row(
+    result: *mut pg_sys::ResultRelInfo,
+    row: *mut TupleTableSlot,
+    estate: *mut pg_sys::EState,
+    options: u32,
+) {
+    // SAFETY: the caller's promise; the insert gives the row the TID that its index entries need.
+    unsafe {
+        let command = pg_sys::GetCurrentCommandId(true);
+        pg_sys::table_tuple_insert(
+            (*result).ri_RelationDesc,
+            row,
+            command,
+            options as i32,
+            null_mut(),
+        );
+        if (*result).ri_NumIndices > 0 {
+            compat::storage::index_new_row(result, row, estate);
+        }
+    }
+}
+
+/// Inserts a row as a rewrite of its table does: no trigger fires, and logical decoding does not see it.
+///
+/// # Safety
+/// The indexes of `result` are open, and `row` holds a row of its table.
+pub(crate) unsafe fn insert_rewritten(
+    result: *mut pg_sys::ResultRelInfo,
+    row: *mut TupleTableSlot,
+    estate: *mut pg_sys::EState,
+) {
+    // SAFETY: the caller's promise; these are the steps of ExecSimpleRelationInsert that concern the row itself.
+    unsafe {
+        if let Some(constraints) = (*(*(*result).ri_RelationDesc).rd_att).constr.as_ref() {
+            if constraints.has_generated_stored {
+                pg_sys::ffi::pg_guard_ffi_boundary(|| {
+                    ExecComputeStoredGenerated(result, estate, row, pg_sys::CmdType::CMD_INSERT)
+                });
+            }
+            pg_sys::ExecConstraints(result, row, estate);
+        }
+        insert_row(result, row, estate, pg_sys::TABLE_INSERT_NO_LOGICAL);
     }
 }
 
@@ -173,32 +214,39 @@ pub(crate) fn delete_all(view: Oid) {
     });
 }
 
-/// Writes a table's rows into a new file, in their order, so that logical decoding sees each as an INSERT.
-pub(crate) fn insert_again(table: Oid) {
-    with_open(table, pg_sys::AccessExclusiveLock, |open| {
-        // SAFETY: the store belongs to the transaction, and spills to disk.
-        let store = unsafe { pg_sys::tuplestore_begin_heap(false, false, pg_sys::work_mem) };
-        open.scan(|row, _| {
-            // SAFETY: as a datum, the row has no pointer into the old TOAST table. The store copies it.
-            unsafe {
-                let header =
-                    pg_sys::ExecFetchSlotHeapTupleDatum(row).cast_mut_ptr::<pg_sys::HeapTupleHeaderData>();
-                let mut tuple = pg_sys::HeapTupleData {
-                    t_len: pgrx::varsize(header.cast()) as u32,
-                    t_data: header,
-                    ..Default::default()
-                };
-                pg_sys::tuplestore_puttuple(store, &raw mut tuple);
+/// Visits each row of a table as one piece without TOAST pointers. The table's internal BEFORE INSERT triggers fire for it
+/// first, and must not change it.
+pub(crate) fn each_row_as_insert(table: Oid, mut visit: impl FnMut(&[u8])) {
+    with_open(table, pg_sys::AccessShareLock, |open| {
+        // SAFETY: the result relation has its own copy of the triggers. A row as a datum begins with its length, and lives
+        // until the next row.
+        open.with_executor(|estate, result| unsafe {
+            let triggers = (*result).ri_TrigDesc.as_ref();
+            let triggers = triggers.filter(|triggers| triggers.trig_insert_before_row);
+            if let Some(triggers) = triggers {
+                let all = std::slice::from_raw_parts_mut(triggers.triggers, triggers.numtriggers as usize);
+                for trigger in all.iter_mut().filter(|trigger| !trigger.tgisinternal) {
+                    trigger.tgenabled = pg_sys::TRIGGER_DISABLED as std::ffi::c_char;
+                }
             }
-            true
+            let row_memory = (*pg_sys::MakePerTupleExprContext(estate)).ecxt_per_tuple_memory;
+            let query_memory = (*estate).es_query_cxt;
+            open.scan(|row, _| {
+                if triggers.is_some() {
+                    // The first call keeps its look-up of the function in the current context.
+                    let previous = pg_sys::MemoryContextSwitchTo(query_memory);
+                    pg_sys::ExecBRInsertTriggers(estate, result, row);
+                    pg_sys::MemoryContextSwitchTo(previous);
+                    pg_sys::MemoryContextReset(row_memory);
+                }
+                let datum = pg_sys::ExecFetchSlotHeapTupleDatum(row);
+                visit(std::slice::from_raw_parts(
+                    datum.cast_mut_ptr(),
+                    pgrx::varsize(datum.cast_mut_ptr()),
+                ));
+                true
+            });
         });
-        open.empty();
-        // SAFETY: a store gives minimal tuples, here of the slot's row type.
-        open.insert(&raw const pg_sys::TTSOpsMinimalTuple, |slot| unsafe {
-            pg_sys::tuplestore_gettupleslot(store, true, false, slot)
-        });
-        // SAFETY: made above, and no slot refers to it any longer.
-        unsafe { pg_sys::tuplestore_end(store) };
     });
 }
 
@@ -221,11 +269,17 @@ pub(crate) fn each_row_text(view: Oid, verify: bool, mut visit: impl FnMut(&CStr
     });
 }
 
-/// Inserts rows that [`each_row_text`] gave for a view with the same columns.
-pub(crate) fn insert_texts<'a>(view: Oid, mut rows: impl Iterator<Item = &'a CStr>) {
+/// Inserts rows that [`each_row_text`] gave for a view with the same columns. With `is_rewrite`, logical decoding does not
+/// see them.
+pub(crate) fn insert_texts<'a>(view: Oid, is_rewrite: bool, mut rows: impl Iterator<Item = &'a CStr>) {
+    let options = if is_rewrite {
+        pg_sys::TABLE_INSERT_NO_LOGICAL
+    } else {
+        0
+    };
     with_open(view, pg_sys::ExclusiveLock, |open| {
         let record = open.base_record();
-        open.insert(&raw const pg_sys::TTSOpsVirtual, |slot| {
+        open.insert(options, |slot| {
             let row = rows.next().map(|text| parse_record(text, record));
             // SAFETY: the record's columns are stored as those of the slot are.
             row.map(|row| unsafe { pg_sys::ExecStoreHeapTupleDatum(row, slot) })

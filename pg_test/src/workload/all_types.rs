@@ -271,6 +271,8 @@ const SAMPLES: &[Sample] = &[
     sample("pg_snapshot", "pg_snapshot", NO_KEY, &["10:20:10,14,15"]),
     sample("txid_snapshot", "txid_snapshot", NO_KEY, &["10:20:10,14,15"]),
     sample("xid", "xid", NO_KEY, &["0", "4294967295"]),
+    sample("cid", "cid", NO_KEY, &["4294967295"]),
+    sample("refcursor", "refcursor", NO_KEY, &["a, \"cursor\""]),
     sample("xid8", "xid8", KEY, &["0", "18446744073709551615"]),
     sample("tid", "tid", KEY, &["(0,1)", "(4294967295,65535)"]),
     sample(
@@ -352,6 +354,22 @@ const SAMPLES: &[Sample] = &[
     sample("boxes", "box[]", NO_KEY, &["{(3,4),(1,2);(7,8),(5,6)}"]),
     // Ranges.
     sample("int4range", "int4range", KEY, &["empty", "(,)", "[1,10)", "[,5)"]),
+    sample("int8range", "int8range", KEY, &["[-9223372036854775808,0)"]),
+    sample("tsrange", "tsrange", KEY, &["[\"2020-02-03 04:05:06\",)"]),
+    sample("int8multirange", "int8multirange", KEY, &["{(,0),[5,)}"]),
+    sample("nummultirange", "nummultirange", KEY, &["{[0.10,0.2],[1,2)}"]),
+    sample(
+        "datemultirange",
+        "datemultirange",
+        KEY,
+        &["{[2020-02-03,2020-03-02)}"],
+    ),
+    sample(
+        "tstzmultirange",
+        "tstzmultirange",
+        KEY,
+        &["{[\"2020-02-03 04:05:06+05\",)}"],
+    ),
     sample("numrange", "numrange", KEY, &["[1.0,1.00]", "(NaN,)"]),
     sample("daterange", "daterange", KEY, &["[2020-02-03,infinity)"]),
     sample(
@@ -533,6 +551,24 @@ impl Sample {
     fn value(&self, index: usize) -> String {
         format!("E'{}'::{}", self.values[index].replace('\'', "''"), self.sql_type)
     }
+}
+
+/// PostgreSQL's own types, each with constants that need no other object.
+pub(crate) fn built_in() -> Vec<(&'static str, Vec<String>)> {
+    let before_extensions = SAMPLES.iter().take_while(|sample| sample.name != "hstore");
+    let with_values = |sample: &Sample| {
+        let values = (0..sample.values.len()).map(|index| sample.value(index));
+        (
+            sample.sql_type,
+            values
+                .filter(|value| !value.contains("every"))
+                .collect::<Vec<_>>(),
+        )
+    };
+    before_extensions
+        .map(with_values)
+        .filter(|(_, values)| !values.is_empty())
+        .collect()
 }
 
 /// All tables, by their qualified names; those with `p_` first.

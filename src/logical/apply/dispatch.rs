@@ -42,7 +42,7 @@ use crate::logical::catalog::subscription_tables::{
     self, CopiedMessage, CopyMessage, ExistingRows, NewTable,
 };
 use crate::logical::catalog::worker_config::PlannedSubscription;
-use crate::logical::catalog::{applied_changes, ddl_log, seen_origins, tokens};
+use crate::logical::catalog::{applied_changes, ddl_log, rewritten_rows, seen_origins, tokens};
 use crate::logical::clock;
 use crate::logical::sequence;
 use crate::node::peer::handshake;
@@ -400,6 +400,9 @@ impl Dispatcher {
             exec::relay::retried(open.position);
             // It is the transaction's first message.
             self.start_dedup()?;
+        }
+        if logical.prefix == rewritten_rows::MESSAGE {
+            rewritten_rows::receive(logical.content);
         }
         let acted_upon = [
             sequences::MESSAGE,

@@ -17,6 +17,9 @@ pub(crate) const RETRIED_MESSAGE: &str = "pg_ha.retried";
 /// The prefix of relay messages. Only the output plugin of this server reads them.
 pub(crate) const RELAY_MESSAGE: &core::ffi::CStr = c"pg_ha.relay";
 
+/// The most bytes of rows in one of them. PostgreSQL can neither replay nor decode a WAL record of 1 GB.
+pub(crate) const MAX_RELAYED_BYTES: usize = 1000 << 20;
+
 /// The prefix of pre-image messages. Only the output plugin of this server reads them.
 pub(crate) const PRE_IMAGE_MESSAGE: &core::ffi::CStr = c"pg_ha.note";
 

@@ -19,6 +19,7 @@ pub(crate) mod pending_cleanup;
 pub(crate) mod prepared;
 pub(crate) mod repset_tables;
 pub(crate) mod repsets;
+pub(crate) mod rewritten_rows;
 pub(crate) mod row_filter;
 pub(crate) mod row_identity;
 pub(crate) mod row_versions;

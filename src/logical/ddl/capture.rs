@@ -343,9 +343,7 @@ fn finish(mut all: Vec<Captured>) -> SqlResult<()> {
         updates.extend(rows.updates);
     }
     // Last, since the rows have the form that the last statement has given them.
-    tables.sort_unstable_by_key(|table| table.to_u32());
-    tables.dedup();
-    tables.into_iter().try_for_each(rows::send_table)?;
+    rows::send_tables(tables)?;
     // As the user, since constraints and index expressions run. Triggers must not see a change.
     let settings = [("session_replication_role", "replica"), ("row_security", "off")];
     for update in &updates {

@@ -7,8 +7,9 @@ use pgrx::pg_sys::{self, Oid};
 use pgrx::spi::{quote_identifier, quote_literal, quote_qualified_identifier};
 
 use super::observed::{Object, Observed};
+use super::rows::Filled;
 use super::statement::Facts;
-use super::{expressions, refusal, requirements, rows, temporary};
+use super::{expressions, extension, foreign, refusal, requirements, rows, temporary};
 use crate::logical::catalog::ddl_log::{self, ConcurrentIndex, Entry, Run, TableName};
 use crate::logical::catalog::{membership, schema_mode};
 use crate::pg::error::SqlResult;
@@ -36,8 +37,8 @@ pub(super) struct Rows {
     /// The tables whose replication set may change, and whether each needs its first one.
     pub(super) assigned: Vec<(Oid, bool)>,
     /// Tables that are empty on the other nodes, and a materialized view that is.
-    pub(super) tables: Vec<Oid>,
-    pub(super) view: Option<Oid>,
+    pub(super) tables: Vec<Filled>,
+    pub(super) view: Option<Filled>,
     /// Statements that send one column of all rows.
     pub(super) updates: Vec<String>,
 }
@@ -333,17 +334,19 @@ impl Finished<'_> {
         let view = self.filled_view(&tag, run, created.first())?;
         run.results.view = view.as_ref().map(name_of);
 
-        let assigned = self.assign(&created, run, &mut emptied);
+        let mut tables: Vec<Filled> = emptied.iter().map(|table| Filled::new(*table, true)).collect();
+        let assigned = self.assign(&created, run, &mut tables);
+        let is_rewrite = created.is_empty() && !text::has_word(&entry.command, "concurrently");
         Ok(Some(Rows {
             assigned,
-            tables: emptied,
-            view: view.map(|view| view.oid),
+            tables,
+            view: view.map(|view| Filled::new(view.oid, is_rewrite)),
             updates,
         }))
     }
 
-    /// Notes the tables whose replication set may change, and adds the new ones to `emptied`.
-    fn assign(&self, created: &[Relation], run: &mut Run, emptied: &mut Vec<Oid>) -> Vec<(Oid, bool)> {
+    /// Notes the tables whose replication set may change, and adds the new ones to `filled`.
+    fn assign(&self, created: &[Relation], run: &mut Run, filled: &mut Vec<Filled>) -> Vec<(Oid, bool)> {
         let facts = self.facts;
         let new = created
             .iter()
@@ -357,7 +360,8 @@ impl Finished<'_> {
             .filter_map(|(table, is_new)| Some((server::relation_name(*table)?, *is_new)));
         run.tables = named.collect();
         // A new partition is in its root's set from the start, so its rows were sent as they were written.
-        emptied.extend(new.into_iter().filter(|table| membership::of(*table).is_none()));
+        let unsent = new.into_iter().filter(|table| membership::of(*table).is_none());
+        filled.extend(unsent.map(|table| Filled::new(table, false)));
         assigned
     }
 }
@@ -394,7 +398,7 @@ fn late_columns(created: &Observed, run: &mut Run) -> SqlResult<()> {
     {
         let found: Option<(String, Option<String>, bool)> = server::with_canonical(|| {
             spi::read_one(
-                "SELECT attname::text, (attmissingval::text::text[])[1], \
+                "SELECT attname::text, array_to_string(attmissingval, ''), \
                         atthasmissing OR NOT (attnotnull OR atthasdef OR typtype = 'd') \
                    FROM pg_attribute JOIN pg_type t ON t.oid = atttypid JOIN pg_class c ON c.oid = attrelid \
                   WHERE attrelid = $1 AND attnum = $2 AND relkind = 'r'",
@@ -434,7 +438,7 @@ fn filled_column(table: Oid, number: i32) -> Result<Option<FilledColumn>, spi::E
                 attidentity = 'a', \
                 EXISTS (SELECT FROM pg_index WHERE indrelid = $1 AND (indisunique OR indisexclusion) \
                                                AND (attnum = ANY (indkey) OR indexprs IS NOT NULL)), \
-                (attmissingval::text::text[])[1] \
+                array_to_string(attmissingval, '') \
            FROM pg_attribute WHERE attrelid = $1 AND attnum = $2 AND attgenerated = ''",
         &[table.into(), number.into()],
         |row| {

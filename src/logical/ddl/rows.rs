@@ -1,18 +1,22 @@
 //! Rows that a statement has computed, and that other nodes receive instead of computing their own.
 //!
-//! A table's rows are inserted again on the origin, so that they follow the entry as ordinary changes. The other nodes
+//! A table's rows follow the entry in relay messages, which only pg_ha's output plugin turns into inserts. The other nodes
 //! empty the table before they run the statement. Appliers do not write to materialized views, so their rows follow the
 //! entry in messages: each row in its text form, with a zero byte after it.
 
 use std::cell::RefCell;
 use std::ffi::CStr;
 
+use pg_ha_replication::conflict::types::Operation;
+use pg_ha_replication::protocol::codec::Relay;
+use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::Oid;
 
 use super::observed::{CONSTRAINTS, Observed};
 use crate::logical::catalog::ddl_log::ROWS_MESSAGE;
-use crate::logical::catalog::{membership, repset_tables};
-use crate::pg::error::SqlResult;
+use crate::logical::catalog::messages::{MAX_RELAYED_BYTES, RELAY_MESSAGE};
+use crate::logical::catalog::{membership, repset_tables, rewritten_rows};
+use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::{compat, relation, server, session, spi, storage, xact};
 
 /// The size from which a message is written.
@@ -71,16 +75,74 @@ pub(super) fn stop_sending(table: Oid) -> SqlResult<()> {
     Ok(())
 }
 
-/// Sends the rows of a table, after its entry.
-pub(super) fn send_table(table: Oid) -> SqlResult<()> {
-    if super::privileged(|| Ok(is_sent_whole(table)? && server::holds_rows(table)))? {
-        storage::insert_again(table);
+/// A relation whose rows follow an entry.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Filled {
+    oid: u32,
+    /// Its rows were written into new storage, which logical decoding does not show.
+    is_rewritten: bool,
+}
+
+impl Filled {
+    pub(super) fn new(relation: Oid, is_rewritten: bool) -> Filled {
+        Filled {
+            oid: relation.to_u32(),
+            is_rewritten,
+        }
+    }
+
+    fn send<R>(self, rows: impl FnOnce() -> R) -> R {
+        match self.is_rewritten {
+            true => rewritten_rows::marked(rows),
+            false => rows(),
+        }
+    }
+}
+
+/// Sends the rows of tables, after their entries.
+pub(super) fn send_tables(mut tables: Vec<Filled>) -> SqlResult<()> {
+    // A table that was both created and rewritten counts as created.
+    tables.sort_unstable();
+    tables.dedup_by_key(|table| table.oid);
+    for table in tables {
+        let oid = table.oid.into();
+        if super::privileged(|| Ok(is_sent_whole(oid)? && server::holds_rows(oid)))? {
+            session::log_invalidations();
+            table.send(|| storage::each_row_as_insert(oid, |row| or_raise(send_row(oid, row))));
+        }
     }
     Ok(())
 }
 
+fn send_row(table: Oid, row: &[u8]) -> SqlResult<()> {
+    let insert = Relay::Row {
+        operation: Operation::Insert,
+        relation: table.to_u32(),
+        old: &[],
+        new: row,
+    };
+    let mut message = Vec::new();
+    if row.len() > MAX_RELAYED_BYTES || insert.write(0, &mut message).is_err() {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
+            format!(
+                "row of table \"{}\" is too large to replicate",
+                relation::label(table)
+            ),
+        )
+        .detail("The statement sends all rows of the table, and this one exceeds 1000 MB.")
+        .hint("Add the column without a default, and fill it with UPDATE."));
+    }
+    compat::log_message(RELAY_MESSAGE, &message, true);
+    Ok(())
+}
+
 /// Sends the rows of a materialized view, right after its entry.
-pub(super) fn send_view(view: Oid) -> SqlResult<()> {
+pub(super) fn send_view(view: Filled) -> SqlResult<()> {
+    view.send(|| send_texts(view.oid.into()))
+}
+
+fn send_texts(view: Oid) -> SqlResult<()> {
     // Reading a value of these types may fail: it checks the domains within it, or the type has no input.
     let sql = "SELECT FROM pg_attribute JOIN pg_type t ON t.oid = atttypid \
                 WHERE attrelid = $1 AND attnum > 0 \
@@ -123,6 +185,6 @@ pub(super) fn receive(message: &[u8]) {
     let rows = message.split_inclusive(|byte| *byte == 0);
     let rows = rows.filter_map(|row| CStr::from_bytes_with_nul(row).ok());
     session::with_any_settings(&[("search_path", &search_path)], || {
-        server::with_canonical(|| storage::insert_texts(view, rows));
+        server::with_canonical(|| storage::insert_texts(view, rewritten_rows::are_arriving(), rows));
     });
 }

@@ -1,5 +1,6 @@
 //! A plain PostgreSQL server as the oracle: a cluster gives the same results, or refuses the statement.
 
+mod decoding;
 mod migrations;
 mod pair;
 mod refusals;

@@ -6,6 +6,7 @@ use std::thread;
 
 use anyhow::{Result, anyhow};
 
+use super::decoding::{self, Decoded};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare::differing_rows;
 use crate::harness::contents::{self, Contents, differing};
@@ -73,6 +74,8 @@ impl Pair {
         let dsn = literal(&first.dsn());
         first.exec(&format!("SELECT ha.cluster_create('n1', {dsn})"))?;
         join(&cluster, 2, 1)?;
+        plain.on_all(decoding::create_slot)?;
+        cluster.on_all(decoding::create_slot)?;
         Ok(Self {
             cluster,
             plain,
@@ -163,6 +166,19 @@ impl Pair {
             self.report("schemas differ", name, || format!("{name}\nn1: {one}\nn2: {two}"));
         }
         self.compare_rows(tables)
+    }
+
+    /// Reports what other readers of slots see differently from the plain server's since the last call. Only `origin` has
+    /// written, and the other node has caught up.
+    pub(super) fn compare_decoding(&mut self, origin: usize) -> Result<()> {
+        let expected = Decoded::take(self.plain.node(1)?)?;
+        for (number, found) in (1..).zip(self.on_both(Decoded::take)?) {
+            for difference in found.differences(&expected, number != origin) {
+                let text = format!("n{number}: {difference}");
+                self.report("decoding differs", &text, || text.clone());
+            }
+        }
+        Ok(())
     }
 
     /// Reports a node's crashes, quarantine and conflicts. The nodes write in turn, so each conflict is a change that has not found its row.

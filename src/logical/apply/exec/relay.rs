@@ -15,14 +15,11 @@ use pgrx::{PgSqlErrorCode, pg_sys};
 use super::applying::Applying;
 use super::target::{LookupKey, Target};
 use super::{ApplyError, ConflictResolver, truncate};
-use crate::logical::catalog::messages::RELAY_MESSAGE;
+use crate::logical::catalog::messages::{MAX_RELAYED_BYTES, RELAY_MESSAGE};
 use crate::logical::conflict::row_versions;
 use crate::pg::error::Report;
 use crate::pg::relation::label;
 use crate::pg::{compat, datum, memory, origin};
-
-/// PostgreSQL can neither replay nor decode a WAL record of 1 GB.
-const MAX_ROW_LOG_BYTES: usize = 1000 << 20;
 
 // Exported by the server and not bound by pgrx.
 unsafe extern "C-unwind" {
@@ -69,7 +66,7 @@ pub(crate) unsafe fn log_row(
                 true => (Operation::Delete, &[][..]),
                 false => (Operation::Update, inlined(new, old)),
             };
-            if before.len() + after.len() > MAX_ROW_LOG_BYTES {
+            if before.len() + after.len() > MAX_RELAYED_BYTES {
                 Report::new(
                     PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
                     format!("row of table \"{}\" is too large to replicate", label((*relation).rd_id)),

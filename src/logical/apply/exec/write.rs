@@ -9,8 +9,9 @@ use super::applying::Applying;
 use super::deferred_triggers::QueuedEvent;
 use super::table::KeyChange;
 use super::{ApplyError, ConflictResolver};
+use crate::logical::catalog::rewritten_rows;
 use crate::logical::conflict::parked_rows::{self, RowIdentity};
-use crate::pg::{compat, origin, unguarded};
+use crate::pg::{compat, origin, storage, unguarded};
 
 impl Applying<'_> {
     /// Inserts the new row. `log_pre_image` runs directly before the insert, so that the pre-image is not attributed to
@@ -30,6 +31,17 @@ impl Applying<'_> {
         }
     }
 
+    /// Inserts the new row as a part of its table's rewrite.
+    fn insert_rewritten(&mut self) {
+        let (target, row) = (self.target, self.built_row());
+        // SAFETY: the state and the slot belong to the open table.
+        unsafe {
+            self.table.open_indexes();
+            storage::insert_rewritten(self.result, row, self.estate);
+            self.table.finder.note_written(&target.search_plan, row);
+        }
+    }
+
     /// Inserts the new row, or parks it.
     pub(super) fn insert_or_park(
         &mut self,
@@ -38,6 +50,11 @@ impl Applying<'_> {
         resolver: &mut dyn ConflictResolver,
     ) -> Result<(), ApplyError> {
         let in_table = self.resolve_unique_conflicts(change, version, false, resolver)?;
+        if in_table && rewritten_rows::are_arriving() {
+            self.relay_row(false, resolver);
+            self.insert_rewritten();
+            return Ok(());
+        }
         if in_table && self.null_columns.is_empty() {
             self.insert_after(|change| change.relay_pre_image(false, resolver));
             return Ok(());

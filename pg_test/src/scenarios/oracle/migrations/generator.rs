@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result, bail};
 use fastrand::Rng;
 
+use crate::workload::all_types;
+
 /// Answers a query with one column. It runs in the migration's session, and so sees its temporary objects.
 pub(super) type Lookup<'a> = &'a mut dyn FnMut(&str) -> Result<Vec<String>>;
 
@@ -121,6 +123,19 @@ impl Generator {
         bail!("no entry of section {section} can be filled")
     }
 
+    /// Each entry of the section `types`, with this value.
+    pub(super) fn each_with_value(&mut self, sql_type: &str, value: &str) -> Vec<String> {
+        let mut entries = self.templates.clone();
+        entries.retain(|template| template.section == "types");
+        let fill = |template: Template| {
+            self.names += 1;
+            let text = self.choose_alternatives(&template.text);
+            let text = text.replace("{new}", &self.names.to_string());
+            text.replace("{type}", sql_type).replace("{value}", value)
+        };
+        entries.into_iter().map(fill).collect()
+    }
+
     fn choose_alternatives(&mut self, mut rest: &str) -> String {
         let mut chosen = String::new();
         while let Some((before, after)) = rest.split_once("<<")
@@ -144,6 +159,11 @@ impl Generator {
         // Others depend on these.
         placeholders.sort_by_key(|name| !["table", "writable"].contains(name));
         let mut values = BTreeMap::<&str, String>::new();
+        if placeholders.contains(&"value") {
+            let (sql_type, choices) = self.random.choice(all_types::built_in()).context("no types")?;
+            values.insert("type", sql_type.to_owned());
+            values.extend(self.random.choice(choices).map(|value| ("value", value)));
+        }
         for name in placeholders {
             if values.contains_key(name) {
                 continue;
@@ -199,7 +219,8 @@ impl Generator {
 }
 
 fn placeholders(text: &str) -> Vec<&str> {
-    let is_name = |name: &&str| name.chars().all(|c| c.is_ascii_lowercase() || "_2".contains(c));
+    let is_name =
+        |name: &&str| !name.is_empty() && name.chars().all(|c| c.is_ascii_lowercase() || "_2".contains(c));
     let braced = text
         .split('{')
         .skip(1)
@@ -213,7 +234,7 @@ mod tests {
 
     fn statements(seed: u64) -> Vec<String> {
         let mut generator = Generator::new(seed).unwrap();
-        let sections = ["tables", "superuser"]
+        let sections = ["tables", "types", "superuser"]
             .into_iter()
             .chain(["statements"; 50])
             .cycle();

@@ -11,7 +11,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::sync::Arc;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 
 use self::generator::Generator;
 use self::twin::{Outcome, Twin};
@@ -19,6 +19,7 @@ use super::pair::{DATABASE, Pair, Tables};
 use crate::harness::contents::{self, differing};
 use crate::harness::sql::SessionCacheGuard;
 use crate::runner::scenario::{Scenario, Stage};
+use crate::workload::all_types;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -30,6 +31,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         let new = (0..stage.repetitions(0, 200)).map(|_| stage.random(1..1_000_000_000));
         run(stage, (4..=16).chain(ONCE_FAILED).chain(new).collect())
     })
+    .full_only(),
+    Scenario::new(
+        "migrations_every_type",
+        "a value of a built-in type changes, or stops a stream, where DDL sends it as text",
+        every_type,
+    )
     .full_only(),
 ];
 
@@ -108,6 +115,54 @@ fn run(stage: &Stage, mut seeds: Vec<u64>) -> Result<()> {
     Ok(())
 }
 
+/// Runs each entry of the section `types` with each value of each built-in type.
+fn every_type(stage: &Stage) -> Result<()> {
+    const SETTINGS: &str =
+        "SET DateStyle = 'SQL, DMY'; SET IntervalStyle = sql_standard; SET TimeZone = 'Asia/Kolkata';
+                            SET extra_float_digits = -3; SET bytea_output = escape";
+    let _sessions = SessionCacheGuard::new();
+    let (mut pair, mut outcomes) = (Pair::start(stage, &[])?, BTreeMap::new());
+    let types = all_types::built_in();
+    let names = Vec::from_iter(types.iter().map(|(name, _)| *name)).join(";");
+    let without_values = format!(
+        "SELECT typname FROM pg_type
+          WHERE oid < 10000 AND typtype IN ('b', 'r', 'm') AND typname !~ '^_' AND typcategory <> 'Z' AND typname <> 'gtsvector'
+            AND oid <> ALL (string_to_array('{names}', ';')::regtype[])"
+    );
+    pair.plain.node(1)?.expect(&without_values, "(no rows)")?;
+    let mut migration = Migration {
+        pair: &mut pair,
+        generator: Generator::new(1)?,
+        script: String::new(),
+        session_start: 0,
+        outcomes: &mut outcomes,
+    };
+    migration.administer(&[SET_UP, &["GRANT CREATE ON DATABASE regression TO app"]].concat())?;
+    for (index, (name, values)) in types.iter().enumerate() {
+        let outcome = migration.session(1 + index % 2, "app", |this, twin| {
+            this.send(
+                twin,
+                &format!("DROP SCHEMA IF EXISTS app CASCADE; CREATE SCHEMA app; {SETTINGS}"),
+            )?;
+            for value in values {
+                for statement in this.generator.each_with_value(name, value) {
+                    let outcome = this.send(twin, &statement)?;
+                    *this.outcomes.entry(outcome).or_default() += 1;
+                }
+            }
+            Ok(())
+        });
+        outcome.with_context(|| migration.script[migration.session_start..].to_owned())?;
+    }
+    let count = |outcome| outcomes.get(&outcome).copied().unwrap_or(0);
+    ensure!(
+        count(Outcome::Done) > 4 * count(Outcome::Failed) && count(Outcome::Refused) == 0,
+        "too many statements failed: {outcomes:?}"
+    );
+    stage.measured(format!("{} types, statements: {outcomes:?}", types.len()));
+    Ok(())
+}
+
 struct Migration<'a> {
     pair: &'a mut Pair,
     generator: Generator,
@@ -179,6 +234,8 @@ impl Migration<'_> {
         let synced = self.pair.sync(number, other);
         self.pair.check_records(cluster.node(other)?)?;
         self.no_findings().and(worked).and(synced)?;
+        self.pair.compare_decoding(number)?;
+        self.no_findings()?;
         let expected = contents::rows(plain.node(1)?, "drawn")?;
         for node in &cluster.nodes {
             let found = contents::rows(node, "drawn")?;
@@ -212,8 +269,9 @@ impl Migration<'_> {
             self.generated(twin, "tables")?;
         }
         for _ in 0..self.generator.random.u32(3..9) {
-            match self.generator.random.u32(0..4) {
-                0 => self.transaction(twin)?,
+            match self.generator.random.u32(0..16) {
+                0..4 => self.transaction(twin)?,
+                4 => drop(self.generated(twin, "types")?),
                 _ => drop(self.generated(twin, "statements")?),
             }
         }

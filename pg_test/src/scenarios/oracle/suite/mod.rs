@@ -244,7 +244,8 @@ impl Run {
                 text: difference(&paths)?,
             });
         }
-        self.pair.compare(tables)
+        self.pair.compare(tables)?;
+        self.pair.compare_decoding(1)
     }
 
     /// Runs a file in the environment that pg_regress gives it, and returns the transcript.
