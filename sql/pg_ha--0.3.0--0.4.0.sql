@@ -71,6 +71,12 @@ CREATE TABLE ha.exempt_tables (relation regclass PRIMARY KEY);
 COMMENT ON TABLE ha.exempt_tables IS
     'internal: the tables whose replication sets the user has chosen while multi-master is dormant';
 
+CREATE FUNCTION ha.extension_is_local(extension name) RETURNS boolean
+    LANGUAGE c STABLE SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'extension_is_local_wrapper';
+COMMENT ON FUNCTION ha.extension_is_local(name) IS
+    'internal: whether schema mode automatic leaves the tables and sequences of an extension alone';
+
 CREATE VIEW ha.eligible_tables AS
     -- OFFSET 0 keeps these index lookups, whatever the statistics say.
     SELECT c.oid::pg_catalog.regclass AS relation,
@@ -86,7 +92,9 @@ CREATE VIEW ha.eligible_tables AS
      WHERE c.relkind IN ('r', 'p') AND c.relpersistence = 'p' AND NOT c.relispartition AND c.oid >= 16384
        AND n.nspname NOT IN ('pg_catalog', 'information_schema', 'pg_toast', 'ha')
        AND NOT EXISTS (SELECT FROM pg_catalog.pg_depend d
-                        WHERE d.classid = c.tableoid AND d.objid = c.oid AND d.deptype = 'e' OFFSET 0);
+                        WHERE d.classid = c.tableoid AND d.objid = c.oid AND d.deptype = 'e'
+                          AND (SELECT ha.extension_is_local(extname) FROM pg_catalog.pg_extension WHERE oid = d.refobjid)
+                       OFFSET 0);
 COMMENT ON VIEW ha.eligible_tables IS
     'internal: the tables that schema mode automatic puts into the set default, and whether each is in any set, or in '
     'another way than that';
@@ -211,6 +219,25 @@ REVOKE ALL ON FUNCTION ha.exempt_local_tables(), ha.cluster_dissolve(), ha.clust
     ha.dormancy_step(text) FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION ha.cluster_state(), ha.explain_join() TO pg_monitor;
 GRANT EXECUTE ON FUNCTION ha.dormancy_step(text) TO ha_replication;
+
+-- Other extensions --------------------------------------------------------------------------------------------
+
+CREATE FUNCTION ha.scheduled_jobs(OUT job text, OUT digest text) RETURNS SETOF record
+    LANGUAGE plpgsql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS $$
+BEGIN
+    IF EXISTS (SELECT FROM pg_extension WHERE extname = 'pg_cron') THEN
+        -- Early versions have no names. Only the digest leaves this server, since a command may hold a password.
+        RETURN QUERY
+        SELECT coalesce(quote_ident(name), jobid::text),
+               encode(sha256(convert_to(ROW(name, schedule, command, database, username)::text, 'UTF8')), 'hex')
+          FROM cron.job j, jsonb_extract_path_text(to_jsonb(j), 'jobname') name WHERE active ORDER BY jobid;
+    END IF;
+END
+$$;
+COMMENT ON FUNCTION ha.scheduled_jobs() IS 'internal: the active jobs of pg_cron, for a comparison with other groups';
+REVOKE ALL ON FUNCTION ha.scheduled_jobs() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.scheduled_jobs() TO ha_replication;
 
 -- Privileges --------------------------------------------------------------------------------------------------
 

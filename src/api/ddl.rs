@@ -5,6 +5,7 @@ use pgrx::iter::TableIterator;
 use pgrx::{name, pg_extern};
 
 use super::arguments::{names, optional, text};
+use crate::logical::catalog::extensions;
 use crate::logical::{cluster_ddl, schema_diff};
 use crate::pg::error::or_raise;
 use crate::pg::text::{Name, Text, TextArray};
@@ -59,4 +60,9 @@ fn schema_diff(
 > {
     let rows = or_raise(schema_diff::against_nodes(optional(node_name))).into_iter();
     TableIterator::new(rows.map(|(node, found)| (Name(node), Text(found.object), Text(found.difference))))
+}
+
+#[pg_extern(sql = false)]
+fn extension_is_local(extension: Option<Name>) -> bool {
+    extension.is_some_and(|name| extensions::is_local(&name.0))
 }

@@ -13,6 +13,7 @@ mod join;
 mod large_objects;
 mod member;
 mod other_groups;
+mod other_tools;
 mod rejoin;
 mod replication;
 mod router;
@@ -194,6 +195,7 @@ fn checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
         checks.extend(slots::checks());
         checks.extend(compare::checks()?);
         checks.extend(large_objects::check()?);
+        checks.extend(other_tools::checks(scope >= Scope::Connections)?);
         checks.extend(consistency::checks()?);
         checks.extend(shard::checks()?);
         checks.extend(tables.run(|| schema::checks(scope >= Scope::Connections))?);

@@ -62,6 +62,7 @@ unsafe extern "C-unwind" fn on_object_access(
             delete_trigger::on_truncate(object)
         }
         pg_sys::ObjectAccessType::OAT_POST_CREATE if is_relation => {
+            or_raise(ddl::extension::relation_created(object));
             rewrite::alter_table::relation_created(object)
         }
         pg_sys::ObjectAccessType::OAT_POST_CREATE if class == large_object::CLASS => {

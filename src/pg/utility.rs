@@ -39,15 +39,19 @@ macro_rules! parse_nodes {
 parse_nodes! {
     AlterDatabaseSetStmt: T_AlterDatabaseSetStmt,
     AlterDatabaseStmt: T_AlterDatabaseStmt,
+    AlterExtensionStmt: T_AlterExtensionStmt,
     AlterOwnerStmt: T_AlterOwnerStmt,
     AlterRoleSetStmt: T_AlterRoleSetStmt,
     AlterSeqStmt: T_AlterSeqStmt,
+    AlterSubscriptionStmt: T_AlterSubscriptionStmt,
     AlterTableStmt: T_AlterTableStmt,
     ClusterStmt: T_ClusterStmt,
     CommentStmt: T_CommentStmt,
     CopyStmt: T_CopyStmt,
     CreatedbStmt: T_CreatedbStmt,
+    CreateExtensionStmt: T_CreateExtensionStmt,
     CreateSeqStmt: T_CreateSeqStmt,
+    CreateSubscriptionStmt: T_CreateSubscriptionStmt,
     CreateTableSpaceStmt: T_CreateTableSpaceStmt,
     CreateTrigStmt: T_CreateTrigStmt,
     DropStmt: T_DropStmt,
@@ -109,6 +113,22 @@ impl Statement {
             .map(|name| unsafe { pg_sys::get_database_oid(name, true) }.to_u32());
         oids.filter(|oid| ![0, super::server::database_oid()].contains(oid))
             .collect()
+    }
+
+    /// The extension that it creates or updates.
+    pub(crate) fn extension(&self) -> Option<String> {
+        let created = self.node::<pg_sys::CreateExtensionStmt>().map(|it| it.extname);
+        let name = created.or_else(|| self.node::<pg_sys::AlterExtensionStmt>().map(|it| it.extname))?;
+        // SAFETY: the parser makes a nul-terminated name.
+        Some(unsafe { super::datum::identifier(name) })
+    }
+
+    /// The native subscription that it creates or alters.
+    pub(crate) fn subscription(&self) -> Option<String> {
+        let created = self.node::<pg_sys::CreateSubscriptionStmt>().map(|it| it.subname);
+        let name = created.or_else(|| self.node::<pg_sys::AlterSubscriptionStmt>().map(|it| it.subname))?;
+        // SAFETY: the parser makes a nul-terminated name.
+        Some(unsafe { super::datum::identifier(name) })
     }
 
     pub(crate) fn planned(&self) -> *mut pg_sys::PlannedStmt {

@@ -268,6 +268,25 @@ pub fn warnings(contents: &Inventory, sets: &[String], outside: &[String]) -> Ve
             "To replicate them, call ha.replicate_large_objects() on the cluster, best before the join.",
         ));
     }
+    if contents.extensions.iter().any(|name| name == "pg_cron") {
+        found.push(finding(
+            "01000",
+            "the jobs of pg_cron will be inactive on this node".to_owned(),
+            "Each group runs the jobs in its own table cron.job, so an active copy would run twice.".to_owned(),
+            "To move a job here, deactivate it on the other group and activate it here, with cron.alter_job().",
+        ));
+    }
+    if !contents.native_subscriptions.is_empty() {
+        found.push(finding(
+            "01000",
+            "rows that native subscriptions bring will not reach this node".to_owned(),
+            format!(
+                "After the copy, the changes of these subscriptions stay on their group: {}.",
+                some_of(&contents.native_subscriptions)
+            ),
+            "Drop them, or take their tables out of the replication sets and subscribe on each group.",
+        ));
+    }
     if !outside.is_empty() {
         found.push(finding(
             "01000",

@@ -261,6 +261,25 @@ pub struct Inventory {
     /// How the database sorts and classifies text, as options of CREATE DATABASE.
     #[serde(default)]
     pub locale: Option<String>,
+    /// The rest is missing from the answers of 0.3.0. These configuration tables of extensions are in a replication set.
+    #[serde(default)]
+    pub replicated_configuration: Vec<UnreplicatedTable>,
+    /// The extensions that have tables or sequences, in the order of their creation.
+    #[serde(default)]
+    pub extension_members: Vec<ExtensionMembers>,
+    /// The native subscriptions, quoted.
+    #[serde(default)]
+    pub native_subscriptions: Vec<String>,
+}
+
+/// The relations that belong to an extension. A dump leaves them to its script.
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExtensionMembers {
+    pub name: String,
+    pub version: String,
+    pub schema: String,
+    /// Each with its kind, as `ALTER EXTENSION` names it.
+    pub relations: Vec<(String, String)>,
 }
 
 /// A table whose rows a join copies although no replication set sends them.

@@ -25,7 +25,6 @@ fn the_manual_lists_each_tag_in_its_class() {
             [tags::REPLICATED_OBJECTS, tags::REPLICATED].concat(),
         ),
         ("| local |", [tags::LOCAL_OBJECTS, tags::LOCAL_VERBS].concat()),
-        ("| refused |", tags::REFUSED.to_vec()),
     ];
     for (class, words) in rows {
         let listed: String = manual.lines().filter(|line| line.starts_with(class)).collect();

@@ -11,6 +11,7 @@ pub(crate) mod group;
 pub(crate) mod http;
 pub(crate) mod injection;
 pub(crate) mod install;
+pub(crate) mod library;
 pub(crate) mod node;
 pub(crate) mod ports;
 pub(crate) mod region;

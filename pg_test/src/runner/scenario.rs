@@ -38,6 +38,8 @@ pub(crate) enum Need {
     WebApplications,
     /// pg_repack, installed for this server.
     Repack,
+    /// PostGIS, pg_partman and pg_cron, installed for this server.
+    Extensions,
     /// The sources of locales.
     Locales,
     /// A build of pg_ha with the feature `injection_points`.
@@ -99,6 +101,9 @@ impl Need {
             Need::NodeJs => testkit::application::has_node(),
             Need::WebApplications => testkit::application::has_web_applications(),
             Need::Repack => install.outside(&install.bin.join("pg_repack")).exists(),
+            Need::Extensions => ["postgis-3", "pg_partman_bgw", "pg_cron"]
+                .iter()
+                .all(|name| install.has_library(name)),
             Need::Locales => Path::new("/usr/share/i18n/locales/ja_JP").exists(),
             Need::InjectionPoints => install.has_injection_points(),
             Need::OtherVersion => install.other.is_some(),
@@ -133,6 +138,9 @@ impl Need {
                 "needs the Debian packages curl, redmine-pgsql, redmine, mediawiki, php-cli and php-pgsql"
             }
             Need::Repack => "needs pg_repack for this server (Debian package: postgresql-N-repack)",
+            Need::Extensions => {
+                "needs the Debian packages postgresql-N-postgis-3, postgresql-N-partman and postgresql-N-cron"
+            }
             Need::Locales => "needs the sources of locales (Debian package: locales)",
             Need::InjectionPoints => "needs a build with injection points, which a release build lacks",
             Need::OtherVersion => "needs a second server, of another major version, in PG_HA_INSTALL_OTHER",

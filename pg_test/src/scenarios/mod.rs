@@ -8,6 +8,7 @@ mod consistency;
 mod containers;
 mod ddl;
 mod environment;
+mod extensions;
 mod failover;
 mod forwarding;
 mod http;
@@ -32,6 +33,7 @@ const SUBJECTS: &[&[&[Scenario]]] = &[
     containers::FAMILIES,
     ddl::FAMILIES,
     environment::FAMILIES,
+    extensions::FAMILIES,
     failover::FAMILIES,
     forwarding::FAMILIES,
     membership::FAMILIES,

@@ -99,6 +99,9 @@ pub(crate) struct Run {
     pub(crate) session_user: Option<String>,
     /// The search path as the session has written it, for `SET search_path FROM CURRENT`.
     pub(crate) written_search_path: Option<String>,
+    /// The session's default search path, if it runs an extension's script.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) default_search_path: Option<String>,
     /// The origin has evaluated its CHECK constraints, for the rows that all nodes have.
     pub(crate) is_validated: bool,
     /// The bound of its partition, with constants in the place of expressions.

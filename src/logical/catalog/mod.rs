@@ -9,6 +9,7 @@ pub(crate) mod ddl_locks;
 pub(crate) mod ddl_log;
 pub(crate) mod dormancy;
 pub(crate) mod exceptions;
+pub(crate) mod extensions;
 pub(crate) mod join_state;
 pub(crate) mod membership;
 pub(crate) mod merge_columns;

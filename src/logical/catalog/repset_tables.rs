@@ -5,7 +5,7 @@
 
 use pgrx::pg_sys::Oid;
 
-use crate::pg::spi::{Error, Row, execute, look_up, read, read_one};
+use crate::pg::spi::{Error, Row, execute, look_up, read, read_one, write};
 use crate::pg::{server, session};
 
 /// The id of the predefined set `default`.
@@ -181,6 +181,24 @@ pub(crate) fn delete(set_id: i32, relation: Oid) -> Result<bool, Error> {
         drop_delete_triggers(&[relation])?;
     }
     Ok(deleted > 0)
+}
+
+/// Takes the tables of other extensions out of their sets, but leaves them their triggers. Returns what [`insert`] needs to
+/// put them back.
+pub(crate) fn take_of_extensions() -> Result<Vec<(i32, Member)>, Error> {
+    let taken = write(
+        "DELETE FROM ha.replication_set_tables t USING pg_catalog.pg_depend d, pg_catalog.pg_extension e \
+          WHERE d.classid = 'pg_catalog.pg_class'::regclass AND d.objid = t.relation AND d.deptype = 'e' \
+            AND e.oid = d.refobjid AND e.extname <> 'pg_ha' \
+         RETURNING t.relation::oid, t.columns, t.row_filter, t.include_partitions, t.set_id",
+        &[],
+        |row| Ok((row.get(5)?, from_row(row)?)),
+    )?;
+    taken
+        .iter()
+        .try_for_each(|(_, member)| invalidate(member.relation))?;
+    session::log_invalidations();
+    Ok(taken)
 }
 
 /// Takes all tables out of a set.

@@ -343,6 +343,20 @@ pub(crate) fn request_copies(
     )
 }
 
+/// Lets the pending copies replace the rows that the scripts of extensions have written in this transaction.
+pub(crate) fn replace_rows_of_new_extensions(subscription_id: i32) -> Result<(), Error> {
+    execute(
+        "UPDATE ha.subscription_tables t SET existing_rows = 'truncate' \
+           FROM pg_catalog.pg_depend d JOIN pg_catalog.pg_class c ON (c.tableoid, c.oid) = (d.classid, d.objid) \
+           JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
+          WHERE d.refclassid = 'pg_catalog.pg_extension'::regclass AND d.deptype = 'e' AND pg_catalog.age(d.xmin) <= 0 \
+            AND t.subscription_id = $1 AND t.state = 'init' AND (t.nspname, t.relname) = (n.nspname, c.relname) \
+            AND n.nspname <> 'ha'",
+        &[subscription_id.into()],
+    )
+    .map(drop)
+}
+
 /// Invalidates positions after `fork`, where the timeline of the provider's next primary begins: its new changes would
 /// otherwise count as copied. Tables whose last copy includes changes after the fork are copied again, unless that copy
 /// kept the existing rows. Returns the names of both kinds, and whether they are copied again.

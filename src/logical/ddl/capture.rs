@@ -395,7 +395,7 @@ pub(super) fn is_users() -> bool {
         || !server::is_ordinary())
 }
 
-fn is_automatic_for_session() -> bool {
+pub(super) fn is_automatic_for_session() -> bool {
     guc::replicate_ddl() && !uncaptured::is_in_force() && schema_mode::is_automatic() && !is_repack()
 }
 

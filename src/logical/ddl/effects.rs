@@ -14,6 +14,7 @@ use crate::logical::catalog::ddl_log::{self, ConcurrentIndex, Entry, Run, TableN
 use crate::logical::catalog::{membership, schema_mode};
 use crate::pg::error::SqlResult;
 use crate::pg::relation::{self, Relation};
+use crate::pg::run_as::search_path;
 use crate::pg::{server, session, spi};
 
 /// A captured statement that has run.
@@ -185,8 +186,8 @@ impl Finished<'_> {
     }
 
     /// Turns CREATE TABLE AS into CREATE TABLE, and pins what else the text leaves to the node.
-    fn edit_command(&self, entry: &mut Entry, run: &mut Run, created: Option<&Relation>) -> SqlResult<()> {
-        match (entry.tag.as_str(), created) {
+    fn edit_command(&self, entry: &mut Entry, run: &mut Run, created: &[Relation]) -> SqlResult<()> {
+        match (entry.tag.as_str(), created.first()) {
             ("CREATE TABLE AS" | "SELECT INTO", Some(table)) => {
                 let added = self.nested_columns.iter().filter(|(of, _)| *of == table.oid);
                 entry.command = definition(
@@ -207,6 +208,8 @@ impl Finished<'_> {
                 // A failed build leaves an index on this node only, so other nodes could choose another name.
                 entry.command = text::name_index(&entry.command, &quote_identifier(&index.name));
             }
+            ("IMPORT FOREIGN SCHEMA", _) => entry.command = foreign::definitions(created)?,
+            ("CREATE USER MAPPING" | "ALTER USER MAPPING", _) => foreign::hide_secrets(entry, run),
             ("DROP INDEX", _) => entry.command = text::drop_index_if_exists(&entry.command),
             ("CREATE ROLE" | "ALTER ROLE", _) => {
                 entry.command = hide_password(&entry.command, &entry.tag, self.observed.role, run)?;
@@ -246,7 +249,11 @@ impl Finished<'_> {
         // With IF NOT EXISTS.
         let has_done_nothing = matches!(
             tag.as_str(),
-            "CREATE TABLE AS" | "SELECT INTO" | "CREATE INDEX" | "CREATE MATERIALIZED VIEW"
+            "CREATE TABLE AS"
+                | "SELECT INTO"
+                | "CREATE INDEX"
+                | "CREATE MATERIALIZED VIEW"
+                | "IMPORT FOREIGN SCHEMA"
         ) && created.is_empty();
         if self.stays_local(&tag)? || has_done_nothing {
             return Ok(None);
@@ -260,6 +267,10 @@ impl Finished<'_> {
             super::unsupported::require_valid_partitions(indexes.collect())?;
         }
         let extensions = observed.of_class(pg_sys::ExtensionRelationId);
+        if facts.runs_script {
+            extension::require_supported(&extensions)?;
+            run.default_search_path = Some(search_path::default::get());
+        }
         if let Some(held) = super::lock::held().filter(|_| !extensions.is_empty()) {
             requirements::check(&held, &tag, requirements::of_extensions(extensions)?, &[])?;
         }
@@ -290,7 +301,7 @@ impl Finished<'_> {
                 .transpose()?
                 .flatten();
         }
-        self.edit_command(entry, run, created.first())?;
+        self.edit_command(entry, run, &created)?;
 
         let names_temporary = !tag.starts_with("DROP ") && temporary::is_named_in(&entry.command)?;
         let columns = self.mutable_columns()?;
@@ -361,6 +372,8 @@ impl Finished<'_> {
         run.tables = named.collect();
         // A new partition is in its root's set from the start, so its rows were sent as they were written.
         let unsent = new.into_iter().filter(|table| membership::of(*table).is_none());
+        // An extension's script fills its tables on each node.
+        let unsent = unsent.filter(|_| !facts.runs_script);
         filled.extend(unsent.map(|table| Filled::new(table, false)));
         assigned
     }

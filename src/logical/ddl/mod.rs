@@ -9,6 +9,8 @@ pub(crate) mod capture;
 pub(crate) mod commit_check;
 mod effects;
 pub(crate) mod expressions;
+pub(crate) mod extension;
+mod foreign;
 mod freeze;
 pub(crate) mod freezer;
 pub(crate) mod links;

@@ -13,6 +13,7 @@ use super::privileged;
 use super::statement::{examine, tag_of};
 use crate::logical::catalog::ddl_log::Run;
 use crate::pg::error::SqlResult;
+use crate::pg::run_as::search_path;
 use crate::pg::utility::{find_table, members};
 use crate::pg::{datum, encoding, server, session, spi};
 
@@ -103,6 +104,16 @@ impl Parsed {
             pg_sys::PopActiveSnapshot();
             pg_sys::CommandCounterIncrement();
         }
+    }
+
+    /// Whether it creates or updates an extension.
+    fn runs_script(&self) -> bool {
+        // SAFETY: null, or a node of the parser.
+        let tag = unsafe { self.tree().as_ref() }.map(|node| node.type_);
+        matches!(
+            tag,
+            Some(NodeTag::T_CreateExtensionStmt | NodeTag::T_AlterExtensionStmt)
+        )
     }
 
     /// The commands of an ALTER TABLE.
@@ -400,6 +411,11 @@ impl Rerun<'_> {
         if let Some(resets_all) = self.as_role(|| statement.stores_setting()) {
             // RESET ALL keeps the settings that the role may not change.
             self.store_settings(resets_all.then_some(self.role), || statement.execute());
+            return Ok(());
+        }
+        if statement.runs_script() {
+            let path = self.run.default_search_path.as_deref();
+            search_path::default::with(path, || self.as_role(|| statement.execute()));
             return Ok(());
         }
         let settings = statement.take_function_settings();

@@ -7,7 +7,7 @@ use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::Oid;
 
 use crate::logical::catalog::repset_tables::{self as members, DEFAULT, Member};
-use crate::logical::catalog::{membership, schema_mode};
+use crate::logical::catalog::{extensions, membership, schema_mode};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::relation::{self, Relation};
 use crate::pg::{server, spi};
@@ -93,7 +93,8 @@ pub(super) fn assign(table: Oid, is_new: bool) -> SqlResult<()> {
         }
         return assign(root, false);
     }
-    if present.is_empty() && (!is_new || members::extension_of(table.oid)?.is_some()) {
+    let is_local = |extension: String| extensions::is_local(&extension);
+    if present.is_empty() && (!is_new || members::extension_of(table.oid)?.is_some_and(is_local)) {
         return Ok(());
     }
     let wanted = if schema_mode::covers_keyless_tables() || has_key(&table)? {

@@ -8,7 +8,7 @@ use pgrx::pg_sys::{self, AlterTableType as Command, NodeTag, ObjectType as Objec
 use super::observed::Object as Address;
 use super::privileges::{acts_as, may_change, may_reference, owns_schema};
 use super::targets::Scope;
-use super::unsupported::{require_named_value, require_named_values, require_no_secret};
+use super::unsupported::{require_named_value, require_named_values};
 use super::{address, privileged, refusal, temporary};
 use crate::pg::error::SqlResult;
 use crate::pg::lock::TableLock;
@@ -40,6 +40,8 @@ pub(super) struct Facts {
     pub(super) builds_concurrently: bool,
     /// The extension that it creates or updates without naming a version.
     pub(super) unpinned_extension: Option<String>,
+    /// It creates or updates an extension.
+    pub(super) runs_script: bool,
 }
 
 /// Takes no lock on tables. Objects that do not exist, or that the user may not change, are left to the server.
@@ -162,8 +164,6 @@ pub(super) unsafe fn examine(node: *mut pg_sys::Node) -> SqlResult<Facts> {
                 }
             }
             NodeTag::T_AlterFunctionStmt => require_named_values(node!(AlterFunctionStmt).actions)?,
-            NodeTag::T_CreateUserMappingStmt => require_no_secret(node!(CreateUserMappingStmt).options)?,
-            NodeTag::T_AlterUserMappingStmt => require_no_secret(node!(AlterUserMappingStmt).options)?,
             NodeTag::T_CreateExtensionStmt => {
                 facts.extension(
                     node!(CreateExtensionStmt).extname,
@@ -175,6 +175,12 @@ pub(super) unsafe fn examine(node: *mut pg_sys::Node) -> SqlResult<Facts> {
                     node!(AlterExtensionStmt).extname,
                     node!(AlterExtensionStmt).options,
                 );
+                // Its script may change them in any way.
+                let tables = super::extension::tables(&datum::identifier(node!(AlterExtensionStmt).extname))?;
+                for table in tables.into_iter().filter(|table| may_change(*table)) {
+                    facts.scope.needs_freeze = true;
+                    facts.lock(table, false);
+                }
             }
             _ => {}
         }
@@ -308,7 +314,7 @@ impl Facts {
     unsafe fn extension(&mut self, name: *const c_char, options: *mut pg_sys::List) {
         // SAFETY: the parser makes a nul-terminated name and a list of DefElem.
         let (name, version) = unsafe { (datum::identifier(name), option(options, c"new_version")) };
-        self.is_local = name == "pg_ha";
+        (self.is_local, self.runs_script) = (name == "pg_ha", true);
         self.unpinned_extension = version.is_none().then_some(name);
     }
 
@@ -458,7 +464,8 @@ impl Facts {
                         | Object::OBJECT_EXTENSION
                         | Object::OBJECT_COLLATION
                 );
-                if holds_columns && drop.behavior == pg_sys::DropBehavior::DROP_CASCADE {
+                let cascades = drop.behavior == pg_sys::DropBehavior::DROP_CASCADE;
+                if holds_columns && (cascades || kind == Object::OBJECT_EXTENSION && !self.is_local) {
                     self.changes(kind, name.cast());
                 }
             }

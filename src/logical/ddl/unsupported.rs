@@ -3,8 +3,8 @@
 
 use pgrx::pg_sys::{self, NodeTag, Oid};
 
+use super::refusal;
 use super::statement::{examine, is_invalid_index, option, tag_of};
-use super::{ON_EACH_NODE, refusal};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::utility::{Statement, find_table, members};
 use crate::pg::{datum, relation, spi};
@@ -111,27 +111,4 @@ pub(super) unsafe fn require_named_values(options: *mut pg_sys::List) -> SqlResu
             .filter(|argument| !argument.is_null() && tag_of(argument.cast()) == NodeTag::T_VariableSetStmt)
             .try_for_each(|set| require_named_value(&*set.cast()))
     }
-}
-
-/// Fails if an option of a user mapping may be a secret. Each wrapper has its own names for those.
-///
-/// # Safety
-/// `options` is a list of DefElem.
-pub(super) unsafe fn require_no_secret(options: *mut pg_sys::List) -> SqlResult<()> {
-    // SAFETY: the list belongs to the parse tree, which nothing changes meanwhile.
-    for option in unsafe { members(options) } {
-        // SAFETY: each member is a DefElem with a nul-terminated name.
-        let (name, has_value) = unsafe {
-            let option = &*option.cast::<pg_sys::DefElem>();
-            (datum::identifier(option.defname), !option.arg.is_null())
-        };
-        if has_value && !matches!(name.as_str(), "user" | "password_required") {
-            return Err(refusal(
-                &format!("a user mapping with option \"{name}\""),
-                "Its value may be a secret, and would appear in ha.ddl_history.",
-                ON_EACH_NODE,
-            ));
-        }
-    }
-    Ok(())
 }

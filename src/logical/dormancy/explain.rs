@@ -3,6 +3,7 @@
 use super::step;
 use crate::guc;
 use crate::logical::catalog::dormancy::{self, State};
+use crate::logical::catalog::extensions;
 use crate::logical::large_object::storage;
 use crate::logical::sequence::lone;
 use crate::pg::error::SqlResult;
@@ -74,6 +75,17 @@ pub(crate) fn join() -> SqlResult<Vec<Consequence>> {
             })
         })
     })?);
+    for name in spi::read("SELECT extname::text FROM pg_extension", &[], |row| {
+        row.get::<String>(1)
+    })? {
+        if extensions::UNSUPPORTED.contains(&name.as_str()) {
+            found.push(consequence(
+                "blocks",
+                "An extension cannot work on several groups",
+                Some(name),
+            ));
+        }
+    }
     let (large_objects, _) = storage::count_unreplicated()?;
     if large_objects > 0 {
         let description = "Large objects are copied once, unless you call ha.replicate_large_objects()";

@@ -30,7 +30,9 @@ items (position, effect, description, object) AS (
     SELECT 9, 'stays local', 'Rows that native subscriptions bring are not sent on', quote_ident(subname) FROM pg_subscription
      WHERE subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())
      UNION ALL
+    SELECT 9, 'stays local', 'Jobs of pg_cron are copied as inactive', job FROM ha.scheduled_jobs()
+     UNION ALL
     SELECT 10, 'stays local', 'Databases are not copied unless you run "pg_ha database add"', quote_ident(database)
       FROM ha.status_databases WHERE NOT replicated AND database <> 'postgres'
        AND EXISTS (SELECT FROM ha.status_databases WHERE is_first AND database = current_database()))
-SELECT effect, description, object FROM items ORDER BY position, object
+SELECT effect, description, object FROM items ORDER BY position, description, object

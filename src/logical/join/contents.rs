@@ -244,12 +244,14 @@ pub(super) fn complete_schema(source: &mut GroupConnection, inventory: &Inventor
                 || spi::execute(&statement, &[]),
             )??;
         }
-        unreplicated::empty_extension_tables()?;
-        let configuration = inventory
+        // The table copies replace the replicated ones later, but an index or a generated column may read them before.
+        let tables = inventory
             .unreplicated
             .iter()
-            .filter(|table| table.filter.is_some());
-        unreplicated::copy(&source.dsn, &configuration.collect::<Vec<_>>())
+            .chain(&inventory.replicated_configuration);
+        let configuration = tables.filter(|table| table.filter.is_some());
+        unreplicated::copy(&source.dsn, &configuration.collect::<Vec<_>>())?;
+        super::extensions::deactivate_jobs(inventory)
     })
 }
 

@@ -18,8 +18,12 @@ WITH relations AS (
              ON config.relation = c.oid
      WHERE c.oid >= 16384 AND c.relkind IN ('r', 'p', 'm') AND c.relpersistence <> 't'
        AND c.relnamespace <> 'ha'::regnamespace OR c.oid = 'ha.large_object_chunks'::regclass
-), unreplicated AS (
-    SELECT * FROM relations WHERE is_dumped AND sets = '{}' AND (filter IS NOT NULL OR NOT of_extension))
+), dumped AS (
+    SELECT oid, name, sets, jsonb_build_object('name', name, 'filter', filter, 'columns',
+                                ARRAY(SELECT quote_ident(attname) FROM pg_attribute
+                                       WHERE attrelid = t.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
+                                       ORDER BY attnum)) AS description
+      FROM relations t WHERE is_dumped AND (filter IS NOT NULL OR sets = '{}' AND NOT of_extension))
 SELECT jsonb_build_object(
     'extensions', ARRAY(SELECT extname FROM pg_extension ORDER BY 1),
     'tablespaces', ARRAY(SELECT spcname FROM pg_tablespace WHERE oid IN (SELECT reltablespace FROM pg_class) ORDER BY 1),
@@ -30,17 +34,23 @@ SELECT jsonb_build_object(
                                     AND has_schema_privilege(session_user, relnamespace, 'USAGE')) ORDER BY 1),
     'row_security', ARRAY(SELECT name FROM relations t, pg_roles r
                            WHERE r.rolname = session_user AND NOT (r.rolsuper OR r.rolbypassrls)
-                             AND (sets <> '{}' OR t.oid IN (SELECT oid FROM unreplicated))
+                             AND (sets <> '{}' OR t.oid IN (SELECT oid FROM dumped))
                              AND relrowsecurity AND (relforcerowsecurity OR NOT pg_has_role(r.oid, relowner, 'USAGE'))
                            ORDER BY 1),
     'tables', ARRAY(SELECT jsonb_build_object('name', name, 'sets', sets) FROM relations
                      WHERE relkind = 'r' AND (NOT of_extension OR relnamespace = 'ha'::regnamespace AND sets <> '{}')
                      ORDER BY name),
-    'unreplicated', ARRAY(SELECT jsonb_build_object('name', name, 'filter', filter, 'columns',
-                                     ARRAY(SELECT quote_ident(attname) FROM pg_attribute
-                                            WHERE attrelid = t.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
-                                            ORDER BY attnum))
-                            FROM unreplicated t ORDER BY name),
+    'unreplicated', ARRAY(SELECT description FROM dumped WHERE sets = '{}' ORDER BY name),
+    'replicated_configuration', ARRAY(SELECT description FROM dumped WHERE sets <> '{}' ORDER BY name),
+    'extension_members', ARRAY(
+        SELECT jsonb_build_object('name', extname, 'version', extversion, 'schema', n.nspname, 'relations',
+                   jsonb_agg(ARRAY[CASE relkind WHEN 'S' THEN 'SEQUENCE' ELSE 'TABLE' END, c.oid::regclass::text] ORDER BY c.oid))
+          FROM pg_extension e JOIN pg_namespace n ON n.oid = extnamespace
+          JOIN pg_depend d ON (refclassid, refobjid, deptype) = (e.tableoid, e.oid, 'e')
+          JOIN pg_class c ON (c.tableoid, c.oid) = (classid, objid) AND relkind IN ('r', 'p', 'S')
+         WHERE extname <> 'pg_ha' GROUP BY e.oid, extname, extversion, n.nspname ORDER BY e.oid),
+    'native_subscriptions', ARRAY(SELECT quote_ident(subname) FROM pg_subscription
+                                   WHERE subdbid = (SELECT oid FROM pg_database WHERE datname = current_database()) ORDER BY 1),
     'user_mappings', ARRAY(SELECT jsonb_build_object(
                                       'name', format('FOR %s SERVER %I', coalesce(nullif(umuser, 0)::regrole::text, 'PUBLIC'), srvname),
                                       'options', (SELECT string_agg(format('%I %L', option_name, option_value), ', ')

@@ -4,6 +4,7 @@
 mod cancel;
 pub(crate) mod contents;
 pub(crate) mod ddl;
+mod extensions;
 pub(crate) mod gate;
 mod large_objects;
 pub(crate) mod member;

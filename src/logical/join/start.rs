@@ -157,6 +157,7 @@ fn check(members: &mut [GroupConnection], nodes: &[Node]) -> SqlResult<Vec<Repor
     checks::require_mesh(&described)?;
     checks::require_room(&capacity::read()?, &described)?;
     checks::require_copyable(&contents::installation()?, source, &inventory)?;
+    super::extensions::require_copyable(&inventory)?;
     let takes_part = |group: &String| {
         described
             .iter()

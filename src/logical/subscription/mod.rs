@@ -13,6 +13,7 @@ pub(crate) mod alter;
 pub(crate) mod fetch_row;
 mod first_subscription;
 mod forward_origins;
+pub(crate) mod native;
 pub(crate) mod options;
 pub(crate) mod slots;
 pub(crate) mod tablesync;

@@ -69,7 +69,7 @@ pub(crate) fn published(
 /// Requests the initial copy of these tables.
 pub(super) fn request_copies(subscription_id: i32, found: &[NewTable]) -> SqlResult<()> {
     tables::request_copies(subscription_id, found, ExistingRows::Refuse, None)?;
-    Ok(())
+    Ok(tables::replace_rows_of_new_extensions(subscription_id)?)
 }
 
 /// Dumps the schema of the provider's database.

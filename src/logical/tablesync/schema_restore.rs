@@ -53,7 +53,8 @@ pub(crate) fn restore(script: &str, extensions: Vec<Extension>) -> SqlResult<()>
     let parts = dump_script::adapt(script, &subscriber);
     // pg_dump wrote the script's constants under the canonical settings.
     run_as::search_path::enabled_for(|| {
-        server::with_canonical(|| server::with_settings_restored(|| parts.iter().try_for_each(run)))
+        let run_all = || server::with_settings_restored(|| parts.iter().try_for_each(run));
+        server::with_canonical(|| run_as::search_path::default::with(None, run_all))
     })
 }
 

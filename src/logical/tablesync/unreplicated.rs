@@ -39,24 +39,6 @@ pub(crate) fn copy(dsn: &str, tables: &[&UnreplicatedTable]) -> SqlResult<()> {
     Ok(checks.resume()?)
 }
 
-/// Empties the tables of extensions whose copy is due. `CREATE EXTENSION` has filled them, and a copy needs an empty table.
-pub(crate) fn empty_extension_tables() -> SqlResult<()> {
-    let tables = spi::write(
-        "SELECT c.oid, c.oid::regclass::text FROM ha.subscription_tables t \
-           JOIN pg_namespace n USING (nspname) JOIN pg_class c ON (c.relnamespace, c.relname) = (n.oid, t.relname) \
-           JOIN pg_depend d ON (d.classid, d.objid, d.deptype) = (c.tableoid, c.oid, 'e') WHERE n.nspname <> 'ha'",
-        &[],
-        |row| Ok((row.get::<Oid>(1)?, row.get::<String>(2)?)),
-    )?;
-    tables.into_iter().try_for_each(|(oid, name)| {
-        let table = UnreplicatedTable {
-            name,
-            ..UnreplicatedTable::default()
-        };
-        delete(oid, &table)
-    })
-}
-
 /// The table, and the provider's columns in it (from 0).
 fn local_columns(table: &UnreplicatedTable) -> SqlResult<(Oid, Vec<usize>)> {
     let found = spi::read_one(
@@ -100,6 +82,5 @@ fn copy_command(table: &UnreplicatedTable) -> String {
 
 fn as_owner<T>(oid: Oid, name: &str, operation: Operation, work: impl FnOnce() -> T) -> SqlResult<T> {
     run_as::set_mirrored(schema_mode::covers_keyless_tables());
-    run_as::search_path::enabled_for(|| run_as::as_owner_of(oid, name, operation, work))
-        .map_err(|error| Report::from(&ApplyError::from(error)))
+    run_as::as_owner_of(oid, name, operation, work).map_err(|error| Report::from(&ApplyError::from(error)))
 }

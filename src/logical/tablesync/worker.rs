@@ -33,6 +33,7 @@ use crate::logical::apply::exec::target::Target;
 use crate::logical::apply::exec::truncate::delete_rows;
 use crate::logical::apply::exec::{self, ApplyError};
 use crate::logical::apply::toast_fetch::ToastFetchError;
+use crate::logical::catalog::repset_tables;
 use crate::logical::catalog::subscription_tables::{
     self as catalog, CopiedTable, ExistingRows, PendingTable,
 };
@@ -571,6 +572,10 @@ fn prepare_table(table: &PendingTable, target: &Target) -> Result<(), Failure> {
             Err(Failure::NotEmpty)
         }
         ExistingRows::Refuse => Ok(()),
+        // Concurrent copies may call functions that read it, and their snapshots would find it empty after a TRUNCATE.
+        ExistingRows::Truncate if repset_tables::extension_of(target.oid)?.is_some() => {
+            Ok(delete_rows::delete_each(&name)?)
+        }
         ExistingRows::Truncate => Ok(delete_rows::delete_all(&name)?),
         ExistingRows::Keep => Ok(()),
     })

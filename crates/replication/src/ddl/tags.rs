@@ -7,8 +7,6 @@ pub enum Class {
     Replicated,
     /// It runs on this node only. Rows that it changes are replicated as rows.
     Local,
-    /// It is refused before it runs.
-    Refused,
 }
 
 /// The objects whose CREATE, ALTER and DROP are replicated.
@@ -71,6 +69,7 @@ pub const REPLICATED: &[&str] = &[
     "DROP OWNED",
     "GRANT",
     "GRANT ROLE",
+    "IMPORT FOREIGN SCHEMA",
     "REASSIGN OWNED",
     "REFRESH MATERIALIZED VIEW",
     "REVOKE",
@@ -121,9 +120,6 @@ pub const LOCAL_VERBS: &[&str] = &[
     "VACUUM",
 ];
 
-/// The refused tags.
-pub const REFUSED: &[&str] = &["IMPORT FOREIGN SCHEMA"];
-
 /// The class of a command tag. None for a tag of a later PostgreSQL version; the caller refuses it.
 #[must_use]
 pub fn class(tag: &str) -> Option<Class> {
@@ -134,6 +130,6 @@ pub fn class(tag: &str) -> Option<Class> {
     } else if LOCAL_VERBS.contains(&verb) || defines && LOCAL_OBJECTS.contains(&object) {
         Some(Class::Local)
     } else {
-        REFUSED.contains(&tag).then_some(Class::Refused)
+        None
     }
 }

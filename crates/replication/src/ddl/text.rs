@@ -138,10 +138,34 @@ pub fn with_concurrently(text: &str) -> String {
     }
 }
 
+fn is_string(token: &str) -> bool {
+    token.ends_with('\'') || token.len() > 1 && token.starts_with('$')
+}
+
+/// The statement with asterisks for each string constant, except those directly after one of the `public` names. None if
+/// that changes nothing.
+#[must_use]
+pub fn mask_options(text: &str, public: &[&str]) -> Option<String> {
+    let is_public = |token: &str| identifier(token).is_some_and(|name| public.contains(&name.as_str()));
+    let mut masked = None;
+    for pair in tokens(text).windows(2).rev() {
+        if let [(_, name), (place, value)] = pair
+            && is_string(value)
+            && !is_public(name)
+        {
+            masked = Some(replace(
+                masked.as_deref().unwrap_or(text),
+                place.clone(),
+                "'********'",
+            ));
+        }
+    }
+    masked
+}
+
 /// CREATE or ALTER ROLE with `new` in the place of its password. None if it has no password.
 #[must_use]
 pub fn replace_password(text: &str, new: &str) -> Option<String> {
-    let is_string = |token: &str| token.ends_with('\'') || token.len() > 1 && token.starts_with('$');
     // A constant may continue on the next line, or be U&'…' UESCAPE '…'.
     let is_part = |token: &str| {
         is_string(token)
@@ -167,6 +191,17 @@ pub fn replace_password(text: &str, new: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_public_options_keep_their_values() {
+        let mask = |options: &str| mask_options(&format!("OPTIONS ({options})"), &["user"]);
+        assert_eq!(mask("USER 'a', SET \"user\" 'b', DROP password"), None);
+        let masked = mask("password 'se''cret', user 'a', ADD token $x$secret$x$, key E'sec\\'ret'");
+        assert_eq!(
+            masked.as_deref(),
+            Some("OPTIONS (password '********', user 'a', ADD token '********', key '********')")
+        );
+    }
 
     #[test]
     fn every_form_of_password_is_replaced() {

@@ -45,6 +45,15 @@ const PACKAGES: &[(&str, Tier, &[&str])] = &[
     ("Packages", Tier::Full, &["debootstrap", "lintian", "systemd"]),
 ];
 
+/// The needs that have Debian packages for each version of the server, whose names begin with `postgresql-N-`.
+const FOR_SERVER: &[(&str, &[&str])] = &[
+    ("Repack", &["repack"]),
+    (
+        "Extensions",
+        &["postgis-3", "postgis-3-scripts", "partman", "cron"],
+    ),
+];
+
 /// To build the image and to run the Compose file.
 const CONTAINER_ENGINE: &[&str] = &[
     "podman",
@@ -63,7 +72,7 @@ pub(super) fn is_basic(need: &str) -> bool {
 
 /// Whether it exists only for a server from the host's Debian packages.
 pub(super) fn is_of_host_packages(need: &str) -> bool {
-    ["Debian", "BackupTools", "Repack", "Packages"].contains(&need)
+    ["Debian", "BackupTools", "Repack", "Extensions", "Packages"].contains(&need)
 }
 
 fn is_out_of_reach(need: &str) -> bool {
@@ -83,10 +92,17 @@ fn packages(needs: &BTreeSet<&str>, major: Major) -> Vec<String> {
     if needs.contains("Image") {
         packages.extend(CONTAINER_ENGINE.iter().chain(PACKAGES[0].2));
     }
-    let repack = format!("postgresql-{major}-repack");
-    if needs.contains("Repack") && apt::offers(&repack) {
-        packages.push(&repack);
-    }
+    let of_server = FOR_SERVER.iter().filter(|(need, _)| needs.contains(need));
+    let of_server = of_server.flat_map(|(_, names)| *names);
+    let of_server: Vec<String> = of_server
+        .map(|name| format!("postgresql-{major}-{name}"))
+        .collect();
+    packages.extend(
+        of_server
+            .iter()
+            .map(String::as_str)
+            .filter(|name| apt::offers(name)),
+    );
     packages.into_iter().map(str::to_owned).collect()
 }
 
@@ -102,6 +118,7 @@ pub(super) fn install_for_tier(run: &Run, tier: Tier, versions: &[VersionPlan]) 
         && server::on_host(run.main()).is_none_or(|server| server.is_packaged())
     {
         needs.insert("Repack");
+        needs.extend((tier == Tier::Full).then_some("Extensions"));
     }
     let mut wanted = packages(&needs, run.main());
     wanted.extend(match is_given {

@@ -75,15 +75,6 @@ fn refusals(cluster: &Cluster) -> Result<()> {
         ),
         ("CREATE TEMP TABLE t (); DROP TABLE t, b", "temporary"),
         ("CREATE TEMP TABLE t (); CREATE TABLE u (LIKE t)", "temporary"),
-        ("IMPORT FOREIGN SCHEMA s FROM SERVER s INTO public", "each node"),
-        (
-            "CREATE USER MAPPING FOR app SERVER s OPTIONS (password 'x')",
-            "each node",
-        ),
-        (
-            "ALTER USER MAPPING FOR app SERVER s OPTIONS (sslpassword 'x')",
-            "sslpassword",
-        ),
         ("ALTER TABLE a ADD hit int DEFAULT hit()", "counters"),
         ("CREATE MATERIALIZED VIEW hits AS SELECT hit()", "counters"),
         (

@@ -17,8 +17,6 @@ const LISTED: &[(&str, &str)] = &[
     ("invalid index", "`REINDEX INDEX` of the invalid index"),
     ("system schema", "system schema"),
     ("SET FROM CURRENT", "FROM CURRENT`"),
-    ("a user mapping with option", "user mapping"),
-    ("IMPORT FOREIGN SCHEMA", "`IMPORT FOREIGN SCHEMA`"),
     ("a prepared transaction", "`PREPARE TRANSACTION`"),
 ];
 

@@ -12,6 +12,7 @@ pub(crate) mod many_tables;
 pub(crate) mod mesh;
 pub(crate) mod mixed_sets;
 pub(crate) mod mixed_versions;
+pub(crate) mod native;
 pub(crate) mod one_way;
 pub(crate) mod other_tools;
 pub(crate) mod prefetch;
@@ -42,6 +43,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     provider_settings::SCENARIOS,
     apply_as_owner::SCENARIOS,
     other_tools::SCENARIOS,
+    native::SCENARIOS,
     search_path::SCENARIOS,
     prefetch::SCENARIOS,
     compression::SCENARIOS,

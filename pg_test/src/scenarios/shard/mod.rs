@@ -6,7 +6,6 @@ mod callbacks;
 mod coordinator;
 mod faults;
 mod following;
-mod library;
 mod moves;
 mod points;
 mod restore;

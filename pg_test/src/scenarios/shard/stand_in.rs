@@ -7,9 +7,9 @@ use std::sync::Arc;
 use anyhow::{Result, ensure};
 use testkit::group::{Member, SYNCHRONOUS};
 
-use super::library;
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::install::run;
+use crate::harness::library;
 use crate::harness::node::Node;
 use crate::harness::sql::literal;
 use crate::harness::wait::{self, Probe, TIMEOUT};

@@ -34,6 +34,9 @@ items (position, blocks, what, name) AS (
     SELECT 9, false, 'Native subscriptions', quote_ident(subname) FROM pg_subscription
      WHERE subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())
      UNION ALL
+    SELECT 9, false, 'Jobs of pg_cron', 'they are copied as inactive; set cron.job.active on the new group'
+      FROM pg_extension WHERE extname = 'pg_cron'
+     UNION ALL
     SELECT 10, false, 'Logical slots of other programs', slot_name FROM pg_replication_slots
      WHERE database = current_database() AND plugin <> 'pg_ha' AND NOT temporary
      UNION ALL

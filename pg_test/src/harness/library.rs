@@ -12,7 +12,7 @@ use crate::runner::scenario::Stage;
 
 /// Builds a library in a directory of this scenario, and has the plan's servers preload it before pg_ha. It hides an
 /// installed library of that name.
-pub(super) fn preload(stage: &Stage, plan: Plan, name: &str, source: &str) -> Result<Plan> {
+pub(crate) fn preload(stage: &Stage, plan: Plan, name: &str, source: &str) -> Result<Plan> {
     let directory = stage.install.on_disk.join(format!("{}-libraries", stage.name));
     stage.install.private_directory(&directory)?;
     let [file, built] = ["c", "so"].map(|kind| directory.join(name).with_extension(kind));

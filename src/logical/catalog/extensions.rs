@@ -1,0 +1,42 @@
+//! Other extensions: which of them keep their tables and sequences on one group, and which cannot work on several.
+
+use crate::shmem;
+
+/// Their tables describe the server that they are on, or the work that it does.
+const LOCAL: &[&str] = &[
+    "bdr",
+    "citus",
+    "citus_columnar",
+    "pg_cron",
+    "pg_ha",
+    "pg_ivm",
+    "pg_profile",
+    "pg_squeeze",
+    "pglogical",
+    "powa",
+    "spock",
+    "timescaledb",
+];
+
+/// They store the rows of users' tables in tables that each server creates by itself.
+pub(crate) const UNSUPPORTED: &[&str] = &["timescaledb"];
+
+/// Why that is so, as a DETAIL.
+pub(crate) const WHY_UNSUPPORTED: &str = "The extension stores rows in tables that each server creates by itself, so they would stay on one group.";
+
+/// Whether schema mode `automatic` leaves an extension's tables and sequences alone. Releases before 0.4.0 do so for all.
+pub(crate) fn is_local(extension: &str) -> bool {
+    LOCAL.contains(&extension) || has_node_before_0_4()
+}
+
+/// Whether a node is known to run an earlier release.
+pub(crate) fn has_node_before_0_4() -> bool {
+    let is_older = |version: &str| {
+        ["0.1.", "0.2.", "0.3."]
+            .iter()
+            .any(|older| version.starts_with(older))
+    };
+    shmem::nodes()
+        .iter()
+        .any(|node| is_older(node.extension_version.as_str()))
+}
