@@ -64,10 +64,41 @@ pub(crate) fn is_logged(relation: pg_sys::Oid) -> Option<bool> {
     (persistence != pg_sys::RELPERSISTENCE_TEMP).then_some(persistence == pg_sys::RELPERSISTENCE_PERMANENT)
 }
 
-/// Whether an extension's script has created the sequence.
-pub(crate) fn belongs_to_extension(sequence: pg_sys::Oid) -> bool {
-    // SAFETY: a scan of pg_depend, in a transaction.
-    unsafe { pg_sys::getExtensionOfObject(pg_sys::RelationRelationId, sequence) != pg_sys::InvalidOid }
+/// The extension that a sequence belongs to.
+pub(crate) fn extension(sequence: pg_sys::Oid) -> Option<String> {
+    // SAFETY: catalog scans in a transaction; the name is null if there is no such extension.
+    unsafe {
+        let name =
+            pg_sys::get_extension_name(pg_sys::getExtensionOfObject(pg_sys::RelationRelationId, sequence));
+        (!name.is_null()).then(|| super::datum::identifier(name))
+    }
+}
+
+/// A sequence's comment.
+pub(crate) fn comment(sequence: pg_sys::Oid) -> Option<String> {
+    // SAFETY: a catalog scan in a transaction; the result is null or nul-terminated.
+    unsafe {
+        let text = pg_sys::GetComment(sequence, pg_sys::RelationRelationId, 0);
+        (!text.is_null()).then(|| super::datum::identifier(text))
+    }
+}
+
+/// Replaces it. An empty text removes it.
+pub(crate) fn set_comment(sequence: pg_sys::Oid, text: &str) {
+    let text = super::encoding::c_string(text).unwrap_or_default();
+    // SAFETY: in a transaction that may write; the text is copied.
+    unsafe {
+        pg_sys::CreateComments(sequence, pg_sys::RelationRelationId, 0, text.as_ptr());
+        pg_sys::CommandCounterIncrement();
+    }
+}
+
+/// The relation that a `COMMENT ON SEQUENCE` names.
+pub(crate) fn commented_by(statement: &Statement) -> Option<pg_sys::Oid> {
+    let comment = statement.node::<pg_sys::CommentStmt>()?;
+    let comment = Some(comment).filter(|it| it.objtype == pg_sys::ObjectType::OBJECT_SEQUENCE)?;
+    // SAFETY: the grammar names a sequence by a list of strings.
+    unsafe { find_table(pg_sys::makeRangeVarFromNameList(comment.object.cast())) }
 }
 
 /// Calls one of the server's sequence functions without a check of privileges.
@@ -301,4 +332,14 @@ pub(crate) fn as_table_owner<R>(owner: pg_sys::Oid, work: impl FnOnce() -> R) ->
 pub(crate) fn can_write() -> bool {
     // SAFETY: a variable of this process.
     unsafe { !pg_sys::XactReadOnly }
+}
+
+/// Runs `work`, which completes a write of the transaction, even if that has been set to read-only since.
+pub(crate) fn with_writes<R>(work: impl FnOnce() -> R) -> R {
+    // SAFETY: a variable of this process. After an error the next transaction sets it anew.
+    let before = unsafe { (&raw mut pg_sys::XactReadOnly).replace(false) };
+    let result = work();
+    // SAFETY: as above.
+    unsafe { pg_sys::XactReadOnly = before };
+    result
 }

@@ -24,18 +24,61 @@ impl Series {
     /// The series of a sequence with this definition. An increment equal to the stride is what a dump of an interleaved
     /// sequence has, and is not multiplied again.
     pub fn of(increment: i64, start: i64, stride: i32) -> Series {
-        let sign = increment.signum();
         let step = if increment.unsigned_abs() == u64::from(stride.unsigned_abs()) {
-            sign
+            increment.signum()
         } else {
             increment
         };
-        let wide = i128::from(sign);
+        Series::with_step(step, start)
+    }
+
+    /// The series with this step that passes through `start`.
+    pub fn with_step(step: i64, start: i64) -> Series {
+        let wide = i128::from(step.signum());
         let base = wide * ((wide * i128::from(start) - 1).rem_euclid(i128::from(step).abs().max(1)) + 1);
         Series {
             step,
             base: i64::try_from(base).unwrap_or(step),
         }
+    }
+}
+
+/// The comment of an interleaved sequence whose step is not 1 or -1. A dump has only the multiplied increment, which could
+/// as well be an application's own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StepComment {
+    /// The increment that the application asked for.
+    pub step: i64,
+    /// What it was multiplied by.
+    pub stride: i32,
+}
+
+impl StepComment {
+    /// None for any other comment.
+    pub fn parse(comment: &str) -> Option<StepComment> {
+        let numbers = comment
+            .strip_prefix("pg_ha: INCREMENT BY ")?
+            .strip_suffix(" groups")?;
+        let (step, stride) = numbers.split_once(", interleaved for ")?;
+        Some(StepComment {
+            step: step.parse().ok()?,
+            stride: stride.parse().ok()?,
+        })
+    }
+
+    /// The step, if this comment is about a sequence with this increment.
+    pub fn step_of(self, increment: i64) -> Option<i64> {
+        (self.stride > 0 && self.step.checked_mul(self.stride.into()) == Some(increment)).then_some(self.step)
+    }
+}
+
+impl std::fmt::Display for StepComment {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "pg_ha: INCREMENT BY {}, interleaved for {} groups",
+            self.step, self.stride
+        )
     }
 }
 
@@ -300,6 +343,21 @@ mod tests {
         assert_eq!(share(-16, -1, 3), share(-1, -1, 3));
         assert_eq!(share(50, 1, 3).increment, 800);
         assert_eq!(Share::new(Series::of(i64::MIN, 1, 16), 0, 16), None);
+    }
+
+    #[test]
+    fn a_comment_gives_the_step_of_its_own_increment_only() {
+        let comment = StepComment::parse("pg_ha: INCREMENT BY -50, interleaved for 16 groups").unwrap();
+        assert_eq!(StepComment::parse(&comment.to_string()), Some(comment));
+        assert_eq!(
+            [-800, 800, -50].map(|by| comment.step_of(by)),
+            [Some(-50), None, None]
+        );
+        assert_eq!(StepComment { step: 5, stride: -2 }.step_of(-10), None);
+        assert_eq!(
+            StepComment::parse("pg_ha: INCREMENT BY many, interleaved for 16 groups"),
+            None
+        );
     }
 
     #[test]

@@ -24,7 +24,11 @@ pub(super) fn advance_to(oid: Oid, definition: Definition, share: Share, floor: 
     if to == from {
         return;
     }
-    if let Some(last) = share.last_draw(from, to, FEW_DRAWS) {
+    // A call would use up a whole cache.
+    if let Some(last) = share
+        .last_draw(from, to, FEW_DRAWS)
+        .filter(|_| definition.cache == 1)
+    {
         return draw_up_to(oid, definition, last);
     }
     if !sequence::try_lock(oid) {

@@ -4,6 +4,8 @@ use pg_ha_replication::interleave::{NO_STRIDE, Position, Series, Share, Slot};
 use pgrx::pg_sys::Oid;
 use serde::{Deserialize, Serialize};
 
+use super::comment;
+use crate::logical::catalog::extensions;
 use crate::logical::catalog::membership::extension_relation;
 use crate::node::identity;
 use crate::pg::error::SqlResult;
@@ -43,11 +45,14 @@ pub(super) struct Sequence {
     pub(super) bytes: i16,
     /// Set if it is interleaved.
     pub(super) series: Option<Series>,
-    /// The user has declared it local, or it belongs to an extension.
+    /// The user has declared it local, or it belongs to a local extension.
     pub(super) stays_local: bool,
     /// Release 0.2.0 lists no unlogged sequences, and does not send this.
     #[serde(default)]
     pub(super) is_unlogged: bool,
+    /// It was restored from the dump of an interleaved sequence with this step.
+    #[serde(default)]
+    dumped_step: Option<i64>,
 }
 
 /// An integer column whose default is drawn from a sequence.
@@ -65,21 +70,20 @@ fn select(condition: &str, arguments: &[pgrx::datum::DatumWithOid<'_>]) -> Resul
     let query = format!(
         "SELECT c.oid, n.nspname::text, c.relname::text, s.seqincrement, s.seqstart, s.seqmin, s.seqmax, s.seqcycle, \
                 t.typlen, k.step, k.base, \
-                coalesce(k.kind = 'local', EXISTS (SELECT FROM pg_depend d WHERE d.classid = 'pg_class'::regclass \
-                                                      AND d.objid = c.oid AND d.deptype = 'e')), \
-                c.relpersistence = 'u' \
+                k.kind = 'local', c.relpersistence = 'u' \
            FROM pg_sequence s JOIN pg_class c ON c.oid = s.seqrelid JOIN pg_namespace n ON n.oid = c.relnamespace \
            JOIN pg_type t ON t.oid = s.seqtypid LEFT JOIN ha.sequence_kinds k ON k.relation = c.oid \
           WHERE c.relpersistence <> 't' AND n.nspname <> 'ha' AND {condition} ORDER BY n.nspname, c.relname"
     );
     look_up(&query, arguments, |row| {
+        let (oid, increment): (Oid, i64) = (row.get(1)?, row.get(4)?);
         Ok(Sequence {
-            oid: row.get::<Oid>(1)?.to_u32(),
+            oid: oid.to_u32(),
             name: Name {
                 schema: row.get(2)?,
                 name: row.get(3)?,
             },
-            increment: row.get(4)?,
+            increment,
             start: row.get(5)?,
             min: row.get(6)?,
             max: row.get(7)?,
@@ -89,10 +93,15 @@ fn select(condition: &str, arguments: &[pgrx::datum::DatumWithOid<'_>]) -> Resul
                 .maybe(10)?
                 .zip(row.maybe(11)?)
                 .map(|(step, base)| Series { step, base }),
-            stays_local: row.get(12)?,
+            stays_local: row.maybe(12)?.unwrap_or_else(|| is_of_local_extension(oid)),
             is_unlogged: row.get(13)?,
+            dumped_step: comment::step(oid, increment),
         })
     })
+}
+
+fn is_of_local_extension(oid: Oid) -> bool {
+    sequence::extension(oid).is_some_and(|name| extensions::is_local(&name))
 }
 
 pub(super) fn all() -> Result<Vec<Sequence>, Error> {
@@ -126,7 +135,7 @@ pub(super) fn is_followed(oid: Oid) -> bool {
     is_interleaved.unwrap_or_else(|| {
         let mut is_shared = false;
         systable::each(slots, |row| is_shared |= row.integer(c"stride") == NO_STRIDE);
-        is_shared && !sequence::belongs_to_extension(oid)
+        is_shared && !is_of_local_extension(oid)
     })
 }
 
@@ -165,6 +174,14 @@ impl Sequence {
     /// Whether schema mode `automatic` interleaves it.
     pub(super) fn is_due(&self) -> bool {
         !self.cycles && !self.stays_local
+    }
+
+    /// The series that it gets when it is interleaved.
+    pub(super) fn new_series(&self, stride: i32) -> Series {
+        match self.dumped_step {
+            Some(step) => Series::with_step(step, self.start),
+            None => Series::of(self.increment, self.start, stride),
+        }
     }
 
     /// None unless it is interleaved.

@@ -6,14 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pg_ha_replication::interleave::{
-    self, Claim, NO_STRIDE, NoFreeSlot, Position, Room, Series, Share, Slot,
+    self, Claim, NO_STRIDE, NoFreeSlot, Position, Room, Series, Share, Slot, StepComment,
 };
 use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::catalog::{self, Column, Name, Sequence};
 use super::exchange::{self, Change, Request, Response, State};
-use super::keep;
+use super::{comment, keep, unshared};
 use crate::guc;
 use crate::logical::catalog::schema_mode;
 use crate::node::peer::connection::Peer;
@@ -163,10 +163,7 @@ fn convert(wanted: Wanted, kind: Kind) -> SqlResult<()> {
             } in states
             {
                 reject_cycle(sequence)?;
-                let series =
-                    *change
-                        .series
-                        .get_or_insert(Series::of(sequence.increment, sequence.start, stride));
+                let series = *change.series.get_or_insert(sequence.new_series(stride));
                 room = Some(require_room(sequence, columns, change.floor, series, stride)?);
             }
         }
@@ -242,10 +239,19 @@ pub(super) fn apply(
         if let Some(old) = found.series {
             sequence::set_increment(found.oid(), old.step);
             found.set_position(floor);
+            comment::update(found.oid(), None);
         }
         return Ok(found.record(None)?);
     };
     let share = Share::new(series, slot.slot, slot.stride).ok_or_else(|| too_small(found, &[], 0))?;
+    if found.series != Some(series) {
+        found.record(Some(series))?;
+    }
+    let (step, stride) = (series.step, slot.stride);
+    comment::update(found.oid(), Some(StepComment { step, stride }));
+    if unshared::contains(found.oid()) {
+        return Ok(());
+    }
     if found.increment != share.increment {
         sequence::set_increment(found.oid(), share.increment);
     }
@@ -255,9 +261,6 @@ pub(super) fn apply(
     if found.is_unlogged {
         // A crash or a failover resets it to the position at which its storage was created.
         sequence::set_increment(found.oid(), share.increment);
-    }
-    if found.series != Some(series) {
-        found.record(Some(series))?;
     }
     Ok(())
 }

@@ -143,7 +143,7 @@ pub(crate) fn announce_draws(event: XactEvent::Type) {
     }
     let describe = |oid: Oid| {
         let (schema, name) = server::relation_name(oid)?;
-        Some((schema, name, sequence::last_value(oid)?))
+        Some((schema, name, last_drawn(oid)?))
     };
     let drawn: Vec<Drawn> = sequences.into_iter().filter_map(describe).collect();
     if !drawn.is_empty()
@@ -152,6 +152,21 @@ pub(crate) fn announce_draws(event: XactEvent::Type) {
         // A transactional message would give a bare nextval() a transaction id, and make it wait for a WAL flush.
         origin::log_message(DRAWN_MESSAGE, &content, xact::wrote());
     }
+}
+
+/// The furthest value that this session may have drawn. With CACHE that is not the sequence's position: the other groups
+/// would pass all cached values, and this group then theirs.
+fn last_drawn(oid: Oid) -> Option<i64> {
+    let position = sequence::last_value(oid)?;
+    let Some(definition) = followed(oid).filter(|definition| definition.cache > 1) else {
+        return Some(position);
+    };
+    // A `currval` beyond the position is from before a restart.
+    Some(match subxact::run(|| sequence::current(oid).ok_or(())) {
+        Ok(Ok(own)) if definition.increment > 0 => own.min(position),
+        Ok(Ok(own)) => own.max(position),
+        _ => position,
+    })
 }
 
 /// Advances the local sequences past the values in a [`DRAWN_MESSAGE`]. In a transaction; needs no snapshot.

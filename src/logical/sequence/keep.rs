@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::advance::advance_to;
 use super::catalog::{self, Name, Sequence, is_installed};
-use super::follow;
+use super::{follow, unshared};
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::spi::Error;
 use crate::pg::utility::as_extension_owner;
@@ -50,7 +50,9 @@ pub(super) fn pass_rows_at_commit(sequence: Oid) {
 pub(crate) fn setval(oid: Oid, value: i64, is_called: bool) -> SqlResult<i64> {
     let asked = Position { value, is_called };
     let rounded = as_extension_owner(|| -> SqlResult<_> {
-        if !catalog::is_interleaved(oid)? {
+        // The commit then moves it past the rows.
+        SET_DIRECTLY.fetch_or(unshared::contains(oid), Relaxed);
+        if unshared::contains(oid) || !catalog::is_interleaved(oid)? {
             return Ok(None);
         }
         // The server reports a value that is out of bounds.
@@ -138,9 +140,8 @@ pub(crate) fn function_called(function: Oid) {
 /// Whether [`on_transaction_event`] has anything to do. Cannot raise or panic.
 pub(crate) fn awaits(event: XactEvent::Type) -> bool {
     use XactEvent::{XACT_EVENT_ABORT, XACT_EVENT_PRE_COMMIT, XACT_EVENT_PRE_PREPARE};
-    [&SET_DIRECTLY, &SET_BEFORE_ABORT, &HAS_NEW_SERIES]
-        .iter()
-        .any(|flag| flag.load(Relaxed))
+    let flags = [&SET_DIRECTLY, &SET_BEFORE_ABORT, &HAS_NEW_SERIES];
+    (flags.iter().any(|flag| flag.load(Relaxed)) || unshared::exist())
         && matches!(
             event,
             XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE | XACT_EVENT_ABORT
@@ -149,6 +150,11 @@ pub(crate) fn awaits(event: XactEvent::Type) -> bool {
 
 /// Before the commit, corrects the sequences that could not be corrected when they were moved.
 pub(crate) fn on_transaction_event(event: XactEvent::Type) {
+    let created = unshared::take();
+    if event != XactEvent::XACT_EVENT_ABORT && !created.is_empty() && is_installed() {
+        let share = || as_extension_owner(|| unshared::share(created));
+        or_raise(sequence::with_writes(|| bgworker::with_latest_snapshot(share)));
+    }
     HAS_NEW_SERIES.store(false, Relaxed);
     let (new_series, set_directly) = (NEW_SERIES.take(), SET_DIRECTLY.swap(false, Relaxed));
     if event == XactEvent::XACT_EVENT_ABORT || !sequence::can_write() {

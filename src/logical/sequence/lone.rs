@@ -1,11 +1,11 @@
 //! The sequences of a cluster's only group: interleaved one by one when multi-master wakes, and plain again when it is
 //! dissolved. No other group is asked.
 
-use pg_ha_replication::interleave::{self, Claim, NO_STRIDE, Series};
+use pg_ha_replication::interleave::{self, Claim, NO_STRIDE};
 use pgrx::pg_sys::Oid;
 
 use super::catalog::{self, Sequence};
-use super::convert;
+use super::{comment, convert};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{sequence, subxact};
 
@@ -39,7 +39,7 @@ pub(crate) fn outlooks(stride: i32) -> SqlResult<Vec<Outlook>> {
     let outlook = |found: Sequence| {
         let (position, columns) =
             subxact::run_and_unlock(|| SqlResult::Ok((found.position()?, found.columns()?)))?;
-        let series = Series::of(found.increment, found.start, stride);
+        let series = found.new_series(stride);
         Ok(Outlook {
             name: found.name.to_string(),
             values_left: convert::require_room(&found, &columns, position, series, stride)
@@ -73,7 +73,7 @@ pub(crate) fn interleave(oid: Oid) -> SqlResult<()> {
     if !is_pending(&found, slot.stride) {
         return Ok(());
     }
-    let series = Series::of(found.increment, found.start, slot.stride);
+    let series = found.new_series(slot.stride);
     let position = found.position()?;
     convert::require_room(&found, &found.columns()?, position, series, slot.stride)?;
     convert::apply(&found, Some(series), position, &slot)
@@ -97,6 +97,7 @@ pub(crate) fn make_plain(oid: Oid) -> SqlResult<()> {
     let position = found.past_keys(found.position()?)?;
     sequence::set_increment(oid, series.step);
     found.set_position(position);
+    comment::update(oid, None);
     Ok(found.forget()?)
 }
 

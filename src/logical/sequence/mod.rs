@@ -3,6 +3,7 @@
 
 mod advance;
 mod catalog;
+mod comment;
 mod convert;
 mod exchange;
 mod follow;
@@ -10,6 +11,7 @@ mod keep;
 pub(crate) mod lone;
 pub(crate) mod snowflake;
 mod statement;
+mod unshared;
 
 pub(crate) use catalog::{is_installed, own_slot};
 pub(crate) use convert::{Kind, assign_slots, check_free_slot, interleave_all, join, set_kind, slot_of};

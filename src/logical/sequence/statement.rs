@@ -3,17 +3,18 @@
 //!
 //! Positions differ between groups, so only a statement's origin may refuse it. Its replay always succeeds.
 
-use pg_ha_replication::interleave::{NO_STRIDE, Position, Series, Share, Slot};
+use pg_ha_replication::interleave::{NO_STRIDE, Position, Series, Share, Slot, StepComment};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, Oid};
 
 use super::catalog::{self, Sequence, is_installed};
-use super::{convert, keep};
+use super::{comment, convert, keep, unshared};
+use crate::guc;
 use crate::logical::catalog::{dormancy, schema_mode};
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::sequence::{self, Definition, NewSequence};
-use crate::pg::server;
 use crate::pg::utility::{AfterStep, Statement, as_extension_owner};
+use crate::pg::{bgworker, server, session, spi};
 use crate::shmem;
 
 /// Serial and identity columns arrive as subcommands. `is_replay`: another node has accepted the statement.
@@ -44,6 +45,13 @@ pub(crate) fn before_utility(statement: &mut Statement, is_replay: bool) -> Opti
             }
             altered(oid, before, is_replay)
         }));
+    }
+    if let Some(oid) = sequence::commented_by(statement) {
+        return is_installed().then(|| after(move || commented(oid)));
+    }
+    if let Some(extension) = statement.extension() {
+        let is_active = extension != "pg_ha" && is_installed();
+        return is_active.then(|| after(move || script_has_run(is_replay)));
     }
     if sequence::sets_logged(statement) {
         return is_installed().then(|| after(move || made_logged(is_replay)));
@@ -77,10 +85,44 @@ fn node_before_0_3() -> Option<u32> {
 }
 
 fn created(oid: Oid, is_replay: bool) -> SqlResult<()> {
-    match catalog::by_oid(oid)? {
-        Some(new) => interleave_if_due(&new, is_replay).map(drop),
-        None => Ok(()),
+    let Some(new) = catalog::by_oid(oid)? else {
+        return Ok(());
+    };
+    // Otherwise other groups create it by themselves, and may have it already.
+    let is_captured = !is_replay && guc::replicate_ddl() && !bgworker::is_own() && !spi::is_running();
+    if is_captured && slot_if_due(&new)?.is_some() {
+        unshared::add(oid);
     }
+    interleave_if_due(&new, is_replay).map(drop)
+}
+
+/// An extension's script has drawn the same values on each node, and keeps the sequences that it has created locked.
+fn script_has_run(is_replay: bool) -> SqlResult<()> {
+    session::next_command();
+    let locked = catalog::locked(pg_sys::AccessExclusiveLock)?;
+    locked
+        .iter()
+        .try_for_each(|found| interleave_if_due(found, is_replay).map(drop))
+}
+
+/// A restore has created the sequence with its multiplied increment, and tells its step only now.
+fn commented(oid: Oid) -> SqlResult<()> {
+    session::next_command();
+    let (Some(found), Some(slot)) = (catalog::by_oid(oid)?, catalog::own_slot()?) else {
+        return Ok(());
+    };
+    let Some(Series { step, .. }) = found.series else {
+        return Ok(());
+    };
+    let Some(dumped) = comment::step(oid, step) else {
+        let stride = slot.stride;
+        comment::update(oid, Some(StepComment { step, stride }));
+        return Ok(());
+    };
+    sequence::lock(oid);
+    keep::pass_rows_at_commit(oid);
+    let series = Series::with_step(dumped, found.start);
+    convert::apply(&found, Some(series), found.position()?, &slot)
 }
 
 /// Returns whether it was due.
@@ -88,7 +130,7 @@ fn interleave_if_due(found: &Sequence, is_replay: bool) -> SqlResult<bool> {
     let Some(slot) = slot_if_due(found)? else {
         return Ok(false);
     };
-    let series = Series::of(found.increment, found.start, slot.stride);
+    let series = found.new_series(slot.stride);
     let position = found.position()?;
     if !is_replay {
         require_room(found, position, series, slot.stride)?;

@@ -226,9 +226,12 @@ fn automatic(stage: &Stage) -> Result<()> {
         rows += 100 * nodes.len();
         nodes[0].expect("SELECT count(*) FROM orders", &rows.to_string())
     };
-    // The first value is safe already, in the transaction that creates the sequence.
+    // The other groups pass the values that the transaction which creates a sequence has drawn.
     let first = "CREATE TABLE early (id serial PRIMARY KEY); INSERT INTO early DEFAULT VALUES RETURNING id";
-    n3.expect(first, "3")?;
+    n3.expect(first, "1")?;
+    n3.expect("SELECT nextval('early_id_seq')", "3")?;
+    cluster.sync(3, 1)?;
+    n1.expect("SELECT nextval('early_id_seq') > 1", "t")?;
     n2.exec(SCHEMA)?;
     write_on(&[n1, n2, n3])?;
 
