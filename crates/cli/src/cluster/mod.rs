@@ -13,6 +13,7 @@ pub(crate) mod primary;
 pub(crate) mod roles;
 pub(crate) mod session;
 pub(crate) mod shard;
+pub(crate) mod shard_addresses;
 pub(crate) mod shard_directory;
 pub(crate) mod status;
 pub(crate) mod superuser;

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::connection::{Connection, Parameter};
 use super::session::{POLL_INTERVAL, Session};
+use super::shard_addresses;
 use crate::terminal::error::{Cause, Error, Result};
 use crate::terminal::output::{self, Progress};
 
@@ -56,7 +57,7 @@ pub(crate) fn change_primary(mut session: Session, sql: &str, parameters: &[&dyn
     say!("Node \"{primary}\" is the primary.");
     // A former primary restarts as a standby, and the user's next command goes to it.
     session.await_own_server();
-    Ok(())
+    shard_addresses::await_stored(&mut session)
 }
 
 pub(crate) fn restart_own_group(session: Session) -> Result<()> {
@@ -86,7 +87,8 @@ pub(crate) fn run_plan(mut session: Session, sql: &str, node: Option<&str>) -> R
             }
         }
         Ok(Some(()))
-    })
+    })?;
+    shard_addresses::await_stored(&mut session)
 }
 
 pub(crate) fn drop_member(primary: &Connection, name: &str) -> Result<()> {

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::cluster::operations;
 use crate::cluster::session::Session;
+use crate::cluster::{operations, shard_addresses};
 use crate::terminal::error::Result;
 use crate::terminal::output;
 
@@ -41,12 +41,12 @@ pub(crate) fn make_primary(
     if !if_not_primary {
         return change(session);
     }
-    let session = session.into_group_of(node)?;
+    let mut session = session.into_group_of(node)?;
     let name = node.unwrap_or(&session.name).to_owned();
     let sql = "SELECT FROM ha.status WHERE node_name = $1 AND role = 'primary' AND state = 'running'";
     if session.connection.exists(sql, &[&name])? {
         say!("Node \"{name}\" is the primary already.");
-        return Ok(());
+        return shard_addresses::await_stored(&mut session);
     }
     let mut observer = session.reopen()?;
     let Err(error) = change(session) else {
@@ -60,7 +60,7 @@ pub(crate) fn make_primary(
     })?;
     say!("Node \"{name}\" is the primary.");
     observer.await_own_server();
-    Ok(())
+    shard_addresses::await_stored(&mut observer)
 }
 
 pub(crate) fn promote(session: Session, node: Option<&str>, force: bool, yes: bool) -> Result<()> {

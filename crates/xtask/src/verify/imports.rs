@@ -163,6 +163,7 @@ const COMMAND_LAYERS: &[(&str, &[&str])] = &[
             "dormancy",
             "certificates",
             "access",
+            "shard_addresses",
             "operations",
             "shard",
             "primary",

@@ -223,6 +223,7 @@ fn adoption(stage: &Stage, site: &Site<'_>) -> Result<()> {
         plain_citus(stage, host)?;
         coordinator.sql(&format!("SELECT {function}('{}', {})", host.address, host.port))?;
     }
+    coordinator.add_secondary(site.host("a2")?, a)?;
     let mut session = coordinator.session()?;
     session.exec(&format!("SET ROLE {DATABASE}"))?;
     bank::create(&mut session, 2)?;
@@ -240,13 +241,13 @@ fn adoption(stage: &Stage, site: &Site<'_>) -> Result<()> {
     coordinator.eventually(GROUPS, ALL_ACTIVE)?;
     coordinator.expect(nodes, &before)?;
     coordinator.sql(&format!("SELECT ha.shard_set_password('{DATABASE}', 'owner')"))?;
-    a.run(&["switchover", "a2"])?;
+    switch_to_secondary(site)?;
     let mut owner = site.owner(coordinator)?.session()?;
     bank::audit(&mut owner)?;
 
     coordinator.sql(
         "SELECT citus_split_shard_by_split_points(shardid, ARRAY[(shardminvalue::int + 1000000000)::text], \
-           ARRAY(SELECT nodeid FROM pg_dist_node WHERE groupid <> 0), 'force_logical') \
+           ARRAY(SELECT nodeid FROM pg_dist_node WHERE groupid <> 0 AND noderole = 'primary'), 'force_logical') \
          FROM pg_dist_shard WHERE logicalrelid = 'accounts'::regclass ORDER BY shardid LIMIT 1",
     )?;
     ensure!(
@@ -270,8 +271,58 @@ fn adoption(stage: &Stage, site: &Site<'_>) -> Result<()> {
         "a tenant's row is missing"
     );
     coordinator.expect(
-        "SELECT count(*) FROM citus_shards WHERE citus_table_type = 'schema' AND nodeport <> inet_server_port()",
+        "SELECT count(DISTINCT shardid) FROM citus_shards WHERE citus_table_type = 'schema' AND nodeport <> inet_server_port()",
         "2",
     )?;
-    coordinator.await_clean_doctor()
+    coordinator.await_clean_doctor()?;
+    unfollowed_switchover(site)
+}
+
+/// The new primary's address is in `pg_dist_node` already.
+fn switch_to_secondary(site: &Site<'_>) -> Result<()> {
+    let (old, new) = (site.host("a1")?, site.host("a2")?);
+    old.run(&["switchover", "a2"])?;
+    let roles = "SELECT noderole, nodeport FROM pg_dist_node WHERE groupid = 1 ORDER BY 1";
+    for name in ["c1", "a2", "b1"] {
+        let wanted = format!("primary | {}\nsecondary | {}", new.port, old.port);
+        site.host(name)?.expect(roles, &wanted)?;
+    }
+    let mut owner = site.owner(site.host("c1")?)?.session()?;
+    owner.exec("UPDATE accounts SET balance = balance")
+}
+
+/// The command fails while the coordinator cannot store the new address, and the doctor names a pooler that would hide it.
+fn unfollowed_switchover(site: &Site<'_>) -> Result<()> {
+    let (coordinator, target) = (site.host("c1")?, site.host("a1")?);
+    let alter = |action: &str| {
+        coordinator.sql("SET allow_system_table_mods = on")?;
+        coordinator.sql(&format!("ALTER TABLE pg_dist_node {action}"))
+    };
+    site.await_complete('a')?;
+    alter(&format!(
+        "ADD CONSTRAINT stuck CHECK (noderole <> 'primary' OR nodeport <> {})",
+        target.port
+    ))?;
+    let error = coordinator.run(&["switchover", "a1"]).err();
+    let error = format!(
+        "{:#}",
+        error.context("the switchover has succeeded, and the shard is unwritable")?
+    );
+    ensure!(
+        error.contains("group \"c1\" does not use it") && error.contains("stuck"),
+        "it has failed with {error}"
+    );
+    alter("DROP CONSTRAINT stuck")?;
+    coordinator.run(&["switchover", "a1", "--if-not-primary"])?;
+    patiently("the shards are writable", || {
+        coordinator
+            .sql("UPDATE accounts SET balance = balance")
+            .map(Probe::Ready)
+    })?;
+
+    let finding = "SELECT ok FROM ha.doctor() WHERE check_name = 'shard poolers'";
+    coordinator.sql("INSERT INTO pg_dist_poolinfo SELECT nodeid, 'dbname=shop' FROM pg_dist_node")?;
+    coordinator.expect(finding, "t")?;
+    coordinator.sql("UPDATE pg_dist_poolinfo SET poolinfo = 'dbname=shop host=127.0.0.1'")?;
+    coordinator.expect(finding, "f")
 }
