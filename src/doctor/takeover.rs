@@ -21,6 +21,8 @@ use crate::shmem::mailbox::request::MemberInfo;
 /// A finding names at most so many differences.
 const SHOWN: usize = 10;
 
+const PUT_BACK: &str = "\"pg_ha allow --members\" puts back the lines that the pg_ha command wrote.";
+
 /// A [`Profile`] as members exchange it.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Profile")]
@@ -52,7 +54,7 @@ pub(super) fn stream_from(node: &Node) -> Check {
         "accepted",
         format!(
             "This member could not stream from \"{}\". That server needs a free walsender, and a line in pg_hba.conf for \
-             the database \"replication\", the role of its DSN and this member's address.",
+             the database \"replication\", the role of its DSN and this member's address. {PUT_BACK}",
             node.node_name
         ),
     )
@@ -65,11 +67,12 @@ pub(super) fn hba_file(local: &Node) -> SqlResult<Check> {
     let problem = spi::read_one(
         "SELECT coalesce(min(format('line %s: %s', line_number, error)) FILTER (WHERE error IS NOT NULL), \
                          CASE WHEN count(*) FILTER (WHERE 'replication' = ANY (database) AND auth_method <> 'reject' \
+                                                      AND (type <> 'local' OR $2 ~ '^([/@]|$)') \
                                                       AND EXISTS (SELECT FROM unnest(user_name) u \
                                                                    WHERE u IN ('all', $1) OR u ~ '^[+/]' OR $1 = '')) = 0 \
                               THEN 'no line admits the members to \"replication\"' END, '') \
            FROM pg_hba_file_rules",
-        &[conninfo.get("user").unwrap_or_default().to_owned().into()],
+        &["user", "host"].map(|keyword| conninfo.get(keyword).unwrap_or_default().to_owned().into()),
         |row| row.get::<String>(1),
     )?
     .filter(|problem| !problem.is_empty());
@@ -78,7 +81,9 @@ pub(super) fn hba_file(local: &Node) -> SqlResult<Check> {
         problem.is_none(),
         problem.unwrap_or_else(|| "has a line for replication".to_owned()),
         "no errors, and a line for replication",
-        "Correct the file and reload the configuration. If a tool writes the file, add the line to its template.",
+        format!(
+            "Correct the file and reload the configuration. {PUT_BACK} If a tool writes the file, add them to its template."
+        ),
     ))
 }
 

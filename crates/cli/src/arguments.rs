@@ -194,8 +194,11 @@ pub(crate) enum ClientCommand {
     /// Admit members and clients from more networks, in pg_hba.conf of every member
     Allow {
         /// An IP address, or a network such as 10.2.0.0/16
-        #[arg(required = true, value_name = "NETWORK", value_parser = Network::parse)]
+        #[arg(required_unless_present = "members", value_name = "NETWORK", value_parser = Network::parse)]
         networks: Vec<Network>,
+        /// Put back the lines by which the members admit each other
+        #[arg(long, conflicts_with = "networks")]
+        members: bool,
         #[command(flatten)]
         target: Target,
     },

@@ -115,6 +115,7 @@ fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
         } => group::restart(session()?, node.as_deref(), group.as_deref(), *queue)?,
         ClientCommand::Reinit { node, yes, queue, .. } => group::reinit(session()?, node, *yes, *queue)?,
         ClientCommand::Part { options, .. } => part::run(whole()?, options)?,
+        ClientCommand::Allow { members: true, .. } => access::allow_members(&whole()?)?,
         ClientCommand::Allow { networks, .. } => access::allow_everywhere(&whole()?, networks)?,
         ClientCommand::Diff { options, .. } => {
             return compare::diff(unsharded("compare tables", no_copies)?, parameters, options);

@@ -7,7 +7,8 @@ use pg_ha_model::text::shell_word;
 use super::connection::Connection;
 use super::node::Node;
 use super::session::Session;
-use crate::host::hba::{self, Network};
+use crate::host::hba::{self, LINK_ROLE, Network, Style};
+use crate::host::machine;
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
@@ -18,6 +19,20 @@ const INTERIM_MARK: &str = "# pg_ha rotate-password";
 pub(crate) const KEEP_ALL: &str = "1";
 
 const REQUIRE_TLS: &str = r#"/^host  .*,replication  ha_link  .*# pg_ha *$/ { sub(/^host/, "hostssl") } 1"#;
+
+const ADMIT_MD5: &str =
+    r#"/^host/ && !/,replication[ \t]+ha_link[ \t]/ { sub(/  scram-sha-256  # pg_ha/, "  md5  # pg_ha") } 1"#;
+
+/// Makes the clients' lines admit MD5 passwords, if an adopted server has any or would store new ones so.
+pub(crate) fn admit_md5_passwords(connection: &Connection) -> Result<()> {
+    let sql = "SELECT FROM pg_authid \
+                WHERE rolcanlogin AND rolpassword LIKE 'md5%' OR current_setting('password_encryption') = 'md5'";
+    if !connection.exists(sql, &[])? {
+        return Ok(());
+    }
+    output::warn("the server uses MD5 passwords, so the clients' lines in pg_hba.conf get the method md5");
+    edit(connection, &Default::default(), ADMIT_MD5)
+}
 
 /// Makes the link role's lines require TLS.
 pub(crate) fn require_tls(connection: &Connection) -> Result<()> {
@@ -60,19 +75,17 @@ pub(crate) fn read(connection: &Connection, setting: &str) -> Result<String> {
     Ok(raw_text::decode(&connection.bytes(sql, &[&setting])?))
 }
 
-/// Admits the networks on one member, whatever its role. Returns those that were new there.
-fn allow(connection: &Connection, networks: &[Network]) -> Result<Vec<Network>> {
-    let text = read(connection, "hba_file")?;
-    if hba::networks_in(&text).is_empty() {
-        return Err(Error::new(
-            "its pg_hba.conf has no lines by pg_ha; edit that file yourself",
-        ));
-    }
-    add_lines(
-        connection,
-        &hba::missing_lines(&text, &connection.database(), networks),
-    )?;
-    Ok(hba::missing(&hba::networks_in(&text), networks))
+/// The cluster's style, for a member that has lost its lines. `texts` are all members' files.
+fn cluster_style(session: &Session, texts: &str) -> Style {
+    let is_encrypted = |node: &Node| {
+        let mode = node.dsn.get("sslmode");
+        mode.is_some_and(|mode| mode == "require" || mode.starts_with("verify"))
+    };
+    let by_dsns = Style {
+        requires_tls: session.nodes.iter().all(is_encrypted),
+        admits_md5: false,
+    };
+    by_dsns.unless_shown_by(texts)
 }
 
 fn add_lines(connection: &Connection, lines: &[String; 2]) -> Result<()> {
@@ -114,10 +127,9 @@ pub(crate) fn admit_database(session: &Session, database: &str) -> Result<()> {
         }
     }
     for connection in connections {
-        add_lines(
-            &connection,
-            &hba::missing_lines(&read(&connection, "hba_file")?, database, &[]),
-        )?;
+        let text = read(&connection, "hba_file")?;
+        let style = cluster_style(session, &text);
+        add_lines(&connection, &hba::missing_lines(&text, database, &[], style))?;
     }
     Ok(())
 }
@@ -132,15 +144,69 @@ fn edit_program(file: &str, [top, bottom]: &[String; 2], filter: &str) -> String
     )
 }
 
-/// Admits the networks on all members of all groups. Fails at the end if some member could not be changed.
+/// Admits the networks on all members of all groups.
 pub(crate) fn allow_everywhere(session: &Session, networks: &[Network]) -> Result<()> {
-    let change = |node: &Node| match node.name == session.name {
-        true => allow(&session.connection, networks),
-        false => allow(&session.login.connect(node)?, networks),
+    let arguments = hba::list(networks).replace(',', "");
+    admit_everywhere(session, &arguments, |texts| {
+        match hba::networks_in(texts).is_empty() {
+            true => Err(Error::new(
+                "its pg_hba.conf has no lines by pg_ha; edit that file yourself",
+            )),
+            false => Ok([networks.to_vec(), networks.to_vec()]),
+        }
+    })
+}
+
+/// Puts back the link role's lines, by which the members admit each other.
+pub(crate) fn allow_members(session: &Session) -> Result<()> {
+    // On a witness this fails, with the reason.
+    let own = session.node(&session.name)?;
+    if !own
+        .dsn
+        .get("user")
+        .is_some_and(|role| role.starts_with(LINK_ROLE))
+    {
+        return Err(Error::new(format!("the nodes do not log in as \"{LINK_ROLE}\""))
+            .hint("Add the lines for their role to pg_hba.conf yourself; see \"Security\" in the manual."));
+    }
+    let mut members = Vec::new();
+    for node in &session.nodes {
+        members.extend(machine::resolve(node.host())?.into_iter().map(Network::only));
+    }
+    admit_everywhere(session, "--members", |texts| {
+        Ok([hba::link_networks(texts, &members), Vec::new()])
+    })
+}
+
+/// Adds the lines that each member lacks, whatever its role. Fails at the end if some member could not be changed.
+/// `wanted` gets the text of all files, and returns the link role's and the clients' networks.
+fn admit_everywhere(
+    session: &Session,
+    arguments: &str,
+    wanted: impl Fn(&str) -> Result<[Vec<Network>; 2]>,
+) -> Result<()> {
+    let open = |node: &Node| {
+        let other = (node.name != session.name).then(|| session.login.connect(node));
+        let other = other.transpose()?;
+        let text = read(other.as_ref().unwrap_or(&session.connection), "hba_file")?;
+        Ok((other, text))
+    };
+    let files: Vec<Result<(Option<Connection>, String)>> = session.nodes.iter().map(open).collect();
+    let texts: String = files
+        .iter()
+        .flatten()
+        .flat_map(|(_, text)| [text, "\n"])
+        .collect();
+    let style = cluster_style(session, &texts);
+    let admit = |(other, text): (Option<Connection>, String)| {
+        let (connection, [link, clients]) = (other.as_ref().unwrap_or(&session.connection), wanted(&texts)?);
+        let (databases, style) = (connection.replicated_databases(), style.unless_shown_by(&text));
+        let lines = hba::lines_to_admit(&text, databases, [&link, &clients], style);
+        add_lines(connection, &lines).map(|()| hba::networks_in(&lines.concat()))
     };
     let mut failures = Vec::new();
-    for node in &session.nodes {
-        match change(node) {
+    for (node, file) in session.nodes.iter().zip(files) {
+        match file.and_then(admit) {
             Ok(added) if added.is_empty() => output::step(&format!("  {}: admitted already", node.name)),
             Ok(added) => output::step(&format!("  {}: added {}", node.name, hba::list(&added))),
             Err(error) => failures.push(format!("{}: {}", node.name, error.message)),
@@ -149,11 +215,10 @@ pub(crate) fn allow_everywhere(session: &Session, networks: &[Network]) -> Resul
     if failures.is_empty() {
         return Ok(());
     }
-    let networks = hba::list(networks).replace(',', "");
     Err(Error::new("could not change pg_hba.conf on every member")
         .detail(failures.join("\n"))
         .hint(format!(
-            "When they are back, run this on any member: pg_ha allow {networks}"
+            "When they are back, run this on any member: pg_ha allow {arguments}"
         )))
 }
 
@@ -178,10 +243,17 @@ mod tests {
             std::fs::read_to_string(&file).unwrap()
         };
         let expected = hba::with_networks("local all all peer", database, &wanted);
-        assert_eq!(run(&hba::lines(database, &wanted, "host"), KEEP_ALL), expected);
+        assert_eq!(
+            run(&hba::lines(database, [&wanted; 2], Style::default()), KEEP_ALL),
+            expected
+        );
         assert_eq!(
             run(&Default::default(), REQUIRE_TLS),
             hba::with_tls(&expected, true)
+        );
+        assert_eq!(
+            run(&Default::default(), ADMIT_MD5),
+            hba::with_md5(&hba::with_tls(&expected, true))
         );
         std::fs::remove_file(file).unwrap();
     }

@@ -8,7 +8,7 @@ use pg_ha_model::text::shell_word;
 use crate::cluster::certificates::{self, CertificateKind};
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::local_login::LocalLogin;
-use crate::cluster::{dormancy, roles, superuser};
+use crate::cluster::{access, dormancy, roles, superuser};
 use crate::host::hba::{self, LINK_ROLE};
 use crate::host::server::Server;
 use crate::host::settings::{self, Settings};
@@ -208,6 +208,7 @@ fn check_database(options: &InitOptions, destination: &Destination) -> Result<()
 fn create_logins(options: &InitOptions, local: &Local<'_>) -> Result<()> {
     let connection = local.server()?.connect("postgres")?;
     superuser::require(&connection)?;
+    access::admit_md5_passwords(&connection)?;
     let put = |role: &str, password: String| {
         local.save_passwords(&[(role.to_owned(), password.clone())])?;
         roles::put(

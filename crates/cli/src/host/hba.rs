@@ -3,124 +3,38 @@
 //! Each network has two lines for each replicated database. The link role's is at the top of the file, so that no other rule hides it. The
 //! clients' is at the bottom, so that it overrides no rule of the administrator. A comment marks both.
 
+mod network;
+
 use std::collections::BTreeSet;
-use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use pg_ha_model::sql::quote_identifier;
 
+pub(crate) use self::network::{Network, first_networks, list, missing};
 use super::machine;
-use crate::terminal::error::Result;
 
 pub(crate) const LINK_ROLE: &str = "ha_link";
 const MARK: &str = "# pg_ha";
-
-/// A range of addresses in CIDR notation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Network {
-    address: IpAddr,
-    prefix: u32,
-}
-
-impl Network {
-    /// The network of this size that has `address`.
-    pub(crate) fn around(address: IpAddr, prefix: u32) -> Option<Network> {
-        let address = match address {
-            IpAddr::V4(address) => {
-                let mask = u32::MAX.checked_shl(32u32.checked_sub(prefix)?).unwrap_or(0);
-                Ipv4Addr::from(address.to_bits() & mask).into()
-            }
-            IpAddr::V6(address) => {
-                let mask = u128::MAX.checked_shl(128u32.checked_sub(prefix)?).unwrap_or(0);
-                Ipv6Addr::from(address.to_bits() & mask).into()
-            }
-        };
-        Some(Network { address, prefix })
-    }
-
-    pub(crate) fn only(address: IpAddr) -> Network {
-        let prefix = if address.is_ipv4() { 32 } else { 128 };
-        Network { address, prefix }
-    }
-
-    /// Reads `10.1.0.0/16` or a single address.
-    pub(crate) fn parse(text: &str) -> std::result::Result<Network, String> {
-        let network = match text.split_once('/') {
-            Some((address, prefix)) => {
-                let parts = address.parse().ok().zip(prefix.parse().ok());
-                parts.and_then(|(address, prefix)| Network::around(address, prefix))
-            }
-            None => text.parse().ok().map(Network::only),
-        };
-        network.ok_or_else(|| "expected an IP address or a network such as 10.1.0.0/16".to_owned())
-    }
-
-    fn contains(self, other: Network) -> bool {
-        other.prefix >= self.prefix && Network::around(other.address, self.prefix) == Some(self)
-    }
-}
-
-impl fmt::Display for Network {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.address, self.prefix)
-    }
-}
-
-pub(crate) fn list(networks: &[Network]) -> String {
-    networks
-        .iter()
-        .map(Network::to_string)
-        .collect::<Vec<_>>()
-        .join(", ")
-}
-
-/// The networks that a first member admits: loopback, and the subnet of its own address.
-pub(crate) fn first_networks(own_host: &str, allowed: &[Network]) -> Result<Vec<Network>> {
-    let loopback = [
-        Network::around(Ipv4Addr::LOCALHOST.into(), 8),
-        Network::around(Ipv6Addr::LOCALHOST.into(), 128),
-    ];
-    let mut networks: Vec<Network> = loopback
-        .into_iter()
-        .flatten()
-        .chain(allowed.iter().copied())
-        .collect();
-    let addresses = machine::resolve(own_host)?;
-    if !machine::is_loopback(own_host) && allowed.is_empty() {
-        let interfaces = machine::interfaces();
-        // Behind NAT, or if the name resolves to loopback here, any interface may be the one.
-        let named = |address: &IpAddr| !address.is_loopback() && addresses.contains(address);
-        let known = interfaces.iter().any(|(address, _)| named(address));
-        let own = interfaces.into_iter().filter(|(address, _)| match address {
-            _ if known => named(address),
-            IpAddr::V4(_) => true,
-            IpAddr::V6(address) => !address.is_unicast_link_local(),
-        });
-        networks.extend(own.filter_map(|(address, prefix)| Network::around(address, prefix)));
-    }
-    networks.extend(addresses.into_iter().map(Network::only));
-    Ok(missing(&[], &networks))
-}
+const SCRAM: &str = "scram-sha-256";
 
 fn marked(text: &str) -> impl Iterator<Item = &str> {
     text.lines()
         .filter(|line| line.starts_with("host") && line.trim_end().ends_with(MARK))
 }
 
-/// The databases that marked lines name first.
-fn databases_in(text: &str) -> BTreeSet<String> {
-    let name = |line: &str| {
-        // No quote follows the name.
-        let (_, rest) = line.split_once('"')?;
-        Some(rest.rsplit_once("\",")?.0.replace("\"\"", "\""))
-    };
-    marked(text).filter_map(name).collect()
+/// The database that a marked line names first.
+fn database_of(line: &str) -> Option<String> {
+    // No quote follows the name.
+    let (_, rest) = line.split_once('"')?;
+    Some(rest.rsplit_once("\",")?.0.replace("\"\"", "\""))
 }
 
-/// The networks that a file admits with marked lines.
-pub(crate) fn networks_in(text: &str) -> Vec<Network> {
+fn databases_in(text: &str) -> BTreeSet<String> {
+    marked(text).filter_map(database_of).collect()
+}
+
+fn networks_of<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<Network> {
     // From the right, because the database's name may contain spaces.
-    let fields = marked(text).filter_map(|line| {
+    let fields = lines.filter_map(|line| {
         line.split_whitespace()
             .rev()
             .find_map(|field| Network::parse(field).ok())
@@ -128,50 +42,108 @@ pub(crate) fn networks_in(text: &str) -> Vec<Network> {
     missing(&[], &fields.collect::<Vec<_>>())
 }
 
-/// Those of `wanted` that neither `present` nor an earlier one covers.
-pub(crate) fn missing(present: &[Network], wanted: &[Network]) -> Vec<Network> {
-    let mut missing: Vec<Network> = Vec::new();
-    for network in wanted {
-        if !present
-            .iter()
-            .chain(&missing)
-            .any(|other| other.contains(*network))
-        {
-            missing.push(*network);
-        }
-    }
-    missing
+/// The networks that a file admits with marked lines.
+pub(crate) fn networks_in(text: &str) -> Vec<Network> {
+    networks_of(marked(text))
 }
 
-/// The lines for the top and for the bottom of the file. `link_type` is `host` or `hostssl`.
-pub(crate) fn lines(database: &str, networks: &[Network], link_type: &str) -> [String; 2] {
+/// The networks that the link role needs, given the text of all members' files: those that it has in any of them, and
+/// for each further member its network there, or else its address alone.
+pub(crate) fn link_networks(texts: &str, members: &[Network]) -> Vec<Network> {
+    let mut networks = networks_of(marked(texts).filter(|line| is_link_line(line)));
+    let known = networks_in(texts);
+    for member in missing(&networks, members) {
+        let around = known.iter().find(|network| network.contains(member));
+        networks.push(around.copied().unwrap_or(member));
+    }
+    missing(&[], &networks)
+}
+
+/// How a cluster's lines are written.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Style {
+    /// The link role's lines are `hostssl`.
+    pub(crate) requires_tls: bool,
+    /// The clients' lines have the method `md5`, which still uses SCRAM for every role that has such a password.
+    pub(crate) admits_md5: bool,
+}
+
+impl Style {
+    pub(crate) fn of(text: &str) -> Style {
+        let has_md5 = |line: &str| !is_link_line(line) && line.trim_end().ends_with(&format!(" md5  {MARK}"));
+        Style {
+            requires_tls: requires_tls(text),
+            admits_md5: marked(text).any(has_md5),
+        }
+    }
+
+    /// The style of a file. For a kind of line that it has lost, that is this one.
+    pub(crate) fn unless_shown_by(self, text: &str) -> Style {
+        let own = Style::of(text);
+        let has = |is_link| marked(text).any(|line| is_link_line(line) == is_link);
+        Style {
+            requires_tls: if has(true) { own } else { self }.requires_tls,
+            admits_md5: if has(false) { own } else { self }.admits_md5,
+        }
+    }
+}
+
+/// The lines for the top and for the bottom of the file: for the link role's networks, and for the clients'.
+pub(crate) fn lines(database: &str, [link, clients]: [&[Network]; 2], style: Style) -> [String; 2] {
+    let link_type = if style.requires_tls { "hostssl" } else { "host" };
+    let client_method = if style.admits_md5 { "md5" } else { SCRAM };
     // A router reaches the other members with its client's login. The command finds ha.database through "postgres".
-    [(link_type, "replication", LINK_ROLE), ("host", "postgres", "all")].map(|(kind, other, role)| {
+    let kinds = [
+        (link_type, "replication", LINK_ROLE, link, SCRAM),
+        ("host", "postgres", "all", clients, client_method),
+    ];
+    kinds.map(|(kind, other, role, networks, method)| {
         let databases = format!("{},{other}", quote_identifier(database));
-        let line = |network| format!("{kind}  {databases}  {role}  {network}  scram-sha-256  {MARK}\n");
+        let line = |network| format!("{kind}  {databases}  {role}  {network}  {method}  {MARK}\n");
         networks.iter().map(line).collect()
     })
 }
 
-/// The lines that a file lacks: those of new networks for all of its databases, and those of all networks for a new database.
-pub(crate) fn missing_lines(text: &str, database: &str, networks: &[Network]) -> [String; 2] {
-    let (present, mut databases) = (networks_in(text), databases_in(text));
-    let new = missing(&present, networks);
-    let is_new = databases.insert(database.to_owned());
-    let link_type = if requires_tls(text) { "hostssl" } else { "host" };
-    let all = databases.iter().map(|name| match is_new && name == database {
-        true => lines(name, &[&present[..], &new].concat(), link_type),
-        false => lines(name, &new, link_type),
-    });
+fn concatenated(all: impl Iterator<Item = [String; 2]>) -> [String; 2] {
     all.fold(
         Default::default(),
         |[top, bottom]: [String; 2], [more_top, more_bottom]| [top + &more_top, bottom + &more_bottom],
     )
 }
 
+/// The lines of new networks for all of a file's databases, and those of all networks for a new database. One line that the
+/// administrator has removed from a pair stays away.
+pub(crate) fn missing_lines(text: &str, database: &str, networks: &[Network], style: Style) -> [String; 2] {
+    let (present, mut databases) = (networks_in(text), databases_in(text));
+    let new = missing(&present, networks);
+    let is_new = databases.insert(database.to_owned());
+    concatenated(databases.iter().map(|name| match is_new && name == database {
+        true => lines(name, [&[&present[..], &new].concat(); 2], style),
+        false => lines(name, [&new; 2], style),
+    }))
+}
+
+/// Every single line that a file lacks to admit the link role's and the clients' networks, to its own databases and these.
+pub(crate) fn lines_to_admit(
+    text: &str,
+    databases: Vec<String>,
+    [link, clients]: [&[Network]; 2],
+    style: Style,
+) -> [String; 2] {
+    let databases: BTreeSet<String> = databases_in(text).into_iter().chain(databases).collect();
+    concatenated(databases.iter().map(|name| {
+        let lacking = |is_link, wanted| {
+            let is_alike =
+                |line: &&str| is_link_line(line) == is_link && database_of(line).as_ref() == Some(name);
+            missing(&networks_of(marked(text).filter(is_alike)), wanted)
+        };
+        lines(name, [&lacking(true, link), &lacking(false, clients)], style)
+    }))
+}
+
 /// The file's text with the lines that it lacks.
 pub(crate) fn with_networks(text: &str, database: &str, networks: &[Network]) -> String {
-    let [top, bottom] = missing_lines(text, database, networks);
+    let [top, bottom] = missing_lines(text, database, networks, Style::of(text));
     let newline = if text.is_empty() || text.ends_with('\n') {
         ""
     } else {
@@ -193,12 +165,15 @@ pub(crate) fn with_own_user(text: &str) -> String {
 }
 
 /// Whether the link role's lines require TLS.
-pub(crate) fn requires_tls(text: &str) -> bool {
+fn requires_tls(text: &str) -> bool {
     marked(text).any(|line| line.starts_with("hostssl") && is_link_line(line))
 }
 
 fn is_link_line(line: &str) -> bool {
-    line.contains(&format!(",replication  {LINK_ROLE}  ")) && line.trim_end().ends_with(MARK)
+    let words = || line.split_whitespace();
+    let mut pairs = words().zip(words().skip(1));
+    pairs.any(|(databases, role)| databases.ends_with(",replication") && role == LINK_ROLE)
+        && line.trim_end().ends_with(MARK)
 }
 
 /// The file's text in which the link role's lines require TLS, or do not.
@@ -215,28 +190,28 @@ pub(crate) fn with_tls(text: &str, required: bool) -> String {
     text.split_inclusive('\n').map(change).collect()
 }
 
+/// The file's text in which the clients' lines admit MD5 passwords too.
+pub(crate) fn with_md5(text: &str) -> String {
+    let change = |line: &str| match line.starts_with("host") && !is_link_line(line) {
+        true => line.replace(&format!("  {SCRAM}  {MARK}"), &format!("  md5  {MARK}")),
+        false => line.to_owned(),
+    };
+    text.split_inclusive('\n').map(change).collect()
+}
+
+/// The text of a new member's file, in the style of the cluster's file `model`.
+pub(crate) fn styled_like(text: &str, model: &str) -> String {
+    let style = Style::of(text).unless_shown_by(model);
+    let text = with_tls(text, style.requires_tls);
+    if style.admits_md5 { with_md5(&text) } else { text }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn networks(texts: &[&str]) -> Vec<Network> {
         texts.iter().map(|text| Network::parse(text).unwrap()).collect()
-    }
-
-    #[test]
-    fn networks_are_normalized_and_checked() {
-        let read = networks(&["10.1.2.3/16", "10.1.2.3", "1.2.3.4/0", "fd00::1:2/112"]);
-        assert_eq!(list(&read), "10.1.0.0/16, 10.1.2.3/32, 0.0.0.0/0, fd00::1:0/112");
-        for bad in [
-            "",
-            "samenet",
-            "10.0.0.0/33",
-            "10.0.0.0/",
-            "::/129",
-            "10.0.0.0/8 trust",
-        ] {
-            assert!(Network::parse(bad).is_err(), "{bad}");
-        }
     }
 
     #[test]
@@ -267,12 +242,46 @@ mod tests {
     }
 
     #[test]
+    fn a_dropped_line_returns_as_it_was_but_only_when_asked_for() {
+        let wanted = networks(&["10.1.0.0/16"]);
+        let whole = with_md5(&with_tls(&with_networks("", "shop", &wanted), true));
+        let [link, client] = [0, 1].map(|index| format!("{}\n", whole.lines().nth(index).unwrap()));
+        assert!(link.starts_with("hostssl") && link.contains(SCRAM) && client.contains("md5"));
+        let admit = |text: &str| {
+            let style = Style::of(&whole).unless_shown_by(text);
+            lines_to_admit(text, vec!["shop".to_owned()], [&wanted; 2], style).concat()
+        };
+        assert_eq!([admit(&client), admit(&link)], [&*link, &*client]);
+        assert_eq!([admit(""), admit(&whole)], [&*whole, ""]);
+        assert_eq!(admit(&whole.replace("  ", " ")), "");
+        assert_eq!(with_networks(&link, "shop", &wanted), link);
+        assert_eq!(styled_like(&with_networks("", "shop", &wanted), &whole), whole);
+    }
+
+    #[test]
+    fn the_link_role_gets_no_wider_network_than_it_needs() {
+        let [narrow, wide] = [networks(&["10.1.0.1"]), networks(&["10.1.0.0/16", "10.9.0.0/16"])];
+        let text = lines("shop", [&narrow, &wide], Style::default()).concat();
+        assert_eq!(link_networks(&text, &narrow), narrow);
+        assert_eq!(
+            list(&link_networks(
+                &text,
+                &networks(&["10.1.0.2", "10.1.0.3", "10.2.0.1"])
+            )),
+            "10.1.0.1/32, 10.1.0.0/16, 10.2.0.1/32"
+        );
+    }
+
+    #[test]
     fn every_database_gets_every_network() {
         let text = with_networks("", "shop", &networks(&["10.1.0.0/16"]));
         let text = with_networks(&text, "a\",b", &[]);
         let text = with_networks(&text, "shop", &networks(&["10.2.0.0/16"]));
         for database in ["shop", "a\",b"] {
-            for line in lines(database, &networks_in(&text), "host").concat().lines() {
+            for line in lines(database, [&networks_in(&text); 2], Style::default())
+                .concat()
+                .lines()
+            {
                 assert_eq!(text.matches(line).count(), 1, "{line} in {text}");
             }
         }

@@ -55,7 +55,7 @@ pub(crate) fn create(
     };
     local.prepare("create a server", fill, |text| {
         let text = hba::with_networks(text, &source.database, &networks);
-        let text = hba::with_tls(&text, hba::requires_tls(&source.hba));
+        let text = hba::styled_like(&text, &source.hba);
         match origin {
             Origin::New => hba::with_own_user(&text),
             _ => text,
