@@ -1,6 +1,7 @@
 //! PostgreSQL's programs: finding an installation that has pg_ha, and running them.
 
 use std::io::{BufRead, BufReader, Read};
+use std::ops::RangeInclusive;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -28,6 +29,9 @@ const CLIENT_VARIABLES: [&str; 14] = [
     "PGDATA",
 ];
 
+/// The major versions of PostgreSQL that pg_ha runs on.
+const SUPPORTED: RangeInclusive<u32> = 15..=18;
+
 #[derive(Clone)]
 pub(crate) struct Programs {
     pub(crate) bindir: PathBuf,
@@ -37,10 +41,11 @@ pub(crate) struct Programs {
 impl Programs {
     /// The installation in `bindir`, or else the first one that has pg_ha and, if given, this major version.
     pub(crate) fn find(bindir: Option<&Path>, major: Option<u32>) -> Result<Programs> {
+        major.map_or(Ok(()), require_supported)?;
         let directories = bindir.map_or_else(usual_directories, |bindir| vec![bindir.to_owned()]);
         let (mut without_extension, mut other_version) = (None, None);
         for programs in directories.iter().filter_map(|directory| Programs::at(directory)) {
-            if major.is_some_and(|major| major != programs.major) {
+            if major.is_some_and(|major| major != programs.major) || !SUPPORTED.contains(&programs.major) {
                 other_version.get_or_insert(programs);
             } else if programs.has_extension() {
                 return Ok(programs);
@@ -54,6 +59,9 @@ impl Programs {
                 .hint(format!(
                     "Install the package postgresql-{major}-pg-ha, or name another installation with --bindir."
                 )));
+        }
+        if let Some(other) = other_version.as_ref().filter(|_| major.is_none()) {
+            require_supported(other.major)?;
         }
         let wanted = major.map_or_else(|| "PostgreSQL".to_owned(), |major| format!("PostgreSQL {major}"));
         let detail = other_version.map_or_else(String::new, |other| {
@@ -91,6 +99,19 @@ impl Programs {
     }
 }
 
+fn require_supported(major: u32) -> Result<()> {
+    let (first, last) = SUPPORTED.into_inner();
+    match SUPPORTED.contains(&major) {
+        true => Ok(()),
+        false => Err(Error::new(format!("PostgreSQL {major} is not supported"))
+            .detail(format!("pg_ha runs on PostgreSQL {first} to {last}."))
+            .hint(
+                "Install one of these, and create a group in a new directory. To move a database into it, see \
+                 \"Migrating from a managed service or an older PostgreSQL\" in the manual.",
+            )),
+    }
+}
+
 /// A program that does not depend on the caller's directory and connection variables.
 pub(crate) fn command(program: &Path) -> Command {
     let mut command = Command::new(program);
@@ -110,7 +131,7 @@ fn usual_directories() -> Vec<PathBuf> {
     directories.extend(std::env::split_paths(
         &std::env::var_os("PATH").unwrap_or_default(),
     ));
-    for major in (15..=18).rev() {
+    for major in SUPPORTED.rev() {
         directories.push(format!("/usr/lib/postgresql/{major}/bin").into());
         directories.push(format!("/usr/pgsql-{major}/bin").into());
     }
