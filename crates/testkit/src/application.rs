@@ -1,5 +1,5 @@
 //! Real applications from PyPI, unmodified and at pinned versions: a Wagtail site (Django migrations), "I hate money"
-//! (Alembic migrations), Synapse and procrastinate. Each has a virtual environment in the cache, which its first use
+//! (Alembic migrations), Synapse, procrastinate and Patroni. Each has a virtual environment in the cache, which its first use
 //! creates. The packages from npm share one directory there. Redmine and MediaWiki are Debian's.
 
 use std::fs::{self, File};
@@ -50,6 +50,13 @@ pub fn has_web_applications() -> bool {
 /// The Python that has Synapse.
 pub fn synapse() -> Result<PathBuf> {
     Ok(environment("synapse", include_str!("../applications/synapse.txt"))?.join("python"))
+}
+
+/// The directory with `patroni` and `patronictl`. Debian 12's version keeps no slots on standbys yet.
+pub fn patroni() -> Result<PathBuf> {
+    // The servers' account runs them, and may not reach a Python in our own path.
+    let requirements = include_str!("../applications/patroni.txt");
+    environment_of("/usr/bin/python3", "patroni", requirements)
 }
 
 /// Writes `procrastinate_queue.py` into `directory`, and returns the Python that can run it.
@@ -132,6 +139,10 @@ fn lock_in_cache(name: &str, versions: &str) -> Result<(PathBuf, File)> {
 
 /// Returns the environment's `bin` directory.
 fn environment(name: &str, requirements: &str) -> Result<PathBuf> {
+    environment_of("python3", name, requirements)
+}
+
+fn environment_of(python: &str, name: &str, requirements: &str) -> Result<PathBuf> {
     let (root, _lock) = lock_in_cache(name, requirements)?;
     let (bin, list, complete) = (
         root.join("bin"),
@@ -139,7 +150,7 @@ fn environment(name: &str, requirements: &str) -> Result<PathBuf> {
         root.join("complete"),
     );
     if !complete.exists() || !bin.join("python").exists() {
-        run(Command::new("python3").args(["-m", "venv", "--clear"]).arg(&root))?;
+        run(Command::new(python).args(["-m", "venv", "--clear"]).arg(&root))?;
         fs::write(&list, requirements)?;
         let install = [
             "-m",

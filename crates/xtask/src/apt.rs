@@ -22,6 +22,7 @@ const SERVICES: &[(&str, &str)] = &[
     ("mediawiki", "mediawiki-jobrunner"),
     ("prometheus-pgbouncer-exporter", "prometheus-pgbouncer-exporter"),
     ("postgresql-common", "postgresql"),
+    ("etcd-server", "etcd"),
     ("sysstat", "sysstat"),
 ];
 

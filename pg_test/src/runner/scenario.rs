@@ -46,6 +46,10 @@ pub(crate) enum Need {
     InjectionPoints,
     /// A second server, of another major version.
     OtherVersion,
+    /// A PostgreSQL that is too old for pg_ha, see [`old_server`].
+    OldServer,
+    /// The server of etcd, for Patroni.
+    Etcd,
     /// The files of this earlier release of pg_ha.
     Release(&'static str),
     /// Debian's way of starting its servers.
@@ -73,6 +77,11 @@ pub(crate) fn image() -> Result<PathBuf> {
 /// The program of SeaweedFS: the one that `PG_HA_WEED` names, or else the one in the path.
 pub(crate) fn weed() -> std::ffi::OsString {
     std::env::var_os("PG_HA_WEED").unwrap_or_else(|| "weed".into())
+}
+
+/// The directory with the programs of PostgreSQL 13 that `PG_HA_OLD_SERVER` names.
+pub(crate) fn old_server() -> Option<PathBuf> {
+    std::env::var_os("PG_HA_OLD_SERVER").map(PathBuf::from)
 }
 
 impl Need {
@@ -107,6 +116,8 @@ impl Need {
             Need::Locales => Path::new("/usr/share/i18n/locales/ja_JP").exists(),
             Need::InjectionPoints => install.has_injection_points(),
             Need::OtherVersion => install.other.is_some(),
+            Need::OldServer => old_server().is_some(),
+            Need::Etcd => answers("etcd", "--version"),
             Need::Release(version) => private_copy::release_files(version).is_ok(),
             Need::Debian => install.is_packaged() && Path::new(PG_CTLCLUSTER).exists(),
             Need::BackupTools => {
@@ -144,6 +155,10 @@ impl Need {
             Need::Locales => "needs the sources of locales (Debian package: locales)",
             Need::InjectionPoints => "needs a build with injection points, which a release build lacks",
             Need::OtherVersion => "needs a second server, of another major version, in PG_HA_INSTALL_OTHER",
+            Need::OldServer => {
+                "needs the programs of PostgreSQL 13 in PG_HA_OLD_SERVER (conda-forge package: postgresql)"
+            }
+            Need::Etcd => "needs etcd (Debian package: etcd-server)",
             Need::Release(_) => "needs an earlier release in PG_HA_RELEASES (see cargo xtask old-release)",
             Need::Debian => "needs Debian's pg_ctlcluster and its PostgreSQL of this version",
             Need::BackupTools => "needs the host's pgbackrest and barman, and its PostgreSQL of this version",

@@ -40,6 +40,7 @@ const PACKAGES: &[(&str, Tier, &[&str])] = &[
         ],
     ),
     ("Python", Tier::Full, &[application::PACKAGE]),
+    ("Etcd", Tier::Full, &["etcd-server"]),
     ("WebApplications", Tier::Full, application::WEB_PACKAGES),
     ("BackupTools", Tier::Full, &["pgbackrest", "barman"]),
     ("Packages", Tier::Full, &["debootstrap", "lintian", "systemd"]),
@@ -168,6 +169,10 @@ fn variable(run: &Run, need: &str, server: &Server) -> Result<Option<(&'static s
             run.installed(&run.server(server.major.partner())?)?.bin,
         ),
         "NodeJs" if !application::has_node() => ("PG_HA_NODE", prerequisites::node()?),
+        "OldServer" => (
+            "PG_HA_OLD_SERVER",
+            prerequisites::from_conda_forge("postgresql=13")?.join("bin"),
+        ),
         "S3Server" => ("PG_HA_WEED", prerequisites::s3_server()?),
         "Image" => ("PG_HA_IMAGE", image(run, server.major)?),
         "Kubernetes" => (testkit::kubernetes::PROGRAMS, prerequisites::kubernetes()?.into()),

@@ -11,6 +11,7 @@ use nix::sys::signal::Signal;
 use testkit::cleanup::{self, Resource};
 
 use super::hosts::{DATA, Hosts};
+use super::machines::Machines;
 use super::operator::refused;
 use super::page::Page;
 use crate::harness::wait::{self, Probe, TIMEOUT};
@@ -255,6 +256,8 @@ fn adoption(stage: &Stage) -> Result<()> {
         hosts.run(number, "postgres", &standby)?;
     }
     let mut page = Page::parse(include_str!("../../../../docs/guides/adoption.md"))?;
+    page.skip("Stop Patroni");
+    page.skip("MD5 passwords");
     let configuration = format!("cat /etc/postgresql/15/main/*.conf {DATA}/*.conf {DATA}/postmaster.pid");
     let before = hosts.run(1, "postgres", &configuration)?;
     page.section(&hosts, "Look at the plan")?;

@@ -4,14 +4,14 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result};
 use testkit::cleanup::{self, Guard, Resource};
-use testkit::command::{run, trimmed_output};
+use testkit::command::run;
 use testkit::network::Switch;
 
-use crate::harness::wait::{self, Probe, TIMEOUT};
+use super::machines::{Machines, end_processes};
 use crate::runner::scenario::Stage;
 
 pub(super) const DATA: &str = "/var/lib/postgresql/15/main";
@@ -111,9 +111,18 @@ impl Hosts {
     pub(super) fn path(&self, number: usize, path: &str) -> PathBuf {
         self.directory.join(format!("db{number}{path}"))
     }
+}
 
-    /// A shell of this user, in its home, that stops at the first failure.
-    pub(super) fn shell(&self, number: usize, user: &str, script: &str) -> Result<Command> {
+impl Machines for Hosts {
+    fn count(&self) -> usize {
+        self.switch.members()
+    }
+
+    fn password_file(&self) -> PathBuf {
+        self.path(1, "/var/lib/postgresql/.pgpass")
+    }
+
+    fn shell(&self, number: usize, user: &str, script: &str) -> Result<Command> {
         let home = if user == "root" {
             "/root"
         } else {
@@ -133,45 +142,12 @@ impl Hosts {
         command.env("PATH", "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
         Ok(command)
     }
-
-    pub(super) fn run(&self, number: usize, user: &str, script: &str) -> Result<String> {
-        trimmed_output(&mut self.shell(number, user, script)?).with_context(|| format!("on db{number}"))
-    }
-
-    /// Starts a script as postgres, with its output in a file in that user's home.
-    pub(super) fn spawn(&self, number: usize, script: &str, log: &str) -> Result<Child> {
-        Ok(self
-            .shell(number, "postgres", &format!("exec >{log} 2>&1; {script}"))?
-            .spawn()?)
-    }
-
-    /// Repeats a script as postgres until it succeeds.
-    pub(super) fn until(&self, number: usize, script: &str) -> Result<()> {
-        wait::until(script, TIMEOUT, || {
-            self.run(number, "postgres", script).map(|_| Probe::Ready(()))
-        })
-    }
-
-    /// The password that `pg_ha init` has generated on db1, once it has.
-    pub(super) fn password(&self, role: &str) -> Option<String> {
-        let saved = fs::read_to_string(self.path(1, "/var/lib/postgresql/.pgpass")).ok()?;
-        let marker = format!(":*:{role}:");
-        saved
-            .lines()
-            .find_map(|line| Some(line.split_once(&marker)?.1.to_owned()))
-    }
 }
 
 impl Drop for Hosts {
-    /// Ends the clients and routers too. Every process in these namespaces was started by the scenario.
     fn drop(&mut self) {
         self.guards
             .drain(..self.switch.members().min(self.guards.len() / 2));
-        for namespace in (1..=self.switch.members()).filter_map(|number| self.switch.namespace(number).ok()) {
-            let pids = run(Command::new("ip").args(["netns", "pids", namespace])).unwrap_or_default();
-            for pid in pids.lines().filter_map(|pid| pid.parse().ok()) {
-                testkit::process::kill_tree(pid);
-            }
-        }
+        end_processes(&self.switch);
     }
 }

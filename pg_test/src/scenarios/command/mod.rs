@@ -1,5 +1,6 @@
 //! The `pg_ha` command, on loopback and from its packages on clean Debian hosts.
 
+mod access;
 mod bad_input;
 mod databases;
 mod dead_region;
@@ -8,9 +9,13 @@ mod from_backup;
 mod guides;
 mod hosts;
 mod load;
+mod machines;
 mod members;
+mod migration;
+mod network_hosts;
 mod operator;
 mod page;
+mod patroni;
 mod repeated;
 mod run;
 mod setup;
@@ -28,6 +33,8 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     upgrade::SCENARIOS,
     dormant::SCENARIOS,
     uninstall::SCENARIOS,
+    patroni::SCENARIOS,
+    migration::SCENARIOS,
     databases::SCENARIOS,
     tls::SCENARIOS,
     setup::SCENARIOS,
@@ -35,6 +42,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     from_backup::SCENARIOS,
     run::SCENARIOS,
     members::SCENARIOS,
+    access::SCENARIOS,
     dead_region::SCENARIOS,
     bad_input::SCENARIOS,
 ];

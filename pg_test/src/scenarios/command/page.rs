@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use anyhow::{Context, Result, ensure};
 use testkit::command::run;
 
-use super::hosts::Hosts;
+use super::machines::Machines;
 
 struct Block {
     heading: String,
@@ -46,17 +46,13 @@ impl Page {
     }
 
     /// Runs the next section, which must have this heading, on those of its hosts that exist.
-    pub(super) fn section(&mut self, hosts: &Hosts, heading: &str) -> Result<()> {
+    pub(super) fn section(&mut self, hosts: &impl Machines, heading: &str) -> Result<()> {
         ensure!(
             self.0.front().is_some_and(|block| block.heading == heading),
             "{heading:?} is not the next section"
         );
         while let Some(block) = self.0.pop_front_if(|block| block.heading == heading) {
-            for &number in block
-                .hosts
-                .iter()
-                .filter(|number| **number <= hosts.switch.members())
-            {
+            for &number in block.hosts.iter().filter(|number| **number <= hosts.count()) {
                 let mut shell = hosts.shell(number, &block.user, &block.script)?;
                 // This stands in for typing the password when the command asks for it.
                 if block.script.contains("--from") {
@@ -70,6 +66,11 @@ impl Page {
             }
         }
         Ok(())
+    }
+
+    /// Leaves out a section that does not apply.
+    pub(super) fn skip(&mut self, heading: &str) {
+        self.0.retain(|block| block.heading != heading);
     }
 
     /// Fails if the page has a step that was not run.
