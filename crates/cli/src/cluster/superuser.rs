@@ -2,6 +2,7 @@
 
 use super::connection::Connection;
 use crate::terminal::error::{Error, Result};
+use crate::terminal::output;
 
 /// Fails unless the session is a superuser's, and prepares it for changes that carry secrets.
 pub(crate) fn require(connection: &Connection) -> Result<()> {
@@ -16,4 +17,21 @@ pub(crate) fn require(connection: &Connection) -> Result<()> {
         Error::new(format!("role \"{}\" is not a superuser", connection.user()))
             .hint("Name a superuser in the connection string or in PGUSER."),
     )
+}
+
+/// New members fetch the certificate authority with channel binding, which an MD5 password lacks. Fails if standbys wait
+/// to be adopted with one, and otherwise warns.
+pub(crate) fn check_password(connection: &Connection) -> Result<()> {
+    let sql = "SELECT FROM pg_authid WHERE rolname = session_user AND rolpassword LIKE 'md5%'";
+    if !connection.exists(sql, &[])? {
+        return Ok(());
+    }
+    let problem = format!("superuser \"{}\" has an MD5 password", connection.user());
+    let consequence = "Further members need SCRAM to verify this server.";
+    let hint = r"Set the same password again, in psql: SET password_encryption = 'scram-sha-256'; \password";
+    if connection.exists("SELECT FROM pg_stat_replication", &[])? {
+        return Err(Error::new(problem).detail(consequence).hint(hint));
+    }
+    output::warn(&format!("{problem}\n    {consequence} {hint}"));
+    Ok(())
 }

@@ -96,6 +96,14 @@ pub(crate) fn run(options: &InitOptions) -> Result<()> {
     }
     // Citus's workers have no certificates from the authority until they are adopted, so it could not verify them.
     if !options.no_tls && !has_workers && !local.has_own_tls() {
+        if let Some(server) = local
+            .destination
+            .server
+            .as_ref()
+            .filter(|server| server.is_running())
+        {
+            superuser::check_password(&server.connect("postgres")?)?;
+        }
         // Always a new one: nobody trusts that of an interrupted run yet, and any other is another cluster's.
         local.use_authority(certificates::new_authority()?.into())?;
     }
