@@ -179,13 +179,10 @@ $$;
 COMMENT ON FUNCTION ha.forget_dropped_levels() IS
     'event trigger: forgets the consistency levels of dropped tables, and that they were exempt';
 
-CREATE OR REPLACE FUNCTION ha.cluster_create(node_name name = NULL, dsn text = NULL, region text = NULL) RETURNS integer
-    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
-    AS 'MODULE_PATHNAME', 'cluster_create_wrapper';
-COMMENT ON FUNCTION ha.cluster_create(name, text, text) IS
-    'makes this database, which may hold data, the first node of a cluster in schema mode automatic: all present and '
-    'future tables and all DDL are replicated. The DSN must lead back to it. On a node where multi-master is dormant, it '
-    'wakes that and needs no arguments. Returns the node''s id';
+CREATE FUNCTION ha.cluster_create() RETURNS integer
+    LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp
+    AS $$ SELECT ha.cluster_create(NULL, NULL) $$;
+COMMENT ON FUNCTION ha.cluster_create() IS 'wakes multi-master on a node where it is dormant. Returns the node''s id';
 
 CREATE FUNCTION ha.cluster_dissolve() RETURNS void
     LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
@@ -215,7 +212,7 @@ CREATE FUNCTION ha.dormancy_step(request text) RETURNS text
     AS 'MODULE_PATHNAME', 'dormancy_step_wrapper';
 COMMENT ON FUNCTION ha.dormancy_step(text) IS 'internal: one transaction of waking or dissolving multi-master';
 
-REVOKE ALL ON FUNCTION ha.exempt_local_tables(), ha.cluster_dissolve(), ha.cluster_state(), ha.explain_join(),
+REVOKE ALL ON FUNCTION ha.exempt_local_tables(), ha.cluster_create(), ha.cluster_dissolve(), ha.cluster_state(), ha.explain_join(),
     ha.dormancy_step(text) FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION ha.cluster_state(), ha.explain_join() TO pg_monitor;
 GRANT EXECUTE ON FUNCTION ha.dormancy_step(text) TO ha_replication;
