@@ -235,6 +235,46 @@ $$;
 COMMENT ON FUNCTION ha.scheduled_jobs() IS 'internal: the active jobs of pg_cron, for a comparison with other groups';
 REVOKE ALL ON FUNCTION ha.scheduled_jobs() FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION ha.scheduled_jobs() TO ha_replication;
+-- DDL beside the stream ---------------------------------------------------------------------------------------
+
+CREATE TABLE ha.ddl_job_catalog (
+    index_oid oid PRIMARY KEY,
+    action    text NOT NULL,
+    state     text NOT NULL,
+    ddl_id    bigint,
+    entry     text,
+    sqlstate  text,
+    error     text,
+    detail    text
+);
+COMMENT ON TABLE ha.ddl_job_catalog IS 'internal: what ha.ddl_jobs shows, with the entry that has asked for each job';
+
+CREATE VIEW ha.ddl_jobs AS
+    SELECT j.ddl_id, i.indrelid::pg_catalog.regclass AS relation, i.indexrelid::pg_catalog.regclass AS index_name,
+           j.action, j.state, j.error
+      FROM ha.ddl_job_catalog j JOIN pg_catalog.pg_index i ON i.indexrelid = j.index_oid
+     WHERE NOT i.indisvalid AND j.ddl_id IS NOT NULL
+     ORDER BY j.ddl_id;
+COMMENT ON VIEW ha.ddl_jobs IS 'the indexes that this node has yet to build or drop for replicated DDL';
+COMMENT ON COLUMN ha.ddl_jobs.action IS 'build or drop';
+COMMENT ON COLUMN ha.ddl_jobs.state IS
+    'pending; built (a unique index that its origin has yet to validate); or failed, with the cause in error';
+GRANT SELECT ON ha.ddl_jobs TO pg_monitor;
+
+CREATE OR REPLACE VIEW ha.ddl_history AS
+    SELECT ddl_id, at, origin_node, role_name, command_tag, command,
+           CASE WHEN ddl_id IN (SELECT ddl_id FROM ha.ddl_jobs WHERE action = 'build' AND state <> 'built') THEN 'building'
+                ELSE state END AS state
+      FROM ha.ddl_log ORDER BY ddl_id;
+
+CREATE TABLE ha.local_ddl (at timestamptz NOT NULL);
+COMMENT ON TABLE ha.local_ddl IS
+    'internal: has a row once DDL has run here with ha.replicate_ddl = off. DDL is then tried on other groups before it commits';
+
+CREATE TABLE ha.ddl_trials (attempt text NOT NULL, failure text);
+ALTER TABLE ha.local_ddl REPLICA IDENTITY FULL;
+ALTER TABLE ha.ddl_trials REPLICA IDENTITY FULL;
+COMMENT ON TABLE ha.ddl_trials IS 'internal: the result of the last DDL that this node has tried for another group';
 
 -- Privileges --------------------------------------------------------------------------------------------------
 

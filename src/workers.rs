@@ -9,6 +9,7 @@ use crate::logical::apply::quarantine::retry_worker;
 use crate::logical::apply::{unpark_worker, worker as apply_worker};
 use crate::logical::compare::background;
 use crate::logical::consistency::worker as token_worker;
+use crate::logical::ddl::jobs;
 use crate::logical::join::worker as join_worker;
 use crate::logical::supervisor::{self, cleanup_worker};
 use crate::logical::tablesync::{ranges, worker as tablesync_worker};
@@ -132,6 +133,13 @@ pub extern "C-unwind" fn pg_ha_compare_main(_argument: pg_sys::Datum) {
 pub extern "C-unwind" fn pg_ha_returner_main(_argument: pg_sys::Datum) {
     initialize_for_database();
     unpark_worker::run();
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_job_main(_argument: pg_sys::Datum) {
+    initialize_for_database();
+    jobs::run();
 }
 
 #[pg_guard]

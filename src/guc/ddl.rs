@@ -7,6 +7,7 @@ use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting};
 use super::milliseconds;
 
 static REPLICATE_DDL: GucSetting<bool> = GucSetting::<bool>::new(true);
+static TRY_DDL: GucSetting<bool> = GucSetting::<bool>::new(true);
 static DDL_LOCK_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(30_000);
 
 pub(super) fn define() {
@@ -18,10 +19,18 @@ pub(super) fn define() {
         GucContext::Suset,
         GucFlags::default(),
     );
+    GucRegistry::define_bool_guc(
+        c"ha.try_ddl",
+        c"Has groups that differ from this one try a transaction's DDL before it commits.",
+        c"When off, a statement that fails there stops their subscription.",
+        &TRY_DDL,
+        GucContext::Suset,
+        GucFlags::default(),
+    );
     GucRegistry::define_int_guc(
         c"ha.ddl_lock_timeout",
-        c"Sets the maximum time that DDL waits for other groups.",
-        c"It also limits how long other groups keep a table frozen for a transaction whose server has fallen silent.",
+        c"Sets the maximum time that DDL waits for a group that makes no progress.",
+        c"It also limits how long other groups keep a table frozen for a transaction whose server has fallen silent. If you set it, it limits waits for locks too.",
         &DDL_LOCK_TIMEOUT,
         100,
         86_400_000,
@@ -32,6 +41,10 @@ pub(super) fn define() {
 
 pub(crate) fn replicate_ddl() -> bool {
     REPLICATE_DDL.get()
+}
+
+pub(crate) fn try_ddl() -> bool {
+    TRY_DDL.get()
 }
 
 pub(crate) fn ddl_lock_timeout() -> Duration {

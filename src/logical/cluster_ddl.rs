@@ -5,7 +5,7 @@ use pgrx::PgSqlErrorCode as Code;
 use crate::logical::catalog::ddl_log::{self, Action, Entry};
 use crate::logical::catalog::{repsets, schema_mode, worker_config, write_sets};
 use crate::logical::ddl::protocol::{Reply, Request};
-use crate::logical::ddl::{capture, links, lock, privileged, replay, serve, sets};
+use crate::logical::ddl::{capture, jobs, links, lock, privileged, replay, serve, sets};
 use crate::logical::schema_diff::{self, Aspect};
 use crate::logical::{dormancy, sequence};
 use crate::node::catalog;
@@ -162,6 +162,7 @@ pub(crate) fn ddl_suspend(name: String) -> SqlResult<i64> {
     dormancy::wake_for_join()?;
     if schema_mode::is_automatic() && ddl_log::suspended_by().as_ref() != Some(&name) {
         lock::acquire(Some(&name))?;
+        privileged(jobs::require_built)?;
     }
     match ddl_log::suspended_by() {
         None => set_suspension("SUSPEND DDL", &name, Some(name.clone()))?,

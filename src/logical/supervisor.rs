@@ -14,6 +14,7 @@ pub(crate) mod cleanup_worker;
 mod compare_launcher;
 mod freeze_deadlocks;
 mod further_databases;
+mod job_launcher;
 mod join_launcher;
 mod member_dsns;
 mod prune_history;
@@ -147,6 +148,7 @@ pub(crate) fn run() {
     let mut tokens = token_launcher::TokenLauncher::default();
     let mut comparisons = compare_launcher::CompareLauncher::default();
     let mut deadlocks = freeze_deadlocks::DeadlockWatch::default();
+    let mut jobs = job_launcher::JobLauncher::default();
     let mut is_member = false;
     let mut dsns = member_dsns::MemberDsns::default();
     let mut flush = wal_flush::WalFlusher::new();
@@ -235,6 +237,7 @@ pub(crate) fn run() {
         let next = next.min(tokens.maintain(database).unwrap_or(POLL_INTERVAL));
         let next = next.min(comparisons.maintain(is_member).unwrap_or(POLL_INTERVAL));
         let next = next.min(deadlocks.maintain().unwrap_or(POLL_INTERVAL));
+        let next = next.min(jobs.maintain(current).unwrap_or(POLL_INTERVAL));
         let next = match NodeId::new(identity.group_id as u32) {
             Ok(here) if generation.is_some() => next.min(gc.maintain(here, &planned)),
             _ => next,

@@ -139,6 +139,11 @@ pub(crate) fn start_unpark_worker() -> Option<DynamicBackgroundWorker> {
     start("pg_ha returner", "pg_ha_returner_main", 0, 0)
 }
 
+/// Starts a worker that builds or drops one index of another group, and exits.
+pub(crate) fn start_job_worker() -> Option<DynamicBackgroundWorker> {
+    start("pg_ha DDL job", "pg_ha_job_main", 0, 0)
+}
+
 /// Starts the backup worker, also on a standby. Does nothing without a free slot.
 pub(crate) fn start_backup_worker() {
     let _no_free_slot = prepared("pg_ha backup", "pg_ha_backup_main", pg_sys::Datum::from(0))

@@ -6,22 +6,12 @@ use std::mem::offset_of;
 use pgrx::pg_sys::{self, Oid};
 
 use super::compat::fast_path;
-use super::server;
+use super::lock;
 
 /// The relations of this database that `wanted` accepts, and that are locked in this mode. In the order of their oids.
 /// Reads no catalog, unless `wanted` does.
 pub(crate) fn relations(mode: u32, mut wanted: impl FnMut(Oid) -> bool) -> Vec<Oid> {
-    let is_held = |relation: Oid| {
-        let tag = pg_sys::LOCKTAG {
-            locktag_field1: server::database_oid(),
-            locktag_field2: relation.to_u32(),
-            locktag_field3: 0,
-            locktag_field4: 0,
-            locktag_type: pg_sys::LockTagType::LOCKTAG_RELATION as u8,
-            locktag_lockmethodid: pg_sys::DEFAULT_LOCKMETHOD as u8,
-        };
-        fast_path::is_held(&tag, mode as pg_sys::LOCKMODE)
-    };
+    let is_held = |relation| fast_path::is_held(&lock::relation_tag(relation), mode as pg_sys::LOCKMODE);
     // In this order: another process can move a lock from a slot to the shared table, but never back.
     let mut found: Vec<Oid> = fast_path::relations().collect();
     add_from_shared_table(&mut found);

@@ -151,6 +151,10 @@ impl TableLock {
         lock_within(self.table, self.mode(), timeout);
     }
 
+    pub(crate) fn is_held(self) -> bool {
+        compat::lock::is_held(&relation_tag(self.table), self.mode())
+    }
+
     /// Keeps a lock of this transaction after its commit. An abort of any later transaction releases it.
     pub(crate) fn keep_for_session(self) {
         // SAFETY: the server copies the id. The lock is held, so this does not wait.
@@ -204,16 +208,40 @@ pub(crate) fn release_session_locks() {
     unsafe { pg_sys::LockReleaseSession(pg_sys::DEFAULT_LOCKMETHOD as pg_sys::LOCKMETHODID) };
 }
 
-/// Whether this process holds a table in the mode of row changes, or in that of TRUNCATE.
-pub(crate) fn is_held_for_writing(table: Oid) -> bool {
-    let tag = pg_sys::LOCKTAG {
+/// Takes the SHARE UPDATE EXCLUSIVE of a concurrent build for the session, until [`release_at_commit`] or an abort.
+pub(crate) fn hold_against_ddl(table: Oid) {
+    let mode = pg_sys::ShareUpdateExclusiveLock as LOCKMODE;
+    // SAFETY: in a transaction; the server copies the id.
+    unsafe {
+        pg_sys::LockRelationOid(table, mode);
+        pg_sys::LockRelationIdForSession(&mut relation_id(table), mode);
+    }
+}
+
+/// Passes the lock of [`hold_against_ddl`] to the current transaction.
+pub(crate) fn release_at_commit(table: Oid) {
+    let mode = pg_sys::ShareUpdateExclusiveLock as LOCKMODE;
+    // SAFETY: as above. The lock is held, so this does not wait.
+    unsafe {
+        pg_sys::LockRelationOid(table, mode);
+        pg_sys::UnlockRelationIdForSession(&mut relation_id(table), mode);
+    }
+}
+
+pub(crate) fn relation_tag(relation: Oid) -> pg_sys::LOCKTAG {
+    pg_sys::LOCKTAG {
         locktag_field1: server::database_oid(),
-        locktag_field2: table.to_u32(),
+        locktag_field2: relation.to_u32(),
         locktag_field3: 0,
         locktag_field4: 0,
         locktag_type: pg_sys::LockTagType::LOCKTAG_RELATION as u8,
         locktag_lockmethodid: pg_sys::DEFAULT_LOCKMETHOD as u8,
-    };
+    }
+}
+
+/// Whether this process holds a table in the mode of row changes, or in that of TRUNCATE.
+pub(crate) fn is_held_for_writing(table: Oid) -> bool {
+    let tag = relation_tag(table);
     let modes = [pg_sys::RowExclusiveLock, pg_sys::AccessExclusiveLock];
     modes
         .iter()

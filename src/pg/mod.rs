@@ -22,6 +22,7 @@ pub(crate) mod error;
 pub(crate) mod external_fd;
 pub(crate) mod fatal_error;
 pub(crate) mod held_locks;
+pub(crate) mod index_build;
 pub(crate) mod injection;
 pub(crate) mod inval;
 pub(crate) mod large_object;

@@ -448,6 +448,27 @@ pub(crate) fn check_for_interrupts() {
     pgrx::check_for_interrupts!();
 }
 
+/// Has the next check for interrupts cancel this process's statement.
+pub(crate) fn cancel_own_statement() {
+    // SAFETY: plain globals of this process, set as its signal handler sets them.
+    unsafe { (pg_sys::QueryCancelPending, pg_sys::InterruptPending) = (1, 1) };
+}
+
+/// Takes back a cancel request that has come too late for its statement.
+pub(crate) fn forget_cancel_request() {
+    // SAFETY: a plain global of this process, cleared as the main loop clears it.
+    unsafe { pg_sys::QueryCancelPending = 0 };
+}
+
+/// Runs `work` as under `statement_timeout`, in a worker that is connected to a database. `work` must catch the error.
+pub(crate) fn with_time_limit<R>(limit: Duration, work: impl FnOnce() -> R) -> R {
+    super::compat::session::start_statement_timeout(i32::try_from(limit.as_millis()).unwrap_or(i32::MAX));
+    let result = work();
+    super::compat::session::stop_statement_timeout();
+    forget_cancel_request();
+    result
+}
+
 /// Whether the user asked to cancel or the server is stopping, for where nothing may be raised.
 pub(crate) fn interrupt_requested() -> bool {
     // SAFETY: plain globals of this process, set by its signal handlers.

@@ -225,6 +225,13 @@ pub(crate) fn has_own_value(name: &CStr) -> bool {
     record.is_some_and(|record| record.source > pg_sys::GucSource::PGC_S_ARGV)
 }
 
+/// Whether a setting has its built-in value because nobody has set it.
+pub(crate) fn is_unset(name: &CStr) -> bool {
+    // SAFETY: null, or a record that lives as long as the process.
+    let record = unsafe { super::compat::guc::find(name).as_ref() };
+    record.is_none_or(|record| record.source == pg_sys::GucSource::PGC_S_DEFAULT)
+}
+
 /// Whether this session has run SET for a setting.
 pub(crate) fn has_set(name: &CStr) -> bool {
     // SAFETY: null, or a record that lives as long as the process.
@@ -292,14 +299,15 @@ pub(crate) fn run_sql(sql: &str) -> SqlResult<()> {
 }
 
 /// Runs one utility statement that commits by itself, such as CREATE INDEX CONCURRENTLY. In a worker, outside a
-/// transaction; after an error the caller must abort.
-pub(crate) fn run_at_top_level(sql: &CStr) {
+/// transaction; after an error the caller must abort. `at_start` runs in its first transaction.
+pub(crate) fn run_at_top_level(sql: &CStr, at_start: &dyn Fn()) {
     // SAFETY: as a backend runs a client's statement. The parse tree lives in a context that outlasts the commits.
     unsafe {
         let mut memory = PgMemoryContexts::new("pg_ha statement");
         pg_sys::SetCurrentStatementStartTimestamp();
         pg_sys::StartTransactionCommand();
         pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
+        at_start();
         pg_sys::MemoryContextSwitchTo(memory.value());
         let raw: *mut pg_sys::RawStmt = pg_sys::list_nth(pg_sys::pg_parse_query(sql.as_ptr()), 0).cast();
         let mut planned = pg_sys::PlannedStmt {

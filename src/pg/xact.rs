@@ -101,6 +101,23 @@ pub(crate) fn abort() {
     }
 }
 
+/// Commits and begins another transaction, as a statement does that commits by itself. The new one has no snapshot.
+pub(crate) fn commit_and_begin() {
+    // SAFETY: as VACUUM does between its tables. The caller keeps nothing in the transaction's memory.
+    unsafe {
+        while pg_sys::ActiveSnapshotSet() {
+            pg_sys::PopActiveSnapshot();
+        }
+        pg_sys::CommitTransactionCommand();
+        pg_sys::StartTransactionCommand();
+    }
+}
+
+/// Discards the closures that were registered for a transaction which has not begun.
+pub(crate) fn forget_closures() {
+    take(|_| true);
+}
+
 /// Whether the caller runs in a transaction block or a subtransaction, which a user can roll back.
 pub(crate) fn is_in_block() -> bool {
     // SAFETY: reads this process's transaction state.

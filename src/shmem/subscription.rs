@@ -150,6 +150,13 @@ impl Subscription {
         self.text.write(|text| text.action.set(action));
     }
 
+    /// Whether the stream runs, and its applier has not said that it waits for something.
+    pub(crate) fn is_flowing(&self) -> bool {
+        self.status() == Status::Replicating
+            && self.applier_pid.load(Acquire) != 0
+            && !self.text.read(|text| text.action.as_str().starts_with("waiting"))
+    }
+
     /// Returns true when the error is not the one already shown.
     pub(crate) fn set_error(&self, error: &str) -> bool {
         self.text.write(|text| {

@@ -113,7 +113,7 @@ impl Dispatcher {
             seen_changed: false,
             // A build may have been interrupted.
             causality: causality::Causality::default(),
-            has_index_to_build: true,
+            index_due_at: Some(std::time::Instant::now()),
             confirmations: consistency::Confirmations::default(),
             // A watermark reported to an earlier applier precedes everything that this one will receive.
             provider_watermark: watermarks::reported_watermark(provider),

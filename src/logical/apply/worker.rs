@@ -234,7 +234,7 @@ fn serve(shared: &'static layout::Subscription, queue: Receiver) -> Result<(), R
             // Refresh now, so that a later lock on the catalogs does not delay the next transaction.
             apply.refresh_paths()?;
             apply.refresh_quarantine()?;
-            apply.build_index()?;
+            apply.begin_index()?;
             if sequence::has_deferred() {
                 bgworker::in_transaction(sequence::pass_deferred)?;
             }
@@ -293,7 +293,7 @@ fn serve(shared: &'static layout::Subscription, queue: Receiver) -> Result<(), R
                 if sequence::has_deferred() {
                     next = next.min(SEQUENCE_RETRY_INTERVAL);
                 }
-                latch::wait(next.min(freezer.interval()));
+                latch::wait(next.min(freezer.interval()).min(apply.index_interval()));
                 is_idle = true;
                 clock.now = pg::now();
                 published = clock.now;

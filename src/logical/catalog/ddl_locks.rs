@@ -12,6 +12,12 @@ pub(crate) const REPLAY: NamedLock = NamedLock { kind: 2, key: 0 };
 /// Held while a row of `ha.ddl_freeze` is stored or deleted, so that the end of an attempt cannot miss its row.
 pub(crate) const FREEZE_ROW: NamedLock = NamedLock { kind: 3, key: 0 };
 
+/// Held beside [`ATTEMPT`], unless its holder would give way. Sessions queue for this one, so that the server finds real
+/// deadlocks only.
+pub(crate) const FIRM: NamedLock = NamedLock { kind: 40, key: 0 };
+/// Held by the worker that runs a job.
+pub(crate) const JOB: NamedLock = NamedLock { kind: 41, key: 0 };
+
 /// Held by a session that changes a role of this class, in whichever database.
 pub(crate) fn role(class: usize) -> NamedLock {
     NamedLock {
@@ -29,6 +35,14 @@ pub(crate) fn replay_is_running() -> Result<Option<bool>, Error> {
         &[i32::from(REPLAY.kind).into()],
         |row| row.get(1),
     )
+}
+
+/// Whether a replay waits for another transaction's row, which for DDL is the catalog row of an object with the same name.
+pub(crate) fn replay_waits_for_row() -> Result<bool, Error> {
+    let sql = "SELECT FROM pg_catalog.pg_locks held JOIN pg_catalog.pg_locks awaited USING (pid) \
+                WHERE held.locktype = 'object' AND held.classid = 'pg_catalog.pg_extension'::pg_catalog.regclass \
+                  AND held.objsubid = $1 AND held.granted AND awaited.locktype = 'transactionid' AND NOT awaited.granted";
+    Ok(!read(sql, &[i32::from(REPLAY.kind).into()], |_| Ok(()))?.is_empty())
 }
 
 /// The processes that wait for `blocker`, and are among `waiters` or keep one of those waiting.

@@ -26,9 +26,19 @@ pub(crate) const POSITION_MESSAGE: &str = "pg_ha.ddl_position";
 /// The prefix of the transactional messages with the rows of a materialized view, which follow its entry.
 pub(crate) const ROWS_MESSAGE: &str = "pg_ha.ddl_rows";
 
+/// The prefix of the message that asks groups to try a transaction's entries before it commits. It is not transactional.
+pub(crate) const TRIAL_MESSAGE: &str = "pg_ha.ddl_trial";
+
 /// Whether a logical message is one of these.
 pub(crate) fn is_message(prefix: &str) -> bool {
-    [ENTRY_MESSAGE, END_MESSAGE, POSITION_MESSAGE, ROWS_MESSAGE].contains(&prefix)
+    [
+        ENTRY_MESSAGE,
+        END_MESSAGE,
+        POSITION_MESSAGE,
+        ROWS_MESSAGE,
+        TRIAL_MESSAGE,
+    ]
+    .contains(&prefix)
 }
 
 /// The replication set that carries DDL unless `ha.replicate_ddl()` names others.
@@ -96,6 +106,15 @@ pub(crate) struct Run {
     /// The statement with the password's verifier. It is sent, but not stored.
     pub(crate) with_verifier: Option<String>,
     pub(crate) concurrent_index: Option<ConcurrentIndex>,
+    /// That index is built as a job, whatever the size of its table.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_job: bool,
+    /// A unique index that the groups have built as a job. The statement is for a node that has not.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) validated_index: Option<ConcurrentIndex>,
+    /// An index that is dropped as a job.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) dropped_index: Option<ConcurrentIndex>,
     pub(crate) session_user: Option<String>,
     /// The search path as the session has written it, for `SET search_path FROM CURRENT`.
     pub(crate) written_search_path: Option<String>,
@@ -104,11 +123,14 @@ pub(crate) struct Run {
     pub(crate) default_search_path: Option<String>,
     /// The origin has evaluated its CHECK constraints, for the rows that all nodes have.
     pub(crate) is_validated: bool,
+    /// The same for the foreign keys that it validates.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) trusts_foreign_keys: bool,
     /// The bound of its partition, with constants in the place of expressions.
     pub(crate) partition_bound: Option<String>,
     /// A table that leaves its replication set first.
     pub(crate) made_unlogged: Option<TableName>,
-    /// They are sent, but not stored: they may be secrets.
+    /// They are sent, but stored only until an index is built: they may be secrets.
     pub(crate) custom_settings: BTreeMap<String, String>,
     /// They are sent, but not stored: they need the rows that follow in the stream.
     pub(crate) results: Results,
@@ -144,7 +166,7 @@ pub(crate) struct Results {
     pub(crate) view: Option<TableName>,
 }
 
-/// An index that was built with CREATE INDEX CONCURRENTLY.
+/// An index that other nodes build or drop concurrently.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct ConcurrentIndex {
     pub(crate) table: TableName,
@@ -243,7 +265,8 @@ pub(crate) fn set_suspended_by(node: Option<&str>) -> Result<(), Error> {
 pub(crate) fn append(id: Option<i64>, entry: &Entry, state: State) -> Result<(), Error> {
     let mut stored = entry.clone();
     if let Action::Run(run) = &mut stored.action {
-        (run.with_verifier, run.custom_settings, run.results) = Default::default();
+        (run.with_verifier, run.results) = Default::default();
+        run.custom_settings.retain(|_, _| state == State::Building);
     }
     execute(
         "WITH moved AS (UPDATE ha.schema_state SET ddl_position = $1 WHERE $1 IS NOT NULL), \
@@ -287,14 +310,15 @@ pub(crate) fn after(id: i64) -> Result<Vec<Entry>, Error> {
         .collect())
 }
 
-/// The entry whose index is still to be built. It can only be the last one.
+/// The entry whose index is not in the catalog yet. It can only be the last one.
 pub(crate) fn building() -> Result<Option<(i64, Entry)>, Error> {
     Ok(entries("ddl_id = $1 AND state = 'building'", position())?.pop())
 }
 
 pub(crate) fn set_applied(id: i64) -> Result<(), Error> {
     execute(
-        "UPDATE ha.ddl_log SET state = 'applied' WHERE ddl_id = $1",
+        "UPDATE ha.ddl_log SET state = 'applied', entry = (entry::jsonb #- '{action,run,custom_settings}')::text \
+          WHERE ddl_id = $1",
         &[id.into()],
     )
     .map(drop)

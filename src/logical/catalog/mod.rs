@@ -5,6 +5,7 @@ pub(crate) mod conflict_history;
 pub(crate) mod conflict_rules;
 pub(crate) mod copied_progress;
 pub(crate) mod ddl_freeze;
+pub(crate) mod ddl_jobs;
 pub(crate) mod ddl_locks;
 pub(crate) mod ddl_log;
 pub(crate) mod dormancy;

@@ -36,7 +36,7 @@ thread_local! {
 pub(crate) fn must_check(plan: &pg_sys::PlannedStmt, flags: c_int) -> bool {
     (!plan.resultRelations.is_null()
         || !plan.rowMarks.is_null()
-        || ddl::lock::is_held()
+        || ddl::lock::is_due()
         || snapshot::is_serializable())
         && flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0
         && write_sets::may_exist()
@@ -64,7 +64,7 @@ pub(crate) unsafe fn before_query(query: &mut pg_sys::QueryDesc) -> SqlResult<()
         isolation::note_reads(tables(false));
     }
     let mut admitted = admit(tables(true))?;
-    if matches!(receiver, CommandDest::DestIntoRel | CommandDest::DestTransientRel) && ddl::lock::is_held() {
+    if matches!(receiver, CommandDest::DestIntoRel | CommandDest::DestTransientRel) && ddl::lock::is_due() {
         let read = || match calls_functions {
             true => write_sets::all().to_vec(),
             false => tables(false).filter_map(write_sets::of).collect(),

@@ -5,19 +5,21 @@
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
+use std::time::{Duration, Instant};
 
 use pg_ha_replication::ddl::tags::{self, Class};
 use pg_ha_replication::ddl::text;
 use pgrx::pg_sys::{self, Oid};
 
+use super::deferred::Kind;
 use super::effects::{Finished, Rows};
+use super::lock::Turn;
 use super::observed::{Access, Observed};
-use super::requirements::{self, Requirement};
-use super::statement::{self, Facts};
-use super::targets::Target;
+use super::prepare::{self, Prepared};
+use super::statement::Facts;
 use super::{
-    ON_EACH_NODE, address, expressions, freeze, lock, privileged, refusal, repeated, replay, rerun, roles,
-    rows, sets, uncaptured, unsupported,
+    ON_EACH_NODE, address, expressions, lock, privileged, refusal, replay, rerun, roles, rows, sets, trial,
+    uncaptured, unsupported,
 };
 use crate::guc;
 use crate::logical::catalog::ddl_log::{self, Action, DEFAULT_SET, ENTRY_MESSAGE, Entry, Run, State};
@@ -25,7 +27,6 @@ use crate::logical::catalog::{membership, schema_mode, strict_checks, write_sets
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::utility::{AfterStep, Statement};
 use crate::pg::{bgworker, origin, server, session, spi, xact};
-use crate::shmem;
 
 /// The settings that change the meaning of DDL. The search path is sent in its resolved form.
 const SETTINGS: &[&str] = &[
@@ -51,7 +52,10 @@ const SETTINGS: &[&str] = &[
     "allow_system_table_mods",
 ];
 
-const DEFAULT_TABLESPACE: &str = "default_tablespace";
+/// A plain CREATE INDEX that has taken so long is built as a job by the other groups.
+const SLOW_BUILD: Duration = Duration::from_secs(1);
+
+pub(super) const DEFAULT_TABLESPACE: &str = "default_tablespace";
 
 /// A captured statement that is running.
 #[derive(Default)]
@@ -190,68 +194,31 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
     let Some((tag, sets)) = select(statement)? else {
         return Ok(None);
     };
-    // SAFETY: the statement is about to run.
-    let examine = |statement: &Statement| unsafe { statement::examine(statement.tree()) };
     let mut command = statement.text();
-    let first_look = examine(statement)?;
-    if first_look.is_local || is_local_by_text(tag, &command)? {
+    if prepare::examine(statement)?.is_local || is_local_by_text(tag, &command)? {
         return Ok(None);
     }
     let automatic = schema_mode::is_automatic();
     // Elsewhere the server rejects CONCURRENTLY.
     let commits = statement.may_commit();
-    let mut across_commits = None;
-    if automatic && commits && first_look.builds_concurrently {
-        across_commits = Some(lock::acquire_across_commits()?);
-    } else if automatic {
-        lock::acquire(None)?;
-    }
-    // The lock may have waited for DDL of other nodes.
-    let mut facts = examine(statement)?;
-    if let Some(table) = facts.table.filter(|_| automatic)
-        && repeated::skip(statement, table)?
-    {
+    let mut prepare = || prepare::prepare(statement, tag, &mut command, &sets, automatic, commits);
+    let prepared = match automatic {
+        true => lock::with_lock(|| {
+            prepare().map(
+                |prepared| match prepared.as_ref().is_some_and(|it| it.deferred.is_some()) {
+                    true => Turn::Release(prepared),
+                    false => Turn::Keep(prepared),
+                },
+            )
+        })?,
+        false => prepare()?,
+    };
+    let Some(mut prepared) = prepared else {
         return Ok(None);
-    }
-    if facts.concurrently && commits {
-        command = text::without_concurrently(&command);
-    }
-    if facts.concurrently && commits && across_commits.is_none() {
-        // It needs the freeze, which ends with its first commit.
-        statement.make_writable();
-        // SAFETY: our own copy.
-        unsafe { statement::clear_concurrently(statement.tree()) };
-    }
-    let mut run = context(tag, &command, sets);
-    let mut entry = entry(tag, command, Action::Run(Box::default()))?;
-    let is_current = automatic && privileged(requirements::outdated_providers)?.is_empty();
-    if !is_current {
-        require_no_session_user(&entry)?;
-    }
-    let mut is_late = false;
-    if automatic {
-        let held = across_commits.clone().or_else(lock::held);
-        let freezes = across_commits.is_none() && (commits || !facts.concurrently);
-        run.needs_freeze = privileged(|| {
-            let mut targets = Vec::new();
-            if freezes {
-                facts.scope.complete()?;
-                targets = facts.scope.targets(statement::is_new)?;
-            }
-            let early = if is_current { &targets[..] } else { &[] };
-            check_requirements(held.as_ref(), &entry, &run, &facts, early)?;
-            if !freezes {
-                return Ok(false);
-            }
-            // Late rows can be given the new columns, but a freeze keeps them from existing.
-            is_late = facts.only_adds_columns && freeze::misses_a_group(&targets);
-            facts.scope.needs_freeze &= !is_late;
-            freeze::freeze(&targets, facts.scope.needs_freeze)?;
-            Ok(facts.scope.needs_freeze && !targets.is_empty())
-        })?;
-    }
-    if let Some(table) = facts.made_unlogged.filter(|_| is_current) {
-        run.made_unlogged = server::relation_name(table);
+    };
+    let facts = &prepared.facts;
+    if let Some(table) = facts.made_unlogged.filter(|_| prepared.is_current) {
+        prepared.run.made_unlogged = server::relation_name(table);
         privileged(|| rows::stop_sending(table))?;
     }
     let converted = match (statement.node::<pg_sys::AlterTableStmt>(), facts.table) {
@@ -259,37 +226,87 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
         (Some(alter), Some(table)) => unsafe { expressions::mutable_conversions(alter, table) },
         _ => Vec::new(),
     };
-    if across_commits.is_some() {
-        CONCURRENT.set(Some(Observed::begin()));
-    } else {
-        push_frame(&facts, automatic, is_late);
+    match prepared.is_concurrent() {
+        true => CONCURRENT.set(Some(Observed::begin())),
+        false => push_frame(facts, automatic, prepared.is_late),
+    }
+    if let Some(deferred) = &prepared.deferred {
+        deferred.begin(|| CONCURRENT.with_borrow(|observed| observed.as_ref()?.relations.first().copied()));
     }
     let moved = facts.detached.or(facts.attached);
     let was_strict = moved.and_then(|table| Some((table, write_sets::of(table)?)));
-    let tree = statement.tree();
+    let (tree, began) = (statement.tree(), Instant::now());
     Ok(Some(move || {
-        let frame = pop_frame(across_commits);
-        session::next_command();
-        let finished = Finished {
-            facts: &facts,
-            observed: &frame.observed,
-            converted: &converted,
-            // SAFETY: the hook's caller keeps the tree until the hook returns.
-            unreported: &unsafe { address::unreported(tree) },
-            nested_columns: &frame
-                .nested
-                .iter()
-                .flat_map(|done| done.columns.clone())
-                .collect::<Vec<_>>(),
-            is_late,
-            is_current,
-        };
-        let rows = privileged(|| finished.describe(&mut entry, &mut run))?;
-        entry.action = Action::Run(Box::new(run));
-        finish(frame.with_own(entry, rows))?;
+        // SAFETY: the hook's caller keeps the tree until the hook returns.
+        unsafe { after(prepared, tree, &converted, began.elapsed()) }?;
         was_strict.inspect(|(table, former)| strict_checks::warn_if_left(*table, former));
         Ok(())
     }))
+}
+
+/// Logs a statement that has run for this long.
+///
+/// # Safety
+/// `tree` is its parse tree.
+unsafe fn after(
+    prepared: Prepared,
+    tree: *mut pg_sys::Node,
+    converted: &[String],
+    took: Duration,
+) -> SqlResult<()> {
+    let frame = match prepared.is_concurrent() {
+        true => Frame {
+            observed: CONCURRENT.take().unwrap_or_default(),
+            ..Frame::default()
+        },
+        false => FRAMES.with_borrow_mut(Vec::pop).unwrap_or_default(),
+    };
+    let Prepared {
+        facts,
+        mut entry,
+        mut run,
+        is_current,
+        has_jobs,
+        is_late,
+        deferred,
+        locked,
+    } = prepared;
+    session::next_command();
+    if let Some(deferred) = &deferred
+        && !deferred.resume(frame.observed.relations.first().copied())?
+    {
+        return finish(frame.with_own(entry, None));
+    }
+    privileged(|| locked.freeze_the_rest())?;
+    let is_slow = took >= SLOW_BUILD && !facts.scope.needs_freeze && frame.observed.relations.len() == 1;
+    let finished = Finished {
+        facts: &facts,
+        observed: &frame.observed,
+        converted,
+        // SAFETY: the caller's promise.
+        unreported: &unsafe { address::unreported(tree) },
+        nested_columns: &frame
+            .nested
+            .iter()
+            .flat_map(|done| done.columns.clone())
+            .collect::<Vec<_>>(),
+        is_late,
+        is_current,
+        builds_concurrently: has_jobs && is_slow
+            || deferred
+                .as_ref()
+                .is_some_and(|it| matches!(it.kind, Kind::Build { .. })),
+        has_jobs,
+    };
+    let rows = privileged(|| finished.describe(&mut entry, &mut run))?;
+    let deferred = deferred.filter(|it| rows.is_some() && it.kind.is_concurrent());
+    if let Some(deferred) = &deferred {
+        privileged(|| deferred.revise(&mut entry, &mut run))?;
+    }
+    entry.action = Action::Run(Box::new(run));
+    let concluding = deferred.map(|deferred| (deferred, entry.clone()));
+    finish(frame.with_own(entry, rows))?;
+    concluding.map_or(Ok(()), |(deferred, entry)| deferred.conclude(&entry))
 }
 
 fn push_frame(facts: &Facts, automatic: bool, is_late: bool) {
@@ -304,18 +321,6 @@ fn push_frame(facts: &Facts, automatic: bool, is_late: bool) {
     let depth = FRAMES.with_borrow(Vec::len);
     FRAMES.with_borrow_mut(|frames| frames.push(frame));
     xact::on_abort(move || FRAMES.with_borrow_mut(|frames| frames.truncate(depth)));
-}
-
-/// The frame of the statement that has run. One that has committed by itself gets its DDL lock back.
-fn pop_frame(across_commits: Option<lock::Held>) -> Frame {
-    let Some(held) = across_commits else {
-        return FRAMES.with_borrow_mut(Vec::pop).unwrap_or_default();
-    };
-    lock::resume(held);
-    Frame {
-        observed: CONCURRENT.take().unwrap_or_default(),
-        ..Frame::default()
-    }
 }
 
 /// Logs statements that have run, or leaves that to the statement that they ran in.
@@ -357,34 +362,6 @@ fn finish(mut all: Vec<Captured>) -> SqlResult<()> {
     Ok(())
 }
 
-/// `targets` may be frozen in the same round trip.
-fn check_requirements(
-    held: Option<&lock::Held>,
-    entry: &Entry,
-    run: &Run,
-    facts: &Facts,
-    targets: &[Target],
-) -> SqlResult<()> {
-    let Some(held) = held.filter(|held| held.groups > 0) else {
-        return Ok(());
-    };
-    let mut after = Vec::new();
-    if shmem::databases::are_several() {
-        let classes = roles::of(entry, run)?;
-        roles::lock(&classes, &requirements::outdated_providers()?)?;
-        after = roles::dependencies(&classes);
-    }
-    let mut needed = requirements::of_statement(entry, run)?;
-    needed.extend(
-        facts
-            .made_logged
-            .and_then(server::relation_name)
-            .map(Requirement::NoOwnRows),
-    );
-    freeze::optimistic::try_freeze(targets, &needed)?;
-    requirements::check(held, &entry.tag, needed, &after)
-}
-
 /// Whether a user's session runs the statement, rather than an extension script or pg_ha itself.
 pub(super) fn is_users() -> bool {
     !(server::runs_extension_script()
@@ -422,7 +399,19 @@ fn select(statement: &Statement) -> SqlResult<Option<(&'static str, Vec<String>)
     let sets = match EXPLICIT_SETS.with_borrow(Clone::clone) {
         Some(sets) => sets,
         None if is_automatic_for_session() => vec![DEFAULT_SET.to_owned()],
-        None => return Ok(None),
+        None => {
+            let is_own =
+                class == Some(Class::Replicated) && !guc::replicate_ddl() && !uncaptured::is_in_force();
+            // DROP INDEX CONCURRENTLY must be the first write of its transaction.
+            let is_concurrent = statement
+                .node::<pg_sys::DropStmt>()
+                .is_some_and(|drop| drop.concurrent);
+            // Roles are compared as requirements.
+            if is_own && !is_concurrent && !tag.ends_with(" ROLE") && schema_mode::is_automatic() {
+                trial::note_local_ddl()?;
+            }
+            return Ok(None);
+        }
     };
     match class {
         Some(Class::Replicated) => Ok(Some((tag, sets))),
@@ -472,23 +461,8 @@ fn is_local_by_text(tag: &str, command: &str) -> SqlResult<bool> {
     Ok(false)
 }
 
-/// Release 0.2.0 replays a statement in a session of another user.
-fn require_no_session_user(entry: &Entry) -> SqlResult<()> {
-    if !text::possible_roles(&entry.tag, &entry.command)
-        .iter()
-        .any(|role| role == "session_user")
-    {
-        return Ok(());
-    }
-    Err(refusal(
-        "SESSION_USER as a role name",
-        "Other nodes may run the statement in a session of another user.",
-        "Name the role, or use CURRENT_USER.",
-    ))
-}
-
 /// The state of the session that gives a statement its meaning.
-fn context(tag: &str, command: &str, sets: Vec<String>) -> Run {
+pub(super) fn context(tag: &str, command: &str, sets: Vec<String>) -> Run {
     let mut settings = settings();
     let creates_storage = matches!(
         tag,
@@ -548,6 +522,9 @@ pub(crate) fn append(mut entry: Entry) -> SqlResult<i64> {
         let classes = roles::record(id, &entry)?;
         if let Action::Run(run) = &mut entry.action {
             run.after = roles::dependencies(&classes);
+            if !held.differing.is_empty() {
+                trial::remember(&entry);
+            }
         }
     }
     ddl_log::append(Some(id), &entry, State::Applied)?;

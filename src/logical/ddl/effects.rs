@@ -31,6 +31,10 @@ pub(super) struct Finished<'a> {
     pub(super) is_late: bool,
     /// The mode is automatic, and no group is known to run 0.2.0.
     pub(super) is_current: bool,
+    /// Other nodes build its index concurrently.
+    pub(super) builds_concurrently: bool,
+    /// All groups can do that as a job.
+    pub(super) has_jobs: bool,
 }
 
 /// What follows a statement's entry.
@@ -74,7 +78,7 @@ fn definition(table: &Relation, columns: i32) -> SqlResult<String> {
     Ok(definition.unwrap_or_default())
 }
 
-fn concurrent_index(index: &Relation) -> SqlResult<Option<ConcurrentIndex>> {
+pub(super) fn concurrent_index(index: &Relation) -> SqlResult<Option<ConcurrentIndex>> {
     let table: Option<Oid> = spi::read_one(
         "SELECT indrelid FROM pg_index WHERE indexrelid = $1",
         &[index.oid.into()],
@@ -202,9 +206,11 @@ impl Finished<'_> {
                     ));
                 }
             }
-            ("CREATE INDEX", Some(index)) if self.facts.builds_concurrently => {
-                // A later build reads the stored entry, which lacks the custom settings.
-                run.concurrent_index = concurrent_index(index)?.filter(|_| run.custom_settings.is_empty());
+            ("CREATE INDEX", Some(index)) if self.builds_concurrently && index.kind == 'i' => {
+                // Earlier releases build from the stored entry, which there lacks the custom settings.
+                run.concurrent_index =
+                    concurrent_index(index)?.filter(|_| self.has_jobs || run.custom_settings.is_empty());
+                run.is_job = self.has_jobs;
                 // A failed build leaves an index on this node only, so other nodes could choose another name.
                 entry.command = text::name_index(&entry.command, &quote_identifier(&index.name));
             }
@@ -288,7 +294,7 @@ impl Finished<'_> {
                 .filter(|(name, _)| !is_ours(name))
                 .collect();
         }
-        run.is_validated = dependence.is_possible && self.sends_results();
+        run.is_validated |= dependence.is_possible && self.sends_results();
         if dependence.is_possible {
             let created = created
                 .first()

@@ -19,15 +19,14 @@ use super::links::{self, Link, REQUEST_WAIT};
 use super::lock::{self, Held};
 use super::protocol::{FrozenTable, Reply, Request, Terms};
 use super::targets::Target;
-use super::waits::{self, BLOCKER_CHECK_INTERVAL, Deadline};
+use super::waits::{self, BLOCKER_CHECK_INTERVAL, Deadline, Wait};
 use crate::guc;
 use crate::logical::catalog::ddl_log::TableName;
 use crate::pg::error::SqlResult;
 use crate::pg::lock::TableLock;
 use crate::pg::relation;
 
-/// How long a statement tries a freeze that it can do without, and how long a session does not try again.
-const OPTIONAL_WAIT: Duration = Duration::from_secs(2);
+/// How long a session does not try a freeze that it can do without, after one has failed.
 const OPTIONAL_PAUSE: Duration = Duration::from_secs(30);
 
 /// How often the freeze is widened before sessions that are in its way are canceled.
@@ -52,21 +51,25 @@ pub(super) fn freeze(targets: &[Target], required: bool) -> SqlResult<bool> {
                 Ok(false)
             };
         }
-        if !new.is_empty() && !links.is_empty() {
+        if !new.is_empty() {
             let has_failed = OPTIONAL_FAILED_AT
                 .get()
                 .is_some_and(|at| at.elapsed() < OPTIONAL_PAUSE);
             if !required && (has_failed || links.iter().any(Link::has_failed_recently)) {
                 return Ok(false);
             }
-            let mut deadline = match required {
-                true => Deadline::configured(),
-                false => Deadline::after(OPTIONAL_WAIT.min(Deadline::configured().left())),
+            let deadline = if required {
+                Deadline::configured()
+            } else {
+                Deadline::for_locks()
             };
-            match freeze_all(&held, &new, links, &mut deadline) {
+            let (outcome, deadline) =
+                lock::giving_way(deadline, |deadline| freeze_all(&held, &new, links, deadline));
+            let is_final = required || deadline.gave_way().is_some() || deadline.has_no_lock_time();
+            match outcome {
                 Ok(()) => {}
                 // A cancel request arrives as an error too.
-                Err(error) if required || error.code() == pgrx::PgSqlErrorCode::ERRCODE_QUERY_CANCELED => {
+                Err(error) if is_final || error.code() == pgrx::PgSqlErrorCode::ERRCODE_QUERY_CANCELED => {
                     return Err(error.more_detail(&format!(
                         "The statement must stop writes to table \"{}\" in all groups.",
                         relation::label(new[0].lock.table)
@@ -77,7 +80,9 @@ pub(super) fn freeze(targets: &[Target], required: bool) -> SqlResult<bool> {
                     return Ok(false);
                 }
             }
-            lock::update(|held| held.frozen.extend(new.iter().map(|target| target.lock)));
+            if !links.is_empty() {
+                lock::update(|held| held.frozen.extend(new.iter().map(|target| target.lock)));
+            }
         }
         lock::update(|held| held.needs_freeze |= required && !targets.is_empty());
         Ok(true)
@@ -158,6 +163,10 @@ fn freeze_all(
     links: &mut [Link],
     deadline: &mut Deadline,
 ) -> SqlResult<()> {
+    let mut locks: Vec<TableLock> = targets.iter().map(|target| target.lock).collect();
+    if links.is_empty() {
+        return lock_here(&mut locks, deadline);
+    }
     // Outside a transaction, since an index build there would wait for it.
     let request = Request::Await {
         position: held.position,
@@ -170,7 +179,6 @@ fn freeze_all(
         }
     }
     let mut plan = Plan(targets.iter().map(|target| (frozen(target), false)).collect());
-    let mut locks: Vec<TableLock> = targets.iter().map(|target| target.lock).collect();
     let mut widenings = 0;
     loop {
         let terms = terms(held, widenings >= MAX_WIDENINGS);
@@ -187,7 +195,7 @@ fn freeze_all(
             widenings += usize::from(obstacle.busy.is_empty() || !obstacle.tables.is_empty());
             plan.avoid(obstacle, links.len() > 1);
         }
-        deadline.check(false, || {
+        deadline.check(Wait::Stall, || {
             "Transactions of other groups keep the tables busy.".to_owned()
         })?;
     }
@@ -273,8 +281,10 @@ fn ask_all(
         for link in links.iter_mut() {
             match (link.ask(request)?, request) {
                 (Reply::Blocked { tables, busy }, _) => return Ok(Err(Obstacle { tables, busy })),
-                (Reply::Pending { reason, .. }, _) => {
-                    pending.get_or_insert(format!("Group \"{}\" is waiting for {reason}.", link.group));
+                (reply @ Reply::Pending { .. }, _) => {
+                    let of =
+                        |(wait, reason)| (wait, format!("Group \"{}\" is waiting for {reason}.", link.group));
+                    pending = pending.or(reply.awaited().map(of));
                 }
                 (Reply::Frozen { marker, .. }, Request::Freeze { .. }) => {
                     markers.insert(link.group.clone(), marker);
@@ -284,10 +294,35 @@ fn ask_all(
             }
         }
         match pending {
-            Some(detail) => deadline.check(false, || detail)?,
+            Some((wait, detail)) => deadline.check(wait, || detail)?,
             None => return Ok(Ok(markers)),
         }
     }
+}
+
+/// Waits until all groups have applied what each has committed so far. Locks nothing.
+pub(super) fn catch_up(links: &mut [Link], deadline: &mut Deadline) -> SqlResult<()> {
+    let mut markers = Markers::from([(lock::local_identity()?.group_name, waits::write_marker())]);
+    let request = Request::Freeze {
+        attempt: String::new(),
+        tables: Vec::new(),
+        terms: None,
+    };
+    for link in links.iter_mut() {
+        let Reply::Frozen { marker, .. } = link.ask_until(&request, deadline)? else {
+            return Err(link.unexpected());
+        };
+        markers.insert(link.group.clone(), marker);
+    }
+    await_markers(&markers, links, deadline)?;
+    let request = Request::Drain {
+        markers,
+        cancel: false,
+        terms: None,
+    };
+    links
+        .iter_mut()
+        .try_for_each(|link| link.ask_until(&request, deadline).map(drop))
 }
 
 /// Waits until the other groups' changes are applied here up to their markers.
@@ -296,7 +331,7 @@ fn await_markers(markers: &Markers, links: &[Link], deadline: &mut Deadline) -> 
         let is_applied = || waits::is_applied(link.subscription_id, markers[&link.group]);
         while !waits::poll(BLOCKER_CHECK_INTERVAL, is_applied) {
             waits::require_not_blocking(Some(link.subscription_id))?;
-            deadline.check(false, || {
+            deadline.check(waits::for_stream(link.subscription_id)?, || {
                 format!(
                     "This node is waiting for the changes of group \"{}\".",
                     link.group
@@ -308,8 +343,9 @@ fn await_markers(markers: &Markers, links: &[Link], deadline: &mut Deadline) -> 
 }
 
 fn lock_here(locks: &mut [TableLock], deadline: &mut Deadline) -> SqlResult<()> {
-    while let Some(busy) = waits::lock_tables(locks, REQUEST_WAIT.min(deadline.left()))? {
-        deadline.check(false, || {
+    while let Some(busy) = waits::lock_tables(locks, REQUEST_WAIT.min(deadline.left_for_lock()))? {
+        let is_copied = waits::first_copied(&[busy])?.is_some();
+        deadline.check(if is_copied { Wait::Stall } else { Wait::Lock }, || {
             format!(
                 "This node is waiting for transactions or copies that use table \"{}\".",
                 relation::label(busy.table)

@@ -258,12 +258,13 @@ impl Link {
     /// Repeats a request for as long as it is pending.
     pub(super) fn ask_until(&mut self, request: &Request, deadline: &mut Deadline) -> SqlResult<Reply> {
         loop {
-            match self.ask(request)? {
-                Reply::Pending { reason, progress } => deadline.check(progress, || {
-                    format!("Group \"{}\" is waiting for {reason}.", self.group)
-                })?,
-                reply => return Ok(reply),
-            }
+            let reply = self.ask(request)?;
+            let Some((wait, reason)) = reply.awaited() else {
+                return Ok(reply);
+            };
+            deadline.check(wait, || {
+                format!("Group \"{}\" is waiting for {reason}.", self.group)
+            })?;
         }
     }
 

@@ -2,25 +2,27 @@
 //!
 //! Sessions of one node queue for a local lock, whose holder then collects the votes of a majority of groups
 //! ([`Ballot`]). The message that ends the attempt gives the votes back.
+//!
+//! A transaction's first statement *gives way* while it waits for a table: it releases the lock, and starts again.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
 
 use pg_ha_replication::ddl::ballot::{Attempt, Ballot};
 use pgrx::PgSqlErrorCode as Code;
 
-use super::links::{self, Link};
+use super::links::{self, Link, REQUEST_WAIT};
 use super::protocol::{Reply, Request};
-use super::waits::{self, BLOCKER_CHECK_INTERVAL, Deadline};
-use super::{lost, privileged, replay};
+use super::waits::{self, BLOCKER_CHECK_INTERVAL, Deadline, Wait};
+use super::{deferred, freeze, lost, privileged, replay, trial};
 use crate::guc;
-use crate::logical::catalog::ddl_locks::{self, ATTEMPT};
+use crate::logical::catalog::ddl_locks::{self, ATTEMPT, FIRM};
 use crate::logical::catalog::ddl_log::{self, END_MESSAGE};
 use crate::logical::catalog::schema_mode;
 use crate::node::identity::{self, Identity};
 use crate::pg::error::{Report, SqlResult, sentence};
 use crate::pg::lock::TableLock;
-use crate::pg::{self, latch, origin, server, session, spi, xact};
+use crate::pg::{self, latch, origin, server, session, spi, subxact, xact};
 
 /// How long a session may keep an applier waiting while it waits for another group's attempt. That attempt needs the
 /// applier to finish, or this one needs it afterwards.
@@ -28,6 +30,10 @@ const DEADLOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// When the holder first checks whether the DDL that it waits for is lost, and the time between later checks.
 const LOSS_CHECKS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(1));
+
+/// How long a first statement waits before it gives way, and the time that it leaves to others.
+const FIRST_PATIENCE: Duration = Duration::from_secs(1);
+const TURN_OF_OTHERS: Duration = Duration::from_millis(100);
 
 /// The lock that this transaction holds.
 #[derive(Clone)]
@@ -41,12 +47,41 @@ pub(crate) struct Held {
     pub(super) groups: usize,
     /// The transaction may commit only while they are all frozen.
     pub(super) needs_freeze: bool,
+    /// The groups that try its DDL before it commits.
+    pub(super) differing: Vec<String>,
+}
+
+/// Who is in the way of an attempt.
+struct Obstacle {
+    wait: Wait,
+    detail: String,
+    /// It is an attempt that gives way, and so no part of a deadlock.
+    gives_way: bool,
+}
+
+impl Obstacle {
+    fn new(wait: Wait, detail: String) -> Obstacle {
+        Obstacle {
+            wait,
+            detail,
+            gives_way: false,
+        }
+    }
+}
+
+/// What becomes of the lock that [`with_lock`] has taken.
+pub(super) enum Turn<R> {
+    Keep(R),
+    Release(R),
 }
 
 thread_local! {
     static HELD: RefCell<Option<Held>> = const { RefCell::new(None) };
     /// The id of this session's last attempt that took the lock.
     static PREVIOUS: RefCell<Option<String>> = const { RefCell::new(None) };
+    /// Set while the holder may give way: how long it waits, and then the wait for which it did.
+    static PATIENCE: Cell<Option<Duration>> = const { Cell::new(None) };
+    static GAVE_WAY: Cell<Option<Wait>> = const { Cell::new(None) };
 }
 
 pub(super) fn held() -> Option<Held> {
@@ -56,6 +91,11 @@ pub(super) fn held() -> Option<Held> {
 /// Raises nothing.
 pub(crate) fn is_held() -> bool {
     HELD.with_borrow(Option::is_some)
+}
+
+/// Whether the transaction holds the lock, or runs a statement that will take it. Raises nothing.
+pub(crate) fn is_due() -> bool {
+    is_held() || deferred::is_running()
 }
 
 pub(super) fn update(change: impl FnOnce(&mut Held)) {
@@ -73,21 +113,71 @@ pub(super) fn local_identity() -> SqlResult<Identity> {
 /// Takes the lock unless the transaction has it. It waits while DDL is suspended, except for the node `joining`.
 pub(crate) fn acquire(joining: Option<&str>) -> SqlResult<()> {
     if held().is_none() {
-        attach(collect(false, joining)?);
+        attach(collect(joining)?);
     }
     Ok(())
 }
 
-/// Takes the lock for a statement that commits by itself. Pass the result to [`resume`] in its last transaction. After
-/// an error the votes stay until another attempt needs them.
-pub(super) fn acquire_across_commits() -> SqlResult<Held> {
-    collect(true, None)
+/// Runs `prepare` under the lock. If the transaction did not hold it and a freeze gives way, all that is rolled back, and
+/// repeated once the groups have caught up.
+pub(super) fn with_lock<R>(mut prepare: impl FnMut() -> SqlResult<Turn<R>>) -> SqlResult<R> {
+    if is_held() {
+        return prepare().map(|(Turn::Keep(result) | Turn::Release(result))| result);
+    }
+    let (mut deadline, mut patience) = (None, FIRST_PATIENCE);
+    loop {
+        let outcome = subxact::run(|| {
+            acquire(None).map_err(Err)?;
+            let left = deadline.get_or_insert_with(Deadline::configured).left_for_lock();
+            PATIENCE.set(Some(patience.min(left)));
+            match prepare().map_err(Err)? {
+                Turn::Keep(result) => Ok(result),
+                Turn::Release(result) => Err(Ok(result)),
+            }
+        });
+        PATIENCE.set(None);
+        let (error, wait) = match (outcome, GAVE_WAY.take()) {
+            (Ok(Err(Err(error))), Some(wait)) => (error, wait),
+            (outcome, _) => return outcome?.or_else(|ended| ended),
+        };
+        let deadline = deadline.get_or_insert_with(Deadline::configured);
+        let detail = error.detail_text().unwrap_or_default();
+        deadline.check(wait, || detail.to_owned())?;
+        // A longer wait in a table's queue would hold up the stream. A steady lag may need a longer freeze.
+        patience = if wait == Wait::Lock {
+            patience.max(REQUEST_WAIT)
+        } else {
+            patience * 2
+        };
+        waits::poll(TURN_OF_OTHERS, || false);
+        privileged(|| links::with_current(|links| freeze::catch_up(links, deadline)))?;
+    }
 }
 
-pub(super) fn resume(held: Held) {
-    ATTEMPT.lock(false);
-    ATTEMPT.unlock(true);
-    attach(held);
+/// Runs a freeze, which may give way if it is the first of [`with_lock`].
+pub(super) fn giving_way<R>(deadline: Deadline, freeze: impl FnOnce(&mut Deadline) -> R) -> (R, Deadline) {
+    let patience = PATIENCE.take();
+    let mut deadline = deadline.with_patience(patience);
+    patience.inspect(|_| FIRM.unlock(false));
+    let outcome = freeze(&mut deadline);
+    GAVE_WAY.set(deadline.gave_way());
+    if patience.is_some() && deadline.gave_way().is_none() {
+        FIRM.lock(false);
+    }
+    (outcome, deadline)
+}
+
+/// Waits until no other session of this node runs an attempt.
+fn take_turn() {
+    loop {
+        FIRM.share(false);
+        FIRM.unshare(false);
+        if ATTEMPT.try_lock() {
+            FIRM.lock(false);
+            return;
+        }
+        latch::pause(BLOCKER_CHECK_INTERVAL / 10);
+    }
 }
 
 fn attach(held: Held) {
@@ -108,11 +198,11 @@ fn attach(held: Held) {
     });
 }
 
-fn collect(for_session: bool, joining: Option<&str>) -> SqlResult<Held> {
+fn collect(joining: Option<&str>) -> SqlResult<Held> {
     let group = local_identity()?.group_name;
     let (mut deadline, mut blocking_since) = (None, None);
     loop {
-        ATTEMPT.lock(for_session);
+        take_turn();
         let deadline = deadline.get_or_insert_with(Deadline::configured);
         let outcome = privileged(|| {
             let attempt = Attempt {
@@ -125,13 +215,15 @@ fn collect(for_session: bool, joining: Option<&str>) -> SqlResult<Held> {
             Ok(held) => return Ok(held),
             Err(obstacle) => obstacle,
         };
-        ATTEMPT.unlock(for_session);
+        ATTEMPT.unlock(false);
+        FIRM.unlock(false);
         match privileged(|| waits::require_not_blocking(None)) {
             Ok(()) => blocking_since = None,
+            Err(_) if obstacle.gives_way => blocking_since = None,
             Err(_) if blocking_since.get_or_insert_with(Instant::now).elapsed() < DEADLOCK_TIMEOUT => {}
             Err(deadlock) => return Err(deadlock),
         }
-        deadline.check(false, || obstacle)?;
+        deadline.check(obstacle.wait, || obstacle.detail)?;
         // Two groups that ask at the same time both fail. The clock's last digits separate their next attempts.
         let jitter = Duration::from_micros(pg::now().unsigned_abs() % 997 * 60);
         latch::pause(Duration::from_millis(10) + jitter);
@@ -144,12 +236,11 @@ fn try_once(
     links: &mut [Link],
     joining: Option<&str>,
     deadline: &mut Deadline,
-) -> SqlResult<Result<Held, String>> {
+) -> SqlResult<Result<Held, Obstacle>> {
     let suspension = || {
         let node = ddl_log::suspended_by().filter(|node| Some(node.as_str()) != joining)?;
-        Some(format!(
-            "Node \"{node}\" is joining the cluster. See ha.status_join."
-        ))
+        let detail = format!("Node \"{node}\" is joining the cluster. See ha.status_join.");
+        Some(Obstacle::new(Wait::Stall, detail))
     };
     // Asking for votes would only disturb the attempt that resumes DDL.
     if let Some(obstacle) = suspension() {
@@ -159,34 +250,41 @@ fn try_once(
     if let Some(previous) = PREVIOUS.take() {
         ballot.follow(previous);
     }
-    let votes = ask_for_votes(&mut ballot, links);
+    let mut differing = Vec::new();
+    let votes = ask_for_votes(&mut ballot, links, &mut differing);
     let mut position = ballot.request().position;
     let outcome = match votes {
         Ok(None) => catch_up(&mut position, links, deadline).map(|()| suspension()),
         other => other,
     };
-    if let Ok(None) = outcome {
+    let Some(outcome) = outcome.transpose() else {
         // A group that has lost earlier DDL fetches it when it reads this.
         replay::announce_position();
+        let (frozen, groups) = (Vec::new(), links.len());
         return Ok(Ok(Held {
             attempt,
             position,
-            frozen: Vec::new(),
-            groups: links.len(),
+            frozen,
+            groups,
             needs_freeze: false,
+            differing,
         }));
-    }
+    };
     let release = Request::Release { attempt: attempt.id };
     for link in links.iter_mut().filter(|link| !link.has_failed_recently()) {
         // A vote that stays is taken over by the next attempt.
         let _ = link.ask(&release);
     }
-    outcome.map(|obstacle| Err(obstacle.unwrap_or_default()))
+    outcome.map(Err)
 }
 
 /// Returns None if the ballot is won, otherwise who is in the way. Fails if too few groups can be reached.
-fn ask_for_votes(ballot: &mut Ballot, links: &mut [Link]) -> SqlResult<Option<String>> {
-    let groups = links.len() + 1;
+fn ask_for_votes(
+    ballot: &mut Ballot,
+    links: &mut [Link],
+    differing: &mut Vec<String>,
+) -> SqlResult<Option<Obstacle>> {
+    let (groups, own_traits) = (links.len() + 1, trial::own_traits()?);
     links.sort_by_key(Link::has_failed_recently);
     let mut failures: Vec<(String, Report)> = Vec::new();
     let mut busy = None;
@@ -204,8 +302,14 @@ fn ask_for_votes(ballot: &mut Ballot, links: &mut [Link]) -> SqlResult<Option<St
             asked.iter_mut().for_each(|link| link.send(&request));
             for link in asked {
                 match link.ask(&request) {
-                    Ok(Reply::Vote(vote)) => votes.push((link.group.clone(), vote)),
-                    Ok(_) => busy = Some(link.group.clone()),
+                    Ok(Reply::Vote { vote, traits }) => {
+                        let differs = own_traits
+                            .zip(traits)
+                            .is_some_and(|(own, its)| own.differ_from(its));
+                        differing.extend(differs.then(|| link.group.clone()));
+                        votes.push((link.group.clone(), vote));
+                    }
+                    Ok(reply) => busy = Some((link.group.clone(), reply.awaited().is_some())),
                     Err(error) => failures.push((link.group.clone(), error)),
                 }
             }
@@ -235,16 +339,19 @@ fn ask_for_votes(ballot: &mut Ballot, links: &mut [Link]) -> SqlResult<Option<St
             .detail(reasons.collect::<Vec<_>>().join(" "))
             .hint("DDL needs a majority of groups. Remove a group that is permanently lost with ha.node_part()."));
     }
-    let holder = busy
-        .or_else(|| ballot.competitor().map(str::to_owned))
-        .unwrap_or_default();
+    let (holder, gives_way) =
+        busy.unwrap_or_else(|| (ballot.competitor().unwrap_or_default().to_owned(), false));
     let obstacle = match failures.iter().any(|(group, _)| *group == holder) {
-        true => {
-            format!("Group \"{holder}\" holds the DDL lock and cannot be reached. Wait for it, or part it.")
-        }
-        false => format!("Group \"{holder}\" holds the DDL lock."),
+        true => Obstacle::new(
+            Wait::Stall,
+            format!("Group \"{holder}\" holds the DDL lock and cannot be reached. Wait for it, or part it."),
+        ),
+        false => Obstacle::new(Wait::Lock, format!("Group \"{holder}\" holds the DDL lock.")),
     };
-    Ok(Some(obstacle))
+    Ok(Some(Obstacle {
+        gives_way,
+        ..obstacle
+    }))
 }
 
 /// Waits until the cluster's earlier DDL is applied here. Lowers the position if that DDL is lost.
@@ -263,9 +370,12 @@ fn catch_up(position: &mut i64, links: &mut [Link], deadline: &mut Deadline) -> 
             }
             next_check = Instant::now() + LOSS_CHECKS.1;
         }
-        deadline.check(replay == Some(true), || {
-            format!("This node has not applied DDL {position} yet.")
-        })?;
+        let wait = if replay == Some(true) {
+            Wait::Progress
+        } else {
+            waits::for_all_streams()?
+        };
+        deadline.check(wait, || format!("This node has not applied DDL {position} yet."))?;
     }
     // An applier shows the position before it sends its invalidations, and releases its lock only after them.
     if ddl_locks::replay_is_running()?.is_some() {
@@ -277,6 +387,7 @@ fn catch_up(position: &mut i64, links: &mut [Link], deadline: &mut Deadline) -> 
 
 fn before_commit() -> SqlResult<()> {
     let Some(held) = held() else { return Ok(()) };
+    trial::require_success(&held)?;
     // This group's vote may still name an attempt that is known to have ended. No applier waits for the row any longer.
     if let Some(ended) = ddl_log::vote().holder {
         privileged(|| Ok(ddl_log::release_vote(&ended.id)?))?;

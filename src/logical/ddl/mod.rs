@@ -2,22 +2,27 @@
 //!
 //! On the node that runs a statement, [`capture`] takes the DDL [`lock`], has the other groups [`freeze`] the tables
 //! that [`statement`] names, and logs the statement with its [`effects`]. On the other nodes a backend [`serve`]s those
-//! requests, and the applier locks the tables as the [`freezer`] and [`replay`]s the log.
+//! requests, and the applier locks the tables as the [`freezer`] and [`replay`]s the log. What takes long is
+//! [`deferred`] on the origin, and left to [`jobs`] elsewhere.
 
 mod address;
 pub(crate) mod capture;
 pub(crate) mod commit_check;
+mod deferred;
 mod effects;
 pub(crate) mod expressions;
 pub(crate) mod extension;
 mod foreign;
 mod freeze;
 pub(crate) mod freezer;
+pub(crate) mod jobs;
 pub(crate) mod links;
 pub(crate) mod lock;
+mod locked;
 pub(crate) mod lost;
 pub(crate) mod observed;
 mod obstacles;
+mod prepare;
 mod privileges;
 pub(crate) mod protocol;
 mod repeated;
@@ -33,6 +38,7 @@ pub(crate) mod skip;
 mod statement;
 mod targets;
 mod temporary;
+pub(crate) mod trial;
 pub(crate) mod uncaptured;
 mod unsupported;
 mod waits;

@@ -8,6 +8,8 @@ use pg_ha_replication::ddl::ballot::{Vote, VoteRequest};
 use serde::{Deserialize, Serialize};
 
 use super::requirements::Requirement;
+use super::waits::Wait;
+use crate::logical::catalog::ddl_jobs::Failure;
 use crate::logical::catalog::ddl_log::{Dependency, Entry, TableName};
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -57,6 +59,10 @@ pub(crate) enum Request {
     /// Serves these in order, for as long as they succeed. Answered by the reply that stops it, or else by the last
     /// [`Reply::Frozen`]. Release 0.2.0 does not know it.
     Batch(Vec<Request>),
+    /// Waits for the job of an entry. Answered by [`Reply::Failed`] if that has failed. From release 0.4.0.
+    Job { position: i64 },
+    /// Waits for the trial of an attempt of this group, with the same answers. From release 0.4.0.
+    Tried { attempt: String, group: String },
 }
 
 /// How a step of a freeze is done. Release 0.2.0 neither sends nor reads it.
@@ -83,16 +89,24 @@ pub(crate) struct FrozenTable {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Reply {
     Done,
-    /// `progress`: earlier DDL is running there, so the wait does not count against the timeout.
+    /// See [`Wait`]. To a request for a vote: the group runs an attempt that would give way.
     Pending {
         reason: String,
         progress: bool,
+        #[serde(default)]
+        for_lock: bool,
     },
     /// The groups that it subscribes to.
     Status {
         providers: Vec<String>,
     },
-    Vote(Vote),
+    Vote {
+        #[serde(flatten)]
+        vote: Vote,
+        /// None before release 0.4.0.
+        #[serde(default)]
+        traits: Option<Traits>,
+    },
     /// The group runs an attempt of its own.
     Busy,
     /// The marker follows all changes of the frozen tables in the group's stream.
@@ -114,4 +128,68 @@ pub(crate) enum Reply {
     Unmet(Requirement),
     /// The entries of other databases that a change of the roles must follow.
     After(Vec<Dependency>),
+    Failed(Failure),
+}
+
+/// What can make a statement fail in one group that has run in another.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Traits {
+    pub(crate) has_own_objects: bool,
+    pub(crate) major_version: u32,
+}
+
+impl Traits {
+    pub(super) fn differ_from(self, other: Traits) -> bool {
+        self.has_own_objects || other.has_own_objects || self.major_version != other.major_version
+    }
+}
+
+impl Reply {
+    pub(super) fn pending(wait: Wait, reason: impl Into<String>) -> Reply {
+        Reply::Pending {
+            reason: reason.into(),
+            progress: wait == Wait::Progress,
+            for_lock: wait == Wait::Lock,
+        }
+    }
+
+    /// What a pending request waits for.
+    pub(super) fn awaited(&self) -> Option<(Wait, &str)> {
+        match self {
+            Reply::Pending {
+                reason,
+                for_lock: true,
+                ..
+            } => Some((Wait::Lock, reason)),
+            Reply::Pending {
+                reason,
+                progress: true,
+                ..
+            } => Some((Wait::Progress, reason)),
+            Reply::Pending { reason, .. } => Some((Wait::Stall, reason)),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replies_of_release_0_3_are_read() {
+        let vote = serde_json::from_str(r#"{"vote":{"holder":null,"position":7}}"#);
+        assert!(matches!(
+            vote,
+            Ok(Reply::Vote {
+                vote: Vote {
+                    holder: None,
+                    position: 7
+                },
+                traits: None
+            })
+        ));
+        let pending = serde_json::from_str(r#"{"pending":{"reason":"x","progress":false}}"#);
+        assert!(matches!(pending, Ok(Reply::Pending { for_lock: false, .. })));
+    }
 }

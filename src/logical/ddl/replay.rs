@@ -8,16 +8,19 @@ use pgrx::spi::quote_qualified_identifier;
 
 use super::obstacles::{self, Obstacles};
 use super::rerun::Rerun;
-use super::{capture, effects, privileged, roles, rows, sets};
+use super::{capture, effects, jobs, privileged, privileges, roles, rows, sets};
 use crate::logical::catalog::ddl_locks::REPLAY;
 use crate::logical::catalog::ddl_log::{self, Action, Entry, POSITION_MESSAGE, Run, State, TableName};
-use crate::logical::catalog::{schema_mode, write_sets};
+use crate::logical::catalog::{ddl_jobs, schema_mode, write_sets};
 use crate::node::events::{self, Severity};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::run_as::search_path;
-use crate::pg::{bgworker, encoding, origin, relation, server, session, spi, storage, xact};
+use crate::pg::{bgworker, encoding, index_build, origin, relation, server, session, spi, storage, xact};
 
-/// An index of a smaller table is built at once, which blocks its writers for a moment.
+/// How long an applier waits for the table of a new index. Autovacuum gives way after `deadlock_timeout`.
+const INDEX_LOCK_TIMEOUT: &str = "1500ms";
+
+/// Unless it is a job, an index of a smaller table is built at once, which blocks its writers for a moment.
 const CONCURRENT_BUILD_MIN_BYTES: i64 = 4 << 20;
 
 thread_local! {
@@ -168,9 +171,12 @@ fn run_statement(entry: &Entry, run: &Run, automatic: bool) -> SqlResult<State> 
             &[find_table(&index.table)?.into()],
             |row| row.get(1),
         )?;
-        if size >= Some(CONCURRENT_BUILD_MIN_BYTES) {
+        if run.is_job || size >= Some(CONCURRENT_BUILD_MIN_BYTES) {
             return Ok(State::Building);
         }
+    }
+    if running(|| replay_as_job(entry, run, role, automatic))? {
+        return Ok(State::Applied);
     }
     let run = &without_unusable_results(run, automatic && (HAS_FREEZE.get() || !run.needs_freeze))?;
     running(|| {
@@ -195,6 +201,27 @@ fn run_statement(entry: &Entry, run: &Run, automatic: bool) -> SqlResult<State> 
         return Ok(warn(entry, message, State::Unfrozen));
     }
     Ok(State::Applied)
+}
+
+/// Does what an entry asks of jobs. Returns false if its statement must still run.
+fn replay_as_job(entry: &Entry, run: &Run, role: pgrx::pg_sys::Oid, automatic: bool) -> SqlResult<bool> {
+    let owned = |index: &Option<ddl_log::ConcurrentIndex>| {
+        let index = index.as_ref().and_then(jobs::find);
+        index.filter(|index| {
+            ddl_jobs::are_supported() && session::as_role(role, true, || privileges::may_change(*index))
+        })
+    };
+    if let Some((index, id)) = owned(&run.dropped_index).zip(entry.id.filter(|_| automatic)) {
+        return jobs::drop_later(index, id, entry).map(|()| true);
+    }
+    match owned(&run.validated_index)
+        .map(ddl_jobs::of_index)
+        .transpose()?
+        .flatten()
+    {
+        Some(job) => jobs::complete(&job).map(|()| true),
+        None => jobs::complete_for(entry).map(|()| false),
+    }
 }
 
 /// The origin's settings, as far as this server has them.
@@ -283,7 +310,7 @@ fn run_as_on_origin(entry: &Entry, run: &Run) -> SqlResult<()> {
 }
 
 /// Runs `work` with the session user and the settings of an entry, and at its time.
-fn in_session_of<R>(entry: &Entry, run: &Run, work: impl FnOnce() -> R) -> R {
+pub(super) fn in_session_of<R>(entry: &Entry, run: &Run, work: impl FnOnce() -> R) -> R {
     let mut settings = settings_of(entry);
     // The origin has checked the body, perhaps against temporary tables.
     let is_function = matches!(entry.tag.as_str(), "CREATE FUNCTION" | "CREATE PROCEDURE");
@@ -375,8 +402,13 @@ fn drop_unfinished(entry: &Entry) -> Result<(), spi::Error> {
     let Some(index) = entry.run().and_then(|run| run.concurrent_index.as_ref()) else {
         return Ok(());
     };
-    let name = quote_qualified_identifier(&index.table.0, &index.name);
-    spi::run_script(&format!("DROP INDEX IF EXISTS {name}"))
+    if !jobs::find(index).is_some_and(index_build::is_invalid) {
+        return Ok(());
+    }
+    spi::run_script(&format!(
+        "DROP INDEX {}",
+        quote_qualified_identifier(&index.table.0, &index.name)
+    ))
 }
 
 /// Runs `work`, which commits, under settings. A nest level would end with the first commit.
@@ -388,8 +420,9 @@ fn with_lasting_settings<R>(settings: &[(&str, &str)], work: &dyn Fn() -> R) -> 
     bgworker::with_setting(&name, &value, || with_lasting_settings(others, work))
 }
 
-/// Builds the index of an entry in state [`State::Building`], without blocking writers. Between transactions.
-pub(crate) fn build_index() -> SqlResult<()> {
+/// Creates the index of an entry in state [`State::Building`], and leaves its build to a job. A catalog without jobs has it
+/// built here. Returns false if the table is locked. Between transactions.
+pub(crate) fn begin_index() -> SqlResult<bool> {
     let pending = || {
         bgworker::read(|| {
             if ddl_log::exists() {
@@ -400,7 +433,7 @@ pub(crate) fn build_index() -> SqlResult<()> {
         })
     };
     if pending()?.is_none() {
-        return Ok(());
+        return Ok(true);
     }
     // Without a snapshot, for which another applier's build would wait.
     while !bgworker::in_transaction(|| {
@@ -411,22 +444,58 @@ pub(crate) fn build_index() -> SqlResult<()> {
     })? {
         crate::pg::latch::wait(super::waits::BLOCKER_CHECK_INTERVAL);
     }
-    // An error releases the lock.
-    if let Some((id, entry)) = pending()? {
-        bgworker::read(|| drop_unfinished(&entry))?;
-        let role = bgworker::read(|| require_role(&entry))?;
-        let statement = encoding::c_string(&text::with_concurrently(&entry.command)).unwrap_or_default();
-        // As the role, since even parsing a constant can run its code. After an error the applier exits.
-        let build = || {
-            search_path::disabled_for(|| {
-                session::as_role(role, !entry.superuser, || session::run_at_top_level(&statement))
-            })
-        };
-        bgworker::catch(|| with_lasting_settings(&settings_of(&entry), &build)).map_err(|caught| {
-            Report::from(caught).prefixed(&format!("could not build the index of DDL {id}"))
-        })?;
-        bgworker::read(|| ddl_log::set_applied(id))?;
+    let outcome = pending()?.map_or(Ok(()), |(id, entry)| {
+        create_index(id, &entry)
+            .map_err(|error| error.prefixed(&format!("could not build the index of DDL {id}")))
+    });
+    // An abort has released it.
+    if REPLAY.is_locked_here() {
+        REPLAY.unlock(true);
     }
-    REPLAY.unlock(true);
-    Ok(())
+    match outcome {
+        Err(error) if error.code() == Code::ERRCODE_LOCK_NOT_AVAILABLE => Ok(false),
+        outcome => outcome.map(|()| true),
+    }
+}
+
+fn create_index(id: i64, entry: &Entry) -> SqlResult<()> {
+    let (role, has_jobs) =
+        bgworker::read(|| SqlResult::Ok((require_role(entry)?, ddl_jobs::are_supported())))?;
+    let statement = encoding::c_string(&text::with_concurrently(&entry.command)).unwrap_or_default();
+    let mut settings = settings_of(entry);
+    // As the role, since even parsing a constant can run its code.
+    let run = |at_start: &dyn Fn()| {
+        search_path::disabled_for(|| {
+            session::as_role(role, !entry.superuser, || {
+                session::run_at_top_level(&statement, at_start)
+            });
+        });
+    };
+    if !has_jobs {
+        bgworker::read(|| drop_unfinished(entry))?;
+        with_lasting_settings(&settings, &|| bgworker::catch(|| run(&|| ())))?;
+        return bgworker::read(|| ddl_log::set_applied(id));
+    }
+    let (index, stored) = (
+        entry.run().and_then(|run| run.concurrent_index.clone()),
+        entry.to_json()?,
+    );
+    let add_job = move || {
+        privileged(|| {
+            session::next_command();
+            if let Some(index) = index
+                .as_ref()
+                .and_then(jobs::find)
+                .filter(|index| index_build::is_invalid(*index))
+            {
+                ddl_jobs::add(index, false, id, &stored)?;
+            }
+            Ok(ddl_log::set_applied(id)?)
+        })
+    };
+    settings.push(("lock_timeout", INDEX_LOCK_TIMEOUT));
+    with_lasting_settings(&settings, &|| {
+        bgworker::read(|| drop_unfinished(entry))?;
+        index_build::create_entry(run, add_job.clone())
+    })
 }

@@ -326,8 +326,17 @@ pub(super) fn of_extensions(extensions: Vec<Oid>) -> SqlResult<Vec<Requirement>>
 
 /// The subscriptions to groups that run release 0.2.0. Those can neither answer a check nor take results from an entry.
 pub(super) fn outdated_providers() -> SqlResult<Vec<i32>> {
+    providers_running(&["0.2."])
+}
+
+/// The subscriptions to groups whose version is known to begin with one of these.
+pub(super) fn providers_running(releases: &[&str]) -> SqlResult<Vec<i32>> {
     let mut outdated = shmem::nodes();
-    outdated.retain(|node| node.extension_version.as_str().starts_with("0.2."));
+    outdated.retain(|node| {
+        releases
+            .iter()
+            .any(|release| node.extension_version.as_str().starts_with(release))
+    });
     if outdated.is_empty() {
         return Ok(Vec::new());
     }

@@ -232,7 +232,7 @@ impl Parsed {
     }
 
     /// Keeps ALTER TABLE from evaluating CHECK constraints, which the origin has found to hold for the same rows.
-    fn trust_table_checks(&self) -> SqlResult<()> {
+    fn trust_table_checks(&self, with_foreign_keys: bool) -> SqlResult<()> {
         let mut validated = Vec::new();
         // SAFETY: each kind of command has its own kind of definition.
         let table = unsafe {
@@ -260,12 +260,14 @@ impl Parsed {
         // VALIDATE CONSTRAINT has no way to skip its scan, but does nothing for a constraint that is valid.
         let sql = "WITH RECURSIVE family (oid) AS (SELECT $1 UNION SELECT inhrelid FROM family JOIN pg_inherits ON inhparent = oid) \
                    UPDATE pg_constraint SET convalidated = true \
-                    WHERE contype = 'c' AND conname::text = ANY ($2) AND conrelid IN (TABLE family) \
+                    WHERE (contype = 'c' OR contype = 'f' AND $3) AND conname::text = ANY ($2) AND conrelid IN (TABLE family) \
                       AND (conrelid = $1 OR coninhcount > 0) RETURNING conrelid";
         let changed = privileged(|| {
-            Ok(spi::write(sql, &[table.into(), validated.into()], |row| {
-                row.get(1)
-            })?)
+            Ok(spi::write(
+                sql,
+                &[table.into(), validated.into(), with_foreign_keys.into()],
+                |row| row.get(1),
+            )?)
         })?;
         changed.into_iter().for_each(server::invalidate_relation);
         Ok(())
@@ -426,7 +428,7 @@ impl Rerun<'_> {
                 return Ok(());
             }
             let rebuilt = statement.invalidate_rebuilt_checks()?;
-            statement.trust_table_checks()?;
+            statement.trust_table_checks(self.run.trusts_foreign_keys)?;
             if !statement.execute_trusting_domain_check()? {
                 statement.execute();
             }

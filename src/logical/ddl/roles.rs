@@ -12,7 +12,7 @@ use pgrx::PgSqlErrorCode as Code;
 
 use super::links;
 use super::protocol::{Reply, Request};
-use super::waits::{self, BLOCKER_CHECK_INTERVAL, Deadline};
+use super::waits::{self, BLOCKER_CHECK_INTERVAL, Deadline, Wait};
 use crate::logical::catalog::ddl_locks;
 use crate::logical::catalog::ddl_log::{Dependency, Entry, Run};
 use crate::pg::error::{Report, SqlResult};
@@ -140,7 +140,7 @@ pub(super) fn lock(roles: &RoleClasses, outdated: &[i32]) -> SqlResult<()> {
     })?;
     let mut deadline = Deadline::configured();
     while let Some(entry) = missing(&earlier) {
-        deadline.check(false, || {
+        deadline.check(Wait::Stall, || {
             format!("This node has not applied {entry} yet, which concerns the same role.")
         })?;
         latch::pause(BLOCKER_CHECK_INTERVAL);

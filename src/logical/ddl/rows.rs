@@ -31,7 +31,7 @@ thread_local! {
 }
 
 /// Whether all other groups receive all of a table's inserts, with all columns.
-fn is_sent_whole(table: Oid) -> SqlResult<bool> {
+pub(super) fn is_sent_whole(table: Oid) -> SqlResult<bool> {
     let is_table = relation::by_oid(table)?.is_some_and(|table| table.kind == 'r');
     let Some(membership) = membership::of(table).filter(|_| is_table) else {
         return Ok(false);

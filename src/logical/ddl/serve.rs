@@ -7,9 +7,9 @@ use std::time::Duration;
 use pg_ha_replication::ddl::ballot::VoteRequest;
 
 use super::protocol::{Reply, Request};
-use super::waits::{self, BLOCKER_CHECK_INTERVAL};
-use super::{links, replay, roles};
-use crate::logical::catalog::ddl_locks::{self, ATTEMPT};
+use super::waits::{self, BLOCKER_CHECK_INTERVAL, Wait};
+use super::{jobs, links, replay, roles, trial};
+use crate::logical::catalog::ddl_locks::{self, ATTEMPT, FIRM};
 use crate::logical::catalog::ddl_log::{self, Dependency, END_MESSAGE};
 use crate::logical::catalog::{strict_checks, write_sets};
 use crate::pg::error::SqlResult;
@@ -56,7 +56,19 @@ pub(crate) fn serve(request: Request) -> SqlResult<Reply> {
         Request::End => Ok(repeat_end()),
         Request::Entries { after } => entries(after),
         Request::Batch(requests) => batch(requests),
+        Request::Job { position } => poll(|| jobs::status(position)),
+        Request::Tried { attempt, group } => poll(|| trial::result(&attempt, &group)),
     }
+}
+
+/// Asks for a moment, until the reply is not pending.
+fn poll(ask: impl Fn() -> SqlResult<Reply>) -> SqlResult<Reply> {
+    let mut reply = Ok(Reply::Done);
+    waits::poll(POLL_WAIT, || {
+        reply = bgworker::with_latest_snapshot(&ask);
+        !matches!(reply, Ok(Reply::Pending { .. }))
+    });
+    reply
 }
 
 fn batch(requests: Vec<Request>) -> SqlResult<Reply> {
@@ -92,7 +104,11 @@ fn entries(after: i64) -> SqlResult<Reply> {
 
 fn vote(request: &VoteRequest) -> SqlResult<Reply> {
     if !ATTEMPT.try_lock() {
-        return Ok(Reply::Busy);
+        if !FIRM.try_share() {
+            return Ok(Reply::Busy);
+        }
+        FIRM.unshare(false);
+        return Ok(Reply::pending(Wait::Lock, "a table"));
     }
     let before = ddl_log::vote();
     let vote = before.clone().after(request);
@@ -100,15 +116,15 @@ fn vote(request: &VoteRequest) -> SqlResult<Reply> {
         ddl_log::store_vote(holder, vote.position)?;
         session::flush_at_commit();
     }
-    Ok(Reply::Vote(vote))
+    Ok(Reply::Vote {
+        vote,
+        traits: trial::own_traits()?,
+    })
 }
 
 fn await_others(dependencies: &[Dependency]) -> Reply {
     waits::poll(POLL_WAIT, || roles::missing(dependencies).is_none());
-    roles::missing(dependencies).map_or(Reply::Done, |reason| Reply::Pending {
-        reason,
-        progress: false,
-    })
+    roles::missing(dependencies).map_or(Reply::Done, |reason| Reply::pending(Wait::Stall, reason))
 }
 
 fn await_position(position: i64) -> SqlResult<Reply> {
@@ -117,12 +133,12 @@ fn await_position(position: i64) -> SqlResult<Reply> {
     {
         return Ok(Reply::Done);
     }
-    let progress = ddl_locks::replay_is_running()? == Some(true);
+    let wait = match ddl_locks::replay_is_running()? {
+        Some(true) => Wait::Progress,
+        _ => waits::for_all_streams()?,
+    };
     if ddl_log::position() >= position {
         latch::pause(BLOCKER_CHECK_INTERVAL);
     }
-    Ok(Reply::Pending {
-        reason: format!("DDL {position} to be applied"),
-        progress,
-    })
+    Ok(Reply::pending(wait, format!("DDL {position} to be applied")))
 }

@@ -10,10 +10,11 @@ use super::privileges::{acts_as, may_change, may_reference, owns_schema};
 use super::targets::Scope;
 use super::unsupported::{require_named_value, require_named_values};
 use super::{address, privileged, refusal, temporary};
+use crate::logical::catalog::ddl_jobs;
 use crate::pg::error::SqlResult;
 use crate::pg::lock::TableLock;
 use crate::pg::utility::{find_table, members};
-use crate::pg::{datum, server, spi};
+use crate::pg::{datum, index_build, server, spi};
 
 /// The facts about one statement.
 #[derive(Default)]
@@ -36,7 +37,9 @@ pub(super) struct Facts {
     /// It needs the freeze only for columns that it adds, and they have no constraint but NOT NULL.
     pub(super) only_adds_columns: bool,
     pub(super) concurrently: bool,
-    /// It is CREATE INDEX CONCURRENTLY, of an index that is not unique.
+    /// The constraints that it validates, if it does nothing else.
+    pub(super) only_validates: Vec<String>,
+    /// It is CREATE INDEX CONCURRENTLY.
     pub(super) builds_concurrently: bool,
     /// The extension that it creates or updates without naming a version.
     pub(super) unpinned_extension: Option<String>,
@@ -63,7 +66,13 @@ pub(super) unsafe fn examine(node: *mut pg_sys::Node) -> SqlResult<Facts> {
                 facts.create_table(node!(CreateStmt))?
             }
             NodeTag::T_CreateTableAsStmt => facts.creates((*node!(CreateTableAsStmt).into).rel),
-            NodeTag::T_ViewStmt => facts.creates(node!(ViewStmt).view),
+            NodeTag::T_ViewStmt => {
+                facts.creates(node!(ViewStmt).view);
+                let replaced = find_table(node!(ViewStmt).view).filter(|_| node!(ViewStmt).replace);
+                facts
+                    .subjects
+                    .extend(replaced.map(|view| (pg_sys::RelationRelationId, view)));
+            }
             NodeTag::T_CreateSeqStmt => facts.creates(node!(CreateSeqStmt).sequence),
             NodeTag::T_RefreshMatViewStmt => drop(facts.names(node!(RefreshMatViewStmt).relation)),
             NodeTag::T_AlterSeqStmt => drop(facts.names(node!(AlterSeqStmt).sequence)),
@@ -72,7 +81,7 @@ pub(super) unsafe fn examine(node: *mut pg_sys::Node) -> SqlResult<Facts> {
             NodeTag::T_IndexStmt => {
                 let index = node!(IndexStmt);
                 facts.concurrently = index.concurrent;
-                facts.builds_concurrently = index.concurrent && !index.unique;
+                facts.builds_concurrently = index.concurrent;
                 facts.scope.needs_freeze = index.unique;
                 facts.locks(index.relation, false);
             }
@@ -187,7 +196,7 @@ pub(super) unsafe fn examine(node: *mut pg_sys::Node) -> SqlResult<Facts> {
         // A concurrent build that has failed leaves its index on this node alone.
         facts.is_local |= (*node).type_ != NodeTag::T_DropStmt
             && facts.attached.is_none()
-            && facts.subjects.iter().any(|(_, index)| is_invalid_index(*index));
+            && facts.subjects.iter().any(|(_, index)| is_left_over(*index));
     }
     Ok(facts)
 }
@@ -388,6 +397,7 @@ impl Facts {
                         let command = (command.subtype, &*command.def.cast::<pg_sys::PartitionCmd>());
                         let partition = self.locks(command.1.name, true);
                         self.altered.extend(partition);
+                        self.scope.regrouped = Some(table);
                         if command.0 == Command::AT_AttachPartition {
                             self.attached = partition;
                         } else {
@@ -404,6 +414,11 @@ impl Facts {
                 && self.scope.needs_freeze
                 && commands.all(|command| keeps_rows_valid(command.subtype) || adds_plain_column(command));
             self.table = Some(table);
+            let validated = members(alter.cmds).map(|command| {
+                let command = &*command.cast::<pg_sys::AlterTableCmd>();
+                (command.subtype == Command::AT_ValidateConstraint).then(|| datum::identifier(command.name))
+            });
+            self.only_validates = validated.collect::<Option<_>>().unwrap_or_default();
             if members(alter.cmds).any(|command| may_change_key(&*command.cast())) {
                 self.altered.push(table);
             }
@@ -571,11 +586,15 @@ fn has_default_partition(table: Oid) -> bool {
 }
 
 pub(super) fn is_invalid_index(relation: Oid) -> bool {
-    // SAFETY: catalog lookups; the second is made only for an index.
-    unsafe {
-        pg_sys::get_rel_relkind(relation) as u8 == pg_sys::RELKIND_INDEX
-            && !pg_sys::get_index_isvalid(relation)
-    }
+    // SAFETY: a catalog lookup.
+    let kind = unsafe { pg_sys::get_rel_relkind(relation) };
+    kind as u8 == pg_sys::RELKIND_INDEX && index_build::is_invalid(relation)
+}
+
+/// Whether it is an invalid index that other nodes do not have.
+fn is_left_over(relation: Oid) -> bool {
+    let job = || privileged(|| Ok(ddl_jobs::of_index(relation)?)).ok().flatten();
+    is_invalid_index(relation) && job().is_none_or(|job| job.entry.is_none())
 }
 
 fn is_unlogged(table: Oid) -> bool {

@@ -24,6 +24,8 @@ pub(super) struct Scope {
     pub(super) parts: Vec<(Oid, String)>,
     /// A table that gets a new partition, which takes a range from its default partition if it has one.
     pub(super) parent: Option<Oid>,
+    /// A table whose partition is attached or detached. The rows are checked against its foreign keys, in both directions.
+    pub(super) regrouped: Option<Oid>,
 }
 
 /// A table to freeze.
@@ -69,6 +71,15 @@ impl Scope {
         if let Some(parent) = self.parent {
             let sql = "SELECT partdefid FROM pg_partitioned_table WHERE partrelid = $1 AND partdefid <> 0";
             self.needs_freeze |= !oids(sql, &[parent.into()])?.is_empty();
+        }
+        if let Some(table) = self.regrouped {
+            let sql = "SELECT CASE conrelid WHEN $1 THEN confrelid ELSE conrelid END FROM pg_constraint \
+                        WHERE contype = 'f' AND $1 IN (conrelid, confrelid)";
+            let linked = oids(sql, &[table.into()])?.into_iter();
+            self.tables.extend(linked.map(|table| TableLock {
+                table,
+                exclusive: false,
+            }));
         }
         self.tables.extend(found.into_iter().map(|table| TableLock {
             table,

@@ -64,9 +64,17 @@ fn invalid_index(index: Oid) -> Report {
 pub(super) fn require_valid_index(reindex: &pg_sys::ReindexStmt) -> SqlResult<()> {
     // SAFETY: the statement is about to run, so there is a transaction; its relation is null or a name.
     match unsafe { find_table(reindex.relation) }.filter(|index| is_invalid_index(*index)) {
-        Some(index) => Err(invalid_index(index)),
-        None => Ok(()),
+        Some(index) if !has_failed_job(index)? => Err(invalid_index(index)),
+        _ => Ok(()),
     }
+}
+
+/// Whether it is another group's index, whose build has failed here. A unique one would be valid on this node alone.
+fn has_failed_job(index: Oid) -> SqlResult<bool> {
+    super::privileged(|| {
+        let job = crate::logical::catalog::ddl_jobs::of_index(index)?;
+        Ok(job.is_some_and(|job| job.failure.is_some() && !job.is_drop) && !super::jobs::is_unique(index)?)
+    })
 }
 
 /// Fails if an invalid index has become a partition of one of these. Other nodes would have to build it.

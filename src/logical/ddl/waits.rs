@@ -6,54 +6,196 @@ use std::time::{Duration, Instant};
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
+use super::links;
 use crate::guc;
-use crate::logical::catalog::ddl_locks;
+use crate::logical::catalog::{ddl_locks, worker_config};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::lock::{self, TableLock};
-use crate::pg::{bgworker, latch, origin, server, spi, subxact};
+use crate::pg::{bgworker, latch, origin, server, session, spi, subxact};
 use crate::shmem::{freeze, subscription};
+
+/// How long a statement waits for a group that it can do without, if that makes no progress.
+const OPTIONAL_WAIT: Duration = Duration::from_secs(2);
+
+/// The wait after which the client is told what it is for.
+const NOTICE_AFTER: Duration = Duration::from_secs(5);
+
+/// What a statement is waiting for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Wait {
+    /// Another transaction, as it could on one server.
+    Lock,
+    /// A group that is working towards it.
+    Progress,
+    /// Something that may never come.
+    Stall,
+}
 
 /// The time left for a statement's waits.
 pub(super) struct Deadline {
+    /// The longest time without progress, and the kinds of wait that are not counted towards it.
     limit: Duration,
+    tolerated: &'static [Wait],
     since: Instant,
-    had_progress: bool,
+    /// What is left for waits for locks.
+    lock_time: Duration,
+    began: Instant,
+    checked_at: Instant,
+    previous: Wait,
+    has_told: bool,
+    /// The time after which a wait is given up, to be repeated without the DDL lock meanwhile.
+    patience: Option<Duration>,
+    gave_way: Option<Wait>,
 }
 
 impl Deadline {
-    /// `ha.ddl_lock_timeout`, or `lock_timeout` if that is shorter.
+    /// Progress has no limit. Locks have `lock_timeout`, and `ha.ddl_lock_timeout` if the user has set it. Other waits have
+    /// both.
     pub(super) fn configured() -> Deadline {
-        Deadline::after(guc::ddl_lock_timeout().min(lock::timeout().unwrap_or(Duration::MAX)))
+        let (own, of_locks) = (guc::ddl_lock_timeout(), lock::timeout().unwrap_or(Duration::MAX));
+        Deadline {
+            tolerated: &[Wait::Lock, Wait::Progress],
+            lock_time: if session::is_unset(c"ha.ddl_lock_timeout") {
+                of_locks
+            } else {
+                own.min(of_locks)
+            },
+            ..Deadline::after(own.min(of_locks))
+        }
+    }
+
+    /// For a group that the statement can do without.
+    pub(super) fn while_progressing() -> Deadline {
+        Deadline {
+            limit: OPTIONAL_WAIT,
+            ..Deadline::configured()
+        }
+    }
+
+    /// For a freeze that the statement can do without. It spares the other groups' appliers a wait for locks.
+    pub(super) fn for_locks() -> Deadline {
+        let configured = Deadline::configured();
+        Deadline {
+            limit: OPTIONAL_WAIT.min(configured.limit),
+            tolerated: &[Wait::Lock],
+            ..configured
+        }
     }
 
     pub(super) fn after(limit: Duration) -> Deadline {
+        let now = Instant::now();
         Deadline {
             limit,
-            since: Instant::now(),
-            had_progress: false,
+            tolerated: &[],
+            since: now,
+            lock_time: Duration::MAX,
+            began: now,
+            checked_at: now,
+            previous: Wait::Stall,
+            has_told: false,
+            patience: None,
+            gave_way: None,
         }
+    }
+
+    pub(super) fn with_patience(self, patience: Option<Duration>) -> Deadline {
+        Deadline { patience, ..self }
+    }
+
+    /// The wait that has exhausted its patience.
+    pub(super) fn gave_way(&self) -> Option<Wait> {
+        self.gave_way
+    }
+
+    pub(super) fn has_no_lock_time(&self) -> bool {
+        self.lock_time.is_zero()
     }
 
     pub(super) fn left(&self) -> Duration {
         self.limit.saturating_sub(self.since.elapsed())
     }
 
-    /// Fails if the time is over. It starts again while there is `progress`.
-    pub(super) fn check(&mut self, progress: bool, detail: impl FnOnce() -> String) -> SqlResult<()> {
-        // Seen once, it may be a statement that fails again and again.
-        if std::mem::replace(&mut self.had_progress, progress) && progress {
+    /// The longest time for the next wait for a lock.
+    pub(super) fn left_for_lock(&self) -> Duration {
+        self.lock_time.min(self.patience.unwrap_or(Duration::MAX))
+    }
+
+    /// Counts the time since the last call as this kind of wait. Fails if the time is over.
+    pub(super) fn check(&mut self, wait: Wait, detail: impl FnOnce() -> String) -> SqlResult<()> {
+        let waited = std::mem::replace(&mut self.checked_at, Instant::now()).elapsed();
+        let previous = std::mem::replace(&mut self.previous, wait);
+        let is_tolerated = self.tolerated.contains(&wait);
+        // Progress that is seen once may be a statement that fails again and again.
+        if is_tolerated && (wait == Wait::Lock || previous != Wait::Stall) {
             self.since = Instant::now();
         }
-        if !self.left().is_zero() {
-            return Ok(());
+        if wait == Wait::Lock {
+            self.lock_time = self.lock_time.saturating_sub(waited);
         }
-        Err(Report::new(
-            Code::ERRCODE_LOCK_NOT_AVAILABLE,
-            "canceling statement due to DDL lock timeout",
-        )
-        .detail(detail())
-        .hint("See ha.status_subscriptions on each node. Try again, or raise ha.ddl_lock_timeout."))
+        let is_over = self.has_no_lock_time() || !is_tolerated && self.left().is_zero();
+        let may_give_way = is_tolerated || self.tolerated.contains(&Wait::Progress);
+        if !is_over
+            && may_give_way
+            && self
+                .patience
+                .is_some_and(|patience| self.began.elapsed() >= patience)
+        {
+            self.gave_way = Some(wait);
+        }
+        if is_over || self.gave_way.is_some() {
+            return Err(Report::new(
+                Code::ERRCODE_LOCK_NOT_AVAILABLE,
+                "canceling statement due to DDL lock timeout",
+            )
+            .detail(detail())
+            .hint("See ha.status_subscriptions on each node. Try again, or raise ha.ddl_lock_timeout."));
+        }
+        if self.began.elapsed() >= NOTICE_AFTER && !std::mem::replace(&mut self.has_told, true) {
+            Report::new(
+                Code::ERRCODE_SUCCESSFUL_COMPLETION,
+                "the statement is still waiting",
+            )
+            .detail(detail())
+            .notice();
+        }
+        Ok(())
     }
+}
+
+/// The kind of a wait for a subscription's changes.
+pub(super) fn for_stream(subscription_id: i32) -> SqlResult<Wait> {
+    let Some(entry) = subscription::find(subscription_id).filter(|entry| entry.is_flowing()) else {
+        return Ok(Wait::Stall);
+    };
+    let is_blocked = !ddl_locks::blockers(entry.applier_pid.load(Acquire))?.is_empty();
+    Ok(if is_blocked { Wait::Stall } else { Wait::Progress })
+}
+
+/// The same for changes that need all of these subscriptions.
+pub(super) fn for_streams(subscription_ids: impl IntoIterator<Item = i32>) -> SqlResult<Wait> {
+    let mut wait = Wait::Stall;
+    for id in subscription_ids {
+        wait = for_stream(id)?;
+        if wait == Wait::Stall {
+            break;
+        }
+    }
+    Ok(wait)
+}
+
+pub(super) fn for_all_streams() -> SqlResult<Wait> {
+    for_streams(worker_config::subscriptions(None)?.iter().map(|it| it.id))
+}
+
+pub(super) fn for_stream_of(group: &str) -> SqlResult<Wait> {
+    links::with_current(|links| {
+        for_streams(
+            links
+                .iter()
+                .filter(|link| link.group == group)
+                .map(|link| link.subscription_id),
+        )
+    })
 }
 
 /// Polls for at most `limit`, often at first. Returns whether `done` became true.
@@ -96,12 +238,8 @@ pub(super) fn require_not_blocking(only: Option<i32>) -> SqlResult<()> {
         .hint("Retry the transaction. It helps to run DDL before the transaction changes rows, or in one of its own."))
 }
 
-/// Locks all tables, or none. Returns the one that could not be locked within `limit`.
-///
-/// Only the first lock is waited for long. If another is busy, all are released and that one goes first. So the order
-/// becomes that of the application's transactions, and none of them fails in a deadlock.
-pub(super) fn lock_tables(tables: &mut [TableLock], limit: Duration) -> SqlResult<Option<TableLock>> {
-    // A copy knows its table by name, and its columns as they were when it began.
+/// The first of these tables that is being copied. A copy knows its table by name, and its columns as they were when it began.
+pub(super) fn first_copied(tables: &[TableLock]) -> SqlResult<Option<TableLock>> {
     let copied: Vec<Oid> = bgworker::with_latest_snapshot(|| {
         spi::read(
             "SELECT to_regclass(format('%I.%I', nspname, relname))::oid FROM ha.subscription_tables \
@@ -110,9 +248,17 @@ pub(super) fn lock_tables(tables: &mut [TableLock], limit: Duration) -> SqlResul
             |row| Ok(row.maybe(1)?.unwrap_or_default()),
         )
     })?;
-    if let Some(busy) = tables.iter().find(|lock| copied.contains(&lock.table)) {
+    Ok(tables.iter().find(|lock| copied.contains(&lock.table)).copied())
+}
+
+/// Locks all tables, or none. Returns the one that could not be locked within `limit`.
+///
+/// Only the first lock is waited for long. If another is busy, all are released and that one goes first. So the order
+/// becomes that of the application's transactions, and none of them fails in a deadlock.
+pub(super) fn lock_tables(tables: &mut [TableLock], limit: Duration) -> SqlResult<Option<TableLock>> {
+    if let Some(busy) = first_copied(tables)? {
         latch::pause(BLOCKER_CHECK_INTERVAL);
-        return Ok(Some(*busy));
+        return Ok(Some(busy));
     }
     let deadline = Deadline::after(limit);
     let mut timeout = Duration::from_millis(20);

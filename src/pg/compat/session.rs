@@ -15,6 +15,7 @@ const IDLE_SESSION_TIMEOUT: c_int = 9;
 
 unsafe extern "C-unwind" {
     /// Removes a timer if it is set. It cannot raise.
+    safe fn enable_timeout_after(id: c_int, milliseconds: c_int);
     pub(crate) safe fn disable_timeout(id: c_int, keep_indicator: bool);
 }
 
@@ -74,4 +75,13 @@ pub(crate) unsafe fn may_connect(role: pg_sys::Oid, database: pg_sys::Oid) -> bo
     // SAFETY: a catalog lookup in a transaction.
     let result = unsafe { pg_sys::object_aclcheck(pg_sys::DatabaseRelationId, database, role, CONNECT) };
     result == pg_sys::AclResult::ACLCHECK_OK
+}
+
+/// Cancels this process's statement after this time.
+pub(crate) fn start_statement_timeout(milliseconds: c_int) {
+    enable_timeout_after(STATEMENT_TIMEOUT, milliseconds);
+}
+
+pub(crate) fn stop_statement_timeout() {
+    disable_timeout(STATEMENT_TIMEOUT, false);
 }

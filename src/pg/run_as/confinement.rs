@@ -14,13 +14,6 @@ use pgrx::pg_sys::{self, Oid};
 
 use crate::pg::compat;
 
-// utils/timeout.h, which pgrx does not bind.
-unsafe extern "C-unwind" {
-    fn enable_timeout_after(id: c_int, milliseconds: c_int);
-}
-/// Its handler cancels the running statement. A worker has no other use for it.
-const STATEMENT_TIMEOUT: c_int = 3;
-
 /// The confined owner, or 0. Written for each row, for which a static is faster than a thread-local.
 static OWNER: AtomicU32 = AtomicU32::new(0);
 
@@ -118,12 +111,7 @@ pub(super) fn start_call() {
     {
         CALL.set(Some(session));
         if TIME_LIMIT.get() > 0 {
-            // SAFETY: a process with a database connection has registered this timeout.
-            unsafe {
-                pg_sys::ffi::pg_guard_ffi_boundary(|| {
-                    enable_timeout_after(STATEMENT_TIMEOUT, TIME_LIMIT.get())
-                })
-            };
+            compat::session::start_statement_timeout(TIME_LIMIT.get());
         }
     }
 }
@@ -134,7 +122,7 @@ pub(super) fn end_call(failed: bool) {
     if DEPTH.get() == 0
         && let Some(session) = CALL.take()
     {
-        compat::session::disable_timeout(STATEMENT_TIMEOUT, false);
+        compat::session::stop_statement_timeout();
         FAILED.set(FAILED.get() || failed);
         drop(session);
     }

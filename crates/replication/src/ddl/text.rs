@@ -118,13 +118,23 @@ pub fn drop_index_if_exists(text: &str) -> String {
     }
 }
 
-/// CREATE INDEX, without UNIQUE and CONCURRENTLY, with this name if it has none.
+/// Where the keyword INDEX of a CREATE INDEX ends, and whether ON follows.
+fn after_index(text: &str) -> Option<(usize, bool)> {
+    let tokens = tokens(text);
+    let at = tokens
+        .iter()
+        .position(|(_, token)| token.eq_ignore_ascii_case("index"))?;
+    let is_unnamed = tokens
+        .get(at + 1)
+        .is_some_and(|(_, next)| next.eq_ignore_ascii_case("on"));
+    Some((tokens[at].0.end, is_unnamed))
+}
+
+/// CREATE INDEX, without CONCURRENTLY, with this name if it has none.
 #[must_use]
 pub fn name_index(text: &str, quoted_name: &str) -> String {
-    match tokens(text).as_slice() {
-        [_, (index, _), (_, next), ..] if next.eq_ignore_ascii_case("on") => {
-            replace(text, index.end..index.end, &format!(" {quoted_name}"))
-        }
+    match after_index(text) {
+        Some((end, true)) => replace(text, end..end, &format!(" {quoted_name}")),
         _ => text.to_owned(),
     }
 }
@@ -132,10 +142,10 @@ pub fn name_index(text: &str, quoted_name: &str) -> String {
 /// The same statement with CONCURRENTLY.
 #[must_use]
 pub fn with_concurrently(text: &str) -> String {
-    match tokens(text).as_slice() {
-        [_, (index, _), ..] => replace(text, index.end..index.end, " CONCURRENTLY"),
-        _ => text.to_owned(),
-    }
+    after_index(text).map_or_else(
+        || text.to_owned(),
+        |(end, _)| replace(text, end..end, " CONCURRENTLY"),
+    )
 }
 
 fn is_string(token: &str) -> bool {

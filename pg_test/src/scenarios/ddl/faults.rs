@@ -210,7 +210,7 @@ fn replay_fails(stage: &Stage) -> Result<()> {
     run(
         &cluster,
         1,
-        "SET ha.ddl_lock_timeout = '3s'; ALTER TABLE t ADD CONSTRAINT taken CHECK (v > 0)",
+        "SET ha.try_ddl = off; SET ha.ddl_lock_timeout = '3s'; ALTER TABLE t ADD CONSTRAINT taken CHECK (v > 0)",
     )?;
     two.exec("INSERT INTO t VALUES (3, 3)")?;
     let next = "SET LOCAL ha.ddl_lock_timeout = '1s'; DROP TABLE t";

@@ -171,15 +171,29 @@ fn restart(cluster: &Cluster) -> Result<()> {
 fn same_migration(stage: &Stage, cluster: &Cluster) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let applier_waits = "SELECT count(*) FROM ha.status_subscriptions WHERE blocked_by IS NOT NULL";
+    let deadlock = Some("40P01");
     let cases = [
         // Its row and its DDL are committed.
-        "INSERT INTO migrations VALUES (1); CREATE TABLE first ()",
+        (
+            "INSERT INTO migrations VALUES (1); CREATE TABLE first ()",
+            deadlock,
+        ),
         // It has gone on to the next migration.
-        "INSERT INTO migrations VALUES (2); CREATE TABLE second (); COMMIT; ALTER TABLE t ADD next int",
-        "INSERT INTO migrations VALUES (3); COMMIT; ALTER TABLE t DROP next",
-        "INSERT INTO migrations VALUES (4); ALTER TABLE migrations ADD note text",
+        (
+            "INSERT INTO migrations VALUES (2); CREATE TABLE second (); COMMIT; ALTER TABLE t ADD next int",
+            deadlock,
+        ),
+        // It has logged no DDL yet, and gives way.
+        (
+            "INSERT INTO migrations VALUES (3); COMMIT; ALTER TABLE t DROP next",
+            None,
+        ),
+        (
+            "INSERT INTO migrations VALUES (4); ALTER TABLE migrations ADD note text",
+            None,
+        ),
     ];
-    for (index, case) in cases.iter().enumerate() {
+    for (index, (case, wanted)) in cases.iter().enumerate() {
         let mut loser = two.session()?;
         loser.exec(&format!("BEGIN; INSERT INTO migrations VALUES ({})", index + 1))?;
         let mut winner = one.session()?;
@@ -191,13 +205,13 @@ fn same_migration(stage: &Stage, cluster: &Cluster) -> Result<()> {
             let state = sqlstate(&loser.exec("CREATE TABLE loser ()"));
             let time = start.elapsed();
             stage.measured(format!(
-                "deadlock {} detected after {} ms",
+                "conflict {} ended after {} ms",
                 index + 1,
                 time.as_millis()
             ));
             loser.exec("ROLLBACK")?;
             ensure!(
-                state.as_deref() == Some("40P01") && time < Duration::from_secs(10),
+                state.as_deref() == *wanted && time < Duration::from_secs(10),
                 "against \"{case}\" the other node ended with {state:?} after {time:?}"
             );
             join(winner)
@@ -247,7 +261,7 @@ fn skipped_statement(cluster: &Cluster) -> Result<()> {
     run(
         cluster,
         1,
-        &format!("CREATE TABLE before (); {create}; INSERT INTO early VALUES (1)"),
+        &format!("SET ha.try_ddl = off; CREATE TABLE before (); {create}; INSERT INTO early VALUES (1)"),
     )?;
     let call = format!("SELECT ha.ddl_skip({})", one.number("SELECT ha.ddl_position()")?);
     cluster.wait_failed(

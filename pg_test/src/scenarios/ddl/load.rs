@@ -14,20 +14,12 @@ use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{disable, enable};
 
-pub(super) const SCENARIOS: &[Scenario] = &[
-    Scenario::new(
-        "ddl_under_load",
-        "a migration fails writers, or leaves their rows different",
-        under_load,
-    )
-    .full_only(),
-    Scenario::new(
-        "ddl_index_build",
-        "CREATE INDEX CONCURRENTLY blocks writers or stays invalid",
-        index_build,
-    )
-    .full_only(),
-];
+pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "ddl_under_load",
+    "a migration fails writers, or leaves their rows different",
+    under_load,
+)
+.full_only()];
 
 pub(super) const SCHEMA: &str = "CREATE TABLE hot (id int PRIMARY KEY, n int); INSERT INTO hot VALUES (1, 0);
                       CREATE TABLE items (id serial PRIMARY KEY, v int, old int)";
@@ -129,31 +121,4 @@ fn tightening(cluster: &Cluster) -> Result<()> {
         "SET NOT NULL ended with {state:?}"
     );
     two.exec("INSERT INTO tight VALUES (2, NULL)")
-}
-
-fn index_build(stage: &Stage) -> Result<()> {
-    // The domain's check runs while the index's predicate is parsed.
-    let schema = "CREATE ROLE app; CREATE SCHEMA AUTHORIZATION app; SET LOCAL ROLE app;
-                  CREATE DOMAIN own AS int CHECK (current_user = 'app');
-                  CREATE TABLE big (id int PRIMARY KEY, pad varchar);
-                  INSERT INTO big SELECT g, repeat('x', 1000) FROM generate_series(1, 6000) g";
-    let cluster = three(stage, Plan::nodes(3), schema)?;
-    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    // The build on node 2 waits for this writer.
-    let mut writer = two.session()?;
-    writer.exec("BEGIN; INSERT INTO app.big VALUES (0)")?;
-    let mut owner = one.session()?;
-    owner.exec("SET ROLE app")?;
-    owner.exec("CREATE INDEX CONCURRENTLY big_pad ON big (length(pad)) WHERE pad IN ('a', 'b') AND '{1}'::own[] IS NOT NULL")?;
-    let valid = "SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass('app.big_pad')";
-    two.eventually(valid, "f")?;
-    two.exec("INSERT INTO app.big VALUES (-1)")?;
-    one.exec("INSERT INTO app.big VALUES (-2)")?;
-    two.kill_server()?;
-    two.start()?;
-    // This waits in ha.wait_for_sync_event, with a snapshot.
-    cluster.sync(1, 2)?;
-    cluster.on_all(|node| node.eventually(valid, "t"))?;
-    run(&cluster, 3, "ALTER INDEX app.big_pad RENAME TO big_length")?;
-    all_equal(&cluster)
 }

@@ -1,11 +1,15 @@
 //! Replicated DDL: statements of every kind, under load, and with nodes that fail.
 
+mod busy;
 mod committed;
+mod differing;
 mod distant;
 mod faults;
 mod freeze;
+mod indexes;
 mod keyless;
 mod load;
+mod migration;
 mod results;
 mod size;
 mod stale_caches;
@@ -16,10 +20,14 @@ use crate::runner::scenario::Scenario;
 
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
+    migration::SCENARIOS,
     faults::SCENARIOS,
     freeze::SCENARIOS,
     distant::SCENARIOS,
     load::SCENARIOS,
+    indexes::SCENARIOS,
+    busy::SCENARIOS,
+    differing::SCENARIOS,
     size::SCENARIOS,
     keyless::SCENARIOS,
     committed::SCENARIOS,

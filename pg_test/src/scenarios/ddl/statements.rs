@@ -113,7 +113,7 @@ fn failed_replay(cluster: &Cluster) -> Result<()> {
     // After the origin has compared the roles.
     let mut session = cluster.node(1)?.session()?;
     session
-        .exec("SET ROLE app; BEGIN; CREATE TABLE later (id int PRIMARY KEY); INSERT INTO later VALUES (1)")?;
+        .exec("SET ha.try_ddl = off; SET ROLE app; BEGIN; CREATE TABLE later (id int PRIMARY KEY); INSERT INTO later VALUES (1)")?;
     run(cluster, 2, "SET ha.replicate_ddl = off; ALTER ROLE app SUPERUSER")?;
     session.exec("COMMIT")?;
     stopped("is a superuser here")?;
@@ -122,7 +122,7 @@ fn failed_replay(cluster: &Cluster) -> Result<()> {
         2,
         "SET ha.replicate_ddl = off; ALTER ROLE app NOSUPERUSER; CREATE VIEW twice AS SELECT 1",
     )?;
-    run(cluster, 1, "CREATE VIEW twice AS SELECT 1")?;
+    run(cluster, 1, "SET ha.try_ddl = off; CREATE VIEW twice AS SELECT 1")?;
     stopped("could not apply CREATE VIEW")?;
     let skip =
         "SELECT substring(last_error FROM 'SELECT ha.sub_skip_lsn[^)]*[)]') FROM ha.status_subscriptions

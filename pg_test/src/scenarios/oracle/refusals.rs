@@ -33,11 +33,6 @@ const OTHER_ERRORS: &[(&str, &str, &str)] = &[
         "to a view because it has triggers",
         "`CREATE RULE \"_RETURN\"`",
     ),
-    (
-        "UNIQUE INDEX CONCURRENTLY",
-        "could not create unique index",
-        "no invalid index",
-    ),
 ];
 
 const MANUAL: &str = include_str!("../../../../docs/reference/ddl.md");

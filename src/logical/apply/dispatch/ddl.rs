@@ -9,7 +9,7 @@ use pg_ha_replication::protocol::codec::Logical;
 use super::{ApplierError, Dispatcher};
 use crate::logical::catalog::ddl_log::{self, END_MESSAGE, Entry, State};
 use crate::logical::catalog::schema_mode;
-use crate::logical::ddl::{freezer, lost, replay, roles, skip};
+use crate::logical::ddl::{freezer, lost, replay, roles, skip, trial};
 use crate::pg::error::{Report, sqlstate_text};
 use crate::pg::{bgworker, latch, run_as};
 
@@ -18,6 +18,9 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The time between two requests for DDL that has not arrived, in case a failover has lost it.
 const FETCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time that the stream gets between two waits for the table of a new index.
+const INDEX_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
 impl Dispatcher {
     /// See [`freezer::lock_on_standbys`].
@@ -68,7 +71,9 @@ impl Dispatcher {
         });
         let error = match outcome {
             Ok(Ok(state)) => {
-                self.stream.has_index_to_build |= state == Some(State::Building);
+                if state == Some(State::Building) {
+                    self.stream.index_due_at = Some(Instant::now());
+                }
                 return Ok(());
             }
             Ok(Err(error)) => error,
@@ -121,6 +126,9 @@ impl Dispatcher {
         if logical.prefix == END_MESSAGE {
             return bgworker::read(|| end_attempt(logical));
         }
+        if logical.prefix == ddl_log::TRIAL_MESSAGE {
+            return trial::run(logical.content, &self.stream.replication_sets);
+        }
         let position = String::from_utf8_lossy(logical.content).parse().unwrap_or(0);
         let mut pause = Duration::from_millis(1);
         let (mut waited, mut fetched_at) = (false, Instant::now());
@@ -149,15 +157,30 @@ impl Dispatcher {
         if waited {
             self.stream.shared.set_action("streaming");
         }
+        // The next entry would otherwise have to build the index, if another applier has only just logged it.
+        self.stream.index_due_at = Some(Instant::now());
+        self.begin_index()
+    }
+
+    /// Creates the index of a CREATE INDEX CONCURRENTLY that was logged but not run. Between transactions.
+    pub(crate) fn begin_index(&mut self) -> Result<(), Report> {
+        if self
+            .stream
+            .index_due_at
+            .take_if(|due| *due <= Instant::now())
+            .is_some()
+            && !replay::begin_index()?
+        {
+            self.stream.index_due_at = Some(Instant::now() + INDEX_RETRY_INTERVAL);
+        }
         Ok(())
     }
 
-    /// Builds the index of a CREATE INDEX CONCURRENTLY that was logged but not run. Between transactions.
-    pub(crate) fn build_index(&mut self) -> Result<(), Report> {
-        match std::mem::take(&mut self.stream.has_index_to_build) {
-            true => replay::build_index(),
-            false => Ok(()),
-        }
+    /// The longest time until the next call of [`Self::begin_index`].
+    pub(crate) fn index_interval(&self) -> Duration {
+        self.stream
+            .index_due_at
+            .map_or(Duration::MAX, |_| INDEX_RETRY_INTERVAL)
     }
 }
 

@@ -40,8 +40,8 @@ pub(super) struct StreamState {
     pub(super) seen: VersionVector,
     pub(super) seen_changed: bool,
     pub(super) causality: super::causality::Causality,
-    /// The DDL log may end with an index that is still to be built.
-    pub(super) has_index_to_build: bool,
+    /// When to look whether the DDL log ends with an index that is still to be created.
+    pub(super) index_due_at: Option<std::time::Instant>,
     pub(super) confirmations: super::consistency::Confirmations,
     /// The provider's applied watermark, as last reported.
     pub(super) provider_watermark: PgTimestamp,

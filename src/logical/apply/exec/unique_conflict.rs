@@ -12,12 +12,14 @@ use super::applying::Applying;
 use super::table::{KeyChange, per_tuple_context};
 use super::target::LookupKey;
 use super::{ApplyError, CommitInfo, ConflictResolver, lookup};
+use crate::logical::catalog::ddl_jobs;
 use crate::logical::conflict::commit_info;
 use crate::logical::conflict::parked_rows::{self, RowIdentity};
 use crate::logical::conflict::row_versions::{self, KeyDigest};
 use crate::logical::conflict::tombstones;
+use crate::pg::error::or_raise;
 use crate::pg::stored_row::StoredRow;
-use crate::pg::{compat, origin};
+use crate::pg::{compat, origin, server};
 
 // Exported by the server and not bound by pgrx.
 unsafe extern "C-unwind" {
@@ -236,8 +238,19 @@ impl Applying<'_> {
                     continue;
                 }
                 let form = &*(*index).rd_index;
-                if (form.indisunique || form.indisexclusion) && (*info).ii_ReadyForInserts {
-                    self.conflicts_in_index(index, info, own, &mut found);
+                if !(form.indisunique || form.indisexclusion) || !form.indisready {
+                    continue;
+                }
+                let known = found.len();
+                self.conflicts_in_index(index, info, own, &mut found);
+                let gives_way = !form.indisvalid
+                    && found.len() > known
+                    && or_raise(ddl_jobs::give_way_to_row((*index).rd_id).map_err(Into::into));
+                // Each write of this transaction passes here, and the invalidation keeps later ones from reusing `info`.
+                (*info).ii_ReadyForInserts = !gives_way;
+                if gives_way {
+                    found.truncate(known);
+                    server::invalidate_relation(self.target.oid);
                 }
             }
         }

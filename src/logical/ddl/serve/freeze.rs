@@ -17,7 +17,7 @@ use crate::guc;
 use crate::logical::catalog::ddl_locks::{self, FREEZE_ROW};
 use crate::logical::catalog::{ddl_freeze, ddl_log};
 use crate::logical::ddl::protocol::{FrozenTable, Reply, Terms};
-use crate::logical::ddl::waits::{self, BLOCKER_CHECK_INTERVAL, Deadline};
+use crate::logical::ddl::waits::{self, BLOCKER_CHECK_INTERVAL, Deadline, Wait};
 use crate::logical::ddl::{links, lock};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::lock::TableLock;
@@ -63,11 +63,16 @@ fn appliers() -> Vec<i32> {
         .collect()
 }
 
-fn pending(reason: impl Into<String>) -> Reply {
-    Reply::Pending {
-        reason: reason.into(),
-        progress: false,
+/// What a freezer is doing that has not got its locks, and waits for none.
+fn busy_freezer() -> SqlResult<Reply> {
+    if waits::first_copied(&ordered_tables())?.is_some() {
+        return Ok(Reply::pending(Wait::Stall, "a table copy"));
     }
+    let wait = waits::for_streams(OWNER.get().map(|owner| owner.subscription))?;
+    Ok(Reply::pending(
+        wait,
+        "its subscription to this group to apply earlier changes",
+    ))
 }
 
 fn begin(attempt: &str, terms: Option<&Terms>) -> SqlResult<()> {
@@ -153,10 +158,10 @@ pub(super) fn freeze(attempt: &str, tables: &[FrozenTable], terms: Option<&Terms
         && !pin(table)
         && read(|_| ()).is_some()
     {
-        return Ok(pending(format!(
-            "its appliers to lock table \"{}\"",
-            relation::label(table)
-        )));
+        return Ok(Reply::pending(
+            waits::for_all_streams()?,
+            format!("its appliers to lock table \"{}\"", relation::label(table)),
+        ));
     }
     let mut seen: BTreeSet<TableLock> = ordered.into_iter().collect();
     new.retain(|lock| seen.insert(*lock));
@@ -198,10 +203,10 @@ pub(super) fn freeze(attempt: &str, tables: &[FrozenTable], terms: Option<&Terms
             return Ok(frozen());
         }
         if start.elapsed() >= POLL_WAIT {
-            return Ok(pending(match awaited {
-                Some(table) => format!("transactions that use table \"{}\"", relation::label(table)),
-                None => "a table copy, or for its subscription to this group".to_owned(),
-            }));
+            let for_users = |table| format!("transactions that use table \"{}\"", relation::label(table));
+            return awaited.map_or_else(busy_freezer, |table| {
+                Ok(Reply::pending(Wait::Lock, for_users(table)))
+            });
         }
     }
 }
@@ -280,21 +285,27 @@ pub(super) fn drain(
         Ok(links.iter().filter_map(of).collect())
     })?;
     let start = Instant::now();
-    let wait_for = |reason: &str, done: &dyn Fn() -> bool| -> SqlResult<Option<Reply>> {
+    let wait_for = |reason: &str, stream: Option<i32>, done: &dyn Fn() -> bool| -> SqlResult<Option<Reply>> {
         while !waits::poll(BLOCKER_CHECK_INTERVAL, done) {
             match OWNER.get().map(|_| obstacle(cancel)).transpose()?.flatten() {
                 Some(Reply::Blocked { busy, .. }) if terms.is_none() && cancel && !busy.is_empty() => {
                     return Err(busy_for_old_origin());
                 }
                 None if start.elapsed() < POLL_WAIT => {}
-                blocked => return Ok(Some(blocked.unwrap_or_else(|| pending(reason)))),
+                None => {
+                    let wait = stream.map_or(Ok(Wait::Lock), waits::for_stream)?;
+                    return Ok(Some(Reply::pending(wait, reason)));
+                }
+                blocked => return Ok(blocked),
             }
         }
         Ok(None)
     };
     for (subscription, group, marker) in wanted {
         let reason = format!("the changes of group \"{group}\"");
-        if let Some(reply) = wait_for(&reason, &|| waits::is_applied(subscription, marker))? {
+        if let Some(reply) = wait_for(&reason, Some(subscription), &|| {
+            waits::is_applied(subscription, marker)
+        })? {
             return Ok(reply);
         }
     }
@@ -302,14 +313,14 @@ pub(super) fn drain(
         return Ok(Reply::Done);
     }
     update(|freeze| freeze.pin(None));
-    if let Some(reply) = wait_for("its table locks", &|| read(Freeze::is_locked) == Some(true))? {
+    if let Some(reply) = wait_for("its table locks", None, &|| read(Freeze::is_locked) == Some(true))? {
         return Ok(reply);
     }
     // Sessions can get past a queued freezer, so only a drain under the locks counts.
     if terms.is_some_and(|terms| terms.queued) || update(Freeze::note_drained) == Some(true) {
         return Ok(Reply::Done);
     }
-    Ok(obstacle(false)?.unwrap_or_else(|| pending("its table locks")))
+    Ok(obstacle(false)?.unwrap_or_else(|| Reply::pending(Wait::Stall, "its table locks")))
 }
 
 /// Release 0.2.0 cannot ask for a queued step.

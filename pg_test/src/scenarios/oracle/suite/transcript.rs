@@ -33,18 +33,12 @@ const OWN_CATALOGS: &[&str] = &[
     "waiting_row_entries",
 ];
 
-/// The differences that docs/reference/ddl.md states, as a plain server and a cluster print them: the lock of VALIDATE
-/// CONSTRAINT, and the constraint that DETACH PARTITION CONCURRENTLY adds.
-const STATED_DIFFERENCES: &[(&str, &str)] = &[
-    (
-        "alterlock2|ShareUpdateExclusiveLock",
-        "alterlock2|ShareRowExclusiveLock",
-    ),
-    (
-        "Check constraints:\n    \"part_rp_a_check\" CHECK (a IS NOT NULL AND a >= 0 AND a < 100)\n",
-        "",
-    ),
-];
+/// The difference that docs/reference/ddl.md states, as a plain server and a cluster print it: the constraint that DETACH
+/// PARTITION CONCURRENTLY adds.
+const STATED_DIFFERENCES: &[(&str, &str)] = &[(
+    "Check constraints:\n    \"part_rp_a_check\" CHECK (a IS NOT NULL AND a >= 0 AND a < 100)\n",
+    "",
+)];
 
 /// A statement that the cluster has refused.
 #[derive(Debug, Clone, PartialEq, Eq)]

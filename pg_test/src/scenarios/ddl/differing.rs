@@ -1,0 +1,76 @@
+//! Failure story: a statement commits on its origin, and stops the stream of a group whose objects or rows differ.
+
+use anyhow::{Context, Result, ensure};
+
+use super::support::{Running, all_equal, open_transaction, run, three};
+use crate::harness::cluster::Plan;
+use crate::harness::sql;
+use crate::runner::scenario::{Scenario, Stage};
+
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "ddl_differing_objects",
+        "an object of one node stops the stream",
+        objects,
+    )
+    .full_only(),
+    Scenario::new(
+        "ddl_differing_rows",
+        "a row that another group deletes is missed by the check of a new partition",
+        rows,
+    )
+    .full_only(),
+];
+
+fn objects(stage: &Stage) -> Result<()> {
+    let cluster = three(
+        stage,
+        Plan::nodes(2),
+        "CREATE TABLE t (id int PRIMARY KEY, v int, w int); INSERT INTO t VALUES (1)",
+    )?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    two.exec("CREATE PUBLICATION cdc FOR TABLE t (id, v)")?;
+    let words = ["in group \"n2\"", "publication"];
+    // PostgreSQL 15.7 gave this error its SQLSTATE.
+    one.rejects("ALTER TABLE t ALTER v TYPE bigint", &["0A000", "XX000"], &words)?;
+    one.rejects(
+        "ALTER TABLE t RENAME v TO u; ALTER TABLE t DROP u",
+        &["2BP01"],
+        &words,
+    )?;
+    // The trial lacks the transaction's rows.
+    one.exec("UPDATE t SET w = 1; ALTER TABLE t ALTER w SET NOT NULL; ALTER TABLE t ALTER w TYPE bigint")?;
+    two.exec("DROP PUBLICATION cdc")?;
+
+    let locally = |number, sql: &str| run(&cluster, number, &format!("SET ha.replicate_ddl = off; {sql}"));
+    locally(
+        2,
+        "CREATE VIEW report AS SELECT v FROM t; CREATE INDEX own ON t (w)",
+    )?;
+    one.rejects("ALTER TABLE t DROP v", &["2BP01"], &["view report"])?;
+    one.rejects("CREATE TABLE report ()", &["42P07"], &["n2"])?;
+    one.rejects("CREATE INDEX CONCURRENTLY own ON t (v)", &["42P07"], &["n2"])?;
+    one.exec("DROP INDEX IF EXISTS own")?;
+    two.rejects("CREATE VIEW on_top AS TABLE report", &["42P01"], &["n1"])?;
+    locally(2, "DROP VIEW report")?;
+    one.exec("ALTER TABLE t DROP v")?;
+    all_equal(&cluster)
+}
+
+fn rows(stage: &Stage) -> Result<()> {
+    let schema = "CREATE TABLE parent (id int PRIMARY KEY); INSERT INTO parent VALUES (1);
+                  CREATE TABLE events (id int PRIMARY KEY, parent int REFERENCES parent) PARTITION BY RANGE (id);
+                  CREATE TABLE loaded (id int PRIMARY KEY, parent int); INSERT INTO loaded VALUES (1, 1)";
+    let cluster = three(stage, Plan::nodes(2), schema)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let mut deleter = open_transaction(one, "DELETE FROM parent")?;
+    let attach = Running::start(two, &["ALTER TABLE events ATTACH PARTITION loaded DEFAULT"])?;
+    one.eventually("SELECT count(*) FROM pg_locks WHERE relation IN ('parent'::regclass, 'events'::regclass) AND NOT granted", "1")?;
+    deleter.exec("COMMIT")?;
+    let error = attach.end().err().context("the partition was attached")?;
+    ensure!(
+        sql::server_error(&error).is_some_and(|it| it.sqlstate == "23503"),
+        "{error:#}"
+    );
+    all_equal(&cluster)
+}

@@ -1,0 +1,105 @@
+//! Failure story: the steps of a migration without downtime fail a client, beside pgbench in two groups and a report.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow};
+
+use super::support::{SLOW, all_equal, open_transaction, rows_flow, run, three};
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::wait;
+use crate::runner::scenario::{Scenario, Stage};
+use crate::workload::tpcb::{self, Branches, Schema};
+
+const STORY: &str = "a migration without downtime fails a client, or holds up other tables";
+
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new("ddl_migration_eventual", STORY, |stage| {
+        migration(stage, "eventual")
+    })
+    .weight(2)
+    .full_only(),
+    Scenario::new("ddl_migration_strict", STORY, |stage| migration(stage, "strict"))
+        .weight(2)
+        .full_only(),
+];
+
+const BATCH_ROWS: u64 = 5000;
+
+fn steps(cluster: &Cluster, rows: u64) -> Result<()> {
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    one.exec("ALTER TABLE pgbench_accounts ADD code int")?;
+    for first in (1..=rows).step_by(usize::try_from(BATCH_ROWS)?) {
+        one.exec(&format!(
+            "UPDATE pgbench_accounts SET code = aid WHERE aid >= {first} AND aid < {first} + {BATCH_ROWS}"
+        ))?;
+        // As a migration that watches the lag.
+        cluster.sync(1, 2)?;
+    }
+    for step in [
+        "CREATE INDEX CONCURRENTLY by_branch ON pgbench_accounts (bid, code)",
+        "CREATE UNIQUE INDEX CONCURRENTLY by_code ON pgbench_accounts (code)",
+        "ALTER TABLE pgbench_accounts ADD CONSTRAINT positive CHECK (code > 0) NOT VALID",
+        "ALTER TABLE pgbench_accounts VALIDATE CONSTRAINT positive",
+        "DROP INDEX CONCURRENTLY by_branch",
+    ] {
+        run(cluster, 1, step)?;
+    }
+    two.expect(
+        "SELECT indisvalid FROM pg_index WHERE indexrelid = 'by_code'::regclass",
+        "t",
+    )
+}
+
+/// Under `--long` the table has five million rows, and a report takes a minute.
+fn migration(stage: &Stage, level: &str) -> Result<()> {
+    let schema = Schema::pgbench(stage.repetitions(2, 50).try_into()?);
+    let report_time = Duration::from_secs(stage.repetitions(4, 60).try_into()?);
+    let pgbench = stage.install.pgbench.as_deref().context("there is no pgbench")?;
+    let plan = Plan::nodes(2);
+    let cluster = three(stage, plan, &format!("{SLOW}; {}", tpcb::initial_sql(schema)))?;
+    run(&cluster, 1, &format!("SELECT ha.set_consistency('{level}')"))?;
+    cluster.sync_all()?;
+    let (stop, mut longest) = (AtomicBool::new(false), Duration::ZERO);
+    let repeat = |work: &mut dyn FnMut() -> Result<()>| -> Result<()> {
+        while !stop.load(Relaxed) {
+            work()?;
+        }
+        Ok(())
+    };
+    let write = |number| -> Result<()> {
+        let (node, share) = (cluster.node(number)?, Branches::share(number, 2, schema)?);
+        repeat(&mut || tpcb::pgbench(pgbench, node, &cluster.database, share, 1, 100).map(drop))
+    };
+    let report = || -> Result<()> {
+        let _report = open_transaction(cluster.node(2)?, "SELECT min(aid) FROM pgbench_accounts")?;
+        wait::let_run(report_time)
+    };
+    let mut probe = || -> Result<()> {
+        let began = Instant::now();
+        rows_flow(&cluster)?;
+        longest = longest.max(began.elapsed());
+        wait::let_run(Duration::from_millis(200))
+    };
+    thread::scope(|scope| {
+        let clients = [
+            scope.spawn(|| write(1)),
+            scope.spawn(|| write(2)),
+            scope.spawn(|| repeat(&mut &report)),
+            scope.spawn(|| repeat(&mut probe)),
+        ];
+        let migrated = steps(&cluster, schema.scale * schema.accounts_per_branch);
+        stop.store(true, Relaxed);
+        for client in clients {
+            client.join().map_err(|_| anyhow!("a client panicked"))??;
+        }
+        migrated
+    })?;
+    stage.measured(format!(
+        "a row of another table took at most {:.1} s to reach both groups",
+        longest.as_secs_f64()
+    ));
+    all_equal(&cluster)
+}

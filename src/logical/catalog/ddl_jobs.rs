@@ -1,0 +1,169 @@
+//! `ha.ddl_job_catalog`: the indexes that are built or dropped beside the stream.
+//!
+//! A row whose index is gone, or has become valid by other means, is outdated and counts for nothing.
+
+use pgrx::pg_sys::Oid;
+use serde::{Deserialize, Serialize};
+
+use super::membership::extension_relation;
+use crate::pg::error::{Report, code_of_sqlstate, sqlstate_text};
+use crate::pg::spi::{Error, execute, read, write};
+use crate::pg::{bgworker, relation, utility, xact};
+use crate::shmem;
+
+const CURRENT: &str = "index_oid IN (SELECT indexrelid FROM pg_catalog.pg_index WHERE NOT indisvalid)";
+
+/// An index that is invalid until its job has ended.
+pub(crate) struct Job {
+    pub(crate) index: Oid,
+    pub(crate) is_drop: bool,
+    /// The worker has yet to do it. Otherwise it has failed, or is a unique index that awaits its validation.
+    pub(crate) is_pending: bool,
+    /// The entry that has asked for it, as JSON. None while the build on the origin is not logged.
+    pub(crate) entry: Option<String>,
+    pub(crate) failure: Option<Failure>,
+}
+
+/// An error, as one process or group reports it to another.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Failure {
+    pub(crate) sqlstate: String,
+    pub(crate) message: String,
+    pub(crate) detail: Option<String>,
+}
+
+impl Failure {
+    pub(crate) fn of(error: &Report) -> Failure {
+        Failure {
+            sqlstate: sqlstate_text(error.code()),
+            message: error.message().to_owned(),
+            detail: error.detail_text().map(str::to_owned),
+        }
+    }
+
+    /// The error for the session on the origin.
+    pub(crate) fn in_group(self, group: &str) -> Report {
+        let message = format!("{} in group \"{group}\"", self.message);
+        let detail = self
+            .detail
+            .unwrap_or_else(|| "The statement has run without that error on its origin.".to_owned());
+        Report::new(code_of_sqlstate(&self.sqlstate), message).detail(detail)
+    }
+}
+
+/// Whether the catalog has the table, as from 0.4.0.
+pub(crate) fn are_supported() -> bool {
+    extension_relation(c"ddl_job_catalog").is_some()
+}
+
+fn select(condition: &str, argument: i64) -> Result<Vec<Job>, Error> {
+    if !are_supported() {
+        return Ok(Vec::new());
+    }
+    let sql = format!(
+        "SELECT index_oid, action = 'drop', state = 'pending', entry, sqlstate, error, detail \
+           FROM ha.ddl_job_catalog WHERE {condition} AND {CURRENT} ORDER BY ddl_id"
+    );
+    read(&sql, &[argument.into()], |row| {
+        let detail = row.maybe(7)?;
+        let failure = row.maybe(5)?.zip(row.maybe(6)?);
+        Ok(Job {
+            index: row.get(1)?,
+            is_drop: row.get(2)?,
+            is_pending: row.get(3)?,
+            entry: row.maybe(4)?,
+            failure: failure.map(|(sqlstate, message)| Failure {
+                sqlstate,
+                message,
+                detail,
+            }),
+        })
+    })
+}
+
+/// In the order of their entries.
+pub(crate) fn pending() -> Result<Vec<Job>, Error> {
+    select("state = 'pending' AND ddl_id > $1", 0)
+}
+
+pub(crate) fn of_entry(id: i64) -> Result<Option<Job>, Error> {
+    Ok(select("ddl_id = $1", id)?.pop())
+}
+
+pub(crate) fn of_index(index: Oid) -> Result<Option<Job>, Error> {
+    Ok(select("index_oid = $1::oid", index.to_u32().into())?.pop())
+}
+
+/// Gives the worker a job, which replaces an earlier one for that index.
+pub(crate) fn add(index: Oid, is_drop: bool, id: i64, entry: &str) -> Result<(), Error> {
+    execute(
+        &format!("DELETE FROM ha.ddl_job_catalog WHERE index_oid = $1 OR NOT {CURRENT}"),
+        &[index.into()],
+    )?;
+    let action = if is_drop { "drop" } else { "build" };
+    execute(
+        "INSERT INTO ha.ddl_job_catalog (index_oid, action, state, ddl_id, entry) VALUES ($1, $2, 'pending', $3, $4)",
+        &[index.into(), action.into(), id.into(), entry.into()],
+    )?;
+    xact::after_commit(shmem::catalog_changed);
+    Ok(())
+}
+
+/// Records a unique index that a session builds, before appliers can meet it.
+pub(crate) fn add_own(index: Oid) -> Result<(), Error> {
+    let sql = "INSERT INTO ha.ddl_job_catalog (index_oid, action, state) VALUES ($1, 'build', 'built')";
+    execute(sql, &[index.into()]).map(drop)
+}
+
+/// Records that the index of [`add_own`] is logged.
+pub(crate) fn set_entry(index: Oid, id: i64, entry: &str) -> Result<(), Error> {
+    let sql = "UPDATE ha.ddl_job_catalog SET ddl_id = $2, entry = $3 WHERE index_oid = $1";
+    execute(sql, &[index.into(), id.into(), entry.into()]).map(drop)
+}
+
+/// Records that a build is complete. False if the job has failed or been replaced meanwhile.
+pub(crate) fn set_built(index: Oid) -> Result<bool, Error> {
+    let sql = "UPDATE ha.ddl_job_catalog SET state = 'built' \
+                WHERE index_oid = $1 AND action = 'build' AND state = 'pending' RETURNING true";
+    Ok(!write(sql, &[index.into()], |_| Ok(()))?.is_empty())
+}
+
+pub(crate) fn set_failed(index: Oid, is_drop: bool, failure: Failure) -> Result<(), Error> {
+    execute(
+        "UPDATE ha.ddl_job_catalog SET state = 'failed', sqlstate = $3, error = $4, detail = $5 \
+          WHERE index_oid = $1 AND (action = 'drop') = $2 AND state <> 'failed'",
+        &[
+            index.into(),
+            is_drop.into(),
+            failure.sqlstate.into(),
+            failure.message.into(),
+            failure.detail.into(),
+        ],
+    )
+    .map(drop)
+}
+
+pub(crate) fn delete(index: Oid) -> Result<(), Error> {
+    execute(
+        "DELETE FROM ha.ddl_job_catalog WHERE index_oid = $1",
+        &[index.into()],
+    )
+    .map(drop)
+}
+
+/// For an applier whose row violates an invalid unique index. If that has a job, the row wins: the job fails, so the index
+/// never becomes valid and may lack the row. Returns whether that is so. For any current user.
+pub(crate) fn give_way_to_row(index: Oid) -> Result<bool, Error> {
+    let fail = || {
+        if of_index(index)?.is_none() {
+            return Ok(false);
+        }
+        let failure = Failure {
+            sqlstate: "23505".to_owned(),
+            message: format!("could not create unique index \"{}\"", relation::label(index)),
+            detail: Some("Another group wrote a duplicate key during the build.".to_owned()),
+        };
+        set_failed(index, false, failure).map(|()| true)
+    };
+    utility::as_extension_owner(|| bgworker::with_latest_snapshot(fail))
+}

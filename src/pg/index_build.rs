@@ -1,0 +1,170 @@
+//! The phases of CREATE INDEX CONCURRENTLY, one by one: so that one process can create the catalog entry, another can
+//! build, and a later transaction can make the index valid.
+
+use pgrx::pg_sys::{self, IndexStateFlagsAction as Flags, LOCKMODE, Oid};
+
+use super::error::{Report, SqlResult};
+use super::{bgworker, encoding, lock, server, session, xact};
+
+/// The table of an index that exists.
+pub(crate) fn table_of(index: Oid) -> Option<Oid> {
+    // SAFETY: a catalog lookup, which gives 0 for an unknown index.
+    let table = unsafe { pg_sys::IndexGetRelation(index, true) };
+    (table != pg_sys::InvalidOid).then_some(table)
+}
+
+/// Whether an index exists, and queries do not use it.
+pub(crate) fn is_invalid(index: Oid) -> bool {
+    // SAFETY: a catalog lookup of an index that was just found.
+    table_of(index).is_some() && unsafe { !pg_sys::get_index_isvalid(index) }
+}
+
+/// Lets queries use an index that is built, or stops them. Takes no lock.
+pub(crate) fn set_valid(index: Oid, is_valid: bool) {
+    session::next_command();
+    let Some(table) = table_of(index).filter(|_| is_invalid(index) == is_valid) else {
+        return;
+    };
+    let action = match is_valid {
+        true => Flags::INDEX_CREATE_SET_VALID,
+        false => Flags::INDEX_DROP_CLEAR_VALID,
+    };
+    // SAFETY: a transactional update of the index's catalog row.
+    bgworker::with_latest_snapshot(|| unsafe { pg_sys::index_set_state_flags(index, action) });
+    server::invalidate_relation(table);
+    session::next_command();
+}
+
+/// Renames an index. That blocks no reader or writer.
+pub(crate) fn rename(index: Oid, name: &str) {
+    let name = encoding::c_string(name).unwrap_or_default();
+    // SAFETY: in a transaction; the server copies the name.
+    unsafe { pg_sys::RenameRelationInternal(index, name.as_ptr(), true, true) };
+    session::next_command();
+}
+
+/// Runs a CREATE INDEX CONCURRENTLY up to its first commit, and cancels it there. That leaves an index which is neither
+/// ready nor valid; no other statement creates one without blocking writers. `before_commit` runs in that transaction.
+/// In a worker, outside a transaction.
+pub(crate) fn create_entry(
+    run_statement: impl FnOnce(&dyn Fn()),
+    before_commit: impl FnOnce() -> SqlResult<()> + Clone + 'static,
+) -> SqlResult<()> {
+    let has_committed = std::rc::Rc::new(std::cell::Cell::new(false));
+    let in_first_transaction = || {
+        let has_committed = std::rc::Rc::clone(&has_committed);
+        xact::before_commit(before_commit.clone());
+        xact::after_commit(move || {
+            has_committed.set(true);
+            server::cancel_own_statement();
+            // The build of an empty table may not look at the request.
+            let code = pgrx::PgSqlErrorCode::ERRCODE_QUERY_CANCELED;
+            xact::before_commit(move || Err(Report::new(code, "the index is built later")));
+        });
+    };
+    let outcome = bgworker::catch(|| run_statement(&in_first_transaction));
+    if !has_committed.get() {
+        return Ok(outcome?);
+    }
+    // With IF NOT EXISTS the first commit may have been the last.
+    xact::forget_closures();
+    server::forget_cancel_request();
+    Ok(())
+}
+
+/// Brings an invalid index to where it may be made valid, wherever an earlier attempt has ended. Blocks no reader or
+/// writer. `evaluating` wraps the phases that evaluate expressions, and `finish` runs in the last transaction. In a worker,
+/// outside a transaction; after an error the caller must abort.
+pub(crate) fn build(index: Oid, evaluating: impl Fn(&dyn Fn()), finish: impl FnOnce()) {
+    // SAFETY: in a worker, outside a transaction.
+    unsafe { pg_sys::StartTransactionCommand() };
+    let table = table_of(index);
+    table.into_iter().for_each(lock::hold_against_ddl);
+    if let Some(table) = table.filter(|_| is_invalid(index)) {
+        // SAFETY: the table's lock keeps the index, and each phase has a transaction of its own.
+        unsafe { run_phases(table, index, evaluating) };
+    }
+    bgworker::with_latest_snapshot(finish);
+    table.into_iter().for_each(lock::release_at_commit);
+    // SAFETY: ends the transaction that is open.
+    unsafe { pg_sys::CommitTransactionCommand() };
+}
+
+/// DROP INDEX CONCURRENTLY by OID, without event triggers. In a worker that exits afterwards, outside a transaction; after an
+/// error the caller must abort.
+pub(crate) fn drop(index: Oid) {
+    let address = pg_sys::ObjectAddress {
+        classId: pg_sys::RelationRelationId,
+        objectId: index,
+        objectSubId: 0,
+    };
+    // SAFETY: as RemoveRelations() calls it: the table is locked first, there is one snapshot, which the server pops, and
+    // the memory context outlives the commits.
+    unsafe {
+        pg_sys::StartTransactionCommand();
+        if let Some(table) = table_of(index) {
+            pg_sys::LockRelationOid(table, pg_sys::ShareUpdateExclusiveLock as LOCKMODE);
+        }
+        if table_of(index).is_some() {
+            pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
+            pg_sys::MemoryContextSwitchTo(pg_sys::TopMemoryContext);
+            let flags = pg_sys::PERFORM_DELETION_CONCURRENTLY.cast_signed();
+            pg_sys::performDeletion(&raw const address, pg_sys::DropBehavior::DROP_RESTRICT, flags);
+        }
+        pg_sys::CommitTransactionCommand();
+    }
+}
+
+/// The steps that DefineIndex() takes after its first commit.
+///
+/// # Safety
+/// In a transaction of a worker, which holds the table by [`lock::hold_against_ddl`].
+unsafe fn run_phases(table: Oid, index: Oid, evaluating: impl Fn(&dyn Fn())) {
+    let begin_phase = |phase: u32| {
+        xact::commit_and_begin();
+        // SAFETY: writes this process's own status.
+        unsafe {
+            pg_sys::pgstat_progress_update_param(pg_sys::PROGRESS_CREATEIDX_PHASE as i32, phase.into())
+        };
+    };
+    let await_writers = |phase| {
+        begin_phase(phase);
+        // SAFETY: in a transaction.
+        unsafe { pg_sys::WaitForLockers(lock::relation_tag(table), pg_sys::ShareLock as LOCKMODE, true) };
+    };
+    // SAFETY: the caller's promise. Nobody reads or writes the file of an index that is not ready.
+    unsafe {
+        pg_sys::pgstat_progress_start_command(
+            pg_sys::ProgressCommandType::PROGRESS_COMMAND_CREATE_INDEX,
+            table,
+        );
+        let command = pg_sys::PROGRESS_CREATEIDX_COMMAND_CREATE_CONCURRENTLY;
+        pg_sys::pgstat_progress_update_param(pg_sys::PROGRESS_CREATEIDX_COMMAND as i32, command.into());
+        pg_sys::pgstat_progress_update_param(
+            pg_sys::PROGRESS_CREATEIDX_INDEX_OID.to_u32().cast_signed(),
+            index.to_u32().into(),
+        );
+        let relation = pg_sys::index_open(index, pg_sys::RowExclusiveLock as LOCKMODE);
+        let is_ready = (*(*relation).rd_index).indisready;
+        if !is_ready
+            && pg_sys::RelationGetNumberOfBlocksInFork(relation, pg_sys::ForkNumber::MAIN_FORKNUM) > 0
+        {
+            pg_sys::RelationTruncate(relation, 0);
+        }
+        pg_sys::index_close(relation, pg_sys::NoLock as LOCKMODE);
+        if !is_ready {
+            await_writers(pg_sys::PROGRESS_CREATEIDX_PHASE_WAIT_1);
+            bgworker::with_latest_snapshot(|| evaluating(&|| pg_sys::index_concurrently_build(table, index)));
+        }
+        await_writers(pg_sys::PROGRESS_CREATEIDX_PHASE_WAIT_2);
+        let snapshot = pg_sys::RegisterSnapshot(pg_sys::GetTransactionSnapshot());
+        pg_sys::PushActiveSnapshot(snapshot);
+        evaluating(&|| pg_sys::validate_index(table, index, snapshot));
+        let limit = (*snapshot).xmin;
+        pg_sys::PopActiveSnapshot();
+        pg_sys::UnregisterSnapshot(snapshot);
+        begin_phase(pg_sys::PROGRESS_CREATEIDX_PHASE_WAIT_3);
+        pg_sys::WaitForOlderSnapshots(limit, true);
+        pg_sys::pgstat_progress_end_command();
+    }
+}
