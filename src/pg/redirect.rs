@@ -2,7 +2,6 @@
 
 use std::ffi::{CStr, c_void};
 
-use pgrx::pg_guard;
 use pgrx::pg_sys::{self, Oid};
 
 /// Changes one call in place.
@@ -12,29 +11,40 @@ pub(crate) type Redirect = fn(&mut pg_sys::FuncExpr);
 ///
 /// # Safety
 /// In a transaction; the planner is about to get this query, and may therefore change it.
-pub(crate) unsafe fn each_call(query: *mut pg_sys::Query, mut redirect: Redirect) {
-    // SAFETY: the walker's context points to a `Redirect`.
-    unsafe { walk(query.cast(), (&raw mut redirect).cast()) };
+pub(crate) unsafe fn each_call(query: *mut pg_sys::Query, redirect: Redirect) {
+    // A list and no recursion, so that an expression may be as deep as the server allows.
+    let mut due: Vec<*mut pg_sys::Node> = vec![query.cast()];
+    while let Some(node) = due.pop() {
+        let children = (&raw mut due).cast();
+        // SAFETY: a node's tag gives its type; the walkers pass `children` on to `note_child`.
+        unsafe {
+            if (*node).type_ == pg_sys::NodeTag::T_FuncExpr {
+                redirect(&mut *node.cast());
+            }
+            match (*node).type_ {
+                pg_sys::NodeTag::T_Query => {
+                    pg_sys::query_tree_walker(node.cast(), Some(note_child), children, 0)
+                }
+                _ => pg_sys::expression_tree_walker(node, Some(note_child), children),
+            };
+        }
+    }
 }
 
-#[pg_guard]
-unsafe extern "C-unwind" fn walk(node: *mut pg_sys::Node, redirect: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: a node's tag gives its type; the context is that of `each_call`.
+/// Not guarded: it raises nothing.
+unsafe extern "C-unwind" fn note_child(node: *mut pg_sys::Node, due: *mut c_void) -> bool {
+    use pg_sys::NodeTag::{T_Const, T_Var};
+    // SAFETY: null or a node, and the list of `each_call`.
     unsafe {
-        match (*node).type_ {
-            pg_sys::NodeTag::T_Query => {
-                return pg_sys::query_tree_walker(node.cast(), Some(walk), redirect, 0);
-            }
-            pg_sys::NodeTag::T_FuncExpr => (*redirect.cast::<Redirect>())(&mut *node.cast()),
-            // They are most nodes, and have no children.
-            pg_sys::NodeTag::T_Var | pg_sys::NodeTag::T_Const => return false,
-            _ => {}
+        // They are most nodes, and have no children.
+        if node
+            .as_ref()
+            .is_some_and(|node| !matches!(node.type_, T_Var | T_Const))
+        {
+            (*due.cast::<Vec<*mut pg_sys::Node>>()).push(node);
         }
-        pg_sys::expression_tree_walker(node, Some(walk), redirect)
     }
+    false
 }
 
 /// A function in schema `ha`, if the installed version of the extension has it. In a transaction.
@@ -75,8 +85,9 @@ pub(crate) fn pass_original(call: &mut pg_sys::FuncExpr, replacement: Oid) {
     call.funcid = replacement;
 }
 
-/// Whether a function is written in SQL, and its body may contain one of these words.
-pub(crate) fn may_mention(function: Oid, words: &[&str]) -> bool {
+/// Whether a function is written in SQL, and its body may call a function that `is_wanted`. The name of each such function
+/// contains one of `words`.
+pub(crate) fn may_call(function: Oid, words: &[&str], is_wanted: fn(Oid) -> bool) -> bool {
     const SQL_LANGUAGE: Oid = Oid::from_u32(14);
     pgrx::pg_catalog::pg_proc::PgProc::new(function).is_some_and(|found| {
         use pgrx::pg_catalog::pg_proc::ProVolatile;
@@ -84,22 +95,29 @@ pub(crate) fn may_mention(function: Oid, words: &[&str]) -> bool {
             return false;
         }
         // A body in the standard's syntax is stored as a tree, and has no text.
-        let source = source_of(function).to_ascii_lowercase();
-        source.is_empty() || words.iter().any(|word| source.contains(word))
+        let tree = text_of(function, pg_sys::Anum_pg_proc_prosqlbody);
+        let mut called = tree
+            .split(":funcid ")
+            .filter_map(|rest| rest.split(' ').next()?.parse().ok());
+        let source = text_of(function, pg_sys::Anum_pg_proc_prosrc).to_ascii_lowercase();
+        called.any(|oid| is_wanted(Oid::from_u32(oid))) || words.iter().any(|word| source.contains(word))
     })
 }
 
-fn source_of(function: Oid) -> String {
-    let cache = pg_sys::SysCacheIdentifier::PROCOID as i32;
-    // SAFETY: the function exists, and its `prosrc` is a text that is never null. It is copied before the release.
+/// A column of `pg_proc` that is stored as text. Empty for a null.
+fn text_of(function: Oid, column: u32) -> String {
+    let (cache, mut is_null) = (pg_sys::SysCacheIdentifier::PROCOID as i32, false);
+    // SAFETY: the function exists. The text is copied before the release.
     unsafe {
         let row = pg_sys::SearchSysCache1(cache, function.into());
-        let source = pg_sys::SysCacheGetAttr(cache, row, pg_sys::Anum_pg_proc_prosrc as i16, &mut false);
-        let source = CStr::from_ptr(pg_sys::text_to_cstring(source.cast_mut_ptr()))
-            .to_string_lossy()
-            .into_owned();
+        let value = pg_sys::SysCacheGetAttr(cache, row, column as i16, &mut is_null);
+        let text = (!is_null).then(|| {
+            CStr::from_ptr(pg_sys::text_to_cstring(value.cast_mut_ptr()))
+                .to_string_lossy()
+                .into_owned()
+        });
         pg_sys::ReleaseSysCache(row);
-        source
+        text.unwrap_or_default()
     }
 }
 

@@ -44,7 +44,11 @@ pub(crate) fn redirect(call: &mut pg_sys::FuncExpr) {
 
 /// Whether a function must not be inlined. The planner does that after its hook, so a call in the body would be missed.
 pub(crate) fn hides_calls(function: Oid) -> bool {
-    redirect::may_mention(function, &["advisory", "pg_notify"]) && !server::is_walsender() && applies()
+    let is_redirected =
+        |called: Oid| Function::of(called).is_some() || called.to_u32() == pg_sys::F_PG_NOTIFY;
+    redirect::may_call(function, &["advisory", "pg_notify"], is_redirected)
+        && !server::is_walsender()
+        && applies()
 }
 
 /// Fails unless the caller of a replacement may call the original.
