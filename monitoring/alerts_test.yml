@@ -15,6 +15,7 @@ tests:
       - { series: 'pg_ha_subscription_enabled{scope="g",name="n1",subscription="s"}', values: 1x9 1x120 }
       - { series: 'pg_ha_subscription_up{scope="g",name="n1",subscription="off"}', values: 0x9 0x120 }
       - { series: 'pg_ha_subscription_enabled{scope="g",name="n1",subscription="off"}', values: 0x9 0x120 }
+      - { series: 'pg_ha_write_set_holder_unreachable{scope="g",name="n1",write_set="default",holder="us"}', values: _x10 1x120 }
       - { series: 'pg_ha_subscription_lag_bytes{scope="g",name="n1",subscription="s"}', values: 1000x9 300000000x120 }
       - { series: 'pg_ha_subscription_exceptions{scope="g",name="n1",subscription="s"}', values: 0x9 2x120 }
       - { series: 'pg_ha_slot_retained_bytes{scope="g",name="n1",slot="a"}', values: 1000x9 11000000000x120 }
@@ -69,6 +70,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, scope: g, name: n1, subscription: s }
             exp_annotations: { summary: "Subscription s on n1 has stopped. See ha.status_subscriptions." }
+      - alertname: PgHaTokenHolderUnreachable
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: critical, scope: g, name: n1, write_set: default, holder: us }
+            exp_annotations: { summary: "n1 cannot write default without group us. Only if that is gone for good: SELECT ha.node_part('us', force => true)" }
       - alertname: PgHaSubscriptionLag
         eval_time: 80m
         exp_alerts:

@@ -276,6 +276,39 @@ ALTER TABLE ha.local_ddl REPLICA IDENTITY FULL;
 ALTER TABLE ha.ddl_trials REPLICA IDENTITY FULL;
 COMMENT ON TABLE ha.ddl_trials IS 'internal: the result of the last DDL that this node has tried for another group';
 
+-- Consistency -------------------------------------------------------------------------------------------------
+
+ALTER TABLE ha.write_sets ADD is_synchronous boolean NOT NULL DEFAULT false;
+
+COMMENT ON FUNCTION ha.set_consistency(text) IS
+    'sets the consistency of this database on all groups: eventual, strict or synchronous. strict puts all present and '
+    'future tables that have no level of their own into the write set default, and makes advisory locks and NOTIFY span '
+    'the cluster. synchronous also makes live the default of ha.commit_groups, so that reads miss no commit';
+
+CREATE FUNCTION ha.consistency() RETURNS text
+    LANGUAGE c STABLE PARALLEL RESTRICTED AS 'MODULE_PATHNAME', 'consistency_wrapper';
+COMMENT ON FUNCTION ha.consistency() IS 'returns the consistency of this database: eventual, strict or synchronous';
+
+CREATE FUNCTION ha.has_read_lease(slot integer) RETURNS boolean
+    LANGUAGE c STRICT VOLATILE PARALLEL RESTRICTED AS 'MODULE_PATHNAME', 'has_read_lease_wrapper';
+COMMENT ON FUNCTION ha.has_read_lease(integer) IS 'internal: use ha.status_write_sets instead';
+REVOKE ALL ON FUNCTION ha.has_read_lease(integer) FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.has_read_lease(integer) TO pg_monitor;
+
+CREATE OR REPLACE VIEW ha.status_write_sets AS
+    SELECT s.write_set,
+           coalesce((SELECT group_name FROM ha.node_catalog WHERE node_id = s.holder),
+                    (SELECT group_name FROM ha.parted_nodes WHERE node_id = s.holder LIMIT 1)) AS holder,
+           s.token_number, coalesce(t.tables, 0) AS tables, w.moves, w.waiting, w.blocked_by,
+           ha.has_read_lease(s.slot) AS is_current
+      FROM ha.write_sets s
+      JOIN ha.write_set_states() w USING (slot)
+      LEFT JOIN (SELECT ha.write_set_of(relation) AS write_set, count(DISTINCT relation) AS tables
+                   FROM ha.replication_set_tables GROUP BY 1) t USING (write_set);
+COMMENT ON COLUMN ha.status_write_sets.is_current IS
+    'true while this server has the token or a read lease: its reads miss no commit that was acknowledged under '
+    'ha.commit_groups = live';
+
 -- Privileges --------------------------------------------------------------------------------------------------
 
 -- Keep this section last.

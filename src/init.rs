@@ -31,7 +31,10 @@ extern "C-unwind" fn _PG_init() {
         .raise();
     }
     guc::register();
-    guc::follow_consistency(write_sets::is_database_strict);
+    guc::follow_consistency(
+        write_sets::is_database_strict,
+        write_sets::is_database_synchronous,
+    );
     redact_log::register();
     root_certificate::register(tls::files().root_file());
     if restart::is_starting_postmaster() && server::is_ordinary() {

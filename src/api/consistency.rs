@@ -62,6 +62,17 @@ fn write_set_states() -> TableIterator<
 }
 
 #[pg_extern(sql = false)]
+fn consistency() -> Text {
+    Text(write_sets::database_level().to_owned())
+}
+
+#[pg_extern(sql = false)]
+fn has_read_lease(slot: i32) -> bool {
+    let slot = usize::try_from(slot).ok().and_then(tokens::slot);
+    slot.is_some_and(|slot| slot.lease.left().is_some())
+}
+
+#[pg_extern(sql = false)]
 fn commit_position() -> Text {
     Text(or_raise(position::commit_position()))
 }

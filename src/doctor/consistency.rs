@@ -23,6 +23,7 @@ pub(super) fn checks() -> SqlResult<Vec<Check>> {
         checks.extend(lost_tokens()?);
         checks.extend(unreachable_tokens()?);
         checks.extend(prepared_writers()?);
+        checks.extend(unlogged_tables()?);
     }
     Ok(checks)
 }
@@ -75,9 +76,33 @@ fn unreachable_tokens() -> SqlResult<Vec<Check>> {
             false,
             format!("held by group \"{group}\", from which no changes arrive"),
             "held by a group that can hand it over",
-            "Its tables take no writes here. Bring that group or its subscription back. Only if it is gone for good, remove it with ha.node_part(..., force => true).",
+            format!(
+                "Its tables take no writes here. Bring that group or its subscription back. {}",
+                write_sets::part_hint(&group)
+            ),
         ))
     })?)
+}
+
+/// Software that was written for one server may keep its leader or its locks there.
+fn unlogged_tables() -> SqlResult<Option<Check>> {
+    let tables: Vec<String> = read(
+        "SELECT oid::regclass::text FROM pg_class \
+          WHERE relpersistence = 'u' AND relkind = 'r' AND relnamespace <> 'ha'::regnamespace \
+            AND coalesce(pg_partition_root(oid), oid) NOT IN (SELECT relation FROM ha.table_consistency WHERE write_set_id IS NULL) \
+            AND EXISTS (SELECT FROM ha.subscription_catalog) ORDER BY 1",
+        &[],
+        |row| row.get(1),
+    )?;
+    Ok((write_sets::is_database_strict() && !tables.is_empty()).then(|| {
+        Check::new(
+            "unlogged tables",
+            false,
+            format!("each group has its own rows of {}, so their keys and row locks end at the group", some_of(&tables)),
+            "all tables of a strict database are shared",
+            "Run ALTER TABLE ... SET LOGGED. If each group should have its own rows, say so with ha.table_set_consistency(..., 'eventual').",
+        )
+    }))
 }
 
 /// A prepared transaction keeps its tokens. Once it is older than `ha.token_timeout`, other groups' writes fail.

@@ -20,6 +20,9 @@ static TOKEN_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(10_000);
 /// Tells whether this database is strict. The first two settings are then on unless they are set.
 static IS_STRICT: OnceLock<fn() -> bool> = OnceLock::new();
 
+/// Tells whether it is synchronous. `ha.commit_groups` is then live unless it is set.
+static IS_SYNCHRONOUS: OnceLock<fn() -> bool> = OnceLock::new();
+
 #[derive(Clone, Copy, PartialEq, PostgresGucEnum)]
 #[allow(non_camel_case_types, reason = "as users write them")]
 enum LockScope {
@@ -34,6 +37,7 @@ enum Groups {
     one,
     majority,
     all,
+    live,
 }
 
 pub(super) fn define() {
@@ -61,15 +65,18 @@ pub(super) fn define() {
             Some(assign_replicate_notify),
             Some(show_replicate_notify),
         );
+        GucRegistry::define_enum_guc_with_hooks(
+            c"ha.commit_groups",
+            c"Sets how many groups must have applied a transaction before its commit is acknowledged.",
+            c"one means one other group, and majority counts the local one. live means those with a read lease, and is the default in a database with the consistency synchronous.",
+            &COMMIT_GROUPS,
+            GucContext::Userset,
+            GucFlags::default(),
+            None,
+            None,
+            Some(show_commit_groups),
+        );
     }
-    GucRegistry::define_enum_guc(
-        c"ha.commit_groups",
-        c"Sets how many groups must have applied a transaction before its commit is acknowledged.",
-        c"one means one other group, and majority counts the local one.",
-        &COMMIT_GROUPS,
-        GucContext::Userset,
-        GucFlags::default(),
-    );
     GucRegistry::define_int_guc(
         c"ha.token_timeout",
         c"Sets the maximum time that a statement waits for the token of a write set.",
@@ -107,16 +114,29 @@ unsafe extern "C-unwind" fn show_replicate_notify() -> *const c_char {
     (if replicates_notify() { c"on" } else { c"off" }).as_ptr()
 }
 
+#[pg_guard]
+unsafe extern "C-unwind" fn show_commit_groups() -> *const c_char {
+    let name = match commit_groups() {
+        CommitGroups::Local => c"local",
+        CommitGroups::One => c"one",
+        CommitGroups::Majority => c"majority",
+        CommitGroups::All => c"all",
+        CommitGroups::Live => c"live",
+    };
+    name.as_ptr()
+}
+
 /// Called once, in `_PG_init`.
-pub(crate) fn follow_consistency(is_strict: fn() -> bool) {
+pub(crate) fn follow_consistency(is_strict: fn() -> bool, is_synchronous: fn() -> bool) {
+    IS_SYNCHRONOUS.get_or_init(|| is_synchronous);
     IS_STRICT.get_or_init(|| is_strict);
 }
 
-fn is_on_by_default(name: &CStr) -> bool {
+fn is_on_by_default(name: &CStr, level: &OnceLock<fn() -> bool>) -> bool {
     // SAFETY: null, or a record that lives as long as the process.
     let record = || unsafe { compat::guc::find(name).as_ref() };
     let is_unset = || record().is_some_and(|record| record.source == pg_sys::GucSource::PGC_S_DEFAULT);
-    bgworker::is_in_transaction() && IS_STRICT.get().is_some_and(|is_strict| is_strict()) && is_unset()
+    bgworker::is_in_transaction() && level.get().is_some_and(|has_level| has_level()) && is_unset()
 }
 
 /// Whether `ha.advisory_locks` or `ha.replicate_notify` has been turned on. Raises nothing.
@@ -125,19 +145,28 @@ pub(crate) fn asks_for_redirection() -> bool {
 }
 
 pub(crate) fn has_cluster_locks() -> bool {
-    ADVISORY_LOCKS.get() == LockScope::cluster || is_on_by_default(c"ha.advisory_locks")
+    ADVISORY_LOCKS.get() == LockScope::cluster || is_on_by_default(c"ha.advisory_locks", &IS_STRICT)
 }
 
 pub(crate) fn replicates_notify() -> bool {
-    REPLICATE_NOTIFY.get() || is_on_by_default(c"ha.replicate_notify")
+    REPLICATE_NOTIFY.get() || is_on_by_default(c"ha.replicate_notify", &IS_STRICT)
 }
 
 pub(crate) fn commit_groups() -> CommitGroups {
+    match chosen_commit_groups() {
+        CommitGroups::Local if is_on_by_default(c"ha.commit_groups", &IS_SYNCHRONOUS) => CommitGroups::Live,
+        chosen => chosen,
+    }
+}
+
+/// The same without the default of the database's level. Raises nothing.
+pub(crate) fn chosen_commit_groups() -> CommitGroups {
     match COMMIT_GROUPS.get() {
         Groups::local => CommitGroups::Local,
         Groups::one => CommitGroups::One,
         Groups::majority => CommitGroups::Majority,
         Groups::all => CommitGroups::All,
+        Groups::live => CommitGroups::Live,
     }
 }
 

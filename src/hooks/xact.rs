@@ -11,7 +11,7 @@ use crate::group::fence;
 use crate::logical::capture::insert_recheck;
 use crate::logical::conflict::{delete_buffer, parked_rows};
 use crate::logical::consistency::advisory::{self, proxies};
-use crate::logical::consistency::{admission, commit};
+use crate::logical::consistency::{admission, commit, writer};
 use crate::logical::ddl::{commit_check, freezer};
 use crate::logical::large_object::capture as large_objects;
 use crate::logical::{clock, ddl, sequence};
@@ -47,6 +47,9 @@ fn each_due(event: Event, mut run: impl FnMut(fn(Event))) {
     // Before those that prepare for a commit, since it may refuse one.
     if commit::awaits(event) {
         run(commit::on_transaction_event);
+    }
+    if writer::is_active() {
+        run(writer::on_transaction_event);
     }
     // It writes rows, which the features below must see.
     if large_objects::awaits(event) {

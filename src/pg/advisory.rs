@@ -50,6 +50,43 @@ impl AdvisoryLock {
         compat::lock::is_held(&self.tag(), self.mode())
     }
 
+    /// Whether this process holds it in either mode.
+    pub(crate) fn is_held_in_any_mode(self) -> bool {
+        [true, false]
+            .into_iter()
+            .any(|is_shared| AdvisoryLock { is_shared, ..self }.is_held())
+    }
+
+    /// The tag of a second lock with this key, whose holders are the sessions that wait for the exclusive mode.
+    pub(crate) fn waiters_tag(self) -> pg_sys::LOCKTAG {
+        pg_sys::LOCKTAG {
+            locktag_type: pg_sys::LockTagType::LOCKTAG_USERLOCK as u8,
+            ..self.tag()
+        }
+    }
+
+    /// Shows this session as one of those waiters, until it is called with false or the session ends.
+    pub(crate) fn set_waiting(self, is_waiting: bool) {
+        let (tag, mode) = (self.waiters_tag(), pg_sys::RowExclusiveLock as LOCKMODE);
+        // SAFETY: a session lock needs no transaction. Only `has_waiters` conflicts with it, for a moment.
+        unsafe {
+            match is_waiting {
+                true => _ = pg_sys::LockAcquire(&tag, mode, true, false),
+                false => _ = pg_sys::LockRelease(&tag, mode, true),
+            }
+        }
+    }
+
+    /// Whether another session has called [`Self::set_waiting`].
+    pub(crate) fn has_waiters(self) -> bool {
+        let (tag, mode) = (self.waiters_tag(), pg_sys::ShareLock as LOCKMODE);
+        // SAFETY: in a transaction; the lock is released only if it was granted.
+        unsafe {
+            pg_sys::LockAcquire(&tag, mode, false, true) == LockAcquireResult::LOCKACQUIRE_NOT_AVAIL
+                || !pg_sys::LockRelease(&tag, mode, false)
+        }
+    }
+
     /// Takes it if that is possible at once.
     pub(crate) fn try_lock(self, for_session: bool) -> bool {
         // SAFETY: in a transaction.

@@ -297,27 +297,6 @@ pub(crate) fn deadlock_timeout() -> Duration {
     Duration::from_millis(unsafe { pg_sys::DeadlockTimeout }.unsigned_abs().into())
 }
 
-/// Keeps CREATE INDEX CONCURRENTLY from waiting for this transaction's snapshot, while the transaction waits for the
-/// process that builds the index. Does nothing if later statements would use that snapshot.
-pub(crate) fn exempt_from_index_builds() {
-    /// Its position in lwlocknames.h.
-    const PROC_ARRAY_LOCK: usize = 4;
-    // SAFETY: as set_indexsafe_procflags() does; the end of the transaction clears the flag.
-    unsafe {
-        if pg_sys::XactIsoLevel >= pg_sys::XACT_REPEATABLE_READ as i32 {
-            return;
-        }
-        let (lock, own) = (
-            &raw mut (*pg_sys::MainLWLockArray.add(PROC_ARRAY_LOCK)).lock,
-            pg_sys::MyProc,
-        );
-        pg_sys::LWLockAcquire(lock, pg_sys::LWLockMode::LW_EXCLUSIVE);
-        (*own).statusFlags |= pg_sys::PROC_IN_SAFE_IC as u8;
-        *(*pg_sys::ProcGlobal).statusFlags.add((*own).pgxactoff as usize) = (*own).statusFlags;
-        pg_sys::LWLockRelease(lock);
-    }
-}
-
 /// The tag of an advisory lock that users cannot take. Other locks of pg_ha change its second field.
 pub(crate) fn origin_lock_tag(origin: u16) -> pg_sys::LOCKTAG {
     // Users' advisory locks have 1 or 2 in the last field.

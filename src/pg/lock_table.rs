@@ -51,6 +51,14 @@ impl LockTable {
         held.map(|entry| entry.pid).collect()
     }
 
+    pub(crate) fn holds_advisory_lock(&self, pid: i32) -> bool {
+        let is_advisory =
+            |entry: &Entry| entry.tag.locktag_type == pg_sys::LockTagType::LOCKTAG_ADVISORY as u8;
+        self.0
+            .iter()
+            .any(|entry| entry.pid == pid && entry.is_held && is_advisory(entry))
+    }
+
     /// These processes, and all that wait for one of them, directly or not.
     pub(crate) fn behind(&self, mut found: Vec<i32>) -> Vec<i32> {
         let waiters = self.0.iter().filter(|entry| entry.is_awaited);

@@ -287,3 +287,15 @@ pub(crate) fn drop_trigger_with_extension(table: Oid, trigger: &str) {
         pg_sys::CommandCounterIncrement();
     }
 }
+
+/// Whether a relation that this transaction has locked has a trigger that a user has created.
+pub(crate) fn has_user_triggers(relation: Oid) -> bool {
+    // SAFETY: the lock keeps the relation; its descriptor is null or has as many triggers as it says.
+    unsafe {
+        let opened = pgrx::PgRelation::open(relation);
+        opened.trigdesc.as_ref().is_some_and(|all| {
+            let triggers = std::slice::from_raw_parts(all.triggers, all.numtriggers as usize);
+            triggers.iter().any(|trigger| !trigger.tgisinternal)
+        })
+    }
+}

@@ -532,3 +532,8 @@ pub(crate) fn try_lock_against_writers(relation: pg_sys::Oid) -> bool {
     // SAFETY: as above.
     unsafe { pg_sys::ConditionalLockRelationOid(relation, pg_sys::ShareLock as i32) }
 }
+
+pub(crate) fn is_parallel_worker() -> bool {
+    // SAFETY: a variable of this process.
+    unsafe { pg_sys::ParallelWorkerNumber >= 0 }
+}

@@ -30,6 +30,12 @@ pub(crate) fn query_began_before(query: &pg_sys::QueryDesc, xid: u32) -> bool {
     xid != 0 && !query.snapshot.is_null() && unsafe { pg_sys::XidInMVCCSnapshot(xid.into(), query.snapshot) }
 }
 
+/// The oldest transaction that a query's snapshot may lack.
+pub(crate) fn horizon_of(query: &pg_sys::QueryDesc) -> Option<u32> {
+    // SAFETY: null, or the snapshot that the query has registered.
+    unsafe { query.snapshot.as_ref() }.map(|snapshot| snapshot.xmin.into())
+}
+
 /// Gives a query a new snapshot, unless the transaction has one for all statements.
 ///
 /// # Safety

@@ -1,9 +1,9 @@
-//! A watch on a socket that ends the session when the socket closes, even while the session is idle or busy.
+//! A watch on a socket, which can end the session when sockets close, even while the session is idle or busy.
 
 use std::os::fd::{AsRawFd, BorrowedFd};
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use super::{latch, server, thread};
 
@@ -14,17 +14,54 @@ static HAS_FIRED: AtomicBool = AtomicBool::new(false);
 
 #[derive(Default)]
 struct Shared {
-    is_armed: AtomicBool,
     is_lost: AtomicBool,
-    is_dropped: AtomicBool,
+    dependences: Mutex<Vec<Weak<Dependence>>>,
 }
 
 impl Shared {
-    fn fire_if_due(&self, process: i32) {
-        if self.is_lost.load(SeqCst) && self.is_armed.load(SeqCst) {
+    fn dependences(&self) -> MutexGuard<'_, Vec<Weak<Dependence>>> {
+        self.dependences.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn lose(&self, process: i32) {
+        self.is_lost.store(true, SeqCst);
+        if self
+            .dependences()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .any(|dependence| !dependence.is_met())
+        {
             HAS_FIRED.store(true, SeqCst);
             latch::terminate(process);
         }
+    }
+}
+
+/// While it exists, the session ends if too few of some connections are left.
+pub(crate) struct Dependence {
+    watches: Vec<Arc<Shared>>,
+    needed: usize,
+}
+
+impl Dependence {
+    /// None if there are too few already.
+    pub(crate) fn on(watches: &[&SocketWatch], needed: usize) -> Option<Arc<Dependence>> {
+        let watches = watches.iter().map(|watch| Arc::clone(&watch.0)).collect();
+        let dependence = Arc::new(Dependence { watches, needed });
+        for watch in &dependence.watches {
+            let mut all = watch.dependences();
+            all.retain(|other| other.strong_count() > 0);
+            all.push(Arc::downgrade(&dependence));
+        }
+        dependence.is_met().then_some(dependence)
+    }
+
+    fn is_met(&self) -> bool {
+        self.watches
+            .iter()
+            .filter(|watch| !watch.is_lost.load(SeqCst))
+            .count()
+            >= self.needed
     }
 }
 
@@ -40,7 +77,7 @@ impl SocketWatch {
         let shared = Arc::new(Shared::default());
         let watch = SocketWatch(Arc::clone(&shared));
         thread::spawn(move || {
-            while !shared.is_dropped.load(SeqCst) {
+            while !shared.is_lost.load(SeqCst) {
                 let mut events = libc::pollfd {
                     fd: socket.as_raw_fd(),
                     events: libc::POLLRDHUP,
@@ -48,18 +85,11 @@ impl SocketWatch {
                 };
                 // SAFETY: one entry, for a descriptor that this thread owns.
                 if unsafe { libc::poll(&raw mut events, 1, POLL_MS) } > 0 || is_obsolete() {
-                    shared.is_lost.store(true, SeqCst);
-                    return shared.fire_if_due(process);
+                    shared.lose(process);
                 }
             }
         })?;
         Ok(watch)
-    }
-
-    /// Sets whether the session depends on the connection.
-    pub(crate) fn arm(&self, is_armed: bool) {
-        self.0.is_armed.store(is_armed, SeqCst);
-        self.0.fire_if_due(server::process_id());
     }
 
     pub(crate) fn is_lost(&self) -> bool {
@@ -71,11 +101,9 @@ impl SocketWatch {
     }
 }
 
-/// To give the connection up while the session depends on it ends the session too.
+/// To give the connection up counts as a close too.
 impl Drop for SocketWatch {
     fn drop(&mut self) {
-        self.0.is_dropped.store(true, SeqCst);
-        self.0.is_lost.store(true, SeqCst);
-        self.0.fire_if_due(server::process_id());
+        self.0.lose(server::process_id());
     }
 }

@@ -146,6 +146,19 @@ pub(crate) fn wrote() -> bool {
     unsafe { GetTopTransactionIdIfAny() != pg_sys::InvalidTransactionId }
 }
 
+/// The id of the open transaction, which gets one if necessary.
+pub(crate) fn id() -> u32 {
+    require();
+    // SAFETY: in a transaction.
+    unsafe { pg_sys::GetTopTransactionId().into() }
+}
+
+/// The id that the next transaction will get.
+pub(crate) fn next_id() -> u32 {
+    // SAFETY: callable at any time. The low half of a full id is the short one.
+    unsafe { pg_sys::ReadNextFullTransactionId().value as u32 }
+}
+
 /// Where this process's last commit record ends.
 pub(crate) fn last_commit_end() -> u64 {
     // SAFETY: a variable of this process.

@@ -239,6 +239,7 @@ impl Agent {
                 && fence::closed(&self.area.fence).is_none()
                 && !self.is_first_database_closed(),
             lease_ms: fence::lease_remaining_ms(&self.area.fence),
+            read_lease_ms: shmem::leases::left_in_all(),
             stopping: server::is_stopping(),
             replay_paused: in_recovery && recovery_settings::is_replay_paused(),
             started_at: pg::unix_time(server::started_at()),

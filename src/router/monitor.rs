@@ -71,7 +71,9 @@ const VIEWS: &[Section] = &[
     ),
     (
         "write_sets",
-        "SELECT * FROM ha.status_write_sets ORDER BY write_set",
+        "SELECT *, (SELECT min(group_name::text) FROM ha.nodes JOIN ha.status_subscriptions ON provider_node = node_name \
+                     WHERE group_name = holder AND status IN ('down', 'failed', 'disabled') AND NOT pg_is_in_recovery()) AS lost_holder \
+           FROM ha.status_write_sets ORDER BY write_set",
     ),
     (
         "certificates",

@@ -400,6 +400,7 @@ pub(crate) struct Subscription {
     pub(crate) spool_transactions: AtomicU64,
     /// What the provider has reported of this group's transactions.
     pub(crate) confirmation: Guarded<Confirmation>,
+    pub(crate) peer: super::peer_group::PeerGroup,
     pub(crate) text: Guarded<SubscriptionText>,
 }
 
@@ -467,11 +468,13 @@ impl Database {
         for subscription in &self.subscriptions {
             subscription.text.assign_lock(2);
             subscription.confirmation.assign_lock(2);
+            subscription.peer.lease_request.assign_lock(2);
         }
         self.tokens
             .slots
             .iter()
             .for_each(|slot| slot.blocked_by.assign_lock(2));
+        self.tokens.leases.honoured.assign_lock(2);
         self.tokens.opened.initialize();
         self.confirmed.initialize();
     }

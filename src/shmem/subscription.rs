@@ -131,6 +131,7 @@ impl Subscription {
         self.last_message.store(0, Relaxed);
         self.applied_commit.store(0, Relaxed);
         self.confirmation.write(|known| *known = Default::default());
+        self.peer.reset();
         self.text.write(|text| {
             text.action.clear();
             text.last_error.clear();

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64, AtomicU32, AtomicU64};
 use pg_ha_replication::consistency::token::GroupId;
 
 use super::layout::MAX_NODES;
+use super::leases::{Leases, OwnLease};
 use super::text::Text;
 use crate::pg::condition::Condition;
 use crate::pg::shmem::Guarded;
@@ -25,6 +26,7 @@ pub(crate) struct Tokens {
     pub(crate) opened: Condition,
     /// The sessions whose statements were canceled to end a deadlock, by their process id modulo the length.
     victims: [AtomicI32; 64],
+    pub(crate) leases: Leases,
     /// By `ha.write_sets.slot`.
     pub(crate) slots: [TokenSlot; MAX_WRITE_SETS],
 }
@@ -35,11 +37,27 @@ pub(crate) struct TokenSlot {
     pub(crate) open_for: AtomicI64,
     /// The transaction that brought the token; 0 if that was long ago.
     pub(crate) arrival: AtomicU32,
+    /// The transaction that last gave it away.
+    pub(crate) departure: AtomicU32,
+    /// The end of the last commit of a writer here. It may be too low unless `knows_last_write`.
+    pub(crate) last_write: AtomicU64,
+    pub(crate) knows_last_write: AtomicBool,
+    /// The end of the last read lease that an applier has received, and the lease that sessions go by.
+    pub(crate) granted_until: AtomicU64,
+    pub(crate) lease: OwnLease,
+    /// When the retry of a transaction that has failed for want of the token is expected at the latest.
+    pub(crate) retry_by: AtomicU64,
+    /// Processes whose running transactions keep the token from another group. Their next ones must wait.
+    pub(crate) held_back: [AtomicI32; 8],
     /// How often the token has come here.
     pub(crate) arrivals: AtomicU64,
     /// The sessions that wait, and whether this group's DDL waits for one of them.
     pub(crate) waiting: AtomicU32,
     pub(crate) delays_ddl: AtomicBool,
+    /// One of them has locks that others may wait for.
+    pub(crate) is_awaited_with_locks: AtomicBool,
+    /// Until when that counts as true of another group.
+    pub(crate) asked_with_locks_until: AtomicU64,
     /// A bit for each group that has asked, and whether its DDL waits. Written by the appliers.
     requesters: [AtomicU64; (MAX_NODES + 1) / 64],
     pub(crate) is_asked_for_ddl: AtomicBool,

@@ -313,7 +313,10 @@ pub(crate) fn subscriptions() -> Vec<SubscriptionRow> {
                 .map(|pid| Some(pid.load(Acquire)).filter(|pid| *pid != 0));
             SubscriptionRow {
                 id: entry.id.load(Acquire),
-                status: entry.status().as_str(),
+                status: match entry.status() {
+                    Status::Replicating if entry.peer.awaits_move.load(Acquire) => "waiting",
+                    status => status.as_str(),
+                },
                 received_lsn: position(&entry.received_lsn),
                 applied_lsn: position(&entry.applied_lsn),
                 lag_bytes,

@@ -13,6 +13,9 @@ pub struct Applicant {
     /// Its release and its catalog have write sets.
     #[serde(default)]
     pub knows_write_sets: bool,
+    /// They have the consistency level synchronous.
+    #[serde(default)]
+    pub knows_synchronous: bool,
 }
 
 /// A group, by the node that created it.

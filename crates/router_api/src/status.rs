@@ -30,6 +30,8 @@ pub struct ServerStatus {
     pub writable: bool,
     /// For how long the fence stays open; None if the server needs no lease.
     pub lease_ms: Option<u64>,
+    /// For how long it has the read leases of all its write sets; None if it lacks one.
+    pub read_lease_ms: Option<u64>,
     /// A shutdown has begun.
     pub stopping: bool,
     /// Its WAL replay is paused.

@@ -13,8 +13,9 @@ const FAULTY_MS: u64 = 20_000;
 enum Message {
     Write(usize),
     Request(bool),
-    Handover(Token),
-    Position(Token),
+    /// With the length of the giver's stream after its last write.
+    Handover(Token, Option<usize>),
+    Position(Token, Option<usize>),
 }
 
 /// A rule that is left out, to show that the checks notice.
@@ -22,6 +23,7 @@ enum Message {
 enum Breakage {
     None,
     NoPositionWait,
+    TakesAnyMove,
     WritesWhileLacking,
     NoRecovery,
 }
@@ -88,13 +90,13 @@ impl Cluster {
             .collect()
     }
 
-    fn receive(&mut self, here: usize, token: Token) {
+    fn receive(&mut self, here: usize, token: Token, last_write: Option<usize>) {
         let group = &mut self.groups[here];
         if token.number > group.token.number {
             group.token = token;
             group
                 .stream
-                .extend((token.holder as usize == here).then_some(Message::Position(token)));
+                .extend((token.holder as usize == here).then_some(Message::Position(token, last_write)));
         }
     }
 
@@ -112,13 +114,20 @@ impl Cluster {
             Message::Write(row) => (_, commits) = (self.groups[here].rows.insert(row), true),
             Message::Request(true) => drop(self.groups[here].requesters.insert(requester)),
             Message::Request(false) => drop(self.groups[here].requesters.remove(&requester)),
-            Message::Handover(token) => {
+            Message::Handover(token, last_write) => {
                 self.groups[here].requesters.remove(&requester);
-                self.receive(here, token);
+                self.receive(here, token, last_write);
                 commits = true;
             }
-            Message::Position(token) => {
-                match self.groups[here].token.order(token, self.has_parted(token.giver)) {
+            Message::Position(token, last_write) => {
+                let applied = self.groups[here].read[token.giver as usize].1;
+                let has_last_write =
+                    last_write.is_some_and(|end| applied >= end) || self.breakage == Breakage::TakesAnyMove;
+                match self.groups[here]
+                    .token
+                    .order(token, has_last_write, self.has_parted(token.giver))
+                {
+                    Order::Take => self.groups[here].token = token,
                     Order::Wait if self.breakage != Breakage::NoPositionWait => return Ok(false),
                     Order::Skip => (self.groups[here].token, self.groups[here].lacks) = (token, true),
                     _ => {}
@@ -148,6 +157,8 @@ impl Cluster {
             can_receive: true,
             successor,
             has_long_writer: self.now < group.long_until,
+            is_confirming: false,
+            retry_by: 0,
             round_trip: 40,
         };
         match group.keeper.step(&facts).action {
@@ -155,7 +166,14 @@ impl Cluster {
             Some(Action::Withdraw) => group.stream.push(Message::Request(false)),
             Some(Action::HandOver(next)) if group.writers.is_empty() => {
                 group.token = group.token.handed_to(next);
-                group.stream.push(Message::Handover(group.token));
+                let last_write = group
+                    .stream
+                    .iter()
+                    .rposition(|message| matches!(message, Message::Write(_)));
+                group.stream.push(Message::Handover(
+                    group.token,
+                    Some(last_write.map_or(0, |index| index + 1)),
+                ));
             }
             Some(Action::NoteWriters) => group.long_until = group.writers.iter().copied().max().unwrap_or(0),
             _ => {}
@@ -233,7 +251,7 @@ impl Cluster {
             .iter()
             .for_each(|group| self.groups[*group].rows = rows.clone());
         if let Some(token) = recover(&known).filter(|_| self.breakage != Breakage::NoRecovery) {
-            self.receive(token.holder as usize, token);
+            self.receive(token.holder as usize, token, None);
         }
         self.parted = Some((parted, true));
         Ok(())
@@ -314,6 +332,7 @@ fn one_group_writes_at_a_time_and_has_all_earlier_writes() {
 fn broken_rules_are_found_out() {
     for breakage in [
         Breakage::NoPositionWait,
+        Breakage::TakesAnyMove,
         Breakage::WritesWhileLacking,
         Breakage::NoRecovery,
     ] {

@@ -42,7 +42,9 @@ use crate::logical::catalog::subscription_tables::{
     self, CopiedMessage, CopyMessage, ExistingRows, NewTable,
 };
 use crate::logical::catalog::worker_config::PlannedSubscription;
-use crate::logical::catalog::{applied_changes, ddl_log, rewritten_rows, seen_origins, tokens};
+use crate::logical::catalog::{
+    applied_changes, applied_tables, ddl_log, rewritten_rows, seen_origins, tokens,
+};
 use crate::logical::clock;
 use crate::logical::sequence;
 use crate::node::peer::handshake;
@@ -274,11 +276,13 @@ impl Dispatcher {
                 }
             }
             Message::Truncate(truncate) => {
+                applied_tables::note_all();
                 self.lock_frozen_tables();
                 self.truncate(truncate)?;
             }
             Message::Logical(logical) => {
                 if logical.transactional && ddl_log::is_message(logical.prefix) {
+                    applied_tables::note_all();
                     self.ddl(logical)?;
                 } else if logical.prefix == sequence::DRAWN_MESSAGE {
                     self.pass_drawn(logical, progress)?;
@@ -575,6 +579,7 @@ impl Dispatcher {
             Some(_) => open.origin_lsn.max(stamp.progress() + 1),
             None => open.origin_lsn,
         };
+        applied_tables::publish(self.stream.shared);
         let mut local_end = exec::commit(stamp, position, open.version.timestamp.0);
         self.transaction.current_end_lsn = None;
         if local_end.is_none()

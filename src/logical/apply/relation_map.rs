@@ -11,7 +11,7 @@ use super::exec::estate_cache::CachedEState;
 use super::exec::prefetch::MappedTargets;
 use super::exec::target::{LookupKey, RemoteTable, Target};
 use super::exec::{self, ApplyError, OpenTarget};
-use crate::logical::catalog::{copied_progress, subscription_tables};
+use crate::logical::catalog::{applied_tables, copied_progress, subscription_tables};
 use crate::pg::inval::{self, Invalidated};
 use crate::pg::{bgworker, spi};
 use crate::shmem::layout::TableCounters;
@@ -190,6 +190,7 @@ impl Tables {
                     self.close();
                 }
                 let opened = self.open_now(id)?;
+                applied_tables::note(self.target(id)?.oid);
                 self.open.push((id, opened));
                 self.open.len() - 1
             }

@@ -212,6 +212,7 @@ fn serve(shared: &'static layout::Subscription, queue: Receiver) -> Result<(), R
     // The start position is reported as flushed, so it must be durable.
     let start = subscription.start_after(origin.durable_progress());
     let seen = restore_seen(&subscription, provider)?;
+    shared.peer.begin_stream(subscription.provider_node);
     let mut apply = Dispatcher::new(shared, &subscription, here, provider, origin, start, seen);
     apply.remove_orphan_files()?;
     let mut positions = Positions::new(shared, origin, start);

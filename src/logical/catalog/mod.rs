@@ -1,6 +1,7 @@
 //! The `ha.*` tables and state files of logical replication, one file each.
 
 pub(crate) mod applied_changes;
+pub(crate) mod applied_tables;
 pub(crate) mod conflict_history;
 pub(crate) mod conflict_rules;
 pub(crate) mod copied_progress;

@@ -1,13 +1,14 @@
 //! The tokens in `ha.write_sets`, and the messages of consistency in the change stream.
 
 use pg_ha_replication::consistency::confirmation::Confirmation;
+use pg_ha_replication::consistency::lease::{Carried, Ticket};
 use pg_ha_replication::consistency::token::{GroupId, Token};
 use serde::{Deserialize, Serialize};
 
 use super::membership::extension_relation;
 use crate::pg::spi::{Error, execute};
-use crate::pg::{origin, systable, xact};
-use crate::shmem::{tokens, watermarks};
+use crate::pg::{boottime, origin, systable, xact};
+use crate::shmem::{leases, tokens, watermarks};
 
 /// The transactional message with a [`Move`], from the group that gives the token away.
 pub(crate) const HANDOVER_MESSAGE: &str = "pg_ha.token";
@@ -24,6 +25,12 @@ pub(crate) const CONFIRM_MESSAGE: &str = "pg_ha.confirm";
 /// The message with a [`Confirmed`]. Not transactional.
 pub(crate) const CONFIRMED_MESSAGE: &str = "pg_ha.confirmed";
 
+/// The message with a [`LeaseRequest`]. Not transactional.
+pub(crate) const LEASE_REQUEST_MESSAGE: &str = "pg_ha.lease_request";
+
+/// The message with [`Grants`]. Not transactional.
+pub(crate) const LEASE_MESSAGE: &str = "pg_ha.lease";
+
 /// The transactional message with the channel and the payload of a notification.
 pub(crate) const NOTIFY_MESSAGE: &str = "pg_ha.notify";
 
@@ -35,14 +42,49 @@ pub(crate) fn is_message(prefix: &str) -> bool {
         REQUEST_MESSAGE,
         CONFIRM_MESSAGE,
         CONFIRMED_MESSAGE,
+        LEASE_REQUEST_MESSAGE,
+        LEASE_MESSAGE,
     ]
     .contains(&prefix)
 }
 
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Move {
     pub(crate) write_set: i64,
     pub(crate) token: Token,
+    /// Where the giver's last write ends in its stream.
+    #[serde(default)]
+    pub(crate) last_write: Option<u64>,
+    /// The read leases that are running.
+    #[serde(default)]
+    pub(crate) leases: Option<Vec<Carried>>,
+}
+
+impl Move {
+    /// One of which nothing more is known, like those of release 0.3.0.
+    pub(crate) fn bare(write_set: i64, token: Token) -> Move {
+        Move {
+            write_set,
+            token,
+            last_write: None,
+            leases: None,
+        }
+    }
+}
+
+/// Asks every holder for the read leases of its tokens.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct LeaseRequest {
+    pub(crate) ticket: Ticket,
+    /// The sender's running streams, with their applied positions.
+    pub(crate) applied: Vec<(GroupId, u64)>,
+}
+
+/// Grants each of these requests a read lease for each of these write sets.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Grants {
+    pub(crate) readers: Vec<(GroupId, Ticket)>,
+    pub(crate) write_sets: Vec<i64>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -59,12 +101,18 @@ pub(crate) struct TokenRequest {
     pub(crate) is_wanted: bool,
     /// The sender's DDL waits for it, and keeps tables frozen meanwhile.
     pub(crate) for_ddl: bool,
+    /// None of its waiting sessions has a lock that others may wait for.
+    #[serde(default)]
+    pub(crate) is_without_locks: bool,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Confirmed {
     pub(crate) origin: GroupId,
     pub(crate) confirmation: Confirmation,
+    /// No earlier primary of the sender's group can still have a read lease.
+    #[serde(default)]
+    pub(crate) under_lease: bool,
 }
 
 /// Writes a message as this group's own, also in an applier. Returns its end.
@@ -86,6 +134,16 @@ pub(crate) fn current(write_set: i64) -> Option<Token> {
     rows.into_iter().flatten().next()
 }
 
+/// The name of the group that holds a write set's token, unless that is this one. In a transaction; needs no privilege.
+pub(crate) fn holder_name(write_set: i64) -> Option<String> {
+    let holder = current(write_set)?.holder;
+    crate::shmem::local_node().filter(|local| local.origin_id.cast_signed() != holder)?;
+    let names = systable::all(extension_relation(c"node_catalog")?, |row| {
+        (row.integer(c"node_id") == holder).then(|| row.name(c"group_name"))
+    });
+    names.into_iter().flatten().next()
+}
+
 /// Stores a move unless it is known, and returns whether it did. `lacks`: the parted group whose last writes are missing.
 pub(crate) fn store(write_set: i64, token: Token, lacks: Option<GroupId>) -> Result<bool, Error> {
     let stored = execute(
@@ -104,8 +162,16 @@ pub(crate) fn store(write_set: i64, token: Token, lacks: Option<GroupId>) -> Res
 }
 
 /// Applies a move. Its recipient announces it before the commit, and so before any of its writes.
-pub(crate) fn receive(moved: Move, here: GroupId) -> Result<(), Error> {
+pub(crate) fn receive(mut moved: Move, here: GroupId) -> Result<(), Error> {
     if store(moved.write_set, moved.token, None)? && moved.token.holder == here {
+        match (leases::get(), moved.leases.take()) {
+            (Some(own), Some(carried)) => {
+                let now = boottime::now_ms();
+                own.honoured.write(|honoured| honoured.adopt(&carried, here, now));
+            }
+            (Some(own), None) => own.assume_all(),
+            (None, _) => {}
+        }
         let applied = watermarks::all_reached().map(|(node, time)| (node.get(), time.0));
         let applied = applied.collect();
         emit(POSITION_MESSAGE, &Position { moved, applied }, false);

@@ -29,6 +29,8 @@ pub(crate) struct WriteSet {
     pub(crate) name: String,
     /// It has every table that has no level of its own.
     covers_database: bool,
+    /// It does so under the level synchronous.
+    is_synchronous: bool,
 }
 
 impl WriteSet {
@@ -54,6 +56,9 @@ pub(crate) struct Change {
     pub(crate) write_set: Option<String>,
     /// The first holder, if the write set is new.
     pub(crate) holder: GroupId,
+    /// The database gets the level synchronous.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_synchronous: bool,
 }
 
 #[derive(Default)]
@@ -81,6 +86,17 @@ pub(crate) fn are_supported() -> bool {
     extension_relation(c"write_sets").is_some() && server::has_extension()
 }
 
+/// Whether it has the level synchronous.
+pub(crate) fn can_be_synchronous() -> bool {
+    redirect::extension_function(c"consistency", &[]).is_some()
+}
+
+/// What to do about a group that has a token, or the last writes under one, and does not come back.
+pub(crate) fn part_hint(group: &str) -> String {
+    let group = group.replace('\'', "''");
+    format!("Only if it is gone for good, run SELECT ha.node_part('{group}', force => true).")
+}
+
 /// Whether this transaction has created a write set, so that no other can use it.
 pub(crate) fn is_new(set: &WriteSet) -> bool {
     CHANGED_FROM.get().is_some_and(|first| set.id >= first)
@@ -99,6 +115,7 @@ pub(crate) fn latest() -> Vec<WriteSet> {
         slot: row.integer(c"slot") as usize,
         name: row.name(c"write_set"),
         covers_database: row.boolean(c"covers_database"),
+        is_synchronous: row.boolean(c"is_synchronous"),
     })
 }
 
@@ -123,6 +140,27 @@ pub(crate) fn by_id(id: i64) -> Option<WriteSet> {
 
 pub(crate) fn is_database_strict() -> bool {
     may_exist() && all().iter().any(|set| set.covers_database)
+}
+
+pub(crate) fn is_database_synchronous() -> bool {
+    may_exist() && all().iter().any(|set| set.covers_database && set.is_synchronous)
+}
+
+/// The database's level, as `ha.set_consistency` names it.
+pub(crate) fn database_level() -> &'static str {
+    match (is_database_synchronous(), is_database_strict()) {
+        (true, _) => "synchronous",
+        (false, true) => "strict",
+        (false, false) => "eventual",
+    }
+}
+
+fn set_synchronous(is_synchronous: bool) -> SqlResult<()> {
+    if is_synchronous || can_be_synchronous() {
+        let sql = "UPDATE ha.write_sets SET is_synchronous = NOT is_synchronous WHERE is_synchronous <> (covers_database AND $1)";
+        execute(sql, &[is_synchronous.into()])?;
+    }
+    Ok(())
 }
 
 /// Whether the database or one of its tables is strict. A write set outlasts its dropped tables. Needs a superuser.
@@ -195,6 +233,9 @@ pub(crate) fn apply(change: &Change, id: i64) -> SqlResult<()> {
             &[name.into()],
         )?,
     };
+    if change.table.is_none() {
+        set_synchronous(change.is_synchronous)?;
+    }
     if CHANGED_FROM.get().is_none() {
         CHANGED_FROM.set(Some(id));
         xact::after_commit(|| CHANGED_FROM.set(None));
@@ -259,6 +300,8 @@ pub(crate) struct State {
     pub(crate) sets: Vec<StoredSet>,
     /// Each with the id of its write set; None: eventual.
     tables: Vec<(TableName, Option<i64>)>,
+    #[serde(default)]
+    is_synchronous: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -291,7 +334,12 @@ pub(crate) fn state() -> SqlResult<State> {
         &[],
         |row| Ok(((row.get(1)?, row.get(2)?), row.maybe(3)?)),
     )?;
-    Ok(State { sets, tables })
+    let is_synchronous = latest().iter().any(|set| set.is_synchronous);
+    Ok(State {
+        sets,
+        tables,
+        is_synchronous,
+    })
 }
 
 /// Takes another group's state. A token that is newer here stays.
@@ -304,6 +352,7 @@ pub(crate) fn adopt(state: &State) -> SqlResult<()> {
         )?;
         super::tokens::store(set.id, set.token, None)?;
     }
+    set_synchronous(state.is_synchronous)?;
     execute("DELETE FROM ha.table_consistency", &[])?;
     for ((schema, name), set) in &state.tables {
         let sql = "INSERT INTO ha.table_consistency SELECT $1, $2 WHERE $1 IS NOT NULL";

@@ -9,18 +9,22 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release, SeqCst};
 use std::time::{Duration, Instant};
 
+use pg_ha_replication::consistency::confirmation::CommitGroups;
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, CommandDest, Oid};
 
 use super::deadlock::{Awaited, DeadlockCheck};
-use super::{is_session, isolation};
+use super::{is_session, isolation, writer};
 use crate::guc;
+use crate::logical::catalog::tokens as catalog;
 use crate::logical::catalog::write_sets::{self, WriteSet};
 use crate::logical::ddl;
 use crate::node::identity;
 use crate::pg::error::{Report, SqlResult, or_raise};
+use crate::pg::plan_tables::PlanTables;
 use crate::pg::utility::{AfterStep, Statement, find_table, members};
-use crate::pg::{compat, lock, origin, relation, session, snapshot, spi};
+use crate::pg::{self, compat, lock, origin, relation, server, session, snapshot, spi};
+use crate::shmem::leases;
 use crate::shmem::tokens::{self, TokenSlot, Tokens};
 
 /// The longest time between two looks at the timeouts and for a deadlock.
@@ -34,40 +38,66 @@ thread_local! {
 /// Whether [`before_query`] may have anything to do. Raises nothing.
 #[inline]
 pub(crate) fn must_check(plan: &pg_sys::PlannedStmt, flags: c_int) -> bool {
-    (!plan.resultRelations.is_null()
-        || !plan.rowMarks.is_null()
-        || ddl::lock::is_due()
-        || snapshot::is_serializable())
+    write_sets::may_exist()
         && flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0
-        && write_sets::may_exist()
+        && (!plan.resultRelations.is_null()
+            || !plan.rowMarks.is_null()
+            || ddl::lock::is_due()
+            || snapshot::is_per_transaction()
+            || !has_all_leases())
 }
 
-/// Admits a query that changes or locks rows, and makes it see what the previous holder has written.
+fn has_all_leases() -> bool {
+    leases::get().is_some_and(|leases| leases.own.has_held_since(session::start_times().1))
+}
+
+fn sets_of(tables: &[Oid]) -> Vec<Rc<WriteSet>> {
+    tables.iter().filter_map(|table| write_sets::of(*table)).collect()
+}
+
+/// Admits a query that changes or locks rows, and makes it see what the previous holders have written.
 ///
-/// All groups get the result of `CREATE TABLE AS` and `REFRESH MATERIALIZED VIEW`, so it must not be stale either. They
-/// wait for the tokens of the tables that they read, but do not keep them. A user's function may read any table.
+/// A query that may write to a strict table waits for the tokens of the tables that it only reads too, but does not keep
+/// them. So do `CREATE TABLE AS` and `REFRESH MATERIALIZED VIEW`, whose result all groups get.
 ///
 /// # Safety
 /// The executor is about to start this query.
 pub(crate) unsafe fn before_query(query: &mut pg_sys::QueryDesc) -> SqlResult<()> {
-    // SAFETY: a query has a receiver, and a plan whose range table is a list of its entries.
-    let (receiver, plan) = unsafe { ((*query.dest).mydest, &*query.plannedstmt) };
-    let (entries, calls_functions) = (plan.rtable, !plan.invalItems.is_null());
-    let tables = |are_locked: bool| {
-        // SAFETY: as above.
-        unsafe { members(entries).map(|entry| &*entry.cast::<pg_sys::RangeTblEntry>()) }
-            .filter(|entry| entry.rtekind == pg_sys::RTEKind::RTE_RELATION)
-            .filter(move |entry| are_locked == (entry.rellockmode > pg_sys::AccessShareLock as c_int))
-            .map(|entry| entry.relid)
-    };
-    if isolation::notes_reads() {
-        isolation::note_reads(tables(false));
+    if !applies() {
+        return Ok(());
     }
-    let mut admitted = admit(tables(true))?;
-    if matches!(receiver, CommandDest::DestIntoRel | CommandDest::DestTransientRel) && ddl::lock::is_due() {
-        let read = || match calls_functions {
+    // SAFETY: a query has a receiver and a plan.
+    let (receiver, tables) = unsafe { ((*query.dest).mydest, PlanTables::of(&*query.plannedstmt)) };
+    // The trigger of a view writes what is behind it, with values from this query.
+    let mut written = tables.locked.clone();
+    written.extend(relation::through_views(tables.target_views.clone()));
+    let may_write = !session::is_read_only()
+        && (!sets_of(&written).is_empty()
+            || !tables.target_views.is_empty()
+            || !sets_of(&tables.read).is_empty()
+                && tables.targets.iter().copied().any(relation::has_user_triggers));
+    let fills =
+        matches!(receiver, CommandDest::DestIntoRel | CommandDest::DestTransientRel) && ddl::lock::is_due();
+    let needs_lease = !may_write && !fills && !has_all_leases() && guc::commit_groups() == CommitGroups::Live;
+    isolation::note_reads(&tables.read, snapshot::horizon_of(query).filter(|_| needs_lease));
+    if !tables.only_inserts {
+        isolation::note_reads(&tables.locked, None);
+    }
+    let mut admitted = admit(&written)?;
+    // Only the holder has the predicate locks of the writers.
+    if snapshot::is_serializable() && write_sets::is_database_synchronous() {
+        enter(|| sets_of(&tables.read))?;
+    }
+    if may_write || fills {
+        // A user's function may read any table.
+        let reads_any =
+            tables.calls_functions && (fills || !tables.target_views.is_empty() && !writer::is_active());
+        if reads_any {
+            isolation::note_any_read(&write_sets::all());
+        }
+        let read = || match reads_any {
             true => write_sets::all().to_vec(),
-            false => tables(false).filter_map(write_sets::of).collect(),
+            false => sets_of(&tables.read),
         };
         for (set, arrival) in enter(read)? {
             set.lock().unshare(false);
@@ -84,12 +114,11 @@ pub(crate) unsafe fn before_query(query: &mut pg_sys::QueryDesc) -> SqlResult<()
     Ok(())
 }
 
-/// The feature of the utility hook: `COPY FROM` and `LOCK TABLE` do not pass the executor, and a retry fetches its tokens
-/// at `BEGIN`.
+/// The feature of the utility hook: `COPY FROM` and `LOCK TABLE` do not pass the executor.
 pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     if let Some(copy) = statement
         .node::<pg_sys::CopyStmt>()
-        .filter(|copy| copy.is_from && write_sets::may_exist() && applies())
+        .filter(|copy| copy.is_from && write_sets::may_exist() && applies() && !session::is_read_only())
     {
         let (lock, missing_ok) = (
             pg_sys::RowExclusiveLock as c_int,
@@ -99,20 +128,15 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
         let table = unsafe {
             pg_sys::RangeVarGetRelidExtended(copy.relation, lock, missing_ok, None, std::ptr::null_mut())
         };
-        or_raise(admit(Some(table).filter(|table| *table != Oid::INVALID)));
-    }
-    if let Some(transaction) = statement.node::<pg_sys::TransactionStmt>() {
-        use pg_sys::TransactionStmtKind::{TRANS_STMT_BEGIN, TRANS_STMT_START};
-        let begins = matches!(transaction.kind, TRANS_STMT_BEGIN | TRANS_STMT_START);
-        let sets = begins.then(isolation::take_retry)??;
-        // A failure is left to the first write. After a failed BEGIN, a script's statements would commit one by one.
-        return Some(AfterStep::new(move || drop(enter(|| isolation::with_ids(&sets)))));
+        or_raise(admit(
+            Some(table).filter(|table| *table != Oid::INVALID).as_slice(),
+        ));
     }
     let lock = statement.node::<pg_sys::LockStmt>()?;
     if lock.mode > pg_sys::AccessShareLock as c_int && write_sets::may_exist() {
         // SAFETY: the grammar makes `relations` a list of table names.
         let named = unsafe { members(lock.relations).filter_map(|name| find_table(name.cast())) };
-        or_raise(admit(relation::through_views(named.collect())));
+        or_raise(admit(&relation::through_views(named.collect())));
     }
     None
 }
@@ -120,36 +144,37 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
 /// This module's part of the object access hook.
 pub(crate) fn before_truncate(table: Oid) {
     if write_sets::may_exist() {
-        or_raise(admit([table]));
+        or_raise(admit(&[table]));
     }
 }
 
-/// pg_ha's own statements in a session are repairs, or run under a freeze. The server refuses a read-only transaction.
+/// pg_ha's own statements in a session are repairs, or run under a freeze. The leader of a parallel query is admitted.
 fn applies() -> bool {
-    is_session() && !spi::is_running() && !origin::is_unsent() && !session::is_read_only()
+    is_session() && !spi::is_running() && !origin::is_unsent() && !server::is_parallel_worker()
 }
 
 /// The write sets whose locks were taken, each with its [`TokenSlot::arrival`].
 type Admitted = Vec<(Rc<WriteSet>, u32)>;
 
-/// Admits a statement that changes or locks these tables.
-fn admit(tables: impl IntoIterator<Item = Oid>) -> SqlResult<Admitted> {
-    let tables: Vec<Oid> = tables.into_iter().collect();
-    let mut admitted = enter(|| tables.iter().filter_map(|table| write_sets::of(*table)).collect())?;
-    // The server cannot see what another group writes to a write set that a serializable writer has only read.
-    if isolation::notes_reads() && write_sets::all().iter().any(|set| set.lock().is_shared_here()) {
-        let read = isolation::note_reads([]);
-        admitted.extend(enter(|| isolation::with_ids(&read))?);
+/// Admits a statement that changes or locks these tables. The server refuses one of a read-only transaction.
+fn admit(tables: &[Oid]) -> SqlResult<Admitted> {
+    if !applies() || session::is_read_only() {
+        return Ok(Vec::new());
+    }
+    let mut admitted = enter(|| sets_of(tables))?;
+    let written = sets_of(tables);
+    written.iter().for_each(|set| writer::note(set.slot));
+    if !written.is_empty() {
+        admitted.extend(enter(isolation::needed_to_write)?);
+    } else if writer::is_active() && snapshot::is_serializable() {
+        enter(isolation::needed_to_write)?;
     }
     Ok(admitted)
 }
 
 /// `wanted` is asked again after each wait: a freeze lets row locks through, so a table can change its write set.
 fn enter(wanted: impl Fn() -> Vec<Rc<WriteSet>>) -> SqlResult<Admitted> {
-    let mut admitted = Vec::new();
-    if !applies() {
-        return Ok(admitted);
-    }
+    let (mut admitted, mut waits_since) = (Vec::new(), None);
     let is_missing = |set: &Rc<WriteSet>| !set.lock().is_shared_here() && !write_sets::is_new(set);
     while let Some(set) = wanted().into_iter().filter(is_missing).min_by_key(|set| set.id) {
         let Some((tokens, slot)) = tokens::get().zip(tokens::slot(set.slot)) else {
@@ -160,23 +185,27 @@ fn enter(wanted: impl Fn() -> Vec<Rc<WriteSet>>) -> SqlResult<Admitted> {
             if identity::here()?.is_none() {
                 break;
             }
+            waits_since.get_or_insert_with(pg::now);
             let has_entered = wait(&set, tokens, slot);
             stop_waiting();
             if !has_entered? {
                 continue;
             }
         }
-        let arrival = slot.arrival.load(Acquire);
-        isolation::require_snapshot_after(&set, arrival)?;
-        admitted.push((set, arrival));
+        admitted.push((set, slot.arrival.load(Acquire)));
     }
+    isolation::verify(waits_since)?;
     Ok(admitted)
 }
 
 /// The worker closes the slot before it takes the lock, so the second look is final.
 fn try_enter(set: &WriteSet, slot: &TokenSlot) -> bool {
     let is_open = || slot.open_for.load(SeqCst) == set.id;
-    if !is_open() || !set.lock().try_share() {
+    let is_held_back = slot
+        .held_back
+        .iter()
+        .any(|pid| pid.load(Acquire) == server::process_id());
+    if !is_open() || is_held_back || !set.lock().try_share() {
         return false;
     }
     is_open() || {
@@ -199,9 +228,10 @@ fn wait(set: &WriteSet, tokens: &Tokens, slot: &'static TokenSlot) -> SqlResult<
         if left == Some(Duration::ZERO) {
             return Err(timeout(set, slot));
         }
-        if deadlocks.run(Awaited::Token(set))? {
-            slot.delays_ddl.store(true, Release);
-        }
+        let delays_ddl = deadlocks.run(Awaited::Token(set))?;
+        slot.delays_ddl.fetch_or(delays_ddl, AcqRel);
+        slot.is_awaited_with_locks
+            .fetch_or(delays_ddl || deadlocks.has_locks, AcqRel);
         tokens.opened.wait(
             left.unwrap_or(POLL_INTERVAL)
                 .clamp(Duration::from_millis(1), POLL_INTERVAL),
@@ -226,6 +256,7 @@ pub(crate) fn stop_waiting() {
     tokens::get().inspect(|tokens| tokens.opened.stop_waiting());
     if slot.waiting.fetch_sub(1, AcqRel) == 1 {
         slot.delays_ddl.store(false, Release);
+        slot.is_awaited_with_locks.store(false, Release);
         tokens::wake_worker();
     }
 }
@@ -235,11 +266,15 @@ fn timeout(set: &WriteSet, slot: &TokenSlot) -> Report {
         true => slot.blocked_by.read(|text| text.to_option()),
         false => Some("the token worker, which is not running".to_owned()),
     };
+    let part = catalog::holder_name(set.id).map(|holder| write_sets::part_hint(&holder));
     let message = format!("could not obtain the token of write set \"{}\"", set.name);
     Report::new(Code::ERRCODE_LOCK_NOT_AVAILABLE, match blocked_by {
         Some(blocked_by) => format!("{message}: timed out waiting for {blocked_by}"),
         None => message,
     })
     .detail("Only the group that holds the token can change or lock the strict tables of a write set.")
-    .hint("Run ha.doctor() on both groups. An open transaction on the holder is in ha.status_write_sets there, and one that delays its changes in ha.status_subscriptions here. Only if that group is gone for good, remove it with ha.node_part(..., force => true).")
+    .hint(format!(
+        "Run ha.doctor() on both groups. An open transaction on the holder is in ha.status_write_sets there, and one that delays its changes in ha.status_subscriptions here. {}",
+        part.unwrap_or_default()
+    ).trim_end())
 }

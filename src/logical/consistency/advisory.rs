@@ -1,10 +1,11 @@
 //! Advisory locks that exclude the sessions of all groups.
 //!
-//! A session takes the ordinary lock here and on enough other groups for a majority, in the order of the groups' ids. The
-//! [`proxies`] hold those other parts, and release them once the local lock is gone.
+//! A session takes the ordinary lock on every group that is not gone, and on a majority at least, in the order of the groups'
+//! ids. The [`proxies`] hold the other groups' parts, and release them once the local lock is gone.
 
 mod function;
 pub(crate) mod proxies;
+mod queue;
 pub(crate) mod serve;
 
 use std::cell::Cell;
@@ -19,9 +20,10 @@ use super::deadlock::{Awaited, DeadlockCheck};
 use super::{redirect, require_automatic};
 use crate::guc;
 use crate::logical::ddl::privileged;
-use crate::node::identity;
+use crate::node::{identity, peer};
 use crate::pg::advisory::AdvisoryLock;
 use crate::pg::error::{Report, SqlResult};
+use crate::pg::index_builds::Exemption;
 use crate::pg::{latch, lock, session};
 
 /// The longest wait in a lock's queue. Between two, the session looks at its timeouts and for a deadlock.
@@ -44,15 +46,23 @@ struct Attempt {
     lock: AdvisoryLock,
     waits: bool,
     started: Instant,
+    /// When the lock was last found taken.
+    was_busy_at: Option<Instant>,
     deadlocks: DeadlockCheck,
 }
 
+impl Drop for Attempt {
+    fn drop(&mut self) {
+        queue::leave();
+    }
+}
+
 /// The outcome of asking each group once.
-enum Outcome {
+enum Outcome<'g> {
     /// With the markers that have come with the grants, by group.
-    Granted(Vec<(i32, u64)>),
+    Granted(Vec<(&'g Group, u64)>),
     Busy,
-    NoMajority(Report),
+    Unreachable(Report),
 }
 
 /// Takes a lock. Without `waits`, returns false if another session has it. None if there is no other group.
@@ -77,20 +87,37 @@ pub(crate) fn acquire(lock: AdvisoryLock, for_session: bool, waits: bool) -> Sql
             lock,
             waits,
             started: Instant::now(),
+            was_busy_at: None,
             deadlocks: DeadlockCheck::new(),
         };
         let mut failing_since = None;
-        let markers = loop {
-            match attempt.collect(here, &groups, proxies)? {
-                Outcome::Granted(markers) => break markers,
-                Outcome::Busy => return Ok(Some(false)),
-                Outcome::NoMajority(error) if is_over(*failing_since.get_or_insert_with(Instant::now)) => {
-                    return Err(error);
+        loop {
+            let asked_at = Instant::now();
+            let error = match attempt.collect(here, &groups, proxies)? {
+                Outcome::Granted(markers) => {
+                    attempt.catch_up(&markers)?;
+                    // With so many other groups, the session has a part in every majority.
+                    if proxies.parts_of(lock) >= groups.len().div_ceil(2)
+                        && proxies.keep(lock, groups.len() / 2)
+                    {
+                        break;
+                    }
+                    lock.unlock();
+                    proxies.release_unheld();
+                    unreachable(false, &[])
                 }
-                Outcome::NoMajority(_) => latch::pause(RETRY_INTERVAL),
+                Outcome::Busy => return Ok(Some(false)),
+                Outcome::Unreachable(error) => error,
+            };
+            // The wait for the lock's holder does not count, and may have outlasted an earlier failure.
+            if attempt.was_busy_at.is_some_and(|at| at > asked_at) {
+                failing_since = None;
             }
-        };
-        attempt.catch_up(&groups, markers, proxies)?;
+            if is_over(*failing_since.get_or_insert_with(Instant::now)) {
+                return Err(error);
+            }
+            latch::pause(RETRY_INTERVAL);
+        }
         if for_session {
             lock.keep_for_session();
         }
@@ -106,14 +133,35 @@ fn is_over(since: Instant) -> bool {
         .any(|limit| since.elapsed() >= limit)
 }
 
+/// `has_majority`: enough groups have answered, but one that may hold the lock has not.
+fn unreachable(has_majority: bool, failures: &[Report]) -> Report {
+    let reason = |error: &Report| {
+        let (message, detail) = (crate::pg::error::sentence(error.message()), error.detail_text());
+        format!("{message} {}", detail.unwrap_or_default())
+    };
+    let message = match has_majority {
+        true => "could not obtain advisory lock because a group does not answer",
+        false => "could not obtain advisory lock because no majority of groups can be reached",
+    };
+    Report::new(Code::ERRCODE_LOCK_NOT_AVAILABLE, message)
+        .detail(failures.iter().map(reason).collect::<Vec<_>>().join(" "))
+        .hint("Remove a group that is gone for good with ha.node_part(..., force => true), or set ha.advisory_locks to local.")
+}
+
 impl Attempt {
-    /// Takes the lock on a majority, here for the transaction. Otherwise it leaves nothing behind.
-    fn collect(&mut self, here: i32, groups: &[Group], proxies: &mut Proxies) -> SqlResult<Outcome> {
+    /// Takes the lock on the groups, here for the transaction. Otherwise it leaves nothing behind.
+    fn collect<'g>(
+        &mut self,
+        here: i32,
+        groups: &'g [Group],
+        proxies: &mut Proxies,
+    ) -> SqlResult<Outcome<'g>> {
         let needed = groups.len().div_ceil(2);
-        let has_enough = groups.iter().filter(|group| group.is_up()).count() >= needed;
+        // A group that is gone cannot be waited for, or its leader could never be replaced.
+        let has_enough = groups.iter().filter(|group| !group.is_gone()).count() >= needed;
         let mut order: Vec<Option<&Group>> = groups
             .iter()
-            .filter(|group| group.is_up() || !has_enough)
+            .filter(|group| !group.is_gone() || !has_enough)
             .map(Some)
             .collect();
         order.insert(
@@ -121,55 +169,53 @@ impl Attempt {
             None,
         );
         let (mut markers, mut has_local, mut is_busy, mut failures) = (Vec::new(), false, false, Vec::new());
-        let lock = self.lock;
+        let (lock, mut lacks_live) = (self.lock, false);
         for group in order {
             match group {
                 _ if is_busy => {}
                 None => {
                     has_local = self
-                        .repeat(|limit| Ok(Ok(lock.lock_within(limit)?.then_some(0))))?
+                        .repeat(|limit, _| Ok(Ok(queue::lock_within(lock, limit)?.then_some(0))))?
                         .is_ok_and(|granted| granted.is_some());
                     is_busy = !has_local;
                 }
-                Some(_) if markers.len() == needed => {}
-                Some(group) => match self.repeat(|limit| proxies.acquire(group, lock, limit))? {
-                    Ok(Some(marker)) => markers.push((group.id, marker)),
-                    Ok(None) => is_busy = true,
-                    Err(error) => failures.push(error),
-                },
+                Some(group) => {
+                    match self.repeat(|limit, in_turn| proxies.acquire(group, lock, limit, in_turn))? {
+                        Ok(Some(marker)) => markers.push((group, marker)),
+                        Ok(None) => is_busy = true,
+                        Err(error) => {
+                            lacks_live |= !group.is_gone();
+                            failures.push(error);
+                        }
+                    }
+                }
             }
         }
-        if has_local && markers.len() == needed {
+        let has_majority = markers.len() >= needed;
+        for gone in groups
+            .iter()
+            .filter(|group| has_enough && !has_majority && group.is_gone())
+        {
+            failures.push(peer::groups::unreachable(&gone.name, "no changes arrive from it"));
+        }
+        if has_majority && !is_busy && !lacks_live {
             return Ok(Outcome::Granted(markers));
         }
         if has_local {
             lock.unlock();
         }
         proxies.release_unheld();
-        if is_busy {
-            return Ok(Outcome::Busy);
-        }
-        let reasons: Vec<String> = failures
-            .iter()
-            .map(|error| {
-                format!(
-                    "{} {}",
-                    crate::pg::error::sentence(error.message()),
-                    error.detail_text().unwrap_or_default()
-                )
-            })
-            .collect();
-        Ok(Outcome::NoMajority(
-            Report::new(Code::ERRCODE_LOCK_NOT_AVAILABLE, "could not obtain advisory lock because no majority of groups can be reached")
-                .detail(reasons.join(" "))
-                .hint("Remove a group that is gone for good with ha.node_part(..., force => true), or set ha.advisory_locks to local."),
-        ))
+        Ok(match is_busy {
+            true => Outcome::Busy,
+            false => Outcome::Unreachable(unreachable(has_majority, &failures)),
+        })
     }
 
-    /// Waits on one group until it grants the lock. The inner error says why the group cannot be reached.
+    /// Waits on one group until it grants the lock. `ask` is told how long, and whether to keep its turn. The inner error says
+    /// why the group cannot be reached.
     fn repeat(
         &mut self,
-        mut ask: impl FnMut(Duration) -> SqlResult<SqlResult<Option<u64>>>,
+        mut ask: impl FnMut(Duration, bool) -> SqlResult<SqlResult<Option<u64>>>,
     ) -> SqlResult<SqlResult<Option<u64>>> {
         loop {
             let left = lock::timeout().map(|limit| limit.saturating_sub(self.started.elapsed()));
@@ -178,54 +224,32 @@ impl Attempt {
             } else {
                 Duration::ZERO
             };
-            match ask(limit)? {
+            // A shared request that others wait for could be in the way of the exclusive one before it.
+            match ask(limit, !self.lock.is_shared || !self.deadlocks.has_waiters)? {
                 Ok(None) if self.waits && limit < QUEUE_WAIT => {
                     return Err(Report::new(
                         Code::ERRCODE_LOCK_NOT_AVAILABLE,
                         "canceling statement due to lock timeout",
                     ));
                 }
-                Ok(None) if self.waits => self.deadlocks.run(Awaited::Lock(self.lock))?,
+                Ok(None) if self.waits => self.was_busy_at = Some(Instant::now()),
                 outcome => return Ok(outcome),
-            };
+            }
+            self.deadlocks.run(Awaited::Lock(self.lock))?;
         }
     }
 
-    /// Waits until this group has what the previous holder has committed, on whichever group that was.
-    fn catch_up(
-        &mut self,
-        groups: &[Group],
-        mut markers: Vec<(i32, u64)>,
-        proxies: &mut Proxies,
-    ) -> SqlResult<()> {
-        // With two groups every holder needs the other one, so the marker of its grant is late enough.
-        if groups.len() > 1 {
-            markers.clear();
-        }
-        lock::exempt_from_index_builds();
-        let started = Instant::now();
-        loop {
-            // A group that is gone cannot be waited for, or its leader could never be replaced.
-            let live = groups.iter().filter(|group| !group.is_gone());
-            let marker_of = |markers: &[(i32, u64)], group: &Group| {
-                markers
-                    .iter()
-                    .find(|(id, _)| *id == group.id)
-                    .map(|(_, marker)| *marker)
-            };
-            let unasked: Vec<&Group> = live
-                .clone()
-                .filter(|group| marker_of(&markers, group).is_none())
-                .collect();
-            markers.extend(proxies.markers(&unasked)?);
-            let has_applied = |group: &&Group| {
-                marker_of(&markers, group)
-                    .zip(group.stream())
-                    .is_some_and(|(marker, stream)| stream.applied_lsn.load(Acquire) >= marker)
-            };
-            let Some(lagging) = live.clone().find(|group| !has_applied(group)) else {
-                return Ok(());
-            };
+    /// Waits until this group has what the previous holders have committed. Each released the lock on its own group after
+    /// that, so the marker of that group's grant is late enough.
+    fn catch_up(&mut self, markers: &[(&Group, u64)]) -> SqlResult<()> {
+        let is_lagging = |(group, marker): &&(&Group, u64)| {
+            !group.is_gone()
+                && group
+                    .stream()
+                    .is_none_or(|stream| stream.applied_lsn.load(Acquire) < *marker)
+        };
+        let (_exemption, started) = (Exemption::take(), Instant::now());
+        while let Some((lagging, _)) = markers.iter().find(is_lagging) {
             if is_over(started) {
                 let message = format!(
                     "could not obtain advisory lock: timed out waiting for the changes of group \"{}\"",
@@ -236,13 +260,9 @@ impl Attempt {
                     .hint("See ha.status_subscriptions."));
             }
             self.deadlocks.run(Awaited::Lock(self.lock))?;
-            latch::pause(match marker_of(&markers, lagging) {
-                Some(_) => {
-                    (started.elapsed() / 16).clamp(Duration::from_millis(1), Duration::from_millis(20))
-                }
-                None => RETRY_INTERVAL,
-            });
+            latch::pause((started.elapsed() / 16).clamp(Duration::from_millis(1), Duration::from_millis(20)));
         }
+        Ok(())
     }
 }
 

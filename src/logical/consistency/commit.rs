@@ -13,10 +13,13 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::TransactionStmtKind::{TRANS_STMT_BEGIN, TRANS_STMT_COMMIT_PREPARED, TRANS_STMT_START};
 use pgrx::pg_sys::XactEvent::{Type as Event, XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PRE_COMMIT};
 
-use super::{is_session, require_automatic};
+use super::readers::Readers;
+use super::{is_session, require_automatic, writer};
 use crate::guc;
 use crate::logical::catalog::membership::extension_relation;
 use crate::logical::catalog::tokens::CONFIRM_MESSAGE;
+use crate::logical::catalog::write_sets;
+use crate::logical::ddl;
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::utility::{AfterStep, Statement};
 use crate::pg::{self, compat, latch, origin, server, systable, xact};
@@ -28,6 +31,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy)]
 struct Wait {
     level: CommitGroups,
+    /// The transaction has changed the schema.
+    is_ddl: bool,
     /// The number of other groups before the commit, and the catalog generation then.
     others: usize,
     generation: u64,
@@ -42,11 +47,17 @@ thread_local! {
     static AT_BEGIN: Cell<CommitGroups> = const { Cell::new(CommitGroups::Local) };
 }
 
+fn wrote() -> bool {
+    xact::wrote() && xact::wrote_wal()
+}
+
 /// Whether [`on_transaction_event`] has anything to do. Raises nothing.
 pub(crate) fn awaits(event: Event) -> bool {
     match event {
         XACT_EVENT_PRE_COMMIT => {
-            guc::commit_groups() != CommitGroups::Local && xact::wrote() && xact::wrote_wal()
+            writer::is_active()
+                || ddl::lock::is_held()
+                || guc::chosen_commit_groups() != CommitGroups::Local && wrote()
         }
         _ => WAIT.get().is_some(),
     }
@@ -61,10 +72,22 @@ pub(crate) fn on_transaction_event(event: Event) {
     };
     match event {
         XACT_EVENT_PRE_COMMIT => {
-            WAIT.set(or_raise(plan()));
-            if WAIT.get().is_some() {
-                origin::log_message(CONFIRM_MESSAGE, "", true);
+            let is_due = match guc::commit_groups() {
+                CommitGroups::Live => writer::is_active() || ddl::lock::is_held() && wrote(),
+                _ => wrote(),
+            };
+            let mut wait = is_due.then(|| or_raise(plan())).flatten();
+            match &mut wait {
+                Some(_) if wrote() => _ = origin::log_message(CONFIRM_MESSAGE, "", true),
+                // It has changed nothing, perhaps because of a commit that is not confirmed yet.
+                Some(wait) => {
+                    let end = origin::log_message(CONFIRM_MESSAGE, "", false);
+                    server::flush_wal(end);
+                    wait.end = Some((end, end));
+                }
+                None => {}
             }
+            WAIT.set(wait);
         }
         XACT_EVENT_COMMIT => WAIT.set(WAIT.get().map(written)),
         XACT_EVENT_ABORT => WAIT.set(None),
@@ -76,7 +99,7 @@ pub(crate) fn on_transaction_event(event: Event) {
 pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     let kind = statement.node::<pg_sys::TransactionStmt>()?.kind;
     if matches!(kind, TRANS_STMT_BEGIN | TRANS_STMT_START) {
-        AT_BEGIN.set(guc::commit_groups());
+        AT_BEGIN.set(guc::chosen_commit_groups());
     }
     if kind != TRANS_STMT_COMMIT_PREPARED {
         return None;
@@ -95,7 +118,7 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
 
 /// A prepared transaction has no settings of its own, so one that asks for a wait would not get it.
 pub(crate) fn before_prepare() {
-    if ![CommitGroups::Local, AT_BEGIN.get()].contains(&guc::commit_groups()) {
+    if ![CommitGroups::Local, AT_BEGIN.get()].contains(&guc::chosen_commit_groups()) {
         Report::new(
             Code::ERRCODE_FEATURE_NOT_SUPPORTED,
             "cannot PREPARE a transaction that has set \"ha.commit_groups\"",
@@ -109,6 +132,11 @@ pub(crate) fn before_prepare() {
 /// None if the commit need not wait. Fails if it would wait forever.
 fn plan() -> SqlResult<Option<Wait>> {
     let level = guc::commit_groups();
+    if level == CommitGroups::Live
+        && (!write_sets::may_exist() || shmem::peer_group::streams().next().is_none())
+    {
+        return Ok(None);
+    }
     let Some(database) =
         shmem::database().filter(|_| level != CommitGroups::Local && is_session() && server::has_extension())
     else {
@@ -147,6 +175,7 @@ fn plan() -> SqlResult<Option<Wait>> {
     let wait_event = compat::activity::wait_event(c"PgHaCommitGroups");
     Ok((!providers.is_empty()).then_some(Wait {
         level,
+        is_ddl: ddl::lock::is_held(),
         others: providers.len(),
         generation,
         wait_event,
@@ -175,6 +204,7 @@ pub(crate) fn wait() {
         return;
     };
     WAIT.set(None);
+    let readers = (wait.level == CommitGroups::Live).then(|| Readers::now(wait.is_ddl));
     loop {
         // A group that has been parted meanwhile will not answer.
         let has_changed = database.seen_generation.load(Acquire) > wait.generation;
@@ -190,7 +220,8 @@ pub(crate) fn wait() {
         let confirmed = streams
             .filter(|stream| stream.confirmation.read(|known| known.covers(&(first..=last))))
             .count();
-        if confirmed >= wait.level.needed(others) {
+        let left = readers.as_ref().and_then(|readers| readers.left(&(first..=last)));
+        if confirmed >= wait.level.needed(others) && left.is_none() {
             break;
         }
         if server::interrupt_requested() {
@@ -201,7 +232,10 @@ pub(crate) fn wait() {
             xact::withhold_acknowledgement();
             break;
         }
-        database.confirmed.wait(POLL_INTERVAL, wait.wait_event);
+        database.confirmed.wait(
+            left.map_or(POLL_INTERVAL, |left| left.min(POLL_INTERVAL)),
+            wait.wait_event,
+        );
     }
     database.confirmed.stop_waiting();
 }

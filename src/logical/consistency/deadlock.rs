@@ -14,7 +14,8 @@ use crate::pg::advisory::AdvisoryLock;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::lock_table::LockTable;
 use crate::pg::socket_watch::SocketWatch;
-use crate::pg::{lock, server};
+use crate::pg::{boottime, lock, server};
+use crate::shmem::tokens::TokenSlot;
 use crate::shmem::{freeze, tokens};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -23,6 +24,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) enum Awaited<'a> {
     Token(&'a WriteSet),
     Lock(AdvisoryLock),
+    Position,
 }
 
 /// The checks during one wait. The first comes after `deadlock_timeout`.
@@ -30,6 +32,10 @@ pub(super) struct DeadlockCheck {
     due: Instant,
     /// An earlier check has found a reason too. A single one may be a wait that was about to end.
     was_suspected: bool,
+    /// At the last check, other processes here waited for this one.
+    pub(super) has_waiters: bool,
+    /// The same, or it had a lock that other groups can wait for.
+    pub(super) has_locks: bool,
 }
 
 pub(super) fn appliers() -> Vec<i32> {
@@ -44,6 +50,8 @@ impl DeadlockCheck {
         DeadlockCheck {
             due: Instant::now() + lock::deadlock_timeout(),
             was_suspected: false,
+            has_waiters: false,
+            has_locks: false,
         }
     }
 
@@ -56,10 +64,19 @@ impl DeadlockCheck {
         let (table, own) = (LockTable::read(), server::process_id());
         let behind = table.behind(vec![own]);
         let is_behind = |pids: Vec<i32>| pids.iter().any(|pid| behind.contains(pid));
-        // Every cycle of write sets has a wait for an older one, so only those waits give up.
+        self.has_waiters = behind.len() > 1;
+        self.has_locks = self.has_waiters
+            || table.holds_advisory_lock(own)
+            || write_sets::all().iter().any(|set| set.lock().is_shared_here());
         let is_in_the_way = |set: &&std::rc::Rc<WriteSet>| {
-            !matches!(awaited, Awaited::Token(wanted) if wanted.id >= set.id)
-                && tokens::slot(set.slot).is_some_and(|slot| slot.is_requested())
+            let may_close_cycle = |slot: &TokenSlot| match awaited {
+                // Every cycle of write sets has a wait for an older one, so only those waits give up.
+                Awaited::Token(wanted) => wanted.id < set.id,
+                // Otherwise the lock's holder does not wait for a session that asks for the token.
+                Awaited::Lock(_) => boottime::now_ms() < slot.asked_with_locks_until.load(Acquire),
+                Awaited::Position => false,
+            };
+            tokens::slot(set.slot).is_some_and(|slot| slot.is_requested() && may_close_cycle(slot))
                 && is_behind(table.holders(&set.lock().tag()))
         };
         let holds_it = |lock: AdvisoryLock| {
@@ -89,6 +106,7 @@ impl DeadlockCheck {
         let awaited = match awaited {
             Awaited::Token(set) => format!("the token of write set \"{}\"", set.name),
             Awaited::Lock(_) => "an advisory lock".to_owned(),
+            Awaited::Position => "a commit position".to_owned(),
         };
         Err(deadlock(format!("The statement waits for {awaited}. {reason}")))
     }
@@ -111,7 +129,7 @@ pub(crate) fn reason_of_signal(code: i32) -> Option<Report> {
             "terminating connection because an advisory lock was lost",
         )
         .detail(
-            "A part of the lock was held on another group, whose primary has changed or cannot be reached.",
+            "Parts of the lock were held on other groups, whose primaries have changed or cannot be reached.",
         )
         .hint("Connect again, and take the lock again.")
     })

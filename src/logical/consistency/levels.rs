@@ -8,23 +8,25 @@ use crate::logical::catalog::ddl_log::{Action, Run};
 use crate::logical::catalog::dormancy::{State, is_due, state};
 use crate::logical::catalog::strict_checks;
 use crate::logical::catalog::write_sets::{self, Change};
-use crate::logical::ddl::protocol::Request;
+use crate::logical::ddl::protocol::{Reply, Request};
 use crate::logical::ddl::{self, capture, links, lock, privileged};
 use crate::logical::dormancy;
 use crate::node::local::{reject_in_recovery, require_origin};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{permissions, relation, server, session, spi};
 
+const SYNCHRONOUS: &str = "synchronous";
+
 fn is_strict(level: &str) -> SqlResult<bool> {
     match level {
-        "strict" => Ok(true),
+        "strict" | SYNCHRONOUS => Ok(true),
         "eventual" => Ok(false),
         _ => Err(Report::new(
             Code::ERRCODE_INVALID_PARAMETER_VALUE,
             format!("unrecognized consistency level \"{level}\""),
         )
         .detail("Nothing was changed.")
-        .hint("Valid levels are eventual and strict.")),
+        .hint("Valid levels are eventual and strict, and for a database synchronous.")),
     }
 }
 
@@ -32,11 +34,26 @@ fn is_strict(level: &str) -> SqlResult<bool> {
 pub(crate) fn set_for_database(level: &str) -> SqlResult<()> {
     let write_set = is_strict(level)?.then(|| write_sets::DEFAULT.to_owned());
     begin(write_set.is_some(), tables_without_level)?;
-    if write_sets::is_database_strict() == write_set.is_some() {
+    if write_sets::database_level() == level {
         return Ok(());
     }
     let tables = privileged(tables_without_level)?;
-    change(None, tables, write_set, format!("database: {level}"))
+    change(
+        None,
+        tables,
+        write_set,
+        level == SYNCHRONOUS,
+        format!("database: {level}"),
+    )?;
+    if level == "strict" {
+        Report::new(
+            Code::ERRCODE_SUCCESSFUL_COMPLETION,
+            "under the consistency strict, a plain read can miss what another group has just committed",
+        )
+        .hint("For software that was written for one server, choose synchronous.")
+        .notice();
+    }
+    Ok(())
 }
 
 fn tables_without_level() -> SqlResult<Vec<Oid>> {
@@ -50,6 +67,14 @@ fn tables_without_level() -> SqlResult<Vec<Oid>> {
 
 /// Sets a table's own level, which later changes of the database's leave alone.
 pub(crate) fn set_for_table(table: Oid, level: &str, write_set: String) -> SqlResult<()> {
+    if level == SYNCHRONOUS {
+        return Err(Report::new(
+            Code::ERRCODE_INVALID_PARAMETER_VALUE,
+            "only a database can have the consistency level synchronous",
+        )
+        .detail("All its strict tables are then synchronous.")
+        .hint("Use ha.set_consistency(), or make the table strict and set ha.commit_groups to live."));
+    }
     let write_set = is_strict(level)?.then_some(write_set);
     let found = privileged(|| Ok(relation::by_oid(table)?))?;
     let Some(found) = found.filter(|found| matches!(found.kind, 'r' | 'p') && !found.is_system) else {
@@ -74,7 +99,8 @@ pub(crate) fn set_for_table(table: Oid, level: &str, write_set: String) -> SqlRe
         .detail("A partition has the consistency of its partitioned table.")
         .hint(format!("Set it for \"{}\".", relation::label(root))));
     }
-    if found.persistence != 'p' {
+    // For an unlogged table, the level eventual tells the doctor that each node's own rows are intended.
+    if found.persistence == 't' || found.persistence == 'u' && write_set.is_some() {
         return Err(Report::new(
             Code::ERRCODE_WRONG_OBJECT_TYPE,
             format!("table {} is not replicated", found.quoted()),
@@ -90,7 +116,7 @@ pub(crate) fn set_for_table(table: Oid, level: &str, write_set: String) -> SqlRe
         .map(|name| format!(" in write set {name}"))
         .unwrap_or_default();
     let command = format!("table {}: {level}{in_set}", found.quoted());
-    change(Some(table), vec![table], write_set, command)
+    change(Some(table), vec![table], write_set, false, command)
 }
 
 /// Takes the DDL lock. A strict level wakes multi-master first, unless it will be refused for one of `chosen_tables`, whose
@@ -115,15 +141,25 @@ fn begin(is_strict: bool, chosen_tables: impl FnOnce() -> SqlResult<Vec<Oid>>) -
     lock::acquire(None)
 }
 
-fn change(table: Option<Oid>, tables: Vec<Oid>, write_set: Option<String>, command: String) -> SqlResult<()> {
+fn change(
+    table: Option<Oid>,
+    tables: Vec<Oid>,
+    write_set: Option<String>,
+    is_synchronous: bool,
+    command: String,
+) -> SqlResult<()> {
     let mut entry = capture::entry("SET CONSISTENCY", command, Action::Run(Box::default()))?;
     privileged(|| {
         require_on_all_groups(write_set.is_some().then_some(&tables[..]))?;
+        if is_synchronous {
+            require_synchronous_on_all_groups()?;
+        }
         let needs_freeze = ddl::freeze_writers(&tables)?;
         let change = Change {
             table: table.and_then(server::relation_name),
             write_set,
             holder: require_origin()?.node_id,
+            is_synchronous,
         };
         // Without replication sets, no subscriber takes it for a statement.
         entry.action = Action::Run(Box::new(Run {
@@ -162,5 +198,26 @@ fn require_on_all_groups(strict: Option<&[Oid]>) -> SqlResult<()> {
             .hint("Install version 0.3.0 or later there, and run ALTER EXTENSION pg_ha UPDATE.")),
             outcome => outcome.map(drop),
         })
+    })
+}
+
+fn require_synchronous_on_all_groups() -> SqlResult<()> {
+    let outdated = |group: &str| {
+        let message = format!("{group} runs a version of pg_ha that lacks the consistency synchronous");
+        Report::new(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message)
+            .detail("It would acknowledge commits that other groups cannot read yet.")
+            .hint("Install version 0.4.0 or later there, and run ALTER EXTENSION pg_ha UPDATE.")
+    };
+    if !write_sets::can_be_synchronous() {
+        return Err(outdated("this group"));
+    }
+    links::with(|links| {
+        links
+            .iter_mut()
+            .try_for_each(|link| match link.ask(&Request::Synchronous) {
+                Ok(Reply::Done) => Ok(()),
+                Err(error) if error.code() != Code::ERRCODE_PROTOCOL_VIOLATION => Err(error),
+                _ => Err(outdated(&format!("group \"{}\"", link.group))),
+            })
     })
 }

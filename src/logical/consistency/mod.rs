@@ -12,8 +12,10 @@ mod isolation;
 pub(crate) mod levels;
 pub(crate) mod notify;
 pub(crate) mod position;
+mod readers;
 pub(crate) mod redirect;
 pub(crate) mod worker;
+pub(crate) mod writer;
 
 use pgrx::PgSqlErrorCode;
 

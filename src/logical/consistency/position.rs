@@ -7,12 +7,14 @@ use pg_ha_model::{Lsn, NodeId};
 use pg_ha_replication::consistency::position::Position;
 use pgrx::PgSqlErrorCode as Code;
 
+use super::deadlock::{Awaited, DeadlockCheck};
 use crate::logical::catalog::{origins, worker_config};
 use crate::logical::ddl::privileged;
 use crate::node::local::require_origin;
 use crate::pg::error::{Report, SqlResult};
+use crate::pg::index_builds::Exemption;
 use crate::pg::origin::Origin;
-use crate::pg::{latch, lock, origin, server, spi, wal};
+use crate::pg::{latch, origin, server, spi, wal};
 use crate::shmem::subscription;
 
 /// A group whose changes arrive here.
@@ -108,12 +110,15 @@ pub(crate) fn wait_for_position(text: &str, timeout: Option<Duration>) -> SqlRes
         Some(source) => source.visible() >= lsn.0,
         None => !server::in_recovery() || wal::replayed() >= *lsn,
     };
-    lock::exempt_from_index_builds();
-    let started = Instant::now();
+    let _exemption = Exemption::take();
+    let (started, mut deadlocks) = (Instant::now(), DeadlockCheck::new());
     while !awaited.iter().all(has_reached) {
         let left = timeout.map_or(Duration::MAX, |timeout| timeout.saturating_sub(started.elapsed()));
         if left.is_zero() {
             return Ok(false);
+        }
+        if timeout.is_none() {
+            deadlocks.run(Awaited::Position)?;
         }
         latch::pause(
             (started.elapsed() / 8)

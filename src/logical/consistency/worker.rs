@@ -1,25 +1,30 @@
 //! The token worker: one per database that has write sets, started by the supervisor.
 //!
-//! It asks for the tokens that sessions wait for, admits writers to those that are here, and hands them over. It talks to
-//! other groups only through the change streams. A [`Keeper`] decides; nothing that it knows must survive.
+//! It asks for the tokens that sessions wait for, admits writers to those that are here, and hands them over. It renews
+//! and grants the read [`leases`]. It talks to other groups only through the change streams. A [`Keeper`] decides; nothing that it knows must survive.
 
+mod handover;
+mod leases;
 mod observe;
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release, SeqCst};
 use std::time::{Duration, Instant};
 
+use pg_ha_replication::consistency::handover::Handover;
 use pg_ha_replication::consistency::keeper::{Action, Keeper};
 use pg_ha_replication::consistency::token::GroupId;
 
+use self::leases::Lessor;
 use self::observe::{Catalog, Row};
 use super::deadlock;
-use crate::logical::catalog::tokens::{self as catalog, Move, TokenRequest};
+use crate::logical::catalog::tokens::{self as catalog, TokenRequest};
 use crate::logical::catalog::{ddl_locks, write_sets};
 use crate::pg::error::{LastLogged, SqlResult};
 use crate::pg::lock_table::{self, LockTable};
-use crate::pg::{bgworker, boottime, latch, server, session, spi};
-use crate::shmem::tokens::{self, TokenSlot, Tokens};
+use crate::pg::{bgworker, latch, server};
+use crate::shmem::tokens::{self, Tokens};
 use crate::shmem::{self, freeze};
 
 /// The time between two readings of the catalog that nothing has asked for: when idle, and while anyone waits.
@@ -39,6 +44,8 @@ struct Kept {
     held_number: i64,
     /// The writers that have outlasted an attempt to hand it over, and their processes.
     long_writers: (Vec<[u32; 2]>, Vec<i32>),
+    handover: Handover,
+    is_confirming: bool,
 }
 
 struct Worker {
@@ -48,6 +55,7 @@ struct Worker {
     catalog: Option<(Catalog, Instant, (u64, u64))>,
     kept: HashMap<i64, Kept>,
     freezer_since: Option<Instant>,
+    lessor: Lessor,
 }
 
 pub(crate) fn run() {
@@ -63,12 +71,14 @@ pub(crate) fn run() {
     }
     bgworker::at_exit(at_exit, 0);
     bgworker::connect(local.database_oid);
+    bgworker::at_exit(handover::before_shutdown, 0);
     let mut worker = Worker {
         shared,
         here: local.origin_id.cast_signed(),
         catalog: None,
         kept: HashMap::new(),
         freezer_since: None,
+        lessor: Lessor::default(),
     };
     let mut last_logged = LastLogged::default();
     loop {
@@ -93,6 +103,12 @@ fn at_exit(_: usize) {
 impl Worker {
     /// Returns the time until the next step. After an error the catalog is read again, since a handover may have committed.
     fn step(&mut self) -> SqlResult<Duration> {
+        // Before the catalog, which says whether the writes before these grants were applied.
+        let granted = self
+            .shared
+            .slots
+            .each_ref()
+            .map(|slot| slot.granted_until.load(Acquire));
         let generation = shmem::database().map_or(0, |database| database.catalog_generation.load(Acquire));
         let version = (generation, self.shared.moves.load(Acquire));
         let interval = |catalog: &Catalog| match catalog.is_wanted() {
@@ -110,6 +126,18 @@ impl Worker {
             .retain(|id, _| catalog.rows.iter().any(|row| row.id == *id));
         let mut next = interval(&catalog).saturating_sub(read_at.elapsed());
         for row in &catalog.rows {
+            // A predecessor may have written, and granted leases.
+            if let Entry::Vacant(entry) = self.kept.entry(row.id) {
+                self.shared.leases.assume_all();
+                bgworker::in_transaction(|| handover::forget_last_write(row))?;
+                entry.insert(Kept::default());
+            }
+        }
+        next = next.min(
+            self.lessor
+                .step(&self.shared.leases, &catalog, self.here, &granted)?,
+        );
+        for row in &catalog.rows {
             next = next.min(self.keep(&catalog, row)?.unwrap_or(next));
         }
         next = next.min(self.interrupt_freezer(&catalog)?.unwrap_or(next));
@@ -122,13 +150,20 @@ impl Worker {
         let tag = write_sets::lock_of(row.slot).tag();
         if !kept.long_writers.0.is_empty() {
             let running = bgworker::in_transaction(|| lock_table::transactions_holding(&tag))?;
-            kept.long_writers.0.retain(|writer| running.contains(writer));
+            if !kept.long_writers.0.iter().all(|writer| running.contains(writer)) {
+                kept.long_writers.0.clear();
+            }
         }
         // Writers that wait for the requester's DDL never end by themselves.
         let is_for_ddl = slot.is_asked_for_ddl.load(Acquire);
         let has_long_writer = !kept.long_writers.0.is_empty()
             && (!is_for_ddl || bgworker::in_transaction(|| frozen_writers(&tag))?.is_empty());
-        let facts = catalog.facts(row, self.here, has_long_writer);
+        let facts = catalog.facts(
+            row,
+            self.here,
+            has_long_writer,
+            std::mem::take(&mut kept.is_confirming),
+        );
         let step = kept.keeper.step(&facts);
 
         if row.token.holder == self.here
@@ -147,6 +182,10 @@ impl Worker {
         } else {
             &kept.long_writers.1
         };
+        let mut held_back = long_writers.iter().filter(|_| facts.successor.is_some());
+        for pid in &slot.held_back {
+            pid.store(held_back.next().copied().unwrap_or(0), Release);
+        }
         let blocked_by = catalog.blocked_by(row, &facts, long_writers);
         slot.blocked_by.write(|text| text.set(&blocked_by));
 
@@ -156,6 +195,7 @@ impl Worker {
                     write_set: row.id,
                     is_wanted: action == Action::Request,
                     for_ddl: slot.delays_ddl.load(Acquire),
+                    is_without_locks: !slot.is_awaited_with_locks.load(Acquire),
                 };
                 bgworker::in_transaction(|| {
                     server::flush_wal(catalog::emit(catalog::REQUEST_MESSAGE, &request, false))
@@ -163,7 +203,13 @@ impl Worker {
             }
             Some(Action::HandOver(next)) => {
                 bgworker::read(|| match write_sets::lock_of(row.slot).try_lock() {
-                    true => hand_over(row, next, slot),
+                    true => {
+                        kept.is_confirming = !handover::is_confirmed(&mut kept.handover, catalog, row, next);
+                        match kept.is_confirming {
+                            true => Ok(()),
+                            false => handover::give(row, next, false),
+                        }
+                    }
                     false if is_for_ddl => {
                         frozen_writers(&tag)
                             .into_iter()
@@ -214,32 +260,4 @@ fn frozen_writers(tag: &pgrx::pg_sys::LOCKTAG) -> Vec<i32> {
         .into_iter()
         .filter(|pid| behind.contains(pid))
         .collect()
-}
-
-/// With the write set's lock, so that every write precedes the message in the stream.
-fn hand_over(row: &Row, next: GroupId, slot: &TokenSlot) -> SqlResult<()> {
-    // A part reads the row after it has retired its group, so the second look is in time.
-    spi::execute(
-        "SELECT FROM ha.write_sets WHERE write_set_id = $1 FOR UPDATE",
-        &[row.id.into()],
-    )?;
-    if spi::execute("SELECT FROM ha.parted_nodes WHERE node_id = $1", &[next.into()])? > 0 {
-        slot.set_requester(next, false);
-        return Ok(());
-    }
-    let token = row.token.handed_to(next);
-    if catalog::store(row.id, token, None)? {
-        catalog::emit(
-            catalog::HANDOVER_MESSAGE,
-            &Move {
-                write_set: row.id,
-                token,
-            },
-            true,
-        );
-        session::flush_at_commit();
-        slot.handed_at.store(boottime::now_ms(), Release);
-        slot.is_asked_for_ddl.store(false, Release);
-    }
-    Ok(())
 }

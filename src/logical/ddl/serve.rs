@@ -53,6 +53,8 @@ pub(crate) fn serve(request: Request) -> SqlResult<Reply> {
                 .filter_map(|(schema, name)| session::find_relation(schema, name));
             strict_checks::require_tables(known.collect()).map(|()| Reply::Done)
         }
+        Request::Synchronous if write_sets::can_be_synchronous() => Ok(Reply::Done),
+        Request::Synchronous => Ok(Reply::Busy),
         Request::End => Ok(repeat_end()),
         Request::Entries { after } => entries(after),
         Request::Batch(requests) => batch(requests),

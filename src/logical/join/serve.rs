@@ -57,7 +57,7 @@ pub(crate) fn join_request(request: Value) -> SqlResult<Value> {
                 holder: local.node_id,
                 giver,
             };
-            json(tokens::receive(Move { write_set, token }, local.node_id).map_err(Report::from))
+            json(tokens::receive(Move::bare(write_set, token), local.node_id).map_err(Report::from))
         }
         Request::Sequences => json(contents::sequence_values()),
         Request::LargeObjects { after } => json(transfer::batch(after)),
@@ -149,7 +149,16 @@ fn reserve(applicant: &Applicant) -> SqlResult<bool> {
         id,
         system_identifier,
         knows_write_sets,
+        knows_synchronous,
     } = applicant;
+    if !knows_synchronous && write_sets::is_database_synchronous() {
+        return Err(Report::new(
+            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
+            format!("node \"{name}\" cannot join a cluster that has the consistency synchronous"),
+        )
+        .detail("Its version of pg_ha would acknowledge commits that other groups cannot read yet.")
+        .hint("Install version 0.4.0 or later there, and run ALTER EXTENSION pg_ha UPDATE."));
+    }
     if !knows_write_sets && !write_sets::latest().is_empty() {
         return Err(Report::new(
             Code::ERRCODE_FEATURE_NOT_SUPPORTED,

@@ -235,6 +235,7 @@ fn try_reserve(
         id,
         system_identifier: server::system_identifier().to_string(),
         knows_write_sets: crate::logical::catalog::write_sets::are_supported(),
+        knows_synchronous: crate::logical::catalog::write_sets::can_be_synchronous(),
     };
     let request = Request::Reserve {
         applicant,

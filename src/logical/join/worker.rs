@@ -54,6 +54,8 @@ impl Attempt {
             system_identifier: self.local.system_identifier.clone(),
             knows_write_sets: transaction(|| Ok(crate::logical::catalog::write_sets::are_supported()))
                 .unwrap_or(false),
+            knows_synchronous: transaction(|| Ok(crate::logical::catalog::write_sets::can_be_synchronous()))
+                .unwrap_or(false),
         }
     }
 

@@ -77,6 +77,9 @@ pub(super) fn connect(
         // Tablesync and retry workers read the provider's address when they start.
         shmem::catalog_changed();
     }
+    if let Some(standing) = &answer.standing {
+        shared.peer.set_epoch(standing.current_epoch());
+    }
     if let Some(node) = &answer.node {
         let known = read(catalog::all).map_err(StreamEnd::Catalog)?;
         let id = match handshake::rival(&known, node) {

@@ -21,6 +21,7 @@ impl TokenLauncher {
     /// Called when the catalogs have been read at this generation.
     pub(super) fn plan(&mut self, database: &Database, generation: u64, has_write_sets: bool) {
         self.wanted = has_write_sets;
+        database.tokens.leases.begin_as_primary();
         database
             .tokens
             .none_at

@@ -17,8 +17,9 @@ use crate::node::catalog;
 use crate::node::local::{reject_in_recovery, require_local_node};
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::pg::error::{Report, SqlResult};
+use crate::pg::index_builds::Exemption;
 use crate::pg::libpq::{FirstValue, InterruptMode};
-use crate::pg::{latch, lock, origin, server, spi};
+use crate::pg::{latch, origin, server, spi};
 use crate::shmem::subscription;
 
 /// The longest time that another node is asked to wait in one call.
@@ -105,7 +106,7 @@ fn wait(origin: &str, lsn: u64, deadline: Option<Instant>, asked: &[i32]) -> Sql
 
 /// Waits until a subscription has applied its provider's changes up to `lsn`.
 fn wait_applied(from: &PlannedSubscription, lsn: u64, deadline: Option<Instant>) -> WaitResult {
-    lock::exempt_from_index_builds();
+    let _exemption = Exemption::take();
     let mut pause = Duration::from_millis(1);
     loop {
         let applied = subscription::find(from.id).map_or(0, |entry| entry.applied_lsn.load(Acquire));

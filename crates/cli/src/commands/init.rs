@@ -31,11 +31,12 @@ pub(crate) struct InitOptions {
     /// The application's login role, which owns a new database [default: the database's name]
     #[arg(long, value_name = "ROLE", value_parser = parse_object_name)]
     owner: Option<String>,
-    /// Choose yourself which tables and DDL go to groups that join later
+    /// Choose yourself which tables and DDL go to groups that join later.
+    /// synchronous: also, a read in any group sees every commit
     #[arg(long)]
     manual_schema: bool,
     /// strict: unique keys, row locks, advisory locks and NOTIFY hold across all groups that join later
-    #[arg(long, value_name = "LEVEL", value_parser = ["eventual", "strict"], conflicts_with = "manual_schema")]
+    #[arg(long, value_name = "LEVEL", value_parser = ["eventual", "strict", "synchronous"], conflicts_with = "manual_schema")]
     consistency: Option<String>,
     /// Archive the WAL and take a daily backup into this directory, which all members must share
     #[arg(long, value_name = "DIR")]
@@ -174,8 +175,9 @@ fn configure(options: &InitOptions, server: &Server, connection: &Connection) ->
     if !connection.exists("SELECT WHERE pg_is_in_recovery()", &[])? {
         return configure_primary(options, connection);
     }
-    let has_level =
-        "SELECT WHERE EXISTS (SELECT FROM ha.write_sets WHERE covers_database) = ($1::text = 'strict')";
+    // Catalogs before 0.4.0 lack the column.
+    let has_level = "SELECT WHERE $1::text = coalesce((SELECT CASE WHEN to_jsonb(s) -> 'is_synchronous' = 'true' \
+                     THEN 'synchronous' ELSE 'strict' END FROM ha.write_sets s WHERE covers_database), 'eventual')";
     let is_missing = options.consistency.is_some()
         && !connection.exists(has_level, &[&options.consistency])?
         || options.backup_to.is_some() && !backups::are_configured(connection)?;

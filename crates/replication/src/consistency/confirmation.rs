@@ -32,13 +32,15 @@ pub enum CommitGroups {
     One,
     Majority,
     All,
+    /// Those that hold a read lease.
+    Live,
 }
 
 impl CommitGroups {
-    /// How many of the other groups must confirm.
+    /// How many of the other groups must confirm, whichever they are.
     pub fn needed(self, others: usize) -> usize {
         match self {
-            CommitGroups::Local => 0,
+            CommitGroups::Local | CommitGroups::Live => 0,
             CommitGroups::One => others.min(1),
             CommitGroups::Majority => others.div_ceil(2),
             CommitGroups::All => others,

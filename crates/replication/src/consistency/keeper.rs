@@ -11,8 +11,12 @@ const TENURE_MS: (u64, u64) = (10, 250);
 /// How much longer it stays for sessions that were waiting and have not run yet.
 const ADMISSION_MS: u64 = 100;
 
-/// How long new writers are held back while earlier ones finish. It doubles after each attempt that fails.
-const DRAIN_MS: (u64, u64) = (200, 3200);
+/// The longest time from its arrival for which a token stays for the retries of failed transactions.
+const RETRY_MS: u64 = 2000;
+
+/// How long new writers are held back while earlier ones finish. After an attempt that fails, it is twice that attempt and
+/// the wait for a writer to end.
+const DRAIN_MS: (u64, u64) = (200, 6400);
 
 /// The time between two looks at writers that must finish, and at those that have outlasted an attempt.
 const POLL_MS: (u64, u64) = (1, 20);
@@ -31,8 +35,12 @@ pub struct Facts {
     pub can_receive: bool,
     /// The group that is next, if the token can leave.
     pub successor: Option<GroupId>,
-    /// A writer that outlasted the last attempt is still running.
+    /// All writers that outlasted the last attempt are still running.
     pub has_long_writer: bool,
+    /// No writer runs, and the move waits for third groups.
+    pub is_confirming: bool,
+    /// A transaction has failed because the token was away, and its retry is expected by then.
+    pub retry_by: u64,
     pub round_trip: u64,
 }
 
@@ -73,7 +81,9 @@ enum Phase {
 pub struct Keeper {
     number: i64,
     phase: Phase,
-    drain_time: u64,
+    arrived_at: u64,
+    /// When the last attempt to drain began.
+    tried_at: Option<u64>,
 }
 
 impl Default for Keeper {
@@ -81,7 +91,8 @@ impl Default for Keeper {
         Keeper {
             number: 0,
             phase: Phase::Closed { asked_at: None },
-            drain_time: DRAIN_MS.0,
+            arrived_at: 0,
+            tried_at: None,
         }
     }
 }
@@ -132,16 +143,24 @@ impl Keeper {
 
     fn hold(&mut self, facts: &Facts) -> (Option<Action>, Option<u64>) {
         let now = facts.now;
+        let retry_by = facts.retry_by.min(self.arrived_at + RETRY_MS);
         match (self.phase, facts.successor) {
             (Phase::Closed { .. }, _) => {
+                self.arrived_at = now;
                 self.phase = Phase::Open {
                     until: now + facts.round_trip.clamp(TENURE_MS.0, TENURE_MS.1),
                 };
                 self.hold(facts)
             }
             (Phase::Open { .. }, None) => {
-                self.drain_time = DRAIN_MS.0;
+                self.tried_at = None;
                 (None, None)
+            }
+            (_, Some(_)) if now < retry_by => {
+                if !self.is_open() {
+                    (self.phase, self.tried_at) = (Phase::Open { until: now }, None);
+                }
+                (None, Some(retry_by - now))
             }
             (Phase::Open { until }, Some(_)) if now < until => (None, Some(until - now)),
             (Phase::Open { until }, Some(_)) if facts.is_awaited && now < until + ADMISSION_MS => {
@@ -149,8 +168,9 @@ impl Keeper {
             }
             (Phase::Open { .. }, Some(_)) if facts.has_long_writer => (None, Some(POLL_MS.1)),
             (Phase::Open { .. }, Some(_)) => {
+                let spent = self.tried_at.replace(now).map_or(0, |at| now - at);
                 self.phase = Phase::Draining {
-                    until: now + self.drain_time,
+                    until: now + (2 * spent).clamp(DRAIN_MS.0, DRAIN_MS.1),
                 };
                 self.hold(facts)
             }
@@ -158,14 +178,13 @@ impl Keeper {
                 self.phase = Phase::Open { until: now };
                 (None, None)
             }
-            (Phase::Draining { until }, Some(next)) if now < until => {
+            (Phase::Draining { until }, Some(next)) if now < until || facts.is_confirming => {
                 (Some(Action::HandOver(next)), Some(POLL_MS.0))
             }
             (Phase::Draining { .. }, Some(_)) => {
                 self.phase = Phase::Open {
                     until: now + TENURE_MS.0,
                 };
-                self.drain_time = (self.drain_time * 2).min(DRAIN_MS.1);
                 (Some(Action::NoteWriters), Some(POLL_MS.1))
             }
         }
@@ -186,6 +205,8 @@ mod tests {
             can_receive: true,
             successor: Some(2),
             has_long_writer: false,
+            is_confirming: false,
+            retry_by: 0,
             round_trip: 80,
         }
     }
@@ -217,6 +238,55 @@ mod tests {
             keeper.step(&wanted_by_another(10_000)).action,
             Some(Action::HandOver(2))
         );
+    }
+
+    /// When the token leaves two workers whose jobs take `length` each, and whose current jobs end at these times.
+    fn leaves_workers(length: u64, mut ends: [u64; 2]) -> Option<u64> {
+        let (mut keeper, mut noted) = (Keeper::default(), Vec::<u64>::new());
+        (0..20_000_u64).find(|now| {
+            let has_long_writer = !noted.is_empty() && noted.iter().all(|end| end > now);
+            let action = keeper
+                .step(&Facts {
+                    has_long_writer,
+                    ..wanted_by_another(*now)
+                })
+                .action;
+            if action == Some(Action::NoteWriters) {
+                noted = ends.into_iter().filter(|end| end > now).collect();
+            }
+            for end in ends.iter_mut().filter(|end| **end <= *now && keeper.is_open()) {
+                *end = now + length;
+            }
+            action == Some(Action::HandOver(2)) && ends.iter().all(|end| end <= now)
+        })
+    }
+
+    #[test]
+    fn overlapping_long_writers_do_not_keep_the_token() {
+        assert_eq!(leaves_workers(4000, [2000, 4000]), Some(4000));
+        for (first, second) in (1..40).flat_map(|first| (first..40).map(move |second| (first, second))) {
+            let left_at = leaves_workers(4000, [first * 100, second * 100]);
+            assert!(
+                left_at.is_some_and(|at| at < 9000),
+                "{first}, {second}: {left_at:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_token_stays_for_retries_but_not_forever() {
+        let leaves_at = |retry_by: fn(u64) -> u64| {
+            let mut keeper = Keeper::default();
+            (0..10_000_u64).find(|now| {
+                let facts = Facts {
+                    retry_by: retry_by(*now),
+                    ..wanted_by_another(*now)
+                };
+                keeper.step(&facts).action.is_some()
+            })
+        };
+        assert_eq!(leaves_at(|_| 300), Some(300));
+        assert_eq!(leaves_at(|now| now + 300), Some(RETRY_MS));
     }
 
     #[test]

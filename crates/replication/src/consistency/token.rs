@@ -19,6 +19,8 @@ pub struct Token {
 pub enum Order {
     /// This group has the move too, and so all earlier writes.
     Proceed,
+    /// This group has all earlier writes, and lacks only the move. Take it from the announcement.
+    Take,
     /// The provider's next writes would overtake earlier ones.
     Wait,
     /// The move will never arrive. Take it from the announcement; the part of its giver brings the missing writes.
@@ -42,11 +44,13 @@ impl Token {
         }
     }
 
-    pub fn order(self, announced: Token, giver_has_parted: bool) -> Order {
-        match (self.number >= announced.number, giver_has_parted) {
-            (true, _) => Order::Proceed,
-            (false, false) => Order::Wait,
-            (false, true) => Order::Skip,
+    /// `has_last_write`: this group has applied the giver's last write before that move.
+    pub fn order(self, announced: Token, has_last_write: bool, giver_has_parted: bool) -> Order {
+        match announced.number - self.number {
+            ..=0 => Order::Proceed,
+            1 if has_last_write => Order::Take,
+            _ if giver_has_parted => Order::Skip,
+            _ => Order::Wait,
         }
     }
 
@@ -87,6 +91,15 @@ mod tests {
         assert_eq!(Token::new(2).successor([1, 2, 4, 3]), Some(3));
         assert_eq!(Token::new(4).successor([3, 1]), Some(1));
         assert_eq!(Token::new(4).successor([4]), None);
+    }
+
+    #[test]
+    fn only_the_next_move_is_taken_from_an_announcement() {
+        let (known, next) = (Token::new(1), Token::new(1).handed_to(2));
+        assert_eq!(known.order(next, true, false), Order::Take);
+        assert_eq!(known.order(next, false, false), Order::Wait);
+        // The writes of the holder in between may be missing.
+        assert_eq!(known.order(next.handed_to(3), true, false), Order::Wait);
     }
 
     #[test]

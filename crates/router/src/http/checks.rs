@@ -49,6 +49,10 @@ pub(super) fn role(request: &Request, snapshot: &Snapshot) -> u16 {
     let in_set = |sync_state: &str| replica && snapshot.local.sync_state == sync_state;
     let passes = match request.path.as_str() {
         "" | "/primary" | "/master" | "/read-write" | "/leader" => return status(primary),
+        "/current" => {
+            let lease = snapshot.server.read_lease_ms.map(Duration::from_millis);
+            primary && snapshot.age.zip(lease).is_some_and(|(age, lease)| age < lease)
+        }
         "/replica" => replica,
         "/read-only" => primary || replica,
         "/sync" | "/synchronous" => in_set("sync"),

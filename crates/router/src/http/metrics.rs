@@ -48,6 +48,7 @@ const WRITE_SET: &[Column] = &[
     ("token_number", "token_number", "The number of the token's last move between any two groups."),
     ("moves_total", "moves", "How often the token has come to this server."),
     ("waiting", "waiting", "Sessions of this server that wait for the token."),
+    ("current", "is_current", "1 while this server has the token or a read lease."),
 ];
 
 #[rustfmt::skip]
@@ -284,8 +285,8 @@ fn add_replication(out: &mut Exposition, snapshot: &Snapshot) {
     }
     for row in snapshot.subscriptions() {
         let (pairs, status) = (in_database(("subscription", text(row, "subscription_name")), row), text(row, "status"));
-        let is_up = flag(!matches!(status, "down" | "failed" | "disabled"));
-        out.add("pg_ha_subscription_up", "1 unless the subscription is down, failed or disabled.", &pairs, is_up);
+        let is_up = flag(!matches!(status, "down" | "failed" | "disabled" | "waiting"));
+        out.add("pg_ha_subscription_up", "1 unless the subscription is down, failed, waiting or disabled.", &pairs, is_up);
         out.add("pg_ha_subscription_enabled", "1 unless the subscription is disabled.", &pairs, flag(status != "disabled"));
         out.add_columns("pg_ha_subscription", SUBSCRIPTION, &pairs, row);
     }
@@ -295,6 +296,10 @@ fn add_replication(out: &mut Exposition, snapshot: &Snapshot) {
     for row in snapshot.rows("write_sets") {
         let pairs = in_database(("write_set", text(row, "write_set")), row);
         out.add("pg_ha_write_set_held", "1 if this group holds the token.", &pairs, flag(text(row, "holder") == snapshot.topology.group));
+        if let Some(holder) = row["lost_holder"].as_str() {
+            let pairs = [&pairs[..], &[("holder", holder)]].concat();
+            out.add("pg_ha_write_set_holder_unreachable", "1 while no changes arrive from the group that holds the token.", &pairs, 1.0);
+        }
         out.add_columns("pg_ha_write_set", WRITE_SET, &pairs, row);
     }
     for row in snapshot.rows("certificates") {

@@ -23,7 +23,7 @@ const SUBJECTS: &[(&str, &str, &str)] = &[
     (
         "consistency",
         "Consistency",
-        "commit_position set_consistency status_write_sets table_set_consistency wait_for_position write_set_of",
+        "commit_position consistency set_consistency status_write_sets table_set_consistency wait_for_position write_set_of",
     ),
     (
         "schema",

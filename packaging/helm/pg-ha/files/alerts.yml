@@ -45,6 +45,12 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Subscription {{ $labels.subscription }} on {{ $labels.name }} has stopped. See ha.status_subscriptions."
+      - alert: PgHaTokenHolderUnreachable
+        expr: pg_ha_write_set_holder_unreachable == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.name }} cannot write {{ $labels.write_set }} without group {{ $labels.holder }}. Only if that is gone for good: SELECT ha.node_part('{{ $labels.holder }}', force => true)"
       - alert: PgHaSubscriptionLag
         expr: pg_ha_subscription_lag_bytes > 256 * 1024 * 1024
         for: 10m

@@ -1,10 +1,13 @@
 //! Guards against an advisory lock that two groups hold at once, that is never released, or whose holder reads stale rows.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use postgres::{Client, NoTls};
 
-use super::support::{Pending, app, expect, fails, groups, strict, strict_with_standbys};
+use super::support::{Pending, WAITING, app, expect, fails, groups, strict, strict_with_standbys};
 use crate::harness::cluster::Plan;
+use crate::harness::group;
 use crate::harness::node::{Node, Stop};
 use crate::harness::sql;
 use crate::harness::wait::{self, Probe, TIMEOUT};
@@ -22,6 +25,25 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "a wait for an advisory lock hangs, or ends before the holder's commits arrive",
         waits,
     )
+    .full_only(),
+    Scenario::new(
+        "advisory_queue",
+        "shared locks overtake a waiter, or a wait without a cycle ends with 40P01",
+        queue,
+    )
+    .full_only(),
+    Scenario::new(
+        "advisory_index_build",
+        "after a wait for other groups, a statement uses an index that lacks its rows",
+        index_build,
+    )
+    .full_only(),
+    Scenario::new(
+        "advisory_changes_of_primary",
+        "another group's change of primary ends a holder, or allows a second",
+        changes_of_primary,
+    )
+    .weight(2)
     .full_only(),
     Scenario::new(
         "advisory_failover",
@@ -144,11 +166,10 @@ fn waits(stage: &Stage) -> Result<()> {
         "cluster | on",
     )?;
     holder.exec("SELECT pg_advisory_lock(1)")?;
-    expect(
-        &mut other,
-        "SET LOCAL ha.advisory_locks = local; SELECT pg_try_advisory_xact_lock(1)",
-        "t",
-    )?;
+    let local = "SET LOCAL ha.advisory_locks = local; SELECT pg_try_advisory_xact_lock(3)";
+    expect(&mut other, &format!("BEGIN; {local}"), "t")?;
+    one.expect(local, "t")?;
+    other.exec("COMMIT")?;
     fails(
         &mut other,
         "SET LOCAL lock_timeout = '200ms'; SELECT pg_advisory_lock(1)",
@@ -213,6 +234,147 @@ fn waits(stage: &Stage) -> Result<()> {
     three.eventually(LOCKS, "0")
 }
 
+fn queue(stage: &Stage) -> Result<()> {
+    let cluster = strict(stage, Plan::nodes(2), "CREATE TABLE done (id int PRIMARY KEY)")?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    // The queue is on the first group, so one waiter is in it itself, and the other through its proxy.
+    for (node, other) in [(one, two), (two, one)] {
+        let mut holder = app(node)?;
+        holder.exec("SELECT pg_advisory_lock_shared(1)")?;
+        let exclusive = Pending::start(app(node)?, "SELECT FROM pg_advisory_lock(1)");
+        one.eventually(QUEUED, "1")?;
+        let shared = [node, other].map(|node| {
+            anyhow::Ok(Pending::start(
+                app(node)?,
+                "SELECT FROM pg_advisory_lock_shared(1)",
+            ))
+        });
+        let shared = shared.into_iter().collect::<Result<Vec<_>>>()?;
+        wait::holds("the shared requests wait", Duration::from_secs(2), || {
+            ensure!(!shared.iter().any(Pending::has_ended), "one has overtaken");
+            other.expect("SELECT pg_try_advisory_xact_lock_shared(1)", "f")
+        })?;
+        holder.exec("SELECT pg_advisory_unlock_shared(1)")?;
+        drop(exclusive.expect("")?);
+        shared
+            .into_iter()
+            .try_for_each(|waiter| waiter.expect("").map(drop))?;
+        cluster.on_all(|node| node.eventually(LOCKS, "0"))?;
+
+        // A waiter that has given up is in nobody's way.
+        holder.exec("SELECT pg_advisory_lock_shared(1)")?;
+        let mut impatient = app(node)?;
+        fails(
+            &mut impatient,
+            "SET lock_timeout = '700ms'; SELECT pg_advisory_lock(1)",
+            "55P03",
+        )?;
+        other.expect("SELECT pg_try_advisory_xact_lock_shared(1)", "t")?;
+        holder.exec("SELECT pg_advisory_unlock_all()")?;
+    }
+
+    // A writer waits for the lock while another group wants its token. That is a cycle only if the lock's holder does.
+    let (mut holder, mut writer) = (app(two)?, app(one)?);
+    holder.exec("SELECT pg_advisory_lock(1)")?;
+    writer.exec("BEGIN; INSERT INTO done VALUES (1)")?;
+    let writer = Pending::start(writer, "SELECT pg_advisory_xact_lock(1); COMMIT");
+    let rival = Pending::start(app(two)?, "SET ha.token_timeout = 0; INSERT INTO done VALUES (2)");
+    two.eventually(WAITING, "1")?;
+    wait::holds("the writer waits", Duration::from_secs(4), || {
+        ensure!(!writer.has_ended(), "it has given up");
+        Ok(())
+    })?;
+    holder.exec("INSERT INTO done VALUES (3)")?;
+    writer.expect("40P01")?;
+    rival.expect("(no rows)").map(drop)
+}
+
+fn index_build(stage: &Stage) -> Result<()> {
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, n int); INSERT INTO t SELECT g, g FROM generate_series(1, 100) g;
+                  CREATE TABLE gate ();
+                  CREATE FUNCTION counted() RETURNS bigint STABLE LANGUAGE plpgsql SET enable_seqscan = off
+                      AS 'DECLARE c bigint; BEGIN EXECUTE $$SELECT count(*) FROM t WHERE n > 0$$ INTO c; RETURN c; END';
+                  CREATE FUNCTION pass() RETURNS void LANGUAGE plpgsql AS 'BEGIN LOCK gate IN ACCESS SHARE MODE; END'";
+    let cluster = strict(stage, Plan::nodes(2), schema)?;
+    let one = cluster.node(1)?;
+    let waits = [
+        "pg_advisory_xact_lock(1)",
+        "ha.wait_for_position(ha.commit_position())",
+    ];
+    // The wait is in the counting statement, or in an earlier one of its transaction.
+    for (before, within) in waits.into_iter().flat_map(|wait| [(wait, "1"), ("1", wait)]) {
+        let (mut gate, mut reader, mut builder) = (app(one)?, app(one)?, one.session()?);
+        gate.exec("BEGIN; LOCK gate")?;
+        reader.exec("BEGIN")?;
+        reader.exec(&format!("SELECT {before}"))?;
+        let reader = Pending::start(
+            reader,
+            &format!(
+                "WITH c AS MATERIALIZED (SELECT {within}, counted() a, pass(), counted() b) SELECT a, b FROM c"
+            ),
+        );
+        one.eventually(
+            "SELECT count(*) FROM pg_locks WHERE relation = 'gate'::regclass AND NOT granted",
+            "1",
+        )?;
+        one.exec("DELETE FROM t WHERE id > 50")?;
+        builder.exec("SET ha.replicate_ddl = off")?;
+        let builder = Pending::start(builder, "CREATE INDEX CONCURRENTLY by_n ON t (n)");
+        one.eventually(
+            "SELECT phase FROM pg_stat_progress_create_index",
+            "waiting for old snapshots",
+        )?;
+        gate.exec("COMMIT")?;
+        reader.expect("100 | 100")?.exec("COMMIT")?;
+        builder.expect("(no rows)")?.exec("DROP INDEX by_n")?;
+        one.exec("INSERT INTO t SELECT g, g FROM generate_series(51, 100) g")?;
+    }
+    Ok(())
+}
+
+fn changes_of_primary(stage: &Stage) -> Result<()> {
+    let (cluster, regions) = strict_with_standbys(stage, |plan| plan, "")?;
+    let (one, two, three, four) = (
+        cluster.node(1)?,
+        cluster.node(2)?,
+        cluster.node(3)?,
+        cluster.node(4)?,
+    );
+    let is_taken = |keys: &str| {
+        let tries = format!("SELECT bool_or(pg_try_advisory_xact_lock(key)) FROM unnest(ARRAY[{keys}]) key");
+        three.eventually(&tries, "f")
+    };
+    let (mut early, mut pooled) = (app(two)?, app(two)?);
+    early.exec("SELECT pg_advisory_lock(1)")?;
+    let waiter = Pending::start(
+        app(three)?,
+        "SET ha.token_timeout = '60s'; SELECT FROM pg_advisory_lock(1)",
+    );
+    one.eventually(QUEUED, "1")?;
+    group::switch_over(one, four)?;
+    pooled.exec("SET ha.token_timeout = '60s'; SELECT pg_advisory_lock(2)")?;
+    is_taken("1, 2")?;
+    early.exec("SELECT")?;
+    ensure_rows!(!waiter.has_ended(), "the waiter has failed, or has the lock too");
+    drop(early);
+    drop(waiter.expect("")?);
+
+    // The new primary hangs, and the first one takes over again.
+    regions[0].wait_complete()?;
+    four.freeze()?;
+    let successor = regions[0].primary_except(Some(four))?;
+    let outcome =
+        is_taken("2").and_then(|()| successor.eventually("SELECT pg_try_advisory_xact_lock(2)", "f"));
+    let outcome = outcome.and_then(|()| pooled.exec("SELECT"));
+    // With its part on the hung server, the holder has lost its majority too.
+    let outcome = outcome.and_then(|()| three.kill_server()).and_then(|()| {
+        wait::until("the holder is terminated", TIMEOUT, || {
+            Ok(Probe::when(pooled.exec("SELECT").is_err(), "it runs"))
+        })
+    });
+    four.thaw().and(outcome)
+}
+
 fn through_router(node: &Node) -> Result<Client> {
     let dsn = format!(
         "host=127.0.0.1 port={} user=postgres dbname={}",
@@ -249,26 +411,31 @@ fn failover(stage: &Stage) -> Result<()> {
     on_primary.exec("SELECT pg_advisory_lock(2)")?;
     let waiter = Pending::start(
         app(three)?,
-        "SELECT FROM pg_advisory_lock(1) a, pg_advisory_lock(2) b",
+        "SET ha.token_timeout = '60s'; SELECT FROM pg_advisory_lock(2)",
     );
     one.eventually(QUEUED, "1")?;
-    let position = two.log_position();
     one.kill_server()?;
     let _holder = waiter.expect("")?;
-    let ended = idle
-        .exec("SELECT")
-        .err()
-        .map(|error| sql::server_error(&error).map(|error| error.sqlstate));
+    idle.exec("SELECT")?;
+    regions[0].primary_except(Some(one))?.eventually(
+        "SELECT pg_try_advisory_lock(1), pg_try_advisory_lock(2), pg_try_advisory_xact_lock(3)",
+        "f | f | t",
+    )?;
+
+    let position = two.log_position();
+    three.kill_server()?;
+    let error = wait::until("the session ends", TIMEOUT, || {
+        Ok(idle.exec("SELECT").map_or_else(Probe::Ready, |()| {
+            Probe::NotYet("it has outlived its lock".to_owned())
+        }))
+    })?;
     ensure!(
-        ended.is_some_and(|state| state.is_none_or(|state| state == "57P01")),
-        "the session has outlived its lock"
+        sql::server_error(&error).is_none_or(|error| error.sqlstate == "57P01"),
+        "it has ended with {error}"
     );
     ensure!(
         two.log_since(position)?.contains("an advisory lock was lost"),
         "the log does not say why the session ended"
     );
-    regions[0].primary_except(Some(one))?.expect(
-        "SELECT pg_try_advisory_lock(1), pg_try_advisory_xact_lock(3)",
-        "f | t",
-    )
+    Ok(())
 }

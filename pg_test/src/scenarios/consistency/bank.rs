@@ -101,7 +101,7 @@ impl Acknowledged {
     }
 }
 
-fn inject(cluster: &Cluster, regions: &[Region; 3], round: usize, region: usize) -> Result<()> {
+pub(super) fn inject(cluster: &Cluster, regions: &[Region; 3], round: usize, region: usize) -> Result<()> {
     let (victim, network) = (regions[region].primary()?, cluster.network()?);
     let outage = || wait::let_run(Duration::from_secs(5));
     match round % 4 {

@@ -4,10 +4,12 @@ mod advisory;
 mod applications;
 mod bank;
 mod commits;
+mod handover;
 mod membership;
 mod serializable;
 mod strict;
 mod support;
+mod synchronous;
 mod waits;
 
 use crate::runner::scenario::Scenario;
@@ -16,6 +18,8 @@ use crate::runner::scenario::Scenario;
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     bank::SCENARIOS,
     applications::SCENARIOS,
+    synchronous::SCENARIOS,
+    handover::SCENARIOS,
     membership::SCENARIOS,
     waits::SCENARIOS,
     advisory::SCENARIOS,

@@ -1,10 +1,15 @@
 //! Guards against a write to a strict table that passes without the token, or does not see the previous holder's writes.
 
-use anyhow::{Result, ensure};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::thread;
+
+use anyhow::{Result, anyhow, ensure};
 
 use super::support::{HOLDER, Pending, STRICT, TROUBLE, WAITING, app, expect, fails, groups, strict};
 use crate::harness::cluster::Plan;
 use crate::harness::node::{Node, Stop};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{disable, enable};
 
@@ -22,8 +27,13 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     ).full_only(),
     Scenario::new(
         "strict_retries",
-        "the retry of a transaction with one snapshot loses the token again, or two write sets allow write skew",
+        "a transaction with one snapshot fails without cause or at each retry, or two write sets allow write skew",
         retries,
+    ).full_only(),
+    Scenario::new(
+        "strict_reads_of_writes",
+        "a statement writes what it has read before the token came",
+        reads_of_writes,
     ).full_only(),
     Scenario::new(
         "strict_truncate",
@@ -273,21 +283,61 @@ fn retries(stage: &Stage) -> Result<()> {
     let cluster = strict(stage, Plan::nodes(2), SCHEMA)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let bump = "UPDATE users SET version = version + 1 RETURNING version";
+    let is_over = AtomicBool::new(false);
+    let write = || -> Result<()> {
+        let mut session = app(one)?;
+        while !is_over.load(Relaxed) {
+            session.exec(bump)?;
+        }
+        Ok(())
+    };
+    // As from a pool, each attempt has another connection.
+    let connect = || {
+        let mut session = app(two)?;
+        session.exec("SET default_transaction_isolation = 'repeatable read'")?;
+        anyhow::Ok(session)
+    };
+    let try_all = || -> Result<()> {
+        for id in 0..20 {
+            expect(
+                &mut connect()?,
+                "INSERT INTO events SELECT count(*) FROM events RETURNING id",
+                &id.to_string(),
+            )?;
+        }
+        for _ in 0..5 {
+            wait::until("a retry succeeds", TIMEOUT, || {
+                let pool = [connect()?, connect()?];
+                let outcomes = pool.map(|session| Pending::start(session, bump).finish());
+                let [first, second] = outcomes.map(|outcome| outcome.map(|(_, rows)| rows));
+                let (first, second) = (first?, second?);
+                ensure!(
+                    first == "40001" || first.parse::<u32>().is_ok(),
+                    "the first attempt gives {first}"
+                );
+                Ok(Probe::when(second.parse::<u32>().is_ok(), second))
+            })?;
+        }
+        Ok(())
+    };
+    thread::scope(|scope| {
+        let writer = scope.spawn(write);
+        let outcome = try_all();
+        is_over.store(true, Relaxed);
+        writer
+            .join()
+            .map_err(|_| anyhow!("the writer panicked"))?
+            .and(outcome)
+    })?;
+
+    // A later read in such a transaction must not be stale either.
     let mut session = app(two)?;
-    session.exec("BEGIN ISOLATION LEVEL REPEATABLE READ; TABLE users")?;
-    fails(&mut session, bump, "40001")?;
+    session.exec("BEGIN ISOLATION LEVEL REPEATABLE READ; TABLE events")?;
+    one.exec(bump)?;
+    session.exec("INSERT INTO events VALUES (50)")?;
+    fails(&mut session, "TABLE users", "40001")?;
     session.exec("ROLLBACK")?;
-    one.expect(bump, "1")?;
-    // The retry fetches the token first, and keeps it while it reads.
-    session.exec("BEGIN")?;
-    session.exec("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; TABLE users")?;
-    let rival = Pending::start(app(one)?, bump);
-    one.eventually(WAITING, "1")?;
-    expect(&mut session, bump, "2")?;
-    session.exec("COMMIT")?;
-    rival.expect("3")?;
-    session.exec("BEGIN; TABLE users; COMMIT")?;
-    one.expect(HOLDER, "n1")?;
+    one.exec(bump)?;
 
     // Each reads the write set that the other changes. On one server, one of them fails.
     two.exec("SELECT ha.table_set_consistency('log', 'strict', 'logs')")?;
@@ -297,11 +347,81 @@ fn retries(stage: &Stage) -> Result<()> {
     second.exec("BEGIN ISOLATION LEVEL SERIALIZABLE; TABLE users; COMMIT")?;
     one.expect(HOLDER, "n1")?;
     second.exec("BEGIN ISOLATION LEVEL SERIALIZABLE; TABLE users")?;
-    fails(&mut second, "INSERT INTO log (line) VALUES ('skew')", "40001")?;
-    second.exec("ROLLBACK; BEGIN ISOLATION LEVEL SERIALIZABLE; TABLE users")?;
-    second.exec("INSERT INTO log (line) VALUES ('retry'); COMMIT")?;
+    second.exec("INSERT INTO log (line) VALUES ('skew'); COMMIT")?;
     fails(&mut first, bump, "40001")?;
     cluster.sync_all()?;
+    cluster.expect_all(TROUBLE, "0 | 0 | 0")
+}
+
+fn reads_of_writes(stage: &Stage) -> Result<()> {
+    let schema = "
+        CREATE TABLE t (id int PRIMARY KEY, n int); INSERT INTO t VALUES (1, 0);
+        CREATE FUNCTION store() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN UPDATE t SET n = NEW.n; RETURN NEW; END';
+        CREATE FUNCTION add() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.n = n + 1 FROM t; UPDATE t SET n = NEW.n; RETURN NEW; END';
+        CREATE FUNCTION rows() RETURNS SETOF t STABLE LANGUAGE plpgsql AS 'BEGIN RETURN QUERY TABLE t; END';
+        CREATE VIEW v AS TABLE t; CREATE VIEW called AS SELECT * FROM rows();
+        CREATE TRIGGER store INSTEAD OF UPDATE ON v FOR EACH ROW EXECUTE FUNCTION store();
+        CREATE TRIGGER add INSTEAD OF INSERT ON v FOR EACH ROW EXECUTE FUNCTION add();
+        CREATE TRIGGER store INSTEAD OF UPDATE ON called FOR EACH ROW EXECUTE FUNCTION store();
+        CREATE TABLE loose (n int PRIMARY KEY); SELECT ha.table_set_consistency('loose', 'eventual');
+        CREATE TRIGGER store BEFORE INSERT ON loose FOR EACH ROW EXECUTE FUNCTION store();
+        CREATE TABLE apart (n int PRIMARY KEY); SELECT ha.table_set_consistency('apart', 'strict', 'other');
+        CREATE FUNCTION tenant() RETURNS int RETURN current_setting('app.tenant')::int";
+    let cluster = strict(stage, Plan::nodes(2), schema)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let writes = [
+        "UPDATE v SET n = n + 1 RETURNING n",
+        "INSERT INTO v VALUES (1) RETURNING n",
+        "UPDATE called SET n = n + 1 RETURNING n",
+        "WITH changed AS (UPDATE v SET n = n + 1 RETURNING n) TABLE changed",
+        "INSERT INTO loose SELECT n + 1 FROM t RETURNING n",
+        "INSERT INTO apart SELECT n + 1 FROM t RETURNING n",
+    ];
+    for (turn, write) in writes.into_iter().enumerate() {
+        let mut holder = app(one)?;
+        holder.exec(&format!("BEGIN; UPDATE t SET n = {turn} * 10 + 10"))?;
+        let pending = Pending::start(app(two)?, write);
+        two.eventually(
+            "SELECT waiting FROM ha.status_write_sets WHERE write_set = 'default'",
+            "1",
+        )?;
+        holder.exec("COMMIT")?;
+        pending.expect(&(turn * 10 + 11).to_string())?;
+    }
+
+    // A new partition is checked against the referenced table, which another group is changing.
+    app(one)?.exec("CREATE TABLE parent (id int PRIMARY KEY REFERENCES t) PARTITION BY LIST (id); CREATE TABLE part (LIKE parent INCLUDING ALL); INSERT INTO part VALUES (2); INSERT INTO t VALUES (2)")?;
+    cluster.sync_all()?;
+    let mut deleter = app(one)?;
+    deleter.exec("BEGIN; DELETE FROM t WHERE id = 2")?;
+    let attach = Pending::start(
+        app(two)?,
+        "ALTER TABLE parent ATTACH PARTITION part FOR VALUES IN (2)",
+    );
+    one.eventually(
+        "SELECT count(*) FROM pg_locks WHERE relation = 't'::regclass AND NOT granted",
+        "1",
+    )?;
+    deleter.exec("COMMIT")?;
+    attach.expect("23503")?;
+
+    // The search for advisory locks changes no plan, and limits no expression.
+    let mut session = app(two)?;
+    let plan = session
+        .rows("SET app.tenant = 1; SET enable_seqscan = off; EXPLAIN SELECT * FROM t WHERE id = tenant()")?;
+    ensure!(format!("{plan:?}").contains("Index Cond"), "the plan is {plan:?}");
+    expect(
+        &mut session,
+        &format!("SELECT {} FROM t", ["id"; 2000].join(" + ")),
+        "2000",
+    )?;
+
+    session.exec("CREATE UNLOGGED TABLE leader (name text PRIMARY KEY)")?;
+    let finding = "SELECT count(*) FROM ha.doctor() WHERE NOT ok AND check_name = 'unlogged tables' AND found LIKE '%leader%'";
+    two.expect(finding, "1")?;
+    session.exec("SELECT ha.table_set_consistency('leader', 'eventual')")?;
+    cluster.sync_all()?;
+    cluster.expect_all(finding, "0")?;
     cluster.expect_all(TROUBLE, "0 | 0 | 0")
 }
 

@@ -13,6 +13,8 @@ use crate::harness::{group, template};
 use crate::runner::scenario::Stage;
 
 pub(super) const STRICT: &str = "SELECT ha.set_consistency('strict')";
+pub(super) const SYNCHRONOUS: &str = "SELECT ha.set_consistency('synchronous')";
+pub(super) const CURRENT: &str = "SELECT bool_and(is_current) FROM ha.status_write_sets";
 pub(super) const HOLDER: &str = "SELECT holder FROM ha.status_write_sets WHERE write_set = 'default'";
 pub(super) const WAITING: &str = "SELECT sum(waiting) FROM ha.status_write_sets";
 
@@ -45,6 +47,14 @@ pub(super) fn strict(stage: &Stage, plan: Plan, schema: &str) -> Result<Arc<Clus
     let cluster = groups(stage, plan, schema)?;
     cluster.node(1)?.exec(STRICT)?;
     cluster.sync_all()?;
+    Ok(cluster)
+}
+
+/// The same with the consistency synchronous, once every group has its read lease.
+pub(super) fn synchronous(stage: &Stage, plan: Plan, schema: &str) -> Result<Arc<Cluster>> {
+    let cluster = groups(stage, plan, schema)?;
+    cluster.node(1)?.exec(SYNCHRONOUS)?;
+    cluster.on_all(|node| node.eventually(CURRENT, "t"))?;
     Ok(cluster)
 }
 

@@ -1,23 +1,30 @@
-//! Consistency in the dispatcher: the moves of tokens, notifications, and the confirmation of commits.
+//! Consistency in the dispatcher: the moves of tokens, read leases, notifications, and the confirmation of commits.
 
-use std::sync::atomic::Ordering::{Acquire, Release};
-use std::time::Duration;
+use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
+use std::time::{Duration, Instant};
 
 use pg_ha_model::{NodeId, PgTimestamp};
 use pg_ha_replication::consistency::confirmation::{Confirmation, MAX_UNAPPLIED};
+use pg_ha_replication::consistency::keeper::REQUEST_INTERVAL_MS;
 use pg_ha_replication::consistency::token::{GroupId, Order};
 use pg_ha_replication::protocol::codec::Logical;
 use serde::de::DeserializeOwned;
 
 use super::{ApplierError, Dispatcher, Progress};
-use crate::logical::catalog::tokens::{self as catalog, Confirmed, Move, Position, TokenRequest};
+use crate::logical::catalog::tokens::{
+    self as catalog, Confirmed, Grants, LeaseRequest, Move, Position, TokenRequest,
+};
 use crate::logical::catalog::{join_state, write_sets};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{self, bgworker, boottime, latch, notify, server, spi};
-use crate::shmem::{self, tokens};
+use crate::shmem::peer_group::{self, HeardRequest};
+use crate::shmem::{self, leases, tokens};
 
 /// The longest time between two looks at a token whose move has not arrived.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A longer wait for it shows in the status.
+const LONG_WAIT: Duration = Duration::from_secs(2);
 
 /// Beyond this use of the server's queue, notifications are dropped. A full queue would stop the stream.
 const MAX_QUEUE_USAGE: f64 = 0.95;
@@ -75,7 +82,7 @@ impl Dispatcher {
             }
             (catalog::POSITION_MESSAGE, None) => {
                 let Position { moved, applied } = parse(logical)?;
-                self.await_token(moved).map_err(ApplierError::Bookkeeping)?;
+                self.await_token(&moved).map_err(ApplierError::Bookkeeping)?;
                 // Saved at once: after a restart of the stream, the holder's writes would be reported as conflicts.
                 for (node, time) in applied {
                     if let Ok(node) = NodeId::new(u32::from(node)) {
@@ -89,14 +96,31 @@ impl Dispatcher {
                 if let Some(slot) = slot_of(request.write_set).map_err(ApplierError::Bookkeeping)? {
                     slot.is_asked_for_ddl
                         .store(request.is_wanted && request.for_ddl, Release);
+                    if request.is_wanted && !request.is_without_locks {
+                        let until = boottime::now_ms() + 3 * REQUEST_INTERVAL_MS;
+                        slot.asked_with_locks_until.store(until, Release);
+                    }
                     slot.set_requester(provider, request.is_wanted);
                     tokens::wake_worker();
                 }
             }
+            (catalog::LEASE_REQUEST_MESSAGE, None) => self.note_lease_request(&parse(logical)?),
+            (catalog::LEASE_MESSAGE, None) => self
+                .take_leases(&parse(logical)?)
+                .map_err(ApplierError::Bookkeeping)?,
             (catalog::CONFIRMED_MESSAGE, None) => {
-                let Confirmed { origin, confirmation } = parse(logical)?;
+                let Confirmed {
+                    origin,
+                    confirmation,
+                    under_lease,
+                } = parse(logical)?;
                 // One from beyond the end of the WAL concerns commits that a failover has lost.
                 if origin == here && confirmation.lsn <= pg::flushed_wal() {
+                    self.stream
+                        .shared
+                        .peer
+                        .confirms_under_lease
+                        .store(under_lease, Release);
                     self.stream
                         .shared
                         .confirmation
@@ -112,8 +136,44 @@ impl Dispatcher {
         Ok(())
     }
 
+    /// The token worker answers. A group that does not receive this one's stream would not get the answer.
+    fn note_lease_request(&self, request: &LeaseRequest) {
+        if let Some((_, applied)) = request.applied.iter().find(|(group, _)| *group == self.ids().0) {
+            let heard = HeardRequest {
+                ticket: request.ticket,
+                applied: *applied,
+                heard_at: boottime::now_ms(),
+            };
+            self.stream.shared.peer.lease_request.write(|last| *last = heard);
+            tokens::wake_worker();
+        }
+    }
+
+    /// The token worker puts them in force, unless this group lacks writes that it has received.
+    fn take_leases(&self, grants: &Grants) -> SqlResult<()> {
+        let ticket = grants.readers.iter().find(|(reader, _)| *reader == self.ids().0);
+        let until = ticket
+            .zip(leases::get())
+            .and_then(|((_, ticket), own)| ticket.end_for(own.incarnation()));
+        let Some(until) = until.filter(|until| *until > boottime::now_ms() && !grants.write_sets.is_empty())
+        else {
+            return Ok(());
+        };
+        if !self.quarantine.is_empty() {
+            // Makes it read the catalog first.
+            tokens::note_move();
+        }
+        let sets = bgworker::in_transaction(write_sets::latest)?;
+        let granted = sets.iter().filter(|set| grants.write_sets.contains(&set.id));
+        for slot in granted.filter_map(|set| tokens::slot(set.slot)) {
+            slot.granted_until.fetch_max(until, AcqRel);
+        }
+        tokens::wake_worker();
+        Ok(())
+    }
+
     /// Waits for the writes of earlier holders, which other streams bring. The provider's own follow.
-    fn await_token(&self, moved: Move) -> SqlResult<()> {
+    fn await_token(&self, moved: &Move) -> SqlResult<()> {
         let (shared, mut pause) = (self.stream.shared, Duration::from_millis(1));
         if let Some(slot) = slot_of(moved.write_set)?.filter(|_| moved.token.giver == self.ids().0) {
             slot.round_trip.store(
@@ -121,10 +181,13 @@ impl Dispatcher {
                 Release,
             );
         }
-        let mut has_waited = false;
+        let (mut has_waited, started) = (false, Instant::now());
         while !bgworker::read(|| follow(moved))? {
             if pause == MAX_POLL_INTERVAL && !std::mem::replace(&mut has_waited, true) {
                 shared.set_action(&format!("waiting for a token from node {}", moved.token.giver));
+            }
+            if started.elapsed() >= LONG_WAIT && !shared.peer.awaits_move.swap(true, AcqRel) {
+                shared.set_error(&bgworker::read(|| lacks_writes_of(moved.token.giver))?);
             }
             latch::wait(pause);
             pause = (pause * 5 / 4).min(MAX_POLL_INTERVAL);
@@ -132,6 +195,9 @@ impl Dispatcher {
             if shared.receiver_pid.load(Acquire) == 0 {
                 bgworker::exit(0);
             }
+        }
+        if shared.peer.awaits_move.swap(false, AcqRel) {
+            shared.clear_error();
         }
         if has_waited {
             shared.set_action("streaming");
@@ -165,9 +231,14 @@ impl Dispatcher {
                     lsn: applied,
                     unapplied: owed.unapplied,
                 };
+                let under_lease = leases::get().is_some_and(leases::Leases::has_succeeded);
                 server::flush_wal(catalog::emit(
                     catalog::CONFIRMED_MESSAGE,
-                    &Confirmed { origin, confirmation },
+                    &Confirmed {
+                        origin,
+                        confirmation,
+                        under_lease,
+                    },
                     false,
                 ));
             }
@@ -181,26 +252,37 @@ fn slot_of(write_set: i64) -> SqlResult<Option<&'static tokens::TokenSlot>> {
     Ok(bgworker::in_transaction(|| write_sets::by_id(write_set))?.and_then(|set| tokens::slot(set.slot)))
 }
 
+fn lacks_writes_of(giver: GroupId) -> SqlResult<String> {
+    let sql = "SELECT group_name::text FROM ha.node_catalog WHERE node_id = $1";
+    let name: String = spi::read_one(sql, &[giver.into()], |row| row.get(1))?.unwrap_or_default();
+    Ok(format!(
+        "the next changes follow writes of group \"{name}\" that have not arrived HINT: Bring that group or its subscription back. {}",
+        write_sets::part_hint(&name)
+    ))
+}
+
 /// Whether the writes that follow an announced move can be applied.
-fn follow(moved: Move) -> SqlResult<bool> {
-    let Some(known) =
-        catalog::current(moved.write_set).filter(|known| known.order(moved.token, false) != Order::Proceed)
+fn follow(moved: &Move) -> SqlResult<bool> {
+    let Some(known) = catalog::current(moved.write_set)
+        .filter(|known| known.order(moved.token, false, false) != Order::Proceed)
     else {
         return Ok(true);
     };
     let giver = moved.token.giver;
+    let has_last_write = moved.last_write.zip(peer_group::stream_of(giver));
+    let has_last_write = has_last_write.is_some_and(|(end, stream)| stream.applied_lsn.load(Acquire) >= end);
     let is_member = "SELECT FROM ha.node_catalog WHERE node_id = $1 AND node_uid NOT IN (SELECT node_uid FROM ha.parted_nodes)";
     let has_parted = spi::read_one(is_member, &[giver.into()], |_| Ok(()))?.is_none();
-    if known.order(moved.token, has_parted) == Order::Skip {
-        catalog::store(moved.write_set, moved.token, Some(giver))?;
-        return Ok(true);
-    }
-    // A join starts its streams one after the other, and catches up with all before it ends.
-    if join_state::read()?.is_some_and(|join| join.step.starts_streams()) {
-        catalog::store(moved.write_set, moved.token, None)?;
-        return Ok(true);
-    }
-    Ok(false)
+    let lacks = match known.order(moved.token, has_last_write, has_parted) {
+        Order::Skip => Some(giver),
+        // A join starts its streams one after the other, and catches up with all before it ends.
+        Order::Wait if !join_state::read()?.is_some_and(|join| join.step.starts_streams()) => {
+            return Ok(false);
+        }
+        _ => None,
+    };
+    catalog::store(moved.write_set, moved.token, lacks)?;
+    Ok(true)
 }
 
 fn unapplied(subscription_id: i32) -> SqlResult<[u64; MAX_UNAPPLIED]> {

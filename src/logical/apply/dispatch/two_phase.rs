@@ -160,6 +160,7 @@ impl Dispatcher {
         commit::finish(origin, begin.origin_lsn.0, time, gid, commits);
         let counts = self.stream.prepared_counts.remove(gid);
         if commits {
+            crate::logical::catalog::applied_tables::publish_prepared(self.stream.shared);
             if let Some(mut counts) = counts {
                 counts.publish(self.stream.shared);
             }

@@ -270,6 +270,7 @@ impl EarlyApplier {
         self.tables.close();
         exit_if_canceled(self.shared, self.number);
         self.origin.use_in_session();
+        crate::logical::catalog::applied_tables::publish(self.shared);
         if exec::commit(self.origin, order.origin_lsn, order.commit_ts).is_some() {
             self.counts.publish(self.shared);
         }

@@ -1,9 +1,11 @@
 //! A session's proxies: the backends on other groups that hold parts of its advisory locks.
 //!
-//! A proxy's locks end with its connection. A session that loses such a connection is therefore terminated.
+//! A proxy's locks end with its connection. A session is therefore terminated when it has lost so many that
+//! a majority of groups could grant its lock to another.
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -20,7 +22,7 @@ use crate::node::peer::{self, find_primary, groups};
 use crate::pg::advisory::AdvisoryLock;
 use crate::pg::error::{Report, SqlResult, code_of_sqlstate};
 use crate::pg::libpq::{FirstValue, InterruptMode};
-use crate::pg::socket_watch::SocketWatch;
+use crate::pg::socket_watch::{Dependence, SocketWatch};
 use crate::pg::{self, latch, server};
 use crate::shmem::layout::Subscription;
 use crate::shmem::{Status, subscription};
@@ -87,11 +89,6 @@ impl Group {
         subscription::find(self.subscription_id)
     }
 
-    pub(super) fn is_up(&self) -> bool {
-        self.stream()
-            .is_some_and(|stream| stream.status() != Status::Down)
-    }
-
     pub(super) fn is_gone(&self) -> bool {
         self.stream().is_some_and(|stream| {
             stream.status() == Status::Down && pg::now() - stream.last_message.load(Relaxed) > GONE_AFTER
@@ -121,6 +118,8 @@ struct Proxy {
     watch: SocketWatch,
     peer: Peer,
     locks: HashSet<AdvisoryLock>,
+    /// It may have a place in a lock's queue.
+    is_queued: bool,
 }
 
 impl Proxy {
@@ -129,7 +128,6 @@ impl Proxy {
         let mut dsn = Conninfo::parse(&group.dsn).map_err(|error| unreachable(&error))?;
         peer::set_keepalives(&mut dsn).map_err(|error| unreachable(&error))?;
         let stream = group.stream();
-        let before = stream.map(|stream| stream.provider_node.load(Relaxed));
         let found = find_primary::primary(
             &dsn.to_conninfo(),
             &group.members,
@@ -143,9 +141,16 @@ impl Proxy {
             .simple(PROXY_SETTINGS)
             .map_err(|error| unreachable(&error))?;
         // A primary that hangs keeps its connections open. The receiver finds its successor.
-        let member = found.response.node.map(|node| node.node_id.unsigned_abs());
-        let has_moved =
-            move || ![before, member].contains(&stream.map(|stream| stream.provider_node.load(Relaxed)));
+        let epoch = found
+            .response
+            .standing
+            .as_ref()
+            .map(|standing| standing.current_epoch());
+        let has_moved = move || {
+            stream
+                .zip(epoch)
+                .is_some_and(|(stream, epoch)| stream.peer.has_left(epoch))
+        };
         let socket = found
             .peer
             .socket()
@@ -156,6 +161,7 @@ impl Proxy {
             watch,
             peer: found.peer,
             locks: HashSet::new(),
+            is_queued: false,
         })
     }
 
@@ -172,7 +178,11 @@ impl Proxy {
 }
 
 #[derive(Default)]
-pub(super) struct Proxies(Vec<Proxy>);
+pub(super) struct Proxies {
+    all: Vec<Proxy>,
+    /// The locks that the session has been granted.
+    granted: HashMap<AdvisoryLock, Arc<Dependence>>,
+}
 
 /// Runs `work`, during which [`release_unheld`] does nothing.
 pub(super) fn with<R>(work: impl FnOnce(&mut Proxies) -> R) -> R {
@@ -187,7 +197,7 @@ pub(crate) fn are_in_use() -> bool {
 }
 
 pub(super) fn hold(lock: AdvisoryLock) -> bool {
-    PROXIES.with_borrow(|proxies| proxies.0.iter().any(|proxy| proxy.locks.contains(&lock)))
+    PROXIES.with_borrow(|proxies| proxies.granted.contains_key(&lock))
 }
 
 /// Releases the parts of the locks that this session no longer holds here. It needs no transaction, and raises nothing.
@@ -195,19 +205,20 @@ pub(crate) fn release_unheld() {
     PROXIES.with(|proxies| {
         if let Ok(mut proxies) = proxies.try_borrow_mut() {
             proxies.release_unheld();
-            IN_USE.set(proxies.0.iter().any(|proxy| !proxy.locks.is_empty()));
+            IN_USE
+                .set(!proxies.granted.is_empty() || proxies.all.iter().any(|proxy| !proxy.locks.is_empty()));
         }
     });
 }
 
 impl Proxies {
     fn index_of(&mut self, group: &Group) -> SqlResult<usize> {
-        self.0.retain(|proxy| !proxy.watch.is_lost());
-        if let Some(index) = self.0.iter().position(|proxy| proxy.group == group.id) {
+        self.all.retain(|proxy| !proxy.watch.is_lost());
+        if let Some(index) = self.all.iter().position(|proxy| proxy.group == group.id) {
             return Ok(index);
         }
-        self.0.push(Proxy::connect(group)?);
-        Ok(self.0.len() - 1)
+        self.all.push(Proxy::connect(group)?);
+        Ok(self.all.len() - 1)
     }
 
     /// Returns the group's marker if it grants the lock within `wait`. The inner error says why it cannot be reached.
@@ -216,22 +227,25 @@ impl Proxies {
         group: &Group,
         lock: AdvisoryLock,
         wait: Duration,
+        in_turn: bool,
     ) -> SqlResult<SqlResult<Option<u64>>> {
         let index = match self.index_of(group) {
             Ok(index) => index,
             Err(error) => return Ok(Err(error)),
         };
-        let proxy = &mut self.0[index];
+        let proxy = &mut self.all[index];
+        proxy.is_queued = true;
         let outcome = match proxy.ask(
             &Request::Acquire {
                 lock,
                 wait_ms: wait.as_millis() as u64,
+                in_turn,
             },
             wait,
         ) {
             Ok(marker) => {
                 proxy.locks.extend(marker.map(|_| lock));
-                proxy.watch.arm(!proxy.locks.is_empty());
+                proxy.is_queued = marker.is_none() && !wait.is_zero();
                 Ok(Ok(marker))
             }
             Err(error) if lacks_function(&error) => Err(outdated(group)),
@@ -245,7 +259,7 @@ impl Proxies {
                     .hint(error.hint.unwrap_or_default()))
             }
             Err(error) => {
-                self.0.remove(index);
+                self.all.remove(index);
                 Ok(Err(groups::unreachable(&group.name, &error.to_string())))
             }
         };
@@ -253,49 +267,37 @@ impl Proxies {
         outcome
     }
 
-    /// The markers of those groups that answer. All are asked at once.
-    pub(super) fn markers(&mut self, groups: &[&Group]) -> SqlResult<Vec<(i32, u64)>> {
-        let reached: Vec<i32> = groups
+    /// Makes the session depend on the parts that it has of a lock. False if fewer than `needed` are left.
+    pub(super) fn keep(&mut self, lock: AdvisoryLock, needed: usize) -> bool {
+        let holders = self.all.iter().filter(|proxy| proxy.locks.contains(&lock));
+        let watches: Vec<&SocketWatch> = holders.map(|proxy| &proxy.watch).collect();
+        let dependence = Dependence::on(&watches, needed);
+        dependence
+            .map(|dependence| self.granted.insert(lock, dependence))
+            .is_some()
+    }
+
+    /// How many groups have a part of this lock.
+    pub(super) fn parts_of(&self, lock: AdvisoryLock) -> usize {
+        self.all
             .iter()
-            .filter(|group| self.index_of(group).is_ok())
-            .map(|group| group.id)
-            .collect();
-        let answers = self.ask_all(|proxy| reached.contains(&proxy.group).then_some(Request::Marker));
-        server::check_for_interrupts();
-        let mut markers = Vec::new();
-        for group in groups {
-            match answers.iter().find(|(id, _)| *id == group.id) {
-                Some((_, Ok(Some(marker)))) => markers.push((group.id, *marker)),
-                Some((_, Err(error))) if lacks_function(error) => return Err(outdated(group)),
-                _ => {}
-            }
-        }
-        Ok(markers)
+            .filter(|proxy| proxy.locks.contains(&lock) && !proxy.watch.is_lost())
+            .count()
     }
 
+    /// All proxies are asked at once. Those that fail are dropped.
     pub(super) fn release_unheld(&mut self) {
-        self.ask_all(|proxy| {
+        self.granted.retain(|lock, _| lock.is_held());
+        let mut asked = Vec::new();
+        self.all.retain_mut(|proxy| {
             let unheld: Vec<AdvisoryLock> = proxy.locks.extract_if(|lock| !lock.is_held()).collect();
-            proxy.watch.arm(!proxy.locks.is_empty());
-            (!unheld.is_empty()).then_some(Request::Release(unheld))
+            if !std::mem::take(&mut proxy.is_queued) && unheld.is_empty() {
+                return true;
+            }
+            asked.push(proxy.group);
+            !proxy.watch.is_lost() && proxy.peer.send(&Request::Release(unheld).statement()).is_ok()
         });
-    }
-
-    /// Sends a request to some proxies, and returns their answers. Those that fail are dropped.
-    fn ask_all(&mut self, mut request: impl FnMut(&mut Proxy) -> Option<Request>) -> Vec<(i32, Answer)> {
-        let (mut asked, mut answers) = (Vec::new(), Vec::new());
-        self.0.retain_mut(|proxy| {
-            request(proxy).is_none_or(|request| {
-                asked.push(proxy.group);
-                proxy.peer.send(&request.statement()).is_ok()
-            })
-        });
-        self.0.retain_mut(|proxy| {
-            let answer = asked.contains(&proxy.group).then(|| proxy.answer(Duration::ZERO));
-            let has_failed = matches!(answer, Some(Err(_)));
-            answers.extend(answer.map(|answer| (proxy.group, answer)));
-            !has_failed
-        });
-        answers
+        self.all
+            .retain_mut(|proxy| !asked.contains(&proxy.group) || proxy.answer(Duration::ZERO).is_ok());
     }
 }

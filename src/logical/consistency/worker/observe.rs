@@ -38,7 +38,13 @@ struct Group {
 pub(super) struct Catalog {
     pub(super) rows: Vec<Row>,
     others: Vec<Group>,
-    can_lose_commits: bool,
+    pub(super) can_lose_commits: bool,
+}
+
+impl Row {
+    pub(super) fn is_complete(&self) -> bool {
+        self.obstacle.is_none()
+    }
 }
 
 impl Group {
@@ -117,10 +123,21 @@ impl Catalog {
         })
     }
 
-    /// Whether a session or another group waits for a token that cannot move at once.
+    pub(super) fn other_groups(&self) -> impl Iterator<Item = GroupId> {
+        self.others.iter().map(|group| group.id)
+    }
+
+    pub(super) fn running_streams(&self) -> impl Iterator<Item = (GroupId, &'static Subscription)> {
+        self.others
+            .iter()
+            .filter_map(|group| Some((group.id, group.running_stream()?)))
+    }
+
+    /// Whether a session or another group waits for a token that cannot move at once, or a read lease for an obstacle's end.
     pub(super) fn is_wanted(&self) -> bool {
         self.rows.iter().any(|row| {
             row.shared.waiting.load(Acquire) > 0
+                || !row.is_complete()
                 || self.requesters(row).any(|group| group != row.token.holder)
         })
     }
@@ -136,7 +153,13 @@ impl Catalog {
         self.others.iter().find(|group| group.id == id)
     }
 
-    pub(super) fn facts(&self, row: &Row, here: GroupId, has_long_writer: bool) -> Facts {
+    pub(super) fn facts(
+        &self,
+        row: &Row,
+        here: GroupId,
+        has_long_writer: bool,
+        is_confirming: bool,
+    ) -> Facts {
         // The part of a holder gives its token to a survivor, which this group may not know of yet.
         let can_receive = self
             .group(row.token.holder)
@@ -145,7 +168,7 @@ impl Catalog {
             now: boottime::now_ms(),
             here,
             token: row.token,
-            is_complete: row.obstacle.is_none(),
+            is_complete: row.is_complete(),
             is_awaited: row.shared.waiting.load(Acquire) > 0,
             can_receive: can_receive && !self.can_lose_commits,
             successor: row
@@ -153,6 +176,8 @@ impl Catalog {
                 .successor(self.requesters(row))
                 .filter(|_| !self.can_lose_commits),
             has_long_writer,
+            is_confirming,
+            retry_by: row.shared.retry_by.load(Acquire),
             round_trip: row.shared.round_trip.load(Acquire),
         }
     }

@@ -48,7 +48,7 @@ pub(super) fn in_other_group(subscription: &Value) -> Option<Value> {
         subscription["exceptions"].as_i64(),
     ) {
         _ if on_ddl(node, subscription).is_some() => return None,
-        (status @ ("down" | "failed" | "disabled"), _) => status.to_owned(),
+        (status @ ("down" | "failed" | "disabled" | "waiting"), _) => status.to_owned(),
         (_, Some(pending @ 1..)) => format!("{pending} pending in quarantine"),
         _ => return None,
     };

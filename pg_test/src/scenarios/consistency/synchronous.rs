@@ -1,0 +1,336 @@
+//! Guards against a read that misses an acknowledged commit under the consistency synchronous, and a commit that hangs.
+
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicI64};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+
+use super::bank::inject;
+use super::support::{
+    CURRENT, HOLDER, Pending, STRICT, SYNCHRONOUS, TROUBLE, WAITING, app, expect, fails,
+    strict_with_standbys, synchronous,
+};
+use crate::harness::cluster::Plan;
+use crate::harness::node::Node;
+use crate::harness::sql::{self, Session};
+use crate::harness::wait::{self, Probe};
+use crate::harness::{http, template};
+use crate::runner::scenario::{Need, Scenario, Stage};
+use crate::scenarios::membership::support::join;
+use crate::scenarios::support::{disable, enable};
+
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "synchronous_history",
+        "under faults, a group with a read lease misses an acknowledged commit",
+        history,
+    )
+    .needs(&[Need::Root])
+    .weight(4)
+    .full_only(),
+    Scenario::new(
+        "synchronous_reads",
+        "a client behind a round-robin balancer misses its own writes",
+        reads,
+    ),
+    Scenario::new(
+        "synchronous_leases",
+        "a lost group stops commits, or one without a lease writes what it has read",
+        leases,
+    )
+    .full_only(),
+    Scenario::new(
+        "synchronous_isolation",
+        "a report on another group has no serial order with the writers",
+        isolation,
+    )
+    .full_only(),
+    Scenario::new(
+        "synchronous_join",
+        "a group that joins does not get the level, or no read lease",
+        joined,
+    )
+    .full_only(),
+];
+
+const SCHEMA: &str = "CREATE TABLE counter (id int PRIMARY KEY, n int); INSERT INTO counter VALUES (1, 0);
+                      CREATE TABLE receipts (batch int, amount int, PRIMARY KEY (batch, amount));
+                      CREATE TABLE log (id serial PRIMARY KEY); SELECT ha.table_set_consistency('log', 'eventual')";
+const READ: &str = "SELECT n FROM counter";
+const BUMP: &str = "UPDATE counter SET n = n + 1 RETURNING n";
+const COMMITTING: &str = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'postgres' AND backend_type = 'client backend' AND wait_event_type = 'Extension'";
+
+fn reads(stage: &Stage) -> Result<()> {
+    let cluster = synchronous(stage, Plan::nodes(2), SCHEMA)?;
+    let mut sessions = [app(cluster.node(1)?)?, app(cluster.node(2)?)?];
+    cluster.expect_all(
+        "SELECT ha.consistency(), current_setting('ha.commit_groups')",
+        "synchronous | live",
+    )?;
+    // As an object mapper does it: read on one connection, and save on another.
+    for turn in 0..15 {
+        let read = sessions[turn % 2].number(READ)?;
+        ensure_rows!(read == turn as i64, "turn {turn} reads {read}");
+        sessions[1 - turn % 2].exec(&format!("UPDATE counter SET n = {read} + 1"))?;
+        expect(&mut sessions[turn % 2], READ, &(read + 1).to_string())?;
+    }
+    sessions[0].exec("ALTER TABLE counter ADD extra int")?;
+    expect(&mut sessions[1], "SELECT count(extra) FROM counter", "0")?;
+    sessions[1].exec("CREATE INDEX CONCURRENTLY ON counter (n)")?;
+
+    let one = cluster.node(1)?;
+    one.rejects(
+        "SELECT ha.table_set_consistency('log', 'synchronous')",
+        &["22023"],
+        &["only a database"],
+    )?;
+    one.expect(
+        "SET LOCAL ha.commit_groups = local; SHOW ha.commit_groups",
+        "local",
+    )?;
+    one.exec(STRICT)?;
+    cluster.sync_all()?;
+    cluster.expect_all(
+        "SELECT ha.consistency(), current_setting('ha.commit_groups')",
+        "strict | local",
+    )?;
+    cluster.expect_all(TROUBLE, "0 | 0 | 0")
+}
+
+fn leases(stage: &Stage) -> Result<()> {
+    let cluster = synchronous(
+        stage,
+        Plan::nodes(3)
+            .with("ha.http", "on")
+            .with("max_prepared_transactions", "1"),
+        SCHEMA,
+    )?;
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    http::wait_status(three, "/current", 200)?;
+    one.exec("BEGIN; INSERT INTO receipts VALUES (0, 0); PREPARE TRANSACTION 'p'")?;
+    one.exec("COMMIT PREPARED 'p'")?;
+    cluster.expect_all("SELECT count(*) FROM receipts", "1")?;
+
+    // Whenever a commit is acknowledged, the group that cannot apply it has lost its lease. That includes a write that
+    // only meets the row of an unconfirmed one.
+    let mut blocker = app(three)?;
+    blocker.exec("BEGIN; INSERT INTO log VALUES (-1)")?;
+    one.exec("INSERT INTO log VALUES (-1)")?;
+    let insert = "INSERT INTO receipts VALUES (1, 1) ON CONFLICT DO NOTHING";
+    let first = Pending::start(app(one)?, insert);
+    one.eventually("SELECT count(*) FROM receipts", "2")?;
+    one.exec(insert)?;
+    three.expect(&format!("SELECT ({CURRENT}), count(*) FROM receipts"), "f | 1")?;
+    first.expect("(no rows)")?;
+    http::wait_status(three, "/current", 503)?;
+    http::wait_for(three, "/metrics", |page| {
+        page.body
+            .contains("pg_ha_write_set_current{scope=\"n3\",name=\"n3\",write_set=\"default\"} 0")
+    })?;
+    blocker.exec("ROLLBACK")?;
+    three.eventually(CURRENT, "t")?;
+
+    // A group that is cut off from the next holder keeps its lease through the move.
+    disable(&cluster, two, three)?;
+    two.expect(BUMP, "1")?;
+    three.expect(&format!("SELECT ({CURRENT}), ({READ})"), "f | 0")?;
+    let (mut stale, mut harmless) = (app(three)?, app(three)?);
+    expect(&mut stale, &format!("BEGIN; {READ}"), "0")?;
+    expect(&mut harmless, "BEGIN; SELECT count(*) FROM receipts", "2")?;
+    enable(two, three)?;
+    let error = fails(&mut stale, "UPDATE counter SET n = 0 + 1", "40001")?;
+    ensure!(
+        error.full_text().contains("no read lease"),
+        "{}",
+        error.full_text()
+    );
+    harmless.exec("INSERT INTO receipts VALUES (2, 2); COMMIT")?;
+    expect(&mut stale, &format!("ROLLBACK; {READ}"), "1")?;
+
+    // A dead group stops nobody.
+    one.expect(BUMP, "2")?;
+    three.kill_server()?;
+    for (turn, node) in [one, two, one, two].into_iter().enumerate() {
+        node.expect(BUMP, &(turn + 3).to_string())?;
+    }
+    one.expect(READ, "6")?;
+    one.expect(COMMITTING, "0")?;
+    three.start()?;
+    three.eventually(CURRENT, "t")?;
+    three.expect(READ, "6")
+}
+
+/// The example of batches and receipts, from the paper on serializable snapshot isolation.
+fn isolation(stage: &Stage) -> Result<()> {
+    let cluster = synchronous(stage, Plan::nodes(2), SCHEMA)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let begin = "BEGIN ISOLATION LEVEL SERIALIZABLE";
+    let report = format!(
+        "{begin} READ ONLY; SELECT n, (SELECT count(*) FROM receipts WHERE batch = n - 1) FROM counter"
+    );
+    let mut receipt = app(one)?;
+    receipt.exec(&format!(
+        "{begin}; INSERT INTO receipts SELECT n, 100 FROM counter"
+    ))?;
+    app(one)?.exec(&format!("{begin}; {BUMP}; COMMIT"))?;
+    // It would show batch 0 as closed and empty.
+    let reader = Pending::start(app(two)?, &report);
+    two.eventually(WAITING, "1")?;
+    receipt.exec("COMMIT")?;
+    reader.expect("40001")?;
+    expect(&mut app(two)?, &report, "1 | 1")?;
+
+    // Transactions that do not overlap never fail, wherever they run.
+    for (turn, level) in ["SERIALIZABLE", "REPEATABLE READ"]
+        .into_iter()
+        .flat_map(|level| [level; 6])
+        .enumerate()
+    {
+        let mut session = app([one, two][turn % 2])?;
+        expect(
+            &mut session,
+            &format!("BEGIN ISOLATION LEVEL {level}; {READ}"),
+            &(turn + 1).to_string(),
+        )?;
+        session.exec(&format!("{BUMP}; COMMIT"))?;
+    }
+    one.expect(READ, "13")?;
+    one.expect(HOLDER, "n2")
+}
+
+fn joined(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(2))?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    template::use_ready_database(one, &cluster.database)?;
+    one.exec(&format!(
+        "SELECT ha.cluster_create('n1', {})",
+        sql::literal(&one.dsn())
+    ))?;
+    one.exec(&format!("{SYNCHRONOUS}; {SCHEMA}"))?;
+    join(&cluster, 2, 1)?;
+    two.expect(
+        "SELECT ha.consistency(), current_setting('ha.commit_groups')",
+        "synchronous | live",
+    )?;
+    two.eventually(CURRENT, "t")?;
+    one.expect(BUMP, "1")?;
+    two.expect(READ, "1")?;
+    // A group that leaves does not pass for current.
+    one.exec("SELECT ha.node_part('n2')")?;
+    one.expect(BUMP, "2")?;
+    two.eventually(CURRENT, "f")
+}
+
+/// What the clients of all servers have seen.
+#[derive(Default)]
+struct History {
+    /// The highest value of the counter that was acknowledged.
+    acknowledged: AtomicI64,
+    /// By region: the reads that were checked, and the writes.
+    reads: [AtomicI64; 3],
+    writes: [AtomicI64; 3],
+    is_over: AtomicBool,
+}
+
+impl History {
+    /// Returns what was wrong, if the server has answered.
+    fn turn(&self, session: &mut Session, region: usize, writes: bool) -> Result<Option<String>> {
+        let least = self.acknowledged.load(SeqCst);
+        // A lease that holds at any moment covers what was acknowledged before it.
+        let is_current = session.text(CURRENT)? == "t";
+        let read = session.number(READ)?;
+        if is_current && read < least {
+            return Ok(Some(format!(
+                "a read gives {read} after {least} was acknowledged"
+            )));
+        }
+        self.reads[region].fetch_add(is_current.into(), SeqCst);
+        if writes {
+            let written = session.number(BUMP)?;
+            self.acknowledged.fetch_max(written, SeqCst);
+            self.writes[region].fetch_add(1, SeqCst);
+            return Ok(
+                (written <= least).then(|| format!("a write gives {written} after {least} was acknowledged"))
+            );
+        }
+        Ok(None)
+    }
+
+    fn client(&self, node: &Node, region: usize, writes: bool) -> Result<()> {
+        let mut session: Option<Session> = None;
+        while !self.is_over.load(SeqCst) {
+            let connected = session.take().map_or_else(|| node.session(), Ok);
+            match connected.and_then(|mut open| Ok((self.turn(&mut open, region, writes)?, open))) {
+                Ok((wrong, open)) => {
+                    ensure_rows!(wrong.is_none(), "on {}, {}", node.name, wrong.unwrap_or_default());
+                    session = Some(open);
+                    wait::pause(Duration::from_millis(40));
+                }
+                Err(_) => wait::pause(Duration::from_millis(200)),
+            }
+        }
+        Ok(())
+    }
+
+    fn wait_for_all_regions(&self) -> Result<()> {
+        let counts = || {
+            self.reads
+                .iter()
+                .chain(&self.writes)
+                .map(|count| count.load(SeqCst))
+                .collect::<Vec<_>>()
+        };
+        let before = counts();
+        wait::until(
+            "every region reads under a lease, and writes",
+            Duration::from_secs(150),
+            || {
+                let now = counts();
+                let has_grown = now.iter().zip(&before).all(|(now, before)| *now >= before + 5);
+                Ok(Probe::when(has_grown, format!("{before:?} to {now:?}")))
+            },
+        )
+    }
+}
+
+fn history(stage: &Stage) -> Result<()> {
+    let (cluster, regions) = strict_with_standbys(stage, Plan::in_namespaces, SCHEMA)?;
+    cluster.node(1)?.exec(SYNCHRONOUS)?;
+    let history = History::default();
+    thread::scope(|scope| {
+        let mut clients = Vec::new();
+        for (number, region) in [(1, 0), (4, 0), (5, 0), (2, 1), (3, 2)] {
+            let (node, history) = (cluster.node(number)?, &history);
+            clients.extend(
+                [true, false].map(|writes| scope.spawn(move || history.client(node, region, writes))),
+            );
+        }
+        let outcome = (0..stage.repetitions(7, 40)).try_for_each(|round| {
+            let region = if round / 4 % 2 == 0 {
+                0
+            } else {
+                stage.random(1..3) as usize
+            };
+            history.wait_for_all_regions()?;
+            inject(&cluster, &regions, round, region)
+                .and_then(|()| regions[0].wait_complete())
+                .with_context(|| format!("in round {round}"))
+        });
+        let outcome = outcome.and_then(|()| history.wait_for_all_regions());
+        history.is_over.store(true, SeqCst);
+        let mut clients = clients.into_iter();
+        clients
+            .try_for_each(|client| client.join().map_err(|_| anyhow!("a client panicked"))?)
+            .and(outcome)
+    })?;
+    let reads: i64 = history.reads.iter().map(|count| count.load(SeqCst)).sum();
+    stage.measured(format!(
+        "{} commits, {reads} reads under a lease",
+        history.acknowledged.load(SeqCst)
+    ));
+    regions
+        .iter()
+        .try_for_each(|region| region.primary()?.expect(TROUBLE, "0 | 0 | 0"))
+}

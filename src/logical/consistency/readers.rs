@@ -1,0 +1,62 @@
+//! The groups that a commit under `ha.commit_groups = 'live'` waits for.
+
+use std::ops::RangeInclusive;
+use std::sync::atomic::Ordering::Acquire;
+use std::time::Duration;
+
+use pg_ha_replication::consistency::lease::HONOURED_MS;
+use pg_ha_replication::consistency::token::GroupId;
+
+use crate::pg::boottime;
+use crate::shmem::layout::Subscription;
+use crate::shmem::{leases, peer_group};
+
+pub(super) struct Readers {
+    /// Each with the end of its lease.
+    leased: Vec<(GroupId, u64)>,
+    /// DDL needs no token, and other groups may go on granting leases. So it waits for these for as long as they ask for one.
+    keeping_up: Vec<&'static Subscription>,
+}
+
+impl Readers {
+    /// Call it after the commit record is written.
+    pub(super) fn now(is_ddl: bool) -> Readers {
+        let now = boottime::now_ms();
+        let running = leases::get().map(|leases| leases.honoured.read(|honoured| honoured.running(now)));
+        let leased = running
+            .into_iter()
+            .flatten()
+            .map(|lease| (lease.reader, now + lease.left_ms));
+        let keeps_up = |stream: &&Subscription| is_ddl && stream.peer.keeps_up_until.load(Acquire) > now;
+        Readers {
+            leased: leased.collect(),
+            keeping_up: peer_group::streams().filter(keeps_up).collect(),
+        }
+    }
+
+    /// How long the commit whose record ends within this range must still wait, unless it is confirmed. None if it need not.
+    pub(super) fn left(&self, end: &RangeInclusive<u64>) -> Option<Duration> {
+        // This group's previous primary may still have a lease.
+        if leases::get().is_some_and(|leases| !leases.has_succeeded()) {
+            return Some(Duration::MAX);
+        }
+        // In this order: the applier writes the flag first.
+        let has_confirmed = |stream: &Subscription| {
+            stream.confirmation.read(|known| known.covers(end))
+                && stream.peer.confirms_under_lease.load(Acquire)
+        };
+        let leased = self
+            .leased
+            .iter()
+            .filter(|(group, _)| !peer_group::stream_of(*group).is_some_and(has_confirmed));
+        let behind = self
+            .keeping_up
+            .iter()
+            .filter(|stream| stream.confirmation.read(|known| known.lsn < *end.end()));
+        let asking = behind.map(|stream| stream.peer.lease_request.read(|last| last.heard_at) + HONOURED_MS);
+        let until = leased.map(|(_, until)| *until).chain(asking).max()?;
+        until
+            .checked_sub(boottime::now_ms())
+            .map(|left| Duration::from_millis(left + 1))
+    }
+}

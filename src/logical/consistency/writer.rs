@@ -1,0 +1,47 @@
+//! The write sets that a session's transaction was admitted to write, and the end of its commit.
+
+use std::cell::{Cell, RefCell};
+use std::sync::atomic::Ordering::{AcqRel, Release};
+
+use pgrx::pg_sys::XactEvent::{Type as Event, XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PREPARE};
+
+use crate::pg::xact;
+use crate::shmem::tokens;
+
+thread_local! {
+    static SLOTS: RefCell<Vec<usize>> = const { RefCell::new(Vec::new()) };
+    static IS_WRITER: Cell<bool> = const { Cell::new(false) };
+}
+
+pub(super) fn note(slot: usize) {
+    IS_WRITER.set(true);
+    SLOTS.with_borrow_mut(|slots| {
+        if !slots.contains(&slot) {
+            slots.push(slot);
+        }
+    });
+}
+
+/// Whether the transaction has run a statement that changes or locks a strict table. Raises nothing.
+#[inline]
+pub(crate) fn is_active() -> bool {
+    IS_WRITER.get()
+}
+
+/// It runs before the transaction releases its locks, and so before the token can move.
+pub(crate) fn on_transaction_event(event: Event) {
+    if !matches!(event, XACT_EVENT_COMMIT | XACT_EVENT_PREPARE | XACT_EVENT_ABORT) {
+        return;
+    }
+    IS_WRITER.set(false);
+    for slot in SLOTS.take().into_iter().filter_map(tokens::slot) {
+        match event {
+            XACT_EVENT_COMMIT if xact::wrote() => {
+                _ = slot.last_write.fetch_max(xact::last_commit_end(), AcqRel)
+            }
+            // Any session may commit it.
+            XACT_EVENT_PREPARE => slot.knows_last_write.store(false, Release),
+            _ => {}
+        }
+    }
+}
