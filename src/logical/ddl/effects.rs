@@ -17,6 +17,15 @@ use crate::pg::relation::{self, Relation};
 use crate::pg::run_as::search_path;
 use crate::pg::{server, session, spi};
 
+/// The tags of statements that do nothing but create relations.
+const CREATE_RELATIONS: [&str; 5] = [
+    "CREATE TABLE AS",
+    "SELECT INTO",
+    "CREATE INDEX",
+    "CREATE MATERIALIZED VIEW",
+    "IMPORT FOREIGN SCHEMA",
+];
+
 /// A captured statement that has run.
 pub(super) struct Finished<'a> {
     pub(super) facts: &'a Facts,
@@ -246,6 +255,19 @@ impl Finished<'_> {
         }
     }
 
+    /// Fails unless the other groups can have the extensions that it has changed. Notes what their scripts need.
+    fn check_extensions(&self, tag: &str, run: &mut Run) -> SqlResult<()> {
+        let extensions = self.observed.of_class(pg_sys::ExtensionRelationId);
+        if self.facts.runs_script {
+            extension::require_supported(&extensions)?;
+            run.default_search_path = Some(search_path::default::get());
+        }
+        if let Some(held) = super::lock::held().filter(|_| !extensions.is_empty()) {
+            requirements::check(&held, tag, requirements::of_extensions(extensions)?, &[])?;
+        }
+        Ok(())
+    }
+
     /// Adds what the statement has done to its entry. None if other nodes have nothing to do. Needs a superuser.
     pub(super) fn describe(&self, entry: &mut Entry, run: &mut Run) -> SqlResult<Option<Rows>> {
         let (tag, facts, observed) = (entry.tag.clone(), self.facts, self.observed);
@@ -253,14 +275,7 @@ impl Finished<'_> {
         // Event triggers and extension scripts may create temporary tables within any statement.
         created.retain(|relation| relation.persistence != 't');
         // With IF NOT EXISTS.
-        let has_done_nothing = matches!(
-            tag.as_str(),
-            "CREATE TABLE AS"
-                | "SELECT INTO"
-                | "CREATE INDEX"
-                | "CREATE MATERIALIZED VIEW"
-                | "IMPORT FOREIGN SCHEMA"
-        ) && created.is_empty();
+        let has_done_nothing = CREATE_RELATIONS.contains(&tag.as_str()) && created.is_empty();
         if self.stays_local(&tag)? || has_done_nothing {
             return Ok(None);
         }
@@ -272,14 +287,7 @@ impl Finished<'_> {
                 .chain(facts.table);
             super::unsupported::require_valid_partitions(indexes.collect())?;
         }
-        let extensions = observed.of_class(pg_sys::ExtensionRelationId);
-        if facts.runs_script {
-            extension::require_supported(&extensions)?;
-            run.default_search_path = Some(search_path::default::get());
-        }
-        if let Some(held) = super::lock::held().filter(|_| !extensions.is_empty()) {
-            requirements::check(&held, &tag, requirements::of_extensions(extensions)?, &[])?;
-        }
+        self.check_extensions(&tag, run)?;
         if self.is_late {
             late_columns(observed, run)?;
             super::replay::record_late_columns(run)?;
