@@ -109,7 +109,9 @@ pub(crate) fn drop(index: Oid) {
             pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
             pg_sys::MemoryContextSwitchTo(pg_sys::TopMemoryContext);
             let flags = pg_sys::PERFORM_DELETION_CONCURRENTLY.cast_signed();
-            pg_sys::performDeletion(&raw const address, pg_sys::DropBehavior::DROP_RESTRICT, flags);
+            let objects = pg_sys::new_object_addresses();
+            pg_sys::add_exact_object_address(&raw const address, objects);
+            pg_sys::performMultipleDeletions(objects, pg_sys::DropBehavior::DROP_RESTRICT, flags);
         }
         pg_sys::CommitTransactionCommand();
     }
