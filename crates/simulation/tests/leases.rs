@@ -49,9 +49,11 @@ struct Primary {
     honoured: Honoured<GROUPS>,
     paces: [Pace; GROUPS],
     confirmed: [(usize, bool); GROUPS],
-    /// The commits that wait: each with its number, its position, and the readers with the ends of their leases.
-    commits: Vec<(usize, usize, Vec<(usize, u64)>)>,
+    commits: Vec<WaitingCommit>,
 }
+
+/// Its number, its position, and the readers with the ends of their leases.
+type WaitingCommit = (usize, usize, Vec<(usize, u64)>);
 
 #[derive(Clone, Default)]
 struct Group {
