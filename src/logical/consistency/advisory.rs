@@ -23,7 +23,7 @@ use crate::logical::ddl::privileged;
 use crate::node::{identity, peer};
 use crate::pg::advisory::AdvisoryLock;
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::index_builds::Exemption;
+use crate::pg::snapshot_exemption::Exemption;
 use crate::pg::{latch, lock, session};
 
 /// The longest wait in a lock's queue. Between two, the session looks at its timeouts and for a deadlock.

@@ -12,8 +12,8 @@ use crate::logical::catalog::{origins, worker_config};
 use crate::logical::ddl::privileged;
 use crate::node::local::require_origin;
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::index_builds::Exemption;
 use crate::pg::origin::Origin;
+use crate::pg::snapshot_exemption::Exemption;
 use crate::pg::{latch, origin, server, spi, wal};
 use crate::shmem::subscription;
 

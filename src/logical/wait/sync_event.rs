@@ -17,8 +17,8 @@ use crate::node::catalog;
 use crate::node::local::{reject_in_recovery, require_local_node};
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::index_builds::Exemption;
 use crate::pg::libpq::{FirstValue, InterruptMode};
+use crate::pg::snapshot_exemption::Exemption;
 use crate::pg::{latch, origin, server, spi};
 use crate::shmem::subscription;
 
