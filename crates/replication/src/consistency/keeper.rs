@@ -14,8 +14,8 @@ const ADMISSION_MS: u64 = 100;
 /// The longest time from its arrival for which a token stays for the retries of failed transactions.
 const RETRY_MS: u64 = 2000;
 
-/// How long new writers are held back while earlier ones finish. After an attempt that fails, it is twice that attempt and
-/// the wait for a writer to end.
+/// How long new writers are held back while earlier ones finish. After an attempt that fails, it is four times that attempt
+/// and the wait for a writer to end.
 const DRAIN_MS: (u64, u64) = (200, 6400);
 
 /// The time between two looks at writers that must finish, and at those that have outlasted an attempt.
@@ -170,7 +170,7 @@ impl Keeper {
             (Phase::Open { .. }, Some(_)) => {
                 let spent = self.tried_at.replace(now).map_or(0, |at| now - at);
                 self.phase = Phase::Draining {
-                    until: now + (2 * spent).clamp(DRAIN_MS.0, DRAIN_MS.1),
+                    until: now + (4 * spent).clamp(DRAIN_MS.0, DRAIN_MS.1),
                 };
                 self.hold(facts)
             }
