@@ -121,8 +121,7 @@ fn catalog(stage: &Stage, release: &str) -> Result<()> {
     let mut show_rules = SHOW_RULES.to_owned();
     if release == "0.3.0" {
         node.exec("SELECT ha.table_set_consistency('numbered', 'strict', 'numbers')")?;
-        show_rules +=
-            " UNION ALL SELECT (to_jsonb(w) - 'is_synchronous')::text FROM ha.write_sets w \
+        show_rules += " UNION ALL SELECT (to_jsonb(w) - 'is_synchronous')::text FROM ha.write_sets w \
               UNION ALL SELECT ha.write_set_of('numbered')";
     }
     let contract = describe(node, DB, "contract")?;

@@ -219,8 +219,10 @@ impl Generator {
 }
 
 fn placeholders(text: &str) -> Vec<&str> {
-    let is_name =
-        |name: &&str| !name.is_empty() && name.chars().all(|c| c.is_ascii_lowercase() || "_2".contains(c));
+    let is_name = |name: &&str| {
+        name.starts_with(|c: char| c.is_ascii_lowercase())
+            && name.chars().all(|c| c.is_ascii_lowercase() || "_2".contains(c))
+    };
     let braced = text
         .split('{')
         .skip(1)
