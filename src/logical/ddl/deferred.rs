@@ -47,7 +47,7 @@ pub(super) struct Deferred {
 
 thread_local! {
     static IS_RUNNING: Cell<bool> = const { Cell::new(false) };
-    /// The table of a concurrent statement, which stays locked until the entry is logged.
+    /// The table of a concurrent statement, which stays locked until the entry is logged. An error leaves it set.
     static LOCKED: Cell<Option<Oid>> = const { Cell::new(None) };
 }
 
@@ -160,7 +160,9 @@ impl Deferred {
     /// Takes the DDL lock after the statement has run. `created`: its first new relation. False if it has done nothing.
     pub(super) fn resume(&self, created: Option<Oid>) -> SqlResult<bool> {
         IS_RUNNING.set(false);
-        LOCKED.take().into_iter().for_each(pg::lock::release_at_commit);
+        if self.kind.is_concurrent() {
+            LOCKED.take().into_iter().for_each(pg::lock::release_at_commit);
+        }
         if created.is_none() && matches!(self.kind, Kind::Query | Kind::Build { .. }) {
             return Ok(false);
         }
