@@ -6,6 +6,15 @@ use anyhow::Result;
 
 use crate::harness::node::Node;
 
+/// Tables of PostgreSQL's suite whose rows differ by design: copies of `pg_class` and `pg_settings`, which list the
+/// extension's objects, and two between which a rule that is enabled for replicas moves a row.
+const UNLIKE: [&str; 4] = [
+    "public.as_select1",
+    "public.tab_settings_flags",
+    "public.ruletest1",
+    "public.ruletest2",
+];
+
 /// The number of changes by table and operation.
 pub(super) struct Decoded(BTreeMap<(String, String), i64>);
 
@@ -47,6 +56,7 @@ impl Decoded {
             .keys()
             .chain(plain.0.keys())
             .map(|(table, _)| table)
+            .filter(|table| !UNLIKE.contains(&table.as_str()))
             .collect();
         let growth = |[inserts, _, deletes, _]: [i64; 4]| inserts - deletes;
         let differ = |table: &String| {
