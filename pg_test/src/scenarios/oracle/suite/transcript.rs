@@ -26,6 +26,7 @@ const ROWS_ON_OWN_OBJECTS: &[&str] = &["trg_clone", "trgfire"];
 const OWN_CATALOGS: &[&str] = &[
     "column_merge_rules",
     "ddl_log",
+    "local_ddl",
     "node_catalog",
     "replication_set",
     "schema_state",
