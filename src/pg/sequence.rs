@@ -336,7 +336,7 @@ pub(crate) fn can_write() -> bool {
 
 /// Runs `work`, which completes a write of the transaction, even if that has been set to read-only since.
 pub(crate) fn with_writes<R>(work: impl FnOnce() -> R) -> R {
-    // SAFETY: a variable of this process. After an error the next transaction sets it anew.
+    // SAFETY: a variable of this process. After an error the next transaction sets it again.
     let before = unsafe { (&raw mut pg_sys::XactReadOnly).replace(false) };
     let result = work();
     // SAFETY: as above.

@@ -211,8 +211,8 @@ impl Attempt {
         })
     }
 
-    /// Waits on one group until it grants the lock. `ask` is told how long, and whether to keep its turn. The inner error says
-    /// why the group cannot be reached.
+    /// Waits on one group until it grants the lock. `ask` gets the timeout, and whether to stay in the queue. The inner
+    /// error says why the group cannot be reached.
     fn repeat(
         &mut self,
         mut ask: impl FnMut(Duration, bool) -> SqlResult<SqlResult<Option<u64>>>,

@@ -17,7 +17,7 @@ use crate::shmem::{freeze, subscription};
 /// How long a statement waits for a group that it can do without, if that makes no progress.
 const OPTIONAL_WAIT: Duration = Duration::from_secs(2);
 
-/// The wait after which the client is told what it is for.
+/// The time after which a NOTICE says what the statement is waiting for.
 const NOTICE_AFTER: Duration = Duration::from_secs(5);
 
 /// What a statement is waiting for.

@@ -82,7 +82,7 @@ fn giver_lost(stage: &Stage) -> Result<()> {
     one.expect(waiting, "(no rows)")?;
     cluster.expect_all(TROUBLE, "0 | 0 | 0")?;
 
-    // Only a person can give up a holder, and is told how.
+    // Only an administrator can remove a lost holder. The error gives the command.
     two.kill_server()?;
     let command = "ha.node_part('n2', force => true)";
     one.rejects(

@@ -15,7 +15,7 @@ use crate::host::settings;
 use crate::terminal::error::{Context, Error, Result};
 
 const NAMES: &str = "ha.tls_names";
-/// The record's keys: the names of the declared settings about TLS, and how the others are told to reach this member.
+/// The record's keys: the names of the declared settings about TLS, and how other members connect to this one.
 const DECLARED: &str = "tls settings";
 const SSLMODE: &str = "sslmode";
 
