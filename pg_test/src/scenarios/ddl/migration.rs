@@ -5,9 +5,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, ensure};
 
-use super::support::{SLOW, all_equal, open_transaction, rows_flow, run, three};
+use super::support::{SLOW, all_equal, open_transaction, row_flows, run, three};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::wait;
 use crate::runner::scenario::{Scenario, Stage};
@@ -28,9 +28,17 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 
 const BATCH_ROWS: u64 = 5000;
 
+/// A step may wait for several reports.
+const NO_TIMEOUT: &str = "SET statement_timeout = 0";
+
+/// The most that another table may lag while a report outlasts that.
+const MAX_LAG: Duration = Duration::from_secs(5);
+
 fn steps(cluster: &Cluster, rows: u64) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    one.exec("ALTER TABLE pgbench_accounts ADD code int")?;
+    let mut session = one.session()?;
+    session.exec(NO_TIMEOUT)?;
+    session.exec("ALTER TABLE pgbench_accounts ADD code int")?;
     for first in (1..=rows).step_by(usize::try_from(BATCH_ROWS)?) {
         one.exec(&format!(
             "UPDATE pgbench_accounts SET code = aid WHERE aid >= {first} AND aid < {first} + {BATCH_ROWS}"
@@ -45,7 +53,7 @@ fn steps(cluster: &Cluster, rows: u64) -> Result<()> {
         "ALTER TABLE pgbench_accounts VALIDATE CONSTRAINT positive",
         "DROP INDEX CONCURRENTLY by_branch",
     ] {
-        run(cluster, 1, step)?;
+        session.exec(step)?;
     }
     two.expect(
         "SELECT indisvalid FROM pg_index WHERE indexrelid = 'by_code'::regclass",
@@ -59,7 +67,14 @@ fn migration(stage: &Stage, level: &str) -> Result<()> {
     let report_time = Duration::from_secs(stage.repetitions(4, 60).try_into()?);
     let pgbench = stage.install.pgbench.as_deref().context("there is no pgbench")?;
     let plan = Plan::nodes(2);
-    let cluster = three(stage, plan, &format!("{SLOW}; {}", tpcb::initial_sql(schema)))?;
+    let cluster = three(
+        stage,
+        plan,
+        &format!(
+            "SET LOCAL statement_timeout = 0; {SLOW}; {}",
+            tpcb::initial_sql(schema)
+        ),
+    )?;
     run(&cluster, 1, &format!("SELECT ha.set_consistency('{level}')"))?;
     cluster.sync_all()?;
     let (stop, mut longest) = (AtomicBool::new(false), Duration::ZERO);
@@ -78,9 +93,11 @@ fn migration(stage: &Stage, level: &str) -> Result<()> {
         wait::let_run(report_time)
     };
     let mut probe = || -> Result<()> {
-        let began = Instant::now();
-        rows_flow(&cluster)?;
-        longest = longest.max(began.elapsed());
+        for number in [1, 2] {
+            let began = Instant::now();
+            row_flows(&cluster, cluster.node(number)?)?;
+            longest = longest.max(began.elapsed());
+        }
         wait::let_run(Duration::from_millis(200))
     };
     thread::scope(|scope| {
@@ -101,5 +118,10 @@ fn migration(stage: &Stage, level: &str) -> Result<()> {
         "a row of another table took at most {:.1} s to reach both groups",
         longest.as_secs_f64()
     ));
-    all_equal(&cluster)
+    all_equal(&cluster)?;
+    ensure!(
+        report_time < MAX_LAG || longest <= MAX_LAG,
+        "another table lagged by {longest:.1?}"
+    );
+    Ok(())
 }

@@ -72,10 +72,12 @@ impl Running {
 
 /// Each node must be able to write, and its row must reach the others.
 pub(super) fn rows_flow(cluster: &Cluster) -> Result<()> {
-    cluster.on_all(|node| {
-        let id = node.number("INSERT INTO other DEFAULT VALUES RETURNING id")?;
-        cluster.on_all(|node| node.eventually(&format!("SELECT count(*) FROM other WHERE id = {id}"), "1"))
-    })
+    cluster.on_all(|node| row_flows(cluster, node))
+}
+
+pub(super) fn row_flows(cluster: &Cluster, writer: &Node) -> Result<()> {
+    let id = writer.number("INSERT INTO other DEFAULT VALUES RETURNING id")?;
+    cluster.on_all(|node| node.eventually(&format!("SELECT count(*) FROM other WHERE id = {id}"), "1"))
 }
 
 /// The schema, the rows of each replicated table, the replication sets and the DDL history.
