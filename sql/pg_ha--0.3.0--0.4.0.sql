@@ -259,7 +259,7 @@ COMMENT ON VIEW ha.ddl_jobs IS 'the indexes that this node has yet to build or d
 COMMENT ON COLUMN ha.ddl_jobs.action IS 'build or drop';
 COMMENT ON COLUMN ha.ddl_jobs.state IS
     'pending; built (a unique index that its origin has yet to validate); or failed, with the cause in error';
-GRANT SELECT ON ha.ddl_jobs TO pg_monitor;
+GRANT SELECT ON ha.ddl_jobs TO pg_monitor, ha_replication;
 
 CREATE OR REPLACE VIEW ha.ddl_history AS
     SELECT ddl_id, at, origin_node, role_name, command_tag, command,

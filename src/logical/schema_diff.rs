@@ -14,6 +14,22 @@ use crate::pg::{server, spi, subxact};
 
 const QUERY: &str = include_str!("schema_diff.sql");
 
+/// The invalid indexes that a session is working on, each with what is done to it. Any role may read these columns.
+const UNFINISHED: &str = "SELECT format('index %I on %s', c.relname, i.indrelid::regclass), \
+                                 CASE WHEN p.pid IS NULL THEN 'dropped' ELSE 'built' END \
+      FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid, \
+           pg_locks l JOIN pg_database d ON d.oid = l.database LEFT JOIN pg_stat_progress_create_index p USING (pid) \
+     WHERE NOT i.indisvalid AND d.datname = current_database() AND l.mode = 'ShareUpdateExclusiveLock' \
+       AND (l.relation = c.oid OR l.relation = i.indrelid AND p.pid IS NOT NULL AND coalesce(p.index_relid = c.oid, true))";
+
+/// The same for the indexes of pending jobs.
+const JOBS: &str = "SELECT format('index %I on %s', relname, relation), CASE action WHEN 'drop' THEN 'dropped' ELSE 'built' END \
+      FROM ha.ddl_jobs JOIN pg_class c ON c.oid = index_name WHERE state = 'pending'";
+
+/// Has a row unless the catalog is older than jobs.
+const HAS_JOBS: &str =
+    "SELECT 'yes', '' WHERE has_table_privilege(to_regclass('ha.ddl_jobs')::oid, 'SELECT')";
+
 /// Longest part of a definition that is shown.
 const SHOWN_CHARACTERS: usize = 200;
 
@@ -37,6 +53,8 @@ pub(crate) enum Aspect {
     Access,
     /// Nothing: comments, settings, storage options and the order of columns.
     Detail,
+    /// It ends by itself: an index is being built or dropped.
+    Pending,
 }
 
 #[derive(Default)]
@@ -48,6 +66,8 @@ struct Object {
     /// `owner`, `privileges`, `comment` and so on, each with its entries.
     properties: BTreeMap<String, Vec<String>>,
 }
+
+type Rows = Vec<Vec<Option<String>>>;
 
 type Objects = BTreeMap<String, Object>;
 
@@ -76,13 +96,44 @@ pub(crate) fn compare(peer: &mut Peer, definitions: bool) -> SqlResult<Vec<Diffe
         objects(peer.query(QUERY, &[&definitions.to_string(), &same_major.to_string()])?),
     );
     let names: BTreeSet<&String> = here.keys().chain(there.keys()).collect();
-    Ok(names
+    let mut found: Vec<Difference> = names
         .into_iter()
         .flat_map(|name| differences(name, &here, &there))
-        .collect())
+        .collect();
+    if found.iter().any(|it| it.object.starts_with("index ")) {
+        mark_pending(&mut found, "there", &mut |sql| Ok(peer.query(sql, &[])?))?;
+        mark_pending(&mut found, "here", &mut |sql| {
+            Ok(server::with_canonical(|| {
+                spi::read(sql, &[], |row| Ok(vec![row.maybe(1)?, row.maybe(2)?]))
+            })?)
+        })?;
+        found.dedup();
+    }
+    Ok(found)
 }
 
-fn objects(rows: Vec<Vec<Option<String>>>) -> Objects {
+/// Rewrites the differences of the indexes that one node is still working on.
+fn mark_pending(
+    found: &mut [Difference],
+    place: &str,
+    query: &mut dyn FnMut(&str) -> SqlResult<Rows>,
+) -> SqlResult<()> {
+    let mut rows = query(UNFINISHED)?;
+    if !query(HAS_JOBS)?.is_empty() {
+        rows.extend(query(JOBS)?);
+    }
+    for row in rows {
+        let [Some(index), Some(done)] = row.as_slice() else {
+            continue;
+        };
+        for it in found.iter_mut().filter(|it| it.object == *index) {
+            (it.aspect, it.difference) = (Aspect::Pending, format!("is being {done} {place}"));
+        }
+    }
+    Ok(())
+}
+
+fn objects(rows: Rows) -> Objects {
     let object = |row: Vec<Option<String>>| {
         let [name, parent, summary, definition, properties] = row.try_into().ok()?;
         Some((

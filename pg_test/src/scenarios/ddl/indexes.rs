@@ -1,6 +1,7 @@
 //! Failure story: an index that is built or dropped concurrently holds up the stream, blocks a table, or loses a row.
 
 use anyhow::{Context, Result, ensure};
+use testkit::command;
 
 use super::support::{
     Running, SLOW, all_equal, await_gate, close_gate, open_transaction, rows_flow, run, three,
@@ -20,6 +21,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "ddl_index_jobs_strict",
         "a token waits behind an index build",
         |stage| jobs(stage, "SELECT ha.set_consistency('strict')"),
+    )
+    .full_only(),
+    Scenario::new(
+        "ddl_index_status",
+        "an index that is being built or dropped is reported as missing DDL",
+        status,
     )
     .full_only(),
     Scenario::new(
@@ -102,6 +109,42 @@ fn jobs(stage: &Stage, level: &str) -> Result<()> {
     removal.end()?;
     cluster.expect_all(INDEXES, "plain true")?;
     all_equal(&cluster)
+}
+
+/// Each statement waits for a reader on its origin, and then for one in the other group.
+fn status(stage: &Stage) -> Result<()> {
+    let cluster = three(stage, Plan::nodes(2), TABLE)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let differences = "SELECT string_agg(difference, '; ') FROM ha.schema_diff()";
+    let check = "SELECT ok FROM ha.doctor() WHERE check_name LIKE 'node %: schema'";
+    for (statement, action, done) in [
+        ("CREATE INDEX CONCURRENTLY i ON t (v)", "build", "built"),
+        ("DROP INDEX CONCURRENTLY i", "drop", "dropped"),
+    ] {
+        let readers = [
+            open_transaction(one, "TABLE t")?,
+            open_transaction(two, "TABLE t")?,
+        ];
+        let running = Running::start(one, &[statement])?;
+        for ((busy, other), _reader) in [(one, two), (two, one)].into_iter().zip(readers) {
+            busy.eventually(differences, &format!("is being {done} here"))?;
+            other.eventually(differences, &format!("is being {done} there"))?;
+            cluster.expect_all(check, "t")?;
+            if busy.number == two.number {
+                let shown = command::run(two.client("pg_ha").args(["status", "-d", &cluster.database]))?;
+                ensure!(
+                    shown.contains(&format!("on n2: its {action} is in progress")),
+                    "{shown}"
+                );
+            }
+        }
+        running.end()?;
+    }
+    // Nobody works on what a failed build has left.
+    let failed = one.exec("CREATE UNIQUE INDEX CONCURRENTLY u ON t ((v / 2))");
+    ensure!(failed.is_err(), "the index was built");
+    one.expect(differences, "is missing there")?;
+    one.expect(check, "f")
 }
 
 /// Each group accepts a value that is unique among its rows. The rows stay, and the statement fails.

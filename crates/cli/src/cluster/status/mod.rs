@@ -3,6 +3,7 @@
 //! It only reads, so it works on a fenced or isolated member. A group that cannot be asked is shown as the connected
 //! member knows it. A standby knows neither the subscriptions nor the other groups' state, so its primary is asked too.
 
+mod index_jobs;
 pub(crate) mod render;
 mod rows;
 mod shards;
@@ -232,6 +233,7 @@ fn read_group(connection: &Connection, is_sharded: bool) -> Result<(String, Clus
     // Only a primary runs the subscriptions, so only it knows their state.
     if local["role"] == "primary" {
         report.subscriptions = subscriptions(connection, &name)?;
+        report.findings.extend(index_jobs::findings(connection, &name));
         for database in connection.replicated_databases().iter().skip(1) {
             if let Err(error) = add_database(connection, database, &local, &mut report) {
                 let found = format!("could not be asked: {}", error.message);
@@ -281,7 +283,9 @@ fn subscriptions(connection: &Connection, node: &str) -> Result<Vec<Value>> {
 /// Adds the subscriptions and findings of a primary's further database. All subscriptions then name their database.
 fn add_database(first: &Connection, database: &str, local: &Value, report: &mut ClusterStatus) -> Result<()> {
     let connection = first.in_database(database)?;
-    let mut further = subscriptions(&connection, local["node_name"].as_str().unwrap_or_default())?;
+    let node = local["node_name"].as_str().unwrap_or_default();
+    report.findings.extend(index_jobs::findings(&connection, node));
+    let mut further = subscriptions(&connection, node)?;
     further
         .iter_mut()
         .for_each(|row| row["database"] = json!(database));
