@@ -100,10 +100,11 @@ unsafe extern "C-unwind" fn on_utility(
         .copied()
         .flatten()
         .unwrap_or(standard_ProcessUtility);
-    let mut steps: AfterSteps = [None; FEATURES.len()];
     // SAFETY: the hook's own arguments, passed on to the previous hook or to the server; the steps run within this call.
-    unsafe {
-        let mut statement = Statement::new(planned, query, read_only_tree, context);
+    let process = |is_tentative| unsafe {
+        let mut steps: AfterSteps = [None; FEATURES.len()];
+        let mut statement = Statement::new(planned, query, read_only_tree || is_tentative, context);
+        statement.is_tentative = is_tentative;
         before(&mut statement, &mut steps);
         let (planned, read_only_tree) = (statement.planned(), statement.is_read_only_tree());
         let run = || {
@@ -125,7 +126,23 @@ unsafe extern "C-unwind" fn on_utility(
         if steps.iter().any(Option::is_some) {
             after(&steps);
         }
+    };
+    // SAFETY: as above; neither closure has anything to drop.
+    let is_done = unsafe {
+        Statement::new(planned, query, read_only_tree, context)
+            .node::<pg_sys::RefreshMatViewStmt>()
+            .is_some_and(|refresh| !refresh.skipData)
+            && may_defer_refresh()
+            && subxact::try_statement(|| process(true))
+    };
+    if !is_done {
+        process(false);
     }
+}
+
+#[pg_guard]
+extern "C-unwind" fn may_defer_refresh() -> bool {
+    ddl::capture::may_defer_refresh()
 }
 
 #[pg_guard]

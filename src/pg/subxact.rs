@@ -3,7 +3,7 @@
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-use pgrx::pg_sys;
+use pgrx::{PgSqlErrorCode as Code, pg_sys};
 
 use super::bgworker::{self, Caught};
 use super::error::{Report, or_raise};
@@ -89,14 +89,50 @@ pub(crate) fn is_wrapping() -> bool {
 /// # Safety
 /// In a transaction. Neither `statement` nor a frame between the caller and the server has anything to drop.
 pub(crate) unsafe fn wrap_rewrite(statement: impl FnOnce() + Copy) {
+    // SAFETY: the caller's promise, and a setting of this process.
+    unsafe {
+        let outer = WRAPPING.swap(true, Relaxed);
+        let synchronized = (&raw mut pg_sys::synchronize_seqscans).replace(false);
+        let error = error_of(statement);
+        pg_sys::synchronize_seqscans = synchronized;
+        WRAPPING.store(outer, Relaxed);
+        if let Some(error) = error {
+            ReThrowError(error);
+        }
+    }
+}
+
+/// Runs a statement in a subtransaction. Returns false if a deadlock or a serialization failure has rolled that back. Any
+/// other ERROR is raised again with all of its fields.
+///
+/// # Safety
+/// As for [`wrap_rewrite`].
+pub(crate) unsafe fn try_statement(statement: impl FnOnce() + Copy) -> bool {
+    const CONFLICTS: [i32; 2] = [
+        Code::ERRCODE_T_R_DEADLOCK_DETECTED as i32,
+        Code::ERRCODE_T_R_SERIALIZATION_FAILURE as i32,
+    ];
+    // SAFETY: the caller's promise. The error is a copy in the caller's memory context.
+    unsafe {
+        match error_of(statement) {
+            None => true,
+            Some(error) if CONFLICTS.contains(&(*error).sqlerrcode) => false,
+            Some(error) => ReThrowError(error),
+        }
+    }
+}
+
+/// Runs a statement in a subtransaction, and returns the ERROR that has rolled it back.
+///
+/// # Safety
+/// As for [`wrap_rewrite`].
+unsafe fn error_of(statement: impl FnOnce() + Copy) -> Option<*mut pg_sys::ErrorData> {
     // SAFETY: PG_TRY and PG_CATCH, as PL/pgSQL uses them around a subtransaction. No local changes after sigsetjmp.
     unsafe {
         let (memory, owner) = (pg_sys::CurrentMemoryContext, pg_sys::CurrentResourceOwner);
         let (handler, contexts) = (pg_sys::PG_exception_stack, pg_sys::error_context_stack);
         BeginInternalSubTransaction(core::ptr::null());
         pg_sys::CurrentMemoryContext = memory;
-        let outer = WRAPPING.swap(true, Relaxed);
-        let synchronized = (&raw mut pg_sys::synchronize_seqscans).replace(false);
         let failed = cee_scape::call_with_sigsetjmp(false, |jump| {
             pg_sys::PG_exception_stack = std::ptr::from_ref(jump).cast_mut().cast();
             statement();
@@ -104,8 +140,6 @@ pub(crate) unsafe fn wrap_rewrite(statement: impl FnOnce() + Copy) {
             0
         }) != 0;
         (pg_sys::PG_exception_stack, pg_sys::error_context_stack) = (handler, contexts);
-        pg_sys::synchronize_seqscans = synchronized;
-        WRAPPING.store(outer, Relaxed);
         pg_sys::CurrentMemoryContext = memory;
         let error = failed.then(|| CopyErrorData());
         if failed {
@@ -113,8 +147,6 @@ pub(crate) unsafe fn wrap_rewrite(statement: impl FnOnce() + Copy) {
             RollbackAndReleaseCurrentSubTransaction();
         }
         (pg_sys::CurrentMemoryContext, pg_sys::CurrentResourceOwner) = (memory, owner);
-        if let Some(error) = error {
-            ReThrowError(error);
-        }
+        error
     }
 }

@@ -17,6 +17,8 @@ pub(crate) struct Statement {
     /// The parse tree must not be changed.
     read_only_tree: bool,
     in_subtransaction: bool,
+    /// It runs within [`super::subxact::try_statement`], and a second time if that fails.
+    pub(crate) is_tentative: bool,
 }
 
 /// A kind of parse node.
@@ -52,12 +54,14 @@ parse_nodes! {
     CreateExtensionStmt: T_CreateExtensionStmt,
     CreateSeqStmt: T_CreateSeqStmt,
     CreateSubscriptionStmt: T_CreateSubscriptionStmt,
+    CreateTableAsStmt: T_CreateTableAsStmt,
     CreateTableSpaceStmt: T_CreateTableSpaceStmt,
     CreateTrigStmt: T_CreateTrigStmt,
     DropStmt: T_DropStmt,
     GrantStmt: T_GrantStmt,
     LockStmt: T_LockStmt,
     NotifyStmt: T_NotifyStmt,
+    RefreshMatViewStmt: T_RefreshMatViewStmt,
     ReindexStmt: T_ReindexStmt,
     RenameStmt: T_RenameStmt,
     TransactionStmt: T_TransactionStmt,
@@ -79,6 +83,7 @@ impl Statement {
             context,
             read_only_tree,
             in_subtransaction: false,
+            is_tentative: false,
         }
     }
 

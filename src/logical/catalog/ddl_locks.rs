@@ -45,6 +45,16 @@ pub(crate) fn replay_waits_for_row() -> Result<bool, Error> {
     Ok(!read(sql, &[i32::from(REPLAY.kind).into()], |_| Ok(()))?.is_empty())
 }
 
+/// The processes that hold a lock of this database.
+pub(crate) fn holders(lock: NamedLock) -> Result<Vec<i32>, Error> {
+    read(
+        "SELECT pid FROM pg_locks JOIN pg_database d ON d.oid = database AND datname = current_database() \
+          WHERE locktype = 'object' AND classid = 'pg_extension'::regclass AND objsubid = $1 AND granted",
+        &[i32::from(lock.kind).into()],
+        |row| row.get(1),
+    )
+}
+
 /// The processes that wait for `blocker`, and are among `waiters` or keep one of those waiting.
 pub(crate) fn blocked_by(blocker: i32, waiters: Vec<i32>) -> Result<Vec<i32>, Error> {
     read(

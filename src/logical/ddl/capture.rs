@@ -18,15 +18,15 @@ use super::observed::{Access, Observed};
 use super::prepare::{self, Prepared};
 use super::statement::Facts;
 use super::{
-    ON_EACH_NODE, address, expressions, lock, privileged, refusal, replay, rerun, roles, rows, sets, trial,
-    uncaptured, unsupported,
+    ON_EACH_NODE, address, expressions, jobs, lock, privileged, refusal, replay, rerun, roles, rows, sets,
+    trial, uncaptured, unsupported,
 };
 use crate::guc;
 use crate::logical::catalog::ddl_log::{self, Action, DEFAULT_SET, ENTRY_MESSAGE, Entry, Run, State};
 use crate::logical::catalog::{membership, schema_mode, strict_checks, write_sets};
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::utility::{AfterStep, Statement};
-use crate::pg::{bgworker, origin, server, session, spi, xact};
+use crate::pg::{bgworker, origin, server, session, snapshot, spi, xact};
 
 /// The settings that change the meaning of DDL. The search path is sent in its resolved form.
 const SETTINGS: &[&str] = &[
@@ -190,6 +190,16 @@ pub(super) fn would_replicate() -> bool {
     is_users() && guc::replicate_ddl() && EXPLICIT_SETS.with_borrow(Option::is_none)
 }
 
+/// Whether a REFRESH should first be tried without the DDL lock. If other DDL is in its way then, it runs again under the lock.
+pub(crate) fn may_defer_refresh() -> bool {
+    would_replicate()
+        && is_automatic_for_session()
+        && !lock::is_held()
+        && !is_running()
+        && !snapshot::is_per_transaction()
+        && or_raise(privileged(jobs::are_everywhere))
+}
+
 fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlResult<()> + use<>>> {
     let Some((tag, sets)) = select(statement)? else {
         return Ok(None);
@@ -201,8 +211,10 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
     let automatic = schema_mode::is_automatic();
     // Elsewhere the server rejects CONCURRENTLY.
     let commits = statement.may_commit();
+    let parsed_at = ddl_log::position();
+    let needs_lock = automatic && !(prepare::query_kind(statement).is_some() && lock::is_with_neighbour());
     let mut prepare = || prepare::prepare(statement, tag, &mut command, &sets, automatic, commits);
-    let prepared = match automatic {
+    let prepared = match needs_lock {
         true => lock::with_lock(|| {
             prepare().map(
                 |prepared| match prepared.as_ref().is_some_and(|it| it.deferred.is_some()) {
@@ -230,7 +242,8 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
         true => CONCURRENT.set(Some(Observed::begin())),
         false => push_frame(facts, automatic, prepared.is_late),
     }
-    if let Some(deferred) = &prepared.deferred {
+    if let Some(deferred) = &mut prepared.deferred {
+        deferred.parsed_at(parsed_at);
         deferred.begin(|| CONCURRENT.with_borrow(|observed| observed.as_ref()?.relations.first().copied()));
     }
     let moved = facts.detached.or(facts.attached);
@@ -272,10 +285,13 @@ unsafe fn after(
         locked,
     } = prepared;
     session::next_command();
-    if let Some(deferred) = &deferred
-        && !deferred.resume(frame.observed.relations.first().copied())?
-    {
-        return finish(frame.with_own(entry, None));
+    if let Some(deferred) = &deferred {
+        if !deferred.resume(&entry, frame.observed.relations.first().copied())? {
+            return finish(frame.with_own(entry, None));
+        }
+        if !deferred.began_under_lock {
+            privileged(|| prepare::check_requirements(&entry, &run, &facts, &[]))?;
+        }
     }
     privileged(|| locked.freeze_the_rest())?;
     let is_slow = took >= SLOW_BUILD && !facts.scope.needs_freeze && frame.observed.relations.len() == 1;
@@ -299,7 +315,7 @@ unsafe fn after(
         has_jobs,
     };
     let rows = privileged(|| finished.describe(&mut entry, &mut run))?;
-    let deferred = deferred.filter(|it| rows.is_some() && it.kind.is_concurrent());
+    let deferred = deferred.filter(|_| rows.is_some());
     if let Some(deferred) = &deferred {
         privileged(|| deferred.revise(&mut entry, &mut run))?;
     }

@@ -1,6 +1,7 @@
 //! Statements that run first, and take the DDL lock afterwards. They take long, and block no table on one server.
 //!
-//! Each passes through the lock before it runs, so it sees all earlier DDL. Its own table locks then keep what it uses.
+//! Each passes through the lock before it runs, so it sees all earlier DDL; a query need not if another session of this
+//! node has the lock. Its own table locks then keep what it uses.
 //! Other groups build or drop a concurrent index as [`jobs`], for which the session waits.
 
 use std::cell::Cell;
@@ -9,24 +10,26 @@ use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 use pgrx::spi::quote_qualified_identifier;
 
-use super::effects::concurrent_index;
+use super::effects::{self, concurrent_index};
 use super::lock::{self, Turn};
 use super::protocol::{Reply, Request};
 use super::statement::{self, Facts};
 use super::targets::Scope;
 use super::waits::{BLOCKER_CHECK_INTERVAL, Deadline};
 use super::{capture, freeze, jobs, links, privileged, rows};
-use crate::logical::catalog::ddl_log::{self, Action, Entry, Run};
+use crate::logical::catalog::ddl_log::{self, Action, Entry, Run, TableName};
 use crate::logical::catalog::{ddl_jobs, ddl_locks};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::lock::TableLock;
-use crate::pg::{self, index_build, latch, relation, spi, xact};
+use crate::pg::{self, index_build, latch, relation, session, spi, xact};
 
 /// Why a statement is deferred.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// CREATE TABLE AS.
+    /// CREATE TABLE AS, or CREATE MATERIALIZED VIEW.
     Query,
+    /// The first try of a REFRESH. If other DDL is in its way, the utility hook runs it again, and it is not deferred then.
+    Refresh,
     /// VALIDATE CONSTRAINT, whose result other groups trust.
     Validation,
     Build {
@@ -42,7 +45,13 @@ pub(super) struct Deferred {
     pub(super) kind: Kind,
     /// The DDL position at its start.
     position: i64,
+    /// The DDL position at which its names were looked up.
+    names_position: i64,
     has_jobs: bool,
+    /// Otherwise another session of this node had the lock, and its requirements are not checked yet.
+    pub(super) began_under_lock: bool,
+    /// The view of a REFRESH, with the name that it had at the start.
+    refreshed: Option<(Oid, TableName)>,
 }
 
 thread_local! {
@@ -51,7 +60,7 @@ thread_local! {
     static LOCKED: Cell<Option<Oid>> = const { Cell::new(None) };
 }
 
-/// Whether a deferred CREATE TABLE AS is running. Raises nothing.
+/// Whether the query of a deferred statement is running. Raises nothing.
 pub(super) fn is_running() -> bool {
     IS_RUNNING.get()
 }
@@ -64,7 +73,6 @@ impl Kind {
             return Ok((commits && (has_jobs || !is_unique)).then_some(Kind::Build { is_unique }));
         }
         Ok(match (tag, facts.subjects.first()) {
-            ("CREATE TABLE AS" | "SELECT INTO", _) => Some(Kind::Query),
             ("DROP INDEX", Some((_, index))) if facts.concurrently && commits && has_jobs => {
                 (!may_be_key(*index)?).then_some(Kind::Drop { index: *index })
             }
@@ -73,6 +81,10 @@ impl Kind {
             }
             _ => None,
         })
+    }
+
+    pub(super) fn runs_query(self) -> bool {
+        matches!(self, Kind::Query | Kind::Refresh)
     }
 
     pub(super) fn is_concurrent(self) -> bool {
@@ -112,8 +124,8 @@ fn hold_everywhere(table: Oid, constraints: &[String]) -> SqlResult<bool> {
 }
 
 impl Deferred {
-    /// Under the DDL lock.
-    pub(super) fn new(kind: Kind, has_jobs: bool) -> SqlResult<Deferred> {
+    /// Under the DDL lock, unless it runs a query.
+    pub(super) fn new(kind: Kind, facts: &Facts, has_jobs: bool) -> SqlResult<Deferred> {
         if kind == (Kind::Build { is_unique: true }) {
             // Its validation will need every group, so a missing one is reported before the build.
             links::with(|links| {
@@ -122,18 +134,29 @@ impl Deferred {
                     .try_for_each(|link| link.ask(&Request::Status).map(drop))
             })?;
         }
+        let refreshed = facts.subjects.first().filter(|_| kind == Kind::Refresh);
         Ok(Deferred {
             kind,
             position: ddl_log::position(),
+            names_position: ddl_log::position(),
             has_jobs,
+            began_under_lock: lock::is_held(),
+            refreshed: refreshed.and_then(|(_, view)| Some((*view, pg::server::relation_name(*view)?))),
         })
+    }
+
+    /// Notes the position before it waited for the lock. The server has analysed a query by then.
+    pub(super) fn parsed_at(&mut self, position: i64) {
+        if self.kind == Kind::Query {
+            self.names_position = position;
+        }
     }
 
     /// Right before the statement runs. `created`: the index that a build has created so far.
     pub(super) fn begin(&self, created: fn() -> Option<Oid>) {
         let kind = self.kind;
         if !kind.is_concurrent() {
-            let outer = IS_RUNNING.replace(kind == Kind::Query);
+            let outer = IS_RUNNING.replace(kind.runs_query());
             return xact::on_abort(move || IS_RUNNING.set(outer));
         }
         LOCKED.set(None);
@@ -158,7 +181,7 @@ impl Deferred {
     }
 
     /// Takes the DDL lock after the statement has run. `created`: its first new relation. False if it has done nothing.
-    pub(super) fn resume(&self, created: Option<Oid>) -> SqlResult<bool> {
+    pub(super) fn resume(&self, entry: &Entry, created: Option<Oid>) -> SqlResult<bool> {
         IS_RUNNING.set(false);
         if self.kind.is_concurrent() {
             LOCKED.take().into_iter().for_each(pg::lock::release_at_commit);
@@ -173,7 +196,9 @@ impl Deferred {
                 return Err(failure.in_group(&lock::local_identity()?.group_name));
             }
         }
-        if let Err(error) = lock::acquire(None) {
+        if self.kind == Kind::Refresh {
+            lock::acquire_or_yield()?;
+        } else if let Err(error) = lock::acquire(None) {
             let is_deadlock = error.code() == Code::ERRCODE_T_R_DEADLOCK_DETECTED;
             return Err(
                 match created
@@ -187,38 +212,70 @@ impl Deferred {
                 },
             );
         }
-        privileged(|| self.require_same_meaning(created.unwrap_or_default())).map(|()| true)
+        session::accept_catalog_changes();
+        let user = session::current_user();
+        match privileged(|| self.conflict(entry, &user, created.unwrap_or_default()))? {
+            None => Ok(true),
+            Some(detail) => Err(Report::new(
+                Code::ERRCODE_T_R_SERIALIZATION_FAILURE,
+                "could not replicate the statement due to concurrent DDL",
+            )
+            .detail(detail)
+            .hint("Retry the statement.")),
+        }
     }
 
-    /// Fails if DDL that has committed meanwhile would give the statement another result on the other nodes.
-    fn require_same_meaning(&self, created: Oid) -> SqlResult<()> {
-        let sql = "SELECT command_tag FROM ha.ddl_log \
+    /// Describes DDL that has committed meanwhile, if the statement would now fail on the other nodes or have another
+    /// result there. `user`: the present name of its role, and whether that is a superuser.
+    fn conflict(&self, entry: &Entry, user: &(String, bool), created: Oid) -> SqlResult<Option<String>> {
+        if (&user.0, user.1) != (&entry.role, entry.superuser) {
+            return Ok(Some(format!("Role \"{}\" was altered while it ran.", entry.role)));
+        }
+        let has_its_name =
+            |(view, name): &(Oid, TableName)| pg::server::relation_name(*view).as_ref() == Some(name);
+        if self.kind == Kind::Refresh && !self.refreshed.as_ref().is_some_and(has_its_name) {
+            return Ok(Some("The view was renamed or replaced while it ran.".to_owned()));
+        }
+        let sql = "WITH used (class, object) AS ( \
+                       SELECT refclassid, refobjid FROM pg_depend \
+                        WHERE (classid, objid) IN (SELECT 'pg_class'::regclass::oid, $2 UNION ALL \
+                                                   SELECT tableoid, oid FROM pg_rewrite WHERE ev_class = $2)) \
+                   SELECT command_tag FROM ha.ddl_log \
                     WHERE ddl_id > $1 \
                       AND (command_tag = 'SET SCHEMA MODE' OR command_tag = 'ALTER DEFAULT PRIVILEGES' AND $3 \
                            OR starts_with(command_tag, 'DROP ') \
-                              AND EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = $2 \
-                                             AND pg_describe_object(refclassid, refobjid, 0) IS NULL))";
+                              AND EXISTS (SELECT FROM used WHERE pg_describe_object(class, object, 0) IS NULL) \
+                           OR NOT starts_with(command_tag, 'CREATE ') \
+                              AND (SELECT NOT has_schema_privilege($4::name, relnamespace, 'CREATE') \
+                                          OR NOT pg_has_role($4::name, relowner, 'USAGE') FROM pg_class WHERE oid = $2) \
+                           OR starts_with(command_tag, 'REVOKE') \
+                              AND EXISTS (SELECT FROM used, pg_identify_object(class, object, 0) o \
+                                           WHERE NOT has_schema_privilege($4::name, to_regnamespace(o.schema)::oid, 'USAGE') \
+                                              OR class = 'pg_type'::regclass \
+                                                 AND NOT has_type_privilege($4::name, object, 'USAGE'))) \
+                    ORDER BY ddl_id DESC LIMIT 1";
         let arguments = [
             self.position.into(),
             created.into(),
             (self.kind == Kind::Query).into(),
+            entry.role.as_str().into(),
         ];
-        let Some(tag) = spi::read_one(sql, &arguments, |row| row.get::<String>(1))? else {
-            return Ok(());
-        };
-        Err(Report::new(
-            Code::ERRCODE_T_R_SERIALIZATION_FAILURE,
-            "could not replicate the statement due to concurrent DDL",
-        )
-        .detail(format!("{tag} has committed while it ran."))
-        .hint("Retry the statement."))
+        let tag = spi::read_one(sql, &arguments, |row| row.get::<String>(1))?;
+        Ok(tag.map(|tag| format!("{tag} has committed while it ran.")))
     }
 
-    /// Spells a new index as it is now, since what it uses may have been renamed during the build. Needs a superuser.
+    /// Spells a new index or materialized view as it is now, since what it uses may have been renamed meanwhile. Needs a
+    /// superuser.
     pub(super) fn revise(&self, entry: &mut Entry, run: &mut Run) -> SqlResult<()> {
-        if let Some(index) = run.concurrent_index.as_ref().and_then(jobs::find)
-            && ddl_log::position() > self.position
+        if ddl_log::position() == self.names_position {
+            return Ok(());
+        }
+        if let Some((schema, name)) = run.results.view.as_ref().filter(|_| self.kind == Kind::Query)
+            && let Some(view) = session::find_relation(schema, name)
         {
+            entry.command = effects::definition(view, i32::MAX)?;
+        }
+        if let Some(index) = run.concurrent_index.as_ref().and_then(jobs::find) {
             entry.command = definition(index, run)?;
         }
         Ok(())

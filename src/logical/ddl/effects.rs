@@ -61,11 +61,13 @@ pub(super) fn name_of(relation: &Relation) -> TableName {
     (relation.schema.clone(), relation.name.clone())
 }
 
-/// The CREATE TABLE for a table that CREATE TABLE AS has made. Its query must not run a second time. `columns`: how
-/// many it had before event triggers added theirs.
-fn definition(table: &Relation, columns: i32) -> SqlResult<String> {
+/// The statement for a new materialized view, or the CREATE TABLE for a table that CREATE TABLE AS has made, whose query
+/// must not run a second time. `columns`: how many it had before event triggers added theirs.
+pub(super) fn definition(relation: Oid, columns: i32) -> SqlResult<String> {
     let definition: Option<String> = spi::read_one(
-        "SELECT format('CREATE %sTABLE %s (%s) USING %I%s%s', CASE relpersistence WHEN 'u' THEN 'UNLOGGED ' END, \
+        "SELECT format(CASE relkind WHEN 'm' THEN 'CREATE MATERIALIZED VIEW %2$s USING %4$I%s%s AS%s' \
+                                    ELSE 'CREATE %sTABLE %s (%s) USING %I%s%s' END, \
+                       CASE relpersistence WHEN 'u' THEN 'UNLOGGED ' END, \
                        c.oid::regclass, \
                        (SELECT string_agg(format('%I %s%s', attname, format_type(atttypid, atttypmod), \
                                                  CASE WHEN attcollation <> typcollation \
@@ -79,9 +81,10 @@ fn definition(table: &Relation, columns: i32) -> SqlResult<String> {
                                 SELECT 'toast.' || option_name, option_value \
                                   FROM pg_class t, pg_options_to_table(t.reloptions) \
                                  WHERE t.oid = c.reltoastrelid) o (name, option_value)), \
-                       (SELECT format(' TABLESPACE %I', spcname) FROM pg_tablespace WHERE oid = reltablespace)) \
+                       (SELECT format(' TABLESPACE %I', spcname) FROM pg_tablespace WHERE oid = reltablespace), \
+                       rtrim(pg_get_viewdef(c.oid), ';')) \
            FROM pg_class c JOIN pg_am m ON m.oid = relam WHERE c.oid = $1",
-        &[table.oid.into(), columns.into()],
+        &[relation.into(), columns.into()],
         |row| row.get(1),
     )?;
     Ok(definition.unwrap_or_default())
@@ -204,7 +207,7 @@ impl Finished<'_> {
             ("CREATE TABLE AS" | "SELECT INTO", Some(table)) => {
                 let added = self.nested_columns.iter().filter(|(of, _)| *of == table.oid);
                 entry.command = definition(
-                    table,
+                    table.oid,
                     added.map(|(_, number)| number - 1).min().unwrap_or(i32::MAX),
                 )?;
                 if table.persistence == 'p' && !schema_mode::is_automatic() && server::holds_rows(table.oid) {

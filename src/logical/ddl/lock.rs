@@ -113,9 +113,28 @@ pub(super) fn local_identity() -> SqlResult<Identity> {
 /// Takes the lock unless the transaction has it. It waits while DDL is suspended, except for the node `joining`.
 pub(crate) fn acquire(joining: Option<&str>) -> SqlResult<()> {
     if held().is_none() {
-        attach(collect(joining)?);
+        attach(collect(joining, false)?);
     }
     Ok(())
+}
+
+/// Like [`acquire`], for a statement that can run again. It loses a deadlock with the holder, where the server might cancel
+/// either.
+pub(super) fn acquire_or_yield() -> SqlResult<()> {
+    if !is_held() {
+        attach(collect(None, true)?);
+    }
+    Ok(())
+}
+
+/// Whether another session of this node runs an attempt, and no DDL of another group is known to be on its way.
+pub(super) fn is_with_neighbour() -> bool {
+    if FIRM.try_share() {
+        FIRM.unshare(false);
+        return false;
+    }
+    let vote = ddl_log::vote();
+    vote.holder.is_none() && vote.position <= ddl_log::position()
 }
 
 /// Runs `prepare` under the lock. If the transaction did not hold it and a freeze gives way, all that is rolled back, and
@@ -168,16 +187,41 @@ pub(super) fn giving_way<R>(deadline: Deadline, freeze: impl FnOnce(&mut Deadlin
 }
 
 /// Waits until no other session of this node runs an attempt.
-fn take_turn() {
+fn take_turn(yields: bool) -> SqlResult<()> {
     loop {
-        FIRM.share(false);
+        match yields {
+            true => poll_for_turn()?,
+            false => FIRM.share(false),
+        }
         FIRM.unshare(false);
         if ATTEMPT.try_lock() {
             FIRM.lock(false);
-            return;
+            return Ok(());
         }
         latch::pause(BLOCKER_CHECK_INTERVAL / 10);
     }
+}
+
+/// Shares [`FIRM`] without entering its queue. Fails if its holder waits for this transaction.
+fn poll_for_turn() -> SqlResult<()> {
+    let mut deadline = Deadline::configured();
+    while !waits::poll(BLOCKER_CHECK_INTERVAL, || FIRM.try_share()) {
+        let blocked = privileged(|| {
+            Ok(ddl_locks::blocked_by(
+                server::process_id(),
+                ddl_locks::holders(FIRM)?,
+            )?)
+        })?;
+        if !blocked.is_empty() {
+            return Err(
+                Report::new(Code::ERRCODE_T_R_DEADLOCK_DETECTED, "deadlock detected")
+                    .detail("The holder of the DDL lock waits for this transaction.")
+                    .hint("Retry the transaction."),
+            );
+        }
+        deadline.check(Wait::Lock, || "Another session holds the DDL lock.".to_owned())?;
+    }
+    Ok(())
 }
 
 fn attach(held: Held) {
@@ -198,11 +242,11 @@ fn attach(held: Held) {
     });
 }
 
-fn collect(joining: Option<&str>) -> SqlResult<Held> {
+fn collect(joining: Option<&str>, yields: bool) -> SqlResult<Held> {
     let group = local_identity()?.group_name;
     let (mut deadline, mut blocking_since) = (None, None);
     loop {
-        take_turn();
+        take_turn(yields)?;
         let deadline = deadline.get_or_insert_with(Deadline::configured);
         let outcome = privileged(|| {
             let attempt = Attempt {
@@ -389,7 +433,11 @@ fn before_commit() -> SqlResult<()> {
     let Some(held) = held() else { return Ok(()) };
     trial::require_success(&held)?;
     // This group's vote may still name an attempt that is known to have ended. No applier waits for the row any longer.
-    if let Some(ended) = ddl_log::vote().holder {
+    // An older snapshot could not update it, and leaves it to that attempt's end or to the next one.
+    if let Some(ended) = ddl_log::vote()
+        .holder
+        .filter(|_| !pg::snapshot::is_per_transaction())
+    {
         privileged(|| Ok(ddl_log::release_vote(&ended.id)?))?;
     }
     let position = ddl_log::position();

@@ -10,7 +10,7 @@ use super::{freeze, lock};
 use crate::logical::catalog::membership;
 use crate::pg::error::SqlResult;
 use crate::pg::lock::TableLock;
-use crate::pg::{held_locks, relation};
+use crate::pg::{held_locks, relation, spi};
 
 /// What is known before the statement runs.
 #[derive(Default)]
@@ -19,6 +19,14 @@ pub(super) struct Before {
     unreplicated: Vec<Target>,
     /// The tables that the transaction has locked against writers, if the statement depends on their rows.
     locked: Option<Vec<TableLock>>,
+    /// The relations that its replay locks in some mode.
+    used: Vec<Oid>,
+    /// Its replay also locks the relations of a query.
+    has_query: bool,
+}
+
+fn is_users(relation: Oid) -> bool {
+    relation.to_u32() >= pg_sys::FirstNormalObjectId
 }
 
 fn locked_tables() -> Vec<TableLock> {
@@ -28,7 +36,6 @@ fn locked_tables() -> Vec<TableLock> {
         pg_sys::ExclusiveLock,
         pg_sys::AccessExclusiveLock,
     ];
-    let is_users = |relation: Oid| relation.to_u32() >= pg_sys::FirstNormalObjectId;
     let in_mode = |mode| {
         let exclusive = mode == pg_sys::AccessExclusiveLock;
         let tables = held_locks::relations(mode, is_users).into_iter();
@@ -39,13 +46,32 @@ fn locked_tables() -> Vec<TableLock> {
     all
 }
 
+fn has_other_groups() -> bool {
+    lock::held().is_some_and(|held| held.groups > 0)
+}
+
+/// The freeze that keeps other groups from refreshing the materialized views among these relations.
+fn against_refreshes(relations: Vec<Oid>) -> SqlResult<Vec<Target>> {
+    let sql = "SELECT c.oid, nspname::text, relname::text FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
+                WHERE c.oid = ANY ($1) AND relkind = 'm' ORDER BY 1";
+    Ok(spi::read(sql, &[relations.into()], |row| {
+        Ok(Target {
+            lock: TableLock {
+                table: row.get(1)?,
+                exclusive: false,
+            },
+            name: (row.get(2)?, row.get(3)?),
+        })
+    })?)
+}
+
 impl Before {
-    /// Needs a superuser, and the DDL lock.
-    pub(super) fn note(facts: &Facts) -> SqlResult<Before> {
-        let mut before = Before::default();
-        if lock::held().is_none_or(|held| held.groups == 0) {
-            return Ok(before);
-        }
+    /// Needs a superuser.
+    pub(super) fn note(tag: &str, facts: &Facts) -> SqlResult<Before> {
+        let mut before = Before {
+            has_query: matches!(tag, "CREATE VIEW" | "CREATE MATERIALIZED VIEW"),
+            ..Before::default()
+        };
         let relations = facts
             .subjects
             .iter()
@@ -62,18 +88,34 @@ impl Before {
                     table: *table,
                     exclusive: true,
                 };
+                before.used.push(*table);
                 before.unreplicated.push(Target {
                     lock,
                     name: (found.schema, found.name),
                 });
             }
         }
-        before.locked = (is_about_old && facts.scope.needs_freeze).then(locked_tables);
+        before.locked = (is_about_old && facts.scope.needs_freeze && has_other_groups()).then(locked_tables);
         Ok(before)
+    }
+
+    /// Freezes these views before the statement runs, while it can still give way. Their reader may be a deferred statement,
+    /// which will need the DDL lock. Needs a superuser.
+    pub(super) fn freeze_views(&mut self, views: &[Oid]) -> SqlResult<()> {
+        let is_wanted = |target: &mut Target| views.contains(&target.lock.table);
+        let targets: Vec<Target> = self.unreplicated.extract_if(.., is_wanted).collect();
+        self.used.retain(|relation| !views.contains(relation));
+        if !targets.is_empty() {
+            freeze::freeze(&targets, false)?;
+        }
+        Ok(())
     }
 
     /// After the statement has run. Needs a superuser.
     pub(super) fn freeze_the_rest(mut self) -> SqlResult<()> {
+        if !has_other_groups() {
+            return Ok(());
+        }
         if let Some(earlier) = &self.locked {
             let mut tables = locked_tables();
             tables
@@ -89,6 +131,17 @@ impl Before {
         }
         // Otherwise each other group's applier would wait for their readers.
         self.unreplicated.retain(|target| target.lock.is_held());
+        // Or for a deferred REFRESH.
+        if self.has_query {
+            self.used
+                .extend(held_locks::relations(pg_sys::AccessShareLock, is_users));
+        }
+        if !self.used.is_empty() {
+            let mut views = against_refreshes(self.used)?;
+            let is_listed = |view| self.unreplicated.iter().any(|target| target.lock.table == view);
+            views.retain(|view| !statement::is_new(view.lock.table) && !is_listed(view.lock.table));
+            self.unreplicated.extend(views);
+        }
         if !self.unreplicated.is_empty() {
             freeze::freeze(&self.unreplicated, false)?;
         }

@@ -3,6 +3,7 @@
 #![allow(unsafe_code)]
 
 use pg_ha_replication::ddl::text;
+use pgrx::pg_sys;
 
 use super::deferred::{Deferred, Kind};
 use super::requirements::{self, Requirement};
@@ -12,7 +13,7 @@ use super::{capture, effects, freeze, jobs, lock, locked, privileged, refusal, r
 use crate::logical::catalog::ddl_log::{Action, Entry, Run};
 use crate::pg::error::SqlResult;
 use crate::pg::utility::Statement;
-use crate::pg::{relation, server};
+use crate::pg::{relation, server, snapshot};
 use crate::shmem;
 
 /// A statement that is ready to run.
@@ -34,6 +35,20 @@ pub(super) fn examine(statement: &Statement) -> SqlResult<Facts> {
     unsafe { statement::examine(statement.tree()) }
 }
 
+/// How a statement that fills a relation from a query is deferred.
+pub(super) fn query_kind(statement: &Statement) -> Option<Kind> {
+    if statement.is_tentative {
+        return Some(Kind::Refresh);
+    }
+    let create = statement.node::<pg_sys::CreateTableAsStmt>()?;
+    // SAFETY: the statement always has its target.
+    let is_empty = unsafe { (*create.into).skipData };
+    // A transaction's snapshot cannot log an entry after one that it does not see.
+    let keeps_lock =
+        create.objtype == pg_sys::ObjectType::OBJECT_MATVIEW && (is_empty || snapshot::is_per_transaction());
+    (!keeps_lock).then_some(Kind::Query)
+}
+
 /// None if the statement has nothing to do, on any node. `commits`: it is a transaction of its own.
 pub(super) fn prepare(
     statement: &mut Statement,
@@ -52,7 +67,8 @@ pub(super) fn prepare(
     }
     let is_current = automatic && privileged(requirements::outdated_providers)?.is_empty();
     let has_jobs = is_current && privileged(jobs::are_everywhere)?;
-    let kind = privileged(|| Kind::of(tag, &facts, commits, has_jobs))?.filter(|_| automatic);
+    let kind = privileged(|| Kind::of(tag, &facts, commits, has_jobs))?;
+    let kind = kind.or(query_kind(statement)).filter(|_| automatic);
     if facts.concurrently && commits {
         *command = text::without_concurrently(command);
     }
@@ -101,7 +117,10 @@ impl Prepared {
         {
             self.run.dropped_index = effects::concurrent_index(&index)?;
         }
-        self.deferred = Some(Deferred::new(kind, self.has_jobs)?);
+        if kind.runs_query() {
+            self.locked = locked::Before::note(&self.entry.tag, &self.facts)?;
+        }
+        self.deferred = Some(Deferred::new(kind, &self.facts, self.has_jobs)?);
         Ok(())
     }
 
@@ -115,13 +134,18 @@ impl Prepared {
         self.facts.scope.needs_freeze &= !self.is_late;
         freeze::freeze(&targets, self.facts.scope.needs_freeze)?;
         self.run.needs_freeze = self.facts.scope.needs_freeze && !targets.is_empty();
-        self.locked = locked::Before::note(&self.facts)?;
-        Ok(())
+        self.locked = locked::Before::note(&self.entry.tag, &self.facts)?;
+        self.locked.freeze_views(&self.facts.views)
     }
 }
 
 /// `targets` may be frozen in the same round trip.
-fn check_requirements(entry: &Entry, run: &Run, facts: &Facts, targets: &[Target]) -> SqlResult<()> {
+pub(super) fn check_requirements(
+    entry: &Entry,
+    run: &Run,
+    facts: &Facts,
+    targets: &[Target],
+) -> SqlResult<()> {
     let Some(held) = lock::held().filter(|held| held.groups > 0) else {
         return Ok(());
     };

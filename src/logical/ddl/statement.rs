@@ -26,6 +26,8 @@ pub(super) struct Facts {
     pub(super) subjects: Vec<Address>,
     /// The tables that it may give a key or take one from.
     pub(super) altered: Vec<Oid>,
+    /// The views and materialized views that it locks against readers.
+    pub(super) views: Vec<Oid>,
     /// The table of an ALTER TABLE.
     pub(super) table: Option<Oid>,
     /// A partition that it detaches.
@@ -72,6 +74,13 @@ pub(super) unsafe fn examine(node: *mut pg_sys::Node) -> SqlResult<Facts> {
                 facts
                     .subjects
                     .extend(replaced.map(|view| (pg_sys::RelationRelationId, view)));
+                // The search path may have led to a view in another schema.
+                if let Some(view) = replaced.filter(|view| !facts.is_local && may_change(*view))
+                    && pg_sys::get_rel_namespace(view)
+                        == pg_sys::RangeVarGetCreationNamespace(node!(ViewStmt).view)
+                {
+                    facts.views.push(view);
+                }
             }
             NodeTag::T_CreateSeqStmt => facts.creates(node!(CreateSeqStmt).sequence),
             NodeTag::T_RefreshMatViewStmt => drop(facts.names(node!(RefreshMatViewStmt).relation)),
@@ -249,6 +258,7 @@ impl Facts {
                 pg_sys::RELKIND_RELATION | pg_sys::RELKIND_PARTITIONED_TABLE => {
                     self.scope.tables.push(TableLock { table, exclusive });
                 }
+                pg_sys::RELKIND_VIEW | pg_sys::RELKIND_MATVIEW if exclusive => self.views.push(table),
                 pg_sys::RELKIND_COMPOSITE_TYPE => {
                     self.scope
                         .objects

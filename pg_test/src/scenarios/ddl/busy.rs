@@ -62,6 +62,8 @@ fn parallel_queries(cluster: &Cluster) -> Result<()> {
 /// One deployer alters a table that another has written, which then runs DDL of its own.
 fn second_deployer(cluster: &Cluster, number: usize, writer: usize) -> Result<()> {
     let node = cluster.node(writer)?;
+    // Under REPEATABLE READ, DDL fails if its snapshot lacks earlier DDL.
+    cluster.sync_all()?;
     let mut first = open_transaction(node, &format!("INSERT INTO t VALUES ({writer} + 1, 0)"))?;
     let second = Running::start(
         cluster.node(number)?,

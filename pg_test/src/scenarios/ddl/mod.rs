@@ -10,6 +10,7 @@ mod indexes;
 mod keyless;
 mod load;
 mod migration;
+mod queries;
 mod results;
 mod size;
 mod stale_caches;
@@ -26,6 +27,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     distant::SCENARIOS,
     load::SCENARIOS,
     indexes::SCENARIOS,
+    queries::SCENARIOS,
     busy::SCENARIOS,
     differing::SCENARIOS,
     size::SCENARIOS,
