@@ -14,8 +14,8 @@ const ADMISSION_MS: u64 = 100;
 /// The longest time from its arrival for which a token stays for the retries of failed transactions.
 const RETRY_MS: u64 = 2000;
 
-/// How long new writers are held back while earlier ones finish. After an attempt that fails, it is four times that attempt
-/// and the wait for a writer to end.
+/// How long new writers are held back while earlier ones finish: at the first attempt, and once a writer that outlasted it has
+/// ended. Each attempt that fails lets new long writers in, so there are no steps between the two.
 const DRAIN_MS: (u64, u64) = (200, 6400);
 
 /// The time between two looks at writers that must finish, and at those that have outlasted an attempt.
@@ -82,8 +82,8 @@ pub struct Keeper {
     number: i64,
     phase: Phase,
     arrived_at: u64,
-    /// When the last attempt to drain began.
-    tried_at: Option<u64>,
+    /// An attempt to drain has been made for the present requests.
+    has_tried: bool,
 }
 
 impl Default for Keeper {
@@ -92,7 +92,7 @@ impl Default for Keeper {
             number: 0,
             phase: Phase::Closed { asked_at: None },
             arrived_at: 0,
-            tried_at: None,
+            has_tried: false,
         }
     }
 }
@@ -153,12 +153,12 @@ impl Keeper {
                 self.hold(facts)
             }
             (Phase::Open { .. }, None) => {
-                self.tried_at = None;
+                self.has_tried = false;
                 (None, None)
             }
             (_, Some(_)) if now < retry_by => {
                 if !self.is_open() {
-                    (self.phase, self.tried_at) = (Phase::Open { until: now }, None);
+                    (self.phase, self.has_tried) = (Phase::Open { until: now }, false);
                 }
                 (None, Some(retry_by - now))
             }
@@ -168,9 +168,9 @@ impl Keeper {
             }
             (Phase::Open { .. }, Some(_)) if facts.has_long_writer => (None, Some(POLL_MS.1)),
             (Phase::Open { .. }, Some(_)) => {
-                let spent = self.tried_at.replace(now).map_or(0, |at| now - at);
+                let has_tried = std::mem::replace(&mut self.has_tried, true);
                 self.phase = Phase::Draining {
-                    until: now + (4 * spent).clamp(DRAIN_MS.0, DRAIN_MS.1),
+                    until: now + if has_tried { DRAIN_MS.1 } else { DRAIN_MS.0 },
                 };
                 self.hold(facts)
             }
@@ -266,8 +266,10 @@ mod tests {
         assert_eq!(leaves_workers(4000, [2000, 4000]), Some(4000));
         for (first, second) in (1..40).flat_map(|first| (first..40).map(move |second| (first, second))) {
             let left_at = leaves_workers(4000, [first * 100, second * 100]);
+            // A job that ends within the tenure and the first attempt is followed by one more.
+            let last_end = if first * 100 <= 280 { 4280 } else { second * 100 };
             assert!(
-                left_at.is_some_and(|at| at < 9000),
+                left_at.is_some_and(|at| at <= last_end),
                 "{first}, {second}: {left_at:?}"
             );
         }
