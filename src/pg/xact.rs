@@ -130,6 +130,12 @@ pub(crate) fn wrote_wal() -> bool {
     unsafe { pg_sys::XactLastRecEnd != 0 }
 }
 
+/// How many bytes of WAL this process has written.
+pub(crate) fn wal_bytes() -> u64 {
+    // SAFETY: a variable of this process.
+    unsafe { pg_sys::pgWalUsage.wal_bytes }
+}
+
 /// How many WAL records this process has written.
 pub(crate) fn wal_records() -> i64 {
     // SAFETY: a variable of this process.

@@ -33,6 +33,7 @@ struct Wait {
     level: CommitGroups,
     /// The transaction has changed the schema.
     is_ddl: bool,
+    work: Option<writer::Work>,
     /// The number of other groups before the commit, and the catalog generation then.
     others: usize,
     generation: u64,
@@ -176,6 +177,7 @@ fn plan() -> SqlResult<Option<Wait>> {
     Ok((!providers.is_empty()).then_some(Wait {
         level,
         is_ddl: ddl::lock::is_held(),
+        work: writer::work(),
         others: providers.len(),
         generation,
         wait_event,
@@ -204,7 +206,7 @@ pub(crate) fn wait() {
         return;
     };
     WAIT.set(None);
-    let readers = (wait.level == CommitGroups::Live).then(|| Readers::now(wait.is_ddl));
+    let readers = (wait.level == CommitGroups::Live).then(|| Readers::now(wait.is_ddl, wait.work));
     loop {
         // A group that has been parted meanwhile will not answer.
         let has_changed = database.seen_generation.load(Acquire) > wait.generation;

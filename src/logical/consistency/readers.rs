@@ -7,20 +7,27 @@ use std::time::Duration;
 use pg_ha_replication::consistency::lease::HONOURED_MS;
 use pg_ha_replication::consistency::token::GroupId;
 
+use super::writer::Work;
 use crate::pg::boottime;
 use crate::shmem::layout::Subscription;
 use crate::shmem::{leases, peer_group};
+
+/// A group that applies a transaction more slowly than this, in bytes of WAL per millisecond, counts as stuck.
+const SLOWEST_APPLY: u64 = 100;
 
 pub(super) struct Readers {
     /// Each with the end of its lease.
     leased: Vec<(GroupId, u64)>,
     /// DDL needs no token, and other groups may go on granting leases. So it waits for these for as long as they ask for one.
     keeping_up: Vec<&'static Subscription>,
+    /// A large transaction costs healthy groups their leases, since the renewals queue behind it. So it waits until these have
+    /// applied it and keep up again, but each only until this time.
+    delayed: Vec<(&'static Subscription, u64)>,
 }
 
 impl Readers {
     /// Call it after the commit record is written.
-    pub(super) fn now(is_ddl: bool) -> Readers {
+    pub(super) fn now(is_ddl: bool, work: Option<Work>) -> Readers {
         let now = boottime::now_ms();
         let running = leases::get().map(|leases| leases.honoured.read(|honoured| honoured.running(now)));
         let leased = running
@@ -28,9 +35,15 @@ impl Readers {
             .flatten()
             .map(|lease| (lease.reader, now + lease.left_ms));
         let keeps_up = |stream: &&Subscription| is_ddl && stream.peer.keeps_up_until.load(Acquire) > now;
+        let delayed = |stream: &'static Subscription| {
+            let work = work.filter(|work| stream.peer.keeps_up_until.load(Acquire) > work.since)?;
+            let patience = work.wal_bytes / SLOWEST_APPLY;
+            (patience > HONOURED_MS).then_some((stream, now + patience))
+        };
         Readers {
             leased: leased.collect(),
             keeping_up: peer_group::streams().filter(keeps_up).collect(),
+            delayed: peer_group::streams().filter_map(delayed).collect(),
         }
     }
 
@@ -49,14 +62,20 @@ impl Readers {
             .leased
             .iter()
             .filter(|(group, _)| !peer_group::stream_of(*group).is_some_and(has_confirmed));
-        let behind = self
-            .keeping_up
-            .iter()
-            .filter(|stream| stream.confirmation.read(|known| known.lsn < *end.end()));
-        let asking = behind.map(|stream| stream.peer.lease_request.read(|last| last.heard_at) + HONOURED_MS);
-        let until = leased.map(|(_, until)| *until).chain(asking).max()?;
-        until
-            .checked_sub(boottime::now_ms())
-            .map(|left| Duration::from_millis(left + 1))
+        let now = boottime::now_ms();
+        let is_behind = |stream: &Subscription| stream.confirmation.read(|known| known.lsn < *end.end());
+        let asks_until =
+            |stream: &Subscription| stream.peer.lease_request.read(|last| last.heard_at) + HONOURED_MS;
+        let behind = self.keeping_up.iter().copied().filter(|stream| is_behind(stream));
+        // Its last request was granted if the two times are equal.
+        let delayed = self.delayed.iter().filter(|(stream, _)| {
+            is_behind(stream) || stream.peer.keeps_up_until.load(Acquire) < asks_until(stream)
+        });
+        let until = leased
+            .map(|(_, until)| *until)
+            .chain(behind.map(asks_until))
+            .chain(delayed.map(|(stream, until)| asks_until(stream).min(*until)))
+            .max()?;
+        until.checked_sub(now).map(|left| Duration::from_millis(left + 1))
     }
 }

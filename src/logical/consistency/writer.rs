@@ -5,16 +5,19 @@ use std::sync::atomic::Ordering::{AcqRel, Release};
 
 use pgrx::pg_sys::XactEvent::{Type as Event, XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PREPARE};
 
-use crate::pg::xact;
+use crate::pg::{boottime, xact};
 use crate::shmem::tokens;
 
 thread_local! {
     static SLOTS: RefCell<Vec<usize>> = const { RefCell::new(Vec::new()) };
-    static IS_WRITER: Cell<bool> = const { Cell::new(false) };
+    /// The time of the first admission, and [`xact::wal_bytes`] then.
+    static ADMITTED: Cell<Option<(u64, u64)>> = const { Cell::new(None) };
 }
 
 pub(super) fn note(slot: usize) {
-    IS_WRITER.set(true);
+    if !is_active() {
+        ADMITTED.set(Some((boottime::now_ms(), xact::wal_bytes())));
+    }
     SLOTS.with_borrow_mut(|slots| {
         if !slots.contains(&slot) {
             slots.push(slot);
@@ -25,7 +28,21 @@ pub(super) fn note(slot: usize) {
 /// Whether the transaction has run a statement that changes or locks a strict table. Raises nothing.
 #[inline]
 pub(crate) fn is_active() -> bool {
-    IS_WRITER.get()
+    ADMITTED.get().is_some()
+}
+
+/// Since when a transaction has been a writer, and the WAL that it has written since.
+#[derive(Clone, Copy)]
+pub(super) struct Work {
+    pub(super) since: u64,
+    pub(super) wal_bytes: u64,
+}
+
+pub(super) fn work() -> Option<Work> {
+    ADMITTED.get().map(|(since, before)| Work {
+        since,
+        wal_bytes: xact::wal_bytes().saturating_sub(before),
+    })
 }
 
 /// It runs before the transaction releases its locks, and so before the token can move.
@@ -33,7 +50,7 @@ pub(crate) fn on_transaction_event(event: Event) {
     if !matches!(event, XACT_EVENT_COMMIT | XACT_EVENT_PREPARE | XACT_EVENT_ABORT) {
         return;
     }
-    IS_WRITER.set(false);
+    ADMITTED.set(None);
     for slot in SLOTS.take().into_iter().filter_map(tokens::slot) {
         match event {
             XACT_EVENT_COMMIT if xact::wrote() => {

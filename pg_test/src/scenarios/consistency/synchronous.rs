@@ -42,6 +42,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     )
     .full_only(),
     Scenario::new(
+        "synchronous_bulk",
+        "a large write is acknowledged while a healthy group is still applying it",
+        bulk,
+    )
+    .full_only(),
+    Scenario::new(
         "synchronous_isolation",
         "a report on another group has no serial order with the writers",
         isolation,
@@ -160,6 +166,45 @@ fn leases(stage: &Stage) -> Result<()> {
     three.start()?;
     three.eventually(CURRENT, "t")?;
     three.expect(READ, "6")
+}
+
+fn bulk(stage: &Stage) -> Result<()> {
+    let cluster = synchronous(stage, Plan::nodes(2), SCHEMA)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let load = |batch: i32| {
+        format!(
+            "INSERT INTO log VALUES (-{batch}); INSERT INTO receipts SELECT {batch}, generate_series(1, 50000)"
+        )
+    };
+    // On any machine, this makes the transaction take longer to apply than a lease lasts.
+    let mut blocker = app(two)?;
+    blocker.exec("BEGIN; INSERT INTO log VALUES (-1)")?;
+    let loading = Pending::start(app(one)?, &load(1));
+    two.eventually(CURRENT, "f")?;
+    one.eventually("SELECT count(*) FROM log", "1")?;
+    // Other commits do not wait with it.
+    one.expect(BUMP, "1")?;
+    wait::holds("the large commit waits", Duration::from_secs(1), || {
+        ensure!(!loading.has_ended(), "it is acknowledged");
+        Ok(())
+    })?;
+    blocker.exec("ROLLBACK")?;
+    loading.expect("(no rows)")?.exec(BUMP)?;
+    expect(
+        &mut blocker,
+        &format!("SELECT count(*), ({READ}) FROM receipts"),
+        "50000 | 2",
+    )?;
+
+    // It does not wait for a group that dies.
+    blocker.exec("BEGIN; INSERT INTO log VALUES (-2)")?;
+    let loading = Pending::start(app(one)?, &load(2));
+    one.eventually("SELECT count(*) FROM log", "2")?;
+    two.kill_server()?;
+    wait::until("the commit is acknowledged", Duration::from_secs(20), || {
+        Ok(Probe::when(loading.has_ended(), "it waits"))
+    })?;
+    loading.expect("(no rows)").map(drop)
 }
 
 /// The example of batches and receipts, from the paper on serializable snapshot isolation.
