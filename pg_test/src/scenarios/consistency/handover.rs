@@ -4,7 +4,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
 
 use super::support::{HOLDER, TROUBLE, app, strict, strict_with_standbys};
 use crate::harness::cluster::Plan;
@@ -91,6 +91,13 @@ fn giver_lost(stage: &Stage) -> Result<()> {
         &[command],
     )?;
     one.eventually("SELECT count(*) FROM ha.doctor() d WHERE NOT ok AND check_name LIKE '%token' AND d::text LIKE '%node_part(''n2'', force%'", "1")?;
+    let status = one
+        .client("pg_ha")
+        .args(["status", "-d", &cluster.database])
+        .output()?;
+    let status = String::from_utf8_lossy(&status.stdout);
+    let words: Vec<&str> = status.split_whitespace().collect();
+    ensure!(words.join(" ").contains(command), "{status}");
     http::wait_for(one, "/metrics", |page| {
         page.body.contains("write_set=\"default\",holder=\"n2\"} 1")
     })
