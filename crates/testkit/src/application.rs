@@ -191,6 +191,10 @@ impl Application {
             directory.join("writer.py"),
             include_str!("../applications/wagtail_writer.py"),
         )?;
+        fs::write(
+            directory.join("visitor.py"),
+            include_str!("../applications/wagtail_visitor.py"),
+        )?;
         Ok(Self {
             bin,
             directory: directory.to_owned(),
@@ -228,6 +232,11 @@ impl Application {
     /// Wagtail only: creates the parent page of each of these writers.
     pub fn create_sections(&self, dsn: &str, writers: &[&str]) -> Result<()> {
         run(self.python(dsn).args(["writer.py", "--sections"]).args(writers)).map(drop)
+    }
+
+    /// Wagtail only: a user changes "passwords" or publishes "pages", and fails if a request misses an earlier one's effect.
+    pub fn visit(&self, dsn: &str, activity: &str) -> Result<()> {
+        run(self.python(dsn).args(["visitor.py", activity])).map(drop)
     }
 
     /// Starts a process that writes through the application's own models until it is stopped.

@@ -1,4 +1,4 @@
-//! A slow link: a TCP proxy with latency and limited bandwidth, for kernels without netem.
+//! A slow link: a TCP proxy with latency and limited bandwidth, for kernels without netem. It also serves as a balancer.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -28,6 +28,19 @@ pub struct Proxy {
 
 impl Proxy {
     pub fn start(target_port: u16, link: Link) -> Result<Self> {
+        Self::listen(vec![target_port], link)
+    }
+
+    /// Gives each connection to the next of these ports, without a delay.
+    pub fn round_robin(target_ports: Vec<u16>) -> Result<Self> {
+        let link = Link {
+            latency: Duration::ZERO,
+            bytes_per_second: u64::MAX,
+        };
+        Self::listen(target_ports, link)
+    }
+
+    fn listen(target_ports: Vec<u16>, link: Link) -> Result<Self> {
         let listener = TcpListener::bind(("127.0.0.1", 0)).context("binding the slow link's port")?;
         listener.set_nonblocking(true)?;
         let port = listener.local_addr()?.port();
@@ -35,7 +48,7 @@ impl Proxy {
         let carried = Arc::new(AtomicU64::new(0));
         let (its_closing, its_carried) = (Arc::clone(&closing), Arc::clone(&carried));
         let acceptor =
-            thread::spawn(move || accept_loop(&listener, target_port, link, &its_closing, &its_carried));
+            thread::spawn(move || accept_loop(&listener, &target_ports, link, &its_closing, &its_carried));
         Ok(Self {
             port,
             closing,
@@ -63,15 +76,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 fn accept_loop(
     listener: &TcpListener,
-    target_port: u16,
+    target_ports: &[u16],
     link: Link,
     closing: &Arc<AtomicBool>,
     carried: &Arc<AtomicU64>,
 ) {
+    let mut targets = target_ports.iter().cycle();
     while !closing.load(Ordering::Relaxed) {
         match listener.accept() {
             Ok((client, _)) => {
-                if let Ok(server) = TcpStream::connect(("127.0.0.1", target_port)) {
+                if let Some(Ok(server)) = targets
+                    .next()
+                    .map(|port| TcpStream::connect(("127.0.0.1", *port)))
+                {
                     for (from, to) in [(&client, &server), (&server, &client)] {
                         if let (Ok(from), Ok(to)) = (from.try_clone(), to.try_clone()) {
                             let _pieces_may_be_delayed = to.set_nodelay(true);

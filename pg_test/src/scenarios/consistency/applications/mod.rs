@@ -4,6 +4,7 @@ mod mediawiki;
 mod migrations;
 mod queues;
 mod redmine;
+mod wagtail;
 
 use std::process::Command;
 use std::thread;
@@ -16,6 +17,13 @@ use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::scenarios::replication::web_applications::{OWNER, PASSWORD, Site};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "synchronous_wagtail",
+        "behind a round-robin balancer, Wagtail loses a session, a password change or a page",
+        wagtail::run,
+    )
+    .needs(&[Need::Python])
+    .full_only(),
     Scenario::new(
         "strict_application_procrastinate",
         "procrastinate's workers in two groups run a job twice, or never",
