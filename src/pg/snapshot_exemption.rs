@@ -1,7 +1,7 @@
 //! An exemption that keeps CREATE INDEX CONCURRENTLY from waiting for a session which waits for the building process.
 //!
 //! The index may then lack rows that the session's snapshots see. So the exemption is only given where no query can be
-//! planned under one of those snapshots.
+//! planned under one of those snapshots. It is needed only on a catalog from before 0.4.0, where appliers build indexes.
 
 use std::ffi::CStr;
 

@@ -19,6 +19,7 @@ use self::proxies::{Group, Proxies};
 use super::deadlock::{Awaited, DeadlockCheck};
 use super::{redirect, require_automatic};
 use crate::guc;
+use crate::logical::catalog::ddl_jobs;
 use crate::logical::ddl::privileged;
 use crate::node::{identity, peer};
 use crate::pg::advisory::AdvisoryLock;
@@ -248,7 +249,7 @@ impl Attempt {
                     .stream()
                     .is_none_or(|stream| stream.applied_lsn.load(Acquire) < *marker)
         };
-        let (_exemption, started) = (Exemption::take(), Instant::now());
+        let (_exemption, started) = ((!ddl_jobs::are_supported()).then(Exemption::take), Instant::now());
         while let Some((lagging, _)) = markers.iter().find(is_lagging) {
             if is_over(started) {
                 let message = format!(

@@ -8,6 +8,7 @@ use pg_ha_replication::consistency::position::Position;
 use pgrx::PgSqlErrorCode as Code;
 
 use super::deadlock::{Awaited, DeadlockCheck};
+use crate::logical::catalog::ddl_jobs;
 use crate::logical::catalog::{origins, worker_config};
 use crate::logical::ddl::privileged;
 use crate::node::local::require_origin;
@@ -110,7 +111,7 @@ pub(crate) fn wait_for_position(text: &str, timeout: Option<Duration>) -> SqlRes
         Some(source) => source.visible() >= lsn.0,
         None => !server::in_recovery() || wal::replayed() >= *lsn,
     };
-    let _exemption = Exemption::take();
+    let _exemption = (!ddl_jobs::are_supported()).then(Exemption::take);
     let (started, mut deadlocks) = (Instant::now(), DeadlockCheck::new());
     while !awaited.iter().all(has_reached) {
         let left = timeout.map_or(Duration::MAX, |timeout| timeout.saturating_sub(started.elapsed()));

@@ -12,6 +12,7 @@ use pg_ha_replication::origin::forwarding;
 use pgrx::PgSqlErrorCode as Code;
 
 use crate::guc;
+use crate::logical::catalog::ddl_jobs;
 use crate::logical::catalog::worker_config::{self, PlannedSubscription};
 use crate::node::catalog;
 use crate::node::local::{reject_in_recovery, require_local_node};
@@ -106,7 +107,7 @@ fn wait(origin: &str, lsn: u64, deadline: Option<Instant>, asked: &[i32]) -> Sql
 
 /// Waits until a subscription has applied its provider's changes up to `lsn`.
 fn wait_applied(from: &PlannedSubscription, lsn: u64, deadline: Option<Instant>) -> WaitResult {
-    let _exemption = Exemption::take();
+    let _exemption = (!ddl_jobs::are_supported()).then(Exemption::take);
     let mut pause = Duration::from_millis(1);
     loop {
         let applied = subscription::find(from.id).map_or(0, |entry| entry.applied_lsn.load(Acquire));
