@@ -533,6 +533,12 @@ pub(crate) fn try_lock_against_writers(relation: pg_sys::Oid) -> bool {
     unsafe { pg_sys::ConditionalLockRelationOid(relation, pg_sys::ShareLock as i32) }
 }
 
+/// Whether this process leads a parallel query, or works for one.
+pub(crate) fn in_parallel_mode() -> bool {
+    // SAFETY: it reads the transaction's state.
+    unsafe { pg_sys::IsInParallelMode() }
+}
+
 pub(crate) fn is_parallel_worker() -> bool {
     // SAFETY: a variable of this process.
     unsafe { pg_sys::ParallelWorkerNumber >= 0 }

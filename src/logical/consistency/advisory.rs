@@ -25,7 +25,7 @@ use crate::node::{identity, peer};
 use crate::pg::advisory::AdvisoryLock;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::snapshot_exemption::Exemption;
-use crate::pg::{latch, lock, session};
+use crate::pg::{latch, lock, server, session};
 
 /// The longest wait in a lock's queue. Between two, the session looks at its timeouts and for a deadlock.
 const QUEUE_WAIT: Duration = Duration::from_millis(500);
@@ -68,6 +68,12 @@ enum Outcome<'g> {
 
 /// Takes a lock. Without `waits`, returns false if another session has it. None if there is no other group.
 pub(crate) fn acquire(lock: AdvisoryLock, for_session: bool, waits: bool) -> SqlResult<Option<bool>> {
+    if server::in_parallel_mode() {
+        let message = "cannot take an advisory lock of all groups during a parallel operation";
+        return Err(Report::new(Code::ERRCODE_FEATURE_NOT_SUPPORTED, message)
+            .detail("A function that takes the lock is marked PARALLEL SAFE or PARALLEL RESTRICTED.")
+            .hint("Mark it PARALLEL UNSAFE."));
+    }
     if !for_session {
         LOCKED_IN.set(Some(session::start_times().0));
     }

@@ -90,6 +90,13 @@ fn functions(stage: &Stage) -> Result<()> {
         "CREATE TEMPORARY TABLE checked (i int CHECK (pg_try_advisory_lock(i))); INSERT INTO checked VALUES (1)",
         "0A000",
     )?;
+    fails(
+        &mut two,
+        "CREATE FUNCTION in_worker() RETURNS bool PARALLEL SAFE RETURN pg_try_advisory_xact_lock(9);
+         SELECT set_config(name, 'on', true) FROM pg_settings WHERE name IN ('force_parallel_mode', 'debug_parallel_query');
+         SELECT in_worker()",
+        "0A000",
+    )?;
     expect(
         &mut one,
         "SELECT pg_advisory_unlock(1), pg_advisory_unlock(1)",
