@@ -349,6 +349,9 @@ pub(crate) struct BenchArguments {
     /// Use the unoptimised build, to test a benchmark itself
     #[arg(long)]
     debug: bool,
+    /// Measure what `cargo xtask build` has built
+    #[arg(long)]
+    pub(crate) no_build: bool,
     /// Use a tenth of the data, to test a benchmark itself
     #[arg(long)]
     pub(crate) small: bool,

@@ -1,6 +1,8 @@
 //! The consistency benchmark (`--parts consistency`): what strict tables, advisory locks and commits that wait for
 //! another group cost, on loopback and between distant groups.
 
+pub(super) mod synchronous;
+
 use std::path::Path;
 use std::process::{Child, Stdio};
 use std::time::Duration;
@@ -17,6 +19,7 @@ use super::{DATABASE, LIMIT, Site};
 use crate::console::Step;
 use crate::process;
 
+const INSERT: &str = "INSERT INTO written DEFAULT VALUES RETURNING id";
 const SECONDS: usize = 10;
 const STATEMENTS: usize = 20;
 /// Longer than a group keeps a token that it has just received.
@@ -139,7 +142,6 @@ impl<'a> Pair<'a> {
     }
 
     fn rows(&self, place: &str, step: &mut Step) -> Result<Vec<Row>> {
-        const INSERT: &str = "INSERT INTO written DEFAULT VALUES RETURNING id";
         const EVENTUAL: &str = "SELECT ha.set_consistency('eventual')";
         let is_distant = self.regions[0].link.is_some();
         let row = |work: &str, unit, peer, samples| Row::new(format!("{place}: {work}"), unit, peer, samples);

@@ -61,7 +61,7 @@ const MULTI_MASTER: &str = "multi_master";
 type Part = fn(&Site<'_>, &BenchArguments) -> Result<Section>;
 
 /// The parts that set up their own servers for one table.
-const STANDALONE: [(&str, Part); 18] = [
+const STANDALONE: [(&str, Part); 19] = [
     ("failover", |site, arguments| {
         failover::run(site, arguments.only.as_deref(), arguments.jobs.unwrap_or(1))
     }),
@@ -78,6 +78,7 @@ const STANDALONE: [(&str, Part); 18] = [
     ("backup", |site, _| backup::run(site)),
     ("cluster", |site, _| cluster::run(site)),
     ("consistency", |site, _| consistency::run(site)),
+    ("synchronous", |site, _| consistency::synchronous::run(site)),
     ("size", |site, _| size::run(site)),
     ("distance", |site, _| distance::run(site)),
     ("traffic", |site, _| traffic::run(site)),
@@ -119,7 +120,7 @@ pub(crate) fn run(arguments: &BenchArguments) -> Result<()> {
         say!("{error:#}");
     }
     let user = ServerUser::find()?;
-    let library = extension::build(&server, arguments.profile())?;
+    let library = extension::build_unless(arguments.no_build, &server, arguments.profile())?;
     let directory = RunDirectory::create("bench", &user)?;
     let site = Site {
         server: &server,
