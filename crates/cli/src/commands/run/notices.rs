@@ -7,7 +7,7 @@ use super::member::{Address, Founding, Member};
 use super::record::Record;
 use crate::cluster::connection::Connection;
 use crate::cluster::session;
-use crate::terminal::error::Result;
+use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
 const RESTORE: &str = "PG_HA_RESTORE_FROM or PG_HA_RESTORE_TIME";
@@ -57,6 +57,17 @@ pub(super) fn record_founding(member: &Member, record: &Record) -> Result<()> {
     founding_variables(member)
         .iter()
         .try_for_each(|(name, value)| record.set(name, Some(value)))
+}
+
+/// Fails if the data from which a group is about to be founded are not those that the restore's variables ask for.
+pub(super) fn require_same_restore(member: &Member, record: &Record) -> Result<()> {
+    let differs = |(name, value): (&str, String)| name == RESTORE && record.get(name) != Some(value);
+    if member.restore.is_none() || !founding_variables(member).into_iter().any(differs) {
+        return Ok(());
+    }
+    Err(Error::new("cannot restore the backup, because the volume has other data")
+        .detail("They were not restored with these values of PG_HA_RESTORE_FROM and PG_HA_RESTORE_TIME.")
+        .hint("Start on an empty volume. To found the group from those data, set the variables as they were."))
 }
 
 /// A warning for each of those variables that has changed since the last call.

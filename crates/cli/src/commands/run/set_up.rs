@@ -94,6 +94,9 @@ pub(super) fn become_member(member: &Member, volume: &Volume, shared: &SharedSta
             log("replacing the copy by the data of the detached group");
             volume.discard(member)?;
         }
+        if step == volume::FOUNDING && volume.has_data() {
+            notices::require_same_restore(member, &volume.record)?;
+        }
         volume.begin_set_up(step)?;
         if step == volume::DETACHING || decision::reports(&answers).any(|peer| peer.is_detached) {
             volume.record.set(record::DETACH, Some(record::DETACHED))?;

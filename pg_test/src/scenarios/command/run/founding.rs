@@ -60,6 +60,13 @@ pub(super) fn point_in_time(stage: &Stage) -> Result<()> {
             "has no database \"app\"",
         )?;
 
+        // That attempt has left its data, which must not pass for those of another time.
+        refused(
+            all.command(1, &[1])?.envs(restore).env("PG_HA_RESTORE_TIME", ""),
+            1,
+            "the volume has other data",
+        )?;
+
         let variables = [&restore[..], &[("PG_HA_BACKUP_TO", &new)]].concat();
         all.start(&[1, 2], &[1, 2], &variables)?;
         all.await_ready(&[1, 2])?;
