@@ -11,7 +11,7 @@ use super::volume::{self, Volume};
 use crate::cluster::certificates::{self, CertificateKind};
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::session::Session;
-use crate::host::settings;
+use crate::host::{directory, settings};
 use crate::terminal::error::{Context, Error, Result};
 
 const NAMES: &str = "ha.tls_names";
@@ -59,7 +59,16 @@ pub(super) fn remove_undeclared(member: &Member, volume: &Volume) -> Result<()> 
     let dropped = recorded
         .split_whitespace()
         .filter(|name| !declared.contains(name) && !is_managed(name));
-    volume.remove_settings(&dropped.collect::<Vec<_>>())?;
+    let dropped: Vec<&str> = dropped.collect();
+    volume.remove_settings(&dropped)?;
+    // A member that was cloned while its group used the user's certificate has one from pg_ha, but has never named it.
+    if files(volume).authority_file().exists() {
+        for name in dropped.into_iter().filter(|name| replaces_managed(name)) {
+            directory::edit_file(&volume.data.join(settings::FILE), |text| {
+                pg_ha_model::auto_conf::change(text, &[(name, Some(SERVER_FILE))])
+            })?;
+        }
+    }
     volume.record.set(DECLARED, Some(&declared.join(" ")))?;
 
     let names = member.settings.get(NAMES).unwrap_or_default();
@@ -74,12 +83,16 @@ pub(super) fn remove_undeclared(member: &Member, volume: &Volume) -> Result<()> 
     volume.record.set(NAMES, Some(names))
 }
 
-/// Replaces pg_ha's certificate by one with these names only. A renewal would keep the former ones.
-fn issue(member: &Member, volume: &Volume, names: &str) -> Result<()> {
-    let files = Files {
+fn files(volume: &Volume) -> Files {
+    Files {
         data_directory: volume.data.clone(),
         state_directory: volume.state.clone(),
-    };
+    }
+}
+
+/// Replaces pg_ha's certificate by one with these names only. A renewal would keep the former ones.
+fn issue(member: &Member, volume: &Volume, names: &str) -> Result<()> {
+    let files = files(volume);
     let Ok(Some(authority)) = files.authority() else {
         return Ok(());
     };

@@ -210,6 +210,13 @@ pub(super) fn certificate(stage: &Stage) -> Result<()> {
         all.start(&[2], &PEERS, &own)?;
         all.await_ready(&PEERS)?;
 
+        // n3 is cloned from a primary that has it too.
+        all.exec(1, &["switchover", "n2"])?;
+        all.stop(&[3])?;
+        fs::remove_dir_all(all.volume(3))?;
+        all.start(&[3], &PEERS, &own)?;
+        all.await_ready(&PEERS)?;
+
         // A certificate without its key cannot be loaded.
         let reported = "SELECT issuer, found ~ 'has changed', ok FROM ha.status_tls, ha.doctor() \
                          WHERE kind = 'server' AND check_name = 'server certificate'";
