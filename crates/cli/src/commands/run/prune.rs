@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::member::{Address, Login};
+use crate::cluster::connection::Connection;
 use crate::cluster::node::Node;
 use crate::cluster::operations;
 use crate::cluster::session;
@@ -57,6 +58,7 @@ fn step(superuser: &Login, peers: &[Address]) -> Result<bool> {
         return Ok(true);
     };
     let primary = session.into_primary()?;
+    require_majority(&primary.connection, &kept)?;
     if surplus.iter().any(|node| node.name == primary.name) {
         let sql =
             "SELECT node_name FROM ha.explain_failover() WHERE eligible ORDER BY priority DESC, bytes_behind";
@@ -79,4 +81,25 @@ fn step(superuser: &Login, peers: &[Address]) -> Result<bool> {
         std::thread::sleep(session::POLL_INTERVAL);
     }
     Ok(false)
+}
+
+/// Fails unless most of the members that stay are working. The group itself asks only for a majority of the present ones.
+fn require_majority(primary: &Connection, kept: &[Node]) -> Result<()> {
+    let sql = "SELECT node_name FROM ha.status WHERE state IN ('running', 'streaming')";
+    let working = primary.query(sql, &[])?;
+    let is_down = |name: &&str| !working.iter().any(|row| row.text("node_name") == *name);
+    let down: Vec<&str> = kept
+        .iter()
+        .map(|node| node.name.as_str())
+        .filter(is_down)
+        .collect();
+    if 2 * down.len() < kept.len() {
+        return Ok(());
+    }
+    Err(Error::new("the smaller group would have no majority")
+        .detail(format!(
+            "These of its members are not ready: {}.",
+            down.join(", ")
+        ))
+        .hint("Repair or replace them first."))
 }

@@ -26,8 +26,11 @@ pub(super) fn run(peers: &[Address], order: &[Address]) -> Result<()> {
 /// The first member whose restart would cost a working group its majority, and those that are down then. Each one is
 /// ready before the next stops.
 fn first_loss<'a>(answers: &[Answer], order: &'a [Address]) -> Option<(&'a Address, Vec<Address>)> {
+    // Before a group shrinks, its primary need not be among those that were asked.
+    let is_working = decision::reports(answers).any(|peer| peer.is_primary)
+        || 2 * decision::reports(answers).filter(|peer| peer.is_ready).count() > answers.len();
     // A smaller group cannot spare a member at any time, and one without a primary has nothing to lose.
-    if answers.len() < 3 || !decision::reports(answers).any(|peer| peer.is_primary) {
+    if answers.len() < 3 || !is_working {
         return None;
     }
     let is_down = |(_, answer): &&Answer| !answer.as_ref().is_ok_and(|peer| peer.is_ready || peer.is_primary);
@@ -84,6 +87,8 @@ mod tests {
             // A witness is not restarted.
             ("prd", "ba", Some("b")),
             ("ddr", "cba", None),
+            // The primary is about to be removed.
+            ("drr", "cba", Some("c")),
             ("pr", "ba", None),
             ("drrp", "dcba", Some("d")),
             ("drrrp", "edcba", None),

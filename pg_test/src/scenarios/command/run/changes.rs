@@ -7,7 +7,7 @@ use testkit::command::trimmed_output;
 
 use super::super::operator::refused;
 use super::containers::{Containers, PASSWORD, host};
-use super::{BACKED_UP, PRIMARY};
+use super::{BACKED_UP, MEMBERS, PRIMARY};
 use crate::runner::scenario::Stage;
 
 const PEERS: [u8; 3] = [1, 2, 3];
@@ -271,6 +271,11 @@ pub(super) fn restart_check(stage: &Stage) -> Result<()> {
             1,
             &format!("lose its majority when {}:", host(3)),
         )?;
-        trimmed_output(&mut check([1, 3, 2])?).map(drop)
+        trimmed_output(&mut check([1, 3, 2])?)?;
+
+        // Nor may the group shrink to members of which half are down.
+        all.await_value(2, MEMBERS, "n2 n3")?;
+        refused(all.command(9, &[1, 2])?.arg("--prune"), 1, "are not ready: n1.")?;
+        all.sql(2, "CREATE TABLE orders (id int PRIMARY KEY)").map(drop)
     })
 }
