@@ -20,6 +20,8 @@ log_driver = "k8s-file"
 network_backend = "netavark"
 network_config_dir = "$here/networks"
 [engine]
+# podman prefers crun, which refuses a host that has both versions of control groups.
+runtime = "runc"
 cgroup_manager = "cgroupfs"
 events_logger = "file"
 lock_type = "file"
