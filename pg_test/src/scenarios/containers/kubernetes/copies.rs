@@ -1,11 +1,13 @@
 //! Releases that start from another's data: from copies of its volumes, or from its backups.
 
+use std::collections::BTreeSet;
 use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::json;
 use testkit::command::run;
+use testkit::kubernetes::Kubernetes;
 
 use super::cluster::{NAMESPACE, with_cluster};
 use super::load::{Event, Load};
@@ -34,6 +36,26 @@ fn snapshot(release: &Release<'_>, pod: &Pod) -> Result<()> {
     copied.map(drop)
 }
 
+/// Begins to count the packets `among` these pods, and those that they exchange with `others`.
+fn count_packets(cluster: &Kubernetes, pods: &[Pod]) -> Result<()> {
+    let addresses: BTreeSet<&str> = pods.iter().map(|pod| pod.address.as_str()).collect();
+    let set = format!("{{ {} }}", Vec::from_iter(addresses).join(", "));
+    let rules = format!(
+        "table ip traffic {{ counter among {{}}; counter others {{}}; \
+         chain counting {{ type filter hook forward priority 0; \
+         ip saddr {set} ip daddr {set} counter name among; \
+         ip saddr {set} ip daddr != {set} counter name others; \
+         ip saddr != {set} ip daddr {set} counter name others; }}; }}"
+    );
+    run(cluster.command("nft").arg(rules)).map(drop)
+}
+
+fn packets(cluster: &Kubernetes, counter: &str) -> Result<u64> {
+    let listed = run(cluster.command("nft").args(["list counter ip traffic", counter]))?;
+    let mut words = listed.split_whitespace().skip_while(|word| *word != "packets");
+    Ok(words.nth(1).with_context(|| listed.clone())?.parse()?)
+}
+
 pub(super) fn in_another_namespace(stage: &Stage) -> Result<()> {
     with_cluster(stage, |cluster| {
         let original = Release::install(cluster, "db", &json!({}))?;
@@ -50,6 +72,12 @@ pub(super) fn in_another_namespace(stage: &Stage) -> Result<()> {
         }
         // Its place in the group is free for its copy.
         original.break_member("db-2")?;
+        let broken = eventually("db-2 has an address", || {
+            let pod = original.pod("db-2")?;
+            ensure!(!pod.address.is_empty(), "it has none");
+            Ok(Probe::Ready(pod))
+        })?;
+        count_packets(cluster, &[&pods[..], &[broken]].concat())?;
 
         let copy = Release::install_in(cluster, STAGING, "db", &json!({}))?;
         for pod in &pods {
@@ -59,11 +87,7 @@ pub(super) fn in_another_namespace(stage: &Stage) -> Result<()> {
         copy.only_helm("upgrade", &[CHART, "--reuse-values", "--set", "detach=true"])?;
         // Kubernetes has begun to back off from them.
         copy.kubectl(&["delete", "pods", "--selector=app.kubernetes.io/component=data"])?;
-        let addresses: Vec<String> = copy
-            .await_members(3)?
-            .into_iter()
-            .map(|pod| pod.address)
-            .collect();
+        copy.await_members(3)?;
 
         let service = copy.service("rw")?;
         let rows = service.text(HISTORY)?;
@@ -73,15 +97,15 @@ pub(super) fn in_another_namespace(stage: &Stage) -> Result<()> {
             rows != "0" && service.text(HISTORY)? == rows,
             "the copy had {rows} rows, and lacks or gets the original's"
         );
-        let traces = format!(
-            "SELECT to_regclass('of_the_copy') IS NOT NULL \
-                 OR EXISTS (SELECT FROM pg_stat_activity WHERE host(client_addr) = ANY ('{{{}}}'))",
-            addresses.join(",")
-        );
-        for name in ["db-0", "db-1"] {
-            let found = original.server(&original.pod(name)?)?.text(&traces)?;
-            ensure_rows!(found == "false", "the copy has reached {name}");
-        }
+        let found = original
+            .service("rw")?
+            .text("SELECT to_regclass('of_the_copy')")?;
+        ensure_rows!(found.is_empty(), "the original has the copy's table");
+        let (among, others) = (packets(cluster, "among")?, packets(cluster, "others")?);
+        stage.measured(format!(
+            "{among} packets among the original's pods, {others} to or from other pods"
+        ));
+        ensure_rows!(among > 0 && others == 0, "the copy has reached the original");
 
         // The broken member comes first in a rolling update.
         original.upgrade("settings.work_mem=\"8MB\"")?;
