@@ -5,6 +5,7 @@ mod applications;
 mod bank;
 mod commits;
 mod handover;
+mod isolation;
 mod membership;
 mod serializable;
 mod strict;
@@ -16,6 +17,7 @@ use crate::runner::scenario::Scenario;
 
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
+    isolation::SCENARIOS,
     bank::SCENARIOS,
     applications::SCENARIOS,
     synchronous::SCENARIOS,
