@@ -104,6 +104,10 @@ pub(crate) fn wait_for_join(connection: &Connection) -> Result<()> {
             progress.finish();
             return show_comparison(connection);
         };
+        if row.text("state") == "parted" {
+            return Err(Error::new("cannot join the cluster with a database that was parted from it")
+                .hint("Join with a new data directory. To use this one on its own, call ha.node_accept_writes()."));
+        }
         let error = row.text("last_error");
         let retrying = row.text("state") == "failed" && started.elapsed() < RETRY_TIME;
         if !retrying && !["waiting", "joining"].contains(&row.text("state")) {
