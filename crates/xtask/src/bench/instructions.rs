@@ -1,10 +1,10 @@
 //! The instruction counts (`--parts instructions`): what one transaction costs its backend after a default `pg_ha init`,
-//! and on plain servers. callgrind counts them, so they do not depend on the machine's load.
+//! and on plain servers. callgrind counts them. Use an idle machine: a slow worker's snapshot delays pruning.
 
 use std::fs;
-use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
+use testkit::cleanup::{self, Resource};
 use testkit::command::run as run_command;
 
 use super::report::{Page, Section, strings};
@@ -14,36 +14,33 @@ use crate::apt;
 use crate::console::Step;
 use crate::instance::Instance;
 
-/// The difference between two sessions of these lengths leaves out what a session costs once.
-const TRANSACTIONS: [u64; 2] = [200, 1200];
+/// The first transactions of a workload fill the backend's caches, and are not counted.
+const WARM_UP: usize = 30;
+/// A multiple of 33, since a sequence writes WAL once for so many values.
+const COUNTED: usize = 330;
 
 const TABLES: &str = "CREATE TABLE inserted (id serial PRIMARY KEY, v int); \
     CREATE TABLE deleted (id int PRIMARY KEY, v int); INSERT INTO deleted SELECT n, n FROM generate_series(1, 200000) n; \
     ANALYZE deleted";
 
-/// Each with its pgbench script, unless that is the built-in one. `:base` differs between the two sessions.
+/// Each with its statement, unless it is pgbench's built-in script. `:n` is the transaction's number.
 const WORKLOADS: [(&str, Option<&str>); 4] = [
     ("TPC-B", None),
     (
         "Insert with a serial",
-        Some("INSERT INTO inserted (v) VALUES (1)"),
+        Some("INSERT INTO inserted (v) VALUES (1);"),
     ),
-    (
-        "Delete of one row",
-        Some("\\set base :base + 1\nDELETE FROM deleted WHERE id = :base"),
-    ),
+    ("Delete of one row", Some("DELETE FROM deleted WHERE id = :n;")),
     (
         "Delete of 100 rows",
-        Some(
-            "\\set base :base + 1\nDELETE FROM deleted WHERE id BETWEEN 10000 + 100 * :base AND 10099 + 100 * :base",
-        ),
+        Some("DELETE FROM deleted WHERE id BETWEEN 100 * :n AND 100 * :n + 99;"),
     ),
 ];
 
 pub(super) fn run(site: &Site<'_>) -> Result<Section> {
     apt::install(&["valgrind".to_owned()])?;
     let mut counts = Vec::new();
-    for wal_level in [Some("replica"), Some("logical"), None] {
+    for wal_level in [None, Some("logical"), Some("replica")] {
         let step = Step::begin(&format!(
             "counting instructions: {}",
             wal_level.unwrap_or("pg_ha")
@@ -56,7 +53,7 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
         step.done("");
     }
     let row = |(index, (name, _)): (usize, &(&str, _))| {
-        let [replica, logical, ours] = [0, 1, 2].map(|server| counts[server][index]);
+        let [ours, logical, replica] = [0, 1, 2].map(|server| counts[server][index]);
         let mut row = vec![(*name).to_owned()];
         row.extend([replica, logical, ours].map(|count| format!("{count:.0}")));
         row.extend([logical, replica].map(|plain| format!("{:.3}", ours / plain)));
@@ -80,7 +77,7 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
 fn count_all(site: &Site<'_>, server: &Instance) -> Result<Vec<f64>> {
     run_command(server.client("pgbench").args(["-iq", DATABASE]))?;
     server.sql(DATABASE, TABLES)?;
-    server.configure("log_connections = on\nfsync = off\n")?;
+    server.configure("fsync = off\n")?;
     run_command(
         server
             .client("pg_ctl")
@@ -88,63 +85,58 @@ fn count_all(site: &Site<'_>, server: &Instance) -> Result<Vec<f64>> {
             .arg(&server.paths.data),
     )?;
     server.kill_server()?;
-    let output = format!("--callgrind-out-file={}/callgrind.%p", site.directory.display());
-    server.launch_under(&[
-        "valgrind",
-        "--quiet",
-        "--tool=callgrind",
-        "--zero-before=PostgresMain",
-        &output,
-    ])?;
-    ensure!(
-        server.wait_for_state(&["ready"], LIMIT)?,
-        "{} did not start",
-        server.name
-    );
-    let per_transaction = |(_, script): &(&str, Option<&str>)| {
-        let [short, long] = TRANSACTIONS;
-        let first = count(site, server, *script, 0, short)?;
-        Ok((count(site, server, *script, short, long)? - first) / (long - short) as f64)
-    };
-    WORKLOADS.iter().map(per_transaction).collect()
+    let prefix = format!("callgrind.{}.", server.name);
+    let output = format!("--callgrind-out-file={}/{prefix}%p", site.directory.display());
+    // Not `launch_under`: valgrind would count the program that changes the user.
+    let mut valgrind = site.user.command("valgrind");
+    valgrind.args(["--quiet", "--tool=callgrind", "--dump-before=pg_sleep", &output]);
+    valgrind
+        .arg(server.paths.bin.join("postgres"))
+        .arg("-D")
+        .arg(&server.paths.data);
+    let log = fs::File::options().append(true).open(&server.paths.log)?;
+    let mut postmaster = valgrind.env("LC_ALL", "C").stderr(log).spawn()?;
+    let running = cleanup::guard(Resource::Process(postmaster.id()));
+    server.wait_for(DATABASE, "its start", "SELECT true", LIMIT)?;
+    let file = site.directory.join("counted.sql");
+    fs::write(&file, script(server)?)?;
+    let length = format!("-t{}", WORKLOADS.len() * (WARM_UP + COUNTED));
+    let options = ["-n", "-Mprepared", "--random-seed=1", "-Dn=0", &length, "-f"];
+    run_command(server.client("pgbench").args(options).arg(file).arg(DATABASE))?;
+    drop(running);
+    // A zombie would keep the next server from taking its socket.
+    postmaster.wait()?;
+    (1..=WORKLOADS.len())
+        .map(|number| Ok(dumped(site, &prefix, 2 * number)? / COUNTED as f64))
+        .collect()
 }
 
-/// The instructions of one session.
-fn count(
-    site: &Site<'_>,
-    server: &Instance,
-    script: Option<&str>,
-    base: u64,
-    transactions: u64,
-) -> Result<f64> {
-    let mut pgbench = server.client("pgbench");
-    pgbench.args(["-n", "-Mprepared", "--random-seed=1"]);
-    pgbench.args([format!("-t{transactions}"), format!("-Dbase={base}")]);
-    if let Some(script) = script {
-        let file = site.directory.join("counted.sql");
-        fs::write(&file, script)?;
-        pgbench.arg("-f").arg(file);
+/// A pgbench script that runs the workloads one after the other, since callgrind takes seconds to start a session.
+/// `pg_sleep()` makes it dump its count after each warm-up and each workload.
+fn script(server: &Instance) -> Result<String> {
+    let shown = server.client("pgbench").arg("--show-script=tpcb-like").output()?;
+    ensure!(shown.status.success(), "pgbench does not show its script");
+    let built_in = String::from_utf8(shown.stderr)?;
+    let length = WARM_UP + COUNTED;
+    let mut script = String::new();
+    for (index, (_, statement)) in WORKLOADS.iter().enumerate() {
+        let body = statement.unwrap_or(&built_in);
+        script.push_str(&format!("\\if :n / {length} = {index}\n{body}\n\\endif\n"));
     }
-    let position = server.log_position();
-    run_command(pgbench.arg(DATABASE))?;
-    let log = server.log_since(position)?;
-    let login = log
-        .lines()
-        .rfind(|line| line.contains("application_name=pgbench"));
-    let process = login.and_then(|line| line.split(['[', ']']).nth(1));
-    let file = site.directory.join(format!(
-        "callgrind.{}",
-        process.context("the log names no session")?
-    ));
-    let deadline = Instant::now() + LIMIT;
-    // The backend writes it as it exits.
-    while Instant::now() < deadline {
-        let profile = fs::read_to_string(&file).unwrap_or_default();
-        let last = profile.strip_suffix('\n').and_then(|text| text.lines().last());
-        if let Some(total) = last.and_then(|line| line.strip_prefix("totals: ")) {
-            return Ok(total.parse()?);
-        }
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    bail!("callgrind has not written {}", file.display())
+    Ok(format!(
+        "{script}\\set n :n + 1\n\\if :n % {length} = {WARM_UP} or :n % {length} = 0\nSELECT pg_sleep(0);\n\\endif\n"
+    ))
+}
+
+/// The instructions between a dump and the one before it.
+fn dumped(site: &Site<'_>, prefix: &str, number: usize) -> Result<f64> {
+    let is_wanted = |file: &fs::DirEntry| {
+        let name = file.file_name();
+        let rest = name.to_str().and_then(|name| name.strip_prefix(prefix));
+        rest.is_some_and(|rest| rest.ends_with(&format!(".{number}")))
+    };
+    let file = fs::read_dir(site.directory)?.flatten().find(is_wanted);
+    let profile = fs::read_to_string(file.context("callgrind has written no dump")?.path())?;
+    let total = profile.lines().find_map(|line| line.strip_prefix("totals: "));
+    Ok(total.context("the dump has no total")?.parse()?)
 }
