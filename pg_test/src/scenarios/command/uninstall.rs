@@ -27,6 +27,19 @@ const LEFT: &str = "SELECT concat((SELECT string_agg(rolname, ' ') FROM pg_roles
                                   (SELECT string_agg(name, ' ') FROM pg_file_settings WHERE name ~ '^ha\\.' OR setting ~ 'pg_ha(_backup|$|,)'), \
                                   (SELECT string_agg(user_name::text, ' ') FROM pg_hba_file_rules WHERE 'ha_link' = ANY (user_name)))";
 
+/// Closes the databases that are not replicated, as they are to another host. That matters only if one has the extension.
+fn with_closed_databases(user: &Operator<'_>, shop: &str) -> Result<()> {
+    user.sql(shop, "CREATE DATABASE closed")?;
+    user.sql(&user.superuser("n1", "closed")?, "CREATE EXTENSION pg_ha")?;
+    let file = user.home.join("n1/pg_hba.conf");
+    let rules = fs::read_to_string(&file)?;
+    fs::write(&file, format!("host template1,closed all all reject\n{rules}"))?;
+    let loaded_at = user.sql(shop, "SELECT pg_conf_load_time() WHERE pg_reload_conf()")?;
+    user.wait_for_value(shop, &format!("SELECT pg_conf_load_time() > '{loaded_at}'"), "t")?;
+    refused(&mut user.on("n1", UNINSTALL)?, 1, "database \"closed\", in which")?;
+    user.sql(shop, "DROP DATABASE closed").map(drop)
+}
+
 fn uninstall(stage: &Stage) -> Result<()> {
     let user = Operator::new(stage)?;
     let backups = user.home.join("backups");
@@ -66,9 +79,12 @@ fn uninstall(stage: &Stage) -> Result<()> {
     user.sql(&shop, "DROP ROLE replicator")?;
     refused(&mut user.on("n1", &["uninstall"])?, 1, "--yes")?;
 
+    with_closed_databases(&user, &shop)?;
+
     for through in ["n2", "n1"] {
         user.run(through, UNINSTALL)?;
     }
+    user.wait_for("n3", UNINSTALL, "plain standby")?;
     let streams = "n2 replicator streaming, n3 replicator streaming";
     user.wait_for_value(&shop, STREAMS, streams)?;
     for name in ["n3", "n2", "n1"] {

@@ -44,9 +44,7 @@ pub(crate) fn run(parameters: &Conninfo, options: &UninstallOptions) -> Result<(
         let session = group.insert(Session::on(connection, parameters)?.into_primary()?);
         session.connection.again_with(&[])?
     } else if connection.exists("SELECT WHERE pg_is_in_recovery()", &[])? {
-        return Err(
-            Error::new("the server is a standby, and no member of a group").hint("Connect to the primary.")
-        );
+        return finish_standby(&connection);
     } else {
         connection
     };
@@ -99,12 +97,43 @@ pub(crate) fn run(parameters: &Conninfo, options: &UninstallOptions) -> Result<(
     Ok(())
 }
 
-/// All databases that take connections. The first replicated one comes last, since its node must be dropped last.
+/// Ends a repeated run that has reached a former member.
+fn finish_standby(standby: &Connection) -> Result<()> {
+    if !own_roles(standby)?.is_empty() {
+        return Err(
+            Error::new("the server is a standby, and no member of a group").hint("Connect to the primary.")
+        );
+    }
+    say!("pg_ha is out of all databases already. This server is a plain standby.");
+    Ok(())
+}
+
+/// The databases to clean. The first replicated one comes last, since its node must be dropped last.
+///
+/// From another host, `pg_hba.conf` admits only the replicated ones. The others can be left out unless our roles have
+/// privileges there, as they do wherever the extension is.
 fn databases(primary: &Connection) -> Result<Vec<String>> {
-    let sql = "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 \
+    let sql = "SELECT datname, (SELECT min(rolname::text) FROM pg_shdepend JOIN pg_roles r ON r.oid = refobjid \
+                                 WHERE dbid = d.oid AND refclassid = 'pg_authid'::regclass \
+                                   AND rolname IN ($1, 'ha_replication')) AS role \
+                 FROM pg_database d WHERE datallowconn AND datconnlimit <> -2 \
                 ORDER BY datname = current_database(), datname";
-    let rows = primary.query(sql, &[])?;
-    Ok(rows.iter().map(|row| row.text("datname").to_owned()).collect())
+    let mut names = Vec::new();
+    for row in primary.query(sql, &[&LINK_ROLE])?.iter() {
+        let name = row.text("datname");
+        match (primary.in_database(name), row.get("role")) {
+            (Ok(_), _) => names.push(name.to_owned()),
+            (Err(_), None) => {}
+            (Err(error), Some(role)) => {
+                return Err(Error::new(format!(
+                    "could not connect to database \"{name}\", in which role \"{role}\" has privileges"
+                ))
+                .detail(error.message)
+                .hint("Run the command on the primary's host, through its Unix socket."));
+            }
+        }
+    }
+    Ok(names)
 }
 
 /// Refuses a database that still needs the extension.
