@@ -16,6 +16,7 @@ use pg_ha_router_api::topology::Guest;
 use pg_ha_sharding::directory::{Directory, Location, Tenure};
 use pg_ha_sharding::follower::{Follower, Target};
 
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::json;
 
 use self::links::Links;
@@ -43,7 +44,7 @@ const BUSY_INTERVAL: u64 = 10;
 const DISCOVERY: u64 = 1000;
 /// For how long after a change of primary the worker looks for the sessions of the former one.
 const ABANDONED_PERIOD: u64 = 300_000;
-/// After failing to store an address for this long, the worker ends the sessions that hold the lock.
+/// When locks have kept the worker from storing an address for this long, it ends the sessions that hold them.
 const LOCK_PATIENCE: Duration = Duration::from_secs(1);
 
 /// What the worker of a primary has in addition.
@@ -53,7 +54,8 @@ struct Leading {
     follower: Follower,
     /// The coordinator's newer directory, and its logins.
     update: Option<(Directory, Vec<Login>)>,
-    failing_since: Option<Instant>,
+    /// Since when every attempt to store an address has timed out on a lock.
+    blocked_since: Option<Instant>,
     /// The end of the commit that last stored a location, until the standbys have replayed it.
     unreplayed: Option<u64>,
     /// The tenures that are in use on all members of this group.
@@ -335,15 +337,15 @@ impl Worker {
             return Ok(());
         };
         let update = leading.update.take();
+        let mut since = leading.blocked_since.take().unwrap_or_else(Instant::now);
         if locations.is_empty() && update.is_none() {
             return Ok(());
         }
         let is_misplaced = |(uid, location): &(String, Location)| survey.is_misplaced(uid, location);
-        if locations.iter().any(is_misplaced)
-            && leading.failing_since.get_or_insert_with(Instant::now).elapsed() >= LOCK_PATIENCE
-        {
+        let moves_nodes = locations.iter().any(is_misplaced);
+        if moves_nodes && since.elapsed() >= LOCK_PATIENCE {
             in_transaction(citus::terminate_node_lockers)?;
-            leading.failing_since = Some(Instant::now());
+            since = Instant::now();
         }
         in_transaction(|| {
             if let Some((directory, logins)) = &update {
@@ -358,8 +360,12 @@ impl Worker {
                 .iter()
                 .try_for_each(|(uid, location)| catalog::store_location(uid, location))?;
             catalog::align_citus()
+        })
+        .inspect_err(|error| {
+            // After any other error, a session that locks the table may be the one that repairs it.
+            let is_blocked = moves_nodes && error.code() == Code::ERRCODE_LOCK_NOT_AVAILABLE;
+            leading.blocked_since = is_blocked.then_some(since);
         })?;
-        leading.failing_since = None;
         leading.unreplayed = Some(pg::xact::last_commit_end());
         locations
             .iter()

@@ -278,10 +278,13 @@ fn adoption(stage: &Stage, site: &Site<'_>) -> Result<()> {
     unfollowed_switchover(site)
 }
 
-/// The new primary's address is in `pg_dist_node` already.
+/// The new primary's address is in `pg_dist_node` already, and a session locks that table.
 fn switch_to_secondary(site: &Site<'_>) -> Result<()> {
     let (old, new) = (site.host("a1")?, site.host("a2")?);
+    let mut locker = site.host("c1")?.session()?;
+    locker.exec("BEGIN; LOCK pg_dist_node IN SHARE MODE")?;
     old.run(&["switchover", "a2"])?;
+    ensure!(locker.exec("COMMIT").is_err(), "the session has kept its lock");
     let roles = "SELECT noderole, nodeport FROM pg_dist_node WHERE groupid = 1 ORDER BY 1";
     for name in ["c1", "a2", "b1"] {
         let wanted = format!("primary | {}\nsecondary | {}", new.port, old.port);
