@@ -135,10 +135,14 @@ pub(crate) fn admit_database(session: &Session, database: &str) -> Result<()> {
 }
 
 /// A shell command that passes a file through awk, puts lines before and after it, and keeps its mode.
+///
+/// Concurrent edits take turns, where the host has `flock`. One that has waited locks again, since the file was replaced.
 fn edit_program(file: &str, [top, bottom]: &[String; 2], filter: &str) -> String {
     let [file, top, bottom, filter] = [file, top.as_str(), bottom.as_str(), filter].map(shell_word);
     format!(
-        "f=$(readlink -f {file}) && t=$f.pg_ha_$$ && cp -p \"$f\" \"$t\" && \
+        "f=$(readlink -f {file}) && for attempt in $(seq 100); do \
+           exec 9<\"$f\" && flock -w 30 9 && [ ! \"$f\" -ef /proc/self/fd/9 ] || break; \
+         done && t=$f.pg_ha_$$ && cp -p \"$f\" \"$t\" && \
          {{ printf %s {top} && LC_ALL=C awk {filter} \"$f\" && printf %s {bottom}; }} >\"$t\" && sync \"$t\" && mv \"$t\" \"$f\" \
          || {{ rm -f \"$t\"; exit 1; }}"
     )

@@ -14,6 +14,9 @@ const PRIMARY_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long the group may take to stop waiting for a member's confirmations.
 const SYNC_SET_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How long other members and commands get to see that a plan has begun or ended. The next plan replaces its result.
+const PLAN_DELAY: Duration = Duration::from_secs(1);
+
 pub(crate) fn switchover(session: Session, node: Option<&str>, at: Option<&str>) -> Result<()> {
     let session = session.into_group_of(node)?;
     if at.is_none() {
@@ -61,12 +64,17 @@ pub(crate) fn change_primary(mut session: Session, sql: &str, parameters: &[&dyn
 }
 
 pub(crate) fn restart_own_group(session: Session) -> Result<()> {
-    run_plan(session, "SELECT ha.restart($1)", None)
+    run_plan(session, "SELECT ha.restart($1)", None, false)
 }
 
 /// Starts a restart or reinit, which the controllers carry out, and reports each member's end.
-pub(crate) fn run_plan(mut session: Session, sql: &str, node: Option<&str>) -> Result<()> {
-    output::step(&session.connection.value(sql, &[&node])?.unwrap_or_default());
+/// With `queue`, waits for those of other commands first.
+pub(crate) fn run_plan(mut session: Session, sql: &str, node: Option<&str>, queue: bool) -> Result<()> {
+    let answer = match queue {
+        true => start_in_turn(&mut session, sql, node)?,
+        false => session.connection.value(sql, &[&node])?,
+    };
+    output::step(&answer.unwrap_or_default());
     let mut progress = Progress::new("waiting for");
     let mut reported = 0;
     session.poll(|connection| {
@@ -115,8 +123,32 @@ pub(crate) fn drop_member(primary: &Connection, name: &str) -> Result<()> {
     }
 }
 
+/// Starts a plan once no other is in progress. Of several commands that have waited, the group refuses all but one.
+fn start_in_turn(session: &mut Session, sql: &str, node: Option<&str>) -> Result<Option<String>> {
+    let mut has_waited = await_plan(session)?;
+    loop {
+        if has_waited {
+            std::thread::sleep(PLAN_DELAY);
+        }
+        let answer = session.connection.value(sql, &[&node]);
+        if answer.is_ok() {
+            return answer;
+        }
+        let refused_at = Instant::now();
+        while !await_plan(session)? {
+            if refused_at.elapsed() > PLAN_DELAY {
+                return answer;
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        has_waited = true;
+    }
+}
+
 /// Waits until no restart or reinit is in progress. The group carries on with that of an interrupted command.
-pub(crate) fn await_plan(session: &mut Session) -> Result<()> {
+/// Returns whether there was one.
+fn await_plan(session: &mut Session) -> Result<bool> {
+    let mut has_waited = false;
     let mut progress = Progress::new("waiting for an earlier restart of");
     session.poll(|connection| {
         // The steps after one that has failed never begin.
@@ -124,6 +156,7 @@ pub(crate) fn await_plan(session: &mut Session) -> Result<()> {
                    WHERE state IN ('waiting', 'restarting')";
         let current = connection.value(sql, &[])?;
         current.iter().for_each(|name| progress.update(None, name));
-        Ok(current.is_none().then_some(()))
+        has_waited |= current.is_some();
+        Ok(current.is_none().then_some(has_waited))
     })
 }

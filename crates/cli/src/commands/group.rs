@@ -101,7 +101,7 @@ pub(crate) fn set_paused(session: &Session, paused: bool) -> Result<()> {
 pub(crate) fn restart(session: Session, node: Option<&str>, group: Option<&str>, queue: bool) -> Result<()> {
     if !session.is_sharded || node.is_some() || group.is_some() {
         let session = session.into_named_group(group)?.into_group_of(node)?;
-        return operations::run_plan(take_turn(session, queue)?, "SELECT ha.restart($1)", node);
+        return operations::run_plan(session, "SELECT ha.restart($1)", node, queue);
     }
     // One group after the other, so that each switch pauses the clients only briefly. All must answer before any begins.
     let others = session.groups().into_iter().skip(1);
@@ -111,7 +111,7 @@ pub(crate) fn restart(session: Session, node: Option<&str>, group: Option<&str>,
     });
     for member in others.collect::<Result<Vec<_>>>()?.into_iter().chain([session]) {
         output::step(&format!("- restart group \"{}\"", member.group));
-        operations::restart_own_group(take_turn(member, queue)?)?;
+        operations::run_plan(member, "SELECT ha.restart($1)", None, queue)?;
     }
     Ok(())
 }
@@ -122,13 +122,5 @@ pub(crate) fn reinit(session: Session, node: &str, yes: bool, queue: bool) -> Re
         &format!("The data of standby \"{node}\" will be replaced by a new base backup."),
         yes,
     )?;
-    operations::run_plan(take_turn(session, queue)?, "SELECT ha.reinit($1)", Some(node))
-}
-
-/// With `queue`, waits for the end of the group's restart or reinit.
-fn take_turn(mut session: Session, queue: bool) -> Result<Session> {
-    if queue {
-        operations::await_plan(&mut session)?;
-    }
-    Ok(session)
+    operations::run_plan(session, "SELECT ha.reinit($1)", Some(node), queue)
 }

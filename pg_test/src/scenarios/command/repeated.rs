@@ -130,6 +130,7 @@ fn operations(stage: &Stage) -> Result<()> {
     user.wait_for_value(&superuser(&user, "n2")?, steps, "1")?;
     restart.0.kill()?;
     says(&user.run("n2", &["restart", "n3", "--queue"])?, "\"n3\" is back")?;
+    on_all_hosts_at_once(&user)?;
 
     let part = ["part", "n3", "--yes", "--if-exists"];
     says(&user.run("n1", &part)?, "was removed")?;
@@ -142,6 +143,32 @@ fn operations(stage: &Stage) -> Result<()> {
     restore.args(["--port", &user.port("copy")?.to_string()]);
     says(&trimmed_output(&mut restore)?, "Restored to")?;
     says(&trimmed_output(&mut restore)?, "holds a server already")
+}
+
+/// Ansible runs a task on all hosts at the same time.
+fn on_all_hosts_at_once(user: &Operator<'_>) -> Result<()> {
+    let together = |commands: Vec<Result<Command>>| -> Result<()> {
+        let running = commands.into_iter().map(|command| Running::spawn(&mut command?));
+        for mut command in running.collect::<Result<Vec<_>>>()? {
+            ensure!(command.0.wait()?.success(), "a command has failed beside another");
+        }
+        Ok(())
+    };
+    let hosts = ["n1", "n2", "n3"];
+    together(
+        hosts
+            .map(|host| user.on(host, &["restart", "n3", "--queue"]))
+            .into(),
+    )?;
+
+    let allow = |(number, host): (u8, &&str)| user.on(host, &["allow", &format!("192.0.2.{number}")]);
+    together((1..=9).zip(hosts.iter().cycle()).map(allow).collect())?;
+    for host in hosts {
+        let sql = "SELECT count(DISTINCT address) FROM pg_hba_file_rules WHERE address LIKE '192.0.2.%'";
+        let admitted = user.sql(&superuser(user, host)?, sql)?;
+        ensure!(admitted == "9", "{host} admits {admitted} of 9 addresses");
+    }
+    Ok(())
 }
 
 fn regions(stage: &Stage) -> Result<()> {
@@ -163,6 +190,13 @@ fn regions(stage: &Stage) -> Result<()> {
 
     let part = ["part", "--group", "eu1", "--yes", "--if-exists"];
     says(&user.run("n1", &part)?, "has left")?;
+    let state = "SELECT state FROM ha.status_join WHERE node_name = 'eu1'";
+    user.wait_for_value(&superuser(&user, "eu1")?, state, "parted")?;
+    refused(
+        &mut user.setup("join", "eu1", Some("n1"))?,
+        1,
+        "a new data directory",
+    )?;
     says(&user.run("n1", &part)?, "is not in the cluster")
 }
 
