@@ -276,6 +276,32 @@ ALTER TABLE ha.local_ddl REPLICA IDENTITY FULL;
 ALTER TABLE ha.ddl_trials REPLICA IDENTITY FULL;
 COMMENT ON TABLE ha.ddl_trials IS 'internal: the result of the last DDL that this node has tried for another group';
 
+-- Parallel apply ----------------------------------------------------------------------------------------------
+
+COMMENT ON FUNCTION ha.sub_alter_options(name, jsonb) IS
+    'changes options of a subscription and restarts its workers; a JSON null resets an option to its default. The '
+    'options are forward_origins (array of node names, or of all), apply_delay (interval), streaming (boolean), '
+    'stream_compression (auto, on or off), two_phase (boolean), run_as (table_owner or subscription_owner), '
+    'copy_workers (1 to 64) and apply_workers (1 to 64; also called workers). Returns false if nothing changed';
+
+CREATE FUNCTION ha.apply_states(OUT subscription_id integer, OUT writers integer, OUT parallel_transactions bigint,
+                                OUT handed_back bigint, OUT limited_by text) RETURNS SETOF record
+    LANGUAGE c VOLATILE PARALLEL RESTRICTED AS 'MODULE_PATHNAME', 'apply_states_wrapper';
+COMMENT ON FUNCTION ha.apply_states() IS 'internal: use ha.status_apply instead';
+REVOKE ALL ON FUNCTION ha.apply_states() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.apply_states() TO pg_monitor;
+
+CREATE VIEW ha.status_apply AS
+    SELECT c.subscription_name, s.writers, s.parallel_transactions, s.handed_back, s.limited_by
+      FROM ha.subscription_catalog c JOIN ha.apply_states() s USING (subscription_id);
+COMMENT ON VIEW ha.status_apply IS 'the parallel apply of each subscription; the counts begin when the server starts';
+COMMENT ON COLUMN ha.status_apply.writers IS 'the writer processes that run now';
+COMMENT ON COLUMN ha.status_apply.parallel_transactions IS 'the transactions that writers have committed';
+COMMENT ON COLUMN ha.status_apply.handed_back IS
+    'how often a writer has left a transaction to the applier, because of a conflict, a lock or an error';
+COMMENT ON COLUMN ha.status_apply.limited_by IS 'what kept the last backlog from being applied by more writers';
+GRANT SELECT ON ha.status_apply TO pg_monitor;
+
 -- Consistency -------------------------------------------------------------------------------------------------
 
 ALTER TABLE ha.write_sets ADD is_synchronous boolean NOT NULL DEFAULT false;

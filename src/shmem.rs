@@ -22,6 +22,7 @@ mod text;
 pub(crate) mod tokens;
 pub(crate) mod tombstone_hints;
 pub(crate) mod watermarks;
+pub(crate) mod writers;
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};

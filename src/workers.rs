@@ -5,6 +5,7 @@ use pgrx::{pg_guard, pg_sys};
 
 use crate::group::controller;
 use crate::logical::apply::early::worker as early_worker;
+use crate::logical::apply::parallel::writer;
 use crate::logical::apply::quarantine::retry_worker;
 use crate::logical::apply::{unpark_worker, worker as apply_worker};
 use crate::logical::compare::background;
@@ -79,6 +80,13 @@ pub extern "C-unwind" fn pg_ha_applier_main(argument: pg_sys::Datum) {
 pub extern "C-unwind" fn pg_ha_early_applier_main(argument: pg_sys::Datum) {
     initialize_for_database();
     early_worker::run(argument.value() & 0xFFFF, (argument.value() as u64 >> 16) as u32);
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_apply_writer_main(argument: pg_sys::Datum) {
+    initialize_for_database();
+    writer::run(argument.value() & 0xFFFF, (argument.value() as u64 >> 16) as u32);
 }
 
 #[pg_guard]

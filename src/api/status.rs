@@ -289,3 +289,26 @@ fn slot_outlooks() -> TableIterator<
         )
     }))
 }
+
+#[pg_extern(sql = false)]
+fn apply_states() -> TableIterator<
+    'static,
+    (
+        name!(subscription_id, i32),
+        name!(writers, i32),
+        name!(parallel_transactions, i64),
+        name!(handed_back, i64),
+        name!(limited_by, Option<Text>),
+    ),
+> {
+    let rows = status::parallel_apply().into_iter();
+    TableIterator::new(rows.map(|row| {
+        (
+            row.id,
+            row.writers,
+            row.in_parallel,
+            row.handed_back,
+            row.limited_by.map(Text),
+        )
+    }))
+}

@@ -4,6 +4,8 @@ use pg_ha_replication::subscription_options::Compression;
 use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting, PostgresGucEnum};
 
 static APPLY_PREFETCH: GucSetting<AutoSetting> = GucSetting::<AutoSetting>::new(AutoSetting::auto);
+static APPLY_WORKERS: GucSetting<i32> = GucSetting::<i32>::new(1);
+static DEBUG_PARALLEL_APPLY: GucSetting<bool> = GucSetting::<bool>::new(false);
 static STREAM_COMPRESSION: GucSetting<AutoSetting> = GucSetting::<AutoSetting>::new(AutoSetting::auto);
 static RECEIVER_QUEUE_SIZE: GucSetting<i32> = GucSetting::<i32>::new(4096);
 static COMMIT_TIME_CACHE: GucSetting<i32> = GucSetting::<i32>::new(32_768);
@@ -22,6 +24,24 @@ pub(crate) enum AutoSetting {
 
 /// Defines these settings.
 pub(super) fn define() {
+    GucRegistry::define_int_guc(
+        c"ha.apply_workers",
+        c"Sets the maximum number of processes that apply the backlog of one subscription.",
+        c"1 applies serially. More are used only while that is faster.",
+        &APPLY_WORKERS,
+        1,
+        pg_ha_replication::subscription_options::MAX_WORKERS.into(),
+        GucContext::Sighup,
+        GucFlags::default(),
+    );
+    GucRegistry::define_bool_guc(
+        c"ha.debug_parallel_apply",
+        c"Uses all of ha.apply_workers wherever that is possible, even if it is slower.",
+        c"This is meant for tests.",
+        &DEBUG_PARALLEL_APPLY,
+        GucContext::Sighup,
+        GucFlags::default(),
+    );
     GucRegistry::define_enum_guc(
         c"ha.apply_prefetch",
         c"Sets when an applier requests the pages of queued changes in advance.",
@@ -130,4 +150,14 @@ pub(crate) fn spool_mem() -> u64 {
 /// `ha.spool_max_size` in bytes.
 pub(crate) fn spool_max_size() -> u64 {
     u64::from(SPOOL_MAX_SIZE.get().unsigned_abs()) * 1024 * 1024
+}
+
+/// `ha.apply_workers`.
+pub(crate) fn apply_workers() -> usize {
+    APPLY_WORKERS.get().unsigned_abs() as usize
+}
+
+/// `ha.debug_parallel_apply`.
+pub(crate) fn debug_parallel_apply() -> bool {
+    DEBUG_PARALLEL_APPLY.get()
 }

@@ -8,6 +8,7 @@ use pgrx::pg_sys::XactEvent::{
 use pgrx::{pg_guard, pg_sys};
 
 use crate::group::fence;
+use crate::logical::apply::parallel::turn;
 use crate::logical::capture::insert_recheck;
 use crate::logical::conflict::{delete_buffer, parked_rows};
 use crate::logical::consistency::advisory::{self, proxies};
@@ -78,6 +79,9 @@ fn each_due(event: Event, mut run: impl FnMut(fn(Event))) {
     }
     if xact::has_closures() {
         run(xact::run_closures);
+    }
+    if event == XACT_EVENT_COMMIT && turn::is_held() {
+        run(|_| turn::pass());
     }
     if event == XACT_EVENT_PRE_COMMIT && !clock::need_not_wait() {
         run(|_| clock::before_commit());

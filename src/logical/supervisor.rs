@@ -464,7 +464,7 @@ fn backoff() -> Backoff {
 fn fingerprint(subscription: &PlannedSubscription) -> String {
     let options = &subscription.options;
     format!(
-        "{}\n{}\n{}\n{}\n{:?} {:?} {} {} {} {:?}",
+        "{}\n{}\n{}\n{}\n{:?} {:?} {} {} {:?} {:?}",
         subscription.given_dsn,
         subscription.slot_name,
         subscription.replication_sets.join("\n"),
@@ -473,7 +473,7 @@ fn fingerprint(subscription: &PlannedSubscription) -> String {
         options.run_as(),
         options.streaming(),
         options.two_phase(),
-        options.workers(),
+        options.apply_workers(),
         subscription.compression(),
     )
 }

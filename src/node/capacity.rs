@@ -25,3 +25,17 @@ pub(crate) fn read() -> Result<Capacity, Error> {
         }
     })
 }
+
+/// The unused part of `max_worker_processes`. A process of an unknown type counts as a background worker.
+pub(crate) fn free_background_workers() -> Result<usize, Error> {
+    let free = spi::read_one(
+        "SELECT pg_catalog.current_setting('max_worker_processes')::bigint - pg_catalog.count(*) \
+           FROM pg_catalog.pg_stat_activity \
+          WHERE backend_type NOT IN ('client backend', 'walsender', 'autovacuum launcher', 'autovacuum worker', \
+                                     'background writer', 'checkpointer', 'walwriter', 'archiver', 'walsummarizer', \
+                                     'io worker')",
+        &[],
+        |row| row.get::<i64>(1),
+    )?;
+    Ok(free.and_then(|free| usize::try_from(free).ok()).unwrap_or(0))
+}

@@ -109,6 +109,12 @@ pub(crate) fn start_early_applier(index: usize, queue: u32) -> Option<WorkerGuar
         .map(|worker| WorkerGuard(Some(worker)))
 }
 
+/// Starts a writer of parallel apply, fed by the queue with this number.
+pub(crate) fn start_writer(index: usize, queue: u32) -> Option<WorkerGuard> {
+    start("pg_ha apply writer", "pg_ha_apply_writer_main", index, queue)
+        .map(|worker| WorkerGuard(Some(worker)))
+}
+
 /// Starts a tablesync worker for the copy at this index.
 pub(crate) fn start_tablesync_worker(index: usize) -> Option<DynamicBackgroundWorker> {
     start("pg_ha copier", "pg_ha_copier_main", index, 0)

@@ -1,5 +1,7 @@
 //! Latches: waking other workers, and waiting without blocking signals or interrupts.
 
+use std::sync::atomic::AtomicPtr;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use pgrx::pg_sys;
@@ -7,6 +9,35 @@ use pgrx::pg_sys;
 /// Wakes the worker with this process id: SIGUSR1's handler sets its latch. Does nothing for 0.
 pub(crate) fn wake(pid: i32) {
     signal(pid, libc::SIGUSR1);
+}
+
+/// A place in shared memory for a process's latch. Setting that costs less than [`wake`], and nothing while it is busy.
+#[repr(C)]
+pub(crate) struct SharedLatch(AtomicPtr<pg_sys::Latch>);
+
+impl SharedLatch {
+    /// Enters the latch of this worker.
+    pub(crate) fn own(&self) {
+        // SAFETY: a worker has its process entry from its start.
+        self.0
+            .store(unsafe { &raw mut (*pg_sys::MyProc).procLatch }, SeqCst);
+    }
+
+    pub(crate) fn disown(&self) {
+        self.0.store(core::ptr::null_mut(), SeqCst);
+    }
+
+    pub(crate) fn has_owner(&self) -> bool {
+        !self.0.load(SeqCst).is_null()
+    }
+
+    pub(crate) fn set(&self) {
+        let latch = self.0.load(SeqCst);
+        if !latch.is_null() {
+            // SAFETY: process entries are never freed, and have the same address in all processes.
+            unsafe { pg_sys::SetLatch(latch) };
+        }
+    }
 }
 
 /// Runs `work`, which must end by itself, and only then acts on a request to cancel or terminate.
@@ -54,8 +85,13 @@ fn signal(pid: i32, signal: i32) {
 /// Waits for this process's latch, at most `timeout`, and resets it. Exits the process if the postmaster died;
 /// raises what CHECK_FOR_INTERRUPTS raises.
 pub(crate) fn wait(timeout: Duration) {
+    wait_quietly(timeout, pg_sys::PG_WAIT_EXTENSION);
+    pgrx::check_for_interrupts!();
+}
+
+/// As [`wait`], but leaves interrupts pending. `what` is the wait event.
+pub(crate) fn wait_quietly(timeout: Duration, what: u32) {
     let events = pg_sys::WL_LATCH_SET | pg_sys::WL_TIMEOUT | pg_sys::WL_EXIT_ON_PM_DEATH;
-    let what = pg_sys::PG_WAIT_EXTENSION;
     // SAFETY: MyLatch is this process's own latch, valid for its life.
     unsafe {
         let occurred = pg_sys::WaitLatch(pg_sys::MyLatch, events as i32, milliseconds(timeout), what) as u32;
@@ -63,7 +99,6 @@ pub(crate) fn wait(timeout: Duration) {
             pg_sys::ResetLatch(pg_sys::MyLatch);
         }
     }
-    pgrx::check_for_interrupts!();
 }
 
 /// A timeout in the range that the server's wait functions accept.

@@ -102,13 +102,14 @@ impl Origin {
     }
 
     /// As [`Self::set_session_origin`], while another process has the origin set up. It must be set up here before the
-    /// commit. Call it once, after connecting to the database.
+    /// commit. Call it after connecting to the database.
     ///
     /// From PostgreSQL 16 on, an abort with this mark would crash the server. The mark is therefore removed at exit,
     /// by [`super::xact::abort`] and when a subtransaction starts. The caller must check [`of_changes`] for the last.
     pub(crate) fn mark_without_setup(self) {
-        MARKS_WITHOUT_SETUP.set(true);
-        super::bgworker::at_exit(|_| Origin::clear_session_origin(), 0);
+        if !MARKS_WITHOUT_SETUP.replace(true) {
+            super::bgworker::at_exit(|_| Origin::clear_session_origin(), 0);
+        }
         self.set_session_origin();
     }
 

@@ -401,6 +401,7 @@ pub(crate) struct Subscription {
     /// What the provider has reported of this group's transactions.
     pub(crate) confirmation: Guarded<Confirmation>,
     pub(crate) peer: super::peer_group::PeerGroup,
+    pub(crate) writers: super::writers::Writers,
     pub(crate) text: Guarded<SubscriptionText>,
 }
 
@@ -411,6 +412,8 @@ pub(crate) struct SubscriptionText {
     pub(crate) slot_name: Text<64>,
     pub(crate) provider: Text<64>,
     pub(crate) action: Text<128>,
+    /// What kept the last backlog from being applied by more writers.
+    pub(crate) apply_limit: Text<64>,
     pub(crate) last_error: Text<1024>,
 }
 

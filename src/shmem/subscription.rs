@@ -121,6 +121,8 @@ impl Subscription {
             &self.conflicts,
             &self.skipped,
             &self.retries,
+            &self.writers.transactions,
+            &self.writers.handed_back,
             &self.spool_memory,
             &self.spool_disk,
             &self.spool_transactions,
@@ -191,11 +193,12 @@ impl Subscription {
         latch::wake(self.early_applier_pid.load(Acquire));
     }
 
-    /// Whether the receiver, the applier or the early applier runs.
+    /// Whether the receiver, the applier, the early applier or a writer runs.
     pub(crate) fn has_stream(&self) -> bool {
         [&self.receiver_pid, &self.applier_pid, &self.early_applier_pid]
             .iter()
             .any(|pid| pid.load(Acquire) != 0)
+            || self.writers.pids().next().is_some()
     }
 
     /// Whether any worker runs: of the stream, or one that copies a table.

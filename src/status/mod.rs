@@ -288,6 +288,32 @@ pub(crate) struct SubscriptionRow {
     pub(crate) applier_pid: Option<i32>,
 }
 
+/// A row of `ha.status_apply`.
+pub(crate) struct ApplyRow {
+    pub(crate) id: i32,
+    pub(crate) writers: i32,
+    pub(crate) in_parallel: i64,
+    pub(crate) handed_back: i64,
+    pub(crate) limited_by: Option<String>,
+}
+
+/// The parallel apply of each subscription that the supervisor knows.
+pub(crate) fn parallel_apply() -> Vec<ApplyRow> {
+    let entries = shmem::database()
+        .into_iter()
+        .flat_map(|database| &database.subscriptions);
+    entries
+        .filter(|entry| entry.id.load(Acquire) != 0)
+        .map(|entry| ApplyRow {
+            id: entry.id.load(Acquire),
+            writers: entry.writers.pids().count() as i32,
+            in_parallel: entry.writers.transactions.load(Relaxed) as i64,
+            handed_back: entry.writers.handed_back.load(Relaxed) as i64,
+            limited_by: entry.text.read(|text| text.apply_limit.to_option()),
+        })
+        .collect()
+}
+
 /// One row per subscription that the supervisor knows.
 pub(crate) fn subscriptions() -> Vec<SubscriptionRow> {
     let entries = shmem::database()

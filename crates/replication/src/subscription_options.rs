@@ -10,12 +10,12 @@ pub const KEYS: [&str; 8] = [
     "streaming",
     "two_phase",
     "run_as",
-    "workers",
+    "apply_workers",
     "copy_workers",
     "stream_compression",
 ];
 
-/// The most appliers or tablesync workers of one subscription.
+/// The most writers or tablesync workers of one subscription.
 pub const MAX_WORKERS: u16 = 64;
 
 /// Why options were refused.
@@ -97,9 +97,9 @@ impl SubscriptionOptions {
         self.run_as.unwrap_or(RunAs::TableOwner)
     }
 
-    /// How many appliers share the work, 1 to [`MAX_WORKERS`]. Default: 1.
-    pub fn workers(&self) -> u16 {
-        self.workers.unwrap_or(1)
+    /// The most writers of parallel apply, 1 to [`MAX_WORKERS`]. None: as many as `ha.apply_workers` says.
+    pub fn apply_workers(&self) -> Option<u16> {
+        self.workers
     }
 
     /// How many processes copy tables at once, 1 to [`MAX_WORKERS`]. None: as many as `ha.sync_workers` says.
@@ -157,6 +157,8 @@ impl SubscriptionOptions {
                 "streaming" => options.streaming = boolean("streaming", value)?,
                 "two_phase" => options.two_phase = boolean("two_phase", value)?,
                 "run_as" => options.run_as = role(value)?,
+                // Both are stored under the second name, which members with an earlier release can read.
+                "apply_workers" => options.workers = count("apply_workers", value)?,
                 "workers" => options.workers = count("workers", value)?,
                 "copy_workers" => options.copy_workers = count("copy_workers", value)?,
                 "stream_compression" => options.compression = compression(value)?,
@@ -273,7 +275,7 @@ mod tests {
         assert!(options.streaming());
         assert!(!options.two_phase());
         assert_eq!(options.run_as(), RunAs::TableOwner);
-        assert_eq!(options.workers(), 1);
+        assert_eq!(options.apply_workers(), None);
         assert_eq!(options.copy_workers(), None);
         assert_eq!(options.to_json(), json!({}));
     }
@@ -281,7 +283,7 @@ mod tests {
     #[test]
     fn null_resets_only_that_option() {
         let first = alter(json!({"streaming": false, "workers": 4})).unwrap().options;
-        let second = first.alter(&json!({"workers": null})).unwrap().options;
+        let second = first.alter(&json!({"apply_workers": null})).unwrap().options;
         assert_eq!(second.to_json(), json!({"streaming": false}));
     }
 

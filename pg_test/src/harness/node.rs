@@ -204,6 +204,10 @@ impl Node {
             settings.push(("ha.retry_max", "1s".to_owned()));
             // Scenarios decide when quarantined transactions are retried.
             settings.push(("ha.exception_auto_retry", "off".to_owned()));
+            if std::env::var_os("PG_HA_PARALLEL_APPLY").is_some() {
+                settings.push(("ha.apply_workers", "4".to_owned()));
+                settings.push(("ha.debug_parallel_apply", "on".to_owned()));
+            }
         }
         settings
     }

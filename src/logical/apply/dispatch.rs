@@ -6,6 +6,7 @@ mod ddl;
 mod dedup;
 mod drawn;
 mod early;
+mod parallel;
 mod quarantine;
 mod row;
 mod state;
@@ -53,9 +54,9 @@ use crate::pg::error::Report;
 use crate::pg::origin::Origin;
 use crate::shmem::{self, layout, seen_history, tombstone_hints, watermarks};
 pub(super) use dedup::row_change;
+pub(super) use parallel::needs_order;
 use state::{AttemptState, OpenTransaction, StreamState, TransactionState};
 use two_phase::open_transaction;
-pub(super) use two_phase::runs_triggers;
 
 /// Receives the stream's progress from the dispatcher.
 pub(crate) trait Progress {
@@ -108,6 +109,7 @@ impl Dispatcher {
             origins: OriginNodes::new(here),
             check: StreamCheck::new(),
             skip: SkipRequest::new(subscription.id, &subscription.name, subscription.skip_lsn),
+            is_writer: false,
             retry: None,
             resumes: None,
             prepared_counts: HashMap::new(),

@@ -1,5 +1,6 @@
 //! The applier: applies the change stream of one subscription, resolves conflicts and quarantines what fails.
 
+mod chores;
 mod delay;
 mod dispatch;
 pub(crate) mod early;
@@ -8,6 +9,8 @@ pub(crate) mod exec;
 mod feedback;
 mod history;
 mod log_conflict;
+mod lookahead;
+pub(crate) mod parallel;
 mod paths;
 mod prefetch;
 pub(crate) mod preimage;

@@ -32,8 +32,9 @@ pub(super) enum TableSyncState {
 pub(super) struct MappedTable {
     remote: Rc<RemoteTable>,
     shape: Rc<TableShape>,
-    /// The encoded relation message.
+    /// The encoded relation message, and its number among all that this stream has had.
     description: Vec<u8>,
+    serial: u64,
     sync_state: TableSyncState,
     /// Its local counterpart, until that changes.
     target: Option<Target>,
@@ -61,6 +62,7 @@ const MAX_OPEN: usize = 128;
 pub(crate) struct Tables {
     subscription_id: i32,
     known: FxHashMap<u32, MappedTable>,
+    descriptions: u64,
     /// The sync states of tables that are being copied, by schema and name.
     sync_states: HashMap<(String, String), TableSyncState>,
     open: Vec<(u32, OpenTarget)>,
@@ -76,6 +78,7 @@ impl Tables {
         Tables {
             subscription_id,
             known: FxHashMap::default(),
+            descriptions: 0,
             sync_states: HashMap::new(),
             open: Vec::new(),
             cached: 0,
@@ -89,7 +92,9 @@ impl Tables {
             self.open.swap_remove(index).1.close();
         }
         let remote = RemoteTable::new(relation);
+        self.descriptions += 1;
         let known = MappedTable {
+            serial: self.descriptions,
             sync_state: sync_state(&self.sync_states, &remote),
             shape: Rc::new(shape(&remote)),
             description: encoded(relation),
@@ -287,6 +292,13 @@ impl Tables {
     pub(crate) fn described(&self, id: u32) -> Result<(&[u8], &RemoteTable), ApplyError> {
         let known = self.known.get(&id).ok_or(ApplyError::UnknownTable(id))?;
         Ok((&known.description, &known.remote))
+    }
+
+    /// The encoded description of a table, after a number that changes whenever it is described again.
+    pub(super) fn description(&self, id: u32) -> Option<(u64, &[u8])> {
+        self.known
+            .get(&id)
+            .map(|known| (known.serial, &known.description[..]))
     }
 
     /// The table's shared counters, once it is resolved.

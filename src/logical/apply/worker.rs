@@ -10,28 +10,27 @@
 //! unstreamed transaction of several frames needs such a restart, and is spooled when it arrives again.
 
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
-use std::time::{Duration, Instant};
 
 use pg_ha_model::{NodeId, PgTimestamp};
 use pg_ha_replication::conflict::types::VersionVector;
 use pg_ha_replication::protocol::codec::is_streamed;
 use pgrx::prelude::*;
 
+use super::chores::Chores;
 use super::delay::Delay;
 use super::dispatch::Dispatcher;
 use super::exec::table::InsertMode;
 use super::feedback::Positions;
-use super::prefetch::Lookahead;
+use super::lookahead::Lookahead;
+use super::parallel::Leader;
 use super::retry;
 use super::spool::Spool;
 use super::sync_gate::SyncStates;
 use crate::group::fence;
-use crate::guc;
 use crate::logical::catalog::worker_errors::{not_a_node, origin_not_created, subscription_dropped};
 use crate::logical::catalog::{origins, seen_origins, worker_config};
 use crate::logical::ddl::freezer::{self, Freezer};
 use crate::logical::receiver::{HEADER, KIND_DATA, KIND_REPLY_REQUESTED};
-use crate::logical::sequence;
 use crate::node::events::{self, Severity};
 use crate::pg::error::Report;
 use crate::pg::fatal_error::{self, FatalError};
@@ -39,18 +38,6 @@ use crate::pg::origin::Origin;
 use crate::pg::shm_mq::{ReceiveResult, Receiver};
 use crate::pg::{self, bgworker, latch};
 use crate::shmem::{self, Status, layout, seen_history, watermarks};
-
-/// Shortest time between saves of the provider's version vector.
-const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Shortest time between prunings of deduplication digests.
-const PRUNE_INTERVAL: Duration = Duration::from_secs(10);
-
-/// The same if the last pruning left some.
-const PRUNE_BATCH_INTERVAL: Duration = Duration::from_millis(200);
-
-/// Longest time between attempts to advance a sequence that local DDL has locked.
-const SEQUENCE_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) fn run(index: usize, queue: u32) {
     let Some(database) = shmem::database() else {
@@ -127,6 +114,7 @@ pub(crate) fn clear_shared_state(index: usize) {
         shared.cancel_early_apply();
         // It may be in a function that does not return.
         latch::terminate(shared.early_applier_pid.load(Acquire));
+        shared.writers.terminate();
         shared.applier_pid.store(0, Release);
         latch::wake(shared.receiver_pid.load(Acquire));
         latch::wake(database.supervisor_pid.load(Acquire));
@@ -140,9 +128,6 @@ pub(crate) fn configure_session() {
     // Commits lost in a crash are sent again: the provider keeps them until they are flushed here.
     bgworker::set(c"synchronous_commit", c"off");
 }
-
-/// The least time between two confirmations while messages keep arriving. Each flushes the WAL.
-const CONFIRM_INTERVAL: Duration = Duration::from_millis(3);
 
 /// Waits until a transaction's first message may be applied. Returns false if the receiver has exited meanwhile.
 fn await_turn(
@@ -196,18 +181,43 @@ fn restore_seen(
     Ok(seen)
 }
 
+/// What every process that applies a subscription's stream needs to know of it.
+pub(super) struct StreamEnds {
+    pub(super) subscription: worker_config::PlannedSubscription,
+    pub(super) here: NodeId,
+    pub(super) provider: NodeId,
+    /// The replication origin of the provider's own transactions.
+    pub(super) origin: Origin,
+}
+
+impl StreamEnds {
+    pub(super) fn read(shared: &layout::Subscription) -> Result<StreamEnds, Report> {
+        let id = shared.id.load(Acquire);
+        let subscription = bgworker::read(|| worker_config::subscriptions(Some(id)))?
+            .pop()
+            .ok_or_else(subscription_dropped)?;
+        let here = shmem::local_node().ok_or_else(not_a_node)?.origin()?;
+        let provider = NodeId::new(subscription.provider_node as u32)?;
+        let origin = bgworker::read(|| origins::ensure(provider, &subscription.provider_uid))?
+            .ok_or_else(origin_not_created)?;
+        Ok(StreamEnds {
+            subscription,
+            here,
+            provider,
+            origin,
+        })
+    }
+}
+
 /// Applies messages until the receiver exits.
 fn serve(shared: &'static layout::Subscription, queue: Receiver) -> Result<(), Report> {
     let mut queue = Lookahead::new(queue);
-    let id = shared.id.load(Acquire);
-    let subscription = bgworker::read(|| worker_config::subscriptions(Some(id)))?
-        .pop()
-        .ok_or_else(subscription_dropped)?;
-    let local = shmem::local_node().ok_or_else(not_a_node)?;
-    let here = local.origin()?;
-    let provider = NodeId::new(subscription.provider_node as u32)?;
-    let origin: Origin = bgworker::read(|| origins::ensure(provider, &subscription.provider_uid))?
-        .ok_or_else(origin_not_created)?;
+    let StreamEnds {
+        subscription,
+        here,
+        provider,
+        origin,
+    } = StreamEnds::read(shared)?;
     bgworker::in_transaction(|| origin.use_in_session())?;
     // The start position is reported as flushed, so it must be durable.
     let start = subscription.start_after(origin.durable_progress());
@@ -218,39 +228,26 @@ fn serve(shared: &'static layout::Subscription, queue: Receiver) -> Result<(), R
     let mut positions = Positions::new(shared, origin, start);
     pg::run_as::run_as(subscription.options.run_as());
     let mut optimistic = OptimisticInsert::default();
-    let mut saved = Instant::now();
-    let mut sync_states = SyncStates::new(shared, id);
-    let mut spool = Spool::new(shared, id, subscription.allows_early_apply());
+    let mut sync_states = SyncStates::new(shared, subscription.id);
+    let mut spool = Spool::new(shared, subscription.id, subscription.allows_early_apply());
     let mut delay = Delay::new(shared, subscription.apply_delay);
-    let mut clock = Clock::new();
-    let (mut published, mut confirmed) = (clock.now, clock.now);
-    let mut statistics = bgworker::Statistics::new();
-    let (mut pruned_at, mut prune_interval) = (clock.now, PRUNE_INTERVAL);
+    let mut chores = Chores::new(subscription.id);
+    let mut leader = Leader::new(shared, &subscription);
     let (mut freezer, mut is_idle) = (Freezer::new(shared), false);
     loop {
         bgworker::handle_interrupts(0);
         freezer.maintain(apply.in_transaction(), std::mem::take(&mut is_idle))?;
         if !apply.in_transaction() {
             sync_states.refresh(&mut positions, apply.tables())?;
-            // Refresh now, so that a later lock on the catalogs does not delay the next transaction.
-            apply.refresh_paths()?;
-            apply.refresh_quarantine()?;
-            apply.begin_index()?;
-            if sequence::has_deferred() {
-                bgworker::in_transaction(sequence::pass_deferred)?;
-            }
-            if clock.since(pruned_at) >= prune_interval {
-                let retention = guc::duplicate_retention().as_micros() as i64;
-                let more = apply.prune_digests(PgTimestamp(clock.now.saturating_sub(retention)))?;
-                pruned_at = clock.now;
-                prune_interval = if more {
-                    PRUNE_BATCH_INTERVAL
-                } else {
-                    PRUNE_INTERVAL
-                };
-            }
+            chores.between_transactions(&mut apply)?;
         }
         spool.advance_early(&apply)?;
+        if !spool.is_spooling_unstreamed()
+            && let Some(bytes) = leader.run(&mut queue, &mut apply, &mut positions)
+        {
+            leader.record(bytes, chores.after_work(&mut apply, &mut positions, false)?);
+            continue;
+        }
         match queue.take(&mut apply) {
             ReceiveResult::Message(message) => {
                 if !apply.in_transaction()
@@ -260,79 +257,19 @@ fn serve(shared: &'static layout::Subscription, queue: Receiver) -> Result<(), R
                 }
                 handle_message(&mut apply, &mut spool, &mut positions, &mut optimistic, message)?;
                 apply.unlock_origin();
-                // Send feedback even if the applier is never idle.
-                clock.update(apply.in_transaction());
-                if clock.since(confirmed) >= CONFIRM_INTERVAL && apply.confirm(positions.applied())? {
-                    confirmed = pg::now();
-                }
-                if clock.since(published) >= positions.publish_interval() {
-                    published = clock.now;
-                    positions.publish(!apply.in_transaction())?;
-                    if !apply.in_transaction() {
-                        statistics.write();
-                    }
-                }
+                let has_ended = !apply.in_transaction();
+                leader.record(
+                    message.len(),
+                    chores.after_work(&mut apply, &mut positions, has_ended)?,
+                );
             }
             ReceiveResult::Detached => return Ok(()),
             ReceiveResult::Empty => {
-                apply.confirm(positions.applied())?;
-                pg::walwriter::catch_up();
-                let mut next = positions.publish(!apply.in_transaction())?.min(prune_interval);
-                if !apply.in_transaction()
-                    && saved.elapsed() >= SAVE_INTERVAL
-                    && let Some((seen, watermark)) = apply.take_changed_seen()
-                {
-                    saved = Instant::now();
-                    // If this fails, a restarted stream reports too many conflicts; no data is lost.
-                    let _ = bgworker::read(|| seen_origins::save(id, seen.iter(), watermark));
-                }
-                if !apply.in_transaction()
-                    && let Some(left) = statistics.write()
-                {
-                    next = next.min(left);
-                }
-                if sequence::has_deferred() {
-                    next = next.min(SEQUENCE_RETRY_INTERVAL);
-                }
-                latch::wait(next.min(freezer.interval()).min(apply.index_interval()));
+                let limit = leader.rest().min(freezer.interval());
+                chores.sleep(&mut apply, &mut positions, limit)?;
                 is_idle = true;
-                clock.now = pg::now();
-                published = clock.now;
             }
         }
-    }
-}
-
-/// The current time, taken from the last commit where possible to save a clock read.
-struct Clock {
-    now: i64,
-    /// When the last transaction ended.
-    ended: i64,
-}
-
-impl Clock {
-    pub(crate) fn new() -> Clock {
-        Clock {
-            now: pg::now(),
-            ended: 0,
-        }
-    }
-
-    /// Updates the time after a message.
-    pub(crate) fn update(&mut self, in_transaction: bool) {
-        if !in_transaction {
-            let ended = pg::xact::ended_at();
-            if ended != self.ended {
-                (self.now, self.ended) = (ended, ended);
-                return;
-            }
-        }
-        self.now = pg::now();
-    }
-
-    /// The time since `then`. A backward step of the clock counts as elapsed time too.
-    pub(crate) fn since(&self, then: i64) -> Duration {
-        Duration::from_micros(self.now.abs_diff(then))
     }
 }
 

@@ -204,6 +204,12 @@ pub(crate) fn has_deferred() -> bool {
     HAS_DEFERRED.load(Relaxed)
 }
 
+/// Discards the values whose sequences were locked, since another process will get their message.
+pub(crate) fn forget_deferred() {
+    HAS_DEFERRED.store(false, Relaxed);
+    DEFERRED.take();
+}
+
 /// Tries again to pass the values whose sequences were locked. In a transaction.
 pub(crate) fn pass_deferred() {
     HAS_DEFERRED.store(false, Relaxed);

@@ -17,7 +17,7 @@ pub(crate) use catalog::{is_installed, own_slot};
 pub(crate) use convert::{Kind, assign_slots, check_free_slot, interleave_all, join, set_kind, slot_of};
 pub(crate) use exchange::respond;
 pub(crate) use follow::{
-    DRAWN_MESSAGE, announce_draws, has_deferred, may_have_drawn, pass_deferred, pass_drawn,
+    DRAWN_MESSAGE, announce_draws, forget_deferred, has_deferred, may_have_drawn, pass_deferred, pass_drawn,
 };
 pub(crate) use keep::{
     FLOOR_MESSAGE, apply_floor, awaits, function_called, misplaced, on_transaction_event, pass_value, setval,

@@ -15,16 +15,12 @@ use crate::pg::error::{Report, SqlResult};
 use crate::pg::{server, xact};
 use crate::shmem;
 
-/// Options that are not implemented yet. They accept only their default.
-const UNSUPPORTED: [&str; 1] = ["workers"];
-
 const MAX_PREPARED: &str = "max_prepared_transactions";
 
 /// Changes options of a subscription. Returns false if nothing changed.
 pub(crate) fn sub_alter_options(name: &str, change: Value) -> SqlResult<bool> {
     let subscription = alter::require(name)?;
     let altered = subscription.options.alter(&change)?;
-    require_supported(&change)?;
     require_two_phase(subscription.options.two_phase(), altered.options.two_phase())?;
     let forward_origins = altered
         .forward_origins
@@ -112,31 +108,6 @@ fn require_two_phase(before: bool, after: bool) -> SqlResult<()> {
         )));
     }
     Ok(())
-}
-
-fn require_supported(change: &Value) -> SqlResult<()> {
-    let unsupported = change
-        .as_object()
-        .into_iter()
-        .flatten()
-        .find(|(key, value)| UNSUPPORTED.contains(&key.as_str()) && !is_default(key, value));
-    match unsupported {
-        None => Ok(()),
-        Some((key, value)) => Err(Report::new(
-            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("subscription option \"{key}\" is not supported yet"),
-        )
-        .detail(format!("The value given is {value}."))
-        .hint("Omit the option.")),
-    }
-}
-
-/// Whether a validated option has its default value.
-fn is_default(key: &str, value: &Value) -> bool {
-    match key {
-        "workers" => value == &json!(1) || value.is_null(),
-        _ => value.is_null(),
-    }
 }
 
 impl From<SubscriptionOptionError> for Report {

@@ -21,6 +21,7 @@ use crate::guc;
 use crate::logical::apply::exec::ApplyError;
 use crate::logical::apply::exec::target::Target;
 use crate::logical::catalog::subscription_tables::ExistingRows;
+use crate::node::capacity;
 use crate::pg::bulk_insert::BulkInsert;
 use crate::pg::error::Report;
 use crate::pg::parallel::{self, ParallelWorker};
@@ -155,7 +156,7 @@ fn local_workers(
     if limit == 0 || !bgworker::with_latest_snapshot(|| is_plain(target))? {
         return Ok(0);
     }
-    let free = bgworker::with_latest_snapshot(free_background_workers)?;
+    let free = bgworker::with_latest_snapshot(capacity::free_background_workers)?;
     Ok(limit.min(copy_ranges::share_of(free, copies)))
 }
 
@@ -180,20 +181,6 @@ fn is_plain(target: &Target) -> Result<bool, spi::Error> {
     );
     let arguments = [target.oid.into(), (target.columns.len() as i64).into()];
     Ok(spi::read_one(&query, &arguments, |row| row.maybe(1))?.flatten() == Some(true))
-}
-
-/// The unused part of `max_worker_processes`. A process of an unknown type counts as a background worker.
-fn free_background_workers() -> Result<usize, spi::Error> {
-    let free = spi::read_one(
-        "SELECT pg_catalog.current_setting('max_worker_processes')::bigint - pg_catalog.count(*) \
-           FROM pg_catalog.pg_stat_activity \
-          WHERE backend_type NOT IN ('client backend', 'walsender', 'autovacuum launcher', 'autovacuum worker', \
-                                     'background writer', 'checkpointer', 'walwriter', 'archiver', 'walsummarizer', \
-                                     'io worker')",
-        &[],
-        |row| row.get::<i64>(1),
-    )?;
-    Ok(free.and_then(|free| usize::try_from(free).ok()).unwrap_or(0))
 }
 
 /// Locks the provider's table until the snapshot's transaction ends, so that nothing moves its rows between two ranges.

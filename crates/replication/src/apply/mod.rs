@@ -1,7 +1,8 @@
-//! Policy of the applier: feedback, prefetch, retries, spooling, quarantine, skipping and timeline checks.
+//! Policy of the applier: feedback, parallel apply, prefetch, retries, spooling, quarantine, skipping and timeline checks.
 
 pub mod copy_ranges;
 pub mod feedback;
+pub mod parallel;
 pub mod prefetch;
 pub mod quarantine;
 pub mod retry;

@@ -166,6 +166,11 @@ impl VersionVector {
         *newest = timestamp.max(*newest);
     }
 
+    /// Removes all entries.
+    pub fn clear(&mut self) {
+        self.newest.clear();
+    }
+
     /// How far each origin had been applied.
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, PgTimestamp)> {
         self.newest

@@ -43,7 +43,7 @@ const SUBJECTS: &[(&str, &str, &str)] = &[
     (
         "replication",
         "Replication sets and subscriptions",
-        "copied_tables copy_states prepared_transactions replication_set repset_ status_slots status_subscriptions status_tables sub sync_ tables unsent_changes wait_",
+        "copied_tables copy_states prepared_transactions replication_set repset_ status_apply status_slots status_subscriptions status_tables sub sync_ tables unsent_changes wait_",
     ),
     (
         "failover",

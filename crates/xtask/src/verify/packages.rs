@@ -21,6 +21,7 @@ const PURE_MAY_USE: &[&str] = &[
     "slog",
     "postgres-protocol",
     "smallvec",
+    "rustc-hash",
     "pg_ha_router_api",
     "base64",
     "hmac",

@@ -40,9 +40,9 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         drops,
     ),
     Scenario::new(
-        "bad_input_later",
-        "an argument whose feature does not exist yet is accepted and ignored",
-        not_yet,
+        "bad_input_half_valid",
+        "the valid ones of several options take effect although another is refused",
+        half_valid_options,
     ),
 ];
 
@@ -304,7 +304,7 @@ fn drops(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-fn not_yet(stage: &Stage) -> Result<()> {
+fn half_valid_options(stage: &Stage) -> Result<()> {
     let cluster = with_extension(stage, 2)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     cluster.create_node(one)?;
@@ -313,8 +313,8 @@ fn not_yet(stage: &Stage) -> Result<()> {
     // Its applier makes an origin when it begins.
     cluster.wait_replicating()?;
     let statement =
-        format!("SELECT ha.sub_alter_options('{name}', '{{\"workers\": 4, \"copy_workers\": 3}}')");
-    refused_cleanly(two, &statement, &["0A000"], &["workers"])?;
+        format!("SELECT ha.sub_alter_options('{name}', '{{\"workers\": 65, \"copy_workers\": 3}}')");
+    refused_cleanly(two, &statement, &["22023"], &["workers"])?;
     let options = two.text("SELECT options::text FROM ha.subscriptions")?;
     ensure!(
         !options.contains("copy_workers"),

@@ -15,6 +15,7 @@ pub(crate) mod mixed_versions;
 pub(crate) mod native;
 pub(crate) mod one_way;
 pub(crate) mod other_tools;
+pub(crate) mod parallel;
 pub(crate) mod prefetch;
 pub(crate) mod provider_settings;
 pub(crate) mod random_changes;
@@ -45,6 +46,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     other_tools::SCENARIOS,
     native::SCENARIOS,
     search_path::SCENARIOS,
+    parallel::SCENARIOS,
     prefetch::SCENARIOS,
     compression::SCENARIOS,
     delay_and_skip::SCENARIOS,

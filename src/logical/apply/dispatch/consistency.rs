@@ -32,7 +32,7 @@ const MAX_QUEUE_USAGE: f64 = 0.95;
 /// The confirmations that a stream owes its provider.
 #[derive(Default)]
 pub(super) struct Confirmations {
-    is_asked: bool,
+    pub(super) is_asked: bool,
     /// The subscription's `exceptions_generation` at the last one. There is none yet when an applier starts, whose
     /// predecessor may have ended between a commit and its confirmation.
     generation: Option<u64>,

@@ -36,12 +36,9 @@ impl Dispatcher {
         self.count_skipped();
         self.prefetcher.count_change();
         let owned_pre_image = self.transaction.pre_image.take();
-        let Some(open) = &self.transaction.open else {
+        let Some(open) = self.transaction.open.as_ref().filter(|open| !open.skip) else {
             return Ok(());
         };
-        if open.skip {
-            return Ok(());
-        }
         if !self.tables.may_change(relation, open.end_lsn) {
             return match open.is_prepare {
                 true => Err(two_phase::being_copied()),
@@ -104,16 +101,17 @@ impl Dispatcher {
             &mut self.stream.origins,
         )
         .with_pre_image(pre_image);
-        let outcome = if is_prepare {
-            // Do not fetch TOAST values: uncommitted rows are not visible on the provider.
-            resolver.unseen = true;
+        let is_tentative = is_prepare || self.stream.is_writer;
+        let outcome = if is_tentative {
+            // Do not fetch TOAST values. Those of a prepared transaction are not visible on the provider.
+            resolver.unseen = is_prepare;
             table.apply(target, change, &mut resolver)?
         } else {
             self.toast_fetcher
                 .apply(target, table, relation, change, &mut resolver)?
         };
         let detected = resolver.into_detected();
-        if is_prepare {
+        if is_tentative {
             two_phase::require_applied_as_sent(target, operation, &outcome, &detected)?;
         }
         let plan = match outcome {

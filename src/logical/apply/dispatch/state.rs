@@ -30,6 +30,8 @@ pub(super) struct StreamState {
     pub(super) origins: OriginNodes,
     pub(super) check: StreamCheck,
     pub(super) skip: SkipRequest,
+    /// This is a writer of parallel apply, which leaves every conflict to the applier.
+    pub(super) is_writer: bool,
     /// In the quarantine retry worker: the origin under which retried transactions commit.
     pub(super) retry: Option<PathOrigin>,
     /// If only a part of a transaction is retried: the origin under which the rest was committed.

@@ -255,7 +255,7 @@ pub(super) fn being_copied() -> ApplierError {
     ApplierError::NotBeforeCommit("one of its tables is being copied".to_owned())
 }
 
-/// Fails unless a change of a transaction that is to be prepared met no conflict.
+/// Fails unless a change met no conflict. Prepared transactions and the writers of parallel apply need that.
 pub(super) fn require_applied_as_sent(
     target: &Target,
     operation: Operation,

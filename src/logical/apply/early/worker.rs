@@ -15,15 +15,14 @@ use pg_ha_replication::protocol::validate::StreamCheck;
 use super::resolver::EarlyResolver;
 use super::{CommitOrder, KIND_COMMIT, log_fallback};
 use crate::group::fence;
-use crate::logical::apply::dispatch::{row_change, runs_triggers};
+use crate::logical::apply::dispatch::{needs_order, row_change};
 use crate::logical::apply::error::{ApplierError, ClassifiedError};
 use crate::logical::apply::exec::table::{InsertMode, RowChange};
 use crate::logical::apply::exec::target::{LookupKey, Target};
 use crate::logical::apply::relation_map::Tables;
 use crate::logical::apply::stats::Counts;
+use crate::logical::apply::worker::StreamEnds;
 use crate::logical::apply::{exec, worker};
-use crate::logical::catalog::worker_errors::{not_a_node, origin_not_created, subscription_dropped};
-use crate::logical::catalog::{origins, worker_config};
 use crate::logical::conflict::parked_rows;
 use crate::logical::sequence;
 use crate::pg::error::Report;
@@ -119,14 +118,12 @@ struct EarlyApplier {
 impl EarlyApplier {
     fn new(shared: &'static layout::Subscription, number: u32) -> Result<EarlyApplier, Report> {
         bgworker::set(c"lock_timeout", LOCK_TIMEOUT);
-        let id = shared.id.load(Acquire);
-        let subscription = bgworker::read(|| worker_config::subscriptions(Some(id)))?
-            .pop()
-            .ok_or_else(subscription_dropped)?;
-        let here = shmem::local_node().ok_or_else(not_a_node)?.origin()?;
-        let provider = NodeId::new(subscription.provider_node as u32)?;
-        let origin = bgworker::read(|| origins::ensure(provider, &subscription.provider_uid))?
-            .ok_or_else(origin_not_created)?;
+        let StreamEnds {
+            subscription,
+            here,
+            provider,
+            origin,
+        } = StreamEnds::read(shared)?;
         pg::run_as::run_as(subscription.options.run_as());
         Ok(EarlyApplier {
             shared,
@@ -136,7 +133,7 @@ impl EarlyApplier {
             since: PgTimestamp(subscription.created_at),
             position: Lsn(shared.applied_lsn.load(Acquire)),
             check: StreamCheck::after_hello(),
-            tables: Tables::new(id),
+            tables: Tables::new(subscription.id),
             resolver: EarlyResolver::new(here, provider),
             counts: Counts::default(),
             next_check: Instant::now(),
@@ -280,15 +277,12 @@ impl EarlyApplier {
 
 /// What in its table keeps a change from being applied before the commit.
 fn obstacle(target: &Target, change: &RowChange<'_, '_>) -> Result<Option<&'static str>, ApplierError> {
-    Ok(match change {
-        _ if !target.merges.is_empty() => Some("has merge columns"),
-        _ if !target.defaulted.is_empty() => Some("has defaults for columns that the provider does not send"),
-        _ if runs_triggers(target)? => Some("fires triggers or rules"),
+    Ok(needs_order(target)?.or(match change {
         RowChange::Insert(..) => None,
         _ if !matches!(target.key, LookupKey::Index { .. }) => Some("has no key"),
         RowChange::Update(_, new) if new.columns().any(|value| matches!(value, Column::Unchanged)) => {
             Some("has an update with unchanged TOAST values")
         }
         RowChange::Update(..) | RowChange::Delete(..) => None,
-    })
+    }))
 }
