@@ -6,6 +6,7 @@ pub(crate) mod databases;
 pub(crate) mod fence;
 pub(crate) mod freeze;
 pub(crate) mod holdback;
+pub(crate) mod lag;
 pub(crate) mod layout;
 pub(crate) mod leases;
 pub(crate) mod mailbox;

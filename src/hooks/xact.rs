@@ -15,7 +15,7 @@ use crate::logical::consistency::advisory::{self, proxies};
 use crate::logical::consistency::{admission, commit, writer};
 use crate::logical::ddl::{commit_check, freezer};
 use crate::logical::large_object::capture as large_objects;
-use crate::logical::{clock, ddl, sequence};
+use crate::logical::{clock, ddl, lag_control, sequence};
 use crate::pg::xact;
 
 /// Passes to `run` the part of each feature that has something to do at this event. The conditions are evaluated without a
@@ -80,6 +80,9 @@ fn each_due(event: Event, mut run: impl FnMut(fn(Event))) {
     if xact::has_closures() {
         run(xact::run_closures);
     }
+    if lag_control::awaits(event) {
+        run(lag_control::on_transaction_event);
+    }
     if event == XACT_EVENT_COMMIT && turn::is_held() {
         run(|_| turn::pass());
     }
@@ -136,22 +139,25 @@ extern "C-unwind" fn on_subtransaction_event(
 extern "C-unwind" fn on_release(
     phase: pg_sys::ResourceReleasePhase::Type,
     _is_commit: bool,
-    _is_top_level: bool,
+    is_top_level: bool,
     _argument: *mut c_void,
 ) {
     if phase == pg_sys::ResourceReleasePhase::RESOURCE_RELEASE_AFTER_LOCKS
-        && (proxies::are_in_use() || commit::is_due())
+        && (proxies::are_in_use() || commit::is_due() || lag_control::is_due())
     {
-        after_locks();
+        after_locks(is_top_level);
     }
 }
 
 #[pg_guard]
-extern "C-unwind" fn after_locks() {
+extern "C-unwind" fn after_locks(is_top_level: bool) {
     // SAFETY: a variable of this process. The owner that is being released can take no wait event set any more.
     let owner = unsafe { (&raw mut pg_sys::CurrentResourceOwner).replace(std::ptr::null_mut()) };
     proxies::release_unheld();
     commit::wait();
+    if is_top_level && lag_control::is_due() {
+        lag_control::delay();
+    }
     // SAFETY: as above.
     unsafe { pg_sys::CurrentResourceOwner = owner };
 }

@@ -21,7 +21,7 @@ use pgrx::{pg_guard, pg_sys};
 use crate::guc;
 use crate::node::identity;
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::{latch, now, time_text, xact};
+use crate::pg::{latch, now, server, time_text, xact};
 use crate::shmem::{self, layout};
 
 /// How many of the newest transactions are scanned after a start.
@@ -170,7 +170,7 @@ fn wait_for_floor() -> SqlResult<()> {
                 area.clock_floor.fetch_max(time, AcqRel);
                 return Ok(());
             }
-            _ if WORKER.get() || !backend_type_waits() => return Ok(()),
+            _ if WORKER.get() || !server::runs_user_work() => return Ok(()),
             // A `rebuild` must not end the wait: the supervisor calls it just after a start or promotion.
             _ if area.clock_built.load(Acquire) == NO_NODE || is_alone() => {
                 return Ok(());
@@ -190,13 +190,6 @@ fn wait_for_floor() -> SqlResult<()> {
             }
         }
     }
-}
-
-/// Client backends and background workers wait; the server's own processes do not.
-fn backend_type_waits() -> bool {
-    // SAFETY: a variable set when the process started.
-    let kind = unsafe { pg_sys::MyBackendType };
-    kind == pg_sys::BackendType::B_BACKEND || kind == pg_sys::BackendType::B_BG_WORKER
 }
 
 fn clock_behind_error(floor: i64, behind: Duration, max_wait: Duration) -> Report {

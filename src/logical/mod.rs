@@ -12,6 +12,7 @@ pub(crate) mod consistency;
 pub(crate) mod ddl;
 pub(crate) mod dormancy;
 pub(crate) mod join;
+pub(crate) mod lag_control;
 pub(crate) mod large_object;
 pub(crate) mod output;
 pub(crate) mod receiver;

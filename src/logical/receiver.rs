@@ -39,6 +39,9 @@ use error::StreamEnd;
 /// Time between reports while messages keep arriving. Answering each one would be too expensive for both sides.
 const BUSY_REPORT: Duration = Duration::from_millis(50);
 
+/// Longest time between reports while the applier is behind. The provider's lag control ignores a silent subscriber.
+const BEHIND_REPORT: Duration = Duration::from_millis(500);
+
 /// While messages keep arriving, the clock and shared state are checked once per this many.
 const CHECK_EVERY: u32 = 32;
 
@@ -559,7 +562,10 @@ impl Reporter {
     fn report(&mut self, shared: &layout::Subscription, now: bool) -> Result<Duration, StreamError> {
         self.checked_at = Instant::now();
         let (received, flushed, applied) = self.positions(shared);
-        let interval = pg::status_interval();
+        let interval = match applied < received {
+            true => pg::status_interval().min(BEHIND_REPORT),
+            false => pg::status_interval(),
+        };
         let synchronous = shared.synchronous.load(Acquire) != 0;
         let news = (flushed, applied) != (self.reported.1, self.reported.2)
             || synchronous && received != self.reported.0;

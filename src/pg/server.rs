@@ -96,6 +96,13 @@ pub(crate) fn is_ordinary() -> bool {
     unsafe { pg_sys::IsPostmasterEnvironment && !pg_sys::IsBinaryUpgrade }
 }
 
+/// Whether this is a client backend or a background worker, rather than one of the server's own processes.
+pub(crate) fn runs_user_work() -> bool {
+    // SAFETY: a variable set when the process started.
+    let kind = unsafe { pg_sys::MyBackendType };
+    kind == pg_sys::BackendType::B_BACKEND || kind == pg_sys::BackendType::B_BG_WORKER
+}
+
 /// The data directory's absolute path.
 pub(crate) fn data_directory() -> PathBuf {
     // SAFETY: set before any library is loaded and never changed.

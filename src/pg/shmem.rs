@@ -70,7 +70,7 @@ impl<T: Sync> AreaArray<T> {
 static LOCKS: AtomicPtr<pg_sys::LWLockPadded> = AtomicPtr::new(core::ptr::null_mut());
 
 /// How many locks the tranche has.
-pub(crate) const LOCK_COUNT: usize = 9;
+pub(crate) const LOCK_COUNT: usize = 10;
 
 /// # Safety
 /// `locks` points to [`LOCK_COUNT`] initialized locks that stay mapped for as long as this process uses them.

@@ -74,3 +74,14 @@ pub(crate) fn own_name() -> String {
         })
         .unwrap_or_default()
 }
+
+/// Whether this is a walsender with a slot that outlasts it, unlike that of a table copy.
+pub(crate) fn streams_persistent() -> bool {
+    // SAFETY: a variable of this process, and the slot that it has acquired.
+    unsafe {
+        let persistency = pg_sys::MyReplicationSlot
+            .as_ref()
+            .map(|slot| slot.data.persistency);
+        pg_sys::am_walsender && persistency == Some(pg_sys::ReplicationSlotPersistency::RS_PERSISTENT)
+    }
+}

@@ -291,6 +291,9 @@ pub(crate) struct Sender {
     pub(crate) streams: bool,
     pub(crate) sent: Lsn,
     pub(crate) flushed: Lsn,
+    pub(crate) applied: Lsn,
+    /// When its client last reported, by the client's clock.
+    pub(crate) replied_at: pg_ha_model::PgTimestamp,
     /// 0: commits do not wait for it.
     pub(crate) synchronous_priority: i32,
 }
@@ -315,6 +318,10 @@ pub(crate) fn senders() -> Vec<Sender> {
                         == pg_sys::WalSndState::WALSNDSTATE_STREAMING,
                     sent: Lsn(std::ptr::read_volatile(&raw const (*sender).sentPtr)),
                     flushed: Lsn(std::ptr::read_volatile(&raw const (*sender).flush)),
+                    applied: Lsn(std::ptr::read_volatile(&raw const (*sender).apply)),
+                    replied_at: pg_ha_model::PgTimestamp(std::ptr::read_volatile(
+                        &raw const (*sender).replyTime,
+                    )),
                     synchronous_priority: std::ptr::read_volatile(&raw const (*sender).sync_standby_priority),
                 });
             }

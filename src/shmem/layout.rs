@@ -42,6 +42,7 @@ pub(crate) struct Area {
     pub(crate) snowflake: AtomicI64,
     pub(crate) fence: Fence,
     pub(crate) streams: super::streams::Streams,
+    pub(super) watched: Guarded<[super::lag::Watched; super::lag::MAX_WATCHED]>,
     pub(crate) router: super::router::RouterState,
     pub(crate) shard: super::shard::ShardState,
     pub(crate) group: Guarded<GroupView>,
@@ -458,6 +459,7 @@ impl Area {
         self.shard.own.0.assign_lock(8);
         self.shard.groups.0.assign_lock(8);
         self.shard.task_errors.0.assign_lock(8);
+        self.watched.assign_lock(9);
     }
 }
 

@@ -89,6 +89,9 @@ unsafe extern "C-unwind" fn startup(
             Ok(session) => session,
             Err(error) => error.raise(),
         };
+        if crate::pg::slot::streams_persistent() && !crate::guc::subscriber_is_delayed() {
+            crate::shmem::lag::watch();
+        }
         // The callbacks are always registered; the subscriber decides whether they are used.
         (*ctx).streaming &= session.streaming();
         two_phase::configure(ctx, session.two_phase());

@@ -2,6 +2,7 @@
 
 pub mod copy_ranges;
 pub mod feedback;
+pub mod lag;
 pub mod parallel;
 pub mod prefetch;
 pub mod quarantine;

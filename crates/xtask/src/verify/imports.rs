@@ -30,6 +30,7 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("router", &[BASE, &["group"]]),
     (CATALOG, &[BASE]),
     (CLOCK, &[BASE]),
+    ("logical::lag_control", &[BASE]),
     (CONFLICT, &[BASE, &[CATALOG]]),
     (SEQUENCE, &[BASE, &[CATALOG, CLOCK]]),
     (LARGE_OBJECT, &[BASE, &[CATALOG, SEQUENCE]]),

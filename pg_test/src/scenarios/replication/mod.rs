@@ -7,6 +7,7 @@ pub(crate) mod compression;
 pub(crate) mod delay_and_skip;
 pub(crate) mod early;
 pub(crate) mod interleaved;
+pub(crate) mod lag_control;
 pub(crate) mod large_objects;
 pub(crate) mod many_tables;
 pub(crate) mod mesh;
@@ -47,6 +48,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     native::SCENARIOS,
     search_path::SCENARIOS,
     parallel::SCENARIOS,
+    lag_control::SCENARIOS,
     prefetch::SCENARIOS,
     compression::SCENARIOS,
     delay_and_skip::SCENARIOS,
