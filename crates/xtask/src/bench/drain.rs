@@ -28,20 +28,19 @@ pub(super) enum Backlog {
     Updates,
 }
 
+/// Commits `statement` for each `i` up to `count` on the provider. Returns `count`.
+pub(super) fn one_by_one(pair: &Pair, count: usize, statement: &str) -> Result<usize> {
+    // Only to have it sooner: what lands in the WAL is the same.
+    let all = format!(
+        "DO $$ BEGIN PERFORM set_config('synchronous_commit', 'off', false); \
+         FOR i IN 1..{count} LOOP {statement}; COMMIT; END LOOP; END $$"
+    );
+    pair.provider.sql(DATABASE, &all).map(|_| count)
+}
+
 impl Backlog {
-    fn make(self, pair: &Pair, round: usize) -> Result<usize> {
-        let one_by_one = |statement: &str| {
-            // Only to have it sooner: what lands in the WAL is the same.
-            pair.provider
-                .sql(
-                    DATABASE,
-                    &format!(
-                        "DO $$ BEGIN PERFORM set_config('synchronous_commit', 'off', false); \
-                         FOR i IN 1..{ROWS} LOOP {statement}; COMMIT; END LOOP; END $$"
-                    ),
-                )
-                .map(|_| ROWS)
-        };
+    /// Returns the number of rows.
+    pub(super) fn make(self, pair: &Pair, round: usize) -> Result<usize> {
         match self {
             Self::Tpcb { transactions } => {
                 let each = transactions / TPCB_CLIENTS;
@@ -59,10 +58,18 @@ impl Backlog {
                 ]))?;
                 Ok(each * TPCB_CLIENTS * TPCB_ROWS)
             }
-            Self::Inserts => one_by_one(&format!(
-                "INSERT INTO bench_inserts VALUES ({round}::bigint * 10000000 + i, {round}, repeat('x', 40))"
-            )),
-            Self::Updates => one_by_one(&format!("UPDATE bench_updates SET part = {round} WHERE id = i")),
+            Self::Inserts => one_by_one(
+                pair,
+                ROWS,
+                &format!(
+                    "INSERT INTO bench_inserts VALUES ({round}::bigint * 10000000 + i, {round}, repeat('x', 40))"
+                ),
+            ),
+            Self::Updates => one_by_one(
+                pair,
+                ROWS,
+                &format!("UPDATE bench_updates SET part = {round} WHERE id = i"),
+            ),
         }
     }
 

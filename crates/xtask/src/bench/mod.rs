@@ -23,6 +23,7 @@ mod mesh;
 mod multi_master;
 mod overhead;
 mod pair;
+mod parallel;
 mod product;
 mod region;
 mod replication;
@@ -61,7 +62,7 @@ const MULTI_MASTER: &str = "multi_master";
 type Part = fn(&Site<'_>, &BenchArguments) -> Result<Section>;
 
 /// The parts that set up their own servers for one table.
-const STANDALONE: [(&str, Part); 19] = [
+const STANDALONE: [(&str, Part); 20] = [
     ("failover", |site, arguments| {
         failover::run(site, arguments.only.as_deref(), arguments.jobs.unwrap_or(1))
     }),
@@ -74,6 +75,7 @@ const STANDALONE: [(&str, Part); 19] = [
     ("idle", |site, _| {
         idle::run(site.prefix, site.user, site.directory)
     }),
+    ("parallel", |site, _| parallel::run(site)),
     ("router", |site, _| router::run(site)),
     ("backup", |site, _| backup::run(site)),
     ("cluster", |site, _| cluster::run(site)),
