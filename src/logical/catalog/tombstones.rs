@@ -13,6 +13,7 @@ use crate::pg::spi::{Error, execute, read, read_one};
 use crate::shmem::{tombstone_hints, watermarks};
 
 /// The result of [`purge`].
+#[derive(Default)]
 pub(crate) struct Purged {
     /// How many entries were pruned.
     pub(crate) count: usize,
@@ -75,14 +76,14 @@ fn relations_of(table: &str) -> String {
     )
 }
 
-/// The number of tombstones, or 0 if the table is too small to hold more than `limit`.
-fn count_above(limit: i64) -> Result<i64, Error> {
-    let number = |query: &str| -> Result<i64, Error> {
-        let found = read_one(query, &[], |row| row.maybe::<i64>(1))?;
-        Ok(found.flatten().unwrap_or_default())
-    };
+fn number(query: &str) -> Result<i64, Error> {
+    let found = read_one(query, &[], |row| row.maybe::<i64>(1))?;
+    Ok(found.flatten().unwrap_or_default())
+}
+
+/// The number of tombstones, or 0 if a table of so many bytes is too small to hold more than `limit`.
+fn count_above(limit: i64, bytes: i64) -> Result<i64, Error> {
     let each = tombstones_in_entry();
-    let bytes = number("SELECT pg_catalog.pg_relation_size('ha.dead_row_entries')")?;
     // A tombstone takes at least 16 bytes in a batch, and 60 alone. Batches are few, and adjacent in the index.
     if bytes / 16 <= limit {
         return Ok(0);
@@ -125,6 +126,32 @@ pub(crate) fn micros(expression: &str) -> String {
     format!("((extract(epoch FROM {expression}) * 1000000)::bigint - 946684800000000)")
 }
 
+/// Where pruning begins. Entries lie in the order of their age only until VACUUM frees pages for newer ones.
+struct OldestEntries {
+    /// The TID of the oldest entry in a sample.
+    first: String,
+    /// The sample's median time, as text. The entries behind `first` may become newer than that at any page.
+    median: String,
+}
+
+/// Samples a table of so many bytes: its first entry, and some pages at random.
+fn oldest_entries(bytes: i64) -> Result<OldestEntries, Error> {
+    const SAMPLED_BYTES: f64 = 16.0 * 8192.0;
+    let percent = (100.0 * SAMPLED_BYTES / bytes as f64).min(100.0);
+    let query = format!(
+        "SELECT (pg_catalog.array_agg(s.ctid ORDER BY s.at, s.ctid))[1]::text, \
+                (pg_catalog.percentile_disc(0.5) WITHIN GROUP (ORDER BY s.at))::text \
+           FROM (SELECT d.ctid, {AT} AS at FROM ha.dead_row_entries d TABLESAMPLE SYSTEM ({percent}) \
+                 UNION ALL (SELECT d.ctid, {AT} FROM ha.dead_row_entries d LIMIT 1)) s"
+    );
+    let (first, median) =
+        read_one(&query, &[], |row| Ok((row.maybe(1)?, row.maybe(2)?)))?.unwrap_or_default();
+    Ok(OldestEntries {
+        first: first.unwrap_or_else(|| "(0,0)".to_owned()),
+        median: median.unwrap_or_else(|| "-infinity".to_owned()),
+    })
+}
+
 /// Prunes the tombstones up to `watermark` that are not newer than `keep_after`, those older than `expired`, and the
 /// oldest if there are more than `max_rows`. Examines `batch` entries, roughly the oldest ones.
 pub(crate) fn purge(
@@ -135,12 +162,17 @@ pub(crate) fn purge(
     batch: usize,
 ) -> Result<Purged, Error> {
     let batch = i64::try_from(batch).unwrap_or(i64::MAX);
-    let (count, each) = (count_above(max_rows)?, tombstones_in_entry());
+    let bytes = number("SELECT pg_catalog.pg_relation_size('ha.dead_row_entries')")?;
+    if bytes == 0 {
+        return Ok(Purged::default());
+    }
+    let (count, each) = (count_above(max_rows, bytes)?, tombstones_in_entry());
+    let OldestEntries { first, median } = oldest_entries(bytes)?;
     let (watermark_text, expired_text) = (time(watermark), time(expired));
     let prunable = time(watermark.min(keep_after));
     // If there are too many, the watermark is not enough: also prune the oldest of the examined entries.
     let crowded = if count > max_rows {
-        format!("OR o.place <= greatest({count} - $2, {batch} / 10)")
+        format!("OR o.place <= greatest({count} - $2, {batch} / 10) AND o.at <= $4::timestamptz")
     } else {
         "AND $2 IS NOT NULL".to_owned()
     };
@@ -150,17 +182,15 @@ pub(crate) fn purge(
         &format!(
             "SELECT o.ctid::text \
                FROM (SELECT n.ctid, n.at, sum(n.held) OVER (ORDER BY n.at ROWS UNBOUNDED PRECEDING) - n.held + 1 AS place \
-                       FROM (SELECT d.ctid, {AT} AS at, {each} AS held FROM ha.dead_row_entries d LIMIT $1) n) o \
+                       FROM (SELECT d.ctid, {AT} AS at, {each} AS held FROM ha.dead_row_entries d \
+                              WHERE d.ctid >= $3::tid LIMIT $1) n) o \
               WHERE o.at <= {prunable} OR o.at <= {expired_text} {crowded}"
         ),
-        &[batch.into(), max_rows.into()],
+        &[batch.into(), max_rows.into(), first.into(), median.into()],
         |row| row.get(1),
     )?;
     if chosen.is_empty() {
-        return Ok(Purged {
-            count: 0,
-            force_pruned: Vec::new(),
-        });
+        return Ok(Purged::default());
     }
     let gone: Vec<Option<ForcePruned>> = crate::pg::spi::write(
         &format!(

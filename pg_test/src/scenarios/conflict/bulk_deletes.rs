@@ -36,6 +36,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         limits,
     )
     .full_only(),
+    Scenario::new(
+        "bulk_delete_pruned_after_vacuum",
+        "new tombstones fill the pages that VACUUM has freed, and hide the old ones from pruning",
+        pruned_after_vacuum,
+    )
+    .full_only(),
 ];
 
 const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, v text)";
@@ -260,4 +266,34 @@ fn limits(stage: &Stage) -> Result<()> {
          DELETE FROM large WHERE id <= 120000; COMMIT",
     )?;
     expect_tombstones(one, "large", "SELECT generate_series(1, 120000)")
+}
+
+fn pruned_after_vacuum(stage: &Stage) -> Result<()> {
+    let plan = Plan::nodes(2)
+        .with("ha.settle_interval", "100ms")
+        .with("ha.conflict_horizon", "1d");
+    let cluster = prepare(stage, plan, TABLE, &["t"])?;
+    let node = cluster.node(1)?;
+    // As a table copy stores them, with their times.
+    let add = |hours: u32| {
+        node.exec(&format!(
+            "INSERT INTO ha.dead_row_entries
+             SELECT 't'::regclass, decode(md5(g::text), 'hex'), 0, now() - interval '{hours} h' + g * interval '1 ms', 2
+               FROM generate_series(1, 5000) g"
+        ))
+    };
+    let keep = |hours: u32, left: &str| {
+        node.exec(&format!("ALTER SYSTEM SET ha.conflict_horizon = '{hours}h'"))?;
+        node.exec("SELECT pg_reload_conf()")?;
+        node.eventually(
+            "SELECT count(*), extract(hour FROM now() - min(deleted_at)) FROM ha.dead_rows",
+            left,
+        )
+    };
+    add(9)?;
+    add(6)?;
+    keep(7, "5000 | 6")?;
+    node.exec("VACUUM ha.dead_row_entries")?;
+    add(1)?;
+    keep(2, "5000 | 1")
 }
