@@ -225,7 +225,7 @@ impl Facts {
     unsafe fn names(&mut self, name: *mut pg_sys::RangeVar) -> Option<Oid> {
         // SAFETY: the name is null or a RangeVar of the statement.
         let relation = unsafe { find_table(name) }?;
-        self.is_local |= is_temporary(relation);
+        self.is_local |= is_local(relation);
         self.subjects.push((pg_sys::RelationRelationId, relation));
         Some(relation)
     }
@@ -237,7 +237,7 @@ impl Facts {
     ) -> SqlResult<Vec<Oid>> {
         // SAFETY: each name is a RangeVar of the statement.
         let found: Vec<Oid> = names.filter_map(|name| unsafe { self.names(name) }).collect();
-        if self.is_local && !found.iter().all(|relation| is_temporary(*relation)) {
+        if self.is_local && !found.iter().all(|relation| is_local(*relation)) {
             return Err(temporary::mixed(what));
         }
         Ok(found)
@@ -658,6 +658,13 @@ pub(super) unsafe fn option(options: *mut pg_sys::List, name: &CStr) -> Option<*
             .filter(|option| CStr::from_ptr((**option).defname) == name)
             .last()
     }
+}
+
+/// Whether other nodes lack a relation of this name. Those of TOAST tables and their indexes contain an OID.
+fn is_local(relation: Oid) -> bool {
+    // SAFETY: a catalog lookup, which gives no schema for a relation that is gone.
+    is_temporary(relation)
+        || unsafe { pg_sys::get_rel_namespace(relation) } == pg_sys::PG_TOAST_NAMESPACE.into()
 }
 
 pub(super) fn is_temporary(relation: Oid) -> bool {

@@ -44,8 +44,6 @@ const LEFT_OUT: &[&str] = &[
     "insert-conflict-specconflict",
     // It loads a million rows.
     "multiple-row-versions",
-    // It renames a TOAST table, whose name differs between groups.
-    "reindex-concurrently-toast",
     // It terminates its own session.
     "temp-schema-cleanup",
 ];
@@ -65,6 +63,8 @@ const UNCOMPARED: &[&str] = &[
     "inherit-temp",
     "sequence-ddl",
     "timeouts",
+    // It renames a TOAST table, whose name differs between groups.
+    "reindex-concurrently-toast",
     // Advisory locks in parallel workers are refused.
     "deadlock-parallel",
 ];
