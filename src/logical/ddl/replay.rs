@@ -445,7 +445,9 @@ pub(crate) fn begin_index() -> SqlResult<bool> {
         crate::pg::latch::wait(super::waits::BLOCKER_CHECK_INTERVAL);
     }
     let outcome = pending()?.map_or(Ok(()), |(id, entry)| {
-        create_index(id, &entry)
+        // The statement's later transactions begin as its role, and an abort returns to that role.
+        let own = pgrx::pg_sys::BOOTSTRAP_SUPERUSERID.into();
+        session::as_role(own, false, || create_index(id, &entry))
             .map_err(|error| error.prefixed(&format!("could not build the index of DDL {id}")))
     });
     // An abort has released it.

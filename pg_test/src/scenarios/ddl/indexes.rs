@@ -30,6 +30,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     )
     .full_only(),
     Scenario::new(
+        "ddl_index_role",
+        "the applier keeps the role that has built an index, and fails",
+        role,
+    )
+    .full_only(),
+    Scenario::new(
         "ddl_index_duplicates",
         "a duplicate that arrives during a build is lost, or stops the stream",
         duplicates,
@@ -109,6 +115,23 @@ fn jobs(stage: &Stage, level: &str) -> Result<()> {
     removal.end()?;
     cluster.expect_all(INDEXES, "plain true")?;
     all_equal(&cluster)
+}
+
+fn role(stage: &Stage) -> Result<()> {
+    let owner = "CREATE ROLE app; ALTER TABLE t OWNER TO app; GRANT CREATE ON SCHEMA public TO app";
+    let cluster = three(stage, Plan::nodes(2), &format!("{TABLE}; {owner}"))?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let applier = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'pg_ha applier'";
+    let before = two.number(applier)?;
+    let statements = [
+        "SET ROLE app",
+        "CREATE INDEX CONCURRENTLY ON t (v)",
+        "TRUNCATE t",
+        "ALTER TABLE t ADD w int",
+    ];
+    Running::start(one, &statements)?.end()?;
+    cluster.sync_all()?;
+    two.expect(applier, &before.to_string())
 }
 
 /// Each statement waits for a reader on its origin, and then for one in the other group.
