@@ -27,7 +27,8 @@ const ELIGIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
 /// the clients, so they must keep getting them.
 const TRANSITION_TIME: Duration = Duration::from_secs(10);
 const STATUS: &str = "SELECT s.role, s.state, e.eligible OR e.priority = 0 AS eligible, \
-                             current_setting('ha.router') <> 'off' AS has_router \
+                             current_setting('ha.router') <> 'off' AS has_router, \
+                             EXISTS (SELECT FROM pg_stat_wal_receiver) AS is_connected \
                         FROM ha.status s LEFT JOIN ha.explain_failover() e USING (node_name) WHERE s.is_local";
 
 /// Connects to the member's own server, in its first replicated database.
@@ -142,7 +143,8 @@ impl Monitor {
             return Ok((false, false));
         };
         let (role, state) = (row.text("role"), row.text("state"));
-        let streams = ["streaming", "delayed"].contains(&state);
+        // The state is "streaming" also while a walreceiver tries to reach a primary that is gone.
+        let streams = state == "delayed" || state == "streaming" && row.text("is_connected") == "t";
         self.streams_since = streams.then(|| self.streams_since.unwrap_or_else(Instant::now));
         let has_settled = self
             .streams_since
