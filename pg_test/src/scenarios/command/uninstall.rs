@@ -59,10 +59,8 @@ fn uninstall(stage: &Stage) -> Result<()> {
     user.run("n1", &["database", "add", "wiki"])?;
     let (shop, wiki) = (user.superuser("n1", "shop")?, user.superuser("n1", "wiki")?);
     user.sql(&wiki, "SELECT ha.cluster_create()")?;
-    user.sql(
-        &wiki,
-        "CREATE TABLE pages (id serial PRIMARY KEY); INSERT INTO pages DEFAULT VALUES",
-    )?;
+    user.sql(&wiki, "CREATE TABLE pages (id serial PRIMARY KEY)")?;
+    user.sql(&wiki, "INSERT INTO pages DEFAULT VALUES")?;
     user.sql(&user.superuser("n1", "postgres")?, "CREATE EXTENSION pg_ha")?;
 
     user.sql(
