@@ -24,9 +24,12 @@ pub(super) fn put_all(member: &Member, connection: &Connection) -> Result<()> {
     give_database(connection, &member.database, &owner.name)
 }
 
-fn put(connection: &Connection, role: &str, password: &str) -> Result<()> {
+/// Returns the new verifier.
+fn put(connection: &Connection, role: &str, password: &str) -> Result<String> {
     superuser::require(connection)?;
-    roles::put(connection, role, "", Some(&connection.verifier(role, password)?))
+    let verifier = connection.verifier(role, password)?;
+    roles::put(connection, role, "", Some(&verifier))?;
+    Ok(verifier)
 }
 
 fn give_database(connection: &Connection, database: &str, role: &str) -> Result<()> {
@@ -133,14 +136,16 @@ impl LoginTask {
         if !can_write {
             return Err(differs.hint("Only the primary applies it. Give all members the new value."));
         }
+        let mut verifier = present;
         if state != State::InEffect {
-            put(connection, role, &password)?;
+            verifier = Some(put(connection, role, &password)?);
             log(&format!("the password of role \"{role}\" was set"));
         }
-        match lacks_database {
-            true => give_database(connection, &connection.database(), role),
-            false => Ok(()),
+        if lacks_database {
+            give_database(connection, &connection.database(), role)?;
         }
+        // At the next step, a change in SQL since now would look like a variable that is still to be applied.
+        record.set(&key, verifier.as_deref())
     }
 }
 
