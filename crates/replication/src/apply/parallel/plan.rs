@@ -14,7 +14,7 @@ use rustc_hash::{FxHashMap, FxHasher};
 use super::share::ShareEncoder;
 use crate::protocol::codec::{Begin, Decoder, Message, OldKind, Tuple};
 
-/// How the rows of a table are told apart.
+/// The key that identifies the rows of a table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RowKey {
     /// There is no key, so only inserts are independent of each other.
