@@ -13,6 +13,7 @@ mod drain;
 mod failover;
 mod figures;
 mod idle;
+mod idle_cluster;
 mod instructions;
 mod kind;
 mod large;
@@ -62,7 +63,7 @@ const MULTI_MASTER: &str = "multi_master";
 type Part = fn(&Site<'_>, &BenchArguments) -> Result<Section>;
 
 /// The parts that set up their own servers for one table.
-const STANDALONE: [(&str, Part); 20] = [
+const STANDALONE: [(&str, Part); 22] = [
     ("failover", |site, arguments| {
         failover::run(site, arguments.only.as_deref(), arguments.jobs.unwrap_or(1))
     }),
@@ -77,6 +78,8 @@ const STANDALONE: [(&str, Part); 20] = [
     }),
     ("parallel", |site, _| parallel::run(site)),
     ("router", |site, _| router::run(site)),
+    ("logins", |site, _| router::logins::run(site)),
+    ("idle_cluster", |site, _| idle_cluster::run(site)),
     ("backup", |site, _| backup::run(site)),
     ("cluster", |site, _| cluster::run(site)),
     ("consistency", |site, _| consistency::run(site)),

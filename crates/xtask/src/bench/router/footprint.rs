@@ -19,19 +19,24 @@ const TRACED_QUERIES: usize = 3000;
 
 /// Reads, writes, receives and sends for each query of one client. None where tracing is not permitted.
 pub(super) fn system_calls(server: &Instance, pooler: &Pooler, workload: &Workload) -> Result<Option<f64>> {
+    let filter = "trace=read,write,readv,writev,recvfrom,sendto,recvmsg,sendmsg";
+    traced(server, pooler, workload, filter, TRACED_QUERIES)
+}
+
+/// The same for the calls that pass this filter of strace.
+pub(super) fn traced(
+    server: &Instance,
+    pooler: &Pooler,
+    workload: &Workload,
+    filter: &str,
+    queries: usize,
+) -> Result<Option<f64>> {
     if !pooler.multiplexes || !workload.runs_on(pooler) {
         return Ok(None);
     }
     let summary = server.paths.socket_directory.join("strace.txt");
     let mut strace = Command::new("strace")
-        .args([
-            "-f",
-            "-c",
-            "-U",
-            "calls,name",
-            "-e",
-            "trace=read,write,readv,writev,recvfrom,sendto,recvmsg,sendmsg",
-        ])
+        .args(["-f", "-c", "-U", "calls,name", "-e", filter])
         .args(["-p", &pooler.pid.to_string(), "-o"])
         .arg(&summary)
         .stderr(Stdio::piped())
@@ -41,7 +46,7 @@ pub(super) fn system_calls(server: &Instance, pooler: &Pooler, workload: &Worklo
         .next()
         .and_then(Result::ok)
         .is_some_and(|line| line.contains("attached"));
-    let ran = attached.then(|| pgbench(server, pooler, workload, 1, TRACED_QUERIES));
+    let ran = attached.then(|| pgbench(server, pooler, workload, 1, queries));
     testkit::process::signal(strace.id(), Signal::SIGINT);
     strace.wait()?;
     if ran.transpose()?.is_none() {
@@ -52,7 +57,7 @@ pub(super) fn system_calls(server: &Instance, pooler: &Pooler, workload: &Worklo
         .lines()
         .find_map(|line| line.strip_suffix("total")?.trim().parse::<f64>().ok());
     Ok(Some(
-        total.with_context(|| format!("no total in:\n{summary}"))? / TRACED_QUERIES as f64,
+        total.with_context(|| format!("no total in:\n{summary}"))? / queries as f64,
     ))
 }
 

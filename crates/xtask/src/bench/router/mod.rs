@@ -2,6 +2,7 @@
 //! of the same server.
 
 mod footprint;
+pub(super) mod logins;
 mod poolers;
 
 use anyhow::{Context, Result};
@@ -26,11 +27,10 @@ struct Workload {
 }
 
 #[rustfmt::skip]
-const WORKLOADS: [Workload; 4] = [
+const WORKLOADS: [Workload; 3] = [
     Workload { name: "select, simple", options: &["-S"], queries: 1.0, transactions: 8000 },
     Workload { name: "select, prepared", options: &["-S", "-M", "prepared"], queries: 1.0, transactions: 8000 },
     Workload { name: "TPC-B", options: &[], queries: 7.0, transactions: 1000 },
-    Workload { name: "select, new connection", options: &["-S", "-C"], queries: 1.0, transactions: 1000 },
 ];
 
 /// How a figure is printed.
@@ -70,7 +70,7 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
     let rounds = site.rounds;
     poolers::install()?;
     let step = Step::begin("starting a server and its poolers");
-    let server = poolers::start_server(site.prefix, site.user, site.directory)?;
+    let server = poolers::start_server(site, "pooled", 10)?;
     let poolers = poolers::start_all(&server)?;
     step.done(&poolers::versions()?);
     say!("{}", bold(&format!("pgbench, {rounds} rounds in turn")));
@@ -106,8 +106,8 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
         name: "router".to_owned(),
         title: "Router against PgBouncer and Pgpool-II".to_owned(),
         preface: "`cargo bench-peers --parts router`: pgbench (scale 10, no TLS, trust) through each \
-                  pooler in turn, in front of one server. A run is 8,000 selects, or 1,000 TPC-B transactions or new \
-                  connections. Figures are medians; pg_ha's figure divided by the other's \
+                  pooler in turn, in front of one server. A run is 8,000 selects, or 1,000 TPC-B transactions. \
+                  Figures are medians; pg_ha's figure divided by the other's \
                   is in parentheses. pg_ha and PgBouncer pool transactions on 20 backends; Pgpool-II gives each \
                   client its own. PgBouncer reaches the server once by TCP and once by a Unix socket, the others by \
                   a Unix socket. CPU is the pooler's, without each client's first login. PgBouncer before 1.21 cannot pool prepared statements; the \
@@ -171,7 +171,15 @@ fn pgbench(
     let output = process::trimmed_output(
         server
             .client("pgbench")
-            .env("PGSSLMODE", "disable")
+            .env(
+                "PGSSLMODE",
+                if workload.name.ends_with("TLS") {
+                    "require"
+                } else {
+                    "disable"
+                },
+            )
+            .env("PGPASSWORD", logins::PASSWORD)
             .args([
                 "-n",
                 "-h",

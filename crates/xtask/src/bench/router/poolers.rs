@@ -2,7 +2,6 @@
 
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::path::Path;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
@@ -13,10 +12,9 @@ use testkit::cleanup::{self, Guard, Resource};
 use testkit::process::{children, is_alive, kill_tree, signal, started_by_children};
 
 use crate::apt;
-use crate::bench::DATABASE;
+use crate::bench::{DATABASE, Site};
 use crate::instance::{Instance, free_port};
-use crate::process::{self, ServerUser};
-use crate::server::Prefix;
+use crate::process;
 
 const PORT: u16 = 7800;
 const PGPOOL: &str = "/usr/sbin/pgpool";
@@ -85,11 +83,15 @@ pub(super) fn versions() -> Result<String> {
     ))
 }
 
-pub(super) fn start_server(prefix: &Prefix, user: &ServerUser, directory: &Path) -> Result<Instance> {
-    let mut server = Instance::create(prefix, user, directory, "pooled", SETTINGS)?;
+pub(super) fn start_server(site: &Site<'_>, name: &str, scale: u32) -> Result<Instance> {
+    let mut server = Instance::create(site.prefix, site.user, site.directory, name, SETTINGS)?;
     server.start(PORT)?;
     server.sql("postgres", &format!("CREATE DATABASE {DATABASE}"))?;
-    process::trimmed_output(server.client("pgbench").args(["-i", "-q", "-s", "10", DATABASE]))?;
+    process::trimmed_output(
+        server
+            .client("pgbench")
+            .args(["-i", "-q", "-s", &scale.to_string(), DATABASE]),
+    )?;
     server.sql(DATABASE, "CHECKPOINT")?;
     Ok(server)
 }
@@ -99,8 +101,8 @@ pub(super) fn start_all(server: &Instance) -> Result<Vec<Pooler>> {
     let socket = server.paths.socket_directory.display().to_string();
     Ok(vec![
         start_router(server)?,
-        start_pgbouncer(server, "PgBouncer, TCP", "127.0.0.1")?,
-        start_pgbouncer(server, "PgBouncer, Unix", &socket)?,
+        start_pgbouncer(server, "PgBouncer, TCP", "127.0.0.1", "")?,
+        start_pgbouncer(server, "PgBouncer, Unix", &socket, "")?,
         start_pgpool(server, &socket)?,
     ])
 }
@@ -118,7 +120,7 @@ fn wait_until_serving(server: &Instance, name: &str, port: u16) -> Result<()> {
     Ok(())
 }
 
-fn start_router(server: &Instance) -> Result<Pooler> {
+pub(super) fn start_router(server: &Instance) -> Result<Pooler> {
     let port = free_port(PORT + 100)?;
     let read_port = free_port(port + 1)?;
     server.configure(&format!(
@@ -154,7 +156,13 @@ fn launch(server: &Instance, name: &'static str, port: u16, command: &mut Comman
     Ok(pooler)
 }
 
-fn start_pgbouncer(server: &Instance, name: &'static str, host: &str) -> Result<Pooler> {
+/// `settings` replace the usual ones.
+pub(super) fn start_pgbouncer(
+    server: &Instance,
+    name: &'static str,
+    host: &str,
+    settings: &str,
+) -> Result<Pooler> {
     let (port, directory) = (free_port(PORT + 100)?, &server.paths.socket_directory);
     let release = version(Command::new(pgbouncer()))?;
     let minor = release
@@ -170,7 +178,7 @@ fn start_pgbouncer(server: &Instance, name: &'static str, host: &str) -> Result<
     let text = format!(
         "[databases]\n{DATABASE} = host={host} port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n\
          unix_socket_dir =\nauth_type = trust\nauth_file = {}\npool_mode = transaction\ndefault_pool_size = 20\n\
-         max_client_conn = 11000\nlisten_backlog = 4096\nlog_connections = 0\nlog_disconnections = 0\n{}",
+         max_client_conn = 11000\nlisten_backlog = 4096\nlog_connections = 0\nlog_disconnections = 0\n{}{settings}",
         server.port,
         users.display(),
         if prepares {
