@@ -14,6 +14,7 @@ mod large_objects;
 mod member;
 mod other_groups;
 mod other_tools;
+mod periodic;
 mod rejoin;
 mod replication;
 mod router;
@@ -56,6 +57,8 @@ use tables::TableChecks;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Scope {
     /// This server, and what its controller knows of the other members.
+    Local,
+    /// Its connection to itself.
     Server,
     /// Its connections to other groups.
     Connections,
@@ -65,7 +68,15 @@ enum Scope {
 
 /// All checks. On a primary they include the findings of the other members and of the other replicated databases.
 pub(crate) fn doctor() -> SqlResult<Vec<Check>> {
-    TableChecks::around(pg::bgworker::is_own(), |tables| {
+    if pg::bgworker::is_own() {
+        periodic::checks()
+    } else {
+        all_checks(false)
+    }
+}
+
+fn all_checks(is_periodic: bool) -> SqlResult<Vec<Check>> {
+    TableChecks::around(is_periodic, |tables| {
         let mut checks = of_database(true, tables)?;
         checks.extend(databases::findings(&checks)?);
         Ok(checks)
@@ -150,7 +161,7 @@ fn checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
     checks.push(rules::check_triggers()?);
     checks.extend(tables.run(|| Ok([run_and_unlock(divergence::delete_triggers)?]))?);
     checks.extend(divergence::checks()?);
-    checks.push(own_dsn(&local));
+    checks.extend((scope >= Scope::Server).then(|| own_dsn(&local)));
     checks.extend((!is_further).then(own_clock));
     let known = catalog::all()?;
     pg::injection::point!("doctor_read_nodes");

@@ -21,6 +21,15 @@ pub(super) struct TableChecks {
 }
 
 impl TableChecks {
+    /// Runs none of them.
+    pub(super) fn skipped() -> TableChecks {
+        TableChecks {
+            are_due: false,
+            have_run: false,
+            have_passed: true,
+        }
+    }
+
     /// Runs `others`, and then the checks whose locks cannot be released.
     pub(super) fn around(
         is_periodic: bool,
