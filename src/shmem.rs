@@ -144,8 +144,11 @@ pub(crate) fn is_database_closed() -> bool {
 
 /// Publishes what [`is_database_closed`] returns in this process's database.
 pub(crate) fn set_database_closed(closed: bool) {
-    if let Some(database) = database().filter(|_| !databases::is_unreplicated()) {
-        database.is_closed.store(closed, Ordering::Release);
+    if let Some(database) = database().filter(|_| !databases::is_unreplicated())
+        && database.is_closed.swap(closed, Ordering::AcqRel) != closed
+        && let Some(area) = area()
+    {
+        area.router.wake_agent();
     }
 }
 

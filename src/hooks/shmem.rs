@@ -65,6 +65,7 @@ unsafe extern "C-unwind" fn startup() {
         if !found {
             (*area).assign_locks();
             databases::initialize();
+            crate::pg::access_changes::initialize();
             // Before any session can commit.
             membership::fence_at_start(&(*area).fence);
             group::databases::publish_at_start();

@@ -17,8 +17,8 @@ use crate::logical::ddl;
 use crate::logical::join::gate;
 use crate::logical::subscription::native;
 use crate::logical::{large_object, sequence};
-use crate::pg::subxact;
 use crate::pg::utility::{self, AfterStep, Statement};
+use crate::pg::{access_changes, subxact};
 use crate::router::{password, session};
 
 /// One feature's look at a statement before the server runs it. It may raise, change the statement, and ask for a step
@@ -35,6 +35,7 @@ const FEATURES: &[Feature] = &[
     notify::before_utility,
     session::before_utility,
     password::before_utility,
+    access_changes::before_utility,
     ddl::shared_objects::before_utility,
     ddl::uncaptured::before_utility,
     ddl::capture::before_utility,

@@ -16,7 +16,7 @@ use crate::logical::consistency::{admission, commit, writer};
 use crate::logical::ddl::{commit_check, freezer};
 use crate::logical::large_object::capture as large_objects;
 use crate::logical::{clock, ddl, lag_control, sequence};
-use crate::pg::xact;
+use crate::pg::{access_changes, xact};
 
 /// Passes to `run` the part of each feature that has something to do at this event. The conditions are evaluated without a
 /// guard, and perhaps twice: they must not raise or panic.
@@ -113,6 +113,10 @@ extern "C-unwind" fn on_transaction_event(event: Event, _argument: *mut c_void) 
     if is_due {
         run_features(event);
     }
+    if event == XACT_EVENT_PRE_COMMIT {
+        // SAFETY: at that event, and this frame has nothing to drop.
+        unsafe { access_changes::before_commit() };
+    }
 }
 
 #[pg_guard]
@@ -142,6 +146,9 @@ extern "C-unwind" fn on_release(
     is_top_level: bool,
     _argument: *mut c_void,
 ) {
+    if is_top_level && phase == pg_sys::ResourceReleasePhase::RESOURCE_RELEASE_AFTER_LOCKS {
+        access_changes::end();
+    }
     if phase == pg_sys::ResourceReleasePhase::RESOURCE_RELEASE_AFTER_LOCKS
         && (proxies::are_in_use() || commit::is_due() || lag_control::is_due())
     {

@@ -134,7 +134,6 @@ pub(crate) fn run() {
     let further = databases::own_registration();
     let mut supervisors = further_databases::SupervisorLauncher::default();
     let mut members = further_databases::MemberMirror::default();
-    let mut reports = monitor::FurtherReports::default();
     let mut supervised: HashMap<i32, Supervised> = HashMap::new();
     let mut planned = Vec::new();
     let mut pending = Vec::new();
@@ -223,7 +222,10 @@ pub(crate) fn run() {
         let next = next.min(history.maintain());
         // What concerns the whole server is left to the supervisor of the first database.
         let others = match &further {
-            Some(further) => vec![members.maintain(current, further.salt), reports.send_if_due()],
+            Some(further) => vec![
+                members.maintain(current, further.salt),
+                monitor::report_further_database(),
+            ],
             None => vec![
                 supervisors.maintain(),
                 retention.maintain(),

@@ -6,6 +6,7 @@
 
 ::pgrx::pg_module_magic!(name, version);
 
+pub(crate) mod access_changes;
 pub(crate) mod advisory;
 pub(crate) mod bgworker;
 pub(crate) mod boottime;

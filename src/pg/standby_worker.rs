@@ -31,6 +31,17 @@ impl StandbyWorker {
         NonNull::new(handle).map(StandbyWorker)
     }
 
+    /// Sets its latch, if it runs.
+    pub(crate) fn wake(&self) {
+        let mut pid = 0;
+        // SAFETY: the handle is valid until this value is dropped.
+        if unsafe { pg_sys::GetBackgroundWorkerPid(self.0.as_ptr(), &mut pid) }
+            == pg_sys::BgwHandleStatus::BGWH_STARTED
+        {
+            super::latch::wake(pid);
+        }
+    }
+
     /// Whether it runs, or has yet to start.
     pub(crate) fn is_alive(&self) -> bool {
         let mut pid = 0;

@@ -3,9 +3,10 @@
 
 use std::io;
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::Ordering::Acquire;
+use std::sync::atomic::Ordering::{Acquire, Release};
 use std::time::{Duration, Instant};
 
+use pg_ha_replication::consistency::lease::LEASE_MS;
 use pg_ha_router_api::message::{FromRouter, PROTOCOL, PortStatus, SOCKET_FILE, Service, ToRouter};
 use pg_ha_router_api::status::{GroupStatus, Report, ServerStatus, Status};
 use pgrx::prelude::*;
@@ -13,7 +14,7 @@ use pgrx::prelude::*;
 use super::link::{self, Link};
 use super::monitor::Monitors;
 use super::{config, login};
-use crate::group::recovery_settings;
+use crate::group::{recovery_settings, sharded};
 use crate::guc;
 use crate::node::state_dir;
 use crate::pg::wait_event_set::SocketWait;
@@ -26,9 +27,11 @@ use crate::shmem::{self, fence};
 /// The program's name, in the directory of the server's executable.
 pub(crate) const PROGRAM: &str = "pg_ha_router";
 
-/// Between two status messages. The controller wakes the agent for changes that clients wait for.
-const STATUS_INTERVAL: Duration = Duration::from_millis(100);
-/// Between two reports of the group's history and settings.
+/// Between two status messages while something changes, and otherwise. The controller wakes the agent at once for changes
+/// that clients wait for.
+const BUSY_INTERVAL: Duration = Duration::from_millis(100);
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// The least time between two reports of the group's history and settings.
 const RECORDS_INTERVAL: Duration = Duration::from_secs(2);
 /// Logins wait while the agent waits for the controller.
 const CONTROLLER_TIMEOUT: Duration = Duration::from_millis(200);
@@ -44,6 +47,8 @@ struct Agent {
     last_problem: String,
     /// The group as the controller last described it, and when.
     group: Option<(GroupStatus, i64)>,
+    /// It has not answered the last request.
+    is_controller_late: bool,
     monitors: Monitors,
 }
 
@@ -60,6 +65,7 @@ pub(crate) fn run() {
         spawned_at: None,
         last_problem: String::new(),
         group: None,
+        is_controller_late: false,
         monitors: Monitors::default(),
     };
     loop {
@@ -149,6 +155,7 @@ impl Agent {
         let wait = SocketWait::new(link.descriptor());
         let (mut configured, mut has_http) = (None, false);
         let (mut status_due, mut records_due) = (Instant::now(), Instant::now());
+        let (mut sent_at, mut are_records_stale) = (Instant::now(), true);
         loop {
             bgworker::handle_interrupts(0);
             if !guc::router_is_wanted() {
@@ -158,29 +165,36 @@ impl Agent {
                 configured = Some(bgworker::reloads());
                 login::reload();
                 let config = config::current();
-                has_http = config.http.is_some();
+                (has_http, are_records_stale, status_due) = (config.http.is_some(), true, Instant::now());
                 link.send(&ToRouter::Config(Box::new(config)))?;
             }
             // The limit keeps the status flowing during a flood of logins.
-            let mut handled = 0;
-            while (handled == 0 || Instant::now() < status_due)
-                && let Some(message) = link.receive()?
-            {
+            let (limit, mut has_more) = (status_due.min(Instant::now() + BUSY_INTERVAL), false);
+            while !has_more && let Some(message) = link.receive()? {
                 self.handle(message, &mut link)?;
-                handled += 1;
+                has_more = Instant::now() >= limit;
             }
-            if self.area.router.take_news() || Instant::now() >= status_due {
-                if let Some(status) = self.status() {
+            if self.area.router.take_progress() {
+                (status_due, are_records_stale) = (status_due.min(sent_at + BUSY_INTERVAL), true);
+            }
+            if self.area.router.take_news() || has_more || Instant::now() >= status_due {
+                let status = self.status();
+                sent_at = Instant::now();
+                status_due = sent_at
+                    + status
+                        .as_ref()
+                        .map_or(BUSY_INTERVAL, |status| self.interval(status));
+                if let Some(status) = status {
                     link.send(&ToRouter::Status(Box::new(status)))?;
                 }
-                status_due = Instant::now() + STATUS_INTERVAL;
-                if has_http {
-                    if Instant::now() >= records_due {
-                        link.send(&ToRouter::Report(records()))?;
-                        records_due = Instant::now() + RECORDS_INTERVAL;
-                    }
-                    self.monitors.start_due();
+                if has_http && are_records_stale && Instant::now() >= records_due {
+                    let mut report = Report::new();
+                    are_records_stale = !read_records(&mut report);
+                    link.send(&ToRouter::Report(report))?;
+                    records_due = Instant::now() + RECORDS_INTERVAL;
                 }
+                // A monitor may have been exiting when it was woken.
+                self.monitors.run_wanted(&self.area.router, &mut link)?;
                 // More messages may be buffered, and the waits above may have consumed a wake-up.
                 continue;
             }
@@ -192,6 +206,10 @@ impl Agent {
         match message {
             FromRouter::Login(number, question) => {
                 return link.send(&ToRouter::Verdict(number, Box::new(login::decide(&question))));
+            }
+            FromRouter::Refresh(monitor) => {
+                self.area.router.wanted_reports[monitor as usize].store(true, Release);
+                return self.monitors.run_wanted(&self.area.router, link);
             }
             // A zero byte would end the worker.
             FromRouter::Log(line) => log!("pg_ha router: {}", line.replace('\0', " ")),
@@ -207,6 +225,7 @@ impl Agent {
                 self.area
                     .router
                     .set_ports([open(Service::ReadWrite), open(Service::Http)]);
+                latch::wake(self.area.controller_pid.load(Acquire));
                 self.last_problem.clear();
             }
             FromRouter::Statistics(_) | FromRouter::Clients(_) | FromRouter::LoginProblems(_) => {}
@@ -224,9 +243,30 @@ impl Agent {
             )
     }
 
+    /// How long the router can do with this status if the controller reports no change.
+    fn interval(&self, Status { group, server }: &Status) -> Duration {
+        let topology = &group.topology;
+        let is_unsettled = self.is_controller_late
+            || topology.primary.is_none()
+            || topology.members.iter().any(|member| member.drain.is_some())
+            // A read lease can be cut short.
+            || server.read_lease_ms.is_some_and(|left| left < LEASE_MS)
+            // Without other members, the controller would look at the shard groups only once a second.
+            || topology.members.len() == 1 && sharded::is_member();
+        if is_unsettled {
+            return BUSY_INTERVAL;
+        }
+        // The router counts the lease down, and must hear of its renewal well before the end.
+        let renewal = server
+            .lease_ms
+            .map_or(IDLE_INTERVAL, |left| Duration::from_millis(left / 4));
+        renewal.clamp(BUSY_INTERVAL, IDLE_INTERVAL)
+    }
+
     /// None until the controller has answered once.
     fn status(&mut self) -> Option<Status> {
         let answer = request::call_controller(&Request::GroupStatus, CONTROLLER_TIMEOUT);
+        self.is_controller_late = answer.is_err();
         if let Some(group) = answer.ok().and_then(|value| serde_json::from_value(value).ok()) {
             self.group = Some((group, pg::now()));
         }
@@ -252,13 +292,13 @@ impl Agent {
     }
 }
 
-/// The group's history and settings. A server without a group has neither.
-fn records() -> Report {
-    [("history", Request::History), ("settings", Request::Settings)]
-        .into_iter()
-        .filter_map(|(section, request)| {
-            let rows = request::call_controller(&request, CONTROLLER_TIMEOUT).ok()?;
-            Some((section.to_owned(), rows))
-        })
-        .collect()
+/// Adds the group's history and settings, and returns whether it got both. A server without a group has neither.
+fn read_records(report: &mut Report) -> bool {
+    let requests = [("history", Request::History), ("settings", Request::Settings)];
+    for (section, request) in &requests {
+        if let Ok(rows) = request::call_controller(request, CONTROLLER_TIMEOUT) {
+            report.insert((*section).to_owned(), rows);
+        }
+    }
+    report.len() == requests.len()
 }

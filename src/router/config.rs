@@ -5,7 +5,7 @@ use std::ffi::CStr;
 use pg_ha_router_api::config::{Config, TlsConfig};
 
 use crate::guc;
-use crate::pg::{bgworker, config, root_certificate, server};
+use crate::pg::{access_changes, bgworker, config, root_certificate, server};
 
 pub(super) fn current() -> Config {
     let port = server::port();
@@ -31,6 +31,8 @@ pub(super) fn current() -> Config {
         server_socket: directory.map(|directory| format!("{}/.s.PGSQL.{port}", absolute(directory))),
         tls: (text("ssl") == "on").then(tls),
         root_certificate: root_certificate::path(),
+        changes_file: access_changes::path(),
+        monitors_on_request: true,
         ..config
     }
 }

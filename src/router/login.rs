@@ -18,8 +18,11 @@ use pg_ha_router_api::login::{
 use self::catalog::{Role, RowTooLarge};
 use self::hba::Rule;
 pub(crate) use self::hba::register;
-use crate::pg::bgworker;
+use crate::pg::{self, access_changes, bgworker, server};
 
+/// For how many microseconds the router may use a verdict again. No commit tells of a change of the machine's addresses,
+/// on which `samehost` and `samenet` depend.
+const REUSE_FOR: i64 = 10_000_000;
 const DIRECT_HINT: &str = "Connect to the server's own port.";
 
 fn refusal(code: &str, message: String) -> Refusal {
@@ -49,14 +52,19 @@ pub(crate) fn reload() {
     static HANDLED: AtomicU64 = AtomicU64::new(0);
     // At the start the agent has the postmaster's rules. The files may have been edited since those were loaded.
     if HANDLED.swap(bgworker::reloads(), Relaxed) != bgworker::reloads() {
+        // Until the router has the new configuration, its logins must wait for this process.
+        access_changes::begin();
+        access_changes::end();
         hba::reload();
     }
 }
 
 /// Decides how a client must authenticate, and whether it may go on afterwards. Called outside a transaction.
 pub(crate) fn decide(question: &LoginQuestion) -> LoginVerdict {
+    // Replay counts no changes. Asked first, because a promotion may follow the reads.
+    let reusable_until = (!server::in_recovery()).then(|| pg::unix_time(pg::now() + REUSE_FOR));
     // SAFETY: in the transaction that is started for it.
-    bgworker::in_transaction(|| unsafe { examine(question) })
+    bgworker::in_transaction(|| unsafe { examine(question, reusable_until) })
         .unwrap_or_else(|error| {
             Err(refusal(
                 "XX000",
@@ -78,12 +86,13 @@ fn verdict(method: Method) -> LoginVerdict {
         database_limit: None,
         local_route: LocalRoute::Tls,
         console: None,
+        reusable_until: None,
     }
 }
 
 /// # Safety
 /// In a transaction.
-unsafe fn examine(question: &LoginQuestion) -> Result<LoginVerdict, Refusal> {
+unsafe fn examine(question: &LoginQuestion, reusable_until: Option<i64>) -> Result<LoginVerdict, Refusal> {
     // The names come from zero-terminated strings.
     let [user, database] =
         [&question.user, &question.database].map(|name| CString::new(&name[..]).unwrap_or_default());
@@ -104,6 +113,13 @@ unsafe fn examine(question: &LoginQuestion) -> Result<LoginVerdict, Refusal> {
     // SAFETY: the rule's role checks read the catalogs, for which there is a transaction.
     let own_rule = |tls| unsafe { hba::find(Some(question.own_address), &user, &database, tls) };
     let mut verdict = verdict(method(&rule, question, own_rule)?);
+    if !rule.has_resolved_name && !matches!(verdict.method, Method::Directory { .. }) {
+        let expiry = role
+            .as_ref()
+            .and_then(|role| role.valid_until)
+            .map_or(i64::MAX, pg::unix_time);
+        verdict.reusable_until = reusable_until.map(|until| until.min(expiry));
+    }
     if rule.checks_name {
         let name = question
             .certificate

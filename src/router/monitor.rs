@@ -1,21 +1,32 @@
-//! The monitor: a worker that queries the status views for the HTTP server, sends the rows to the router, and exits.
+//! The monitor: a worker that queries the status views or the doctor when the router asks, and sends it the rows.
 //!
-//! It is not part of the agent because queries can block, and logins must not. It exits each time so that it does not
-//! keep the node's database in use.
+//! It is not part of the agent because queries can block, and logins must not. It stays for the next request, since
+//! filling a new process's caches costs more than the queries. It leaves a database that is no longer a node.
 
+use std::io;
+use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 use std::time::{Duration, Instant};
 
 use pg_ha_router_api::message::ToRouter;
-use pg_ha_router_api::status::{DATABASE_MARK, Report};
+use pg_ha_router_api::status::{DATABASE_MARK, Monitor, Report};
 use pgrx::JsonB;
 use pgrx::prelude::*;
 use serde_json::Value;
 
-use super::link::Link;
+use super::link::{self, Link};
 use crate::guc;
 use crate::node::identity;
 use crate::pg::standby_worker::StandbyWorker;
-use crate::pg::{bgworker, server, spi};
+use crate::pg::{bgworker, latch, server, spi};
+use crate::shmem::router::RouterState;
+use crate::shmem::{self, databases};
+
+/// A monitor exits after this long without a request.
+const LINGER: Duration = Duration::from_secs(90);
+/// Between two checks that it may stay. DROP DATABASE waits five seconds for it.
+const STAY_INTERVAL: Duration = Duration::from_secs(2);
+/// How long it waits for the reports of further databases.
+const FURTHER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A section of the report, and its query.
 type Section = (&'static str, &'static str);
@@ -109,60 +120,60 @@ const VIEWS: &[Section] = &[
 /// The sections that each further database has rows in.
 const PER_DATABASE: [&str; 4] = ["subscriptions", "comparisons", "write_sets", "exceptions"];
 
-/// The doctor can wait seconds for each node that does not respond, so it has a worker of its own.
 const DOCTOR: &[Section] = &[("doctor", "SELECT * FROM ha.doctor()")];
-
-/// What each kind of monitor queries, and how often. The worker's argument is an index of this list.
-const TASKS: [(&[Section], Duration); 2] =
-    [(VIEWS, Duration::from_secs(5)), (DOCTOR, Duration::from_secs(30))];
 
 /// The agent's record of the monitors that it last started.
 #[derive(Default)]
-pub(super) struct Monitors([Option<(Instant, Option<StandbyWorker>)>; TASKS.len()]);
+pub(super) struct Monitors {
+    workers: [Option<StandbyWorker>; Monitor::ALL.len()],
+    lacks_slot: [bool; Monitor::ALL.len()],
+}
 
 impl Monitors {
-    pub(super) fn start_due(&mut self) {
-        for (task, (last, (_, interval))) in self.0.iter_mut().zip(TASKS).enumerate() {
-            let due = last.as_ref().is_none_or(|(at, worker)| {
-                at.elapsed() >= interval && !worker.as_ref().is_some_and(StandbyWorker::is_alive)
-            });
-            if due && database().is_some() {
-                let worker = StandbyWorker::start("pg_ha monitor", "pg_ha_monitor_main", task);
-                if worker.is_none() && last.as_ref().is_none_or(|(_, before)| before.is_some()) {
+    /// Wakes or starts those whose reports are wanted, or else tells the router not to wait.
+    pub(super) fn run_wanted(&mut self, shared: &RouterState, link: &mut Link) -> io::Result<()> {
+        for (index, monitor) in Monitor::ALL.into_iter().enumerate() {
+            let (worker, is_wanted) = (&mut self.workers[index], &shared.wanted_reports[index]);
+            if !is_wanted.load(Acquire) {
+                continue;
+            }
+            worker.take_if(|worker| !worker.is_alive());
+            if let Some(worker) = worker {
+                worker.wake();
+                continue;
+            }
+            // A new worker reports unasked.
+            is_wanted.store(false, Release);
+            if database().is_some() {
+                *worker = StandbyWorker::start("pg_ha monitor", "pg_ha_monitor_main", index);
+                if !std::mem::replace(&mut self.lacks_slot[index], worker.is_none()) && worker.is_none() {
                     log!("pg_ha router agent: could not start a monitor: raise \"max_worker_processes\"");
                 }
-                *last = Some((Instant::now(), worker));
+            }
+            if worker.is_none() {
+                link.send(&ToRouter::Refreshed(monitor, Report::new()))?;
             }
         }
+        Ok(())
     }
 }
 
-/// The reports of a further database. Its supervisor sends them, because a worker for each database would cost too much.
-#[derive(Default)]
-pub(crate) struct FurtherReports(Option<Instant>);
-
-impl FurtherReports {
-    /// Returns when the next is due.
-    pub(crate) fn send_if_due(&mut self) -> Option<Duration> {
-        let (sections, interval) = TASKS[0];
-        if !guc::http_is_on() {
-            return None;
-        }
-        if self.0.is_none_or(|at| at.elapsed() >= interval) {
-            self.0 = Some(Instant::now());
-            let own = sections.iter().filter(|(name, _)| PER_DATABASE.contains(name));
-            let rows = own.filter_map(|(name, query)| {
-                let rows = rows(&format!(
-                    "SELECT current_database() AS database, q.* FROM ({query}) q"
-                ))?;
-                Some((format!("{name}{DATABASE_MARK}{}", server::database_oid()), rows))
-            });
-            send(bgworker::with_setting(c"lock_timeout", c"100ms", || {
-                rows.collect()
-            }));
-        }
-        self.0.map(|at| interval.saturating_sub(at.elapsed()))
-    }
+/// Sends the report of a further database, if it is wanted. Its supervisor does that, because a worker for each database
+/// would cost too much. After a report the supervisor must not sleep, since a wake-up may have been consumed.
+pub(crate) fn report_further_database() -> Option<Duration> {
+    let database = shmem::database().filter(|database| database.is_report_wanted.load(Acquire))?;
+    let own = VIEWS.iter().filter(|(name, _)| PER_DATABASE.contains(name));
+    let rows = own.filter_map(|(name, query)| {
+        let rows = rows(&format!(
+            "SELECT current_database() AS database, q.* FROM ({query}) q"
+        ))?;
+        Some((format!("{name}{DATABASE_MARK}{}", server::database_oid()), rows))
+    });
+    let report = bgworker::with_setting(c"lock_timeout", c"100ms", || rows.collect());
+    // The router closes the connection once it has the rows.
+    let _closed = link::query(&ToRouter::Report(report));
+    database.is_report_wanted.store(false, Release);
+    Some(Duration::ZERO)
 }
 
 /// The first database. A witness has none.
@@ -171,23 +182,58 @@ fn database() -> Option<u32> {
 }
 
 /// The worker's main function.
-pub(crate) fn run(task: usize) {
-    let (Some((sections, _)), Some(database)) = (TASKS.get(task), database()) else {
+pub(crate) fn run(index: usize) {
+    let (Some(&monitor), Some(own), Some(area)) = (Monitor::ALL.get(index), database(), shmem::area()) else {
         return;
     };
-    bgworker::connect(database);
+    let agent = area.router.agent_pid();
+    bgworker::connect(own);
     bgworker::set(c"lock_timeout", c"1s");
-    // A section is left out if its query fails, as on an older version of the catalog.
-    let report: Report = sections
-        .iter()
-        .filter_map(|(name, query)| Some(((*name).to_owned(), rows(query)?)))
-        .collect();
-    send(report);
+    let mut reported_at: Option<Instant> = None;
+    loop {
+        bgworker::handle_interrupts(0);
+        if area.router.agent_pid() != agent || !guc::http_is_on() || database() != Some(own) {
+            return;
+        }
+        if area.router.wanted_reports[index].swap(false, AcqRel) || reported_at.is_none() {
+            let report = match monitor {
+                Monitor::Views => read_views(),
+                Monitor::Doctor => read(DOCTOR),
+            };
+            // The agent logs problems with the router.
+            let _sent = Link::connect().and_then(|mut link| link.send(&ToRouter::Refreshed(monitor, report)));
+            reported_at = Some(Instant::now());
+        } else if reported_at.is_some_and(|at| at.elapsed() >= LINGER) {
+            return;
+        } else {
+            latch::wait_quietly(STAY_INTERVAL, pg_sys::PG_WAIT_EXTENSION);
+        }
+    }
 }
 
-fn send(report: Report) {
-    // The agent logs problems with the router.
-    let _sent = Link::connect().and_then(|mut link| link.send(&ToRouter::Report(report)));
+/// Its report ends the router's wait, so those of the further databases must be there first.
+fn read_views() -> Report {
+    let further = databases::others().filter(|database| database.supervisor_pid.load(Acquire) != 0);
+    let further: Vec<_> = further.collect();
+    for database in &further {
+        database.is_report_wanted.store(true, Release);
+        database.wake_supervisor();
+    }
+    let report = read(VIEWS);
+    shmem::wait_until(FURTHER_TIMEOUT, || {
+        further
+            .iter()
+            .all(|database| !database.is_report_wanted.load(Acquire))
+    });
+    report
+}
+
+/// A section is left out if its query fails, as on an older version of the catalog.
+fn read(sections: &[Section]) -> Report {
+    sections
+        .iter()
+        .filter_map(|(name, query)| Some(((*name).to_owned(), rows(query)?)))
+        .collect()
 }
 
 fn rows(query: &str) -> Option<Value> {

@@ -78,6 +78,8 @@ pub(crate) struct Database {
     pub(crate) has_saved_members: AtomicBool,
     /// When the doctor of another database last checked this one; 0 if that had findings.
     pub(crate) healthy_at: AtomicI64,
+    /// The monitor waits for the report of this further database.
+    pub(crate) is_report_wanted: AtomicBool,
     /// When the periodic doctor next looks at every table.
     pub(crate) table_checks_due_at: AtomicI64,
     /// Grows with every committed change of the ha.* catalogs.

@@ -4,6 +4,8 @@
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64};
 
+use pg_ha_router_api::status::Monitor;
+
 use super::databases::MAX_FURTHER;
 use crate::pg::latch;
 
@@ -28,6 +30,10 @@ pub(crate) struct RouterState {
     agent_pid: AtomicI32,
     /// The topology has changed.
     news: AtomicBool,
+    /// The status has changed in a way that no client waits for.
+    progress: AtomicBool,
+    /// The router waits for this monitor's report.
+    pub(crate) wanted_reports: [AtomicBool; Monitor::ALL.len()],
     /// The read-write port and the HTTP port; 0: not open.
     ports: [AtomicU32; 2],
     /// The numbers of the fulfilled requests, newest first; 0: none.
@@ -57,6 +63,21 @@ impl RouterState {
     pub(crate) fn wake_agent(&self) {
         self.news.store(true, Release);
         latch::wake(self.agent_pid.load(Acquire));
+    }
+
+    pub(crate) fn agent_pid(&self) -> i32 {
+        self.agent_pid.load(Acquire)
+    }
+
+    /// Makes the agent send the status soon.
+    pub(crate) fn note_progress(&self) {
+        if !self.progress.swap(true, AcqRel) {
+            latch::wake(self.agent_pid());
+        }
+    }
+
+    pub(crate) fn take_progress(&self) -> bool {
+        self.progress.swap(false, AcqRel)
     }
 
     pub(crate) fn take_news(&self) -> bool {

@@ -12,6 +12,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::{SigSet, Signal};
 use pg_ha_router_api::config::PoolMode;
 use pg_ha_router_api::message::{PortStatus, SOCKET_FILE};
+use pg_ha_router_api::status::Monitor;
 use pg_ha_router_api::topology::Topology;
 
 use crate::guest::GuestState;
@@ -23,7 +24,9 @@ use crate::proxy::Proxy;
 use crate::watch::Watch;
 use crate::{control, drain, http};
 
-const TICK: Duration = Duration::from_millis(50);
+/// Between two rounds of the main thread, unless it is woken; and during a drain.
+const TICK: Duration = Duration::from_secs(1);
+const DRAIN_TICK: Duration = Duration::from_millis(50);
 
 pub(crate) struct App {
     pub(crate) host: Arc<Host>,
@@ -54,6 +57,7 @@ impl App {
         if let Some(proxy) = self.proxy.get() {
             proxy.changed();
         }
+        self.wake();
     }
 
     pub(crate) fn route_by(&self, topology: Topology) {
@@ -87,9 +91,14 @@ pub(crate) fn run(directory: &Path, postmaster: Postmaster, last_failure: Option
         app.host.log(format!("restarted after a failure: {failure}"));
     }
     control::listen(&app, directory)?;
+    let watched = Arc::clone(&app);
+    spawn("postmaster", move || {
+        watched.postmaster.await_exit();
+        watched.stop();
+    })?;
     let mut listeners = Listeners::default();
     let mut last_topology = app.host.topology();
-    while app.postmaster.is_alive() && !app.stopping.load(Acquire) {
+    while !app.stopping.load(Acquire) {
         // The agent sends the settings first, and then the status.
         if !app.host.topology().members.is_empty() {
             let config = app.host.config();
@@ -100,12 +109,21 @@ pub(crate) fn run(directory: &Path, postmaster: Postmaster, last_failure: Option
             }
             listeners.reconcile(&app, &config);
             app.guest_state.reconcile(&app);
-            lock(&app.observed).sample();
+            if config.http.is_some() {
+                if lock(&app.observed).sample() {
+                    app.http.demand.ask(&app.host, Monitor::Views);
+                }
+                app.http.demand.keep_doctor_running(&app.host);
+            }
         }
         drain::report_if_only_callers_remain(&app, &last_topology);
         last_topology = app.host.topology();
         app.host.expire_logins();
-        thread::park_timeout(TICK);
+        if last_topology.all_members().any(|member| member.drain.is_some()) {
+            thread::sleep(DRAIN_TICK);
+        } else {
+            thread::park_timeout(TICK);
+        }
     }
     let _absent = std::fs::remove_file(directory.join(SOCKET_FILE));
     Ok(())

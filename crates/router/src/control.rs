@@ -108,6 +108,11 @@ fn serve(app: &Arc<App>, socket: UnixStream, first_version: &FirstVersion) -> io
             lock(&app.observed).store(report);
             return Ok(());
         }
+        ToRouter::Refreshed(monitor, report) => {
+            lock(&app.observed).store(report);
+            app.http.demand.note_answer(monitor);
+            return Ok(());
+        }
         ToRouter::Statistics => {
             FromRouter::Statistics(Box::new(proxy.map(Proxy::statistics).unwrap_or_default()))
         }
@@ -149,6 +154,7 @@ fn serve_agent(app: &Arc<App>, mut connection: Connection) -> io::Result<()> {
     let ended = follow_agent(app, &mut connection);
     app.host.detach();
     let dsns = lock(&app.observed).lose_server();
+    app.http.demand.lose_server();
     app.watch.start(app, dsns);
     ended
 }
@@ -159,7 +165,6 @@ fn follow_agent(app: &Arc<App>, connection: &mut Connection) -> io::Result<()> {
             ToRouter::Config(config) => {
                 app.host.set_config(*config);
                 app.notify_proxy();
-                app.wake();
             }
             ToRouter::Status(status) => {
                 let topology = status.group.topology.clone();
@@ -171,7 +176,8 @@ fn follow_agent(app: &Arc<App>, connection: &mut Connection) -> io::Result<()> {
                 }
             }
             ToRouter::Report(report) => lock(&app.observed).store(report),
-            ToRouter::Verdict(number, verdict) => app.host.deliver(number, *verdict),
+            ToRouter::Refreshed(monitor, _) => app.http.demand.note_answer(monitor),
+            ToRouter::Verdict(number, verdict) => app.host.deliver(number, &verdict),
             ToRouter::Stop => app.stop(),
             _ => {}
         }

@@ -6,12 +6,16 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use pg_ha_router_api::changes;
 use pg_ha_router_api::config::Config;
 use pg_ha_router_api::login::{LoginQuestion, LoginVerdict};
 use pg_ha_router_api::message::FromRouter;
 use pg_ha_router_api::topology::{Moved, Topology};
+use pg_ha_routing::verdicts::{Cache, Queue, Stamp};
+
+use crate::system::SharedWord;
 
 /// The most log lines that wait for an agent; the oldest are dropped.
 const MAX_WAITING_LINES: usize = 1000;
@@ -26,7 +30,6 @@ pub(crate) enum PortKind {
 type Answer = Box<dyn FnOnce(LoginVerdict) + Send>;
 
 struct PendingLogin {
-    question: LoginQuestion,
     answer: Answer,
     since: Instant,
 }
@@ -35,14 +38,36 @@ struct PendingLogin {
 struct Outbox {
     /// The queue of the thread that writes to the agent.
     agent: Option<SyncSender<FromRouter>>,
-    logins: BTreeMap<u64, PendingLogin>,
-    last_number: u64,
+    logins: Queue<PendingLogin>,
+    verdicts: Cache,
+    /// The server's counter of changes, while there is an agent.
+    changes: Option<SharedWord>,
+    /// How many configurations have come.
+    configuration: u64,
     lines: VecDeque<String>,
     /// The last fulfilled drain request of each member.
     drained: BTreeMap<u32, u64>,
 }
 
 impl Outbox {
+    fn stamp(&self) -> Option<Stamp> {
+        Some(Stamp {
+            configuration: self.configuration,
+            generation: changes::generation(self.changes.as_ref()?.load())?,
+        })
+    }
+
+    fn ask(&mut self, question: &LoginQuestion) {
+        let stamp = self.stamp();
+        if let Some(agent) = &self.agent {
+            self.logins.ask(question, stamp, |number| {
+                agent
+                    .try_send(FromRouter::Login(number, Box::new(question.clone())))
+                    .is_ok()
+            });
+        }
+    }
+
     fn send(&self, message: FromRouter) -> bool {
         self.agent
             .as_ref()
@@ -61,6 +86,14 @@ pub(crate) struct Host {
 /// A panic aborts the process, so no lock is ever poisoned.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Microseconds since 1970.
+pub(crate) fn wall_time() -> i64 {
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_micros() as i64
 }
 
 impl Host {
@@ -83,26 +116,30 @@ impl Host {
 
     /// Asks the server about a client. `answer` runs on the control thread, or is dropped after
     /// `authentication_timeout`. Returns the question's number.
-    pub(crate) fn ask(&self, question: LoginQuestion, answer: Answer) -> u64 {
-        let mut outbox = lock(&self.outbox);
-        outbox.last_number += 1;
-        let number = outbox.last_number;
-        outbox.send(FromRouter::Login(number, Box::new(question.clone())));
-        let since = Instant::now();
-        outbox.logins.insert(
-            number,
-            PendingLogin {
-                question,
-                answer,
-                since,
-            },
-        );
+    pub(crate) fn ask(&self, question: &LoginQuestion, answer: Answer) -> u64 {
+        let (mut outbox, since) = (lock(&self.outbox), Instant::now());
+        let number = outbox.logins.add(question, PendingLogin { answer, since });
+        outbox.ask(question);
         number
+    }
+
+    /// None while the router cannot tell whether rights have changed.
+    pub(crate) fn stamp(&self) -> Option<Stamp> {
+        lock(&self.outbox).stamp()
+    }
+
+    /// The verdict on an equal login, if the server would give it again.
+    pub(crate) fn recall(&self, question: &LoginQuestion) -> Option<LoginVerdict> {
+        let outbox = lock(&self.outbox);
+        outbox
+            .verdicts
+            .get(question, outbox.stamp()?, wall_time())
+            .cloned()
     }
 
     /// Drops a question, unless it has been answered.
     pub(crate) fn withdraw(&self, number: u64) {
-        lock(&self.outbox).logins.remove(&number);
+        lock(&self.outbox).logins.remove(number);
     }
 
     /// Reports that no transaction is open on the member `node`, which has made this drain request.
@@ -127,7 +164,19 @@ impl Host {
     }
 
     pub(crate) fn set_config(&self, config: Config) {
+        let changes = config.changes_file.as_deref().and_then(|path| {
+            SharedWord::open(path)
+                .inspect_err(|error| {
+                    self.log(format!(
+                        "logins are not cached: could not map \"{path}\": {error}"
+                    ))
+                })
+                .ok()
+        });
         *lock(&self.config) = Arc::new(config);
+        let mut outbox = lock(&self.outbox);
+        outbox.changes = changes;
+        outbox.configuration += 1;
     }
 
     /// The drain requests that were fulfilled last, one for each member that has made any.
@@ -161,9 +210,9 @@ impl Host {
         changes
     }
 
-    /// Sends a message if there is an agent.
-    pub(crate) fn send(&self, message: FromRouter) {
-        lock(&self.outbox).send(message);
+    /// Sends a message if there is an agent. Returns whether it did.
+    pub(crate) fn send(&self, message: FromRouter) -> bool {
+        lock(&self.outbox).send(message)
     }
 
     /// Sends what has waited for this agent.
@@ -174,8 +223,8 @@ impl Host {
         while let Some(line) = outbox.lines.pop_front() {
             outbox.send(FromRouter::Log(line));
         }
-        for (number, login) in &outbox.logins {
-            outbox.send(FromRouter::Login(*number, Box::new(login.question.clone())));
+        for question in outbox.logins.restart() {
+            outbox.ask(&question);
         }
         // The last agent may have exited before it read these reports.
         for member in &topology.members {
@@ -189,25 +238,32 @@ impl Host {
     }
 
     pub(crate) fn detach(&self) {
-        lock(&self.outbox).agent = None;
+        let mut outbox = lock(&self.outbox);
+        (outbox.agent, outbox.changes) = (None, None);
     }
 
-    pub(crate) fn deliver(&self, number: u64, verdict: LoginVerdict) {
-        let login = lock(&self.outbox).logins.remove(&number);
-        if let Some(login) = login {
-            (login.answer)(verdict);
+    pub(crate) fn deliver(&self, number: u64, verdict: &LoginVerdict) {
+        let mut outbox = lock(&self.outbox);
+        let Some((question, stamp, logins)) = outbox.logins.answer(number) else {
+            return;
+        };
+        if let Some(stamp) = stamp {
+            outbox.verdicts.put(&question, stamp, verdict);
+        }
+        // For the equal logins that have arrived meanwhile.
+        outbox.ask(&question);
+        drop(outbox);
+        for login in logins {
+            (login.answer)(verdict.clone());
         }
     }
 
-    /// Drops the questions whose clients have timed out.
+    /// Drops the questions whose clients have timed out, and old verdicts.
     pub(crate) fn expire_logins(&self) {
         let timeout = Duration::from_millis(self.config().authentication_timeout_ms);
         let mut outbox = lock(&self.outbox);
-        while let Some(oldest) = outbox.logins.first_entry()
-            && oldest.get().since.elapsed() > timeout
-        {
-            oldest.remove();
-        }
+        outbox.logins.expire(|login| login.since.elapsed() > timeout);
+        outbox.verdicts.expire(wall_time());
     }
 }
 
@@ -228,7 +284,7 @@ mod tests {
             own_address: Ipv4Addr::LOCALHOST.into(),
         };
         let host = Host::default();
-        let [gone, waiting] = [(); 2].map(|()| host.ask(question.clone(), Box::new(drop)));
+        let [waiting, gone] = [(); 2].map(|()| host.ask(&question, Box::new(drop)));
         host.withdraw(gone);
         let (agent, messages) = std::sync::mpsc::sync_channel(4);
         host.attach(agent);

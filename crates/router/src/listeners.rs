@@ -1,5 +1,5 @@
-//! The listeners: TCP sockets for the configured ports, each with a thread that accepts. A reload changes only those that
-//! differ, and a port that is taken is tried again every second.
+//! The listeners: TCP sockets for the configured ports. The proxy accepts its own clients, and HTTP has a thread for that.
+//! A reload changes only the sockets that differ, and a port that is taken is tried again every second.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -15,7 +15,7 @@ use socket2::{Domain, SockRef, Socket, Type};
 
 use crate::app::{self, App};
 use crate::host::{PortKind, lock};
-use crate::http;
+use crate::{http, proxy};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after `accept` has failed, as it does without free descriptors.
@@ -30,7 +30,7 @@ pub(crate) struct Listeners {
     applied: Option<(Arc<Config>, Instant)>,
 }
 
-/// A listening socket. Dropping it ends its thread.
+/// A listening socket. Dropping it ends the accepting.
 struct Listener(Arc<TcpListener>);
 
 impl Drop for Listener {
@@ -182,33 +182,29 @@ fn listen(app: &Arc<App>, service: Service, address: SocketAddr) -> io::Result<L
     if address.is_ipv6() {
         socket.set_only_v6(true)?;
     }
-    // Accepted sockets inherit both.
-    socket.set_tcp_nodelay(true)?;
-    socket.set_keepalive(true)?;
+    proxy::set_client_options(&socket)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     let listener = Arc::new(TcpListener::from(socket));
-    let (app, shared) = (Arc::clone(app), Arc::clone(&listener));
-    app::spawn("listener", move || accept(&app, service, &shared))?;
+    let shared = Arc::clone(&listener);
+    let proxy = || app.proxy.get().ok_or(io::ErrorKind::NotConnected);
+    match service {
+        Service::ReadWrite => proxy()?.listen(shared, PortKind::ReadWrite)?,
+        Service::Read => proxy()?.listen(shared, PortKind::Read)?,
+        Service::Http => {
+            let app = Arc::clone(app);
+            app::spawn("listener", move || accept_http(&app, &shared))?;
+        }
+    }
     Ok(Listener(listener))
 }
 
-fn accept(app: &Arc<App>, service: Service, listener: &TcpListener) {
-    let kind = match service {
-        Service::ReadWrite => Some(PortKind::ReadWrite),
-        Service::Read => Some(PortKind::Read),
-        Service::Http => None,
-    };
+fn accept_http(app: &Arc<App>, listener: &TcpListener) {
     loop {
-        match (listener.accept(), kind) {
-            (Ok((client, _)), None) => http::accept(app, client),
-            (Ok((client, address)), Some(kind)) => {
-                if let (Some(proxy), Ok(())) = (app.proxy.get(), client.set_nonblocking(true)) {
-                    proxy.accept(client, address, kind);
-                }
-            }
-            (Err(error), _) if error.kind() == io::ErrorKind::InvalidInput => return,
-            (Err(_), _) => std::thread::sleep(ACCEPT_RETRY),
+        match listener.accept() {
+            Ok((client, _)) => http::accept(app, client),
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
+            Err(_) => std::thread::sleep(ACCEPT_RETRY),
         }
     }
 }

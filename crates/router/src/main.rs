@@ -17,6 +17,7 @@ mod libpq;
 mod listeners;
 mod postmaster;
 mod proxy;
+mod system;
 mod tls;
 mod watch;
 

@@ -52,6 +52,8 @@ fn new_builder(config: &TlsConfig) -> Result<SslContextBuilder, ErrorStack> {
         SslMode::ACCEPT_MOVING_WRITE_BUFFER | SslMode::ENABLE_PARTIAL_WRITE | SslMode::RELEASE_BUFFERS,
     );
     builder.set_session_cache_mode(SslSessionCacheMode::OFF);
+    // One read for each record instead of two.
+    builder.set_read_ahead(true);
     builder.set_num_tickets(0)?;
     builder.set_min_proto_version(version(&config.min_protocol_version))?;
     builder.set_max_proto_version(version(&config.max_protocol_version))?;

@@ -108,4 +108,8 @@ pub struct Config {
     pub root_certificate: Option<String>,
     /// None if `ha.http` is off.
     pub http: Option<HttpConfig>,
+    /// The file with the word of [`crate::changes`].
+    pub changes_file: Option<String>,
+    /// The agent understands [`crate::message::FromRouter::Refresh`]. Before release 0.4.0, monitors run unasked.
+    pub monitors_on_request: bool,
 }

@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 pub mod backend;
+pub mod changes;
 pub mod config;
 pub mod directive;
 pub mod login;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub const CONSOLE_DATABASE: &[u8] = b"pgbouncer";
 
 /// The subject of a client certificate that OpenSSL has verified.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Certificate {
     /// The common name; empty if there is none.
     pub common_name: Vec<u8>,
@@ -18,7 +18,7 @@ pub struct Certificate {
 }
 
 /// A client that wants to log in. Names are bytes, because a startup packet has no encoding.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LoginQuestion {
     /// Its real address.
     pub address: IpAddr,
@@ -121,4 +121,7 @@ pub struct LoginVerdict {
     pub local_route: LocalRoute,
     /// Set if the client asks for the console.
     pub console: Option<ConsoleAccess>,
+    /// Until when, in microseconds since 1970, it holds for equal logins if nothing [changes](crate::changes).
+    #[serde(default)]
+    pub reusable_until: Option<i64>,
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::Config;
 use crate::login::{LoginQuestion, LoginVerdict};
 use crate::statistics::{ClientRow, Statistics};
-use crate::status::{Report, Status};
+use crate::status::{Monitor, Report, Status};
 use crate::topology::Member;
 
 /// The version of this protocol. `Hello` and `Log` must keep their form in all versions.
@@ -37,6 +37,8 @@ pub enum ToRouter {
     Status(Box<Status>),
     /// New contents of some sections.
     Report(Report),
+    /// The answer to [`FromRouter::Refresh`]; empty if the monitor cannot run.
+    Refreshed(Monitor, Report),
     /// The answer to [`FromRouter::Login`] with this number.
     Verdict(u64, Box<LoginVerdict>),
     /// Router and HTTP are both off: exit.
@@ -62,6 +64,8 @@ pub enum FromRouter {
     Login(u64, Box<LoginQuestion>),
     /// No transaction is open on the member that made this drain request.
     Drained(u64),
+    /// Asks for a new report.
+    Refresh(Monitor),
     /// A line for the server log.
     Log(String),
     /// The ports that are configured. The agent gets it after each change.

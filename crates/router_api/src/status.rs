@@ -1,4 +1,4 @@
-//! The status of the router's own server, which the agent sends several times a second.
+//! The status of the router's own server, which the agent sends after a change, and every second.
 
 use std::collections::BTreeMap;
 
@@ -63,3 +63,17 @@ pub const DATABASE_MARK: char = '/';
 
 /// Results of queries for the HTTP server, by section. Each is an array of rows.
 pub type Report = BTreeMap<String, serde_json::Value>;
+
+/// A worker that runs the queries of some sections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Monitor {
+    /// The status views.
+    Views,
+    /// `ha.doctor()`, which can wait seconds for each node that does not respond.
+    Doctor,
+}
+
+impl Monitor {
+    /// In the order of their numbers.
+    pub const ALL: [Monitor; 2] = [Monitor::Views, Monitor::Doctor];
+}

@@ -13,4 +13,5 @@ pub mod scram;
 pub mod session;
 pub mod startup;
 pub mod time;
+pub mod verdicts;
 pub mod wire;

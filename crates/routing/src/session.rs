@@ -266,6 +266,16 @@ impl Session {
         self.is_checked()
     }
 
+    /// What the check of its login has found.
+    pub fn login_digest(&self) -> Option<u64> {
+        self.login.map(|login| login.digest)
+    }
+
+    /// Takes over the check of an equal login, since which no role or database has changed.
+    pub fn inherit_check(&mut self, digest: u64, now: u64) {
+        self.login = Some(CheckedLogin { digest, time: now });
+    }
+
     /// Whether a backend has rights or defaults that had ended when this client logged in.
     pub fn is_outdated(&self, link: &Link, opened_at: u64) -> bool {
         self.login.is_some_and(|login| {

@@ -80,6 +80,7 @@ fn log_in(
     damage: impl Fn(usize, &[u8]) -> Vec<u8>,
 ) -> Option<Credentials> {
     let verdict = LoginVerdict {
+        reusable_until: None,
         method,
         secret: Secret(SECRET.to_owned()),
         mock_seed: Secret::default(),

@@ -8,6 +8,7 @@
 //! The coordinator of a sharded cluster is a guest of each shard group. To fulfil a request from there, its primary
 //! announces a *hold*, and every member drains itself until the hold ends.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::Ordering::{AcqRel, Acquire};
 use std::time::{Duration, Instant};
 
@@ -30,7 +31,7 @@ use crate::node::events::{self, Severity};
 use crate::node::{peer, state_dir};
 use crate::pg::standby_worker::StandbyWorker;
 use crate::pg::{self, random, server};
-use crate::shmem::layout::MemberView;
+use crate::shmem::layout::{Area, MemberView};
 use crate::shmem::router::Handover;
 use crate::shmem::{self, fence};
 
@@ -60,6 +61,8 @@ pub(super) struct Routers {
     guests: Vec<(Guest, Instant)>,
     /// The primary, and the members' reports, when the agent was last woken.
     announced: (Option<u16>, Vec<(bool, Option<RouterReport>)>),
+    /// The last result of [`Routers::digest`].
+    progress: u64,
 }
 
 /// This member's request to all routers.
@@ -217,6 +220,30 @@ impl Routers {
             self.announced = current;
             area.router.wake_agent();
         }
+        let progress = self.digest(view, area);
+        if std::mem::replace(&mut self.progress, progress) != progress {
+            area.router.note_progress();
+        }
+    }
+
+    /// Changes with the rest of what the agent tells the router.
+    fn digest(&self, view: &View, area: &Area) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        let applied = view.local.as_ref().map(|local| local.core.consensus().applied());
+        (applied, self.guests.len(), shmem::leases::left_in_all().is_some()).hash(&mut hasher);
+        let count = view.state().map_or(0, |state| state.members.len());
+        area.group.read(|group| {
+            for member in group.members.iter().take(count) {
+                (
+                    member.state.as_str(),
+                    member.sync_state.as_str(),
+                    member.lsn,
+                    member.replay_lsn,
+                )
+                    .hash(&mut hasher);
+            }
+        });
+        hasher.finish()
     }
 
     fn start_agent(&mut self) {

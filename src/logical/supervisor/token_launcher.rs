@@ -26,6 +26,8 @@ impl TokenLauncher {
             .tokens
             .none_at
             .store(if has_write_sets { 0 } else { generation + 1 }, Release);
+        // `/current` depends on it.
+        crate::shmem::area().inspect(|area| area.router.note_progress());
         latch::wake(database.tokens.worker_pid.load(Acquire));
     }
 

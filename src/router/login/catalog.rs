@@ -29,6 +29,8 @@ pub(super) struct Role {
     pub(super) limit: Option<u32>,
     /// Empty if it has none, or it has expired.
     pub(super) password: String,
+    /// When that password expires, as a TimestampTz.
+    pub(super) valid_until: Option<i64>,
     pub(super) is_monitor: bool,
 }
 
@@ -96,9 +98,31 @@ pub(super) unsafe fn role(name: &CStr) -> Result<Option<Role>, RowTooLarge> {
                     true => String::new(),
                     false => CStr::from_ptr(password).to_string_lossy().into_owned(),
                 },
+                valid_until: valid_until(name).filter(|_| !password.is_null()),
                 is_monitor: pg_sys::has_privs_of_role(oid, PG_MONITOR),
             }
         }))
+    }
+}
+
+/// # Safety
+/// In a transaction; the role's row has no TOAST values.
+unsafe fn valid_until(role: &CStr) -> Option<i64> {
+    let (cache, mut is_null) = (pg_sys::SysCacheIdentifier::AUTHNAME as i32, true);
+    // SAFETY: the caller's promise; the value is passed by value, so it outlives the row.
+    unsafe {
+        let row = pg_sys::SearchSysCache1(cache, role.as_ptr().into());
+        if row.is_null() {
+            return None;
+        }
+        let value = pg_sys::SysCacheGetAttr(
+            cache,
+            row,
+            pg_sys::Anum_pg_authid_rolvaliduntil as i16,
+            &raw mut is_null,
+        );
+        pg_sys::ReleaseSysCache(row);
+        <i64 as pgrx::FromDatum>::from_datum(value, is_null)
     }
 }
 

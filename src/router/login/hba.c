@@ -24,6 +24,7 @@ typedef struct
 	bool		needs_certificate;
 	bool		checks_name;
 	bool		uses_distinguished_name;
+	bool		has_resolved_name;
 } PgHaRule;
 
 extern void pg_ha_find_rule(int family, const uint8 *address, const char *user, const char *database, bool tls,
@@ -60,4 +61,5 @@ pg_ha_find_rule(int family, const uint8 *address, const char *user, const char *
 	rule->needs_certificate = port->hba->clientcert != clientCertOff || port->hba->auth_method == uaCert;
 	rule->checks_name = port->hba->clientcert == clientCertFull || port->hba->auth_method == uaCert;
 	rule->uses_distinguished_name = port->hba->clientcertname == clientCertDN;
+	rule->has_resolved_name = port->remote_hostname != NULL || port->remote_hostname_resolv != 0;
 }

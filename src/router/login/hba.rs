@@ -30,6 +30,8 @@ pub(super) struct Rule {
     /// The certificate must name the role.
     pub(super) checks_name: bool,
     pub(super) uses_distinguished_name: bool,
+    /// This line or an earlier one has a host name, which was looked up.
+    pub(super) has_resolved_name: bool,
 }
 
 unsafe extern "C-unwind" {
@@ -117,6 +119,7 @@ pub(super) unsafe fn find(address: Option<IpAddr>, user: &CStr, database: &CStr,
         needs_certificate: false,
         checks_name: false,
         uses_distinguished_name: false,
+        has_resolved_name: false,
     };
     let (octets, out) = (octets.as_ptr(), &raw mut rule);
     // SAFETY: the caller's promise; the address has the length of its family, and the rules are alive.

@@ -5,10 +5,10 @@ use pg_ha_router_api::directive;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::pg_sys::{self, Oid};
 
+use crate::pg::access_changes::DB_ROLE_SETTING;
 use crate::pg::error::Report;
 use crate::pg::{compat, encoding, systable};
 
-const DB_ROLE_SETTING: Oid = Oid::from_u32(2964);
 const DB_ROLE_SETTING_INDEX: Oid = Oid::from_u32(2965);
 
 /// A digest, never 0, of the role's attribute SUPERUSER and of the settings of role and database.

@@ -4,6 +4,7 @@
 
 mod auth;
 mod checks;
+mod demand;
 mod format;
 mod metrics;
 pub(crate) mod observed;
@@ -20,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use openssl::ssl::{Ssl, SslContext};
 use pg_ha_router_api::config::{Config, TlsConfig};
+use pg_ha_router_api::status::Monitor;
 
 use crate::app::{self, App};
 use crate::host::lock;
@@ -38,6 +40,7 @@ const MAX_DISCARDED_BYTES: u64 = 256 * 1024;
 
 #[derive(Default)]
 pub(crate) struct Server {
+    pub(crate) demand: demand::Demand,
     transport: Mutex<Transport>,
     /// Oldest first.
     connections: Mutex<VecDeque<Weak<TcpStream>>>,
@@ -152,12 +155,27 @@ fn exchange(app: &App, stream: &mut (impl Read + Write)) -> io::Result<()> {
     let bytes = match request::read(stream)? {
         Ok(request) => {
             let access = auth::access(&app.host.config(), request.authorization.as_deref());
+            if access.is_ok() && request.method == Method::Get {
+                refresh(app, &request.path);
+            }
             let snapshot = lock(&app.observed).snapshot(&app.host.topology());
             respond(app, &request, &snapshot, access).encode(request.method == Method::Get)
         }
         Err(rejection) => rejection.encode(true),
     };
     stream.write_all(&bytes)
+}
+
+/// Asks for the reports that a path shows.
+fn refresh(app: &App, path: &str) {
+    let demand = &app.http.demand;
+    match path {
+        "/metrics" | "/ui" => demand.await_all(&app.host),
+        "/patroni" | "/cluster" => demand.await_views(&app.host),
+        "/liveness" | "/readiness" | "/history" | "/config" => {}
+        // A role check never waits for a query.
+        _ => demand.ask(&app.host, Monitor::Views),
+    }
 }
 
 /// `access` is the response for a client that may see role checks only.

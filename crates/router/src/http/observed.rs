@@ -2,24 +2,28 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use pg_ha_router_api::status::{DATABASE_MARK, Report, ServerStatus, Status};
 use pg_ha_router_api::topology::{Member, Role, Topology};
 use serde_json::Value;
+
+use crate::host::wall_time;
 
 /// A server whose agent is silent for this long counts as down.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The charts' resolution and length.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) const CHART_SPAN: Duration = Duration::from_secs(15 * 60);
+/// A server that writes more WAL than this within three points has something to chart.
+const BUSY_BYTES: u64 = 16 << 10;
 
-/// How long a section of the report is shown: several of its intervals.
+/// How long a section of the report is shown. One late report leaves no gap between scrapes that are a minute apart.
 fn lifetime(section: &str) -> Duration {
     match section {
         "history" | "settings" => Duration::MAX,
         "doctor" => Duration::from_secs(180),
-        _ => Duration::from_secs(30),
+        _ => Duration::from_secs(90),
     }
 }
 
@@ -43,6 +47,8 @@ pub(crate) struct Observed {
     counters: Option<([f64; 3], Instant)>,
     rates: Option<Rates>,
     samples: VecDeque<Sample>,
+    /// The end of the WAL at the last three points, newest first.
+    positions: [u64; 3],
 }
 
 /// Per second.
@@ -123,14 +129,14 @@ impl Observed {
         });
     }
 
-    /// Adds a point to the charts if one is due.
-    pub(crate) fn sample(&mut self) {
+    /// Adds a point to the charts if one is due. Returns whether the next needs a new report.
+    pub(crate) fn sample(&mut self) -> bool {
         if self
             .samples
             .back()
             .is_some_and(|last| last.at.elapsed() < SAMPLE_INTERVAL)
         {
-            return;
+            return false;
         }
         let snapshot = self.snapshot(&self.status.group.topology);
         let members = snapshot.topology.members.iter();
@@ -148,6 +154,10 @@ impl Observed {
             rates: self.rates.filter(|_| snapshot.sections.contains_key("server")),
         });
         self.samples.retain(|sample| sample.at.elapsed() < CHART_SPAN);
+        // Reports go on a little longer than the writes, so that the rates end at zero.
+        self.positions.rotate_right(1);
+        let oldest = std::mem::replace(&mut self.positions[0], snapshot.local.lsn);
+        oldest != 0 && snapshot.local.lsn.abs_diff(oldest) > BUSY_BYTES
     }
 
     pub(super) fn samples(&self) -> Vec<Sample> {
@@ -169,7 +179,6 @@ impl Observed {
                 (member.state, member.reachable, member.lag_bytes) = ("restarting".to_owned(), false, None);
             }
         }
-        let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let mut sections = BTreeMap::<String, Arc<Value>>::new();
         for (name, (rows, _)) in self
             .sections
@@ -192,7 +201,7 @@ impl Observed {
             age,
             schedule: self.status.group.schedule.clone(),
             sections,
-            now: since_1970.as_micros() as i64,
+            now: wall_time(),
         }
     }
 }

@@ -106,6 +106,7 @@ impl Client {
                 head,
                 tail,
                 needs_backend,
+                stamp: None,
             })),
             is_session_mode: context.config.mode == PoolMode::Session,
             needs_primary: false,

@@ -45,6 +45,17 @@ pub(super) struct Connection {
     watches_write: bool,
 }
 
+/// See [`Connection::tcp`].
+pub(super) fn set_tcp_options(socket: &Socket, timeout: Duration) -> io::Result<()> {
+    socket.set_tcp_nodelay(true)?;
+    socket.set_tcp_keepalive(
+        &TcpKeepalive::new()
+            .with_time(timeout)
+            .with_interval(timeout / 3)
+            .with_retries(3),
+    )
+}
+
 impl Connection {
     pub(super) fn new(socket: Socket) -> Connection {
         Connection {
@@ -61,13 +72,7 @@ impl Connection {
 
     /// A TCP connection whose peer is given up after it has been silent for about twice `timeout`.
     pub(super) fn tcp(socket: Socket, timeout: Duration) -> io::Result<Connection> {
-        socket.set_tcp_nodelay(true)?;
-        socket.set_tcp_keepalive(
-            &TcpKeepalive::new()
-                .with_time(timeout)
-                .with_interval(timeout / 3)
-                .with_retries(3),
-        )?;
+        set_tcp_options(&socket, timeout)?;
         Ok(Connection::new(socket))
     }
 

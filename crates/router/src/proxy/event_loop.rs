@@ -11,6 +11,7 @@ use pg_ha_router_api::topology::Topology;
 use pg_ha_routing::pool::{Hold, PoolId, Usage};
 use pg_ha_routing::time::micros;
 
+use super::acceptor::Acceptor;
 use super::client::Client;
 use super::connection::READ_SIZE;
 use super::console::Console;
@@ -26,6 +27,7 @@ const TICK: Duration = Duration::from_millis(200);
 pub(super) enum Slot {
     #[default]
     Empty,
+    Acceptor(Box<Acceptor>),
     Login(Box<Login>),
     Client(Box<Client>),
     Console(Box<Console>),
@@ -129,6 +131,15 @@ impl EventLoop {
             .with_state_on(Some((self.index, &mut self.mail)), change)
     }
 
+    /// Mail to itself needs no system call.
+    pub(super) fn post(&mut self, thread: usize, mail: Mail) {
+        if thread == self.index {
+            self.mail.push_back(mail);
+        } else {
+            self.shared.post(thread, mail);
+        }
+    }
+
     pub(super) fn set_slot(&mut self, fd: RawFd, slot: Slot) {
         let index = fd as usize;
         if index >= self.slots.len() {
@@ -165,6 +176,7 @@ impl EventLoop {
         };
         self.now = self.shared.now();
         let next = match std::mem::take(slot) {
+            Slot::Acceptor(acceptor) => acceptor.serve(self),
             Slot::Login(login) => login.serve(cause, self),
             Slot::Client(client) => client.serve(cause, self),
             Slot::Console(console) => console.serve(cause, self),
@@ -179,13 +191,18 @@ impl EventLoop {
             Slot::Login(login) => Some(login.peer.address),
             Slot::Client(client) => Some(client.peer.address),
             Slot::Console(console) => Some(console.address),
-            Slot::Empty | Slot::Backend(_) => None,
+            Slot::Empty | Slot::Acceptor(_) | Slot::Backend(_) => None,
         }
     }
 
     fn read_mail(&mut self) {
         while let Some(mail) = self.mail.pop_front() {
             match mail {
+                Mail::Listen(acceptor) => {
+                    // Its first event may have come before it.
+                    self.again.push(acceptor.fd());
+                    self.set_slot(acceptor.fd(), Slot::Acceptor(acceptor));
+                }
                 Mail::Accept(mut login) => {
                     if login.connection.register(self.registry()).is_ok() {
                         self.set_slot(login.peer.address.fd, Slot::Login(login));
@@ -227,6 +244,7 @@ impl EventLoop {
     fn serve_all(&mut self, is_rerouted: bool) {
         for fd in 0..self.slots.len() {
             let is_due = match &self.slots[fd] {
+                Slot::Acceptor(acceptor) => acceptor.must_retry,
                 Slot::Login(_) => true,
                 Slot::Client(client) => {
                     client.is_waiting()

@@ -2,7 +2,7 @@
 //!
 //! No pool is touched before the verdict for the client's real address has been fulfilled.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,13 +16,14 @@ use pg_ha_routing::startup::{self, Packet, Startup};
 use pg_ha_routing::time::micros;
 use pg_ha_routing::wire::{self, HEADER, SqlError};
 use pg_ha_routing::{pool::Pool, proxy_header};
+use socket2::Socket;
 
 use super::client::{Admission, Client};
 use super::connection::{Connection, Received};
 use super::console::Console;
 use super::directory::{self, Way};
 use super::event_loop::{Cause, EventLoop, Slot};
-use super::shared::{self, Address, ClientEvent, Mail, PoolData, Shared, State, lossy};
+use super::shared::{self, Address, ClientEvent, Mail, PoolData, State, lossy};
 use super::{cancel, certificate, other_group};
 use crate::host::{Host, PortKind, lock};
 
@@ -30,7 +31,6 @@ use crate::host::{Host, PortKind, lock};
 const EXTRA_LOGINS: usize = 256;
 /// A program sends its startup packet at once; only the password can take `authentication_timeout`.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
-const KEEPALIVE: Duration = Duration::from_secs(60);
 /// More than any packet or message of a login.
 const MAX_INPUT: usize = 16 << 10;
 
@@ -125,11 +125,9 @@ pub(super) struct Login {
 }
 
 /// Hands a new connection to an event loop.
-pub(super) fn accept(shared: &Arc<Shared>, client: TcpStream, remote: SocketAddr, port: PortKind) {
-    let Ok(mut connection) = Connection::tcp(client.into(), KEEPALIVE) else {
-        return;
-    };
-    let config = shared.host.config();
+pub(super) fn accept(context: &mut EventLoop, client: Socket, remote: SocketAddr, port: PortKind) {
+    let mut connection = Connection::new(client);
+    let (shared, config) = (&context.shared, &context.config);
     let ticket = Ticket(Arc::clone(&shared.logging_in));
     if shared.logging_in.fetch_add(1, Relaxed) >= config.max_clients as usize + EXTRA_LOGINS {
         let mut out = Vec::new();
@@ -158,7 +156,7 @@ pub(super) fn accept(shared: &Arc<Shared>, client: TcpStream, remote: SocketAddr
         began: shared.now(),
         _ticket: ticket,
     };
-    shared.post(address.thread, Mail::Accept(Box::new(login)));
+    context.post(address.thread, Mail::Accept(Box::new(login)));
 }
 
 fn too_many_clients() -> SqlError {
@@ -398,7 +396,11 @@ impl Login {
             Packet::Startup(startup) => {
                 startup.negotiate(out);
                 self.startup = startup;
-                self.ask(context);
+                let question = self.question(context);
+                if let Some(verdict) = context.shared.host.recall(&question) {
+                    return self.challenge(Box::new(verdict), out);
+                }
+                self.ask(&question, context);
                 return Ok(Step::Continue);
             }
             Packet::Ssl => std::mem::replace(&mut self.asked_for_ssl, true),
@@ -488,17 +490,21 @@ impl Login {
         }
     }
 
-    fn ask(&mut self, context: &EventLoop) {
+    fn ask(&mut self, question: &LoginQuestion, context: &EventLoop) {
         let (shared, address) = (Arc::clone(&context.shared), self.peer.address);
         let answer = move |verdict| shared.send(address, ClientEvent::Verdict(Box::new(verdict)));
         let host = Arc::clone(&context.shared.host);
-        let number = host.ask(self.question(context), Box::new(answer));
+        let number = host.ask(question, Box::new(answer));
         self.stage = Stage::Verdict {
             _asked: Asked(host, number),
         };
     }
 
     fn challenge(&mut self, verdict: Box<LoginVerdict>, out: &mut Vec<u8>) -> Result<Step, SqlError> {
+        // It needs neither a nonce nor the certificate's hash.
+        if verdict.method == Method::Trust {
+            return Ok(Step::Authenticated(verdict, Credentials::default()));
+        }
         let binding = self
             .connection
             .tls()

@@ -4,6 +4,7 @@
 //! is rare and may block runs on a short-lived thread: opening a backend, sending a cancel request, cleaning up after a
 //! client, and console commands.
 
+mod acceptor;
 mod backend;
 mod cancel;
 mod certificate;
@@ -18,12 +19,14 @@ mod shared;
 mod statistics;
 
 use std::io;
-use std::net::{SocketAddr, TcpStream};
+use std::net::TcpListener;
 use std::sync::Arc;
 
 use pg_ha_router_api::statistics::{ClientRow, Statistics};
 use pg_ha_router_api::topology::Member;
 
+use self::acceptor::Acceptor;
+pub(crate) use self::acceptor::set_client_options;
 use self::event_loop::EventLoop;
 use self::shared::Shared;
 use crate::host::{Host, PortKind};
@@ -46,9 +49,9 @@ impl Proxy {
         Ok(Proxy(shared))
     }
 
-    /// Takes a new client, whose socket does not block.
-    pub(crate) fn accept(&self, client: TcpStream, address: SocketAddr, port: PortKind) {
-        login::accept(&self.0, client, address, port);
+    /// Accepts clients from this socket until it is shut down.
+    pub(crate) fn listen(&self, listener: Arc<TcpListener>, port: PortKind) -> io::Result<()> {
+        Acceptor::start(&self.0, listener, port)
     }
 
     /// The settings or the topology have changed.

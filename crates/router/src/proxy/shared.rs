@@ -19,9 +19,11 @@ use pg_ha_routing::authentication::Credentials;
 use pg_ha_routing::pool::{Action, Limits, PoolId, Pools, Routes, SubpoolKey};
 use pg_ha_routing::session::{self, Parameters, Preferences};
 use pg_ha_routing::time::micros;
+use pg_ha_routing::verdicts::Stamp;
 use pg_ha_routing::wire::SqlError;
 use pg_ha_routing::{balance, proxy_header};
 
+use super::acceptor::Acceptor;
 use super::backend::{self, Backend};
 use super::cancel::CancelKeys;
 use super::connection::Connection;
@@ -75,6 +77,7 @@ pub(super) enum Eviction {
 
 /// A message to an event loop.
 pub(super) enum Mail {
+    Listen(Box<Acceptor>),
     Accept(Box<Login>),
     To(Address, ClientEvent),
     /// The settings or the topology have changed; true if waiting clients may now go elsewhere.
@@ -97,6 +100,15 @@ pub(super) struct Greeting {
     pub(super) state: Arc<str>,
     pub(super) parameters: Parameters,
     pub(super) preferences: Preferences,
+    pub(super) check: Option<ReusableCheck>,
+}
+
+/// The check of a login by a backend of the router's own server. It stands for equal logins while its stamp holds.
+#[derive(Clone, Copy)]
+pub(super) struct ReusableCheck {
+    pub(super) stamp: Stamp,
+    pub(super) digest: u64,
+    pub(super) until: u64,
 }
 
 /// How a pool's backends log in. It comes from the pool's clients and is never written anywhere.

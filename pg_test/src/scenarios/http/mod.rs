@@ -1,9 +1,10 @@
 //! HTTP: health checks, metrics and the status page, and the life cycle of the program that serves them.
 
 mod endpoints;
+mod idle;
 mod tools;
 
 use crate::runner::scenario::Scenario;
 
 /// In starting order: list long families first.
-pub(super) const FAMILIES: &[&[Scenario]] = &[endpoints::SCENARIOS, tools::SCENARIOS];
+pub(super) const FAMILIES: &[&[Scenario]] = &[idle::SCENARIOS, endpoints::SCENARIOS, tools::SCENARIOS];

@@ -84,7 +84,7 @@ fn scenario(stage: &Stage) -> Result<()> {
 }
 
 /// "ok", or the server's message.
-fn login(cluster: &Cluster, node: &Node, port: u16, options: &str) -> Result<String> {
+pub(super) fn login(cluster: &Cluster, node: &Node, port: u16, options: &str) -> Result<String> {
     let target = format!("port={port} password={SECRET} sslmode=disable {options}");
     let mut psql = program(cluster, node, "psql");
     let output = psql.args(["-XAtwc", "SELECT 'ok'", &target]).output()?;
@@ -98,7 +98,7 @@ fn login(cluster: &Cluster, node: &Node, port: u16, options: &str) -> Result<Str
 }
 
 /// The server and the router must both give this answer.
-fn both(cluster: &Cluster, node: &Node, options: &str, wanted: &str) -> Result<()> {
+pub(super) fn both(cluster: &Cluster, node: &Node, options: &str, wanted: &str) -> Result<()> {
     let [direct, routed] = [node.port, node.router_port()].map(|port| login(cluster, node, port, options));
     let (direct, routed) = (direct?, routed?);
     ensure!(

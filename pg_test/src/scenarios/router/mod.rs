@@ -5,6 +5,7 @@ mod drivers;
 mod eviction;
 mod failover;
 mod login;
+mod login_cache;
 mod memory;
 mod pooling;
 mod reads;
@@ -36,6 +37,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     reads::SCENARIOS,
     drivers::SCENARIOS,
     session::SCENARIOS,
+    login_cache::SCENARIOS,
     login::SCENARIOS,
     sharing::SCENARIOS,
     memory::SCENARIOS,

@@ -66,6 +66,7 @@ pub(crate) fn finish(origin: Origin, origin_lsn: u64, timestamp: i64, gid: &str,
     unsafe {
         pg_sys::SetCurrentStatementStartTimestamp();
         pg_sys::StartTransactionCommand();
+        crate::pg::access_changes::begin();
         set_session_origin(origin, origin_lsn, timestamp);
         pg_sys::ffi::pg_guard_ffi_boundary(|| FinishPreparedTransaction(gid.as_ptr(), commits));
         Origin::clear_session_origin();

@@ -20,6 +20,8 @@ pub(in crate::proxy) struct Admission {
     /// The stored password that it has proved to know, if it had to.
     secret: Option<Secret>,
     pub(super) is_connect_unchecked: bool,
+    /// Its verdict may be used again, so the server is no standby and counts its changes.
+    pub(super) is_reusable: bool,
     pub(super) time: u64,
     is_rechecking: bool,
 }
@@ -31,6 +33,7 @@ impl Admission {
             question,
             secret: has_proved.then(|| verdict.secret.clone()),
             is_connect_unchecked: verdict.is_connect_unchecked,
+            is_reusable: verdict.reusable_until.is_some(),
             time: now,
             is_rechecking: false,
         }
@@ -68,7 +71,7 @@ impl Client {
             context
                 .shared
                 .host
-                .ask(self.admission.question.clone(), Box::new(answer));
+                .ask(&self.admission.question, Box::new(answer));
         }
     }
 

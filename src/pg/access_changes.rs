@@ -1,0 +1,113 @@
+//! The counter of commits that change roles, databases or their settings, in a page that other programs can map.
+//!
+//! The postmaster makes the page, so a commit has nothing to open. It is not a file on disk, where a write could block or
+//! fail. [`pg_ha_router_api::changes`] describes its one word.
+
+use std::ffi::c_int;
+use std::fs::File;
+use std::io::Write;
+use std::os::fd::{AsRawFd, FromRawFd};
+use std::ptr::null_mut;
+use std::sync::OnceLock;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
+use pg_ha_router_api::changes::{self, BEGIN, END};
+use pgrx::pg_sys::{self, Oid, SharedInvalidationMessage};
+
+use super::utility::{AfterStep, Statement};
+
+pub(crate) const DB_ROLE_SETTING: Oid = Oid::from_u32(2964);
+
+static PAGE: OnceLock<Option<(File, &'static AtomicU64)>> = OnceLock::new();
+/// This process counts as one that is committing a change.
+static HAS_BEGUN: AtomicBool = AtomicBool::new(false);
+
+fn word() -> Option<&'static AtomicU64> {
+    Some(PAGE.get()?.as_ref()?.1)
+}
+
+/// Called in the postmaster whenever it makes shared memory.
+pub(crate) fn initialize() {
+    if let Some((_, word)) = PAGE.get_or_init(create) {
+        word.store(changes::after_crash(word.load(SeqCst)), SeqCst);
+    }
+}
+
+fn create() -> Option<(File, &'static AtomicU64)> {
+    const LENGTH: usize = size_of::<AtomicU64>();
+    // SAFETY: the new descriptor has no other owner. The mapping is aligned, lies within the file and is never removed.
+    unsafe {
+        let descriptor = libc::memfd_create(c"pg_ha access changes".as_ptr(), libc::MFD_CLOEXEC);
+        let mut file = (descriptor >= 0).then(|| File::from_raw_fd(descriptor))?;
+        file.write_all(&[0; LENGTH]).ok()?;
+        let access = libc::PROT_READ | libc::PROT_WRITE;
+        let page = libc::mmap(null_mut(), LENGTH, access, libc::MAP_SHARED, descriptor, 0);
+        (page != libc::MAP_FAILED).then(|| (file, AtomicU64::from_ptr(page.cast())))
+    }
+}
+
+/// Where a program of the same user finds the page while this process lives. None if the system has refused one.
+pub(crate) fn path() -> Option<String> {
+    let (file, _) = PAGE.get()?.as_ref()?;
+    Some(format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()))
+}
+
+/// Counts this transaction as a change until [`end`].
+pub(crate) fn begin() {
+    if let Some(word) = word()
+        && !HAS_BEGUN.swap(true, Relaxed)
+    {
+        word.fetch_add(BEGIN, SeqCst);
+    }
+}
+
+/// Called once the transaction has sent its invalidations, or has aborted. Raises nothing.
+pub(crate) fn end() {
+    if HAS_BEGUN.load(Relaxed)
+        && let Some(word) = word()
+    {
+        HAS_BEGUN.store(false, Relaxed);
+        word.fetch_add(END, SeqCst);
+    }
+}
+
+/// Looks at the invalidations that the commit will send. They cover every way to write a catalog, also a plain UPDATE.
+///
+/// # Safety
+/// Just before a top-level commit. Running out of memory jumps over the callers' frames, which must have nothing to drop.
+pub(crate) unsafe fn before_commit() {
+    // Declared here to be called without the guard that pgrx puts around each call.
+    unsafe extern "C-unwind" {
+        fn xactGetCommittedInvalidationMessages(
+            messages: *mut *mut SharedInvalidationMessage,
+            has_init_file: *mut bool,
+        ) -> c_int;
+    }
+    let (mut messages, mut has_init_file) = (null_mut(), false);
+    // SAFETY: it returns a copy of so many messages, and `id` tells the kind of each.
+    let is_change = unsafe {
+        let count = xactGetCommittedInvalidationMessages(&raw mut messages, &raw mut has_init_file);
+        (0..count as usize).any(|index| {
+            let message = &*messages.add(index);
+            match i32::from(message.id) {
+                0.. => message.cc.dbId == pg_sys::InvalidOid,
+                pg_sys::SHAREDINVALSNAPSHOT_ID => message.sn.relId == DB_ROLE_SETTING,
+                _ => false,
+            }
+        })
+    };
+    if is_change {
+        begin();
+    }
+}
+
+/// What a prepared transaction has changed is not known to the session that commits it.
+pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
+    if statement.node::<pg_sys::TransactionStmt>()?.kind
+        == pg_sys::TransactionStmtKind::TRANS_STMT_COMMIT_PREPARED
+    {
+        begin();
+    }
+    None
+}
