@@ -378,7 +378,7 @@ pub(crate) struct BenchArguments {
 impl BenchArguments {
     pub(crate) fn profile(&self) -> Profile {
         if self.debug {
-            Profile::Debug
+            Profile::Test
         } else {
             Profile::Release
         }
