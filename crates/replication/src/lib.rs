@@ -15,6 +15,7 @@ pub mod large_object;
 pub mod origin;
 pub mod pattern;
 pub mod protocol;
+pub mod residency;
 pub mod retention;
 pub mod sequence;
 pub mod snapshot;
