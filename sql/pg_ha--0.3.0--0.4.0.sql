@@ -45,6 +45,132 @@ BEGIN
 END
 $suspend$;
 
+-- Data residency ----------------------------------------------------------------------------------------------
+
+-- The output plugin reads these three tables, and cannot read past values from a TOAST table.
+CREATE TABLE ha.residency_rules (
+    relation   regclass PRIMARY KEY,
+    is_local   boolean NOT NULL,
+    row_filter text,
+    columns    text[]
+) WITH (user_catalog_table = true);
+ALTER TABLE ha.residency_rules ALTER row_filter SET STORAGE PLAIN, ALTER columns SET STORAGE PLAIN;
+COMMENT ON TABLE ha.residency_rules IS
+    'the rules of ha.table_set_residency(), and those that DDL has given to what it made from a private table';
+
+CREATE TABLE ha.local_schemas (schema_name name PRIMARY KEY) WITH (user_catalog_table = true);
+COMMENT ON TABLE ha.local_schemas IS 'the schemas that ha.schema_set_residency() has made local';
+
+CREATE TABLE ha.residency_partners (node_id integer PRIMARY KEY, is_receiver boolean NOT NULL) WITH (user_catalog_table = true);
+COMMENT ON TABLE ha.residency_partners IS
+    'the other group of ha.share_private_rows(), and whether it is sent the private rows of this one yet';
+
+SELECT pg_catalog.pg_extension_config_dump('ha.residency_rules', '');
+SELECT pg_catalog.pg_extension_config_dump('ha.local_schemas', '');
+-- pg_dump reads them, whoever runs it.
+GRANT SELECT ON ha.residency_rules, ha.local_schemas TO PUBLIC;
+GRANT SELECT ON ha.residency_partners TO pg_monitor;
+
+CREATE FUNCTION ha.table_set_residency(relation regclass, residency text, row_filter text DEFAULT NULL, columns text[] DEFAULT NULL)
+    RETURNS void LANGUAGE c VOLATILE AS 'MODULE_PATHNAME', 'table_set_residency_wrapper';
+COMMENT ON FUNCTION ha.table_set_residency(regclass, text, text, text[]) IS
+    'sets the residency of a table, partition or materialized view on all groups. local: each group keeps its own rows. '
+    'shared: rows replicate, all or those of row_filter, with all columns or those listed. The caller must own the relation';
+
+CREATE FUNCTION ha.schema_set_residency(schema regnamespace, residency text) RETURNS void
+    LANGUAGE c VOLATILE AS 'MODULE_PATHNAME', 'schema_set_residency_wrapper';
+COMMENT ON FUNCTION ha.schema_set_residency(regnamespace, text) IS
+    'sets the residency of a schema''s present and future tables that have no rule of their own, on all groups: local or '
+    'shared. The caller must own the schema';
+
+CREATE FUNCTION ha.residency_of(relation regclass, with_sets boolean DEFAULT true) RETURNS text
+    LANGUAGE c STABLE PARALLEL RESTRICTED AS 'MODULE_PATHNAME', 'residency_of_wrapper';
+COMMENT ON FUNCTION ha.residency_of(regclass, boolean) IS
+    'returns local, shared or partial for a table or materialized view. with_sets also counts what replication sets leave out';
+
+CREATE FUNCTION ha.residency_text(relation regclass) RETURNS text
+    LANGUAGE c STABLE PARALLEL RESTRICTED AS 'MODULE_PATHNAME', 'residency_text_wrapper';
+COMMENT ON FUNCTION ha.residency_text(regclass) IS 'internal: describes what is sent of one table or partition';
+
+CREATE FUNCTION ha.residency_parts(relation regclass, subscriber integer) RETURNS text
+    LANGUAGE c STABLE PARALLEL RESTRICTED AS 'MODULE_PATHNAME', 'residency_parts_wrapper';
+COMMENT ON FUNCTION ha.residency_parts(regclass, integer) IS
+    'internal: what the rules let a group copy of each partition, as JSON; NULL for everything';
+
+CREATE FUNCTION ha.share_private_rows(node_name name, dry_run boolean DEFAULT false) RETURNS boolean
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'share_private_rows_wrapper';
+COMMENT ON FUNCTION ha.share_private_rows(name, boolean) IS
+    'for a major upgrade: copies the private rows of this group to a new group in the same region, and replicates them '
+    'between the two until one is parted. Returns false if there is nothing to do. A rollback does not undo it';
+
+CREATE FUNCTION ha.forget_dropped_rules() RETURNS event_trigger
+    LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS $$
+DECLARE
+    dropped record;
+BEGIN
+    IF to_regclass('ha.residency_rules') IS NULL THEN
+        RETURN;
+    END IF;
+    FOR dropped IN SELECT * FROM pg_event_trigger_dropped_objects() WHERE NOT is_temporary LOOP
+        IF dropped.object_type IN ('table', 'materialized view') THEN
+            DELETE FROM ha.residency_rules WHERE relation = dropped.objid;
+        ELSIF dropped.object_type = 'table column' THEN
+            UPDATE ha.residency_rules SET columns = array_remove(columns, dropped.address_names[3])
+             WHERE relation = dropped.objid AND dropped.address_names[3] = ANY (columns);
+        ELSIF dropped.object_type = 'schema' THEN
+            DELETE FROM ha.local_schemas WHERE schema_name = dropped.address_names[1];
+        END IF;
+    END LOOP;
+END
+$$;
+COMMENT ON FUNCTION ha.forget_dropped_rules() IS 'event trigger: removes dropped tables, columns and schemas from the residency rules';
+CREATE EVENT TRIGGER ha_forget_dropped_rules ON sql_drop EXECUTE FUNCTION ha.forget_dropped_rules();
+ALTER EVENT TRIGGER ha_forget_dropped_rules ENABLE ALWAYS;
+COMMENT ON EVENT TRIGGER ha_forget_dropped_rules IS 'removes dropped objects from the residency rules';
+
+CREATE FUNCTION ha.spread_restored_rule() RETURNS trigger
+    LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp
+    AS $$
+BEGIN
+    IF ha.cluster_state() <> 'awake' OR NOT EXISTS (SELECT FROM ha.subscription_catalog)
+       OR EXISTS (SELECT FROM ha.join_state WHERE state <> 'ready') THEN
+        RETURN NEW;
+    ELSIF tg_table_name = 'local_schemas' THEN
+        PERFORM ha.schema_set_residency(oid, 'local') FROM pg_namespace WHERE nspname = NEW.schema_name;
+        RETURN NULL;
+    END IF;
+    BEGIN
+        PERFORM ha.table_set_residency(NEW.relation, CASE WHEN NEW.is_local THEN 'local' ELSE 'shared' END, NEW.row_filter, NEW.columns);
+    EXCEPTION WHEN invalid_column_reference OR feature_not_supported THEN
+        -- An error would lose all rules, and the restore would go on to load the rows.
+        PERFORM ha.table_set_residency(NEW.relation, 'local');
+        RAISE WARNING 'table % is restored as local', NEW.relation
+            USING DETAIL = format('Its rule cannot hold yet: %s.', SQLERRM),
+                  HINT = 'After the restore, call ha.table_set_residency() here, and ha.sub_resync_table() in the other groups.';
+    END;
+    RETURN NULL;
+END
+$$;
+COMMENT ON FUNCTION ha.spread_restored_rule() IS 'internal: sets a rule on all groups when a dump is restored into a cluster';
+-- Dumps turn check_function_bodies off.
+CREATE TRIGGER spread_restored_rule BEFORE INSERT ON ha.residency_rules FOR EACH ROW
+    WHEN (NOT pg_catalog.current_setting('check_function_bodies')::boolean) EXECUTE FUNCTION ha.spread_restored_rule();
+CREATE TRIGGER spread_restored_rule BEFORE INSERT ON ha.local_schemas FOR EACH ROW
+    WHEN (NOT pg_catalog.current_setting('check_function_bodies')::boolean) EXECUTE FUNCTION ha.spread_restored_rule();
+
+CREATE FUNCTION ha.forget_partner() RETURNS trigger
+    LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp
+    AS $$ BEGIN DELETE FROM ha.residency_partners WHERE node_id = OLD.node_id; RETURN NULL; END $$;
+COMMENT ON FUNCTION ha.forget_partner() IS 'internal: keeps a later node with the id of a removed one from getting private rows';
+CREATE TRIGGER forget_partner AFTER DELETE ON ha.node_catalog FOR EACH ROW EXECUTE FUNCTION ha.forget_partner();
+ALTER TABLE ha.node_catalog ENABLE ALWAYS TRIGGER forget_partner;
+
+REVOKE ALL ON FUNCTION ha.residency_text(regclass), ha.residency_parts(regclass, integer), ha.share_private_rows(name, boolean),
+    ha.forget_dropped_rules(), ha.spread_restored_rule(), ha.forget_partner() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.residency_text(regclass), ha.residency_parts(regclass, integer) TO ha_replication;
+
 -- Dormant multi-master ----------------------------------------------------------------------------------------
 
 ALTER TABLE ha.schema_state
@@ -119,8 +245,9 @@ CREATE OR REPLACE VIEW ha.tables AS
                                 WHERE i.indrelid = c.oid AND i.indisvalid AND i.indimmediate
                                   AND (i.indisreplident AND c.relreplident = 'i' OR i.indisprimary AND c.relreplident = 'd')),
                               'nothing') END AS replica_identity,
-           s.set_name IS NOT NULL AND c.relpersistence = 'p' AS replicated,
+           s.set_name IS NOT NULL AND c.relpersistence = 'p' AND NOT k.is_local AS replicated,
            CASE WHEN c.relpersistence = 'u' THEN 'unlogged'
+                WHEN k.is_local THEN 'its residency is local'
                 WHEN s.set_name IS NOT NULL THEN
                     'its set does not send ' ||
                     nullif(concat_ws(', ', CASE WHEN NOT s.replicate_insert THEN 'INSERT' END,
@@ -132,9 +259,14 @@ CREATE OR REPLACE VIEW ha.tables AS
                     THEN 'belongs to an extension'
                 ELSE 'in no replication set' END AS reason,
            CASE WHEN ha.write_set_of(c.oid) IS NULL THEN 'eventual' ELSE 'strict' END AS consistency,
-           ha.write_set_of(c.oid) AS write_set
+           ha.write_set_of(c.oid) AS write_set,
+           CASE WHEN s.set_name IS NULL AND NOT EXISTS (SELECT FROM ha.replication_set_tables m
+                                                         WHERE c.relkind = 'p' AND pg_catalog.pg_partition_root(m.relation) = c.oid)
+                THEN 'local' ELSE ha.residency_of(c.oid) END AS residency
       FROM pg_catalog.pg_class c
       JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+     CROSS JOIN LATERAL (SELECT CASE WHEN EXISTS (TABLE ha.residency_rules) OR EXISTS (TABLE ha.local_schemas)
+                                     THEN ha.residency_of(c.oid, false) = 'local' ELSE false END) k (is_local)
       LEFT JOIN LATERAL (
            -- OFFSET 0 keeps these index lookups, whatever the statistics say.
            SELECT DISTINCT r.*
@@ -144,6 +276,8 @@ CREATE OR REPLACE VIEW ha.tables AS
             WHERE m.relation = c.oid OR m.include_partitions) s ON true
      WHERE c.relkind IN ('r', 'p') AND c.relpersistence <> 't'
        AND n.nspname NOT IN ('pg_catalog', 'information_schema', 'ha');
+
+COMMENT ON COLUMN ha.tables.residency IS 'local, shared or partial: what other groups get of the table and its partitions';
 
 CREATE FUNCTION ha.exempt_local_tables() RETURNS event_trigger
     LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
@@ -205,7 +339,7 @@ CREATE FUNCTION ha.explain_join(OUT effect text, OUT description text, OUT objec
     AS 'MODULE_PATHNAME', 'explain_join_wrapper';
 COMMENT ON FUNCTION ha.explain_join() IS
     'lists what a join of another group would mean for this database, with one row per object. The effect is blocks, '
-    'changes or stays local';
+    'changes, leaves or stays local';
 
 CREATE FUNCTION ha.dormancy_step(request text) RETURNS text
     LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
@@ -269,11 +403,14 @@ CREATE OR REPLACE VIEW ha.ddl_history AS
 
 CREATE TABLE ha.local_ddl (at timestamptz NOT NULL);
 COMMENT ON TABLE ha.local_ddl IS
-    'internal: has a row once DDL has run here with ha.replicate_ddl = off. DDL is then tried on other groups before it commits';
+    'internal: has a row once DDL has run here with ha.replicate_ddl = off, or a set was narrowed. DDL is then tried on other groups before it commits';
 
 CREATE TABLE ha.ddl_trials (attempt text NOT NULL, failure text);
 ALTER TABLE ha.local_ddl REPLICA IDENTITY FULL;
 ALTER TABLE ha.ddl_trials REPLICA IDENTITY FULL;
+-- A group that already keeps rows to itself must try DDL too.
+INSERT INTO ha.local_ddl
+SELECT now() FROM ha.schema_state WHERE automatic AND EXISTS (SELECT FROM ha.eligible_tables WHERE is_customized OR NOT is_member);
 COMMENT ON TABLE ha.ddl_trials IS 'internal: the result of the last DDL that this node has tried for another group';
 
 -- Parallel apply ----------------------------------------------------------------------------------------------

@@ -18,6 +18,7 @@ mod join;
 mod large_object;
 mod node;
 mod repset;
+mod residency;
 mod router;
 mod sequence;
 mod shard;

@@ -17,6 +17,7 @@ mod other_tools;
 mod periodic;
 mod rejoin;
 mod replication;
+mod residency;
 mod router;
 mod runtime;
 mod schema;

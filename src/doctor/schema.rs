@@ -133,7 +133,7 @@ fn tables_in_no_set() -> SqlResult<Check> {
         &found,
         "no table that is in no replication set",
         "Their changes stay on this group. Add each with ha.repset_add_table('default', '<table>'). If a table is meant \
-         to be local, add it to a set that no node subscribes to.",
+         to be local, call ha.table_set_residency('<table>', 'local'), or add it to a set that no node subscribes to.",
     ))
 }
 
@@ -195,6 +195,7 @@ fn against(node: &Node, is_automatic: bool) -> SqlResult<Vec<Check>> {
             pgrx::spi::quote_literal(&node.node_name)
         ),
     )];
+    checks.extend(super::residency::against(name("residency"), &mut peer)?);
     if is_automatic {
         checks.push(same_providers(name("providers"), &mut peer)?);
     }

@@ -14,6 +14,7 @@ use crate::logical::consistency::{admission, redirect};
 use crate::logical::ddl::observed::Access;
 use crate::logical::join::gate;
 use crate::logical::large_object::{capture as large_objects, wrappers};
+use crate::logical::residency::reads;
 use crate::logical::{ddl, sequence};
 use crate::pg::error::or_raise;
 use crate::pg::run_as::search_path;
@@ -59,10 +60,12 @@ unsafe extern "C-unwind" fn on_object_access(
     match access {
         pg_sys::ObjectAccessType::OAT_TRUNCATE if is_relation => {
             admission::before_truncate(object);
+            ddl::private::note_replaced(object);
             delete_trigger::on_truncate(object)
         }
         pg_sys::ObjectAccessType::OAT_POST_CREATE if is_relation => {
             or_raise(ddl::extension::relation_created(object));
+            reads::note_created(object);
             rewrite::alter_table::relation_created(object)
         }
         pg_sys::ObjectAccessType::OAT_POST_CREATE if class == large_object::CLASS => {

@@ -1,5 +1,6 @@
 //! The `ExecutorCheckPerms` hook: guards the extension's tables in every query and COPY.
 
+use crate::logical::residency::reads;
 use crate::node::catalog_access;
 use crate::pg::compat::permissions;
 use crate::pg::permissions::Access;
@@ -10,6 +11,9 @@ pub(crate) fn register() {
 }
 
 fn is_allowed(access: &Access, raise: bool) -> bool {
+    if reads::is_active() {
+        reads::note(access);
+    }
     catalog_access::is_unrelated(access.relation) || check(access, raise)
 }
 

@@ -17,6 +17,7 @@ pub(crate) mod large_object;
 pub(crate) mod output;
 pub(crate) mod receiver;
 pub(crate) mod repset;
+pub(crate) mod residency;
 pub(crate) mod schema_diff;
 pub(crate) mod sequence;
 pub(crate) mod subscription;

@@ -248,6 +248,11 @@ pub(crate) fn is_held_for_writing(table: Oid) -> bool {
         .any(|mode| compat::lock::is_held(&tag, *mode as LOCKMODE))
 }
 
+/// Whether this process has the lock of [`lock_for_rows`].
+pub(crate) fn is_held_for_rows(table: Oid) -> bool {
+    compat::lock::is_held(&relation_tag(table), pg_sys::RowExclusiveLock as LOCKMODE)
+}
+
 /// Locks a table for row changes. Without `wait`, returns false if that is not possible at once.
 pub(crate) fn lock_for_rows(table: Oid, wait: bool) -> bool {
     let mode = pg_sys::RowExclusiveLock as LOCKMODE;

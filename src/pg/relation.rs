@@ -299,3 +299,21 @@ pub(crate) fn has_user_triggers(relation: Oid) -> bool {
         })
     }
 }
+
+/// `pg_class.relkind`; a zero if there is no such relation. In a transaction.
+pub(crate) fn kind(relation: Oid) -> char {
+    // SAFETY: a lookup in the catalog cache.
+    char::from(unsafe { pg_sys::get_rel_relkind(relation) } as u8)
+}
+
+/// Whether it is a user's logged table, perhaps partitioned, that belongs to no extension. In a transaction.
+pub(crate) fn is_ordinary_table(relation: Oid) -> bool {
+    if relation.to_u32() < pg_sys::FirstNormalObjectId || !matches!(kind(relation), 'r' | 'p') {
+        return false;
+    }
+    // SAFETY: catalog lookups for a relation that exists.
+    unsafe {
+        pg_sys::get_rel_persistence(relation) as u8 == pg_sys::RELPERSISTENCE_PERMANENT
+            && pg_sys::getExtensionOfObject(pg_sys::RelationRelationId, relation) == pg_sys::InvalidOid
+    }
+}

@@ -13,9 +13,22 @@ pub struct Applicant {
     /// Its release and its catalog have write sets.
     #[serde(default)]
     pub knows_write_sets: bool,
-    /// They have the consistency level synchronous.
+    /// They have the consistency level synchronous, and residency rules.
     #[serde(default)]
     pub knows_synchronous: bool,
+}
+
+/// The steps by which the new group of an upgrade gets the private rows of the old one, in their order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PartnerStep {
+    /// Fails if there are private rows that a copy would replace.
+    Check,
+    Receive,
+    Copy,
+    /// Refreshes statistics and local materialized views.
+    Refresh,
+    Send,
 }
 
 /// A group, by the node that created it.
@@ -76,6 +89,12 @@ pub enum Request {
     AdvanceSequences { values: Vec<SequenceValue> },
     /// Accepts writes and serves its own routers' clients again, before the group `from` moves its clients here.
     AcceptClients { from: String },
+    /// Returns the residency rules. Only for a group with [`Inventory::has_residency_rules`].
+    ResidencyRules,
+    /// A step towards sharing private rows with the group of this id. Returns whether they are sent to it.
+    Partner { group: i32, step: PartnerStep },
+    /// Returns whether this group has copied its database from that one.
+    HasJoinedThrough { group: String },
     /// Marks a group as parted, and stops its stream.
     Retire { group: Group },
     /// Records how far a retired group was applied, and drops the subscription to it.
@@ -273,6 +292,8 @@ pub struct Inventory {
     /// The native subscriptions, quoted.
     #[serde(default)]
     pub native_subscriptions: Vec<String>,
+    #[serde(default)]
+    pub has_residency_rules: bool,
 }
 
 /// The relations that belong to an extension. A dump leaves them to its script.

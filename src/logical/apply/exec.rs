@@ -20,6 +20,7 @@ pub(crate) mod lookup;
 mod merge;
 pub(crate) mod partition;
 pub(crate) mod prefetch;
+mod referrers;
 pub(crate) mod relay;
 pub(crate) mod row_key;
 mod rules;
@@ -164,10 +165,20 @@ impl OpenTarget {
         resolver: &mut dyn ConflictResolver,
     ) -> Result<Outcome, ApplyError> {
         let _context = error_context::ContextGuard(|| format!("{} table \"{}\"", change.verb(), target.name));
-        match self {
+        // The actions of a delete from a partition wait for the next change, which may show that the row has only moved.
+        let due =
+            (target.partitioned && matches!(change, table::RowChange::Delete(..))).then(referrers::pending);
+        let outcome = match self {
             OpenTarget::Plain(table) => table.apply(target, change, resolver),
             OpenTarget::Partitioned(table) => table.apply(target, change, resolver),
+        }?;
+        if referrers::pending() > 0 {
+            referrers::run(
+                due.unwrap_or_else(referrers::pending),
+                Some(resolver.own_version().origin.get()),
+            );
         }
+        Ok(outcome)
     }
 
     /// Closes it; locks stay until the end of the transaction.

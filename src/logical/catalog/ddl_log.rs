@@ -140,6 +140,21 @@ pub(crate) struct Run {
     /// It is no statement but a change of consistency.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) consistency: Option<super::write_sets::Change>,
+    /// Without `sets`, it is no statement but a new rule. Otherwise the rule of the relation that its query has filled.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) residency: Option<super::residency::Change>,
+    /// A local materialized view, which each group fills by itself.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) local_view: Option<TableName>,
+    /// The tables whose rows it may check, and whether its transaction had changed their shared rows. They are not stored.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) checked_tables: Vec<(TableName, bool)>,
+    /// One of those is private on the origin.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) meets_private_rows: bool,
+    /// Each group computes values of its own for private rows.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) computes_private_rows: bool,
 }
 
 /// An entry in the log of another database.
@@ -265,7 +280,7 @@ pub(crate) fn set_suspended_by(node: Option<&str>) -> Result<(), Error> {
 pub(crate) fn append(id: Option<i64>, entry: &Entry, state: State) -> Result<(), Error> {
     let mut stored = entry.clone();
     if let Action::Run(run) = &mut stored.action {
-        (run.with_verifier, run.results) = Default::default();
+        (run.with_verifier, run.results, run.checked_tables) = Default::default();
         run.custom_settings.retain(|_, _| state == State::Building);
     }
     execute(

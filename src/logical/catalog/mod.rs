@@ -22,6 +22,7 @@ pub(crate) mod pending_cleanup;
 pub(crate) mod prepared;
 pub(crate) mod repset_tables;
 pub(crate) mod repsets;
+pub(crate) mod residency;
 pub(crate) mod rewritten_rows;
 pub(crate) mod row_filter;
 pub(crate) mod row_identity;

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::Acquire;
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
+use super::residency;
 use super::write_sets;
 use crate::node::capacity;
 use crate::pg::error::{Report, SqlResult};
@@ -50,6 +51,10 @@ pub(crate) fn require_group() -> SqlResult<()> {
 
 /// Fails if other groups would not get the changes of one of these tables as they were made.
 pub(crate) fn require_tables(tables: Vec<Oid>) -> SqlResult<()> {
+    let partial = tables
+        .iter()
+        .find(|table| residency::summary(**table, residency::by_rule) == "partial");
+    let partial = partial.map(|table| (*table, "Only a part of it is shared.".to_owned()));
     let found = read_one(
         "SELECT * FROM (SELECT t, CASE \
              WHEN EXISTS (SELECT FROM ha.column_merge_rules WHERE relation = t) THEN 'It has merge columns.' \
@@ -63,7 +68,7 @@ pub(crate) fn require_tables(tables: Vec<Oid>) -> SqlResult<()> {
         &[tables.into()],
         |row| Ok((row.get::<Oid>(1)?, row.get::<String>(2)?)),
     )?;
-    found.map_or(Ok(()), |(table, reason)| {
+    found.or(partial).map_or(Ok(()), |(table, reason)| {
         Err(Report::new(
             Code::ERRCODE_FEATURE_NOT_SUPPORTED,
             format!("table \"{}\" cannot be strict", relation::label(table)),

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ddl_log::TableName;
 use super::membership::{self, extension_relation};
+use super::residency;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::lock::NamedLock;
 use crate::pg::spi::{execute, read};
@@ -180,6 +181,12 @@ pub(crate) fn of(table: Oid) -> Option<Rc<WriteSet>> {
     }
     let find = || {
         membership::of(table).filter(|_| Some(table) != extension_relation(c"large_object_chunks"))?;
+        // No other group writes the rows of a local table.
+        if residency::has_rules()
+            && residency::summary(systable::partition_root(table), residency::by_rule) == "local"
+        {
+            return None;
+        }
         let (levels, index) = (
             extension_relation(c"table_consistency")?,
             extension_relation(c"table_consistency_pkey")?,

@@ -169,13 +169,15 @@ impl Comparison {
     }
 
     pub(super) fn reject_filtered(&self) -> SqlResult<()> {
-        if !self.shapes.iter().any(|shape| shape.has_row_filter) {
+        let [one, other] = &self.shapes;
+        let have_same_filters = !one.row_rules.is_empty() && one.row_rules == other.row_rules;
+        if have_same_filters || !self.shapes.iter().any(|shape| shape.has_row_filter) {
             return Ok(());
         }
         let message = format!("cannot compare table {}", self.shapes[0].name);
         Err(Report::new(Code::ERRCODE_FEATURE_NOT_SUPPORTED, message)
-            .detail("It is replicated with a row filter, so the nodes are not meant to be equal.")
-            .hint("Compare the filtered rows with a query of your own."))
+            .detail("The nodes do not have the same row filter for it, so they are not meant to be equal.")
+            .hint("Give it one rule with ha.table_set_residency(), or compare it with a query of your own."))
     }
 
     pub(super) fn sums_query(&self, cluster: &Cluster, side: usize) -> String {

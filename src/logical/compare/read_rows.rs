@@ -73,7 +73,12 @@ pub(super) fn invalid(detail: String) -> Report {
 
 /// The shape of a local table as JSON, if there is such a table.
 fn shape_json(table: &str) -> SqlResult<Option<String>> {
-    Ok(spi::look_up(&Shape::query(), &[table.into()], |row| row.get::<String>(1))?.pop())
+    let Some(json) = spi::look_up(&Shape::query(), &[table.into()], |row| row.get::<String>(1))?.pop() else {
+        return Ok(None);
+    };
+    let mut shape = Shape::parse(&json)?;
+    shape.restrict();
+    Ok(serde_json::to_string(&shape).ok())
 }
 
 /// The shape of a local table. The connecting role must have all of `privileges` on it, unless the table is in a
@@ -125,7 +130,9 @@ pub(crate) fn compare_rows(table: String, request: &str) -> SqlResult<Answer> {
     let one_text = |text| -> Answer { Box::new(std::iter::once(Ok(vec![vec![text]]))) };
     let begin = |scan: Scan| -> SqlResult<(Shape, Pace)> {
         let mut shape = permitted_shape(&table, "SELECT", "true")?;
-        shape.columns.retain(|column| scan.columns.contains(&column.name));
+        shape
+            .columns
+            .retain(|column| column.is_sent && scan.columns.contains(&column.name));
         Ok((shape, Pace::begin(scan.max_rate, scan.progress)))
     };
     match request {

@@ -4,9 +4,10 @@ use pg_ha_model::sql::quote_literal;
 use pg_ha_replication::compare::hash_expression;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use pgrx::spi::quote_identifier;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::pace;
+use crate::logical::catalog::residency;
 use crate::logical::catalog::schema_mode;
 use crate::pg::error::{Report, SqlResult};
 
@@ -14,7 +15,7 @@ use crate::pg::error::{Report, SqlResult};
 const BUCKETS: u32 = 8192;
 
 /// A column that is not generated.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Column {
     pub(super) name: String,
     /// As SQL.
@@ -25,7 +26,7 @@ pub(super) struct Column {
 }
 
 /// A column of the replica identity or primary key.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct KeyColumn {
     pub(super) name: String,
     r#type: String,
@@ -33,7 +34,7 @@ pub(super) struct KeyColumn {
     operators: String,
 }
 
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Shape {
     /// Qualified and quoted.
     pub(super) name: String,
@@ -48,6 +49,12 @@ pub(super) struct Shape {
     /// It is partitioned, and in a set without its partitions. That set sends none of its rows.
     pub(super) omits_partitions: bool,
     pub(super) has_row_filter: bool,
+    /// The SQL condition of the shared rows on this node, unless all are. Missing before release 0.4.0, like the next.
+    #[serde(default)]
+    shared_rows: Option<String>,
+    /// The same in words that are equal on nodes with equal rules.
+    #[serde(default)]
+    pub(super) row_rules: Vec<String>,
     pub(super) has_merge_rules: bool,
     /// Ordered by name, since the nodes may have them in different orders.
     pub(super) columns: Vec<Column>,
@@ -149,9 +156,48 @@ impl Shape {
         Ok(shape)
     }
 
+    /// Leaves out what this node keeps to itself.
+    pub(super) fn restrict(&mut self) {
+        let parts = residency::parts(self.oid.into(), residency::declared);
+        self.shared_rows = residency::condition(&parts);
+        self.has_row_filter |= self.shared_rows.is_some();
+        self.row_rules = parts
+            .iter()
+            .filter_map(|part| {
+                Some(format!(
+                    "{} {}",
+                    residency::quoted(part.oid.into()),
+                    part.share.rows()?
+                ))
+            })
+            .collect();
+        self.row_rules.sort();
+        for column in &mut self.columns {
+            column.is_sent &= residency::lists_column(&parts, &column.name);
+        }
+        if !self
+            .key
+            .iter()
+            .all(|column| residency::lists_column(&parts, &column.name))
+        {
+            self.key.clear();
+        }
+    }
+
+    /// The shared rows for a FROM clause.
+    fn shared(&self) -> String {
+        match &self.shared_rows {
+            Some(condition) => format!(
+                "(SELECT *, ctid, xmin, tableoid FROM {} WHERE {condition}) t",
+                self.only()
+            ),
+            None => self.only(),
+        }
+    }
+
     /// The table and its WHERE clause, for a throttled scan.
     fn paced(&self) -> String {
-        format!("{} WHERE {}", self.only(), pace::CONDITION)
+        format!("{} WHERE {}", self.shared(), pace::CONDITION)
     }
 
     /// The table for a FROM clause, without tables that inherit from it.
@@ -257,7 +303,7 @@ impl Shape {
             self.key_hash(),
             self.row_hash(),
             listed(&self.names()),
-            self.only(),
+            self.shared(),
             pace::CONDITION,
             self.bucket(),
             buckets.join(",")
@@ -270,7 +316,7 @@ impl Shape {
         let from = format!(
             "jsonb_array_elements({}::jsonb) WITH ORDINALITY k (key, n) JOIN {}",
             quote_literal(keys),
-            self.only()
+            self.shared()
         );
         let (row, hash) = (shown(&self.names()), self.row_hash());
         if self.key.is_empty() {

@@ -114,6 +114,18 @@ pub(super) fn created_relations() -> Vec<Oid> {
     })
 }
 
+/// Whether a statement that is not logged yet has created this relation.
+pub(super) fn has_created(table: Oid) -> bool {
+    let has = |frame: &Frame| {
+        frame.observed.relations.contains(&table)
+            || frame
+                .nested
+                .iter()
+                .any(|done| done.rows.assigned.contains(&(table, true)))
+    };
+    FRAMES.with_borrow(|frames| frames.iter().any(has))
+}
+
 /// Whether a captured statement is running that names this table or may create a partition of it.
 pub(super) fn is_altering(table: Oid) -> bool {
     FRAMES.with_borrow(|frames| frames.iter().any(|frame| frame.tables.contains(&table)))
@@ -339,6 +351,11 @@ fn push_frame(facts: &Facts, automatic: bool, is_late: bool) {
     xact::on_abort(move || FRAMES.with_borrow_mut(|frames| frames.truncate(depth)));
 }
 
+/// Logs an entry that has no statement. Within an event trigger it follows the statement that has fired that.
+pub(crate) fn log_without_rows(entry: Entry) -> SqlResult<()> {
+    finish(Frame::default().with_own(entry, Some(Rows::default())))
+}
+
 /// Logs statements that have run, or leaves that to the statement that they ran in.
 fn finish(mut all: Vec<Captured>) -> SqlResult<()> {
     FRAMES.with_borrow_mut(|frames| {
@@ -538,7 +555,7 @@ pub(crate) fn append(mut entry: Entry) -> SqlResult<i64> {
         let classes = roles::record(id, &entry)?;
         if let Action::Run(run) = &mut entry.action {
             run.after = roles::dependencies(&classes);
-            if !held.differing.is_empty() {
+            if held.groups > 0 {
                 trial::remember(&entry);
             }
         }

@@ -270,7 +270,12 @@ impl Deferred {
         if ddl_log::position() == self.names_position {
             return Ok(());
         }
-        if let Some((schema, name)) = run.results.view.as_ref().filter(|_| self.kind == Kind::Query)
+        if let Some((schema, name)) = run
+            .results
+            .view
+            .as_ref()
+            .or(run.local_view.as_ref())
+            .filter(|_| self.kind == Kind::Query)
             && let Some(view) = session::find_relation(schema, name)
         {
             entry.command = effects::definition(view, i32::MAX)?;

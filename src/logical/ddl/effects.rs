@@ -7,10 +7,12 @@ use pgrx::pg_sys::{self, Oid};
 use pgrx::spi::{quote_identifier, quote_literal, quote_qualified_identifier};
 
 use super::observed::{Object, Observed};
+use super::private;
 use super::rows::Filled;
 use super::statement::Facts;
 use super::{expressions, extension, foreign, refusal, requirements, rows, temporary};
 use crate::logical::catalog::ddl_log::{self, ConcurrentIndex, Entry, Run, TableName};
+use crate::logical::catalog::residency::{self, Change};
 use crate::logical::catalog::{membership, schema_mode};
 use crate::pg::error::SqlResult;
 use crate::pg::relation::{self, Relation};
@@ -47,6 +49,7 @@ pub(super) struct Finished<'a> {
 }
 
 /// What follows a statement's entry.
+#[derive(Default)]
 pub(super) struct Rows {
     /// The tables whose replication set may change, and whether each needs its first one.
     pub(super) assigned: Vec<(Oid, bool)>,
@@ -182,7 +185,11 @@ impl Finished<'_> {
                 *constant = value.or(constant.take());
                 continue;
             }
-            if let Some(sends) = membership::of(table.oid).filter(|_| server::holds_rows(table.oid)) {
+            let share = private::share_of(table.oid);
+            run.computes_private_rows |= !share.is_whole();
+            if let Some(sends) = membership::of(table.oid)
+                .filter(|_| share.has_column(&column.name) && server::holds_rows(table.oid))
+            {
                 updates.push(resend(&table, &column, sends.update)?);
             }
             computed.push(column.name);
@@ -256,6 +263,39 @@ impl Finished<'_> {
             Some(()) => Ok(relation::by_oid(view)?),
             None => Ok(None),
         }
+    }
+
+    /// Keeps private rows out of what is sent. Returns the materialized view whose rows follow.
+    fn keep_private(
+        &self,
+        tag: &str,
+        run: &mut Run,
+        created: Option<&Relation>,
+        has_updates: bool,
+    ) -> SqlResult<Option<Relation>> {
+        let source = private::take_source();
+        if run.meets_private_rows {
+            private::require_checkable(self.observed)?;
+            private::require_no_partner(run)?;
+        }
+        let sends_values =
+            has_updates || !run.results.emptied.is_empty() || !run.results.fill_values.is_empty();
+        // Without a user's function, only the checks of foreign keys have read other tables.
+        if tag == "ALTER TABLE" && sends_values && source.is_some() && self.observed.dependence()?.on_settings
+        {
+            private::require_shared_source(source)?;
+        }
+        let mut view = self.filled_view(tag, run, created)?;
+        if let Some(filled) = view
+            .as_ref()
+            .or(created.filter(|_| matches!(tag, "CREATE TABLE AS" | "SELECT INTO")))
+        {
+            let rule = residency::own_rule(filled.oid).filter(|rule| rule.is_local);
+            run.residency = rule.map(|rule| Change::Table(name_of(filled), rule));
+        }
+        let local = view.take_if(|view| source.is_some() || residency::by_rule(view.oid).is_local);
+        (run.local_view, run.results.view) = (local.as_ref().map(name_of), view.as_ref().map(name_of));
+        Ok(view)
     }
 
     /// Fails unless the other groups can have the extensions that it has changed. Notes what their scripts need.
@@ -346,7 +386,7 @@ impl Finished<'_> {
             .map(relation::by_oid)
             .transpose()?
             .flatten()
-            .filter(|it| it.kind == 'r')
+            .filter(|it| it.kind == 'r' && residency::by_rule(it.oid).is_whole())
         {
             if self.sends_results() {
                 emptied.push(table.oid);
@@ -359,8 +399,7 @@ impl Finished<'_> {
             .iter()
             .filter_map(|table| server::relation_name(*table))
             .collect();
-        let view = self.filled_view(&tag, run, created.first())?;
-        run.results.view = view.as_ref().map(name_of);
+        let view = self.keep_private(&tag, run, created.first(), !updates.is_empty())?;
 
         let mut tables: Vec<Filled> = emptied.iter().map(|table| Filled::new(*table, true)).collect();
         let assigned = self.assign(&created, run, &mut tables);

@@ -25,34 +25,68 @@ pub(super) unsafe fn mutable_conversions(alter: &pg_sys::AlterTableStmt, table: 
             if command.subtype != Command::AT_AlterColumnType {
                 continue;
             }
-            let using = (*command.def.cast::<pg_sys::ColumnDef>()).raw_default;
-            if using.is_null() {
+            let Some(expression) = conversion(command, table) else {
                 continue;
-            }
-            let relation = pg_sys::relation_open(table, pg_sys::AccessExclusiveLock as i32);
-            let state = pg_sys::make_parsestate(std::ptr::null_mut());
-            let lock = pg_sys::AccessShareLock as i32;
-            let item = pg_sys::addRangeTableEntryForRelation(
-                state,
-                relation,
-                lock,
-                std::ptr::null_mut(),
-                false,
-                true,
-            );
-            pg_sys::addNSItemToQuery(state, item, false, true, true);
-            let copy = pg_sys::copyObjectImpl(using.cast_const().cast()).cast();
-            let expression =
-                pg_sys::transformExpr(state, copy, pg_sys::ParseExprKind::EXPR_KIND_ALTER_COL_TRANSFORM);
+            };
             if pg_sys::contain_volatile_functions(expression)
                 || calls_mutable_function(expression, std::ptr::null_mut())
             {
                 columns.push(datum::identifier(command.name));
             }
-            pg_sys::relation_close(relation, pg_sys::NoLock as i32);
         }
     }
     columns
+}
+
+/// The analysed USING of a command that changes a column's type.
+///
+/// # Safety
+/// The command is about to run.
+unsafe fn conversion(command: &pg_sys::AlterTableCmd, table: Oid) -> Option<*mut pg_sys::Node> {
+    // SAFETY: the caller's promise. The statement takes the same lock, and only a copy of its tree is changed.
+    unsafe {
+        let using = (*command.def.cast::<pg_sys::ColumnDef>()).raw_default;
+        if using.is_null() {
+            return None;
+        }
+        let relation = pg_sys::relation_open(table, pg_sys::AccessExclusiveLock as i32);
+        let state = pg_sys::make_parsestate(std::ptr::null_mut());
+        let lock = pg_sys::AccessShareLock as i32;
+        let item =
+            pg_sys::addRangeTableEntryForRelation(state, relation, lock, std::ptr::null_mut(), false, true);
+        pg_sys::addNSItemToQuery(state, item, false, true, true);
+        let copy = pg_sys::copyObjectImpl(using.cast_const().cast()).cast();
+        let expression =
+            pg_sys::transformExpr(state, copy, pg_sys::ParseExprKind::EXPR_KIND_ALTER_COL_TRANSFORM);
+        pg_sys::relation_close(relation, pg_sys::NoLock as i32);
+        Some(expression)
+    }
+}
+
+/// The columns that such a command's USING reads, with an empty name for the whole row. None if it only casts its column.
+///
+/// # Safety
+/// The command is about to run.
+pub(crate) unsafe fn columns_of_conversion(
+    command: &pg_sys::AlterTableCmd,
+    table: Oid,
+) -> Option<Vec<String>> {
+    // SAFETY: the caller's promise. Each node is cast after a look at its tag, and the list holds Vars of the table.
+    unsafe {
+        let name = |var: *mut c_void| {
+            let name = pg_sys::get_attname(table, (*var.cast::<pg_sys::Var>()).varattno, true);
+            name.as_ref()
+                .map_or_else(String::new, |name| datum::identifier(name))
+        };
+        let used: Vec<String> = members(pg_sys::pull_var_clause(conversion(command, table)?, 0))
+            .map(name)
+            .collect();
+        let mut using = (*command.def.cast::<pg_sys::ColumnDef>()).raw_default;
+        if (*using).type_ == NodeTag::T_TypeCast {
+            using = (*using.cast::<pg_sys::TypeCast>()).arg;
+        }
+        ((*using).type_ != NodeTag::T_ColumnRef || used != [datum::identifier(command.name)]).then_some(used)
+    }
 }
 
 /// Whether a column's default could have another value on another node.

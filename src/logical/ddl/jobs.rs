@@ -10,6 +10,7 @@ use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 use pgrx::spi::quote_qualified_identifier;
 
+use super::private;
 use super::protocol::Reply;
 use super::waits::{self, Wait};
 use super::{replay, requirements};
@@ -111,8 +112,14 @@ pub(super) fn status(id: i64) -> SqlResult<Reply> {
     match ddl_jobs::of_entry(id)? {
         Some(Job {
             failure: Some(failure),
+            index,
             ..
-        }) => Ok(Reply::Failed(failure)),
+        }) => Ok(Reply::Failed(
+            match index_build::table_of(index).is_some_and(private::is_private) {
+                true => private::without_values(failure),
+                false => failure,
+            },
+        )),
         Some(job) if job.is_pending => {
             let verb = if job.is_drop { "drop" } else { "build" };
             working(format!(

@@ -23,6 +23,7 @@ pub(crate) mod lost;
 pub(crate) mod observed;
 mod obstacles;
 mod prepare;
+pub(crate) mod private;
 mod privileges;
 pub(crate) mod protocol;
 mod repeated;

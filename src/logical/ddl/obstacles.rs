@@ -7,6 +7,7 @@ use pgrx::pg_sys::{self, Oid};
 
 use super::observed::Object;
 use super::temporary;
+use crate::logical::catalog::residency;
 use crate::pg::error::{Report, SqlResult, sqlstate_text};
 use crate::pg::{relation, server, spi, storage, subxact};
 
@@ -40,6 +41,7 @@ impl Obstacles {
                 && relation::by_oid(*object)?
                     .is_some_and(|table| table.kind == 'r' && table.persistence == 'u')
                 && server::holds_rows(*object)
+                && residency::by_rule(*object).is_whole()
             {
                 unlogged.push(*object);
             }

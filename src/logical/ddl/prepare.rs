@@ -6,6 +6,7 @@ use pg_ha_replication::ddl::text;
 use pgrx::pg_sys;
 
 use super::deferred::{Deferred, Kind};
+use super::private;
 use super::requirements::{self, Requirement};
 use super::statement::{self, Facts};
 use super::targets::Target;
@@ -126,12 +127,19 @@ impl Prepared {
 
     fn freeze(&mut self) -> SqlResult<()> {
         self.facts.scope.complete()?;
-        let targets = self.facts.scope.targets(statement::is_new)?;
+        let unsent = match self.has_jobs {
+            true => private::plan_checks(&self.entry.tag, &mut self.facts, &mut self.run),
+            false => Vec::new(),
+        };
+        self.facts.only_adds_columns &= unsent.is_empty();
+        let mut targets = self.facts.scope.targets(statement::is_new)?;
+        targets.extend(unsent);
         let early = if self.is_current { &targets[..] } else { &[] };
         check_requirements(&self.entry, &self.run, &self.facts, early)?;
         // Late rows can be given the new columns, but a freeze keeps them from existing.
         self.is_late = self.facts.only_adds_columns && freeze::misses_a_group(&targets);
         self.facts.scope.needs_freeze &= !self.is_late;
+        self.run.meets_private_rows &= !self.is_late;
         freeze::freeze(&targets, self.facts.scope.needs_freeze)?;
         self.run.needs_freeze = self.facts.scope.needs_freeze && !targets.is_empty();
         self.locked = locked::Before::note(&self.entry.tag, &self.facts)?;
@@ -159,6 +167,7 @@ pub(super) fn check_requirements(
     needed.extend(
         facts
             .made_logged
+            .filter(|table| !private::is_private(*table))
             .and_then(server::relation_name)
             .map(Requirement::NoOwnRows),
     );

@@ -21,7 +21,7 @@ fn owner(cache: pg_sys::SysCacheIdentifier::Type, object: Oid, column: u32) -> O
     }
 }
 
-pub(super) fn owns_schema(schema: Oid) -> bool {
+pub(crate) fn owns_schema(schema: Oid) -> bool {
     owner(
         pg_sys::SysCacheIdentifier::NAMESPACEOID,
         schema,

@@ -7,14 +7,17 @@ use pgrx::PgSqlErrorCode as Code;
 use pgrx::spi::quote_qualified_identifier;
 
 use super::obstacles::{self, Obstacles};
+use super::private;
 use super::rerun::Rerun;
 use super::{capture, effects, jobs, privileged, privileges, roles, rows, sets};
 use crate::logical::catalog::ddl_locks::REPLAY;
 use crate::logical::catalog::ddl_log::{self, Action, Entry, POSITION_MESSAGE, Run, State, TableName};
+use crate::logical::catalog::residency;
 use crate::logical::catalog::{ddl_jobs, schema_mode, write_sets};
 use crate::node::events::{self, Severity};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::run_as::search_path;
+use crate::pg::subxact;
 use crate::pg::{bgworker, encoding, index_build, origin, relation, server, session, spi, storage, xact};
 
 /// How long an applier waits for the table of a new index. Autovacuum gives way after `deadlock_timeout`.
@@ -74,6 +77,13 @@ pub(crate) fn replay(entry: &Entry, subscribed: bool) -> SqlResult<Option<State>
         let state = match &entry.action {
             Action::Run(run) if automatic && let Some((change, id)) = run.consistency.as_ref().zip(id) => {
                 write_sets::apply(change, id).map(|()| State::Applied)?
+            }
+            Action::Run(run)
+                if automatic
+                    && run.sets.is_empty()
+                    && let Some(change) = &run.residency =>
+            {
+                private::apply(change).map(|()| State::Applied)?
             }
             Action::Run(_) if !subscribed => State::Skipped,
             Action::Run(run) => run_statement(entry, run, automatic)?,
@@ -186,9 +196,10 @@ fn run_statement(entry: &Entry, run: &Run, automatic: bool) -> SqlResult<State> 
         for table in &run.results.emptied {
             storage::empty(find_table(table)?);
         }
-        match &run.results.view {
-            Some(view) => prepare_view(entry, run, view)?,
-            None => run_as_on_origin(entry, run)?,
+        match (&run.results.view, &run.local_view) {
+            (Some(view), _) => prepare_view(entry, run, view)?,
+            (_, Some(view)) => fill_local_view(entry, run, view)?,
+            _ => run_as_on_origin(entry, run)?,
         }
         bgworker::with_latest_snapshot(|| finish_statement(run, role, automatic))
     })?;
@@ -235,6 +246,7 @@ fn settings_of(entry: &Entry) -> Vec<(&str, &str)> {
 /// A node that is not frozen may have rows of its own: it is outside the cluster, or its freeze has ended early. Where
 /// the rows that follow replace its rows by their key, it keeps its tables and evaluates the statement by itself.
 fn without_unusable_results(run: &Run, is_frozen: bool) -> SqlResult<Run> {
+    let is_frozen = is_frozen && private::first_emptied(run).is_none();
     let mut run = run.clone();
     let mut keeps_rows = !is_frozen && !run.results.emptied.is_empty() && !run.results.skips_conversions;
     for table in run.results.emptied.iter().filter(|_| !is_frozen) {
@@ -243,7 +255,17 @@ fn without_unusable_results(run: &Run, is_frozen: bool) -> SqlResult<Run> {
     if keeps_rows {
         run.results = Default::default();
     }
-    run.is_validated &= is_frozen;
+    if let Some(table) = private::first_emptied(&run) {
+        return Err(super::refusal(
+            &format!(
+                "a statement that replaces the rows of table \"{}\"",
+                relation::label(table)
+            ),
+            "It has private rows in this group, but not on the statement's origin.",
+            "Give it one rule with ha.table_set_residency().",
+        ));
+    }
+    run.is_validated &= is_frozen && !private::meets_own_rows(&run);
     Ok(run)
 }
 
@@ -263,6 +285,29 @@ fn prepare_view(entry: &Entry, run: &Run, name: &TableName) -> SqlResult<()> {
         run.settings.get("search_path").cloned().unwrap_or_default(),
     )));
     Ok(())
+}
+
+/// Runs the query of a local materialized view on this group's rows. They were not frozen, so it may fail; the view then
+/// stays as it was.
+fn fill_local_view(entry: &Entry, run: &Run, name: &TableName) -> SqlResult<()> {
+    const TAG: &str = "REFRESH MATERIALIZED VIEW";
+    let (mut refresh, name) = (entry.clone(), quote_qualified_identifier(&name.0, &name.1));
+    if entry.tag != TAG {
+        run_as_on_origin(entry, run)?;
+        (refresh.tag, refresh.command) = (TAG.to_owned(), format!("{TAG} {name}"));
+    }
+    match subxact::run(|| run_as_on_origin(&refresh, run))
+        .map_err(Report::from)
+        .flatten()
+    {
+        Err(error) if error.code() != Code::ERRCODE_QUERY_CANCELED => {
+            let message = format!("could not refresh local materialized view {name}");
+            error.log_as(&format!("pg_ha {message}"));
+            warn(entry, format!("{message}; see the server log"), State::Applied);
+            Ok(())
+        }
+        outcome => outcome,
+    }
 }
 
 /// Applies a message with rows of the materialized view of the last entry.
@@ -348,6 +393,13 @@ fn finish_statement(run: &Run, role: pgrx::pg_sys::Oid, automatic: bool) -> SqlR
         // As the role, since reading the value runs the checks of the domains within its type.
         let set = || session::as_role(role, true, || session::set_missing_value(table, column, value));
         server::with_canonical(|| server::with_settings_restored(set));
+    }
+    if let Some(rule) = run
+        .residency
+        .as_ref()
+        .filter(|_| automatic && residency::is_supported())
+    {
+        rule.store()?;
     }
     record_late_columns(run)?;
     for table in &run.empty_tables {

@@ -404,7 +404,7 @@ impl Rerun<'_> {
         if results.skips_conversions {
             statement.skip_conversions();
         }
-        if results.view.is_some() {
+        if results.view.is_some() || self.run.local_view.is_some() {
             statement.create_with_no_data();
         }
         if let Some(bound) = &self.run.partition_bound {

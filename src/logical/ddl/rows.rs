@@ -13,8 +13,10 @@ use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::Oid;
 
 use super::observed::{CONSTRAINTS, Observed};
+use super::private;
 use crate::logical::catalog::ddl_log::ROWS_MESSAGE;
 use crate::logical::catalog::messages::{MAX_RELAYED_BYTES, RELAY_MESSAGE};
+use crate::logical::catalog::residency;
 use crate::logical::catalog::{membership, repset_tables, rewritten_rows};
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::{compat, relation, server, session, spi, storage, xact};
@@ -32,6 +34,10 @@ thread_local! {
 
 /// Whether all other groups receive all of a table's inserts, with all columns.
 pub(super) fn is_sent_whole(table: Oid) -> SqlResult<bool> {
+    Ok(is_whole_in_set(table)? && residency::by_rule(table).is_whole())
+}
+
+fn is_whole_in_set(table: Oid) -> SqlResult<bool> {
     let is_table = relation::by_oid(table)?.is_some_and(|table| table.kind == 'r');
     let Some(membership) = membership::of(table).filter(|_| is_table) else {
         return Ok(false);
@@ -69,6 +75,7 @@ pub(super) fn rewritten_tables(observed: &Observed) -> SqlResult<Vec<Oid>> {
 
 /// Takes a table that is about to become unlogged out of the sets that schema mode `automatic` manages.
 pub(super) fn stop_sending(table: Oid) -> SqlResult<()> {
+    private::keep_unlogged(table)?;
     for set in AUTOMATIC_SETS {
         repset_tables::delete(set, table)?;
     }
@@ -106,7 +113,10 @@ pub(super) fn send_tables(mut tables: Vec<Filled>) -> SqlResult<()> {
     tables.dedup_by_key(|table| table.oid);
     for table in tables {
         let oid = table.oid.into();
-        if super::privileged(|| Ok(is_sent_whole(oid)? && server::holds_rows(oid)))? {
+        // The output plugin applies the table's rule.
+        let has_receiver = !residency::by_rule(oid).is_local || residency::partner().is_some();
+        if has_receiver && super::privileged(|| Ok(is_whole_in_set(oid)? && server::holds_rows(oid)))? {
+            private::note_replaced(oid);
             session::log_invalidations();
             table.send(|| storage::each_row_as_insert(oid, |row| or_raise(send_row(oid, row))));
         }

@@ -11,6 +11,7 @@ use super::waits::{self, BLOCKER_CHECK_INTERVAL, Wait};
 use super::{jobs, links, replay, roles, trial};
 use crate::logical::catalog::ddl_locks::{self, ATTEMPT, FIRM};
 use crate::logical::catalog::ddl_log::{self, Dependency, END_MESSAGE};
+use crate::logical::catalog::residency;
 use crate::logical::catalog::{strict_checks, write_sets};
 use crate::pg::error::SqlResult;
 use crate::pg::{bgworker, latch, origin, server, session};
@@ -54,7 +55,8 @@ pub(crate) fn serve(request: Request) -> SqlResult<Reply> {
             strict_checks::require_tables(known.collect()).map(|()| Reply::Done)
         }
         Request::Synchronous if write_sets::can_be_synchronous() => Ok(Reply::Done),
-        Request::Synchronous => Ok(Reply::Busy),
+        Request::Residency if residency::is_supported() => Ok(Reply::Done),
+        Request::Synchronous | Request::Residency => Ok(Reply::Busy),
         Request::End => Ok(repeat_end()),
         Request::Entries { after } => entries(after),
         Request::Batch(requests) => batch(requests),

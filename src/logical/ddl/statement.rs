@@ -696,7 +696,7 @@ pub(super) unsafe fn clear_concurrently(node: *mut pg_sys::Node) {
 }
 
 /// Whether this transaction has created the table.
-pub(super) fn is_new(table: Oid) -> bool {
+pub(crate) fn is_new(table: Oid) -> bool {
     // SAFETY: the entry is null or open until it is closed. Without a lock it may be outdated, but not in this field.
     unsafe {
         let relation = pg_sys::RelationIdGetRelation(table);

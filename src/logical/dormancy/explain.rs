@@ -14,7 +14,7 @@ const FEW_VALUES: i128 = i32::MAX as i128;
 
 /// A row of the result.
 pub(crate) struct Consequence {
-    /// `blocks`, `changes` or `stays local`.
+    /// `blocks`, `changes`, `leaves` or `stays local`.
     pub(crate) effect: String,
     pub(crate) description: String,
     pub(crate) object: Option<String>,

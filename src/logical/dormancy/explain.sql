@@ -1,6 +1,7 @@
 -- The consequences of a join that the catalogs tell: effect, description and object.
 WITH tables AS MATERIALIZED (
     SELECT t.relation::text AS name, bool_or(t.replicated) AS replicated, min(t.reason) AS reason,
+           min(t.residency) AS residency, ha.residency_text(t.relation) AS rule,
            min(t.replica_identity) = 'nothing' AS lacks_key,
            coalesce(pg_partition_root(t.relation), t.relation) IN (SELECT relation FROM ha.due_tables) AS is_due
       FROM ha.tables t JOIN pg_class c ON c.oid = t.relation AND c.relkind = 'r' GROUP BY t.relation),
@@ -9,6 +10,14 @@ items (position, effect, description, object) AS (
      UNION ALL
     SELECT 2, 'changes', 'Tables without a key write whole rows to the WAL for each update and delete', name
       FROM tables WHERE is_due AND replicated AND lacks_key
+     UNION ALL
+    SELECT 2, 'leaves', 'All rows of these tables', name FROM tables WHERE residency = 'shared' OR reason = 'unlogged' AND rule = 'shared'
+     UNION ALL
+    SELECT 2, 'leaves', 'Parts of these tables', name || substr(rule, length('shared') + 1) FROM tables WHERE residency = 'partial'
+     UNION ALL
+    SELECT 2, 'leaves', 'Large objects', count(*) || ' in all' FROM pg_largeobject_metadata HAVING count(*) > 0
+     UNION ALL
+    SELECT 3, 'stays local', 'Local tables are created empty', name FROM tables WHERE reason = 'its residency is local'
      UNION ALL
     SELECT 3, 'stays local', 'Tables in no replication set are created empty', name
       FROM tables WHERE NOT replicated AND reason = 'in no replication set'

@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 
 use super::member::{GroupConnection, invalid};
 use crate::logical::catalog::repsets::{self, Actions};
+use crate::logical::catalog::residency;
 use crate::logical::catalog::sequences::{self, SequenceValue, SetError};
 use crate::logical::catalog::{dormancy, join_state, schema_mode};
 use crate::logical::large_object::{chunks, storage};
@@ -35,12 +36,24 @@ pub(crate) fn inventory() -> SqlResult<Inventory> {
         true => "ha.set_members",
         false => "ha.replication_set_tables",
     };
-    Ok(Inventory {
+    let mut inventory = Inventory {
+        has_residency_rules: !residency::rules().is_empty(),
         access: access()?,
         large_objects: storage::count_unreplicated()?.0.unsigned_abs(),
         locale: Some(locale()?),
         ..query(&include_str!("inventory.sql").replace(":members", members))?
-    })
+    };
+    for tables in [
+        &mut inventory.unreplicated,
+        &mut inventory.replicated_configuration,
+    ] {
+        for table in std::mem::take(tables) {
+            if residency::declared(oid_of(&table.name)?).is_whole() {
+                tables.push(table);
+            }
+        }
+    }
+    Ok(inventory)
 }
 
 /// Runs pg_dump on this database. It connects to the address that has accepted this session, since that in the node's DSN

@@ -10,6 +10,7 @@ mod large_objects;
 pub(crate) mod member;
 pub(crate) mod move_clients;
 pub(crate) mod part;
+pub(crate) mod private_rows;
 mod retire;
 pub(crate) mod serve;
 pub(crate) mod start;

@@ -228,7 +228,7 @@ fn drain(
     Ok(())
 }
 
-fn wait_for_copies(
+pub(super) fn wait_for_copies(
     subscriber: &mut GroupConnection,
     provider: &str,
     go_on: impl Fn() -> SqlResult<()>,

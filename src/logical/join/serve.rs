@@ -11,8 +11,10 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::member::{GroupConnection, invalid};
+use super::private_rows;
 use super::{contents, move_clients, retire, switch_large_objects};
 use crate::logical::catalog::join_state;
+use crate::logical::catalog::residency;
 use crate::logical::catalog::subscriptions::{self, Subscription};
 use crate::logical::catalog::tokens::{self, Move};
 use crate::logical::catalog::trust::require_trusted;
@@ -84,6 +86,11 @@ pub(crate) fn join_request(request: Value) -> SqlResult<Value> {
         Request::Writers { among } => json(writers(among)),
         Request::AdvanceSequences { values } => json(move_clients::advance_sequences(values)),
         Request::AcceptClients { from } => json(move_clients::accept(from)),
+        Request::ResidencyRules => json(Ok(residency::rules())),
+        Request::Partner { group, step } => json(private_rows::serve(group, step)),
+        Request::HasJoinedThrough { group } => json(Ok(
+            join_state::read()?.is_some_and(|join| join.groups.first() == Some(&group))
+        )),
         Request::Retire { group } => json(retire::retire(&group, &local)),
         Request::Detach { uid } => json(retire::detach(&uid)),
         Request::Resync {
@@ -109,6 +116,17 @@ fn change(sql: &str, argument: &str) -> SqlResult<()> {
 }
 
 fn describe(local: &Node) -> SqlResult<Description> {
+    let mut stored: Description = contents::query(include_str!("describe.sql"))?;
+    // An error may quote a private row. A node that is joining has none.
+    if residency::has_rules() && !join_state::read()?.is_some_and(|join| join.step.is_joining()) {
+        for error in stored
+            .providers
+            .iter_mut()
+            .filter_map(|provider| provider.last_error.as_mut())
+        {
+            *error = format!("see ha.status_subscriptions in group \"{}\"", local.group_name);
+        }
+    }
     Ok(Description {
         group: local.as_group(),
         server_version: server::version_number(),
@@ -117,7 +135,7 @@ fn describe(local: &Node) -> SqlResult<Description> {
         dumps_schema: server::encoding() == "UTF8",
         moved_to: move_clients::moved_to(),
         capacity: capacity::read()?,
-        ..contents::query(include_str!("describe.sql"))?
+        ..stored
     })
 }
 
@@ -157,6 +175,14 @@ fn reserve(applicant: &Applicant) -> SqlResult<bool> {
             format!("node \"{name}\" cannot join a cluster that has the consistency synchronous"),
         )
         .detail("Its version of pg_ha would acknowledge commits that other groups cannot read yet.")
+        .hint("Install version 0.4.0 or later there, and run ALTER EXTENSION pg_ha UPDATE."));
+    }
+    if !knows_synchronous && residency::has_rules() {
+        return Err(Report::new(
+            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
+            format!("node \"{name}\" cannot join a cluster that has residency rules"),
+        )
+        .detail("Its version of pg_ha would copy and send private rows.")
         .hint("Install version 0.4.0 or later there, and run ALTER EXTENSION pg_ha UPDATE."));
     }
     if !knows_write_sets && !write_sets::latest().is_empty() {

@@ -13,6 +13,7 @@ use super::member::{self, GroupConnection, descriptions, require_running};
 use super::worker::{Attempt, transaction};
 use super::{contents, ddl, tokens};
 use crate::guc;
+use crate::logical::catalog::residency::Change;
 use crate::logical::catalog::sequences::SequenceValue;
 use crate::logical::catalog::{join_state, subscriptions};
 use crate::logical::sequence;
@@ -98,6 +99,12 @@ pub(super) fn structure(attempt: &Attempt) -> SqlResult<()> {
         let inventory: Inventory = source.ask(&Request::Inventory)?;
         contents::complete_schema(source, &inventory)?;
         contents::copy_sets(&inventory)?;
+        if inventory.has_residency_rules {
+            source
+                .ask::<Vec<Change>>(&Request::ResidencyRules)?
+                .iter()
+                .try_for_each(Change::store)?;
+        }
         tokens::copy(source)?;
         let parted = serde_json::to_value(&source.about.parted).map_err(member::invalid)?;
         spi::execute(

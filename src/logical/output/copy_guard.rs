@@ -14,9 +14,11 @@ use std::sync::OnceLock;
 
 use pgrx::{PgSqlErrorCode, pg_guard, pg_sys};
 
+use crate::logical::catalog::residency;
 use crate::logical::catalog::tombstones;
 use crate::pg::error::Report;
 use crate::pg::run_as::ApplyUser;
+use crate::pg::server;
 
 static PREVIOUS: OnceLock<(pg_sys::planner_hook_type, pg_sys::needs_fmgr_hook_type)> = OnceLock::new();
 
@@ -50,6 +52,9 @@ unsafe extern "C-unwind" fn plan(
             }
             _ => pg_sys::standard_planner(query, text, options, parameters),
         };
+        if !text.is_null() && CStr::from_ptr(text).to_bytes().starts_with(b"WITH wanted ") {
+            require_current_subscriber();
+        }
         if text.is_null() || !CStr::from_ptr(text).to_bytes().starts_with(b"COPY ") {
             return next(query);
         }
@@ -59,6 +64,19 @@ unsafe extern "C-unwind" fn plan(
         saved_user.end();
         reject_user_code(&*planned);
         planned
+    }
+}
+
+/// A subscriber is asking what to copy. Before release 0.4.0 it goes by the replication sets alone.
+fn require_current_subscriber() {
+    if server::setting("pg_ha.knows_residency").is_none() && residency::has_rules() {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+            "cannot copy tables to a node that knows no residency rules",
+        )
+        .detail("It would copy private rows.")
+        .hint("Install pg_ha 0.4.0 or later on the subscriber.")
+        .raise();
     }
 }
 

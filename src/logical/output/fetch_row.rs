@@ -5,6 +5,8 @@
 
 use pgrx::pg_sys::Oid;
 
+use crate::logical::catalog::membership;
+use crate::logical::catalog::residency;
 use crate::logical::catalog::schema_mode;
 use crate::pg::run_as::{self, Operation};
 use crate::pg::spi::{Error, read_one};
@@ -106,6 +108,14 @@ pub(crate) fn find(
             )
         })
         .collect();
+    // The row may have become private since the change. The caller is unknown, and may be the partner of an upgrade.
+    let shared = residency::condition(&residency::parts(source.relation, residency::effective));
+    let conditions = match shared
+        .filter(|_| residency::partner().is_none() && membership::of(source.relation).is_some())
+    {
+        Some(shared) => format!("{conditions} AND {shared}"),
+        None => conditions,
+    };
     let (table, oid) = (&source.name, source.relation.to_u32());
     let statement = format!(
         "SELECT {wanted} xmin::text, pg_catalog.pg_xact_commit_timestamp(xmin), \

@@ -1,7 +1,7 @@
 //! Publication: determines what is sent of a table, from the catalogs as of the WAL position that is being decoded.
 //!
 //! A partition is sent under the name of its topmost ancestor that is in a subscribed set with its partitions. The sets
-//! are combined: a change is sent if any of them selects it.
+//! are combined: a change is sent if any of them selects it, and the table's residency rule does too.
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, CString};
@@ -12,8 +12,10 @@ use pgrx::pg_sys;
 use super::relation::{Column, Membership, Published};
 use super::session::{ColumnForm, Session};
 use crate::logical::catalog::conflict_rules::TRIGGER;
+use crate::logical::catalog::residency::{self, Share};
 use crate::logical::catalog::row_filter::RowFilter;
 use crate::logical::catalog::row_identity;
+use crate::pg::encoding;
 use crate::pg::systable::{get_partition_ancestors, scan};
 use crate::pg::{compat, datum};
 
@@ -128,7 +130,10 @@ unsafe fn published(
     unsafe {
         let (desc, order) = ((*relation).rd_att, (*named).rd_att);
         let key = pg_sys::RelationGetIdentityKeyBitmap(relation);
-        let entries = &found.entries;
+        let rule = residency::basis_towards(session.subscriber())((*relation).rd_id);
+        // A partitioned table is described only for a TRUNCATE, which may concern a shared partition.
+        let is_local = rule.is_local && (*(*relation).rd_rel).relkind as u8 == pg_sys::RELKIND_RELATION;
+        let entries = if is_local { &[] } else { &found.entries[..] };
         let any = |action: fn(&Membership) -> bool| entries.iter().any(|entry| action(&entry.actions));
         let membership = Membership {
             insert: any(|actions| actions.insert),
@@ -171,7 +176,8 @@ unsafe fn published(
             let member = i32::from(attribute.attnum) - pg_sys::FirstLowInvalidHeapAttributeNumber;
             let key = full || pg_sys::bms_is_member(member, key);
             let name = datum::identifier(attribute.attname.data.as_ptr());
-            if !(all_columns || listed(&name) || key && needs_key && !has_row_log) {
+            let is_private = !rule.is_local && !rule.has_column(&name);
+            if is_private || !(all_columns || listed(&name) || key && needs_key && !has_row_log) {
                 continue;
             }
             columns.push(Column {
@@ -201,7 +207,7 @@ unsafe fn published(
             has_row_log,
             columns,
             membership,
-            filter: RowFilter::prepare(relation, filters(entries)),
+            filter: RowFilter::prepare(relation, filters(entries).map(|any_of| narrowed(any_of, &rule))),
             above: found.above.iter().map(|oid| oid.to_u32()).collect(),
             announced: 0,
             number: 0,
@@ -265,6 +271,24 @@ fn filters(entries: &[SetEntry]) -> [Option<Vec<CString>>; 3] {
         of(|actions| actions.update),
         of(|actions| actions.delete),
     ]
+}
+
+/// Adds the filter of a residency rule to those of the sets.
+fn narrowed(any_of: Option<Vec<CString>>, rule: &Share) -> Option<Vec<CString>> {
+    let Some(own) = &rule.row_filter else {
+        return any_of;
+    };
+    let both = |filter: &CString| {
+        let text = format!("({}) AND ({own})", encoding::decode(filter.as_bytes()));
+        encoding::c_string(&text).unwrap_or_default()
+    };
+    Some(
+        any_of
+            .unwrap_or_else(|| vec![c"true".to_owned()])
+            .iter()
+            .map(both)
+            .collect(),
+    )
 }
 
 /// The index of a column, from 0.

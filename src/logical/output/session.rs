@@ -209,6 +209,11 @@ impl Session {
         self.options.two_phase
     }
 
+    /// The id of the subscriber's group.
+    pub(crate) fn subscriber(&self) -> i32 {
+        self.options.node_id.get().into()
+    }
+
     pub(crate) fn replication_sets(&self) -> &[String] {
         &self.options.replication_sets
     }

@@ -1,5 +1,6 @@
 //! `ha.repset_create`, `ha.repset_alter`, `ha.repset_drop`.
 
+pub(crate) mod private_columns;
 pub(crate) mod sequences;
 pub(crate) mod tables;
 

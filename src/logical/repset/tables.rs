@@ -9,6 +9,7 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use super::{INSERT_ONLY, require};
 use crate::logical::catalog::repset_tables::{self as members, DEFAULT, Member};
 use crate::logical::catalog::repsets::{self, Actions, ReplicationSet};
+use crate::logical::catalog::residency;
 use crate::logical::catalog::strict_checks;
 use crate::logical::catalog::{dormancy, row_filter, schema_mode, subscription_tables};
 use crate::logical::ddl;
@@ -173,6 +174,7 @@ pub(crate) fn repset_add_table(new: NewSetTable) -> SqlResult<bool> {
         include_partitions,
     };
     require_replicable(&relation, &member, &set.name, set.actions)?;
+    prepare_restriction(&member, &set)?;
     dormancy::assign_now(relation.oid)?;
     if members::contains(set.id, relation.oid)? {
         return Err(Report::new(
@@ -214,6 +216,21 @@ pub(crate) fn repset_add_table(new: NewSetTable) -> SqlResult<bool> {
     Ok(true)
 }
 
+/// In schema mode `automatic` the other groups have the same table, and a row filter or column list makes this one differ.
+fn prepare_restriction(member: &Member, set: &ReplicationSet) -> SqlResult<()> {
+    if member.columns.is_none() && member.row_filter.is_none() || !schema_mode::is_automatic() {
+        return Ok(());
+    }
+    // In a further set, the list may be meant for a subscriber outside the cluster.
+    let is_only = set.id == DEFAULT || !is_member(DEFAULT, member.relation)?;
+    if let Some(columns) = member.columns.as_ref().filter(|_| set.actions.insert && is_only) {
+        for part in residency::parts(member.relation, residency::by_rule) {
+            super::private_columns::require_defaults(part.oid.into(), columns)?;
+        }
+    }
+    ddl::private::note_own_choice()
+}
+
 /// The error for the first unlogged table. Its changes are not in the WAL, so they cannot be replicated.
 fn unlogged(tables: &[Relation]) -> Option<Report> {
     let name = tables.iter().find(|table| table.persistence != 'p')?.quoted();
@@ -230,7 +247,7 @@ fn unlogged(tables: &[Relation]) -> Option<Report> {
 /// Checks that the set can replicate the table and each of its partitions. It must be logged. For updates and deletes
 /// it needs a replica identity, which the column list must include and to which the row filter is limited. In schema
 /// mode `automatic` the whole row stands in for a missing one.
-pub(super) fn require_replicable(
+pub(crate) fn require_replicable(
     relation: &Relation,
     member: &Member,
     set_name: &str,
@@ -313,7 +330,7 @@ fn require_replicable_below(
     Ok(())
 }
 
-fn require_columns(relation: &Relation, columns: Vec<String>) -> SqlResult<Vec<String>> {
+pub(crate) fn require_columns(relation: &Relation, columns: Vec<String>) -> SqlResult<Vec<String>> {
     let name = relation.quoted();
     if columns.is_empty() {
         return Err(Report::new(
@@ -530,6 +547,7 @@ pub(crate) fn repset_remove_table(set_name: &str, relation: Oid) -> SqlResult<bo
     if is_member(set.id, relation.oid)? {
         dormancy::exempt(relation.oid)?;
         members::delete(set.id, relation.oid)?;
+        ddl::private::note_own_choice()?;
         return Ok(true);
     }
     Err(Report::new(

@@ -23,6 +23,7 @@ use crate::logical::apply::relation_map::Tables;
 use crate::logical::apply::resolve::{CausalContext, OriginNodes, StreamResolver};
 use crate::logical::apply::toast_fetch::ToastFetcher;
 use crate::logical::catalog::copied_progress::NodeProgress;
+use crate::logical::catalog::residency;
 use crate::logical::catalog::{parked_rows, subscription_tables as catalog};
 use crate::logical::clock;
 use crate::logical::conflict::sync_versions;
@@ -355,15 +356,19 @@ impl<'w> CatchUp<'w> {
             }
             name
         };
-        if partial {
+        let oid = bgworker::with_latest_snapshot(|| catalog::oid_of(&name))?;
+        // The next copy starts after the TRUNCATE, and spares private rows.
+        let origin = self.open.map_or(self.work.provider, |version| version.origin);
+        if partial
+            || oid
+                .and_then(|oid| residency::rows_shared_with(origin.get(), oid))
+                .is_some()
+        {
             // Until a copy is committed, its rows do not show which of them survived on the provider.
             return Err(Failure::PartlyTruncated(name));
         }
         bgworker::with_latest_snapshot(|| delete_rows::delete_all(&name))?;
-        if let (Some(oid), Some(version)) = (
-            bgworker::with_latest_snapshot(|| catalog::oid_of(&name))?,
-            self.open,
-        ) {
+        if let (Some(oid), Some(version)) = (oid, self.open) {
             sync_versions::record_truncate(oid, (version.timestamp.0, version.origin.get()), |table| {
                 let step = Death::step_of_truncate(self.truncated.get(&table).copied());
                 self.truncated.insert(table, step);

@@ -10,6 +10,7 @@ use crate::logical::apply::exec::row_key;
 use crate::logical::apply::exec::row_key::KeyExpression;
 use crate::logical::apply::exec::target::Target;
 use crate::logical::apply::exec::truncate;
+use crate::logical::catalog::residency;
 use crate::logical::catalog::subscription_tables::{self as catalog, ExistingRows};
 use crate::logical::catalog::{parked_rows, row_versions, tombstones};
 use crate::logical::conflict::{parked_rows as conflict_parked_rows, sync_versions};
@@ -33,7 +34,10 @@ pub(super) fn copy_row_versions(
     };
     if piece.table.existing_rows != ExistingRows::Keep {
         bgworker::with_latest_snapshot(|| row_versions::remove_all(key.relation))?;
-        bgworker::with_latest_snapshot(|| parked_rows::remove_all(key.relation))?;
+        // A parked row may be private.
+        if described.has_parked_rows || !residency::is_private(target.oid) {
+            bgworker::with_latest_snapshot(|| parked_rows::remove_all(key.relation))?;
+        }
     }
     let has_parked_rows = described.has_parked_rows && copy_parked_rows(described, &key, connection)?;
     // Tombstones distinguish the row generations of merge columns, even between two nodes.

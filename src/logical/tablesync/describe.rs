@@ -8,11 +8,13 @@ use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 
 use pg_ha_model::sql::quote_literal;
+use pg_ha_replication::residency::both;
 use pgrx::pg_sys;
 
 use super::provider::{ProviderTable, Row, number, position, text};
 use super::worker::Failure;
 use crate::logical::apply::exec::target::{RemoteColumn, RemoteTable};
+use crate::logical::catalog::residency::{self, Part};
 use crate::logical::catalog::subscription_tables::{PendingTable, wanted};
 use crate::pg::relation::with_partitions;
 use crate::pg::walreceiver::Connection;
@@ -23,12 +25,22 @@ pub(super) fn describe(
     connection: &mut Connection,
     tables: &[&PendingTable],
     sets: &[String],
+    subscriber: u16,
 ) -> Result<Vec<Result<ProviderTable, Failure>>, Failure> {
     let wanted = wanted(sets);
     let relations = relations(connection, &wanted, tables)?;
     let oids = relations.values().flatten().map(|row| number(row, 1));
     let oids = oid_array(oids.collect::<Result<Vec<u32>, _>>()?);
-    let memberships = memberships(connection, &wanted, &oids)?;
+    // A catalog before 0.4.0 has no rules.
+    let rules = match relations
+        .values()
+        .flatten()
+        .any(|row| text(row, 7).is_ok_and(|it| it == "true"))
+    {
+        true => format!("ha.residency_parts(t.root, {subscriber})"),
+        false => "NULL".to_owned(),
+    };
+    let memberships = memberships(connection, &wanted, &oids, &rules)?;
     let columns = columns(connection, &wanted, &oids)?;
     let describe_one = |(place, table): (u32, &&PendingTable)| {
         let row = rows_of(&relations, place).first().ok_or(Failure::TableMissing)?;
@@ -39,20 +51,38 @@ pub(super) fn describe(
         if let Some(Some(ancestor)) = row.get(3) {
             return Err(Failure::PartOf(ancestor.clone()));
         }
-        let columns = rows_of(&columns, oid).iter().map(column);
+        let memberships = rows_of(&memberships, oid);
+        let parts = memberships
+            .first()
+            .and_then(|row| row.get(3)?.as_deref())
+            .unwrap_or("[]");
+        let parts: Vec<Part> =
+            serde_json::from_str(parts).map_err(|error| Failure::InvalidResponse(error.to_string()))?;
+        let mut columns = rows_of(&columns, oid)
+            .iter()
+            .map(column)
+            .collect::<Result<Vec<_>, _>>()?;
+        columns.retain(|column| residency::lists_column(&parts, &column.name));
+        let condition = both(condition(oid, memberships)?, residency::condition(&parts));
+        let has_column_list = columns.len() < number(row, 8)?;
+        let is_local = !parts.is_empty() && parts.iter().all(|part| part.share.is_local);
         Ok(ProviderTable {
-            condition: condition(oid, rows_of(&memberships, oid))?,
+            // No filter can be applied to them.
+            has_parked_rows: text(row, 4)? == "true" && condition.is_none() && !has_column_list,
+            condition,
+            set_filter: own_filter(oid, memberships),
+            parts,
+            has_column_list,
             table: Rc::new(RemoteTable {
                 namespace: table.schema.clone(),
                 name: table.name.clone(),
                 full_identity: false,
-                columns: columns.collect::<Result<_, _>>()?,
+                columns,
             }),
             only: kind == "r",
             oid,
-            has_parked_rows: text(row, 4)? == "true",
             server_version: number(row, 5)?,
-            has_tombstones: text(row, 6)? == "true",
+            has_tombstones: text(row, 6)? == "true" && !is_local,
         })
     };
     Ok((0..).zip(tables).map(describe_one).collect())
@@ -79,7 +109,7 @@ fn oid_array(oids: impl IntoIterator<Item = u32>) -> String {
 }
 
 /// By place in `tables`: the oid, the kind, an ancestor that is published with its partitions, whether rows are parked,
-/// the server's version, and whether there may be tombstones.
+/// the server's version, whether there may be tombstones or residency rules, and the number of stored columns.
 fn relations(connection: &mut Connection, wanted: &str, tables: &[&PendingTable]) -> Result<Groups, Failure> {
     let name = |(place, table): (usize, &&PendingTable)| {
         format!(
@@ -99,26 +129,43 @@ fn relations(connection: &mut Connection, wanted: &str, tables: &[&PendingTable]
                          WHERE p.relation = coalesce(pg_catalog.pg_partition_root(c.oid)::oid, c.oid))::text, \
                 pg_catalog.current_setting('server_version_num'), \
                 (c.relkind = 'p' OR c.relispartition \
-                 OR (SELECT min(d.relation) FROM ha.dead_row_entries d WHERE d.relation = c.oid) IS NOT NULL)::text \
+                 OR (SELECT min(d.relation) FROM ha.dead_row_entries d WHERE d.relation = c.oid) IS NOT NULL)::text, \
+                (pg_catalog.to_regproc('ha.residency_parts') IS NOT NULL)::text, \
+                (SELECT count(*) FROM pg_catalog.pg_attribute \
+                  WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = '')::text \
            FROM (VALUES {}) t (place, nspname, relname) \
            JOIN pg_catalog.pg_namespace n ON n.nspname = t.nspname \
            JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = t.relname",
         names.join(", ")
     );
-    query_groups(connection, &query, 7)
+    query_groups(connection, &query, 9)
 }
 
 /// By table: the oid and row filter of each membership that sends inserts of the table or of one of its partitions.
-fn memberships(connection: &mut Connection, wanted: &str, oids: &str) -> Result<Groups, Failure> {
+/// `rules` is a further column.
+fn memberships(
+    connection: &mut Connection,
+    wanted: &str,
+    oids: &str,
+    rules: &str,
+) -> Result<Groups, Failure> {
     let query = format!(
-        "WITH {wanted} SELECT t.root::bigint::text, m.relid::bigint::text, m.row_filter \
+        "WITH {wanted} SELECT t.root::bigint::text, m.relid::bigint::text, m.row_filter, {rules}::text \
            FROM pg_catalog.unnest({oids}) t (root), LATERAL \
                 (SELECT w.relid, w.row_filter FROM wanted w JOIN pg_catalog.pg_class c ON c.oid = w.relid \
                   WHERE w.replicate_insert AND (w.include_partitions OR c.relkind <> 'p') \
                     AND w.relid = ANY ({}) OFFSET 0) m",
         with_partitions("t.root")
     );
-    query_groups(connection, &query, 3)
+    query_groups(connection, &query, 4)
+}
+
+/// The same as [`condition`] without the memberships of partitions, so that it fits the subscriber's table too.
+fn own_filter(oid: u32, memberships: &[Row]) -> Option<String> {
+    let own = memberships
+        .iter()
+        .filter(|row| number(row, 1).is_ok_and(|member: u32| member == oid));
+    condition(oid, &Vec::from_iter(own.cloned())).ok()?
 }
 
 /// The row filter: a row is sent if it passes the filter of any set that contains the table or the row's partition.

@@ -10,6 +10,7 @@ mod provider;
 pub(crate) mod ranges;
 pub(crate) mod schema_dump;
 pub(crate) mod schema_restore;
+mod shared_part;
 mod suspended_checks;
 pub(crate) mod unreplicated;
 mod wait_for_provider;

@@ -16,6 +16,7 @@ use crate::logical::apply::exec::row_key::KeyExpression;
 use crate::logical::apply::exec::target::{RemoteTable, Target};
 use crate::logical::catalog::copied_progress::{self, NodeProgress};
 use crate::logical::catalog::origins;
+use crate::logical::catalog::residency::Part;
 use crate::logical::catalog::tombstones::{ForcePruned, micros};
 use crate::pg::relation::with_partitions;
 use crate::pg::walreceiver::{Connection, StreamError};
@@ -28,6 +29,11 @@ pub(super) struct ProviderTable {
     pub(super) oid: u32,
     /// Which rows are sent; None: all.
     pub(super) condition: Option<String>,
+    /// The row filter that the sets have for the table itself.
+    pub(super) set_filter: Option<String>,
+    /// What residency rules let through. Empty if that is everything.
+    pub(super) parts: Vec<Part>,
+    pub(super) has_column_list: bool,
     pub(super) has_parked_rows: bool,
     /// Of rows or of a TRUNCATE. Assumed for a table with partitions, and for a partition.
     pub(super) has_tombstones: bool,
@@ -120,6 +126,8 @@ pub(super) fn begin_reading(connection: &mut Connection) -> Result<(), StreamErr
         "SET row_security = off",
         // Keys are compared as text.
         "SET TimeZone = 'UTC'",
+        // See the provider's copy guard.
+        "SET pg_ha.knows_residency = on",
     ];
     connection.command(&commands.join("; "))
 }

@@ -23,6 +23,7 @@ use pgrx::prelude::*;
 use super::catchup::CatchUp;
 use super::copy::{self as copy_in, Format};
 use super::provider::{self, ProviderTable, SnapshotInfo};
+use super::shared_part::SharedPart;
 use super::suspended_checks::SuspendedChecks;
 use super::{conflict_metadata, deferred_indexes, describe, ranges, wait_for_provider};
 use crate::guc;
@@ -442,7 +443,12 @@ fn sync_tables(work: &SyncJob, connection: &mut Connection) -> Result<(), Failur
 
 /// The rows of all tables, as of the snapshot.
 fn copy_tables(work: &SyncJob, connection: &mut Connection, snapshot: &SnapshotInfo) -> Result<(), Failure> {
-    let described = describe::describe(connection, &work.tables(), &work.subscription.replication_sets)?;
+    let described = describe::describe(
+        connection,
+        &work.tables(),
+        &work.subscription.replication_sets,
+        work.here.get(),
+    )?;
     let (mut oids, mut tables, mut commands) = (Vec::new(), Vec::new(), Vec::new());
     // A request locks its table on the provider, and replacing rows may first wait long for local readers.
     let replaces = |piece: &SyncTable| piece.table.existing_rows == ExistingRows::Truncate;
@@ -512,8 +518,16 @@ fn copy_rows(
         // Processes that wait for this table must reload its conflict metadata.
         server::invalidate_relation(target.oid);
     }
-    prepare_table(&piece.table, &target)?;
-    let deferred = if piece.table.expected_bytes >= MIN_BYTES_TO_DEFER_INDEXES {
+    let part = match piece.table.existing_rows {
+        ExistingRows::Truncate => {
+            bgworker::with_latest_snapshot(|| SharedPart::of(described, &target, work.provider.get()))?
+        }
+        _ => None,
+    };
+    if part.is_none() {
+        prepare_table(&piece.table, &target)?;
+    }
+    let deferred = if part.is_none() && piece.table.expected_bytes >= MIN_BYTES_TO_DEFER_INDEXES {
         bgworker::with_latest_snapshot(|| deferred_indexes::defer(target.oid))?
     } else {
         Vec::new()
@@ -526,16 +540,26 @@ fn copy_rows(
     }
     piece.copy.set_phase(SyncPhase::Copying);
     let format = format_of(described, &target);
-    let rows = match ranges::copy(work, piece, (described, &target), format, connection)? {
+    let in_ranges = match part {
+        None => ranges::copy(work, piece, (described, &target), format, connection)?,
+        Some(_) => None,
+    };
+    let rows = match in_ranges {
         Some(rows) => rows,
         None => {
             connection
                 .start_copy(&described.copy_command(format))
                 .map_err(Failure::Refused)?;
-            copy_in::into(&target, format, connection, &mut |bytes| {
+            let count = &mut |bytes: usize| {
                 piece.copy.rows.fetch_add(1, Relaxed);
                 piece.copy.bytes.fetch_add(bytes as u64, Relaxed);
-            })?
+            };
+            match &part {
+                Some(part) => part
+                    .replace(&target, format, connection, count)
+                    .map_err(Failure::Raised)?,
+                None => copy_in::into(&target, format, connection, count)?,
+            }
         }
     };
     piece.copy.rows.store(rows, Relaxed);

@@ -21,6 +21,11 @@ const SUBJECTS: &[(&str, &str, &str)] = &[
         "restore_point shard_ status_rebalance status_shard_groups wait_for_rebalance",
     ),
     (
+        "residency",
+        "Data residency",
+        "local_schemas residency_ schema_set_residency share_private_rows table_set_residency",
+    ),
+    (
         "consistency",
         "Consistency",
         "commit_position consistency set_consistency status_write_sets table_set_consistency wait_for_position write_set_of",

@@ -87,6 +87,7 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ),
     (WAIT, &[BASE, &[CATALOG]]),
     (REPSET, &[BASE, &[CATALOG, "logical::ddl"]]),
+    ("logical::residency", &[BASE, &[CATALOG, REPSET, "logical::ddl"]]),
     (RULES, &[BASE, &[CATALOG, DORMANCY, REPSET]]),
     (
         SUBSCRIPTION,

@@ -104,7 +104,7 @@ fn throttled(stage: &Stage) -> Result<()> {
 fn scheduled(stage: &Stage) -> Result<()> {
     let tables = "CREATE TABLE items (id int PRIMARY KEY, n int); INSERT INTO items VALUES (1, 1), (2, 2);
                   CREATE TABLE filtered (id int PRIMARY KEY);
-                  SELECT ha.repset_add_table('default', 'items'), ha.repset_add_table('default', 'filtered', row_filter => 'id > 0')";
+                  SELECT ha.repset_add_table('default', 'items'), ha.repset_add_table('default', 'filtered', row_filter => 'id > ' || current_setting('port'))";
     let cluster = stage.mesh(Plan::nodes(2).with("ha.http", "on"), tables)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let finding = |check: &str, wanted: &str| {

@@ -95,6 +95,7 @@ fn run(stage: &Stage, count: usize) -> Result<()> {
     migrate_beside_writers(&cluster, count)?;
     // A batch of small tables hides no difference.
     one.exec("SELECT ha.repset_remove_table('default', 'app.t7'); UPDATE app.t7 SET v = 8 WHERE v = 7")?;
+    one.exec("SELECT ha.repset_add_table('default', 'app.t7')")?;
     one.expect(
         "SELECT DISTINCT relation, kind FROM ha.table_diff()",
         "app.t7 | differs",

@@ -20,6 +20,7 @@ use crate::logical::apply::exec::truncate::delete_rows::{self, DeleteRowsError, 
 use crate::logical::apply::exec::truncate::scan::{self, ScannedRow};
 use crate::logical::apply::resolve::DetectedConflict;
 use crate::logical::catalog::parked_rows;
+use crate::logical::catalog::residency;
 use crate::logical::catalog::tombstones::{self, LaterGenerations};
 use crate::logical::conflict::parked_rows as conflict_parked_rows;
 use crate::pg::bgworker;
@@ -33,6 +34,11 @@ fn recorded_versions(target: &Target, version: Version) -> Result<RecordedVersio
         key.as_ref(),
         version,
     )?)
+}
+
+/// The SQL condition of the rows that a TRUNCATE with this version concerns. None: all.
+fn shared_rows(target: &Target, version: Version) -> Option<String> {
+    residency::rows_shared_with(version.origin.get(), target.oid)
 }
 
 /// What a TRUNCATE removes from one table.
@@ -113,7 +119,7 @@ impl Dispatcher {
             self.tables.resolve(*id)?;
             let target = self.tables.target(*id)?;
             bgworker::with_latest_snapshot(|| exec::record_truncated(target));
-            if tombstone_hints::any_parked() {
+            if tombstone_hints::any_parked() && shared_rows(target, version).is_none() {
                 // Parked rows are removed like the rows in the table.
                 let later = with_generations.iter().find(|(other, _)| other == id);
                 let later = later.map(|(_, later)| later);
@@ -133,6 +139,7 @@ impl Dispatcher {
                         time.0,
                         keyed,
                         &recorded_versions(target, version)?,
+                        shared_rows(target, version).as_deref().unwrap_or("true"),
                     )
                 })
             })?;
@@ -143,7 +150,8 @@ impl Dispatcher {
             if let Some(key) = row_key::key_expression(target) {
                 bgworker::with_latest_snapshot(|| {
                     as_truncate(target, true, || {
-                        delete_rows::delete_earlier_generations(&target.name, &key.digest, &later)
+                        let shared = shared_rows(target, version).unwrap_or_else(|| "true".to_owned());
+                        delete_rows::delete_earlier_generations(&target.name, &key.digest, &later, &shared)
                     })
                 })?;
             }
@@ -183,6 +191,7 @@ impl Dispatcher {
             _ => {}
         }
         let target = self.tables.target(id)?;
+        let has_private_rows = shared_rows(target, version).is_some();
         let is_in_use = may_delete && !merges && exec::truncate::is_in_use(target);
         if !is_in_use {
             exec::lock_to_truncate(target);
@@ -199,11 +208,14 @@ impl Dispatcher {
         }
         if merges {
             let later = self.later_generations(id, version, action)?;
-            return Ok(if later.is_empty() {
+            return Ok(if later.is_empty() && !has_private_rows {
                 Removal::All
             } else {
                 Removal::AllBut(later)
             });
+        }
+        if has_private_rows {
+            return Ok(Removal::OlderRows);
         }
         // It acts as a delete of every key at its commit time, so newer rows stay.
         let is_newer = |_: &ScannedRow<'_>, row| matches!(row, RowVersion::Known(row) if row > version);

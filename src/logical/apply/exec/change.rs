@@ -7,6 +7,7 @@ use pgrx::PgSqlErrorCode;
 
 use super::applying::Applying;
 use super::partition::tuple_map::RoutedRow;
+use super::referrers::Fate;
 use super::row_key;
 use super::table::{InsertMode, KeyChange, UpdateResult, is_incomplete};
 use super::target::LookupKey;
@@ -148,6 +149,7 @@ impl Applying<'_> {
                         self.report_conflict(&plan, found, change, resolver);
                         self.replace(change, plan.version, resolver)?;
                     } else if self.update_row(resolver) {
+                        self.note_for_referrers(Fate::Updated(()));
                         self.report_conflict(&plan, found, change, resolver);
                     } else {
                         // The row changed concurrently: find it and resolve again.
@@ -190,6 +192,7 @@ impl Applying<'_> {
                 && self.parked.is_none()
                 && self.delete_row()
             {
+                self.note_for_referrers(Fate::after(kind));
                 self.record_metadata(&plan, change, resolver)?;
                 return Ok(outcome);
             }
@@ -301,6 +304,7 @@ impl Applying<'_> {
                     // Record the tombstone first, so that a backend that sees the delete also finds it for its
                     // pre-image.
                     self.record_metadata(&plan, change, resolver)?;
+                    self.note_for_referrers(Fate::after(change.kind));
                     self.remove();
                 }
             }

@@ -18,6 +18,7 @@ use pgrx::{PgSqlErrorCode, PgTryBuilder};
 
 use super::applying::Applying;
 use super::change::{key_change_halves, resolve_key_change};
+use super::referrers::{self, Fate};
 use super::table::{InsertMode, KeyChange, OpenTable, RowChange, UpdateResult, is_incomplete};
 use super::target::{LookupKey, Target};
 use super::{ApplyError, ConflictResolver, LookupResult};
@@ -121,6 +122,7 @@ impl PartitionedTable {
             });
         }
         self.root.close();
+        referrers::run(referrers::pending(), None);
     }
 
     /// As [`OpenTable::apply`].
@@ -172,6 +174,7 @@ impl Routing<'_, '_> {
         self.root.build_row(new, false)?;
         let missing_column = self.root.missing_column;
         let leaf_idx = self.route()?;
+        referrers::note_insert(self.partitions.leaves[leaf_idx].target.oid);
         self.in_leaf(leaf_idx, |leaf, routed| {
             let routed = RoutedRow {
                 missing_column,
@@ -304,6 +307,7 @@ impl Routing<'_, '_> {
                 leaf.replace(here, new_key.version, resolver)?;
                 leaf.record_metadata(&new_key, here, resolver)?;
             } else {
+                leaf.note_for_referrers(Fate::Updated(()));
                 routed.copy_from_partition(leaf);
                 leaf.remove();
             }

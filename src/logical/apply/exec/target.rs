@@ -15,6 +15,7 @@ use super::merge::{self, MappedMergeColumn};
 use super::whole_row::SearchPlan;
 use super::{ApplyError, build_tuple, checks, lookup};
 use crate::logical::catalog::merge_columns::{self, TableResolvers};
+use crate::logical::catalog::residency;
 use crate::logical::catalog::{ddl_log, row_identity, schema_mode};
 use crate::pg::datum::{self, Plain};
 use crate::pg::run_as::{self, ApplyUser, Operation, SavedUserContext, TablePrivileges};
@@ -60,6 +61,8 @@ pub(crate) struct Target {
     pub(super) checks: Vec<bool>,
     /// See [`row_identity::has_row_log`].
     pub(super) has_row_log: bool,
+    /// By a foreign key.
+    pub(super) is_referenced: bool,
     /// Which of the remote columns a key row has, in order.
     pub(crate) key_columns: Vec<usize>,
     pub(crate) partitioned: bool,
@@ -247,6 +250,7 @@ impl Target {
                 is_mirrored,
                 checks: Vec::new(),
                 has_row_log: row_identity::has_row_log(relation),
+                is_referenced: super::referrers::exist((*relation).trigdesc),
                 key_columns: (0..remote.columns.len())
                     .filter(|col_idx| remote.columns[*col_idx].key)
                     .collect(),
@@ -289,7 +293,7 @@ impl Target {
                     memory,
                 )?);
             }
-            for (number, value) in ddl_log::late_columns(target.oid) {
+            for (number, value) in late_columns(target.oid) {
                 let index = number as usize - 1;
                 if sent.get(index) == Some(&false) && !compat::attribute(desc, index).attisdropped {
                     sent[index] = true;
@@ -659,4 +663,22 @@ fn gets_default(attribute: &pg_sys::FormData_pg_attribute) -> bool {
     !attribute.attisdropped
         && attribute.attgenerated == 0
         && (attribute.atthasdef || attribute.attidentity != 0 || may_have_default(attribute.atttypid))
+}
+
+/// See [`ddl_log::late_columns`]. A private column is missing from every change, and must keep its value.
+fn late_columns(table: pg_sys::Oid) -> Vec<(i32, Option<CString>)> {
+    let mut columns = ddl_log::late_columns(table);
+    columns.retain(|(number, _)| {
+        // SAFETY: a lookup in the catalog cache, whose result is null or a terminated name.
+        let name = unsafe {
+            pg_sys::get_attname(table, *number as i16, true)
+                .as_ref()
+                .map(|name| datum::identifier(name))
+        };
+        residency::effective(table)
+            .columns
+            .zip(name)
+            .is_none_or(|(list, name)| list.contains(&name))
+    });
+    columns
 }

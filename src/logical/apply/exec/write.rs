@@ -7,6 +7,7 @@ use pgrx::pg_sys;
 
 use super::applying::Applying;
 use super::deferred_triggers::QueuedEvent;
+use super::referrers::Fate;
 use super::table::KeyChange;
 use super::{ApplyError, ConflictResolver};
 use crate::logical::catalog::rewritten_rows;
@@ -127,6 +128,7 @@ impl Applying<'_> {
                 log_pre_image(change);
                 change.table.open_indexes();
                 let (old, new) = (change.found_row(), change.built_row());
+                change.note_for_referrers(Fate::Updated(()));
                 pg_sys::ExecSimpleRelationUpdate(change.result, change.estate, change.epq, old, new);
                 change.relay_write(new);
                 change.table.finder.note_removed();

@@ -202,15 +202,19 @@ fn list(texts: &[String]) -> String {
 }
 
 /// Removes the rows of the local table that were committed before a time (TimestampTz), or at it if that is `included`,
-/// and those that the current transaction has written, as the table's owner.
+/// and those that the current transaction has written, as the table's owner. They must meet the condition `shared`.
 pub(crate) fn delete_older(
     qualified_name: &str,
     time: i64,
     included: bool,
     recorded: &RecordedVersions,
+    shared: &str,
 ) -> Result<(), DeleteRowsError> {
     let rows = rows_of(qualified_name)?;
-    let statement = format!("DELETE FROM {rows} WHERE {}", recorded.older(time, included));
+    let statement = format!(
+        "DELETE FROM {rows} WHERE {shared} AND {}",
+        recorded.older(time, included)
+    );
     if recorded.newer.is_empty() && recorded.older.is_empty() {
         return as_owner(qualified_name, Operation::Delete, &statement);
     }
@@ -223,6 +227,7 @@ pub(crate) fn delete_earlier_generations(
     qualified_name: &str,
     digest: &str,
     later: &LaterGenerations,
+    shared: &str,
 ) -> Result<(), DeleteRowsError> {
     let rows = rows_of(qualified_name)?;
     let keys = later.keys.iter().map(|key| {
@@ -236,7 +241,7 @@ pub(crate) fn delete_earlier_generations(
         .map(|table| table.to_u32().to_string())
         .collect();
     let statement = format!(
-        "DELETE FROM {rows} WHERE {digest} <> ALL (ARRAY[{}]::pg_catalog.bytea[]) \
+        "DELETE FROM {rows} WHERE {shared} AND {digest} <> ALL (ARRAY[{}]::pg_catalog.bytea[]) \
             AND tableoid <> ALL (ARRAY[{}]::pg_catalog.oid[])",
         keys.join(", "),
         tables.join(", ")

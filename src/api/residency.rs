@@ -1,0 +1,72 @@
+//! Data residency.
+#![allow(unsafe_code)]
+
+use pgrx::pg_extern;
+use pgrx::pg_sys::Oid;
+
+use super::arguments::{names, nonempty, optional, required, text};
+use crate::logical::catalog::residency as rules;
+use crate::logical::join::private_rows;
+use crate::logical::residency;
+use crate::pg::error::or_raise;
+use crate::pg::relation;
+use crate::pg::text::{Name, Text, TextArray};
+
+#[pg_extern(sql = false)]
+fn table_set_residency(
+    relation: Option<Oid>,
+    level: Option<Text>,
+    row_filter: Option<Text>,
+    columns: Option<TextArray>,
+) {
+    or_raise(residency::set_for_table(
+        required("relation", relation),
+        &text("residency", level),
+        optional(row_filter),
+        columns.map(|columns| names("columns", Some(columns))),
+    ));
+}
+
+#[pg_extern(sql = false)]
+fn schema_set_residency(schema: Option<Oid>, level: Option<Text>) {
+    or_raise(residency::set_for_schema(
+        required("schema", schema),
+        &text("residency", level),
+    ));
+}
+
+fn stores_rows(table: &Oid) -> bool {
+    matches!(relation::kind(*table), 'r' | 'p' | 'm')
+}
+
+#[pg_extern(sql = false)]
+fn residency_of(table: Option<Oid>, with_sets: Option<bool>) -> Option<Text> {
+    let basis: rules::Basis = if with_sets? {
+        rules::declared
+    } else {
+        rules::by_rule
+    };
+    Some(Text(rules::summary(table.filter(stores_rows)?, basis).to_owned()))
+}
+
+#[pg_extern(sql = false)]
+fn residency_text(table: Option<Oid>) -> Option<Text> {
+    Some(Text(rules::declared(table.filter(stores_rows)?).to_string()))
+}
+
+#[pg_extern(sql = false)]
+fn residency_parts(table: Option<Oid>, subscriber: Option<i32>) -> Option<Text> {
+    let parts = rules::parts(table.filter(stores_rows)?, rules::basis_towards(subscriber?));
+    parts
+        .iter()
+        .any(|part| !part.share.is_whole())
+        .then(|| Text(serde_json::json!(parts).to_string()))
+}
+
+#[pg_extern(sql = false)]
+fn share_private_rows(node_name: Option<Name>, dry_run: Option<bool>) -> bool {
+    or_raise(private_rows::share(
+        &nonempty("node_name", node_name),
+        required("dry_run", dry_run),
+    ))
+}

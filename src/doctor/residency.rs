@@ -1,0 +1,50 @@
+//! The check that two groups which write to each other keep the same rows and columns to themselves.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pg_ha_model::sql::quote_literal;
+
+use super::schema::none_of;
+use crate::logical::catalog::residency;
+use crate::node::peer::connection::Peer;
+use crate::node::prerequisites::Check;
+use crate::pg::error::SqlResult;
+use crate::pg::spi;
+
+/// The tables that are not shared whole, and these too, each with its rule.
+fn query(named: &BTreeMap<String, String>) -> String {
+    let names = Vec::from_iter(named.keys().map(|name| quote_literal(name))).join(", ");
+    format!(
+        "SELECT name, rule FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace, \
+                pg_catalog.format('%I.%I', nspname, relname) name, ha.residency_text(c.oid) rule \
+          WHERE c.oid >= 16384 AND relkind = 'r' AND nspname <> 'ha' AND (rule <> 'shared' OR name = ANY (ARRAY[{names}]::text[]))"
+    )
+}
+
+/// None if a group's catalog is older than 0.4.0. A table that only one group has is left to the check of the schema.
+pub(super) fn against(name: String, peer: &mut Peer) -> SqlResult<Option<Check>> {
+    let is_current = "SELECT 1 WHERE pg_catalog.to_regproc('ha.residency_text') IS NOT NULL";
+    if !residency::is_supported() || peer.query(is_current, &[])?.is_empty() {
+        return Ok(None);
+    }
+    let read = |named: &BTreeMap<String, String>| {
+        spi::read(&query(named), &[], |row| Ok((row.get(1)?, row.get(2)?)))
+    };
+    let mut here = BTreeMap::<String, String>::from_iter(read(&BTreeMap::new())?);
+    let pair = |row: Vec<Option<String>>| Some((row.first()?.clone()?, row.get(1)?.clone()?));
+    let there = BTreeMap::from_iter(peer.query(&query(&here), &[])?.into_iter().filter_map(pair));
+    if BTreeSet::from_iter(here.keys()) != BTreeSet::from_iter(there.keys()) {
+        here.extend(read(&there)?);
+    }
+    let differing = here.iter().filter_map(|(table, own)| {
+        let other = there.get(table).filter(|other| *other != own)?;
+        Some(format!("{table} is {own} here, and {other} there"))
+    });
+    Ok(Some(none_of(
+        name,
+        &Vec::from_iter(differing),
+        "the same residency of each table",
+        "One group sends what the other keeps to itself, since replication sets are set per node. Set one rule for all \
+         groups with ha.table_set_residency().",
+    )))
+}

@@ -1,0 +1,242 @@
+//! `ha.table_set_residency` and `ha.schema_set_residency`. A change is DDL with a freeze, so no row meets two rules.
+//!
+//! [`checks`] says which rules a table can have. Rules [`follow`] DDL, with the help of what a statement [`reads`].
+
+mod checks;
+pub(crate) mod follow;
+pub(crate) mod reads;
+
+use pg_ha_model::text::count;
+use pgrx::PgSqlErrorCode as Code;
+use pgrx::pg_sys::Oid;
+
+use crate::guc;
+use crate::logical::catalog::ddl_log::{Action, Run};
+use crate::logical::catalog::residency::{self, Change, Part, Share};
+use crate::logical::catalog::{row_filter, schema_mode, strict_checks};
+use crate::logical::ddl::{self, capture, private, privileged};
+use crate::logical::repset::tables;
+use crate::node::local::reject_in_recovery;
+use crate::pg::error::{Report, SqlResult, quoted_list};
+use crate::pg::{permissions, relation, session, spi, systable};
+
+/// The most rows that are counted for a message, while the table is frozen.
+const MAX_COUNTED: i64 = 100_000;
+
+fn invalid(message: impl Into<String>, hint: &str) -> Report {
+    Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, message)
+        .detail("Nothing was changed.")
+        .hint(hint)
+}
+
+fn is_local(level: &str) -> SqlResult<bool> {
+    match level {
+        "local" => Ok(true),
+        "shared" => Ok(false),
+        _ => Err(invalid(
+            format!("unrecognized residency \"{level}\""),
+            "Valid values are local and shared.",
+        )),
+    }
+}
+
+fn wrong_kind(message: String) -> Report {
+    Report::new(Code::ERRCODE_WRONG_OBJECT_TYPE, message)
+        .detail("Only the permanent tables and materialized views of users have a residency.")
+        .hint("See ha.tables.")
+}
+
+pub(crate) fn set_for_table(
+    table: Oid,
+    level: &str,
+    filter: Option<String>,
+    columns: Option<Vec<String>>,
+) -> SqlResult<()> {
+    let is_local = is_local(level)?;
+    let found = privileged(|| tables::require_relation(table))?;
+    if !matches!(found.kind, 'r' | 'p' | 'm') || found.is_system || found.persistence == 't' {
+        return Err(wrong_kind(format!(
+            "cannot set the residency of {}",
+            found.quoted()
+        )));
+    }
+    // Without keeping its lock: earlier DDL of another group may need the table.
+    if !crate::pg::subxact::run_and_unlock(|| permissions::is_owner(table)) {
+        return Err(Report::new(
+            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
+            format!("must be owner of table {}", found.name),
+        ));
+    }
+    if (is_local || found.kind == 'm') && (filter.is_some() || columns.is_some()) {
+        return Err(invalid(
+            "only a shared table can have a row filter or a column list",
+            "They choose what is shared. Pass the residency shared and a table, or omit them.",
+        ));
+    }
+    let groups = begin()?;
+    let found = privileged(|| tables::require_relation(table))?;
+    let share = Share {
+        is_local,
+        row_filter: filter
+            .map(|text| row_filter::canonical_text(table, &text))
+            .transpose()?,
+        columns: columns
+            .map(|list| privileged(|| tables::require_columns(&found, list)))
+            .transpose()?,
+    };
+    let command = format!("table {}: {share}", found.quoted());
+    change(
+        Change::Table((found.schema, found.name), share),
+        command,
+        &[table],
+        groups,
+    )
+}
+
+pub(crate) fn set_for_schema(schema: Oid, level: &str) -> SqlResult<()> {
+    let is_local = is_local(level)?;
+    let find = || {
+        let sql = "SELECT nspname::text FROM pg_namespace WHERE oid = $1 AND nspname !~ '^(pg_|ha$|information_schema$)'";
+        let name: Option<String> = spi::read_one(sql, &[schema.into()], |row| row.get(1))?;
+        name.ok_or_else(|| wrong_kind("cannot set the residency of a system schema".to_owned()))
+    };
+    let name = privileged(find)?;
+    if !private::owns_schema(schema) {
+        return Err(Report::new(
+            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
+            format!("must be owner of schema {name}"),
+        ));
+    }
+    let groups = begin()?;
+    let name = privileged(find)?;
+    let sql = "SELECT oid FROM pg_class WHERE relnamespace = $1 AND relkind IN ('r', 'p', 'm') ORDER BY 1";
+    let tables: Vec<Oid> = privileged(|| Ok(spi::read(sql, &[schema.into()], |row| row.get(1))?))?;
+    let command = format!("schema {}: {level}", pgrx::spi::quote_identifier(&name));
+    change(Change::Schema(name, is_local), command, &tables, groups)
+}
+
+/// See [`private::begin_change`].
+fn begin() -> SqlResult<Option<Vec<String>>> {
+    reject_in_recovery("change a residency")?;
+    if session::is_read_only() {
+        return Err(Report::new(
+            Code::ERRCODE_READ_ONLY_SQL_TRANSACTION,
+            "cannot change a residency in a read-only transaction",
+        ));
+    }
+    if !schema_mode::is_automatic() && guc::replicate_ddl() && privileged(has_other_groups)? {
+        return Err(Report::new(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, "cannot change a residency in schema mode manual")
+            .detail("The rule would not reach the other groups.")
+            .hint("Call ha.set_schema_mode('automatic'), or repeat the call on each group after SET ha.replicate_ddl = off."));
+    }
+    private::begin_change()
+}
+
+fn has_other_groups() -> SqlResult<bool> {
+    let sql = "SELECT FROM ha.node_catalog HAVING count(DISTINCT group_name) > 1";
+    Ok(spi::read_one(sql, &[], |_| Ok(()))?.is_some())
+}
+
+fn change(change: Change, command: String, tables: &[Oid], groups: Option<Vec<String>>) -> SqlResult<()> {
+    let needs_freeze = privileged(|| ddl::freeze_writers(tables))?;
+    privileged(|| {
+        let mut before: Vec<Part> = tables
+            .iter()
+            .flat_map(|table| residency::parts(*table, private::share_of))
+            .collect();
+        before.sort_by_key(|part| part.oid);
+        before.dedup_by_key(|part| part.oid);
+        let sent: Vec<bool> = before
+            .iter()
+            .map(|part| private::is_new_with_rows(part.oid.into()))
+            .collect();
+        private::apply(&change)?;
+        for table in tables {
+            checks::require_valid(*table)?;
+            require_eventual_if_partial(systable::partition_root(*table))?;
+        }
+        match groups.as_deref() {
+            None | Some([]) => Ok(()),
+            Some(groups) => before
+                .iter()
+                .zip(sent)
+                .try_for_each(|(part, is_new)| report_rows(part, is_new, groups)),
+        }
+    })?;
+    if groups.is_none() {
+        return Ok(());
+    }
+    // Without replication sets, no subscriber takes it for a statement.
+    let run = Run {
+        needs_freeze,
+        residency: Some(change),
+        ..Run::default()
+    };
+    capture::log_without_rows(capture::entry(
+        "SET RESIDENCY",
+        command,
+        Action::Run(Box::new(run)),
+    )?)
+}
+
+fn require_eventual_if_partial(root: Oid) -> SqlResult<()> {
+    strict_checks::require_eventual(root, "share only a part of").or_else(|refusal| match residency::summary(
+        root,
+        residency::by_rule,
+    ) {
+        "partial" => Err(refusal),
+        _ => Ok(()),
+    })
+}
+
+/// Says what becomes of the rows that exist. After the freeze, all groups have the same shared ones.
+fn report_rows(before: &Part, is_new: bool, groups: &[String]) -> SqlResult<()> {
+    let table = Oid::from(before.oid);
+    let (before, now, name) = (&before.share, &private::share_of(table), relation::label(table));
+    let columns = relation::columns(table)?;
+    // The rows of which one share has something that the other lacks.
+    let beyond = |one: &Share, other: &Share| {
+        let rows = one.rows().unwrap_or("true");
+        match other.rows() {
+            _ if one.is_local => None,
+            _ if columns
+                .iter()
+                .any(|name| one.has_column(name) && !other.has_column(name)) =>
+            {
+                Some(rows.to_owned())
+            }
+            Some(others) if others != rows => Some(format!("({rows}) AND ({others}) IS NOT TRUE")),
+            _ => None,
+        }
+    };
+    let held = beyond(before, now).map_or(Ok(0), |rows| residency::count_rows(table, &rows, MAX_COUNTED))?;
+    if held > 0 && is_new {
+        return Err(Report::new(
+            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            format!("cannot keep back the rows that new table \"{name}\" already has"),
+        )
+        .detail("Rows that were written before the rule would be sent at the commit.")
+        .hint("Set the residency before you fill the table."));
+    }
+    if held > 0 {
+        let rows = format!(
+            "{}{}",
+            if held == MAX_COUNTED { "at least " } else { "" },
+            count(held, "row", "rows")
+        );
+        Report::new(Code::ERRCODE_WARNING, format!("other groups still hold {rows} of \"{name}\" with data that is now private"))
+            .detail(format!("These groups have their own copy: {}.", quoted_list(groups.iter().map(String::as_str))))
+            .hint("Erase there what they must not keep, and run VACUUM FULL. Their WAL and backups hold it until they expire.")
+            .warn();
+    }
+    if beyond(now, before).is_some() && relation::kind(table) == 'r' && !private::is_new(table) {
+        Report::new(
+            Code::ERRCODE_WARNING,
+            format!("the existing private rows of table \"{name}\" are not copied"),
+        )
+        .detail("Only their later changes are shared, so the groups may differ.")
+        .hint("See ha.table_diff(). To send a group's rows, UPDATE them there.")
+        .warn();
+    }
+    Ok(())
+}
