@@ -36,7 +36,8 @@ pub(crate) fn create_cluster(
 }
 
 /// What a join means for the connected database, as lines for the user. Fails if something blocks it.
-pub(crate) fn explain_join(connection: &Connection) -> Result<String> {
+/// Only a dry run lists the tables that leave, since it names them all.
+pub(crate) fn explain_join(connection: &Connection, dry_run: bool) -> Result<String> {
     if !is_supported(connection)? {
         return Ok(String::new());
     }
@@ -64,6 +65,10 @@ pub(crate) fn explain_join(connection: &Connection) -> Result<String> {
             format!("The join wakes multi-master in database \"{database}\":"),
         ),
         (
+            "leaves",
+            format!("This leaves the region, with the schema and the roles of database \"{database}\":"),
+        ),
+        (
             "stays local",
             format!("This is not replicated in database \"{database}\":"),
         ),
@@ -71,7 +76,7 @@ pub(crate) fn explain_join(connection: &Connection) -> Result<String> {
     let mut report = String::new();
     for (effect, heading) in sections {
         let lines = lines(effect);
-        if !lines.is_empty() {
+        if !lines.is_empty() && (dry_run || effect != "leaves") {
             report.push_str(&format!(
                 "{}\n  - {}\n",
                 printable(&heading),
@@ -93,6 +98,7 @@ fn line(row: &Value) -> String {
     let shown = objects[..objects.len().min(SHOWN)].join(", ");
     printable(&match objects.len() {
         0 => description,
+        _ if row["effect"] == "leaves" => format!("{description}: {}", objects.join(", ")),
         _ if row["effect"] == "blocks" => format!("{shown}: {description}"),
         1..=SHOWN => format!("{description}: {shown}"),
         count => format!("{description}: {shown} and {} more", count - SHOWN),

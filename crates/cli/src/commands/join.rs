@@ -35,7 +35,7 @@ pub(crate) fn run(options: &MemberOptions) -> Result<()> {
     let hint = "Add a group with \"pg_ha shard add\", or a member with \"pg_ha standby\".";
     shard::refuse(&source.session, "join a multi-master group", hint)?;
     for name in source.session.databases() {
-        let explanation = dormancy::explain_join(&source.connection().in_database(&name)?)?;
+        let explanation = dormancy::explain_join(&source.connection().in_database(&name)?, common.dry_run)?;
         match explanation.trim_end() {
             "" => {}
             text if common.dry_run => say!("{text}\n"),

@@ -117,6 +117,7 @@ pub(crate) fn run(session: &Session, options: &UpgradeOptions) -> Result<bool> {
             to.label()
         );
         output::confirm(&consequence, options.yes)?;
+        take_private_rows(session, &further, [from, to], options)?;
         output::step("- move the clients");
     }
     if !options.dry_run {
@@ -128,6 +129,21 @@ pub(crate) fn run(session: &Session, options: &UpgradeOptions) -> Result<bool> {
     }
     report_moved(from, to, options);
     Ok(true)
+}
+
+/// Gives the new group what residency rules keep in the old one. From then on it flows both ways.
+fn take_private_rows(
+    first: &Session,
+    further: &[Session],
+    [from, to]: [&Group; 2],
+    options: &UpgradeOptions,
+) -> Result<()> {
+    for database in further.iter().chain([first]).filter(|_| !options.back) {
+        if dormancy::is_supported(&Group::open(database, &from.name)?.primary)? {
+            call(database, from, "SELECT ha.share_private_rows($1)", &to.name)?;
+        }
+    }
+    Ok(())
 }
 
 /// Sessions in the further databases of a group.
@@ -189,6 +205,18 @@ fn check(session: &Session, from: &Group, to: &Group, options: &UpgradeOptions) 
     let mut problems = Vec::new();
     if !options.back {
         problems.extend(checks::report_left_behind(from)?);
+        if dormancy::is_supported(&from.primary)?
+            && from.primary.exists(
+                "SELECT WHERE ha.share_private_rows($1, dry_run => true)",
+                &[&to.name],
+            )?
+        {
+            say!(
+                "The private rows of group {} will be copied to group {}.\n",
+                from.label(),
+                to.label()
+            );
+        }
         problems.extend(checks::stream(from, to)?);
     }
     output::step("- check replication, schema, roles and logins");
