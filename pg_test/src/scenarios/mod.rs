@@ -16,6 +16,7 @@ pub(crate) mod membership;
 mod oracle;
 mod quarantine;
 mod replication;
+mod residency;
 mod resilience;
 mod router;
 mod shard;
@@ -41,6 +42,7 @@ const SUBJECTS: &[&[&[Scenario]]] = &[
     oracle::FAMILIES,
     quarantine::FAMILIES,
     replication::FAMILIES,
+    residency::FAMILIES,
     resilience::FAMILIES,
     router::FAMILIES,
     shard::FAMILIES,

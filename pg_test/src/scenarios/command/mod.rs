@@ -17,6 +17,7 @@ mod operator;
 mod page;
 mod patroni;
 mod repeated;
+mod residency;
 mod run;
 mod setup;
 mod suites;
@@ -35,6 +36,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     uninstall::SCENARIOS,
     patroni::SCENARIOS,
     migration::SCENARIOS,
+    residency::SCENARIOS,
     databases::SCENARIOS,
     tls::SCENARIOS,
     setup::SCENARIOS,

@@ -1,7 +1,7 @@
 //! A plain PostgreSQL server as the oracle: a cluster gives the same results, or refuses the statement.
 
 mod decoding;
-mod migrations;
+pub(super) mod migrations;
 mod pair;
 mod refusals;
 pub(super) mod suite;

@@ -8,7 +8,7 @@ use fastrand::Rng;
 use crate::workload::all_types;
 
 /// Answers a query with one column. It runs in the migration's session, and so sees its temporary objects.
-pub(super) type Lookup<'a> = &'a mut dyn FnMut(&str) -> Result<Vec<String>>;
+pub(crate) type Lookup<'a> = &'a mut dyn FnMut(&str) -> Result<Vec<String>>;
 
 /// The users' relations. The role has an owner's rights on those that are `own`.
 const RELATIONS: &str = "(SELECT c.*, c.oid::regclass::text AS name, pg_has_role(relowner, 'USAGE') AS own
@@ -88,15 +88,15 @@ fn parse(file: &'static str) -> Result<Vec<Template>> {
 }
 
 #[derive(Debug)]
-pub(super) struct Generator {
-    pub(super) random: Rng,
+pub(crate) struct Generator {
+    pub(crate) random: Rng,
     templates: Vec<Template>,
     /// The number in the last new name.
     names: u32,
 }
 
 impl Generator {
-    pub(super) fn new(seed: u64) -> Result<Self> {
+    pub(crate) fn new(seed: u64) -> Result<Self> {
         Ok(Self {
             random: Rng::with_seed(seed),
             templates: parse(include_str!("templates.txt"))?,
@@ -105,7 +105,7 @@ impl Generator {
     }
 
     /// An entry of this section for which the database has the objects.
-    pub(super) fn statement(&mut self, section: &str, lookup: Lookup<'_>) -> Result<String> {
+    pub(crate) fn statement(&mut self, section: &str, lookup: Lookup<'_>) -> Result<String> {
         for _ in 0..1000 {
             let entries = self
                 .templates

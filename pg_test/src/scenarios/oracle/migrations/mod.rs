@@ -3,7 +3,7 @@
 //!
 //! `PG_HA_MIGRATION_SEEDS="7 8"` runs the migrations with these seeds.
 
-mod generator;
+pub(crate) mod generator;
 mod twin;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,0 +1,11 @@
+//! Data residency: what a group keeps to itself stays there, and is not lost.
+
+mod rules;
+mod seeded;
+mod sets;
+pub(super) mod support;
+
+use crate::runner::scenario::Scenario;
+
+/// In starting order: list long families first.
+pub(super) const FAMILIES: &[&[Scenario]] = &[seeded::SCENARIOS, rules::SCENARIOS, sets::SCENARIOS];
