@@ -413,6 +413,12 @@ INSERT INTO ha.local_ddl
 SELECT now() FROM ha.schema_state WHERE automatic AND EXISTS (SELECT FROM ha.eligible_tables WHERE is_customized OR NOT is_member);
 COMMENT ON TABLE ha.ddl_trials IS 'internal: the result of the last DDL that this node has tried for another group';
 
+-- Major upgrades ----------------------------------------------------------------------------------------------
+
+COMMENT ON FUNCTION ha.schema_diff(name) IS
+    'returns the objects that differ between this database and the group of a node, or all other groups. Compares '
+    'names, types, kinds, owners, privileges, comments, options and definitions';
+
 -- Parallel apply ----------------------------------------------------------------------------------------------
 
 COMMENT ON FUNCTION ha.sub_alter_options(name, jsonb) IS

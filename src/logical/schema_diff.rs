@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pg_ha_model::sql::{definition, keywords};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::node::catalog;
@@ -71,18 +72,14 @@ type Rows = Vec<Vec<Option<String>>>;
 
 type Objects = BTreeMap<String, Object>;
 
-/// Compares everything, but the text of definitions only within one major version.
+/// Compares everything.
 pub(crate) fn against(peer: &mut Peer) -> SqlResult<Vec<Difference>> {
     compare(peer, true)
 }
 
 /// Leaves out `definitions` on request: to deparse them takes a lock on each table.
 pub(crate) fn compare(peer: &mut Peer, definitions: bool) -> SqlResult<Vec<Difference>> {
-    let query = "SELECT 1 WHERE current_setting('server_version_num')::int / 10000 = $1::int / 10000";
-    let same_major = !peer
-        .query(query, &[&server::version_number().to_string()])?
-        .is_empty();
-    let definitions = definitions && same_major;
+    let same_major = peer.has_same_major()?;
     let read = || {
         server::with_settings(&[(c"jit", c"off")], || {
             spi::read(QUERY, &[definitions.into(), same_major.into()], |row| {
@@ -126,7 +123,10 @@ fn mark_pending(
         let [Some(index), Some(done)] = row.as_slice() else {
             continue;
         };
-        for it in found.iter_mut().filter(|it| it.object == *index) {
+        for it in found
+            .iter_mut()
+            .filter(|it| it.object == keywords::unquote(index))
+        {
             (it.aspect, it.difference) = (Aspect::Pending, format!("is being {done} {place}"));
         }
     }
@@ -136,13 +136,20 @@ fn mark_pending(
 fn objects(rows: Rows) -> Objects {
     let object = |row: Vec<Option<String>>| {
         let [name, parent, summary, definition, properties] = row.try_into().ok()?;
+        let [name, parent, summary, definition] = [name, parent, summary, definition]
+            .map(|text: Option<String>| text.as_deref().map(keywords::unquote));
+        let mut properties: BTreeMap<String, Vec<String>> =
+            serde_json::from_str(properties.as_deref()?).ok()?;
+        for entry in properties.values_mut().flatten() {
+            *entry = keywords::unquote(entry);
+        }
         Some((
             name?,
             Object {
                 parent,
                 summary,
                 definition,
-                properties: serde_json::from_str(properties.as_deref()?).ok()?,
+                properties,
             },
         ))
     };
@@ -175,7 +182,7 @@ fn differences(name: &str, here: &Objects, there: &Objects) -> Vec<Difference> {
 fn between(a: &Object, b: &Object) -> Vec<(Aspect, String)> {
     let structure = match (&a.summary, &b.summary) {
         (Some(a), Some(b)) if a != b => Some(format!("is {a} here, but {b} there")),
-        _ if comparable(a) != comparable(b) => {
+        _ if !have_same_definition(a, b) => {
             let [a, b] = [a, b].map(|object| shown(object.definition.as_deref().unwrap_or("nothing")));
             Some(format!("is defined as {a} here, but as {b} there"))
         }
@@ -223,15 +230,19 @@ fn property(name: &str, a: &[String], b: &[String]) -> Option<String> {
     }
 }
 
+fn have_same_definition(a: &Object, b: &Object) -> bool {
+    let [a, b] = [a, b].map(|object| object.definition.as_deref().unwrap_or_default());
+    definition::are_equivalent(a, b) || definition::are_equivalent(&comparable(a), &comparable(b))
+}
+
 /// A dump and restore moves the cast of `varchar_column IN (…)` from the array to its elements.
-fn comparable(object: &Object) -> Option<String> {
-    let definition = object.definition.as_deref()?;
+fn comparable(definition: &str) -> String {
     if !definition.contains("ARRAY[") {
-        return Some(definition.to_owned());
+        return definition.to_owned();
     }
     let on_elements = definition.replace("::character varying)::text", "::character varying");
     let without_casts = on_elements.replace("])::text[]", "]").replace("('", "'");
-    Some(without_casts.replace("((ARRAY[", "(ARRAY["))
+    without_casts.replace("((ARRAY[", "(ARRAY[")
 }
 
 fn shown(text: &str) -> String {

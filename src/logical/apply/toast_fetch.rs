@@ -426,7 +426,7 @@ fn query(target: &Target, row: &[Column<'_>]) -> Result<Option<String>, ToastFet
     // The value as the server would send it, or that of the parked row.
     let (mut shown, mut columns) = (Vec::new(), Vec::new());
     for (col_idx, (column, text)) in target.columns.iter().zip(&names).enumerate() {
-        let name = pgrx::spi::quote_identifier(&column.name);
+        let name = pg_ha_model::sql::quote_identifier(&column.name);
         columns.push(format!(
             "pg_catalog.convert_from(ha_values[{}], pg_catalog.getdatabaseencoding()) AS {name}",
             col_idx + 1

@@ -116,6 +116,9 @@ pub(crate) struct Run {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) dropped_index: Option<ConcurrentIndex>,
     pub(crate) session_user: Option<String>,
+    /// That of the origin's PostgreSQL. Releases before 0.4.0 do not send it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) major_version: Option<u32>,
     /// The search path as the session has written it, for `SET search_path FROM CURRENT`.
     pub(crate) written_search_path: Option<String>,
     /// The session's default search path, if it runs an extension's script.

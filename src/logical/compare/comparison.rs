@@ -129,7 +129,13 @@ impl Comparison {
         for shape in &mut shapes {
             shape.columns.retain(|column| !unsent.contains(&column.name));
         }
-        let described = |column: &Column| format!("\"{}\" {}", column.name, column.r#type);
+        let described = |column: &Column| {
+            format!(
+                "\"{}\" {}",
+                column.name,
+                pg_ha_model::sql::keywords::unquote(&column.r#type)
+            )
+        };
         let columns = shapes
             .each_ref()
             .map(|shape| shape.columns.iter().map(described).collect::<BTreeSet<_>>());

@@ -516,6 +516,7 @@ pub(super) fn context(tag: &str, command: &str, sets: Vec<String>) -> Run {
         sets,
         settings,
         session_user: Some(session::session_user()),
+        major_version: Some(super::versions::own()),
         written_search_path: server::setting("search_path").filter(|_| text::has_word(command, "current")),
         ..Run::default()
     }

@@ -42,6 +42,7 @@ mod temporary;
 pub(crate) mod trial;
 pub(crate) mod uncaptured;
 mod unsupported;
+mod versions;
 mod waits;
 
 use crate::pg::error::{Report, SqlResult};

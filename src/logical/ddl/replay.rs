@@ -49,6 +49,7 @@ pub(crate) fn replay(entry: &Entry, subscribed: bool) -> SqlResult<Option<State>
         )
         .hint("Run ALTER EXTENSION pg_ha UPDATE."));
     }
+    let entry = &*super::versions::translate(entry);
     rows::await_rows(None);
     let is_first = REPLAY.lock(false);
     privileged(|| {

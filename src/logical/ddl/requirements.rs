@@ -65,6 +65,9 @@ const ATTRIBUTES: &str = "unnest(ARRAY[CASE WHEN r.rolsuper THEN 'SUPERUSER' ELS
     CASE WHEN r.rolinherit THEN 'INHERIT' END, CASE WHEN r.rolcreaterole THEN 'CREATEROLE' END, \
     CASE WHEN r.rolcreatedb THEN 'CREATEDB' END]) attribute";
 
+/// Membership `m` gives none of its role's privileges. From version 16 on, the creator of a role gets such a one.
+const ONLY_ADMINISTERS: &str = r#"to_jsonb(m) @> '{"inherit_option": false, "set_option": false}'"#;
+
 const THIS_DATABASE: &str = "(SELECT oid FROM pg_database WHERE datname = current_database())";
 
 impl Requirement {
@@ -86,6 +89,10 @@ impl Requirement {
                 &format!("pg_authid r, {ATTRIBUTES} WHERE rolname::text = $1 AND attribute = $2"),
                 &[role, attribute],
             ),
+            // Before version 16, CREATEROLE manages other roles without the admin option.
+            Self::Member {
+                role, admin: true, ..
+            } if super::versions::own() < 16 && role_with("rolcreaterole", role)? => Ok(true),
             Self::Member { role, of, admin } => exists(
                 "pg_authid r, pg_authid g \
                   WHERE (r.rolname::text, g.rolname::text) = ($1, $2) AND pg_has_role(r.oid, g.oid, $3)",
@@ -260,10 +267,11 @@ fn of_roles(entry: &Entry, named: &[String]) -> SqlResult<Vec<Requirement>> {
     let sql = format!(
         "WITH RECURSIVE settled AS NOT MATERIALIZED (SELECT * FROM pg_authid WHERE age(xmin) > 0), \
               involved AS (SELECT * FROM settled WHERE rolname = ANY ($2::name[] || $1::name) AND oid >= 16384), \
-              memberships (roleid, member, admin_option) AS ( \
-                  SELECT oid, 0::oid, false FROM involved WHERE NOT $3 UNION \
-                  SELECT m.roleid, m.member, m.admin_option AND $4 \
-                    FROM memberships below JOIN pg_auth_members m ON m.member = below.roleid WHERE age(m.xmin) > 0), \
+              memberships (roleid, member, admin_option, gives_rights) AS ( \
+                  SELECT oid, 0::oid, false, true FROM involved WHERE NOT $3 UNION \
+                  SELECT m.roleid, m.member, m.admin_option AND $4, NOT {ONLY_ADMINISTERS} \
+                    FROM memberships below JOIN pg_auth_members m ON m.member = below.roleid WHERE age(m.xmin) > 0 \
+                     AND below.gives_rights AND (m.admin_option AND $4 OR NOT {ONLY_ADMINISTERS})), \
               acting AS (SELECT oid, rolname FROM involved WHERE rolname::text = $1 AND NOT $3 AND NOT $6 \
                             AND (SELECT age(xmin) > 0 FROM pg_database WHERE oid = {THIS_DATABASE})) \
          SELECT 1, rolname::text, '', false FROM involved \

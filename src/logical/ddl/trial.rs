@@ -16,7 +16,7 @@ use super::lock::{self, Held};
 use super::private;
 use super::protocol::{Reply, Request, Traits};
 use super::waits::{self, Deadline};
-use super::{links, privileged, replay};
+use super::{links, privileged, replay, versions};
 use crate::logical::catalog::ddl_jobs::{self, Failure};
 use crate::logical::catalog::ddl_log::{Entry, TRIAL_MESSAGE};
 use crate::pg::error::{Report, SqlResult, sqlstate_text};
@@ -181,8 +181,9 @@ fn first_failure(entries: &[Entry], sets: &[String]) -> Option<Failure> {
         outcome.map_or_else(|caught| Some(caught.into()), |returned| returned.err()?.err())
     };
     if !entries.iter().filter_map(Entry::run).any(private::meets_own_rows) {
-        let error = server::with_time_limit(TIME_LIMIT, || try_all(try_entry));
-        return error.filter(is_certain).map(|error| Failure::of(&error));
+        let limit = versions::time_limit(entries).unwrap_or(TIME_LIMIT);
+        let error = server::with_time_limit(limit, || try_all(try_entry))?;
+        return (is_certain(&error) || versions::may_explain(&error, entries)).then(|| Failure::of(&error));
     }
     let error = session::with_any_settings(&[("lock_timeout", LOCK_TIMEOUT)], || try_all(try_on_rows))?;
     error.log_as("pg_ha refuses DDL of another group");
@@ -214,6 +215,10 @@ fn try_entry(entry: &Entry, sets: &[String]) -> SqlResult<()> {
     {
         let message = format!("relation \"{}\" already exists", index.name);
         return Err(Report::new(Code::ERRCODE_DUPLICATE_TABLE, message));
+    }
+    versions::require_same_meaning(entry)?;
+    if let Some(plain) = versions::as_plain_index(entry) {
+        return replay::replay(&plain, true).map(drop);
     }
     // A job reports its own failure.
     let is_job =

@@ -5,6 +5,7 @@ use std::time::Duration;
 use pg_ha_join::checks::Installation;
 use pg_ha_join::request::{Inventory, Request, UserMapping};
 use pg_ha_join::roles::{self, Access};
+use pg_ha_model::sql::keywords;
 use pg_ha_replication::dump_script::Part;
 use pgrx::{JsonB, pg_sys};
 use serde::de::DeserializeOwned;
@@ -66,7 +67,7 @@ pub(super) fn dump_schema() -> SqlResult<String> {
             .and_then(|()| dsn.set("port", &server::port().to_string()))
             .map_err(PeerError::from)?;
     }
-    tablesync::dump_schema(&dsn.to_conninfo())
+    tablesync::dump_schema(&dsn.to_conninfo(), false)
 }
 
 /// Has a distant source run pg_dump, which needs round trips for each object. None if this node must run it: only its own
@@ -235,13 +236,23 @@ fn without_triggers(work: impl FnOnce() -> SqlResult<()>) -> SqlResult<()> {
     })
 }
 
+/// SQL that the source has written, as this server must read it.
+pub(super) fn in_own_version(source: &GroupConnection, sql: &str) -> String {
+    keywords::quote_for(
+        sql,
+        source.about.server_version / 10_000,
+        server::version_number() / 10_000,
+        true,
+    )
+}
+
 /// Adds to the restored schema what a schema dump by the source's link role lacks.
 pub(super) fn complete_schema(source: &mut GroupConnection, inventory: &Inventory) -> SqlResult<()> {
     let has_public = source.value("SELECT (to_regnamespace('public') IS NOT NULL)::text", &[])? == "true";
     let identity_types = source.value(include_str!("identity_types.sql"), &[])?;
     without_triggers(|| {
         if !identity_types.is_empty() {
-            spi::execute(&identity_types, &[])?;
+            spi::execute(&in_own_version(source, &identity_types), &[])?;
         }
         if !has_public {
             spi::execute("DROP SCHEMA IF EXISTS public", &[])?;
@@ -254,7 +265,7 @@ pub(super) fn complete_schema(source: &mut GroupConnection, inventory: &Inventor
                 |code, words| {
                     Report::new(code, format!("could not create user mapping {name}")).detail(words)
                 },
-                || spi::execute(&statement, &[]),
+                || spi::execute(&in_own_version(source, &statement), &[]),
             )??;
         }
         // The table copies replace the replicated ones later, but an index or a generated column may read them before.
@@ -324,7 +335,7 @@ pub(super) fn relations_to_analyze(populated_views: &[String]) -> SqlResult<Vec<
         "SELECT c.oid::regclass::text, c.relkind = 'm' FROM pg_class c \
           WHERE c.oid >= 16384 AND c.relnamespace <> 'ha'::regnamespace AND c.relpersistence <> 't' \
             AND (c.relkind IN ('r', 'p') AND NOT c.relispartition \
-                 OR c.relkind = 'm' AND c.oid::regclass::text = ANY ($1)) \
+                 OR c.relkind = 'm' AND c.oid IN (SELECT to_regclass(name) FROM unnest($1) name)) \
           ORDER BY 2, c.oid",
         &[populated_views.to_vec().into()],
         |row| Ok((row.get(1)?, row.get(2)?)),

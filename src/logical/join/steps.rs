@@ -96,7 +96,10 @@ pub(super) fn structure(attempt: &Attempt) -> SqlResult<()> {
     let source = &mut members[0];
     attempt.finish(|| {
         super::subscribe(source, &sets, true, true)?;
-        let inventory: Inventory = source.ask(&Request::Inventory)?;
+        let mut inventory: Inventory = source.ask(&Request::Inventory)?;
+        for filter in inventory.set_tables.iter_mut().filter_map(|table| table.row_filter.as_mut()) {
+            *filter = contents::in_own_version(source, filter);
+        }
         contents::complete_schema(source, &inventory)?;
         contents::copy_sets(&inventory)?;
         if inventory.has_residency_rules {

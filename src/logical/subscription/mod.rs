@@ -154,10 +154,11 @@ pub(crate) fn sub_create(new: NewSubscription) -> SqlResult<i32> {
         true => crate::logical::tablesync::schema_restore::extensions(&mut peer)?,
         false => Vec::new(),
     };
+    let is_other_version = synchronize_structure && schema.is_none() && !peer.has_same_major()?;
     drop(peer);
     // DDL is not replicated, so dump the schema as late as possible, but before the first local write.
     if synchronize_structure {
-        let script = schema.map_or_else(|| tablesync::dump_schema(&dsn), Ok)?;
+        let script = schema.map_or_else(|| tablesync::dump_schema(&dsn, is_other_version), Ok)?;
         tablesync::restore_schema(&script, extensions)?;
         rules::adopt(&their_rules)?;
     }

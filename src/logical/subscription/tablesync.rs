@@ -73,8 +73,8 @@ pub(super) fn request_copies(subscription_id: i32, found: &[NewTable]) -> SqlRes
 }
 
 /// Dumps the schema of the provider's database.
-pub(crate) fn dump_schema(dsn: &str) -> SqlResult<String> {
-    schema_dump::dump(dsn).map_err(|error| {
+pub(crate) fn dump_schema(dsn: &str, is_other_version: bool) -> SqlResult<String> {
+    schema_dump::dump(dsn, is_other_version).map_err(|error| {
         Report::new(
             Code::ERRCODE_EXTERNAL_ROUTINE_EXCEPTION,
             "could not dump the schema of the provider's database",

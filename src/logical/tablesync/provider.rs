@@ -402,7 +402,7 @@ impl ProviderTable {
     fn column_list(&self) -> String {
         let columns = self.table.columns.iter();
         let names: Vec<String> = columns
-            .map(|column| pgrx::spi::quote_identifier(&column.name))
+            .map(|column| pg_ha_model::sql::quote_identifier(&column.name))
             .collect();
         names.join(", ")
     }

@@ -29,7 +29,8 @@ pub(crate) enum DumpError {
 }
 
 /// The statements that create the provider's schemas, tables, types, functions and so on.
-pub(crate) fn dump(dsn: &str) -> Result<String, DumpError> {
+/// A provider of another major version does not know which names need quotes here, and must quote all.
+pub(crate) fn dump(dsn: &str, is_other_version: bool) -> Result<String, DumpError> {
     let mut parameters = parse_dsn(dsn)?;
     let program = server::program("pg_dump");
     let mut command = Command::new(&program);
@@ -42,6 +43,7 @@ pub(crate) fn dump(dsn: &str) -> Result<String, DumpError> {
     let to = |file: &File| file.try_clone().map_err(DumpError::Output);
     subprocess::kill_on_parent_exit(&mut command);
     let child = command
+        .args(is_other_version.then_some("--quote-all-identifiers"))
         .args([
             "--schema-only",
             "--no-publications",

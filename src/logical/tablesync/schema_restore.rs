@@ -8,14 +8,12 @@ use crate::node::peer::connection::Peer;
 use crate::pg::error::{Report, SqlResult, sentence};
 use crate::pg::{run_as, server, session, spi, subxact};
 
-/// The provider's extensions. Each keeps its version if this server has that, and the provider's major version.
+/// The provider's extensions. Each keeps its version if this server has that.
 pub(crate) fn extensions(peer: &mut Peer) -> SqlResult<Vec<Extension>> {
     let rows = peer.query(
-        "SELECT quote_ident(extname), extowner::regrole::text, \
-                CASE WHEN current_setting('server_version_num')::int / 10000 = $1::int / 10000 \
-                     THEN quote_literal(extversion) END \
+        "SELECT quote_ident(extname), extowner::regrole::text, quote_literal(extversion) \
            FROM pg_catalog.pg_extension WHERE extname <> 'pg_ha'",
-        &[&server::version_number().to_string()],
+        &[],
     )?;
     if rows.len() <= 1 {
         // Only plpgsql, which is not dumped. The next query reads the control file of every extension.
@@ -86,7 +84,8 @@ fn run_as_role(part: &Part, role: &str) -> SqlResult<()> {
     // A grant outlives its grantor's access to the schema, which the grantor needs to name the object.
     let (oid, closed): (Oid, Option<String>) = spi::write(
         "SELECT r::oid, (SELECT pg_catalog.string_agg(n.oid::pg_catalog.regnamespace::text, ', ') \
-                           FROM pg_catalog.pg_namespace n WHERE pg_catalog.quote_ident(n.nspname) = ANY ($2) \
+                           FROM pg_catalog.pg_namespace n \
+                          WHERE ARRAY[n.nspname::text, pg_catalog.quote_ident(n.nspname)] && $2 \
                             AND NOT pg_catalog.has_schema_privilege(r::oid, n.oid, 'USAGE')) \
            FROM CAST($1 AS pg_catalog.regrole) r",
         &[role.into(), part.schemas().into()],

@@ -43,7 +43,7 @@ pub(crate) fn copy(dsn: &str, tables: &[&UnreplicatedTable]) -> SqlResult<()> {
 fn local_columns(table: &UnreplicatedTable) -> SqlResult<(Oid, Vec<usize>)> {
     let found = spi::read_one(
         "SELECT t::oid, ARRAY(SELECT a.attnum - 1 FROM unnest($2) WITH ORDINALITY c (name, place) \
-                                JOIN pg_attribute a ON a.attrelid = t AND quote_ident(a.attname) = c.name ORDER BY place) \
+                                JOIN pg_attribute a ON a.attrelid = t AND a.attname = (parse_ident(c.name))[1] ORDER BY place) \
            FROM to_regclass($1) t WHERE t IS NOT NULL",
         &[table.name.as_str().into(), table.columns.clone().into()],
         |row| Ok((row.get::<Oid>(1)?, row.get::<Vec<i32>>(2)?)),

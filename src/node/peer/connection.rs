@@ -185,6 +185,14 @@ impl Peer {
         result.map_err(|error| describe(error, self.name.clone(), &self.secrets))
     }
 
+    /// Whether it runs this server's major version of PostgreSQL.
+    pub(crate) fn has_same_major(&mut self) -> Result<bool, PeerError> {
+        let sql = "SELECT 1 WHERE current_setting('server_version_num')::int / 10000 = $1::int / 10000";
+        Ok(!self
+            .query(sql, &[&crate::pg::server::version_number().to_string()])?
+            .is_empty())
+    }
+
     /// Whether round trips are worth saving.
     pub(crate) fn is_distant(&self) -> bool {
         self.round_trip >= libpq::DISTANT

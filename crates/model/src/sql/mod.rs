@@ -1,5 +1,7 @@
-//! SQL text: quoting, and its tokens.
+//! SQL text: quoting, its tokens, and how major versions differ in it.
 
+pub mod definition;
+pub mod keywords;
 pub mod lexer;
 
 /// A name in double quotes, whether it needs them or not.

@@ -24,7 +24,7 @@ impl Edit {
     }
 }
 
-/// What the subscriber has. Names are quoted where needed, as pg_dump quotes them.
+/// What the subscriber has. Names are quoted where needed.
 #[derive(Debug, Default)]
 pub struct Subscriber {
     pub roles: Vec<String>,
@@ -57,11 +57,41 @@ impl Part {
             .flat_map(|statement| statement.tokens)
             .collect();
         let qualifier = |pair: &[&str]| match pair {
-            [name, "."] => Some((*name).to_owned()),
+            [name, "."] => Some(bare(name).to_owned()),
             _ => None,
         };
         tokens.windows(2).filter_map(qualifier).collect()
     }
+
+    /// Its statements, as a server would split them: a rule or a function comes with its whole body.
+    #[must_use]
+    pub fn commands(&self) -> Vec<&str> {
+        let (mut commands, mut start, mut depth, mut is_atomic) = (Vec::new(), None, 0, false);
+        for Statement { range, tokens, .. } in statements(&self.text) {
+            let first = *start.get_or_insert(range.start);
+            depth += tokens
+                .iter()
+                .map(|token| i32::from(*token == "(") - i32::from(*token == ")"))
+                .sum::<i32>();
+            is_atomic |= tokens.windows(2).any(|pair| pair == ["BEGIN", "ATOMIC"]);
+            is_atomic &= !matches!(tokens.as_slice(), ["END", ";"] | [.., "ATOMIC", "END", ";"]);
+            if depth == 0 && !is_atomic {
+                commands.extend(self.text.get(first..range.end));
+                start = None;
+            }
+        }
+        commands
+    }
+}
+
+/// A name in lower case without its quotes, which depend on the version and the options of pg_dump.
+fn bare(token: &str) -> &str {
+    let name = token.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+    let is_plain = |name: &&str| {
+        name.bytes()
+            .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'))
+    };
+    name.filter(is_plain).unwrap_or(token)
 }
 
 /// The script without psql commands and without the extension pg_ha, with settings that end with the transaction, and
@@ -69,7 +99,7 @@ impl Part {
 /// as its definer cannot change the session's role.
 #[must_use]
 pub fn adapt(script: &str, subscriber: &Subscriber) -> Vec<Part> {
-    let known = |role: &str| subscriber.roles.iter().find(|known| *known == role);
+    let known = |role: &str| subscriber.roles.iter().find(|known| bare(known) == role);
     let mut parts: Vec<Part> = Vec::new();
     let mut push = |role: Option<&String>, text: &str| match parts.last_mut() {
         Some(last) if last.role.as_ref() == role => last.text.push_str(text),
@@ -79,7 +109,10 @@ pub fn adapt(script: &str, subscriber: &Subscriber) -> Vec<Part> {
         }),
     };
     let (mut copied, mut grantor) = (0, None);
-    for statement in statements(script) {
+    for mut statement in statements(script) {
+        for token in &mut statement.tokens {
+            *token = bare(token);
+        }
         push(
             grantor,
             script.get(copied..statement.range.start).unwrap_or_default(),
@@ -87,7 +120,14 @@ pub fn adapt(script: &str, subscriber: &Subscriber) -> Vec<Part> {
         copied = statement.range.end;
         let text = script.get(statement.range.clone()).unwrap_or_default();
         let created = |extension: &&Extension| {
-            let start = ["CREATE", "EXTENSION", "IF", "NOT", "EXISTS", &extension.name];
+            let start = [
+                "CREATE",
+                "EXTENSION",
+                "IF",
+                "NOT",
+                "EXISTS",
+                bare(&extension.name),
+            ];
             statement.tokens.starts_with(&start)
         };
         match (
@@ -103,7 +143,7 @@ pub fn adapt(script: &str, subscriber: &Subscriber) -> Vec<Part> {
                     .as_ref()
                     .map(|version| format!(" VERSION {version}"));
                 let text = format!("{}{};", text.trim_end_matches(';'), version.unwrap_or_default());
-                push(known(&extension.owner), &text);
+                push(known(bare(&extension.owner)), &text);
             }
             _ => match edit(script, &statement, subscriber) {
                 Edit::Keep => push(grantor, text),
@@ -117,7 +157,7 @@ pub fn adapt(script: &str, subscriber: &Subscriber) -> Vec<Part> {
 }
 
 fn edit(script: &str, statement: &Statement<'_>, subscriber: &Subscriber) -> Edit {
-    let exists = |role: &str| role == "PUBLIC" || subscriber.roles.iter().any(|known| known == role);
+    let exists = |role: &str| role == "PUBLIC" || subscriber.roles.iter().any(|known| bare(known) == role);
     let tokens = statement.tokens.as_slice();
     let grantee_exists = || match tokens {
         [.., role, "WITH", "GRANT", "OPTION", ";"] | [.., role, ";"] => exists(role),
@@ -138,7 +178,7 @@ fn edit(script: &str, statement: &Statement<'_>, subscriber: &Subscriber) -> Edi
             "TO",
             role,
             ";",
-        ] => Edit::keep_if(subscriber.superusers.iter().any(|known| known == role)),
+        ] => Edit::keep_if(subscriber.superusers.iter().any(|known| bare(known) == *role)),
         ["ALTER", .., "OWNER", "TO", role, ";"] => Edit::keep_if(exists(role)),
         ["GRANT" | "REVOKE", ..] => Edit::keep_if(grantee_exists()),
         ["ALTER", "DEFAULT", "PRIVILEGES", "FOR", "ROLE", role, ..] => {
