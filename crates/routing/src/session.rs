@@ -15,6 +15,7 @@ mod replies;
 mod requests;
 mod shape;
 mod statements;
+mod type_oids;
 mod unattached;
 
 use std::cell::OnceCell;
@@ -30,6 +31,7 @@ use self::names::{Change, Names};
 use self::shape::{Shape, SharedShape};
 pub use self::statements::Registry;
 use self::statements::{StatementId, Unnamed};
+use self::type_oids::TypeOids;
 pub use self::unattached::{Need, ReadRequest};
 use crate::lexer::Kind;
 use crate::wire::{self, SqlError};
@@ -169,6 +171,7 @@ pub struct Session {
     sequences_version: u64,
     /// The catalog that their OIDs belong to.
     sequences_catalog: u64,
+    type_oids: TypeOids,
     names: Names,
     /// The time of its latest named Parse. No two have the same.
     parsed_at: u64,
@@ -220,6 +223,7 @@ impl Session {
             described: Shape::default(),
             deallocating: VecDeque::new(),
             awaits_replies: false,
+            type_oids: TypeOids::default(),
             names: Names::default(),
             parsed_at: 0,
             unnamed: Unnamed::default(),

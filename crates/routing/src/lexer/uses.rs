@@ -29,6 +29,17 @@ pub fn lists_statements(text: &[u8]) -> bool {
     contains(text, b"pg_prepared_statement")
 }
 
+/// Whether a text names `pg_type`, `regtype` or `format_type`. Every query passes this, so it is read once.
+pub fn reads_types(text: &[u8]) -> bool {
+    let has_prefix =
+        |at: usize, prefix: &[u8]| text[at.saturating_sub(prefix.len())..at].eq_ignore_ascii_case(prefix);
+    text.windows(4).enumerate().any(|(at, word)| {
+        word[1] | 0x20 == b'y'
+            && word.eq_ignore_ascii_case(b"type")
+            && (has_prefix(at, b"pg_") || has_prefix(at, b"reg") || has_prefix(at, b"format_"))
+    })
+}
+
 /// Whether [`uses`] may find anything. It allocates nothing.
 pub fn may_have_uses(text: &[u8]) -> bool {
     let verbs = ["execute", "deallocate", "prepare", "discard"];

@@ -36,7 +36,9 @@ impl Session {
                 break;
             };
             let is_read = match tag {
-                b't' | b'T' => self.awaits_shape(),
+                b'D' => self.type_oids.is_watching() && length <= MAX_READ,
+                b't' => self.awaits_shape() || self.type_oids.has_moved(),
+                b'T' => self.awaits_shape(),
                 _ => matches!(tag, b'Z' | b'S' | b'E' | b'C' | b'A') && length <= MAX_READ,
             };
             let Some(body) = rest.get(HEADER..HEADER + if is_read { length } else { 0 }) else {
@@ -123,8 +125,13 @@ impl Session {
             | (b'I' | b's', Some(Reply::Executed)) => return Ok(self.complete()),
             (b't', Some(Reply::Described)) => {
                 self.described.set_parameters(body);
-                return Ok(self.pending.front().is_some_and(|first| first.is_for_client));
+                let is_for_client = self.pending.front().is_some_and(|first| first.is_for_client);
+                if is_for_client {
+                    self.type_oids.note_parameter_types(body);
+                }
+                return Ok(is_for_client);
             }
+            (b'D', _) => self.type_oids.note_values(body),
             (b'T' | b'n', Some(Reply::Described)) => {
                 self.receive_shape(link, body);
                 return Ok(self.complete());
@@ -173,6 +180,7 @@ impl Session {
                 self.skip_copy_ends();
                 if self.pending.is_empty() && !self.is_unsynced {
                     self.pending.shrink_to(KEPT_PENDING);
+                    self.type_oids.end_lookup();
                     (self.has_begun, self.may_commit) = (false, false);
                     link.settled_batch = link.batch;
                     if self.status == IDLE {

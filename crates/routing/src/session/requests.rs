@@ -4,6 +4,7 @@ use pg_ha_router_api::backend::STATEMENT_PREFIX;
 
 use super::aliases::{Mentions, References};
 use super::statements::{PLACEHOLDER, text_of};
+use super::type_oids::TypeUse;
 use super::{IDLE, Link, Registry, Remainder, Reply, Session, Undo};
 use crate::lexer::{self, Kind};
 use crate::wire::{self, HEADER, SqlError};
@@ -84,6 +85,7 @@ impl Session {
         now: u64,
         to_server: &mut Vec<u8>,
     ) -> Result<usize, SqlError> {
+        self.type_oids.enter(link.catalog)?;
         let mut rest = input;
         loop {
             rest = self.request.pass(rest, to_server);
@@ -202,7 +204,10 @@ impl Session {
                 }
                 return Ok(UNCHANGED);
             }
-            b'Q' | b'F' => return Ok(self.send_query(request)),
+            b'Q' | b'F' => {
+                self.type_oids.note_statement(TypeUse::of(request.head))?;
+                return Ok(self.send_query(request));
+            }
             tag => {
                 self.only_prepares = (self.only_prepares || !self.is_unsynced) && !matches!(tag, b'B' | b'E');
                 self.is_unsynced = true;
@@ -212,8 +217,9 @@ impl Session {
             (b'P', _) => self.send_parse(link, registry, request, now, out)?,
             (b'B', head) => {
                 let (portal, rest) = string(head)?;
-                let (name, _) = string(rest)?;
-                let (target, kind) = self.resolve(link, name, now, out);
+                let (name, parameters) = string(rest)?;
+                let (target, kind) = self.resolve(link, name, now, out)?;
+                self.type_oids.note_parameters(parameters);
                 self.unnamed.awaits_bind &= !name.is_empty();
                 if portal.is_empty() {
                     self.portal = kind;
@@ -226,7 +232,7 @@ impl Session {
                 Some(HEADER + portal.len() + 1 + name.len())
             }
             (b'D', [b'S', name @ ..]) => {
-                let (target, _) = self.resolve(link, string(name)?.0, now, out);
+                let (target, _) = self.resolve(link, string(name)?.0, now, out)?;
                 wire::put(out, b'D', &[b"S", target.name(), b"\0"]);
                 let undo = match target.name() {
                     b"" => Undo::UnnamedShape(self.unnamed.serial),
@@ -292,6 +298,7 @@ impl Session {
         }
         if !name.is_empty() {
             let statement = self.statement(registry, definition);
+            self.type_oids.note_statement(statement.type_use)?;
             let named = self.new_meaning(statement, now);
             self.names.check_room(name, &named)?;
             let undo = Undo::Name(self.names.begin(name, Some(named.clone()), link.batch));
@@ -300,6 +307,8 @@ impl Session {
             return Ok(None);
         }
         self.unnamed.clear();
+        self.unnamed.type_use = TypeUse::of(definition);
+        self.type_oids.note_statement(self.unnamed.type_use)?;
         self.expect(Reply::Parsed, true, Undo::UnnamedParse(self.unnamed.serial));
         (self.unnamed.awaits_bind, self.unnamed.is_unused) = (!request.is_whole(), true);
         self.unnamed.kind = lexer::kind_of_statement(text_of(definition));

@@ -17,9 +17,10 @@ use sha2::{Digest, Sha256};
 
 use super::aliases::Mentions;
 use super::shape::{Shape, SharedShape};
+use super::type_oids::TypeUse;
 use super::{Link, Reply, Session, Undo};
 use crate::lexer::{self, Kind};
-use crate::wire;
+use crate::wire::{self, SqlError};
 
 /// A name that stands for no client's statement.
 pub(super) const PLACEHOLDER: &[u8] = b"pg_ha_router_unused";
@@ -36,6 +37,7 @@ pub(super) struct Statement {
     text_length: usize,
     pub(super) kind: Kind,
     pub(super) mentions: Mentions,
+    pub(super) type_use: TypeUse,
     /// A server has accepted it.
     pub(super) is_valid: AtomicBool,
     /// [`Registry::dropped`].
@@ -69,6 +71,7 @@ pub(super) struct Unnamed {
     pub(super) definition: Vec<u8>,
     pub(super) kind: Kind,
     mentions: OnceCell<Mentions>,
+    pub(super) type_use: TypeUse,
     pub(super) shape: Shape,
     /// Tells it from the client's earlier ones.
     pub(super) serial: u64,
@@ -90,6 +93,7 @@ impl Unnamed {
         self.definition.clear();
         self.definition.shrink_to(4096);
         self.mentions.take();
+        self.type_use = TypeUse::default();
         self.shape.clear();
         (self.kind, self.serial) = (Kind::Other, self.serial + 1);
         (self.is_on_backend, self.awaits_bind, self.is_unused) = (true, false, false);
@@ -125,6 +129,7 @@ impl Registry {
             text_length: text.len(),
             kind: lexer::kind_of_statement(text),
             mentions: Mentions::of(text),
+            type_use: TypeUse::of(definition),
             is_valid: AtomicBool::new(false),
             dropped: Arc::clone(&self.dropped),
         });
@@ -337,22 +342,24 @@ impl Session {
         name: &'a [u8],
         now: u64,
         out: &mut Vec<u8>,
-    ) -> (Target<'a>, Kind) {
+    ) -> Result<(Target<'a>, Kind), SqlError> {
         if name.is_empty() {
+            self.type_oids.note_statement(self.unnamed.type_use)?;
             self.unnamed.is_unused = false;
             if !std::mem::replace(&mut self.unnamed.is_on_backend, true) {
                 self.restore_unnamed(link, out);
             }
-            return (Target::Literal(name), self.unnamed.kind);
+            return Ok((Target::Literal(name), self.unnamed.kind));
         }
         let Some(named) = self.names.get_mut(name) else {
             // A statement made by PREPARE, or none at all; but never one of another client.
             let is_reserved = name.starts_with(STATEMENT_PREFIX.as_bytes());
-            return (
+            return Ok((
                 Target::Literal(if is_reserved { PLACEHOLDER } else { name }),
                 Kind::Other,
-            );
+            ));
         };
+        self.type_oids.note_statement(named.statement.type_use)?;
         // After a move to another group, the same types have other OIDs.
         let has_shapes = link.takes_directives();
         if has_shapes
@@ -369,7 +376,7 @@ impl Session {
             let copy = self.add_copy(link, &named, now, out);
             self.prepare_again(link, &copy.0, &named, Undo::Closed(id), out);
         }
-        (Target::Shared(ServerName::of(&id)), kind)
+        Ok((Target::Shared(ServerName::of(&id)), kind))
     }
 
     /// Takes back a request. Those before it must have been completed or taken back.
