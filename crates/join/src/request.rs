@@ -85,9 +85,14 @@ pub enum Request {
     Fence { closed: bool },
     /// Returns the transactions that may have written: all, or those `among` an earlier answer.
     Writers { among: Option<Vec<String>> },
-    /// Advances the local sequences past these values.
-    AdvanceSequences { values: Vec<SequenceValue> },
-    /// Accepts writes and serves its own routers' clients again, before the group `from` moves its clients here.
+    /// Advances the local sequences past these values. Cycling ones take their positions instead.
+    AdvanceSequences {
+        values: Vec<SequenceValue>,
+        /// Releases before 0.4.0 ignore them.
+        #[serde(default)]
+        cycling: Vec<SequencePosition>,
+    },
+    /// Accepts writes and serves its own routers' clients again, as the group `from` moves its clients here.
     AcceptClients { from: String },
     /// Returns the residency rules. Only for a group with [`Inventory::has_residency_rules`].
     ResidencyRules,
@@ -126,6 +131,15 @@ pub struct SequenceValue {
     pub name: String,
     pub value: i64,
     pub ascending: bool,
+}
+
+/// Where a sequence of another group is, as `setval` takes it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SequencePosition {
+    pub schema: String,
+    pub name: String,
+    pub value: i64,
+    pub is_called: bool,
 }
 
 /// A group's place in the cluster.

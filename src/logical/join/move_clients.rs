@@ -1,7 +1,7 @@
 //! `ha.move_clients`: hands the writes and the routers' clients of this group over to another group.
 //!
-//! Until its last step the call only holds clients and closes the write gate in shared memory, and both end with it. So
-//! whatever interrupts it, at least one of the two groups takes writes.
+//! Until it records the move, the call only holds clients and closes the write gate in shared memory, and both end with
+//! it. A group that was closed opens after that record, so the two never take writes together.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, HashSet};
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use pg_ha_join::checks::some_of;
 use pg_ha_join::move_clients::require_ready;
-use pg_ha_join::request::{Request, SequenceValue};
+use pg_ha_join::request::{Request, SequencePosition, SequenceValue};
 use pg_ha_model::Conninfo;
 use pg_ha_model::text::count;
 use pg_ha_router_api::topology::Topology;
@@ -30,7 +30,7 @@ use crate::node::local::require_origin;
 use crate::node::{catalog, peer};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::libpq::FirstValue;
-use crate::pg::{encoding, latch, server, xact};
+use crate::pg::{self, encoding, latch, server, spi, xact};
 use crate::router::{reports, session};
 use crate::shmem::layout::Area;
 use crate::shmem::router::Handover;
@@ -75,7 +75,7 @@ pub(crate) fn move_clients(name: String, timeout: Duration) -> SqlResult<bool> {
     let mut here = GroupConnection::connect(&nodes, &local.group_name)?;
     let mut there = GroupConnection::connect(&nodes, &node.group_name)?;
     let destination = destination(&mut there)?;
-    if moved_to().as_deref() == Some(there.name()) {
+    if moved_to().as_deref() == Some(there.name()) && !has_moved_here(&there, &here) {
         // The other group's members or passwords may have changed.
         clients::change(|clients| clients.add(destination))?;
         return Ok(false);
@@ -89,7 +89,7 @@ pub(crate) fn move_clients(name: String, timeout: Duration) -> SqlResult<bool> {
         }
     }
     let mut sent = HashSet::new();
-    send_sequences(&mut here, &mut there, &mut sent)?;
+    send_sequences(&mut here, &mut there, &mut sent, Vec::new())?;
 
     let began = Instant::now();
     let hold = Hold::begin()?;
@@ -121,14 +121,12 @@ pub(crate) fn move_clients(name: String, timeout: Duration) -> SqlResult<bool> {
     there.catch_up_with(&mut here, || in_time(&lag))?;
     there.refresh()?;
     require_ready(&here.about, &there.about)?;
-    send_sequences(&mut here, &mut there, &mut sent)?;
-    // A deposed primary does not know of its successor's commits.
-    fence::require_open();
-    there.send(&Request::AcceptClients {
-        from: local.group_name.clone(),
-    })?;
-    // If the hold ended first, writes would resume and the entry could still commit, without their sequence values.
-    latch::uninterrupted(|| clients::change(|clients| clients.add(destination)))?;
+    let cycling = match has_served_clients(&here, &there)? {
+        true => sequence::cycling::positions()?,
+        false => Vec::new(),
+    };
+    send_sequences(&mut here, &mut there, &mut sent, cycling)?;
+    hand_over(&here, &mut there, destination)?;
     drop(hold);
 
     let (to, held) = (there.name(), began.elapsed().as_millis());
@@ -136,6 +134,45 @@ pub(crate) fn move_clients(name: String, timeout: Duration) -> SqlResult<bool> {
     let details = json!({"group_name": to, "pause_ms": held as u64});
     events::record("clients_moved", Severity::Info, &message, details);
     Ok(true)
+}
+
+fn has_moved_here(there: &GroupConnection, here: &GroupConnection) -> bool {
+    there.about.moved_to.as_deref() == Some(here.name())
+}
+
+/// Whether this group's cycling sequences are the current ones. While both groups take writes, the older one's are.
+fn has_served_clients(here: &GroupConnection, there: &GroupConnection) -> SqlResult<bool> {
+    let joined_it = "SELECT FROM ha.join_state WHERE $1 = ANY (groups)";
+    Ok(
+        has_moved_here(there, here)
+            || spi::read_one(joined_it, &[there.name().into()], |_| Ok(()))?.is_none(),
+    )
+}
+
+/// Closes this group for good, and opens the other. After a failure between the two, another call completes the move.
+fn hand_over(here: &GroupConnection, there: &mut GroupConnection, destination: Destination) -> SqlResult<()> {
+    let accept = Request::AcceptClients {
+        from: here.name().to_owned(),
+    };
+    let is_closed = has_moved_here(there, here);
+    pg::injection::point!("move_caught_up");
+    // A deposed primary does not know of its successor's commits.
+    fence::require_open();
+    if !is_closed {
+        // The routers go there at once, and need the position of the move.
+        there.send(&accept)?;
+    }
+    // If the hold ended first, writes would resume and the entry could still commit, without their sequence values.
+    latch::uninterrupted(|| {
+        clients::change(|clients| clients.add(destination))?;
+        if !is_closed {
+            return Ok(());
+        }
+        pg::injection::point!("move_recorded");
+        there.send(&accept).map_err(|error| {
+            error.hint("Both groups may refuse writes now. Repeat the move, in either direction.")
+        })
+    })
 }
 
 /// The group that serves this database's clients, if it is another.
@@ -208,20 +245,24 @@ fn send_sequences(
     here: &mut GroupConnection,
     there: &mut GroupConnection,
     sent: &mut HashSet<SequenceValue>,
+    cycling: Vec<SequencePosition>,
 ) -> SqlResult<()> {
     let mut values: Vec<SequenceValue> = here.ask(&Request::Sequences)?;
     values.retain(|used| sent.insert(used.clone()));
-    there.send(&Request::AdvanceSequences { values })
+    there.send(&Request::AdvanceSequences { values, cycling })
 }
 
 /// A sequence that is not interleaved would repeat the other group's ids. One that is would return lower ones.
-pub(super) fn advance_sequences(values: Vec<SequenceValue>) -> SqlResult<()> {
+pub(super) fn advance_sequences(values: Vec<SequenceValue>, cycling: Vec<SequencePosition>) -> SqlResult<()> {
     let mut local = Vec::new();
     for used in values {
-        if !sequence::pass_value(&used.schema, &used.name, used.value)? {
+        if !sequence::cycling::is_one(&used.schema, &used.name)
+            && !sequence::pass_value(&used.schema, &used.name, used.value)?
+        {
             local.push(used);
         }
     }
+    sequence::cycling::adopt(cycling);
     contents::advance_sequences(&local)
 }
 

@@ -84,7 +84,9 @@ pub(crate) fn join_request(request: Value) -> SqlResult<Value> {
         Request::Await { group, lsn } => json(await_marker(&group, lsn)),
         Request::Fence { closed } => json(fence(&local, closed)),
         Request::Writers { among } => json(writers(among)),
-        Request::AdvanceSequences { values } => json(move_clients::advance_sequences(values)),
+        Request::AdvanceSequences { values, cycling } => {
+            json(move_clients::advance_sequences(values, cycling))
+        }
         Request::AcceptClients { from } => json(move_clients::accept(from)),
         Request::ResidencyRules => json(Ok(residency::rules())),
         Request::Partner { group, step } => json(private_rows::serve(group, step)),

@@ -5,6 +5,7 @@ mod advance;
 mod catalog;
 mod comment;
 mod convert;
+pub(crate) mod cycling;
 mod exchange;
 mod follow;
 mod keep;
