@@ -142,6 +142,25 @@ impl Connection {
         Connection::open(&with(&parameters, changes)?)
     }
 
+    /// Lets a client program connect in the same way. No secret goes on its command line.
+    pub(crate) fn pass_to(&self, program: &mut std::process::Command) -> Result<()> {
+        let mut parameters = with(
+            &self.parameters,
+            &[("user", &self.user()), ("dbname", &self.database())],
+        )?;
+        for (keyword, _) in self
+            .parameters
+            .iter()
+            .filter(|(keyword, _)| pg_ha_model::conninfo::is_secret(keyword))
+        {
+            parameters.remove(keyword);
+        }
+        program.envs(self.password().map(|password| ("PGPASSWORD", password)));
+        program.envs(std::env::var_os("PGSERVICE").map(|service| ("PGSERVICE", service)));
+        program.args(["--no-password", "--dbname", &parameters.to_conninfo()]);
+        Ok(())
+    }
+
     /// A parameter that the connection was opened with.
     pub(crate) fn parameter(&self, keyword: &str) -> Option<&str> {
         self.parameters.get(keyword)
@@ -242,6 +261,33 @@ impl Connection {
 
     pub(crate) fn execute(&self, sql: &str, parameters: &[&dyn Parameter]) -> Result<()> {
         self.query(sql, parameters).map(drop)
+    }
+
+    /// The first lines of a `COPY TO STDOUT`. Returns the connection too, unless it had to be closed to end the copy.
+    pub(crate) fn copy_head(self, sql: &str, count: usize) -> Result<(Vec<String>, Option<Connection>)> {
+        let (sql, mut lines) = (c_string(sql)?, Vec::new());
+        // SAFETY: the connection is valid, and libpq's accessors accept a null result. Each line is a C string that is
+        // ours to free, after it is copied.
+        let error = unsafe {
+            let mut result = pq::PQexec(self.raw, sql.as_ptr());
+            if pq::PQresultStatus(result) == pq::ExecStatusType::PGRES_COPY_OUT {
+                pq::PQclear(result);
+                let mut line = ptr::null_mut();
+                while pq::PQgetCopyData(self.raw, &raw mut line, 0) > 0 {
+                    lines.extend(copy(line));
+                    pq::PQfreemem(line.cast());
+                    if lines.len() == count {
+                        return Ok((lines, None));
+                    }
+                }
+                result = pq::PQgetResult(self.raw);
+            }
+            let error = (pq::PQresultStatus(result) != pq::ExecStatusType::PGRES_COMMAND_OK)
+                .then(|| read_report(result).unwrap_or_else(|| Error::new(self.last_error())));
+            pq::PQclear(result);
+            error
+        };
+        error.map_or(Ok((lines, Some(self))), Err)
     }
 
     /// The first column of the first row; `None` for NULL and for no row.
@@ -408,6 +454,9 @@ unsafe fn read_report(result: *const pq::PGresult) -> Option<Error> {
     let mut report = Error::new(field(b'M')?);
     report.detail = field(b'D');
     report.hint = field(b'H');
+    report.of_server = Some(Box::new(
+        [field(b'C'), field(b'W')].map(Option::unwrap_or_default),
+    ));
     if field(b'C').is_some_and(|code| {
         ["08", "57P", "25006"]
             .iter()

@@ -5,7 +5,7 @@ use crate::cluster::local_login::LocalLogin;
 use crate::cluster::{dormancy, roles, shard, superuser};
 use crate::setup::destination::Destination;
 use crate::setup::options::MemberOptions;
-use crate::setup::source::Source;
+use crate::setup::source::{self, Source};
 use crate::setup::{join, member};
 use crate::terminal::error::Result;
 use crate::terminal::output;
@@ -20,6 +20,9 @@ pub(crate) fn run(options: &MemberOptions) -> Result<()> {
             })?;
             match Source::open(&options.from) {
                 Ok(source) => {
+                    if !common.dry_run {
+                        adopt_parameters(&source, &connection)?;
+                    }
                     join_further_databases(options, &source, || server.connect(&connection.database()))?
                 }
                 Err(error) => output::warn(&format!(
@@ -56,7 +59,8 @@ pub(crate) fn run(options: &MemberOptions) -> Result<()> {
                     connection.execute(sql, &[&existing, &common.name, &own, &common.region])
                 })?;
             }
-            join::wait_for_join(&connection)
+            join::wait_for_join(&connection)?;
+            adopt_parameters(&source, &connection)
         },
     )?;
     join_further_databases(options, &source, || local.server()?.connect(&source.database))?;
@@ -65,6 +69,27 @@ pub(crate) fn run(options: &MemberOptions) -> Result<()> {
     }
     let server = local.server()?;
     member::show(&server, server.connect(&source.database)?)
+}
+
+/// Makes the source's group parameters those of the new group, with the values that its server was set up with.
+fn adopt_parameters(source: &Source, connection: &Connection) -> Result<()> {
+    let own = source::settings_of_new_group(connection)?;
+    for row in source
+        .connection()
+        .query("SELECT name FROM ha.parameters", &[])?
+        .iter()
+    {
+        let name = row.text("name");
+        let sql =
+            "SELECT ha.parameter_set($1, $2) WHERE NOT EXISTS (SELECT FROM ha.parameters WHERE name = $1)";
+        if let Some(value) = own.get(name)
+            && let Err(error) =
+                superuser::require(connection).and_then(|()| connection.execute(sql, &[&name, &value]))
+        {
+            output::warn(&error.message);
+        }
+    }
+    Ok(())
 }
 
 /// Copies the further databases, one after the other: a new slot waits for every running transaction of the server, and

@@ -45,6 +45,11 @@ pub(crate) const NOT_INHERITED: [&str; 16] = [
     "recovery_min_apply_delay",
 ];
 
+/// Whether a setting is about a group's WAL archive, which no other group may share.
+pub(crate) fn is_of_archive(name: &str) -> bool {
+    name.starts_with("archive_") || name.starts_with("recovery_") || name == "restore_command"
+}
+
 /// Names and values, in the order of the file. A name occurs once.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Settings(Vec<(String, String)>);

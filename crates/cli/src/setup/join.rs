@@ -102,6 +102,7 @@ pub(crate) fn wait_for_join(connection: &Connection) -> Result<()> {
         let rows = connection.query("SELECT * FROM ha.status_join WHERE node_name = $1", &[&name])?;
         let Some(row) = rows.iter().next().filter(|row| row.text("state") != "ready") else {
             progress.finish();
+            show_omissions(connection)?;
             return show_comparison(connection);
         };
         if row.text("state") == "parted" {
@@ -144,6 +145,16 @@ pub(crate) fn wait_for_join(connection: &Connection) -> Result<()> {
         progress.update(percent.and_then(|percent| percent.parse().ok()), &detail);
         std::thread::sleep((started.elapsed() / 20).clamp(POLL_INTERVAL, Duration::from_secs(1)));
     }
+}
+
+/// Says which relations the join could not refresh or analyze.
+fn show_omissions(connection: &Connection) -> Result<()> {
+    let sql = "SELECT DISTINCT message FROM ha.events WHERE kind = 'join' AND details ? 'relation' \
+                  AND coalesce(details ->> 'database' = current_database(), true)";
+    for row in connection.query(sql, &[])?.iter() {
+        output::warn(&output::printable(row.text("message")));
+    }
+    Ok(())
 }
 
 /// Says what the join's comparison has found.

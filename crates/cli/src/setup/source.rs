@@ -121,29 +121,11 @@ impl Source {
 
     /// The primary's settings from its files. `postgresql.auto.conf` counts only if `with_auto_conf`.
     pub(crate) fn settings(&self, with_auto_conf: bool) -> Result<Settings> {
-        let sql = "SELECT lower(name) AS name, setting FROM pg_file_settings \
-                    WHERE name IS NOT NULL AND ($1::boolean OR sourcefile NOT LIKE '%/postgresql.auto.conf') \
-                      AND sourcefile NOT LIKE '%/pg_ha_run.conf' \
-                    ORDER BY seqno";
-        let mut settings = Settings::default();
-        for row in self
-            .connection()
-            .query(sql, &[&with_auto_conf.to_string()])?
-            .iter()
-        {
-            settings.set(row.text("name"), row.text("setting"));
-        }
-        settings.retain(|name| !settings::NOT_INHERITED.contains(&name));
-        Ok(settings)
+        file_settings(self.connection(), with_auto_conf)
     }
 
-    /// The settings for the first member of another group. Its WAL must not reach this group's archive.
     pub(crate) fn settings_of_new_group(&self) -> Result<Settings> {
-        let mut settings = self.settings(true)?;
-        settings.retain(|name| {
-            !name.starts_with("archive_") && !name.starts_with("recovery_") && name != "restore_command"
-        });
-        Ok(settings)
+        settings_of_new_group(self.connection())
     }
 
     /// Gives a new data directory the primary's `pg_hba.conf` and `pg_ident.conf`.
@@ -345,6 +327,26 @@ impl Source {
         );
         local.options.step(&what, || local.save_passwords(&logins))
     }
+}
+
+fn file_settings(connection: &Connection, with_auto_conf: bool) -> Result<Settings> {
+    let sql = "SELECT lower(name) AS name, setting FROM pg_file_settings \
+                WHERE name IS NOT NULL AND ($1::boolean OR sourcefile NOT LIKE '%/postgresql.auto.conf') \
+                  AND sourcefile NOT LIKE '%/pg_ha_run.conf' \
+                ORDER BY seqno";
+    let mut settings = Settings::default();
+    for row in connection.query(sql, &[&with_auto_conf.to_string()])?.iter() {
+        settings.set(row.text("name"), row.text("setting"));
+    }
+    settings.retain(|name| !settings::NOT_INHERITED.contains(&name));
+    Ok(settings)
+}
+
+/// A server's settings for the first member of another group. Its WAL must not reach this group's archive.
+pub(crate) fn settings_of_new_group(connection: &Connection) -> Result<Settings> {
+    let mut settings = file_settings(connection, true)?;
+    settings.retain(|name| !settings::is_of_archive(name));
+    Ok(settings)
 }
 
 /// Whether a data directory has the system identifier of the source's.

@@ -24,6 +24,8 @@ pub(crate) struct Error {
     pub(crate) detail: Option<String>,
     pub(crate) hint: Option<String>,
     pub(crate) cause: Cause,
+    /// The SQLSTATE and the CONTEXT of a server's error.
+    pub(crate) of_server: Option<Box<[String; 2]>>,
 }
 
 impl Error {
@@ -33,7 +35,16 @@ impl Error {
             detail: None,
             hint: None,
             cause: Cause::Other,
+            of_server: None,
         }
+    }
+
+    pub(crate) fn sqlstate(&self) -> &str {
+        self.of_server.as_ref().map_or("", |fields| &fields[0])
+    }
+
+    pub(crate) fn context(&self) -> &str {
+        self.of_server.as_ref().map_or("", |fields| &fields[1])
     }
 
     pub(crate) fn detail(mut self, detail: impl Into<String>) -> Error {

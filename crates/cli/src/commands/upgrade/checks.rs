@@ -6,56 +6,21 @@ use pg_ha_model::text::shell_word;
 use serde_json::Value;
 
 use super::group::{self, Group};
+use super::problem::{Check, Problem};
 use crate::cluster::session::Session;
 use crate::terminal::error::{Context, Result};
 use crate::terminal::output::{self, printable, text};
 
-/// A reason not to move the clients yet.
-pub(super) struct Problem {
-    found: String,
-    advice: String,
-}
-
-fn problem(found: String, advice: &str) -> Problem {
-    let advice = advice.to_owned();
-    Problem { found, advice }
-}
-
-/// The problems of a further database, which say so.
-pub(super) fn in_database(session: &Session, problems: Vec<Problem>) -> impl Iterator<Item = Problem> {
-    let name = session.connection.database();
-    problems
-        .into_iter()
-        .map(move |found| problem(format!("Database \"{name}\": {}", found.found), &found.advice))
-}
-
 /// A further database that only one of the two groups replicates.
 pub(super) fn not_joined(session: &Session, new: &Group) -> Problem {
     let name = session.connection.database();
-    problem(
+    Check::Tables.problem(
         format!("Group \"{}\" does not replicate database \"{name}\"", new.name),
         &format!(
             "Run \"pg_ha join\" there again, or: pg_ha database add {}",
             shell_word(&name)
         ),
     )
-}
-
-/// A problem if there are any `items`.
-fn problem_with(what: &str, items: &[String], advice: &str) -> Option<Problem> {
-    const SHOWN: usize = 5;
-    let more = match items.len().saturating_sub(SHOWN) {
-        0 => String::new(),
-        more => format!("; and {more} more"),
-    };
-    let shown = items[..items.len().min(SHOWN)].join("; ");
-    (!items.is_empty()).then(|| problem(format!("{what}: {shown}{more}"), advice))
-}
-
-pub(super) fn print(problems: &[Problem]) {
-    for Problem { found, advice } in problems {
-        say!("!! {}\n   {}", printable(found), printable(advice));
-    }
 }
 
 /// Prints what does not come along. Returns the part of it that should be put right first.
@@ -70,15 +35,20 @@ pub(super) fn report_left_behind(old: &Group) -> Result<Vec<Problem>> {
         let line = format!("{}: {}", row.text("what"), row.text("names"));
         lines.push_str(&format!("\n  - {}", printable(&line)));
         if row.text("blocks") == "t" {
-            problems.push(problem(
+            problems.push(Check::Tables.problem(
                 line,
                 "Before the join, add them with ha.repset_add_table(), or all at once with \
                  ha.set_schema_mode('automatic'). After it, part the new group first.",
             ));
         }
     }
+    let reordered = old.list(include_str!("column_order.sql"), &[])?.join(", ");
+    if !reordered.is_empty() {
+        let what = "\n  - The order of columns in these inheriting tables, so SELECT, INSERT and COPY must name them: ";
+        lines.extend([what, &printable(&reordered)]);
+    }
     match lines.is_empty() {
-        true => say!("Everything in database \"{name}\" comes along.\n"),
+        true => say!("All rows of database \"{name}\" come along.\n"),
         false if replicated.len() > 1 => say!("Of database \"{name}\", this does not come along:{lines}\n"),
         false => say!("This does not come along:{lines}\n"),
     }
@@ -94,7 +64,7 @@ pub(super) fn permission(session: &Session, old: &Group) -> Result<Option<Proble
                   AND NOT EXISTS (SELECT FROM ha.join_state WHERE groups <> '{}') \
                   AND NOT has_function_privilege(oid, 'ha.node_join(text, name, text, text)', 'EXECUTE')";
     Ok(old.primary.value(sql, &[&role])?.map(|role| {
-        problem(
+        Check::Join.problem(
             format!("Role {role} may not add a node, because the schema mode is manual"),
             &format!(
                 "If it may have the power of a superuser: GRANT EXECUTE ON FUNCTION ha.node_join TO {role};"
@@ -118,7 +88,7 @@ pub(super) fn members(session: &Session, old: &Group, new: &Group) -> Result<Opt
         members().filter(|node| !node.is_witness).count(),
     );
     Ok((has.0 < had.0 || has.1 < had.1).then(|| {
-        problem(
+        Check::Members.problem(
             format!(
                 "Group \"{}\" has too few working members: {}, of which {} with data; group \"{}\" has {} and {}",
                 new.name, has.0, has.1, old.name, had.0, had.1
@@ -145,7 +115,7 @@ pub(super) fn stream(subscriber: &Group, provider: &Group) -> Result<Option<Prob
         Some(row) if row.text("exceptions") != "0" => "has changes in quarantine".to_owned(),
         Some(_) => return Ok(None),
     };
-    Ok(Some(problem(
+    Ok(Some(Check::Replication.problem(
         format!(
             "The subscription of group \"{}\" to group \"{}\" {state}",
             subscriber.name, provider.name
@@ -155,20 +125,50 @@ pub(super) fn stream(subscriber: &Group, provider: &Group) -> Result<Option<Prob
 }
 
 pub(super) fn schema(from: &Group, to: &Group) -> Result<Option<Problem>> {
-    let sql = "SELECT object || ' ' || difference FROM ha.schema_diff($1)";
+    // No dump has an invalid index, and no query uses one.
+    let invalid = "SELECT format('index %I on %s', relname, indrelid::regclass) \
+                     FROM pg_index JOIN pg_class c ON c.oid = indexrelid WHERE NOT indisvalid";
+    let [ours, theirs] =
+        [from.list(invalid, &[])?, to.list(invalid, &[])?].map(|names| Value::from(names).to_string());
+    let sql = "SELECT object || ' ' || difference FROM ha.schema_diff($1) \
+                WHERE NOT (difference = 'is missing there' AND $2::jsonb ? object \
+                           OR difference = 'is missing here' AND $3::jsonb ? object)";
     let what = format!("The schema of group \"{}\" differs", to.name);
     let advice = format!(
         "ha.schema_diff('{}') on group \"{}\" lists all differences.",
         to.name, from.name
     );
-    Ok(problem_with(&what, &from.list(sql, &[&to.name])?, &advice))
+    Ok(Check::Schema.problem_with(&what, &from.list(sql, &[&to.name, &ours, &theirs])?, &advice))
+}
+
+/// What the join of group `to` has only warned of: views that it could not fill, and tables that it could not analyze.
+pub(super) fn unfinished(from: &Group, to: &Group) -> Result<Option<Problem>> {
+    let filled = from.list(
+        "SELECT oid::regclass FROM pg_class WHERE relkind = 'm' AND relispopulated",
+        &[],
+    )?;
+    let sql = "WITH warnings AS (SELECT to_regclass(details ->> 'relation') AS oid, max(message) AS message FROM ha.events \
+                                  WHERE kind = 'join' AND details ? 'relation' \
+                                    AND coalesce(details ->> 'database' = current_database(), true) GROUP BY 1) \
+               SELECT coalesce(message, 'materialized view ' || c.oid::regclass || ' is not populated') \
+                 FROM pg_class c LEFT JOIN warnings w ON w.oid = c.oid \
+                WHERE CASE WHEN relispopulated THEN message IS NOT NULL AND relkind <> 'm' \
+                                AND NOT EXISTS (SELECT FROM pg_statistic WHERE starelid = c.oid) \
+                                AND pg_stat_get_last_analyze_time(c.oid) IS NULL \
+                           ELSE c.oid IN (SELECT to_regclass(jsonb_array_elements_text($1::jsonb))) END";
+    Ok(Check::Join.problem_with(
+        &format!("Group \"{}\" is incomplete", to.name),
+        &to.list(sql, &[&Value::from(filled).to_string()])?,
+        "Remove the cause, and run REFRESH MATERIALIZED VIEW or ANALYZE there. From PostgreSQL 17 on, their functions \
+         need qualified names, or ALTER FUNCTION ... SET search_path.",
+    ))
 }
 
 /// Checks that both groups store the same passwords. A router logs in with what its client has proved, which works only
 /// then.
 pub(super) fn roles(from: &Group, to: &Group) -> Result<Option<Problem>> {
     let sql = "SELECT concat(encode(sha256(textsend(concat(rolpassword, '/', rolvaliduntil AT TIME ZONE 'UTC'))), 'hex'), \
-                             ' ', quote_ident(rolname)) \
+                             ' ', rolname) \
                  FROM pg_authid WHERE rolcanlogin AND has_database_privilege(oid, current_database(), 'CONNECT')";
     let there = BTreeSet::from_iter(to.list(sql, &[])?);
     let here = from.list(sql, &[])?;
@@ -176,7 +176,7 @@ pub(super) fn roles(from: &Group, to: &Group) -> Result<Option<Problem>> {
     let names: Vec<String> = differing
         .filter_map(|login| Some(login.split_once(' ')?.1.to_owned()))
         .collect();
-    Ok(problem_with(
+    Ok(Check::Roles.problem_with(
         &format!(
             "Roles cannot log in to group \"{}\" with the same stored password",
             to.name
@@ -214,7 +214,7 @@ pub(super) fn routers(session: &Session, from: &Group, to: &Group) -> Result<Opt
                 .map(|line| format!("node \"{}\", {}", node.name, text(line))),
         );
     }
-    Ok(problem_with(
+    Ok(Check::Routers.problem_with(
         &format!("Routers cannot log their clients in to group \"{}\"", to.name),
         &failures,
         "Its pg_hba.conf must admit the application's roles from the members of both groups.",
@@ -228,11 +228,7 @@ pub(super) fn rows(old: &Group, new: &Group) -> Result<Option<Problem>> {
         "See \"pg_ha diff\", and make them equal with \"pg_ha repair --source {}\".",
         old.name
     );
-    Ok(problem_with(
-        "Rows differ in tables",
-        &old.list(sql, &[&new.name])?,
-        &advice,
-    ))
+    Ok(Check::Rows.problem_with("Rows differ in tables", &old.list(sql, &[&new.name])?, &advice))
 }
 
 pub(super) fn large_objects(old: &Group, new: &Group) -> Result<Option<Problem>> {
@@ -246,7 +242,7 @@ pub(super) fn large_objects(old: &Group, new: &Group) -> Result<Option<Problem>>
                              sum(('x' || left(md5(oidsend(loid) || int4send(pageno) || page), 15))::bit(60)::bigint)) \
                  FROM pg_largeobject, rtrim(data, decode('00', 'hex')) page WHERE length(page) > 0";
     Ok((old.list(sql, &[])? != new.list(sql, &[])?).then(|| {
-        problem(
+        Check::Rows.problem(
             "The large objects differ".to_owned(),
             "Run SELECT ha.replicate_large_objects() on the old primary. If it lists objects that differ, \
              remove the outdated copy of each with lo_unlink(), and run it again.",

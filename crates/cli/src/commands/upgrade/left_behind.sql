@@ -40,6 +40,15 @@ items (position, blocks, what, name) AS (
     SELECT 10, false, 'Logical slots of other programs', slot_name FROM pg_replication_slots
      WHERE database = current_database() AND plugin <> 'pg_ha' AND NOT temporary
      UNION ALL
+    SELECT 10, false, 'Outdated rows of materialized views, which the join refreshes', oid::regclass::text FROM pg_class
+     WHERE relkind = 'm' AND relispopulated
+     UNION ALL
+    SELECT 10, false, 'Invalid indexes', oid::regclass::text FROM pg_index JOIN pg_class ON oid = indexrelid
+     WHERE NOT indisvalid AND relkind = 'i'
+     UNION ALL
+    SELECT 10, false, 'Tablespaces, which you create on the new server when the join asks for them', quote_ident(spcname)
+      FROM pg_tablespace WHERE oid >= 16384 AND oid IN (SELECT reltablespace FROM pg_class)
+     UNION ALL
     SELECT 11, false, 'Backups and the WAL archive', 'configure them on the new group, with a new location'
      WHERE current_setting('archive_mode') <> 'off' AND $1 IS NOT NULL
      UNION ALL

@@ -4,16 +4,21 @@
 //! prints the next step.
 
 mod checks;
+mod first_step;
+mod functions;
 mod group;
+mod privileges;
+mod problem;
+mod rehearsal;
+mod settings;
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
-use pg_ha_model::text::shell_word;
-
-use self::checks::Problem;
 use self::group::{FAILOVER_TIME, Group};
+use self::problem::{Check, Problem};
 use crate::cluster::dormancy;
 use crate::cluster::session::Session;
 use crate::terminal::error::{Cause, Error, Result};
@@ -23,6 +28,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct UpgradeOptions {
+    /// Before the join: rehearse the upgrade with the new version's programs in this directory
+    #[arg(long, value_name = "DIR")]
+    bindir: Option<PathBuf>,
     /// The new group [default: the one in the same region that has another major version]
     #[arg(long, value_name = "NODE")]
     to: Option<String>,
@@ -35,15 +43,54 @@ pub(crate) struct UpgradeOptions {
     /// Do not compare the rows and large objects before the move
     #[arg(long)]
     no_compare: bool,
-    /// Move the clients although a check has failed
-    #[arg(long)]
-    force: bool,
+    /// Move the clients although these checks have failed [without a value: any]
+    #[arg(long, value_name = "CHECK", num_args = 0.., value_delimiter = ',')]
+    force: Option<Vec<Check>>,
     /// Check everything, but change nothing
     #[arg(long)]
     dry_run: bool,
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
+}
+
+impl UpgradeOptions {
+    fn overrides(&self, check: Check) -> bool {
+        self.force
+            .as_ref()
+            .is_some_and(|named| named.is_empty() || named.contains(&check))
+    }
+
+    /// The names of the checks that have failed, and that `--force` does not override.
+    fn failed(&self, problems: &[Problem]) -> Vec<String> {
+        let checks: BTreeSet<Check> = problems.iter().map(|problem| problem.check).collect();
+        checks
+            .into_iter()
+            .filter(|check| !self.overrides(*check))
+            .map(Check::name)
+            .collect()
+    }
+
+    /// Going back may be urgent, and the application has run there before. So these problems are only printed then.
+    fn unless_back(&self, problems: Vec<Problem>) -> Vec<Problem> {
+        if !self.back {
+            return problems;
+        }
+        for problem in problems {
+            problem.print("--");
+        }
+        Vec::new()
+    }
+
+    fn print(&self, problems: &[Problem]) {
+        for problem in problems {
+            problem.print(if self.overrides(problem.check) {
+                "-- overridden:"
+            } else {
+                "!!"
+            });
+        }
+    }
 }
 
 /// Takes the next step of the upgrade. Returns false if something must be put right first.
@@ -71,7 +118,7 @@ pub(crate) fn run(session: &Session, options: &UpgradeOptions) -> Result<bool> {
                     here.label()
                 ))
                 .hint("If the new group is in another region or has the same version, name it with --to.")),
-            _ => report_first_steps(session, &here),
+            _ => first_step::run(session, &here, options),
         };
     };
     let (old, new) = group::by_age(here, other);
@@ -88,6 +135,10 @@ pub(crate) fn run(session: &Session, options: &UpgradeOptions) -> Result<bool> {
         return finish(session, &old, &new, options);
     }
     let (from, to) = if options.back { (&new, &old) } else { (&old, &new) };
+    move_clients(session, from, to, options)
+}
+
+fn move_clients(session: &Session, from: &Group, to: &Group, options: &UpgradeOptions) -> Result<bool> {
     let is_shared = |database: &Session| {
         [from, to]
             .iter()
@@ -95,16 +146,22 @@ pub(crate) fn run(session: &Session, options: &UpgradeOptions) -> Result<bool> {
     };
     let (further, unshared): (Vec<_>, Vec<_>) =
         further_databases(session, from)?.into_iter().partition(is_shared);
+    if options.dry_run && from.has_moved_to(to) && to.has_moved_to(from) {
+        say!("A move was interrupted, and both groups refuse writes. Run the command without --dry-run.");
+        return Ok(false);
+    }
     if !from.has_moved_to(to) {
-        let mut problems = Vec::new();
+        let mut problems = privileges::compare(from, to)?;
+        problems.extend(options.unless_back(settings::compare(from, to)?));
         if !options.back {
             problems.extend(checks::members(session, from, to)?);
             problems.extend(unshared.iter().map(|database| checks::not_joined(database, to)));
         }
         check_all(session, &further, [from, to], options, &mut problems)?;
-        checks::print(&problems);
-        if !problems.is_empty() && !options.force {
-            say!("\nNothing was changed. Put this right and run the command again, or add --force.");
+        options.print(&problems);
+        let failed = options.failed(&problems).join(",");
+        if !failed.is_empty() {
+            say!("\nNothing was changed. Put this right and run the command again, or add --force={failed}.");
             return Ok(false);
         }
         if options.dry_run {
@@ -119,6 +176,12 @@ pub(crate) fn run(session: &Session, options: &UpgradeOptions) -> Result<bool> {
         output::confirm(&consequence, options.yes)?;
         take_private_rows(session, &further, [from, to], options)?;
         output::step("- move the clients");
+        if !options.back && problems.iter().all(|problem| problem.check != Check::Replication) {
+            further
+                .iter()
+                .chain([session])
+                .try_for_each(|database| close_new_group(database, from, to))?;
+        }
     }
     if !options.dry_run {
         // If they are there already, this tells the routers of that group's present members.
@@ -146,6 +209,17 @@ fn take_private_rows(
     Ok(())
 }
 
+/// Both groups take writes after the join. This leaves only the old one, so that an interrupted move does too.
+fn close_new_group(session: &Session, old: &Group, new: &Group) -> Result<()> {
+    let is_open = |group: &Group| Group::open(session, &group.name).map(|group| group.moved_to.is_none());
+    // Routers of a third group that lead there could not follow.
+    let is_host = new.moved_from.as_ref().is_some_and(|group| *group != old.name);
+    if !is_host && is_open(old)? && is_open(new)? {
+        call(session, new, "SELECT ha.move_clients($1)", &old.name)?;
+    }
+    Ok(())
+}
+
 /// Sessions in the further databases of a group.
 fn further_databases(session: &Session, group: &Group) -> Result<Vec<Session>> {
     match session.group == group.name {
@@ -162,16 +236,16 @@ fn check_all(
     options: &UpgradeOptions,
     problems: &mut Vec<Problem>,
 ) -> Result<()> {
-    type Check = fn(&Session, &Group, &Group, &UpgradeOptions) -> Result<Vec<Problem>>;
-    let in_all = |check: Check| -> Result<Vec<Problem>> {
+    type Checks = fn(&Session, &Group, &Group, &UpgradeOptions) -> Result<Vec<Problem>>;
+    let in_all = |check: Checks| -> Result<Vec<Problem>> {
         let mut found = check(first, from, to, options)?;
         for database in further {
             let (from, to) = (
                 Group::open(database, &from.name)?,
                 Group::open(database, &to.name)?,
             );
-            found.extend(checks::in_database(
-                database,
+            found.extend(problem::in_database(
+                database.connection.database(),
                 check(database, &from, &to, options)?,
             ));
         }
@@ -179,7 +253,7 @@ fn check_all(
     };
     problems.extend(in_all(check)?);
     // The comparison can take hours, so it waits until nothing else is in the way. Going back must be quick.
-    if !options.back && !options.no_compare && (problems.is_empty() || options.force) {
+    if !options.back && !options.no_compare && options.failed(problems).is_empty() {
         output::step("- compare the rows");
         problems.extend(in_all(|_, from, to, _| {
             Ok(checks::rows(from, to)?
@@ -222,6 +296,8 @@ fn check(session: &Session, from: &Group, to: &Group, options: &UpgradeOptions) 
     output::step("- check replication, schema, roles and logins");
     problems.extend(checks::stream(to, from)?);
     problems.extend(checks::schema(from, to)?);
+    problems.extend(checks::unfinished(from, to)?);
+    problems.extend(options.unless_back(functions::compare(from, &to.primary, to.major)?));
     problems.extend(checks::roles(from, to)?);
     problems.extend(checks::routers(session, from, to)?);
     Ok(problems)
@@ -306,46 +382,6 @@ fn call(session: &Session, group: &Group, sql: &str, argument: &str) -> Result<(
             result => return result,
         }
     }
-}
-
-fn report_first_steps(session: &Session, old: &Group) -> Result<bool> {
-    say!(
-        "Group {} has no group of another version to move to yet.\n",
-        old.label()
-    );
-    let mut problems = checks::report_left_behind(old)?;
-    problems.extend(checks::permission(session, old)?);
-    let list_extensions =
-        |old: &Group| old.list("SELECT extname FROM pg_extension WHERE extname <> 'plpgsql'", &[]);
-    let mut extensions = BTreeSet::from_iter(list_extensions(old)?);
-    for database in session.in_further_databases()? {
-        let old = Group::open(&database, &old.name)?;
-        let mut found = checks::report_left_behind(&old)?;
-        found.extend(checks::permission(&database, &old)?);
-        problems.extend(checks::in_database(&database, found));
-        extensions.extend(list_extensions(&old)?);
-    }
-    if !problems.is_empty() {
-        say!("Put this right first:");
-        checks::print(&problems);
-        say!();
-    }
-    let region = old
-        .primary
-        .value("SELECT region FROM ha.status WHERE is_local", &[])?;
-    let region = region.filter(|region| !region.is_empty());
-    let region = region.map_or_else(String::new, |region| format!(" --region {}", shell_word(&region)));
-    say!(
-        "Next steps:\n  \
-         1. On the new hosts, install the new version of PostgreSQL with these extensions: {}\n  \
-         2. On the first: pg_ha join -D DIR --name NAME{region} --bindir NEW_BINDIR --from {}\n  \
-         3. On each other: pg_ha standby -D DIR --name NAME{region} --from FIRST_NEW_HOST\n  \
-         4. Run \"pg_ha upgrade\" again. It compares the groups and moves the clients.\n\
-         If the new group has joined already, in another region or with the same version, name it with --to.",
-        output::printable(&Vec::from_iter(extensions).join(", ")),
-        group::dsn_of(old)
-    );
-    Ok(problems.is_empty())
 }
 
 fn report_moved(from: &Group, to: &Group, options: &UpgradeOptions) {

@@ -1,0 +1,97 @@
+//! The first step of an upgrade, before a new group exists: what must change, and what to do next.
+
+use std::collections::BTreeSet;
+
+use pg_ha_model::text::shell_word;
+
+use super::group::{self, Group};
+use super::problem::{self, Check, Problem};
+use super::rehearsal::Rehearsal;
+use super::{UpgradeOptions, checks, privileges};
+use crate::cluster::dormancy;
+use crate::cluster::session::Session;
+use crate::host::programs::Programs;
+use crate::terminal::error::Result;
+use crate::terminal::output;
+
+pub(super) fn run(session: &Session, old: &Group, options: &UpgradeOptions) -> Result<bool> {
+    let programs = options
+        .bindir
+        .as_deref()
+        .map(|bindir| Programs::find(Some(bindir), None))
+        .transpose()?;
+    say!(
+        "Group {} has no group of another version to move to yet.\n",
+        old.label()
+    );
+    let (mut problems, mut extensions) = (Vec::new(), BTreeSet::new());
+    let rehearsal = programs
+        .as_ref()
+        .map(|programs| Rehearsal::begin(old, programs, &mut problems))
+        .transpose()?;
+    let mut examine = |session: &Session, old: &Group| -> Result<Vec<Problem>> {
+        extensions.extend(old.list("SELECT extname FROM pg_extension WHERE extname <> 'plpgsql'", &[])?);
+        let mut found = checks::report_left_behind(old)?;
+        found.extend(checks::permission(session, old)?);
+        found.extend(obstacles_to_waking(old)?);
+        if let Some(rehearsal) = &rehearsal {
+            found.extend(rehearsal.try_database(old)?);
+        }
+        Ok(found)
+    };
+    problems.extend(examine(session, old)?);
+    for database in session.in_further_databases()? {
+        let found = examine(&database, &Group::open(&database, &old.name)?)?;
+        problems.extend(problem::in_database(database.connection.database(), found));
+    }
+    match &rehearsal {
+        None => {
+            say!("Nothing was tried on the new version. To rehearse the upgrade, add --bindir NEW_BINDIR.\n")
+        }
+        Some(rehearsal) => {
+            for note in privileges::foresee(old, rehearsal.major)? {
+                note.print("--");
+            }
+            if problems.is_empty() {
+                say!("The rehearsal on PostgreSQL {} has passed.\n", rehearsal.major);
+            }
+        }
+    }
+    if !problems.is_empty() {
+        say!("Put this right first:");
+        options.print(&problems);
+        say!();
+    }
+    let region = old
+        .primary
+        .value("SELECT region FROM ha.status WHERE is_local", &[])?;
+    let region = region.filter(|region| !region.is_empty());
+    let region = region.map_or_else(String::new, |region| format!(" --region {}", shell_word(&region)));
+    let bindir = programs.map_or_else(
+        || "NEW_BINDIR".to_owned(),
+        |it| shell_word(&it.bindir.to_string_lossy()),
+    );
+    say!(
+        "Next steps:\n  \
+         1. On the new hosts, install the new version of PostgreSQL with these extensions: {}\n  \
+         2. On the first: pg_ha join -D DIR --name NAME{region} --bindir {bindir} --from {}\n  \
+         3. On each other: pg_ha standby -D DIR --name NAME{region} --from FIRST_NEW_HOST\n  \
+         4. Run \"pg_ha upgrade\" again. It compares the groups and moves the clients.\n\
+         If the new group has joined already, in another region or with the same version, name it with --to.",
+        output::printable(&Vec::from_iter(extensions).join(", ")),
+        group::dsn_of(old)
+    );
+    Ok(options.failed(&problems).is_empty())
+}
+
+fn obstacles_to_waking(old: &Group) -> Result<Option<Problem>> {
+    if !dormancy::is_supported(&old.primary)? {
+        return Ok(None);
+    }
+    let sql = "SELECT concat_ws(': ', object, description) FROM ha.explain_join() WHERE effect = 'blocks'";
+    Ok(Check::Join.problem_with(
+        "The join could not wake multi-master",
+        &old.list(sql, &[])?,
+        "ha.explain_join() lists all.",
+    ))
+}

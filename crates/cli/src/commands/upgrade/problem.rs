@@ -1,0 +1,73 @@
+//! Problems: what stands in the way of an upgrade, each under the name of its check.
+
+use clap::ValueEnum;
+
+use crate::terminal::output::printable;
+
+/// What `--force` can override.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub(super) enum Check {
+    Rehearsal,
+    Tables,
+    Members,
+    Replication,
+    Schema,
+    Functions,
+    Join,
+    Settings,
+    Roles,
+    Privileges,
+    Routers,
+    Rows,
+}
+
+pub(super) struct Problem {
+    pub(super) check: Check,
+    found: String,
+    advice: String,
+}
+
+impl Check {
+    pub(super) fn name(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
+
+    pub(super) fn problem(self, found: String, advice: &str) -> Problem {
+        Problem {
+            check: self,
+            found,
+            advice: advice.to_owned(),
+        }
+    }
+
+    /// A problem if there are any `items`.
+    pub(super) fn problem_with(self, what: &str, items: &[String], advice: &str) -> Option<Problem> {
+        const SHOWN: usize = 10;
+        let more = match items.len().saturating_sub(SHOWN) {
+            0 => String::new(),
+            more => format!("; and {more} more"),
+        };
+        let shown = items[..items.len().min(SHOWN)].join("; ");
+        (!items.is_empty()).then(|| self.problem(format!("{what}: {shown}{more}"), advice))
+    }
+}
+
+impl Problem {
+    /// Prints it after a mark: `!!` if it stops the upgrade.
+    pub(super) fn print(&self, mark: &str) {
+        say!(
+            "{mark} [{}] {}\n   {}",
+            self.check.name(),
+            printable(&self.found),
+            printable(&self.advice)
+        );
+    }
+}
+
+/// The problems of a further database, which say so.
+pub(super) fn in_database(name: String, problems: Vec<Problem>) -> impl Iterator<Item = Problem> {
+    problems.into_iter().map(move |problem| Problem {
+        found: format!("Database \"{name}\": {}", problem.found),
+        ..problem
+    })
+}

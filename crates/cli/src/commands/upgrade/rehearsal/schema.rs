@@ -1,0 +1,190 @@
+//! The rehearsal of roles and schema. These are the statements of a join, but each runs alone, so that all failures show.
+
+use pg_ha_join::roles::{self, Access, Role};
+use pg_ha_model::sql::{lexer, quote_identifier, quote_literal};
+use pg_ha_replication::dump_script::{self, Extension, Part, Subscriber};
+
+use super::super::group::Group;
+use super::super::problem::{Check, Problem};
+use super::{Rehearsal, failure, search_path_advice};
+use crate::cluster::connection::Connection;
+use crate::host::programs;
+use crate::terminal::error::{Error, Result};
+
+const SHOWN_CHARACTERS: usize = 120;
+
+fn role_names(connection: &Connection, condition: &str) -> Result<Vec<String>> {
+    let rows = connection.query(&format!("SELECT rolname FROM pg_roles WHERE {condition}"), &[])?;
+    Ok(rows.iter().map(|row| row.text("rolname").to_owned()).collect())
+}
+
+impl Rehearsal {
+    pub(super) fn load_roles(&self, new: &Connection, mut source: Access) -> Result<Vec<Problem>> {
+        for role in &mut source.roles {
+            role.verifier = None;
+        }
+        // Each owner must be able to log in.
+        source.connection_limit = None;
+        source
+            .settings
+            .retain(|setting| !setting.name.ends_with("_preload_libraries"));
+        let existing = role_names(new, "true")?.into_iter();
+        let here = Access {
+            database: new.database(),
+            owner: new.user(),
+            roles: existing
+                .map(|name| Role {
+                    name,
+                    ..Role::default()
+                })
+                .collect(),
+            server_version: self.major * 10_000,
+            ..Access::default()
+        };
+        let mut problems = Vec::new();
+        for change in roles::changes(&source, &here) {
+            if let Some(error) = failure(new.execute(&change.statement, &[]))? {
+                let advice = match &change.undo {
+                    Some(undo) if !change.statement.starts_with("CREATE") => {
+                        format!("Change it, or run: {undo};")
+                    }
+                    _ => "Change it on the old group.".to_owned(),
+                };
+                problems.push(self.problem(&heading(&change.statement), &error.message, &advice));
+            }
+        }
+        Ok(problems)
+    }
+
+    pub(super) fn load_schema(&self, old: &Group, new: &Connection) -> Result<Vec<Problem>> {
+        let mut dump = self.scratch.server.programs.command("pg_dump");
+        dump.args([
+            "--schema-only",
+            "--quote-all-identifiers",
+            "--encoding=UTF8",
+            "--exclude-schema=ha",
+        ]);
+        dump.args(["--no-publications", "--no-subscriptions", "--no-tablespaces"]);
+        old.primary.pass_to(&mut dump)?;
+        let quoted = |names: Vec<String>| names.iter().map(|name| quote_identifier(name)).collect();
+        let subscriber = Subscriber {
+            roles: quoted(role_names(new, "true")?),
+            superusers: quoted(role_names(new, "rolsuper")?),
+            extensions: self.extensions(old, new)?,
+        };
+        let parts = dump_script::adapt(&programs::run(&mut dump)?, &subscriber);
+        let (mut problems, mut missing, mut dependents) = (Vec::new(), Vec::new(), Vec::new());
+        // Without its mapping, no foreign table reaches another server.
+        let is_skipped =
+            |text: &str| text.starts_with("CREATE USER MAPPING") || text.starts_with("SET LOCAL client_min");
+        for statement in parts
+            .iter()
+            .flat_map(Part::commands)
+            .filter(|text| !is_skipped(text))
+        {
+            let setting = statement
+                .strip_prefix("SET LOCAL")
+                .map(|rest| format!("SET{rest}"));
+            let Some(error) = failure(new.execute(setting.as_deref().unwrap_or(statement), &[]))? else {
+                continue;
+            };
+            let is_creation = statement.starts_with("CREATE");
+            let is_undefined = error.message.contains("does not exist") || error.message.contains("shell");
+            if !(is_undefined && missing.iter().any(|name: &String| statement.contains(name))) {
+                problems.push(self.problem(
+                    &heading(statement),
+                    &error.message,
+                    &self.advice(statement, &error),
+                ));
+            } else if is_creation {
+                dependents.push(heading(statement));
+            }
+            missing.extend(subject(statement).filter(|_| is_creation));
+        }
+        problems.extend(Check::Rehearsal.problem_with(
+            "These depend on objects that have failed",
+            &dependents,
+            "Put those right, and rehearse again.",
+        ));
+        Ok(problems)
+    }
+
+    /// Each extension keeps its version if the new server has that, as in a join.
+    fn extensions(&self, old: &Group, new: &Connection) -> Result<Vec<Extension>> {
+        let mut extensions = Vec::new();
+        for row in old
+            .primary
+            .query(
+                "SELECT extname, extversion FROM pg_extension WHERE extname <> 'pg_ha'",
+                &[],
+            )?
+            .iter()
+        {
+            let (name, version) = (row.text("extname"), row.text("extversion"));
+            let sql = "SELECT bool_or(version = $2) FROM pg_available_extension_versions WHERE name = $1";
+            let is_available = new.value(sql, &[&name, &version])?;
+            if is_available.as_deref() == Some("f") {
+                let found = format!(
+                    "PostgreSQL {} lacks version {version} of extension {name}",
+                    self.major
+                );
+                Check::Rehearsal
+                    .problem(found, "The new group gets its default version.")
+                    .print("--");
+            }
+            extensions.push(Extension {
+                name: quote_identifier(name),
+                owner: String::new(),
+                version: (is_available.as_deref() == Some("t")).then(|| quote_literal(version)),
+            });
+        }
+        Ok(extensions)
+    }
+
+    fn advice(&self, statement: &str, error: &Error) -> String {
+        let usual = if statement.starts_with("CREATE EXTENSION") {
+            "Install the extension for the new version, or drop it."
+        } else if statement.contains("LANGUAGE \"c\"") {
+            "Install its library for the new version, or drop the function."
+        } else if statement.starts_with("CREATE UNLOGGED") && statement.contains("PARTITION BY") {
+            "Create the partitioned table again without UNLOGGED, and attach its partitions to that."
+        } else if statement.starts_with("GRANT") || statement.starts_with("REVOKE") {
+            "Give the object its default privileges back."
+        } else {
+            "Change it so that both versions accept it, or drop it until the upgrade is finished."
+        };
+        search_path_advice(error, self.major).unwrap_or_else(|| usual.to_owned())
+    }
+}
+
+/// The first name in a statement of the dump, with its schema.
+fn subject(statement: &str) -> Option<String> {
+    let is_name = |token: &lexer::Token<'_>| token.kind == lexer::TokenKind::QuotedName;
+    let tokens = lexer::tokens(statement.as_bytes(), true).skip_while(|token| !is_name(token));
+    let name = tokens
+        .take_while(|token| is_name(token) || token.is("."))
+        .flat_map(|token| token.text);
+    // An operator has only its schema in quotes.
+    String::from_utf8(name.copied().collect())
+        .ok()
+        .filter(|name| name.ends_with('"'))
+}
+
+/// The start of a statement, up to its first string, which may be a secret.
+fn heading(statement: &str) -> String {
+    let lines = statement
+        .lines()
+        .take(if statement.starts_with("ALTER") { 2 } else { 1 });
+    let text = lines.map(str::trim).collect::<Vec<_>>().join(" ");
+    let start: String = text
+        .chars()
+        .take_while(|c| *c != '\'')
+        .filter(|c| *c != '"')
+        .take(SHOWN_CHARACTERS)
+        .collect();
+    start
+        .trim_end_matches([' ', '(', ';'])
+        .trim_end_matches(" AS")
+        .trim_end_matches(" TO E")
+        .to_owned()
+}
