@@ -37,7 +37,7 @@ pub(crate) fn definitions(node: &Node, database: &str) -> Result<Contents> {
 }
 
 /// Splits the output of pg_dump at the comments that name its entries.
-fn split_dump(dump: &str) -> Contents {
+pub(crate) fn split_dump(dump: &str) -> Contents {
     let mut all = Contents::new();
     let mut name = "";
     for line in dump.lines() {

@@ -31,14 +31,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
 ];
 
-struct Suite {
+pub(super) struct Suite {
     directory: &'static str,
     driver: &'static str,
     schedule: &'static str,
     database: &'static str,
 }
 
-const REGRESSION: Suite = Suite {
+pub(super) const REGRESSION: Suite = Suite {
     directory: "regress",
     driver: "pg_regress",
     schedule: "parallel_schedule",
@@ -67,7 +67,12 @@ const SETTINGS: [(&str, &str); 6] = [
 ];
 
 /// Runs the suite on a server. Returns the directory of the results, and the files that differ from the expected ones.
-fn run(stage: &Stage, user: &Operator<'_>, server: &str, suite: &Suite) -> Result<(PathBuf, Vec<String>)> {
+pub(super) fn run(
+    stage: &Stage,
+    user: &Operator<'_>,
+    server: &str,
+    suite: &Suite,
+) -> Result<(PathBuf, Vec<String>)> {
     let (major, database) = (stage.install.major, suite.database);
     let regress = source::directory(major)?;
     let files = regress.with_file_name(suite.directory);

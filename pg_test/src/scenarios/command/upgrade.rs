@@ -1,6 +1,10 @@
 //! Failure story: a major upgrade loses an acknowledged row, repeats an id, gives clients errors, admits a login that was
 //! revoked, or is interrupted and leaves no group that takes writes.
 
+mod interrupted;
+mod meaning;
+mod oracle;
+
 use std::fs;
 use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -36,6 +40,41 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         faults,
     )
     .weight(2)
+    .full_only(),
+    Scenario::new(
+        "command_upgrade_regression",
+        "the regression suite's database needs --force, or differs from what pg_upgrade makes of it",
+        oracle::regression,
+    )
+    .needs(&[Need::OtherVersion, Need::Debian, Need::Compiler]).weight(2)
+    .full_only(),
+    Scenario::new(
+        "command_upgrade_wagtail",
+        "a Wagtail site notices its upgrade, or its database differs from what pg_upgrade makes of it",
+        oracle::wagtail,
+    )
+    .needs(&[Need::OtherVersion, Need::Python])
+    .full_only(),
+    Scenario::new(
+        "command_upgrade_rehearsal",
+        "step 1 misses a setting or an object that the new version rejects",
+        meaning::rehearsal,
+    )
+    .needs(&[Need::OtherVersion])
+    .full_only(),
+    Scenario::new(
+        "command_upgrade_meaning",
+        "SQL, a type's OID, a sequence, a setting or a right means something else after the move",
+        meaning::meaning,
+    )
+    .needs(&[Need::OtherVersion, Need::Python])
+    .full_only(),
+    Scenario::new(
+        "command_upgrade_interrupted",
+        "kill -9 or a failover between the last steps of a move leaves two groups that take writes",
+        interrupted::scenario,
+    )
+    .needs(&[Need::InjectionPoints]).weight(2)
     .full_only(),
 ];
 
@@ -80,6 +119,14 @@ fn await_objection(user: &Operator<'_>, words: &[&str], wanted: &str) -> Result<
             text,
         ))
     })
+}
+
+/// The output of a `pg_ha upgrade` that must find something.
+fn objections(user: &Operator<'_>, words: &[&str]) -> Result<String> {
+    let output = user.on("n1", words)?.output()?;
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    ensure!(output.status.code() == Some(1), "{text}");
+    Ok(text)
 }
 
 fn now() -> Result<Duration> {
