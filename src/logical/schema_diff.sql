@@ -181,7 +181,8 @@ WITH schemas AS (
     UNION ALL
     SELECT r.object, r.schema,
            concat_ws(', ', CASE r.relkind WHEN 'p' THEN 'partitioned' WHEN 'f' THEN 'foreign' END,
-                     CASE r.relpersistence WHEN 'u' THEN 'unlogged' ELSE 'logged' END,
+                     -- It has no effect on a partitioned table, and the pg_dump of 18 leaves it out.
+                     CASE WHEN r.relpersistence = 'u' AND (r.relkind <> 'p' OR $2::boolean) THEN 'unlogged' ELSE 'logged' END,
                      CASE WHEN r.relrowsecurity THEN 'with row security' END,
                      CASE WHEN r.relforcerowsecurity THEN 'with row security forced' END,
                      (SELECT 'child of ' || string_agg(i.inhparent::regclass::text, ' and ' ORDER BY i.inhseqno)

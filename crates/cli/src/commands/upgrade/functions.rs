@@ -46,6 +46,7 @@ pub(super) fn compare(old: &Group, new: &Connection, major: u32) -> Result<Vec<P
     let (before, after) = (built_in(&old.primary)?, built_in(new)?);
     let removed = &before - &after;
     report_hidden(old, &(&after - &before), major)?;
+    report_reserved(old, major)?;
     let mut problems = Vec::new();
     for row in old.primary.query(BODIES, &[])?.iter() {
         let (name, body) = (row.text("name"), row.text("prosrc"));
@@ -87,6 +88,29 @@ fn report_hidden(old: &Group, added: &BTreeSet<[String; 3]>, major: u32) -> Resu
         &old.list(sql, &[&names.to_string()])?,
         "A call without a schema may get the built-in one. Rename yours if that matters.",
     ) {
+        note.print("--");
+    }
+    Ok(())
+}
+
+/// Prints the columns and functions whose names the application must quote from now on.
+fn report_reserved(old: &Group, major: u32) -> Result<()> {
+    let sql = "SELECT 'column ' || attrelid::regclass || '.' || attname AS what, attname::text AS written \
+                 FROM pg_attribute JOIN pg_class c ON c.oid = attrelid \
+                WHERE $1::jsonb ? attname AND c.oid >= 16384 AND relkind NOT IN ('i', 'I') \
+               UNION SELECT 'function ' || oid::regprocedure, proname || '()' FROM pg_proc \
+                WHERE $1::jsonb ? proname AND oid >= 16384 ORDER BY 1";
+    let words: serde_json::Value = keywords::RESERVED.iter().map(|(word, _)| *word).collect();
+    let rows = old.primary.query(sql, &[&words.to_string()])?;
+    let names: Vec<String> = rows
+        .iter()
+        .filter(|row| keywords::first_ambiguous(row.text("written").as_bytes(), old.major, major).is_some())
+        .map(|row| row.text("what").to_owned())
+        .collect();
+    let what = format!("PostgreSQL {major} reads these names as keywords");
+    let advice = "The schema keeps its meaning. The application's queries need double quotes around them.";
+    let note = Check::Functions.problem_with(&what, &names, advice);
+    if let Some(note) = note.filter(|_| old.major < major) {
         note.print("--");
     }
     Ok(())

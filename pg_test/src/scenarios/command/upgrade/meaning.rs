@@ -53,9 +53,9 @@ const OBSTACLES: &[(&str, &str, &str)] = &[
         "DROP EXTENSION adminpack",
     ),
     (
-        "CREATE UNLOGGED TABLE parts (n int) PARTITION BY LIST (n)",
-        "without UNLOGGED",
-        "DROP TABLE parts",
+        "CREATE TABLE child () INHERITS (numbers); ALTER TABLE child ALTER n DROP NOT NULL",
+        "parent table: public.child.n",
+        "ALTER TABLE child ALTER n SET NOT NULL",
     ),
     (
         "CREATE VIEW writer AS SELECT checkpoints_timed FROM pg_stat_bgwriter",
@@ -156,6 +156,7 @@ const SCHEMA: &str = "
     CREATE MATERIALIZED VIEW json_table AS SELECT system_user FROM json;
     CREATE TABLE events (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY) PARTITION BY RANGE (id);
     CREATE TABLE events_all PARTITION OF events DEFAULT;
+    CREATE UNLOGGED TABLE parts (n int PRIMARY KEY) PARTITION BY LIST (n);
     CREATE SEQUENCE ring MAXVALUE 10 START 8 CYCLE; SELECT nextval('ring');
     CREATE TYPE mood AS ENUM ('sad', 'ok'); CREATE TABLE moods (m mood)";
 
@@ -317,6 +318,7 @@ fn put_right(user: &Operator<'_>) -> Result<()> {
     let report = objections(user, &["upgrade", "--yes", "--force=join,settings"])?;
     for wanted in [
         "differs: policy shown on public.audit is defined as",
+        "as keywords: column public.audit.system_user",
         "could not refresh public.totals",
         "could not analyze public.numbers",
         "statement_timeout is '1h'",

@@ -112,6 +112,7 @@ impl Rehearsal {
         let mut problems = functions::compare(old, &new, self.major)?;
         problems.extend(self.load_roles(&new, inventory.access.clone())?);
         problems.extend(self.load_schema(old, &new)?);
+        problems.extend(nullable_children(old)?);
         new.execute(
             &format!("GRANT CONNECT ON DATABASE {} TO PUBLIC", quote_identifier(&name)),
             &[],
@@ -126,6 +127,20 @@ impl Rehearsal {
             advice,
         )
     }
+}
+
+/// A restore gives an inherited column its parent's NOT NULL without an error, and the copy then fails at the first NULL.
+fn nullable_children(old: &Group) -> Result<Option<Problem>> {
+    let sql = "SELECT DISTINCT format('%s.%I', inhrelid::regclass, c.attname) FROM pg_inherits \
+                 JOIN pg_attribute c ON c.attrelid = inhrelid AND NOT c.attnotnull \
+                 JOIN pg_attribute p ON (p.attrelid, p.attname) = (inhparent, c.attname) AND p.attnotnull \
+                WHERE NOT EXISTS (SELECT FROM pg_constraint \
+                                   WHERE (conrelid, contype, conkey[1]) = (inhparent, 'n', p.attnum) AND connoinherit)";
+    Ok(Check::Rehearsal.problem_with(
+        "These columns lack the NOT NULL of their parent table",
+        &old.list(sql, &[])?,
+        "Run ALTER TABLE with SET NOT NULL on them, or with DROP NOT NULL on the parent.",
+    ))
 }
 
 /// How to take a setting out of the group's configuration.

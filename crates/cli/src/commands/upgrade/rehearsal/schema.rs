@@ -146,8 +146,6 @@ impl Rehearsal {
             "Install the extension for the new version, or drop it."
         } else if statement.contains("LANGUAGE \"c\"") {
             "Install its library for the new version, or drop the function."
-        } else if statement.starts_with("CREATE UNLOGGED") && statement.contains("PARTITION BY") {
-            "Create the partitioned table again without UNLOGGED, and attach its partitions to that."
         } else if statement.starts_with("GRANT") || statement.starts_with("REVOKE") {
             "Give the object its default privileges back."
         } else {
