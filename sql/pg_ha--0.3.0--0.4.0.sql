@@ -445,6 +445,30 @@ COMMENT ON COLUMN ha.status_apply.handed_back IS
 COMMENT ON COLUMN ha.status_apply.limited_by IS 'what kept the last backlog from being applied by more writers';
 GRANT SELECT ON ha.status_apply TO pg_monitor;
 
+-- Tombstones --------------------------------------------------------------------------------------------------
+
+COMMENT ON COLUMN ha.dead_row_entries.keys IS
+    'the digests or packed integer values of deleted keys, 16 bytes each; key then only locates the entry in the index';
+
+CREATE OR REPLACE VIEW ha.dead_rows AS
+    SELECT d.relation::regclass AS relation, CASE WHEN d.key <> '' THEN d.key END AS key,
+           coalesce(d.committed_at, pg_catalog.pg_xact_commit_timestamp(d.writer)) AS deleted_at,
+           CASE WHEN d.committed_at IS NOT NULL THEN d.origin
+                ELSE (SELECT o.node_id FROM ha.origin_ids o
+                       WHERE o.roident = (pg_catalog.pg_xact_commit_timestamp_origin(d.writer)).roident) END AS origin
+      FROM (SELECT e.relation, e.key, e.committed_at, e.origin, e.xmin AS writer
+              FROM ha.dead_row_entries e WHERE e.keys IS NULL
+            UNION ALL
+            SELECT e.relation,
+                   CASE WHEN substr(e.keys, p.start + 1, 7) <> decode('00000000000000', 'hex')
+                        THEN substr(e.keys, p.start, 16)
+                        ELSE (SELECT substr(sha256(textsend(length(n)::text || ':' || n)), 1, 16)
+                                FROM (VALUES (('x' || encode(substr(e.keys, p.start + 8, 8), 'hex'))
+                                              ::bit(64)::bigint::text)) packed (n)) END,
+                   e.committed_at, e.origin, e.xmin
+              FROM ha.dead_row_entries e, pg_catalog.generate_series(1, pg_catalog.octet_length(e.keys), 16) p (start)
+             WHERE e.keys IS NOT NULL) d;
+
 -- Consistency -------------------------------------------------------------------------------------------------
 
 ALTER TABLE ha.write_sets ADD is_synchronous boolean NOT NULL DEFAULT false;

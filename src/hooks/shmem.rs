@@ -1,14 +1,16 @@
 //! The hooks that reserve the shared memory area and attach every process to it.
 
+use pg_ha_replication::conflict::tombstone_hash::TombstoneHash;
 use pgrx::{pg_guard, pg_sys};
 
 use crate::group::{self, membership};
 use crate::pg::shmem::{LOCK_COUNT, set_locks};
 use crate::shmem::layout::{Area, Database};
-use crate::shmem::{AREA, databases};
+use crate::shmem::{AREA, databases, tombstone_hints};
 
 const AREA_NAME: &core::ffi::CStr = c"pg_ha shared state";
 const DATABASES_NAME: &core::ffi::CStr = c"pg_ha databases";
+const HASHES_NAME: &core::ffi::CStr = c"pg_ha tombstone hashes";
 const TRANCHE: &core::ffi::CStr = c"pg_ha";
 
 static mut PREVIOUS_REQUEST: pg_sys::shmem_request_hook_type = None;
@@ -29,6 +31,10 @@ fn size_of_databases() -> usize {
     size_of::<Database>() * databases::length()
 }
 
+fn size_of_hashes() -> usize {
+    size_of::<TombstoneHash>() * databases::length()
+}
+
 #[pg_guard]
 unsafe extern "C-unwind" fn request() {
     // SAFETY: called by the postmaster in the only phase where reserving is allowed; the previous hook is C code.
@@ -36,7 +42,7 @@ unsafe extern "C-unwind" fn request() {
         if let Some(previous) = PREVIOUS_REQUEST {
             pg_sys::ffi::pg_guard_ffi_boundary(|| previous());
         }
-        pg_sys::RequestAddinShmemSpace(size_of::<Area>() + size_of_databases());
+        pg_sys::RequestAddinShmemSpace(size_of::<Area>() + size_of_databases() + size_of_hashes());
         pg_sys::RequestNamedLWLockTranche(TRANCHE.as_ptr(), LOCK_COUNT as i32);
     }
 }
@@ -61,6 +67,8 @@ unsafe extern "C-unwind" fn startup() {
         }
         set_locks(pg_sys::GetNamedLWLockTranche(TRANCHE.as_ptr()));
         AREA.set(area);
+        let hashes = pg_sys::ShmemInitStruct(HASHES_NAME.as_ptr(), size_of_hashes(), &mut false);
+        tombstone_hints::HASHES.set(hashes.cast(), databases::length());
         databases::ENTRIES.set(entries.cast(), databases::length());
         if !found {
             (*area).assign_locks();

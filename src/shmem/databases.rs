@@ -118,7 +118,7 @@ fn index_of(oid: u32) -> usize {
     }
 }
 
-fn own_index() -> usize {
+pub(super) fn own_index() -> usize {
     let pinned = PINNED.load(Relaxed).checked_sub(1);
     pinned.unwrap_or_else(|| index_of(server::database_oid()))
 }

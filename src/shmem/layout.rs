@@ -167,6 +167,8 @@ pub(crate) struct TombstoneHints {
     pub(crate) tombstones: [AtomicU64; HINT_BUCKETS],
     /// Lookups skip the tombstone batches of transactions before this 64-bit id.
     pub(crate) oldest_batch_writer: AtomicU64,
+    /// 1 once the database's tombstone hash holds the entries from before the server started.
+    pub(crate) has_hash: AtomicU32,
     /// By table: how many row versions were recorded; 0 = none exists. Those from table copies do not count.
     pub(crate) versions: [AtomicU64; HINT_BUCKETS],
     /// 0: no row of any table is parked.

@@ -11,8 +11,14 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 
 use pg_ha_model::PgTimestamp;
+use pg_ha_replication::conflict::tombstone_hash::TombstoneHash;
 
+use super::databases;
 use super::layout::{HINT_BUCKETS, TombstoneHints};
+use crate::pg::shmem::AreaArray;
+
+/// One for each entry of [`databases`]. They are apart from those, so that an unused one takes no memory.
+pub(crate) static HASHES: AreaArray<TombstoneHash> = AreaArray::null();
 
 /// Which deletes need tombstones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -93,6 +99,22 @@ pub(crate) fn oldest_batch_writer() -> u64 {
 pub(crate) fn set_oldest_batch_writer(transaction: u64) {
     if let Some(hints) = hints() {
         hints.oldest_batch_writer.store(transaction, Release);
+    }
+}
+
+/// The hash of recent tombstones, once it is built.
+pub(crate) fn hash() -> Option<&'static TombstoneHash> {
+    hints().filter(|hints| hints.has_hash.load(Acquire) != 0)?;
+    HASHES.get(databases::own_index())
+}
+
+/// Builds the hash unless it exists. Only one process at a time may call this.
+pub(crate) fn build_hash(fill: impl FnOnce(&TombstoneHash)) {
+    if let Some(hints) = hints().filter(|hints| hints.has_hash.load(Acquire) == 0)
+        && let Some(hash) = HASHES.zeroed(databases::own_index())
+    {
+        fill(hash);
+        hints.has_hash.store(1, Release);
     }
 }
 

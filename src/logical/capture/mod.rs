@@ -1,5 +1,6 @@
 //! Triggers and hooks on the writing node that record what conflict resolution needs later.
 
+mod delete_scan;
 pub(crate) mod delete_trigger;
 pub(crate) mod insert_recheck;
 pub(crate) mod merge_trigger;

@@ -9,9 +9,11 @@
 
 use std::cell::Cell;
 use std::ffi::{CStr, c_int};
+use std::mem::MaybeUninit;
 
 use pgrx::{pg_guard, pg_sys};
 
+use super::delete_scan::{self, DeleteScan};
 use super::{row_log, trigger_guard};
 use crate::logical::catalog::{membership, merge_columns, row_identity};
 use crate::logical::conflict::row_versions;
@@ -38,6 +40,8 @@ struct Condition {
     is_first: bool,
     /// Read at the first row.
     facts: Option<TableFacts>,
+    /// Set if the query's scan is wrapped.
+    scan: MaybeUninit<DeleteScan>,
 }
 
 #[derive(Clone, Copy)]
@@ -46,6 +50,28 @@ struct TableFacts {
     sends_delete: bool,
     has_merge_columns: bool,
     has_row_log: bool,
+}
+
+impl TableFacts {
+    /// # Safety
+    /// The relation is open and locked.
+    unsafe fn of(relation: pg_sys::Relation) -> TableFacts {
+        // SAFETY: the caller's promise.
+        unsafe {
+            let sets = membership::of((*relation).rd_id);
+            TableFacts {
+                sends_update: sets.is_some_and(|sets| sets.update),
+                sends_delete: sets.is_some_and(|sets| sets.delete),
+                has_merge_columns: !merge_columns::of(relation).is_empty(),
+                has_row_log: sets.is_some() && row_identity::has_row_log_cached(relation),
+            }
+        }
+    }
+
+    /// Whether a delete needs nothing but an ordinary tombstone.
+    fn has_plain_deletes(self) -> bool {
+        self.sends_delete && !self.has_merge_columns && !self.has_row_log
+    }
 }
 
 /// Whether a query that has been started may update or delete rows. Raises nothing.
@@ -105,7 +131,33 @@ pub(crate) unsafe fn install(query: &pg_sys::QueryDesc) {
                 // The executor then does not even fetch the old row.
                 (*all).trig_update_after_row = false;
             }
+            if has_ours
+                && (*results).length == 1
+                && let Some(scan) = delete_scan::find(query, &*result)
+                && TableFacts::of(relation).has_plain_deletes()
+                && let Some(wrapped) = delete_scan::wrap(scan, (*relation).rd_id)
+            {
+                scan_of(result).write(wrapped);
+            }
         }
+    }
+}
+
+/// The place for the state of a wrapped scan. Raises nothing.
+///
+/// # Safety
+/// The filter is installed on `result`, which has no other trigger for deletes.
+pub(super) unsafe fn scan_of(result: *mut pg_sys::ResultRelInfo) -> *mut DeleteScan {
+    // SAFETY: the loop ends at our trigger, whose condition is from `new_condition`.
+    unsafe {
+        let mut position = 0;
+        while (*(*(*result).ri_TrigDesc).triggers.add(position)).tgtype as u32 & pg_sys::TRIGGER_TYPE_DELETE
+            == 0
+        {
+            position += 1;
+        }
+        let condition: *mut Condition = (*(*result).ri_TrigWhenExprs.add(position)).cast();
+        (&raw mut (*condition).scan).cast()
     }
 }
 
@@ -203,6 +255,7 @@ unsafe fn new_condition(
         relation,
         is_first,
         facts: None,
+        scan: MaybeUninit::uninit(),
     };
     // SAFETY: the allocation has the size of the value, which needs no destructor.
     unsafe {
@@ -242,15 +295,7 @@ unsafe fn handle(
     unsafe {
         let relation = condition.relation;
         let table = (*relation).rd_id;
-        let facts = *condition.facts.get_or_insert_with(|| {
-            let sets = membership::of(table);
-            TableFacts {
-                sends_update: sets.is_some_and(|sets| sets.update),
-                sends_delete: sets.is_some_and(|sets| sets.delete),
-                has_merge_columns: !merge_columns::of(relation).is_empty(),
-                has_row_log: sets.is_some() && row_identity::has_row_log_cached(relation),
-            }
-        });
+        let facts = *condition.facts.get_or_insert_with(|| TableFacts::of(relation));
         let is_sent = if new.is_null() {
             facts.sends_delete
         } else {

@@ -43,14 +43,21 @@ fn has_batches() -> bool {
     extension_has_column(c"dead_row_entries", c"keys")
 }
 
-/// SQL for a table like `ha.dead_row_entries`, with its `xmin`, in which each key of a batch is a row. In a transaction.
+/// SQL for a table like `ha.dead_row_entries`, with its `xmin`, in which each key of a batch is a row with its
+/// digest. In a transaction.
 pub(crate) fn entries() -> &'static str {
     if !has_batches() {
         return "ha.dead_row_entries";
     }
     "(SELECT e.relation, e.key, e.step, e.committed_at, e.origin, e.xmin FROM ha.dead_row_entries e WHERE e.keys IS NULL \
       UNION ALL \
-      SELECT e.relation, pg_catalog.substr(e.keys, p.start, 16), e.step, e.committed_at, e.origin, e.xmin \
+      SELECT e.relation, \
+             CASE WHEN pg_catalog.substr(e.keys, p.start + 1, 7) <> pg_catalog.decode('00000000000000', 'hex') \
+                  THEN pg_catalog.substr(e.keys, p.start, 16) \
+                  ELSE (SELECT pg_catalog.substr(pg_catalog.sha256(pg_catalog.textsend(pg_catalog.length(n)::text || ':' || n)), 1, 16) \
+                          FROM (VALUES (('x' || pg_catalog.encode(pg_catalog.substr(e.keys, p.start + 8, 8), 'hex')) \
+                                        ::bit(64)::bigint::text)) packed (n)) END, \
+             e.step, e.committed_at, e.origin, e.xmin \
         FROM ha.dead_row_entries e, pg_catalog.generate_series(1, pg_catalog.octet_length(e.keys), 16) p (start) \
        WHERE e.keys IS NOT NULL)"
 }

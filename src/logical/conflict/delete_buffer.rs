@@ -12,7 +12,7 @@ use pg_ha_replication::conflict::tombstone_batch::{self, DeleteBuffer, Digest, M
 use pgrx::pg_sys::{self, SubXactEvent, XactEvent};
 
 use super::tombstone_table::{self, EntryWriter};
-use super::tombstones;
+use super::{recent_tombstones, row_versions, tombstones};
 use crate::pg::xact;
 use crate::shmem::tombstone_hints;
 
@@ -32,11 +32,15 @@ static UNBUFFERED_LEFT: AtomicU32 = AtomicU32::new(UNBUFFERED);
 /// Whether the current transaction has used the buffer.
 static IN_USE: AtomicBool = AtomicBool::new(false);
 
-/// Records the tombstone of a row that the current transaction has deleted from a table without merge columns.
+/// Records the tombstone of a row that the current transaction has deleted from a table without merge columns. The
+/// digest may be a packed key.
 pub(crate) fn record(root: pg_sys::Oid, digest: Digest) {
     if let Some(left) = UNBUFFERED_LEFT.load(Relaxed).checked_sub(1) {
         UNBUFFERED_LEFT.store(left, Relaxed);
-        return tombstones::record_tombstone(root, &digest, 0, None);
+        if !recent_tombstones::record(root, &digest) {
+            tombstones::record_tombstone(root, &row_versions::expand(digest), 0, None);
+        }
+        return;
     }
     IN_USE.store(true, Relaxed);
     // SAFETY: reads this process's transaction state.
@@ -73,16 +77,20 @@ fn flush() {
         };
         pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
         let transaction = pg_sys::GetTopFullTransactionId().value;
-        for (table, digests) in tables {
+        for (table, mut digests) in tables {
             let root = pg_sys::Oid::from(table);
-            if digests.len() >= MIN_BATCHED && writer.takes_batches() && has_capacity(root, &digests[0]) {
+            let is_batched =
+                digests.len() >= MIN_BATCHED && writer.takes_batches() && has_capacity(root, &digests[0]);
+            if !(is_batched && tombstone_table::takes_packed_keys()) {
+                digests = digests.into_iter().map(row_versions::expand).collect();
+            }
+            if is_batched {
                 tombstone_hints::count_batch(table);
                 tombstone_batch::split(&digests, |bucket, batch| {
                     let locator = tombstone_batch::locator(bucket, transaction);
                     writer.insert(root, &locator, 0, None, Some(batch));
                 });
             } else {
-                let mut digests = digests;
                 // In the order of the index.
                 digests.sort_unstable();
                 for digest in &digests {

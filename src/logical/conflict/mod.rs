@@ -6,6 +6,7 @@ pub(crate) mod delete_buffer;
 pub(crate) mod frozen;
 mod normal_key;
 pub(crate) mod parked_rows;
+pub(crate) mod recent_tombstones;
 pub(crate) mod row_versions;
 pub(crate) mod sync_versions;
 mod tombstone_table;

@@ -13,7 +13,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::rc::Rc;
 
-use pg_ha_replication::conflict::tombstone_batch::DIGEST_BYTES;
+use pg_ha_replication::conflict::key_text;
+use pg_ha_replication::conflict::tombstone_batch::{self, DIGEST_BYTES};
 use pgrx::pg_sys;
 use rustc_hash::FxHashMap;
 use sha2::{Digest, Sha256};
@@ -38,6 +39,8 @@ pub(crate) struct KeyDigest {
     pub(crate) exact: Vec<u8>,
     /// Of the key's normal form, where that is another text.
     normal: Option<Vec<u8>>,
+    /// The packed key, if that form is one integer.
+    packed: Option<[u8; DIGEST_BYTES]>,
 }
 
 impl KeyDigest {
@@ -50,10 +53,21 @@ impl KeyDigest {
     pub(crate) fn all(&self) -> impl Iterator<Item = &[u8]> {
         self.normal.as_deref().into_iter().chain([self.exact.as_slice()])
     }
+
+    /// [`Self::all`], and the packed key.
+    pub(super) fn of_tombstones(&self) -> impl Iterator<Item = &[u8]> {
+        self.all()
+            .chain(self.packed.as_ref().map(<[u8; DIGEST_BYTES]>::as_slice))
+    }
+
+    /// See [`KeyText::compact`].
+    pub(super) fn compact(&self) -> &[u8] {
+        self.packed.as_ref().map_or(self.identity(), |packed| packed)
+    }
 }
 
 /// The texts that a [`KeyDigest`] is computed from.
-struct KeyText {
+pub(crate) struct KeyText {
     exact: Vec<u8>,
     /// None as long as it equals `exact`.
     normal: Option<Vec<u8>>,
@@ -78,14 +92,24 @@ impl KeyText {
         append_part(&mut self.exact, Some(printed));
     }
 
-    /// [`KeyDigest::identity`] alone.
-    fn identity(&self) -> [u8; DIGEST_BYTES] {
-        hash(self.normal.as_ref().unwrap_or(&self.exact))
+    fn normal(&self) -> &[u8] {
+        self.normal.as_ref().unwrap_or(&self.exact)
     }
 
-    fn digest(self) -> KeyDigest {
+    /// It follows from the text, like a digest, and so survives a change of the column's type.
+    fn packed(&self) -> Option<[u8; DIGEST_BYTES]> {
+        key_text::as_integer(self.normal()).map(tombstone_batch::pack)
+    }
+
+    /// What the delete buffer takes: the packed key, or else [`KeyDigest::identity`].
+    pub(crate) fn compact(&self) -> [u8; DIGEST_BYTES] {
+        self.packed().unwrap_or_else(|| hash(self.normal()))
+    }
+
+    pub(crate) fn digest(self) -> KeyDigest {
         let digest = |text: Vec<u8>| hash(&text).to_vec();
         KeyDigest {
+            packed: self.packed(),
             exact: digest(self.exact),
             normal: self.normal.map(digest),
         }
@@ -96,6 +120,40 @@ fn hash(text: &[u8]) -> [u8; DIGEST_BYTES] {
     let mut digest = [0; DIGEST_BYTES];
     digest.copy_from_slice(&Sha256::digest(text)[..DIGEST_BYTES]);
     digest
+}
+
+/// The digest that a packed key stands for. A digest is returned as it is.
+pub(super) fn expand(compact: [u8; DIGEST_BYTES]) -> [u8; DIGEST_BYTES] {
+    tombstone_batch::unpack(&compact).map_or(compact, |number| {
+        let mut text = KeyText::new();
+        text.append(decimal(number, &mut [0; 20]), None);
+        hash(&text.exact)
+    })
+}
+
+/// A key of one integer column, whose values need no text.
+#[derive(Clone, Copy)]
+pub(crate) struct IntegerKey {
+    root: pg_sys::Oid,
+    number: i16,
+    /// The high bits of a datum that the type does not use.
+    unused_bits: u32,
+}
+
+impl IntegerKey {
+    /// Like [`record_local_delete`], for a table without merge columns.
+    ///
+    /// # Safety
+    /// In a transaction; `row` holds a row of the key's table.
+    pub(crate) unsafe fn record_delete(self, row: *mut pg_sys::TupleTableSlot) {
+        let mut null = false;
+        // SAFETY: the column is the table's.
+        let bits = unsafe { pg_sys::slot_getattr(row, self.number.into(), &mut null) }.value() as i64;
+        if !null {
+            let number = bits << self.unused_bits >> self.unused_bits;
+            delete_buffer::record(self.root, tombstone_batch::pack(number));
+        }
+    }
 }
 
 /// The columns that identify a table's rows.
@@ -221,11 +279,11 @@ pub(crate) unsafe fn record_local_delete(
             && let Some(text) = key.text_of_row(row)
         {
             if !has_generations {
-                return delete_buffer::record(key.root, text.identity());
+                return delete_buffer::record(key.root, text.compact());
             }
             let name = text.digest();
             let step = name
-                .all()
+                .of_tombstones()
                 .map(|digest| (key.root, digest))
                 .chain([(table, tombstones::WHOLE_TABLE)])
                 .filter(|(relation, _)| tombstone_hints::tombstone_count(relation.to_u32()) != 0)
@@ -292,14 +350,28 @@ impl KeyColumns {
         self.columns.iter().map(|column| column.number)
     }
 
-    /// The digest of a key whose values `value_of` gives by attribute number. None if it lacks one.
+    pub(crate) fn integer_key(&self) -> Option<IntegerKey> {
+        let [column] = &self.columns[..] else { return None };
+        Some(IntegerKey {
+            root: self.root,
+            number: column.number,
+            unused_bits: match column.output.to_u32() {
+                pg_sys::F_INT2OUT => 48,
+                pg_sys::F_INT4OUT => 32,
+                pg_sys::F_INT8OUT => 0,
+                _ => return None,
+            },
+        })
+    }
+
+    /// The text of a key whose values `value_of` gives by attribute number. None if it lacks one.
     ///
     /// # Safety
     /// Each value has the type of its column.
-    pub(crate) unsafe fn digest_of_values<E>(
+    pub(crate) unsafe fn text_of_values<E>(
         &self,
         mut value_of: impl FnMut(i16) -> Result<Option<pg_sys::Datum>, E>,
-    ) -> Result<Option<KeyDigest>, E> {
+    ) -> Result<Option<KeyText>, E> {
         let mut text = KeyText::new();
         for column in &self.columns {
             let Some(value) = value_of(column.number)? else {
@@ -308,7 +380,7 @@ impl KeyColumns {
             // SAFETY: the value is this column's.
             unsafe { column.append(value, &mut text) };
         }
-        Ok(Some(text.digest()))
+        Ok(Some(text))
     }
 
     /// Whether two rows have the same bytes in all columns of the key.

@@ -6,18 +6,21 @@ use std::cell::Cell;
 use pg_ha_replication::conflict::tombstone_batch::{self, Digest};
 use pgrx::{IntoDatum, pg_sys};
 
+use super::recent_tombstones;
 use super::tombstones::{self, column};
+use crate::logical::catalog::membership::extension_relation;
 use crate::pg::{inval, unguarded, xact};
 use crate::shmem::tombstone_hints;
 
 /// The number of the column `keys`, which is the last one. The 0.1.0 catalog lacks it.
-const KEYS_COLUMN: i32 = 6;
+pub(super) const KEYS_COLUMN: i32 = 6;
 
 const LOCK: pg_sys::LOCKMODE = pg_sys::RowExclusiveLock as pg_sys::LOCKMODE;
 
 thread_local! {
     /// An invalidation generation, and the table and its index at that time.
     static FOUND: Cell<Option<(u64, (pg_sys::Oid, pg_sys::Oid))>> = const { Cell::new(None) };
+    static TAKES_PACKED_KEYS: Cell<bool> = const { Cell::new(false) };
 }
 
 /// The table and its index on (relation, key). In a transaction.
@@ -28,8 +31,15 @@ pub(super) fn find() -> Option<(pg_sys::Oid, pg_sys::Oid)> {
     }
     inval::register();
     let entries = tombstones::find(c"dead_row_entries", c"dead_row_entries_key")?;
+    TAKES_PACKED_KEYS.set(extension_relation(c"status_apply").is_some());
     FOUND.set(Some((generation, entries)));
     Some(entries)
+}
+
+/// Whether the catalog is that of 0.4.0 or later. Before that, a standby may run a release that finds neither packed keys
+/// nor recent tombstones. In a transaction.
+pub(super) fn takes_packed_keys() -> bool {
+    find().is_some() && TAKES_PACKED_KEYS.get()
 }
 
 /// Takes a writer's lock on the table until the end of the transaction.
@@ -81,6 +91,26 @@ impl EntryWriter {
                 indexes,
                 command,
             })
+        }
+    }
+
+    /// Counts and inserts one entry of the current command; see [`Self::insert`].
+    pub(super) fn insert_one(
+        relation: pg_sys::Oid,
+        key: &[u8],
+        step: u32,
+        version: Option<(i64, u16)>,
+        batch: Option<&[u8]>,
+    ) {
+        xact::require();
+        // SAFETY: in a transaction.
+        if let Some(writer) = EntryWriter::open(unsafe { pg_sys::GetCurrentCommandId(true) }) {
+            // Count while the lock is held, before the entry is visible.
+            tombstone_hints::count_tombstone(relation.to_u32());
+            writer.insert(relation, key, step, version, batch);
+            writer.close();
+            // Count again now that the entry can be found, so that a process that read the counter earlier rechecks.
+            tombstone_hints::count_tombstone(relation.to_u32());
         }
     }
 
@@ -194,23 +224,29 @@ pub(super) unsafe fn scan_key(
     snapshot: pg_sys::Snapshot,
     mut visit: impl FnMut(*mut pg_sys::TupleTableSlot, bool) -> bool,
 ) {
-    let mut goes_on = true;
+    let goes_on = Cell::new(true);
+    let digest = Digest::try_from(key).ok();
     // SAFETY: the caller's promise; `keys` is read only where the table has it.
     unsafe {
-        tombstones::scan(entries, relation, key, snapshot, |slot| {
-            goes_on = visit(slot, false);
-            goes_on
-        });
-        if goes_on
-            && tombstone_hints::has_batches(relation.to_u32())
-            && let Ok(digest) = Digest::try_from(key)
-        {
-            scan_bucket(entries, relation, &digest, snapshot, |slot| {
-                let holds = (*(*slot).tts_tupleDescriptor).natts >= KEYS_COLUMN
-                    && column::<&[u8]>(slot, KEYS_COLUMN)
-                        .is_some_and(|batch| tombstone_batch::holds(batch, &digest));
-                !holds || visit(slot, true)
+        if digest.as_ref().and_then(tombstone_batch::unpack).is_none() {
+            tombstones::scan(entries, relation, key, snapshot, |slot| {
+                goes_on.set(visit(slot, false));
+                goes_on.get()
             });
+        }
+        let Some(digest) = digest else { return };
+        let mut visit_batch = |slot: *mut pg_sys::TupleTableSlot| {
+            let holds = (*(*slot).tts_tupleDescriptor).natts >= KEYS_COLUMN
+                && column::<&[u8]>(slot, KEYS_COLUMN)
+                    .is_some_and(|batch| tombstone_batch::holds(batch, &digest));
+            goes_on.set(!holds || visit(slot, true));
+            goes_on.get()
+        };
+        for locator in recent_tombstones::locators(relation, &digest).take_while(|_| goes_on.get()) {
+            tombstones::scan(entries, relation, &locator, snapshot, &mut visit_batch);
+        }
+        if goes_on.get() && tombstone_hints::has_batches(relation.to_u32()) {
+            scan_bucket(entries, relation, &digest, snapshot, visit_batch);
         }
     }
 }

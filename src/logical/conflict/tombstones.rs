@@ -113,11 +113,15 @@ fn await_writers(root: pg_sys::Oid, key: &KeyDigest) -> Awaited {
         let mut writer = pg_sys::InvalidTransactionId;
         // SAFETY: the snapshot outlives the scan, which stores the current row's in-progress writer in it.
         unsafe {
-            tombstone_table::scan_key(entries, root, key.identity(), snapshot, |_, _| {
-                awaited.found = true;
-                writer = (*snapshot).xmin;
-                writer == pg_sys::InvalidTransactionId
-            });
+            for key in key.of_tombstones() {
+                if writer == pg_sys::InvalidTransactionId {
+                    tombstone_table::scan_key(entries, root, key, snapshot, |_, _| {
+                        awaited.found = true;
+                        writer = (*snapshot).xmin;
+                        writer == pg_sys::InvalidTransactionId
+                    });
+                }
+            }
             if writer == pg_sys::InvalidTransactionId {
                 break;
             }
@@ -219,7 +223,7 @@ pub(crate) fn newest_after_wait(
     newest_of(root, table, key, await_writers(root, key).found, newer)
 }
 
-/// `is_stored`: the table may have entries for the key's identity.
+/// `is_stored`: the table may have entries for the key.
 fn newest_of(
     root: pg_sys::Oid,
     table: pg_sys::Oid,
@@ -227,13 +231,11 @@ fn newest_of(
     is_stored: bool,
     newer: &mut dyn FnMut((CommitInfo, u32), (CommitInfo, u32)) -> (CommitInfo, u32),
 ) -> Option<KeyTombstones> {
-    let mut own = delete_buffer::contains(root, digests.identity()).then_some(0);
+    let mut own = delete_buffer::contains(root, digests.compact()).then_some(0);
     let mut newest = own.map(|step| (CommitInfo::Own, step));
     // SAFETY: columns are those of the extension's table.
     unsafe {
-        let keys = digests
-            .all()
-            .filter(|key| is_stored || *key != digests.identity());
+        let keys = digests.of_tombstones().filter(|_| is_stored);
         for (relation, key) in keys.map(|key| (root, key)).chain([(table, WHOLE_TABLE)]) {
             if tombstone_hints::tombstone_count(relation.to_u32()) == 0 {
                 continue;
@@ -304,17 +306,7 @@ pub(crate) fn wait_for_tombstones(root: pg_sys::Oid, key: &KeyDigest) -> bool {
 /// Records a tombstone. `version`: commit time and node, if they differ from the current transaction's. In a
 /// transaction.
 pub(crate) fn record_tombstone(root: pg_sys::Oid, key: &[u8], step: u32, version: Option<(i64, u16)>) {
-    // SAFETY: in a transaction.
-    unsafe {
-        if let Some(writer) = EntryWriter::open(pg_sys::GetCurrentCommandId(true)) {
-            // Count while the lock is held, before the entry is visible.
-            tombstone_hints::count_tombstone(root.to_u32());
-            writer.insert(root, key, step, version, None);
-            writer.close();
-            // Count again now that the entry can be found, so that a process that read the counter earlier rechecks.
-            tombstone_hints::count_tombstone(root.to_u32());
-        }
-    }
+    EntryWriter::insert_one(root, key, step, version, None);
 }
 
 /// Records that the current transaction truncated a table.

@@ -13,6 +13,7 @@ use crate::logical::catalog::seen_origins;
 use crate::logical::catalog::tombstones::{self, Purged};
 use crate::logical::catalog::worker_config::{KnownNode, PlannedSubscription};
 use crate::logical::clock::{self, file};
+use crate::logical::conflict::recent_tombstones;
 use crate::node::events::{self, Severity};
 use crate::pg::error::{LastLogged, Report};
 use crate::pg::{self, bgworker, server};
@@ -285,6 +286,12 @@ impl TombstoneGc {
     }
 
     fn purge(&mut self, here: NodeId) -> Result<(), Report> {
+        if tombstone_hints::records_local() && tombstone_hints::hash().is_none() {
+            bgworker::read(|| {
+                recent_tombstones::try_rebuild();
+                Ok::<(), crate::pg::spi::Error>(())
+            })?;
+        }
         if Instant::now() < self.purge_next {
             return Ok(());
         }

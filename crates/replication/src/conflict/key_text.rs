@@ -44,12 +44,42 @@ fn number(mut token: &[u8]) -> &[u8] {
     if token == b"-0" { b"0" } else { token }
 }
 
+/// The number, if the text of a whole key is that of one `bigint`: its length, a colon and its usual digits.
+pub fn as_integer(key: &[u8]) -> Option<i64> {
+    let digits = &key[key.iter().position(|byte| *byte == b':')? + 1..];
+    // A further column has another colon.
+    match digits {
+        [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..] => str::from_utf8(digits).ok()?.parse().ok(),
+        _ => None,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn normal(text: &str) -> String {
         String::from_utf8(normalize_numbers(text.as_bytes())).unwrap()
+    }
+
+    #[test]
+    fn only_the_usual_text_of_one_bigint_is_an_integer() {
+        for number in [i64::MIN, -1, 0, 10, i64::MAX] {
+            let key = format!("{}:{number}", number.to_string().len());
+            assert_eq!(as_integer(key.as_bytes()), Some(number));
+        }
+        for key in [
+            "0:",
+            "2:-0",
+            "2:07",
+            "2:+7",
+            "3:1.0",
+            "1:11:2",
+            "1:10:",
+            "19:9223372036854775808",
+        ] {
+            assert_eq!(as_integer(key.as_bytes()), None, "{key}");
+        }
     }
 
     #[test]

@@ -28,6 +28,7 @@ mod seen;
 #[cfg(test)]
 mod tests;
 pub mod tombstone_batch;
+pub mod tombstone_hash;
 pub mod types;
 mod unique;
 

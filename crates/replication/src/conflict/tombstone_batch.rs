@@ -11,6 +11,26 @@ pub const DIGEST_BYTES: usize = 16;
 /// The digest of a row's key.
 pub type Digest = [u8; DIGEST_BYTES];
 
+/// Spreads numbers evenly. Stored entries depend on it.
+pub(super) fn mix(number: u64) -> u64 {
+    let half = (number ^ number >> 32).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    let whole = (half ^ half >> 29).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+    whole ^ whole >> 32
+}
+
+/// A *packed key* stands in a batch for the digest of an integer, which costs as much as deleting its row. It has a
+/// bucket, seven zero bytes and the number, big-endian.
+pub fn pack(key: i64) -> Digest {
+    let mut packed = u128::from(key.cast_unsigned()).to_be_bytes();
+    packed[0] = mix(key.cast_unsigned()) as u8;
+    packed
+}
+
+/// The number of a packed key; None for a digest.
+pub fn unpack(digest: &Digest) -> Option<i64> {
+    (digest[1..8] == [0; 7]).then(|| u128::from_be_bytes(*digest) as i64)
+}
+
 /// The most digests in a batch. It then fills a page of 8 kB.
 pub const MAX_BATCH: usize = 500;
 
@@ -167,6 +187,24 @@ mod tests {
             assert_eq!([255, 256, 257].map(|oldest| found(digest, oldest)), [1, 1, 0]);
         }
         assert_eq!(found(&digest(1001), 0), 0);
+    }
+
+    #[test]
+    fn packed_keys_keep_their_numbers_and_fill_the_buckets_evenly() {
+        for key in [i64::MIN, -1, 0, 1, i64::MAX] {
+            assert_eq!(unpack(&pack(key)), Some(key));
+        }
+        assert_eq!(unpack(&digest(256)), None);
+        for step in [1, 16, 1 << 22, 1 << 40] {
+            let mut buckets = [0; 256];
+            (0..25_600).for_each(|number| buckets[usize::from(pack(number * step)[0])] += 1);
+            assert!(buckets.iter().all(|keys| (50..150).contains(keys)), "step {step}");
+        }
+    }
+
+    #[test]
+    fn the_mix_is_that_of_stored_entries() {
+        assert_eq!(mix(1), 0xCA00_9717_F87D_8879);
     }
 
     #[test]

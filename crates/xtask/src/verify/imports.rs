@@ -69,7 +69,10 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("logical::tablesync", &[BASE, &[CATALOG, CLOCK, CONFLICT, APPLY]]),
     (
         "logical::supervisor",
-        &[BASE, &[CATALOG, CLOCK, "group::databases", "router::monitor"]],
+        &[
+            BASE,
+            &[CATALOG, CLOCK, CONFLICT, "group::databases", "router::monitor"],
+        ],
     ),
     ("logical::compare", &[BASE, &[CATALOG, CONFLICT, APPLY]]),
     (

@@ -1,7 +1,7 @@
 //! Failure story: a transaction buffers its tombstones or stores them in batches, one of them is lost or not found, and
 //! an older change brings the row back.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 
 use super::special_cases::{cut_all, heal_all, prepare};
 use crate::harness::cluster::Plan;
@@ -31,6 +31,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     )
     .full_only(),
     Scenario::new(
+        "single_deletes",
+        "a recent tombstone is not found after a crash or a change of type, or names a key that an update has replaced",
+        single_deletes,
+    )
+    .full_only(),
+    Scenario::new(
         "bulk_delete_limits",
         "batches pile up until every lookup is slow, or a full buffer loses tombstones",
         limits,
@@ -46,7 +52,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, v text)";
 
-const BATCHES: &str = "SELECT count(*) FROM ha.dead_row_entries WHERE keys IS NOT NULL";
+const BATCHES: &str = "SELECT count(*) FROM ha.dead_row_entries WHERE length(key) = 17";
+const RECENT: &str = "SELECT count(*) FROM ha.dead_row_entries WHERE length(key) = 8";
 
 /// Checks that a table has tombstones for exactly the keys that a query returns.
 fn expect_tombstones(node: &Node, table: &str, keys: &str) -> Result<()> {
@@ -130,6 +137,48 @@ fn prepared(stage: &Stage) -> Result<()> {
     cluster.expect_all("SELECT string_agg(id::text, ' ') FROM t", "1001")
 }
 
+fn single_deletes(stage: &Stage) -> Result<()> {
+    let plan = Plan::nodes(2).with("max_prepared_transactions", "5");
+    let cluster = prepare(stage, plan, TABLE, &["t"])?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    one.exec("INSERT INTO t SELECT g, 'start' FROM generate_series(1, 9) g")?;
+    cluster.sync_all()?;
+    cut_all(&cluster)?;
+    two.exec("UPDATE t SET v = 'older'; INSERT INTO t VALUES (15, 'older'), (25, 'older'), (30, 'older')")?;
+    one.exec(
+        "BEGIN; DELETE FROM t WHERE id = 1; SAVEPOINT s; DELETE FROM t WHERE id = 2; ROLLBACK TO s; COMMIT",
+    )?;
+
+    // The DELETE waits. It then finds one row under another key, and one that no longer matches.
+    one.exec(
+        "BEGIN; UPDATE t SET id = 15 WHERE id = 5; UPDATE t SET id = 25 WHERE id = 15;
+         UPDATE t SET v = 'kept' WHERE id = 6; PREPARE TRANSACTION 'update'",
+    )?;
+    let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'transactionid'";
+    let mut session = one.session()?;
+    std::thread::scope(|scope| {
+        let deleting = scope.spawn(move || session.exec("DELETE FROM t WHERE id >= 4 AND v = 'start'"));
+        let waited = one.eventually(waiting, "1");
+        one.exec("COMMIT PREPARED 'update'")?;
+        waited.and(deleting.join().ok().context("the session panicked")?)
+    })?;
+    expect_tombstones(one, "t", "SELECT unnest(ARRAY[1, 4, 5, 7, 8, 9, 15, 25])")?;
+    one.expect(RECENT, "8")?;
+
+    cluster.everywhere("ALTER TABLE t ALTER id TYPE bigint")?;
+    one.exec("BEGIN; INSERT INTO t VALUES (30); DELETE FROM t WHERE id = 30; PREPARE TRANSACTION 'delete'")?;
+    one.stop(Stop::Immediate)?;
+    one.start()?;
+    enable(two, one)?;
+    one.eventually(waiting, "1")?;
+    one.exec("COMMIT PREPARED 'delete'")?;
+    heal_all(&cluster)?;
+    cluster.expect_all(
+        "SELECT string_agg(id || ' ' || v, ', ' ORDER BY id) FROM t",
+        "2 older, 3 older, 6 kept",
+    )
+}
+
 /// A statement on a table with the keys 1 to 5, and the keys that it frees.
 const STATEMENTS: &[(&str, &str)] = &[
     ("UPDATE $t SET v = 'x'; UPDATE $t SET id = id; UPDATE $t SET id = 9 WHERE id = 1", "1"),
@@ -166,6 +215,10 @@ const STATEMENTS: &[(&str, &str)] = &[
                 BEGIN DELETE FROM $t WHERE id = 2; RAISE 'undo'; EXCEPTION WHEN raise_exception THEN END; END $$",
         "1",
     ),
+    ("SET LOCAL enable_indexscan = off; DELETE FROM $t WHERE id < 3 OR id = 5", "1, 2, 5"),
+    ("DELETE FROM $t x WHERE x::text IN ('(2,)', '(5,)')", "2, 5"),
+    ("DELETE FROM $t USING (VALUES (1), (1), (3)) v (k) WHERE id = k", "1, 3"),
+    ("CREATE RULE purge AS ON INSERT TO $t DO ALSO DELETE FROM $t WHERE id = 1; INSERT INTO $t VALUES (9)", "1"),
     ("CREATE INDEX $t_extra ON ha.dead_row_entries (step); DELETE FROM $t WHERE id = 2", "2"),
 ];
 
@@ -174,6 +227,7 @@ const KEYS: &[(&str, &str)] = &[
     ("int2", "-32768, 0, 32767"),
     ("int4", "-2147483648, -1, 2147483647"),
     ("int8", "-9223372036854775808, 10, 9223372036854775807"),
+    ("text", "7, 07, -0, +7, seven"),
     ("date", "2020-02-03, 0044-03-15 BC, infinity"),
     (
         "timestamp",

@@ -112,7 +112,7 @@ fn other_metadata(stage: &Stage) -> Result<()> {
     two.exec("DELETE FROM counters WHERE k = 'bob'; DELETE FROM upgraded")?;
     // Version 0.1.0 stored the digest of the key as it was spelled.
     let respelled = two.number(
-        "WITH changed AS (UPDATE ha.dead_row_entries SET key = substr(sha256('3:Ann'), 1, 16)
+        "WITH changed AS (UPDATE ha.dead_row_entries SET key = substr(sha256('3:Ann'), 1, 16), keys = NULL
                            WHERE relation = 'upgraded'::regclass RETURNING 1)
          SELECT count(*) FROM changed",
     )?;

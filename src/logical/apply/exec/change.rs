@@ -394,7 +394,7 @@ impl Applying<'_> {
             return Ok(());
         }
         if let Some(tombstone) = tombstone
-            && let Some((root, key)) = row_key::name_as_owner(target, change.search)?
+            && let Some((root, key)) = row_key::text_as_owner(target, change.search)?
         {
             let version = (tombstone.version != own || resolver.apply_context().catching_up)
                 .then(|| (tombstone.version.timestamp.0, tombstone.version.origin.get()));
@@ -404,9 +404,9 @@ impl Applying<'_> {
                 && !self.has_parked()
                 && target.merges.is_empty()
                 && (tombstone.step, version) == (0, None);
-            match key.identity().try_into() {
-                Ok(digest) if may_buffer => delete_buffer::record(root, digest),
-                _ => tombstones::record_tombstone(root, key.identity(), tombstone.step, version),
+            match may_buffer {
+                true => delete_buffer::record(root, key.compact()),
+                false => tombstones::record_tombstone(root, key.digest().identity(), tombstone.step, version),
             }
         }
         if let (Some(version), Some(new)) = (version, change.new)

@@ -8,7 +8,7 @@ use pgrx::pg_sys;
 use super::ApplyError;
 use super::build_tuple::datum_of;
 use super::target::Target;
-use crate::logical::conflict::row_versions::{KeyDigest, key_columns};
+use crate::logical::conflict::row_versions::{KeyDigest, KeyText, key_columns};
 
 /// The identity of a remote row: its table and key digest. None if the table has no key or the change lacks it. In a
 /// transaction, with an active snapshot.
@@ -26,8 +26,16 @@ pub(crate) fn name_of(
 /// Like [`name_of`], for callers that already run as the table owner. Also accepts a key-only row.
 pub(crate) fn name_as_owner(
     target: &Target,
-    (kind, row): (OldKind, &Tuple<'_>),
+    row: (OldKind, &Tuple<'_>),
 ) -> Result<Option<(pg_sys::Oid, KeyDigest)>, ApplyError> {
+    Ok(text_as_owner(target, row)?.map(|(root, text)| (root, text.digest())))
+}
+
+/// Like [`name_as_owner`], before the key is hashed.
+pub(super) fn text_as_owner(
+    target: &Target,
+    (kind, row): (OldKind, &Tuple<'_>),
+) -> Result<Option<(pg_sys::Oid, KeyText)>, ApplyError> {
     let Some(key) = key_columns(target.oid) else {
         return Ok(None);
     };
@@ -46,8 +54,8 @@ pub(crate) fn name_as_owner(
     };
     let value_of = |number| sent(number).map_or(Ok(None), |(column, value)| datum_of(target, column, value));
     // SAFETY: each value is decoded as the local column with that number.
-    let digest = unsafe { key.digest_of_values(value_of) }?;
-    Ok(digest.map(|digest| (key.root, digest)))
+    let text = unsafe { key.text_of_values(value_of) }?;
+    Ok(text.map(|text| (key.root, text)))
 }
 
 /// Builds the SQL for a target's key columns and key digest. None if the table has no key or the provider does not send
