@@ -30,6 +30,7 @@ mod tid_cache;
 mod triggers;
 pub(crate) mod truncate;
 pub(crate) mod unique_conflict;
+mod update;
 mod whole_row;
 mod write;
 

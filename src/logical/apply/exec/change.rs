@@ -9,7 +9,7 @@ use super::applying::Applying;
 use super::partition::tuple_map::RoutedRow;
 use super::referrers::Fate;
 use super::row_key;
-use super::table::{InsertMode, KeyChange, UpdateResult, is_incomplete};
+use super::table::{InsertMode, KeyChange, is_incomplete};
 use super::target::LookupKey;
 use super::{ApplyError, ConflictResolver, LookupResult};
 use crate::logical::conflict::parked_rows::{self, RowIdentity};
@@ -48,119 +48,6 @@ impl Applying<'_> {
         let outcome = self.resolve_and_execute(change, found, routed, resolver)?;
         self.check_concurrent_delete(before, change, outcome, resolver)?;
         Ok(outcome)
-    }
-
-    /// Applies an update that keeps the key. For a partition, `routed` has the parent's slot: a row that no longer fits
-    /// the partition is deleted, and its new version is stored in that slot.
-    pub(super) fn update(
-        &mut self,
-        kind: ChangeKind,
-        search: (OldKind, &Tuple<'_>),
-        new: &Tuple<'_>,
-        routed: Option<&RoutedRow<'_>>,
-        resolver: &mut dyn ConflictResolver,
-    ) -> Result<UpdateResult, ApplyError> {
-        let target = self.target;
-        let change = KeyChange {
-            kind,
-            search,
-            new: Some(new),
-        };
-        let mut direct = self.direct_updates && self.rules.is_none() && !resolver.apply_context().precheck;
-        let mut incomplete = false;
-        target.check(Operation::Update)?;
-
-        loop {
-            let before = self.tombstone_count();
-            let mut found = self.find_for(search, !direct, Some(resolver))?;
-            found = self.with_tombstones(found, search, resolver)?;
-            direct &= self.parked.is_none();
-            if resolver.is_unparking() && self.parked.is_none() {
-                // A backend has inserted a new row with this key, or another process has unparked the row.
-                if let Some((root, key)) = row_key::name_as_owner(target, search)? {
-                    parked_rows::delete(RowIdentity { root, key: &key });
-                }
-                return Ok(UpdateResult::Done(resolver.resolve(
-                    kind,
-                    LookupResult::Missing,
-                    false,
-                )));
-            }
-            if !found.exists() {
-                incomplete = is_incomplete(new);
-            }
-            let outcome = resolver.resolve(kind, found, incomplete);
-            if let Outcome::CallResolver(conflict) = outcome {
-                self.call_resolver(conflict, found, change, resolver)?;
-                continue;
-            }
-            let Outcome::Execute(plan) = outcome else {
-                return Ok(UpdateResult::Done(outcome));
-            };
-            match plan.write {
-                // The recorded version may be gone if the row was replaced concurrently.
-                WriteAction::Nothing if direct && tombstone_hints::has_versions(target.oid.to_u32()) => {
-                    direct = false;
-                    continue;
-                }
-                WriteAction::Nothing => self.report_conflict(&plan, found, change, resolver),
-                WriteAction::Delete => {
-                    if direct {
-                        // The row must be locked first: find it and resolve again.
-                        direct = false;
-                        continue;
-                    }
-                    self.report_conflict(&plan, found, change, resolver);
-                    self.remove();
-                }
-                WriteAction::Insert => {
-                    self.report_conflict(&plan, found, change, resolver);
-                    if routed.is_some() {
-                        return Ok(UpdateResult::ToInsert(plan));
-                    }
-                    self.build_planned_row(&plan, change, new, resolver)?;
-                    self.insert_or_park(change, plan.version, resolver)?;
-                    self.check_concurrent_delete(before, change, outcome, resolver)?;
-                }
-                WriteAction::Update => {
-                    self.build_planned_row(&plan, change, new, resolver)?;
-                    if self.missing_column.is_some() && !incomplete {
-                        incomplete = true;
-                        continue;
-                    }
-                    if let Some(routed) = routed
-                        && !self.fits_partition()
-                    {
-                        if direct {
-                            direct = false;
-                            continue;
-                        }
-                        self.report_conflict(&plan, found, change, resolver);
-                        routed.copy_from_partition(self);
-                        self.remove();
-                        return Ok(UpdateResult::Moves(plan));
-                    }
-                    if direct && !self.null_columns.is_empty() {
-                        // The relay message could not be retracted if the unlocked update failed.
-                        direct = false;
-                        continue;
-                    }
-                    if !direct {
-                        self.report_conflict(&plan, found, change, resolver);
-                        self.replace(change, plan.version, resolver)?;
-                    } else if self.update_row(resolver) {
-                        self.note_for_referrers(Fate::Updated(()));
-                        self.report_conflict(&plan, found, change, resolver);
-                    } else {
-                        // The row changed concurrently: find it and resolve again.
-                        incomplete = false;
-                        continue;
-                    }
-                }
-            }
-            self.record_metadata(&plan, change, resolver)?;
-            return Ok(UpdateResult::Done(outcome));
-        }
     }
 
     /// Applies a delete.
@@ -434,7 +321,7 @@ impl Applying<'_> {
     ///
     /// # Errors
     /// Raises a serialization failure if such a delete wins.
-    fn check_concurrent_delete(
+    pub(super) fn check_concurrent_delete(
         &self,
         before: u64,
         change: KeyChange<'_, '_, '_>,
