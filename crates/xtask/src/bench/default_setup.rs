@@ -16,6 +16,13 @@ const SETTINGS: &str = "autovacuum = off\nmax_wal_size = 16GB\ncheckpoint_timeou
 pub(super) fn plain(site: &Site<'_>, name: &str, wal_level: &str) -> Result<Instance> {
     let settings = format!("{SETTINGS}wal_level = {wal_level}\ntrack_commit_timestamp = off\n");
     let mut server = Instance::create(site.prefix, site.user, site.directory, name, &settings)?;
+    // `pg_ha init` enables checksums, as initdb does from PostgreSQL 18 on. They write more WAL.
+    if site.server.major.number() < 18 {
+        run(server
+            .client("pg_checksums")
+            .args(["--enable", "--no-sync"])
+            .arg(&server.paths.data))?;
+    }
     server.start(FIRST_PORT)?;
     server.sql("postgres", &format!("CREATE DATABASE {DATABASE}"))?;
     Ok(server)

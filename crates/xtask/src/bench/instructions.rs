@@ -65,7 +65,7 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
         title: "Instructions of a transaction".to_owned(),
         preface: "`cargo bench-peers --parts instructions`: callgrind's count for the backend of one pgbench client with \
                   prepared statements, without the kernel's work. The plain servers have `wal_level` `replica` and \
-                  `logical`; pg_ha is one server after a default `pg_ha init`."
+                  `logical`; pg_ha is one server after a default `pg_ha init`. All have data checksums."
             .to_owned(),
         header: strings(["", "replica", "logical", "pg_ha", "pg_ha / logical", "pg_ha / replica"]),
         rows: WORKLOADS.iter().enumerate().map(row).collect(),
