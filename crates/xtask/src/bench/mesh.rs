@@ -5,6 +5,8 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
+use testkit::process::signal;
 
 use super::kind::Kind;
 use super::session::Session;
@@ -125,6 +127,23 @@ impl Mesh {
             .map(|link| self.kind.enable(&link.name(), on))
             .collect();
         node.sql(DATABASE, &statements.join("; ")).map(drop)
+    }
+
+    /// Runs `work` while no walsender runs. Unlike disabled subscriptions, this costs no new connections afterwards.
+    pub(super) fn with_senders_stopped(&self, work: impl FnOnce() -> Result<()>) -> Result<()> {
+        let mut senders = Vec::new();
+        for node in &self.nodes {
+            let idle = "SELECT pid FROM pg_stat_activity WHERE wait_event ~* '^WalSenderWait'";
+            senders.extend(
+                node.sql(DATABASE, idle)?
+                    .lines()
+                    .filter_map(|pid| pid.parse::<u32>().ok()),
+            );
+        }
+        senders.iter().for_each(|pid| signal(*pid, Signal::SIGSTOP));
+        let outcome = work();
+        senders.iter().for_each(|pid| signal(*pid, Signal::SIGCONT));
+        outcome
     }
 
     fn stream(link: Link) -> String {

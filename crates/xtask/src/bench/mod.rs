@@ -12,6 +12,7 @@ mod distance;
 mod drain;
 mod failover;
 mod figures;
+mod groups;
 mod idle;
 mod idle_cluster;
 mod instructions;
@@ -35,6 +36,7 @@ mod session;
 mod sharding;
 mod site;
 mod size;
+mod soak;
 mod traffic;
 mod usage;
 
@@ -63,7 +65,7 @@ const MULTI_MASTER: &str = "multi_master";
 type Part = fn(&Site<'_>, &BenchArguments) -> Result<Section>;
 
 /// The parts that set up their own servers for one table.
-const STANDALONE: [(&str, Part); 22] = [
+const STANDALONE: [(&str, Part); 24] = [
     ("failover", |site, arguments| {
         failover::run(site, arguments.only.as_deref(), arguments.jobs.unwrap_or(1))
     }),
@@ -80,6 +82,8 @@ const STANDALONE: [(&str, Part); 22] = [
     ("router", |site, _| router::run(site)),
     ("logins", |site, _| router::logins::run(site)),
     ("idle_cluster", |site, _| idle_cluster::run(site)),
+    ("groups", |site, _| groups::run(site)),
+    ("soak", |site, _| soak::run(site)),
     ("backup", |site, _| backup::run(site)),
     ("cluster", |site, _| cluster::run(site)),
     ("consistency", |site, _| consistency::run(site)),

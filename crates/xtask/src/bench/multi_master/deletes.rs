@@ -34,6 +34,40 @@ pub(super) fn run(site: &Site<'_>) -> Result<Vec<Row>> {
     Ok(wal_rows.into_iter().chain(cpu_rows).collect())
 }
 
+/// The WAL of single deletes directly after a checkpoint, which includes the images of all pages that they change.
+pub(super) fn after_checkpoint(site: &Site<'_>) -> Result<Vec<Row>> {
+    const DELETES: usize = 500;
+    let stages = [("no", 0), ("51,000", 51_000), ("a million", 1_000_000)];
+    let start = |kind| Mesh::start(site, kind, "images", 2, "", &format!("CREATE TABLE t {COLUMNS}"));
+    let meshes = [start(Kind::Native)?, start(Kind::PgHa)?];
+    let mut rows = Vec::new();
+    for (stage, (words, tombstones)) in stages.into_iter().enumerate() {
+        // As a table copy stores them.
+        let fill = format!(
+            "INSERT INTO ha.dead_row_entries SELECT 't'::regclass, decode(md5(g::text), 'hex'), 0, now(), 2 \
+               FROM generate_series((SELECT count(*) + 1 FROM ha.dead_row_entries), {}) g",
+            site.size(tombstones)
+        );
+        meshes[1].nodes[0].sql(DATABASE, &fill)?;
+        let [wal] = site.alternate(meshes.each_ref(), |mesh, round| {
+            let (writer, first) = (&mesh.nodes[0], (stage * site.rounds + round) * DELETES);
+            writer.sql(DATABASE, &insert("t", first, DELETES))?;
+            mesh.settle()?;
+            writer.sql(DATABASE, "CHECKPOINT")?;
+            let before = wal_position(writer)?;
+            writer.sql(
+                DATABASE,
+                &one_by_one("DELETE FROM t WHERE id = i", first, DELETES),
+            )?;
+            Ok([(wal_position(writer)? - before) / DELETES as f64])
+        })?;
+        let work =
+            format!("WAL of {DELETES} single-row deletes after a checkpoint, beside {words} tombstones");
+        rows.push(Row::new(work, "bytes/row", "native", wal));
+    }
+    Ok(rows)
+}
+
 fn measure(mesh: &Mesh, first: usize, rows: usize) -> Result<[f64; 3]> {
     let writer = &mesh.nodes[0];
     writer.sql(DATABASE, &insert("t", first, rows))?;

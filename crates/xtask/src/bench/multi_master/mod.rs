@@ -25,6 +25,7 @@ type Measurement = fn(&Site<'_>) -> Result<Vec<Row>>;
 const MEASUREMENTS: &[(&str, Measurement)] = &[
     ("writes", writes::run),
     ("deletes", deletes::run),
+    ("checkpoint", deletes::after_checkpoint),
     ("streaming", large::run),
     (COPY_MANY, copy_many),
     ("uncached", uncached::run),
