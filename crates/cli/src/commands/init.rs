@@ -31,11 +31,11 @@ pub(crate) struct InitOptions {
     /// The application's login role, which owns a new database [default: the database's name]
     #[arg(long, value_name = "ROLE", value_parser = parse_object_name)]
     owner: Option<String>,
-    /// Choose yourself which tables and DDL go to groups that join later.
-    /// synchronous: also, a read in any group sees every commit
+    /// Choose yourself which tables and DDL go to groups that join later
     #[arg(long)]
     manual_schema: bool,
-    /// strict: unique keys, row locks, advisory locks and NOTIFY hold across all groups that join later
+    /// strict: unique keys, row locks, advisory locks and NOTIFY hold across all groups that join later.
+    /// synchronous: also, a read in any group sees every commit
     #[arg(long, value_name = "LEVEL", value_parser = ["eventual", "strict", "synchronous"], conflicts_with = "manual_schema")]
     consistency: Option<String>,
     /// Archive the WAL and take a daily backup into this directory, which all members must share
