@@ -7,12 +7,10 @@ mod page;
 mod shell;
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use postgres::{Config, NoTls, SimpleQueryMessage};
 
-use self::page::{Action, Table};
+use self::page::{Action, Step};
 use self::shell::Shell;
 use crate::harness::node::free_port;
 use crate::harness::wait::{self, Probe, TIMEOUT};
@@ -23,6 +21,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "tutorials_multi_master",
         "a step of the multi-master tutorial fails, or its result is not the one on the page",
         multi_master,
+    )
+    .full_only(),
+    Scenario::new(
+        "tutorials_restore",
+        "a step of the restore tutorial fails, or its result is not the one on the page",
+        restore,
     ),
     Scenario::new(
         "tutorials_failover",
@@ -35,16 +39,20 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 /// Where the pages expect PostgreSQL's programs.
 const DOCUMENTED_BIN: &str = "/usr/lib/postgresql/15/bin";
-const DATABASE: &str = "shop";
 
 fn multi_master(stage: &Stage) -> Result<()> {
     let text = include_str!("../../../../../docs/tutorials/multi-master.md");
-    follow(stage, text, &[("n1", 5501), ("n2", 5502)])
+    follow(stage, text, &[("n1", 5501), ("n2", 5504)])
 }
 
 fn failover(stage: &Stage) -> Result<()> {
     let text = include_str!("../../../../../docs/tutorials/failover.md");
-    follow(stage, text, &[("n1", 5511), ("n2", 5512), ("n3", 5513)])
+    follow(stage, text, &[("n1", 5511), ("n2", 5514), ("n3", 5517)])
+}
+
+fn restore(stage: &Stage) -> Result<()> {
+    let text = include_str!("../../../../../docs/tutorials/restore.md");
+    follow(stage, text, &[("n1", 5541), ("restored", 5544)])
 }
 
 /// Runs a page whose `servers` have these names and ports.
@@ -57,11 +65,13 @@ fn follow(stage: &Stage, text: &str, servers: &[(&str, u16)]) -> Result<()> {
     let mut text = text.to_owned();
     for (name, documented) in servers {
         text = text.replace(&documented.to_string(), &format!("<port of {name}>"));
+        text = text.replace(&(documented + 1000).to_string(), &format!("<router of {name}>"));
     }
     let mut ports = BTreeMap::new();
     for (name, _) in servers {
         let port = free_port()?;
         text = text.replace(&format!("<port of {name}>"), &port.to_string());
+        text = text.replace(&format!("<router of {name}>"), &(port + 1000).to_string());
         ports.insert(*name, port);
     }
     let text = text.replace(DOCUMENTED_BIN, &stage.install.bin.display().to_string());
@@ -69,63 +79,51 @@ fn follow(stage: &Stage, text: &str, servers: &[(&str, u16)]) -> Result<()> {
     let steps = page::parse(&text)?;
     let mut shell = Shell::start(stage)?;
     for step in &steps {
-        perform(&step.action, &mut shell, &ports)
+        perform(step, &mut shell, &ports)
             .map_err(|error| anyhow::anyhow!("{error:#}\n{}", shell.log_tails()))
             .with_context(|| format!("the block at line {} of the page", step.line))?;
     }
     shell.ensure_nothing_is_left()
 }
 
-fn perform(action: &Action, shell: &mut Shell, ports: &BTreeMap<&str, u16>) -> Result<()> {
-    let (servers, statements, expected) = match action {
-        Action::Shell(script) => return shell.run(script),
-        Action::Sql {
-            servers,
-            statements,
-            expected,
-        } => (servers, statements, expected),
-    };
-    for server in servers {
-        let port = *ports
-            .get(server.as_str())
-            .with_context(|| format!("the page has no server {server:?}"))?;
-        let Some(expected) = expected else {
-            query(port, statements).with_context(|| format!("on {server}"))?;
-            continue;
-        };
-        // The pages tell the reader to repeat a query until it shows the stated result.
-        wait::until(&format!("{server} shows {expected:?}"), TIMEOUT, || {
-            let found = query(port, statements)?;
-            Ok(Probe::when(found == *expected, format!("{found:?}")))
-        })?;
+fn perform(step: &Step, shell: &mut Shell, ports: &BTreeMap<&str, u16>) -> Result<()> {
+    let expected = step.output.as_deref().unwrap_or_default();
+    let is_shown = |printed: &str| page::has_lines(printed, expected);
+    match &step.action {
+        Action::Shell(script)
+            if ["pg_ha status", "pg_ha doctor"]
+                .iter()
+                .any(|check| script.starts_with(check)) =>
+        {
+            repeat(shell, script, &is_shown)
+        }
+        Action::Shell(script) => {
+            let printed = shell.run(script)?;
+            ensure!(
+                is_shown(&printed),
+                "the output differs from the page's:\n{printed}"
+            );
+            Ok(())
+        }
+        Action::Sql { servers, text } => servers.iter().try_for_each(|server| {
+            let port = ports
+                .get(server.as_str())
+                .with_context(|| format!("the page has no server {server:?}"))?;
+            let psql = format!("psql -Xq -P footer=off -v ON_ERROR_STOP=1 -p {port} <<'SQL'\n{text}\nSQL");
+            match step.output {
+                Some(_) => repeat(shell, &psql, &|printed| {
+                    printed.split_whitespace().eq(expected.split_whitespace())
+                }),
+                None => shell.run(&psql).map(drop),
+            }
+        }),
     }
-    Ok(())
 }
 
-/// Runs each statement in its own transaction, as psql does, and returns the last result.
-fn query(port: u16, statements: &[String]) -> Result<Table> {
-    let mut client = Config::new()
-        .host("127.0.0.1")
-        .port(port)
-        .user("postgres")
-        .dbname(DATABASE)
-        .connect_timeout(Duration::from_secs(10))
-        .connect(NoTls)?;
-    let mut table = Table::new();
-    for statement in statements {
-        table.clear();
-        for message in client.simple_query(statement).context(statement.clone())? {
-            match message {
-                SimpleQueryMessage::RowDescription(columns) => {
-                    table.push(columns.iter().map(|column| column.name().to_owned()).collect());
-                }
-                SimpleQueryMessage::Row(row) => {
-                    let cell = |index| row.get(index).unwrap_or_default().to_owned();
-                    table.push((0..row.len()).map(cell).collect());
-                }
-                _ => {}
-            }
-        }
-    }
-    Ok(table)
+/// The pages tell the reader to repeat a check until it shows the stated result.
+fn repeat(shell: &mut Shell, script: &str, is_expected: &dyn Fn(&str) -> bool) -> Result<()> {
+    wait::until("the output is the page's", TIMEOUT, || {
+        let printed = shell.run(&format!("{{ {script}\n}} || true"))?;
+        Ok(Probe::when(is_expected(&printed), printed))
+    })
 }

@@ -3,31 +3,25 @@
 //! | language | meaning |
 //! |---|---|
 //! | `sh` | commands for the page's one shell |
-//! | `sql` | statements, each ending a line with `;`, below a line such as `-- on n1` or `-- on n1 and n2` |
-//! | `text` | what psql prints for the preceding `sql` block, which must be a single statement |
+//! | `sql` | statements below a line such as `-- on n1` or `-- on n1 and n2` |
+//! | `text` | what psql prints for the preceding `sql` block, or some lines of what the `sh` block prints |
 //!
 //! Any other block is an error, so that no step goes untested.
 
 use anyhow::{Context, Result, bail, ensure};
-
-/// Column names, then rows. NULL is an empty string, as in psql.
-pub(super) type Table = Vec<Vec<String>>;
 
 #[derive(Debug)]
 pub(super) struct Step {
     /// The line of the opening fence, from 1.
     pub(super) line: usize,
     pub(super) action: Action,
+    pub(super) output: Option<String>,
 }
 
 #[derive(Debug)]
 pub(super) enum Action {
     Shell(String),
-    Sql {
-        servers: Vec<String>,
-        statements: Vec<String>,
-        expected: Option<Table>,
-    },
+    Sql { servers: Vec<String>, text: String },
 }
 
 pub(super) fn parse(page: &str) -> Result<Vec<Step>> {
@@ -47,20 +41,19 @@ pub(super) fn parse(page: &str) -> Result<Vec<Step>> {
             "sh" => Action::Shell(body.join("\n")),
             "sql" => sql(&body).with_context(|| format!("line {line}"))?,
             "text" => {
-                match steps.last_mut().map(|step| &mut step.action) {
-                    Some(Action::Sql {
-                        statements,
-                        expected: expected @ None,
-                        ..
-                    }) if statements.len() == 1 => *expected = Some(table(&body)),
-                    _ => bail!("line {line}: a result must follow an SQL block of one statement"),
-                }
+                let step = steps.last_mut().filter(|step| step.output.is_none());
+                step.with_context(|| format!("line {line}: a result must follow a step"))?
+                    .output = Some(body.join("\n"));
                 results += 1;
                 continue;
             }
             other => bail!("line {line}: cannot run a block of language {other:?}"),
         };
-        steps.push(Step { line, action });
+        steps.push(Step {
+            line,
+            action,
+            output: None,
+        });
     }
     ensure!(results > 0, "the page states no result");
     Ok(steps)
@@ -71,19 +64,19 @@ fn sql(body: &[&str]) -> Result<Action> {
         .first()
         .and_then(|line| line.strip_prefix("-- on "))
         .context("an SQL block must begin with a line such as \"-- on n1\"")?;
-    let text = body[1..].join("\n") + "\n";
-    ensure!(text.ends_with(";\n"), "an SQL block must end with a semicolon");
     Ok(Action::Sql {
         servers: servers.split(" and ").map(str::to_owned).collect(),
-        statements: text.split_terminator(";\n").map(str::to_owned).collect(),
-        expected: None,
+        text: body[1..].join("\n"),
     })
 }
 
-/// Reads psql's aligned format: a header, a rule, and the rows.
-fn table(body: &[&str]) -> Table {
-    body.iter()
-        .filter(|line| !line.starts_with('-'))
-        .map(|line| line.split('|').map(|cell| cell.trim().to_owned()).collect())
-        .collect()
+/// Whether each expected line was printed. Numbers other than 0 may differ, since they are times, positions and counts.
+pub(super) fn has_lines(printed: &str, expected: &str) -> bool {
+    fn words(line: &str) -> impl Iterator<Item = &str> {
+        line.split_whitespace()
+            .filter(|word| *word == "0" || !word.starts_with(|first: char| first.is_ascii_digit()))
+    }
+    expected
+        .lines()
+        .all(|line| printed.lines().any(|found| words(found).eq(words(line))))
 }

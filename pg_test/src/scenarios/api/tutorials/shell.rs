@@ -55,14 +55,15 @@ impl Shell {
         Ok(shell)
     }
 
-    pub(super) fn run(&mut self, script: &str) -> Result<()> {
+    /// Runs commands, and returns what they print.
+    pub(super) fn run(&mut self, script: &str) -> Result<String> {
         self.track_processes();
         writeln!(self.input, "{script}\necho '{END_OF_STEP}'").context("writing to the shell")?;
         let mut printed = String::new();
         while self.output.read_line(&mut printed)? > 0 {
-            if printed.trim_end().ends_with(END_OF_STEP) {
+            if let Some(printed) = printed.trim_end().strip_suffix(END_OF_STEP) {
                 self.track_processes();
-                return Ok(());
+                return Ok(printed.to_owned());
             }
         }
         bail!("a command failed:\n{printed}")
