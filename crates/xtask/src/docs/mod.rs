@@ -28,7 +28,7 @@ pub(crate) fn generate(build: &BuildArguments) -> Result<bool> {
     let directory = RunDirectory::create("docs", &ServerUser::find()?)?;
     let prefix = extension::private_copy(&server, &library, &directory.path.join("server"))?;
     let instance = start(&prefix, &directory.path)?;
-    for (path, page) in sql_reference::render(&instance)? {
+    for (path, page) in sql_reference::render(&instance, prefix.major)? {
         fs::write(layout::repository().join(&path), page)
             .with_context(|| format!("could not write {path}"))?;
         say!("wrote {path}");
@@ -44,7 +44,7 @@ pub(crate) fn generate(build: &BuildArguments) -> Result<bool> {
 pub(crate) fn check_reference(prefix: &Prefix, directory: &Path) -> Result<Vec<String>> {
     let instance = start(prefix, directory)?;
     let mut problems = check_settings(&instance)?;
-    for (path, page) in sql_reference::render(&instance)? {
+    for (path, page) in sql_reference::render(&instance, prefix.major)? {
         if fs::read_to_string(layout::repository().join(&path)).unwrap_or_default() != page {
             problems.push(format!(
                 "{path}: differs from the catalog; run `cargo xtask docs`"

@@ -44,7 +44,9 @@ pub(crate) fn files(server: &Server, version: &str) -> Result<PathBuf> {
     }
     for entry in fs::read_dir(source.join("sql"))? {
         let entry = entry?;
-        fs::copy(entry.path(), directory.join(entry.file_name()))?;
+        if entry.file_type()?.is_file() {
+            fs::copy(entry.path(), directory.join(entry.file_name()))?;
+        }
     }
     fs::copy(source.join("pg_ha.control"), directory.join("pg_ha.control"))?;
     // The library marks the directory as complete, so it appears last and at once.
