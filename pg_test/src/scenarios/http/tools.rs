@@ -134,10 +134,10 @@ fn monitoring(stage: &Stage) -> Result<()> {
         .args(["check", "rules", "--lint=none"])
         .arg(directory.join("rules.yml")))?;
     let used = metric_names(&(queries.join(" ") + &fs::read_to_string(shipped("alerts.yml"))?));
-    // Only a sharded cluster has those; the router's own tests cover them.
+    // These need a sharded cluster, or a token's holder that is down.
     let missing: Vec<&String> = used
         .difference(&exported)
-        .filter(|name| !name.starts_with("pg_ha_shard_"))
+        .filter(|name| !name.starts_with("pg_ha_shard_") && *name != "pg_ha_write_set_holder_unreachable")
         .collect();
     ensure!(missing.is_empty(), "no node exports {missing:?}");
 
