@@ -445,6 +445,47 @@ COMMENT ON COLUMN ha.status_apply.handed_back IS
 COMMENT ON COLUMN ha.status_apply.limited_by IS 'what kept the last backlog from being applied by more writers';
 GRANT SELECT ON ha.status_apply TO pg_monitor;
 
+-- Parked rows -------------------------------------------------------------------------------------------------
+
+CREATE OR REPLACE FUNCTION ha.follow_altered_columns()
+ RETURNS event_trigger
+ LANGUAGE plpgsql
+ SECURITY DEFINER
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS $$
+DECLARE
+    altered regclass;
+BEGIN
+    UPDATE ha.column_merge_rules r SET column_name = a.attname
+      FROM pg_attribute a
+     WHERE a.attrelid = r.relation AND a.attnum = r.column_number AND NOT a.attisdropped
+       AND a.attname <> r.column_name;
+    -- Parked rows know their values by the columns' names. A dropped column has a name that no later one can take.
+    -- Unchanged entries are not written, since another process may be removing them.
+    UPDATE ha.waiting_row_entries w SET columns = called.names
+      FROM (SELECT e.ctid AS entry,
+                   ARRAY(SELECT coalesce(a.attname::text, c.name)
+                           FROM unnest(e.columns, e.numbers) WITH ORDINALITY c (name, number, place)
+                           LEFT JOIN pg_attribute a ON a.attrelid = e.held_by AND a.attnum = c.number
+                          ORDER BY c.place) AS names
+              FROM ha.waiting_row_entries e
+              JOIN pg_event_trigger_ddl_commands() d ON e.relation = coalesce(pg_partition_root(d.objid)::oid, d.objid)
+             WHERE d.classid = 'pg_class'::regclass AND e.numbers IS NOT NULL) called
+     WHERE w.ctid = called.entry AND w.columns <> called.names;
+    IF current_setting('ha.node_name', true) IS NULL THEN
+        RETURN;
+    END IF;
+    FOR altered IN
+        SELECT DISTINCT r.relation
+          FROM pg_event_trigger_ddl_commands() c JOIN ha.column_merge_rules r
+            ON r.relation IN (SELECT c.objid UNION ALL SELECT i.indrelid FROM pg_index i WHERE i.indexrelid = c.objid)
+         WHERE c.classid = 'pg_class'::regclass
+    LOOP
+        PERFORM ha.check_merge_rules(altered);
+    END LOOP;
+END
+$$;
+
 -- Tombstones --------------------------------------------------------------------------------------------------
 
 COMMENT ON COLUMN ha.dead_row_entries.keys IS

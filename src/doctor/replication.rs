@@ -84,7 +84,7 @@ fn parked_rows() -> SqlResult<Check> {
         &tables,
         "no row that is parked outside its table",
         "Queries do not see these rows, because newer rows hold one of their unique values. Find them in ha.waiting_rows. \
-         A row returns when the newer one is changed or deleted.",
+         A row returns when the newer one is changed or deleted. If it no longer fits the table, the server log says why.",
     ))
 }
 

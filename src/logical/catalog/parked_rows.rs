@@ -39,6 +39,12 @@ pub(crate) fn any() -> Result<bool, Error> {
     )
 }
 
+/// Whether a row of this table or partition is parked.
+pub(crate) fn any_of(table: Oid) -> Result<bool, Error> {
+    let sql = "SELECT FROM ha.waiting_row_entries WHERE $1 IN (relation, held_by) LIMIT 1";
+    Ok(read_one(sql, &[table.into()], |_| Ok(()))?.is_some())
+}
+
 /// The tables with parked rows, except those that no longer have a key.
 pub(crate) fn tables() -> Result<Vec<ParkedTable>, Error> {
     let mut tables = read(

@@ -247,7 +247,10 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
     }
     let converted = match (statement.node::<pg_sys::AlterTableStmt>(), facts.table) {
         // SAFETY: the statement is about to run.
-        (Some(alter), Some(table)) => unsafe { expressions::mutable_conversions(alter, table) },
+        (Some(alter), Some(table)) => unsafe {
+            expressions::require_no_parked_rows(alter, table)?;
+            expressions::mutable_conversions(alter, table)
+        },
         _ => Vec::new(),
     };
     match prepared.is_concurrent() {

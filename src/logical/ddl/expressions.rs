@@ -6,8 +6,8 @@ use std::ffi::c_void;
 use pgrx::pg_guard;
 use pgrx::pg_sys::{self, AlterTableType as Command, NodeTag, Oid};
 
-use super::{capture, observed, refusal, replay};
-use crate::logical::catalog::membership;
+use super::{capture, observed, privileged, refusal, replay};
+use crate::logical::catalog::{membership, parked_rows};
 use crate::pg::error::SqlResult;
 use crate::pg::utility::members;
 use crate::pg::{datum, relation, server, spi};
@@ -36,6 +36,33 @@ pub(super) unsafe fn mutable_conversions(alter: &pg_sys::AlterTableStmt, table: 
         }
     }
     columns
+}
+
+/// Refuses a USING expression that would miss the table's parked rows. They would return with their old values.
+///
+/// # Safety
+/// The statement is about to run.
+pub(super) unsafe fn require_no_parked_rows(alter: &pg_sys::AlterTableStmt, table: Oid) -> SqlResult<()> {
+    // SAFETY: the list holds the statement's commands.
+    let computes_values = unsafe {
+        members(alter.cmds)
+            .map(|command| &*command.cast::<pg_sys::AlterTableCmd>())
+            .any(|command| {
+                command.subtype == Command::AT_AlterColumnType
+                    && columns_of_conversion(command, table).is_some()
+            })
+    };
+    if computes_values && privileged(|| Ok(parked_rows::any_of(table)?))? {
+        return Err(refusal(
+            "a USING expression on a table with parked rows",
+            format!(
+                "The parked rows of table \"{}\" would keep their old values.",
+                relation::label(table)
+            ),
+            "Find them in ha.waiting_rows, and change or delete the rows that hold their unique values.",
+        ));
+    }
+    Ok(())
 }
 
 /// The analysed USING of a command that changes a column's type.

@@ -20,7 +20,41 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         rows,
     )
     .full_only(),
+    Scenario::new(
+        "ddl_parked_rows",
+        "a parked row returns with a value that a migration has replaced",
+        parked_rows,
+    )
+    .full_only(),
 ];
+
+fn parked_rows(stage: &Stage) -> Result<()> {
+    let cluster = three(
+        stage,
+        Plan::nodes(2),
+        "CREATE TABLE t (id int PRIMARY KEY, email text UNIQUE, v int, w int)",
+    )?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let mut later = open_transaction(two, "INSERT INTO t VALUES (2, 'x', 2, 2)")?;
+    one.exec("INSERT INTO t VALUES (1, 'x', 1, 1)")?;
+    later.exec("COMMIT")?;
+    for node in [one, two] {
+        node.eventually("SELECT count(*) FROM ha.waiting_rows", "1")?;
+    }
+    one.rejects(
+        "ALTER TABLE t ALTER v TYPE bigint USING v * 100",
+        &["0A000"],
+        &["parked rows"],
+    )?;
+    one.exec(
+        "ALTER TABLE t ALTER w TYPE bigint USING w::bigint; ALTER TABLE t DROP v; ALTER TABLE t ADD v text",
+    )?;
+    one.exec("UPDATE t SET email = 'y' WHERE id = 2")?;
+    for node in [one, two] {
+        node.eventually("SELECT t::text FROM t WHERE id = 1", "(1,x,1,)")?;
+    }
+    all_equal(&cluster)
+}
 
 fn objects(stage: &Stage) -> Result<()> {
     let cluster = three(
