@@ -276,8 +276,8 @@ unsafe fn alter_table(node: *mut pg_sys::Node) -> Option<Step> {
             {
                 or_raise(privileged(|| private::keep_unlogged(table)));
             }
-            // SAFETY: the command is of that kind.
             Command::AT_AlterColumnType if !private::is_committed() => {
+                // SAFETY: the command is of that kind.
                 or_raise(unsafe { check_conversion(table, command) })
             }
             _ => {}
