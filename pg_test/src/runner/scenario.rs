@@ -46,6 +46,8 @@ pub(crate) enum Need {
     InjectionPoints,
     /// A second server, of another major version.
     OtherVersion,
+    /// PostgreSQL 15, and 18 as the second server.
+    From15To18,
     /// A PostgreSQL that is too old for pg_ha, see [`old_server`].
     OldServer,
     /// The server of etcd, for Patroni.
@@ -116,6 +118,9 @@ impl Need {
             Need::Locales => Path::new("/usr/share/i18n/locales/ja_JP").exists(),
             Need::InjectionPoints => install.has_injection_points(),
             Need::OtherVersion => install.other.is_some(),
+            Need::From15To18 => {
+                install.major == 15 && install.other.as_ref().is_some_and(|other| other.major == 18)
+            }
             Need::OldServer => old_server().is_some(),
             Need::Etcd => answers("etcd", "--version"),
             Need::Release(version) => private_copy::release_files(version).is_ok(),
@@ -155,6 +160,7 @@ impl Need {
             Need::Locales => "needs the sources of locales (Debian package: locales)",
             Need::InjectionPoints => "needs a build with injection points, which a release build lacks",
             Need::OtherVersion => "needs a second server, of another major version, in PG_HA_INSTALL_OTHER",
+            Need::From15To18 => "needs PostgreSQL 15, and 18 in PG_HA_INSTALL_OTHER",
             Need::OldServer => {
                 "needs the programs of PostgreSQL 13 in PG_HA_OLD_SERVER (conda-forge package: postgresql)"
             }

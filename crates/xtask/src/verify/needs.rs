@@ -164,7 +164,7 @@ pub(super) fn provide(
 fn variable(run: &Run, need: &str, server: &Server) -> Result<Option<(&'static str, PathBuf)>> {
     Ok(Some(match need {
         "Packages" if server.is_packaged() => ("PG_HA_DEBIAN", run.debian(server)?),
-        "OtherVersion" => (
+        "OtherVersion" | "From15To18" => (
             "PG_HA_INSTALL_OTHER",
             run.installed(&run.server(server.major.partner())?)?.bin,
         ),

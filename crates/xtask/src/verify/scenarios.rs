@@ -262,6 +262,7 @@ fn chosen(server: &Server, selection: Selection<'_>, has_injection_points: bool)
     let mut chosen = selection.apply(list()?);
     let applies = |need: &String| match need.as_str() {
         "InjectionPoints" => has_injection_points,
+        "From15To18" => server.major.number() == 15,
         need => server.is_packaged() || !needs::is_of_host_packages(need),
     };
     chosen.retain(|scenario| {

@@ -46,28 +46,28 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "the regression suite's database needs --force, or differs from what pg_upgrade makes of it",
         oracle::regression,
     )
-    .needs(&[Need::OtherVersion, Need::Debian, Need::Compiler]).weight(2)
+    .needs(&[Need::From15To18, Need::Debian, Need::Compiler]).weight(2)
     .full_only(),
     Scenario::new(
         "command_upgrade_wagtail",
         "a Wagtail site notices its upgrade, or its database differs from what pg_upgrade makes of it",
         oracle::wagtail,
     )
-    .needs(&[Need::OtherVersion, Need::Python])
+    .needs(&[Need::From15To18, Need::Python])
     .full_only(),
     Scenario::new(
         "command_upgrade_rehearsal",
         "step 1 misses a setting or an object that the new version rejects",
         meaning::rehearsal,
     )
-    .needs(&[Need::OtherVersion])
+    .needs(&[Need::From15To18])
     .full_only(),
     Scenario::new(
         "command_upgrade_meaning",
         "SQL, a type's OID, a sequence, a setting or a right means something else after the move",
         meaning::meaning,
     )
-    .needs(&[Need::OtherVersion, Need::Python])
+    .needs(&[Need::From15To18, Need::Python])
     .full_only(),
     Scenario::new(
         "command_upgrade_interrupted",

@@ -4,7 +4,7 @@
 use std::fs;
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use testkit::command::trimmed_output;
 
 use super::super::load::Background;
@@ -84,25 +84,9 @@ const OBSTACLES: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// The programs of 15 and 18. None if the run has another pair, for which these inputs mean nothing.
-pub(super) fn bindirs(stage: &Stage, user: &Operator<'_>) -> Result<Option<[String; 2]>> {
-    let mut majors = [
-        stage.install.major,
-        stage.install.other.as_ref().context("no other version")?.major,
-    ];
-    majors.sort_unstable();
-    if majors != [15, 18] {
-        stage.measured(format!("not run with versions {majors:?}"));
-        return Ok(None);
-    }
-    user.bindirs().map(Some)
-}
-
 pub(super) fn rehearsal(stage: &Stage) -> Result<()> {
     let user = Operator::new(stage)?;
-    let Some([old, new]) = bindirs(stage, &user)? else {
-        return Ok(());
-    };
+    let [old, new] = user.bindirs()?;
     init(&user, &["--bindir", &old])?;
     let (dsn, scratch) = (superuser(&user, "n1")?, user.home.join("t"));
     stage.install.private_directory(&scratch)?;
@@ -193,9 +177,7 @@ fn expect(user: &Operator<'_>, dsn: &str, query: &str, wanted: &str) -> Result<(
 
 pub(super) fn meaning(stage: &Stage) -> Result<()> {
     let user = Operator::new(stage)?;
-    let Some([old_programs, new_programs]) = bindirs(stage, &user)? else {
-        return Ok(());
-    };
+    let [old_programs, new_programs] = user.bindirs()?;
     init(
         &user,
         &[

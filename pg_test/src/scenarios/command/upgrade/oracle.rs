@@ -10,7 +10,6 @@ use testkit::command::trimmed_output;
 use super::super::load::Load;
 use super::super::operator::Operator;
 use super::super::suites;
-use super::meaning::bindirs;
 use super::{await_route, objections};
 use crate::harness::contents::{self, Contents, differing};
 use crate::harness::wait::{self, Probe, TIMEOUT};
@@ -210,9 +209,7 @@ impl Upgrade<'_> {
 pub(super) fn regression(stage: &Stage) -> Result<()> {
     let (user, database) = (&Operator::new(stage)?, "regression");
     // The suite's source is that of the main version.
-    let Some([old, new]) = bindirs(stage, user)?.filter(|_| stage.install.major == 15) else {
-        return Ok(());
-    };
+    let [old, new] = user.bindirs()?;
     let upgrade = Upgrade {
         user,
         database,
@@ -235,9 +232,7 @@ pub(super) fn regression(stage: &Stage) -> Result<()> {
 
 pub(super) fn wagtail(stage: &Stage) -> Result<()> {
     let (user, database) = (&Operator::new(stage)?, "shop");
-    let Some([old, new]) = bindirs(stage, user)? else {
-        return Ok(());
-    };
+    let [old, new] = user.bindirs()?;
     let upgrade = Upgrade {
         user,
         database,
