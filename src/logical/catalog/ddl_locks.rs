@@ -4,6 +4,7 @@ use pgrx::pg_sys::Oid;
 
 use crate::pg::lock::NamedLock;
 use crate::pg::spi::{Error, read, read_one};
+use crate::shmem::tokens;
 
 /// Held by the session that runs this group's attempt at the DDL lock.
 pub(crate) const ATTEMPT: NamedLock = NamedLock { kind: 1, key: 0 };
@@ -90,10 +91,20 @@ pub(crate) fn cancel(process: i32) -> Result<(), Error> {
     read(sql, &[process.into()], |_| Ok(())).map(drop)
 }
 
-/// Cancels the statement of a session that waits for a freeze, and keeps an applier from ending that freeze.
+/// Cancels the statement of a session that waits for a freeze, and keeps an applier from ending that freeze. Its client
+/// sees a deadlock.
 pub(crate) fn cancel_blocker(process: i32) -> Result<(), Error> {
     pgrx::log!(
         "pg_ha cancels the statement of process {process}: it waits for DDL of another node, and blocks it"
     );
-    cancel(process)
+    let waits = !read(
+        "SELECT WHERE pg_blocking_pids($1) <> '{}'",
+        &[process.into()],
+        |_| Ok(()),
+    )?
+    .is_empty();
+    if let Some(tokens) = tokens::get().filter(|_| waits) {
+        tokens.cancel_as_victim(process);
+    }
+    Ok(())
 }

@@ -121,7 +121,7 @@ fn deadlock(detail: String) -> Report {
 /// The true reason for an error that the server raises on a signal of ours. For the log hook.
 pub(crate) fn reason_of_signal(code: i32) -> Option<Report> {
     if code == Code::ERRCODE_QUERY_CANCELED as i32 && tokens::get()?.take_victim() {
-        return Some(deadlock("The statement waits for DDL of another group, which waits for a token that this transaction keeps here.".to_owned()));
+        return Some(deadlock("The statement waits for DDL of another group, which waits for a lock or a token of this transaction.".to_owned()));
     }
     (code == Code::ERRCODE_ADMIN_SHUTDOWN as i32 && SocketWatch::has_fired()).then(|| {
         Report::new(

@@ -26,7 +26,35 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         parked_rows,
     )
     .full_only(),
+    Scenario::new(
+        "ddl_deadlock_victim",
+        "a client in a deadlock with a migration gets an error that it does not retry",
+        deadlock_victim,
+    )
+    .full_only(),
 ];
+
+fn deadlock_victim(stage: &Stage) -> Result<()> {
+    let schema = "CREATE TABLE a (id int PRIMARY KEY); CREATE TABLE b (id int PRIMARY KEY)";
+    let cluster = three(stage, Plan::nodes(2), schema)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let mut client = open_transaction(two, "TABLE b")?;
+    let migration = Running::start(one, &["ALTER TABLE a ADD x int; ALTER TABLE b ADD x int"])?;
+    two.eventually(
+        "SELECT count(*) FROM pg_locks WHERE relation = 'b'::regclass AND NOT granted",
+        "1",
+    )?;
+    let error = client
+        .exec("INSERT INTO a VALUES (1)")
+        .err()
+        .context("the row was inserted")?;
+    ensure!(
+        sql::server_error(&error).is_some_and(|it| it.sqlstate == "40P01"),
+        "{error:#}"
+    );
+    migration.end()?;
+    all_equal(&cluster)
+}
 
 fn parked_rows(stage: &Stage) -> Result<()> {
     let cluster = three(
