@@ -248,6 +248,7 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
     let converted = match (statement.node::<pg_sys::AlterTableStmt>(), facts.table) {
         // SAFETY: the statement is about to run.
         (Some(alter), Some(table)) => unsafe {
+            unsupported::require_valid_indexes(alter, table)?;
             expressions::require_no_parked_rows(alter, table)?;
             expressions::mutable_conversions(alter, table)
         },

@@ -602,7 +602,7 @@ pub(super) fn is_invalid_index(relation: Oid) -> bool {
 }
 
 /// Whether it is an invalid index that other nodes do not have.
-fn is_left_over(relation: Oid) -> bool {
+pub(super) fn is_left_over(relation: Oid) -> bool {
     let job = || privileged(|| Ok(ddl_jobs::of_index(relation)?)).ok().flatten();
     is_invalid_index(relation) && job().is_none_or(|job| job.entry.is_none())
 }

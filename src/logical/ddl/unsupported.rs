@@ -4,7 +4,7 @@
 use pgrx::pg_sys::{self, NodeTag, Oid};
 
 use super::refusal;
-use super::statement::{examine, is_invalid_index, option, tag_of};
+use super::statement::{examine, is_invalid_index, is_left_over, option, tag_of};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::utility::{Statement, find_table, members};
 use crate::pg::{datum, relation, spi};
@@ -63,10 +63,41 @@ fn invalid_index(index: Oid) -> Report {
 /// Fails for REINDEX of an invalid index, which would then be valid on this node and missing on the others.
 pub(super) fn require_valid_index(reindex: &pg_sys::ReindexStmt) -> SqlResult<()> {
     // SAFETY: the statement is about to run, so there is a transaction; its relation is null or a name.
-    match unsafe { find_table(reindex.relation) }.filter(|index| is_invalid_index(*index)) {
-        Some(index) if !has_failed_job(index)? => Err(invalid_index(index)),
+    let (found, concurrently) = unsafe {
+        (
+            find_table(reindex.relation),
+            option(reindex.params, c"concurrently"),
+        )
+    };
+    match found {
+        Some(index) if is_invalid_index(index) && !has_failed_job(index)? => Err(invalid_index(index)),
+        // The concurrent form skips invalid indexes.
+        Some(table) if concurrently.is_none() => require_no_failed_unique_build(table),
         _ => Ok(()),
     }
+}
+
+/// Fails if a change of type may rebuild an invalid unique index.
+pub(super) fn require_valid_indexes(alter: &pg_sys::AlterTableStmt, table: Oid) -> SqlResult<()> {
+    // SAFETY: the list holds the statement's commands.
+    let changes_type = unsafe {
+        members(alter.cmds).any(|command| {
+            (*command.cast::<pg_sys::AlterTableCmd>()).subtype == pg_sys::AlterTableType::AT_AlterColumnType
+        })
+    };
+    if changes_type {
+        require_no_failed_unique_build(table)
+    } else {
+        Ok(())
+    }
+}
+
+/// Once rebuilt, its index would park rows that the other nodes keep.
+fn require_no_failed_unique_build(table: Oid) -> SqlResult<()> {
+    let sql = "SELECT indexrelid FROM pg_index WHERE indrelid = $1 AND indisunique AND NOT indisvalid";
+    let invalid = super::privileged(|| Ok(spi::read(sql, &[table.into()], |row| row.get::<Oid>(1))?))?;
+    let left_over = invalid.into_iter().find(|index| is_left_over(*index));
+    left_over.map_or(Ok(()), |index| Err(invalid_index(index)))
 }
 
 /// Whether it is another group's index, whose build has failed here. A unique one would be valid on this node alone.

@@ -36,6 +36,12 @@ fn statements(stage: &Stage) -> Result<()> {
         .node(1)?
         .rejects(reindex, &["0A000"], &["Drop that index"])?;
     session.exec("COMMENT ON INDEX zeros_expr_idx IS 'invalid'; DROP INDEX zeros_expr_idx")?;
+    let failed = session.exec("CREATE UNIQUE INDEX CONCURRENTLY left_over ON zeros ((1 / v))");
+    ensure!(failed.is_err(), "the index was built");
+    for rebuild in ["REINDEX TABLE zeros", "ALTER TABLE zeros ALTER v TYPE bigint"] {
+        cluster.node(1)?.rejects(rebuild, &["0A000"], &["left_over"])?;
+    }
+    session.exec("DROP INDEX left_over")?;
     let failed = session.exec("CREATE INDEX CONCURRENTLY again ON zeros ((1 / v))");
     ensure!(failed.is_err(), "the index was built");
     run(&cluster, 2, "CREATE INDEX again ON zeros (v)")?;
