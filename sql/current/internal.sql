@@ -488,13 +488,13 @@ BEGIN
       FROM pg_attribute a
      WHERE a.attrelid = r.relation AND a.attnum = r.column_number AND NOT a.attisdropped
        AND a.attname <> r.column_name;
-    -- Rows that wait know their values by the columns' names. No entry is written that stays as it is: whoever renames a column
-    -- has its table for himself, but of others somebody may be about to remove what waits.
+    -- Parked rows know their values by the columns' names. A dropped column has a name that no later one can take.
+    -- Unchanged entries are not written, since another process may be removing them.
     UPDATE ha.waiting_row_entries w SET columns = called.names
       FROM (SELECT e.ctid AS entry,
                    ARRAY(SELECT coalesce(a.attname::text, c.name)
                            FROM unnest(e.columns, e.numbers) WITH ORDINALITY c (name, number, place)
-                           LEFT JOIN pg_attribute a ON a.attrelid = e.held_by AND a.attnum = c.number AND NOT a.attisdropped
+                           LEFT JOIN pg_attribute a ON a.attrelid = e.held_by AND a.attnum = c.number
                           ORDER BY c.place) AS names
               FROM ha.waiting_row_entries e
               JOIN pg_event_trigger_ddl_commands() d ON e.relation = coalesce(pg_partition_root(d.objid)::oid, d.objid)
@@ -563,6 +563,31 @@ BEGIN
         DELETE FROM ha.table_consistency WHERE relation = ANY (dropped);
         DELETE FROM ha.exempt_tables WHERE relation = ANY (dropped);
     END IF;
+END
+$function$;
+
+CREATE OR REPLACE FUNCTION ha.forget_dropped_rules()
+ RETURNS event_trigger
+ LANGUAGE plpgsql
+ SECURITY DEFINER
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS $function$
+DECLARE
+    dropped record;
+BEGIN
+    IF to_regclass('ha.residency_rules') IS NULL THEN
+        RETURN;
+    END IF;
+    FOR dropped IN SELECT * FROM pg_event_trigger_dropped_objects() WHERE NOT is_temporary LOOP
+        IF dropped.object_type IN ('table', 'materialized view') THEN
+            DELETE FROM ha.residency_rules WHERE relation = dropped.objid;
+        ELSIF dropped.object_type = 'table column' THEN
+            UPDATE ha.residency_rules SET columns = array_remove(columns, dropped.address_names[3])
+             WHERE relation = dropped.objid AND dropped.address_names[3] = ANY (columns);
+        ELSIF dropped.object_type = 'schema' THEN
+            DELETE FROM ha.local_schemas WHERE schema_name = dropped.address_names[1];
+        END IF;
+    END LOOP;
 END
 $function$;
 
@@ -664,6 +689,12 @@ BEGIN
     END LOOP;
 END
 $function$;
+
+CREATE OR REPLACE FUNCTION ha.forget_partner()
+ RETURNS trigger
+ LANGUAGE plpgsql
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS $function$ BEGIN DELETE FROM ha.residency_partners WHERE node_id = OLD.node_id; RETURN NULL; END $function$;
 
 CREATE OR REPLACE FUNCTION ha.has_read_lease(slot integer)
  RETURNS boolean
@@ -1117,6 +1148,20 @@ BEGIN
 END
 $function$;
 
+CREATE OR REPLACE FUNCTION ha.residency_parts(relation regclass, subscriber integer)
+ RETURNS text
+ LANGUAGE c
+ STABLE PARALLEL RESTRICTED
+AS '$libdir/pg_ha', $function$residency_parts_wrapper$function$;
+GRANT EXECUTE ON FUNCTION ha.residency_parts(regclass,integer) TO ha_replication;
+
+CREATE OR REPLACE FUNCTION ha.residency_text(relation regclass)
+ RETURNS text
+ LANGUAGE c
+ STABLE PARALLEL RESTRICTED
+AS '$libdir/pg_ha', $function$residency_text_wrapper$function$;
+GRANT EXECUTE ON FUNCTION ha.residency_text(regclass) TO ha_replication;
+
 CREATE OR REPLACE FUNCTION ha.restart_states(OUT "position" integer, OUT node_name name, OUT state text, OUT detail text, OUT requested_at timestamp with time zone)
  RETURNS SETOF record
  LANGUAGE c
@@ -1446,6 +1491,32 @@ CREATE OR REPLACE FUNCTION ha.slot_subscriber(slot_name name)
 AS '$libdir/pg_ha', $function$slot_subscriber_wrapper$function$;
 GRANT EXECUTE ON FUNCTION ha.slot_subscriber(name) TO ha_replication;
 GRANT EXECUTE ON FUNCTION ha.slot_subscriber(name) TO pg_monitor;
+
+CREATE OR REPLACE FUNCTION ha.spread_restored_rule()
+ RETURNS trigger
+ LANGUAGE plpgsql
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS $function$
+BEGIN
+    IF ha.cluster_state() <> 'awake' OR NOT EXISTS (SELECT FROM ha.subscription_catalog)
+       OR EXISTS (SELECT FROM ha.join_state WHERE state <> 'ready') THEN
+        RETURN NEW;
+    ELSIF tg_table_name = 'local_schemas' THEN
+        PERFORM ha.schema_set_residency(oid, 'local') FROM pg_namespace WHERE nspname = NEW.schema_name;
+        RETURN NULL;
+    END IF;
+    BEGIN
+        PERFORM ha.table_set_residency(NEW.relation, CASE WHEN NEW.is_local THEN 'local' ELSE 'shared' END, NEW.row_filter, NEW.columns);
+    EXCEPTION WHEN invalid_column_reference OR feature_not_supported THEN
+        -- An error would lose all rules, and the restore would go on to load the rows.
+        PERFORM ha.table_set_residency(NEW.relation, 'local');
+        RAISE WARNING 'table % is restored as local', NEW.relation
+            USING DETAIL = format('Its rule cannot hold yet: %s.', SQLERRM),
+                  HINT = 'After the restore, call ha.table_set_residency() here, and ha.sub_resync_table() in the other groups.';
+    END;
+    RETURN NULL;
+END
+$function$;
 
 CREATE TABLE ha.subscription_catalog (
     subscription_id integer NOT NULL GENERATED BY DEFAULT AS IDENTITY,

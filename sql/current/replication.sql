@@ -543,9 +543,10 @@ CREATE VIEW ha.tables AS
                FROM pg_index i
               WHERE i.indrelid = c.oid AND i.indisvalid AND i.indimmediate AND (i.indisreplident AND c.relreplident = 'i'::"char" OR i.indisprimary AND c.relreplident = 'd'::"char")), 'nothing'::text)
         END AS replica_identity,
-    s.set_name IS NOT NULL AND c.relpersistence = 'p'::"char" AS replicated,
+    s.set_name IS NOT NULL AND c.relpersistence = 'p'::"char" AND NOT k.is_local AS replicated,
         CASE
             WHEN c.relpersistence = 'u'::"char" THEN 'unlogged'::text
+            WHEN k.is_local THEN 'its residency is local'::text
             WHEN s.set_name IS NOT NULL THEN 'its set does not send '::text || NULLIF(concat_ws(', '::text,
             CASE
                 WHEN NOT s.replicate_insert THEN 'INSERT'::text
@@ -572,9 +573,25 @@ CREATE VIEW ha.tables AS
             WHEN ha.write_set_of(c.oid::regclass) IS NULL THEN 'eventual'::text
             ELSE 'strict'::text
         END AS consistency,
-    ha.write_set_of(c.oid::regclass) AS write_set
+    ha.write_set_of(c.oid::regclass) AS write_set,
+        CASE
+            WHEN s.set_name IS NULL AND NOT (EXISTS ( SELECT
+               FROM ha.replication_set_tables m
+              WHERE c.relkind = 'p'::"char" AND pg_partition_root(m.relation)::oid = c.oid)) THEN 'local'::text
+            ELSE ha.residency_of(c.oid::regclass)
+        END AS residency
    FROM pg_class c
      JOIN pg_namespace n ON n.oid = c.relnamespace
+     CROSS JOIN LATERAL ( SELECT
+                CASE
+                    WHEN (EXISTS ( SELECT residency_rules.relation,
+                        residency_rules.is_local,
+                        residency_rules.row_filter,
+                        residency_rules.columns
+                       FROM ha.residency_rules)) OR (EXISTS ( SELECT local_schemas.schema_name
+                       FROM ha.local_schemas)) THEN ha.residency_of(c.oid::regclass, false) = 'local'::text
+                    ELSE false
+                END AS "case") k(is_local)
      LEFT JOIN LATERAL ( SELECT DISTINCT r.set_id,
             r.set_name,
             r.replicate_insert,
