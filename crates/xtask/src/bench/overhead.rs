@@ -42,6 +42,7 @@ fn subjects(site: &Site<'_>) -> Result<[Vec<Subject>; 2]> {
         stock.push(standby);
     }
     stock[0].configure("synchronous_standby_names = 'ANY 1 (*)'\n")?;
+    stock[0].sql(DATABASE, "SELECT pg_reload_conf()")?;
 
     let mut members = vec![default_setup::member(site, "member1", None)?];
     for name in ["member2", "member3"] {
