@@ -31,7 +31,7 @@ pub(super) struct SharedPart {
 /// The provider's filter for a local table. None if it needs a column that is not sent, or does not fit the table.
 fn local_filter(target: &Target, filter: &str) -> Option<String> {
     let is_sent = |name: &String| target.columns.iter().any(|column| column.name == *name);
-    // Parsed and written anew, so that nothing but a filter reaches the statement.
+    // Parsed and printed again, so that nothing but a filter reaches the statement.
     let examine = || {
         SqlResult::Ok((
             row_filter::check(target.oid, filter)?,
