@@ -484,6 +484,7 @@ impl Recovery<'_> {
         Error::new(format!(
             "the recovery target is past the end of the archive, which lacks segment {name}{last}"
         ))
-        .hint("Choose an earlier target, or none to restore everything that is archived.")
+        .hint("If the original still runs, commit something there, call pg_switch_wal(), and try again. Otherwise choose \
+             an earlier target, or none to restore everything that is archived.")
     }
 }

@@ -309,6 +309,9 @@ fn start(data: &Path, log: &Path, restored: &Restored, cluster: Option<&debian::
         None => format!("its log is \"{}\"", log.display()),
     };
     println!("Its superuser is \"{superuser}\", and {files}.");
+    println!(
+        "Group settings such as sync_strict, and parameters set after the base backup, are not restored."
+    );
     if let Some(copy) = sharded {
         println!("{}", copy.advice(data).join("\n"));
         return Ok(());
