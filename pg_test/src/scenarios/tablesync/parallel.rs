@@ -370,6 +370,10 @@ fn ranges(stage: &Stage) -> Result<()> {
         "{copied} rows were copied, not those of the snapshot"
     );
 
+    // With a filter, a copy replaces only a part of the rows, and takes no range workers.
+    first.exec("DELETE FROM big WHERE id BETWEEN 2 AND 10")?;
+    first.exec("SELECT ha.repset_remove_table('default', 'big')")?;
+    first.exec("SELECT ha.repset_add_table('default', 'big')")?;
     holder.exec("SELECT pg_advisory_lock(1)")?;
     second.exec(&resync)?;
     await_held()?;
