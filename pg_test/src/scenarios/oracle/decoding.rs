@@ -6,9 +6,11 @@ use anyhow::Result;
 
 use crate::harness::node::Node;
 
-/// Tables of PostgreSQL's suite whose rows differ by design: copies of `pg_class` and `pg_settings`, which list the
-/// extension's objects, and two between which a rule that is enabled for replicas moves a row.
-const UNLIKE: [&str; 4] = [
+/// Tables of PostgreSQL's suite whose rows differ by design: copies of `pg_class`, `pg_settings` and
+/// `pg_event_trigger_dropped_objects()`, which list the extension's objects, and two between which a rule that is enabled
+/// for replicas moves a row.
+const UNLIKE: [&str; 5] = [
+    "public.dropped_objects",
     "public.as_select1",
     "public.tab_settings_flags",
     "public.ruletest1",
