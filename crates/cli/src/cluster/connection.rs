@@ -251,6 +251,8 @@ impl Connection {
                     let mut error = read_report(result).unwrap_or_else(|| Error::new(self.last_error()));
                     if !self.is_open() {
                         error.cause = Cause::ConnectionLost;
+                        let hint = "The server may be restarting. \"pg_ha status\" on another member shows its state.";
+                        error.hint.get_or_insert_with(|| hint.to_owned());
                     }
                     Err(error)
                 }
