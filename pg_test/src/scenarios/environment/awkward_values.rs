@@ -101,20 +101,19 @@ pub(super) fn set_all(node: &Node, target: &str) -> Result<()> {
         };
         script.push_str(&format!("ALTER {target} SET {name} = {value};"));
     }
-    node.set_session_options(&session_overrides(node));
+    node.set_session_options(&session_overrides(&script));
     node.on("postgres").exec(&script)
 }
 
 /// The settings that an administrator's session must override to get anything done. pg_ha's functions run under all the
-/// others.
-fn session_overrides(node: &Node) -> String {
+/// others. Some exist only in newer servers, whose `script` then sets them.
+fn session_overrides(script: &str) -> String {
     let known = ["transaction_timeout=0", "restrict_nonsystem_relation_kind="]
         .into_iter()
         .filter(|option| {
             option
-                .split('=')
-                .next()
-                .is_some_and(|name| node.install.has_setting(name))
+                .split_once('=')
+                .is_some_and(|(name, _)| script.contains(&format!(" SET {name} ")))
         });
     [
         "role=none",
