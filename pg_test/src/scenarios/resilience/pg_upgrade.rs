@@ -120,6 +120,19 @@ fn upgrade(stage: &Stage, node: &Node) -> Result<()> {
         "--no-sync",
     ]);
     run(initdb.arg(&new))?;
+    // Both clusters must agree, and PostgreSQL 18 turns checksums on by default.
+    if stage.install.major < 18
+        && fs::read_to_string(new.join("PG_VERSION"))?
+            .trim()
+            .parse::<u32>()?
+            >= 18
+    {
+        run(node
+            .install
+            .command("pg_checksums", None)
+            .args(["--disable", "--no-sync"])
+            .arg(&new))?;
+    }
     for name in ["postgresql.conf", "pg_ha_test.conf", "pg_hba.conf"] {
         node.write_file(name, &fs::read_to_string(old.join(name))?)?;
     }
