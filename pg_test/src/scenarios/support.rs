@@ -207,3 +207,9 @@ pub(crate) fn local_users_are_fine(node: &Node, statement: &str) -> Result<()> {
     );
     Ok(())
 }
+
+/// Prepares a database for `pg_upgrade`. Recent minor releases keep an option on columns, which the new version rejects
+/// if it was released before them.
+pub(crate) const REMOVE_INTERNAL_OPTIONS: &str = "UPDATE pg_attribute \
+    SET attoptions = (SELECT array_agg(o) FROM unnest(attoptions) o WHERE o !~ '^pg_attver=') \
+    WHERE attoptions IS NOT NULL\n";

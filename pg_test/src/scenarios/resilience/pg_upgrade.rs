@@ -12,6 +12,7 @@ use crate::harness::node::{Node, Stop};
 use crate::harness::region::{self, Writer};
 use crate::harness::sql::literal;
 use crate::runner::scenario::{Scenario, Stage};
+use crate::scenarios::support::REMOVE_INTERNAL_OPTIONS;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "pg_upgrade_group",
@@ -67,6 +68,10 @@ fn group_with_peer(stage: &Stage) -> Result<()> {
     primary.exec("SELECT ha.sub_drop('from_n4')")?;
     other.exec("SELECT ha.sub_drop('from_n1')")?;
     other.exec("SELECT ha.node_drop('n1')")?;
+    let databases = primary.rows("SELECT datname FROM pg_database WHERE datallowconn")?;
+    for database in databases.iter().flatten().flatten() {
+        primary.on(database).exec(REMOVE_INTERNAL_OPTIONS)?;
+    }
     primary.exec("SELECT ha.pause()")?;
     for node in &members {
         node.stop(Stop::Fast)?;

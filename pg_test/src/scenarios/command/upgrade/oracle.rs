@@ -14,6 +14,7 @@ use super::{await_route, objections};
 use crate::harness::contents::{self, Contents, differing};
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::Stage;
+use crate::scenarios::support::REMOVE_INTERNAL_OPTIONS;
 
 struct Upgrade<'a> {
     user: &'a Operator<'a>,
@@ -78,14 +79,9 @@ impl Upgrade<'_> {
         .map(drop)
     }
 
-    /// Recent minor releases keep an option on columns, which the new version rejects if it is an earlier release.
     fn remove_internal_options(&self) -> Result<()> {
         let script = self.user.home.join("options.sql");
-        fs::write(
-            &script,
-            "UPDATE pg_attribute SET attoptions = (SELECT array_agg(o) FROM unnest(attoptions) o WHERE o !~ '^pg_attver=') \
-              WHERE attoptions IS NOT NULL\n",
-        )?;
+        fs::write(&script, REMOVE_INTERNAL_OPTIONS)?;
         let mut postgres = self.user.program(&format!("{}/postgres", self.old));
         postgres.args([
             "--single",
