@@ -209,7 +209,7 @@ fn code(stage: &Stage) -> Result<()> {
     let left = "SELECT DISTINCT who, path, dates FROM after_log";
     let found = sql::show(&two.rows(left)?);
     ensure!(
-        found == "postgres | pg_catalog, pg_temp | ISO, MDY",
+        found == "postgres | public, pg_temp | ISO, MDY",
         "what a trigger had set reached the next table: {found}"
     );
 
