@@ -6,6 +6,7 @@
 
 mod directive;
 mod guard;
+mod liveness;
 mod login;
 mod pins;
 mod sequences;
@@ -180,6 +181,7 @@ unsafe extern "C-unwind" fn put_message(tag: c_char, body: *const c_char, length
             b'E' => {
                 statements::take_preparing();
                 directive::after_error();
+                liveness::resume();
                 if client_statement().starts_with(COMMAND_PREFIX.as_bytes()) {
                     // The client's query follows the failed command, and must not run in another client's state.
                     pg_sys::ProcDiePending = 1;
@@ -355,6 +357,7 @@ fn examine(pins: &mut Pins) -> Option<String> {
         sequences::read_remaining();
         pg_sys::InterruptHoldoffCount = held + 1;
         if changed & START != 0 {
+            liveness::start();
             OWN_LOGIN.store(login::digest(), Relaxed);
             LOGIN.store(OWN_LOGIN.load(Relaxed), Relaxed);
         }

@@ -6,11 +6,14 @@ pub(crate) mod fault_run;
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::thread;
 
 use anyhow::{Context, Result, bail};
+use nix::sched::{CloneFlags, setns};
 use testkit::network::Switch;
 
 use crate::harness::install::{Install, run};
@@ -21,6 +24,18 @@ use crate::harness::install::{Install, run};
 pub(crate) struct Network {
     switch: Switch,
     has_nft: bool,
+}
+
+/// Runs `work` in a network namespace, on a thread of its own. The sockets that it opens stay in that namespace.
+pub(crate) fn in_namespace<T: Send>(name: &str, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    let inside = || {
+        setns(
+            File::open(format!("/run/netns/{name}"))?,
+            CloneFlags::CLONE_NEWNET,
+        )?;
+        work()
+    };
+    thread::scope(|scope| scope.spawn(inside).join()).unwrap_or_else(|panic| resume_unwind(panic))
 }
 
 /// The direction in which packets are lost.

@@ -1,4 +1,4 @@
-//! The settings and privileges of a session.
+//! The timers, settings and privileges of a session.
 
 use std::ffi::c_int;
 
@@ -12,11 +12,49 @@ const TRANSACTION_TIMEOUT: c_int = 8;
 const IDLE_SESSION_TIMEOUT: c_int = 8;
 #[cfg(any(feature = "pg17", feature = "pg18"))]
 const IDLE_SESSION_TIMEOUT: c_int = 9;
+#[cfg(any(feature = "pg15", feature = "pg16"))]
+const USER_TIMEOUT: c_int = 12;
+#[cfg(any(feature = "pg17", feature = "pg18"))]
+const USER_TIMEOUT: c_int = 13;
 
 unsafe extern "C-unwind" {
-    /// Removes a timer if it is set. It cannot raise.
+    fn RegisterTimeout(id: c_int, handler: extern "C" fn()) -> c_int;
     safe fn enable_timeout_after(id: c_int, milliseconds: c_int);
+    safe fn enable_timeout_every(id: c_int, first: pg_sys::TimestampTz, milliseconds: c_int);
+    /// Removes a timer if it is set. It cannot raise.
     pub(crate) safe fn disable_timeout(id: c_int, keep_indicator: bool);
+}
+
+/// One of the ten timers that the server offers to extensions.
+pub(crate) struct Timer(c_int);
+
+impl Timer {
+    /// Ends the process if no timer is left.
+    ///
+    /// # Safety
+    /// `handler` is fit to run in a signal handler.
+    pub(crate) unsafe fn register(handler: extern "C" fn()) -> Timer {
+        // SAFETY: the caller's promise; for this id the server picks a free timer.
+        Timer(unsafe { RegisterTimeout(USER_TIMEOUT, handler) })
+    }
+
+    /// Runs the handler at this interval, from now until the session's next error. It cannot raise.
+    pub(crate) fn repeat(&self, milliseconds: c_int) {
+        // SAFETY: reads the clock.
+        let now = unsafe { pg_sys::GetCurrentTimestamp() };
+        enable_timeout_every(self.0, now + i64::from(milliseconds) * 1000, milliseconds);
+    }
+}
+
+/// The socket of this backend's client, or -1.
+pub(crate) fn client_socket() -> c_int {
+    // SAFETY: null or a `Port`, which lives as long as the process. In all versions it begins with the socket.
+    unsafe {
+        pg_sys::MyProcPort
+            .cast::<c_int>()
+            .as_ref()
+            .map_or(-1, |socket| *socket)
+    }
 }
 
 /// Stops the timers of `statement_timeout` and `transaction_timeout`.

@@ -6,6 +6,7 @@ mod eviction;
 mod failover;
 mod login;
 mod login_cache;
+mod lost_host;
 mod memory;
 mod pooling;
 mod reads;
@@ -33,6 +34,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     wagtail::SCENARIOS,
     upgrade::SCENARIOS,
     differential::SCENARIOS,
+    lost_host::SCENARIOS,
     pooling::SCENARIOS,
     reads::SCENARIOS,
     drivers::SCENARIOS,

@@ -3,19 +3,17 @@
 //! A host is named after its node, such as `a2`. Its letter says to which group it belongs, `c` being the coordinator.
 
 use std::cell::Cell;
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use nix::sched::{CloneFlags, setns};
 use postgres::{Client, Config, NoTls};
 use testkit::cleanup::{self, Guard, Resource};
 use testkit::command::{tail, trimmed_output};
 
-use crate::faults::Network;
+use crate::faults::{Network, in_namespace};
 use crate::harness::process;
 use crate::harness::sql::{self, SECRET, Session};
 use crate::harness::wait::{self, Probe, TIMEOUT};
@@ -49,13 +47,7 @@ pub(super) struct Login {
 
 impl Login {
     pub(super) fn connect(&self) -> Result<Client> {
-        // The thread cannot return from the namespace. The socket stays in it.
-        let connect = || {
-            let namespace = File::open(format!("/run/netns/{}", self.namespace))?;
-            setns(namespace, CloneFlags::CLONE_NEWNET)?;
-            Ok(self.config.connect(NoTls)?)
-        };
-        thread::scope(|scope| scope.spawn(connect).join()).map_err(|_| anyhow!("connecting panicked"))?
+        in_namespace(&self.namespace, || Ok(self.config.connect(NoTls)?))
     }
 
     pub(super) fn session(&self) -> Result<Session> {
