@@ -36,7 +36,7 @@ pub(crate) const CANONICAL: [Setting; 12] = [
 
 /// Settings that would end, refuse or slow down pg_ha's work. Every role may set them, on every supported version.
 /// The timeouts come first, so that they do not end the statements that set the rest.
-const SESSION: [Setting; 18] = [
+const SESSION: [Setting; 21] = [
     (c"statement_timeout", c"0"),
     (c"lock_timeout", c"0"),
     (c"idle_session_timeout", c"0"),
@@ -58,6 +58,10 @@ const SESSION: [Setting; 18] = [
     (c"backslash_quote", c"safe_encoding"),
     // Enough that they need no temporary files, whose limit a link role may be unable to lift.
     (c"work_mem", c"4MB"),
+    // An idle session whose client is lost gives up its locks, snapshot and temporary slots within a minute.
+    (c"tcp_keepalives_idle", c"30"),
+    (c"tcp_keepalives_interval", c"5"),
+    (c"tcp_keepalives_count", c"6"),
 ];
 
 /// Settings that some servers lack, or that only privileged roles may set. They are pinned where that is possible. They

@@ -21,6 +21,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
 .full_only()];
 
 const NAME: &str = "sub_n2_n1";
+/// The states of the provider's sessions that hold a copy's slot.
+const COPY_SESSIONS: &str = "SELECT array(SELECT state FROM pg_replication_slots LEFT JOIN pg_stat_activity ON pid = active_pid WHERE temporary)";
 
 fn run(stage: &Stage) -> Result<()> {
     let plan = Plan::nodes(2)
@@ -82,15 +84,41 @@ fn run(stage: &Stage) -> Result<()> {
         cluster.sync(1, 2)?;
         compare::identical(&cluster, &["wide", "keyed"]).with_context(|| what.clone())?;
     }
-    wait::until("no slot of a copy is left on the provider", TIMEOUT, || {
-        let slots = one.rows("SELECT slot_name FROM pg_replication_slots WHERE temporary")?;
-        Ok(Probe::when(slots.is_empty(), sql::show(&slots)))
-    })?;
+    one.eventually(COPY_SESSIONS, "{}")?;
+    cut_while_idle(&cluster).context("the provider is idle")?;
+    one.eventually(COPY_SESSIONS, "{}")?;
     ensure!(
         one.number("SELECT count(*) FROM pg_replication_slots")? == 1,
         "more slots than the subscription's own"
     );
     wait_no_lag(&cluster)
+}
+
+/// The provider has sent all rows, so no failing write shows it that the subscriber is gone.
+fn cut_while_idle(cluster: &Cluster) -> Result<()> {
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    one.exec("TRUNCATE keyed; INSERT INTO keyed VALUES (1, 'v')")?;
+    cluster.sync(1, 2)?;
+    two.exec("ALTER TABLE keyed ADD CHECK (pg_advisory_xact_lock_shared(id)::text = '')")?;
+    let mut blocker = two.session()?;
+    blocker.exec("SELECT pg_advisory_lock(1)")?;
+    two.exec(&format!("SELECT ha.sub_resync_table({}, 'keyed')", literal(NAME)))?;
+    two.eventually(
+        "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'advisory'",
+        "1",
+    )?;
+    // The second leaves time for a delayed acknowledgement.
+    one.eventually(
+        "SELECT count(*) FROM pg_replication_slots JOIN pg_stat_activity ON pid = active_pid
+          WHERE temporary AND state = 'idle in transaction' AND state_change < now() - interval '1s'",
+        "1",
+    )?;
+    cluster.network()?.cut(1, 2, Direction::BothWays)?;
+    one.eventually(COPY_SESSIONS, "{}")?;
+    cluster.network()?.heal()?;
+    drop(blocker);
+    copied(cluster)?;
+    compare::identical(cluster, &["keyed"])
 }
 
 fn copied(cluster: &Cluster) -> Result<()> {
