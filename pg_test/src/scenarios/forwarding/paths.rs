@@ -127,12 +127,16 @@ fn diamond_crash(stage: &Stage) -> Result<()> {
     no_conflicts(&cluster)?;
     expect_wal_released(second)?;
     // Their digests are pruned once the last path has delivered them.
-    wait::until("only the newest digests remain", TIMEOUT, || {
+    let old = format!(
+        "SELECT count(*) FROM ha.applied_changes WHERE commit_time < '{}'",
+        read(&cluster, 1, "SELECT now()")?
+    );
+    wait::until("only newer digests remain", TIMEOUT, || {
         cluster
             .node(1)?
             .exec("UPDATE pgbench_branches SET filler = 'x' WHERE bid = 1")?;
-        let left = sql::show(&third.rows("SELECT count(*) < 10, count(*) FROM ha.applied_changes")?);
-        Ok(Probe::when(left.starts_with('t'), left))
+        let left = sql::show(&third.rows(&old)?);
+        Ok(Probe::when(left == "0", left))
     })
 }
 
