@@ -9,7 +9,7 @@ use crate::host::directory::{self, NewDirectory};
 use crate::host::server::Server;
 use crate::host::{hba, machine, programs, settings};
 use crate::setup::destination::{self, Destination};
-use crate::setup::from_backup::{self, Repository};
+use crate::setup::from_backup::Repository;
 use crate::setup::local::Local;
 use crate::setup::member;
 use crate::setup::options::MemberOptions;
@@ -105,7 +105,7 @@ pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
     }
     local.start()?;
     common.step("wait until it streams", || {
-        member::wait_for_member(&mut source.session, &common.name)
+        member::wait_for_member(&mut source.session, &local.server()?, &common.name)
     })?;
     if common.dry_run {
         return Ok(());
@@ -114,9 +114,7 @@ pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
     let sql = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots \
                 WHERE slot_name = $1 AND active_pid = pg_backend_pid()";
     source.connection().execute(sql, &[&slot.flatten()])?;
-    let server = local.server()?;
-    from_backup::finish(&server)?;
-    member::show_group(&source.session, &server)
+    member::show_group(&source.session, &local.server()?)
 }
 
 /// Residency rules do not hold within a group.

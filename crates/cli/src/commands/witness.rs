@@ -38,7 +38,7 @@ pub(crate) fn run(options: &MemberOptions) -> Result<()> {
         )?;
     }
     common.step("wait until it votes", || {
-        member::wait_for_member(&mut source.session, &common.name)
+        member::wait_for_member(&mut source.session, &local.server()?, &common.name)
     })?;
     if common.dry_run {
         return Ok(());

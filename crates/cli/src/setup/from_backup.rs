@@ -80,14 +80,21 @@ impl Repository {
 }
 
 /// Ends the use of the archive: a standby stops if its `restore_command` fails, as on a repository that has moved.
-pub(crate) fn finish(server: &Server) -> Result<()> {
+/// Returns false if the standby may still need it.
+pub(super) fn finish(server: &Server) -> Result<bool> {
     if !server
         .setting("restore_command")
         .is_some_and(|command| command.ends_with(MARK))
     {
-        return Ok(());
+        return Ok(true);
     }
     let connection = server.connect("postgres")?;
+    // A standby counts as streaming while it connects, even if the primary has removed the WAL that it will ask for.
+    let sql = "SELECT WHERE NOT pg_is_in_recovery() \
+                   OR EXISTS (SELECT FROM pg_stat_wal_receiver WHERE latest_end_lsn IS NOT NULL)";
+    if !connection.exists(sql, &[])? {
+        return Ok(false);
+    }
     connection.execute("ALTER SYSTEM RESET restore_command", &[])?;
-    connection.reload()
+    connection.reload().map(|()| true)
 }

@@ -26,20 +26,20 @@ pub(crate) fn resume(destination: &Destination, options: &MemberOptions) -> Resu
             connection,
             server.parameters(&server.setting("ha.database").unwrap_or_default())?,
         )?;
-        wait_for_member(&mut session, &options.server.name)?;
-        from_backup::finish(server)?;
+        wait_for_member(&mut session, server, &options.server.name)?;
         show_group(&session, server)
     })?;
     Ok(())
 }
 
 /// Waits until the member does its job: a standby streams and could take over, a primary or witness runs.
-pub(crate) fn wait_for_member(session: &mut Session, name: &str) -> Result<()> {
+pub(crate) fn wait_for_member(session: &mut Session, server: &Server, name: &str) -> Result<()> {
     let mut progress = Progress::new("waiting");
     let mut alive = Instant::now();
     let mut streams_since = None;
+    let mut position = None;
     session.poll(|connection| {
-        let sql = "SELECT s.role, s.state, s.lag_bytes, e.eligible OR e.priority = 0 OR s.role <> 'standby' \
+        let sql = "SELECT s.role, s.state, s.lsn, s.lag_bytes, e.eligible OR e.priority = 0 OR s.role <> 'standby' \
                           OR count(*) OVER (PARTITION BY s.group_name) < 3 AS ready, s.node_name \
                      FROM ha.status s LEFT JOIN ha.explain_failover() e USING (node_name)";
         let rows = connection.query(sql, &[])?;
@@ -48,11 +48,14 @@ pub(crate) fn wait_for_member(session: &mut Session, name: &str) -> Result<()> {
         if state == "streaming" || state == "delayed" || (state == "running" && role != "standby") {
             // It gets its vote and its place in the sync set a moment later. Settings may also rule it out for good.
             let since = *streams_since.get_or_insert_with(Instant::now);
-            if row.is_some_and(|row| row.text("ready") == "t") || since.elapsed() > Duration::from_secs(10) {
+            let is_ready = row.is_some_and(|row| row.text("ready") == "t") || since.elapsed() > Duration::from_secs(10);
+            if is_ready && from_backup::finish(server)? {
                 return Ok(Some(()));
             }
         }
-        if ["catching up", "starting", "streaming"].contains(&state) {
+        // A standby that replays from the archive is "detached".
+        let before = std::mem::replace(&mut position, row.and_then(|row| row.get("lsn")).map(str::to_owned));
+        if position != before || ["catching up", "starting", "streaming"].contains(&state) {
             alive = Instant::now();
         } else if alive.elapsed() > CONTACT_TIMEOUT {
             let sql = "SELECT string_agg(found, E'\\n') FROM ha.doctor() WHERE NOT ok";

@@ -1,6 +1,7 @@
 //! Failure story: a standby from the backup is copied from the primary after all, or lacks what was written since.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::Write;
 
 use anyhow::{Result, ensure};
 use testkit::command::trimmed_output;
@@ -60,8 +61,8 @@ fn from_backup(stage: &Stage) -> Result<()> {
     user.sql(&admin, "ALTER SYSTEM SET work_mem = '7MB'")?;
     let is_kept = format!("SELECT count(*) FROM pg_ls_waldir() WHERE name = '{first}'");
     let mut rows = 0;
-    while rows < 300 || user.sql(&admin, &is_kept)? != "0" {
-        ensure!(rows < 3000, "the primary keeps segment {first}");
+    while rows < 2000 || user.sql(&admin, &is_kept)? != "0" {
+        ensure!(rows < 5000, "the primary keeps segment {first}");
         user.sql(&owner, "INSERT INTO orders SELECT FROM generate_series(1, 100)")?;
         rows += 100;
         let last = user.sql(&admin, "SELECT pg_walfile_name(pg_switch_wal())")?;
@@ -81,7 +82,17 @@ fn from_backup(stage: &Stage) -> Result<()> {
         )
     };
     let before = copies()?;
+    // This prolongs the time for which the standby counts as streaming before the primary refuses it.
+    let delay_logins = |seconds: u32| {
+        let mut file = File::options()
+            .append(true)
+            .open(user.home.join("n1/postgresql.conf"))?;
+        writeln!(file, "post_auth_delay = {seconds}")?;
+        user.sql(&admin, "SELECT pg_reload_conf()")
+    };
+    delay_logins(1)?;
     trimmed_output(&mut standby()?)?;
+    delay_logins(0)?;
     user.sql(&owner, "INSERT INTO orders DEFAULT VALUES")?;
     let there = superuser(&user, "n2")?;
     user.wait_for_value(&there, "SELECT count(*) FROM orders", &(rows + 1).to_string())?;
