@@ -3,6 +3,7 @@
 //! Statements are dropped or edited, recognized by their tokens. Every other byte stays as pg_dump wrote it.
 
 pub mod column_order;
+mod not_null_names;
 pub(crate) mod statements;
 #[cfg(test)]
 mod tests;
@@ -113,6 +114,7 @@ fn bare(token: &str) -> &str {
 /// as its definer cannot change the session's role.
 #[must_use]
 pub fn adapt(script: &str, subscriber: &Subscriber) -> Vec<Part> {
+    let script = &not_null_names::keep(script);
     let known = |role: &str| subscriber.roles.iter().find(|known| bare(known) == role);
     let mut parts: Vec<Part> = Vec::new();
     let mut push = |role: Option<&String>, text: &str| match parts.last_mut() {
