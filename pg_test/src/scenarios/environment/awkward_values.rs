@@ -18,6 +18,8 @@ const CHOSEN: &[(&str, &str)] = &[
     ("backtrace_functions", "'nowhere'"),
     ("client_encoding", "LATIN1"),
     ("client_min_messages", "debug5"),
+    // With all methods disabled and all costs 0, every plan is as good as any other, and catalog queries time out.
+    ("cpu_tuple_cost", "1"),
     ("createrole_self_grant", "'set, inherit'"),
     ("default_table_access_method", "nowhere"),
     ("default_tablespace", "pg_global"),
@@ -95,6 +97,8 @@ pub(super) fn set_all(node: &Node, target: &str) -> Result<()> {
             continue;
         }
         let value = match (CHOSEN.iter().find(|(known, _)| *known == name), &row[1]) {
+            // From 18 on, the server looks for every library along this path, even that of PL/pgSQL.
+            _ if name == "dynamic_library_path" && node.install.major >= 18 => literal("/nowhere:$libdir"),
             (Some((_, value)), _) => (*value).to_owned(),
             (None, Some(derived)) => literal(derived),
             (None, None) => bail!("setting {name} has neither an awkward value nor an exemption"),
