@@ -128,8 +128,12 @@ fn diamond_crash(stage: &Stage) -> Result<()> {
     expect_wal_released(second)?;
     // Their digests are pruned once the last path has delivered them.
     let old = format!(
-        "SELECT count(*) FROM ha.applied_changes WHERE commit_time < '{}'",
-        read(&cluster, 1, "SELECT now()")?
+        "SELECT count(*) FROM ha.applied_changes WHERE commit_time <= {}",
+        read(
+            &cluster,
+            3,
+            "SELECT coalesce(max(commit_time), 0) FROM ha.applied_changes"
+        )?
     );
     wait::until("only newer digests remain", TIMEOUT, || {
         cluster
