@@ -403,7 +403,11 @@ impl Finished<'_> {
 
         let mut tables: Vec<Filled> = emptied.iter().map(|table| Filled::new(*table, true)).collect();
         let assigned = self.assign(&created, run, &mut tables);
-        let is_rewrite = created.is_empty() && !text::has_word(&entry.command, "concurrently");
+        let is_rewrite = match created.is_empty() {
+            true => !text::has_word(&entry.command, "concurrently"),
+            // From 17 on, the server fills a new materialized view by a refresh.
+            false => server::version_number() >= 170_000,
+        };
         Ok(Some(Rows {
             assigned,
             tables,
