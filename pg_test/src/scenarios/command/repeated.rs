@@ -179,7 +179,8 @@ fn regions(stage: &Stage) -> Result<()> {
     user.sql(&application(&user, "n1")?, table)?;
     user.add("join", "eu1", "n1")?;
     user.add("standby", "eu2", "eu1")?;
-    user.run("eu2", &["switchover", "eu2"])?;
+    // A standby would wait only three seconds for its first copies of the slots.
+    user.run("eu1", &["switchover", "eu2"])?;
     says(&user.add("join", "eu1", "n1")?, "standby")?;
 
     let (here, comparisons) = (superuser(&user, "n1")?, "SELECT count(*) FROM ha.status_compare");
