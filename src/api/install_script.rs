@@ -19,3 +19,8 @@ pgrx::extension_sql_file!(
     name = "v0_4_0",
     requires = ["v0_3_0"]
 );
+pgrx::extension_sql_file!(
+    "../../sql/pg_ha--0.4.0--0.5.0.sql",
+    name = "v0_5_0",
+    requires = ["v0_4_0"]
+);

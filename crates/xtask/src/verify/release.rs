@@ -12,8 +12,12 @@ use crate::server::Server;
 use crate::{extension, layout, process, programs};
 
 /// Each release's version and commit.
-pub(super) const RELEASES: [(&str, &str); 3] =
-    [("0.1.0", "3a38c2d"), ("0.2.0", "7f67641"), ("0.3.0", "8775776")];
+pub(super) const RELEASES: [(&str, &str); 4] = [
+    ("0.1.0", "3a38c2d"),
+    ("0.2.0", "7f67641"),
+    ("0.3.0", "8775776"),
+    ("0.4.0", "ea238d9e"),
+];
 
 /// A release is built in this checkout's target directory, where the dependencies are built already. Its library and
 /// programs get this prefix there. Otherwise they would overwrite the current ones, which cargo takes to be up to date.
