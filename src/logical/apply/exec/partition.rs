@@ -83,7 +83,7 @@ impl PartitionedTable {
     /// As [`OpenTable::open`].
     pub(crate) fn open(target: &Target) -> Result<PartitionedTable, ApplyError> {
         let root = OpenTable::open(target, true)?;
-        // Partition keys may be computed by functions.
+        // Loading a partition key may run functions, which need a snapshot.
         let saved_user = target.apply_user.begin();
         // SAFETY: as apply_handle_tuple_routing of PostgreSQL's own worker: a node without a plan.
         unsafe {
@@ -94,9 +94,11 @@ impl PartitionedTable {
             (*state).ps.state = root.estate;
             (*state).operation = pg_sys::CmdType::CMD_INSERT;
             (*state).resultRelInfo = root.result;
+            pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
             let routing = pg_sys::ffi::pg_guard_ffi_boundary(|| {
                 ExecSetupPartitionTupleRouting(root.estate, root.relation)
             });
+            pg_sys::PopActiveSnapshot();
             pg_sys::MemoryContextSwitchTo(previous);
             saved_user.end();
             let partitions = Partitions {

@@ -157,11 +157,8 @@ impl OpenTable {
                 pg_sys::RowExclusiveLock
             };
             let relation = pg_sys::table_open(target.oid, lock as i32);
-            // Planning a default may run a function that reads.
-            let plans = !target.defaulted.is_empty();
-            if plans {
-                pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
-            }
+            // Planning a default or a check may run a function that reads.
+            pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
             let generation = inval::generation();
             let cacheable = estate_cache::is_cacheable(target, &PgRelation::from_pg(relation));
             let transaction = pg_sys::CurrentMemoryContext;
@@ -209,9 +206,7 @@ impl OpenTable {
                 pg_sys::ExecInitExtraTupleSlot(estate, desc, pg_sys::table_slot_callbacks(relation));
             let defaults = default_expressions(target, relation);
             pg_sys::MemoryContextSwitchTo(transaction);
-            if plans {
-                pg_sys::PopActiveSnapshot();
-            }
+            pg_sys::PopActiveSnapshot();
             // A partitioned table's triggers fire for its partitions, which have copies of their own.
             let has_triggers = !target.partitioned && fires((*result).ri_TrigDesc);
             if !has_triggers && !target.partitioned {
