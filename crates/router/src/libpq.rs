@@ -26,7 +26,7 @@ impl Connection {
             (
                 c"options",
                 c"-c role=none -c statement_timeout=0 -c client_min_messages=error \
-                  -c default_transaction_isolation=read\\ committed",
+                  -c default_transaction_isolation=read\\ committed -c search_path=pg_catalog,pg_temp",
             ),
         ];
         let keywords: Vec<_> = parameters

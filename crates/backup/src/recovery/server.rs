@@ -267,9 +267,9 @@ impl Server {
     /// A client program that connects as a superuser, whatever settings its role and database have.
     pub(crate) fn client(&self, program: &str) -> Command {
         let mut command = process::postgres(program);
-        let options = "-c default_transaction_read_only=off -c statement_timeout=0 -c search_path=pg_catalog \
-                       -c session_replication_role=replica -c client_min_messages=error -c role=none \
-                       -c ha.replicate_ddl=off";
+        let options = "-c default_transaction_read_only=off -c statement_timeout=0 \
+                       -c search_path=pg_catalog,pg_temp -c session_replication_role=replica \
+                       -c client_min_messages=error -c role=none -c ha.replicate_ddl=off";
         let options = [options, if self.has_citus { CITUS_OPTIONS } else { "" }].concat();
         clear_environment(&mut command)
             .env("PGHOST", self.private.path())
