@@ -45,6 +45,15 @@ BEGIN
 END
 $suspend$;
 
+-- Schema restore ----------------------------------------------------------------------------------------------
+
+CREATE FUNCTION ha.restore_statement(statement text, owner text) RETURNS void
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'restore_statement_wrapper';
+COMMENT ON FUNCTION ha.restore_statement(text, text) IS
+    'internal: runs a statement of a schema dump as a join does, for the rehearsal of an upgrade';
+REVOKE ALL ON FUNCTION ha.restore_statement(text, text) FROM PUBLIC;
+
 -- Privileges --------------------------------------------------------------------------------------------------
 
 -- Keep this section last.

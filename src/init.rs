@@ -6,7 +6,9 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use crate::group::fence::{self, reads};
 use crate::group::{recovery_settings, rejoin, restart, settings};
 use crate::guc;
-use crate::hooks::{executor, object_access, permissions, planner, redact_log, shmem, utility, xact};
+use crate::hooks::{
+    executor, function_call, object_access, permissions, planner, redact_log, shmem, utility, xact,
+};
 use crate::logical::catalog::write_sets;
 use crate::logical::clock;
 use crate::logical::output::holdback;
@@ -57,6 +59,7 @@ extern "C-unwind" fn _PG_init() {
     object_access::register();
     utility::register();
     planner::register();
+    function_call::register();
     executor::register();
     permissions::register();
     fence::register();

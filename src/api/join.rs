@@ -1,13 +1,15 @@
 //! Joining and parting, and moving clients.
 #![allow(unsafe_code)]
 
+use pg_ha_replication::dump_script::Part;
 use pgrx::datum::Interval;
 use pgrx::pg_extern;
 
-use super::arguments::{duration, new_node_name, nonempty, region_name, required, text};
+use super::arguments::{duration, new_node_name, nonempty, optional, region_name, required, text};
 use crate::group::sharded;
 use crate::logical::join::start::{self, NewJoin};
 use crate::logical::join::{move_clients, part, serve, wait};
+use crate::logical::tablesync::schema_restore;
 use crate::pg::error::or_raise;
 use crate::pg::text::{Json, Name, Text};
 
@@ -43,6 +45,15 @@ fn node_part(node_name: Option<Name>, force: Option<bool>) {
         nonempty("node_name", node_name),
         required("force", force),
     ));
+}
+
+#[pg_extern(sql = false)]
+fn restore_statement(statement: Option<Text>, owner: Option<Text>) {
+    or_raise(schema_restore::restore_parts(&[Part {
+        owner: optional(owner),
+        text: text("statement", statement),
+        ..Part::default()
+    }]));
 }
 
 #[pg_extern(sql = false)]

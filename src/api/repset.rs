@@ -12,7 +12,7 @@ use crate::logical::repset::tables::{self, NewSetTable};
 use crate::logical::repset::{self, sequences};
 use crate::pg::error::or_raise;
 use crate::pg::text::{Name, Text, TextArray};
-use crate::pg::{server, utility};
+use crate::pg::{search_path, server, utility};
 
 #[pg_extern(sql = false)]
 fn repset_create(
@@ -92,7 +92,7 @@ fn repset_add_tables(
     ),
 > {
     let path = server::search_path();
-    let outcomes = or_raise(server::with_fixed_search_path(|| {
+    let outcomes = or_raise(search_path::with_fixed(|| {
         tables::repset_add_tables(&nonempty("set_name", set_name), &text("pattern", pattern), &path)
     }));
     TableIterator::new(

@@ -1,6 +1,7 @@
 //! The hooks and callbacks that pg_ha installs in the server. Each calls the features in a fixed order.
 
 pub(crate) mod executor;
+pub(crate) mod function_call;
 pub(crate) mod object_access;
 pub(crate) mod permissions;
 pub(crate) mod planner;

@@ -17,8 +17,8 @@ use crate::logical::large_object::{capture as large_objects, wrappers};
 use crate::logical::residency::reads;
 use crate::logical::{ddl, sequence};
 use crate::pg::error::or_raise;
-use crate::pg::run_as::search_path;
-use crate::pg::{large_object, server};
+use crate::pg::run_as::user_path;
+use crate::pg::{large_object, raised, server};
 use crate::router::session;
 use crate::topology::drop_checks;
 
@@ -78,10 +78,11 @@ unsafe extern "C-unwind" fn on_object_access(
             or_raise(large_objects::before_change(object, false))
         }
         pg_sys::ObjectAccessType::OAT_FUNCTION_EXECUTE => {
+            raised::function_called(object);
             if wrappers::is_writer(object) {
                 gate::before_write();
             }
-            search_path::function_called();
+            user_path::function_called();
             wrappers::function_called(object);
             rewrite::repack::function_called(object);
             sequence::function_called(object);

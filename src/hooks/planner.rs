@@ -1,7 +1,8 @@
 //! The planner hook: redirects calls of built-in functions, whose arguments no hook sees.
 //!
 //! `ha.setval` keeps a sequence within its group's values; correcting it afterwards would let other sessions draw another
-//! group's values meanwhile. Advisory locks and notifications can reach other groups.
+//! group's values meanwhile. Advisory locks and notifications can reach other groups. The hook also keeps the planner from
+//! running a table owner's functions with the rights of pg_ha or of a subscriber.
 
 use std::ffi::{c_char, c_int};
 use std::sync::OnceLock;
@@ -9,6 +10,9 @@ use std::sync::OnceLock;
 use pgrx::{pg_guard, pg_sys};
 
 use crate::logical::consistency::redirect as consistency;
+use crate::logical::output::copy_guard;
+use crate::pg::query::Dependencies;
+use crate::pg::raised::{self, Author};
 use crate::pg::{self, sequence};
 
 // Declared here to be called without the guard that pgrx puts around each call.
@@ -22,7 +26,6 @@ unsafe extern "C-unwind" {
 }
 
 static PREVIOUS: OnceLock<pg_sys::planner_hook_type> = OnceLock::new();
-static PREVIOUS_NEEDS_CALL: OnceLock<pg_sys::needs_fmgr_hook_type> = OnceLock::new();
 
 /// Sets the hook. Called once, in `_PG_init`.
 pub(crate) fn register() {
@@ -30,9 +33,6 @@ pub(crate) fn register() {
     unsafe {
         if PREVIOUS.set(pg_sys::planner_hook).is_ok() {
             pg_sys::planner_hook = Some(on_plan);
-        }
-        if PREVIOUS_NEEDS_CALL.set(pg_sys::needs_fmgr_hook).is_ok() {
-            pg_sys::needs_fmgr_hook = Some(needs_call);
         }
     }
 }
@@ -53,7 +53,50 @@ unsafe extern "C-unwind" fn on_plan(
         if consistency::may_apply() {
             redirect_to_groups(query);
         }
+        if needs_other_rights(query) {
+            return plan_with_other_rights(query, text, &|query| next(query, text, options, parameters));
+        }
         next(query, text, options, parameters)
+    }
+}
+
+/// Whether planning could run a user's functions with the rights of pg_ha or of a subscriber.
+///
+/// # Safety
+/// The planner is about to get this query.
+unsafe fn needs_other_rights(query: *mut pg_sys::Query) -> bool {
+    #[pg_guard]
+    unsafe extern "C-unwind" fn examine(query: *mut pg_sys::Query) -> bool {
+        // SAFETY: the planner gets rewritten queries.
+        copy_guard::is_copy_session()
+            || raised::is_active() && !unsafe { Dependencies::of(query) }.relations.is_empty()
+    }
+    // SAFETY: a variable of this process, and the caller's promise.
+    unsafe { (pg_sys::am_walsender || raised::is_active()) && examine(query) }
+}
+
+/// # Safety
+/// The planner is about to get this query, with this text.
+#[pg_guard]
+#[allow(
+    improper_ctypes_definitions,
+    reason = "only Rust calls it; the guard needs this ABI"
+)]
+unsafe extern "C-unwind" fn plan_with_other_rights(
+    query: *mut pg_sys::Query,
+    text: *const c_char,
+    next: &dyn Fn(*mut pg_sys::Query) -> *mut pg_sys::PlannedStmt,
+) -> *mut pg_sys::PlannedStmt {
+    // SAFETY: the caller's promise; `next` only calls the planner.
+    unsafe {
+        let next = |query| pg_sys::ffi::pg_guard_ffi_boundary(|| next(query));
+        if copy_guard::is_copy_session() {
+            return copy_guard::plan(query, text, next);
+        }
+        match Author::of_query(&Dependencies::of(query).relations) {
+            Some(author) => raised::for_author(author, false, || next(query)),
+            None => next(query),
+        }
     }
 }
 
@@ -97,18 +140,4 @@ unsafe extern "C-unwind" fn redirect_to_groups(query: *mut pg_sys::Query) {
         // SAFETY: the planner may change the query, so its hook may too.
         unsafe { pg::redirect::each_call(query, consistency::redirect) };
     }
-}
-
-/// The server does not inline a function for which this is true. Not guarded, since it is asked about every function.
-unsafe extern "C-unwind" fn needs_call(function: pg_sys::Oid) -> bool {
-    #[pg_guard]
-    extern "C-unwind" fn hides_calls(function: pg_sys::Oid) -> bool {
-        consistency::hides_calls(function)
-    }
-    // SAFETY: the hook that was there before, with its own argument.
-    let previous = |previous: unsafe extern "C-unwind" fn(pg_sys::Oid) -> bool| unsafe { previous(function) };
-    PREVIOUS_NEEDS_CALL.get().copied().flatten().is_some_and(previous)
-        || function.to_u32() >= pg_sys::FirstNormalObjectId
-            && consistency::may_apply()
-            && hides_calls(function)
 }

@@ -19,7 +19,7 @@ use crate::logical::residency::follow;
 use crate::logical::subscription::native;
 use crate::logical::{large_object, sequence};
 use crate::pg::utility::{self, AfterStep, Statement};
-use crate::pg::{access_changes, subxact};
+use crate::pg::{access_changes, raised, subxact};
 use crate::router::{password, session};
 
 /// One feature's look at a statement before the server runs it. It may raise, change the statement, and ask for a step
@@ -54,6 +54,7 @@ const FEATURES: &[Feature] = &[
     trigger_guard::before_utility,
     rewrite::repack::before_utility,
     rewrite::alter_table::before_utility,
+    raised::before_utility,
 ];
 
 type AfterSteps = [Option<AfterStep>; FEATURES.len()];

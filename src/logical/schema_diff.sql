@@ -1,7 +1,7 @@
 -- One row per object: its name, the object that contains it, what it is, with $1 its definition, and its properties as
 -- lists of texts. Only the definition is deparsed text. $2 says that both servers have the same major version.
 -- An object that is nothing (NULL) exists on every server, and has a row only for its properties.
--- Runs under an empty search_path, and needs no privileges.
+-- Runs under the pinned search_path, and needs no privileges.
 WITH schemas AS (
     SELECT oid, nspname, nspowner, nspacl FROM pg_namespace
      WHERE nspname !~ '^pg_' AND nspname NOT IN ('information_schema', 'ha')

@@ -9,7 +9,7 @@ use pgrx::pg_sys;
 use pgrx::prelude::*;
 
 use super::error::{Report, sqlstate_text};
-use super::{compat, xact};
+use super::{compat, raised, xact};
 
 /// An ERROR that was caught, after the transaction it happened in was aborted.
 #[derive(Debug, Clone)]
@@ -222,6 +222,7 @@ pub(crate) fn connect(database: u32) {
     }
     super::message_encoding::install();
     super::pinned_settings::pin_worker();
+    raised::mark();
 }
 
 /// Whether this process is one of pg_ha's workers.
@@ -304,7 +305,11 @@ pub(crate) fn catch<R>(work: impl FnOnce() -> R) -> Result<R, Caught> {
 /// As [`catch`], but the caller must abort the transaction or subtransaction.
 pub(crate) fn catch_within<R>(work: impl FnOnce() -> R) -> Result<R, Caught> {
     // pgrx's builder is used only after an error: building one for every applied transaction would be too costly.
-    std::panic::catch_unwind(std::panic::AssertUnwindSafe(work)).map_err(recover)
+    let rights = raised::State::current();
+    std::panic::catch_unwind(std::panic::AssertUnwindSafe(work)).map_err(|payload| {
+        rights.restore();
+        recover(payload)
+    })
 }
 
 /// Turns the payload of a panic into the error that it stands for, and clears the server's error state.

@@ -10,7 +10,7 @@ use std::process::Command;
 use pg_ha_model::conninfo::{Conninfo, ConninfoError};
 use pgrx::pg_sys;
 
-use super::{bgworker, server};
+use super::{bgworker, search_path, server};
 
 type Setting = (&'static CStr, &'static CStr);
 
@@ -31,7 +31,7 @@ pub(crate) const CANONICAL: [Setting; 12] = [
     (c"transform_null_equals", c"off"),
     (c"quote_all_identifiers", c"off"),
     // Names of objects come qualified, and users' objects cannot stand in for the server's functions and operators.
-    (c"search_path", c""),
+    search_path::PINNED_SETTING,
 ];
 
 /// Settings that would end, refuse or slow down pg_ha's work. Every role may set them, on every supported version.
@@ -147,9 +147,11 @@ pub(crate) fn pin_program(conninfo: &mut Conninfo, command: &mut Command) -> Res
 /// and add what cannot be a startup option. The last statement returns no rows.
 pub(crate) fn session_sql() -> String {
     let set = |settings: &[Setting]| -> String {
-        let statements = settings
-            .iter()
-            .map(|(name, value)| format!("SET {} = '{}';", name.to_string_lossy(), value.to_string_lossy()));
+        let statement = |setting @ (name, value): &Setting| match *setting == search_path::PINNED_SETTING {
+            true => search_path::pinning_statement(),
+            false => format!("SET {} = '{}';", name.to_string_lossy(), value.to_string_lossy()),
+        };
+        let statements = settings.iter().map(statement);
         statements.collect()
     };
     let fixed = WHERE_POSSIBLE.map(|(name, value)| {
@@ -188,8 +190,8 @@ pub(crate) fn control_connection_sql(server_version: i32) -> Option<&'static str
     (server_version >= 170_000).then_some("SET transaction_timeout = 0")
 }
 
-/// Runs our own SQL in any session, a user's included, with the standard meaning of literals and the usual quoting of
-/// names: nodes compare quoted names with each other.
+/// Runs SQL in any session, a user's included, with the standard meaning of literals and the usual quoting of names:
+/// nodes compare quoted names with each other.
 pub(crate) fn with_standard_syntax<R>(work: impl FnOnce() -> R) -> R {
     const SYNTAX: [(&CStr, &CStr); 2] = [
         (c"standard_conforming_strings", c"on"),

@@ -211,6 +211,29 @@ unsafe extern "C-unwind" {
     fn get_rewrite_oid(relation: Oid, name: *const core::ffi::c_char, missing_ok: bool) -> Oid;
 }
 
+/// Whether a relation exists, and is neither the server's nor the extension's. In a transaction.
+pub(crate) fn is_users(relation: Oid) -> bool {
+    relation.to_u32() >= pg_sys::FirstNormalObjectId && {
+        // SAFETY: a catalog look-up, which gives 0 for an unknown relation.
+        let schema = unsafe { pg_sys::get_rel_namespace(relation) };
+        schema != pg_sys::InvalidOid && !super::server::is_own_schema(schema)
+    }
+}
+
+/// The owner of a relation that exists. In a transaction.
+pub(crate) fn owner(relation: Oid) -> Option<Oid> {
+    // SAFETY: a catalog look-up, released again.
+    unsafe {
+        let tuple = pg_sys::SearchSysCache1(pg_sys::SysCacheIdentifier::RELOID as i32, relation.into());
+        if tuple.is_null() {
+            return None;
+        }
+        let owner = (*pg_sys::GETSTRUCT(tuple).cast::<pg_sys::FormData_pg_class>()).relowner;
+        pg_sys::ReleaseSysCache(tuple);
+        Some(owner)
+    }
+}
+
 /// A table and everything below it, locked.
 pub(crate) fn inheritors(root: pg_sys::Oid, lock: pg_sys::LOCKMODE) -> Vec<pg_sys::Oid> {
     // SAFETY: in a transaction; the list holds oids.

@@ -18,7 +18,7 @@
 //! [mirrored](set_mirrored) tables.
 
 pub(crate) mod confinement;
-pub(crate) mod search_path;
+pub(crate) mod user_path;
 
 use std::cell::Cell;
 use std::ffi::c_int;
@@ -28,7 +28,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32};
 use pg_ha_replication::subscription_options::RunAs;
 use pgrx::pg_sys;
 
-use super::{bgworker, compat, datum, unguarded};
+use super::{bgworker, compat, datum, raised, relation, search_path, server, session, unguarded};
 
 // Assignments that cannot fail: declared here to be called without the guard that pgrx puts around each call, which
 // costs more than they do, once for each row.
@@ -48,12 +48,14 @@ thread_local! {
 
 // Read for each row or query, for which a static is faster than a thread-local.
 static MIRRORED: AtomicBool = AtomicBool::new(false);
-static CONFINES: AtomicBool = AtomicBool::new(false);
 /// The table on which [`as_owner_of`] supplies a privilege that the owner lacks, or 0.
 static EXEMPT: AtomicU32 = AtomicU32::new(0);
 
 /// The OID of the role that initdb creates.
 const BOOTSTRAP_SUPERUSER: u32 = 10;
+
+/// An OID that no role has, so it has only the privileges of PUBLIC.
+pub(crate) const NOBODY: pg_sys::Oid = pg_sys::Oid::from_u32(1);
 
 /// Why a table cannot be changed as its owner.
 #[derive(Debug, thiserror::Error)]
@@ -160,6 +162,7 @@ pub(crate) struct SavedUserContext {
     context: c_int,
     settings: c_int,
     confined: pg_sys::Oid,
+    raised: raised::Suspended,
 }
 
 /// Says whether this database's tables are *mirrored*: they have the same definitions, privileges and policies on all
@@ -167,13 +170,13 @@ pub(crate) struct SavedUserContext {
 /// has revoked from itself then stands in the way, and a worker puts owners' code under [`confinement`].
 pub(crate) fn set_mirrored(is_mirrored: bool) {
     MIRRORED.store(is_mirrored, Relaxed);
-    CONFINES.store(is_mirrored && bgworker::is_own(), Relaxed);
+    confinement::CONFINES.store(is_mirrored && bgworker::is_own(), Relaxed);
 }
 
 /// Sets the role as which this worker applies changes.
 pub(crate) fn run_as(role: RunAs) {
     RUN_AS.set(role);
-    search_path::enable();
+    user_path::enable();
 }
 
 fn role_name(role: pg_sys::Oid) -> String {
@@ -189,22 +192,15 @@ fn role_name(role: pg_sys::Oid) -> String {
 }
 
 impl ApplyUser {
-    /// An OID that no role has, so it has only the privileges of PUBLIC.
     pub(crate) const NOBODY: ApplyUser = ApplyUser {
-        user: pg_sys::Oid::from_u32(1),
+        user: NOBODY,
         restricted: true,
     };
-
-    /// Whether this is the current user.
-    pub(crate) fn is_current(self) -> bool {
-        // SAFETY: a variable of this process.
-        unsafe { pg_sys::GetUserId() == self.user }
-    }
 
     /// The worker itself.
     fn worker() -> ApplyUser {
         ApplyUser {
-            user: confinement::own_session_user(),
+            user: session::own_session_user(),
             restricted: false,
         }
     }
@@ -239,13 +235,13 @@ impl ApplyUser {
                 0
             };
             SetUserIdAndSecContext(self.user, restriction);
-            let is_confined = self.restricted && CONFINES.load(Relaxed);
             SavedUserContext {
-                confined: confinement::replace_owner(if is_confined {
+                confined: confinement::replace_owner(if self.restricted {
                     self.user
                 } else {
                     pg_sys::InvalidOid
                 }),
+                raised: raised::suspend(),
                 user,
                 context,
                 settings: NewGUCNestLevel(),
@@ -317,6 +313,7 @@ impl SavedUserContext {
     /// Pairs with [`ApplyUser::begin`], in the same transaction; within [`unguarded::guarded`].
     pub(crate) unsafe fn end_unguarded(self) {
         confinement::replace_owner(self.confined);
+        self.raised.resume();
         // SAFETY: the nesting level and the user are those that `begin` saved in this transaction.
         unsafe {
             AtEOXact_GUC(false, self.settings);
@@ -369,37 +366,63 @@ pub(crate) fn as_owner_of<T>(
     operation: Operation,
     work: impl FnOnce() -> T,
 ) -> Result<T, Error> {
-    // SAFETY: a catalog look-up.
-    let owner = unsafe { owner_of(relation) }.ok_or_else(|| Error::MissingTable(table.to_owned()))?;
+    let owner = relation::owner(relation).ok_or_else(|| Error::MissingTable(table.to_owned()))?;
     let apply_user = ApplyUser::for_owner(owner);
     let rights = apply_user.rights(relation);
     rights.check(apply_user, table, operation)?;
-    /// A guard that restores the exemption, also after an error.
-    struct Restore(u32);
-    impl Drop for Restore {
-        fn drop(&mut self) {
-            EXEMPT.store(self.0, Relaxed);
-        }
-    }
-    let _restore = Restore(EXEMPT.swap(rights.lacks(operation).map_or(0, |_| relation.to_u32()), Relaxed));
+    let _exemption = Exemption::begin(relation, rights.lacks(operation).is_some());
+    let _rights = raised::Restore::current();
     let saved_user = apply_user.begin();
     if MIRRORED.load(Relaxed) {
-        let (mut user, mut context) = (pg_sys::InvalidOid, 0);
-        // SAFETY: assignments that `end` or an abort takes back. The checks of foreign keys use the same flag.
-        unsafe {
-            GetUserIdAndSecContext(&mut user, &mut context);
-            SetUserIdAndSecContext(user, context | pg_sys::SECURITY_NOFORCE_RLS as c_int);
-        }
+        ignore_forced_row_security();
     }
-    let result = search_path::enabled_for(work);
+    let work = || user_path::enabled_for(work);
+    let result = match apply_user.restricted {
+        true => session::with_session_user((apply_user.user, false), work),
+        false => work(),
+    };
     saved_user.end();
     Ok(result)
 }
 
+/// Runs a query of all rows of a table, whatever its privileges and policies. It runs as the owner, since planning may run
+/// functions that the owner wrote.
+pub(crate) fn reading_all_rows<R>(relation: pg_sys::Oid, work: impl FnOnce() -> R) -> R {
+    let _exemption = Exemption::begin(relation, true);
+    session::as_owner(relation::owner(relation).unwrap_or(NOBODY), || {
+        ignore_forced_row_security();
+        server::with_settings(&[search_path::PINNED_SETTING], || user_path::enabled_for(work))
+    })
+}
+
+/// After a switch of the user, whose end takes this back. The checks of foreign keys use the same flag.
+fn ignore_forced_row_security() {
+    let (mut user, mut context) = (pg_sys::InvalidOid, 0);
+    // SAFETY: assignments of this process, which an abort takes back too.
+    unsafe {
+        GetUserIdAndSecContext(&mut user, &mut context);
+        SetUserIdAndSecContext(user, context | pg_sys::SECURITY_NOFORCE_RLS as c_int);
+    }
+}
+
+/// A guard for [`EXEMPT`], which restores it also after an error.
+struct Exemption(u32);
+
+impl Exemption {
+    fn begin(relation: pg_sys::Oid, is_needed: bool) -> Exemption {
+        Exemption(EXEMPT.swap(if is_needed { relation.to_u32() } else { 0 }, Relaxed))
+    }
+}
+
+impl Drop for Exemption {
+    fn drop(&mut self) {
+        EXEMPT.store(self.0, Relaxed);
+    }
+}
+
 /// Whether [`as_owner_of`] can run TRUNCATE, or refuses it by itself. A privilege can be supplied only to a query.
 pub(crate) fn can_truncate(relation: pg_sys::Oid) -> bool {
-    // SAFETY: a catalog look-up, in the caller's transaction.
-    let owner = unsafe { owner_of(relation) }.map(ApplyUser::for_owner);
+    let owner = relation::owner(relation).map(ApplyUser::for_owner);
     !MIRRORED.load(Relaxed)
         || owner.is_none_or(|owner| owner.rights(relation).lacks(Operation::Truncate).is_none())
 }
@@ -423,25 +446,6 @@ pub(crate) unsafe fn supply_privileges(query: *mut pg_sys::QueryDesc) {
             EXEMPT.load(Relaxed).into(),
             BOOTSTRAP_SUPERUSER.into(),
         );
-    }
-}
-
-/// # Safety
-/// In a transaction.
-unsafe fn owner_of(relation: pg_sys::Oid) -> Option<pg_sys::Oid> {
-    // SAFETY: a catalog look-up, released again.
-    unsafe {
-        let tuple = pg_sys::SearchSysCache1(
-            pg_sys::SysCacheIdentifier::RELOID as i32,
-            pg_sys::Datum::from(relation),
-        );
-        if tuple.is_null() {
-            return None;
-        }
-        let form: *const pg_sys::FormData_pg_class = pg_sys::GETSTRUCT(tuple).cast();
-        let owner = (*form).relowner;
-        pg_sys::ReleaseSysCache(tuple);
-        Some(owner)
     }
 }
 
@@ -469,8 +473,11 @@ pub(crate) fn fire_deferred() {
         }
         _ => None,
     };
+    // A restricted owner's code cannot queue any others, so they are the choice of a role with the worker's rights.
+    let suspended = raised::suspend();
     // SAFETY: in a transaction, outside of any query, as in the commit that follows.
     unsafe { pg_sys::AfterTriggerFireDeferred() };
+    suspended.resume();
     if let Some(saved_user) = saved_user {
         saved_user.end();
     }
@@ -485,7 +492,7 @@ pub(crate) unsafe fn unrestricted(work: impl FnOnce()) {
     // SAFETY: given back right after; an abort would do it too.
     unsafe {
         GetUserIdAndSecContext(&mut user, &mut context);
-        SetUserIdAndSecContext(confinement::own_session_user(), 0);
+        SetUserIdAndSecContext(session::own_session_user(), 0);
         work();
         SetUserIdAndSecContext(user, context);
     }

@@ -310,24 +310,6 @@ pub(crate) unsafe fn redirect_setval(query: *mut pg_sys::Query) {
     unsafe { super::redirect::each_call(query, redirect) };
 }
 
-/// Runs a query of a user's table as its owner, without row security. Planning may run functions that the owner wrote.
-pub(crate) fn as_table_owner<R>(owner: pg_sys::Oid, work: impl FnOnce() -> R) -> R {
-    let (mut user, mut context) = (pg_sys::InvalidOid, 0);
-    let restricted = pg_sys::SECURITY_LOCAL_USERID_CHANGE
-        | pg_sys::SECURITY_RESTRICTED_OPERATION
-        | pg_sys::SECURITY_NOFORCE_RLS;
-    // SAFETY: assignments of this process; an abort of the (sub)transaction puts back what was there.
-    unsafe {
-        pg_sys::GetUserIdAndSecContext(&mut user, &mut context);
-        pg_sys::SetUserIdAndSecContext(owner, context | restricted as i32);
-    }
-    let with_paths = || super::run_as::search_path::enabled_for(work);
-    let result = super::session::with_any_settings(&[("search_path", "")], with_paths);
-    // SAFETY: as above.
-    unsafe { pg_sys::SetUserIdAndSecContext(user, context) };
-    result
-}
-
 /// Whether the open transaction may move a sequence.
 pub(crate) fn can_write() -> bool {
     // SAFETY: a variable of this process.

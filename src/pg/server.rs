@@ -46,6 +46,12 @@ pub(crate) fn has_extension() -> bool {
     unsafe { pg_sys::get_extension_oid(c"pg_ha".as_ptr(), true) != pg_sys::InvalidOid }
 }
 
+/// Whether this is the extension's schema. Any role could create a schema `ha` in a database without the extension.
+pub(crate) fn is_own_schema(schema: pg_sys::Oid) -> bool {
+    // SAFETY: a look-up by a nul-terminated name.
+    schema == unsafe { pg_sys::get_namespace_oid(c"ha".as_ptr(), true) } && has_extension()
+}
+
 pub(crate) fn is_walsender() -> bool {
     // SAFETY: a variable of this process.
     unsafe { pg_sys::MyBackendType == pg_sys::BackendType::B_WAL_SENDER }
@@ -387,11 +393,6 @@ pub(crate) fn search_path() -> Vec<u32> {
     schemas.iter().take(found).map(|oid| oid.to_u32()).collect()
 }
 
-/// Runs `work` under `search_path = pg_catalog, pg_temp`, as `SET search_path` on the function would.
-pub(crate) fn with_fixed_search_path<R>(work: impl FnOnce() -> R) -> R {
-    with_settings(&[(c"search_path", c"pg_catalog, pg_temp")], work)
-}
-
 /// Runs `work`, which writes values as text, under the settings that decide how they are written, whatever the session's
 /// are ([`super::pinned_settings::CANONICAL`]).
 pub(crate) fn with_canonical<R>(work: impl FnOnce() -> R) -> R {
@@ -416,6 +417,7 @@ pub(crate) fn with_settings_restored<R>(work: impl FnOnce() -> R) -> R {
 
 /// A nest level of settings. After an error, the transaction's abort closes it.
 #[must_use]
+#[derive(Clone, Copy)]
 pub(super) struct SettingsLevel(core::ffi::c_int);
 
 impl SettingsLevel {
@@ -445,8 +447,15 @@ impl SettingsLevel {
     /// Without `keep_changes`, whatever was SET meanwhile is taken back too, as after the functions of an index.
     #[inline(never)]
     pub(super) fn close(self, keep_changes: bool) {
-        // SAFETY: the level is open, since only `open` makes this value and closing consumes it.
+        // SAFETY: the level is open, since only `open` makes this value and each is closed once.
         unsafe { pg_sys::AtEOXact_GUC(keep_changes, self.0) };
+    }
+
+    /// For a level that was opened at the start of a function's call. If the function has a SET clause, the server has
+    /// closed it already together with its own.
+    pub(super) fn close_if_open(self, keep_changes: bool) {
+        // SAFETY: closes either this level, or an empty one that was just opened.
+        unsafe { pg_sys::AtEOXact_GUC(keep_changes, self.0.min(pg_sys::NewGUCNestLevel())) };
     }
 }
 

@@ -1,5 +1,6 @@
 //! The state of a session that gives a statement its meaning, and running a statement's text under such a state.
 
+use std::cell::Cell;
 use std::ffi::{CStr, c_int};
 
 use pg_ha_model::sql::quote_identifier;
@@ -7,7 +8,8 @@ use pgrx::pg_sys::{self, Oid};
 use pgrx::{PgMemoryContexts, PgSqlErrorCode};
 
 use super::error::{Report, SqlResult};
-use super::{datum, encoding, server};
+use super::run_as::NOBODY;
+use super::{datum, encoding, raised, server};
 
 /// The current user's name, and whether that is a superuser. In a transaction.
 pub(crate) fn current_user() -> (String, bool) {
@@ -135,51 +137,109 @@ pub(crate) fn with_any_settings<R>(settings: &[(&str, &str)], work: impl FnOnce(
     })
 }
 
+pub(crate) fn is_superuser(role: Oid) -> bool {
+    // SAFETY: a catalog lookup in the caller's transaction; false for an OID that no role has.
+    unsafe { pg_sys::superuser_arg(role) }
+}
+
 /// The current user and its security context.
 #[derive(Clone, Copy)]
-struct UserContext {
+pub(super) struct UserContext {
     user: Oid,
     flags: c_int,
 }
 
+// Assignments that cannot fail: declared here to be called without the guard that pgrx puts around each call.
+unsafe extern "C-unwind" {
+    fn GetUserIdAndSecContext(user: *mut Oid, context: *mut c_int);
+    fn SetUserIdAndSecContext(user: Oid, context: c_int);
+}
+
+const SWITCHED: c_int = pg_sys::SECURITY_LOCAL_USERID_CHANGE as c_int;
+const RESTRICTED: c_int = pg_sys::SECURITY_RESTRICTED_OPERATION as c_int;
+
 impl UserContext {
-    #[inline(never)]
-    fn current() -> Self {
+    pub(super) fn current() -> Self {
         let (mut user, mut flags) = (pg_sys::InvalidOid, 0);
         // SAFETY: copies two variables of this process.
-        unsafe { pg_sys::GetUserIdAndSecContext(&mut user, &mut flags) };
+        unsafe { GetUserIdAndSecContext(&mut user, &mut flags) };
         Self { user, flags }
     }
 
-    #[inline(never)]
-    fn enter(self) {
+    pub(super) fn enter(self) {
         // SAFETY: assignments of this process; an abort puts back what was there.
-        unsafe { pg_sys::SetUserIdAndSecContext(self.user, self.flags) };
+        unsafe { SetUserIdAndSecContext(self.user, self.flags) };
+    }
+
+    pub(super) fn user(self) -> Oid {
+        self.user
+    }
+
+    /// Both as one number, which is never 0.
+    pub(super) fn packed(self) -> u64 {
+        u64::from(self.user.to_u32()) << 32 | u64::from(self.flags.cast_unsigned())
+    }
+
+    /// Whether the server refuses to change the role, as in a `SECURITY DEFINER` function.
+    pub(super) fn is_switched(self) -> bool {
+        self.flags & SWITCHED != 0
+    }
+
+    pub(super) fn is_restricted(self) -> bool {
+        self.flags & RESTRICTED != 0
+    }
+
+    pub(super) fn switched(self) -> Self {
+        let flags = self.flags | SWITCHED;
+        Self { flags, ..self }
+    }
+
+    /// The same user, who counts as the session's own.
+    pub(super) fn outermost(self) -> Self {
+        Self { flags: 0, ..self }
+    }
+
+    /// A security-restricted operation of this role.
+    pub(super) fn restricted(self, user: Oid) -> Self {
+        let flags = self.flags | SWITCHED | RESTRICTED;
+        Self { user, flags }
+    }
+
+    /// Runs `work` in this context. The user's code may run, whatever rights pg_ha had before.
+    fn run<R>(self, work: impl FnOnce() -> R) -> R {
+        let (before, _rights) = (UserContext::current(), raised::Restore::current());
+        raised::suspend();
+        self.enter();
+        let result = work();
+        before.enter();
+        result
     }
 }
 
 /// Runs `work` as a role, which cannot switch back. `restricted`: nor can it leave anything behind in the session.
 pub(crate) fn as_role<R>(role: Oid, restricted: bool, work: impl FnOnce() -> R) -> R {
-    let restriction = if restricted {
-        pg_sys::SECURITY_RESTRICTED_OPERATION
-    } else {
-        0
-    };
     let before = UserContext::current();
-    let flags = before.flags | (pg_sys::SECURITY_LOCAL_USERID_CHANGE | restriction) as c_int;
-    UserContext { user: role, flags }.enter();
-    let result = work();
-    before.enter();
-    result
+    let context = match restricted {
+        true => before.restricted(role),
+        false => UserContext { user: role, ..before }.switched(),
+    };
+    context.run(work)
+}
+
+/// Runs `work`, which evaluates what a role has written, as that role in every respect: as the current user and the
+/// session user, in a security-restricted operation. Afterwards all settings are as before.
+pub(crate) fn as_owner<R>(role: Oid, work: impl FnOnce() -> R) -> R {
+    with_session_user((role, is_superuser(role)), || {
+        as_role(role, true, || server::with_settings_restored(work))
+    })
 }
 
 /// Runs `work` as a role that counts as the session's own, so that it could change the user. No user's code may run.
 pub(crate) fn as_outer_user<R>(role: Oid, work: impl FnOnce() -> R) -> R {
-    let before = UserContext::current();
-    UserContext { user: role, flags: 0 }.enter();
-    let result = work();
-    before.enter();
-    result
+    UserContext { user: role, flags: 0 }.run(|| {
+        raised::mark();
+        work()
+    })
 }
 
 /// The name of the session user. In a transaction.
@@ -188,35 +248,76 @@ pub(crate) fn session_user() -> String {
     unsafe { datum::identifier(pg_sys::GetUserNameFromId(pg_sys::GetSessionUserId(), false)) }
 }
 
-/// Runs `work` with another value of `session_user`. The current user stays.
+thread_local! {
+    /// The session user that the process has by itself, while another role has taken its place.
+    static OWN_SESSION_USER: Cell<Option<Oid>> = const { Cell::new(None) };
+}
+
+/// The session user that the process has by itself.
+pub(super) fn own_session_user() -> Oid {
+    // SAFETY: reads a variable of this process.
+    OWN_SESSION_USER
+        .get()
+        .unwrap_or_else(|| unsafe { pg_sys::GetSessionUserId() })
+}
+
+/// A guard that gives `session_user` another value, since policies and functions grant rights by it. The current user
+/// stays. An abort would not undo the switch.
+pub(crate) struct SessionUser {
+    /// Each with whether it is a superuser, which cannot be looked up after an error.
+    previous: (Oid, bool),
+    /// That of SET ROLE, which minor releases before November 2024 forget.
+    role: Option<(Oid, bool)>,
+    own: Option<Oid>,
+}
+
+impl SessionUser {
+    /// In a transaction. None during a parallel operation, in which the user cannot change.
+    pub(crate) fn switch(user: Oid, is_user_super: bool) -> Option<SessionUser> {
+        if server::in_parallel_mode() {
+            return None;
+        }
+        // SAFETY: variables of this process.
+        let (previous, role) = unsafe { (pg_sys::GetSessionUserId(), pg_sys::GetCurrentRoleId()) };
+        let guard = SessionUser {
+            previous: (previous, is_superuser(previous)),
+            role: (role != pg_sys::InvalidOid).then(|| (role, is_superuser(role))),
+            own: OWN_SESSION_USER.replace(Some(own_session_user())),
+        };
+        Self::set((user, is_user_super), None);
+        Some(guard)
+    }
+
+    fn set((user, is_user_super): (Oid, bool), role: Option<(Oid, bool)>) {
+        let before = UserContext::current();
+        before.outermost().enter();
+        // SAFETY: assignments of this process. They want no security context, and also set the current user.
+        unsafe {
+            pg_sys::SetSessionAuthorization(user, is_user_super);
+            if let Some((role, is_role_super)) = role {
+                pg_sys::SetCurrentRoleId(role, is_role_super);
+            }
+        }
+        before.enter();
+    }
+}
+
+impl Drop for SessionUser {
+    fn drop(&mut self) {
+        Self::set(self.previous, self.role);
+        OWN_SESSION_USER.set(self.own);
+    }
+}
+
+/// Runs `work` with another value of `session_user`, and without parallel workers: after an error among those, the user
+/// could not be switched back. The current user stays.
 pub(crate) fn with_session_user<R>((role, superuser): (Oid, bool), work: impl FnOnce() -> R) -> R {
-    /// A guard that switches the session's user back, also after an error: a worker has no value of
-    /// `session_authorization` that an abort could put back.
-    struct Switch(Oid, bool);
-    impl Switch {
-        fn apply(&self) {
-            // SAFETY: assigns variables of this process. It requires that the user is not switched.
-            as_outer_user(self.0, || unsafe {
-                pg_sys::SetSessionAuthorization(self.0, self.1)
-            });
-        }
-    }
-    struct Restore(Switch);
-    impl Drop for Restore {
-        fn drop(&mut self) {
-            self.0.apply();
-        }
-    }
-    // SAFETY: a variable of this process, and a catalog lookup.
-    let before = unsafe {
-        Switch(
-            pg_sys::GetSessionUserId(),
-            pg_sys::superuser_arg(pg_sys::GetSessionUserId()),
-        )
-    };
-    let _restore = Restore(before);
-    Switch(role, superuser).apply();
-    work()
+    const SERIAL: [(&CStr, &CStr); 2] = [
+        (c"max_parallel_workers_per_gather", c"0"),
+        (c"max_parallel_maintenance_workers", c"0"),
+    ];
+    let _session_user = SessionUser::switch(role, superuser);
+    server::with_settings(&SERIAL, work)
 }
 
 /// Whether the value of a setting comes from the session, its role or its database, rather than from the server.
@@ -256,7 +357,8 @@ pub(crate) fn custom_settings() -> Vec<(String, String)> {
 
 /// Runs `work` under those of these settings that any user may make. Afterwards all settings are as before.
 pub(crate) fn with_user_settings<R>(settings: &[(&str, &str)], work: impl FnOnce() -> R) -> R {
-    server::with_settings_restored(|| {
+    #[inline(never)]
+    fn set(settings: &[(&str, &str)]) {
         for (name, value) in settings {
             let (name, value) = (encoding::c_string(name), encoding::c_string(value));
             // SAFETY: copies both texts, and only logs a refusal. The enclosing nest level takes the change back.
@@ -273,6 +375,10 @@ pub(crate) fn with_user_settings<R>(settings: &[(&str, &str)], work: impl FnOnce
                 );
             }
         }
+    }
+    server::with_settings_restored(|| {
+        // The server asks whether the current user may make a setting, also if its library is loaded only later.
+        as_role(NOBODY, true, || set(settings));
         work()
     })
 }

@@ -21,7 +21,7 @@ use pgrx::spi::{self, OwnedPreparedStatement, Spi, SpiHeapTupleData, SpiTupleTab
 use super::error::Report;
 use super::pinned_settings::with_standard_syntax;
 use super::text::{self, Json, Text, TextArray};
-use super::{encoding, server};
+use super::{encoding, raised, search_path, server};
 
 /// A failed catalog query. Most failures raise inside SPI instead.
 #[derive(Debug, thiserror::Error)]
@@ -95,6 +95,17 @@ fn statement(sql: &str) -> Result<CString, Error> {
     encoding::c_string(sql).map_err(|_| Error::ZeroByte)
 }
 
+/// Runs one of pg_ha's own statements. A session's path may have schemas of other roles, whose functions and operators
+/// must not stand in for the server's.
+fn as_own_statement<R>(work: impl FnOnce() -> R) -> R {
+    let level = (!search_path::is_own()).then(|| search_path::Path::of("").open());
+    let result = raised::without_author(|| with_standard_syntax(work));
+    if let Some(level) = level {
+        level.close(true);
+    }
+    result
+}
+
 /// How many statements of [`write`] and [`execute`] are running.
 static RUNNING: AtomicU32 = AtomicU32::new(0);
 
@@ -150,7 +161,7 @@ pub(crate) fn read<T>(
 
 #[inline(never)]
 fn visit_selected(sql: &str, arguments: &[DatumWithOid<'_>], visit: Visitor<'_>) -> Result<(), Error> {
-    with_standard_syntax(|| {
+    as_own_statement(|| {
         Spi::connect(|client| {
             let rows = client.select(statement(sql)?.as_c_str(), None, &encoded(arguments))?;
             visit_all(rows, visit)
@@ -200,7 +211,7 @@ fn visit_looked_up(sql: &str, arguments: &[DatumWithOid<'_>], visit: Visitor<'_>
             visit_all(client.select(plan, None, &encoded(arguments))?, visit)
         })
     };
-    with_standard_syntax(|| server::with_settings(&settings, run))
+    as_own_statement(|| server::with_settings(&settings, run))
 }
 
 /// Runs a query of which at most the first row matters.
@@ -218,7 +229,7 @@ pub(crate) struct Cursor(String);
 impl Cursor {
     /// Opens it for a query that changes nothing.
     pub(crate) fn open(sql: &str) -> Result<Cursor, Error> {
-        with_standard_syntax(|| {
+        as_own_statement(|| {
             Spi::connect(|client| {
                 Ok(Cursor(
                     client
@@ -256,7 +267,7 @@ pub(crate) fn write<T>(
 #[inline(never)]
 fn visit_returned(sql: &str, arguments: &[DatumWithOid<'_>], visit: Visitor<'_>) -> Result<(), Error> {
     let _running = Running::begin();
-    with_standard_syntax(|| {
+    as_own_statement(|| {
         Spi::connect_mut(|client| {
             let rows = client.update(statement(sql)?.as_c_str(), None, &encoded(arguments))?;
             visit_all(rows, visit)
@@ -266,6 +277,12 @@ fn visit_returned(sql: &str, arguments: &[DatumWithOid<'_>], visit: Visitor<'_>)
 
 /// Runs a statement for its effect; returns how many rows it touched.
 pub(crate) fn execute(sql: &str, arguments: &[DatumWithOid<'_>]) -> Result<usize, Error> {
+    as_own_statement(|| execute_for_user(sql, arguments))
+}
+
+/// Like [`execute`], under the current path and with the current author, for a statement that evaluates users'
+/// expressions.
+pub(crate) fn execute_for_user(sql: &str, arguments: &[DatumWithOid<'_>]) -> Result<usize, Error> {
     let _running = Running::begin();
     with_standard_syntax(|| {
         Spi::connect_mut(|client| {

@@ -33,9 +33,7 @@ fn with_open<R>(relation: Oid, lock: u32, work: impl FnOnce(Open) -> R) -> R {
         let open = pg_sys::table_open(relation, lock as i32);
         (open, (*(*open).rd_rel).relowner)
     };
-    let result = session::as_role(owner, true, || {
-        server::with_settings_restored(|| work(Open(open)))
-    });
+    let result = session::as_owner(owner, || work(Open(open)));
     // SAFETY: opened above, and `Open` does not leave `work`.
     unsafe { pg_sys::table_close(open, pg_sys::NoLock as i32) };
     session::next_command();

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use pgrx::{PgMemoryContexts, pg_sys};
 
-use super::{encoding, server};
+use super::{encoding, raised, search_path};
 
 /// A utility statement that is about to run.
 pub(crate) struct Statement {
@@ -285,7 +285,5 @@ pub(crate) unsafe fn members(list: *mut pg_sys::List) -> impl Iterator<Item = *m
 /// Runs `work` with the rights and the search path of the `ha.*` functions. A role that may alter a table may lack the
 /// privileges to change the extension's tables.
 pub(crate) fn as_extension_owner<R>(work: impl FnOnce() -> R) -> R {
-    super::session::as_role(pg_sys::BOOTSTRAP_SUPERUSERID.into(), false, || {
-        server::with_fixed_search_path(work)
-    })
+    raised::as_superuser(|| search_path::with_fixed(work))
 }

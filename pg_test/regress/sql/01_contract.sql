@@ -37,6 +37,12 @@ SELECT count(*) AS writable
 SELECT p.oid::regprocedure
   FROM pg_proc p
  WHERE p.pronamespace = 'ha'::regnamespace AND p.prosecdef AND p.proconfig IS NULL;
+-- so does each function whose body is parsed when it runs
+SELECT p.oid::regprocedure
+  FROM pg_proc p JOIN pg_language l ON l.oid = p.prolang
+ WHERE p.pronamespace = 'ha'::regnamespace AND l.lanname <> 'c' AND p.prosqlbody IS NULL
+   AND 'search_path=pg_catalog, pg_temp' <> ALL (coalesce(p.proconfig, '{}'));
+
 -- the tables that logical decoding reads
 SELECT c.oid::regclass, c.reloptions FROM pg_class c WHERE c.relnamespace = 'ha'::regnamespace AND c.reloptions IS NOT NULL ORDER BY 1;
 SELECT set_id, set_name, replicate_insert AS i, replicate_update AS u, replicate_delete AS d, replicate_truncate AS t

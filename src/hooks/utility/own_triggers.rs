@@ -7,8 +7,8 @@ use pgrx::pg_sys;
 
 use crate::logical::catalog::conflict_rules;
 use crate::pg::error::or_raise;
-use crate::pg::server;
 use crate::pg::utility::{AfterStep, Statement, members};
+use crate::pg::{search_path, server};
 
 pub(super) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     make_room_for_dumped_trigger(statement);
@@ -41,7 +41,7 @@ fn make_room_for_dumped_trigger(statement: &Statement) -> Option<()> {
     }
     // SAFETY: the statement's table. DROP TRIGGER checks the privileges and locks it.
     let table = unsafe { table_named(create.relation) };
-    let dropped = server::with_fixed_search_path(|| conflict_rules::drop_internal_trigger(table, function));
+    let dropped = search_path::with_fixed(|| conflict_rules::drop_internal_trigger(table, function));
     or_raise(dropped.map_err(Into::into));
     Some(())
 }
@@ -70,7 +70,7 @@ fn let_owner_switch_all_triggers(statement: &mut Statement) -> Option<()> {
     if is_superuser || !server::has_extension() {
         return None;
     }
-    let only_ours = server::with_fixed_search_path(|| conflict_rules::has_only_our_internal_triggers(table));
+    let only_ours = search_path::with_fixed(|| conflict_rules::has_only_our_internal_triggers(table));
     or_raise(only_ours.map_err(Into::into)).then_some(())?;
     statement.make_writable();
     for (command, subtype) in commands(statement.node()?).filter_map(for_user_triggers) {

@@ -48,7 +48,7 @@ use pgrx::pg_sys;
 use crate::logical::conflict::parked_rows;
 use crate::pg::lock::origin_lock_tag;
 use crate::pg::origin::Origin;
-use crate::pg::{run_as, unguarded, walwriter};
+use crate::pg::{raised, run_as, unguarded, walwriter};
 
 /// The local state of the key that a change refers to.
 #[derive(Clone, Copy, Debug)]
@@ -286,7 +286,9 @@ pub(crate) fn commit(origin: Origin, origin_lsn: u64, commit_ts: i64) -> Option<
     unsafe {
         let (wrote, held_back) = unguarded::guarded(|| {
             // Fire the deferred triggers that the changes queued, see `fire_deferred`.
+            let suspended = raised::suspend();
             unguarded::AfterTriggerFireDeferred();
+            suspended.resume();
             let wrote = unguarded::GetTopTransactionIdIfAny() != pg_sys::InvalidTransactionId;
             pg_sys::replorigin_session_origin = origin.0;
             pg_sys::replorigin_session_origin_lsn = origin_lsn;

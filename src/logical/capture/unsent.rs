@@ -12,7 +12,7 @@ use crate::logical::catalog::schema_mode;
 use crate::logical::conflict::tombstones;
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::systable::scan;
-use crate::pg::{relation, server, spi};
+use crate::pg::{relation, search_path, spi};
 
 /// A table and an SQL command.
 type Change = (pg_sys::Oid, &'static str);
@@ -41,7 +41,7 @@ pub(super) fn report(table: pg_sys::Oid, operation: &'static str) {
         return;
     }
     if operation != "TRUNCATE" && schema_mode::is_automatic() && !schema_mode::covers_keyless_tables() {
-        or_raise(server::with_fixed_search_path(|| require_key(table, operation)));
+        or_raise(search_path::with_fixed(|| require_key(table, operation)));
     }
     WARNED.with_borrow_mut(|(_, changes)| changes.push((table, operation)));
     Report::new(

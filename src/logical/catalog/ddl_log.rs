@@ -160,6 +160,11 @@ pub(crate) struct Run {
     pub(crate) computes_private_rows: bool,
 }
 
+impl Run {
+    /// The key in `settings` of the schemas that the origin has searched. The temporary schema is not among them.
+    pub(crate) const SCHEMAS: &str = "search_path";
+}
+
 /// An entry in the log of another database.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Dependency {

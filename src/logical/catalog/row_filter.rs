@@ -13,7 +13,7 @@ use pgrx::pg_sys::{self, errcodes::PgSqlErrorCode as Code};
 use pgrx::prelude::*;
 
 use crate::pg::error::{Report, SqlResult, catch_as_report};
-use crate::pg::{compat, datum, server};
+use crate::pg::{compat, datum, raised, search_path, server, session};
 
 /// The operation that a filter is evaluated for, as an index.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -93,7 +93,7 @@ impl RowFilter {
                 });
             }
             for text in &known {
-                let expression = server::with_fixed_search_path(|| parse(relation, text)).expression;
+                let expression = search_path::with_fixed(|| parse(relation, text)).expression;
                 let previous = pg_sys::MemoryContextSwitchTo(filter.memory);
                 let own = pg_sys::copyObjectImpl(expression.cast()).cast();
                 let planned = pg_sys::expression_planner(own);
@@ -217,7 +217,7 @@ pub(crate) fn check(relation: pg_sys::Oid, text: &str) -> SqlResult<Vec<String>>
 
 /// Runs `work` under the settings with which filters are deparsed and parsed again.
 fn with_canonical_settings<R>(work: impl FnOnce() -> R) -> R {
-    server::with_canonical(|| server::with_fixed_search_path(work))
+    server::with_canonical(|| search_path::with_fixed(work))
 }
 
 /// Opens the table and runs `work` on it and the filter's text. An error that `work` raises is reported as an invalid
@@ -250,7 +250,11 @@ fn examine<T>(
         // SAFETY: the relation is opened and closed here; it exists, or this raises.
         unsafe {
             let relation = pg_sys::relation_open(relation, pg_sys::AccessShareLock as i32);
-            let result = work(relation, &source);
+            // The parser checks the domains within a constant, before the filter is refused for their type.
+            let result = match raised::is_active() {
+                true => session::as_owner((*(*relation).rd_rel).relowner, || work(relation, &source)),
+                false => work(relation, &source),
+            };
             pg_sys::relation_close(relation, pg_sys::NoLock as i32);
             result
         }

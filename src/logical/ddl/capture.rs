@@ -391,7 +391,7 @@ fn finish(mut all: Vec<Captured>) -> SqlResult<()> {
     for update in &updates {
         session::with_any_settings(&settings, || {
             server::with_settings(&[(c"extra_float_digits", c"3"), (c"datestyle", c"ISO")], || {
-                spi::execute(update, &[])
+                spi::execute_for_user(update, &[])
             })
         })
         .map_err(Report::from)?;
@@ -531,7 +531,7 @@ fn settings() -> std::collections::BTreeMap<String, String> {
         .iter()
         .filter_map(|name| Some(((*name).to_owned(), server::setting(name)?)));
     known
-        .chain([("search_path".to_owned(), session::resolved_search_path())])
+        .chain([(Run::SCHEMAS.to_owned(), session::resolved_search_path())])
         .collect()
 }
 
@@ -570,11 +570,9 @@ pub(crate) fn append(mut entry: Entry) -> SqlResult<i64> {
     Ok(id)
 }
 
-/// Whether an entry may set this setting, and this server has it.
+/// Whether an entry may set this setting as it is, and this server has it. The search path is not among them.
 pub(super) fn is_sent_setting(name: &str) -> bool {
-    name == "search_path"
-        || name == DEFAULT_TABLESPACE
-        || SETTINGS.contains(&name) && server::setting(name).is_some()
+    name == DEFAULT_TABLESPACE || SETTINGS.contains(&name) && server::setting(name).is_some()
 }
 
 impl Frame {

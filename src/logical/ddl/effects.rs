@@ -16,7 +16,7 @@ use crate::logical::catalog::residency::{self, Change};
 use crate::logical::catalog::{membership, schema_mode};
 use crate::pg::error::SqlResult;
 use crate::pg::relation::{self, Relation};
-use crate::pg::run_as::search_path;
+use crate::pg::search_path;
 use crate::pg::{server, session, spi};
 
 /// The tags of statements that do nothing but create relations.
@@ -303,7 +303,7 @@ impl Finished<'_> {
         let extensions = self.observed.of_class(pg_sys::ExtensionRelationId);
         if self.facts.runs_script {
             extension::require_supported(&extensions)?;
-            run.default_search_path = Some(search_path::default::get());
+            run.default_search_path = Some(search_path::default());
         }
         if let Some(held) = super::lock::held().filter(|_| !extensions.is_empty()) {
             requirements::check(&held, tag, requirements::of_extensions(extensions)?, &[])?;
@@ -339,7 +339,11 @@ impl Finished<'_> {
         let is_query =
             matches!(tag.as_str(), "CREATE TABLE AS" | "SELECT INTO") || tag.ends_with("MATERIALIZED VIEW");
         if dependence.on_settings && !is_query {
-            let is_ours = |name: &str| name.starts_with("ha.") || name.starts_with("pg_ha.");
+            let is_ours = |name: &str| {
+                ["ha.", "pg_ha."]
+                    .iter()
+                    .any(|ours| name.to_lowercase().starts_with(ours))
+            };
             run.custom_settings = session::custom_settings()
                 .into_iter()
                 .filter(|(name, _)| !is_ours(name))

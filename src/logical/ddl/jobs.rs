@@ -68,7 +68,7 @@ pub(super) fn drop_later(index: Oid, id: i64, entry: &Entry) -> SqlResult<()> {
 pub(super) fn complete(job: &Job) -> SqlResult<()> {
     if job.is_pending || job.failure.is_some() {
         in_session_of(job, || {
-            spi::execute(&format!("REINDEX INDEX {}", quoted_name(job.index)), &[])
+            spi::execute_for_user(&format!("REINDEX INDEX {}", quoted_name(job.index)), &[])
         })?;
     } else {
         index_build::set_valid(job.index, true);

@@ -47,16 +47,15 @@ mod waits;
 
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::lock::TableLock;
+use crate::pg::utility::as_extension_owner;
 use crate::pg::{bgworker, session};
 
 /// Runs our own work in a user's transaction: as a superuser, with a fixed search path, and on current catalogs.
 pub(crate) fn privileged<R>(work: impl FnOnce() -> SqlResult<R>) -> SqlResult<R> {
-    let settings = [
-        ("search_path", "pg_catalog, pg_temp"),
-        ("check_function_bodies", "on"),
-    ];
-    session::as_role(pgrx::pg_sys::BOOTSTRAP_SUPERUSERID.into(), false, || {
-        session::with_any_settings(&settings, || bgworker::with_latest_snapshot(work))
+    as_extension_owner(|| {
+        session::with_any_settings(&[("check_function_bodies", "on")], || {
+            bgworker::with_latest_snapshot(work)
+        })
     })
 }
 

@@ -1,6 +1,6 @@
 //! The replay of another node's DDL, in the applier's transaction.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 
 use pg_ha_replication::ddl::text;
 use pgrx::PgSqlErrorCode as Code;
@@ -16,9 +16,13 @@ use crate::logical::catalog::residency;
 use crate::logical::catalog::{ddl_jobs, schema_mode, write_sets};
 use crate::node::events::{self, Severity};
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::run_as::search_path;
+use crate::pg::run_as::user_path;
+use crate::pg::search_path::Path;
+use crate::pg::session::SessionUser;
 use crate::pg::subxact;
-use crate::pg::{bgworker, encoding, index_build, origin, relation, server, session, spi, storage, xact};
+use crate::pg::{
+    bgworker, encoding, index_build, origin, raised, relation, server, session, spi, storage, xact,
+};
 
 /// How long an applier waits for the table of a new index. Autovacuum gives way after `deadlock_timeout`.
 const INDEX_LOCK_TIMEOUT: &str = "1500ms";
@@ -236,12 +240,28 @@ fn replay_as_job(entry: &Entry, run: &Run, role: pgrx::pg_sys::Oid, automatic: b
     }
 }
 
+/// The schemas that the origin has searched.
+fn path_of(entry: &Entry) -> Path {
+    let schemas = entry.run().and_then(|run| run.settings.get(Run::SCHEMAS));
+    Path::of(schemas.map_or("", String::as_str))
+}
+
 /// The origin's settings, as far as this server has them.
-fn settings_of(entry: &Entry) -> Vec<(&str, &str)> {
+fn settings_of<'a>(entry: &'a Entry, path: &'a Path) -> Vec<(&'a str, &'a str)> {
     let sent = entry.run().into_iter().flat_map(|run| &run.settings);
     sent.filter(|(name, _)| capture::is_sent_setting(name))
         .map(|(name, value)| (name.as_str(), value.as_str()))
+        .chain([path.setting()])
         .collect()
+}
+
+/// The origin's session user, and whether it is a superuser. A login role may exist on the origin alone.
+fn session_user_of(entry: &Entry) -> Option<(pgrx::pg_sys::Oid, bool)> {
+    let login = entry.run().and_then(|run| run.session_user.as_ref());
+    login
+        .into_iter()
+        .chain([&entry.role])
+        .find_map(|name| session::find_role(name))
 }
 
 /// A node that is not frozen may have rows of its own: it is outside the cluster, or its freeze has ended early. Where
@@ -281,10 +301,7 @@ fn prepare_view(entry: &Entry, run: &Run, name: &TableName) -> SqlResult<()> {
     }
     let view = find_table(name)?;
     storage::set_populated(view);
-    rows::await_rows(Some((
-        view,
-        run.settings.get("search_path").cloned().unwrap_or_default(),
-    )));
+    rows::await_rows(Some(view));
     Ok(())
 }
 
@@ -357,7 +374,8 @@ fn run_as_on_origin(entry: &Entry, run: &Run) -> SqlResult<()> {
 
 /// Runs `work` with the session user and the settings of an entry, and at its time.
 pub(super) fn in_session_of<R>(entry: &Entry, run: &Run, work: impl FnOnce() -> R) -> R {
-    let mut settings = settings_of(entry);
+    let path = path_of(entry);
+    let mut settings = settings_of(entry, &path);
     // The origin has checked the body, perhaps against temporary tables.
     let is_function = matches!(entry.tag.as_str(), "CREATE FUNCTION" | "CREATE PROCEDURE");
     settings.push(("check_function_bodies", if is_function { "off" } else { "on" }));
@@ -370,12 +388,9 @@ pub(super) fn in_session_of<R>(entry: &Entry, run: &Run, work: impl FnOnce() -> 
         .iter()
         .map(|(name, value)| (name.as_str(), value.as_str()))
         .collect();
-    // A login role may exist on the origin alone.
-    let names = run.session_user.iter().chain([&entry.role]);
-    let session_user = names.into_iter().find_map(|name| session::find_role(name));
-    let work = || search_path::disabled_for(work);
+    let work = || user_path::disabled_for(work);
     let work = || session::with_user_settings(&custom, || session::with_start_times(entry.times, work));
-    session::with_any_settings(&settings, || match session_user {
+    session::with_any_settings(&settings, || match session_user_of(entry) {
         Some(user) => session::with_session_user(user, work),
         None => work(),
     })
@@ -392,8 +407,9 @@ fn finish_statement(run: &Run, role: pgrx::pg_sys::Oid, automatic: bool) -> SqlR
     for (table, column, value) in &run.missing_values {
         let table = find_table(table)?;
         // As the role, since reading the value runs the checks of the domains within its type.
-        let set = || session::as_role(role, true, || session::set_missing_value(table, column, value));
-        server::with_canonical(|| server::with_settings_restored(set));
+        server::with_canonical(|| {
+            session::as_owner(role, || session::set_missing_value(table, column, value))
+        });
     }
     if let Some(rule) = run
         .residency
@@ -499,8 +515,7 @@ pub(crate) fn begin_index() -> SqlResult<bool> {
     }
     let outcome = pending()?.map_or(Ok(()), |(id, entry)| {
         // The statement's later transactions begin as its role, and an abort returns to that role.
-        let own = pgrx::pg_sys::BOOTSTRAP_SUPERUSERID.into();
-        session::as_role(own, false, || create_index(id, &entry))
+        raised::as_superuser(|| create_index(id, &entry))
             .map_err(|error| error.prefixed(&format!("could not build the index of DDL {id}")))
     });
     // An abort has released it.
@@ -517,12 +532,21 @@ fn create_index(id: i64, entry: &Entry) -> SqlResult<()> {
     let (role, has_jobs) =
         bgworker::read(|| SqlResult::Ok((require_role(entry)?, ddl_jobs::are_supported())))?;
     let statement = encoding::c_string(&text::with_concurrently(&entry.command)).unwrap_or_default();
-    let mut settings = settings_of(entry);
+    let path = path_of(entry);
+    let mut settings = settings_of(entry, &path);
     // As the role, since even parsing a constant can run its code.
     let run = |at_start: &dyn Fn()| {
-        search_path::disabled_for(|| {
+        // The switch needs a transaction, and lasts through the statement's commits.
+        let session_user = OnceCell::new();
+        let at_start = || {
+            session_user.get_or_init(|| {
+                session_user_of(entry).map(|(user, is_super)| SessionUser::switch(user, is_super))
+            });
+            at_start();
+        };
+        user_path::disabled_for(|| {
             session::as_role(role, !entry.superuser, || {
-                session::run_at_top_level(&statement, at_start)
+                session::run_at_top_level(&statement, &at_start)
             });
         });
     };

@@ -13,9 +13,9 @@ use super::privileged;
 use super::statement::{examine, tag_of};
 use crate::logical::catalog::ddl_log::Run;
 use crate::pg::error::SqlResult;
-use crate::pg::run_as::search_path;
+use crate::pg::run_as::user_path;
 use crate::pg::utility::{find_table, members};
-use crate::pg::{datum, encoding, server, session, spi};
+use crate::pg::{datum, encoding, search_path, server, session, spi};
 
 thread_local! {
     /// The first function that the running statement has created or altered.
@@ -416,8 +416,13 @@ impl Rerun<'_> {
             return Ok(());
         }
         if statement.runs_script() {
-            let path = self.run.default_search_path.as_deref();
-            search_path::default::with(path, || self.as_role(|| statement.execute()));
+            let path = || {
+                self.run
+                    .default_search_path
+                    .clone()
+                    .unwrap_or_else(user_path::of_new_session)
+            };
+            search_path::with_default(path, || self.as_role(|| statement.execute()));
             return Ok(());
         }
         let settings = statement.take_function_settings();
@@ -466,13 +471,7 @@ impl Rerun<'_> {
     /// The server tries each setting. That fails for `role` while the user is switched, and for a setting of a library that
     /// only the origin's session has loaded. The origin has checked the privileges, and no code of a user runs here.
     fn store_settings(&self, role: Option<Oid>, work: impl FnOnce()) {
-        // For FROM CURRENT.
-        let path = self
-            .run
-            .written_search_path
-            .as_deref()
-            .map(|path| ("search_path", path));
-        session::with_any_settings(path.as_slice(), || {
+        search_path::with_written(self.run.written_search_path.as_deref(), || {
             session::as_outer_user(role.unwrap_or(pg_sys::BOOTSTRAP_SUPERUSERID.into()), work);
         });
     }

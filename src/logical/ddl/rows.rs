@@ -4,7 +4,7 @@
 //! empty the table before they run the statement. Appliers do not write to materialized views, so their rows follow the
 //! entry in messages: each row in its text form, with a zero byte after it.
 
-use std::cell::RefCell;
+use std::cell::Cell;
 use std::ffi::CStr;
 
 use pg_ha_replication::conflict::types::Operation;
@@ -29,7 +29,7 @@ const AUTOMATIC_SETS: [i32; 2] = [1, 2];
 
 thread_local! {
     /// The view whose entry was replayed last, and the search path of that entry.
-    static AWAITED: RefCell<Option<(Oid, String)>> = const { RefCell::new(None) };
+    static AWAITED: Cell<Option<Oid>> = const { Cell::new(None) };
 }
 
 /// Whether all other groups receive all of a table's inserts, with all columns.
@@ -179,7 +179,7 @@ fn send_texts(view: Oid) -> SqlResult<()> {
 }
 
 /// Names the view that the next messages fill. With None they are ignored, because their entry was not replayed.
-pub(super) fn await_rows(view: Option<(Oid, String)>) {
+pub(super) fn await_rows(view: Option<Oid>) {
     if view.is_some() {
         xact::after_commit(|| AWAITED.set(None));
         xact::on_abort(|| AWAITED.set(None));
@@ -189,12 +189,10 @@ pub(super) fn await_rows(view: Option<(Oid, String)>) {
 
 /// Inserts the rows of a message of [`send_view`].
 pub(super) fn receive(message: &[u8]) {
-    let Some((view, search_path)) = AWAITED.with_borrow(Clone::clone) else {
+    let Some(view) = AWAITED.get() else {
         return;
     };
     let rows = message.split_inclusive(|byte| *byte == 0);
     let rows = rows.filter_map(|row| CStr::from_bytes_with_nul(row).ok());
-    session::with_any_settings(&[("search_path", &search_path)], || {
-        server::with_canonical(|| storage::insert_texts(view, rewritten_rows::are_arriving(), rows));
-    });
+    server::with_canonical(|| storage::insert_texts(view, rewritten_rows::are_arriving(), rows));
 }

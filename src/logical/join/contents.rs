@@ -24,7 +24,7 @@ use crate::node::local::require_local_node;
 use crate::node::peer::connection::{PeerError, parse_dsn};
 use crate::pg::error::{Report, SqlResult, catch_as_report};
 use crate::pg::utility::as_extension_owner;
-use crate::pg::{run_as, server, session, spi, subxact};
+use crate::pg::{relation, run_as, server, session, spi, subxact};
 
 /// Runs a query that returns one JSON value.
 pub(crate) fn query<T: DeserializeOwned>(sql: &str) -> SqlResult<T> {
@@ -202,6 +202,7 @@ pub(super) fn copy_access(source: &Access) -> SqlResult<()> {
         let part = Part {
             role: change.grantor.clone(),
             text: change.statement.clone(),
+            ..Part::default()
         };
         // The error's context would show the statement, and so a password's verifier.
         catch_as_report(
@@ -210,7 +211,7 @@ pub(super) fn copy_access(source: &Access) -> SqlResult<()> {
                     .detail(words)
                     .hint("Create that role or setting on this server yourself. The join leaves existing ones alone.")
             },
-            || schema_restore::run(&part),
+            || schema_restore::run_as_grantor(&part),
         )??;
     }
     Ok(join_state::add_undo(
@@ -349,28 +350,20 @@ pub(super) fn relations_to_analyze(populated_views: &[String]) -> SqlResult<Vec<
 }
 
 /// Fills a materialized view, and gathers a relation's statistics.
-pub(super) fn analyze(relation: &str, is_view: bool) -> SqlResult<()> {
+pub(super) fn analyze(name: &str, is_view: bool) -> SqlResult<()> {
     without_triggers(|| {
         // Functions in the view or in an index may rely on the usual search path.
-        run_as::search_path::enabled_for(|| {
-            if is_view {
-                refresh(relation)?;
-            }
-            spi::execute(&format!("ANALYZE {relation}"), &[])?;
-            Ok(())
+        run_as::user_path::enabled_for(|| {
+            // The server runs them as the owner. They must not see a superuser in `session_user` either: a policy may go
+            // by that.
+            let owner = relation::owner(oid_of(name)?).ok_or(spi::Error::Null { column: 1 })?;
+            session::with_session_user((owner, session::is_superuser(owner)), || {
+                if is_view {
+                    spi::execute(&format!("REFRESH MATERIALIZED VIEW {name}"), &[])?;
+                }
+                spi::execute(&format!("ANALYZE {name}"), &[])?;
+                Ok(())
+            })
         })
     })
-}
-
-/// The view's query runs as its owner, and must not see a superuser in `session_user` either: a policy may go by that.
-fn refresh(view: &str) -> SqlResult<()> {
-    let owner = spi::read_one(
-        "SELECT r.oid, r.rolsuper FROM pg_class c JOIN pg_roles r ON r.oid = c.relowner WHERE c.oid = $1::regclass",
-        &[view.into()],
-        |row| Ok((row.get::<pg_sys::Oid>(1)?, row.get::<bool>(2)?)),
-    )?;
-    let statement = format!("REFRESH MATERIALIZED VIEW {view}");
-    let owner = owner.ok_or(spi::Error::Null { column: 1 })?;
-    session::with_session_user(owner, || spi::execute(&statement, &[]))?;
-    Ok(())
 }

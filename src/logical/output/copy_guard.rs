@@ -2,74 +2,93 @@
 //!
 //! A copy with a row filter, of a partitioned table, or of row versions is a query. It names no object of the table's
 //! owner, but the planner evaluates calls with constant arguments in the table's indexes, constraints and statistics as
-//! the current user, often a superuser. A tablesync session therefore plans such queries as a role without privileges.
-//! It must not use the owner: the replication role writes the query and would gain the owner's privileges. The executor
-//! checks read access later.
+//! the current user, often a superuser. A copy's session therefore plans queries on users' tables as a role without
+//! privileges, and only those calls run as the owner. The whole query must not: the replication role writes it, and would
+//! gain the owner's privileges. The executor checks read access later.
 //!
-//! The same hook expands tombstone batches for the copy of tombstones.
+//! The guard also expands tombstone batches for the copy of tombstones.
 #![allow(unsafe_code)]
 
-use std::ffi::{CStr, CString, c_char, c_int};
-use std::sync::OnceLock;
+use std::ffi::{CStr, CString, c_char};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
-use pgrx::{PgSqlErrorCode, pg_guard, pg_sys};
+use pgrx::PgSqlErrorCode;
+use pgrx::pg_sys::{self, Oid};
 
 use crate::logical::catalog::residency;
 use crate::logical::catalog::tombstones;
 use crate::pg::error::Report;
+use crate::pg::query::{self, Dependencies};
+use crate::pg::raised::{self, Author};
 use crate::pg::run_as::ApplyUser;
-use crate::pg::server;
+use crate::pg::{relation, server, session};
 
-static PREVIOUS: OnceLock<(pg_sys::planner_hook_type, pg_sys::needs_fmgr_hook_type)> = OnceLock::new();
+/// Each connection that copies rows sets this first, from release 0.4.0 on.
+const KNOWS_RESIDENCY: &str = "pg_ha.knows_residency";
 
-/// Installs the hooks in this process, if it is a walsender. Called at slot creation, a tablesync session's first step.
-pub(crate) fn register() {
-    // SAFETY: variables of a process with one thread; the functions belong to a library that is never unloaded.
-    unsafe {
-        if pg_sys::am_walsender
-            && PREVIOUS
-                .set((pg_sys::planner_hook, pg_sys::needs_fmgr_hook))
-                .is_ok()
-        {
-            pg_sys::planner_hook = Some(plan);
-            pg_sys::needs_fmgr_hook = Some(is_opaque);
-        }
-    }
+static HAS_CREATED_SLOT: AtomicBool = AtomicBool::new(false);
+
+/// This process creates a slot, which is a tablesync session's first step in all releases.
+pub(crate) fn note_slot() {
+    HAS_CREATED_SLOT.store(true, Relaxed);
 }
 
-#[pg_guard]
-unsafe extern "C-unwind" fn plan(
-    query: *mut pg_sys::Query,
+/// Whether this is a walsender through which a subscriber copies tables. Queries that functions run are not the subscriber's.
+pub(crate) fn is_copy_session() -> bool {
+    // SAFETY: variables of this process.
+    let is_within_function =
+        unsafe { pg_sys::InLocalUserIdChange() || pg_sys::InSecurityRestrictedOperation() };
+    server::is_walsender()
+        && !is_within_function
+        && (HAS_CREATED_SLOT.load(Relaxed) || server::setting(KNOWS_RESIDENCY).is_some())
+}
+
+/// Plans a query of such a session with `next`.
+///
+/// # Safety
+/// The planner is about to get this query, whose text is null or nul-terminated.
+pub(crate) unsafe fn plan(
+    mut query: *mut pg_sys::Query,
     text: *const c_char,
-    options: c_int,
-    parameters: pg_sys::ParamListInfo,
+    next: impl Fn(*mut pg_sys::Query) -> *mut pg_sys::PlannedStmt,
 ) -> *mut pg_sys::PlannedStmt {
-    // SAFETY: the server's arguments, passed on to whom they are meant for; an error's abort gives the user back.
-    unsafe {
-        let next = |query| match PREVIOUS.get() {
-            Some((Some(previous), _)) => {
-                pg_sys::ffi::pg_guard_ffi_boundary(|| previous(query, text, options, parameters))
-            }
-            _ => pg_sys::standard_planner(query, text, options, parameters),
-        };
-        if !text.is_null() && CStr::from_ptr(text).to_bytes().starts_with(b"WITH wanted ") {
+    // SAFETY: the caller's promise.
+    let (tables, calls_functions) = unsafe {
+        let text = if text.is_null() { c"" } else { CStr::from_ptr(text) };
+        if text.to_bytes().starts_with(b"WITH wanted ") {
             require_current_subscriber();
         }
-        if text.is_null() || !CStr::from_ptr(text).to_bytes().starts_with(b"COPY ") {
-            return next(query);
+        if text.to_bytes().starts_with(b"COPY ") {
+            query = with_single_tombstones(text).unwrap_or(query);
         }
-        let query = with_single_tombstones(CStr::from_ptr(text)).unwrap_or(query);
-        let saved_user = ApplyUser::NOBODY.begin();
-        let planned = next(query);
-        saved_user.end();
-        reject_user_code(&*planned);
-        planned
+        let tables = query::from_relations(&*query);
+        let calls_functions = !tables.is_empty() && Dependencies::of(query).calls_functions;
+        (tables, calls_functions)
+    };
+    if tables.is_empty() {
+        return next(query);
     }
+    // The filter of an extension's configuration table may call that extension's functions.
+    let is_ordinary =
+        |table: &Oid| relation::owner(*table).is_some_and(|owner| !session::is_superuser(owner));
+    let has_view = tables.iter().any(|table| relation::kind(*table) == 'v');
+    if has_view || calls_functions && tables.iter().any(is_ordinary) {
+        reject_user_code();
+    }
+    let _rights = raised::Restore::current();
+    let saved_user = ApplyUser::NOBODY.begin();
+    let planned = match Author::of_query(&tables).filter(|_| !calls_functions) {
+        Some(author) => raised::for_author(author, false, || next(query)),
+        None => next(query),
+    };
+    saved_user.end();
+    planned
 }
 
 /// A subscriber is asking what to copy. Before release 0.4.0 it goes by the replication sets alone.
 fn require_current_subscriber() {
-    if server::setting("pg_ha.knows_residency").is_none() && residency::has_rules() {
+    if server::setting(KNOWS_RESIDENCY).is_none() && residency::has_rules() {
         Report::new(
             PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
             "cannot copy tables to a node that knows no residency rules",
@@ -111,42 +130,14 @@ unsafe fn with_single_tombstones(command: &CStr) -> Option<*mut pg_sys::Query> {
     }
 }
 
-/// Rejects a plan that could run user code. Since the tablesync worker checked the table, its name may have passed to a
-/// view, or to a table with a type for which the row filter needs a cast.
-///
-/// # Safety
-/// In the transaction that made the plan.
-unsafe fn reject_user_code(plan: &pg_sys::PlannedStmt) {
-    // Not `relationOids`: that also lists every oid constant, and the subscriber's oid of a table may be a view's here.
-    // SAFETY: one list holds range table entries, the other what else the plan depends on that is not built in.
-    let has_code = unsafe {
-        let positions = |list: *mut pg_sys::List| 0..list.as_ref().map_or(0, |list| list.length);
-        positions(plan.rtable).any(|position| {
-            let entry: *mut pg_sys::RangeTblEntry = pg_sys::list_nth(plan.rtable, position).cast();
-            pg_sys::get_rel_relkind((*entry).relid) as u8 == pg_sys::RELKIND_VIEW
-        }) || positions(plan.invalItems).any(|position| {
-            let item: *mut pg_sys::PlanInvalItem = pg_sys::list_nth(plan.invalItems, position).cast();
-            (*item).cacheId == pg_sys::SysCacheIdentifier::PROCOID as c_int
-        })
-    };
-    if has_code {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
-            "cannot copy through a view or a user-defined function",
-        )
-        .detail("The table's name has referred to another relation since the copy started.")
-        .hint("Restore the table's name, or cancel the copy with ha.sub_cancel_copy().")
-        .raise();
-    }
-}
-
-/// Prevents inlining of users' SQL functions while planning: they may name objects that the unprivileged role cannot
-/// see.
-#[pg_guard]
-unsafe extern "C-unwind" fn is_opaque(function: pg_sys::Oid) -> bool {
-    function.to_u32() >= pg_sys::FirstNormalObjectId && ApplyUser::NOBODY.is_current()
-        || PREVIOUS.get().and_then(|hooks| hooks.1).is_some_and(|previous| {
-            // SAFETY: the hook that was there before, with the argument meant for it.
-            unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| previous(function)) }
-        })
+/// Since the tablesync worker checked the table, its name may have passed to a view, or to a table with a type for which
+/// the row filter needs a cast.
+fn reject_user_code() -> ! {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
+        "cannot copy through a view or a user-defined function",
+    )
+    .detail("The table's name has referred to another relation since the copy started.")
+    .hint("Restore the table's name, or cancel the copy with ha.sub_cancel_copy().")
+    .raise()
 }

@@ -1,7 +1,7 @@
 //! The output plugin, which runs in the provider's walsender, and what it needs to select and send changes.
 
 mod compression;
-mod copy_guard;
+pub(crate) mod copy_guard;
 mod cork;
 pub(crate) mod fetch_row;
 pub(crate) mod holdback;

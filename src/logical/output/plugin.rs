@@ -81,7 +81,7 @@ unsafe extern "C-unwind" fn startup(
         if is_init {
             (*ctx).streaming = false;
             (*ctx).twophase = false;
-            super::copy_guard::register();
+            super::copy_guard::note_slot();
             return;
         }
         let pairs = option_pairs((*ctx).output_plugin_options);

@@ -9,6 +9,7 @@ use crate::logical::catalog::extensions;
 use crate::logical::catalog::membership::extension_relation;
 use crate::node::identity;
 use crate::pg::error::SqlResult;
+use crate::pg::run_as;
 use crate::pg::spi::{Error, execute, look_up, read, read_one};
 use crate::pg::{held_locks, sequence, server, systable};
 
@@ -63,7 +64,7 @@ pub(super) struct Column {
     /// Quoted.
     pub(super) name: String,
     pub(super) bytes: i16,
-    owner: u32,
+    table_oid: u32,
 }
 
 fn select(condition: &str, arguments: &[pgrx::datum::DatumWithOid<'_>]) -> Result<Vec<Sequence>, Error> {
@@ -212,7 +213,7 @@ impl Sequence {
     /// With `only_keys`, those that a unique index begins with.
     fn find_columns(&self, only_keys: bool) -> Result<Vec<Column>, Error> {
         look_up(
-            "SELECT c.relation::text, quote_ident(c.column_name), c.bytes, t.relowner \
+            "SELECT c.relation::text, quote_ident(c.column_name), c.bytes, t.oid \
                FROM ha.sequence_columns c JOIN pg_class t ON t.oid = c.relation \
               WHERE c.sequence = $1::oid::regclass \
                 AND (NOT $2 OR (SELECT true FROM pg_index i JOIN pg_attribute a ON (attrelid, attnum) = (indrelid, indkey[0]) \
@@ -225,7 +226,7 @@ impl Sequence {
                     table: row.get(1)?,
                     name: row.get(2)?,
                     bytes: row.get(3)?,
-                    owner: row.get::<Oid>(4)?.to_u32(),
+                    table_oid: row.get::<Oid>(4)?.to_u32(),
                 })
             },
         )
@@ -257,7 +258,10 @@ impl Sequence {
         let (offset, increment) = share.map_or((0, 1), |share| (share.offset, share.increment));
         let mut position = from;
         for Column {
-            table, name, owner, ..
+            table,
+            name,
+            table_oid,
+            ..
         } in columns
         {
             let query = format!(
@@ -265,8 +269,9 @@ impl Sequence {
                   WHERE {name} {beyond} $1 AND {name} BETWEEN $2 AND $3 AND ({name}::numeric - $4) % $5 = 0"
             );
             let arguments = [from.value, self.min, self.max, offset, increment].map(Into::into);
-            let found =
-                sequence::as_table_owner(owner.into(), || read_one(&query, &arguments, |row| row.maybe(1)))?;
+            let found = run_as::reading_all_rows(table_oid.into(), || {
+                read_one(&query, &arguments, |row| row.maybe(1))
+            })?;
             if let Some(value) = found.flatten() {
                 position = position.furthest(Position::after(value), self.increment);
             }

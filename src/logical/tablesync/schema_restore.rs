@@ -1,13 +1,18 @@
 //! The restore of a provider's schema dump, with the grantors and extensions that the provider has.
+//!
+//! A superuser runs the statements, since an owner may lack the privileges to create its objects again. The expressions that
+//! the server evaluates meanwhile run as the [owner](Author).
 
 use pg_ha_replication::dump_script::column_order::{self, ReorderedTable};
 use pg_ha_replication::dump_script::{self, Extension, Part, Subscriber};
 use pgrx::PgSqlErrorCode as Code;
-use pgrx::pg_sys::{BOOTSTRAP_SUPERUSERID, Oid};
+use pgrx::pg_sys::Oid;
 
 use crate::node::peer::connection::Peer;
 use crate::pg::error::{Report, SqlResult, sentence};
-use crate::pg::{run_as, server, session, spi, subxact};
+use crate::pg::raised::{self, Author};
+use crate::pg::run_as::user_path;
+use crate::pg::{search_path, server, session, spi, subxact};
 
 /// The provider's extensions. Each keeps its version if this server has that.
 pub(crate) fn extensions(peer: &mut Peer) -> SqlResult<Vec<Extension>> {
@@ -66,17 +71,60 @@ pub(crate) fn restore(script: &str, extensions: Vec<Extension>) -> SqlResult<()>
         superusers: roles("rolsuper")?,
         extensions,
     };
-    let parts = dump_script::adapt(script, &subscriber);
+    restore_parts(&dump_script::adapt(script, &subscriber))
+}
+
+/// Runs parts of a dump in the current transaction.
+pub(crate) fn restore_parts(parts: &[Part]) -> SqlResult<()> {
+    let run = || server::with_settings_restored(|| run_parts(parts));
     // pg_dump wrote the script's constants under the canonical settings.
-    run_as::search_path::enabled_for(|| {
-        let run_all = || server::with_settings_restored(|| parts.iter().try_for_each(run));
-        server::with_canonical(|| run_as::search_path::default::with(None, run_all))
+    user_path::enabled_for(|| {
+        server::with_canonical(|| search_path::with_default(user_path::of_new_session, run))
     })
 }
 
-/// Runs statements as their role. If it lacks a privilege that it had when it ran them on the provider, the current
-/// role stands in for it, with a warning.
-pub(crate) fn run(part: &Part) -> SqlResult<()> {
+/// A part whose expressions a superuser must not evaluate is run by its owner. Such parts are rare, and a subtransaction
+/// for each part would be slow. So the parts before one are rolled back with it, and run again.
+fn run_parts(mut parts: &[Part]) -> SqlResult<()> {
+    loop {
+        let mut done = 0;
+        raised::take_refused();
+        let error = match subxact::run(|| parts.iter().try_for_each(|part| run(part).map(|()| done += 1))) {
+            Ok(outcome) => return outcome,
+            Err(caught) => Report::from(caught),
+        };
+        let (Some(owner), Some((before, [refused, after @ ..]))) =
+            (raised::take_refused(), parts.split_at_checked(done))
+        else {
+            error.raise();
+        };
+        before.iter().try_for_each(run)?;
+        session::as_owner(owner, || spi::execute(&refused.text, &[]))?;
+        parts = after;
+    }
+}
+
+fn run(part: &Part) -> SqlResult<()> {
+    if part.is_setting || part.role.is_some() {
+        return run_as_grantor(part);
+    }
+    let author = Author::of_object(part.owner.as_deref().map(role_oid).transpose()?);
+    for command in part.commands() {
+        raised::for_author(author, dump_script::sets_user(command), || {
+            spi::execute_for_user(command, &[])
+        })?;
+    }
+    Ok(())
+}
+
+fn role_oid(quoted: &str) -> SqlResult<Oid> {
+    let found = spi::read_one("SELECT $1::regrole::oid", &[quoted.into()], |row| row.get(1))?;
+    Ok(found.ok_or(spi::Error::Null { column: 1 })?)
+}
+
+/// Runs statements without expressions as their role, if they have one. If it lacks a privilege that it had when it ran
+/// them on the provider, the current role stands in for it, with a warning.
+pub(crate) fn run_as_grantor(part: &Part) -> SqlResult<()> {
     if let Some(role) = &part.role {
         match subxact::run(|| run_as_role(part, role))
             .map_err(Report::from)
@@ -94,19 +142,7 @@ pub(crate) fn run(part: &Part) -> SqlResult<()> {
             outcome => return outcome,
         }
     }
-    let commands = part.commands();
-    if !commands.iter().copied().any(dump_script::sets_user) {
-        spi::execute(&part.text, &[])?;
-        return Ok(());
-    }
-    for command in commands {
-        let execute = || spi::execute(command, &[]);
-        match dump_script::sets_user(command) {
-            // A dump turns check_function_bodies off, so the routine is only stored.
-            true => session::as_outer_user(BOOTSTRAP_SUPERUSERID.into(), execute)?,
-            false => execute()?,
-        };
-    }
+    spi::execute(&part.text, &[])?;
     Ok(())
 }
 

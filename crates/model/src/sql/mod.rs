@@ -3,6 +3,7 @@
 pub mod definition;
 pub mod keywords;
 pub mod lexer;
+pub mod search_path;
 
 /// A name in double quotes, whether it needs them or not.
 #[must_use]

@@ -1,13 +1,16 @@
 //! Dump scripts: adapts a schema dump, so that it can run inside a transaction on a subscriber.
 //!
-//! Statements are dropped or edited, recognized by their tokens. Every other byte stays as pg_dump wrote it.
+//! Statements are dropped or edited, recognized by their tokens, and privileges are moved. Every other byte stays as pg_dump wrote it.
 
 pub mod column_order;
+mod entries;
 mod not_null_names;
+mod privileges;
 pub(crate) mod statements;
 #[cfg(test)]
 mod tests;
 
+use entries::Owners;
 use statements::{Statement, statements};
 
 /// Recent minor releases keep this among the options of columns, for their own use. A pg_dump that does not know it
@@ -43,11 +46,14 @@ pub struct Extension {
     pub version: Option<String>,
 }
 
-/// Consecutive statements that run as one role.
+/// Consecutive statements of one object that run as one role, or a setting for those that follow.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Part {
     /// A grantor, or the owner of an extension. `None` is the role that restores.
     pub role: Option<String>,
+    /// The object's owner, if the subscriber has that role. It has written the expressions in the statements.
+    pub owner: Option<String>,
+    pub is_setting: bool,
     pub text: String,
 }
 
@@ -114,25 +120,32 @@ fn bare(token: &str) -> &str {
 /// as its definer cannot change the session's role.
 #[must_use]
 pub fn adapt(script: &str, subscriber: &Subscriber) -> Vec<Part> {
-    let script = &not_null_names::keep(script);
+    let script = &privileges::follow_objects(&not_null_names::keep(script));
     let known = |role: &str| subscriber.roles.iter().find(|known| bare(known) == role);
+    let owners = Owners::new(&subscriber.roles);
     let mut parts: Vec<Part> = Vec::new();
-    let mut push = |role: Option<&String>, text: &str| match parts.last_mut() {
-        Some(last) if last.role.as_ref() == role => last.text.push_str(text),
-        _ => parts.push(Part {
-            role: role.cloned(),
-            text: text.to_owned(),
-        }),
-    };
-    let (mut copied, mut grantor) = (0, None);
+    let (mut copied, mut grantor, mut owner) = (0, None, None);
     for mut statement in statements(script) {
         for token in &mut statement.tokens {
             *token = bare(token);
         }
-        push(
-            grantor,
-            script.get(copied..statement.range.start).unwrap_or_default(),
-        );
+        let between = script.get(copied..statement.range.start).unwrap_or_default();
+        let heading = entries::heading(between);
+        owner = heading.map_or(owner, |heading| owners.of(heading));
+        let is_setting = matches!(statement.tokens.as_slice(), ["SET", _, "=", ..]);
+        let mut push = |role: Option<&String>, text: &str| match parts.last_mut() {
+            Some(last)
+                if heading.is_none() && (last.role.as_ref(), last.is_setting) == (role, is_setting) =>
+            {
+                last.text.extend([between, text]);
+            }
+            _ => parts.push(Part {
+                role: role.cloned(),
+                owner: owner.cloned(),
+                is_setting,
+                text: [between, text].concat(),
+            }),
+        };
         copied = statement.range.end;
         let text = script.get(statement.range.clone()).unwrap_or_default();
         let created = |extension: &&Extension| {
@@ -151,8 +164,14 @@ pub fn adapt(script: &str, subscriber: &Subscriber) -> Vec<Part> {
             subscriber.extensions.iter().find(created),
         ) {
             // The owner stands in for a grantor that does not exist here.
-            (["SET", "SESSION", "AUTHORIZATION", role, ";"], _) => grantor = known(role),
-            (["RESET", "SESSION", "AUTHORIZATION", ";"], _) => grantor = None,
+            (["SET", "SESSION", "AUTHORIZATION", role, ";"], _) => {
+                grantor = known(role);
+                push(grantor, "");
+            }
+            (["RESET", "SESSION", "AUTHORIZATION", ";"], _) => {
+                push(grantor, "");
+                grantor = None;
+            }
             (_, Some(extension)) => {
                 let version = extension
                     .version
@@ -163,12 +182,14 @@ pub fn adapt(script: &str, subscriber: &Subscriber) -> Vec<Part> {
             }
             _ => match edit(script, &statement, subscriber) {
                 Edit::Keep => push(grantor, text),
-                Edit::Drop => {}
+                Edit::Drop => push(grantor, ""),
                 Edit::Replace(text) => push(grantor, &text),
             },
         }
     }
-    push(grantor, script.get(copied..).unwrap_or_default());
+    if let Some(last) = parts.last_mut() {
+        last.text.push_str(script.get(copied..).unwrap_or_default());
+    }
     parts
 }
 
@@ -202,20 +223,10 @@ fn edit(script: &str, statement: &Statement<'_>, subscriber: &Subscriber) -> Edi
         }
         ["CREATE", "EXTENSION", "IF", "NOT", "EXISTS", "pg_ha", ..]
         | ["COMMENT", "ON", "EXTENSION", "pg_ha", ..] => Edit::Drop,
-        [
-            "SELECT",
-            "pg_catalog",
-            ".",
-            "set_config",
-            "(",
-            "'search_path'",
-            ",",
-            "''",
-            ",",
-            "false",
-            ")",
-            ";",
-        ] => Edit::Replace(text.replace("false", "true")),
+        // pg_dump's empty path would search the temporary schema first. The caller has set one that does not.
+        ["SELECT", "pg_catalog", ".", "set_config", ..] if text.contains("('search_path', '', false)") => {
+            Edit::Drop
+        }
         // The caller's time limits stay in force, and so does the encoding of its client.
         ["SET", name, "=", ..] if name.ends_with("_timeout") || *name == "client_encoding" => Edit::Drop,
         ["SET", _, "=", ..] => Edit::Replace(text.replacen("SET", "SET LOCAL", 1)),

@@ -53,6 +53,35 @@ fn grantors_and_owners_of_extensions_run_their_own_statements() {
     assert_eq!(parts[1].schemas(), ["\"S\"", "t"]);
 }
 
+#[test]
+fn each_object_has_its_owner_and_settings_stand_alone() {
+    let script = "--\n-- Name: a; Type: TABLE; Schema: s; Owner: bob\n--\nCREATE TABLE s.a (); ALTER TABLE s.a OWNER TO bob;\n\
+                  SET default_tablespace = '';\n\
+                  --\n-- Name: i; Type: INDEX; Schema: s; Owner: bob\n--\nCREATE INDEX i ON s.a ((1));\n\
+                  --\n-- Name: b; Type: VIEW; Schema: s; Owner: carol\n--\n\
+                  CREATE VIEW s.b AS SELECT '\n-- Name: b; Type: VIEW; Schema: s; Owner: bob\n'; ALTER VIEW s.b OWNER TO carol;";
+    let parts = super::adapt(script, &subscriber(&["bob".to_owned()]));
+    let found: Vec<_> = parts
+        .iter()
+        .map(|part| {
+            (
+                part.owner.as_deref().filter(|_| !part.is_setting),
+                part.is_setting,
+                part.commands().len(),
+            )
+        })
+        .collect();
+    assert_eq!(
+        found,
+        [
+            (Some("bob"), false, 2),
+            (None, true, 1),
+            (Some("bob"), false, 1),
+            (None, false, 1)
+        ]
+    );
+}
+
 /// The lines that are left, for scripts of one statement a line.
 fn left(script: &str) -> Vec<String> {
     let roles = ["\"Bob\"", "bob", "\"a\"\"\n TO b\""].map(str::to_owned);
@@ -132,13 +161,7 @@ fn a_script_becomes_part_of_a_transaction() {
                   SELECT pg_catalog.set_config('search_path', '', false);\n\
                   CREATE EXTENSION IF NOT EXISTS pg_ha WITH SCHEMA public;\n\
                   COMMENT ON EXTENSION pg_ha IS 'two\nlines';\n\\unrestrict abc";
-    assert_eq!(
-        left(script),
-        [
-            "SET LOCAL row_security = off;",
-            "SELECT pg_catalog.set_config('search_path', '', true);"
-        ]
-    );
+    assert_eq!(left(script), ["SET LOCAL row_security = off;"]);
 }
 
 #[test]

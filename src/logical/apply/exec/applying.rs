@@ -9,7 +9,7 @@ use super::table::OpenTable;
 use super::target::Target;
 use crate::logical::conflict::parked_rows::ParkedRow;
 use crate::pg::error::Report;
-use crate::pg::run_as::confinement::OwnerSession;
+use crate::pg::run_as::confinement;
 use crate::pg::{unguarded, xact};
 
 /// An open table while a change is applied to it. It exists only within [`OpenTable::applying`]: as the table's apply
@@ -61,7 +61,7 @@ impl OpenTable {
         };
         // For the conditions of triggers and the actions of rules, which run outside any function.
         let _session = (has_triggers || self.rules.is_some())
-            .then(OwnerSession::begin)
+            .then(confinement::owner_session)
             .flatten();
         let result = change(&mut Applying {
             table: self,

@@ -19,7 +19,7 @@ use crate::logical::catalog::residency;
 use crate::node::events::{self, Severity};
 use crate::pg::error::{Report, SqlResult, or_raise, sqlstate_text};
 use crate::pg::run_as::Operation;
-use crate::pg::{bgworker, compat, datum, inval, relation, server, spi, subxact, systable, xact};
+use crate::pg::{bgworker, compat, datum, inval, relation, search_path, spi, subxact, systable, xact};
 
 /// A foreign key of a table or partition that has private rows.
 #[derive(Clone)]
@@ -101,7 +101,7 @@ fn referrers(table: Oid) -> SqlResult<Rc<[Referrer]>> {
     if let Some(known) = KNOWN.with_borrow(|known| known.get(&table).cloned()) {
         return Ok(known);
     }
-    let keys = server::with_fixed_search_path(|| {
+    let keys = search_path::with_fixed(|| {
         spi::look_up(
             include_str!("referrers.sql"),
             &[systable::with_ancestors(table).into()],

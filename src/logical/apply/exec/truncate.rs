@@ -16,7 +16,7 @@ use crate::logical::conflict::tombstones;
 use crate::logical::sequence;
 use crate::pg::relation::inheritors;
 use crate::pg::run_as::{ApplyUser, Operation};
-use crate::pg::{bgworker, compat, latch, lock, server, spi, xact};
+use crate::pg::{bgworker, compat, latch, lock, raised, server, spi, xact};
 use crate::shmem::tombstone_hints;
 
 /// Whether foreign keys of other tables reference one of these. Those tables are not truncated along with them, because
@@ -67,9 +67,13 @@ pub(crate) fn truncate(tables: &[&Target], restart_sequences: bool) -> Result<()
         }
         for (apply_user, oids) in groups(wanted, lock) {
             let saved_user = apply_user.map(ApplyUser::begin);
-            command(&oids, restart_sequences, lock);
-            if let Some(saved_user) = saved_user {
-                saved_user.end();
+            let truncate = || command(&oids, restart_sequences, lock);
+            match saved_user {
+                Some(saved_user) => {
+                    truncate();
+                    saved_user.end();
+                }
+                None => raised::leave_to_server(truncate),
             }
         }
         if restart_sequences {
@@ -155,13 +159,10 @@ pub(crate) fn with_partitions(table: &Target) -> Vec<pg_sys::Oid> {
     }
 }
 
-/// Groups the relations by the role that truncates them. The worker truncates all of them together if the server
-/// switches to the owners itself (from 16 on) or if no trigger fires, since no other code of the owners runs.
+/// Groups the relations by the role that truncates them. The worker truncates those of several owners together if the
+/// server switches to the owners itself. It does that for the expressions of indexes, and from 16 on for triggers.
 fn groups(oids: Vec<pg_sys::Oid>, lock: pg_sys::LOCKMODE) -> Vec<(Option<ApplyUser>, Vec<pg_sys::Oid>)> {
     xact::require();
-    if compat::TRUNCATES_AS_OWNER {
-        return vec![(None, oids)];
-    }
     // SAFETY: each relation is opened with its lock and closed again; lists hold oids.
     unsafe {
         let mut owned = Vec::new();
@@ -174,9 +175,6 @@ fn groups(oids: Vec<pg_sys::Oid>, lock: pg_sys::LOCKMODE) -> Vec<(Option<ApplyUs
                 && ((*triggers).trig_truncate_before_statement || (*triggers).trig_truncate_after_statement);
             pg_sys::table_close(relation, pg_sys::NoLock as i32);
         }
-        if !fires {
-            return vec![(None, oids)];
-        }
         let mut groups: Vec<(Option<ApplyUser>, Vec<pg_sys::Oid>)> = Vec::new();
         for (apply_user, oid) in owned {
             match groups.iter_mut().find(|(other, _)| *other == Some(apply_user)) {
@@ -184,7 +182,10 @@ fn groups(oids: Vec<pg_sys::Oid>, lock: pg_sys::LOCKMODE) -> Vec<(Option<ApplyUs
                 None => groups.push((Some(apply_user), vec![oid])),
             }
         }
-        groups
+        match groups.len() > 1 && (compat::TRUNCATES_AS_OWNER || !fires) {
+            true => vec![(None, oids)],
+            false => groups,
+        }
     }
 }
 

@@ -1,6 +1,6 @@
-//! The `search_path` of users' functions while pg_ha runs them.
+//! The user's path: the `search_path` of users' functions while pg_ha runs them.
 //!
-//! pg_ha works under an empty path, so that nothing can stand in for the server's functions and operators. But the
+//! pg_ha works under a pinned path, so that nothing can stand in for the server's functions and operators. But the
 //! functions behind index expressions, defaults, checks and triggers often name objects without a schema. For the
 //! duration of such a call the path is the one that a session of the current user would have, less every schema through
 //! which a role without that user's rights could have its code run as the user.
@@ -11,29 +11,25 @@
 //! The function manager's hook marks these calls. Tables without such functions pay nothing, and pg_ha's own statements
 //! never see the path. A function with its own `SET search_path` keeps that.
 
-pub(crate) mod default;
-
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
-use std::ffi::{CStr, CString, c_int};
 use std::rc::Rc;
-use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use pgrx::pg_sys::{self, FmgrHookEventType, Oid};
-use pgrx::{PgSqlErrorCode, pg_guard};
+use pgrx::PgSqlErrorCode;
+use pgrx::pg_sys::{self, Oid};
 
 use crate::pg::error::Report;
+use crate::pg::function::Function;
+use crate::pg::search_path::{self, Path};
+use crate::pg::server::SettingsLevel;
 use crate::pg::utility::as_extension_owner;
-use crate::pg::{bgworker, datum, inval, server, session, spi};
+use crate::pg::{bgworker, inval, raised, server, session, spi};
 
 /// `ALTER ROLE … SET` and `ALTER DATABASE` send no invalidation that we hear, so a path is looked up again after this.
 const MAX_AGE: Duration = Duration::from_secs(1);
-
-/// The hooks that were installed before ours.
-static PREVIOUS: OnceLock<(pg_sys::needs_fmgr_hook_type, pg_sys::fmgr_hook_type)> = OnceLock::new();
 
 /// Whether the path of a call in progress has an open schema.
 static SEARCHES_OPEN_SCHEMA: AtomicBool = AtomicBool::new(false);
@@ -41,7 +37,7 @@ static SEARCHES_OPEN_SCHEMA: AtomicBool = AtomicBool::new(false);
 #[derive(Clone)]
 struct UserPath {
     user: Oid,
-    value: Rc<CStr>,
+    value: Rc<Path>,
     /// The open schemas among it.
     open: Rc<[Oid]>,
     /// The schemas that were left out, for the log.
@@ -70,23 +66,22 @@ struct Schema {
 
 thread_local! {
     static ENABLED: Cell<bool> = const { Cell::new(false) };
-    /// Whether a function in SQL has been selected.
+    /// Whether a function was not inlined because pg_ha must see its calls.
     static PREVENTED_INLINING: Cell<bool> = const { Cell::new(false) };
     /// For each call in progress, the nest level of settings that was opened for it and its path, if any.
-    static CALLS: RefCell<Vec<Option<(c_int, UserPath)>>> = const { RefCell::new(Vec::new()) };
+    static CALLS: RefCell<Vec<Option<(SettingsLevel, UserPath)>>> = const { RefCell::new(Vec::new()) };
     static PATHS: RefCell<HashMap<Oid, UserPath>> = RefCell::new(HashMap::new());
 }
 
 /// Gives users' functions their path for the rest of this process.
 pub(super) fn enable() {
-    // SAFETY: a process with one thread; the hooks are functions of a library that is never unloaded.
-    unsafe {
-        if PREVIOUS.set((pg_sys::needs_fmgr_hook, pg_sys::fmgr_hook)).is_ok() {
-            pg_sys::needs_fmgr_hook = Some(needs_hook);
-            pg_sys::fmgr_hook = Some(on_call);
-        }
-    }
     ENABLED.set(true);
+}
+
+/// Whether users' functions get their path. Raises nothing.
+#[inline]
+pub(crate) fn is_enabled() -> bool {
+    ENABLED.get()
 }
 
 /// Puts back whether users' functions get their path.
@@ -100,16 +95,25 @@ impl Drop for Restore {
 
 /// Gives users' functions their path while a backend runs `work`.
 pub(crate) fn enabled_for<R>(work: impl FnOnce() -> R) -> R {
-    let was_enabled = ENABLED.get();
-    let restore = Restore(was_enabled);
-    enable();
+    let restore = Restore(ENABLED.replace(true));
     let result = work();
     drop(restore);
-    if !was_enabled && PREVENTED_INLINING.take() {
-        // The cached expressions of indexes would not match those of the session's queries, which are inlined.
+    forget_opaque_calls();
+    result
+}
+
+/// The function manager's hook has selected this function, so the planner does not inline it.
+pub(crate) fn note_opaque_call(function: Function) {
+    PREVENTED_INLINING.set(PREVENTED_INLINING.get() || function.may_be_inlined());
+}
+
+/// Called when a part of pg_ha's work ends. After the last one, the cached expressions of indexes would not match those of
+/// the session's queries, which are inlined.
+pub(crate) fn forget_opaque_calls() {
+    if PREVENTED_INLINING.get() && !ENABLED.get() && !raised::is_possible() && !bgworker::is_own() {
+        PREVENTED_INLINING.set(false);
         session::discard_catalog_caches();
     }
-    result
 }
 
 /// Runs `work`, which sets a path of its own, with users' functions treated as in a session. The planner then inlines
@@ -119,62 +123,20 @@ pub(crate) fn disabled_for<R>(work: impl FnOnce() -> R) -> R {
     work()
 }
 
-/// Selects functions in SQL and procedural languages. The planner does not inline those that are selected.
-#[pg_guard]
-unsafe extern "C-unwind" fn needs_hook(function: Oid) -> bool {
-    // SAFETY: the previous hook with its own argument, and a catalog look-up that is released again.
-    unsafe {
-        if let Some((Some(previous), _)) = PREVIOUS.get()
-            && pg_sys::ffi::pg_guard_ffi_boundary(|| previous(function))
-        {
-            return true;
-        }
-        if !ENABLED.get() || function.to_u32() < pg_sys::FirstNormalObjectId {
-            return false;
-        }
-        let tuple = pg_sys::SearchSysCache1(pg_sys::SysCacheIdentifier::PROCOID as i32, function.into());
-        if tuple.is_null() {
-            return false;
-        }
-        let language = (*pg_sys::GETSTRUCT(tuple).cast::<pg_sys::FormData_pg_proc>()).prolang;
-        pg_sys::ReleaseSysCache(tuple);
-        /// The fixed OIDs of the languages `internal` and `c`, and of `sql`.
-        const COMPILED: [u32; 2] = [12, 13];
-        const SQL: u32 = 14;
-        PREVENTED_INLINING.set(PREVENTED_INLINING.get() || language.to_u32() == SQL);
-        !COMPILED.contains(&language.to_u32())
-    }
+/// A function is about to run.
+pub(crate) fn begin_call() {
+    let path = (ENABLED.get() && search_path::is_pinned()).then(current_users_path);
+    let call = path.map(|path| (path.value.open(), path));
+    CALLS.with_borrow_mut(|calls| calls.push(call));
+    note_open_schemas();
 }
 
-#[pg_guard]
-unsafe extern "C-unwind" fn on_call(
-    event: FmgrHookEventType::Type,
-    function: *mut pg_sys::FmgrInfo,
-    private: *mut pg_sys::Datum,
-) {
-    if event != FmgrHookEventType::FHET_START {
-        super::confinement::end_call(event == FmgrHookEventType::FHET_ABORT);
-        // After an error, the abort of the (sub)transaction closes the level.
-        let level = CALLS.with_borrow_mut(Vec::pop).flatten().map(|(level, _)| level);
-        note_open_schemas();
-        if let (Some(level), FmgrHookEventType::FHET_END) = (level, event) {
-            // SAFETY: closes the level that the start of this call opened. If the function has a SET clause, the server
-            // has closed it already together with its own; then this opens and closes an empty one.
-            unsafe { pg_sys::AtEOXact_GUC(true, level.min(pg_sys::NewGUCNestLevel())) };
-        }
-    }
-    if let Some((_, Some(previous))) = PREVIOUS.get() {
-        // SAFETY: the previous hook with the arguments that are meant for it.
-        unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| previous(event, function, private)) };
-    }
-    if event == FmgrHookEventType::FHET_START {
-        // SAFETY: the setting is a nul-terminated string. `SET search_path = ''` stores two quotes, so it differs.
-        let is_empty = unsafe { *pg_sys::namespace_search_path == 0 };
-        let path = (ENABLED.get() && is_empty).then(current_users_path);
-        let call = path.map(|path| (set_path(&path.value), path));
-        CALLS.with_borrow_mut(|calls| calls.push(call));
-        note_open_schemas();
-        super::confinement::start_call();
+/// That function has returned. After an error, the abort of the (sub)transaction restores the path.
+pub(crate) fn end_call(has_failed: bool) {
+    let call = CALLS.with_borrow_mut(Vec::pop).flatten();
+    note_open_schemas();
+    if let Some((level, _)) = call.filter(|_| !has_failed) {
+        level.close_if_open(true);
     }
 }
 
@@ -224,25 +186,6 @@ fn require_safe_schemas() {
     }
 }
 
-/// Sets the path in a new nest level of settings, and returns that level.
-fn set_path(path: &CStr) -> c_int {
-    // SAFETY: in a transaction, whose abort closes the level; this is what a function's SET clause does.
-    unsafe {
-        let level = pg_sys::NewGUCNestLevel();
-        pg_sys::set_config_option(
-            c"search_path".as_ptr(),
-            path.as_ptr(),
-            pg_sys::GucContext::PGC_USERSET,
-            pg_sys::GucSource::PGC_S_SESSION,
-            pg_sys::GucAction::GUC_ACTION_SAVE,
-            true,
-            0,
-            false,
-        );
-        level
-    }
-}
-
 fn current_users_path() -> UserPath {
     inval::register_names();
     // SAFETY: a variable of this process.
@@ -268,12 +211,6 @@ fn current_users_path() -> UserPath {
             super::role_name(user)
         );
     }
-    // pg_catalog is searched first unless it is named.
-    let first = if safe.is_empty() {
-        "pg_catalog".to_owned()
-    } else {
-        list(&safe)
-    };
     let open: Rc<[Oid]> = safe
         .iter()
         .filter(|schema| schema.is_open)
@@ -281,7 +218,7 @@ fn current_users_path() -> UserPath {
         .collect();
     let path = UserPath {
         user,
-        value: to_setting(&format!("{first}, pg_temp")).into(),
+        value: Path::of(&list(&safe)).into(),
         unsafe_schemas: unsafe_schemas.into(),
         generation: generations[usize::from(!open.is_empty())],
         open,
@@ -289,10 +226,6 @@ fn current_users_path() -> UserPath {
     };
     PATHS.with_borrow_mut(|paths| paths.insert(user, path.clone()));
     path
-}
-
-fn to_setting(text: &str) -> CString {
-    CString::new(datum::to_server(text)).unwrap_or_default()
 }
 
 /// The `search_path` that a new session of role `$1` in database `$2` would start with.
@@ -310,20 +243,26 @@ fn configured(user: Oid) -> String {
     look_up(|| spi::read(CONFIGURED, &arguments, |row| row.get::<String>(1))).concat()
 }
 
+/// The path that a new session of this session's user would start with.
+pub(crate) fn of_new_session() -> String {
+    // SAFETY: a variable of this process.
+    let user = unsafe { pg_sys::GetSessionUserId() };
+    bgworker::with_latest_snapshot(|| configured(user))
+}
+
 /// The schemas on the configured path of the current user.
 fn schemas_of(user: Oid) -> Vec<Schema> {
     // The server expands $user, and drops schemas that do not exist or that the user may not use.
-    let level = set_path(&to_setting(&configured(user)));
+    let level = Path::of(&configured(user)).open();
     let schemas: Vec<Oid> = server::search_path().into_iter().map(Oid::from_u32).collect();
-    // SAFETY: the level that was just opened.
-    unsafe { pg_sys::AtEOXact_GUC(true, level) };
+    level.close(true);
     examine(user, schemas)
 }
 
 fn examine(user: Oid, schemas: Vec<Oid>) -> Vec<Schema> {
     let arguments = [user.into(), schemas.into()];
     look_up(|| {
-        spi::read(include_str!("search_path/schemas.sql"), &arguments, |row| {
+        spi::read(include_str!("user_path/schemas.sql"), &arguments, |row| {
             Ok(Schema {
                 oid: row.get(1)?,
                 quoted: row.get(2)?,

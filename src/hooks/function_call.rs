@@ -1,0 +1,96 @@
+//! The function manager's hooks, and the ordered list of the features that they call.
+//!
+//! The server reports each call of a function that is `SECURITY DEFINER`, has a `SET` clause, or was selected here.
+
+use std::cell::RefCell;
+use std::sync::OnceLock;
+
+use pgrx::pg_guard;
+use pgrx::pg_sys::{self, FmgrHookEventType, Oid};
+
+use crate::logical::consistency::redirect as consistency;
+use crate::pg::function::{self, Function};
+use crate::pg::raised;
+use crate::pg::run_as::{confinement, user_path};
+
+static PREVIOUS: OnceLock<(pg_sys::needs_fmgr_hook_type, pg_sys::fmgr_hook_type)> = OnceLock::new();
+
+thread_local! {
+    /// The calls in progress.
+    static CALLS: RefCell<Vec<raised::Call>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Sets the hooks. Called once, in `_PG_init`.
+pub(crate) fn register() {
+    // SAFETY: in _PG_init, in a process with one thread; the hooks are functions of a library that is never unloaded.
+    unsafe {
+        if PREVIOUS.set((pg_sys::needs_fmgr_hook, pg_sys::fmgr_hook)).is_ok() {
+            pg_sys::needs_fmgr_hook = Some(needs_call);
+            pg_sys::fmgr_hook = Some(on_call);
+        }
+    }
+}
+
+/// The server does not inline a function for which this is true. Not guarded, since it is asked about every function.
+unsafe extern "C-unwind" fn needs_call(function: Oid) -> bool {
+    // SAFETY: the hook that was there before, with its own argument.
+    let previous = |previous: unsafe extern "C-unwind" fn(Oid) -> bool| unsafe { previous(function) };
+    PREVIOUS.get().and_then(|hooks| hooks.0).is_some_and(previous)
+        || !function::is_built_in(function)
+            && (user_path::is_enabled() || raised::is_possible() || consistency::may_apply())
+            && is_selected(function)
+}
+
+#[pg_guard]
+extern "C-unwind" fn is_selected(oid: Oid) -> bool {
+    let is_watched = |function: &Function| {
+        function.is_interpreted() && (user_path::is_enabled() || raised::must_see(*function))
+    };
+    let function = (user_path::is_enabled() || raised::is_possible()).then(|| Function::find(oid));
+    let watched = function.flatten().filter(is_watched);
+    watched
+        .inspect(|function| user_path::note_opaque_call(*function))
+        .is_some()
+        || consistency::may_apply() && consistency::hides_calls(oid)
+}
+
+#[pg_guard]
+unsafe extern "C-unwind" fn on_call(
+    event: FmgrHookEventType::Type,
+    function: *mut pg_sys::FmgrInfo,
+    private: *mut pg_sys::Datum,
+) {
+    if event != FmgrHookEventType::FHET_START {
+        end_call(event == FmgrHookEventType::FHET_ABORT);
+    }
+    if let Some((_, Some(previous))) = PREVIOUS.get() {
+        // SAFETY: the previous hook with the arguments that are meant for it.
+        unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| previous(event, function, private)) };
+    }
+    if event == FmgrHookEventType::FHET_START {
+        // SAFETY: the server's record of the function that it is about to call.
+        begin_call(unsafe { (*function).fn_oid });
+    }
+}
+
+/// The user comes first, since the path is that user's. The server reports no end of a call for which this raises an
+/// error, so nothing that can raise one comes after the first step that is recorded.
+fn begin_call(function: Oid) {
+    let after_error = raised::Restore::current();
+    let call = raised::Call::begin(function);
+    user_path::begin_call();
+    std::mem::forget(after_error);
+    CALLS.with_borrow_mut(|calls| calls.push(call));
+    confinement::begin_call();
+}
+
+fn end_call(has_failed: bool) {
+    confinement::end_call(has_failed);
+    user_path::end_call(has_failed);
+    if let Some(call) = CALLS.with_borrow_mut(Vec::pop) {
+        call.end(has_failed);
+    }
+    if !has_failed {
+        user_path::forget_opaque_calls();
+    }
+}

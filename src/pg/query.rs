@@ -1,0 +1,59 @@
+//! What a query uses, before it is planned.
+
+use std::ffi::c_int;
+use std::ptr::null_mut;
+
+use pgrx::pg_sys::{self, Oid};
+
+use super::relation;
+use super::utility::members;
+
+pub(crate) struct Dependencies {
+    /// The users' relations that it reads anywhere. A constant of type `oid` or `regclass` counts too.
+    pub(crate) relations: Vec<Oid>,
+    /// It calls a function that is not built in, also through an operator or a cast.
+    pub(crate) calls_functions: bool,
+}
+
+impl Dependencies {
+    /// # Safety
+    /// In a transaction; the query has been rewritten.
+    pub(crate) unsafe fn of(query: *mut pg_sys::Query) -> Dependencies {
+        let (mut relations, mut others, mut has_policies) = (null_mut(), null_mut(), false);
+        // SAFETY: the first list holds OIDs, and the second says what else the query depends on that is not built in.
+        unsafe {
+            pg_sys::extract_query_dependencies(query.cast(), &mut relations, &mut others, &mut has_policies);
+            let count = relations.as_ref().map_or(0, |list| list.length);
+            let relations = (0..count).map(|position| pg_sys::list_nth_oid(relations, position));
+            Dependencies {
+                relations: relations.filter(|it| relation::is_users(*it)).collect(),
+                calls_functions: members(others).any(|item| {
+                    (*item.cast::<pg_sys::PlanInvalItem>()).cacheId
+                        == pg_sys::SysCacheIdentifier::PROCOID as c_int
+                }),
+            }
+        }
+    }
+}
+
+/// The users' relations in a query's FROM clause, and in those of the subqueries and views there.
+///
+/// # Safety
+/// In a transaction; the query has been rewritten.
+pub(crate) unsafe fn from_relations(query: &pg_sys::Query) -> Vec<Oid> {
+    let mut found = Vec::new();
+    // SAFETY: the range table holds entries, each with null or a query.
+    unsafe {
+        for entry in members(query.rtable).map(|entry| &*entry.cast::<pg_sys::RangeTblEntry>()) {
+            found.extend(Some(entry.relid).filter(|it| relation::is_users(*it)));
+            found.extend(
+                entry
+                    .subquery
+                    .as_ref()
+                    .map(|inner| from_relations(inner))
+                    .unwrap_or_default(),
+            );
+        }
+    }
+    found
+}
