@@ -96,7 +96,7 @@ const OBSTACLES: &[(&str, &str, &str)] = &[
     ),
     (
         "CREATE EXTENSION earthdistance CASCADE; CREATE INDEX near ON base USING gist (ll_to_earth(a, b))",
-        "CREATE INDEX near",
+        "Index public.near fails",
         "DROP INDEX near",
     ),
     (

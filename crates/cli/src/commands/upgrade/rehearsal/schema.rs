@@ -91,15 +91,12 @@ impl Rehearsal {
         // Without its mapping, no foreign table reaches another server.
         let is_skipped =
             |text: &str| text.starts_with("CREATE USER MAPPING") || text.starts_with("SET LOCAL client_min");
-        for statement in parts
+        require_restore_function(new)?;
+        let statements = parts
             .iter()
-            .flat_map(Part::commands)
-            .filter(|text| !is_skipped(text))
-        {
-            let setting = statement
-                .strip_prefix("SET LOCAL")
-                .map(|rest| format!("SET{rest}"));
-            let Some(error) = failure(new.execute(setting.as_deref().unwrap_or(statement), &[]))? else {
+            .flat_map(|part| part.commands().into_iter().map(move |text| (part, text)));
+        for (part, statement) in statements.filter(|(_, text)| !is_skipped(text)) {
+            let Some(error) = failure(restore(new, part, statement))? else {
                 continue;
             };
             let is_creation = statement.starts_with("CREATE");
@@ -167,6 +164,25 @@ impl Rehearsal {
         };
         search_path_advice(error, self.major).unwrap_or_else(|| usual.to_owned())
     }
+}
+
+/// Runs one statement of a part. The extension does that, so that the owner's expressions run as the owner.
+fn restore(new: &Connection, part: &Part, statement: &str) -> Result<()> {
+    match statement.strip_prefix("SET LOCAL") {
+        Some(setting) => new.execute(&format!("SET{setting}"), &[]),
+        None => new.execute("SELECT ha.restore_statement($1, $2)", &[&statement, &part.owner]),
+    }
+}
+
+fn require_restore_function(new: &Connection) -> Result<()> {
+    if new.exists(
+        "SELECT FROM to_regproc('ha.restore_statement') found WHERE found IS NOT NULL",
+        &[],
+    )? {
+        return Ok(());
+    }
+    Err(Error::new("the new version's pg_ha is older than this command")
+        .hint("Install the same release of pg_ha for both versions of PostgreSQL."))
 }
 
 /// The first name in a statement of the dump, with its schema.
