@@ -32,7 +32,7 @@ const UNSAFE_FILES: &str = include_str!("unsafe_files.txt");
 pub(crate) fn scan(repository: &Path) -> Result<Vec<String>> {
     let mut found = Vec::new();
     for directory in ["src", "crates", "pg_test"] {
-        for path in rust_files(&repository.join(directory))? {
+        for path in files_with(&repository.join(directory), &["rs"])? {
             let name = path
                 .strip_prefix(repository)
                 .unwrap_or(&path)
@@ -45,7 +45,8 @@ pub(crate) fn scan(repository: &Path) -> Result<Vec<String>> {
     Ok(found)
 }
 
-fn rust_files(directory: &Path) -> Result<Vec<PathBuf>> {
+/// The files below a directory that have one of these extensions.
+pub(super) fn files_with(directory: &Path, extensions: &[&str]) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     let Ok(entries) = fs::read_dir(directory) else {
         return Ok(files);
@@ -53,8 +54,11 @@ fn rust_files(directory: &Path) -> Result<Vec<PathBuf>> {
     for entry in entries {
         let path = entry?.path();
         if path.is_dir() && path.file_name().is_some_and(|name| name != "target") {
-            files.extend(rust_files(&path)?);
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            files.extend(files_with(&path, extensions)?);
+        } else if path
+            .extension()
+            .is_some_and(|found| extensions.iter().any(|wanted| found == *wanted))
+        {
             files.push(path);
         }
     }

@@ -16,6 +16,7 @@ pub(crate) mod release;
 mod report;
 mod run;
 mod scenarios;
+mod search_paths;
 mod shipped;
 mod simulation;
 mod source_text;

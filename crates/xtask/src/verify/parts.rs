@@ -6,7 +6,7 @@ use testkit::results::Test;
 
 use super::counting::Counting;
 use super::run::{Run, whole};
-use super::{PartOutcome, Tally, house_rules, packages, program, regress, upgrades};
+use super::{PartOutcome, Tally, house_rules, packages, program, regress, search_paths, upgrades};
 use crate::extension::{self, plain_cargo};
 use crate::server::Major;
 use crate::{apt, docs, layout, prerequisites};
@@ -26,6 +26,7 @@ impl Run {
         self.part(whole("rules", None), |_| {
             let repository = layout::repository();
             let mut found = house_rules::scan(&repository)?;
+            found.extend(search_paths::check(&repository)?);
             found.extend(packages::check(&repository)?);
             found.extend(upgrades::check(&repository)?);
             found.extend(docs::check_pages(&repository)?);
