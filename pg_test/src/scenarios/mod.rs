@@ -14,6 +14,7 @@ mod forwarding;
 mod http;
 pub(crate) mod membership;
 mod oracle;
+mod privileges;
 mod quarantine;
 mod replication;
 mod residency;
@@ -40,6 +41,7 @@ const SUBJECTS: &[&[&[Scenario]]] = &[
     membership::FAMILIES,
     http::FAMILIES,
     oracle::FAMILIES,
+    privileges::FAMILIES,
     quarantine::FAMILIES,
     replication::FAMILIES,
     residency::FAMILIES,
