@@ -157,12 +157,9 @@ fn recover(recovery: &Recovery<'_>, goal: &Goal, options: &Options, path: &Path)
     let (data, progress) = (&recovery.destination.data, recovery.progress);
     let recovered = recovery.run(goal, options.target_timeline, options.backup.as_deref())?;
     let server = recovered.server;
-    let last = server.query(
-        "template1",
-        "SET datestyle = ISO; SELECT pg_last_xact_replay_timestamp()",
-    )?;
-    let last = Some(last).filter(|last| !last.is_empty());
-    let last = last.map(|last| format!("; the last transaction is of {last}"));
+    let last = server
+        .last_transaction()
+        .map(|last| format!("; the last transaction is of {last}"));
     check_databases(
         &server,
         recovered.first_xid,

@@ -97,10 +97,15 @@ pub(crate) fn clear_environment(command: &mut Command) -> &mut Command {
     command
 }
 
+/// A server's log behind its first `offset` bytes.
+fn read_log(log: &Path, offset: u64) -> String {
+    let content = fs::read(log).unwrap_or_default();
+    String::from_utf8_lossy(content.get(offset as usize..).unwrap_or_default()).into_owned()
+}
+
 /// The errors at the end of a server's log, behind its first `offset` bytes.
 pub(crate) fn last_errors(log: &Path, offset: u64) -> String {
-    let content = fs::read(log).unwrap_or_default();
-    let text = String::from_utf8_lossy(content.get(offset as usize..).unwrap_or_default());
+    let text = read_log(log, offset);
     let recent: Vec<&str> = text.lines().rev().take(30).collect();
     let is_error = |line: &&&str| ["FATAL:", "PANIC:"].iter().any(|level| line.contains(level));
     let errors: Vec<&str> = recent.iter().rev().filter(is_error).copied().collect();
@@ -262,6 +267,16 @@ impl Server {
     /// The name of the superuser that clients log in as.
     pub(crate) fn superuser(&self) -> &str {
         &self.superuser
+    }
+
+    /// The time of the last transaction that was replayed. `pg_last_xact_replay_timestamp()` cannot tell it, since
+    /// finding the superuser may have restarted the server.
+    pub(crate) fn last_transaction(&self) -> Option<String> {
+        let text = read_log(&self.log, self.log_offset);
+        let mut lines = text.lines().rev();
+        let time =
+            lines.find_map(|line| line.strip_prefix("LOG:  last completed transaction was at log time "));
+        time.map(str::to_owned)
     }
 
     /// A client program that connects as a superuser, whatever settings its role and database have.
