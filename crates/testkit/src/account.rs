@@ -9,9 +9,18 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 
-/// User `postgres` if we are root, because PostgreSQL does not run as root; otherwise our own user.
+/// The system user of PostgreSQL's packages.
+pub const POSTGRES: &str = "postgres";
+
+/// A system user of another name, without rights to the packages' directories. Every system has it, so a test adds no
+/// user to the host.
+pub const OTHER_USER: &str = "nobody";
+
+/// User `postgres` or another if we are root, because PostgreSQL does not run as root; otherwise our own user.
 #[derive(Debug, Clone, Default)]
 pub struct ServerUser {
+    /// Set together with `ids`.
+    name: Option<&'static str>,
     ids: Option<(u32, u32)>,
     chroot: Option<PathBuf>,
     namespace: Option<String>,
@@ -24,21 +33,29 @@ impl ServerUser {
 
     /// The account for servers that run with this root directory.
     pub fn find_in(chroot: Option<PathBuf>) -> Result<Self> {
+        Self::named(POSTGRES, chroot)
+    }
+
+    /// The system user of this name, with the same root directory. Only root has that choice.
+    pub fn switched_to(&self, name: &'static str) -> Result<Self> {
+        Self::named(name, self.chroot.clone())
+    }
+
+    fn named(name: &'static str, chroot: Option<PathBuf>) -> Result<Self> {
         if !nix::unistd::geteuid().is_root() {
             ensure!(chroot.is_none(), "only root can run servers in a chroot");
             return Ok(Self::default());
         }
         let ids = match &chroot {
-            Some(root) => postgres_ids(&fs::read_to_string(root.join("etc/passwd"))?),
-            None => {
-                nix::unistd::User::from_name("postgres")?.map(|user| (user.uid.as_raw(), user.gid.as_raw()))
-            }
+            Some(root) => ids_in(&fs::read_to_string(root.join("etc/passwd"))?, name),
+            None => nix::unistd::User::from_name(name)?.map(|user| (user.uid.as_raw(), user.gid.as_raw())),
         };
         ensure!(
             ids.is_some(),
-            "servers cannot run as root, and there is no user postgres"
+            "servers cannot run as root, and there is no user {name}"
         );
         Ok(Self {
+            name: Some(name),
             ids,
             chroot,
             namespace: None,
@@ -52,8 +69,8 @@ impl ServerUser {
 
     /// The account's name, which initdb gives to the superuser by default.
     pub fn name(&self) -> Result<String> {
-        if self.ids.is_some() {
-            return Ok("postgres".to_owned());
+        if let Some(name) = self.name {
+            return Ok(name.to_owned());
         }
         let user = nix::unistd::User::from_uid(nix::unistd::geteuid())?;
         Ok(user.context("the current user has no name")?.name)
@@ -161,11 +178,11 @@ impl ServerUser {
     }
 }
 
-fn postgres_ids(passwd: &str) -> Option<(u32, u32)> {
+fn ids_in(passwd: &str, name: &str) -> Option<(u32, u32)> {
     passwd
         .lines()
         .find_map(|line| match line.split(':').collect::<Vec<_>>().as_slice() {
-            ["postgres", _, uid, gid, ..] => Some((uid.parse().ok()?, gid.parse().ok()?)),
+            [user, _, uid, gid, ..] if *user == name => Some((uid.parse().ok()?, gid.parse().ok()?)),
             _ => None,
         })
 }
@@ -182,7 +199,7 @@ mod tests {
     #[test]
     fn wrappers_run_as_root_and_only_the_program_gets_the_environment() {
         let mut user = ServerUser {
-            ids: postgres_ids("root:x:0:0::/:\npostgres:x:5:6::/:"),
+            ids: ids_in("root:x:0:0::/:\npostgres:x:5:6::/:", POSTGRES),
             ..ServerUser::default()
         };
         let environment = [("A".to_owned(), "b".to_owned())];

@@ -47,6 +47,7 @@ pub(crate) struct Install {
     pub(crate) other: Option<Arc<Install>>,
     /// The files are one node's own; the directories belong to the installation that they were copied from.
     pub(crate) is_private_copy: bool,
+    /// Empty if the directories belong to another `Install`.
     registrations: Vec<Registration>,
 }
 
@@ -144,6 +145,30 @@ impl Install {
         Ok(install)
     }
 
+    /// The same files and directories, with the servers run by this system user if we are root.
+    pub(crate) fn run_by(&self, user: &'static str) -> Result<Self> {
+        let other = self.other.as_ref().map(|other| other.run_by(user));
+        let mut install = self.sharing_directories();
+        install.user = self.user.switched_to(user)?;
+        install.other = other.transpose()?.map(Arc::new);
+        Ok(install)
+    }
+
+    /// A duplicate without the other version. It leaves the directories in place when it is dropped.
+    fn sharing_directories(&self) -> Self {
+        Self {
+            bin: self.bin.clone(),
+            user: self.user.clone(),
+            settings: self.settings.clone(),
+            pgbench: self.pgbench.clone(),
+            base: self.base.clone(),
+            on_disk: self.on_disk.clone(),
+            other: None,
+            registrations: Vec::new(),
+            ..*self
+        }
+    }
+
     pub(crate) fn has_setting(&self, setting: &str) -> bool {
         self.settings.contains(setting)
     }
@@ -221,7 +246,7 @@ impl Install {
 
 impl Drop for Install {
     fn drop(&mut self) {
-        if self.is_private_copy {
+        if self.registrations.is_empty() {
             return;
         }
         for directory in [&self.base, &self.on_disk] {

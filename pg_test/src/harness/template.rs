@@ -5,7 +5,7 @@
 //! is then computed again, and it stands in the first page header of the WAL segment that initdb left behind.
 
 use std::fs;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -84,6 +84,13 @@ pub(crate) fn copy_to(install: &Install, data: &Path) -> Result<()> {
         .args(["-a", "--reflink=auto"])
         .arg(source)
         .arg(data))?;
+    // A scenario may have another system user than the template.
+    let owner = fs::metadata(data)?.uid();
+    if let Some((uid, gid)) = install.user.ids().filter(|(uid, _)| *uid != owner) {
+        run(Command::new("chown")
+            .args(["-R", &format!("{uid}:{gid}")])
+            .arg(data))?;
+    }
     let identifier = fastrand::u64(1..1 << 63);
     let old = write_identifier(&data.join("global/pg_control"), identifier)?;
     for entry in fs::read_dir(data.join("pg_wal"))? {

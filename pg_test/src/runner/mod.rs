@@ -203,7 +203,12 @@ fn run_scenario(scenario: &Scenario, install: &Arc<Install>, options: Options) -
         let reason = "pg_ha is not installed there: set PG_HA_INSTALL to a server that has it";
         return ending(Outcome::Failed, reason, String::new());
     }
-    let stage = Stage::new(scenario, install, options.seed, options.long);
+    let install = match scenario.user.map(|user| install.run_by(user)) {
+        None => Arc::clone(install),
+        Some(Ok(install)) => Arc::new(install),
+        Some(Err(error)) => return ending(Outcome::Failed, &format!("{error:#}"), String::new()),
+    };
+    let stage = Stage::new(scenario, &install, options.seed, options.long);
     let reason = match catch_unwind(AssertUnwindSafe(|| (scenario.run)(&stage))) {
         Ok(Ok(())) => return ending(Outcome::Passed, &stage.take_measured().join("\n"), String::new()),
         Ok(Err(error)) => format!("{error:#}"),

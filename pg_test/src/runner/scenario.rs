@@ -222,6 +222,8 @@ pub(crate) struct Scenario {
     /// How many of the run's job slots it occupies.
     pub(crate) weight: usize,
     pub(crate) tier: Tier,
+    /// The system user of its servers and commands in a run by root, if that is not the usual one of its subject.
+    pub(crate) user: Option<&'static str>,
 }
 
 impl Scenario {
@@ -235,6 +237,7 @@ impl Scenario {
             stock: false,
             weight: 1,
             tier: Tier::Default,
+            user: None,
         }
     }
 
@@ -244,6 +247,13 @@ impl Scenario {
 
     pub(crate) const fn weight(self, weight: usize) -> Self {
         Self { weight, ..self }
+    }
+
+    pub(crate) const fn run_by(self, user: &'static str) -> Self {
+        Self {
+            user: Some(user),
+            ..self
+        }
     }
 
     pub(crate) const fn stock(self) -> Self {

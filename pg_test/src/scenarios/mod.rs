@@ -24,6 +24,8 @@ mod shard;
 mod support;
 mod tablesync;
 
+use testkit::account::OTHER_USER;
+
 use crate::runner::scenario::{Need, Scenario, Tier};
 
 const SUBJECTS: &[&[&[Scenario]]] = &[
@@ -62,8 +64,22 @@ fn families() -> impl Iterator<Item = &'static [Scenario]> {
     })
 }
 
+/// The tutorials and the command's scenarios do not run as postgres unless they ask for it: the command names the
+/// superuser after the system user, and only postgres may write to the packages' directories.
+fn with_user(scenario: &Scenario) -> Scenario {
+    let mut at_a_shell = command::FAMILIES
+        .iter()
+        .copied()
+        .flatten()
+        .chain(api::tutorials::SCENARIOS);
+    if scenario.user.is_none() && at_a_shell.any(|other| other.name == scenario.name) {
+        return scenario.run_by(OTHER_USER);
+    }
+    *scenario
+}
+
 pub(crate) fn all() -> Vec<Scenario> {
-    families().flatten().copied().collect()
+    families().flatten().map(with_user).collect()
 }
 
 /// The first scenario of each family, except those that test only volume, packages, containers, applications or releases.
@@ -77,7 +93,7 @@ pub(crate) fn first_of_each() -> Vec<Scenario> {
             let is_costly = |need: &Need| matches!(need, Need::Packages | Need::Python | Need::Release(_));
             scenario.tier != Tier::Containers && !scenario.needs.iter().any(is_costly)
         })
-        .copied()
+        .map(with_user)
         .collect()
 }
 
@@ -98,5 +114,19 @@ mod tests {
         let names: BTreeSet<&str> = all().iter().map(|scenario| scenario.name).collect();
         assert_eq!(all().len(), declared);
         assert_eq!(names.len(), declared);
+    }
+
+    #[test]
+    fn the_default_tier_runs_tutorials_and_commands_as_another_user() {
+        for subject in ["tutorials_", "command_"] {
+            let users: BTreeSet<Option<&str>> = all()
+                .iter()
+                .filter(|scenario| {
+                    scenario.name.starts_with(subject) && Tier::Default.contains(scenario.tier)
+                })
+                .map(|scenario| scenario.user)
+                .collect();
+            assert_eq!(users, BTreeSet::from([Some(OTHER_USER)]), "{subject}");
+        }
     }
 }

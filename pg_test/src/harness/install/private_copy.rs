@@ -42,18 +42,10 @@ impl Install {
         // A link, so that `use_programs_of` can redirect it. The server follows it to find its other files.
         let bin = directory.join("bin");
         symlink(copy.bin, &bin)?;
-        Ok(Install {
-            bin,
-            user: self.user.clone(),
-            settings: self.settings.clone(),
-            pgbench: self.pgbench.clone(),
-            base: self.base.clone(),
-            on_disk: self.on_disk.clone(),
-            other: None,
-            is_private_copy: true,
-            registrations: Vec::new(),
-            ..*self
-        })
+        let mut install = self.sharing_directories();
+        install.bin = bin;
+        install.is_private_copy = true;
+        Ok(install)
     }
 
     /// The directories of libraries and of extension scripts.

@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
+use testkit::account::POSTGRES;
 use testkit::cleanup::{self, Resource};
 
 use super::hosts::{DATA, Hosts};
@@ -20,6 +21,7 @@ use crate::runner::scenario::{Need, Scenario, Stage};
 const fn guide(name: &'static str, story: &'static str, run: fn(&Stage) -> Result<()>) -> Scenario {
     Scenario::new(name, story, run)
         .needs(&[Need::Debian, Need::Packages])
+        .run_by(POSTGRES)
         .weight(2)
         .full_only()
 }

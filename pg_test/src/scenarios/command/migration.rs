@@ -3,6 +3,7 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
+use testkit::account::POSTGRES;
 
 use super::load::Background;
 use super::machines::Machines;
@@ -17,6 +18,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     migration,
 )
 .needs(&[Need::Root, Need::OldServer])
+.run_by(POSTGRES)
 .weight(2)
 .full_only()];
 

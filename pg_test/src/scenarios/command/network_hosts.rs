@@ -1,6 +1,7 @@
 //! Hosts that need no packages: each is a network namespace and a home directory, with this machine's programs.
 //!
-//! A script's host names become addresses, and its data directory one in the home. Every user is postgres.
+//! A script's host names become addresses, and its data directory one in the home. Every user is postgres,
+//! as in the guides, so a scenario must ask for that with `run_by`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;

@@ -5,6 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use testkit::account::POSTGRES;
 use testkit::network::Switch;
 
 use super::load::Background;
@@ -22,6 +23,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     adoption,
 )
 .needs(&[Need::Root, Need::Python, Need::Etcd])
+.run_by(POSTGRES)
 .weight(2)
 .full_only()];
 

@@ -2,6 +2,7 @@
 //! upgrade or a restore loses the private rows or their rules.
 
 use anyhow::{Result, ensure};
+use testkit::account::POSTGRES;
 use testkit::command::trimmed_output;
 
 use super::machines::Machines;
@@ -19,6 +20,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         guide,
     )
     .needs(&[Need::Root])
+    .run_by(POSTGRES)
     .full_only(),
     Scenario::new(
         "command_residency_upgrade",

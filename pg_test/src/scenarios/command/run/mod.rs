@@ -12,6 +12,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
+use testkit::account::POSTGRES;
 use testkit::command::{succeeds, trimmed_output};
 
 use self::containers::{Containers, host};
@@ -70,7 +71,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new("command_run_certificate", "one's own certificate stops failover half way, or its renewal is reported but not served", changes::certificate).needs(&[Need::Openssl]).weight(2).full_only(),
     Scenario::new("command_run_restart_check", "a rolling restart that costs the majority is allowed, or one that repairs the group is not", changes::restart_check).weight(2).full_only(),
     Scenario::new("command_run_point_in_time", "a new group cannot start from a backup, or has the wrong rows or passwords", founding::point_in_time).full_only(),
-    Scenario::new("command_run_pgbackrest", "an empty database is founded beside a full pgBackRest repository", founding::pgbackrest).needs(&[Need::BackupTools]).full_only(),
+    Scenario::new("command_run_pgbackrest", "an empty database is founded beside a full pgBackRest repository", founding::pgbackrest).needs(&[Need::BackupTools]).run_by(POSTGRES).full_only(),
     Scenario::new("command_run_remains", "an empty database is founded beside the data or the backups of an old one", founding::remains).full_only(),
     Scenario::new("command_run_habits", "quoted initdb arguments, a configuration file or a restart in an init script fail", founding::habits).full_only(),
 ];
