@@ -21,8 +21,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "tutorials_multi_master",
         "a step of the multi-master tutorial fails, or its result is not the one on the page",
         multi_master,
-    )
-    .full_only(),
+    ),
     Scenario::new(
         "tutorials_restore",
         "a step of the restore tutorial fails, or its result is not the one on the page",
@@ -33,8 +32,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a step of the failover tutorial fails, or its result is not the one on the page",
         failover,
     )
-    .weight(2)
-    .full_only(),
+    .weight(2),
 ];
 
 /// Where the pages expect PostgreSQL's programs.
