@@ -5,6 +5,7 @@ mod applications;
 mod bank;
 mod commits;
 mod handover;
+pub(super) mod history;
 mod isolation;
 mod membership;
 mod serializable;

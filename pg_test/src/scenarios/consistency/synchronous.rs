@@ -1,22 +1,18 @@
 //! Guards against a read that misses an acknowledged commit under the consistency synchronous, and a commit that hangs.
 
-use std::sync::atomic::Ordering::SeqCst;
-use std::sync::atomic::{AtomicBool, AtomicI64};
-use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, ensure};
 
 use super::bank::inject;
+use super::history::{BUMP, History, READ};
 use super::support::{
     CURRENT, HOLDER, Pending, STRICT, SYNCHRONOUS, TROUBLE, WAITING, app, expect, fails,
     strict_with_standbys, synchronous,
 };
 use crate::harness::cluster::Plan;
-use crate::harness::node::Node;
-use crate::harness::sql::{self, Session};
 use crate::harness::wait::{self, Probe};
-use crate::harness::{http, template};
+use crate::harness::{http, sql, template};
 use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::scenarios::membership::support::join;
 use crate::scenarios::support::{disable, enable};
@@ -64,8 +60,6 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 const SCHEMA: &str = "CREATE TABLE counter (id int PRIMARY KEY, n int); INSERT INTO counter VALUES (1, 0);
                       CREATE TABLE receipts (batch int, amount int, PRIMARY KEY (batch, amount));
                       CREATE TABLE log (id serial PRIMARY KEY); SELECT ha.table_set_consistency('log', 'eventual')";
-const READ: &str = "SELECT n FROM counter";
-const BUMP: &str = "UPDATE counter SET n = n + 1 RETURNING n";
 const COMMITTING: &str = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'postgres' AND backend_type = 'client backend' AND wait_event_type = 'Extension'";
 
 fn reads(stage: &Stage) -> Result<()> {
@@ -268,91 +262,11 @@ fn joined(stage: &Stage) -> Result<()> {
     two.eventually(CURRENT, "f")
 }
 
-/// What the clients of all servers have seen.
-#[derive(Default)]
-struct History {
-    /// The highest value of the counter that was acknowledged.
-    acknowledged: AtomicI64,
-    /// By region: the reads that were checked, and the writes.
-    reads: [AtomicI64; 3],
-    writes: [AtomicI64; 3],
-    is_over: AtomicBool,
-}
-
-impl History {
-    /// Returns what was wrong, if the server has answered.
-    fn turn(&self, session: &mut Session, region: usize, writes: bool) -> Result<Option<String>> {
-        let least = self.acknowledged.load(SeqCst);
-        // A lease that holds at any moment covers what was acknowledged before it.
-        let is_current = session.text(CURRENT)? == "t";
-        let read = session.number(READ)?;
-        if is_current && read < least {
-            return Ok(Some(format!(
-                "a read gives {read} after {least} was acknowledged"
-            )));
-        }
-        self.reads[region].fetch_add(is_current.into(), SeqCst);
-        if writes {
-            let written = session.number(BUMP)?;
-            self.acknowledged.fetch_max(written, SeqCst);
-            self.writes[region].fetch_add(1, SeqCst);
-            return Ok(
-                (written <= least).then(|| format!("a write gives {written} after {least} was acknowledged"))
-            );
-        }
-        Ok(None)
-    }
-
-    fn client(&self, node: &Node, region: usize, writes: bool) -> Result<()> {
-        let mut session: Option<Session> = None;
-        while !self.is_over.load(SeqCst) {
-            let connected = session.take().map_or_else(|| node.session(), Ok);
-            match connected.and_then(|mut open| Ok((self.turn(&mut open, region, writes)?, open))) {
-                Ok((wrong, open)) => {
-                    ensure_rows!(wrong.is_none(), "on {}, {}", node.name, wrong.unwrap_or_default());
-                    session = Some(open);
-                    wait::pause(Duration::from_millis(40));
-                }
-                Err(_) => wait::pause(Duration::from_millis(200)),
-            }
-        }
-        Ok(())
-    }
-
-    fn wait_for_all_regions(&self) -> Result<()> {
-        let counts = || {
-            self.reads
-                .iter()
-                .chain(&self.writes)
-                .map(|count| count.load(SeqCst))
-                .collect::<Vec<_>>()
-        };
-        let before = counts();
-        wait::until(
-            "every region reads under a lease, and writes",
-            Duration::from_secs(150),
-            || {
-                let now = counts();
-                let has_grown = now.iter().zip(&before).all(|(now, before)| *now >= before + 5);
-                Ok(Probe::when(has_grown, format!("{before:?} to {now:?}")))
-            },
-        )
-    }
-}
-
 fn history(stage: &Stage) -> Result<()> {
     let (cluster, regions) = strict_with_standbys(stage, Plan::in_namespaces, SCHEMA)?;
     cluster.node(1)?.exec(SYNCHRONOUS)?;
-    let history = History::default();
-    thread::scope(|scope| {
-        let mut clients = Vec::new();
-        for (number, region) in [(1, 0), (4, 0), (5, 0), (2, 1), (3, 2)] {
-            let (node, history) = (cluster.node(number)?, &history);
-            clients.extend(
-                [true, false].map(|writes| scope.spawn(move || history.client(node, region, writes))),
-            );
-        }
-        let outcome = (0..stage.repetitions(7, 40)).try_for_each(|round| {
+    History::during(stage, &regions, |history| {
+        for round in 0..stage.repetitions(7, 40) {
             let region = if round / 4 % 2 == 0 {
                 0
             } else {
@@ -361,20 +275,10 @@ fn history(stage: &Stage) -> Result<()> {
             history.wait_for_all_regions()?;
             inject(&cluster, &regions, round, region)
                 .and_then(|()| regions[0].wait_complete())
-                .with_context(|| format!("in round {round}"))
-        });
-        let outcome = outcome.and_then(|()| history.wait_for_all_regions());
-        history.is_over.store(true, SeqCst);
-        let mut clients = clients.into_iter();
-        clients
-            .try_for_each(|client| client.join().map_err(|_| anyhow!("a client panicked"))?)
-            .and(outcome)
+                .with_context(|| format!("in round {round}"))?;
+        }
+        history.wait_for_all_regions()
     })?;
-    let reads: i64 = history.reads.iter().map(|count| count.load(SeqCst)).sum();
-    stage.measured(format!(
-        "{} commits, {reads} reads under a lease",
-        history.acknowledged.load(SeqCst)
-    ));
     regions
         .iter()
         .try_for_each(|region| region.primary()?.expect(TROUBLE, "0 | 0 | 0"))
