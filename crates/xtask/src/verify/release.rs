@@ -106,11 +106,15 @@ fn build(server: &Server, source: &Path, programs: &[String], log: &str) -> Resu
         // As in this checkout's manifest, or the dependencies would be compiled again.
         .args(["--config", "profile.dev.package.\"*\".debug=false"])
         .args(["--config", "profile.dev.build-override.debug=false"])
-        .env("ZSTD_SYS_USE_PKG_CONFIG", "1")
         .env("CARGO_INCREMENTAL", "0")
         .arg("--target-dir")
         .arg(layout::target(None))
         .current_dir(source);
+    // A release that has this feature shares zstd-sys with this checkout. Another environment would make cargo build
+    // that crate again each time, and with it the library.
+    if !fs::read_to_string(source.join("Cargo.toml"))?.contains(r#"features = ["pkg-config"]"#) {
+        command.env("ZSTD_SYS_USE_PKG_CONFIG", "1");
+    }
     if let PartOutcome::Failed(_, output) = program::run(log, command, Counting::Nothing)? {
         bail!("{log} did not build:\n{output}");
     }
