@@ -22,8 +22,7 @@ use crate::runner::scenario::Stage;
 const TABLES: &str = "CREATE TABLE written (id bigint PRIMARY KEY, region text NOT NULL);
      CREATE TABLE noted (id bigint NOT NULL, region text NOT NULL);
      CREATE TABLE counted (id int PRIMARY KEY, total bigint NOT NULL);
-     INSERT INTO counted VALUES (1, 0);
-     SELECT ha.column_set_merge('counted', 'total', 'delta')";
+     INSERT INTO counted VALUES (1, 0)";
 
 /// After several changes of primary in a few minutes the next one waits, for a minute at most.
 const CHANGE: Duration = Duration::from_secs(100);
@@ -108,11 +107,25 @@ impl Region {
 
     /// Creates the group, with the clients' tables.
     pub(crate) fn bootstrap(&self) -> Result<()> {
+        self.bootstrap_with(&[
+            TABLES,
+            "SELECT ha.column_set_merge('counted', 'total', 'delta')",
+            "SELECT * FROM ha.repset_add_tables('default', 'public.*')",
+        ])
+    }
+
+    /// Creates the group with multi-master dormant, as `pg_ha init` does. Only this region may have a [`Writer`].
+    pub(crate) fn bootstrap_dormant(&self) -> Result<()> {
+        self.bootstrap_with(&["SELECT ha.ddl_start_at(0, 'dormant')", TABLES])
+    }
+
+    fn bootstrap_with(&self, statements: &[&str]) -> Result<()> {
         let (first, database) = (self.first_member()?, self.database());
         template::use_ready_database(first, database)?;
         self.cluster.create_node(first)?;
-        first.exec(TABLES)?;
-        first.exec("SELECT * FROM ha.repset_add_tables('default', 'public.*')")?;
+        statements
+            .iter()
+            .try_for_each(|statement| first.exec(statement))?;
         for node in self.nodes()?.into_iter().skip(1) {
             group::register(first, node, database)?;
         }

@@ -3,11 +3,15 @@
 
 mod automatic;
 mod commands;
+mod dormant;
+mod purge;
 mod strict;
+mod synchronous;
 
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, bail, ensure};
+use testkit::account::OTHER_USER;
 
 use crate::harness::cluster::Plan;
 use crate::harness::group;
@@ -22,7 +26,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "upgrade_catalog",
         "an updated extension differs from a new one, or lacks something that programs for a release use",
-        |stage| ["0.1.0", "0.2.0", "0.3.0"].into_iter().try_for_each(|release| catalog(stage, release)),
+        |stage| ["0.1.0", "0.2.0", "0.3.0", "0.4.0"].into_iter().try_for_each(|release| catalog(stage, release)),
     ),
     Scenario::new(
         "upgrade_rolling",
@@ -52,6 +56,23 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .weight(3)
     .full_only(),
     Scenario::new(
+        "upgrade_synchronous",
+        "a cluster is upgraded from 0.4.0 under load, and a read misses a commit, private data leave their region, \
+         or a deleted row returns",
+        synchronous::rolling,
+    )
+    .needs(&[Need::Release("0.4.0")])
+    .weight(3)
+    .full_only(),
+    Scenario::new(
+        "upgrade_dormant",
+        "an upgrade from 0.4.0 wakes the multi-master of a lone group, or leaves one that cannot be woken",
+        dormant::rolling,
+    )
+    .needs(&[Need::Release("0.4.0")])
+    .run_by(OTHER_USER)
+    .full_only(),
+    Scenario::new(
         "upgrade_row_log",
         "changes of a table without a key that 0.3.0 has logged are lost when the new version sends them",
         strict::row_log,
@@ -60,10 +81,10 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
     Scenario::new(
         "upgrade_commands",
-        "a script for 0.3.0 uses a command or an option that is gone",
-        |stage| commands::are_kept(stage, "0.3.0"),
+        "a script for an earlier release uses a command or an option that is gone",
+        |stage| ["0.3.0", "0.4.0"].into_iter().try_for_each(|release| commands::are_kept(stage, release)),
     )
-    .needs(&[Need::Release("0.3.0")])
+    .needs(&[Need::Release("0.3.0"), Need::Release("0.4.0")])
     .full_only(),
 ];
 
@@ -119,10 +140,17 @@ fn catalog(stage: &Stage, release: &str) -> Result<()> {
         node.exec("SELECT lo_from_bytea(0, 'kept')")?;
     }
     let mut show_rules = SHOW_RULES.to_owned();
-    if release == "0.3.0" {
+    if !["0.1.0", "0.2.0"].contains(&release) {
         node.exec("SELECT ha.table_set_consistency('numbered', 'strict', 'numbers')")?;
         show_rules += " UNION ALL SELECT (to_jsonb(w) - 'is_synchronous')::text FROM ha.write_sets w \
               UNION ALL SELECT ha.write_set_of('numbered')";
+    }
+    if !["0.1.0", "0.2.0", "0.3.0"].contains(&release) {
+        node.exec(RESIDENCY)?;
+        node.exec("SELECT ha.table_set_consistency('contested', 'eventual'); SELECT ha.set_consistency('synchronous')")?;
+        show_rules += " UNION ALL SELECT ha.consistency() \
+              UNION ALL SELECT concat_ws(' ', relation, ha.residency_of(relation)) FROM ha.tables \
+              UNION ALL SELECT r::text FROM ha.residency_rules r UNION ALL SELECT s::text FROM ha.local_schemas s";
     }
     let contract = describe(node, DB, "contract")?;
     let rules = lines(node, DB, &show_rules)?;
@@ -151,6 +179,13 @@ const RULES: &str = "
     SELECT ha.column_set_merge('contested', 'best', 'max');
     SELECT ha.table_set_conflict('resolved', 'insert_exists', 'public.higher_rank');
     SELECT ha.table_set_conflict('resolved', 'update_origin_differs', 'last_update_wins')";
+
+/// A local schema, and a table with a row filter and a column list.
+const RESIDENCY: &str = "
+    CREATE SCHEMA personal; SELECT ha.schema_set_residency('personal', 'local');
+    CREATE TABLE personal.addresses (street text);
+    CREATE TABLE people (id int PRIMARY KEY, card text); SELECT ha.table_set_consistency('people', 'eventual');
+    SELECT ha.table_set_residency('people', 'shared', row_filter => 'id > 0', columns => '{id}')";
 
 const SHOW_RULES: &str = "SELECT r::text FROM ha.conflict_resolvers r
     UNION ALL SELECT r::text FROM ha.column_merge_rules r
@@ -196,19 +231,23 @@ fn starts_with(regions: &[Region], release: &str) -> Result<BTreeSet<String>> {
 }
 
 /// Upgrades one server at a time, with changes of primary between the versions. Calls `all_write` after each step.
+/// The first region is a group of three. Any others are single nodes, of which the last keeps the old version longest.
 fn upgrade_in_turn(
     stage: &Stage,
     regions: &[Region],
     databases: &[&str],
     mut all_write: impl FnMut(&str) -> Result<()>,
 ) -> Result<()> {
-    let [group, early, late] = regions else {
-        bail!("three regions were asked for")
-    };
+    let (group, peers) = regions.split_first().context("no regions")?;
+    let (early, late) = peers.split_at(peers.len().saturating_sub(1));
     let &[n1, n2, n3] = group.nodes()?.as_slice() else {
         bail!("three members were asked for")
     };
-    let (n4, n5) = (early.first_member()?, late.first_member()?);
+    // A lone group has no logical slots.
+    let wait_copied = || match peers {
+        [] => Ok(()),
+        _ => group.wait_copied(),
+    };
     all_write("the start")?;
 
     let upgrade = |node: &Node| upgrade_server(stage, node);
@@ -216,10 +255,12 @@ fn upgrade_in_turn(
         let update = |database: &&str| node.on(database).exec("ALTER EXTENSION pg_ha UPDATE");
         databases.iter().try_for_each(update)
     };
-    upgrade(n4)?;
+    for peer in early {
+        upgrade(peer.first_member()?)?;
+    }
     upgrade(n2)?;
     group.wait_complete()?;
-    all_write("the upgrade of a peer and a standby")?;
+    all_write("the upgrade of the first servers")?;
 
     group::switch_over(group.primary()?, n2)?;
     group.primary_except(Some(n1))?;
@@ -227,7 +268,7 @@ fn upgrade_in_turn(
     all_write("a switchover from the old version to the new")?;
 
     // Only members with the old version are left to elect a primary.
-    group.wait_copied()?;
+    wait_copied()?;
     n2.kill_server()?;
     group.primary_except(Some(n2))?;
     n2.start()?;
@@ -237,7 +278,7 @@ fn upgrade_in_turn(
     let last = group.primary()?;
     upgrade(if last.number == n1.number { n3 } else { n1 })?;
     group.wait_complete()?;
-    group.wait_copied()?;
+    wait_copied()?;
     last.stop(Stop::Immediate)?;
     group.primary_except(Some(last))?;
     last.install
@@ -246,14 +287,18 @@ fn upgrade_in_turn(
     group.wait_complete()?;
     all_write("a failover from the old version to the new")?;
 
-    for region in [group, early] {
+    for region in [group].into_iter().chain(early) {
         update_catalogs(region.primary()?)?;
     }
-    all_write("the update of the catalogs while a peer runs the old version")?;
-    n5.rows("SELECT * FROM ha.doctor()")?;
-    upgrade(n5)?;
-    update_catalogs(n5)?;
-    all_write("the last upgrade")
+    all_write("the update of the first catalogs")?;
+    for peer in late {
+        let node = peer.first_member()?;
+        node.rows("SELECT * FROM ha.doctor()")?;
+        upgrade(node)?;
+        update_catalogs(node)?;
+        all_write("the last upgrade")?;
+    }
+    Ok(())
 }
 
 fn upgrade_server(stage: &Stage, node: &Node) -> Result<()> {

@@ -3,6 +3,7 @@
 
 use anyhow::{Context, Result, bail, ensure};
 
+use super::purge::Purge;
 use super::{
     DB, check_end, expect, finish, first_backup, pairs, run_job, starts_with, sync_all, upgrade_in_turn,
     with_routers_and_archive,
@@ -20,9 +21,7 @@ const SCHEMA: &str = "
     CREATE ROLE app; GRANT CREATE ON SCHEMA public TO app;
     SET ROLE app;
     CREATE TABLE numbered (id serial PRIMARY KEY, object oid);
-    CREATE TABLE keyless AS SELECT n % 2 AS n FROM generate_series(1, 4) n;
-    CREATE TABLE purged AS SELECT id, 0 AS amount FROM generate_series(1, 2000) id;
-    ALTER TABLE purged ADD PRIMARY KEY (id)";
+    CREATE TABLE keyless AS SELECT n % 2 AS n FROM generate_series(1, 4) n";
 
 const MAKE_STRICT: &str = "SELECT ha.table_set_consistency('numbered', 'strict')";
 
@@ -46,7 +45,8 @@ pub(super) fn rolling(stage: &Stage) -> Result<()> {
         group.primary()?.exec(statement)?;
     }
     let backup = first_backup(group.primary()?)?;
-    store_tombstones(&regions)?;
+    let purge = Purge::create(&regions, "purged")?;
+    purge.delete(&regions)?;
     let writers = (1..)
         .zip(&regions)
         .map(|(share, region)| Writer::start_routed(region, share))
@@ -70,7 +70,7 @@ pub(super) fn rolling(stage: &Stage) -> Result<()> {
     // No two groups have drawn the same id or OID.
     let drawn = "SELECT count(*), count(DISTINCT lo_get(object)) FROM numbered";
     expect(&regions, drawn, &format!("{0} | {0}", rounds * regions.len()))?;
-    use_tombstones(&regions)?;
+    purge.retry(&regions)?;
     equal(&regions, |node| contents::definitions(node, DB))?;
     // This restores the old version's backup, and replays the WAL of both versions.
     run_job(group.primary()?, &format!("ha.backup_verify({backup})"))?;
@@ -100,29 +100,6 @@ fn refuse_consistency(regions: &[Region]) -> Result<usize> {
         }
     }
     Ok(updated.len())
-}
-
-/// Leaves in the group a quarantined update of a row that a large delete removes afterwards. Only the tombstone batch
-/// keeps a retry from restoring that row.
-fn store_tombstones(regions: &[Region]) -> Result<()> {
-    let (here, there) = (regions[0].primary()?, regions[1].primary()?);
-    sync_all(regions)?;
-    here.exec("SET ha.replicate_ddl = off; ALTER TABLE purged ADD CONSTRAINT small CHECK (amount < 100)")?;
-    there.exec("UPDATE purged SET amount = 100 WHERE id = 700")?;
-    sync_all(regions)?;
-    here.exec("DELETE FROM purged WHERE id > 1")?;
-    sync_all(regions)?;
-    let stored = "SELECT (SELECT count(*) FROM ha.exceptions WHERE state = 'pending'),
-                         EXISTS (SELECT FROM ha.dead_row_entries WHERE keys IS NOT NULL)";
-    expect(&regions[..1], stored, "1 | t")
-}
-
-fn use_tombstones(regions: &[Region]) -> Result<()> {
-    let here = regions[0].primary()?;
-    here.exec("SET ha.replicate_ddl = off; ALTER TABLE purged DROP CONSTRAINT small")?;
-    expect(&regions[..1], "SELECT ok FROM ha.exception_retry()", "t")?;
-    sync_all(regions)?;
-    expect(regions, "SELECT id FROM purged", "1")
 }
 
 /// Each region in turn changes the schema and writes a large object.

@@ -18,7 +18,7 @@ pub(super) fn are_kept(stage: &Stage, release: &str) -> Result<()> {
         released.len() > 200,
         "the help of {release} has only {released:?}"
     );
-    stage.measured(format!("{} subcommands and options", released.len()));
+    stage.measured(format!("{} subcommands and options of {release}", released.len()));
     nothing_missing(
         "the command",
         &released,
