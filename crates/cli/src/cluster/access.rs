@@ -1,13 +1,17 @@
 //! `pg_hba.conf` of running members, read and changed through a superuser's session.
 
+use std::collections::BTreeMap;
+use std::path::Path;
+
 use pg_ha_model::raw_text;
-use pg_ha_model::sql::{quote_identifier, quote_literal};
+use pg_ha_model::sql::quote_literal;
 use pg_ha_model::text::shell_word;
 
 use super::connection::Connection;
 use super::node::Node;
 use super::session::Session;
-use crate::host::hba::{self, LINK_ROLE, Network, Style};
+use crate::host::hba::substitute::{self, ParsedRule};
+use crate::host::hba::{self, Additions, LINK_ROLE, Network, Style, rule};
 use crate::host::machine;
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
@@ -18,7 +22,8 @@ const INTERIM_MARK: &str = "# pg_ha rotate-password";
 /// Programs for awk that change a file's lines.
 pub(crate) const KEEP_ALL: &str = "1";
 
-const REQUIRE_TLS: &str = r#"/^host  .*,replication  ha_link  .*# pg_ha *$/ { sub(/^host/, "hostssl") } 1"#;
+const REQUIRE_TLS: &str =
+    r#"/^host  .*[ \t]ha_link[ \t].*# pg_ha *$/ && !/[ \t]reject[ \t]/ { sub(/^host/, "hostssl") } 1"#;
 
 const ADMIT_MD5: &str =
     r#"/^host/ && !/,replication[ \t]+ha_link[ \t]/ { sub(/  scram-sha-256  # pg_ha/, "  md5  # pg_ha") } 1"#;
@@ -37,28 +42,56 @@ pub(crate) fn admit_md5_passwords(connection: &Connection) -> Result<()> {
 /// Makes the link role's lines require TLS.
 pub(crate) fn require_tls(connection: &Connection) -> Result<()> {
     let text = read(connection, "hba_file")?;
-    match hba::with_tls(&text, true) == text {
+    match hba::with_tls(&text) == text {
         true => Ok(()),
         false => edit(connection, &Default::default(), REQUIRE_TLS),
     }
 }
 
-/// Admits `role` from wherever a member's rules name `model`, until [`end_admission`].
-pub(crate) fn admit_like(connection: &Connection, role: &str, model: &str) -> Result<()> {
-    let sql = "SELECT concat_ws('  ', type, 'all,replication', $1::text, address, netmask, \
-                                CASE auth_method WHEN 'reject' THEN 'reject' ELSE 'scram-sha-256' END, \
-                                (SELECT string_agg(option, ' ') FROM unnest(options) option \
-                                  WHERE option LIKE 'clientcert=%')) AS line \
-                 FROM pg_hba_file_rules WHERE $2 = ANY (user_name) AND error IS NULL \
-                  AND (auth_method <> 'reject' OR 'all' = ANY (database))";
-    let rows = connection.query(sql, &[&quote_identifier(role), &model])?;
-    let top: String = rows
+/// A server's rules in their order, with those of included files, as they concern a role and its `model`.
+pub(crate) fn rules(connection: &Connection, role: &str, model: &str) -> Result<Vec<ParsedRule>> {
+    let (mut files, mut rules) = (BTreeMap::new(), Vec::new());
+    for row in connection
+        .query(include_str!("hba_rules.sql"), &[&role, &model])?
         .iter()
-        .map(|row| format!("{}  {INTERIM_MARK}\n", row.text("line")))
-        .collect();
-    match top.is_empty() {
+    {
+        let (file, number) = (row.text("file"), row.text("line_number"));
+        if !files.contains_key(file) {
+            files.insert(
+                file.to_owned(),
+                rule::all(&read_file(connection, file)?.unwrap_or_default()),
+            );
+        }
+        // The view lacks some options, and the quotes of all.
+        let written = files[file].iter().find(|rule| rule.number.to_string() == number);
+        let (Some(rule), Some(databases)) = (written, row.get("databases")) else {
+            return Err(
+                Error::new(format!("line {number} of \"{file}\" is not a valid rule"))
+                    .hint("Correct it; pg_hba_file_rules has the reason."),
+            );
+        };
+        rules.push(ParsedRule {
+            rule: rule.clone(),
+            databases: databases.lines().map(str::to_owned).collect(),
+            matches_role: row.text("matches_role") == "t",
+            matches_model: row.text("matches_model") == "t",
+        });
+    }
+    Ok(rules)
+}
+
+/// Puts lines at the top of `pg_hba.conf`, in place of earlier ones with this mark.
+pub(crate) fn replace_marked(connection: &Connection, lines: &[String], mark: &str) -> Result<()> {
+    let top = lines.iter().map(|line| format!("{line}  {mark}\n")).collect();
+    edit(connection, &[top, String::new()], &format!("!/{mark}$/"))
+}
+
+/// Admits `role` as a member's rules admit `model`, until [`end_admission`].
+pub(crate) fn admit_like(connection: &Connection, role: &str, model: &str) -> Result<()> {
+    let lines = substitute::for_all(&rules(connection, role, model)?, role);
+    match lines.is_empty() {
         true => Ok(()),
-        false => edit(connection, &[top, String::new()], &format!("!/{INTERIM_MARK}$/")),
+        false => replace_marked(connection, &lines, INTERIM_MARK),
     }
 }
 
@@ -75,24 +108,66 @@ pub(crate) fn read(connection: &Connection, setting: &str) -> Result<String> {
     Ok(raw_text::decode(&connection.bytes(sql, &[&setting])?))
 }
 
+/// None if the file does not exist.
+fn read_file(connection: &Connection, file: &str) -> Result<Option<String>> {
+    if !connection.exists("SELECT WHERE (pg_stat_file($1, true)).size IS NOT NULL", &[&file])? {
+        return Ok(None);
+    }
+    let bytes = connection.bytes("SELECT encode(pg_read_binary_file($1), 'hex')", &[&file])?;
+    Ok(Some(raw_text::decode(&bytes)))
+}
+
+/// The server's `hba_file`, of which `text` is a copy, with the files that it includes in their places.
+pub(crate) fn with_included(connection: &Connection, text: &str) -> Result<String> {
+    let file = connection.value("SHOW hba_file", &[])?.unwrap_or_default();
+    let list = |directory: &str| {
+        let rows = connection.query("SELECT name FROM pg_ls_dir($1) name", &[&directory])?;
+        Ok(rows.iter().map(|row| row.text("name").to_owned()).collect())
+    };
+    rule::with_included(
+        text,
+        Path::new(&file),
+        &|file| read_file(connection, file),
+        &list,
+        0,
+    )
+}
+
 /// The cluster's style, for a member that has lost its lines. `texts` are all members' files.
 fn cluster_style(session: &Session, texts: &str) -> Style {
     let is_encrypted = |node: &Node| {
         let mode = node.dsn.get("sslmode");
         mode.is_some_and(|mode| mode == "require" || mode.starts_with("verify"))
     };
-    let by_dsns = Style {
-        requires_tls: session.nodes.iter().all(is_encrypted),
-        admits_md5: false,
-    };
-    by_dsns.unless_shown_by(texts)
+    Style::new(session.nodes.iter().all(is_encrypted)).unless_shown_by(texts)
 }
 
-fn add_lines(connection: &Connection, lines: &[String; 2]) -> Result<()> {
-    match lines.iter().all(String::is_empty) {
+fn add_lines(connection: &Connection, lines: &Additions) -> Result<()> {
+    match lines.text().is_empty() {
         true => connection.reload(),
-        false => edit(connection, lines, KEEP_ALL),
+        false => edit(
+            connection,
+            &[lines.top.clone(), lines.bottom.clone()],
+            &insertions(lines),
+        ),
     }
+}
+
+/// An awk program that inserts lines after others. It goes by their text, since another command may have added lines
+/// meanwhile, and fails if one is gone.
+fn insertions(lines: &Additions) -> String {
+    let insertion = |(number, (anchor, lines)): (usize, &(String, String))| {
+        let [anchor, lines] = [anchor, lines].map(|text| awk_string(text));
+        format!("$0 == {anchor} && !seen[{number}]++ {{ printf \"%s\", {lines}; done++ }} ")
+    };
+    let all: String = lines.after.iter().enumerate().map(insertion).collect();
+    format!("{{ print }} {all}END {{ exit (done != {}) }}", lines.after.len())
+}
+
+/// A text as a constant in an awk program.
+pub(crate) fn awk_string(text: &str) -> String {
+    let escaped = text.replace('\\', "\\\\").replace('"', "\\\"");
+    format!("\"{}\"", escaped.replace('\n', "\\n").replace('\r', "\\r"))
 }
 
 /// Passes `pg_hba.conf` through an awk program, puts lines before and after it, and reloads.
@@ -129,7 +204,7 @@ pub(crate) fn admit_database(session: &Session, database: &str) -> Result<()> {
     for connection in connections {
         let text = read(&connection, "hba_file")?;
         let style = cluster_style(session, &text);
-        add_lines(&connection, &hba::missing_lines(&text, database, &[], style))?;
+        add_lines(&connection, &hba::missing_lines(&text, database, &[], &style))?;
     }
     Ok(())
 }
@@ -205,8 +280,8 @@ fn admit_everywhere(
     let admit = |(other, text): (Option<Connection>, String)| {
         let (connection, [link, clients]) = (other.as_ref().unwrap_or(&session.connection), wanted(&texts)?);
         let (databases, style) = (connection.replicated_databases(), style.unless_shown_by(&text));
-        let lines = hba::lines_to_admit(&text, databases, [&link, &clients], style);
-        add_lines(connection, &lines).map(|()| hba::networks_in(&lines.concat()))
+        let lines = hba::lines_to_admit(&text, databases, [&link, &clients], &style);
+        add_lines(connection, &lines).map(|()| hba::networks_in(&lines.text()))
     };
     let mut failures = Vec::new();
     for (node, file) in session.nodes.iter().zip(files) {
@@ -246,18 +321,25 @@ mod tests {
             );
             std::fs::read_to_string(&file).unwrap()
         };
-        let expected = hba::with_networks("local all all peer", database, &wanted);
+        let mut expected = "local all all peer".to_owned();
+        for (database, wanted) in [(database, &wanted[..]), ("wiki", &[])] {
+            let lines = hba::missing_lines(&expected, database, wanted, &Style::new(false));
+            expected = lines.added_to(&expected);
+            assert_eq!(
+                run(&[lines.top.clone(), lines.bottom.clone()], &insertions(&lines)),
+                expected
+            );
+        }
+        let reject = "host  \"a\",replication  ha_link  10.7.0.0/16  reject  # pg_ha\n";
+        let expected = hba::with_tls(&format!("{reject}{expected}"));
         assert_eq!(
-            run(&hba::lines(database, [&wanted; 2], Style::default()), KEEP_ALL),
-            expected
+            run(&[reject.to_owned(), String::new()], KEEP_ALL).lines().count(),
+            6
         );
-        assert_eq!(
-            run(&Default::default(), REQUIRE_TLS),
-            hba::with_tls(&expected, true)
-        );
+        assert_eq!(run(&Default::default(), REQUIRE_TLS), expected);
         assert_eq!(
             run(&Default::default(), ADMIT_MD5),
-            hba::with_md5(&hba::with_tls(&expected, true))
+            expected.replace("all  10.0.0.1/32  scram-sha-256", "all  10.0.0.1/32  md5")
         );
         std::fs::remove_file(file).unwrap();
     }

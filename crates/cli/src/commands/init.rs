@@ -113,10 +113,12 @@ pub(crate) fn run(options: &InitOptions) -> Result<()> {
         "create a server",
         |directory| local.initdb(&directory.staging()),
         |text| {
-            hba::with_tls(
-                &hba::with_networks(text, &options.dbname, &networks),
-                local.has_authority(),
-            )
+            let text = hba::with_networks(text, &options.dbname, &networks);
+            if local.has_authority() {
+                hba::with_tls(&text)
+            } else {
+                text
+            }
         },
     )?;
     local.start()?;

@@ -79,10 +79,7 @@ pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
         make_standby(&source, &directory.staging())
     };
     local.prepare(&what, fill, |text| {
-        hba::styled_like(
-            &hba::with_networks(text, &source.database, &networks),
-            &source.hba,
-        )
+        hba::with_networks_like(text, &source.database, &networks, &source.hba)
     })?;
     source.share_passwords(&local)?;
     // Only now: a backup that fails leaves no member behind, whose slot would retain WAL.

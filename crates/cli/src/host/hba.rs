@@ -2,55 +2,61 @@
 //!
 //! Each network has two lines for each replicated database. The link role's is at the top of the file, so that no other rule hides it. The
 //! clients' is at the bottom, so that it overrides no rule of the administrator. A comment marks both.
+//!
+//! The administrator may narrow these lines, or put rules before them. New lines keep both.
 
 mod network;
+pub(crate) mod rule;
+pub(crate) mod substitute;
 
 use std::collections::BTreeSet;
 
 use pg_ha_model::sql::quote_identifier;
 
 pub(crate) use self::network::{Network, first_networks, list, missing};
+use self::rule::Rule;
 use super::machine;
 
 pub(crate) const LINK_ROLE: &str = "ha_link";
 const MARK: &str = "# pg_ha";
 const SCRAM: &str = "scram-sha-256";
 
-fn marked(text: &str) -> impl Iterator<Item = &str> {
-    text.lines()
-        .filter(|line| line.starts_with("host") && line.trim_end().ends_with(MARK))
+fn is_marked(rule: &Rule) -> bool {
+    rule.kind.starts_with("host") && rule.last_line.trim_end().ends_with(MARK)
+}
+
+fn is_link(rule: &Rule) -> bool {
+    is_marked(rule) && rule.users == LINK_ROLE
+}
+
+fn marked(text: &str) -> impl Iterator<Item = Rule> {
+    rule::all(text).into_iter().filter(is_marked)
 }
 
 /// The database that a marked line names first.
-fn database_of(line: &str) -> Option<String> {
+fn database_of(rule: &Rule) -> Option<String> {
     // No quote follows the name.
-    let (_, rest) = line.split_once('"')?;
-    Some(rest.rsplit_once("\",")?.0.replace("\"\"", "\""))
+    let (name, _) = rule.databases.strip_prefix('"')?.rsplit_once('"')?;
+    Some(name.replace("\"\"", "\""))
 }
 
 fn databases_in(text: &str) -> BTreeSet<String> {
-    marked(text).filter_map(database_of).collect()
+    marked(text).filter_map(|rule| database_of(&rule)).collect()
 }
 
-fn networks_of<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<Network> {
-    // From the right, because the database's name may contain spaces.
-    let fields = lines.filter_map(|line| {
-        line.split_whitespace()
-            .rev()
-            .find_map(|field| Network::parse(field).ok())
-    });
-    missing(&[], &fields.collect::<Vec<_>>())
+fn networks_of(rules: impl Iterator<Item = Rule>) -> Vec<Network> {
+    missing(&[], &rules.filter_map(|rule| rule.network()).collect::<Vec<_>>())
 }
 
 /// The networks that a file admits with marked lines.
 pub(crate) fn networks_in(text: &str) -> Vec<Network> {
-    networks_of(marked(text))
+    networks_of(marked(text).filter(|rule| !rule.rejects()))
 }
 
 /// The networks that the link role needs, given the text of all members' files: those that it has in any of them, and
 /// for each further member its network there, or else its address alone.
 pub(crate) fn link_networks(texts: &str, members: &[Network]) -> Vec<Network> {
-    let mut networks = networks_of(marked(texts).filter(|line| is_link_line(line)));
+    let mut networks = networks_of(marked(texts).filter(|rule| is_link(rule) && !rule.rejects()));
     let known = networks_in(texts);
     for member in missing(&networks, members) {
         let around = known.iter().find(|network| network.contains(member));
@@ -59,68 +65,166 @@ pub(crate) fn link_networks(texts: &str, members: &[Network]) -> Vec<Network> {
     missing(&[], &networks)
 }
 
+/// What one kind of marked line has besides its databases and its network.
+#[derive(Debug, Clone)]
+struct Form {
+    kind: String,
+    users: String,
+    /// With its options.
+    method: String,
+}
+
+impl Form {
+    fn plain(kind: &str, users: &str) -> Form {
+        Form {
+            kind: kind.to_owned(),
+            users: users.to_owned(),
+            method: SCRAM.to_owned(),
+        }
+    }
+
+    /// The strictest type, roles and method among these lines. A method that checks nothing does not spread.
+    fn strictest(rules: impl Iterator<Item = Rule>) -> Option<Form> {
+        let rules: Vec<Rule> = rules.filter(|rule| !rule.rejects()).collect();
+        let by_kind = |rule: &&Rule| (rule.kind == "hostssl", rule.kind != "host");
+        let methods = rules.iter().map(|rule| rule.method.as_str());
+        let method = methods
+            .filter(|method| !["trust", "ident", "password"].contains(method))
+            .max_by_key(|method| {
+                let checks_name = method.starts_with("cert") || method.contains("verify-full");
+                let is_other = !["md5", SCRAM].contains(method);
+                (
+                    checks_name,
+                    method.contains("clientcert"),
+                    is_other,
+                    !method.starts_with("md5"),
+                )
+            });
+        Some(Form {
+            kind: rules.iter().max_by_key(by_kind)?.kind.clone(),
+            users: rules.iter().max_by_key(|rule| rule.users != "all")?.users.clone(),
+            method: method.unwrap_or(SCRAM).to_owned(),
+        })
+    }
+}
+
 /// How a cluster's lines are written.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone)]
 pub(crate) struct Style {
-    /// The link role's lines are `hostssl`.
-    pub(crate) requires_tls: bool,
-    /// The clients' lines have the method `md5`, which still uses SCRAM for every role that has such a password.
-    pub(crate) admits_md5: bool,
+    link: Form,
+    clients: Form,
 }
 
 impl Style {
-    pub(crate) fn of(text: &str) -> Style {
-        let has_md5 = |line: &str| !is_link_line(line) && line.trim_end().ends_with(&format!(" md5  {MARK}"));
+    /// The style of lines that nobody has changed.
+    pub(crate) fn new(requires_tls: bool) -> Style {
         Style {
-            requires_tls: requires_tls(text),
-            admits_md5: marked(text).any(has_md5),
+            link: Form::plain(if requires_tls { "hostssl" } else { "host" }, LINK_ROLE),
+            clients: Form::plain("host", "all"),
         }
     }
 
     /// The style of a file. For a kind of line that it has lost, that is this one.
-    pub(crate) fn unless_shown_by(self, text: &str) -> Style {
-        let own = Style::of(text);
-        let has = |is_link| marked(text).any(|line| is_link_line(line) == is_link);
+    pub(crate) fn unless_shown_by(&self, text: &str) -> Style {
+        let own = |wanted| Form::strictest(marked(text).filter(|rule| is_link(rule) == wanted));
         Style {
-            requires_tls: if has(true) { own } else { self }.requires_tls,
-            admits_md5: if has(false) { own } else { self }.admits_md5,
+            link: own(true).unwrap_or_else(|| self.link.clone()),
+            clients: own(false).unwrap_or_else(|| self.clients.clone()),
         }
     }
 }
 
-/// The lines for the top and for the bottom of the file: for the link role's networks, and for the clients'.
-pub(crate) fn lines(database: &str, [link, clients]: [&[Network]; 2], style: Style) -> [String; 2] {
-    let link_type = if style.requires_tls { "hostssl" } else { "host" };
-    let client_method = if style.admits_md5 { "md5" } else { SCRAM };
-    // A router reaches the other members with its client's login. The command finds ha.database through "postgres".
-    let kinds = [
-        (link_type, "replication", LINK_ROLE, link, SCRAM),
-        ("host", "postgres", "all", clients, client_method),
-    ];
-    kinds.map(|(kind, other, role, networks, method)| {
-        let databases = format!("{},{other}", quote_identifier(database));
-        let line = |network| format!("{kind}  {databases}  {role}  {network}  {method}  {MARK}\n");
-        networks.iter().map(line).collect()
-    })
+/// Lines for a file, each with its newline.
+#[derive(Debug, Default)]
+pub(crate) struct Additions {
+    pub(crate) top: String,
+    /// A line of the file, and what follows its first occurrence.
+    pub(crate) after: Vec<(String, String)>,
+    pub(crate) bottom: String,
 }
 
-fn concatenated(all: impl Iterator<Item = [String; 2]>) -> [String; 2] {
-    all.fold(
-        Default::default(),
-        |[top, bottom]: [String; 2], [more_top, more_bottom]| [top + &more_top, bottom + &more_bottom],
-    )
+impl Additions {
+    /// All the new lines.
+    pub(crate) fn text(&self) -> String {
+        let within: String = self.after.iter().map(|(_, lines)| lines.as_str()).collect();
+        [&*self.top, &within, &self.bottom].concat()
+    }
+
+    /// A file's text with the new lines.
+    pub(crate) fn added_to(&self, text: &str) -> String {
+        let (mut result, mut seen) = (self.top.clone(), BTreeSet::new());
+        for line in text.split_terminator('\n') {
+            result.extend([line, "\n"]);
+            if seen.insert(line) {
+                let following = self.after.iter().filter(|(anchor, _)| anchor == line);
+                result.extend(following.map(|(_, lines)| lines.as_str()));
+            }
+        }
+        result + &self.bottom
+    }
+
+    /// Adds a database's lines for the link role's networks, and for the clients'.
+    fn admit(&mut self, text: &str, database: &str, [link, clients]: [&[Network]; 2], style: &Style) {
+        let line = |form: &Form, other: &str, network: Network| {
+            let (Form { kind, users, method }, database) = (form, quote_identifier(database));
+            format!("{kind}  {database},{other}  {users}  {network}  {method}  {MARK}\n")
+        };
+        let rules = rule::all(text);
+        for &network in link {
+            // What stands before the link role's lines, and the role's own rules for a part of the network, still come first.
+            let precedes = |rule: &&Rule| {
+                is_link(rule)
+                    || rule.names_user(LINK_ROLE) && rule.network().is_some_and(|part| network.contains(part))
+            };
+            let line = line(&style.link, "replication", network);
+            match rules.iter().rfind(precedes) {
+                Some(rule) => self.after.push((rule.last_line.clone(), line)),
+                None => self.top += &line,
+            }
+        }
+        // A router reaches the other members with its client's login. The command finds ha.database through "postgres".
+        let lines = clients
+            .iter()
+            .map(|&network| line(&style.clients, "postgres", network));
+        self.bottom.extend(lines);
+    }
+
+    /// Gives a new database the first one's lines as they are now, and the link role's own rules for that one. Each copy
+    /// follows its model.
+    fn copy(&mut self, text: &str, database: &str) {
+        let first = marked(text)
+            .filter(|rule| database_of(rule).is_some())
+            .min_by_key(is_link);
+        let Some(model) = first.as_ref().and_then(database_of) else {
+            return;
+        };
+        let (old, new) = (quote_identifier(&model), quote_identifier(database));
+        for rule in rule::all(text) {
+            let line = if is_marked(&rule) && database_of(&rule).as_ref() == Some(&model) {
+                let databases = rule.databases.replacen(&old, &new, 1);
+                format!("{}  {MARK}\n", rule.text_for(&databases, &rule.users))
+            } else if rule.names_user(LINK_ROLE) && rule.names_database(&model) {
+                format!("{}\n", rule.text_for(&new, LINK_ROLE))
+            } else {
+                continue;
+            };
+            self.after.push((rule.last_line, line));
+        }
+    }
 }
 
-/// The lines of new networks for all of a file's databases, and those of all networks for a new database. One line that the
-/// administrator has removed from a pair stays away.
-pub(crate) fn missing_lines(text: &str, database: &str, networks: &[Network], style: Style) -> [String; 2] {
-    let (present, mut databases) = (networks_in(text), databases_in(text));
-    let new = missing(&present, networks);
-    let is_new = databases.insert(database.to_owned());
-    concatenated(databases.iter().map(|name| match is_new && name == database {
-        true => lines(name, [&[&present[..], &new].concat(); 2], style),
-        false => lines(name, [&new; 2], style),
-    }))
+/// The lines of new networks for all of a file's databases, and those of a new database. One line that the administrator has
+/// removed from a pair stays away.
+pub(crate) fn missing_lines(text: &str, database: &str, networks: &[Network], style: &Style) -> Additions {
+    let (mut additions, mut databases) = (Additions::default(), databases_in(text));
+    if databases.insert(database.to_owned()) {
+        additions.copy(text, database);
+    }
+    let new = missing(&networks_of(marked(text)), networks);
+    for name in &databases {
+        additions.admit(text, name, [&new; 2], style);
+    }
+    additions
 }
 
 /// Every single line that a file lacks to admit the link role's and the clients' networks, to its own databases and these.
@@ -128,28 +232,34 @@ pub(crate) fn lines_to_admit(
     text: &str,
     databases: Vec<String>,
     [link, clients]: [&[Network]; 2],
-    style: Style,
-) -> [String; 2] {
+    style: &Style,
+) -> Additions {
     let databases: BTreeSet<String> = databases_in(text).into_iter().chain(databases).collect();
-    concatenated(databases.iter().map(|name| {
-        let lacking = |is_link, wanted| {
-            let is_alike =
-                |line: &&str| is_link_line(line) == is_link && database_of(line).as_ref() == Some(name);
+    let mut additions = Additions::default();
+    for name in &databases {
+        let lacking = |of_link, wanted| {
+            let is_alike = |rule: &Rule| is_link(rule) == of_link && database_of(rule).as_ref() == Some(name);
             missing(&networks_of(marked(text).filter(is_alike)), wanted)
         };
-        lines(name, [&lacking(true, link), &lacking(false, clients)], style)
-    }))
+        additions.admit(
+            text,
+            name,
+            [&lacking(true, link), &lacking(false, clients)],
+            style,
+        );
+    }
+    additions
 }
 
 /// The file's text with the lines that it lacks.
 pub(crate) fn with_networks(text: &str, database: &str, networks: &[Network]) -> String {
-    let [top, bottom] = missing_lines(text, database, networks, Style::of(text));
-    let newline = if text.is_empty() || text.ends_with('\n') {
-        ""
-    } else {
-        "\n"
-    };
-    format!("{top}{text}{newline}{bottom}")
+    with_networks_like(text, database, networks, "")
+}
+
+/// The same in the style of the file `model`, for a kind of line that this one has none of.
+pub(crate) fn with_networks_like(text: &str, database: &str, networks: &[Network], model: &str) -> String {
+    let style = Style::new(false).unless_shown_by(model).unless_shown_by(text);
+    missing_lines(text, database, networks, &style).added_to(text)
 }
 
 /// The file's text with a line for this host's user, who has no password on a new server yet.
@@ -164,46 +274,14 @@ pub(crate) fn with_own_user(text: &str) -> String {
     }
 }
 
-/// Whether the link role's lines require TLS.
-fn requires_tls(text: &str) -> bool {
-    marked(text).any(|line| line.starts_with("hostssl") && is_link_line(line))
-}
-
-fn is_link_line(line: &str) -> bool {
-    let words = || line.split_whitespace();
-    let mut pairs = words().zip(words().skip(1));
-    pairs.any(|(databases, role)| databases.ends_with(",replication") && role == LINK_ROLE)
-        && line.trim_end().ends_with(MARK)
-}
-
-/// The file's text in which the link role's lines require TLS, or do not.
-pub(crate) fn with_tls(text: &str, required: bool) -> String {
-    let (from, to) = if required {
-        ("host  ", "hostssl  ")
-    } else {
-        ("hostssl  ", "host  ")
-    };
-    let change = |line: &str| match line.strip_prefix(from).filter(|_| is_link_line(line)) {
-        Some(rest) => format!("{to}{rest}"),
+/// The file's text in which the link role's lines require TLS. One that rejects goes on rejecting without TLS too.
+pub(crate) fn with_tls(text: &str) -> String {
+    let admits_link = |line| marked(line).any(|rule| is_link(&rule) && !rule.rejects());
+    let change = |line| match str::strip_prefix(line, "host  ").filter(|_| admits_link(line)) {
+        Some(rest) => format!("hostssl  {rest}"),
         None => line.to_owned(),
     };
     text.split_inclusive('\n').map(change).collect()
-}
-
-/// The file's text in which the clients' lines admit MD5 passwords too.
-pub(crate) fn with_md5(text: &str) -> String {
-    let change = |line: &str| match line.starts_with("host") && !is_link_line(line) {
-        true => line.replace(&format!("  {SCRAM}  {MARK}"), &format!("  md5  {MARK}")),
-        false => line.to_owned(),
-    };
-    text.split_inclusive('\n').map(change).collect()
-}
-
-/// The text of a new member's file, in the style of the cluster's file `model`.
-pub(crate) fn styled_like(text: &str, model: &str) -> String {
-    let style = Style::of(text).unless_shown_by(model);
-    let text = with_tls(text, style.requires_tls);
-    if style.admits_md5 { with_md5(&text) } else { text }
 }
 
 #[cfg(test)]
@@ -235,33 +313,33 @@ mod tests {
             "shop",
             &networks(&["10.1.0.0/16"]),
         );
-        let text = with_networks(&with_tls(&plain, true), "shop", &networks(&["10.2.0.0/16"]));
+        let text = with_networks(&with_tls(&plain), "shop", &networks(&["10.2.0.0/16"]));
         let types: Vec<&str> = text.lines().filter_map(|line| line.split(' ').next()).collect();
         assert_eq!(types, ["hostssl", "hostssl", "host", "host", "host"]);
-        assert_eq!(with_tls(&with_tls(&plain, true), false), plain);
     }
 
     #[test]
     fn a_dropped_line_returns_as_it_was_but_only_when_asked_for() {
         let wanted = networks(&["10.1.0.0/16"]);
-        let whole = with_md5(&with_tls(&with_networks("", "shop", &wanted), true));
+        let whole = with_tls(&with_networks("", "shop", &wanted))
+            .replace("all  10.1.0.0/16  scram-sha-256", "all  10.1.0.0/16  md5");
         let [link, client] = [0, 1].map(|index| format!("{}\n", whole.lines().nth(index).unwrap()));
         assert!(link.starts_with("hostssl") && link.contains(SCRAM) && client.contains("md5"));
         let admit = |text: &str| {
-            let style = Style::of(&whole).unless_shown_by(text);
-            lines_to_admit(text, vec!["shop".to_owned()], [&wanted; 2], style).concat()
+            let style = Style::new(false).unless_shown_by(&whole).unless_shown_by(text);
+            lines_to_admit(text, vec!["shop".to_owned()], [&wanted; 2], &style).text()
         };
         assert_eq!([admit(&client), admit(&link)], [&*link, &*client]);
         assert_eq!([admit(""), admit(&whole)], [&*whole, ""]);
         assert_eq!(admit(&whole.replace("  ", " ")), "");
         assert_eq!(with_networks(&link, "shop", &wanted), link);
-        assert_eq!(styled_like(&with_networks("", "shop", &wanted), &whole), whole);
+        assert_eq!(with_networks_like("", "shop", &wanted, &whole), whole);
     }
 
     #[test]
     fn the_link_role_gets_no_wider_network_than_it_needs() {
         let [narrow, wide] = [networks(&["10.1.0.1"]), networks(&["10.1.0.0/16", "10.9.0.0/16"])];
-        let text = lines("shop", [&narrow, &wide], Style::default()).concat();
+        let text = lines_to_admit("", vec!["shop".to_owned()], [&narrow, &wide], &Style::new(false)).text();
         assert_eq!(link_networks(&text, &narrow), narrow);
         assert_eq!(
             list(&link_networks(
@@ -278,13 +356,78 @@ mod tests {
         let text = with_networks(&text, "a\",b", &[]);
         let text = with_networks(&text, "shop", &networks(&["10.2.0.0/16"]));
         for database in ["shop", "a\",b"] {
-            for line in lines(database, [&networks_in(&text); 2], Style::default())
-                .concat()
-                .lines()
-            {
+            for line in with_networks("", database, &networks_in(&text)).lines() {
                 assert_eq!(text.matches(line).count(), 1, "{line} in {text}");
             }
         }
         assert_eq!(text.lines().count(), 8);
+    }
+
+    /// As an administrator has left it.
+    const NARROWED: &str = "\
+host  shop,replication  ha_link  10.1.0.5/32  reject
+host  \"shop\",replication  ha_link  10.7.0.0/16  reject  # pg_ha
+hostssl  \"shop\",replication  ha_link  10.1.0.0/24  scram-sha-256 clientcert=verify-full  # pg_ha
+hostssl  \"shop\",replication  ha_link  ::1/128  trust  # pg_ha
+host  all  ha_link  10.2.0.9 255.255.255.255  reject
+host  all  ha_link  0.0.0.0/0  reject
+hostssl  \"shop\",postgres  +staff  10.1.0.0/16  ldap ldapprefix=\"cn=#, \"  # pg_ha
+";
+
+    /// The lines that a text has beyond [`NARROWED`], with their numbers.
+    fn added(text: &str) -> Vec<(usize, &str)> {
+        let is_new = |(_, line): &(usize, &str)| NARROWED.lines().all(|old| old != *line);
+        (1..).zip(text.lines()).filter(is_new).collect()
+    }
+
+    #[test]
+    fn a_new_network_gets_the_strictest_form_and_passes_no_rule_of_the_link_role() {
+        let wanted = networks(&["10.2.0.0/16", "10.7.1.0/24"]);
+        assert_eq!(
+            added(&with_networks(NARROWED, "shop", &wanted)),
+            [
+                (
+                    6,
+                    "hostssl  \"shop\",replication  ha_link  10.2.0.0/16  scram-sha-256 clientcert=verify-full  # pg_ha"
+                ),
+                (
+                    9,
+                    "hostssl  \"shop\",postgres  +staff  10.2.0.0/16  ldap ldapprefix=\"cn=#, \"  # pg_ha"
+                ),
+            ]
+        );
+    }
+
+    #[test]
+    fn a_new_database_gets_the_lines_as_they_are_now() {
+        assert_eq!(
+            added(&with_networks(NARROWED, "wiki", &[])),
+            [
+                (2, "host  \"wiki\"  ha_link  10.1.0.5/32  reject"),
+                (
+                    4,
+                    "host  \"wiki\",replication  ha_link  10.7.0.0/16  reject  # pg_ha"
+                ),
+                (
+                    6,
+                    "hostssl  \"wiki\",replication  ha_link  10.1.0.0/24  scram-sha-256 clientcert=verify-full  # pg_ha"
+                ),
+                (
+                    8,
+                    "hostssl  \"wiki\",replication  ha_link  ::1/128  trust  # pg_ha"
+                ),
+                (
+                    12,
+                    "hostssl  \"wiki\",postgres  +staff  10.1.0.0/16  ldap ldapprefix=\"cn=#, \"  # pg_ha"
+                ),
+            ]
+        );
+    }
+
+    #[test]
+    fn a_line_that_rejects_admits_no_network_and_stays_as_it_is() {
+        assert_eq!(list(&networks_in(NARROWED)), "10.1.0.0/24, ::1/128, 10.1.0.0/16");
+        assert_eq!(list(&link_networks(NARROWED, &[])), "10.1.0.0/24, ::1/128");
+        assert_eq!(with_tls(NARROWED), NARROWED);
     }
 }

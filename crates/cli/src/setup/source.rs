@@ -132,7 +132,9 @@ impl Source {
     pub(crate) fn copy_access_files(&self, data_directory: &Path) -> Result<()> {
         let ident = access::read(self.connection(), "ident_file")?;
         directory::write_file(&data_directory.join("pg_ident.conf"), raw_text::encode(&ident))?;
-        directory::write_file(&data_directory.join("pg_hba.conf"), raw_text::encode(&self.hba))
+        // The new server would skip an optional file that it lacks, and the rules in it that reject.
+        let rules = access::with_included(self.connection(), &self.hba)?;
+        directory::write_file(&data_directory.join("pg_hba.conf"), raw_text::encode(&rules))
     }
 
     /// The connection string by which the other nodes will reach the new server.

@@ -12,7 +12,7 @@ use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "command_uninstall",
-    "after uninstalling, a standby does not stream, or something of pg_ha is left",
+    "after uninstalling, a standby does not stream, something of pg_ha is left, or its role is admitted more than the link role was",
     uninstall,
 )
 .weight(2)
@@ -26,6 +26,15 @@ const LEFT: &str = "SELECT concat((SELECT string_agg(rolname, ' ') FROM pg_roles
                                   (SELECT string_agg(evtname, ' ') FROM pg_event_trigger), to_regnamespace('ha'), \
                                   (SELECT string_agg(name, ' ') FROM pg_file_settings WHERE name ~ '^ha\\.' OR setting ~ 'pg_ha(_backup|$|,)'), \
                                   (SELECT string_agg(user_name::text, ' ') FROM pg_hba_file_rules WHERE 'ha_link' = ANY (user_name)))";
+
+/// The administrator's own rules for the link role.
+const NARROWED: &str = "host replication +ha_replication 192.0.2.5/32 reject
+hostssl shop,replication ha_link 192.0.2.0/24 scram-sha-256 clientcert=verify-full  # pg_ha
+host replication replicator 198.51.100.0/24 trust
+";
+/// The rules that decide about the new role outside of loopback.
+const NEW_RULES: &str = "SELECT string_agg(concat_ws(' ', type, database, address, auth_method, options), ', ' ORDER BY line_number) \
+                           FROM pg_hba_file_rules WHERE user_name = '{replicator}' AND address !~ '^(127|::1)'";
 
 /// Closes the databases that are not replicated, as they are to another host. That matters only if one has the extension.
 fn with_closed_databases(user: &Operator<'_>, shop: &str) -> Result<()> {
@@ -78,6 +87,10 @@ fn uninstall(stage: &Stage) -> Result<()> {
     refused(&mut user.on("n1", &["uninstall"])?, 1, "--yes")?;
 
     with_closed_databases(&user, &shop)?;
+    for name in ["n1", "n2", "n3"] {
+        let file = user.home.join(name).join("pg_hba.conf");
+        fs::write(&file, format!("{NARROWED}{}", fs::read_to_string(&file)?))?;
+    }
 
     for through in ["n2", "n1"] {
         user.run(through, UNINSTALL)?;
@@ -97,6 +110,10 @@ fn uninstall(stage: &Stage) -> Result<()> {
         user.wait_for_value(&wiki, "SELECT array_agg(id ORDER BY id) FROM pages", "{1,2}")?;
         let libraries = user.sql(&wiki, "SHOW shared_preload_libraries")?;
         ensure!(libraries == "auto_explain", "{name} loads {libraries}");
+        let rules = user.sql(&wiki, NEW_RULES)?;
+        let wanted = "host {replication} 192.0.2.5 reject, hostssl {replication} 192.0.2.0 scram-sha-256 {clientcert=verify-full}, \
+                      host {replication} all reject, host {all} all reject, host {replication} 198.51.100.0 trust";
+        ensure!(rules == wanted, "{name} has {rules}");
         for database in ["postgres", "shop", "wiki"] {
             let left = user.sql(&user.superuser(name, database)?, LEFT)?;
             ensure!(left.is_empty(), "{name} has in {database}: {left}");

@@ -100,7 +100,7 @@ fn with_networks(text: &str, database: &str, former: &[Network], wanted: &[Netwo
     }
     match hba::networks_in(text).is_empty() {
         true => kept,
-        false => hba::with_networks(&kept, database, wanted),
+        false => hba::with_networks_like(&kept, database, wanted, text),
     }
 }
 
@@ -145,7 +145,7 @@ mod tests {
         let narrowed = with_networks(&founded(), "shop", &all, &narrow);
         assert_eq!(
             hba::list(&hba::networks_in(&narrowed)),
-            "10.0.0.0/8, 127.0.0.0/8, ::1/128"
+            "127.0.0.0/8, ::1/128, 10.0.0.0/8"
         );
         let open: Vec<&str> = narrowed.lines().filter(|line| line.contains("/0 ")).collect();
         assert_eq!(open, ["host all report 0.0.0.0/0 md5"]);
@@ -159,6 +159,17 @@ mod tests {
         assert_eq!(
             sorted(&with_networks(&narrowed, "shop", &narrow, &all)),
             sorted(&founded())
+        );
+    }
+
+    #[test]
+    fn a_replaced_network_passes_its_options_on() {
+        let [old, new] = ["10.1.0.0/16", "10.2.0.0/16"].map(|text| [Network::parse(text).unwrap()]);
+        let text = hba::with_tls(&hba::with_networks("", "shop", &old));
+        let text = text.replacen("  # pg_ha", " clientcert=verify-full  # pg_ha", 1);
+        assert_eq!(
+            with_networks(&text, "shop", &old, &new),
+            text.replace("10.1.", "10.2.")
         );
     }
 

@@ -7,10 +7,15 @@ use crate::cluster::connection::Connection;
 use crate::host::settings;
 use crate::terminal::error::Result;
 
-/// An awk program that drops the link role's lines of `pg_hba.conf`, and leaves those of the clients without their mark.
-const WITHOUT_LINK_ROLE: &str = r#"/  ha_link  .*# pg_ha *$/ { next } { sub(/ *# pg_ha *$/, ""); print }"#;
+/// The comment of the new role's lines, by which a repeated run replaces them.
+pub(super) const MARK: &str = "# pg_ha uninstall";
 
-/// Removes pg_ha from the settings and from `pg_hba.conf`, and reloads.
+/// An awk program that drops the link role's lines of `pg_hba.conf`, and leaves the others without their marks.
+const WITHOUT_LINK_ROLE: &str =
+    r#"/[ \t]ha_link[ \t].*# pg_ha *$/ { next } { sub(/ *# pg_ha( uninstall)? *$/, ""); print }"#;
+
+/// Removes pg_ha from the settings and from `pg_hba.conf`, and reloads. Only on a server where the link role is gone: without
+/// its own lines, it would be admitted like a client.
 pub(super) fn clean(server: &Connection) -> Result<()> {
     remove_settings(server)?;
     access::edit(server, &Default::default(), WITHOUT_LINK_ROLE)
@@ -22,14 +27,8 @@ pub(super) fn remove_settings(server: &Connection) -> Result<()> {
     let mut programs = BTreeMap::<String, String>::new();
     for row in server.query(sql, &[])?.iter() {
         if let Some(line) = replacement(row.text("name"), row.text("setting")) {
-            let line = line
-                .replace('\\', "\\\\")
-                .replace('"', "\\\"")
-                .replace('\n', "\\n");
-            let rule = format!(
-                "NR == {} {{ printf \"%s\", \"{line}\"; next }} ",
-                row.text("sourceline")
-            );
+            let (number, line) = (row.text("sourceline"), access::awk_string(&line));
+            let rule = format!("NR == {number} {{ printf \"%s\", {line}; next }} ");
             programs
                 .entry(row.text("sourcefile").to_owned())
                 .or_default()

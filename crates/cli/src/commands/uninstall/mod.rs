@@ -61,7 +61,7 @@ pub(crate) fn run(parameters: &Conninfo, options: &UninstallOptions) -> Result<(
     interrupt::RESUMABLE.store(true, SeqCst);
 
     let mut advice = Vec::new();
-    if let Some((group, standbys)) = group.as_ref().zip(standbys) {
+    if let Some((group, standbys)) = group.as_ref().zip(standbys.as_ref()) {
         output::step("- make tables and sequences plain");
         for name in group.databases() {
             let database = primary.in_database(&name)?;
@@ -89,6 +89,7 @@ pub(crate) fn run(parameters: &Conninfo, options: &UninstallOptions) -> Result<(
         primary.execute(&format!("DROP ROLE {role}"), &[])?;
     }
     configuration::clean(&primary)?;
+    standbys.iter().try_for_each(standbys::Standbys::clean)?;
     say!(
         "pg_ha is out of all databases and configuration files. The library stays loaded until each server restarts.\n\
          Restart the standbys, and then the primary. Then delete each server's state directory, and remove the packages."
@@ -104,6 +105,7 @@ fn finish_standby(standby: &Connection) -> Result<()> {
             Error::new("the server is a standby, and no member of a group").hint("Connect to the primary.")
         );
     }
+    configuration::clean(standby)?;
     say!("pg_ha is out of all databases already. This server is a plain standby.");
     Ok(())
 }

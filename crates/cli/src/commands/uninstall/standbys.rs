@@ -9,7 +9,7 @@ use crate::cluster::connection::{self, Connection};
 use crate::cluster::node::Node;
 use crate::cluster::session::{POLL_INTERVAL, Session};
 use crate::cluster::{access, operations, roles, superuser};
-use crate::host::hba::LINK_ROLE;
+use crate::host::hba::{LINK_ROLE, substitute};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
@@ -56,6 +56,9 @@ pub(super) fn plan<'a>(primary: &'a Session, role: &'a str) -> Result<Standbys<'
     if uses_link_role && primary.connection.exists(is_users, &[&role, &ROLE_COMMENT])? {
         return Err(Error::new(format!("role \"{role}\" exists already"))
             .hint("Name a new one with --replication-role."));
+    }
+    if uses_link_role {
+        check_certificates(&primary.connection, role)?;
     }
     Ok(Standbys {
         primary,
@@ -135,7 +138,31 @@ impl Standbys<'_> {
             }
             std::thread::sleep(POLL_INTERVAL);
         }
-        configuration::clean(standby)
+        standby.reload()
+    }
+
+    /// Removes the link role's lines from the standbys' `pg_hba.conf`, once they have replayed the end of that role.
+    pub(super) fn clean(&self) -> Result<()> {
+        let deadline = Instant::now() + STREAM_TIMEOUT;
+        for (node, standby) in &self.members {
+            let has_role = || standby.exists("SELECT FROM pg_roles WHERE rolname = $1", &[&LINK_ROLE]);
+            let is_delayed = standby.exists(
+                "SELECT WHERE current_setting('recovery_min_apply_delay') <> '0'",
+                &[],
+            )?;
+            while !is_delayed && has_role()? && Instant::now() < deadline {
+                std::thread::sleep(POLL_INTERVAL);
+            }
+            match has_role()? {
+                true => output::warn(&format!(
+                    "node \"{}\" still has role \"{LINK_ROLE}\", so its lines stay in pg_hba.conf\n    \
+                     Run this command there when it has caught up.",
+                    node.name
+                )),
+                false => configuration::clean(standby)?,
+            }
+        }
+        Ok(())
     }
 
     /// The standby's present `primary_conninfo`, without what needs pg_ha.
@@ -157,13 +184,22 @@ impl Standbys<'_> {
     }
 }
 
-/// Admits the role for replication from wherever a server's rules admit the link role.
+/// Admits the role for replication as a server's rules admit the link role.
 fn admit(server: &Connection, role: &str) -> Result<()> {
-    let sql = "WITH rules AS (SELECT * FROM pg_hba_file_rules WHERE 'replication' = ANY (database) AND auth_method <> 'reject') \
-               SELECT string_agg(DISTINCT concat_ws('  ', type, 'replication', $3::text, address, netmask, auth_method) || E'\\n', '') \
-                 FROM rules WHERE $1 = ANY (user_name) AND NOT EXISTS (SELECT FROM rules WHERE $2 = ANY (user_name))";
-    match server.value(sql, &[&LINK_ROLE, &role, &quote_identifier(role)])? {
-        Some(lines) => access::edit(server, &[lines, String::new()], access::KEEP_ALL),
-        None => Ok(()),
+    let lines = substitute::for_replication(&access::rules(server, role, LINK_ROLE)?, role);
+    access::replace_marked(server, &lines, configuration::MARK)
+}
+
+/// Refuses if the standbys may be admitted by certificates that have the link role's name, which fit no other role.
+fn check_certificates(primary: &Connection, role: &str) -> Result<()> {
+    let sql = "SELECT FROM pg_stat_replication JOIN pg_stat_ssl USING (pid) WHERE usename = $1 AND client_dn IS NOT NULL";
+    let rules = access::rules(primary, role, LINK_ROLE)?;
+    match substitute::first_by_certificate(&rules) {
+        Some(rule) if primary.exists(sql, &[&LINK_ROLE])? => Err(Error::new(format!(
+            "the standbys' client certificates would not admit role \"{role}\""
+        ))
+        .detail(format!("This rule of pg_hba.conf checks their name: {}", rule.last_line.trim()))
+        .hint("Let it check a password and clientcert=verify-ca until the standbys have certificates for the new role.")),
+        _ => Ok(()),
     }
 }

@@ -54,8 +54,7 @@ pub(crate) fn create(
         source.copy_access_files(&directory.staging())
     };
     local.prepare("create a server", fill, |text| {
-        let text = hba::with_networks(text, &source.database, &networks);
-        let text = hba::styled_like(&text, &source.hba);
+        let text = hba::with_networks_like(text, &source.database, &networks, &source.hba);
         match origin {
             Origin::New => hba::with_own_user(&text),
             _ => text,
