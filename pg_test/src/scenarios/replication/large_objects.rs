@@ -30,6 +30,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .needs(&[Need::Drivers])
     .full_only(),
     Scenario::new(
+        "large_objects_owners_tools",
+        "the extension's tables stop vacuumlo or another tool that the database's owner runs, or keep an orphan alive",
+        owners_tools,
+    ),
+    Scenario::new(
         "large_objects_membership",
         "large objects are lost when replication is switched on, during a join, or when a dead node is parted",
         membership,
@@ -316,4 +321,38 @@ fn membership(stage: &Stage) -> Result<()> {
     agree(&cluster, &[1, 2])?;
     one.expect(made, "12 | 3")?;
     one.expect("SELECT count(*) FROM ha.large_object_chunks", "0")
+}
+
+fn owners_tools(stage: &Stage) -> Result<()> {
+    let setup = "CREATE ROLE app LOGIN; CREATE TABLE files (id int PRIMARY KEY, body oid); ALTER TABLE files OWNER TO app";
+    let cluster = pair(stage, 2, setup)?;
+    let (one, database) = (cluster.node(1)?, &cluster.database);
+    one.exec(&format!("ALTER DATABASE {database} OWNER TO app"))?;
+    one.exec(SWITCH_ON)?;
+    // The tombstone has the table's OID, which is also that of an orphan.
+    let mut session = one.session()?;
+    session.exec("SET ROLE app")?;
+    session.exec("INSERT INTO files VALUES (1, lo_create(0)), (2, lo_create('files'::regclass))")?;
+    session.exec("DELETE FROM files WHERE id = 2")?;
+    let dump = one.data().join("dump").to_string_lossy().into_owned();
+    for (program, options) in [
+        ("vacuumlo", &[][..]),
+        ("vacuumdb", &["--analyze"]),
+        ("vacuumdb", &["--full"]),
+        ("reindexdb", &[]),
+        ("clusterdb", &[]),
+        ("pg_dump", &["--file", &dump]),
+    ] {
+        output(
+            one.client(program)
+                .env("PGUSER", "app")
+                .args(options)
+                .arg(database),
+        )?;
+    }
+    cluster.sync_all()?;
+    cluster.expect_all(
+        "SELECT array_agg(id) FROM pg_largeobject_metadata m LEFT JOIN files ON body = m.oid",
+        "{1}",
+    )
 }
