@@ -113,6 +113,117 @@ BEGIN
 END
 $retype$;
 
+-- Errors and statements that may quote rows -------------------------------------------------------------------
+
+-- Whoever may read a view must be able to call its functions.
+CREATE FUNCTION ha.visible_error(message text, sqlstate text, is_marked boolean) RETURNS text
+    LANGUAGE c STABLE PARALLEL RESTRICTED
+    AS 'MODULE_PATHNAME', 'visible_error_wrapper';
+COMMENT ON FUNCTION ha.visible_error(text, text, boolean) IS
+    'internal: an error as the caller may see it. sqlstate is NULL if the message has it. is_marked: the message would say so if a function had raised it';
+
+CREATE FUNCTION ha.visible_statement(command text) RETURNS text
+    LANGUAGE c STABLE PARALLEL RESTRICTED
+    AS 'MODULE_PATHNAME', 'visible_statement_wrapper';
+COMMENT ON FUNCTION ha.visible_statement(text) IS 'internal: a statement as the caller may see it';
+GRANT EXECUTE ON FUNCTION ha.visible_error(text, text, boolean), ha.visible_statement(text) TO PUBLIC;
+
+CREATE TABLE ha.copy_errors (
+    table_id integer PRIMARY KEY REFERENCES ha.subscription_tables (table_id) ON DELETE CASCADE,
+    error    text NOT NULL
+);
+COMMENT ON TABLE ha.copy_errors IS 'internal: the whole text of each last_error in ha.subscription_tables';
+COMMENT ON COLUMN ha.subscription_tables.last_error IS 'without values of rows; ha.copied_tables has the whole text';
+INSERT INTO ha.copy_errors SELECT table_id, last_error FROM ha.subscription_tables WHERE last_error IS NOT NULL;
+UPDATE ha.subscription_tables SET last_error = concat('(text withheld)', substring(last_error FROM ' [[]SQLSTATE [0-9A-Z]{5}]'))
+ WHERE last_error IS NOT NULL;
+
+CREATE OR REPLACE VIEW ha.copied_tables AS
+    SELECT t.subscription_id, t.table_id, t.nspname, t.relname, r.oid::regclass AS relation,
+           CASE WHEN t.state = 'ready' THEN 'replicating'
+                WHEN t.state = 'catchup' OR c.phase = 'catchup' THEN 'catchup'
+                WHEN t.failed AND coalesce(c.copy_rows, 0) = 0 THEN 'failed'
+                WHEN c.phase IN ('copying', 'indexing') THEN 'copying'
+                ELSE 'initializing' END AS status,
+           CASE WHEN t.state = 'init' THEN coalesce(c.copy_rows, 0) ELSE t.copy_rows END AS copy_rows,
+           CASE WHEN t.state = 'init' THEN coalesce(c.copy_bytes, 0) ELSE t.copy_bytes END AS copy_bytes,
+           CASE WHEN t.state <> 'init' OR c.phase = 'catchup' THEN 100
+                WHEN c.phase = 'indexing' THEN 99.9
+                WHEN t.expected_rows > 0 THEN least(99.9, round(100.0 * coalesce(c.copy_rows, 0) / t.expected_rows, 1))
+                WHEN t.expected_bytes > 0 THEN least(99.9, round(100.0 * coalesce(c.copy_bytes, 0) / t.expected_bytes, 1))
+                ELSE 0 END AS copy_percent,
+           -- What a table weighs in the progress of its subscription: an empty one is work too.
+           greatest(t.expected_bytes, 8192) AS weight, t.asked_at, t.copied_at, t.sync_lsn, t.attempts,
+           t.state = 'init' AND t.failed AS failed,
+           ha.visible_error(coalesce(e.error, t.last_error), NULL, true) AS last_error, c.phase, c.started_at
+      FROM ha.subscription_tables t
+      LEFT JOIN ha.copy_states() c USING (subscription_id, table_id)
+      LEFT JOIN ha.copy_errors e ON e.table_id = t.table_id AND t.last_error IS NOT NULL
+      LEFT JOIN pg_catalog.pg_namespace n ON n.nspname = t.nspname
+      LEFT JOIN pg_catalog.pg_class r ON r.relnamespace = n.oid AND r.relname = t.relname
+     WHERE t.subscription_id IS NOT NULL;
+
+CREATE OR REPLACE VIEW ha.exceptions AS
+    SELECT c.exception_id, t.at, t.subscription_name,
+           quote_ident(c.nspname) || '.' || quote_ident(c.relname) AS relation, c.operation, t.remote_xid, t.remote_lsn,
+           t.remote_origin, CASE WHEN r.readable THEN c."row" END AS "row",
+           CASE WHEN r.readable THEN c.old_key END AS old_key, c.sqlstate,
+           CASE WHEN r.readable THEN c.message ELSE ha.visible_error(c.message, c.sqlstate, false) END AS message,
+           t.attempts, t.state,
+           CASE WHEN r.readable THEN c.detail END AS detail, t.transaction_id, t.remote_commit_ts, c.waits_for,
+           t.tried_at, t.finished_at, c.omitted,
+           CASE WHEN t.spooled THEN format('exception-%s-%s', t.subscription_id, t.transaction_id) END AS spool_file
+      FROM ha.exception_transactions t
+      JOIN ha.exception_changes c USING (transaction_id)
+      LEFT JOIN pg_catalog.pg_namespace n ON n.nspname = c.nspname
+      LEFT JOIN pg_catalog.pg_class k ON k.relnamespace = n.oid AND k.relname = c.relname
+     CROSS JOIN LATERAL (
+         SELECT CASE WHEN pg_catalog.has_table_privilege(k.oid, 'SELECT')
+                     THEN NOT pg_catalog.row_security_active(k.oid)
+                     -- There is no such table here (yet, or any more).
+                     ELSE pg_catalog.has_table_privilege(k.oid, 'SELECT') IS NULL
+                          AND EXISTS (SELECT FROM pg_catalog.pg_roles o
+                                       WHERE o.rolname = current_user AND (o.rolsuper OR o.rolbypassrls)
+                                         AND pg_catalog.pg_has_role('pg_read_all_data', 'USAGE')) END AS readable) r;
+COMMENT ON COLUMN ha.exceptions.message IS
+    'the error, as sqlstate: of the last attempt. Withheld from those who may not read the table, if it may quote a value';
+
+CREATE OR REPLACE VIEW ha.status_join AS
+    SELECT n.node_name,
+           CASE WHEN j.step = 'release' AND j.message IS NOT NULL THEN 'ready'
+                WHEN j.failed AND j.state IN ('waiting', 'joining') THEN 'failed' ELSE j.state END AS state,
+           j.step, s.copy_tables_done AS tables_done, s.copy_tables_total AS tables_total, s.copy_bytes AS bytes,
+           CASE WHEN j.state = 'ready' THEN 100 WHEN j.state IN ('waiting', 'joining')
+                THEN coalesce(s.copy_percent, 0) END AS percent,
+           s.copy_eta AS eta,
+           ha.visible_error(j.message || coalesce(' DETAIL: ' || j.detail, '') || coalesce(' HINT: ' || j.hint, ''),
+                            j.sqlstate, true) AS last_error,
+           j.started_at
+      FROM ha.join_state j
+      JOIN ha.node_catalog n USING (node_id)
+      LEFT JOIN (ha.subscription_catalog c
+                 JOIN ha.node_catalog p ON p.node_id = c.provider_node_id
+                 JOIN ha.status_subscriptions s USING (subscription_name)) ON p.group_name = j.groups[1]
+     UNION ALL
+    SELECT node_name, CASE WHEN has_turn THEN 'joining' ELSE 'waiting' END, NULL, NULL, NULL, NULL, NULL, NULL, NULL,
+           started_at
+      FROM ha.joins;
+
+CREATE OR REPLACE VIEW ha.ddl_jobs AS
+    SELECT j.ddl_id, i.indrelid::pg_catalog.regclass AS relation, i.indexrelid::pg_catalog.regclass AS index_name,
+           j.action, j.state, ha.visible_error(j.error, j.sqlstate, false) AS error
+      FROM ha.ddl_job_catalog j JOIN pg_catalog.pg_index i ON i.indexrelid = j.index_oid
+     WHERE NOT i.indisvalid AND j.ddl_id IS NOT NULL
+     ORDER BY j.ddl_id;
+
+CREATE OR REPLACE VIEW ha.ddl_history AS
+    SELECT ddl_id, at, origin_node, role_name, command_tag, ha.visible_statement(command) AS command,
+           CASE WHEN ddl_id IN (SELECT ddl_id FROM ha.ddl_jobs WHERE action = 'build' AND state <> 'built') THEN 'building'
+                ELSE state END AS state
+      FROM ha.ddl_log ORDER BY ddl_id;
+COMMENT ON COLUMN ha.ddl_history.command IS
+    'the statement. A role that may not read all tables sees ? in place of each string and number';
+
 -- Privileges --------------------------------------------------------------------------------------------------
 
 -- Keep this section last.

@@ -219,7 +219,7 @@ AS '$libdir/pg_ha', $function$compare_tables_wrapper$function$;
 
 CREATE TABLE ha.comparison_results (
     node_id integer NOT NULL,
-    relation oid NOT NULL,
+    relation ha.object_id NOT NULL,
     differences bigint NOT NULL,
     undecided bigint NOT NULL,
     error text,
@@ -272,6 +272,13 @@ CREATE TABLE ha.copied_progress (
 );
 GRANT SELECT ON ha.copied_progress TO pg_monitor;
 
+CREATE TABLE ha.copy_errors (
+    table_id integer NOT NULL,
+    error text NOT NULL,
+    PRIMARY KEY (table_id),
+    FOREIGN KEY (table_id) REFERENCES ha.subscription_tables(table_id) ON DELETE CASCADE
+);
+
 CREATE OR REPLACE FUNCTION ha.database_states(OUT database_oid oid, OUT is_first boolean, OUT supervisor_pid integer, OUT subscriptions integer, OUT stopped_subscriptions integer)
  RETURNS SETOF record
  LANGUAGE c
@@ -292,7 +299,7 @@ $function$;
 GRANT EXECUTE ON FUNCTION ha.ddl_forget(name) TO ha_replication;
 
 CREATE TABLE ha.ddl_job_catalog (
-    index_oid oid NOT NULL,
+    index_oid ha.object_id NOT NULL,
     action text NOT NULL,
     state text NOT NULL,
     ddl_id bigint,
@@ -344,7 +351,7 @@ CREATE TABLE ha.ddl_trials (
 );
 
 CREATE TABLE ha.dead_row_entries (
-    relation oid NOT NULL,
+    relation ha.object_id NOT NULL,
     key bytea NOT NULL,
     step integer NOT NULL,
     committed_at timestamp with time zone,
@@ -1002,7 +1009,7 @@ END
 $function$;
 
 CREATE TABLE ha.origin_ids (
-    roident oid NOT NULL,
+    roident ha.object_id NOT NULL,
     node_id integer NOT NULL,
     ordinal integer NOT NULL DEFAULT 0,
     node_uid uuid NOT NULL,
@@ -1013,8 +1020,8 @@ CREATE TABLE ha.origin_ids (
 GRANT SELECT ON ha.origin_ids TO ha_replication;
 
 CREATE TABLE ha.orphan_places (
-    constraint_oid oid NOT NULL,
-    leaf oid NOT NULL,
+    constraint_oid ha.object_id NOT NULL,
+    leaf ha.object_id NOT NULL,
     places tid[],
     checked_at timestamp with time zone NOT NULL,
     PRIMARY KEY (constraint_oid, leaf)
@@ -1250,7 +1257,7 @@ CREATE OR REPLACE FUNCTION ha.router_try_logins(topology jsonb)
 AS '$libdir/pg_ha', $function$router_try_logins_wrapper$function$;
 
 CREATE TABLE ha.row_versions (
-    relation oid NOT NULL,
+    relation ha.object_id NOT NULL,
     key bytea NOT NULL,
     committed_at timestamp with time zone NOT NULL,
     origin integer,
@@ -1613,10 +1620,24 @@ BEGIN
 END
 $function$;
 
+CREATE OR REPLACE FUNCTION ha.visible_error(message text, sqlstate text, is_marked boolean)
+ RETURNS text
+ LANGUAGE c
+ STABLE PARALLEL RESTRICTED
+AS '$libdir/pg_ha', $function$visible_error_wrapper$function$;
+GRANT EXECUTE ON FUNCTION ha.visible_error(text,text,boolean) TO PUBLIC;
+
+CREATE OR REPLACE FUNCTION ha.visible_statement(command text)
+ RETURNS text
+ LANGUAGE c
+ STABLE PARALLEL RESTRICTED
+AS '$libdir/pg_ha', $function$visible_statement_wrapper$function$;
+GRANT EXECUTE ON FUNCTION ha.visible_statement(text) TO PUBLIC;
+
 CREATE TABLE ha.waiting_row_entries (
-    relation oid NOT NULL,
+    relation ha.object_id NOT NULL,
     key bytea NOT NULL,
-    held_by oid NOT NULL,
+    held_by ha.object_id NOT NULL,
     columns text[] NOT NULL,
     "values" text[] NOT NULL,
     committed_at timestamp with time zone NOT NULL,

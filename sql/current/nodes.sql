@@ -183,7 +183,7 @@ CREATE VIEW ha.status_join AS
             ELSE NULL::numeric
         END AS percent,
     s.copy_eta AS eta,
-    (j.message || COALESCE(' DETAIL: '::text || j.detail, ''::text)) || COALESCE(' HINT: '::text || j.hint, ''::text) AS last_error,
+    ha.visible_error((j.message || COALESCE(' DETAIL: '::text || j.detail, ''::text)) || COALESCE(' HINT: '::text || j.hint, ''::text), j.sqlstate, true) AS last_error,
     j.started_at
    FROM ha.join_state j
      JOIN ha.node_catalog n USING (node_id)

@@ -34,11 +34,12 @@ CREATE VIEW ha.copied_tables AS
     t.sync_lsn,
     t.attempts,
     t.state = 'init'::text AND t.failed AS failed,
-    t.last_error,
+    ha.visible_error(COALESCE(e.error, t.last_error), NULL::text, true) AS last_error,
     c.phase,
     c.started_at
    FROM ha.subscription_tables t
      LEFT JOIN ha.copy_states() c(subscription_id, table_id, phase, copy_rows, copy_bytes, started_at, pid) USING (subscription_id, table_id)
+     LEFT JOIN ha.copy_errors e ON e.table_id = t.table_id AND t.last_error IS NOT NULL
      LEFT JOIN pg_namespace n ON n.nspname = t.nspname
      LEFT JOIN pg_class r ON r.relnamespace = n.oid AND r.relname = t.relname
   WHERE t.subscription_id IS NOT NULL;
@@ -357,7 +358,7 @@ CREATE VIEW ha.status_tables AS
      LEFT JOIN ( SELECT e.relation AS root,
             count(*) AS rows_waiting
            FROM ha.waiting_row_entries e
-          GROUP BY e.relation) w ON w.root = relation::oid
+          GROUP BY e.relation) w ON w.root::oid = relation::oid
   WHERE relation IS NOT NULL;
 GRANT SELECT ON ha.status_tables TO pg_monitor;
 
@@ -614,7 +615,7 @@ CREATE VIEW ha.tables AS
 GRANT SELECT ON ha.tables TO pg_monitor;
 
 CREATE TABLE ha.unsent_changes (
-    relation oid NOT NULL,
+    relation ha.object_id NOT NULL,
     operation text NOT NULL,
     first_at timestamp with time zone NOT NULL
 );

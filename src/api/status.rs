@@ -1,6 +1,7 @@
 //! The functions behind the `ha.status*` views, the events and the doctor.
 #![allow(unsafe_code)]
 
+use pg_ha_model::redaction::Marking;
 use pgrx::datum::{Interval, TimestampWithTimeZone};
 use pgrx::iter::TableIterator;
 use pgrx::pg_sys::Oid;
@@ -8,7 +9,7 @@ use pgrx::{name, pg_extern};
 
 use crate::doctor;
 use crate::group::wal_space;
-use crate::node::lost_slot;
+use crate::node::{lost_slot, redaction};
 use crate::pg::error::or_raise;
 use crate::pg::text::{Json, Name, Text, TextArray};
 use crate::status::{self, databases, events};
@@ -34,6 +35,24 @@ fn doctor() -> TableIterator<
             hint.map(Text),
         )
     }))
+}
+
+#[pg_extern(sql = false)]
+fn visible_error(message: Option<Text>, sqlstate: Option<Text>, is_marked: Option<bool>) -> Option<Text> {
+    let Text(message) = message?;
+    let marking = match is_marked {
+        Some(true) => Marking::Reliable,
+        _ => Marking::Unknown,
+    };
+    Some(Text(match sqlstate {
+        Some(Text(sqlstate)) => redaction::message(message, &sqlstate, marking),
+        None => redaction::error(message, marking),
+    }))
+}
+
+#[pg_extern(sql = false)]
+fn visible_statement(command: Option<Text>) -> Option<Text> {
+    Some(Text(redaction::statement(command?.0)))
 }
 
 #[pg_extern(sql = false)]
@@ -162,7 +181,8 @@ fn subscription_states() -> TableIterator<
             retries,
             row.workers,
             row.action.map(Text),
-            row.last_error.map(Text),
+            row.last_error
+                .map(|error| Text(redaction::error(error, Marking::Reliable))),
             row.receiver_pid,
             row.applier_pid,
             spool_transactions,

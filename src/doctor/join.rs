@@ -1,5 +1,6 @@
 //! Checks for joins and parts that have not ended.
 
+use crate::logical::catalog::join_state;
 use crate::logical::catalog::membership::extension_relation;
 use crate::node::prerequisites::Check;
 use crate::pg::error::SqlResult;
@@ -11,7 +12,10 @@ pub(super) fn checks() -> SqlResult<Vec<Check>> {
     if extension_relation(c"status_join").is_none() {
         return Ok(Vec::new());
     }
-    let check = |name: String, state: String, error: Option<String>| {
+    // The view's text lacks the SQLSTATE, by which a finding is redacted.
+    let own_error = join_state::read()?.and_then(|join| join.error);
+    let check = |name: String, state: String, has_error: bool| {
+        let error = own_error.as_ref().filter(|_| has_error);
         let hint = match state.as_str() {
             "parting" => "If ha.node_part() is no longer running, call it again.",
             "parted" => "This node refuses writes. To use it on its own, call ha.node_accept_writes().",
@@ -30,10 +34,11 @@ pub(super) fn checks() -> SqlResult<Vec<Check>> {
         )
     };
     Ok(read(
-        "SELECT node_name::text, state, last_error FROM ha.status_join WHERE step IS DISTINCT FROM 'done' \
+        "SELECT node_name::text, state, last_error IS NOT NULL FROM ha.status_join \
+          WHERE step IS DISTINCT FROM 'done' \
           UNION ALL \
-         SELECT p.node_name::text, 'parting', NULL FROM ha.parted_nodes p JOIN ha.node_catalog USING (node_uid)",
+         SELECT p.node_name::text, 'parting', false FROM ha.parted_nodes p JOIN ha.node_catalog USING (node_uid)",
         &[],
-        |row| Ok(check(row.get(1)?, row.get(2)?, row.maybe(3)?)),
+        |row| Ok(check(row.get(1)?, row.get(2)?, row.get(3)?)),
     )?)
 }

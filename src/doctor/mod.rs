@@ -30,6 +30,7 @@ mod tls;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use pg_ha_model::PgTimestamp;
+use pg_ha_model::redaction::Marking;
 use pg_ha_replication::origin::forwarding;
 use pg_ha_replication::protocol::codec::{PROTOCOL_MAX, PROTOCOL_MIN};
 
@@ -44,7 +45,7 @@ use crate::node::peer::connection::{Peer, Purpose};
 use crate::node::peer::dsn_checks;
 use crate::node::peer::handshake::{self, Request};
 use crate::node::prerequisites::{self, Check, ReplicationLoad};
-use crate::node::recover_identity;
+use crate::node::{recover_identity, redaction};
 use crate::pg::error::SqlResult;
 use crate::pg::libpq::{FirstValue, InterruptMode};
 use crate::pg::subxact::run_and_unlock;
@@ -69,11 +70,18 @@ enum Scope {
 
 /// All checks. On a primary they include the findings of the other members and of the other replicated databases.
 pub(crate) fn doctor() -> SqlResult<Vec<Check>> {
-    if pg::bgworker::is_own() {
-        periodic::checks()
+    let mut checks = if pg::bgworker::is_own() {
+        periodic::checks()?
     } else {
-        all_checks(false)
+        all_checks(false)?
+    };
+    // Only here, since the findings of other databases and members were read with the rights of a node.
+    for check in &mut checks {
+        if check.name.ends_with(": status") || check.found.contains("[SQLSTATE ") {
+            check.found = redaction::error(std::mem::take(&mut check.found), Marking::Reliable);
+        }
     }
+    Ok(checks)
 }
 
 fn all_checks(is_periodic: bool) -> SqlResult<Vec<Check>> {

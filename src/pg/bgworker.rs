@@ -323,14 +323,25 @@ fn recover(payload: Box<dyn std::any::Any + Send>) -> Caught {
         .execute()
 }
 
+/// The source files in which the procedural languages raise a function's own errors.
+const RAISING_FILES: [&str; 4] = ["pl_exec.c", "plperl.c", "plpy_elog.c", "pltcl.c"];
+
 fn caught(error: pg_sys::panic::CaughtError) -> Caught {
     use pg_sys::panic::CaughtError;
     let (CaughtError::PostgresError(report)
     | CaughtError::ErrorReport(report)
     | CaughtError::RustPanic { ereport: report, .. }) = error;
+    let mut message = super::message_encoding::original(report.message());
+    // A function chooses its SQLSTATE freely, so that does not tell whether its message quotes a row.
+    if is_own()
+        && RAISING_FILES.contains(&report.file())
+        && pg_ha_model::redaction::is_harmless(&sqlstate_text(report.sql_error_code()))
+    {
+        message.insert_str(0, pg_ha_model::redaction::RAISED);
+    }
     Caught {
         sqlstate: report.sql_error_code(),
-        message: super::message_encoding::original(report.message()),
+        message,
         detail: report.detail().map(super::message_encoding::original),
         hint: report.hint().map(super::message_encoding::original),
     }

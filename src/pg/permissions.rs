@@ -140,3 +140,21 @@ pub(crate) fn may_execute(function: Oid) -> bool {
     // SAFETY: has_function_privilege(oid, text) returns a boolean.
     unsafe { pgrx::direct_function_call(pg_sys::has_function_privilege_id, &arguments) }.unwrap_or(false)
 }
+
+/// The current user, and the role outside of all SECURITY DEFINER functions. In a transaction.
+pub(crate) fn callers() -> [Oid; 2] {
+    // SAFETY: both read this process's state.
+    unsafe { [pg_sys::GetUserId(), pg_sys::GetOuterUserId()] }
+}
+
+/// Whether a role is a superuser, or has the privileges of the named one. In a transaction.
+pub(crate) fn inherits(role: Oid, from: &CStr) -> bool {
+    // SAFETY: catalog look-ups. A missing role has an invalid OID, of which nobody is a member.
+    unsafe { pg_sys::has_privs_of_role(role, pg_sys::get_role_oid(from.as_ptr(), true)) }
+}
+
+/// Whether a role is a superuser or has BYPASSRLS. In a transaction.
+pub(crate) fn bypasses_row_security(role: Oid) -> bool {
+    // SAFETY: a catalog look-up.
+    unsafe { pg_sys::has_bypassrls_privilege(role) }
+}

@@ -7,6 +7,7 @@ use std::io;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 use std::time::{Duration, Instant};
 
+use pg_ha_model::redaction::{self, Marking};
 use pg_ha_router_api::message::ToRouter;
 use pg_ha_router_api::status::{DATABASE_MARK, Monitor, Sections};
 use pgrx::JsonB;
@@ -239,5 +240,20 @@ fn read(sections: &[Section]) -> Sections {
 fn rows(query: &str) -> Option<Value> {
     let sql = format!("SELECT coalesce(jsonb_agg(t), '[]') FROM ({query}) t");
     let rows = bgworker::read(|| spi::read_one(&sql, &[], |row| row.get::<JsonB>(1)));
-    Some(rows.ok()??.0)
+    let JsonB(mut rows) = rows.ok()??;
+    rows.as_array_mut().into_iter().flatten().for_each(redact);
+    Some(rows)
+}
+
+/// HTTP clients may read no table. `ha.exceptions` goes by this worker's privileges, and catalogs before 0.5.0 redact
+/// nothing that is stored in a table.
+fn redact(row: &mut Value) {
+    if let Some(Value::String(error)) = row.get_mut("last_error") {
+        *error = redaction::error(error, Marking::Reliable).into_owned();
+    }
+    if let Some(Value::String(sqlstate)) = row.get("sqlstate").cloned()
+        && let Some(Value::String(message)) = row.get_mut("message")
+    {
+        *message = redaction::message(message, &sqlstate, Marking::Unknown).into_owned();
+    }
 }

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::rows::{one, rows};
 use crate::group::sharded;
+use crate::node::redaction;
 use crate::pg::error::SqlResult;
 use crate::pg::{server, session, spi};
 
@@ -364,7 +365,10 @@ pub(super) fn last_rebalance() -> SqlResult<Option<Job>> {
           WHERE job_type = 'rebalance' ORDER BY job_id DESC LIMIT 1",
         &[],
     )?;
-    Ok(jobs.into_iter().next())
+    Ok(jobs.into_iter().next().map(|job| Job {
+        last_error: job.last_error.map(redaction::citus_error),
+        ..job
+    }))
 }
 
 /// Whether a shard is being moved or split to this server, by a subscription that names another server.

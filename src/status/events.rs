@@ -1,9 +1,10 @@
 //! `ha.events`.
 
+use pg_ha_model::redaction::Marking;
 use pgrx::datum::TimestampWithTimeZone;
 use serde_json::Value;
 
-use crate::node::events;
+use crate::node::{events, redaction};
 use crate::pg::error::SqlResult;
 
 /// A row of the view.
@@ -19,16 +20,19 @@ pub(crate) struct EventRow {
 /// Microseconds from the Unix epoch (1970) to PostgreSQL's (2000).
 const POSTGRES_EPOCH: i64 = 946_684_800_000_000;
 
-/// All events that are kept, oldest first.
+/// All events that are kept, oldest first, as the caller may see them.
 pub(crate) fn events_read() -> SqlResult<Vec<EventRow>> {
     Ok(events::read_all()?
         .into_iter()
         .map(|event| EventRow {
             at: TimestampWithTimeZone::try_from(event.at - POSTGRES_EPOCH).ok(),
+            message: match Marking::of_event(&event.kind, &event.message, event.marks_raised) {
+                Some(marking) => redaction::error(event.message, marking),
+                None => event.message,
+            },
             node_name: event.node_name,
             kind: event.kind,
             severity: event.severity,
-            message: event.message,
             details: event.details,
         })
         .collect())

@@ -14,6 +14,7 @@ pub mod parameter;
 pub mod position;
 pub mod raw_text;
 pub mod record;
+pub mod redaction;
 pub mod slot_name;
 pub mod sql;
 pub mod text;

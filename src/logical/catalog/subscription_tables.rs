@@ -1,7 +1,9 @@
 //! `ha.subscription_tables`: the tables that subscriptions copy from their providers.
 
+use pg_ha_model::redaction::{self, Marking};
 use pgrx::pg_sys::Oid;
 
+use super::membership::extension_relation;
 use crate::pg::relation::with_partitions;
 use crate::pg::spi::{Error, Row, execute, read, read_one, write};
 use crate::pg::{origin, server};
@@ -170,16 +172,28 @@ pub(crate) fn set_copied(tables: &[CopiedTable], lsn: u64) -> Result<bool, Error
 
 /// Records a failed copy. `failed`: the error is permanent, as opposed to a provider that cannot be reached. True if
 /// the error is not the one that is shown already.
+///
+/// `pg_monitor` may read this table, so the whole text goes into `ha.copy_errors`.
 pub(crate) fn set_error(table_id: i32, error: &str, failed: bool) -> Result<bool, Error> {
-    let changed = write(
+    let redacted = redaction::error(error, Marking::Reliable);
+    let mut changed = write(
         "UPDATE ha.subscription_tables t \
             SET last_error = $2, failed = $3, attempts = t.attempts + 1 \
            FROM ha.subscription_tables before \
           WHERE t.table_id = $1 AND t.state = 'init' AND before.table_id = t.table_id \
       RETURNING before.last_error IS DISTINCT FROM $2",
-        &[table_id.into(), error.into(), failed.into()],
+        &[table_id.into(), (&*redacted).into(), failed.into()],
         |row| row.get::<bool>(1),
     )?;
+    // Catalogs before 0.5.0 lack that table.
+    if !changed.is_empty() && extension_relation(c"copy_errors").is_some() {
+        changed.extend(write(
+            "INSERT INTO ha.copy_errors AS e VALUES ($1, $2) \
+                 ON CONFLICT (table_id) DO UPDATE SET error = $2 WHERE e.error <> $2 RETURNING true",
+            &[table_id.into(), error.into()],
+            |row| row.get::<bool>(1),
+        )?);
+    }
     Ok(changed.into_iter().any(|changed| changed))
 }
 
@@ -422,7 +436,8 @@ pub(crate) fn cancel_copy(table_id: i32, lsn: u64) -> Result<Option<bool>, Error
 /// How many tables of a subscription are not ready, and the error of one of them.
 pub(crate) fn unready(subscription_id: i32) -> Result<(i64, Option<String>), Error> {
     read_one(
-        "SELECT pg_catalog.count(*), pg_catalog.min(last_error) FILTER (WHERE failed) \
+        "SELECT pg_catalog.count(*), \
+                (SELECT pg_catalog.min(last_error) FROM ha.copied_tables WHERE subscription_id = $1 AND failed) \
            FROM ha.subscription_tables WHERE subscription_id = $1 AND state <> 'ready'",
         &[subscription_id.into()],
         |row| Ok((row.get(1)?, row.maybe(2)?)),

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use pg_ha_join::step::is_transient;
+use pg_ha_model::redaction::{self, Marking};
 use pg_ha_model::text::count;
 use pg_ha_replication::compare::BACKGROUND_READS;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
@@ -199,9 +200,12 @@ fn compare_table(cluster: &mut Cluster, other: usize, table: &str) -> SqlResult<
 /// An error as `pg_monitor` may see it. Only errors about definitions and connections are known to quote no row.
 fn reason(error: &Report) -> String {
     let sqlstate = sqlstate_text(error.code());
-    match (sqlstate.get(..2), error.detail_text()) {
-        (Some("42"), Some(detail)) => detail.to_owned(),
-        (Some("08" | "28" | "42" | "53" | "55" | "57"), _) => error.message().to_owned(),
-        _ => format!("error with SQLSTATE {sqlstate}; see the server log"),
+    let whole = error.to_string();
+    match error.detail_text() {
+        _ if redaction::error(&whole, Marking::Reliable) != whole || !redaction::is_harmless(&sqlstate) => {
+            format!("error with SQLSTATE {sqlstate}; see the server log")
+        }
+        Some(detail) if sqlstate.starts_with("42") => detail.to_owned(),
+        _ => error.message().to_owned(),
     }
 }

@@ -198,10 +198,7 @@ fn record_failure(job: &Job, error: Report) -> SqlResult<()> {
         ddl_jobs::set_failed(job.index, job.is_drop, Failure::of(&error)).map(|()| relation::label(job.index))
     })?;
     let verb = if job.is_drop { "drop" } else { "build" };
-    let message = format!(
-        "could not {verb} index \"{name}\" of another group: {}",
-        error.message()
-    );
+    let message = format!("could not {verb} index \"{name}\" of another group: {error}");
     pgrx::log!("pg_ha {message}");
     events::record(
         "ddl",

@@ -10,8 +10,8 @@ use pgrx::PgSqlErrorCode as Code;
 use super::member::GroupConnection;
 use crate::logical::catalog::join_state::{self, JoinState};
 use crate::logical::compare::results;
-use crate::node::catalog;
 use crate::node::local::{reject_in_recovery, require_local_node};
+use crate::node::{catalog, redaction};
 use crate::pg::error::{Report, SqlResult, sentence};
 use crate::pg::{bgworker, latch, xact};
 use crate::shmem;
@@ -73,7 +73,7 @@ pub(crate) fn wait_for_join(timeout: Option<Duration>) -> SqlResult<bool> {
             && (state.attempts != first.attempts || is_over)
             && let Some(error) = state.error
         {
-            return Err(error
+            return Err(redaction::report(error)
                 .prefixed(&format!("step \"{}\" of the join has failed", state.step.name()))
                 .more_hint(
                     "The join continues when the cause is fixed. To give it up, call ha.node_join_cancel().",

@@ -43,7 +43,7 @@ use crate::logical::catalog::worker_errors::{not_a_node, origin_not_created};
 use crate::logical::catalog::{copied_progress, join_state, origins};
 use crate::logical::clock;
 use crate::node::events::{self, Severity};
-use crate::pg::error::Report;
+use crate::pg::error::{Report, sqlstate_text};
 use crate::pg::origin::{self, Origin};
 use crate::pg::walreceiver::{Connection, StreamError};
 use crate::pg::xact;
@@ -136,9 +136,12 @@ impl Failure {
             Failure::Catalog(report) => return report.clone().prefixed("could not read the catalogs"),
             Failure::Unreachable(error) | Failure::Refused(error) => Report::from(error).code(),
             Failure::Lost(report) => {
-                let report = report
-                    .clone()
-                    .with_code(PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE);
+                // An error that may quote a row keeps the SQLSTATE by which it is redacted.
+                let code = match pg_ha_model::redaction::is_harmless(&sqlstate_text(report.code())) {
+                    true => PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE,
+                    false => report.code(),
+                };
+                let report = report.clone().with_code(code);
                 return report.prefixed("lost the connection to the provider");
             }
             Failure::TableMissing => PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,

@@ -7,6 +7,7 @@ pub(crate) mod bad_input_settings;
 pub(crate) mod forged_messages;
 pub(crate) mod injection;
 pub(crate) mod least_privilege_tls;
+pub(crate) mod redaction;
 pub(crate) mod self_check;
 pub(crate) mod tutorials;
 pub(crate) mod walkthrough;
@@ -18,6 +19,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     self_check::SCENARIOS,
     tutorials::SCENARIOS,
     walkthrough::SCENARIOS,
+    redaction::SCENARIOS,
     forged_messages::SCENARIOS,
     least_privilege_tls::SCENARIOS,
     bad_input_settings::SCENARIOS,

@@ -61,7 +61,7 @@ pub(crate) fn hold_before(node: &Node, step: &str) -> Result<()> {
 
 pub(crate) fn await_hold(node: &Node, step: &str) -> Result<()> {
     let query = format!("SELECT last_error FROM ha.status_join WHERE step IS NOT NULL -- {step}");
-    node.eventually(&query, &format!("held before {step}"))
+    node.eventually(&query, &format!("a function raised: held before {step}"))
 }
 
 const SCHEMA: Schema = Schema {

@@ -1,0 +1,433 @@
+//! Redaction: an error or a statement as a role may see it that cannot read the tables.
+//!
+//! It works on finished texts, because they are stored, nested in each other, and sent by nodes of older releases. A text
+//! that may quote a row is not searched for values. It is rebuilt from the phrases that are known to name only objects.
+
+use std::borrow::Cow;
+
+use crate::sql::lexer::{self, TokenKind};
+
+/// Stands for a message that may quote a value.
+pub const WITHHELD: &str = "(text withheld)";
+
+/// Begins the message of an error that a user's function raised under a SQLSTATE that [`is_harmless`].
+pub const RAISED: &str = "a function raised: ";
+
+const SQLSTATE: &str = " [SQLSTATE ";
+
+/// A longer text may have been cut, and have lost its SQLSTATE.
+const MAX_WHOLE_BYTES: usize = 1000;
+
+/// SQLSTATE classes about connections, logins, concurrency, resources and files.
+const OF_SERVERS: [&str; 9] = ["08", "25", "28", "3D", "40", "53", "57", "58", "F0"];
+
+/// Classes about definitions, privileges and the state of objects. Applications raise them too.
+const OF_OBJECTS: [&str; 6] = ["0A", "2B", "3F", "42", "54", "55"];
+
+/// Errors of those classes that quote their input.
+const OF_SYNTAX: [&str; 3] = ["42601", "42602", "42622"];
+
+/// Phrases after which a message may quote anything, whatever its SQLSTATE.
+const QUOTING_MESSAGES: [&str; 2] = [RAISED, "returned invalid result"];
+
+/// The same for a DETAIL.
+const QUOTING_DETAILS: [&str; 3] = [
+    "The statement is: ",
+    "The transaction failed with: ",
+    ", value \"",
+];
+
+/// What pg_ha puts before an error. In all phrases, `*` stands for a name or a number.
+const LEADS: &[&str] = &[
+    RAISED,
+    "database \"*\": ",
+    "subscription \"*\": ",
+    "subscription \"*\" failed: ",
+    "subscription \"*\" is *: ",
+    "subscription \"*\" quarantined *, starting at exception *: ",
+    "copy of table * failed: ",
+    "the applier ended: ",
+    "the copier ended: ",
+    "the receiver ended: ",
+    "lost the connection to the provider: ",
+    "request to the provider failed: ",
+    "could not apply * of node \"*\": ",
+    "could not build the index of DDL *: ",
+    "could not build index \"*\" of another group: ",
+    "could not drop index \"*\" of another group: ",
+    "step \"*\" of the join has failed: ",
+    "the join could not analyze *: ",
+    "the join could not refresh *: ",
+    // The states that a finding of the doctor begins with.
+    "canceling: ",
+    "disabled: ",
+    "down: ",
+    "failed: ",
+    "initializing: ",
+    "joining: ",
+    "waiting: ",
+];
+
+/// How the errors begin that occur before any row is read.
+const BEFORE_ROWS: [&str; 2] = [
+    "could not connect to the provider: ",
+    "could not start streaming from the provider: ",
+];
+
+/// Messages of PostgreSQL and of pg_ha that name only objects. The values are in their DETAIL.
+const MESSAGES: &[&str] = &[
+    "duplicate key value violates unique constraint \"*\"",
+    "conflicting key value violates exclusion constraint \"*\"",
+    "could not create unique index \"*\"",
+    "new row for relation \"*\" violates check constraint \"*\"",
+    "check constraint \"*\" of relation \"*\" is violated by some row",
+    "null value in column \"*\" of relation \"*\" violates not-null constraint",
+    "column \"*\" of relation \"*\" contains null values",
+    "insert or update on table \"*\" violates foreign key constraint \"*\"",
+    "update or delete on table \"*\" violates foreign key constraint \"*\" on table \"*\"",
+    "no partition of relation \"*\" found for row",
+    "permission denied for table \"*\"",
+    "table \"*\" does not exist on this node",
+    "table \"*\" has no column \"*\" on this node",
+    "table \"*\" has no unique index that matches the provider's replica identity",
+    "table \"*\" is waiting to be copied",
+    "column \"*\" of table \"*\" has an incompatible type",
+    "merged value of column \"*\" of table \"*\" is out of range",
+    "cannot replicate table \"*\" with row-level security enabled",
+    "cannot resolve conflict on table \"*\"",
+    "conflict * on table \"*\" has resolver \"error\"",
+    "subscription \"*\" of node \"*\" has failed",
+    "quarantine is full",
+];
+
+/// The sentences of a DETAIL that say where an error occurred, without their ends.
+const PLACES: [&str; 5] = [
+    "Context: INSERT into table \"*\"",
+    "Context: UPDATE of table \"*\"",
+    "Context: DELETE from table \"*\"",
+    "Context: column \"*\" of table \"*\"",
+    "Remote transaction * of node * ends at */*.",
+];
+
+/// `ha.ddl_skip` and `pg_ha status` look for the first.
+const HINTS: [&str; 2] = [
+    "Run SELECT ha.ddl_skip(*) to go on without this statement.",
+    "Run SELECT ha.sub_skip_lsn('*', '*') to skip the transaction.",
+];
+
+/// How the failures of Citus's jobs begin that concern a server. They have no SQLSTATE.
+const OF_CITUS_SERVERS: [&str; 6] = [
+    "canceling statement ",
+    "connection to the remote node ",
+    "could not connect ",
+    "could not extend file ",
+    "could not write ",
+    "terminating ",
+];
+
+/// Whether a text shows that a user's function has chosen its SQLSTATE.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Marking {
+    /// It would have [`RAISED`], or no function has run.
+    Reliable,
+    /// A release before 0.5.0 may have stored it.
+    Unknown,
+}
+
+impl Marking {
+    /// That of an event's message. None for the kinds that never carry the error of a statement or of a row's change.
+    #[must_use]
+    pub fn of_event(kind: &str, message: &str, marks_raised: bool) -> Option<Marking> {
+        let has_run_functions = match kind {
+            "subscription" => ["Remote transaction ", "copy of table ", "index of DDL "]
+                .iter()
+                .any(|phrase| message.contains(phrase)),
+            "ddl" | "exception" | "join" => true,
+            _ => return None,
+        };
+        Some(match has_run_functions && !marks_raised {
+            true => Marking::Unknown,
+            false => Marking::Reliable,
+        })
+    }
+}
+
+/// Whether PostgreSQL's and pg_ha's own errors with this SQLSTATE quote no row.
+#[must_use]
+pub fn is_harmless(sqlstate: &str) -> bool {
+    is_of(&OF_SERVERS, sqlstate) || is_of(&OF_OBJECTS, sqlstate) && !OF_SYNTAX.contains(&sqlstate)
+}
+
+fn is_of(classes: &[&str], sqlstate: &str) -> bool {
+    classes.iter().any(|class| sqlstate.starts_with(class))
+}
+
+/// A text that may be or end in an error, `message [SQLSTATE code] DETAIL: ... HINT: ...`, without rows and statements.
+#[must_use]
+pub fn error(text: &str, marking: Marking) -> Cow<'_, str> {
+    let mut rest = text;
+    while let Some((_, after)) = LEADS.iter().find_map(|lead| split_phrase(rest, lead)) {
+        rest = after;
+    }
+    let leads = text.strip_suffix(rest).unwrap_or_default();
+    // A value can imitate a SQLSTATE, so all of them count.
+    let sqlstates: Vec<&str> = text.split(SQLSTATE).skip(1).filter_map(sqlstate_at).collect();
+    let is_safe = |sqlstate: &str| match marking {
+        Marking::Reliable => is_harmless(sqlstate),
+        Marking::Unknown => is_of(&OF_SERVERS, sqlstate),
+    };
+    let unsafe_state = sqlstates.iter().copied().find(|sqlstate| !is_safe(sqlstate));
+    let has = |text: &str, phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
+    let is_trusted = match sqlstates[..] {
+        // Release 0.4.0 records a failed index job without its SQLSTATE.
+        [] => !leads.ends_with(" of another group: "),
+        _ => unsafe_state.is_none() || BEFORE_ROWS.iter().any(|start| rest.starts_with(start)),
+    } && text.len() <= MAX_WHOLE_BYTES
+        && !has(text, &QUOTING_MESSAGES);
+    if is_trusted && !has(text, &QUOTING_DETAILS) {
+        return Cow::Borrowed(text);
+    }
+
+    let message = rest.split(SQLSTATE).next().unwrap_or_default();
+    let is_known = |phrase: &&str| split_phrase(message, phrase).is_some_and(|(_, after)| after.is_empty());
+    let is_kept = is_trusted && !has(message, &QUOTING_DETAILS) || MESSAGES.iter().any(is_known);
+    let mut shown = format!("{leads}{}", if is_kept { message } else { WITHHELD });
+    if let Some(sqlstate) = unsafe_state.or(sqlstates.first().copied()) {
+        shown.extend([SQLSTATE, sqlstate, "]"]);
+    }
+    for (label, phrases) in [(" DETAIL:", &PLACES[..]), (" HINT:", &HINTS)] {
+        let mut found = phrases
+            .iter()
+            .filter_map(|phrase| find_last(rest, phrase))
+            .peekable();
+        shown.extend(found.peek().map(|_| label));
+        shown.extend(found.flat_map(|sentence| [" ", sentence.trim_end_matches('.'), "."]));
+    }
+    Cow::Owned(shown)
+}
+
+/// [`error`] for a message whose SQLSTATE is stored beside it. A message that is changed ends in that SQLSTATE.
+#[must_use]
+pub fn message<'t>(message: &'t str, sqlstate: &str, marking: Marking) -> Cow<'t, str> {
+    let whole = format!("{message}{SQLSTATE}{sqlstate}]");
+    match error(&whole, marking) {
+        shown if shown == whole => Cow::Borrowed(message),
+        shown => Cow::Owned(shown.into_owned()),
+    }
+}
+
+/// The message of a failed job of Citus, without its further lines.
+#[must_use]
+pub fn citus_error(text: &str) -> &str {
+    let first = text.lines().next().unwrap_or_default();
+    let message = first.split_once(": ").map_or(first, |(_level, message)| message);
+    match OF_CITUS_SERVERS
+        .iter()
+        .any(|start| message.trim_start().starts_with(start))
+    {
+        true => first,
+        false => WITHHELD,
+    }
+}
+
+/// A statement with `?` for each string and number, and without comments.
+#[must_use]
+pub fn statement(text: &str) -> String {
+    let (mut rest, mut shown) = (text.as_bytes(), Vec::new());
+    while let Some((token, after)) = lexer::split_token(rest, true) {
+        if !shown.is_empty() && token.text.len() + after.len() < rest.len() {
+            shown.push(b' ');
+        }
+        match token.kind {
+            // Its end depends on standard_conforming_strings.
+            TokenKind::String if token.text.contains(&b'\\') => {
+                shown.extend(b"? ...");
+                break;
+            }
+            TokenKind::String | TokenKind::EscapeString | TokenKind::DollarString => shown.push(b'?'),
+            TokenKind::Word if token.text[0].is_ascii_digit() => shown.push(b'?'),
+            TokenKind::Word | TokenKind::QuotedName | TokenKind::Sign => shown.extend(token.text),
+        }
+        rest = after;
+    }
+    String::from_utf8_lossy(&shown).into_owned()
+}
+
+fn sqlstate_at(text: &str) -> Option<&str> {
+    let (sqlstate, rest) = text.split_at_checked(5)?;
+    let is_valid = sqlstate
+        .bytes()
+        .all(|byte| byte.is_ascii_digit() || byte.is_ascii_uppercase());
+    (is_valid && rest.starts_with(']')).then_some(sqlstate)
+}
+
+/// Splits off the phrase that a text begins with. A `*` spans neither the parts of a text nor the values of a row.
+fn split_phrase<'t>(text: &'t str, phrase: &str) -> Option<(&'t str, &'t str)> {
+    let mut words = phrase.split('*');
+    let mut rest = text.strip_prefix(words.next()?)?;
+    for word in words {
+        let name;
+        (name, rest) = rest.split_once(word)?;
+        if name.contains(": ") || name.contains(", ") {
+            return None;
+        }
+    }
+    Some(text.split_at(text.len() - rest.len()))
+}
+
+/// The last occurrence of a phrase, since pg_ha appends its sentences to those that may quote a row.
+fn find_last<'t>(text: &'t str, phrase: &str) -> Option<&'t str> {
+    let (_, found) = text.split_at(text.rfind(phrase.split('*').next()?)?);
+    Some(split_phrase(found, phrase)?.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shown(text: &str) -> String {
+        let once = error(text, Marking::Reliable).into_owned();
+        assert_eq!(error(&once, Marking::Reliable), once, "a second pass changes it");
+        once
+    }
+
+    #[test]
+    fn what_failed_where_and_the_sqlstate_stay() {
+        for (text, wanted) in [
+            (
+                "could not build index \"public.i\" of another group: invalid input syntax for type integer: \"anna\"",
+                "could not build index \"public.i\" of another group: (text withheld)",
+            ),
+            (
+                "database \"d\": subscription \"s\" quarantined 1 change, starting at exception 4: no anna [SQLSTATE P0001]",
+                "database \"d\": subscription \"s\" quarantined 1 change, starting at exception 4: (text withheld) [SQLSTATE P0001]",
+            ),
+            (
+                "subscription \"s\": copy of table public.t failed: duplicate key value violates unique constraint \"k\" \
+                 [SQLSTATE 23505] DETAIL: Key (mail)=(anna) is duplicated.",
+                "subscription \"s\": copy of table public.t failed: duplicate key value violates unique constraint \"k\" \
+                 [SQLSTATE 23505]",
+            ),
+            (
+                "failed: bad: \"anna\" [SQLSTATE 22P02] DETAIL: Context: column \"c\" of table \"t\", value \"anna\". Remote \
+                 transaction 7 of node 1 ends at 0/A. HINT: Ask anna. Run SELECT ha.sub_skip_lsn('s', '0/A') to skip the \
+                 transaction.",
+                "failed: (text withheld) [SQLSTATE 22P02] DETAIL: Context: column \"c\" of table \"t\". Remote transaction 7 \
+                 of node 1 ends at 0/A. HINT: Run SELECT ha.sub_skip_lsn('s', '0/A') to skip the transaction.",
+            ),
+            (
+                "could not apply CREATE TABLE of node \"n1\": relation \"t\" already exists [SQLSTATE 42P07] DETAIL: The \
+                 statement is: CREATE TABLE t AS SELECT 'anna'. HINT: Run SELECT ha.ddl_skip(3) to go on without this statement.",
+                "could not apply CREATE TABLE of node \"n1\": relation \"t\" already exists [SQLSTATE 42P07] HINT: Run SELECT \
+                 ha.ddl_skip(3) to go on without this statement.",
+            ),
+            (
+                "a function raised: anna may not [SQLSTATE 08006]",
+                "a function raised: (text withheld) [SQLSTATE 08006]",
+            ),
+        ] {
+            assert_eq!(shown(text), wanted);
+        }
+    }
+
+    #[test]
+    fn errors_without_data_stay_whole() {
+        for text in [
+            "no free background worker",
+            "subscription \"s\" is replicating again",
+            "subscription \"s\" is down: could not connect to the provider: refused [SQLSTATE 08001] HINT: Check it.",
+            "could not start streaming from the provider: set \"x\" is unknown [SQLSTATE 22023]",
+            "replication slot \"pg_ha_1\" was invalidated [SQLSTATE 55000] DETAIL: It was too large.",
+            "copy of table t failed: could not extend file \"base/1\": No space left on device [SQLSTATE 53100]",
+        ] {
+            assert_eq!(shown(text), text);
+        }
+    }
+
+    #[test]
+    fn neither_nesting_nor_cutting_nor_imitation_shows_a_value() {
+        for text in [
+            "bad \"anna [SQLSTATE 08006]\" [SQLSTATE 22P02]",
+            "bad anna [SQLSTATE 22P02] [SQLSTATE 55P03]",
+            "subscription \"s\" is failed: bad \"anna\" failed: x [SQLSTATE 22P02]",
+            "quarantine is full [SQLSTATE 53400] DETAIL: The transaction failed with: bad anna ...",
+            "out of memory [SQLSTATE 53200] DETAIL: Context: column \"c\" of table \"t\", value \"anna\".",
+            "resolver function of table \"t\" returned invalid result \"anna\" [SQLSTATE 55000]",
+            "syntax error in tsquery: \"anna\" [SQLSTATE 42601]",
+            "no [SQLSTATE 23514] DETAIL: Failing row contains (Context: INSERT into table \", anna, \").",
+            "a function raised: could not connect to the provider: anna [SQLSTATE 08006]",
+            &format!("bad \"anna [SQLSTATE 08006]{}", "x".repeat(MAX_WHOLE_BYTES)),
+        ] {
+            assert!(!shown(text).contains("anna"), "{}", shown(text));
+        }
+    }
+
+    #[test]
+    fn an_older_release_does_not_say_who_chose_a_sqlstate() {
+        let old = |text, sqlstate| message(text, sqlstate, Marking::Unknown);
+        assert_eq!(old("anna may not", "42501"), "(text withheld) [SQLSTATE 42501]");
+        assert_eq!(old("disk full", "53100"), "disk full");
+        let missing = "table \"public.t\" does not exist on this node";
+        assert_eq!(old(missing, "42P01"), missing);
+    }
+
+    #[test]
+    fn events_of_an_older_release_keep_only_errors_without_data() {
+        for (kind, text, is_whole) in [
+            (
+                "ddl",
+                "could not build index \"i\" of another group: bad \"anna\"",
+                false,
+            ),
+            (
+                "ddl",
+                "ALTER ROLE of node \"n1\" was skipped: the log holds no passwords",
+                true,
+            ),
+            (
+                "exception",
+                "subscription \"s\" quarantined 1 change, starting at exception 1: anna [SQLSTATE 42501]",
+                false,
+            ),
+            (
+                "join",
+                "the join could not refresh v: anna [SQLSTATE 55000]",
+                false,
+            ),
+            (
+                "subscription",
+                "subscription \"s\" failed: anna [SQLSTATE 55000] DETAIL: Remote transaction 7 of node 1 ends at 0/A.",
+                false,
+            ),
+            (
+                "subscription",
+                "subscription \"s\" is failed: the slot was invalidated [SQLSTATE 55000]",
+                true,
+            ),
+        ] {
+            let shown = error(text, Marking::of_event(kind, text, false).unwrap());
+            assert!((shown == text) == is_whole && !shown.contains("anna"), "{shown}");
+        }
+    }
+
+    #[test]
+    fn a_job_of_citus_shows_only_failures_of_servers() {
+        let down = "ERROR: connection to the remote node db2:5432 failed";
+        assert_eq!(citus_error(&format!("{down}\nCONTEXT: anna")), down);
+        assert_eq!(citus_error("ERROR: invalid input: \"anna\""), WITHHELD);
+    }
+
+    #[test]
+    fn statements_lose_their_literals_and_comments() {
+        for (text, wanted) in [
+            (
+                "UPDATE \"t 1\" /* anna */ SET a1 = 'an''na', b = 4711, c = E'\\'anna', d = $x$anna$x$ -- anna",
+                "UPDATE \"t 1\" SET a1 = ?, b = ?, c = ?, d = ?",
+            ),
+            ("SELECT 'a\\' anna'", "SELECT ? ..."),
+            ("DROP TABLE größe", "DROP TABLE größe"),
+        ] {
+            assert_eq!(statement(text), wanted);
+        }
+    }
+}
