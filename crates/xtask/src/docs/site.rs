@@ -17,6 +17,7 @@ const OTHER_FILES: &[&str] = &[
     "README.md",
     "ARCHITECTURE.md",
     "CHANGELOG.md",
+    "SECURITY.md",
     "CONTRIBUTING.md",
     "LICENSE",
     "monitoring",
