@@ -68,6 +68,7 @@ DECLARE
     tables constant regclass[] := '{ha.added_columns, ha.comparison_results, ha.ddl_job_catalog, ha.dead_row_entries,
         ha.origin_ids, ha.orphan_places, ha.resolver_catalog, ha.row_versions, ha.unsent_changes, ha.waiting_row_entries}';
     own_timeout constant text := current_setting('lock_timeout');
+    began constant timestamptz := clock_timestamp();
     views text[];
     others text;
     statement text;
@@ -106,6 +107,9 @@ BEGIN
             END LOOP;
             EXIT;
         EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
+            IF own_timeout <> '0' AND clock_timestamp() > began + own_timeout::interval THEN
+                RAISE;
+            END IF;
             PERFORM pg_sleep(0.5);
         END;
     END LOOP;
