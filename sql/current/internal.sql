@@ -1192,6 +1192,13 @@ CREATE TABLE ha.restore_point_catalog (
     PRIMARY KEY (label)
 );
 
+CREATE OR REPLACE FUNCTION ha.restore_statement(statement text, owner text)
+ RETURNS void
+ LANGUAGE c
+ SECURITY DEFINER
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS '$libdir/pg_ha', $function$restore_statement_wrapper$function$;
+
 CREATE OR REPLACE FUNCTION ha.restore_triggers()
  RETURNS trigger
  LANGUAGE plpgsql
