@@ -54,6 +54,29 @@ COMMENT ON FUNCTION ha.restore_statement(text, text) IS
     'internal: runs a statement of a schema dump as a join does, for the rehearsal of an upgrade';
 REVOKE ALL ON FUNCTION ha.restore_statement(text, text) FROM PUBLIC;
 
+-- Foreign keys ------------------------------------------------------------------------------------------------
+
+-- Planning a query runs functions of the table's owner. They can run as the owner only if the caller cannot choose the text.
+CREATE FUNCTION ha.orphan_keys(constraint_oid oid, leaf regclass) RETURNS SETOF text
+    LANGUAGE c STABLE SET search_path = pg_catalog, pg_temp SET row_security = off
+    AS 'MODULE_PATHNAME', 'orphan_keys_wrapper';
+COMMENT ON FUNCTION ha.orphan_keys(oid, regclass) IS
+    'internal: the keys of the rows of one table or partition that violate a foreign key';
+-- Its caller also needs ha.orphans_query(), and the tables.
+GRANT EXECUTE ON FUNCTION ha.orphan_keys(oid, regclass) TO PUBLIC;
+
+CREATE OR REPLACE FUNCTION ha.check_foreign_keys(relation regclass DEFAULT NULL)
+    RETURNS TABLE (relation regclass, constraint_name name, key jsonb)
+    LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp
+    AS $$
+    WITH wanted AS MATERIALIZED (
+        SELECT k.conrelid, k.conname, k.oid, f.leaf
+          FROM ha.foreign_keys() f JOIN pg_constraint k ON k.oid = f.constraint_oid
+         WHERE $1 IS NULL OR $1 IN (k.conrelid, k.confrelid, f.leaf)
+         ORDER BY k.conrelid::regclass::text, k.conname)
+    SELECT w.conrelid::regclass, w.conname, o.key::jsonb FROM wanted w, ha.orphan_keys(w.oid, w.leaf) o (key)
+    $$;
+
 -- Columns of type oid -----------------------------------------------------------------------------------------
 
 -- vacuumlo reads every column of type oid as references to large objects. It stops at a table that it may not read, and

@@ -7,11 +7,11 @@ CREATE OR REPLACE FUNCTION ha.check_foreign_keys(relation regclass DEFAULT NULL:
  SET search_path TO 'pg_catalog', 'pg_temp'
 AS $function$
     WITH wanted AS MATERIALIZED (
-        SELECT k.conrelid, k.conname, ha.orphans_query(k.oid, f.leaf) AS query
+        SELECT k.conrelid, k.conname, k.oid, f.leaf
           FROM ha.foreign_keys() f JOIN pg_constraint k ON k.oid = f.constraint_oid
          WHERE $1 IS NULL OR $1 IN (k.conrelid, k.confrelid, f.leaf)
          ORDER BY k.conrelid::regclass::text, k.conname)
-    SELECT w.conrelid::regclass, w.conname, o.key FROM wanted w, ha.orphans(w.query) o (key)
+    SELECT w.conrelid::regclass, w.conname, o.key::jsonb FROM wanted w, ha.orphan_keys(w.oid, w.leaf) o (key)
     $function$;
 GRANT EXECUTE ON FUNCTION ha.check_foreign_keys(regclass) TO pg_monitor;
 

@@ -1019,6 +1019,15 @@ CREATE TABLE ha.origin_ids (
 );
 GRANT SELECT ON ha.origin_ids TO ha_replication;
 
+CREATE OR REPLACE FUNCTION ha.orphan_keys(constraint_oid oid, leaf regclass)
+ RETURNS SETOF text
+ LANGUAGE c
+ STABLE
+ SET search_path TO 'pg_catalog', 'pg_temp'
+ SET row_security TO 'off'
+AS '$libdir/pg_ha', $function$orphan_keys_wrapper$function$;
+GRANT EXECUTE ON FUNCTION ha.orphan_keys(oid,regclass) TO PUBLIC;
+
 CREATE TABLE ha.orphan_places (
     constraint_oid ha.object_id NOT NULL,
     leaf ha.object_id NOT NULL,

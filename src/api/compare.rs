@@ -100,3 +100,12 @@ fn compare_pace(place: Option<ItemPointerData>) -> bool {
 fn compare_progress() -> Json {
     Json(compare::progress::running())
 }
+
+#[pg_extern(sql = false)]
+fn orphan_keys(constraint_oid: Option<Oid>, leaf: Option<Oid>) -> SetOfIterator<'static, Text> {
+    let keys = compare::foreign_keys::orphan_keys(
+        required("constraint_oid", constraint_oid),
+        required("leaf", leaf),
+    );
+    SetOfIterator::new(or_raise(keys).into_iter().map(Text))
+}

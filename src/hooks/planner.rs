@@ -93,10 +93,11 @@ unsafe extern "C-unwind" fn plan_with_other_rights(
         if copy_guard::is_copy_session() {
             return copy_guard::plan(query, text, next);
         }
-        match Author::of_query(&Dependencies::of(query).relations) {
-            Some(author) => raised::for_author(author, false, || next(query)),
-            None => next(query),
-        }
+        raised::for_author(
+            Author::of_query(&Dependencies::of(query).relations),
+            false,
+            || next(query),
+        )
     }
 }
 

@@ -1,11 +1,13 @@
 //! Raised rights: keeps users' code from running while pg_ha works as a superuser.
 //!
-//! Rights are raised in pg_ha's workers, in its SQL functions that fix the search path, and within [`as_superuser`]. They end where
+//! Rights are raised in pg_ha's workers, in its SQL functions that fix the search path and run as a superuser, and within [`as_superuser`]. They end where
 //! pg_ha or the server switches to a user. Meanwhile, calling a function that no superuser owns is an internal error.
 //!
 //! Some statements need those rights, and yet make the server evaluate what a user wrote: it folds the constants of
 //! generated columns, indexes and partition keys, and checks the domains within literals. Such a statement has an [`Author`]. Each function
 //! in SQL or a procedural language then runs as that role, and of the others only immutable ones may run at all.
+
+mod author;
 
 use std::cell::Cell;
 use std::sync::atomic::AtomicU64;
@@ -14,13 +16,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, Oid};
 
+pub(crate) use self::author::Author;
 use super::error::Report;
 use super::function::{self, Function};
-use super::run_as::{NOBODY, confinement};
+use super::run_as::confinement;
+use super::search_path;
 use super::server::SettingsLevel;
 use super::session::{self, SessionUser, UserContext, is_superuser};
 use super::utility::{AfterStep, Statement, find_table};
-use super::{relation, search_path};
 
 /// The user and the security context that are raised, or 0. The server changes one of them when it switches to a table's
 /// owner. Written for each applied row, for which a static is faster than a thread-local.
@@ -28,56 +31,8 @@ static RAISED: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
     static AUTHOR: Cell<Option<Author>> = const { Cell::new(None) };
-    /// The author of the last statement that was refused.
-    static REFUSED: Cell<Option<Oid>> = const { Cell::new(None) };
-}
-
-/// Who has written the expressions that a statement may evaluate.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Author {
-    /// The owner of the object that the statement creates.
-    role: Option<Oid>,
-    /// The owners of these relations and of their partitions count too. No query of ours has more than two.
-    relations: [Option<Oid>; 2],
-    /// The planner folds only the immutable functions of stored expressions. Any other comes from the query itself.
-    is_planning: bool,
-}
-
-impl Author {
-    /// For a statement that creates an object of this owner.
-    pub(crate) fn of_object(role: Option<Oid>) -> Author {
-        Author {
-            role,
-            ..Author::default()
-        }
-    }
-
-    /// For planning a query on these relations of users. None if there are none, or too many.
-    pub(crate) fn of_query(relations: &[Oid]) -> Option<Author> {
-        let first = relations.first().copied()?;
-        let second = relations.iter().copied().find(|other| *other != first);
-        let is_complete = relations.iter().all(|it| *it == first || Some(*it) == second);
-        is_complete.then_some(Author {
-            role: None,
-            relations: [Some(first), second],
-            is_planning: true,
-        })
-    }
-
-    /// The role that a function runs as. That is a superuser only if all authors and its owner are superusers.
-    fn role_for(self, function: Function) -> Oid {
-        let roots = self.relations.into_iter().flatten();
-        let family = roots.flat_map(|root| relation::inheritors(root, pg_sys::NoLock as i32));
-        let owners = family.filter_map(relation::owner);
-        let mut ordinary: Vec<Oid> = owners.chain(self.role).collect();
-        ordinary.retain(|role| !is_superuser(*role));
-        match ordinary.first() {
-            None => function.owner,
-            Some(_) if ordinary.contains(&function.owner) => function.owner,
-            Some(first) if ordinary.iter().all(|role| role == first) => *first,
-            Some(_) => NOBODY,
-        }
-    }
+    /// Whether a statement was refused that its object's owner could run.
+    static REFUSED: Cell<bool> = const { Cell::new(false) };
 }
 
 /// What pg_ha knows about the current user. An abort restores the user, but not this.
@@ -179,6 +134,13 @@ pub(crate) fn as_superuser<R>(work: impl FnOnce() -> R) -> R {
     result
 }
 
+/// Runs queries that pg_ha has written with the caller's rights, which users' code must not get either.
+pub(crate) fn as_caller<R>(work: impl FnOnce() -> R) -> R {
+    let _restore = Restore::current();
+    mark();
+    work()
+}
+
 /// Runs one of pg_ha's own queries, which a hook may start in the middle of a statement that has an author.
 pub(super) fn without_author<R>(work: impl FnOnce() -> R) -> R {
     let _restore = Restore::current();
@@ -210,7 +172,7 @@ impl Authored {
         Authored {
             state,
             user,
-            settings: SettingsLevel::open(&[]),
+            settings: SettingsLevel::open(&session::SERIAL),
         }
     }
 
@@ -252,8 +214,8 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     Some(AfterStep::new(move || authored.end()))
 }
 
-/// If the last error came from a statement that only its author may run: that role.
-pub(crate) fn take_refused() -> Option<Oid> {
+/// Whether the last error came from a statement that only its object's owner may run.
+pub(crate) fn take_refused() -> bool {
     REFUSED.take()
 }
 
@@ -291,13 +253,13 @@ fn check_expression(function: Oid) {
     if is_superuser(role) || is_harmless && function.may_be_called_by(role) {
         return;
     }
-    REFUSED.set(Some(role).filter(|role| *role != NOBODY));
+    REFUSED.set(author.role == Some(role));
     Report::new(
         Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
         format!("cannot call function {} as a superuser", function.label()),
     )
     .detail("The statement evaluates an expression that a less privileged role has written.")
-    .hint("Give the table and its partitions one owner, who may execute the function.")
+    .hint("Give the object, its partitions and its domains one owner, who may execute the function.")
     .raise();
 }
 
@@ -335,7 +297,7 @@ impl Call {
     pub(crate) fn begin(function: Oid) -> Call {
         let (state, user) = (State::current(), UserContext::current());
         // One function of the extension runs as its definer under the caller's path.
-        let may_raise = search_path::is_own() || user.is_switched() && is_superuser(user.user());
+        let may_raise = (search_path::is_own() || user.is_switched()) && is_superuser(user.user());
         let function = (is_possible() || may_raise).then(|| Function::find(function));
         let mut switch = None;
         match (function.flatten(), state.author) {

@@ -309,13 +309,15 @@ impl Drop for SessionUser {
     }
 }
 
-/// Runs `work` with another value of `session_user`, and without parallel workers: after an error among those, the user
-/// could not be switched back. The current user stays.
+/// Settings for work in which the session user changes. Parallel workers would not follow that change, and after an error
+/// among them the user could not be switched back.
+pub(crate) const SERIAL: [(&CStr, &CStr); 2] = [
+    (c"max_parallel_workers_per_gather", c"0"),
+    (c"max_parallel_maintenance_workers", c"0"),
+];
+
+/// Runs `work` with another value of `session_user`. The current user stays.
 pub(crate) fn with_session_user<R>((role, superuser): (Oid, bool), work: impl FnOnce() -> R) -> R {
-    const SERIAL: [(&CStr, &CStr); 2] = [
-        (c"max_parallel_workers_per_gather", c"0"),
-        (c"max_parallel_maintenance_workers", c"0"),
-    ];
     let _session_user = SessionUser::switch(role, superuser);
     server::with_settings(&SERIAL, work)
 }

@@ -41,6 +41,8 @@ CREATE DOMAIN app.reading AS integer CHECK (pg_catalog.pg_read_file('PG_VERSION'
 RESET ROLE;
 SELECT ha.restore_statement('CREATE TABLE public.folded (n integer GENERATED ALWAYS AS (app.noisy(1)) STORED);', 'raised_owner');
 SELECT ha.restore_statement($$CREATE TABLE app.reader (list app.reading[] DEFAULT '{1}');$$, 'raised_owner');
+-- a superuser's object does not lend its rights to the check of an ordinary role's domain
+SELECT ha.restore_statement($$CREATE VIEW public.reader AS SELECT '{1}'::app.reading[];$$, quote_ident(current_user));
 SELECT current_user = session_user AS same_user, current_setting('is_superuser') AS is_superuser;
 
 DROP FUNCTION ha.planted, public.chosen;

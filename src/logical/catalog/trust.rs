@@ -3,13 +3,24 @@
 
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
-use crate::pg::error::{Report, SqlResult};
-use crate::pg::spi;
+use super::membership::extension_relation;
+use crate::pg::error::{Report, SqlResult, or_raise};
+use crate::pg::utility::as_extension_owner;
+use crate::pg::{session, spi, subxact};
 
 /// The SQL condition for the session's role. Only `ha.node_join` sets the groups of `ha.join_state`.
 pub(crate) const IS_TRUSTED: &str = "(ha.schema_mode() = 'automatic' \
      OR EXISTS (SELECT FROM ha.join_state WHERE groups <> '{}') \
      OR has_function_privilege(session_user, 'ha.node_join(text, name, text, text)', 'EXECUTE'))";
+
+/// Whether the session's role is a superuser, or [`IS_TRUSTED`] holds. Keeps no lock.
+pub(crate) fn is_session_trusted() -> bool {
+    let query = format!("SELECT WHERE {IS_TRUSTED}");
+    let read = || or_raise(spi::read_one(&query, &[], |_| Ok(())).map_err(Report::from)).is_some();
+    // The catalog of release 0.1.0 has none of the condition's objects.
+    session::current_user().1
+        || extension_relation(c"join_state").is_some() && subxact::run_and_unlock(|| as_extension_owner(read))
+}
 
 /// Fails unless [`IS_TRUSTED`] holds. In a `SECURITY DEFINER` function.
 pub(crate) fn require_trusted(action: &str) -> SqlResult<()> {

@@ -12,7 +12,7 @@ use crate::node::prerequisites::Check;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::run_as::{self, Operation};
 use crate::pg::spi::{self, read, read_one};
-use crate::pg::{bgworker, subxact};
+use crate::pg::{bgworker, raised, subxact};
 
 /// The blocks that all foreign keys share, and the least that each gets.
 const BLOCKS: i32 = 8192;
@@ -173,4 +173,17 @@ pub(crate) fn check() -> SqlResult<Option<Check>> {
         "One node deleted a parent while another wrote its child, and a dump of this database will not restore. List the \
          rows with ha.check_foreign_keys(). Delete them, or insert their parents, on one node.",
     )))
+}
+
+/// The keys of all orphans of one table or partition, as JSON. They are read with the caller's privileges.
+pub(crate) fn orphan_keys(constraint: Oid, leaf: Oid) -> SqlResult<Vec<String>> {
+    let arguments = [constraint.into(), leaf.into()];
+    let query = read("SELECT ha.orphans_query($1, $2)", &arguments, |row| {
+        row.maybe::<String>(1)
+    })?;
+    let Some(query) = query.into_iter().flatten().next() else {
+        return Ok(Vec::new());
+    };
+    let keys = format!("SELECT key::text FROM ({query}) orphans");
+    Ok(raised::as_caller(|| read(&keys, &[], |row| row.get(1)))?)
 }

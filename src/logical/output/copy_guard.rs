@@ -3,8 +3,9 @@
 //! A copy with a row filter, of a partitioned table, or of row versions is a query. It names no object of the table's
 //! owner, but the planner evaluates calls with constant arguments in the table's indexes, constraints and statistics as
 //! the current user, often a superuser. A copy's session therefore plans queries on users' tables as a role without
-//! privileges, and only those calls run as the owner. The whole query must not: the replication role writes it, and would
-//! gain the owner's privileges. The executor checks read access later.
+//! privileges. Those calls run as the table's owner if the subscriber may manage this node anyway. Otherwise they must not:
+//! the replication role writes the query, and could make the planner call its own functions. The executor checks read
+//! access later.
 //!
 //! The guard also expands tombstone batches for the copy of tombstones.
 #![allow(unsafe_code)]
@@ -16,8 +17,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::{self, Oid};
 
-use crate::logical::catalog::residency;
-use crate::logical::catalog::tombstones;
+use crate::logical::catalog::{residency, tombstones, trust};
 use crate::pg::error::Report;
 use crate::pg::query::{self, Dependencies};
 use crate::pg::raised::{self, Author};
@@ -76,12 +76,13 @@ pub(crate) unsafe fn plan(
     if has_view || calls_functions && tables.iter().any(is_ordinary) {
         reject_user_code();
     }
+    let author = match !calls_functions && trust::is_session_trusted() {
+        true => Author::of_query(&tables),
+        false => Author::UNKNOWN,
+    };
     let _rights = raised::Restore::current();
     let saved_user = ApplyUser::NOBODY.begin();
-    let planned = match Author::of_query(&tables).filter(|_| !calls_functions) {
-        Some(author) => raised::for_author(author, false, || next(query)),
-        None => next(query),
-    };
+    let planned = raised::for_author(author, false, || next(query));
     saved_user.end();
     planned
 }

@@ -43,7 +43,8 @@ pub(crate) fn defer(table: Oid) -> Result<Vec<Oid>, Error> {
         if with_latest_snapshot(|| server::holds_rows(oid)) {
             continue;
         }
-        // Not those with functions that may need a search_path: REINDEX and its parallel workers give them none.
+        // Not those that may call a user's function, also in a domain's check: the parallel workers of REINDEX would give it
+        // neither its search_path nor its session user.
         indexes.extend(crate::pg::spi::write(
             "UPDATE pg_catalog.pg_index SET indisready = false, indisvalid = false \
               WHERE indrelid = $1 AND indisready AND indisvalid AND indislive \
@@ -52,6 +53,9 @@ pub(crate) fn defer(table: Oid) -> Result<Vec<Oid>, Error> {
                                  WHERE d.classid = 'pg_catalog.pg_class'::regclass AND d.objid = indexrelid \
                                    AND d.refclassid = 'pg_catalog.pg_proc'::regclass \
                                    AND l.lanname NOT IN ('c', 'internal')) \
+                AND NOT EXISTS (SELECT FROM pg_catalog.pg_depend d JOIN pg_catalog.pg_type t ON t.oid = d.refobjid \
+                                 WHERE d.classid = 'pg_catalog.pg_class'::regclass AND d.objid = indexrelid \
+                                   AND d.refclassid = 'pg_catalog.pg_type'::regclass AND t.typtype = 'd') \
           RETURNING indexrelid",
             &[oid.into()],
             |row| row.get::<Oid>(1),

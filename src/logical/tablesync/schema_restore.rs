@@ -83,8 +83,9 @@ pub(crate) fn restore_parts(parts: &[Part]) -> SqlResult<()> {
     })
 }
 
-/// A part whose expressions a superuser must not evaluate is run by its owner. Such parts are rare, and a subtransaction
-/// for each part would be slow. So the parts before one are rolled back with it, and run again.
+/// A part is run by its owner if a superuser must not evaluate its expressions, or if one is immutable only when the planner
+/// inlines its functions. Such parts are rare, and a subtransaction for each part would be slow. So the parts before one are
+/// rolled back with it, and run again.
 fn run_parts(mut parts: &[Part]) -> SqlResult<()> {
     loop {
         let mut done = 0;
@@ -93,13 +94,20 @@ fn run_parts(mut parts: &[Part]) -> SqlResult<()> {
             Ok(outcome) => return outcome,
             Err(caught) => Report::from(caught),
         };
-        let (Some(owner), Some((before, [refused, after @ ..]))) =
-            (raised::take_refused(), parts.split_at_checked(done))
+        let needs_owner = raised::take_refused() || error.code() == Code::ERRCODE_INVALID_OBJECT_DEFINITION;
+        let (before, rest) = parts.split_at(done);
+        let Some((
+            refused @ Part {
+                owner: Some(owner), ..
+            },
+            after,
+        )) = rest.split_first().filter(|_| needs_owner)
         else {
             error.raise();
         };
         before.iter().try_for_each(run)?;
-        session::as_owner(owner, || spi::execute(&refused.text, &[]))?;
+        let execute = || user_path::disabled_for(|| spi::execute(&refused.text, &[]));
+        session::as_owner(role_oid(owner)?, execute)?;
         parts = after;
     }
 }

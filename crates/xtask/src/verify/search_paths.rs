@@ -103,6 +103,9 @@ fn sets_fixed_path(rest: &str) -> bool {
     // In set_config() a quote ends the list. With SET, a list in quotes would be the name of one schema.
     let after = |start: &str| dense.strip_prefix(start)?.strip_prefix("pg_catalog,pg_temp");
     after("=").is_some_and(|more| !more.starts_with(','))
+        || dense
+            .strip_prefix("to'pg_catalog','pg_temp'")
+            .is_some_and(|more| !more.starts_with(','))
         || after("','").is_some_and(|more| more.starts_with('\''))
 }
 

@@ -8,6 +8,12 @@ use crate::harness::sql::literal;
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "privileges_link_role",
+    "a link role that may only read has its own function run as a table's owner",
+    link_role,
+)
+.full_only(),
+Scenario::new(
     "privileges_range_copy",
     "the queries of a copy in ranges run an owner's functions as the link role, or its triggers see a superuser's session",
     ranges,
@@ -53,4 +59,38 @@ fn ranges(stage: &Stage) -> Result<()> {
     require_run(one, "walsender", &["predicate"])?;
     require_run(two, "pg_ha applier", &["trigger"])?;
     two.expect("SELECT count(*) FROM probe.large", "6001")
+}
+
+fn link_role(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(1))?;
+    cluster.create_nodes()?;
+    let node = cluster.node(1)?;
+    node.exec(probes::SET_UP)?;
+    node.exec("CREATE ROLE link LOGIN REPLICATION IN ROLE ha_replication, pg_read_all_data")?;
+    log_in(node, OWNER)?.exec("CREATE TABLE probe.t (k int PRIMARY KEY)")?;
+    let mut psql = node.install.command("psql", None);
+    psql.args([
+        "-XAt",
+        "-d",
+        &format!("{} user=link replication=database", node.dsn()),
+    ]);
+    for statement in [
+        "CREATE FUNCTION pg_temp.f() RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN
+             RAISE WARNING 'may write: %', has_table_privilege('probe.t', 'INSERT'); RETURN 1; END $$",
+        "CREATE TEMP TABLE mine (k int); CREATE STATISTICS pg_temp.of_mine ON (k + pg_temp.f()) FROM mine",
+        "SET pg_ha.knows_residency = on",
+        "DO $$ BEGIN RAISE WARNING 'planning'; END $$",
+        "SELECT FROM probe.t WHERE EXISTS (SELECT FROM mine)",
+    ] {
+        psql.args(["-c", statement]);
+    }
+    let messages = String::from_utf8_lossy(&psql.output()?.stderr).into_owned();
+    let (_, planned) = messages.split_once("planning").unwrap_or_default();
+    // Without privileges, the function may not even name the table.
+    ensure!(
+        !planned.contains("may write: t")
+            && (planned.contains("may write: f") || planned.contains("permission denied")),
+        "{messages}"
+    );
+    Ok(())
 }

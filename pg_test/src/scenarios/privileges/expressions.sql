@@ -38,6 +38,13 @@ ALTER TABLE @schema.items ADD CHECK (n < 99 + probe.run('check not valid')) NOT 
 CREATE TABLE @schema.rehearsed (k int, n int, s text, folded int GENERATED ALWAYS AS (probe.run('rehearsal')) STORED);
 CREATE TABLE @schema.keyless (k int, n int, s text, pair @schema.pair);
 CREATE INDEX ON @schema.keyless ((k + probe.run('index without key')));
+-- The server builds even an empty index with parallel workers here, and accepts a volatile function if it can inline that.
+CREATE TABLE @schema.built (k int PRIMARY KEY, n int, s text) WITH (parallel_workers = 2);
+CREATE FUNCTION @schema.in_parallel() RETURNS int IMMUTABLE PARALLEL SAFE LANGUAGE plpgsql
+    AS $$ BEGIN RETURN probe.run('parallel build'); END $$;
+CREATE INDEX ON @schema.built ((k + @schema.in_parallel()));
+CREATE FUNCTION @schema.plus(a int) RETURNS int LANGUAGE sql AS 'SELECT a + 1';
+CREATE INDEX ON @schema.built (@schema.plus(k));
 CREATE UNLOGGED TABLE @schema.unlogged (k int PRIMARY KEY, n @schema.checked, s text);
 CREATE INDEX ON @schema.unlogged ((k + probe.run('unlogged index')));
 CREATE TABLE @schema.lines (k int PRIMARY KEY, n int REFERENCES @schema.items ON DELETE CASCADE, s text);

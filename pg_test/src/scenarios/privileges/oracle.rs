@@ -67,7 +67,7 @@ const RULES: &[&str] = &[
     "CREATE TABLE @schema.parts_high PARTITION OF @schema.parts FOR VALUES FROM (9000) TO (9000 + probe.run('bound'))",
     "CREATE TABLE @schema.copied AS SELECT k, pair, probe.run('query') AS n FROM @schema.items",
     "REFRESH MATERIALIZED VIEW CONCURRENTLY @schema.kept",
-    "TRUNCATE @schema.keyless, @schema.parts_high",
+    "TRUNCATE @schema.keyless, @schema.built, @schema.parts_high",
     // The library is loaded only on the second node.
     "SET auto_explain.log_min_duration = 12345",
     "CREATE INDEX ON @schema.lines ((k + probe.run('later index')))",
@@ -216,6 +216,11 @@ fn call_everything(node: &Node, session: &mut Session, role: &str, schema: &str)
         calls.len()
     );
     if role == MONITOR {
+        // The planner folds the caller's function too, which must not run as the table's owner.
+        let own = format!(
+            "SELECT pg_catalog.to_jsonb(probe.run('in a query', '{MONITOR}')) AS key FROM {schema}.literals"
+        );
+        session.exec(&format!("SELECT ha.orphans({})", literal(&own)))?;
         session.exec(
             "SELECT FROM ha.doctor(); SELECT FROM ha.schema_diff(); SELECT FROM ha.check_foreign_keys()",
         )?;

@@ -16,7 +16,7 @@ use crate::logical::conflict::tombstones;
 use crate::logical::sequence;
 use crate::pg::relation::inheritors;
 use crate::pg::run_as::{ApplyUser, Operation};
-use crate::pg::{bgworker, compat, latch, lock, raised, server, spi, xact};
+use crate::pg::{bgworker, compat, latch, lock, raised, server, session, spi, xact};
 use crate::shmem::tombstone_hints;
 
 /// Whether foreign keys of other tables reference one of these. Those tables are not truncated along with them, because
@@ -67,7 +67,8 @@ pub(crate) fn truncate(tables: &[&Target], restart_sequences: bool) -> Result<()
         }
         for (apply_user, oids) in groups(wanted, lock) {
             let saved_user = apply_user.map(ApplyUser::begin);
-            let truncate = || command(&oids, restart_sequences, lock);
+            let truncate =
+                || server::with_settings(&session::SERIAL, || command(&oids, restart_sequences, lock));
             match saved_user {
                 Some(saved_user) => {
                     truncate();
