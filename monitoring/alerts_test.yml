@@ -39,117 +39,163 @@ tests:
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: warning, job: pg_ha, instance: db1 }
-            exp_annotations: { summary: "The server at db1 is down." }
+            exp_annotations:
+              summary: "The server at db1 is down."
+              runbook: "docs/guides/alerts.md#pghanodedown"
       - alertname: PgHaNoPrimary
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: critical, scope: g }
-            exp_annotations: { summary: "No member of group g accepts commits. See ha.explain_failover()." }
+            exp_annotations:
+              summary: "No member of group g accepts commits. See ha.explain_failover()."
+              runbook: "docs/guides/alerts.md#pghanoprimary"
       - alertname: PgHaPrimaryChanged
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: info, scope: g }
-            exp_annotations: { summary: "Group g has changed its primary. See ha.history." }
+            exp_annotations:
+              summary: "Group g has changed its primary. See ha.history."
+              runbook: "docs/guides/alerts.md#pghaprimarychanged"
       - alertname: PgHaFailoverPaused
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: warning, scope: g }
-            exp_annotations: { summary: "Automatic failover of group g is paused. Run ha.resume()." }
+            exp_annotations:
+              summary: "Automatic failover of group g is paused. Run ha.resume()."
+              runbook: "docs/guides/alerts.md#pghafailoverpaused"
       - alertname: PgHaStandbyNotStreaming
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: warning, scope: g, member: n2 }
-            exp_annotations: { summary: "Standby n2 does not stream. See ha.status." }
+            exp_annotations:
+              summary: "Standby n2 does not stream. See ha.status."
+              runbook: "docs/guides/alerts.md#pghastandbynotstreaming"
       - alertname: PgHaStandbyLag
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: warning, scope: g, member: n2 }
-            exp_annotations: { summary: "Standby n2 is more than 256 MB behind its primary." }
+            exp_annotations:
+              summary: "Standby n2 is more than 256 MB behind its primary."
+              runbook: "docs/guides/alerts.md#pghastandbylag"
       - alertname: PgHaSubscriptionDown
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: critical, scope: g, name: n1, subscription: s }
-            exp_annotations: { summary: "Subscription s on n1 has stopped. See ha.status_subscriptions." }
+            exp_annotations:
+              summary: "Subscription s on n1 has stopped. See ha.status_subscriptions."
+              runbook: "docs/guides/alerts.md#pghasubscriptiondown"
       - alertname: PgHaTokenHolderUnreachable
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: critical, scope: g, name: n1, write_set: default, holder: us }
-            exp_annotations: { summary: "n1 cannot write default without group us. Only if that is gone for good: SELECT ha.node_part('us', force => true)" }
+            exp_annotations:
+              summary: "n1 cannot write default without group us. Only if that is gone for good: SELECT ha.node_part('us', force => true)"
+              runbook: "docs/guides/alerts.md#pghatokenholderunreachable"
       - alertname: PgHaSubscriptionLag
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: warning, scope: g, name: n1, subscription: s }
-            exp_annotations: { summary: "Subscription s on n1 is more than 256 MB behind." }
+            exp_annotations:
+              summary: "Subscription s on n1 is more than 256 MB behind."
+              runbook: "docs/guides/alerts.md#pghasubscriptionlag"
       - alertname: PgHaExceptionsPending
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: warning, scope: g, name: n1, subscription: s }
-            exp_annotations: { summary: "Changes of s are in quarantine on n1. See ha.exceptions." }
+            exp_annotations:
+              summary: "Changes of s are in quarantine on n1. See ha.exceptions."
+              runbook: "docs/guides/alerts.md#pghaexceptionspending"
       - alertname: PgHaSlotRetainsWal
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: warning, scope: g, name: n1, slot: a }
-            exp_annotations: { summary: "Slot a retains more than 10 GB of WAL on n1." }
+            exp_annotations:
+              summary: "Slot a retains more than 10 GB of WAL on n1."
+              runbook: "docs/guides/alerts.md#pghaslotretainswal"
       - alertname: PgHaSlotLost
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: critical, scope: g, name: n1, slot: a }
-            exp_annotations: { summary: "Slot a on n1 has lost its WAL." }
+            exp_annotations:
+              summary: "Slot a on n1 has lost its WAL."
+              runbook: "docs/guides/alerts.md#pghaslotlost"
       - alertname: PgHaDoctorFinding
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: warning, scope: g, name: n1, check: library }
-            exp_annotations: { summary: "Check library fails on n1. See ha.doctor()." }
+            exp_annotations:
+              summary: "Check library fails on n1. See ha.doctor()."
+              runbook: "docs/guides/alerts.md#pghadoctorfinding"
       - alertname: PgHaMonitorDown
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: warning, scope: g, name: n1 }
-            exp_annotations: { summary: "Replication metrics of n1 are missing. Check max_worker_processes." }
+            exp_annotations:
+              summary: "Replication metrics of n1 are missing. Check max_worker_processes."
+              runbook: "docs/guides/alerts.md#pghamonitordown"
       - alertname: PgHaPoolClientsWaiting
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: warning, scope: g, name: n1, database: d }
-            exp_annotations: { summary: "Clients of d wait for a backend on n1. See ha.status_router." }
+            exp_annotations:
+              summary: "Clients of d wait for a backend on n1. See ha.status_router."
+              runbook: "docs/guides/alerts.md#pghapoolclientswaiting"
       - alertname: PgHaArchiveFailing
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: critical, scope: g }
-            exp_annotations: { summary: "Group g cannot archive its WAL. See ha.status_archive." }
+            exp_annotations:
+              summary: "Group g cannot archive its WAL. See ha.status_archive."
+              runbook: "docs/guides/backup-alerts.md#pghaarchivefailing"
       - alertname: PgHaArchiveGap
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: warning, scope: g }
-            exp_annotations: { summary: "The WAL archive of group g has a gap. Take a new backup." }
+            exp_annotations:
+              summary: "The WAL archive of group g has a gap. Take a new backup."
+              runbook: "docs/guides/backup-alerts.md#pghaarchivegap"
       - alertname: PgHaBackupOverdue
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: critical, scope: g }
-            exp_annotations: { summary: "The last backup of group g has failed or is late. See ha.backups." }
+            exp_annotations:
+              summary: "The last backup of group g has failed or is late. See ha.backups."
+              runbook: "docs/guides/backup-alerts.md#pghabackupoverdue"
       - alertname: PgHaBackupNotVerified
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: warning, scope: g }
-            exp_annotations: { summary: "The last verification of a backup of group g has failed or is late. See ha.backups." }
+            exp_annotations:
+              summary: "The last verification of a backup of group g has failed or is late. See ha.backups."
+              runbook: "docs/guides/backup-alerts.md#pghabackupnotverified"
       - alertname: PgHaShardGroupDown
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: critical, scope: g, group: a }
-            exp_annotations: { summary: "Group g cannot use group a. See ha.status_shard_groups." }
+            exp_annotations:
+              summary: "Group g cannot use group a. See ha.status_shard_groups."
+              runbook: "docs/guides/backup-alerts.md#pghashardgroupdown"
       - alertname: PgHaShardPreparedTransaction
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: warning, group: a }
-            exp_annotations: { summary: "A prepared transaction holds its locks in group a. See pg_prepared_xacts there." }
+            exp_annotations:
+              summary: "A prepared transaction holds its locks in group a. See pg_prepared_xacts there."
+              runbook: "docs/guides/backup-alerts.md#pghashardpreparedtransaction"
       - alertname: PgHaRebalanceFailed
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: warning, scope: g }
-            exp_annotations: { summary: "The last rebalance of g has failed. See ha.status_rebalance." }
+            exp_annotations:
+              summary: "The last rebalance of g has failed. See ha.status_rebalance."
+              runbook: "docs/guides/backup-alerts.md#pgharebalancefailed"
       - alertname: PgHaRestorePointNotArchived
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: critical, scope: g }
-            exp_annotations: { summary: "A group of g has not archived a restore point for 15 minutes. See ha.restore_points." }
+            exp_annotations:
+              summary: "A group of g has not archived a restore point for 15 minutes. See ha.restore_points."
+              runbook: "docs/guides/backup-alerts.md#pgharestorepointnotarchived"
   # A healthy group of the same name hides nothing.
   - interval: 1m
     input_series:
@@ -162,9 +208,13 @@ tests:
         eval_time: 5m
         exp_alerts:
           - exp_labels: { severity: critical, namespace: shop, scope: db-0 }
-            exp_annotations: { summary: "No member of group db-0 accepts commits. See ha.explain_failover()." }
+            exp_annotations:
+              summary: "No member of group db-0 accepts commits. See ha.explain_failover()."
+              runbook: "docs/guides/alerts.md#pghanoprimary"
       - alertname: PgHaStandbyNotStreaming
         eval_time: 5m
         exp_alerts:
           - exp_labels: { severity: warning, cluster: eu, scope: db-0, member: db-1 }
-            exp_annotations: { summary: "Standby db-1 does not stream. See ha.status." }
+            exp_annotations:
+              summary: "Standby db-1 does not stream. See ha.status."
+              runbook: "docs/guides/alerts.md#pghastandbynotstreaming"
