@@ -119,8 +119,11 @@ fn monitoring(stage: &Stage) -> Result<()> {
     let panels = dashboard["panels"]
         .as_array()
         .context("the dashboard has no panels")?;
+    // A collapsed row contains its panels.
+    let folded = panels.iter().filter_map(|row| row["panels"].as_array()).flatten();
     let targets = panels
         .iter()
+        .chain(folded)
         .filter_map(|panel| panel["targets"].as_array())
         .flatten();
     let queries: Vec<&str> = targets.filter_map(|target| target["expr"].as_str()).collect();
@@ -134,10 +137,10 @@ fn monitoring(stage: &Stage) -> Result<()> {
         .args(["check", "rules", "--lint=none"])
         .arg(directory.join("rules.yml")))?;
     let used = metric_names(&(queries.join(" ") + &fs::read_to_string(shipped("alerts.yml"))?));
-    // These need a sharded cluster, or a token's holder that is down.
+    // These need a sharded cluster, or strict tables.
     let missing: Vec<&String> = used
         .difference(&exported)
-        .filter(|name| !name.starts_with("pg_ha_shard_") && *name != "pg_ha_write_set_holder_unreachable")
+        .filter(|name| !name.starts_with("pg_ha_shard_") && !name.starts_with("pg_ha_write_set_"))
         .collect();
     ensure!(missing.is_empty(), "no node exports {missing:?}");
 
