@@ -70,6 +70,8 @@ pub(crate) fn link_networks(texts: &str, members: &[Network]) -> Vec<Network> {
 struct Form {
     kind: String,
     users: String,
+    /// Whether the clients' line names the database `postgres` too.
+    has_postgres: bool,
     /// With its options.
     method: String,
 }
@@ -79,6 +81,7 @@ impl Form {
         Form {
             kind: kind.to_owned(),
             users: users.to_owned(),
+            has_postgres: true,
             method: SCRAM.to_owned(),
         }
     }
@@ -103,6 +106,7 @@ impl Form {
         Some(Form {
             kind: rules.iter().max_by_key(by_kind)?.kind.clone(),
             users: rules.iter().max_by_key(|rule| rule.users != "all")?.users.clone(),
+            has_postgres: rules.iter().all(|rule| rule.names_database("postgres")),
             method: method.unwrap_or(SCRAM).to_owned(),
         })
     }
@@ -166,8 +170,13 @@ impl Additions {
     /// Adds a database's lines for the link role's networks, and for the clients'.
     fn admit(&mut self, text: &str, database: &str, [link, clients]: [&[Network]; 2], style: &Style) {
         let line = |form: &Form, other: &str, network: Network| {
-            let (Form { kind, users, method }, database) = (form, quote_identifier(database));
-            format!("{kind}  {database},{other}  {users}  {network}  {method}  {MARK}\n")
+            let (
+                Form {
+                    kind, users, method, ..
+                },
+                database,
+            ) = (form, quote_identifier(database));
+            format!("{kind}  {database}{other}  {users}  {network}  {method}  {MARK}\n")
         };
         let rules = rule::all(text);
         for &network in link {
@@ -176,16 +185,21 @@ impl Additions {
                 is_link(rule)
                     || rule.names_user(LINK_ROLE) && rule.network().is_some_and(|part| network.contains(part))
             };
-            let line = line(&style.link, "replication", network);
+            let line = line(&style.link, ",replication", network);
             match rules.iter().rfind(precedes) {
                 Some(rule) => self.after.push((rule.last_line.clone(), line)),
                 None => self.top += &line,
             }
         }
         // A router reaches the other members with its client's login. The command finds ha.database through "postgres".
+        let other = if style.clients.has_postgres {
+            ",postgres"
+        } else {
+            ""
+        };
         let lines = clients
             .iter()
-            .map(|&network| line(&style.clients, "postgres", network));
+            .map(|&network| line(&style.clients, other, network));
         self.bottom.extend(lines);
     }
 
@@ -395,6 +409,16 @@ hostssl  \"shop\",postgres  +staff  10.1.0.0/16  ldap ldapprefix=\"cn=#, \"  # p
                     "hostssl  \"shop\",postgres  +staff  10.2.0.0/16  ldap ldapprefix=\"cn=#, \"  # pg_ha"
                 ),
             ]
+        );
+    }
+
+    #[test]
+    fn a_new_network_gets_no_database_that_was_taken_out() {
+        let narrowed = with_networks("", "shop", &networks(&["10.1.0.0/16"])).replace(",postgres", "");
+        let wider = with_networks(&narrowed, "shop", &networks(&["10.2.0.0/16"]));
+        assert!(
+            wider.contains("host  \"shop\"  all  10.2.0.0/16") && !wider.contains("postgres"),
+            "{wider}"
         );
     }
 
