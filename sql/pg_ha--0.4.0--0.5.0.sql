@@ -79,66 +79,22 @@ CREATE OR REPLACE FUNCTION ha.check_foreign_keys(relation regclass DEFAULT NULL)
 
 -- Columns of type oid -----------------------------------------------------------------------------------------
 
--- vacuumlo reads every column of type oid as references to large objects. It stops at a table that it may not read, and
--- keeps an orphan whose OID it finds.
-CREATE DOMAIN ha.object_id AS oid;
-COMMENT ON DOMAIN ha.object_id IS 'an OID that refers to no large object';
-
--- ALTER TABLE would need the views dropped, with their grants. It would also give the indexes new OIDs, under sessions
--- that have looked them up and wait for the lock.
-DO $retype$
+-- vacuumlo reads every column of type oid, and stops at one that it may not read. These hold the numbers of tables, indexes,
+-- functions and origins, which any role can read in the catalogs.
+DO $grant$
 DECLARE
-    tables constant regclass[] := '{ha.added_columns, ha.comparison_results, ha.ddl_job_catalog, ha.dead_row_entries,
-        ha.origin_ids, ha.orphan_places, ha.resolver_catalog, ha.row_versions, ha.unsent_changes, ha.waiting_row_entries}';
-    own_timeout constant text := current_setting('lock_timeout');
-    began constant timestamptz := clock_timestamp();
-    views text[];
-    others text;
     statement text;
 BEGIN
-    SELECT array_agg(DISTINCT format('CREATE OR REPLACE VIEW %s AS %s', v.oid::regclass, pg_get_viewdef(v.oid)))
-               FILTER (WHERE v.oid IS NOT NULL),
-           string_agg(DISTINCT pg_describe_object(d.classid, d.objid, 0), ', ') FILTER (WHERE v.oid IS NULL)
-      INTO views, others
-      FROM pg_attribute a
-      JOIN pg_depend d ON d.refclassid = 'pg_class'::regclass AND (d.refobjid, d.refobjsubid) = (a.attrelid, a.attnum)
-      LEFT JOIN pg_rewrite r ON d.classid = r.tableoid AND d.objid = r.oid
-      LEFT JOIN pg_class v ON v.oid = r.ev_class AND v.relnamespace = 'ha'::regnamespace
-     WHERE a.attrelid = ANY (tables) AND a.attnum > 0 AND a.atttypid = 'oid'::regtype
-       AND d.classid NOT IN ('pg_class'::regclass, 'pg_constraint'::regclass);
-    IF others IS NOT NULL THEN
-        RAISE dependent_objects_still_exist USING
-            MESSAGE = 'cannot change the columns of type oid in schema ha because other objects depend on them',
-            DETAIL = format('They are: %s.', others),
-            HINT = 'Drop them, and create them again after the update.';
-    END IF;
-
-    -- Workers lock these tables in other orders, so this gives its locks up before a deadlock is detected.
-    PERFORM set_config('lock_timeout', '100ms', true);
+    FOR statement IN
+        SELECT format('GRANT SELECT (%I) ON %s TO PUBLIC', a.attname, c.oid::regclass)
+          FROM pg_class c JOIN pg_attribute a ON a.attrelid = c.oid
+          JOIN pg_depend d ON (d.classid, d.objid, d.deptype) = (c.tableoid, c.oid, 'e')
+         WHERE c.relnamespace = 'ha'::regnamespace AND c.relkind = 'r' AND a.attnum > 0 AND a.atttypid = 'oid'::regtype
     LOOP
-        BEGIN
-            EXECUTE format('LOCK TABLE %s', array_to_string(tables, ', '));
-            WITH changed AS (
-                UPDATE pg_attribute SET atttypid = 'ha.object_id'::regtype
-                 WHERE attrelid = ANY (tables) AND attnum > 0 AND atttypid = 'oid'::regtype
-             RETURNING attrelid, attnum, atttypid)
-            INSERT INTO pg_depend (classid, objid, objsubid, refclassid, refobjid, refobjsubid, deptype)
-            SELECT 'pg_class'::regclass, attrelid, attnum, 'pg_type'::regclass, atttypid, 0, 'n' FROM changed;
-            -- A view's stored query has the types of the columns that it reads.
-            FOREACH statement IN ARRAY views LOOP
-                EXECUTE statement;
-            END LOOP;
-            EXIT;
-        EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
-            IF own_timeout <> '0' AND clock_timestamp() > began + own_timeout::interval THEN
-                RAISE;
-            END IF;
-            PERFORM pg_sleep(0.5);
-        END;
+        EXECUTE statement;
     END LOOP;
-    PERFORM set_config('lock_timeout', own_timeout, true);
 END
-$retype$;
+$grant$;
 
 -- Errors and statements that may quote rows -------------------------------------------------------------------
 

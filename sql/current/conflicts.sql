@@ -49,8 +49,8 @@ CREATE VIEW ha.comparisons AS
     r.error
    FROM ha.comparison_results r
      JOIN ha.node_catalog n USING (node_id)
-     LEFT JOIN pg_class c ON c.oid = r.relation::oid
-  WHERE c.oid IS NOT NULL OR r.relation::oid = 0::oid;
+     LEFT JOIN pg_class c ON c.oid = r.relation
+  WHERE c.oid IS NOT NULL OR r.relation = 0::oid;
 GRANT SELECT ON ha.comparisons TO pg_monitor;
 
 CREATE VIEW ha.conflict_resolvers AS
@@ -142,7 +142,7 @@ CREATE VIEW ha.dead_rows AS
             WHEN d.committed_at IS NOT NULL THEN d.origin
             ELSE ( SELECT o.node_id
                FROM ha.origin_ids o
-              WHERE o.roident::oid = (pg_xact_commit_timestamp_origin(d.writer)).roident)
+              WHERE o.roident = (pg_xact_commit_timestamp_origin(d.writer)).roident)
         END AS origin
    FROM ( SELECT e.relation,
             e.key,
@@ -245,7 +245,7 @@ CREATE TABLE ha.resolver_catalog (
     resolver text NOT NULL,
     function_schema name,
     function_name name,
-    altered_function ha.object_id,
+    altered_function oid,
     CHECK (resolver = 'function'::text OR function_name IS NULL),
     PRIMARY KEY (relation, conflict_type)
 );
@@ -307,5 +307,5 @@ CREATE VIEW ha.waiting_rows AS
     w.since AS waiting_since,
     w.key
    FROM ha.waiting_row_entries w
-     CROSS JOIN LATERAL ( SELECT COALESCE(has_table_privilege(w.relation::oid, 'SELECT'::text) AND NOT row_security_active(w.relation::oid), false) AS readable) r;
+     CROSS JOIN LATERAL ( SELECT COALESCE(has_table_privilege(w.relation, 'SELECT'::text) AND NOT row_security_active(w.relation), false) AS readable) r;
 GRANT SELECT ON ha.waiting_rows TO pg_monitor;

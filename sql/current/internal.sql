@@ -219,7 +219,7 @@ AS '$libdir/pg_ha', $function$compare_tables_wrapper$function$;
 
 CREATE TABLE ha.comparison_results (
     node_id integer NOT NULL,
-    relation ha.object_id NOT NULL,
+    relation oid NOT NULL,
     differences bigint NOT NULL,
     undecided bigint NOT NULL,
     error text,
@@ -299,7 +299,7 @@ $function$;
 GRANT EXECUTE ON FUNCTION ha.ddl_forget(name) TO ha_replication;
 
 CREATE TABLE ha.ddl_job_catalog (
-    index_oid ha.object_id NOT NULL,
+    index_oid oid NOT NULL,
     action text NOT NULL,
     state text NOT NULL,
     ddl_id bigint,
@@ -351,7 +351,7 @@ CREATE TABLE ha.ddl_trials (
 );
 
 CREATE TABLE ha.dead_row_entries (
-    relation ha.object_id NOT NULL,
+    relation oid NOT NULL,
     key bytea NOT NULL,
     step integer NOT NULL,
     committed_at timestamp with time zone,
@@ -1009,7 +1009,7 @@ END
 $function$;
 
 CREATE TABLE ha.origin_ids (
-    roident ha.object_id NOT NULL,
+    roident oid NOT NULL,
     node_id integer NOT NULL,
     ordinal integer NOT NULL DEFAULT 0,
     node_uid uuid NOT NULL,
@@ -1029,8 +1029,8 @@ AS '$libdir/pg_ha', $function$orphan_keys_wrapper$function$;
 GRANT EXECUTE ON FUNCTION ha.orphan_keys(oid,regclass) TO PUBLIC;
 
 CREATE TABLE ha.orphan_places (
-    constraint_oid ha.object_id NOT NULL,
-    leaf ha.object_id NOT NULL,
+    constraint_oid oid NOT NULL,
+    leaf oid NOT NULL,
     places tid[],
     checked_at timestamp with time zone NOT NULL,
     PRIMARY KEY (constraint_oid, leaf)
@@ -1273,7 +1273,7 @@ CREATE OR REPLACE FUNCTION ha.router_try_logins(topology jsonb)
 AS '$libdir/pg_ha', $function$router_try_logins_wrapper$function$;
 
 CREATE TABLE ha.row_versions (
-    relation ha.object_id NOT NULL,
+    relation oid NOT NULL,
     key bytea NOT NULL,
     committed_at timestamp with time zone NOT NULL,
     origin integer,
@@ -1651,9 +1651,9 @@ AS '$libdir/pg_ha', $function$visible_statement_wrapper$function$;
 GRANT EXECUTE ON FUNCTION ha.visible_statement(text) TO PUBLIC;
 
 CREATE TABLE ha.waiting_row_entries (
-    relation ha.object_id NOT NULL,
+    relation oid NOT NULL,
     key bytea NOT NULL,
-    held_by ha.object_id NOT NULL,
+    held_by oid NOT NULL,
     columns text[] NOT NULL,
     "values" text[] NOT NULL,
     committed_at timestamp with time zone NOT NULL,

@@ -358,7 +358,7 @@ CREATE VIEW ha.status_tables AS
      LEFT JOIN ( SELECT e.relation AS root,
             count(*) AS rows_waiting
            FROM ha.waiting_row_entries e
-          GROUP BY e.relation) w ON w.root::oid = relation::oid
+          GROUP BY e.relation) w ON w.root = relation::oid
   WHERE relation IS NOT NULL;
 GRANT SELECT ON ha.status_tables TO pg_monitor;
 
@@ -615,7 +615,7 @@ CREATE VIEW ha.tables AS
 GRANT SELECT ON ha.tables TO pg_monitor;
 
 CREATE TABLE ha.unsent_changes (
-    relation ha.object_id NOT NULL,
+    relation oid NOT NULL,
     operation text NOT NULL,
     first_at timestamp with time zone NOT NULL
 );

@@ -42,10 +42,11 @@ SELECT p.oid::regprocedure
   FROM pg_proc p JOIN pg_language l ON l.oid = p.prolang
  WHERE p.pronamespace = 'ha'::regnamespace AND l.lanname <> 'c' AND p.prosqlbody IS NULL
    AND 'search_path=pg_catalog, pg_temp' <> ALL (coalesce(p.proconfig, '{}'));
--- the columns that vacuumlo would read; give them the type ha.object_id
+-- the columns that vacuumlo reads, and at which it would stop for an ordinary role
 SELECT c.oid::regclass, a.attname
   FROM pg_class c JOIN pg_attribute a ON a.attrelid = c.oid JOIN pg_type t ON t.oid = a.atttypid
- WHERE c.relnamespace = 'ha'::regnamespace AND c.relkind IN ('r', 'm') AND a.attnum > 0 AND t.typname IN ('oid', 'lo');
+ WHERE c.relnamespace = 'ha'::regnamespace AND c.relkind IN ('r', 'm') AND a.attnum > 0 AND t.typname IN ('oid', 'lo')
+   AND NOT has_column_privilege('public', c.oid, a.attnum, 'SELECT');
 -- the tables that logical decoding reads
 SELECT c.oid::regclass, c.reloptions FROM pg_class c WHERE c.relnamespace = 'ha'::regnamespace AND c.reloptions IS NOT NULL ORDER BY 1;
 SELECT set_id, set_name, replicate_insert AS i, replicate_update AS u, replicate_delete AS d, replicate_truncate AS t

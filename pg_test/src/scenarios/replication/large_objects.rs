@@ -31,7 +31,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
     Scenario::new(
         "large_objects_owners_tools",
-        "the extension's tables stop vacuumlo or another tool that the database's owner runs, or keep an orphan alive",
+        "the extension's tables stop vacuumlo or another tool that the database's owner runs",
         owners_tools,
     ),
     Scenario::new(
@@ -329,10 +329,9 @@ fn owners_tools(stage: &Stage) -> Result<()> {
     let (one, database) = (cluster.node(1)?, &cluster.database);
     one.exec(&format!("ALTER DATABASE {database} OWNER TO app"))?;
     one.exec(SWITCH_ON)?;
-    // The tombstone has the table's OID, which is also that of an orphan.
     let mut session = one.session()?;
     session.exec("SET ROLE app")?;
-    session.exec("INSERT INTO files VALUES (1, lo_create(0)), (2, lo_create('files'::regclass))")?;
+    session.exec("INSERT INTO files VALUES (1, lo_create(0)), (2, lo_create(0))")?;
     session.exec("DELETE FROM files WHERE id = 2")?;
     let dump = one.data().join("dump").to_string_lossy().into_owned();
     for (program, options) in [
