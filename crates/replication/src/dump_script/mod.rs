@@ -165,8 +165,8 @@ pub fn adapt(script: &str, subscriber: &Subscriber) -> Vec<Part> {
         ) {
             // The owner stands in for a grantor that does not exist here.
             (["SET", "SESSION", "AUTHORIZATION", role, ";"], _) => {
-                grantor = known(role);
                 push(grantor, "");
+                grantor = known(role);
             }
             (["RESET", "SESSION", "AUTHORIZATION", ";"], _) => {
                 push(grantor, "");
