@@ -70,13 +70,7 @@ pub(crate) fn run(options: &InitOptions) -> Result<()> {
     if finished.unwrap_or(destination.is_member) {
         return Ok(());
     }
-    if destination.path.join("standby.signal").exists() {
-        return Err(Error::new(format!(
-            "the server in \"{}\" is a standby",
-            destination.path.display()
-        ))
-        .hint("Run \"pg_ha init\" on its primary, and then \"pg_ha standby\" here."));
-    }
+    refuse_standby(&destination)?;
     if !options.sharded {
         coordinator::refuse_sharded_data(&destination)?;
         check_database(options, &destination)?;
@@ -155,6 +149,17 @@ pub(crate) fn run(options: &InitOptions) -> Result<()> {
     member::show(&server, connection)?;
     say!("\n{advice}");
     Ok(())
+}
+
+fn refuse_standby(destination: &Destination) -> Result<()> {
+    if !destination.path.join("standby.signal").exists() {
+        return Ok(());
+    }
+    Err(Error::new(format!(
+        "the server in \"{}\" is a standby",
+        destination.path.display()
+    ))
+    .hint("Run \"pg_ha init\" on its primary, and then \"pg_ha standby\" here."))
 }
 
 /// Makes the group of a server that is a member the coordinator group. Returns what to run next, except in a dry run.
