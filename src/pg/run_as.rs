@@ -218,6 +218,31 @@ impl ApplyUser {
         }
     }
 
+    /// For work on a table as a whole, which runs the code of its partitions too, even if it only routes a row. In a
+    /// transaction.
+    ///
+    /// A superuser's rights must not reach the code of an ordinary role that owns a partition. That role then stands in for
+    /// the table's owner. Of several none can, since it would run the code of the others.
+    pub(crate) fn for_table(table: pg_sys::Oid) -> ApplyUser {
+        let owner = relation::owner(table).unwrap_or(NOBODY);
+        if relation::kind(table) != 'p' || !session::is_superuser(owner) {
+            return ApplyUser::for_owner(owner);
+        }
+        let partitions = relation::inheritors(table, pg_sys::NoLock as c_int).into_iter();
+        let mut ordinary = partitions
+            .filter_map(relation::owner)
+            .filter(|role| !session::is_superuser(*role));
+        ApplyUser::for_owner(match ordinary.next() {
+            None => owner,
+            Some(first) if ordinary.all(|role| role == first) => first,
+            Some(_) => NOBODY,
+        })
+    }
+
+    pub(crate) fn role(self) -> pg_sys::Oid {
+        self.user
+    }
+
     /// Whether changes are applied as table owners.
     pub(crate) fn switches() -> bool {
         RUN_AS.get() == RunAs::TableOwner
@@ -367,16 +392,25 @@ pub(crate) fn as_owner_of<T>(
     work: impl FnOnce() -> T,
 ) -> Result<T, Error> {
     let owner = relation::owner(relation).ok_or_else(|| Error::MissingTable(table.to_owned()))?;
-    let apply_user = ApplyUser::for_owner(owner);
-    let rights = apply_user.rights(relation);
-    rights.check(apply_user, table, operation)?;
-    let _exemption = Exemption::begin(relation, rights.lacks(operation).is_some());
+    let (owner, apply_user) = (ApplyUser::for_owner(owner), ApplyUser::for_table(relation));
+    owner.rights(relation).check(owner, table, operation)?;
+    if apply_user != owner && operation == Operation::Read {
+        return Ok(reading_as_superuser(work));
+    }
+    // A partition's owner could not grant itself a privilege on the whole table.
+    let _exemption = Exemption::begin(
+        relation,
+        apply_user == owner && owner.rights(relation).lacks(operation).is_some(),
+    );
     let _rights = raised::Restore::current();
     let saved_user = apply_user.begin();
     if MIRRORED.load(Relaxed) {
         ignore_forced_row_security();
     }
-    let work = || user_path::enabled_for(work);
+    // A partition's owner may be subject to the table's policies. That must be an error, and hide no rows.
+    let settings = [search_path::PINNED_SETTING, (c"row_security", c"off")];
+    let settings = &settings[..if apply_user == owner { 1 } else { 2 }];
+    let work = || server::with_settings(settings, || user_path::enabled_for(work));
     let result = match apply_user.restricted {
         true => session::with_session_user((apply_user.user, false), work),
         false => work(),
@@ -388,11 +422,22 @@ pub(crate) fn as_owner_of<T>(
 /// Runs a query of all rows of a table, whatever its privileges and policies. It runs as the owner, since planning may run
 /// functions that the owner wrote.
 pub(crate) fn reading_all_rows<R>(relation: pg_sys::Oid, work: impl FnOnce() -> R) -> R {
+    let owner = relation::owner(relation).unwrap_or(NOBODY);
+    if ApplyUser::for_table(relation) != ApplyUser::for_owner(owner) {
+        return reading_as_superuser(work);
+    }
     let _exemption = Exemption::begin(relation, true);
-    session::as_owner(relation::owner(relation).unwrap_or(NOBODY), || {
+    session::as_owner(owner, || {
         ignore_forced_row_security();
         server::with_settings(&[search_path::PINNED_SETTING], || user_path::enabled_for(work))
     })
+}
+
+/// For a superuser's table with partitions of ordinary roles. Reading it runs their functions only in the planner, where
+/// they have an [author](raised::Author).
+fn reading_as_superuser<R>(work: impl FnOnce() -> R) -> R {
+    let work = || user_path::enabled_for(work);
+    raised::as_superuser(|| server::with_settings(&[search_path::PINNED_SETTING], work))
 }
 
 /// After a switch of the user, whose end takes this back. The checks of foreign keys use the same flag.
@@ -422,9 +467,12 @@ impl Drop for Exemption {
 
 /// Whether [`as_owner_of`] can run TRUNCATE, or refuses it by itself. A privilege can be supplied only to a query.
 pub(crate) fn can_truncate(relation: pg_sys::Oid) -> bool {
-    let owner = relation::owner(relation).map(ApplyUser::for_owner);
-    !MIRRORED.load(Relaxed)
-        || owner.is_none_or(|owner| owner.rights(relation).lacks(Operation::Truncate).is_none())
+    let Some(owner) = relation::owner(relation).map(ApplyUser::for_owner) else {
+        return true;
+    };
+    let apply_user = ApplyUser::for_table(relation);
+    !MIRRORED.load(Relaxed) && apply_user == owner
+        || apply_user.rights(relation).lacks(Operation::Truncate).is_none()
 }
 
 /// Whether queries must go through [`supply_privileges`]. Raises nothing.

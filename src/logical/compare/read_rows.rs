@@ -112,6 +112,7 @@ pub(super) fn as_owner<T>(
     work: impl FnOnce() -> Result<T, spi::Error>,
 ) -> SqlResult<T> {
     run_as::set_mirrored(schema_mode::covers_keyless_tables());
+    require_schema_usage(shape, operation)?;
     let outcome =
         run_as::as_owner_of(Oid::from(shape.oid), &shape.name, operation, work).map_err(|error| {
             Report::new(Code::ERRCODE_INSUFFICIENT_PRIVILEGE, error.to_string())
@@ -119,6 +120,32 @@ pub(super) fn as_owner<T>(
                 .hint("Tables are compared and repaired as their owners, who must have access to all rows.")
         })?;
     Ok(outcome?)
+}
+
+/// A superuser can give a table to a role that may not use its schema. The server's own error would name neither.
+fn require_schema_usage(shape: &Shape, operation: Operation) -> SqlResult<()> {
+    let sql = "SELECT relnamespace::regnamespace::text, coalesce((SELECT quote_ident(rolname) FROM pg_roles WHERE oid = $2), 'PUBLIC') \
+                 FROM pg_class WHERE oid = $1 AND NOT has_schema_privilege($2, relnamespace, 'USAGE')";
+    let table = Oid::from(shape.oid);
+    let role = match operation {
+        Operation::Read => crate::pg::relation::owner(table),
+        _ => Some(run_as::ApplyUser::for_table(table).role()),
+    };
+    let arguments = [table.into(), role.into()];
+    let found = spi::look_up(sql, &arguments, |row| {
+        Ok((row.get::<String>(1)?, row.get::<String>(2)?))
+    })?;
+    found.first().map_or(Ok(()), |(schema, role)| {
+        Err(Report::new(
+            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
+            format!("permission denied for schema {schema}"),
+        )
+        .detail(format!(
+            "Table {} is compared and repaired as {role}.",
+            shape.name
+        ))
+        .hint(format!("Run GRANT USAGE ON SCHEMA {schema} TO {role}.")))
+    })
 }
 
 /// The batches of an answer's rows.

@@ -237,7 +237,7 @@ impl Target {
             let memory = target_memory();
             let is_mirrored = schema_mode::covers_keyless_tables();
             run_as::set_mirrored(is_mirrored);
-            let apply_user = ApplyUser::for_owner(form.relowner);
+            let apply_user = ApplyUser::for_table((*relation).rd_id);
             let mut target = Target {
                 memory,
                 oid: (*relation).rd_id,
@@ -260,7 +260,7 @@ impl Target {
                 merges: Vec::new(),
                 resolvers: merge_columns::resolvers_of(relation),
                 apply_user,
-                rights: apply_user.rights((*relation).rd_id),
+                rights: ApplyUser::for_owner(form.relowner).rights((*relation).rd_id),
                 remote: Rc::clone(remote),
                 partitions: RefCell::default(),
             };
