@@ -1,11 +1,13 @@
 //! Raised rights: keeps users' code from running while pg_ha works as a superuser.
 //!
-//! Rights are raised in pg_ha's workers, in its SQL functions that fix the search path and run as a superuser, and within [`as_superuser`]. They end where
-//! pg_ha or the server switches to a user. Meanwhile, calling a function that no superuser owns is an internal error.
+//! Rights are raised in pg_ha's workers, in its SQL functions that fix the search path and run as a superuser, and within
+//! [`as_superuser`]. They end where pg_ha or the server switches to a user. Meanwhile, calling a function that no superuser
+//! owns is an internal error.
 //!
 //! Some statements need those rights, and yet make the server evaluate what a user wrote: it folds the constants of
-//! generated columns, indexes and partition keys, and checks the domains within literals. Such a statement has an [`Author`]. Each function
-//! in SQL or a procedural language then runs as that role, and of the others only immutable ones may run at all.
+//! generated columns, indexes and partition keys, and checks the domains within literals. Such a statement has an
+//! [`Author`]. Each function in SQL or a procedural language then runs as that role, and of the others only immutable ones
+//! may run at all.
 
 mod author;
 

@@ -9,8 +9,8 @@ use crate::pg::session::is_superuser;
 use crate::pg::utility::as_extension_owner;
 use crate::pg::{bgworker, relation, server, spi};
 
-/// A function runs as the author whoever has called it. So whoever writes the statement must be trusted with the author's
-/// rights.
+/// A function runs as the author whichever expression calls it. So the role that writes the statement must be trusted
+/// with the author's rights.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Author {
     /// The owner of the object that the statement creates.

@@ -1,6 +1,7 @@
 //! Dump scripts: adapts a schema dump, so that it can run inside a transaction on a subscriber.
 //!
-//! Statements are dropped or edited, recognized by their tokens, and privileges are moved. Every other byte stays as pg_dump wrote it.
+//! Statements are dropped or edited, recognized by their tokens, and privileges are moved. Every other byte stays as
+//! pg_dump wrote it.
 
 pub mod column_order;
 mod entries;

@@ -204,7 +204,7 @@ fn create_probes(owner: &mut Session, schema: &str) -> Result<()> {
 /// Most calls fail for their arguments or privileges, but none with an internal error.
 fn call_everything(node: &Node, session: &mut Session, role: &str, schema: &str) -> Result<()> {
     let calls = node.rows(&CALLS.replace("@schema", schema).replace("@role", &literal(role)))?;
-    // Here the temporary schema comes first. The shadows in schema "shadow" are the owner's, whoever has it on the path.
+    // Here the temporary schema comes first. The shadows in schema "shadow" are the owner's, in any role's session.
     session.exec("SET search_path = shadow, pg_catalog, public")?;
     let mut done = 0;
     for call in calls.iter().flatten().flatten() {
