@@ -2,6 +2,8 @@
 //! that fails. A re-clone is retried until it succeeds.
 
 pub mod command_line;
+pub mod progress;
+pub mod source;
 
 use pg_ha_model::Timeline;
 use pg_ha_model::group::WalEnd;

@@ -158,12 +158,11 @@ impl MemberView {
         expected
     }
 
-    /// Whether a member has sent its status recently, and is not about to stop.
+    /// Whether a member has sent its status recently, and its server is neither about to stop nor being rebuilt.
     pub fn is_up(&self, node: NodeId) -> bool {
-        let running = self
-            .peers
-            .get(&node)
-            .is_some_and(|peer| !peer.refused && peer.status.condition != Condition::Stopping);
+        let running = self.peers.get(&node).is_some_and(|peer| {
+            !peer.refused && !matches!(peer.status.condition, Condition::Stopping | Condition::Rejoining)
+        });
         running && self.failover_view().is_some_and(|view| view.is_fresh(node))
     }
 
@@ -192,7 +191,8 @@ impl MemberView {
         }
         if lacks_majority {
             return Err(
-                "a group of two voters accepts no commits while one of them takes a base backup".to_owned(),
+                "a group of two voters has no majority while one of them restarts for a base backup"
+                    .to_owned(),
             );
         }
         let all = state
@@ -288,6 +288,24 @@ impl MemberView {
             && self.is_up(primary)
     }
 
+    /// The plan after this member has started with its old data instead of a new base backup. If the primary was lost
+    /// meanwhile, the failover may have needed this member's WAL, and the step is repeated under the new primary.
+    fn after_failed_clone(&self, state: &GroupState, plan: &RestartPlan) -> Option<RestartPlan> {
+        let primary = state.confirmed()?;
+        if primary == self.me {
+            return Some(plan.with(StepState::Failed, "it has become the primary, with its old data"));
+        }
+        if state.epoch.number != plan.epoch {
+            return Some(RestartPlan {
+                epoch: state.epoch.number,
+                ..plan.with(StepState::Waiting, "")
+            });
+        }
+        let detail = "the base backup failed, and the old data is unchanged; see its ha.events";
+        let primary_works = self.is_up(primary) && self.primary_health() == PrimaryHealth::Writing;
+        primary_works.then(|| plan.with(StepState::Failed, detail))
+    }
+
     /// This member's next action for the plan.
     pub fn restart_action(&self, facts: &RestartFacts) -> Option<RestartAction> {
         let (seen, state) = (self.restart?, self.state.as_ref()?);
@@ -295,8 +313,12 @@ impl MemberView {
         let step = plan.current()?;
         let age = self.now.since(seen.since);
         let update = |state, detail: &str| Some(RestartAction::Update(plan.with(state, detail)));
+        // A base backup moves on to the new primary.
+        let is_cloning = plan.reinit && step.state == StepState::Restarting;
         let problem = match step.state {
-            _ if state.epoch.number != plan.epoch => Some("the primary changed meanwhile".to_owned()),
+            _ if state.epoch.number != plan.epoch && !is_cloning => {
+                Some("the primary changed meanwhile".to_owned())
+            }
             _ if !state.members.contains_key(&step.node) => Some("it is no longer a member".to_owned()),
             StepState::Restarting => (age > RETURN_TIMEOUT && !plan.reinit)
                 .then(|| "it did not return in time; see its server log".to_owned()),
@@ -314,10 +336,9 @@ impl MemberView {
             return match &facts.stop_error {
                 Some(error) => update(StepState::Failed, error),
                 None if step.run == facts.run => Some(RestartAction::Stop),
-                None if plan.reinit && step.data == facts.data => update(
-                    StepState::Failed,
-                    "the base backup failed, and the old data is unchanged; see its ha.events",
-                ),
+                None if plan.reinit && step.data == facts.data => {
+                    self.after_failed_clone(state, &plan).map(RestartAction::Update)
+                }
                 None => update(StepState::Done, "").filter(|_| self.is_back(state)),
             };
         }

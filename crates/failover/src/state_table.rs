@@ -84,7 +84,7 @@ impl AssignedRole {
 pub enum TargetAction {
     /// Do nothing: an operation is in progress, or the log gives no direction.
     Wait,
-    /// Vote, grant leases and report. A witness has no server to manage.
+    /// Vote, grant leases and report. A witness has no server to manage, and a rejoining member has none yet.
     Vote,
     /// Stop streaming from the upstream.
     Detach, // Must survive a restart.
@@ -113,11 +113,11 @@ pub const fn target_action(condition: Condition, role: AssignedRole) -> TargetAc
     use AssignedRole as W;
     use Condition as C;
     match (condition, role) {
-        (C::NoData, W::Unknown | W::Removed) => TargetAction::Wait,
-        (C::NoData, _) => TargetAction::Vote,
+        (C::NoData | C::Rejoining, W::Unknown | W::Removed) => TargetAction::Wait,
+        (C::NoData | C::Rejoining, _) => TargetAction::Vote,
 
         // A running operation is journaled and will finish, which changes the condition.
-        (C::Down | C::Stopping | C::Rejoining, _) => TargetAction::Wait,
+        (C::Down | C::Stopping, _) => TargetAction::Wait,
 
         // It cannot report before it is consistent, but the old primary must not reach it any more.
         (C::Recovering, W::Vacant | W::ChosenMe) => TargetAction::Detach,
@@ -181,10 +181,7 @@ mod tests {
         assert_eq!(cells().count(), 88);
         // A condition that waits in every role would be a dead end, unless it ends by itself.
         for condition in Condition::ALL {
-            let ends_by_itself = matches!(
-                condition,
-                Condition::Down | Condition::Stopping | Condition::Rejoining
-            );
+            let ends_by_itself = matches!(condition, Condition::Down | Condition::Stopping);
             let stuck = cells().all(|(found, _, action)| found != condition || action == TargetAction::Wait);
             assert_eq!(stuck, ends_by_itself, "{condition:?}");
         }

@@ -184,3 +184,43 @@ fn a_delayed_standby_is_neither_promoted_nor_waited_for() {
         assert!(matches!(start, SwitchoverStart::NoTarget(why) if why.contains("recovery_min_apply_delay")));
     });
 }
+
+#[test]
+fn a_base_backup_outlasts_a_change_of_primary() {
+    let cloning = RestartPlan {
+        reinit: true,
+        ..plan(&[3]).restarting(7, 42)
+    };
+    let in_next_epoch = |me| {
+        let mut view = view_of(3, me, &cloning);
+        view.state.as_mut().unwrap().epoch.number += 1;
+        view.leading = true;
+        view
+    };
+    let old_data = RestartFacts {
+        run: 8,
+        data: 42,
+        ..RestartFacts::default()
+    };
+    assert_eq!(in_next_epoch(2).restart_action(&RestartFacts::default()), None);
+    let again = RestartPlan {
+        epoch: 3,
+        ..cloning.with(StepState::Waiting, "")
+    };
+    assert_eq!(
+        in_next_epoch(3).restart_action(&old_data),
+        Some(RestartAction::Update(again))
+    );
+
+    let mut same_epoch = view_of(3, 3, &cloning);
+    let Some(RestartAction::Update(failed)) = same_epoch.restart_action(&old_data) else {
+        panic!("the step goes on although the primary works");
+    };
+    assert_eq!(failed.steps[0].state, StepState::Failed);
+    same_epoch.peers.remove(&node(1));
+    assert_eq!(
+        same_epoch.restart_action(&old_data),
+        None,
+        "a failover may follow"
+    );
+}
