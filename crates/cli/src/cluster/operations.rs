@@ -77,8 +77,30 @@ pub(crate) fn run_plan(mut session: Session, sql: &str, node: Option<&str>, queu
     output::step(&answer.unwrap_or_default());
     let mut progress = Progress::new("waiting for");
     let mut reported = 0;
+    // The column `progress` is missing before release 0.5.0.
+    let steps = "SELECT r.*, extract(epoch FROM r.requested_at) AS plan, \
+                        (SELECT to_jsonb(s) ->> 'progress' FROM ha.status s WHERE s.node_name = r.node_name) AS progress \
+                   FROM ha.status_restart r ORDER BY position";
+    let mut own_plan: Option<f64> = None;
     session.poll(|connection| {
-        let rows = connection.query("SELECT * FROM ha.status_restart ORDER BY position", &[])?;
+        let rows = connection.query(steps, &[])?;
+        // After a reconnect, the member may still show an earlier plan, whose steps are done.
+        let Some(plan) = rows
+            .iter()
+            .next()
+            .and_then(|row| row.text("plan").parse::<f64>().ok())
+        else {
+            return Ok(None);
+        };
+        let own = *own_plan.get_or_insert(plan);
+        if plan < own {
+            return Ok(None);
+        }
+        if plan > own {
+            return Err(Error::new("could not determine the outcome of the restart")
+                .detail("Another restart or reinit has begun since.")
+                .hint("See the events \"restart\" and \"restart_failed\" in ha.events."));
+        }
         for row in rows.iter().skip(reported) {
             let (name, detail) = (row.text("node_name"), row.text("detail"));
             match row.text("state") {
@@ -88,7 +110,8 @@ pub(crate) fn run_plan(mut session: Session, sql: &str, node: Option<&str>, queu
                     reported += 1;
                 }
                 state @ ("waiting" | "restarting") => {
-                    progress.update(None, &format!("{name}: {}", row.get("detail").unwrap_or(state)));
+                    let activity = row.get("progress").or(row.get("detail")).unwrap_or(state);
+                    progress.update(None, &format!("{name}: {activity}"));
                     return Ok(None);
                 }
                 state => return Err(Error::new(format!("restart of node \"{name}\" {state}")).detail(detail)),
