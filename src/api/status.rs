@@ -128,6 +128,28 @@ fn node_states() -> TableIterator<
 }
 
 #[pg_extern(sql = false)]
+fn member_progress(
+    node_name: Option<Text>,
+) -> TableIterator<
+    'static,
+    (
+        name!(progress, Text),
+        name!(bytes_done, Option<i64>),
+        name!(bytes_total, Option<i64>),
+    ),
+> {
+    let found = node_name.and_then(|Text(name)| status::rejoin_progress(&name));
+    TableIterator::new(found.map(|progress| {
+        let (done, total) = progress.bytes.unzip();
+        (
+            Text(progress.description),
+            done.map(u64::cast_signed),
+            total.map(u64::cast_signed),
+        )
+    }))
+}
+
+#[pg_extern(sql = false)]
 fn subscription_states() -> TableIterator<
     'static,
     (

@@ -269,6 +269,9 @@ fn member(node: &Node) -> Check {
     let row = status::nodes()
         .into_iter()
         .find(|row| row.node_name == node.node_name);
+    if let Some(check) = row.as_ref().and_then(rejoin::under_way) {
+        return check;
+    }
     let state = row.as_ref().map_or("unknown", |row| row.state);
     // For a primary that command removes the whole group.
     let if_lost = match state == "unreachable" && row.as_ref().is_some_and(|row| row.role != "primary") {

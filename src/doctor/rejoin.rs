@@ -1,9 +1,10 @@
-//! `ha.doctor` checks for obstacles to a rewind or a re-clone.
+//! `ha.doctor` checks for obstacles to a rewind or a re-clone, and for one that is under way.
 
 use std::path::Path;
 
 use crate::group::rejoin::obstacles;
 use crate::node::prerequisites::Check;
+use crate::status::{self, NodeRow};
 
 /// How many paths a finding names.
 const MAX_NAMED: usize = 5;
@@ -39,6 +40,26 @@ pub(super) fn checks() -> Vec<Check> {
             "This member cannot rejoin by itself. Install PostgreSQL's client programs.",
         ),
     ]
+}
+
+/// The finding for another member that is being rewound or re-cloned.
+pub(super) fn under_way(member: &NodeRow) -> Option<Check> {
+    let progress = status::rejoin_progress(&member.node_name)?;
+    let mut found = format!("{}: {}", member.state, progress.description);
+    if let Some(error) = &member.last_error {
+        found.push_str(&format!(". An earlier attempt failed: {error}"));
+    }
+    let hint = match progress.is_stalled {
+        true => {
+            "The copy does not advance. Check that member's disk and processes, and those of its source. pg_ha starts \
+             the copy again if it stands still for too long, unless it waits for the member's own disk."
+        }
+        false => {
+            "Wait until the copy is complete. Until then the member votes, but confirms no commits and cannot take over."
+        }
+    };
+    let name = format!("member \"{}\"", member.node_name);
+    Some(Check::new(name, false, found, "a streaming standby", hint))
 }
 
 fn check(name: &str, problems: Vec<String>, expected: &str, hint: &str) -> Check {

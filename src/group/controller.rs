@@ -16,6 +16,7 @@ mod cancel_queries;
 mod certificate;
 mod dsn;
 mod entries;
+mod exchange;
 mod execute;
 mod force_promote;
 mod impairment;
@@ -39,14 +40,15 @@ mod status;
 mod streams;
 mod sync_standby_names;
 mod transport;
+pub(super) mod voter;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Release;
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::clone_detection::CloneDetector;
-use pg_ha_failover::{Action, Controller as Rules, Input, Probe, ServerRole, ServerStatus};
-use pg_ha_model::group::{Command, GroupState, MemberId, RaftRole};
+use pg_ha_failover::{Action, Controller as Rules, Input, ServerRole, ServerStatus};
+use pg_ha_model::group::{Command, GroupState, MemberId};
 use pg_ha_model::{Millis, NodeId, PgTimestamp};
 use pgrx::prelude::*;
 
@@ -56,7 +58,7 @@ use crate::guc;
 use crate::node::peer::dns::DnsResolver;
 use crate::node::{identity, state_dir};
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::{bgworker, boottime, random, server, wait_event_set};
+use crate::pg::{bgworker, boottime, server, wait_event_set};
 use crate::shmem::fence::{self, ClosedReason};
 use crate::shmem::{self, mailbox};
 use execute::{FenceReported, Promotion};
@@ -66,7 +68,7 @@ use raft::RaftDriver;
 use requests::Requests;
 use status::ReceivedStatus;
 use sync_standby_names::SyncStandbyNames;
-use transport::{Peer, PeerEvent, PeerHealth};
+use transport::{Peer, PeerEvent};
 
 /// The poll interval in a group of one.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -129,8 +131,7 @@ impl View {
 struct Controller {
     view: View,
     peers: BTreeMap<NodeId, Peer>,
-    /// Failover messages queued for each peer.
-    outbox: BTreeMap<NodeId, VecDeque<Vec<u8>>>,
+    outbox: exchange::FailoverQueues,
     names: applied_events::MemberNames,
     last_request: BTreeMap<NodeId, Instant>,
     resolver: DnsResolver,
@@ -199,7 +200,7 @@ impl Controller {
                 clone_detectors: BTreeMap::new(),
             },
             peers: BTreeMap::new(),
-            outbox: BTreeMap::new(),
+            outbox: exchange::FailoverQueues::default(),
             names: applied_events::MemberNames::default(),
             last_request: BTreeMap::new(),
             resolver: DnsResolver::default(),
@@ -232,8 +233,8 @@ impl Controller {
 
     /// The heartbeat interval.
     fn heartbeat(&self) -> Duration {
-        let known = self.view.state();
-        Duration::from_millis(known.map_or(200, |state| state.settings.heartbeat_interval.0))
+        let local = self.view.local.as_ref();
+        local.map_or(exchange::DEFAULT_HEARTBEAT, LocalMember::heartbeat)
     }
 
     /// Polls fast for a while, because an action that others wait for will take effect soon.
@@ -324,21 +325,12 @@ impl Controller {
                 PeerEvent::Connected(_) => {}
                 PeerEvent::Response(id, answer) => self.handle_response(id, &answer, actions),
                 PeerEvent::Down(id, health) => {
+                    let polls = self.is_polled_by(id.node);
                     if let Some(local) = &mut self.view.local {
-                        local.core.unreachable(id);
-                        let probe = match health {
-                            PeerHealth::Refused => Some(Probe::Refused),
-                            PeerHealth::Silent => Some(Probe::Silent),
-                            PeerHealth::Starting => Some(Probe::Starting),
-                            PeerHealth::Accepting
-                            | PeerHealth::Rejected
-                            | PeerHealth::Failing
-                            | PeerHealth::Unknown => None,
-                        };
-                        if let Some(probe) = probe {
-                            let input = Input::Probed { node: id.node, probe };
-                            actions.extend(local.rules.step(now(), input));
+                        if !polls {
+                            local.core.unreachable(id);
                         }
+                        local.note_probe(id.node, health, actions);
                     }
                 }
             }
@@ -452,25 +444,7 @@ impl Controller {
         {
             return self.bootstrap_group(membership, again);
         }
-        Ok(Some(self.new_local_member(membership, me, core)))
-    }
-
-    fn new_local_member(&self, membership: Membership, me: MemberId, core: RaftDriver) -> LocalMember {
-        // A witness is no node of its own database, and has no identity.
-        let (group_name, node_uid) = identity::on_disk().ok().flatten().map_or_else(
-            || (membership.group_name.clone(), membership.node_uid.clone()),
-            |identity| (identity.group_name, identity.node_uid),
-        );
-        LocalMember {
-            membership,
-            me,
-            group_name,
-            node_uid,
-            core,
-            rules: Rules::new(me.node, random::number(), now()),
-            last_input: None,
-            wants_rejoin: false,
-        }
+        Ok(Some(LocalMember::new(membership, me, core)))
     }
 
     fn activate(&mut self, local: LocalMember) {
@@ -498,33 +472,11 @@ impl Controller {
         let Some(local) = &self.view.local else { return };
         let Some(state) = local.state() else { return };
         self.names.update(state);
-        let me = local.me.node;
-        let wanted: BTreeMap<NodeId, (MemberId, String)> = state
-            .members
-            .values()
-            .filter(|member| member.id.node != me && !member.dsn.is_empty())
-            .map(|member| (member.id.node, (member.id, self.repairs.dsn_of(member))))
-            .collect();
-        for node in self.peers.keys() {
-            let mut known = state.members.values().chain(&state.detached);
-            if known.all(|member| member.id.node != *node)
-                && let Err(error) = membership::forget_uid(*node)
-            {
-                log_once(error.to_string());
-            }
-        }
-        self.peers.retain(|node, peer| {
-            wanted
-                .get(node)
-                .is_some_and(|(id, dsn)| peer.id == *id && peer.dsn == *dsn)
-        });
-        for (node, (id, dsn)) in wanted {
-            self.peers.entry(node).or_insert_with(|| Peer::new(id, &dsn));
-        }
+        local.update_peers(&mut self.peers, &self.repairs);
         self.view
             .peer_status
             .retain(|node, _| state.members.contains_key(node));
-        self.outbox.retain(|node, _| state.members.contains_key(node));
+        self.outbox.retain_members(state);
         self.view
             .clone_detectors
             .retain(|id, _| state.members.contains_key(&id.node));
@@ -546,25 +498,16 @@ impl Controller {
 
     /// Handles a Raft error. After a storage error the process exits, and its successor starts from the log file.
     fn handle_raft_error(&mut self, error: &raft::RaftError) {
-        match error {
-            error if error.is_state_loss() => {
-                if let Err(why) = self.lose_state(&error.to_string()) {
-                    log!("pg_ha controller: exiting after an error: {why}");
-                    bgworker::exit(1)
-                }
-            }
-            raft::RaftError::Disk(_) | raft::RaftError::Record(_) => {
-                log!("pg_ha controller: exiting after an error: {error}");
+        if error.is_state_loss() {
+            if let Err(why) = self.lose_state(&error.to_string()) {
+                log!("pg_ha controller: exiting after an error: {why}");
                 bgworker::exit(1)
             }
-            // The proposal came too late, or there is no leader.
-            raft::RaftError::Fault(
-                pg_ha_consensus::ConsensusError::NoLeader | pg_ha_consensus::ConsensusError::Rejected(_),
-            ) => {}
-            raft::RaftError::Fault(fault) => {
-                let fault = fault.to_string();
-                log_once(fault);
-            }
+        } else if error.is_fatal() {
+            log!("pg_ha controller: exiting after an error: {error}");
+            bgworker::exit(1)
+        } else if !error.is_expected() {
+            log_once(error.to_string());
         }
     }
 
@@ -600,18 +543,8 @@ impl Controller {
             // checkpoint of a later backup must not remove WAL that it needs.
             self.maintain_slots();
         }
-        let Some(local) = &mut self.view.local else { return };
-        let leading = local.core.consensus().is_leader();
-        let current = (local.core.consensus().applied(), leading);
-        if local.last_input != Some(current)
-            && let Some(state) = local.core.state().cloned()
-        {
-            local.last_input = Some(current);
-            let input = Input::Group {
-                state: Box::new(state),
-                leading,
-            };
-            actions.extend(local.rules.step(now(), input));
+        if let Some(local) = &mut self.view.local {
+            local.pass_state_to_rules(actions);
         }
     }
 
@@ -635,20 +568,7 @@ impl Controller {
             Input::Impaired(impairments),
             Input::RoutersDrained(drained),
         ];
-        if local.core.consensus().is_leader()
-            && let Some(state) = local.core.state()
-        {
-            inputs.extend(
-                state
-                    .members
-                    .values()
-                    .filter(|member| {
-                        member.raft_role == RaftRole::Learner
-                            && local.core.consensus().has_caught_up(member.id)
-                    })
-                    .map(|member| Input::LearnerCaughtUp(member.id.node)),
-            );
-        }
+        inputs.extend(local.caught_up_learners());
         inputs.push(Input::Tick);
         local.rules.set_shortest_lease(crate::guc::min_lease_duration());
         for input in inputs {

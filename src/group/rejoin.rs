@@ -3,16 +3,21 @@
 //!
 //! The controller plans it in the journal and restarts the server ([`restart`]). Every step can be interrupted: the
 //! journal records the progress, and the next start resumes there. A partially rewound data directory is never started.
+//! The member keeps its vote meanwhile ([`voter_process`]).
 
+mod activity;
 mod basebackup;
 mod diverged_wal;
 pub(crate) mod journal;
 pub(crate) mod obstacles;
 pub(super) mod pgdata;
+pub(crate) mod report;
 mod rewind;
 mod staging;
 mod startup_status;
 mod subprocess;
+mod supervisor;
+pub(super) mod voter_process;
 
 use std::fs;
 use std::io;
@@ -36,17 +41,15 @@ use crate::pg::wal::{self, files};
 use journal::{Incomplete, Rejoin, RejoinStep};
 use restart::BlockedShutdownSignals;
 use staging::{CLONE, REWIND};
-use subprocess::{ProgramError, is_transient};
+use subprocess::ProgramError;
+use supervisor::{SourceLoss, Supervisor};
 
 /// The most failed attempts to re-clone a partially rewound server from reachable members, before startup fails.
 const MAX_ATTEMPTS: u32 = 20;
-/// The most attempts to reach the source while nothing has been changed. The other members may need this server's vote
-/// to choose another primary.
+/// The most attempts to reach a primary that the group still has, while nothing has been changed.
 const MAX_CONNECT_ATTEMPTS: u32 = 4;
 /// Between two attempts.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Between two attempts while no member is reachable.
-const LONG_PAUSE: Duration = Duration::from_secs(10);
 /// The slot that a member of a group of several keeps for its own next rewind.
 pub(crate) const REWIND_SLOT: &str = "ha_rewind";
 
@@ -57,21 +60,22 @@ pub(crate) fn run_pending() -> SqlResult<()> {
         return reject_orphaned_rewind();
     }
     let _until_done = BlockedShutdownSignals::hold();
-    let _listening = startup_status::Listening::start();
+    let mut supervisor = Supervisor::start();
     loop {
         let Some(mut rejoin) = journal::rejoin()? else {
             return Ok(());
         };
+        supervisor.begin_step(&rejoin);
         match rejoin.step {
             RejoinStep::Planned => {
-                if !prepare(&mut rejoin)? {
+                if !prepare(&mut supervisor, &mut rejoin)? {
                     return Ok(());
                 }
             }
             RejoinStep::Rewinding if rejoin.clone || rewind::has_begun() => {
-                replace_half_rewound(&mut rejoin)?
+                replace_half_rewound(&mut supervisor, &mut rejoin)?
             }
-            RejoinStep::Rewinding => rewind(&mut rejoin)?,
+            RejoinStep::Rewinding => rewind(&mut supervisor, &mut rejoin)?,
             RejoinStep::Removing => {
                 basebackup::remove_old().map_err(io_error("empty", &server::data_directory()))?;
                 advance(&mut rejoin, RejoinStep::Moving)?;
@@ -84,6 +88,7 @@ pub(crate) fn run_pending() -> SqlResult<()> {
             }
             RejoinStep::Rewound => {
                 finish(&rejoin)?;
+                supervisor.stop_voting();
                 restart::exec_postmaster();
                 return Err(Report::new(
                     Code::ERRCODE_SYSTEM_ERROR,
@@ -121,13 +126,7 @@ fn leave_staging() -> SqlResult<()> {
 }
 
 /// Checks whether the rewind can work, without changing any data. False: it cannot, and the server starts as it is.
-fn prepare(rejoin: &mut Rejoin) -> SqlResult<bool> {
-    if rejoin.attempts == 0 {
-        log(&format!(
-            "pg_ha: rewinding this server to follow \"{}\"",
-            rejoin.source_name
-        ));
-    }
+fn prepare(supervisor: &mut Supervisor, rejoin: &mut Rejoin) -> SqlResult<bool> {
     leave_staging()?;
     pgdata::remove(&journal::kept_files()).map_err(io_error("remove", &journal::kept_files()))?;
     if let Some(location) = obstacles::misplaced_tablespace() {
@@ -135,12 +134,22 @@ fn prepare(rejoin: &mut Rejoin) -> SqlResult<bool> {
             "Tablespace location \"{}\" is inside one of PostgreSQL's own directories.",
             location.display()
         );
-        return give_up(rejoin, "a rejoin", &reason);
+        return give_up(rejoin, "a rejoin", &reason, false);
+    }
+    if !supervisor.await_primary(rejoin)? {
+        return give_up(rejoin, "a rejoin", "The group has no primary.", true);
+    }
+    if rejoin.attempts == 0 {
+        let verb = if rejoin.clone { "re-cloning" } else { "rewinding" };
+        log(&format!(
+            "pg_ha: {verb} this server to follow \"{}\"",
+            rejoin.source.name
+        ));
     }
     if rejoin.clone {
-        return reclone(rejoin);
+        return reclone(supervisor, rejoin);
     }
-    match rewind::dry_run(rejoin) {
+    match rewind::dry_run(supervisor, rejoin) {
         Ok(output) if output.contains("no rewind required") => {
             advance(rejoin, RejoinStep::Rewound)?;
             Ok(true)
@@ -151,14 +160,14 @@ fn prepare(rejoin: &mut Rejoin) -> SqlResult<bool> {
             advance(rejoin, RejoinStep::Rewinding)?;
             Ok(true)
         }
-        Err(error) if error.is_transient() => give_up(rejoin, "a rewind", &error.to_string()),
+        Err(error) if error.is_transient() => retry_or_give_up(supervisor, rejoin, "a rewind", &error),
         Err(error) => {
             // For example, WAL that pg_rewind needs was removed. Only a re-clone remains.
             Report::new(
                 Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                 format!(
                     "pg_ha: cannot rewind this server to follow \"{}\"",
-                    rejoin.source_name
+                    rejoin.source.name
                 ),
             )
             .detail(error.to_string())
@@ -171,15 +180,15 @@ fn prepare(rejoin: &mut Rejoin) -> SqlResult<bool> {
 }
 
 /// Takes a new base backup. The old data are not touched until it is complete.
-fn reclone(rejoin: &mut Rejoin) -> SqlResult<bool> {
-    match basebackup::take_backup(&rejoin.source_dsn) {
+fn reclone(supervisor: &mut Supervisor, rejoin: &mut Rejoin) -> SqlResult<bool> {
+    match basebackup::take_backup(supervisor, &rejoin.source.name, &rejoin.source.dsn) {
         Ok(output) => {
             diverged_wal::save(diverged_wal::fork_from(&CLONE.path()));
-            report_reclone(&rejoin.source_name, &output);
+            report_reclone(&rejoin.source.name, &output);
             advance(rejoin, RejoinStep::Removing)?;
             Ok(true)
         }
-        Err(error) => give_up(rejoin, "a base backup", &error.to_string()),
+        Err(error) => retry_or_give_up(supervisor, rejoin, "a base backup", &error),
     }
 }
 
@@ -197,16 +206,53 @@ fn advance(rejoin: &mut Rejoin, step: RejoinStep) -> SqlResult<()> {
     Ok(journal::save_rejoin(rejoin)?)
 }
 
-/// Handles a failure before anything was changed. An unreachable source is retried a few times. Then the server starts
-/// as it is, and its controller plans again from the group's current state.
-fn give_up(rejoin: &mut Rejoin, what: &str, output: &str) -> SqlResult<bool> {
+/// Handles a failure before anything was changed. A program that stalled or whose source was replaced runs again, and an
+/// unreachable source is retried a few times.
+fn retry_or_give_up(
+    supervisor: &mut Supervisor,
+    rejoin: &mut Rejoin,
+    what: &str,
+    error: &ProgramError,
+) -> SqlResult<bool> {
+    rejoin.attempts += u32::from(!error.calls_for_retry());
+    let has_no_primary = matches!(
+        error,
+        ProgramError::SourceLost {
+            loss: SourceLoss::NoPrimary,
+            ..
+        }
+    );
+    let is_worth_retrying = error.is_transient() && !has_no_primary && rejoin.attempts < MAX_CONNECT_ATTEMPTS;
+    if !is_worth_retrying || server::shutdown_signal_pending() {
+        return give_up(rejoin, what, &error.to_string(), error.is_transient());
+    }
+    advance(rejoin, RejoinStep::Planned)?;
+    if error.calls_for_retry() {
+        let message = format!("starting {what} again: {error}");
+        log(&format!("pg_ha: {message}"));
+        events::record("rejoin", Severity::Warning, &message, json!({}));
+    }
+    supervisor.show_error(&error.to_string());
+    pause_after(supervisor, error);
+    Ok(true)
+}
+
+/// Waits before the next attempt, unless the last one was ended only to make way for it.
+fn pause_after(supervisor: &mut Supervisor, error: &ProgramError) {
+    if !error.calls_for_retry() {
+        supervisor.pause(PAUSE);
+    }
+}
+
+/// Abandons a rejoin that has changed nothing. The server starts as it is, and its controller plans again from the
+/// group's current state.
+fn give_up(rejoin: &Rejoin, what: &str, output: &str, out_of_reach: bool) -> SqlResult<bool> {
     leave_staging()?;
-    rejoin.attempts += 1;
-    let out_of_reach = is_transient(output);
-    if out_of_reach && rejoin.attempts < MAX_CONNECT_ATTEMPTS && !server::shutdown_signal_pending() {
-        advance(rejoin, RejoinStep::Planned)?;
-        startup_status::pause(PAUSE);
-        return Ok(true);
+    // A base backup that was killed leaves its files. A shutdown does not wait for their removal.
+    if !server::shutdown_signal_pending()
+        && let Err(error) = CLONE.discard()
+    {
+        io_error("remove", &CLONE.path())(error).log();
     }
     journal::remove_rejoin()?;
     if !out_of_reach {
@@ -218,7 +264,7 @@ fn give_up(rejoin: &mut Rejoin, what: &str, output: &str) -> SqlResult<bool> {
         Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         format!(
             "pg_ha: could not start {what} to follow \"{}\"",
-            rejoin.source_name
+            rejoin.source.name
         ),
     )
     .detail(output)
@@ -226,20 +272,20 @@ fn give_up(rejoin: &mut Rejoin, what: &str, output: &str) -> SqlResult<bool> {
     events::record(
         "rejoin",
         Severity::Warning,
-        &format!("could not start {what} to follow \"{}\"", rejoin.source_name),
+        &format!("could not start {what} to follow \"{}\"", rejoin.source.name),
         json!({ "output": output }),
     );
     Ok(false)
 }
 
-fn rewind(rejoin: &mut Rejoin) -> SqlResult<()> {
-    match rewind::perform(rejoin) {
+fn rewind(supervisor: &mut Supervisor, rejoin: &mut Rejoin) -> SqlResult<()> {
+    match rewind::perform(supervisor, rejoin) {
         Ok(output) => {
             advance(rejoin, RejoinStep::Rewound)?;
             events::record(
                 "rejoin",
                 Severity::Info,
-                &format!("this server was rewound to follow \"{}\"", rejoin.source_name),
+                &format!("this server was rewound to follow \"{}\"", rejoin.source.name),
                 json!({ "output": output }),
             );
         }
@@ -248,25 +294,27 @@ fn rewind(rejoin: &mut Rejoin) -> SqlResult<()> {
                 Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                 format!(
                     "pg_ha: could not rewind this server to follow \"{}\"",
-                    rejoin.source_name
+                    rejoin.source.name
                 ),
             )
             .detail(error.to_string())
             .log();
+            supervisor.show_error(&error.to_string());
             if !rewind::has_begun() {
                 // Nothing was changed, so plan again.
                 rejoin.clone = !error.is_transient();
                 advance(rejoin, RejoinStep::Planned)?;
-                startup_status::pause(PAUSE);
             }
+            // The voter needs a moment to notice that the source has died.
+            pause_after(supervisor, &error);
         }
     }
     Ok(())
 }
 
-/// Re-clones the server from any data member after an interrupted rewind, which cannot be repeated. The old data are
-/// unusable, so the server cannot start before this succeeds.
-fn replace_half_rewound(rejoin: &mut Rejoin) -> SqlResult<()> {
+/// Re-clones the server after an interrupted rewind, which cannot be repeated. The old data are unusable, so the server
+/// cannot start before this succeeds. It tries the primary first, and then the other members with data.
+fn replace_half_rewound(supervisor: &mut Supervisor, rejoin: &mut Rejoin) -> SqlResult<()> {
     if !rejoin.clone {
         pgdata::restore_kept_files().map_err(io_error(
             "restore the configuration in",
@@ -277,21 +325,22 @@ fn replace_half_rewound(rejoin: &mut Rejoin) -> SqlResult<()> {
         advance(rejoin, RejoinStep::Rewinding)?;
         let message = format!(
             "rewinding this server to follow \"{}\" was interrupted; taking a new base backup",
-            rejoin.source_name
+            rejoin.source.name
         );
         log(&format!("pg_ha: {message}"));
         events::record("rejoin", Severity::Warning, &message, json!({}));
     }
-    let mut sources = vec![(rejoin.source_name.clone(), rejoin.source_dsn.clone())];
-    sources.extend(rejoin.others.iter().cloned());
+    supervisor.await_primary(rejoin)?;
+    let mut sources = vec![(rejoin.source.name.clone(), rejoin.source.dsn.clone())];
+    sources.extend(rejoin.source.others.iter().cloned());
     let mut failures = Vec::new();
     let mut out_of_reach = true;
     for (name, dsn) in &sources {
-        let mut copied = basebackup::take_backup(dsn);
+        let mut copied = basebackup::take_backup(supervisor, name, dsn);
         if copied.as_ref().is_err_and(ProgramError::is_out_of_space) {
             log("pg_ha: not enough space for a new base backup; removing the unusable data first");
             basebackup::free_space().map_err(io_error("empty", &server::data_directory()))?;
-            copied = basebackup::take_backup(dsn);
+            copied = basebackup::take_backup(supervisor, name, dsn);
         }
         match copied {
             Ok(output) => {
@@ -303,7 +352,11 @@ fn replace_half_rewound(rejoin: &mut Rejoin) -> SqlResult<()> {
                 failures.push(format!("{name}: {error}"));
             }
         }
+        if supervisor.is_primary_changing() {
+            break;
+        }
     }
+    let is_new_failure = supervisor.show_error(&failures.join("; "));
     let failed = Report::new(
         Code::ERRCODE_DATA_CORRUPTED,
         "pg_ha: could not take a new base backup after an incomplete rewind",
@@ -321,10 +374,14 @@ fn replace_half_rewound(rejoin: &mut Rejoin) -> SqlResult<()> {
              file \"rejoin\" from the state directory.",
         ));
     }
-    failed
-        .hint("The backup is retried until a member can be reached.")
-        .log();
-    startup_status::pause(if out_of_reach { LONG_PAUSE } else { PAUSE });
+    if is_new_failure {
+        failed
+            .hint("The backup is retried until a member can be reached.")
+            .log();
+    }
+    if !supervisor.is_primary_changing() {
+        supervisor.pause(PAUSE);
+    }
     Ok(())
 }
 
@@ -365,7 +422,7 @@ fn finish(rejoin: &Rejoin) -> SqlResult<()> {
     let data = server::data_directory();
     leave_staging()?;
     pgdata::restore_kept_files().map_err(io_error("restore the configuration files in", &data))?;
-    settings::follow(&rejoin.settings)?;
+    settings::follow(&rejoin.source.settings)?;
     make_standby()?;
     if rejoin.clone {
         // The backup may come from any reachable member, which may have less WAL than this member had.

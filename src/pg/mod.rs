@@ -22,6 +22,7 @@ pub(crate) mod encoding;
 pub(crate) mod error;
 pub(crate) mod external_fd;
 pub(crate) mod fatal_error;
+pub(crate) mod fork;
 pub(crate) mod function;
 pub(crate) mod held_locks;
 pub(crate) mod index_build;

@@ -168,6 +168,24 @@ impl ProcessGroup {
     }
 }
 
+/// Kills a child that leads a process group, with the processes that it has started, and reaps those that are children of
+/// this process. A container's first process inherits the orphans.
+pub(crate) fn end_process_group(leader: &Child) {
+    let group = -leader.id().cast_signed();
+    // SAFETY: no memory effects. The number is not reused while the group has a member, and a leader that has exited was
+    // reaped only a moment ago.
+    unsafe { libc::kill(group, libc::SIGKILL) };
+    reap(group);
+}
+
+/// Waits until no child is left that `waitpid` selects by this number.
+pub(super) fn reap(selector: i32) {
+    // SAFETY: the status may be null.
+    while unsafe { libc::waitpid(selector, std::ptr::null_mut(), 0) } > 0
+        || io::Error::last_os_error().kind() == io::ErrorKind::Interrupted
+    {}
+}
+
 /// Makes the kernel kill the child when this process exits for any reason, since nothing would reap it. Signals that
 /// are blocked here are unblocked in the child.
 pub(crate) fn kill_on_parent_exit(command: &mut Command) {

@@ -236,6 +236,11 @@ pub(crate) struct MemberView {
     pub(crate) pending_restart: bool,
     /// Why it cannot be reached, or rejects requests.
     pub(crate) last_error: Text<512>,
+    /// During a rewind or re-clone: what it is doing, whether that stands still, and the bytes; a total of 0: not known.
+    pub(crate) progress: Text<256>,
+    pub(crate) copy_is_stalled: bool,
+    pub(crate) bytes_done: u64,
+    pub(crate) bytes_total: u64,
 }
 
 /// Most logical slots that are copied to standbys: they have to fit into one packet of the controller.

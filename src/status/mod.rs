@@ -127,9 +127,32 @@ fn members() -> Vec<NodeRow> {
         .collect()
 }
 
+/// The progress of a member's rewind or re-clone.
+pub(crate) struct RejoinProgress {
+    pub(crate) description: String,
+    pub(crate) is_stalled: bool,
+    /// The bytes that are copied, and the estimated total.
+    pub(crate) bytes: Option<(u64, u64)>,
+}
+
+/// None unless this member of the local group is being rewound or re-cloned.
+pub(crate) fn rejoin_progress(node_name: &str) -> Option<RejoinProgress> {
+    let member = shmem::area()?.group.read(|group| {
+        let mut members = group.members.iter().take(group.count as usize);
+        members
+            .find(|member| member.node_name.as_str() == node_name)
+            .copied()
+    })?;
+    Some(RejoinProgress {
+        description: member.progress.to_option()?,
+        is_stalled: member.copy_is_stalled,
+        bytes: (member.bytes_total != 0).then_some((member.bytes_done, member.bytes_total)),
+    })
+}
+
 /// Maps a state from shared memory to its static name.
 fn state_name(state: &str) -> &'static str {
-    const STATES: [&str; 12] = [
+    const STATES: [&str; 14] = [
         "running",
         "failing",
         "delayed",
@@ -142,6 +165,8 @@ fn state_name(state: &str) -> &'static str {
         "unreachable",
         "catching up",
         "isolated",
+        "rewinding",
+        "cloning",
     ];
     STATES
         .iter()

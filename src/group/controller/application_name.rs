@@ -1,9 +1,10 @@
 //! The application names and connection strings with which standbys stream from other members.
 
-use pg_ha_model::Conninfo;
-use pg_ha_model::group::{GroupState, Member, MemberId, SyncRule};
+use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, SyncRule};
 pub(super) use pg_ha_model::slot_name::of_standby as slot_name;
+use pg_ha_model::{Conninfo, NodeId};
 
+use crate::group::rejoin::journal::Source;
 use crate::node::peer;
 
 /// The application name of a standby's stream. PostgreSQL counts any client with this name as a synchronous standby, so
@@ -34,6 +35,31 @@ pub(super) fn upstream_conninfo(state: &GroupState, me: MemberId, source: &Membe
     crate::pg::pinned_settings::accept_any_server(&mut conninfo).ok()?;
     crate::pg::root_certificate::add_to(&mut conninfo).ok()?;
     Some(conninfo.to_conninfo())
+}
+
+/// How the member `me` copies from the member `node` and then follows it; None if that has no valid DSN.
+pub(super) fn rejoin_source(state: &GroupState, me: MemberId, node: NodeId) -> Option<Source> {
+    let source = state.members.get(&node).filter(|source| !source.dsn.is_empty())?;
+    let is_other = |member: &&Member| {
+        ![me.node, node].contains(&member.id.node)
+            && member.kind == MemberKind::Data
+            && !member.dsn.is_empty()
+    };
+    let others = state.members.values().filter(is_other);
+    Some(Source {
+        name: source.name.clone(),
+        dsn: source.dsn.clone(),
+        others: others
+            .map(|member| (member.name.clone(), member.dsn.clone()))
+            .collect(),
+        settings: vec![
+            (
+                "primary_conninfo".to_owned(),
+                Some(upstream_conninfo(state, me, source)?),
+            ),
+            ("primary_slot_name".to_owned(), Some(slot_name(me.node))),
+        ],
+    })
 }
 
 /// The value of `synchronous_standby_names` for a rule.

@@ -98,7 +98,7 @@ impl Controller {
         membership::replace_log(&records).map_err(state_dir::Error::into_brief_report)?;
         membership::save(&membership).map_err(state_dir::Error::into_brief_report)?;
         let core = RaftDriver::start(me, membership.group).map_err(RaftError::into_report)?;
-        Ok(Some(self.new_local_member(membership, me, core)))
+        Ok(Some(LocalMember::new(membership, me, core)))
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use pg_ha_failover::rejoin::RejoinMethod;
 use pg_ha_failover::{Action, FenceReason, Order, ServerRole};
-use pg_ha_model::group::{MemberKind, PrimaryState, SyncRule};
+use pg_ha_model::group::{PrimaryState, SyncRule};
 use pg_ha_model::{Lsn, Millis, NodeId, Timeline};
 use pgrx::prelude::*;
 use serde_json::json;
@@ -13,7 +13,7 @@ use serde_json::json;
 use super::log_throttle::log_once;
 use super::streams::followers;
 use super::{Controller, application_name};
-use crate::group::rejoin::journal::{self, Incomplete, Rejoin, RejoinStep};
+use crate::group::rejoin::journal::{self, Incomplete, Rejoin, RejoinStep, Source};
 use crate::group::rejoin::{self};
 use crate::group::restart::{self, systemd};
 use crate::group::settings;
@@ -196,13 +196,13 @@ impl Controller {
 
     fn follow(&mut self, node: NodeId) -> SqlResult<()> {
         restart::withdraw_promotion();
-        settings::follow(&self.settings_to_follow(node)?)?;
+        settings::follow(&self.source(node)?.settings)?;
         restart::reload();
         Ok(())
     }
 
-    /// The settings of a standby that streams from this member.
-    fn settings_to_follow(&self, node: NodeId) -> SqlResult<Vec<(String, Option<String>)>> {
+    /// How this server copies and streams from a member.
+    fn source(&self, node: NodeId) -> SqlResult<Source> {
         let unknown = || {
             Report::new(
                 PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT,
@@ -212,17 +212,7 @@ impl Controller {
         };
         let local = self.view.local.as_ref().ok_or_else(unknown)?;
         let state = local.state().ok_or_else(unknown)?;
-        let source = state
-            .members
-            .get(&node)
-            .filter(|source| !source.dsn.is_empty())
-            .ok_or_else(unknown)?;
-        let conninfo = application_name::upstream_conninfo(state, local.me, source).ok_or_else(unknown)?;
-        let slot_name = application_name::slot_name(local.me.node);
-        Ok(vec![
-            ("primary_conninfo".to_owned(), Some(conninfo)),
-            ("primary_slot_name".to_owned(), Some(slot_name)),
-        ])
+        application_name::rejoin_source(state, local.me, node).ok_or_else(unknown)
     }
 
     fn promote(&mut self, ticket: u64, timeline: Timeline) -> SqlResult<()> {
@@ -323,60 +313,25 @@ impl Controller {
             .view
             .peer_status
             .get(&source)
-            .is_some_and(|peer| peer.member_status.checkpoint_timeline == peer.member_status.timeline);
-        // Without a checkpoint on the source's timeline, pg_rewind cannot detect the fork.
+            .is_some_and(|peer| peer.member_status.can_be_rewound_to());
         if journal::is_backing_off() || !ready {
             return Ok(true);
         }
-        let name = self.member_address(source).0;
-        log!("pg_ha controller: restarting to rejoin because this server cannot follow \"{name}\"");
+        let name = self.names.of(source);
+        log!("pg_ha controller: restarting to rejoin because this server cannot follow {name}");
         self.restart_to_rejoin(method == RejoinMethod::Clone, source)?;
         Ok(false)
     }
 
     /// Restarts this server, which rewinds or re-clones itself during startup.
     pub(super) fn restart_to_rejoin(&mut self, clone: bool, source: NodeId) -> SqlResult<()> {
-        let settings = self.settings_to_follow(source)?;
-        let (source_name, source_dsn) = self.member_address(source);
         journal::save_rejoin(&Rejoin {
             step: RejoinStep::Planned,
             clone,
-            source_name,
-            source_dsn,
-            others: self.others_with_data(source),
-            settings,
+            source: self.source(source)?,
             attempts: 0,
         })?;
         self.restart_server(&[])
-    }
-
-    /// A member's name and connection string.
-    fn member_address(&self, node: NodeId) -> (String, String) {
-        let state = self.view.state();
-        let member = state.and_then(|state| state.members.get(&node));
-        member.map_or_else(Default::default, |member| {
-            (member.name.clone(), member.dsn.clone())
-        })
-    }
-
-    /// Names and connection strings of the data members, except this one and `source`.
-    fn others_with_data(&self, source: NodeId) -> Vec<(String, String)> {
-        let Some((me, state)) = self
-            .view
-            .local
-            .as_ref()
-            .and_then(|local| Some((local.me.node, local.state()?)))
-        else {
-            return Vec::new();
-        };
-        state
-            .members
-            .iter()
-            .filter(|(node, member)| {
-                **node != me && **node != source && member.kind == MemberKind::Data && !member.dsn.is_empty()
-            })
-            .map(|(_, member)| (member.name.clone(), member.dsn.clone()))
-            .collect()
     }
 
     /// Schedules a restart. Walsenders that are not in `kept` are terminated first, or the shutdown would wait until

@@ -94,7 +94,7 @@ impl Controller {
             &message,
             serde_json::json!({"generation": generation}),
         );
-        let local = self.new_local_member(membership, next.founder, core);
+        let local = LocalMember::new(membership, next.founder, core);
         self.standby_names = super::sync_standby_names::SyncStandbyNames::default();
         self.activate(local);
         Ok((

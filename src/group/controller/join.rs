@@ -222,7 +222,7 @@ impl Controller {
             .and_then(|()| membership::save(&membership))
             .map_err(|error| error.to_string())?;
         let core = raft::RaftDriver::start(to, packet.group).map_err(|error| error.to_string())?;
-        let local = self.new_local_member(membership, to, core);
+        let local = LocalMember::new(membership, to, core);
         pgrx::log!(
             "pg_ha controller: this server has joined the group as member \"{}\" ({to})",
             packet.to_name

@@ -355,6 +355,7 @@ pub(super) fn member_status(status: &ServerStatus, observer: &mut Observer) -> M
         oldest_wal: observer.oldest_wal().0,
         fault: observer.fault.clone(),
         router: observer.router.clone(),
+        rejoin: None,
         reassembles: true,
         keeps_entries: true,
         limits: observer.limits,

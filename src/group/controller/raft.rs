@@ -52,6 +52,19 @@ impl RaftError {
         Report::new(code, message)
     }
 
+    /// Whether Raft cannot go on in this process.
+    pub(super) fn is_fatal(&self) -> bool {
+        self.is_state_loss() || !matches!(self, RaftError::Fault(_))
+    }
+
+    /// Whether a proposal came too late, or there is no leader.
+    pub(super) fn is_expected(&self) -> bool {
+        matches!(
+            self,
+            RaftError::Fault(ConsensusError::NoLeader | ConsensusError::Rejected(_))
+        )
+    }
+
     /// Whether this member's stored state is corrupt or missing.
     pub(super) fn is_state_loss(&self) -> bool {
         matches!(

@@ -1,39 +1,38 @@
 //! Packet exchange: building, sending and handling the requests and responses between controllers.
 
-use std::collections::VecDeque;
 use std::time::Instant;
 
-use pg_ha_consensus::ConsensusError;
-use pg_ha_failover::{Action, Input, Message};
-use pg_ha_model::group::{MemberId, MemberKind};
+use pg_ha_failover::{Action, Message};
+use pg_ha_model::group::MemberId;
 use pg_ha_model::{NodeId, PgTimestamp};
 
 use super::join::PacketRejection;
 use super::log_throttle::log_once;
 use super::requests;
 use super::status::ReceivedStatus;
-use super::transport::packet::{Packet, RejectReason, VERSION, from_hex, to_hex};
-use super::{Controller, LocalMember, now, observe, raft};
+use super::transport::packet::{Packet, RejectReason, VERSION};
+use super::{Controller, LocalMember, now, observe};
 use crate::group::membership;
 use crate::pg;
 use crate::shmem::mailbox;
 use crate::shmem::mailbox::request::{FROM_PEER, FROM_SESSION, MemberFault, Request, RequestResult};
 
-/// The most failover messages queued for one peer; the oldest are dropped.
-const MAX_QUEUED: usize = 64;
-/// Most bytes of those messages in a packet. The newest are sent, since they supersede the older ones.
-const MAX_FAILOVER_BYTES: usize = 4 * 1024;
 /// The most bytes of messages in a packet that also carries slot reports.
 const MAX_BYTES_WITH_SLOTS: usize = 4 * 1024;
 
 impl Controller {
     /// Queues a failover message for a peer.
     pub(super) fn send(&mut self, to: NodeId, message: &Message) {
-        let waiting: &mut VecDeque<Vec<u8>> = self.outbox.entry(to).or_default();
-        if waiting.len() >= MAX_QUEUED {
-            waiting.pop_front();
-        }
-        waiting.push_back(message.encode());
+        self.outbox.push(to, message);
+    }
+
+    /// Whether a peer that takes no connections still sends requests, as it does while it recovers or rejoins. Its Raft
+    /// messages must then be kept for the next response.
+    pub(super) fn is_polled_by(&self, node: NodeId) -> bool {
+        let both = self.peers.get(&node).zip(self.view.peer_status.get(&node));
+        both.is_some_and(|(peer, status)| {
+            status.at > peer.health_since && status.at.elapsed() < self.heartbeat() * 2
+        })
     }
 
     /// Sends a request to each idle peer that has queued messages or is due for a heartbeat.
@@ -65,11 +64,7 @@ impl Controller {
     }
 
     fn has_pending(&self, id: MemberId) -> bool {
-        let rules = self
-            .outbox
-            .get(&id.node)
-            .is_some_and(|waiting| !waiting.is_empty());
-        rules
+        self.outbox.has_messages(id.node)
             || self
                 .view
                 .local
@@ -79,14 +74,7 @@ impl Controller {
 
     /// Builds a packet with the pending messages and reports for a member.
     fn build_packet(&mut self, to: MemberId) -> Option<Packet> {
-        let mut failover: Vec<Vec<u8>> = self
-            .outbox
-            .get_mut(&to.node)
-            .map(|waiting| waiting.drain(..).collect())
-            .unwrap_or_default();
-        while failover.len() > 1 && failover.iter().map(Vec::len).sum::<usize>() > MAX_FAILOVER_BYTES {
-            failover.remove(0);
-        }
+        let failover = self.outbox.take(to.node);
         let member_status = observe::member_status(&self.view.status, &mut self.observer);
         let reassembles = self
             .view
@@ -112,23 +100,7 @@ impl Controller {
             Default::default()
         };
         let local = self.view.local.as_ref()?;
-        let state = local.core.state();
-        let receiver = state.and_then(|state| state.members.get(&to.node));
-        let invitation = Controller::invitation(local, to);
         Some(Packet {
-            version: VERSION,
-            group: local.membership.group,
-            system_identifier: local.membership.system_identifier.clone(),
-            from: local.me.to_u64(),
-            from_name: local.membership.node_name.clone(),
-            from_uid: local.node_uid.clone(),
-            to: to.to_u64(),
-            to_name: receiver.map(|member| member.name.clone()).unwrap_or_default(),
-            to_witness: receiver.is_some_and(|member| member.kind == MemberKind::Witness),
-            invitation,
-            consensus: consensus.iter().map(|bytes| to_hex(bytes)).collect(),
-            failover: failover.iter().map(|bytes| to_hex(bytes)).collect(),
-            vitals: member_status,
             offer,
             copies,
             archive: Some(self.maintenance.archive_report()),
@@ -136,11 +108,8 @@ impl Controller {
                 .then(|| self.maintenance.slot_report())
                 .flatten(),
             piece,
-            refused: None,
-            verdict: None,
-            wants_back: local.wants_rejoin,
-            sent_at: pg::now(),
             life: self.boot_id,
+            ..local.packet_to(to, &consensus, &failover, member_status)
         })
     }
 
@@ -334,35 +303,14 @@ impl Controller {
             packet.copies.as_ref(),
             packet.piece.as_ref(),
         );
-        for text in &packet.consensus {
-            let Some(bytes) = from_hex(text) else { continue };
-            let received = self
-                .view
-                .local
-                .as_mut()
-                .map(|local| local.core.receive(from.node, bytes));
-            if let Some(Err(error)) = received {
-                if matches!(
-                    &error,
-                    raft::RaftError::Fault(ConsensusError::OtherGeneration { found, ours, .. }) if found > ours
-                ) && let Some(local) = &mut self.view.local
-                {
-                    actions.extend(local.rules.step(now(), Input::Superseded));
-                }
-                self.handle_raft_error(&error);
-            }
+        let Some(local) = &mut self.view.local else { return };
+        for error in local.receive_consensus(from.node, packet, actions) {
+            self.handle_raft_error(&error);
         }
         // Apply Raft entries first: the failover messages may refer to them.
         self.process_applied(actions);
-        for text in &packet.failover {
-            let message = from_hex(text).map(|bytes| Message::decode(&bytes));
-            if let (Some(Ok(message)), Some(local)) = (message, &mut self.view.local) {
-                let input = Input::Message {
-                    from: from.node,
-                    message,
-                };
-                actions.extend(local.rules.step(now(), input));
-            }
+        if let Some(local) = &mut self.view.local {
+            local.receive_failover(from.node, packet, actions);
         }
     }
 
@@ -410,27 +358,8 @@ impl Controller {
 fn rejection_packet(why: String, verdict: Option<RejectReason>) -> Packet {
     Packet {
         version: VERSION,
-        group: 0,
-        system_identifier: String::new(),
-        from: 0,
-        from_name: String::new(),
-        from_uid: String::new(),
-        to: 0,
-        to_name: String::new(),
-        to_witness: false,
-        invitation: None,
-        consensus: Vec::new(),
-        failover: Vec::new(),
-        vitals: super::transport::packet::MemberStatus::default(),
-        offer: None,
-        copies: None,
-        piece: None,
-        archive: None,
-        physical_slots: None,
         refused: Some(why),
         verdict,
-        wants_back: false,
-        sent_at: 0,
-        life: 0,
+        ..Packet::default()
     }
 }

@@ -504,7 +504,7 @@ impl SlotSync {
             let present = view
                 .peer_status
                 .iter()
-                .filter(|(_, peer)| peer.at.elapsed() < LOST)
+                .filter(|(_, peer)| peer.at.elapsed() < LOST && peer.member_status.rejoin.is_none())
                 .map(|(node, _)| *node)
                 .collect();
             holds(state, local.me.node, &present)

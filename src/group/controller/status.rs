@@ -111,6 +111,12 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
             (None, _) => "unknown",
             (Some(_), false) => "unreachable",
             (Some(_), true) if failure.is_some() => "failing",
+            (
+                Some(MemberStatus {
+                    rejoin: Some(rejoin), ..
+                }),
+                true,
+            ) => rejoin.state(),
             (Some(member_status), true) => member_status.state.as_str(),
         });
     if let Some(member_status) = member_status {
@@ -138,6 +144,15 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
     view.sync_state.set(sync_state(input, node));
     let error = failure.map(|fault| &fault.reason).or(input.errors.get(&node));
     view.last_error.set(error.map_or("", String::as_str));
+    let rejoin = member_status.and_then(|status| status.rejoin.as_ref());
+    if let Some(rejoin) = rejoin.filter(|_| is_reachable(input, member)) {
+        view.progress.set(&rejoin.describe());
+        view.copy_is_stalled = rejoin.is_stalled();
+        (view.bytes_done, view.bytes_total) = rejoin.bytes.unwrap_or_default();
+        // That its port is closed is no news.
+        view.last_error
+            .set(rejoin.last_error.as_deref().unwrap_or_default());
+    }
     view
 }
 

@@ -6,18 +6,23 @@ use std::io;
 use std::process::Command;
 
 use super::staging::{CLONE, REWIND};
-use super::subprocess::{self, ProgramError};
+use super::subprocess::{self, Program, ProgramError};
+use super::supervisor::Supervisor;
 use super::{journal, pgdata};
 use crate::group::slot_sync::archive::CLONE_LABEL;
 use crate::pg::server;
 
-/// Takes the backup. Returns the program's output, or the reason for the failure.
-pub(super) fn take_backup(dsn: &str) -> Result<String, ProgramError> {
+/// Takes the backup of the member `name`. Returns the program's output, or the reason for the failure.
+pub(super) fn take_backup(
+    supervisor: &mut Supervisor,
+    name: &str,
+    dsn: &str,
+) -> Result<String, ProgramError> {
     CLONE.discard()?;
     let own = pgdata::tablespaces(&server::data_directory())?;
     let mut command = Command::new(server::program("pg_basebackup"));
     if !own.is_empty() {
-        for (oid, location) in sources_tablespaces(dsn)? {
+        for (oid, location) in sources_tablespaces(supervisor, name, dsn)? {
             // A tablespace that is new to this server gets the source's location.
             if let Some(tablespace) = own.iter().find(|tablespace| tablespace.oid == *oid) {
                 let escaped = |path: &str| path.replace('=', "\\=");
@@ -34,15 +39,26 @@ pub(super) fn take_backup(dsn: &str) -> Result<String, ProgramError> {
         .arg("-D")
         .arg(CLONE.path())
         .arg(format!("--label={CLONE_LABEL}"))
-        .args(["--wal-method=stream", "--checkpoint=fast", "--dbname"])
+        .args(["--wal-method=stream", "--checkpoint=fast", "--no-password"])
+        .args(["--progress", "--verbose", "--dbname"])
         .arg(source);
-    subprocess::run("pg_basebackup", dsn, &mut command, || {
+    let program = Program {
+        name: "pg_basebackup",
+        source: name,
+        dsn,
+        is_journaled: false,
+    };
+    subprocess::run(supervisor, program, command, || {
         !server::shutdown_signal_pending()
     })
 }
 
 /// The OIDs and locations of the source's tablespaces.
-fn sources_tablespaces(dsn: &str) -> Result<Vec<(String, String)>, ProgramError> {
+fn sources_tablespaces(
+    supervisor: &mut Supervisor,
+    name: &str,
+    dsn: &str,
+) -> Result<Vec<(String, String)>, ProgramError> {
     const QUERY: &str = "SELECT oid, pg_catalog.pg_tablespace_location(oid) FROM pg_catalog.pg_tablespace \
                          WHERE pg_catalog.pg_tablespace_location(oid) LIKE '/%'";
     let mut command = Command::new(server::program("psql"));
@@ -51,7 +67,15 @@ fn sources_tablespaces(dsn: &str) -> Result<Vec<(String, String)>, ProgramError>
         .args(["--no-psqlrc", "--no-password", "--tuples-only", "--no-align"])
         .args(["--field-separator=|", "--command", QUERY, "--dbname"])
         .arg(source);
-    subprocess::run("psql", dsn, &mut command, || !server::shutdown_signal_pending())?;
+    let program = Program {
+        name: "psql",
+        source: name,
+        dsn,
+        is_journaled: true,
+    };
+    subprocess::run(supervisor, program, command, || {
+        !server::shutdown_signal_pending()
+    })?;
     Ok(journal::output()
         .unwrap_or_default()
         .lines()

@@ -165,16 +165,23 @@ pub(crate) struct Rejoin {
     pub(crate) step: RejoinStep,
     /// Take a new base backup instead of rewinding.
     pub(crate) clone: bool,
-    /// Name of the member whose history is taken.
-    pub(crate) source_name: String,
-    /// How to reach it for rewinding.
-    pub(crate) source_dsn: String,
+    #[serde(flatten)]
+    pub(crate) source: Source,
+    pub(crate) attempts: u32,
+}
+
+/// The member whose history a rejoin takes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Source {
+    #[serde(rename = "source_name")]
+    pub(crate) name: String,
+    #[serde(rename = "source_dsn")]
+    pub(crate) dsn: String,
     /// Names and connection strings of the other members with data, from which a base backup can be taken as well.
     #[serde(default)]
     pub(crate) others: Vec<(String, String)>,
-    /// The settings with which the server follows its source afterwards.
+    /// The settings with which the server follows it afterwards.
     pub(crate) settings: Vec<(String, Option<String>)>,
-    pub(crate) attempts: u32,
 }
 
 fn rejoin_path() -> PathBuf {
@@ -236,6 +243,7 @@ pub(crate) fn new_output() -> Result<File, Error> {
     ensure_directory()?;
     let path = output_path();
     let mut file = private_file()
+        .read(true)
         .create(true)
         .truncate(true)
         .custom_flags(libc::O_DSYNC)

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use super::journal::{self, Rejoin};
 use super::staging::REWIND;
-use super::subprocess::{self, ProgramError};
+use super::subprocess::{self, Program, ProgramError};
+use super::supervisor::Supervisor;
 use crate::pg::server;
 
 /// The message that pg_rewind prints, with `--progress`, right before it changes the first file.
@@ -18,18 +19,18 @@ const POINT_OF_NO_RETURN: &str = "need to copy";
 const GRACE: Duration = Duration::from_secs(60);
 
 /// Checks whether a rewind can work, without changing anything.
-pub(super) fn dry_run(rejoin: &Rejoin) -> Result<String, ProgramError> {
+pub(super) fn dry_run(supervisor: &mut Supervisor, rejoin: &Rejoin) -> Result<String, ProgramError> {
     // The output of an earlier run must not be taken for this one's.
     journal::new_output()?;
     // By then pg_rewind has read all that it needs locally. The rest of a dry run fetches data only to discard them,
     // which takes as long as the rewind.
     let is_enough = || journal::output().is_some_and(|output| output.contains(POINT_OF_NO_RETURN));
-    let outcome = run(rejoin, &["--dry-run", "--progress"], || {
+    let outcome = run(supervisor, rejoin, &["--dry-run", "--progress"], || {
         !server::shutdown_signal_pending() && !is_enough()
     });
     let outcome = match outcome {
         Err(_) if is_enough() && !server::shutdown_signal_pending() => {
-            Ok(subprocess::last_output(&rejoin.source_dsn))
+            Ok(subprocess::last_output(&rejoin.source.dsn))
         }
         outcome => outcome,
     };
@@ -39,9 +40,9 @@ pub(super) fn dry_run(rejoin: &Rejoin) -> Result<String, ProgramError> {
 }
 
 /// Rewinds.
-pub(super) fn perform(rejoin: &Rejoin) -> Result<String, ProgramError> {
+pub(super) fn perform(supervisor: &mut Supervisor, rejoin: &Rejoin) -> Result<String, ProgramError> {
     let mut asked_to_end: Option<Instant> = None;
-    run(rejoin, &["--progress"], || {
+    run(supervisor, rejoin, &["--progress"], || {
         !server::shutdown_signal_pending() || asked_to_end.get_or_insert_with(Instant::now).elapsed() < GRACE
     })
 }
@@ -51,10 +52,15 @@ pub(super) fn has_begun() -> bool {
     journal::output().is_none_or(|output| output.contains(POINT_OF_NO_RETURN))
 }
 
-fn run(rejoin: &Rejoin, how: &[&str], keep_running: impl FnMut() -> bool) -> Result<String, ProgramError> {
+fn run(
+    supervisor: &mut Supervisor,
+    rejoin: &Rejoin,
+    how: &[&str],
+    keep_running: impl FnMut() -> bool,
+) -> Result<String, ProgramError> {
     REWIND.move_data_in()?;
     let mut command = Command::new(server::program("pg_rewind"));
-    let source = subprocess::without_secrets(&rejoin.source_dsn, &mut command)?;
+    let source = subprocess::without_secrets(&rejoin.source.dsn, &mut command)?;
     command
         .args(how)
         // A server that was not shut down cleanly is re-cloned instead.
@@ -63,5 +69,11 @@ fn run(rejoin: &Rejoin, how: &[&str], keep_running: impl FnMut() -> bool) -> Res
         .arg(REWIND.path())
         .arg("--source-server")
         .arg(source);
-    subprocess::run("pg_rewind", &rejoin.source_dsn, &mut command, keep_running)
+    let program = Program {
+        name: "pg_rewind",
+        source: &rejoin.source.name,
+        dsn: &rejoin.source.dsn,
+        is_journaled: true,
+    };
+    subprocess::run(supervisor, program, command, keep_running)
 }

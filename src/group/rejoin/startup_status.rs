@@ -4,7 +4,6 @@
 //! is not up after a minute. So a rejoin answers on the Unix sockets with "the database system is starting up", and a long
 //! one sets the status in `postmaster.pid` of a standby that accepts no connections yet. The TCP port stays closed.
 
-use std::cell::RefCell;
 use std::fs;
 use std::io::{self, Read, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -16,22 +15,15 @@ use crate::pg::{postmaster, server};
 
 /// Half of the default timeout of `pg_ctl`.
 const REPORT_STARTED_AFTER: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a client may take to send its startup packet.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(100);
 
-struct State {
+/// Listens until it is dropped.
+pub(super) struct Listening {
     sockets: Vec<(PathBuf, UnixListener)>,
     /// None once the status has been set.
     report_started_at: Option<Instant>,
 }
-
-thread_local! {
-    static STATE: RefCell<Option<State>> = const { RefCell::new(None) };
-}
-
-/// Listens until it is dropped. Clients are answered during [`pause`].
-pub(super) struct Listening(());
 
 impl Listening {
     pub(super) fn start() -> Self {
@@ -44,17 +36,32 @@ impl Listening {
             // A socket that cannot be opened does not stop the rejoin; the postmaster reports it later.
             .filter_map(|directory| listen(directory.join(format!(".s.PGSQL.{port}"))).ok())
             .collect();
-        STATE.set(Some(State {
+        Listening {
             sockets,
             report_started_at: Some(Instant::now() + REPORT_STARTED_AFTER),
-        }));
-        Listening(())
+        }
+    }
+
+    /// Answers the clients that are waiting.
+    pub(super) fn serve(&mut self) {
+        for (_, listener) in &self.sockets {
+            if let Ok((client, _)) = listener.accept() {
+                let _client_is_gone = reject(client);
+            }
+        }
+        if self
+            .report_started_at
+            .take_if(|at| *at <= Instant::now())
+            .is_some()
+        {
+            postmaster::report_started_as_standby();
+        }
     }
 }
 
 impl Drop for Listening {
     fn drop(&mut self) {
-        for (path, _) in STATE.take().into_iter().flat_map(|state| state.sockets) {
+        for (path, _) in &self.sockets {
             let _replaced_by_the_postmaster = fs::remove_file(path);
         }
     }
@@ -70,34 +77,6 @@ fn listen(path: PathBuf) -> io::Result<(PathBuf, UnixListener)> {
     // All that a client can get here is an error message.
     fs::set_permissions(&path, fs::Permissions::from_mode(0o777))?;
     Ok((path, listener))
-}
-
-/// Sleeps, and answers clients meanwhile.
-pub(super) fn pause(duration: Duration) {
-    let end = Instant::now() + duration;
-    loop {
-        STATE.with_borrow_mut(|state| state.iter_mut().for_each(serve));
-        let left = end.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return;
-        }
-        std::thread::sleep(left.min(POLL_INTERVAL));
-    }
-}
-
-fn serve(state: &mut State) {
-    for (_, listener) in &state.sockets {
-        if let Ok((client, _)) = listener.accept() {
-            let _client_is_gone = reject(client);
-        }
-    }
-    if state
-        .report_started_at
-        .take_if(|at| *at <= Instant::now())
-        .is_some()
-    {
-        postmaster::report_started_as_standby();
-    }
 }
 
 /// Sends an ErrorResponse with SQLSTATE 57P03, as the postmaster does while it starts.

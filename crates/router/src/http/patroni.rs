@@ -167,7 +167,8 @@ fn member(member: &Member, snapshot: &Snapshot, config: &Config) -> Value {
         },
         "state": match member.state.as_str() {
             "detached" | "isolated" => "running",
-            "catching up" => "starting",
+            "catching up" | "rewinding" => "starting",
+            "cloning" => "creating replica",
             "unreachable" => "stopped",
             state => state,
         },

@@ -173,7 +173,7 @@ fn copy_stopped(stage: &Stage) -> Result<()> {
 }
 
 /// Starts a deposed primary, and stops its pg_rewind after that has truncated WAL files which a second run would need.
-fn stopped_while_it_copies(fault_run: &FaultRun<'_>, old: &Node) -> Result<u32> {
+pub(super) fn stopped_while_it_copies(fault_run: &FaultRun<'_>, old: &Node) -> Result<u32> {
     // Much to copy, so that it takes a while.
     let new = fault_run.primary()?;
     let name = format!("much_{}", new.number);

@@ -20,6 +20,7 @@ pub(crate) mod pair;
 pub(crate) mod parameters;
 pub(crate) mod policy;
 pub(crate) mod primary_loss;
+pub(crate) mod rebuild;
 pub(crate) mod region_preference;
 pub(crate) mod regions;
 pub(crate) mod requests;
@@ -57,6 +58,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     delayed_standby::SCENARIOS,
     requests::SCENARIOS,
     incomplete_rewind::SCENARIOS,
+    rebuild::SCENARIOS,
     health::SCENARIOS,
     unlike_members::SCENARIOS,
     own_files::SCENARIOS,

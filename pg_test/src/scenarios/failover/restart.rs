@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use nix::sys::signal::Signal;
 
 use crate::harness::cleanup::{self, Registration, Resource};
 use crate::harness::cluster::Cluster;
@@ -270,7 +269,11 @@ fn rewind_under_pg_ctlcluster(stage: &Stage) -> Result<()> {
     group::kill_with_unreplicated_wal(&cluster, || {
         one.exec("SELECT pg_logical_emit_message(false, 'test', 'diverged')")
     })?;
-    group::other_primary(&cluster, one)?;
+    let primary = group::other_primary(&cluster, one)?;
+    // pg_rewind reads this catalog when it lists its source's files. It now takes longer than pg_ctlcluster waits, and
+    // must not be taken for stalled.
+    let mut blocker = primary.session()?;
+    blocker.exec("BEGIN; LOCK TABLE pg_catalog.pg_tablespace")?;
     let control = debian_layout(one)?;
     let _daemon = std::thread::scope(|scope| -> Result<Daemon> {
         let start = scope.spawn(|| control("start"));
@@ -278,8 +281,6 @@ fn rewind_under_pg_ctlcluster(stage: &Stage) -> Result<()> {
             let child = process::child_titled(process_of(one)?, "pg_rewind");
             Ok(child.map_or_else(|| Probe::NotYet("no pg_rewind runs".to_owned()), Probe::Ready))
         })?;
-        // The rewind now takes longer than pg_ctlcluster waits.
-        process::signal(rewind, Signal::SIGSTOP);
         let daemon = Daemon::of(stage, one)?;
         start.join().ok().context("the thread panicked")??;
         let rejection = one
@@ -289,7 +290,11 @@ fn rewind_under_pg_ctlcluster(stage: &Stage) -> Result<()> {
             .and_then(|error| sql::server_error(&error));
         let state = rejection.map(|rejection| rejection.sqlstate);
         ensure!(state.as_deref() == Some("57P03"), "a client got {state:?}");
-        process::signal(rewind, Signal::SIGCONT);
+        ensure!(
+            process::is_alive(rewind),
+            "pg_rewind was ended while it waited for its source"
+        );
+        blocker.exec("COMMIT")?;
         Ok(daemon)
     })?;
     group::wait_complete(&cluster)

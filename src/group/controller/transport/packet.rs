@@ -6,6 +6,7 @@ use pg_ha_model::group::MemberId;
 use pg_ha_model::{Lsn, Timeline};
 use serde::{Deserialize, Serialize};
 
+use crate::group::rejoin::report::RejoinReport;
 use crate::group::slot_sync::archive::state::ArchiveReport;
 use crate::group::slot_sync::physical::SlotReport;
 use crate::pg::slot::logical::LogicalSlot;
@@ -61,6 +62,9 @@ pub(crate) struct MemberStatus {
     /// The standby is short of space, and needs a checkpoint to remove WAL. Releases before 0.3.0 ignore it.
     #[serde(default)]
     pub(crate) wants_checkpoint: bool,
+    /// The member's server is being rewound or re-cloned. Releases before 0.5.0 send nothing meanwhile.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) rejoin: Option<RejoinReport>,
 }
 
 /// A member's [`Limits`](pg_ha_failover::restart::Limits), from which the order of a restart follows.
@@ -210,7 +214,7 @@ pub(crate) enum RejectReason {
 }
 
 /// One packet.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Packet {
     pub(crate) version: u32,
     pub(crate) group: u64,
@@ -278,6 +282,11 @@ impl Packet {
 }
 
 impl MemberStatus {
+    /// Without a checkpoint on its source's timeline, pg_rewind cannot detect the fork.
+    pub(crate) fn can_be_rewound_to(&self) -> bool {
+        self.checkpoint_timeline == self.timeline
+    }
+
     pub(crate) fn timeline(&self) -> Timeline {
         Timeline(self.timeline)
     }

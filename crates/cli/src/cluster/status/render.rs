@@ -35,7 +35,9 @@ pub(super) fn nodes(nodes: &[Value]) -> String {
     let rows = nodes.iter().map(|node| {
         let healthy = matches!(node["state"].as_str(), Some("running" | "streaming" | "delayed"));
         let mut notes = Vec::new();
-        if !healthy && node["is_local"] != true {
+        if let Some(progress) = node["progress"].as_str() {
+            notes.push(printable(progress));
+        } else if !healthy && node["is_local"] != true {
             notes.push(match node["last_seen_ago"].as_f64() {
                 Some(ago) => format!("last seen {} ago", output::duration(ago)),
                 None => "not seen".to_owned(),

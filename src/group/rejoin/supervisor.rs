@@ -1,0 +1,174 @@
+//! The supervisor of a rejoin: what goes on while the rejoin waits. It answers clients, keeps the member's vote, reports
+//! the progress, and follows the group's primary.
+
+use std::time::{Duration, Instant};
+
+use pg_ha_failover::rejoin::progress::{Phase, Progress};
+
+use super::journal::{self, Rejoin, RejoinStep};
+use super::startup_status::Listening;
+use super::voter_process::{Advice, Update, VoterProcess};
+use crate::pg::error::SqlResult;
+use crate::pg::server;
+
+/// Between two rounds of waiting.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The most characters of an error that the other members are sent.
+const MAX_ERROR_CHARS: usize = 400;
+
+/// Why a copy must not go on.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SourceLoss {
+    #[error("\"{0}\" has become the primary")]
+    Replaced(String),
+    #[error("the group has no primary")]
+    NoPrimary,
+}
+
+pub(super) struct Supervisor {
+    voter: VoterProcess,
+    listening: Listening,
+    update: Update,
+    /// The name of the primary in the journal.
+    primary: String,
+    /// No attempt has been made yet. The first one does not wait until the voter has heard from the primary.
+    is_new: bool,
+    /// How many programs were ended because their source had sent nothing for too long.
+    pub(super) stalls: u32,
+}
+
+impl Supervisor {
+    pub(super) fn start() -> Supervisor {
+        Supervisor {
+            voter: VoterProcess::new(),
+            listening: Listening::start(),
+            update: Update::default(),
+            primary: String::new(),
+            is_new: true,
+            stalls: 0,
+        }
+    }
+
+    /// Notes the step that the rejoin is about to take.
+    pub(super) fn begin_step(&mut self, rejoin: &Rejoin) {
+        self.primary.clone_from(&rejoin.source.name);
+        self.update.report.clone = rejoin.clone;
+        self.update.is_intact = match rejoin.step {
+            RejoinStep::Planned => true,
+            RejoinStep::Rewinding => !rejoin.clone && !super::rewind::has_begun(),
+            RejoinStep::Removing | RejoinStep::Moving | RejoinStep::Rewound => false,
+        };
+        self.show_local_work();
+    }
+
+    /// Reports work that the rejoin does itself, and whose progress is not known.
+    pub(super) fn show_local_work(&mut self) {
+        self.show("moving and removing local files");
+    }
+
+    fn show(&mut self, activity: &str) {
+        let report = &mut self.update.report;
+        (report.activity, report.bytes, report.idle) = (activity.to_owned(), None, None);
+        self.voter.step(&self.update, true);
+    }
+
+    /// Reports the progress of a program that copies from `source`, and has stood still for `idle`.
+    pub(super) fn show_program(&mut self, source: &str, progress: Progress, idle: Duration, cause: String) {
+        let report = &mut self.update.report;
+        // pg_rewind changes the data in place, while a base backup is made beside them.
+        self.update.is_intact &= report.clone || progress.phase == Phase::Preparing;
+        report.activity = match progress.phase {
+            Phase::Preparing if report.clone => format!("waiting for a checkpoint on \"{source}\""),
+            Phase::Preparing => format!("comparing its files with \"{source}\""),
+            Phase::Copying => format!("copying from \"{source}\""),
+            Phase::CopyingWal => format!("copying WAL from \"{source}\""),
+            Phase::Syncing => "flushing the copy to disk".to_owned(),
+        };
+        report.bytes = progress.bytes;
+        report.idle = Some(u64::try_from(idle.as_millis()).unwrap_or(u64::MAX));
+        report.cause = cause;
+    }
+
+    /// Reports why an attempt failed. Returns whether the last one failed for another reason.
+    pub(super) fn show_error(&mut self, error: &str) -> bool {
+        // A program names the cause last.
+        let excess = error.chars().count().saturating_sub(MAX_ERROR_CHARS);
+        let error = Some(error.chars().skip(excess).collect::<String>().replace('\n', " "));
+        std::mem::replace(&mut self.update.report.last_error, error.clone()) != error
+    }
+
+    /// Waits for a moment.
+    pub(super) fn poll(&mut self) {
+        std::thread::sleep(POLL_INTERVAL);
+        self.listening.serve();
+        self.voter.step(&self.update, false);
+    }
+
+    /// Waits between two attempts.
+    pub(super) fn pause(&mut self, duration: Duration) {
+        self.show("waiting to try again");
+        let start = Instant::now();
+        while start.elapsed() < duration && !server::shutdown_signal_pending() {
+            self.poll();
+        }
+    }
+
+    /// Waits while the group is choosing a primary, and makes that the source in the journal. Returns false if the group
+    /// remains without one, or the server is asked to stop meanwhile.
+    pub(super) fn await_primary(&mut self, rejoin: &mut Rejoin) -> SqlResult<bool> {
+        self.begin_step(rejoin);
+        let is_new = std::mem::take(&mut self.is_new);
+        if !is_new && matches!(self.voter.advice, Some(Advice::Wait)) {
+            self.show("waiting for a primary");
+            while matches!(self.voter.advice, Some(Advice::Wait)) && !server::shutdown_signal_pending() {
+                self.poll();
+            }
+        }
+        match self.voter.advice.clone() {
+            Some(Advice::Primary(source)) if source != rejoin.source => {
+                if source.name != rejoin.source.name {
+                    super::log(&format!(
+                        "pg_ha: rejoining from the new primary \"{}\"",
+                        source.name
+                    ));
+                    (rejoin.attempts, self.stalls) = (0, 0);
+                }
+                rejoin.source = source;
+                journal::save_rejoin(rejoin)?;
+            }
+            Some(Advice::Wait | Advice::NoPrimary { .. }) if !is_new => return Ok(false),
+            // Without a voter, the journal is all that is known.
+            _ => {}
+        }
+        self.begin_step(rejoin);
+        Ok(true)
+    }
+
+    /// Whether the group is choosing a primary, or has another than the journal.
+    pub(super) fn is_primary_changing(&self) -> bool {
+        match &self.voter.advice {
+            Some(Advice::Primary(source)) => source.name != self.primary,
+            advice => matches!(advice, Some(Advice::Wait)),
+        }
+    }
+
+    /// Ends the voter, and leaves the sockets open for the `execv` that follows.
+    pub(super) fn stop_voting(&mut self) {
+        self.voter = VoterProcess::new();
+    }
+
+    /// Whether the running copy must end for the group's sake, or because its source was replaced.
+    pub(super) fn source_loss(&self) -> Option<SourceLoss> {
+        match self.voter.advice.as_ref()? {
+            Advice::Primary(source) if source.name != self.primary => {
+                Some(SourceLoss::Replaced(source.name.clone()))
+            }
+            Advice::NoPrimary { needs_wal }
+                if self.update.is_intact && (*needs_wal || self.update.report.is_stalled()) =>
+            {
+                Some(SourceLoss::NoPrimary)
+            }
+            _ => None,
+        }
+    }
+}
