@@ -8,6 +8,7 @@ mod consistency;
 mod container;
 mod databases;
 mod divergence;
+mod forced_promotion;
 pub(crate) mod group;
 mod join;
 mod large_objects;
@@ -278,6 +279,7 @@ fn member(node: &Node) -> Check {
         true => " If it is gone for good, remove it with \"pg_ha part\" and add another.",
         false => "",
     };
+    let readmission = forced_promotion::hint(&node.node_name, row.as_ref());
     let mut found = match row.and_then(|row| row.last_error) {
         Some(error) => format!("{state}: {error}"),
         None => state.to_owned(),
@@ -292,11 +294,11 @@ fn member(node: &Node) -> Check {
         matches!(state, "streaming" | "running" | "delayed"),
         found,
         "a streaming standby, the primary, or a witness",
-        format!(
+        readmission.unwrap_or_else(|| format!(
             "Start its server if that is stopped; otherwise its log and its ha.status have the cause.{if_lost} A new \
              member needs its own ha.node_name, a base backup of this group (unless it is a witness), and \
              connections in both directions."
-        ),
+        )),
     )
 }
 

@@ -146,6 +146,8 @@ pub fn force(
     next.detached = state
         .members
         .values()
+        // Those of an earlier forced promotion can still be readmitted.
+        .chain(&state.detached)
         .filter(|other| other.id.node != node)
         .cloned()
         .collect();

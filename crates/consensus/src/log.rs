@@ -134,6 +134,11 @@ impl Log {
         self.live = Some((index, state));
     }
 
+    /// The entries after this index.
+    pub(crate) fn entries_after(&self, index: u64) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().filter(move |entry| entry.index > index)
+    }
+
     pub(crate) fn term_at(&self, index: u64) -> Option<u64> {
         if index == self.base_index {
             return Some(self.base_term);

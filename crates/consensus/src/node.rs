@@ -128,6 +128,26 @@ impl Consensus {
         self.state.as_ref()
     }
 
+    /// The states that the entries after [`Consensus::applied`] lead to. This member does not know whether they are
+    /// committed, but others may.
+    pub fn unapplied_states(&self) -> Result<Vec<GroupState>, ConsensusError> {
+        let Some(mut state) = self.state.clone() else {
+            return Ok(Vec::new());
+        };
+        let mut states = Vec::new();
+        for entry in self.raft.store().entries_after(self.applied) {
+            if entry.command.is_empty() {
+                continue;
+            }
+            let command = decode_command(&entry.command)?;
+            let has_effect = entry.membership || membership(&command).is_none();
+            if has_effect && apply(&mut state, &command).is_ok() {
+                states.push(state.clone());
+            }
+        }
+        Ok(states)
+    }
+
     /// The last entry whose effect is in the state.
     pub fn applied(&self) -> u64 {
         self.applied

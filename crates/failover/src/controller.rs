@@ -104,9 +104,10 @@ impl Controller {
         self.data_check == DataCheck::Stale
     }
 
-    /// The possible loss if this member became primary without the others.
-    pub fn loss(&self) -> Loss {
-        self.view.loss(self.has_stale_data())
+    /// The possible loss if this member became primary without the others. `unapplied` has the state after each entry
+    /// of its log that it has not applied.
+    pub fn loss(&self, unapplied: &[pg_ha_model::group::GroupState]) -> Loss {
+        self.view.loss(self.has_stale_data(), unapplied)
     }
 
     /// Whether the routers must begin no more transactions here, because a switchover is about to stop the server.

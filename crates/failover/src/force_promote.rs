@@ -1,6 +1,6 @@
 //! Forced promotion: when an operator must promote without a quorum, and what that may lose.
 
-use pg_ha_model::group::{PrimaryState, WalEnd};
+use pg_ha_model::group::{GroupState, PrimaryState, WalEnd};
 
 use crate::candidate::Obstacle;
 use crate::health::PrimaryHealth;
@@ -10,7 +10,8 @@ use crate::view::MemberView;
 /// The possible loss in a forced promotion of this member, as far as it can know.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Loss {
-    /// Nothing: every commit that was acknowledged is here.
+    /// Nothing: every commit that this generation has acknowledged is here. No member can know of a forced promotion
+    /// elsewhere.
     Nothing,
     /// Acknowledged commits may be on other members alone.
     Possible {
@@ -87,8 +88,9 @@ impl MemberView {
         }
     }
 
-    /// The possible loss if this member became primary without the others.
-    pub(crate) fn loss(&self, has_stale_data: bool) -> Loss {
+    /// The possible loss if this member became primary without the others. `unapplied` has the state after each entry
+    /// of its log that it has not applied: the others may have committed any of them, and acted on it.
+    pub(crate) fn loss(&self, has_stale_data: bool, unapplied: &[GroupState]) -> Loss {
         let here = self.server.end;
         let primary = self
             .failover_view()
@@ -96,18 +98,26 @@ impl MemberView {
             .unwrap_or_default();
         // A member with stale data lacks even commits that it acknowledged itself.
         let reliable = self.reliable_end().is_some() && !has_stale_data;
-        let complete = self.state.as_ref().is_some_and(|state| {
-            reliable
-                && here >= state.floor
-                && state.coverage.iter().all(|rule| {
-                    rule.primary == self.me
-                        || (!rule.is_async() && rule.covered_by(|node| node == self.me, false))
-                })
-        });
-        if complete {
+        let proves = |state: &GroupState| {
+            self.is_in_every_majority(state) && here >= state.floor && self.is_in_every_commit(state)
+        };
+        if reliable && self.state.as_ref().is_some_and(proves) && unapplied.iter().all(proves) {
             Loss::Nothing
         } else {
             Loss::Possible { here, primary }
         }
+    }
+
+    /// Whether the group can decide nothing without this member. Otherwise its log may be stale: the others may have
+    /// changed the sync rule or the primary since.
+    fn is_in_every_majority(&self, state: &GroupState) -> bool {
+        state.voters().filter(|member| member.id.node != self.me).count() < state.majority()
+    }
+
+    /// Whether no sync rule of this state acknowledges a commit that this member lacks.
+    fn is_in_every_commit(&self, state: &GroupState) -> bool {
+        state.coverage.iter().all(|rule| {
+            rule.primary == self.me || (!rule.is_async() && rule.covered_by(|node| node == self.me, false))
+        })
     }
 }

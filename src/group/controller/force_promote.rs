@@ -3,7 +3,7 @@
 
 use pg_ha_consensus::{bootstrap_records, force};
 use pg_ha_failover::{Input, Loss, ServerRole};
-use pg_ha_model::group::{Command, Member, MemberId, RaftRole};
+use pg_ha_model::group::{Command, Member, MemberId, MemberKind, RaftRole};
 use pg_ha_model::{Epoch, NodeId};
 
 use super::log_throttle::log_once;
@@ -61,7 +61,12 @@ impl Controller {
                 .detail("It has not reached a consistent state yet, or is being restarted.")
                 .hint("Try again in a moment."));
         }
-        let lost = describe_loss(local.rules.loss());
+        let unapplied = local.core.consensus().unapplied_states();
+        let unapplied =
+            unapplied.map_err(|error| refused("cannot promote this member").detail(format!("{error}.")))?;
+        let mut others: Vec<Member> = state.members.values().cloned().collect();
+        others.retain(|member| member.id != local.me && member.kind != MemberKind::Witness);
+        let lost = describe_loss(local.rules.loss(&unapplied), &others);
         let next = force(
             &state,
             local.me.node,
@@ -199,9 +204,13 @@ fn quoted_names(members: &[Member]) -> String {
     names.join(", ")
 }
 
-fn describe_loss(loss: Loss) -> String {
+/// `others` are the other members with data.
+fn describe_loss(loss: Loss, others: &[Member]) -> String {
     match loss {
-        Loss::Nothing => "This server has every acknowledged commit.".to_owned(),
+        Loss::Nothing => {
+            "This server has every acknowledged commit, unless another member was promoted by force too."
+                .to_owned()
+        }
         Loss::Possible { here, primary } => {
             let known = match loss.known_bytes() {
                 0 => "the primary may have written more".to_owned(),
@@ -211,7 +220,11 @@ fn describe_loss(loss: Loss) -> String {
                     )
                 }
             };
-            format!("Acknowledged commits may be lost: this server has WAL up to {here}; {known}.")
+            let holders = match others {
+                [] => String::new(),
+                _ => format!(" Any later commits are only on: {}.", quoted_names(others)),
+            };
+            format!("Acknowledged commits may be lost: this server has WAL up to {here}; {known}.{holders}")
         }
     }
 }

@@ -313,12 +313,33 @@ fn forcing_a_member_with_stale_data_reports_possible_loss() {
             incomplete,
             ..detached_standby()
         };
-        let (mut old, _) = standby_with_status(VACANT, &server, 3);
+        let (mut old, _) = standby_with_status(VACANT, &server, 2);
         if let Some(state) = &mut old.state {
             state.coverage = vec![SyncRule::alone(SyncPolicy::Quorum, node(1))];
         }
-        old.loss(false)
+        old.loss(false, &[])
     };
     assert_eq!(loss(false), Loss::Nothing);
     assert!(matches!(loss(true), Loss::Possible { .. }));
+}
+
+#[test]
+fn a_log_that_may_be_stale_proves_nothing() {
+    let waits_for_me = SyncRule::of(SyncPolicy::Quorum, node(2), &[node(1)], 1);
+    let is_complete = |size, rule: &SyncRule, unapplied: Option<SyncRule>| {
+        let (mut view, _) = standby_with_status(VACANT, &detached_standby(), size);
+        let state = view.state.as_mut().unwrap();
+        state.coverage = vec![rule.clone()];
+        let mut next = state.clone();
+        next.coverage.extend(unapplied);
+        view.loss(false, &[next]) == Loss::Nothing
+    };
+    let alone = |number| SyncRule::alone(SyncPolicy::Quorum, node(number));
+    assert!(is_complete(2, &waits_for_me, None));
+    // The other two may have stopped waiting for this standby, or replaced this primary.
+    assert!(!is_complete(3, &waits_for_me, None));
+    assert!(!is_complete(3, &alone(1), None));
+    // This member has stored the new rule, and never heard that it was committed.
+    assert!(!is_complete(2, &waits_for_me, Some(alone(2))));
+    assert!(is_complete(2, &alone(1), Some(alone(1))));
 }

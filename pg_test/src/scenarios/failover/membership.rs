@@ -37,6 +37,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     )
     .full_only(),
     Scenario::new(
+        "group_forced_stale_log",
+        "a forced promotion claims to lose nothing although the group went on without that member, or the doctor \
+         does not say how the others come back",
+        forced_stale_log,
+    )
+    .full_only(),
+    Scenario::new(
         "group_state_lost",
         "a member without its state directory votes a second time, goes on as a primary of its own, or \
          stays out",
@@ -290,6 +297,48 @@ fn forced_primary(stage: &Stage) -> Result<()> {
         let seen = two.text(SUM)?;
         Ok(Probe::when(seen == "-2,-1", seen))
     })
+}
+
+fn forced_stale_log(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(2))?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let apart = stage.cluster(Plan::nodes(1))?;
+    let witness = apart.node(1)?;
+    witness.on("postgres").exec("CREATE EXTENSION pg_ha")?;
+    let dsn = literal(&witness.on("postgres").dsn());
+    one.exec(&format!("SELECT ha.witness_create('w', {dsn})"))?;
+    // The log of n2 ends while every commit waits for it.
+    two.eventually(
+        "SELECT eligible FROM ha.explain_failover() WHERE node_name = 'n2'",
+        "t",
+    )?;
+    two.kill_server()?;
+    wait::until("n1 commits without n2", TIMEOUT, || {
+        one.exec("INSERT INTO acknowledged VALUES (-1) ON CONFLICT DO NOTHING")
+            .map(Probe::Ready)
+    })?;
+    one.kill_server()?;
+    witness.kill_server()?;
+    two.start()?;
+    let answer = force(two)?;
+    two.expect("SELECT count(*) FROM acknowledged", "0")?;
+    ensure!(
+        answer.contains("may be lost") && answer.contains("only on: \"n1\"."),
+        "the answer was {answer}"
+    );
+
+    one.start()?;
+    wait_stale_generation(one)?;
+    let advice = |member: &str| {
+        format!(
+            "SELECT substring(hint FROM 'SELECT ha.rejoin\\(.*?\\)') FROM ha.doctor() \
+              WHERE check_name = 'member \"{member}\"' AND hint NOT LIKE '%Start its server%'"
+        )
+    };
+    one.eventually(&advice("n2"), "SELECT ha.rejoin()")?;
+    two.eventually(&advice("n1"), "SELECT ha.rejoin('n1')")?;
+    two.exec(&two.text(&advice("n1"))?)?;
+    two.eventually("SELECT state FROM ha.status WHERE node_name = 'n1'", "streaming")
 }
 
 fn remove_state(node: &Node) -> Result<()> {
