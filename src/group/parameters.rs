@@ -1,5 +1,8 @@
 //! PostgreSQL parameters for the whole group. Each is an [entry](super::entries). The controller of every member with
-//! data writes them to its own `postgresql.auto.conf`, after a [trial start](super::trial).
+//! data writes them to its own `postgresql.auto.conf`, after a [check]. A member leaves those alone
+//! that its `ha.local_parameters` lists.
+
+pub(super) mod check;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CString;
@@ -7,16 +10,17 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use pg_ha_model::auto_conf;
-use pg_ha_model::parameter::{self, Excluded, Requirement};
+use pg_ha_model::parameter::{self, Excluded};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
+use self::check::ChangeCheck;
 use super::rejoin::journal::{read_json, write_json};
-use super::trial::Trial;
 use super::{entries, rejoin, restart};
+use crate::guc;
 use crate::node::state_dir;
 use crate::pg::error::{Report, SqlResult, sentence};
-use crate::pg::{config, encoding, latch, parameter as pg_parameter, server, spi};
-use crate::shmem::mailbox::request;
+use crate::pg::{config, encoding, latch, parameter as pg_parameter, server};
+use crate::shmem::mailbox::request::{self, MemberInfo};
 
 /// What the keys of their entries begin with.
 pub(super) const PREFIX: &str = "parameter.";
@@ -57,7 +61,7 @@ pub(crate) fn set(name: &str, value: Option<&str>) -> SqlResult<()> {
         reject_excluded(&name)?;
         pg_parameter::validate(&name, value)?;
     }
-    try_change(&name, value, members.len())?;
+    try_change(&name, value, &members)?;
     entries::set(&format!("{PREFIX}{name}"), value)?;
     let start = Instant::now();
     while unapplied().contains_key(&name) {
@@ -69,6 +73,14 @@ pub(crate) fn set(name: &str, value: Option<&str>) -> SqlResult<()> {
             break;
         }
         latch::wait(Duration::from_millis(10));
+    }
+    if overridden().contains(&name) {
+        Report::new(
+            Code::ERRCODE_WARNING,
+            format!("this member keeps its own value of parameter \"{name}\""),
+        )
+        .hint("Take the name out of its ha.local_parameters.")
+        .warn();
     }
     Ok(())
 }
@@ -100,27 +112,20 @@ fn reject_excluded(name: &str) -> SqlResult<()> {
 }
 
 /// Checks that this server would start, and still be a member, after the change.
-fn try_change(name: &str, value: Option<&str>, members: usize) -> SqlResult<()> {
-    let rejected = |detail: String| {
+fn try_change(name: &str, value: Option<&str>, members: &[MemberInfo]) -> SqlResult<()> {
+    let check = ChangeCheck::new(&[(name, value)], check::needs(name, members)?);
+    check.run().map_err(|why| {
         let verb = if value.is_some() { "set" } else { "reset" };
         Report::new(
             Code::ERRCODE_INVALID_PARAMETER_VALUE,
             format!("cannot {verb} parameter \"{name}\" for the group"),
         )
-        .detail(sentence(&detail))
-        .hint("Nothing was changed. Choose another value, or first change the parameters that it depends on.")
-    };
-    let fails = |error| rejected(format!("The server would not start: {error}"));
-    let trial = Trial::new(&[(name, value)]);
-    let slots = std::fs::read_dir(server::data_directory().join("pg_replslot")).map_or(0, Iterator::count);
-    let prepared = spi::read("SELECT FROM pg_catalog.pg_prepared_xacts", &[], |_| Ok(()))?.len();
-    if let Some(requirement) = Requirement::of(name, members, slots, prepared) {
-        let current = server::setting(name).unwrap_or_default();
-        requirement
-            .check(&current, &trial.show(name).map_err(fails)?)
-            .map_err(|must| rejected(format!("For pg_ha the parameter must {must}")))?;
-    }
-    trial.run().map_err(fails)
+        .detail(sentence(&why))
+        .hint(
+            "Nothing was changed. Choose another value, or first change what it depends on. To try a value on one \
+             member, use ALTER SYSTEM there; if the group sets the parameter, list it in ha.local_parameters first.",
+        )
+    })
 }
 
 /// The file with the names that this member has written, so that it can remove those that the group resets.
@@ -132,16 +137,38 @@ fn written() -> BTreeSet<String> {
     read_json(&written_path()).ok().flatten().unwrap_or_default()
 }
 
-/// The changes that would make this member's `postgresql.auto.conf` agree with the group.
-pub(crate) fn unapplied() -> Changes {
+fn auto_conf_text() -> String {
+    encoding::read_file(server::data_directory().join("postgresql.auto.conf")).unwrap_or_default()
+}
+
+/// The parameters that this member does not take from the group. `ALTER SYSTEM` changes the list without a reload, or
+/// the controller would undo the `ALTER SYSTEM` that follows it.
+fn local_names(text: &str) -> BTreeSet<String> {
+    let list = auto_conf::value(text, parameter::LOCAL_LIST).or_else(guc::local_parameters);
+    parameter::listed_names(&list.unwrap_or_default()).collect()
+}
+
+/// Where this member's `postgresql.auto.conf` differs from the group: in its local parameters, and in the others.
+fn differences() -> (Changes, Changes) {
     let mut changes: Changes = written().into_iter().map(|name| (name, None)).collect();
     changes.extend(all().into_iter().map(|(name, value)| (name, Some(value))));
-    if !changes.is_empty() {
-        let text =
-            encoding::read_file(server::data_directory().join("postgresql.auto.conf")).unwrap_or_default();
-        changes.retain(|name, value| auto_conf::value(&text, name) != *value);
+    if changes.is_empty() {
+        return Default::default();
     }
-    changes
+    let text = auto_conf_text();
+    let local = local_names(&text);
+    changes.retain(|name, value| auto_conf::value(&text, name) != *value);
+    changes.into_iter().partition(|(name, _)| local.contains(name))
+}
+
+/// The changes that this member has yet to make in order to agree with the group.
+pub(crate) fn unapplied() -> Changes {
+    differences().1
+}
+
+/// The parameters in which this member differs from the group by its administrator's choice.
+pub(crate) fn overridden() -> Vec<String> {
+    differences().0.into_keys().collect()
 }
 
 /// The changes in the form that the file's editor takes.
@@ -154,18 +181,25 @@ pub(super) fn borrowed(changes: &Changes) -> Vec<(&str, Option<&str>)> {
 
 /// Records that the group's parameters, and `also` these, are the group's lines of the file.
 pub(super) fn record_written(also: &Changes) -> Result<(), state_dir::Error> {
-    let names: BTreeSet<String> = all().into_keys().chain(also.keys().cloned()).collect();
+    let mut names: BTreeSet<String> = all().into_keys().chain(also.keys().cloned()).collect();
+    // The line of an override goes when the override ends, also if the group has reset the parameter meanwhile.
+    names.extend(overridden());
     if names == written() {
         return Ok(());
     }
     write_json(&written_path(), &names)
 }
 
-/// Writes changes and reloads the configuration. False: `ALTER SYSTEM` is writing the file now.
+/// Writes changes and reloads the configuration. False: `ALTER SYSTEM` is writing the file now, or has made one of
+/// the parameters local since the changes were found.
 pub(super) fn apply(changes: &Changes) -> SqlResult<bool> {
     record_written(changes)?;
-    let Some(written) = pg_parameter::with_auto_conf_lock(|| rejoin::change_settings(&borrowed(changes)))
-    else {
+    let write = || {
+        let local = local_names(&auto_conf_text());
+        let is_current = !changes.keys().any(|name| local.contains(name));
+        is_current.then(|| rejoin::change_settings(&borrowed(changes)))
+    };
+    let Some(written) = pg_parameter::with_auto_conf_lock(write).flatten() else {
         return Ok(false);
     };
     written?;

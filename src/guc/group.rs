@@ -12,6 +12,7 @@ static FENCE_READS: GucSetting<bool> = GucSetting::<bool>::new(false);
 static RESTART_METHOD: GucSetting<RestartMethod> = GucSetting::<RestartMethod>::new(RestartMethod::exec);
 static RESTART_COMMAND: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
 static ROLE_CHANGE_COMMAND: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
+static LOCAL_PARAMETERS: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
 static STOP_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(60_000);
 static MIN_LEASE_DURATION: GucSetting<i32> = GucSetting::<i32>::new(0);
 static HOLD_BACK_SUBSCRIBERS: GucSetting<bool> = GucSetting::<bool>::new(true);
@@ -28,6 +29,7 @@ enum RestartMethod {
 }
 
 pub(super) fn define() {
+    define_local_parameters();
     GucRegistry::define_bool_guc(
         c"ha.fence_reads",
         c"Rejects reads of user tables on a primary that cannot reach a quorum of its group.",
@@ -118,6 +120,22 @@ pub(super) fn define() {
         GucContext::Sighup,
         GucFlags::UNIT_MB,
     );
+}
+
+fn define_local_parameters() {
+    GucRegistry::define_string_guc(
+        c"ha.local_parameters",
+        c"Lists the parameters that this member does not take from its group.",
+        c"Their lines in postgresql.auto.conf are left to the administrator. This needs no quorum.",
+        &LOCAL_PARAMETERS,
+        GucContext::Sighup,
+        GucFlags::default(),
+    );
+}
+
+/// `ha.local_parameters`, unless it is empty.
+pub(crate) fn local_parameters() -> Option<String> {
+    text(&LOCAL_PARAMETERS)
 }
 
 /// `ha.min_lease_duration`; None: the lease does not adapt.

@@ -1,6 +1,8 @@
 //! PostgreSQL parameters that are set for a whole group: which are allowed, which values a member needs, and how they are
 //! shown.
 
+pub mod needs;
+
 use crate::conninfo::MASK;
 
 /// Why a parameter cannot be set for a group.
@@ -14,7 +16,7 @@ pub enum Excluded {
     Unverifiable,
 }
 
-const PER_MEMBER: [&str; 27] = [
+const PER_MEMBER: [&str; 28] = [
     "cluster_name",
     "config_file",
     "data_directory",
@@ -23,6 +25,7 @@ const PER_MEMBER: [&str; 27] = [
     "external_pid_file",
     "ha.http_listen_addresses",
     "ha.http_port",
+    LOCAL_LIST,
     "ha.node_name",
     "ha.restart_command",
     "ha.restart_method",
@@ -56,56 +59,14 @@ pub fn excluded(name: &str) -> Option<Excluded> {
     }
 }
 
-/// What a member needs of a parameter in order to start and to take part in its group.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Requirement {
-    /// It may not change from this value.
-    Keep(&'static str),
-    /// It may not be lowered below this number.
-    AtLeast(usize),
-    /// The list must name pg_ha.
-    NamesLibrary,
-}
+/// The setting that lists the parameters which one member does not take from its group.
+pub const LOCAL_LIST: &str = "ha.local_parameters";
 
-impl Requirement {
-    /// The requirement of a parameter in a group of `members`, whose server has `slots` replication slots and
-    /// `prepared` prepared transactions.
-    pub fn of(name: &str, members: usize, slots: usize, prepared: usize) -> Option<Requirement> {
-        Some(match name {
-            "output_plugin_libraries" | "shared_preload_libraries" => Requirement::NamesLibrary,
-            "wal_level" => Requirement::Keep("logical"),
-            "full_page_writes" | "hot_standby" | "track_commit_timestamp" | "wal_log_hints" => {
-                Requirement::Keep("on")
-            }
-            // Each other member has a session, and a rewind or a base backup takes more.
-            "max_connections" => Requirement::AtLeast(members + 8),
-            "max_wal_senders" => Requirement::AtLeast(slots.max(members) + 1),
-            "max_replication_slots" => Requirement::AtLeast(slots.max(members)),
-            // A server that cannot restore them does not start.
-            "max_prepared_transactions" => Requirement::AtLeast(prepared),
-            // The controller, the supervisor, PostgreSQL's launcher, and one more.
-            "max_worker_processes" => Requirement::AtLeast(4),
-            "wal_receiver_status_interval" => Requirement::AtLeast(1),
-            _ => return None,
-        })
-    }
-
-    /// Checks a change between two values as `postgres -C` prints them. The error completes "The parameter must".
-    pub fn check(self, current: &str, next: &str) -> Result<(), String> {
-        let number = |text: &str| text.parse::<usize>().unwrap_or(0);
-        let is_pg_ha = |library: &str| {
-            let file = library.trim().trim_matches('"').rsplit('/').next();
-            matches!(file, Some("pg_ha" | "pg_ha.so"))
-        };
-        match self {
-            Requirement::Keep(value) if current == value && next != value => Err(format!("stay \"{value}\"")),
-            Requirement::AtLeast(least) if number(next) < least.min(number(current)) => {
-                Err(format!("be at least {least}"))
-            }
-            Requirement::NamesLibrary if !next.split(',').any(is_pg_ha) => Err("include pg_ha".to_owned()),
-            _ => Ok(()),
-        }
-    }
+/// The names in a value of [`LOCAL_LIST`], in lower case.
+pub fn listed_names(list: &str) -> impl Iterator<Item = String> {
+    list.split(',')
+        .map(|name| name.trim().trim_matches('"').to_ascii_lowercase())
+        .filter(|name| !name.is_empty())
 }
 
 fn names_secret(name: &str) -> bool {
@@ -144,28 +105,6 @@ mod tests {
         assert_eq!(excluded("recovery_target_time"), Some(Excluded::Owned));
         assert_eq!(excluded("port"), Some(Excluded::PerMember));
         assert_eq!(excluded("restore_command"), None);
-    }
-
-    #[test]
-    fn a_change_may_not_take_away_what_a_member_needs() {
-        let check = |name, current, next| Requirement::of(name, 3, 5, 2).unwrap().check(current, next);
-        assert_eq!(
-            check("wal_level", "logical", "replica"),
-            Err("stay \"logical\"".to_owned())
-        );
-        assert_eq!(check("wal_level", "replica", "logical"), Ok(()));
-        assert_eq!(
-            check("max_replication_slots", "10", "4"),
-            Err("be at least 5".to_owned())
-        );
-        assert_eq!(check("max_replication_slots", "10", "5"), Ok(()));
-        assert_eq!(
-            check("max_prepared_transactions", "10", "0"),
-            Err("be at least 2".to_owned())
-        );
-        assert_eq!(check("max_wal_senders", "2", "3"), Ok(()), "it gets better");
-        assert!(check("shared_preload_libraries", "pg_ha", "pg_hash").is_err());
-        assert!(check("shared_preload_libraries", "pg_ha", "a, \"$libdir/pg_ha\"").is_ok());
     }
 
     #[test]

@@ -63,8 +63,19 @@ pub(super) fn checks() -> Vec<Check> {
             false,
             format!("not applied: {}", unapplied.join(", ")),
             "all of ha.parameters in postgresql.auto.conf",
-            "If this persists, the member would not start with them: see the event parameters_rejected in its ha.events. \
+            "If this persists, the member would not work with them: see the event parameters_rejected in its ha.events. \
              Remove the cause, or change the parameter with ha.parameter_set().",
+        ));
+    }
+    let overridden = parameters::overridden();
+    if !overridden.is_empty() {
+        checks.push(Check::new(
+            "ha.local_parameters",
+            false,
+            format!("overrides the group in: {}", overridden.join(", ")),
+            "the same values as ha.parameters",
+            "Correct the group's value with ha.parameter_set(). Then run on this member: ALTER SYSTEM RESET \
+             ha.local_parameters; SELECT pg_reload_conf()",
         ));
     }
     checks

@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 use super::View;
 use super::log_throttle::log_once;
 use super::transport::packet::LimitsReport;
+use crate::group::parameters::check::{self, ChangeCheck};
 use crate::group::parameters::{self, Changes};
 use crate::group::recovery_settings;
-use crate::group::trial::Trial;
 use crate::node::events::{self, Severity};
 use crate::pg::thread;
 
 /// Between two comparisons with the file, which `ALTER SYSTEM` may have changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Between two trials of changes with which the server would not start.
+/// Between two trials of changes that have failed their check.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The state of the task.
@@ -67,7 +67,13 @@ impl ParameterTask {
         if rejected.is_some_and(|(same, at)| *same == changes && at.elapsed() < RETRY_INTERVAL) {
             return false;
         }
-        let trial = Trial::new(&parameters::borrowed(&changes));
+        // This member's own files may differ from those of the member that checked the change.
+        let members = local.state().into_iter().flat_map(|state| state.members.values());
+        let dsns: Vec<&str> = members.map(|member| member.dsn.as_str()).collect();
+        let trial = ChangeCheck::new(
+            &parameters::borrowed(&changes),
+            check::known_needs(dsns.into_iter()),
+        );
         match thread::spawn(move || trial.run()) {
             Ok(running) => self.trial = Some((changes, running)),
             Err(error) => log_once(format!("could not try the group's parameters: {error}")),
@@ -78,9 +84,7 @@ impl ParameterTask {
     fn finish_trial(&mut self, changes: Changes, outcome: Result<(), String>) {
         let names: Vec<&str> = changes.keys().map(String::as_str).collect();
         let names = names.join(", ");
-        let applied = outcome
-            .map_err(|error| format!("the server would not start: {error}"))
-            .and_then(|()| parameters::apply(&changes).map_err(|report| report.to_string()));
+        let applied = outcome.and_then(|()| parameters::apply(&changes).map_err(|report| report.to_string()));
         let (kind, severity, message) = match applied {
             Ok(false) => return,
             Ok(true) => {

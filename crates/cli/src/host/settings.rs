@@ -26,7 +26,7 @@ pub(crate) const MINIMUMS: [(&str, u32); 4] = [
 pub(crate) const LOCKS: (&str, u32) = ("max_locks_per_transaction", 256);
 
 /// Settings that say which server this is and where its files are. A new member never inherits them.
-pub(crate) const NOT_INHERITED: [&str; 16] = [
+pub(crate) const NOT_INHERITED: [&str; 17] = [
     "data_directory",
     "config_file",
     "hba_file",
@@ -35,6 +35,7 @@ pub(crate) const NOT_INHERITED: [&str; 16] = [
     "cluster_name",
     "listen_addresses",
     "port",
+    "ha.local_parameters",
     "ha.node_name",
     "ha.state_directory",
     "ha.restart_method",

@@ -15,6 +15,7 @@ mod migration;
 mod network_hosts;
 mod operator;
 mod page;
+mod parameters;
 mod patroni;
 mod repeated;
 mod residency;
@@ -42,6 +43,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     setup::SCENARIOS,
     repeated::SCENARIOS,
     from_backup::SCENARIOS,
+    parameters::SCENARIOS,
     run::SCENARIOS,
     members::SCENARIOS,
     access::SCENARIOS,

@@ -47,6 +47,12 @@ fn rejects_bad_values(node: &Node) -> Result<()> {
         ("shared_preload_libraries", "", "22023", "include pg_ha"),
         ("hot_standby", "false", "22023", "stay \"on\""),
         ("ssl", "on", "22023", "would not start"),
+        (
+            "ha.local_parameters",
+            "ssl",
+            "55P02",
+            "ALTER SYSTEM on each member",
+        ),
         ("app.long", &"x".repeat(9000), "54000", "8192 bytes"),
     ] {
         let error = set(node, name, value).err();
