@@ -122,6 +122,7 @@ fn server_checks(subscriptions: &[Subscription], is_witness: bool) -> SqlResult<
     checks.extend(archive::all()?);
     if !is_witness {
         checks.extend(backup::all());
+        checks.extend(crate::node::output_plugin::pending_list());
     }
     checks.extend([runtime::library(), runtime::data_directory()]);
     checks.extend(router::checks());

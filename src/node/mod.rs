@@ -8,6 +8,7 @@ pub(crate) mod group_members;
 pub(crate) mod identity;
 pub(crate) mod local;
 pub(crate) mod lost_slot;
+pub(crate) mod output_plugin;
 pub(crate) mod peer;
 pub(crate) mod prerequisites;
 pub(crate) mod recover_identity;

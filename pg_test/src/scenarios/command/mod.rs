@@ -12,6 +12,7 @@ mod load;
 mod machines;
 mod members;
 mod migration;
+mod minor_upgrade;
 mod network_hosts;
 mod operator;
 mod page;
@@ -44,6 +45,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     repeated::SCENARIOS,
     from_backup::SCENARIOS,
     parameters::SCENARIOS,
+    minor_upgrade::SCENARIOS,
     run::SCENARIOS,
     members::SCENARIOS,
     access::SCENARIOS,

@@ -1,0 +1,77 @@
+//! Failure story: a minor release of PostgreSQL brings `output_plugin_libraries`, and replication stops at the restart.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use testkit::command::trimmed_output;
+
+use super::operator::Operator;
+use super::setup::{application, init};
+use crate::runner::scenario::{Scenario, Stage};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "command_minor_upgrade",
+    "groups that were set up before PostgreSQL had a list of output plugins stop replicating, without a warning",
+    minor_upgrade,
+)
+.weight(2)
+.full_only()];
+
+const NAME: &str = "output_plugin_libraries";
+
+fn minor_upgrade(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    init(&user, &[])?;
+    let (first, admin) = (application(&user, "n1")?, user.superuser("n1", "shop")?);
+    user.sql(&first, "CREATE TABLE orders (id int PRIMARY KEY)")?;
+    user.add("join", "n2", "n1")?;
+    let second = application(&user, "n2")?;
+
+    // These are the files of a server that was set up on a release without the list.
+    for name in ["n1", "n2"] {
+        trimmed_output(user.program("pg_ha").args(["stop", "-D", name]))?;
+        for file in ["pg_ha.conf", "postgresql.conf"].map(|file| user.home.join(name).join(file)) {
+            let text = fs::read_to_string(&file)?;
+            let others: String = text
+                .split_inclusive('\n')
+                .filter(|line| !line.contains(NAME))
+                .collect();
+            fs::write(file, others)?;
+        }
+        trimmed_output(user.program("pg_ha").args(["start", "-D", name]))?;
+    }
+    for (id, dsn) in [(1, &first), (2, &second)] {
+        user.wait_for_value(
+            dsn,
+            &format!("INSERT INTO orders VALUES ({id}) RETURNING true"),
+            "t",
+        )?;
+    }
+    for dsn in [&first, &second] {
+        user.wait_for_value(dsn, "SELECT sum(id) FROM orders", "3")?;
+    }
+    let findings = format!(
+        "SELECT string_agg(check_name, ', ') FROM ha.doctor() WHERE NOT ok AND check_name ^@ '{NAME}'"
+    );
+    user.wait_for_value(&admin, &findings, "")?;
+
+    // The administrator lists another plugin, and forgets pg_ha.
+    let file = user.home.join("n1/postgresql.conf");
+    let original = fs::read_to_string(&file)?;
+    fs::write(&file, format!("{original}{NAME} = 'wal2json'\n"))?;
+    let found = user.sql(&admin, &findings)?;
+    ensure!(
+        found == format!("{NAME} in the configuration files"),
+        "the doctor finds {found:?}"
+    );
+    if !stage.install.has_setting(NAME) {
+        return Ok(());
+    }
+    let show = format!("SHOW {NAME}");
+    user.sql(&admin, "SELECT pg_reload_conf()")?;
+    user.wait_for_value(&admin, &show, "wal2json")?;
+    user.wait_for_value(&admin, &findings, NAME)?;
+    fs::write(&file, original)?;
+    user.sql(&admin, "SELECT pg_reload_conf()")?;
+    user.wait_for_value(&admin, &show, "pgoutput, test_decoding, pg_ha")
+}
