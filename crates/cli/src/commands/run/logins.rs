@@ -63,7 +63,7 @@ pub(super) fn saved(member: &Member) -> Option<String> {
 }
 
 /// Whether `verifier` is of this password.
-fn fits(verifier: Option<&str>, password: &str) -> bool {
+pub(super) fn fits(verifier: Option<&str>, password: &str) -> bool {
     let verifier = verifier.and_then(Verifier::parse);
     verifier.is_some_and(|verifier| verifier.check_password(password.as_bytes()).is_some())
 }

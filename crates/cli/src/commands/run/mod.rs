@@ -42,12 +42,13 @@ use self::children::Child;
 use self::decision::{PeerState, Stage};
 use self::log::log;
 use self::member::{Address, Member};
+use self::monitor::Verdict;
 use self::options::{Input, RunOptions};
 use self::peers::SharedState;
 use self::volume::Volume;
 use crate::cluster::citus;
 use crate::host::{container, directory, machine};
-use crate::terminal::error::{Error, Result};
+use crate::terminal::error::{Context, Error, Result};
 use crate::terminal::interrupt;
 
 /// Runs the member until it is stopped. Returns false if `--check` finds it not ready.
@@ -188,9 +189,21 @@ fn supervise(
         if let Some(status) = postmaster.status() {
             return ended(status);
         }
-        if let Ok(error) = verdict.try_recv() {
-            postmaster.shut_down();
-            return Err(error);
+        match verdict.try_recv() {
+            Ok(Verdict::Stop(error)) => {
+                postmaster.shut_down();
+                return Err(error);
+            }
+            Ok(Verdict::ForgetMembership) => {
+                log(
+                    "the node was removed from its group, whose password has changed since; restarting the server",
+                );
+                postmaster.shut_down();
+                let file = volume.state.join(monitor::MEMBERSHIP_FILE);
+                std::fs::remove_file(&file).context(|| format!("could not remove \"{}\"", file.display()))?;
+                postmaster = start_server(member, volume)?;
+            }
+            Err(_) => {}
         }
         if interrupt::RELOAD_REQUESTED.swap(false, SeqCst) {
             postmaster.signal(Signal::SIGHUP);

@@ -48,8 +48,19 @@ pub(super) fn connect(member: &Member, server: &Server) -> Result<Connection> {
     Ok(connection)
 }
 
-/// Starts the thread. It sends an error if the member must not go on.
-pub(super) fn start(member: &Arc<Member>, volume: &Volume, shared: &SharedState) -> Receiver<Error> {
+/// What the monitor asks of the server's parent.
+pub(super) enum Verdict {
+    /// The member must not go on.
+    Stop(Error),
+    /// The group has removed the member, and cannot tell it so. The server must restart without its membership.
+    ForgetMembership,
+}
+
+/// The file that the server removes when it hears of its removal. Until then it would refuse an invitation.
+pub(super) const MEMBERSHIP_FILE: &str = "member";
+
+/// Starts the thread.
+pub(super) fn start(member: &Arc<Member>, volume: &Volume, shared: &SharedState) -> Receiver<Verdict> {
     let (verdict, receiver) = mpsc::channel();
     let monitor = Monitor {
         member: Arc::clone(member),
@@ -60,6 +71,8 @@ pub(super) fn start(member: &Arc<Member>, volume: &Volume, shared: &SharedState)
         streams_since: None,
         worked_at: None,
         is_confirmed: member.other_peers().is_empty(),
+        is_cut_off: false,
+        has_forgotten: false,
         last_warning: String::new(),
     };
     std::thread::spawn(move || monitor.run());
@@ -71,12 +84,16 @@ struct Monitor {
     server: Server,
     state_directory: PathBuf,
     shared: SharedState,
-    verdict: Sender<Error>,
+    verdict: Sender<Verdict>,
     streams_since: Option<Instant>,
     /// When the present run of the server was last seen doing its job.
     worked_at: Option<Instant>,
     /// A peer holds the same cluster, or there is none.
     is_confirmed: bool,
+    /// The server reaches no majority of its group.
+    is_cut_off: bool,
+    /// [`Verdict::ForgetMembership`] was sent.
+    has_forgotten: bool,
     last_warning: String,
 }
 
@@ -89,7 +106,7 @@ impl Monitor {
         let (mut was_ready, mut has_been_ready) = (false, false);
         loop {
             if connection.is_none() {
-                self.worked_at = None;
+                (self.worked_at, self.is_cut_off) = (None, false);
                 let attempt = connect(&member, &self.server);
                 if let Err(error) = &attempt
                     && self.server.takes_sessions()
@@ -143,6 +160,7 @@ impl Monitor {
             return Ok((false, false));
         };
         let (role, state) = (row.text("role"), row.text("state"));
+        self.is_cut_off = ["isolated", "fenced"].contains(&state);
         // The state is "streaming" also while a walreceiver tries to reach a primary that is gone.
         let streams = state == "delayed" || state == "streaming" && row.text("is_connected") == "t";
         self.streams_since = streams.then(|| self.streams_since.unwrap_or_else(Instant::now));
@@ -168,18 +186,26 @@ impl Monitor {
         let answers = peers::ask(&member.other_peers());
         if let Some(error) = decision::foreign_volume(&own, &answers) {
             // Nobody listens once the member is stopping.
-            let _ = self.verdict.send(error);
+            let _ = self.verdict.send(Verdict::Stop(error));
             return Ok(());
         }
         let mut reports = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
         self.is_confirmed |= own.cluster.is_none() || reports.clone().any(|peer| peer.cluster == own.cluster);
-        // The server removes this file when it hears of its removal. Until then it would refuse an invitation.
-        if has_been_ready || self.state_directory.join("member").exists() {
+        let primary =
+            reports.find(|peer| peer.is_primary && (own.cluster.is_none() || peer.cluster == own.cluster));
+        let Some(primary) = primary.filter(|_| !has_been_ready && self.server.takes_sessions()) else {
             return Ok(());
+        };
+        if !self.state_directory.join(MEMBERSHIP_FILE).exists() {
+            return registration::register(member, &self.server, &primary.address);
         }
-        match reports.find(|peer| peer.is_primary && (own.cluster.is_none() || peer.cluster == own.cluster)) {
-            Some(primary) => registration::register(member, &primary.address),
-            None => Ok(()),
+        if self.is_cut_off
+            && !self.has_forgotten
+            && registration::is_removed_unawares(member, &self.server, &primary.address)?
+        {
+            self.has_forgotten = true;
+            let _ = self.verdict.send(Verdict::ForgetMembership);
         }
+        Ok(())
     }
 }

@@ -4,27 +4,152 @@ use pg_ha_model::Conninfo;
 
 use super::log::log;
 use super::member::{Address, LONE_HOST, Member, Role};
+use super::{logins, private_server};
 use crate::cluster::connection::{self, Connection};
-use crate::cluster::superuser;
-use crate::terminal::error::Result;
+use crate::cluster::session::Session;
+use crate::cluster::{operations, roles, superuser};
+use crate::host::server::Server;
+use crate::terminal::error::{Error, Result};
 
-/// Adds the member to its group again, if it was removed.
-pub(super) fn register(member: &Member, primary: &Address) -> Result<()> {
+/// Adds a member without a membership to its group again, if it was removed.
+///
+/// The primary invites it by logging in to its server, which may have missed a change of the nodes' password. A witness
+/// takes the new one. A standby can get it only with the WAL, so it is registered with the old one until
+/// [`catch_up_login`].
+pub(super) fn register(member: &Member, server: &Server, primary: &Address) -> Result<()> {
     let session = member.superuser.session(primary)?.into_primary()?;
-    if session.node(&member.name).is_ok() {
-        return Ok(());
+    let (connection, own) = (&session.connection, private_server::connect(member, server)?);
+    let is_registered = session.node(&member.name).is_ok();
+    let mut link = link_of(
+        connection,
+        if is_registered {
+            &member.name
+        } else {
+            &session.name
+        },
+    )?;
+    let is_outdated = !accepts(&own, &link)?;
+    match member.role {
+        _ if !is_outdated => {}
+        Role::Witness => take_password(&own, connection, &link)?,
+        Role::Data => link = with_login_of(&link, &former_link(&own.in_database(&connection.database())?)?)?,
+    }
+    match is_registered {
+        // ha.node_set() takes no connection string that leads to a server without an identity.
+        true if is_outdated && member.role == Role::Data => {
+            operations::drop_member(connection, &member.name)?
+        }
+        true => return Ok(()),
+        false => {}
     }
     log(&format!(
         "node \"{}\" was removed from its group; adding it again",
         member.name
     ));
-    let connection = &session.connection;
-    let dsn = at(&member.address, &link_of(connection, &session.name)?)?;
+    let dsn = at(&member.address, &link)?;
     let sql = match member.role {
         Role::Data => "SELECT ha.standby_create($1, $2, region => $3)",
         Role::Witness => "SELECT ha.witness_create($1, $2, region => $3)",
     };
     connection.execute(sql, &[&member.name, &dsn, &member.region])
+}
+
+/// For a member that reaches no majority: whether it was removed, and cannot hear of that because the nodes' password
+/// has changed since.
+pub(super) fn is_removed_unawares(member: &Member, server: &Server, primary: &Address) -> Result<bool> {
+    let session = member.superuser.session(primary)?.into_primary()?;
+    let own = private_server::connect(member, server)?;
+    let is_registered = session.node(&member.name).is_ok();
+    let link = link_of(
+        &session.connection,
+        if is_registered {
+            &member.name
+        } else {
+            &session.name
+        },
+    )?;
+    match member.role {
+        _ if accepts(&own, &link)? => Ok(false),
+        _ if !is_registered => Ok(true),
+        Role::Witness => take_password(&own, &session.connection, &link).map(|()| false),
+        Role::Data => Err(Error::new("the nodes' password has changed while this member was down")
+            .hint("Give it the primary's new connection string with ha.node_set(), or remove it with \"pg_ha part\".")),
+    }
+}
+
+/// Replaces the old password in this member's connection string, once its server has replayed the new one.
+pub(super) fn catch_up_login(
+    member: &Member,
+    own: &Connection,
+    primary: impl FnOnce() -> Result<Session>,
+) -> Result<()> {
+    let sql = "SELECT node_name FROM ha.status WHERE role = 'primary' \
+                  AND group_name = (SELECT group_name FROM ha.status WHERE is_local)";
+    let Some(name) = own.value(sql, &[])? else {
+        return Ok(());
+    };
+    // Comparing a password is slow on purpose, and as a rule the nodes have the same.
+    let link = link_of(own, &member.name)?;
+    if with_login_of(&link, &link_of(own, &name)?)? == link || accepts(own, &link)? {
+        return Ok(());
+    }
+    let session = primary()?;
+    let stored = link_of(&session.connection, &member.name)?;
+    let current = with_login_of(&stored, &link_of(&session.connection, &session.name)?)?;
+    if accepts(own, &stored)? || !accepts(own, &current)? {
+        return Ok(());
+    }
+    let sql = "SELECT ha.node_set($1, 'dsn', $2)";
+    session
+        .connection
+        .execute(sql, &[&member.name, &current.to_conninfo()])?;
+    log("the other members now log in here with the nodes' new password");
+    Ok(())
+}
+
+/// Whether a server would accept the login of a connection string. True if it has no password that could be compared.
+fn accepts(server: &Connection, link: &Conninfo) -> Result<bool> {
+    let Some((role, password)) = link.get("user").zip(link.get("password")) else {
+        return Ok(true);
+    };
+    match roles::verifier(server, role)? {
+        Some(verifier) if verifier.starts_with("SCRAM") => Ok(logins::fits(Some(&verifier), password)),
+        _ => roles::exists(server, role),
+    }
+}
+
+/// A connection string from a standby's own catalog whose login it accepts.
+fn former_link(own: &Connection) -> Result<Conninfo> {
+    for row in own.query("SELECT dsn FROM ha.node_catalog", &[])?.iter() {
+        let link = connection::parse(row.text("dsn"))?;
+        if link.get("password").is_some() && accepts(own, &link)? {
+            return Ok(link);
+        }
+    }
+    Err(
+        Error::new("the server accepts neither the nodes' present password nor an earlier one")
+            .hint("Start this member on an empty volume."),
+    )
+}
+
+/// Gives the nodes' role on a witness the password that it has on the primary.
+fn take_password(own: &Connection, primary: &Connection, link: &Conninfo) -> Result<()> {
+    let role = link.get("user").unwrap_or_default();
+    if !roles::exists(own, role)? {
+        return Err(Error::new(format!(
+            "the nodes log in as \"{role}\", which this witness lacks"
+        ))
+        .hint("Finish \"pg_ha rotate-password\", or start this member on an empty volume."));
+    }
+    superuser::require(own)?;
+    roles::put(own, role, "", roles::verifier(primary, role)?.as_deref())?;
+    log(&format!("role \"{role}\" has got the nodes' new password"));
+    Ok(())
+}
+
+fn with_login_of(link: &Conninfo, other: &Conninfo) -> Result<Conninfo> {
+    let login = ["user", "password"].map(|keyword| Some((keyword, other.get(keyword)?)));
+    connection::with(link, &login.into_iter().flatten().collect::<Vec<_>>())
 }
 
 /// Gives a primary that was founded without peers the address that it has among them now.

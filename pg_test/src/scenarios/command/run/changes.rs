@@ -22,6 +22,42 @@ fn await_login(all: &Containers<'_>, number: u8, role: &str, password: &str) -> 
         .wait_for_value(&login(all, number, role, password), "SELECT current_user", role)
 }
 
+pub(super) fn rotated(stage: &Stage) -> Result<()> {
+    Containers::with(stage, |all| {
+        let peers = [1, 2, 3, 4];
+        let file = all.write("password", PASSWORD)?;
+        let from_file = [("POSTGRES_PASSWORD", ""), ("POSTGRES_PASSWORD_FILE", &file)];
+        let start_others = || {
+            all.start(&[2, 3], &peers, &from_file)?;
+            all.start(&[4], &peers, &[&from_file[..], &[WITNESS]].concat())?;
+            all.await_ready(&peers)
+        };
+        let prune = |peers: &[u8]| trimmed_output(all.command(9, peers)?.arg("--prune"));
+        all.write_script("1.sql", "CREATE TABLE orders AS SELECT 1 AS id")?;
+        all.start(&[1], &peers, &from_file)?;
+        start_others()?;
+
+        // n2 is running when it is removed. The other two never hear of it.
+        all.stop(&[4])?;
+        prune(&[1, 2, 3])?;
+        all.stop(&[3])?;
+        prune(&[1])?;
+        all.stop(&[2])?;
+        all.exec(1, &["rotate-password"])?;
+        all.sql(1, "INSERT INTO orders VALUES (2)")?;
+        all.write("password", "a: secret 2")?;
+        await_login(all, 1, "admin", "a: secret 2")?;
+
+        start_others()?;
+        all.await_local(1, MEMBERS, "n1 n2 n3 n4")?;
+        let passwords = "SELECT count(DISTINCT substring(dsn FROM 'password=(\\w+)')) FROM ha.node_catalog";
+        all.await_local(1, passwords, "1")?;
+        all.exec(1, &["switchover", "n3"])?;
+        all.await_local(3, "INSERT INTO orders VALUES (3) RETURNING true", "t")?;
+        all.await_local(2, "SELECT sum(id) FROM orders", "6")
+    })
+}
+
 pub(super) fn passwords(stage: &Stage) -> Result<()> {
     Containers::with(stage, |all| {
         let file = all.write("password", PASSWORD)?;
