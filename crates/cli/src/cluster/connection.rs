@@ -88,6 +88,19 @@ pub(crate) struct Connection {
 impl Connection {
     /// Connects. libpq completes the parameters from the environment, the service file and the password file.
     pub(crate) fn open(parameters: &Conninfo) -> Result<Connection> {
+        let connection = Connection::log_in(parameters)?;
+        // A standby refuses every query of a serializable transaction, also one that calls set_config().
+        connection.execute("SET default_transaction_isolation = 'read committed'", &[])?;
+        connection.execute(SESSION_SETTINGS, &[])?;
+        Ok(connection)
+    }
+
+    /// Fails unless the server accepts a physical replication connection, as a standby makes it.
+    pub(crate) fn try_replication(parameters: &Conninfo) -> Result<()> {
+        Connection::log_in(&with(parameters, &[("replication", "true")])?).map(drop)
+    }
+
+    fn log_in(parameters: &Conninfo) -> Result<Connection> {
         let mut parameters = with(parameters, &[("client_encoding", "UTF8")])?;
         let mut defaults = vec![
             ("fallback_application_name", "pg_ha command".to_owned()),
@@ -115,9 +128,6 @@ impl Connection {
         }
         // SAFETY: the connection is valid, and the receiver ignores its argument.
         unsafe { pq::PQsetNoticeReceiver(raw, Some(print_notice), ptr::null_mut()) };
-        // A standby refuses every query of a serializable transaction, also one that calls set_config().
-        connection.execute("SET default_transaction_isolation = 'read committed'", &[])?;
-        connection.execute(SESSION_SETTINGS, &[])?;
         Ok(connection)
     }
 

@@ -11,8 +11,9 @@ use crate::cluster::shard_directory;
 use crate::cluster::target::Target;
 use crate::host::backup_program;
 use crate::host::programs::Watchdog;
-use crate::terminal::error::{Context, Result};
+use crate::terminal::error::{Context, Error, Result};
 use crate::terminal::output::{self, Progress};
+use crate::terminal::stall::Stall;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BackupAction {
@@ -77,10 +78,19 @@ pub(crate) fn run(session: impl FnOnce() -> Result<Session>, action: Option<&Bac
 }
 
 fn wait(connection: &Connection, id: Option<String>) -> Result<String> {
-    let mut progress = Progress::new("running");
+    let (mut progress, mut stall) = (Progress::new("running"), Stall::default());
     while !connection.exists("SELECT WHERE ha.backup_wait($1, '1 s')", &[&id])? {
         let sql = "SELECT coalesce(progress, state) FROM ha.backups WHERE backup_id = $1";
-        progress.update(None, &connection.value(sql, &[&id])?.unwrap_or_default());
+        let point = connection.value(sql, &[&id])?.unwrap_or_default();
+        // It may be queued behind another job.
+        let sql = "SELECT FROM ha.backups WHERE 'running' IN (state, verification)";
+        if stall.is_too_long(&point, !connection.exists(sql, &[])?) {
+            let id = id.unwrap_or_default();
+            return Err(Error::new(format!("the job for backup {id} does not advance"))
+                .detail(format!("It stands at: {point}."))
+                .hint("The group keeps the job. \"pg_ha doctor\" and \"pg_ha backup list\" show more."));
+        }
+        progress.update(None, &point);
     }
     Ok(id.unwrap_or_default())
 }

@@ -21,7 +21,7 @@ pub(crate) fn start(options: &LocalServer, foreground: bool) -> Result<()> {
     if foreground {
         return Err(server.exec());
     }
-    server.wait_for_transition();
+    server.wait_for_transition()?;
     match server.is_running() {
         true => say!("The server is running already."),
         false => server.start()?,

@@ -1,6 +1,9 @@
 //! `pg_ha standby`: a physical standby, from a base backup or adopted.
 
 use std::path::Path;
+use std::time::Duration;
+
+use pg_ha_model::Conninfo;
 
 use crate::cluster::certificates::CertificateKind;
 use crate::cluster::connection::{self, Connection};
@@ -16,6 +19,9 @@ use crate::setup::options::MemberOptions;
 use crate::setup::source::{self, Source};
 use crate::terminal::error::{Context, Error, Result};
 use crate::terminal::output::{self, Progress};
+
+/// How long `pg_basebackup` may report nothing. It is silent during the primary's checkpoint and its own last fsync.
+const COPY_TIMEOUT: Duration = Duration::from_secs(1800);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct StandbyOptions {
@@ -73,7 +79,10 @@ pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
     };
     let fill = |directory: &mut NewDirectory| {
         match &repository {
-            Some(repository) => repository.unpack(&local, &source, directory)?,
+            Some(repository) => {
+                require_replication(&local, &source)?;
+                repository.unpack(&local, &source, directory)?;
+            }
             None => base_backup(&local, &source, directory)?,
         }
         make_standby(&source, &directory.staging())
@@ -168,7 +177,14 @@ fn require_space(path: &Path, source: &Connection) -> Result<()> {
     }
 }
 
-fn base_backup(local: &Local<'_>, source: &Source, directory: &mut NewDirectory) -> Result<()> {
+/// Fails before a backup is unpacked if the standby could not stream afterwards.
+fn require_replication(local: &Local<'_>, source: &Source) -> Result<()> {
+    Connection::try_replication(&link_from_here(local, source)?)
+        .map_err(|error| member::rejection(&source.node.name, &error.message))
+}
+
+/// The connection string by which the new standby will reach the primary, for use before its server exists.
+fn link_from_here(local: &Local<'_>, source: &Source) -> Result<Conninfo> {
     let mut link = source.link.clone();
     if local.has_authority() && link.get("sslrootcert").is_none() {
         // The data directory has no root certificate yet. This file begins with one.
@@ -179,6 +195,11 @@ fn base_backup(local: &Local<'_>, source: &Source, directory: &mut NewDirectory)
         };
         link = connection::with(&link, &[option])?;
     }
+    Ok(link)
+}
+
+fn base_backup(local: &Local<'_>, source: &Source, directory: &mut NewDirectory) -> Result<()> {
+    let mut link = link_from_here(local, source)?;
     let mut command = local.programs.command("pg_basebackup");
     if let Some(password) = link.remove("password") {
         command.env("PGPASSWORD", password);
@@ -219,7 +240,7 @@ fn base_backup(local: &Local<'_>, source: &Source, directory: &mut NewDirectory)
         command.arg(format!("--tablespace-mapping={from}={to}"));
     }
     let mut progress = Progress::new("copying");
-    programs::run_with_progress(&mut command, |line| {
+    let copied = programs::run_unless_silent(&mut command, COPY_TIMEOUT, |line| {
         let Some((done, total)) = parse_progress(line) else {
             return false;
         };
@@ -228,7 +249,14 @@ fn base_backup(local: &Local<'_>, source: &Source, directory: &mut NewDirectory)
         true
     })?;
     progress.finish();
-    Ok(())
+    copied.map(drop).ok_or_else(|| {
+        let minutes = COPY_TIMEOUT.as_secs() / 60;
+        Error::new(format!(
+            "the base backup of \"{}\" has not advanced for {minutes} minutes",
+            source.node.name
+        ))
+        .hint("Check that server, the network and this host's disk, then run this command again.")
+    })
 }
 
 /// Removes everything from a copy that describes the primary rather than the data.

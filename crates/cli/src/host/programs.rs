@@ -6,6 +6,11 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::Ordering::SeqCst;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+
+use nix::sys::signal::{self, Signal};
+use nix::unistd::Pid;
 
 use super::container;
 use crate::terminal::error::{Context, Error, Result};
@@ -193,6 +198,34 @@ pub(crate) fn run_with_progress(command: &mut Command, progress: impl FnMut(&str
     collect(command, progress)
 }
 
+/// Like [`run_with_progress`], but kills a program that writes no line for the time `limit`, and then returns `None`.
+pub(crate) fn run_unless_silent(
+    command: &mut Command,
+    limit: Duration,
+    mut progress: impl FnMut(&str) -> bool,
+) -> Result<Option<String>> {
+    let watchdog = Watchdog::over(command)?;
+    let group = Pid::from_raw(watchdog.0.id().cast_signed());
+    let (spoke, lines) = mpsc::channel();
+    let timer = std::thread::spawn(move || {
+        loop {
+            match lines.recv_timeout(limit) {
+                Ok(()) => {}
+                Err(RecvTimeoutError::Timeout) => return signal::killpg(group, Signal::SIGKILL).is_ok(),
+                Err(RecvTimeoutError::Disconnected) => return false,
+            }
+        }
+    });
+    let result = collect(command, move |line| {
+        let _expired = spoke.send(());
+        progress(line)
+    });
+    match timer.join() {
+        Ok(true) => Ok(None),
+        _ => result.map(Some),
+    }
+}
+
 /// Like [`run`], for a short program that must not stop half-way. It ends by itself, whatever happens to this process.
 pub(super) fn run_uninterrupted(command: &mut Command) -> Result<String> {
     interrupt::deferred(|| collect(command.process_group(0).stdin(Stdio::null()), |_| false))
@@ -229,6 +262,16 @@ fn collect(command: &mut Command, mut progress: impl FnMut(&str) -> bool) -> Res
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_silent_program_is_killed_with_its_children() {
+        let run = |script, limit| {
+            let mut shell = Command::new("/bin/sh");
+            run_unless_silent(shell.args(["-c", script]), Duration::from_millis(limit), |_| true).unwrap()
+        };
+        assert_eq!(run("echo 1 >&2; sleep 60; echo done", 200), None);
+        assert_eq!(run("echo 1 >&2; echo done", 60_000).as_deref(), Some("done"));
+    }
 
     #[test]
     fn the_major_version_is_read_from_releases_and_betas() {

@@ -12,9 +12,10 @@ use super::programs::{self, Programs, Watchdog};
 use super::{container, debian, directory, machine};
 use crate::terminal::error::{Context, Error, Result};
 use crate::terminal::output::Progress;
+use crate::terminal::stall::{self, Stall};
 
-/// The wait of `pg_ctl`. Recovery and a shutdown checkpoint take as long as they take; Ctrl-C ends it.
-const CONTROL_TIMEOUT: Duration = Duration::from_secs(86_400);
+/// The wait of `pg_ctl`. Recovery and a shutdown checkpoint show no progress; Ctrl-C ends it.
+const CONTROL_TIMEOUT: Duration = stall::SILENT_LIMIT;
 
 const TRANSITION_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -186,16 +187,31 @@ impl Server {
     }
 
     /// Waits for the end of a start or shutdown, which an interrupted command may have left going.
-    pub(crate) fn wait_for_transition(&self) {
-        let mut progress = Progress::new("waiting for the server, which is");
+    pub(crate) fn wait_for_transition(&self) -> Result<()> {
+        let (mut progress, mut stall) = (
+            Progress::new("waiting for the server, which is"),
+            Stall::default(),
+        );
         loop {
             let status = self.pid_file_line(7).unwrap_or_else(|| "starting".to_owned());
             if !["starting", "stopping"].contains(&status.as_str()) || !self.is_running() {
-                return;
+                return Ok(());
+            }
+            if stall.is_too_long(&status, false) {
+                return Err(self.with_log(Error::new(format!("the server is still {status}"))));
             }
             progress.update(None, &status);
             std::thread::sleep(TRANSITION_INTERVAL);
         }
+    }
+
+    /// Adds the end of the server's log to an error's detail, if the log is in a file.
+    pub(crate) fn with_log(&self, mut error: Error) -> Error {
+        let log = self.log();
+        let lines =
+            last_lines(&log, 0).map(|lines| format!("The log \"{}\" ends with:\n{lines}", log.display()));
+        let parts: Vec<String> = error.detail.take().into_iter().chain(lines).collect();
+        error.detail(parts.join("\n"))
     }
 
     /// Starts the server and waits until it accepts connections.

@@ -12,7 +12,8 @@ use crate::host::directory::{self, Contents};
 use crate::host::server::Server;
 use crate::host::{machine, settings};
 use crate::terminal::error::{Cause, Error, Result};
-use crate::terminal::output;
+use crate::terminal::output::{self, Progress};
+use crate::terminal::stall::Stall;
 
 /// How long a member that has just started gets to find its role.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,7 +45,7 @@ impl Destination {
             Contents::DataDirectory => Some(Server::open(&path, options.bindir.as_deref())?),
             Contents::Nothing | Contents::Committed => None,
         };
-        server.iter().for_each(Server::wait_for_transition);
+        server.iter().try_for_each(Server::wait_for_transition)?;
         let given = options
             .settings
             .iter()
@@ -192,12 +193,19 @@ pub(crate) fn member_has_node(connection: &Connection) -> Result<bool> {
 fn connect_when_settled(server: &Server, database: &str) -> Result<Connection> {
     let fenced = "SELECT WHERE NOT pg_is_in_recovery() AND current_setting('transaction_read_only')::boolean";
     let mut since = Instant::now();
+    let (mut progress, mut stall) = (Progress::new("waiting for"), Stall::default());
     loop {
         let attempt = server.connect(database);
         match attempt.and_then(|connection| Ok((connection.exists(fenced, &[])?, connection))) {
             Ok((fenced, connection)) if !fenced || since.elapsed() > SETTLE_TIMEOUT => return Ok(connection),
-            // A rewind or a new base backup takes as long as it takes.
-            Err(_) if server.is_running() && !server.accepts_connections() => since = Instant::now(),
+            // A rewind or a new base backup may take hours.
+            Err(error) if server.is_running() && !server.accepts_connections() => {
+                if stall.is_too_long("", false) {
+                    return Err(server.with_log(error));
+                }
+                progress.update(None, "the server to accept connections");
+                since = Instant::now();
+            }
             Err(error) if since.elapsed() > SETTLE_TIMEOUT => return Err(error),
             _ => {}
         }

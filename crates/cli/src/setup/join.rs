@@ -15,6 +15,7 @@ use crate::host::settings::{self, Settings};
 use crate::host::{debian, hba};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output::{self, Progress};
+use crate::terminal::stall::Stall;
 
 /// How long a failed join may stay so. Its step is tried again every ten seconds, and the cause may have been fixed just
 /// now.
@@ -100,7 +101,7 @@ pub(crate) fn wait_for_join(connection: &Connection) -> Result<()> {
     // A group joins under the name of the node that created it.
     let sql = "SELECT n.node_name FROM ha.nodes n JOIN ha.node_info() USING (group_name) WHERE kind IN ('data', 'former')";
     let name = connection.value(sql, &[])?;
-    let mut progress = Progress::new("joining");
+    let (mut progress, mut stall) = (Progress::new("joining"), Stall::default());
     let (started, mut reported) = (Instant::now(), String::new());
     loop {
         let rows = connection.query("SELECT * FROM ha.status_join WHERE node_name = $1", &[&name])?;
@@ -146,6 +147,14 @@ pub(crate) fn wait_for_join(connection: &Connection) -> Result<()> {
                 );
                 percent = row.get("percent").map(str::to_owned);
             }
+        }
+        if stall.is_too_long(&format!("{detail} {percent:?}"), !error.is_empty()) {
+            let state = row.text("state");
+            return Err(Error::new(format!(
+                "the join does not advance: it is {state}, at step \"{detail}\""
+            ))
+            .detail(error)
+            .hint("The server keeps trying. See \"pg_ha doctor\", and run this command again."));
         }
         progress.update(percent.and_then(|percent| percent.parse().ok()), &detail);
         std::thread::sleep((started.elapsed() / 20).clamp(POLL_INTERVAL, Duration::from_secs(1)));

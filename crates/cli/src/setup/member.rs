@@ -7,7 +7,7 @@ use pg_ha_model::text::shell_word;
 use super::destination::{self, Destination};
 use super::from_backup;
 use super::options::MemberOptions;
-use crate::cluster::connection::Connection;
+use crate::cluster::connection::{self, Connection};
 use crate::cluster::local_login::LocalLogin;
 use crate::cluster::session::Session;
 use crate::cluster::status;
@@ -16,8 +16,16 @@ use crate::host::server::Server;
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output::{self, Progress};
 
-/// How long a new member may stay unreachable before that counts as a failure.
+/// How long a new member may make no progress before that counts as a failure.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same while its server starts or recovers, and may be waiting for a slow archive.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a standby that streams may wait for its vote and its place in the sync set. Settings may rule it out.
+const ELIGIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Between two tests of whether the primary rejects a standby that does not stream.
+const TEST_INTERVAL: Duration = Duration::from_secs(4);
+/// So many in a row are a failure. One may meet a restart of the primary.
+const MAX_REJECTIONS: u32 = 3;
 
 /// Continues with a server that is a member already. It needs no `--from`, which may be down by now.
 pub(crate) fn resume(destination: &Destination, options: &MemberOptions) -> Result<()> {
@@ -35,43 +43,108 @@ pub(crate) fn resume(destination: &Destination, options: &MemberOptions) -> Resu
 /// Waits until the member does its job: a standby streams and could take over, a primary or witness runs.
 pub(crate) fn wait_for_member(session: &mut Session, server: &Server, name: &str) -> Result<()> {
     let mut progress = Progress::new("waiting");
-    let mut alive = Instant::now();
-    let mut streams_since = None;
-    let mut position = None;
+    let (mut advanced_at, mut tested_at) = (Instant::now(), Instant::now());
+    let (mut catch_up, mut works_since, mut rejections) = (CatchUp::default(), None, 0);
     session.poll(|connection| {
-        let sql = "SELECT s.role, s.state, s.lsn, s.lag_bytes, e.eligible OR e.priority = 0 OR s.role <> 'standby' \
-                          OR count(*) OVER (PARTITION BY s.group_name) < 3 AS ready, s.node_name \
-                     FROM ha.status s LEFT JOIN ha.explain_failover() e USING (node_name)";
+        let sql = "SELECT s.role, s.state, s.lsn - '0/0' AS position, s.lag_bytes, s.node_name, \
+                          e.eligible OR e.priority = 0 OR s.role <> 'standby' OR count(*) OVER own < 3 AS ready, \
+                          min(s.node_name::text) FILTER (WHERE s.role = 'primary') OVER own AS primary_name \
+                     FROM ha.status s LEFT JOIN ha.explain_failover() e USING (node_name) \
+                   WINDOW own AS (PARTITION BY s.group_name)";
         let rows = connection.query(sql, &[])?;
         let row = rows.iter().find(|row| row.text("node_name") == name);
-        let (role, state) = row.map_or(("", "unknown"), |row| (row.text("role"), row.text("state")));
-        if state == "streaming" || state == "delayed" || (state == "running" && role != "standby") {
-            // It gets its vote and its place in the sync set a moment later. Settings may also rule it out for good.
-            let since = *streams_since.get_or_insert_with(Instant::now);
-            let is_ready = row.is_some_and(|row| row.text("ready") == "t") || since.elapsed() > Duration::from_secs(10);
-            if is_ready && from_backup::finish(server)? {
-                return Ok(Some(()));
+        let column = |name: &str| row.and_then(|row| row.get(name));
+        let (role, state) = (column("role").unwrap_or_default(), column("state").unwrap_or("unknown"));
+        let works = match state {
+            "streaming" => is_connected(server, connection),
+            "running" => role != "standby",
+            _ => state == "delayed",
+        };
+        works_since = works.then(|| works_since.unwrap_or_else(Instant::now));
+        let is_ready = |since: Instant| column("ready") == Some("t") || since.elapsed() > ELIGIBILITY_TIMEOUT;
+        if works_since.is_some_and(is_ready) && from_backup::finish(server)? {
+            return Ok(Some(()));
+        }
+        if let Some(primary) = column("primary_name").filter(|_| role == "standby" && !works)
+            && tested_at.elapsed() > TEST_INTERVAL
+        {
+            let cause = rejection_cause(server, connection, primary);
+            rejections = if cause.is_some() { rejections + 1 } else { 0 };
+            if let Some(cause) = cause.filter(|_| rejections >= MAX_REJECTIONS) {
+                return Err(rejection(primary, &cause));
             }
+            tested_at = Instant::now();
         }
-        // A standby that replays from the archive is "detached".
-        let before = std::mem::replace(&mut position, row.and_then(|row| row.get("lsn")).map(str::to_owned));
-        if position != before || ["catching up", "starting", "streaming"].contains(&state) {
-            alive = Instant::now();
-        } else if alive.elapsed() > CONTACT_TIMEOUT {
-            let sql = "SELECT string_agg(found, E'\\n') FROM ha.doctor() WHERE NOT ok";
-            return Err(Error::new(format!(
-                "node \"{name}\" has not joined its group; its state is \"{state}\""
-            ))
-            .detail(connection.value(sql, &[])?.unwrap_or_default())
-            .hint(
-                "Check that the other members can reach its --host and --port, then run this command again.",
-            ));
+        let [position, lag] = ["position", "lag_bytes"].map(|name| column(name)?.parse::<i64>().ok());
+        let limit = match state {
+            "starting" | "catching up" => RECOVERY_TIMEOUT,
+            _ => CONTACT_TIMEOUT,
+        };
+        if position.zip(lag).is_some_and(|(position, lag)| catch_up.advances(position, lag)) {
+            advanced_at = Instant::now();
+        } else if advanced_at.elapsed() > limit + works_since.map_or(Duration::ZERO, |_| ELIGIBILITY_TIMEOUT) {
+            let sql = "SELECT string_agg(check_name || ': ' || found, E'\\n') FROM ha.doctor() WHERE NOT ok";
+            let error = Error::new(format!("node \"{name}\" has not joined its group; its state is \"{state}\""))
+                .detail(connection.value(sql, &[])?.unwrap_or_default())
+                .hint("Check that the other members can reach its --host and --port, then run this command again.");
+            return Err(server.with_log(error));
         }
-        let lag = row.and_then(|row| row.get("lag_bytes")?.parse().ok());
         let lag = lag.map_or_else(String::new, |lag| format!(", {} behind", output::bytes(lag)));
         progress.update(None, &format!("({state}{lag})"));
         Ok(None)
     })
+}
+
+/// Tells a standby that catches up from one that merely follows the archive for ever.
+#[derive(Default)]
+struct CatchUp {
+    /// About where the primary was when the standby first reported.
+    goal: Option<i64>,
+    reached: i64,
+    least_lag: Option<i64>,
+}
+
+impl CatchUp {
+    /// Whether the standby is nearer than ever to that goal, or to the primary.
+    fn advances(&mut self, position: i64, lag: i64) -> bool {
+        let reached = position.min(*self.goal.get_or_insert(position + lag));
+        let advances = reached > self.reached || self.least_lag.is_none_or(|least| lag < least);
+        self.reached = self.reached.max(reached);
+        self.least_lag = Some(self.least_lag.map_or(lag, |least| least.min(lag)));
+        advances
+    }
+}
+
+/// A session with the new server, if it admits this user as `other` is logged in, or under the user's own name.
+fn try_local(server: &Server, other: &Connection) -> Option<Connection> {
+    let parameters = server.parameters(&other.database()).ok()?;
+    Connection::open(&connection::with(&parameters, &[("user", &other.user())]).ok()?)
+        .or_else(|_| Connection::open(&parameters))
+        .ok()
+}
+
+/// Whether the standby's walreceiver has logged in. A running one may only be trying to. True if that cannot be seen.
+fn is_connected(server: &Server, other: &Connection) -> bool {
+    let sql = "SELECT FROM pg_stat_wal_receiver";
+    try_local(server, other).is_none_or(|own| own.exists(sql, &[]).unwrap_or(false))
+}
+
+/// Why the standby's server gets no replication connection to the primary, as its own doctor finds by trying.
+fn rejection_cause(server: &Server, other: &Connection, primary: &str) -> Option<String> {
+    let sql = "SELECT found FROM ha.doctor() WHERE NOT ok AND check_name = $1";
+    let check = format!("replication connection to \"{primary}\"");
+    try_local(server, other)?.value(sql, &[&check]).ok()?
+}
+
+/// The error for a standby that cannot stream from its primary.
+pub(crate) fn rejection(primary: &str, cause: &str) -> Error {
+    Error::new(format!("primary \"{primary}\" does not accept a replication connection from this host"))
+        .detail(cause)
+        .hint(
+            "The primary needs a free walsender, and a line in pg_hba.conf for the database \"replication\", the nodes' \
+             role and this host. \"pg_ha allow --members\" puts back the lines that this command wrote. Then run this \
+             command again.",
+        )
 }
 
 pub(crate) fn show_group(session: &Session, server: &Server) -> Result<()> {
@@ -104,4 +177,27 @@ pub(crate) fn show_session(server: &Server, session: &Session) -> Result<()> {
         );
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn following_the_archive_is_progress_only_while_the_standby_catches_up() {
+        let mut catch_up = CatchUp::default();
+        let reports = [
+            (100, 900),
+            (100, 900),
+            (500, 950),
+            (1000, 950),
+            (1500, 950),
+            (2400, 50),
+            (3000, 50),
+        ];
+        assert_eq!(
+            reports.map(|(position, lag)| catch_up.advances(position, lag)),
+            [true, false, true, true, false, true, false]
+        );
+    }
 }

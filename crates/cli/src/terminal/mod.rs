@@ -4,3 +4,4 @@ pub(crate) mod error;
 pub(crate) mod interrupt;
 #[macro_use]
 pub(crate) mod output;
+pub(crate) mod stall;

@@ -2,22 +2,117 @@
 
 use std::fs::{self, File};
 use std::io::Write;
+use std::process::Stdio;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use nix::sys::signal::Signal;
 use testkit::command::trimmed_output;
 
 use super::members::superuser;
 use super::operator::{Operator, refused};
 use super::setup::{application, init};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
-    "command_standby_from_backup",
-    "a standby from the backup loads the primary, or cannot bridge the WAL that only the archive has",
-    from_backup,
-)
-.weight(2)
-.full_only()];
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "command_standby_from_backup",
+        "a standby from the backup loads the primary, or cannot bridge the WAL that only the archive has",
+        from_backup,
+    )
+    .weight(2)
+    .full_only(),
+    Scenario::new(
+        "command_standby_rejected",
+        "the command waits for ever, or succeeds, while the primary rejects a standby that follows the archive",
+        rejected,
+    )
+    .weight(2)
+    .full_only(),
+];
+
+fn rejected(stage: &Stage) -> Result<()> {
+    const CAUSE: &str = "pg_hba.conf rejects replication connection";
+    let user = Operator::new(stage)?;
+    init(&user, &["-c", "archive_mode=on"])?;
+    let (admin, repository) = (superuser(&user, "n1")?, user.home.join("backups"));
+    stage.install.private_directory(&repository)?;
+    user.sql(
+        &admin,
+        &format!(
+            "SELECT ha.backup_configure('directory', '{}')",
+            repository.display()
+        ),
+    )?;
+    user.run("n1", &["backup"])?;
+    let file = user.home.join("n1/pg_hba.conf");
+    let rules = fs::read_to_string(&file)?;
+    let put_first = |line: &str| {
+        let loaded = user.sql(&admin, "SELECT pg_conf_load_time()")?;
+        fs::write(&file, format!("{line}\n{rules}"))?;
+        user.sql(&admin, "SELECT pg_reload_conf()")?;
+        user.wait_for_value(&admin, &format!("SELECT pg_conf_load_time() > '{loaded}'"), "t")
+    };
+    let reject = || put_first("host replication all all reject");
+    let mut standby = user.setup("standby", "n2", Some("n1"))?;
+    standby.arg("--from-backup");
+
+    reject()?;
+    refused(&mut standby, 1, CAUSE)?;
+    ensure!(
+        !user.home.join("n2/PG_VERSION").exists(),
+        "the backup was unpacked"
+    );
+
+    // The rejection begins while the backup is unpacked, and the archive keeps the standby moving.
+    put_first("")?;
+    let output = user.home.join("standby.out");
+    let mut command = standby
+        .stdout(Stdio::null())
+        .stderr(File::create(&output)?)
+        .spawn()?;
+    let mut story = || {
+        wait::until_fast("the backup is being unpacked", TIMEOUT, || {
+            let has_files = |path: &str| user.home.join(path).join("base").exists();
+            Ok(Probe::when(
+                has_files("n2/pg_ha_incomplete") || has_files("n2"),
+                "no files",
+            ))
+        })?;
+        testkit::process::signal(command.id(), Signal::SIGSTOP);
+        reject()?;
+        testkit::process::signal(command.id(), Signal::SIGCONT);
+        wait::until("the command gives up", Duration::from_secs(50), || {
+            user.sql(
+                &admin,
+                "SELECT pg_logical_emit_message(false, 'a', 'b'), pg_switch_wal()",
+            )?;
+            wait::pause(Duration::from_secs(2));
+            Ok(command
+                .try_wait()?
+                .map_or(Probe::NotYet("it waits".to_owned()), Probe::Ready))
+        })
+    };
+    let status = story();
+    _ = command.kill().and_then(|()| command.wait());
+    let said = fs::read_to_string(&output)?;
+    ensure!(
+        matches!(&status, Ok(status) if status.code() == Some(1))
+            && said.contains(CAUSE)
+            && said.contains("wait until it streams"),
+        "it ended with {status:?} and said: {said}"
+    );
+
+    put_first("")?;
+    trimmed_output(user.setup("standby", "n2", Some("n1"))?.arg("--from-backup"))?;
+    let streams = user.sql(
+        &superuser(&user, "n2")?,
+        "SELECT count(*) FROM pg_stat_wal_receiver",
+    )?;
+    ensure!(streams == "1", "the command has succeeded without a stream");
+    Ok(())
+}
 
 fn from_backup(stage: &Stage) -> Result<()> {
     let user = Operator::new(stage)?;

@@ -12,6 +12,8 @@ use crate::terminal::output;
 
 /// How long errors are retried: enough for a failover, or for the restart of a member.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// How long all its steps may take.
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(600);
 const RETRY: Duration = Duration::from_secs(2);
 
 pub(super) fn run(superuser: &Login, peers: &[Address]) -> Result<()> {
@@ -24,6 +26,10 @@ pub(super) fn run(superuser: &Login, peers: &[Address]) -> Result<()> {
     loop {
         match step(superuser, peers) {
             Ok(true) => return Ok(()),
+            Ok(false) if began.elapsed() > TOTAL_TIMEOUT => {
+                return Err(Error::new("the group still has members that are not listed")
+                    .hint("\"pg_ha status\" shows them, and whether the first listed member replays."));
+            }
             Ok(false) => {}
             Err(error) if began.elapsed() > TIMEOUT || error.message.contains("password authentication") => {
                 return Err(error);

@@ -11,6 +11,7 @@ use crate::cluster::{primary, shard, shard_directory, status};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::interrupt;
 use crate::terminal::output::{self, Progress};
+use crate::terminal::stall::Stall;
 
 /// How long a removal may report an error while no shard moves.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -153,6 +154,7 @@ fn show_groups(session: &mut Session) -> Result<()> {
 struct MoveProgress {
     progress: Progress,
     warned: Vec<String>,
+    stall: Stall,
 }
 
 impl MoveProgress {
@@ -160,16 +162,25 @@ impl MoveProgress {
         MoveProgress {
             progress: Progress::new("moving"),
             warned: Vec::new(),
+            stall: Stall::default(),
         }
     }
 
+    /// Fails if the moves stand still.
     fn show_job(&mut self, connection: &Connection) -> Result<()> {
-        let sql = "SELECT moves, moves_done, 100.0 * moves_done / nullif(moves, 0) AS percent, last_error \
+        let sql = "SELECT moves, moves_done, 100.0 * moves_done / nullif(moves, 0) AS percent, last_error, state \
                      FROM ha.status_rebalance WHERE state IN ('scheduled', 'running')";
+        let (mut point, mut is_running) = ("no job".to_owned(), false);
         for row in connection.query(sql, &[])?.iter() {
             self.warn(row.text("last_error"));
-            let detail = format!("{} of {} moves", row.text("moves_done"), row.text("moves"));
-            self.progress.update(row.text("percent").parse().ok(), &detail);
+            point = format!("{} of {} moves", row.text("moves_done"), row.text("moves"));
+            is_running |= row.text("state") == "running";
+            self.progress.update(row.text("percent").parse().ok(), &point);
+        }
+        if self.stall.is_too_long(&point, !is_running) {
+            return Err(Error::new(format!("the shards have stopped moving ({point})"))
+                .detail(self.warned.last().cloned().unwrap_or_default())
+                .hint("The cluster keeps trying. See \"pg_ha doctor\", and run this command again."));
         }
         Ok(())
     }
