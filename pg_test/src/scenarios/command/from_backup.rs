@@ -24,7 +24,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .weight(2)
     .full_only(),
     Scenario::new(
-        "command_standby_rejected",
+        "routine_standby_rejected",
         "the command waits for ever, or succeeds, while the primary rejects a standby that follows the archive",
         rejected,
     )

@@ -10,7 +10,7 @@ use super::setup::{application, init};
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
-    "command_minor_upgrade",
+    "routine_minor_upgrade",
     "groups that were set up before PostgreSQL had a list of output plugins stop replicating, without a warning",
     minor_upgrade,
 )

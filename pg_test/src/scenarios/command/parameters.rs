@@ -13,7 +13,7 @@ use crate::harness::wait;
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
-    "command_parameter_lockout",
+    "routine_parameter_lockout",
     "a parameter that the members need can be taken away, or cannot be overridden without a quorum",
     lockout,
 )

@@ -37,7 +37,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     )
     .full_only(),
     Scenario::new(
-        "group_forced_stale_log",
+        "routine_forced_promotion",
         "a forced promotion claims to lose nothing although the group went on without that member, or the doctor \
          does not say how the others come back",
         forced_stale_log,

@@ -67,7 +67,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new("command_run_copy", "a copy of the volumes writes to the original, its region or its archive, or loses commits when it is detached", copies::beside_the_original).weight(2).full_only(),
     Scenario::new("command_run_old_volume", "a volume of release 0.3.0 does not start, or its copy does", copies::of_an_earlier_release).needs(&[Need::Release("0.3.0")]).weight(2).full_only(),
     Scenario::new("command_run_passwords", "a new password or owner is ignored, or a member with the old one undoes it", changes::passwords).weight(2).full_only(),
-    Scenario::new("command_run_rotated", "a removed member that returns on its old volume after a change of passwords never gets ready", changes::rotated).weight(2).full_only(),
+    Scenario::new("routine_rotated_password", "a removed member that returns on its old volume after a change of passwords never gets ready", changes::rotated).weight(2).full_only(),
     Scenario::new("command_run_variables", "a variable that is set, changed or taken out has no effect, and nothing says so", changes::variables).weight(2).full_only(),
     Scenario::new("command_run_certificate", "one's own certificate stops failover half way, or its renewal is reported but not served", changes::certificate).needs(&[Need::Openssl]).weight(2).full_only(),
     Scenario::new("command_run_restart_check", "a rolling restart that costs the majority is allowed, or one that repairs the group is not", changes::restart_check).weight(2).full_only(),
