@@ -68,7 +68,7 @@ pub(crate) fn wait_for_member(session: &mut Session, server: &Server, name: &str
         if let Some(primary) = column("primary_name").filter(|_| role == "standby" && !works)
             && tested_at.elapsed() > TEST_INTERVAL
         {
-            let cause = rejection_cause(server, connection, primary);
+            let cause = rejection_cause(server, connection);
             rejections = if cause.is_some() { rejections + 1 } else { 0 };
             if let Some(cause) = cause.filter(|_| rejections >= MAX_REJECTIONS) {
                 return Err(rejection(primary, &cause));
@@ -129,11 +129,20 @@ fn is_connected(server: &Server, other: &Connection) -> bool {
     try_local(server, other).is_none_or(|own| own.exists(sql, &[]).unwrap_or(false))
 }
 
-/// Why the standby's server gets no replication connection to the primary, as its own doctor finds by trying.
-fn rejection_cause(server: &Server, other: &Connection, primary: &str) -> Option<String> {
-    let sql = "SELECT found FROM ha.doctor() WHERE NOT ok AND check_name = $1";
-    let check = format!("replication connection to \"{primary}\"");
-    try_local(server, other)?.value(sql, &[&check]).ok()?
+/// Why the standby gets no replication connection, found by trying its own connection string. Its doctor cannot tell: a
+/// standby from a backup has yet to replay the creation of its node.
+fn rejection_cause(server: &Server, other: &Connection) -> Option<String> {
+    let upstream = try_local(server, other)?
+        .value("SHOW primary_conninfo", &[])
+        .ok()?;
+    let mut upstream = connection::parse(&upstream.filter(|text| !text.is_empty())?).ok()?;
+    // The primary must not take this connection for the standby's.
+    for keyword in ["application_name", "options"] {
+        upstream.remove(keyword);
+    }
+    Connection::try_replication(&upstream)
+        .err()
+        .map(|error| error.message)
 }
 
 /// The error for a standby that cannot stream from its primary.

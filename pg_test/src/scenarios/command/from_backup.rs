@@ -25,7 +25,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
     Scenario::new(
         "routine_standby_rejected",
-        "the command waits for ever, or succeeds, while the primary rejects a standby that follows the archive",
+        "the command waits for ever, or succeeds, while the primary rejects the standby",
         rejected,
     )
     .weight(2)
@@ -65,7 +65,7 @@ fn rejected(stage: &Stage) -> Result<()> {
         "the backup was unpacked"
     );
 
-    // The rejection begins while the backup is unpacked, and the archive keeps the standby moving.
+    // The rejection begins while the backup is unpacked.
     put_first("")?;
     let output = user.home.join("standby.out");
     let mut command = standby
@@ -84,17 +84,12 @@ fn rejected(stage: &Stage) -> Result<()> {
         reject()?;
         testkit::process::signal(command.id(), Signal::SIGCONT);
         wait::until("the command gives up", Duration::from_secs(50), || {
-            user.sql(
-                &admin,
-                "SELECT pg_logical_emit_message(false, 'a', 'b'), pg_switch_wal()",
-            )?;
-            wait::pause(Duration::from_secs(2));
             Ok(command
                 .try_wait()?
                 .map_or(Probe::NotYet("it waits".to_owned()), Probe::Ready))
         })
     };
-    let status = story();
+    let status = story().map_err(|error| error.to_string());
     _ = command.kill().and_then(|()| command.wait());
     let said = fs::read_to_string(&output)?;
     ensure!(
