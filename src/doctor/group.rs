@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::tables::TableChecks;
-use super::{Scope, runtime, takeover};
+use super::{Scope, progress, runtime, takeover};
 use crate::group::{membership, tablespace};
 use crate::guc;
 use crate::node::peer::connection::{Peer, Purpose};
@@ -72,7 +72,12 @@ fn members_of_primary() -> SqlResult<Vec<MemberInfo>> {
     if in_recovery() || !crate::shmem::is_group_of_several() {
         return Ok(Vec::new());
     }
-    let members = request::members()?;
+    let mut members = request::members()?;
+    // A session there might hang too. The member has a finding already.
+    for row in crate::status::nodes().iter().filter(|row| row.is_stalled) {
+        let member = members.iter_mut().filter(|member| member.name == row.node_name);
+        member.for_each(|member| member.responds = false);
+    }
     let is_witness = members.iter().any(|member| member.is_local && member.is_witness);
     Ok(if is_witness { Vec::new() } else { members })
 }
@@ -115,7 +120,7 @@ fn group_checks(own: &[Check]) -> SqlResult<Vec<Check>> {
         let news = findings
             .checks
             .into_iter()
-            .filter(|check| !is_repetition(check, own));
+            .filter(|check| !is_repetition(check, own) && check.name != progress::STATE);
         checks.extend(news.map(|check| Check {
             name: name(&check.name),
             hint: format!("On member \"{}\": {}", member.name, check.hint),

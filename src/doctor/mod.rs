@@ -16,6 +16,7 @@ mod member;
 mod other_groups;
 mod other_tools;
 mod periodic;
+mod progress;
 mod rejoin;
 mod replication;
 mod residency;
@@ -207,6 +208,7 @@ fn checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
             .count();
         checks.extend(member::all(&local, members)?);
         checks.extend(runtime::member());
+        checks.extend(progress::own());
     }
     if scope >= Scope::Connections {
         checks.extend(subscriptions.iter().map(slot_check));
@@ -275,6 +277,11 @@ fn member(node: &Node) -> Check {
         return check;
     }
     let state = row.as_ref().map_or("unknown", |row| row.state);
+    let name = format!("member \"{}\"", node.node_name);
+    let stalled = row.as_ref().filter(|row| row.state != "failing");
+    if let Some(check) = stalled.and_then(|row| progress::stalled(name.clone(), row)) {
+        return check;
+    }
     // For a primary that command removes the whole group.
     let if_lost = match state == "unreachable" && row.as_ref().is_some_and(|row| row.role != "primary") {
         true => " If it is gone for good, remove it with \"pg_ha part\" and add another.",
@@ -291,7 +298,7 @@ fn member(node: &Node) -> Check {
         found.push_str(&format!(". Its slot {retention}"));
     }
     Check::new(
-        format!("member \"{}\"", node.node_name),
+        name,
         matches!(state, "streaming" | "running" | "delayed"),
         found,
         "a streaming standby, the primary, or a witness",
@@ -348,16 +355,27 @@ fn tombstone_checks() -> SqlResult<Vec<Check>> {
 fn own_clock() -> Check {
     let limit = guc::max_clock_skew();
     let behind = Duration::from_micros(u64::try_from(clock::floor() - crate::pg::now()).unwrap_or(0));
+    let effect = match guc::clock_skew_refuses() {
+        true => "Commits are rejected",
+        false => "Commits succeed with a warning, and can lose conflicts against older changes,",
+    };
     Check::new(
         "local node: clock",
-        behind <= limit,
+        behind <= limit || clock::is_alone(),
         match behind.as_millis() {
             0 => "ahead of all commits on this node".to_owned(),
+            behind if clock::is_alone() => {
+                format!(
+                    "{behind} ms behind the newest commit on this node, which is harmless without other groups"
+                )
+            }
             behind => format!("{behind} ms behind the newest commit on this node"),
         },
         format!("at most {} ms behind (ha.max_clock_skew)", limit.as_millis()),
-        "Commits are rejected until the clock catches up (ha.clock_skew_action). Correct the clock here or on \
-         the node that is ahead; clock_skew in ha.status shows which.",
+        format!(
+            "{effect} until the clock catches up (ha.clock_skew_action). Correct the clock here or on the node that is \
+             ahead; clock_skew in ha.status shows which."
+        ),
     )
 }
 

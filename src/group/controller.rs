@@ -26,6 +26,7 @@ mod maintenance;
 mod observe;
 mod parameters;
 mod planned_restart;
+mod port_probes;
 mod raft;
 mod recovery_commands;
 mod requests;
@@ -36,6 +37,7 @@ mod self_check;
 mod session_probe;
 mod shards;
 mod slot_sync;
+mod stalled_processes;
 mod status;
 mod streams;
 mod sync_standby_names;
@@ -116,6 +118,11 @@ struct View {
 impl View {
     fn state(&self) -> Option<&GroupState> {
         self.local.as_ref()?.state()
+    }
+
+    /// What the failover rules know.
+    fn rules(&self) -> Option<&pg_ha_failover::MemberView> {
+        Some(self.local.as_ref()?.rules.view())
     }
 
     /// Whether a member sent a packet within the last lease. A shutdown would wait for a standby that has gone silent.
@@ -553,6 +560,7 @@ impl Controller {
         self.finish_promotion();
         self.blocked_replay.step(&self.view, self.promoting.is_some());
         self.streams.step(&self.view);
+        let port_probes = self.probe_ports();
         let impairments = self.check_impairments();
         let drained = self.routers.allow_switchover(&self.view);
         let Some(local) = &mut self.view.local else {
@@ -565,6 +573,7 @@ impl Controller {
         let mut inputs = vec![
             Input::Wall(PgTimestamp(crate::pg::now())),
             Input::Server(Box::new(self.view.status.clone())),
+            Input::PortProbes(port_probes),
             Input::Impaired(impairments),
             Input::RoutersDrained(drained),
         ];

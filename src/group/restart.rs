@@ -19,7 +19,7 @@ use pgrx::{pg_guard, pg_sys};
 
 use super::rejoin::journal;
 use crate::guc;
-use crate::pg::{server, shell_commands};
+use crate::pg::{server, shell_commands, wal};
 
 /// The postmaster's command line.
 static ARGUMENTS: OnceLock<Vec<CString>> = OnceLock::new();
@@ -175,14 +175,19 @@ fn close_descriptors_at_exec() {
 }
 
 /// Requests a fast shutdown, which ends sessions, writes a checkpoint and sends it to the standbys. After
-/// `ha.stop_timeout` it becomes an immediate shutdown.
-pub(crate) fn shut_down() {
+/// `sender_timeout` it no longer waits for the walsenders in `kept`, and after `ha.stop_timeout` it becomes an immediate
+/// shutdown.
+pub(crate) fn shut_down(kept: &[i32], sender_timeout: Duration) {
     // A server cannot be rewound after an immediate shutdown until it has run crash recovery.
     let is_to_be_rewound = journal::rejoin()
         .ok()
         .flatten()
         .is_some_and(|rejoin| !rejoin.clone);
-    if let Err(error) = watch_shutdown(guc::stop_timeout().filter(|_| !is_to_be_rewound)) {
+    if let Err(error) = watch_shutdown(
+        kept,
+        sender_timeout,
+        guc::stop_timeout().filter(|_| !is_to_be_rewound),
+    ) {
         pgrx::log!("pg_ha: could not start the timer for \"ha.stop_timeout\": {error}");
     }
     signal_postmaster(libc::SIGINT);
@@ -197,8 +202,10 @@ pub(super) fn shut_down_immediately() {
 /// so an external process keeps the time.
 ///
 /// After one second the archiver begins no further file; the next primary sends the rest. From the third second on, its
-/// command and the checkpointer's are killed. After `limit` the shutdown becomes an immediate one.
-fn watch_shutdown(limit: Option<Duration>) -> std::io::Result<()> {
+/// command and the checkpointer's are killed, and stopped processes are continued. Walsenders are ended, those in `kept`
+/// only after `sender_timeout`. That is repeated, because one whose standby does not read blocks while it sends its last
+/// error. After `limit` the shutdown becomes an immediate one.
+fn watch_shutdown(kept: &[i32], sender_timeout: Duration, limit: Option<Duration>) -> std::io::Result<()> {
     /// Runs while the restart request and the lock file's PID, directory and start time are unchanged. A command is killed
     /// before its children, so that it cannot report a success. The checkpointer ignores SIGTERM.
     const WATCH: &str = r#"
@@ -216,18 +223,32 @@ fn watch_shutdown(limit: Option<Duration>) -> std::io::Result<()> {
                 [ "$waited" -eq 1 ] && kill -TERM "$runner"
                 [ "$waited" -ge 3 ] && for command in $(children "$runner"); do end "$command"; done
             done
+            [ "$waited" -lt "$5" ] && senders=$7 || senders="$6 $7"
+            for sender in $senders; do
+                grep -qs "^PPid:.$1\$" "/proc/$sender/status" && kill -TERM "$sender"
+            done
+            [ "$waited" -ge 3 ] && kill -CONT $(children "$1")
         done
         kill -QUIT "$1"
     "#;
     let runners: Vec<String> = shell_commands::run_at_shutdown()
         .map(|pid| pid.to_string())
         .collect();
+    let senders = |is_kept: bool| -> Vec<String> {
+        let pids = wal::senders().into_iter().map(|sender| sender.pid);
+        pids.filter(|pid| kept.contains(pid) == is_kept)
+            .map(|pid| pid.to_string())
+            .collect()
+    };
     Command::new("/bin/sh")
         .args(["-c", WATCH, "pg_ha"])
         .arg(server::postmaster_id().to_string())
         .arg(journal::restart_path())
         .arg(limit.map_or(0, |limit| limit.as_secs().max(1)).to_string())
         .arg(runners.join(" "))
+        .arg(sender_timeout.as_secs().max(1).to_string())
+        .arg(senders(true).join(" "))
+        .arg(senders(false).join(" "))
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null())

@@ -82,7 +82,8 @@ pub(crate) fn set_has_peers(others: bool) {
     }
 }
 
-fn is_alone() -> bool {
+/// Whether no other group exists, so that commits ignore the floor.
+pub(crate) fn is_alone() -> bool {
     shmem::database().is_none_or(|database| database.clock_alone.load(Acquire) != 0)
 }
 

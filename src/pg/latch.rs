@@ -69,6 +69,11 @@ pub(crate) fn terminate(pid: i32) {
     signal(pid, libc::SIGTERM);
 }
 
+/// Lets a stopped process continue, so that it handles the signals that it has received.
+pub(crate) fn resume(pid: i32) {
+    signal(pid, libc::SIGCONT);
+}
+
 /// Cancels the statement of the session with this process id.
 pub(crate) fn cancel(pid: i32) {
     signal(pid, libc::SIGINT);

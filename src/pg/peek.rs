@@ -19,3 +19,10 @@ pub(crate) fn first_byte(socket: RawFd) -> Option<u8> {
     };
     has_byte.then_some(byte)
 }
+
+/// The address at the other end of a TCP socket, if it is connected.
+pub(crate) fn peer_address(socket: i32) -> Option<std::net::SocketAddr> {
+    // SAFETY: the caller keeps the descriptor open during this call, and the stream is never dropped, so never closes it.
+    let stream = unsafe { <std::net::TcpStream as std::os::fd::FromRawFd>::from_raw_fd(socket) };
+    std::mem::ManuallyDrop::new(stream).peer_addr().ok()
+}

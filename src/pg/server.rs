@@ -239,6 +239,21 @@ pub(crate) fn postmaster_is_stopped() -> bool {
     matches!(state, Some('T' | 't'))
 }
 
+/// The process ids of the server's auxiliary processes, such as the checkpointer. Some may have ended.
+pub(crate) fn auxiliary_processes() -> Vec<i32> {
+    // SAFETY: the array has as many elements as its head says, those of sessions and workers first, and lives as long as
+    // the server. The id is a single word, which its process writes.
+    unsafe {
+        let Some(header) = pg_sys::ProcGlobal.as_ref() else {
+            return Vec::new();
+        };
+        (pg_sys::MaxBackends as usize..header.allProcCount as usize)
+            .map(|index| std::ptr::read_volatile(&raw const (*header.allProcs.add(index)).pid))
+            .filter(|pid| *pid > 0)
+            .collect()
+    }
+}
+
 /// The postmaster's start time, which identifies this run of the server.
 pub(crate) fn started_at() -> i64 {
     // SAFETY: set by the postmaster and inherited.

@@ -56,7 +56,7 @@ pub(crate) fn end_is_known() -> bool {
 }
 
 /// Whether the startup process has nothing to replay, and no upstream to stream from; or waits for a stream.
-fn recovery_waits_for_wal() -> bool {
+pub(crate) fn recovery_waits_for_wal() -> bool {
     const WAITS: [u32; 2] = [
         pg_sys::WaitEventActivity::WAIT_EVENT_RECOVERY_WAL_STREAM,
         pg_sys::WaitEventTimeout::WAIT_EVENT_RECOVERY_RETRIEVE_RETRY_INTERVAL,
@@ -178,8 +178,20 @@ pub(crate) fn wake_recovery() {
     unsafe { pg_sys::WakeupRecovery() }
 }
 
-/// Whether the walreceiver has heard from a primary. It counts as streaming even while it is still connecting.
+/// Whether the walreceiver has a connection to its upstream. It counts as streaming even while it is still connecting.
 pub(crate) fn receiver_is_connected() -> bool {
+    // SAFETY: shared memory that is there from the server's start; one byte, read without its lock. Each walreceiver sets it
+    // when it has connected, and clears it when it exits.
+    let is_connected = unsafe {
+        pg_sys::WalRcv
+            .as_ref()
+            .is_some_and(|receiver| std::ptr::read_volatile(&raw const receiver.ready_to_display))
+    };
+    is_connected && receiver_streams()
+}
+
+/// Whether the walreceiver is connected, and this server has heard from a primary since it started.
+pub(crate) fn receiver_has_stream() -> bool {
     // SAFETY: shared memory that is there from the server's start; one word, read without its lock, which is 0 until a primary
     // has said something.
     let heard = unsafe {
@@ -187,7 +199,7 @@ pub(crate) fn receiver_is_connected() -> bool {
             .as_ref()
             .is_some_and(|receiver| std::ptr::read_volatile(&raw const receiver.latestWalEnd) != 0)
     };
-    heard && receiver_streams()
+    heard && receiver_is_connected()
 }
 
 /// Ends the walreceiver, if one runs. The startup process starts another one unless it has read by then that there is
@@ -444,9 +456,10 @@ pub(crate) fn release_after_error() {
     }
 }
 
-/// Ends a walsender.
+/// Ends a walsender, also one that is stopped.
 pub(crate) fn terminate_sender(sender: &Sender) {
     super::latch::terminate(sender.pid);
+    super::latch::resume(sender.pid);
 }
 
 /// The content of the history file of a timeline that was reserved but never used.

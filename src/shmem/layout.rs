@@ -205,6 +205,8 @@ pub(crate) struct GroupView {
     pub(crate) epoch: u64,
     pub(crate) generation: u32,
     pub(crate) paused: bool,
+    /// When the controller last wrote this, on the clock of leases.
+    pub(crate) written_at: u64,
     pub(crate) members: [MemberView; MAX_MEMBERS],
 }
 
@@ -234,7 +236,9 @@ pub(crate) struct MemberView {
     /// Whether `pending_restart` is known.
     pub(crate) reports_restart: bool,
     pub(crate) pending_restart: bool,
-    /// Why it cannot be reached, or rejects requests.
+    /// It answers, but its stream or one of its processes does not advance.
+    pub(crate) is_stalled: bool,
+    /// Why it cannot be reached, rejects requests, cannot serve or is stalled.
     pub(crate) last_error: Text<512>,
     /// During a rewind or re-clone: what it is doing, whether that stands still, and the bytes; a total of 0: not known.
     pub(crate) progress: Text<256>,

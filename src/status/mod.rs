@@ -32,9 +32,14 @@ pub(crate) struct NodeRow {
     pub(crate) sync_state: Option<String>,
     /// Microseconds.
     pub(crate) lease_remaining: Option<i64>,
-    /// Why a member of the local group cannot be reached.
+    /// Why a member of the local group cannot be reached, cannot serve or is stalled.
     pub(crate) last_error: Option<String>,
+    /// It answers, but its stream or one of its processes does not advance.
+    pub(crate) is_stalled: bool,
 }
+
+/// If the controller has published nothing for this many milliseconds, it counts as stalled.
+const CONTROLLER_TIMEOUT_MS: u64 = 5_000;
 
 /// The database whose nodes are shown: this one, or the first if this one is not replicated.
 fn shown_database() -> Option<&'static layout::Database> {
@@ -95,6 +100,8 @@ fn members() -> Vec<NodeRow> {
         .filter(|lsn| *lsn != 0);
     let fenced = fence::closed(&area.fence).is_some();
     let lease = fence::lease_remaining_ms(&area.fence).map(|left| left as i64 * 1000);
+    let silence = pg::boottime::now_ms().saturating_sub(group.written_at);
+    let is_stale = silence >= CONTROLLER_TIMEOUT_MS;
     views()
         .map(|view| NodeRow {
             node_name: view.node_name.as_str().to_owned(),
@@ -104,6 +111,8 @@ fn members() -> Vec<NodeRow> {
             // The fence closes when the lease expires, possibly before the controller publishes that.
             state: match state_name(view.state.as_str()) {
                 "running" if view.is_local && fenced => "fenced",
+                _ if is_stale && view.is_local => "stalled",
+                _ if is_stale => "unknown",
                 state => state,
             },
             is_local: view.is_local,
@@ -122,7 +131,14 @@ fn members() -> Vec<NodeRow> {
             replay_lag: (view.replay_lag >= 0).then_some(view.replay_lag),
             sync_state: view.sync_state.to_option(),
             lease_remaining: lease.filter(|_| view.is_local),
-            last_error: view.last_error.to_option(),
+            last_error: match is_stale && view.is_local {
+                true => Some(format!(
+                    "its pg_ha controller has not run for {} s",
+                    silence / 1000
+                )),
+                false => view.last_error.to_option(),
+            },
+            is_stalled: if is_stale { view.is_local } else { view.is_stalled },
         })
         .collect()
 }
@@ -152,8 +168,9 @@ pub(crate) fn rejoin_progress(node_name: &str) -> Option<RejoinProgress> {
 
 /// Maps a state from shared memory to its static name.
 fn state_name(state: &str) -> &'static str {
-    const STATES: [&str; 14] = [
+    const STATES: [&str; 15] = [
         "running",
+        "stalled",
         "failing",
         "delayed",
         "streaming",
@@ -278,6 +295,7 @@ fn catalog_row(view: &layout::NodeView) -> NodeRow {
         sync_state: None,
         lease_remaining: None,
         last_error: None,
+        is_stalled: false,
     }
 }
 

@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use pg_ha_model::group::{Command, GroupState, Member, MemberKind, PrimaryState, SyncRule, WalEnd};
 use pg_ha_model::{Lsn, Millis, NodeId, Timeline};
 
+use crate::blocked_port::Ports;
 use crate::impairment::Impairments;
 use crate::lease::with_margin;
 use crate::message::{PositionReport, Status};
+use crate::progress::Progress;
 use crate::rejoin::is_in_history;
 use crate::state_table::Condition;
 use crate::sync_set;
@@ -81,6 +83,8 @@ pub(crate) struct FailoverView<'a> {
     /// How often a node was chosen and did not become primary.
     pub(crate) failures: &'a BTreeMap<NodeId, u32>,
     pub(crate) impairments: &'a Impairments,
+    pub(crate) progress: &'a BTreeMap<NodeId, Progress>,
+    pub(crate) ports: &'a Ports,
 }
 
 impl FailoverView<'_> {
@@ -217,8 +221,33 @@ impl FailoverView<'_> {
     }
 
     /// The choice, as a command for the log.
+    ///
+    /// Nobody can fetch WAL from a member with a blocked port. So its report counts only if the others' do not suffice.
     pub(crate) fn choose(&self) -> Result<Command, Obstacle> {
-        let PrimaryState::Vacant { wanted, .. } = self.state.primary_state else {
+        if !self.peers.keys().any(|node| self.ports.is_blocked(*node)) {
+            return self.choose_by_reports();
+        }
+        let mut peers = self.peers.clone();
+        for (_, peer) in peers.iter_mut().filter(|(node, _)| self.ports.is_blocked(**node)) {
+            peer.status.report = peer
+                .status
+                .report
+                .map(|report| PositionReport { end: None, ..report });
+        }
+        let without = FailoverView {
+            peers: &peers,
+            ..*self
+        };
+        match without.choose_by_reports() {
+            Err(Obstacle::NotCovered { .. } | Obstacle::BelowFloor | Obstacle::NoneEligible) => {
+                self.choose_by_reports()
+            }
+            choice => choice,
+        }
+    }
+
+    fn choose_by_reports(&self) -> Result<Command, Obstacle> {
+        let PrimaryState::Vacant { wanted, clean } = self.state.primary_state else {
             return Err(Obstacle::NoneEligible);
         };
         self.check_coverage()?;
@@ -243,15 +272,14 @@ impl FailoverView<'_> {
         let rank = |member: &Member, end: WalEnd| {
             (
                 self.failures.get(&member.id.node).copied().unwrap_or(0),
+                self.is_out_of_order(member.id.node),
                 wanted != Some(member.id.node),
                 self.impairments.contains_key(&member.id.node),
                 // It would have to switch timelines while it fetches the rest.
                 end.timeline != best.timeline,
-                // Subscriptions would have to be re-created.
-                !self.has_slot_copies(member.id.node),
-                std::cmp::Reverse(member.priority),
-                self.is_in_other_region(member),
+                self.preference(member),
                 // Clients cannot write until it has replayed everything.
+                clean.is_some_and(|fenced| self.replayed(member.id.node) < fenced.lsn),
                 best.lsn.bytes_since(self.replayed(member.id.node)) / LONG_REPLAY,
                 std::cmp::Reverse(end),
                 member.id.node,
@@ -268,7 +296,7 @@ impl FailoverView<'_> {
             .state
             .members
             .values()
-            .find(|other| self.end(other) == Some(best) && other.id.node != node)
+            .find(|other| self.can_send(other, best) && other.id.node != node)
             .map(|other| other.id.node);
         Ok(Command::Choose {
             epoch: self.state.epoch,
@@ -279,16 +307,31 @@ impl FailoverView<'_> {
         })
     }
 
+    /// The order among members that are equally fit: the least comes first.
+    pub(crate) fn preference(&self, member: &Member) -> (bool, std::cmp::Reverse<u32>, bool) {
+        (
+            // Subscriptions would have to be re-created.
+            !self.has_slot_copies(member.id.node),
+            std::cmp::Reverse(member.priority),
+            self.is_in_other_region(member),
+        )
+    }
+
     /// Whether WAL that ends at `end` is a prefix of the most advanced member's, so that the rest can be fetched.
     fn can_reach(&self, end: WalEnd, best: WalEnd) -> bool {
         end == best
             || self.state.members.values().any(|member| {
-                self.end(member) == Some(best)
+                self.can_send(member, best)
                     && self
                         .peers
                         .get(&member.id.node)
                         .is_some_and(|peer| is_in_history(end, best.timeline, &peer.status.timelines))
             })
+    }
+
+    /// Whether others can fetch the WAL up to `end` from this member.
+    fn can_send(&self, member: &Member, end: WalEnd) -> bool {
+        self.end(member) == Some(end) && !self.ports.is_blocked(member.id.node)
     }
 
     fn replayed(&self, node: NodeId) -> Lsn {
@@ -355,7 +398,7 @@ impl FailoverView<'_> {
                 member.data_voter()
                     && self.is_fresh(member.id.node)
                     && !self.refuses(member.id.node)
-                    && !self.cannot_serve(member.id.node)
+                    && !self.is_out_of_order(member.id.node)
                     && (wanted.is_some() || !self.is_silent_primary(member.id.node))
                     && needless != Some(member.id.node)
                     && self.report(member.id.node).is_none()
@@ -384,13 +427,14 @@ impl FailoverView<'_> {
         (drained && wanted != Some(old) && self.first_rule(chosen).required == required).then_some(old)
     }
 
-    /// The members that have reported, and so are known to be alive.
+    /// The members that have reported, and so are known to be alive, unless they are stalled.
     fn present(&self) -> BTreeSet<NodeId> {
         self.state
             .members
             .values()
             .filter(|member| self.end(member).is_some() && self.is_fresh(member.id.node))
             .map(|member| member.id.node)
+            .filter(|node| !self.has_stalled_process(*node))
             .collect()
     }
 
@@ -418,7 +462,7 @@ impl FailoverView<'_> {
                     .is_some_and(|peer| peer.status.end.is_some())
         };
         for rule in &self.state.coverage {
-            if !rule.covered_by(data, false) {
+            if !rule.covered_by(data, data(rule.primary)) {
                 return Err(format!(
                     "acknowledged commits may be on unreachable members: at least {} of {} must be reachable",
                     rule.standbys.len() + 1 - rule.required as usize,
@@ -542,8 +586,8 @@ impl FailoverView<'_> {
         if !self.is_fresh(node) {
             return because("it has not responded within lease_duration");
         }
-        if let Some(impairment) = self.impairments.get(&node) {
-            return because(&impairment.reason);
+        if let Some(handicap) = self.handicap(node) {
+            return Err(handicap);
         }
         let status = self.peers.get(&node).map(|peer| &peer.status);
         let Some(end) = status.and_then(|status| status.end) else {

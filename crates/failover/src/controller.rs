@@ -16,6 +16,7 @@ use crate::rejoin::choose_method;
 use crate::renewal::Leases;
 use crate::stale_data::DataCheck;
 use crate::state_table::TargetAction;
+use crate::switchover::preparation::Preparation;
 use crate::view::MemberView;
 
 /// The policy of one member.
@@ -28,6 +29,7 @@ pub struct Controller {
     pub(crate) primary: Primary,
     leader: Leader,
     heartbeat: Heartbeat,
+    preparation: Option<Preparation>,
     /// A switchover is ready to close the fence, and whether the routers allow that.
     wants_drain: bool,
     routers_drained: bool,
@@ -44,6 +46,7 @@ impl Controller {
             primary: Primary::default(),
             leader: Leader::default(),
             heartbeat: Heartbeat::default(),
+            preparation: None,
             wants_drain: false,
             routers_drained: true,
         }
@@ -68,11 +71,16 @@ impl Controller {
             Input::Server(server) => {
                 self.primary.before_server(view, &server);
                 view.server = *server;
+                view.observe_progress();
                 self.data_check.step(view, &mut self.outbox);
             }
             Input::Message { from, message } => self.message(from, message),
             Input::Probed { node, probe } => view.note_probe(node, probe),
-            Input::Impaired(impairments) => view.impairments = impairments,
+            Input::Impaired(impairments) => {
+                view.impairments = impairments;
+                view.impair_blocked_members();
+            }
+            Input::PortProbes(probes) => view.note_port_probes(probes),
             Input::RoutersDrained(drained) => self.routers_drained = drained,
             Input::Wall(wall) => view.wall = wall,
             Input::LearnerCaughtUp(node) => self.leader.learner_caught_up(node),
@@ -122,7 +130,7 @@ impl Controller {
         self.view.leading = leading;
         self.leases.before_state(&self.view, &state);
         if state.switchover.is_none() {
-            self.primary.checkpoint = None;
+            self.preparation = None;
         }
         if self.view.set_state(state) {
             self.leader.unseen_since = None;
@@ -192,7 +200,7 @@ impl Controller {
             TargetAction::Switchover => {
                 // The primary accepts commits until it is ready to switch over. A closed fence stays closed.
                 self.wants_drain = self.data_check == DataCheck::Passed
-                    && !self.primary.prepares_switchover(&self.view, &mut self.outbox);
+                    && Preparation::step(&mut self.preparation, &self.view, &mut self.outbox);
                 match self.wants_drain && (self.routers_drained || self.view.fence.opened.is_none()) {
                     true => TargetAction::Switchover,
                     false => TargetAction::Lead,

@@ -3,6 +3,7 @@
 use pg_ha_model::group::{Command, GroupState, MemberId, SyncRule};
 use pg_ha_model::{Epoch, Millis, NodeId, PgTimestamp, Timeline};
 
+use crate::blocked_port::PortProbe;
 use crate::health::Probe;
 use crate::impairment::Impairments;
 use crate::message::{Message, ServerStatus};
@@ -43,6 +44,8 @@ pub enum Input {
     },
     /// The members that report an impairment, this one included.
     Impaired(Impairments),
+    /// The members' last probes of each other's ports, this one's included.
+    PortProbes(Vec<PortProbe>),
     /// Whether a switchover need not wait for routers. True until it is first passed.
     RoutersDrained(bool),
     /// The wall-clock time, for schedules and the history.

@@ -8,9 +8,11 @@
 
 use std::collections::BTreeMap;
 
+use pg_ha_model::group::PrimaryState;
 use pg_ha_model::{Millis, NodeId};
 
 use crate::candidate::{Explanation, FailoverView, member_names};
+use crate::progress::{Progress, describe_stall};
 use crate::state_table::AssignedRole;
 use crate::view::MemberView;
 
@@ -28,6 +30,8 @@ pub struct Impairment {
     pub cannot_vote: bool,
     /// The server cannot store data or start sessions.
     pub cannot_serve: bool,
+    /// One of the server's processes does not advance, so a promotion or a shutdown may not finish.
+    pub stalled: bool,
 }
 
 /// The impaired members.
@@ -38,9 +42,44 @@ impl MemberView {
     /// no such member it carries on, since the sessions that it has may still work.
     pub(crate) fn reason_to_hand_over(&self) -> Option<&str> {
         let own = self.impairments.get(&self.me).filter(|own| own.cannot_serve)?;
-        let view = self.failover_view()?;
+        let view = self.view_without_stalls()?;
         let is_due = view.state.confirmed() == Some(self.me) && self.now >= self.damped_until(view.state);
         (is_due && view.explain().iter().any(|row| row.eligible)).then_some(own.reason.as_str())
+    }
+
+    /// The input of a choice that would replace the primary, whose own fault may be what stalls the standbys.
+    fn view_without_stalls(&self) -> Option<FailoverView<'_>> {
+        static NONE: BTreeMap<NodeId, Progress> = BTreeMap::new();
+        Some(FailoverView {
+            progress: &NONE,
+            ..self.failover_view()?
+        })
+    }
+
+    /// Whether the chosen node, or the member that it must fetch WAL from, has failed, and a choice could do without it.
+    pub(crate) fn should_give_up_choice(&self) -> bool {
+        self.view_without_stalls().is_some_and(|view| {
+            let PrimaryState::Chosen {
+                node,
+                source,
+                at_least,
+                ..
+            } = view.state.primary_state
+            else {
+                return false;
+            };
+            let has_fetched = view
+                .peers
+                .get(&node)
+                .is_some_and(|peer| peer.status.end >= Some(at_least));
+            let source = source
+                .filter(|source| !has_fetched && (view.ports.is_blocked(*source) || !view.is_fresh(*source)));
+            let chosen =
+                Some(node).filter(|node| view.is_out_of_order(*node) && !view.successors(None).is_empty());
+            chosen
+                .or(source)
+                .is_some_and(|failed| view.could_fail_over(failed).is_ok())
+        })
     }
 
     /// Whether this deposed primary stays fenced for now, instead of restarting. It would forget its fault and report the
@@ -87,6 +126,21 @@ impl FailoverView<'_> {
         self.impairments
             .get(&node)
             .is_some_and(|found| found.cannot_serve)
+    }
+
+    pub(crate) fn has_stalled_process(&self, node: NodeId) -> bool {
+        self.impairments.get(&node).is_some_and(|found| found.stalled)
+    }
+
+    /// Whether it is of no use to wait for this member.
+    pub(crate) fn is_out_of_order(&self, node: NodeId) -> bool {
+        self.cannot_serve(node) || self.has_stalled_process(node)
+    }
+
+    /// Why a member that answers may fail to take over: its own finding, or its stalled stream.
+    pub(crate) fn handicap(&self, node: NodeId) -> Option<String> {
+        let own = self.impairments.get(&node).map(|found| found.reason.clone());
+        own.or_else(|| self.progress.get(&node)?.stall().map(describe_stall))
     }
 
     /// Checks that a majority can record a failover without the primary.
@@ -139,6 +193,7 @@ mod tests {
             reason,
             cannot_vote,
             cannot_serve: false,
+            stalled: false,
         };
         let impairments = &impaired.iter().map(|n| (node(*n), impairment.clone())).collect();
         with_view(&group, primary_state, &[], |view| {

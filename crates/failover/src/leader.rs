@@ -9,13 +9,15 @@ use crate::health::PrimaryHealth;
 use crate::message::Status;
 use crate::outbox::Outbox;
 use crate::state_table::Condition;
-use crate::switchover::{CHECKPOINT_TIMEOUT, SLOT_COPIES_TIMEOUT, SwitchoverStage, SwitchoverStart};
+use crate::switchover::{
+    CHECKPOINT_TIMEOUT, SLOT_COPIES_TIMEOUT, SwitchoverStage, SwitchoverStart, shutdown_timeout,
+};
 use crate::view::MemberView;
 
-/// A switchover's shutdown is abandoned after this many lease durations.
-const SWITCHOVER_LEASES: u64 = 5;
 /// A chosen node that is alive and takes longer than this many lease durations is given up.
 const CHOICE_LEASES: u64 = 15;
+/// The same if it or its source has failed, and the group can do without that member.
+const IMPAIRED_CHOICE_LEASES: u64 = 2;
 /// After this many heartbeats, every live member has sent its status.
 pub(crate) const STATUS_HEARTBEATS: u64 = 4;
 /// This many changes of primary within the window go without delay.
@@ -172,7 +174,7 @@ impl Leader {
                 view.now
             }
         };
-        let leases = Millis(lease.0.saturating_mul(SWITCHOVER_LEASES));
+        let leases = shutdown_timeout(&state.settings);
         let timeout = if fenced {
             leases
         } else {
@@ -181,12 +183,20 @@ impl Leader {
         if state.schedule.is_some_and(|schedule| view.wall >= schedule.at) {
             outbox.propose(view, Command::SetSchedule(None));
         }
+        let Some(failover) = view.failover_view() else {
+            return;
+        };
+        // A stalled primary may never write its shutdown checkpoint. It has acknowledged nothing beyond its fence.
+        let is_stalled = failover.has_stalled_process(primary) && failover.could_fail_over(primary).is_ok();
+        let awaited = switchover
+            .target
+            .filter(|target| failover.is_fresh(*target) && !failover.is_out_of_order(*target));
         let drained = switchover.fenced.is_some_and(|stopped| {
             state.members.values().any(|member| {
-                switchover.target.is_none_or(|target| target == member.id.node)
+                awaited.is_none_or(|target| target == member.id.node)
                     && member.id.node != primary
                     && view.status(member.id.node, lease).is_some_and(|status| {
-                        status.drained
+                        (status.drained || is_stalled)
                             && status
                                 .end
                                 .is_some_and(|end| end.timeline == stopped.timeline && end.lsn >= stopped.lsn)
@@ -201,10 +211,9 @@ impl Leader {
                 )
         });
         // The target may have failed while the primary ran its checkpoint.
-        let start = view
-            .failover_view()
-            .map(|view| view.start(switchover.target, view.now.since(since), SLOT_COPIES_TIMEOUT));
-        if !fenced && matches!(start, Some(SwitchoverStart::NoTarget(_))) {
+        let start = failover.start(switchover.target, view.now.since(since), SLOT_COPIES_TIMEOUT);
+        if let (false, SwitchoverStart::NoTarget(why)) = (fenced, start) {
+            outbox.log_once(format!("canceling the switchover: {why}"));
             outbox.propose(view, Command::CancelSwitchover { epoch: state.epoch });
             return;
         }
@@ -299,12 +308,12 @@ impl Leader {
         let lease = state.settings.lease_duration;
         let last_progress = self.last_progress(view, state, node);
         let waited = view.now.since(view.since.max(self.since).max(last_progress));
-        let timeout = if node == view.me || view.status(node, lease).is_some() {
-            Millis(lease.0.saturating_mul(CHOICE_LEASES))
-        } else {
-            lease
+        let leases = match node == view.me || view.status(node, lease).is_some() {
+            true if view.should_give_up_choice() => IMPAIRED_CHOICE_LEASES,
+            true => CHOICE_LEASES,
+            false => 1,
         };
-        if waited > timeout {
+        if waited > Millis(lease.0.saturating_mul(leases)) {
             let name = state
                 .members
                 .get(&node)

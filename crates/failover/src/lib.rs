@@ -7,6 +7,7 @@
 //! - [`state_table`]: one action for each condition of the server and each role in the Raft log.
 //! - [`lease`]: the primary's time-limited permission to commit.
 //! - [`health`]: failure detection.
+//! - [`progress`]: whether a standby that answers also advances.
 //! - [`candidate`]: the choice of the next primary, with a reason for each member.
 //! - [`sync_set`]: the standbys that commits wait for.
 //! - [`slots`]: slot sync, and holdback of logical senders.
@@ -22,6 +23,7 @@
 #![forbid(unsafe_code)]
 
 mod adaptive_lease;
+mod blocked_port;
 pub mod candidate;
 pub mod clone_detection;
 mod controller;
@@ -39,6 +41,7 @@ pub mod message;
 mod outbox;
 mod primary;
 pub mod profile;
+pub mod progress;
 pub mod recovery_commands;
 pub mod rejoin;
 mod renewal;
@@ -52,6 +55,7 @@ pub mod sync_set;
 mod view;
 pub mod wal_space;
 
+pub use blocked_port::{BLOCKED_PORT, PortProbe};
 pub use candidate::{Explanation, Obstacle};
 pub use controller::Controller;
 pub use event::{Action, FenceReason, Input, Order};
@@ -60,5 +64,5 @@ pub use health::{PrimaryHealth, Probe};
 pub use impairment::{Impairment, Impairments};
 pub use message::{Message, PositionReport, ServerRole, ServerStatus, Standby, Status, Upstream};
 pub use state_table::{AssignedRole, Condition, TargetAction, target_action};
-pub use switchover::SwitchoverStart;
+pub use switchover::{SwitchoverStart, shutdown_timeout};
 pub use view::MemberView;

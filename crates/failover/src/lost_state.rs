@@ -2,6 +2,8 @@
 //! could not report its position. The group then gives it a new incarnation, as a learner.
 
 use pg_ha_model::Millis;
+use std::borrow::Cow;
+
 use pg_ha_model::group::{GroupState, MemberId, PrimaryState, RaftRole, SyncRule};
 
 use crate::view::MemberView;
@@ -16,12 +18,15 @@ impl MemberView {
     }
 
     /// The group's state with such members marked `nosync`, for choosing the sync set.
-    pub(crate) fn without_stateless(&self, state: &GroupState) -> GroupState {
+    pub(crate) fn without_stateless<'s>(&self, state: &'s GroupState) -> Cow<'s, GroupState> {
+        if self.stateless.is_empty() {
+            return Cow::Borrowed(state);
+        }
         let mut seen = state.clone();
         for member in seen.members.values_mut() {
             member.nosync |= self.is_stateless(member.id, state);
         }
-        seen
+        Cow::Owned(seen)
     }
 
     /// Forgets the reports of incarnations that are not members.

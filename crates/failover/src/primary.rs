@@ -2,18 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pg_ha_model::group::{Command, GroupState, PrimaryState, SyncRule, WalEnd};
+use pg_ha_model::group::{Command, GroupState, PrimaryState, SyncPolicy, SyncRule, WalEnd};
 use pg_ha_model::{Epoch, Lsn, Millis, NodeId};
 
-use crate::event::{Action, FenceReason, Order};
+use crate::event::{FenceReason, Order};
 use crate::message::{ServerRole, ServerStatus};
 use crate::outbox::Outbox;
 use crate::renewal::Leases;
 use crate::stale_data::DataCheck;
-use crate::state_table::{AssignedRole, TargetAction};
-use crate::switchover::CHECKPOINT_TIMEOUT;
+use crate::state_table::{AssignedRole, Condition, TargetAction};
 use crate::sync_set::{SyncStep, desired, step, strict_enough};
 use crate::view::MemberView;
+
+/// For how long commits wait for a standby that is alive but confirms nothing, rather than go on with fewer copies. It
+/// is the primary's own allowance for a slow disk.
+const LAST_STANDBY_TIMEOUT: Millis = Millis(10_000);
 
 /// What a primary remembers between its steps.
 #[derive(Debug, Default)]
@@ -24,19 +27,20 @@ pub(crate) struct Primary {
     names_known: bool,
     /// When each standby was last seen streaming from here.
     streaming: BTreeMap<NodeId, Millis>,
-    /// The checkpoint requested for a switchover: the epoch, the time, and the end of the WAL at that time.
-    pub(crate) checkpoint: Option<(Epoch, Millis, Lsn)>,
+    /// When the server was first seen as a primary.
+    started: Option<Millis>,
+    /// Whether the WAL that it had then has reached the standbys of a sync rule.
+    is_replicated: bool,
 }
 
 impl Primary {
     /// The server's status is about to become `server`.
     pub(crate) fn before_server(&mut self, view: &MemberView, server: &ServerStatus) {
         if server.role != ServerRole::Primary {
-            self.active_rule = None;
-            self.names_known = false;
-            self.streaming.clear();
+            *self = Primary::default();
             return;
         }
+        self.started.get_or_insert(view.now);
         for standby in &server.standbys {
             if view.is_responsive(standby, server.end.lsn) {
                 self.streaming.insert(standby.node, view.now);
@@ -88,6 +92,12 @@ impl Primary {
             (TargetAction::Demote, _) => return Err(FenceReason::Deposed),
             _ => return Err(FenceReason::NotPrimary),
         }
+        // Crash recovery makes commits visible that were still waiting for standbys. No client may rely on one while a
+        // failover could lose it.
+        self.is_replicated |= is_sole_voter(state, view.me)
+            || self.active_rule.as_ref().is_some_and(|(rule, since)| {
+                state.coverage.contains(rule) && rule.satisfied_by(|node| flushed(view, node) >= *since)
+            });
         // While `synchronous_standby_names` changes from one rule to another, it is briefly unknown.
         if let Some((rule, _)) = &self.active_rule {
             self.names_known = state.coverage.contains(rule);
@@ -111,14 +121,16 @@ impl Primary {
         let until = leases.held_until(state.epoch);
         if until <= view.now {
             Err(FenceReason::LeaseLapsed)
-        } else if check == DataCheck::Passed {
-            Ok((state.epoch, until))
-        } else {
+        } else if check != DataCheck::Passed {
             Err(FenceReason::Starting)
+        } else if !self.is_replicated {
+            Err(FenceReason::Unconfirmed)
+        } else {
+            Ok((state.epoch, until))
         }
     }
 
-    /// The standbys that stream. One that has just disconnected still counts for a while, unless commits would block.
+    /// The standbys that stream and advance. One that has just disconnected still counts for a while, unless commits would block.
     fn present(
         &self,
         view: &MemberView,
@@ -129,34 +141,67 @@ impl Primary {
         let streams = |node: NodeId, grace: Millis| {
             self.streaming
                 .get(&node)
-                .is_some_and(|last| view.now.since(*last) <= grace)
+                .is_some_and(|last| view.now.since(*last) <= grace && view.stall(node).is_none())
         };
         let soon = Millis(heartbeat.0 * 2);
         let commits_go_on = in_force.is_some_and(|rule| rule.satisfied_by(|node| streams(node, soon)));
-        // A standby outside the sync set must be streaming now, or the set would flap.
-        let grace = |node: NodeId| match in_force {
-            Some(rule) if commits_go_on && rule.standbys.contains(&node) => state.settings.lease_duration,
-            _ => soon,
+        let is_present = |node: &NodeId| match in_force.is_some_and(|rule| rule.standbys.contains(node)) {
+            true if commits_go_on => streams(*node, state.settings.lease_duration),
+            true => streams(*node, soon),
+            // It must be streaming now, or the set would flap. And commits must not have to wait until it catches up.
+            false => streams(*node, soon) && !view.lags(*node),
         };
-        state
-            .members
-            .keys()
-            .copied()
-            .filter(|node| streams(*node, grace(*node)))
-            .collect()
+        state.members.keys().copied().filter(is_present).collect()
+    }
+
+    /// Whether commits should go on waiting for a standby that is not present, because it is alive and may confirm them
+    /// soon. If it cannot connect, this primary may be about to hand over, which needs the standby in the sync rule.
+    fn is_awaited(&self, view: &MemberView, state: &GroupState, node: NodeId) -> bool {
+        let last = self.streaming.get(&node).copied();
+        // A status from before the stream ended says nothing of why it did.
+        let is_news = |at: Millis| last.is_none_or(|last| at.since(last).0 >= view.heartbeat().0 / 2);
+        let peer = view.peers.get(&node);
+        let wants_stream =
+            peer.is_some_and(|peer| is_news(peer.at) && peer.status.condition == Condition::Attached);
+        let timeout = match wants_stream && view.is_up(node) {
+            true if view.is_port_closed_to(node) => LAST_STANDBY_TIMEOUT,
+            true => state.settings.lease_duration,
+            false => Millis(view.heartbeat().0 * 2),
+        };
+        let since = last.or(self.started.filter(|_| wants_stream));
+        since.is_some_and(|since| view.now.since(since) <= timeout)
+            && view.stall(node).is_none_or(|stall| stall < LAST_STANDBY_TIMEOUT)
     }
 
     /// Which standbys commits should wait for.
     fn wanted(&self, view: &MemberView, state: &GroupState, in_force: Option<&SyncRule>) -> SyncRule {
+        let able = view.without_stateless(state);
+        let suffice = |standbys: &BTreeSet<NodeId>| {
+            let named = desired(&able, view.me, standbys).standbys.into_iter();
+            named.filter(|node| standbys.contains(node)).count() >= state.settings.sync_count as usize
+        };
         let mut present = self.present(view, state, in_force);
+        let mut prompt = present.clone();
+        prompt.retain(|node| !view.is_far_behind(*node));
+        if !suffice(&present) {
+            let named = in_force.into_iter().flat_map(|rule| &rule.standbys);
+            present.extend(named.filter(|node| self.is_awaited(view, state, **node)));
+        } else if state.settings.sync_policy == SyncPolicy::Sync && suffice(&prompt) {
+            // Commits would wait for the first standby, however far the second is ahead.
+            present = prompt;
+        }
         present.extend(view.expected_standbys(state, &present));
-        desired(&view.without_stateless(state), view.me, &present)
+        desired(&able, view.me, &present)
     }
 
     fn maintain_sync_set(&self, view: &MemberView, outbox: &mut Outbox) {
         let Some(state) = &view.state else { return };
         let in_force = self.active_rule.as_ref().map(|(rule, _)| rule);
         let wanted = self.wanted(view, state, in_force);
+        if wanted.required == 0 && view.reason_to_hand_over().is_some() {
+            // Without standbys in the rule, no other member could take over.
+            return;
+        }
         let since = self
             .active_rule
             .as_ref()
@@ -224,30 +269,10 @@ impl Primary {
         // Standbys that were present at the choice may have failed since.
         let grace = Millis(state.settings.lease_duration.0 / 2);
         let wanted = self.wanted(view, state, in_force);
-        if wanted != rule && view.now.since(view.since) > grace {
+        // Once it is confirmed without standbys, no other member could take over.
+        let is_useless = wanted.required == 0 && view.should_give_up_choice();
+        if wanted != rule && !is_useless && view.now.since(view.since) > grace {
             outbox.propose(view, Command::AmendChoice { epoch, rule: wanted });
-        }
-    }
-
-    /// Whether a switchover still waits for its checkpoint, during which commits continue.
-    pub(crate) fn prepares_switchover(&mut self, view: &MemberView, outbox: &mut Outbox) -> bool {
-        let Some(state) = &view.state else { return false };
-        let epoch = state.epoch;
-        if state
-            .switchover
-            .is_none_or(|switchover| switchover.fenced.is_some())
-        {
-            return false;
-        }
-        match self.checkpoint {
-            Some((of, since, from)) if of == epoch => {
-                view.server.checkpoint < from && view.now.since(since) < CHECKPOINT_TIMEOUT
-            }
-            _ => {
-                self.checkpoint = Some((epoch, view.now, view.server.end.lsn));
-                outbox.push(Action::Checkpoint);
-                true
-            }
         }
     }
 }

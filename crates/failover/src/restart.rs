@@ -136,6 +136,9 @@ impl MemberView {
             let heard = self.peers.get(&primary).map_or(Millis(0), |peer| peer.at);
             let alive = seen.since.max(heard).max(self.primary_starting);
             seen.node == primary
+                && self
+                    .failover_view()
+                    .is_some_and(|view| !view.is_out_of_order(primary))
                 && self.now.since(seen.since) < PRIMARY_GRACE
                 && self.now.since(alive) < ABSENCE_GRACE
         })
@@ -195,6 +198,9 @@ impl MemberView {
                     .to_owned(),
             );
         }
+        if node == primary {
+            self.can_spare_primary(state, primary)?;
+        }
         let all = state
             .members
             .keys()
@@ -204,7 +210,8 @@ impl MemberView {
         let mut others = desired(state, primary, &all).standbys;
         others.retain(|other| *other != node);
         let streams = |other: &NodeId| {
-            self.is_up(*other) && self.peers.get(other).is_some_and(|peer| peer.status.streams)
+            let has_stream = self.peers.get(other).is_some_and(|peer| peer.status.streams);
+            self.is_up(*other) && has_stream && self.stall(*other).is_none()
         };
         let (streaming, idle): (Vec<NodeId>, Vec<NodeId>) = others.into_iter().partition(streams);
         let is_named = state.coverage.iter().any(|rule| rule.standbys.contains(&node));
@@ -222,6 +229,33 @@ impl MemberView {
             }
         }
         Ok(())
+    }
+
+    /// Checks that the primary would stop, and would then get back the standbys that commits wait for.
+    fn can_spare_primary(&self, state: &GroupState, primary: NodeId) -> Result<(), String> {
+        let Some(view) = self.failover_view() else {
+            return Ok(());
+        };
+        let reason = |node: NodeId| view.handicap(node).unwrap_or_default();
+        if view.has_stalled_process(primary) {
+            return Err(format!(
+                "the primary's shutdown would not finish, because {}",
+                reason(primary)
+            ));
+        }
+        let is_stalled = |node: NodeId| view.has_stalled_process(node) || self.stall(node).is_some();
+        let rule = state
+            .coverage
+            .last()
+            .filter(|rule| !rule.satisfied_by(|node| !is_stalled(node)));
+        match rule.and_then(|rule| rule.standbys.iter().find(|node| is_stalled(**node))) {
+            Some(node) => Err(format!(
+                "commits would wait for {}, but {}",
+                member_names(state, &[*node]),
+                reason(*node)
+            )),
+            None => Ok(()),
+        }
     }
 
     /// Checks that this member can stop now.

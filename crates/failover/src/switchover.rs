@@ -1,10 +1,15 @@
 //! Switchover: the preconditions of a planned change of primary.
 
+pub(crate) mod preparation;
+
+use pg_ha_model::group::{GroupSettings, SyncPolicy};
 use pg_ha_model::{Epoch, Millis, NodeId};
 
+use crate::blocked_port::BLOCKED_PORT;
 use crate::candidate::{FailoverView, member_names};
 use crate::message::ServerRole;
 use crate::state_table::Condition;
+use crate::sync_set::desired;
 use crate::view::MemberView;
 
 /// How long a switchover waits for copies of logical slots. Some can be created only after their consumers advance.
@@ -19,6 +24,15 @@ const ABSENCE_TIMEOUT: Millis = Millis(3_000);
 /// How long the primary's checkpoint before a switchover may take. Clients continue meanwhile; without it they would
 /// wait for the shutdown checkpoint.
 pub(crate) const CHECKPOINT_TIMEOUT: Millis = Millis(60_000);
+
+/// How long the target may take after that checkpoint to replay it. Clients continue meanwhile.
+const CATCH_UP_TIMEOUT: Millis = Millis(30_000);
+
+/// After this time a switchover goes on without the primary's shutdown.
+pub fn shutdown_timeout(settings: &GroupSettings) -> Millis {
+    const LEASES: u64 = 5;
+    Millis(settings.lease_duration.0.saturating_mul(LEASES))
+}
 
 /// The stage of a running switchover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,6 +66,28 @@ impl MemberView {
         self.failover_view()
             .map_or(SwitchoverStart::Later, |view| view.start(target, waited, timeout))
     }
+
+    /// Why a switchover that had begun was canceled, as far as this member can tell.
+    pub fn why_switchover_failed(&self, target: Option<NodeId>) -> String {
+        let Some(view) = self.failover_view() else {
+            return String::new();
+        };
+        match view.start(target, ABSENCE_TIMEOUT, SLOT_COPIES_TIMEOUT) {
+            SwitchoverStart::NoTarget(why) => why,
+            _ => format!(
+                "the WAL replay of {} did not catch up with the primary in time",
+                member_names(view.state, &view.successors(target))
+            ),
+        }
+    }
+
+    /// Whether a switchover is waiting for this standby's replay.
+    pub fn is_awaited_by_switchover(&self) -> bool {
+        self.failover_view().is_some_and(|view| {
+            let switchover = view.state.switchover;
+            switchover.is_some_and(|switchover| view.successors(switchover.target).first() == Some(&self.me))
+        })
+    }
 }
 
 impl FailoverView<'_> {
@@ -71,19 +107,7 @@ impl FailoverView<'_> {
                 member_names(self.state, &[target])
             ));
         }
-        let able: Vec<NodeId> = self
-            .state
-            .members
-            .values()
-            .filter(|member| member.data_voter() && primary != Some(member.id.node))
-            .filter(|member| {
-                target.map_or_else(
-                    || self.state.is_electable(member),
-                    |target| target == member.id.node,
-                )
-            })
-            .map(|member| member.id.node)
-            .collect();
+        let able = self.able(target);
         if able.is_empty() {
             return SwitchoverStart::NoTarget(match target {
                 Some(target) => format!("{} cannot be primary", member_names(self.state, &[target])),
@@ -94,20 +118,17 @@ impl FailoverView<'_> {
         if !primary.is_some_and(|primary| self.works(primary)) {
             return SwitchoverStart::Now;
         }
-        let (impaired, present): (Vec<NodeId>, Vec<NodeId>) = able
-            .iter()
-            .filter(|node| self.is_fresh(**node))
-            .partition(|node| self.impairments.contains_key(node));
+        if let Some(why) = primary.and_then(|primary| self.cannot_leave(primary)) {
+            return SwitchoverStart::NoTarget(why);
+        }
+        let present = self.successors(target);
         if present.is_empty() {
-            return match impaired
-                .first()
-                .and_then(|node| self.impairments.get_key_value(node))
-            {
+            let obstacle = able.iter().find_map(|node| Some((*node, self.obstacle(*node)?)));
+            return match obstacle {
                 _ if waited < ABSENCE_TIMEOUT => SwitchoverStart::Later,
-                Some((node, impairment)) => SwitchoverStart::NoTarget(format!(
-                    "{} cannot take over: {}",
-                    member_names(self.state, &[*node]),
-                    impairment.reason
+                Some((node, why)) => SwitchoverStart::NoTarget(format!(
+                    "{} cannot take over: {why}",
+                    member_names(self.state, &[node])
                 )),
                 None => {
                     SwitchoverStart::NoTarget(format!("no response from {}", member_names(self.state, &able)))
@@ -124,6 +145,60 @@ impl FailoverView<'_> {
                 member_names(self.state, &present)
             ))
         }
+    }
+
+    /// The members that the group's settings allow as the target.
+    fn able(&self, target: Option<NodeId>) -> Vec<NodeId> {
+        self.state
+            .members
+            .values()
+            .filter(|member| member.data_voter() && self.state.primary() != Some(member.id.node))
+            .filter(|member| {
+                target.map_or_else(
+                    || self.state.is_electable(member),
+                    |target| target == member.id.node,
+                )
+            })
+            .map(|member| member.id.node)
+            .collect()
+    }
+
+    /// Those of them that could take over now, and that the group prefers.
+    pub(crate) fn successors(&self, target: Option<NodeId>) -> Vec<NodeId> {
+        let preference = |node: &NodeId| self.state.members.get(node).map(|member| self.preference(member));
+        let mut fit = self.able(target);
+        fit.retain(|node| self.is_fresh(*node) && self.obstacle(*node).is_none());
+        let best = fit.iter().filter_map(preference).min();
+        fit.retain(|node| preference(node) == best);
+        fit
+    }
+
+    /// Why a member that answers could not take over.
+    fn obstacle(&self, node: NodeId) -> Option<String> {
+        let status = &self.peers.get(&node).filter(|_| self.is_fresh(node))?.status;
+        let other = match status.end {
+            None => Some("it is starting or being rebuilt, and has not caught up with the primary"),
+            Some(_) => self.ports.is_failing(node).then_some(BLOCKED_PORT),
+        };
+        self.handicap(node).or(other.map(str::to_owned))
+    }
+
+    /// Why this primary cannot be replaced: its shutdown would hang, and the others need its vote, its report, or its
+    /// return as a standby.
+    pub(crate) fn cannot_leave(&self, primary: NodeId) -> Option<String> {
+        let found = self.impairments.get(&primary).filter(|found| found.stalled)?;
+        let settings = &self.state.settings;
+        let mut others = desired(self.state, primary, &self.peers.keys().copied().collect()).standbys;
+        others.retain(|node| self.is_fresh(*node) && self.obstacle(*node).is_none());
+        // One of them becomes the primary.
+        let is_strict = settings.sync_strict && settings.sync_policy != SyncPolicy::Async;
+        let is_needed = is_strict && others.len() <= settings.sync_count as usize;
+        (is_needed || self.could_fail_over(primary).is_err()).then(|| {
+            format!(
+                "the other members cannot go on unless the primary restarts, and {}",
+                found.reason
+            )
+        })
     }
 
     fn works(&self, primary: NodeId) -> bool {

@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 use pg_ha_model::group::{GroupState, MemberId, PrimaryState, WalEnd};
 use pg_ha_model::{Epoch, Lsn, Millis, NodeId, PgTimestamp};
 
+use crate::blocked_port::Ports;
 use crate::candidate::{Explanation, FailoverView, PeerStatus};
 use crate::event::FenceReason;
 use crate::fence::Fence;
 use crate::health::{HealthMonitor, PrimaryHealth, Probe};
 use crate::impairment::Impairments;
 use crate::message::{ServerRole, ServerStatus, Standby, Status, Upstream};
+use crate::progress::Progress;
 use crate::rejoin::is_in_history;
 use crate::restart::SeenStep;
 use crate::state_table::{AssignedRole, Condition, TargetAction, target_action};
@@ -30,6 +32,9 @@ pub struct MemberView {
     pub(crate) fence: Fence,
     pub(crate) peers: BTreeMap<NodeId, PeerStatus>,
     pub(crate) impairments: Impairments,
+    /// Each standby's progress under the present primary.
+    pub(crate) progress: BTreeMap<NodeId, Progress>,
+    pub(crate) ports: Ports,
     /// Members that reported lost state, and when.
     pub(crate) stateless: BTreeMap<MemberId, Millis>,
     pub(crate) watch: HealthMonitor,
@@ -60,6 +65,8 @@ impl MemberView {
             fence: Fence::default(),
             peers: BTreeMap::new(),
             impairments: Impairments::new(),
+            progress: BTreeMap::new(),
+            ports: Ports::default(),
             stateless: BTreeMap::new(),
             watch: HealthMonitor::new(now),
             primary_end: WalEnd::default(),
@@ -174,6 +181,8 @@ impl MemberView {
             since: self.since,
             failures: &self.failures,
             impairments: &self.impairments,
+            progress: &self.progress,
+            ports: &self.ports,
         })
     }
 
@@ -243,6 +252,7 @@ impl MemberView {
         if changed {
             self.since = self.now;
             self.watch = HealthMonitor::new(self.now);
+            self.progress.clear();
         }
         self.watch_restart(&state);
         self.state = Some(state);

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use pg_ha_failover::sync_set;
+use pg_ha_failover::{MemberView, sync_set};
 use pg_ha_model::Lsn;
 use pgrx::prelude::*;
 
@@ -18,7 +18,7 @@ const CANCEL_AFTER: Duration = Duration::from_millis(500);
 pub(super) struct BlockedReplay(Option<(Lsn, Instant)>);
 
 impl BlockedReplay {
-    /// Cancels the blocking queries if a promotion or synchronous replication depends on replay.
+    /// Cancels the blocking queries if a promotion, a switchover or synchronous replication depends on replay.
     pub(super) fn step(&mut self, view: &View, is_promoting: bool) {
         if !server::in_recovery() || !wal::recovery_waits_for_reads() {
             self.0 = None;
@@ -32,6 +32,8 @@ impl BlockedReplay {
         }
         let what = if is_promoting {
             "the promotion"
+        } else if view.rules().is_some_and(MemberView::is_awaited_by_switchover) {
+            "the switchover"
         } else if !wal::receiver_runs() && Self::is_needed_for_sync(view) {
             "synchronous replication"
         } else {

@@ -3,8 +3,9 @@
 use std::os::unix::process::CommandExt;
 use std::time::{Duration, Instant};
 
+use pg_ha_failover::progress::STALL_TIME;
 use pg_ha_failover::rejoin::RejoinMethod;
-use pg_ha_failover::{Action, FenceReason, Order, ServerRole};
+use pg_ha_failover::{Action, FenceReason, Order, ServerRole, shutdown_timeout};
 use pg_ha_model::group::{PrimaryState, SyncRule};
 use pg_ha_model::{Lsn, Millis, NodeId, Timeline};
 use pgrx::prelude::*;
@@ -295,13 +296,14 @@ impl Controller {
         self.restart_server(&kept)
     }
 
-    /// The walsenders through which a shutdown checkpoint reaches the standbys.
+    /// The walsenders through which a shutdown checkpoint reaches the standbys at once.
     pub(super) fn responsive_senders(&self) -> Vec<i32> {
         let state = self.view.state();
         state
             .into_iter()
             .flat_map(followers)
             .filter(|follower| follower.sender.streams && self.view.is_responsive(follower.node))
+            .filter(|follower| self.view.rules().is_none_or(|rules| !rules.lags(follower.node)))
             .map(|follower| follower.sender.pid)
             .collect()
     }
@@ -405,7 +407,7 @@ impl Controller {
         }
         self.stop_at = None;
         let Some(command) = command else {
-            restart::shut_down();
+            restart::shut_down(&self.responsive_senders(), self.sender_timeout());
             return;
         };
         log!("pg_ha controller: restarting the server with \"ha.restart_command\"");
@@ -420,6 +422,14 @@ impl Controller {
             Ok(child) => self.restarting = Some((child, Instant::now())),
             Err(error) => self.restart_failed(&error.to_string()),
         }
+    }
+
+    /// For how long a shutdown waits for its walsenders. A switchover needs them for as long as the leader waits. After any
+    /// other shutdown the standbys can fetch the rest later.
+    fn sender_timeout(&self) -> Duration {
+        let state = self.view.state().filter(|_| self.is_switchover_fenced());
+        let timeout = state.map_or(STALL_TIME, |state| shutdown_timeout(&state.settings));
+        Duration::from_millis(timeout.0)
     }
 
     /// The command should terminate this process too. If it fails or has no effect, it is retried.

@@ -1,20 +1,26 @@
 //! The controller's checks for faults that keep this member from serving or from taking over: directories that cannot be
-//! written, sessions that cannot start, and paused replay. The result travels with every packet.
+//! written, sessions that cannot start, a blocked port, stalled processes, and paused replay. The result travels with
+//! every packet.
 
+use std::collections::BTreeMap;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use pg_ha_failover::{Impairment, Impairments};
+use pg_ha_failover::progress::Standstill;
+use pg_ha_failover::{BLOCKED_PORT, Impairment, Impairments, ServerRole};
+use pg_ha_model::NodeId;
 use pg_ha_model::group::MemberKind;
 use pgrx::prelude::*;
 
-use super::Controller;
 use super::log_throttle::log_once;
+use super::port_probes::PortProber;
 use super::session_probe::SessionProbe;
+use super::stalled_processes::StalledProcesses;
+use super::{Controller, View, now};
 use crate::group::recovery_settings;
 use crate::node::events::{self, Severity};
 use crate::node::state_dir;
-use crate::pg::{disk, server, thread};
+use crate::pg::{disk, server, thread, wal};
 use crate::shmem::mailbox::request::MemberFault;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
@@ -33,6 +39,9 @@ pub(super) struct Monitor {
     state_directory: DiskProbe,
     data_directory: DiskProbe,
     pub(super) sessions: SessionProbe,
+    pub(super) ports: BTreeMap<NodeId, PortProber>,
+    processes: StalledProcesses,
+    replay: Standstill,
     /// Since when replay has been waiting for higher settings.
     shortfall_since: Option<Instant>,
     restarted_at: Option<Instant>,
@@ -71,8 +80,25 @@ impl DiskProbe {
 }
 
 impl Monitor {
+    /// What does not advance on this server.
+    fn check_progress(&mut self, view: &View, is_paused: bool) -> Option<String> {
+        let status = &view.status;
+        // A promotion cancels the queries that replay waits for. Without a stream, the last record may be incomplete.
+        let has_work = status.role == ServerRole::Standby
+            && status.replayed < status.end.lsn
+            && !(is_paused || wal::recovery_waits_for_delay() || wal::recovery_waits_for_reads())
+            && (status.streams || !wal::recovery_waits_for_wal());
+        self.replay.observe(now(), status.replayed, has_work);
+        let processes = self.processes.check().map(str::to_owned);
+        let replay = || format!("its WAL replay stands still at {}", status.replayed);
+        match (self.replay.stall(), processes) {
+            (Some(_), Some(processes)) => Some(format!("{}, and {processes}", replay())),
+            (stall, processes) => processes.or(stall.map(|_| replay())),
+        }
+    }
+
     /// Why the server cannot serve.
-    fn check_server(&mut self) -> Option<String> {
+    fn check_server(&mut self, view: &View) -> Option<String> {
         let data = &mut self.data_directory;
         data.poll(|| {
             let directory = server::data_directory();
@@ -80,6 +106,7 @@ impl Monitor {
         });
         match data.error.as_ref().filter(|_| data.failures >= FAILED_PROBES) {
             Some(error) => Some(format!("its data directory is not writable: {error}")),
+            None if view.rules()?.is_port_blocked() => Some(BLOCKED_PORT.to_owned()),
             None => Some(format!("it cannot start sessions: {}", self.sessions.error()?)),
         }
     }
@@ -108,14 +135,18 @@ impl Controller {
             Some(error) => Some(MemberFault::state_directory(error)),
             None => paused.then(MemberFault::paused_replay),
         };
-        if !self.observer.witness
-            && let Some(reason) = self.monitor.check_server()
-        {
-            fault = Some(MemberFault::not_serving(reason, fault.as_ref()));
+        if !self.observer.witness {
+            if let Some(reason) = self.monitor.check_progress(&self.view, paused) {
+                fault = Some(MemberFault::stall(reason, fault.as_ref()));
+            }
+            if let Some(reason) = self.monitor.check_server(&self.view) {
+                fault = Some(MemberFault::not_serving(reason, fault.as_ref()));
+            }
         }
         if let Some(fault) = fault.as_ref().filter(|_| fault != self.observer.fault) {
             log_once(match fault.cannot_serve {
                 true => format!("this member cannot serve: {}", fault.reason),
+                false if fault.stalled => format!("this member is stalled: {}", fault.reason),
                 false => format!("this member may be unable to take over: {}", fault.reason),
             });
         }

@@ -315,7 +315,10 @@ impl Controller {
             Some((since, at)) if at == end => since,
             _ => Instant::now(),
         };
-        self.maintenance.stuck = Some((since, end));
+        if self.maintenance.stuck.replace((since, end)).is_none() {
+            // The primary has just come back, and opens only when it has standbys again.
+            wal::wake_recovery();
+        }
         if since.elapsed() < STUCK_TIMEOUT {
             if since.elapsed() >= RELOAD_INTERVAL && due(&mut self.maintenance.reloaded, RELOAD_INTERVAL) {
                 restart::reload();
@@ -488,6 +491,7 @@ impl Controller {
                 .collect(),
             group_name: &local.group_name,
             leader: local.core.consensus().leader(),
+            rules: local.rules.view(),
             rule: self.view.status.names.as_ref(),
         });
     }

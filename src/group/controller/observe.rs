@@ -1,5 +1,6 @@
 //! The observer: reads the local server's status from shared memory, WAL files and the configuration, without blocking.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::message::Upstream;
@@ -47,6 +48,8 @@ pub(super) struct Observer {
     pub(super) released: Lsn,
     /// This standby needs a checkpoint of the primary to remove WAL.
     pub(super) wants_checkpoint: bool,
+    /// Whether this member could connect to each other member's port, by node id.
+    pub(super) port_probes: BTreeMap<u16, bool>,
     /// What this member reports to routers.
     pub(super) router: Option<RouterReport>,
     /// See [`wal::end_is_known`].
@@ -85,6 +88,7 @@ impl Observer {
             fault: None,
             released: Lsn(0),
             wants_checkpoint: false,
+            port_probes: BTreeMap::new(),
             router: None,
             end_known: false,
             oldest: (None, Lsn(0)),
@@ -165,7 +169,7 @@ impl Observer {
                     self.delaying_at = Some(Instant::now());
                 }
                 status.replayed = wal::replayed();
-                status.streams = wal::receiver_is_connected();
+                status.streams = wal::receiver_has_stream();
                 status.ends_in_shutdown =
                     role == ServerRole::Standby && status.replayed == end.lsn && self.ends_in_shutdown(end);
                 status.upstream = self.upstream(known, status.ends_in_shutdown.then_some(end));
@@ -333,7 +337,7 @@ pub(super) fn member_status(status: &ServerStatus, observer: &mut Observer) -> M
         }
         ServerRole::Recovering => "catching up",
         ServerRole::Primary | ServerRole::Absent => "running",
-        ServerRole::Standby if wal::receiver_streams() => "streaming",
+        ServerRole::Standby if wal::receiver_is_connected() => "streaming",
         ServerRole::Standby => "detached",
     };
     MemberStatus {
@@ -360,6 +364,7 @@ pub(super) fn member_status(status: &ServerStatus, observer: &mut Observer) -> M
         keeps_entries: true,
         limits: observer.limits,
         wants_checkpoint: observer.wants_checkpoint,
+        port_probes: observer.port_probes.clone(),
         pending_restart: Some(observer.pending_restart),
     }
 }

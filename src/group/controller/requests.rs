@@ -213,7 +213,7 @@ fn advance(
 ) -> Option<RequestResult> {
     let state = core.state()?;
     if let Some(value) = reached(&pending.goal, state) {
-        return Some(Ok(value));
+        return Some(check_target(pending.command.as_ref(), state).map(|()| value));
     }
     if let Goal::NewEpoch { note, .. } = &pending.goal {
         if leaving && note.is_empty() {
@@ -230,11 +230,15 @@ fn advance(
             .proposed
             .is_some_and(|at| at.elapsed() > Duration::from_secs(2))
             && (pending.begun || pending.proposals >= MAX_PROPOSALS)
-            && matches!(&pending.command, Some(Command::BeginSwitchover { epoch, .. }) if *epoch == state.epoch)
+            && let Some(Command::BeginSwitchover { epoch, target }) = pending.command
+            && epoch == state.epoch
             && state.switchover.is_none()
         {
             return Some(Err(RequestError::new("55000", "the switchover was canceled")
-                .detail(state.reason.clone())
+                .detail(format!(
+                    "The primary has not changed: {}.",
+                    rules.view().why_switchover_failed(target)
+                ))
                 .hint("Check ha.events and ha.explain_failover(), and try again.")));
         }
     }
@@ -323,6 +327,30 @@ fn advance(
     core.state()
         .and_then(|state| reached(&pending.goal, state))
         .map(Ok)
+}
+
+/// Checks that a switchover which has ended has made its target the primary.
+fn check_target(command: Option<&Command>, state: &GroupState) -> Result<(), RequestError> {
+    let Some(Command::BeginSwitchover {
+        target: Some(target), ..
+    }) = command
+    else {
+        return Ok(());
+    };
+    let Some(primary) = state.confirmed().filter(|primary| primary != target) else {
+        return Ok(());
+    };
+    let name = |node: NodeId| state.members.get(&node).map_or("", |member| member.name.as_str());
+    Err(RequestError::new(
+        "55000",
+        format!("node \"{}\" did not become the primary", name(*target)),
+    )
+    .detail(format!(
+        "Node \"{}\" has taken over instead: {}.",
+        name(primary),
+        state.reason
+    ))
+    .hint("See ha.status and ha.explain_failover() for the cause."))
 }
 
 fn command_error(error: &pg_ha_consensus::CommandError) -> RequestError {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use pg_ha_failover::progress::describe_stall;
 use pg_ha_model::NodeId;
 use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, SyncPolicy, SyncRule};
 use pg_ha_replication::conflict::clock_floor::SkewEstimator;
@@ -41,6 +42,8 @@ pub(super) struct StatusInput<'a> {
     pub(super) leader: Option<MemberId>,
     /// The last error of each peer connection.
     pub(super) errors: &'a BTreeMap<NodeId, String>,
+    /// What the failover rules know.
+    pub(super) rules: &'a pg_ha_failover::MemberView,
     /// On a primary: the rule that is in force.
     pub(super) rule: Option<&'a SyncRule>,
 }
@@ -72,6 +75,7 @@ pub(super) fn publish(input: &StatusInput<'_>) {
         view.epoch = state.epoch.number;
         view.generation = state.epoch.generation;
         view.paused = state.paused;
+        view.written_at = pg::boottime::now_ms();
         view.count = members.len() as u32;
         for (entry, member) in view.members.iter_mut().zip(&members) {
             *entry = *member;
@@ -88,10 +92,14 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
     } else {
         peer.map(|peer| &peer.member_status)
     };
-    let failure = member_status.and_then(|status| status.fault.as_ref().filter(|fault| fault.cannot_serve));
+    let fault = member_status.and_then(|status| status.fault.as_ref());
+    let failure = fault.filter(|fault| fault.cannot_serve);
+    let stall = member_status.and_then(|status| stall(input, node, status));
+    let stall = stall.filter(|_| is_reachable(input, member));
     let mut view = MemberView {
         node_id: u32::from(node.get()),
         is_local,
+        is_stalled: stall.is_some(),
         replay_lag: -1,
         ..MemberView::default()
     };
@@ -117,6 +125,7 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
                 }),
                 true,
             ) => rejoin.state(),
+            (Some(member_status), true) if stall.is_some() && member_status.state == "streaming" => "stalled",
             (Some(member_status), true) => member_status.state.as_str(),
         });
     if let Some(member_status) = member_status {
@@ -142,7 +151,10 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
     view.clock_measured = ahead.is_some();
     view.clock_skew = ahead.unwrap_or_default();
     view.sync_state.set(sync_state(input, node));
-    let error = failure.map(|fault| &fault.reason).or(input.errors.get(&node));
+    let error = failure
+        .map(|fault| &fault.reason)
+        .or(stall.as_ref())
+        .or(input.errors.get(&node));
     view.last_error.set(error.map_or("", String::as_str));
     let rejoin = member_status.and_then(|status| status.rejoin.as_ref());
     if let Some(rejoin) = rejoin.filter(|_| is_reachable(input, member)) {
@@ -154,6 +166,15 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
             .set(rejoin.last_error.as_deref().unwrap_or_default());
     }
     view
+}
+
+/// What does not advance on a member: its stream, as this member sees it, and what it has found itself.
+fn stall(input: &StatusInput<'_>, node: NodeId, status: &MemberStatus) -> Option<String> {
+    let stream = input.rules.stall(node).filter(|_| status.state != "delayed");
+    let own = status.fault.as_ref().filter(|fault| fault.stalled);
+    let own = own.map(|fault| fault.reason.clone());
+    let reasons: Vec<String> = stream.map(describe_stall).into_iter().chain(own).collect();
+    (!reasons.is_empty()).then(|| reasons.join("; "))
 }
 
 fn is_reachable(input: &StatusInput<'_>, member: &Member) -> bool {

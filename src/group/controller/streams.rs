@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use pg_ha_failover::progress::STALL_TIME;
 use pg_ha_failover::stream_owner::{self, MemberReply, MemberRun, Owner, Stream};
 use pg_ha_model::group::{GroupState, Member};
 use pg_ha_model::{Lsn, Millis, NodeId};
@@ -74,6 +75,7 @@ impl StreamWatch {
             };
             first_seen.insert(sender.pid, stream.since);
             match stream_owner::owner(stream, Self::last_reply(view, member)) {
+                Owner::Member if Self::is_abandoned(view, *node, stream) => wal::terminate_sender(sender),
                 Owner::Member => verified.push((*node, sender.pid)),
                 Owner::Unknown => {}
                 Owner::Foreign => foreign.push((*node, member.name.clone(), *sender)),
@@ -85,6 +87,16 @@ impl StreamWatch {
             wal::terminate_sender(&sender);
             self.report_foreign_stream(node, &name, sender.pid);
         }
+    }
+
+    /// Whether the member has lost this stream, as after a partition. The walsender would hold its slot until TCP gives up.
+    fn is_abandoned(view: &View, node: NodeId, stream: Stream) -> bool {
+        view.rules().is_some_and(|rules| {
+            let lacks_stream = rules
+                .peer_status(node)
+                .is_some_and(|(at, status)| at.since(stream.since) >= STALL_TIME && !status.streams);
+            lacks_stream && rules.is_up(node) && rules.stall(node).is_some()
+        })
     }
 
     fn last_reply(view: &View, member: &Member) -> Option<MemberReply> {

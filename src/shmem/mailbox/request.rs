@@ -58,6 +58,9 @@ pub(crate) struct MemberFault {
     /// Releases before 0.3.0 neither send nor read it.
     #[serde(default)]
     pub(crate) cannot_serve: bool,
+    /// Releases before 0.5.0 neither send nor read it.
+    #[serde(default)]
+    pub(crate) stalled: bool,
 }
 
 impl MemberFault {
@@ -66,6 +69,7 @@ impl MemberFault {
             reason: format!("its state directory is not writable: {error}"),
             cannot_vote: true,
             cannot_serve: false,
+            stalled: false,
         }
     }
 
@@ -74,6 +78,17 @@ impl MemberFault {
             reason: "its WAL replay is paused".to_owned(),
             cannot_vote: false,
             cannot_serve: false,
+            stalled: false,
+        }
+    }
+
+    /// A server that does not advance for this reason, and may have another fault besides.
+    pub(crate) fn stall(reason: String, other: Option<&MemberFault>) -> MemberFault {
+        MemberFault {
+            reason,
+            cannot_vote: other.is_some_and(|other| other.cannot_vote),
+            cannot_serve: false,
+            stalled: true,
         }
     }
 
@@ -83,6 +98,7 @@ impl MemberFault {
             reason,
             cannot_vote: other.is_some_and(|other| other.cannot_vote),
             cannot_serve: true,
+            stalled: other.is_some_and(|other| other.stalled),
         }
     }
 }
@@ -93,6 +109,7 @@ impl From<MemberFault> for Impairment {
             reason: fault.reason,
             cannot_vote: fault.cannot_vote,
             cannot_serve: fault.cannot_serve,
+            stalled: fault.stalled,
         }
     }
 }

@@ -162,6 +162,8 @@ pub(crate) fn with_view<T>(
         since: Millis(1000),
         failures: &BTreeMap::new(),
         impairments: &BTreeMap::new(),
+        progress: &BTreeMap::new(),
+        ports: &Ports::default(),
     };
     test(&view)
 }

@@ -166,7 +166,7 @@ fn member(member: &Member, snapshot: &Snapshot, config: &Config) -> Value {
             _ => "replica",
         },
         "state": match member.state.as_str() {
-            "detached" | "isolated" => "running",
+            "detached" | "isolated" | "stalled" => "running",
             "catching up" | "rewinding" => "starting",
             "cloning" => "creating replica",
             "unreachable" => "stopped",

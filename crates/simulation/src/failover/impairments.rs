@@ -42,6 +42,7 @@ impl World {
                 reason: "its disk is full".to_owned(),
                 cannot_vote: false,
                 cannot_serve: true,
+                stalled: false,
             };
             let impairments: Impairments = failing(id)
                 .into_iter()

@@ -30,6 +30,7 @@ pub(crate) mod silent_member;
 pub(crate) mod single_member;
 pub(crate) mod slot_sync;
 pub(crate) mod stale_data;
+pub(crate) mod stalls;
 pub(crate) mod unlike_members;
 
 use crate::runner::scenario::Scenario;
@@ -52,6 +53,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     drain::SCENARIOS,
     membership::SCENARIOS,
     stale_data::SCENARIOS,
+    stalls::SCENARIOS,
     region_preference::SCENARIOS,
     restart::SCENARIOS,
     rolling_restart::SCENARIOS,

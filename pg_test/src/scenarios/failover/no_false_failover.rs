@@ -200,6 +200,10 @@ fn clock(stage: &Stage) -> Result<()> {
             fault_run.expect_no_failover(what, |primary| {
                 clock.set(offset)?;
                 fault_run.writes_for(LONGER_THAN_A_LEASE)?;
+                primary.expect(
+                    "SELECT ok FROM ha.doctor() WHERE check_name = 'local node: clock'",
+                    "t",
+                )?;
                 // A clock is reported as ahead for a minute after it steps backwards.
                 fault_run
                     .others(primary)

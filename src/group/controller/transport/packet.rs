@@ -1,6 +1,8 @@
 //! The control packet. Requests and responses have the same format, so messages flow both ways over a connection,
 //! whichever side opened it.
 
+use std::collections::BTreeMap;
+
 use pg_ha_failover::slots::SlotPosition;
 use pg_ha_model::group::MemberId;
 use pg_ha_model::{Lsn, Timeline};
@@ -65,6 +67,9 @@ pub(crate) struct MemberStatus {
     /// The member's server is being rewound or re-cloned. Releases before 0.5.0 send nothing meanwhile.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) rejoin: Option<RejoinReport>,
+    /// Whether it could connect to each other member's port, by node id. Releases before 0.5.0 neither send nor read it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) port_probes: BTreeMap<u16, bool>,
 }
 
 /// A member's [`Limits`](pg_ha_failover::restart::Limits), from which the order of a restart follows.

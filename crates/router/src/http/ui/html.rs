@@ -107,8 +107,8 @@ pub(super) fn tone(state: &str) -> Tone {
     match state {
         "running" | "streaming" | "delayed" | "replicating" | "completed" | "passed" | "active"
         | "finished" => Tone::Good,
-        "unreachable" | "failing" | "fenced" | "isolated" | "down" | "failed" | "lost" | "missing"
-        | "error" => Tone::Bad,
+        "unreachable" | "failing" | "stalled" | "fenced" | "isolated" | "down" | "failed" | "lost"
+        | "missing" | "error" => Tone::Bad,
         "info" | "unknown" | "disabled" | "expired" | "cancelled" => Tone::Neutral,
         _ => Tone::Warning,
     }

@@ -1,0 +1,198 @@
+//! Progress: whether each standby keeps up with the primary.
+//!
+//! A standby is *stalled* if it lacks WAL and its flush position does not move. A burst of WAL does not stall it, since
+//! the position moves. Its *lag* is the time that it needs to reach a position of the primary. The sync set, planned
+//! operations and the status all use this one judgement.
+
+use pg_ha_model::group::MemberKind;
+use pg_ha_model::{Lsn, Millis, NodeId};
+
+use crate::state_table::Condition;
+use crate::view::MemberView;
+
+/// A position that has work to do counts as stalled when it has not moved for this long. A lag this long counts too.
+pub const STALL_TIME: Millis = Millis(3_000);
+/// A standby that was far behind has recovered when its lag has stayed below the first time for the second.
+const SMALL_LAG: Millis = Millis(1_000);
+const RECOVERY_TIME: Millis = Millis(2_000);
+
+/// For how long a position has stood still although it had work to do.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Standstill {
+    /// The position, and since when it has had work to do there.
+    start: Option<(Lsn, Millis)>,
+    duration: Millis,
+}
+
+impl Standstill {
+    /// Notes where the position was at a time.
+    pub fn observe(&mut self, at: Millis, position: Lsn, has_work: bool) {
+        self.start.take_if(|(known, _)| *known != position || !has_work);
+        self.duration = match has_work {
+            true => at.since(self.start.get_or_insert((position, at)).1),
+            false => Millis(0),
+        };
+    }
+
+    /// Its duration at the last observation, if that makes it a stall.
+    pub fn stall(&self) -> Option<Millis> {
+        Some(self.duration).filter(|duration| *duration >= STALL_TIME)
+    }
+}
+
+/// How long a position takes to get where the primary was. One position of the primary is followed at a time.
+#[derive(Debug, Clone, Copy, Default)]
+struct Lag {
+    /// That position, and when the primary was there.
+    goal: Option<(Lsn, Millis)>,
+    /// The time that the last goal took, or this one so far if that is longer.
+    time: Millis,
+}
+
+impl Lag {
+    fn observe(&mut self, at: Millis, position: Lsn, end: Lsn) {
+        match self.goal {
+            _ if position >= end => *self = Lag::default(),
+            Some((goal, since)) if position < goal => self.time = self.time.max(at.since(since)),
+            Some((_, since)) => (self.goal, self.time) = (Some((end, at)), at.since(since)),
+            None => self.goal = Some((end, at)),
+        }
+    }
+}
+
+/// One standby's progress.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Progress {
+    standstill: Standstill,
+    flush: Lag,
+    replay: Lag,
+    /// Set while it is far behind: when its lag was last more than small.
+    behind_at: Option<Millis>,
+}
+
+impl Progress {
+    pub(crate) fn stall(&self) -> Option<Millis> {
+        self.standstill.stall()
+    }
+
+    fn observe_flush(&mut self, at: Millis, flushed: Lsn, end: Lsn) {
+        self.standstill.observe(at, flushed, flushed < end);
+        self.flush.observe(at, flushed, end);
+        let limit = self.behind_at.map_or(STALL_TIME, |_| SMALL_LAG);
+        if self.flush.time >= limit {
+            self.behind_at = Some(at);
+        }
+        self.behind_at.take_if(|last| at.since(*last) >= RECOVERY_TIME);
+    }
+}
+
+impl MemberView {
+    /// Compares each standby with the primary. The primary uses what its walsenders know, because that is what commits
+    /// wait for. Otherwise a standby's own status counts.
+    pub(crate) fn observe_progress(&mut self) {
+        let mut known = std::mem::take(&mut self.progress);
+        let (Some(state), Some(end)) = (&self.state, self.end_of_working_primary()) else {
+            return;
+        };
+        let standbys = state
+            .members
+            .values()
+            .filter(|member| member.kind == MemberKind::Data && state.primary() != Some(member.id.node));
+        for node in standbys.map(|member| member.id.node) {
+            let mut progress = known.remove(&node).unwrap_or_default();
+            let peer = self.peers.get(&node);
+            let sender = self.server.standbys.iter().find(|standby| standby.node == node);
+            let reported = peer.and_then(|peer| Some((peer.at, peer.status.end?.lsn)));
+            let Some((at, flushed)) = sender.map(|sender| (self.now, sender.flushed)).or(reported) else {
+                continue;
+            };
+            progress.observe_flush(at, flushed, end);
+            if let Some(peer) = peer {
+                progress.replay.observe(peer.at, peer.status.replayed, end);
+            }
+            self.progress.insert(node, progress);
+        }
+    }
+
+    fn end_of_working_primary(&self) -> Option<Lsn> {
+        let primary = self.primary()?;
+        if primary == self.me {
+            return (self.condition() == Condition::Primary).then_some(self.server.end.lsn);
+        }
+        let status = &self.peers.get(&primary)?.status;
+        let works = status.condition == Condition::Primary && self.is_up(primary);
+        Some(status.end.filter(|_| works)?.lsn)
+    }
+
+    /// For how long a standby has been stalled, if it is.
+    pub fn stall(&self, node: NodeId) -> Option<Millis> {
+        self.progress.get(&node)?.stall()
+    }
+
+    /// Whether a commit, or a shutdown, would now wait seconds for this standby.
+    pub fn lags(&self, node: NodeId) -> bool {
+        self.progress
+            .get(&node)
+            .is_some_and(|progress| progress.flush.time >= STALL_TIME)
+    }
+
+    /// Whether a standby lags, or has not kept up for long since it did.
+    pub(crate) fn is_far_behind(&self, node: NodeId) -> bool {
+        self.progress
+            .get(&node)
+            .is_some_and(|progress| progress.behind_at.is_some())
+    }
+
+    /// Whether a standby has replayed up to here, and would replay the rest in a moment.
+    pub(crate) fn has_replayed(&self, node: NodeId, position: Lsn) -> bool {
+        let both = self.peers.get(&node).zip(self.progress.get(&node));
+        both.is_some_and(|(peer, progress)| {
+            peer.status.replayed >= position && progress.replay.time < STALL_TIME
+        })
+    }
+}
+
+/// A clause for messages about a stalled standby.
+pub fn describe_stall(duration: Millis) -> String {
+    format!(
+        "it lacks WAL of the primary, and has flushed none for {} s",
+        duration.0 / 1000
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A standby after `seconds`, given its position and the primary's at each tenth of a second.
+    fn after(seconds: u64, positions: impl Fn(u64) -> (u64, u64)) -> Progress {
+        let mut progress = Progress::default();
+        for tenth in 0..=seconds * 10 {
+            let (flushed, end) = positions(tenth);
+            progress.observe_flush(Millis(tenth * 100), Lsn(flushed), Lsn(end));
+        }
+        progress
+    }
+
+    #[test]
+    fn only_a_standby_that_lacks_wal_and_stands_still_is_stalled() {
+        assert_eq!(after(60, |_| (5, 5)).stall(), None, "the primary is idle");
+        assert_eq!(after(60, |tenth| (tenth, 1 << 40)).stall(), None, "a burst");
+        assert_eq!(after(2, |_| (5, 6)).stall(), None);
+        assert_eq!(after(4, |_| (5, 6)).stall(), Some(Millis(4_000)));
+        let after_idling = |seconds| after(seconds, |tenth| (5, if tenth < 600 { 5 } else { 6 })).stall();
+        assert_eq!((after_idling(62), after_idling(63)), (None, Some(STALL_TIME)));
+    }
+
+    #[test]
+    fn a_standby_stays_far_behind_until_it_has_kept_up_for_a_while() {
+        let flushes_every = |tenths: u64| move |tenth: u64| (tenth / tenths * tenths, tenth);
+        for seconds in 4..20 {
+            assert!(after(seconds, flushes_every(40)).behind_at.is_some(), "{seconds}");
+            assert!(after(seconds, flushes_every(20)).behind_at.is_none(), "{seconds}");
+        }
+        let recovers = |tenth: u64| (if tenth < 100 { 0 } else { tenth }, tenth);
+        assert!(after(11, recovers).behind_at.is_some());
+        assert!(after(12, recovers).behind_at.is_none());
+    }
+}

@@ -1,0 +1,117 @@
+//! Port probes: the controller opens a TCP connection to each other member with data, and closes it at once.
+//!
+//! A firewall may block new connections while the open ones go on working. The other host's kernel answers a probe, so a
+//! server that is merely busy passes it. The results travel with every packet.
+
+use std::net::{SocketAddr, TcpStream};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use pg_ha_failover::{PortProbe, Upstream};
+use pg_ha_model::NodeId;
+use pg_ha_model::group::MemberKind;
+
+use super::Controller;
+use super::transport::{Peer, PeerHealth};
+use crate::pg::{peek, thread, wal};
+
+/// Between two probes of the primary, of a standby, and of a member that may be unreachable.
+const PRIMARY_INTERVAL: Duration = Duration::from_secs(2);
+const STANDBY_INTERVAL: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Long enough for the kernel to repeat a lost SYN once.
+const TIMEOUT: Duration = Duration::from_millis(1500);
+/// A probe that has taken this long counts as failed until it succeeds.
+const OVERDUE: Duration = Duration::from_millis(500);
+
+/// The probes of one member.
+#[derive(Default)]
+pub(super) struct PortProber {
+    dsn: String,
+    /// Where the control connection last led. It is not known for a Unix socket.
+    address: Option<SocketAddr>,
+    running: Option<JoinHandle<bool>>,
+    started_at: Option<Instant>,
+    has_connected: Option<bool>,
+}
+
+impl PortProber {
+    /// Takes the last probe's result, and starts the next one if that is due. `lacks_stream`: this member should
+    /// stream from the peer, and does not.
+    fn poll(&mut self, peer: &Peer, is_primary: bool, lacks_stream: bool) {
+        if self.dsn != peer.dsn {
+            *self = PortProber {
+                dsn: peer.dsn.clone(),
+                ..PortProber::default()
+            };
+        }
+        if let Some(probe) = self.running.take_if(|probe| probe.is_finished()) {
+            let before = std::mem::replace(&mut self.has_connected, probe.join().ok());
+            if lacks_stream && before == Some(false) && self.has_connected == Some(true) {
+                // The startup process would wait for seconds before it tries the stream again.
+                wal::wake_recovery();
+            }
+        }
+        if self.running.is_some() && self.started_at.is_some_and(|at| at.elapsed() >= OVERDUE) {
+            self.has_connected = Some(false);
+        }
+        let is_connected = peer.health == PeerHealth::Accepting;
+        let interval = match is_connected && self.has_connected == Some(true) && !lacks_stream {
+            true if is_primary => PRIMARY_INTERVAL,
+            true => STANDBY_INTERVAL,
+            false => RETRY_INTERVAL,
+        };
+        if self.running.is_some() || self.started_at.is_some_and(|at| at.elapsed() < interval) {
+            return;
+        }
+        if let Some((socket, _)) = peer.socket().filter(|_| is_connected) {
+            self.address = peek::peer_address(socket).or(self.address);
+        }
+        self.started_at = Some(Instant::now());
+        self.running = self.address.and_then(|address| {
+            thread::spawn(move || TcpStream::connect_timeout(&address, TIMEOUT).is_ok()).ok()
+        });
+    }
+}
+
+impl Controller {
+    /// Advances this member's probes, and returns the last results of all members.
+    pub(super) fn probe_ports(&mut self) -> Vec<PortProbe> {
+        let local = self.view.local.as_ref();
+        let Some((me, state)) = local.and_then(|local| Some((local.me.node, local.state()?))) else {
+            return Vec::new();
+        };
+        let has_data = |node: &NodeId| {
+            let member = state.members.get(node);
+            member.is_some_and(|member| member.kind == MemberKind::Data)
+        };
+        let probes = &mut self.monitor.ports;
+        probes.retain(|node, _| has_data(node));
+        for (node, peer) in self.peers.iter().filter(|(node, _)| has_data(node)) {
+            let is_primary = state.primary() == Some(*node);
+            let status = &self.view.status;
+            let lacks_stream = status.upstream == Upstream::Node(*node) && !status.streams;
+            probes
+                .entry(*node)
+                .or_default()
+                .poll(peer, is_primary, lacks_stream);
+        }
+        self.observer.port_probes = probes
+            .iter()
+            .filter_map(|(node, probe)| Some((node.get(), probe.has_connected?)))
+            .collect();
+        let others = self.view.peer_status.iter();
+        let reports = others.map(|(node, peer)| (*node, &peer.member_status.port_probes));
+        let mut all = Vec::new();
+        for (from, results) in reports.chain([(me, &self.observer.port_probes)]) {
+            all.extend(results.iter().filter_map(|(to, has_connected)| {
+                Some(PortProbe {
+                    from,
+                    to: NodeId::new(u32::from(*to)).ok()?,
+                    has_connected: *has_connected,
+                })
+            }));
+        }
+        all
+    }
+}

@@ -1,0 +1,99 @@
+//! The check for stalled processes of the local server. A promotion and a shutdown wait for processes whose work leaves no
+//! trace while the server is idle, such as the checkpointer. So the controller asks the kernel whether they can run.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::time::{Duration, Instant};
+
+use crate::pg::server;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// For how long a process must be stopped, or be in one uninterruptible sleep. A busy disk causes short ones.
+const STOPPED_TIME: Duration = Duration::from_secs(1);
+const BLOCKED_TIME: Duration = Duration::from_secs(10);
+
+/// The auxiliary processes that matter, as their titles name them.
+const NAMES: [&str; 6] = [
+    "checkpointer",
+    "background writer",
+    "walwriter",
+    "walreceiver",
+    "startup",
+    "archiver",
+];
+
+/// The state of the check.
+#[derive(Default)]
+pub(super) struct StalledProcesses {
+    checked_at: Option<Instant>,
+    processes: BTreeMap<i32, Process>,
+    reason: Option<String>,
+}
+
+struct Process {
+    name: Option<&'static str>,
+    /// Set while it cannot run: its number of context switches, and since when it has had that.
+    held: Option<(u64, Instant)>,
+}
+
+impl Process {
+    fn new(pid: i32) -> Process {
+        let title = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        let title = String::from_utf8_lossy(&title);
+        let name = match pid == server::postmaster_id() {
+            true => Some("postmaster"),
+            false => NAMES
+                .into_iter()
+                .find(|name| title.contains(&format!(": {name}"))),
+        };
+        Process { name, held: None }
+    }
+
+    /// Why it does not advance, if it has not for a while.
+    fn check(&mut self, pid: i32) -> Option<String> {
+        let name = self.name?;
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+        let field = |key: &str| {
+            status
+                .lines()
+                .find_map(|line| line.strip_prefix(key))
+                .map(str::trim)
+        };
+        let (limit, what) = match field("State:").and_then(|state| state.chars().next()) {
+            Some('T' | 't') => (STOPPED_TIME, "is stopped"),
+            Some('D') => (BLOCKED_TIME, "is blocked in disk I/O"),
+            _ => {
+                self.held = None;
+                return None;
+            }
+        };
+        let switches = field("voluntary_ctxt_switches:").and_then(|count| count.parse().ok());
+        let switches = switches.unwrap_or_default();
+        self.held.take_if(|(known, _)| *known != switches);
+        let (_, since) = self.held.get_or_insert((switches, Instant::now()));
+        (since.elapsed() >= limit).then(|| format!("its {name} process (PID {pid}) {what}"))
+    }
+}
+
+impl StalledProcesses {
+    /// A clause for messages about the stalled processes, if there are any.
+    pub(super) fn check(&mut self) -> Option<&str> {
+        if self.checked_at.is_none_or(|at| at.elapsed() >= CHECK_INTERVAL) {
+            self.checked_at = Some(Instant::now());
+            let mut pids = server::auxiliary_processes();
+            pids.push(server::postmaster_id());
+            self.processes.retain(|pid, _| pids.contains(pid));
+            let reasons: Vec<String> = pids
+                .into_iter()
+                .filter_map(|pid| {
+                    self.processes
+                        .entry(pid)
+                        .or_insert_with(|| Process::new(pid))
+                        .check(pid)
+                })
+                .collect();
+            self.reason = (!reasons.is_empty()).then(|| reasons.join(", and "));
+        }
+        self.reason.as_deref()
+    }
+}
