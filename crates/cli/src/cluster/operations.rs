@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::connection::{Connection, Parameter};
+use super::connection::Connection;
 use super::session::{POLL_INTERVAL, Session};
 use super::shard_addresses;
 use crate::terminal::error::{Cause, Error, Result};
@@ -20,7 +20,7 @@ const PLAN_DELAY: Duration = Duration::from_secs(1);
 pub(crate) fn switchover(session: Session, node: Option<&str>, at: Option<&str>) -> Result<()> {
     let session = session.into_group_of(node)?;
     if at.is_none() {
-        return change_primary(session, "SELECT ha.switchover($1)", &[&node]);
+        return change_primary(session, "SELECT ha.switchover($1)", node);
     }
     let answer = session
         .connection
@@ -29,19 +29,22 @@ pub(crate) fn switchover(session: Session, node: Option<&str>, at: Option<&str>)
     Ok(())
 }
 
-/// Calls a function that changes the primary, which may end this very connection, and waits for the new one.
-pub(crate) fn change_primary(mut session: Session, sql: &str, parameters: &[&dyn Parameter]) -> Result<()> {
+/// Calls a function that changes the primary, which may end this very connection, and waits for the new one. The
+/// function's argument is `target`, the member that is to become primary.
+pub(crate) fn change_primary(mut session: Session, sql: &str, target: Option<&str>) -> Result<()> {
     let epoch = session
         .connection
         .value("SELECT epoch FROM ha.status WHERE is_local", &[])?;
-    // Without an answer only a new epoch proves success. With one, the function may have had nothing to do.
+    let sql_is_primary = "SELECT 1 FROM ha.status WHERE role = 'primary' AND node_name = $1";
+    let is_primary = session.connection.value(sql_is_primary, &[&target])?.is_some();
+    // Only a new epoch proves success, unless the function has answered and may have had nothing to do.
     let after = match session
         .connection
-        .cancelable(|connection| connection.value(sql, parameters))
+        .cancelable(|connection| connection.value(sql, &[&target]))
     {
         Ok(answer) => {
             output::step(&answer.unwrap_or_default());
-            None
+            epoch.filter(|_| !is_primary)
         }
         Err(error) if error.cause == Cause::ConnectionLost => epoch,
         Err(error) => return Err(error),
@@ -57,6 +60,13 @@ pub(crate) fn change_primary(mut session: Session, sql: &str, parameters: &[&dyn
             primary => Ok(primary),
         }
     })?;
+    if let Some(target) = target.filter(|target| *target != primary) {
+        return Err(
+            Error::new(format!("node \"{target}\" did not become the primary"))
+                .detail(format!("Node \"{primary}\" is the primary."))
+                .hint("\"pg_ha status\" shows why."),
+        );
+    }
     say!("Node \"{primary}\" is the primary.");
     // A former primary restarts as a standby, and the user's next command goes to it.
     session.await_own_server();

@@ -65,7 +65,7 @@ pub(crate) fn make_primary(
 
 pub(crate) fn promote(session: Session, node: Option<&str>, force: bool, yes: bool) -> Result<()> {
     if !force {
-        return operations::change_primary(session.into_group_of(node)?, "SELECT ha.promote($1)", &[&node]);
+        return operations::change_primary(session.into_group_of(node)?, "SELECT ha.promote($1)", node);
     }
     let session = match node {
         Some(name) if name != session.name => session.move_to(session.node(name)?)?,
@@ -78,7 +78,7 @@ pub(crate) fn promote(session: Session, node: Option<&str>, force: bool, yes: bo
     );
     output::confirm(&consequence, yes)?;
     let name = session.name.clone();
-    operations::change_primary(session, "SELECT ha.promote($1, force => true)", &[&name])
+    operations::change_primary(session, "SELECT ha.promote($1, force => true)", Some(&name))
 }
 
 pub(crate) fn set_paused(session: &Session, paused: bool) -> Result<()> {
