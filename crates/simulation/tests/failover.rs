@@ -1,17 +1,29 @@
 //! Groups under faults, by the thousand.
 //!
-//! `PG_HA_SEED=N` replays one history, `PG_HA_FAILOVERS=N` says how many there are, and `PG_HA_FIRST_SEED=N` where they
-//! begin. `PG_HA_BREAKAGE=Name` looks for one broken rule only, `PG_HA_BREAKAGES=N` in how many histories.
+//! `PG_HA_SEED=N` replays one history, `PG_HA_FAILOVERS=N` says how many there are, `PG_HA_PARTIAL_FAULTS=N` how many
+//! with a lasting fault, and `PG_HA_FIRST_SEED=N` where they begin. `PG_HA_BREAKAGE=Name` looks for one broken rule only, `PG_HA_BREAKAGES=N` in how many histories.
 #![expect(clippy::print_stdout, reason = "what was found, for people")]
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use pg_ha_simulation::failover::{Breakage, Summary, run};
+use pg_ha_simulation::failover::{Breakage, Summary, partial, run};
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
+}
+
+/// The seeds to run. `count` names the variable that has their number.
+fn seeds(count: &str) -> Range<u64> {
+    match number("PG_HA_SEED") {
+        Some(seed) => seed..seed + 1,
+        None => {
+            let first = number("PG_HA_FIRST_SEED").unwrap_or(0);
+            first..first + number(count).unwrap_or(if cfg!(debug_assertions) { 15 } else { 500 })
+        }
+    }
 }
 
 /// Does something with each seed, on all processors; the answers in the order of the seeds.
@@ -55,13 +67,7 @@ fn on_all_processors<T: Send>(seeds: Range<u64>, act: impl Fn(u64) -> T + Sync) 
 /// - A change to `async` records a floor, so that commits acknowledged before it stay protected.
 #[test]
 fn groups_keep_their_promises_and_come_back() {
-    let seeds = match number("PG_HA_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => {
-            let first = number("PG_HA_FIRST_SEED").unwrap_or(0);
-            first..first + number("PG_HA_FAILOVERS").unwrap_or(if cfg!(debug_assertions) { 15 } else { 500 })
-        }
-    };
+    let seeds = seeds("PG_HA_FAILOVERS");
     let mut failed = Vec::new();
     let mut total = Summary::default();
     for (seed, result) in on_all_processors(seeds.clone(), |seed| run(seed, Breakage::None)) {
@@ -82,6 +88,49 @@ fn groups_keep_their_promises_and_come_back() {
         "{} seeds failed: {:?}; replay one with\n    cargo verify --parts simulation --seed {first}",
         failed.len(),
         failed.iter().take(20).collect::<Vec<_>>(),
+    );
+}
+
+/// While a fault lasts that leaves a working majority with all commits, writes go on.
+#[test]
+fn groups_go_on_through_partial_faults() {
+    let outcomes = on_all_processors(seeds("PG_HA_PARTIAL_FAULTS"), partial::run);
+    let mut failed: BTreeMap<String, Vec<u64>> = BTreeMap::new();
+    for (seed, outcome) in &outcomes {
+        let case = &outcome.case;
+        for violation in &outcome.violations {
+            let check = violation.split([':', '\n']).next().unwrap_or_default();
+            let kind = format!(
+                "{check}: {:?} on {:?} during {:?}",
+                case.failure, case.place, case.activity
+            );
+            let seeds = failed.entry(kind).or_default();
+            if seeds.is_empty() {
+                println!("seed {seed}: {case:?}\n{violation}");
+            }
+            seeds.push(*seed);
+        }
+    }
+    let writable = outcomes
+        .iter()
+        .filter(|(_, outcome)| outcome.allows_writes)
+        .count();
+    println!(
+        "{} lasting faults, of which {writable} allow writes",
+        outcomes.len()
+    );
+    let lines: Vec<String> = failed
+        .iter()
+        .map(|(kind, seeds)| format!("{kind}: seeds {seeds:?}"))
+        .collect();
+    assert!(
+        lines.is_empty(),
+        "{}\nreplay one with\n    cargo verify --parts simulation --seed N",
+        lines.join("\n")
+    );
+    assert!(
+        outcomes.len() < 100 || 2 * writable > outcomes.len(),
+        "most faults must allow writes"
     );
 }
 

@@ -23,6 +23,8 @@ pub(super) struct Ack {
 #[derive(Debug, Default)]
 pub(super) struct Checks {
     pub(super) acks: Vec<Ack>,
+    /// Commits that were never acknowledged, but that clients could read on an open primary.
+    pub(super) read: Vec<Ack>,
     newest: Option<Epoch>,
     /// The epoch and node of each timeline.
     timelines: BTreeMap<u32, (Epoch, NodeId)>,
@@ -69,12 +71,13 @@ impl Checks {
         let lost = self
             .acks
             .iter()
+            .chain(&self.read)
             .filter(|ack| ack.epoch < epoch && !ack.rule.is_async())
             .find(|ack| !server.has(ack.id, ack.position))
             .cloned();
         if let Some(ack) = lost {
             self.violated(format!(
-                "an acknowledged commit is lost: {node}, primary of epoch {epoch} at {now} ms, lacks {ack:?}"
+                "an acknowledged or visible commit is lost: {node}, primary of epoch {epoch} at {now} ms, lacks {ack:?}"
             ));
         }
     }

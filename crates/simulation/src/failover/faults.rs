@@ -173,7 +173,6 @@ impl World {
     /// Whether this member may lose its state without a forced promotion: the others have their state and a majority,
     /// and no commit is only on this member.
     fn can_spare(&self, id: NodeId) -> bool {
-        let others = |node: &&Node| node.id != id;
         self.checks.global.as_ref().is_some_and(|(_, state)| {
             state.voters().count() == state.members.len()
                 && state.members.len() > 2
@@ -181,7 +180,7 @@ impl World {
                     .coverage
                     .iter()
                     .all(|rule| rule.primary != id || rule.required > 0 || rule.is_async())
-        }) && self.nodes.values().filter(others).all(|node| !node.stateless)
+        }) && self.nodes.values().all(|node| node.id == id || !node.stateless)
     }
 
     /// The member crashes at `at` and is back at `until`.
@@ -259,7 +258,7 @@ impl World {
         }
         for id in self.ids() {
             let over = |node: &Node| node.orphaned_until.is_some_and(|until| until <= now);
-            if self.nodes.get(&id).is_some_and(over) {
+            if self.nodes.get(&id).is_some_and(|node| over(node)) {
                 self.crash(id, false, now + 100);
             }
         }

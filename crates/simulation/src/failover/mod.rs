@@ -6,7 +6,7 @@
 //! [`run`] makes a history from a seed. At every step it is checked that
 //!
 //! - no commit is acknowledged in an epoch after one was in a later epoch;
-//! - a new primary has every commit that was acknowledged under a sync policy;
+//! - a new primary has every commit that was acknowledged under a sync policy, or could be read on an open primary;
 //! - no member reports its WAL position while it can still receive WAL;
 //! - no durable vote is lost, and members agree on the committed log;
 //! - no two epochs share a timeline;
@@ -15,7 +15,7 @@
 //! - while a primary may commit, a majority knows that its lease is running.
 //!
 //! When the faults end, the group must have a primary that accepts commits, with all standbys streaming, in a bounded
-//! time.
+//! time. [`partial`] has histories in which one fault lasts, and the group must go on meanwhile.
 
 mod breakage;
 mod check;
@@ -24,6 +24,7 @@ mod faults;
 mod impairments;
 mod network;
 mod node;
+pub mod partial;
 mod server;
 mod settings;
 mod tampering;
@@ -107,7 +108,8 @@ pub struct World {
     random: Random,
     settings: Settings,
     broken: Breakage,
-    nodes: BTreeMap<NodeId, Node>,
+    /// Boxed, because each is taken out and put back at every step.
+    nodes: BTreeMap<NodeId, Box<Node>>,
     net: Network,
     checks: Checks,
     faults: Faults,
@@ -222,7 +224,7 @@ impl World {
                     let mut node = Node::new(member.id, disk, server, settings.compact_after);
                     node.rate = random.between(-settings.drift, settings.drift);
                     node.offset = random.below(1_000_000) as u64;
-                    nodes.insert(member.id.node, node);
+                    nodes.insert(member.id.node, Box::new(node));
                 }
             }
             Err(why) => checks.violated(why),
@@ -414,10 +416,12 @@ impl World {
         });
         let fails = self.random.percent(15);
         let half = self.random.percent(50);
-        let flushes = self.random.percent(60);
-        let Some(server) = self.nodes.get_mut(&id).and_then(|node| node.server.as_mut()) else {
+        let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
+        let flushes = self.random.percent(60) && node.disk_works(now);
+        let can_stop = !node.blocks_shutdown();
+        let Some(server) = &mut node.server else { return };
         if let Some((rule, at)) = &server.written
             && *at <= now
         {
@@ -431,7 +435,7 @@ impl World {
             Role::Down { until, primary } if until <= now => {
                 server.role = if primary { Role::Primary } else { Role::Standby };
             }
-            Role::Stopping { until, .. } if until <= now => {
+            Role::Stopping { until, .. } if until <= now && can_stop => {
                 server.role = Role::Standby;
                 server.flushed = server.wal.len();
                 server.upstream = Upstream::Detached;
@@ -530,9 +534,10 @@ impl World {
         let slow = self.nodes.get(&id).is_some_and(|node| node.slow_until > now);
         let moves = self.random.percent(if slow { 3 } else { 70 });
         let most = if slow { 1 } else { 1 + self.random.below(20) };
-        let Some(server) = self.nodes.get(&id).and_then(|node| node.server.as_ref()) else {
+        let Some(node) = self.nodes.get(&id).filter(|_| !self.stream_hangs(id)) else {
             return;
         };
+        let Some(server) = &node.server else { return };
         let wanted = match (server.lingering, server.upstream) {
             (Some((upstream, _)), _) => Some(upstream),
             (None, Upstream::Node(upstream)) => Some(upstream),
@@ -541,6 +546,9 @@ impl World {
         let running = server.role == Role::Standby && server.comparable;
         let found = wanted.filter(|_| running).and_then(|upstream| {
             let other = self.nodes.get(&upstream).filter(|node| node.runs(now))?;
+            if server.connected != Some(upstream) && !node.can_connect_to(other) {
+                return None;
+            }
             let sender = other
                 .server
                 .as_ref()

@@ -4,7 +4,8 @@ use std::collections::{BTreeSet, VecDeque};
 
 use pg_ha_consensus::{Consensus, ConsensusError, Options, Output, Persist};
 use pg_ha_failover::{
-    Action, Controller, Input, Message, Order, Probe, ServerRole, ServerStatus, Standby, Upstream,
+    Action, Controller, Impairments, Input, Message, Order, Probe, ServerRole, ServerStatus, Standby,
+    Upstream,
 };
 use pg_ha_model::group::{
     Command, GroupState, MemberId, PrimaryState, RaftRole, SyncPolicy, SyncRule, WalEnd,
@@ -12,9 +13,10 @@ use pg_ha_model::group::{
 use pg_ha_model::{Epoch, Lsn, Millis, NodeId, PgTimestamp};
 
 use super::breakage::Breakage;
-use super::check::Checks;
+use super::check::{Ack, Checks};
 use super::disk::Disk;
 use super::network::{Network, Packet, Payload};
+use super::partial::{Failure, Fault};
 use super::server::{Role, Server};
 use crate::random::Random;
 
@@ -74,6 +76,13 @@ pub(super) struct Node {
     options: Options,
     /// The last epoch in which its fence opened, so that each epoch is checked once.
     claimed_epoch: Option<Epoch>,
+    /// A failure that lasts.
+    pub(super) fault: Option<Fault>,
+    /// What it has last heard of each member's own checks.
+    pub(super) impairments: Impairments,
+    /// The number of its planned restarts, and since when it has been shutting down for the next.
+    pub(super) run: u32,
+    pub(super) stopping_since: Option<u64>,
 }
 
 impl Node {
@@ -111,6 +120,10 @@ impl Node {
                 ..Options::default()
             },
             claimed_epoch: None,
+            fault: None,
+            impairments: Impairments::new(),
+            run: 0,
+            stopping_since: None,
         }
     }
 
@@ -280,7 +293,7 @@ impl Node {
             return;
         }
         if let Some((due, _)) = &self.pending {
-            if *due > env.now {
+            if *due > env.now || !self.disk_works(env.now) {
                 return;
             }
             self.finish_persisting(env);
@@ -321,7 +334,8 @@ impl Node {
         self.observe_group(env);
         if self.next_observation <= clock {
             self.next_observation = clock + OBSERVE_INTERVAL.0;
-            if self.checkpoint.1.is_some_and(|due| due <= env.now) {
+            let is_able = self.disk_works(env.now) && !self.fails(&[Failure::Checkpointer]);
+            if self.checkpoint.1.is_some_and(|due| due <= env.now) && is_able {
                 let end = self.server.as_ref().map(Server::end);
                 self.checkpoint = (end.unwrap_or_default().lsn, None);
             }
@@ -445,10 +459,11 @@ impl Node {
             role,
             end: server.end(),
             segment: Lsn(0),
-            replayed: server.end().lsn,
-            ends_in_shutdown: server.ends_in_shutdown() || env.broken == Breakage::AlwaysDrained,
+            replayed: self.replay_stands_at().unwrap_or(server.end().lsn),
+            ends_in_shutdown: server.ends_in_shutdown() && self.replay_stands_at().is_none()
+                || env.broken == Breakage::AlwaysDrained,
             upstream: server.upstream,
-            working: true,
+            working: self.is_working(env.now),
             standbys,
             names: server.names.clone(),
             foreign_names: false,
@@ -517,6 +532,19 @@ impl Node {
                 {
                     self.claimed_epoch = Some(epoch);
                     env.checks.check_new_primary(self.id, epoch, server, env.now);
+                }
+                if let Some(server) = &mut self.server
+                    && let Some(commit) = server.recovered.take()
+                    && server.has(commit.id, commit.position)
+                {
+                    env.checks.read.push(Ack {
+                        id: commit.id,
+                        position: commit.position,
+                        epoch,
+                        node: self.id,
+                        at: env.now,
+                        rule: server.effective.clone(),
+                    });
                 }
                 self.fence = Some((epoch, until));
             }
@@ -614,8 +642,12 @@ impl Node {
     fn finish(&mut self, ticket: u64, order: Order, env: &mut Environment<'_>) {
         let now = env.now;
         let state = self.consensus.as_ref().and_then(Consensus::state).cloned();
+        let (is_ignored, can_stop) = (self.ignores(&order), !self.blocks_shutdown());
         let Some(server) = &mut self.server else { return };
         server.done = server.done.max(ticket);
+        if is_ignored {
+            return;
+        }
         let standby = matches!(server.role, Role::Standby | Role::Down { primary: false, .. });
         match order {
             Order::Detach if standby => {
@@ -672,13 +704,15 @@ impl Node {
             }
             Order::Switchover if server.role == Role::Primary => {
                 server.commits.clear();
-                *env.next_id += 1;
-                server.wal.push(super::server::Rec {
-                    timeline: server.timeline(),
-                    id: *env.next_id,
-                    shutdown: true,
-                });
-                server.flushed = server.wal.len();
+                if can_stop {
+                    *env.next_id += 1;
+                    server.wal.push(super::server::Rec {
+                        timeline: server.timeline(),
+                        id: *env.next_id,
+                        shutdown: true,
+                    });
+                    server.flushed = server.wal.len();
+                }
                 let until = now + 100 + env.random.below(800) as u64;
                 server.role = Role::Stopping { until, drain: true };
                 self.fence = None;

@@ -65,6 +65,8 @@ pub(super) struct Server {
     /// The flush positions that standbys have reported.
     pub(super) flush_of: BTreeMap<NodeId, usize>,
     pub(super) commits: Vec<Commit>,
+    /// The last commit that was waiting for standbys at a crash. Recovery makes it visible.
+    pub(super) recovered: Option<Commit>,
     pub(super) tampering: Tampering,
     pub(super) rejoin_failures: u32,
     pub(super) comparable: bool,
@@ -92,6 +94,7 @@ impl Server {
             written: None,
             flush_of: BTreeMap::new(),
             commits: Vec::new(),
+            recovered: None,
             tampering: Tampering::default(),
             rejoin_failures: 0,
             comparable: true,
@@ -130,15 +133,17 @@ impl Server {
     /// The ends of past timelines.
     pub(super) fn timelines(&self) -> Vec<WalEnd> {
         let mut ends = Vec::new();
-        for (index, pair) in self.wal.windows(2).enumerate() {
-            if let [before, after] = pair
-                && before.timeline != after.timeline
-            {
-                ends.push(WalEnd {
-                    timeline: Timeline(before.timeline),
-                    lsn: Lsn(index as u64 + 1),
-                });
-            }
+        let mut start = 0;
+        while let Some(first) = self
+            .wal
+            .get(start)
+            .filter(|first| first.timeline != self.timeline())
+        {
+            start += self.wal[start..].partition_point(|rec| rec.timeline == first.timeline);
+            ends.push(WalEnd {
+                timeline: Timeline(first.timeline),
+                lsn: Lsn(start as u64),
+            });
         }
         ends
     }
@@ -187,6 +192,7 @@ impl Server {
             self.effective = rule;
         }
         self.flush_of.clear();
+        self.recovered = self.commits.last().copied().or(self.recovered);
         self.commits.clear();
         self.orders.clear();
         self.current = None;

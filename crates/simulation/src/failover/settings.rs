@@ -40,6 +40,27 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Three members under the default policy, to which nothing happens at random.
+    pub fn without_faults() -> Settings {
+        Settings {
+            data: 3,
+            witness: false,
+            policy: SyncPolicy::Quorum,
+            count: 1,
+            strict: false,
+            faults_for: 0,
+            fault_every: 0,
+            loss: 0,
+            twice: 0,
+            delay: 2,
+            drift: 0,
+            jumps: false,
+            operator: false,
+            loses: false,
+            compact_after: 1000,
+        }
+    }
+
     /// Draws the settings for a seed.
     pub fn draw(random: &mut Random) -> Settings {
         let witness = random.percent(25);

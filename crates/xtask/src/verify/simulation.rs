@@ -15,11 +15,14 @@ const HISTORIES: u64 = 10_000;
 const FAILOVERS: u64 = 1_500;
 /// The number of groups under faults in the default tier.
 const FIRST_FAILOVERS: u64 = 300;
+/// Groups with one lasting fault: in all, and in the default tier.
+const PARTIAL_FAULTS: u64 = 5_000;
+const FIRST_PARTIAL_FAULTS: u64 = 1_000;
 
 /// The part of `--long`, in which a seed stands for a range of histories that no other run has.
 const NEW_HISTORIES: &str = "long simulation";
 /// The tests whose histories depend on the seeds.
-const SEEDED_TESTS: [&str; 2] = ["all_nodes_converge", "groups_keep_their_promises"];
+const SEEDED_TESTS: [&str; 3] = ["all_nodes_converge", "groups_keep_their_promises", "groups_go_on"];
 
 /// Which histories are simulated.
 #[derive(Clone, Copy)]
@@ -74,16 +77,18 @@ impl Run {
 }
 
 fn simulate(seeds: Seeds) -> Result<PartOutcome> {
-    let failovers = match seeds {
-        Seeds::First => FIRST_FAILOVERS,
-        _ => FAILOVERS,
+    let (failovers, partial) = match seeds {
+        Seeds::First => (FIRST_FAILOVERS, FIRST_PARTIAL_FAULTS),
+        _ => (FAILOVERS, PARTIAL_FAULTS),
     };
     let mut command = plain_cargo(&["test", "--locked", "--profile", "simulation"]);
     command
         .args(["--package", "pg_ha_simulation", "--", "--nocapture"])
         .env("PG_HA_HISTORIES", HISTORIES.to_string())
-        .env("PG_HA_FAILOVERS", failovers.to_string());
-    let mut note = format!("{HISTORIES} histories, {failovers} groups under faults");
+        .env("PG_HA_FAILOVERS", failovers.to_string())
+        .env("PG_HA_PARTIAL_FAULTS", partial.to_string());
+    let mut note =
+        format!("{HISTORIES} histories, {failovers} groups under faults, {partial} with a lasting fault");
     match seeds {
         Seeds::Fixed => &mut command,
         Seeds::First => command.args(["--skip", "broken_rules_are_found_out"]),
