@@ -241,6 +241,7 @@ impl Controller {
         // A promotion can end before the next periodic update, and its first writers would see the old epoch.
         self.publish_status();
         wal::reserve_timeline(current, timeline).map_err(failed)?;
+        crate::pg::injection::point!("promotion_prepared");
         restart::promote().map_err(failed)?;
         self.promoting = Some(Promotion {
             ticket,
