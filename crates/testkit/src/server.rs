@@ -101,6 +101,9 @@ pub struct Server {
     pub scenario: String,
     /// Additional environment of the postmaster.
     pub environment: Vec<(String, String)>,
+    /// The postmaster starts a session, as under pg_ctl. Linux shares the CPU evenly among sessions, and each backend
+    /// has one. On a busy machine, postmasters that share ours wait for many seconds.
+    pub has_own_session: bool,
     running: Mutex<Option<Running>>,
 }
 
@@ -116,6 +119,7 @@ impl Server {
             superuser: "postgres".to_owned(),
             scenario: String::new(),
             environment: Vec::new(),
+            has_own_session: false,
             running: Mutex::default(),
         }
     }
@@ -176,13 +180,16 @@ impl Server {
         let mut running = self.running();
         ensure!(running.is_none(), "{} is already running", self.name);
         let log = File::options().create(true).append(true).open(&self.paths.log)?;
-        let mut command = program(
-            &self.user,
-            &self.paths.bin.join("postgres"),
-            starter,
-            &self.environment,
-        );
+        let postgres = self.paths.bin.join("postgres");
+        let mut command = if self.has_own_session {
+            // As the leader of a process group, setsid would fork.
+            let starter = [["setsid"].as_slice(), starter].concat();
+            self.user.command_under(&postgres, &starter, &self.environment)
+        } else {
+            program(&self.user, &postgres, starter, &self.environment)
+        };
         command
+            .env("LC_ALL", "C")
             .arg("-D")
             .arg(self.user.inside(&self.paths.data))
             .stdout(log.try_clone()?)

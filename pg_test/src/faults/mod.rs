@@ -75,6 +75,12 @@ impl Network {
         self.switch.namespace(number)
     }
 
+    /// Makes room for clients that no cut between nodes affects, and returns their namespace. Call it once.
+    pub(crate) fn add_clients(&self) -> Result<&str> {
+        self.switch.add_client_address(&Self::address(254))?;
+        Ok(self.switch.client_namespace())
+    }
+
     /// Drops packets from one node to another (with `BothWays` also in the opposite direction).
     pub(crate) fn cut(&self, from: usize, to: usize, direction: Direction) -> Result<()> {
         self.drop_packets(from, to)?;
@@ -91,6 +97,30 @@ impl Network {
             .try_for_each(|other| self.cut(number, other, Direction::BothWays))
     }
 
+    /// No connection can be opened between one node and the others. Those that are open go on.
+    pub(crate) fn drop_new_connections(&self, number: usize) -> Result<()> {
+        for other in (1..=self.switch.members()).filter(|other| *other != number) {
+            for (from, to) in [(number, other), (other, number)] {
+                let source = Self::address(from);
+                self.drop_input(
+                    to,
+                    &format!("ip saddr {source} tcp flags & (syn | ack) == syn"),
+                    &format!("-s {source} -p tcp --syn"),
+                )?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A firewall drops all that other hosts send to one port of a node. The node's own connections go out.
+    pub(crate) fn block_port(&self, number: usize, port: u16) -> Result<()> {
+        self.drop_input(
+            number,
+            &format!("iifname eth0 tcp dport {port}"),
+            &format!("-i eth0 -p tcp --dport {port}"),
+        )
+    }
+
     pub(crate) fn heal(&self) -> Result<()> {
         for number in 1..=self.switch.members() {
             if self.has_nft {
@@ -104,10 +134,16 @@ impl Network {
 
     fn drop_packets(&self, from: usize, to: usize) -> Result<()> {
         let source = Self::address(from);
+        self.drop_input(to, &format!("ip saddr {source}"), &format!("-s {source}"))
+    }
+
+    /// Drops the packets that match a condition, which is given in the syntax of both programs.
+    fn drop_input(&self, number: usize, nft: &str, iptables: &str) -> Result<()> {
         if self.has_nft {
-            self.nft(to, &format!("add rule inet pgha in ip saddr {source} drop"))
+            self.nft(number, &format!("add rule inet pgha in {nft} drop"))
         } else {
-            self.execute(to, &["iptables", "-A", "INPUT", "-s", &source, "-j", "DROP"])
+            let line = format!("iptables -A INPUT {iptables} -j DROP");
+            self.execute(number, &line.split(' ').collect::<Vec<_>>())
         }
     }
 

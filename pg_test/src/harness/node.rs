@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::ErrorKind;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -44,6 +45,8 @@ pub(crate) struct NodeSpec {
     pub(crate) whole_disk_megabytes: Option<u32>,
     /// Put the data directory on a disk that can hang (`Need::LoopDevice`).
     pub(crate) can_hang: bool,
+    /// See [`Server::has_own_session`].
+    pub(crate) has_own_session: bool,
     /// Not started with the others: it will be a copy of another one.
     pub(crate) later: bool,
 }
@@ -114,6 +117,7 @@ impl Node {
         server.address = spec.address;
         server.scenario = scenario.to_owned();
         server.environment = spec.environment;
+        server.has_own_session = spec.has_own_session;
         let node = Self {
             number,
             database: spec.database.unwrap_or(DATABASE).to_owned(),
@@ -165,7 +169,11 @@ impl Node {
 
     /// Replaces the data by a base backup of `source`, with further options for pg_basebackup.
     pub(crate) fn copy_with(&self, source: &Self, options: &[String]) -> Result<()> {
-        fs::remove_dir_all(self.data())?;
+        match fs::remove_dir_all(self.data()) {
+            // A mount point is emptied, and stays.
+            Err(error) if error.kind() == ErrorKind::ResourceBusy => {}
+            removed => removed?,
+        }
         source.base_backup(&self.data(), options)?;
         self.configure::<&str, &str>(&[])
     }

@@ -52,7 +52,8 @@ pub(crate) fn until<T>(what: &str, limit: Duration, probe: impl FnMut() -> Resul
     poll(what, limit, POLLING_INTERVAL, probe)
 }
 
-fn poll<T>(
+/// Like `until`, with another polling interval.
+pub(crate) fn poll<T>(
     what: &str,
     limit: Duration,
     interval: Duration,

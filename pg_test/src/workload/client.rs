@@ -23,7 +23,7 @@ use crate::harness::sql;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 
 /// With each row the server returns its name, its epoch and its WAL position.
-const INSERT: &str = "INSERT INTO acknowledged (id) VALUES ($1) RETURNING
+pub(crate) const INSERT: &str = "INSERT INTO acknowledged (id) VALUES ($1) RETURNING
     (SELECT node_name::text FROM ha.node_states() WHERE is_local),
     (SELECT epoch FROM ha.node_states() WHERE is_local),
     (pg_current_wal_insert_lsn() - '0/0')::bigint";
@@ -38,15 +38,15 @@ const SINGLE_HOST_PAUSE: Duration = Duration::from_millis(50);
 
 /// A row that a server said was committed.
 #[derive(Debug, Clone)]
-struct Acknowledgement {
-    id: i64,
-    node: String,
-    epoch: i64,
+pub(crate) struct Acknowledgement {
+    pub(crate) id: i64,
+    pub(crate) node: String,
+    pub(crate) epoch: i64,
     /// The end of the WAL as the row was written.
-    position: i64,
+    pub(crate) position: i64,
     /// When the row was sent, and when the reply arrived.
-    sent: Instant,
-    at: Instant,
+    pub(crate) sent: Instant,
+    pub(crate) at: Instant,
 }
 
 #[derive(Debug, Default)]
@@ -176,7 +176,7 @@ impl Drop for Writer {
 /// Checks that each epoch has one node, and that no row is acknowledged in an epoch if it was sent after an
 /// acknowledgement in a later epoch. (A row sent earlier may be acknowledged late, by a server that was frozen just
 /// before its reply.)
-fn check_epoch_order(acknowledged: &[Acknowledgement]) -> Result<()> {
+pub(crate) fn check_epoch_order(acknowledged: &[Acknowledgement]) -> Result<()> {
     let mut first: BTreeMap<i64, &Acknowledgement> = BTreeMap::new();
     for row in acknowledged {
         let earlier = first.entry(row.epoch).or_insert(row);
@@ -213,7 +213,11 @@ fn check_epoch_order(acknowledged: &[Acknowledgement]) -> Result<()> {
 }
 
 /// `bytes`: how much of the end of an epoch's WAL may be lost.
-fn nothing_missing(acknowledged: &[Acknowledgement], there: &BTreeSet<i64>, bytes: i64) -> Result<()> {
+pub(crate) fn nothing_missing(
+    acknowledged: &[Acknowledgement],
+    there: &BTreeSet<i64>,
+    bytes: i64,
+) -> Result<()> {
     let missing: Vec<&Acknowledgement> = acknowledged
         .iter()
         .filter(|row| !there.contains(&row.id))

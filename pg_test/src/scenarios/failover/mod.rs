@@ -18,6 +18,7 @@ pub(crate) mod other_region;
 pub(crate) mod own_files;
 pub(crate) mod pair;
 pub(crate) mod parameters;
+pub(crate) mod partial;
 pub(crate) mod policy;
 pub(crate) mod primary_loss;
 pub(crate) mod rebuild;
@@ -39,6 +40,7 @@ use crate::runner::scenario::Scenario;
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     primary_loss::SCENARIOS,
     interrupted::SCENARIOS,
+    partial::SCENARIOS,
     least_privilege::SCENARIOS,
     no_false_failover::SCENARIOS,
     single_member::SCENARIOS,
