@@ -100,7 +100,7 @@ fn abilities(combination: Combination, place: Place) -> Abilities {
         Fault::Startup | Fault::Postmaster => (true, false, keeps_stream),
         Fault::Controller => (false, false, keeps_stream),
         Fault::FrozenDisk => (false, false, false),
-        Fault::Firewall => (true, false, true),
+        Fault::Firewall | Fault::NewConnections => (true, false, true),
         Fault::Checkpointer
         | Fault::Archiver
         | Fault::Router
@@ -110,8 +110,7 @@ fn abilities(combination: Combination, place: Place) -> Abilities {
         | Fault::Link
         | Fault::Inbound
         | Fault::Outbound
-        | Fault::Isolated
-        | Fault::NewConnections => (true, true, true),
+        | Fault::Isolated => (true, true, true),
     };
     let has_data = has_data(combination, place);
     Abilities {
@@ -160,7 +159,7 @@ mod tests {
             ("isolated_primary_reinit", true, true, Anybody),
             ("firewall_primary", true, true, Anybody),
             ("firewall_standby", true, true, Nobody),
-            ("no_connects_primary", true, true, Nobody),
+            ("no_connects_primary", true, true, Anybody),
             ("no_connects_primary_restart", true, true, Anybody),
             ("slow_disk_primary", true, true, Nobody),
         ] {
