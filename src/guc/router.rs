@@ -18,6 +18,7 @@ static PROXY_NETWORKS: GucSetting<Option<CString>> = GucSetting::<Option<CString
 static PIN: GucSetting<bool> = GucSetting::<bool>::new(false);
 static THREADS: GucSetting<i32> = GucSetting::<i32>::new(1);
 static WAIT_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(120_000);
+static REFUSE_AFTER: GucSetting<i32> = GucSetting::<i32>::new(0);
 static IDLE_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(600_000);
 static MAX_LAG: GucSetting<i32> = GucSetting::<i32>::new(16 * 1024);
 static SPLIT_READS: GucSetting<bool> = GucSetting::<bool>::new(false);
@@ -189,6 +190,16 @@ fn define_pools() {
         GucFlags::UNIT_MS,
     );
     GucRegistry::define_int_guc(
+        c"ha.router_refuse_after",
+        c"Sets the time without a majority after which the router refuses logins on its read-write port.",
+        c"Drivers then try their next host. 0 means never.",
+        &REFUSE_AFTER,
+        0,
+        i32::MAX,
+        GucContext::Sighup,
+        GucFlags::UNIT_MS,
+    );
+    GucRegistry::define_int_guc(
         c"ha.router_idle_timeout",
         c"Sets the time after which the router closes an unused backend.",
         c"0 disables the timeout.",
@@ -300,6 +311,7 @@ pub(crate) fn router_config(server_port: u16) -> Config {
         proxy_networks: split_list(&text(&PROXY_NETWORKS).unwrap_or_default()),
         threads: number(&THREADS),
         wait_timeout_ms: number(&WAIT_TIMEOUT).into(),
+        refuse_after_ms: number(&REFUSE_AFTER).into(),
         idle_timeout_ms: number(&IDLE_TIMEOUT).into(),
         max_lag_bytes: u64::from(number(&MAX_LAG)) << 10,
         split_reads: router_split_reads(),

@@ -76,6 +76,7 @@ unsafe extern "C-unwind" fn startup() {
             crate::pg::access_changes::initialize();
             // Before any session can commit.
             membership::fence_at_start(&(*area).fence);
+            crate::shmem::fence::initialize(&(*area).fence);
             group::databases::publish_at_start();
         }
         pg_sys::LWLockRelease(addin_lock);

@@ -1,61 +1,39 @@
 //! The counter of commits that change roles, databases or their settings, in a page that other programs can map.
 //!
-//! The postmaster makes the page, so a commit has nothing to open. It is not a file on disk, where a write could block or
-//! fail. [`pg_ha_router_api::changes`] describes its one word.
+//! [`pg_ha_router_api::changes`] describes its one word.
 
 use std::ffi::c_int;
-use std::fs::File;
-use std::io::Write;
-use std::os::fd::{AsRawFd, FromRawFd};
 use std::ptr::null_mut;
-use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use pg_ha_router_api::changes::{self, BEGIN, END};
 use pgrx::pg_sys::{self, Oid, SharedInvalidationMessage};
 
+use super::shared_word::SharedWord;
 use super::utility::{AfterStep, Statement};
 
 pub(crate) const DB_ROLE_SETTING: Oid = Oid::from_u32(2964);
 
-static PAGE: OnceLock<Option<(File, &'static AtomicU64)>> = OnceLock::new();
+static WORD: SharedWord = SharedWord::new(c"pg_ha access changes");
 /// This process counts as one that is committing a change.
 static HAS_BEGUN: AtomicBool = AtomicBool::new(false);
 
-fn word() -> Option<&'static AtomicU64> {
-    Some(PAGE.get()?.as_ref()?.1)
-}
-
 /// Called in the postmaster whenever it makes shared memory.
 pub(crate) fn initialize() {
-    if let Some((_, word)) = PAGE.get_or_init(create) {
+    if let Some(word) = WORD.get_or_create() {
         word.store(changes::after_crash(word.load(SeqCst)), SeqCst);
-    }
-}
-
-fn create() -> Option<(File, &'static AtomicU64)> {
-    const LENGTH: usize = size_of::<AtomicU64>();
-    // SAFETY: the new descriptor has no other owner. The mapping is aligned, lies within the file and is never removed.
-    unsafe {
-        let descriptor = libc::memfd_create(c"pg_ha access changes".as_ptr(), libc::MFD_CLOEXEC);
-        let mut file = (descriptor >= 0).then(|| File::from_raw_fd(descriptor))?;
-        file.write_all(&[0; LENGTH]).ok()?;
-        let access = libc::PROT_READ | libc::PROT_WRITE;
-        let page = libc::mmap(null_mut(), LENGTH, access, libc::MAP_SHARED, descriptor, 0);
-        (page != libc::MAP_FAILED).then(|| (file, AtomicU64::from_ptr(page.cast())))
     }
 }
 
 /// Where a program of the same user finds the page while this process lives. None if the system has refused one.
 pub(crate) fn path() -> Option<String> {
-    let (file, _) = PAGE.get()?.as_ref()?;
-    Some(format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()))
+    WORD.path()
 }
 
 /// Counts this transaction as a change until [`end`].
 pub(crate) fn begin() {
-    if let Some(word) = word()
+    if let Some(word) = WORD.get()
         && !HAS_BEGUN.swap(true, Relaxed)
     {
         word.fetch_add(BEGIN, SeqCst);
@@ -65,7 +43,7 @@ pub(crate) fn begin() {
 /// Called once the transaction has sent its invalidations, or has aborted. Raises nothing.
 pub(crate) fn end() {
     if HAS_BEGUN.load(Relaxed)
-        && let Some(word) = word()
+        && let Some(word) = WORD.get()
     {
         HAS_BEGUN.store(false, Relaxed);
         word.fetch_add(END, SeqCst);

@@ -57,6 +57,7 @@ pub(crate) mod search_path;
 pub(crate) mod sequence;
 pub(crate) mod server;
 pub(crate) mod session;
+pub(crate) mod shared_word;
 pub(crate) mod shell_commands;
 pub(crate) mod shm_mq;
 pub(crate) mod shmem;

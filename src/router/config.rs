@@ -6,6 +6,7 @@ use pg_ha_router_api::config::{Config, TlsConfig};
 
 use crate::guc;
 use crate::pg::{access_changes, bgworker, config, root_certificate, server};
+use crate::shmem::fence;
 
 pub(super) fn current() -> Config {
     let port = server::port();
@@ -32,6 +33,7 @@ pub(super) fn current() -> Config {
         tls: (text("ssl") == "on").then(tls),
         root_certificate: root_certificate::path(),
         changes_file: access_changes::path(),
+        lease_file: fence::path(),
         monitors_on_request: true,
         ..config
     }

@@ -3,8 +3,14 @@
 
 use std::sync::atomic::Ordering::{Acquire, Release};
 
+use pg_ha_router_api::lease::{CLOSED, OPEN, RELEASE_AFTER};
+
 use super::layout;
 use crate::pg::boottime;
+use crate::pg::shared_word::SharedWord;
+
+/// The router's copy of `writable_until`.
+static FOR_ROUTER: SharedWord = SharedWord::new(c"pg_ha lease");
 
 /// Why commits are refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,10 +80,25 @@ impl ClosedReason {
     }
 }
 
-/// `writable_until` of a server that needs no lease.
-const OPEN: u64 = 0;
-/// `writable_until` of a closed fence. CLOCK_BOOTTIME has passed it before any server can run.
-const CLOSED: u64 = 1;
+/// Called in the postmaster whenever it makes shared memory, once the fence has its first state.
+pub(crate) fn initialize(fence: &layout::Fence) {
+    fence.closed_since.store(0, Release);
+    if let Some(word) = FOR_ROUTER.get_or_create() {
+        word.store(fence.writable_until.load(Acquire), Release);
+    }
+}
+
+/// Where the router finds its copy.
+pub(crate) fn path() -> Option<String> {
+    FOR_ROUTER.path()
+}
+
+fn set(fence: &layout::Fence, until: u64) {
+    fence.writable_until.store(until, Release);
+    if let Some(word) = FOR_ROUTER.get() {
+        word.store(until, Release);
+    }
+}
 
 /// None: commits may go on. Else why they may not.
 pub(crate) fn closed(fence: &layout::Fence) -> Option<ClosedReason> {
@@ -89,9 +110,24 @@ pub(crate) fn closed(fence: &layout::Fence) -> Option<ClosedReason> {
     }
 }
 
+/// Whether commits have been refused ever since the server started or was reset after a crash.
+pub(crate) fn has_never_opened(fence: &layout::Fence) -> bool {
+    fence.writable_until.load(Acquire) == CLOSED && fence.closed_since.load(Acquire) == 0
+}
+
+/// Whether the fence has been closed for so long that clients should not wait for it. A signal handler may ask.
+pub(crate) fn has_lasted(fence: &layout::Fence) -> bool {
+    let since = match fence.writable_until.load(Acquire) {
+        OPEN => return false,
+        CLOSED => fence.closed_since.load(Acquire),
+        until => until,
+    };
+    since == 0 || u128::from(boottime::now_ms().saturating_sub(since)) >= RELEASE_AFTER.as_millis()
+}
+
 /// Lets commits proceed without a lease: for a server without a group of several.
 pub(crate) fn open(fence: &layout::Fence) {
-    fence.writable_until.store(OPEN, Release);
+    set(fence, OPEN);
 }
 
 /// Whether commits need no lease.
@@ -101,13 +137,18 @@ pub(crate) fn is_open(fence: &layout::Fence) -> bool {
 
 /// Refuses all commits from now on.
 pub(crate) fn close(fence: &layout::Fence, reason: ClosedReason) {
+    match fence.writable_until.load(Acquire) {
+        CLOSED => {}
+        OPEN => fence.closed_since.store(boottime::now_ms(), Release),
+        until => fence.closed_since.store(until.min(boottime::now_ms()), Release),
+    }
     fence.reason.store(reason.number(), Release);
-    fence.writable_until.store(CLOSED, Release);
+    set(fence, CLOSED);
 }
 
 /// Commits are accepted until this moment (CLOCK_BOOTTIME, milliseconds).
 pub(crate) fn open_until(fence: &layout::Fence, until_ms: u64) {
-    fence.writable_until.store(until_ms.max(CLOSED + 1), Release);
+    set(fence, until_ms.max(CLOSED + 1));
 }
 
 /// How long commits are accepted yet, in milliseconds; None: the fence is closed or needs no lease.

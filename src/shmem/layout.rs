@@ -186,6 +186,8 @@ pub(crate) struct TombstoneHints {
 pub(crate) struct Fence {
     /// 0: needs no lease. 1: closed. Else CLOCK_BOOTTIME in milliseconds.
     pub(crate) writable_until: AtomicU64,
+    /// While closed: since when, on the same clock. 0: since the server started.
+    pub(crate) closed_since: AtomicU64,
     /// [`super::fence::ClosedReason`] as a number, while closed.
     pub(crate) reason: AtomicU32,
     /// 1 while every commit has to wait for standbys, whatever its session says.

@@ -15,6 +15,7 @@ use pg_ha_router_api::message::{PortStatus, SOCKET_FILE};
 use pg_ha_router_api::status::Monitor;
 use pg_ha_router_api::topology::Topology;
 
+use crate::contact::Contact;
 use crate::guest::GuestState;
 use crate::host::{Host, lock};
 use crate::http::observed::Observed;
@@ -35,6 +36,7 @@ pub(crate) struct App {
     pub(crate) http: http::Server,
     pub(crate) observed: Mutex<Observed>,
     pub(crate) ports: Mutex<Vec<PortStatus>>,
+    pub(crate) contact: Contact,
     pub(crate) watch: Watch,
     pub(crate) guest_state: GuestState,
     pub(crate) postmaster: Postmaster,
@@ -61,7 +63,17 @@ impl App {
     }
 
     pub(crate) fn route_by(&self, topology: Topology) {
-        if self.host.set_topology(topology) {
+        if self.contact.apply(Some(topology), &self.host) {
+            self.notify_proxy();
+        }
+    }
+
+    /// Acts on what time alone changes.
+    fn check_contact(self: &Arc<Self>) {
+        if let Some(dsns) = self.contact.take_silence() {
+            self.watch.start(self, dsns);
+        }
+        if self.contact.apply(None, &self.host) {
             self.notify_proxy();
         }
     }
@@ -81,6 +93,7 @@ pub(crate) fn run(directory: &Path, postmaster: Postmaster, last_failure: Option
         http: http::Server::default(),
         observed: Mutex::default(),
         ports: Mutex::default(),
+        contact: Contact::default(),
         watch: Watch::default(),
         guest_state: GuestState::default(),
         postmaster,
@@ -99,6 +112,7 @@ pub(crate) fn run(directory: &Path, postmaster: Postmaster, last_failure: Option
     let mut listeners = Listeners::default();
     let mut last_topology = app.host.topology();
     while !app.stopping.load(Acquire) {
+        app.check_contact();
         // The agent sends the settings first, and then the status.
         if !app.host.topology().members.is_empty() {
             let config = app.host.config();

@@ -153,6 +153,7 @@ fn serve_agent(app: &Arc<App>, mut connection: Connection) -> io::Result<()> {
     }
     let ended = follow_agent(app, &mut connection);
     app.host.detach();
+    app.contact.detach();
     let dsns = lock(&app.observed).lose_server();
     app.http.demand.lose_server();
     app.watch.start(app, dsns);
@@ -164,13 +165,15 @@ fn follow_agent(app: &Arc<App>, connection: &mut Connection) -> io::Result<()> {
         match connection.receive()? {
             ToRouter::Config(config) => {
                 app.host.set_config(*config);
+                app.contact.attach(&app.host);
                 app.notify_proxy();
             }
             ToRouter::Status(status) => {
                 let topology = status.group.topology.clone();
                 app.guest_state.learn(&status.group);
+                let is_news = app.contact.note_status(&status);
                 lock(&app.observed).update(*status);
-                if app.watch.yields_to(&topology) {
+                if is_news && app.watch.yields_to(&topology) {
                     app.route_by(topology);
                     app.guest_state.reconcile(app);
                 }

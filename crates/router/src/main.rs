@@ -7,6 +7,7 @@
 )]
 
 mod app;
+mod contact;
 mod control;
 mod drain;
 mod guest;

@@ -1,4 +1,4 @@
-//! The two system interfaces for which the router's libraries have no safe form.
+//! The system interfaces for which the router's libraries have no safe form.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -64,4 +64,15 @@ pub(crate) fn process_descriptor(pid: i32) -> io::Result<OwnedFd> {
             descriptor => Ok(OwnedFd::from_raw_fd(descriptor as RawFd)),
         }
     }
+}
+
+/// Milliseconds of `CLOCK_BOOTTIME`, the clock of the server's lease.
+pub(crate) fn boottime_ms() -> u64 {
+    // SAFETY: the structure consists of integers, and the call writes nothing else.
+    let time = unsafe {
+        let mut time: libc::timespec = std::mem::zeroed();
+        libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut time);
+        time
+    };
+    time.tv_sec.unsigned_abs() * 1000 + time.tv_nsec.unsigned_abs() / 1_000_000
 }

@@ -1,5 +1,5 @@
-//! The watch: while its own server is down, the router polls the other members for the topology and believes the highest
-//! epoch. A wrong belief is harmless, because a deposed primary's fence rejects commits.
+//! The watch: while its own server is down or its controller is silent, the router polls the other members for the topology
+//! and believes the highest epoch. A wrong belief is harmless, because a deposed primary's fence rejects commits.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -47,7 +47,7 @@ impl Watch {
         }
     }
 
-    /// Ends the watch unless the own server, which has just started, knows less than the others. Returns whether it did.
+    /// Ends the watch unless the own server, which has just started or resumed, knows less than the others. Returns whether it did.
     pub(crate) fn yields_to(&self, own: &Topology) -> bool {
         let mut state = lock(&self.0);
         let yields = own.primary.is_some() || state.current_source().is_none();
@@ -98,6 +98,7 @@ fn adopt(app: &App, round: u64, member: u32, mut topology: Topology) {
         )
     {
         state.source = Some((member, Instant::now()));
+        app.contact.note_answer(&topology);
         app.route_by(topology);
     }
 }

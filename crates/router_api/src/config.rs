@@ -78,6 +78,8 @@ pub struct Config {
     pub threads: u32,
     /// `ha.router_wait_timeout`: how long a client waits for a backend; 0: no limit.
     pub wait_timeout_ms: u64,
+    /// `ha.router_refuse_after`: how long the read-write port takes clients without a majority; 0: no limit.
+    pub refuse_after_ms: u64,
     /// `ha.router_idle_timeout`: when an unused backend is closed; 0: never.
     pub idle_timeout_ms: u64,
     /// `ha.router_max_lag`: standbys that are further behind get no reads; 0: no limit.
@@ -110,6 +112,8 @@ pub struct Config {
     pub http: Option<HttpConfig>,
     /// The file with the word of [`crate::changes`].
     pub changes_file: Option<String>,
+    /// The file with the word of [`crate::lease`].
+    pub lease_file: Option<String>,
     /// The agent understands [`crate::message::FromRouter::Refresh`]. Before release 0.4.0, monitors run unasked.
     pub monitors_on_request: bool,
 }

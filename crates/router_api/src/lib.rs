@@ -5,6 +5,7 @@ pub mod backend;
 pub mod changes;
 pub mod config;
 pub mod directive;
+pub mod lease;
 pub mod login;
 pub mod message;
 pub mod sequences;

@@ -18,6 +18,8 @@ pub struct GroupStatus {
     pub moved_dsns: BTreeMap<u32, String>,
     /// The scheduled switchover: its time in microseconds since 1970, and its target.
     pub schedule: Option<(i64, Option<String>)>,
+    /// For how long this member has reached no majority, or no primary although others stream from one.
+    pub cut_off_ms: u64,
 }
 
 /// The server itself. Times are in microseconds since 1970.

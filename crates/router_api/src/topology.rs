@@ -95,6 +95,9 @@ pub struct Topology {
     pub arrival_lsn: u64,
     /// The group of each [`Guest`].
     pub guests: Vec<String>,
+    /// The router has been cut off from this group for `ha.router_refuse_after`. Only the router itself sets this.
+    #[serde(skip)]
+    pub is_cut_off: bool,
 }
 
 /// Where the clients of some databases were moved to.

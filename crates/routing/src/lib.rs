@@ -3,6 +3,7 @@
 //! Times are microseconds on a monotonic clock, passed in by the caller.
 #![forbid(unsafe_code)]
 
+pub mod absence;
 pub mod authentication;
 pub mod balance;
 pub mod console;

@@ -13,8 +13,8 @@ use std::sync::atomic::Ordering::{AcqRel, Acquire};
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::ServerRole;
-use pg_ha_model::Conninfo;
 use pg_ha_model::group::{Entries, GroupState, Member, MemberKind};
+use pg_ha_model::{Conninfo, NodeId};
 use pg_ha_router_api::message::SOCKET_FILE;
 use pg_ha_router_api::status::GroupStatus;
 use pg_ha_router_api::topology::{self, Guest, Moved, Role, Topology};
@@ -63,6 +63,8 @@ pub(super) struct Routers {
     announced: (Option<u16>, Vec<(bool, Option<RouterReport>)>),
     /// The last result of [`Routers::digest`].
     progress: u64,
+    /// When the group was first described. A member that was never heard of counts as silent since then.
+    described_at: Option<Instant>,
 }
 
 /// This member's request to all routers.
@@ -273,6 +275,27 @@ fn peer_reports(view: &View) -> impl Iterator<Item = &RouterReport> {
     responsive.filter_map(|(_, peer)| peer.member_status.router.as_ref())
 }
 
+/// For how long this member has heard from no majority. A majority is of no use to its router if only the others reach the
+/// primary, so that counts too.
+fn cut_off_for(view: &View, state: &GroupState, me: NodeId, start: Instant) -> Duration {
+    let silence = |node: NodeId| match node == me {
+        true => Duration::ZERO,
+        false => view
+            .peer_status
+            .get(&node)
+            .map_or(start, |peer| peer.at)
+            .elapsed(),
+    };
+    let mut silences: Vec<Duration> = state.voters().map(|member| silence(member.id.node)).collect();
+    silences.sort_unstable();
+    let of_majority = silences.into_iter().nth(state.majority().saturating_sub(1));
+    let mut peers = view.peer_status.iter();
+    let others_stream =
+        peers.any(|(node, peer)| view.is_responsive(*node) && peer.member_status.state == "streaming");
+    let of_primary = state.confirmed().filter(|_| others_stream).map(silence);
+    of_majority.max(of_primary).unwrap_or_default()
+}
+
 impl Controller {
     pub(super) fn maintain_routers(&mut self) {
         let (is_stopping, drain_ignores) = (self.is_stopping(), self.requests.awaiting_new_primary());
@@ -288,6 +311,7 @@ impl Controller {
     /// The group, for the router.
     pub(super) fn group_status(&mut self) -> GroupStatus {
         self.publish_status();
+        let described_at = *self.routers.described_at.get_or_insert_with(Instant::now);
         let own = observe::member_status(&self.view.status, &mut self.observer);
         let known = self
             .view
@@ -352,6 +376,9 @@ impl Controller {
             ..group.topology
         };
         group.topology.assess_standbys();
+        if primary.is_none() {
+            group.cut_off_ms = cut_off_for(&self.view, state, local.me.node, described_at).as_millis() as u64;
+        }
         group.schedule = state.schedule.map(|schedule| {
             let target = schedule.target.and_then(|node| state.members.get(&node));
             (

@@ -208,14 +208,15 @@ impl<'a> Local<'a> {
             settings.set(name, &value);
         }
         // A server that has loaded the library reports its default, 0, as if the user had chosen it.
-        let reserve = "ha.min_free_space";
-        let given = self
-            .chosen
-            .get(reserve)
-            .or(self.inherited.get(reserve))
-            .map(str::to_owned);
-        let value = given.or_else(|| server.setting(reserve).filter(|value| value != "0"));
-        settings.set(reserve, value.as_deref().unwrap_or("4GB"));
+        for (name, default) in [("ha.min_free_space", "4GB"), ("ha.router_refuse_after", "10s")] {
+            let given = self
+                .chosen
+                .get(name)
+                .or(self.inherited.get(name))
+                .map(str::to_owned);
+            let value = given.or_else(|| server.setting(name).filter(|value| value != "0"));
+            settings.set(name, value.as_deref().unwrap_or(default));
+        }
         // Only recent minor releases have the second list, and only PostgreSQL 18 the last minimum.
         for name in ["shared_preload_libraries", "output_plugin_libraries"] {
             if let Some(list) = current(name) {

@@ -165,9 +165,12 @@ impl Client {
             }
             Cause::Tick(_) if self.is_dismissed(context) => return Err(eviction::dismissed().into()),
             Cause::Tick(is_rerouted) => {
-                if self.checkout.as_ref().is_some_and(|checkout| {
-                    checkout.is_deposed(context.topology.serving(&self.pool.database))
-                }) {
+                let topology = context.topology.serving(&self.pool.database);
+                let is_deposed = self
+                    .checkout
+                    .as_ref()
+                    .is_some_and(|checkout| checkout.is_deposed(topology));
+                if is_deposed || self.waits_in_vain(context) {
                     // Its last answer may be there already.
                     self.relay_replies(buffer, context)?;
                     self.lose_backend(context)?;
@@ -404,7 +407,8 @@ impl Client {
 
     fn close(mut self: Box<Self>, end: End, context: &mut EventLoop) {
         if let End::Fatal(error) = end {
-            if let Some(welcome) = self.welcome.take() {
+            // libpq tries its next host after 57P03, but only if that comes in place of AuthenticationOk.
+            if let Some(welcome) = self.welcome.take().filter(|_| error.code != "57P03") {
                 context.to_client.splice(..0, welcome.head);
             }
             if !self.session.is_mid_reply() {

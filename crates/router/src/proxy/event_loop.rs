@@ -8,6 +8,7 @@ use std::time::Duration;
 use mio::{Events, Poll};
 use pg_ha_router_api::config::Config;
 use pg_ha_router_api::topology::Topology;
+use pg_ha_routing::absence::Absences;
 use pg_ha_routing::pool::{Hold, PoolId, Usage};
 use pg_ha_routing::time::micros;
 
@@ -59,6 +60,7 @@ pub(super) struct EventLoop {
     pub(super) index: usize,
     pub(super) config: Arc<Config>,
     pub(super) topology: Arc<Topology>,
+    pub(super) absences: Absences,
     pub(super) now: u64,
     pub(super) buffer: Vec<u8>,
     pub(super) to_client: Vec<u8>,
@@ -78,6 +80,7 @@ impl EventLoop {
         EventLoop {
             config: shared.host.config(),
             topology: shared.host.topology(),
+            absences: Absences::default(),
             now: shared.now(),
             shared,
             index,
@@ -222,6 +225,7 @@ impl EventLoop {
                 Mail::To(..) => {}
                 Mail::Changed(is_rerouted) => {
                     (self.config, self.topology) = (self.shared.host.config(), self.shared.host.topology());
+                    self.absences.update(&self.topology, self.shared.now());
                     if is_rerouted {
                         self.serve_all(true);
                     }
@@ -249,6 +253,7 @@ impl EventLoop {
                 Slot::Client(client) => {
                     client.is_waiting()
                         || (is_rerouted && client.has_backend())
+                        || client.waits_in_vain(self)
                         || client.has_idled_out(self.now)
                         || client.is_dismissed(self)
                         || client.rests_after_preparing(self.now)

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 
 use openssl::ssl::Ssl;
-use pg_ha_router_api::login::{LoginQuestion, LoginVerdict, Method};
+use pg_ha_router_api::login::{CONSOLE_DATABASE, LoginQuestion, LoginVerdict, Method};
 use pg_ha_router_api::statistics::ClientRow;
 use pg_ha_routing::authentication::{self, Challenge, Credentials};
 use pg_ha_routing::startup::{self, Packet, Startup};
@@ -164,6 +164,12 @@ fn too_many_clients() -> SqlError {
         .hint("The router's limit is \"ha.router_max_clients\".")
 }
 
+pub(super) fn cut_off() -> SqlError {
+    SqlError::new("57P03", "the router is cut off from its group")
+        .detail("It has not reached a majority or the primary for \"ha.router_refuse_after\".")
+        .hint("Connect to another member.")
+}
+
 impl Login {
     pub(super) fn row(&self) -> ClientRow {
         ClientRow {
@@ -273,18 +279,25 @@ impl Login {
         }
     }
 
+    /// Whether `ha.router_refuse_after` applies to it.
+    fn wants_primary(&self) -> bool {
+        !self.peer.is_read_only && self.startup.database != CONSOLE_DATABASE
+    }
+
     fn check_time(&self, context: &EventLoop) -> Result<Step, SqlError> {
         let (age, limit) = (
             context.now.saturating_sub(self.began),
             context.config.authentication_timeout_ms * 1000,
         );
+        let refuse_after = context.config.refuse_after_ms * 1000;
+        let is_refused = self.wants_primary() && refuse_after > 0 && age >= refuse_after;
         match self.stage {
             Stage::ProxyHeader | Stage::Startup | Stage::Handshake
                 if age >= limit.min(micros(STARTUP_TIMEOUT)) =>
             {
                 Ok(Step::Close)
             }
-            Stage::Verdict { .. } if age >= limit => Err(SqlError::new(
+            Stage::Verdict { .. } if age >= limit || is_refused => Err(SqlError::new(
                 "57P03",
                 "the router's server is not accepting connections",
             )
@@ -396,6 +409,9 @@ impl Login {
             Packet::Startup(startup) => {
                 startup.negotiate(out);
                 self.startup = startup;
+                if self.wants_primary() && context.topology.serving(&self.startup.database).is_cut_off {
+                    return Err(cut_off());
+                }
                 let question = self.question(context);
                 if let Some(verdict) = context.shared.host.recall(&question) {
                     return self.challenge(Box::new(verdict), out);

@@ -23,6 +23,8 @@ const MAX_REFUSED: usize = 4096;
 const MAX_CANCELS: u8 = 4;
 /// How long a backend waits for the Bind of a client that has prepared a statement without Sync.
 const AWAIT_BIND_FOR: Duration = Duration::from_millis(100);
+/// A fenced server still answers reads and rejects commits. A backend that does so is not given up.
+const ANSWER_TIME: Duration = Duration::from_secs(1);
 
 /// A read that a standby is trying. Its answer is held back, so that the primary can take over.
 pub(super) struct Trial {
@@ -287,6 +289,18 @@ impl Client {
                 .checkout
                 .as_ref()
                 .is_some_and(|checkout| matches!(checkout.stage, Stage::Running))
+    }
+
+    /// Whether it waits for an answer from a server that has been fenced, deposed or out of reach for too long.
+    pub(in crate::proxy) fn waits_in_vain(&self, context: &EventLoop) -> bool {
+        let is_overdue = |checkout: &Checkout| {
+            let (node, as_primary) = (checkout.subpool.node, checkout.is_on_primary());
+            context.absences.is_overdue(node, as_primary, context.now)
+        };
+        context.now >= self.active_at + micros(ANSWER_TIME)
+            && !self.session.is_quiet()
+            && !self.connection.is_stalled()
+            && self.checkout.as_ref().is_some_and(is_overdue)
     }
 
     /// The request for which the client wanted a backend has been answered without one.

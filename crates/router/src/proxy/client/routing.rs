@@ -14,6 +14,7 @@ use super::{Client, End};
 use crate::host::lock;
 use crate::proxy::backend::Backend;
 use crate::proxy::event_loop::{Avoided, EventLoop};
+use crate::proxy::login;
 
 /// How long a pool's reads keep away from a standby that was behind or could not be reached.
 const AVOID_FOR: Duration = Duration::from_secs(1);
@@ -50,7 +51,7 @@ impl Client {
     pub(super) fn choose_subpool(&self, request: &[u8], context: &mut EventLoop) -> Option<SubpoolKey> {
         let (pool, is_split) = (self.pool.id, self.split_read(request).is_some());
         let topology = context.topology.serving(&self.pool.database);
-        if self.peer.is_read_only || is_split {
+        if self.peer.is_read_only || is_split && !topology.is_cut_off {
             let demand = Demand {
                 max_lag: context.config.max_lag_bytes,
                 position: self.required_position(),
@@ -182,6 +183,9 @@ impl Client {
     /// Ends a wait that has lasted too long, or whose server is no longer the one to wait for.
     pub(super) fn check_wait(&mut self, is_rerouted: bool, context: &mut EventLoop) -> Result<(), End> {
         let Some(wait) = self.wait else { return Ok(()) };
+        if !self.peer.is_read_only && context.topology.serving(&self.pool.database).is_cut_off {
+            return Err(login::cut_off().into());
+        }
         let limit = context.config.wait_timeout_ms * 1000;
         if limit > 0 && context.now >= wait.since + limit {
             let error = self.wait_timeout(context);

@@ -1,0 +1,137 @@
+//! Contact: what the router can tell by its own clock, whatever has become of its server's processes and disk.
+//!
+//! A topology is only as new as the controller that described it. So the router checks it against the mapped lease and
+//! against the time since a majority was reached, and notices when the controller falls silent.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use pg_ha_router_api::lease;
+use pg_ha_router_api::status::Status;
+use pg_ha_router_api::topology::{Role, Topology};
+use pg_ha_routing::balance;
+
+use crate::host::{Host, lock};
+use crate::system::{self, SharedWord};
+
+/// The agent passes on the controller's answer at least once a second.
+const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Default)]
+pub(crate) struct Contact(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// The topology as a controller has described it.
+    offered: Topology,
+    /// The word of the server's fence, while there is an agent.
+    lease: Option<SharedWord>,
+    /// The `controller_seen_at` of the last status.
+    controller_seen_at: i64,
+    /// When that last changed, and the members to ask if it stays. None once they are being asked.
+    heard: Option<(Instant, BTreeMap<u32, String>)>,
+    /// When the last news of the majority came, and for how long it had been silent then.
+    majority: Option<(Instant, Duration)>,
+}
+
+impl Contact {
+    /// Maps the lease of a server that has sent its settings.
+    pub(crate) fn attach(&self, host: &Host) {
+        lock(&self.0).lease = host.config().lease_file.as_deref().and_then(|path| {
+            SharedWord::open(path)
+                .inspect_err(|error| host.log(format!("could not map the lease in \"{path}\": {error}")))
+                .ok()
+        });
+    }
+
+    /// The agent has gone. The next postmaster has another page.
+    pub(crate) fn detach(&self) {
+        let mut state = lock(&self.0);
+        (state.lease, state.heard) = (None, None);
+    }
+
+    /// Returns whether the status has news from the controller. Otherwise the agent has repeated its last answer.
+    pub(crate) fn note_status(&self, Status { group, server }: &Status) -> bool {
+        let (mut state, now) = (lock(&self.0), Instant::now());
+        let is_news = state.controller_seen_at != server.controller_seen_at;
+        if is_news {
+            state.controller_seen_at = server.controller_seen_at;
+            state.heard = Some((now, group.dsns.clone()));
+            state.majority = Some((now, Duration::from_millis(group.cut_off_ms)));
+        }
+        is_news
+    }
+
+    /// Another member has answered with this topology, in place of the own controller.
+    pub(crate) fn note_answer(&self, topology: &Topology) {
+        let reached = topology.members.iter().filter(|member| member.reachable).count();
+        if topology.primary.is_some() || 2 * reached > topology.members.len() {
+            lock(&self.0).majority = Some((Instant::now(), Duration::ZERO));
+        }
+    }
+
+    /// The other members' connection strings, once, when the controller has fallen silent.
+    pub(crate) fn take_silence(&self) -> Option<BTreeMap<u32, String>> {
+        let mut state = lock(&self.0);
+        let (_, dsns) = state
+            .heard
+            .take_if(|(at, _)| at.elapsed() >= CONTROLLER_TIMEOUT)?;
+        Some(dsns)
+    }
+
+    /// Gives the host this topology or else the last one, as far as it holds now. Returns whether that is a change.
+    pub(crate) fn apply(&self, offered: Option<Topology>, host: &Host) -> bool {
+        // Held to the end, so that an older topology never overwrites a newer one.
+        let mut state = lock(&self.0);
+        if let Some(offered) = offered {
+            state.offered = offered;
+        }
+        let mut topology = state.offered.clone();
+        let word = state.lease.as_ref().map_or(lease::OPEN, SharedWord::load);
+        if lease::is_fenced(word, system::boottime_ms()) {
+            fence(&mut topology);
+        }
+        let limit = Duration::from_millis(host.config().refuse_after_ms);
+        if !limit.is_zero()
+            && state
+                .majority
+                .is_some_and(|(at, before)| before + at.elapsed() >= limit)
+        {
+            cut_off(&mut topology);
+        }
+        match (host.topology().is_cut_off, topology.is_cut_off) {
+            (false, true) => host.log("refusing clients of the read-write port: cut off from the group"),
+            (true, false) => host.log("accepting clients of the read-write port again"),
+            _ => {}
+        }
+        host.set_topology(topology)
+    }
+}
+
+/// The own server accepts no commits.
+fn fence(topology: &mut Topology) {
+    let local = topology.local;
+    topology.primary.take_if(|primary| *primary == local);
+    for member in &mut topology.members {
+        if member.id == local && member.role == Role::Primary {
+            "fenced".clone_into(&mut member.state);
+        }
+    }
+}
+
+/// No majority has been reached for `ha.router_refuse_after`. An own server that still accepts commits is proof of one.
+fn cut_off(topology: &mut Topology) {
+    let local = topology.local;
+    if topology.primary == Some(local) {
+        return;
+    }
+    topology.is_cut_off = true;
+    let primary = topology.primary.take();
+    let has_readers = topology.members.iter().any(balance::takes_reads);
+    for member in &mut topology.members {
+        member.reachable &= Some(member.id) != primary;
+        // The read port goes on with the rows that are here.
+        member.readable |= member.id == local && member.role != Role::Witness && !has_readers;
+    }
+}
