@@ -10,9 +10,8 @@
 //! acknowledge its commit. Hence the second check. An ERROR there would be a PANIC, so the session ends without sending
 //! the client anything.
 //!
-//! Under a sync policy a commit waits for standbys whatever the session's `synchronous_commit` is. A cancel request
-//! does not end that wait, because the client would see a successful commit. It is deferred until the commit is
-//! complete.
+//! Under a sync policy a commit waits for standbys whatever the session's `synchronous_commit` is, and no signal ends that
+//! wait ([`commit_wait`]).
 //!
 //! PostgreSQL's wait trusts a setting and the names that clients give. So the second check also verifies that enough
 //! members have the commit ([`crate::shmem::streams`]), and waits for them if they have not.
@@ -20,8 +19,10 @@
 //! Where [`later_callbacks`] may write, every commit is prepared as if it wrote, and the second check decides.
 #![allow(unsafe_code)]
 
+mod commit_wait;
 mod later_callbacks;
 pub(crate) mod reads;
+pub(crate) mod writes;
 
 use std::ffi::{c_char, c_int, c_void};
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
@@ -48,9 +49,6 @@ static COMMITTING: AtomicBool = AtomicBool::new(false);
 static WROTE_WAL: AtomicBool = AtomicBool::new(false);
 /// How many WAL records this process had written at the first check.
 static RECORDS_BEFORE: AtomicI64 = AtomicI64::new(0);
-/// A cancel request arrived during a commit.
-static CANCEL_DEFERRED: AtomicBool = AtomicBool::new(false);
-static HANDLER_INSTALLED: AtomicBool = AtomicBool::new(false);
 /// The session's own `synchronous_commit` while a commit has raised it; otherwise -1.
 static ASKED_SYNCHRONOUS_COMMIT: AtomicI32 = AtomicI32::new(-1);
 
@@ -135,6 +133,16 @@ pub(crate) fn require_open_to_read() {
     }
 }
 
+/// Raises if a statement must not write, rather than leave the decision to its commit. For [`writes`].
+fn require_open_to_write() {
+    if !is_exempt()
+        && shmem::area().is_some_and(|area| fence::has_lasted(&area.fence))
+        && let Some(reason) = why_closed()
+    {
+        fenced_error("write", reason).raise();
+    }
+}
+
 /// Raises if a commit must not go on. For code that commits without passing the callbacks.
 pub(crate) fn require_open() {
     if is_exempt() {
@@ -143,6 +151,12 @@ pub(crate) fn require_open() {
     if let Some(reason) = why_closed() {
         commit_error(reason).raise();
     }
+}
+
+/// Whether this is a primary that has accepted no commit since it started. Its WAL may hold commits that no standby has.
+pub(crate) fn awaits_first_opening() -> bool {
+    shmem::area().is_some_and(|area| fence::has_never_opened(&area.fence))
+        && !crate::pg::server::in_recovery()
 }
 
 /// Whether [`on_transaction_event`] has anything to do. Cannot raise or panic.
@@ -158,11 +172,19 @@ pub(crate) fn on_transaction_event(event: pg_sys::XactEvent::Type) {
         XACT_EVENT_PREPARE,
     };
     let may_be_distributed = reads::take_may_be_distributed();
+    let has_tried_to_write = writes::take_has_tried();
     match event {
         XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE if xact::wrote() || may_be_distributed => {
             begin_commit()
         }
-        XACT_EVENT_PRE_COMMIT if later_callbacks::may_exist() => arm(),
+        XACT_EVENT_PRE_COMMIT => {
+            if has_tried_to_write {
+                require_open();
+            }
+            if later_callbacks::may_exist() {
+                arm();
+            }
+        }
         XACT_EVENT_COMMIT => end_commit(Outcome::Committed),
         XACT_EVENT_PREPARE => end_commit(Outcome::TwoPhase),
         XACT_EVENT_ABORT => end_commit(Outcome::Aborted),
@@ -183,13 +205,13 @@ fn arm() {
         return;
     }
     if area.fence.commits_wait.load(Acquire) != 0 && !REPORTS.load(Relaxed) {
-        defer_cancels();
+        commit_wait::begin();
         raise_synchronous_commit();
     }
     WROTE_WAL.store(xact::wrote_wal(), Relaxed);
     RECORDS_BEFORE.store(xact::wal_records(), Relaxed);
     COMMITTING.store(true, Relaxed);
-    // Process a cancel request that arrived earlier, or it would end the wait for standbys. The abort clears the flag.
+    // Process a signal that arrived earlier, or it would end the wait for standbys. The abort clears the flag.
     crate::pg::server::check_for_interrupts();
 }
 
@@ -202,40 +224,41 @@ enum Outcome {
     TwoPhase,
 }
 
-/// Waits until the group's sync rule is met for the record that was just written. False if the wait was given up,
-/// because the fence closed or the process must exit. As a rule PostgreSQL has waited already, and this returns at once.
+/// Waits until the group's sync rule is met for the record that was just written, and the fence is open. As a rule both hold
+/// already. Returns whether the commit may be acknowledged.
 ///
-/// A commit's wait is never given up before [`later_callbacks`], which would take the commit for certain.
-fn wait_for_members(outcome: Outcome) -> bool {
+/// The wait for the members is never given up: the process keeps its locks, and [`later_callbacks`] would take the commit
+/// for certain. The wait for the fence ends unless that is a short one.
+fn wait_to_acknowledge(outcome: Outcome) -> bool {
     const LONGEST_PAUSE: Millis = Millis(16);
     let Some(area) = shmem::area().filter(|_| !REPORTS.load(Relaxed)) else {
-        return true;
+        return why_closed().is_none();
     };
-    let end = match outcome {
-        Outcome::Committed if wrote_before_commit_record() => xact::last_commit_end(),
+    let mut unconfirmed = match outcome {
+        Outcome::Committed if wrote_before_commit_record() => Some(Lsn(xact::last_commit_end())),
         // The server does not keep the end of these records, but it has flushed them.
-        Outcome::TwoPhase if !crate::pg::server::in_recovery() => crate::pg::flushed_wal(),
-        _ => return true,
+        Outcome::TwoPhase if !crate::pg::server::in_recovery() => Some(Lsn(crate::pg::flushed_wal())),
+        _ => None,
     };
     let mut pause = 1;
-    let mut unconfirmed = (outcome == Outcome::Committed && later_callbacks::may_exist())
-        .then(later_callbacks::Unconfirmed::default);
-    while !fence::is_open(&area.fence) && !streams::is_confirmed(area, Lsn(end)) {
-        // SAFETY: a flag that this process's signal handler sets.
-        let must_exit = unsafe { (&raw const pg_sys::ProcDiePending).read_volatile() } != 0;
-        if must_exit || why_closed().is_some() {
-            match &mut unconfirmed {
-                Some(unconfirmed) => unconfirmed.end_with_server(),
-                None => return false,
-            }
+    loop {
+        unconfirmed.take_if(|end| fence::is_open(&area.fence) || streams::is_confirmed(area, *end));
+        if unconfirmed.is_none() && why_closed().is_none() {
+            return true;
         }
+        if !crate::pg::server::postmaster_is_alive() {
+            crate::pg::server::exit_without_cleanup();
+        }
+        if unconfirmed.is_none() && (commit_wait::is_terminated() || fence::has_lasted(&area.fence)) {
+            return false;
+        }
+        commit_wait::begin();
         let events = pg_sys::WL_TIMEOUT | pg_sys::WL_POSTMASTER_DEATH;
         let wait_event = pg_sys::WaitEventIPC::WAIT_EVENT_SYNC_REP;
         // SAFETY: sleeps without touching the latch or handling interrupts.
         unsafe { pg_sys::WaitLatch(pg_sys::MyLatch, events as i32, pause, wait_event) };
         pause = (pause * 2).min(LONGEST_PAUSE.0.cast_signed());
     }
-    true
 }
 
 fn wrote_before_commit_record() -> bool {
@@ -256,16 +279,10 @@ fn end_commit(outcome: Outcome) {
         Outcome::Committed => xact::wrote(),
         Outcome::TwoPhase => true,
     };
-    if has_written && (!wait_for_members(outcome) || why_closed().is_some()) {
+    let may_acknowledge = !has_written || wait_to_acknowledge(outcome);
+    let is_client_released = commit_wait::end();
+    if is_client_released || !may_acknowledge {
         xact::withhold_acknowledgement();
-    }
-    if CANCEL_DEFERRED.swap(false, Relaxed) {
-        // Cancels the rest of the statement, if there is any (a procedure that commits and continues).
-        // SAFETY: flags of this process that its own signal handler sets.
-        unsafe {
-            pg_sys::QueryCancelPending = 1;
-            pg_sys::InterruptPending = 1;
-        }
     }
 }
 
@@ -292,31 +309,8 @@ fn set_synchronous_commit(value: i32) {
     }
 }
 
-/// Puts our handler of SIGINT in front of the server's, in sessions.
-fn defer_cancels() {
-    // SAFETY: a plain global of this process.
-    let session = unsafe { pg_sys::MyBackendType == pg_sys::BackendType::B_BACKEND };
-    if session && !HANDLER_INSTALLED.swap(true, Relaxed) {
-        // SAFETY: the handler only sets flags or calls the server's own.
-        unsafe { compat::install_signal_handler(libc::SIGINT, on_cancel) };
-    }
-}
-
-unsafe extern "C-unwind" fn on_cancel(signal: c_int) {
-    unsafe extern "C-unwind" {
-        // pgrx wraps it in a function that guards against errors, which cannot be called here.
-        fn StatementCancelHandler(signal: c_int);
-    }
-    if COMMITTING.load(Relaxed) {
-        CANCEL_DEFERRED.store(true, Relaxed);
-    } else {
-        // SAFETY: the server's own handler of this signal, in a signal handler.
-        unsafe { StatementCancelHandler(signal) };
-    }
-}
-
 /// The fence's part of the utility hook: COMMIT PREPARED and ROLLBACK PREPARED call no transaction callback, and
-/// `COPY table TO` reads without the executor.
+/// COPY and DDL read and write without the executor.
 pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     use pg_sys::TransactionStmtKind::{TRANS_STMT_COMMIT_PREPARED, TRANS_STMT_ROLLBACK_PREPARED};
     if statement
@@ -325,11 +319,16 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     {
         reads::reject_reads();
     }
-    let kind = statement.node::<pg_sys::TransactionStmt>()?.kind;
-    matches!(kind, TRANS_STMT_COMMIT_PREPARED | TRANS_STMT_ROLLBACK_PREPARED).then(|| {
-        begin_commit();
-        AfterStep::new(|| end_commit(Outcome::TwoPhase))
-    })
+    let Some(kind) = statement.node::<pg_sys::TransactionStmt>().map(|node| node.kind) else {
+        writes::before_utility(statement);
+        return None;
+    };
+    // In a block the server rejects them, and after a savepoint no callback would end what is begun here.
+    (matches!(kind, TRANS_STMT_COMMIT_PREPARED | TRANS_STMT_ROLLBACK_PREPARED) && statement.may_commit())
+        .then(|| {
+            begin_commit();
+            AfterStep::new(|| end_commit(Outcome::TwoPhase))
+        })
 }
 
 /// Whether the server should appear read-only to sessions.

@@ -193,11 +193,6 @@ pub(crate) fn shut_down(kept: &[i32], sender_timeout: Duration) {
     signal_postmaster(libc::SIGINT);
 }
 
-/// Requests an immediate shutdown. A requested restart still follows, and begins with crash recovery.
-pub(super) fn shut_down_immediately() {
-    signal_postmaster(libc::SIGQUIT);
-}
-
 /// Limits a shutdown, while the same postmaster is still waiting to restart. Its own processes will have exited by then,
 /// so an external process keeps the time.
 ///

@@ -5,6 +5,7 @@ use std::sync::OnceLock;
 
 use pgrx::{pg_guard, pg_sys};
 
+use crate::group::fence::writes;
 use crate::logical::apply::exec::foreign_writes;
 use crate::logical::capture::{trigger_filter, trigger_guard};
 use crate::logical::consistency::admission;
@@ -41,6 +42,9 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
         .unwrap_or(standard_ExecutorStart);
     // SAFETY: the hook's own arguments, passed on to the previous hook or to the server.
     unsafe {
+        if writes::must_check(&*(*query).plannedstmt, flags) {
+            check_fence(query);
+        }
         if gate::must_check(&*(*query).plannedstmt, flags) {
             check_gate(query);
         }
@@ -83,6 +87,14 @@ unsafe extern "C-unwind" fn filter_triggers(query: *mut pg_sys::QueryDesc) {
 unsafe extern "C-unwind" fn before(query: *mut pg_sys::QueryDesc) {
     // SAFETY: the caller's promise; a query has a plan.
     unsafe { trigger_guard::before_query(&*(*query).plannedstmt) };
+}
+
+/// # Safety
+/// The executor is about to start this query.
+#[pg_guard]
+unsafe extern "C-unwind" fn check_fence(query: *mut pg_sys::QueryDesc) {
+    // SAFETY: the caller's promise; a query has a plan.
+    unsafe { writes::before_query(&*(*query).plannedstmt) };
 }
 
 /// # Safety

@@ -315,3 +315,20 @@ pub(crate) fn origin_lock_tag(origin: u16) -> pg_sys::LOCKTAG {
         locktag_lockmethodid: pg_sys::USER_LOCKMETHOD as u8,
     }
 }
+
+/// Sends SIGTERM to every client backend that waits for a heavyweight lock. A signal handler may call it.
+pub(crate) fn terminate_waiting_sessions() {
+    // SAFETY: the entries live as long as the server, and single words of them are read without a lock. An entry's free list
+    // tells its kind, and never changes. As in `pg_terminate_backend()`, the process may be exiting just now.
+    unsafe {
+        let header = pg_sys::ProcGlobal;
+        for index in 0..(*header).allProcCount as usize {
+            let entry = (*header).allProcs.add(index);
+            if (*entry).procgloballist == &raw mut (*header).freeProcs
+                && !(&raw const (*entry).waitLock).read_volatile().is_null()
+            {
+                super::latch::terminate((&raw const (*entry).pid).read_volatile());
+            }
+        }
+    }
+}

@@ -61,6 +61,7 @@ pub(crate) mod shared_word;
 pub(crate) mod shell_commands;
 pub(crate) mod shm_mq;
 pub(crate) mod shmem;
+pub(crate) mod signal;
 pub(crate) mod slot;
 pub(crate) mod snapshot;
 pub(crate) mod snapshot_exemption;

@@ -84,15 +84,40 @@ pub(crate) fn override_setting(name: &str, value: &str) {
     unsafe { pg_sys::SetConfigOption(name.as_ptr(), value.as_ptr(), context, source) };
 }
 
-/// Whether the server is being stopped, and may wait for its sessions to end by themselves.
+/// Whether the server is being stopped, and may wait for its sessions to end by themselves. A signal handler may ask.
 pub(crate) fn is_stopping() -> bool {
     /// The line of the lock file that says so: LOCK_FILE_LINE_PM_STATUS of miscadmin.h.
     const STATUS: usize = 8;
-    encoding::read_file(data_directory().join("postmaster.pid")).is_ok_and(|lock| {
-        lock.lines()
-            .nth(STATUS - 1)
-            .is_some_and(|status| status.trim() == "stopping")
-    })
+    // The file has two paths and a few short lines.
+    let mut lock = [0_u8; 4 * pg_sys::MAXPGPATH as usize];
+    // SAFETY: reads at most the buffer's length. The server's processes run in the data directory.
+    let length = unsafe {
+        let file = libc::open(c"postmaster.pid".as_ptr(), libc::O_RDONLY | libc::O_CLOEXEC);
+        if file < 0 {
+            return false;
+        }
+        let length = libc::read(file, lock.as_mut_ptr().cast(), lock.len());
+        libc::close(file);
+        usize::try_from(length).unwrap_or(0)
+    };
+    let mut lines = lock
+        .get(..length)
+        .unwrap_or_default()
+        .split(|byte| *byte == b'\n');
+    lines
+        .nth(STATUS - 1)
+        .is_some_and(|status| status.trim_ascii() == b"stopping")
+}
+
+/// What this process is waiting for, as `pg_stat_activity` has it; 0 if nothing. For a signal handler.
+pub(crate) fn own_wait_event() -> u32 {
+    // SAFETY: null or this process's entry, in which it writes that one word itself.
+    unsafe {
+        match pg_sys::MyProc.is_null() {
+            true => 0,
+            false => (&raw const (*pg_sys::MyProc).wait_event_info).read_volatile(),
+        }
+    }
 }
 
 /// Whether the server runs normally, not in single-user mode or under pg_upgrade. In those modes pg_ha must not change

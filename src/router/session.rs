@@ -24,8 +24,9 @@ use pg_ha_router_api::backend::{
 };
 use pg_ha_router_api::directive::TEXT_BETWEEN;
 use pgrx::pg_catalog::pg_proc::{PgProc, ProVolatile};
-use pgrx::{pg_guard, pg_sys};
+use pgrx::{PgLogLevel, PgSqlErrorCode, pg_guard, pg_sys};
 
+use crate::group::fence;
 use crate::guc;
 use crate::pg::comm::{CommMethods, METHODS};
 use crate::pg::error::Report;
@@ -284,6 +285,14 @@ pub(crate) fn exempt_from_drain() {
 #[pg_guard]
 extern "C-unwind" fn report() {
     let mut reported = REPORTED.take();
+    if reported.lasting.is_none() && fence::awaits_first_opening() {
+        // A router that has not heard of a crash would show its clients commits that a failover can still lose.
+        pgrx::ereport!(
+            PgLogLevel::FATAL,
+            PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
+            "the server has not been confirmed as primary since it started"
+        );
+    }
     let mut pins = reported.lasting.map_or_else(Pins::default, |report| report.pins);
     let mut state = None;
     // SAFETY: a test of this process's own state.

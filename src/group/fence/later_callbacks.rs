@@ -6,9 +6,7 @@
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
 
-use crate::group::restart;
 use crate::pg::server;
 
 /// PostgreSQL's own libraries that are commonly preloaded. None has a commit callback.
@@ -19,9 +17,6 @@ const WITHOUT_CALLBACK: [&str; 5] = [
     "pg_prewarm",
     "pg_stat_statements",
 ];
-
-/// How long a stopping server's standbys have to confirm a commit. Walsenders outlive the backends.
-const GRACE: Duration = Duration::from_secs(1);
 
 static MAY_EXIST: AtomicBool = AtomicBool::new(false);
 
@@ -37,29 +32,4 @@ pub(super) fn register() {
 
 pub(super) fn may_exist() -> bool {
     MAY_EXIST.load(Relaxed)
-}
-
-/// The wait of a backend that may neither go on nor exit, since both would run the later callbacks.
-#[derive(Default)]
-pub(super) struct Unconfirmed {
-    stopping_since: Option<Instant>,
-}
-
-impl Unconfirmed {
-    /// Ends the whole server if it waits for this backend to stop. Call it between two looks at the standbys.
-    pub(super) fn end_with_server(&mut self) {
-        if !server::postmaster_is_alive() {
-            server::exit_without_cleanup();
-        }
-        if !server::is_stopping() {
-            return;
-        }
-        if self.stopping_since.get_or_insert_with(Instant::now).elapsed() >= GRACE {
-            pgrx::log!(
-                "pg_ha: requesting an immediate shutdown, because a commit is not confirmed by the standbys"
-            );
-            self.stopping_since = None;
-            restart::shut_down_immediately();
-        }
-    }
 }

@@ -100,7 +100,7 @@ unsafe fn reads_users_tables(query: *const pg_sys::QueryDesc) -> bool {
     }
 }
 
-fn is_user_table(relation: pg_sys::Oid) -> bool {
+pub(super) fn is_user_table(relation: pg_sys::Oid) -> bool {
     // Lower OIDs belong to the system catalogs and information_schema.
     const FIRST_NORMAL: u32 = 16_384;
     // SAFETY: lookups in the catalog caches, in a transaction. Citus keeps its tables in pg_catalog.

@@ -44,6 +44,11 @@ impl Timer {
         let now = unsafe { pg_sys::GetCurrentTimestamp() };
         enable_timeout_every(self.0, now + i64::from(milliseconds) * 1000, milliseconds);
     }
+
+    /// It cannot raise.
+    pub(crate) fn stop(&self) {
+        disable_timeout(self.0, false);
+    }
 }
 
 /// The socket of this backend's client, or -1.

@@ -20,12 +20,6 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         fence,
     ),
     Scenario::new(
-        "group_retried_commit",
-        "the manual's retry finds the row of an interrupted commit, and succeeds although no standby has it",
-        retry,
-    )
-    .full_only(),
-    Scenario::new(
         "group_fence_reads",
         "where stale reads are forbidden, a primary that reaches no quorum allows them, or hides its own \
          status",
@@ -74,6 +68,8 @@ fn fence(stage: &Stage) -> Result<()> {
     refused(&mut idle, "COMMIT PREPARED 'before'")?;
     refused(&mut idle, "ROLLBACK PREPARED 'before'")?;
     refused(&mut idle, "CREATE TABLE another (id int)")?;
+    refused(&mut idle, "DELETE FROM acknowledged WHERE id = -5")?;
+    refused(&mut idle, "CREATE TABLE IF NOT EXISTS acknowledged ()")?;
     // Reads continue, and new sessions see the fence at once.
     ensure!(
         idle.number(COMMITTED)? == 0,
@@ -142,46 +138,6 @@ fn lengthen_lease(primary: &Node) -> Result<()> {
             primary.text("SELECT extract(epoch FROM lease_remaining)::int FROM ha.status WHERE is_local")?;
         Ok(Probe::when(left.parse::<u32>()? > 15, left))
     })
-}
-
-fn retry(stage: &Stage) -> Result<()> {
-    const WAITING: &str = "FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query LIKE '%INTO orders%'";
-    let page = include_str!("../../../../docs/connect.md");
-    let insert = page
-        .split(r#"""""#)
-        .nth(1)
-        .context("the example has no text block")?;
-    let cluster = group::start(stage, group::plan(3))?;
-    let primary = group::primary(&cluster)?;
-    primary.exec("CREATE TABLE orders (id int PRIMARY KEY, item text)")?;
-    lengthen_lease(primary)?;
-    on_standbys(&cluster, primary, Node::freeze)?;
-    let attempt = || {
-        let (mut session, insert) = (primary.session()?, insert.replace("?, ?", "1, 'kettle'"));
-        let writing = thread::spawn(move || session.exec(&insert));
-        wait::until("the commit waits for a standby", TIMEOUT, || {
-            let waiting = primary.number(&format!("SELECT count(*) {WAITING}"))?;
-            Ok(Probe::when(
-                waiting == 1 || writing.is_finished(),
-                waiting.to_string(),
-            ))
-        })?;
-        ensure!(!writing.is_finished(), "the order was answered without a standby");
-        Ok(writing)
-    };
-    let first = attempt()?;
-    primary.exec(&format!("SELECT pg_terminate_backend(pid, 10000) {WAITING}"))?;
-    ensure!(
-        matches!(first.join(), Ok(Err(_))),
-        "the terminated session got no error"
-    );
-    let second = attempt()?;
-    on_standbys(&cluster, primary, Node::thaw)?;
-    second.join().map_err(|_| anyhow!("the session panicked"))??;
-    cluster
-        .nodes
-        .iter()
-        .try_for_each(|node| node.eventually("SELECT count(*) FROM orders", "1"))
 }
 
 fn cancel(stage: &Stage) -> Result<()> {

@@ -10,8 +10,10 @@ mod lost_host;
 mod memory;
 mod pooling;
 mod reads;
+mod release;
 mod session;
 mod sharing;
+mod unconfirmed;
 mod upgrade;
 mod wagtail;
 mod wire;
@@ -31,6 +33,8 @@ use crate::runner::scenario::{Scenario, Stage};
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     failover::SCENARIOS,
+    release::SCENARIOS,
+    unconfirmed::SCENARIOS,
     wagtail::SCENARIOS,
     upgrade::SCENARIOS,
     differential::SCENARIOS,

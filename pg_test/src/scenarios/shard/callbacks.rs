@@ -103,7 +103,11 @@ impl<'a> Unconfirmed<'a> {
         let what = format!("the commit waits after {function}()");
         wait::holds(&what, Duration::from_millis(700), || {
             ensure!(!callback_ran(self.primary, self.id), "the later callback has run");
-            ensure!(!self.client.is_finished(), "the client has an answer");
+            // A terminated session's client is released.
+            ensure!(
+                function == "pg_terminate_backend" || !self.client.is_finished(),
+                "the client has an answer"
+            );
             ensure!(process::is_alive(self.backend), "the backend has exited");
             Ok(())
         })

@@ -144,7 +144,11 @@ fn unconfirmed_decision(site: &Site<'_>) -> Result<()> {
             &format!("the shards wait after {function}()"),
             Duration::from_secs(1),
             || {
-                ensure!(!commit.is_finished(), "the client has an answer");
+                // A terminated session's client is released.
+                ensure!(
+                    function == "pg_terminate_backend" || !commit.is_finished(),
+                    "the client has an answer"
+                );
                 shards.iter().try_for_each(|shard| shard.expect(PREPARED, "1"))
             },
         )?;

@@ -1,0 +1,77 @@
+//! The write fence: a statement that writes fails on a fenced primary even if it changes nothing.
+//!
+//! `INSERT … ON CONFLICT DO NOTHING` that finds its row gets no transaction id, so its commit would pass the fence. But on a
+//! fenced server that row may be one that no standby has, and the client would take it for stored.
+//!
+//! While the fence may be a short one, only the commit fails. A transaction that outlasts it is not disturbed.
+#![allow(unsafe_code)]
+
+use std::ffi::c_int;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use pgrx::pg_sys;
+use pgrx::pg_sys::NodeTag::{T_AlterSystemStmt, T_ExecuteStmt, T_ExplainStmt, T_PrepareStmt};
+
+use super::reads::is_user_table;
+use crate::group::fence;
+use crate::pg::plan_tables::PlanTables;
+use crate::pg::utility::Statement;
+use crate::pg::{bgworker, server};
+
+/// The open transaction has run a statement that writes.
+static HAS_TRIED: AtomicBool = AtomicBool::new(false);
+
+/// Whether the transaction that is ending has tried to write. Call it once for each.
+pub(super) fn take_has_tried() -> bool {
+    HAS_TRIED.swap(false, Relaxed)
+}
+
+/// Whether [`before_query`] has anything to do. Raises nothing.
+#[inline]
+pub(crate) fn must_check(plan: &pg_sys::PlannedStmt, flags: c_int) -> bool {
+    !plan.resultRelations.is_null()
+        && flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0
+        && fence::is_active()
+}
+
+/// # Safety
+/// The executor is about to start this plan.
+pub(crate) unsafe fn before_query(plan: &pg_sys::PlannedStmt) {
+    if fence::why_closed().is_none() {
+        return HAS_TRIED.store(true, Relaxed);
+    }
+    // pg_ha's functions must work on a fenced server.
+    // SAFETY: the caller's promise.
+    if unsafe { PlanTables::of(plan) }
+        .targets
+        .into_iter()
+        .any(is_user_table)
+    {
+        note_or_reject();
+    }
+}
+
+/// For `COPY … FROM`, and for DDL such as `CREATE TABLE IF NOT EXISTS`.
+pub(super) fn before_utility(statement: &Statement) {
+    let tree = statement.tree();
+    // SAFETY: the statement is alive during the hook, and has a parse tree.
+    let writes = fence::is_active()
+        && !statement.is_subcommand()
+        && unsafe {
+            // The first changes no data, and the executor sees what the others run.
+            ![T_AlterSystemStmt, T_ExecuteStmt, T_ExplainStmt, T_PrepareStmt].contains(&(*tree).type_)
+                && pg_sys::GetCommandLogLevel(tree) != pg_sys::LogStmtLevel::LOGSTMT_ALL
+        };
+    if writes {
+        note_or_reject();
+    }
+}
+
+/// A standby rejects writes by itself, and pg_ha's workers answer no client.
+fn note_or_reject() {
+    if !server::in_recovery() && !bgworker::is_own() {
+        HAS_TRIED.store(true, Relaxed);
+        fence::require_open_to_write();
+    }
+}
