@@ -936,6 +936,14 @@ BEGIN
 END
 $function$;
 
+CREATE OR REPLACE FUNCTION ha.member_progress(node_name text, OUT progress text, OUT bytes_done bigint, OUT bytes_total bigint)
+ RETURNS SETOF record
+ LANGUAGE c
+ PARALLEL RESTRICTED ROWS 1
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS '$libdir/pg_ha', $function$member_progress_wrapper$function$;
+GRANT EXECUTE ON FUNCTION ha.member_progress(text) TO pg_monitor;
+
 CREATE OR REPLACE FUNCTION ha.merge_columns()
  RETURNS trigger
  LANGUAGE c

@@ -39,8 +39,12 @@ CREATE VIEW ha.status AS
         END AS pg_version,
     node_states.extension_version,
     node_states.clock_skew,
-    ha.is_restart_pending(node_states.node_name) AS pending_restart
-   FROM ha.node_states() node_states(node_name, group_name, region, role, state, is_local, epoch, timeline, lsn, lag_bytes, last_seen, version_num, extension_version, replay_lag, sync_state, lease_remaining, clock_skew);
+    ha.is_restart_pending(node_states.node_name) AS pending_restart,
+    member_progress.progress,
+    member_progress.bytes_done,
+    member_progress.bytes_total
+   FROM ha.node_states() node_states(node_name, group_name, region, role, state, is_local, epoch, timeline, lsn, lag_bytes, last_seen, version_num, extension_version, replay_lag, sync_state, lease_remaining, clock_skew)
+     LEFT JOIN LATERAL ha.member_progress(node_states.node_name) member_progress(progress, bytes_done, bytes_total) ON true;
 GRANT SELECT ON ha.status TO pg_monitor;
 
 CREATE VIEW ha.status_router AS
