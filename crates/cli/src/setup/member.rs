@@ -18,7 +18,7 @@ use crate::terminal::output::{self, Progress};
 
 /// How long a new member may make no progress before that counts as a failure.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same while its server starts or recovers, and may be waiting for a slow archive.
+/// The same while its server starts, recovers or is rebuilt, and may be waiting for a slow archive or a checkpoint.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a standby that streams may wait for its vote and its place in the sync set. Settings may rule it out.
 const ELIGIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,8 +45,10 @@ pub(crate) fn wait_for_member(session: &mut Session, server: &Server, name: &str
     let mut progress = Progress::new("waiting");
     let (mut advanced_at, mut tested_at) = (Instant::now(), Instant::now());
     let (mut catch_up, mut works_since, mut rejections) = (CatchUp::default(), None, 0);
+    let mut most_copied = None;
     session.poll(|connection| {
         let sql = "SELECT s.role, s.state, s.lsn - '0/0' AS position, s.lag_bytes, s.node_name, \
+                          to_jsonb(s) ->> 'bytes_done' AS copied, \
                           e.eligible OR e.priority = 0 OR s.role <> 'standby' OR count(*) OVER own < 3 AS ready, \
                           min(s.node_name::text) FILTER (WHERE s.role = 'primary') OVER own AS primary_name \
                      FROM ha.status s LEFT JOIN ha.explain_failover() e USING (node_name) \
@@ -77,10 +79,14 @@ pub(crate) fn wait_for_member(session: &mut Session, server: &Server, name: &str
         }
         let [position, lag] = ["position", "lag_bytes"].map(|name| column(name)?.parse::<i64>().ok());
         let limit = match state {
-            "starting" | "catching up" => RECOVERY_TIMEOUT,
+            "starting" | "catching up" | "rewinding" | "cloning" => RECOVERY_TIMEOUT,
             _ => CONTACT_TIMEOUT,
         };
-        if position.zip(lag).is_some_and(|(position, lag)| catch_up.advances(position, lag)) {
+        // A standby whose WAL is gone takes a base backup after all. Repeating a failed copy is no progress.
+        let copied = column("copied").and_then(|bytes| bytes.parse::<i64>().ok());
+        let copies = copied > most_copied;
+        most_copied = most_copied.max(copied);
+        if copies || position.zip(lag).is_some_and(|(position, lag)| catch_up.advances(position, lag)) {
             advanced_at = Instant::now();
         } else if advanced_at.elapsed() > limit + works_since.map_or(Duration::ZERO, |_| ELIGIBILITY_TIMEOUT) {
             let sql = "SELECT string_agg(check_name || ': ' || found, E'\\n') FROM ha.doctor() WHERE NOT ok";
