@@ -207,14 +207,15 @@ CREATE OR REPLACE VIEW ha.ddl_history AS
 COMMENT ON COLUMN ha.ddl_history.command IS
     'the statement. A role that may not read all tables sees ? in place of each string and number';
 
--- Progress of a rejoin ----------------------------------------------------------------------------------------
+-- Progress of a member ----------------------------------------------------------------------------------------
 
-CREATE FUNCTION ha.member_progress(node_name text, OUT progress text, OUT bytes_done bigint, OUT bytes_total bigint)
+CREATE FUNCTION ha.member_progress(node_name text, OUT progress text, OUT bytes_done bigint, OUT bytes_total bigint,
+                                   OUT last_error text)
     RETURNS SETOF record
     LANGUAGE c VOLATILE PARALLEL RESTRICTED ROWS 1 SET search_path = pg_catalog, pg_temp
     AS 'MODULE_PATHNAME', 'member_progress_wrapper';
 COMMENT ON FUNCTION ha.member_progress(text) IS
-    'internal: returns the columns progress, bytes_done and bytes_total of ha.status';
+    'internal: returns the columns progress, bytes_done, bytes_total and last_error of ha.status';
 REVOKE ALL ON FUNCTION ha.member_progress(text) FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION ha.member_progress(text) TO pg_monitor;
 
@@ -223,12 +224,14 @@ CREATE OR REPLACE VIEW ha.status AS
            replay_lag, sync_state, lease_remaining, last_seen,
            CASE WHEN version_num IS NOT NULL THEN version_num / 10000 || '.' || version_num % 10000 END AS pg_version,
            extension_version, clock_skew, ha.is_restart_pending(node_name) AS pending_restart,
-           progress, bytes_done, bytes_total
+           progress, bytes_done, bytes_total, last_error
       FROM ha.node_states() LEFT JOIN LATERAL ha.member_progress(node_name) ON true;
 COMMENT ON COLUMN ha.status.progress IS
     'what a member that is rewinding or cloning does now, and for how long and why that has not advanced';
 COMMENT ON COLUMN ha.status.bytes_done IS 'how much that member has copied';
 COMMENT ON COLUMN ha.status.bytes_total IS 'how much it has to copy in all, as estimated';
+COMMENT ON COLUMN ha.status.last_error IS
+    'why a member of the local group is unreachable, failing or stalled, or why its last attempt to rejoin failed';
 
 -- Privileges --------------------------------------------------------------------------------------------------
 

@@ -133,18 +133,22 @@ fn member_progress(
 ) -> TableIterator<
     'static,
     (
-        name!(progress, Text),
+        name!(progress, Option<Text>),
         name!(bytes_done, Option<i64>),
         name!(bytes_total, Option<i64>),
+        name!(last_error, Option<Text>),
     ),
 > {
-    let found = node_name.and_then(|Text(name)| status::rejoin_progress(&name));
-    TableIterator::new(found.map(|progress| {
-        let (done, total) = progress.bytes.unzip();
+    let mut nodes = status::nodes().into_iter();
+    let row = node_name.and_then(|Text(name)| nodes.find(|row| row.node_name == name));
+    TableIterator::new(row.map(|row| {
+        let progress = status::rejoin_progress(&row.node_name);
+        let (done, total) = progress.as_ref().and_then(|progress| progress.bytes).unzip();
         (
-            Text(progress.description),
+            progress.map(|progress| Text(progress.description)),
             done.map(u64::cast_signed),
             total.map(u64::cast_signed),
+            row.last_error.map(Text),
         )
     }))
 }

@@ -58,6 +58,9 @@ fn words(stage: &Stage) -> Result<()> {
         one.eventually("SELECT state FROM ha.status WHERE node_name = 'n2'", "stalled")?;
         let found = format!("stalled: %its {title} process (PID {pid}) is stopped");
         one.eventually(&finding("member \"n2\"", &found), "1")?;
+        let reason =
+            format!("SELECT node_name FROM ha.status WHERE last_error LIKE '%(PID {pid}) is stopped'");
+        one.expect(&reason, "n2")?;
         two.expect(&finding("local node: state", &found), "1")?;
         one.expect("SELECT node_name FROM ha.explain_failover() WHERE eligible", "n3")?;
         process::signal(pid, Signal::SIGCONT);

@@ -34,10 +34,12 @@ pub(super) fn nodes(nodes: &[Value]) -> String {
     };
     let rows = nodes.iter().map(|node| {
         let healthy = matches!(node["state"].as_str(), Some("running" | "streaming" | "delayed"));
+        // The findings say what is wrong with it.
+        let answers = matches!(node["state"].as_str(), Some("stalled" | "failing"));
         let mut notes = Vec::new();
         if let Some(progress) = node["progress"].as_str() {
             notes.push(printable(progress));
-        } else if !healthy && node["is_local"] != true {
+        } else if !healthy && !answers && node["is_local"] != true {
             notes.push(match node["last_seen_ago"].as_f64() {
                 Some(ago) => format!("last seen {} ago", output::duration(ago)),
                 None => "not seen".to_owned(),
