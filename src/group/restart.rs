@@ -19,7 +19,7 @@ use pgrx::{pg_guard, pg_sys};
 
 use super::rejoin::journal;
 use crate::guc;
-use crate::pg::{server, shell_commands, wal};
+use crate::pg::{server, shell_commands};
 
 /// The postmaster's command line.
 static ARGUMENTS: OnceLock<Vec<CString>> = OnceLock::new();
@@ -196,13 +196,14 @@ pub(crate) fn shut_down(kept: &[i32], sender_timeout: Duration) {
 /// Limits a shutdown, while the same postmaster is still waiting to restart. Its own processes will have exited by then,
 /// so an external process keeps the time.
 ///
-/// After one second the archiver begins no further file; the next primary sends the rest. From the third second on, its
-/// command and the checkpointer's are killed, and stopped processes are continued. Walsenders are ended, those in `kept`
-/// only after `sender_timeout`. That is repeated, because one whose standby does not read blocks while it sends its last
-/// error. After `limit` the shutdown becomes an immediate one.
+/// Each second, the server's processes get SIGTERM again; the walsenders in `kept` only after `sender_timeout`. That ends a
+/// process whose client has connected and says nothing, and one that blocks while it sends its last error. The archiver then
+/// begins no further file; the next primary sends the rest. From the third second on, its command and the checkpointer's are
+/// killed, and stopped processes are continued. After `limit` the shutdown becomes an immediate one.
 fn watch_shutdown(kept: &[i32], sender_timeout: Duration, limit: Option<Duration>) -> std::io::Result<()> {
     /// Runs while the restart request and the lock file's PID, directory and start time are unchanged. A command is killed
-    /// before its children, so that it cannot report a success. The checkpointer ignores SIGTERM.
+    /// before its children, so that it cannot report a success. The checkpointer and the logger ignore SIGTERM. A
+    /// postmaster with PID 1 also has children that are other programs.
     const WATCH: &str = r#"
         seen() { cksum < "$1" && sed -n 1,3p postmaster.pid; }
         children() { grep -ls "^PPid:.$1\$" /proc/[0-9]*/status | cut -d/ -f3; }
@@ -215,26 +216,21 @@ fn watch_shutdown(kept: &[i32], sender_timeout: Duration, limit: Option<Duration
             waited=$((waited + 1))
             for runner in $4; do
                 grep -qs "^PPid:.$1\$" "/proc/$runner/status" || continue
-                [ "$waited" -eq 1 ] && kill -TERM "$runner"
                 [ "$waited" -ge 3 ] && for command in $(children "$runner"); do end "$command"; done
             done
-            [ "$waited" -lt "$5" ] && senders=$7 || senders="$6 $7"
-            for sender in $senders; do
-                grep -qs "^PPid:.$1\$" "/proc/$sender/status" && kill -TERM "$sender"
+            for process in $(children "$1"); do
+                [ "$(cat "/proc/$process/comm")" = "$(cat "/proc/$1/comm")" ] || continue
+                [ "$waited" -ge 3 ] && kill -CONT "$process"
+                case " $6 " in *" $process "*) [ "$waited" -lt "$5" ] && continue; esac
+                kill -TERM "$process"
             done
-            [ "$waited" -ge 3 ] && kill -CONT $(children "$1")
         done
         kill -QUIT "$1"
     "#;
     let runners: Vec<String> = shell_commands::run_at_shutdown()
         .map(|pid| pid.to_string())
         .collect();
-    let senders = |is_kept: bool| -> Vec<String> {
-        let pids = wal::senders().into_iter().map(|sender| sender.pid);
-        pids.filter(|pid| kept.contains(pid) == is_kept)
-            .map(|pid| pid.to_string())
-            .collect()
-    };
+    let kept: Vec<String> = kept.iter().map(ToString::to_string).collect();
     Command::new("/bin/sh")
         .args(["-c", WATCH, "pg_ha"])
         .arg(server::postmaster_id().to_string())
@@ -242,8 +238,7 @@ fn watch_shutdown(kept: &[i32], sender_timeout: Duration, limit: Option<Duration
         .arg(limit.map_or(0, |limit| limit.as_secs().max(1)).to_string())
         .arg(runners.join(" "))
         .arg(sender_timeout.as_secs().max(1).to_string())
-        .arg(senders(true).join(" "))
-        .arg(senders(false).join(" "))
+        .arg(kept.join(" "))
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
