@@ -238,6 +238,8 @@ pub(crate) struct MemberView {
     /// Whether `pending_restart` is known.
     pub(crate) reports_restart: bool,
     pub(crate) pending_restart: bool,
+    /// It runs as a primary, and refuses commits.
+    pub(crate) is_fenced: bool,
     /// It answers, but its stream or one of its processes does not advance.
     pub(crate) is_stalled: bool,
     /// Why it cannot be reached, rejects requests, cannot serve or is stalled.

@@ -111,6 +111,7 @@ fn members() -> Vec<NodeRow> {
             // The fence closes when the lease expires, possibly before the controller publishes that.
             state: match state_name(view.state.as_str()) {
                 "running" if view.is_local && fenced => "fenced",
+                "running" if !view.is_local && view.is_fenced && !is_stale => "fenced",
                 _ if is_stale && view.is_local => "stalled",
                 _ if is_stale => "unknown",
                 state => state,

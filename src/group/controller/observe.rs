@@ -18,6 +18,7 @@ use crate::group::{recovery_settings, run_id, settings};
 use crate::pg::wal::{self, Checkpoint, files};
 use crate::pg::{self, server, shell_commands};
 use crate::shmem::mailbox::request::MemberFault;
+use crate::shmem::{self, fence};
 
 /// How often files are read that change rarely.
 const FILE_INTERVAL: Duration = Duration::from_millis(500);
@@ -364,6 +365,7 @@ pub(super) fn member_status(status: &ServerStatus, observer: &mut Observer) -> M
         keeps_entries: true,
         limits: observer.limits,
         wants_checkpoint: observer.wants_checkpoint,
+        fenced: !in_recovery && shmem::area().is_some_and(|area| fence::closed(&area.fence).is_some()),
         port_probes: observer.port_probes.clone(),
         pending_restart: Some(observer.pending_restart),
     }

@@ -129,6 +129,7 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
             (Some(member_status), true) => member_status.state.as_str(),
         });
     if let Some(member_status) = member_status {
+        view.is_fenced = member_status.fenced;
         view.timeline = member_status.timeline().0;
         view.lsn = member_status.lsn().0;
         view.replay_lsn = member_status.replayed;

@@ -67,6 +67,9 @@ pub(crate) struct MemberStatus {
     /// The member's server is being rewound or re-cloned. Releases before 0.5.0 send nothing meanwhile.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) rejoin: Option<RejoinReport>,
+    /// It runs as a primary, and refuses commits. Releases before 0.5.0 neither send nor read it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) fenced: bool,
     /// Whether it could connect to each other member's port, by node id. Releases before 0.5.0 neither send nor read it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) port_probes: BTreeMap<u16, bool>,
