@@ -12,7 +12,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::Ordering::{AcqRel, Acquire};
 use std::time::{Duration, Instant};
 
-use pg_ha_failover::ServerRole;
+use pg_ha_failover::{PrimaryHealth, ServerRole};
 use pg_ha_model::group::{Entries, GroupState, Member, MemberKind};
 use pg_ha_model::{Conninfo, NodeId};
 use pg_ha_router_api::message::SOCKET_FILE;
@@ -289,10 +289,13 @@ fn cut_off_for(view: &View, state: &GroupState, me: NodeId, start: Instant) -> D
     let mut silences: Vec<Duration> = state.voters().map(|member| silence(member.id.node)).collect();
     silences.sort_unstable();
     let of_majority = silences.into_iter().nth(state.majority().saturating_sub(1));
-    let mut peers = view.peer_status.iter();
-    let others_stream =
-        peers.any(|(node, peer)| view.is_responsive(*node) && peer.member_status.state == "streaming");
-    let of_primary = state.confirmed().filter(|_| others_stream).map(silence);
+    let sees_primary = |node: &NodeId| {
+        let status = view.rules().and_then(|rules| rules.peer_status(*node));
+        view.is_responsive(*node)
+            && status.is_some_and(|(_, status)| status.primary_health == PrimaryHealth::Writing)
+    };
+    let others_see_it = view.peer_status.keys().any(sees_primary);
+    let of_primary = state.confirmed().filter(|_| others_see_it).map(silence);
     of_majority.max(of_primary).unwrap_or_default()
 }
 
