@@ -201,10 +201,7 @@ impl Run<'_> {
     }
 
     fn excuse(&self, client: &Client) -> Option<&'static str> {
-        match client.route {
-            Route::Router(place) => expectation::excuse(self.members.combination, place),
-            Route::Newcomer | Route::Direct => None,
-        }
+        expectation::excuse(self.members.combination, client.route)
     }
 
     /// What each member but the primary really does, against what `ha.status` and the doctor say of it.

@@ -1,6 +1,7 @@
 //! The expectation: what must be possible while a fault lasts. It follows from the combination alone, and never from
 //! what the servers do.
 
+use super::clients::Route;
 use super::combination::{Combination, During, Fault, Place, Policy};
 
 /// Which members may become the primary.
@@ -133,11 +134,18 @@ fn are_connected(combination: Combination, one: Place, other: Place) -> bool {
         }
 }
 
-/// The list of exceptions: why the client of this member's router may be left without an answer.
-pub(super) fn excuse(combination: Combination, router: Place) -> Option<&'static str> {
-    (combination.fault == Fault::Router && combination.faulty().contains(&router)).then_some(
-        "a stopped router cannot answer, and its kernel acknowledges keepalives; only the driver's own timeout helps",
-    )
+/// The list of exceptions: why a client may be left without an answer.
+pub(super) fn excuse(combination: Combination, route: Route) -> Option<&'static str> {
+    let is_faulty = |place| combination.faulty().contains(&place);
+    match (combination.fault, route) {
+        (Fault::Router, Route::Router(place)) if is_faulty(place) => Some(
+            "a stopped router cannot answer, and its kernel acknowledges keepalives; only the driver's own timeout helps",
+        ),
+        (Fault::FrozenDisk, Route::Direct) if is_faulty(Place::Primary) => {
+            Some("a backend that is blocked in a write takes no signal, and no other process has its socket")
+        }
+        _ => None,
+    }
 }
 
 #[cfg(test)]

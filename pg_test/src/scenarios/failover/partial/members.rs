@@ -41,10 +41,8 @@ impl Members {
         for node in members.with_data() {
             wait_for(node, uncovered, "0")?;
             // As `pg_ha init` sets it.
-            if node.number("SELECT count(*) FROM pg_settings WHERE name = 'ha.router_refuse_after'")? == 1 {
-                node.configure(&[("ha.router_refuse_after", "10s")])?;
-                node.exec("SELECT pg_reload_conf()")?;
-            }
+            node.configure(&[("ha.router_refuse_after", "10s")])?;
+            node.exec("SELECT pg_reload_conf()")?;
         }
         Ok(members)
     }

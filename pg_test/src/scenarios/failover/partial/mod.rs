@@ -105,9 +105,7 @@ const POINTS: &[Need] = &[Need::Root, Need::InjectionPoints];
 
 /// A combination for the default tier.
 const fn central(name: &'static str) -> Scenario {
-    Scenario::new(name, STORY, run_named)
-        .needs(&[Need::Root])
-        .full_only()
+    Scenario::new(name, STORY, run_named).needs(&[Need::Root])
 }
 
 const fn variant(name: &'static str) -> Scenario {
