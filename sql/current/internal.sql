@@ -936,7 +936,7 @@ BEGIN
 END
 $function$;
 
-CREATE OR REPLACE FUNCTION ha.member_progress(node_name text, OUT progress text, OUT bytes_done bigint, OUT bytes_total bigint)
+CREATE OR REPLACE FUNCTION ha.member_progress(node_name text, OUT progress text, OUT bytes_done bigint, OUT bytes_total bigint, OUT last_error text)
  RETURNS SETOF record
  LANGUAGE c
  PARALLEL RESTRICTED ROWS 1

@@ -42,9 +42,10 @@ CREATE VIEW ha.status AS
     ha.is_restart_pending(node_states.node_name) AS pending_restart,
     member_progress.progress,
     member_progress.bytes_done,
-    member_progress.bytes_total
+    member_progress.bytes_total,
+    member_progress.last_error
    FROM ha.node_states() node_states(node_name, group_name, region, role, state, is_local, epoch, timeline, lsn, lag_bytes, last_seen, version_num, extension_version, replay_lag, sync_state, lease_remaining, clock_skew)
-     LEFT JOIN LATERAL ha.member_progress(node_states.node_name) member_progress(progress, bytes_done, bytes_total) ON true;
+     LEFT JOIN LATERAL ha.member_progress(node_states.node_name) member_progress(progress, bytes_done, bytes_total, last_error) ON true;
 GRANT SELECT ON ha.status TO pg_monitor;
 
 CREATE VIEW ha.status_router AS
