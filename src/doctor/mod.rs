@@ -115,15 +115,18 @@ fn of_database(other_groups: bool, tables: &mut TableChecks) -> SqlResult<Vec<Ch
 
 /// The checks of the server itself.
 fn server_checks(subscriptions: &[Subscription], is_witness: bool) -> SqlResult<Vec<Check>> {
+    let subscribers = catalog::provider_slots()?.len();
     let mut checks = prerequisites::server_checks(ReplicationLoad {
         subscriptions: subscriptions.len(),
-        subscribers: catalog::provider_slots()?.len(),
+        subscribers,
         origins: origins::count()?.max(origins_needed(subscriptions)?),
     });
     checks.extend(archive::all()?);
     if !is_witness {
         checks.extend(backup::all());
-        checks.extend(crate::node::output_plugin::pending_list());
+        checks.extend(crate::node::output_plugin::upcoming_list(
+            subscribers > 0 || !subscriptions.is_empty(),
+        ));
     }
     checks.extend([runtime::library(), runtime::data_directory()]);
     checks.extend(router::checks());

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::rejoin::journal::{read_json, write_json};
 use super::slot_sync::archive::CLONE_LABEL;
 use super::{membership, restart, run_id, sharded};
-use crate::node::{output_plugin, state_dir};
+use crate::node::state_dir;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{config, encoding, server};
 use crate::{guc, shmem};
@@ -167,7 +167,6 @@ fn is_restored_backup() -> bool {
 /// Applies the file to this process. If it cannot be read, the overrides stay as they are.
 fn apply() {
     sharded::apply();
-    output_plugin::allow_by_default();
     let flag = server::is_startup_process()
         .then(shmem::area)
         .flatten()

@@ -109,33 +109,6 @@ pub(crate) fn set_override(name: &CStr, value: Option<&str>) {
     }
 }
 
-/// The built-in default of a text setting. `None` if the server lacks the setting, or something has replaced the default.
-pub(crate) fn default_in_use(name: &CStr) -> Option<String> {
-    // SAFETY: the record lives as long as the process, and its text is copied at once.
-    unsafe {
-        let setting = &*string_setting(name)?;
-        (setting.gen_.reset_source == GucSource::PGC_S_DEFAULT).then(|| text(setting.boot_val))
-    }
-}
-
-/// Gives a reloadable text setting a default that is computed at run time. Every other source outranks it.
-pub(crate) fn set_default(name: &CStr, value: &str) {
-    let Ok(value) = CString::new(value) else { return };
-    // SAFETY: the server copies the value. At level LOG it reports a bad one and raises nothing.
-    unsafe {
-        pg_sys::set_config_option(
-            name.as_ptr(),
-            value.as_ptr(),
-            GucContext::PGC_SIGHUP,
-            GucSource::PGC_S_DYNAMIC_DEFAULT,
-            GucAction::GUC_ACTION_SET,
-            true,
-            pg_sys::LOG.cast_signed(),
-            false,
-        );
-    }
-}
-
 /// The value that the files or the command line give a text setting, whether or not it is overridden.
 pub(crate) fn configured_value(name: &CStr) -> String {
     // SAFETY: the record lives as long as the process, and its text is copied at once.

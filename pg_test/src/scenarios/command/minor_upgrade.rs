@@ -40,6 +40,15 @@ fn minor_upgrade(stage: &Stage) -> Result<()> {
         }
         trimmed_output(user.program("pg_ha").args(["start", "-D", name]))?;
     }
+    let findings = format!(
+        "SELECT string_agg(check_name, ', ') FROM ha.doctor() WHERE NOT ok AND check_name ^@ '{NAME}'"
+    );
+    let has_setting = stage.install.has_setting(NAME);
+    let warning = match has_setting {
+        true => NAME.to_owned(),
+        false => format!("{NAME} after a minor upgrade"),
+    };
+    user.wait_for_value(&admin, &findings, &warning)?;
     for (id, dsn) in [(1, &first), (2, &second)] {
         user.wait_for_value(
             dsn,
@@ -47,13 +56,6 @@ fn minor_upgrade(stage: &Stage) -> Result<()> {
             "t",
         )?;
     }
-    for dsn in [&first, &second] {
-        user.wait_for_value(dsn, "SELECT sum(id) FROM orders", "3")?;
-    }
-    let findings = format!(
-        "SELECT string_agg(check_name, ', ') FROM ha.doctor() WHERE NOT ok AND check_name ^@ '{NAME}'"
-    );
-    user.wait_for_value(&admin, &findings, "")?;
 
     // The administrator lists another plugin, and forgets pg_ha.
     let file = user.home.join("n1/postgresql.conf");
@@ -61,17 +63,20 @@ fn minor_upgrade(stage: &Stage) -> Result<()> {
     fs::write(&file, format!("{original}{NAME} = 'wal2json'\n"))?;
     let found = user.sql(&admin, &findings)?;
     ensure!(
-        found == format!("{NAME} in the configuration files"),
+        found.contains(&format!("{NAME} in the configuration files")),
         "the doctor finds {found:?}"
     );
-    if !stage.install.has_setting(NAME) {
-        return Ok(());
-    }
-    let show = format!("SHOW {NAME}");
-    user.sql(&admin, "SELECT pg_reload_conf()")?;
-    user.wait_for_value(&admin, &show, "wal2json")?;
-    user.wait_for_value(&admin, &findings, NAME)?;
     fs::write(&file, original)?;
-    user.sql(&admin, "SELECT pg_reload_conf()")?;
-    user.wait_for_value(&admin, &show, "pgoutput, test_decoding, pg_ha")
+
+    // With the line that the doctor names, the changes that were held back arrive.
+    for name in ["n1", "n2"].into_iter().filter(|_| has_setting) {
+        let file = user.home.join(name).join("postgresql.conf");
+        let text = fs::read_to_string(&file)?;
+        fs::write(file, format!("{text}{NAME} = 'pgoutput, test_decoding, pg_ha'\n"))?;
+        user.sql(&user.superuser(name, "shop")?, "SELECT pg_reload_conf()")?;
+    }
+    for dsn in [&first, &second] {
+        user.wait_for_value(dsn, "SELECT sum(id) FROM orders", "3")?;
+    }
+    user.wait_for_value(&admin, &findings, if has_setting { "" } else { &warning })
 }
