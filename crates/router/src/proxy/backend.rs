@@ -19,7 +19,7 @@ use socket2::{SockAddr, Socket, Type};
 
 use super::connection::{Connection, Received};
 use super::shared::{self, ClientEvent, PoolData, Shared, lossy};
-use super::{cancel, certificate};
+use super::{cancel, certificate, login};
 use crate::host::lock;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -483,5 +483,32 @@ pub(super) fn open(
     let gives_up = !is_transient || subpool.access != Access::Primary;
     for client in shared.with_state(|state| state.pools.open_failed(subpool, gives_up, shared.now())) {
         shared.send(client, ClientEvent::Failed(subpool, error.clone()));
+    }
+    if error.code == "08001" {
+        send_away(shared, subpool);
+    }
+}
+
+/// The primary cannot be connected to from here, although the controller may reach it over connections that are open. Ends
+/// the clients that have waited for it for `ha.router_refuse_after`.
+fn send_away(shared: &Arc<Shared>, subpool: SubpoolKey) {
+    let (limit, now) = (shared.host.config().refuse_after_ms * 1000, shared.now());
+    if limit == 0 {
+        return;
+    }
+    let overdue: Vec<_> = shared.with_state(|state| {
+        let waiting = state
+            .pools
+            .subpools()
+            .get(&subpool)
+            .into_iter()
+            .flat_map(|known| &known.waiting);
+        waiting
+            .filter(|(_, since)| now >= since + limit)
+            .map(|(client, _)| *client)
+            .collect()
+    });
+    for client in overdue {
+        shared.send(client, ClientEvent::Failed(subpool, login::cut_off()));
     }
 }

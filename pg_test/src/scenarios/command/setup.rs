@@ -79,6 +79,7 @@ fn group(stage: &Stage) -> Result<()> {
         user.sql(&superuser, "SHOW max_connections")? == "40",
         "a standby did not inherit a setting"
     );
+    ensure!(user.sql(&superuser, "SHOW ha.router_refuse_after")? == "10s");
     let link = user.sql(
         &superuser,
         "SELECT substring(min(dsn) FROM 'password=(\\w+)') FROM ha.node_catalog",

@@ -8,9 +8,9 @@ use anyhow::{Result, ensure};
 use super::unconfirmed::{Stalled, await_waiting, direct, start_strict};
 use super::wire::{Wire, query, startup};
 use super::{await_router, connect, output, routed};
-use crate::faults::{Network, in_namespace};
+use crate::faults::{Direction, Network, in_namespace};
 use crate::harness::group;
-use crate::harness::node::Node;
+use crate::harness::node::{Node, Stop};
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
@@ -19,6 +19,13 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "commit_wait_cut",
         "the clients of a primary that is cut off get no answer, or its router keeps them from the new primary",
         cut,
+    )
+    .needs(&[Need::Root])
+    .full_only(),
+    Scenario::new(
+        "commit_wait_link",
+        "a router that alone cannot reach the primary holds its clients, or one with a majority sends them away",
+        link,
     )
     .needs(&[Need::Root])
     .full_only(),
@@ -148,6 +155,56 @@ fn cut(stage: &Stage) -> Result<()> {
         client(old, old.router_port())?.check(ROWS, "5").map(Probe::Ready)
     })?;
     cluster.on_all(|node| node.eventually(ROWS, "5"))
+}
+
+fn link(stage: &Stage) -> Result<()> {
+    let plan = routed(group::plan(3)).with("ha.router_refuse_after", "4s");
+    let cluster = group::start(stage, plan.in_namespaces())?;
+    let (primary, network) = (cluster.node(1)?, cluster.network()?);
+    let client = |number: usize| {
+        in_namespace(network.namespace(number)?, || {
+            await_router(cluster.node(number)?)?;
+            connect(&cluster, cluster.node(number)?)
+        })
+    };
+    primary.exec("SELECT ha.pause()")?;
+    let (mut near, mut far) = (client(2)?, client(3)?);
+    network.cut(1, 3, Direction::BothWays)?;
+    wait::until("the far router refuses logins", TIMEOUT, || {
+        let refusal = client(3).err().map(|error| error.to_string()).unwrap_or_default();
+        Ok(Probe::when(refusal.contains("57P03"), refusal))
+    })?;
+    far.send(&[&insert(1)])?;
+    expect_end(&mut far, "ERROR 57P03")?;
+    near.run("INSERT INTO acknowledged VALUES (2)")?;
+    network.heal()?;
+    group::wait_complete(&cluster)?;
+
+    // The controllers' connections go on, but the router cannot open a backend for another database.
+    wait::until("the far router takes clients again", TIMEOUT, || {
+        client(3).map(Probe::Ready)
+    })?;
+    network.drop_new_connections(3)?;
+    let port = cluster.node(3)?.router_port();
+    let hello = startup(0, &[("user", "postgres"), ("database", "template1")]);
+    let refusal = in_namespace(network.namespace(3)?, || Wire::open(port))?.ask(&[&hello])?;
+    ensure!(
+        refusal.tags == "E" && refusal.lines == ["ERROR 57P03"],
+        "a login got {refusal:?}"
+    );
+    network.heal()?;
+
+    // The standbys are a majority, so their routers hold clients for as long as there is no primary.
+    primary.stop(Stop::Fast)?;
+    let state = "SELECT state FROM ha.status WHERE role = 'primary'";
+    cluster.node(2)?.eventually(state, "unreachable")?;
+    near.send(&[&insert(3)])?;
+    wait::holds("logins are accepted", Duration::from_secs(6), || {
+        client(2).map(drop)
+    })?;
+    primary.start()?;
+    near.expect("")?;
+    primary.expect(ROWS, "2,3")
 }
 
 fn stalled_controller(stage: &Stage) -> Result<()> {
