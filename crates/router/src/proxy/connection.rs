@@ -5,6 +5,7 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::mem::MaybeUninit;
+use std::ops::{Deref, DerefMut};
 use std::os::fd::{AsRawFd, RawFd};
 use std::time::Duration;
 
@@ -20,7 +21,30 @@ const KEPT_CAPACITY: usize = 1024;
 
 enum Transport {
     Plain(Socket),
-    Tls(Box<SslStream<Socket>>),
+    Tls(Box<TlsStream>),
+}
+
+/// A TLS stream that announces its end, as PostgreSQL does. libpq takes a cancel request for failed without that.
+struct TlsStream(SslStream<Socket>);
+
+impl Drop for TlsStream {
+    fn drop(&mut self) {
+        let _peer_may_be_gone = self.0.shutdown();
+    }
+}
+
+impl Deref for TlsStream {
+    type Target = SslStream<Socket>;
+
+    fn deref(&self) -> &SslStream<Socket> {
+        &self.0
+    }
+}
+
+impl DerefMut for TlsStream {
+    fn deref_mut(&mut self) -> &mut SslStream<Socket> {
+        &mut self.0
+    }
 }
 
 /// The result of a read.
@@ -97,7 +121,7 @@ impl Connection {
     /// Puts TLS on top. `ssl` is in the state to accept or to connect, and [`Connection::handshake`] follows.
     pub(super) fn with_tls(mut self, ssl: Ssl) -> io::Result<Connection> {
         if let Transport::Plain(socket) = self.transport {
-            self.transport = Transport::Tls(Box::new(SslStream::new(ssl, socket)?));
+            self.transport = Transport::Tls(Box::new(TlsStream(SslStream::new(ssl, socket)?)));
         }
         Ok(self)
     }
