@@ -4,7 +4,7 @@ use crate::group::recovery_settings;
 use crate::node::prerequisites::Check;
 use crate::pg::compat::abi;
 use crate::pg::slot::logical;
-use crate::pg::{disk, server};
+use crate::pg::{disk, server, thread};
 use crate::shmem::layout::MAX_SLOTS;
 
 /// The name of the check for paused replay.
@@ -32,7 +32,8 @@ pub(super) fn library() -> Check {
 }
 
 pub(super) fn data_directory() -> Check {
-    let probed = disk::probe(&server::data_directory());
+    let directory = server::data_directory();
+    let probed = thread::probe_disk(move || disk::probe(&directory));
     Check::new(
         "data directory",
         probed.is_ok(),

@@ -223,7 +223,7 @@ pub(crate) fn state_directory() -> Check {
         Err(error) => Check::new(
             STATE_DIRECTORY,
             false,
-            error.to_string(),
+            error,
             WANTED,
             format!(
                 "Check the free space, owner and permissions of \"{}\". A member that cannot write there cannot vote. To move it, set ha.state_directory and restart the server.",

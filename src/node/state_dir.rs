@@ -216,8 +216,13 @@ pub(crate) fn lock(name: &str, timeout: Duration) -> Result<Lock, Error> {
 }
 
 /// Makes sure that the state directory is there and can be written to.
-pub(crate) fn probe() -> Result<(), Error> {
-    probe_at(&ensure_directory()?)
+pub(crate) fn probe() -> Result<(), String> {
+    // Creating a directory would wait for a frozen disk even if it exists.
+    let path = match directory() {
+        path if path.is_dir() => path,
+        _ => ensure_directory().map_err(|error| error.to_string())?,
+    };
+    crate::pg::thread::probe_disk(move || probe_at(&path).map_err(|error| error.to_string()))
 }
 
 /// Checks that `directory` takes a new file with content, and that Raft's log in it can be appended to. Calls nothing of

@@ -2,10 +2,11 @@
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
-use std::net::{IpAddr, TcpStream};
+use std::net::{IpAddr, Shutdown, TcpStream};
 use std::os::fd::BorrowedFd;
 use std::ptr;
 use std::sync::atomic::Ordering::SeqCst;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use pg_ha_model::Conninfo;
@@ -22,6 +23,8 @@ const SESSION_SETTINGS: &str = "SELECT pg_catalog.set_config(name, value, false)
      ('search_path', 'pg_catalog, pg_temp'), ('statement_timeout', '0'), ('idle_session_timeout', '0'), \
      ('DateStyle', 'ISO'), ('IntervalStyle', 'postgres'), ('client_min_messages', 'warning')) AS setting (name, value)";
 
+/// A server that takes longer for statements that need no work counts as hung.
+pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A statement's parameter: text or NULL.
@@ -90,8 +93,10 @@ impl Connection {
     pub(crate) fn open(parameters: &Conninfo) -> Result<Connection> {
         let connection = Connection::log_in(parameters)?;
         // A standby refuses every query of a serializable transaction, also one that calls set_config().
-        connection.execute("SET default_transaction_isolation = 'read committed'", &[])?;
-        connection.execute(SESSION_SETTINGS, &[])?;
+        connection.within(ANSWER_TIMEOUT, || {
+            connection.execute("SET default_transaction_isolation = 'read committed'", &[])?;
+            connection.execute(SESSION_SETTINGS, &[])
+        })?;
         Ok(connection)
     }
 
@@ -341,6 +346,31 @@ impl Connection {
         result
     }
 
+    /// Runs `work`, and ends the connection if that takes longer than `limit`. A server whose disk hangs still answers
+    /// keepalives, and heeds no `statement_timeout`.
+    pub(crate) fn within<T>(&self, limit: Duration, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        let Some(socket) = self.socket() else {
+            return work();
+        };
+        let (finished, wait) = mpsc::channel::<()>();
+        let timer = std::thread::spawn(move || {
+            wait.recv_timeout(limit) == Err(RecvTimeoutError::Timeout)
+                && socket.shutdown(Shutdown::Both).is_ok()
+        });
+        let result = work();
+        drop(finished);
+        if !timer.join().unwrap_or(false) {
+            return result;
+        }
+        let mut error = Error::new(format!(
+            "the server has not answered within {} s",
+            limit.as_secs()
+        ))
+        .hint("Its disk or one of its processes may hang. Run \"pg_ha status\" on another member.");
+        error.cause = Cause::ConnectionLost;
+        Err(error)
+    }
+
     /// The SCRAM verifier of a password, so that statements and logs never contain the password itself.
     pub(crate) fn verifier(&self, role: &str, password: &str) -> Result<String> {
         let (role, password) = (c_string(role)?, c_string(password)?);
@@ -388,11 +418,16 @@ impl Connection {
 
     /// This host's address on the way to the server; `None` for a Unix socket.
     pub(crate) fn local_address(&self) -> Option<IpAddr> {
+        Some(self.socket()?.local_addr().ok()?.ip())
+    }
+
+    /// A second handle of the connection's socket, which may also be a Unix socket.
+    fn socket(&self) -> Option<TcpStream> {
         // SAFETY: the connection is valid.
         let socket = Some(unsafe { pq::PQsocket(self.raw) }).filter(|socket| *socket >= 0)?;
         // SAFETY: libpq keeps the descriptor open until the next call on this connection.
         let duplicate = unsafe { BorrowedFd::borrow_raw(socket) }.try_clone_to_owned();
-        Some(TcpStream::from(duplicate.ok()?).local_addr().ok()?.ip())
+        Some(TcpStream::from(duplicate.ok()?))
     }
 }
 

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use self::rows::{ClusterStatus, finding};
 use self::shards::Shards;
-use super::connection::Connection;
+use super::connection::{ANSWER_TIMEOUT, Connection};
 use super::node::Node;
 use super::session::{self, Login, Session};
 use crate::terminal::error::{Error, Result};
@@ -205,6 +205,12 @@ fn ask(
 }
 
 fn read_group(connection: &Connection, is_sharded: bool) -> Result<(String, ClusterStatus)> {
+    // A sharded group's views wait for the other groups.
+    let limit = ANSWER_TIMEOUT * if is_sharded { 8 } else { 1 };
+    connection.within(limit, || read_views(connection, is_sharded))
+}
+
+fn read_views(connection: &Connection, is_sharded: bool) -> Result<(String, ClusterStatus)> {
     let rows = |sql: &str| -> Result<Vec<Value>> {
         Ok(connection
             .objects(sql, &[])?
