@@ -281,8 +281,7 @@ fn member(node: &Node) -> Check {
     }
     let state = row.as_ref().map_or("unknown", |row| row.state);
     let name = format!("member \"{}\"", node.node_name);
-    let stalled = row.as_ref().filter(|row| row.state != "failing");
-    if let Some(check) = stalled.and_then(|row| progress::stalled(name.clone(), row)) {
+    if let Some(check) = row.as_ref().and_then(|row| progress::of_member(&name, row)) {
         return check;
     }
     // For a primary that command removes the whole group.

@@ -1,4 +1,6 @@
-//! Checks that the members of the local group advance, and that its primary accepts commits.
+//! Checks that the members of the local group advance, and that its primary completes commits.
+
+use pg_ha_failover::BLOCKED_PORT;
 
 use crate::node::prerequisites::Check;
 use crate::pg::server;
@@ -8,54 +10,77 @@ use crate::status::{self, NodeRow};
 /// The name of a member's check of its own state. The primary's doctor has that finding already.
 pub(super) const STATE: &str = "local node: state";
 
-/// The finding for a member that answers but does not advance.
-pub(super) fn stalled(name: String, row: &NodeRow) -> Option<Check> {
-    let reason = row.last_error.as_deref().filter(|_| row.is_stalled)?;
-    let effect = match row.role.as_str() {
-        "primary" => {
-            "It cannot be restarted cleanly; \"pg_ha switchover\" moves the writes to another member."
-        }
-        _ => {
-            "It cannot take over. Under sync_strict, commits wait for it unless another standby confirms them."
-        }
+/// The finding for a member that answers, but cannot serve or does not advance.
+pub(super) fn of_member(name: &str, row: &NodeRow) -> Option<Check> {
+    let reason = row.last_error.as_deref()?;
+    let is_primary = row.role == "primary";
+    let (state, wanted, hint) = if row.state == "failing" {
+        let advice = match reason == BLOCKED_PORT {
+            true => "Check the firewalls on the way to its port, and that its address has not changed.",
+            false => {
+                "Its server log has the details. Check its disk, its memory and its limits on files and processes."
+            }
+        };
+        let effect = match is_primary {
+            true => "It hands over by itself as soon as another member can take over.",
+            false => "Meanwhile it gets no reads from the routers, and is promoted last.",
+        };
+        ("failing", "a member that can serve", format!("{advice} {effect}"))
+    } else if row.is_stalled {
+        let advice = match is_primary {
+            true => {
+                "It cannot be restarted cleanly; \"pg_ha switchover\" moves the writes to another member. Check its disk."
+            }
+            false => {
+                "Check its disk, its link to the primary, and its walsender there. If all standbys are stalled, begin with \
+                 the primary."
+            }
+        };
+        let processes =
+            "ps shows the state D for a process that waits for the disk, and T for one that is stopped.";
+        (
+            "stalled",
+            "a member that advances",
+            format!("{advice} {processes}"),
+        )
+    } else {
+        return None;
     };
     Some(Check::new(
         name,
         false,
-        format!("stalled: {reason}"),
-        "a member that advances",
-        format!(
-            "{effect} Check its disk, its link to the primary, and the processes at both ends of its stream: ps shows the \
-             state D for a process that waits for the disk, and T for one that is stopped."
-        ),
+        format!("{state}: {reason}"),
+        wanted,
+        hint,
     ))
 }
 
 /// The findings on this member.
 pub(super) fn own() -> Vec<Check> {
-    let Some(row) = status::nodes().into_iter().find(|row| row.is_local) else {
-        return Vec::new();
-    };
-    let failing = (row.state == "failing").then(|| {
-        Check::new(
-            STATE,
-            false,
-            format!("failing: {}", row.last_error.as_deref().unwrap_or_default()),
-            "a member that can serve",
-            "Remove the cause. A primary hands over by itself as soon as another member can take over.",
-        )
-    });
-    let own = failing.or_else(|| stalled(STATE.to_owned(), &row));
-    own.into_iter().chain(closed_fence()).collect()
+    let row = status::nodes().into_iter().find(|row| row.is_local);
+    let state = row.and_then(|row| of_member(STATE, &row));
+    state.into_iter().chain(commits()).collect()
 }
 
-fn closed_fence() -> Option<Check> {
-    let reason = fence::closed(&shmem::area()?.fence).filter(|_| !server::in_recovery())?;
+fn commits() -> Option<Check> {
+    let area = shmem::area().filter(|_| !server::in_recovery())?;
+    let (found, hint) = match fence::closed(&area.fence) {
+        Some(reason) => (
+            format!("refused: {}", reason.detail()),
+            "The findings on the other members name those that this one needs.",
+        ),
+        None if area.group.read(|group| group.are_commits_stalled) => (
+            "all commits wait, because the synchronous standbys are stalled".to_owned(),
+            "They go on without those standbys after 10 s, unless sync_strict is on. The findings on the standbys have the \
+             cause.",
+        ),
+        None => return None,
+    };
     Some(Check::new(
         "local node: commits",
         false,
-        format!("refused: {}", reason.detail()),
-        "accepted",
-        "The findings on the other members name those that this one needs.",
+        found,
+        "commits that complete",
+        hint,
     ))
 }

@@ -207,6 +207,8 @@ pub(crate) struct GroupView {
     pub(crate) epoch: u64,
     pub(crate) generation: u32,
     pub(crate) paused: bool,
+    /// On a primary: the standbys that commits wait for are stalled.
+    pub(crate) are_commits_stalled: bool,
     /// When the controller last wrote this, on the clock of leases.
     pub(crate) written_at: u64,
     pub(crate) members: [MemberView; MAX_MEMBERS],

@@ -94,7 +94,12 @@ impl MemberView {
 
     /// Whether no other member has been able to connect to this one for a while, although a majority answers it.
     pub fn is_port_blocked(&self) -> bool {
-        self.ports.is_blocked(self.me)
+        self.has_blocked_port(self.me)
+    }
+
+    /// The same for any member.
+    pub fn has_blocked_port(&self, node: NodeId) -> bool {
+        self.ports.is_blocked(node)
     }
 
     /// Whether that member could not connect to this one at its last attempt.

@@ -586,7 +586,10 @@ impl FailoverView<'_> {
         if !self.is_fresh(node) {
             return because("it has not responded within lease_duration");
         }
-        if let Some(handicap) = self.handicap(node) {
+        if let Some(handicap) = self
+            .handicap(node)
+            .filter(|_| self.impairments.contains_key(&node) || self.any_advances())
+        {
             return Err(handicap);
         }
         let status = self.peers.get(&node).map(|peer| &peer.status);

@@ -143,6 +143,12 @@ impl FailoverView<'_> {
         own.or_else(|| self.progress.get(&node)?.stall().map(describe_stall))
     }
 
+    /// Whether some standby is not stalled. If all are, the fault may be the primary's, and any of them could take over.
+    pub(crate) fn any_advances(&self) -> bool {
+        let mut standbys = self.progress.iter().filter(|(node, _)| self.is_fresh(**node));
+        standbys.any(|(_, progress)| progress.stall().is_none())
+    }
+
     /// Checks that a majority can record a failover without the primary.
     pub(crate) fn can_record_failover(&self, primary: Option<NodeId>) -> Result<(), String> {
         let (unable, able): (Vec<NodeId>, Vec<NodeId>) = self

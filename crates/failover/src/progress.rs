@@ -129,6 +129,12 @@ impl MemberView {
         self.progress.get(&node)?.stall()
     }
 
+    /// On a primary: whether commits cannot complete, because standbys that they wait for are stalled.
+    pub fn are_commits_stalled(&self) -> bool {
+        let mut rules = self.server.names.iter();
+        rules.any(|rule| !rule.satisfied_by(|node| self.stall(node).is_none()))
+    }
+
     /// Whether a commit, or a shutdown, would now wait seconds for this standby.
     pub fn lags(&self, node: NodeId) -> bool {
         self.progress

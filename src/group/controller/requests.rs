@@ -264,7 +264,11 @@ fn advance(
             SwitchoverStart::Now => {}
             SwitchoverStart::Later => return None,
             SwitchoverStart::NoTarget(why) => {
-                return Some(Err(RequestError::new("55000", "no standby can take over")
+                let message = match target {
+                    Some(_) => "the target node cannot take over",
+                    None => "no standby can take over",
+                };
+                return Some(Err(RequestError::new("55000", message)
                     .detail(format!("{why}."))
                     .hint(
                         "See ha.status for the reachable members and ha.explain_failover() for the eligible ones.",

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use pg_ha_failover::BLOCKED_PORT;
 use pg_ha_failover::progress::describe_stall;
 use pg_ha_model::NodeId;
 use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, SyncPolicy, SyncRule};
@@ -75,6 +76,7 @@ pub(super) fn publish(input: &StatusInput<'_>) {
         view.epoch = state.epoch.number;
         view.generation = state.epoch.generation;
         view.paused = state.paused;
+        view.are_commits_stalled = input.rules.are_commits_stalled();
         view.written_at = pg::boottime::now_ms();
         view.count = members.len() as u32;
         for (entry, member) in view.members.iter_mut().zip(&members) {
@@ -93,7 +95,12 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
         peer.map(|peer| &peer.member_status)
     };
     let fault = member_status.and_then(|status| status.fault.as_ref());
-    let failure = fault.filter(|fault| fault.cannot_serve);
+    // A member forgets that its port is blocked when it restarts.
+    let is_blocked = input.rules.has_blocked_port(node) && is_reachable(input, member);
+    let failure = fault
+        .filter(|fault| fault.cannot_serve)
+        .map(|fault| fault.reason.as_str());
+    let failure = failure.or(is_blocked.then_some(BLOCKED_PORT));
     let stall = member_status.and_then(|status| stall(input, node, status));
     let stall = stall.filter(|_| is_reachable(input, member));
     let mut view = MemberView {
@@ -153,10 +160,9 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
     view.clock_skew = ahead.unwrap_or_default();
     view.sync_state.set(sync_state(input, node));
     let error = failure
-        .map(|fault| &fault.reason)
-        .or(stall.as_ref())
-        .or(input.errors.get(&node));
-    view.last_error.set(error.map_or("", String::as_str));
+        .or(stall.as_deref())
+        .or(input.errors.get(&node).map(String::as_str));
+    view.last_error.set(error.unwrap_or_default());
     let rejoin = member_status.and_then(|status| status.rejoin.as_ref());
     if let Some(rejoin) = rejoin.filter(|_| is_reachable(input, member)) {
         view.progress.set(&rejoin.describe());

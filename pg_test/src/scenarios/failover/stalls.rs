@@ -136,5 +136,18 @@ fn walsender(stage: &Stage) -> Result<()> {
     one.eventually(names, "ANY 1 (3)")?;
     one.eventually("SELECT node_name FROM ha.explain_failover() WHERE eligible", "n3")?;
     process::signal(sender, Signal::SIGCONT);
-    one.eventually(names, "FIRST 1 (2, 3)")
+    one.eventually(names, "FIRST 1 (2, 3)")?;
+
+    // With both streams stalled the fault may be the primary's, and either standby could take over.
+    one.exec("SELECT ha.config_set('sync_strict', 'on')")?;
+    let senders = one.rows("SELECT pid FROM pg_stat_replication")?;
+    for pid in senders.into_iter().flatten().flatten() {
+        process::signal(pid.parse()?, Signal::SIGSTOP);
+    }
+    one.exec("CHECKPOINT")?;
+    one.eventually("SELECT count(*) FROM ha.status WHERE state = 'stalled'", "2")?;
+    one.expect(&finding("local node: commits", "all commits wait%"), "1")?;
+    one.expect("SELECT count(*) FROM ha.explain_failover() WHERE eligible", "2")?;
+    one.kill_server()?;
+    group::other_primary(&cluster, one).map(drop)
 }

@@ -3,7 +3,7 @@
 //!
 //! - writes go on while the fault lasts, if the fault allows that at all;
 //! - a planned operation pauses writes only briefly for a fault that it could know of;
-//! - a standby that does not advance is not shown as fit to take over;
+//! - a standby that does not advance is shown as stalled, or as not eligible;
 //! - a switchover that could know of the fault ends on its target, or changes nothing;
 //! - the primary changes only if the fault or the operator calls for that;
 //! - everything is under way again soon after the fault has ended.
@@ -208,7 +208,7 @@ impl History {
         }
     }
 
-    /// A standby that has no working stream, or does not replay, is no candidate in the primary's eyes.
+    /// A standby that has no working stream, or does not replay, is stalled or not eligible in the primary's eyes.
     fn check_findings(&mut self) -> Result<(), String> {
         let primary = self.state()?.confirmed().and_then(|id| self.world.nodes.get(&id));
         let primary = primary.filter(|node| node.open(self.world.now).is_some());
@@ -229,7 +229,10 @@ impl History {
             })
         };
         let rows = controller.view().explain();
-        if let Some(row) = rows.iter().find(|row| row.eligible && is_stuck(row.node)) {
+        let mut unnoticed = rows
+            .iter()
+            .filter(|row| row.eligible && controller.view().stall(row.node).is_none());
+        if let Some(row) = unnoticed.find(|row| is_stuck(row.node)) {
             self.violated(format!("a stalled standby counts as fit: {}", row.node));
         }
         Ok(())
