@@ -147,12 +147,14 @@ pub(super) fn reaches_all(checks: &[Check]) -> bool {
             .any(|check| !check.ok && check.found.starts_with("down"))
 }
 
-/// Whether a member reports a fault of a third node that the primary has found too.
+/// Whether a member reports a fault of the primary or of a third node that the primary has found too.
 fn is_repetition(check: &Check, own: &[Check]) -> bool {
+    let is_same =
+        |own: &Check| own.name == check.name || own.name == progress::STATE && own.found == check.found;
     ["member \"", "node ", "subscription "]
         .iter()
         .any(|prefix| check.name.starts_with(prefix))
-        && own.iter().any(|own| !own.ok && own.name == check.name)
+        && own.iter().any(|own| !own.ok && is_same(own))
 }
 
 fn dsn_check(member: &MemberInfo) -> Option<Check> {

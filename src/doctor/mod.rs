@@ -305,7 +305,7 @@ fn member(node: &Node) -> Check {
         found,
         "a streaming standby, the primary, or a witness",
         readmission.unwrap_or_else(|| format!(
-            "Start its server if that is stopped; otherwise its log and its ha.status have the cause.{if_lost} A new \
+            "Start its server if that is stopped. If it runs, check its network and its disk; its log and its ha.status have the cause.{if_lost} A new \
              member needs its own ha.node_name, a base backup of this group (unless it is a witness), and \
              connections in both directions."
         )),
