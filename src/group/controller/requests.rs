@@ -18,6 +18,8 @@ use crate::shmem::mailbox::{self, Taken};
 
 /// How long a proposal is retried; the session waits no longer than that.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a switchover waits for the group to have a Raft leader.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time a session gets to send its response to its client before a shutdown.
 const RESPONSE_GRACE: Duration = Duration::from_millis(50);
 /// The time a session gets to send the response to a request that was answered before the shutdown was decided, such as
@@ -242,9 +244,12 @@ fn advance(
                 .hint("Check ha.events and ha.explain_failover(), and try again.")));
         }
     }
+    let is_switchover = matches!(pending.command, Some(Command::BeginSwitchover { .. }));
     // A switchover that has begun gets more time.
     let timeout = if pending.begun {
         REQUEST_TIMEOUT * 3
+    } else if is_switchover && pending.proposed.is_none() && core.consensus().leader().is_none() {
+        ELECTION_TIMEOUT
     } else {
         REQUEST_TIMEOUT
     };
