@@ -9,7 +9,7 @@ use crate::candidate::Obstacle;
 use crate::candidate::tests::{member, node, with_view};
 use crate::event::{Action, Input, Order};
 use crate::force_promote::Loss;
-use crate::message::{Message, ServerStatus, Status, Upstream};
+use crate::message::{Message, ServerStatus, Standby, Status, Upstream};
 
 const VACANT: PrimaryState = PrimaryState::Vacant {
     clean: None,
@@ -62,6 +62,13 @@ fn restart_in(segment: Lsn, size: u32, standbys: &[StandbyScript]) -> Restarted 
         );
         let mut seen = Restarted::default();
         for now in (0..5000).step_by(50) {
+            let streams = standbys
+                .iter()
+                .filter(|(_, end, from)| now >= *from && *end <= segment.0.max(500))
+                .map(|(number, end, _)| Standby {
+                    node: node(*number),
+                    flushed: Lsn(*end),
+                });
             let server = ServerStatus {
                 done: u64::MAX,
                 role: ServerRole::Primary,
@@ -69,6 +76,7 @@ fn restart_in(segment: Lsn, size: u32, standbys: &[StandbyScript]) -> Restarted 
                 segment,
                 names: Some(view.state.coverage[0].clone()),
                 working: true,
+                standbys: streams.collect(),
                 ..ServerStatus::unknown()
             };
             let mut inputs = vec![Input::Server(Box::new(server))];
@@ -146,7 +154,7 @@ fn a_primary_that_restarts_goes_on_once_its_standbys_were_heard() {
     let goes_on = |size, standbys: &[StandbyScript], opened: std::ops::Range<u64>| {
         let seen = restart(size, standbys);
         assert!(seen.opened.is_some_and(|at| opened.contains(&at)), "{seen:?}");
-        assert!(seen.planned >= seen.opened, "{seen:?}");
+        assert!(seen.planned.is_none_or(|at| Some(at) >= seen.opened), "{seen:?}");
         assert_eq!(seen.demoted, None);
     };
     goes_on(2, &[(2, 500, 300)], 300..400);
@@ -155,6 +163,12 @@ fn a_primary_that_restarts_goes_on_once_its_standbys_were_heard() {
     goes_on(3, &[(2, 500, 300)], 300 + 800..300 + 1000);
     // A late position is only logged: by then both servers have commits of their own.
     goes_on(3, &[(2, 500, 0), (3, 900, 3000)], 800..1000);
+}
+
+#[test]
+fn a_primary_that_restarts_stays_closed_until_a_standby_has_its_wal() {
+    let seen = restart(3, &[(2, 400, 0), (3, 499, 0)]);
+    assert_eq!((seen.opened, seen.demoted), (None, None));
 }
 
 /// A standby's controller after it has observed this server, and the status that it sends.
