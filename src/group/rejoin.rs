@@ -237,7 +237,7 @@ fn retry_or_give_up(
     Ok(true)
 }
 
-/// Waits before the next attempt, unless the last one was ended only to make way for it.
+/// Waits before the next attempt, unless the last one was terminated in order to retry at once.
 fn pause_after(supervisor: &mut Supervisor, error: &ProgramError) {
     if !error.calls_for_retry() {
         supervisor.pause(PAUSE);

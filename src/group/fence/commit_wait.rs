@@ -115,7 +115,7 @@ extern "C" fn on_tick() {
         return;
     }
     if has_fence_lasted {
-        // This commit keeps its locks, and whoever waits for them, directly or in a chain, would wait as long.
+        // This commit keeps its locks, so sessions that wait for them, directly or indirectly, would wait as long.
         lock::terminate_waiting_sessions();
     }
     if is_terminated() && server::is_stopping() {

@@ -347,7 +347,7 @@ impl Connection {
     }
 
     /// Runs `work`, and ends the connection if that takes longer than `limit`. A server whose disk hangs still answers
-    /// keepalives, and heeds no `statement_timeout`.
+    /// keepalives, and `statement_timeout` has no effect.
     pub(crate) fn within<T>(&self, limit: Duration, work: impl FnOnce() -> Result<T>) -> Result<T> {
         let Some(socket) = self.socket() else {
             return work();

@@ -323,7 +323,7 @@ impl Run<'_> {
         }
     }
 
-    /// The group becomes complete without help, the command has told the truth, and all members have all rows.
+    /// The group recovers by itself, the command's result was correct, and all members have all rows.
     fn check_end(&mut self) -> Result<()> {
         if let Some(request) = &mut self.request {
             wait::until("the command has ended", TIMEOUT, || {
