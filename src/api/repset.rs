@@ -7,7 +7,7 @@ use pgrx::{name, pg_extern};
 
 use super::arguments::{names, nonempty, optional, required, text};
 use crate::logical::catalog::repsets::Actions;
-use crate::logical::ddl::{capture, sets};
+use crate::logical::ddl::{sets, transaction};
 use crate::logical::repset::tables::{self, NewSetTable};
 use crate::logical::repset::{self, sequences};
 use crate::pg::error::or_raise;
@@ -152,7 +152,7 @@ fn sync_seq(relation: Option<Oid>) -> bool {
 
 #[pg_extern(sql = false)]
 fn attaches_partition() -> bool {
-    utility::attaches_partition() && !capture::attaches_replicated_table()
+    utility::attaches_partition() && !transaction::attaches_replicated_table()
 }
 
 #[pg_extern(sql = false)]

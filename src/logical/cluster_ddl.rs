@@ -5,7 +5,9 @@ use pgrx::PgSqlErrorCode as Code;
 use crate::logical::catalog::ddl_log::{self, Action, Entry};
 use crate::logical::catalog::{repsets, schema_mode, worker_config, write_sets};
 use crate::logical::ddl::protocol::{Reply, Request};
-use crate::logical::ddl::{capture, jobs, links, lock, privileged, replay, serve, sets};
+use crate::logical::ddl::{
+    bookkeeping, context, entries, jobs, links, lock, privileged, replay, serve, sets,
+};
 use crate::logical::schema_diff::{self, Aspect};
 use crate::logical::{dormancy, sequence};
 use crate::node::catalog;
@@ -132,8 +134,8 @@ fn warn_of_rows(table: pgrx::pg_sys::Oid) -> SqlResult<()> {
 
 /// Does something on this node, and logs it for the others. Returns the new DDL position.
 fn log(tag: &str, command: String, action: Action) -> SqlResult<i64> {
-    replay::perform(&action)?;
-    capture::append(capture::entry(tag, command, action)?)
+    bookkeeping::perform(&action)?;
+    entries::append(entries::new(tag, command, action)?)
 }
 
 /// Runs a command as the caller, and sends its DDL through these sets.
@@ -153,7 +155,7 @@ pub(crate) fn replicate_ddl(command: &str, sets: Vec<String>) -> SqlResult<bool>
         }
         Ok(())
     })?;
-    capture::explicitly(sets, || session::run_sql(command))?;
+    context::explicitly(sets, || session::run_sql(command))?;
     Ok(true)
 }
 
@@ -195,7 +197,7 @@ fn set_suspension(tag: &str, name: &str, node: Option<String>) -> SqlResult<()> 
     let action = Action::Suspend { node };
     match schema_mode::is_automatic() {
         true => log(tag, format!("join of node {name}"), action).map(drop),
-        false => replay::perform(&action),
+        false => bookkeeping::perform(&action),
     }
 }
 
@@ -233,7 +235,7 @@ pub(crate) fn ddl_catch_up(group: &str) -> SqlResult<i64> {
     for entry in entries.iter().take_while(is_lost) {
         replay::replay(entry, true)?;
     }
-    replay::announce_position();
+    bookkeeping::announce_position();
     Ok(ddl_log::position())
 }
 
@@ -246,5 +248,5 @@ pub(crate) fn ddl_request(request: &str) -> SqlResult<String> {
     };
     let request = serde_json::from_str(request).map_err(invalid)?;
     reject_in_recovery("serve DDL")?;
-    serde_json::to_string(&bgworker::with_latest_snapshot(|| serve::serve(request))?).map_err(invalid)
+    serde_json::to_string(&bgworker::with_latest_snapshot(|| serve(request))?).map_err(invalid)
 }

@@ -1,6 +1,6 @@
 //! A utility statement as the features of the utility hook see it, and facts about the one that is running.
 
-use std::ffi::{CStr, c_char, c_int};
+use std::ffi::{CStr, c_char, c_int, c_void};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -269,7 +269,7 @@ pub(crate) unsafe fn find_table(name: *const pg_sys::RangeVar) -> Option<pg_sys:
 ///
 /// # Safety
 /// `list` is null or a list of pointers, which stays as it is during the iteration.
-pub(crate) unsafe fn members(list: *mut pg_sys::List) -> impl Iterator<Item = *mut core::ffi::c_void> {
+pub(crate) unsafe fn members(list: *mut pg_sys::List) -> impl Iterator<Item = *mut c_void> {
     let count: c_int = if list.is_null() {
         0
     } else {
@@ -286,4 +286,23 @@ pub(crate) unsafe fn members(list: *mut pg_sys::List) -> impl Iterator<Item = *m
 /// privileges to change the extension's tables.
 pub(crate) fn as_extension_owner<R>(work: impl FnOnce() -> R) -> R {
     raised::as_superuser(|| search_path::with_fixed(work))
+}
+
+/// # Safety
+/// `node` is a node.
+pub(crate) unsafe fn tag_of(node: *mut c_void) -> pg_sys::NodeTag {
+    // SAFETY: every node begins with its tag.
+    unsafe { (*node.cast::<pg_sys::Node>()).type_ }
+}
+
+/// # Safety
+/// `options` is a list of DefElem.
+pub(crate) unsafe fn option(options: *mut pg_sys::List, name: &CStr) -> Option<*mut pg_sys::DefElem> {
+    // SAFETY: each member is a DefElem with a nul-terminated name.
+    unsafe {
+        let options = members(options).map(<*mut c_void>::cast::<pg_sys::DefElem>);
+        options
+            .filter(|option| CStr::from_ptr((**option).defname) == name)
+            .last()
+    }
 }

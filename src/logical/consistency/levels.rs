@@ -9,7 +9,7 @@ use crate::logical::catalog::dormancy::{State, is_due, state};
 use crate::logical::catalog::strict_checks;
 use crate::logical::catalog::write_sets::{self, Change};
 use crate::logical::ddl::protocol::{Reply, Request};
-use crate::logical::ddl::{self, capture, links, lock, privileged};
+use crate::logical::ddl::{self, entries, links, lock, privileged};
 use crate::logical::dormancy;
 use crate::node::local::{reject_in_recovery, require_origin};
 use crate::pg::error::{Report, SqlResult};
@@ -148,7 +148,7 @@ fn change(
     is_synchronous: bool,
     command: String,
 ) -> SqlResult<()> {
-    let mut entry = capture::entry("SET CONSISTENCY", command, Action::Run(Box::default()))?;
+    let mut entry = entries::new("SET CONSISTENCY", command, Action::Run(Box::default()))?;
     privileged(|| {
         require_on_all_groups(write_set.is_some().then_some(&tables[..]))?;
         if is_synchronous {
@@ -167,7 +167,7 @@ fn change(
             consistency: Some(change.clone()),
             ..Run::default()
         }));
-        write_sets::apply(&change, capture::append(entry)?)
+        write_sets::apply(&change, entries::append(entry)?)
     })?;
     strict_checks::check_foreign_keys_at_commit(tables, false);
     Ok(())

@@ -4,6 +4,7 @@
 use pgrx::pg_sys::{self, NodeTag, ObjectType as Kind};
 
 use super::observed::Object;
+use super::privileges;
 use crate::pg::utility::{find_table, members};
 use crate::pg::{datum, server};
 
@@ -99,7 +100,7 @@ pub(super) fn cluster_mark(cluster: &pg_sys::ClusterStmt) -> Option<String> {
     }
     // SAFETY: catalog lookups by the names of a parse tree. The last one is made only for an index of the table.
     let (table, index) = unsafe {
-        let table = find_table(cluster.relation).filter(|table| super::privileges::owns(*table))?;
+        let table = find_table(cluster.relation).filter(|table| privileges::owns(*table))?;
         let index = pg_sys::get_relname_relid(cluster.indexname, pg_sys::get_rel_namespace(table));
         let is_new_mark = pg_sys::get_rel_relkind(index) as u8 == pg_sys::RELKIND_INDEX
             && pg_sys::IndexGetRelation(index, true) == table

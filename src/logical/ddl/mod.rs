@@ -1,52 +1,43 @@
-//! Replicated DDL.
+//! Replicated DDL, in three parts. Each may use those before it, and all use the modules of this folder.
 //!
-//! On the node that runs a statement, [`capture`] takes the DDL [`lock`], has the other groups [`freeze`] the tables
-//! that [`statement`] names, and logs the statement with its [`effects`]. On the other nodes a backend [`serve`]s those
-//! requests, and the applier locks the tables as the [`freezer`] and [`replay`]s the log. What takes long is
-//! [`deferred`] on the origin, and left to [`jobs`] elsewhere.
+//! 1. [`replay`]: the applier locks tables for another group's DDL, and runs its entries.
+//! 2. [`serving`]: a backend answers the requests of another group's session.
+//! 3. [`origin`]: the session that runs a statement takes the DDL lock, has tables frozen, and logs an entry.
 
 mod address;
-pub(crate) mod capture;
-pub(crate) mod commit_check;
-mod deferred;
-mod effects;
-pub(crate) mod expressions;
-pub(crate) mod extension;
-mod foreign;
-mod freeze;
-pub(crate) mod freezer;
-pub(crate) mod jobs;
+pub(crate) mod bookkeeping;
+pub(crate) mod context;
+mod frame;
 pub(crate) mod links;
-pub(crate) mod lock;
-mod locked;
-pub(crate) mod lost;
 pub(crate) mod observed;
-mod obstacles;
-mod prepare;
+mod origin;
 pub(crate) mod private;
 mod privileges;
 pub(crate) mod protocol;
-mod repeated;
 pub(crate) mod replay;
 mod requirements;
-mod rerun;
 pub(crate) mod roles;
-mod rows;
-pub(crate) mod serve;
+mod serving;
 pub(crate) mod sets;
-pub(crate) mod shared_objects;
-pub(crate) mod skip;
+mod settings;
 mod statement;
 mod targets;
 mod temporary;
-pub(crate) mod trial;
-pub(crate) mod uncaptured;
-mod unsupported;
+mod traits;
+pub(crate) mod transaction;
 mod versions;
 mod waits;
 
+pub(crate) use context::is_replaying;
+pub(crate) use origin::freeze::freeze_writers;
+pub(crate) use origin::{capture, entries, expressions, extension, lock, rules, shared_objects, uncaptured};
+use pgrx::PgSqlErrorCode as Code;
+pub(crate) use replay::{freezer, jobs, lost, skip, trial};
+pub(crate) use serving::commit_check;
+pub(crate) use serving::requests::serve;
+
+use crate::node::identity::{self, Identity};
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::lock::TableLock;
 use crate::pg::utility::as_extension_owner;
 use crate::pg::{bgworker, session};
 
@@ -59,38 +50,27 @@ pub(crate) fn privileged<R>(work: impl FnOnce() -> SqlResult<R>) -> SqlResult<R>
     })
 }
 
-/// Stops the writers of these tables in all groups until the commit. Returns whether there is such a table. Needs the DDL
-/// lock and a superuser.
-pub(crate) fn freeze_writers(tables: &[pgrx::pg_sys::Oid]) -> SqlResult<bool> {
-    let tables = tables
-        .iter()
-        .map(|table| TableLock {
-            table: *table,
-            exclusive: false,
-        })
-        .collect();
-    let targets = targets::Scope {
-        tables,
-        ..Default::default()
-    }
-    .targets(statement::is_new)?;
-    freeze::freeze(&targets, true)?;
-    // Without another group the freeze locks nothing.
-    targets
-        .iter()
-        .for_each(|target| target.lock.lock(crate::guc::ddl_lock_timeout()));
-    Ok(!targets.is_empty())
+fn local_identity() -> SqlResult<Identity> {
+    identity::current()?.ok_or_else(|| {
+        Report::new(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, "cannot replicate DDL because this server is not a node")
+            .detail("The database is in schema mode automatic, but the server has no identity. It may be a copy of a node.")
+            .hint("If it is the node, run ha.rejoin(). Otherwise run: SELECT ha.ddl_start_at(0, 'manual')")
+    })
 }
 
-/// Whether another node's statement is being replayed.
-pub(crate) fn is_replaying() -> bool {
-    replay::is_running()
+fn freeze_lost() -> Report {
+    Report::new(
+        Code::ERRCODE_T_R_SERIALIZATION_FAILURE,
+        "lost the freeze of another group during DDL",
+    )
+    .detail("That group may have changed the tables that this transaction alters.")
+    .hint("Retry the transaction.")
 }
 
 /// The error for a statement that cannot be replicated.
 fn refusal(what: &str, detail: impl Into<String>, hint: impl Into<String>) -> Report {
     Report::new(
-        pgrx::PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        Code::ERRCODE_FEATURE_NOT_SUPPORTED,
         format!("cannot replicate {what}"),
     )
     .detail(detail)

@@ -9,17 +9,15 @@ use pgrx::pg_sys::Oid;
 
 use super::observed::{CONSTRAINTS, Observed};
 pub(crate) use super::privileges::owns_schema;
-use super::protocol::{Reply, Request};
 pub(crate) use super::statement::is_new;
 use super::statement::{self, Facts};
 use super::targets::Target;
-use super::{capture, links, lock, privileged, refusal, sets, trial, uncaptured};
+use super::{context, refusal, sets, traits, transaction};
 use crate::logical::catalog::ddl_jobs::Failure;
 use crate::logical::catalog::ddl_log::Run;
-use crate::logical::catalog::dormancy::{self, State, UNCAPTURED_DDL};
 use crate::logical::catalog::repset_tables::{self, DEFAULT, Member};
 use crate::logical::catalog::residency::{self, Change, Share};
-use crate::logical::catalog::{membership, schema_mode};
+use crate::logical::catalog::{dormancy, membership, schema_mode};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::lock::TableLock;
 use crate::pg::run_as::Operation;
@@ -42,7 +40,7 @@ pub(super) fn take_source() -> Option<Oid> {
 
 /// Whether a table is in no set only because the statement that has made it is still running.
 fn awaits_set(table: Oid) -> bool {
-    capture::has_created(table) && membership::of(table).is_none()
+    transaction::has_created(table) && membership::of(table).is_none()
 }
 
 /// [`residency::effective`], also within a statement.
@@ -65,7 +63,7 @@ pub(crate) fn is_private(table: Oid) -> bool {
 
 /// Whether the running statement has committed on another node, so that it cannot be refused.
 pub(crate) fn is_committed() -> bool {
-    super::is_replaying() && !trial::is_running()
+    context::is_replaying() && !context::is_trial()
 }
 
 /// Gives a relation a rule, so that it stays as private as it or its source was. Needs a superuser.
@@ -138,7 +136,7 @@ pub(crate) fn note_replaced(table: Oid) {
 /// Returns those that must be frozen although they are in no replication set.
 pub(super) fn plan_checks(tag: &str, facts: &mut Facts, run: &mut Run) -> Vec<Target> {
     let reads_rows = tag == "CREATE INDEX" || facts.scope.needs_freeze && !tag.starts_with("DROP ");
-    if !reads_rows || lock::held().is_none_or(|held| held.groups == 0) {
+    if !reads_rows || transaction::held().is_none_or(|held| held.groups == 0) {
         return Vec::new();
     }
     let named: Vec<Oid> = facts.subjects.iter().map(|(_, relation)| *relation).collect();
@@ -288,41 +286,10 @@ pub(crate) fn is_new_with_rows(table: Oid) -> bool {
     is_new(table) && has_shared_writes(table)
 }
 
-/// Begins a change of a rule. Returns the other groups, under the DDL lock, or None if the change is not logged.
-pub(crate) fn begin_change() -> SqlResult<Option<Vec<String>>> {
-    if dormancy::state() == State::Dormant {
-        UNCAPTURED_DDL.share(false);
-        if dormancy::state() != State::Dormant {
-            UNCAPTURED_DDL.unshare(false);
-        }
-    }
-    if !capture::is_users() || uncaptured::is_in_force() {
-        return Ok(None);
-    }
-    if !capture::is_automatic_for_session() {
-        return note_own_choice().map(|()| None);
-    }
-    lock::acquire(None)?;
-    let ask = |link: &mut links::Link| match link.ask(&Request::Residency) {
-        Ok(Reply::Done) => Ok(link.group.clone()),
-        Err(error) if error.code() != Code::ERRCODE_PROTOCOL_VIOLATION => Err(error),
-        _ => Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            format!(
-                "group \"{}\" runs a version of pg_ha that has no residency rules",
-                link.group
-            ),
-        )
-        .detail("It would go on sending its rows.")
-        .hint("Install version 0.4.0 or later there, and run ALTER EXTENSION pg_ha UPDATE.")),
-    };
-    privileged(|| links::with(|links| links.iter_mut().map(ask).collect())).map(Some)
-}
-
 /// Records that this group alone has changed what it sends, so that it tries the DDL of others.
 pub(crate) fn note_own_choice() -> SqlResult<()> {
     if schema_mode::is_automatic() {
-        trial::note_local_ddl()
+        traits::note_local_ddl()
     } else {
         Ok(())
     }

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use pg_ha_replication::ddl::ballot::{Vote, VoteRequest};
 use serde::{Deserialize, Serialize};
 
-use super::requirements::Requirement;
 use super::waits::Wait;
 use crate::logical::catalog::ddl_jobs::Failure;
 use crate::logical::catalog::ddl_log::{Dependency, Entry, TableName};
@@ -67,6 +66,41 @@ pub(crate) enum Request {
     Job { position: i64 },
     /// Waits for the trial of an attempt of this group, with the same answers. From release 0.4.0.
     Tried { attempt: String, group: String },
+}
+
+/// A fact that holds on the origin, and must hold on each other node.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Requirement {
+    Role(String),
+    /// A role has an attribute, such as CREATEROLE.
+    Attribute {
+        role: String,
+        attribute: String,
+    },
+    Member {
+        role: String,
+        of: String,
+        admin: bool,
+    },
+    /// A role has the rights of the database's owner.
+    DatabaseOwner(String),
+    /// A role may create schemas.
+    DatabaseCreate(String),
+    /// A role has no object or privilege that replicated DDL does not reach.
+    UnusedRole(String),
+    Tablespace {
+        name: String,
+        role: String,
+    },
+    /// A collation that initdb has taken from the operating system.
+    Collation(String),
+    Extension {
+        name: String,
+        version: String,
+    },
+    /// The node has not written to an unlogged table.
+    NoOwnRows(TableName),
 }
 
 /// How a step of a freeze is done. Release 0.2.0 neither sends nor reads it.

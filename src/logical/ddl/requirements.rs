@@ -2,63 +2,20 @@
 //! from another database, tablespaces, and installed files. The origin asks the other groups, and refuses the statement
 //! if one lacks something.
 
-use std::cell::RefCell;
-
 use pg_ha_replication::ddl::text;
 use pgrx::pg_sys::Oid;
 use pgrx::spi::quote_identifier;
-use serde::{Deserialize, Serialize};
 
 use super::links::{self, Link};
-use super::lock::Held;
-use super::protocol::{Reply, Request};
-use super::refusal;
+use super::protocol::{Reply, Request, Requirement};
+use super::transaction::{self, Held};
 use super::waits::Deadline;
-use crate::logical::catalog::ddl_log::{Dependency, Entry, Run, TableName};
+use super::{refusal, versions};
+use crate::logical::catalog::ddl_log::{Dependency, Entry, Run};
 use crate::logical::catalog::worker_config;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{server, session, spi, storage};
 use crate::shmem;
-
-/// A fact that holds on the origin, and must hold on each other node.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Requirement {
-    Role(String),
-    /// A role has an attribute, such as CREATEROLE.
-    Attribute {
-        role: String,
-        attribute: String,
-    },
-    Member {
-        role: String,
-        of: String,
-        admin: bool,
-    },
-    /// A role has the rights of the database's owner.
-    DatabaseOwner(String),
-    /// A role may create schemas.
-    DatabaseCreate(String),
-    /// A role has no object or privilege that replicated DDL does not reach.
-    UnusedRole(String),
-    Tablespace {
-        name: String,
-        role: String,
-    },
-    /// A collation that initdb has taken from the operating system.
-    Collation(String),
-    Extension {
-        name: String,
-        version: String,
-    },
-    /// The node has not written to an unlogged table.
-    NoOwnRows(TableName),
-}
-
-thread_local! {
-    /// An attempt at the DDL lock, and what the other groups have confirmed during it.
-    static CONFIRMED: RefCell<(String, Vec<Requirement>)> = RefCell::default();
-}
 
 /// The attributes of role `r`.
 const ATTRIBUTES: &str = "unnest(ARRAY[CASE WHEN r.rolsuper THEN 'SUPERUSER' ELSE 'NOSUPERUSER' END, \
@@ -92,7 +49,7 @@ impl Requirement {
             // Before version 16, CREATEROLE manages other roles without the admin option.
             Self::Member {
                 role, admin: true, ..
-            } if super::versions::own() < 16 && role_with("rolcreaterole", role)? => Ok(true),
+            } if versions::own() < 16 && role_with("rolcreaterole", role)? => Ok(true),
             Self::Member { role, of, admin } => exists(
                 "pg_authid r, pg_authid g \
                   WHERE (r.rolname::text, g.rolname::text) = ($1, $2) AND pg_has_role(r.oid, g.oid, $3)",
@@ -364,7 +321,7 @@ pub(super) fn check(
     requirements: Vec<Requirement>,
     after: &[Dependency],
 ) -> SqlResult<()> {
-    let requirements = unconfirmed(held, requirements);
+    let requirements = transaction::unconfirmed(requirements);
     if requirements.is_empty() {
         return Ok(());
     }
@@ -390,23 +347,8 @@ pub(super) fn check(
         }
         Ok(())
     })?;
-    confirm(requirements);
+    transaction::confirm(requirements);
     Ok(())
-}
-
-/// Those that the other groups have not confirmed during this attempt.
-pub(super) fn unconfirmed(held: &Held, mut requirements: Vec<Requirement>) -> Vec<Requirement> {
-    CONFIRMED.with_borrow_mut(|(attempt, confirmed)| {
-        if *attempt != held.attempt.id {
-            (*attempt, *confirmed) = (held.attempt.id.clone(), Vec::new());
-        }
-        requirements.retain(|requirement| !confirmed.contains(requirement));
-    });
-    requirements
-}
-
-pub(super) fn confirm(requirements: Vec<Requirement>) {
-    CONFIRMED.with_borrow_mut(|(_, confirmed)| confirmed.extend(requirements));
 }
 
 fn first_unmet(link: &mut Link, request: &Request) -> SqlResult<Option<Requirement>> {
@@ -414,20 +356,4 @@ fn first_unmet(link: &mut Link, request: &Request) -> SqlResult<Option<Requireme
         Reply::Unmet(requirement) => Ok(Some(requirement)),
         _ => Ok(None),
     }
-}
-
-/// The answer to [`Request::Check`].
-pub(super) fn serve(requirements: Vec<Requirement>) -> SqlResult<Reply> {
-    session::accept_catalog_changes();
-    for requirement in requirements {
-        if requirement.holds()? {
-            continue;
-        }
-        // The DDL that the origin has waited for may not have invalidated the cached memberships and privileges yet.
-        session::discard_catalog_caches();
-        if !requirement.holds()? {
-            return Ok(Reply::Unmet(requirement));
-        }
-    }
-    Ok(Reply::Done)
 }

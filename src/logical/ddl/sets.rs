@@ -6,6 +6,7 @@
 use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::Oid;
 
+use super::transaction;
 use crate::logical::catalog::repset_tables::{self as members, DEFAULT, Member};
 use crate::logical::catalog::{extensions, membership, schema_mode};
 use crate::pg::error::{Report, SqlResult};
@@ -116,7 +117,7 @@ pub(super) fn assign(table: Oid, is_new: bool) -> SqlResult<()> {
 pub(crate) fn is_about_to_assign(set: i32, member: &Member) -> bool {
     set == DEFAULT
         && is_whole(member)
-        && super::capture::is_altering(member.relation)
+        && transaction::is_altering(member.relation)
         && schema_mode::is_automatic()
 }
 

@@ -7,13 +7,13 @@ use pgrx::pg_sys::{self, AlterTableType as Command, NodeTag, ObjectType as Objec
 
 use super::observed::Object as Address;
 use super::privileges::{acts_as, may_change, may_reference, owns_schema};
-use super::targets::Scope;
-use super::unsupported::{require_named_value, require_named_values};
+use super::settings::{require_named_value, require_named_values};
+use super::targets::{self, Scope};
 use super::{address, privileged, refusal, temporary};
 use crate::logical::catalog::ddl_jobs;
 use crate::pg::error::SqlResult;
 use crate::pg::lock::TableLock;
-use crate::pg::utility::{find_table, members};
+use crate::pg::utility::{find_table, members, option, tag_of};
 use crate::pg::{datum, index_build, server, spi};
 
 /// The facts about one statement.
@@ -194,7 +194,7 @@ pub(super) unsafe fn examine(node: *mut pg_sys::Node) -> SqlResult<Facts> {
                     node!(AlterExtensionStmt).options,
                 );
                 // Its script may change them in any way.
-                let tables = super::extension::tables(&datum::identifier(node!(AlterExtensionStmt).extname))?;
+                let tables = targets::of_extension(&datum::identifier(node!(AlterExtensionStmt).extname))?;
                 for table in tables.into_iter().filter(|table| may_change(*table)) {
                     facts.scope.needs_freeze = true;
                     facts.lock(table, false);
@@ -638,25 +638,6 @@ unsafe fn relation_of(kind: Object::Type, name: *mut c_void) -> Option<*mut pg_s
         (length > 0).then(|| {
             pg_sys::makeRangeVarFromNameList(pg_sys::list_truncate(pg_sys::list_copy(names), length))
         })
-    }
-}
-
-/// # Safety
-/// `node` is a node.
-pub(super) unsafe fn tag_of(node: *mut c_void) -> NodeTag {
-    // SAFETY: every node begins with its tag.
-    unsafe { (*node.cast::<pg_sys::Node>()).type_ }
-}
-
-/// # Safety
-/// `options` is a list of DefElem.
-pub(super) unsafe fn option(options: *mut pg_sys::List, name: &CStr) -> Option<*mut pg_sys::DefElem> {
-    // SAFETY: each member is a DefElem with a nul-terminated name.
-    unsafe {
-        let options = members(options).map(<*mut c_void>::cast::<pg_sys::DefElem>);
-        options
-            .filter(|option| CStr::from_ptr((**option).defname) == name)
-            .last()
     }
 }
 

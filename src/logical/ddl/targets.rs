@@ -2,6 +2,7 @@
 
 use pgrx::pg_sys::Oid;
 
+use super::privileged;
 use crate::logical::catalog::ddl_log::TableName;
 use crate::logical::catalog::membership;
 use crate::pg::error::SqlResult;
@@ -124,4 +125,13 @@ impl Scope {
         }
         Ok(targets)
     }
+}
+
+/// The replicated tables of an extension.
+pub(super) fn of_extension(extension: &str) -> SqlResult<Vec<Oid>> {
+    let sql = "SELECT objid FROM pg_extension e JOIN pg_depend ON (refclassid, refobjid) = (e.tableoid, e.oid) \
+                WHERE extname::text = $1 AND extname <> 'pg_ha' AND deptype = 'e' AND classid = 'pg_class'::regclass";
+    let mut tables: Vec<Oid> = privileged(|| Ok(spi::read(sql, &[extension.into()], |row| row.get(1))?))?;
+    tables.retain(|table| membership::of(*table).is_some());
+    Ok(tables)
 }

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
-use super::links;
 use crate::guc;
 use crate::logical::catalog::{ddl_locks, worker_config};
 use crate::pg::error::{Report, SqlResult};
@@ -185,17 +184,6 @@ pub(super) fn for_streams(subscription_ids: impl IntoIterator<Item = i32>) -> Sq
 
 pub(super) fn for_all_streams() -> SqlResult<Wait> {
     for_streams(worker_config::subscriptions(None)?.iter().map(|it| it.id))
-}
-
-pub(super) fn for_stream_of(group: &str) -> SqlResult<Wait> {
-    links::with_current(|links| {
-        for_streams(
-            links
-                .iter()
-                .filter(|link| link.group == group)
-                .map(|link| link.subscription_id),
-        )
-    })
 }
 
 /// Polls for at most `limit`, often at first. Returns whether `done` became true.

@@ -116,7 +116,7 @@ pub(crate) fn set_for_schema(schema: Oid, level: &str) -> SqlResult<()> {
     change(Change::Schema(name, is_local), command, &tables, groups)
 }
 
-/// See [`private::begin_change`].
+/// See [`ddl::rules::begin_change`].
 fn begin() -> SqlResult<Option<Vec<String>>> {
     reject_in_recovery("change a residency")?;
     if session::is_read_only() {
@@ -130,7 +130,7 @@ fn begin() -> SqlResult<Option<Vec<String>>> {
             .detail("The rule would not reach the other groups.")
             .hint("Call ha.set_schema_mode('automatic'), or repeat the call on each group after SET ha.replicate_ddl = off."));
     }
-    private::begin_change()
+    ddl::rules::begin_change()
 }
 
 fn has_other_groups() -> SqlResult<bool> {
@@ -174,7 +174,7 @@ fn change(change: Change, command: String, tables: &[Oid], groups: Option<Vec<St
         residency: Some(change),
         ..Run::default()
     };
-    capture::log_without_rows(capture::entry(
+    capture::log_without_rows(ddl::entries::new(
         "SET RESIDENCY",
         command,
         Action::Run(Box::new(run)),

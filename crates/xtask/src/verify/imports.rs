@@ -1,5 +1,5 @@
 //! The import rules. In `src/` each subject names the subjects that it may use, and everything else is an error. In the
-//! command each module may use those that come before it.
+//! command and in replicated DDL each module may use those that come before it.
 
 use super::source_text::mask;
 
@@ -193,10 +193,34 @@ const COMMAND_LAYERS: &[(&str, &[&str])] = &[
     ),
 ];
 
+const DDL: &str = "logical::ddl";
+
+/// The parts of replicated DDL from the bottom, each with its modules in order. The first part is what the others share,
+/// and begins with the items of `mod.rs`.
+const DDL_LAYERS: &[(&str, &str)] = &[
+    (
+        "",
+        "privileged refusal ON_EACH_NODE local_identity freeze_lost \
+         context settings versions privileges observed address temporary targets statement \
+         waits protocol links frame transaction traits requirements roles sets private bookkeeping",
+    ),
+    (
+        "replay::",
+        "freezer environment jobs index obstacles rerun entry trial lost skip",
+    ),
+    ("serving::", "commit_check freeze requests"),
+    (
+        "origin::",
+        "freeze trial lock entries rules unsupported uncaptured shared_objects extension expressions \
+         foreign rows effects repeated locked deferred prepare capture",
+    ),
+];
+
 /// The violations in one file, as (line index, message). `name` is its path from the repository's root.
 pub(super) fn check(name: &str, text: &str) -> Vec<(usize, String)> {
     if let Some(module) = module_of(name, "src/") {
-        check_extension(&module.join("::"), paths(&module, text))
+        let (own, paths) = (module.join("::"), paths(&module, text));
+        [check_ddl(&own, &paths), check_extension(&own, paths)].concat()
     } else if let Some(module) = module_of(name, "crates/cli/src/") {
         check_command(&module.join("::"), paths(&module, text))
     } else {
@@ -222,6 +246,29 @@ fn check_command(own: &str, paths: Vec<(usize, String)>) -> Vec<(usize, String)>
         .into_iter()
         .filter(|(_, path)| !contains(&subject, path) && command_rank(path).is_none_or(|other| other >= rank))
         .map(|(line, path)| (line, format!("{subject} may not import {path}")))
+        .collect()
+}
+
+/// The place of a path's module in the order of replicated DDL. A re-export has none.
+fn ddl_rank(path: &str) -> Option<usize> {
+    let mut modules = DDL_LAYERS.iter().flat_map(|(layer, modules)| {
+        modules
+            .split(' ')
+            .map(move |module| format!("{DDL}::{layer}{module}"))
+    });
+    modules.position(|module| contains(&module, path))
+}
+
+fn check_ddl(own: &str, paths: &[(usize, String)]) -> Vec<(usize, String)> {
+    let inner = paths
+        .iter()
+        .filter(|(_, path)| contains(DDL, own) && contains(DDL, path));
+    let Some(rank) = ddl_rank(own) else {
+        return without_row(own, inner.cloned().collect());
+    };
+    inner
+        .filter(|(_, path)| ddl_rank(path).is_none_or(|other| other > rank))
+        .map(|(line, path)| (*line, format!("{own} may not import {path}")))
         .collect()
 }
 
@@ -404,6 +451,25 @@ mod tests {
             ("host/unlisted.rs", "crate::terminal::output", false),
         ] {
             let found = messages(&format!("crates/cli/src/{file}"), &format!("use {path};"));
+            assert_eq!(found.is_empty(), is_allowed, "{path} in {file}");
+        }
+    }
+
+    #[test]
+    fn a_module_of_replicated_ddl_imports_only_earlier_ones() {
+        for (file, path, is_allowed) in [
+            ("origin/lock.rs", "super::freeze", true),
+            ("origin/freeze.rs", "super::lock", false),
+            ("origin/freeze/optimistic.rs", "super::terms", true),
+            ("origin/lock.rs", "crate::logical::ddl::replay::lost", true),
+            ("replay/lost.rs", "crate::logical::ddl::origin::lock", false),
+            ("replay/lost.rs", "crate::logical::ddl::lock", false),
+            ("serving/freeze.rs", "crate::logical::ddl::origin::freeze", false),
+            ("private.rs", "super::privileged", true),
+            ("private.rs", "super::replay::trial", false),
+            ("origin/unlisted.rs", "super::lock", false),
+        ] {
+            let found = messages(&format!("src/logical/ddl/{file}"), &format!("use {path};"));
             assert_eq!(found.is_empty(), is_allowed, "{path} in {file}");
         }
     }

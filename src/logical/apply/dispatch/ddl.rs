@@ -9,7 +9,7 @@ use pg_ha_replication::protocol::codec::Logical;
 use super::{ApplierError, Dispatcher};
 use crate::logical::catalog::ddl_log::{self, END_MESSAGE, Entry, State};
 use crate::logical::catalog::schema_mode;
-use crate::logical::ddl::{freezer, lost, replay, roles, skip, trial};
+use crate::logical::ddl::{bookkeeping, freezer, lost, replay, roles, skip, trial};
 use crate::pg::error::{Report, sqlstate_text};
 use crate::pg::{bgworker, latch, run_as};
 
@@ -40,7 +40,7 @@ impl Dispatcher {
         }
         if logical.prefix == END_MESSAGE {
             if self.transaction.has_ddl {
-                replay::announce_position();
+                bookkeeping::announce_position();
             }
             return bgworker::with_latest_snapshot(|| end_attempt(logical)).map_err(Into::into);
         }

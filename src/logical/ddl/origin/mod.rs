@@ -1,0 +1,23 @@
+//! The session that runs DDL.
+//!
+//! [`capture`] takes the DDL [`lock`], has [`prepare`] check the statement and [`freeze`] its tables, and logs it with its
+//! [`effects`]. What takes long is [`deferred`]. The state of all this is in [`super::transaction`].
+
+pub(crate) mod capture;
+mod deferred;
+mod effects;
+pub(crate) mod entries;
+pub(crate) mod expressions;
+pub(crate) mod extension;
+mod foreign;
+pub(crate) mod freeze;
+pub(crate) mod lock;
+mod locked;
+mod prepare;
+mod repeated;
+mod rows;
+pub(crate) mod rules;
+pub(crate) mod shared_objects;
+mod trial;
+pub(crate) mod uncaptured;
+mod unsupported;

@@ -1,0 +1,210 @@
+//! Jobs: another group's index is built or dropped by a worker, so that the stream goes on.
+//!
+//! The applier changes only the catalog, in stream order. The worker does the rest by OID, one job at a time. A unique
+//! index stays invalid until a second entry validates it, under a freeze.
+
+use std::time::Duration;
+
+use pg_ha_replication::ddl::text;
+use pgrx::PgSqlErrorCode as Code;
+use pgrx::pg_sys::Oid;
+use pgrx::spi::quote_qualified_identifier;
+
+use super::environment;
+use crate::logical::catalog::ddl_jobs::{self, Failure, Job};
+use crate::logical::catalog::ddl_locks::JOB;
+use crate::logical::catalog::ddl_log::{self, ConcurrentIndex, Entry};
+use crate::logical::ddl::protocol::Reply;
+use crate::logical::ddl::waits::{self, Wait};
+use crate::logical::ddl::{private, requirements};
+use crate::node::events::{self, Severity};
+use crate::pg::error::{Report, SqlResult, or_raise};
+use crate::pg::{bgworker, index_build, latch, relation, server, session, spi};
+use crate::shmem;
+
+/// The pause after a job was canceled, or lost a deadlock.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Whether this catalog has jobs, and no group is known to run a release without them. Needs a superuser.
+pub(crate) fn are_everywhere() -> SqlResult<bool> {
+    Ok(ddl_jobs::are_supported() && requirements::providers_running(&["0.2.", "0.3."])?.is_empty())
+}
+
+pub(crate) fn find(index: &ConcurrentIndex) -> Option<Oid> {
+    session::find_relation(&index.table.0, &index.name)
+        .filter(|found| index_build::table_of(*found).is_some())
+}
+
+fn quoted_name(index: Oid) -> String {
+    let (schema, name) = server::relation_name(index).unwrap_or_default();
+    quote_qualified_identifier(schema, name)
+}
+
+pub(crate) fn is_unique(index: Oid) -> SqlResult<bool> {
+    let sql = "SELECT FROM pg_catalog.pg_index WHERE indexrelid = $1 AND indisunique";
+    Ok(spi::read_one(sql, &[index.into()], |_| Ok(()))?.is_some())
+}
+
+/// Runs `work` under the settings of the session that has asked for the job.
+fn in_session_of<R>(job: &Job, work: impl FnOnce() -> R) -> R {
+    let entry = job
+        .entry
+        .as_deref()
+        .and_then(|entry| serde_json::from_str::<Entry>(entry).ok());
+    match entry.as_ref().and_then(|entry| Some((entry, entry.run()?))) {
+        Some((entry, run)) => environment::in_session_of(entry, run, work),
+        None => work(),
+    }
+}
+
+/// Stops queries from using an index, frees its name, and leaves the rest to the worker.
+pub(crate) fn drop_later(index: Oid, id: i64, entry: &Entry) -> SqlResult<()> {
+    index_build::set_valid(index, false);
+    index_build::rename(index, &format!("ha_dropped_{}", index.to_u32()));
+    Ok(ddl_jobs::add(index, true, id, &entry.to_json()?)?)
+}
+
+/// Ends the job of an index that is needed now. If the worker is not done, this builds it and blocks the table's writers.
+pub(super) fn complete(job: &Job) -> SqlResult<()> {
+    if job.is_pending || job.failure.is_some() {
+        in_session_of(job, || {
+            spi::execute_for_user(&format!("REINDEX INDEX {}", quoted_name(job.index)), &[])
+        })?;
+    } else {
+        index_build::set_valid(job.index, true);
+    }
+    Ok(ddl_jobs::delete(job.index)?)
+}
+
+/// Completes the builds that a statement may depend on: attaching and clustering take only valid indexes. The origin waits
+/// for jobs, so this is left to do only in a group that has fallen behind.
+pub(super) fn complete_for(entry: &Entry) -> SqlResult<()> {
+    let has = |word| entry.tag.starts_with("ALTER ") && text::has_word(&entry.command, word);
+    let needs_all = has("attach") || has("cluster");
+    if !needs_all && entry.tag != "CREATE INDEX" {
+        return Ok(());
+    }
+    for job in ddl_jobs::pending()? {
+        let table = index_build::table_of(job.index)
+            .map(relation::by_oid)
+            .transpose()?
+            .flatten();
+        let is_partition = table.is_some_and(|table| table.partition_root.is_some());
+        if (needs_all || is_partition) && !job.is_drop && !is_unique(job.index)? {
+            complete(&job)?;
+        }
+    }
+    Ok(())
+}
+
+/// The state of the job of an entry in this group.
+pub(crate) fn status(id: i64) -> SqlResult<Reply> {
+    let working = |reason| Ok(Reply::pending(Wait::Progress, reason));
+    if ddl_log::position() < id {
+        return Ok(Reply::pending(
+            waits::for_all_streams()?,
+            format!("DDL {id} to be applied"),
+        ));
+    }
+    if ddl_log::building()?.is_some_and(|(building, _)| building == id) {
+        return working("the lock of the table, which a VACUUM may hold".to_owned());
+    }
+    match ddl_jobs::of_entry(id)? {
+        Some(Job {
+            failure: Some(failure),
+            index,
+            ..
+        }) => Ok(Reply::Failed(
+            match index_build::table_of(index).is_some_and(private::is_private) {
+                true => private::without_values(failure),
+                false => failure,
+            },
+        )),
+        Some(job) if job.is_pending => {
+            let verb = if job.is_drop { "drop" } else { "build" };
+            working(format!(
+                "its worker to {verb} the index, which waits for older transactions"
+            ))
+        }
+        _ => Ok(Reply::Done),
+    }
+}
+
+/// Fails while an index that the cluster has is still invalid here: a dump would leave it out.
+pub(crate) fn require_built() -> SqlResult<()> {
+    if !ddl_log::exists()
+        || ddl_log::building()?.is_none() && ddl_jobs::pending()?.iter().all(|job| job.is_drop)
+    {
+        return Ok(());
+    }
+    Err(Report::new(
+        Code::ERRCODE_LOCK_NOT_AVAILABLE,
+        "an index of another group is still being built here",
+    )
+    .detail("A node can join when the build has ended.")
+    .hint("See ha.ddl_jobs."))
+}
+
+/// The worker. It does the oldest job, and exits.
+pub(crate) fn run() {
+    let Some(local) = shmem::local_node() else {
+        bgworker::exit(0)
+    };
+    bgworker::connect(local.database_oid);
+    bgworker::at_exit(|_| crate::pg::lock::release_session_locks(), 0);
+    let next = bgworker::read(|| {
+        // The worker of an earlier supervisor may still be running.
+        JOB.lock(true);
+        bgworker::with_latest_snapshot(ddl_jobs::pending)
+    });
+    let outcome = next.and_then(|jobs| match jobs.first() {
+        Some(job) => perform(job).or_else(|error| record_failure(job, error)),
+        None => Ok(()),
+    });
+    if let Err(error) = outcome {
+        error.log_as("pg_ha will retry a job of replicated DDL");
+        latch::wait(RETRY_INTERVAL);
+    }
+}
+
+fn perform(job: &Job) -> SqlResult<()> {
+    let index = job.index;
+    if job.is_drop {
+        bgworker::catch(|| index_build::drop(index))?;
+        return bgworker::read(|| ddl_jobs::delete(index));
+    }
+    let finish = || -> SqlResult<()> {
+        if ddl_jobs::set_built(index)? && !is_unique(index)? {
+            index_build::set_valid(index, true);
+            ddl_jobs::delete(index)?;
+        }
+        Ok(())
+    };
+    Ok(bgworker::catch(|| {
+        index_build::build(index, |phase| in_session_of(job, phase), || or_raise(finish()))
+    })?)
+}
+
+/// Returns the error if the job is to be tried again.
+fn record_failure(job: &Job, error: Report) -> SqlResult<()> {
+    use Code::{ERRCODE_LOCK_NOT_AVAILABLE, ERRCODE_QUERY_CANCELED, ERRCODE_T_R_DEADLOCK_DETECTED};
+    if matches!(
+        error.code(),
+        ERRCODE_QUERY_CANCELED | ERRCODE_T_R_DEADLOCK_DETECTED | ERRCODE_LOCK_NOT_AVAILABLE
+    ) {
+        return Err(error);
+    }
+    let name = bgworker::read(|| {
+        ddl_jobs::set_failed(job.index, job.is_drop, Failure::of(&error)).map(|()| relation::label(job.index))
+    })?;
+    let verb = if job.is_drop { "drop" } else { "build" };
+    let message = format!("could not {verb} index \"{name}\" of another group: {error}");
+    pgrx::log!("pg_ha {message}");
+    events::record(
+        "ddl",
+        Severity::Warning,
+        &message,
+        serde_json::json!({ "index": name }),
+    );
+    Ok(())
+}

@@ -1,0 +1,116 @@
+//! What only this node has, and may keep another node's statement from running: temporary objects of its sessions,
+//! indexes whose concurrent build has failed, and the rows of unlogged tables. The statement has committed on its origin,
+//! so they are removed, as the queries that are in the way of a standby's recovery are.
+
+use pg_ha_replication::apply::quarantine::{self, ErrorClass};
+use pgrx::pg_sys::{self, Oid};
+
+use crate::logical::catalog::residency;
+use crate::logical::ddl::observed::Object;
+use crate::logical::ddl::temporary;
+use crate::pg::error::{Report, SqlResult, sqlstate_text};
+use crate::pg::{relation, server, spi, storage, subxact};
+
+/// Whether there could be any.
+pub(super) fn may_exist() -> SqlResult<bool> {
+    let others = "SELECT FROM pg_class WHERE relpersistence = 'u' UNION ALL SELECT FROM pg_index WHERE NOT indisvalid LIMIT 1";
+    Ok(temporary::any_exists()? || spi::read_one(others, &[], |_| Ok(()))?.is_some())
+}
+
+/// Those that depend on the objects of a statement.
+#[derive(Default)]
+pub(super) struct Obstacles {
+    objects: Vec<Object>,
+    unlogged: Vec<Oid>,
+}
+
+impl Obstacles {
+    pub(super) fn find(subjects: &[Object]) -> SqlResult<Obstacles> {
+        let (classes, oids): (Vec<Oid>, Vec<Oid>) = subjects.iter().copied().unzip();
+        let dependents: Vec<Object> = spi::read(
+            "WITH RECURSIVE dependent (class, object) AS ( \
+                 SELECT * FROM unnest($1, $2) UNION \
+                 SELECT classid, objid FROM dependent JOIN pg_depend ON (refclassid, refobjid) = (class, object)) \
+             TABLE dependent",
+            &[classes.into(), oids.into()],
+            |row| Ok((row.get(1)?, row.get(2)?)),
+        )?;
+        let mut unlogged = Vec::new();
+        for (class, object) in &dependents {
+            if *class == pg_sys::RelationRelationId
+                && relation::by_oid(*object)?
+                    .is_some_and(|table| table.kind == 'r' && table.persistence == 'u')
+                && server::holds_rows(*object)
+                && residency::by_rule(*object).is_whole()
+            {
+                unlogged.push(*object);
+            }
+        }
+        let mut objects = temporary::containing(&dependents)?;
+        let (_, oids): (Vec<Oid>, Vec<Oid>) = dependents.into_iter().unzip();
+        objects.extend(spi::read(
+            "SELECT c.tableoid, c.oid FROM pg_index JOIN pg_class c ON c.oid = indexrelid \
+              WHERE indexrelid = ANY ($1) AND NOT indisvalid AND relkind = 'i' AND NOT relispartition",
+            &[oids.into()],
+            |row| Ok((row.get(1)?, row.get(2)?)),
+        )?);
+        Ok(Obstacles { objects, unlogged })
+    }
+
+    /// Runs `statement`. After an error it tries again with one kind of obstacle removed, and then with both. Returns a
+    /// line on each that was removed, or the first error with nothing removed.
+    pub(super) fn overcome(&self, statement: impl Fn() -> SqlResult<()>) -> SqlResult<Vec<String>> {
+        if self.objects.is_empty() && self.unlogged.is_empty() {
+            return statement().map(|()| Vec::new());
+        }
+        let attempt = |objects: bool, unlogged: bool| {
+            let outcome = subxact::run(|| {
+                let mut removed = if objects { self.drop_objects()? } else { Vec::new() };
+                if unlogged {
+                    removed.extend(self.empty_unlogged());
+                }
+                statement().map(|()| removed)
+            });
+            outcome.map_err(Report::from).and_then(|returned| returned)
+        };
+        let first = match attempt(false, false) {
+            Err(error) if quarantine::classify(&sqlstate_text(error.code())) != ErrorClass::Transient => {
+                error
+            }
+            other => return other,
+        };
+        let (has_objects, has_unlogged) = (!self.objects.is_empty(), !self.unlogged.is_empty());
+        [(true, false), (false, true), (true, true)]
+            .into_iter()
+            .filter(|(objects, unlogged)| (has_objects || !objects) && (has_unlogged || !unlogged))
+            .find_map(|(objects, unlogged)| attempt(objects, unlogged).ok())
+            .ok_or(first)
+    }
+
+    /// Drops the objects, and returns a line on each.
+    fn drop_objects(&self) -> SqlResult<Vec<String>> {
+        let mut removed = Vec::new();
+        for (class, object) in &self.objects {
+            // An earlier one may have taken it along.
+            let found: Option<(String, String)> = spi::read_one(
+                "SELECT type, identity FROM pg_identify_object($1, $2, 0) WHERE identity IS NOT NULL",
+                &[(*class).into(), (*object).into()],
+                |row| Ok((row.get(1)?, row.get(2)?)),
+            )?;
+            if let Some((kind, name)) = found {
+                spi::execute(&format!("DROP {kind} {name} CASCADE"), &[])?;
+                removed.push(format!("{kind} {name} was dropped"));
+            }
+        }
+        Ok(removed)
+    }
+
+    /// Empties the unlogged tables, and returns a line on each.
+    fn empty_unlogged(&self) -> Vec<String> {
+        let empty = |table: &Oid| {
+            storage::empty(*table);
+            format!("unlogged table \"{}\" was emptied", relation::label(*table))
+        };
+        self.unlogged.iter().map(empty).collect()
+    }
+}

@@ -1,0 +1,30 @@
+//! The traits of this group that decide whether it tries the DDL of others.
+
+use super::privileged;
+use super::protocol::Traits;
+use crate::logical::catalog::ddl_jobs;
+use crate::pg::error::SqlResult;
+use crate::pg::{server, spi};
+
+/// What sets this group apart. None if its catalog knows no trials. Needs a superuser.
+pub(super) fn own() -> SqlResult<Option<Traits>> {
+    if !ddl_jobs::are_supported() {
+        return Ok(None);
+    }
+    let sql = "SELECT EXISTS (SELECT FROM ha.local_ddl) OR EXISTS (SELECT FROM pg_catalog.pg_publication)";
+    Ok(spi::read_one(sql, &[], |row| {
+        Ok(Traits {
+            has_own_objects: row.get(1)?,
+            major_version: server::version_number() / 10_000,
+        })
+    })?)
+}
+
+/// Records that DDL runs on this node alone.
+pub(super) fn note_local_ddl() -> SqlResult<()> {
+    if ddl_jobs::are_supported() {
+        let sql = "INSERT INTO ha.local_ddl SELECT now() WHERE NOT EXISTS (SELECT FROM ha.local_ddl)";
+        privileged(|| Ok(spi::execute(sql, &[])?))?;
+    }
+    Ok(())
+}
