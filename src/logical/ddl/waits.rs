@@ -3,6 +3,8 @@
 use std::sync::atomic::Ordering::Acquire;
 use std::time::{Duration, Instant};
 
+pub(super) use pg_ha_replication::ddl::deadline::Wait;
+use pg_ha_replication::ddl::deadline::{Budget, Verdict};
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
@@ -13,149 +15,85 @@ use crate::pg::lock::{self, TableLock};
 use crate::pg::{bgworker, latch, origin, server, session, spi, subxact};
 use crate::shmem::{freeze, subscription};
 
-/// How long a statement waits for a group that it can do without, if that makes no progress.
-const OPTIONAL_WAIT: Duration = Duration::from_secs(2);
-
-/// The time after which a NOTICE says what the statement is waiting for.
-const NOTICE_AFTER: Duration = Duration::from_secs(5);
-
-/// What a statement is waiting for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Wait {
-    /// Another transaction, as it could on one server.
-    Lock,
-    /// A group that is working towards it.
-    Progress,
-    /// Something that may never come.
-    Stall,
+/// The time left for a statement's waits: a [`Budget`], with the clock and the settings.
+pub(super) struct Deadline {
+    budget: Budget,
+    began: Instant,
 }
 
-/// The time left for a statement's waits.
-pub(super) struct Deadline {
-    /// The longest time without progress, and the kinds of wait that are not counted towards it.
-    limit: Duration,
-    tolerated: &'static [Wait],
-    since: Instant,
-    /// What is left for waits for locks.
-    lock_time: Duration,
-    began: Instant,
-    checked_at: Instant,
-    previous: Wait,
-    has_told: bool,
-    /// The time after which a wait is given up, to be repeated without the DDL lock meanwhile.
-    patience: Option<Duration>,
-    gave_way: Option<Wait>,
+/// Progress has no limit. Locks have `lock_timeout`, and `ha.ddl_lock_timeout` if the user has set it. Other waits have both.
+fn configured_budget() -> Budget {
+    let of_locks = lock::timeout().unwrap_or(Duration::MAX);
+    let limit = guc::ddl_lock_timeout().min(of_locks);
+    let is_unset = session::is_unset(c"ha.ddl_lock_timeout");
+    Budget::by_kind(limit, if is_unset { of_locks } else { limit })
 }
 
 impl Deadline {
-    /// Progress has no limit. Locks have `lock_timeout`, and `ha.ddl_lock_timeout` if the user has set it. Other waits have
-    /// both.
-    pub(super) fn configured() -> Deadline {
-        let (own, of_locks) = (guc::ddl_lock_timeout(), lock::timeout().unwrap_or(Duration::MAX));
+    fn start(budget: Budget) -> Deadline {
         Deadline {
-            tolerated: &[Wait::Lock, Wait::Progress],
-            lock_time: if session::is_unset(c"ha.ddl_lock_timeout") {
-                of_locks
-            } else {
-                own.min(of_locks)
-            },
-            ..Deadline::after(own.min(of_locks))
+            budget,
+            began: Instant::now(),
         }
+    }
+
+    pub(super) fn configured() -> Deadline {
+        Deadline::start(configured_budget())
     }
 
     /// For a group that the statement can do without.
     pub(super) fn while_progressing() -> Deadline {
-        Deadline {
-            limit: OPTIONAL_WAIT,
-            ..Deadline::configured()
-        }
+        Deadline::start(configured_budget().for_optional_group())
     }
 
-    /// For a freeze that the statement can do without. It spares the other groups' appliers a wait for locks.
+    /// For a freeze that the statement can do without.
     pub(super) fn for_locks() -> Deadline {
-        let configured = Deadline::configured();
-        Deadline {
-            limit: OPTIONAL_WAIT.min(configured.limit),
-            tolerated: &[Wait::Lock],
-            ..configured
-        }
+        Deadline::start(configured_budget().for_optional_freeze())
     }
 
     pub(super) fn after(limit: Duration) -> Deadline {
-        let now = Instant::now();
-        Deadline {
-            limit,
-            tolerated: &[],
-            since: now,
-            lock_time: Duration::MAX,
-            began: now,
-            checked_at: now,
-            previous: Wait::Stall,
-            has_told: false,
-            patience: None,
-            gave_way: None,
-        }
+        Deadline::start(Budget::fixed(limit))
     }
 
     pub(super) fn with_patience(self, patience: Option<Duration>) -> Deadline {
-        Deadline { patience, ..self }
+        let budget = self.budget.with_patience(patience);
+        Deadline { budget, ..self }
     }
 
-    /// The wait that has exhausted its patience.
     pub(super) fn gave_way(&self) -> Option<Wait> {
-        self.gave_way
+        self.budget.gave_way()
     }
 
     pub(super) fn has_no_lock_time(&self) -> bool {
-        self.lock_time.is_zero()
+        self.budget.has_no_lock_time()
     }
 
     pub(super) fn left(&self) -> Duration {
-        self.limit.saturating_sub(self.since.elapsed())
+        self.budget.left(self.began.elapsed())
     }
 
-    /// The longest time for the next wait for a lock.
     pub(super) fn left_for_lock(&self) -> Duration {
-        self.lock_time.min(self.patience.unwrap_or(Duration::MAX))
+        self.budget.left_for_lock()
     }
 
     /// Counts the time since the last call as this kind of wait. Fails if the time is over.
     pub(super) fn check(&mut self, wait: Wait, detail: impl FnOnce() -> String) -> SqlResult<()> {
-        let waited = std::mem::replace(&mut self.checked_at, Instant::now()).elapsed();
-        let previous = std::mem::replace(&mut self.previous, wait);
-        let is_tolerated = self.tolerated.contains(&wait);
-        // Progress that is seen once may be a statement that fails again and again.
-        if is_tolerated && (wait == Wait::Lock || previous != Wait::Stall) {
-            self.since = Instant::now();
-        }
-        if wait == Wait::Lock {
-            self.lock_time = self.lock_time.saturating_sub(waited);
-        }
-        let is_over = self.has_no_lock_time() || !is_tolerated && self.left().is_zero();
-        let may_give_way = is_tolerated || self.tolerated.contains(&Wait::Progress);
-        if !is_over
-            && may_give_way
-            && self
-                .patience
-                .is_some_and(|patience| self.began.elapsed() >= patience)
-        {
-            self.gave_way = Some(wait);
-        }
-        if is_over || self.gave_way.is_some() {
-            return Err(Report::new(
-                Code::ERRCODE_LOCK_NOT_AVAILABLE,
-                "canceling statement due to DDL lock timeout",
-            )
-            .detail(detail())
-            .hint("See ha.status_subscriptions on each node. Try again, or raise ha.ddl_lock_timeout."));
-        }
-        if self.began.elapsed() >= NOTICE_AFTER && !std::mem::replace(&mut self.has_told, true) {
-            Report::new(
+        match self.budget.check(wait, self.began.elapsed()) {
+            Verdict::Continue => {}
+            Verdict::Notify => Report::new(
                 Code::ERRCODE_SUCCESSFUL_COMPLETION,
                 "the statement is still waiting",
             )
             .detail(detail())
-            .notice();
+            .notice(),
+            Verdict::Stop => {
+                return Err(Report::new(
+                    Code::ERRCODE_LOCK_NOT_AVAILABLE,
+                    "canceling statement due to DDL lock timeout",
+                )
+                .detail(detail())
+                .hint("See ha.status_subscriptions on each node. Try again, or raise ha.ddl_lock_timeout."));
+            }
         }
         Ok(())
     }
