@@ -6,7 +6,9 @@ use pgrx::{JsonB, name, pg_extern};
 
 use super::arguments::{new_node_name, optional, region_name, required, text};
 use crate::doctor;
+use crate::group::tablespace;
 use crate::logical::dormancy::{self, explain, step};
+use crate::node::peer::exchange::{Exchange, Topic};
 use crate::pg::error::or_raise;
 use crate::pg::text::{Json, Name, Text};
 use crate::topology::node::{self, NewNode};
@@ -81,9 +83,15 @@ fn node_info() -> TableIterator<
 #[pg_extern(sql = false)]
 fn node_exchange(nodes: Option<Json>) -> Json {
     let Json(request) = required("nodes", nodes);
-    // The primary asks for a member's findings through the same function.
-    let findings = or_raise(doctor::group::respond(&request));
-    Json(findings.unwrap_or_else(|| or_raise(exchange::node_exchange(JsonB(request))).0))
+    Json(or_raise(match Exchange::of(request) {
+        Exchange::Handshake(request) => exchange::node_exchange(request),
+        Exchange::Question(topic, question) => match topic {
+            Topic::Findings => doctor::group::respond(&question),
+            Topic::Profile => doctor::takeover::respond(),
+            Topic::Tablespace => tablespace::respond(&question),
+        }
+        .map(|answer| topic.reply(answer)),
+    }))
 }
 
 #[pg_extern(sql = false)]

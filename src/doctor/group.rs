@@ -1,7 +1,7 @@
 //! The findings of the other members, as the primary's `ha.doctor()` and `ha.explain_failover()` show them.
 //!
-//! The primary calls `ha.node_exchange()` on each member with the key `findings`, and the member answers with the failed
-//! checks of its own doctor. That function is used because the role of a DSN may call it on every version of the catalog.
+//! The primary asks each member through `ha.node_exchange()`, and the member answers with the failed checks of its own
+//! doctor.
 
 use std::time::Duration;
 
@@ -10,14 +10,15 @@ use serde_json::{Value, json};
 
 use super::tables::TableChecks;
 use super::{Scope, progress, runtime, takeover};
-use crate::group::{membership, tablespace};
+use crate::group::membership;
 use crate::guc;
 use crate::node::peer::connection::{Peer, Purpose};
-use crate::node::peer::handshake::{FORMAT, invalid};
+use crate::node::peer::exchange::Topic;
+use crate::node::peer::handshake::invalid;
 use crate::node::prerequisites::{self, Check};
 use crate::pg::bgworker;
 use crate::pg::error::SqlResult;
-use crate::pg::libpq::{FirstValue, InterruptMode};
+use crate::pg::libpq::InterruptMode;
 use crate::pg::server::in_recovery;
 use crate::shmem::mailbox::request::{self, LOCAL_TIMEOUT, MemberFault, MemberInfo, Request};
 
@@ -44,13 +45,8 @@ struct Findings {
     complete: bool,
 }
 
-/// Answers a request of `ha.node_exchange()` if it asks for a check of this member: its findings, its profile, or a
-/// tablespace's location.
-pub(crate) fn respond(request: &Value) -> SqlResult<Option<Value>> {
-    let Some(asked) = request.get("findings") else {
-        return takeover::respond(request)?
-            .map_or_else(|| tablespace::respond(request), |answer| Ok(Some(answer)));
-    };
+/// Answers [`Topic::Findings`].
+pub(crate) fn respond(asked: &Value) -> SqlResult<Value> {
     let asked = FindingsRequest::deserialize(asked).map_err(|error| invalid("request", &error))?;
     let mut checks = if matches!(membership::load(), Ok(Some(member)) if member.witness.is_some()) {
         vec![prerequisites::state_directory(), runtime::library()]
@@ -64,7 +60,7 @@ pub(crate) fn respond(request: &Value) -> SqlResult<Option<Value>> {
         })?
     };
     checks.retain(|check| !check.ok);
-    Ok(Some(json!({ "findings": checks })))
+    Ok(json!(checks))
 }
 
 /// The members, if this server is the primary of a group of several.
@@ -296,13 +292,7 @@ pub(super) fn fetch_from_database(peer: &mut Peer, other_groups: bool) -> SqlRes
 }
 
 fn ask(peer: &mut Peer, request: FindingsRequest) -> SqlResult<Option<Vec<Check>>> {
-    let request = json!({ "format": FORMAT, "findings": request }).to_string();
-    let rows = peer.query(
-        "SELECT (ha.node_exchange($1::jsonb) -> 'findings')::text",
-        &[&request],
-    )?;
-    let checks = rows.value().map(|text| serde_json::from_str(&text));
-    checks.transpose().map_err(|error| invalid("answer", &error))
+    Topic::Findings.ask(peer, request)
 }
 
 /// Release 0.1.0 ignores the request. Its `ha.doctor()` needs the privileges of `pg_monitor` and overlooks paused replay.

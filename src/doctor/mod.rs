@@ -26,7 +26,7 @@ mod schema;
 mod shard;
 mod slots;
 mod tables;
-mod takeover;
+pub(crate) mod takeover;
 mod tls;
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};

@@ -11,10 +11,10 @@ use crate::group::rejoin::redacted;
 use crate::guc;
 use crate::node::catalog::Node;
 use crate::node::peer::connection::{Peer, PeerError, Purpose, parse_dsn};
-use crate::node::peer::handshake::{FORMAT, invalid};
+use crate::node::peer::exchange::Topic;
 use crate::node::prerequisites::Check;
 use crate::pg::error::SqlResult;
-use crate::pg::libpq::{Connection, FirstValue, InterruptMode};
+use crate::pg::libpq::{Connection, InterruptMode};
 use crate::pg::{config, pinned_settings, spi};
 use crate::shmem::mailbox::request::MemberInfo;
 
@@ -87,12 +87,9 @@ pub(super) fn hba_file(local: &Node) -> SqlResult<Check> {
     ))
 }
 
-/// Answers a request of `ha.node_exchange()` if it asks for this server's profile.
-pub(super) fn respond(request: &Value) -> SqlResult<Option<Value>> {
-    match request.get("profile") {
-        Some(_) => Ok(Some(json!({ "profile": Exchanged(profile()?) }))),
-        None => Ok(None),
-    }
+/// Answers [`Topic::Profile`].
+pub(crate) fn respond() -> SqlResult<Value> {
+    Ok(json!(Exchanged(profile()?)))
 }
 
 fn profile() -> SqlResult<Profile> {
@@ -147,15 +144,10 @@ fn profile() -> SqlResult<Profile> {
 
 /// None if the member's release has no profile.
 fn fetch_profile(member: &MemberInfo) -> SqlResult<Option<Profile>> {
-    let request = json!({ "format": FORMAT, "profile": true }).to_string();
-    let rows = Peer::connect(&member.dsn, Purpose::Sql, InterruptMode::Interruptible)?.query(
-        "SELECT (ha.node_exchange($1::jsonb) -> 'profile')::text",
-        &[&request],
-    )?;
-    let profile = rows
-        .value()
-        .map(|text| serde_json::from_str(&text).map(|Exchanged(profile)| profile));
-    profile.transpose().map_err(|error| invalid("answer", &error))
+    let mut peer = Peer::connect(&member.dsn, Purpose::Sql, InterruptMode::Interruptible)?;
+    Ok(Topic::Profile
+        .ask(&mut peer, true)?
+        .map(|Exchanged(profile)| profile))
 }
 
 /// Compares each standby's profile with that of this primary. A member that cannot be asked has another finding.

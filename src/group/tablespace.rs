@@ -12,9 +12,10 @@ use serde_json::{Value, json};
 
 use super::rejoin::pgdata;
 use crate::node::peer::connection::{Peer, Purpose};
-use crate::node::peer::handshake::{FORMAT, invalid};
+use crate::node::peer::exchange::Topic;
+use crate::node::peer::handshake::invalid;
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::libpq::{FirstValue, InterruptMode};
+use crate::pg::libpq::InterruptMode;
 use crate::pg::{random, server};
 use crate::shmem::mailbox::request::{self, MemberInfo};
 
@@ -75,14 +76,11 @@ impl Drop for Marker {
     }
 }
 
-/// Answers a request of `ha.node_exchange()` if it asks about a location.
-pub(crate) fn respond(request: &Value) -> SqlResult<Option<Value>> {
-    let Some(asked) = request.get("tablespace") else {
-        return Ok(None);
-    };
+/// Answers [`Topic::Tablespace`].
+pub(crate) fn respond(asked: &Value) -> SqlResult<Value> {
     let question = Question::deserialize(asked).map_err(|error| invalid("request", &error))?;
     let obstacle = question.try_here().err().map(|error| error.to_string());
-    Ok(Some(json!({ "tablespace": Answer { obstacle } })))
+    Ok(json!(Answer { obstacle }))
 }
 
 /// Fails if a standby could not use `location`. Warns of those that cannot be asked.
@@ -144,11 +142,6 @@ pub(crate) fn require_on_members(location: &[u8]) -> SqlResult<()> {
 
 /// None if the member's release does not know the question.
 fn ask(member: &MemberInfo, question: &Question) -> SqlResult<Option<Answer>> {
-    let request = json!({ "format": FORMAT, "tablespace": question }).to_string();
-    let rows = Peer::connect(&member.dsn, Purpose::Sql, InterruptMode::Interruptible)?.query(
-        "SELECT (ha.node_exchange($1::jsonb) -> 'tablespace')::text",
-        &[&request],
-    )?;
-    let answer = rows.value().map(|text| serde_json::from_str(&text));
-    answer.transpose().map_err(|error| invalid("answer", &error))
+    let mut peer = Peer::connect(&member.dsn, Purpose::Sql, InterruptMode::Interruptible)?;
+    Topic::Tablespace.ask(&mut peer, question)
 }

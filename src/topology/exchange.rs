@@ -4,8 +4,8 @@
 use std::collections::HashSet;
 
 use pg_ha_replication::protocol::codec::{PROTOCOL_MAX, PROTOCOL_MIN};
-use pgrx::JsonB;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+use serde_json::Value;
 
 use crate::logical::catalog::subscriptions;
 use crate::logical::dormancy;
@@ -20,8 +20,8 @@ use crate::pg::{server, xact};
 use crate::shmem;
 
 /// The SQL function.
-pub(crate) fn node_exchange(request: JsonB) -> SqlResult<JsonB> {
-    let request: Request = serde_json::from_value(request.0).map_err(|error| invalid("request", &error))?;
+pub(crate) fn node_exchange(request: Value) -> SqlResult<Value> {
+    let request: Request = serde_json::from_value(request).map_err(|error| invalid("request", &error))?;
     if request.format != FORMAT {
         return Err(Report::new(
             Code::ERRCODE_FEATURE_NOT_SUPPORTED,
@@ -73,9 +73,7 @@ pub(crate) fn node_exchange(request: JsonB) -> SqlResult<JsonB> {
         parted: catalog::parted()?,
         further_database,
     };
-    serde_json::to_value(response)
-        .map(JsonB)
-        .map_err(|error| invalid("answer", &error))
+    serde_json::to_value(response).map_err(|error| invalid("answer", &error))
 }
 
 /// Removes nodes that an earlier call added, unless a subscription or slot now depends on them.

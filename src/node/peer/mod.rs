@@ -5,6 +5,7 @@ pub(crate) mod connection;
 pub(crate) mod dns;
 pub(crate) mod dsn_checks;
 mod error;
+pub(crate) mod exchange;
 pub(crate) mod find_primary;
 pub(crate) mod groups;
 pub(crate) mod handshake;

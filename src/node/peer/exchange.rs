@@ -1,0 +1,71 @@
+//! The requests of `ha.node_exchange()`. Besides the [handshake](super::handshake) it carries questions to a member, because
+//! the role of a DSN may call it on every version of the catalog.
+//!
+//! A question and its answer are under the same key of a JSON object. A release that does not know the key takes the request
+//! for a handshake, whose answer lacks it.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::connection::Peer;
+use super::handshake::{FORMAT, invalid};
+use crate::pg::error::SqlResult;
+use crate::pg::libpq::FirstValue;
+
+/// What a question is about.
+#[derive(Clone, Copy)]
+pub(crate) enum Topic {
+    /// The failed checks of the member's doctor.
+    Findings,
+    /// What clients would find there after a change of primary.
+    Profile,
+    /// Whether it could use a directory for a tablespace.
+    Tablespace,
+}
+
+pub(crate) enum Exchange {
+    Handshake(Value),
+    Question(Topic, Value),
+}
+
+impl Exchange {
+    pub(crate) fn of(mut request: Value) -> Exchange {
+        let question = |topic: Topic| Some(Exchange::Question(topic, request.get_mut(topic.key())?.take()));
+        let found = [Topic::Findings, Topic::Profile, Topic::Tablespace]
+            .into_iter()
+            .find_map(question);
+        found.unwrap_or(Exchange::Handshake(request))
+    }
+}
+
+impl Topic {
+    fn key(self) -> &'static str {
+        match self {
+            Topic::Findings => "findings",
+            Topic::Profile => "profile",
+            Topic::Tablespace => "tablespace",
+        }
+    }
+
+    /// The function's result for this answer.
+    pub(crate) fn reply(self, answer: Value) -> Value {
+        Value::from_iter([(self.key(), answer)])
+    }
+
+    /// None if the peer's release does not know the topic.
+    pub(crate) fn ask<Answer: DeserializeOwned>(
+        self,
+        peer: &mut Peer,
+        question: impl Serialize,
+    ) -> SqlResult<Option<Answer>> {
+        let key = self.key();
+        let request = json!({ "format": FORMAT, key: question }).to_string();
+        let sql = format!("SELECT (ha.node_exchange($1::jsonb) -> '{key}')::text");
+        let answer = peer
+            .query(&sql, &[&request])?
+            .value()
+            .map(|text| serde_json::from_str(&text));
+        answer.transpose().map_err(|error| invalid("answer", &error))
+    }
+}
