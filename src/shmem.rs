@@ -2,6 +2,7 @@
 //! worker, needs no transaction and works on a standby.
 
 pub(crate) mod compare;
+mod contact;
 pub(crate) mod databases;
 pub(crate) mod fence;
 pub(crate) mod freeze;

@@ -3,12 +3,13 @@
 //! It connects to the provider, starts the stream at this node's progress of the provider's origin, and starts an
 //! applier, which it feeds through a queue in dynamic shared memory. It reports the applier's progress to the provider.
 //! While the queue is full it stops reading but keeps reporting, so that a slow applier does not look like a dead
-//! subscriber. It blocks only on its latch and its socket, and interruptibly while connecting.
+//! subscriber. It blocks only on its latch and its socket, and interruptibly while it connects or probes.
 //!
 //! It exits on request, when the stream ends or when its applier exits; the supervisor starts a new one. It has no
 //! durable state, because progress is stored with the data.
 
 mod error;
+mod liveness;
 mod provider;
 mod slot_takeover;
 
@@ -35,6 +36,7 @@ use crate::pg::walreceiver::{Connection, Received, StatusSender, StreamError};
 use crate::pg::{self, bgworker, fatal_error};
 use crate::shmem::{self, Status, layout};
 use error::StreamEnd;
+use liveness::{Liveness, Next};
 
 /// Time between reports while messages keep arriving. Answering each one would be too expensive for both sides.
 const BUSY_REPORT: Duration = Duration::from_millis(50);
@@ -89,6 +91,7 @@ pub(crate) fn run(index: usize) {
     });
     bgworker::connect(database.local.read(|local| local.database_oid));
     let (name, ended) = serve(index, shared);
+    shared.contact.retries_soon.store(ended.is_outage(), Relaxed);
     let applier_error = matches!(ended, StreamEnd::ApplierGone).then(|| appliers_error(shared));
     if let Some(status) = ended.status(shared) {
         let (applier_error, report) = (applier_error.flatten(), ended.into_report());
@@ -177,7 +180,13 @@ fn stream(
     let local = shmem::local_node().ok_or_else(|| StreamEnd::Catalog(not_a_node()))?;
     let start = subscription.start_after(origin.durable_progress());
     let mut connection = provider::connect(shared, subscription, start)?;
-    slot_takeover::release_slot(&mut connection, &subscription.slot_name);
+    let walsender_pid = &shared.contact.walsender_pid;
+    slot_takeover::release_slot(
+        &mut connection,
+        &subscription.slot_name,
+        walsender_pid.load(Relaxed),
+    );
+    walsender_pid.store(connection.walsender_pid(), Relaxed);
     let options = PluginOptions {
         proto_min: PROTOCOL_MIN,
         proto_max: PROTOCOL_MAX,
@@ -200,6 +209,7 @@ fn stream(
     layout::Subscription::raise(&shared.received_lsn, start);
     layout::Subscription::raise(&shared.applied_lsn, start);
     bgworker::start_applier(index, number).ok_or(StreamEnd::NoWorker)?;
+    shared.contact.reset();
     shared.set_action("streaming");
     // After an apply error, only the applier can clear the failed status.
     if shared.failed_in_applier.load(Acquire) == 0 && shared.set_status(Status::Replicating) {
@@ -256,7 +266,7 @@ fn pump(
         shared,
         queue,
         reporter: Reporter::new(connection.status_sender()),
-        silence: Silence::new(provider::has_others(subscription)),
+        liveness: Liveness::new(shared, subscription, connection.status_sender()),
         applier: ApplierWatch::new(),
         lost: &lost,
     };
@@ -296,7 +306,6 @@ fn pump(
                         (kind, wal_end, wal_end, sent_at, &[][..], reply_requested)
                     }
                 };
-            feed.silence.heard();
             let head = header(kind, position, wal_end, sent_at);
             let more = heard.is_some() && !reply;
             let sent = feed.queue.send(&head, payload, more);
@@ -310,6 +319,7 @@ fn pump(
             since_check = 0;
             let now = pg::now();
             shared.last_message.store(now, Relaxed);
+            feed.liveness.note_message();
             let ahead = skew.read(PgTimestamp(now), PgTimestamp(sent_at));
             shared.clock_skew.store(ahead, Relaxed);
             shared.clock_measured.store(1, Relaxed);
@@ -331,22 +341,19 @@ fn pump(
         if feed.applier.is_gone(shared) {
             return Err(StreamEnd::ApplierGone);
         }
-        let until = match feed.silence.liveness() {
-            Liveness::Alive if shmem::freeze::wants_ping(shared) => {
-                feed.reporter.ask(shared).map_err(lost)?
+        let until = match feed.liveness.check()? {
+            Next::Wait(time) => time.min(feed.reporter.report(shared, false).map_err(lost)?),
+            Next::Ping => {
+                feed.reporter.ask(shared).map_err(lost)?;
+                continue;
             }
-            Liveness::Alive => feed.reporter.report(shared, false).map_err(lost)?,
-            Liveness::Ping => feed.reporter.ask(shared).map_err(lost)?,
-            Liveness::CheckMembers if provider::has_moved(subscription) => return Err(StreamEnd::Moved),
-            Liveness::CheckMembers => continue,
-            Liveness::Gone(seconds) => return Err(StreamEnd::Silent(seconds)),
         };
         match heard {
             // If nothing arrives meanwhile, the next iteration waits on the socket.
             Some((position, _)) if backlog.is_large(shared.applied_lsn.load(Acquire), position) => {
                 pg::latch::wait(until.min(BATCH_DELAY));
             }
-            _ => connection.wait(until.min(Duration::from_secs(1))),
+            _ => connection.wait(until),
         }
     }
 }
@@ -378,7 +385,7 @@ struct Feed<'f> {
     shared: &'static layout::Subscription,
     queue: &'f mut Sender,
     reporter: Reporter,
-    silence: Silence,
+    liveness: Liveness<'f>,
     applier: ApplierWatch,
     lost: &'f dyn Fn(StreamError) -> StreamEnd,
 }
@@ -389,8 +396,9 @@ impl Feed<'_> {
         while sent == SendResult::Full {
             // Nothing is received meanwhile. Keep reporting, so that an applier that waits for a lock does not look
             // like a dead subscriber, and do not count this time as silence of the provider.
-            let until = self.reporter.report(self.shared, false).map_err(self.lost)?;
-            pg::latch::wait(until.min(Duration::from_secs(1)));
+            let is_due = self.reporter.at.elapsed() >= BEHIND_REPORT;
+            let until = self.reporter.report(self.shared, is_due).map_err(self.lost)?;
+            pg::latch::wait(until.min(BEHIND_REPORT));
             bgworker::handle_interrupts(0);
             if !self.shared.is_wanted() {
                 bgworker::exit(0);
@@ -399,7 +407,7 @@ impl Feed<'_> {
                 return Err(StreamEnd::ApplierGone);
             }
             sent = self.queue.flush();
-            self.silence.heard();
+            self.liveness.note_full_queue();
         }
         match sent {
             SendResult::Detached => Err(StreamEnd::ApplierGone),
@@ -461,72 +469,6 @@ impl ShutdownDetector {
     }
 }
 
-/// Tracks the time since the provider's last message.
-struct Silence {
-    /// When a message was last known to have just arrived.
-    heard: Instant,
-    /// A message has arrived since. The clock is not read while more are available.
-    received: bool,
-    asked: bool,
-    /// When the other members were last checked for a new primary; None if there are none.
-    members_checked_at: Option<Instant>,
-}
-
-enum Liveness {
-    Alive,
-    /// The provider does not answer, and another member may be primary by now.
-    CheckMembers,
-    /// Half of the timeout has passed: request a reply.
-    Ping,
-    /// The provider has been silent for this many seconds.
-    Gone(u64),
-}
-
-impl Silence {
-    /// If the provider has other members: the silence before a ping, and the further wait before they are checked.
-    const SHORT: Duration = Duration::from_secs(2);
-
-    fn new(one_of_several: bool) -> Silence {
-        Silence {
-            heard: Instant::now(),
-            received: false,
-            asked: false,
-            members_checked_at: one_of_several.then(Instant::now),
-        }
-    }
-
-    fn heard(&mut self) {
-        self.received = true;
-        self.asked = false;
-    }
-
-    fn liveness(&mut self) -> Liveness {
-        let Some(limit) = pg::wal_receiver_timeout() else {
-            return Liveness::Alive;
-        };
-        if core::mem::take(&mut self.received) {
-            self.heard = Instant::now();
-        }
-        let silent = self.heard.elapsed();
-        let ping_after = match self.members_checked_at {
-            Some(_) => Self::SHORT.min(limit / 2),
-            None => limit / 2,
-        };
-        let doubts = |at: Instant| silent >= 2 * ping_after && at.elapsed() >= 2 * ping_after;
-        if silent >= limit {
-            Liveness::Gone(silent.as_secs())
-        } else if self.asked && self.members_checked_at.is_some_and(doubts) {
-            self.members_checked_at = Some(Instant::now());
-            Liveness::CheckMembers
-        } else if silent >= ping_after && !self.asked {
-            self.asked = true;
-            Liveness::Ping
-        } else {
-            Liveness::Alive
-        }
-    }
-}
-
 /// Sends status updates to the provider.
 struct Reporter {
     sender: StatusSender,
@@ -552,9 +494,8 @@ impl Reporter {
     }
 
     /// Reports and requests a reply.
-    fn ask(&mut self, shared: &layout::Subscription) -> Result<Duration, StreamError> {
-        self.send(shared, true)?;
-        Ok(pg::status_interval())
+    fn ask(&mut self, shared: &layout::Subscription) -> Result<(), StreamError> {
+        self.send(shared, true)
     }
 
     /// Reports if the positions have advanced, if the provider asked, or after `wal_receiver_status_interval`. Returns
@@ -603,7 +544,7 @@ fn header(kind: u8, position: u64, wal_end: u64, sent_at: i64) -> [u8; HEADER] {
 impl From<&StreamError> for Report {
     fn from(error: &StreamError) -> Report {
         let code = match error {
-            StreamError::Connect(_) => PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE,
+            StreamError::Connect(_) | StreamError::Rejected(_) => PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE,
             StreamError::Provider { sqlstate, .. } => PgSqlErrorCode::from(*sqlstate),
             StreamError::Protocol(_) | StreamError::Compression(_) => {
                 PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION

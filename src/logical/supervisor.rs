@@ -58,6 +58,9 @@ const HEALTHY_RUNTIME: Duration = Duration::from_secs(30);
 /// The longest delay before a reconnection if tables are strict. Their writers may be waiting for that stream.
 const STRICT_RECONNECT: Duration = Duration::from_secs(2);
 
+/// The time between two attempts while the provider cannot be reached, within `ha.retry_min` and `ha.retry_max`.
+const OUTAGE_RECONNECT: Duration = Duration::from_secs(1);
+
 /// The supervisor's state for one subscription.
 struct Supervised {
     shmem_index: usize,
@@ -511,6 +514,7 @@ fn supervise_subscription(
     }
     if shared.status() == Status::Disabled {
         shared.failed_in_applier.store(0, Release);
+        shared.contact.reset();
         shared.set_status(Status::Initializing);
         record(subscription, Severity::Info, "enabled");
     }
@@ -521,11 +525,18 @@ fn supervise_subscription(
         if now.duration_since(started) >= HEALTHY_RUNTIME {
             supervised.backoff = backoff();
         }
-        let mut delay = Duration::from_millis(supervised.backoff.next().0);
+        let is_outage = shared.contact.retries_soon.swap(false, AcqRel);
+        let (from, mut delay) = match is_outage {
+            true => (
+                started,
+                OUTAGE_RECONNECT.min(guc::retry_max()).max(guc::retry_min()),
+            ),
+            false => (now, Duration::from_millis(supervised.backoff.next().0)),
+        };
         if write_sets::may_exist() && shared.failed_in_applier.load(Acquire) == 0 {
             delay = delay.min(STRICT_RECONNECT);
         }
-        supervised.next_start = now + delay;
+        supervised.next_start = from + delay;
     }
     if now < supervised.next_start {
         return supervised.next_start - now;

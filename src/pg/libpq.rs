@@ -19,13 +19,29 @@ use super::encoding;
 /// A server is *distant* if a round trip to it takes at least so long.
 pub(crate) const DISTANT: Duration = Duration::from_millis(15);
 
+/// How long each wait lasts before its [`Watch`] can end it, and the time between two looks at that.
+const WATCH_TIMES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(100));
+
+/// What another process knows of the server at the other end.
+pub(crate) trait Watch {
+    fn is_lost(&self) -> bool;
+}
+
 /// How a wait treats requests to cancel or terminate this session.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 pub(crate) enum InterruptMode {
     /// They end the statement as they should: an ERROR or FATAL unwinds from the wait.
     Interruptible,
+    /// As `Interruptible`. The wait also times out when the server is known to be lost.
+    Watched(&'static dyn Watch),
     /// The transaction is ending and nothing may be raised: the wait fails with [`Error::Interrupted`].
     Held,
+}
+
+impl InterruptMode {
+    pub(crate) fn is_lost(self) -> bool {
+        matches!(self, InterruptMode::Watched(watch) if watch.is_lost())
+    }
 }
 
 /// An error that the remote server reported.
@@ -68,6 +84,11 @@ impl Error {
             message: message.into(),
         }
     }
+}
+
+/// Whether a server that refuses a connection with this SQLSTATE will go on doing so. One that starts or stops will not.
+pub(crate) fn is_rejection(sqlstate: Option<&str>) -> bool {
+    sqlstate.is_some_and(|sqlstate| sqlstate != "57P03")
 }
 
 /// The rows of an answer, every value as text.
@@ -133,6 +154,12 @@ impl Connection {
             let socket = PQsocket(self.raw.as_ptr());
             (socket >= 0).then(|| std::os::fd::BorrowedFd::borrow_raw(socket))
         }
+    }
+
+    /// The process that serves it.
+    pub(super) fn backend_pid(&self) -> i32 {
+        // SAFETY: a live connection.
+        unsafe { PQbackendPID(self.raw.as_ptr()) }
     }
 
     fn finish_opening(&self, timeout: Duration) -> Result<(), Error> {
@@ -235,10 +262,17 @@ impl Connection {
     }
 
     fn wait(&self, direction: u32, deadline: Instant, timeout: Duration) -> Result<(), Error> {
+        let started = Instant::now();
         loop {
-            let left = deadline
+            let mut left = deadline
                 .checked_duration_since(Instant::now())
                 .ok_or(Error::Timeout(timeout))?;
+            if let InterruptMode::Watched(watch) = self.interrupts {
+                if started.elapsed() >= WATCH_TIMES.0 && watch.is_lost() {
+                    return Err(Error::Timeout(Duration::from_secs(started.elapsed().as_secs())));
+                }
+                left = left.min(WATCH_TIMES.1);
+            }
             let events = pg_sys::WL_LATCH_SET | pg_sys::WL_TIMEOUT | pg_sys::WL_EXIT_ON_PM_DEATH | direction;
             // SAFETY: MyLatch is this process's; the socket belongs to the live connection.
             let ready = unsafe {
@@ -255,7 +289,9 @@ impl Connection {
                 unsafe { pg_sys::ResetLatch(pg_sys::MyLatch) };
             }
             match self.interrupts {
-                InterruptMode::Interruptible => super::server::check_for_interrupts(),
+                InterruptMode::Interruptible | InterruptMode::Watched(_) => {
+                    super::server::check_for_interrupts()
+                }
                 InterruptMode::Held if super::server::interrupt_requested() => {
                     return Err(Error::Interrupted);
                 }
@@ -476,6 +512,7 @@ unsafe extern "C" {
     pub(super) fn PQconnectPoll(conn: *mut PgConn) -> c_int;
     pub(super) fn PQstatus(conn: *const PgConn) -> c_int;
     pub(super) fn PQsocket(conn: *const PgConn) -> c_int;
+    fn PQbackendPID(conn: *const PgConn) -> c_int;
     pub(super) fn PQfinish(conn: *mut PgConn);
     pub(super) fn PQerrorMessage(conn: *const PgConn) -> *const c_char;
     fn PQsetErrorVerbosity(conn: *mut PgConn, verbosity: c_int) -> c_int;

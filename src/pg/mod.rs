@@ -75,6 +75,7 @@ pub(crate) mod stored_value;
 pub(crate) mod subprocess;
 pub(crate) mod subxact;
 pub(crate) mod systable;
+pub(crate) mod tcp;
 pub(crate) mod text;
 pub(crate) mod thread;
 pub(crate) mod unguarded;

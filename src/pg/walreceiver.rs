@@ -13,8 +13,13 @@ use pgrx::PgSqlErrorCode as Code;
 
 use super::libpq::copy::{CopyData, Failure, NO_TIMEOUT, Outcome, Polled};
 use super::libpq::{self, DISTANT, InterruptMode, Rows};
+use super::tcp::{self, TcpState};
 use super::wait_event_set::SocketWait;
 use super::{encoding, pinned_settings};
+
+/// The `tcp_user_timeout` of [`Connection::open_promptly`] until the login, in milliseconds. It allows two SYN packets, one
+/// second apart. TCP would double that interval.
+const CONNECT_TIMEOUT: &str = "2000";
 
 /// A message of the replication protocol, as far as the receiver cares.
 pub(crate) enum Received<'a> {
@@ -42,6 +47,9 @@ pub(crate) enum Received<'a> {
 pub(crate) enum StreamError {
     #[error("{0}")]
     Connect(String),
+    /// The provider has refused the login.
+    #[error("{0}")]
+    Rejected(String),
     #[error("{message}")]
     Provider { sqlstate: i32, message: String },
     #[error("invalid replication protocol message of type {0:#04x} from the provider")]
@@ -56,6 +64,12 @@ impl From<Failure> for StreamError {
             sqlstate: code as i32,
             message,
         }
+    }
+}
+
+impl From<ConninfoError> for StreamError {
+    fn from(error: ConninfoError) -> StreamError {
+        StreamError::Connect(error.to_string())
     }
 }
 
@@ -123,11 +137,37 @@ impl Connection {
         application_name: &str,
         compression: Compression,
     ) -> Result<Connection, StreamError> {
-        let conninfo = complete_conninfo(dsn, application_name)
-            .map_err(|error| StreamError::Connect(error.to_string()))?;
+        Connection::log_in(&complete_conninfo(dsn, application_name)?, compression)
+    }
+
+    /// Like [`Connection::open`], but gives up soon on a host that does not answer. The caller tries again.
+    pub(crate) fn open_promptly(
+        dsn: &str,
+        application_name: &str,
+        compression: Compression,
+    ) -> Result<Connection, StreamError> {
+        let mut conninfo = complete_conninfo(dsn, application_name)?;
+        let later = conninfo
+            .get("tcp_user_timeout")
+            .and_then(|value| value.parse().ok());
+        conninfo.set("tcp_user_timeout", CONNECT_TIMEOUT)?;
+        let connection = Connection::log_in(&conninfo, compression)?;
+        if let Some(socket) = connection.raw.socket() {
+            tcp::set_user_timeout(socket, later.unwrap_or(0));
+        }
+        Ok(connection)
+    }
+
+    fn log_in(conninfo: &Conninfo, compression: Compression) -> Result<Connection, StreamError> {
         let parameters: Vec<(&str, &str)> = conninfo.iter().collect();
-        let raw = libpq::Connection::open(&parameters, NO_TIMEOUT, InterruptMode::Interruptible)
-            .map_err(|error| StreamError::Connect(error.to_string()))?;
+        let raw = libpq::Connection::open(&parameters, NO_TIMEOUT, InterruptMode::Interruptible).map_err(
+            |error| match &error {
+                libpq::Error::Connect { sqlstate, .. } if libpq::is_rejection(sqlstate.as_deref()) => {
+                    StreamError::Rejected(error.to_string())
+                }
+                _ => StreamError::Connect(error.to_string()),
+            },
+        )?;
         let mut connection = Connection {
             waiting: None,
             raw: Rc::new(raw),
@@ -304,6 +344,10 @@ impl Connection {
             .wait(timeout);
     }
 
+    pub(crate) fn walsender_pid(&self) -> i32 {
+        self.raw.backend_pid()
+    }
+
     /// A handle for sending status updates.
     pub(crate) fn status_sender(&self) -> StatusSender {
         StatusSender {
@@ -313,6 +357,10 @@ impl Connection {
 }
 
 impl StatusSender {
+    pub(crate) fn tcp_state(&self) -> Option<TcpState> {
+        tcp::state(self.raw.socket()?)
+    }
+
     /// Sends a standby status update, optionally requesting a reply.
     pub(crate) fn send(
         &self,

@@ -3,16 +3,12 @@
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 
-use pg_ha_model::Millis;
 use pg_ha_replication::ddl::freeze::Freeze;
 
 use super::layout::Subscription;
 use crate::guc::MAX_SUBSCRIPTIONS;
+use crate::pg::latch;
 use crate::pg::shmem::Guarded;
-use crate::pg::{self, latch};
-
-/// The silence after which the receiver asks the origin of a freeze for a sign of life.
-const PING_AFTER: Millis = Millis(500);
 
 #[repr(C)]
 pub(crate) struct SharedFreeze {
@@ -95,10 +91,4 @@ pub(crate) fn appliers() -> impl Iterator<Item = (&'static Subscription, &'stati
 
 pub(crate) fn part_of(subscription: &Subscription) -> Option<&'static ApplierPart> {
     shared()?.appliers.get(subscription.index()?)
-}
-
-/// Whether tables are frozen for this provider, and it has been silent for a moment.
-pub(crate) fn wants_ping(subscription: &Subscription) -> bool {
-    part_of(subscription).is_some_and(|part| part.is_freezer.load(Acquire))
-        && pg::now() - subscription.last_message.load(Relaxed) >= PING_AFTER.micros()
 }

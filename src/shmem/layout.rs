@@ -420,6 +420,7 @@ pub(crate) struct Subscription {
     pub(crate) spool_transactions: AtomicU64,
     /// What the provider has reported of this group's transactions.
     pub(crate) confirmation: Guarded<Confirmation>,
+    pub(crate) contact: super::contact::Contact,
     pub(crate) peer: super::peer_group::PeerGroup,
     pub(crate) writers: super::writers::Writers,
     pub(crate) text: Guarded<SubscriptionText>,

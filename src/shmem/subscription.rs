@@ -133,6 +133,8 @@ impl Subscription {
         self.last_message.store(0, Relaxed);
         self.applied_commit.store(0, Relaxed);
         self.confirmation.write(|known| *known = Default::default());
+        self.contact.reset();
+        self.contact.walsender_pid.store(0, Relaxed);
         self.peer.reset();
         self.text.write(|text| {
             text.action.clear();
@@ -140,7 +142,16 @@ impl Subscription {
         });
     }
 
+    /// A stream whose provider is silent is down, although its workers still run.
     pub(crate) fn status(&self) -> Status {
+        match self.reported_status() {
+            Status::Replicating if self.is_silent() => Status::Down,
+            status => status,
+        }
+    }
+
+    /// The status that the workers have last set.
+    pub(super) fn reported_status(&self) -> Status {
         Status::from_number(self.status.load(Acquire))
     }
 

@@ -5,7 +5,10 @@ pub(crate) mod events;
 
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 
+use pgrx::PgSqlErrorCode as Code;
+
 use crate::group::slot_sync::state;
+use crate::pg::error::Report;
 use crate::pg::slot::logical;
 use crate::pg::{self, server, wal};
 use crate::shmem::{self, Status, fence, holdback, layout, table_stats, tablesync};
@@ -385,6 +388,7 @@ pub(crate) fn subscriptions() -> Vec<SubscriptionRow> {
                 id: entry.id.load(Acquire),
                 status: match entry.status() {
                     Status::Replicating if entry.peer.awaits_move.load(Acquire) => "waiting",
+                    Status::Replicating if entry.stream_pause().is_some() => "waiting",
                     status => status.as_str(),
                 },
                 received_lsn: position(&entry.received_lsn),
@@ -412,10 +416,32 @@ pub(crate) fn subscriptions() -> Vec<SubscriptionRow> {
                 receiver_pid,
                 applier_pid,
                 action: text.action.to_option(),
-                last_error: text.last_error.to_option(),
+                last_error: silence_text(entry, text.provider.as_str())
+                    .or_else(|| text.last_error.to_option()),
             }
         })
         .collect()
+}
+
+/// Why a running stream brings nothing.
+fn silence_text(entry: &layout::Subscription, provider: &str) -> Option<String> {
+    let seconds = entry.stream_pause()?.as_secs();
+    let report = match entry.is_silent() {
+        true => Report::new(Code::ERRCODE_CONNECTION_FAILURE, "provider does not answer")
+            .detail(format!(
+                "Nothing has arrived from the group of node \"{provider}\" for {seconds} s."
+            ))
+            .hint("Check its primary, and the network in both directions."),
+        false => Report::new(
+            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "provider's walsender sends nothing",
+        )
+        .detail(format!(
+            "The provider answers, but its stream has brought nothing for {seconds} s."
+        ))
+        .hint("The walsender may be decoding a large transaction. See pg_stat_activity on the provider."),
+    };
+    Some(report.to_string())
 }
 
 /// One row of `ha.slot_states()`.

@@ -88,7 +88,7 @@ impl GroupConnection {
     pub(crate) fn find(dsn: &str, members: &[Node], interrupts: InterruptMode) -> SqlResult<GroupConnection> {
         let found = find_primary::primary(dsn, members, Epoch::default(), interrupts, guc::connect_timeout())
             .map_err(|error| match error {
-                FindPrimaryError::Unreachable(report) => report,
+                FindPrimaryError::Unreachable(report) | FindPrimaryError::Rejected(report) => report,
                 other => Report::new(Code::ERRCODE_CONNECTION_FAILURE, other.to_string()),
             })?;
         let mut member = GroupConnection {

@@ -46,8 +46,8 @@ thread_local! {
 const FAST_POLL: Duration = Duration::from_millis(1);
 const SLOW_POLL: Duration = Duration::from_millis(20);
 const FAST_POLL_PERIOD: Duration = Duration::from_millis(100);
-/// Keepalive interval during a wait, so that the subscriber does not time out.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// Keepalive interval during a wait, so that the subscriber need not probe this server.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Only the controller drops lost standbys. If it is missing this long, the server is shutting down or has a fault.
 const WITHOUT_CONTROLLER: Duration = Duration::from_secs(3);
 

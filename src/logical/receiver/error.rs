@@ -13,6 +13,8 @@ use crate::shmem::{self, Status, layout};
 #[derive(Debug)]
 pub(super) enum StreamEnd {
     Unreachable(Report),
+    /// The provider has refused the login.
+    Rejected(Report),
     Refused(Report),
     SlotMissing(String),
     /// The slot was invalidated.
@@ -31,6 +33,8 @@ pub(super) enum StreamEnd {
     },
     /// No message for this many seconds.
     Silent(u64),
+    /// The provider answers new connections, but has not acknowledged what was sent on the stream.
+    Stalled,
     ProviderStopping,
     ApplierGone,
     NoWorker,
@@ -47,7 +51,7 @@ impl StreamEnd {
             Report::new(PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message).hint(RECREATE)
         };
         match self {
-            StreamEnd::Unreachable(error) => error.prefixed("could not connect to the provider"),
+            StreamEnd::Unreachable(error) | StreamEnd::Rejected(error) => error.prefixed("could not connect to the provider"),
             StreamEnd::Refused(error) => error.prefixed("could not start streaming from the provider"),
             StreamEnd::Lost(error) => error.prefixed("lost the connection to the provider"),
             StreamEnd::Catalog(error) => error.prefixed("could not read the subscription"),
@@ -72,6 +76,7 @@ impl StreamEnd {
             StreamEnd::NoPrimary(reason) => down(&reason).prefixed("could not find the primary of the provider's group"),
             StreamEnd::Silent(seconds) => down("provider timed out")
                 .detail(format!("No message has arrived for {seconds} s (\"wal_receiver_timeout\").")),
+            StreamEnd::Stalled => down("reconnecting because packets of the stream were lost"),
             StreamEnd::ProviderStopping => down("disconnected because the provider is shutting down").detail(
                 "The provider waits until all its changes are applied, but they are held up here by \"apply_delay\" \
                  or by a lock.",
@@ -85,10 +90,24 @@ impl StreamEnd {
         }
     }
 
+    /// Whether the network or a change of primary is the cause. The next attempt may succeed at any moment.
+    pub(super) fn is_outage(&self) -> bool {
+        matches!(
+            self,
+            StreamEnd::Unreachable(_)
+                | StreamEnd::NoPrimary(_)
+                | StreamEnd::Silent(_)
+                | StreamEnd::Stalled
+                | StreamEnd::Moved
+        )
+    }
+
     /// The subscription's new status; None leaves it unchanged.
     pub(super) fn status(&self, shared: &layout::Subscription) -> Option<Status> {
         match self {
             StreamEnd::Unreachable(_)
+            | StreamEnd::Rejected(_)
+            | StreamEnd::Stalled
             | StreamEnd::Lost(_)
             | StreamEnd::Closed
             | StreamEnd::Silent(_)

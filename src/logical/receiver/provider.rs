@@ -23,7 +23,7 @@ use crate::node::peer::handshake::{self, Response};
 use crate::pg::bgworker::read;
 use crate::pg::error::Report;
 use crate::pg::libpq::{FirstValue, InterruptMode};
-use crate::pg::walreceiver::Connection;
+use crate::pg::walreceiver::{Connection, StreamError};
 use crate::pg::{bgworker, latch};
 use crate::shmem::{self, layout};
 
@@ -43,7 +43,7 @@ pub(super) fn connect(
     let members = read(|| members(subscription)).map_err(StreamEnd::Catalog)?;
     let (mut dsn, response) = match members.len() {
         0 | 1 => (subscription.dsn.clone(), None),
-        _ => find(subscription, &members).map(|(dsn, answer)| (dsn, Some(answer)))?,
+        _ => find(shared, subscription, &members).map(|(dsn, answer)| (dsn, Some(answer)))?,
     };
     // As native logical replication does: it is what synchronous_standby_names knows the subscription by, unless the
     // connection string says otherwise.
@@ -53,8 +53,13 @@ pub(super) fn connect(
         None => subscription.name.clone(),
     };
     let open = |dsn: &str| {
-        Connection::open(dsn, &application_name, subscription.compression())
-            .map_err(|error| StreamEnd::Unreachable(mask_secrets(dsn, &error)))
+        Connection::open_promptly(dsn, &application_name, subscription.compression()).map_err(|error| {
+            shared.contact.note_attempt(false);
+            match error {
+                StreamError::Rejected(_) => StreamEnd::Rejected(mask_secrets(dsn, &error)),
+                _ => StreamEnd::Unreachable(mask_secrets(dsn, &error)),
+            }
+        })
     };
     let mut connection = open(&dsn)?;
     let mut answer = match response {
@@ -68,9 +73,14 @@ pub(super) fn connect(
         .is_some_and(|standing| !standing.accepts_writes)
         && answer.members().len() > 1
     {
-        (dsn, answer) = find(subscription, &members)?;
+        (dsn, answer) = find(shared, subscription, &members)?;
         connection = open(&dsn)?;
     }
+    let accepts_writes = answer
+        .standing
+        .as_ref()
+        .is_none_or(|standing| standing.accepts_writes);
+    shared.contact.note_attempt(accepts_writes);
     refuse_if_parted(&answer)?;
     check(subscription, &answer, start)?;
     if read(|| record_provider(subscription, &dsn, &answer)).map_err(StreamEnd::Catalog)? {
@@ -120,18 +130,22 @@ fn members(subscription: &PlannedSubscription) -> Result<Vec<Node>, crate::pg::s
     catalog::group_of(|node| node.node_id == subscription.provider_node)
 }
 
-/// Whether the provider is one of several that could be primary.
-pub(super) fn has_others(subscription: &PlannedSubscription) -> bool {
-    read(|| members(subscription)).is_ok_and(|members| members.len() > 1)
+/// What a new connection has found.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Probed {
+    /// The current provider accepts writes.
+    Answers,
+    /// Another member of its group does.
+    Moved,
+    NoPrimary,
 }
 
-/// Whether a member other than the current provider accepts writes now.
-pub(super) fn has_moved(subscription: &PlannedSubscription) -> bool {
+pub(super) fn probe(subscription: &PlannedSubscription) -> Probed {
     let (Ok(members), Ok(Some(now))) = (
         read(|| members(subscription)),
         read(|| worker_config::subscriptions(Some(subscription.id))).map(|mut found| found.pop()),
     ) else {
-        return false;
+        return Probed::NoPrimary;
     };
     let search = || {
         find_primary::primary(
@@ -142,27 +156,41 @@ pub(super) fn has_moved(subscription: &PlannedSubscription) -> bool {
             MEMBER_TIMEOUT,
         )
     };
-    let found = bgworker::catch(search).ok().and_then(Result::ok);
-    let name = found
-        .and_then(|found| found.response.node)
-        .map(|node| node.node_name);
-    name.is_some() && name != now.present_node
+    let Ok(Ok(found)) = bgworker::catch(search) else {
+        return Probed::NoPrimary;
+    };
+    let name = found.response.node.map(|node| node.node_name);
+    match members.len() > 1 && name.is_some() && name != now.present_node {
+        true => Probed::Moved,
+        false => Probed::Answers,
+    }
 }
 
-fn find(subscription: &PlannedSubscription, members: &[Node]) -> Result<(String, Response), StreamEnd> {
+fn find(
+    shared: &layout::Subscription,
+    subscription: &PlannedSubscription,
+    members: &[Node],
+) -> Result<(String, Response), StreamEnd> {
     let since = Instant::now();
     loop {
         let search = || {
             let (first, past) = (&subscription.dsn, subscription.epoch);
             find_primary::primary(first, members, past, InterruptMode::Interruptible, MEMBER_TIMEOUT)
         };
-        match bgworker::catch(search).map_err(|caught| StreamEnd::Lost(caught.into()))? {
+        let found = bgworker::catch(search).map_err(|caught| StreamEnd::Lost(caught.into()))?;
+        shared.contact.note_attempt(found.is_ok());
+        match found {
             Ok(found) => return Ok((found.dsn, found.response)),
             Err(error @ FindPrimaryError::NoPrimary(_)) if since.elapsed() >= ELECTION_WAIT => {
                 return Err(StreamEnd::NoPrimary(error.to_string()));
             }
             Err(FindPrimaryError::Unreachable(error)) => {
                 return Err(StreamEnd::Unreachable(
+                    error.with_code(PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE),
+                ));
+            }
+            Err(FindPrimaryError::Rejected(error)) => {
+                return Err(StreamEnd::Rejected(
                     error.with_code(PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE),
                 ));
             }

@@ -1,8 +1,8 @@
-//! Slot takeover: ends a walsender that still serves this group's previous primary.
+//! Slot takeover: ends a walsender that still serves an earlier connection, or this group's previous primary.
 //!
-//! If that primary's host has vanished, the provider notices only after `wal_sender_timeout`, and the slot is in use until
+//! If that connection was cut, the provider notices only after `wal_sender_timeout`, and the slot is in use until
 //! then. A copy of this server must not displace it, so the receiver needs evidence that the other reader is obsolete: it
-//! holds its group's lease, or that reader has fallen silent.
+//! holds its group's lease, that reader was this server, or it has fallen silent.
 
 use std::time::{Duration, Instant};
 
@@ -19,8 +19,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// The least time without a status update after which a reader counts as gone.
 const SILENCE: Duration = Duration::from_secs(15);
 
-/// Frees the slot if this server may do so. A failure shows when the stream is started.
-pub(super) fn release_slot(connection: &mut Connection, slot: &str) {
+/// Frees the slot if this server may do so. `previous_pid` is the walsender of its last stream. A failure shows when the stream is started.
+pub(super) fn release_slot(connection: &mut Connection, slot: &str, previous_pid: i32) {
     let readers = format!(
         "FROM pg_catalog.pg_replication_slots s JOIN pg_catalog.pg_stat_replication r ON r.pid = s.active_pid \
           WHERE s.slot_name = {}",
@@ -34,7 +34,7 @@ pub(super) fn release_slot(connection: &mut Connection, slot: &str) {
             (true, true) => terminate.clone(),
             (true, false) => format!("SELECT r.pid::text {readers}"),
             (false, _) => format!(
-                "{terminate} AND r.reply_time < pg_catalog.to_timestamp({})",
+                "{terminate} AND (r.pid = {previous_pid} OR r.reply_time < pg_catalog.to_timestamp({}))",
                 pg::unix_time(pg::now()) / 1_000_000
                     - SILENCE.max(pg::status_interval() * 3 / 2).as_secs() as i64
             ),

@@ -54,7 +54,7 @@ pub(crate) fn drop_slot(dsn: &str, members: &[Node], slot: &str) -> Result<(), P
             });
         }
         // Even if the handshake fails, try to drop the slot.
-        Err(FindPrimaryError::Unreachable(_)) => connect(dsn)?,
+        Err(FindPrimaryError::Unreachable(_) | FindPrimaryError::Rejected(_)) => connect(dsn)?,
     };
     let deadline = Instant::now() + timeout();
     loop {

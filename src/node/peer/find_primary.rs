@@ -4,7 +4,7 @@
 //! former primary that does not know yet that its epoch has ended.
 
 use std::collections::VecDeque;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use pg_ha_model::{Conninfo, Epoch};
 use pgrx::PgSqlErrorCode;
@@ -12,8 +12,8 @@ use pgrx::PgSqlErrorCode;
 use super::connection::{Peer, PeerError, Purpose};
 use super::handshake::{self, Request, Response};
 use crate::node::catalog::Node;
-use crate::pg::error::{Report, SqlResult};
-use crate::pg::libpq::InterruptMode;
+use crate::pg::error::Report;
+use crate::pg::libpq::{self, InterruptMode};
 
 /// Most members asked in one search: more than a group can have.
 const MAX_MEMBERS: usize = 32;
@@ -31,6 +31,9 @@ pub(crate) struct GroupPrimary {
 pub(crate) enum FindPrimaryError {
     #[error("{}", .0.message())]
     Unreachable(Report),
+    /// The first member has refused the login or the request, and no other has answered.
+    #[error("{}", .0.message())]
+    Rejected(Report),
     #[error("no member of the group accepts writes (checked: {0})")]
     NoPrimary(String),
 }
@@ -56,7 +59,7 @@ pub(crate) fn primary(
             .iter()
             .filter_map(|member| with_member_address(first, &member.dsn)),
     );
-    let mut asked: Vec<String> = Vec::new();
+    let (mut asked, started) = (Vec::new(), Instant::now());
     let (mut unreachable, mut others) = (None, Vec::new());
     while let Some(dsn) = due.pop_front() {
         if asked.contains(&dsn) || asked.len() >= MAX_MEMBERS {
@@ -66,6 +69,10 @@ pub(crate) fn primary(
         match ask(&dsn, interrupts, timeout) {
             Err(error) => {
                 unreachable.get_or_insert(error);
+                // Each further member might cost a wait.
+                if interrupts.is_lost() && started.elapsed() >= Duration::from_secs(1) {
+                    break;
+                }
             }
             Ok((peer, response)) => {
                 let Some(status) = &response.standing else {
@@ -84,15 +91,28 @@ pub(crate) fn primary(
         }
     }
     match (others.is_empty(), unreachable) {
-        (true, Some(error)) => Err(FindPrimaryError::Unreachable(error)),
+        (true, Some(error)) => Err(error),
         _ => Err(FindPrimaryError::NoPrimary(others.join(", "))),
     }
 }
 
-fn ask(dsn: &str, interrupts: InterruptMode, timeout: Duration) -> SqlResult<(Peer, Response)> {
-    let describe =
-        |error: PeerError| Report::new(PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE, error.to_string());
-    let mut peer = Peer::connect_within(dsn, Purpose::Sql, interrupts, timeout).map_err(describe)?;
-    let response = handshake::ask(&mut peer, &Request::default())?;
+fn ask(
+    dsn: &str,
+    interrupts: InterruptMode,
+    timeout: Duration,
+) -> Result<(Peer, Response), FindPrimaryError> {
+    let mut peer = Peer::connect_within(dsn, Purpose::Sql, interrupts, timeout).map_err(|error| {
+        let report = Report::new(PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE, error.to_string());
+        match error {
+            PeerError::Connect { sqlstate, .. } if libpq::is_rejection(sqlstate.as_deref()) => {
+                FindPrimaryError::Rejected(report)
+            }
+            _ => FindPrimaryError::Unreachable(report),
+        }
+    })?;
+    let response = handshake::ask(&mut peer, &Request::default()).map_err(|report| match report.code() {
+        PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE => FindPrimaryError::Unreachable(report),
+        _ => FindPrimaryError::Rejected(report),
+    })?;
     Ok((peer, response))
 }
