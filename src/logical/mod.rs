@@ -11,6 +11,7 @@ pub(crate) mod conflict_rules;
 pub(crate) mod consistency;
 pub(crate) mod ddl;
 pub(crate) mod dormancy;
+pub(crate) mod group_link;
 pub(crate) mod join;
 pub(crate) mod lag_control;
 pub(crate) mod large_object;

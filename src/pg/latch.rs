@@ -1,8 +1,9 @@
 //! Latches: waking other workers, and waiting without blocking signals or interrupts.
 
+use std::convert::Infallible;
 use std::sync::atomic::AtomicPtr;
 use std::sync::atomic::Ordering::SeqCst;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use pgrx::pg_sys;
 
@@ -116,4 +117,24 @@ pub(super) fn milliseconds(timeout: Duration) -> i64 {
 /// A pause in a retry loop of an ordinary session: interruptible, and ends early when the latch is set.
 pub(crate) fn pause(timeout: Duration) {
     wait(timeout);
+}
+
+/// Polls for at most `limit`, often at first. Returns whether `is_done` has returned true.
+pub(crate) fn try_poll<E>(limit: Duration, mut is_done: impl FnMut() -> Result<bool, E>) -> Result<bool, E> {
+    let started = Instant::now();
+    while !is_done()? {
+        let waited = started.elapsed();
+        if waited >= limit {
+            return Ok(false);
+        }
+        let interval = (waited / 8).min(Duration::from_millis(20)).min(limit - waited);
+        pause(interval.max(Duration::from_millis(1)));
+    }
+    Ok(true)
+}
+
+/// [`try_poll`] for a condition that cannot fail.
+pub(crate) fn poll(limit: Duration, mut is_done: impl FnMut() -> bool) -> bool {
+    let Ok(is_done) = try_poll::<Infallible>(limit, || Ok(is_done()));
+    is_done
 }

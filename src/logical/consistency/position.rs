@@ -1,22 +1,19 @@
 //! `ha.commit_position` and `ha.wait_for_position`: a client that moves to another node reads what it has seen so far.
 
-use std::sync::atomic::Ordering::Acquire;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pg_ha_model::{Lsn, NodeId};
 use pg_ha_replication::consistency::position::Position;
 use pgrx::PgSqlErrorCode as Code;
 
 use super::deadlock::{Awaited, DeadlockCheck};
-use crate::logical::catalog::ddl_jobs;
 use crate::logical::catalog::{origins, worker_config};
 use crate::logical::ddl::privileged;
+use crate::logical::wait::position;
 use crate::node::local::require_origin;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::origin::Origin;
-use crate::pg::snapshot_exemption::Exemption;
-use crate::pg::{latch, origin, server, spi, wal};
-use crate::shmem::subscription;
+use crate::pg::{server, spi, wal};
 
 /// A group whose changes arrive here.
 struct Source {
@@ -33,12 +30,10 @@ impl Source {
     }
 
     /// An origin's progress advances a moment before the commit is visible, except on a standby.
-    fn visible(&self) -> u64 {
+    fn is_visible(&self, lsn: Lsn) -> bool {
         match server::in_recovery() {
-            true => self.durable(),
-            false => {
-                subscription::find(self.subscription_id).map_or(0, |stream| stream.applied_lsn.load(Acquire))
-            }
+            true => self.durable() >= lsn.0,
+            false => position::is_applied(self.subscription_id, lsn.0),
         }
     }
 }
@@ -71,11 +66,7 @@ pub(crate) fn commit_position() -> SqlResult<String> {
     let (here, sources, _) = sources()?;
     let own = match server::in_recovery() {
         true => wal::replayed(),
-        false => {
-            let marker = origin::log_message(spi::SYNC_MESSAGE, "", false);
-            server::flush_wal(marker);
-            Lsn(marker)
-        }
+        false => Lsn(position::write_marker()),
     };
     let others = sources
         .iter()
@@ -108,24 +99,15 @@ pub(crate) fn wait_for_position(text: &str, timeout: Option<Duration>) -> SqlRes
         }
     }
     let has_reached = |(source, lsn): &(Option<&Source>, Lsn)| match source {
-        Some(source) => source.visible() >= lsn.0,
+        Some(source) => source.is_visible(*lsn),
         None => !server::in_recovery() || wal::replayed() >= *lsn,
     };
-    let _exemption = (!ddl_jobs::are_supported()).then(Exemption::take);
-    let (started, mut deadlocks) = (Instant::now(), DeadlockCheck::new());
-    while !awaited.iter().all(has_reached) {
-        let left = timeout.map_or(Duration::MAX, |timeout| timeout.saturating_sub(started.elapsed()));
-        if left.is_zero() {
-            return Ok(false);
-        }
-        if timeout.is_none() {
+    let mut deadlocks = DeadlockCheck::new();
+    position::wait(timeout, || {
+        let is_reached = awaited.iter().all(has_reached);
+        if !is_reached && timeout.is_none() {
             deadlocks.run(Awaited::Position)?;
         }
-        latch::pause(
-            (started.elapsed() / 8)
-                .clamp(Duration::from_millis(1), Duration::from_millis(50))
-                .min(left),
-        );
-    }
-    Ok(true)
+        Ok(is_reached)
+    })
 }

@@ -4,17 +4,14 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-use pg_ha_model::Epoch;
 use pgrx::PgSqlErrorCode as Code;
 
 use super::protocol::{Reply, Request};
 use super::waits::Deadline;
 use crate::guc;
-use crate::logical::catalog::worker_config;
-use crate::node::catalog::{self, Node};
+use crate::logical::group_link::{GroupLink, LossTimeouts};
 use crate::node::peer::call::Call;
 use crate::node::peer::connection::{Peer, PeerError};
-use crate::node::peer::groups;
 use crate::pg::error::{Report, SqlResult, code_of_sqlstate};
 use crate::pg::libpq::FirstValue;
 
@@ -29,16 +26,16 @@ thread_local! {
     static LINKS: Cell<Vec<Link>> = const { Cell::new(Vec::new()) };
 }
 
-/// Another group of the cluster: the provider of a subscription.
+/// The connection to another group, and the state of its freeze.
 pub(crate) struct Link {
     pub(crate) group: String,
     pub(super) subscription_id: i32,
-    dsn: String,
-    members: Vec<Node>,
-    epoch: Epoch,
+    target: GroupLink,
     peer: Option<Peer>,
     phase: Phase,
     failed_at: Option<Instant>,
+    /// The group was unreachable when the links were listed, and has not answered since.
+    was_unreachable: bool,
     /// The group can store its freeze.
     is_durable: bool,
     /// The SQL of the next [`Link::run`] is on its way already.
@@ -57,28 +54,19 @@ enum Phase {
 /// Runs `work` with a link for each other group, as the catalog lists them now.
 pub(crate) fn with_current<R>(work: impl FnOnce(&mut [Link]) -> SqlResult<R>) -> SqlResult<R> {
     let mut old = LINKS.take();
-    let nodes = catalog::all()?;
     let mut links = Vec::new();
-    for subscription in worker_config::subscriptions(None)? {
-        let Some(provider) = nodes
-            .iter()
-            .find(|node| node.node_id == subscription.provider_node)
-        else {
-            continue;
-        };
-        let in_group = |node: &&Node| node.group_name == provider.group_name && node.has_data();
+    for target in GroupLink::all()? {
         let kept = old
             .iter_mut()
-            .find(|link| link.subscription_id == subscription.id);
+            .find(|link| link.subscription_id == target.subscription_id);
         let (peer, phase, failed_at, is_durable) = kept.map_or((None, Phase::Idle, None, false), |link| {
             (link.peer.take(), link.phase, link.failed_at, link.is_durable)
         });
         links.push(Link {
-            group: provider.group_name.clone(),
-            subscription_id: subscription.id,
-            dsn: subscription.dsn,
-            members: nodes.iter().filter(in_group).cloned().collect(),
-            epoch: subscription.epoch,
+            group: target.name.clone(),
+            subscription_id: target.subscription_id,
+            was_unreachable: target.is_unreachable(),
+            target,
             peer,
             phase,
             failed_at,
@@ -144,7 +132,7 @@ impl Link {
     }
 
     pub(super) fn has_failed_recently(&self) -> bool {
-        self.failed_at.is_some_and(|at| at.elapsed() < RETRY_INTERVAL)
+        self.was_unreachable || self.failed_at.is_some_and(|at| at.elapsed() < RETRY_INTERVAL)
     }
 
     pub(super) fn is_freezing(&self) -> bool {
@@ -157,24 +145,19 @@ impl Link {
     }
 
     fn connect(&self) -> SqlResult<Peer> {
-        let mut peer = groups::open(&self.group, &self.dsn, &self.members, self.epoch)?;
-        // Keepalives end the freeze if this server vanishes.
-        let limit = guc::ddl_lock_timeout();
-        let probe = (limit.as_secs() / 3).clamp(1, 600);
-        peer.simple(&format!(
-            "SET statement_timeout = 0; SET idle_session_timeout = '5min'; SET tcp_user_timeout = {}; \
-             SET tcp_keepalives_idle = {probe}; SET tcp_keepalives_interval = {probe}; SET tcp_keepalives_count = 2",
-            limit.as_millis().max(1000)
-        ))
-        .map_err(|error| groups::unreachable(&self.group, &error.to_string()))?;
-        Ok(peer)
+        // The freeze ends if this server vanishes.
+        let timeouts = LossTimeouts {
+            here: None,
+            there: guc::ddl_lock_timeout(),
+        };
+        Ok(self
+            .target
+            .connect(&timeouts, "SET idle_session_timeout = '5min'")?
+            .peer)
     }
 
     fn report(&self, error: PeerError) -> Report {
-        let PeerError::Server { error, .. } = error else {
-            return groups::unreachable(&self.group, &error.to_string());
-        };
-        if error.sqlstate == "42883" {
+        if error.lacks_function() {
             return Report::new(
                 Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                 format!(
@@ -185,6 +168,9 @@ impl Link {
             .detail("It has no function ha.ddl_request().")
             .hint("Install version 0.2.0 or later there, and run ALTER EXTENSION pg_ha UPDATE.");
         }
+        let PeerError::Server { error, .. } = error else {
+            return self.target.unreachable(&error);
+        };
         let message = format!("{} in group \"{}\"", error.message, self.group);
         let mut report = Report::new(code_of_sqlstate(&error.sqlstate), message);
         if let Some(detail) = error.detail {
@@ -214,7 +200,7 @@ impl Link {
             };
             match outcome {
                 Ok(rows) => {
-                    (self.peer, self.failed_at) = (Some(peer), None);
+                    (self.peer, self.failed_at, self.was_unreachable) = (Some(peer), None, false);
                     return Ok(rows.value());
                 }
                 // The earlier locks are still held.

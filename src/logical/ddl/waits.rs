@@ -10,9 +10,11 @@ use pgrx::pg_sys::Oid;
 
 use crate::guc;
 use crate::logical::catalog::{ddl_locks, worker_config};
+pub(super) use crate::logical::wait::position::{is_applied, write_marker};
 use crate::pg::error::{Report, SqlResult};
+pub(super) use crate::pg::latch::poll;
 use crate::pg::lock::{self, TableLock};
-use crate::pg::{bgworker, latch, origin, server, session, spi, subxact};
+use crate::pg::{bgworker, latch, server, session, spi, subxact};
 use crate::shmem::{freeze, subscription};
 
 /// The time left for a statement's waits: a [`Budget`], with the clock and the settings.
@@ -124,31 +126,8 @@ pub(super) fn for_all_streams() -> SqlResult<Wait> {
     for_streams(worker_config::subscriptions(None)?.iter().map(|it| it.id))
 }
 
-/// Polls for at most `limit`, often at first. Returns whether `done` became true.
-pub(super) fn poll(limit: Duration, mut done: impl FnMut() -> bool) -> bool {
-    let start = Instant::now();
-    while !done() {
-        if start.elapsed() >= limit {
-            return false;
-        }
-        latch::pause((start.elapsed() / 8).clamp(Duration::from_millis(1), Duration::from_millis(20)));
-    }
-    true
-}
-
 /// The time between two looks at what an applier is waiting for.
 pub(super) const BLOCKER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Writes a marker that follows all commits so far in this node's stream.
-pub(super) fn write_marker() -> u64 {
-    let lsn = origin::log_message(spi::SYNC_MESSAGE, "", false);
-    server::flush_wal(lsn);
-    lsn
-}
-
-pub(super) fn is_applied(subscription_id: i32, marker: u64) -> bool {
-    subscription::find(subscription_id).is_some_and(|entry| entry.applied_lsn.load(Acquire) >= marker)
-}
 
 /// Fails if this transaction keeps an applier waiting. The server cannot see that it waits for the applier too. `only`:
 /// that subscription's applier.

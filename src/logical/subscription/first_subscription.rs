@@ -9,11 +9,11 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::slots;
 use crate::guc;
-use crate::logical::wait::slot_confirm;
+use crate::logical::wait::{position, slot_confirm};
 use crate::node::catalog::Node;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::slot::view;
-use crate::pg::{latch, origin, server, spi};
+use crate::pg::{latch, spi};
 
 /// How often running transactions are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -42,8 +42,7 @@ pub(crate) fn wait_for_provider(provider: &Node) -> SqlResult<()> {
         }
         latch::pause(POLL_INTERVAL);
     }
-    let end = origin::log_message(spi::SYNC_MESSAGE, "before the first subscription", false);
-    server::flush_wal(end);
+    let end = position::write_named_marker("before the first subscription");
     for slot in readers {
         if !slot_confirm::wait_slot_confirm_lsn(
             Some(slot.slot_name),

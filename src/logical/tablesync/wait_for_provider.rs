@@ -14,10 +14,11 @@ use crate::guc;
 use crate::logical::catalog::copied_progress::{self, NodeProgress};
 use crate::logical::catalog::subscription_tables::{self as catalog, ExistingRows};
 use crate::logical::catalog::worker_config;
+use crate::logical::wait::position;
 use crate::node::events::{self, Severity};
 use crate::pg::slot::view;
 use crate::pg::walreceiver::Connection;
-use crate::pg::{bgworker, latch, origin, server, spi};
+use crate::pg::{bgworker, latch, origin, server};
 
 /// The interval between two queries.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -162,8 +163,7 @@ fn mark_own_changes(work: &SyncJob) -> Result<u64, Failure> {
     }
     let end = bgworker::with_latest_snapshot(view::end_of_wal)?;
     // The message is non-transactional, so our transaction gets no xid that the provider would wait for.
-    let asked = origin::unmarked(|| origin::log_message(spi::SYNC_MESSAGE, "before a copy", false));
-    server::flush_wal(asked);
+    origin::unmarked(|| position::write_named_marker("before a copy"));
     Ok(end)
 }
 

@@ -1,4 +1,5 @@
 //! Waiting until changes have reached another node.
 
+pub(crate) mod position;
 pub(crate) mod slot_confirm;
 pub(crate) mod sync_event;

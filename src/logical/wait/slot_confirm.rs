@@ -4,10 +4,11 @@ use std::time::{Duration, Instant};
 
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
+use super::position;
 use crate::node::local::local_node;
 use crate::pg::error::{Report, SqlResult, quoted_list};
 use crate::pg::slot::view;
-use crate::pg::{self, latch, origin, server, spi};
+use crate::pg::{self, latch, server};
 
 /// The longest interval between two polls of the slots.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -61,7 +62,7 @@ fn request_confirmation() -> SqlResult<()> {
         return Ok(());
     }
     if let Some(node) = local_node()? {
-        server::flush_wal(origin::log_message(spi::SYNC_MESSAGE, &node.node_name, false));
+        position::write_named_marker(&node.node_name);
     }
     Ok(())
 }

@@ -4,35 +4,29 @@
 //! Markers are not forwarded. For a forwarded origin, the subscriber asks the forwarding node to wait for the marker
 //! and then write its own, which follows the forwarded changes in its stream.
 
-use std::sync::atomic::Ordering::Acquire;
 use std::time::{Duration, Instant};
 
 use pg_ha_model::Lsn;
 use pg_ha_replication::origin::forwarding;
 use pgrx::PgSqlErrorCode as Code;
 
+use super::position;
 use crate::guc;
-use crate::logical::catalog::ddl_jobs;
 use crate::logical::catalog::worker_config::{self, PlannedSubscription};
 use crate::node::catalog;
 use crate::node::local::{reject_in_recovery, require_local_node};
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::libpq::{FirstValue, InterruptMode};
-use crate::pg::snapshot_exemption::Exemption;
-use crate::pg::{latch, origin, server, spi};
-use crate::shmem::subscription;
 
 /// The longest time that another node is asked to wait in one call.
 const MAX_REMOTE_WAIT: Duration = Duration::from_secs(1);
 
-/// Writes the marker, flushes it (only flushed WAL is sent) and returns its end LSN.
+/// Writes the marker and returns its end LSN.
 pub(crate) fn sync_event() -> SqlResult<i64> {
     reject_in_recovery("write a sync event")?;
     let node = require_local_node()?;
-    let lsn = origin::log_message(spi::SYNC_MESSAGE, &node.node_name, false);
-    server::flush_wal(lsn);
-    Ok(lsn.cast_signed())
+    Ok(position::write_named_marker(&node.node_name).cast_signed())
 }
 
 /// Waits until everything that the origin committed before `lsn` is applied here.
@@ -79,7 +73,7 @@ fn wait(origin: &str, lsn: u64, deadline: Option<Instant>, asked: &[i32]) -> Sql
     let group = group_of(origin);
     let delivers = |from: &&PlannedSubscription| group.is_some() && group_of(&from.provider_name) == group;
     if let Some(from) = subscriptions.iter().find(delivers) {
-        return Ok(wait_applied(from, lsn, deadline));
+        return wait_applied(from, lsn, deadline);
     }
     let mut result = WaitResult::NotSubscribed;
     let forwards = |path: &&PlannedSubscription| {
@@ -97,7 +91,7 @@ fn wait(origin: &str, lsn: u64, deadline: Option<Instant>, asked: &[i32]) -> Sql
         if marker == 0 {
             continue;
         }
-        result = wait_applied(path, marker, deadline);
+        result = wait_applied(path, marker, deadline)?;
         if !matches!(result, WaitResult::Applied) {
             return Ok(result);
         }
@@ -106,21 +100,12 @@ fn wait(origin: &str, lsn: u64, deadline: Option<Instant>, asked: &[i32]) -> Sql
 }
 
 /// Waits until a subscription has applied its provider's changes up to `lsn`.
-fn wait_applied(from: &PlannedSubscription, lsn: u64, deadline: Option<Instant>) -> WaitResult {
-    let _exemption = (!ddl_jobs::are_supported()).then(Exemption::take);
-    let mut pause = Duration::from_millis(1);
-    loop {
-        let applied = subscription::find(from.id).map_or(0, |entry| entry.applied_lsn.load(Acquire));
-        if applied >= lsn {
-            return WaitResult::Applied;
-        }
-        let left = left(deadline);
-        if left.is_some_and(|left| left.is_zero()) {
-            return WaitResult::TimedOut;
-        }
-        latch::pause(left.map_or(pause, |left| pause.min(left)));
-        pause = (pause * 2).min(Duration::from_millis(50));
-    }
+fn wait_applied(from: &PlannedSubscription, lsn: u64, deadline: Option<Instant>) -> SqlResult<WaitResult> {
+    let is_applied = || Ok(position::is_applied(from.id, lsn));
+    Ok(match position::wait(left(deadline), is_applied)? {
+        true => WaitResult::Applied,
+        false => WaitResult::TimedOut,
+    })
 }
 
 fn left(deadline: Option<Instant>) -> Option<Duration> {

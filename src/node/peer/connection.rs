@@ -47,6 +47,13 @@ pub(crate) enum PeerError {
     Local { peer: String, message: String },
 }
 
+impl PeerError {
+    /// Whether the request has called a function that the peer's release lacks.
+    pub(crate) fn lacks_function(&self) -> bool {
+        matches!(self, PeerError::Server { error, .. } if error.sqlstate == "42883")
+    }
+}
+
 /// An open connection to a peer.
 pub(crate) struct Peer {
     connection: Connection,

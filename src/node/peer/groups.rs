@@ -32,25 +32,14 @@ pub(crate) fn others() -> SqlResult<Vec<Node>> {
 pub(crate) fn connect(node: &Node) -> SqlResult<OtherGroup> {
     let members = catalog::group_of(|member| member.node_id == node.node_id)?;
     let first = members.first().unwrap_or(node);
+    let (interrupts, timeout) = (InterruptMode::Interruptible, guc::connect_timeout());
+    let found = find_primary::primary(&first.dsn, &members, Epoch::default(), interrupts, timeout)
+        .map_err(|error| unreachable(&node.group_name, &error.to_string()))?;
     Ok(OtherGroup {
         id: node.node_id,
         name: node.group_name.clone(),
-        peer: open(&node.group_name, &first.dsn, &members, Epoch::default())?,
+        peer: found.peer,
     })
-}
-
-/// Connects to a group's primary of at least this epoch. `dsn` is tried first, then the members.
-pub(crate) fn open(group: &str, dsn: &str, members: &[Node], epoch: Epoch) -> SqlResult<Peer> {
-    let found = find_primary::primary(
-        dsn,
-        members,
-        epoch,
-        InterruptMode::Interruptible,
-        guc::connect_timeout(),
-    );
-    Ok(found
-        .map_err(|error| unreachable(group, &error.to_string()))?
-        .peer)
 }
 
 pub(crate) fn unreachable(group: &str, reason: &str) -> Report {
@@ -61,7 +50,7 @@ pub(crate) fn unreachable(group: &str, reason: &str) -> Report {
 pub(crate) fn unreachable_as(code: PgSqlErrorCode, group: &str, reason: &str) -> Report {
     Report::new(code, format!("could not reach the primary of group \"{group}\""))
         .detail(sentence(reason))
-        .hint("See ha.status and the connection strings in ha.nodes. If that group is gone for good, remove it with ha.node_part(..., force => true).")
+        .hint("Check that group's servers in ha.status, the network to them, and the connection strings in ha.nodes. If that group is gone for good, remove it with ha.node_part(..., force => true).")
 }
 
 pub(crate) fn connect_to_others() -> SqlResult<Vec<OtherGroup>> {

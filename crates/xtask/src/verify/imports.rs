@@ -15,6 +15,7 @@ const REPSET: &str = "logical::repset";
 const CONFLICT: &str = "logical::conflict";
 const RULES: &str = "logical::conflict_rules";
 const WAIT: &str = "logical::wait";
+const LINK: &str = "logical::group_link";
 const SUBSCRIPTION: &str = "logical::subscription";
 const FEATURES: &[&str] = &[
     "backup", "group", "logical", "router", "shard", "status", "topology",
@@ -35,14 +36,19 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     (SEQUENCE, &[BASE, &[CATALOG, CLOCK]]),
     (LARGE_OBJECT, &[BASE, &[CATALOG, SEQUENCE]]),
     ("logical::schema_diff", &[BASE, &[CATALOG]]),
-    ("logical::ddl", &[BASE, &[CATALOG]]),
+    (WAIT, &[BASE, &[CATALOG]]),
+    (LINK, &[BASE, &[CATALOG]]),
+    ("logical::ddl", &[BASE, &[CATALOG, LINK, WAIT]]),
     (
         DORMANCY,
         &[BASE, &[CATALOG, SEQUENCE, LARGE_OBJECT, "logical::ddl"]],
     ),
     (
         "logical::consistency",
-        &[BASE, &[CATALOG, DORMANCY, "logical::ddl", "group::fence"]],
+        &[
+            BASE,
+            &[CATALOG, LINK, WAIT, DORMANCY, "logical::ddl", "group::fence"],
+        ],
     ),
     ("logical::output", &[BASE, &[CATALOG]]),
     ("logical::receiver", &[BASE, &[CATALOG]]),
@@ -66,7 +72,10 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
         &[BASE, &[CATALOG, CLOCK, CONFLICT, SEQUENCE, "group::fence"]],
     ),
     ("logical::capture", &[BASE, &[CATALOG, CONFLICT, APPLY]]),
-    ("logical::tablesync", &[BASE, &[CATALOG, CLOCK, CONFLICT, APPLY]]),
+    (
+        "logical::tablesync",
+        &[BASE, &[CATALOG, WAIT, CLOCK, CONFLICT, APPLY]],
+    ),
     (
         "logical::supervisor",
         &[
@@ -88,7 +97,6 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
             ],
         ],
     ),
-    (WAIT, &[BASE, &[CATALOG]]),
     (REPSET, &[BASE, &[CATALOG, "logical::ddl"]]),
     ("logical::residency", &[BASE, &[CATALOG, REPSET, "logical::ddl"]]),
     (RULES, &[BASE, &[CATALOG, DORMANCY, REPSET]]),

@@ -9,6 +9,7 @@ pub(super) mod history;
 mod isolation;
 mod membership;
 mod serializable;
+mod silence;
 mod strict;
 mod support;
 mod synchronous;
@@ -22,6 +23,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     bank::SCENARIOS,
     applications::SCENARIOS,
     synchronous::SCENARIOS,
+    silence::SCENARIOS,
     handover::SCENARIOS,
     membership::SCENARIOS,
     waits::SCENARIOS,

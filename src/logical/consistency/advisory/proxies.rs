@@ -6,36 +6,29 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use pg_ha_model::{Conninfo, Epoch, Millis};
 use pgrx::PgSqlErrorCode as Code;
 
 use super::serve::Request;
-use crate::guc;
-use crate::logical::catalog::worker_config;
-use crate::node::catalog::{self, Node};
+use crate::logical::group_link::{GroupLink, LossTimeouts};
 use crate::node::peer::call::Call;
 use crate::node::peer::connection::{Peer, PeerError};
-use crate::node::peer::{self, find_primary, groups};
 use crate::pg::advisory::AdvisoryLock;
 use crate::pg::error::{Report, SqlResult, code_of_sqlstate};
-use crate::pg::libpq::{FirstValue, InterruptMode};
+use crate::pg::libpq::FirstValue;
 use crate::pg::socket_watch::{Dependence, SocketWatch};
-use crate::pg::{self, latch, server};
-use crate::shmem::layout::Subscription;
-use crate::shmem::{Status, subscription};
-
-/// A group whose stream has been down for this long counts as gone. A failover takes less.
-const GONE_AFTER: Millis = Millis(5_000);
+use crate::pg::{latch, server};
 
 /// How long an answer may take, beyond the wait for a lock.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The proxy gives its locks up later than the session notices the loss (see [`peer::set_keepalives`]).
-const PROXY_SETTINGS: &str = "SET statement_timeout = 0; SET tcp_user_timeout = '15s'; SET tcp_keepalives_idle = 9; \
-                              SET tcp_keepalives_interval = 2; SET tcp_keepalives_count = 3";
+/// The proxy must give its locks up later than the session notices the loss. Each counts from its last keepalive, which is
+/// at most a second before the loss.
+const LOSS_TIMEOUTS: LossTimeouts = LossTimeouts {
+    here: Some(Duration::from_secs(4)),
+    there: Duration::from_secs(6),
+};
 
 thread_local! {
     static PROXIES: RefCell<Proxies> = RefCell::default();
@@ -43,68 +36,10 @@ thread_local! {
     static IN_USE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Another group.
-pub(super) struct Group {
-    pub(super) id: i32,
-    pub(super) name: String,
-    subscription_id: i32,
-    dsn: String,
-    members: Vec<Node>,
-    epoch: Epoch,
-}
-
-impl Group {
-    /// In the order of their ids. Needs a superuser.
-    pub(super) fn all() -> SqlResult<Vec<Group>> {
-        let nodes = catalog::all()?;
-        let group_of = |subscription: worker_config::PlannedSubscription| {
-            let name = nodes
-                .iter()
-                .find(|node| node.node_id == subscription.provider_node)?
-                .group_name
-                .clone();
-            let members = nodes
-                .iter()
-                .filter(|node| node.group_name == name && node.has_data())
-                .cloned()
-                .collect();
-            Some(Group {
-                id: subscription.provider_node,
-                name,
-                subscription_id: subscription.id,
-                dsn: subscription.dsn,
-                members,
-                epoch: subscription.epoch,
-            })
-        };
-        let mut groups: Vec<Group> = worker_config::subscriptions(None)?
-            .into_iter()
-            .filter_map(group_of)
-            .collect();
-        groups.sort_by_key(|group| group.id);
-        Ok(groups)
-    }
-
-    pub(super) fn stream(&self) -> Option<&'static Subscription> {
-        subscription::find(self.subscription_id)
-    }
-
-    pub(super) fn is_gone(&self) -> bool {
-        self.stream().is_some_and(|stream| {
-            stream.status() == Status::Down
-                && pg::now() - stream.last_message.load(Relaxed) > GONE_AFTER.micros()
-        })
-    }
-}
-
 /// With the group's marker, unless it has not granted the lock.
 type Answer = Result<Option<u64>, PeerError>;
 
-fn lacks_function(error: &PeerError) -> bool {
-    matches!(error, PeerError::Server { error, .. } if error.sqlstate == "42883")
-}
-
-fn outdated(group: &Group) -> Report {
+fn outdated(group: &GroupLink) -> Report {
     Report::new(
         Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         format!("group \"{}\" cannot take part in an advisory lock", group.name),
@@ -124,23 +59,8 @@ struct Proxy {
 }
 
 impl Proxy {
-    fn connect(group: &Group) -> SqlResult<Proxy> {
-        let unreachable = |reason: &dyn ToString| groups::unreachable(&group.name, &reason.to_string());
-        let mut dsn = Conninfo::parse(&group.dsn).map_err(|error| unreachable(&error))?;
-        peer::set_keepalives(&mut dsn).map_err(|error| unreachable(&error))?;
-        let stream = group.stream();
-        let found = find_primary::primary(
-            &dsn.to_conninfo(),
-            &group.members,
-            group.epoch,
-            InterruptMode::Interruptible,
-            guc::connect_timeout(),
-        );
-        let mut found = found.map_err(|error| unreachable(&error))?;
-        found
-            .peer
-            .simple(PROXY_SETTINGS)
-            .map_err(|error| unreachable(&error))?;
+    fn connect(group: &GroupLink) -> SqlResult<Proxy> {
+        let (found, stream) = (group.connect(&LOSS_TIMEOUTS, "")?, group.stream());
         // A primary that hangs keeps its connections open. The receiver finds its successor.
         let epoch = found
             .response
@@ -155,7 +75,7 @@ impl Proxy {
         let socket = found
             .peer
             .socket()
-            .ok_or_else(|| unreachable(&"the connection is closed"))?;
+            .ok_or_else(|| group.unreachable(&"the connection is closed"))?;
         let watch = SocketWatch::start(socket, has_moved).map_err(Report::io)?;
         Ok(Proxy {
             group: group.id,
@@ -213,7 +133,7 @@ pub(crate) fn release_unheld() {
 }
 
 impl Proxies {
-    fn index_of(&mut self, group: &Group) -> SqlResult<usize> {
+    fn index_of(&mut self, group: &GroupLink) -> SqlResult<usize> {
         self.all.retain(|proxy| !proxy.watch.is_lost());
         if let Some(index) = self.all.iter().position(|proxy| proxy.group == group.id) {
             return Ok(index);
@@ -225,7 +145,7 @@ impl Proxies {
     /// Returns the group's marker if it grants the lock within `wait`. The inner error says why it cannot be reached.
     pub(super) fn acquire(
         &mut self,
-        group: &Group,
+        group: &GroupLink,
         lock: AdvisoryLock,
         wait: Duration,
         in_turn: bool,
@@ -249,7 +169,7 @@ impl Proxies {
                 proxy.is_queued = marker.is_none() && !wait.is_zero();
                 Ok(Ok(marker))
             }
-            Err(error) if lacks_function(&error) => Err(outdated(group)),
+            Err(error) if error.lacks_function() => Err(outdated(group)),
             // A deadlock, or a full lock table.
             Err(PeerError::Server { error, .. }) if ["40P01", "53200"].contains(&error.sqlstate.as_str()) => {
                 Err(Report::new(code_of_sqlstate(&error.sqlstate), error.message)
@@ -261,7 +181,7 @@ impl Proxies {
             }
             Err(error) => {
                 self.all.remove(index);
-                Ok(Err(groups::unreachable(&group.name, &error.to_string())))
+                Ok(Err(group.unreachable(&error)))
             }
         };
         server::check_for_interrupts();
@@ -278,12 +198,11 @@ impl Proxies {
             .is_some()
     }
 
-    /// How many groups have a part of this lock.
-    pub(super) fn parts_of(&self, lock: AdvisoryLock) -> usize {
+    pub(super) fn has_part(&self, group: &GroupLink, lock: AdvisoryLock) -> bool {
+        let holds = |proxy: &Proxy| proxy.locks.contains(&lock) && !proxy.watch.is_lost();
         self.all
             .iter()
-            .filter(|proxy| proxy.locks.contains(&lock) && !proxy.watch.is_lost())
-            .count()
+            .any(|proxy| proxy.group == group.id && holds(proxy))
     }
 
     /// All proxies are asked at once. Those that fail are dropped.

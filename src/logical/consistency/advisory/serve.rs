@@ -8,11 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use super::queue;
 use crate::group::fence;
+use crate::logical::wait::position;
 use crate::node::local::reject_in_recovery;
 use crate::node::peer::call::Call;
 use crate::pg::advisory::AdvisoryLock;
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::{latch, origin, server, spi, thread};
+use crate::pg::{latch, server, thread};
 use crate::shmem;
 
 /// How long a proxy outlives the lease of its server, and the time between two looks at it.
@@ -106,7 +107,5 @@ fn watch_fence() -> SqlResult<()> {
 fn marker() -> SqlResult<u64> {
     reject_in_recovery("take part in an advisory lock")?;
     fence::require_open();
-    let lsn = origin::log_message(spi::SYNC_MESSAGE, "", false);
-    server::flush_wal(lsn);
-    Ok(lsn)
+    Ok(position::write_marker())
 }
