@@ -13,6 +13,7 @@ use crate::logical::ddl::expressions;
 use crate::logical::join::gate;
 use crate::logical::large_object::wrappers;
 use crate::pg::error::or_raise;
+use crate::pg::own_snapshot;
 use crate::pg::run_as::{self, confinement};
 use crate::router::session;
 
@@ -42,6 +43,9 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
         .unwrap_or(standard_ExecutorStart);
     // SAFETY: the hook's own arguments, passed on to the previous hook or to the server.
     unsafe {
+        if own_snapshot::must_renew() {
+            renew_snapshot(query);
+        }
         if writes::must_check(&*(*query).plannedstmt, flags) {
             check_fence(query);
         }
@@ -132,4 +136,12 @@ unsafe extern "C-unwind" fn before_owners_query(query: *mut pg_sys::QueryDesc) {
 unsafe extern "C-unwind" fn admit(query: *mut pg_sys::QueryDesc) {
     // SAFETY: nothing else refers to the query during the hook.
     or_raise(unsafe { admission::before_query(&mut *query) });
+}
+
+/// # Safety
+/// The executor is about to start this query, which belongs to one of the extension's functions.
+#[pg_guard]
+unsafe extern "C-unwind" fn renew_snapshot(query: *mut pg_sys::QueryDesc) {
+    // SAFETY: the caller's promise; nothing else refers to the query during the hook.
+    unsafe { own_snapshot::renew(&mut *query) };
 }

@@ -10,8 +10,8 @@ use pgrx::pg_sys::{self, FmgrHookEventType, Oid};
 
 use crate::logical::consistency::redirect as consistency;
 use crate::pg::function::{self, Function};
-use crate::pg::raised;
 use crate::pg::run_as::{confinement, user_path};
+use crate::pg::{own_snapshot, raised};
 
 static PREVIOUS: OnceLock<(pg_sys::needs_fmgr_hook_type, pg_sys::fmgr_hook_type)> = OnceLock::new();
 
@@ -76,15 +76,18 @@ unsafe extern "C-unwind" fn on_call(
 /// The user comes first, since the path is that user's. The server reports no end of a call for which this raises an
 /// error, so nothing that can raise one comes after the first step that is recorded.
 fn begin_call(function: Oid) {
+    let needs_renewal = own_snapshot::is_needed_by(function);
     let after_error = raised::Restore::current();
     let call = raised::Call::begin(function);
     user_path::begin_call();
     std::mem::forget(after_error);
     CALLS.with_borrow_mut(|calls| calls.push(call));
     confinement::begin_call();
+    own_snapshot::begin_call(needs_renewal);
 }
 
 fn end_call(has_failed: bool) {
+    own_snapshot::end_call();
     confinement::end_call(has_failed);
     user_path::end_call(has_failed);
     if let Some(call) = CALLS.with_borrow_mut(Vec::pop) {

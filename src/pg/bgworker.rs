@@ -9,6 +9,7 @@ use pgrx::pg_sys;
 use pgrx::prelude::*;
 
 use super::error::{Report, sqlstate_text};
+pub(crate) use super::own_snapshot::with_latest_snapshot;
 use super::{compat, raised, xact};
 
 /// An ERROR that was caught, after the transaction it happened in was aborted.
@@ -383,25 +384,6 @@ pub(crate) fn read<R, E: Into<Report>>(work: impl FnOnce() -> Result<R, E>) -> R
 pub(crate) fn is_in_transaction() -> bool {
     // SAFETY: reads this process's own state.
     unsafe { pg_sys::IsTransactionState() }
-}
-
-/// Runs work with a snapshot taken now: it sees what has been committed so far, whatever the transaction around it
-/// began with.
-pub(crate) fn with_latest_snapshot<R>(work: impl FnOnce() -> R) -> R {
-    #[inline(never)]
-    fn push() {
-        // SAFETY: in a transaction; popped by `pop`, or by the abort that an error leads to.
-        unsafe { pg_sys::PushActiveSnapshot(pg_sys::GetLatestSnapshot()) };
-    }
-    #[inline(never)]
-    fn pop() {
-        // SAFETY: pairs with `push`.
-        unsafe { pg_sys::PopActiveSnapshot() };
-    }
-    push();
-    let result = work();
-    pop();
-    result
 }
 
 /// Sets a setting for this process.

@@ -17,6 +17,7 @@ pub(crate) struct Function {
     language: u32,
     pub(crate) is_definer: bool,
     pub(crate) is_immutable: bool,
+    is_volatile: bool,
     pub(crate) is_event_trigger: bool,
     /// It has a `SET` clause.
     pub(crate) has_settings: bool,
@@ -45,6 +46,7 @@ impl Function {
                 language: form.prolang.to_u32(),
                 is_definer: form.prosecdef,
                 is_immutable: form.provolatile as u8 == pg_sys::PROVOLATILE_IMMUTABLE,
+                is_volatile: form.provolatile as u8 == pg_sys::PROVOLATILE_VOLATILE,
                 is_event_trigger: form.prorettype == pg_sys::EVENT_TRIGGEROID,
                 has_settings: !pg_sys::heap_attisnull(tuple, settings, std::ptr::null_mut()),
             };
@@ -56,6 +58,11 @@ impl Function {
     /// Whether a user has written it in SQL or a procedural language. The function manager's hook can see such calls.
     pub(crate) fn is_interpreted(self) -> bool {
         !is_built_in(self.oid) && ![INTERNAL, C].contains(&self.language)
+    }
+
+    /// Whether it is written in a procedural language, and takes a snapshot for each of its statements.
+    pub(crate) fn takes_snapshots(self) -> bool {
+        self.is_volatile && self.is_interpreted() && self.language != SQL
     }
 
     /// Whether the planner would inline it, unless a hook asks for its calls.

@@ -4,24 +4,25 @@
 //! `String`, `Vec<String>` and `JsonB`. pgrx's own `Spi` does not do that.
 //!
 //! Reading never assigns a transaction id, so that it works on standbys and that a session which waits for another
-//! node holds nothing that the other one could wait for.
+//! node holds nothing that the other one could wait for. In a user's session each statement has its
+//! [`own_snapshot`].
 
 use std::any::{Any, TypeId};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::ffi::CString;
+use std::ffi::{CString, c_char, c_int};
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
-use pgrx::JsonB;
 use pgrx::datum::DatumWithOid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use pgrx::spi::{self, OwnedPreparedStatement, Spi, SpiHeapTupleData, SpiTupleTable};
+use pgrx::{JsonB, pg_sys};
 
 use super::error::Report;
 use super::pinned_settings::with_standard_syntax;
 use super::text::{self, Json, Text, TextArray};
-use super::{encoding, raised, search_path, server};
+use super::{encoding, own_snapshot, raised, search_path, server};
 
 /// A failed catalog query. Most failures raise inside SPI instead.
 #[derive(Debug, thiserror::Error)]
@@ -98,6 +99,7 @@ fn statement(sql: &str) -> Result<CString, Error> {
 /// Runs one of pg_ha's own statements. A session's path may have schemas of other roles, whose functions and operators
 /// must not stand in for the server's.
 fn as_own_statement<R>(work: impl FnOnce() -> R) -> R {
+    let _running = Running::begin(&OWN);
     let level = (!search_path::is_own()).then(|| search_path::Path::of("").open());
     let result = raised::without_author(|| with_standard_syntax(work));
     if let Some(level) = level {
@@ -109,20 +111,28 @@ fn as_own_statement<R>(work: impl FnOnce() -> R) -> R {
 /// How many statements of [`write`] and [`execute`] are running.
 static RUNNING: AtomicU32 = AtomicU32::new(0);
 
-/// Counts one of them until it ends, also with an error.
-struct Running;
+/// How many of pg_ha's own statements of any kind are running.
+static OWN: AtomicU32 = AtomicU32::new(0);
+
+/// Counts a statement until it ends, also with an error.
+struct Running(&'static AtomicU32);
 
 impl Running {
-    fn begin() -> Running {
-        RUNNING.fetch_add(1, Relaxed);
-        Running
+    fn begin(count: &'static AtomicU32) -> Running {
+        count.fetch_add(1, Relaxed);
+        Running(count)
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
-        RUNNING.fetch_sub(1, Relaxed);
+        self.0.fetch_sub(1, Relaxed);
     }
+}
+
+/// Whether the caller runs within one of pg_ha's own statements.
+pub(crate) fn is_in_own_statement() -> bool {
+    OWN.load(Relaxed) > 0
 }
 
 /// Whether the caller runs within one of pg_ha's own statements that change something.
@@ -150,6 +160,65 @@ fn visit_all(mut rows: SpiTupleTable<'_>, visit: Visitor<'_>) -> Result<(), Erro
     rows.try_for_each(|row| visit(&Row(row)))
 }
 
+/// Runs `select`, unless it would get a user's snapshot. pgrx runs a query with the active snapshot until the
+/// transaction has an id, and then lets the server take one.
+fn select_with_own_snapshot(
+    sql: &str,
+    arguments: &[DatumWithOid<'_>],
+    visit: Visitor<'_>,
+    select: impl FnOnce(Visitor<'_>) -> Result<(), Error>,
+) -> Result<(), Error> {
+    // SAFETY: reads this process's transaction state.
+    let has_id = unsafe { pg_sys::GetCurrentTransactionIdIfAny() } != pg_sys::InvalidTransactionId;
+    if has_id && own_snapshot::is_next_users() {
+        run_with_latest_snapshot(sql, arguments, visit).map(drop)
+    } else if !has_id && own_snapshot::is_active_users() {
+        own_snapshot::with_latest_snapshot(|| select(visit))
+    } else {
+        select(visit)
+    }
+}
+
+/// Runs a statement as the server runs the checks of a foreign key, and returns how many rows it touched.
+fn run_with_latest_snapshot(
+    sql: &str,
+    arguments: &[DatumWithOid<'_>],
+    visit: Visitor<'_>,
+) -> Result<usize, Error> {
+    let (sql, arguments) = (statement(sql)?, encoded(arguments));
+    let mut types: Vec<pg_sys::Oid> = arguments.iter().map(DatumWithOid::oid).collect();
+    let (mut values, nulls): (Vec<pg_sys::Datum>, Vec<c_char>) = arguments
+        .iter()
+        .map(|argument| match argument.datum() {
+            Some(datum) => (datum.sans_lifetime(), b' ' as c_char),
+            None => (pg_sys::Datum::from(0), b'n' as c_char),
+        })
+        .unzip();
+    // SAFETY: the three arrays have an element for each argument. The plan and the rows belong to the connection, and the
+    // pointer to the rows is read before another statement runs.
+    Spi::connect(|_| unsafe {
+        // As pgrx does for a statement that writes, so that later queries of the transaction see its rows.
+        pg_sys::GetCurrentTransactionId();
+        Spi::check_status(pg_sys::SPI_execute_snapshot(
+            pg_sys::SPI_prepare(sql.as_ptr(), types.len() as c_int, types.as_mut_ptr()),
+            values.as_mut_ptr(),
+            nulls.as_ptr(),
+            pg_sys::GetLatestSnapshot(),
+            std::ptr::null_mut(),
+            false,
+            true,
+            0,
+        ))?;
+        let (touched, rows) = (pg_sys::SPI_processed as usize, pg_sys::SPI_tuptable);
+        for index in 0..rows.as_ref().map_or(0, |rows| rows.numvals as usize) {
+            if let Some(row) = SpiHeapTupleData::new((*rows).tupdesc, *(*rows).vals.add(index))? {
+                visit(&Row(row))?;
+            }
+        }
+        Ok(touched)
+    })
+}
+
 /// Runs a query that changes nothing.
 pub(crate) fn read<T>(
     sql: &str,
@@ -161,12 +230,13 @@ pub(crate) fn read<T>(
 
 #[inline(never)]
 fn visit_selected(sql: &str, arguments: &[DatumWithOid<'_>], visit: Visitor<'_>) -> Result<(), Error> {
-    as_own_statement(|| {
+    let select = |visit: Visitor<'_>| {
         Spi::connect(|client| {
             let rows = client.select(statement(sql)?.as_c_str(), None, &encoded(arguments))?;
             visit_all(rows, visit)
         })
-    })
+    };
+    as_own_statement(|| select_with_own_snapshot(sql, arguments, visit, select))
 }
 
 thread_local! {
@@ -194,7 +264,7 @@ fn visit_looked_up(sql: &str, arguments: &[DatumWithOid<'_>], visit: Visitor<'_>
         (c"enable_material", c"off"),
         (c"jit", c"off"),
     ];
-    let run = || {
+    let select = |visit: Visitor<'_>| {
         Spi::connect(|client| {
             let plan = match PLANS.with_borrow(|plans| plans.get(sql).copied()) {
                 Some(plan) => plan,
@@ -211,6 +281,7 @@ fn visit_looked_up(sql: &str, arguments: &[DatumWithOid<'_>], visit: Visitor<'_>
             visit_all(client.select(plan, None, &encoded(arguments))?, visit)
         })
     };
+    let run = || select_with_own_snapshot(sql, arguments, visit, select);
     as_own_statement(|| server::with_settings(&settings, run))
 }
 
@@ -266,8 +337,11 @@ pub(crate) fn write<T>(
 
 #[inline(never)]
 fn visit_returned(sql: &str, arguments: &[DatumWithOid<'_>], visit: Visitor<'_>) -> Result<(), Error> {
-    let _running = Running::begin();
+    let _running = Running::begin(&RUNNING);
     as_own_statement(|| {
+        if own_snapshot::is_next_users() {
+            return run_with_latest_snapshot(sql, arguments, visit).map(drop);
+        }
         Spi::connect_mut(|client| {
             let rows = client.update(statement(sql)?.as_c_str(), None, &encoded(arguments))?;
             visit_all(rows, visit)
@@ -277,13 +351,19 @@ fn visit_returned(sql: &str, arguments: &[DatumWithOid<'_>], visit: Visitor<'_>)
 
 /// Runs a statement for its effect; returns how many rows it touched.
 pub(crate) fn execute(sql: &str, arguments: &[DatumWithOid<'_>]) -> Result<usize, Error> {
-    as_own_statement(|| execute_for_user(sql, arguments))
+    as_own_statement(|| match own_snapshot::is_next_users() {
+        true => {
+            let _running = Running::begin(&RUNNING);
+            run_with_latest_snapshot(sql, arguments, &mut |_| Ok(()))
+        }
+        false => execute_for_user(sql, arguments),
+    })
 }
 
-/// Like [`execute`], under the current path and with the current author, for a statement that evaluates users'
-/// expressions.
+/// Like [`execute`], under the current path and with the current author and snapshot, for a statement that evaluates
+/// users' expressions.
 pub(crate) fn execute_for_user(sql: &str, arguments: &[DatumWithOid<'_>]) -> Result<usize, Error> {
-    let _running = Running::begin();
+    let _running = Running::begin(&RUNNING);
     with_standard_syntax(|| {
         Spi::connect_mut(|client| {
             Ok(client

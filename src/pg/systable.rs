@@ -167,14 +167,6 @@ pub(crate) fn each_with(
     unsafe { scan(table, index, Some(key), visit) };
 }
 
-/// Whether a table has a row with this oid in its index's first column, whatever the transaction's snapshot shows.
-pub(crate) fn contains(table: pg_sys::Oid, index: pg_sys::Oid, key: pg_sys::Oid) -> bool {
-    let mut found = false;
-    // SAFETY: in a transaction; opening a relation that does not exist raises.
-    unsafe { scan(table, index, Some(key), |_| found = true) };
-    found
-}
-
 /// Reads each row of a small table, whatever the transaction's snapshot shows.
 pub(crate) fn all<T>(table: pg_sys::Oid, read: impl Fn(&CatalogRow) -> T) -> Vec<T> {
     let mut rows = Vec::new();

@@ -13,7 +13,7 @@ use super::storage::{self, CHUNK_SIZE};
 use crate::logical::catalog::membership::{self, extension_relation};
 use crate::logical::catalog::repset_tables::{self, Member};
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::{inval, large_object as native, origin, server, session, spi, systable};
+use crate::pg::{inval, large_object as native, origin, server, session, spi};
 
 thread_local! {
     /// What [`is_replicated`] has found, and at which generation of the relation cache.
@@ -167,23 +167,11 @@ pub(super) fn store(object: Oid) -> SqlResult<()> {
         spi::execute(&upsert, &[object.into(), numbers.clone().into(), digest.into()])?;
         kept = numbers;
     }
-    let is_removed = kept.is_empty();
-    let deleted = spi::execute(
+    spi::execute(
         "DELETE FROM ha.large_object_chunks WHERE large_object = $1 AND chunk <> ALL ($2)",
         &[object.into(), kept.into()],
     )?;
-    // The snapshot of a repeatable read transaction may be older than the object's first rows.
-    if is_removed && deleted == 0 && has_rows_now(object) {
-        return Err(concurrent_update(object));
-    }
     Ok(())
-}
-
-fn has_rows_now(object: Oid) -> bool {
-    let index = extension_relation(c"large_object_chunks_pkey");
-    table()
-        .zip(index)
-        .is_some_and(|(table, index)| systable::contains(table, index, object))
 }
 
 pub(super) fn concurrent_update(object: Oid) -> Report {

@@ -6,7 +6,7 @@ use pgrx::pg_sys::Oid;
 use super::storage::{self, Access, CHUNK_SIZE};
 use crate::pg::error::SqlResult;
 use crate::pg::large_object::{self as native, PAGE_SIZE};
-use crate::pg::{memory, spi};
+use crate::pg::{memory, own_snapshot, spi};
 
 /// A batch is one transaction on each side. It ends after this many objects,
 const BATCH_OBJECTS: usize = 500;
@@ -18,6 +18,10 @@ const INLINE_BYTES: i64 = 8192;
 
 /// The next batch of the objects that are not replicated. Empty after the last.
 pub(crate) fn batch(after: u32) -> SqlResult<Vec<LargeObject>> {
+    own_snapshot::with_callers(|| read_batch(after))
+}
+
+fn read_batch(after: u32) -> SqlResult<Vec<LargeObject>> {
     let query = format!(
         "SELECT m.oid, lomowner::regrole::text, lomacl::text, obj_description(m.oid, 'pg_largeobject'), size, \
                 CASE WHEN size <= {INLINE_BYTES} THEN encode(lo_get(m.oid), 'hex') END \
@@ -46,6 +50,10 @@ pub(crate) fn batch(after: u32) -> SqlResult<Vec<LargeObject>> {
 
 /// The first chunk at or after an offset that is not a hole.
 pub(crate) fn chunk(object: u32, from: i64) -> SqlResult<Option<LargeObjectChunk>> {
+    own_snapshot::with_callers(|| read_chunk(object, from))
+}
+
+fn read_chunk(object: u32, from: i64) -> SqlResult<Option<LargeObjectChunk>> {
     let query = format!(
         "SELECT start, encode(lo_get($1, start, {CHUNK_SIZE}), 'hex') \
            FROM (SELECT {}::bigint * {CHUNK_SIZE} FROM pg_largeobject page \

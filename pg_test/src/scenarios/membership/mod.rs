@@ -8,6 +8,7 @@ pub(crate) mod dump;
 pub(crate) mod interrupted;
 pub(crate) mod large_objects;
 pub(crate) mod load;
+pub(crate) mod old_snapshot;
 pub(crate) mod part;
 pub(crate) mod support;
 
@@ -22,6 +23,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     part::SCENARIOS,
     compare::SCENARIOS,
     contents::SCENARIOS,
+    old_snapshot::SCENARIOS,
     dump::SCENARIOS,
     databases::SCENARIOS,
 ];
