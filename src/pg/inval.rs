@@ -1,14 +1,15 @@
-//! Relation cache invalidation tracking.
+//! Invalidation tracking, for caches of facts about relations.
 //!
 //! The callback can run in the middle of any catalog read, so it only records the relation. A cache checks for
 //! invalidations before it uses an entry.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use pgrx::pg_sys;
+use pgrx::pg_sys::SysCacheIdentifier::{COLLOID, OPEROID, PROCOID, TYPEOID};
 use pgrx::prelude::*;
 
 thread_local! {
@@ -20,7 +21,6 @@ thread_local! {
 
 // Read for every applied transaction: in a shared library, a static is faster to access than a thread-local.
 static GENERATION: AtomicU64 = AtomicU64::new(0);
-static NAMES_GENERATION: AtomicU64 = AtomicU64::new(0);
 /// The generation at the last call of [`take`].
 static TAKEN: AtomicU64 = AtomicU64::new(0);
 
@@ -31,6 +31,7 @@ const LIMIT: usize = 10_000;
 pub(crate) enum Invalidated {
     Nothing,
     All,
+    /// Empty if only types, functions, operators or collations have changed.
     Relations(HashSet<pg_sys::Oid>),
 }
 
@@ -53,30 +54,20 @@ pub(crate) fn register() {
                     pg_sys::Datum::from(0),
                 );
             }
+            // A table is not invalidated when an object changes that its columns, indexes or constraints use.
+            for cache in [TYPEOID, PROCOID, OPEROID, COLLOID] {
+                pg_sys::CacheRegisterSyscacheCallback(cache as i32, Some(other_changed), 0.into());
+            }
         }
     }
 }
 
-/// As [`register`], and also for [`names_generation`].
-pub(crate) fn register_names() {
-    use pg_sys::SysCacheIdentifier::{OPEROID, PROCOID, TYPEOID};
-    static IS_REGISTERED: AtomicBool = AtomicBool::new(false);
-    register();
-    if !IS_REGISTERED.swap(true, Relaxed) {
-        for cache in [PROCOID, OPEROID, TYPEOID] {
-            // SAFETY: registered once, since callbacks cannot be taken back; it needs no argument.
-            unsafe { pg_sys::CacheRegisterSyscacheCallback(cache as i32, Some(name_changed), 0.into()) };
-        }
-    }
-}
-
-/// A number that grows with every change of a function, an operator or a type.
-pub(crate) fn names_generation() -> u64 {
-    NAMES_GENERATION.load(Relaxed)
-}
-
-extern "C-unwind" fn name_changed(_argument: pg_sys::Datum, _cache: core::ffi::c_int, _hash: pg_sys::uint32) {
-    NAMES_GENERATION.fetch_add(1, Relaxed);
+extern "C-unwind" fn other_changed(
+    _argument: pg_sys::Datum,
+    _cache: core::ffi::c_int,
+    _hash: pg_sys::uint32,
+) {
+    GENERATION.fetch_add(1, Relaxed);
 }
 
 /// Returns and clears the recorded invalidations.
@@ -88,19 +79,17 @@ pub(crate) fn take() -> Invalidated {
     let relations = INVALIDATED.take();
     if ALL.replace(false) {
         Invalidated::All
-    } else if relations.is_empty() {
-        Invalidated::Nothing
     } else {
         Invalidated::Relations(relations)
     }
 }
 
-/// A number that grows with every change of any relation.
+/// A number that grows with every change of any relation, type, function, operator or collation.
 pub(crate) fn generation() -> u64 {
     GENERATION.load(Relaxed)
 }
 
-/// Whether no relation has changed since that generation, and no invalidation is pending.
+/// Whether nothing has changed since that generation, and no invalidation is pending.
 pub(crate) fn nothing_since(generation: u64) -> bool {
     let now = GENERATION.load(Relaxed);
     now == generation && now == TAKEN.load(Relaxed)

@@ -345,15 +345,10 @@ impl Tables {
         }
     }
 
-    /// Drops invalidated targets. An open one stays until it is closed: its table is locked, so only privileges and
-    /// indexes can change meanwhile.
+    /// Drops invalidated targets. An open one stays until it is closed: its table is locked, so its columns and
+    /// key cannot change meanwhile.
     fn process_invalidations(&mut self) {
         let changed = inval::take();
-        let is_changed = |target: &Target| match &changed {
-            Invalidated::Nothing => false,
-            Invalidated::All => true,
-            Invalidated::Relations(oids) => oids.contains(&target.oid),
-        };
         if matches!(changed, Invalidated::Nothing) {
             return;
         }
@@ -363,7 +358,11 @@ impl Tables {
             if let Some(cached) = known.cached.take() {
                 cached.discard();
             }
-            if !known.target.as_ref().is_some_and(&is_changed) {
+            if !known
+                .target
+                .as_ref()
+                .is_some_and(|target| target.is_changed_by(&changed))
+            {
                 continue;
             }
             if !in_use.contains(id) {

@@ -36,6 +36,10 @@ pub(crate) type MergeColumns = Rc<[MergeColumn]>;
 pub(crate) struct TableResolvers(Vec<(ConflictType, Resolver, Option<pg_sys::Oid>)>);
 
 impl TableResolvers {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// For all types: what is set for the table, else for all tables.
     pub(crate) fn resolvers(&self) -> Resolvers {
         let mut resolvers = Resolvers::all(guc::conflict_resolution());

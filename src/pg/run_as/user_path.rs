@@ -49,12 +49,8 @@ struct UserPath {
 impl UserPath {
     /// Whether nothing has changed in the catalogs since the path was checked.
     fn is_current(&self) -> bool {
-        self.generation == generation(!self.open.is_empty())
+        self.generation == inval::generation()
     }
-}
-
-fn generation(with_names: bool) -> u64 {
-    inval::generation() + if with_names { inval::names_generation() } else { 0 }
 }
 
 struct Schema {
@@ -160,7 +156,7 @@ fn require_safe_schemas() {
         let outdated = paths.filter(|path| !path.open.is_empty() && !path.is_current());
         // The check calls functions too.
         let take = |path: &mut UserPath| {
-            path.generation = generation(true);
+            path.generation = inval::generation();
             path.clone()
         };
         outdated.map(take).collect()
@@ -187,7 +183,7 @@ fn require_safe_schemas() {
 }
 
 fn current_users_path() -> UserPath {
-    inval::register_names();
+    inval::register();
     // SAFETY: a variable of this process.
     let user = unsafe { pg_sys::GetUserId() };
     let known = PATHS.with_borrow(|paths| paths.get(&user).cloned());
@@ -197,7 +193,7 @@ fn current_users_path() -> UserPath {
     {
         return known.clone();
     }
-    let generations = [false, true].map(generation);
+    let generation = inval::generation();
     let (safe, left_out): (Vec<_>, Vec<_>) = bgworker::with_latest_snapshot(|| schemas_of(user))
         .into_iter()
         .partition(|schema| schema.is_safe);
@@ -220,7 +216,7 @@ fn current_users_path() -> UserPath {
         user,
         value: Path::of(&list(&safe)).into(),
         unsafe_schemas: unsafe_schemas.into(),
-        generation: generations[usize::from(!open.is_empty())],
+        generation,
         open,
         looked_up: Instant::now(),
     };

@@ -30,6 +30,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .needs(&[Need::InjectionPoints])
     .full_only(),
     Scenario::new(
+        "parallel_partition_trigger",
+        "writers go on after a partition has got a replica trigger, which then fires out of order",
+        partition_trigger,
+    )
+    .full_only(),
+    Scenario::new(
         "parallel_without_workers",
         "with too few worker slots a backlog stops, or is slow without a word",
         without_workers,
@@ -243,4 +249,39 @@ fn without_workers(stage: &Stage) -> Result<()> {
         .count();
     ensure!(lines == 1, "the log says so {lines} times");
     compare::identical(&cluster, &["slow", "journal"])
+}
+
+fn partition_trigger(stage: &Stage) -> Result<()> {
+    const PARALLEL: &str = "SELECT parallel_transactions FROM ha.status_apply";
+    let cluster = stage.cluster(plan(2).with("ha.debug_parallel_apply", "on"))?;
+    let (provider, subscriber) = (cluster.node(1)?, cluster.node(2)?);
+    start(&cluster)?;
+    // A backlog waits behind a lock. A restart of the subscription would empty the caches.
+    let backlog = |numbers: std::ops::Range<u64>| -> Result<u64> {
+        let mut blocker = subscriber.session()?;
+        blocker.exec("BEGIN; SELECT FROM slow WHERE id = -1 FOR UPDATE")?;
+        provider.exec("UPDATE slow SET n = n + 1 WHERE id = -1")?;
+        transactions(provider, numbers, "INSERT INTO parts VALUES (i, 1)")?;
+        blocker.exec("COMMIT")?;
+        cluster.sync(1, 2)?;
+        Ok(subscriber.text(PARALLEL)?.parse()?)
+    };
+    let before = backlog(0..200)?;
+    ensure!(before > 0, "the writers have applied nothing");
+    subscriber.exec(
+        "CREATE FUNCTION add_up() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+             NEW.n := 1 + (SELECT count(*) FROM public.parts); RETURN NEW; END $$;
+         CREATE TRIGGER add_up BEFORE INSERT ON parts_1 FOR EACH ROW EXECUTE FUNCTION add_up()",
+    )?;
+    // Let the writers see the new function first, so that only the partition changes afterwards.
+    backlog(200..250)?;
+    subscriber.exec("ALTER TABLE parts_1 ENABLE REPLICA TRIGGER add_up")?;
+    let serial = backlog(250..1050)?;
+    subscriber.expect(
+        "SELECT count(*) > 300, count(*) FILTER (WHERE n <> id + 1) FROM parts_1 WHERE id >= 250",
+        "t | 0",
+    )?;
+    subscriber.exec("DROP TRIGGER add_up ON parts_1")?;
+    ensure!(backlog(1050..1250)? > serial, "the writers do not return");
+    Ok(())
 }

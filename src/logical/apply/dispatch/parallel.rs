@@ -9,7 +9,7 @@ use pg_ha_replication::conflict::types::VersionVector;
 use pg_ha_replication::protocol::codec::{Begin, Decoder, Message};
 use pg_ha_replication::protocol::validate::StreamCheck;
 
-use super::two_phase::{open_transaction, runs_triggers};
+use super::two_phase::open_transaction;
 use super::{ApplierError, Dispatcher, Progress, row_change};
 use crate::logical::apply::exec;
 use crate::logical::apply::exec::table::{InsertMode, RowChange};
@@ -29,7 +29,7 @@ pub(crate) fn needs_order(target: &Target) -> Result<Option<&'static str>, Appli
     } else if !target.defaulted.is_empty() {
         Some("has defaults for columns that the provider does not send")
     } else {
-        runs_triggers(target)?.then_some("fires triggers or rules")
+        target.runs_triggers()?.then_some("fires triggers or rules")
     })
 }
 
@@ -41,10 +41,11 @@ fn refuse(reason: impl Into<String>) -> Result<(), ApplierError> {
 impl Eligibility for Dispatcher {
     fn key(&mut self, relation: u32) -> Option<RowKey> {
         let target = self.tables.target(relation).ok()?;
-        if target.runs_triggers.get().is_none() {
-            bgworker::in_transaction(|| runs_triggers(target)).ok()?.ok()?;
-        }
-        if needs_order(target).ok()?.is_some() {
+        let reason = match target.known_to_run_triggers() {
+            Some(_) => needs_order(target),
+            None => bgworker::in_transaction(|| needs_order(target)).ok()?,
+        };
+        if reason.ok()?.is_some() {
             return None;
         }
         let LookupKey::Index { columns, .. } = &target.key else {
@@ -177,6 +178,11 @@ impl Dispatcher {
             return refuse(format!("table \"{}\" {reason}", target.name));
         }
         self.row(relation, change)?;
+        // The row's partition is locked only now.
+        let target = self.tables.target(relation)?;
+        if let Some(reason) = needs_order(target)? {
+            return refuse(format!("table \"{}\" {reason}", target.name));
+        }
         match origin::of_changes() {
             Some(_) => Ok(()),
             None => refuse("it runs a function that starts a subtransaction"),

@@ -85,9 +85,9 @@ impl Dispatcher {
         if matches!(dedup_result.hazard, Some(MergeHazard::MayCountTwice)) {
             return Err(ApplierError::may_count_twice(&target.name));
         }
-        if is_prepare {
-            two_phase::check_preparable(target, target.is_mirrored && operation == Operation::Insert)?;
-        }
+        let only_inserts = target.is_mirrored && operation == Operation::Insert;
+        let check_preparable = || is_prepare.then(|| two_phase::check_preparable(target, only_inserts));
+        check_preparable().transpose()?;
         let pre_image = owned_pre_image.as_ref().and_then(OwnedPreImage::pre_image);
         let context = self
             .stream
@@ -112,6 +112,8 @@ impl Dispatcher {
         };
         let detected = resolver.into_detected();
         if is_tentative {
+            // The row's partition is locked only now.
+            check_preparable().transpose()?;
             two_phase::require_applied_as_sent(target, operation, &outcome, &detected)?;
         }
         let plan = match outcome {

@@ -17,7 +17,6 @@ use crate::logical::apply::exec::target::{LookupKey, Target};
 use crate::logical::apply::paths::PathOrigin;
 use crate::logical::apply::resolve::DetectedConflict;
 use crate::logical::apply::two_phase::commit;
-use crate::logical::catalog::subscription_tables;
 use crate::logical::conflict::parked_rows;
 use crate::pg::error::Report;
 use crate::pg::xact;
@@ -212,22 +211,13 @@ pub(super) fn open_transaction(begin: &Begin<'_>, path: PathOrigin) -> OpenTrans
     }
 }
 
-/// Whether applying a change fires users' triggers or rules.
-pub(crate) fn runs_triggers(target: &Target) -> Result<bool, ApplierError> {
-    if let Some(runs) = target.runs_triggers.get() {
-        return Ok(*runs);
-    }
-    let runs = bgworker::with_latest_snapshot(|| subscription_tables::runs_triggers(target.oid))?;
-    Ok(*target.runs_triggers.get_or_init(|| runs))
-}
-
 /// Checks that a prepared transaction may hold row locks in this table until it commits.
 ///
 /// Without a key, the row locked here may be another of several equal rows than on the provider. A later change
 /// could wait for it, while its commit comes after that change. Triggers may likewise write rows that are not locked
 /// on the provider, such as totals.
 pub(super) fn check_preparable(target: &Target, only_inserts: bool) -> Result<(), ApplierError> {
-    if runs_triggers(target)? {
+    if target.runs_triggers()? {
         return Err(ApplierError::NotBeforeCommit(format!(
             "it fires triggers or rules of table \"{}\"",
             target.name

@@ -244,6 +244,9 @@ impl EarlyApplier {
                 obstacle = Some("has a conflict or a changed key");
             } else if origin::of_changes() != Some(self.origin) {
                 obstacle = Some("runs a function that starts a subtransaction");
+            } else {
+                // The row's partition is locked only now.
+                obstacle = needs_order(target)?;
             }
         }
         if let Some(obstacle) = obstacle {

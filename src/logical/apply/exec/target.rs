@@ -1,7 +1,7 @@
 //! `Target`: the mapping of a remote table's columns to a local table, and the key by which rows are found.
 #![allow(unsafe_code)]
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::ffi::CString;
 use std::rc::Rc;
@@ -16,10 +16,11 @@ use super::whole_row::SearchPlan;
 use super::{ApplyError, build_tuple, checks, lookup};
 use crate::logical::catalog::merge_columns::{self, TableResolvers};
 use crate::logical::catalog::residency;
-use crate::logical::catalog::{ddl_log, row_identity, schema_mode};
+use crate::logical::catalog::{ddl_log, row_identity, schema_mode, subscription_tables};
 use crate::pg::datum::{self, Plain};
+use crate::pg::inval::{self, Invalidated};
 use crate::pg::run_as::{self, ApplyUser, Operation, SavedUserContext, TablePrivileges};
-use crate::pg::{compat, encoding, inval, stored_value, xact};
+use crate::pg::{bgworker, compat, encoding, spi, stored_value, xact};
 
 /// A table as the provider described it.
 pub(crate) struct RemoteTable {
@@ -68,8 +69,11 @@ pub(crate) struct Target {
     pub(crate) partitioned: bool,
     /// The changes that a table copy already covers and that will arrive again, for tables without a key.
     pub(crate) sync_progress: SyncProgress,
-    /// Whether user triggers or rules fire on the table or its partitions during apply; computed on first use.
-    pub(crate) runs_triggers: OnceCell<bool>,
+    /// Whether user triggers or rules fire on the table or its partitions during apply; computed on first use. With the
+    /// invalidation generation of that answer.
+    runs_triggers: Cell<Option<(u64, bool)>>,
+    /// Some of these facts come from other tables, or from users' types or functions.
+    depends_on_others: bool,
     /// The merge columns.
     pub(crate) merges: Vec<MappedMergeColumn>,
     /// The table's conflict resolvers, which override the setting.
@@ -256,7 +260,8 @@ impl Target {
                     .collect(),
                 partitioned,
                 sync_progress: SyncProgress::default(),
-                runs_triggers: OnceCell::new(),
+                runs_triggers: Cell::new(None),
+                depends_on_others: true,
                 merges: Vec::new(),
                 resolvers: merge_columns::resolvers_of(relation),
                 apply_user,
@@ -315,15 +320,69 @@ impl Target {
             if matches!(target.key, LookupKey::Full) && !partitioned {
                 target.search_plan = SearchPlan::new(relation, &columns, !target.is_mirrored);
             }
-            target.merges =
-                merge::map_columns(open, columns.iter().map(|column| (column.index, column.typmod)));
-            for merged in &mut target.merges {
-                let sent = remote.columns.get(merged.col_idx());
-                merged.counted = sent.is_none_or(|column| column.counted);
-            }
             target.columns = columns;
+            target.map_merges(open);
+            target.depends_on_others = target.has_dependencies(open);
             Ok(target)
         }
+    }
+
+    fn map_merges(&mut self, open: &PgRelation) {
+        let columns = self.columns.iter().map(|column| (column.index, column.typmod));
+        self.merges = merge::map_columns(open, columns);
+        for merged in &mut self.merges {
+            let sent = self.remote.columns.get(merged.col_idx());
+            merged.counted = sent.is_none_or(|column| column.counted);
+        }
+    }
+
+    /// See [`Self::depends_on_others`].
+    fn has_dependencies(&self, open: &PgRelation) -> bool {
+        // SAFETY: an open relation has a descriptor with that many attributes, and a row of pg_class.
+        let (form, has_own_type) = unsafe {
+            let mut attributes =
+                (0..(*open.rd_att).natts as usize).map(|it| compat::attribute(open.rd_att, it));
+            let has_own_type = attributes.any(|it| it.atttypid.to_u32() >= pg_sys::FirstNormalObjectId);
+            (&*open.rd_rel, has_own_type)
+        };
+        has_own_type
+            || self.partitioned
+            || form.relispartition
+            || form.relchecks > 0
+            || matches!(self.key, LookupKey::Full)
+            || !self.merges.is_empty()
+            || !self.resolvers.is_empty()
+    }
+
+    /// Whether these invalidations may have changed one of its facts.
+    pub(crate) fn is_changed_by(&self, changed: &Invalidated) -> bool {
+        match changed {
+            Invalidated::Nothing => false,
+            Invalidated::All => true,
+            Invalidated::Relations(oids) => {
+                self.depends_on_others
+                    || oids.contains(&self.oid)
+                    || matches!(self.key, LookupKey::Index { oid, .. } if oids.contains(&oid))
+            }
+        }
+    }
+
+    /// The answer of [`Self::runs_triggers`], if it is known. The lock on a partitioned table does not keep triggers
+    /// from being added to its partitions, so that answer can change while the table is open.
+    pub(crate) fn known_to_run_triggers(&self) -> Option<bool> {
+        let (generation, runs) = self.runs_triggers.get()?;
+        (!self.partitioned || generation == inval::generation()).then_some(runs)
+    }
+
+    /// Whether applying a change fires users' triggers or rules. In a transaction, unless the answer is known.
+    pub(crate) fn runs_triggers(&self) -> Result<bool, spi::Error> {
+        if let Some(runs) = self.known_to_run_triggers() {
+            return Ok(runs);
+        }
+        let generation = inval::generation();
+        let runs = bgworker::with_latest_snapshot(|| subscription_tables::runs_triggers(self.oid))?;
+        self.runs_triggers.set(Some((generation, runs)));
+        Ok(runs)
     }
 
     /// One of the table's partitions as a target of the same changes. In a transaction; locks the partition.
