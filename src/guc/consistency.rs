@@ -15,6 +15,7 @@ use crate::pg::{bgworker, compat, redirect};
 static ADVISORY_LOCKS: GucSetting<LockScope> = GucSetting::<LockScope>::new(LockScope::local);
 static REPLICATE_NOTIFY: GucSetting<bool> = GucSetting::<bool>::new(false);
 static COMMIT_GROUPS: GucSetting<Groups> = GucSetting::<Groups>::new(Groups::local);
+static STALE_READS: GucSetting<StaleReads> = GucSetting::<StaleReads>::new(StaleReads::allow);
 static TOKEN_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(10_000);
 
 /// Tells whether this database is strict. The first two settings are then on unless they are set.
@@ -38,6 +39,13 @@ enum Groups {
     majority,
     all,
     live,
+}
+
+#[derive(Clone, Copy, PartialEq, PostgresGucEnum)]
+#[allow(non_camel_case_types, reason = "as users write them")]
+enum StaleReads {
+    allow,
+    error,
 }
 
 pub(super) fn define() {
@@ -77,6 +85,14 @@ pub(super) fn define() {
             Some(show_commit_groups),
         );
     }
+    GucRegistry::define_enum_guc(
+        c"ha.stale_reads",
+        c"Sets what a read of a strict table does while this group has no read lease.",
+        c"With error, it waits briefly for a lease and then fails. This applies under the consistency synchronous.",
+        &STALE_READS,
+        GucContext::Userset,
+        GucFlags::default(),
+    );
     GucRegistry::define_int_guc(
         c"ha.token_timeout",
         c"Sets the maximum time that a statement waits for the token of a write set.",
@@ -168,6 +184,11 @@ pub(crate) fn chosen_commit_groups() -> CommitGroups {
         Groups::all => CommitGroups::All,
         Groups::live => CommitGroups::Live,
     }
+}
+
+/// Whether `ha.stale_reads` is `error`. Raises nothing.
+pub(crate) fn refuses_stale_reads() -> bool {
+    STALE_READS.get() == StaleReads::error
 }
 
 pub(crate) fn token_timeout() -> Option<Duration> {

@@ -81,6 +81,9 @@ unsafe extern "C-unwind" fn on_object_access(
             raised::function_called(object);
             if wrappers::is_writer(object) {
                 gate::before_write();
+                admission::before_large_object_write();
+            } else if wrappers::is_reader(object) {
+                admission::before_large_object_read();
             }
             user_path::function_called();
             wrappers::function_called(object);

@@ -170,6 +170,11 @@ pub(crate) fn are_in_use() -> SqlResult<bool> {
     Ok(is_database_strict() || !all().is_empty() && !read(any, &[], |_| Ok(()))?.is_empty())
 }
 
+/// The table through which large objects are replicated. It is strict in a synchronous database.
+pub(crate) fn large_objects() -> Option<Oid> {
+    extension_relation(c"large_object_chunks").filter(|_| server::has_extension())
+}
+
 /// The write set of a strict table. A partition has that of its root.
 pub(crate) fn of(table: Oid) -> Option<Rc<WriteSet>> {
     let sets = all();
@@ -180,7 +185,13 @@ pub(crate) fn of(table: Oid) -> Option<Rc<WriteSet>> {
         return known;
     }
     let find = || {
-        membership::of(table).filter(|_| Some(table) != extension_relation(c"large_object_chunks"))?;
+        membership::of(table)?;
+        if Some(table) == large_objects() {
+            return sets
+                .iter()
+                .find(|set| set.covers_database && set.is_synchronous)
+                .cloned();
+        }
         // No other group writes the rows of a local table.
         if residency::has_rules()
             && residency::summary(systable::partition_root(table), residency::by_rule) == "local"

@@ -14,13 +14,14 @@ use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, CommandDest, Oid};
 
 use super::deadlock::{Awaited, DeadlockCheck};
-use super::{is_session, isolation, writer};
+use super::{is_session, isolation, stale_reads, writer};
 use crate::guc;
 use crate::logical::catalog::tokens as catalog;
 use crate::logical::catalog::write_sets::{self, WriteSet};
 use crate::logical::ddl;
 use crate::node::identity;
 use crate::pg::error::{Report, SqlResult, or_raise};
+use crate::pg::large_object::AccessChange;
 use crate::pg::plan_tables::PlanTables;
 use crate::pg::utility::{AfterStep, Statement, find_table, members};
 use crate::pg::{self, compat, lock, origin, relation, server, session, snapshot, spi};
@@ -44,11 +45,17 @@ pub(crate) fn must_check(plan: &pg_sys::PlannedStmt, flags: c_int) -> bool {
             || !plan.rowMarks.is_null()
             || ddl::lock::is_due()
             || snapshot::is_per_transaction()
+            || guc::refuses_stale_reads()
             || !has_all_leases())
 }
 
 fn has_all_leases() -> bool {
     leases::get().is_some_and(|leases| leases.own.has_held_since(session::start_times().1))
+}
+
+/// Whether a read must be checked if its transaction goes on to write.
+fn may_miss_commits() -> bool {
+    !has_all_leases() && guc::commit_groups() == CommitGroups::Live
 }
 
 fn sets_of(tables: &[Oid]) -> Vec<Rc<WriteSet>> {
@@ -78,7 +85,23 @@ pub(crate) unsafe fn before_query(query: &mut pg_sys::QueryDesc) -> SqlResult<()
                 && tables.targets.iter().copied().any(relation::has_user_triggers));
     let fills =
         matches!(receiver, CommandDest::DestIntoRel | CommandDest::DestTransientRel) && ddl::lock::is_due();
-    let needs_lease = !may_write && !fills && !has_all_leases() && guc::commit_groups() == CommitGroups::Live;
+    if !may_write && !fills && stale_reads::apply() {
+        let sets = stale_reads::await_leases(&tables.read)?;
+        // SAFETY: the caller's promise; a query that changes or locks rows has a snapshot of its own.
+        let is_complete = sets.is_empty()
+            || unsafe {
+                match tables.locked.is_empty() {
+                    true => snapshot::renew_in_portal(query),
+                    false => snapshot::renew(query),
+                }
+            };
+        if !is_complete {
+            stale_reads::verify(&sets, &tables.read, |xid| {
+                snapshot::query_began_before(query, xid)
+            })?;
+        }
+    }
+    let needs_lease = !may_write && !fills && may_miss_commits();
     isolation::note_reads(&tables.read, snapshot::horizon_of(query).filter(|_| needs_lease));
     if !tables.only_inserts {
         isolation::note_reads(&tables.locked, None);
@@ -114,31 +137,93 @@ pub(crate) unsafe fn before_query(query: &mut pg_sys::QueryDesc) -> SqlResult<()
     Ok(())
 }
 
-/// The feature of the utility hook: `COPY FROM` and `LOCK TABLE` do not pass the executor.
+/// The feature of the utility hook: `COPY`, `LOCK TABLE` and statements on large objects do not pass the executor.
 pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
-    if let Some(copy) = statement
-        .node::<pg_sys::CopyStmt>()
-        .filter(|copy| copy.is_from && write_sets::may_exist() && applies() && !session::is_read_only())
-    {
-        let (lock, missing_ok) = (
-            pg_sys::RowExclusiveLock as c_int,
-            pg_sys::RVROption::RVR_MISSING_OK,
-        );
-        // SAFETY: COPY FROM names a table. With the lock that it is about to take, the table keeps its level.
-        let table = unsafe {
-            pg_sys::RangeVarGetRelidExtended(copy.relation, lock, missing_ok, None, std::ptr::null_mut())
-        };
-        or_raise(admit(
-            Some(table).filter(|table| *table != Oid::INVALID).as_slice(),
-        ));
+    if !write_sets::may_exist() {
+        return None;
+    }
+    if let Some(copy) = statement.node::<pg_sys::CopyStmt>() {
+        return or_raise(before_copy(copy));
+    }
+    if let Some(AccessChange(Some(_))) = AccessChange::of(statement) {
+        before_large_object_write();
     }
     let lock = statement.node::<pg_sys::LockStmt>()?;
-    if lock.mode > pg_sys::AccessShareLock as c_int && write_sets::may_exist() {
+    if lock.mode > pg_sys::AccessShareLock as c_int {
         // SAFETY: the grammar makes `relations` a list of table names.
         let named = unsafe { members(lock.relations).filter_map(|name| find_table(name.cast())) };
         or_raise(admit(&relation::through_views(named.collect())));
     }
     None
+}
+
+/// Admits `COPY FROM`, and checks the lease of `COPY TO`. The server has taken the statement's snapshot before the wait,
+/// and defaults, checks and triggers read with it.
+fn before_copy(copy: &pg_sys::CopyStmt) -> SqlResult<Option<AfterStep>> {
+    if copy.relation.is_null() || !applies() || copy.is_from && session::is_read_only() {
+        return Ok(None);
+    }
+    let lock = match copy.is_from {
+        true => pg_sys::RowExclusiveLock,
+        false => pg_sys::AccessShareLock,
+    };
+    let missing_ok = pg_sys::RVROption::RVR_MISSING_OK;
+    // SAFETY: it names a table. With the lock that COPY is about to take, the table keeps its level.
+    let table = unsafe {
+        pg_sys::RangeVarGetRelidExtended(
+            copy.relation,
+            lock as c_int,
+            missing_ok,
+            None,
+            std::ptr::null_mut(),
+        )
+    };
+    if table == Oid::INVALID {
+        return Ok(None);
+    }
+    if !copy.is_from {
+        return before_read(table, snapshot::renew_for_statement);
+    }
+    let admitted = admit(&relation::through_views(vec![table]))?;
+    let is_outdated = admitted
+        .iter()
+        .any(|(_, arrival)| snapshot::active_began_before(*arrival));
+    Ok(is_outdated.then(snapshot::renew_for_statement).flatten())
+}
+
+/// Checks a read of a table with the active snapshot, which `renew` may replace after a wait.
+fn before_read(table: Oid, renew: fn() -> Option<AfterStep>) -> SqlResult<Option<AfterStep>> {
+    let mut step = None;
+    if stale_reads::apply() {
+        let sets = stale_reads::await_leases(&[table])?;
+        step = (!sets.is_empty()).then(renew).flatten();
+        if step.is_none() {
+            stale_reads::verify(&sets, &[table], snapshot::active_began_before)?;
+        }
+    }
+    isolation::note_reads(
+        &[table],
+        snapshot::active_horizon().filter(|_| may_miss_commits()),
+    );
+    Ok(step)
+}
+
+/// A function is about to change large objects. They count as rows of the table through which they are replicated.
+pub(crate) fn before_large_object_write() {
+    if write_sets::may_exist() {
+        or_raise(admit(write_sets::large_objects().as_slice()));
+    }
+}
+
+/// A function is about to open or read a large object.
+pub(crate) fn before_large_object_read() {
+    if write_sets::may_exist()
+        && applies()
+        && !spi::is_in_own_statement()
+        && let Some(table) = write_sets::large_objects()
+    {
+        or_raise(before_read(table, || None));
+    }
 }
 
 /// This module's part of the object access hook.

@@ -14,6 +14,7 @@ pub(crate) mod notify;
 pub(crate) mod position;
 mod readers;
 pub(crate) mod redirect;
+mod stale_reads;
 pub(crate) mod worker;
 pub(crate) mod writer;
 

@@ -28,6 +28,9 @@ const TRUNCATE: u32 = 1004;
 const TRUNCATE64: u32 = 3172;
 const PUT: u32 = 3460;
 const UNLINK: u32 = 964;
+const GET: u32 = 3458;
+const GET_FRAGMENT: u32 = 3459;
+const EXPORT: u32 = 765;
 
 const WRAPPERS: [(u32, Function); 11] = [
     (CREAT, create::<CREAT>),
@@ -128,6 +131,12 @@ pub(crate) fn is_writer(function: Oid) -> bool {
         function.to_u32(),
         CREAT | CREATE | FROM_BYTEA | IMPORT | IMPORT_WITH_OID | WRITE | TRUNCATE | TRUNCATE64 | PUT | UNLINK
     )
+}
+
+/// Whether this function opens or reads a large object by its OID.
+#[inline]
+pub(crate) fn is_reader(function: Oid) -> bool {
+    matches!(function.to_u32(), OPEN | GET | GET_FRAGMENT | EXPORT)
 }
 
 /// A query or a fast-path request is about to call a function.

@@ -147,8 +147,18 @@ pub(crate) fn run(options: &InitOptions) -> Result<()> {
     }
     configure(options, &server, &connection)?;
     member::show(&server, connection)?;
-    say!("\n{advice}");
+    say!("\n{advice}{}", stale_reads_advice(options).unwrap_or_default());
     Ok(())
+}
+
+fn stale_reads_advice(options: &InitOptions) -> Option<String> {
+    (options.consistency.as_deref() == Some("synchronous")).then(|| {
+        format!(
+            "\n\nA group that is cut off from the others goes on answering reads, which may then be stale.\n\
+             To make those reads fail, run as a superuser:\n\n  ALTER DATABASE {} SET ha.stale_reads = 'error';",
+            pg_ha_model::sql::quote_identifier(&options.dbname)
+        )
+    })
 }
 
 fn refuse_standby(destination: &Destination) -> Result<()> {

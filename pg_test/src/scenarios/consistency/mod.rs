@@ -10,6 +10,7 @@ mod isolation;
 mod membership;
 mod serializable;
 mod silence;
+mod stale_reads;
 mod strict;
 mod support;
 mod synchronous;
@@ -24,6 +25,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     applications::SCENARIOS,
     synchronous::SCENARIOS,
     silence::SCENARIOS,
+    stale_reads::SCENARIOS,
     handover::SCENARIOS,
     membership::SCENARIOS,
     waits::SCENARIOS,

@@ -1,0 +1,185 @@
+//! Guards against reads that miss an acknowledged commit under the consistency synchronous: on a group without a lease,
+//! in the defaults of a COPY, and of large objects.
+
+use anyhow::{Result, ensure};
+
+use super::history::{BUMP, READ};
+use super::support::{CURRENT, HOLDER, Pending, STRICT, TROUBLE, WAITING, app, expect, fails, synchronous};
+use crate::harness::cluster::Plan;
+use crate::harness::node::Node;
+use crate::harness::sql::Session;
+use crate::runner::scenario::{Scenario, Stage};
+use crate::scenarios::support::{disable, enable};
+
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "stale_reads_error",
+        "with ha.stale_reads = error, a group without a lease answers a read, or a current one refuses it",
+        refused,
+    )
+    .full_only(),
+    Scenario::new(
+        "stale_reads_copy",
+        "a COPY that has waited for the token computes its defaults from old rows",
+        copy_defaults,
+    )
+    .full_only(),
+    Scenario::new(
+        "stale_reads_large_objects",
+        "a large object is read in its old state after another group's commit was acknowledged",
+        large_objects,
+    )
+    .full_only(),
+];
+
+const SCHEMA: &str = "
+    CREATE TABLE counter (id int PRIMARY KEY, n int); INSERT INTO counter VALUES (1, 0);
+    CREATE FUNCTION counted() RETURNS int STABLE LANGUAGE plpgsql AS $$ BEGIN RETURN (SELECT n FROM public.counter); END $$;
+    CREATE VIEW shown AS SELECT n FROM counter;
+    CREATE TABLE priced (id int PRIMARY KEY, n int DEFAULT counted());
+    CREATE TABLE log (id serial PRIMARY KEY, n int); SELECT ha.table_set_consistency('log', 'eventual')";
+
+/// The sessions that wait for a lease.
+const READING: &str = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend' AND wait_event_type = 'Extension'";
+
+fn careful(node: &Node) -> Result<Session> {
+    let mut session = app(node)?;
+    session.exec("SET ha.stale_reads = error")?;
+    Ok(session)
+}
+
+fn refused(stage: &Stage) -> Result<()> {
+    let cluster = synchronous(stage, Plan::nodes(2), SCHEMA)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let (mut reader, mut report, mut too_early) = (careful(two)?, careful(two)?, careful(two)?);
+    reader.exec(&format!("PREPARE prepared AS {READ}"))?;
+    expect(&mut reader, "EXECUTE prepared", "0")?;
+    report.exec("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")?;
+
+    disable(&cluster, one, two)?;
+    one.expect(BUMP, "1")?;
+    two.expect(READ, "0")?;
+    let error = fails(&mut reader, READ, "55P03")?.full_text();
+    ensure!(
+        error.contains("read lease") && error.contains("\"n1\""),
+        "{error}"
+    );
+    reader.exec("SET lock_timeout = '50ms'")?;
+    for statement in [
+        "EXECUTE prepared",
+        "TABLE shown",
+        "SELECT counted()",
+        "COPY counter TO STDOUT",
+        "COPY (TABLE counter) TO STDOUT",
+        "DECLARE held CURSOR WITH HOLD FOR TABLE counter",
+        "INSERT INTO log (n) SELECT n FROM counter",
+        "CREATE TEMP TABLE copied AS TABLE counter",
+    ] {
+        fails(&mut reader, statement, "55P03")?;
+    }
+    // What needs no lease goes on: eventual tables, the status, the holder, and a snapshot that was complete.
+    expect(
+        &mut reader,
+        "INSERT INTO log (n) VALUES (0); SELECT count(*) FROM log",
+        "1",
+    )?;
+    two.expect(&format!("SET LOCAL ha.stale_reads = error; {CURRENT}"), "f")?;
+    two.expect(
+        "SET LOCAL ha.stale_reads = error; SELECT count(*) > 0 FROM ha.doctor()",
+        "t",
+    )?;
+    expect(&mut careful(one)?, READ, "1")?;
+    expect(&mut report, READ, "0")?;
+
+    // A read that is waiting when the lease returns sees the commits that have arrived meanwhile.
+    too_early.exec("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")?;
+    let retried = |query: &str| -> Result<Pending> {
+        let retry = format!(
+            "DO $$ BEGIN LOOP BEGIN PERFORM set_config('my.n', ({query})::text, false); RETURN;
+                 EXCEPTION WHEN lock_not_available THEN COMMIT; END; END LOOP; END $$"
+        );
+        Ok(Pending::start(careful(two)?, &retry))
+    };
+    let in_function = retried("SELECT counted()")?;
+    let direct = Pending::start(careful(two)?, READ);
+    two.eventually(&format!("SELECT ({READING}) > 0"), "t")?;
+    enable(one, two)?;
+    let (_, read) = direct.finish()?;
+    ensure_rows!(
+        ["1", "55P03"].contains(&read.as_str()),
+        "the waiting read gives {read}"
+    );
+    expect(&mut in_function.expect("(no rows)")?, "SHOW my.n", "1")?;
+    two.eventually(CURRENT, "t")?;
+    fails(&mut too_early, READ, "40001")?;
+    expect(&mut careful(two)?, "SELECT counted()", "1")?;
+
+    // Under strict, reads promise nothing.
+    one.exec(STRICT)?;
+    disable(&cluster, one, two)?;
+    two.eventually(CURRENT, "f")?;
+    expect(&mut reader, READ, "1")
+}
+
+fn copy_defaults(stage: &Stage) -> Result<()> {
+    let cluster = synchronous(stage, Plan::nodes(2), SCHEMA)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    for (id, statement) in [
+        (1, "INSERT INTO priced (id) VALUES (1)"),
+        (2, "COPY priced (id) FROM PROGRAM 'echo 2'"),
+    ] {
+        let mut holder = app(one)?;
+        holder.exec(&format!("BEGIN; {BUMP}"))?;
+        let waiting = Pending::start(two.session()?, statement);
+        two.eventually(WAITING, "1")?;
+        holder.exec("COMMIT")?;
+        waiting.expect("(no rows)")?;
+        cluster.expect_all(&format!("SELECT n FROM priced WHERE id = {id}"), &id.to_string())?;
+    }
+    Ok(())
+}
+
+fn large_objects(stage: &Stage) -> Result<()> {
+    let cluster = synchronous(stage, Plan::nodes(2), SCHEMA)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    one.exec("SELECT ha.replicate_large_objects()")?;
+    cluster.sync_all()?;
+    let mut sessions = [careful(one)?, careful(two)?];
+    let object = sessions[0].number("SELECT lo_from_bytea(0, '100')")?;
+    let read = format!("SELECT encode(lo_get({object}), 'escape')");
+    for turn in 101..131 {
+        let (writer, reader) = (turn / 10 % 2, 1 - turn / 10 % 2);
+        sessions[writer].exec(&match turn % 2 {
+            0 => format!("SELECT lo_put({object}, 0, '{turn}')"),
+            _ => format!("SELECT lowrite(lo_open({object}, 131072), '{turn}')"),
+        })?;
+        let found = sessions[reader].text(&read)?;
+        ensure_rows!(found == turn.to_string(), "turn {turn} reads {found}");
+    }
+    sessions[0].exec(&format!("COMMENT ON LARGE OBJECT {object} IS 'mine'"))?;
+    two.expect(
+        &format!("SELECT obj_description({object}, 'pg_largeobject')"),
+        "mine",
+    )?;
+
+    // Writers of two groups take turns, so both parts stay.
+    sessions[0].exec(&format!("BEGIN; SELECT lo_put({object}, 0, 'a')"))?;
+    let second = Pending::start(
+        app(two)?,
+        &format!("DO $$ BEGIN PERFORM lo_put({object}, 2, 'b'); END $$"),
+    );
+    two.eventually(WAITING, "1")?;
+    sessions[0].exec("COMMIT")?;
+    second.expect("(no rows)")?;
+    cluster.expect_all(&read, "a3b")?;
+    cluster.expect_all(HOLDER, "n2")?;
+
+    disable(&cluster, two, one)?;
+    sessions[1].exec(&format!("SELECT lo_put({object}, 1, '-')"))?;
+    fails(&mut sessions[0], &read, "55P03")?;
+    enable(two, one)?;
+    one.eventually(CURRENT, "t")?;
+    expect(&mut sessions[0], &read, "a-b")?;
+    one.exec("SELECT ha.replicate_large_objects(false)")?;
+    cluster.expect_all(TROUBLE, "0 | 0 | 0")
+}
