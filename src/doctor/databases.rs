@@ -1,16 +1,17 @@
 //! Checks of the server's other databases: the findings of the replicated ones, and those that only some groups have.
 
+use pg_ha_model::Release;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::schema::none_of;
-use crate::logical::catalog::membership::extension_relation;
 use crate::logical::catalog::schema_mode;
 use crate::node::catalog::Node;
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::node::peer::groups;
 use crate::node::prerequisites::Check;
+use crate::node::release::catalog_has;
 use crate::node::{group_members, identity};
 use crate::pg::error::SqlResult;
 use crate::pg::libpq::InterruptMode;
@@ -121,7 +122,7 @@ const LIST: &str = "SELECT database::text, CASE WHEN subscriptions > 0 THEN 'nod
 /// Names the databases that reach no other group, although a group lacks them or replicates them. In mode `manual` that
 /// is an ordinary choice.
 pub(super) fn on_some_groups(local: &Node) -> SqlResult<Option<Check>> {
-    if extension_relation(c"status_databases").is_none() || !schema_mode::is_automatic() {
+    if !catalog_has(Release::V0_3) || !schema_mode::is_automatic() {
         return Ok(None);
     }
     let own = spi::read(LIST, &[], |row| Ok((row.get(1)?, row.get(2)?)))?;

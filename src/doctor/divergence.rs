@@ -1,10 +1,12 @@
 //! Checks for causes of permanent differences between nodes: missing triggers, and changes that were not sent or not applied.
 
-use crate::logical::catalog::membership::{self, extension_relation};
+use crate::logical::catalog::membership;
 use crate::logical::catalog::schema_mode;
 use crate::node::prerequisites::Check;
+use crate::node::release::catalog_has;
 use crate::pg::error::SqlResult;
 use crate::pg::spi::read;
+use pg_ha_model::Release;
 
 pub(super) fn checks() -> SqlResult<Vec<Check>> {
     let mut checks = vec![unsent_changes()?];
@@ -67,8 +69,7 @@ pub(super) fn delete_triggers() -> SqlResult<Check> {
 
 fn unsent_changes() -> SqlResult<Check> {
     let mut found = Vec::new();
-    // The 0.1.0 catalog has no such table.
-    if extension_relation(c"unsent_changes").is_some() {
+    if catalog_has(Release::V0_2) {
         let changes: Vec<(pgrx::pg_sys::Oid, String)> = read(
             "SELECT relation, pg_catalog.format('%s on %s since %s', operation, relation::pg_catalog.regclass, \
                                                 pg_catalog.date_trunc('second', min(first_at))) \

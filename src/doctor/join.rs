@@ -1,15 +1,15 @@
 //! Checks for joins and parts that have not ended.
 
 use crate::logical::catalog::join_state;
-use crate::logical::catalog::membership::extension_relation;
 use crate::node::prerequisites::Check;
+use crate::node::release::catalog_has;
 use crate::pg::error::SqlResult;
 use crate::pg::spi::read;
+use pg_ha_model::Release;
 
 /// One failed check for each node that is between two states, or has parted.
 pub(super) fn checks() -> SqlResult<Vec<Check>> {
-    // The 0.1.0 catalog has no such view.
-    if extension_relation(c"status_join").is_none() {
+    if !catalog_has(Release::V0_2) {
         return Ok(Vec::new());
     }
     // The view's text lacks the SQLSTATE, by which a finding is redacted.

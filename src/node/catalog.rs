@@ -1,11 +1,13 @@
 //! `ha.node_catalog`: every node that this one knows of.
 
 use pg_ha_join::request::Group;
+use pg_ha_model::Release;
 use pgrx::JsonB;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::identity::Identity;
+use crate::node::release::catalog_has;
 use crate::pg::server;
 use crate::pg::spi::{Error, execute, read, read_one};
 
@@ -175,8 +177,7 @@ pub(crate) fn provider_slots_of(database_oid: u32) -> Result<Vec<String>, Error>
 
 /// The uids of the nodes that created the groups that were parted. Empty on the 0.1.0 catalog.
 pub(crate) fn parted() -> Result<Vec<String>, Error> {
-    let exists = "SELECT pg_catalog.to_regclass('ha.parted_nodes') IS NOT NULL";
-    if read_one(exists, &[], |row| row.get(1))? != Some(true) {
+    if !catalog_has(Release::V0_2) {
         return Ok(Vec::new());
     }
     read("SELECT node_uid::text FROM ha.parted_nodes", &[], |row| {

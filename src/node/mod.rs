@@ -13,6 +13,7 @@ pub(crate) mod peer;
 pub(crate) mod prerequisites;
 pub(crate) mod recover_identity;
 pub(crate) mod redaction;
+pub(crate) mod release;
 pub(crate) mod session_limits;
 pub(crate) mod state_dir;
 pub(crate) mod tls;

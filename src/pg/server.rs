@@ -200,6 +200,13 @@ pub(crate) fn runs_extension_script() -> bool {
     unsafe { pg_sys::creating_extension }
 }
 
+/// Whether that script is one of pg_ha's. In a transaction.
+pub(crate) fn runs_own_script() -> bool {
+    // SAFETY: a plain global of this process, and a look-up by a nul-terminated name.
+    runs_extension_script()
+        && unsafe { pg_sys::CurrentExtensionObject == pg_sys::get_extension_oid(c"pg_ha".as_ptr(), true) }
+}
+
 /// The encoding of this database, as `client_encoding` takes it.
 pub(crate) fn encoding() -> String {
     // SAFETY: returns a static text.

@@ -4,15 +4,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use pg_ha_model::Release;
 use pg_ha_model::{Epoch, NodeId};
 use pgrx::PgSqlErrorCode as Code;
 
 use super::node::{ids_exhausted, name_in_use, require_room_and_name};
-use crate::logical::catalog::membership::extension_relation;
 use crate::logical::catalog::subscriptions;
 use crate::node::catalog::{self, Node};
 use crate::node::local::require_origin;
 use crate::node::peer::{find_primary, handshake};
+use crate::node::release::catalog_has;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::libpq::InterruptMode;
 use crate::pg::spi;
@@ -62,8 +63,7 @@ pub(super) fn choose(name: &str, elsewhere: &[Vec<Node>]) -> SqlResult<i32> {
         }
         taken.insert(node.node_id.cast_signed());
     }
-    // The 0.1.0 catalog has neither table.
-    if extension_relation(c"joins").is_some() {
+    if catalog_has(Release::V0_2) {
         let reserved = "SELECT node_id FROM ha.joins UNION SELECT node_id FROM ha.parted_nodes";
         taken.extend(spi::read(reserved, &[], |row| row.get::<i32>(1))?);
     }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use pg_ha_failover::progress::STALL_TIME;
 use pg_ha_failover::stream_owner::{self, MemberReply, MemberRun, Owner, Stream};
+use pg_ha_model::Release;
 use pg_ha_model::group::{GroupState, Member};
 use pg_ha_model::{Lsn, Millis, NodeId};
 
@@ -101,7 +102,7 @@ impl StreamWatch {
 
     fn last_reply(view: &View, member: &Member) -> Option<MemberReply> {
         let peer = view.peer_status.get(&member.id.node)?;
-        if !peer.member_status.extension_version.starts_with("0.1.") {
+        if !Release::V0_2.is_newer_than(&peer.member_status.extension_version) {
             let (boot_id, at) = view.clone_detectors.get(&member.id)?.last_answer()?;
             let run = MemberRun::Id(run_id::of_boot_id(boot_id));
             return Some(MemberReply { run, at });

@@ -1,6 +1,7 @@
 //! Other extensions: which of them keep their tables and sequences on one group, and which cannot work on several.
 
 use crate::shmem;
+use pg_ha_model::Release;
 
 /// Their tables describe the server that they are on, or the work that it does.
 const LOCAL: &[&str] = &[
@@ -31,12 +32,7 @@ pub(crate) fn is_local(extension: &str) -> bool {
 
 /// Whether a node is known to run an earlier release.
 pub(crate) fn has_node_before_0_4() -> bool {
-    let is_older = |version: &str| {
-        ["0.1.", "0.2.", "0.3."]
-            .iter()
-            .any(|older| version.starts_with(older))
-    };
     shmem::nodes()
         .iter()
-        .any(|node| is_older(node.extension_version.as_str()))
+        .any(|node| Release::V0_4.is_newer_than(node.extension_version.as_str()))
 }

@@ -1,9 +1,10 @@
 //! Whether an administrator lets the calling node change this one. Membership in `ha_replication` does not say so: updating
 //! the extension must not give the role of an existing cluster's links the power of a superuser.
 
+use pg_ha_model::Release;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
-use super::membership::extension_relation;
+use crate::node::release::catalog_has;
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::utility::as_extension_owner;
 use crate::pg::{session, spi, subxact};
@@ -17,9 +18,8 @@ pub(crate) const IS_TRUSTED: &str = "(ha.schema_mode() = 'automatic' \
 pub(crate) fn is_session_trusted() -> bool {
     let query = format!("SELECT WHERE {IS_TRUSTED}");
     let read = || or_raise(spi::read_one(&query, &[], |_| Ok(())).map_err(Report::from)).is_some();
-    // The catalog of release 0.1.0 has none of the condition's objects.
     session::current_user().1
-        || extension_relation(c"join_state").is_some() && subxact::run_and_unlock(|| as_extension_owner(read))
+        || catalog_has(Release::V0_2) && subxact::run_and_unlock(|| as_extension_owner(read))
 }
 
 /// Fails unless [`IS_TRUSTED`] holds. In a `SECURITY DEFINER` function.

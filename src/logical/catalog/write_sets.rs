@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
+use pg_ha_model::Release;
 use pg_ha_replication::consistency::token::{GroupId, Token};
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
@@ -12,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::ddl_log::TableName;
 use super::membership::{self, extension_relation};
 use super::residency;
+use crate::node::release::catalog_has;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::lock::NamedLock;
 use crate::pg::spi::{execute, read};
@@ -89,7 +91,7 @@ pub(crate) fn are_supported() -> bool {
 
 /// Whether it has the level synchronous.
 pub(crate) fn can_be_synchronous() -> bool {
-    redirect::extension_function(c"consistency", &[]).is_some()
+    catalog_has(Release::V0_4)
 }
 
 /// What to do about a group that has a token, or the last writes under one, and does not come back.

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use pg_ha_join::step::is_transient;
+use pg_ha_model::Release;
 use pg_ha_model::redaction::{self, Marking};
 use pg_ha_model::text::count;
 use pg_ha_replication::compare::BACKGROUND_READS;
@@ -16,8 +17,8 @@ use super::comparison::Comparison;
 use super::progress::Purpose;
 use super::results::{self, Outcome};
 use super::{foreign_keys, small_tables};
-use crate::logical::catalog::membership::extension_relation;
 use crate::node::events::{self, Severity};
+use crate::node::release::catalog_has;
 use crate::pg::error::{Report, SqlResult, sqlstate_text};
 use crate::pg::{bgworker, spi};
 use crate::{guc, shmem};
@@ -82,8 +83,7 @@ pub(crate) fn run_scheduled() {
 }
 
 fn scheduled() -> SqlResult<()> {
-    // The 0.1.0 catalog has no such view.
-    if bgworker::in_transaction(|| extension_relation(c"comparisons").is_none())? {
+    if bgworker::in_transaction(|| !catalog_has(Release::V0_2))? {
         return Ok(());
     }
     // The results need not wait for a standby.

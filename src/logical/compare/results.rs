@@ -1,11 +1,12 @@
 //! The last result for each table and other group: `ha.comparisons`, and its summaries for people.
 
 use pg_ha_join::checks::some_of;
+use pg_ha_model::Release;
 use pg_ha_model::sql::quote_literal;
 use pg_ha_model::text::count;
 
 use super::cluster::{Cluster, LOCAL};
-use crate::logical::catalog::membership::extension_relation;
+use crate::node::release::catalog_has;
 use crate::pg::error::SqlResult;
 use crate::pg::spi;
 
@@ -55,8 +56,7 @@ pub(crate) const ADVICE: &str = "See ha.comparisons. List the rows with ha.table
 
 /// One summary for each group that has results.
 pub(crate) fn summaries() -> SqlResult<Vec<Summary>> {
-    // The 0.1.0 catalog has no such view.
-    if extension_relation(c"comparisons").is_none() {
+    if !catalog_has(Release::V0_2) {
         return Ok(Vec::new());
     }
     const QUERY: &str = "\

@@ -3,12 +3,13 @@
 
 use std::cell::Cell;
 
+use pg_ha_model::Release;
 use pg_ha_replication::conflict::tombstone_batch::{self, Digest};
 use pgrx::{IntoDatum, pg_sys};
 
 use super::recent_tombstones;
 use super::tombstones::{self, column};
-use crate::logical::catalog::membership::extension_relation;
+use crate::node::release::catalog_has;
 use crate::pg::{inval, unguarded, xact};
 use crate::shmem::tombstone_hints;
 
@@ -20,7 +21,6 @@ const LOCK: pg_sys::LOCKMODE = pg_sys::RowExclusiveLock as pg_sys::LOCKMODE;
 thread_local! {
     /// An invalidation generation, and the table and its index at that time.
     static FOUND: Cell<Option<(u64, (pg_sys::Oid, pg_sys::Oid))>> = const { Cell::new(None) };
-    static TAKES_PACKED_KEYS: Cell<bool> = const { Cell::new(false) };
 }
 
 /// The table and its index on (relation, key). In a transaction.
@@ -31,7 +31,6 @@ pub(super) fn find() -> Option<(pg_sys::Oid, pg_sys::Oid)> {
     }
     inval::register();
     let entries = tombstones::find(c"dead_row_entries", c"dead_row_entries_key")?;
-    TAKES_PACKED_KEYS.set(extension_relation(c"status_apply").is_some());
     FOUND.set(Some((generation, entries)));
     Some(entries)
 }
@@ -39,7 +38,7 @@ pub(super) fn find() -> Option<(pg_sys::Oid, pg_sys::Oid)> {
 /// Whether the catalog is that of 0.4.0 or later. Before that, a standby may run a release that finds neither packed keys
 /// nor recent tombstones. In a transaction.
 pub(super) fn takes_packed_keys() -> bool {
-    find().is_some() && TAKES_PACKED_KEYS.get()
+    catalog_has(Release::V0_4)
 }
 
 /// Takes a writer's lock on the table until the end of the transaction.

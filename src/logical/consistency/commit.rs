@@ -7,6 +7,7 @@ use std::cell::Cell;
 use std::sync::atomic::Ordering::Acquire;
 use std::time::Duration;
 
+use pg_ha_model::Release;
 use pg_ha_replication::consistency::confirmation::CommitGroups;
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys;
@@ -156,7 +157,8 @@ fn plan() -> SqlResult<Option<Wait>> {
     let providers = column(c"subscription_catalog", c"provider_node_id");
     let mut outdated = shmem::nodes();
     outdated.retain(|node| {
-        providers.contains(&node.node_id.cast_signed()) && node.extension_version.as_str().starts_with("0.2.")
+        providers.contains(&node.node_id.cast_signed())
+            && Release::of(node.extension_version.as_str()) == Some(Release::V0_2)
     });
     if let Some(node) = outdated
         .first()

@@ -6,6 +6,7 @@ use pg_ha_join::plan;
 use pg_ha_join::request::{Description, Provider, Request};
 use pg_ha_join::step::sqlstate_in;
 use pg_ha_model::Epoch;
+use pg_ha_model::Release;
 use pgrx::PgSqlErrorCode as Code;
 use serde::de::DeserializeOwned;
 
@@ -105,7 +106,7 @@ impl GroupConnection {
             .detail("The database has the extension, but no node was created in it.")
             .hint("Run in that database: SELECT ha.cluster_create('<name>', '<dsn>');"));
         };
-        if member.response.extension_version == "0.1.0" {
+        if Release::V0_2.is_newer_than(&member.response.extension_version) {
             return Err(Report::new(
                 Code::ERRCODE_FEATURE_NOT_SUPPORTED,
                 format!("node \"{}\" does not support joining and parting", node.node_name),

@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use pg_ha_model::Release;
 use pg_ha_model::{Lsn, NodeId, PgTimestamp};
 use pg_ha_replication::conflict::Tombstone;
 use pg_ha_replication::origin::forwarding::{ForwardOrigins, Route};
@@ -422,7 +423,7 @@ impl Session {
     pub(crate) fn require_understood(&self, prefix: &str, content: &[u8]) -> Result<(), Report> {
         let is_meant = |entry: ddl_log::Entry| entry.runs_in(&self.options.replication_sets);
         if prefix != ddl_log::ENTRY_MESSAGE
-            || !self.options.extension_version.starts_with("0.1.")
+            || !Release::V0_2.is_newer_than(&self.options.extension_version)
             || !serde_json::from_slice(content).is_ok_and(is_meant)
         {
             return Ok(());

@@ -3,6 +3,7 @@
 //!
 //! Positions differ between groups, so only a statement's origin may refuse it. Its replay always succeeds.
 
+use pg_ha_model::Release;
 use pg_ha_replication::interleave::{NO_STRIDE, Position, Series, Share, Slot, StepComment};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, Oid};
@@ -77,10 +78,9 @@ fn slot_if_due(found: &Sequence) -> SqlResult<Option<Slot>> {
 /// a small one.
 fn node_before_0_3() -> Option<u32> {
     let nodes = shmem::nodes();
-    let is_older = |version: &str| version.starts_with("0.2.");
     let found = nodes
         .iter()
-        .find(|node| is_older(node.extension_version.as_str()));
+        .find(|node| Release::of(node.extension_version.as_str()) == Some(Release::V0_2));
     found.map(|node| node.node_id)
 }
 

@@ -6,6 +6,7 @@
 //! short transaction on the callee, made while the caller holds no lock on its own catalog: two nodes that subscribe
 //! to each other at the same time cannot wait for one another.
 
+use pg_ha_model::Release;
 use pg_ha_model::sql::quote_literal;
 use pg_ha_model::wal::history_name;
 use pg_ha_model::{Epoch, uid};
@@ -117,7 +118,7 @@ pub(crate) struct Response {
 
 /// Whether a version of pg_ha replicates only one database of a server.
 pub(crate) fn has_one_database(version: &str) -> bool {
-    version.starts_with("0.1.") || version.starts_with("0.2.")
+    Release::V0_3.is_newer_than(version)
 }
 
 /// The refusal of a further database because of such a node. `who` begins a sentence.

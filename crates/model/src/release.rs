@@ -1,0 +1,51 @@
+//! Releases of pg_ha, by which a node decides what its own catalog and other nodes can do.
+
+/// A feature release. The patch releases of one have the same catalog and protocols.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Release {
+    major: u16,
+    minor: u16,
+}
+
+impl Release {
+    pub const V0_2: Release = Release { major: 0, minor: 2 };
+    pub const V0_3: Release = Release { major: 0, minor: 3 };
+    pub const V0_4: Release = Release { major: 0, minor: 4 };
+    pub const V0_5: Release = Release { major: 0, minor: 5 };
+
+    /// The release of a version such as `0.4.1`. None for any other text, such as the empty one of a node that has not
+    /// answered yet.
+    pub fn of(version: &str) -> Option<Release> {
+        let mut parts = version.splitn(3, '.');
+        let mut number = || parts.next()?.parse().ok();
+        let (major, minor) = (number()?, number()?);
+        Some(Release { major, minor })
+    }
+
+    /// Whether a node that reports this version is known to lack the release.
+    pub fn is_newer_than(self, version: &str) -> bool {
+        Release::of(version).is_some_and(|theirs| theirs < self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Release;
+
+    #[test]
+    fn releases_are_ordered_by_number() {
+        assert!(Release::V0_3.is_newer_than("0.2.0") && Release::V0_3.is_newer_than("0.1.17"));
+        for version in ["0.3.0", "0.3.1-rc1", "0.10.0", "1.0.0"] {
+            assert!(!Release::V0_3.is_newer_than(version), "{version}");
+        }
+        assert!(Release::of(env!("CARGO_PKG_VERSION")) >= Some(Release::V0_5));
+    }
+
+    #[test]
+    fn an_unknown_version_is_not_taken_for_an_old_one() {
+        for version in ["", "0", "0.", ".2.0", "0.x.0", "-1.2.0", "0.99999.0", "devel"] {
+            assert_eq!(Release::of(version), None, "{version}");
+            assert!(!Release::V0_5.is_newer_than(version), "{version}");
+        }
+    }
+}

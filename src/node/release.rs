@@ -1,0 +1,41 @@
+//! The release of the local catalog, which lags behind the library until `ALTER EXTENSION pg_ha UPDATE`.
+
+use std::cell::Cell;
+
+use pg_ha_model::Release;
+use pgrx::pg_sys;
+
+use crate::pg::{inval, server, systable};
+
+thread_local! {
+    /// An invalidation generation, and the release at that time. Every script of the extension changes a relation.
+    static KNOWN: Cell<Option<(u64, Option<Release>)>> = const { Cell::new(None) };
+}
+
+fn read() -> Option<Release> {
+    let mut release = None;
+    systable::each(pg_sys::ExtensionRelationId, |row| {
+        if row.name(c"extname") == "pg_ha" {
+            release = row
+                .text(c"extversion")
+                .and_then(|version| Release::of(version.to_str().ok()?));
+        }
+    });
+    release
+}
+
+/// Whether the catalog has every object of a release. In a transaction; needs no privilege and no snapshot.
+///
+/// The server records the new version before it runs the script, so a release does not count during its own script. Code
+/// that such a script reaches asks for the table that it needs instead.
+pub(crate) fn catalog_has(release: Release) -> bool {
+    if server::runs_own_script() {
+        return read() > Some(release);
+    }
+    inval::register();
+    let generation = inval::generation();
+    let known = KNOWN.get().filter(|known| known.0 == generation);
+    let installed = known.map_or_else(read, |known| known.1);
+    KNOWN.set(Some((generation, installed)));
+    installed >= Some(release)
+}
