@@ -233,6 +233,574 @@ COMMENT ON COLUMN ha.status.bytes_total IS 'how much it has to copy in all, as e
 COMMENT ON COLUMN ha.status.last_error IS
     'why a member of the local group is unreachable, failing or stalled, or why its last attempt to rejoin failed';
 
+-- Column descriptions -----------------------------------------------------------------------------------------
+
+-- Status and the router
+
+COMMENT ON COLUMN ha.status.node_name IS 'the name of the node';
+COMMENT ON COLUMN ha.status.group_name IS 'the group that the node belongs to: a primary with its standbys and witnesses';
+COMMENT ON COLUMN ha.status.region IS 'the node''s region label; NULL if it has none';
+COMMENT ON COLUMN ha.status.role IS 'primary, standby or witness (votes, but holds no data)';
+COMMENT ON COLUMN ha.status.state IS
+    'running, streaming (a standby that follows the primary), catching up, delayed, detached (a standby without a '
+    'stream), starting, stopping, promoting, rewinding, cloning, fenced (a primary that rejects commits), failing (up, '
+    'but cannot serve), stalled (answers, but does not advance), unreachable, isolated (this server cannot reach a '
+    'majority) or unknown';
+COMMENT ON COLUMN ha.status.is_local IS 'true in the row of the server that runs the query';
+COMMENT ON COLUMN ha.status.epoch IS
+    'the local group''s epoch, a number that grows with each change of primary; NULL for a node of another group';
+COMMENT ON COLUMN ha.status.timeline IS 'the timeline of the node''s WAL; NULL if unknown, as for a node of another group';
+COMMENT ON COLUMN ha.status.lsn IS
+    'the last known end of the node''s WAL, which on a standby includes WAL that is not replayed yet; NULL if unknown';
+COMMENT ON COLUMN ha.status.lag_bytes IS
+    'for a member of the local group, the bytes of its primary''s WAL that it has not replayed. For another group''s '
+    'primary, the bytes of its WAL that this node has not applied. NULL if unknown';
+COMMENT ON COLUMN ha.status.replay_lag IS
+    'on a standby of the local group, the age of its last replayed commit while it has WAL to replay, and otherwise 0; '
+    'NULL for other nodes';
+COMMENT ON COLUMN ha.status.sync_state IS
+    'for a standby of the local group, whether commits wait for it: sync, quorum or async, as in pg_stat_replication; '
+    'NULL for other nodes';
+COMMENT ON COLUMN ha.status.lease_remaining IS
+    'how much longer this server may commit unless a majority of its group renews its lease; NULL in the rows of other '
+    'nodes, and if it has or needs no lease';
+COMMENT ON COLUMN ha.status.last_seen IS 'when this server last heard from the node; NULL if it has not';
+COMMENT ON COLUMN ha.status.pg_version IS 'the node''s PostgreSQL version, such as 17.2; NULL if unknown';
+COMMENT ON COLUMN ha.status.extension_version IS 'the version of the pg_ha library that the node runs; NULL if unknown';
+COMMENT ON COLUMN ha.status.bytes_done IS
+    'the bytes that a rewinding or cloning member has copied; NULL for other nodes, and while the total is unknown';
+COMMENT ON COLUMN ha.status.bytes_total IS
+    'the estimated bytes that a rewinding or cloning member has to copy in all; NULL if bytes_done is';
+
+COMMENT ON COLUMN ha.events.at IS 'when the event was recorded';
+COMMENT ON COLUMN ha.events.node_name IS 'the name of this server''s node at that time; NULL if it had none';
+COMMENT ON COLUMN ha.events.kind IS 'a fixed name for the type of event, for filtering';
+COMMENT ON COLUMN ha.events.severity IS 'info, warning or error';
+COMMENT ON COLUMN ha.events.message IS
+    'what happened. The text of an error that may quote a row is withheld from roles that may not read all tables';
+COMMENT ON COLUMN ha.events.details IS 'further facts about the event, which depend on kind';
+
+COMMENT ON COLUMN ha.status_router.database IS 'the database that the pool''s clients connect to';
+COMMENT ON COLUMN ha.status_router.role_name IS 'the role that they log in as';
+COMMENT ON COLUMN ha.status_router.node_name IS 'the member that the pool''s backends run on';
+COMMENT ON COLUMN ha.status_router.pool_mode IS
+    'session (a client keeps its backend until it disconnects) or transaction (until its transaction ends)';
+COMMENT ON COLUMN ha.status_router.clients_active IS
+    'the connected clients that are not waiting for a backend, including idle ones';
+COMMENT ON COLUMN ha.status_router.clients_waiting IS 'the clients that are waiting for a backend';
+COMMENT ON COLUMN ha.status_router.backends_active IS 'the backends that are assigned to a client';
+COMMENT ON COLUMN ha.status_router.backends_idle IS 'the backends that are open and free for the next client';
+COMMENT ON COLUMN ha.status_router.transactions IS 'the transactions that the pool''s clients have ended';
+COMMENT ON COLUMN ha.status_router.queries IS 'the queries that the pool''s clients have run';
+COMMENT ON COLUMN ha.status_router.bytes_received IS 'the bytes received from the pool''s clients';
+COMMENT ON COLUMN ha.status_router.bytes_sent IS 'the bytes sent to the pool''s clients';
+
+COMMENT ON COLUMN ha.status_router_clients.client_addr IS 'the client''s IP address';
+COMMENT ON COLUMN ha.status_router_clients.client_port IS 'the client''s TCP port';
+COMMENT ON COLUMN ha.status_router_clients.database IS 'the database that the client has asked for';
+COMMENT ON COLUMN ha.status_router_clients.role_name IS 'the role that the client logs in as';
+COMMENT ON COLUMN ha.status_router_clients.application_name IS
+    'the client''s current application_name; empty if it has none';
+COMMENT ON COLUMN ha.status_router_clients.ssl IS 'true if the client''s connection to the router uses TLS';
+COMMENT ON COLUMN ha.status_router_clients.state IS 'login, idle, waiting (for a backend), active or idle in transaction';
+COMMENT ON COLUMN ha.status_router_clients.node_name IS
+    'the member that the client''s backend runs on; NULL while it has no backend';
+COMMENT ON COLUMN ha.status_router_clients.connected_at IS 'when the client connected to the router';
+
+-- Failover groups
+
+COMMENT ON COLUMN ha.config.option IS 'the name of the setting, as ha.config_set() takes it';
+COMMENT ON COLUMN ha.config.value IS 'the current value, with its unit if it has one';
+COMMENT ON COLUMN ha.config.default_value IS 'the value that a new group has';
+COMMENT ON COLUMN ha.config.description IS 'what the setting does';
+
+COMMENT ON COLUMN ha.history.epoch IS
+    'the number of the epoch, a period with at most one primary. It grows with each change of primary';
+COMMENT ON COLUMN ha.history.node_name IS 'the member that became primary';
+COMMENT ON COLUMN ha.history.timeline IS 'the timeline on which that primary writes';
+COMMENT ON COLUMN ha.history.start_lsn IS 'the WAL position at which the epoch began';
+COMMENT ON COLUMN ha.history.started_at IS 'when the epoch began, by that primary''s clock';
+COMMENT ON COLUMN ha.history.reason IS 'why the epoch began, in words';
+COMMENT ON COLUMN ha.history.generation IS 'a number that starts at 1 and grows with each forced promotion';
+
+COMMENT ON COLUMN ha.parameters.name IS 'the name of the configuration parameter';
+COMMENT ON COLUMN ha.parameters.value IS 'the value that is set for the group; masked if it is a secret';
+COMMENT ON COLUMN ha.parameters.requires_restart IS
+    'true if a change takes effect only when a member restarts. ha.status.pending_restart shows which members still need '
+    'to';
+
+COMMENT ON COLUMN ha.status_restart.position IS 'the place of the step in the order of steps, from 1';
+COMMENT ON COLUMN ha.status_restart.node_name IS
+    'the member that the step restarts or clones again; NULL if it has left the group';
+COMMENT ON COLUMN ha.status_restart.state IS 'waiting, restarting, done, failed or canceled';
+COMMENT ON COLUMN ha.status_restart.detail IS
+    'what the step is doing or waiting for, or why it failed; NULL if there is nothing to report';
+COMMENT ON COLUMN ha.status_restart.requested_at IS 'when ha.restart() or ha.reinit() was called; the same in all rows';
+
+-- Nodes, joining and parting
+
+COMMENT ON COLUMN ha.nodes.node_id IS 'the id of the node, from 1 to 1023';
+COMMENT ON COLUMN ha.nodes.node_name IS 'the name of the node';
+COMMENT ON COLUMN ha.nodes.group_name IS 'the group that the node belongs to: a primary with its standbys and witnesses';
+COMMENT ON COLUMN ha.nodes.kind IS
+    'how the node entered its group: data (it created the group), standby, witness, or former (it created the group and '
+    'has left; the group''s changes still carry its id). A failover does not change it; ha.status has the current role';
+COMMENT ON COLUMN ha.nodes.dsn IS 'the connection string that reaches the node, with the password masked';
+COMMENT ON COLUMN ha.nodes.region IS
+    'the node''s region label; NULL if it has none. Failover and the router prefer members in the same region';
+COMMENT ON COLUMN ha.nodes.priority IS
+    'the node''s preference in a failover, from 0 to 1000. The highest is preferred, and 0 is never promoted';
+COMMENT ON COLUMN ha.nodes.options IS
+    'the options nofailover, nosync, noloadbalance and weight, if ha.node_set() has set them. pg_ha may add keys of its '
+    'own';
+COMMENT ON COLUMN ha.nodes.info IS
+    'the value that was passed to ha.node_create() as info, which pg_ha only stores; NULL if none';
+COMMENT ON COLUMN ha.nodes.created_at IS 'when the node was registered';
+
+COMMENT ON COLUMN ha.status_databases.database IS 'the name of the database';
+COMMENT ON COLUMN ha.status_databases.supervisor_pid IS
+    'the process id of the pg_ha supervisor, which starts the database''s replication workers; NULL on a standby, and '
+    'while the database has none';
+COMMENT ON COLUMN ha.status_databases.subscriptions IS
+    'the number of the database''s subscriptions; NULL on a standby, and if the database is not a node';
+COMMENT ON COLUMN ha.status_databases.stopped_subscriptions IS
+    'how many of its subscriptions are down, failed or disabled; NULL if subscriptions is';
+
+COMMENT ON COLUMN ha.status_join.node_name IS 'the node that joins or parts';
+COMMENT ON COLUMN ha.status_join.step IS
+    'the current step. A join runs queue, roles, slots, structure, copy, catch up, analyze, compare, large objects, '
+    'subscribe, sequences, verify and release, and ends with done. Restarting a join, canceling it and parting use reset, '
+    'withdraw, abandon, erase, drain, leave and parted. NULL for another node';
+COMMENT ON COLUMN ha.status_join.tables_done IS
+    'the tables that are copied and have caught up; NULL until the copy is set up, and for another node';
+COMMENT ON COLUMN ha.status_join.tables_total IS 'the tables to copy in all; NULL if tables_done is';
+COMMENT ON COLUMN ha.status_join.bytes IS 'the bytes of table data copied so far; NULL if tables_done is';
+COMMENT ON COLUMN ha.status_join.percent IS
+    'the estimated progress of the copy, from 0 to 100; NULL while canceling or parting, after a part, and for another '
+    'node';
+COMMENT ON COLUMN ha.status_join.eta IS 'the estimated time until all tables are copied; NULL while no rows are arriving';
+COMMENT ON COLUMN ha.status_join.started_at IS
+    'when the join began. A part keeps that time; only a group that never joined shows when its part began';
+
+COMMENT ON COLUMN ha.status_tls.file IS 'the path of the certificate file';
+COMMENT ON COLUMN ha.status_tls.issuer IS
+    'the issuer of the certificate; NULL, as are names and the dates, if the file cannot be read';
+COMMENT ON COLUMN ha.status_tls.valid_from IS 'when the certificate becomes valid';
+COMMENT ON COLUMN ha.status_tls.valid_until IS 'when the certificate expires';
+COMMENT ON COLUMN ha.status_tls.days_left IS 'the whole days until valid_until; negative once the certificate has expired';
+
+COMMENT ON COLUMN ha.parted_nodes.node_uid IS
+    'the unique identifier of the node that created the group. A later node with the same name or id has another';
+COMMENT ON COLUMN ha.parted_nodes.node_id IS 'the id of that node, which the group''s changes carry as their origin';
+COMMENT ON COLUMN ha.parted_nodes.node_name IS 'the name of that node';
+COMMENT ON COLUMN ha.parted_nodes.group_name IS 'the name of the parted group';
+COMMENT ON COLUMN ha.parted_nodes.parted_at IS 'when this node recorded the part, or learned of it while joining';
+
+-- Replication sets and subscriptions
+
+COMMENT ON COLUMN ha.subscriptions.subscription_id IS 'the id of the subscription on this node';
+COMMENT ON COLUMN ha.subscriptions.subscription_name IS 'the name of the subscription';
+COMMENT ON COLUMN ha.subscriptions.provider_node IS
+    'the provider, the node that was subscribed to. After a failover in its group, ha.status_subscriptions shows the '
+    'member that sends the changes';
+COMMENT ON COLUMN ha.subscriptions.provider_dsn IS
+    'the connection string that currently reaches the provider, with the password masked';
+COMMENT ON COLUMN ha.subscriptions.slot_name IS 'the subscription''s replication slot on the provider';
+COMMENT ON COLUMN ha.subscriptions.enabled IS
+    'false if the subscription was created disabled, or stopped with ha.sub_disable()';
+COMMENT ON COLUMN ha.subscriptions.replication_sets IS
+    'the provider''s replication sets whose changes the subscription receives';
+COMMENT ON COLUMN ha.subscriptions.forward_origins IS
+    'the other nodes whose changes the provider passes on, or {all}; empty if it sends only its own';
+COMMENT ON COLUMN ha.subscriptions.apply_delay IS
+    'how long after its commit a transaction is applied at the earliest; 0 for no delay';
+COMMENT ON COLUMN ha.subscriptions.options IS
+    'the further options that ha.sub_alter_options() has set. An option that is absent has its default';
+COMMENT ON COLUMN ha.subscriptions.created_at IS 'when the subscription was created';
+COMMENT ON COLUMN ha.subscriptions.skip_lsn IS
+    'the provider LSN at the end of the transaction that ha.sub_skip_lsn() has asked to skip; NULL if no skip is pending';
+
+COMMENT ON COLUMN ha.status_subscriptions.subscription_name IS 'the name of the subscription';
+COMMENT ON COLUMN ha.status_subscriptions.status IS
+    'initializing, copying (tables), replicating, waiting (for a third group''s changes, or for a walsender that sends '
+    'nothing), disabled, down (the provider is unreachable) or failed. A standby shows each enabled subscription as '
+    'initializing';
+COMMENT ON COLUMN ha.status_subscriptions.provider_node IS
+    'the member of the provider''s group that sends the changes, or last did';
+COMMENT ON COLUMN ha.status_subscriptions.received_lsn IS
+    'the position in the provider''s WAL up to which changes have arrived here; NULL if not known yet';
+COMMENT ON COLUMN ha.status_subscriptions.applied_lsn IS
+    'the position in the provider''s WAL up to which changes are applied and committed here; NULL if not known yet';
+COMMENT ON COLUMN ha.status_subscriptions.lag IS
+    'the age of the last applied commit while lag_bytes is above 0, and otherwise 0; NULL if not known yet. Like '
+    'lag_bytes, it ignores what the provider has written since its last message';
+COMMENT ON COLUMN ha.status_subscriptions.copy_tables_done IS 'the tables that are copied and have caught up';
+COMMENT ON COLUMN ha.status_subscriptions.copy_tables_total IS
+    'the tables for which a copy was requested, including finished ones';
+COMMENT ON COLUMN ha.status_subscriptions.copy_rows IS 'the rows copied so far, in all of those tables';
+COMMENT ON COLUMN ha.status_subscriptions.copy_bytes IS 'the bytes of table data copied so far, in all of those tables';
+COMMENT ON COLUMN ha.status_subscriptions.copy_percent IS
+    'the estimated progress of all copies, from 0 to 100, weighted by table size; NULL if no copy was requested';
+COMMENT ON COLUMN ha.status_subscriptions.rows_applied IS 'the sum of rows_inserted, rows_updated and rows_deleted';
+COMMENT ON COLUMN ha.status_subscriptions.rows_inserted IS
+    'the remote inserts that were applied, without the rows of table copies';
+COMMENT ON COLUMN ha.status_subscriptions.rows_updated IS 'the remote updates that were applied';
+COMMENT ON COLUMN ha.status_subscriptions.rows_deleted IS 'the remote deletes that were applied';
+COMMENT ON COLUMN ha.status_subscriptions.rows_skipped IS
+    'the remote row changes that wrote nothing, because they lost a conflict, found no row or were already in a table '
+    'copy';
+COMMENT ON COLUMN ha.status_subscriptions.transactions_applied IS 'the remote transactions that were applied';
+COMMENT ON COLUMN ha.status_subscriptions.conflicts IS 'the conflicts that were resolved; see ha.conflicts';
+COMMENT ON COLUMN ha.status_subscriptions.retries IS 'how often applying has failed with an error and was tried again';
+COMMENT ON COLUMN ha.status_subscriptions.workers IS
+    'the subscription''s running receiver, applier and tablesync workers. ha.status_apply counts the writers of parallel '
+    'apply';
+COMMENT ON COLUMN ha.status_subscriptions.current_action IS
+    'what the subscription is doing or waiting for, in words, such as connecting or streaming; NULL before its workers '
+    'have started';
+COMMENT ON COLUMN ha.status_subscriptions.last_error IS
+    'the reason for status down, failed or waiting, or the last error of a table copy; NULL if there is none';
+COMMENT ON COLUMN ha.status_subscriptions.spool_memory_bytes IS 'the bytes of memory that the spooled transactions use';
+COMMENT ON COLUMN ha.status_subscriptions.spool_disk_bytes IS 'the bytes of disk space that the spooled transactions use';
+
+COMMENT ON COLUMN ha.status_apply.subscription_name IS 'the name of the subscription';
+
+COMMENT ON COLUMN ha.status_tables.relation IS 'the local table';
+COMMENT ON COLUMN ha.status_tables.replication_sets IS
+    'the replication sets of this node that the table was added to; NULL if none';
+COMMENT ON COLUMN ha.status_tables.sync_state IS
+    'initializing, copying, catchup or failed while a copy is unfinished, as in ha.copied_tables; replicating after it, '
+    'or once remote changes were applied; otherwise local. With several copies, the least advanced counts';
+COMMENT ON COLUMN ha.status_tables.copy_rows IS
+    'the rows copied into the table so far, by the latest copy of each subscription';
+COMMENT ON COLUMN ha.status_tables.copy_bytes IS 'the bytes of table data in those rows';
+COMMENT ON COLUMN ha.status_tables.copy_percent IS
+    'the estimated progress of the table''s least advanced copy, from 0 to 100; NULL if no copy was requested';
+COMMENT ON COLUMN ha.status_tables.rows_inserted IS
+    'the remote inserts that were applied to the table, without the rows of copies';
+COMMENT ON COLUMN ha.status_tables.rows_updated IS 'the remote updates that were applied to the table';
+COMMENT ON COLUMN ha.status_tables.rows_deleted IS 'the remote deletes that were applied to the table';
+COMMENT ON COLUMN ha.status_tables.conflicts IS 'the conflicts that were resolved in the table; see ha.conflicts';
+COMMENT ON COLUMN ha.status_tables.last_error IS 'why the last attempt to copy the table failed; NULL if it did not';
+COMMENT ON COLUMN ha.status_tables.rows_waiting IS
+    'the rows that are kept outside the table after a conflict on a unique or exclusion constraint; see ha.waiting_rows';
+COMMENT ON COLUMN ha.status_tables.copy_eta IS
+    'the estimated time until the table is copied; NULL while no rows are arriving';
+
+COMMENT ON COLUMN ha.status_slots.member IS 'the name of this server''s node; NULL if it has none';
+COMMENT ON COLUMN ha.status_slots.slot_name IS 'the name of the replication slot';
+COMMENT ON COLUMN ha.status_slots.slot_type IS 'physical or logical';
+COMMENT ON COLUMN ha.status_slots.plugin IS
+    'the output plugin of a logical slot, which is pg_ha for a subscription of pg_ha; NULL for a physical slot';
+COMMENT ON COLUMN ha.status_slots.database IS 'the database of a logical slot; NULL for a physical slot';
+COMMENT ON COLUMN ha.status_slots.active IS 'true if a process is using the slot';
+COMMENT ON COLUMN ha.status_slots.active_pid IS 'the process id of that process; NULL if the slot is not active';
+COMMENT ON COLUMN ha.status_slots.temporary IS 'true if the slot is dropped when its session ends';
+COMMENT ON COLUMN ha.status_slots.restart_lsn IS
+    'the oldest WAL position that the slot''s consumer may still need; NULL if the slot retains no WAL';
+COMMENT ON COLUMN ha.status_slots.confirmed_flush_lsn IS
+    'the position up to which the consumer of a logical slot has confirmed its changes; NULL for a physical slot';
+COMMENT ON COLUMN ha.status_slots.safe_wal_size IS
+    'the bytes of WAL that can be written before max_slot_wal_keep_size endangers the slot; NULL if there is no such '
+    'limit or the slot is lost. bytes_left also counts the other limits';
+COMMENT ON COLUMN ha.status_slots.xmin_age IS
+    'the age, in transactions, of the oldest transaction whose rows the slot keeps from VACUUM; NULL if none';
+COMMENT ON COLUMN ha.status_slots.catalog_xmin_age IS
+    'the age, in transactions, of the oldest transaction whose catalog rows the slot keeps from VACUUM; NULL if none';
+COMMENT ON COLUMN ha.status_slots.failover IS
+    'true if the slot has PostgreSQL''s own failover flag; always false before PostgreSQL 17. copied_to shows the copies '
+    'on the group''s standbys';
+COMMENT ON COLUMN ha.status_slots.two_phase IS 'true if the slot decodes prepared transactions at PREPARE TRANSACTION';
+COMMENT ON COLUMN ha.status_slots.inactive_since IS
+    'when the slot became inactive; NULL while it is active, and before PostgreSQL 17';
+COMMENT ON COLUMN ha.status_slots.conflicting IS
+    'true if a conflict with recovery has invalidated this logical slot; NULL for a physical slot, and before PostgreSQL '
+    '16';
+COMMENT ON COLUMN ha.status_slots.invalidation_reason IS
+    'why the slot was invalidated, as in pg_replication_slots; NULL if it is valid, and before PostgreSQL 17';
+
+COMMENT ON COLUMN ha.copied_tables.subscription_id IS 'the subscription that copies the table, as in ha.subscriptions';
+COMMENT ON COLUMN ha.copied_tables.table_id IS 'the id of this row in ha.subscription_tables. It is not the table''s OID';
+COMMENT ON COLUMN ha.copied_tables.nspname IS 'the schema of the table';
+COMMENT ON COLUMN ha.copied_tables.relname IS 'the name of the table';
+COMMENT ON COLUMN ha.copied_tables.relation IS 'the local table; NULL if there is none of that name';
+COMMENT ON COLUMN ha.copied_tables.status IS
+    'initializing (the copy has not begun), copying, catchup (the changes made during the copy are being applied), '
+    'replicating or failed';
+COMMENT ON COLUMN ha.copied_tables.copy_rows IS 'the rows copied so far';
+COMMENT ON COLUMN ha.copied_tables.copy_bytes IS 'the bytes of table data copied so far';
+COMMENT ON COLUMN ha.copied_tables.copy_percent IS
+    'the estimated progress, from 0 to 100. It stays below 100 until the rows are loaded and indexed';
+COMMENT ON COLUMN ha.copied_tables.weight IS
+    'the table''s weight in the progress of its subscription: its size on the provider in bytes, and at least 8192';
+COMMENT ON COLUMN ha.copied_tables.asked_at IS 'when the latest copy was requested';
+COMMENT ON COLUMN ha.copied_tables.copied_at IS 'when the last completed copy ended; NULL if there was none';
+COMMENT ON COLUMN ha.copied_tables.sync_lsn IS
+    'the provider LSN from which the subscription applies the table''s changes; NULL until the copy is completed or '
+    'canceled';
+COMMENT ON COLUMN ha.copied_tables.attempts IS 'the failed attempts since the copy was requested';
+COMMENT ON COLUMN ha.copied_tables.failed IS
+    'true if the last attempt failed with an error that a retry alone will not fix, unlike an unreachable provider';
+COMMENT ON COLUMN ha.copied_tables.last_error IS
+    'why the last attempt failed; NULL if it did not. A text that may quote a row is withheld from roles that may not '
+    'read all tables';
+COMMENT ON COLUMN ha.copied_tables.phase IS
+    'the phase of the running copy: starting, copying, indexing (all rows have arrived) or catchup; NULL if none is '
+    'running';
+COMMENT ON COLUMN ha.copied_tables.started_at IS 'when the running copy started; NULL if none is running';
+
+COMMENT ON COLUMN ha.subscription_tables.table_id IS 'the id of this row. It is not the table''s OID';
+COMMENT ON COLUMN ha.subscription_tables.nspname IS 'the schema of the table';
+COMMENT ON COLUMN ha.subscription_tables.relname IS 'the name of the table';
+COMMENT ON COLUMN ha.subscription_tables.state IS
+    'init (not copied yet), catchup (copied or canceled, and the subscription has not reached sync_lsn) or ready';
+COMMENT ON COLUMN ha.subscription_tables.existing_rows IS
+    'what the copy does with rows that the local table already has: refuse (it fails), truncate or keep';
+COMMENT ON COLUMN ha.subscription_tables.sync_lsn IS
+    'the provider LSN from which the subscription applies the table''s changes; NULL in state init';
+COMMENT ON COLUMN ha.subscription_tables.copy_rows IS 'the rows that the copy has loaded; 0 until it is completed';
+COMMENT ON COLUMN ha.subscription_tables.copy_bytes IS
+    'the bytes of table data that the copy has loaded; 0 until it is completed';
+COMMENT ON COLUMN ha.subscription_tables.expected_rows IS
+    'the provider''s estimate of the table''s rows when the copy was requested; 0 if unknown';
+COMMENT ON COLUMN ha.subscription_tables.expected_bytes IS
+    'the table''s size on the provider in bytes when the copy was requested; 0 if unknown';
+COMMENT ON COLUMN ha.subscription_tables.asked_at IS 'when the latest copy was requested';
+COMMENT ON COLUMN ha.subscription_tables.copied_at IS 'when the last completed copy ended; NULL if there was none';
+COMMENT ON COLUMN ha.subscription_tables.attempts IS 'the failed attempts since the copy was requested';
+COMMENT ON COLUMN ha.subscription_tables.failed IS
+    'true if the last attempt failed with an error that a retry alone will not fix, unlike an unreachable provider';
+COMMENT ON COLUMN ha.subscription_tables.last_error IS
+    'why the last attempt failed, without values of rows; NULL if it did not. ha.copied_tables has the whole text';
+
+COMMENT ON COLUMN ha.prepared_transactions.subscription_name IS 'the subscription that received the transaction';
+COMMENT ON COLUMN ha.prepared_transactions.gid IS
+    'the identifier that PREPARE TRANSACTION gave the transaction on the provider';
+COMMENT ON COLUMN ha.prepared_transactions.local_gid IS
+    'its identifier in this server''s pg_prepared_xacts; NULL in state kept';
+COMMENT ON COLUMN ha.prepared_transactions.prepared_at IS
+    'when it was prepared: on this server in state prepared, and on the provider in state kept';
+COMMENT ON COLUMN ha.prepared_transactions.state IS
+    'prepared (it is prepared here too) or kept (its changes are stored, and applied when it commits)';
+COMMENT ON COLUMN ha.prepared_transactions.reason IS 'why it could not be prepared here; NULL in state prepared';
+
+COMMENT ON COLUMN ha.tables.relation IS 'the table';
+COMMENT ON COLUMN ha.tables.set_name IS 'a replication set that the table is in; NULL if it is in none';
+COMMENT ON COLUMN ha.tables.consistency IS 'eventual (all groups write the table at once) or strict (they take turns)';
+COMMENT ON COLUMN ha.tables.write_set IS
+    'the write set, a set of strict tables that one group at a time may write; NULL unless the table is strict';
+
+COMMENT ON COLUMN ha.replication_sets.set_id IS 'the id of the replication set on this node';
+COMMENT ON COLUMN ha.replication_sets.set_name IS 'the name of the set, by which subscriptions refer to it';
+COMMENT ON COLUMN ha.replication_sets.replicate_insert IS 'true if the set sends INSERT';
+COMMENT ON COLUMN ha.replication_sets.replicate_update IS 'true if the set sends UPDATE';
+COMMENT ON COLUMN ha.replication_sets.replicate_delete IS 'true if the set sends DELETE';
+COMMENT ON COLUMN ha.replication_sets.replicate_truncate IS 'true if the set sends TRUNCATE';
+
+COMMENT ON COLUMN ha.replication_set_tables.relation IS 'the table';
+COMMENT ON COLUMN ha.replication_set_tables.set_id IS 'the replication set, as in ha.replication_sets';
+COMMENT ON COLUMN ha.replication_set_tables.columns IS 'the columns that are sent; NULL for all';
+COMMENT ON COLUMN ha.replication_set_tables.row_filter IS
+    'the SQL condition that a row must meet to be sent; NULL for all rows';
+COMMENT ON COLUMN ha.replication_set_tables.include_partitions IS
+    'true if the set also sends the partitions of a partitioned table';
+
+COMMENT ON COLUMN ha.replication_set_sequences.relation IS 'the sequence';
+COMMENT ON COLUMN ha.replication_set_sequences.set_id IS 'the replication set, as in ha.replication_sets';
+
+-- Conflicts, quarantine and repair
+
+COMMENT ON COLUMN ha.comparisons.relation IS 'the table that was compared; NULL for a run that failed as a whole';
+COMMENT ON COLUMN ha.comparisons.node_name IS 'the name of the group that it was compared with';
+COMMENT ON COLUMN ha.comparisons.differences IS 'the rows that differ, or that only one side has';
+COMMENT ON COLUMN ha.comparisons.undecided IS 'the rows that kept changing, so that they could not be compared';
+COMMENT ON COLUMN ha.comparisons.compared_at IS 'when the result was recorded';
+COMMENT ON COLUMN ha.comparisons.error IS 'why the comparison failed; NULL if it did not';
+
+COMMENT ON COLUMN ha.status_compare.pid IS 'the process id of the session or background worker that compares';
+COMMENT ON COLUMN ha.status_compare.relation IS 'the table that is being compared; NULL before the first';
+COMMENT ON COLUMN ha.status_compare.node_name IS
+    'the name of the group that it is being compared with; NULL before the first table';
+COMMENT ON COLUMN ha.status_compare.tables_done IS 'how many of tables_total are finished';
+COMMENT ON COLUMN ha.status_compare.tables_total IS
+    'the tables to compare. A table counts once for each group that it is compared with';
+COMMENT ON COLUMN ha.status_compare.started_at IS 'when the comparison or repair began';
+
+COMMENT ON COLUMN ha.conflict_resolvers.relation IS 'the table';
+COMMENT ON COLUMN ha.conflict_resolvers.conflict_type IS
+    'insert_exists, update_origin_differs, update_exists or delete_origin_differs';
+COMMENT ON COLUMN ha.conflict_resolvers.resolver IS
+    'last_update_wins, first_update_wins, apply_remote, keep_local, skip, error or function; see ha.table_set_conflict()';
+COMMENT ON COLUMN ha.conflict_resolvers.function IS
+    'the function that decides if resolver is function; NULL otherwise, and if it no longer exists';
+
+COMMENT ON COLUMN ha.resolver_catalog.relation IS 'the table';
+COMMENT ON COLUMN ha.resolver_catalog.conflict_type IS
+    'insert_exists, update_origin_differs, update_exists or delete_origin_differs';
+COMMENT ON COLUMN ha.resolver_catalog.resolver IS
+    'last_update_wins, first_update_wins, apply_remote, keep_local, skip, error or function; see ha.table_set_conflict()';
+COMMENT ON COLUMN ha.resolver_catalog.function_schema IS 'the schema of the resolver function; NULL if there is none';
+COMMENT ON COLUMN ha.resolver_catalog.function_name IS 'the name of the resolver function; NULL if there is none';
+
+COMMENT ON COLUMN ha.column_merge_rules.relation IS 'the table';
+COMMENT ON COLUMN ha.column_merge_rules.column_name IS 'the name of the column';
+COMMENT ON COLUMN ha.column_merge_rules.rule IS
+    'how concurrent changes are combined: delta (their differences are summed), max (the highest value wins) or min (the '
+    'lowest)';
+COMMENT ON COLUMN ha.column_merge_rules.column_number IS 'the number of the column on this node, as in pg_attribute.attnum';
+
+COMMENT ON COLUMN ha.exceptions.message IS
+    'the error of the last attempt, on the change that has sqlstate. If it may quote a value, it is withheld from roles '
+    'that may not read the table';
+
+-- Schema changes, sequences and large objects
+
+COMMENT ON COLUMN ha.ddl_history.origin_node IS 'the node on which the statement was first run';
+COMMENT ON COLUMN ha.ddl_history.role_name IS 'the role that ran the statement';
+COMMENT ON COLUMN ha.ddl_history.command_tag IS 'the type of statement, such as ALTER TABLE';
+
+COMMENT ON COLUMN ha.ddl_log.ddl_id IS
+    'the statement''s place in the cluster''s order of DDL; NULL for a statement from a node in schema mode manual';
+COMMENT ON COLUMN ha.ddl_log.at IS 'when the statement started on its origin';
+COMMENT ON COLUMN ha.ddl_log.origin_node IS 'the node on which the statement was first run';
+COMMENT ON COLUMN ha.ddl_log.role_name IS 'the role that ran the statement';
+COMMENT ON COLUMN ha.ddl_log.command_tag IS 'the type of statement, such as ALTER TABLE';
+COMMENT ON COLUMN ha.ddl_log.command IS 'the statement, with passwords masked';
+COMMENT ON COLUMN ha.ddl_log.state IS 'applied, building, skipped or unfrozen, as in ha.ddl_history';
+COMMENT ON COLUMN ha.ddl_log.entry IS
+    'the statement with what another node needs to run it, such as its settings, as JSON in an internal format';
+
+COMMENT ON COLUMN ha.ddl_jobs.ddl_id IS 'the statement that asked for the job, as in ha.ddl_history';
+COMMENT ON COLUMN ha.ddl_jobs.relation IS 'the relation that the job works on';
+COMMENT ON COLUMN ha.ddl_jobs.index_name IS 'the index to build or drop; NULL if the job concerns no index';
+COMMENT ON COLUMN ha.ddl_jobs.error IS
+    'why the job failed; NULL if it did not. A text that may quote a row is withheld from roles that may not read all '
+    'tables';
+
+COMMENT ON COLUMN ha.ddl_skips.ddl_id IS 'the statement that this node does not run, as in ha.ddl_history';
+
+COMMENT ON COLUMN ha.ddl_freeze.subscription_id IS 'the subscription that must deliver the DDL, as in ha.subscriptions';
+COMMENT ON COLUMN ha.ddl_freeze.relation IS 'the table that takes no writes';
+COMMENT ON COLUMN ha.ddl_freeze.since IS 'when the row was stored, just before the provider was to commit the DDL';
+
+COMMENT ON COLUMN ha.ddl_vote.only_row IS 'always true; it limits the table to one row';
+COMMENT ON COLUMN ha.ddl_vote.holder IS
+    'the group that has this group''s vote. A group needs the votes of a majority to run DDL. NULL if no other group has '
+    'it';
+COMMENT ON COLUMN ha.ddl_vote.attempt IS 'the id of the holder''s attempt to get the DDL lock; NULL if holder is';
+
+COMMENT ON COLUMN ha.schema_state.only_row IS 'always true; it limits the table to one row';
+COMMENT ON COLUMN ha.schema_state.automatic IS
+    'true in schema mode automatic, in which DDL and all tables replicate; false in mode manual';
+
+COMMENT ON COLUMN ha.added_columns.relation IS 'the OID of the table';
+COMMENT ON COLUMN ha.added_columns.column_number IS 'the number of the added column, as in pg_attribute.attnum';
+COMMENT ON COLUMN ha.added_columns.value IS
+    'the value that ADD COLUMN gave to the existing rows, as text; NULL if it left them null';
+
+COMMENT ON COLUMN ha.status_sequences.relation IS 'the sequence';
+COMMENT ON COLUMN ha.status_sequences.replication_sets IS
+    'the replication sets of this node that the sequence is in; NULL if none';
+COMMENT ON COLUMN ha.status_sequences.last_value IS
+    'the sequence''s last value on this node, as in pg_sequences; NULL if it was never used, or without SELECT or USAGE '
+    'on it';
+COMMENT ON COLUMN ha.status_sequences.told_value IS
+    'the last value sent to subscribers, which is chosen ahead of the sequence so that they can use the values beyond it; '
+    'NULL if none was sent';
+COMMENT ON COLUMN ha.status_sequences.buffer IS
+    'how many values ahead of the sequence a value is sent: ha.sequence_buffer, or more if the sequence is used quickly; '
+    'NULL if none was sent';
+COMMENT ON COLUMN ha.status_sequences.received_value IS
+    'the last value that the sequence was set to from a provider; NULL if it never was';
+COMMENT ON COLUMN ha.status_sequences.kind IS
+    'interleaved (each group gets different values from it) or local (a plain sequence)';
+
+COMMENT ON COLUMN ha.large_object_chunks.large_object IS 'the OID of the large object';
+COMMENT ON COLUMN ha.large_object_chunks.digest IS
+    'a digest of the whole object''s contents. A chunk whose digest differs from that of chunk 0 is stale';
+COMMENT ON COLUMN ha.large_object_chunks.owner IS 'the owner of the object; NULL except in chunk 0';
+COMMENT ON COLUMN ha.large_object_chunks.grantees IS
+    'the role that holds each element of privileges, with - for PUBLIC; NULL if there are none';
+COMMENT ON COLUMN ha.large_object_chunks.grantors IS
+    'the role that granted each element of privileges; NULL if there are none';
+COMMENT ON COLUMN ha.large_object_chunks.privileges IS
+    'each grant on the object, in the letters of an ACL: r for SELECT, w for UPDATE. NULL if it has the default '
+    'privileges, and except in chunk 0';
+COMMENT ON COLUMN ha.large_object_chunks.comment IS 'the comment on the object; NULL if it has none, and except in chunk 0';
+COMMENT ON COLUMN ha.large_object_chunks.data IS 'the contents of the chunk, at most 1 MB';
+
+-- Consistency and data residency
+
+COMMENT ON COLUMN ha.status_write_sets.write_set IS
+    'the name of the write set: strict tables that only the group with the set''s token may write';
+
+COMMENT ON COLUMN ha.residency_rules.relation IS 'the table, partition or materialized view';
+COMMENT ON COLUMN ha.residency_rules.is_local IS
+    'true if each group keeps its rows to itself; false if they replicate, within row_filter and columns';
+COMMENT ON COLUMN ha.residency_rules.row_filter IS
+    'the SQL condition that a row must meet to be sent to other groups; NULL if there is none';
+COMMENT ON COLUMN ha.residency_rules.columns IS
+    'the columns that are sent to other groups; NULL if the rule has no column list';
+
+COMMENT ON COLUMN ha.local_schemas.schema_name IS
+    'a schema whose tables keep their rows in each group, unless they have a rule in ha.residency_rules';
+
+COMMENT ON COLUMN ha.residency_partners.node_id IS 'the id of the node that created the other group, as in ha.nodes';
+COMMENT ON COLUMN ha.residency_partners.is_receiver IS
+    'true once that group is sent the rows that residency rules otherwise keep in this one';
+
+-- Backups
+
+COMMENT ON COLUMN ha.backups.backup_id IS
+    'the id of the backup, as ha.backup_start() returns it and ha.backup_verify() takes it';
+COMMENT ON COLUMN ha.backups.started_at IS 'when the backup started; NULL while it is pending';
+COMMENT ON COLUMN ha.backups.finished_at IS 'when the backup ended; NULL while it is pending or running';
+COMMENT ON COLUMN ha.backups.timeline IS
+    'the timeline on which the backup was taken; NULL until it has ended, and if it failed without a copy';
+COMMENT ON COLUMN ha.backups.start_lsn IS
+    'the WAL position from which a restore of the backup replays; NULL if timeline is';
+COMMENT ON COLUMN ha.backups.stop_lsn IS 'the WAL position that a restore must reach to be consistent; NULL if timeline is';
+
+COMMENT ON COLUMN ha.status_archive.segments_waiting IS
+    'the completed WAL segments after archived_through; NULL if unknown';
+COMMENT ON COLUMN ha.status_archive.driver IS 'how backups are stored: directory, pgbackrest or command';
+COMMENT ON COLUMN ha.status_archive.location IS
+    'where the driver stores backups and WAL, as given to ha.backup_configure()';
+COMMENT ON COLUMN ha.status_archive.schedule IS 'when backups are taken, in cron syntax and UTC; NULL if only on demand';
+COMMENT ON COLUMN ha.status_archive.retention IS
+    'how far back in time a restore must be able to go. Backups and WAL that this does not need are removed';
+COMMENT ON COLUMN ha.status_archive.next_backup_at IS 'when the next scheduled backup is due; NULL without a schedule';
+COMMENT ON COLUMN ha.status_archive.last_backup_at IS 'when the newest usable backup ended; NULL if there is none';
+COMMENT ON COLUMN ha.status_archive.last_verified_at IS 'when a usable backup last passed a verification; NULL if none has';
+
+-- Sharding
+
+COMMENT ON COLUMN ha.status_shard_groups.group_name IS 'the name of the group';
+COMMENT ON COLUMN ha.status_shard_groups.is_local IS 'true for the group of the server that runs the query';
+COMMENT ON COLUMN ha.status_shard_groups.primary_name IS
+    'the group''s primary, as last known here; NULL if it is not known, as in a restored copy';
+COMMENT ON COLUMN ha.status_shard_groups.epoch IS
+    'the group''s epoch as last known here, a number that grows with each change of its primary';
+COMMENT ON COLUMN ha.status_shard_groups.members IS
+    'the group''s members as an array of objects with name, host, port and witness; empty if they are not known';
+COMMENT ON COLUMN ha.status_shard_groups.citus_node_id IS 'the group''s nodeid in pg_dist_node';
+COMMENT ON COLUMN ha.status_shard_groups.prepared_transactions IS
+    'the distributed transactions that are prepared on the group, and not yet committed or rolled back; NULL if unknown';
+COMMENT ON COLUMN ha.status_shard_groups.last_seen IS 'when this server last heard from the group; NULL if it has not';
+COMMENT ON COLUMN ha.status_shard_groups.last_error IS
+    'why the group cannot be reached, or why background work for it has failed; NULL if there is no error';
+
+COMMENT ON COLUMN ha.status_rebalance.job_id IS 'the id of the job in Citus''s pg_dist_background_job';
+COMMENT ON COLUMN ha.status_rebalance.moves IS 'the shard moves that the job consists of';
+COMMENT ON COLUMN ha.status_rebalance.moves_done IS 'how many of those moves are finished';
+COMMENT ON COLUMN ha.status_rebalance.started_at IS 'when the job started; NULL until then';
+COMMENT ON COLUMN ha.status_rebalance.finished_at IS 'when the job ended; NULL until then';
+
+COMMENT ON COLUMN ha.restore_points.name IS 'the name that was given to ha.restore_point_create(), or else the label';
+COMMENT ON COLUMN ha.restore_points.label IS
+    'the name that pg_ha has given the point in each group''s WAL, made from its time in UTC';
+COMMENT ON COLUMN ha.restore_points.created_at IS 'when the point was written, by the coordinator''s clock';
+
 -- Privileges --------------------------------------------------------------------------------------------------
 
 -- Keep this section last.

@@ -12,6 +12,11 @@ SELECT p.oid::regprocedure
 SELECT c.oid::regclass
   FROM pg_class c
  WHERE c.relnamespace = 'ha'::regnamespace AND c.relkind IN ('r', 'v') AND obj_description(c.oid, 'pg_class') IS NULL;
+-- the columns of public views and tables that have no description
+SELECT c.oid::regclass, a.attname
+  FROM pg_class c JOIN pg_attribute a ON a.attrelid = c.oid
+ WHERE c.relnamespace = 'ha'::regnamespace AND c.relkind IN ('r', 'p', 'v') AND a.attnum > 0 AND NOT a.attisdropped
+   AND obj_description(c.oid, 'pg_class') NOT LIKE 'internal%' AND col_description(c.oid, a.attnum) IS NULL;
 -- what PUBLIC may call
 SELECT p.oid::regprocedure, p.provolatile
   FROM pg_proc p WHERE p.pronamespace = 'ha'::regnamespace AND has_function_privilege('public', p.oid, 'EXECUTE')
