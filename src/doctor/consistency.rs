@@ -13,7 +13,7 @@ use crate::pg::lock_table::LockTable;
 use crate::pg::spi::read;
 use crate::shmem::tokens;
 
-pub(super) fn checks() -> SqlResult<Vec<Check>> {
+pub(super) fn checks(may_connect: bool) -> SqlResult<Vec<Check>> {
     if !write_sets::are_supported() || !schema_mode::is_automatic() {
         return Ok(Vec::new());
     }
@@ -21,7 +21,7 @@ pub(super) fn checks() -> SqlResult<Vec<Check>> {
     if !write_sets::all().is_empty() {
         checks.push(prerequisites()?);
         checks.extend(lost_tokens()?);
-        checks.extend(unreachable_tokens()?);
+        checks.extend(super::tokens::checks(may_connect)?);
         checks.extend(prepared_writers()?);
         checks.extend(unlogged_tables()?);
     }
@@ -61,25 +61,6 @@ fn lost_tokens() -> SqlResult<Vec<Check>> {
             format!("held by the parted group \"{group}\""),
             "held by a member",
             "Its tables take no writes. Call ha.node_part() for that group again, while all other groups can be reached.",
-        ))
-    })?)
-}
-
-fn unreachable_tokens() -> SqlResult<Vec<Check>> {
-    let sql = "SELECT DISTINCT write_set::text, group_name::text \
-                 FROM ha.write_sets JOIN ha.nodes ON node_id = holder JOIN ha.status_subscriptions ON provider_node = node_name \
-                WHERE status IN ('down', 'failed', 'disabled')";
-    Ok(read(sql, &[], |row| {
-        let (set, group): (String, String) = (row.get(1)?, row.get(2)?);
-        Ok(Check::new(
-            format!("write set \"{set}\": token"),
-            false,
-            format!("held by group \"{group}\", from which no changes arrive"),
-            "held by a group that can hand it over",
-            format!(
-                "Its tables take no writes here. Bring that group or its subscription back. {}",
-                write_sets::part_hint(&group)
-            ),
         ))
     })?)
 }

@@ -28,6 +28,7 @@ mod slots;
 mod tables;
 pub(crate) mod takeover;
 mod tls;
+mod tokens;
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -223,7 +224,7 @@ fn checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
         checks.extend(compare::checks()?);
         checks.extend(large_objects::check()?);
         checks.extend(other_tools::checks(scope >= Scope::Connections)?);
-        checks.extend(consistency::checks()?);
+        checks.extend(consistency::checks(scope >= Scope::Connections)?);
         checks.extend(shard::checks()?);
         checks.extend(tables.run(|| schema::checks(scope >= Scope::Connections))?);
         if scope == Scope::Group && !is_further && group::reaches_all(&checks) {

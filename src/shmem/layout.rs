@@ -495,11 +495,12 @@ impl Database {
             subscription.text.assign_lock(2);
             subscription.confirmation.assign_lock(2);
             subscription.peer.lease_request.assign_lock(2);
+            subscription.peer.unheard.assign_lock(2);
         }
-        self.tokens
-            .slots
-            .iter()
-            .for_each(|slot| slot.blocked_by.assign_lock(2));
+        for slot in &self.tokens.slots {
+            slot.blocked_by.assign_lock(2);
+            slot.relay.assign_lock(2);
+        }
         self.tokens.leases.honoured.assign_lock(2);
         self.tokens.opened.initialize();
         self.confirmed.initialize();

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64};
 
 use pg_ha_model::Epoch;
 use pg_ha_replication::consistency::lease::Ticket;
+use pg_ha_replication::consistency::succession::Unheard;
 use pg_ha_replication::consistency::token::GroupId;
 
 use super::layout::Subscription;
@@ -24,6 +25,8 @@ pub(crate) struct PeerGroup {
     /// Its last confirmation counts for its read lease.
     pub(crate) confirms_under_lease: AtomicBool,
     pub(crate) lease_request: Guarded<HeardRequest>,
+    /// The groups whose changes it has stopped receiving while it held a token.
+    pub(crate) unheard: Guarded<Unheard>,
     /// Until when it counts as keeping up, in milliseconds of CLOCK_BOOTTIME. Written by the token worker.
     pub(crate) keeps_up_until: AtomicU64,
     /// By class of tables: the last local transaction that has applied its changes to a strict one.
@@ -50,6 +53,7 @@ impl PeerGroup {
         self.begin_stream(0);
         self.epoch.store(0, Release);
         self.keeps_up_until.store(0, Release);
+        self.unheard.write(|unheard| *unheard = Unheard::default());
         self.lease_request
             .write(|request| *request = HeardRequest::default());
     }

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering::{AcqRel, Acquire, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64, AtomicU32, AtomicU64};
 
+use pg_ha_replication::consistency::handover::Relay;
 use pg_ha_replication::consistency::token::GroupId;
 
 use super::layout::MAX_NODES;
@@ -14,6 +15,9 @@ use crate::pg::{latch, server};
 
 pub(crate) const MAX_WRITE_SETS: usize = 256;
 
+/// The words of [`TokenSlot::blocked_by`] before the names of a link that has stopped.
+pub(crate) const NAMES_LINK: &str = "on the link from";
+
 #[repr(C)]
 pub(crate) struct Tokens {
     /// Process id of the token worker, 0 while there is none.
@@ -22,6 +26,8 @@ pub(crate) struct Tokens {
     pub(crate) none_at: AtomicU64,
     /// Grows when a move of a token is committed.
     pub(crate) moves: AtomicU64,
+    /// The end of the token worker's last probe. A group's first confirmation of it wakes the worker.
+    pub(crate) last_probe: AtomicU64,
     /// Wakes the sessions that wait for a token.
     pub(crate) opened: Condition,
     /// The sessions whose statements were canceled to end a deadlock, by their process id modulo the length.
@@ -64,8 +70,10 @@ pub(crate) struct TokenSlot {
     /// When the token was last handed over, and how long its receipt took to come back, in milliseconds.
     pub(crate) handed_at: AtomicU64,
     pub(crate) round_trip: AtomicU64,
+    /// Written by the appliers.
+    pub(crate) relay: Guarded<Relay>,
     /// Why it does not move, for people.
-    pub(crate) blocked_by: Guarded<Text<200>>,
+    pub(crate) blocked_by: Guarded<Text<320>>,
 }
 
 pub(crate) fn get() -> Option<&'static Tokens> {

@@ -11,3 +11,12 @@ pub mod failover;
 mod random;
 
 pub use random::Random;
+
+/// Every set of the six streams among three groups, each by its provider and its subscriber.
+pub fn cuts_among_three() -> impl Iterator<Item = Vec<(usize, usize)>> {
+    const STREAMS: [(usize, usize); 6] = [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)];
+    (0..1 << STREAMS.len()).map(|set: usize| {
+        let members = (0..STREAMS.len()).filter(|bit| set >> bit & 1 == 1);
+        members.map(|bit| STREAMS[bit]).collect()
+    })
+}

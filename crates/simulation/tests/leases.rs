@@ -1,4 +1,4 @@
-//! Read leases among three groups whose clocks differ, whose streams stall, and which fail over, while the token moves.
+//! Read leases among three groups whose clocks differ, whose streams stall or are cut, and which fail over, while the token moves.
 
 use pg_ha_model::Millis;
 use pg_ha_replication::consistency::lease::{
@@ -75,6 +75,9 @@ struct Cluster {
     /// When a commit was last acknowledged, and the longest time without that.
     pause: (u64, u64),
     dead: Option<usize>,
+    /// The streams that are cut, by provider and subscriber, and the groups to which the token goes.
+    cut: Vec<(usize, usize)>,
+    writers: Vec<usize>,
     random: Random,
     breakage: Breakage,
 }
@@ -106,6 +109,8 @@ impl Cluster {
             acknowledged: 0,
             pause: (0, 0),
             dead: None,
+            cut: Vec::new(),
+            writers: (0..GROUPS).collect(),
             random: Random::new(seed),
             breakage,
         };
@@ -207,7 +212,7 @@ impl Cluster {
                 .push((group.writes, group.stream.len(), readers.collect()));
         }
         let next = self.random.below(GROUPS);
-        if group.has_token && next != here && Some(next) != self.dead && self.random.percent(4) {
+        if group.has_token && next != here && self.writers.contains(&next) && self.random.percent(4) {
             let mut leases = primary.honoured.running(now);
             leases.push(Carried {
                 reader: id(here),
@@ -252,7 +257,7 @@ impl Cluster {
         for here in (0..GROUPS).filter(|here| Some(*here) != dead) {
             for provider in (0..GROUPS).filter(|provider| *provider != here) {
                 let flows = self.groups[here].stalled_until[provider] <= self.now && self.random.percent(50);
-                while flows && self.apply(here, provider) {}
+                while flows && !self.cut.contains(&(provider, here)) && self.apply(here, provider) {}
             }
             self.work(here);
         }
@@ -282,7 +287,7 @@ fn run(seed: u64, breakage: Breakage) -> Result<(), String> {
     while !cluster.groups[0].has_token {
         cluster.tick(false)?;
     }
-    (cluster.dead, cluster.pause) = (Some(2), (cluster.now, 0));
+    (cluster.dead, cluster.writers, cluster.pause) = (Some(2), vec![0, 1], (cluster.now, 0));
     cluster.run_for(3000, false)?;
     let waits_for_dead = |group: &Group| {
         let running = group.primary.honoured.running(group.primary.clock(cluster.now));
@@ -291,6 +296,44 @@ fn run(seed: u64, breakage: Breakage) -> Result<(), String> {
     match cluster.groups[..2].iter().any(waits_for_dead) || cluster.pause.1 > 3000 {
         true => Err("commits wait for a dead group for more than 3 s".to_owned()),
         false => Ok(()),
+    }
+}
+
+/// Cuts these streams while group 0 has the token. It then moves among groups that exchange changes with each other.
+fn run_with_cut(seed: u64, cut: &[(usize, usize)]) -> Result<(), String> {
+    let mut cluster = Cluster::new(seed, Breakage::None);
+    cluster.writers = vec![0];
+    cluster.run_for(4000, false)?;
+    for group in 1..GROUPS {
+        let exchanges = |other: &usize| !cut.contains(&(group, *other)) && !cut.contains(&(*other, group));
+        if cluster.writers.iter().all(exchanges) {
+            cluster.writers.push(group);
+        }
+    }
+    (cluster.cut, cluster.pause) = (cut.to_vec(), (cluster.now, 0));
+    for _ in 0..10_000 / TICK.0 {
+        cluster.tick(false)?;
+        if let Some(group) =
+            (cluster.writers.iter()).find(|group| !cluster.is_current(&cluster.groups[**group]))
+        {
+            return Err(format!("group {group} has no lease during the cut"));
+        }
+    }
+    if cluster.pause.1.max(cluster.now - cluster.pause.0) > 3000 {
+        return Err("commits pause for more than 3 s".to_owned());
+    }
+    cluster.cut.clear();
+    cluster.run_for(3000, false)?;
+    match cluster.groups.iter().all(|group| cluster.is_current(group)) {
+        true => Ok(()),
+        false => Err("a group has no lease 3 s after the cut".to_owned()),
+    }
+}
+
+#[test]
+fn commits_go_on_and_connected_groups_keep_their_leases_during_every_cut() {
+    for (seed, cut) in (0..).zip(pg_ha_simulation::cuts_among_three()) {
+        assert_eq!(run_with_cut(seed, &cut), Ok(()), "cut {cut:?}");
     }
 }
 

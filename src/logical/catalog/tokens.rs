@@ -58,6 +58,9 @@ pub(crate) struct Move {
     /// The read leases that are running.
     #[serde(default)]
     pub(crate) leases: Option<Vec<Carried>>,
+    /// The groups that stopped answering the giver while it held the token, with its positions in their streams.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) unheard: Vec<(GroupId, u64)>,
 }
 
 impl Move {
@@ -68,6 +71,7 @@ impl Move {
             token,
             last_write: None,
             leases: None,
+            unheard: Vec::new(),
         }
     }
 }
@@ -78,6 +82,9 @@ pub(crate) struct LeaseRequest {
     pub(crate) ticket: Ticket,
     /// The sender's running streams, with their applied positions.
     pub(crate) applied: Vec<(GroupId, u64)>,
+    /// Moves between other groups that their recipients have not announced.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) relayed: Vec<Move>,
 }
 
 /// Grants each of these requests a read lease for each of these write sets.

@@ -355,14 +355,31 @@ fn timeout(set: &WriteSet, slot: &TokenSlot) -> Report {
         false => Some("the token worker, which is not running".to_owned()),
     };
     let part = catalog::holder_name(set.id).map(|holder| write_sets::part_hint(&holder));
+    let advice = match blocked_by
+        .as_ref()
+        .is_some_and(|text| text.contains(tokens::NAMES_LINK))
+    {
+        true => {
+            "Check that both are up, the network between them, and ha.status_subscriptions at the end of that link."
+        }
+        false => {
+            "An open transaction on the holder is in ha.status_write_sets there, and one that delays its changes in ha.status_subscriptions here."
+        }
+    };
     let message = format!("could not obtain the token of write set \"{}\"", set.name);
-    Report::new(Code::ERRCODE_LOCK_NOT_AVAILABLE, match blocked_by {
-        Some(blocked_by) => format!("{message}: timed out waiting for {blocked_by}"),
-        None => message,
-    })
+    Report::new(
+        Code::ERRCODE_LOCK_NOT_AVAILABLE,
+        match blocked_by {
+            Some(blocked_by) => format!("{message}: timed out waiting for {blocked_by}"),
+            None => message,
+        },
+    )
     .detail("Only the group that holds the token can change or lock the strict tables of a write set.")
-    .hint(format!(
-        "Run ha.doctor() on both groups. An open transaction on the holder is in ha.status_write_sets there, and one that delays its changes in ha.status_subscriptions here. {}",
-        part.unwrap_or_default()
-    ).trim_end())
+    .hint(
+        format!(
+            "Run ha.doctor() on both groups. {advice} {}",
+            part.unwrap_or_default()
+        )
+        .trim_end(),
+    )
 }

@@ -12,8 +12,10 @@ use std::collections::hash_map::Entry;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release, SeqCst};
 use std::time::{Duration, Instant};
 
+use pg_ha_replication::consistency::followers::Followers;
 use pg_ha_replication::consistency::handover::Handover;
 use pg_ha_replication::consistency::policy::{Action, TokenPolicy};
+use pg_ha_replication::consistency::succession::{Choice, Succession};
 use pg_ha_replication::consistency::token::GroupId;
 
 use self::leases::Lessor;
@@ -23,7 +25,7 @@ use crate::logical::catalog::tokens::{self as catalog, TokenRequest};
 use crate::logical::catalog::{ddl_locks, write_sets};
 use crate::pg::error::{LastLogged, SqlResult};
 use crate::pg::lock_table::{self, LockTable};
-use crate::pg::{bgworker, latch, server};
+use crate::pg::{bgworker, boottime, latch, server};
 use crate::shmem::tokens::{self, Tokens};
 use crate::shmem::{self, freeze};
 
@@ -44,6 +46,7 @@ struct Kept {
     held_number: i64,
     /// The writers that have outlasted an attempt to hand it over, and their processes.
     long_writers: (Vec<[u32; 2]>, Vec<i32>),
+    succession: Succession,
     handover: Handover,
     is_confirming: bool,
 }
@@ -56,6 +59,7 @@ struct Worker {
     kept: HashMap<i64, Kept>,
     freezer_since: Option<Instant>,
     lessor: Lessor,
+    followers: Followers,
 }
 
 pub(crate) fn run() {
@@ -79,6 +83,7 @@ pub(crate) fn run() {
         kept: HashMap::new(),
         freezer_since: None,
         lessor: Lessor::default(),
+        followers: Followers::default(),
     };
     let mut last_logged = LastLogged::default();
     loop {
@@ -133,12 +138,22 @@ impl Worker {
                 entry.insert(Kept::default());
             }
         }
-        next = next.min(
-            self.lessor
-                .step(&self.shared.leases, &catalog, self.here, &granted)?,
-        );
+        self.followers.observe(catalog.reports(), boottime::now_ms());
+        next = next.min(self.lessor.step(
+            &self.shared.leases,
+            &catalog,
+            &self.followers,
+            self.here,
+            &granted,
+        )?);
         for row in &catalog.rows {
             next = next.min(self.keep(&catalog, row)?.unwrap_or(next));
+        }
+        if self
+            .followers
+            .wants_probe(catalog.is_wanted(), boottime::now_ms())
+        {
+            bgworker::in_transaction(|| handover::probe(self.shared, &mut self.followers))?;
         }
         next = next.min(self.interrupt_freezer(&catalog)?.unwrap_or(next));
         self.catalog = Some((catalog, read_at, version));
@@ -158,9 +173,18 @@ impl Worker {
         let is_for_ddl = slot.is_asked_for_ddl.load(Acquire);
         let has_long_writer = !kept.long_writers.0.is_empty()
             && (!is_for_ddl || bgworker::in_transaction(|| frozen_writers(&tag))?.is_empty());
+        let choice = match row.token.holder == self.here {
+            true => {
+                let candidates = catalog.candidates(row, &self.followers);
+                kept.succession
+                    .step(row.token, &candidates, &self.followers, boottime::now_ms())
+            }
+            false => Choice::default(),
+        };
         let facts = catalog.facts(
             row,
             self.here,
+            choice.successor,
             has_long_writer,
             std::mem::take(&mut kept.is_confirming),
         );
@@ -186,10 +210,28 @@ impl Worker {
         for pid in &slot.held_back {
             pid.store(held_back.next().copied().unwrap_or(0), Release);
         }
-        let blocked_by = catalog.blocked_by(row, &facts, long_writers);
+        let blocked_by = catalog.blocked_by(row, &facts, &self.followers, long_writers);
         slot.blocked_by.write(|text| text.set(&blocked_by));
 
-        match step.action {
+        // After the write set is open, so that waiting sessions need not wait for this flush.
+        if choice.wants_probe {
+            let position = bgworker::in_transaction(|| handover::probe(self.shared, &mut self.followers))?;
+            kept.succession.probed(position, boottime::now_ms());
+        }
+        self.perform(catalog, row, step.action, is_for_ddl)?;
+        Ok(step.again_in.map(Duration::from_millis))
+    }
+
+    fn perform(
+        &mut self,
+        catalog: &Catalog,
+        row: &Row,
+        action: Option<Action>,
+        is_for_ddl: bool,
+    ) -> SqlResult<()> {
+        let (slot, kept) = (row.shared, self.kept.entry(row.id).or_default());
+        let tag = write_sets::lock_of(row.slot).tag();
+        match action {
             Some(action @ (Action::Request | Action::Withdraw)) => {
                 let request = TokenRequest {
                     write_set: row.id,
@@ -204,11 +246,14 @@ impl Worker {
             Some(Action::HandOver(next)) => {
                 bgworker::read(|| match write_sets::lock_of(row.slot).try_lock() {
                     true => {
-                        kept.is_confirming = !handover::is_confirmed(&mut kept.handover, catalog, row, next);
-                        match kept.is_confirming {
-                            true => Ok(()),
-                            false => handover::give(row, next, false),
+                        kept.is_confirming =
+                            !handover::is_confirmed(&mut kept.handover, catalog, &self.followers, row, next);
+                        if kept.is_confirming {
+                            return Ok(());
                         }
+                        let (last_write, now) = (handover::last_write(row), boottime::now_ms());
+                        let unheard = kept.succession.unheard(next, last_write, &self.followers, now);
+                        handover::give(row, next, catalog.applied_of(&unheard), false)
                     }
                     false if is_for_ddl => {
                         frozen_writers(&tag)
@@ -229,7 +274,7 @@ impl Worker {
             }
             None => {}
         }
-        Ok(step.again_in.map(Duration::from_millis))
+        Ok(())
     }
 
     /// A freezer applies nothing while it waits for a table, and a session may keep that table locked while it waits for a

@@ -48,7 +48,7 @@ pub struct Facts {
     pub successor: Option<GroupId>,
     /// All writers that outlasted the last attempt are still running.
     pub has_long_writer: bool,
-    /// No writer runs, and the move waits for third groups.
+    /// No writer runs, and the move waits for other groups to confirm the last write.
     pub is_confirming: bool,
     /// A transaction has failed because the token was away, and its retry is expected by then.
     pub retry_by: u64,

@@ -55,9 +55,10 @@ impl Token {
     }
 
     /// The next holder among the groups that have asked. They take turns, so none waits for more than one round.
+    /// The giver comes last, since it may have skipped a group that it does not hear.
     pub fn successor(self, requesters: impl IntoIterator<Item = GroupId>) -> Option<GroupId> {
         let others = requesters.into_iter().filter(|group| *group != self.holder);
-        others.min_by_key(|group| (*group < self.holder, *group))
+        others.min_by_key(|group| (*group == self.giver, *group < self.holder, *group))
     }
 }
 
@@ -91,6 +92,7 @@ mod tests {
         assert_eq!(Token::new(2).successor([1, 2, 4, 3]), Some(3));
         assert_eq!(Token::new(4).successor([3, 1]), Some(1));
         assert_eq!(Token::new(4).successor([4]), None);
+        assert_eq!(Token::new(2).handed_to(1).successor([2, 3]), Some(3));
     }
 
     #[test]

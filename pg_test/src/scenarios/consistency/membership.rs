@@ -63,7 +63,7 @@ fn holder_parted(stage: &Stage) -> Result<()> {
     )?;
 
     two.eventually(
-        "SELECT found FROM ha.doctor() WHERE NOT ok AND check_name LIKE '%token'",
+        "SELECT split_part(found, ';', 1) FROM ha.doctor() WHERE NOT ok AND check_name LIKE '%token'",
         "held by group \"n1\", from which no changes arrive",
     )?;
 

@@ -72,14 +72,7 @@ impl Dispatcher {
         let (here, provider) = self.ids();
         match (logical.prefix, &self.transaction.open) {
             (catalog::CONFIRM_MESSAGE, _) => self.stream.confirmations.is_asked = true,
-            (catalog::HANDOVER_MESSAGE, Some(open)) if !open.skip => {
-                let moved: Move = parse(logical)?;
-                if let Some(set) = write_sets::by_id(moved.write_set) {
-                    // Its earlier requests have been served.
-                    tokens::slot(set.slot).inspect(|slot| slot.set_requester(provider, false));
-                    bgworker::with_latest_snapshot(|| catalog::receive(moved, here))?;
-                }
-            }
+            (catalog::HANDOVER_MESSAGE, Some(open)) if !open.skip => self.apply_move(parse(logical)?)?,
             (catalog::POSITION_MESSAGE, None) => {
                 let Position { moved, applied } = parse(logical)?;
                 self.await_token(&moved).map_err(ApplierError::Bookkeeping)?;
@@ -104,30 +97,21 @@ impl Dispatcher {
                     tokens::wake_worker();
                 }
             }
-            (catalog::LEASE_REQUEST_MESSAGE, None) => self.note_lease_request(&parse(logical)?),
+            (catalog::LEASE_REQUEST_MESSAGE, None) => {
+                let request: LeaseRequest = parse(logical)?;
+                self.note_lease_request(&request);
+                for moved in request
+                    .relayed
+                    .into_iter()
+                    .filter(|moved| moved.token.holder == here)
+                {
+                    bgworker::read(|| take_relayed(moved, here)).map_err(ApplierError::Bookkeeping)?;
+                }
+            }
             (catalog::LEASE_MESSAGE, None) => self
                 .take_leases(&parse(logical)?)
                 .map_err(ApplierError::Bookkeeping)?,
-            (catalog::CONFIRMED_MESSAGE, None) => {
-                let Confirmed {
-                    origin,
-                    confirmation,
-                    under_lease,
-                } = parse(logical)?;
-                // One from beyond the end of the WAL concerns commits that a failover has lost.
-                if origin == here && confirmation.lsn <= pg::flushed_wal() {
-                    self.stream
-                        .shared
-                        .peer
-                        .confirms_under_lease
-                        .store(under_lease, Release);
-                    self.stream
-                        .shared
-                        .confirmation
-                        .write(|known| *known = confirmation);
-                    shmem::database().inspect(|database| database.confirmed.wake_all());
-                }
-            }
+            (catalog::CONFIRMED_MESSAGE, None) => self.note_confirmation(&parse(logical)?),
             _ => {}
         }
         if self.transaction.open.is_none() {
@@ -136,15 +120,57 @@ impl Dispatcher {
         Ok(())
     }
 
+    fn apply_move(&self, moved: Move) -> Result<(), ApplierError> {
+        let (here, provider) = self.ids();
+        let Some(set) = write_sets::by_id(moved.write_set) else {
+            return Ok(());
+        };
+        if let Some(slot) = tokens::slot(set.slot) {
+            // Its earlier requests have been served.
+            slot.set_requester(provider, false);
+            if let Some(last_write) = moved.last_write.filter(|_| moved.token.holder != here) {
+                let now = boottime::now_ms();
+                slot.relay
+                    .write(|relay| relay.note_move(moved.token.number, last_write, now));
+            }
+        }
+        let peer = &self.stream.shared.peer;
+        peer.unheard.write(|unheard| unheard.add(&moved.unheard));
+        Ok(bgworker::with_latest_snapshot(|| catalog::receive(moved, here))?)
+    }
+
+    fn note_confirmation(&self, confirmed: &Confirmed) {
+        // One from beyond the end of the WAL concerns commits that a failover has lost.
+        if confirmed.origin != self.ids().0 || confirmed.confirmation.lsn > pg::flushed_wal() {
+            return;
+        }
+        let shared = self.stream.shared;
+        shared
+            .peer
+            .confirms_under_lease
+            .store(confirmed.under_lease, Release);
+        let before = shared
+            .confirmation
+            .write(|known| std::mem::replace(known, confirmed.confirmation).lsn);
+        if let Some(database) = shmem::database() {
+            database.confirmed.wake_all();
+            if before < database.tokens.last_probe.load(Acquire) {
+                tokens::wake_worker();
+            }
+        }
+    }
+
     /// The token worker answers. A group that does not receive this one's stream would not get the answer.
     fn note_lease_request(&self, request: &LeaseRequest) {
+        let peer = &self.stream.shared.peer;
+        peer.unheard.write(|unheard| unheard.advance(&request.applied));
         if let Some((_, applied)) = request.applied.iter().find(|(group, _)| *group == self.ids().0) {
             let heard = HeardRequest {
                 ticket: request.ticket,
                 applied: *applied,
                 heard_at: boottime::now_ms(),
             };
-            self.stream.shared.peer.lease_request.write(|last| *last = heard);
+            peer.lease_request.write(|last| *last = heard);
             tokens::wake_worker();
         }
     }
@@ -175,11 +201,13 @@ impl Dispatcher {
     /// Waits for the writes of earlier holders, which other streams bring. The provider's own follow.
     fn await_token(&self, moved: &Move) -> SqlResult<()> {
         let (shared, mut pause) = (self.stream.shared, Duration::from_millis(1));
-        if let Some(slot) = slot_of(moved.write_set)?.filter(|_| moved.token.giver == self.ids().0) {
-            slot.round_trip.store(
-                boottime::now_ms().saturating_sub(slot.handed_at.load(Acquire)),
-                Release,
-            );
+        if let Some(slot) = slot_of(moved.write_set)? {
+            slot.relay
+                .write(|relay| relay.note_announcement(moved.token.number));
+            if moved.token.giver == self.ids().0 {
+                let round_trip = boottime::now_ms().saturating_sub(slot.handed_at.load(Acquire));
+                slot.round_trip.store(round_trip, Release);
+            }
         }
         let (mut has_waited, started) = (false, Instant::now());
         while !bgworker::read(|| follow(moved))? {
@@ -261,6 +289,21 @@ fn lacks_writes_of(giver: GroupId) -> SqlResult<String> {
     ))
 }
 
+fn has_last_write(moved: &Move) -> bool {
+    let giver = moved.last_write.zip(peer_group::stream_of(moved.token.giver));
+    giver.is_some_and(|(end, stream)| stream.applied_lsn.load(Acquire) >= end)
+}
+
+/// Takes a move to this group that a third has relayed, unless an earlier write is missing.
+fn take_relayed(moved: Move, here: GroupId) -> SqlResult<()> {
+    let order = catalog::current(moved.write_set)
+        .map(|known| known.order(moved.token, has_last_write(&moved), false));
+    if order == Some(Order::Take) {
+        catalog::receive(moved, here)?;
+    }
+    Ok(())
+}
+
 /// Whether the writes that follow an announced move can be applied.
 fn follow(moved: &Move) -> SqlResult<bool> {
     let Some(known) = catalog::current(moved.write_set)
@@ -269,11 +312,9 @@ fn follow(moved: &Move) -> SqlResult<bool> {
         return Ok(true);
     };
     let giver = moved.token.giver;
-    let has_last_write = moved.last_write.zip(peer_group::stream_of(giver));
-    let has_last_write = has_last_write.is_some_and(|(end, stream)| stream.applied_lsn.load(Acquire) >= end);
     let is_member = "SELECT FROM ha.node_catalog WHERE node_id = $1 AND node_uid NOT IN (SELECT node_uid FROM ha.parted_nodes)";
     let has_parted = spi::read_one(is_member, &[giver.into()], |_| Ok(()))?.is_none();
-    let lacks = match known.order(moved.token, has_last_write, has_parted) {
+    let lacks = match known.order(moved.token, has_last_write(moved), has_parted) {
         Order::Skip => Some(giver),
         // A join starts its streams one after the other, and catches up with all before it ends.
         Order::Wait if !join_state::read()?.is_some_and(|join| join.step.starts_streams()) => {

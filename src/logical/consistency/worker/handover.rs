@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release, SeqCst};
 use std::time::{Duration, Instant};
 
+use pg_ha_replication::consistency::followers::Followers;
 use pg_ha_replication::consistency::handover::{Handover, Next};
 use pg_ha_replication::consistency::token::GroupId;
 
@@ -11,9 +12,10 @@ use super::observe::{Catalog, Row};
 use crate::logical::catalog::tokens::{self as catalog, Move};
 use crate::logical::catalog::write_sets;
 use crate::pg::error::SqlResult;
-use crate::pg::{bgworker, boottime, latch, origin, server, session, spi, xact};
+use crate::pg::{self, bgworker, boottime, latch, origin, server, session, spi, xact};
 use crate::shmem;
 use crate::shmem::fence::{self, ClosedReason};
+use crate::shmem::tokens::Tokens;
 
 /// How long a shutdown waits for the writers, which are ending too.
 const SHUTDOWN_WAIT: Duration = Duration::from_secs(1);
@@ -24,8 +26,17 @@ fn ask_for_confirmation() -> u64 {
     end
 }
 
+/// Asks the other groups to confirm the present end of the stream, which it returns. In a transaction.
+pub(super) fn probe(shared: &Tokens, followers: &mut Followers) -> u64 {
+    let end = origin::log_message(catalog::CONFIRM_MESSAGE, "", false);
+    shared.last_probe.store(end, Release);
+    followers.probed(end, boottime::now_ms());
+    server::flush_wal(end);
+    end
+}
+
 /// With the write set's lock.
-fn last_write(row: &Row) -> u64 {
+pub(super) fn last_write(row: &Row) -> u64 {
     if !row.shared.knows_last_write.load(Acquire) {
         row.shared.last_write.fetch_max(ask_for_confirmation(), AcqRel);
         row.shared.knows_last_write.store(true, Release);
@@ -41,11 +52,31 @@ pub(super) fn forget_last_write(row: &Row) {
     }
 }
 
-/// Whether the move need not wait any longer for third groups. With the write set's lock.
-pub(super) fn is_confirmed(handover: &mut Handover, catalog: &Catalog, row: &Row, next: GroupId) -> bool {
-    let third = catalog.running_streams().filter(|(group, _)| *group != next);
-    let confirmed = third.map(|(_, stream)| stream.confirmation.read(|known| known.lsn));
-    let step = handover.step(last_write(row), confirmed, boottime::now_ms());
+/// Whether the move need not wait any longer for other groups. With the write set's lock.
+pub(super) fn is_confirmed(
+    handover: &mut Handover,
+    catalog: &Catalog,
+    followers: &Followers,
+    row: &Row,
+    next: GroupId,
+) -> bool {
+    let now = boottime::now_ms();
+    let is_third = |group| {
+        group != next
+            && !followers.is_overdue(group, now)
+            && catalog.running_streams().any(|(running, _)| running == group)
+    };
+    let third = Vec::from_iter(
+        catalog
+            .reports()
+            .filter(|(group, _)| is_third(*group))
+            .map(|(_, applied)| applied),
+    );
+    let recipient = catalog
+        .reports()
+        .find(|(group, _)| *group == next)
+        .map_or(0, |(_, applied)| applied);
+    let step = handover.step(last_write(row), recipient, &third, now);
     if step == Next::Ask {
         ask_for_confirmation();
     }
@@ -53,7 +84,12 @@ pub(super) fn is_confirmed(handover: &mut Handover, catalog: &Catalog, row: &Row
 }
 
 /// With the write set's lock, so that every write precedes the message in the stream.
-pub(super) fn give(row: &Row, next: GroupId, is_leaving: bool) -> SqlResult<()> {
+pub(super) fn give(
+    row: &Row,
+    next: GroupId,
+    unheard: Vec<(GroupId, u64)>,
+    is_leaving: bool,
+) -> SqlResult<()> {
     let slot = row.shared;
     // A part reads the row after it has retired its group, so the second look is in time.
     spi::execute(
@@ -71,8 +107,10 @@ pub(super) fn give(row: &Row, next: GroupId, is_leaving: bool) -> SqlResult<()> 
             token,
             last_write: Some(last_write(row)),
             leases: leases::give_up(row, is_leaving),
+            unheard,
         };
         catalog::emit(catalog::HANDOVER_MESSAGE, &moved, true);
+        pg::injection::point!("token_move_written");
         session::flush_at_commit();
         slot.departure.store(xact::id(), Release);
         slot.handed_at.store(boottime::now_ms(), Release);
@@ -110,7 +148,7 @@ fn give_all() -> SqlResult<()> {
         let attempt = || {
             write_sets::lock_of(row.slot)
                 .try_lock()
-                .then(|| give(row, heir, true))
+                .then(|| give(row, heir, Vec::new(), true))
                 .transpose()
         };
         while bgworker::read(attempt)?.is_none() && started.elapsed() < SHUTDOWN_WAIT {

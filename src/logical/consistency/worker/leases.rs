@@ -4,11 +4,12 @@ use std::collections::HashMap;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 use std::time::Duration;
 
+use pg_ha_replication::consistency::followers::Followers;
 use pg_ha_replication::consistency::lease::{Carried, HONOURED_FOR, LEASE_DURATION, Pace, RENEWAL_INTERVAL};
 use pg_ha_replication::consistency::token::GroupId;
 
 use super::observe::{Catalog, Row};
-use crate::logical::catalog::tokens::{self as catalog, Grants, LeaseRequest};
+use crate::logical::catalog::tokens::{self as catalog, Grants, LeaseRequest, Move};
 use crate::pg::error::SqlResult;
 use crate::pg::{bgworker, boottime, server};
 use crate::shmem;
@@ -39,12 +40,22 @@ fn send(prefix: &str, content: &impl serde::Serialize) -> SqlResult<u64> {
     })?)
 }
 
+/// The token's last move, if its recipient seems not to have it.
+fn relayed(row: &Row, now: u64) -> Option<Move> {
+    let last_write = row.shared.relay.read(|relay| relay.due(row.token.number, now))?;
+    Some(Move {
+        last_write: Some(last_write),
+        ..Move::bare(row.id, row.token)
+    })
+}
+
 impl Lessor {
     /// Call it before a write set is opened. `granted` has each slot's `granted_until`. Returns the time until the next step.
     pub(super) fn step(
         &mut self,
         shared: &Leases,
         catalog: &Catalog,
+        followers: &Followers,
         here: GroupId,
         granted: &[u64],
     ) -> SqlResult<Duration> {
@@ -73,7 +84,7 @@ impl Lessor {
         if catalog.other_groups().next().is_none() {
             return Ok(Duration::from_secs(1));
         }
-        self.answer(shared, catalog, here)?;
+        self.answer(shared, catalog, followers, here)?;
         let now = boottime::now_ms();
         if now >= self.asked_at + RENEWAL_INTERVAL.0 {
             self.asked_at = now;
@@ -83,6 +94,7 @@ impl Lessor {
             let request = LeaseRequest {
                 ticket: shared.ticket(now),
                 applied: applied.collect(),
+                relayed: catalog.rows.iter().filter_map(|row| relayed(row, now)).collect(),
             };
             let can_read = !is_closed && catalog.rows.iter().all(Row::is_complete);
             if can_read && shared.has_succeeded() && !request.applied.is_empty() {
@@ -93,9 +105,15 @@ impl Lessor {
     }
 
     /// Answers the new requests. For a token that has just come, it answers the last ones again.
-    fn answer(&mut self, shared: &Leases, catalog: &Catalog, here: GroupId) -> SqlResult<()> {
+    fn answer(
+        &mut self,
+        shared: &Leases,
+        catalog: &Catalog,
+        followers: &Followers,
+        here: GroupId,
+    ) -> SqlResult<()> {
         let held = catalog.rows.iter().filter(|row| row.token.holder == here);
-        let write_sets: Vec<i64> = held.map(|row| row.id).collect();
+        let write_sets: Vec<i64> = held.clone().map(|row| row.id).collect();
         let has_arrived = write_sets.iter().any(|id| !self.held.contains(id));
         self.held.clone_from(&write_sets);
         let (now, mut asking, mut readers) = (boottime::now_ms(), Vec::new(), Vec::new());
@@ -112,6 +130,13 @@ impl Lessor {
             let until = request.heard_at + HONOURED_FOR.0;
             if reader.keeps_up && until > now && (is_new || has_arrived) {
                 stream.peer.keeps_up_until.store(until, Release);
+                // The giver's next commit would wait until this lease has run out.
+                if held
+                    .clone()
+                    .any(|row| catalog.is_unheard_by_giver(row, group, followers))
+                {
+                    continue;
+                }
                 readers.push((group, request.ticket));
                 // Before the message: a commit that does not find the lease precedes it in the stream.
                 if !write_sets.is_empty() {

@@ -1,14 +1,16 @@
 //! What the token worker knows: the write sets as last read, and the state of the streams.
 
-use std::sync::atomic::Ordering::{Acquire, Relaxed};
+use std::sync::atomic::Ordering::Acquire;
 
 use pg_ha_model::Millis;
+use pg_ha_replication::consistency::followers::Followers;
+use pg_ha_replication::consistency::lease::HONOURED_FOR;
 use pg_ha_replication::consistency::policy::{Facts, REQUEST_INTERVAL};
 use pg_ha_replication::consistency::token::{GroupId, Token};
 
 use crate::logical::catalog::{strict_checks, tokens as catalog, write_sets};
 use crate::pg::error::SqlResult;
-use crate::pg::{self, boottime, spi};
+use crate::pg::{boottime, spi};
 use crate::shmem::layout::Subscription;
 use crate::shmem::tokens::{self, TokenSlot};
 use crate::shmem::{Status, subscription};
@@ -16,8 +18,9 @@ use crate::shmem::{Status, subscription};
 /// A group that is further behind does not ask. Nobody could write while it catches up.
 const MAX_BACKLOG_BYTES: u64 = 8 << 20;
 
-/// A request counts while its sender is heard from. A token that goes to a lost group is lost with it.
-const MAX_SILENCE: Millis = Millis(4 * REQUEST_INTERVAL.0);
+/// A request counts while its sender's stream brings something. That is stricter than the judgement of silence, for which
+/// an answer to a new connection is enough.
+const MAX_PAUSE: Millis = Millis(4 * REQUEST_INTERVAL.0);
 
 pub(super) struct Row {
     pub(super) id: i64,
@@ -38,6 +41,8 @@ struct Group {
 
 pub(super) struct Catalog {
     pub(super) rows: Vec<Row>,
+    /// This group's.
+    name: String,
     others: Vec<Group>,
     pub(super) can_lose_commits: bool,
 }
@@ -49,13 +54,18 @@ impl Row {
 }
 
 impl Group {
+    fn stream(&self) -> Option<&'static Subscription> {
+        subscription::find(self.subscription_id?)
+    }
+
     fn running_stream(&self) -> Option<&'static Subscription> {
-        subscription::find(self.subscription_id?).filter(|stream| stream.status() == Status::Replicating)
+        self.stream()
+            .filter(|stream| stream.status() == Status::Replicating)
     }
 
     fn is_heard(&self) -> bool {
         self.running_stream()
-            .is_some_and(|stream| pg::now() - stream.last_message.load(Relaxed) < MAX_SILENCE.micros())
+            .is_some_and(|stream| boottime::now_ms() < stream.contact.received_at() + MAX_PAUSE.0)
     }
 
     fn has_backlog(&self) -> bool {
@@ -74,15 +84,16 @@ impl Catalog {
         if !write_sets::are_supported() {
             return Ok(Catalog {
                 rows: Vec::new(),
+                name: String::new(),
                 others: Vec::new(),
                 can_lose_commits: false,
             });
         }
-        let others = spi::read(
+        let mut others = spi::read(
             "SELECT node_id, group_name::text, subscription_id \
                FROM ha.node_catalog LEFT JOIN ha.subscription_catalog ON provider_node_id = node_id \
-              WHERE kind IN ('data', 'former') AND node_id <> $1",
-            &[here.into()],
+              WHERE kind IN ('data', 'former')",
+            &[],
             |row| {
                 Ok(Group {
                     id: row.get(1)?,
@@ -91,6 +102,7 @@ impl Catalog {
                 })
             },
         )?;
+        let own = others.extract_if(.., |group| group.id == here).last();
         let rows = spi::read(include_str!("write_sets.sql"), &[], |row| {
             let (id, slot, obstacle) = (row.get(1)?, row.get::<i32>(2)? as usize, row.maybe(7)?);
             let token = Token {
@@ -119,6 +131,7 @@ impl Catalog {
         let can_lose_commits = !others.is_empty() && strict_checks::can_lose_commits()?;
         Ok(Catalog {
             rows,
+            name: own.map(|group| group.name).unwrap_or_default(),
             others,
             can_lose_commits,
         })
@@ -132,6 +145,39 @@ impl Catalog {
         self.others
             .iter()
             .filter_map(|group| Some((group.id, group.running_stream()?)))
+    }
+
+    /// How far each other group has reported to have applied this one's stream.
+    pub(super) fn reports(&self) -> impl Iterator<Item = (GroupId, u64)> {
+        let reported = |stream: &Subscription| {
+            let confirmed = stream.confirmation.read(|known| known.lsn);
+            confirmed.max(stream.peer.lease_request.read(|last| last.applied))
+        };
+        (self.others.iter()).map(move |group| (group.id, group.stream().map_or(0, reported)))
+    }
+
+    /// How far this group has applied the streams of these.
+    pub(super) fn applied_of(&self, groups: &[GroupId]) -> Vec<(GroupId, u64)> {
+        let applied = |id: &GroupId| Some((*id, self.group(*id)?.stream()?.applied_lsn.load(Acquire)));
+        groups.iter().filter_map(applied).collect()
+    }
+
+    /// Whether the token's giver could take it back now, but not after a write of `group`. Only its requests for leases
+    /// can say that this has changed.
+    pub(super) fn is_unheard_by_giver(&self, row: &Row, group: GroupId, followers: &Followers) -> bool {
+        let (giver, now) = (row.token.giver, boottime::now_ms());
+        self.group(giver).and_then(Group::stream).is_some_and(|stream| {
+            stream.peer.unheard.read(|unheard| unheard.contains(group))
+                && asks_for_leases(stream, now)
+                && followers.advances(giver, now)
+        })
+    }
+
+    /// The requesters that may get the token once they have shown that they can use it.
+    pub(super) fn candidates(&self, row: &Row, followers: &Followers) -> Vec<GroupId> {
+        self.requesters(row)
+            .filter(|group| !self.is_unheard_by_giver(row, *group, followers))
+            .collect()
     }
 
     /// Whether a session or another group waits for a token that cannot move at once, or a read lease for an obstacle's end.
@@ -158,6 +204,7 @@ impl Catalog {
         &self,
         row: &Row,
         here: GroupId,
+        successor: Option<GroupId>,
         has_long_writer: bool,
         is_confirming: bool,
     ) -> Facts {
@@ -172,10 +219,7 @@ impl Catalog {
             is_complete: row.is_complete(),
             is_awaited: row.shared.waiting.load(Acquire) > 0,
             can_receive: can_receive && !self.can_lose_commits,
-            successor: row
-                .token
-                .successor(self.requesters(row))
-                .filter(|_| !self.can_lose_commits),
+            successor: successor.filter(|_| !self.can_lose_commits),
             has_long_writer,
             is_confirming,
             retry_by: row.shared.retry_by.load(Acquire),
@@ -184,7 +228,13 @@ impl Catalog {
     }
 
     /// What a waiting session or group waits for, as words that follow "waiting for". Empty if there is none.
-    pub(super) fn blocked_by(&self, row: &Row, facts: &Facts, long_writers: &[i32]) -> String {
+    pub(super) fn blocked_by(
+        &self,
+        row: &Row,
+        facts: &Facts,
+        followers: &Followers,
+        long_writers: &[i32],
+    ) -> String {
         const ASYNC: &str = "this group's sync policy to be other than async";
         if let Some(obstacle) = &row.obstacle {
             return obstacle.clone();
@@ -194,24 +244,83 @@ impl Catalog {
                 0 => "a prepared transaction".to_owned(),
                 _ => format!("the transaction of process {pid}"),
             });
-            return match self.requesters(row).next() {
+            return match self.requesters(row).next().and_then(|id| self.group(id)) {
                 None => String::new(),
                 Some(_) if self.can_lose_commits => ASYNC.to_owned(),
-                Some(_) if long_writers.is_empty() => "running transactions".to_owned(),
-                Some(_) => writers.collect::<Vec<_>>().join(", "),
+                Some(_) if !long_writers.is_empty() => writers.collect::<Vec<_>>().join(", "),
+                Some(_) if facts.successor.is_some() => "running transactions".to_owned(),
+                Some(requester) => match self.group(row.token.giver) {
+                    Some(giver) if self.is_unheard_by_giver(row, requester.id, followers) => {
+                        format!("changes to arrive {}", link(&requester.name, &giver.name))
+                    }
+                    _ => format!("group \"{}\" to apply the earlier writes", requester.name),
+                },
             };
         }
         match self.group(row.token.holder) {
             _ if !facts.is_awaited => String::new(),
             _ if self.can_lose_commits => ASYNC.to_owned(),
             None => "ha.node_part() to recover the token of a parted group".to_owned(),
-            Some(holder) if holder.running_stream().is_none() => {
-                format!("group \"{}\", from which no changes arrive", holder.name)
-            }
-            Some(holder) if holder.has_backlog() => {
-                format!("group \"{}\", whose changes are not applied yet", holder.name)
-            }
-            Some(holder) => format!("group \"{}\"", holder.name),
+            Some(holder) => self.obstacle_towards(holder, row, facts, followers),
         }
     }
+
+    /// What keeps the token of another group from coming here.
+    fn obstacle_towards(&self, holder: &Group, row: &Row, facts: &Facts, followers: &Followers) -> String {
+        let inbound = |group: &Group| {
+            format!(
+                "group \"{}\", from which no changes arrive {}",
+                group.name,
+                link(&group.name, &self.name)
+            )
+        };
+        let outbound = |group: &Group| {
+            format!(
+                "group \"{}\", which applies no changes {}",
+                group.name,
+                link(&self.name, &group.name)
+            )
+        };
+        let Some(stream) = holder.running_stream() else {
+            return inbound(holder);
+        };
+        // The holder's stream can wait for the move of another write set's token.
+        if stream.peer.awaits_move.load(Acquire)
+            && let Some(missing) =
+                (self.others.iter()).find(|group| group.id != holder.id && !group.is_heard())
+        {
+            return inbound(missing);
+        }
+        match self.group(row.token.giver) {
+            _ if holder.has_backlog() => {
+                format!("group \"{}\", whose changes are not applied yet", holder.name)
+            }
+            _ if !holder.is_heard() => inbound(holder),
+            // Its reports may only be waiting in this group's queue.
+            _ if followers.has_stalled(holder.id, facts.now) && is_applied(stream, facts.now) => {
+                outbound(holder)
+            }
+            Some(giver)
+                if giver
+                    .stream()
+                    .is_some_and(|stream| stream.peer.unheard.read(|set| set.contains(facts.here))) =>
+            {
+                outbound(giver)
+            }
+            _ => format!("group \"{}\"", holder.name),
+        }
+    }
+}
+
+/// Whether the applier is idle, or has just processed a request for leases.
+fn is_applied(stream: &Subscription, now: u64) -> bool {
+    asks_for_leases(stream, now) || stream.applied_lsn.load(Acquire) >= stream.received_lsn.load(Acquire)
+}
+
+fn asks_for_leases(stream: &Subscription, now: u64) -> bool {
+    now < stream.peer.lease_request.read(|last| last.heard_at) + HONOURED_FOR.0
+}
+
+fn link(from: &str, to: &str) -> String {
+    format!("{} \"{from}\" to \"{to}\"", tokens::NAMES_LINK)
 }
