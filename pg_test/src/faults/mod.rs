@@ -90,6 +90,19 @@ impl Network {
         }
     }
 
+    /// Drops the packets of one node's connections to a port of another. The other's own connections go on.
+    pub(crate) fn cut_connections(&self, client: usize, server: usize, port: u16) -> Result<()> {
+        for (from, to, side) in [(server, client, "sport"), (client, server, "dport")] {
+            let source = Self::address(from);
+            self.drop_input(
+                to,
+                &format!("ip saddr {source} tcp {side} {port}"),
+                &format!("-s {source} -p tcp --{side} {port}"),
+            )?;
+        }
+        Ok(())
+    }
+
     /// One node loses sight of all the others.
     pub(crate) fn isolate(&self, number: usize) -> Result<()> {
         (1..=self.switch.members())

@@ -8,6 +8,7 @@ pub(crate) mod compare;
 pub(crate) mod contents;
 pub(crate) mod database;
 pub(crate) mod group;
+pub(crate) mod haproxy;
 pub(crate) mod http;
 pub(crate) mod injection;
 pub(crate) mod install;

@@ -28,6 +28,7 @@ pub(crate) enum Need {
     Tcpdump,
     /// Clients of the HTTP server.
     HttpTools,
+    Haproxy,
     /// Clients of the router: psycopg, the JDBC driver, and the exporter for PgBouncer.
     Drivers,
     /// Python, to install real applications from PyPI.
@@ -101,6 +102,7 @@ impl Need {
                     .all(|tool| answers(tool, "--version"))
                     && Path::new(HAPROXY).exists()
             }
+            Need::Haproxy => Path::new(HAPROXY).exists(),
             Need::Drivers => {
                 answers("java", "--version")
                     && answers("prometheus-pgbouncer-exporter", "--version")
@@ -143,6 +145,7 @@ impl Need {
             Need::HttpTools => {
                 "needs curl, promtool, Chromium and HAProxy (Debian packages: curl, prometheus, chromium, haproxy)"
             }
+            Need::Haproxy => "needs HAProxy (Debian package: haproxy)",
             Need::Drivers => {
                 "needs python3-psycopg, a JDK, libpostgresql-jdbc-java and prometheus-pgbouncer-exporter"
             }

@@ -39,6 +39,7 @@ const PACKAGES: &[(&str, Tier, &[&str])] = &[
             "prometheus-pgbouncer-exporter",
         ],
     ),
+    ("Haproxy", Tier::Full, &["haproxy"]),
     ("Python", Tier::Full, &[application::PACKAGE]),
     ("Etcd", Tier::Full, &["etcd-server"]),
     ("WebApplications", Tier::Full, application::WEB_PACKAGES),

@@ -4,6 +4,7 @@ mod advisory;
 mod applications;
 mod bank;
 mod commits;
+mod cut_links;
 mod handover;
 pub(super) mod history;
 mod isolation;
@@ -21,6 +22,7 @@ use crate::runner::scenario::Scenario;
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     isolation::SCENARIOS,
+    cut_links::SCENARIOS,
     bank::SCENARIOS,
     applications::SCENARIOS,
     synchronous::SCENARIOS,

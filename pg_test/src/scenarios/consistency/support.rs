@@ -33,7 +33,8 @@ pub(super) fn groups(stage: &Stage, plan: Plan, schema: &str) -> Result<Arc<Clus
     Ok(cluster)
 }
 
-fn set_up(cluster: &Cluster, schema: &str) -> Result<()> {
+/// Sets the schema mode of [`groups`], and creates their role and schema.
+pub(super) fn set_up(cluster: &Cluster, schema: &str) -> Result<()> {
     let (first, database) = (cluster.node(1)?, &cluster.database);
     first.exec("SELECT ha.set_schema_mode('automatic')")?;
     first.exec(&format!(
@@ -64,7 +65,18 @@ pub(super) fn strict_with_standbys(
     change: impl FnOnce(Plan) -> Plan,
     schema: &str,
 ) -> Result<(Arc<Cluster>, [Region; 3])> {
-    let mut plan = with_quick_retries(group::plan(5)).with("ha.max_clock_skew", "5s");
+    let members = [vec![1, 4, 5], vec![2], vec![3]];
+    strict_regions(stage, members, |plan| change(with_quick_retries(plan)), schema)
+}
+
+/// Three strict groups with these members. Their first are the nodes 1, 2 and 3.
+pub(super) fn strict_regions(
+    stage: &Stage,
+    members: [Vec<usize>; 3],
+    change: impl FnOnce(Plan) -> Plan,
+    schema: &str,
+) -> Result<(Arc<Cluster>, [Region; 3])> {
+    let mut plan = group::plan(members.concat().len()).with("ha.max_clock_skew", "5s");
     for founder in [2, 3] {
         plan = plan.node(founder, |spec| spec.later = false);
     }
@@ -77,16 +89,20 @@ pub(super) fn strict_with_standbys(
         cluster.subscribe(from, to)?;
     }
     set_up(&cluster, schema)?;
-    let first = cluster.node(1)?;
-    for standby in [cluster.node(4)?, cluster.node(5)?] {
-        group::register(first, standby, &cluster.database)?;
-        standby.copy_from(first)?;
-        standby.start()?;
+    let regions = members.map(|members| Region::of(&cluster, members));
+    for region in &regions {
+        let (first, nodes) = (region.first_member()?, region.nodes()?);
+        for standby in &nodes[1..] {
+            group::register(first, standby, &cluster.database)?;
+            standby.copy_from(first)?;
+            standby.start()?;
+        }
+        if nodes.len() > 1 {
+            region.wait_complete()?;
+            region.wait_copied()?;
+        }
     }
-    let regions = [vec![1, 4, 5], vec![2], vec![3]].map(|members| Region::of(&cluster, members));
-    regions[0].wait_complete()?;
-    regions[0].wait_copied()?;
-    first.exec(STRICT)?;
+    cluster.node(1)?.exec(STRICT)?;
     cluster.sync(1, 2)?;
     cluster.sync(1, 3)?;
     Ok((cluster, regions))

@@ -4,15 +4,15 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use postgres::{Client, NoTls};
 use serde_json::{Value, json};
 
-use crate::harness::cleanup::{self, Registration, Resource};
 use crate::harness::cluster::Cluster;
+use crate::harness::haproxy::Haproxy;
 use crate::harness::install::run;
 use crate::harness::node::free_port;
 use crate::harness::sql::literal;
@@ -33,7 +33,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "HAProxy with Patroni's configuration does not follow a failover",
         haproxy,
     )
-    .needs(&[Need::HttpTools])
+    .needs(&[Need::Haproxy])
     .full_only(),
 ];
 
@@ -196,24 +196,11 @@ fn browse(directory: &Path, url: &str) -> Result<String> {
         .args(["--virtual-time-budget=4000", "--dump-dom", url]))
 }
 
-/// A program that runs until this value is dropped.
-struct Daemon(
-    Child,
-    #[allow(dead_code, reason = "held, never read")] Registration,
-);
-
-impl Drop for Daemon {
-    fn drop(&mut self) {
-        let _ended = self.0.kill().and_then(|()| self.0.wait());
-    }
-}
-
 fn haproxy(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(3).with("ha.http", "on"))?;
     let (one, db) = (cluster.node(1)?, &cluster.database);
     let (write_port, read_port) = (free_port()?, free_port()?);
-    let mut config =
-        "defaults\n mode tcp\n timeout client 1m\n timeout connect 4s\n timeout server 1m\n".to_owned();
+    let mut config = String::new();
     // Patroni's sample checks with a bare `OPTIONS /`, and its template with HEAD.
     for (port, check) in [(write_port, ""), (read_port, "HEAD /replica")] {
         config += &format!(
@@ -229,16 +216,7 @@ fn haproxy(stage: &Stage) -> Result<()> {
             );
         }
     }
-    let file = one.directory.join("haproxy.cfg");
-    fs::write(&file, config)?;
-    let mut command = Command::new(crate::runner::scenario::HAPROXY);
-    let child = command
-        .args(["-db", "-f"])
-        .arg(&file)
-        .stderr(Stdio::null())
-        .spawn()?;
-    let registration = cleanup::register(stage.name, Resource::Process(child.id()));
-    let _haproxy = Daemon(child, registration);
+    let _haproxy = Haproxy::start(stage, &one.directory, None, &config)?;
 
     // Round robin would reach every server that HAProxy believes to be fit.
     let leads_to = |port: u16, wanted: &[&str]| {
