@@ -10,6 +10,7 @@ mod change;
 mod checks;
 mod context;
 mod deferred_triggers;
+pub(crate) mod dropped_indexes;
 mod error;
 pub(crate) mod error_context;
 pub(crate) mod estate_cache;

@@ -14,8 +14,8 @@ use pg_ha_replication::protocol::codec::{Begin, Decoder, Message};
 use super::dispatch::Dispatcher;
 use super::dispatch::causality::Dependency;
 use super::error::{ApplierError, ClassifiedError, context_sentence};
-use super::exec::error_context;
 use super::exec::table::InsertMode;
+use super::exec::{dropped_indexes, error_context};
 use super::feedback::Positions;
 use super::quarantine::Replay;
 use super::spool::SpooledTransaction;
@@ -110,7 +110,7 @@ pub(super) fn attempts(
         repeatable,
         repeatable && !freezer::has_locks() && optimistic.next() == InsertMode::Optimistic,
     );
-    let mut again = false;
+    let (mut again, mut has_failed) = (false, false);
     loop {
         apply.set_precheck(state.precheck || freezer::has_locks());
         apply.set_by_rows(state.by_rows);
@@ -119,7 +119,9 @@ pub(super) fn attempts(
         } else {
             InsertMode::LookupFirst
         };
+        dropped_indexes::set_failed(has_failed);
         let outcome = run(|| work(apply, again, mode, positions));
+        dropped_indexes::set_failed(false);
         let (is_owners, unmet) = (confinement::take_failed(), apply.take_unmet_dependency());
         let Err((source, mut classified)) = outcome else {
             return Ok(());
@@ -167,6 +169,7 @@ pub(super) fn attempts(
             }
         }
         again = true;
+        has_failed |= matches!(next, NextAttempt::AfterPermanent(_) | NextAttempt::ByRows);
         error_context::take_context();
         apply.reset_transaction();
         if let NextAttempt::AfterTransient(delay) = next {

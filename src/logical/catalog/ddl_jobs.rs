@@ -1,6 +1,7 @@
 //! `ha.ddl_job_catalog`: the indexes that are built or dropped beside the stream.
 //!
-//! A row whose index is gone, or has become valid by other means, is outdated and counts for nothing.
+//! A row whose index is gone is outdated and counts for nothing. So is that of a build whose index has become valid by other
+//! means. A drop goes on in that case: REINDEX, TRUNCATE and VACUUM FULL make a table's indexes valid again.
 
 use pgrx::pg_sys::Oid;
 use serde::{Deserialize, Serialize};
@@ -11,7 +12,13 @@ use crate::pg::spi::{Error, execute, read, write};
 use crate::pg::{bgworker, relation, utility, xact};
 use crate::shmem;
 
-const CURRENT: &str = "index_oid IN (SELECT indexrelid FROM pg_catalog.pg_index WHERE NOT indisvalid)";
+const CURRENT: &str = "EXISTS (SELECT FROM pg_catalog.pg_index JOIN pg_catalog.pg_class c ON c.oid = indexrelid \
+    WHERE indexrelid = index_oid AND (NOT indisvalid OR action = 'drop' AND relname = 'ha_dropped_' || index_oid))";
+
+/// The name that an index has while it is being dropped.
+pub(crate) fn dropped_name(index: Oid) -> String {
+    format!("ha_dropped_{}", index.to_u32())
+}
 
 /// An index that is invalid until its job has ended.
 pub(crate) struct Job {
@@ -84,6 +91,11 @@ fn select(condition: &str, argument: i64) -> Result<Vec<Job>, Error> {
 /// In the order of their entries.
 pub(crate) fn pending() -> Result<Vec<Job>, Error> {
     select("state = 'pending' AND ddl_id > $1", 0)
+}
+
+/// The pending jobs and the failed drops: their indexes are not yet here as they are in the other groups.
+pub(crate) fn unfinished() -> Result<Vec<Job>, Error> {
+    select("(state = 'pending' OR action = 'drop') AND ddl_id > $1", 0)
 }
 
 pub(crate) fn of_entry(id: i64) -> Result<Option<Job>, Error> {

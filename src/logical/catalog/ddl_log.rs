@@ -115,6 +115,9 @@ pub(crate) struct Run {
     /// An index that is dropped as a job.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) dropped_index: Option<ConcurrentIndex>,
+    /// The indexes without a constraint that its new tables have on the origin, if it may copy some with LIKE.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) copied_indexes: Option<Vec<CopiedIndex>>,
     pub(crate) session_user: Option<String>,
     /// That of the origin's PostgreSQL. Releases before 0.4.0 do not send it.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -194,6 +197,15 @@ pub(crate) struct Results {
 pub(crate) struct ConcurrentIndex {
     pub(crate) table: TableName,
     pub(crate) name: String,
+}
+
+/// An index of a new table.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct CopiedIndex {
+    /// Its CREATE INDEX, under the canonical settings.
+    pub(crate) definition: String,
+    /// The statements that give it its tablespace and its comment.
+    pub(crate) details: Vec<String>,
 }
 
 /// `ha.ddl_history.state`.

@@ -7,6 +7,7 @@
 mod address;
 pub(crate) mod bookkeeping;
 pub(crate) mod context;
+mod copied_indexes;
 mod frame;
 pub(crate) mod links;
 pub(crate) mod observed;

@@ -14,7 +14,7 @@ use crate::logical::catalog::ddl_jobs;
 use crate::pg::error::SqlResult;
 use crate::pg::lock::TableLock;
 use crate::pg::utility::{find_table, members, option, tag_of};
-use crate::pg::{datum, index_build, server, spi};
+use crate::pg::{datum, index_build, relation, server, spi};
 
 /// The facts about one statement.
 #[derive(Default)]
@@ -43,6 +43,10 @@ pub(super) struct Facts {
     pub(super) only_validates: Vec<String>,
     /// It is CREATE INDEX CONCURRENTLY.
     pub(super) builds_concurrently: bool,
+    /// The partitioned table that it indexes together with its partitions, and the first column; empty for an expression.
+    pub(super) indexed_parent: Option<(Oid, String)>,
+    /// The source of each LIKE that includes indexes.
+    pub(super) copied: Vec<Oid>,
     /// The extension that it creates or updates without naming a version.
     pub(super) unpinned_extension: Option<String>,
     /// It creates or updates an extension.
@@ -92,8 +96,21 @@ pub(super) unsafe fn examine(node: *mut pg_sys::Node) -> SqlResult<Facts> {
                 facts.concurrently = index.concurrent;
                 facts.builds_concurrently = index.concurrent;
                 facts.scope.needs_freeze = index.unique;
-                facts.locks(index.relation, false);
+                let parent = facts
+                    .locks(index.relation, false)
+                    .filter(|table| relation::kind(*table) == 'p' && (*index.relation).inh);
+                let first = members(index.indexParams).next();
+                let column = first.and_then(|element| (*element.cast::<pg_sys::IndexElem>()).name.as_ref());
+                facts.indexed_parent = parent.map(|table| {
+                    (
+                        table,
+                        column.map_or_else(String::new, |name| datum::identifier(name)),
+                    )
+                });
             }
+            NodeTag::T_CreateSchemaStmt => members(node!(CreateSchemaStmt).schemaElts)
+                .filter(|element| tag_of(*element) == NodeTag::T_CreateStmt)
+                .for_each(|create| facts.copies_indexes(&*create.cast())),
             NodeTag::T_RenameStmt => {
                 let rename = node!(RenameStmt);
                 facts.is_local = rename.renameType == Object::OBJECT_DATABASE;
@@ -357,10 +374,23 @@ impl Facts {
         }
     }
 
+    unsafe fn copies_indexes(&mut self, create: &pg_sys::CreateStmt) {
+        // SAFETY: the caller's promise; the tag gives the type.
+        unsafe {
+            for element in members(create.tableElts).filter(|it| tag_of(*it) == NodeTag::T_TableLikeClause) {
+                let like = &*element.cast::<pg_sys::TableLikeClause>();
+                if like.options & pg_sys::TableLikeOption::CREATE_TABLE_LIKE_INDEXES != 0 {
+                    self.copied.extend(find_table(like.relation));
+                }
+            }
+        }
+    }
+
     unsafe fn create_table(&mut self, create: &pg_sys::CreateStmt) -> SqlResult<()> {
         // SAFETY: the caller's promise; the tag gives the type.
         unsafe {
             self.creates(create.relation);
+            self.copies_indexes(create);
             for element in members(create.tableElts) {
                 self.defines(element);
                 if !self.is_local

@@ -210,7 +210,7 @@ const DDL_LAYERS: &[(&str, &str)] = &[
         "",
         "privileged refusal ON_EACH_NODE local_identity freeze_lost \
          context settings versions privileges observed address temporary targets statement \
-         waits protocol links frame transaction traits requirements roles sets private bookkeeping",
+         waits protocol links frame transaction traits requirements roles sets private bookkeeping copied_indexes",
     ),
     (
         "replay::",

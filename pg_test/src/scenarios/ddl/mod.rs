@@ -6,10 +6,12 @@ mod differing;
 mod distant;
 mod faults;
 mod freeze;
+mod freeze_steps;
 mod indexes;
 mod keyless;
 mod load;
 mod migration;
+mod pending_jobs;
 mod queries;
 mod results;
 mod size;
@@ -27,6 +29,8 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     distant::SCENARIOS,
     load::SCENARIOS,
     indexes::SCENARIOS,
+    pending_jobs::SCENARIOS,
+    freeze_steps::SCENARIOS,
     queries::SCENARIOS,
     busy::SCENARIOS,
     differing::SCENARIOS,

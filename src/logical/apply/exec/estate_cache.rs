@@ -135,7 +135,7 @@ impl OpenTable {
         // SAFETY: the state outlives the indexes; its memory is where they are kept.
         unsafe {
             if !self.indexes.is_empty() && self.reopen_indexes() {
-                return;
+                return super::dropped_indexes::leave_out(self.result);
             }
             let (result, memory) = (self.result, (*self.estate).es_query_cxt);
             unguarded::guarded(|| {
@@ -143,6 +143,7 @@ impl OpenTable {
                 unguarded::ExecOpenIndices(result, false);
                 pg_sys::MemoryContextSwitchTo(previous);
             });
+            super::dropped_indexes::leave_out(result);
             if self.cacheable {
                 let count = usize::try_from((*result).ri_NumIndices).unwrap_or(0);
                 let opened =

@@ -238,7 +238,10 @@ impl Applying<'_> {
                     continue;
                 }
                 let form = &*(*index).rd_index;
-                if !(form.indisunique || form.indisexclusion) || !form.indisready {
+                if !(form.indisunique || form.indisexclusion)
+                    || !form.indisready
+                    || super::dropped_indexes::is_left_out(index)
+                {
                     continue;
                 }
                 let known = found.len();

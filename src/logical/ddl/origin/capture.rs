@@ -19,6 +19,7 @@ use super::{entries, expressions, rows, unsupported};
 use crate::guc;
 use crate::logical::catalog::ddl_log::{self, Action, DEFAULT_SET, Entry};
 use crate::logical::catalog::{membership, schema_mode, strict_checks, write_sets};
+use crate::logical::ddl::copied_indexes;
 use crate::logical::ddl::frame::{Captured, Frame, Rows};
 use crate::logical::ddl::observed::{Access, Observed};
 use crate::logical::ddl::replay::{jobs, rerun};
@@ -176,7 +177,15 @@ unsafe fn after(
             privileged(|| prepare::check_requirements(&entry, &run, &facts, &[]))?;
         }
     }
-    privileged(|| locked.freeze_the_rest())?;
+    privileged(|| {
+        locked.freeze_the_rest()?;
+        copied_indexes::remove_dropped(&facts.copied, &frame.observed.relations)?;
+        // Statements within it are replayed after it, and may have changed its indexes.
+        if !facts.copied.is_empty() && frame.nested.is_empty() && schema_mode::is_automatic() {
+            run.copied_indexes = Some(copied_indexes::describe(&frame.observed.relations)?);
+        }
+        Ok(())
+    })?;
     let is_slow = took >= SLOW_BUILD && !facts.scope.needs_freeze && frame.observed.relations.len() == 1;
     let finished = Finished {
         facts: &facts,

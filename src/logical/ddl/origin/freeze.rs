@@ -287,6 +287,7 @@ fn steps(
         Ok(markers) => markers,
         Err(obstacle) => return Ok(Err(obstacle)),
     };
+    crate::pg::injection::point!("freeze_writers_stopped");
     await_markers(&markers, links, deadline)?;
     lock_here(locks, deadline)?;
     markers.insert(held.attempt.group.clone(), waits::write_marker());

@@ -146,7 +146,8 @@ impl Prepared {
         freeze::freeze(&targets, self.facts.scope.needs_freeze, patience)?;
         self.run.needs_freeze = self.facts.scope.needs_freeze && !targets.is_empty();
         self.locked = locked::Before::note(&self.entry.tag, &self.facts)?;
-        self.locked.freeze_views(&self.facts.views, patience)
+        self.locked.freeze_views(&self.facts.views, patience)?;
+        jobs::complete_for(&self.entry.tag, &self.entry.command, &self.facts)
     }
 }
 

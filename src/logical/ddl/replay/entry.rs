@@ -5,7 +5,7 @@ use std::ffi::CStr;
 
 use pg_ha_replication::ddl::text;
 use pgrx::PgSqlErrorCode as Code;
-use pgrx::pg_sys::Oid;
+use pgrx::pg_sys::{Oid, RelationRelationId};
 use pgrx::spi::quote_qualified_identifier;
 
 use super::environment::{in_session_of, require_role};
@@ -224,7 +224,7 @@ fn replay_as_job(entry: &Entry, run: &Run, role: Oid, automatic: bool) -> SqlRes
         .flatten()
     {
         Some(job) => jobs::complete(&job).map(|()| true),
-        None => jobs::complete_for(entry).map(|()| false),
+        None => Ok(false),
     }
 }
 
@@ -313,10 +313,14 @@ fn run_as_on_origin(entry: &Entry, run: &Run) -> SqlResult<()> {
         restricted: !entry.superuser && entry.tag != "REFRESH MATERIALIZED VIEW",
     };
     let execute = || in_session_of(entry, run, || rerun.execute());
-    let obstacles = match obstacles::may_exist()? {
-        true => Obstacles::find(&in_session_of(entry, run, || rerun.subjects())?)?,
-        false => Obstacles::default(),
-    };
+    let mut obstacles = Obstacles::default();
+    if obstacles::may_exist()? || !ddl_jobs::unfinished()?.is_empty() {
+        let mut facts = in_session_of(entry, run, || rerun.facts())?;
+        facts.scope.complete()?;
+        jobs::complete_for(&entry.tag, &entry.command, &facts)?;
+        let copied = facts.copied.iter().map(|table| (RelationRelationId, *table));
+        obstacles = Obstacles::find(&[facts.subjects, facts.scope.objects, copied.collect()].concat())?;
+    }
     let removed = obstacles.overcome(execute)?;
     if !removed.is_empty() {
         let message = format!(

@@ -14,11 +14,16 @@ use super::environment;
 use crate::logical::catalog::ddl_jobs::{self, Failure, Job};
 use crate::logical::catalog::ddl_locks::JOB;
 use crate::logical::catalog::ddl_log::{self, ConcurrentIndex, Entry};
+use crate::logical::catalog::residency::family;
+use crate::logical::ddl::observed::Object;
 use crate::logical::ddl::protocol::Reply;
+use crate::logical::ddl::statement::Facts;
 use crate::logical::ddl::waits::{self, Wait};
+use crate::logical::ddl::{context, copied_indexes};
 use crate::logical::ddl::{private, requirements};
 use crate::node::events::{self, Severity};
 use crate::pg::error::{Report, SqlResult, or_raise};
+use crate::pg::lock::TableLock;
 use crate::pg::{bgworker, index_build, latch, relation, server, session, spi};
 use crate::shmem;
 
@@ -60,7 +65,7 @@ fn in_session_of<R>(job: &Job, work: impl FnOnce() -> R) -> R {
 /// Stops queries from using an index, frees its name, and leaves the rest to the worker.
 pub(crate) fn drop_later(index: Oid, id: i64, entry: &Entry) -> SqlResult<()> {
     index_build::set_valid(index, false);
-    index_build::rename(index, &format!("ha_dropped_{}", index.to_u32()));
+    index_build::rename(index, &ddl_jobs::dropped_name(index));
     Ok(ddl_jobs::add(index, true, id, &entry.to_json()?)?)
 }
 
@@ -76,25 +81,62 @@ pub(super) fn complete(job: &Job) -> SqlResult<()> {
     Ok(ddl_jobs::delete(job.index)?)
 }
 
-/// Completes the builds that a statement may depend on: attaching and clustering take only valid indexes. The origin waits
-/// for jobs, so this is left to do only in a group that has fallen behind.
-pub(super) fn complete_for(entry: &Entry) -> SqlResult<()> {
-    let has = |word| entry.tag.starts_with("ALTER ") && text::has_word(&entry.command, word);
-    let needs_all = has("attach") || has("cluster");
-    if !needs_all && entry.tag != "CREATE INDEX" {
+/// Completes the jobs whose indexes a statement would meet, before it runs, on its origin or in a replay. The origin of a
+/// job waits for it, so this is left to do only in a group that has fallen behind. `facts` has its whole scope. Needs a
+/// superuser.
+pub(in crate::logical::ddl) fn complete_for(tag: &str, command: &str, facts: &Facts) -> SqlResult<()> {
+    let jobs = ddl_jobs::unfinished()?;
+    if jobs.is_empty() {
         return Ok(());
     }
-    for job in ddl_jobs::pending()? {
-        let table = index_build::table_of(job.index)
-            .map(relation::by_oid)
-            .transpose()?
-            .flatten();
-        let is_partition = table.is_some_and(|table| table.partition_root.is_some());
-        if (needs_all || is_partition) && !job.is_drop && !is_unique(job.index)? {
-            complete(&job)?;
+    // It may build their indexes again. It locks their readers out anyway, unless it is an extension's script.
+    let is_rebuilt = |lock: &&TableLock| facts.scope.needs_freeze && (lock.exclusive || facts.runs_script);
+    let locked = facts.scope.tables.iter().filter(is_rebuilt);
+    let rebuilt: Vec<Oid> = locked.flat_map(|lock| family(lock.table)).collect();
+    // Attaching and clustering take only valid indexes.
+    let clustered = facts.table.filter(|_| text::has_word(command, "cluster"));
+    let mut needing_valid: Vec<Oid> = facts
+        .attached
+        .into_iter()
+        .chain(clustered)
+        .flat_map(family)
+        .collect();
+    needing_valid.extend(rebuilt.iter().filter(|_| facts.runs_script));
+    for job in jobs {
+        let (index, table) = (job.index, index_build::table_of(job.index).unwrap_or_default());
+        let may_be_adopted = match &facts.indexed_parent {
+            Some((parent, column)) => family(*parent).contains(&table) && first_column(index)? == *column,
+            None => false,
+        };
+        if job.is_drop {
+            if may_be_adopted
+                || rebuilt.contains(&table)
+                || tag.starts_with("DROP ") && depends_on(index, &facts.subjects)?
+            {
+                copied_indexes::drop_index(index)?;
+            }
+        } else if (may_be_adopted || needing_valid.contains(&table) || needing_valid.contains(&index))
+            && !is_unique(index)?
+        {
+            context::replaying(|| complete(&job))?;
         }
     }
     Ok(())
+}
+
+/// Empty for an expression.
+fn first_column(index: Oid) -> SqlResult<String> {
+    let sql = "SELECT attname::text FROM pg_index JOIN pg_attribute ON (attrelid, attnum) = (indrelid, indkey[0]) \
+                WHERE indexrelid = $1";
+    Ok(spi::read_one(sql, &[index.into()], |row| row.get(1))?.unwrap_or_default())
+}
+
+/// Whether an index would keep one of these objects from being dropped without CASCADE.
+fn depends_on(index: Oid, objects: &[Object]) -> SqlResult<bool> {
+    let sql = "SELECT refclassid, refobjid FROM pg_depend \
+                WHERE classid = 'pg_class'::regclass AND objid = $1 AND deptype = 'n'";
+    let used: Vec<Object> = spi::read(sql, &[index.into()], |row| Ok((row.get(1)?, row.get(2)?)))?;
+    Ok(used.iter().any(|object| objects.contains(object)))
 }
 
 /// The state of the job of an entry in this group.
@@ -130,11 +172,10 @@ pub(crate) fn status(id: i64) -> SqlResult<Reply> {
     }
 }
 
-/// Fails while an index that the cluster has is still invalid here: a dump would leave it out.
+/// Fails while a dump would leave out an index that the cluster has, or have one that is dropped.
 pub(crate) fn require_built() -> SqlResult<()> {
-    if !ddl_log::exists()
-        || ddl_log::building()?.is_none() && ddl_jobs::pending()?.iter().all(|job| job.is_drop)
-    {
+    let is_left_out = |job: &Job| job.is_drop && index_build::is_invalid(job.index);
+    if !ddl_log::exists() || ddl_log::building()?.is_none() && ddl_jobs::pending()?.iter().all(is_left_out) {
         return Ok(());
     }
     Err(Report::new(
@@ -152,6 +193,7 @@ pub(crate) fn run() {
     };
     bgworker::connect(local.database_oid);
     bgworker::at_exit(|_| crate::pg::lock::release_session_locks(), 0);
+    crate::pg::injection::point!("ddl_job_started");
     let next = bgworker::read(|| {
         // The worker of an earlier supervisor may still be running.
         JOB.lock(true);

@@ -5,7 +5,7 @@
 use pg_ha_replication::apply::quarantine::{self, ErrorClass};
 use pgrx::pg_sys::{self, Oid};
 
-use crate::logical::catalog::residency;
+use crate::logical::catalog::{ddl_jobs, residency};
 use crate::logical::ddl::observed::Object;
 use crate::logical::ddl::temporary;
 use crate::pg::error::{Report, SqlResult, sqlstate_text};
@@ -54,6 +54,12 @@ impl Obstacles {
             &[oids.into()],
             |row| Ok((row.get(1)?, row.get(2)?)),
         )?);
+        // The other groups have the index of a pending build.
+        let jobs = ddl_jobs::pending()?;
+        objects.retain(|object| {
+            jobs.iter()
+                .all(|job| job.is_drop || *object != (pg_sys::RelationRelationId, job.index))
+        });
         Ok(Obstacles { objects, unlogged })
     }
 

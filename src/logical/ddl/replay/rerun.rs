@@ -2,33 +2,45 @@
 //! evaluating expressions that could give others here.
 #![allow(unsafe_code)]
 
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::ffi::{c_char, c_void};
 use std::ptr::null_mut;
 
+use pg_ha_replication::ddl::text;
 use pgrx::pg_sys::{self, AlterTableType as Command, ConstrType, NodeTag, ObjectType, Oid};
 
 use crate::logical::catalog::ddl_log::Run;
-use crate::logical::ddl::observed::{Access, Object};
-use crate::logical::ddl::privileged;
-use crate::logical::ddl::statement::examine;
+use crate::logical::ddl::observed::Access;
+use crate::logical::ddl::statement::{Facts, examine};
+use crate::logical::ddl::{copied_indexes, privileged};
 use crate::pg::error::SqlResult;
 use crate::pg::run_as::user_path;
 use crate::pg::utility::{find_table, members, tag_of};
 use crate::pg::{datum, encoding, search_path, server, session, spi};
 
+/// What the running statement has done.
+#[derive(Default)]
+struct Done {
+    /// The first function that it has created or altered.
+    function: Option<Oid>,
+    /// Its new relations.
+    relations: Vec<Oid>,
+}
+
 thread_local! {
-    /// The first function that the running statement has created or altered.
-    static FUNCTION: Cell<Option<Oid>> = const { Cell::new(None) };
+    static DONE: RefCell<Done> = RefCell::default();
 }
 
 /// A report of the object access hook during the run.
 pub(crate) fn note(access: Access) {
-    if let Access::Created(pg_sys::ProcedureRelationId, function, _)
-    | Access::Altered(pg_sys::ProcedureRelationId, function) = access
-    {
-        FUNCTION.set(FUNCTION.get().or(Some(function)));
-    }
+    DONE.with_borrow_mut(|done| match access {
+        Access::Created(pg_sys::ProcedureRelationId, function, _)
+        | Access::Altered(pg_sys::ProcedureRelationId, function) => {
+            done.function.get_or_insert(function);
+        }
+        Access::Created(pg_sys::RelationRelationId, relation, 0) => done.relations.push(relation),
+        _ => {}
+    });
 }
 
 /// A statement, with the role that it runs as.
@@ -106,13 +118,23 @@ impl Parsed {
         }
     }
 
+    fn tag(&self) -> Option<NodeTag> {
+        // SAFETY: null, or a node of the parser.
+        unsafe { self.tree().as_ref() }.map(|node| node.type_)
+    }
+
     /// Whether it creates or updates an extension.
     fn runs_script(&self) -> bool {
-        // SAFETY: null, or a node of the parser.
-        let tag = unsafe { self.tree().as_ref() }.map(|node| node.type_);
         matches!(
-            tag,
+            self.tag(),
             Some(NodeTag::T_CreateExtensionStmt | NodeTag::T_AlterExtensionStmt)
+        )
+    }
+
+    fn creates_table(&self) -> bool {
+        matches!(
+            self.tag(),
+            Some(NodeTag::T_CreateStmt | NodeTag::T_CreateSchemaStmt)
         )
     }
 
@@ -426,7 +448,11 @@ impl Rerun<'_> {
             return Ok(());
         }
         let settings = statement.take_function_settings();
-        FUNCTION.set(None);
+        let copied = match statement.creates_table() && text::has_word(self.command, "like") {
+            true => self.facts()?.copied,
+            false => Vec::new(),
+        };
+        DONE.take();
         self.as_role(|| {
             if !self.run.is_validated {
                 statement.execute();
@@ -445,21 +471,24 @@ impl Rerun<'_> {
                 SqlResult::Ok(())
             })
         })?;
-        if let Some(function) = FUNCTION.get().filter(|_| !settings.is_null()) {
+        let done = DONE.take();
+        if let Some(function) = done.function.filter(|_| !settings.is_null()) {
             self.store_settings(None, || set_function_settings(function, settings));
         }
-        Ok(())
+        match &self.run.copied_indexes {
+            Some(wanted) => privileged(|| copied_indexes::make_equal(&done.relations, wanted, self.role)),
+            None if copied.is_empty() => Ok(()),
+            None => privileged(|| copied_indexes::remove_dropped(&copied, &done.relations)),
+        }
     }
 
-    /// The objects that the statement alters or drops.
-    pub(super) fn subjects(&self) -> SqlResult<Vec<Object>> {
+    pub(super) fn facts(&self) -> SqlResult<Facts> {
         let tree = Parsed::new(self.command).tree();
         if tree.is_null() {
-            return Ok(Vec::new());
+            return Ok(Facts::default());
         }
         // SAFETY: a utility statement from the parser.
-        let facts = self.as_role(|| unsafe { examine(tree) })?;
-        Ok([facts.subjects, facts.scope.objects].concat())
+        self.as_role(|| unsafe { examine(tree) })
     }
 
     fn as_role<R>(&self, work: impl FnOnce() -> R) -> R {
