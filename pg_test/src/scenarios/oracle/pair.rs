@@ -60,6 +60,15 @@ pub(super) struct Pair {
 impl Pair {
     /// Starts the three servers with the same settings.
     pub(super) fn start(stage: &Stage, settings: &[(&str, &str)]) -> Result<Self> {
+        Self::start_with(stage, settings, |plan| plan)
+    }
+
+    /// `change` edits the plan of the two nodes.
+    pub(super) fn start_with(
+        stage: &Stage,
+        settings: &[(&str, &str)],
+        change: impl FnOnce(Plan) -> Plan,
+    ) -> Result<Self> {
         let plan = |count| {
             let usual = [("fsync", "off"), ("autovacuum", "off"), ("ha.retry_min", "100ms")];
             let plan = Plan::nodes(count).database(DATABASE);
@@ -68,7 +77,7 @@ impl Pair {
         };
         let plain = stage.cluster(plan(1).with("shared_preload_libraries", ""))?;
         plain.create_database()?;
-        let cluster = stage.cluster(plan(2))?;
+        let cluster = stage.cluster(change(plan(2)))?;
         let first = cluster.node(1)?;
         template::use_ready_database(first, DATABASE)?;
         let dsn = literal(&first.dsn());

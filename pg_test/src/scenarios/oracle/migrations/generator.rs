@@ -41,6 +41,11 @@ fn query(kind: &str) -> Option<String> {
         "drawn" => columns("attname ~ '^drawn'"),
         "constraint" => "SELECT conname FROM pg_constraint WHERE conrelid = $table".to_owned(),
         "index" => "SELECT indexrelid::regclass::text FROM pg_index WHERE indrelid = $table".to_owned(),
+        "plain_index" => format!(
+            "SELECT name FROM {RELATIONS} WHERE own AND relkind = 'i' AND NOT relispartition
+                AND oid NOT IN (SELECT conindid FROM pg_constraint)"
+        ),
+        "indexed" => relations("own AND relkind = 'r' AND relhasindex"),
         "partition" => "SELECT inhrelid::regclass::text FROM pg_inherits WHERE inhparent = $table".to_owned(),
         "trigger" => "SELECT tgname FROM pg_trigger WHERE tgrelid = $table AND NOT tgisinternal".to_owned(),
         "function" => {
@@ -236,10 +241,18 @@ mod tests {
 
     fn statements(seed: u64) -> Vec<String> {
         let mut generator = Generator::new(seed).unwrap();
-        let sections = ["tables", "types", "superuser"]
-            .into_iter()
-            .chain(["statements"; 50])
-            .cycle();
+        let sections = [
+            "tables",
+            "types",
+            "superuser",
+            "indexes",
+            "jobs",
+            "backlog",
+            "beside_jobs",
+        ]
+        .into_iter()
+        .chain(["statements"; 50])
+        .cycle();
         let mut lookup = |_: &str| Ok(vec!["x".to_owned(), "y".to_owned()]);
         let next = |section| generator.statement(section, &mut lookup).unwrap();
         sections.take(3000).map(next).collect()

@@ -1,6 +1,8 @@
 //! Guards against faults that need several features at once: ordinary roles run seeded random migrations on the two
 //! nodes of a pair in turn, and on a plain server.
 //!
+//! In two variants the other node is held back during a session, and its jobs during the next one too.
+//!
 //! `PG_HA_MIGRATION_SEEDS="7 8"` runs the migrations with these seeds.
 
 pub(crate) mod generator;
@@ -17,20 +19,39 @@ use self::generator::Generator;
 use self::twin::{Outcome, Twin};
 use super::pair::{DATABASE, Pair, Tables};
 use crate::harness::contents::{self, differing};
+use crate::harness::injection::{Armed, Points};
 use crate::harness::sql::SessionCacheGuard;
-use crate::runner::scenario::{Scenario, Stage};
+use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::workload::all_types;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "migrations_fixed",
         "a migration of an ordinary role stops a stream, or ends otherwise than on a plain server",
-        |stage| run(stage, vec![1, 2, 3]),
+        |stage| run(stage, vec![1, 2, 3], Pace::InStep),
     ),
     Scenario::new("migrations_random", "the same with more seeds", |stage| {
         let new = (0..stage.repetitions(0, 200)).map(|_| stage.random(1..1_000_000_000));
-        run(stage, (4..=16).chain(ONCE_FAILED).chain(new).collect())
+        run(
+            stage,
+            (4..=16).chain(ONCE_FAILED).chain(new).collect(),
+            Pace::InStep,
+        )
     })
+    .full_only(),
+    Scenario::new(
+        "migrations_behind",
+        "the same while a node is several statements behind",
+        |stage| run(stage, with_new_seeds(stage, 21..=22), Pace::Behind),
+    )
+    .needs(&[Need::InjectionPoints])
+    .full_only(),
+    Scenario::new(
+        "migrations_parallel",
+        "the same, and parallel writers apply the backlog",
+        |stage| run(stage, with_new_seeds(stage, 31..=32), Pace::BehindWithWriters),
+    )
+    .needs(&[Need::InjectionPoints])
     .full_only(),
     Scenario::new(
         "migrations_every_type",
@@ -67,7 +88,39 @@ const CLEAN_UP: &[&str] = &[
     "DROP ROLE app, owner, deployer",
 ];
 
-fn run(stage: &Stage, mut seeds: Vec<u64>) -> Result<()> {
+/// How the node that does not run a session follows it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pace {
+    InStep,
+    Behind,
+    BehindWithWriters,
+}
+
+fn with_new_seeds(stage: &Stage, fixed: impl Iterator<Item = u64>) -> Vec<u64> {
+    let new = (0..stage.repetitions(0, 30)).map(|_| stage.random(1..1_000_000_000));
+    fixed.chain(new).collect()
+}
+
+/// `points`: those of the two nodes, or none.
+fn start(stage: &Stage, pace: Pace, points: &[Points]) -> Result<Pair> {
+    let settings: &[(&str, &str)] = match pace {
+        Pace::BehindWithWriters => &[("ha.apply_workers", "4"), ("ha.debug_parallel_apply", "on")],
+        _ => &[],
+    };
+    let pair = Pair::start_with(stage, settings, |plan| {
+        (1..)
+            .zip(points)
+            .fold(plan, |plan, (number, points)| points.attach(plan, number))
+    })?;
+    if pace != Pace::InStep {
+        pair.cluster
+            .node(1)?
+            .exec("GRANT SET ON PARAMETER ha.ddl_lock_timeout TO PUBLIC")?;
+    }
+    Ok(pair)
+}
+
+fn run(stage: &Stage, mut seeds: Vec<u64>, pace: Pace) -> Result<()> {
     if let Ok(chosen) = std::env::var("PG_HA_MIGRATION_SEEDS") {
         seeds = chosen
             .split_whitespace()
@@ -76,7 +129,11 @@ fn run(stage: &Stage, mut seeds: Vec<u64>) -> Result<()> {
     }
     let _sessions = SessionCacheGuard::new();
     let (mut failures, mut outcomes) = (Vec::new(), BTreeMap::new());
-    let mut pair = Pair::start(stage, &[])?;
+    let points = match pace {
+        Pace::InStep => Vec::new(),
+        _ => vec![Points::new(stage, "n1")?, Points::new(stage, "n2")?],
+    };
+    let (mut pair, mut covered) = (start(stage, pace, &points)?, Covered::default());
     for (index, seed) in seeds.iter().enumerate() {
         let mut migration = Migration {
             pair: &mut pair,
@@ -86,8 +143,12 @@ fn run(stage: &Stage, mut seeds: Vec<u64>) -> Result<()> {
             ),
             session_start: 0,
             outcomes: &mut outcomes,
+            paused_jobs: None,
         };
-        let Err(error) = migration.run() else { continue };
+        let Err(error) = migration.run(&points, &mut covered) else {
+            continue;
+        };
+        migration.paused_jobs = None;
         fs::create_dir_all(LOGS)?;
         let path = std::path::absolute(format!("{LOGS}/{seed}.sql"))?;
         fs::write(&path, &migration.script)?;
@@ -100,7 +161,7 @@ fn run(stage: &Stage, mut seeds: Vec<u64>) -> Result<()> {
             break;
         }
         pair.release(stage);
-        pair = Pair::start(stage, &[])?;
+        pair = start(stage, pace, &points)?;
     }
     ensure!(failures.is_empty(), "{}", failures.join("\n"));
     let count = |outcome| outcomes.get(&outcome).copied().unwrap_or(0);
@@ -108,8 +169,16 @@ fn run(stage: &Stage, mut seeds: Vec<u64>) -> Result<()> {
         count(Outcome::Done) > count(Outcome::Failed),
         "most statements failed: {outcomes:?}"
     );
+    ensure!(
+        pace == Pace::InStep || covered.pending_jobs > 0,
+        "no job was held back"
+    );
+    ensure!(
+        pace != Pace::BehindWithWriters || covered.parallel_backlogs > 0,
+        "no writer was used"
+    );
     stage.measured(format!(
-        "{} migrations, generated statements: {outcomes:?}",
+        "{} migrations, generated statements: {outcomes:?}, {covered:?}",
         seeds.len()
     ));
     Ok(())
@@ -136,6 +205,7 @@ fn every_type(stage: &Stage) -> Result<()> {
         script: String::new(),
         session_start: 0,
         outcomes: &mut outcomes,
+        paused_jobs: None,
     };
     migration.administer(&[SET_UP, &["GRANT CREATE ON DATABASE regression TO app"]].concat())?;
     for (index, (name, values)) in types.iter().enumerate() {
@@ -163,6 +233,13 @@ fn every_type(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
+/// What the sessions with a node held back have met.
+#[derive(Debug, Default)]
+struct Covered {
+    pending_jobs: i64,
+    parallel_backlogs: i64,
+}
+
 struct Migration<'a> {
     pair: &'a mut Pair,
     generator: Generator,
@@ -171,10 +248,13 @@ struct Migration<'a> {
     /// Where the last session begins in the script.
     session_start: usize,
     outcomes: &'a mut BTreeMap<Outcome, usize>,
+    /// Keeps the other node from doing its jobs.
+    paused_jobs: Option<Armed>,
 }
 
 impl Migration<'_> {
-    fn run(&mut self) -> Result<()> {
+    /// With the nodes' `points`, every third session holds the other node back.
+    fn run(&mut self, points: &[Points], covered: &mut Covered) -> Result<()> {
         self.administer(SET_UP)?;
         for index in 1..=SESSIONS {
             let number = self.generator.random.usize(1..=2);
@@ -184,16 +264,76 @@ impl Migration<'_> {
                 3..=6 => "deployer",
                 _ => "owner",
             };
-            self.session(number, role, |this, twin| match role {
-                "postgres" => this.generated(twin, "superuser").map(drop),
-                _ => this.work(twin, index),
-            })?;
+            match points
+                .get(2 - number)
+                .filter(|_| index % 3 == 0 && role != "postgres")
+            {
+                Some(others) => self.sessions_ahead(number, role, others, covered)?,
+                None => self.session(number, role, |this, twin| match role {
+                    "postgres" => this.generated(twin, "superuser").map(drop),
+                    _ => this.work(twin, index),
+                })?,
+            }
             if index % SESSIONS_PER_DUMP == 0 {
                 self.pair.compare(Tables::All)?;
                 self.no_findings()?;
             }
         }
         self.administer(CLEAN_UP)
+    }
+
+    /// One session while the other node applies nothing, and one while it has not done the jobs of the first.
+    fn sessions_ahead(
+        &mut self,
+        number: usize,
+        role: &str,
+        points: &Points,
+        covered: &mut Covered,
+    ) -> Result<()> {
+        let cluster = Arc::clone(&self.pair.cluster);
+        let other = cluster.node(3 - number)?;
+        let switch =
+            |function: &str| format!("SELECT ha.{function}(subscription_name) FROM ha.status_subscriptions");
+        self.session(number, role, |this, twin| {
+            this.generated(twin, "tables")?;
+            (0..2).try_for_each(|_| this.generated(twin, "indexes").map(drop))
+        })?;
+        let pause = points.pause("ddl_job_started")?;
+        other.exec(&switch("sub_disable"))?;
+        self.session(number, role, |this, twin| {
+            writeln!(
+                this.script,
+                "-- The other node applies nothing during this session, and does no job during the next."
+            )?;
+            twin.go_on_alone()?;
+            let worked = (0..2)
+                .try_for_each(|_| this.generated(twin, "jobs").map(drop))
+                .and_then(|()| this.mixed_work(twin, "backlog"));
+            other.exec(&switch("sub_enable")).and(worked)
+        })?;
+        covered.pending_jobs += other.number("SELECT count(*) FROM ha.ddl_jobs")?;
+        covered.parallel_backlogs +=
+            other.number("SELECT count(*) FROM ha.status_apply WHERE parallel_transactions > 0")?;
+        self.paused_jobs = Some(pause);
+        self.session(number, role, |this, twin| this.mixed_work(twin, "beside_jobs"))?;
+        self.paused_jobs = None;
+        let unfinished =
+            "SELECT (SELECT count(*) FROM ha.ddl_jobs), count(*) FROM pg_class WHERE relname ~ '^ha_dropped'";
+        other.eventually(unfinished, "0 | 0")?;
+        self.pair.compare(Tables::Changed)?;
+        self.no_findings()
+    }
+
+    /// Entries of a section among the usual ones.
+    fn mixed_work(&mut self, twin: &mut Twin, section: &str) -> Result<()> {
+        for _ in 0..self.generator.random.u32(8..16) {
+            match self.generator.random.u32(0..8) {
+                0 => self.transaction(twin)?,
+                1..4 => drop(self.generated(twin, "statements")?),
+                _ => drop(self.generated(twin, section)?),
+            }
+        }
+        Ok(())
     }
 
     fn administer(&mut self, statements: &[&str]) -> Result<()> {
@@ -316,6 +456,10 @@ impl Migration<'_> {
     }
 
     fn send(&mut self, twin: &mut Twin, statement: &str) -> Result<Outcome> {
+        // It would wait for a job of its own.
+        if statement.contains("INDEX CONCURRENTLY") {
+            self.paused_jobs = None;
+        }
         let outcome = twin.run(statement);
         let remark = match &outcome {
             Ok(Outcome::Done) => "",

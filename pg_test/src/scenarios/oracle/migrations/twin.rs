@@ -29,6 +29,8 @@ pub(super) enum Outcome {
 pub(super) struct Twin {
     node: Client,
     plain: Client,
+    /// The other node applies nothing, so a statement that needs it times out.
+    is_alone: bool,
 }
 
 impl Twin {
@@ -46,7 +48,14 @@ impl Twin {
         Ok(Self {
             node: connect(node)?,
             plain: connect(plain)?,
+            is_alone: false,
         })
+    }
+
+    /// From now on a statement that must wait for the other node fails soon, and counts as refused.
+    pub(super) fn go_on_alone(&mut self) -> Result<()> {
+        self.is_alone = true;
+        Ok(self.node.batch_execute("SET ha.ddl_lock_timeout = '200ms'")?)
     }
 
     /// The first column of a query on the plain server alone.
@@ -62,14 +71,19 @@ impl Twin {
     /// Fails unless the outcomes are equal, or the node's is a refusal from the list.
     pub(super) fn run(&mut self, statement: &str) -> Result<Outcome> {
         let found = ask(&mut self.node, statement)?;
-        if let Answer::Failed { sqlstate, message } = &found
-            && refusals::is_refusal(statement, message)
-        {
-            ensure!(
-                refusals::is_listed(statement, message)
-                    && (sqlstate == "0A000" || !message.starts_with(refusals::PREFIX)),
-                "[refusal not listed] {sqlstate}: {message}"
-            );
+        let is_refused = match &found {
+            Answer::Failed { sqlstate, .. } if self.is_alone && sqlstate == "55P03" => true,
+            Answer::Failed { sqlstate, message } if refusals::is_refusal(statement, message) => {
+                ensure!(
+                    refusals::is_listed(statement, message)
+                        && (sqlstate == "0A000" || !message.starts_with(refusals::PREFIX)),
+                    "[refusal not listed] {sqlstate}: {message}"
+                );
+                true
+            }
+            _ => false,
+        };
+        if is_refused {
             let instead = if statement == "COMMIT" {
                 "ROLLBACK"
             } else {
