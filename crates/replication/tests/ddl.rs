@@ -1,6 +1,12 @@
-//! Replicated DDL: every command tag has a class, and the lock never has two holders.
+//! Replicated DDL: every command tag has a class, the lock never has two holders, its holder gives way,
+//! and the messages of earlier releases are read.
+
+use std::time::Duration;
 
 use pg_ha_replication::ddl::ballot::{Attempt, Ballot, Vote, VoteRequest};
+use pg_ha_replication::ddl::deadline::{Budget, Verdict, Wait};
+use pg_ha_replication::ddl::give_way::{DeadlockWatch, Patience, Turns};
+use pg_ha_replication::ddl::protocol::{self, Request};
 use pg_ha_replication::ddl::tags::{self, Class};
 
 /// The union of `tcop/cmdtaglist.h` of PostgreSQL 15 to 18.
@@ -37,6 +43,17 @@ fn the_manual_lists_each_tag_in_its_class() {
     }
 }
 
+/// A seeded source of numbers below a bound.
+fn numbers(seed: u64) -> impl FnMut(usize) -> usize {
+    let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    move |bound| {
+        state ^= state << 13;
+        state ^= state >> 7;
+        state ^= state << 17;
+        (state >> 11) as usize % bound
+    }
+}
+
 #[derive(Default)]
 struct Group {
     vote: Vote,
@@ -52,13 +69,7 @@ struct Group {
 fn the_lock_has_one_holder_who_knows_all_earlier_ddl() {
     let mut commits = 0;
     for seed in 1..=600_u64 {
-        let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15);
-        let mut random = |bound: usize| {
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            (state >> 11) as usize % bound
-        };
+        let mut random = numbers(seed);
         let count = 2 + random(4);
         let mut groups: Vec<Group> = (0..count).map(|_| Group::default()).collect();
         let mut log: Vec<Attempt> = Vec::new();
@@ -129,4 +140,97 @@ fn the_lock_has_one_holder_who_knows_all_earlier_ddl() {
         }
     }
     assert!(commits > 1000, "only {commits} commits");
+}
+
+const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A report keeps the table for a while. After it, each freeze must drain a steady lag.
+#[test]
+fn a_statement_gives_way_to_a_report_and_outlasts_a_lag() {
+    let mut turns_taken = 0;
+    for seed in 1..=2000 {
+        let mut random = numbers(seed);
+        let [report, lag] = [20_000, 9_000].map(|most| Duration::from_millis(random(most) as u64));
+        let (mut turns, mut now, mut lagged_turns) = (Turns::default(), Duration::ZERO, 0);
+        loop {
+            let limit = turns.patience(Duration::MAX).limit();
+            let mut budget = Budget::by_kind(Duration::from_secs(30), Duration::MAX).with_patience(limit);
+            let (began, drained_at) = (now, now.max(report) + lag);
+            let mut verdict = Verdict::Continue;
+            while verdict != Verdict::Stop && now < drained_at {
+                let wait = if now < report { Wait::Lock } else { Wait::Progress };
+                now += LOOK_INTERVAL / (1 + random(10) as u32);
+                verdict = budget.check(wait, now - began);
+                let has_held_others_up =
+                    wait == Wait::Lock && now - began > Duration::from_secs(2) + LOOK_INTERVAL;
+                assert!(!has_held_others_up, "seed {seed}");
+            }
+            turns_taken += 1;
+            let Patience::Exhausted(wait) = Patience::after(budget.gave_way()) else {
+                assert!(now >= drained_at, "seed {seed}: the statement has timed out");
+                break;
+            };
+            turns.gave_way(wait);
+            lagged_turns += u32::from(wait == Wait::Progress);
+            assert!(lagged_turns <= 4, "seed {seed}: the lag starves the statement");
+        }
+    }
+    assert!(turns_taken > 10_000, "only {turns_taken} turns");
+}
+
+#[test]
+fn only_a_lasting_wait_for_a_firm_holder_is_a_deadlock() {
+    let mut deadlocks = 0;
+    for seed in 1..=2000 {
+        let (mut random, mut watch, mut in_a_row) = (numbers(seed), DeadlockWatch::default(), 0);
+        for look in 0..20 {
+            let (blocks_applier, holder_gives_way) = (random(8) > 0, random(8) == 0);
+            in_a_row = if blocks_applier && !holder_gives_way {
+                in_a_row + 1
+            } else {
+                0
+            };
+            let is_deadlock = watch.is_deadlock(LOOK_INTERVAL * look, blocks_applier, holder_gives_way);
+            assert_eq!(is_deadlock, in_a_row > 5, "seed {seed}");
+            deadlocks += u32::from(is_deadlock);
+        }
+    }
+    assert!(deadlocks > 1000, "only {deadlocks} deadlocks");
+}
+
+type Reply = protocol::Reply<()>;
+
+#[test]
+fn replies_of_release_0_3_are_read() {
+    let vote = serde_json::from_str(r#"{"vote":{"holder":null,"position":7}}"#);
+    assert!(matches!(
+        vote,
+        Ok(Reply::Vote {
+            vote: Vote {
+                holder: None,
+                position: 7
+            },
+            traits: None
+        })
+    ));
+    let pending = serde_json::from_str(r#"{"pending":{"reason":"x","progress":false}}"#);
+    assert!(matches!(pending, Ok(Reply::Pending { for_lock: false, .. })));
+}
+
+#[test]
+fn requests_of_release_0_2_are_read() {
+    let freeze = r#"{"freeze":{"attempt":"a","tables":[{"name":["public","t"],"exclusive":true}]}}"#;
+    let request = serde_json::from_str(freeze);
+    assert!(matches!(request, Ok(Request::Freeze { tables, terms: None, .. }) if tables[0].exclusive));
+}
+
+#[test]
+fn the_kind_of_a_wait_reaches_the_sender() {
+    for wait in [Wait::Lock, Wait::Progress, Wait::Stall] {
+        let sent = serde_json::to_string(&Reply::pending(wait, "x")).unwrap();
+        assert_eq!(
+            serde_json::from_str::<Reply>(&sent).unwrap().awaited(),
+            Some((wait, "x"))
+        );
+    }
 }

@@ -3,8 +3,8 @@
 //! A row whose index is gone is outdated and counts for nothing. So is that of a build whose index has become valid by other
 //! means. A drop goes on in that case: REINDEX, TRUNCATE and VACUUM FULL make a table's indexes valid again.
 
+pub(crate) use pg_ha_replication::ddl::protocol::Failure;
 use pgrx::pg_sys::Oid;
-use serde::{Deserialize, Serialize};
 
 use super::membership::extension_relation;
 use crate::pg::error::{Report, code_of_sqlstate, sqlstate_text};
@@ -31,31 +31,21 @@ pub(crate) struct Job {
     pub(crate) failure: Option<Failure>,
 }
 
-/// An error, as one process or group reports it to another.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Failure {
-    pub(crate) sqlstate: String,
-    pub(crate) message: String,
-    pub(crate) detail: Option<String>,
+pub(crate) fn failure_of(error: &Report) -> Failure {
+    Failure {
+        sqlstate: sqlstate_text(error.code()),
+        message: error.message().to_owned(),
+        detail: error.detail_text().map(str::to_owned),
+    }
 }
 
-impl Failure {
-    pub(crate) fn of(error: &Report) -> Failure {
-        Failure {
-            sqlstate: sqlstate_text(error.code()),
-            message: error.message().to_owned(),
-            detail: error.detail_text().map(str::to_owned),
-        }
-    }
-
-    /// The error for the session on the origin.
-    pub(crate) fn in_group(self, group: &str) -> Report {
-        let message = format!("{} in group \"{group}\"", self.message);
-        let detail = self
-            .detail
-            .unwrap_or_else(|| "The statement has run without that error on its origin.".to_owned());
-        Report::new(code_of_sqlstate(&self.sqlstate), message).detail(detail)
-    }
+/// The error for the session on the origin.
+pub(crate) fn error_in_group(failure: Failure, group: &str) -> Report {
+    let message = format!("{} in group \"{group}\"", failure.message);
+    let detail = failure
+        .detail
+        .unwrap_or_else(|| "The statement has run without that error on its origin.".to_owned());
+    Report::new(code_of_sqlstate(&failure.sqlstate), message).detail(detail)
 }
 
 /// Whether the catalog has the table, as from 0.4.0.

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use pg_ha_replication::ddl::ballot::{Attempt, Vote};
+pub(crate) use pg_ha_replication::ddl::protocol::{Dependency, TableName};
 use pgrx::pg_sys;
 use serde::{Deserialize, Serialize};
 
@@ -46,9 +47,6 @@ pub(crate) const DEFAULT_SET: &str = "ddl_sql";
 
 /// How many entries the log keeps.
 const KEPT_ENTRIES: i64 = 10_000;
-
-/// A table's schema and name, by which other nodes find it.
-pub(crate) type TableName = (String, String);
 
 /// One entry of the log, as it is sent and stored.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -166,16 +164,6 @@ pub(crate) struct Run {
 impl Run {
     /// The key in `settings` of the schemas that the origin has searched. The temporary schema is not among them.
     pub(crate) const SCHEMAS: &str = "search_path";
-}
-
-/// An entry in the log of another database.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Dependency {
-    /// The uid of the sender's group in that database, which identifies it whatever its name.
-    pub(crate) group_uid: String,
-    pub(crate) position: i64,
-    /// A time at which the sender had the entry.
-    pub(crate) at: i64,
 }
 
 /// What the origin has computed for existing rows, so that other nodes evaluate nothing. Release 0.2.0 ignores it.

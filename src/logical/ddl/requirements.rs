@@ -27,153 +27,148 @@ const ONLY_ADMINISTERS: &str = r#"to_jsonb(m) @> '{"inherit_option": false, "set
 
 const THIS_DATABASE: &str = "(SELECT oid FROM pg_database WHERE datname = current_database())";
 
-impl Requirement {
-    /// Whether it holds on this node. Needs a superuser.
-    pub(super) fn holds(&self) -> SqlResult<bool> {
-        let exists = |from: &str, arguments: &[&str]| -> SqlResult<bool> {
-            let arguments: Vec<_> = arguments.iter().map(|text| (*text).into()).collect();
-            Ok(spi::read_one(&format!("SELECT FROM {from}"), &arguments, |_| Ok(()))?.is_some())
-        };
-        let role_with = |condition: &str, role: &str| {
-            exists(
-                &format!("pg_authid r WHERE rolname::text = $1 AND {condition}"),
-                &[role],
-            )
-        };
-        match self {
-            Self::Role(role) => role_with("true", role),
-            Self::Attribute { role, attribute } => exists(
-                &format!("pg_authid r, {ATTRIBUTES} WHERE rolname::text = $1 AND attribute = $2"),
-                &[role, attribute],
-            ),
-            // Before version 16, CREATEROLE manages other roles without the admin option.
-            Self::Member {
-                role, admin: true, ..
-            } if versions::own() < 16 && role_with("rolcreaterole", role)? => Ok(true),
-            Self::Member { role, of, admin } => exists(
-                "pg_authid r, pg_authid g \
-                  WHERE (r.rolname::text, g.rolname::text) = ($1, $2) AND pg_has_role(r.oid, g.oid, $3)",
-                &[
-                    role,
-                    of,
-                    if *admin {
-                        "MEMBER WITH ADMIN OPTION"
-                    } else {
-                        "MEMBER"
-                    },
-                ],
-            ),
-            Self::DatabaseOwner(role) => role_with("pg_has_role(r.oid, 'pg_database_owner', 'USAGE')", role),
-            Self::DatabaseCreate(role) => role_with(
-                "has_database_privilege(r.oid, current_database(), 'CREATE')",
+/// Whether a requirement holds on this node. Needs a superuser.
+pub(super) fn holds(requirement: &Requirement) -> SqlResult<bool> {
+    let exists = |from: &str, arguments: &[&str]| -> SqlResult<bool> {
+        let arguments: Vec<_> = arguments.iter().map(|text| (*text).into()).collect();
+        Ok(spi::read_one(&format!("SELECT FROM {from}"), &arguments, |_| Ok(()))?.is_some())
+    };
+    let role_with = |condition: &str, role: &str| {
+        exists(
+            &format!("pg_authid r WHERE rolname::text = $1 AND {condition}"),
+            &[role],
+        )
+    };
+    match requirement {
+        Requirement::Role(role) => role_with("true", role),
+        Requirement::Attribute { role, attribute } => exists(
+            &format!("pg_authid r, {ATTRIBUTES} WHERE rolname::text = $1 AND attribute = $2"),
+            &[role, attribute],
+        ),
+        // Before version 16, CREATEROLE manages other roles without the admin option.
+        Requirement::Member {
+            role, admin: true, ..
+        } if versions::own() < 16 && role_with("rolcreaterole", role)? => Ok(true),
+        Requirement::Member { role, of, admin } => exists(
+            "pg_authid r, pg_authid g \
+              WHERE (r.rolname::text, g.rolname::text) = ($1, $2) AND pg_has_role(r.oid, g.oid, $3)",
+            &[
                 role,
-            ),
-            Self::UnusedRole(role) => {
-                let used = format!(
-                    "EXISTS (SELECT FROM pg_shdepend \
-                              WHERE refclassid = 'pg_authid'::regclass AND refobjid = r.oid \
-                                AND CASE dbid WHEN {THIS_DATABASE} \
-                                    THEN starts_with((pg_identify_object(classid, objid, 0)).schema, 'pg_temp') \
-                                    WHEN 0 THEN classid = 'pg_tablespace'::regclass \
-                                                OR classid = 'pg_database'::regclass AND objid <> {THIS_DATABASE} \
-                                    ELSE true END)"
-                );
-                Ok(!role_with(&used, role)?)
-            }
-            // A role that is missing is about to be created, or is reported by itself.
-            Self::Tablespace { name, role } => exists(
-                "pg_tablespace t LEFT JOIN pg_authid r ON rolname::text = $2 \
-                  WHERE spcname::text = $1 AND has_tablespace_privilege(r.oid, t.oid, 'CREATE') IS NOT FALSE",
-                &[name, role],
-            ),
-            Self::Collation(name) => exists(
-                "pg_collation WHERE collname::text = $1 AND collnamespace = 'pg_catalog'::regnamespace",
-                &[name],
-            ),
-            Self::Extension { name, version } => exists(
-                "pg_available_extension_versions WHERE name::text = $1 AND version = $2",
-                &[name, version],
-            ),
-            Self::NoOwnRows((schema, name)) => {
-                let Some(table) = session::find_relation(schema, name) else {
-                    return Ok(true);
-                };
-                // The rows that SET UNLOGGED kept were written together with the table's catalog row.
-                let sql = "SELECT xmin::text::bigint FROM pg_class WHERE oid = $1 AND relpersistence = 'u'";
-                let rewriter: Option<i64> = spi::read_one(sql, &[table.into()], |row| row.get(1))?;
-                Ok(rewriter.is_none_or(|rewriter| !storage::has_local_rows(table, rewriter as u32)))
-            }
+                of,
+                if *admin {
+                    "MEMBER WITH ADMIN OPTION"
+                } else {
+                    "MEMBER"
+                },
+            ],
+        ),
+        Requirement::DatabaseOwner(role) => {
+            role_with("pg_has_role(r.oid, 'pg_database_owner', 'USAGE')", role)
+        }
+        Requirement::DatabaseCreate(role) => role_with(
+            "has_database_privilege(r.oid, current_database(), 'CREATE')",
+            role,
+        ),
+        Requirement::UnusedRole(role) => {
+            let used = format!(
+                "EXISTS (SELECT FROM pg_shdepend \
+                          WHERE refclassid = 'pg_authid'::regclass AND refobjid = r.oid \
+                            AND CASE dbid WHEN {THIS_DATABASE} \
+                                THEN starts_with((pg_identify_object(classid, objid, 0)).schema, 'pg_temp') \
+                                WHEN 0 THEN classid = 'pg_tablespace'::regclass \
+                                            OR classid = 'pg_database'::regclass AND objid <> {THIS_DATABASE} \
+                                ELSE true END)"
+            );
+            Ok(!role_with(&used, role)?)
+        }
+        // A role that is missing is about to be created, or is reported by itself.
+        Requirement::Tablespace { name, role } => exists(
+            "pg_tablespace t LEFT JOIN pg_authid r ON rolname::text = $2 \
+              WHERE spcname::text = $1 AND has_tablespace_privilege(r.oid, t.oid, 'CREATE') IS NOT FALSE",
+            &[name, role],
+        ),
+        Requirement::Collation(name) => exists(
+            "pg_collation WHERE collname::text = $1 AND collnamespace = 'pg_catalog'::regnamespace",
+            &[name],
+        ),
+        Requirement::Extension { name, version } => exists(
+            "pg_available_extension_versions WHERE name::text = $1 AND version = $2",
+            &[name, version],
+        ),
+        Requirement::NoOwnRows((schema, name)) => {
+            let Some(table) = session::find_relation(schema, name) else {
+                return Ok(true);
+            };
+            // The rows that SET UNLOGGED kept were written together with the table's catalog row.
+            let sql = "SELECT xmin::text::bigint FROM pg_class WHERE oid = $1 AND relpersistence = 'u'";
+            let rewriter: Option<i64> = spi::read_one(sql, &[table.into()], |row| row.get(1))?;
+            Ok(rewriter.is_none_or(|rewriter| !storage::has_local_rows(table, rewriter as u32)))
         }
     }
+}
 
-    /// The error for a statement whose requirement a group does not meet.
-    fn unmet(&self, tag: &str, group: &str) -> Report {
-        let database = server::database_name(server::database_oid()).unwrap_or_default();
-        let here = |command: String| {
+/// The error for a statement whose requirement a group does not meet.
+fn unmet(requirement: &Requirement, tag: &str, group: &str) -> Report {
+    let database = server::database_name(server::database_oid()).unwrap_or_default();
+    let here = |command: String| {
+        format!("Run {command} in database \"{database}\". Statements in other databases are not replicated.")
+    };
+    let quoted = |name: &String| quote_identifier(name);
+    let (fact, hint) = match requirement {
+        Requirement::Role(role) => (
+            format!("role \"{role}\" does not exist"),
             format!(
-                "Run {command} in database \"{database}\". Statements in other databases are not replicated."
+                "Create the role there too. Roles are replicated only if you create them in database \"{database}\"."
+            ),
+        ),
+        Requirement::Attribute { role, attribute } => (
+            format!("role \"{role}\" lacks the attribute {attribute}"),
+            here(format!("ALTER ROLE {} {attribute}", quoted(role))),
+        ),
+        Requirement::Member { role, of, admin } => {
+            let option = if *admin { " WITH ADMIN OPTION" } else { "" };
+            (
+                format!(
+                    "role \"{role}\" is not a member of \"{of}\"{}",
+                    option.to_lowercase()
+                ),
+                here(format!("GRANT {} TO {}{option}", quoted(of), quoted(role))),
             )
-        };
-        let quoted = |name: &String| quote_identifier(name);
-        let (fact, hint) = match self {
-            Self::Role(role) => (
-                format!("role \"{role}\" does not exist"),
-                format!(
-                    "Create the role there too. Roles are replicated only if you create them in database \"{database}\"."
-                ),
-            ),
-            Self::Attribute { role, attribute } => (
-                format!("role \"{role}\" lacks the attribute {attribute}"),
-                here(format!("ALTER ROLE {} {attribute}", quoted(role))),
-            ),
-            Self::Member { role, of, admin } => {
-                let option = if *admin { " WITH ADMIN OPTION" } else { "" };
-                (
-                    format!(
-                        "role \"{role}\" is not a member of \"{of}\"{}",
-                        option.to_lowercase()
-                    ),
-                    here(format!("GRANT {} TO {}{option}", quoted(of), quoted(role))),
-                )
-            }
-            Self::DatabaseOwner(role) => (
-                format!("role \"{role}\" does not own the database"),
-                here("ALTER DATABASE with OWNER TO again".to_owned()),
-            ),
-            Self::DatabaseCreate(role) => (
-                format!("role \"{role}\" lacks the privilege CREATE on the database"),
-                here(format!(
-                    "GRANT CREATE ON DATABASE {} TO {}",
-                    quoted(&database),
-                    quoted(role)
-                )),
-            ),
-            Self::UnusedRole(role) => (
-                format!(
-                    "role \"{role}\" has temporary objects, or objects or privileges outside this database"
-                ),
-                "End its sessions there, and run DROP OWNED in each other database.".to_owned(),
-            ),
-            Self::Tablespace { name, role } => (
-                format!("tablespace \"{name}\" does not exist, or role \"{role}\" may not use it"),
-                "Create the tablespace on each group, with the same grants.".to_owned(),
-            ),
-            Self::Collation(name) => (
-                format!("collation \"{name}\" does not exist"),
-                "Install the locale there, and run pg_import_system_collations().".to_owned(),
-            ),
-            Self::Extension { name, version } => (
-                format!("version {version} of extension \"{name}\" is not available"),
-                "Install the extension's files on each server.".to_owned(),
-            ),
-            Self::NoOwnRows((_, name)) => (
-                format!("unlogged table \"{name}\" has rows of its own"),
-                "All nodes would get this node's rows instead. Run TRUNCATE on the table there first."
-                    .to_owned(),
-            ),
-        };
-        refusal(tag, format!("In group \"{group}\", {fact}."), hint)
-    }
+        }
+        Requirement::DatabaseOwner(role) => (
+            format!("role \"{role}\" does not own the database"),
+            here("ALTER DATABASE with OWNER TO again".to_owned()),
+        ),
+        Requirement::DatabaseCreate(role) => (
+            format!("role \"{role}\" lacks the privilege CREATE on the database"),
+            here(format!(
+                "GRANT CREATE ON DATABASE {} TO {}",
+                quoted(&database),
+                quoted(role)
+            )),
+        ),
+        Requirement::UnusedRole(role) => (
+            format!("role \"{role}\" has temporary objects, or objects or privileges outside this database"),
+            "End its sessions there, and run DROP OWNED in each other database.".to_owned(),
+        ),
+        Requirement::Tablespace { name, role } => (
+            format!("tablespace \"{name}\" does not exist, or role \"{role}\" may not use it"),
+            "Create the tablespace on each group, with the same grants.".to_owned(),
+        ),
+        Requirement::Collation(name) => (
+            format!("collation \"{name}\" does not exist"),
+            "Install the locale there, and run pg_import_system_collations().".to_owned(),
+        ),
+        Requirement::Extension { name, version } => (
+            format!("version {version} of extension \"{name}\" is not available"),
+            "Install the extension's files on each server.".to_owned(),
+        ),
+        Requirement::NoOwnRows((_, name)) => (
+            format!("unlogged table \"{name}\" has rows of its own"),
+            "All nodes would get this node's rows instead. Run TRUNCATE on the table there first.".to_owned(),
+        ),
+    };
+    refusal(tag, format!("In group \"{group}\", {fact}."), hint)
 }
 
 /// The requirements of a statement that is about to run.
@@ -208,7 +203,7 @@ pub(super) fn of_statement(entry: &Entry, run: &Run) -> SqlResult<Vec<Requiremen
             .map(Requirement::Collation),
     );
     for candidate in candidates {
-        if candidate.holds()? {
+        if holds(&candidate)? {
             found.push(candidate);
         }
     }
@@ -342,7 +337,7 @@ pub(super) fn check(
             let position = held.position;
             link.ask_until(&Request::Await { position }, &mut Deadline::configured())?;
             if let Some(requirement) = first_unmet(link, &request)? {
-                return Err(requirement.unmet(tag, &link.group));
+                return Err(unmet(&requirement, tag, &link.group));
             }
         }
         Ok(())

@@ -3,6 +3,8 @@
 pub mod ballot;
 pub mod deadline;
 pub mod freeze;
+pub mod give_way;
+pub mod protocol;
 pub mod roles;
 pub mod tags;
 pub mod text;

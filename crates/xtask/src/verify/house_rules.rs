@@ -96,6 +96,12 @@ pub(crate) fn scan_file(name: &str, text: &str) -> Vec<String> {
                 "a file that allows unsafe code must be listed in unsafe_files.txt",
             );
         }
+        if name.starts_with("src/") && ["#[test]", "#[cfg(test)]"].iter().any(|mark| code.contains(mark)) {
+            report(
+                number,
+                "a test in src/ never runs: move its subject to a pure crate",
+            );
+        }
         if !version_file && mentions_version(with_strings) {
             report(number, "a PostgreSQL version's cfg outside src/pg/compat");
         }
@@ -165,6 +171,13 @@ mod tests {
         assert!(sentences("src/pg/compat.rs", &cfg).is_empty());
         assert!(sentences("src/pg/compat/walreceiver.rs", &cfg).is_empty());
         assert!(sentences("src/lib.rs", &format!("// {cfg}")).is_empty());
+    }
+
+    #[test]
+    fn the_extension_has_no_unit_tests() {
+        assert_eq!(sentences("src/status/mod.rs", "#[test]\nfn f() {}").len(), 1);
+        assert!(sentences("src/status/mod.rs", "// #[test]").is_empty());
+        assert!(sentences("crates/model/src/time.rs", "#[test]\nfn f() {}").is_empty());
     }
 
     #[test]

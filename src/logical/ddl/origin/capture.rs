@@ -6,13 +6,13 @@
 
 use std::time::{Duration, Instant};
 
+use pg_ha_replication::ddl::give_way::Patience;
 use pg_ha_replication::ddl::tags::{self, Class};
 use pg_ha_replication::ddl::text;
 use pgrx::pg_sys;
 
 use super::deferred::Kind;
 use super::effects::Finished;
-use super::freeze::Patience;
 use super::lock::{self, Turn};
 use super::prepare::{self, Prepared};
 use super::{entries, expressions, rows, unsupported};

@@ -4,12 +4,13 @@
 //! node has the lock. Its own table locks then keep what it uses.
 //! Other groups build or drop a concurrent index as [`jobs`], for which the session waits.
 
+use pg_ha_replication::ddl::give_way::Patience;
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 use pgrx::spi::quote_qualified_identifier;
 
 use super::effects::{self, concurrent_index};
-use super::freeze::{self, Patience};
+use super::freeze;
 use super::lock::{self, Turn};
 use super::{entries, rows};
 use crate::logical::catalog::ddl_log::{self, Action, Entry, Run, TableName};
@@ -178,7 +179,7 @@ impl Deferred {
             index_build::set_valid(index, false);
             let job = privileged(|| Ok(ddl_jobs::of_index(index)?))?;
             if let Some(failure) = job.and_then(|job| job.failure) {
-                return Err(failure.in_group(&local_identity()?.group_name));
+                return Err(ddl_jobs::error_in_group(failure, &local_identity()?.group_name));
             }
         }
         if self.kind == Kind::Refresh {
@@ -353,7 +354,7 @@ fn await_jobs(id: i64, required: bool) -> SqlResult<Option<Report>> {
             // A build waits for the snapshots of all transactions, and so it would for a long one of this session.
             xact::commit_and_begin();
             let waited = match privileged(ask) {
-                Ok(Reply::Failed(failure)) => return Ok(Some(failure.in_group(&group))),
+                Ok(Reply::Failed(failure)) => return Ok(Some(ddl_jobs::error_in_group(failure, &group))),
                 Ok(reply) => match reply.awaited() {
                     Some((wait, reason)) => {
                         deadline.check(wait, || format!("Group \"{group}\" is waiting for {reason}."))
@@ -436,7 +437,7 @@ fn validate(index: Oid, id: i64, first: &Entry, patience: &mut Patience) -> SqlR
     })?;
     for (group, reply) in replies {
         if let Reply::Failed(failure) = reply {
-            return Ok(Some(failure.in_group(&group)));
+            return Ok(Some(ddl_jobs::error_in_group(failure, &group)));
         }
     }
     index_build::set_valid(index, true);

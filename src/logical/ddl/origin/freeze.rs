@@ -15,6 +15,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use pg_ha_replication::ddl::give_way::Patience;
 use pgrx::pg_sys::Oid;
 
 use crate::guc;
@@ -38,17 +39,6 @@ const MAX_WIDENINGS: usize = 5;
 
 thread_local! {
     static OPTIONAL_FAILED_AT: Cell<Option<Instant>> = const { Cell::new(None) };
-}
-
-/// Whether a statement gives way while its freeze waits.
-#[derive(Clone, Copy)]
-pub(super) enum Patience {
-    /// It does not: the transaction has done something under the DDL lock that cannot be repeated.
-    Unlimited,
-    /// Its first freeze gives way after this time.
-    Limited(Duration),
-    /// That freeze has given way, during this kind of wait.
-    Exhausted(Wait),
 }
 
 /// Freezes the tables in all other groups until they have applied this transaction. Returns whether it did.
@@ -109,16 +99,11 @@ fn giving_way<R>(
     deadline: Deadline,
     freeze: impl FnOnce(&mut Deadline) -> R,
 ) -> (R, Deadline) {
-    let limit = match *patience {
-        Patience::Limited(limit) => Some(limit),
-        _ => None,
-    };
+    let limit = patience.limit();
     let mut deadline = deadline.with_patience(limit);
     limit.inspect(|_| FIRM.unlock(false));
     let outcome = freeze(&mut deadline);
-    *patience = deadline
-        .gave_way()
-        .map_or(Patience::Unlimited, Patience::Exhausted);
+    *patience = Patience::after(deadline.gave_way());
     if limit.is_some() && deadline.gave_way().is_none() {
         FIRM.lock(false);
     }

@@ -9,15 +9,16 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use pg_ha_replication::ddl::ballot::{Attempt, Ballot};
+use pg_ha_replication::ddl::give_way::{DeadlockWatch, Patience, Turns};
 use pgrx::PgSqlErrorCode as Code;
 
-use super::freeze::{self, Patience};
+use super::freeze;
 use super::trial;
 use crate::guc;
 use crate::logical::catalog::ddl_locks::{self, ATTEMPT, FIRM};
 use crate::logical::catalog::ddl_log::{self, END_MESSAGE};
 use crate::logical::catalog::schema_mode;
-use crate::logical::ddl::links::{self, Link, REQUEST_WAIT};
+use crate::logical::ddl::links::{self, Link};
 use crate::logical::ddl::protocol::{Reply, Request};
 use crate::logical::ddl::replay::lost;
 use crate::logical::ddl::transaction::{self, Held};
@@ -27,15 +28,10 @@ use crate::logical::ddl::{bookkeeping, freeze_lost, local_identity, privileged, 
 use crate::pg::error::{Report, SqlResult, sentence};
 use crate::pg::{self, latch, origin, server, session, spi, subxact, xact};
 
-/// How long a session may keep an applier waiting while it waits for another group's attempt. That attempt needs the
-/// applier to finish, or this one needs it afterwards.
-const DEADLOCK_TIMEOUT: Duration = Duration::from_millis(500);
-
 /// When the holder first checks whether the DDL that it waits for is lost, and the time between later checks.
 const LOSS_CHECKS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(1));
 
-/// How long a first statement waits before it gives way, and the time that it leaves to others.
-const FIRST_PATIENCE: Duration = Duration::from_secs(1);
+/// The time that a statement leaves to others when it gives way.
 const TURN_OF_OTHERS: Duration = Duration::from_millis(100);
 
 /// Who is in the way of an attempt.
@@ -109,9 +105,9 @@ pub(super) fn with_lock<R>(mut prepare: impl FnMut(&mut Patience) -> SqlResult<T
     if is_held() {
         return prepare(&mut Patience::Unlimited).map(|(Turn::Keep(result) | Turn::Release(result))| result);
     }
-    let (mut deadline, mut patience) = (None, FIRST_PATIENCE);
+    let (mut deadline, mut turns) = (None, Turns::default());
     loop {
-        let (wait, error) = match prepare_once(&mut prepare, &mut deadline, patience) {
+        let (wait, error) = match prepare_once(&mut prepare, &mut deadline, turns) {
             Outcome::Kept(result) | Outcome::Released(result) => return Ok(result),
             Outcome::Failed(error) => return Err(error),
             Outcome::GaveWay(wait, error) => (wait, error),
@@ -119,12 +115,7 @@ pub(super) fn with_lock<R>(mut prepare: impl FnMut(&mut Patience) -> SqlResult<T
         let deadline = deadline.get_or_insert_with(Deadline::configured);
         let detail = error.detail_text().unwrap_or_default();
         deadline.check(wait, || detail.to_owned())?;
-        // A longer wait in a table's queue would hold up the stream. A steady lag may need a longer freeze.
-        patience = if wait == Wait::Lock {
-            patience.max(REQUEST_WAIT)
-        } else {
-            patience * 2
-        };
+        turns.gave_way(wait);
         waits::poll(TURN_OF_OTHERS, || false);
         privileged(|| links::with_current(|links| freeze::catch_up(links, deadline)))?;
     }
@@ -135,12 +126,12 @@ pub(super) fn with_lock<R>(mut prepare: impl FnMut(&mut Patience) -> SqlResult<T
 fn prepare_once<R>(
     prepare: impl FnOnce(&mut Patience) -> SqlResult<Turn<R>>,
     deadline: &mut Option<Deadline>,
-    patience: Duration,
+    turns: Turns,
 ) -> Outcome<R> {
     let ended = subxact::run(|| {
         acquire(None).map_err(Outcome::Failed)?;
         let left = deadline.get_or_insert_with(Deadline::configured).left_for_lock();
-        let mut patience = Patience::Limited(patience.min(left));
+        let mut patience = turns.patience(left);
         match (prepare(&mut patience), patience) {
             (Ok(Turn::Keep(result)), _) => Ok(Outcome::Kept(result)),
             (Ok(Turn::Release(result)), _) => Err(Outcome::Released(result)),
@@ -210,7 +201,7 @@ fn attach(held: Held) {
 
 fn collect(joining: Option<&str>, yields: bool) -> SqlResult<Held> {
     let group = local_identity()?.group_name;
-    let (mut deadline, mut blocking_since) = (None, None);
+    let (mut deadline, mut watch, began) = (None, DeadlockWatch::default(), Instant::now());
     loop {
         take_turn(yields)?;
         let deadline = deadline.get_or_insert_with(Deadline::configured);
@@ -227,11 +218,9 @@ fn collect(joining: Option<&str>, yields: bool) -> SqlResult<Held> {
         };
         ATTEMPT.unlock(false);
         FIRM.unlock(false);
-        match privileged(|| waits::require_not_blocking(None)) {
-            Ok(()) => blocking_since = None,
-            Err(_) if obstacle.gives_way => blocking_since = None,
-            Err(_) if blocking_since.get_or_insert_with(Instant::now).elapsed() < DEADLOCK_TIMEOUT => {}
-            Err(deadlock) => return Err(deadlock),
+        let not_blocking = privileged(|| waits::require_not_blocking(None));
+        if watch.is_deadlock(began.elapsed(), not_blocking.is_err(), obstacle.gives_way) {
+            not_blocking?;
         }
         deadline.check(obstacle.wait, || obstacle.detail)?;
         // Two groups that ask at the same time both fail. The clock's last digits separate their next attempts.

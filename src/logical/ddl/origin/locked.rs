@@ -2,9 +2,10 @@
 //!
 //! These relations are locked here already. If a change of one is on its way, the statement fails with a deadlock.
 
+use pg_ha_replication::ddl::give_way::Patience;
 use pgrx::pg_sys::{self, Oid};
 
-use super::freeze::{self, Patience};
+use super::freeze;
 use crate::logical::catalog::membership;
 use crate::logical::ddl::statement::{self, Facts};
 use crate::logical::ddl::targets::{Scope, Target};

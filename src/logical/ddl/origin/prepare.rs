@@ -2,11 +2,12 @@
 //! All of it may be rolled back and repeated.
 #![allow(unsafe_code)]
 
+use pg_ha_replication::ddl::give_way::Patience;
 use pg_ha_replication::ddl::text;
 use pgrx::pg_sys;
 
 use super::deferred::{Deferred, Kind};
-use super::freeze::{self, Patience};
+use super::freeze;
 use super::{effects, entries, locked, repeated};
 use crate::logical::catalog::ddl_log::{Action, Entry, Run};
 use crate::logical::ddl::protocol::Requirement;

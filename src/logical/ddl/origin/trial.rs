@@ -5,6 +5,7 @@
 
 use pgrx::PgSqlErrorCode as Code;
 
+use crate::logical::catalog::ddl_jobs;
 use crate::logical::catalog::ddl_log::{Entry, TRIAL_MESSAGE};
 use crate::logical::ddl::protocol::{Reply, Request};
 use crate::logical::ddl::replay::trial::Trial;
@@ -54,13 +55,13 @@ pub(super) fn require_success(held: &Held) -> SqlResult<()> {
             };
             match privileged(|| link.ask_until(&request, &mut deadline)) {
                 Ok(Reply::Failed(failure)) if is_required => {
-                    return Err(failure.in_group(&link.group).hint(
+                    return Err(ddl_jobs::error_in_group(failure, &link.group).hint(
                         "Each group checks its own private rows, so nothing was changed. Correct them in that group. \
                          If this transaction corrects shared rows, commit that first.",
 ));
                 }
                 Ok(Reply::Failed(failure)) => {
-                    return Err(failure.in_group(&link.group).hint(
+                    return Err(ddl_jobs::error_in_group(failure, &link.group).hint(
                         "The statement would fail in that group, which differs from this one, so nothing was changed. \
                          Remove the cause there; ha.schema_diff() shows the differences.",
                     ));

@@ -11,7 +11,7 @@ use pgrx::pg_sys::Oid;
 use pgrx::spi::quote_qualified_identifier;
 
 use super::environment;
-use crate::logical::catalog::ddl_jobs::{self, Failure, Job};
+use crate::logical::catalog::ddl_jobs::{self, Job};
 use crate::logical::catalog::ddl_locks::JOB;
 use crate::logical::catalog::ddl_log::{self, ConcurrentIndex, Entry};
 use crate::logical::catalog::residency::family;
@@ -237,7 +237,8 @@ fn record_failure(job: &Job, error: Report) -> SqlResult<()> {
         return Err(error);
     }
     let name = bgworker::read(|| {
-        ddl_jobs::set_failed(job.index, job.is_drop, Failure::of(&error)).map(|()| relation::label(job.index))
+        ddl_jobs::set_failed(job.index, job.is_drop, ddl_jobs::failure_of(&error))
+            .map(|()| relation::label(job.index))
     })?;
     let verb = if job.is_drop { "drop" } else { "build" };
     let message = format!("could not {verb} index \"{name}\" of another group: {error}");

@@ -57,11 +57,12 @@ fn first_failure(entries: &[Entry], sets: &[String]) -> Option<Failure> {
     if !entries.iter().filter_map(Entry::run).any(private::meets_own_rows) {
         let limit = versions::time_limit(entries).unwrap_or(TIME_LIMIT);
         let error = server::with_time_limit(limit, || try_all(try_entry))?;
-        return (is_certain(&error) || versions::may_explain(&error, entries)).then(|| Failure::of(&error));
+        return (is_certain(&error) || versions::may_explain(&error, entries))
+            .then(|| ddl_jobs::failure_of(&error));
     }
     let error = session::with_any_settings(&[("lock_timeout", LOCK_TIMEOUT)], || try_all(try_on_rows))?;
     error.log_as("pg_ha refuses DDL of another group");
-    Some(private::without_values(Failure::of(&error)))
+    Some(private::without_values(ddl_jobs::failure_of(&error)))
 }
 
 /// Tries an entry on this node's rows. An error may be due to shared rows that the transaction has changed, so the

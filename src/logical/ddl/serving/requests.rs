@@ -10,6 +10,7 @@ use crate::logical::catalog::ddl_log::{self, Dependency, END_MESSAGE};
 use crate::logical::catalog::{ddl_jobs, residency, strict_checks, write_sets};
 use crate::logical::ddl::protocol::{Reply, Request, Requirement};
 use crate::logical::ddl::replay::jobs;
+use crate::logical::ddl::requirements::holds;
 use crate::logical::ddl::waits::{self, BLOCKER_CHECK_INTERVAL, Wait};
 use crate::logical::ddl::{bookkeeping, links, roles, traits};
 use crate::pg::error::SqlResult;
@@ -147,12 +148,12 @@ fn await_position(position: i64) -> SqlResult<Reply> {
 fn check(requirements: Vec<Requirement>) -> SqlResult<Reply> {
     session::accept_catalog_changes();
     for requirement in requirements {
-        if requirement.holds()? {
+        if holds(&requirement)? {
             continue;
         }
         // The DDL that the origin has waited for may not have invalidated the cached memberships and privileges yet.
         session::discard_catalog_caches();
-        if !requirement.holds()? {
+        if !holds(&requirement)? {
             return Ok(Reply::Unmet(requirement));
         }
     }
