@@ -50,6 +50,7 @@ pub(super) struct Deferred {
     position: i64,
     /// The DDL position at which its names were looked up.
     names_position: i64,
+    /// All groups have jobs. Otherwise it is no drop, validation or unique build, and waits for no other group.
     has_jobs: bool,
     /// Otherwise another session of this node had the lock, and its requirements are not checked yet.
     pub(super) began_under_lock: bool,

@@ -38,6 +38,7 @@ const OPTIONAL_PAUSE: Duration = Duration::from_secs(30);
 const MAX_WIDENINGS: usize = 5;
 
 thread_local! {
+    /// When a freeze that was not required last failed in this session.
     static OPTIONAL_FAILED_AT: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 

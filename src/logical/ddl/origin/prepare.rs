@@ -27,8 +27,9 @@ pub(super) struct Prepared {
     pub(super) run: Run,
     /// The mode is automatic, and no group is known to run 0.2.0.
     pub(super) is_current: bool,
+    /// All groups can build and drop indexes as jobs. It implies `is_current`.
     pub(super) has_jobs: bool,
-    /// It adds columns while a group is down.
+    /// It adds columns while a group is down, and therefore needs no freeze. It is not deferred then.
     pub(super) is_late: bool,
     pub(super) deferred: Option<Deferred>,
     pub(super) locked: locked::Before,

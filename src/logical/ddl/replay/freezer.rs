@@ -36,10 +36,11 @@ const MIN_SILENCE: Duration = Duration::from_secs(3);
 thread_local! {
     /// The subscription of this process, if it is an applier.
     static OWN: Cell<Option<(&'static Subscription, &'static ApplierPart)>> = const { Cell::new(None) };
+    /// Its session locks for a freeze. Every abort releases them, and empties this.
     static LOCKS: RefCell<BTreeSet<TableLock>> = const { RefCell::new(BTreeSet::new()) };
 }
 
-/// Whether this process has locks of a freeze, or a pin.
+/// Whether this process has locks of a freeze, or a pin. It is set before it keeps one, so false is always certain.
 static HAS_LOCKS: AtomicBool = AtomicBool::new(false);
 
 /// Whether an abort would release locks of a freeze. The applier then avoids what is likely to need one.
@@ -73,10 +74,14 @@ fn at_exit(_: usize) {
 pub(crate) struct Freezer {
     /// The value of [`freeze::changes`] that it has acted on.
     seen: Option<u64>,
+    /// It holds or lacks locks, and so must look again even if no order changes. `lacks_locks` implies it.
     is_active: bool,
+    /// Its last try did not get all the locks that are wanted.
     lacks_locks: bool,
+    /// When it last followed its order and its row.
     checked_at: Instant,
     heard_at: Instant,
+    /// When it last asked for the end of the attempt, or had no stored freeze.
     asked_at: Instant,
 }
 
