@@ -16,6 +16,7 @@ pub mod origin;
 pub mod pattern;
 pub mod protocol;
 pub mod residency;
+pub mod residency_label;
 pub mod retention;
 pub mod sequence;
 pub mod snapshot;
