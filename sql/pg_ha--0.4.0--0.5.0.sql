@@ -801,6 +801,77 @@ COMMENT ON COLUMN ha.restore_points.label IS
     'the name that pg_ha has given the point in each group''s WAL, made from its time in UTC';
 COMMENT ON COLUMN ha.restore_points.created_at IS 'when the point was written, by the coordinator''s clock';
 
+-- Rules in dumps ----------------------------------------------------------------------------------------------
+
+CREATE FUNCTION ha.restore_rows(catalog regclass, dumped jsonb) RETURNS void
+    LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp
+    AS $$
+DECLARE
+    missing text;
+BEGIN
+    SELECT string_agg(DISTINCT r ->> 'relation', ', ') FILTER (WHERE is_missing), jsonb_agg(r) FILTER (WHERE NOT is_missing)
+      INTO missing, dumped
+      FROM jsonb_array_elements(dumped) r,
+           LATERAL (SELECT r ->> 'relation' IS NOT NULL AND to_regclass(r ->> 'relation') IS NULL) m (is_missing);
+    IF missing IS NOT NULL THEN
+        RAISE WARNING 'skipping rows of % for relations that do not exist', catalog USING DETAIL = format('Missing: %s.', missing);
+    END IF;
+    EXECUTE format('INSERT INTO %1$s SELECT * FROM jsonb_populate_recordset(NULL::%1$s, $1) ON CONFLICT DO NOTHING', catalog)
+      USING dumped;
+END
+$$;
+COMMENT ON FUNCTION ha.restore_rows(regclass, jsonb) IS
+    'internal: stores the rows that a dump has for one of the extension''s tables, except those of missing relations';
+
+CREATE FUNCTION ha.merge_restored_member() RETURNS trigger
+    LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp
+    AS $$
+BEGIN
+    UPDATE ha.replication_set_tables t
+       SET columns = coalesce(t.columns, NEW.columns), row_filter = coalesce(t.row_filter, NEW.row_filter),
+           include_partitions = t.include_partitions AND NEW.include_partitions
+     WHERE (t.relation, t.set_id) = (NEW.relation, NEW.set_id);
+    IF FOUND THEN
+        RETURN NULL;
+    END IF;
+    RETURN NEW;
+END
+$$;
+COMMENT ON FUNCTION ha.merge_restored_member() IS
+    'internal: restores a table''s membership in a set that it is in already, as in schema mode automatic';
+CREATE TRIGGER merge_restored_member BEFORE INSERT ON ha.replication_set_tables FOR EACH ROW
+    WHEN (NOT pg_catalog.current_setting('check_function_bodies')::boolean) EXECUTE FUNCTION ha.merge_restored_member();
+
+CREATE FUNCTION ha.restore_rule(relation regclass, is_local boolean, row_filter text, columns text[]) RETURNS void
+    LANGUAGE c VOLATILE AS 'MODULE_PATHNAME', 'restore_rule_wrapper';
+COMMENT ON FUNCTION ha.restore_rule(regclass, boolean, text, text[]) IS
+    'internal: sets a residency rule that a dump has as a row, unless the table has a stricter one';
+
+-- A restore is recognized by its settings. row_security stands in for the search_path, which the function replaces.
+CREATE OR REPLACE FUNCTION ha.spread_restored_rule() RETURNS trigger
+    LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET row_security = off
+    AS $$
+BEGIN
+    IF tg_table_name = 'local_schemas' THEN
+        PERFORM ha.schema_set_residency(oid, 'local') FROM pg_namespace
+          WHERE nspname = NEW.schema_name AND nspname NOT IN (TABLE ha.local_schemas);
+    ELSE
+        PERFORM ha.restore_rule(NEW.relation, NEW.is_local, NEW.row_filter, NEW.columns);
+    END IF;
+    RETURN NULL;
+END
+$$;
+ALTER TABLE ha.residency_rules ENABLE ALWAYS TRIGGER spread_restored_rule;
+ALTER TABLE ha.local_schemas ENABLE ALWAYS TRIGGER spread_restored_rule;
+
+CREATE FUNCTION ha.synchronize_labels() RETURNS void
+    LANGUAGE c VOLATILE AS 'MODULE_PATHNAME', 'synchronize_labels_wrapper';
+COMMENT ON FUNCTION ha.synchronize_labels() IS
+    'internal: gives residency rules their security labels, and makes rules of labels that have none';
+REVOKE ALL ON FUNCTION ha.restore_rows(regclass, jsonb), ha.restore_rule(regclass, boolean, text, text[]),
+    ha.merge_restored_member(), ha.synchronize_labels() FROM PUBLIC;
+SELECT ha.synchronize_labels();
+
 -- Privileges --------------------------------------------------------------------------------------------------
 
 -- Keep this section last.

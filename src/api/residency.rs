@@ -35,6 +35,26 @@ fn schema_set_residency(schema: Option<Oid>, level: Option<Text>) {
     ));
 }
 
+#[pg_extern(sql = false)]
+fn restore_rule(
+    relation: Option<Oid>,
+    is_local: Option<bool>,
+    row_filter: Option<Text>,
+    columns: Option<TextArray>,
+) {
+    let share = rules::Share {
+        is_local: required("is_local", is_local),
+        row_filter: optional(row_filter),
+        columns: columns.map(|columns| names("columns", Some(columns))),
+    };
+    or_raise(residency::restore::row(required("relation", relation), share));
+}
+
+#[pg_extern(sql = false)]
+fn synchronize_labels() {
+    or_raise(residency::labels::synchronize());
+}
+
 fn stores_rows(table: &Oid) -> bool {
     matches!(relation::kind(*table), 'r' | 'p' | 'm')
 }

@@ -10,17 +10,21 @@ use std::sync::OnceLock;
 use pgrx::{pg_guard, pg_sys};
 
 use crate::logical::capture::{delete_trigger, rewrite};
+use crate::logical::catalog::residency_labels;
 use crate::logical::consistency::{admission, redirect};
 use crate::logical::ddl::observed::Access;
 use crate::logical::join::gate;
 use crate::logical::large_object::{capture as large_objects, wrappers};
-use crate::logical::residency::reads;
+use crate::logical::residency::{labels, reads, restore};
 use crate::logical::{ddl, sequence};
 use crate::pg::error::or_raise;
 use crate::pg::run_as::user_path;
 use crate::pg::{large_object, raised, server};
 use crate::router::session;
 use crate::topology::drop_checks;
+
+/// `pg_inherits`. The object of such a report is the child.
+const INHERITS: pg_sys::Oid = pg_sys::Oid::from_u32(2611);
 
 static PREVIOUS: OnceLock<pg_sys::object_access_hook_type> = OnceLock::new();
 
@@ -57,6 +61,9 @@ unsafe extern "C-unwind" fn on_object_access(
         pg_sys::ObjectAccessType::OAT_FUNCTION_EXECUTE => ddl::capture::note(Access::Called(object)),
         _ => {}
     }
+    if may_change_label(access, class, sub_id) {
+        labels::note_changed(object);
+    }
     match access {
         pg_sys::ObjectAccessType::OAT_TRUNCATE if is_relation => {
             admission::before_truncate(object);
@@ -66,6 +73,7 @@ unsafe extern "C-unwind" fn on_object_access(
         pg_sys::ObjectAccessType::OAT_POST_CREATE if is_relation => {
             or_raise(ddl::extension::relation_created(object));
             reads::note_created(object);
+            restore::note_created(object);
             rewrite::alter_table::relation_created(object)
         }
         pg_sys::ObjectAccessType::OAT_DROP if is_relation && reads::is_active() => {
@@ -101,6 +109,17 @@ unsafe extern "C-unwind" fn on_object_access(
         or_raise(drop_checks::database(object.to_u32()));
     } else if is_relation && is_extension_drop(object) {
         or_raise(drop_checks::extension());
+        residency_labels::remove_all();
+    }
+}
+
+/// Whether a relation is new, may have another schema or parent, or loses a column.
+fn may_change_label(access: pg_sys::ObjectAccessType::Type, class: pg_sys::Oid, sub_id: c_int) -> bool {
+    use pg_sys::ObjectAccessType::{OAT_DROP, OAT_POST_ALTER, OAT_POST_CREATE};
+    match (access, class) {
+        (OAT_POST_CREATE | OAT_POST_ALTER, pg_sys::RelationRelationId | INHERITS) => sub_id == 0,
+        (OAT_DROP, pg_sys::RelationRelationId) => sub_id != 0,
+        _ => false,
     }
 }
 

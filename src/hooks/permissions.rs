@@ -1,6 +1,6 @@
 //! The `ExecutorCheckPerms` hook: guards the extension's tables in every query and COPY.
 
-use crate::logical::residency::reads;
+use crate::logical::residency::{reads, restore};
 use crate::node::catalog_access;
 use crate::pg::compat::permissions;
 use crate::pg::permissions::Access;
@@ -13,6 +13,9 @@ pub(crate) fn register() {
 fn is_allowed(access: &Access, raise: bool) -> bool {
     if reads::is_active() {
         reads::note(access);
+    }
+    if crate::pg::restore::is_running() {
+        restore::note_access(access);
     }
     catalog_access::is_unrelated(access.relation) || check(access, raise)
 }

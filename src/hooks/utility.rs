@@ -3,6 +3,7 @@
 mod database;
 mod log_old_value;
 mod own_triggers;
+mod restored_rows;
 mod tablespace;
 
 use std::ffi::c_char;
@@ -15,15 +16,15 @@ use crate::logical::capture::{rewrite, trigger_guard};
 use crate::logical::consistency::{admission, commit, notify};
 use crate::logical::ddl;
 use crate::logical::join::gate;
-use crate::logical::residency::follow;
+use crate::logical::residency::{follow, labels, restore};
 use crate::logical::subscription::native;
 use crate::logical::{large_object, sequence};
 use crate::pg::utility::{self, AfterStep, Statement};
 use crate::pg::{access_changes, raised, subxact};
 use crate::router::{password, session};
 
-/// One feature's look at a statement before the server runs it. It may raise, change the statement, and ask for a step
-/// afterwards.
+/// One feature's look at a statement before the server runs it. It may raise, change the statement, run it by
+/// itself, and ask for a step afterwards.
 type Feature = fn(&mut Statement) -> Option<AfterStep>;
 
 /// Called in this order; their later steps run in the reverse order. The fence comes before any change. DDL
@@ -37,6 +38,9 @@ const FEATURES: &[Feature] = &[
     session::before_utility,
     password::before_utility,
     access_changes::before_utility,
+    restored_rows::before_utility,
+    restore::before_utility,
+    labels::before_utility,
     ddl::shared_objects::before_utility,
     ddl::uncaptured::before_utility,
     ddl::capture::before_utility,
@@ -123,9 +127,10 @@ unsafe extern "C-unwind" fn on_utility(
                 completion,
             )
         };
-        match statement.is_in_subtransaction() {
-            true => subxact::wrap_rewrite(run),
-            false => run(),
+        match statement.finished() {
+            Some(rows) => complete(completion, planned, rows),
+            None if statement.is_in_subtransaction() => subxact::wrap_rewrite(run),
+            None => run(),
         }
         if steps.iter().any(Option::is_some) {
             after(&steps);
@@ -144,6 +149,25 @@ unsafe extern "C-unwind" fn on_utility(
     }
 }
 
+/// Sets the command tag of a statement that a feature has run.
+///
+/// # Safety
+/// The arguments of the hook.
+#[pg_guard]
+unsafe extern "C-unwind" fn complete(
+    completion: *mut pg_sys::QueryCompletion,
+    planned: *mut pg_sys::PlannedStmt,
+    rows: u64,
+) {
+    // SAFETY: the caller's promise; a caller of the hook that wants no tag passes null.
+    unsafe {
+        if let Some(completion) = completion.as_mut() {
+            completion.commandTag = pg_sys::CreateCommandTag((*planned).utilityStmt);
+            completion.nprocessed = rows;
+        }
+    }
+}
+
 #[pg_guard]
 extern "C-unwind" fn may_defer_refresh() -> bool {
     ddl::capture::may_defer_refresh()
@@ -153,6 +177,9 @@ extern "C-unwind" fn may_defer_refresh() -> bool {
 extern "C-unwind" fn before(statement: &mut Statement, steps: &mut AfterSteps) {
     for (feature, step) in FEATURES.iter().zip(steps) {
         *step = feature(statement);
+        if statement.finished().is_some() {
+            break;
+        }
     }
 }
 

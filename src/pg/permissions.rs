@@ -47,6 +47,10 @@ impl Access {
         self.required & !pg_sys::AclMode::from(pg_sys::ACL_SELECT) != 0
     }
 
+    pub(crate) fn inserts(&self) -> bool {
+        self.required & pg_sys::AclMode::from(pg_sys::ACL_INSERT) != 0
+    }
+
     /// The names of the columns that it reads. A reference to the whole row reads all of them.
     pub(crate) fn columns(&self) -> Vec<String> {
         // SAFETY: the set is alive (see `new`), and an empty one is null.

@@ -60,6 +60,11 @@ pub(super) fn is_pinned() -> bool {
     is_current(PINNED)
 }
 
+/// Whether the path is empty, as a dump makes it.
+pub(super) fn is_empty() -> bool {
+    is_current("")
+}
+
 /// Whether the current path finds only the server's own objects.
 pub(crate) fn is_own() -> bool {
     is_pinned() || is_current(FIXED)

@@ -19,6 +19,8 @@ pub(crate) struct Statement {
     in_subtransaction: bool,
     /// It runs within [`super::subxact::try_statement`], and a second time if that fails.
     pub(crate) is_tentative: bool,
+    /// The number of rows, if a feature has run it in the server's place.
+    finished: Option<u64>,
 }
 
 /// A kind of parse node.
@@ -64,8 +66,10 @@ parse_nodes! {
     RefreshMatViewStmt: T_RefreshMatViewStmt,
     ReindexStmt: T_ReindexStmt,
     RenameStmt: T_RenameStmt,
+    SecLabelStmt: T_SecLabelStmt,
     TransactionStmt: T_TransactionStmt,
     TruncateStmt: T_TruncateStmt,
+    VariableSetStmt: T_VariableSetStmt,
 }
 
 impl Statement {
@@ -84,6 +88,7 @@ impl Statement {
             read_only_tree,
             in_subtransaction: false,
             is_tentative: false,
+            finished: None,
         }
     }
 
@@ -136,6 +141,51 @@ impl Statement {
         Some(unsafe { super::datum::identifier(name) })
     }
 
+    /// Whether it is a SET or RESET of this setting.
+    pub(crate) fn sets(&self, setting: &CStr) -> bool {
+        self.node::<pg_sys::VariableSetStmt>().is_some_and(|set| {
+            // SAFETY: the parser makes a name that is null or nul-terminated.
+            !set.name.is_null() && unsafe { CStr::from_ptr(set.name) } == setting
+        })
+    }
+
+    /// The commands of an ALTER TABLE.
+    pub(crate) fn alter_commands(&self) -> impl Iterator<Item = &pg_sys::AlterTableCmd> {
+        let alter = self.node::<pg_sys::AlterTableStmt>().into_iter();
+        // SAFETY: the grammar makes `cmds` a list of AlterTableCmd, which lives as long as the statement.
+        alter.flat_map(|alter| unsafe {
+            members(alter.cmds).map(|command| &*command.cast::<pg_sys::AlterTableCmd>())
+        })
+    }
+
+    /// The relation that it attaches as a partition.
+    pub(crate) fn attached_partition(&self) -> Option<pg_sys::Oid> {
+        let mut commands = self.alter_commands();
+        let attach = commands.find(|it| it.subtype == pg_sys::AlterTableType::AT_AttachPartition)?;
+        // SAFETY: the grammar gives this command a PartitionCmd.
+        unsafe { find_table((*attach.def.cast::<pg_sys::PartitionCmd>()).name) }
+    }
+
+    /// Says that a feature has run it, so that neither later features nor the server do.
+    pub(crate) fn finish(&mut self, rows: u64) {
+        self.finished = Some(rows);
+    }
+
+    /// See [`Self::finish`].
+    pub(crate) fn finished(&self) -> Option<u64> {
+        self.finished
+    }
+
+    pub(crate) fn node_tag(&self) -> pg_sys::NodeTag {
+        // SAFETY: a valid parse tree.
+        unsafe { (*self.tree()).type_ }
+    }
+
+    /// Whether the client has sent it.
+    pub(crate) fn is_top_level(&self) -> bool {
+        self.context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL
+    }
+
     pub(crate) fn planned(&self) -> *mut pg_sys::PlannedStmt {
         self.planned
     }
@@ -175,7 +225,7 @@ impl Statement {
 
     /// Whether it is a transaction of its own, so that it may commit by itself.
     pub(crate) fn may_commit(&self) -> bool {
-        self.context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL && !super::xact::is_in_block()
+        self.is_top_level() && !super::xact::is_in_block()
     }
 
     pub(crate) fn is_read_only_tree(&self) -> bool {
@@ -241,13 +291,10 @@ pub(crate) fn attaches_partition() -> bool {
 
 /// Records the fact that [`attaches_partition`] reports.
 pub(crate) fn track(statement: &mut Statement) -> Option<AfterStep> {
-    let alter = statement.node::<pg_sys::AlterTableStmt>()?;
-    // SAFETY: the grammar makes `cmds` a list of AlterTableCmd.
-    let attaches = unsafe {
-        members(alter.cmds).any(|command| {
-            (*command.cast::<pg_sys::AlterTableCmd>()).subtype == pg_sys::AlterTableType::AT_AttachPartition
-        })
-    };
+    statement.node::<pg_sys::AlterTableStmt>()?;
+    let attaches = statement
+        .alter_commands()
+        .any(|command| command.subtype == pg_sys::AlterTableType::AT_AttachPartition);
     ATTACHES.store(attaches, Relaxed);
     None
 }

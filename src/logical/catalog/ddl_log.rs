@@ -147,6 +147,12 @@ pub(crate) struct Run {
     /// Without `sets`, it is no statement but a new rule. Otherwise the rule of the relation that its query has filled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) residency: Option<super::residency::Change>,
+    /// The table of that rule is to have none of its own. 0.4.0 stores the rule, which is what the table inherits.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) resets_residency: bool,
+    /// A restore has run it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_restored: bool,
     /// A local materialized view, which each group fills by itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) local_view: Option<TableName>,

@@ -23,6 +23,7 @@ pub(crate) mod prepared;
 pub(crate) mod repset_tables;
 pub(crate) mod repsets;
 pub(crate) mod residency;
+pub(crate) mod residency_labels;
 pub(crate) mod rewritten_rows;
 pub(crate) mod row_filter;
 pub(crate) mod row_identity;

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::ddl_log::TableName;
 use super::dormancy::{self, State};
 use super::membership::extension_relation;
-use super::schema_mode;
+use super::{residency_labels, schema_mode};
 use crate::pg::error::{Report, SqlResult, code_of_sqlstate};
 use crate::pg::run_as::{self, Operation};
 use crate::pg::systable::{self, CatalogRow};
@@ -93,10 +93,16 @@ pub(crate) fn own_rule(relation: Oid) -> Option<Share> {
 /// What the rules let through. The nearest one decides on the rows: the table's own, that of its schema unless its parent is
 /// there too, and then the parent's. A column list holds for all partitions.
 pub(crate) fn by_rule(table: Oid) -> Share {
+    by_rule_with(table, own_rule(table))
+}
+
+/// [`by_rule`], if the table had this rule of its own.
+pub(crate) fn by_rule_with(table: Oid, mut own: Option<Share>) -> Share {
     let (chain, schemas) = (systable::with_ancestors(table), local_schemas());
     let schema = |level: usize| Some(server::relation_name(*chain.get(level)?)?.0);
     let mut rules = chain.iter().enumerate().filter_map(|(level, holder)| {
-        own_rule(*holder).or_else(|| {
+        let rule = if level == 0 { own.take() } else { own_rule(*holder) };
+        rule.or_else(|| {
             let is_local = schemas.contains(&schema(level)?) && schema(level) != schema(level + 1);
             is_local.then_some(Share::LOCAL)
         })
@@ -249,23 +255,35 @@ pub(crate) fn is_private(table: Oid) -> bool {
     stored.any(|table| !effective(table).is_whole())
 }
 
-/// Replaces a relation's rule. Needs a superuser.
+/// Replaces a relation's rule, and its label. Needs a superuser.
 pub(crate) fn store(table: Oid, share: &Share) -> SqlResult<()> {
+    replace(table, Some(share))
+}
+
+/// Lets a relation follow its schema and parent again. Needs a superuser.
+pub(crate) fn remove(table: Oid) -> SqlResult<()> {
+    replace(table, None)
+}
+
+fn replace(table: Oid, rule: Option<&Share>) -> SqlResult<()> {
     spi::execute(
         "DELETE FROM ha.residency_rules WHERE relation = $1::regclass",
         &[table.into()],
     )?;
-    spi::execute(
-        "INSERT INTO ha.residency_rules VALUES ($1::regclass, $2, $3, $4)",
-        &[
-            table.into(),
-            share.is_local.into(),
-            share.row_filter.as_deref().into(),
-            share.columns.clone().into(),
-        ],
-    )?;
+    if let Some(share) = rule {
+        spi::execute(
+            "INSERT INTO ha.residency_rules VALUES ($1::regclass, $2, $3, $4)",
+            &[
+                table.into(),
+                share.is_local.into(),
+                share.row_filter.as_deref().into(),
+                share.columns.clone().into(),
+            ],
+        )?;
+    }
     family(table).into_iter().for_each(server::invalidate_relation);
     session::log_invalidations();
+    residency_labels::update(table);
     Ok(())
 }
 
@@ -295,7 +313,7 @@ impl Change {
                 }
                 server::invalidate_all_relations();
                 session::log_invalidations();
-                Ok(())
+                residency_labels::update_schema(name)
             }
         }
     }

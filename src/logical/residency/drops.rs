@@ -1,20 +1,15 @@
-//! Dropped private tables. A dump creates a table without its rule, so their names are kept, and its rows are refused.
-
-use std::cell::RefCell;
+//! Dropped private tables. A dump without labels creates a table without its rule, so their names are kept, and its rows
+//! are refused.
 
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
+use super::restore;
 use crate::guc;
 use crate::logical::catalog::{residency, schema_mode};
 use crate::logical::ddl::{self, private};
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::{relation, server, spi};
-
-thread_local! {
-    /// The tables that this session's dump could not drop. It goes on after the error, and would load their rows twice.
-    static SPARED: RefCell<Vec<Oid>> = const { RefCell::new(Vec::new()) };
-}
+use crate::pg::{relation, spi};
 
 /// A table of which a rule kept something back.
 pub(super) struct Dropped {
@@ -27,19 +22,12 @@ pub(super) struct Dropped {
 impl Dropped {
     /// Called just before the relation is removed.
     pub(super) fn if_private(oid: Oid) -> Option<Dropped> {
-        (relation::is_ordinary_table(oid) && !residency::by_rule(oid).is_whole()).then(|| Dropped {
+        (matches!(relation::kind(oid), 'r' | 'p') && !residency::by_rule(oid).is_whole()).then(|| Dropped {
             oid,
             name: residency::quoted(oid),
             is_in_use: relation::kind(oid) == 'r' && !private::is_new(oid),
         })
     }
-}
-
-/// Whether the session has the settings with which every dump begins.
-pub(super) fn is_dump() -> bool {
-    ["check_function_bodies", "row_security"]
-        .into_iter()
-        .all(|name| server::setting(name).as_deref() == Some("off"))
 }
 
 /// Records what a statement has dropped, and tells its user what other groups lose. Needs a superuser.
@@ -60,7 +48,10 @@ pub(super) fn record(tables: &[Dropped], is_dump: bool) -> SqlResult<()> {
     }
     // pg_restore shows no warnings.
     if is_dump {
-        SPARED.with_borrow_mut(|spared| spared.extend(tables.iter().map(|table| table.oid)));
+        // The restore goes on after the error, and would load the rows a second time.
+        for table in tables {
+            restore::refuse_rows(table.oid, cannot_replace(&table.name));
+        }
         return Err(cannot_replace(name));
     }
     Report::new(
@@ -82,26 +73,25 @@ fn cannot_replace(name: &str) -> Report {
     .hint("Delete the rows and restore with --data-only, or drop the table yourself.")
 }
 
-/// Fails if a dump must not load rows into this table. Needs a superuser.
-pub(super) fn require_loadable(table: Oid) -> SqlResult<()> {
+/// Fails if a table has the name of a dropped private one, and no rule. Needs a superuser.
+pub(super) fn require_rule(table: Oid) -> SqlResult<()> {
     let name = residency::quoted(table);
-    if SPARED.with_borrow(|spared| spared.contains(&table)) {
-        SPARED.with_borrow_mut(|spared| spared.retain(|other| *other != table));
-        return Err(cannot_replace(&name));
-    }
     let sql = "SELECT FROM ha.dropped_private_tables WHERE relation = $1";
-    if !residency::is_supported()
-        || spi::read_one(sql, &[name.as_str().into()], |_| Ok(()))?.is_none()
+    if spi::read_one(sql, &[name.as_str().into()], |_| Ok(()))?.is_none()
         || residency::own_rule(table).is_some()
         || !residency::by_rule(table).is_whole()
-        || !super::has_other_groups()?
     {
         return Ok(());
     }
-    Err(Report::new(
+    let detail = "A dropped table of this name was private. The rows would be sent to all groups.";
+    Err(without_rule(&name, detail.to_owned()))
+}
+
+pub(super) fn without_rule(name: &str, detail: String) -> Report {
+    Report::new(
         Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         format!("cannot restore table {name} without a residency rule"),
     )
-    .detail("A dropped table of this name was private. The rows would be sent to all groups.")
-    .hint("Declare it local or shared with ha.table_set_residency(), and restore it with --data-only."))
+    .detail(detail)
+    .hint("Declare it local or shared with ha.table_set_residency(), and restore it with --data-only.")
 }

@@ -25,6 +25,8 @@ type Step = Box<dyn FnOnce() -> SqlResult<()>>;
 thread_local! {
     /// The session has the setting of a dump, which is hidden during a step.
     static IS_RESTORE: Cell<bool> = const { Cell::new(false) };
+    /// See [`super::restore::completes_table`].
+    static COMPLETES_TABLE: Cell<bool> = const { Cell::new(false) };
 }
 
 /// The feature of the utility hook.
@@ -40,7 +42,6 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
         NodeTag::T_RenameStmt => rename,
         NodeTag::T_IndexStmt => create_index,
         NodeTag::T_DropStmt | NodeTag::T_DropOwnedStmt => |_| Some(drop_objects()),
-        NodeTag::T_CopyStmt if drops::is_dump() => copy,
         NodeTag::T_AlterDomainStmt => |_| Some(Box::new(check_domains)),
         _ => return None,
     };
@@ -54,8 +55,10 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     }
     // SAFETY: the function was chosen by the tree's tag.
     let step = unsafe { examine(statement.tree()) }?;
+    let completes_table = super::restore::completes_table(statement);
     Some(AfterStep::new(move || {
         session::next_command();
+        COMPLETES_TABLE.set(completes_table);
         IS_RESTORE.set(server::setting("check_function_bodies").as_deref() == Some("off"));
         // The statement may have dropped the extension.
         if server::has_extension() {
@@ -73,7 +76,11 @@ fn check(table: Oid) -> SqlResult<()> {
             .into_iter()
             .any(|it| residency::effective(it).is_partial())
     };
-    if private::is_committed() || !is_partial() || is_restore && !super::has_other_groups()? {
+    if private::is_committed()
+        || COMPLETES_TABLE.get()
+        || !is_partial()
+        || is_restore && !super::has_other_groups()?
+    {
         return Ok(());
     }
     checks::require_valid(table)
@@ -83,7 +90,7 @@ fn drop_objects() -> Step {
     if !residency::has_rules() {
         return Box::new(check_locked);
     }
-    let (end, is_dump) = (reads::begin_drop(), drops::is_dump());
+    let (end, is_dump) = (reads::begin_drop(), crate::pg::restore::is_running());
     Box::new(move || {
         drops::record(&end(), is_dump)?;
         check_locked()
@@ -265,17 +272,6 @@ unsafe fn create_from_query(node: *mut pg_sys::Node) -> Option<Step> {
         let reads = end();
         created(&reads, &name).map_or(Ok(()), |table| derive(table, &[named, reads.private].concat()))
     }))
-}
-
-/// Beforehand, since a large transaction may be sent while it runs.
-unsafe fn copy(node: *mut pg_sys::Node) -> Option<Step> {
-    // SAFETY: the caller's promise; the COPY of a query has a null name.
-    let table = unsafe {
-        let copy = &*node.cast::<pg_sys::CopyStmt>();
-        find_table(copy.relation).filter(|_| copy.is_from)?
-    };
-    or_raise(privileged(|| drops::require_loadable(table)));
-    None
 }
 
 unsafe fn refresh(node: *mut pg_sys::Node) -> Option<Step> {

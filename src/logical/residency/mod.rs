@@ -1,11 +1,14 @@
 //! `ha.table_set_residency` and `ha.schema_set_residency`. A change is DDL with a freeze, so no row meets two rules.
 //!
 //! [`checks`] says which rules a table can have. Rules [`follow`] DDL, with the help of what a statement [`reads`].
+//! Dumps carry them as [`labels`], for a [`restore`].
 
 mod checks;
 mod drops;
 pub(crate) mod follow;
+pub(crate) mod labels;
 pub(crate) mod reads;
+pub(crate) mod restore;
 
 use pg_ha_model::text::count;
 use pgrx::PgSqlErrorCode as Code;
@@ -14,12 +17,13 @@ use pgrx::pg_sys::Oid;
 use crate::guc;
 use crate::logical::catalog::ddl_log::{Action, Run};
 use crate::logical::catalog::residency::{self, Change, Part, Share};
-use crate::logical::catalog::{row_filter, schema_mode, strict_checks};
+use crate::logical::catalog::{residency_labels, row_filter, schema_mode, strict_checks};
 use crate::logical::ddl::{self, capture, private, privileged};
 use crate::logical::repset::tables;
 use crate::node::local::reject_in_recovery;
 use crate::pg::error::{Report, SqlResult, quoted_list};
-use crate::pg::{permissions, relation, session, spi, systable};
+use crate::pg::relation::{self, Relation};
+use crate::pg::{self, permissions, session, spi, systable};
 
 /// The most rows that are counted for a message, while the table is frozen.
 const MAX_COUNTED: i64 = 100_000;
@@ -47,13 +51,39 @@ fn wrong_kind(message: String) -> Report {
         .hint("See ha.tables.")
 }
 
+/// Why a rule is set.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Declare,
+    /// The table may still lack the keys and defaults that the rule needs.
+    Restore,
+    /// The rule is what the table inherits, and replaces its own.
+    Reset,
+}
+
 pub(crate) fn set_for_table(
     table: Oid,
     level: &str,
-    filter: Option<String>,
+    row_filter: Option<String>,
     columns: Option<Vec<String>>,
 ) -> SqlResult<()> {
-    let is_local = is_local(level)?;
+    let share = Share {
+        is_local: is_local(level)?,
+        row_filter,
+        columns,
+    };
+    set_table(table, share, Purpose::Declare)
+}
+
+/// Removes a table's own rule, if it has one.
+fn reset_table(table: Oid) -> SqlResult<()> {
+    match residency::own_rule(table) {
+        Some(_) => set_table(table, Share::default(), Purpose::Reset),
+        None => Ok(()),
+    }
+}
+
+fn require_kind(table: Oid) -> SqlResult<Relation> {
     let found = privileged(|| tables::require_relation(table))?;
     if !matches!(found.kind, 'r' | 'p' | 'm') || found.is_system || found.persistence == 't' {
         return Err(wrong_kind(format!(
@@ -61,47 +91,70 @@ pub(crate) fn set_for_table(
             found.quoted()
         )));
     }
-    // Without keeping its lock: earlier DDL of another group may need the table.
-    if !crate::pg::subxact::run_and_unlock(|| permissions::is_owner(table)) {
-        return Err(Report::new(
-            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
-            format!("must be owner of table {}", found.name),
-        ));
-    }
-    if (is_local || found.kind == 'm') && (filter.is_some() || columns.is_some()) {
+    Ok(found)
+}
+
+fn require_form(table: &Relation, share: &Share) -> SqlResult<()> {
+    if (share.is_local || table.kind == 'm') && (share.row_filter.is_some() || share.columns.is_some()) {
         return Err(invalid(
             "only a shared table can have a row filter or a column list",
             "They choose what is shared. Pass the residency shared and a table, or omit them.",
         ));
     }
-    let groups = begin()?;
-    let found = privileged(|| tables::require_relation(table))?;
-    let share = Share {
-        is_local,
-        row_filter: filter
+    Ok(())
+}
+
+/// A rule as it is stored. Fails if it does not fit the table's columns.
+fn canonical(table: Oid, share: Share) -> SqlResult<Share> {
+    let found = require_kind(table)?;
+    require_form(&found, &share)?;
+    Ok(Share {
+        is_local: share.is_local,
+        row_filter: share
+            .row_filter
             .map(|text| row_filter::canonical_text(table, &text))
             .transpose()?,
-        columns: columns
+        columns: share
+            .columns
             .map(|list| privileged(|| tables::require_columns(&found, list)))
             .transpose()?,
+    })
+}
+
+fn set_table(table: Oid, share: Share, purpose: Purpose) -> SqlResult<()> {
+    let found = require_kind(table)?;
+    // Without keeping its lock: earlier DDL of another group may need the table.
+    if !pg::subxact::run_and_unlock(|| permissions::is_owner(table)) {
+        return Err(Report::new(
+            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
+            format!("must be owner of table {}", found.name),
+        ));
+    }
+    require_form(&found, &share)?;
+    let groups = begin()?;
+    let found = require_kind(table)?;
+    let (share, note) = match purpose {
+        Purpose::Declare => (canonical(table, share)?, ""),
+        Purpose::Restore => (share, ""),
+        Purpose::Reset => (residency::by_rule_with(table, None), "inherited "),
     };
-    let command = format!("table {}: {share}", found.quoted());
-    change(
-        Change::Table((found.schema, found.name), share),
-        command,
-        &[table],
-        groups,
-    )
+    let command = format!("table {}: {note}{share}", found.quoted());
+    let rule = Change::Table((found.schema, found.name), share);
+    change(rule, command, &[table], groups, purpose)
 }
 
 pub(crate) fn set_for_schema(schema: Oid, level: &str) -> SqlResult<()> {
-    let is_local = is_local(level)?;
-    let find = || {
-        let sql = "SELECT nspname::text FROM pg_namespace WHERE oid = $1 AND nspname !~ '^(pg_|ha$|information_schema$)'";
-        let name: Option<String> = spi::read_one(sql, &[schema.into()], |row| row.get(1))?;
-        name.ok_or_else(|| wrong_kind("cannot set the residency of a system schema".to_owned()))
-    };
-    let name = privileged(find)?;
+    set_schema(schema, is_local(level)?)
+}
+
+fn schema_name(schema: Oid) -> SqlResult<String> {
+    let sql = "SELECT nspname::text FROM pg_namespace WHERE oid = $1 AND nspname !~ '^(pg_|ha$|information_schema$)'";
+    let name: Option<String> = privileged(|| Ok(spi::read_one(sql, &[schema.into()], |row| row.get(1))?))?;
+    name.ok_or_else(|| wrong_kind("cannot set the residency of a system schema".to_owned()))
+}
+
+fn set_schema(schema: Oid, is_local: bool) -> SqlResult<()> {
+    let name = schema_name(schema)?;
     if !private::owns_schema(schema) {
         return Err(Report::new(
             Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
@@ -109,11 +162,17 @@ pub(crate) fn set_for_schema(schema: Oid, level: &str) -> SqlResult<()> {
         ));
     }
     let groups = begin()?;
-    let name = privileged(find)?;
-    let sql = "SELECT oid FROM pg_class WHERE relnamespace = $1 AND relkind IN ('r', 'p', 'm') ORDER BY 1";
-    let tables: Vec<Oid> = privileged(|| Ok(spi::read(sql, &[schema.into()], |row| row.get(1))?))?;
+    let name = schema_name(schema)?;
+    let tables = privileged(|| residency_labels::relations_of(schema))?;
+    let level = if is_local { "local" } else { "shared" };
     let command = format!("schema {}: {level}", pgrx::spi::quote_identifier(&name));
-    change(Change::Schema(name, is_local), command, &tables, groups)
+    change(
+        Change::Schema(name, is_local),
+        command,
+        &tables,
+        groups,
+        Purpose::Declare,
+    )
 }
 
 /// See [`ddl::rules::begin_change`].
@@ -125,7 +184,16 @@ fn begin() -> SqlResult<Option<Vec<String>>> {
             "cannot change a residency in a read-only transaction",
         ));
     }
-    if !schema_mode::is_automatic() && guc::replicate_ddl() && privileged(has_other_groups)? {
+    if !residency::is_supported() {
+        return Err(Report::new(
+            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "this version of the extension has no residency rules",
+        )
+        .hint("Run ALTER EXTENSION pg_ha UPDATE."));
+    }
+    // In that mode a restore creates its tables in one group too.
+    let is_for_all = guc::replicate_ddl() && !pg::restore::is_running();
+    if !schema_mode::is_automatic() && is_for_all && privileged(has_other_groups)? {
         return Err(Report::new(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, "cannot change a residency in schema mode manual")
             .detail("The rule would not reach the other groups.")
             .hint("Call ha.set_schema_mode('automatic'), or repeat the call on each group after SET ha.replicate_ddl = off."));
@@ -138,7 +206,18 @@ fn has_other_groups() -> SqlResult<bool> {
     Ok(spi::read_one(sql, &[], |_| Ok(()))?.is_some())
 }
 
-fn change(change: Change, command: String, tables: &[Oid], groups: Option<Vec<String>>) -> SqlResult<()> {
+fn change(
+    change: Change,
+    command: String,
+    tables: &[Oid],
+    groups: Option<Vec<String>>,
+    purpose: Purpose,
+) -> SqlResult<()> {
+    let is_checked = match purpose {
+        Purpose::Declare => true,
+        Purpose::Restore => false,
+        Purpose::Reset => !pg::restore::is_running(),
+    };
     let needs_freeze = privileged(|| ddl::freeze_writers(tables))?;
     privileged(|| {
         let mut before: Vec<Part> = tables
@@ -151,9 +230,18 @@ fn change(change: Change, command: String, tables: &[Oid], groups: Option<Vec<St
             .iter()
             .map(|part| private::is_new_with_rows(part.oid.into()))
             .collect();
-        private::apply(&change)?;
+        // A table that is restored into this group alone must not join a replication set.
+        match groups {
+            None if purpose != Purpose::Declare => change.store()?,
+            _ => private::apply(&change)?,
+        }
         for table in tables {
-            checks::require_valid(*table)?;
+            if purpose == Purpose::Reset {
+                residency::remove(*table)?;
+            }
+            if is_checked {
+                checks::require_valid(*table)?;
+            }
             require_eventual_if_partial(systable::partition_root(*table))?;
         }
         warn_of_shared_referrers(tables)?;
@@ -172,6 +260,7 @@ fn change(change: Change, command: String, tables: &[Oid], groups: Option<Vec<St
     let run = Run {
         needs_freeze,
         residency: Some(change),
+        resets_residency: purpose == Purpose::Reset,
         ..Run::default()
     };
     capture::log_without_rows(ddl::entries::new(

@@ -224,6 +224,8 @@ fn edit(script: &str, statement: &Statement<'_>, subscriber: &Subscriber) -> Edi
         }
         ["CREATE", "EXTENSION", "IF", "NOT", "EXISTS", "pg_ha", ..]
         | ["COMMENT", "ON", "EXTENSION", "pg_ha", ..] => Edit::Drop,
+        // A join copies the residency rules by itself, and those of a provider do not hold for its subscriber.
+        ["SECURITY", "LABEL", "FOR", "pg_ha", ..] => Edit::Drop,
         // pg_dump's empty path would search the temporary schema first. The caller has set one that does not.
         ["SELECT", "pg_catalog", ".", "set_config", ..] if text.contains("('search_path', '', false)") => {
             Edit::Drop

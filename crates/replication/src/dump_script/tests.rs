@@ -160,6 +160,7 @@ fn a_script_becomes_part_of_a_transaction() {
     let script = "\\restrict abc\nSET statement_timeout = 0;\nSET row_security = off;\n\
                   SELECT pg_catalog.set_config('search_path', '', false);\n\
                   CREATE EXTENSION IF NOT EXISTS pg_ha WITH SCHEMA public;\n\
+                  SECURITY LABEL FOR pg_ha ON TABLE public.t IS 'local';\
                   COMMENT ON EXTENSION pg_ha IS 'two\nlines';\n\\unrestrict abc";
     assert_eq!(left(script), ["SET LOCAL row_security = off;"]);
 }

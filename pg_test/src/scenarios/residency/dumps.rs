@@ -1,85 +1,231 @@
-//! Failure story: a dump that is restored into a running cluster sends private rows, or destroys those of other groups.
+//! Failure story: a restored dump sends private rows, or destroys those of other groups.
+
+use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 use testkit::command;
 
-use super::support::{finish, run, two_regions, warns};
+use super::support::{finish, one_region, run, two_regions, warns};
+use crate::harness::cluster::Cluster;
+use crate::harness::node::Stop;
 use crate::runner::scenario::{Scenario, Stage};
+use crate::scenarios::membership::support::join;
 
-pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
-    "residency_dumps",
-    "a restored dump sends private rows, or destroys those of other groups",
-    dumps,
-)
-.full_only()];
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "residency_dumps",
+        "a dump without labels, an outdated one or one of 0.4.0 sends private rows",
+        dumps,
+    )
+    .full_only(),
+    Scenario::new(
+        "residency_dump_group_down",
+        "a restore cannot set a rule while a group is down, and goes on to send the private rows",
+        group_down,
+    )
+    .full_only(),
+    Scenario::new(
+        "residency_restore",
+        "a restore in one step loses rules, sends private rows, or destroys those of other groups",
+        restore,
+    ),
+];
 
-/// A dump has the rows of schema `crm` before the rules, which are in schema `ha`.
+/// A dump has the rows of schema `crm` before those of schema `ha`.
 const SCHEMA: &str = "CREATE SCHEMA crm; SELECT ha.schema_set_residency('crm', 'local');
-    CREATE TABLE crm.notes (email text); CREATE TABLE users (email text); CREATE TABLE accounts (id int PRIMARY KEY, email text);
+    CREATE TABLE crm.notes (email text); CREATE TABLE users (email text);
+    CREATE TABLE accounts (id int PRIMARY KEY, email text);
     CREATE TABLE parted (id int REFERENCES accounts, email text) PARTITION BY LIST (id); CREATE TABLE part PARTITION OF parted DEFAULT;
     SELECT ha.table_set_residency('users', 'local'), ha.table_set_residency('parted', 'local'),
            ha.table_set_residency('accounts', 'shared', columns => '{id}');
-    INSERT INTO users VALUES (mark()); INSERT INTO crm.notes TABLE users;
-    INSERT INTO accounts VALUES (1, mark()); INSERT INTO parted TABLE accounts";
+    INSERT INTO users VALUES ('private-' || current_setting('port')); INSERT INTO crm.notes TABLE users;
+    INSERT INTO accounts SELECT 1, email FROM users; INSERT INTO parted TABLE accounts";
+
+const RULES: &str = "SELECT objname, label FROM pg_seclabels ORDER BY 1";
+
+const WANTED: &str = "accounts | shared columns [\"id\"]\ncrm | local\ncrm.notes | inherited local\n\
+                      part | inherited local\nparted | local\nusers | local";
 
 const DROP_ALL: &str = "DROP SCHEMA crm CASCADE; DROP TABLE users, parted, accounts; DROP FUNCTION mark";
 
-fn dumps(stage: &Stage) -> Result<()> {
-    let cluster = two_regions(stage, 2, SCHEMA)?;
-    let (eu, us) = (cluster.node(1)?, cluster.node(2)?);
-    let file = eu.directory.join("dump");
-    command::run(
-        eu.client("pg_dump")
-            .args(["-Fc", "-f"])
-            .arg(&file)
-            .arg(&cluster.database),
-    )?;
-    let restore = |options: &str, errors: &[&str]| {
-        let output = eu
-            .client("pg_restore")
-            .args(["-d", &cluster.database])
-            .args(options.split(' '))
-            .arg(&file)
-            .output()?;
+/// An archive in n1's directory.
+struct Archive<'a> {
+    cluster: &'a Cluster,
+    file: PathBuf,
+}
+
+impl<'a> Archive<'a> {
+    fn of(cluster: &'a Cluster, database: &str, options: &[&str]) -> Result<Self> {
+        let node = cluster.node(1)?;
+        let file = node
+            .directory
+            .join(format!("{database}{}.dump", options.concat()));
+        command::run(
+            node.client("pg_dump")
+                .args(options)
+                .args(["-Fc", "-f"])
+                .arg(&file)
+                .arg(database),
+        )?;
+        Ok(Archive { cluster, file })
+    }
+
+    /// Restores it on n1. It must fail with these errors, or succeed if there are none.
+    fn restore(&self, options: &str, errors: &[&str]) -> Result<()> {
+        let mut restore = self.cluster.node(1)?.client("pg_restore");
+        restore
+            .args(["-d", &self.cluster.database])
+            .args(options.split_whitespace());
+        let output = restore.arg(&self.file).output()?;
         let said = String::from_utf8_lossy(&output.stderr);
         ensure!(
             output.status.success() == errors.is_empty() && errors.iter().all(|error| said.contains(error)),
             "pg_restore {options}: {said}"
         );
-        cluster.sync_all()
-    };
-
-    run(&cluster, 2, "INSERT INTO users VALUES (mark())")?;
-    restore("--role owner --clean -t users", &["cannot replace private table"])?;
-    cluster.expect_all("SELECT email = mark() FROM users", "t")?;
-
-    warns(us, "DROP TABLE users", "dropped in all groups")?;
-    cluster.sync_all()?;
-    restore("--role owner -t users", &["users without a residency rule"])?;
-    run(&cluster, 1, "SELECT ha.table_set_residency('users', 'local')")?;
-    restore("--role owner --data-only -t users", &[])?;
-    eu.expect("SELECT email = mark() FROM users", "t")?;
-
-    // An ordinary role cannot load the rules.
-    eu.exec(DROP_ALL)?;
-    restore(
-        "--role owner",
-        &["notes without a", "part without a", "accounts without a"],
-    )?;
-
-    // The steps of the manual.
-    eu.exec(DROP_ALL)?;
-    let manual = include_str!("../../../../docs/reference/residency.md");
-    for options in manual.lines().filter_map(|line| {
-        line.strip_prefix("pg_restore -d shop ")?
-            .strip_suffix(" shop.dump")
-    }) {
-        restore(options, &[])?;
+        Ok(())
     }
-    eu.expect(
-        "SELECT email = mark() FROM users NATURAL JOIN crm.notes NATURAL JOIN accounts NATURAL JOIN parted",
+}
+
+/// n1 has all rows and the rules of [`SCHEMA`], and n2 the shared column.
+fn is_restored(cluster: &Cluster) -> Result<()> {
+    cluster.sync_all()?;
+    cluster.node(1)?.expect(
+        "SELECT email = 'private-' || current_setting('port')
+           FROM users NATURAL JOIN crm.notes NATURAL JOIN accounts NATURAL JOIN parted",
         "t",
     )?;
+    let us = cluster.node(2)?;
     us.expect("SELECT id, email IS NULL FROM accounts", "1 | t")?;
+    us.expect(
+        "TABLE users UNION TABLE crm.notes UNION SELECT email FROM parted",
+        "(no rows)",
+    )?;
+    cluster.node(1)?.expect(RULES, WANTED)?;
+    us.expect(RULES, WANTED)
+}
+
+fn restore(stage: &Stage) -> Result<()> {
+    let cluster = one_region(stage, 2, SCHEMA)?;
+    let (eu, us) = (cluster.node(1)?, cluster.node(2)?);
+    eu.exec(
+        "CREATE TABLE omitted (id serial PRIMARY KEY, n int); CREATE TABLE counted (LIKE omitted, PRIMARY KEY (id));
+         CREATE SEQUENCE numbers; SELECT ha.table_set_residency('omitted', 'local'), ha.repset_create('more');
+         SELECT ha.repset_add_seq('more', s) FROM unnest('{omitted_id_seq,numbers}'::regclass[]) s;
+         SELECT ha.repset_add_table('more', t), ha.column_set_merge(t, 'n', 'max'),
+                ha.table_set_conflict(t, 'insert_exists', 'keep_local') FROM unnest('{omitted,counted}'::regclass[]) t",
+    )?;
+    let partial = Archive::of(&cluster, &cluster.database, &["--exclude-table=omitted*"])?;
+    let drop_all = format!(
+        "{DROP_ALL}; DROP TABLE IF EXISTS omitted, counted; DROP SEQUENCE numbers; SELECT ha.repset_drop('more', true)"
+    );
+    let keeps_configuration = || {
+        eu.expect(
+            "SELECT t.relation, s.relation, m.relation, r.relation
+               FROM ha.replication_set_tables t JOIN ha.replication_set_sequences s USING (set_id),
+                    ha.column_merge_rules m, ha.conflict_resolvers r WHERE set_id > 100",
+            "counted | numbers | counted | counted",
+        )
+    };
+    eu.exec(&drop_all)?;
+    partial.restore("", &[])?;
+    keeps_configuration()?;
+    join(&cluster, 2, 1)?;
+    is_restored(&cluster)?;
+
+    let inserts = Archive::of(&cluster, &cluster.database, &["--inserts", "--exclude-schema=ha"])?;
+    for archive in [&inserts, &partial] {
+        eu.exec(&drop_all)?;
+        archive.restore("", &[])?;
+        is_restored(&cluster)?;
+    }
+    keeps_configuration()?;
+
+    run(&cluster, 2, "INSERT INTO users VALUES (mark())")?;
+    for archive in [&partial, &inserts] {
+        archive.restore(
+            "--clean --enable-row-security -t users",
+            &["cannot replace private table"],
+        )?;
+    }
+    cluster.sync_all()?;
+    cluster.expect_all("SELECT email = mark() FROM users", "t")?;
+    warns(
+        us,
+        "SET check_function_bodies = off; DROP TABLE users",
+        "dropped in all groups",
+    )?;
+    finish(&cluster)
+}
+
+fn dumps(stage: &Stage) -> Result<()> {
+    let cluster = two_regions(stage, 2, SCHEMA)?;
+    let eu = cluster.node(1)?;
+    run(
+        &cluster,
+        2,
+        "CREATE TABLE kept AS SELECT 1; SELECT ha.table_set_residency('kept', 'shared')",
+    )?;
+    let archive = Archive::of(&cluster, &cluster.database, &[])?;
+    let inserts = Archive::of(&cluster, &cluster.database, &["--inserts"])?;
+
+    // The table has become private since the dump.
+    run(&cluster, 2, "SELECT ha.table_set_residency('kept', 'local')")?;
+    archive.restore("-t kept -t residency_rules", &["already exists"])?;
+    cluster.sync_all()?;
+    cluster.expect_all("SELECT ha.residency_of('kept')", "local")?;
+    run(&cluster, 2, "DROP TABLE kept")?;
+
+    for archive in [&archive, &inserts] {
+        run(&cluster, 2, "DROP TABLE users")?;
+        archive.restore(
+            "--role owner --no-security-labels -t users",
+            &["users without a residency rule"],
+        )?;
+        run(&cluster, 1, "SELECT ha.table_set_residency('users', 'local')")?;
+        archive.restore("--role owner --data-only -t users", &[])?;
+        eu.expect("SELECT email = mark() FROM users", "t")?;
+    }
+
+    // The steps of the manual, for a dump of 0.4.0.
+    eu.on("postgres").exec("CREATE DATABASE old")?;
+    eu.on("old")
+        .exec(&format!("CREATE EXTENSION pg_ha VERSION '0.4.0'; {SCHEMA}"))?;
+    eu.on("old").expect("TABLE pg_seclabel", "(no rows)")?;
+    let old = Archive::of(&cluster, "old", &[])?;
+    eu.exec(DROP_ALL)?;
+    let manual = include_str!("../../../../docs/guides/residency-dumps.md");
+    for options in manual.lines().filter_map(|line| {
+        line.strip_prefix("pg_restore -d shop ")?
+            .strip_suffix(" old.dump")
+    }) {
+        old.restore(options, &[])?;
+    }
+    is_restored(&cluster)?;
+    cluster
+        .node(2)?
+        .exec("INSERT INTO users VALUES ('private-' || current_setting('port'))")?;
+    finish(&cluster)
+}
+
+/// A majority is enough to create a table, but a rule needs every group.
+fn group_down(stage: &Stage) -> Result<()> {
+    let cluster = two_regions(stage, 3, SCHEMA)?;
+    join(&cluster, 3, 1)?;
+    let (us, third) = (cluster.node(2)?, cluster.node(3)?);
+    let archive = Archive::of(&cluster, &cluster.database, &[])?;
+    run(&cluster, 1, "DROP TABLE users")?;
+    third.stop(Stop::Fast)?;
+    archive.restore("-t users", &["Its rule could not be set"])?;
+    archive.restore("--data-only -t users", &[])?;
+    third.start()?;
+    cluster.wait_replicating()?;
+    us.eventually(
+        "SELECT count(*) > 0 FROM ha.doctor() d WHERE NOT ok AND d::text ~ 'users is shared here, and local there'",
+        "t",
+    )?;
+    run(&cluster, 1, "SELECT ha.table_set_residency('users', 'local')")?;
+    for node in [us, third] {
+        node.exec("INSERT INTO users VALUES ('private-' || current_setting('port'))")?;
+    }
     finish(&cluster)
 }

@@ -1,5 +1,6 @@
 //! Data residency: what a group keeps to itself stays there, and is not lost.
 
+mod dump_options;
 mod dumps;
 mod rules;
 mod seeded;
@@ -11,6 +12,7 @@ use crate::runner::scenario::Scenario;
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     seeded::SCENARIOS,
+    dump_options::SCENARIOS,
     rules::SCENARIOS,
     sets::SCENARIOS,
     dumps::SCENARIOS,

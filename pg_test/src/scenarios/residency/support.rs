@@ -19,6 +19,13 @@ const ROLES: &str =
 
 /// n1 gets the schema from an ordinary role while multi-master is dormant, and then n2 joins.
 pub(super) fn two_regions(stage: &Stage, nodes: usize, schema: &str) -> Result<Arc<Cluster>> {
+    let cluster = one_region(stage, nodes, schema)?;
+    join(&cluster, 2, 1)?;
+    Ok(cluster)
+}
+
+/// [`two_regions`] before the join.
+pub(super) fn one_region(stage: &Stage, nodes: usize, schema: &str) -> Result<Arc<Cluster>> {
     let cluster = stage.cluster(
         Plan::nodes(nodes)
             .with("ha.retry_min", "100ms")
@@ -31,7 +38,6 @@ pub(super) fn two_regions(stage: &Stage, nodes: usize, schema: &str) -> Result<A
     first.exec(ROLES)?;
     first.exec(&as_owner(schema))?;
     first.expect("SELECT ha.cluster_state()", "dormant")?;
-    join(&cluster, 2, 1)?;
     Ok(cluster)
 }
 

@@ -62,6 +62,7 @@ fn group_with_peer(stage: &Stage) -> Result<()> {
         sync()?;
         Ok(acknowledged)
     };
+    primary.exec("CREATE TABLE own (id int); SELECT ha.table_set_residency('own', 'local')")?;
     connect()?;
     let mut acknowledged = write([1, 2])?;
 
@@ -98,6 +99,10 @@ fn group_with_peer(stage: &Stage) -> Result<()> {
 
     let resolver = primary.text("SELECT function::regproc FROM ha.conflict_resolvers")?;
     ensure!(resolver == "keep", "the resolver is {resolver}");
+    primary.expect(
+        "SELECT relation, is_local, label FROM ha.residency_rules FULL JOIN pg_seclabel ON objoid = relation",
+        "own | t | local",
+    )?;
     acknowledged.extend(write([3, 4])?);
     group.wait_copied()?;
     primary.kill_server()?;

@@ -30,6 +30,7 @@ pub(super) fn run_of(tag: &str, command: &str, sets: Vec<String>) -> Run {
         sets,
         settings,
         session_user: Some(session::session_user()),
+        is_restored: crate::pg::restore::is_running(),
         major_version: Some(versions::own()),
         written_search_path: server::setting("search_path").filter(|_| text::has_word(command, "current")),
         ..Run::default()

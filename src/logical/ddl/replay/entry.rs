@@ -99,7 +99,10 @@ pub(crate) fn replay(entry: &Entry, subscribed: bool) -> SqlResult<Option<State>
                     && run.sets.is_empty()
                     && let Some(change) = &run.residency =>
             {
-                private::apply(change).map(|()| State::Applied)?
+                private::apply(change)?;
+                let reset = change.table().filter(|_| run.resets_residency);
+                reset.map(residency::remove).transpose()?;
+                State::Applied
             }
             Action::Run(_) if !subscribed => State::Skipped,
             Action::Run(run) => run_statement(entry, run, automatic)?,

@@ -69,7 +69,7 @@ pub(super) fn in_session_of<R>(entry: &Entry, run: &Run, work: impl FnOnce() -> 
         .iter()
         .map(|(name, value)| (name.as_str(), value.as_str()))
         .collect();
-    let work = || user_path::disabled_for(work);
+    let work = || user_path::disabled_for(|| crate::pg::restore::replay(run.is_restored, work));
     let work = || session::with_user_settings(&custom, || session::with_start_times(entry.times, work));
     session::with_any_settings(&settings, || match session_user_of(entry) {
         Some(user) => session::with_session_user(user, work),
