@@ -5,11 +5,12 @@
 
 use std::ffi::CStr;
 
+use pg_ha_model::Release;
 use pg_ha_replication::residency_label::Label;
 use pgrx::pg_sys::Oid;
 
-use super::membership::extension_relation;
 use super::residency;
+use crate::node::release;
 use crate::pg::error::SqlResult;
 use crate::pg::security_label::{self, Labeled};
 use crate::pg::{relation, server, spi};
@@ -18,7 +19,8 @@ pub(crate) const PROVIDER: &CStr = c"pg_ha";
 
 /// Whether the catalog is that of 0.5.0 or later. Until then the library of 0.4.0 may return, which knows no labels.
 pub(crate) fn are_supported() -> bool {
-    server::has_extension() && extension_relation(c"copy_errors").is_some()
+    // The script of 0.5.0 writes the first labels.
+    server::runs_own_script() || release::catalog_has(Release::V0_5)
 }
 
 fn label_of(table: Oid) -> Option<Label> {
