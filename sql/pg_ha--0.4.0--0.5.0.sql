@@ -816,7 +816,10 @@ BEGIN
     IF missing IS NOT NULL THEN
         RAISE WARNING 'skipping rows of % for relations that do not exist', catalog USING DETAIL = format('Missing: %s.', missing);
     END IF;
-    EXECUTE format('INSERT INTO %1$s SELECT * FROM jsonb_populate_recordset(NULL::%1$s, $1) ON CONFLICT DO NOTHING', catalog)
+    -- The tables that decoding reads allow no ON CONFLICT. Their triggers handle the rows that exist.
+    EXECUTE format('INSERT INTO %1$s SELECT * FROM jsonb_populate_recordset(NULL::%1$s, $1) %2$s', catalog,
+                   (SELECT 'ON CONFLICT DO NOTHING' FROM pg_class
+                     WHERE oid = catalog AND 'user_catalog_table=true' <> ALL (coalesce(reloptions, '{}'))))
       USING dumped;
 END
 $$;
