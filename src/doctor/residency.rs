@@ -1,15 +1,27 @@
-//! The check that two groups which write to each other keep the same rows and columns to themselves.
+//! The checks that private rows are in no shared relation, and that two groups keep the same rows and columns to themselves.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use pg_ha_model::sql::quote_literal;
 
 use super::schema::none_of;
-use crate::logical::catalog::residency;
+use crate::logical::catalog::{derived, residency};
 use crate::node::peer::connection::Peer;
 use crate::node::prerequisites::Check;
 use crate::pg::error::SqlResult;
-use crate::pg::spi;
+use crate::pg::{spi, subxact};
+
+/// None in a database without rules.
+pub(super) fn derived_relations() -> SqlResult<Option<Check>> {
+    Ok(subxact::run_and_unlock(derived::undeclared)?.map(|found| {
+        none_of(
+            "residency: derived relations",
+            &found,
+            "no relation without a rule that may hold private rows",
+            "Declare each with ha.table_set_residency('<relation>', 'local'), or 'shared' if its rows may leave the region.",
+        )
+    }))
+}
 
 /// The tables that are not shared whole, and these too, each with its rule.
 fn query(named: &BTreeMap<String, String>) -> String {

@@ -24,6 +24,7 @@ pub(super) fn checks(with_connections: bool) -> SqlResult<Vec<Check>> {
         return Ok(Vec::new());
     }
     let mut checks = Vec::from_iter(privileges::check()?);
+    checks.extend(super::residency::derived_relations()?);
     let (is_automatic, writers) = (schema_mode::is_automatic(), other_writers()?);
     if is_automatic && dormancy::state() == dormancy::State::Awake || !writers.is_empty() {
         checks.extend([local_keys()?, tables_in_no_set()?]);

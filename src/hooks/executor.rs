@@ -1,4 +1,4 @@
-//! The `ExecutorStart` hook, for features that look at a query before it writes.
+//! The `ExecutorStart` hook, for features that look at a query before it writes, and the `ExecutorEnd` hook.
 
 use std::ffi::c_int;
 use std::sync::OnceLock;
@@ -12,6 +12,7 @@ use crate::logical::consistency::admission;
 use crate::logical::ddl::expressions;
 use crate::logical::join::gate;
 use crate::logical::large_object::wrappers;
+use crate::logical::residency::fills;
 use crate::pg::error::or_raise;
 use crate::pg::own_snapshot;
 use crate::pg::run_as::{self, confinement};
@@ -20,16 +21,21 @@ use crate::router::session;
 // Declared here to be called without the guard that pgrx puts around each call.
 unsafe extern "C-unwind" {
     fn standard_ExecutorStart(query: *mut pg_sys::QueryDesc, flags: c_int);
+    fn standard_ExecutorEnd(query: *mut pg_sys::QueryDesc);
 }
 
 static PREVIOUS: OnceLock<pg_sys::ExecutorStart_hook_type> = OnceLock::new();
+static PREVIOUS_END: OnceLock<pg_sys::ExecutorEnd_hook_type> = OnceLock::new();
 
-/// Sets the hook. Called once, in `_PG_init`.
+/// Sets the hooks. Called once, in `_PG_init`.
 pub(crate) fn register() {
     // SAFETY: in _PG_init, in a process with one thread; the hook is a function of a library that is never unloaded.
     unsafe {
         if PREVIOUS.set(pg_sys::ExecutorStart_hook).is_ok() {
             pg_sys::ExecutorStart_hook = Some(on_executor_start);
+        }
+        if PREVIOUS_END.set(pg_sys::ExecutorEnd_hook).is_ok() {
+            pg_sys::ExecutorEnd_hook = Some(on_executor_end);
         }
     }
 }
@@ -70,11 +76,41 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
         if session::is_active() {
             session::before_query(&*(*query).plannedstmt);
         }
+        if fills::must_check(&*query) {
+            watch_reads(query);
+        }
         next(query, flags);
         if trigger_filter::applies(&*query, flags) {
             filter_triggers(query);
         }
     }
+}
+
+/// Not guarded, for the same reason.
+unsafe extern "C-unwind" fn on_executor_end(query: *mut pg_sys::QueryDesc) {
+    let next = PREVIOUS_END
+        .get()
+        .copied()
+        .flatten()
+        .unwrap_or(standard_ExecutorEnd);
+    // SAFETY: the hook's own argument, passed on to the previous hook or to the server.
+    unsafe { next(query) };
+    if fills::is_running() {
+        after_fill(query);
+    }
+}
+
+/// # Safety
+/// The executor is about to start this query.
+#[pg_guard]
+unsafe extern "C-unwind" fn watch_reads(query: *mut pg_sys::QueryDesc) {
+    // SAFETY: the caller's promise; nothing else refers to the query during the hook.
+    unsafe { fills::before_query(&mut *query) };
+}
+
+#[pg_guard]
+extern "C-unwind" fn after_fill(query: *mut pg_sys::QueryDesc) {
+    fills::after_query(query);
 }
 
 /// # Safety

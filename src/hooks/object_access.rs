@@ -99,6 +99,7 @@ unsafe extern "C-unwind" fn on_object_access(
             sequence::function_called(object);
             redirect::function_called(object);
             session::function_called(object);
+            reads::function_called(object);
         }
         _ => {}
     }

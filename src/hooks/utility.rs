@@ -16,7 +16,7 @@ use crate::logical::capture::{rewrite, trigger_guard};
 use crate::logical::consistency::{admission, commit, notify};
 use crate::logical::ddl;
 use crate::logical::join::gate;
-use crate::logical::residency::{follow, labels, restore};
+use crate::logical::residency::{fills, follow, labels, restore};
 use crate::logical::subscription::native;
 use crate::logical::{large_object, sequence};
 use crate::pg::utility::{self, AfterStep, Statement};
@@ -44,6 +44,7 @@ const FEATURES: &[Feature] = &[
     ddl::shared_objects::before_utility,
     ddl::uncaptured::before_utility,
     ddl::capture::before_utility,
+    fills::before_utility,
     follow::before_utility,
     ddl::extension::before_utility,
     native::before_utility,

@@ -28,6 +28,17 @@ pub(crate) fn is_built_in(function: Oid) -> bool {
     function.to_u32() < pg_sys::FirstNormalObjectId
 }
 
+/// The name of a function that exists, without its schema. In a transaction.
+pub(crate) fn name(function: Oid) -> Option<String> {
+    // SAFETY: a catalog look-up, which gives null or a nul-terminated copy. That is freed once it is read.
+    unsafe {
+        let name = pg_sys::get_func_name(function);
+        let text = super::datum::identifier(name.as_ref()?);
+        pg_sys::pfree(name.cast());
+        Some(text)
+    }
+}
+
 impl Function {
     /// In a transaction.
     pub(crate) fn find(oid: Oid) -> Option<Function> {

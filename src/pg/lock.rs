@@ -296,6 +296,20 @@ pub(crate) fn timeout() -> Option<Duration> {
     (milliseconds > 0).then(|| Duration::from_millis(milliseconds.unsigned_abs().into()))
 }
 
+/// Runs `work` while these relations cannot be dropped. None if that would need a wait. In a transaction.
+pub(crate) fn if_readable<R>(relations: &[Oid], work: impl FnOnce() -> R) -> Option<R> {
+    const MODE: i32 = pg_sys::AccessShareLock as i32;
+    // SAFETY: locking an oid that is gone is harmless.
+    let is_locked = |relation: &Oid| unsafe { pg_sys::ConditionalLockRelationOid(*relation, MODE) };
+    let locked = Vec::from_iter(relations.iter().copied().take_while(is_locked));
+    let result = (locked.len() == relations.len()).then(work);
+    for relation in locked {
+        // SAFETY: it was locked above. After an error the abort releases it.
+        unsafe { pg_sys::UnlockRelationOid(relation, MODE) };
+    }
+    result
+}
+
 /// The session's `deadlock_timeout`.
 pub(crate) fn deadlock_timeout() -> Duration {
     // SAFETY: the value of a setting.

@@ -45,6 +45,7 @@ pub(crate) mod peer_sockets;
 pub(crate) mod permissions;
 pub(crate) mod pinned_settings;
 pub(crate) mod plan_tables;
+pub(crate) mod portal;
 pub(crate) mod postmaster;
 pub(crate) mod prefetch;
 pub(crate) mod query;

@@ -51,6 +51,11 @@ impl Access {
         self.required & pg_sys::AclMode::from(pg_sys::ACL_INSERT) != 0
     }
 
+    /// Whether it changes rows, and reads no column.
+    pub(crate) fn only_writes(&self) -> bool {
+        self.writes() && self.selected.is_null()
+    }
+
     /// The names of the columns that it reads. A reference to the whole row reads all of them.
     pub(crate) fn columns(&self) -> Vec<String> {
         // SAFETY: the set is alive (see `new`), and an empty one is null.

@@ -220,6 +220,12 @@ pub(crate) fn is_users(relation: Oid) -> bool {
     }
 }
 
+/// Whether a relation exists, and is temporary. In a transaction.
+pub(crate) fn is_temporary(relation: Oid) -> bool {
+    // SAFETY: catalog look-ups, which give no schema for a relation that is gone.
+    unsafe { pg_sys::isAnyTempNamespace(pg_sys::get_rel_namespace(relation)) }
+}
+
 /// The owner of a relation that exists. In a transaction.
 pub(crate) fn owner(relation: Oid) -> Option<Oid> {
     // SAFETY: a catalog look-up, released again.

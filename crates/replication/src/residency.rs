@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use pg_ha_model::sql::lexer;
 use serde::{Deserialize, Serialize};
 
 /// What is sent of a table or partition. The default is everything. Field names are a stored format.
@@ -144,9 +145,42 @@ pub fn names_only_objects(sqlstate: &str, message: &str) -> bool {
     beginnings.iter().any(|words| message.starts_with(words))
 }
 
+/// Whether a function of this name runs a query over a connection of its own, where the caller's hooks do not see it.
+#[must_use]
+pub fn runs_remote_query(function: &str) -> bool {
+    function.starts_with("dblink")
+}
+
+/// Whether a compiled function of this name reads the query, the cursor or the tables that its arguments name.
+#[must_use]
+pub fn runs_given_query(function: &str) -> bool {
+    runs_remote_query(function)
+        || function.starts_with("crosstab")
+        || function.ends_with("_to_xml")
+        || function.ends_with("_to_xml_and_xmlschema")
+        || ["connectby", "xpath_table", "ts_stat", "ts_rewrite"].contains(&function)
+}
+
+/// The distinct keywords and names in the body of a function in SQL or PL/pgSQL.
+#[must_use]
+pub fn names_in_body(body: &str) -> Vec<String> {
+    let body = pg_ha_model::raw_text::encode(body);
+    let names = lexer::tokens(&body, true).filter_map(|token| token.name());
+    let mut names = Vec::from_iter(names.map(|name| pg_ha_model::raw_text::decode(&name)));
+    names.sort();
+    names.dedup();
+    names
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_body_has_the_names_outside_of_strings_and_comments() {
+        let body = "SELECT 'execute' FROM Own.\"People\" -- notes\n, own.x";
+        assert_eq!(names_in_body(body), ["People", "from", "own", "select", "x"]);
+    }
 
     fn share(filter: &str, columns: &[&str]) -> Share {
         Share {

@@ -9,6 +9,7 @@ pub(crate) mod ddl_freeze;
 pub(crate) mod ddl_jobs;
 pub(crate) mod ddl_locks;
 pub(crate) mod ddl_log;
+pub(crate) mod derived;
 pub(crate) mod dormancy;
 pub(crate) mod exceptions;
 pub(crate) mod extensions;

@@ -93,7 +93,7 @@ pub(super) fn is_automatic_for_session() -> bool {
 }
 
 /// Whether this is a session of pg_repack, whose tables and triggers serve the rewrite on this node alone.
-fn is_repack() -> bool {
+pub(crate) fn is_repack() -> bool {
     server::setting("application_name").as_deref() == Some("pg_repack") && session::current_user().1
 }
 

@@ -68,6 +68,11 @@ pub(crate) fn is_committed() -> bool {
 
 /// Gives a relation a rule, so that it stays as private as it or its source was. Needs a superuser.
 pub(crate) fn keep(table: Oid, share: &Share) -> SqlResult<()> {
+    keep_because(table, share, "It is as private as its source.")
+}
+
+/// [`keep`], with the reason for the user.
+pub(crate) fn keep_because(table: Oid, share: &Share, reason: &str) -> SqlResult<()> {
     let name = relation::label(table);
     if !residency::is_supported() {
         let detail = "It would share rows that the replication sets keep in this group.";
@@ -86,7 +91,9 @@ pub(crate) fn keep(table: Oid, share: &Share) -> SqlResult<()> {
         Code::ERRCODE_SUCCESSFUL_COMPLETION,
         format!("relation \"{name}\" is {share}"),
     )
-    .detail("It is as private as its source. Other groups do not get the private rows of this one.")
+    .detail(format!(
+        "{reason} Other groups do not get the private rows of this one."
+    ))
     .hint("To change that, call ha.table_set_residency().")
     .notice();
     residency::store(table, share)

@@ -3,7 +3,7 @@
 use super::step;
 use crate::guc;
 use crate::logical::catalog::dormancy::{self, State};
-use crate::logical::catalog::extensions;
+use crate::logical::catalog::{derived, extensions};
 use crate::logical::large_object::storage;
 use crate::logical::sequence::lone;
 use crate::pg::error::SqlResult;
@@ -75,6 +75,15 @@ pub(crate) fn join() -> SqlResult<Vec<Consequence>> {
             })
         })
     })?);
+    for relation in subxact::run_and_unlock(derived::undeclared)?.unwrap_or_default() {
+        let description =
+            "Relations that have no rule and may hold private rows (see ha.table_set_residency())";
+        found.push(consequence("leaves", description, Some(relation)));
+    }
+    for view in derived::local_views()? {
+        let description = "Local materialized views are filled from the new group's own rows";
+        found.push(consequence("stays local", description, Some(view)));
+    }
     for name in spi::read("SELECT extname::text FROM pg_extension", &[], |row| {
         row.get::<String>(1)
     })? {

@@ -9,11 +9,13 @@ use std::ptr::null_mut;
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, AlterTableType as Command, NodeTag, ObjectType, Oid};
 
+use super::fills::derive;
+use super::sources::{self, Source};
 use super::{checks, drops, reads};
 use crate::logical::catalog::dormancy::{self, State};
 use crate::logical::catalog::residency::{self, Change, Share};
 use crate::logical::catalog::row_filter;
-use crate::logical::ddl::{expressions, private, privileged};
+use crate::logical::ddl::{context, expressions, private, privileged};
 use crate::logical::repset::tables;
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::utility::{AfterStep, Statement, find_table, members};
@@ -45,16 +47,14 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
         NodeTag::T_AlterDomainStmt => |_| Some(Box::new(check_domains)),
         _ => return None,
     };
-    if spi::is_running()
-        || session::is_read_only()
-        || !server::is_ordinary()
-        || server::runs_extension_script()
-        || !server::has_extension()
-    {
+    if !applies() {
         return None;
     }
-    // SAFETY: the function was chosen by the tree's tag.
-    let step = unsafe { examine(statement.tree()) }?;
+    let step = match context::is_repack() {
+        true => repack(),
+        // SAFETY: the function was chosen by the tree's tag.
+        false => unsafe { examine(statement.tree()) },
+    }?;
     let completes_table = super::restore::completes_table(statement);
     Some(AfterStep::new(move || {
         session::next_command();
@@ -64,6 +64,28 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
         if server::has_extension() {
             or_raise(privileged(step));
         }
+    }))
+}
+
+/// Whether rules follow the running statement.
+pub(super) fn applies() -> bool {
+    !spi::is_running()
+        && !session::is_read_only()
+        && server::is_ordinary()
+        && !server::runs_extension_script()
+        && server::has_extension()
+}
+
+/// pg_repack copies rows into tables that only this group has, and drops those. They are local, in case a join meets them.
+fn repack() -> Option<Step> {
+    let end = sources::has_rules().then(reads::begin)?;
+    Some(Box::new(move || {
+        let mut tables = end().created;
+        tables.retain(|table| relation::is_ordinary_table(*table));
+        tables.retain(|table| server::relation_name(*table).is_some_and(|(schema, _)| schema == "repack"));
+        tables
+            .into_iter()
+            .try_for_each(|table| residency::store(table, &Share::LOCAL))
     }))
 }
 
@@ -135,42 +157,6 @@ fn created(reads: &reads::Reads, name: &str) -> Option<Oid> {
         .iter()
         .copied()
         .find(|oid| server::relation_name(*oid).is_some_and(|(_, found)| found == name))
-}
-
-/// Makes a relation local whose query has read private rows. Its owner may have declared a materialized view shared.
-fn derive(table: Oid, sources: &[Oid]) -> SqlResult<()> {
-    private::set_source(None);
-    let (staged, sources): (Vec<Oid>, Vec<Oid>) = sources
-        .iter()
-        .copied()
-        .filter(|source| *source != table)
-        .partition(|source| relation::kind(table) != 'm' && residency::is_only_unreplicated(*source));
-    let source = sources.first().copied();
-    if let (None, Some(staged)) = (source, staged.first())
-        && crate::guc::replicate_ddl()
-        && relation::is_ordinary_table(table)
-        && residency::by_rule(table).is_whole()
-    {
-        Report::new(
-            Code::ERRCODE_WARNING,
-            format!("table \"{}\" is shared with other groups", relation::label(table)),
-        )
-        .detail(format!(
-            "Its source \"{}\" is in no replication set, but has no residency rule.",
-            relation::label(*staged)
-        ))
-        .hint("If the source is private, make it local with ha.table_set_residency().")
-        .warn();
-    }
-    if source.is_none() || residency::own_rule(table).is_some() {
-        return Ok(());
-    }
-    if tables::require_relation(table)?.persistence == 't' {
-        reads::note_private_temporary(table);
-        return Ok(());
-    }
-    private::set_source(source);
-    private::keep(table, &Share::LOCAL)
 }
 
 /// What is sent of a table and its partitions, parents first.
@@ -246,13 +232,18 @@ unsafe fn create_table(node: *mut pg_sys::Node) -> Option<Step> {
     }))
 }
 
+/// What the executor does not report at its start: a table whose query does not run or is a prepared statement, and the
+/// materialized view that it fills.
 unsafe fn create_from_query(node: *mut pg_sys::Node) -> Option<Step> {
     let (mut used, mut functions, mut has_policies) = (null_mut(), null_mut(), false);
     // SAFETY: the caller's promise; the server has analysed the query, and `used` is a list of oids.
-    let (name, mut named) = unsafe {
+    let (name, named) = unsafe {
         let create = &*node.cast::<pg_sys::CreateTableAsStmt>();
-        // No query runs then. A materialized view is decided when it is refreshed.
-        if (*create.into).skipData && create.objtype == ObjectType::OBJECT_TABLE {
+        if create.objtype == ObjectType::OBJECT_TABLE {
+            let is_prepared = !(*create.query.cast::<pg_sys::Query>()).utilityStmt.is_null();
+            if !(*create.into).skipData && !is_prepared {
+                return None;
+            }
             pg_sys::extract_query_dependencies(
                 create.query,
                 &raw mut used,
@@ -266,11 +257,11 @@ unsafe fn create_from_query(node: *mut pg_sys::Node) -> Option<Step> {
             .collect();
         (datum::identifier((*(*create.into).rel).relname), named)
     };
-    named.retain(|table| private::is_private(*table));
-    let end = reads::begin();
+    let named = Vec::from_iter(named.into_iter().filter_map(sources::of_model));
+    let end = reads::begin_within();
     Some(Box::new(move || {
         let reads = end();
-        created(&reads, &name).map_or(Ok(()), |table| derive(table, &[named, reads.private].concat()))
+        created(&reads, &name).map_or(Ok(()), |table| derive(table, [named, reads.sources].concat()))
     }))
 }
 
@@ -278,7 +269,7 @@ unsafe fn refresh(node: *mut pg_sys::Node) -> Option<Step> {
     // SAFETY: the caller's promise.
     let view = unsafe { find_table((*node.cast::<pg_sys::RefreshMatViewStmt>()).relation) }?;
     let end = reads::begin();
-    Some(Box::new(move || derive(view, &end().private)))
+    Some(Box::new(move || derive(view, end().sources)))
 }
 
 unsafe fn alter_table(node: *mut pg_sys::Node) -> Option<Step> {
@@ -327,7 +318,11 @@ unsafe fn alter_table(node: *mut pg_sys::Node) -> Option<Step> {
     }
     let end = reads::begin();
     Some(Box::new(move || {
-        private::set_source(end().private.pop());
+        let read = end().sources;
+        if relation::is_temporary(table) {
+            reads::note_filled(table, &read);
+        }
+        private::set_source(read.iter().find_map(Source::relation));
         check(table)
     }))
 }

@@ -5,10 +5,12 @@
 
 mod checks;
 mod drops;
+pub(crate) mod fills;
 pub(crate) mod follow;
 pub(crate) mod labels;
 pub(crate) mod reads;
 pub(crate) mod restore;
+mod sources;
 
 use pg_ha_model::text::count;
 use pgrx::PgSqlErrorCode as Code;

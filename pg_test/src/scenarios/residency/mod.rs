@@ -1,5 +1,6 @@
 //! Data residency: what a group keeps to itself stays there, and is not lost.
 
+mod derived;
 mod dump_options;
 mod dumps;
 mod rules;
@@ -14,6 +15,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     seeded::SCENARIOS,
     dump_options::SCENARIOS,
     rules::SCENARIOS,
+    derived::SCENARIOS,
     sets::SCENARIOS,
     dumps::SCENARIOS,
 ];
