@@ -197,7 +197,13 @@ CREATE OR REPLACE VIEW ha.ddl_jobs AS
            j.action, j.state, ha.visible_error(j.error, j.sqlstate, false) AS error
       FROM ha.ddl_job_catalog j JOIN pg_catalog.pg_index i ON i.indexrelid = j.index_oid
      WHERE NOT i.indisvalid AND j.ddl_id IS NOT NULL
-     ORDER BY j.ddl_id;
+     UNION ALL
+    SELECT j.ddl_id, j.index_oid::pg_catalog.regclass, NULL, j.action, j.state, NULL
+      FROM ha.ddl_job_catalog j WHERE j.action = 'refresh'
+     ORDER BY ddl_id;
+COMMENT ON VIEW ha.ddl_jobs IS
+    'the indexes that this node has yet to build or drop for replicated DDL, and the local materialized views that it has yet to refresh';
+COMMENT ON COLUMN ha.ddl_jobs.action IS 'build, drop or refresh';
 
 CREATE OR REPLACE VIEW ha.ddl_history AS
     SELECT ddl_id, at, origin_node, role_name, command_tag, ha.visible_statement(command) AS command,

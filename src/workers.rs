@@ -10,7 +10,7 @@ use crate::logical::apply::quarantine::retry_worker;
 use crate::logical::apply::{unpark_worker, worker as apply_worker};
 use crate::logical::compare::background;
 use crate::logical::consistency::worker as token_worker;
-use crate::logical::ddl::jobs;
+use crate::logical::ddl::{jobs, local_views, trial};
 use crate::logical::join::worker as join_worker;
 use crate::logical::supervisor::{self, cleanup_worker};
 use crate::logical::tablesync::{ranges, worker as tablesync_worker};
@@ -147,7 +147,14 @@ pub extern "C-unwind" fn pg_ha_returner_main(_argument: pg_sys::Datum) {
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_ha_job_main(_argument: pg_sys::Datum) {
     initialize_for_database();
-    jobs::run();
+    jobs::run(local_views::refresh_next);
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_trial_main(argument: pg_sys::Datum) {
+    initialize_for_database();
+    trial::run_worker((argument.value() as u64 >> 16) as u32);
 }
 
 #[pg_guard]

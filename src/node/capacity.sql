@@ -15,7 +15,7 @@ SELECT jsonb_object_agg(resource, jsonb_build_object('setting', setting, 'value'
                                         slotsync worker, startup, walreceiver, walsender, walsummarizer, walwriter,
                                         pg_ha controller, pg_ha supervisor, pg_ha receiver, pg_ha applier, pg_ha copier,
                                         pg_ha early applier, pg_ha cleaner, pg_ha returner, pg_ha retrier, pg_ha joiner,
-                                        pg_ha DDL job, pg_ha apply writer}'))),
+                                        pg_ha DDL job, pg_ha DDL trial, pg_ha apply writer}'))),
     ('origins',
      CASE WHEN current_setting('max_active_replication_origins', true) IS NULL THEN 'max_replication_slots'
           ELSE 'max_active_replication_origins' END,

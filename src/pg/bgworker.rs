@@ -151,6 +151,11 @@ pub(crate) fn start_job_worker() -> Option<DynamicBackgroundWorker> {
     start("pg_ha DDL job", "pg_ha_job_main", 0, 0)
 }
 
+/// Starts a worker that tries another group's DDL on private rows, and exits. It is fed by the queue with this number.
+pub(crate) fn start_trial_worker(queue: u32) -> Option<WorkerGuard> {
+    start("pg_ha DDL trial", "pg_ha_trial_main", 0, queue).map(|worker| WorkerGuard(Some(worker)))
+}
+
 /// Starts the backup worker, also on a standby. Does nothing without a free slot.
 pub(crate) fn start_backup_worker() {
     let _no_free_slot = prepared("pg_ha backup", "pg_ha_backup_main", pg_sys::Datum::from(0))
@@ -180,6 +185,17 @@ impl WorkerGuard {
         use pgrx::bgworkers::BackgroundWorkerStatus::{NotYetStarted, Started};
         let Some(worker) = &self.0 else { return false };
         matches!(worker.pid(), Ok(_) | Err(NotYetStarted | Started))
+    }
+
+    /// Ends it, and waits for its exit for at most `limit`. Handles no interrupt, so it also works in an exit callback.
+    pub(crate) fn stop(self, limit: Duration) {
+        let began = Instant::now();
+        while self.is_running() && began.elapsed() < limit {
+            if let Some(Ok(process)) = self.0.as_ref().map(DynamicBackgroundWorker::pid) {
+                super::latch::terminate(process);
+            }
+            std::thread::sleep(Duration::from_millis(2));
+        }
     }
 }
 

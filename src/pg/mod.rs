@@ -32,6 +32,7 @@ pub(crate) mod large_object;
 pub(crate) mod latch;
 pub(crate) mod libpq;
 pub(crate) mod lock;
+pub(crate) mod lock_group;
 pub(crate) mod lock_table;
 pub(crate) mod memory;
 pub(crate) mod message_encoding;

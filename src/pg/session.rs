@@ -458,6 +458,13 @@ pub(crate) fn set_missing_value(table: Oid, column: &str, value: &str) {
     }
 }
 
+/// The session's `statement_timeout`, if it has one.
+pub(crate) fn statement_timeout() -> Option<std::time::Duration> {
+    // SAFETY: the value of a setting.
+    let milliseconds = unsafe { pg_sys::StatementTimeout };
+    (milliseconds > 0).then(|| std::time::Duration::from_millis(milliseconds.unsigned_abs().into()))
+}
+
 /// Makes the transaction's changes so far visible to itself.
 pub(crate) fn next_command() {
     // SAFETY: in a transaction.

@@ -1,4 +1,5 @@
-//! `ha.ddl_job_catalog`: the indexes that are built or dropped beside the stream.
+//! `ha.ddl_job_catalog`: the indexes that are built or dropped beside the stream, and the local materialized views that
+//! are refreshed there. Also `ha.ddl_trials`.
 //!
 //! A row whose index is gone is outdated and counts for nothing. So is that of a build whose index has become valid by other
 //! means. A drop goes on in that case: REINDEX, TRUNCATE and VACUUM FULL make a table's indexes valid again.
@@ -8,7 +9,7 @@ use pgrx::pg_sys::Oid;
 
 use super::membership::extension_relation;
 use crate::pg::error::{Report, code_of_sqlstate, sqlstate_text};
-use crate::pg::spi::{Error, execute, read, write};
+use crate::pg::spi::{Error, execute, read, read_one, write};
 use crate::pg::{bgworker, relation, utility, xact};
 use crate::shmem;
 
@@ -99,7 +100,9 @@ pub(crate) fn of_index(index: Oid) -> Result<Option<Job>, Error> {
 /// Gives the worker a job, which replaces an earlier one for that index.
 pub(crate) fn add(index: Oid, is_drop: bool, id: i64, entry: &str) -> Result<(), Error> {
     execute(
-        &format!("DELETE FROM ha.ddl_job_catalog WHERE index_oid = $1 OR NOT {CURRENT}"),
+        &format!(
+            "DELETE FROM ha.ddl_job_catalog WHERE index_oid = $1 OR action <> 'refresh' AND NOT {CURRENT}"
+        ),
         &[index.into()],
     )?;
     let action = if is_drop { "drop" } else { "build" };
@@ -168,4 +171,62 @@ pub(crate) fn give_way_to_row(index: Oid) -> Result<bool, Error> {
         set_failed(index, false, failure).map(|()| true)
     };
     utility::as_extension_owner(|| bgworker::with_latest_snapshot(fail))
+}
+
+/// The refresh of a local materialized view.
+pub(crate) struct Refresh {
+    pub(crate) view: Oid,
+    pub(crate) id: i64,
+    /// The entry that has asked for it, as JSON.
+    pub(crate) entry: String,
+}
+
+/// Gives the worker a view to refresh. That replaces an earlier request for it.
+pub(crate) fn add_refresh(view: Oid, id: i64, entry: &str) -> Result<(), Error> {
+    delete(view)?;
+    execute(
+        "INSERT INTO ha.ddl_job_catalog (index_oid, action, state, ddl_id, entry) VALUES ($1, 'refresh', 'pending', $2, $3)",
+        &[view.into(), id.into(), entry.into()],
+    )?;
+    xact::after_commit(shmem::catalog_changed);
+    Ok(())
+}
+
+/// The oldest refresh that the worker has yet to do.
+pub(crate) fn next_refresh() -> Result<Option<Refresh>, Error> {
+    if !are_supported() {
+        return Ok(None);
+    }
+    let sql = "SELECT index_oid, ddl_id, entry FROM ha.ddl_job_catalog WHERE action = 'refresh' ORDER BY ddl_id LIMIT 1";
+    read_one(sql, &[], |row| {
+        Ok(Refresh {
+            view: row.get(1)?,
+            id: row.get(2)?,
+            entry: row.get(3)?,
+        })
+    })
+}
+
+/// Ends a refresh, unless a later one has replaced it.
+pub(crate) fn end_refresh(refresh: &Refresh) -> Result<(), Error> {
+    let sql = "DELETE FROM ha.ddl_job_catalog WHERE index_oid = $1 AND ddl_id = $2";
+    execute(sql, &[refresh.view.into(), refresh.id.into()]).map(drop)
+}
+
+/// Stores the result of the trial of an attempt, in the place of the last one.
+pub(crate) fn store_trial(attempt: &str, failure: Option<&Failure>) -> Result<(), Error> {
+    let failure = failure.and_then(|failure| serde_json::to_string(failure).ok());
+    let sql = "WITH earlier AS (DELETE FROM ha.ddl_trials) INSERT INTO ha.ddl_trials VALUES ($1, $2)";
+    execute(sql, &[attempt.into(), failure.into()]).map(drop)
+}
+
+/// None until the trial of this attempt has ended.
+pub(crate) fn trial_result(attempt: &str) -> Result<Option<Result<(), Failure>>, Error> {
+    let sql = "SELECT failure FROM ha.ddl_trials WHERE attempt = $1";
+    read_one(sql, &[attempt.into()], |row| {
+        let failure = row
+            .maybe::<String>(1)?
+            .and_then(|json| serde_json::from_str(&json).ok());
+        Ok(failure.map_or(Ok(()), Err))
+    })
 }

@@ -162,6 +162,12 @@ pub(crate) struct Run {
     /// One of those is private on the origin.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) meets_private_rows: bool,
+    /// This node has checked its rows in a trial. Only its replay sets this.
+    #[serde(skip)]
+    pub(crate) is_tried: bool,
+    /// Its new index, which is not unique and has private rows. A group may build it as a job after its trial.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) private_index: Option<ConcurrentIndex>,
     /// Each group computes values of its own for private rows.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) computes_private_rows: bool,

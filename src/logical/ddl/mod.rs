@@ -33,7 +33,7 @@ pub(crate) use context::is_replaying;
 pub(crate) use origin::freeze::freeze_writers;
 pub(crate) use origin::{capture, entries, expressions, extension, lock, rules, shared_objects, uncaptured};
 use pgrx::PgSqlErrorCode as Code;
-pub(crate) use replay::{freezer, jobs, lost, skip, trial};
+pub(crate) use replay::{freezer, jobs, local_views, lost, skip, trial};
 pub(crate) use serving::commit_check;
 pub(crate) use serving::requests::serve;
 

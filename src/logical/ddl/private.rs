@@ -9,12 +9,12 @@ use pgrx::pg_sys::Oid;
 
 use super::observed::{CONSTRAINTS, Observed};
 pub(crate) use super::privileges::owns_schema;
+use super::statement::Facts;
 pub(crate) use super::statement::is_new;
-use super::statement::{self, Facts};
 use super::targets::Target;
 use super::{context, refusal, sets, traits, transaction};
-use crate::logical::catalog::ddl_jobs::Failure;
-use crate::logical::catalog::ddl_log::Run;
+use crate::logical::catalog::ddl_jobs::{self, Failure};
+use crate::logical::catalog::ddl_log::{Entry, Run};
 use crate::logical::catalog::repset_tables::{self, DEFAULT, Member};
 use crate::logical::catalog::residency::{self, Change, Share};
 use crate::logical::catalog::{dormancy, membership, schema_mode};
@@ -172,6 +172,49 @@ pub(super) fn plan_checks(tag: &str, facts: &mut Facts, run: &mut Run) -> Vec<Ta
     targets
 }
 
+/// The tables whose rows decide whether these constraints of a table hold.
+pub(super) fn validated_tables(table: Oid, constraints: &[String]) -> SqlResult<Vec<Oid>> {
+    let sql = "SELECT $1 UNION SELECT confrelid FROM pg_constraint \
+                WHERE conrelid = $1 AND conname::text = ANY ($2) AND contype = 'f'";
+    Ok(spi::read(
+        sql,
+        &[table.into(), constraints.to_vec().into()],
+        |row| row.get(1),
+    )?)
+}
+
+/// Whether each group can validate a constraint on its private rows in a trial, without a freeze. Each checks its own writes
+/// already. The trial would have to remove shared rows that this transaction has changed, which needs the freeze.
+pub(super) fn can_validate_unfrozen(tables: &[Oid]) -> bool {
+    tables.iter().any(|table| is_private(*table)) && !tables.iter().any(|table| has_shared_writes(*table))
+}
+
+/// Notes the tables of a VALIDATE CONSTRAINT that runs without a freeze. If one is private, all groups must try it.
+pub(super) fn plan_validation(facts: &Facts, run: &mut Run) -> SqlResult<()> {
+    let tables = validated_tables(facts.table.unwrap_or_default(), &facts.only_validates)?;
+    if can_validate_unfrozen(&tables) {
+        run.meets_private_rows = true;
+        run.checked_tables = Vec::from_iter(
+            tables
+                .iter()
+                .filter_map(|table| Some((server::relation_name(*table)?, false))),
+        );
+    }
+    Ok(())
+}
+
+/// Whether an entry that is replayed for real has run on this node's rows in a trial. Needs a superuser.
+pub(super) fn has_passed_trial(entry: &Entry) -> SqlResult<bool> {
+    let attempt = entry
+        .attempt
+        .as_deref()
+        .filter(|_| !context::is_trial() && ddl_jobs::are_supported());
+    Ok(matches!(
+        attempt.map(ddl_jobs::trial_result).transpose()?,
+        Some(Some(Ok(())))
+    ))
+}
+
 fn checked_tables(run: &Run) -> impl Iterator<Item = (Oid, bool)> {
     run.checked_tables
         .iter()
@@ -204,7 +247,7 @@ pub(super) fn remove_outdated_rows(run: &Run) -> SqlResult<bool> {
         if !matches!(relation::kind(table), 'r' | 'm')
             || share.is_local
             || share.columns.is_some()
-            || statement::is_temporary(table)
+            || relation::is_temporary(table)
         {
             continue;
         }

@@ -13,6 +13,7 @@ use super::{address, privileged, refusal, temporary};
 use crate::logical::catalog::ddl_jobs;
 use crate::pg::error::SqlResult;
 use crate::pg::lock::TableLock;
+use crate::pg::relation::is_temporary;
 use crate::pg::utility::{find_table, members, option, tag_of};
 use crate::pg::{datum, index_build, relation, server, spi};
 
@@ -41,6 +42,8 @@ pub(super) struct Facts {
     pub(super) concurrently: bool,
     /// The constraints that it validates, if it does nothing else.
     pub(super) only_validates: Vec<String>,
+    /// It is CREATE UNIQUE INDEX.
+    pub(super) is_unique_index: bool,
     /// It is CREATE INDEX CONCURRENTLY.
     pub(super) builds_concurrently: bool,
     /// The partitioned table that it indexes together with its partitions, and the first column; empty for an expression.
@@ -95,7 +98,7 @@ pub(super) unsafe fn examine(node: *mut pg_sys::Node) -> SqlResult<Facts> {
                 let index = node!(IndexStmt);
                 facts.concurrently = index.concurrent;
                 facts.builds_concurrently = index.concurrent;
-                facts.scope.needs_freeze = index.unique;
+                (facts.scope.needs_freeze, facts.is_unique_index) = (index.unique, index.unique);
                 let parent = facts
                     .locks(index.relation, false)
                     .filter(|table| relation::kind(*table) == 'p' && (*index.relation).inh);
@@ -676,11 +679,6 @@ fn is_local(relation: Oid) -> bool {
     // SAFETY: a catalog lookup, which gives no schema for a relation that is gone.
     is_temporary(relation)
         || unsafe { pg_sys::get_rel_namespace(relation) } == pg_sys::PG_TOAST_NAMESPACE.into()
-}
-
-pub(super) fn is_temporary(relation: Oid) -> bool {
-    // SAFETY: catalog lookups, which give no schema for a relation that is gone.
-    unsafe { pg_sys::isAnyTempNamespace(pg_sys::get_rel_namespace(relation)) }
 }
 
 /// Makes a statement with CONCURRENTLY an ordinary one.

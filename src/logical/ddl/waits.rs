@@ -21,6 +21,8 @@ use crate::shmem::{freeze, subscription};
 pub(super) struct Deadline {
     budget: Budget,
     began: Instant,
+    /// The limit of all waits together.
+    statement_timeout: Option<Duration>,
 }
 
 /// Progress has no limit. Locks have `lock_timeout`, and `ha.ddl_lock_timeout` if the user has set it. Other waits have both.
@@ -36,6 +38,7 @@ impl Deadline {
         Deadline {
             budget,
             began: Instant::now(),
+            statement_timeout: None,
         }
     }
 
@@ -62,6 +65,14 @@ impl Deadline {
         Deadline { budget, ..self }
     }
 
+    /// For a statement's work that is done at the commit, where the server has stopped `statement_timeout`.
+    pub(super) fn with_statement_timeout(self) -> Deadline {
+        Deadline {
+            statement_timeout: session::statement_timeout(),
+            ..self
+        }
+    }
+
     pub(super) fn gave_way(&self) -> Option<Wait> {
         self.budget.gave_way()
     }
@@ -80,6 +91,13 @@ impl Deadline {
 
     /// Counts the time since the last call as this kind of wait. Fails if the time is over.
     pub(super) fn check(&mut self, wait: Wait, detail: impl FnOnce() -> String) -> SqlResult<()> {
+        if self
+            .statement_timeout
+            .is_some_and(|limit| self.began.elapsed() >= limit)
+        {
+            let message = "canceling statement due to statement timeout";
+            return Err(Report::new(Code::ERRCODE_QUERY_CANCELED, message).detail(detail()));
+        }
         match self.budget.check(wait, self.began.elapsed()) {
             Verdict::Continue => {}
             Verdict::Notify => Report::new(

@@ -40,7 +40,8 @@ impl JobLauncher {
             Some(Err(BackgroundWorkerStatus::NotYetStarted)) => return Ok(()),
             _ => self.worker = None,
         }
-        if bgworker::read(ddl_jobs::pending)?.is_empty() {
+        if bgworker::read(ddl_jobs::pending)?.is_empty() && bgworker::read(ddl_jobs::next_refresh)?.is_none()
+        {
             self.idle_at = Some(generation);
             return Ok(());
         }

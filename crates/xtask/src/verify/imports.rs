@@ -214,7 +214,7 @@ const DDL_LAYERS: &[(&str, &str)] = &[
     ),
     (
         "replay::",
-        "freezer environment jobs index obstacles rerun entry trial lost skip",
+        "freezer environment jobs index obstacles rerun entry local_views trial lost skip",
     ),
     ("serving::", "commit_check freeze requests"),
     (

@@ -7,6 +7,7 @@ mod rules;
 mod seeded;
 mod sets;
 pub(super) mod support;
+mod trials;
 
 use crate::runner::scenario::Scenario;
 
@@ -15,6 +16,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     seeded::SCENARIOS,
     dump_options::SCENARIOS,
     rules::SCENARIOS,
+    trials::SCENARIOS,
     derived::SCENARIOS,
     sets::SCENARIOS,
     dumps::SCENARIOS,

@@ -35,6 +35,7 @@ impl Dispatcher {
         let Some(open) = &self.transaction.open else {
             return Ok(());
         };
+        trial::stop();
         if open.skip && (open.skipped.is_none() || logical.prefix == END_MESSAGE) {
             return Ok(());
         }
@@ -48,7 +49,8 @@ impl Dispatcher {
             replay::receive_rows(logical.content);
             return Ok(());
         }
-        let entry: Entry = serde_json::from_slice(logical.content).map_err(ApplierError::Message)?;
+        let mut entry: Entry = serde_json::from_slice(logical.content).map_err(ApplierError::Message)?;
+        trial::defer_slow_index(&mut entry);
         if open.skip {
             self.transaction.skipped_ddl.push(entry);
             return Ok(());
@@ -124,6 +126,7 @@ impl Dispatcher {
     /// Handles the end of an attempt that was rolled back, or the provider's DDL position. Between transactions.
     pub(super) fn ddl_notice(&mut self, logical: &Logical<'_>) -> Result<(), Report> {
         if logical.prefix == END_MESSAGE {
+            trial::stop();
             return bgworker::read(|| end_attempt(logical));
         }
         if logical.prefix == ddl_log::TRIAL_MESSAGE {

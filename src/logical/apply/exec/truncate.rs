@@ -16,7 +16,7 @@ use crate::logical::conflict::tombstones;
 use crate::logical::sequence;
 use crate::pg::relation::inheritors;
 use crate::pg::run_as::{ApplyUser, Operation};
-use crate::pg::{bgworker, compat, latch, lock, raised, server, session, spi, xact};
+use crate::pg::{bgworker, compat, latch, lock, lock_group, raised, server, session, spi, xact};
 use crate::shmem::tombstone_hints;
 
 /// Whether foreign keys of other tables reference one of these. Those tables are not truncated along with them, because
@@ -87,6 +87,8 @@ pub(crate) fn truncate(tables: &[&Target], restart_sequences: bool) -> Result<()
 
 /// Locks a table and its partitions as TRUNCATE does, which blocks all other writers.
 pub(crate) fn lock_to_truncate(table: &Target) {
+    // The trial starts again after this transaction.
+    lock_group::stop();
     lock_with_partitions(table, pg_sys::AccessExclusiveLock);
 }
 
@@ -115,11 +117,17 @@ pub(crate) fn is_in_use(table: &Target) -> bool {
         return false;
     }
     if write_sets::may_exist() && write_sets::of(table.oid).is_some() {
-        return !parts.into_iter().all(server::try_lock_exclusively) && lock::lock_for_rows(table.oid, true);
+        return (has_trial() || !parts.into_iter().all(server::try_lock_exclusively))
+            && lock::lock_for_rows(table.oid, true);
     }
     // Without a token, only a lock keeps new rows out between the scan and the delete.
     lock_with_partitions(table, pg_sys::ExclusiveLock);
-    has_lasting_readers(&parts) && !has_publications()
+    (has_trial() || has_lasting_readers(&parts)) && !has_publications()
+}
+
+/// Whether a worker tries DDL for this applier. It may read any table, whatever the applier has locked.
+fn has_trial() -> bool {
+    lock_group::is_member_running() == Some(true)
 }
 
 /// Whether these tables cannot be locked for a TRUNCATE within a moment.

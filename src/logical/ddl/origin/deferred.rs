@@ -21,7 +21,7 @@ use crate::logical::ddl::settings::DEFAULT_TABLESPACE;
 use crate::logical::ddl::statement::{self, Facts};
 use crate::logical::ddl::targets::Scope;
 use crate::logical::ddl::waits::{BLOCKER_CHECK_INTERVAL, Deadline};
-use crate::logical::ddl::{links, local_identity, privileged, transaction};
+use crate::logical::ddl::{links, local_identity, private, privileged, transaction};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::lock::TableLock;
 use crate::pg::{self, index_build, latch, relation, session, spi, xact};
@@ -93,7 +93,7 @@ fn may_be_key(index: Oid) -> SqlResult<bool> {
 }
 
 /// Whether these constraints hold in all groups if they do here. They were added under a freeze, and each group has
-/// checked its writes since. So that is true if all groups have the same rows.
+/// checked its writes since. So that is true if all groups have the same rows, or check their private ones in a trial.
 fn hold_everywhere(table: Oid, constraints: &[String]) -> SqlResult<bool> {
     let sql = "SELECT confrelid FROM pg_constraint c \
                 WHERE conrelid = $1 AND conname::text = ANY ($2) AND contype IN ('c', 'f') \
@@ -103,6 +103,9 @@ fn hold_everywhere(table: Oid, constraints: &[String]) -> SqlResult<bool> {
     })?;
     if referenced.len() < constraints.len() {
         return Ok(false);
+    }
+    if private::can_validate_unfrozen(&private::validated_tables(table, constraints)?) {
+        return Ok(true);
     }
     let sql = "WITH RECURSIVE family (oid) AS (SELECT unnest($1) UNION SELECT inhrelid FROM family JOIN pg_inherits ON inhparent = oid) \
                SELECT oid FROM family JOIN pg_class USING (oid) WHERE relkind <> 'p'";

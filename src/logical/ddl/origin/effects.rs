@@ -220,6 +220,9 @@ impl Finished<'_> {
                 // A failed build leaves an index on this node only, so other nodes could choose another name.
                 entry.command = text::name_index(&entry.command, &quote_identifier(&index.name));
             }
+            ("CREATE INDEX", Some(index)) if run.meets_private_rows && index.kind == 'i' => {
+                run.private_index = concurrent_index(index)?.filter(|_| !self.facts.is_unique_index);
+            }
             ("IMPORT FOREIGN SCHEMA", _) => entry.command = foreign::definitions(created)?,
             ("CREATE USER MAPPING" | "ALTER USER MAPPING", _) => foreign::hide_secrets(entry, run),
             ("DROP INDEX", _) => entry.command = text::drop_index_if_exists(&entry.command),

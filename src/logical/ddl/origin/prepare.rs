@@ -118,6 +118,9 @@ impl Prepared {
         self.facts.scope.needs_freeze = false;
         self.run.is_validated = kind == Kind::Validation;
         self.run.trusts_foreign_keys = self.run.is_validated;
+        if kind == Kind::Validation {
+            private::plan_validation(&self.facts, &mut self.run)?;
+        }
         if let Kind::Drop { index } = kind
             && let Some(index) = relation::by_oid(index)?
         {

@@ -5,6 +5,7 @@
 
 use pgrx::PgSqlErrorCode as Code;
 
+use super::freeze;
 use crate::logical::catalog::ddl_jobs;
 use crate::logical::catalog::ddl_log::{Entry, TRIAL_MESSAGE};
 use crate::logical::ddl::protocol::{Reply, Request};
@@ -34,6 +35,10 @@ pub(super) fn require_success(held: &Held) -> SqlResult<()> {
             .map(|link| link.group.clone())
             .collect()
     });
+    if is_required && !held.needs_freeze && held.groups > 1 {
+        // A third group's corrections must have reached the others.
+        privileged(|| links::with(|links| freeze::catch_up(links, &mut Deadline::configured())))?;
+    }
     let attempt = held.attempt.id.clone();
     let request = Request::Tried {
         attempt: attempt.clone(),
@@ -49,11 +54,14 @@ pub(super) fn require_success(held: &Held) -> SqlResult<()> {
     links::with(|links| {
         for link in links.iter_mut().filter(is_asked) {
             let mut deadline = if is_required {
-                Deadline::configured()
+                Deadline::configured().with_statement_timeout()
             } else {
                 Deadline::while_progressing()
             };
             match privileged(|| link.ask_until(&request, &mut deadline)) {
+                Ok(Reply::Failed(failure)) if failure.sqlstate == "40001" => {
+                    return Err(ddl_jobs::error_in_group(failure, &link.group).hint("Retry the transaction."));
+                }
                 Ok(Reply::Failed(failure)) if is_required => {
                     return Err(ddl_jobs::error_in_group(failure, &link.group).hint(
                         "Each group checks its own private rows, so nothing was changed. Correct them in that group. \

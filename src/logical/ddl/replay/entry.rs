@@ -2,11 +2,11 @@
 
 use std::cell::Cell;
 use std::ffi::CStr;
+use std::time::Duration;
 
 use pg_ha_replication::ddl::text;
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{Oid, RelationRelationId};
-use pgrx::spi::quote_qualified_identifier;
 
 use super::environment::{in_session_of, require_role};
 use super::obstacles::{self, Obstacles};
@@ -25,6 +25,9 @@ use crate::pg::{bgworker, origin, relation, server, session, spi, storage, subxa
 
 /// Unless it is a job, an index of a smaller table is built at once, which blocks its writers for a moment.
 const CONCURRENT_BUILD_MIN_BYTES: i64 = 4 << 20;
+
+/// How long an applier runs the query of a local materialized view, before it leaves that to a job.
+const REFRESH_TIME_LIMIT: Duration = Duration::from_secs(1);
 
 /// What a transaction that replays entries knows of the earlier ones.
 struct Replayed {
@@ -184,18 +187,15 @@ fn run_statement(entry: &Entry, run: &Run, automatic: bool) -> SqlResult<State> 
         return Ok(State::Applied);
     }
     let has_freeze = REPLAYED.with(|replayed| replayed.has_freeze.get());
-    let run = &without_unusable_results(run, automatic && (has_freeze || !run.needs_freeze))?;
+    let run = &without_unusable_results(entry, run, automatic && (has_freeze || !run.needs_freeze))?;
     context::replaying(|| {
         if let Some(table) = &run.made_unlogged {
             bookkeeping::stop_sending(find_table(table)?)?;
         }
-        for table in &run.results.emptied {
-            storage::empty(find_table(table)?);
-        }
         match (&run.results.view, &run.local_view) {
             (Some(view), _) => prepare_view(entry, run, view)?,
             (_, Some(view)) => fill_local_view(entry, run, view)?,
-            _ => run_as_on_origin(entry, run)?,
+            _ => run_and_empty(entry, run)?,
         }
         bgworker::with_latest_snapshot(|| finish_statement(run, role, automatic))
     })?;
@@ -233,7 +233,7 @@ fn replay_as_job(entry: &Entry, run: &Run, role: Oid, automatic: bool) -> SqlRes
 
 /// A node that is not frozen may have rows of its own: it is outside the cluster, or its freeze has ended early. Where
 /// the rows that follow replace its rows by their key, it keeps its tables and evaluates the statement by itself.
-fn without_unusable_results(run: &Run, is_frozen: bool) -> SqlResult<Run> {
+fn without_unusable_results(entry: &Entry, run: &Run, is_frozen: bool) -> SqlResult<Run> {
     let is_frozen = is_frozen && private::first_emptied(run).is_none();
     let mut run = run.clone();
     let mut keeps_rows = !is_frozen && !run.results.emptied.is_empty() && !run.results.skips_conversions;
@@ -253,8 +253,37 @@ fn without_unusable_results(run: &Run, is_frozen: bool) -> SqlResult<Run> {
             "Give it one rule with ha.table_set_residency().",
         ));
     }
-    run.is_validated &= is_frozen && !private::meets_own_rows(&run);
+    if private::meets_own_rows(&run) {
+        // Not the origin but the trial has seen these rows.
+        run.is_tried = is_frozen && private::has_passed_trial(entry)?;
+        (run.is_validated, run.trusts_foreign_keys) = (run.is_tried, run.is_tried);
+    }
+    run.is_validated &= is_frozen;
     Ok(run)
+}
+
+/// Runs a statement, and empties the tables whose rows follow. They are emptied first, so that nothing is computed here. But
+/// a change of type checks the foreign keys of rows that only this group has, and those need the referenced rows.
+fn run_and_empty(entry: &Entry, run: &Run) -> SqlResult<()> {
+    let empty = || {
+        let mut tables = run.results.emptied.iter();
+        tables.try_for_each(|table| find_table(table).map(storage::empty))
+    };
+    let run_on_empty = || empty().and_then(|()| run_as_on_origin(entry, run));
+    if run.results.emptied.is_empty()
+        || run.results.skips_conversions
+        || !text::has_word(&entry.command, "type")
+    {
+        return run_on_empty();
+    }
+    match subxact::run(run_on_empty).map_err(Report::from).flatten() {
+        Err(error) if error.code() == Code::ERRCODE_FOREIGN_KEY_VIOLATION => {
+            let mut computing = run.clone();
+            computing.results.fill_values.clear();
+            run_as_on_origin(entry, &computing).and_then(|()| empty())
+        }
+        outcome => outcome,
+    }
 }
 
 /// Creates or empties a materialized view whose rows follow.
@@ -272,20 +301,57 @@ fn prepare_view(entry: &Entry, run: &Run, name: &TableName) -> SqlResult<()> {
     Ok(())
 }
 
-/// Runs the query of a local materialized view on this group's rows. They were not frozen, so it may fail; the view then
-/// stays as it was.
+/// Creates or refreshes a local materialized view from this group's rows. A query that takes long becomes a job.
 fn fill_local_view(entry: &Entry, run: &Run, name: &TableName) -> SqlResult<()> {
-    const TAG: &str = "REFRESH MATERIALIZED VIEW";
-    let (mut refresh, name) = (entry.clone(), quote_qualified_identifier(&name.0, &name.1));
-    if entry.tag != TAG {
+    if entry.tag != "REFRESH MATERIALIZED VIEW" {
         run_as_on_origin(entry, run)?;
-        (refresh.tag, refresh.command) = (TAG.to_owned(), format!("{TAG} {name}"));
     }
-    match subxact::run(|| run_as_on_origin(&refresh, run))
-        .map_err(Report::from)
-        .flatten()
+    let view = find_table(name)?;
+    let Some(id) = entry
+        .id
+        .filter(|_| ddl_jobs::are_supported() && !context::is_trial())
+    else {
+        return refresh_local_view(entry, run, view);
+    };
+    // The query may read a view that is yet to be refreshed.
+    if ddl_jobs::next_refresh()?.is_none()
+        && server::with_time_limit(REFRESH_TIME_LIMIT, || refresh_local_view(entry, run, view)).is_ok()
     {
-        Err(error) if error.code() != Code::ERRCODE_QUERY_CANCELED => {
+        return Ok(());
+    }
+    Ok(ddl_jobs::add_refresh(view, id, &entry.to_json()?)?)
+}
+
+/// Runs the query of a local materialized view. Its rows were not frozen, so it may fail; the view then stays as it was.
+/// Returns an error only if the query should run again.
+pub(super) fn refresh_local_view(entry: &Entry, run: &Run, view: Oid) -> SqlResult<()> {
+    const TAG: &str = "REFRESH MATERIALIZED VIEW";
+    let name = residency::quoted(view);
+    let is_populated = || {
+        let sql = "SELECT FROM pg_class WHERE oid = $1 AND relispopulated";
+        spi::read_one(sql, &[view.into()], |_| Ok(()))
+    };
+    let refresh = || {
+        let is_concurrent = entry.tag == TAG && text::has_word(&entry.command, "concurrently");
+        let how = if is_concurrent && is_populated()?.is_some() {
+            " CONCURRENTLY"
+        } else {
+            ""
+        };
+        let refresh = Entry {
+            tag: TAG.to_owned(),
+            command: format!("{TAG}{how} {name}"),
+            ..entry.clone()
+        };
+        run_as_on_origin(&refresh, run)
+    };
+    match subxact::run(refresh).map_err(Report::from).flatten() {
+        Err(error)
+            if !matches!(
+                error.code(),
+                Code::ERRCODE_QUERY_CANCELED | Code::ERRCODE_T_R_DEADLOCK_DETECTED
+            ) =>
+        {
             let message = format!("could not refresh local materialized view {name}");
             error.log_as(&format!("pg_ha {message}"));
             warn(entry, format!("{message}; see the server log"), State::Applied);

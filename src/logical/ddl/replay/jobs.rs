@@ -186,8 +186,8 @@ pub(crate) fn require_built() -> SqlResult<()> {
     .hint("See ha.ddl_jobs."))
 }
 
-/// The worker. It does the oldest job, and exits.
-pub(crate) fn run() {
+/// The worker. It does the oldest job of an index, or else `other_job`, and exits.
+pub(crate) fn run(other_job: fn() -> SqlResult<()>) {
     let Some(local) = shmem::local_node() else {
         bgworker::exit(0)
     };
@@ -201,7 +201,7 @@ pub(crate) fn run() {
     });
     let outcome = next.and_then(|jobs| match jobs.first() {
         Some(job) => perform(job).or_else(|error| record_failure(job, error)),
-        None => Ok(()),
+        None => other_job(),
     });
     if let Err(error) = outcome {
         error.log_as("pg_ha will retry a job of replicated DDL");

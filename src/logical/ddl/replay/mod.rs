@@ -8,6 +8,7 @@ mod environment;
 pub(crate) mod freezer;
 mod index;
 pub(crate) mod jobs;
+pub(crate) mod local_views;
 pub(crate) mod lost;
 mod obstacles;
 pub(crate) mod rerun;

@@ -261,7 +261,8 @@ impl Parsed {
             // The constraint is stored as valid all the same.
             let trust = |constraint: *mut c_void| {
                 let constraint = &mut *constraint.cast::<pg_sys::Constraint>();
-                constraint.skip_validation |= constraint.contype == ConstrType::CONSTR_CHECK;
+                constraint.skip_validation |= constraint.contype == ConstrType::CONSTR_CHECK
+                    || with_foreign_keys && constraint.contype == ConstrType::CONSTR_FOREIGN;
             };
             for command in self.commands().into_iter().map(|command| &*command) {
                 match command.subtype {
@@ -283,7 +284,8 @@ impl Parsed {
         let sql = "WITH RECURSIVE family (oid) AS (SELECT $1 UNION SELECT inhrelid FROM family JOIN pg_inherits ON inhparent = oid) \
                    UPDATE pg_constraint SET convalidated = true \
                     WHERE (contype = 'c' OR contype = 'f' AND $3) AND conname::text = ANY ($2) AND conrelid IN (TABLE family) \
-                      AND (conrelid = $1 OR coninhcount > 0) RETURNING conrelid";
+                      AND (conrelid = $1 OR coninhcount > 0) AND oid NOT IN (SELECT conparentid FROM pg_constraint) \
+                      AND conparentid = 0 RETURNING conrelid";
         let changed = privileged(|| {
             Ok(spi::write(
                 sql,
@@ -293,6 +295,29 @@ impl Parsed {
         })?;
         changed.into_iter().for_each(server::invalidate_relation);
         Ok(())
+    }
+
+    /// Keeps SET NOT NULL from scanning the table: the server does not for a column that is marked already.
+    fn trust_not_null(&self) -> SqlResult<()> {
+        // SAFETY: the tag is the type's, which names a relation; this kind of command names a column.
+        let (columns, table) = unsafe {
+            let commands = self.commands().into_iter().map(|command| &*command);
+            let columns = commands.filter(|command| command.subtype == Command::AT_SetNotNull);
+            let columns = Vec::from_iter(columns.map(|command| datum::identifier(command.name)));
+            let alter = self.node::<pg_sys::AlterTableStmt>(NodeTag::T_AlterTableStmt);
+            (
+                columns,
+                alter.and_then(|alter| Some((find_table(alter.relation)?, (*alter.relation).inh))),
+            )
+        };
+        let Some((table, has_children)) = table.filter(|_| !columns.is_empty()) else {
+            return Ok(());
+        };
+        let sql = "WITH RECURSIVE family (oid) AS (SELECT $1 UNION SELECT inhrelid FROM family JOIN pg_inherits ON inhparent = oid AND $3) \
+                   UPDATE pg_attribute SET attnotnull = true \
+                    WHERE attrelid IN (TABLE family) AND attname::text = ANY ($2) AND NOT attnotnull";
+        let arguments = [table.into(), columns.into(), has_children.into()];
+        privileged(|| Ok(spi::execute(sql, &arguments).map(drop)?))
     }
 
     /// A change of a column's type adds its CHECK constraints again, and evaluates the valid ones. This marks them as not
@@ -459,6 +484,9 @@ impl Rerun<'_> {
                 return Ok(());
             }
             let rebuilt = statement.invalidate_rebuilt_checks()?;
+            if self.run.is_tried {
+                statement.trust_not_null()?;
+            }
             statement.trust_table_checks(self.run.trusts_foreign_keys)?;
             if !statement.execute_trusting_domain_check()? {
                 statement.execute();

@@ -14,7 +14,7 @@ use crate::logical::ddl::requirements::holds;
 use crate::logical::ddl::waits::{self, BLOCKER_CHECK_INTERVAL, Wait};
 use crate::logical::ddl::{bookkeeping, links, roles, traits};
 use crate::pg::error::SqlResult;
-use crate::pg::{bgworker, latch, origin, server, session, spi};
+use crate::pg::{bgworker, latch, origin, server, session};
 
 pub(crate) fn serve(request: Request) -> SqlResult<Reply> {
     match request {
@@ -165,11 +165,8 @@ fn trial_result(attempt: &str, group: &str) -> SqlResult<Reply> {
     if !ddl_jobs::are_supported() {
         return Ok(Reply::Done);
     }
-    let sql = "SELECT failure FROM ha.ddl_trials WHERE attempt = $1";
-    match spi::read_one(sql, &[attempt.into()], |row| row.maybe::<String>(1))? {
-        Some(failure) => Ok(failure
-            .and_then(|json| serde_json::from_str(&json).ok())
-            .map_or(Reply::Done, Reply::Failed)),
+    match ddl_jobs::trial_result(attempt)? {
+        Some(result) => Ok(result.map_or_else(Reply::Failed, |()| Reply::Done)),
         None => Ok(Reply::pending(
             for_stream_of(group)?,
             "its applier to try the statement",
