@@ -1,5 +1,7 @@
 //! Catalog scans without SPI, which also work under the historic snapshot of logical decoding.
 
+mod historic;
+
 use std::ffi::{CStr, CString};
 
 use pgrx::pg_sys;
@@ -85,10 +87,11 @@ impl CatalogRow {
     }
 }
 
-/// Scans a catalog table, by its index's first column (an oid) where a key is given.
+/// Scans a catalog table, by its index's first column (an oid) where a key is given. Under a historic snapshot only the
+/// indexes of system catalogs are used, see [`historic`].
 ///
 /// # Safety
-/// In a transaction; the relations exist.
+/// In a transaction; the relations exist. With a key, the table's first column is that of the index, and is not null.
 pub(crate) unsafe fn scan(
     table: pg_sys::Oid,
     index: pg_sys::Oid,
@@ -110,7 +113,14 @@ unsafe fn scan_dyn(
 ) {
     // SAFETY: the server's own way to read catalogs under the current catalog snapshot.
     unsafe {
+        let is_historic = table.to_u32() >= pg_sys::FirstNormalObjectId && pg_sys::HistoricSnapshotActive();
+        if let Some(key) = key.filter(|_| is_historic) {
+            return historic::each_with(table, key, each);
+        }
         let relation = pg_sys::table_open(table, pg_sys::AccessShareLock as i32);
+        if is_historic {
+            compat::storage::use_current_tablespace(relation);
+        }
         let mut keys = [pg_sys::ScanKeyData::default()];
         if let Some(key) = key {
             pg_sys::ScanKeyInit(

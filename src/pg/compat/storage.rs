@@ -17,6 +17,27 @@ pub(crate) unsafe fn replace_file(relation: pg_sys::Relation) {
     }
 }
 
+/// Makes a table that is open under a historic snapshot use its current tablespace.
+///
+/// The server reads the current tablespace and file number of a user catalog table into its `pg_class` form, but builds the
+/// file's path with the past tablespace. It does not let system catalogs move.
+///
+/// # Safety
+/// The table is open and locked, has storage in this database, and has not been read from the wrong path.
+pub(crate) unsafe fn use_current_tablespace(relation: pg_sys::Relation) {
+    // SAFETY: the caller's promise; the server opens the file at the first read.
+    unsafe {
+        #[cfg(feature = "pg15")]
+        let tablespace = &mut (*relation).rd_node.spcNode;
+        #[cfg(not(feature = "pg15"))]
+        let tablespace = &mut (*relation).rd_locator.spcOid;
+        *tablespace = match (*(*relation).rd_rel).reltablespace {
+            pg_sys::InvalidOid => pg_sys::MyDatabaseTableSpace,
+            other => other,
+        };
+    }
+}
+
 /// Rebuilds the indexes of a table and of its TOAST table.
 pub(crate) fn reindex(table: pg_sys::Oid) {
     let mut options = pg_sys::ReindexParams::default();
