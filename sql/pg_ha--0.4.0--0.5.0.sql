@@ -881,6 +881,29 @@ REVOKE ALL ON FUNCTION ha.restore_rows(regclass, jsonb), ha.restore_rule(regclas
     ha.merge_restored_member(), ha.synchronize_labels() FROM PUBLIC;
 SELECT ha.synchronize_labels();
 
+-- Row filters that raise an error -----------------------------------------------------------------------------
+
+CREATE FUNCTION ha.filter_accepts(relation oid, row_filter text, fields record) RETURNS boolean
+    LANGUAGE c STABLE STRICT
+    AS 'MODULE_PATHNAME', 'filter_accepts_wrapper';
+COMMENT ON FUNCTION ha.filter_accepts(oid, text, record) IS
+    'internal: whether a row filter accepts a row with these values in the columns that it reads; false if it raises an error';
+-- Queries that run as the owner of a table call it.
+GRANT EXECUTE ON FUNCTION ha.filter_accepts(oid, text, record) TO PUBLIC;
+
+CREATE FUNCTION ha.filter_condition(relation oid, row_filter text) RETURNS text
+    LANGUAGE c STABLE STRICT SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'filter_condition_wrapper';
+COMMENT ON FUNCTION ha.filter_condition(oid, text) IS 'internal: a row filter as a condition that raises no error';
+
+CREATE FUNCTION ha.residency_condition(relation oid, subscriber integer) RETURNS text
+    LANGUAGE c STABLE STRICT SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'residency_condition_wrapper';
+COMMENT ON FUNCTION ha.residency_condition(oid, integer) IS
+    'internal: the same for the rows that residency rules let a group have; NULL if that is all';
+REVOKE ALL ON FUNCTION ha.filter_condition(oid, text), ha.residency_condition(oid, integer) FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.filter_condition(oid, text), ha.residency_condition(oid, integer) TO ha_replication;
+
 -- Privileges --------------------------------------------------------------------------------------------------
 
 -- Keep this section last.

@@ -1,12 +1,15 @@
 //! Data residency.
 #![allow(unsafe_code)]
 
-use pgrx::pg_extern;
-use pgrx::pg_sys::Oid;
+use pgrx::pg_sys::{FunctionCallInfo, Oid};
+use pgrx::{PgMemoryContexts, pg_extern};
 
 use super::arguments::{names, nonempty, optional, required, text};
 use crate::logical::catalog::residency as rules;
+use crate::logical::catalog::row_filter::sql;
 use crate::logical::join::private_rows;
+use crate::logical::output::copy_guard;
+use crate::logical::output::failures::FilterReporter;
 use crate::logical::residency;
 use crate::pg::error::or_raise;
 use crate::pg::relation;
@@ -81,6 +84,47 @@ fn residency_parts(table: Option<Oid>, subscriber: Option<i32>) -> Option<Text> 
         .iter()
         .any(|part| !part.share.is_whole())
         .then(|| Text(serde_json::json!(parts).to_string()))
+}
+
+#[pg_extern(sql = false)]
+fn residency_condition(table: Option<Oid>, subscriber: Option<i32>) -> Option<Text> {
+    let parts = rules::parts(table.filter(stores_rows)?, rules::basis_towards(subscriber?));
+    rules::condition(&parts).map(Text)
+}
+
+#[pg_extern(sql = false)]
+fn filter_condition(table: Option<Oid>, filter: Option<Text>) -> Option<Text> {
+    Some(Text(sql::condition(table.filter(stores_rows)?, &filter?.0)))
+}
+
+#[pg_extern(sql = false)]
+fn filter_accepts(table: Option<Oid>, filter: Option<Text>, call: FunctionCallInfo) -> Option<bool> {
+    let (table, filter) = (table?, filter?.0);
+    // SAFETY: only this function sets `fn_extra`, to a value that lives as long as the call's memory context. Its third
+    // argument is declared as a record.
+    unsafe {
+        let info = &mut *(*call).flinfo;
+        if info.fn_extra.is_null() {
+            let mut memory = PgMemoryContexts::For(info.fn_mcxt);
+            info.fn_extra = memory
+                .leak_and_drop_on_delete(None::<(sql::Call, FilterReporter)>)
+                .cast();
+        }
+        let state = &mut *info.fn_extra.cast::<Option<(sql::Call, FilterReporter)>>();
+        state.take_if(|(prepared, _)| !prepared.is_for(table, &filter));
+        let (prepared, reporter) = state.get_or_insert_with(|| {
+            (
+                or_raise(sql::Call::prepare(table, &filter)),
+                FilterReporter::default(),
+            )
+        });
+        let (accepts, error) = or_raise(prepared.evaluate(pgrx::pg_getarg_datum(call, 2)?));
+        // Any role may call this function, with any filter.
+        if let Some(error) = error.filter(|_| copy_guard::is_copy_session()) {
+            reporter.report(table, error);
+        }
+        Some(accepts)
+    }
 }
 
 #[pg_extern(sql = false)]

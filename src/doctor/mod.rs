@@ -7,6 +7,7 @@ mod compare;
 mod consistency;
 mod container;
 mod databases;
+mod decoding;
 mod divergence;
 mod forced_promotion;
 pub(crate) mod group;
@@ -221,6 +222,7 @@ fn checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
         checks.extend(join::checks()?);
         checks.extend(replication::checks()?);
         checks.extend(slots::checks());
+        checks.extend(decoding::checks());
         checks.extend(compare::checks()?);
         checks.extend(large_objects::check()?);
         checks.extend(other_tools::checks(scope >= Scope::Connections)?);

@@ -1,7 +1,11 @@
-//! Settings of a subscription's stream: its memory, its disk space, prefetch and compression.
+//! Settings of a subscription's stream: its memory, its disk space, prefetch, compression, and what it skips.
+#![allow(unsafe_code)]
+
+use std::ffi::{CStr, CString, c_char, c_void};
 
 use pg_ha_replication::subscription_options::Compression;
 use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting, PostgresGucEnum};
+use pgrx::{pg_guard, pg_sys};
 
 static APPLY_PREFETCH: GucSetting<AutoSetting> = GucSetting::<AutoSetting>::new(AutoSetting::auto);
 static APPLY_WORKERS: GucSetting<i32> = GucSetting::<i32>::new(4);
@@ -12,6 +16,7 @@ static COMMIT_TIME_CACHE: GucSetting<i32> = GucSetting::<i32>::new(32_768);
 static EARLY_APPLY_THRESHOLD: GucSetting<i32> = GucSetting::<i32>::new(-1);
 static SPOOL_MEM: GucSetting<i32> = GucSetting::<i32>::new(65_536);
 static SPOOL_MAX_SIZE: GucSetting<i32> = GucSetting::<i32>::new(65_536);
+static SKIP_TRANSACTIONS: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
 
 /// The values of `ha.apply_prefetch` and `ha.stream_compression`.
 #[derive(Clone, Copy, PostgresGucEnum)]
@@ -24,6 +29,20 @@ pub(crate) enum AutoSetting {
 
 /// Defines these settings.
 pub(super) fn define() {
+    // SAFETY: the hook is guarded, and changes neither the value nor `extra`.
+    unsafe {
+        GucRegistry::define_string_guc_with_hooks(
+            c"ha.skip_transactions",
+            c"Lists the transactions whose rows this node does not send, because it cannot decode them.",
+            c"A comma-separated list of transaction IDs, as the error names them. Read when a stream starts.",
+            &SKIP_TRANSACTIONS,
+            GucContext::Sighup,
+            GucFlags::default(),
+            Some(check_transactions),
+            None,
+            None,
+        );
+    }
     GucRegistry::define_int_guc(
         c"ha.apply_workers",
         c"Sets the maximum number of processes that apply the backlog of one subscription.",
@@ -160,4 +179,39 @@ pub(crate) fn apply_workers() -> usize {
 /// `ha.debug_parallel_apply`.
 pub(crate) fn debug_parallel_apply() -> bool {
     DEBUG_PARALLEL_APPLY.get()
+}
+
+/// `ha.skip_transactions`: transaction ids with their epochs.
+pub(crate) fn skip_transactions() -> Vec<u64> {
+    SKIP_TRANSACTIONS
+        .get()
+        .and_then(|text| transactions(&text))
+        .unwrap_or_default()
+}
+
+fn transactions(list: &CStr) -> Option<Vec<u64>> {
+    let items = list.to_str().ok()?.split(',').map(str::trim);
+    items
+        .filter(|item| !item.is_empty())
+        .map(|item| item.parse().ok())
+        .collect()
+}
+
+#[pg_guard]
+unsafe extern "C-unwind" fn check_transactions(
+    value: *mut *mut c_char,
+    _extra: *mut *mut c_void,
+    _source: pg_sys::GucSource::Type,
+) -> bool {
+    // SAFETY: the server passes a pointer to null or to a zero-terminated string, and only reads the two texts.
+    unsafe {
+        let is_valid = (*value).is_null() || transactions(CStr::from_ptr(*value)).is_some();
+        if !is_valid {
+            pg_sys::GUC_check_errhint_string = c"ha.doctor() on the provider names them.".as_ptr().cast_mut();
+            pg_sys::GUC_check_errdetail_string = c"It must be a comma-separated list of transaction IDs."
+                .as_ptr()
+                .cast_mut();
+        }
+        is_valid
+    }
 }

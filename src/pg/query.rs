@@ -11,11 +11,23 @@ use super::utility::members;
 pub(crate) struct Dependencies {
     /// The users' relations that it reads anywhere. A constant of type `oid` or `regclass` counts too.
     pub(crate) relations: Vec<Oid>,
-    /// It calls a function that is not built in, also through an operator or a cast.
-    pub(crate) calls_functions: bool,
+    /// The functions that it calls and that are not built in, by the hash values of their OIDs. No two OIDs have the same.
+    functions: Vec<u32>,
 }
 
 impl Dependencies {
+    /// Whether it calls a function other than `except` that is not built in, also through an operator or a cast.
+    pub(crate) fn calls_functions(&self, except: Option<Oid>) -> bool {
+        let (cache, none) = (
+            pg_sys::SysCacheIdentifier::PROCOID as c_int,
+            pg_sys::Datum::from(0),
+        );
+        // SAFETY: the key of this cache is one OID.
+        let except =
+            except.map(|oid| unsafe { pg_sys::GetSysCacheHashValue(cache, oid.into(), none, none, none) });
+        self.functions.iter().any(|hash| Some(*hash) != except)
+    }
+
     /// # Safety
     /// In a transaction; the query has been rewritten.
     pub(crate) unsafe fn of(query: *mut pg_sys::Query) -> Dependencies {
@@ -27,10 +39,11 @@ impl Dependencies {
             let relations = (0..count).map(|position| pg_sys::list_nth_oid(relations, position));
             Dependencies {
                 relations: relations.filter(|it| relation::is_users(*it)).collect(),
-                calls_functions: members(others).any(|item| {
-                    (*item.cast::<pg_sys::PlanInvalItem>()).cacheId
-                        == pg_sys::SysCacheIdentifier::PROCOID as c_int
-                }),
+                functions: members(others)
+                    .map(|item| &*item.cast::<pg_sys::PlanInvalItem>())
+                    .filter(|item| item.cacheId == pg_sys::SysCacheIdentifier::PROCOID as c_int)
+                    .map(|item| item.hashValue)
+                    .collect(),
             }
         }
     }

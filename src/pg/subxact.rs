@@ -3,6 +3,7 @@
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
+use pg_ha_replication::apply::quarantine::{ErrorClass, classify};
 use pgrx::{PgSqlErrorCode as Code, pg_sys};
 
 use super::bgworker::{self, Caught};
@@ -24,6 +25,22 @@ pub(crate) fn run<T, E>(work: impl FnOnce() -> Result<T, E>) -> Result<Result<T,
     let outcome = bgworker::catch_within(work);
     subtransaction.end(matches!(outcome, Ok(Ok(_))));
     outcome
+}
+
+/// Runs work in a subtransaction, and returns an error that the same input would cause again. Any other is raised, such as a
+/// cancel request or a lack of memory. Works in a callback of logical decoding too.
+pub(crate) fn catch_permanent<T>(work: impl FnOnce() -> T) -> Result<T, Caught> {
+    // SAFETY: a variable of this process. By it decoding notices that a streamed transaction has aborted.
+    let streamed = unsafe { pg_sys::CheckXidAlive };
+    match run(|| Ok::<T, std::convert::Infallible>(work())) {
+        Ok(Ok(result)) => Ok(result),
+        Err(error) if classify(&error.sqlstate_text()) == ErrorClass::Permanent => {
+            // SAFETY: the rollback has reset it, but decoding goes on with the same transaction.
+            unsafe { pg_sys::CheckXidAlive = streamed };
+            Err(error)
+        }
+        Err(error) => Report::from(error).raise(),
+    }
 }
 
 /// An open subtransaction, with the memory context and resource owner that its caller gets back.

@@ -294,3 +294,10 @@ fn pg_log(what: &str) {
     )
     .log();
 }
+
+/// A transaction's id with its epoch. The transaction has begun, and is among the last 2^32.
+pub(crate) fn full_id(xid: u32) -> u64 {
+    // SAFETY: reads a shared counter under its lock.
+    let next = unsafe { pg_sys::ReadNextFullTransactionId() }.value;
+    next.wrapping_sub((next as u32).wrapping_sub(xid).into())
+}

@@ -3,6 +3,7 @@
 //! A rule narrows what the replication sets send. Reading needs no SPI and no privilege, so it works in logical decoding
 //! and in hooks.
 
+use std::collections::BTreeMap;
 use std::ffi::CStr;
 
 pub(crate) use pg_ha_replication::residency::Share;
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::ddl_log::TableName;
 use super::dormancy::{self, State};
 use super::membership::extension_relation;
-use super::{residency_labels, schema_mode};
+use super::{residency_labels, row_filter, schema_mode};
 use crate::pg::error::{Report, SqlResult, code_of_sqlstate};
 use crate::pg::run_as::{self, Operation};
 use crate::pg::systable::{self, CatalogRow};
@@ -219,7 +220,25 @@ pub(crate) fn parts(table: Oid, basis: Basis) -> Vec<Part> {
 
 /// The SQL condition of the rows that these parts send. None: all.
 pub(crate) fn condition(parts: &[Part]) -> Option<String> {
-    pg_ha_replication::residency::condition(parts.iter().map(|part| (part.oid, &part.share)))
+    let mut shares = Vec::from_iter(parts.iter().map(|part| (part.oid, part.share.clone())));
+    let mut known = BTreeMap::new();
+    for (oid, share) in &mut shares {
+        if let Some(filter) = share.row_filter.take() {
+            let condition = known
+                .entry(filter)
+                .or_insert_with_key(|filter| row_filter::sql::condition((*oid).into(), filter));
+            share.row_filter = Some(condition.clone());
+        }
+    }
+    pg_ha_replication::residency::condition(shares.iter().map(|(oid, share)| (*oid, share)))
+}
+
+/// The SQL condition of the rows that a share sends of one table or partition. None: all.
+pub(crate) fn rows(table: Oid, share: &Share) -> Option<String> {
+    match &share.row_filter {
+        Some(filter) => Some(row_filter::sql::condition(table, filter)),
+        None => share.rows().map(str::to_owned),
+    }
 }
 
 /// Whether no column list of these parts leaves a column out.

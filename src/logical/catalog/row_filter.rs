@@ -7,13 +7,18 @@
 //! deparsed expression, not the user's text, under the settings that it is read with, so constants are stable.
 #![allow(unsafe_code)]
 
+mod evaluator;
+pub(crate) mod sql;
+
 use std::ffi::{CStr, CString, c_void};
 
 use pgrx::pg_sys::{self, errcodes::PgSqlErrorCode as Code};
 use pgrx::prelude::*;
 
+use crate::pg::bgworker::Caught;
 use crate::pg::error::{Report, SqlResult, catch_as_report};
 use crate::pg::{compat, datum, raised, search_path, server, session};
+use evaluator::Evaluator;
 
 /// The operation that a filter is evaluated for, as an index.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -36,25 +41,16 @@ pub(crate) enum FilterResult {
 
 /// The compiled filters of one table.
 pub(crate) struct RowFilter {
-    /// Holds everything below; deleted with the filter.
-    memory: pg_sys::MemoryContext,
-    slot: *mut pg_sys::TupleTableSlot,
-    context: *mut pg_sys::ExprContext,
-    conditions: Vec<*mut pg_sys::ExprState>,
+    evaluator: Evaluator,
+    /// The texts of its conditions.
+    texts: Vec<CString>,
     /// Per action the conditions of which one must hold; None: every row passes.
     wanted: [Option<Vec<usize>>; 3],
 }
 
-impl Drop for RowFilter {
-    fn drop(&mut self) {
-        // SAFETY: the context was made for this filter alone, below one that is never deleted.
-        unsafe { pg_sys::MemoryContextDelete(self.memory) };
-    }
-}
-
 impl RowFilter {
     /// Prepares filters for a table. Per action (insert, update, delete) one of the given texts must hold; None: every
-    /// row passes. What cannot be parsed ends the statement with an ERROR.
+    /// row passes. A text that cannot be parsed holds for no row.
     ///
     /// # Safety
     /// `relation` is open, in a transaction.
@@ -65,51 +61,37 @@ impl RowFilter {
         if texts.iter().all(Option::is_none) {
             return None;
         }
-        // SAFETY: everything that lasts is allocated in the filter's own memory, which its destructor deletes.
-        unsafe {
-            let mut filter = RowFilter {
-                memory: pg_sys::AllocSetContextCreateInternal(
-                    pg_sys::TopMemoryContext,
-                    c"pg_ha row filter".as_ptr(),
-                    pg_sys::ALLOCSET_SMALL_MINSIZE as usize,
-                    pg_sys::ALLOCSET_SMALL_INITSIZE as usize,
-                    pg_sys::ALLOCSET_SMALL_MAXSIZE as usize,
-                ),
-                slot: core::ptr::null_mut(),
-                context: core::ptr::null_mut(),
-                conditions: Vec::new(),
-                wanted: [None, None, None],
-            };
-            let mut known: Vec<CString> = Vec::new();
-            for (position, texts) in texts.into_iter().enumerate() {
-                filter.wanted[position] = texts.map(|texts| {
-                    let position_of = |text| {
-                        known.iter().position(|other| *other == text).unwrap_or_else(|| {
-                            known.push(text);
-                            known.len() - 1
-                        })
-                    };
-                    texts.into_iter().map(position_of).collect()
-                });
-            }
-            for text in &known {
-                let expression = search_path::with_fixed(|| parse(relation, text)).expression;
-                let previous = pg_sys::MemoryContextSwitchTo(filter.memory);
-                let own = pg_sys::copyObjectImpl(expression.cast()).cast();
-                let planned = pg_sys::expression_planner(own);
-                filter
-                    .conditions
-                    .push(pg_sys::ExecInitExpr(planned, core::ptr::null_mut()));
-                pg_sys::MemoryContextSwitchTo(previous);
-            }
-            let previous = pg_sys::MemoryContextSwitchTo(filter.memory);
-            let desc = pg_sys::CreateTupleDescCopy((*relation).rd_att);
-            filter.slot = pg_sys::MakeSingleTupleTableSlot(desc, &raw const pg_sys::TTSOpsVirtual);
-            filter.context = pg_sys::CreateStandaloneExprContext();
-            (*filter.context).ecxt_scantuple = filter.slot;
-            pg_sys::MemoryContextSwitchTo(previous);
-            Some(filter)
+        let mut known: Vec<CString> = Vec::new();
+        let mut position_of = |text| {
+            known.iter().position(|other| *other == text).unwrap_or_else(|| {
+                known.push(text);
+                known.len() - 1
+            })
+        };
+        let wanted = texts.map(|texts| texts.map(|texts| texts.into_iter().map(&mut position_of).collect()));
+        Some(RowFilter {
+            // SAFETY: the caller's promise.
+            evaluator: unsafe { compile(relation, &known) },
+            texts: known,
+            wanted,
+        })
+    }
+
+    /// Tries again to compile what could not be. The function or collation that it lacked may be back, and that invalidates no
+    /// table.
+    ///
+    /// # Safety
+    /// `relation` is the filter's table, and open, in a transaction.
+    pub(crate) unsafe fn revalidate(&mut self, relation: pg_sys::Relation) {
+        if !self.evaluator.is_complete() {
+            // SAFETY: the caller's promise.
+            self.evaluator = unsafe { compile(relation, &self.texts) };
         }
+    }
+
+    /// The last error that a condition has raised since the previous call. It counted as false.
+    pub(crate) fn take_error(&self) -> Option<Caught> {
+        self.evaluator.take_error()
     }
 
     /// Filters a change. An update without an old row did not change the key columns, and therefore no column that the
@@ -169,19 +151,27 @@ impl RowFilter {
     ) -> bool {
         // SAFETY: the slot has the same columns as the descriptor: the filter is rebuilt when the table changes.
         unsafe {
-            let slot = self.slot;
-            pg_sys::ExecClearTuple(slot);
-            pg_sys::heap_deform_tuple(row, desc, (*slot).tts_values, (*slot).tts_isnull);
-            if !old.is_null() {
-                datum::complete_from(desc, (*slot).tts_values, (*slot).tts_isnull, old);
-            }
-            pg_sys::ExecStoreVirtualTuple(slot);
-            conditions.iter().any(|position| {
-                let mut null = false;
-                let value = pg_sys::ExecEvalExpr(self.conditions[*position], self.context, &mut null);
-                !null && value.value() as u8 != 0
-            })
+            self.evaluator.store(|values, nulls| {
+                pg_sys::heap_deform_tuple(row, desc, values, nulls);
+                if !old.is_null() {
+                    datum::complete_from(desc, values, nulls, old);
+                }
+            });
+            conditions.iter().any(|index| self.evaluator.holds(*index))
         }
+    }
+}
+
+/// # Safety
+/// `relation` is open, in a transaction.
+unsafe fn compile(relation: pg_sys::Relation, texts: &[CString]) -> Evaluator {
+    // SAFETY: the caller's promise; the conditions are parsed against the evaluator's table.
+    unsafe {
+        let mut evaluator = Evaluator::new(relation);
+        for text in texts {
+            evaluator.add(|| search_path::with_fixed(|| parse(relation, text)).expression);
+        }
+        evaluator
     }
 }
 

@@ -252,7 +252,7 @@ pub(super) fn remove_outdated_rows(run: &Run) -> SqlResult<bool> {
             continue;
         }
         has_removed = true;
-        if let Some(filter) = share.row_filter {
+        if let Some(filter) = residency::rows(table, &share) {
             let sql = format!("DELETE FROM ONLY {} WHERE {filter}", residency::quoted(table));
             residency::as_owner(table, Operation::Delete, || spi::execute(&sql, &[]))?;
         } else {

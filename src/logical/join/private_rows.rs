@@ -133,7 +133,7 @@ fn require_no_own_rows() -> SqlResult<()> {
         .into_iter()
         .flat_map(|table| residency::parts(table, residency::by_rule))
     {
-        if let Some(shared) = part.share.rows()
+        if let Some(shared) = residency::rows(part.oid.into(), &part.share)
             && residency::count_rows(part.oid.into(), &format!("({shared}) IS NOT TRUE"), 1)? > 0
         {
             return Err(refusal(

@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::{self, Oid};
 
-use crate::logical::catalog::{residency, tombstones, trust};
+use crate::logical::catalog::{residency, row_filter, tombstones, trust};
 use crate::pg::error::Report;
 use crate::pg::query::{self, Dependencies};
 use crate::pg::raised::{self, Author};
@@ -63,7 +63,8 @@ pub(crate) unsafe fn plan(
             query = with_single_tombstones(text).unwrap_or(query);
         }
         let tables = query::from_relations(&*query);
-        let calls_functions = !tables.is_empty() && Dependencies::of(query).calls_functions;
+        let calls_functions =
+            !tables.is_empty() && Dependencies::of(query).calls_functions(row_filter::sql::function());
         (tables, calls_functions)
     };
     if tables.is_empty() {

@@ -3,6 +3,7 @@
 mod compression;
 pub(crate) mod copy_guard;
 mod cork;
+pub(crate) mod failures;
 pub(crate) mod fetch_row;
 pub(crate) mod holdback;
 mod origin_filter;
@@ -11,3 +12,4 @@ mod plugin;
 pub(crate) mod publication;
 mod relation;
 pub(crate) mod session;
+pub(crate) mod skip;

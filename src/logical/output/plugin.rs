@@ -20,10 +20,11 @@ use pg_ha_replication::protocol::codec::{EncodeError, PreImageMessage, Relay, Tr
 
 use super::relation::Published;
 use super::session::{Change, MESSAGE_PREFIX, Session, Transaction};
+use super::skip::{self, Skipped};
 use super::{cork, holdback, publication};
 use crate::logical::catalog::messages::PRE_IMAGE_MESSAGE;
 use crate::logical::catalog::messages::RELAY_MESSAGE;
-use crate::logical::catalog::row_filter::{self, FilterResult, RowFilter};
+use crate::logical::catalog::row_filter::{self, FilterResult};
 use crate::pg::error::{Report, or_raise};
 use crate::pg::inval::{self, Invalidated};
 use crate::pg::origin::{self, Origin};
@@ -42,6 +43,7 @@ struct Plugin {
     datums: Vec<pg_sys::Datum>,
     nulls: Vec<bool>,
     pre_images: PendingPreImages,
+    skipped_transactions: Skipped,
     /// Changes skipped since the last progress update.
     skipped: u32,
 }
@@ -119,6 +121,7 @@ unsafe extern "C-unwind" fn startup(
             datums: Vec::new(),
             nulls: Vec::new(),
             pre_images: PendingPreImages::default(),
+            skipped_transactions: Skipped::start(),
             skipped: 0,
         };
         (*ctx).output_plugin_private = pgrx::PgMemoryContexts::For((*ctx).context)
@@ -135,6 +138,7 @@ unsafe extern "C-unwind" fn begin(
     // SAFETY: a live context and transaction; origins are looked up under the historic snapshot that is set up here.
     unsafe {
         let plugin = plugin(ctx);
+        skip::begin_replay(ctx, txn);
         send_buffered(ctx, plugin);
         plugin.session.resolve_origins(|origin| Origin(origin).name());
         plugin
@@ -240,10 +244,8 @@ unsafe fn row_change(
             let kind = if !published.lets_through(kind, !old.is_null()) {
                 published.warn_of_lost_identity(kind);
                 None
-            } else if let Some(filter) = &published.filter {
-                filtered(filter, kind, desc, old, new)
             } else {
-                Some(kind)
+                filtered(published, kind, relation, old, new)
             };
             if let Some(kind) = kind {
                 if let Some(pre_image) = pre_image {
@@ -353,6 +355,7 @@ unsafe extern "C-unwind" fn commit(
     // SAFETY: a live context in which a write is allowed; the entry of this walsender, if it is one.
     unsafe {
         let plugin = plugin(ctx);
+        skip::end_replay();
         plugin.pre_images.reset((*txn).xid.into());
         let committed = encode_or_raise(plugin.session.commit());
         let synchronous = pg_sys::MyWalSnd
@@ -427,6 +430,9 @@ unsafe extern "C-unwind" fn filter_by_origin(
 ) -> bool {
     // SAFETY: the reader is positioned on the record that is being decoded.
     unsafe {
+        if is_skipped(ctx) {
+            return true;
+        }
         let origin = match message_at((*ctx).reader) {
             Some((prefix, content)) if origin::is_signature(origin) => origin_of_message(prefix, content),
             // Forged; also what users' triggers write while changes of others are applied.
@@ -447,6 +453,28 @@ unsafe extern "C-unwind" fn filter_by_origin(
             plugin(ctx).session.record_applied(origin, position);
         }
         true
+    }
+}
+
+/// Whether the reader's current record has rows of a transaction in `ha.skip_transactions`.
+///
+/// # Safety
+/// In the callback that filters the record.
+unsafe fn is_skipped(ctx: *mut pg_sys::LogicalDecodingContext) -> bool {
+    // SAFETY: the caller's promise.
+    unsafe {
+        if (*ctx).output_plugin_private.is_null() || plugin(ctx).skipped_transactions.is_empty() {
+            return false;
+        }
+        let header = (*(*(*ctx).reader).record).header;
+        let has_rows = match message_at((*ctx).reader) {
+            Some((prefix, _)) => prefix == RELAY_MESSAGE || prefix == PRE_IMAGE_MESSAGE,
+            None => u32::from(header.xl_rmid) != RM_XACT_ID,
+        };
+        has_rows
+            && plugin(ctx)
+                .skipped_transactions
+                .covers((*ctx).reorder, header.xl_xid.into())
     }
 }
 
@@ -605,21 +633,34 @@ unsafe fn send_buffered(ctx: *mut pg_sys::LogicalDecodingContext, plugin: &mut P
 /// Applies the table's row filter. Returns the kind of change to send, or None to skip it.
 ///
 /// # Safety
-/// As [`RowFilter::evaluate`].
+/// The relation is open, `published` describes it, and the rows are null or of it.
 unsafe fn filtered(
-    filter: &RowFilter,
+    published: &mut Published,
     kind: Change,
-    desc: pg_sys::TupleDesc,
+    relation: pg_sys::Relation,
     old: pg_sys::HeapTuple,
     new: pg_sys::HeapTuple,
 ) -> Option<Change> {
+    let Some(filter) = &mut published.filter else {
+        return Some(kind);
+    };
     let action = match kind {
         Change::Insert => row_filter::Action::Insert,
         Change::Update => row_filter::Action::Update,
         Change::Delete => row_filter::Action::Delete,
     };
     // SAFETY: the rows have the descriptor of the filter's table.
-    match unsafe { filter.evaluate(action, desc, old, new) } {
+    let (table, result) = unsafe {
+        filter.revalidate(relation);
+        (
+            (*relation).rd_id,
+            filter.evaluate(action, (*relation).rd_att, old, new),
+        )
+    };
+    if let Some(error) = filter.take_error() {
+        published.filter_reporter.report(table, error);
+    }
+    match result {
         FilterResult::Drop => None,
         FilterResult::Send => Some(kind),
         FilterResult::SendAsInsert => Some(Change::Insert),

@@ -9,6 +9,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use pgrx::pg_sys;
 
+use super::failures::FilterReporter;
 use super::relation::{Column, Membership, Published};
 use super::session::{ColumnForm, Session};
 use crate::logical::catalog::conflict_rules::TRIGGER;
@@ -17,13 +18,14 @@ use crate::logical::catalog::row_filter::RowFilter;
 use crate::logical::catalog::row_identity;
 use crate::pg::encoding;
 use crate::pg::systable::{get_partition_ancestors, scan};
-use crate::pg::{compat, datum};
+use crate::pg::{compat, datum, function};
 
 /// Builds the description that is needed to send a table's changes.
 ///
 /// # Safety
 /// `relation` is open, under the historic snapshot.
 pub(crate) unsafe fn describe(relation: pg_sys::Relation, session: &Session) -> Published {
+    crate::pg::injection::point!("decoding_describes");
     // SAFETY: the caller's promise; the table above exists as of the snapshot, and is closed again.
     unsafe {
         let found = SetMatches::look_up(relation, session.replication_sets());
@@ -205,9 +207,11 @@ unsafe fn published(
             replica_identity: identity,
             full,
             has_row_log,
+            may_fail_output: columns.iter().any(may_fail_output),
             columns,
             membership,
             filter: RowFilter::prepare(relation, filters(entries).map(|any_of| narrowed(any_of, &rule))),
+            filter_reporter: FilterReporter::default(),
             above: found.above.iter().map(|oid| oid.to_u32()).collect(),
             announced: 0,
             number: 0,
@@ -326,6 +330,12 @@ unsafe fn column_form(type_oid: pg_sys::Oid, binary: bool) -> ColumnForm {
     ColumnForm::Text(function)
 }
 
+/// Whether the function that converts a column is an extension's, or may call one, or may make a text of over 1 GB from a
+/// small value.
+fn may_fail_output(column: &Column) -> bool {
+    matches!(column.form, ColumnForm::Text(output) if column.varlena || !function::is_built_in(output))
+}
+
 /// Schema and name of a type.
 ///
 /// # Safety
@@ -357,7 +367,6 @@ unsafe fn type_name(type_oid: pg_sys::Oid) -> (String, String) {
 struct SetCatalog {
     sets: pg_sys::Oid,
     members: pg_sys::Oid,
-    members_index: pg_sys::Oid,
 }
 
 impl SetCatalog {
@@ -373,9 +382,8 @@ impl SetCatalog {
             let catalog = SetCatalog {
                 sets: of(c"replication_sets"),
                 members: of(c"replication_set_tables"),
-                members_index: of(c"replication_set_tables_pkey"),
             };
-            let all = [schema, catalog.sets, catalog.members, catalog.members_index];
+            let all = [schema, catalog.sets, catalog.members];
             (!all.contains(&pg_sys::InvalidOid)).then_some(catalog)
         }
     }
@@ -389,7 +397,7 @@ impl SetCatalog {
         let mut entries = Vec::new();
         // SAFETY: catalog scans with the server's functions; every scan is ended and every relation closed.
         unsafe {
-            scan(self.members, self.members_index, Some(relation), |row| {
+            scan(self.members, pg_sys::InvalidOid, Some(relation), |row| {
                 let entry = SetEntry {
                     actions: Membership::default(),
                     include_partitions: row.boolean(c"include_partitions"),

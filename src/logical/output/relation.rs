@@ -2,6 +2,7 @@
 
 use pgrx::PgSqlErrorCode;
 
+use super::failures::FilterReporter;
 use super::session::Change;
 use crate::logical::catalog::row_filter::RowFilter;
 use crate::pg::datum::Plain;
@@ -22,6 +23,9 @@ pub(crate) struct Published {
     pub(crate) columns: Vec<Column>,
     pub(crate) membership: Membership,
     pub(crate) filter: Option<RowFilter>,
+    pub(crate) filter_reporter: FilterReporter,
+    /// Whether converting even a small value of one of its columns may raise an error.
+    pub(crate) may_fail_output: bool,
     /// The oids of its partition ancestors, whose invalidation also invalidates this description.
     pub(crate) above: Vec<u32>,
     /// Identifies this description within the session; 0 if not assigned yet.

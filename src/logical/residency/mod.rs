@@ -312,14 +312,14 @@ fn report_rows(before: &Part, is_new: bool, groups: &[String]) -> SqlResult<()> 
     let columns = relation::columns(table)?;
     // The rows of which one share has something that the other lacks.
     let beyond = |one: &Share, other: &Share| {
-        let rows = one.rows().unwrap_or("true");
-        match other.rows() {
+        let rows = residency::rows(table, one).unwrap_or_else(|| "true".to_owned());
+        match residency::rows(table, other) {
             _ if one.is_local => None,
             _ if columns
                 .iter()
                 .any(|name| one.has_column(name) && !other.has_column(name)) =>
             {
-                Some(rows.to_owned())
+                Some(rows)
             }
             Some(others) if others != rows => Some(format!("({rows}) AND ({others}) IS NOT TRUE")),
             _ => None,

@@ -31,16 +31,24 @@ pub(super) fn describe(
     let relations = relations(connection, &wanted, tables)?;
     let oids = relations.values().flatten().map(|row| number(row, 1));
     let oids = oid_array(oids.collect::<Result<Vec<u32>, _>>()?);
-    // A catalog before 0.4.0 has no rules.
-    let rules = match relations
-        .values()
-        .flatten()
-        .any(|row| text(row, 7).is_ok_and(|it| it == "true"))
-    {
-        true => format!("ha.residency_parts(t.root, {subscriber})"),
+    let has = |column| {
+        relations
+            .values()
+            .flatten()
+            .any(|row| text(row, column).is_ok_and(|it| it == "true"))
+    };
+    // A catalog before 0.4.0 has no rules, and one before 0.5.0 cannot catch the error of a filter.
+    let rules = match has(7) {
+        true => format!("ha.residency_parts(t.root, {subscriber})::text"),
         false => "NULL".to_owned(),
     };
-    let memberships = memberships(connection, &wanted, &oids, &rules)?;
+    let conditions = match has(9) {
+        true => format!(
+            "ha.filter_condition(m.relid, m.row_filter), ha.residency_condition(t.root, {subscriber})"
+        ),
+        false => "m.row_filter, NULL".to_owned(),
+    };
+    let memberships = memberships(connection, &wanted, &oids, &format!("{rules}, {conditions}"))?;
     let columns = columns(connection, &wanted, &oids)?;
     let describe_one = |(place, table): (u32, &&PendingTable)| {
         let row = rows_of(&relations, place).first().ok_or(Failure::TableMissing)?;
@@ -63,7 +71,13 @@ pub(super) fn describe(
             .map(column)
             .collect::<Result<Vec<_>, _>>()?;
         columns.retain(|column| residency::lists_column(&parts, &column.name));
-        let condition = both(condition(oid, memberships)?, residency::condition(&parts));
+        let by_rules = memberships
+            .first()
+            .and_then(|row| row.get(5)?.clone())
+            .or_else(|| {
+                pg_ha_replication::residency::condition(parts.iter().map(|part| (part.oid, &part.share)))
+            });
+        let condition = both(condition(oid, memberships, CONDITION)?, by_rules);
         let has_column_list = columns.len() < number(row, 8)?;
         let is_local = !parts.is_empty() && parts.iter().all(|part| part.share.is_local);
         Ok(ProviderTable {
@@ -88,6 +102,10 @@ pub(super) fn describe(
     Ok((0..).zip(tables).map(describe_one).collect())
 }
 
+/// The columns of [`memberships`] with the stored filter, and with its form for a query on the provider.
+const FILTER: usize = 2;
+const CONDITION: usize = 4;
+
 /// Rows by the number in their first column.
 type Groups = HashMap<u32, Vec<Row>>;
 
@@ -109,7 +127,8 @@ fn oid_array(oids: impl IntoIterator<Item = u32>) -> String {
 }
 
 /// By place in `tables`: the oid, the kind, an ancestor that is published with its partitions, whether rows are parked,
-/// the server's version, whether there may be tombstones or residency rules, and the number of stored columns.
+/// the server's version, whether there may be tombstones or residency rules, the number of stored columns, and whether the
+/// errors of filters can be caught.
 fn relations(connection: &mut Connection, wanted: &str, tables: &[&PendingTable]) -> Result<Groups, Failure> {
     let name = |(place, table): (usize, &&PendingTable)| {
         format!(
@@ -132,32 +151,33 @@ fn relations(connection: &mut Connection, wanted: &str, tables: &[&PendingTable]
                  OR (SELECT min(d.relation) FROM ha.dead_row_entries d WHERE d.relation = c.oid) IS NOT NULL)::text, \
                 (pg_catalog.to_regproc('ha.residency_parts') IS NOT NULL)::text, \
                 (SELECT count(*) FROM pg_catalog.pg_attribute \
-                  WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = '')::text \
+                  WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = '')::text, \
+                (pg_catalog.to_regproc('ha.filter_condition') IS NOT NULL)::text \
            FROM (VALUES {}) t (place, nspname, relname) \
            JOIN pg_catalog.pg_namespace n ON n.nspname = t.nspname \
            JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = t.relname",
         names.join(", ")
     );
-    query_groups(connection, &query, 9)
+    query_groups(connection, &query, 10)
 }
 
 /// By table: the oid and row filter of each membership that sends inserts of the table or of one of its partitions.
-/// `rules` is a further column.
+/// `further` has three more columns.
 fn memberships(
     connection: &mut Connection,
     wanted: &str,
     oids: &str,
-    rules: &str,
+    further: &str,
 ) -> Result<Groups, Failure> {
     let query = format!(
-        "WITH {wanted} SELECT t.root::bigint::text, m.relid::bigint::text, m.row_filter, {rules}::text \
+        "WITH {wanted} SELECT t.root::bigint::text, m.relid::bigint::text, m.row_filter, {further} \
            FROM pg_catalog.unnest({oids}) t (root), LATERAL \
                 (SELECT w.relid, w.row_filter FROM wanted w JOIN pg_catalog.pg_class c ON c.oid = w.relid \
                   WHERE w.replicate_insert AND (w.include_partitions OR c.relkind <> 'p') \
                     AND w.relid = ANY ({}) OFFSET 0) m",
         with_partitions("t.root")
     );
-    query_groups(connection, &query, 4)
+    query_groups(connection, &query, 6)
 }
 
 /// The row filter without the memberships of partitions, so that it fits the subscriber's table too.
@@ -165,17 +185,17 @@ fn own_filter(oid: u32, memberships: &[Row]) -> Option<String> {
     let own = memberships
         .iter()
         .filter(|row| number(row, 1).is_ok_and(|member: u32| member == oid));
-    condition(oid, &Vec::from_iter(own.cloned())).ok()?
+    condition(oid, &Vec::from_iter(own.cloned()), FILTER).ok()?
 }
 
 /// The row filter: a row is sent if it passes the filter of any set that contains the table or the row's partition.
 /// None means all rows.
-fn condition(oid: u32, memberships: &[Row]) -> Result<Option<String>, Failure> {
+fn condition(oid: u32, memberships: &[Row], column: usize) -> Result<Option<String>, Failure> {
     let mut conditions = Vec::new();
     let mut published = false;
     for membership in memberships {
         let member: u32 = number(membership, 1)?;
-        let filter = membership.get(2).and_then(Option::as_deref);
+        let filter = membership.get(column).and_then(Option::as_deref);
         published |= member == oid;
         match (member == oid, filter) {
             (true, None) => return Ok(None),

@@ -75,7 +75,8 @@ impl SharedPart {
         let by_sets = described
             .set_filter
             .as_deref()
-            .and_then(|filter| local_filter(target, filter));
+            .and_then(|filter| local_filter(target, filter))
+            .map(|filter| row_filter::sql::condition(target.oid, &filter));
         let mut own: Vec<Part> = residency::parts(target.oid, residency::effective);
         own.retain(|_| !residency::is_partner(provider));
 

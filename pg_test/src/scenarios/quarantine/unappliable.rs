@@ -42,7 +42,7 @@ fn oversized(stage: &Stage) -> Result<()> {
         "SELECT string_agg(id || ':' || length(a), ' ' ORDER BY id) FROM big",
         "1:5 3:1000000",
     )?;
-    let error = "54000 row of table public.big is too large to replicate";
+    let error = "54000 provider could not send a row of table public.big";
     cluster
         .node(2)?
         .expect(EXCEPTIONS, &format!("INSERT {error}\nUPDATE {error}"))

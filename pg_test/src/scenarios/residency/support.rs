@@ -18,7 +18,7 @@ const ROLES: &str =
     CREATE FUNCTION mark() RETURNS text STABLE RETURN 'private-' || current_setting('port')";
 
 /// n1 gets the schema from an ordinary role while multi-master is dormant, and then n2 joins.
-pub(super) fn two_regions(stage: &Stage, nodes: usize, schema: &str) -> Result<Arc<Cluster>> {
+pub(crate) fn two_regions(stage: &Stage, nodes: usize, schema: &str) -> Result<Arc<Cluster>> {
     let cluster = one_region(stage, nodes, schema)?;
     join(&cluster, 2, 1)?;
     Ok(cluster)
@@ -42,12 +42,12 @@ pub(super) fn one_region(stage: &Stage, nodes: usize, schema: &str) -> Result<Ar
 }
 
 /// The statements as one transaction of an ordinary role.
-pub(super) fn as_owner(sql: &str) -> String {
+pub(crate) fn as_owner(sql: &str) -> String {
     format!("SET LOCAL ROLE owner; {sql}")
 }
 
 /// Runs them on a node, and waits for all streams.
-pub(super) fn run(cluster: &Cluster, number: usize, sql: &str) -> Result<()> {
+pub(crate) fn run(cluster: &Cluster, number: usize, sql: &str) -> Result<()> {
     cluster.node(number)?.exec(&as_owner(sql))?;
     cluster.sync_all()
 }
@@ -68,7 +68,7 @@ pub(super) fn refuses(node: &Node, sql: &str, sqlstate: &str, words: &str) -> Re
 }
 
 /// Copies the tables that a query names.
-pub(super) fn resync(node: &Node, from: usize, tables: &str) -> Result<()> {
+pub(crate) fn resync(node: &Node, from: usize, tables: &str) -> Result<()> {
     node.exec(&format!(
         "SELECT ha.sub_resync_table('from_n{from}', t::regclass) FROM ({tables}) q (t)"
     ))?;

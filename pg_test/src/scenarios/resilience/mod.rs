@@ -4,6 +4,7 @@ mod all_features;
 pub(crate) mod backlog;
 pub(crate) mod crash_anything;
 pub(crate) mod crash_apply;
+mod decoding;
 pub(crate) mod partition_heals;
 pub(crate) mod pg_upgrade;
 pub(crate) mod provider_gone;
@@ -23,6 +24,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     backlog::SCENARIOS,
     crash_apply::SCENARIOS,
     partition_heals::SCENARIOS,
+    decoding::SCENARIOS,
     provider_gone::SCENARIOS,
     slots::SCENARIOS,
     slots_readable::SCENARIOS,

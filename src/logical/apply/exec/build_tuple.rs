@@ -285,12 +285,13 @@ unsafe fn input(target: &Target, column: &LocalColumn, text: *mut core::ffi::c_c
 fn omitted(target: &Target, column: &LocalColumn) -> ! {
     Report::new(
         pgrx::PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
-        format!("row of table {} is too large to replicate", target.name),
+        format!("provider could not send a row of table {}", target.name),
     )
     .detail(format!(
-        "The row is larger than 1 GB, so the provider omitted the value of column \"{}\".",
+        "It omitted the value of column \"{}\", because the row is larger than 1 GB or the type's output function failed. \
+         Its server log has the cause.",
         column.name
     ))
-    .hint("Discard the change with ha.exception_discard(). Then make the row smaller on the provider, and run ha.sub_resync_table().")
+    .hint("Discard the change with ha.exception_discard(). Then change the value on the provider, and run ha.table_repair() or ha.sub_resync_table().")
     .raise()
 }

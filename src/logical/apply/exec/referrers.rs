@@ -125,11 +125,13 @@ fn referrers(table: Oid) -> SqlResult<Rc<[Referrer]>> {
     let mut found = Vec::new();
     for key in keys {
         for part in residency::parts(key.table, residency::effective) {
-            found.extend(part.share.rows().map(|shared| Referrer {
-                table: part.oid.into(),
-                shared: shared.to_owned(),
-                ..key.clone()
-            }));
+            found.extend(
+                residency::rows(part.oid.into(), &part.share).map(|shared| Referrer {
+                    table: part.oid.into(),
+                    shared,
+                    ..key.clone()
+                }),
+            );
         }
     }
     let found: Rc<[Referrer]> = found.into();

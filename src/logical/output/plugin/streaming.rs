@@ -6,8 +6,8 @@ use pgrx::pg_sys;
 use pgrx::prelude::*;
 
 use super::{
-    Origin, change, encode_or_raise, message, origin_of_message, plugin, send, send_buffered, transaction,
-    truncate,
+    Origin, change, encode_or_raise, message, origin_of_message, plugin, send, send_buffered, skip,
+    transaction, truncate,
 };
 
 pub(super) fn register(callbacks: &mut pg_sys::OutputPluginCallbacks) {
@@ -28,6 +28,7 @@ unsafe extern "C-unwind" fn stream_start(
     // SAFETY: a live context and transaction; origins are looked up under the historic snapshot that is set up here.
     unsafe {
         let plugin = plugin(ctx);
+        skip::begin_replay(ctx, txn);
         encode_or_raise(plugin.session.write_hello());
         send_buffered(ctx, plugin);
         plugin.session.resolve_origins(|origin| Origin(origin).name());
@@ -43,6 +44,7 @@ unsafe extern "C-unwind" fn stream_stop(
     // SAFETY: a live context in which a write is allowed.
     unsafe {
         let plugin = plugin(ctx);
+        skip::end_replay();
         plugin.session.stop_chunk();
         send(ctx, &mut plugin.session, true);
     }

@@ -7,10 +7,13 @@ use pgrx::pg_sys;
 use crate::logical::output::relation::{Column, Published};
 use crate::logical::output::session::{ColumnForm, Session};
 use crate::pg::datum::{self, Plain};
-use crate::pg::error::Report;
+use crate::pg::error::{Report, sentence};
+use crate::pg::subxact;
 
 /// The largest frame, with room for the headers that the walsender and the subscriber add.
 const MAX_FRAME_BYTES: usize = MAX_BODY_BYTES - (1 << 20);
+
+const TOO_LARGE: &str = "The row is larger than 1 GB.";
 
 /// Writes the columns of one row; `key_only`: of its identity columns alone. Values that the row lacks are taken from
 /// `complete`, where that is not null.
@@ -47,33 +50,42 @@ pub(super) unsafe fn write_row(
             || (*row).t_len > pg_sys::BLCKSZ;
         let is_oversized =
             is_large && out.len() + stored_bytes(published, key_only, datums, nulls) > MAX_FRAME_BYTES;
-        for column in &published.columns {
-            let index = column.index;
-            if key_only && !column.key {
-                continue;
-            }
-            if nulls[index] {
+        let write = |column: &Column, out: &mut Encoder| {
+            let datum = datums[column.index];
+            if nulls[column.index] {
                 out.null();
-                continue;
-            }
-            let datum = datums[index];
-            if column.varlena && datum::is_external_ondisk(datum) {
+            } else if column.varlena && datum::is_external_ondisk(datum) {
                 // The WAL holds no copy of a TOAST value that an update left alone.
                 out.unchanged();
-                continue;
-            }
-            if !(is_large && column.varlena) {
+            } else if !(is_large && column.varlena) {
                 write_value(column, datum, convert, out);
             } else if is_oversized && pg_sys::toast_raw_datum_size(datum) > pg_sys::BLCKSZ as usize {
-                omit(published, column, out);
+                omit(published, column, TOO_LARGE, out);
             } else {
                 // A value may be larger as text, or in the subscriber's encoding.
                 let before = out.mark();
                 write_value(column, datum, convert, out);
                 if out.len() > MAX_FRAME_BYTES {
                     out.truncate_to(before);
-                    omit(published, column, out);
+                    omit(published, column, TOO_LARGE, out);
                 }
+            }
+        };
+        let sent = published.columns.iter().filter(|column| column.key || !key_only);
+        if !(published.may_fail_output || is_large || convert) {
+            return sent.for_each(|column| write(column, out));
+        }
+        // One subtransaction for the row, and one for each column only after an error.
+        let before = out.mark();
+        if subxact::catch_permanent(|| sent.clone().for_each(|column| write(column, out))).is_ok() {
+            return;
+        }
+        out.truncate_to(before);
+        for column in sent {
+            let before = out.mark();
+            if let Err(error) = subxact::catch_permanent(|| write(column, out)) {
+                out.truncate_to(before);
+                omit(published, column, &sentence(&error.describe()), out);
             }
         }
     }
@@ -101,7 +113,7 @@ unsafe fn stored_bytes(
 
 /// Sends [`OMITTED_VALUE`] instead of a value, so that the subscriber quarantines the change and the stream goes on.
 #[cold]
-fn omit(published: &Published, column: &Column, out: &mut Encoder) {
+fn omit(published: &Published, column: &Column, reason: &str, out: &mut Encoder) {
     Report::new(
         pgrx::PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
         format!(
@@ -109,7 +121,7 @@ fn omit(published: &Published, column: &Column, out: &mut Encoder) {
             column.name, published.namespace, published.name
         ),
     )
-    .detail("The row is larger than 1 GB. The subscriber cannot apply this change.")
+    .detail(format!("{reason} The subscriber cannot apply this change."))
     .warn();
     match column.form {
         ColumnForm::Plain(Plain::Bytea) => out.text(OMITTED_VALUE),

@@ -7,7 +7,7 @@ use core::ffi::{CStr, c_char};
 use pgrx::pg_sys;
 use pgrx::prelude::*;
 
-use super::{Origin, Report, encode_or_raise, plugin, send, send_buffered, transaction};
+use super::{Origin, Report, encode_or_raise, plugin, send, send_buffered, skip, transaction};
 use crate::logical::catalog::messages::GID_PREFIX;
 use crate::logical::output::session::Session;
 
@@ -93,6 +93,7 @@ unsafe extern "C-unwind" fn begin_prepare(
     // SAFETY: a live context and transaction; origins are looked up under the historic snapshot that is set up here.
     unsafe {
         let plugin = plugin(ctx);
+        skip::begin_replay(ctx, txn);
         encode_or_raise(plugin.session.write_hello());
         send_buffered(ctx, plugin);
         plugin.session.resolve_origins(|origin| Origin(origin).name());
@@ -114,6 +115,7 @@ unsafe extern "C-unwind" fn prepare(
     unsafe {
         let plugin = plugin(ctx);
         plugin.pre_images.reset((*txn).xid.into());
+        skip::end_replay();
         plugin.session.stop_chunk();
         if !is_sent(&plugin.session, txn) {
             return;
