@@ -19,8 +19,11 @@ use super::encoding;
 /// A server is *distant* if a round trip to it takes at least so long.
 pub(crate) const DISTANT: Duration = Duration::from_millis(15);
 
-/// How long each wait lasts before its [`Watch`] can end it, and the time between two looks at that.
-const WATCH_TIMES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(100));
+/// The time between two looks at a [`Watch`].
+const WATCH_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long to wait for a server that was known to be lost before. It may have returned just now.
+pub(crate) const LOST_SERVER_WAIT: Duration = Duration::from_secs(1);
 
 /// What another process knows of the server at the other end.
 pub(crate) trait Watch {
@@ -262,16 +265,18 @@ impl Connection {
     }
 
     fn wait(&self, direction: u32, deadline: Instant, timeout: Duration) -> Result<(), Error> {
-        let started = Instant::now();
+        let (started, was_lost) = (Instant::now(), self.interrupts.is_lost());
         loop {
             let mut left = deadline
                 .checked_duration_since(Instant::now())
                 .ok_or(Error::Timeout(timeout))?;
             if let InterruptMode::Watched(watch) = self.interrupts {
-                if started.elapsed() >= WATCH_TIMES.0 && watch.is_lost() {
-                    return Err(Error::Timeout(Duration::from_secs(started.elapsed().as_secs())));
+                if watch.is_lost() && (!was_lost || started.elapsed() >= LOST_SERVER_WAIT) {
+                    return Err(Error::Timeout(Duration::from_millis(
+                        started.elapsed().as_millis() as u64,
+                    )));
                 }
-                left = left.min(WATCH_TIMES.1);
+                left = left.min(WATCH_INTERVAL);
             }
             let events = pg_sys::WL_LATCH_SET | pg_sys::WL_TIMEOUT | pg_sys::WL_EXIT_ON_PM_DEATH | direction;
             // SAFETY: MyLatch is this process's; the socket belongs to the live connection.

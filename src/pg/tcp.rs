@@ -2,33 +2,38 @@
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-/// Times are milliseconds before now.
+/// Times are milliseconds.
 pub(crate) struct TcpState {
-    /// When bytes last arrived, even if they complete no message.
+    /// Since bytes last arrived, even if they complete no message.
     pub(crate) since_data: u64,
-    /// When the other host last acknowledged anything.
+    /// Since the other host last acknowledged anything.
     pub(crate) since_ack: u64,
-    /// Some of what was written is not acknowledged.
-    pub(crate) has_unacknowledged: bool,
+    /// The delay between retransmissions, if what was written has timed out and is not acknowledged yet.
+    pub(crate) retransmit_delay: Option<u64>,
 }
 
 /// None for another kind of socket.
 pub(super) fn state(socket: BorrowedFd<'_>) -> Option<TcpState> {
-    let (socket, mut queued): (_, libc::c_int) = (socket.as_raw_fd(), 0);
-    // SAFETY: all-zero is a valid `tcp_info`. Each call writes only into the variable that it is given, within its size.
-    let (info, has_worked) = unsafe {
+    // SAFETY: all-zero is a valid `tcp_info`, and the call writes at most `size` bytes into it.
+    let (info, result) = unsafe {
         let mut info: libc::tcp_info = std::mem::zeroed();
-        let mut size = size_of_val(&info) as libc::socklen_t;
-        let place = (&raw mut info).cast();
-        let has_worked = libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, place, &raw mut size)
-            == 0
-            && libc::ioctl(socket, libc::TIOCOUTQ, &raw mut queued) == 0;
-        (info, has_worked)
+        let (mut size, place) = (size_of_val(&info) as libc::socklen_t, (&raw mut info).cast());
+        let result = libc::getsockopt(
+            socket.as_raw_fd(),
+            libc::IPPROTO_TCP,
+            libc::TCP_INFO,
+            place,
+            &raw mut size,
+        );
+        (info, result)
     };
-    has_worked.then(|| TcpState {
+    let since_ack = info.tcpi_last_ack_recv.into();
+    // Without a route the kernel counts probes instead, and leaves its timeout unchanged.
+    let is_retransmitting = info.tcpi_retransmits > 0 || info.tcpi_probes > 1;
+    (result == 0).then(|| TcpState {
         since_data: info.tcpi_last_data_recv.into(),
-        since_ack: info.tcpi_last_ack_recv.into(),
-        has_unacknowledged: queued > 0,
+        since_ack,
+        retransmit_delay: is_retransmitting.then(|| u64::from(info.tcpi_rto / 1000).max(since_ack)),
     })
 }
 

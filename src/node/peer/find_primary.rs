@@ -70,7 +70,7 @@ pub(crate) fn primary(
             Err(error) => {
                 unreachable.get_or_insert(error);
                 // Each further member might cost a wait.
-                if interrupts.is_lost() && started.elapsed() >= Duration::from_secs(1) {
+                if interrupts.is_lost() && started.elapsed() >= libpq::LOST_SERVER_WAIT {
                     break;
                 }
             }

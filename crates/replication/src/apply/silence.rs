@@ -7,11 +7,15 @@
 /// A failover takes less.
 pub const SILENT_AFTER: u64 = 4_000;
 
-/// The time between two pings, and between the starts of two probes.
-pub const INTERVAL: u64 = 1_000;
+/// The time between two pings. If only the direction to the provider is cut, a lost ping is the first sign.
+pub const PING_INTERVAL: u64 = 500;
 
-/// A connection that has lacked an acknowledgement for so long is replaced when a probe succeeds. TCP doubles its delay
-/// with each retransmission, and might not send again for seconds.
+/// The time without data before the first probe, and the time between the starts of two.
+const PROBE_AFTER: u64 = 2_000;
+const PROBE_INTERVAL: u64 = 1_000;
+
+/// TCP doubles its delay with each retransmission. A connection on which that has reached this time is replaced when a
+/// probe succeeds.
 pub const REPLACE_AFTER: u64 = 3_000;
 
 /// What the receiver does next.
@@ -40,14 +44,13 @@ impl Watchdog {
         if timeout.is_some_and(|timeout| now >= received_at + timeout) {
             return Step::TimeOut;
         }
-        let interval = timeout.map_or(INTERVAL, |timeout| (timeout / 2).clamp(1, INTERVAL));
+        let interval = timeout.map_or(PING_INTERVAL, |timeout| (timeout / 2).clamp(1, PING_INTERVAL));
         let ping_at = received_at.max(self.pinged_at) + interval;
         if now >= ping_at {
             self.pinged_at = now;
             return Step::Ping;
         }
-        let is_due = now >= received_at + 2 * INTERVAL && now >= self.probed_at + INTERVAL;
-        if is_due {
+        if now >= received_at + PROBE_AFTER && now >= self.probed_at + PROBE_INTERVAL {
             self.probed_at = now;
             return Step::Probe;
         }
@@ -80,44 +83,38 @@ mod tests {
         steps
     }
 
+    fn probe_times(steps: &[(u64, Step)]) -> Vec<u64> {
+        let probes = steps.iter().filter(|(_, step)| *step == Step::Probe);
+        probes.map(|(at, _)| *at).collect()
+    }
+
     #[test]
     fn probe_can_succeed_before_the_provider_is_silent() {
-        assert_eq!(
-            steps(None, 5, SILENT_AFTER),
-            [
-                (1_000, Step::Ping),
-                (2_000, Step::Ping),
-                (2_000, Step::Probe),
-                (3_000, Step::Ping),
-                (3_000, Step::Probe)
-            ]
-        );
+        let steps = steps(None, 5, SILENT_AFTER);
+        assert_eq!(steps.first(), Some(&(500, Step::Ping)));
+        assert_eq!(probe_times(&steps), [2_000, 3_000]);
     }
 
     #[test]
     fn slow_probes_follow_each_other_until_the_timeout() {
         let steps = steps(Some(7_000), 2_000, 60_000);
-        let probes = steps.iter().filter(|(_, step)| *step == Step::Probe);
-        assert_eq!(
-            probes.map(|(at, _)| *at).collect::<Vec<_>>(),
-            [2_000, 4_000, 6_000]
-        );
+        assert_eq!(probe_times(&steps), [2_000, 4_000, 6_000]);
         assert_eq!(steps.last(), Some(&(8_000, Step::TimeOut)));
     }
 
     #[test]
     fn short_timeout_leaves_time_for_a_ping() {
         assert_eq!(
-            steps(Some(1_000), 0, 60_000),
-            [(500, Step::Ping), (1_000, Step::TimeOut)]
+            steps(Some(600), 0, 60_000),
+            [(300, Step::Ping), (600, Step::TimeOut)]
         );
     }
 
     #[test]
     fn busy_stream_needs_no_ping() {
         let mut watchdog = Watchdog::default();
-        for now in (START..START + 10_000).step_by(900) {
-            assert_eq!(watchdog.step(now, now - 900, Some(60_000)), Step::Wait(100));
+        for now in (START..START + 10_000).step_by(400) {
+            assert_eq!(watchdog.step(now, now - 400, Some(60_000)), Step::Wait(100));
         }
     }
 }

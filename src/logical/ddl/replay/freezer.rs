@@ -30,7 +30,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The time that an idle stream gets between two waits for locks.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The receiver pings once a second, so a shorter silence says nothing.
+/// The receiver pings twice a second, so a shorter silence says nothing.
 const MIN_SILENCE: Duration = Duration::from_secs(3);
 
 thread_local! {
