@@ -87,7 +87,12 @@ impl Subscription {
     /// For how long a running stream has brought nothing, if that is long. Unless the provider is silent, its walsender is
     /// busy or stopped.
     pub(crate) fn stream_pause(&self) -> Option<Duration> {
-        long_since(self.contact.received_at()).filter(|_| self.reported_status() == Status::Replicating)
+        let is_running = match self.reported_status() {
+            Status::Replicating => true,
+            Status::Failed => self.applier_pid.load(Relaxed) != 0,
+            Status::Initializing | Status::Disabled | Status::Down => false,
+        };
+        long_since(self.contact.received_at()).filter(|_| is_running)
     }
 }
 

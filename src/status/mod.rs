@@ -425,7 +425,8 @@ pub(crate) fn subscriptions() -> Vec<SubscriptionRow> {
 
 /// Why a running stream brings nothing.
 fn silence_text(entry: &layout::Subscription, provider: &str) -> Option<String> {
-    let seconds = entry.stream_pause()?.as_secs();
+    let pause = entry.stream_pause().filter(|_| entry.status() != Status::Failed);
+    let seconds = pause?.as_secs();
     let report = match entry.is_silent() {
         true => Report::new(Code::ERRCODE_CONNECTION_FAILURE, "provider does not answer")
             .detail(format!(

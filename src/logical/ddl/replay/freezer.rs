@@ -30,9 +30,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The time that an idle stream gets between two waits for locks.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The receiver pings twice a second, so a shorter silence says nothing.
-const MIN_SILENCE: Duration = Duration::from_secs(3);
-
 thread_local! {
     /// The subscription of this process, if it is an applier.
     static OWN: Cell<Option<(&'static Subscription, &'static ApplierPart)>> = const { Cell::new(None) };
@@ -80,7 +77,6 @@ pub(crate) struct Freezer {
     lacks_locks: bool,
     /// When it last followed its order and its row.
     checked_at: Instant,
-    heard_at: Instant,
     /// When it last asked for the end of the attempt, or had no stored freeze.
     asked_at: Instant,
 }
@@ -106,7 +102,6 @@ impl Freezer {
             is_active: false,
             lacks_locks: false,
             checked_at: now,
-            heard_at: now,
             asked_at: now,
         }
     }
@@ -130,10 +125,7 @@ impl Freezer {
             return Ok(());
         };
         let id = subscription.id.load(Acquire);
-        if !is_idle || !self.is_active {
-            self.heard_at = Instant::now();
-        }
-        self.exit_if_silent(subscription);
+        exit_if_silent(subscription);
         let is_due = self.checked_at.elapsed() >= CHECK_INTERVAL || self.lacks_locks && is_idle;
         if in_transaction || changes == self.seen && !is_due {
             return Ok(());
@@ -152,31 +144,31 @@ impl Freezer {
             self.asked_at = self.checked_at;
         } else if is_idle
             && self.asked_at.elapsed() >= CHECK_INTERVAL
-            && self.heard_at.elapsed() < MIN_SILENCE
+            && subscription.stream_pause().is_none()
         {
             ask_for_end(id);
             self.asked_at = Instant::now();
         }
         Ok(())
     }
+}
 
-    /// Ends a freeze that is not sealed, and the stream with it, if the origin has hung or vanished.
-    fn exit_if_silent(&self, subscription: &Subscription) {
-        let id = subscription.id.load(Acquire);
-        let silence = self.heard_at.elapsed();
-        let has_expired = silence >= MIN_SILENCE
-            && freeze::read(|freeze| {
-                let owner = freeze.owner();
-                let is_open = !freeze.tables().is_empty() && !freeze.is_sealed();
-                is_open && owner.subscription == id && silence >= Duration::from_millis(owner.timeout_ms)
-            });
-        if has_expired {
-            let reason =
-                "the provider has been silent for ha.ddl_lock_timeout while tables were frozen for it";
-            pgrx::log!("pg_ha ends a freeze: {reason}");
-            subscription.set_error(reason);
-            bgworker::exit(0);
-        }
+/// Ends a freeze that is not sealed, and the stream with it, if the origin has hung or vanished.
+fn exit_if_silent(subscription: &Subscription) {
+    let Some(silence) = subscription.stream_pause() else {
+        return;
+    };
+    let id = subscription.id.load(Acquire);
+    let has_expired = freeze::read(|freeze| {
+        let owner = freeze.owner();
+        let is_open = !freeze.tables().is_empty() && !freeze.is_sealed();
+        is_open && owner.subscription == id && silence >= Duration::from_millis(owner.timeout_ms)
+    });
+    if has_expired {
+        let reason = "the provider has been silent for ha.ddl_lock_timeout while tables were frozen for it";
+        pgrx::log!("pg_ha ends a freeze: {reason}");
+        subscription.set_error(reason);
+        bgworker::exit(0);
     }
 }
 
