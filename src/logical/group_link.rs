@@ -1,5 +1,6 @@
 //! The link to another group of the cluster: its stream, and a session's connections to its primary.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use pg_ha_model::{Conninfo, Epoch};
@@ -12,7 +13,7 @@ use crate::node::peer::groups;
 use crate::pg::error::{Report, SqlResult, sentence};
 use crate::pg::libpq::InterruptMode;
 use crate::shmem::layout::Subscription;
-use crate::shmem::{self, subscription};
+use crate::shmem::{self, peer_group, subscription};
 
 /// Another group: the provider of a subscription.
 pub(crate) struct GroupLink {
@@ -38,6 +39,32 @@ fn keepalives(timeout: Duration) -> (u64, u64) {
         interval,
         (timeout.as_secs() / interval).saturating_sub(1).clamp(1, 127),
     )
+}
+
+fn describe_silence(stream: &Subscription, group: &str) -> Option<String> {
+    let (seconds, local) = (stream.silence()?.as_secs(), shmem::local_node()?);
+    let local = local.group_name.as_str();
+    Some(format!(
+        "Group \"{local}\" has received nothing from group \"{group}\" for {seconds} s."
+    ))
+}
+
+/// Adds the silent groups, if any, to the error of a wait that they may have caused. Needs no transaction.
+pub(crate) fn name_silent_groups(error: Report) -> Report {
+    let nodes = shmem::nodes();
+    let describe = |stream: &Subscription| {
+        let provider = nodes
+            .iter()
+            .find(|node| node.node_id == stream.provider_node.load(Relaxed))?;
+        describe_silence(stream, provider.group_name.as_str())
+    };
+    let silences: Vec<String> = peer_group::streams().filter_map(describe).collect();
+    if silences.is_empty() {
+        return error;
+    }
+    error
+        .more_detail(&silences.join(" "))
+        .more_hint("Check the servers of the silent groups, and the network to them.")
 }
 
 impl GroupLink {
@@ -80,12 +107,7 @@ impl GroupLink {
 
     /// A sentence that names both ends of the link, if the group is silent.
     pub(crate) fn describe_silence(&self) -> Option<String> {
-        let (seconds, local) = (self.stream()?.silence()?.as_secs(), shmem::local_node()?);
-        Some(format!(
-            "Group \"{}\" has received nothing from group \"{}\" for {seconds} s.",
-            local.group_name.as_str(),
-            self.name
-        ))
+        describe_silence(self.stream()?, &self.name)
     }
 
     /// The error for a connection that has failed for this reason.

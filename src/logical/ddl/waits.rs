@@ -10,6 +10,7 @@ use pgrx::pg_sys::Oid;
 
 use crate::guc;
 use crate::logical::catalog::{ddl_locks, worker_config};
+use crate::logical::group_link;
 pub(super) use crate::logical::wait::position::{is_applied, write_marker};
 use crate::pg::error::{Report, SqlResult};
 pub(super) use crate::pg::latch::poll;
@@ -107,12 +108,16 @@ impl Deadline {
             .detail(detail())
             .notice(),
             Verdict::Stop => {
-                return Err(Report::new(
+                let error = Report::new(
                     Code::ERRCODE_LOCK_NOT_AVAILABLE,
                     "canceling statement due to DDL lock timeout",
                 )
                 .detail(detail())
-                .hint("See ha.status_subscriptions on each node. Try again, or raise ha.ddl_lock_timeout."));
+                .hint("See ha.status_subscriptions on each node. Try again, or raise ha.ddl_lock_timeout.");
+                return Err(match wait {
+                    Wait::Stall => group_link::name_silent_groups(error),
+                    Wait::Lock | Wait::Progress => error,
+                });
             }
         }
         Ok(())

@@ -157,6 +157,14 @@ fn cut_links(stage: &Stage) -> Result<()> {
             let started = Instant::now();
             node.exec(&ddl)?;
             require_within(stage, "DDL done", started, Duration::ZERO)?;
+            // The group at the other end of the cut lacks that statement, and must wait for it.
+            if let [other] = lost_by(node)[..]
+                && lost_by(other).len() == 1
+            {
+                let late = "SET LOCAL ha.ddl_lock_timeout = '500ms'; CREATE TYPE late AS ENUM ()";
+                let link = format!("received nothing from group \"{}\"", node.name);
+                other.rejects(late, &["55P03"], &[&link, "network"])?;
+            }
         }
         cluster.network()?.heal()?;
         cluster.wait_replicating()?;
