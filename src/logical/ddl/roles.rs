@@ -13,7 +13,7 @@ use pgrx::PgSqlErrorCode as Code;
 
 use super::links;
 use super::protocol::{Reply, Request};
-use super::waits::{self, BLOCKER_CHECK_INTERVAL, Deadline, Wait};
+use super::waits::{BLOCKER_CHECK_INTERVAL, Deadline, Wait};
 use crate::logical::catalog::ddl_locks;
 use crate::logical::catalog::ddl_log::{Dependency, Entry, Run};
 use crate::pg::error::{Report, SqlResult};
@@ -63,7 +63,7 @@ pub(super) fn record(id: i64, entry: &Entry) -> SqlResult<RoleClasses> {
 
 /// The other databases that replicate their DDL.
 fn others() -> impl Iterator<Item = &'static Database> {
-    waits::poll(START_WAIT, || {
+    latch::poll(START_WAIT, || {
         databases::others().all(|other| other.has_been_read.load(Acquire))
     });
     databases::others().filter(|other| other.roles.is_replicated())

@@ -27,9 +27,10 @@ use crate::logical::ddl::targets::{Scope, Target};
 use crate::logical::ddl::transaction::{self, Held};
 use crate::logical::ddl::waits::{self, BLOCKER_CHECK_INTERVAL, Deadline, Wait};
 use crate::logical::ddl::{freeze_lost, local_identity, statement};
+use crate::logical::wait::position;
 use crate::pg::error::SqlResult;
 use crate::pg::lock::TableLock;
-use crate::pg::relation;
+use crate::pg::{latch, relation};
 
 /// How long a session does not try a freeze that it can do without, after one has failed.
 const OPTIONAL_PAUSE: Duration = Duration::from_secs(30);
@@ -219,7 +220,7 @@ fn freeze_all(
     for link in links.iter_mut().filter(|link| !link.is_freezing()) {
         if let Reply::Pending { .. } = link.ask(&request)? {
             // This sends the position that the attempt has announced.
-            waits::write_marker();
+            position::write_marker();
             link.ask_until(&request, deadline)?;
         }
     }
@@ -276,7 +277,7 @@ fn steps(
     crate::pg::injection::point!("freeze_writers_stopped");
     await_markers(&markers, links, deadline)?;
     lock_here(locks, deadline)?;
-    markers.insert(held.attempt.group.clone(), waits::write_marker());
+    markers.insert(held.attempt.group.clone(), position::write_marker());
     let outcome = drain(markers, terms, links, deadline);
     if !matches!(outcome, Ok(Ok(()))) {
         locks.iter().for_each(|lock| lock.unlock());
@@ -348,7 +349,7 @@ fn ask_all(
 
 /// Waits until all groups have applied what each has committed so far. Locks nothing.
 pub(super) fn catch_up(links: &mut [Link], deadline: &mut Deadline) -> SqlResult<()> {
-    let mut markers = Markers::from([(local_identity()?.group_name, waits::write_marker())]);
+    let mut markers = Markers::from([(local_identity()?.group_name, position::write_marker())]);
     let request = Request::Freeze {
         attempt: String::new(),
         tables: Vec::new(),
@@ -374,8 +375,8 @@ pub(super) fn catch_up(links: &mut [Link], deadline: &mut Deadline) -> SqlResult
 /// Waits until the other groups' changes are applied here up to their markers.
 fn await_markers(markers: &Markers, links: &[Link], deadline: &mut Deadline) -> SqlResult<()> {
     for link in links {
-        let is_applied = || waits::is_applied(link.subscription_id, markers[&link.group]);
-        while !waits::poll(BLOCKER_CHECK_INTERVAL, is_applied) {
+        let is_applied = || position::is_applied(link.subscription_id, markers[&link.group]);
+        while !latch::poll(BLOCKER_CHECK_INTERVAL, is_applied) {
             waits::require_not_blocking(Some(link.subscription_id))?;
             deadline.check(waits::for_stream(link.subscription_id)?, || {
                 format!(

@@ -116,7 +116,7 @@ pub(super) fn with_lock<R>(mut prepare: impl FnMut(&mut Patience) -> SqlResult<T
         let detail = error.detail_text().unwrap_or_default();
         deadline.check(wait, || detail.to_owned())?;
         turns.gave_way(wait);
-        waits::poll(TURN_OF_OTHERS, || false);
+        latch::poll(TURN_OF_OTHERS, || false);
         privileged(|| links::with_current(|links| freeze::catch_up(links, deadline)))?;
     }
 }
@@ -164,7 +164,7 @@ fn take_turn(yields: bool) -> SqlResult<()> {
 /// Shares [`FIRM`] without entering its queue. Fails if its holder waits for this transaction.
 fn poll_for_turn() -> SqlResult<()> {
     let mut deadline = Deadline::configured();
-    while !waits::poll(BLOCKER_CHECK_INTERVAL, || FIRM.try_share()) {
+    while !latch::poll(BLOCKER_CHECK_INTERVAL, || FIRM.try_share()) {
         let blocked = privileged(|| {
             Ok(ddl_locks::blocked_by(
                 server::process_id(),
@@ -358,7 +358,7 @@ fn catch_up(position: &mut i64, links: &mut [Link], deadline: &mut Deadline) -> 
     let mut next_check = Instant::now() + LOSS_CHECKS.0;
     // In mode manual each node counts by itself.
     while schema_mode::is_automatic()
-        && !waits::poll(BLOCKER_CHECK_INTERVAL, || ddl_log::position() >= *position)
+        && !latch::poll(BLOCKER_CHECK_INTERVAL, || ddl_log::position() >= *position)
     {
         waits::require_not_blocking(None)?;
         let replay = ddl_locks::replay_is_running()?;

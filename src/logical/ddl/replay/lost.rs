@@ -10,12 +10,13 @@ use crate::logical::catalog::ddl_log::{self, Entry};
 use crate::logical::catalog::membership::extension_relation;
 use crate::logical::ddl::links::{self, Link};
 use crate::logical::ddl::protocol::{Reply, Request};
-use crate::logical::ddl::waits::{self, BLOCKER_CHECK_INTERVAL, Deadline};
+use crate::logical::ddl::waits::{BLOCKER_CHECK_INTERVAL, Deadline};
 use crate::logical::ddl::{bookkeeping, local_identity};
+use crate::logical::wait::position;
 use crate::node::catalog;
 use crate::node::events::{self, Severity};
 use crate::pg::error::{SqlResult, or_raise};
-use crate::pg::{bgworker, server};
+use crate::pg::{bgworker, latch, server};
 
 fn entries_after(link: &mut Link, after: i64) -> SqlResult<Vec<Entry>> {
     match link.ask(&Request::Entries { after })? {
@@ -49,7 +50,7 @@ pub(in crate::logical::ddl) fn real_position(
         return Ok(None);
     }
     // A group may still be replaying what it received from the lost primary.
-    let mut markers = BTreeMap::from([(local_identity()?.group_name, waits::write_marker())]);
+    let mut markers = BTreeMap::from([(local_identity()?.group_name, position::write_marker())]);
     let request = Request::Freeze {
         attempt: String::new(),
         tables: Vec::new(),
@@ -67,8 +68,8 @@ pub(in crate::logical::ddl) fn real_position(
         terms: None,
     };
     for link in links.iter_mut() {
-        let is_applied = || waits::is_applied(link.subscription_id, markers[&link.group]);
-        if !waits::poll(BLOCKER_CHECK_INTERVAL * 40, is_applied) {
+        let is_applied = || position::is_applied(link.subscription_id, markers[&link.group]);
+        if !latch::poll(BLOCKER_CHECK_INTERVAL * 40, is_applied) {
             return Ok(None);
         }
         link.ask_until(&request, deadline)?;

@@ -18,6 +18,7 @@ use crate::logical::catalog::{ddl_freeze, ddl_log};
 use crate::logical::ddl::protocol::{FrozenTable, Reply, Terms};
 use crate::logical::ddl::waits::{self, BLOCKER_CHECK_INTERVAL, Deadline, Wait};
 use crate::logical::ddl::{freeze_lost, links};
+use crate::logical::wait::position;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::lock::TableLock;
 use crate::pg::{latch, relation, server, session, spi, xact};
@@ -135,7 +136,7 @@ fn resolve(table: &FrozenTable) -> SqlResult<TableLock> {
 /// Stops this group's writes to the tables, and writes a marker.
 pub(super) fn freeze(attempt: &str, tables: &[FrozenTable], terms: Option<&Terms>) -> SqlResult<Reply> {
     let frozen = || Reply::Frozen {
-        marker: waits::write_marker(),
+        marker: position::write_marker(),
         durable: ddl_freeze::exists(),
     };
     if tables.is_empty() {
@@ -185,7 +186,7 @@ pub(super) fn freeze(attempt: &str, tables: &[FrozenTable], terms: Option<&Terms
         } else {
             BLOCKER_CHECK_INTERVAL
         };
-        let is_locked = waits::poll(wait, || read(Freeze::is_locked) != Some(false));
+        let is_locked = latch::poll(wait, || read(Freeze::is_locked) != Some(false));
         match terms {
             Some(terms) => {
                 if let Some(blocked) = obstacle(terms.cancel)? {
@@ -217,7 +218,7 @@ pub(super) fn freeze(attempt: &str, tables: &[FrozenTable], terms: Option<&Terms
 fn pin(table: Oid) -> bool {
     update(|freeze| freeze.pin(Some(table.to_u32())));
     let own = OWNER.get().map(|owner| owner.subscription);
-    waits::poll(POLL_WAIT, || {
+    latch::poll(POLL_WAIT, || {
         let mut others = freeze::appliers().filter(|(entry, _)| Some(entry.id.load(Acquire)) != own);
         others.all(|(_, part)| part.pinned.load(Acquire) == table.to_u32())
     })
@@ -288,7 +289,7 @@ pub(super) fn drain(
     })?;
     let start = Instant::now();
     let wait_for = |reason: &str, stream: Option<i32>, done: &dyn Fn() -> bool| -> SqlResult<Option<Reply>> {
-        while !waits::poll(BLOCKER_CHECK_INTERVAL, done) {
+        while !latch::poll(BLOCKER_CHECK_INTERVAL, done) {
             match OWNER.get().map(|_| obstacle(cancel)).transpose()?.flatten() {
                 Some(Reply::Blocked { busy, .. }) if terms.is_none() && cancel && !busy.is_empty() => {
                     return Err(busy_for_old_origin());
@@ -306,7 +307,7 @@ pub(super) fn drain(
     for (subscription, group, marker) in wanted {
         let reason = format!("the changes of group \"{group}\"");
         if let Some(reply) = wait_for(&reason, Some(subscription), &|| {
-            waits::is_applied(subscription, marker)
+            position::is_applied(subscription, marker)
         })? {
             return Ok(reply);
         }
@@ -356,7 +357,7 @@ pub(super) fn hold(position: i64, timeout: Duration) -> SqlResult<Reply> {
     update(Freeze::seal);
     // A replay that has begun keeps the locks until it commits.
     let deadline = Deadline::after(timeout);
-    if !waits::poll(deadline.left(), || {
+    if !latch::poll(deadline.left(), || {
         read(|_| ()).is_none() || ddl_log::position() >= position
     }) {
         pgrx::log!(

@@ -13,6 +13,7 @@ use crate::logical::ddl::replay::jobs;
 use crate::logical::ddl::requirements::holds;
 use crate::logical::ddl::waits::{self, BLOCKER_CHECK_INTERVAL, Wait};
 use crate::logical::ddl::{bookkeeping, links, roles, traits};
+use crate::logical::wait::position;
 use crate::pg::error::SqlResult;
 use crate::pg::{bgworker, latch, origin, server, session};
 
@@ -65,7 +66,7 @@ pub(crate) fn serve(request: Request) -> SqlResult<Reply> {
 /// Asks for a moment, until the reply is not pending.
 fn poll(ask: impl Fn() -> SqlResult<Reply>) -> SqlResult<Reply> {
     let mut reply = Ok(Reply::Done);
-    waits::poll(POLL_WAIT, || {
+    latch::poll(POLL_WAIT, || {
         reply = bgworker::with_latest_snapshot(&ask);
         !matches!(reply, Ok(Reply::Pending { .. }))
     });
@@ -98,7 +99,7 @@ fn entries(after: i64) -> SqlResult<Reply> {
     if !entries.is_empty() {
         // An applier that reads the position fetches what its stream has not brought.
         bookkeeping::announce_position();
-        waits::write_marker();
+        position::write_marker();
     }
     Ok(Reply::Entries(entries))
 }
@@ -124,12 +125,12 @@ fn vote(request: &VoteRequest) -> SqlResult<Reply> {
 }
 
 fn await_others(dependencies: &[Dependency]) -> Reply {
-    waits::poll(POLL_WAIT, || roles::missing(dependencies).is_none());
+    latch::poll(POLL_WAIT, || roles::missing(dependencies).is_none());
     roles::missing(dependencies).map_or(Reply::Done, |reason| Reply::pending(Wait::Stall, reason))
 }
 
 fn await_position(position: i64) -> SqlResult<Reply> {
-    if waits::poll(POLL_WAIT, || ddl_log::position() >= position)
+    if latch::poll(POLL_WAIT, || ddl_log::position() >= position)
         && bgworker::with_latest_snapshot(ddl_log::building)?.is_none()
     {
         return Ok(Reply::Done);

@@ -12,6 +12,7 @@ use crate::logical::ddl::protocol::{Reply, Request, Requirement};
 use crate::logical::ddl::targets::Target;
 use crate::logical::ddl::transaction::{self, Held};
 use crate::logical::ddl::waits::{self, Deadline};
+use crate::logical::wait::position;
 use crate::pg::error::SqlResult;
 use crate::pg::lock::TableLock;
 
@@ -50,7 +51,7 @@ pub(crate) fn try_freeze(targets: &[Target], needed: &[Requirement]) -> SqlResul
 
 /// Returns whether all groups are frozen and drained. The ordinary freeze reports an error that lasts.
 fn step(held: &Held, targets: &[&Target], needed: &[Requirement], links: &mut [Link]) -> bool {
-    let mut markers = Markers::from([(held.attempt.group.clone(), waits::write_marker())]);
+    let mut markers = Markers::from([(held.attempt.group.clone(), position::write_marker())]);
     let drain = |markers| Request::Drain {
         markers,
         cancel: false,
