@@ -223,11 +223,6 @@ impl Statement {
         self.context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_SUBCOMMAND
     }
 
-    /// Whether the client has sent it.
-    pub(crate) fn is_top_level(&self) -> bool {
-        self.context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL
-    }
-
     /// Whether it is a transaction of its own, so that it may commit by itself.
     pub(crate) fn may_commit(&self) -> bool {
         self.is_top_level() && !super::xact::is_in_block()
