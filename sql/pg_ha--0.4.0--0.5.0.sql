@@ -903,6 +903,13 @@ COMMENT ON FUNCTION ha.residency_condition(oid, integer) IS
     'internal: the same for the rows that residency rules let a group have; NULL if that is all';
 REVOKE ALL ON FUNCTION ha.filter_condition(oid, text), ha.residency_condition(oid, integer) FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION ha.filter_condition(oid, text), ha.residency_condition(oid, integer) TO ha_replication;
+-- Dissolving --------------------------------------------------------------------------------------------------
+
+CREATE TABLE ha.woken_sequences (
+    relation regclass PRIMARY KEY,
+    original jsonb NOT NULL
+);
+COMMENT ON TABLE ha.woken_sequences IS 'internal: how waking found each sequence, so that dissolving can restore it';
 
 -- Privileges --------------------------------------------------------------------------------------------------
 

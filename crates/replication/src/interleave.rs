@@ -186,6 +186,22 @@ impl Share {
     }
 }
 
+/// The last key that another group may have drawn from a sequence that is at `from` here, and counts towards `end`.
+///
+/// Applications give special rows ids far ahead, such as 2147483647. Passing one would use the sequence up. So this stops
+/// halfway to the end, and before the first of the known `placeholders` that is still ahead.
+pub fn last_plausible(from: i64, end: i64, placeholders: &[i64]) -> i64 {
+    let halfway = from.midpoint(end);
+    let ahead = placeholders
+        .iter()
+        .filter(|key| key.cmp(&&from) == end.cmp(&from));
+    match end.cmp(&from) {
+        std::cmp::Ordering::Greater => ahead.map(|key| key - 1).fold(halfway, i64::min),
+        std::cmp::Ordering::Less => ahead.map(|key| key + 1).fold(halfway, i64::max),
+        std::cmp::Ordering::Equal => from,
+    }
+}
+
 /// What is left of a sequence's range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Room {
@@ -325,6 +341,17 @@ mod tests {
             value,
             is_called: false,
         }
+    }
+
+    #[test]
+    fn placeholders_are_not_plausible() {
+        assert_eq!(last_plausible(1, i32::MAX.into(), &[]), 1 << 30);
+        assert_eq!(last_plausible(100, i64::MAX, &[5, 100, 9999, i64::MAX]), 9998);
+        assert_eq!(
+            last_plausible(-100, i64::MIN, &[i64::MIN, -9999, -5, i64::MAX]),
+            -9998
+        );
+        assert_eq!(last_plausible(7, 7, &[7]), 7);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! `ha.sequence_slots` and `ha.sequence_kinds`, and what the server's catalogs say about a sequence.
 
-use pg_ha_replication::interleave::{NO_STRIDE, Position, Series, Share, Slot};
+use pg_ha_replication::interleave::{NO_STRIDE, Position, Series, Share, Slot, last_plausible};
 use pgrx::pg_sys::Oid;
 use serde::{Deserialize, Serialize};
 
@@ -234,24 +234,78 @@ impl Sequence {
 
     /// `from`, moved past the values that its columns hold; with `share`, past those of this share.
     pub(super) fn past_rows(&self, from: Position, share: Option<Share>) -> Result<Position, Error> {
-        self.past_values(self.columns()?, from, share)
+        self.past_values(&self.columns()?, from, share, self.end())
     }
 
-    /// `from`, moved past the values in those of its columns that are keys. This scans no table.
-    pub(super) fn past_keys(&self, from: Position) -> Result<Position, Error> {
-        self.past_values(self.find_columns(true)?, from, None)
+    /// Like [`Self::past_rows`], for the values that a group may have drawn. See [`last_plausible`].
+    pub(super) fn past_drawn_rows(&self, from: Position, share: Option<Share>) -> Result<Position, Error> {
+        let columns = self.columns()?;
+        let last = last_plausible(from.value, self.end_in(&columns), &[]);
+        self.past_values(&columns, from, share, last)
     }
 
+    /// Like [`Self::past_drawn_rows`], for those of its columns that are keys. This scans no table.
+    pub(super) fn past_keys(&self, from: Position, placeholders: &[i64]) -> Result<Position, Error> {
+        let columns = self.find_columns(true)?;
+        let last = last_plausible(from.value, self.end_in(&columns), placeholders);
+        self.past_values(&columns, from, None, last)
+    }
+
+    /// The nearest and the furthest value beyond `from` in each of its columns that is a key. This scans no table.
+    pub(super) fn keys_ahead(&self, from: Position) -> Result<Vec<i64>, Error> {
+        let beyond = match (self.increment > 0, from.is_called) {
+            (true, true) => ">",
+            (true, false) => ">=",
+            (false, true) => "<",
+            (false, false) => "<=",
+        };
+        let mut keys = Vec::new();
+        for column in self.find_columns(true)? {
+            let Column { table, name, .. } = &column;
+            let query = format!(
+                "SELECT min({name})::bigint, max({name})::bigint FROM {table} WHERE {name} {beyond} $1"
+            );
+            let found = run_as::reading_all_rows(column.table_oid.into(), || {
+                read_one(&query, &[from.value.into()], |row| {
+                    Ok([row.maybe::<i64>(1)?, row.maybe(2)?])
+                })
+            })?;
+            keys.extend(found.into_iter().flatten().flatten());
+        }
+        Ok(keys)
+    }
+
+    /// Its bounds, narrowed to what these columns can hold.
+    pub(super) fn range_in(&self, columns: &[Column]) -> (i64, i64) {
+        let bytes = columns
+            .iter()
+            .map(|column| column.bytes)
+            .fold(self.bytes, i16::min);
+        let largest = match bytes {
+            2 => i16::MAX.into(),
+            4 => i32::MAX.into(),
+            _ => i64::MAX,
+        };
+        (self.min.max(-largest - 1), self.max.min(largest))
+    }
+
+    fn end_in(&self, columns: &[Column]) -> i64 {
+        let (min, max) = self.range_in(columns);
+        if self.increment > 0 { max } else { min }
+    }
+
+    /// `from`, moved past the values up to `last`.
     fn past_values(
         &self,
-        columns: Vec<Column>,
+        columns: &[Column],
         from: Position,
         share: Option<Share>,
+        last: i64,
     ) -> Result<Position, Error> {
-        let (furthest, beyond) = if self.increment > 0 {
-            ("max", ">=")
+        let (furthest, beyond, min, max) = if self.increment > 0 {
+            ("max", ">=", self.min, last)
         } else {
-            ("min", "<=")
+            ("min", "<=", last, self.max)
         };
         // With a larger step, the application may use the values between two that it draws.
         let share = share.filter(|_| self.series.is_some_and(|series| series.step.unsigned_abs() == 1));
@@ -268,8 +322,8 @@ impl Sequence {
                 "SELECT {furthest}({name})::bigint FROM {table} \
                   WHERE {name} {beyond} $1 AND {name} BETWEEN $2 AND $3 AND ({name}::numeric - $4) % $5 = 0"
             );
-            let arguments = [from.value, self.min, self.max, offset, increment].map(Into::into);
-            let found = run_as::reading_all_rows(table_oid.into(), || {
+            let arguments = [from.value, min, max, offset, increment].map(Into::into);
+            let found = run_as::reading_all_rows((*table_oid).into(), || {
                 read_one(&query, &arguments, |row| row.maybe(1))
             })?;
             if let Some(value) = found.flatten() {

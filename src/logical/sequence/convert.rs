@@ -291,7 +291,7 @@ pub(super) fn require_room(
     stride: i32,
 ) -> SqlResult<Room> {
     let room = room(found, columns, at, series, stride);
-    match room.is_crowded() {
+    match room.is_crowded() || Share::new(series, stride - 1, stride).is_none() {
         true => Err(too_small(found, columns, room.per_group)),
         false => Ok(room),
     }
@@ -299,16 +299,7 @@ pub(super) fn require_room(
 
 /// What a sequence has left for each group, going by the narrowest of these columns.
 pub(super) fn room(found: &Sequence, columns: &[Column], at: Position, series: Series, stride: i32) -> Room {
-    let bytes = columns
-        .iter()
-        .map(|column| column.bytes)
-        .fold(found.bytes, i16::min);
-    let largest = match bytes {
-        2 => i16::MAX.into(),
-        4 => i32::MAX.into(),
-        _ => i64::MAX,
-    };
-    let (min, max) = (found.min.max(-largest - 1), found.max.min(largest));
+    let (min, max) = found.range_in(columns);
     let (begin, end) = if series.step > 0 { (min, max) } else { (max, min) };
     Room::of(begin, end, at.value, series.step.saturating_mul(stride.into()))
 }
@@ -434,7 +425,7 @@ pub(crate) fn join(peers: &mut [&mut Peer]) -> SqlResult<()> {
             // The rows may come from a group that had this slot before.
             let recorded = std::mem::replace(&mut found.series, change.series);
             let floor = found.position()?.furthest(change.floor, found.increment);
-            let floor = found.past_rows(floor, found.share(&slot))?;
+            let floor = found.past_drawn_rows(floor, found.share(&slot))?;
             found.series = recorded;
             apply(&found, change.series, floor, &slot)?;
         }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::advance::advance_to;
 use super::catalog::{self, Name, Sequence, is_installed};
-use super::{follow, unshared};
+use super::{follow, unshared, woken};
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::spi::Error;
 use crate::pg::utility::as_extension_owner;
@@ -62,6 +62,9 @@ pub(crate) fn setval(oid: Oid, value: i64, is_called: bool) -> SqlResult<i64> {
             return Ok(None);
         };
         let position = share.round(found.past_rows(asked, Some(share))?, found.end());
+        if sequence::can_write() {
+            woken::note_setval(oid, position)?;
+        }
         Ok(Some((found.name, position)))
     })?;
     let position = rounded.as_ref().map_or(asked, |(_, position)| *position);

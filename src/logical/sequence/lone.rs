@@ -5,6 +5,7 @@ use pg_ha_replication::interleave::{self, Claim, NO_STRIDE};
 use pgrx::pg_sys::Oid;
 
 use super::catalog::{self, Sequence};
+use super::woken::{self, Original};
 use super::{comment, convert};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{sequence, subxact};
@@ -76,7 +77,15 @@ pub(crate) fn interleave(oid: Oid) -> SqlResult<()> {
     let series = found.new_series(slot.stride);
     let position = found.position()?;
     convert::require_room(&found, &found.columns()?, position, series, slot.stride)?;
-    convert::apply(&found, Some(series), position, &slot)
+    convert::apply(&found, Some(series), position, &slot)?;
+    let original = Original {
+        increment: found.increment,
+        step: series.step,
+        position,
+        rounded: Some(sequence::position(oid)),
+        placeholders: found.keys_ahead(position)?,
+    };
+    Ok(woken::store(oid, &original)?)
 }
 
 pub(crate) fn interleaved() -> SqlResult<Vec<Oid>> {
@@ -87,22 +96,36 @@ pub(crate) fn interleaved() -> SqlResult<Vec<Oid>> {
         .collect())
 }
 
-/// Gives a locked sequence its own increment back.
+/// Gives a locked sequence its own increment back, and its position if nothing has moved it since it was woken.
 pub(crate) fn make_plain(oid: Oid) -> SqlResult<()> {
     let Some(found) = catalog::by_oid(oid)? else {
         return Ok(());
     };
     let Some(series) = found.series else { return Ok(()) };
-    // Rows that a repair or a restore has brought come without their draws.
-    let position = found.past_keys(found.position()?)?;
-    sequence::set_increment(oid, series.step);
+    let (mut position, mut increment) = (found.position()?, series.step);
+    let original = woken::read(oid)?.filter(|original| original.step == series.step);
+    if let Some(original) = &original {
+        increment = original.increment;
+        if original.rounded == Some(position) {
+            position = original.position;
+        }
+    }
+    // Rows that a repair or a restore has brought from another group come without their draws.
+    if original.is_none() || catalog::slots()?.len() != 1 {
+        let placeholders = original.map(|original| original.placeholders);
+        position = found.past_keys(position, &placeholders.unwrap_or_default())?;
+    }
+    sequence::set_increment(oid, increment);
     found.set_position(position);
-    comment::update(oid, None);
+    if increment == series.step {
+        comment::update(oid, None);
+    }
     Ok(found.forget()?)
 }
 
 /// Frees all slots. No sequence may be interleaved.
 pub(crate) fn release_slots() -> SqlResult<()> {
     catalog::lock_slots()?;
+    woken::clear()?;
     Ok(catalog::replace_slots(&[])?)
 }

@@ -13,6 +13,7 @@ pub(crate) mod lone;
 pub(crate) mod snowflake;
 mod statement;
 mod unshared;
+mod woken;
 
 pub(crate) use catalog::{is_installed, own_slot};
 pub(crate) use convert::{Kind, assign_slots, check_free_slot, interleave_all, join, set_kind, slot_of};
