@@ -903,6 +903,24 @@ COMMENT ON FUNCTION ha.residency_condition(oid, integer) IS
     'internal: the same for the rows that residency rules let a group have; NULL if that is all';
 REVOKE ALL ON FUNCTION ha.filter_condition(oid, text), ha.residency_condition(oid, integer) FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION ha.filter_condition(oid, text), ha.residency_condition(oid, integer) TO ha_replication;
+-- Joins that do not finish -----------------------------------------------------------------------------------
+
+ALTER TABLE ha.joins ADD COLUMN dsn text;
+COMMENT ON COLUMN ha.joins.dsn IS 'where this group asks how the join stands. NULL if it must not end the join by itself';
+
+ALTER TABLE ha.schema_state ADD COLUMN provisional boolean NOT NULL DEFAULT false;
+COMMENT ON COLUMN ha.schema_state.provisional IS
+    'multi-master was woken for a join that has not finished. It becomes dormant again unless one does';
+
+CREATE OR REPLACE FUNCTION ha.ddl_start_at(ddl_position bigint, mode text) RETURNS void
+    LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp
+    AS $$
+    DELETE FROM ha.ddl_log;
+    UPDATE ha.ddl_vote SET holder = NULL, attempt = NULL, known_position = 0;
+    UPDATE ha.schema_state SET ddl_position = $1, automatic = $2 IN ('automatic', 'dormant'), suspended_by = NULL,
+                               dormant = $2 = 'dormant', waking = false, woken_by_join = false, provisional = false;
+$$;
+
 -- Dissolving --------------------------------------------------------------------------------------------------
 
 CREATE TABLE ha.woken_sequences (

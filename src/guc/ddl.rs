@@ -1,4 +1,4 @@
-//! Settings of replicated DDL.
+//! Settings of replicated DDL, and of its suspension by a join.
 
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use super::milliseconds;
 static REPLICATE_DDL: GucSetting<bool> = GucSetting::<bool>::new(true);
 static TRY_DDL: GucSetting<bool> = GucSetting::<bool>::new(true);
 static DDL_LOCK_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(30_000);
+static JOIN_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(300_000);
 
 pub(super) fn define() {
     GucRegistry::define_bool_guc(
@@ -37,6 +38,16 @@ pub(super) fn define() {
         GucContext::Suset,
         GucFlags::UNIT_MS,
     );
+    GucRegistry::define_int_guc(
+        c"ha.join_timeout",
+        c"Sets the time after which a group ends the join of a node that has failed or cannot be reached.",
+        c"Until then the join suspends DDL and retains WAL. 0 means never.",
+        &JOIN_TIMEOUT,
+        0,
+        i32::MAX,
+        GucContext::Sighup,
+        GucFlags::UNIT_MS,
+    );
 }
 
 pub(crate) fn replicate_ddl() -> bool {
@@ -49,4 +60,9 @@ pub(crate) fn try_ddl() -> bool {
 
 pub(crate) fn ddl_lock_timeout() -> Duration {
     milliseconds(&DDL_LOCK_TIMEOUT)
+}
+
+/// `ha.join_timeout`, unless that is 0.
+pub(crate) fn join_timeout() -> Option<Duration> {
+    Some(milliseconds(&JOIN_TIMEOUT)).filter(|timeout| !timeout.is_zero())
 }

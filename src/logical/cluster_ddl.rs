@@ -3,7 +3,8 @@
 use pgrx::PgSqlErrorCode as Code;
 
 use crate::logical::catalog::ddl_log::{self, Action, Entry};
-use crate::logical::catalog::{repsets, schema_mode, worker_config, write_sets};
+use crate::logical::catalog::dormancy::{State, state};
+use crate::logical::catalog::{joins, repsets, schema_mode, worker_config, write_sets};
 use crate::logical::ddl::protocol::{Reply, Request};
 use crate::logical::ddl::{
     bookkeeping, context, entries, jobs, links, lock, privileged, replay, serve, sets,
@@ -161,11 +162,25 @@ pub(crate) fn replicate_ddl(command: &str, sets: Vec<String>) -> SqlResult<bool>
 
 /// Suspends DDL for a joining node, and returns the DDL position.
 pub(crate) fn ddl_suspend(name: String) -> SqlResult<i64> {
-    dormancy::wake_for_join()?;
+    // The call outlives a joining node that is canceled. Without a reservation, it is an administrator's.
+    let is_join = joins::find(&name)?.is_some() || state() != State::Awake;
+    let require_turn = || match !is_join || joins::find(&name)?.is_some_and(|join| join.has_turn) {
+        true => Ok(()),
+        false => Err(Report::new(
+            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            format!("node \"{name}\" is not joining"),
+        )
+        .detail("Its join has not begun, or was canceled.")
+        .hint("See ha.status_join.")),
+    };
+    dormancy::wake_for_join(&require_turn)?;
     if schema_mode::is_automatic() && ddl_log::suspended_by().as_ref() != Some(&name) {
         lock::acquire(Some(&name))?;
         privileged(jobs::require_built)?;
     }
+    // The end of a join takes this lock too, so it either comes first or finds the suspension.
+    catalog::lock()?;
+    require_turn()?;
     match ddl_log::suspended_by() {
         None => set_suspension("SUSPEND DDL", &name, Some(name.clone()))?,
         Some(other) if other != name => {

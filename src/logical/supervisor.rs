@@ -37,7 +37,7 @@ use pgrx::prelude::*;
 
 use super::catalog::subscription_tables::{self, PendingTable};
 use super::catalog::worker_config::{self, KnownNode, PlannedSubscription};
-use super::catalog::{ddl_log, exceptions, join_state, schema_mode, sequences, write_sets};
+use super::catalog::{ddl_log, exceptions, join_state, joins, schema_mode, sequences, write_sets};
 use super::clock;
 use crate::guc;
 use crate::node::catalog::{self as node_catalog, Node};
@@ -181,7 +181,7 @@ pub(crate) fn run() {
                         // The catalogs changed again: changes from more origins may now arrive here.
                         shmem::tombstone_hints::reset_scope();
                     }
-                    join.plan(found.join_step);
+                    join.plan(found.join_step, found.watches_joins);
                     tokens.plan(database, current, found.has_write_sets);
                     is_member = found.join_step.is_none_or(|step| step.accepts_writes());
                     planned = found.subscriptions;
@@ -313,6 +313,7 @@ struct CatalogState {
     /// The sequences in replication sets.
     sequences: Vec<pg_sys::Oid>,
     join_step: Option<pg_ha_join::step::Step>,
+    watches_joins: bool,
     has_write_sets: bool,
 }
 
@@ -349,6 +350,7 @@ fn read_catalogs(identity: &Identity) -> Result<Option<CatalogState>, Report> {
             pending: subscription_tables::pending()?,
             sequences: sequences::published()?,
             join_step: join_state::read()?.map(|state| state.step),
+            watches_joins: joins::need_watching()?,
             has_write_sets: !super::catalog::write_sets::latest().is_empty(),
         }))
     };

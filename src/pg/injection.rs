@@ -4,7 +4,7 @@
 
 /// Marks an injection point. Without the feature it leaves nothing, not even its name.
 macro_rules! point {
-    ($name:literal) => {{
+    ($name:expr) => {{
         #[cfg(feature = "injection_points")]
         $crate::pg::injection::enabled::reach($name);
     }};

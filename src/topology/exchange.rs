@@ -51,7 +51,7 @@ pub(crate) fn node_exchange(request: Value) -> SqlResult<Value> {
             .nodes
             .iter()
             .any(|node| node.group_name != local.group_name);
-        let wake = || has_other_group.then(dormancy::wake).transpose();
+        let wake = || has_other_group.then(dormancy::wake_for_group).transpose();
         wake()?;
         added = merge(&request.nodes, request.from.as_deref(), local, "the calling node")?;
         // Only the lock of the merge keeps ha.cluster_dissolve() out.

@@ -55,7 +55,8 @@ impl Description {
         Err(finding(
             "55000",
             format!("group \"{}\" has ended the join of node \"{name}\"", self.name()),
-            "The node was parted meanwhile.".to_owned(),
+            "The node was parted, or had failed or been unreachable for longer than ha.join_timeout."
+                .to_owned(),
             "Cancel the join on that node with ha.node_join_cancel(), and start it again.",
         ))
     }
@@ -102,16 +103,17 @@ pub fn require_room(here: &Capacity, members: &[&Description]) -> Result<(), Fin
         ],
     )?;
     for (index, member) in members.iter().enumerate() {
-        // A table is copied through a temporary slot.
-        let streams = if index == 0 { 2 } else { 1 };
-        let server = format!("the primary of group \"{}\"", member.name());
-        room(
-            &member.capacity,
-            (&server, "the join"),
-            [streams, streams, 2, 1, 1, 1],
-        )?;
+        require_room_in(&member.capacity, member.name(), index == 0)?;
     }
     Ok(())
+}
+
+/// Refuses a join for which the primary of an existing group lacks room.
+pub fn require_room_in(capacity: &Capacity, group: &str, is_source: bool) -> Result<(), Finding> {
+    // A table is copied through a temporary slot.
+    let streams = if is_source { 2 } else { 1 };
+    let server = format!("the primary of group \"{group}\"");
+    room(capacity, (&server, "the join"), [streams, streams, 2, 1, 1, 1])
 }
 
 /// Refuses a further database that needs so many workers, and so many slots, walsenders and origins each.

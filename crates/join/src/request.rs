@@ -4,6 +4,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::step::Step;
+
 /// A node that wants to join. It is known by name and server until it has a row in the node catalogs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applicant {
@@ -16,6 +18,9 @@ pub struct Applicant {
     /// They have the consistency level synchronous, and residency rules.
     #[serde(default)]
     pub knows_synchronous: bool,
+    /// Where a group can ask how the join stands. An applicant that gives it also sends [`Request::Confirm`].
+    #[serde(default)]
+    pub dsn: Option<String>,
 }
 
 /// The steps by which the new group of an upgrade gets the private rows of the old one, in their order.
@@ -71,7 +76,10 @@ pub enum Request {
     TakeTurn { applicant: Applicant },
     /// Gives up the turn and keeps the reservation.
     YieldTurn { name: String },
-    /// Gives up both.
+    /// Promises not to end the join, whose node is about to take writes. Only for a group with
+    /// [`Description::watches_joins`].
+    Confirm { name: String },
+    /// Gives up the turn and the reservation.
     Release { name: String },
     /// Subscribes to a known group, unless that is done.
     Subscribe { group: String, sets: Vec<String> },
@@ -150,7 +158,7 @@ pub struct Description {
     pub server_version: u32,
     pub has_write_sets: bool,
     pub dumps_schema: bool,
-    /// The name of its [`crate::step::Step`], if it has ever joined or parted.
+    /// The name of its [`Step`], if it has ever joined or parted.
     pub step: Option<String>,
     /// The group that it has moved its clients to.
     pub moved_to: Option<String>,
@@ -161,6 +169,18 @@ pub struct Description {
     pub joins: Vec<Join>,
     pub parted: Vec<Parted>,
     pub capacity: Capacity,
+    /// The rest is missing from the answers of 0.4.0. It ends a join whose node has failed or is gone.
+    pub watches_joins: bool,
+    /// Its own join has failed, or cannot reach a group.
+    pub is_stalled: bool,
+    /// Multi-master is neither dormant nor awake while it wakes.
+    pub is_dormant: bool,
+    pub is_awake: bool,
+    /// A join that did not finish has woken multi-master, and that is being undone.
+    pub is_reverting: bool,
+    /// The node for which DDL is suspended.
+    pub suspended_by: Option<String>,
+    pub ddl_position: Option<i64>,
 }
 
 impl Description {
@@ -175,6 +195,12 @@ impl Description {
 
     pub fn is_joining(&self, name: &str) -> bool {
         self.joins.iter().any(|join| join.name == name)
+    }
+
+    /// Whether this group's own join goes on, or has ended well.
+    pub fn join_advances(&self) -> bool {
+        let step = self.step.as_deref().and_then(Step::parse);
+        step.is_some_and(|step| step.accepts_writes() || step.is_joining() && !self.is_stalled)
     }
 
     pub fn parted(&self, uid: &str) -> Option<&Parted> {

@@ -135,6 +135,11 @@ impl Step {
         matches!(self.state(), "waiting" | "joining") && !self.accepts_writes()
     }
 
+    /// Whether DDL is suspended although nothing is copied yet. A join that fails here lets DDL resume.
+    pub fn precedes_copy(self) -> bool {
+        matches!(self, Roles | Slots | Structure)
+    }
+
     pub fn is_canceling(self) -> bool {
         self.state() == "canceling"
     }

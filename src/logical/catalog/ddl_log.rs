@@ -289,6 +289,8 @@ pub(crate) fn suspended_by() -> Option<String> {
 }
 
 pub(crate) fn set_suspended_by(node: Option<&str>) -> Result<(), Error> {
+    // The supervisor watches for a suspension that outlasts its join.
+    crate::pg::xact::after_commit(crate::shmem::catalog_changed);
     execute(
         "UPDATE ha.schema_state SET suspended_by = $1::text::name",
         &[node.into()],

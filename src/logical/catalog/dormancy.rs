@@ -6,7 +6,8 @@ use super::membership::{extension_has_column, extension_relation};
 use super::repset_tables::{self, DEFAULT, Member};
 use crate::pg::lock::NamedLock;
 use crate::pg::spi::{Error, execute, look_up};
-use crate::pg::{server, systable};
+use crate::pg::{server, systable, xact};
+use crate::shmem;
 
 /// Shared by each transaction whose DDL is not captured because multi-master is dormant. A transaction that wakes it all
 /// by itself holds this lock exclusively.
@@ -49,6 +50,14 @@ pub(crate) fn is_supported() -> bool {
     extension_has_column(c"schema_state", c"dormant")
 }
 
+/// The relation that lists the members of the sets, with the tables that are due.
+pub(crate) fn members_relation() -> &'static str {
+    match is_supported() {
+        true => "ha.set_members",
+        false => "ha.replication_set_tables",
+    }
+}
+
 /// Records whether nothing but joins has asked for multi-master. A major upgrade then dissolves it at its end.
 pub(crate) fn set_woken_by_join(by_join: bool) -> Result<(), Error> {
     if is_supported() {
@@ -56,6 +65,28 @@ pub(crate) fn set_woken_by_join(by_join: bool) -> Result<(), Error> {
             "UPDATE ha.schema_state SET woken_by_join = $1 WHERE woken_by_join <> $1",
             &[by_join.into()],
         )?;
+    }
+    Ok(())
+}
+
+/// Whether multi-master was woken for a join that has not finished, or is being made dormant again after one. As last
+/// committed; false on a catalog before 0.5.0.
+pub(crate) fn is_provisional() -> bool {
+    let mut is_provisional = false;
+    if let Some(table) = extension_relation(c"schema_state").filter(|_| can_be_provisional()) {
+        systable::each(table, |row| is_provisional = row.boolean(c"provisional"));
+    }
+    is_provisional
+}
+
+fn can_be_provisional() -> bool {
+    server::has_extension() && extension_has_column(c"schema_state", c"provisional")
+}
+
+pub(crate) fn set_provisional(is_provisional: bool) -> Result<(), Error> {
+    let sql = "UPDATE ha.schema_state SET provisional = $1 WHERE provisional <> $1";
+    if can_be_provisional() && execute(sql, &[is_provisional.into()])? > 0 {
+        xact::after_commit(shmem::catalog_changed);
     }
     Ok(())
 }

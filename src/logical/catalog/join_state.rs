@@ -26,6 +26,14 @@ pub(crate) struct JoinState {
     pub(crate) failed: bool,
 }
 
+impl JoinState {
+    /// Whether the join has failed, or cannot reach a group.
+    pub(crate) fn is_stalled(&self) -> bool {
+        let is_cut_off = |error: &Report| sqlstate_text(error.code()).starts_with("08");
+        self.failed || self.error.as_ref().is_some_and(is_cut_off)
+    }
+}
+
 fn content(reason: impl ToString) -> Error {
     Error::Content {
         table: "ha.join_state",
@@ -105,10 +113,11 @@ fn publish_at_commit(accepts_writes: bool) {
     });
 }
 
-/// Records that the other groups have parted this one, unless it is leaving already.
+/// Records that the other groups have parted this one, unless it is leaving already. A join fails instead, and can
+/// still be canceled.
 pub(crate) fn note_parted(node_id: i32) -> Result<(), Error> {
     match lock()? {
-        Some(step) if step.has_parted() || step.is_canceling() => Ok(()),
+        Some(step) if step.has_parted() || step.is_canceling() || step.is_joining() => Ok(()),
         _ => set_step(node_id, Step::Leave),
     }
 }

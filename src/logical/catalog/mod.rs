@@ -14,6 +14,7 @@ pub(crate) mod dormancy;
 pub(crate) mod exceptions;
 pub(crate) mod extensions;
 pub(crate) mod join_state;
+pub(crate) mod joins;
 pub(crate) mod membership;
 pub(crate) mod merge_columns;
 pub(crate) mod messages;

@@ -1,16 +1,26 @@
 //! `ha.explain_join`: what a join would change in this database, and what the new group would not get.
 
+use pg_ha_join::checks::{self, Finding, some_of};
+use pg_ha_replication::interleave::NO_STRIDE;
+use pgrx::PgSqlErrorCode as Code;
+
 use super::step;
 use crate::guc;
 use crate::logical::catalog::dormancy::{self, State};
 use crate::logical::catalog::{derived, extensions};
 use crate::logical::large_object::storage;
 use crate::logical::sequence::lone;
-use crate::pg::error::SqlResult;
+use crate::node::capacity;
+use crate::node::local::local_node;
+use crate::node::peer::groups;
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::{spi, subxact};
 
 /// A sequence with fewer values left than this for each group is shown with their number.
 const FEW_VALUES: i128 = i32::MAX as i128;
+
+const UNLOGGED_ADVICE: &str = "Run ALTER TABLE ... SET LOGGED on it, detach it, or take its table out of the \
+                               replication set with ha.repset_remove_table().";
 
 /// A row of the result.
 pub(crate) struct Consequence {
@@ -28,17 +38,72 @@ fn consequence(effect: &str, description: impl Into<String>, object: Option<Stri
     }
 }
 
-/// Refuses a join for which multi-master could not be woken.
-pub(crate) fn require_wakeable() -> SqlResult<()> {
+/// Refuses a join for which multi-master could not be woken, or whose node could not take over the sets.
+pub(crate) fn require_joinable() -> SqlResult<()> {
+    let partitions = unlogged_partitions()?;
+    if !partitions.is_empty() {
+        return Err(Report::new(
+            Code::ERRCODE_WRONG_OBJECT_TYPE,
+            "cannot replicate a table that has an unlogged partition",
+        )
+        .detail(format!("This concerns {}.", some_of(&partitions)))
+        .hint(UNLOGGED_ADVICE));
+    }
     match dormancy::state() {
         State::Awake => Ok(()),
         _ => step::require_room(lone::stride(guc::sequence_stride())?),
     }
 }
 
+/// Those of tables that are replicated, or will be. Only DDL that was not captured can have made them.
+fn unlogged_partitions() -> SqlResult<Vec<String>> {
+    let query = format!(
+        "SELECT c.oid::regclass::text FROM pg_class c \
+          WHERE c.relispartition AND c.relkind = 'r' AND c.relpersistence = 'u' \
+            AND EXISTS (SELECT FROM pg_partition_ancestors(c.oid) a JOIN {} m ON m.relation = a.relid \
+                         WHERE m.include_partitions) ORDER BY 1",
+        dormancy::members_relation()
+    );
+    Ok(spi::read(&query, &[], |row| row.get(1))?)
+}
+
+/// What the checks of a join would find on this group, apart from its sequences.
+fn obstacles() -> SqlResult<Vec<Consequence>> {
+    let unlogged = format!("A replicated table cannot have an unlogged partition. {UNLOGGED_ADVICE}");
+    let blocks = |name| consequence("blocks", &unlogged, Some(name));
+    let mut found: Vec<Consequence> = unlogged_partitions()?.into_iter().map(blocks).collect();
+    let Some(local) = local_node()? else {
+        return Ok(found);
+    };
+    let mut refusals = Vec::new();
+    if let Err(Finding {
+        message,
+        detail,
+        hint,
+        ..
+    }) = checks::require_room_in(&capacity::read()?, &local.group_name, true)
+    {
+        refusals.push(format!("{message}. {detail} {hint}"));
+    }
+    let stride = lone::stride(guc::sequence_stride())?;
+    let groups = 1 + groups::others()?.len();
+    if stride != NO_STRIDE && usize::try_from(stride).is_ok_and(|stride| stride <= groups) {
+        refusals.push(format!(
+            "Sequences are interleaved for at most {stride} groups. Remove a group with ha.node_part()."
+        ));
+    }
+    let group = format!("group {}", local.group_name);
+    found.extend(
+        refusals
+            .into_iter()
+            .map(|text| consequence("blocks", text, Some(group.clone()))),
+    );
+    Ok(found)
+}
+
 /// The consequences, in the order of their effects' names.
 pub(crate) fn join() -> SqlResult<Vec<Consequence>> {
-    let mut found = Vec::new();
+    let mut found = obstacles()?;
     if dormancy::state() != State::Awake {
         let stride = lone::stride(guc::sequence_stride())?;
         let interleaved =

@@ -1,4 +1,4 @@
-//! Dormant multi-master: waking it, and `ha.cluster_dissolve`.
+//! Dormant multi-master: waking it, and dissolving the cluster on request or after a join that did not finish.
 //!
 //! Both convert every table and sequence, which takes a lock on each. They do so in [`step`]s, which the calling session
 //! runs through a connection to its own server, so that each commits and releases its locks. A session within a transaction
@@ -10,6 +10,7 @@ pub(crate) mod step;
 
 use std::time::{Duration, Instant};
 
+use pg_ha_join::lock_wait::{self, LockWait, SHORT_TRANSACTION};
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys;
 
@@ -17,11 +18,12 @@ use self::batch::Extent;
 use self::step::{Goal, Progress, Request};
 use crate::guc;
 use crate::logical::catalog::dormancy::{self, State, UNCAPTURED_DDL};
-use crate::logical::catalog::{schema_mode, write_sets};
+use crate::logical::catalog::{joins, schema_mode, write_sets};
 use crate::logical::ddl::{lock, privileged};
 use crate::node::local::{reject_in_recovery, require_local_node};
 use crate::node::peer::call::Call;
 use crate::node::peer::connection::{Peer, PeerError, Purpose};
+use crate::node::peer::groups;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::libpq::{FirstValue, InterruptMode};
 use crate::pg::{held_locks, latch, permissions, session, spi, xact};
@@ -30,30 +32,63 @@ use crate::pg::{held_locks, latch, permissions, session, spi, xact};
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// One step may have to convert a table with thousands of partitions.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3600);
-/// A joining node repeats its request, and shows the reason meanwhile.
-const JOIN_PATIENCE: Duration = Duration::from_secs(3);
+/// The patience of callers that try again by themselves, and show the reason meanwhile. It suffices to see short
+/// transactions end.
+const WORKER_PATIENCE: Duration = SHORT_TRANSACTION.saturating_add(Duration::from_secs(2));
 
-/// Wakes multi-master, unless it is awake.
+/// Wakes multi-master for good, unless it is awake.
 pub(crate) fn wake() -> SqlResult<()> {
-    wake_as(Goal::Wake, guc::ddl_lock_timeout())
+    wake_for_group()?;
+    if dormancy::is_provisional() {
+        privileged(|| Ok(dormancy::set_provisional(false)?))?;
+        // That may have waited for the first step of a reversion.
+        wake_for_group()?;
+    }
+    Ok(())
 }
 
-/// Wakes multi-master on behalf of a joining node.
-pub(crate) fn wake_for_join() -> SqlResult<()> {
-    wake_as(Goal::Join, JOIN_PATIENCE)
+/// Wakes multi-master for a subscription from or to another group. That may be a joining one, and does not keep it awake.
+pub(crate) fn wake_for_group() -> SqlResult<()> {
+    wake_as(Goal::Wake, guc::ddl_lock_timeout(), &|| Ok(()))
 }
 
-fn wake_as(goal: Goal, patience: Duration) -> SqlResult<()> {
+/// Wakes multi-master on behalf of a joining node. `go_on` is asked before each step.
+pub(crate) fn wake_for_join(go_on: &dyn Fn() -> SqlResult<()>) -> SqlResult<()> {
+    wake_as(Goal::Join, WORKER_PATIENCE, go_on)
+}
+
+fn wake_as(goal: Goal, patience: Duration, go_on: &dyn Fn() -> SqlResult<()>) -> SqlResult<()> {
     match dormancy::state() {
         State::Awake => Ok(()),
-        _ => reach(goal, patience),
+        _ => reach(goal, patience, go_on),
     }
+}
+
+/// Whether multi-master was woken for joins that have all ended without a new group.
+pub(crate) fn is_reverting() -> SqlResult<bool> {
+    Ok(dormancy::is_provisional()
+        && privileged(|| Ok(joins::all()?.is_empty() && groups::others()?.is_empty()))?)
+}
+
+/// Keeps multi-master awake for good if the last join has ended, and there is another group.
+pub(crate) fn keep_if_shared() -> SqlResult<()> {
+    privileged(|| {
+        if dormancy::is_provisional() && joins::all()?.is_empty() && !groups::others()?.is_empty() {
+            dormancy::set_provisional(false)?;
+        }
+        Ok(())
+    })
+}
+
+/// Makes multi-master dormant again, for as long as it [`is_reverting`].
+pub(crate) fn revert() -> SqlResult<()> {
+    reach(Goal::Revert, WORKER_PATIENCE, &|| Ok(()))
 }
 
 /// `ha.cluster_dissolve`.
 pub(crate) fn dissolve() -> SqlResult<()> {
     let had_strict_tables = privileged(write_sets::are_in_use)?;
-    reach(Goal::Dissolve, guc::ddl_lock_timeout())?;
+    reach(Goal::Dissolve, guc::ddl_lock_timeout(), &|| Ok(()))?;
     if had_strict_tables {
         Report::new(Code::ERRCODE_WARNING, "all tables have the consistency level eventual again")
             .detail("That makes no difference to one group.")
@@ -76,7 +111,7 @@ pub(crate) fn dissolve() -> SqlResult<()> {
 }
 
 /// Repeats steps until the goal is reached. Fails if none makes progress within `patience`.
-fn reach(goal: Goal, patience: Duration) -> SqlResult<()> {
+fn reach(goal: Goal, patience: Duration, go_on: &dyn Fn() -> SqlResult<()>) -> SqlResult<()> {
     reject_in_recovery(goal.action())?;
     if session::is_read_only() {
         let message = format!("cannot {} in a read-only transaction", goal.action());
@@ -96,25 +131,39 @@ fn reach(goal: Goal, patience: Duration) -> SqlResult<()> {
         goal,
         stride: guc::sequence_stride(),
         first: Vec::new(),
+        wait: Duration::ZERO,
     };
-    let mut progressed = Instant::now();
+    let (mut progressed, mut wait) = (Instant::now(), LockWait::default());
     loop {
+        go_on()?;
         let progress = match &mut own_server {
             Some(peer) => delegate(peer, &request)?,
             None => privileged(|| step::perform(&request, Extent::All))?,
         };
         match progress {
             Progress::Done => break,
-            Progress::More => progressed = Instant::now(),
-            Progress::Waiting { reason, .. } if progressed.elapsed() >= patience => {
-                return Err(Report::new(
-                    Code::ERRCODE_LOCK_NOT_AVAILABLE,
-                    format!("could not {}", goal.action()),
-                )
-                .detail(reason)
-                .hint("Try again when that has ended. ha.cluster_state() shows the state meanwhile."));
+            Progress::More => {
+                progressed = Instant::now();
+                wait.succeeded();
             }
-            Progress::Waiting { relation, .. } => {
+            Progress::Waiting {
+                reason,
+                relation,
+                holders,
+            } => {
+                wait.failed(holders);
+                // A session that keeps its locks must not wait for long with them.
+                if own_server.is_some() && wait.get() > request.wait.max(lock_wait::FIRST) {
+                    (request.wait, progressed) = (wait.get(), Instant::now());
+                }
+                if progressed.elapsed() >= patience {
+                    return Err(Report::new(
+                        Code::ERRCODE_LOCK_NOT_AVAILABLE,
+                        format!("could not {}", goal.action()),
+                    )
+                    .detail(reason)
+                    .hint("Try again when that has ended. ha.cluster_state() shows the state meanwhile."));
+                }
                 // The application may lock its tables in another order than that of their OIDs.
                 request.first.retain(|known| Some(*known) != relation);
                 request.first.splice(..0, relation);
@@ -143,7 +192,7 @@ fn delegate(own_server: &mut Peer, request: &Request) -> SqlResult<Progress> {
 /// Whether another session can do the work: nothing of it would wait for this one, and no rollback is expected to undo it.
 fn can_delegate(goal: Goal) -> bool {
     let weakest_conflict = match goal {
-        Goal::Dissolve => pg_sys::AccessShareLock,
+        Goal::Dissolve | Goal::Revert => pg_sys::AccessShareLock,
         Goal::Wake | Goal::Join => pg_sys::RowExclusiveLock,
     };
     let is_users = |relation: pg_sys::Oid| {

@@ -1,6 +1,9 @@
 //! One step of waking or dissolving multi-master. It starts from the stored state, so any session can go on after an
 //! interruption.
 
+use std::time::Duration;
+
+use pg_ha_join::lock_wait::{self, Holder};
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 use serde::{Deserialize, Serialize};
@@ -8,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::batch::{self, Extent, Item, Kind};
 use crate::guc;
 use crate::logical::catalog::dormancy::{self, STEP, State, UNCAPTURED_DDL};
+use crate::logical::catalog::joins::{self, Reservation};
 use crate::logical::catalog::repset_tables::{self, DEFAULT, Member};
 use crate::logical::catalog::trust::require_trusted;
 use crate::logical::catalog::{join_state, schema_mode, write_sets};
@@ -28,6 +32,8 @@ pub(super) enum Goal {
     /// Wake it for a joining node.
     Join,
     Dissolve,
+    /// Dissolve the cluster if only joins that did not finish have woken it.
+    Revert,
 }
 
 impl Goal {
@@ -36,6 +42,7 @@ impl Goal {
         match self {
             Goal::Wake | Goal::Join => "wake multi-master",
             Goal::Dissolve => "dissolve the cluster",
+            Goal::Revert => "make multi-master dormant again",
         }
     }
 }
@@ -47,6 +54,9 @@ pub(super) struct Request {
     pub(super) stride: i32,
     /// The relations to lock before all others.
     pub(super) first: Vec<u32>,
+    /// How long to wait for the first lock.
+    #[serde(default)]
+    pub(super) wait: Duration,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -54,10 +64,11 @@ pub(super) struct Request {
 pub(super) enum Progress {
     Done,
     More,
-    /// `reason` is a sentence. `relation` could not be locked.
+    /// `reason` is a sentence. `relation` could not be locked because of `holders`.
     Waiting {
         reason: String,
         relation: Option<u32>,
+        holders: Vec<Holder>,
     },
 }
 
@@ -78,6 +89,7 @@ impl Call for Request {
 pub(crate) fn respond(request: &str) -> SqlResult<String> {
     let mut request: Request = serde_json::from_str(request).map_err(Request::invalid)?;
     request.stride = request.stride.clamp(1, guc::MAX_SEQUENCE_STRIDE);
+    request.wait = request.wait.min(lock_wait::LONGEST);
     reject_in_recovery(request.goal.action())?;
     require_local_node()?;
     require_trusted(request.goal.action())?;
@@ -85,6 +97,7 @@ pub(crate) fn respond(request: &str) -> SqlResult<String> {
         Err(caught) if batch::is_lock_failure(&caught) => Progress::Waiting {
             reason: "A transaction with DDL is still open.".to_owned(),
             relation: None,
+            holders: Vec::new(),
         },
         outcome => outcome??,
     };
@@ -96,7 +109,8 @@ pub(super) fn perform(request: &Request, extent: Extent) -> SqlResult<Progress> 
     // The lock may have waited for another step.
     privileged(|| match request.goal {
         Goal::Wake | Goal::Join => wake(request, extent),
-        Goal::Dissolve => dissolve(request, extent),
+        Goal::Revert if !super::is_reverting()? => Ok(Progress::Done),
+        Goal::Dissolve | Goal::Revert => dissolve(request, extent),
     })
 }
 
@@ -115,13 +129,14 @@ fn wake(request: &Request, extent: Extent) -> SqlResult<Progress> {
         lone::take_slot(stride)?;
         dormancy::set(State::Waking)?;
         dormancy::set_woken_by_join(request.goal == Goal::Join)?;
+        dormancy::set_provisional(request.goal == Goal::Join)?;
         return Ok(Progress::More);
     }
     // In this order: the list has the tables of a transaction that is no longer among the holders.
     let has_open_ddl = !lock_table::transactions_holding(&UNCAPTURED_DDL.tag()).is_empty();
     let items = privileged(|| items("SELECT relation FROM ha.due_tables", lone::pending(stride)?))?;
     if !items.is_empty() {
-        return batch::convert(items, &request.first, extent, false, |item| match item.kind {
+        return batch::convert(items, request, extent, false, |item| match item.kind {
             Kind::Sequence => lone::interleave(item.oid),
             _ if dormancy::is_due(item.oid)? => Ok(repset_tables::insert(DEFAULT, &Member::whole(item.oid))?),
             _ => Ok(()),
@@ -131,6 +146,7 @@ fn wake(request: &Request, extent: Extent) -> SqlResult<Progress> {
         return Ok(Progress::Waiting {
             reason: open_ddl()?,
             relation: None,
+            holders: Vec::new(),
         });
     }
     // An old snapshot may lack tables. The next session that needs them converted goes on from here.
@@ -168,7 +184,14 @@ fn dissolve(request: &Request, extent: Extent) -> SqlResult<Progress> {
         lock::acquire(None)?;
         // Waits for a node that is being registered.
         catalog::lock()?;
-        require_alone()?;
+        if request.goal == Goal::Revert {
+            // Waits for a session that needs multi-master for good.
+            spi::execute("SELECT FROM ha.schema_state FOR UPDATE", &[])?;
+            if !super::is_reverting()? {
+                return Ok(Progress::Done);
+            }
+        }
+        privileged(require_alone)?;
         spi::execute(
             "INSERT INTO ha.exempt_tables \
              SELECT relation FROM ha.eligible_tables WHERE is_customized OR NOT is_member \
@@ -184,9 +207,10 @@ fn dissolve(request: &Request, extent: Extent) -> SqlResult<Progress> {
     if items.is_empty() {
         lone::release_slots()?;
         dormancy::set_woken_by_join(false)?;
+        dormancy::set_provisional(false)?;
         return Ok(Progress::Done);
     }
-    batch::convert(items, &request.first, extent, true, |item| match item.kind {
+    batch::convert(items, request, extent, true, |item| match item.kind {
         Kind::Sequence => lone::make_plain(item.oid),
         _ => make_plain(item.oid),
     })
@@ -227,10 +251,7 @@ fn require_alone() -> SqlResult<()> {
             .detail(format!("The other groups are {names}."))
             .hint("Remove them with ha.node_part(). For a subscriber, drop its subscription, and then call ha.node_drop() here."));
     }
-    let joining = spi::read_one("SELECT node_name::text FROM ha.joins", &[], |row| {
-        row.get::<String>(1)
-    })?;
-    if let Some(name) = joining {
+    if let Some(Reservation { name, .. }) = joins::all()?.pop() {
         return Err(refusal("a node is joining")
             .detail(format!("See node \"{name}\" in ha.status_join."))
             .hint("Call ha.node_join_cancel() there. If that node is gone, remove it with ha.node_part(..., force => true)."));

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::member::send_to_all;
 use super::worker::{Attempt, transaction};
-use super::{contents, ddl, retire, steps};
+use super::{contents, ddl, retire, steps, watch};
 use crate::logical::catalog::{join_state, repsets, schema_mode, subscriptions};
 use crate::logical::repset;
 use crate::logical::subscription::alter;
@@ -21,13 +21,17 @@ use crate::topology::node;
 
 pub(super) fn reset(attempt: &Attempt) -> SqlResult<()> {
     // The workers stop at this commit, and would hold locks on the tables until then.
+    drop_subscriptions(attempt)?;
+    attempt.finish(contents::drop_user_objects)
+}
+
+pub(super) fn drop_subscriptions(attempt: &Attempt) -> SqlResult<()> {
     attempt.commit(|| {
         for subscription in subscriptions::all()? {
             as_extension_owner(|| alter::sub_drop(&subscription.name, false))?;
         }
         Ok(())
-    })?;
-    attempt.finish(contents::drop_user_objects)
+    })
 }
 
 /// Drops the subscriptions, slots and nodes of all other groups.
@@ -58,6 +62,7 @@ pub(super) fn withdraw(attempt: &Attempt) -> SqlResult<()> {
         Err(_) if attempt.state.step == Step::Abandon => {}
         Err(error) => return Err(error),
     }
+    watch::await_reversion(&mut members);
     attempt.finish(|| Ok(()))
 }
 

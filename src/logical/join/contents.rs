@@ -14,11 +14,11 @@ use super::member::{GroupConnection, invalid};
 use crate::logical::catalog::repsets::{self, Actions};
 use crate::logical::catalog::residency;
 use crate::logical::catalog::sequences::{self, SequenceValue, SetError};
-use crate::logical::catalog::{dormancy, join_state, schema_mode};
+use crate::logical::catalog::{dormancy, join_state};
 use crate::logical::large_object::{chunks, storage};
 use crate::logical::repset;
 use crate::logical::repset::tables::{self, NewSetTable};
-use crate::logical::subscription::tablesync;
+use crate::logical::subscription::{self, tablesync};
 use crate::logical::tablesync::{schema_restore, unreplicated};
 use crate::node::local::require_local_node;
 use crate::node::peer::connection::{PeerError, parse_dsn};
@@ -33,16 +33,12 @@ pub(crate) fn query<T: DeserializeOwned>(sql: &str) -> SqlResult<T> {
 }
 
 pub(crate) fn inventory() -> SqlResult<Inventory> {
-    let members = match dormancy::is_supported() {
-        true => "ha.set_members",
-        false => "ha.replication_set_tables",
-    };
     let mut inventory = Inventory {
         has_residency_rules: !residency::rules().is_empty(),
         access: access()?,
         large_objects: storage::count_unreplicated()?.0.unsigned_abs(),
         locale: Some(locale()?),
-        ..query(&include_str!("inventory.sql").replace(":members", members))?
+        ..query(&include_str!("inventory.sql").replace(":members", dormancy::members_relation()))?
     };
     for tables in [
         &mut inventory.unreplicated,
@@ -71,21 +67,30 @@ pub(super) fn dump_schema() -> SqlResult<String> {
 }
 
 /// Has a distant source run pg_dump, which needs round trips for each object. None if this node must run it: only its own
-/// version may be relied on, and only suspended DDL keeps the dump current until the slot exists.
+/// version may be relied on.
 pub(super) fn fetch_schema(source: &mut GroupConnection) -> Option<String> {
     const LONGEST_DUMP: Duration = Duration::from_secs(24 * 3600);
     let is_same_version = source.about.server_version / 10_000 == server::version_number() / 10_000;
-    if !(source.peer.is_distant()
-        && source.about.dumps_schema
-        && is_same_version
-        && schema_mode::is_automatic())
-    {
+    if !(source.peer.is_distant() && source.about.dumps_schema && is_same_version) {
         return None;
     }
     let fetched = source.ask_within(&Request::Schema, LONGEST_DUMP);
     fetched
         .map_err(|error| error.log_as("pg_ha runs pg_dump here, since the source could not"))
         .ok()
+}
+
+/// Copies the source's roles and schema, and rolls that back. A join that would fail there does not wake the source.
+pub(super) fn rehearse(source: &mut GroupConnection) -> SqlResult<()> {
+    let inventory: Inventory = source.ask(&Request::Inventory)?;
+    if !super::extensions::can_be_tried(&inventory) {
+        return Ok(());
+    }
+    let schema = fetch_schema(source);
+    subxact::run_and_unlock(|| {
+        copy_access(&inventory.access)?;
+        as_extension_owner(|| subscription::copy_schema(&mut source.peer, &source.dsn, schema))
+    })
 }
 
 /// See [`Inventory::locale`].

@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use super::member::{GroupConnection, require_running};
-use crate::logical::catalog::dormancy;
+use crate::logical::catalog::{ddl_log, dormancy};
 use crate::pg::error::SqlResult;
 use crate::pg::{latch, spi};
 
 /// A statement may rewrite a large table.
 const LONGEST_DDL: Duration = Duration::from_secs(24 * 3600);
+/// Waking goes on where it was interrupted, but has to learn again how long the application's transactions last.
+const WAKING: Duration = Duration::from_secs(300);
 
 /// What a new node inherits: the number of the last DDL, the schema mode, and whether only joins have asked for
 /// multi-master.
@@ -19,6 +21,10 @@ pub(super) struct Position {
 }
 
 impl Position {
+    pub(super) fn is_adopted(&self) -> bool {
+        self.number == ddl_log::position().to_string()
+    }
+
     pub(super) fn adopt(&self) -> SqlResult<()> {
         let arguments = [self.number.as_str().into(), self.mode.as_str().into()];
         spi::execute("SELECT ha.ddl_start_at($1::bigint, $2)", &arguments)?;
@@ -28,8 +34,12 @@ impl Position {
 
 /// Suspends DDL on behalf of a joining node, until [`resume`]. A dormant source wakes multi-master first.
 pub(super) fn suspend(source: &mut GroupConnection, joiner: &str) -> SqlResult<Position> {
+    let suspend = |source: &mut GroupConnection| source.value("SELECT ha.ddl_suspend($1)::text", &[joiner]);
     Ok(Position {
-        number: source.value("SELECT ha.ddl_suspend($1)::text", &[joiner])?,
+        number: match source.about.is_awake {
+            true => suspend(source)?,
+            false => source.with_timeout(WAKING, suspend)?,
+        },
         mode: source.value("SELECT ha.schema_mode()", &[])?,
         // Catalogs before 0.4.0 lack the column.
         woken_by_join: source.value(

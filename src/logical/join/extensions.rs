@@ -12,6 +12,14 @@ use crate::pg::{server, spi, subxact};
 /// Their creation starts processes or changes settings, which a rollback does not undo.
 const NOT_TRIED: [&str; 2] = ["citus", "citus_columnar"];
 
+/// Whether a rollback undoes the creation of all the source's extensions.
+pub(super) fn can_be_tried(source: &Inventory) -> bool {
+    !source
+        .extensions
+        .iter()
+        .any(|name| NOT_TRIED.contains(&name.as_str()))
+}
+
 /// Fails unless this server can create the source's extensions with all their tables. It tries, and rolls that back.
 pub(super) fn require_copyable(source: &Inventory) -> SqlResult<()> {
     if let Some(name) = source

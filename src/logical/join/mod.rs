@@ -1,5 +1,6 @@
 //! Joining and parting. A join begins in [`start`], and the [`worker`] performs its [`steps`]. The supervisor starts that
-//! worker while `ha.join_state` has a step for it. [`serve`] is the other groups' side. The rules are in `pg_ha_join`.
+//! worker while `ha.join_state` has a step for it. [`serve`] is the other groups' side, and they
+//! [`watch`] the joining node. The rules are in `pg_ha_join`.
 
 mod cancel;
 pub(crate) mod contents;
@@ -18,13 +19,14 @@ mod steps;
 pub(crate) mod switch_large_objects;
 mod tokens;
 pub(crate) mod wait;
+mod watch;
 pub(crate) mod worker;
 
 use pg_ha_join::checks::Finding;
 use pg_ha_join::plan;
 
 use self::member::GroupConnection;
-use crate::logical::catalog::subscriptions;
+use crate::logical::catalog::{schema_mode, subscriptions};
 use crate::logical::subscription::{self, NewSubscription};
 use crate::pg::error::{Report, SqlResult, code_of_sqlstate};
 use crate::pg::utility::as_extension_owner;
@@ -52,7 +54,10 @@ pub(crate) fn subscribe(
         dsn: provider.dsn.clone(),
         sets: sets.to_vec(),
         synchronize_structure: copy,
-        schema: copy.then(|| contents::fetch_schema(provider)).flatten(),
+        // Only suspended DDL keeps a dump current until the slot exists.
+        schema: (copy && schema_mode::is_automatic())
+            .then(|| contents::fetch_schema(provider))
+            .flatten(),
         synchronize_data: copy,
         forwarded: Vec::new(),
         apply_delay: 0,

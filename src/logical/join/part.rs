@@ -17,7 +17,7 @@ use pgrx::PgSqlErrorCode as Code;
 use super::member::{GroupConnection, descriptions, is_refusal, require_running, send_to_all};
 use super::start::tell_on_abort;
 use super::wait::require_own_transaction;
-use super::{ddl, move_clients, tokens};
+use super::{ddl, move_clients, tokens, watch};
 use crate::guc;
 use crate::logical::catalog::join_state;
 use crate::logical::compare::survivors::repair_survivor;
@@ -30,28 +30,38 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) fn node_part(name: String, force: bool) -> SqlResult<()> {
     require_own_transaction("ha.node_part()")?;
+    watch::await_reversion(&mut remove(&name, force)?);
+    Ok(())
+}
+
+/// Removes a group, or whatever is left of a node's join. Returns the survivors.
+pub(super) fn remove(name: &str, force: bool) -> SqlResult<Vec<GroupConnection>> {
     let (local, nodes) = (require_origin()?, catalog::all()?);
     let here = GroupConnection::connect(&nodes, &local.group_name)?.about;
-    let target = find(&name, &nodes, &here)?;
+    let target = find(name, &nodes, &here)?;
     let group = target
         .as_ref()
-        .map_or(name.as_str(), |target| &target.group_name)
+        .map_or(name, |target| &target.group_name)
         .to_owned();
-    if !may_part(&group, &here, force)? {
-        return Ok(());
+    // A mere reservation is in the way of no other join.
+    if (target.is_some() || !force) && !may_part(&group, &here, force)? {
+        return Ok(Vec::new());
     }
     let mut survivors = connect_survivors(&nodes, target.as_ref(), force)?;
     if !force {
         move_clients::require_no_guests(&group, &survivors)?;
     }
-    if let Some(target) = target {
+    if let Some(target) = target.or_else(|| registered_elsewhere(name, &survivors)) {
         part(&target, &nodes, &mut survivors, force)?;
     }
+    // In this order: without its reservation, a node cannot suspend DDL again.
+    send_to_all(&mut survivors, &Request::Release { name: group.clone() })?;
     ddl::forget(&mut survivors, &group)?;
-    send_to_all(&mut survivors, &Request::Release { name: group })
+    Ok(survivors)
 }
 
-/// The group to part, which may be half parted. `None` for a node that has only reserved its name.
+/// The group to part, which may be half parted. `None` for a node that has only reserved its name, or
+/// suspended DDL.
 fn find(name: &str, nodes: &[Node], here: &Description) -> SqlResult<Option<Group>> {
     let is_named = |node: &&Node| node.is_origin() && (node.node_name == name || node.group_name == name);
     if let Some(founder) = nodes.iter().find(is_named) {
@@ -70,7 +80,7 @@ fn find(name: &str, nodes: &[Node], here: &Description) -> SqlResult<Option<Grou
             "Pass the name of the group, or remove this member with ha.node_drop() on the group's primary.",
         ));
     }
-    if here.is_joining(name) {
+    if here.is_joining(name) || here.suspended_by.as_deref() == Some(name) {
         return Ok(None);
     }
     let mut parted = here.parted.iter().map(|parted| &parted.group);
@@ -83,6 +93,15 @@ fn find(name: &str, nodes: &[Node], here: &Description) -> SqlResult<Option<Grou
         .detail("No node of that name is known in this database.")
         .hint("See ha.nodes for the known nodes.")),
     }
+}
+
+/// A joining node that another group has registered already, and this one not yet.
+fn registered_elsewhere(name: &str, survivors: &[GroupConnection]) -> Option<Group> {
+    let reserving = survivors.iter().filter(|member| member.about.is_joining(name));
+    let mut nodes = reserving.flat_map(|member| &member.response.nodes);
+    nodes
+        .find(|node| node.is_origin() && node.node_name == name)
+        .map(Node::as_group)
 }
 
 /// Refuses a part while a node joins. False if there is nothing left to do.
@@ -184,7 +203,15 @@ fn part(target: &Group, nodes: &[Node], survivors: &mut [GroupConnection], force
     }
     tokens::recover_lost(survivors)?;
     send_to_all(survivors, &Request::Forget { uid: uid() })?;
-    leaver.map_or(Ok(()), |mut leaver| leaver.send(&Request::Isolate))
+    match leaver.map_or(Ok(()), |mut leaver| leaver.send(&Request::Isolate)) {
+        // It learns of the part when it next connects to a survivor.
+        Err(error) if force => {
+            let warning = error.prefixed("could not tell the node that it was parted");
+            warning.with_code(Code::ERRCODE_WARNING).warn();
+            Ok(())
+        }
+        outcome => outcome,
+    }
 }
 
 /// Waits until the survivors have everything that the leaver's sessions wrote before it was fenced.

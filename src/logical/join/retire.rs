@@ -14,7 +14,7 @@ use super::serve::subscription_to;
 use crate::guc;
 use crate::logical::catalog::subscription_tables::{self, ExistingRows};
 use crate::logical::catalog::subscriptions::{self, Subscription};
-use crate::logical::catalog::{exceptions, join_state, pending_cleanup};
+use crate::logical::catalog::{exceptions, join_state, joins, pending_cleanup};
 use crate::logical::subscription::{alter, slots, tablesync};
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
@@ -73,6 +73,10 @@ pub(super) fn retire(group: &Group, local: &Node) -> SqlResult<()> {
             group.group_name.as_str().into(),
         ],
     )?;
+    // A request of its join may still be running.
+    if joins::find(&group.node_name)?.is_some_and(|join| join.id == group.node_id) {
+        joins::set_turn(&group.node_name, false)?;
+    }
     if let Some(subscription) = subscription_to_retired(&group.node_uid)? {
         alter::sub_disable(&subscription.name)?;
     }
@@ -232,7 +236,8 @@ pub(super) fn isolate(local: &Node) -> SqlResult<()> {
         }
     }
     spi::execute("DELETE FROM ha.joins", &[])?;
-    if !step.is_canceling() && step != Step::Parted {
+    // A join fails instead, and can still be canceled.
+    if !step.is_canceling() && !step.is_joining() && step != Step::Parted {
         join_state::set_step(local.node_id, Step::Parted)?;
         let name = local.node_name.clone();
         xact::after_commit(move || {

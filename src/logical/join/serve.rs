@@ -13,12 +13,13 @@ use serde_json::Value;
 use super::member::{GroupConnection, invalid};
 use super::private_rows;
 use super::{contents, move_clients, retire, switch_large_objects};
-use crate::logical::catalog::join_state;
+use crate::logical::catalog::dormancy::{State, state};
 use crate::logical::catalog::residency;
 use crate::logical::catalog::subscriptions::{self, Subscription};
 use crate::logical::catalog::tokens::{self, Move};
 use crate::logical::catalog::trust::require_trusted;
 use crate::logical::catalog::write_sets;
+use crate::logical::catalog::{ddl_log, join_state, joins};
 use crate::logical::large_object::transfer;
 use crate::logical::subscription::alter;
 use crate::logical::wait::sync_event;
@@ -29,7 +30,7 @@ use crate::node::local::{reject_in_recovery, require_origin};
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::libpq::{FirstValue, InterruptMode};
-use crate::pg::{latch, server, spi, xact};
+use crate::pg::{bgworker, latch, server, spi, xact};
 use crate::shmem;
 use crate::topology::options;
 
@@ -69,15 +70,13 @@ pub(crate) fn join_request(request: Value) -> SqlResult<Value> {
         Request::AdoptLargeObjects { oids } => json(switch_large_objects::adopt(&oids)),
         Request::Reserve { applicant, dsn } => {
             require_reachable(&applicant, &dsn, &local)?;
-            dormancy::explain::require_wakeable()?;
+            dormancy::explain::require_joinable()?;
             json(reserve(&applicant))
         }
         Request::TakeTurn { applicant } => json(take_turn(&applicant, &local)),
-        Request::YieldTurn { name } => json(change(
-            "UPDATE ha.joins SET has_turn = false WHERE node_name = $1::name AND has_turn",
-            &name,
-        )),
-        Request::Release { name } => json(change("DELETE FROM ha.joins WHERE node_name = $1::name", &name)),
+        Request::YieldTurn { name } => json(joins::set_turn(&name, false).map_err(Report::from)),
+        Request::Confirm { name } => json(confirm(&local, &name)),
+        Request::Release { name } => json(release(&name)),
         Request::Subscribe { group, sets } => json(subscribe(&local, &group, &sets)),
         Request::Unsubscribe { group } => json(unsubscribe(&local, &group)),
         Request::Marker => json(sync_event::sync_event()),
@@ -120,7 +119,8 @@ fn change(sql: &str, argument: &str) -> SqlResult<()> {
 fn describe(local: &Node) -> SqlResult<Description> {
     let mut stored: Description = contents::query(include_str!("describe.sql"))?;
     // An error may quote a private row. A node that is joining has none.
-    if residency::has_rules() && !join_state::read()?.is_some_and(|join| join.step.is_joining()) {
+    let join = join_state::read()?;
+    if residency::has_rules() && !join.as_ref().is_some_and(|join| join.step.is_joining()) {
         for error in stored
             .providers
             .iter_mut()
@@ -137,6 +137,13 @@ fn describe(local: &Node) -> SqlResult<Description> {
         dumps_schema: server::encoding() == "UTF8",
         moved_to: move_clients::moved_to(),
         capacity: capacity::read()?,
+        watches_joins: joins::can_be_watched(),
+        is_stalled: join.is_some_and(|join| join.is_stalled()),
+        is_dormant: state() == State::Dormant,
+        is_awake: state() == State::Awake,
+        is_reverting: dormancy::is_reverting()?,
+        suspended_by: ddl_log::suspended_by(),
+        ddl_position: Some(ddl_log::position()),
         ..stored
     })
 }
@@ -171,6 +178,7 @@ fn reserve(applicant: &Applicant) -> SqlResult<bool> {
         system_identifier,
         knows_write_sets,
         knows_synchronous,
+        dsn,
     } = applicant;
     if !knows_synchronous && write_sets::is_database_synchronous() {
         return Err(Report::new(
@@ -200,37 +208,40 @@ fn reserve(applicant: &Applicant) -> SqlResult<bool> {
     options::node_id(*id)?;
     catalog::lock()?;
     let known = catalog::all()?;
-    let joins = spi::read(
-        "SELECT node_name::text, node_id, system_identifier FROM ha.joins",
-        &[],
-        |row| Ok((row.get::<String>(1)?, row.get::<i32>(2)?, row.get::<String>(3)?)),
-    )?;
+    let reserved = joins::all()?;
     if known
         .iter()
         .any(|node| node.node_name == *name || node.group_name == *name)
-        || joins
+        || reserved
             .iter()
-            .any(|(other, _, server)| other == name && server != system_identifier)
+            .any(|other| other.name == *name && other.system_identifier != *system_identifier)
     {
         return Err(Report::new(Code::ERRCODE_DUPLICATE_OBJECT, format!("node name \"{name}\" is already in use"))
             .detail("The cluster has a node or group of that name, or one is joining.")
             .hint("Pass another name. If that node is gone for good, remove it with ha.node_part(..., force => true)."));
     }
     if known.iter().any(|node| node.node_id == *id)
-        || joins.iter().any(|(other, taken, _)| other != name && taken == id)
+        || reserved
+            .iter()
+            .any(|other| other.name != *name && other.id == *id)
     {
         return Ok(false);
     }
-    spi::execute(
-        "INSERT INTO ha.joins (node_name, node_id, system_identifier) VALUES ($1::name, $2, $3) \
-         ON CONFLICT (node_name) DO UPDATE SET node_id = $2",
-        &[
-            name.as_str().into(),
-            (*id).into(),
-            system_identifier.as_str().into(),
-        ],
-    )?;
+    joins::reserve(name, *id, system_identifier)?;
+    joins::set_dsn(name, dsn.as_deref())?;
     Ok(true)
+}
+
+fn confirm(local: &Node, name: &str) -> SqlResult<()> {
+    catalog::lock()?;
+    bgworker::with_latest_snapshot(|| describe(local))?.require_turn(name)?;
+    Ok(joins::set_dsn(name, None)?)
+}
+
+fn release(name: &str) -> SqlResult<()> {
+    catalog::lock()?;
+    joins::delete(name)?;
+    dormancy::keep_if_shared()
 }
 
 fn take_turn(applicant: &Applicant, local: &Node) -> SqlResult<Option<String>> {
@@ -255,10 +266,7 @@ fn take_turn(applicant: &Applicant, local: &Node) -> SqlResult<Option<String>> {
         |row| row.get::<String>(1),
     )?;
     if reason.is_none() {
-        change(
-            "UPDATE ha.joins SET has_turn = true WHERE node_name = $1::name",
-            &applicant.name,
-        )?;
+        joins::set_turn(&applicant.name, true)?;
     }
     Ok(reason)
 }
@@ -333,17 +341,23 @@ fn writers(among: Option<Vec<String>>) -> SqlResult<Vec<String>> {
 }
 
 fn cancel(local: &Node, force: bool) -> SqlResult<bool> {
+    if join_state::read()?.is_some_and(|join| join.step.is_joining()) {
+        // Its transaction may hold the lock.
+        terminate_worker();
+    }
     match join_state::lock()? {
         Some(Step::Erase) => return Ok(true),
         Some(step) if step.is_joining() || step.is_canceling() => {}
         _ => return Ok(false),
     }
     join_state::set_step(local.node_id, if force { Step::Abandon } else { Step::Withdraw })?;
-    xact::after_commit(|| {
-        // Its step may take hours. The supervisor starts another worker.
-        if let Some(database) = shmem::database() {
-            latch::terminate(database.join_worker_pid.load(Acquire));
-        }
-    });
+    xact::after_commit(terminate_worker);
     Ok(true)
+}
+
+/// Its step may take hours. The supervisor starts another worker.
+fn terminate_worker() {
+    if let Some(database) = shmem::database() {
+        latch::terminate(database.join_worker_pid.load(Acquire));
+    }
 }

@@ -236,6 +236,7 @@ fn try_reserve(
         system_identifier: server::system_identifier().to_string(),
         knows_write_sets: crate::logical::catalog::write_sets::are_supported(),
         knows_synchronous: crate::logical::catalog::write_sets::can_be_synchronous(),
+        dsn: Some(dsn.to_owned()),
     };
     let request = Request::Reserve {
         applicant,

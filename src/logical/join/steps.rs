@@ -11,11 +11,11 @@ use serde_json::json;
 
 use super::member::{self, GroupConnection, descriptions, require_running};
 use super::worker::{Attempt, transaction};
-use super::{contents, ddl, tokens};
+use super::{cancel, contents, ddl, tokens};
 use crate::guc;
 use crate::logical::catalog::residency::Change;
 use crate::logical::catalog::sequences::SequenceValue;
-use crate::logical::catalog::{join_state, subscriptions};
+use crate::logical::catalog::{ddl_log, join_state, schema_mode, subscriptions};
 use crate::logical::sequence;
 use crate::logical::subscription::alter;
 use crate::node::catalog;
@@ -39,6 +39,9 @@ pub(super) fn queue(attempt: &Attempt) -> SqlResult<()> {
     if groups != attempt.state.groups {
         // A cancellation must know whom this attempt has asked.
         return attempt.commit(|| Ok(join_state::set_groups(&groups, &nodes)?));
+    }
+    if let Some(source) = members.first_mut().filter(|source| source.about.is_dormant) {
+        transaction(|| contents::rehearse(source))?;
     }
     // Two nodes that ask in the same order do not take a turn each.
     members.sort_by_key(|member| member.about.group.node_id);
@@ -74,6 +77,11 @@ pub(super) fn roles(attempt: &Attempt) -> SqlResult<()> {
 }
 
 pub(super) fn slots(attempt: &Attempt) -> SqlResult<()> {
+    create_slots(attempt)?;
+    attempt.finish(|| Ok(()))
+}
+
+fn create_slots(attempt: &Attempt) -> SqlResult<()> {
     let (here, mut members) = (attempt.connect_here()?, attempt.connect_all()?);
     for index in 1..members.len() {
         if here.about.provider(members[index].name()).is_none() {
@@ -82,7 +90,35 @@ pub(super) fn slots(attempt: &Attempt) -> SqlResult<()> {
         }
     }
     attempt.keep(members.into_iter().chain([here]));
-    attempt.finish(|| Ok(()))
+    Ok(())
+}
+
+/// Lets the cluster run DDL while a join that has copied nothing waits for an administrator. The cure may be DDL.
+pub(super) fn resume_ddl(attempt: &Attempt) -> SqlResult<()> {
+    if !transaction(|| Ok(schema_mode::is_automatic()))? {
+        return Ok(());
+    }
+    ddl::resume(
+        &mut [attempt.connect(attempt.source_name())?],
+        &attempt.local.node_name,
+    )
+}
+
+/// After [`resume_ddl`], suspends DDL again, and repeats the steps that DDL may have outdated.
+fn renew_suspension(attempt: &Attempt, source: &mut GroupConnection) -> SqlResult<()> {
+    let adopted = transaction(|| Ok(schema_mode::is_automatic().then(ddl_log::position)))?;
+    if adopted.is_none() || adopted == source.about.ddl_position {
+        return Ok(());
+    }
+    let position = ddl::suspend(source, &attempt.local.node_name)?;
+    if transaction(|| Ok(position.is_adopted()))? {
+        return Ok(());
+    }
+    let inventory: Inventory = source.ask(&Request::Inventory)?;
+    attempt.commit(|| contents::copy_access(&inventory.access))?;
+    cancel::drop_subscriptions(attempt)?;
+    create_slots(attempt)?;
+    attempt.commit(|| position.adopt())
 }
 
 pub(super) fn structure(attempt: &Attempt) -> SqlResult<()> {
@@ -94,6 +130,7 @@ pub(super) fn structure(attempt: &Attempt) -> SqlResult<()> {
         return Ok(());
     };
     let source = &mut members[0];
+    renew_suspension(attempt, source)?;
     attempt.finish(|| {
         super::subscribe(source, &sets, true, true)?;
         let mut inventory: Inventory = source.ask(&Request::Inventory)?;
@@ -276,6 +313,11 @@ pub(super) fn verify(attempt: &Attempt) -> SqlResult<()> {
         )
         .detail("They are in ha.exceptions. The schema may have changed during the join.")
         .hint("Resolve them with ha.exception_retry() or ha.exception_discard(), or cancel the join and start it again."));
+    }
+    let name = attempt.local.node_name.clone();
+    let confirm = Request::Confirm { name };
+    for member in members.iter_mut().filter(|member| member.about.watches_joins) {
+        member.send(&confirm)?;
     }
     attempt.keep(members);
     attempt.finish(|| Ok(()))

@@ -1,4 +1,5 @@
-//! The join worker: performs the step in `ha.join_state` until there is none for it.
+//! The join worker: performs the step in `ha.join_state` until there is none for it. On the other groups it runs the
+//! [`Watch`].
 //!
 //! It keeps no state of its own. A step's local changes commit together with the next step's name, and its requests to
 //! other groups can be repeated. So the worker resumes after a crash, and on a standby that was promoted.
@@ -13,6 +14,7 @@ use pgrx::PgSqlErrorCode as Code;
 use serde_json::json;
 
 use super::member::{self, GroupConnection};
+use super::watch::Watch;
 use super::{cancel, large_objects, steps};
 use crate::logical::catalog::join_state::{self, JoinState};
 use crate::logical::compare::background::compare_for_join;
@@ -56,6 +58,7 @@ impl Attempt {
                 .unwrap_or(false),
             knows_synchronous: transaction(|| Ok(crate::logical::catalog::write_sets::can_be_synchronous()))
                 .unwrap_or(false),
+            dsn: Some(self.local.dsn.clone()),
         }
     }
 
@@ -108,6 +111,9 @@ impl Attempt {
     ) -> SqlResult<()> {
         transaction(|| {
             work()?;
+            if next.is_some() {
+                crate::pg::injection::point!(&format!("join_{}", self.state.step.name().replace(' ', "_")));
+            }
             // Not before the work, which may need to run without a transaction id.
             if join_state::lock()? != Some(self.state.step) {
                 return Err(Report::new(Code::ERRCODE_QUERY_CANCELED, "the join was canceled"));
@@ -137,10 +143,13 @@ pub(crate) fn run() {
     bgworker::connect(local.database_oid);
     let (mut attempts, mut last_logged) = (Attempts::default(), LastLogged::default());
     let (mut last_step, mut kept) = (None, Vec::new());
+    let mut watch = Watch::default();
     loop {
         bgworker::handle_interrupts(0);
-        let Ok(Some(attempt)) = transaction(|| Attempt::begin(local.origin_id.cast_signed())) else {
-            bgworker::exit(0)
+        let attempt = match transaction(|| Attempt::begin(local.origin_id.cast_signed())) {
+            Ok(Some(attempt)) => attempt,
+            Ok(None) if last_step.is_none() && watch.look() => continue,
+            _ => bgworker::exit(0),
         };
         attempt.keep(kept.drain(..));
         let step = attempt.state.step;
@@ -177,6 +186,9 @@ pub(crate) fn run() {
                 );
                 // Whatever keeps this from working has been reported.
                 drop(bgworker::catch(|| steps::recover_lost_slots(&attempt)));
+                if attempts.has_failed() && step.precedes_copy() {
+                    drop(bgworker::catch(|| steps::resume_ddl(&attempt)));
+                }
                 latch::wait(attempts.delay());
             }
         }

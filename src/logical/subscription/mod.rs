@@ -126,7 +126,7 @@ pub(crate) fn sub_create(new: NewSubscription) -> SqlResult<i32> {
     forward_origins::require(&forwarded, &known_there, &provider.node_name, &local.node_name)?;
     let further = response.further_database.as_deref();
     let slot = slots::name(require_origin()?.node_id, &name, further, &provider.node_uid)?;
-    dormancy::wake()?;
+    dormancy::wake_for_group()?;
     register_on_provider(&mut peer, &dsn, &slot, &local, (&provider, &response.nodes))?;
     tombstone_hints::subscription_begins();
     xact::on_abort(tombstone_hints::subscription_has_begun);
@@ -167,6 +167,8 @@ pub(crate) fn sub_create(new: NewSubscription) -> SqlResult<i32> {
     let theirs = format!("node \"{}\"", provider.node_name);
     rules::warn_of_differences(&their_rules, &theirs)?;
     handshake::merge(&response.nodes, Some(&provider.node_uid), &local, &theirs)?;
+    // Only the lock of the merge keeps multi-master from becoming dormant.
+    dormancy::wake_for_group()?;
     let new = Subscription {
         id: 0,
         name: name.clone(),
@@ -200,6 +202,16 @@ pub(crate) fn sub_create(new: NewSubscription) -> SqlResult<i32> {
         );
     });
     Ok(id)
+}
+
+/// Restores a provider's schema as [`sub_create`] does, and nothing else. `schema`: its dump, if the caller has one.
+pub(crate) fn copy_schema(peer: &mut Peer, dsn: &str, schema: Option<String>) -> SqlResult<()> {
+    let script = match schema {
+        Some(script) => script,
+        None => tablesync::dump_schema(dsn, !peer.has_same_major()?)?,
+    };
+    let script = column_order::keep(script, &reordered_tables(peer)?);
+    tablesync::restore_schema(&script, extensions(peer)?)
 }
 
 /// Warns about tables that were copied from another node before this slot existed. They lack any change of this

@@ -117,10 +117,10 @@ impl SnapshotHelperSlot {
     fn create(dsn: &str) -> SqlResult<Option<Self>> {
         // SQL, since that takes none of the provider's walsenders.
         let mut peer = Peer::connect(dsn, Purpose::Sql, InterruptMode::Interruptible)?;
-        // A unique name: the helper of an interrupted attempt may exist for as long as transactions run.
+        // A unique name: the helper of an interrupted attempt exists until its server notices that the client is gone.
         let slot = format!("ha_forerunner_{:x}", pg::now());
         let command = format!(
-            "SET lock_timeout = 0; SET statement_timeout = 0; \
+            "SET lock_timeout = 0; SET statement_timeout = 0; SET client_connection_check_interval = 1000; \
              SELECT FROM pg_catalog.pg_create_logical_replication_slot('{slot}', 'pg_ha', temporary => true)"
         );
         match peer.simple_within(&command, guc::slot_timeout()) {

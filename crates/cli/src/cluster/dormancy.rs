@@ -53,11 +53,9 @@ pub(crate) fn explain_join(connection: &Connection, dry_run: bool) -> Result<Str
     let database = connection.database();
     let blocks = lines("blocks");
     if !blocks.is_empty() {
-        return Err(
-            Error::new(format!("cannot wake multi-master in database \"{database}\""))
-                .detail(blocks.join("\n"))
-                .hint("Put that right on the cluster, and run this command again."),
-        );
+        return Err(Error::new(format!("cannot join database \"{database}\""))
+            .detail(blocks.join("\n"))
+            .hint("Put that right on the cluster, and run this command again."));
     }
     let sections = [
         (

@@ -4,10 +4,11 @@ use crate::cluster::connection::Connection;
 use crate::cluster::local_login::LocalLogin;
 use crate::cluster::{dormancy, roles, shard, superuser};
 use crate::setup::destination::Destination;
+use crate::setup::local::Local;
 use crate::setup::options::MemberOptions;
 use crate::setup::source::{self, Source};
 use crate::setup::{join, member};
-use crate::terminal::error::Result;
+use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
 pub(crate) fn run(options: &MemberOptions) -> Result<()> {
@@ -47,6 +48,9 @@ pub(crate) fn run(options: &MemberOptions) -> Result<()> {
     }
     let inherited = source.settings_of_new_group()?;
     let (local, _) = join::create_server(options, destination, &source, inherited)?;
+    if common.dry_run {
+        foresee_refusals(&source, &local)?;
+    }
     common.step(
         &format!("join through \"{}\" and copy the database", source.node.name),
         || {
@@ -69,6 +73,43 @@ pub(crate) fn run(options: &MemberOptions) -> Result<()> {
     }
     let server = local.server()?;
     member::show(&server, server.connect(&source.database)?)
+}
+
+/// Finds what `ha.node_join()` would miss on the new server, which a dry run does not create.
+fn foresee_refusals(source: &Source, local: &Local<'_>) -> Result<()> {
+    for name in source.session.databases() {
+        let database = source.connection().in_database(&name)?;
+        let names = |sql| -> Result<Vec<String>> {
+            Ok(database
+                .query(sql, &[])?
+                .iter()
+                .map(|row| row.text("name").to_owned())
+                .collect())
+        };
+        let mut missing = names("SELECT extname AS name FROM pg_extension ORDER BY 1")?;
+        missing.retain(|name| {
+            local
+                .programs
+                .control_file(name)
+                .is_some_and(|file| !file.is_file())
+        });
+        if !missing.is_empty() {
+            return Err(Error::new(format!(
+                "this host lacks extensions that database \"{name}\" uses"
+            ))
+            .detail(format!("This concerns {}.", missing.join(", ")))
+            .hint("Install their packages on this host."));
+        }
+        let tablespaces = "SELECT spcname AS name FROM pg_tablespace \
+                            WHERE oid IN (SELECT reltablespace FROM pg_class) AND spcname !~ '^pg_' ORDER BY 1";
+        for tablespace in names(tablespaces)? {
+            output::warn(&output::printable(&format!(
+                "the join will be refused until the new server has tablespace \"{tablespace}\"; create it there, and \
+                 run the command again"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Makes the source's group parameters those of the new group, with the values that its server was set up with.

@@ -124,7 +124,8 @@ pub(crate) fn wait_for_join(connection: &Connection) -> Result<()> {
             .detail(error)
             .hint(
                 "The server keeps trying. Fix the cause and run this command again, or give up with SELECT ha.node_join_cancel() \
-                 on this server. Also cancel first if the fix needs DDL in the cluster, which waits for the join.",
+                 on this server. Once rows are being copied, DDL in the cluster waits for the join, so cancel first if the fix \
+                 needs DDL. The cluster ends a failed join after ha.join_timeout.",
             ));
         }
         if !error.is_empty() && error != reported {
