@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use testkit::command;
 
 use crate::harness::node::Node;
@@ -34,6 +34,27 @@ pub(crate) fn definitions(node: &Node, database: &str) -> Result<Contents> {
                    FROM pg_authid r";
     all.extend(pairs(node, roles)?);
     Ok(all)
+}
+
+/// All that pg_dump writes of a node's database, with rows and the positions of sequences.
+pub(crate) fn whole_dump(node: &Node) -> Result<Contents> {
+    let output = node.client("pg_dump").arg(&*node.database).output()?;
+    ensure!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    let dump = String::from_utf8_lossy(&output.stdout).replace("-- Data for Name: ", "-- Name: ");
+    Ok(split_dump(&dump))
+}
+
+/// Fails unless the database still has this [`whole_dump`].
+pub(crate) fn expect_dump(node: &Node, wanted: &Contents) -> Result<()> {
+    let found = whole_dump(node)?;
+    let show = |name: &&String| format!("{name}\nwas: {:?}\nis: {:?}", wanted.get(*name), found.get(*name));
+    let differences: Vec<String> = differing(wanted, &found).iter().map(show).collect();
+    ensure_rows!(differences.is_empty(), "{}", differences.join("\n"));
+    Ok(())
 }
 
 /// Splits the output of pg_dump at the comments that name its entries.

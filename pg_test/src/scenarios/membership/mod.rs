@@ -1,5 +1,6 @@
 //! Joining and parting: adding a group to a cluster in one call, and removing one.
 
+pub(crate) mod abandoned;
 pub(crate) mod automatic;
 pub(crate) mod compare;
 pub(crate) mod contents;
@@ -11,12 +12,15 @@ pub(crate) mod load;
 pub(crate) mod old_snapshot;
 pub(crate) mod part;
 pub(crate) mod support;
+pub(crate) mod waking;
 
 use crate::runner::scenario::Scenario;
 
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     interrupted::SCENARIOS,
+    abandoned::SCENARIOS,
+    waking::SCENARIOS,
     load::SCENARIOS,
     automatic::SCENARIOS,
     large_objects::SCENARIOS,

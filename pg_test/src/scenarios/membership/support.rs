@@ -29,6 +29,17 @@ pub(crate) fn join(cluster: &Cluster, new: usize, existing: usize) -> Result<()>
     wait_ready(node)
 }
 
+/// Makes node 1 a dormant node with this schema, and gives the others an empty database.
+pub(super) fn dormant(stage: &Stage, plan: Plan, schema: &str) -> Result<Arc<Cluster>> {
+    let cluster = stage.cluster(plan.with("ha.retry_max", "1s"))?;
+    cluster.on_all(|node| template::use_ready_database(node, &cluster.database))?;
+    let first = cluster.node(1)?;
+    cluster.create_node(first)?;
+    first.exec("SELECT ha.ddl_start_at(0, 'dormant')")?;
+    first.exec(schema)?;
+    Ok(cluster)
+}
+
 pub(crate) fn wait_ready(node: &Node) -> Result<()> {
     // Each call stays below the sessions' statement_timeout.
     let wait = || node.text("SELECT ha.wait_for_join('90 s')");

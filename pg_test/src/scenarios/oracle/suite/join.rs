@@ -78,7 +78,7 @@ pub(super) fn join(stage: &Stage) -> Result<()> {
 }
 
 /// Runs the suite in a database without the extension. Its verdict does not matter here.
-fn fill(node: &Node, suite: &Path, scratch: &Path) -> Result<()> {
+pub(super) fn fill(node: &Node, suite: &Path, scratch: &Path) -> Result<()> {
     node.on("postgres")
         .exec(&format!("CREATE DATABASE {DATABASE} TEMPLATE template0"))?;
     let major = node.install.major;

@@ -6,6 +6,7 @@
 mod join;
 pub(crate) mod source;
 mod transcript;
+mod waking;
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -39,6 +40,14 @@ Scenario::new(
     "join_suite_database",
     "a node that joins the database of PostgreSQL's regression suite differs from a restored dump",
     join::join,
+)
+.needs(&[Need::Debian, Need::Compiler])
+.weight(2)
+.full_only(),
+Scenario::new(
+    "waking_suite_database",
+    "the database of PostgreSQL's regression suite has another dump after waking and dissolving",
+    waking::wake_and_dissolve,
 )
 .needs(&[Need::Debian, Need::Compiler])
 .weight(2)
