@@ -1,9 +1,11 @@
 //! The stored state of dormant multi-master: whether DDL is captured, and which tables are due to join the set `default`.
 
+use pg_ha_model::Release;
 use pgrx::pg_sys::Oid;
 
 use super::membership::{extension_has_column, extension_relation};
 use super::repset_tables::{self, DEFAULT, Member};
+use crate::node::release::catalog_has;
 use crate::pg::lock::NamedLock;
 use crate::pg::spi::{Error, execute, look_up};
 use crate::pg::{server, systable, xact};
@@ -80,7 +82,7 @@ pub(crate) fn is_provisional() -> bool {
 }
 
 fn can_be_provisional() -> bool {
-    server::has_extension() && extension_has_column(c"schema_state", c"provisional")
+    catalog_has(Release::V0_5)
 }
 
 pub(crate) fn set_provisional(is_provisional: bool) -> Result<(), Error> {

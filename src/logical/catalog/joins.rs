@@ -2,8 +2,10 @@
 //!
 //! Whatever a group keeps for a joining node lasts only as long as its row. Writers hold the lock of `ha.node_catalog`.
 
-use super::membership::{extension_has_column, extension_relation};
+use pg_ha_model::Release;
+
 use super::{ddl_log, dormancy};
+use crate::node::release::catalog_has;
 use crate::pg::spi::{Error, execute, read};
 use crate::pg::{bgworker, xact};
 use crate::shmem;
@@ -20,7 +22,7 @@ pub(crate) struct Reservation {
 
 /// The rows as last committed. Empty on the 0.1.0 catalog.
 pub(crate) fn all() -> Result<Vec<Reservation>, Error> {
-    if extension_relation(c"joins").is_none() {
+    if !catalog_has(Release::V0_2) {
         return Ok(Vec::new());
     }
     let dsn = if can_be_watched() { "dsn" } else { "NULL::text" };
@@ -42,9 +44,9 @@ pub(crate) fn find(name: &str) -> Result<Option<Reservation>, Error> {
     Ok(all()?.into_iter().find(|join| join.name == name))
 }
 
-/// Whether the catalog is that of 0.5.0 or later.
+/// Whether the table has the column `dsn`.
 pub(crate) fn can_be_watched() -> bool {
-    extension_has_column(c"joins", c"dsn")
+    catalog_has(Release::V0_5)
 }
 
 /// Whether a join may leave something to clean up, or has.

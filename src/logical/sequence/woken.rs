@@ -1,11 +1,12 @@
 //! `ha.woken_sequences`: how waking found each sequence. A catalog before 0.5.0 records nothing.
 
+use pg_ha_model::Release;
 use pg_ha_replication::interleave::Position;
 use pgrx::JsonB;
 use pgrx::pg_sys::Oid;
 use serde::{Deserialize, Serialize};
 
-use crate::logical::catalog::membership::extension_relation;
+use crate::node::release::catalog_has;
 use crate::pg::spi::{Error, execute, look_up};
 
 /// A stored format.
@@ -22,7 +23,7 @@ pub(super) struct Original {
 }
 
 fn is_supported() -> bool {
-    extension_relation(c"woken_sequences").is_some()
+    catalog_has(Release::V0_5)
 }
 
 fn content(error: &serde_json::Error) -> Error {
