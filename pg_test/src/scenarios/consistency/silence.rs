@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use testkit::process;
 
-use super::support::{CURRENT, Pending, app, expect, fails, strict, synchronous};
+use super::support::{CURRENT, Pending, app, expect, fails, strict, strict_with_standbys, synchronous};
 use crate::faults::Direction;
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
@@ -34,6 +34,14 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         heals,
     )
     .needs(&[Need::Root])
+    .full_only(),
+    Scenario::new(
+        "silence_with_standbys",
+        "each member of a group that is cut off adds to the time of an advisory lock, or of the recovery",
+        with_standbys,
+    )
+    .needs(&[Need::Root])
+    .weight(2)
     .full_only(),
     Scenario::new(
         "silence_busy_group",
@@ -236,6 +244,40 @@ fn heals(stage: &Stage) -> Result<()> {
         within("leases")?;
     }
     Ok(())
+}
+
+fn with_standbys(stage: &Stage) -> Result<()> {
+    let (cluster, _) = strict_with_standbys(stage, Plan::in_namespaces, "")?;
+    let (network, two) = (cluster.network()?, cluster.node(2)?);
+    let primaries = [cluster.node(1)?, two, cluster.node(3)?];
+    let lock = |node: &Node| format!("SELECT pg_try_advisory_xact_lock({})", node.number);
+    let heal = |what: &str| {
+        network.heal()?;
+        let healed_at = Instant::now();
+        primaries
+            .iter()
+            .try_for_each(|node| node.eventually(NOT_REPLICATING, "0"))?;
+        require_within(stage, what, healed_at, RECOVERY_TIME)
+    };
+    for member in [1, 4, 5] {
+        network.cut(member, 2, Direction::BothWays)?;
+        network.cut(member, 3, Direction::BothWays)?;
+    }
+    let cut_at = Instant::now();
+    two.expect(&lock(two), "t")?;
+    require_within(stage, "lock without a group of three", cut_at, LOCK_TIME)?;
+    wait::let_run(Duration::from_secs(9))?;
+    heal("streams of a group of three")?;
+
+    // The connections that n2 opens still work, so each group has a majority.
+    network.block_port(2, two.port)?;
+    let cut_at = Instant::now();
+    primaries
+        .iter()
+        .try_for_each(|node| node.expect(&lock(node), "t"))?;
+    require_within(stage, "locks beside a blocked port", cut_at, LOCK_TIME)?;
+    two.expect(NOT_REPLICATING, "0")?;
+    heal("streams from a blocked port")
 }
 
 fn busy_group(stage: &Stage) -> Result<()> {
