@@ -19,7 +19,7 @@ use super::deadlock::{Awaited, DeadlockCheck};
 use super::{redirect, require_automatic};
 use crate::guc;
 use crate::logical::ddl::privileged;
-use crate::logical::group_link::GroupLink;
+use crate::logical::group_link::{GroupLink, name_silent_groups};
 use crate::logical::wait::position;
 use crate::node::identity;
 use crate::pg::advisory::AdvisoryLock;
@@ -194,7 +194,8 @@ fn lacks_changes(group: &GroupLink) -> Report {
         Some(silence) => error
             .more_detail(&silence)
             .hint("See last_error in ha.status_subscriptions, and check the network between these groups."),
-        None => error.hint("See ha.status_subscriptions."),
+        // Its stream may be waiting for the writes of a third group.
+        None => name_silent_groups(error.hint("See ha.status_subscriptions.")),
     }
 }
 
