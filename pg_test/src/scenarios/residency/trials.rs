@@ -98,7 +98,20 @@ fn slow_checks(stage: &Stage) -> Result<()> {
           WHERE contype IN ('c', 'f') AND (conrelid = 'own.notes'::regclass OR contypid = 'amount'::regtype)",
         "4 | t",
     )?;
-    us.rejects("INSERT INTO own.notes VALUES (NULL)", &["23502"], &["id"])?;
+    us.expect(
+        "SELECT attname FROM pg_attribute WHERE attrelid = 'own.notes'::regclass AND attnum > 0 AND attnotnull",
+        "id",
+    )?;
+    // The trial is in the applier's lock group, and so cannot lead one of parallel workers.
+    run(
+        &cluster,
+        1,
+        "CREATE FUNCTION is_serial() RETURNS bool LANGUAGE plpgsql SET max_parallel_workers_per_gather = 2
+            SET parallel_setup_cost = 0 SET parallel_tuple_cost = 0 SET min_parallel_table_scan_size = 0
+            AS $$ DECLARE plan text; BEGIN EXECUTE 'EXPLAIN TABLE public.keys' INTO plan; RETURN plan !~ 'Gather'; END $$;
+         ALTER TABLE own.notes ADD CONSTRAINT serial CHECK (is_serial()); ALTER TABLE own.notes DROP CONSTRAINT serial",
+    )?;
+    eu.expect("SELECT is_serial()", "f")?;
 
     interruptions(&cluster)?;
 
