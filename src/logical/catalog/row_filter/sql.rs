@@ -133,7 +133,8 @@ impl Call {
                     Code::ERRCODE_DATATYPE_MISMATCH,
                     "record does not match the row filter",
                 )
-                .detail("It must have the columns that the filter reads, in the order of their first use."));
+                .detail("It must have the columns that the filter reads, in the order of their first use.")
+                .hint("Use the call that ha.filter_condition() returns."));
             }
             let mut tuple = pg_sys::HeapTupleData {
                 t_len: pgrx::varsize_any(header.cast()) as u32,
