@@ -95,7 +95,7 @@ const JOBS: &[Job] = &[
     Job::Sql(
         "SELECT pg_truncate_visibility_map(oid), pg_prewarm(oid), pgstattuple(oid::regclass) FROM pg_class WHERE relkind = 'r'",
     ),
-    Job::Tool("vacuumdb --full --jobs=2"),
+    Job::Tool("vacuumdb --full"),
     Job::Tool("reindexdb --concurrently --schema=ha"),
     Job::Tool("clusterdb"),
     Job::Tool("pg_amcheck --heapallindexed --parent-check"),
