@@ -127,6 +127,12 @@ pub(crate) fn is_ordinary() -> bool {
     unsafe { pg_sys::IsPostmasterEnvironment && !pg_sys::IsBinaryUpgrade }
 }
 
+/// Whether pg_upgrade has started the server.
+pub(crate) fn is_upgrading() -> bool {
+    // SAFETY: a plain global of this process.
+    unsafe { pg_sys::IsBinaryUpgrade }
+}
+
 /// Whether this is a client backend or a background worker, rather than one of the server's own processes.
 pub(crate) fn runs_user_work() -> bool {
     // SAFETY: a variable set when the process started.

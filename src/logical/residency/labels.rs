@@ -57,7 +57,7 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
 
 fn update_changed() {
     let changed = CHANGED.take();
-    if !changed.is_empty() && server::is_ordinary() && !server::runs_extension_script() {
+    if !changed.is_empty() && !server::is_upgrading() && !server::runs_extension_script() {
         session::next_command();
         changed.into_iter().for_each(residency_labels::update);
     }
@@ -70,7 +70,7 @@ fn run(statement: &pg_sys::SecLabelStmt) -> SqlResult<()> {
     };
     let text = security_label::text_of(statement);
     // A dump has the labels of schemas before the extension, which then adopts them. pg_upgrade brings the rules too.
-    if !server::has_extension() || !server::is_ordinary() {
+    if !server::has_extension() || server::is_upgrading() {
         let object = lock(pg_sys::ShareUpdateExclusiveLock)?;
         text.as_deref().map(|text| parse(object, text)).transpose()?;
         object.set(PROVIDER, text.as_deref());
