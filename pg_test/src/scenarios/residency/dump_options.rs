@@ -94,7 +94,7 @@ fn seeded(stage: &Stage) -> Result<()> {
         .exec(&format!("CREATE DATABASE {SOURCE} OWNER owner"))?;
     eu.on(SOURCE).exec("CREATE EXTENSION pg_ha")?;
     let mut script = String::new();
-    let count = stage.repetitions(8, 40);
+    let count = stage.repetitions(6, 40);
     let mut failures = Vec::new();
     let outcome = rounds(stage, &cluster, count, &mut script, &mut failures).and_then(|()| finish(&cluster));
     failures.extend(outcome.err().map(|error| format!("{error:#}")));

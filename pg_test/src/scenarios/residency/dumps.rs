@@ -186,12 +186,27 @@ fn dumps(stage: &Stage) -> Result<()> {
         eu.expect("SELECT email = mark() FROM users", "t")?;
     }
 
+    // In one transaction, other groups cannot check shared rows that refer to a table with private data.
+    let whole = Archive::of(&cluster, &cluster.database, &["--no-owner"])?;
+    run(
+        &cluster,
+        1,
+        "CREATE TABLE orders (id int REFERENCES accounts); INSERT INTO orders VALUES (1)",
+    )?;
+    let referring = Archive::of(&cluster, &cluster.database, &["--no-acl"])?;
+    eu.exec(&format!("DROP TABLE orders; {DROP_ALL}"))?;
+    referring.restore("--single-transaction", &["a constraint on private rows"])?;
+    whole.restore("--single-transaction", &[])?;
+    is_restored(&cluster)?;
+
     // The steps of the manual, for a dump of 0.4.0.
     eu.on("postgres").exec("CREATE DATABASE old")?;
     eu.on("old")
         .exec(&format!("CREATE EXTENSION pg_ha VERSION '0.4.0'; {SCHEMA}"))?;
     eu.on("old").expect("TABLE pg_seclabel", "(no rows)")?;
-    let old = Archive::of(&cluster, "old", &[])?;
+    eu.on("old")
+        .exec("CREATE TABLE omitted (); SELECT ha.table_set_residency('omitted', 'local')")?;
+    let old = Archive::of(&cluster, "old", &["--exclude-table=omitted"])?;
     eu.exec(DROP_ALL)?;
     let manual = include_str!("../../../../docs/guides/residency-dumps.md");
     for options in manual.lines().filter_map(|line| {
