@@ -106,7 +106,7 @@ const INDEXES: &str =
                         WHERE relnamespace = 'public'::regnamespace AND NOT indisprimary AND indisvalid";
 
 /// A pair whose second group has the job of each case pending, until the second result is released.
-fn fall_behind(stage: &Stage) -> Result<(Arc<Cluster>, Armed)> {
+fn fall_behind(stage: &Stage, points: &Points) -> Result<(Arc<Cluster>, Armed)> {
     let mut schema = format!("{SLOW}; CREATE ROLE app; GRANT CREATE ON SCHEMA public TO app; SET ROLE app;");
     for case in CASES {
         let create = format!(
@@ -115,7 +115,6 @@ fn fall_behind(stage: &Stage) -> Result<(Arc<Cluster>, Armed)> {
         );
         schema.push_str(&create.replace('@', case.table));
     }
-    let points = Points::new(stage, "n2")?;
     let cluster = three(
         stage,
         points.attach(Plan::nodes(2), 2),
@@ -137,7 +136,8 @@ fn fall_behind(stage: &Stage) -> Result<(Arc<Cluster>, Armed)> {
 }
 
 fn beside_jobs(stage: &Stage, origin: usize) -> Result<()> {
-    let (cluster, pause) = fall_behind(stage)?;
+    let points = Points::new(stage, "n2")?;
+    let (cluster, pause) = fall_behind(stage, &points)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     // Neither the statements nor the rows may wait for these.
     let report = open_transaction(two, "TABLE copied; TABLE unrelated; TABLE unfit")?;
@@ -151,6 +151,8 @@ fn beside_jobs(stage: &Stage, origin: usize) -> Result<()> {
     }
     one.exec("INSERT INTO unfit VALUES (1, 0)")?;
     two.eventually("SELECT count(*) FROM unfit", "1")?;
+    let untouched = "SELECT string_agg(relation::text, ' ' ORDER BY ddl_id) FROM ha.ddl_jobs WHERE relation <> 'truncated'::regclass";
+    two.expect(untouched, "copied unfit unrelated")?;
     drop(report);
     pause.release();
     two.eventually("SELECT count(*) FROM pg_class WHERE relname ~ '^ha_dropped'", "0")?;
