@@ -232,23 +232,37 @@ impl Sequence {
         )
     }
 
-    /// `from`, moved past the values that its columns hold; with `share`, past those of this share.
+    /// `from`, moved past all values that its columns hold.
+    pub(super) fn past_all_rows(&self, from: Position) -> Result<Position, Error> {
+        self.past_values(&self.columns()?, from, None, self.end())
+    }
+
+    /// `from`, moved past the values in its columns that are no placeholders; with `share`, past those of this share.
     pub(super) fn past_rows(&self, from: Position, share: Option<Share>) -> Result<Position, Error> {
-        self.past_values(&self.columns()?, from, share, self.end())
+        self.past_plausible(&self.columns()?, from, share, &[])
     }
 
-    /// Like [`Self::past_rows`], for the values that a group may have drawn. See [`last_plausible`].
-    pub(super) fn past_drawn_rows(&self, from: Position, share: Option<Share>) -> Result<Position, Error> {
-        let columns = self.columns()?;
-        let last = last_plausible(from.value, self.end_in(&columns), &[]);
-        self.past_values(&columns, from, share, last)
-    }
-
-    /// Like [`Self::past_drawn_rows`], for those of its columns that are keys. This scans no table.
+    /// Like [`Self::past_rows`], for those of its columns that are keys. This scans no table.
     pub(super) fn past_keys(&self, from: Position, placeholders: &[i64]) -> Result<Position, Error> {
-        let columns = self.find_columns(true)?;
-        let last = last_plausible(from.value, self.end_in(&columns), placeholders);
-        self.past_values(&columns, from, None, last)
+        self.past_plausible(&self.find_columns(true)?, from, None, placeholders)
+    }
+
+    /// Passes the values up to [`last_plausible`], for as long as that finds any. So only a wide gap stops it.
+    fn past_plausible(
+        &self,
+        columns: &[Column],
+        mut from: Position,
+        share: Option<Share>,
+        placeholders: &[i64],
+    ) -> Result<Position, Error> {
+        loop {
+            let last = last_plausible(from.value, self.end_in(columns), placeholders);
+            let to = self.past_values(columns, from, share, last)?;
+            if to.value == from.value {
+                return Ok(to);
+            }
+            from = to;
+        }
     }
 
     /// The nearest and the furthest value beyond `from` in each of its columns that is a key. This scans no table.

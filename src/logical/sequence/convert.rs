@@ -425,7 +425,7 @@ pub(crate) fn join(peers: &mut [&mut Peer]) -> SqlResult<()> {
             // The rows may come from a group that had this slot before.
             let recorded = std::mem::replace(&mut found.series, change.series);
             let floor = found.position()?.furthest(change.floor, found.increment);
-            let floor = found.past_drawn_rows(floor, found.share(&slot))?;
+            let floor = found.past_rows(floor, found.share(&slot))?;
             found.series = recorded;
             apply(&found, change.series, floor, &slot)?;
         }

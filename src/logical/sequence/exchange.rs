@@ -53,7 +53,7 @@ impl State {
         let position = sequence.position()?;
         Ok(State {
             position: if with_rows {
-                sequence.past_rows(position, None)?
+                sequence.past_all_rows(position)?
             } else {
                 position
             },

@@ -132,6 +132,14 @@ fn sequences(stage: &Stage) -> Result<()> {
     node.expect("SELECT setval('loaded', 5)", "17")?;
     node.exec("CREATE SEQUENCE later; CREATE TABLE new (id int PRIMARY KEY DEFAULT nextval('later'))")?;
     node.exec("INSERT INTO new VALUES (DEFAULT), (2147483647)")?;
+    node.expect(
+        "SELECT setval('falling_id_seq', -10), nextval('falling_id_seq')",
+        "-49 | -97",
+    )?;
+    // Rows without a gap are passed however far they reach.
+    node.exec("CREATE TABLE dense (id smallserial PRIMARY KEY)")?;
+    node.exec("INSERT INTO dense SELECT generate_series(1, 30000)")?;
+    node.expect("SELECT setval('dense_id_seq', 1)", "29985")?;
     node.exec(DISSOLVE)?;
     node.expect(
         "SELECT nextval('highest_id_seq'), nextval('loaded'), nextval('later'), nextval('wide')",

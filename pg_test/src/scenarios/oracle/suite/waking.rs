@@ -23,7 +23,7 @@ pub(super) fn wake_and_dissolve(stage: &Stage) -> Result<()> {
     node.exec("CREATE EXTENSION pg_ha")?;
     cluster.create_node(node)?;
     node.exec("SELECT ha.ddl_start_at(0, 'dormant')")?;
-    // The suite uses some sequences up. The dry run names them, and its advice is followed.
+    // The dry run names the sequences that the suite has used up, if any, and its advice is followed.
     let blocks = node.rows("SELECT object FROM ha.explain_join() WHERE effect = 'blocks'")?;
     for sequence in blocks.iter().flatten().flatten() {
         node.exec(&format!(
