@@ -19,7 +19,7 @@ use pg_ha_replication::consistency::succession::{Choice, Succession};
 use pg_ha_replication::consistency::token::GroupId;
 
 use self::leases::Lessor;
-use self::observe::{Catalog, Row};
+use self::observe::{Appliers, Catalog, Row};
 use super::deadlock;
 use crate::logical::catalog::tokens::{self as catalog, TokenRequest};
 use crate::logical::catalog::{ddl_locks, write_sets};
@@ -60,6 +60,7 @@ struct Worker {
     freezer_since: Option<Instant>,
     lessor: Lessor,
     followers: Followers,
+    appliers: Appliers,
 }
 
 pub(crate) fn run() {
@@ -84,6 +85,7 @@ pub(crate) fn run() {
         freezer_since: None,
         lessor: Lessor::default(),
         followers: Followers::default(),
+        appliers: Appliers::default(),
     };
     let mut last_logged = LastLogged::default();
     loop {
@@ -138,6 +140,7 @@ impl Worker {
                 entry.insert(Kept::default());
             }
         }
+        self.appliers.observe(&catalog, boottime::now_ms());
         self.followers.observe(catalog.reports(), boottime::now_ms());
         next = next.min(self.lessor.step(
             &self.shared.leases,
@@ -210,7 +213,7 @@ impl Worker {
         for pid in &slot.held_back {
             pid.store(held_back.next().copied().unwrap_or(0), Release);
         }
-        let blocked_by = catalog.blocked_by(row, &facts, &self.followers, long_writers);
+        let blocked_by = catalog.blocked_by(row, &facts, &self.followers, &self.appliers, long_writers);
         slot.blocked_by.write(|text| text.set(&blocked_by));
 
         // After the write set is open, so that waiting sessions need not wait for this flush.

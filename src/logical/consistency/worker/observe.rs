@@ -1,5 +1,6 @@
 //! What the token worker knows: the write sets as last read, and the state of the streams.
 
+use std::collections::HashMap;
 use std::sync::atomic::Ordering::Acquire;
 
 use pg_ha_model::Millis;
@@ -45,6 +46,25 @@ pub(super) struct Catalog {
     name: String,
     others: Vec<Group>,
     pub(super) can_lose_commits: bool,
+}
+
+/// The progress of this group's appliers: each one's position, and when it was last seen to move or to be idle.
+#[derive(Default)]
+pub(super) struct Appliers(HashMap<GroupId, (u64, u64)>);
+
+impl Appliers {
+    pub(super) fn observe(&mut self, catalog: &Catalog, now: u64) {
+        for (group, stream) in catalog.running_streams() {
+            let (applied, known) = (stream.applied_lsn.load(Acquire), self.0.entry(group).or_default());
+            if applied != known.0 || applied >= stream.received_lsn.load(Acquire) {
+                *known = (applied, now);
+            }
+        }
+    }
+
+    fn is_stuck(&self, group: GroupId, now: u64) -> bool {
+        self.0.get(&group).is_some_and(|(_, at)| now >= at + MAX_PAUSE.0)
+    }
 }
 
 impl Row {
@@ -168,7 +188,7 @@ impl Catalog {
         let (giver, now) = (row.token.giver, boottime::now_ms());
         self.group(giver).and_then(Group::stream).is_some_and(|stream| {
             stream.peer.unheard.read(|unheard| unheard.contains(group))
-                && asks_for_leases(stream, now)
+                && now < stream.peer.lease_request.read(|last| last.heard_at) + HONOURED_FOR.0
                 && followers.advances(giver, now)
         })
     }
@@ -233,6 +253,7 @@ impl Catalog {
         row: &Row,
         facts: &Facts,
         followers: &Followers,
+        appliers: &Appliers,
         long_writers: &[i32],
     ) -> String {
         const ASYNC: &str = "this group's sync policy to be other than async";
@@ -261,12 +282,19 @@ impl Catalog {
             _ if !facts.is_awaited => String::new(),
             _ if self.can_lose_commits => ASYNC.to_owned(),
             None => "ha.node_part() to recover the token of a parted group".to_owned(),
-            Some(holder) => self.obstacle_towards(holder, row, facts, followers),
+            Some(holder) => self.obstacle_towards(holder, row, facts, followers, appliers),
         }
     }
 
     /// What keeps the token of another group from coming here.
-    fn obstacle_towards(&self, holder: &Group, row: &Row, facts: &Facts, followers: &Followers) -> String {
+    fn obstacle_towards(
+        &self,
+        holder: &Group,
+        row: &Row,
+        facts: &Facts,
+        followers: &Followers,
+        appliers: &Appliers,
+    ) -> String {
         let inbound = |group: &Group| {
             format!(
                 "group \"{}\", from which no changes arrive {}",
@@ -297,7 +325,7 @@ impl Catalog {
             }
             _ if !holder.is_heard() => inbound(holder),
             // Its reports may only be waiting in this group's queue.
-            _ if followers.has_stalled(holder.id, facts.now) && is_applied(stream, facts.now) => {
+            _ if followers.has_stalled(holder.id, facts.now) && !appliers.is_stuck(holder.id, facts.now) => {
                 outbound(holder)
             }
             Some(giver)
@@ -310,15 +338,6 @@ impl Catalog {
             _ => format!("group \"{}\"", holder.name),
         }
     }
-}
-
-/// Whether the applier is idle, or has just processed a request for leases.
-fn is_applied(stream: &Subscription, now: u64) -> bool {
-    asks_for_leases(stream, now) || stream.applied_lsn.load(Acquire) >= stream.received_lsn.load(Acquire)
-}
-
-fn asks_for_leases(stream: &Subscription, now: u64) -> bool {
-    now < stream.peer.lease_request.read(|last| last.heard_at) + HONOURED_FOR.0
 }
 
 fn link(from: &str, to: &str) -> String {
