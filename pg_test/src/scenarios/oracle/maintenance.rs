@@ -88,9 +88,10 @@ const JOBS: &[Job] = &[
          CLUSTER pg_class USING pg_class_oid_index
          CLUSTER",
     ),
+    // Before the moves: PostgreSQL forgets that a partitioned table depends on its owner when it returns to pg_default.
+    Job::Sql("REASSIGN OWNED BY owner TO heir\nDROP OWNED BY owner\nDROP ROLE owner"),
     Job::Sql(TO_OTHER),
     Job::Sql(TO_DEFAULT),
-    Job::Sql("REASSIGN OWNED BY owner TO heir\nDROP OWNED BY owner\nDROP ROLE owner"),
     Job::Sql("ALTER DATABASE demo REFRESH COLLATION VERSION\nALTER TYPE mood RENAME TO temper"),
     Job::Sql(
         "SELECT pg_truncate_visibility_map(oid), pg_prewarm(oid), pgstattuple(oid::regclass) FROM pg_class WHERE relkind = 'r'",
@@ -293,7 +294,7 @@ fn paused(stage: &Stage) -> Result<()> {
 
     // The jobs that are DDL also run as such, right behind a backlog.
     let statements = format!(
-        "{TO_OTHER}\n{TO_DEFAULT}\nREASSIGN OWNED BY heir TO postgres\nALTER TYPE temper RENAME TO mood"
+        "REASSIGN OWNED BY heir TO postgres\n{TO_OTHER}\n{TO_DEFAULT}\nALTER TYPE temper RENAME TO mood"
     );
     for (step, statement) in (2 * JOBS.len() + 1..).zip(statements.lines()) {
         site.write(step)?;
