@@ -98,14 +98,13 @@ fn check(table: Oid) -> SqlResult<()> {
             .into_iter()
             .any(|it| residency::effective(it).is_partial())
     };
-    if private::is_committed()
-        || COMPLETES_TABLE.get()
-        || !is_partial()
-        || is_restore && !super::has_other_groups()?
-    {
+    if private::is_committed() || !is_partial() || is_restore && !super::has_other_groups()? {
         return Ok(());
     }
-    checks::require_valid(table)
+    match COMPLETES_TABLE.get() {
+        true => super::restore::check_incomplete(table),
+        false => checks::require_valid(table),
+    }
 }
 
 fn drop_objects() -> Step {

@@ -12,7 +12,7 @@ use pgrx::pg_sys::{self, AlterTableType as Command, Oid};
 use super::{Purpose, drops};
 use crate::logical::catalog::membership;
 use crate::logical::catalog::residency::{self, Share};
-use crate::logical::ddl::{private, privileged};
+use crate::logical::ddl::{self, private, privileged};
 use crate::logical::repset::private_columns;
 use crate::pg::error::{Report, SqlResult, or_raise, sentence};
 use crate::pg::permissions::Access;
@@ -245,7 +245,21 @@ fn require_loadable(table: Oid) -> SqlResult<()> {
     }
     drops::require_rule(table)?;
     // `pg_restore --table` leaves out the defaults that come from sequences.
-    match residency::by_rule(table).columns {
+    require_defaults(table)
+}
+
+/// The check after [`completes_table`]. Defaults come in the session that creates a table, and keys perhaps in another.
+pub(super) fn check_incomplete(table: Oid) -> SqlResult<()> {
+    if ddl::is_replaying() || PROGRESS.with_borrow(|progress| progress.created.contains(&table)) {
+        return Ok(());
+    }
+    residency::family(table)
+        .into_iter()
+        .try_for_each(require_defaults)
+}
+
+fn require_defaults(table: Oid) -> SqlResult<()> {
+    match residency::effective(table).columns {
         Some(sent) => private_columns::require_defaults(table, &sent),
         None => Ok(()),
     }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Result, ensure};
 use testkit::command;
 
-use super::support::{finish, one_region, run, two_regions, warns};
+use super::support::{finish, one_region, refuses, run, two_regions, warns};
 use crate::harness::cluster::Cluster;
 use crate::harness::node::Stop;
 use crate::runner::scenario::{Scenario, Stage};
@@ -167,6 +167,10 @@ fn dumps(stage: &Stage) -> Result<()> {
     )?;
     let archive = Archive::of(&cluster, &cluster.database, &[])?;
     let inserts = Archive::of(&cluster, &cluster.database, &["--inserts"])?;
+
+    // A script with the settings of a dump cannot break the rule of a table that is in use.
+    let script = "SET check_function_bodies = off; SET row_security = off; ALTER TABLE accounts ALTER email SET NOT NULL";
+    refuses(eu, script, "42P10", "without its private columns")?;
 
     // The table has become private since the dump.
     run(&cluster, 2, "SELECT ha.table_set_residency('kept', 'local')")?;
