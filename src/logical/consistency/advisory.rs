@@ -9,6 +9,7 @@ mod queue;
 pub(crate) mod serve;
 
 use std::cell::Cell;
+use std::sync::atomic::Ordering::Acquire;
 use std::time::{Duration, Instant};
 
 use pgrx::PgSqlErrorCode as Code;
@@ -262,6 +263,16 @@ impl Attempt {
         // A session of a minority must not be in the way of the others.
         if lost.len() > groups.len() / 2 {
             return Ok(Some(unreachable(false, &lost)));
+        }
+        // Nor must one that could not apply a marker, because that stream waits for the writes of a third group.
+        let waits = |group: &&GroupLink| {
+            !group.is_unreachable()
+                && group
+                    .stream()
+                    .is_some_and(|stream| stream.peer.awaits_move.load(Acquire))
+        };
+        if let Some(group) = groups.iter().find(waits) {
+            return Ok(Some(Outcome::Unreachable(lacks_changes(group))));
         }
         let mut order: Vec<Option<&GroupLink>> = groups.iter().map(Some).collect();
         order.insert(groups.iter().filter(|group| group.id < here).count(), None);

@@ -180,6 +180,12 @@ fn one_link(stage: &Stage) -> Result<()> {
         let found = oracle::current(&cluster, node)?;
         ensure!(found == status, "/current of {} gives {found}", node.name);
     }
+    let lock = "SELECT pg_try_advisory_xact_lock(7)";
+    let refused = Pending::start(app(three)?, lock);
+    wait::holds("n3 keeps no lock from n1", Duration::from_secs(2), || {
+        one.expect(lock, "t")
+    })?;
+    refused.expect("55P03")?;
     doctors_agree(&cluster, &cut, "n1")?;
     two.expect(BUMP, "4")?;
     doctors_agree(&cluster, &cut, "n2")?;
