@@ -140,6 +140,7 @@ fn sequences(stage: &Stage) -> Result<()> {
     node.exec("CREATE TABLE dense (id smallserial PRIMARY KEY)")?;
     node.exec("INSERT INTO dense SELECT generate_series(1, 30000)")?;
     node.expect("SELECT setval('dense_id_seq', 1)", "29985")?;
+    node.exec("DROP TABLE dense")?;
     node.exec(DISSOLVE)?;
     node.expect(
         "SELECT nextval('highest_id_seq'), nextval('loaded'), nextval('later'), nextval('wide')",
