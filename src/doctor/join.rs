@@ -69,13 +69,30 @@ fn half_awake() -> SqlResult<Option<Check>> {
             "returning to dormant after a join that did not finish",
             "That waits for long transactions. ha.cluster_dissolve() names the one that is in the way.",
         )
-    } else if state() == State::Waking && joins::all()?.is_empty() {
+    } else if state() != State::Waking {
+        return Ok(None);
+    } else if joins::all()?.is_empty() {
         (
             "waking",
             "Unless a call is still at work, finish with ha.cluster_create(), or go back with ha.cluster_dissolve().",
         )
     } else {
-        return Ok(None);
+        (
+            "waking for a join",
+            "That waits for long transactions that have written to a table or run DDL.",
+        )
+    };
+    let oldest: Vec<i32> = read(
+        "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND backend_xid IS NOT NULL \
+            AND xact_start < now() - interval '1 s' ORDER BY xact_start LIMIT 1",
+        &[],
+        |row| row.get(1),
+    )?;
+    let found = match oldest.first() {
+        Some(process) => {
+            format!("{found}; the oldest transaction that has written is that of process {process}")
+        }
+        None => found.to_owned(),
     };
     Ok(Some(Check::new(
         "multi-master: state",

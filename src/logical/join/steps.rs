@@ -363,6 +363,22 @@ pub(super) fn reachable(attempt: &Attempt) -> (Vec<GroupConnection>, SqlResult<(
     (members, error.map_or(Ok(()), |(_, error)| Err(error)))
 }
 
+/// The error if the source has ended the join. Any other failure is then a consequence of that.
+pub(super) fn end_of_join(attempt: &Attempt) -> Option<Report> {
+    let step = attempt.state.step;
+    if !step.is_joining() || step == Step::Queue {
+        return None;
+    }
+    let source = bgworker::catch(|| attempt.connect(attempt.source_name()))
+        .ok()?
+        .ok()?;
+    source
+        .about
+        .require_turn(&attempt.local.node_name)
+        .err()
+        .map(Report::from)
+}
+
 /// Goes back to an earlier step if a failover has lost a slot before the standbys had copied it.
 pub(super) fn recover_lost_slots(attempt: &Attempt) -> SqlResult<()> {
     if !matches!(attempt.state.step, Step::Copy | Step::CatchUp | Step::Verify) {

@@ -156,7 +156,8 @@ pub(crate) fn run() {
         let is_repeated = last_step.replace(step) == Some(step);
         let outcome = bgworker::catch(|| perform(&attempt))
             .map_err(Report::from)
-            .flatten();
+            .flatten()
+            .map_err(|error| steps::end_of_join(&attempt).unwrap_or(error));
         // If this cannot be written, the server is fenced, and the next attempt says so.
         let record = |error: Option<&Report>, failed| {
             drop(transaction(|| Ok(join_state::set_error(step, error, failed)?)));

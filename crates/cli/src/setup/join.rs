@@ -115,6 +115,11 @@ pub(crate) fn wait_for_join(connection: &Connection) -> Result<()> {
                 .hint("Join with a new data directory. To use this one on its own, call ha.node_accept_writes()."));
         }
         let error = row.text("last_error");
+        if error.contains("has ended the join") {
+            return Err(Error::new("the cluster has ended the join")
+                .detail(error)
+                .hint("Run SELECT ha.node_join_cancel() on this server, and then this command again."));
+        }
         let retrying = row.text("state") == "failed" && started.elapsed() < RETRY_TIME;
         if !retrying && !["waiting", "joining"].contains(&row.text("state")) {
             return Err(Error::new(format!(

@@ -194,6 +194,12 @@ fn canceled_while_waking(stage: &Stage) -> Result<()> {
         open.exec(&format!("BEGIN; {statement}"))?;
         new.exec(&call(&cluster, 2, 1)?)?;
         source.eventually(STATE, "waking")?;
+        if statement.starts_with("CREATE") {
+            let process = open.number("SELECT pg_backend_pid()")?;
+            let named =
+                format!("SELECT count(*) FROM ha.doctor() WHERE found ~ '^waking.* process {process}$'");
+            source.eventually(&named, "1")?;
+        }
         new.expect(CANCEL, "t")?;
         source.expect(STATE, "dormant")?;
         open.exec("ROLLBACK")?;
