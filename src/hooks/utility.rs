@@ -44,6 +44,7 @@ const FEATURES: &[Feature] = &[
     ddl::shared_objects::before_utility,
     ddl::uncaptured::before_utility,
     ddl::capture::before_utility,
+    admission::before_captured_ddl,
     fills::before_utility,
     follow::before_utility,
     ddl::extension::before_utility,

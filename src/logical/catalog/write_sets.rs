@@ -37,6 +37,10 @@ pub(crate) struct WriteSet {
 }
 
 impl WriteSet {
+    pub(crate) fn covers_database(&self) -> bool {
+        self.covers_database
+    }
+
     pub(crate) fn lock(&self) -> NamedLock {
         lock_of(self.slot)
     }

@@ -157,6 +157,14 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     None
 }
 
+/// The feature of the utility hook that follows the capture of DDL.
+pub(crate) fn before_captured_ddl(_: &mut Statement) -> Option<AfterStep> {
+    if guc::refuses_stale_reads() && ddl::lock::is_due() && applies() && stale_reads::apply() {
+        or_raise(stale_reads::before_ddl());
+    }
+    None
+}
+
 /// Admits `COPY FROM`, and checks the lease of `COPY TO`. The server has taken the statement's snapshot before the wait,
 /// and defaults, checks and triggers read with it.
 fn before_copy(copy: &pg_sys::CopyStmt) -> SqlResult<Option<AfterStep>> {

@@ -4,7 +4,7 @@
 //! since the statement began. Otherwise the read waits for a lease and takes a new snapshot. If it must keep
 //! its snapshot, that is compared with what has been applied.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ use crate::logical::catalog::write_sets::{self, WriteSet};
 use crate::logical::catalog::{applied_tables, tokens as catalog};
 use crate::node::identity;
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::{compat, latch, lock, server, session, snapshot, spi};
+use crate::pg::{compat, latch, lock, relation, server, session, snapshot, spi};
 use crate::shmem::tokens;
 
 /// The longest wait for a lease. A healthy group asks for one twice a second.
@@ -26,6 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 thread_local! {
     /// A [`start_time`], and the write sets whose lease was seen to have held since then.
     static COVERED: RefCell<(i64, Vec<i64>)> = const { RefCell::new((0, Vec::new())) };
+    /// The start time of the last transaction that has passed [`before_ddl`].
+    static DDL_CHECKED_IN: Cell<i64> = const { Cell::new(0) };
 }
 
 /// Whether the setting applies to the current statement of a session. A walsender runs those of a table copy, which its
@@ -56,6 +58,31 @@ fn has_lease(set: &WriteSet) -> bool {
     set.lock().is_shared_here() || write_sets::is_new(set) || has_lease_since(set, i64::MAX)
 }
 
+/// The write set whose lease says that this group has all DDL.
+fn of_database() -> Option<Rc<WriteSet>> {
+    write_sets::all()
+        .iter()
+        .find(|set| set.covers_database())
+        .cloned()
+}
+
+/// The write set whose lease a read needs. A materialized view is refreshed by DDL.
+fn lease_for(table: Oid) -> Option<Rc<WriteSet>> {
+    write_sets::of(table).or_else(|| (relation::kind(table) == 'm').then(of_database).flatten())
+}
+
+/// A transaction begins to change the schema. Without a lease, its commit would not wait for the holder of the token, which
+/// would go on reading and writing with the old schema. Later statements are not checked, since the transaction's own locks
+/// can hold up the renewals.
+pub(super) fn before_ddl() -> SqlResult<()> {
+    let began = session::start_times().0;
+    if DDL_CHECKED_IN.get() != began && identity::here()?.is_some() {
+        of_database().map_or(Ok(()), |set| wait(&set))?;
+        DDL_CHECKED_IN.set(began);
+    }
+    Ok(())
+}
+
 /// Waits for the leases of these tables. Returns the write sets for which the snapshot must be replaced, or pass
 /// [`verify`].
 pub(super) fn await_leases(tables: &[Oid]) -> SqlResult<Vec<Rc<WriteSet>>> {
@@ -72,7 +99,7 @@ pub(super) fn await_leases(tables: &[Oid]) -> SqlResult<Vec<Rc<WriteSet>>> {
         covered.clone()
     });
     let mut unverified: Vec<Rc<WriteSet>> = Vec::new();
-    for set in tables.iter().filter_map(|table| write_sets::of(*table)) {
+    for set in tables.iter().filter_map(|table| lease_for(*table)) {
         let is_covered = covered.contains(&set.id);
         // A transaction with one snapshot does not promise to see later commits.
         if is_covered && snapshot::is_per_transaction() || unverified.contains(&set) {
@@ -110,7 +137,7 @@ pub(super) fn verify(sets: &[Rc<WriteSet>], tables: &[Oid], lacks: impl Fn(u32) 
     for set in sets {
         let of_set = tables
             .iter()
-            .filter(|table| write_sets::of(**table).as_ref() == Some(set));
+            .filter(|table| lease_for(**table).as_ref() == Some(set));
         let classes = of_set.fold(0, |classes, table| classes | applied_tables::class_of(*table));
         if applied_tables::any(classes, &lacks) {
             return Err(outdated_snapshot(set));
@@ -130,7 +157,7 @@ fn no_lease(set: &WriteSet) -> Report {
         "This group may lack acknowledged commits, and \"ha.stale_reads\" is \"error\".{}",
         holder.unwrap_or_default()
     ))
-    .hint("Retry on another group, or run ha.doctor() here. To read anyway, set \"ha.stale_reads\" to \"allow\".")
+    .hint("Retry on another group. An administrator can find the cause with ha.doctor(). To read anyway, set \"ha.stale_reads\" to \"allow\".")
 }
 
 fn outdated_snapshot(set: &WriteSet) -> Report {

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use super::history::{BUMP, READ};
 use super::support::{CURRENT, HOLDER, Pending, STRICT, TROUBLE, WAITING, app, expect, fails, synchronous};
 use crate::harness::cluster::Plan;
-use crate::harness::node::Node;
+use crate::harness::node::{Node, Stop};
 use crate::harness::sql::Session;
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{disable, enable};
@@ -16,6 +16,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "stale_reads_error",
         "with ha.stale_reads = error, a group without a lease answers a read, or a current one refuses it",
         refused,
+    )
+    .full_only(),
+    Scenario::new(
+        "stale_reads_ddl",
+        "a majority changes the schema while the holder of the token is cut off and goes on with the old one",
+        ddl_needs_lease,
     )
     .full_only(),
     Scenario::new(
@@ -36,6 +42,7 @@ const SCHEMA: &str = "
     CREATE TABLE counter (id int PRIMARY KEY, n int); INSERT INTO counter VALUES (1, 0);
     CREATE FUNCTION counted() RETURNS int STABLE LANGUAGE plpgsql AS $$ BEGIN RETURN (SELECT n FROM public.counter); END $$;
     CREATE VIEW shown AS SELECT n FROM counter;
+    CREATE MATERIALIZED VIEW stored AS TABLE counter;
     CREATE TABLE priced (id int PRIMARY KEY, n int DEFAULT counted());
     CREATE TABLE log (id serial PRIMARY KEY, n int); SELECT ha.table_set_consistency('log', 'eventual')";
 
@@ -68,6 +75,7 @@ fn refused(stage: &Stage) -> Result<()> {
     for statement in [
         "EXECUTE prepared",
         "TABLE shown",
+        "TABLE stored",
         "SELECT counted()",
         "COPY counter TO STDOUT",
         "COPY (TABLE counter) TO STDOUT",
@@ -119,6 +127,22 @@ fn refused(stage: &Stage) -> Result<()> {
     disable(&cluster, one, two)?;
     two.eventually(CURRENT, "f")?;
     expect(&mut reader, READ, "1")
+}
+
+fn ddl_needs_lease(stage: &Stage) -> Result<()> {
+    const DDL: &str = "CREATE OR REPLACE VIEW shown AS SELECT n + 100 AS n FROM counter";
+    let cluster = synchronous(stage, Plan::nodes(3), SCHEMA)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let mut migration = careful(two)?;
+    one.stop(Stop::Fast)?;
+    two.eventually(CURRENT, "f")?;
+    let error = fails(&mut migration, DDL, "55P03")?.full_text();
+    ensure!(error.contains("read lease"), "{error}");
+    migration.exec("CREATE TEMP TABLE scratch (n int)")?;
+    one.start()?;
+    cluster.on_all(|node| node.eventually(CURRENT, "t"))?;
+    migration.exec(DDL)?;
+    one.expect("TABLE shown", "100")
 }
 
 fn copy_defaults(stage: &Stage) -> Result<()> {
