@@ -84,7 +84,7 @@ pub(super) fn complete(job: &Job) -> SqlResult<()> {
 /// Completes the jobs whose indexes a statement would meet, before it runs, on its origin or in a replay. The origin of a
 /// job waits for it, so this is left to do only in a group that has fallen behind. `facts` has its whole scope. Needs a
 /// superuser.
-pub(in crate::logical::ddl) fn complete_for(tag: &str, command: &str, facts: &Facts) -> SqlResult<()> {
+pub(crate) fn complete_for(tag: &str, command: &str, facts: &Facts) -> SqlResult<()> {
     let jobs = ddl_jobs::unfinished()?;
     if jobs.is_empty() {
         return Ok(());

@@ -40,7 +40,7 @@ fn is_highest(position: i64, links: &mut [Link]) -> bool {
 }
 
 /// The cluster's DDL position, if it is below `named`, which the votes name. For the holder of the DDL lock.
-pub(in crate::logical::ddl) fn real_position(
+pub(crate) fn real_position(
     named: i64,
     links: &mut [Link],
     deadline: &mut Deadline,
