@@ -138,7 +138,9 @@ fn sample(table: Oid, columns: &[String], condition: &str, limit: usize) -> SqlR
 fn copies() -> SqlResult<Vec<(Oid, Oid)>> {
     let (shared, mut private): (Vec<Oid>, Vec<Oid>) =
         relations("r")?.into_iter().partition(|it| has_no_rule(*it));
-    private.retain(|table| !residency::by_rule(*table).is_whole());
+    // pg_repack's work tables are local copies of a table that may well be shared.
+    let is_repacks = |table| server::relation_name(table).is_some_and(|(schema, _)| schema == "repack");
+    private.retain(|table| !residency::by_rule(*table).is_whole() && !is_repacks(*table));
     // Tables of numbers alone, and lists of codes, are equal by chance.
     let sql = "WITH shapes AS MATERIALIZED ( \
                    SELECT attrelid AS oid, array_agg(attname || ' ' || atttypid) AS shape, \
