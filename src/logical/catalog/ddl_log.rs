@@ -298,8 +298,25 @@ pub(crate) fn set_suspended_by(node: Option<&str>) -> Result<(), Error> {
     .map(drop)
 }
 
+/// Rebuilds the indexes of pg_ha's tables that this transaction may have moved to another tablespace. PostgreSQL gives only
+/// the table a new file, so after a rollback its indexes would keep the entries of rows that were written since.
+fn reindex_moved_tables() -> Result<(), Error> {
+    let tables: Vec<pgrx::pg_sys::Oid> = read(
+        "SELECT c.oid FROM pg_catalog.pg_class c JOIN pg_catalog.pg_locks l ON l.relation = c.oid \
+          WHERE c.relnamespace = 'ha'::pg_catalog.regnamespace AND c.relkind = 'r' \
+            AND l.pid = pg_catalog.pg_backend_pid() AND l.mode = 'AccessExclusiveLock'",
+        &[],
+        |row| row.get(1),
+    )?;
+    tables.into_iter().for_each(crate::pg::compat::storage::reindex);
+    Ok(())
+}
+
 /// Stores an entry under this id, which becomes the position. With None the position stays.
 pub(crate) fn append(id: Option<i64>, entry: &Entry, state: State) -> Result<(), Error> {
+    if pg_ha_replication::ddl::text::has_word(&entry.command, "tablespace") {
+        reindex_moved_tables()?;
+    }
     let mut stored = entry.clone();
     if let Action::Run(run) = &mut stored.action {
         (run.with_verifier, run.results, run.checked_tables) = Default::default();

@@ -292,6 +292,10 @@ fn paused(stage: &Stage) -> Result<()> {
     let site = Site::start(stage, plan, Mode::Automatic, None)?;
     site.run_all(JOBS, &Hold::Pause(points))?;
 
+    // The entry of a move that is rolled back must not stay in the index of the DDL log.
+    let moves = TO_OTHER.lines().next().unwrap_or_default();
+    site.cluster.node(1)?.exec(&format!("BEGIN; {moves}; ROLLBACK"))?;
+
     // The jobs that are DDL also run as such, right behind a backlog.
     let statements = format!(
         "REASSIGN OWNED BY heir TO postgres\n{TO_OTHER}\n{TO_DEFAULT}\nALTER TYPE temper RENAME TO mood"
