@@ -70,7 +70,7 @@ fn cannot_replace(name: &str) -> Report {
         format!("cannot replace private table {name} from a dump"),
     )
     .detail("That would drop its residency rule, and the private data of all other groups.")
-    .hint("Delete the rows and restore with --data-only, or drop the table yourself.")
+    .hint("Restore it into another database and copy the rows that you need, or drop the table yourself.")
 }
 
 /// Fails if a table has the name of a dropped private one, and no rule. Needs a superuser.
