@@ -334,7 +334,7 @@ AS $function$
     DELETE FROM ha.ddl_log;
     UPDATE ha.ddl_vote SET holder = NULL, attempt = NULL, known_position = 0;
     UPDATE ha.schema_state SET ddl_position = $1, automatic = $2 IN ('automatic', 'dormant'), suspended_by = NULL,
-                               dormant = $2 = 'dormant', waking = false, woken_by_join = false;
+                               dormant = $2 = 'dormant', waking = false, woken_by_join = false, provisional = false;
 $function$;
 
 CREATE OR REPLACE FUNCTION ha.ddl_suspend(node_name name)
@@ -486,6 +486,21 @@ CREATE OR REPLACE FUNCTION ha.extension_is_local(extension name)
  SET search_path TO 'pg_catalog', 'pg_temp'
 AS '$libdir/pg_ha', $function$extension_is_local_wrapper$function$;
 GRANT EXECUTE ON FUNCTION ha.extension_is_local(name) TO PUBLIC;
+
+CREATE OR REPLACE FUNCTION ha.filter_accepts(relation oid, row_filter text, fields record)
+ RETURNS boolean
+ LANGUAGE c
+ STABLE STRICT
+AS '$libdir/pg_ha', $function$filter_accepts_wrapper$function$;
+GRANT EXECUTE ON FUNCTION ha.filter_accepts(oid,text,record) TO PUBLIC;
+
+CREATE OR REPLACE FUNCTION ha.filter_condition(relation oid, row_filter text)
+ RETURNS text
+ LANGUAGE c
+ STABLE STRICT
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS '$libdir/pg_ha', $function$filter_condition_wrapper$function$;
+GRANT EXECUTE ON FUNCTION ha.filter_condition(oid,text) TO ha_replication;
 
 CREATE OR REPLACE FUNCTION ha.follow_altered_columns()
  RETURNS event_trigger
@@ -797,6 +812,7 @@ CREATE TABLE ha.joins (
     system_identifier text NOT NULL,
     has_turn boolean NOT NULL DEFAULT false,
     started_at timestamp with time zone NOT NULL DEFAULT now(),
+    dsn text,
     UNIQUE (node_id),
     PRIMARY KEY (node_name)
 );
@@ -949,6 +965,23 @@ CREATE OR REPLACE FUNCTION ha.merge_columns()
  LANGUAGE c
 AS '$libdir/pg_ha', $function$merge_columns_wrapper$function$;
 GRANT EXECUTE ON FUNCTION ha.merge_columns() TO PUBLIC;
+
+CREATE OR REPLACE FUNCTION ha.merge_restored_member()
+ RETURNS trigger
+ LANGUAGE plpgsql
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS $function$
+BEGIN
+    UPDATE ha.replication_set_tables t
+       SET columns = coalesce(t.columns, NEW.columns), row_filter = coalesce(t.row_filter, NEW.row_filter),
+           include_partitions = t.include_partitions AND NEW.include_partitions
+     WHERE (t.relation, t.set_id) = (NEW.relation, NEW.set_id);
+    IF FOUND THEN
+        RETURN NULL;
+    END IF;
+    RETURN NEW;
+END
+$function$;
 
 CREATE OR REPLACE FUNCTION ha.move_state()
  RETURNS jsonb
@@ -1177,6 +1210,14 @@ BEGIN
 END
 $function$;
 
+CREATE OR REPLACE FUNCTION ha.residency_condition(relation oid, subscriber integer)
+ RETURNS text
+ LANGUAGE c
+ STABLE STRICT
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS '$libdir/pg_ha', $function$residency_condition_wrapper$function$;
+GRANT EXECUTE ON FUNCTION ha.residency_condition(oid,integer) TO ha_replication;
+
 CREATE OR REPLACE FUNCTION ha.residency_parts(relation regclass, subscriber integer)
  RETURNS text
  LANGUAGE c
@@ -1208,6 +1249,34 @@ CREATE TABLE ha.restore_point_catalog (
     UNIQUE (name),
     PRIMARY KEY (label)
 );
+
+CREATE OR REPLACE FUNCTION ha.restore_rows(catalog regclass, dumped jsonb)
+ RETURNS void
+ LANGUAGE plpgsql
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS $function$
+DECLARE
+    missing text;
+BEGIN
+    SELECT string_agg(DISTINCT r ->> 'relation', ', ') FILTER (WHERE is_missing), jsonb_agg(r) FILTER (WHERE NOT is_missing)
+      INTO missing, dumped
+      FROM jsonb_array_elements(dumped) r,
+           LATERAL (SELECT r ->> 'relation' IS NOT NULL AND to_regclass(r ->> 'relation') IS NULL) m (is_missing);
+    IF missing IS NOT NULL THEN
+        RAISE WARNING 'skipping rows of % for relations that do not exist', catalog USING DETAIL = format('Missing: %s.', missing);
+    END IF;
+    -- The tables that decoding reads allow no ON CONFLICT. Their triggers handle the rows that exist.
+    EXECUTE format('INSERT INTO %1$s SELECT * FROM jsonb_populate_recordset(NULL::%1$s, $1) %2$s', catalog,
+                   (SELECT 'ON CONFLICT DO NOTHING' FROM pg_class
+                     WHERE oid = catalog AND 'user_catalog_table=true' <> ALL (coalesce(reloptions, '{}'))))
+      USING dumped;
+END
+$function$;
+
+CREATE OR REPLACE FUNCTION ha.restore_rule(relation regclass, is_local boolean, row_filter text, columns text[])
+ RETURNS void
+ LANGUAGE c
+AS '$libdir/pg_ha', $function$restore_rule_wrapper$function$;
 
 CREATE OR REPLACE FUNCTION ha.restore_statement(statement text, owner text)
  RETURNS void
@@ -1532,24 +1601,15 @@ CREATE OR REPLACE FUNCTION ha.spread_restored_rule()
  RETURNS trigger
  LANGUAGE plpgsql
  SET search_path TO 'pg_catalog', 'pg_temp'
+ SET row_security TO 'off'
 AS $function$
 BEGIN
-    IF ha.cluster_state() <> 'awake' OR NOT EXISTS (SELECT FROM ha.subscription_catalog)
-       OR EXISTS (SELECT FROM ha.join_state WHERE state <> 'ready') THEN
-        RETURN NEW;
-    ELSIF tg_table_name = 'local_schemas' THEN
-        PERFORM ha.schema_set_residency(oid, 'local') FROM pg_namespace WHERE nspname = NEW.schema_name;
-        RETURN NULL;
+    IF tg_table_name = 'local_schemas' THEN
+        PERFORM ha.schema_set_residency(oid, 'local') FROM pg_namespace
+          WHERE nspname = NEW.schema_name AND nspname NOT IN (TABLE ha.local_schemas);
+    ELSE
+        PERFORM ha.restore_rule(NEW.relation, NEW.is_local, NEW.row_filter, NEW.columns);
     END IF;
-    BEGIN
-        PERFORM ha.table_set_residency(NEW.relation, CASE WHEN NEW.is_local THEN 'local' ELSE 'shared' END, NEW.row_filter, NEW.columns);
-    EXCEPTION WHEN invalid_column_reference OR feature_not_supported THEN
-        -- An error would lose all rules, and the restore would go on to load the rows.
-        PERFORM ha.table_set_residency(NEW.relation, 'local');
-        RAISE WARNING 'table % is restored as local', NEW.relation
-            USING DETAIL = format('Its rule cannot hold yet: %s.', SQLERRM),
-                  HINT = 'After the restore, call ha.table_set_residency() here, and ha.sub_resync_table() in the other groups.';
-    END;
     RETURN NULL;
 END
 $function$;
@@ -1586,6 +1646,11 @@ CREATE OR REPLACE FUNCTION ha.subscription_states(OUT subscription_id integer, O
  PARALLEL RESTRICTED
 AS '$libdir/pg_ha', $function$subscription_states_wrapper$function$;
 GRANT EXECUTE ON FUNCTION ha.subscription_states() TO pg_monitor;
+
+CREATE OR REPLACE FUNCTION ha.synchronize_labels()
+ RETURNS void
+ LANGUAGE c
+AS '$libdir/pg_ha', $function$synchronize_labels_wrapper$function$;
 
 CREATE TABLE ha.table_consistency (
     relation regclass NOT NULL,
@@ -1709,6 +1774,12 @@ BEGIN
     END LOOP;
 END
 $function$;
+
+CREATE TABLE ha.woken_sequences (
+    relation regclass NOT NULL,
+    original jsonb NOT NULL,
+    PRIMARY KEY (relation)
+);
 
 CREATE OR REPLACE FUNCTION ha.write_set_states(OUT slot integer, OUT moves bigint, OUT waiting integer, OUT blocked_by text)
  RETURNS SETOF record

@@ -54,7 +54,16 @@ CREATE VIEW ha.ddl_jobs AS
    FROM ha.ddl_job_catalog j
      JOIN pg_index i ON i.indexrelid = j.index_oid
   WHERE NOT i.indisvalid AND j.ddl_id IS NOT NULL
-  ORDER BY j.ddl_id;
+UNION ALL
+ SELECT j.ddl_id,
+    j.index_oid::regclass AS relation,
+    NULL::regclass AS index_name,
+    j.action,
+    j.state,
+    NULL::text AS error
+   FROM ha.ddl_job_catalog j
+  WHERE j.action = 'refresh'::text
+  ORDER BY 1;
 GRANT SELECT ON ha.ddl_jobs TO ha_replication;
 GRANT SELECT ON ha.ddl_jobs TO pg_monitor;
 
@@ -173,6 +182,7 @@ CREATE TABLE ha.schema_state (
     dormant boolean NOT NULL DEFAULT false,
     waking boolean NOT NULL DEFAULT false,
     woken_by_join boolean NOT NULL DEFAULT false,
+    provisional boolean NOT NULL DEFAULT false,
     CHECK (only_row),
     PRIMARY KEY (only_row)
 );
