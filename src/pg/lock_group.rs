@@ -14,7 +14,7 @@ use super::shm_mq::{ReceiveResult, Receiver, Sender};
 /// The room that a queue needs beside its one message.
 const QUEUE_OVERHEAD: usize = 4096;
 
-/// The longest wait for a worker that was told to exit.
+/// The longest wait for a worker after the signal to exit.
 const EXIT_WAIT: Duration = Duration::from_secs(60);
 
 thread_local! {

@@ -19,7 +19,7 @@ use crate::pg::{datum, index_build, relation, server, spi};
 
 /// The facts about one statement.
 #[derive(Default)]
-pub(super) struct Facts {
+pub(crate) struct Facts {
     /// Its object is temporary, or belongs to the server rather than the database.
     pub(super) is_local: bool,
     pub(super) scope: Scope,

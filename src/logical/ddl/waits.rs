@@ -17,7 +17,7 @@ use crate::pg::{bgworker, latch, server, session, spi, subxact};
 use crate::shmem::{freeze, subscription};
 
 /// The time left for a statement's waits: a [`Budget`], with the clock and the settings.
-pub(super) struct Deadline {
+pub(crate) struct Deadline {
     budget: Budget,
     began: Instant,
     /// The limit of all waits together.
