@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use super::history::{BUMP, READ};
 use super::support::{CURRENT, HOLDER, Pending, STRICT, TROUBLE, WAITING, app, expect, fails, synchronous};
 use crate::harness::cluster::Plan;
-use crate::harness::node::{Node, Stop};
+use crate::harness::node::Node;
 use crate::harness::sql::Session;
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{disable, enable};
@@ -134,7 +134,7 @@ fn ddl_needs_lease(stage: &Stage) -> Result<()> {
     let cluster = synchronous(stage, Plan::nodes(3), SCHEMA)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let mut migration = careful(two)?;
-    one.stop(Stop::Fast)?;
+    one.kill_server()?;
     two.eventually(CURRENT, "f")?;
     let error = fails(&mut migration, DDL, "55P03")?.full_text();
     ensure!(error.contains("read lease"), "{error}");

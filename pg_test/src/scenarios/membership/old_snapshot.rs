@@ -7,6 +7,7 @@ use super::support::join;
 use crate::harness::cluster::Plan;
 use crate::harness::template;
 use crate::runner::scenario::{Scenario, Stage};
+use crate::scenarios::support::{disable, enable};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "join_beside_old_snapshots",
@@ -53,12 +54,13 @@ fn old_snapshots(stage: &Stage) -> Result<()> {
     }
     cluster.sync_all()?;
     // Neither group sees the other's draws while they write.
-    one.exec("SELECT ha.sub_disable(subscription_name, true) FROM ha.subscriptions")?;
-    two.exec("SELECT ha.sub_disable(subscription_name, true) FROM ha.subscriptions")?;
+    disable(&cluster, one, two)?;
+    disable(&cluster, two, one)?;
     for table in ["fresh", "written", "serialized"] {
         cluster.everywhere(&format!("INSERT INTO {table} SELECT FROM generate_series(1, 20)"))?;
     }
-    cluster.everywhere("SELECT ha.sub_enable(subscription_name) FROM ha.subscriptions")?;
+    enable(one, two)?;
+    enable(two, one)?;
     cluster.sync_all()?;
     cluster.expect_all(
         "SELECT (SELECT count(*) FROM fresh), (SELECT count(*) FROM written), (SELECT count(*) FROM serialized)",
