@@ -7,7 +7,6 @@ use super::support::join;
 use crate::harness::cluster::Plan;
 use crate::harness::template;
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::support::{disable, enable};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "join_beside_old_snapshots",
@@ -24,7 +23,7 @@ const SCHEMA: &str = "
 
 fn old_snapshots(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2).with("ha.retry_max", "1s"))?;
-    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let one = cluster.node(1)?;
     template::use_ready_database(one, &cluster.database)?;
     cluster.create_node(one)?;
     one.exec("SELECT ha.ddl_start_at(0, 'dormant')")?;
@@ -54,13 +53,12 @@ fn old_snapshots(stage: &Stage) -> Result<()> {
     }
     cluster.sync_all()?;
     // Neither group sees the other's draws while they write.
-    disable(&cluster, one, two)?;
-    disable(&cluster, two, one)?;
+    cluster.everywhere("SELECT ha.sub_disable(subscription_name) FROM ha.subscriptions")?;
+    cluster.on_all(|node| node.eventually("SELECT workers FROM ha.status_subscriptions", "0"))?;
     for table in ["fresh", "written", "serialized"] {
         cluster.everywhere(&format!("INSERT INTO {table} SELECT FROM generate_series(1, 20)"))?;
     }
-    enable(one, two)?;
-    enable(two, one)?;
+    cluster.everywhere("SELECT ha.sub_enable(subscription_name) FROM ha.subscriptions")?;
     cluster.sync_all()?;
     cluster.expect_all(
         "SELECT (SELECT count(*) FROM fresh), (SELECT count(*) FROM written), (SELECT count(*) FROM serialized)",
