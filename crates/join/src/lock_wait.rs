@@ -1,7 +1,7 @@
 //! How long waking and dissolving wait in a lock's queue, where the application's later transactions wait too.
 //!
 //! A lock that transactions hold one after another is never free, so the wait must be longer than one of them. Queueing
-//! behind a single long transaction only holds up the others. The two are told apart by watching the holders end.
+//! behind a single long transaction only holds up the others. Watching the holders end distinguishes the two.
 
 use std::time::Duration;
 
