@@ -4,6 +4,7 @@ use std::ffi::{CStr, c_char, c_int, c_void};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
+use pgrx::pg_sys::{AlterTableType, ObjectType as Object};
 use pgrx::{PgMemoryContexts, pg_sys};
 
 use super::{encoding, raised, search_path};
@@ -166,6 +167,33 @@ impl Statement {
         unsafe { find_table((*attach.def.cast::<pg_sys::PartitionCmd>()).name) }
     }
 
+    /// The tables from which it drops a constraint, a default, an index, a policy, a rule or a trigger. Takes no lock.
+    pub(crate) fn tables_losing_parts(&self) -> Vec<pg_sys::Oid> {
+        if let Some(alter) = self.node::<pg_sys::AlterTableStmt>() {
+            let removes = self.alter_commands().any(|command| {
+                command.subtype == AlterTableType::AT_DropConstraint
+                    || command.subtype == AlterTableType::AT_ColumnDefault && command.def.is_null()
+            });
+            // SAFETY: the name is from the statement.
+            return Vec::from_iter(removes.then(|| unsafe { find_table(alter.relation) }).flatten());
+        }
+        let Some(drop) = self.node::<pg_sys::DropStmt>() else {
+            return Vec::new();
+        };
+        // SAFETY: the grammar gives each name the form of the statement's kind of object.
+        let table_of = |name| unsafe {
+            let named = || find_table(relation_of(drop.removeType, name)?);
+            match drop.removeType {
+                Object::OBJECT_POLICY | Object::OBJECT_RULE | Object::OBJECT_TRIGGER => named(),
+                Object::OBJECT_INDEX => named().map(|index| pg_sys::IndexGetRelation(index, true)),
+                _ => None,
+            }
+        };
+        // SAFETY: the grammar makes `objects` a list of names.
+        let tables = unsafe { members(drop.objects) }.filter_map(table_of);
+        tables.filter(|table| *table != pg_sys::InvalidOid).collect()
+    }
+
     /// Says that a feature has run it, so that neither later features nor the server do.
     pub(crate) fn finish(&mut self, rows: u64) {
         self.finished = Some(rows);
@@ -310,6 +338,35 @@ pub(crate) unsafe fn find_table(name: *const pg_sys::RangeVar) -> Option<pg_sys:
         pg_sys::RangeVarGetRelidExtended(name.as_ref()?, lock, missing_ok, None, core::ptr::null_mut())
     };
     (oid != pg_sys::InvalidOid).then_some(oid)
+}
+
+/// The relation in an object's name, if it is a relation or a part of one.
+///
+/// # Safety
+/// `name` is the name of an object of this kind in a parse tree.
+pub(crate) unsafe fn relation_of(kind: Object::Type, name: *mut c_void) -> Option<*mut pg_sys::RangeVar> {
+    let own_parts = match kind {
+        Object::OBJECT_TABLE
+        | Object::OBJECT_VIEW
+        | Object::OBJECT_MATVIEW
+        | Object::OBJECT_FOREIGN_TABLE
+        | Object::OBJECT_INDEX
+        | Object::OBJECT_SEQUENCE => 0,
+        Object::OBJECT_COLUMN
+        | Object::OBJECT_TABCONSTRAINT
+        | Object::OBJECT_TRIGGER
+        | Object::OBJECT_POLICY
+        | Object::OBJECT_RULE => 1,
+        _ => return None,
+    };
+    let names: *mut pg_sys::List = name.cast();
+    // SAFETY: these kinds are named by lists of strings.
+    unsafe {
+        let length = (*names).length - own_parts;
+        (length > 0).then(|| {
+            pg_sys::makeRangeVarFromNameList(pg_sys::list_truncate(pg_sys::list_copy(names), length))
+        })
+    }
 }
 
 /// The members of a list of nodes.

@@ -14,7 +14,7 @@ use crate::logical::catalog::ddl_jobs;
 use crate::pg::error::SqlResult;
 use crate::pg::lock::TableLock;
 use crate::pg::relation::is_temporary;
-use crate::pg::utility::{find_table, members, option, tag_of};
+use crate::pg::utility::{find_table, members, option, relation_of, tag_of};
 use crate::pg::{datum, index_build, relation, server, spi};
 
 /// The facts about one statement.
@@ -643,35 +643,6 @@ pub(super) fn is_left_over(relation: Oid) -> bool {
 fn is_unlogged(table: Oid) -> bool {
     // SAFETY: a catalog lookup, which raises for a table that is gone.
     unsafe { pg_sys::get_rel_persistence(table) as u8 == pg_sys::RELPERSISTENCE_UNLOGGED }
-}
-
-/// The relation in an object's name, if it is a relation or a part of one.
-///
-/// # Safety
-/// `name` is the name of an object of this kind in a parse tree.
-unsafe fn relation_of(kind: Object::Type, name: *mut c_void) -> Option<*mut pg_sys::RangeVar> {
-    let own_parts = match kind {
-        Object::OBJECT_TABLE
-        | Object::OBJECT_VIEW
-        | Object::OBJECT_MATVIEW
-        | Object::OBJECT_FOREIGN_TABLE
-        | Object::OBJECT_INDEX
-        | Object::OBJECT_SEQUENCE => 0,
-        Object::OBJECT_COLUMN
-        | Object::OBJECT_TABCONSTRAINT
-        | Object::OBJECT_TRIGGER
-        | Object::OBJECT_POLICY
-        | Object::OBJECT_RULE => 1,
-        _ => return None,
-    };
-    let names: *mut pg_sys::List = name.cast();
-    // SAFETY: these kinds are named by lists of strings.
-    unsafe {
-        let length = (*names).length - own_parts;
-        (length > 0).then(|| {
-            pg_sys::makeRangeVarFromNameList(pg_sys::list_truncate(pg_sys::list_copy(names), length))
-        })
-    }
 }
 
 /// Whether other nodes lack a relation of this name. Those of TOAST tables and their indexes contain an OID.

@@ -2,13 +2,14 @@
 //! are refused.
 
 use pgrx::PgSqlErrorCode as Code;
-use pgrx::pg_sys::Oid;
+use pgrx::pg_sys::{NodeTag, Oid};
 
-use super::restore;
+use super::{follow, restore};
 use crate::guc;
 use crate::logical::catalog::{residency, schema_mode};
 use crate::logical::ddl::{self, private};
 use crate::pg::error::{Report, SqlResult};
+use crate::pg::utility::Statement;
 use crate::pg::{relation, spi};
 
 /// A table of which a rule kept something back.
@@ -39,11 +40,7 @@ pub(super) fn record(tables: &[Dropped], is_dump: bool) -> SqlResult<()> {
     let Some(Dropped { name, .. }) = tables.iter().find(|table| table.is_in_use) else {
         return Ok(());
     };
-    if ddl::is_replaying()
-        || !guc::replicate_ddl()
-        || !schema_mode::is_automatic()
-        || !super::has_other_groups()?
-    {
+    if !reaches_other_groups()? {
         return Ok(());
     }
     // pg_restore shows no warnings.
@@ -64,13 +61,52 @@ pub(super) fn record(tables: &[Dropped], is_dump: bool) -> SqlResult<()> {
     Ok(())
 }
 
+/// Whether the running statement is replicated from here. Needs a superuser.
+fn reaches_other_groups() -> SqlResult<bool> {
+    Ok(!ddl::is_replaying()
+        && guc::replicate_ddl()
+        && schema_mode::is_automatic()
+        && super::has_other_groups()?)
+}
+
+/// Refuses a restore's statement that drops a part of a table which the restore cannot replace. `--clean` drops the
+/// policies, keys and defaults of all tables before the first table.
+pub(super) fn require_parts_stay(statement: &Statement) -> SqlResult<()> {
+    if statement.is_subcommand()
+        || !matches!(
+            statement.node_tag(),
+            NodeTag::T_AlterTableStmt | NodeTag::T_DropStmt
+        )
+    {
+        return Ok(());
+    }
+    if !follow::applies() || !residency::has_rules() {
+        return Ok(());
+    }
+    let is_kept = |table: &Oid| {
+        let mut private = residency::family(*table)
+            .into_iter()
+            .filter_map(Dropped::if_private);
+        private.any(|member| member.is_in_use)
+    };
+    match statement.tables_losing_parts().into_iter().find(is_kept) {
+        Some(table) if ddl::privileged(reaches_other_groups)? => {
+            Err(cannot_replace(&residency::quoted(table)))
+        }
+        _ => Ok(()),
+    }
+}
+
 fn cannot_replace(name: &str) -> Report {
     Report::new(
         Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         format!("cannot replace private table {name} from a dump"),
     )
     .detail("That would drop its residency rule, and the private data of all other groups.")
-    .hint("Restore it into another database and copy the rows that you need, or drop the table yourself.")
+    .hint(
+        "Restore it into another database and copy the rows that you need, or drop the table yourself. In a script that \
+         is no dump, first SET check_function_bodies = on.",
+    )
 }
 
 /// Fails if a table has the name of a dropped private one, and no rule. Needs a superuser.

@@ -7,7 +7,7 @@ use std::collections::{HashMap, HashSet};
 
 use pg_ha_replication::residency_label::Label;
 use pgrx::PgSqlErrorCode as Code;
-use pgrx::pg_sys::{self, AlterTableType as Command, Oid};
+use pgrx::pg_sys::{self, Oid};
 
 use super::{Purpose, drops};
 use crate::logical::catalog::membership;
@@ -56,6 +56,9 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     if statement.sets(c"check_function_bodies") && statement.is_top_level() {
         PROGRESS.take();
     }
+    if restore::is_running() {
+        or_raise(drops::require_parts_stay(statement));
+    }
     let partition = statement.attached_partition()?;
     let label = PROGRESS.with_borrow_mut(|progress| progress.unattached.remove(&partition))?;
     Some(AfterStep::new(move || or_raise(follow_parent(partition, &label))))
@@ -78,13 +81,9 @@ fn follow_parent(partition: Oid, label: &Label) -> SqlResult<()> {
 
 /// Whether a statement of a restore adds to a table. Its rule need not hold before the table has its keys and defaults.
 pub(super) fn completes_table(statement: &Statement) -> bool {
-    let removes = |command: &pg_sys::AlterTableCmd| {
-        command.subtype == Command::AT_DropConstraint
-            || command.subtype == Command::AT_ColumnDefault && command.def.is_null()
-    };
     restore::is_origin_of_statement()
         && match statement.node::<pg_sys::AlterTableStmt>() {
-            Some(_) => !statement.alter_commands().any(removes),
+            Some(_) => statement.tables_losing_parts().is_empty(),
             None => statement.node_tag() == pg_sys::NodeTag::T_IndexStmt,
         }
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Result, ensure};
 use testkit::command;
 
-use super::support::{finish, one_region, refuses, run, two_regions, warns};
+use super::support::{finish, marks_stay, one_region, refuses, run, two_regions, warns};
 use crate::harness::cluster::Cluster;
 use crate::harness::node::Stop;
 use crate::runner::scenario::{Scenario, Stage};
@@ -22,6 +22,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "residency_dump_group_down",
         "a restore cannot set a rule while a group is down, and goes on to send the private rows",
         group_down,
+    )
+    .full_only(),
+    Scenario::new(
+        "residency_dump_refused_clean",
+        "a restore that cannot replace a private table has already dropped its keys, defaults and policies in all groups",
+        refused_clean,
     )
     .full_only(),
     Scenario::new(
@@ -247,4 +253,45 @@ fn group_down(stage: &Stage) -> Result<()> {
         node.exec("INSERT INTO users VALUES ('private-' || current_setting('port'))")?;
     }
     finish(&cluster)
+}
+
+/// The parts of a table that `--clean` drops one by one.
+const PARTS: &str = "CREATE TABLE members (id serial PRIMARY KEY, account int REFERENCES accounts, email text DEFAULT 'none');
+    SELECT ha.table_set_residency('members', 'local'); CREATE INDEX ON members (email); CREATE INDEX ON parted (email);
+    CREATE POLICY own ON members USING (id > 0); CREATE RULE quiet AS ON UPDATE TO members DO ALSO NOTHING;
+    CREATE TRIGGER same BEFORE UPDATE ON members FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()";
+
+fn refused_clean(stage: &Stage) -> Result<()> {
+    let cluster = two_regions(stage, 2, &format!("{SCHEMA}; {PARTS}"))?;
+    let (eu, us) = (cluster.node(1)?, cluster.node(2)?);
+    let archive = Archive::of(&cluster, &cluster.database, &["--exclude-schema=ha"])?;
+    run(
+        &cluster,
+        2,
+        "INSERT INTO accounts VALUES (2, mark()); INSERT INTO members (account, email) VALUES (2, mark())",
+    )?;
+    // A part that was dropped and added again would have another OID. The restore does set the defaults again.
+    let parts = "SELECT array_agg((classid::regclass, refobjsubid, CASE WHEN classid <> 'pg_attrdef'::regclass THEN objid END)
+                                  ORDER BY classid, refobjid, refobjsubid, objid) FROM pg_depend
+                  WHERE refobjid = ANY ('{members,accounts,parted,part}'::regclass[])";
+    let before = [eu.text(parts)?, us.text(parts)?];
+    for options in ["--exit-on-error", "--if-exists", "--jobs=2"] {
+        archive.restore(
+            &format!("--clean -n public {options}"),
+            &["cannot replace private table"],
+        )?;
+        cluster.sync_all()?;
+        eu.expect(parts, &before[0])?;
+        us.expect(parts, &before[1])?;
+    }
+    us.expect("SELECT id FROM accounts WHERE email = mark()", "2")?;
+    us.expect("SELECT account FROM members WHERE email = mark()", "2")?;
+    // Migrations turn off this setting too.
+    run(
+        &cluster,
+        1,
+        "SET check_function_bodies = off; DROP POLICY own ON members",
+    )?;
+    cluster.expect_all("TABLE pg_policy", "(no rows)")?;
+    marks_stay(&cluster)
 }
