@@ -56,6 +56,7 @@ parse_nodes! {
     CreatedbStmt: T_CreatedbStmt,
     CreateExtensionStmt: T_CreateExtensionStmt,
     CreateSeqStmt: T_CreateSeqStmt,
+    CreateStmt: T_CreateStmt,
     CreateSubscriptionStmt: T_CreateSubscriptionStmt,
     CreateTableAsStmt: T_CreateTableAsStmt,
     CreateTableSpaceStmt: T_CreateTableSpaceStmt,
@@ -165,6 +166,19 @@ impl Statement {
         let attach = commands.find(|it| it.subtype == pg_sys::AlterTableType::AT_AttachPartition)?;
         // SAFETY: the grammar gives this command a PartitionCmd.
         unsafe { find_table((*attach.def.cast::<pg_sys::PartitionCmd>()).name) }
+    }
+
+    /// For a CREATE TABLE with a qualified name, a function that finds the table once the statement has run.
+    pub(crate) fn created_table(&self) -> Option<impl FnOnce() -> Option<pg_sys::Oid> + use<>> {
+        // SAFETY: the grammar gives the statement a name, whose parts are null or nul-terminated.
+        let (schema, name) = unsafe {
+            let name = &*self.node::<pg_sys::CreateStmt>()?.relation;
+            (
+                super::datum::identifier(name.schemaname.as_ref()?),
+                super::datum::identifier(name.relname),
+            )
+        };
+        Some(move || super::session::find_relation(&schema, &name))
     }
 
     /// The tables from which it drops a constraint, a default, an index, a policy, a rule or a trigger. Takes no lock.

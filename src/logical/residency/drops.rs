@@ -1,6 +1,7 @@
 //! Dropped private tables. A dump without labels creates a table without its rule, so their names are kept, and its rows
 //! are refused.
 
+use pg_ha_replication::residency_label::Label;
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{NodeTag, Oid};
 
@@ -16,6 +17,7 @@ use crate::pg::{relation, spi};
 pub(super) struct Dropped {
     oid: Oid,
     name: String,
+    label: Label,
     /// Other groups may have rows in it.
     is_in_use: bool,
 }
@@ -26,6 +28,7 @@ impl Dropped {
         (matches!(relation::kind(oid), 'r' | 'p') && !residency::by_rule(oid).is_whole()).then(|| Dropped {
             oid,
             name: residency::quoted(oid),
+            label: Label::new(residency::own_rule(oid).as_ref(), residency::by_rule(oid)),
             is_in_use: relation::kind(oid) == 'r' && !private::is_new(oid),
         })
     }
@@ -37,12 +40,18 @@ pub(super) fn record(tables: &[Dropped], is_dump: bool) -> SqlResult<()> {
         let sql = "INSERT INTO ha.dropped_private_tables VALUES ($1) ON CONFLICT DO NOTHING";
         spi::execute(sql, &[table.name.as_str().into()])?;
     }
+    if tables.is_empty() {
+        return Ok(());
+    }
+    if !reaches_other_groups()? {
+        for table in tables.iter().filter(|_| is_dump && !ddl::is_replaying()) {
+            restore::note_dropped(&table.name, &table.label);
+        }
+        return Ok(());
+    }
     let Some(Dropped { name, .. }) = tables.iter().find(|table| table.is_in_use) else {
         return Ok(());
     };
-    if !reaches_other_groups()? {
-        return Ok(());
-    }
     // pg_restore shows no warnings.
     if is_dump {
         // The restore goes on after the error, and would load the rows a second time.

@@ -9,20 +9,26 @@ use pg_ha_replication::residency_label::Label;
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, Oid};
 
-use super::{Purpose, drops};
+use super::{Purpose, drops, follow};
 use crate::logical::catalog::membership;
-use crate::logical::catalog::residency::{self, Share};
+use crate::logical::catalog::residency::{self, Change, Share};
 use crate::logical::ddl::{self, private, privileged};
 use crate::logical::repset::private_columns;
 use crate::pg::error::{Report, SqlResult, or_raise, sentence};
 use crate::pg::permissions::Access;
 use crate::pg::utility::{AfterStep, Statement};
-use crate::pg::{relation, restore, server, spi, subxact};
+use crate::pg::{relation, restore, server, session, spi, subxact};
 
 /// What this session's restore has done. Also with `--jobs`, one session creates, labels and attaches all tables.
 #[derive(Default)]
 struct Progress {
     created: HashSet<Oid>,
+    /// The labels of the private tables that `--clean` has dropped, by name. It may drop the extension and its rules too.
+    dropped: HashMap<String, Label>,
+    /// The schemas that were local then.
+    local_schemas: HashSet<String>,
+    /// The created tables that have taken over the label of a dropped one.
+    replacements: HashSet<Oid>,
     /// The labels of partitions that have a rule of their own only until they are attached.
     unattached: HashMap<Oid, Label>,
     /// The tables that must get no rows, each with the reason.
@@ -42,6 +48,37 @@ pub(crate) fn note_created(table: Oid) {
     }
 }
 
+/// Remembers a private table that the restore has dropped. The dump may be older than its rule.
+pub(super) fn note_dropped(name: &str, label: &Label) {
+    let schemas = residency::local_schemas();
+    PROGRESS.with_borrow_mut(|progress| {
+        progress.dropped.insert(name.to_owned(), label.clone());
+        progress.local_schemas.extend(schemas);
+    });
+}
+
+/// Gives a table that the restore has just created the rules that its schema and the table of its name had before.
+fn keep_former_rules(table: Oid) -> SqlResult<()> {
+    if !follow::applies()
+        || !residency::is_supported()
+        || !PROGRESS.with_borrow(|progress| progress.created.contains(&table))
+    {
+        return Ok(());
+    }
+    if let Some((schema, _)) = server::relation_name(table)
+        && PROGRESS.with_borrow_mut(|progress| progress.local_schemas.remove(&schema))
+    {
+        privileged(|| Change::Schema(schema, true).store())?;
+    }
+    let name = residency::quoted(table);
+    let Some(label) = PROGRESS.with_borrow_mut(|progress| progress.dropped.remove(&name)) else {
+        return Ok(());
+    };
+    PROGRESS.with_borrow_mut(|progress| progress.replacements.insert(table));
+    let kept = subxact::run(|| label_created(table, label)).map_err(Report::from);
+    kept.flatten().or_else(|error| keep_local(table, error))
+}
+
 /// Makes the restore fail when it comes to the rows of this table.
 pub(super) fn refuse_rows(table: Oid, reason: Report) {
     PROGRESS.with_borrow_mut(|progress| {
@@ -58,6 +95,14 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     }
     if restore::is_running() {
         or_raise(drops::require_parts_stay(statement));
+        if PROGRESS.with_borrow(|progress| !progress.dropped.is_empty() || !progress.local_schemas.is_empty())
+            && let Some(created) = statement.created_table()
+        {
+            return Some(AfterStep::new(move || {
+                session::next_command();
+                or_raise(created().map_or(Ok(()), keep_former_rules));
+            }));
+        }
     }
     let partition = statement.attached_partition()?;
     let label = PROGRESS.with_borrow_mut(|progress| progress.unattached.remove(&partition))?;
@@ -106,26 +151,29 @@ pub(super) fn rule_for(table: Oid, label: &Label) -> Option<Share> {
     }
 }
 
+/// Gives a table that the restore has created the residency of a label.
+fn label_created(table: Oid, label: Label) -> SqlResult<()> {
+    let share = checked(table, label.share)?;
+    let label = Label { share, ..label };
+    // INHERITS may have passed a rule on.
+    match (rule_for(table, &label), residency::own_rule(table)) {
+        (Some(rule), _) => super::set_table(table, rule, Purpose::Restore)?,
+        (None, Some(_)) => super::reset_table(table)?,
+        (None, None) => {}
+    }
+    if residency::own_rule(table) != label.own_rule() {
+        PROGRESS.with_borrow_mut(|progress| progress.unattached.insert(table, label));
+    }
+    Ok(())
+}
+
 /// Sets the rule of a label. An `Err` is a label that could not be read.
 pub(super) fn label(table: Oid, label: SqlResult<Label>) -> SqlResult<()> {
-    let is_created = PROGRESS.with_borrow(|progress| progress.created.contains(&table));
-    let set = || {
-        let label = label?;
-        if !is_created {
-            return narrow(table, residency::by_rule(table), label.share);
-        }
-        let share = checked(table, label.share)?;
-        let label = Label { share, ..label };
-        // INHERITS may have passed a rule on.
-        match (rule_for(table, &label), residency::own_rule(table)) {
-            (Some(rule), _) => super::set_table(table, rule, Purpose::Restore)?,
-            (None, Some(_)) => super::reset_table(table)?,
-            (None, None) => {}
-        }
-        if residency::own_rule(table) != label.own_rule() {
-            PROGRESS.with_borrow_mut(|progress| progress.unattached.insert(table, label));
-        }
-        Ok(())
+    let is_created = PROGRESS
+        .with_borrow(|progress| progress.created.contains(&table) && !progress.replacements.contains(&table));
+    let set = || match is_created {
+        true => label_created(table, label?),
+        false => narrow(table, residency::by_rule(table), label?.share),
     };
     let Err(error) = subxact::run(set).map_err(Report::from).flatten() else {
         return Ok(());
@@ -181,10 +229,12 @@ fn narrow(table: Oid, present: Share, dumped: Share) -> SqlResult<()> {
         .hint("To change that, call ha.table_set_residency().")
         .warn();
     }
-    match is_same(&both, &present) {
-        true => Ok(()),
-        false => super::set_table(table, checked(table, both)?, Purpose::Restore),
+    if is_same(&both, &present) {
+        return Ok(());
     }
+    // The partition now needs its own rule, also under its parent.
+    PROGRESS.with_borrow_mut(|progress| progress.unattached.remove(&table));
+    super::set_table(table, checked(table, both)?, Purpose::Restore)
 }
 
 /// Makes a table local in this group alone, which needs no other group.

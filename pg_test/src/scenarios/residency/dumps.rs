@@ -31,6 +31,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     )
     .full_only(),
     Scenario::new(
+        "residency_dump_older_than_rules",
+        "with one group, --clean replaces private tables by shared ones, and the next join sends their rows",
+        older_than_rules,
+    )
+    .full_only(),
+    Scenario::new(
         "residency_restore",
         "a restore in one step loses rules, sends private rows, or destroys those of other groups",
         restore,
@@ -294,4 +300,41 @@ fn refused_clean(stage: &Stage) -> Result<()> {
     )?;
     cluster.expect_all("TABLE pg_policy", "(no rows)")?;
     marks_stay(&cluster)
+}
+
+fn older_than_rules(stage: &Stage) -> Result<()> {
+    let without_rules = SCHEMA.split(';').filter(|sql| !sql.contains("_set_residency"));
+    let cluster = one_region(stage, 2, &Vec::from_iter(without_rules).join(";"))?;
+    let eu = cluster.node(1)?;
+    let old_tables = Archive::of(
+        &cluster,
+        &cluster.database,
+        &["--table=crm.*", "--table=public.*"],
+    )?;
+    let old_schema = Archive::of(&cluster, &cluster.database, &["--schema=crm"])?;
+    let old_database = Archive::of(&cluster, &cluster.database, &["--no-acl"])?;
+    for rule in SCHEMA.split(';').filter(|sql| sql.contains("_set_residency")) {
+        eu.exec(rule)?;
+    }
+    let current = Archive::of(&cluster, &cluster.database, &[])?;
+    for (archive, options) in [
+        (&old_tables, "--jobs=2"),
+        (&old_schema, ""),
+        (&current, "-N ha -n public -n crm"),
+    ] {
+        archive.restore(&format!("--clean {options}"), &[])?;
+        eu.expect(RULES, WANTED)?;
+    }
+
+    // A whole dump replaces the extension too. This database has no node that would prevent it.
+    eu.on("postgres").exec("CREATE DATABASE other")?;
+    let other = eu.on("other");
+    other.exec(&format!("CREATE EXTENSION pg_ha; {SCHEMA}"))?;
+    let mut restore = eu.client("pg_restore");
+    restore.args(["--clean", "--if-exists", "-d", "other"]);
+    command::run(restore.arg(&old_database.file))?;
+    other.expect(RULES, WANTED)?;
+
+    join(&cluster, 2, 1)?;
+    is_restored(&cluster)
 }
