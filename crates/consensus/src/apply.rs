@@ -1,11 +1,13 @@
 //! The state machine: applies commands to the group's state. It is deterministic and knows neither sender nor time.
 
+mod regions;
+
 use std::collections::BTreeMap;
 
 use pg_ha_model::group::{
-    Command, Entries, EntryError, GroupSettings, GroupState, HISTORY_MAX, HistoryRow, MEMBERS_MAX, Member,
-    MemberChange, MemberId, MemberKind, PrimaryState, RaftRole, Schedule, SettingError, Switchover, SyncRule,
-    TEXT_MAX_BYTES, WalEnd,
+    Command, DEMOTED, Entries, EntryError, GroupSettings, GroupState, HISTORY_MAX, HistoryRow, MEMBERS_MAX,
+    Member, MemberChange, MemberId, MemberKind, PrimaryState, RaftRole, Schedule, SettingError, Switchover,
+    SyncRule, TEXT_MAX_BYTES, WalEnd,
 };
 use pg_ha_model::{Epoch, Lsn, NodeId, NodeNameError, PgTimestamp, Timeline, validate_node_name};
 use thiserror::Error;
@@ -52,6 +54,14 @@ pub enum CommandError {
         what: &'static str,
         /// The limit.
         limit: usize,
+    },
+    /// A member has no region, and a setting needs one.
+    #[error("member \"{member}\" would have no region under {setting}")]
+    NoRegion {
+        /// The member's name.
+        member: String,
+        /// The setting, with its value.
+        setting: &'static str,
     },
     /// A sync rule is invalid.
     #[error("invalid sync rule: {0}")]
@@ -174,6 +184,8 @@ pub fn force(
     next.coverage = vec![rule];
     next.switchover = None;
     next.schedule = None;
+    regions::end_switch(&mut next);
+    next.entries.remove(&Entries::member_key(node, DEMOTED));
     next.reason = text(reason)?;
     Ok(next)
 }
@@ -189,8 +201,11 @@ pub fn apply(state: &mut GroupState, command: &Command) -> Result<(), CommandErr
                 return Err(CommandError::WrongState("member is already a voter"));
             }
             member.raft_role = RaftRole::Voter;
+            state.entries.remove(&Entries::member_key(id.node, DEMOTED));
             Ok(())
         }
+        Command::DemoteVoter(id) => regions::demote_voter(state, *id),
+        Command::BeginRegionSwitch { epoch, target } => regions::begin_switch(state, *epoch, *target),
         Command::RemoveMember(id) => {
             remove_member(state, *id)?;
             state.entries.remove_member(id.node);
@@ -266,21 +281,25 @@ pub fn apply(state: &mut GroupState, command: &Command) -> Result<(), CommandErr
         }
         Command::CancelSwitchover { epoch } => {
             check_epoch(state, *epoch)?;
-            state
-                .switchover
-                .take()
-                .map(|_| ())
-                .ok_or(CommandError::WrongState("no switchover is in progress"))
+            if state.switchover.take().is_none() && state.switch_target().is_none() {
+                return Err(CommandError::WrongState("no switchover is in progress"));
+            }
+            regions::end_switch(state);
+            Ok(())
         }
         Command::SetSchedule(schedule) => {
-            if let Some((Some(target), _)) = schedule {
+            if let Some((Some(target), _)) = schedule
+                && !regions::can_switch_to(state, *target)
+            {
                 electable(state, *target)?;
             }
             state.schedule = schedule.map(|(target, at)| Schedule { target, at });
             Ok(())
         }
         Command::SetSetting { name, value } => {
-            state.settings = state.settings.with(name, value)?;
+            let settings = state.settings.with(name, value)?;
+            regions::check_settings(state, &settings)?;
+            state.settings = settings;
             // A lease that was granted for longer may still run.
             state.lease_ceiling = state.lease_ceiling.max(state.settings.lease_duration);
             Ok(())
@@ -373,6 +392,7 @@ fn check_confirmed_rule(state: &GroupState, epoch: Epoch, rule: &SyncRule) -> Re
 
 fn add_learner(state: &mut GroupState, member: &Member) -> Result<(), CommandError> {
     check_member(member)?;
+    regions::check_region(&state.settings, &member.name, &member.region)?;
     if member.raft_role != RaftRole::Learner {
         return Err(CommandError::WrongState("a new member must join as a learner"));
     }
@@ -400,6 +420,9 @@ fn add_learner(state: &mut GroupState, member: &Member) -> Result<(), CommandErr
     }
     state.incarnations.insert(member.id.node, member.id.incarnation);
     state.detached.retain(|other| other.id.node != member.id.node);
+    state
+        .entries
+        .remove(&Entries::member_key(member.id.node, DEMOTED));
     state.members.insert(member.id.node, member.clone());
     Ok(())
 }
@@ -426,17 +449,16 @@ fn remove_member(state: &mut GroupState, id: MemberId) -> Result<(), CommandErro
     if votes && state.voters().count() == 1 {
         return Err(CommandError::WrongState("cannot remove the last voter"));
     }
-    let needed = |rule: &SyncRule| rule.primary == id.node || rule.standbys.contains(&id.node);
-    let chosen = match &state.primary_state {
-        PrimaryState::Chosen { rule, .. } => needed(rule),
-        _ => false,
-    };
-    if chosen || state.coverage.iter().any(needed) {
+    if state.is_in_sync_rule(id.node) {
         return Err(CommandError::WrongState(
             "cannot remove a member that is in the sync set: acknowledged commits may exist only on it",
         ));
     }
     state.members.remove(&id.node);
+    state.entries.remove(&Entries::member_key(id.node, DEMOTED));
+    if state.switch_target() == Some(id.node) {
+        regions::end_switch(state);
+    }
     if state
         .schedule
         .is_some_and(|schedule| schedule.target == Some(id.node))
@@ -450,7 +472,10 @@ fn set_member(state: &mut GroupState, node: NodeId, change: &MemberChange) -> Re
     let member = state.members.get_mut(&node).ok_or(CommandError::NoMember(node))?;
     match change {
         MemberChange::Dsn(dsn) => member.dsn = text(dsn)?,
-        MemberChange::Region(region) => member.region = text(region)?,
+        MemberChange::Region(region) => {
+            regions::check_region(&state.settings, &member.name, region)?;
+            member.region = text(region)?;
+        }
         MemberChange::Priority(priority) => member.priority = *priority,
         MemberChange::NoFailover(on) => member.nofailover = *on,
         MemberChange::NoLoadBalance(on) => member.noloadbalance = *on,
@@ -471,6 +496,10 @@ fn depose(
     }
     state.reason = text(reason)?;
     let switchover = state.switchover.take();
+    if switchover.is_none() {
+        // This is a failover, which stays in the home region.
+        regions::end_switch(state);
+    }
     state.primary_state = PrimaryState::Vacant {
         clean: switchover.and_then(|switchover| switchover.fenced),
         wanted: wanted.or(switchover.and_then(|switchover| switchover.target)),
@@ -535,6 +564,7 @@ fn confirm(
     };
     state.primary_state = PrimaryState::Confirmed { node, timeline };
     replace_coverage(state, rule, since);
+    regions::end_switch(state);
     state.lease_ceiling = state.settings.lease_duration;
     let excess = (state.history.len() + 1).saturating_sub(HISTORY_MAX);
     state.history.drain(..excess);
@@ -609,8 +639,13 @@ fn begin_switchover(
             "cannot switch over without a confirmed primary",
         ));
     };
-    if state.switchover.is_some() {
+    if state.switchover.is_some() || state.switch_target().is_some_and(|aimed| Some(aimed) != target) {
         return Err(CommandError::WrongState("a switchover is already in progress"));
+    }
+    if target.is_some_and(|target| state.is_remote(target)) && state.switch_target() != target {
+        return Err(CommandError::WrongState(
+            "no switch to the target's region has begun",
+        ));
     }
     if let Some(target) = target {
         electable(state, target)?;

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use pg_ha_model::group::{
-    Command, Entries, GroupSettings, GroupState, HISTORY_READABLE, HistoryRow, MEMBERS_MAX, Member,
-    MemberChange, MemberKind, PrimaryState, RaftRole, Schedule, Switchover, SyncPolicy, SyncRule, WalEnd,
+    Command, Entries, FailoverScope, GroupSettings, GroupState, HISTORY_READABLE, HistoryRow, MEMBERS_MAX,
+    Member, MemberChange, MemberKind, PrimaryState, RaftRole, Schedule, Switchover, SyncPolicy, SyncRegion,
+    SyncRule, WalEnd,
 };
 use pg_ha_model::wire::{Reader, WireError, Writer};
 
@@ -13,6 +14,9 @@ const VERSION: u8 = 1;
 const STATE: u8 = 0x53;
 /// The tag of a state that is followed by its entries. A group that has never had any stays readable for release 0.1.0.
 const STATE_WITH_ENTRIES: u8 = 0x54;
+/// The tag of a state that is followed by the settings about regions, and by its entries if it has any. A group that
+/// uses neither setting stays readable for releases before 0.5.0.
+const STATE_WITH_REGIONS: u8 = 0x55;
 
 type Read<'a, T> = Result<T, WireError>;
 
@@ -124,6 +128,14 @@ pub fn encode_command(command: &Command) -> Vec<u8> {
         Command::PromoteLearner(member) => {
             writer = tagged(2);
             writer.member(*member);
+        }
+        Command::DemoteVoter(member) => {
+            writer = tagged(19);
+            writer.member(*member);
+        }
+        Command::BeginRegionSwitch { epoch, target } => {
+            writer = tagged(20);
+            writer.epoch(*epoch).node(*target);
         }
         Command::RemoveMember(member) => {
             writer = tagged(3);
@@ -328,6 +340,11 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, WireError> {
             expected: r.option(Reader::text)?,
             value: r.option(Reader::text)?,
         },
+        19 => Command::DemoteVoter(r.member()?),
+        20 => Command::BeginRegionSwitch {
+            epoch: r.epoch()?,
+            target: r.node()?,
+        },
         found => return unknown("command tag", found),
     };
     reader.end()?;
@@ -337,7 +354,12 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, WireError> {
 /// Encodes the state for a snapshot.
 pub fn encode_state(state: &GroupState) -> Vec<u8> {
     let has_entries = state.entries.in_use();
-    let mut writer = Writer::new(VERSION, if has_entries { STATE_WITH_ENTRIES } else { STATE });
+    let tag = match state.settings.region_setting() {
+        Some(_) => STATE_WITH_REGIONS,
+        None if has_entries => STATE_WITH_ENTRIES,
+        None => STATE,
+    };
+    let mut writer = Writer::new(VERSION, tag);
     let w = &mut writer;
     w.u64(state.group).member(state.founder);
     let members: Vec<&Member> = state.members.values().collect();
@@ -404,6 +426,11 @@ pub fn encode_state(state: &GroupState) -> Vec<u8> {
             .u64(row.started_at.0 as u64)
             .text(&row.reason);
     });
+    if tag == STATE_WITH_REGIONS {
+        w.bool(state.failover_scope() == FailoverScope::Region)
+            .bool(state.sync_region() == SyncRegion::Other)
+            .bool(has_entries);
+    }
     if has_entries {
         w.list(&state.entries.iter().collect::<Vec<_>>(), |w, (key, value)| {
             w.text(key).text(value);
@@ -416,7 +443,7 @@ pub fn encode_state(state: &GroupState) -> Vec<u8> {
 #[expect(clippy::too_many_lines, reason = "the fields in the order of the format")]
 pub fn decode_state(bytes: &[u8]) -> Result<GroupState, WireError> {
     let (mut reader, tag) = Reader::new(bytes, VERSION)?;
-    if tag != STATE && tag != STATE_WITH_ENTRIES {
+    if ![STATE, STATE_WITH_ENTRIES, STATE_WITH_REGIONS].contains(&tag) {
         return unknown("snapshot tag", tag);
     }
     let r = &mut reader;
@@ -456,13 +483,14 @@ pub fn decode_state(bytes: &[u8]) -> Result<GroupState, WireError> {
     let coverage = r.list(read_rule)?;
     let floor = read_wal_end(r)?;
     let sync_plan = r.u64()?;
-    let settings = GroupSettings {
+    let mut settings = GroupSettings {
         sync_policy: read_policy(r)?,
         sync_count: r.u32()?,
         sync_strict: r.bool()?,
         maximum_lag: r.u64()?,
         lease_duration: r.millis()?,
         heartbeat_interval: r.millis()?,
+        ..GroupSettings::default()
     };
     let lease_ceiling = r.millis()?;
     let paused = r.bool()?;
@@ -489,9 +517,19 @@ pub fn decode_state(bytes: &[u8]) -> Result<GroupState, WireError> {
             reason: r.text()?,
         })
     })?;
-    let entries = match tag {
-        STATE => Entries::default(),
-        _ => Entries::of(r.list(|r| Ok((r.text()?, r.text()?)))?)
+    let mut has_entries = tag == STATE_WITH_ENTRIES;
+    if tag == STATE_WITH_REGIONS {
+        if r.bool()? {
+            settings.failover_scope = FailoverScope::Region;
+        }
+        if r.bool()? {
+            settings.sync_region = SyncRegion::Other;
+        }
+        has_entries = r.bool()?;
+    }
+    let entries = match has_entries {
+        false => Entries::default(),
+        true => Entries::of(r.list(|r| Ok((r.text()?, r.text()?)))?)
             .map_err(|_| WireError::Inconsistent("invalid entries"))?,
     };
     reader.end()?;

@@ -619,6 +619,7 @@ fn longest_spread(options: &Options) -> usize {
 fn membership(command: &Command) -> Option<ConfChange> {
     let (kind, member) = match command {
         Command::AddLearner(member) => (ConfChangeType::AddLearnerNode, member.id),
+        Command::DemoteVoter(member) => (ConfChangeType::AddLearnerNode, *member),
         Command::PromoteLearner(member) => (ConfChangeType::AddNode, *member),
         Command::RemoveMember(member) | Command::RenewMember(member) => (ConfChangeType::RemoveNode, *member),
         _ => return None,

@@ -70,6 +70,20 @@ pub(super) fn record_event(decided: &Applied, names: &mut MemberNames) {
             "member_votes",
             format!("node {} is now a voter", names.of(id.node)),
         ),
+        Command::DemoteVoter(id) => (
+            "member_votes",
+            format!(
+                "node {} no longer votes: it is outside the primary's region",
+                names.of(id.node)
+            ),
+        ),
+        Command::BeginRegionSwitch { target, .. } => (
+            "switchover",
+            format!(
+                "giving votes to the region of node {} for a switchover",
+                names.of(*target)
+            ),
+        ),
         Command::RemoveMember(id) => (
             "member_removed",
             format!("node {} was removed", names.of(id.node)),

@@ -28,6 +28,8 @@ pub enum Command {
     AddLearner(Member),
     /// A member gets its vote.
     PromoteLearner(MemberId),
+    /// A voter becomes a learner. Releases before 0.5.0 cannot read this command.
+    DemoteVoter(MemberId),
     /// Removes a member other than the primary.
     RemoveMember(MemberId),
     /// A member whose server has lost its state goes on as another incarnation, without a vote.
@@ -104,6 +106,14 @@ pub enum Command {
         /// The rule that is in force.
         rule: SyncRule,
     },
+    /// Begins a switch of regions: the target's region gets votes, and a switchover follows. Releases before 0.5.0
+    /// cannot read this command.
+    BeginRegionSwitch {
+        /// The epoch.
+        epoch: Epoch,
+        /// The member that is to become primary.
+        target: NodeId,
+    },
     /// Begins a switchover.
     BeginSwitchover {
         /// The epoch.
@@ -118,7 +128,7 @@ pub enum Command {
         /// Where its WAL ended then.
         end: WalEnd,
     },
-    /// Abandons a switchover.
+    /// Abandons a switchover, or a switch of regions.
     CancelSwitchover {
         /// The epoch.
         epoch: Epoch,

@@ -104,6 +104,13 @@ impl Entries {
         Ok(())
     }
 
+    /// Removes an entry, if it exists. Entries that are not in use stay so.
+    pub fn remove(&mut self, key: &str) {
+        if let Some(values) = &mut self.values {
+            values.remove(key);
+        }
+    }
+
     /// Removes the options of a member.
     pub fn remove_member(&mut self, node: NodeId) {
         let prefix = Entries::member_key(node, "");

@@ -3,6 +3,7 @@
 
 mod command;
 mod entries;
+mod regions;
 mod restart;
 mod settings;
 mod sync;
@@ -14,6 +15,7 @@ use crate::{Epoch, Lsn, Millis, NodeId, PgTimestamp, Timeline};
 
 pub use command::{Command, MemberChange};
 pub use entries::{Entries, EntryError};
+pub use regions::{APPLIED_VOTERS, DEMOTED, FailoverScope, RELAYS, SWITCH_TARGET, SyncRegion};
 pub use restart::{RestartPlan, RestartStep, StepState};
 pub use settings::{GroupSettings, SETTINGS, SettingError, SettingInfo, SyncPolicy};
 pub use sync::SyncRule;
@@ -60,7 +62,7 @@ pub enum MemberKind {
 /// Whether a member's vote counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RaftRole {
-    /// It receives the log and has no vote yet.
+    /// It receives the log and has no vote: it is new, or outside the region that votes.
     Learner,
     /// It votes.
     Voter,
@@ -263,7 +265,7 @@ impl GroupState {
 
     /// Whether an automatic failover may choose a member.
     pub fn is_electable(&self, member: &Member) -> bool {
-        member.electable() && !self.is_delayed(member.id.node)
+        member.electable() && !self.is_delayed(member.id.node) && !self.is_remote(member.id.node)
     }
 
     /// Whether a member is a standby with `recovery_min_apply_delay`.
@@ -285,6 +287,13 @@ impl GroupState {
             PrimaryState::Confirmed { node, .. } => Some(*node),
             _ => None,
         }
+    }
+
+    /// Whether a sync rule names a member: one that is in force, planned, or agreed for the chosen node.
+    pub fn is_in_sync_rule(&self, node: NodeId) -> bool {
+        let names = |rule: &SyncRule| rule.primary == node || rule.standbys.contains(&node);
+        let is_chosen = matches!(&self.primary_state, PrimaryState::Chosen { rule, .. } if names(rule));
+        is_chosen || self.coverage.iter().any(names)
     }
 
     /// The members whose votes count.

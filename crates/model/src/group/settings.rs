@@ -4,6 +4,7 @@ use std::fmt;
 
 use thiserror::Error;
 
+use super::{FailoverScope, SyncRegion};
 use crate::Millis;
 
 /// Whether commits wait for standbys.
@@ -43,6 +44,10 @@ pub struct GroupSettings {
     pub lease_duration: Millis,
     /// `heartbeat_interval`
     pub heartbeat_interval: Millis,
+    /// `failover_scope`
+    pub failover_scope: FailoverScope,
+    /// `sync_region`
+    pub sync_region: SyncRegion,
 }
 
 impl Default for GroupSettings {
@@ -54,6 +59,8 @@ impl Default for GroupSettings {
             maximum_lag: 1 << 20,
             lease_duration: Millis(2000),
             heartbeat_interval: Millis(200),
+            failover_scope: FailoverScope::Group,
+            sync_region: SyncRegion::Any,
         }
     }
 }
@@ -70,7 +77,7 @@ pub struct SettingInfo {
 }
 
 /// All settings, in the order in which they are shown.
-pub const SETTINGS: [SettingInfo; 6] = [
+pub const SETTINGS: [SettingInfo; 8] = [
     SettingInfo {
         name: "sync_policy",
         default: "quorum",
@@ -101,6 +108,16 @@ pub const SETTINGS: [SettingInfo; 6] = [
         default: "200ms",
         description: "How often members send heartbeats, 20ms to 10s.",
     },
+    SettingInfo {
+        name: "failover_scope",
+        default: "group",
+        description: "Which members vote, confirm commits and are promoted automatically: group (all), region (those of the primary's region).",
+    },
+    SettingInfo {
+        name: "sync_region",
+        default: "any",
+        description: "Where the standbys are that a commit waits for: any (in any region), other (outside the primary's region).",
+    },
 ];
 
 /// Why a setting could not be set.
@@ -129,9 +146,21 @@ pub enum SettingError {
         /// The limits.
         wanted: &'static str,
     },
+    /// Both settings about regions are on.
+    #[error("cannot combine failover_scope = region with sync_region = other")]
+    BothRegionSettings,
 }
 
 impl GroupSettings {
+    /// The setting about regions that is on, with its value. Every member then needs a region.
+    pub fn region_setting(&self) -> Option<&'static str> {
+        match (self.failover_scope, self.sync_region) {
+            (FailoverScope::Region, _) => Some("failover_scope = region"),
+            (_, SyncRegion::Other) => Some("sync_region = other"),
+            _ => None,
+        }
+    }
+
     /// The value of a setting, as it is shown.
     pub fn get(&self, name: &str) -> Option<String> {
         Some(match name {
@@ -141,6 +170,8 @@ impl GroupSettings {
             "maximum_lag_on_failover" => shown(self.maximum_lag, &SIZES),
             "lease_duration" => shown(self.lease_duration.0, &TIMES),
             "heartbeat_interval" => shown(self.heartbeat_interval.0, &TIMES),
+            "failover_scope" => self.failover_scope.as_str().to_owned(),
+            "sync_region" => self.sync_region.as_str().to_owned(),
             _ => return None,
         })
     }
@@ -195,6 +226,20 @@ impl GroupSettings {
                     )
                 })?);
             }
+            "failover_scope" => {
+                changed.failover_scope = match value {
+                    "group" => FailoverScope::Group,
+                    "region" => FailoverScope::Region,
+                    _ => return Err(unreadable("failover_scope", "group or region")),
+                }
+            }
+            "sync_region" => {
+                changed.sync_region = match value {
+                    "any" => SyncRegion::Any,
+                    "other" => SyncRegion::Other,
+                    _ => return Err(unreadable("sync_region", "any or other")),
+                }
+            }
             _ => return Err(SettingError::UnknownName(name.to_owned())),
         }
         changed.check()?;
@@ -224,6 +269,9 @@ impl GroupSettings {
         }
         if self.lease_duration.0 < 3 * self.heartbeat_interval.0 {
             return fault("lease_duration", "at least three times heartbeat_interval");
+        }
+        if self.failover_scope == FailoverScope::Region && self.sync_region == SyncRegion::Other {
+            return Err(SettingError::BothRegionSettings);
         }
         Ok(())
     }
@@ -302,6 +350,8 @@ mod tests {
             ("sync_count", "many"),
             ("sync_policy", "QUORUM"),
             ("sync_strict", ""),
+            ("failover_scope", "site"),
+            ("sync_region", "west"),
             ("maximum_lag_on_failover", "2TB"),
             ("maximum_lag_on_failover", "MB"),
         ] {

@@ -1,0 +1,84 @@
+//! The state machine's rules about regions: demoting a voter, and the begin and end of a switch.
+
+use pg_ha_model::group::{
+    DEMOTED, Entries, FailoverScope, GroupSettings, GroupState, MemberId, MemberKind, RaftRole, SWITCH_TARGET,
+};
+use pg_ha_model::{Epoch, NodeId};
+
+use super::{CommandError, check_epoch, member_mut};
+
+/// Checks that a member has a region, if the settings need one.
+pub(super) fn check_region(settings: &GroupSettings, name: &str, region: &str) -> Result<(), CommandError> {
+    match settings.region_setting() {
+        Some(setting) if region.is_empty() => Err(CommandError::NoRegion {
+            member: name.to_owned(),
+            setting,
+        }),
+        _ => Ok(()),
+    }
+}
+
+/// Checks that the group can change to these settings.
+pub(super) fn check_settings(state: &GroupState, settings: &GroupSettings) -> Result<(), CommandError> {
+    let is_switching = state.switchover.is_some() || state.switch_target().is_some();
+    if is_switching && settings.failover_scope != state.failover_scope() {
+        return Err(CommandError::WrongState(
+            "cannot change failover_scope during a switchover",
+        ));
+    }
+    let mut members = state.members.values();
+    members.try_for_each(|member| check_region(settings, &member.name, &member.region))
+}
+
+/// Takes a member's vote. A learner reports no position in a failover, so no commit may depend on it.
+pub(super) fn demote_voter(state: &mut GroupState, id: MemberId) -> Result<(), CommandError> {
+    if member_mut(state, id)?.raft_role != RaftRole::Voter {
+        return Err(CommandError::WrongState("member is not a voter"));
+    }
+    if state.failover_scope() != FailoverScope::Region {
+        return Err(CommandError::WrongState(
+            "every member votes under failover_scope = group",
+        ));
+    }
+    // The primary is in every rule, so a voter remains.
+    if state.is_in_sync_rule(id.node) {
+        return Err(CommandError::WrongState(
+            "cannot demote the primary or a member of the sync set",
+        ));
+    }
+    let key = Entries::member_key(id.node, DEMOTED);
+    state.entries.replace(&key, None, Some(""))?;
+    member_mut(state, id)?.raft_role = RaftRole::Learner;
+    Ok(())
+}
+
+/// Whether a member could become primary by a switch of regions.
+pub(super) fn can_switch_to(state: &GroupState, target: NodeId) -> bool {
+    let member = state.members.get(&target);
+    member.is_some_and(|member| member.kind == MemberKind::Data) && state.is_remote(target)
+}
+
+pub(super) fn begin_switch(state: &mut GroupState, epoch: Epoch, target: NodeId) -> Result<(), CommandError> {
+    check_epoch(state, epoch)?;
+    if state.confirmed().is_none() {
+        return Err(CommandError::WrongState(
+            "cannot switch over without a confirmed primary",
+        ));
+    }
+    if state.switchover.is_some() || state.switch_target().is_some() {
+        return Err(CommandError::WrongState("a switchover is already in progress"));
+    }
+    if !can_switch_to(state, target) {
+        return Err(CommandError::WrongState(
+            "target is not a standby in another region",
+        ));
+    }
+    Ok(state
+        .entries
+        .replace(SWITCH_TARGET, None, Some(&target.to_string()))?)
+}
+
+/// Ends a switch of regions, if there is one. Only the home region, old or new, is to vote from now on.
+pub(super) fn end_switch(state: &mut GroupState) {
+    state.entries.remove(SWITCH_TARGET);
+}
