@@ -111,7 +111,10 @@ impl Deadline {
                     "canceling statement due to DDL lock timeout",
                 )
                 .detail(detail())
-                .hint("See ha.status_subscriptions on each node. Try again, or raise ha.ddl_lock_timeout.");
+                .hint(match wait {
+                    Wait::Lock => "Look for long transactions in pg_stat_activity of that group. Try again, or raise ha.ddl_lock_timeout.",
+                    _ => "See ha.status_subscriptions on each node. Try again, or raise ha.ddl_lock_timeout.",
+                });
                 return Err(match wait {
                     Wait::Stall => group_link::name_silent_groups(error),
                     Wait::Lock | Wait::Progress => error,

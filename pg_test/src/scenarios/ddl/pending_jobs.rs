@@ -24,6 +24,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         like_beside_own_index,
     )
     .full_only(),
+    Scenario::new(
+        "ddl_pending_build_named",
+        "DDL waits for another group's index build, and blames transactions on its own table",
+        build_is_named,
+    )
+    .full_only(),
 ];
 
 /// A table with the columns id, v and s, as it is before its job and after a later statement.
@@ -202,5 +208,37 @@ fn like_beside_own_index(stage: &Stage) -> Result<()> {
         "4",
     )?;
     one.exec("DROP INDEX failed")?;
+    all_equal(&cluster)
+}
+
+/// As on one server, the build waits for a snapshot that has nothing to do with its table.
+fn build_is_named(stage: &Stage) -> Result<()> {
+    let cluster = three(
+        stage,
+        Plan::nodes(2),
+        &format!("{SLOW}; CREATE TABLE t (id int PRIMARY KEY, v int, w int)"),
+    )?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let report = open_transaction(two, "TABLE other")?;
+    let reader = two.number("SELECT pid FROM pg_stat_activity WHERE query ~ 'TABLE other$'")?;
+    let subscription = Cluster::subscription_between(1, 2);
+    two.exec(&format!("SELECT ha.sub_disable('{subscription}')"))?;
+    one.exec("CREATE INDEX CONCURRENTLY ON t (v)")?;
+    two.exec(&format!("SELECT ha.sub_enable('{subscription}')"))?;
+    two.eventually(
+        "SELECT phase FROM pg_stat_progress_create_index",
+        "waiting for old snapshots",
+    )?;
+    one.rejects(
+        "SET ha.ddl_lock_timeout = '3s'; ALTER TABLE t DROP w",
+        &["55P03"],
+        &[
+            "an index of table \"t\"",
+            &format!("transaction of process {reader}"),
+            "pg_stat_activity",
+        ],
+    )?;
+    drop(report);
+    run(&cluster, 1, "ALTER TABLE t DROP w")?;
     all_equal(&cluster)
 }

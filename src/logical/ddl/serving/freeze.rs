@@ -206,12 +206,27 @@ pub(super) fn freeze(attempt: &str, tables: &[FrozenTable], terms: Option<&Terms
             return Ok(frozen());
         }
         if start.elapsed() >= POLL_WAIT {
-            let for_users = |table| format!("transactions that use table \"{}\"", relation::label(table));
             return awaited.map_or_else(busy_freezer, |table| {
-                Ok(Reply::pending(Wait::Lock, for_users(table)))
+                Ok(Reply::pending(Wait::Lock, users_of(table)?))
             });
         }
     }
+}
+
+/// Describes who keeps the freezer from locking a table.
+fn users_of(table: Oid) -> SqlResult<String> {
+    let (name, blockers) = (relation::label(table), ddl_locks::blockers(freezer())?);
+    let Some(job) = ddl_locks::holders(ddl_locks::JOB)?
+        .into_iter()
+        .find(|job| blockers.contains(job))
+    else {
+        return Ok(format!("transactions that use table \"{name}\""));
+    };
+    let work = format!("earlier DDL that builds or drops an index of table \"{name}\" concurrently");
+    Ok(match ddl_locks::blockers(job)?.first() {
+        Some(process) => format!("{work}, which waits there for the older transaction of process {process}"),
+        None => work,
+    })
 }
 
 /// Has the appliers other than the freezer lock a table. Returns whether all have done so.
