@@ -1,7 +1,7 @@
 //! The cluster harness of the scenarios (`pg_test`) and of the demo, regression tests and benchmarks (`xtask`).
 //!
 //! It knows the extension only from outside: SQL, ports and processes.
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 
 #[cfg(not(target_os = "linux"))]
 compile_error!("pg_ha runs on Linux only; use a container or a virtual machine");
@@ -21,6 +21,7 @@ pub mod proxy;
 pub mod results;
 pub mod server;
 pub mod service;
+pub mod wide_link;
 pub mod writer;
 
 use std::path::PathBuf;

@@ -1,11 +1,13 @@
 //! A private network: a bridge and one namespace per member. The host's own network is not touched.
 
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 
 use crate::cleanup::{self, Guard, Resource};
 use crate::command::run;
+use crate::wide_link::WideLink;
 
 /// Members are numbered from 1. The namespaces are removed on drop.
 #[derive(Debug)]
@@ -86,6 +88,23 @@ impl Switch {
         &self.name
     }
 
+    /// Moves the members `far` to a second bridge, behind a link that delays each direction. The addresses of the members
+    /// `spared` still pass the link while it is cut. Call it once.
+    pub fn split(&self, far: &[usize], spared: &[usize], delay: Duration) -> Result<WideLink> {
+        ip(&["-n", &self.name, "link", "add", "br1", "up", "type", "bridge"])?;
+        let spared = spared.iter().map(|number| Self::address(*number).parse());
+        let link = WideLink::open(
+            &self.name,
+            ["br0", "br1"],
+            spared.collect::<Result<_, _>>()?,
+            delay,
+        )?;
+        for port in far.iter().map(|number| format!("p{number}")) {
+            ip(&["-n", &self.name, "link", "set", &port, "master", "br1"])?;
+        }
+        Ok(link)
+    }
+
     /// Plugs a member's cable in, or pulls it.
     pub fn set_link(&self, number: usize, up: bool) -> Result<()> {
         ip(&[
@@ -99,6 +118,6 @@ impl Switch {
     }
 }
 
-fn ip(words: &[&str]) -> Result<()> {
+pub(crate) fn ip(words: &[&str]) -> Result<()> {
     run(Command::new("ip").args(words)).map(drop)
 }

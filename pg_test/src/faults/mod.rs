@@ -11,10 +11,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use nix::sched::{CloneFlags, setns};
 use testkit::network::Switch;
+use testkit::wide_link::WideLink;
 
 use crate::harness::install::{Install, run};
 
@@ -79,6 +81,11 @@ impl Network {
     pub(crate) fn add_clients(&self) -> Result<&str> {
         self.switch.add_client_address(&Self::address(254))?;
         Ok(self.switch.client_namespace())
+    }
+
+    /// See [`Switch::split`].
+    pub(crate) fn split(&self, far: &[usize], spared: &[usize], delay: Duration) -> Result<WideLink> {
+        self.switch.split(far, spared, delay)
     }
 
     /// Drops packets from one node to another (with `BothWays` also in the opposite direction).

@@ -26,6 +26,8 @@ pub(crate) const DATABASE: &str = "demo";
 /// The options that a scenario can set before a node is created.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct NodeSpec {
+    /// Instead of `n` and its number.
+    pub(crate) name: Option<String>,
     pub(crate) namespace: Option<String>,
     /// Runs the other major version (`Need::OtherVersion`).
     pub(crate) other_version: bool,
@@ -113,7 +115,8 @@ impl Node {
         };
         let user = install.user_in(spec.namespace.as_deref());
         let ports = PortBlock::reserve()?;
-        let mut server = Server::new(&format!("n{number}"), ports.port, paths, user);
+        let name = spec.name.unwrap_or_else(|| format!("n{number}"));
+        let mut server = Server::new(&name, ports.port, paths, user);
         server.address = spec.address;
         server.scenario = scenario.to_owned();
         server.environment = spec.environment;

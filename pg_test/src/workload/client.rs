@@ -131,7 +131,12 @@ impl Writer {
 
     /// Ends the client, and checks that no two members acknowledged in the same period and that no acknowledged row is
     /// missing on any member; but for those in the last `bytes` of an epoch's WAL.
-    pub(crate) fn check(mut self, cluster: &Cluster, bytes: i64) -> Result<usize> {
+    pub(crate) fn check(self, cluster: &Cluster, bytes: i64) -> Result<usize> {
+        self.check_on(cluster, &cluster.nodes.iter().collect::<Vec<_>>(), bytes)
+    }
+
+    /// Like [`Self::check`], but looks for the rows on these members only.
+    pub(crate) fn check_on(mut self, cluster: &Cluster, members: &[&Node], bytes: i64) -> Result<usize> {
         self.shared.stop.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
             thread.join().map_err(|_| anyhow!("the writer panicked"))?;
@@ -144,7 +149,7 @@ impl Writer {
         check_epoch_order(&acknowledged)?;
         let primary = group::primary(cluster)?;
         let position = primary.text("SELECT pg_current_wal_flush_lsn()")?;
-        for node in &cluster.nodes {
+        for node in members {
             if node.number != primary.number {
                 let reached = format!("SELECT coalesce(pg_last_wal_replay_lsn() >= '{position}', false)");
                 wait::until(

@@ -29,6 +29,7 @@ pub(crate) mod restart;
 pub(crate) mod rolling_restart;
 pub(crate) mod silent_member;
 pub(crate) mod single_member;
+pub(crate) mod sites;
 pub(crate) mod slot_sync;
 pub(crate) mod stale_data;
 pub(crate) mod stalls;
