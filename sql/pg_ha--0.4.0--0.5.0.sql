@@ -225,19 +225,63 @@ COMMENT ON FUNCTION ha.member_progress(text) IS
 REVOKE ALL ON FUNCTION ha.member_progress(text) FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION ha.member_progress(text) TO pg_monitor;
 
+CREATE FUNCTION ha.member_place(node_name text, OUT upstream text, OUT votes boolean)
+    RETURNS SETOF record
+    LANGUAGE c VOLATILE PARALLEL RESTRICTED ROWS 1 SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'member_place_wrapper';
+COMMENT ON FUNCTION ha.member_place(text) IS 'internal: returns the columns upstream and votes of ha.status';
+REVOKE ALL ON FUNCTION ha.member_place(text) FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.member_place(text) TO pg_monitor;
+
 CREATE OR REPLACE VIEW ha.status AS
     SELECT node_name, group_name, region, role, state, is_local, epoch, timeline, lsn, lag_bytes,
            replay_lag, sync_state, lease_remaining, last_seen,
            CASE WHEN version_num IS NOT NULL THEN version_num / 10000 || '.' || version_num % 10000 END AS pg_version,
            extension_version, clock_skew, ha.is_restart_pending(node_name) AS pending_restart,
-           progress, bytes_done, bytes_total, last_error
-      FROM ha.node_states() LEFT JOIN LATERAL ha.member_progress(node_name) ON true;
+           progress, bytes_done, bytes_total, last_error, upstream, votes
+      FROM ha.node_states() LEFT JOIN LATERAL ha.member_progress(node_name) ON true
+                            LEFT JOIN LATERAL ha.member_place(node_name) ON true;
 COMMENT ON COLUMN ha.status.progress IS
     'what a member that is rewinding or cloning does now, and for how long and why that has not advanced';
 COMMENT ON COLUMN ha.status.bytes_done IS 'how much that member has copied';
 COMMENT ON COLUMN ha.status.bytes_total IS 'how much it has to copy in all, as estimated';
 COMMENT ON COLUMN ha.status.last_error IS
     'why a member of the local group is unreachable, failing or stalled, or why its last attempt to rejoin failed';
+COMMENT ON COLUMN ha.status.upstream IS
+    'the member that a standby of the local group streams from: the primary, or its region''s relay; NULL without a stream';
+COMMENT ON COLUMN ha.status.votes IS 'whether a member of the local group votes; NULL for other nodes';
+
+-- Regions -----------------------------------------------------------------------------------------------------
+
+CREATE FUNCTION ha.region_states(OUT region text, OUT votes boolean, OUT relay text, OUT bytes_behind bigint,
+                                 OUT time_behind interval, OUT reason text, OUT is_remote boolean)
+    RETURNS SETOF record
+    LANGUAGE c VOLATILE PARALLEL RESTRICTED ROWS 2 SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'region_states_wrapper';
+COMMENT ON FUNCTION ha.region_states() IS 'internal: returns the rows of ha.status_regions';
+REVOKE ALL ON FUNCTION ha.region_states() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.region_states() TO pg_monitor;
+
+CREATE VIEW ha.status_regions AS
+    SELECT region, votes, relay, bytes_behind, time_behind, reason IS NULL AS ready, reason FROM ha.region_states();
+COMMENT ON VIEW ha.status_regions IS
+    'the regions of the local group: whether each could take over, and what would be lost if only it were left. Any '
+    'member answers from what it has last heard, also while it is cut off';
+GRANT SELECT ON ha.status_regions TO pg_monitor;
+COMMENT ON COLUMN ha.status_regions.region IS 'the region label of its members';
+COMMENT ON COLUMN ha.status_regions.votes IS 'whether any of its members votes';
+COMMENT ON COLUMN ha.status_regions.relay IS
+    'the member that streams from the primary for the whole region; NULL in the primary''s region, and unless '
+    'failover_scope is region';
+COMMENT ON COLUMN ha.status_regions.bytes_behind IS
+    'the bytes of WAL that the primary has announced and none of its members has. While this server does not hear the '
+    'primary, the loss can be greater. NULL if unknown';
+COMMENT ON COLUMN ha.status_regions.time_behind IS
+    'the time since the primary was last known to have nothing that the region lacks: commits of this period would be '
+    'lost. NULL if unknown';
+COMMENT ON COLUMN ha.status_regions.ready IS
+    'true if it has the primary, or if a switchover could move the primary there now';
+COMMENT ON COLUMN ha.status_regions.reason IS 'why it is not ready; NULL if it is';
 
 -- Column descriptions -----------------------------------------------------------------------------------------
 

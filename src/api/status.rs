@@ -12,7 +12,7 @@ use crate::group::wal_space;
 use crate::node::{lost_slot, redaction};
 use crate::pg::error::or_raise;
 use crate::pg::text::{Json, Name, Text, TextArray};
-use crate::status::{self, databases, events};
+use crate::status::{self, databases, events, regions};
 
 #[pg_extern(sql = false)]
 fn doctor() -> TableIterator<
@@ -149,6 +149,41 @@ fn member_progress(
             done.map(u64::cast_signed),
             total.map(u64::cast_signed),
             row.last_error.map(Text),
+        )
+    }))
+}
+
+#[pg_extern(sql = false)]
+fn member_place(
+    node_name: Option<Text>,
+) -> TableIterator<'static, (name!(upstream, Option<Text>), name!(votes, bool))> {
+    let place = node_name.and_then(|Text(name)| regions::place(&name));
+    TableIterator::new(place.map(|(upstream, votes)| (upstream.map(Text), votes)))
+}
+
+#[pg_extern(sql = false)]
+fn region_states() -> TableIterator<
+    'static,
+    (
+        name!(region, Text),
+        name!(votes, bool),
+        name!(relay, Option<Text>),
+        name!(bytes_behind, Option<i64>),
+        name!(time_behind, Option<Interval>),
+        name!(reason, Option<Text>),
+        name!(is_remote, bool),
+    ),
+> {
+    TableIterator::new(regions::all().into_iter().map(|row| {
+        (
+            Text(row.region),
+            row.votes,
+            row.relay.map(Text),
+            row.bytes_behind,
+            row.time_behind
+                .and_then(|micros| Interval::new(0, 0, micros).ok()),
+            row.obstacle.map(Text),
+            row.is_remote,
         )
     }))
 }

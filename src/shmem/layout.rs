@@ -212,6 +212,27 @@ pub(crate) struct GroupView {
     /// When the controller last wrote this, on the clock of leases.
     pub(crate) written_at: u64,
     pub(crate) members: [MemberView; MAX_MEMBERS],
+    /// How many of `regions` are set.
+    pub(crate) region_count: u32,
+    pub(crate) regions: [RegionView; MAX_MEMBERS],
+}
+
+/// One region of the group.
+#[derive(Clone, Copy, Default)]
+#[repr(C)]
+pub(crate) struct RegionView {
+    pub(crate) region: Text<MAX_REGION_BYTES>,
+    pub(crate) votes: bool,
+    /// It has data, and is not the home region under `failover_scope = region`.
+    pub(crate) is_remote: bool,
+    /// The node id of its relay; 0: none.
+    pub(crate) relay: u32,
+    /// -1: not known.
+    pub(crate) bytes_behind: i64,
+    /// In microseconds; -1: not known.
+    pub(crate) time_behind: i64,
+    /// Why it could not take over.
+    pub(crate) obstacle: Text<384>,
 }
 
 /// One member of the group as it was last heard of.
@@ -226,6 +247,9 @@ pub(crate) struct MemberView {
     pub(crate) state: Text<32>,
     pub(crate) sync_state: Text<16>,
     pub(crate) is_local: bool,
+    pub(crate) votes: bool,
+    /// The node id of the member that it streams from; 0: none.
+    pub(crate) upstream: u32,
     pub(crate) timeline: u32,
     pub(crate) lsn: u64,
     pub(crate) replay_lsn: u64,

@@ -2,6 +2,7 @@
 
 pub(crate) mod databases;
 pub(crate) mod events;
+pub(crate) mod regions;
 
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 

@@ -72,6 +72,7 @@ impl Controller {
                 self.primary.before_server(view, &server);
                 view.server = *server;
                 view.observe_progress();
+                view.observe_announcement();
                 self.data_check.step(view, &mut self.outbox);
             }
             Input::Message { from, message } => self.message(from, message),

@@ -10,6 +10,7 @@
 //! - [`progress`]: whether a standby that answers also advances.
 //! - [`candidate`]: the choice of the next primary, with a reason for each member.
 //! - [`sync_set`]: the standbys that commits wait for.
+//! - `readiness`: whether a region could take over, and what it lacks.
 //! - [`slots`]: slot sync, and holdback of logical senders.
 //! - [`rejoin`]: rewind or re-clone of a diverged server.
 //! - [`restart`]: planned restarts of the members.
@@ -42,6 +43,7 @@ mod outbox;
 mod primary;
 pub mod profile;
 pub mod progress;
+mod readiness;
 pub mod recovery_commands;
 pub mod rejoin;
 mod renewal;
@@ -63,6 +65,7 @@ pub use force_promote::Loss;
 pub use health::{PrimaryHealth, Probe};
 pub use impairment::{Impairment, Impairments};
 pub use message::{Message, PositionReport, ServerRole, ServerStatus, Standby, Status, Upstream};
+pub use readiness::RegionStatus;
 pub use state_table::{AssignedRole, Condition, TargetAction, target_action};
 pub use switchover::{SwitchoverStart, shutdown_timeout};
 pub use view::MemberView;

@@ -75,6 +75,11 @@ impl Progress {
         self.standstill.stall()
     }
 
+    /// How long it takes to flush the primary's WAL, if that is seconds.
+    pub(crate) fn long_lag(&self) -> Option<Millis> {
+        Some(self.flush.time).filter(|lag| *lag >= STALL_TIME)
+    }
+
     fn observe_flush(&mut self, at: Millis, flushed: Lsn, end: Lsn) {
         self.standstill.observe(at, flushed, flushed < end);
         self.flush.observe(at, flushed, end);
@@ -139,7 +144,7 @@ impl MemberView {
     pub fn lags(&self, node: NodeId) -> bool {
         self.progress
             .get(&node)
-            .is_some_and(|progress| progress.flush.time >= STALL_TIME)
+            .is_some_and(|progress| progress.long_lag().is_some())
     }
 
     /// Whether a standby lags, or has not kept up for long since it did.

@@ -13,6 +13,7 @@ use crate::health::{HealthMonitor, PrimaryHealth, Probe};
 use crate::impairment::Impairments;
 use crate::message::{ServerRole, ServerStatus, Standby, Status, Upstream};
 use crate::progress::Progress;
+use crate::readiness::Announcements;
 use crate::rejoin::is_in_history;
 use crate::restart::SeenStep;
 use crate::state_table::{AssignedRole, Condition, TargetAction, target_action};
@@ -34,6 +35,7 @@ pub struct MemberView {
     pub(crate) impairments: Impairments,
     /// Each standby's progress under the present primary.
     pub(crate) progress: BTreeMap<NodeId, Progress>,
+    pub(crate) announcements: Announcements,
     pub(crate) ports: Ports,
     /// Members that reported lost state, and when.
     pub(crate) stateless: BTreeMap<MemberId, Millis>,
@@ -66,6 +68,7 @@ impl MemberView {
             peers: BTreeMap::new(),
             impairments: Impairments::new(),
             progress: BTreeMap::new(),
+            announcements: Announcements::default(),
             ports: Ports::default(),
             stateless: BTreeMap::new(),
             watch: HealthMonitor::new(now),

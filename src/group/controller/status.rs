@@ -3,15 +3,16 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use pg_ha_failover::BLOCKED_PORT;
 use pg_ha_failover::progress::describe_stall;
+use pg_ha_failover::{BLOCKED_PORT, RegionStatus};
 use pg_ha_model::NodeId;
-use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, SyncPolicy, SyncRule};
+use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, RaftRole, SyncPolicy, SyncRule};
 use pg_ha_replication::conflict::clock_floor::SkewEstimator;
 
 use super::application_name;
 use super::transport::packet::MemberStatus;
-use crate::shmem::layout::{GroupView, MAX_MEMBERS, MemberView};
+use crate::pg::wal;
+use crate::shmem::layout::{GroupView, MAX_MEMBERS, MemberView, RegionView};
 use crate::{pg, shmem};
 
 /// A member that is silent for this long, and for at least three heartbeats, is shown as unreachable.
@@ -69,6 +70,8 @@ pub(super) fn publish(input: &StatusInput<'_>) {
         .take(MAX_MEMBERS)
         .map(|member| member_view(input, member))
         .collect();
+    let regions = input.rules.regions();
+    let regions: Vec<RegionView> = regions.iter().map(|region| region_view(input, region)).collect();
     area.group.write(|view: &mut GroupView| {
         view.local_name.set(&local_name);
         view.group_name.set(input.group_name);
@@ -82,7 +85,41 @@ pub(super) fn publish(input: &StatusInput<'_>) {
         for (entry, member) in view.members.iter_mut().zip(&members) {
             *entry = *member;
         }
+        view.region_count = regions.len() as u32;
+        for (entry, region) in view.regions.iter_mut().zip(&regions) {
+            *entry = *region;
+        }
     });
+}
+
+fn region_view(input: &StatusInput<'_>, status: &RegionStatus) -> RegionView {
+    let state = input.state;
+    let is_here = |member: &&Member| member.kind == MemberKind::Data && member.region == status.region;
+    let mut members = state
+        .members
+        .values()
+        .filter(is_here)
+        .map(|member| member.id.node);
+    // A standby that has not heard the primary since it started still knows the age of its data.
+    let is_own = state.region_of(input.me.node) == Some(status.region.as_str());
+    let replayed_at =
+        Some(wal::last_replayed_commit()).filter(|at| *at != 0 && is_own && input.local.in_recovery);
+    let time_behind = status
+        .time_behind
+        .map(|time| time.0.saturating_mul(1000).cast_signed());
+    let mut view = RegionView {
+        votes: status.votes,
+        is_remote: members.any(|node| state.is_remote(node)),
+        relay: status.relay.map_or(0, |node| node.get().into()),
+        bytes_behind: status.bytes_behind.map_or(-1, u64::cast_signed),
+        time_behind: time_behind
+            .or(replayed_at.map(|at| (pg::now() - at).max(0)))
+            .unwrap_or(-1),
+        ..RegionView::default()
+    };
+    view.region.set(&status.region);
+    view.obstacle.set(status.obstacle.as_deref().unwrap_or_default());
+    view
 }
 
 fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
@@ -106,6 +143,8 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
     let mut view = MemberView {
         node_id: u32::from(node.get()),
         is_local,
+        votes: member.raft_role == RaftRole::Voter,
+        upstream: upstream(input, member).map_or(0, |node| node.get().into()),
         is_stalled: stall.is_some(),
         replay_lag: -1,
         ..MemberView::default()
@@ -173,6 +212,14 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
             .set(rejoin.last_error.as_deref().unwrap_or_default());
     }
     view
+}
+
+/// The member that a standby streams from now.
+fn upstream(input: &StatusInput<'_>, member: &Member) -> Option<NodeId> {
+    let (_, status) = input.rules.peer_status(member.id.node)?;
+    status
+        .upstream
+        .filter(|_| status.streams && is_reachable(input, member))
 }
 
 /// What does not advance on a member: its stream, as this member sees it, and what it has found itself.

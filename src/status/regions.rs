@@ -1,0 +1,64 @@
+//! Rows of `ha.status_regions`, and each member's place in the cascade, as the controller has published them.
+
+use crate::pg;
+use crate::shmem::{self, layout};
+
+/// One row of `ha.status_regions`.
+pub(crate) struct RegionRow {
+    pub(crate) region: String,
+    pub(crate) votes: bool,
+    pub(crate) relay: Option<String>,
+    pub(crate) bytes_behind: Option<i64>,
+    /// Microseconds.
+    pub(crate) time_behind: Option<i64>,
+    /// Why it could not take over.
+    pub(crate) obstacle: Option<String>,
+    /// It has data, and is not the home region under `failover_scope = region`.
+    pub(crate) is_remote: bool,
+}
+
+/// The regions of the local group.
+pub(crate) fn all() -> Vec<RegionRow> {
+    // Copied out: nothing is allocated under the lock.
+    let Some(group) = shmem::area().map(|area| area.group.read(|group| *group)) else {
+        return Vec::new();
+    };
+    let silence = pg::boottime::now_ms().saturating_sub(group.written_at);
+    let is_stale = silence >= super::CONTROLLER_TIMEOUT_MS;
+    let known = |value: i64| (value >= 0 && !is_stale).then_some(value);
+    let regions = group.regions.iter().take(group.region_count as usize);
+    regions
+        .filter(|_| group.count > 0)
+        .map(|view| RegionRow {
+            region: view.region.as_str().to_owned(),
+            votes: view.votes,
+            relay: name_of(&group, view.relay),
+            bytes_behind: known(view.bytes_behind),
+            time_behind: known(view.time_behind),
+            obstacle: match is_stale {
+                true => Some(format!(
+                    "this server's pg_ha controller has not run for {} s",
+                    silence / 1000
+                )),
+                false => view.obstacle.to_option(),
+            },
+            is_remote: view.is_remote,
+        })
+        .collect()
+}
+
+/// The member that a member of the local group streams from, and whether it votes. None for any other node.
+pub(crate) fn place(node_name: &str) -> Option<(Option<String>, bool)> {
+    let group = shmem::area()?.group.read(|group| *group);
+    let mut members = group.members.iter().take(group.count as usize);
+    let member = members.find(|member| member.node_name.as_str() == node_name)?;
+    Some((name_of(&group, member.upstream), member.votes))
+}
+
+fn name_of(group: &layout::GroupView, node_id: u32) -> Option<String> {
+    let mut members = group.members.iter().take(group.count as usize);
+    members
+        .find(|member| member.node_id == node_id)?
+        .node_name
+        .to_option()
+}
