@@ -1,10 +1,11 @@
 //! Waiting on the latch, the postmaster's end and several sockets at once.
 
+use std::cell::RefCell;
 use std::time::Duration;
 
 use pgrx::pg_sys;
 
-use super::libpq::nonblocking::SocketInterest;
+use super::libpq::nonblocking::{self, SocketInterest};
 use super::{compat, latch};
 
 /// The events that ended a wait.
@@ -15,54 +16,84 @@ pub(crate) struct Woken {
     pub(crate) sockets: Vec<usize>,
 }
 
+/// The latch, the postmaster and some sockets, as registered with the kernel.
+struct Registration {
+    set: *mut pg_sys::WaitEventSet,
+    sockets: Vec<(i32, SocketInterest)>,
+    /// [`nonblocking::socket_generation`] at the time.
+    generation: u64,
+}
+
+thread_local! {
+    /// That of the last wait. Its set ends with the process.
+    static LAST: RefCell<Option<Registration>> = const { RefCell::new(None) };
+}
+
+impl Registration {
+    fn new(sockets: &[(i32, SocketInterest)]) -> Registration {
+        let nothing = std::ptr::null_mut;
+        // SAFETY: adding what is valid raises only where the system runs out of descriptors, which ends this worker. The
+        // latch is this process's; the sockets are open (their connections live, by the borrow of the caller).
+        let set = unsafe {
+            let set = compat::create_wait_event_set(sockets.len() as i32 + 2);
+            for (events, latch) in [
+                (pg_sys::WL_LATCH_SET, pg_sys::MyLatch),
+                (pg_sys::WL_POSTMASTER_DEATH, nothing()),
+            ] {
+                pg_sys::AddWaitEventToSet(set, events, pg_sys::PGINVALID_SOCKET, latch, nothing().cast());
+            }
+            for (index, (socket, wants)) in sockets.iter().enumerate() {
+                let events = match wants {
+                    SocketInterest::Read => pg_sys::WL_SOCKET_READABLE,
+                    SocketInterest::Write => pg_sys::WL_SOCKET_WRITEABLE,
+                };
+                // The index in the caller's list is passed as a number, and never used as a pointer.
+                let number = std::ptr::without_provenance_mut(index + 1);
+                pg_sys::AddWaitEventToSet(set, events, *socket, nothing(), number);
+            }
+            set
+        };
+        Registration {
+            set,
+            sockets: sockets.to_vec(),
+            generation: nonblocking::socket_generation(),
+        }
+    }
+
+    /// The set for these sockets: that of the last wait, unless something has changed.
+    fn set_for(sockets: &[(i32, SocketInterest)]) -> *mut pg_sys::WaitEventSet {
+        let is_outdated = |last: &mut Registration| {
+            last.sockets != sockets || last.generation != nonblocking::socket_generation()
+        };
+        LAST.with_borrow_mut(|last| {
+            if let Some(outdated) = last.take_if(is_outdated) {
+                // SAFETY: freed once, between two waits.
+                unsafe { pg_sys::FreeWaitEventSet(outdated.set) };
+            }
+            last.get_or_insert_with(|| Registration::new(sockets)).set
+        })
+    }
+}
+
 /// Waits until one of them is ready, the latch is set, or `timeout` is over. The latch is reset. Raises nothing.
+///
+/// The sockets must be those of [`nonblocking`] connections. Only then is it known whether a descriptor's number still
+/// stands for the socket that the last wait has registered.
 pub(crate) fn wait(sockets: &[(i32, SocketInterest)], timeout: Duration) -> Woken {
     let mut woken = Woken::default();
     let milliseconds = i64::try_from(timeout.as_millis()).unwrap_or(i64::MAX).min(60_000);
     let capacity = sockets.len() + 2;
     let mut occurred = vec![pg_sys::WaitEvent::default(); capacity];
-    // SAFETY: the set is freed below and nothing in between can unwind: adding what is valid and waiting raise only
-    // where the system runs out of descriptors, which ends this worker. The latch is this process's; the sockets are
-    // open (their connections live, by the borrow of the caller).
+    let set = Registration::set_for(sockets);
+    // SAFETY: the set lives until the next wait, and the buffer has room for as many events as is said.
     let count = unsafe {
-        let set = compat::create_wait_event_set(capacity as i32);
-        pg_sys::AddWaitEventToSet(
-            set,
-            pg_sys::WL_LATCH_SET,
-            pg_sys::PGINVALID_SOCKET,
-            pg_sys::MyLatch,
-            std::ptr::null_mut(),
-        );
-        pg_sys::AddWaitEventToSet(
-            set,
-            pg_sys::WL_POSTMASTER_DEATH,
-            pg_sys::PGINVALID_SOCKET,
-            std::ptr::null_mut(),
-            std::ptr::null_mut(),
-        );
-        for (index, (socket, wants)) in sockets.iter().enumerate() {
-            let events = match wants {
-                SocketInterest::Read => pg_sys::WL_SOCKET_READABLE,
-                SocketInterest::Write => pg_sys::WL_SOCKET_WRITEABLE,
-            };
-            // The index in the caller's list is passed as a number, and never used as a pointer.
-            pg_sys::AddWaitEventToSet(
-                set,
-                events,
-                *socket,
-                std::ptr::null_mut(),
-                std::ptr::without_provenance_mut(index + 1),
-            );
-        }
-        let count = pg_sys::WaitEventSetWait(
+        pg_sys::WaitEventSetWait(
             set,
             milliseconds,
             occurred.as_mut_ptr(),
             capacity as i32,
             pg_sys::PG_WAIT_EXTENSION,
-        );
-        pg_sys::FreeWaitEventSet(set);
-        count
+        )
     };
     for event in occurred.iter().take(usize::try_from(count).unwrap_or_default()) {
         if event.events & pg_sys::WL_LATCH_SET != 0 {

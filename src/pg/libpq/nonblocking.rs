@@ -3,11 +3,20 @@
 
 use std::ffi::{c_char, c_int};
 use std::ptr::NonNull;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use pgrx::pg_sys;
 
 use super::{Error, Rows};
 use crate::pg::{libpq, pinned_settings};
+
+static SOCKET_GENERATION: AtomicU64 = AtomicU64::new(0);
+
+/// Changes whenever a connection of this process may have opened a socket, perhaps under the number of a closed one.
+pub(crate) fn socket_generation() -> u64 {
+    SOCKET_GENERATION.load(Relaxed)
+}
 
 /// The socket event that a connection waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,6 +73,7 @@ impl NonblockingConnection {
         if !unsafe { pg_sys::AcquireExternalFD() } {
             return Err(Error::NoFile);
         }
+        SOCKET_GENERATION.fetch_add(1, Relaxed);
         // SAFETY: both arrays end with null and their strings outlive the call, which copies them.
         let raw = unsafe { libpq::PQconnectStartParams(keywords.as_ptr(), values.as_ptr(), 0) };
         let Some(raw) = NonNull::new(raw) else {
@@ -145,6 +155,8 @@ impl NonblockingConnection {
     }
 
     fn connect(&mut self) -> Result<Step, Error> {
+        // libpq starts over with a new socket for another address, or without encryption.
+        SOCKET_GENERATION.fetch_add(1, Relaxed);
         // SAFETY: a live connection; polling when nothing is ready does no harm.
         match unsafe { libpq::PQconnectPoll(self.raw.as_ptr()) } {
             libpq::PGRES_POLLING_OK => {
