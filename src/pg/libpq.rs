@@ -416,6 +416,18 @@ impl QueryResult {
         }
     }
 
+    /// The bytes of the first value, if the statement has returned one.
+    pub(super) fn binary_value(&self) -> Option<Vec<u8>> {
+        let raw = self.0.as_ptr();
+        // SAFETY: a live result with a first row and column, whose value has that length and is copied at once.
+        unsafe {
+            (self.status() == PGRES_TUPLES_OK && PQntuples(raw) > 0 && PQnfields(raw) > 0).then(|| {
+                let length = usize::try_from(PQgetlength(raw, 0, 0)).unwrap_or_default();
+                std::slice::from_raw_parts(PQgetvalue(raw, 0, 0).cast::<u8>(), length).to_vec()
+            })
+        }
+    }
+
     fn status(&self) -> c_int {
         // SAFETY: a live result, as in every call below.
         unsafe { PQresultStatus(self.0.as_ptr()) }
@@ -537,6 +549,15 @@ unsafe extern "C" {
         formats: *const c_int,
         result_format: c_int,
     ) -> c_int;
+    pub(super) fn PQsendQueryPrepared(
+        conn: *mut PgConn,
+        name: *const c_char,
+        count: c_int,
+        values: *const *const c_char,
+        lengths: *const c_int,
+        formats: *const c_int,
+        result_format: c_int,
+    ) -> c_int;
     pub(super) fn PQconsumeInput(conn: *mut PgConn) -> c_int;
     pub(super) fn PQisBusy(conn: *mut PgConn) -> c_int;
     pub(super) fn PQgetResult(conn: *mut PgConn) -> *mut PgResult;
@@ -549,5 +570,6 @@ unsafe extern "C" {
     fn PQntuples(result: *const PgResult) -> c_int;
     fn PQnfields(result: *const PgResult) -> c_int;
     fn PQgetvalue(result: *const PgResult, row: c_int, column: c_int) -> *const c_char;
+    fn PQgetlength(result: *const PgResult, row: c_int, column: c_int) -> c_int;
     fn PQgetisnull(result: *const PgResult, row: c_int, column: c_int) -> c_int;
 }

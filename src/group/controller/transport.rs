@@ -14,7 +14,6 @@ use crate::node::peer::dns::{DnsResolver, Resolved};
 use crate::pg::libpq::Error;
 use crate::pg::libpq::nonblocking::{NonblockingConnection, SocketInterest, Step};
 use crate::pg::{bgworker, peek};
-use packet::{from_hex, to_hex};
 
 /// How long a connection may take to be made.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -152,9 +151,8 @@ impl Peer {
         let Some(link) = self.link.as_mut().filter(|link| link.is_idle()) else {
             return;
         };
-        let text = format!("\\x{}", to_hex(message));
         self.since = Instant::now();
-        if let Err(error) = link.send_query("SELECT ha.control($1::bytea)", &[&text]) {
+        if let Err(error) = link.send_call(c"SELECT ha.control($1::bytea)", message) {
             self.disconnect(&error);
         }
     }
@@ -179,12 +177,8 @@ impl Peer {
                     self.set_health(PeerHealth::Accepting);
                     events.push(PeerEvent::Connected(self.id));
                 }
-                Some(Step::Completed(Ok(rows))) => {
-                    let answer = rows
-                        .first()
-                        .and_then(|row| row.first())
-                        .and_then(Option::as_deref)
-                        .and_then(|text| from_hex(text.strip_prefix("\\x")?));
+                Some(Step::Completed(Ok(_))) => {
+                    let answer = self.link.as_mut().map(NonblockingConnection::take_returned);
                     self.last_answer = Some(now);
                     self.answered = true;
                     self.last_error = None;

@@ -1,7 +1,7 @@
 //! A non-blocking libpq connection. Its owner waits on the socket, together with other sockets, and steps the
 //! connection when it is ready.
 
-use std::ffi::{c_char, c_int};
+use std::ffi::{CStr, c_char, c_int};
 use std::ptr::NonNull;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -56,6 +56,10 @@ pub(crate) struct NonblockingConnection {
     query_result: Option<Result<Rows, Error>>,
     /// The running statement is the connection's own, which pins settings.
     pinning: bool,
+    /// The statement of [`Self::send_call`] that the server still has as its unnamed prepared statement.
+    prepared: Option<&'static CStr>,
+    /// The value that the last call has returned.
+    returned: Vec<u8>,
 }
 
 impl NonblockingConnection {
@@ -87,6 +91,8 @@ impl NonblockingConnection {
             wants: SocketInterest::Write,
             query_result: None,
             pinning: false,
+            prepared: None,
+            returned: Vec::new(),
         };
         // SAFETY: a live connection; the processor is a static function that touches nothing.
         unsafe {
@@ -136,6 +142,42 @@ impl NonblockingConnection {
                 0,
             )
         };
+        self.prepared = None;
+        self.begin_query(sent)
+    }
+
+    /// Sends a statement that takes one `bytea` and returns one, both in binary. Only while idle. The server parses and
+    /// plans it once, however often it is repeated. The result has no rows: see [`Self::take_returned`].
+    pub(crate) fn send_call(&mut self, sql: &'static CStr, argument: &[u8]) -> Result<(), Error> {
+        const BINARY: c_int = 1;
+        let (raw, value) = (self.raw.as_ptr(), argument.as_ptr().cast::<c_char>());
+        let length = c_int::try_from(argument.len()).map_err(|error| Error::Lost(error.to_string()))?;
+        // SAFETY: one value with its length and format; a null array means inferred types; all of it is copied by the call.
+        let sent = unsafe {
+            match self.prepared.replace(sql) == Some(sql) {
+                true => libpq::PQsendQueryPrepared(raw, c"".as_ptr(), 1, &value, &length, &BINARY, BINARY),
+                false => libpq::PQsendQueryParams(
+                    raw,
+                    sql.as_ptr(),
+                    1,
+                    std::ptr::null(),
+                    &value,
+                    &length,
+                    &BINARY,
+                    BINARY,
+                ),
+            }
+        };
+        self.returned.clear();
+        self.begin_query(sent)
+    }
+
+    /// The value of a call that has completed. Empty for NULL.
+    pub(crate) fn take_returned(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.returned)
+    }
+
+    fn begin_query(&mut self, sent: c_int) -> Result<(), Error> {
         if sent == 0 {
             return Err(Error::Lost(self.message()));
         }
@@ -219,8 +261,16 @@ impl NonblockingConnection {
                 }
                 return Ok(Step::Completed(query_result));
             };
+            let outcome = match self.prepared.and_then(|_| result.binary_value()) {
+                Some(value) => {
+                    self.returned = value;
+                    Ok(Rows::new())
+                }
+                None => result.outcome(|| self.message()),
+            };
+            // The statement may not have been parsed.
+            self.prepared.take_if(|_| outcome.is_err());
             // An error that follows rows is the result.
-            let outcome = result.outcome(|| self.message());
             if !matches!(self.query_result, Some(Err(_))) {
                 self.query_result = Some(outcome);
             }
