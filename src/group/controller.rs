@@ -182,6 +182,7 @@ pub(crate) fn run() {
     commit_fence::exempt_this_process();
     transport::use_english_messages();
     mailbox::reset();
+    area.controller_latch.own();
     area.controller_pid.store(bgworker::process_id(), Release);
     bgworker::at_exit(clear_pid, 0);
     let mut controller = Controller::new();

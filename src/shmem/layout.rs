@@ -9,6 +9,7 @@ use super::text::Text;
 use crate::guc::MAX_SUBSCRIPTIONS;
 use crate::guc::MAX_TABLES;
 use crate::pg::condition::Condition;
+use crate::pg::latch::SharedLatch;
 use crate::pg::shmem::{Guarded, MailboxContent};
 
 /// Most nodes shown by `ha.status`; `ha.max_nodes` may lower it.
@@ -52,6 +53,8 @@ pub(crate) struct Area {
     pub(crate) mailboxes: [Mailbox; MAILBOXES],
     /// Process id of the controller, 0 while there is none.
     pub(crate) controller_pid: AtomicI32,
+    /// Its latch, while it has a process id here.
+    pub(crate) controller_latch: SharedLatch,
     /// The bytes of WAL written per second, recently. Written by the controller.
     pub(crate) wal_rate: AtomicU64,
     /// 1 if the startup process was a detached standby's at its last reload. Written by that process alone.
@@ -346,8 +349,9 @@ pub(crate) struct HeldSender {
 pub(crate) struct Mailbox {
     /// See [`super::mailbox`] for the states.
     pub(crate) state: AtomicU32,
-    /// The session that waits.
+    /// The session that waits, and its latch.
     pub(crate) pid: AtomicI32,
+    pub(crate) latch: SharedLatch,
     pub(crate) length: AtomicU32,
     pub(crate) content: MailboxContent<MAX_MAIL_BYTES>,
 }

@@ -83,8 +83,9 @@ pub(crate) fn call(message: &[u8], timeout: Duration) -> Result<Vec<u8>, Error> 
     }
     mailbox.0.length.store(message.len() as u32, Relaxed);
     mailbox.0.pid.store(bgworker::process_id(), Relaxed);
+    mailbox.0.latch.own();
     mailbox.0.state.store(SENT, Release);
-    latch::wake(controller());
+    area.controller_latch.set();
     let deadline = Instant::now() + timeout;
     loop {
         if mailbox.0.state.load(Acquire) == ANSWERED {
@@ -156,13 +157,13 @@ pub(crate) fn respond(taken: Taken, respond: &[u8]) {
         0
     };
     mailbox.length.store(length as u32, Relaxed);
-    let pid = mailbox.pid.load(Relaxed);
     if mailbox
         .state
         .compare_exchange(TAKEN, ANSWERED, AcqRel, Acquire)
         .is_ok()
     {
-        latch::wake(pid);
+        // If another session has taken the mailbox by now, the first has seen the answer.
+        mailbox.latch.set();
     } else {
         mailbox.state.store(FREE, Release);
     }
