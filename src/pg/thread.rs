@@ -1,6 +1,7 @@
 //! Helper threads for blocking work that does not touch PostgreSQL, such as resolving host names and background writes.
 
-use std::sync::mpsc;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -24,6 +25,59 @@ pub(crate) fn spawn<T: Send + 'static>(
     // SAFETY: the mask from above.
     unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, &raw const before, std::ptr::null_mut()) };
     spawned
+}
+
+type Work = Box<dyn FnOnce() + Send>;
+
+/// The threads that have finished a [`Job`], and wait for the next.
+static IDLE: Mutex<Vec<mpsc::Sender<Work>>> = Mutex::new(Vec::new());
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Periodic work in a helper thread that stays for the next job. A job never waits for another: one that hangs keeps
+/// its thread to itself. Not for the postmaster, which must have no second thread when it forks.
+#[derive(Debug)]
+pub(crate) struct Job<T>(Arc<Mutex<Option<std::thread::Result<T>>>>);
+
+impl<T: Send + 'static> Job<T> {
+    /// The rules of [`spawn`] apply to `work`.
+    pub(crate) fn start(work: impl FnOnce() -> T + Send + 'static) -> std::io::Result<Job<T>> {
+        let outcome = Arc::new(Mutex::new(None));
+        let job = Job(Arc::clone(&outcome));
+        let idle = lock(&IDLE).pop();
+        let thread = idle.map_or_else(spawn_job_thread, Ok)?;
+        let run = move || {
+            let result = catch_unwind(AssertUnwindSafe(work));
+            *lock(&outcome) = Some(result);
+        };
+        match thread.send(Box::new(run)) {
+            Ok(()) => Ok(job),
+            Err(_) => Err(std::io::Error::other("the helper thread has ended")),
+        }
+    }
+
+    pub(crate) fn is_finished(&self) -> bool {
+        lock(&self.0).is_some()
+    }
+
+    /// None if the work has panicked, or is not finished.
+    pub(crate) fn result(self) -> Option<T> {
+        lock(&self.0).take()?.ok()
+    }
+}
+
+fn spawn_job_thread() -> std::io::Result<mpsc::Sender<Work>> {
+    let (sender, jobs) = mpsc::channel::<Work>();
+    let own = sender.clone();
+    spawn(move || {
+        for work in jobs {
+            work();
+            lock(&IDLE).push(own.clone());
+        }
+    })?;
+    Ok(sender)
 }
 
 /// Runs a check of a disk in a helper thread, and gives it up if the disk hangs. The thread ends when the disk answers.

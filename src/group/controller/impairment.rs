@@ -3,7 +3,6 @@
 //! every packet.
 
 use std::collections::BTreeMap;
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::progress::Standstill;
@@ -20,7 +19,8 @@ use super::{Controller, View, now};
 use crate::group::recovery_settings;
 use crate::node::events::{self, Severity};
 use crate::node::state_dir;
-use crate::pg::{disk, server, thread, wal};
+use crate::pg::thread::Job;
+use crate::pg::{disk, server, wal};
 use crate::shmem::mailbox::request::MemberFault;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
@@ -50,7 +50,7 @@ pub(super) struct Monitor {
 /// A repeated probe of a directory. It runs in a thread, because the disk may hang.
 #[derive(Default)]
 struct DiskProbe {
-    running: Option<JoinHandle<Result<(), String>>>,
+    running: Option<Job<Result<(), String>>>,
     started_at: Option<Instant>,
     error: Option<String>,
     /// How many probes in a row have failed.
@@ -64,7 +64,7 @@ impl DiskProbe {
         P: FnOnce() -> Result<(), String> + Send + 'static,
     {
         if let Some(probe) = self.running.take_if(|probe| probe.is_finished()) {
-            self.error = probe.join().ok().and_then(Result::err);
+            self.error = probe.result().and_then(Result::err);
             self.failures = self.error.as_ref().map_or(0, |_| self.failures.saturating_add(1));
         }
         let age = self.started_at.map_or(Duration::MAX, |at| at.elapsed());
@@ -74,7 +74,7 @@ impl DiskProbe {
             }
         } else if age >= PROBE_INTERVAL {
             self.started_at = Some(Instant::now());
-            self.running = thread::spawn(next()).ok();
+            self.running = Job::start(next()).ok();
         }
     }
 }

@@ -4,7 +4,6 @@ mod archive;
 mod disk_guard;
 mod physical_slots;
 
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::{ServerRole, Upstream};
@@ -25,8 +24,9 @@ use crate::group::slot_sync::physical::SlotReport;
 use crate::node::state_dir;
 use crate::pg::error::SqlResult;
 use crate::pg::slot::logical;
+use crate::pg::thread::Job;
 use crate::pg::wal::{self, files};
-use crate::pg::{config, server, thread};
+use crate::pg::{config, server};
 
 /// Between two checks of the members' slots.
 const SLOT_INTERVAL: Duration = Duration::from_secs(1);
@@ -69,7 +69,7 @@ pub(super) struct Maintenance {
     reached: Option<DataPosition>,
     recorded_at: Option<Instant>,
     /// The thread that is writing the position.
-    writer: Option<JoinHandle<Result<DataPosition, state_dir::Error>>>,
+    writer: Option<Job<Result<DataPosition, state_dir::Error>>>,
     archive: archive::ArchiveTask,
     disk_guard: disk_guard::DiskGuardTask,
     physical_slots: physical_slots::PhysicalSlotTask,
@@ -165,10 +165,10 @@ impl Controller {
     /// Records the data's position, so that a later start can detect stale data.
     fn record_position(&mut self) {
         if let Some(writer) = self.maintenance.writer.take_if(|writer| writer.is_finished()) {
-            match writer.join() {
-                Ok(Ok(reached)) => self.maintenance.reached = Some(reached),
-                Ok(Err(error)) => log_once(error.to_string()),
-                Err(_) => log_once("could not record the WAL position in the state directory".to_owned()),
+            match writer.result() {
+                Some(Ok(reached)) => self.maintenance.reached = Some(reached),
+                Some(Err(error)) => log_once(error.to_string()),
+                None => log_once("could not record the WAL position in the state directory".to_owned()),
             }
         }
         let checkpoint = self.observer.checkpoint();
@@ -200,7 +200,7 @@ impl Controller {
         }
         let (path, wal) = (journal::reached_path(), server::data_directory().join("pg_wal"));
         let size = wal::segment_size();
-        let begun = thread::spawn(move || {
+        let begun = Job::start(move || {
             if let Some(end) = end {
                 reached.written = files::last_bytes(&wal, end, size).map(|bytes| WalTail {
                     timeline: end.timeline.0,

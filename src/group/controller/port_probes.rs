@@ -4,7 +4,6 @@
 //! server that is merely busy passes it. The results travel with every packet.
 
 use std::net::{SocketAddr, TcpStream};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::{PortProbe, Upstream};
@@ -13,7 +12,8 @@ use pg_ha_model::group::MemberKind;
 
 use super::Controller;
 use super::transport::{Peer, PeerHealth};
-use crate::pg::{peek, thread, wal};
+use crate::pg::thread::Job;
+use crate::pg::{peek, wal};
 
 /// Between two probes of the primary, of a standby, and of a member that may be unreachable.
 const PRIMARY_INTERVAL: Duration = Duration::from_secs(2);
@@ -30,7 +30,7 @@ pub(super) struct PortProber {
     dsn: String,
     /// Where the control connection last led. It is not known for a Unix socket.
     address: Option<SocketAddr>,
-    running: Option<JoinHandle<bool>>,
+    running: Option<Job<bool>>,
     started_at: Option<Instant>,
     has_connected: Option<bool>,
 }
@@ -46,7 +46,7 @@ impl PortProber {
             };
         }
         if let Some(probe) = self.running.take_if(|probe| probe.is_finished()) {
-            let before = std::mem::replace(&mut self.has_connected, probe.join().ok());
+            let before = std::mem::replace(&mut self.has_connected, probe.result());
             if lacks_stream && before == Some(false) && self.has_connected == Some(true) {
                 // The startup process would wait for seconds before it tries the stream again.
                 wal::wake_recovery();
@@ -69,7 +69,7 @@ impl PortProber {
         }
         self.started_at = Some(Instant::now());
         self.running = self.address.and_then(|address| {
-            thread::spawn(move || TcpStream::connect_timeout(&address, TIMEOUT).is_ok()).ok()
+            Job::start(move || TcpStream::connect_timeout(&address, TIMEOUT).is_ok()).ok()
         });
     }
 }
