@@ -1,6 +1,11 @@
-//! The kernel's view of a TCP connection.
+//! The kernel's view of a TCP connection, and probes of a port.
 
+use std::io;
+use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, BorrowedFd};
+use std::time::Duration;
+
+use socket2::{Domain, Socket, Type};
 
 /// Times are milliseconds.
 pub(crate) struct TcpState {
@@ -53,4 +58,39 @@ pub(super) fn set_user_timeout(socket: BorrowedFd<'_>, milliseconds: u32) {
             size,
         )
     };
+}
+
+/// Checks that a port answers a request to connect. Calls nothing of PostgreSQL, so it can run in a thread.
+///
+/// The handshake's last packet is held back and replaced by a reset. The server then accepts no connection, and so
+/// starts no process for it.
+pub(crate) fn probe(address: SocketAddr, timeout: Duration) -> io::Result<()> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+    let _optional = socket.set_tcp_quickack(false);
+    socket.connect_timeout(&address.into(), timeout)?;
+    // A server would log the reset of a connection that it has accepted.
+    if segments_sent(&socket) == 1 {
+        let _optional = socket.set_linger(Some(Duration::ZERO));
+    }
+    Ok(())
+}
+
+/// 0 if the kernel does not say.
+fn segments_sent(socket: &Socket) -> u32 {
+    /// The place of `tcpi_segs_out` in the kernel's `tcp_info`, in words. The C library's structure ends before it.
+    const SEGMENTS_OUT: usize = 34;
+    let mut info = [0_u32; SEGMENTS_OUT + 1];
+    let mut size = size_of_val(&info) as libc::socklen_t;
+    // SAFETY: the call writes at most `size` bytes into the array.
+    unsafe {
+        let place = info.as_mut_ptr().cast();
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            libc::IPPROTO_TCP,
+            libc::TCP_INFO,
+            place,
+            &raw mut size,
+        );
+    }
+    info[SEGMENTS_OUT]
 }

@@ -1,9 +1,9 @@
-//! Port probes: the controller opens a TCP connection to each other member with data, and closes it at once.
+//! Port probes: the controller begins a TCP connection to each other member with data, and ends it at once.
 //!
 //! A firewall may block new connections while the open ones go on working. The other host's kernel answers a probe, so a
 //! server that is merely busy passes it. The results travel with every packet.
 
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::{PortProbe, Upstream};
@@ -13,7 +13,7 @@ use pg_ha_model::group::MemberKind;
 use super::Controller;
 use super::transport::{Peer, PeerHealth};
 use crate::pg::thread::Job;
-use crate::pg::{peek, wal};
+use crate::pg::{peek, tcp, wal};
 
 /// Between two probes of the primary, of a standby, and of a member that may be unreachable.
 const PRIMARY_INTERVAL: Duration = Duration::from_secs(2);
@@ -68,9 +68,9 @@ impl PortProber {
             self.address = peek::peer_address(socket).or(self.address);
         }
         self.started_at = Some(Instant::now());
-        self.running = self.address.and_then(|address| {
-            Job::start(move || TcpStream::connect_timeout(&address, TIMEOUT).is_ok()).ok()
-        });
+        self.running = self
+            .address
+            .and_then(|address| Job::start(move || tcp::probe(address, TIMEOUT).is_ok()).ok());
     }
 }
 
