@@ -480,6 +480,7 @@ impl Controller {
         let Some(local) = &self.view.local else { return };
         let Some(state) = local.state() else { return };
         self.names.update(state);
+        self.observer.members_changed();
         local.update_peers(&mut self.peers, &self.repairs);
         self.view
             .peer_status

@@ -71,6 +71,8 @@ pub(super) struct Observer {
     shutdown: (WalEnd, bool),
     /// The stored `primary_conninfo`, and the value that puts it in force.
     upstream_text: Option<(String, String)>,
+    /// The member that it leads to, once that has been found since the files were read.
+    followed: Option<NodeId>,
     rejoin_failures: u32,
     pending_restart: bool,
     pub(super) limits: Option<LimitsReport>,
@@ -103,6 +105,7 @@ impl Observer {
             past: (Timeline(0), Vec::new()),
             shutdown: (WalEnd::default(), false),
             upstream_text: None,
+            followed: None,
             rejoin_failures: 0,
             pending_restart: false,
             limits: None,
@@ -115,6 +118,11 @@ impl Observer {
     pub(super) fn files_changed(&mut self) {
         self.files_at = None;
         self.quiet_since = None;
+    }
+
+    /// The members or their connection strings may have changed.
+    pub(super) fn members_changed(&mut self) {
+        self.followed = None;
     }
 
     /// The next checkpoint is noticed at once.
@@ -232,6 +240,7 @@ impl Observer {
             let in_force = run_id::add_to(&stored);
             (stored, in_force)
         });
+        self.followed = None;
         self.rejoin_failures = journal::failures();
         self.pending_restart = recovery_settings::is_restart_pending();
     }
@@ -291,13 +300,13 @@ impl Observer {
         let Some((state, me)) = known else {
             return Upstream::Unknown;
         };
-        state
-            .members
-            .values()
-            .find(|member| {
+        self.followed = self.followed.or_else(|| {
+            let source = state.members.values().find(|member| {
                 application_name::upstream_conninfo(state, me, member).as_deref() == Some(&in_force)
-            })
-            .map_or(Upstream::Unknown, |member| Upstream::Node(member.id.node))
+            });
+            source.map(|member| member.id.node)
+        });
+        self.followed.map_or(Upstream::Unknown, Upstream::Node)
     }
 
     /// Wakes the startup process, with exponential backoff, when there is no walreceiver. A primary terminates streams

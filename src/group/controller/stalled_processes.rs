@@ -2,7 +2,8 @@
 //! trace while the server is idle, such as the checkpointer. So the controller asks the kernel whether they can run.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
 use crate::pg::server;
@@ -32,6 +33,8 @@ pub(super) struct StalledProcesses {
 
 struct Process {
     name: Option<&'static str>,
+    /// Its file `stat`, which stays open.
+    stat: Option<File>,
     /// Set while it cannot run: its number of context switches, and since when it has had that.
     held: Option<(u64, Instant)>,
 }
@@ -46,28 +49,43 @@ impl Process {
                 .into_iter()
                 .find(|name| title.contains(&format!(": {name}"))),
         };
-        Process { name, held: None }
+        Process {
+            name,
+            stat: None,
+            held: None,
+        }
+    }
+
+    /// The letter of its state. None if it has ended.
+    fn state(&mut self, pid: i32) -> Option<u8> {
+        let file = self
+            .stat
+            .take()
+            .or_else(|| File::open(format!("/proc/{pid}/stat")).ok())?;
+        // The state follows the id and the name, which has at most 15 bytes and stands in parentheses.
+        let mut start = [0; 48];
+        file.read_at(&mut start, 0).ok()?;
+        self.stat = Some(file);
+        start
+            .get(start.iter().rposition(|byte| *byte == b')')? + 2)
+            .copied()
     }
 
     /// Why it does not advance, if it has not for a while.
     fn check(&mut self, pid: i32) -> Option<String> {
         let name = self.name?;
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-        let field = |key: &str| {
-            status
-                .lines()
-                .find_map(|line| line.strip_prefix(key))
-                .map(str::trim)
-        };
-        let (limit, what) = match field("State:").and_then(|state| state.chars().next()) {
-            Some('T' | 't') => (STOPPED_TIME, "is stopped"),
-            Some('D') => (BLOCKED_TIME, "is blocked in disk I/O"),
+        let (limit, what) = match self.state(pid) {
+            Some(b'T' | b't') => (STOPPED_TIME, "is stopped"),
+            Some(b'D') => (BLOCKED_TIME, "is blocked in disk I/O"),
             _ => {
                 self.held = None;
                 return None;
             }
         };
-        let switches = field("voluntary_ctxt_switches:").and_then(|count| count.parse().ok());
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+        let switches = status
+            .lines()
+            .find_map(|line| line.strip_prefix("voluntary_ctxt_switches:")?.trim().parse().ok());
         let switches = switches.unwrap_or_default();
         self.held.take_if(|(known, _)| *known != switches);
         let (_, since) = self.held.get_or_insert((switches, Instant::now()));

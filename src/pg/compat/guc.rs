@@ -7,16 +7,17 @@ use pgrx::pg_sys;
 /// The server's record of a setting, or null if there is none. It lives as long as the process.
 pub(crate) fn find(name: &CStr) -> *mut pg_sys::config_generic {
     #[cfg(feature = "pg15")]
-    // SAFETY: the array has as many elements as the server says, each with a zero-terminated name.
+    // SAFETY: the array has as many elements as the server says, each with a zero-terminated name. The server keeps it in
+    // this order.
     unsafe {
-        let settings = pg_sys::get_guc_variables();
-        (0..usize::try_from(pg_sys::GetNumConfigOptions()).unwrap_or_default())
-            .map(|index| *settings.add(index))
-            .find(|setting| {
-                let known = CStr::from_ptr((**setting).name);
-                known.to_bytes().eq_ignore_ascii_case(name.to_bytes())
-            })
-            .unwrap_or(std::ptr::null_mut())
+        let count = usize::try_from(pg_sys::GetNumConfigOptions()).unwrap_or_default();
+        let settings = std::slice::from_raw_parts(pg_sys::get_guc_variables(), count);
+        let folded = |byte: &u8| byte.to_ascii_lowercase() as std::ffi::c_char;
+        let found = settings.binary_search_by(|setting| {
+            let known = CStr::from_ptr((**setting).name).to_bytes();
+            known.iter().map(folded).cmp(name.to_bytes().iter().map(folded))
+        });
+        found.map_or(std::ptr::null_mut(), |index| settings[index])
     }
     #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
     // SAFETY: a hash lookup that creates no placeholder and raises nothing.
