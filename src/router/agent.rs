@@ -31,6 +31,8 @@ pub(crate) const PROGRAM: &str = "pg_ha_router";
 /// that clients wait for.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Between two while only WAL positions change. The router asks a standby itself if it needs a newer one.
+const POSITION_INTERVAL: Duration = Duration::from_millis(500);
 /// The least time between two reports of the group's history and settings.
 const RECORDS_INTERVAL: Duration = Duration::from_secs(2);
 /// Logins wait while the agent waits for the controller.
@@ -177,7 +179,11 @@ impl Agent {
             if self.area.router.take_progress() {
                 (status_due, are_records_stale) = (status_due.min(sent_at + BUSY_INTERVAL), true);
             }
+            if self.area.router.has_new_positions() {
+                status_due = status_due.min(sent_at + POSITION_INTERVAL);
+            }
             if self.area.router.take_news() || has_more || Instant::now() >= status_due {
+                self.area.router.clear_new_positions();
                 let status = self.status();
                 sent_at = Instant::now();
                 status_due = sent_at

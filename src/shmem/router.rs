@@ -32,6 +32,8 @@ pub(crate) struct RouterState {
     news: AtomicBool,
     /// The status has changed in a way that no client waits for.
     progress: AtomicBool,
+    /// The members' WAL positions have changed since the last status.
+    new_positions: AtomicBool,
     /// The router waits for this monitor's report.
     pub(crate) wanted_reports: [AtomicBool; Monitor::ALL.len()],
     /// The read-write port and the HTTP port; 0: not open.
@@ -78,6 +80,21 @@ impl RouterState {
 
     pub(crate) fn take_progress(&self) -> bool {
         self.progress.swap(false, AcqRel)
+    }
+
+    /// Makes the agent send the status before long. It is woken once for each status.
+    pub(crate) fn note_new_positions(&self) {
+        if !self.new_positions.swap(true, AcqRel) {
+            latch::wake(self.agent_pid());
+        }
+    }
+
+    pub(crate) fn has_new_positions(&self) -> bool {
+        self.new_positions.load(Acquire)
+    }
+
+    pub(crate) fn clear_new_positions(&self) {
+        self.new_positions.store(false, Release);
     }
 
     pub(crate) fn take_news(&self) -> bool {

@@ -61,8 +61,9 @@ pub(super) struct Routers {
     guests: Vec<(Guest, Instant)>,
     /// The primary, and the members' reports, when the agent was last woken.
     announced: (Option<u16>, Vec<(bool, Option<RouterReport>)>),
-    /// The last result of [`Routers::digest`].
+    /// The last results of [`Routers::digests`].
     progress: u64,
+    positions: u64,
     /// When the group was first described. A member that was never heard of counts as silent since then.
     described_at: Option<Instant>,
 }
@@ -222,30 +223,28 @@ impl Routers {
             self.announced = current;
             area.router.wake_agent();
         }
-        let progress = self.digest(view, area);
+        let (progress, positions) = self.digests(view, area);
         if std::mem::replace(&mut self.progress, progress) != progress {
             area.router.note_progress();
         }
+        if std::mem::replace(&mut self.positions, positions) != positions {
+            area.router.note_new_positions();
+        }
     }
 
-    /// Changes with the rest of what the agent tells the router.
-    fn digest(&self, view: &View, area: &Area) -> u64 {
-        let mut hasher = DefaultHasher::new();
+    /// These change with the rest of what the agent tells the router: the second with WAL positions, the first otherwise.
+    fn digests(&self, view: &View, area: &Area) -> (u64, u64) {
+        let (mut hasher, mut positions) = (DefaultHasher::new(), DefaultHasher::new());
         let applied = view.local.as_ref().map(|local| local.core.consensus().applied());
         (applied, self.guests.len(), shmem::leases::left_in_all().is_some()).hash(&mut hasher);
         let count = view.state().map_or(0, |state| state.members.len());
         area.group.read(|group| {
             for member in group.members.iter().take(count) {
-                (
-                    member.state.as_str(),
-                    member.sync_state.as_str(),
-                    member.lsn,
-                    member.replay_lsn,
-                )
-                    .hash(&mut hasher);
+                (member.state.as_str(), member.sync_state.as_str()).hash(&mut hasher);
+                (member.lsn, member.replay_lsn).hash(&mut positions);
             }
         });
-        hasher.finish()
+        (hasher.finish(), positions.finish())
     }
 
     fn start_agent(&mut self) {
