@@ -152,6 +152,12 @@ pub(crate) fn system_identifier() -> u64 {
     unsafe { pg_sys::GetSystemIdentifier() }
 }
 
+/// The next transaction id, with its epoch. On a standby it follows the replay.
+pub(crate) fn next_transaction_id() -> u64 {
+    // SAFETY: reads shared memory under its lock.
+    unsafe { pg_sys::ReadNextFullTransactionId().value }
+}
+
 /// Whether the server replays WAL and refuses writes.
 pub(crate) fn in_recovery() -> bool {
     // SAFETY: reads shared memory.

@@ -293,6 +293,9 @@ impl Agent {
             controller_seen_at: pg::unix_time(seen_at),
             version: server::running_version(),
             system_identifier: server::system_identifier().to_string(),
+            transactions: databases::all()
+                .all(|database| database.subscription_count() == 0)
+                .then(server::next_transaction_id),
         };
         Some(Status { group, server })
     }

@@ -48,6 +48,8 @@ pub struct ServerStatus {
     pub version: u32,
     /// The system identifier.
     pub system_identifier: String,
+    /// The count of write transactions, if the charts need no other counter. They need those of any subscription.
+    pub transactions: Option<u64>,
 }
 
 /// Both together.

@@ -99,7 +99,8 @@ impl Observed {
     }
 
     pub(crate) fn store(&mut self, report: Sections) {
-        let (now, has_counters) = (Instant::now(), report.contains_key("server"));
+        let now = Instant::now();
+        let has_counters = report.contains_key("server") && self.status.server.transactions.is_none();
         self.sections.extend(
             report
                 .into_iter()
@@ -116,6 +117,10 @@ impl Observed {
             sum(snapshot.subscriptions(), "rows_applied"),
             sum(snapshot.subscriptions(), "conflicts"),
         ];
+        self.update_rates(counters, now);
+    }
+
+    fn update_rates(&mut self, counters: [f64; 3], now: Instant) {
         self.rates = self.counters.replace((counters, now)).map(|(before, at)| {
             let seconds = (now - at).as_secs_f64().max(1.0);
             // Counters restart from zero.
@@ -138,6 +143,10 @@ impl Observed {
         {
             return false;
         }
+        let counted = self.status.server.transactions.zip(self.received);
+        if let Some((transactions, at)) = counted {
+            self.update_rates([transactions as f64, 0.0, 0.0], at);
+        }
         let snapshot = self.snapshot(&self.status.group.topology);
         let members = snapshot.topology.members.iter();
         let standbys = members.filter_map(|member| Some((member.name.clone(), member.lag_bytes? as f64)));
@@ -151,13 +160,15 @@ impl Observed {
                 .chain(subscriptions)
                 .filter(|_| snapshot.is_up())
                 .collect(),
-            rates: self.rates.filter(|_| snapshot.sections.contains_key("server")),
+            rates: self
+                .rates
+                .filter(|_| counted.is_some() || snapshot.sections.contains_key("server")),
         });
         self.samples.retain(|sample| sample.at.elapsed() < CHART_SPAN);
         // Reports go on a little longer than the writes, so that the rates end at zero.
         self.positions.rotate_right(1);
         let oldest = std::mem::replace(&mut self.positions[0], snapshot.local.lsn);
-        oldest != 0 && snapshot.local.lsn.abs_diff(oldest) > BUSY_BYTES
+        counted.is_none() && oldest != 0 && snapshot.local.lsn.abs_diff(oldest) > BUSY_BYTES
     }
 
     pub(super) fn samples(&self) -> Vec<Sample> {
@@ -353,6 +364,22 @@ pub(super) mod tests {
         let sections = sections.map(|(name, rows)| (name.to_owned(), Arc::new(rows)));
         snapshot.sections.extend(sections);
         snapshot
+    }
+
+    #[test]
+    fn a_busy_server_is_charted_without_a_report_unless_it_has_subscriptions() {
+        for counts in [true, false] {
+            let (mut observed, mut wants_report) = (observed(1), false);
+            for round in 1..=4 {
+                observed.status.group.topology.members[0].lsn = round << 20;
+                observed.status.server.transactions = counts.then_some(round * 50);
+                observed.received = observed.received.map(|at| at + SAMPLE_INTERVAL);
+                observed.samples.clear();
+                wants_report = observed.sample();
+            }
+            let rate = observed.samples[0].rates.map(|rates| rates.transactions);
+            assert_eq!((wants_report, rate), (!counts, counts.then_some(10.0)));
+        }
     }
 
     #[test]
