@@ -16,6 +16,7 @@ use super::auditor::Auditor;
 use super::program::{LocalNode, Run};
 use super::registry::{self, Registry};
 use crate::group::backup_launcher::LOCK;
+use crate::group::membership;
 use crate::guc;
 use crate::node::events::{self, Severity};
 use crate::node::{identity, state_dir};
@@ -134,7 +135,14 @@ impl Worker {
         let is_mine = |job: &&Job| {
             job.outcome.is_none() && job.runner.as_ref().is_some_and(|(name, _)| *name == self.name)
         };
-        let assigned = registry.queue.jobs.first().filter(is_mine);
+        // A member of a stale generation still has the queue of its time.
+        let is_stale = || matches!(membership::load(), Ok(Some(own)) if own.left_behind.is_some());
+        let assigned = registry
+            .queue
+            .jobs
+            .first()
+            .filter(is_mine)
+            .filter(|_| !is_stale());
         self.active
             .take_if(|active| assigned.is_none_or(|job| !job.continues(&active.job)));
         let Some(job) = assigned else { return Ok(()) };
@@ -240,7 +248,8 @@ fn standbys() -> (Vec<String>, Vec<String>) {
     let (mut healthy, mut reachable) = (Vec::new(), Vec::new());
     for member in standbys {
         let (name, state) = (member.node_name.as_str().to_owned(), member.state.as_str());
-        if state == "streaming" && member.replay_lag < MAX_REPLAY_LAG.micros() {
+        // A backup of a remote region would lag, and would end when the link is cut.
+        if member.votes && state == "streaming" && member.replay_lag < MAX_REPLAY_LAG.micros() {
             healthy.push(name.clone());
         }
         if matches!(state, "streaming" | "catching up") {

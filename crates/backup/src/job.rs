@@ -11,7 +11,7 @@ use crate::driver::{self, Order};
 use crate::error::{Error, Result};
 use crate::progress::{self, Progress};
 use crate::survey::{self, Archive};
-use crate::{config_files, files, owner, process, verify};
+use crate::{config_files, files, owner, process, timeline, verify};
 
 /// Runs a job and prints its outcome. An interrupted job has none.
 pub(crate) fn run(request: &str) -> Result<bool> {
@@ -94,6 +94,7 @@ fn perform(request: &Request) -> Result<Outcome> {
         Action::Expire { retention, unusable } => {
             require_own()?;
             let backups = &store.list()?;
+            timeline::require_current(&*store, backups, history)?;
             let unusable = &with_damaged(backups, unusable)?;
             let cutoff = process::now().saturating_sub(*retention);
             let cutoff = keep_from()?.map_or(cutoff, |point| point.min(cutoff));

@@ -1,5 +1,7 @@
 //! The timeline that a repository leads to.
 
+use std::collections::BTreeSet;
+
 use pg_ha_backup_policy::plan::{Backup, NoBackup};
 use pg_ha_backup_policy::wal::{self, History};
 
@@ -60,4 +62,31 @@ pub(crate) fn history(
         }
     }
     Ok(history)
+}
+
+/// Fails if the repository has the timeline of a forced promotion that has left the history `own` behind. The group of
+/// that history is cut off and does not know, and its retention would remove what the new generation needs.
+pub(crate) fn require_current(store: &dyn Store, backups: &[Backup], own: &History) -> Result<()> {
+    let newest = store.newest_segment()?;
+    let known = backups.iter().map(|backup| backup.timeline);
+    let mut pending: BTreeSet<u32> = known
+        .chain(newest.as_deref().and_then(wal::timeline_of))
+        .collect();
+    pending.retain(|timeline| *timeline > own.timeline);
+    pending.insert(own.timeline.saturating_add(1));
+    while let Some(timeline) = pending.pop_first() {
+        let Some(text) = store.history(timeline)? else {
+            continue;
+        };
+        if own.is_superseded_by(&History::parse(timeline, &text)) {
+            let message = format!(
+                "cannot expire backups of timeline {}: a forced promotion has started timeline {timeline}",
+                own.timeline
+            );
+            let hint = "Another member has been promoted by force. Stop writing to this one; see ha.history on the others.";
+            return Err(Error::new(message).hint(hint));
+        }
+        pending.extend(timeline.checked_add(1));
+    }
+    Ok(())
 }

@@ -74,6 +74,22 @@ impl History {
                 .any(|&(past, end)| past == timeline && lsn <= end)
     }
 
+    /// Whether `later` is the history of a forced promotion that has left this one behind. Such a promotion skips
+    /// timelines, while a failover takes the next one.
+    #[must_use]
+    pub fn is_superseded_by(&self, later: &History) -> bool {
+        const SKIPPED: u32 = 16;
+        let timelines = || {
+            later
+                .past
+                .iter()
+                .map(|(timeline, _)| *timeline)
+                .chain([later.timeline])
+        };
+        let mut steps = timelines().zip(timelines().skip(1));
+        steps.any(|(from, to)| to > self.timeline && to.saturating_sub(from) >= SKIPPED)
+    }
+
     /// The file that a recovery reads for a segment number. A new timeline has a copy of the segment in which it begins.
     #[must_use]
     pub fn segment(&self, number: u64, segment_size: u64) -> Segment {
@@ -95,6 +111,18 @@ impl History {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_later_forced_promotion_supersedes_a_history() {
+        let (first, failed_over) = (History::parse(1, ""), History::parse(2, "1 0/200"));
+        let (forced, next) = (
+            History::parse(65, "1 0/100"),
+            History::parse(66, "1 0/100\n65 0/300"),
+        );
+        assert!(first.is_superseded_by(&forced) && failed_over.is_superseded_by(&next));
+        assert!(!first.is_superseded_by(&failed_over) && !forced.is_superseded_by(&next));
+        assert!(!first.is_superseded_by(&History::parse(40, "# reserved by pg_ha, never used\n")));
+    }
 
     #[test]
     fn a_history_names_one_file_per_segment() {
