@@ -973,6 +973,41 @@ CREATE TABLE ha.woken_sequences (
 );
 COMMENT ON TABLE ha.woken_sequences IS 'internal: how waking found each sequence, so that dissolving can restore it';
 
+-- Forced promotion --------------------------------------------------------------------------------------------
+
+CREATE FUNCTION ha.explain_promotion(OUT kind text, OUT message text) RETURNS SETOF record
+    LANGUAGE c VOLATILE PARALLEL RESTRICTED ROWS 6 SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'explain_promotion_wrapper';
+COMMENT ON FUNCTION ha.explain_promotion() IS
+    'what ha.promote(force => true) would do on this member now; changes nothing. kind is step, loss, warning, or '
+    'obstacle if the call would be refused';
+REVOKE ALL ON FUNCTION ha.explain_promotion() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.explain_promotion() TO pg_monitor;
+
+CREATE FUNCTION ha.lost_commits_read(OUT xid xid, OUT lsn pg_lsn, OUT committed_at timestamptz, OUT top_xid xid,
+                                     OUT database_oid oid)
+    RETURNS SETOF record
+    LANGUAGE c VOLATILE PARALLEL RESTRICTED SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'lost_commits_read_wrapper';
+COMMENT ON FUNCTION ha.lost_commits_read() IS 'internal: what ha.lost_commits is made of';
+REVOKE ALL ON FUNCTION ha.lost_commits_read() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.lost_commits_read() TO pg_monitor;
+
+CREATE VIEW ha.lost_commits AS
+    SELECT l.xid, l.lsn, l.committed_at, l.top_xid, d.datname AS database
+      FROM ha.lost_commits_read() l LEFT JOIN pg_catalog.pg_database d ON d.oid = l.database_oid;
+COMMENT ON VIEW ha.lost_commits IS
+    'on a member that has returned after a forced promotion: the transactions and subtransactions that it had '
+    'committed and the new primary lacks. The list stays after the member has been rewound';
+COMMENT ON COLUMN ha.lost_commits.xid IS
+    'the transaction or subtransaction; until the rewind, the rows that it wrote have it as their xmin';
+COMMENT ON COLUMN ha.lost_commits.lsn IS 'where the commit record begins in this member''s former WAL';
+COMMENT ON COLUMN ha.lost_commits.committed_at IS 'when it was committed; the client may never have been told so';
+COMMENT ON COLUMN ha.lost_commits.top_xid IS 'the top-level transaction; the same as xid unless that is a subtransaction';
+COMMENT ON COLUMN ha.lost_commits.database IS 'the database in which it ran; NULL if that no longer exists';
+REVOKE ALL ON ha.lost_commits FROM PUBLIC;
+GRANT SELECT ON ha.lost_commits TO pg_monitor;
+
 -- Privileges --------------------------------------------------------------------------------------------------
 
 -- Keep this section last.

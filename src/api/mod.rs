@@ -12,6 +12,7 @@ mod compare;
 mod conflict;
 mod consistency;
 mod ddl;
+mod forced_promotion;
 mod group;
 mod install_script;
 mod join;

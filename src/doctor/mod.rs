@@ -214,6 +214,7 @@ fn checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
         checks.extend(member::all(&local, members)?);
         checks.extend(runtime::member());
         checks.extend(progress::own());
+        checks.extend(forced_promotion::own());
     }
     if scope >= Scope::Connections {
         checks.extend(subscriptions.iter().map(slot_check));
@@ -292,7 +293,7 @@ fn member(node: &Node) -> Check {
         true => " If it is gone for good, remove it with \"pg_ha part\" and add another.",
         false => "",
     };
-    let readmission = forced_promotion::hint(&node.node_name, row.as_ref());
+    let readmission = forced_promotion::hint(node, row.as_ref());
     let mut found = match row.and_then(|row| row.last_error) {
         Some(error) => format!("{state}: {error}"),
         None => state.to_owned(),

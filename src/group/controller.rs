@@ -30,6 +30,7 @@ mod port_probes;
 mod raft;
 mod recovery_commands;
 mod requests;
+mod returning;
 mod role_change;
 mod routers;
 mod rpc;
@@ -143,6 +144,9 @@ struct Controller {
     last_request: BTreeMap<NodeId, Instant>,
     resolver: DnsResolver,
     requests: Requests,
+    /// The session that waits for this member's claim to a takeover.
+    takeover: Option<mailbox::Taken>,
+    listing: returning::Listing,
     observer: Observer,
     standby_names: SyncStandbyNames,
     streams: streams::StreamWatch,
@@ -213,6 +217,8 @@ impl Controller {
             last_request: BTreeMap::new(),
             resolver: DnsResolver::default(),
             requests: Requests::default(),
+            takeover: None,
+            listing: returning::Listing::default(),
             observer: Observer::new(),
             standby_names: SyncStandbyNames::default(),
             streams: streams::StreamWatch::default(),
@@ -306,6 +312,8 @@ impl Controller {
         self.step_rules(&mut actions);
         self.perform(actions);
         self.watch_recovery_commands();
+        self.advance_takeover();
+        self.listing.step(self.view.local.as_ref());
         self.advance_requests();
         self.stop_if_due();
         self.maintain_routers();
@@ -438,12 +446,11 @@ impl Controller {
             return self.lose_state("the Raft log is missing");
         }
         if let Some(state) = core.state()
-            && let Some(alone) = state.members.get(&me.node).filter(|_| state.members.len() == 1)
-            && alone.id != me
+            && state.founder.node == me.node
+            && state.founder.incarnation > me.incarnation
         {
             // A forced promotion was interrupted between its two files.
-            let again = alone.id;
-            membership::save(&membership.as_incarnation(again))
+            membership::save(&membership.as_founder(state.founder))
                 .map_err(state_dir::Error::into_brief_report)?;
             return self.load_local_member();
         }
@@ -473,6 +480,13 @@ impl Controller {
         self.observer.files_changed();
         self.members_changed();
         self.mirror_entries();
+    }
+
+    /// Forgets what was exchanged under an earlier incarnation. A late response to that must not reach the new one.
+    fn forget_peers(&mut self) {
+        self.peers.clear();
+        self.view.peer_status.clear();
+        self.outbox = exchange::FailoverQueues::default();
     }
 
     /// Keeps one peer connection for each other member in the group's state.

@@ -46,6 +46,9 @@ pub(crate) struct Membership {
     /// Set if the member is of a stale generation: the message with which the new generation rejected it.
     #[serde(default)]
     pub(crate) left_behind: Option<String>,
+    /// The highest generation and timeline that such a member has heard of.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) superseded_by: Option<(u32, u32)>,
 }
 
 impl Membership {
@@ -62,13 +65,16 @@ impl Membership {
             node_uid: String::new(),
             group_name: String::new(),
             left_behind: None,
+            superseded_by: None,
         }
     }
 
-    /// This member in another incarnation.
-    pub(crate) fn as_incarnation(&self, id: MemberId) -> Membership {
+    /// This member in the incarnation with which it starts a generation.
+    pub(crate) fn as_founder(&self, id: MemberId) -> Membership {
         Membership {
             incarnation: id.incarnation,
+            left_behind: None,
+            superseded_by: None,
             ..self.clone()
         }
     }

@@ -6,6 +6,7 @@ pub(crate) mod controller;
 pub(crate) mod databases;
 pub(crate) mod entries;
 pub(crate) mod fence;
+pub(crate) mod lost_commits;
 pub(crate) mod membership;
 pub(crate) mod parameters;
 pub(crate) mod recovery_settings;

@@ -55,6 +55,12 @@ pub(crate) fn promote(node_name: Option<String>, force: bool) -> SqlResult<Strin
     )?)
 }
 
+/// The rows of `ha.explain_promotion`: kind and message.
+pub(crate) fn explain_promotion() -> SqlResult<Vec<(String, String)>> {
+    let rows = request::call_controller(&Request::ExplainPromotion, LOCAL_TIMEOUT)?;
+    serde_json::from_value(rows).map_err(unreadable)
+}
+
 /// Performs or schedules a switchover.
 pub(crate) fn switchover(target: Option<String>, at: Option<TimestampWithTimeZone>) -> SqlResult<String> {
     session::exempt_from_drain();

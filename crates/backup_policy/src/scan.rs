@@ -1,10 +1,14 @@
-//! A reader for the few WAL records that backups depend on. `pg_waldump` would cost a process per segment and skip the
+//! A reader for the few WAL records that backups and `ha.lost_commits` depend on. `pg_waldump` would cost a process per segment and skip the
 //! records that cross a segment's end. The layouts that are read here are the same in PostgreSQL 15 to 18.
 //!
 //! Checksums are not verified: a recovery does that, and nothing here replaces one.
 
+mod commit;
+
 use pg_ha_model::PgTimestamp;
 use serde::{Deserialize, Serialize};
+
+pub use commit::Commit;
 
 const RECORD_HEADER: usize = 24;
 /// Only this much of a record is kept. The records of interest have their data in it.
@@ -56,6 +60,26 @@ impl Scanner {
     /// The records that end in this segment, with the positions at which they begin.
     pub fn feed(&mut self, segment: &[u8]) -> Vec<(u64, Record)> {
         let mut found = Vec::new();
+        self.read(segment, false, &mut |lsn, record| {
+            found.extend(decode(record).map(|record| (lsn, record)))
+        });
+        found
+    }
+
+    /// The commit records that end in this segment, with their positions; None for one that cannot be read.
+    /// `statistics_size` is that of the server's `xl_xact_stats_item`.
+    pub fn commits(&mut self, segment: &[u8], statistics_size: usize) -> Vec<(u64, Option<Commit>)> {
+        let mut found = Vec::new();
+        self.read(segment, true, &mut |lsn, record| {
+            if commit::is_commit(record) {
+                found.push((lsn, commit::decode(record, statistics_size)));
+            }
+        });
+        found
+    }
+
+    /// Passes the start of each record to `visit`, and with `whole_commits` all of a commit record.
+    fn read(&mut self, segment: &[u8], whole_commits: bool, visit: &mut dyn FnMut(u64, &[u8])) {
         let page_size = word(segment, 36).unwrap_or(0).max(1024);
         let start = bytes(segment, 8).map_or(0, u64::from_ne_bytes);
         for (index, page) in segment.chunks(page_size).enumerate() {
@@ -63,13 +87,14 @@ impl Scanner {
             let header = if index == 0 { 40 } else { 24 };
             // A page with another address is left from the file's earlier use.
             if bytes(page, 8).map(u64::from_ne_bytes) != Some(address)
-                || self.read_page(page, header, address, &mut found).is_none()
+                || self
+                    .read_page(page, header, address, whole_commits, visit)
+                    .is_none()
             {
                 self.remaining = 0;
                 break;
             }
         }
-        found
     }
 
     /// Whether the last segment ended within a record that may create a tablespace.
@@ -84,7 +109,8 @@ impl Scanner {
         page: &[u8],
         header: usize,
         address: u64,
-        found: &mut Vec<(u64, Record)>,
+        whole_commits: bool,
+        visit: &mut dyn FnMut(u64, &[u8]),
     ) -> Option<()> {
         let (mut at, continued) = (header, word(page, 16)?);
         if continued != self.remaining {
@@ -99,12 +125,15 @@ impl Scanner {
                 self.head.clear();
             }
             let length = self.remaining.min(page.len() - at);
-            let kept = length.min(KEPT - self.head.len());
+            let kept = length.min(KEPT.saturating_sub(self.head.len()));
             self.head.extend_from_slice(page.get(at..at + kept)?);
+            if whole_commits && commit::is_commit(&self.head) {
+                self.head.extend_from_slice(page.get(at + kept..at + length)?);
+            }
             self.remaining -= length;
             at = (at + length).next_multiple_of(8);
             if self.remaining == 0 {
-                found.extend(decode(&self.head).map(|record| (self.lsn, record)));
+                visit(self.lsn, &self.head);
             }
         }
         Some(())
@@ -217,6 +246,24 @@ mod tests {
             let mut scanner = Scanner::default();
             let later: Vec<Record> = wal.chunks(SEGMENT).skip(1).flat_map(|segment| scanner.feed(segment)).map(|(_, record)| record).collect();
             prop_assert!(wanted.ends_with(&later));
+        }
+
+        #[test]
+        fn a_prepared_commit_has_all_its_ids(filler in 0..5000usize, count in 0..3000u32, statistics in 3..5usize) {
+            let subtransactions: Vec<u32> = (901..901 + count).collect();
+            // The time; all parts; the database and its tablespace; the subtransactions.
+            let mut words = [&[5, 0, 0x11F, 77, 1663, count][..], &subtransactions].concat();
+            for size in [3, statistics, 4] {
+                words.push(2);
+                words.extend(vec![8; 2 * size]);
+            }
+            words.push(900);
+            let data: Vec<u8> = words.iter().flat_map(|word| word.to_ne_bytes()).collect();
+            let wal = write(&[record(10, 0, &vec![0xFF; filler]), record(RM_XACT, 0xB0, &data), record(RM_XACT, 0x20, &[0; 8])]);
+            let mut scanner = Scanner::default();
+            let found: Vec<_> = wal.chunks(SEGMENT).flat_map(|segment| scanner.commits(segment, 4 * statistics)).collect();
+            let found: Vec<_> = found.into_iter().map(|(_, commit)| commit.map(|commit| (commit.xid, commit.database, commit.subtransactions))).collect();
+            prop_assert_eq!(found, vec![Some((900, Some(77), subtransactions))]);
         }
 
         #[test]

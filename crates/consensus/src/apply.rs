@@ -1,13 +1,14 @@
 //! The state machine: applies commands to the group's state. It is deterministic and knows neither sender nor time.
 
 mod regions;
+mod takeover;
 
 use std::collections::BTreeMap;
 
 use pg_ha_model::group::{
-    Command, DEMOTED, Entries, EntryError, GroupSettings, GroupState, HISTORY_MAX, HistoryRow, MEMBERS_MAX,
-    Member, MemberChange, MemberId, MemberKind, PrimaryState, RaftRole, Schedule, SettingError, Switchover,
-    SyncRule, TEXT_MAX_BYTES, WalEnd,
+    Command, DEMOTED, Entries, EntryError, FailoverScope, GroupSettings, GroupState, HISTORY_MAX, HistoryRow,
+    MEMBERS_MAX, Member, MemberChange, MemberId, MemberKind, PrimaryState, RaftRole, Schedule, SettingError,
+    Switchover, SyncRule, TEXT_MAX_BYTES, WalEnd,
 };
 use pg_ha_model::{Epoch, Lsn, NodeId, NodeNameError, PgTimestamp, Timeline, validate_node_name};
 use thiserror::Error;
@@ -131,8 +132,9 @@ pub fn bootstrap(params: Bootstrap) -> Result<GroupState, CommandError> {
     })
 }
 
-/// A forced promotion without a quorum: a new generation of the group, in which `node` is the only member, under a new
-/// incarnation, and chosen as primary. Commits that only others have are lost.
+/// A forced promotion without a quorum: a new generation of the group, in which `node` is the only voter, under a new
+/// incarnation, and chosen as primary. Commits that only others have are lost. The others are detached, or, under
+/// `failover_scope = region`, stay as learners.
 pub fn force(
     state: &GroupState,
     node: NodeId,
@@ -187,6 +189,9 @@ pub fn force(
     regions::end_switch(&mut next);
     next.entries.remove(&Entries::member_key(node, DEMOTED));
     next.reason = text(reason)?;
+    if state.failover_scope() == FailoverScope::Region {
+        takeover::carry_members(state, &mut next)?;
+    }
     Ok(next)
 }
 

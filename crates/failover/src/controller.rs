@@ -4,7 +4,7 @@
 use pg_ha_model::group::{Command, GroupState, PrimaryState};
 use pg_ha_model::{Millis, NodeId};
 
-use crate::event::{Action, Input, Order};
+use crate::event::{Action, FenceReason, Input, Order};
 use crate::force_promote::Loss;
 use crate::health::PrimaryHealth;
 use crate::heartbeat::Heartbeat;
@@ -140,6 +140,7 @@ impl Controller {
 
     fn message(&mut self, from: NodeId, message: Message) {
         let view = &mut self.view;
+        view.note_sign_of_life(from, &message);
         let state = view.state.as_ref();
         let epoch_of_sender = state
             .filter(|state| state.primary() == Some(from))
@@ -179,6 +180,7 @@ impl Controller {
                 instance,
                 sequence,
             } => self.leases.granted(view, from, epoch, instance, sequence),
+            Message::Takeover(message) => view.receive_takeover(from, message, &mut self.outbox),
             Message::Status(status) => {
                 // A member that sends its status has state: it may have been invited just now.
                 view.stateless.retain(|id, _| id.node != from);
@@ -193,10 +195,14 @@ impl Controller {
         }
     }
 
-    /// The state table's action, unless stale data or an unprepared switchover overrules it.
+    /// The state table's action, unless a takeover, stale data or an unprepared switchover overrules it.
     fn target(&mut self) -> TargetAction {
         self.wants_drain = false;
-        match self.view.target_action() {
+        match self
+            .view
+            .takeover_target()
+            .unwrap_or_else(|| self.view.target_action())
+        {
             TargetAction::Lead | TargetAction::Switchover if self.has_stale_data() => TargetAction::Demote,
             TargetAction::Switchover => {
                 // The primary accepts commits until it is ready to switch over. A closed fence stays closed.
@@ -232,7 +238,7 @@ impl Controller {
             TargetAction::Demote => outbox.order(view, Order::Demote),
             TargetAction::Promote => self.promote(),
             TargetAction::Follow => {
-                if let Some(node) = view.named_upstream()
+                if let Some(node) = view.takeover_source().or_else(|| view.named_upstream())
                     && view.server.upstream != Upstream::Node(node)
                 {
                     outbox.order(view, Order::Follow(node));
@@ -251,7 +257,13 @@ impl Controller {
         let Controller {
             view, outbox, leases, ..
         } = self;
-        let permitted = self.primary.permitted(view, target, leases, self.data_check);
+        view.step_takeover(outbox);
+        view.step_returning(outbox);
+        let permitted = match self.primary.permitted(view, target, leases, self.data_check) {
+            // The only voter needs no lease.
+            Ok((_, Millis(u64::MAX))) if view.awaits_other_region() => Err(FenceReason::Starting),
+            permitted => permitted,
+        };
         view.fence.set(permitted, outbox);
         if !matches!(target, TargetAction::SeekConfirmation | TargetAction::Lead) {
             leases.release();

@@ -105,7 +105,12 @@ impl Heartbeat {
         });
         if due {
             self.last_status = Some((view.now, status.clone()));
-            for to in state.members.keys().copied().filter(|node| *node != view.me) {
+            for to in state
+                .members
+                .keys()
+                .copied()
+                .filter(|node| *node != view.me && view.sends_status_to(state, *node))
+            {
                 let message = Message::Status(Box::new(status.clone()));
                 outbox.push(Action::Send { to, message });
             }

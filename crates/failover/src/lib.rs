@@ -13,6 +13,7 @@
 //! - `readiness`: whether a region could take over, and what it lacks.
 //! - [`slots`]: slot sync, and holdback of logical senders.
 //! - [`rejoin`]: rewind or re-clone of a diverged server.
+//! - [`returning`]: members that have missed a forced promotion.
 //! - [`restart`]: planned restarts of the members.
 //! - [`recovery_commands`]: when a standby reads the archive.
 //! - [`profile`]: differences between members that clients would notice.
@@ -48,12 +49,14 @@ pub mod recovery_commands;
 pub mod rejoin;
 mod renewal;
 pub mod restart;
+pub mod returning;
 pub mod slots;
 mod stale_data;
 pub mod state_table;
 pub mod stream_owner;
 mod switchover;
 pub mod sync_set;
+mod takeover;
 mod view;
 pub mod wal_space;
 
@@ -68,4 +71,6 @@ pub use message::{Message, PositionReport, ServerRole, ServerStatus, Standby, St
 pub use readiness::RegionStatus;
 pub use state_table::{AssignedRole, Condition, TargetAction, target_action};
 pub use switchover::{SwitchoverStart, shutdown_timeout};
+pub use takeover::message::{Answer, Objection, TakeoverMessage};
+pub use takeover::{Refusal, TakeoverPlan, TakeoverProgress};
 pub use view::MemberView;

@@ -7,6 +7,7 @@ use pg_ha_model::{Epoch, Lsn, Millis, NodeId};
 use crate::health::PrimaryHealth;
 use crate::rejoin::Timelines;
 use crate::state_table::Condition;
+use crate::takeover::message::TakeoverMessage;
 
 const VERSION: u8 = 1;
 
@@ -195,6 +196,8 @@ pub enum Message {
     },
     /// A member's status.
     Status(Box<Status>),
+    /// A step of a forced promotion.
+    Takeover(TakeoverMessage),
 }
 
 fn write_end(writer: &mut Writer, end: WalEnd) {
@@ -250,6 +253,10 @@ impl Message {
             } => {
                 writer = Writer::new(VERSION, 2);
                 writer.epoch(*epoch).u64(*instance).u64(*sequence);
+            }
+            Message::Takeover(message) => {
+                writer = Writer::new(VERSION, 16);
+                message.write(&mut writer);
             }
             Message::Status(status) => {
                 writer = Writer::new(VERSION, 3);
@@ -322,6 +329,7 @@ impl Message {
                 has_slot_copies: r.bool()?,
                 streams: r.bool()?,
             })),
+            16 => Message::Takeover(TakeoverMessage::read(r)?),
             found => {
                 return Err(WireError::Unknown {
                     what: "message tag",

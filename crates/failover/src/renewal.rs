@@ -129,8 +129,10 @@ impl Leases {
         let (Some(state), Some(grantor)) = (&view.state, &mut self.grantor) else {
             return false;
         };
-        let is_allowed =
-            !view.removed && duration <= state.settings.lease_duration && grants(state, epoch, to, view.me);
+        let is_allowed = !view.removed
+            && !view.awaits_other_region()
+            && duration <= state.settings.lease_duration
+            && grants(state, epoch, to, view.me);
         if is_allowed {
             grantor.grant(view.now, duration);
         }

@@ -110,9 +110,13 @@ impl MemberView {
         self.peers.get(&member.id.node)?.status.end
     }
 
-    /// Whether this is the only member, for instance after a forced promotion.
+    /// Whether this is the only member, or is being promoted by force and no other has returned yet.
     fn is_alone(&self) -> bool {
-        self.state.as_ref().is_some_and(|state| state.members.len() < 2)
+        self.state.as_ref().is_some_and(|state| {
+            let mut others = state.members.keys().filter(|node| **node != self.me);
+            others.all(|node| state.readmission(*node).is_some())
+                && (state.members.len() < 2 || state.founder.node == self.me)
+        })
     }
 
     /// Whether positions of this standby prove anything.

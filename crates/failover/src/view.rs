@@ -16,7 +16,9 @@ use crate::progress::Progress;
 use crate::readiness::Announcements;
 use crate::rejoin::is_in_history;
 use crate::restart::SeenStep;
+use crate::returning::Returning;
 use crate::state_table::{AssignedRole, Condition, TargetAction, target_action};
+use crate::takeover::Takeover;
 
 /// What one member knows.
 #[derive(Debug)]
@@ -51,6 +53,8 @@ pub struct MemberView {
     pub(crate) failures: BTreeMap<NodeId, u32>,
     /// The current step of a planned restart.
     pub(crate) restart: Option<SeenStep>,
+    pub(crate) takeover: Takeover,
+    pub(crate) returning: Returning,
 }
 
 impl MemberView {
@@ -78,6 +82,8 @@ impl MemberView {
             deposed: Vec::new(),
             failures: BTreeMap::new(),
             restart: None,
+            takeover: Takeover::default(),
+            returning: Returning::new(now),
         }
     }
 
@@ -160,8 +166,13 @@ impl MemberView {
             return PrimaryHealth::Unclear;
         };
         let settings = &state.settings;
-        self.watch
+        match self
+            .watch
             .health(self.now, settings.heartbeat_interval, settings.lease_duration)
+        {
+            PrimaryHealth::Gone if self.awaits_other_region() => PrimaryHealth::Unclear,
+            health => health,
+        }
     }
 
     /// The last status received from a member, and when.

@@ -12,6 +12,7 @@ use pg_ha_model::group::{GroupState, MemberId, MemberKind, RaftRole};
 use super::dsn::Repairs;
 use super::log_throttle::log_once;
 use super::raft::{RaftDriver, RaftError};
+use super::transport::generation::GenerationReport;
 use super::transport::packet::{MemberStatus, Packet, VERSION, from_hex, to_hex};
 use super::transport::{Peer, PeerHealth};
 use super::{Controller, LocalMember, now};
@@ -170,9 +171,15 @@ impl LocalMember {
             failover: failover.iter().map(|bytes| to_hex(bytes)).collect(),
             vitals: status,
             wants_back: self.wants_rejoin,
+            generation: self.generation_report(Some(to.node)),
             sent_at: pg::now(),
             ..Packet::default()
         }
+    }
+
+    /// What a member, or a sender that is rejected as stale, is told of this generation.
+    pub(super) fn generation_report(&self, to: Option<NodeId>) -> Option<GenerationReport> {
+        GenerationReport::new(self.state()?, self.rules.view(), to)
     }
 
     /// Passes a packet's Raft messages to Raft, up to a fatal error. Returns the errors.

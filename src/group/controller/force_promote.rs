@@ -1,79 +1,151 @@
-//! Forced promotion and its aftermath. `ha.promote(force => true)` starts a new generation with this member alone;
-//! `ha.rejoin` readmits the members of the stale generation.
+//! Forced promotion. `ha.promote(force => true)` starts a new generation in which this member is the only voter. Under
+//! `failover_scope = region` the other members are asked first, and stay members. See [`super::returning`] for the rest.
+
+mod explain;
 
 use pg_ha_consensus::{bootstrap_records, force};
-use pg_ha_failover::{Input, Loss, ServerRole};
-use pg_ha_model::group::{Command, Member, MemberId, MemberKind, RaftRole};
-use pg_ha_model::{Epoch, NodeId};
+use pg_ha_failover::{Objection, Refusal, ServerRole, TakeoverProgress};
+use pg_ha_model::group::GroupState;
+use pg_ha_model::{Epoch, Timeline};
 
-use super::log_throttle::log_once;
 use super::requests::{self, Goal, no_member};
-use super::{Controller, LocalMember, now, raft};
+use super::{Controller, LocalMember, raft};
 use crate::group::{membership, restart, settings};
 use crate::node::events::{self, Severity};
-use crate::shmem::mailbox::Taken;
+use crate::pg::error::sentence;
 use crate::shmem::mailbox::request::{Request, RequestError};
+use crate::shmem::mailbox::{self, Taken};
+
+fn refused(message: &str) -> RequestError {
+    RequestError::new("55000", message)
+}
+
+fn takeover_error(refusal: Refusal, state: &GroupState) -> RequestError {
+    let (cause, advice) = refusal.describe(state);
+    let message = match refusal {
+        Refusal::Objects(_, Objection::HearsPrimary | Objection::HasQuorum) => {
+            "cannot force a promotion while the group has a quorum"
+        }
+        _ => "cannot promote this server now",
+    };
+    refused(message).detail(cause).hint(advice)
+}
 
 impl Controller {
     /// Handles the requests that act on this server, not only on the Raft log.
     pub(super) fn handle_local_request(&mut self, taken: Taken, request: Request) {
-        let begun = match request {
-            Request::Promote { node_name, .. } => self.promote_by_force(node_name.as_deref()),
-            Request::Rejoin { node_name } => self.rejoin(node_name.as_deref()),
+        let handled = match request {
+            Request::Promote { node_name, .. } => self.promote_by_force(taken, node_name.as_deref()),
+            Request::Rejoin { node_name } => self
+                .rejoin(node_name.as_deref())
+                .map(|(command, goal)| self.requests.wait_for(taken, command, goal)),
+            Request::ExplainPromotion => return requests::reply(taken, &self.explain_promotion()),
             _ => return,
         };
-        match begun {
-            Ok((command, goal)) => self.requests.wait_for(taken, command, goal),
-            Err(refused) => requests::reply(taken, &Err(refused)),
+        if let Err(error) = handled {
+            requests::reply(taken, &Err(error));
         }
     }
 
-    fn promote_by_force(&mut self, name: Option<&str>) -> Result<(Option<Command>, Goal), RequestError> {
-        let local = self.view.local.as_mut().ok_or_else(no_member)?;
-        let state = local.state().ok_or_else(no_member)?.clone();
-        let own = local.membership.node_name.clone();
-        let refused = |message: &str| RequestError::new("55000", message);
-        if let Some(other) = name.filter(|name| *name != own) {
+    fn promote_by_force(&mut self, taken: Taken, name: Option<&str>) -> Result<(), RequestError> {
+        let own = &self
+            .view
+            .local
+            .as_ref()
+            .ok_or_else(no_member)?
+            .membership
+            .node_name;
+        if let Some(other) = name.filter(|name| *name != own.as_str()) {
             return Err(refused("cannot force the promotion of another member")
                 .detail(format!("This server is node \"{own}\"."))
                 .hint(format!(
                     "Connect to node \"{other}\" and call ha.promote() there."
                 )));
         }
-        if local.is_witness() {
-            return Err(refused("cannot promote a witness")
-                .detail("A witness has no data.")
-                .hint("Call ha.promote() on a member with data."));
+        if let Some(obstacle) = self.obstacles_to_force()?.into_iter().next() {
+            return Err(obstacle);
         }
-        if let Some(why) = &local.membership.left_behind {
-            return Err(refused("cannot promote this member").detail(sentence(why)).hint(
+        let local = self.view.local.as_mut().ok_or_else(no_member)?;
+        if !local.rules.view().takes_over_by_region() {
+            return self.start_generation(taken);
+        }
+        local.rules.begin_takeover();
+        self.takeover = Some(taken);
+        self.poll_fast();
+        Ok(())
+    }
+
+    /// Why this member cannot be promoted by force now.
+    fn obstacles_to_force(&self) -> Result<Vec<RequestError>, RequestError> {
+        let local = self.view.local.as_ref().ok_or_else(no_member)?;
+        let (state, view) = (local.state().ok_or_else(no_member)?, local.rules.view());
+        let obstacle = if local.is_witness() {
+            refused("cannot promote a witness")
+                .detail("A witness has no data.")
+                .hint("Call ha.promote() on a member with data.")
+        } else if self.takeover.is_some() {
+            let me = local.me.node;
+            takeover_error(Refusal::Objects(me, Objection::Rival(me)), state)
+        } else if view.takes_over_by_region() {
+            let refusals = view.takeover_plan().refusals.into_iter();
+            return Ok(refusals.map(|refusal| takeover_error(refusal, state)).collect());
+        } else if let Some(why) = &local.membership.left_behind {
+            refused("cannot promote this member").detail(sentence(why)).hint(
                 "If the new generation is lost as well, make this server a group of its own: stop it, remove its state \
                  directory, start it, and promote it with pg_promote().",
-            ));
-        }
-        if !local.rules.view().needs_force() {
-            return Err(refused("cannot force a promotion while the group has a quorum")
+            )
+        } else if !view.needs_force() {
+            refused("cannot force a promotion while the group has a quorum")
                 .detail("A majority of the members is reachable, including those that have all commits.")
-                .hint("Omit \"force\". If the other members have only just failed, wait a few seconds."));
-        }
-        if !matches!(self.view.status.role, ServerRole::Standby | ServerRole::Primary) {
-            return Err(refused("cannot promote this server now")
+                .hint("Omit \"force\". If the other members have only just failed, wait a few seconds.")
+        } else if !matches!(self.view.status.role, ServerRole::Standby | ServerRole::Primary) {
+            refused("cannot promote this server now")
                 .detail("It has not reached a consistent state yet, or is being restarted.")
-                .hint("Try again in a moment."));
+                .hint("Try again in a moment.")
+        } else {
+            return Ok(Vec::new());
+        };
+        Ok(vec![obstacle])
+    }
+
+    /// Ends the takeover that a session waits for, once its claim has succeeded or failed.
+    pub(super) fn advance_takeover(&mut self) {
+        let Some(taken) = self.takeover else { return };
+        self.poll_fast();
+        let progress = self.view.rules().and_then(|view| view.takeover_progress());
+        let ended = match progress.zip(self.view.state()) {
+            _ if !mailbox::is_awaited(taken) => {
+                Err(RequestError::new("57014", "the session stopped waiting"))
+            }
+            Some((TakeoverProgress::Waiting, _)) => return,
+            Some((TakeoverProgress::Refused(refusal), state)) => Err(takeover_error(refusal, state)),
+            Some((TakeoverProgress::Ready, _)) => self.start_generation(taken),
+            None => Err(refused("cannot promote this server now")
+                .detail("Its membership has changed meanwhile.")
+                .hint("See ha.status.")),
+        };
+        self.takeover = None;
+        if let Some(local) = &mut self.view.local {
+            local.rules.end_takeover();
         }
-        let unapplied = local.core.consensus().unapplied_states();
-        let unapplied =
-            unapplied.map_err(|error| refused("cannot promote this member").detail(format!("{error}.")))?;
-        let mut others: Vec<Member> = state.members.values().cloned().collect();
-        others.retain(|member| member.id != local.me && member.kind != MemberKind::Witness);
-        let lost = describe_loss(local.rules.loss(&unapplied), &others);
-        let next = force(
-            &state,
-            local.me.node,
-            self.view.status.end,
-            "promoted by force, without a quorum",
-        )
-        .map_err(|error| refused("cannot promote this member").detail(format!("{error}.")))?;
+        if let Err(error) = ended {
+            requests::reply(taken, &Err(error));
+        }
+    }
+
+    /// Replaces this member's log with that of a new generation. The session is answered once this member is primary.
+    fn start_generation(&mut self, taken: Taken) -> Result<(), RequestError> {
+        let local = self.view.local.as_ref().ok_or_else(no_member)?;
+        let mut state = local.state().ok_or_else(no_member)?.clone();
+        let outcome = explain::outcome(local)?;
+        if let Some((generation, timeline)) = local.membership.superseded_by {
+            // That generation is lost too. Should it return, it must find itself superseded.
+            state.epoch.generation = state.epoch.generation.max(generation);
+            state.last_timeline = state.last_timeline.max(Timeline(timeline));
+        }
+        let reason = "promoted by force, without a quorum";
+        let next = force(&state, local.me.node, self.view.status.end, reason)
+            .map_err(|error| refused("cannot promote this member").detail(format!("{error}.")))?;
         let failed =
             |error: String| RequestError::new("58030", "could not store the new generation").detail(error);
         // No standby is left to wait for.
@@ -85,13 +157,13 @@ impl Controller {
             .collect();
         // The log is authoritative: after a crash between these two writes, the next start corrects the membership.
         membership::replace_log(&records).map_err(|error| failed(error.to_string()))?;
-        let membership = local.membership.as_incarnation(next.founder);
+        let membership = local.membership.as_founder(next.founder);
         membership::save(&membership).map_err(|error| failed(error.to_string()))?;
         let core = raft::RaftDriver::start(next.founder, membership.group)
             .map_err(|error| failed(error.to_string()))?;
-        let generation = next.epoch.generation;
+        let (own, generation) = (&membership.node_name, next.epoch.generation);
         let message =
-            format!("node \"{own}\" was promoted by force and starts generation {generation}. {lost}");
+            format!("node \"{own}\" was promoted by force and starts generation {generation}. {outcome}");
         pgrx::log!("pg_ha controller: {message}");
         events::record(
             "forced_promotion",
@@ -99,139 +171,19 @@ impl Controller {
             &message,
             serde_json::json!({"generation": generation}),
         );
-        let local = LocalMember::new(membership, next.founder, core);
+        let mut local = LocalMember::new(membership, next.founder, core);
+        local.rules.skip_start_delay();
         self.standby_names = super::sync_standby_names::SyncStandbyNames::default();
+        self.forget_peers();
         self.activate(local);
-        Ok((
-            None,
-            Goal::NewEpoch {
-                after: Epoch {
-                    number: next.epoch.number.saturating_sub(1),
-                    ..next.epoch
-                },
-                note: format!(" (generation {generation}). {lost}"),
+        let goal = Goal::NewEpoch {
+            after: Epoch {
+                number: next.epoch.number.saturating_sub(1),
+                ..next.epoch
             },
-        ))
-    }
-
-    /// Readmits a member of a stale generation. Can be called on that member or in the new generation.
-    fn rejoin(&mut self, name: Option<&str>) -> Result<(Option<Command>, Goal), RequestError> {
-        let local = self.view.local.as_mut().ok_or_else(no_member)?;
-        let own = local.membership.node_name.clone();
-        let name = name.unwrap_or(&own).to_owned();
-        if name == own && local.membership.left_behind.is_some() {
-            local.wants_rejoin = true;
-            self.poll_fast();
-            let local = self.view.local.as_ref().ok_or_else(no_member)?;
-            return Ok((None, Goal::Readmitted { from: local.me }));
-        }
-        let state = local.state().ok_or_else(no_member)?;
-        if let Some(left) = state.detached.iter().find(|member| member.name == name) {
-            let command = readmit_command(local, left.id.node).ok_or_else(no_member)?;
-            return Ok((Some(command), Goal::Readmitted { from: left.id }));
-        }
-        let Some(member) = state.members.values().find(|member| member.name == name) else {
-            return Err(
-                RequestError::new("42704", format!("node \"{name}\" is not a member of the group"))
-                    .detail(format!(
-                        "Members of a stale generation: {}.",
-                        quoted_names(&state.detached)
-                    ))
-                    .hint("Register a new member with ha.standby_create()."),
-            );
+            note: format!(" (generation {generation}). {outcome}"),
         };
-        let id = member.id;
-        if name == own {
-            // Retry at once whatever is waiting for a delay.
-            self.maintenance.try_now();
-        }
-        Ok((
-            None,
-            Goal::Readmitted {
-                from: MemberId { incarnation: 0, ..id },
-            },
-        ))
+        self.requests.wait_for(taken, None, goal);
+        Ok(())
     }
-
-    /// Proposes to readmit a member of a stale generation, at its request.
-    pub(super) fn readmit(&mut self, node: NodeId) {
-        let Some(local) = &mut self.view.local else { return };
-        if let Some(command) = readmit_command(local, node)
-            && let Err(error) = local.core.propose(&command)
-        {
-            self.handle_raft_error(&error);
-        }
-    }
-
-    /// Marks this member as of a stale generation. It must neither vote nor commit until it is readmitted.
-    pub(super) fn mark_stale_generation(&mut self, why: &str) {
-        let Some(local) = &mut self.view.local else { return };
-        if local.membership.left_behind.is_none() {
-            local.membership.left_behind = Some(why.to_owned());
-            if let Err(error) = membership::save(&local.membership) {
-                log_once(error.to_string());
-            }
-            events::record("left_behind", Severity::Warning, why, serde_json::json!({}));
-        }
-        let Some(local) = &mut self.view.local else { return };
-        let actions = local.rules.step(now(), Input::Superseded);
-        self.perform(actions);
-    }
-}
-
-/// The command that readmits a detached member, as a learner with a new incarnation.
-fn readmit_command(local: &LocalMember, node: NodeId) -> Option<Command> {
-    let state = local.state()?;
-    let mut member = state
-        .detached
-        .iter()
-        .find(|member| member.id.node == node)?
-        .clone();
-    let last = state.incarnations.get(&node).copied().unwrap_or(0);
-    member.id.incarnation = last.max(member.id.incarnation).saturating_add(1);
-    member.raft_role = RaftRole::Learner;
-    Some(Command::AddLearner(member))
-}
-
-fn quoted_names(members: &[Member]) -> String {
-    if members.is_empty() {
-        return "none".to_owned();
-    }
-    let names: Vec<String> = members
-        .iter()
-        .map(|member| format!("\"{}\"", member.name))
-        .collect();
-    names.join(", ")
-}
-
-/// `others` are the other members with data.
-fn describe_loss(loss: Loss, others: &[Member]) -> String {
-    match loss {
-        Loss::Nothing => {
-            "This server has every acknowledged commit, unless another member was promoted by force too."
-                .to_owned()
-        }
-        Loss::Possible { here, primary } => {
-            let known = match loss.known_bytes() {
-                0 => "the primary may have written more".to_owned(),
-                bytes => {
-                    format!(
-                        "the primary last reported {primary}, {bytes} bytes ahead, and may have written more"
-                    )
-                }
-            };
-            let holders = match others {
-                [] => String::new(),
-                _ => format!(" Any later commits are only on: {}.", quoted_names(others)),
-            };
-            format!("Acknowledged commits may be lost: this server has WAL up to {here}; {known}.{holders}")
-        }
-    }
-}
-
-/// Formats text as a DETAIL: with a capital letter and a full stop.
-fn sentence(text: &str) -> String {
-    let mut letters = text.chars();
-    let first = letters.next().map(|first| first.to_uppercase().to_string());
-    format!("{}{}.", first.unwrap_or_default(), letters.as_str())
 }

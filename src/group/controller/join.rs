@@ -3,10 +3,12 @@
 
 use pg_ha_failover::Input;
 use pg_ha_failover::clone_detection::Claim;
+use pg_ha_failover::returning::{Encounter, encounter};
 use pg_ha_model::Millis;
 use pg_ha_model::group::{MemberId, RaftRole};
 
 use super::log_throttle::log_once;
+use super::transport::generation::GenerationReport;
 use super::transport::packet::{Invitation, Packet, RejectReason};
 use super::{Controller, LocalMember, now, raft};
 use crate::group::membership::{self, Membership};
@@ -42,6 +44,18 @@ impl LocalMember {
     /// Whether this server votes only.
     pub(super) fn is_witness(&self) -> bool {
         self.membership.witness.is_some()
+    }
+
+    fn encounter(&self, packet: &Packet) -> Encounter {
+        let report = packet.generation.as_ref();
+        let (theirs, terms) = (
+            report.and_then(GenerationReport::generation),
+            report.and_then(GenerationReport::terms),
+        );
+        let known = self.state().zip(packet.sender());
+        known.map_or(Encounter::Ordinary, |(state, sender)| {
+            encounter(state, sender.node, theirs, terms)
+        })
     }
 
     /// The rejection for a sender that is no longer a member.
@@ -81,6 +95,14 @@ impl Controller {
             let name = &local.membership.node_name;
             if local.membership.group != packet.group {
                 return Err(format!("this server is member \"{name}\" of another group").into());
+            }
+            match local.encounter(packet) {
+                Encounter::SenderIsStale => return Err(local.reject_stale(packet)),
+                Encounter::ReceiverIsStale(terms) if local.me.node == to.node && *name == packet.to_name => {
+                    self.consider_return(packet, terms)?;
+                    return self.accept_invitation(packet, to);
+                }
+                Encounter::ReceiverIsStale(_) | Encounter::Ordinary => {}
             }
             if let Some(sender) = packet.sender()
                 && let Some(rejection) = local.check_sender(sender)
@@ -237,6 +259,7 @@ impl Controller {
             ),
             serde_json::json!({"incarnation": to.incarnation}),
         );
+        self.forget_peers();
         self.activate(local);
         Ok(())
     }

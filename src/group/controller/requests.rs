@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use pg_ha_failover::{Controller as Rules, SwitchoverStart};
 use pg_ha_model::group::{
-    Command, GroupState, Member, MemberChange, MemberId, MemberKind, RaftRole, SETTINGS, Schedule,
+    Command, Generation, GroupState, Member, MemberChange, MemberId, MemberKind, RaftRole, Readmission,
+    SETTINGS, Schedule,
 };
 use pg_ha_model::{Epoch, Millis, NodeId, PgTimestamp};
 use serde_json::{Value, json};
@@ -61,6 +62,11 @@ pub(super) enum Goal {
     Readmitted {
         from: MemberId,
     },
+    /// This member is in a later generation than `after`. Without that, the log orders another member back.
+    Returned {
+        node: NodeId,
+        after: Option<Generation>,
+    },
 }
 
 /// A request that waits for the group.
@@ -106,6 +112,7 @@ impl Requests {
         if matches!(
             request,
             Request::Promote { force: true, .. }
+                | Request::ExplainPromotion
                 | Request::Rejoin { .. }
                 | Request::RepairDsn { .. }
                 | Request::SetEntry { .. }
@@ -402,12 +409,13 @@ fn reached(goal: &Goal, state: &GroupState) -> Option<Value> {
         }
         Goal::Readmitted { from } => {
             let member = state.members.get(&from.node)?;
-            return (member.id.incarnation > from.incarnation).then(|| {
-                json!(format!(
-                    "node \"{}\" is a member of the group in generation {}; see ha.status for its progress",
-                    member.name, state.epoch.generation
-                ))
-            });
+            return (member.id.incarnation > from.incarnation).then(|| describe_readmission(member, state));
+        }
+        Goal::Returned { node, after } => {
+            let member = state.members.get(node)?;
+            let is_ordered = state.readmission(*node) != Some(Readmission::UnlessLastCopy);
+            let is_back = after.map_or(is_ordered, |after| state.generation() > after);
+            return is_back.then(|| describe_readmission(member, state));
         }
         Goal::NewEpoch { after, note } => {
             if state.epoch <= *after {
@@ -422,6 +430,13 @@ fn reached(goal: &Goal, state: &GroupState) -> Option<Value> {
         }
     };
     done.then_some(Value::Bool(true))
+}
+
+fn describe_readmission(member: &Member, state: &GroupState) -> Value {
+    json!(format!(
+        "node \"{}\" is a member of the group in generation {}; see ha.status for its progress",
+        member.name, state.epoch.generation
+    ))
 }
 
 /// The error for a server that is in no group.
@@ -523,6 +538,7 @@ fn begin(request: Request, core: Option<&RaftDriver>) -> RequestPlan {
         }
         // The controller handles these itself.
         Request::Rejoin { .. }
+        | Request::ExplainPromotion
         | Request::RepairDsn { .. }
         | Request::SetEntry { .. }
         | Request::GroupStatus

@@ -353,7 +353,9 @@ impl Controller {
             });
             // A failing primary that keeps its lease has no better successor.
             let runs = matches!(described.state.as_str(), "running" | "failing");
-            if state.confirmed() == Some(member.id.node) && runs && writable {
+            // The primary of a stale generation may not know yet that it is one.
+            let is_current = local.membership.left_behind.is_none();
+            if state.confirmed() == Some(member.id.node) && runs && writable && is_current {
                 primary = Some(id);
             }
             if !is_local && peer::set_keepalives(&mut conninfo).is_ok() {
@@ -451,7 +453,7 @@ fn describe(
         },
         state: view.state.as_str().to_owned(),
         sync_state: view.sync_state.as_str().to_owned(),
-        reachable: !matches!(view.state.as_str(), "unknown" | "unreachable"),
+        reachable: !matches!(view.state.as_str(), "unknown" | "unreachable") && view.last_seen != 0,
         timeline: view.timeline,
         lsn: view.lsn,
         replay_lsn: view.replay_lsn,

@@ -201,7 +201,15 @@ impl Controller {
             if !why.is_empty() {
                 log_once(format!("rejected a packet from \"{}\": {why}", packet.from_name));
             }
-            return rejection_packet(why, verdict);
+            let local = self
+                .view
+                .local
+                .as_ref()
+                .filter(|_| verdict == Some(RejectReason::LeftBehind));
+            return Packet {
+                generation: local.and_then(|local| local.generation_report(None)),
+                ..rejection_packet(why, verdict)
+            };
         }
         self.receive_packet(&packet, actions);
         self.process_applied(actions);
@@ -238,6 +246,7 @@ impl Controller {
             Ok(Packet {
                 refused: Some(why),
                 verdict,
+                generation,
                 ..
             }) => {
                 log_once(format!(
@@ -249,6 +258,9 @@ impl Controller {
                 }
                 if let Some(verdict) = verdict {
                     self.handle_rejection(id, verdict, &why);
+                }
+                if let Some(report) = &generation {
+                    self.hear_later_generation(report);
                 }
             }
             Ok(packet) if packet.sender() == Some(id) => {

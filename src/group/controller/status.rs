@@ -162,6 +162,7 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
         .set(match (member_status, is_reachable(input, member)) {
             // An isolated primary is fenced by its lease instead.
             _ if is_local && input.state.primary() != Some(node) && is_isolated(input) => "isolated",
+            (None, _) if input.state.readmission(node).is_some() => "detached",
             (None, _) => "unknown",
             (Some(_), false) => "unreachable",
             (Some(_), true) if failure.is_some() => "failing",

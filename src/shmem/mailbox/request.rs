@@ -131,6 +131,8 @@ pub(crate) enum Request {
         node_name: Option<String>,
         force: bool,
     },
+    /// The rows of `ha.explain_promotion`.
+    ExplainPromotion,
     /// `at`: microseconds since 2000; None: now.
     Switchover {
         target: Option<String>,

@@ -8,6 +8,7 @@ use pg_ha_model::group::MemberId;
 use pg_ha_model::{Lsn, Timeline};
 use serde::{Deserialize, Serialize};
 
+use super::generation::GenerationReport;
 use crate::group::rejoin::report::RejoinReport;
 use crate::group::slot_sync::archive::state::ArchiveReport;
 use crate::group::slot_sync::physical::SlotReport;
@@ -259,6 +260,9 @@ pub(crate) struct Packet {
     pub(crate) archive: Option<ArchiveReport>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) physical_slots: Option<SlotReport>,
+    /// Absent in the first generation. Releases before 0.5.0 neither send nor read it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) generation: Option<GenerationReport>,
     /// In a response: why the request was rejected.
     pub(crate) refused: Option<String>,
     pub(crate) verdict: Option<RejectReason>,

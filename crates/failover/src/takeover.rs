@@ -1,0 +1,381 @@
+//! Takeover: what a forced promotion does under `failover_scope = region` before it starts a generation.
+//!
+//! The *claimant* sends its claim to all members, at each heartbeat. A member objects, or *supports* that one claim: it
+//! detaches and answers with the end of its WAL. The claimant fetches from the most advanced supporter. Nothing of this is
+//! stored, and support ends a lease after the last claim, so an interrupted takeover leaves no trace.
+
+pub(crate) mod message;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pg_ha_model::group::{FailoverScope, GroupState, WalEnd};
+use pg_ha_model::{Lsn, Millis, NodeId};
+
+use crate::candidate::member_names;
+use crate::controller::Controller;
+use crate::event::Action;
+use crate::health::PrimaryHealth;
+use crate::lease::with_margin;
+use crate::message::{Message, ServerRole, Upstream};
+use crate::outbox::Outbox;
+use crate::rejoin::is_in_history;
+use crate::state_table::TargetAction;
+use crate::view::MemberView;
+use message::{Answer, Objection, TakeoverMessage};
+
+/// How long a claimant waits for a member to answer or to detach, and for a fetch that stands still.
+const PATIENCE: Millis = Millis(10_000);
+
+/// This member's part in a takeover.
+#[derive(Debug, Default)]
+pub(crate) struct Takeover {
+    claim: Option<Claim>,
+    /// The claimant that this member supports, and until when.
+    support: Option<(NodeId, Millis)>,
+}
+
+#[derive(Debug, Default)]
+struct Claim {
+    since: Millis,
+    last_sent: Option<Millis>,
+    /// Each member's last answer, and when the claim was sent that it answers.
+    answers: BTreeMap<NodeId, (Millis, Answer)>,
+    /// What this server has received and replayed, and when that last changed.
+    progress: (WalEnd, Lsn, Millis),
+    /// The members from which no WAL came.
+    given_up: BTreeSet<NodeId>,
+    /// The claimant to which this one has yielded.
+    yielded_to: Option<NodeId>,
+}
+
+/// Why a takeover does not begin.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Refusal {
+    /// A member objects. It may be this one.
+    Objects(NodeId, Objection),
+    /// This member has later WAL, which the claimant cannot fetch.
+    CannotFetch(NodeId),
+    /// This member sends its status, but does not answer the claim.
+    NoAnswer(NodeId),
+    /// The claimant's own server is not a primary or a detached standby.
+    ServerNotReady,
+}
+
+impl Refusal {
+    /// The cause, and what to do about it.
+    pub fn describe(self, state: &GroupState) -> (String, String) {
+        const RETRY: &str = "Try again in a few seconds.";
+        let name = |node| member_names(state, &[node]);
+        let (cause, advice) = match self {
+            Refusal::Objects(by, Objection::HearsPrimary) => (
+                format!("Member {} hears a working primary.", name(by)),
+                "Use ha.switchover() while the primary works. If it has only just failed, wait a few seconds.",
+            ),
+            Refusal::Objects(by, Objection::HasQuorum) => (
+                format!("Member {} reaches a majority of the voters, which can do without force.", name(by)),
+                "See ha.status on that member. If the voters have only just failed, wait a few seconds.",
+            ),
+            Refusal::Objects(by, Objection::Starting) => (
+                format!("Member {} has only just started, and may still hear of a primary.", name(by)),
+                RETRY,
+            ),
+            Refusal::Objects(by, Objection::LaterGeneration) => (
+                format!("Member {} hears a later generation of the group, which a forced promotion has started.", name(by)),
+                "See ha.doctor() on that member. If the later generation needs force too, call ha.promote() on one of \
+                 its members.",
+            ),
+            Refusal::Objects(_, Objection::Rival(rival)) => (
+                format!("Member {} is being promoted by force.", name(rival)),
+                "Wait for that promotion, and see ha.status on that member.",
+            ),
+            Refusal::CannotFetch(from) => (
+                format!("Member {} has later WAL, which this server cannot fetch.", name(from)),
+                "Call ha.promote() on that member. To give up its WAL instead, stop it first.",
+            ),
+            Refusal::NoAnswer(node) => (
+                format!("Member {} is running, but has not answered.", name(node)),
+                "Check the connection to that member, or stop it.",
+            ),
+            Refusal::ServerNotReady => (
+                "This server has not reached a consistent state, is being restarted, or cannot stop streaming.".to_owned(),
+                RETRY,
+            ),
+        };
+        (cause, advice.to_owned())
+    }
+}
+
+/// How far a claim has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TakeoverProgress {
+    /// Members have yet to answer, or WAL is being fetched.
+    Waiting,
+    /// The claim has failed.
+    Refused(Refusal),
+    /// The new generation must start now.
+    Ready,
+}
+
+/// What a takeover would do, by the members' last statuses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TakeoverPlan {
+    /// The other members that respond.
+    pub reachable: Vec<NodeId>,
+    /// The one that has the most WAL, if that is more than this member has.
+    pub source: Option<(NodeId, WalEnd)>,
+    /// Why it would be refused now.
+    pub refusals: Vec<Refusal>,
+}
+
+impl Controller {
+    /// Begins a claim, unless there is one.
+    pub fn begin_takeover(&mut self) {
+        let view = &mut self.view;
+        view.takeover.claim.get_or_insert_with(|| Claim {
+            since: view.now,
+            progress: (view.server.end, view.server.replayed, view.now),
+            ..Claim::default()
+        });
+    }
+
+    /// Withdraws the claim.
+    pub fn end_takeover(&mut self) {
+        self.view.takeover.claim = None;
+    }
+}
+
+impl MemberView {
+    /// Whether a forced promotion takes over for a whole region.
+    pub fn takes_over_by_region(&self) -> bool {
+        let scope = self.state.as_ref().map(GroupState::failover_scope);
+        scope == Some(FailoverScope::Region)
+    }
+
+    /// The dry run of a takeover by this member.
+    pub fn takeover_plan(&self) -> TakeoverPlan {
+        let reachable: Vec<NodeId> = self.reachable().collect();
+        let statuses = || {
+            let nodes = reachable.iter();
+            nodes.filter_map(|node| Some((*node, &self.peers.get(node)?.status)))
+        };
+        let source = self.most_advanced(statuses().filter_map(|(node, status)| Some((node, status.end?))));
+        let own = self.objection(self.me).map(|why| Refusal::Objects(self.me, why));
+        let others = statuses()
+            .filter(|(_, status)| status.primary_health == PrimaryHealth::Writing)
+            .map(|(node, _)| Refusal::Objects(node, Objection::HearsPrimary));
+        let refusals = own.into_iter().chain(others).take(1);
+        let is_ready = matches!(self.server.role, ServerRole::Standby | ServerRole::Primary);
+        let unfetchable = source.filter(|source| is_ready && !self.can_fetch(*source));
+        TakeoverPlan {
+            refusals: refusals
+                .chain((!is_ready).then_some(Refusal::ServerNotReady))
+                .chain(unfetchable.map(|(node, _)| Refusal::CannotFetch(node)))
+                .collect(),
+            source,
+            reachable,
+        }
+    }
+
+    /// How far this member's claim has come. None without a claim.
+    pub fn takeover_progress(&self) -> Option<TakeoverProgress> {
+        let claim = self.takeover.claim.as_ref()?;
+        Some(match self.check_claim(claim) {
+            Ok(true) => TakeoverProgress::Ready,
+            Ok(false) => TakeoverProgress::Waiting,
+            Err(refusal) => TakeoverProgress::Refused(refusal),
+        })
+    }
+
+    fn check_claim(&self, claim: &Claim) -> Result<bool, Refusal> {
+        if let Some(objection) = claim.yielded_to.map(Objection::Rival).or(self.objection(self.me)) {
+            return Err(Refusal::Objects(self.me, objection));
+        }
+        let is_late = self.now.since(claim.since) > PATIENCE;
+        let mut is_complete = true;
+        // An objection stays when its member falls silent: that may have joined a rival's generation.
+        for (node, (_, answer)) in &claim.answers {
+            match *answer {
+                // That one yields when it hears of this claim.
+                Answer::Objects(Objection::Rival(rival)) if rival < self.me && !is_late => {
+                    is_complete = false
+                }
+                Answer::Objects(objection) => return Err(Refusal::Objects(*node, objection)),
+                Answer::Detaching | Answer::Detached(_) => {}
+            }
+        }
+        for node in self.reachable() {
+            let answer = claim.answers.get(&node);
+            match answer.filter(|(sent, _)| self.now.since(*sent) < self.lease()) {
+                Some((_, Answer::Detached(_))) => {}
+                // It may be replaying for long. It keeps its WAL, and lists its commits later.
+                Some(_) => is_complete &= is_late,
+                None if is_late && answer.is_none() => return Err(Refusal::NoAnswer(node)),
+                None => is_complete = false,
+            }
+        }
+        if let Some(source) = self.claim_source() {
+            return match self.can_fetch(source) {
+                true => Ok(false),
+                false => Err(Refusal::CannotFetch(source.0)),
+            };
+        }
+        let is_still = self.server.role == ServerRole::Primary || self.is_detached();
+        if !is_still && self.now.since(claim.progress.2) > PATIENCE {
+            return Err(Refusal::ServerNotReady);
+        }
+        Ok(is_complete && is_still)
+    }
+
+    /// This member's own reason against a takeover by `claimant`.
+    fn objection(&self, claimant: NodeId) -> Option<Objection> {
+        let supported = self.supported().filter(|node| *node != claimant);
+        if self.hears_later_generation() {
+            Some(Objection::LaterGeneration)
+        } else if let Some(rival) = supported {
+            Some(Objection::Rival(rival))
+        } else if self.is_starting() {
+            Some(Objection::Starting)
+        } else if self.primary_health() != PrimaryHealth::Gone && self.primary().is_some() {
+            Some(Objection::HearsPrimary)
+        } else {
+            // The votes of a stale generation are void.
+            (!self.removed && !self.needs_force()).then_some(Objection::HasQuorum)
+        }
+    }
+
+    pub(crate) fn lease(&self) -> Millis {
+        self.state
+            .as_ref()
+            .map_or(Millis(0), |state| state.settings.lease_duration)
+    }
+
+    /// The other members that have sent a status within one lease.
+    pub(crate) fn reachable(&self) -> impl Iterator<Item = NodeId> {
+        let members = self.state.iter().flat_map(|state| state.members.keys().copied());
+        members.filter(|node| {
+            let peer = self.peers.get(node);
+            *node != self.me && peer.is_some_and(|peer| self.now.since(peer.at) < self.lease())
+        })
+    }
+
+    fn supported(&self) -> Option<NodeId> {
+        let (claimant, until) = self.takeover.support?;
+        (self.now < until).then_some(claimant)
+    }
+
+    pub(crate) fn is_detached(&self) -> bool {
+        self.server.role == ServerRole::Standby && self.server.upstream == Upstream::Detached
+    }
+
+    fn most_advanced(&self, ends: impl Iterator<Item = (NodeId, WalEnd)>) -> Option<(NodeId, WalEnd)> {
+        ends.filter(|(_, end)| *end > self.server.end)
+            .max_by_key(|(_, end)| *end)
+    }
+
+    fn can_fetch(&self, (source, end): (NodeId, WalEnd)) -> bool {
+        let peer = self.peers.get(&source);
+        self.server.role == ServerRole::Standby
+            && self.server.comparable
+            && peer.is_some_and(|peer| is_in_history(self.server.end, end.timeline, &peer.status.timelines))
+    }
+
+    /// The supporter that has WAL which this claimant lacks.
+    fn claim_source(&self) -> Option<(NodeId, WalEnd)> {
+        let claim = self.takeover.claim.as_ref()?;
+        let end_of = |node: NodeId| match claim.answers.get(&node)? {
+            (_, Answer::Detached(end)) if !claim.given_up.contains(&node) => Some((node, (*end)?)),
+            _ => None,
+        };
+        self.most_advanced(self.reachable().filter_map(end_of))
+    }
+
+    /// The member from which this claimant fetches WAL.
+    pub(crate) fn takeover_source(&self) -> Option<NodeId> {
+        let source = self.claim_source().filter(|source| self.can_fetch(*source));
+        source.map(|(node, _)| node)
+    }
+
+    /// What a standby does instead of what the log says: while it claims or supports a takeover, and after it has missed
+    /// one. Its WAL must then stay as it is.
+    pub(crate) fn takeover_target(&self) -> Option<TargetAction> {
+        let takes_part = self.takeover.claim.is_some()
+            || self.supported().is_some()
+            || self.removed && self.takes_over_by_region();
+        let is_standby = matches!(self.server.role, ServerRole::Standby | ServerRole::Recovering);
+        (takes_part && is_standby).then(|| match self.takeover_source() {
+            Some(_) => TargetAction::Follow,
+            None => TargetAction::Detach,
+        })
+    }
+
+    /// Answers a claim, or notes an answer.
+    pub(crate) fn receive_takeover(&mut self, from: NodeId, message: TakeoverMessage, outbox: &mut Outbox) {
+        match message {
+            TakeoverMessage::Claim { sent } => {
+                let answer = self.answer_claim(from, outbox);
+                let message = Message::Takeover(TakeoverMessage::Answer { sent, answer });
+                outbox.push(Action::Send { to: from, message });
+            }
+            TakeoverMessage::Answer { sent, answer } => {
+                if let Some(claim) = &mut self.takeover.claim
+                    && (claim.since..=self.now).contains(&sent)
+                    && claim.answers.get(&from).is_none_or(|(last, _)| *last <= sent)
+                {
+                    claim.answers.insert(from, (sent, answer));
+                }
+            }
+        }
+    }
+
+    fn answer_claim(&mut self, claimant: NodeId, outbox: &Outbox) -> Answer {
+        if let Some(objection) = self.objection(claimant) {
+            return Answer::Objects(objection);
+        }
+        if let Some(own) = self
+            .takeover
+            .claim
+            .as_mut()
+            .filter(|own| own.yielded_to.is_none())
+        {
+            if claimant < self.me {
+                return Answer::Objects(Objection::Rival(self.me));
+            }
+            own.yielded_to = Some(claimant);
+        }
+        let duration = with_margin(self.lease()).saturating_add(self.heartbeat());
+        self.takeover.support = Some((claimant, self.now.saturating_add(duration)));
+        match self.server.role {
+            ServerRole::Absent | ServerRole::Rejoining => Answer::Detached(None),
+            // It has no lease, or it would have objected.
+            ServerRole::Primary => Answer::Detached(self.reliable_end()),
+            _ if self.is_detached() && !outbox.is_pending(self) => Answer::Detached(self.reliable_end()),
+            _ => Answer::Detaching,
+        }
+    }
+
+    /// Repeats this member's claim, and gives up a source from which nothing comes.
+    pub(crate) fn step_takeover(&mut self, outbox: &mut Outbox) {
+        let (source, heartbeat, now) = (self.takeover_source(), self.heartbeat(), self.now);
+        let (Some(claim), Some(state)) = (&mut self.takeover.claim, &self.state) else {
+            return;
+        };
+        let (end, replayed, at) = claim.progress;
+        if (end, replayed) != (self.server.end, self.server.replayed) {
+            claim.progress = (self.server.end, self.server.replayed, now);
+        } else if let Some(source) = source.filter(|_| now.since(at) > PATIENCE) {
+            claim.given_up.insert(source);
+            claim.progress.2 = now;
+            let name = member_names(state, &[source]);
+            outbox.log_once(format!(
+                "could not fetch WAL from member {name}; taking over without it"
+            ));
+        }
+        if claim.yielded_to.is_none() && claim.last_sent.is_none_or(|last| now.since(last) >= heartbeat) {
+            claim.last_sent = Some(now);
+            for to in state.members.keys().copied().filter(|node| *node != self.me) {
+                let message = Message::Takeover(TakeoverMessage::Claim { sent: now });
+                outbox.push(Action::Send { to, message });
+            }
+        }
+    }
+}
