@@ -19,6 +19,7 @@ mod entries;
 mod exchange;
 mod execute;
 mod force_promote;
+mod group_settings;
 mod impairment;
 mod join;
 mod log_throttle;

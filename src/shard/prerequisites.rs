@@ -55,6 +55,7 @@ pub(crate) fn check() -> SqlResult<()> {
     struct Setup {
         is_automatic: bool,
         is_async: bool,
+        is_regional: bool,
         replicates: bool,
     }
     check_citus()?;
@@ -66,6 +67,7 @@ pub(crate) fn check() -> SqlResult<()> {
     }
     let query = "SELECT (SELECT automatic AND NOT to_jsonb(s) @> '{\"dormant\": true}' FROM ha.schema_state s) AS is_automatic, \
                         EXISTS (SELECT FROM ha.config WHERE option = 'sync_policy' AND value = 'async') AS is_async, \
+                        EXISTS (SELECT FROM ha.config WHERE option = 'failover_scope' AND value = 'region') AS is_regional, \
                         (SELECT count(DISTINCT group_name) > 1 FROM ha.node_catalog) \
                         OR EXISTS (SELECT FROM ha.subscriptions) AS replicates";
     match rows::<Setup>(query, &[])?.first() {
@@ -80,6 +82,11 @@ pub(crate) fn check() -> SqlResult<()> {
         Some(setup) if setup.is_async => Err(unsupported("cannot shard a group with sync policy async")
             .detail("A failover could lose one group's part of a distributed transaction.")
             .hint("Run SELECT ha.config_set('sync_policy', 'quorum').")),
+        Some(setup) if setup.is_regional => Err(unsupported(
+            "cannot shard a group with failover_scope = region",
+        )
+        .detail("After a takeover by another region, the shard groups would have no common point in time.")
+        .hint("Run SELECT ha.config_set('failover_scope', 'group').")),
         _ => Ok(()),
     }
 }

@@ -98,6 +98,17 @@ pub(crate) fn config_set(name: String, value: String) -> SqlResult<()> {
     if name == "sync_policy" && value.trim().eq_ignore_ascii_case("async") {
         crate::group::sharded::reject("sync policy async")?;
     }
+    if name == "failover_scope" && value == "region" && crate::group::sharded::is_member() {
+        return Err(Report::new(
+            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
+            "cannot use failover_scope = region in a sharded cluster",
+        )
+        .detail("After a takeover by another region, its groups would have no common point in time.")
+        .hint("Use sync_region = other, with a witness in a third region."));
+    }
+    if [("failover_scope", "region"), ("sync_region", "other")].contains(&(name.as_str(), value.as_str())) {
+        super::members::send_own_region()?;
+    }
     request::call_controller(&Request::SetSetting { name, value }, QUORUM_TIMEOUT).map(drop)
 }
 

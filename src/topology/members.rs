@@ -231,6 +231,14 @@ pub(crate) fn repair_dsn(node: &Node) -> SqlResult<()> {
     Ok(())
 }
 
+/// Tells a group of one its member's region, which otherwise only the first registration of another member does.
+pub(super) fn send_own_region() -> SqlResult<()> {
+    match local_node()?.filter(|_| !shmem::is_group_of_several()) {
+        Some(local) => set(local.node_id, "region", local.region.unwrap_or_default()),
+        None => Ok(()),
+    }
+}
+
 fn set(node_id: i32, option: &str, value: String) -> SqlResult<()> {
     request::call_controller(
         &Request::SetMember {

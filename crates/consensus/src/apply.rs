@@ -6,7 +6,7 @@ mod takeover;
 use std::collections::BTreeMap;
 
 use pg_ha_model::group::{
-    Command, DEMOTED, Entries, EntryError, FailoverScope, GroupSettings, GroupState, HISTORY_MAX, HistoryRow,
+    Command, Entries, EntryError, FailoverScope, GroupSettings, GroupState, HISTORY_MAX, HistoryRow,
     MEMBERS_MAX, Member, MemberChange, MemberId, MemberKind, PrimaryState, RaftRole, Schedule, SettingError,
     Switchover, SyncRule, TEXT_MAX_BYTES, WalEnd,
 };
@@ -187,7 +187,6 @@ pub fn force(
     next.switchover = None;
     next.schedule = None;
     regions::end_switch(&mut next);
-    next.entries.remove(&Entries::member_key(node, DEMOTED));
     next.reason = text(reason)?;
     if state.failover_scope() == FailoverScope::Region {
         takeover::carry_members(state, &mut next)?;
@@ -200,15 +199,7 @@ pub fn force(
 pub fn apply(state: &mut GroupState, command: &Command) -> Result<(), CommandError> {
     match command {
         Command::AddLearner(member) => add_learner(state, member),
-        Command::PromoteLearner(id) => {
-            let member = member_mut(state, *id)?;
-            if member.raft_role == RaftRole::Voter {
-                return Err(CommandError::WrongState("member is already a voter"));
-            }
-            member.raft_role = RaftRole::Voter;
-            state.entries.remove(&Entries::member_key(id.node, DEMOTED));
-            Ok(())
-        }
+        Command::PromoteLearner(id) => regions::promote_learner(state, *id),
         Command::DemoteVoter(id) => regions::demote_voter(state, *id),
         Command::BeginRegionSwitch { epoch, target } => regions::begin_switch(state, *epoch, *target),
         Command::RemoveMember(id) => {
@@ -425,9 +416,6 @@ fn add_learner(state: &mut GroupState, member: &Member) -> Result<(), CommandErr
     }
     state.incarnations.insert(member.id.node, member.id.incarnation);
     state.detached.retain(|other| other.id.node != member.id.node);
-    state
-        .entries
-        .remove(&Entries::member_key(member.id.node, DEMOTED));
     state.members.insert(member.id.node, member.clone());
     Ok(())
 }
@@ -436,6 +424,9 @@ fn add_learner(state: &mut GroupState, member: &Member) -> Result<(), CommandErr
 fn renew_member(state: &mut GroupState, id: MemberId) -> Result<(), CommandError> {
     let schedule = state.schedule;
     let mut member = member_mut(state, id)?.clone();
+    if member.raft_role == RaftRole::Voter {
+        regions::check_last_move(state)?;
+    }
     remove_member(state, id)?;
     let incarnation = state.incarnations.entry(id.node).or_insert(id.incarnation);
     *incarnation = incarnation.saturating_add(1);
@@ -460,7 +451,6 @@ fn remove_member(state: &mut GroupState, id: MemberId) -> Result<(), CommandErro
         ));
     }
     state.members.remove(&id.node);
-    state.entries.remove(&Entries::member_key(id.node, DEMOTED));
     if state.switch_target() == Some(id.node) {
         regions::end_switch(state);
     }

@@ -181,7 +181,7 @@ impl Consensus {
         self.raft.tick();
         self.fix_timeout();
         self.retry_snapshots();
-        self.move_leadership_off_primary();
+        self.move_leadership();
         self.drain()
     }
 
@@ -399,20 +399,28 @@ impl Consensus {
         }
     }
 
-    /// Transfers leadership from the primary to an up-to-date voter, so that one failure does not remove both roles.
-    fn move_leadership_off_primary(&mut self) {
+    /// Transfers leadership to an up-to-date voter: from the primary, so that one failure does not remove both roles, and
+    /// from a member that is to lose its vote or has lost it, which raft would keep in office.
+    fn move_leadership(&mut self) {
         self.transfer_in = self.transfer_in.saturating_sub(1);
         let raft = &self.raft.raft;
         let Some(state) = &self.state else { return };
-        if raft.state != StateRole::Leader
-            || state.primary() != Some(self.me.node)
-            || raft.lead_transferee.is_some()
-            || self.transfer_in > 0
-        {
+        if raft.state != StateRole::Leader || raft.lead_transferee.is_some() || self.transfer_in > 0 {
             return;
         }
-        let others = state.voters().map(|member| member.id).filter(|id| *id != self.me);
-        let target = others.into_iter().find(|id| self.could_lead(*id));
+        let is_primary = |id: MemberId| state.primary() == Some(id.node);
+        let lasting = || {
+            state
+                .voters()
+                .filter(|member| state.should_vote(member))
+                .map(|member| member.id)
+        };
+        if lasting().any(|id| id == self.me) && !is_primary(self.me) {
+            return;
+        }
+        let target = lasting()
+            .filter(|id| *id != self.me && self.could_lead(*id))
+            .min_by_key(|id| is_primary(*id));
         if let Some(target) = target {
             self.transfer(target);
         }

@@ -395,7 +395,7 @@ impl FailoverView<'_> {
             .members
             .values()
             .filter(|member| {
-                member.data_voter()
+                (member.data_voter() || self.may_be_ahead(member))
                     && self.is_fresh(member.id.node)
                     && !self.refuses(member.id.node)
                     && !self.is_out_of_order(member.id.node)
@@ -407,6 +407,12 @@ impl FailoverView<'_> {
             .filter(|until| *until > self.now)
             .max()
             .map_or(Ok(()), |until| Err(Obstacle::Grace { until }))
+    }
+
+    /// Whether a learner is a relay that may have more WAL than the voters. Without its report it would need a rewind.
+    fn may_be_ahead(&self, member: &Member) -> bool {
+        matches!(self.state.primary_state, PrimaryState::Vacant { clean: None, .. })
+            && self.state.relay_of(&member.region) == Some(member.id.node)
     }
 
     /// The old primary of a switchover, if the choice of `chosen` need not wait for its restart. A reporting member has
@@ -570,6 +576,9 @@ impl FailoverView<'_> {
         }
         if primary == Some(node) {
             return because("it is the primary");
+        }
+        if self.state.is_remote(node) {
+            return because("it is outside the primary's region, and failover_scope is region");
         }
         if !member.data_voter() {
             return because("it has no vote yet");

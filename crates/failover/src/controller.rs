@@ -12,6 +12,8 @@ use crate::leader::Leader;
 use crate::message::{Message, Upstream};
 use crate::outbox::Outbox;
 use crate::primary::Primary;
+use crate::regions::confirm_voters;
+use crate::regions::switch::Widening;
 use crate::rejoin::choose_method;
 use crate::renewal::Leases;
 use crate::stale_data::DataCheck;
@@ -84,7 +86,7 @@ impl Controller {
             Input::PortProbes(probes) => view.note_port_probes(probes),
             Input::RoutersDrained(drained) => self.routers_drained = drained,
             Input::Wall(wall) => view.wall = wall,
-            Input::LearnerCaughtUp(node) => self.leader.learner_caught_up(node),
+            Input::LearnerCaughtUp(node) => self.leader.votes.learner_caught_up(node),
         }
         let target = self.target();
         self.steer_server(target);
@@ -127,6 +129,7 @@ impl Controller {
     fn group(&mut self, state: GroupState, leading: bool) {
         if leading && !self.view.leading {
             self.leader.since = self.view.now;
+            self.leader.widening = Widening::default();
         }
         self.view.leading = leading;
         self.leases.before_state(&self.view, &state);
@@ -271,6 +274,7 @@ impl Controller {
             view.watch.writing(view.now);
         }
         self.primary.step(view, target, self.data_check, outbox);
+        confirm_voters(view, outbox);
         if view.leading && !view.removed {
             view.prune_stateless();
             self.leader.step(view, outbox);

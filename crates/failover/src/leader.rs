@@ -1,6 +1,6 @@
-//! The Raft leader's policy: failover, switchover, and promotion of learners.
+//! The Raft leader's policy: failover and switchover.
 
-use pg_ha_model::group::{Command, GroupState, MemberKind, PrimaryState, RaftRole, Switchover};
+use pg_ha_model::group::{Command, GroupState, PrimaryState, Switchover};
 use pg_ha_model::{Epoch, Lsn, Millis, NodeId};
 
 use crate::candidate::Obstacle;
@@ -8,6 +8,8 @@ use crate::event::Action;
 use crate::health::PrimaryHealth;
 use crate::message::Status;
 use crate::outbox::Outbox;
+use crate::regions::Votes;
+use crate::regions::switch::{Widening, begin_switchover};
 use crate::state_table::Condition;
 use crate::switchover::{
     CHECKPOINT_TIMEOUT, SLOT_COPIES_TIMEOUT, SwitchoverStage, SwitchoverStart, shutdown_timeout,
@@ -36,17 +38,11 @@ pub(crate) struct Leader {
     switchover_stage: Option<SwitchoverStage>,
     /// The progress of this epoch's chosen node (received, replayed, sent to standbys), and when it last advanced.
     chosen_progress: (Option<Epoch>, [Lsn; 3], Millis),
-    /// The learners that have Raft's log.
-    caught_up: Vec<NodeId>,
+    pub(crate) votes: Votes,
+    pub(crate) widening: Widening,
 }
 
 impl Leader {
-    pub(crate) fn learner_caught_up(&mut self, node: NodeId) {
-        if !self.caught_up.contains(&node) {
-            self.caught_up.push(node);
-        }
-    }
-
     pub(crate) fn step(&mut self, view: &MemberView, outbox: &mut Outbox) {
         let Some(state) = &view.state else { return };
         match &state.primary_state {
@@ -63,25 +59,22 @@ impl Leader {
         if let Some(id) = view.member_to_renew(state) {
             outbox.propose(view, Command::RenewMember(id));
         }
-        self.promote_learners(view, state, outbox);
+        self.votes.step(view, state, outbox);
+        self.widening.step(view, state, outbox);
     }
 
     fn watch_primary(&mut self, view: &MemberView, state: &GroupState, primary: NodeId, outbox: &mut Outbox) {
         let due = state.schedule.is_some_and(|schedule| view.wall >= schedule.at);
-        if let Some(schedule) = state.schedule.filter(|_| due) {
+        if due && state.switch_target().is_some() {
+            outbox.propose(view, Command::SetSchedule(None));
+        } else if let Some(schedule) = state.schedule.filter(|_| due) {
             let waited = Millis(view.wall.0.saturating_sub(schedule.at.0).max(0).unsigned_abs() / 1000);
             let start = view.failover_view().map_or(SwitchoverStart::Later, |view| {
                 view.start(schedule.target, waited, SLOT_COPIES_TIMEOUT)
             });
             match start {
                 // No early return: the primary must be monitored even if this is rejected.
-                SwitchoverStart::Now => outbox.propose(
-                    view,
-                    Command::BeginSwitchover {
-                        epoch: state.epoch,
-                        target: schedule.target,
-                    },
-                ),
+                SwitchoverStart::Now => outbox.propose(view, begin_switchover(state, schedule.target)),
                 SwitchoverStart::Later => {}
                 SwitchoverStart::NoSlotCopies(why) | SwitchoverStart::NoTarget(why) => {
                     outbox.log_once(format!("canceling the scheduled switchover: {why}"));
@@ -328,31 +321,10 @@ impl Leader {
             );
         }
     }
-
-    /// A learner gets its vote when it has the log and, unless it is a witness, streams.
-    fn promote_learners(&mut self, view: &MemberView, state: &GroupState, outbox: &mut Outbox) {
-        let lease = state.settings.lease_duration;
-        self.caught_up.retain(|node| {
-            state
-                .members
-                .get(node)
-                .is_some_and(|member| member.raft_role == RaftRole::Learner)
-        });
-        let ready = self.caught_up.iter().find_map(|node| {
-            let member = state.members.get(node)?;
-            let status = view.status(*node, lease)?;
-            let useful = member.kind == MemberKind::Witness
-                || status.condition == Condition::Attached && status.streams;
-            useful.then_some(member.id)
-        });
-        if let Some(member) = ready {
-            outbox.propose(view, Command::PromoteLearner(member));
-        }
-    }
 }
 
 impl MemberView {
-    fn status(&self, node: NodeId, within: Millis) -> Option<&Status> {
+    pub(crate) fn status(&self, node: NodeId, within: Millis) -> Option<&Status> {
         self.peers
             .get(&node)
             .filter(|peer| self.now.since(peer.at) < within)
@@ -434,9 +406,9 @@ pub(crate) mod tests {
             let mut task = Leader {
                 // A chosen node has been where it is from the start.
                 chosen_progress: (Some(view.state.epoch), [Lsn(1000); 3], Millis(0)),
-                caught_up: vec![node(3)],
                 ..Leader::default()
             };
+            task.votes.learner_caught_up(node(3));
             let actions = step(&mut task, &leader);
             let proposed = actions.into_iter().filter_map(|action| match action {
                 Action::Propose(command) => Some(command),

@@ -4,7 +4,7 @@
 use pg_ha_model::Millis;
 use std::borrow::Cow;
 
-use pg_ha_model::group::{GroupState, MemberId, PrimaryState, RaftRole, SyncRule};
+use pg_ha_model::group::{GroupState, MemberId, RaftRole};
 
 use crate::view::MemberView;
 
@@ -38,18 +38,16 @@ impl MemberView {
         }
     }
 
-    /// The next member to renew. A learner needs no renewal and is simply invited again.
+    /// The next member to renew. A new learner needs no renewal and is simply invited again.
     pub(crate) fn member_to_renew(&self, state: &GroupState) -> Option<MemberId> {
-        let needed = |id: &MemberId| {
-            let names = |rule: &SyncRule| rule.primary == id.node || rule.standbys.contains(&id.node);
-            let chosen = matches!(&state.primary_state, PrimaryState::Chosen { rule, .. } if names(rule));
-            chosen || state.primary() == Some(id.node) || state.coverage.iter().any(names)
-        };
         state
             .members
             .values()
-            .filter(|member| member.raft_role == RaftRole::Voter)
+            .filter(|member| self.is_stateless(member.id, state) && !state.is_in_sync_rule(member.id.node))
+            .find(|member| match member.raft_role {
+                RaftRole::Voter => state.may_move_vote(),
+                RaftRole::Learner => state.has_held_log(member.id),
+            })
             .map(|member| member.id)
-            .find(|id| self.is_stateless(*id, state) && !needed(id))
     }
 }

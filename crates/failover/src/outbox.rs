@@ -12,7 +12,8 @@ pub(crate) struct Outbox {
     /// The number of the last action whose completion the server's status reports.
     ticket: u64,
     last_order: Option<(Order, Millis)>,
-    last_proposal: Option<(Command, Millis)>,
+    /// Several tasks may each repeat a proposal in every step.
+    recent_proposals: Vec<(Command, Millis)>,
     last_logged: String,
 }
 
@@ -37,7 +38,8 @@ impl Outbox {
 
     /// Gives an order, unless it was just given.
     pub(crate) fn order(&mut self, view: &MemberView, order: Order) {
-        if is_repeated(view, self.last_order.as_ref(), &order) || self.is_pending(view) {
+        let last = self.last_order.as_ref();
+        if last.is_some_and(|(last, at)| *last == order && is_recent(view, *at)) || self.is_pending(view) {
             return;
         }
         self.last_order = Some((order.clone(), view.now));
@@ -47,8 +49,9 @@ impl Outbox {
 
     /// Proposes, unless the same was just proposed.
     pub(crate) fn propose(&mut self, view: &MemberView, command: Command) {
-        if !is_repeated(view, self.last_proposal.as_ref(), &command) {
-            self.last_proposal = Some((command.clone(), view.now));
+        self.recent_proposals.retain(|(_, at)| is_recent(view, *at));
+        if self.recent_proposals.iter().all(|(recent, _)| *recent != command) {
+            self.recent_proposals.push((command.clone(), view.now));
             self.push(Action::Propose(command));
         }
     }
@@ -67,7 +70,6 @@ impl Outbox {
     }
 }
 
-fn is_repeated<T: PartialEq>(view: &MemberView, last: Option<&(T, Millis)>, next: &T) -> bool {
-    let pause = Millis(view.heartbeat().0 * 2);
-    last.is_some_and(|(last, at)| last == next && view.now.since(*at) < pause)
+fn is_recent(view: &MemberView, at: Millis) -> bool {
+    view.now.since(at) < Millis(view.heartbeat().0 * 2)
 }

@@ -11,7 +11,7 @@ use crate::outbox::Outbox;
 use crate::renewal::Leases;
 use crate::stale_data::DataCheck;
 use crate::state_table::{AssignedRole, Condition, TargetAction};
-use crate::sync_set::{SyncStep, desired, step, strict_enough};
+use crate::sync_set::{SyncStep, desired, is_well_placed, step, strict_enough};
 use crate::view::MemberView;
 
 /// For how long commits wait for a standby that is alive but confirms nothing, rather than go on with fewer copies. It
@@ -178,7 +178,8 @@ impl Primary {
         let able = view.without_stateless(state);
         let suffice = |standbys: &BTreeSet<NodeId>| {
             let named = desired(&able, view.me, standbys).standbys.into_iter();
-            named.filter(|node| standbys.contains(node)).count() >= state.settings.sync_count as usize
+            let counts = |node: &NodeId| standbys.contains(node) && is_well_placed(state, view.me, *node);
+            named.filter(counts).count() >= state.settings.sync_count as usize
         };
         let mut present = self.present(view, state, in_force);
         let mut prompt = present.clone();

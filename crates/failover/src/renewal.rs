@@ -1,6 +1,6 @@
 //! Lease renewal: the messages in which a primary asks for its lease, and voters grant it.
 
-use pg_ha_model::group::GroupState;
+use pg_ha_model::group::{FailoverScope, GroupState};
 use pg_ha_model::{Epoch, Millis, NodeId};
 
 use crate::adaptive_lease::RenewalTimes;
@@ -64,7 +64,9 @@ impl Leases {
         }
         // A new voter does not know which leases others granted before.
         let votes = |state: &GroupState| state.voters().any(|member| member.id.node == view.me);
-        if votes(new) && !votes(old) {
+        // And once votes have moved twice, a majority need not include a member of the one that granted.
+        let ids = |state: &GroupState| state.voters().map(|member| member.id).collect::<Vec<_>>();
+        if votes(new) && (!votes(old) || new.uses_regions() && ids(old) != ids(new)) {
             grantor.grant(view.now, new.lease_ceiling);
         }
     }
@@ -75,7 +77,9 @@ impl Leases {
         let due = self
             .last_renewal
             .is_none_or(|last| view.now.since(last) >= state.settings.heartbeat_interval);
-        if !due || !view.server.working || is_sole_voter(state, view.me) {
+        // A sole voter needs no lease, but lasting learners judge its health by the requests.
+        let is_needless = is_sole_voter(state, view.me) && state.failover_scope() == FailoverScope::Group;
+        if !due || !view.server.working || is_needless {
             return false;
         }
         if let Some(reason) = view.reason_to_hand_over() {
@@ -96,8 +100,7 @@ impl Leases {
         let holding = self.holder.until(epoch) > view.now;
         let sequence = self.holder.request(epoch, duration, view.now);
         self.last_renewal = Some(view.now);
-        let voters = || state.voters().map(|member| member.id.node);
-        for to in voters().filter(|node| *node != view.me) {
+        for to in state.members.keys().copied().filter(|node| *node != view.me) {
             let message = Message::Renew {
                 epoch,
                 instance: self.instance,
@@ -109,7 +112,7 @@ impl Leases {
             outbox.push(Action::Send { to, message });
         }
         // Its own vote follows the same rules as any other.
-        let is_granted = voters().any(|node| node == view.me) && self.grant(view, view.me, epoch, duration);
+        let is_granted = self.grant(view, view.me, epoch, duration);
         if is_granted {
             self.holder.granted(epoch, sequence, view.me, state);
         }

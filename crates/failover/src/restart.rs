@@ -10,7 +10,7 @@ use pg_ha_model::{Lsn, Millis, NodeId, PgTimestamp};
 use crate::candidate::member_names;
 use crate::health::PrimaryHealth;
 use crate::state_table::Condition;
-use crate::sync_set::desired;
+use crate::sync_set::{belongs_in, desired};
 use crate::view::MemberView;
 
 /// How long a member may wait for its turn, and drain. Both include a checkpoint or open transactions.
@@ -172,7 +172,9 @@ impl MemberView {
     /// Checks that the group can do without a member while it restarts, or takes a new base backup.
     pub fn can_spare(&self, node: NodeId, reinit: bool) -> Result<(), String> {
         let state = self.state.as_ref().ok_or("this server is not a member")?;
-        let primary = state.confirmed().filter(|_| state.switchover.is_none());
+        let primary = state
+            .confirmed()
+            .filter(|_| state.switchover.is_none() && state.switch_target().is_none());
         let primary = primary.ok_or("the group is changing its primary")?;
         let mut voters: Vec<NodeId> = state.voters().map(|member| member.id.node).collect();
         let mut absent: Vec<NodeId> = voters
@@ -308,9 +310,7 @@ impl MemberView {
             .members
             .get(&self.me)
             .is_some_and(|member| member.kind == MemberKind::Witness);
-        let is_able = desired(state, primary, &BTreeSet::from([self.me]))
-            .standbys
-            .contains(&self.me);
+        let is_able = belongs_in(state, rule, self.me);
         let follows =
             self.condition() == Condition::Attached && self.server.streams && !self.server.incomplete;
         // A delayed standby streams only when it has replayed the WAL that it has.

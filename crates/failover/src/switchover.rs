@@ -2,7 +2,7 @@
 
 pub(crate) mod preparation;
 
-use pg_ha_model::group::{GroupSettings, SyncPolicy};
+use pg_ha_model::group::{GroupSettings, Member, MemberKind, SyncPolicy};
 use pg_ha_model::{Epoch, Millis, NodeId};
 
 use crate::blocked_port::BLOCKED_PORT;
@@ -114,9 +114,18 @@ impl FailoverView<'_> {
                 None => "no other member is eligible to become primary".to_owned(),
             });
         }
-        // Where the primary is gone this is a failover, which does not wait.
+        let remote = target.filter(|target| self.state.is_remote(*target));
         if !primary.is_some_and(|primary| self.works(primary)) {
-            return SwitchoverStart::Now;
+            return match remote {
+                // This is a failover, which does not wait.
+                None => SwitchoverStart::Now,
+                Some(_) if waited < ABSENCE_TIMEOUT => SwitchoverStart::Later,
+                Some(_) => SwitchoverStart::NoTarget(
+                    "a switch of regions needs a working primary. If the primary's region is lost for good, call \
+                     ha.promote(force => true) on the member that should become primary; that can lose commits"
+                        .to_owned(),
+                ),
+            };
         }
         if let Some(why) = primary.and_then(|primary| self.cannot_leave(primary)) {
             return SwitchoverStart::NoTarget(why);
@@ -136,7 +145,13 @@ impl FailoverView<'_> {
             };
         }
         if present.iter().any(|node| self.has_slot_copies(*node)) {
-            SwitchoverStart::Now
+            // Once the switch has begun, the region's standbys change their streams.
+            let planned = remote.filter(|_| self.state.switch_target().is_none());
+            match planned.and_then(|target| self.switch_obstacle(target)) {
+                None => SwitchoverStart::Now,
+                Some(_) if waited < ABSENCE_TIMEOUT => SwitchoverStart::Later,
+                Some(why) => SwitchoverStart::NoTarget(why),
+            }
         } else if waited < timeout {
             SwitchoverStart::Later
         } else {
@@ -149,10 +164,14 @@ impl FailoverView<'_> {
 
     /// The members that the group's settings allow as the target.
     fn able(&self, target: Option<NodeId>) -> Vec<NodeId> {
+        // A switch of regions gives a remote standby its vote.
+        let votes = |member: &Member| {
+            member.data_voter() || member.kind == MemberKind::Data && self.state.is_remote(member.id.node)
+        };
         self.state
             .members
             .values()
-            .filter(|member| member.data_voter() && self.state.primary() != Some(member.id.node))
+            .filter(|member| votes(member) && self.state.primary() != Some(member.id.node))
             .filter(|member| {
                 target.map_or_else(
                     || self.state.is_electable(member),

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use pg_ha_model::group::{GroupState, PrimaryState, SyncRule};
+use pg_ha_model::group::{FailoverScope, GroupState, PrimaryState, SyncRegion, SyncRule};
 use pg_ha_model::{Lsn, NodeId};
 
 /// A primary's next step in changing its sync set.
@@ -27,27 +27,48 @@ pub enum SyncStep {
 
 /// The rule that fits: all standbys that stream and may be waited for, and as many of them as the group asks for.
 /// Under `sync_strict` those that do not stream are named too, where there would be too few.
+///
+/// Under `sync_region = other`, standbys in the primary's region only fill in for missing ones, and not at all under
+/// `sync_strict`. Under `failover_scope = region`, only they count, also while another region votes for a switch.
 pub fn desired(state: &GroupState, primary: NodeId, streaming: &BTreeSet<NodeId>) -> SyncRule {
     let settings = &state.settings;
-    let able: Vec<NodeId> = state
+    let (able, misplaced): (Vec<NodeId>, Vec<NodeId>) = state
         .members
         .values()
         .filter(|member| member.data_voter() && !member.nosync && member.id.node != primary)
         .map(|member| member.id.node)
         // After a restart or a failover it neither streams nor reports until its delay has passed.
         .filter(|node| !state.is_delayed(*node))
-        .collect();
-    let present: Vec<NodeId> = able
-        .iter()
-        .copied()
-        .filter(|node| streaming.contains(node))
-        .collect();
-    let named = if settings.sync_strict && present.len() < settings.sync_count as usize {
-        able
-    } else {
-        present
-    };
+        .partition(|node| is_well_placed(state, primary, *node));
+    let streams = |node: &NodeId| streaming.contains(node);
+    let mut named: Vec<NodeId> = able.iter().copied().filter(streams).collect();
+    let missing = (settings.sync_count as usize).saturating_sub(named.len());
+    if missing > 0 && settings.sync_strict {
+        named = able;
+    } else if missing > 0 && state.sync_region() == SyncRegion::Other {
+        // With more of them than are missing, a commit could do without the standbys in other regions.
+        let most = if named.is_empty() { usize::MAX } else { missing };
+        named.extend(misplaced.into_iter().filter(streams).take(most));
+    }
     SyncRule::of(settings.sync_policy, primary, &named, settings.sync_count)
+}
+
+/// Whether a standby is in a region in which the group's settings want commits to be confirmed.
+pub(crate) fn is_well_placed(state: &GroupState, primary: NodeId, standby: NodeId) -> bool {
+    let is_nearby = state.region_of(standby) == state.region_of(primary);
+    match (state.failover_scope(), state.sync_region()) {
+        (FailoverScope::Region, _) => is_nearby,
+        (_, SyncRegion::Other) => !is_nearby,
+        _ => true,
+    }
+}
+
+/// Whether a standby that streams belongs into a rule, beside those that the rule names.
+pub(crate) fn belongs_in(state: &GroupState, rule: &SyncRule, standby: NodeId) -> bool {
+    let streaming = rule.standbys.iter().copied().chain([standby]).collect();
+    desired(state, rule.primary, &streaming)
+        .standbys
+        .contains(&standby)
 }
 
 /// Whether commits wait, or are on fewer standbys than the group asks for, as long as this member does not stream.
@@ -57,9 +78,7 @@ pub fn needs_standby(state: &GroupState, standby: NodeId) -> bool {
         _ => state.confirmed().and(state.coverage.last()),
     };
     rule.is_some_and(|rule| {
-        let is_able = desired(state, rule.primary, &BTreeSet::from([standby]))
-            .standbys
-            .contains(&standby);
+        let is_able = belongs_in(state, rule, standby);
         let others = rule.standbys.iter().filter(|node| **node != standby).count();
         // Under `sync_strict` the rule may name absent standbys.
         let is_named = state.settings.sync_strict && others < rule.standbys.len();

@@ -102,9 +102,9 @@ impl Controller {
 
     /// Why a member must not receive the Raft log.
     pub(super) fn version_error(&self, node: NodeId) -> Option<String> {
-        let in_use = self.view.local.as_ref()?.state()?.entries.in_use();
+        let state = self.view.state()?;
         let status = &self.view.peer_status.get(&node)?.member_status;
-        (in_use && !status.keeps_entries).then(|| {
+        (!status.can_read(state)).then(|| {
             format!(
                 "node {} runs pg_ha {}, which cannot read this group's state; upgrade that member",
                 self.names.of(node),

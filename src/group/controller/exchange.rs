@@ -143,6 +143,10 @@ impl LocalMember {
             .into_iter()
             .flat_map(|state| state.members.values())
             .filter(|member| member.raft_role == RaftRole::Learner && consensus.has_caught_up(member.id))
+            // Of a lasting learner the rules need to hear only once.
+            .filter(|member| {
+                state.is_some_and(|state| state.should_vote(member) || !state.has_held_log(member.id))
+            })
             .map(|member| Input::LearnerCaughtUp(member.id.node))
             .collect()
     }

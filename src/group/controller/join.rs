@@ -371,8 +371,9 @@ impl Controller {
 
     /// The invitation for a learner, which may have no state yet.
     pub(super) fn invitation(local: &LocalMember, to: MemberId) -> Option<Invitation> {
-        let member = local.state()?.members.get(&to.node)?;
-        if member.raft_role != RaftRole::Learner {
+        let state = local.state()?;
+        let member = state.members.get(&to.node)?;
+        if member.raft_role != RaftRole::Learner || state.has_held_log(member.id) {
             return None;
         }
         let identity = identity::on_disk().ok().flatten()?;

@@ -372,6 +372,7 @@ pub(super) fn member_status(status: &ServerStatus, observer: &mut Observer) -> M
         rejoin: None,
         reassembles: true,
         keeps_entries: true,
+        knows_regions: true,
         limits: observer.limits,
         wants_checkpoint: observer.wants_checkpoint,
         fenced: !in_recovery && shmem::area().is_some_and(|area| fence::closed(&area.fence).is_some()),

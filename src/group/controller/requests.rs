@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use pg_ha_failover::{Controller as Rules, SwitchoverStart};
+use pg_ha_consensus::{CommandError, ConsensusError};
+use pg_ha_failover::{Controller as Rules, SwitchoverStart, begin_switchover};
 use pg_ha_model::group::{
     Command, Generation, GroupState, Member, MemberChange, MemberId, MemberKind, RaftRole, Readmission,
     SETTINGS, Schedule,
@@ -52,6 +53,8 @@ pub(super) enum Goal {
         value: Option<String>,
     },
     Scheduled(Option<Schedule>),
+    /// No switch of regions is under way.
+    NoSwitch,
     /// A later epoch than `after`, with a confirmed primary.
     NewEpoch {
         after: Epoch,
@@ -80,6 +83,8 @@ struct PendingRequest {
     proposals: u32,
     /// The requested switchover was seen to begin.
     begun: bool,
+    /// It was seen to get past the votes of a switch of regions, if it needs one.
+    widened: bool,
 }
 
 /// The pending requests.
@@ -116,6 +121,7 @@ impl Requests {
                 | Request::Rejoin { .. }
                 | Request::RepairDsn { .. }
                 | Request::SetEntry { .. }
+                | Request::SetSetting { .. }
                 | Request::GroupStatus
                 | Request::Guest(_)
                 | Request::PlanRestart { .. }
@@ -158,6 +164,7 @@ impl Requests {
             proposed: None,
             proposals: 0,
             begun: false,
+            widened: false,
         });
     }
 
@@ -221,8 +228,9 @@ fn advance(
     leaving: bool,
 ) -> Option<RequestResult> {
     let state = core.state()?;
+    let switchover = pending.command.as_ref().and_then(switchover_of);
     if let Some(value) = reached(&pending.goal, state) {
-        return Some(check_target(pending.command.as_ref(), state).map(|()| value));
+        return Some(check_target(switchover.and_then(|(_, target)| target), state).map(|()| value));
     }
     if let Goal::NewEpoch { note, .. } = &pending.goal {
         if leaving && note.is_empty() {
@@ -233,29 +241,31 @@ fn advance(
         if leaving {
             return Some(Ok(json!(format!("this server will restart as primary{note}"))));
         }
-        pending.begun |= state.switchover.is_some();
+        pending.widened |= state.switchover.is_some();
+        pending.begun |= pending.widened || state.switch_target().is_some();
         // The primary declined the switchover, or could not complete it.
         if pending
             .proposed
             .is_some_and(|at| at.elapsed() > Duration::from_secs(2))
             && (pending.begun || pending.proposals >= MAX_PROPOSALS)
-            && let Some(Command::BeginSwitchover { epoch, target }) = pending.command
+            && let Some((epoch, target)) = switchover
             && epoch == state.epoch
             && state.switchover.is_none()
+            && state.switch_target().is_none()
         {
+            let why = match target.filter(|target| state.is_remote(*target) && !pending.widened) {
+                Some(target) => rules.view().why_switch_failed(target),
+                None => rules.view().why_switchover_failed(target),
+            };
             return Some(Err(RequestError::new("55000", "the switchover was canceled")
-                .detail(format!(
-                    "The primary has not changed: {}.",
-                    rules.view().why_switchover_failed(target)
-                ))
+                .detail(format!("The primary has not changed: {why}."))
                 .hint("Check ha.events and ha.explain_failover(), and try again.")));
         }
     }
-    let is_switchover = matches!(pending.command, Some(Command::BeginSwitchover { .. }));
     // A switchover that has begun gets more time.
     let timeout = if pending.begun {
         REQUEST_TIMEOUT * 3
-    } else if is_switchover && pending.proposed.is_none() && core.consensus().leader().is_none() {
+    } else if switchover.is_some() && pending.proposed.is_none() && core.consensus().leader().is_none() {
         ELECTION_TIMEOUT
     } else {
         REQUEST_TIMEOUT
@@ -268,11 +278,11 @@ fn advance(
         .detail("A majority of the members must be able to reach each other.")
         .hint("Check ha.status.")));
     }
-    if let Some(Command::BeginSwitchover { target, .. }) = &pending.command
+    if let Some((_, target)) = switchover
         && pending.proposed.is_none()
     {
         let waited = Millis(u64::try_from(pending.since.elapsed().as_millis()).unwrap_or(u64::MAX));
-        match rules.view().switchover_start(*target, waited) {
+        match rules.view().switchover_start(target, waited) {
             SwitchoverStart::Now => {}
             SwitchoverStart::Later => return None,
             SwitchoverStart::NoTarget(why) => {
@@ -299,27 +309,34 @@ fn advance(
     }
     if pending.command.is_some() && !mailbox::is_awaited(pending.taken) {
         // A client that has received an error does not expect the change to happen later.
+        if let Some(Command::BeginRegionSwitch { epoch, .. }) = pending.command
+            && pending.proposed.is_some()
+            && !pending.widened
+        {
+            // The session is gone, so there is nobody to tell if this fails. The switch then goes on.
+            let _ = propose(core, &Command::CancelSwitchover { epoch });
+        }
         return Some(Err(RequestError::new(
             "57014",
             "the session stopped waiting for the group's decision",
         )));
     }
     // A proposal forwarded to a leader that has just failed is lost. A switchover must not begin twice.
-    let again = match &pending.command {
-        Some(Command::BeginSwitchover { .. }) => !pending.begun && pending.proposals < MAX_PROPOSALS,
-        _ => !matches!(pending.goal, Goal::NewEpoch { .. }),
+    let again = match switchover {
+        Some(_) => !pending.begun && pending.proposals < MAX_PROPOSALS,
+        None => !matches!(pending.goal, Goal::NewEpoch { .. }),
     };
     let due = match pending.proposed {
         None => true,
         Some(at) => again && at.elapsed() > PROPOSAL_INTERVAL,
     };
     if let Some(command) = pending.command.as_ref().filter(|_| due) {
-        match core.propose(command) {
+        match propose(core, command) {
             Ok(()) => {
                 pending.proposed = Some(Instant::now());
                 pending.proposals += 1;
             }
-            Err(raft::RaftError::Fault(pg_ha_consensus::ConsensusError::Rejected(error))) => {
+            Err(ConsensusError::Rejected(error)) => {
                 // The state may have reached the goal at this very moment.
                 return core
                     .state()
@@ -327,17 +344,8 @@ fn advance(
                     .map(Ok)
                     .or_else(|| Some(Err(command_error(&error))));
             }
-            Err(
-                error @ (raft::RaftError::Disk(_)
-                | raft::RaftError::Record(_)
-                | raft::RaftError::Fault(pg_ha_consensus::ConsensusError::Damaged(_))),
-            ) => {
-                // Unwritten records must not count as durable later, so a new process starts from the log file.
-                pgrx::log!("pg_ha controller: exiting after an error: {error}");
-                crate::pg::bgworker::exit(1)
-            }
             // No leader now: try again.
-            Err(raft::RaftError::Fault(_)) => {}
+            Err(_) => {}
         }
     }
     core.state()
@@ -345,21 +353,42 @@ fn advance(
         .map(Ok)
 }
 
+/// Proposes a command. The controller exits if the log could not be written.
+fn propose(core: &mut RaftDriver, command: &Command) -> Result<(), ConsensusError> {
+    match core.propose(command) {
+        Ok(()) => Ok(()),
+        Err(
+            error @ (raft::RaftError::Disk(_)
+            | raft::RaftError::Record(_)
+            | raft::RaftError::Fault(ConsensusError::Damaged(_))),
+        ) => {
+            // Unwritten records must not count as durable later, so a new process starts from the log file.
+            pgrx::log!("pg_ha controller: exiting after an error: {error}");
+            crate::pg::bgworker::exit(1)
+        }
+        Err(raft::RaftError::Fault(error)) => Err(error),
+    }
+}
+
+/// The epoch and the target of a command that begins a planned change of primary.
+fn switchover_of(command: &Command) -> Option<(Epoch, Option<NodeId>)> {
+    match command {
+        Command::BeginSwitchover { epoch, target } => Some((*epoch, *target)),
+        Command::BeginRegionSwitch { epoch, target } => Some((*epoch, Some(*target))),
+        _ => None,
+    }
+}
+
 /// Checks that a switchover which has ended has made its target the primary.
-fn check_target(command: Option<&Command>, state: &GroupState) -> Result<(), RequestError> {
-    let Some(Command::BeginSwitchover {
-        target: Some(target), ..
-    }) = command
-    else {
-        return Ok(());
-    };
-    let Some(primary) = state.confirmed().filter(|primary| primary != target) else {
+fn check_target(target: Option<NodeId>, state: &GroupState) -> Result<(), RequestError> {
+    let Some(target) = target else { return Ok(()) };
+    let Some(primary) = state.confirmed().filter(|primary| *primary != target) else {
         return Ok(());
     };
     let name = |node: NodeId| state.members.get(&node).map_or("", |member| member.name.as_str());
     Err(RequestError::new(
         "55000",
-        format!("node \"{}\" did not become the primary", name(*target)),
+        format!("node \"{}\" did not become the primary", name(target)),
     )
     .detail(format!(
         "Node \"{}\" has taken over instead: {}.",
@@ -369,15 +398,23 @@ fn check_target(command: Option<&Command>, state: &GroupState) -> Result<(), Req
     .hint("See ha.status and ha.explain_failover() for the cause."))
 }
 
-fn command_error(error: &pg_ha_consensus::CommandError) -> RequestError {
-    use pg_ha_consensus::CommandError;
-    let sqlstate = match error {
-        CommandError::NoMember(_) => "42704",
-        CommandError::Duplicate(_) => "42710",
-        CommandError::Name(_) => "42602",
-        CommandError::Setting(_) | CommandError::LimitExceeded { .. } => "22023",
-        _ => "55000",
-    };
+fn command_error(error: &CommandError) -> RequestError {
+    let sqlstate =
+        match error {
+            CommandError::NoRegion { member, setting } => {
+                return RequestError::new("55000", format!("member \"{member}\" needs a region"))
+                .detail(format!("Under {setting}, every member of the group must have one."))
+                .hint(
+                    "Set a member's region with ha.node_set(name, 'region', ...), and give a new member one \
+                     with the argument region or the option --region.",
+                );
+            }
+            CommandError::NoMember(_) => "42704",
+            CommandError::Duplicate(_) => "42710",
+            CommandError::Name(_) => "42602",
+            CommandError::Setting(_) | CommandError::LimitExceeded { .. } => "22023",
+            _ => "55000",
+        };
     RequestError::new(sqlstate, "the group rejected the change")
         .detail(format!("{error}."))
         .hint("Check ha.status and ha.config.")
@@ -406,6 +443,16 @@ fn reached(goal: &Goal, state: &GroupState) -> Option<Value> {
         }
         Goal::Scheduled(schedule) => {
             return (state.schedule == *schedule).then(|| json!(describe_schedule(schedule.as_ref(), state)));
+        }
+        Goal::NoSwitch => {
+            let outcome = || {
+                let primary = state.confirmed().and_then(|node| state.members.get(&node))?;
+                Some(json!(format!(
+                    "the switch of regions has ended; node \"{}\" is primary",
+                    primary.name
+                )))
+            };
+            return state.switch_target().is_none().then(outcome).flatten();
         }
         Goal::Readmitted { from } => {
             let member = state.members.get(&from.node)?;
@@ -475,7 +522,6 @@ fn begin(request: Request, core: Option<&RaftDriver>) -> RequestPlan {
     let Some(state) = core.and_then(RaftDriver::state) else {
         return RequestPlan::Done(Err(no_member()));
     };
-    let is_reached = |goal: &Goal| reached(goal, state).is_some();
     match request {
         Request::AddMember(new) => match new_member(&new, state) {
             Ok(member) => {
@@ -500,24 +546,14 @@ fn begin(request: Request, core: Option<&RaftDriver>) -> RequestPlan {
         } => set_member(node_id, &option, &value, state),
         Request::SetPaused(paused) if state.paused == paused => RequestPlan::Done(Ok(Value::Bool(false))),
         Request::SetPaused(paused) => RequestPlan::Propose(Command::SetPaused(paused), Goal::Paused(paused)),
-        Request::SetSetting { name, value } => match state.settings.with(&name, &value) {
-            Err(error) => RequestPlan::Done(Err(RequestError::new("22023", error.to_string())
-                .detail(format!("The value given is \"{value}\"."))
-                .hint("SELECT * FROM ha.config shows the settings and their valid values."))),
-            Ok(_) => {
-                let goal = Goal::Setting {
-                    name: name.clone(),
-                    value: value.clone(),
-                };
-                if is_reached(&goal) {
-                    return RequestPlan::Done(Ok(Value::Bool(true)));
-                }
-                RequestPlan::Propose(Command::SetSetting { name, value }, goal)
-            }
-        },
         Request::Promote { node_name, .. } => plan_switchover(node_name, state),
         Request::Switchover { target, at: None } => plan_switchover(target, state),
-        // A time of infinity cancels the schedule.
+        // A time of infinity cancels the schedule, or else a switch of regions that is still moving votes.
+        Request::Switchover {
+            at: Some(i64::MAX), ..
+        } if state.schedule.is_none() && state.switch_target().is_some() && state.switchover.is_none() => {
+            RequestPlan::Propose(Command::CancelSwitchover { epoch: state.epoch }, Goal::NoSwitch)
+        }
         Request::Switchover {
             at: Some(i64::MAX), ..
         } => RequestPlan::Propose(Command::SetSchedule(None), Goal::Scheduled(None)),
@@ -541,6 +577,7 @@ fn begin(request: Request, core: Option<&RaftDriver>) -> RequestPlan {
         | Request::ExplainPromotion
         | Request::RepairDsn { .. }
         | Request::SetEntry { .. }
+        | Request::SetSetting { .. }
         | Request::GroupStatus
         | Request::Guest(_)
         | Request::PlanRestart { .. }
@@ -688,13 +725,17 @@ fn plan_switchover(target: Option<String>, state: &GroupState) -> RequestPlan {
         .members
         .values()
         .any(|member| member.data_voter() && Some(member.id.node) != state.primary());
-    if !others {
+    if !others && !target.is_some_and(|target| state.is_remote(target)) {
+        let hint = match state.members.keys().any(|node| state.is_remote(*node)) {
+            true => "To switch to another region, name a standby there.",
+            false => "Register one with ha.standby_create().",
+        };
         return RequestPlan::Done(Err(RequestError::new(
             "55000",
             "there is no standby that could become primary",
         )
         .detail("The group has no other member with data and a vote.")
-        .hint("Register one with ha.standby_create().")));
+        .hint(hint)));
     }
     match (target, state.confirmed()) {
         (Some(target), Some(primary)) if target == primary => RequestPlan::Done(Err(RequestError::new(
@@ -704,10 +745,7 @@ fn plan_switchover(target: Option<String>, state: &GroupState) -> RequestPlan {
         .detail(format!("The group is in epoch {}.", state.epoch.number))
         .hint("Name a standby."))),
         (_, Some(_)) => RequestPlan::Propose(
-            Command::BeginSwitchover {
-                epoch: state.epoch,
-                target,
-            },
+            begin_switchover(state, target),
             Goal::NewEpoch {
                 after: state.epoch,
                 note: String::new(),

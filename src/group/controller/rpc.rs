@@ -139,6 +139,7 @@ impl Controller {
                         Some(Request::SetEntry { key, expected, value }) => {
                             self.set_entry(taken, key, expected, value);
                         }
+                        Some(Request::SetSetting { name, value }) => self.set_setting(taken, name, value),
                         Some(Request::PlanRestart {
                             node_name,
                             reinit,

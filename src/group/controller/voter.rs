@@ -317,11 +317,11 @@ impl Voter {
             }
             let known = self.peer_status.get(node);
             let reassembles = known.is_some_and(|status| status.reassembles);
-            let has_entries = self.local.state().is_some_and(|state| state.entries.in_use());
+            let can_read = known
+                .zip(self.local.state())
+                .is_none_or(|(status, state)| status.can_read(state));
             let consensus = self.local.core.take_messages(peer.id, reassembles);
-            // Release 0.1.0 cannot read a log with entries.
-            let consensus =
-                consensus.filter(|_| !has_entries || known.is_none_or(|status| status.keeps_entries));
+            let consensus = consensus.filter(|_| can_read);
             let failover = self.outbox.take(*node);
             let packet = Packet {
                 archive: Some(ArchiveReport::pending()),
@@ -350,6 +350,7 @@ impl Voter {
             extension_version: env!("CARGO_PKG_VERSION").to_owned(),
             reassembles: true,
             keeps_entries: true,
+            knows_regions: true,
             ..MemberStatus::default()
         }
     }

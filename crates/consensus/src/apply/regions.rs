@@ -1,11 +1,9 @@
-//! The state machine's rules about regions: demoting a voter, and the begin and end of a switch.
+//! The state machine's rules about regions: moving a vote, and the begin and end of a switch.
 
-use pg_ha_model::group::{
-    DEMOTED, Entries, FailoverScope, GroupSettings, GroupState, MemberId, MemberKind, RaftRole, SWITCH_TARGET,
-};
+use pg_ha_model::group::{GroupSettings, GroupState, MemberId, MemberKind, RaftRole, SWITCH_TARGET};
 use pg_ha_model::{Epoch, NodeId};
 
-use super::{CommandError, check_epoch, member_mut};
+use super::{CommandError, apply, check_epoch, member_mut};
 
 /// Checks that a member has a region, if the settings need one.
 pub(super) fn check_region(settings: &GroupSettings, name: &str, region: &str) -> Result<(), CommandError> {
@@ -30,15 +28,39 @@ pub(super) fn check_settings(state: &GroupState, settings: &GroupSettings) -> Re
     members.try_for_each(|member| check_region(settings, &member.name, &member.region))
 }
 
-/// Takes a member's vote. A learner reports no position in a failover, so no commit may depend on it.
+/// Checks that the primary has applied the last move of a vote.
+pub(super) fn check_last_move(state: &GroupState) -> Result<(), CommandError> {
+    match state.may_move_vote() {
+        true => Ok(()),
+        false => Err(CommandError::WrongState(
+            "the primary has not applied the last change of voters",
+        )),
+    }
+}
+
+pub(super) fn promote_learner(state: &mut GroupState, id: MemberId) -> Result<(), CommandError> {
+    let member = member_mut(state, id)?.clone();
+    if member.raft_role == RaftRole::Voter {
+        return Err(CommandError::WrongState("member is already a voter"));
+    }
+    if !state.should_vote(&member) {
+        return Err(CommandError::WrongState(
+            "member is outside the regions that vote",
+        ));
+    }
+    check_last_move(state)?;
+    member_mut(state, id)?.raft_role = RaftRole::Voter;
+    Ok(())
+}
+
+/// Takes a member's vote. Sync rules must go on naming only voters.
 pub(super) fn demote_voter(state: &mut GroupState, id: MemberId) -> Result<(), CommandError> {
-    if member_mut(state, id)?.raft_role != RaftRole::Voter {
+    let member = member_mut(state, id)?.clone();
+    if member.raft_role != RaftRole::Voter {
         return Err(CommandError::WrongState("member is not a voter"));
     }
-    if state.failover_scope() != FailoverScope::Region {
-        return Err(CommandError::WrongState(
-            "every member votes under failover_scope = group",
-        ));
+    if state.should_vote(&member) {
+        return Err(CommandError::WrongState("member is in a region that votes"));
     }
     // The primary is in every rule, so a voter remains.
     if state.is_in_sync_rule(id.node) {
@@ -46,8 +68,9 @@ pub(super) fn demote_voter(state: &mut GroupState, id: MemberId) -> Result<(), C
             "cannot demote the primary or a member of the sync set",
         ));
     }
-    let key = Entries::member_key(id.node, DEMOTED);
-    state.entries.replace(&key, None, Some(""))?;
+    check_last_move(state)?;
+    let note = state.note_held_log(id);
+    apply(state, &note)?;
     member_mut(state, id)?.raft_role = RaftRole::Learner;
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! The start of a generation under `failover_scope = region`, which keeps all members.
 
-use pg_ha_model::group::{DEMOTED, Entries, GroupState, RELAYS, RETURNING, RaftRole, RestartPlan};
+use pg_ha_model::group::{Entries, GroupState, RELAYS, RETURNING, RaftRole, RestartPlan};
 
 use super::CommandError;
 
@@ -19,7 +19,6 @@ pub(super) fn carry_members(old: &GroupState, next: &mut GroupState) -> Result<(
         member.id.incarnation = *incarnation;
         member.raft_role = RaftRole::Learner;
         next.members.insert(*node, member);
-        next.entries.remove(&Entries::member_key(*node, DEMOTED));
         // An earlier ha.rejoin() did not give up the commits that this takeover loses.
         let key = Entries::member_key(*node, RETURNING);
         next.entries.remove(&key);

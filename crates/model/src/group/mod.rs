@@ -17,7 +17,7 @@ use crate::{Epoch, Lsn, Millis, NodeId, PgTimestamp, Timeline};
 pub use command::{Command, MemberChange};
 pub use entries::{Entries, EntryError};
 pub use generation::{Generation, RETURNING, Readmission};
-pub use regions::{APPLIED_VOTERS, DEMOTED, FailoverScope, RELAYS, SWITCH_TARGET, SyncRegion};
+pub use regions::{FailoverScope, RELAYS, SWITCH_TARGET, SyncRegion};
 pub use restart::{RestartPlan, RestartStep, StepState};
 pub use settings::{GroupSettings, SETTINGS, SettingError, SettingInfo, SyncPolicy};
 pub use sync::SyncRule;

@@ -1,16 +1,17 @@
 //! Regions: which of them vote, which one a switch aims at, and the relay of each.
 
-use super::{Command, Entries, GroupState, Member, MemberKind};
+use super::{Command, Entries, GroupState, Member, MemberId, MemberKind};
 use crate::NodeId;
 
 /// The entry that lists the relays' node ids, separated by commas. A region's name could not be part of a key.
 pub const RELAYS: &str = "regions.relays";
 /// The entry that holds the node id of the member that a switch of regions is to make primary.
 pub const SWITCH_TARGET: &str = "regions.target";
-/// The entry in which the primary lists the voters that it has applied.
-pub const APPLIED_VOTERS: &str = "regions.voters";
-/// The member option of a learner that has had a vote under its present incarnation.
-pub const DEMOTED: &str = "demoted";
+/// The entry in which the primary lists the voters that it has applied, after a serial number that makes a late
+/// command miss.
+const APPLIED_VOTERS: &str = "regions.voters";
+/// The member option with the incarnation under which a learner is known to have held the log.
+const HELD_LOG: &str = "held_log";
 
 /// Which members vote, confirm commits and are promoted automatically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -105,9 +106,60 @@ impl GroupState {
             || !self.members.values().any(is_data_nearby)
     }
 
-    /// Whether a learner has had a vote under its present incarnation.
-    pub fn was_demoted(&self, node: NodeId) -> bool {
-        self.entries.get(&Entries::member_key(node, DEMOTED)).is_some()
+    /// Whether a vote may be given or taken. Where votes move between regions, the primary must have applied the last
+    /// move. It could otherwise collect leases from a majority that shares no member with the present one.
+    pub fn may_move_vote(&self) -> bool {
+        match self.applied_voters() {
+            Some((_, voters)) => voters == self.voter_list(),
+            None => self.failover_scope() == FailoverScope::Group,
+        }
+    }
+
+    /// The command with which the primary says that it has applied these voters, if that is due. When all members vote
+    /// again, the command removes the entry.
+    pub fn confirm_voters(&self) -> Option<Command> {
+        let applied = self.applied_voters();
+        let is_restored =
+            self.failover_scope() == FailoverScope::Group && self.voters().count() == self.members.len();
+        let value = match (self.may_move_vote(), applied) {
+            (false, _) => {
+                let serial = applied.map_or(0, |(serial, _)| serial.wrapping_add(1));
+                Some(format!("{serial}:{}", self.voter_list()))
+            }
+            (true, Some(_)) if is_restored => None,
+            (true, _) => return None,
+        };
+        Some(self.set_entry(APPLIED_VOTERS.to_owned(), value))
+    }
+
+    fn applied_voters(&self) -> Option<(u64, &str)> {
+        let (serial, voters) = self.entries.get(APPLIED_VOTERS)?.split_once(':')?;
+        Some((serial.parse().ok()?, voters))
+    }
+
+    fn voter_list(&self) -> String {
+        let voters: Vec<String> = self.voters().map(|member| member.id.to_string()).collect();
+        voters.join(",")
+    }
+
+    /// Whether a learner is known to have held the log under this incarnation. If it loses its state it must be renewed,
+    /// not invited again: it may have voted, and the leader relies on the entries that it has acknowledged.
+    pub fn has_held_log(&self, id: MemberId) -> bool {
+        let noted = self.entries.get(&Entries::member_key(id.node, HELD_LOG));
+        noted.and_then(|text| text.parse().ok()) == Some(id.incarnation)
+    }
+
+    /// The command that notes that.
+    pub fn note_held_log(&self, id: MemberId) -> Command {
+        self.set_entry(
+            Entries::member_key(id.node, HELD_LOG),
+            Some(id.incarnation.to_string()),
+        )
+    }
+
+    fn set_entry(&self, key: String, value: Option<String>) -> Command {
+        let expected = self.entries.get(&key).map(str::to_owned);
+        Command::SetEntry { key, expected, value }
     }
 
     /// The member that the log names as a region's relay.
@@ -120,11 +172,7 @@ impl GroupState {
         let is_elsewhere = |node: &NodeId| self.region_of(*node).is_some_and(|other| other != region);
         let relays = self.relays().filter(is_elsewhere).chain(relay);
         let relays: Vec<String> = relays.map(|node| node.to_string()).collect();
-        Command::SetEntry {
-            key: RELAYS.to_owned(),
-            expected: self.entries.get(RELAYS).map(str::to_owned),
-            value: (!relays.is_empty()).then(|| relays.join(",")),
-        }
+        self.set_entry(RELAYS.to_owned(), (!relays.is_empty()).then(|| relays.join(",")))
     }
 
     fn relays(&self) -> impl Iterator<Item = NodeId> {

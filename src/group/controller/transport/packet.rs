@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use pg_ha_failover::slots::SlotPosition;
-use pg_ha_model::group::MemberId;
+use pg_ha_model::group::{GroupState, MemberId};
 use pg_ha_model::{Lsn, Timeline};
 use serde::{Deserialize, Serialize};
 
@@ -57,6 +57,9 @@ pub(crate) struct MemberStatus {
     /// The member can read a Raft log with entries. Release 0.1.0 cannot.
     #[serde(default)]
     pub(crate) keeps_entries: bool,
+    /// The member can read a Raft log with the settings and commands about regions. Releases before 0.5.0 cannot.
+    #[serde(default)]
+    pub(crate) knows_regions: bool,
     /// A changed parameter waits for a restart. Release 0.1.0 does not say.
     #[serde(default)]
     pub(crate) pending_restart: Option<bool>,
@@ -74,6 +77,13 @@ pub(crate) struct MemberStatus {
     /// Whether it could connect to each other member's port, by node id. Releases before 0.5.0 neither send nor read it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) port_probes: BTreeMap<u16, bool>,
+}
+
+impl MemberStatus {
+    /// Whether the member's release can read the log and the snapshots of a group in this state.
+    pub(crate) fn can_read(&self, state: &GroupState) -> bool {
+        (self.keeps_entries || !state.entries.in_use()) && (self.knows_regions || !state.uses_regions())
+    }
 }
 
 /// A member's [`Limits`](pg_ha_failover::restart::Limits), from which the order of a restart follows.
