@@ -1,7 +1,7 @@
 //! Groups under faults, by the thousand.
 //!
 //! `PG_HA_SEED=N` replays one history, `PG_HA_FAILOVERS=N` says how many there are, `PG_HA_PARTIAL_FAULTS=N` how many
-//! with a lasting fault, and `PG_HA_FIRST_SEED=N` where they begin. `PG_HA_BREAKAGE=Name` looks for one broken rule only, `PG_HA_BREAKAGES=N` in how many histories.
+//! with a lasting fault, `PG_HA_TWO_SITES=N` how many on two sites, and `PG_HA_FIRST_SEED=N` where they begin. `PG_HA_BREAKAGE=Name` looks for one broken rule only, `PG_HA_BREAKAGES=N` in how many histories.
 #![expect(clippy::print_stdout, reason = "what was found, for people")]
 
 use std::collections::BTreeMap;
@@ -9,19 +9,25 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use pg_ha_simulation::failover::{Breakage, Summary, partial, run};
+use pg_ha_simulation::failover::{Breakage, Summary, partial, run, sites};
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
 /// The seeds to run. `count` names the variable that has their number.
-fn seeds(count: &str) -> Range<u64> {
+fn seeds(count: &str, default: u64) -> Range<u64> {
     match number("PG_HA_SEED") {
         Some(seed) => seed..seed + 1,
         None => {
             let first = number("PG_HA_FIRST_SEED").unwrap_or(0);
-            first..first + number(count).unwrap_or(if cfg!(debug_assertions) { 15 } else { 500 })
+            first
+                ..first
+                    + number(count).unwrap_or(if cfg!(debug_assertions) {
+                        default.min(15)
+                    } else {
+                        default
+                    })
         }
     }
 }
@@ -67,7 +73,23 @@ fn on_all_processors<T: Send>(seeds: Range<u64>, act: impl Fn(u64) -> T + Sync) 
 /// - A change to `async` records a floor, so that commits acknowledged before it stay protected.
 #[test]
 fn groups_keep_their_promises_and_come_back() {
-    let seeds = seeds("PG_HA_FAILOVERS");
+    check_histories(seeds("PG_HA_FAILOVERS", 500), run);
+}
+
+/// The same on two sites, with faults at the steps of each switch between them.
+#[test]
+fn two_sites_keep_their_promises_and_come_back() {
+    let seeds = seeds("PG_HA_TWO_SITES", 80);
+    let total = check_histories(seeds.clone(), sites::run);
+    assert!(
+        seeds.end - seeds.start < 50 || total.switches > 0 && total.abandoned_switches > 0,
+        "some switches must succeed, and some must fail"
+    );
+}
+
+type Run = fn(u64, Breakage) -> Result<Summary, String>;
+
+fn check_histories(seeds: Range<u64>, run: Run) -> Summary {
     let mut failed = Vec::new();
     let mut total = Summary::default();
     for (seed, result) in on_all_processors(seeds.clone(), |seed| run(seed, Breakage::None)) {
@@ -89,12 +111,13 @@ fn groups_keep_their_promises_and_come_back() {
         failed.len(),
         failed.iter().take(20).collect::<Vec<_>>(),
     );
+    total
 }
 
 /// While a fault lasts that leaves a working majority with all commits, writes go on.
 #[test]
 fn groups_go_on_through_partial_faults() {
-    let outcomes = on_all_processors(seeds("PG_HA_PARTIAL_FAULTS"), partial::run);
+    let outcomes = on_all_processors(seeds("PG_HA_PARTIAL_FAULTS", 500), partial::run);
     let mut failed: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     for (seed, outcome) in &outcomes {
         let case = &outcome.case;
@@ -178,7 +201,12 @@ fn broken_rules_are_found_out() {
     let searched = number("PG_HA_BREAKAGES").unwrap_or(3000);
     let only = std::env::var("PG_HA_BREAKAGE").ok();
     let mut unnoticed = Vec::new();
-    for broken in Breakage::ALL {
+    let of_sites = Breakage::OF_SITES.map(|broken| (broken, sites::run as Run));
+    for (broken, run) in Breakage::ALL
+        .map(|broken| (broken, run as Run))
+        .into_iter()
+        .chain(of_sites)
+    {
         if only.as_ref().is_some_and(|only| *only != format!("{broken:?}")) {
             continue;
         }

@@ -40,10 +40,16 @@ pub enum Breakage {
     NoCommitVerification,
     /// A stream with a member's name and slot counts as that member's while the member is away.
     NameProvesMember,
+    /// The leader confirms the voters in the primary's place, so the next vote moves before the primary has applied the
+    /// last move.
+    UnconfirmedVotes,
 }
 
 impl Breakage {
-    /// All that are broken.
+    /// Those that only a history on two sites can show.
+    pub const OF_SITES: [Breakage; 1] = [Breakage::UnconfirmedVotes];
+
+    /// All others that are broken.
     pub const ALL: [Breakage; 17] = [
         Breakage::ReportBeforeDetach,
         Breakage::LyingDisk,

@@ -1,12 +1,13 @@
 //! Fault injection, and an operator's actions during the faults.
 
 use pg_ha_model::NodeId;
-use pg_ha_model::group::{Command, MemberChange};
+use pg_ha_model::group::{Command, Member, MemberChange, RaftRole};
 
 use super::World;
 use super::breakage::Breakage;
 use super::node::{Environment, Node};
 use super::server::Role;
+use super::sites::has_settled_votes;
 
 /// The active and scheduled faults.
 #[derive(Debug, Default)]
@@ -36,7 +37,7 @@ impl World {
             .unwrap_or(NodeId::MIN)
     }
 
-    fn partition(&mut self, from: NodeId, to: NodeId, until: u64) {
+    pub(super) fn partition(&mut self, from: NodeId, to: NodeId, until: u64) {
         self.net.partitions.insert((from, to));
         self.faults.partitions.push((until, from, to));
     }
@@ -51,6 +52,11 @@ impl World {
             return;
         }
         self.faults.next = self.now + self.random.below(2 * self.settings.fault_every as usize) as u64;
+        self.inject_fault();
+    }
+
+    /// Injects a fault now.
+    pub(super) fn inject_fault(&mut self) {
         let (node, now) = (self.any(), self.now);
         let until = now + 200 + self.random.below(6_000) as u64;
         match self.random.below(15) {
@@ -174,7 +180,11 @@ impl World {
     /// and no commit is only on this member.
     fn can_spare(&self, id: NodeId) -> bool {
         self.checks.global.as_ref().is_some_and(|(_, state)| {
-            state.voters().count() == state.members.len()
+            // A new learner would be invited again, which is not simulated.
+            let is_renewed =
+                |member: &Member| member.raft_role == RaftRole::Voter || state.has_held_log(member.id);
+            has_settled_votes(state)
+                && state.members.values().all(is_renewed)
                 && state.members.len() > 2
                 && state
                     .coverage

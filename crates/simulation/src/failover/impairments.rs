@@ -59,7 +59,10 @@ impl World {
     /// On a group that has recovered: the primary keeps serving while no member is better off, and is replaced once
     /// one is.
     pub(super) fn check_handover(&mut self) -> Result<(), String> {
-        if !self.has_impairments() {
+        // A home region with fewer than three voters has no majority without its primary.
+        let state = self.checks.global.as_ref();
+        let can_fail_over = state.is_some_and(|(_, state)| state.voters().count() >= 3);
+        if !self.has_impairments() || !can_fail_over {
             return Ok(());
         }
         let (all, start) = (self.ids(), self.now);

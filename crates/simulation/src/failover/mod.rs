@@ -15,7 +15,8 @@
 //! - while a primary may commit, a majority knows that its lease is running.
 //!
 //! When the faults end, the group must have a primary that accepts commits, with all standbys streaming, in a bounded
-//! time. [`partial`] has histories in which one fault lasts, and the group must go on meanwhile.
+//! time. [`partial`] has histories in which one fault lasts, and the group must go on meanwhile. [`sites`] has histories
+//! on two sites.
 
 mod breakage;
 mod check;
@@ -27,6 +28,7 @@ mod node;
 pub mod partial;
 mod server;
 mod settings;
+pub mod sites;
 mod tampering;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -79,6 +81,10 @@ pub struct Summary {
     pub edited_settings: usize,
     /// Primaries that could not serve, and were replaced while they ran.
     pub handovers: usize,
+    /// Switches of regions that ended in the other region.
+    pub switches: usize,
+    /// Those that did not.
+    pub abandoned_switches: usize,
     /// Milliseconds from the end of the faults until everything was as it should.
     pub recovery: u64,
 }
@@ -98,6 +104,8 @@ impl Summary {
         self.foreign_standbys += other.foreign_standbys;
         self.edited_settings += other.edited_settings;
         self.handovers += other.handovers;
+        self.switches += other.switches;
+        self.abandoned_switches += other.abandoned_switches;
         self.recovery = self.recovery.max(other.recovery);
     }
 }
@@ -113,6 +121,7 @@ pub struct World {
     net: Network,
     checks: Checks,
     faults: Faults,
+    sites: sites::SiteWatch,
     next_id: u64,
     summary: Summary,
     streams: BTreeSet<(NodeId, NodeId)>,
@@ -122,8 +131,11 @@ pub struct World {
 pub fn run(seed: u64, broken: Breakage) -> Result<Summary, String> {
     let mut random = Random::new(seed);
     let settings = Settings::draw(&mut random);
-    let description = format!("{settings:?}");
-    let mut world = World::new(random, settings, broken);
+    play(World::new(random, settings, broken))
+}
+
+fn play(mut world: World) -> Result<Summary, String> {
+    let description = format!("{:?}", world.settings);
     let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| world.play()));
     let ended = match result {
         Ok(ended) => ended,
@@ -142,7 +154,7 @@ fn node_id(index: usize) -> NodeId {
     NodeId::new(index as u32 + 1).unwrap_or(NodeId::MAX)
 }
 
-fn member(index: usize, kind: MemberKind) -> Member {
+fn member(index: usize, kind: MemberKind, settings: &Settings) -> Member {
     Member {
         id: MemberId {
             node: node_id(index),
@@ -152,7 +164,10 @@ fn member(index: usize, kind: MemberKind) -> Member {
         kind,
         raft_role: RaftRole::Learner,
         dsn: String::new(),
-        region: String::new(),
+        region: settings
+            .sites
+            .map_or("", |sites| sites.region(index, kind))
+            .to_owned(),
         priority: 100,
         nofailover: false,
         noloadbalance: false,
@@ -169,7 +184,7 @@ fn group(settings: &Settings) -> Result<GroupState, String> {
     let mut state = bootstrap(Bootstrap {
         group: 1,
         generation: 1,
-        member: member(0, MemberKind::Data),
+        member: member(0, MemberKind::Data, settings),
         wal,
         at: PgTimestamp(0),
         reason: "founded".to_owned(),
@@ -195,10 +210,14 @@ fn group(settings: &Settings) -> Result<GroupState, String> {
         } else {
             MemberKind::Witness
         };
-        let member = member(index, kind);
+        let member = member(index, kind, settings);
         commands.push(Command::AddLearner(member.clone()));
         commands.push(Command::PromoteLearner(member.id));
     }
+    commands.extend(settings.sites.map(|sites| Command::SetSetting {
+        name: sites.setting.0.to_owned(),
+        value: sites.setting.1.to_owned(),
+    }));
     for command in commands {
         apply(&mut state, &command).map_err(|error| error.to_string())?;
     }
@@ -237,6 +256,7 @@ impl World {
             net,
             checks,
             faults: Faults::default(),
+            sites: sites::SiteWatch::default(),
             next_id: 0,
             summary: Summary::default(),
             streams: BTreeSet::new(),
@@ -315,6 +335,7 @@ impl World {
             self.expire_faults();
             self.impair_at_random(calm_from);
             self.step();
+            self.step_sites(self.now <= 3_000 || self.now >= calm_from);
             if let Some(what) = self.checks.violation.take() {
                 return Err(what);
             }
@@ -385,7 +406,9 @@ impl World {
         let vouching = state
             .voters()
             .filter_map(|member| self.nodes.get(&member.id.node))
-            .filter(|voter| voter.granted_for(now).is_none_or(|left| left >= open))
+            .filter(|voter| {
+                voter.granted_for(now).is_none_or(|left| left >= open) || sites::lacks_move(voter, node)
+            })
             .count();
         if vouching < state.majority() {
             self.checks.violated(format!(
@@ -612,11 +635,9 @@ impl World {
             .acks
             .last()
             .is_some_and(|ack| ack.node == primary && ack.at > since && self.now - ack.at < 1_000);
+        let is_alone = state.voters().filter(|member| member.data_voter()).count() == 1;
         wrote
-            && state
-                .members
-                .values()
-                .all(|member| member.raft_role == RaftRole::Voter)
+            && self.has_steady_sites(state)
             && self.nodes.values().all(|node| !node.stateless)
             && node.open(self.now).is_some()
             && state.coverage.len() == 1
@@ -624,13 +645,17 @@ impl World {
             && self.nodes.iter().all(|(id, other)| {
                 *id == primary
                     || other.server.as_ref().is_none_or(|standby| {
-                        standby.connected == Some(primary) && standby.wal.len() + 100 > server.wal.len()
+                        let relay = state.region_of(*id).and_then(|region| state.relay_of(region));
+                        standby
+                            .connected
+                            .is_some_and(|from| from == primary || Some(from) == relay)
+                            && standby.wal.len() + 100 > server.wal.len()
                     })
             })
             && state
                 .coverage
                 .iter()
-                .all(|rule| state.settings.sync_policy == SyncPolicy::Async || rule.required >= 1)
+                .all(|rule| state.settings.sync_policy == SyncPolicy::Async || rule.required >= 1 || is_alone)
     }
 
     fn summarize(&mut self) {
@@ -645,13 +670,15 @@ impl World {
         let mut lines: Vec<String> = Vec::new();
         if let Some((index, state)) = &self.checks.global {
             lines.push(format!(
-                "log {index}: epoch {} {:?}\n  coverage {:?}\n  switchover {:?} paused {} {:?}",
+                "log {index}: epoch {} {:?}\n  coverage {:?}\n  switchover {:?} paused {} {:?}\n  voters {:?} {:?}",
                 state.epoch,
                 state.primary_state,
                 state.coverage,
                 state.switchover,
                 state.paused,
-                state.settings
+                state.settings,
+                state.voters().map(|member| member.id.to_string()).collect::<Vec<_>>(),
+                state.entries
             ));
         }
         for node in self.nodes.values() {

@@ -419,6 +419,11 @@ impl Node {
                 *rule = SyncRule::alone(SyncPolicy::Async, rule.primary);
             }
         }
+        if env.broken == Breakage::UnconfirmedVotes
+            && let Some(command) = state.confirm_voters().filter(|_| now_seen.1)
+        {
+            self.propose(command);
+        }
         let input = Input::Group {
             state: Box::new(state),
             leading: now_seen.1,

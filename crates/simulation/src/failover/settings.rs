@@ -2,6 +2,7 @@
 
 use pg_ha_model::group::SyncPolicy;
 
+use super::sites::Sites;
 use crate::random::Random;
 
 /// The parameters of a history, drawn from its seed.
@@ -37,6 +38,8 @@ pub struct Settings {
     pub loses: bool,
     /// The log is compacted after this many entries.
     pub compact_after: u64,
+    /// The members' regions, if they have any.
+    pub sites: Option<Sites>,
 }
 
 impl Settings {
@@ -58,6 +61,7 @@ impl Settings {
             operator: false,
             loses: false,
             compact_after: 1000,
+            sites: None,
         }
     }
 
@@ -95,6 +99,7 @@ impl Settings {
             operator,
             loses: random.percent(30),
             compact_after: *random.choose(&[5, 50, 1000]).unwrap_or(&1000),
+            sites: None,
         }
     }
 }

@@ -18,11 +18,19 @@ const FIRST_FAILOVERS: u64 = 300;
 /// Groups with one lasting fault: in all, and in the default tier.
 const PARTIAL_FAULTS: u64 = 5_000;
 const FIRST_PARTIAL_FAULTS: u64 = 1_000;
+/// Groups on two sites: in all, and in the default tier.
+const TWO_SITES: u64 = 600;
+const FIRST_TWO_SITES: u64 = 50;
 
 /// The part of `--long`, in which a seed stands for a range of histories that no other run has.
 const NEW_HISTORIES: &str = "long simulation";
 /// The tests whose histories depend on the seeds.
-const SEEDED_TESTS: [&str; 3] = ["all_nodes_converge", "groups_keep_their_promises", "groups_go_on"];
+const SEEDED_TESTS: [&str; 4] = [
+    "all_nodes_converge",
+    "groups_keep_their_promises",
+    "groups_go_on",
+    "two_sites_keep",
+];
 
 /// Which histories are simulated.
 #[derive(Clone, Copy)]
@@ -77,18 +85,20 @@ impl Run {
 }
 
 fn simulate(seeds: Seeds) -> Result<PartOutcome> {
-    let (failovers, partial) = match seeds {
-        Seeds::First => (FIRST_FAILOVERS, FIRST_PARTIAL_FAULTS),
-        _ => (FAILOVERS, PARTIAL_FAULTS),
+    let (failovers, partial, two_sites) = match seeds {
+        Seeds::First => (FIRST_FAILOVERS, FIRST_PARTIAL_FAULTS, FIRST_TWO_SITES),
+        _ => (FAILOVERS, PARTIAL_FAULTS, TWO_SITES),
     };
     let mut command = plain_cargo(&["test", "--locked", "--profile", "simulation"]);
     command
         .args(["--package", "pg_ha_simulation", "--", "--nocapture"])
         .env("PG_HA_HISTORIES", HISTORIES.to_string())
         .env("PG_HA_FAILOVERS", failovers.to_string())
-        .env("PG_HA_PARTIAL_FAULTS", partial.to_string());
-    let mut note =
-        format!("{HISTORIES} histories, {failovers} groups under faults, {partial} with a lasting fault");
+        .env("PG_HA_PARTIAL_FAULTS", partial.to_string())
+        .env("PG_HA_TWO_SITES", two_sites.to_string());
+    let mut note = format!(
+        "{HISTORIES} histories, {failovers} groups under faults, {partial} with a lasting fault, {two_sites} on two sites"
+    );
     match seeds {
         Seeds::Fixed => &mut command,
         Seeds::First => command.args(["--skip", "broken_rules_are_found_out"]),
