@@ -42,6 +42,7 @@ enum Check {
     Answer,
     Doctor,
     Status,
+    Cascade,
     Command,
     Resumption,
     Convergence,
@@ -238,6 +239,8 @@ impl Run<'_> {
             }
         }
 
+        is_open |= self.check_cascade(&seen, end)?;
+
         let doctor_answers = of_primary.is_some_and(|seen| {
             seen.doctor_since
                 .is_none_or(|since| since.elapsed() < SLOW_DOCTOR)
@@ -271,6 +274,24 @@ impl Run<'_> {
             observer.want_doctor(is_doctor_wanted && is_asked(&observer.name));
         }
         Ok(is_open || is_doctor_wanted)
+    }
+
+    /// The relay's neighbour gets its WAL elsewhere if the relay fails.
+    fn check_cascade(&mut self, seen: &BTreeMap<String, Observation>, end: u64) -> Result<bool> {
+        if self.members.combination.place != Place::Relay {
+            return Ok(false);
+        }
+        let name = self.members.at(Place::Cascaded)?.name.clone();
+        let Some(member) = seen.get(&name) else {
+            return Ok(false);
+        };
+        let time = self.standing(&name, Step::Receipt, member.received, end);
+        let text =
+            || format!("{name} has received nothing for {WRITE_LIMIT:?}, though only its relay has failed");
+        Ok(time > RECENT
+            && self
+                .failures
+                .is_open(Check::Cascade, &name, time > WRITE_LIMIT, text))
     }
 
     /// For how long a member has lacked WAL, while this position of it has not moved.
@@ -363,6 +384,7 @@ impl Run<'_> {
         for row in acknowledged.iter().filter(|row| row.sent > self.start) {
             let is_allowed = match self.members.place_of(self.members.named(&row.node)?) {
                 Some(Place::Primary) => true,
+                Some(Place::Relay | Place::Cascaded) => false,
                 Some(Place::Standby) => self.expected.successor != Successor::Nobody,
                 _ => self.expected.successor == Successor::Anybody,
             };

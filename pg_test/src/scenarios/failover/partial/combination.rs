@@ -65,6 +65,12 @@ list! {
         Other = "other",
         BothStandbys = "both",
         Witness = "witness",
+        /// The member of the second site that streams from the primary.
+        Relay = "relay",
+        /// The member that streams from the relay.
+        Cascaded = "cascaded",
+        /// Both of them. A fault of its link is between them and all others.
+        SecondSite = "remote",
     }
 }
 
@@ -103,15 +109,25 @@ list! {
         Trio = "",
         /// Two, and a witness.
         Pair = "pair",
+        /// Three, and two learners at a second site, under `failover_scope = region`.
+        Sites = "sites",
     }
 }
 
 impl Layout {
-    /// The places of its three members.
+    /// The places of its three voters.
     pub(super) fn members(self) -> [Place; 3] {
         match self {
-            Layout::Trio => [Place::Primary, Place::Standby, Place::Other],
+            Layout::Trio | Layout::Sites => [Place::Primary, Place::Standby, Place::Other],
             Layout::Pair => [Place::Primary, Place::Standby, Place::Witness],
+        }
+    }
+
+    /// The places of its learners.
+    pub(super) fn learners(self) -> &'static [Place] {
+        match self {
+            Layout::Trio | Layout::Pair => &[],
+            Layout::Sites => &[Place::Relay, Place::Cascaded],
         }
     }
 }
@@ -178,6 +194,7 @@ impl Combination {
     pub(super) fn faulty(self) -> Vec<Place> {
         match self.place {
             Place::BothStandbys => vec![Place::Standby, Place::Other],
+            Place::SecondSite => vec![Place::Relay, Place::Cascaded],
             place => vec![place],
         }
     }
@@ -188,7 +205,12 @@ impl Combination {
 
     /// Whether the thing that is to fail exists at that place and time.
     fn is_valid(self) -> bool {
-        let members = self.layout.members();
+        // The first site's own faults are those of the other layouts.
+        let voters = self.layout.members();
+        let members: &[Place] = match self.layout.learners() {
+            [] => &voters,
+            learners => learners,
+        };
         let needs_other = self.during.rebuilds() || self.during == During::Promotion;
         (self.layout == Layout::Trio || !needs_other)
             && self
@@ -200,9 +222,11 @@ impl Combination {
     fn exists_at(self, place: Place) -> bool {
         let is_promotion = self.during == During::Promotion;
         let has_server = place != Place::Other || !(self.during.rebuilds() || is_promotion);
-        let is_standby = matches!(place, Place::Standby | Place::Other) && has_server;
+        let is_standby = !matches!(place, Place::Primary | Place::Witness) && has_server;
         let is_alone = self.place != Place::BothStandbys;
         match self.fault {
+            fault if self.place == Place::SecondSite => fault == Fault::Link,
+            Fault::Walsender if place == Place::Cascaded => false,
             // All members have detached before a promotion.
             Fault::Walreceiver | Fault::Walsender => is_standby && !is_promotion,
             Fault::Startup => is_standby || (place == Place::Primary && is_promotion),

@@ -170,6 +170,8 @@ mod tests {
             ("no_connects_primary", true, true, Anybody),
             ("no_connects_primary_restart", true, true, Anybody),
             ("slow_disk_primary", true, true, Nobody),
+            ("link_remote_strict_sites", true, true, Nobody),
+            ("walreceiver_relay_late_switchover_sites", true, true, Target),
         ] {
             let combination = Combination::named(&format!("partial_{name}")).unwrap();
             let expected = Expectation {

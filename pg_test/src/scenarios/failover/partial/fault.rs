@@ -140,6 +140,11 @@ impl ActiveFault {
             Fault::PgRewind | Fault::PgBasebackup => {}
             Fault::FrozenDisk => self.frozen.push(Hang::begin(&node.data())?),
             Fault::SlowDisk => self.slow.push(SlowDisk::begin(node.data())),
+            Fault::Link if members.combination.place == Place::SecondSite => {
+                for voter in members.combination.layout.members() {
+                    network.cut(node.number, members.at(voter)?.number, Direction::BothWays)?;
+                }
+            }
             Fault::Link => network.cut(node.number, primary.number, Direction::BothWays)?,
             Fault::Inbound => peers.try_for_each(|peer| network.cut(peer, node.number, Direction::OneWay))?,
             Fault::Outbound => {

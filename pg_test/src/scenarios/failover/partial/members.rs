@@ -35,6 +35,7 @@ impl Members {
             points,
         };
         members.form_group()?;
+        members.add_second_site()?;
         members.wait_complete(|| members.cluster.node(1))?;
         let uncovered =
             "SELECT count(*) FROM ha.explain_failover() WHERE reason LIKE '%acknowledged commits may be%'";
@@ -49,11 +50,11 @@ impl Members {
 
     fn form_group(&self) -> Result<()> {
         let (cluster, one) = (&self.cluster, self.cluster.node(1)?);
-        for standby in self.with_data().skip(1) {
+        for standby in self.voters_with_data().skip(1) {
             group::register(one, standby, &cluster.database)?;
         }
         cluster.on_all(|node| match node.number {
-            1 => Ok(()),
+            1 | 4.. => Ok(()),
             _ if self.has_data(node) => node.copy_from(one).and_then(|()| node.start()),
             _ => node.on("postgres").exec("CREATE EXTENSION pg_ha"),
         })?;
@@ -78,6 +79,33 @@ impl Members {
         }
     }
 
+    /// The first member to arrive becomes the relay.
+    fn add_second_site(&self) -> Result<()> {
+        if self.combination.layout != Layout::Sites {
+            return Ok(());
+        }
+        let one = self.cluster.node(1)?;
+        one.exec("SELECT ha.node_set(name, 'region', 'east') FROM unnest('{n1,n2,n3}'::name[]) name")?;
+        one.exec("SELECT ha.config_set('failover_scope', 'region')")?;
+        for (place, upstream) in [(Place::Relay, "n1"), (Place::Cascaded, "n4")] {
+            let node = self.at(place)?;
+            let (name, dsn) = (&node.name, literal(&node.dsn()));
+            one.exec(&format!(
+                "SELECT ha.standby_create('{name}', {dsn}, region => 'west')"
+            ))?;
+            node.copy_from(one)?;
+            node.start()?;
+            wait_for(
+                one,
+                "SELECT relay FROM ha.status_regions WHERE region = 'west'",
+                "n4",
+            )?;
+            let stream = format!("SELECT state, upstream FROM ha.status WHERE node_name = '{name}'");
+            wait_for(one, &stream, &format!("streaming | {upstream}"))?;
+        }
+        Ok(())
+    }
+
     /// Waits until the primary sees all members at work and its commits wait for a standby, and returns it.
     pub(super) fn wait_complete<'a>(&self, find_primary: impl Fn() -> Result<&'a Node>) -> Result<&'a Node> {
         wait::poll("the group is complete", TIMEOUT, QUERY_INTERVAL, || {
@@ -90,7 +118,7 @@ impl Members {
             let synchronous = count("streaming | quorum") + count("streaming | sync");
             let wanted = match self.combination.policy {
                 Policy::Sync => 1,
-                Policy::Quorum | Policy::Strict => self.with_data().count() - 1,
+                Policy::Quorum | Policy::Strict => self.voters_with_data().count() - 1,
             };
             Ok(
                 match working == self.cluster.nodes.len() && synchronous >= wanted {
@@ -107,7 +135,13 @@ impl Members {
 
     pub(super) fn place_of(&self, node: &Node) -> Option<Place> {
         let is_there = |place: &Place| self.at(*place).is_ok_and(|found| found.number == node.number);
-        self.combination.layout.members().into_iter().find(is_there)
+        let layout = self.combination.layout;
+        layout
+            .members()
+            .iter()
+            .chain(layout.learners())
+            .copied()
+            .find(is_there)
     }
 
     pub(super) fn named(&self, name: &str) -> Result<&Node> {
@@ -117,6 +151,10 @@ impl Members {
 
     pub(super) fn with_data(&self) -> impl Iterator<Item = &Node> {
         self.cluster.nodes.iter().filter(|node| self.has_data(node))
+    }
+
+    fn voters_with_data(&self) -> impl Iterator<Item = &Node> {
+        self.with_data().filter(|node| node.number <= 3)
     }
 
     fn has_data(&self, node: &Node) -> bool {
@@ -140,14 +178,23 @@ fn number(combination: Combination, place: Place) -> Result<usize> {
         During::Rewind | During::Promotion => [2, 3, 1],
         _ => [1, 2, 3],
     };
-    let mut places = combination.layout.members().into_iter().zip(numbers);
+    let learners = combination.layout.learners().iter().copied().zip(4..);
+    let mut places = combination
+        .layout
+        .members()
+        .into_iter()
+        .zip(numbers)
+        .chain(learners);
     let found = places.find_map(|(other, number)| (other == place).then_some(number));
     found.with_context(|| format!("no single member is at {place:?}"))
 }
 
 fn plan(combination: Combination) -> Result<Plan> {
-    let mut plan = group::plan(3).in_namespaces().with("ha.router", "transaction");
-    for number in 1..=3 {
+    let count = 3 + combination.layout.learners().len();
+    let mut plan = group::plan(count)
+        .in_namespaces()
+        .with("ha.router", "transaction");
+    for number in 1..=count {
         plan = plan.node(number, |spec| spec.has_own_session = true);
     }
     if combination.during == During::Backup {

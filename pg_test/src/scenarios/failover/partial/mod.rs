@@ -94,6 +94,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     variant("partial_checkpointer_primary_promotion").needs(POINTS),
     variant("partial_isolated_primary_promotion").needs(POINTS),
     variant("partial_startup_standby_promotion").needs(POINTS),
+    // At a second site.
+    variant("partial_link_remote_sites"),
+    variant("partial_link_remote_switchover_sites"),
+    variant("partial_walreceiver_relay_sites"),
+    variant("partial_walsender_relay_late_switchover_sites"),
+    variant("partial_startup_cascaded_sites"),
     Scenario::new("partial_drawn", STORY, run_drawn)
         .needs(DISK)
         .full_only(),
