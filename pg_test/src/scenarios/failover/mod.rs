@@ -47,6 +47,8 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     single_member::SCENARIOS,
     slot_sync::SCENARIOS,
     regions::SCENARIOS,
+    sites::switch::SCENARIOS,
+    sites::votes::SCENARIOS,
     other_region::SCENARIOS,
     failing_primary::SCENARIOS,
     frozen_store::SCENARIOS,
