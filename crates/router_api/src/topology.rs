@@ -87,6 +87,9 @@ pub struct Topology {
     pub primary: Option<u32>,
     /// Automatic failover is paused.
     pub paused: bool,
+    /// Under `failover_scope = region`: the region that has the votes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub home_region: Option<String>,
     /// The members, by id.
     pub members: Vec<Member>,
     /// Set while another group serves the clients of a replicated database.
@@ -203,7 +206,13 @@ impl Topology {
             let known = member.reachable && member.replay_lsn != 0 && member.state != "isolated";
             member.lag_bytes = known.then(|| end.saturating_sub(member.replay_lsn));
             // All standbys detach during a change of primary, and miss nothing meanwhile.
-            member.readable = member.state == "streaming" || member.state == "detached" && !has_primary;
+            // A remote region that is cut off has never had a majority, and goes on with what it has.
+            let is_remote = self
+                .home_region
+                .as_ref()
+                .is_some_and(|home| *home != member.region);
+            let awaits_primary = member.state == "detached" || is_remote && member.state == "isolated";
+            member.readable = member.state == "streaming" || awaits_primary && !has_primary;
         }
     }
 }

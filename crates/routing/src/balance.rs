@@ -9,7 +9,7 @@ pub struct Demand {
     pub max_lag: u64,
     /// A standby that is known to have replayed this far is preferred.
     pub position: u64,
-    /// A primary in the router's region is preferred to a standby elsewhere.
+    /// A primary in the router's region is preferred to a standby elsewhere. Under `failover_scope = region` it always is.
     pub prefers_near_primary: bool,
 }
 
@@ -42,7 +42,8 @@ pub fn choose(
     let rank = |member: &Member| (member.region == region, member.replay_lsn >= demand.position);
     let best = standbys().map(rank).max()?;
     let primary = topology.primary.and_then(|id| topology.member(id));
-    if !best.0 && demand.prefers_near_primary && primary.is_some_and(|primary| primary.region == region) {
+    let prefers_near_primary = demand.prefers_near_primary || topology.home_region.is_some();
+    if !best.0 && prefers_near_primary && primary.is_some_and(|primary| primary.region == region) {
         return None;
     }
     let candidates = || standbys().filter(|member| rank(member) == best);

@@ -12,6 +12,7 @@ pub mod pool;
 pub mod proxy_header;
 pub mod scram;
 pub mod session;
+pub mod share;
 pub mod startup;
 pub mod time;
 pub mod verdicts;

@@ -225,6 +225,8 @@ pub struct Pool {
 pub struct Pools<B, W> {
     /// The limits. [`Pools::maintain`] applies a change.
     pub limits: Limits,
+    /// The servers for which another number replaces [`Limits::per_server`].
+    pub shares: BTreeMap<u32, usize>,
     /// The routes. [`Pools::maintain`] applies a change.
     pub routes: Routes,
     /// The databases that the console has paused; None stands for all. [`Pools::maintain`] applies a change.
@@ -242,6 +244,7 @@ impl<B, W> Default for Pools<B, W> {
     fn default() -> Self {
         Pools {
             limits: Limits::default(),
+            shares: BTreeMap::new(),
             routes: Routes::default(),
             paused: BTreeSet::new(),
             actions: Vec::new(),
@@ -374,7 +377,7 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
                 .on_server(key.node)
                 .map(|(_, subpool)| subpool.total())
                 .sum::<usize>()
-                >= self.limits.per_server
+                >= self.per_server(key.node)
             {
                 let idle = self
                     .on_server(key.node)
@@ -494,7 +497,7 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
                 .map(|(_, subpool)| subpool.pinned)
                 .sum::<usize>()
         };
-        if pins && pinned() >= self.max_pinned() {
+        if pins && pinned() >= self.max_pinned(key.node) {
             return false;
         }
         self.subpool(key).count(from, to);
@@ -505,8 +508,12 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
     }
 
     /// How many backends of one server may be pinned.
-    fn max_pinned(&self) -> usize {
-        (self.limits.per_server * 3 / 4).max(1)
+    fn max_pinned(&self, node: u32) -> usize {
+        (self.per_server(node) * 3 / 4).max(1)
+    }
+
+    fn per_server(&self, node: u32) -> usize {
+        self.shares.get(&node).copied().unwrap_or(self.limits.per_server)
     }
 
     /// Removes a free backend that has failed.

@@ -371,6 +371,10 @@ impl Controller {
             local: local.me.node.get().into(),
             primary,
             paused: state.paused,
+            home_region: state
+                .home_region()
+                .filter(|_| state.failover_scope() == pg_ha_model::group::FailoverScope::Region)
+                .map(str::to_owned),
             guests: self
                 .routers
                 .guests

@@ -364,6 +364,10 @@ impl Shared {
             state.follow_move(&topology);
             let routes = routes(&topology);
             state.pools.limits = limits(&config, &topology);
+            state.pools.shares = match config.max_backends {
+                0 => pg_ha_routing::share::by_region(&topology, available_connections(&config) as usize),
+                _ => Default::default(),
+            };
             let is_rerouted = std::mem::replace(&mut state.pools.routes, routes) != state.pools.routes;
             if is_rerouted {
                 state.pools.maintain(self.now());
@@ -406,6 +410,12 @@ fn routes(topology: &Topology) -> Routes {
     }
 }
 
+/// The connections of a server that all routers share.
+fn available_connections(config: &Config) -> u32 {
+    let available = config.max_connections.saturating_sub(config.reserved_connections);
+    available - SPARE_CONNECTIONS.min(available / 2)
+}
+
 fn limits(config: &Config, topology: &Topology) -> Limits {
     // Every member with data may run a router, and all of them may turn to one server.
     let routers = |group: &Topology| {
@@ -413,8 +423,7 @@ fn limits(config: &Config, topology: &Topology) -> Limits {
         members.count() + group.guests.len()
     };
     let routers = routers(topology).max(topology.moved.as_ref().map_or(0, |moved| routers(&moved.to)));
-    let available = config.max_connections.saturating_sub(config.reserved_connections);
-    let available = available - SPARE_CONNECTIONS.min(available / 2);
+    let available = available_connections(config);
     Limits {
         pool_size: config.pool_size as usize,
         per_server: match config.max_backends {
