@@ -88,6 +88,11 @@ const VIEWS: &[Section] = &[
            FROM ha.status_write_sets ORDER BY write_set",
     ),
     (
+        "regions",
+        "SELECT region, bytes_behind, extract(epoch FROM time_behind) AS seconds_behind, reason IS NULL AS ready \
+           FROM ha.region_states() WHERE is_remote",
+    ),
+    (
         "certificates",
         "SELECT kind, extract(epoch FROM valid_until) AS valid_until FROM ha.status_tls",
     ),

@@ -52,6 +52,13 @@ const WRITE_SET: &[Column] = &[
 ];
 
 #[rustfmt::skip]
+const REGION: &[Column] = &[
+    ("behind_bytes", "bytes_behind", "The primary's announced WAL that no member of the remote region has."),
+    ("behind_seconds", "seconds_behind", "The period whose commits would be lost if the remote region took over now."),
+    ("ready", "ready", "1 if a switchover could move the primary to the remote region."),
+];
+
+#[rustfmt::skip]
 const CERTIFICATE: &[Column] = &[
     ("expiry_timestamp_seconds", "valid_until", "The Unix time at which the server's or the root certificate ends."),
 ];
@@ -173,6 +180,9 @@ pub(super) fn render(snapshot: &Snapshot, router: Option<&Statistics>) -> String
     add_server(&mut out, snapshot);
     for member in &snapshot.topology.members {
         add_member(&mut out, member, snapshot);
+    }
+    for row in snapshot.rows("regions") {
+        out.add_columns("pg_ha_region", REGION, &[("region", text(row, "region"))], row);
     }
     add_replication(&mut out, snapshot);
     add_sharding(&mut out, snapshot);

@@ -137,10 +137,14 @@ fn monitoring(stage: &Stage) -> Result<()> {
         .args(["check", "rules", "--lint=none"])
         .arg(directory.join("rules.yml")))?;
     let used = metric_names(&(queries.join(" ") + &fs::read_to_string(shipped("alerts.yml"))?));
-    // These need a sharded cluster, or strict tables.
+    // These need a sharded cluster, strict tables, or a second site.
     let missing: Vec<&String> = used
         .difference(&exported)
-        .filter(|name| !name.starts_with("pg_ha_shard_") && !name.starts_with("pg_ha_write_set_"))
+        .filter(|name| {
+            !["shard", "write_set", "region"]
+                .iter()
+                .any(|subject| name.starts_with(&format!("pg_ha_{subject}_")))
+        })
         .collect();
     ensure!(missing.is_empty(), "no node exports {missing:?}");
 
